@@ -20,6 +20,9 @@ use super::recovery::{Config, Recovered};
 use super::types::{ConfState, Entry, HardState};
 use super::{checks, types};
 
+/// Begins the context of each round of heartbeats. A question with such a context gets no answer.
+const ROUND_PREFIX: &[u8] = b"heartbeat round";
+
 /// The raft node of one member, a voter or a learner. The [module](super) shows how to drive it.
 pub struct Consensus {
     node: RawNode<LogView>,
@@ -29,6 +32,8 @@ pub struct Consensus {
     handed_out: u64,
     /// On the leader: questions for a read index that wait for the current round of heartbeats to end.
     questions: Vec<eraftpb::Message>,
+    /// The number of rounds of heartbeats that this process has started for questions.
+    read_rounds: u64,
     /// The last hard state that the caller got.
     hard_state: HardState,
     /// The last soft state that the caller got.
@@ -85,6 +90,7 @@ impl Consensus {
             gate: Gate::default(),
             handed_out: applied,
             questions: Vec::new(),
+            read_rounds: 0,
             hard_state,
             soft_state: SoftState { term: hard_state.term, ..SoftState::default() },
             node,
@@ -242,11 +248,8 @@ impl Consensus {
         if self.node.raft.leader_id == INVALID_ID {
             return Err(ReadIndexError::NoLeader);
         }
-        let data = Bytes::copy_from_slice(context);
-        let entries = vec![eraftpb::Entry { data, ..Default::default() }];
         let (from, to) = (self.node.raft.id, self.node.raft.leader_id);
-        let mut question = eraftpb::Message { from, to, entries, ..Default::default() };
-        question.set_msg_type(MessageType::MsgReadIndex);
+        let mut question = question(Bytes::copy_from_slice(context), from, to);
         if self.is_leader() {
             self.questions.push(question);
         } else {
@@ -282,6 +285,11 @@ impl Consensus {
     ///
     /// Questions that arrive during a round wait for the next one: raft would send heartbeats for each of them. They
     /// also wait until the leader has committed an entry of its term, when raft would drop them.
+    ///
+    /// A heartbeat response may confirm only questions that arrived before its heartbeat was sent. Raft matches them by
+    /// the context of the last question, but a follower may repeat a context. Late responses would then confirm newer
+    /// questions at a deposed leader. So each round ends with a question whose context no other round has: one process
+    /// leads a term, and that process counts its rounds.
     fn start_read_round(&mut self) {
         let raft = &mut self.node.raft;
         if self.questions.is_empty()
@@ -299,9 +307,13 @@ impl Consensus {
         }
         let (index, id) = (raft.raft_log.committed, raft.id);
         for question in self.questions.drain(..) {
-            raft.read_only.add_request(index, question, id);
+            if !question.entries[0].data.starts_with(ROUND_PREFIX) {
+                raft.read_only.add_request(index, question, id);
+            }
         }
-        // The heartbeats carry the last question. Their answers confirm those before it, too.
+        self.read_rounds += 1;
+        let context = [ROUND_PREFIX, &raft.term.to_be_bytes(), &self.read_rounds.to_be_bytes()];
+        raft.read_only.add_request(index, question(context.concat().into(), id, id), id);
         self.node.ping();
     }
 
@@ -352,6 +364,7 @@ impl Consensus {
             read_states: raft_ready
                 .take_read_states()
                 .into_iter()
+                .filter(|state| !state.request_ctx.starts_with(ROUND_PREFIX))
                 .map(|state| ReadState { context: state.request_ctx.into(), index: state.index })
                 .collect(),
             soft_state: None,
@@ -549,6 +562,14 @@ impl Consensus {
             raft.set_randomized_election_timeout(timeout);
         }
     }
+}
+
+/// Returns a request for a read index.
+fn question(context: Bytes, from: u64, to: u64) -> eraftpb::Message {
+    let entries = vec![eraftpb::Entry { data: context, ..Default::default() }];
+    let mut question = eraftpb::Message { from, to, entries, ..Default::default() };
+    question.set_msg_type(MessageType::MsgReadIndex);
+    question
 }
 
 /// Translates the messages of raft, except snapshots: their receivers are added to `lagging`.

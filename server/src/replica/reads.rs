@@ -36,6 +36,7 @@ struct Waiting {
 
 /// A question to the leader, and the reads that wait for its answer.
 struct Round {
+    /// Begins the context of each attempt. All attempts are sent after the reads arrived, so any answer confirms them.
     context: Vec<u8>,
     term: u64,
     sent_tick: u64,
@@ -57,8 +58,10 @@ impl Reads {
         if let Some(round) = &mut self.round {
             if now_tick >= round.sent_tick + RETRY_TICKS {
                 round.sent_tick = now_tick;
+                // A leader of release 0.1 puts this context into its heartbeats, where it must not occur twice.
+                let context = [&round.context[..], &now_tick.to_be_bytes()].concat();
                 // Without a leader, the next one gets the reads in a new round.
-                let _ = consensus.read_index(&round.context);
+                let _ = consensus.read_index(&context);
             }
             return;
         }
@@ -78,7 +81,8 @@ impl Reads {
 
     /// Takes raft's answer, unless it belongs to an earlier round or to another term.
     pub(super) fn confirm(&mut self, context: &[u8], index: u64, term: u64) {
-        let is_current = |round: &mut Round| round.context == context && round.term == term;
+        let is_current =
+            |round: &mut Round| context.starts_with(&round.context) && round.term == term;
         if let Some(round) = self.round.take_if(is_current) {
             self.confirmed.push((index, round.reads));
         }

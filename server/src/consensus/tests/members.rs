@@ -46,6 +46,35 @@ fn reads_share_heartbeats_or_need_none() {
     assert_eq!(heartbeats(3, followers), 0, "a follower and the leader are a quorum");
 }
 
+/// Members of release 0.1 repeat a question with the same context.
+#[test]
+fn late_heartbeat_responses_confirm_no_newer_read() {
+    let mut cluster = Cluster::new(5, 5);
+    let deposed = cluster.elect();
+    let follower = deposed % 5 + 1;
+    cluster.read(follower);
+    let question = cluster.network.pop().unwrap();
+    cluster.deliver_this(question.clone());
+    for heartbeat in std::mem::take(&mut cluster.network) {
+        cluster.deliver_this(heartbeat);
+    }
+    let late_responses = std::mem::take(&mut cluster.network);
+    assert_eq!(late_responses.len(), 4);
+
+    cluster.isolated = vec![deposed];
+    while cluster.leader() == Some(deposed) {
+        (1..=5).filter(|id| *id != deposed).for_each(|id| cluster.tick(id));
+        cluster.settle();
+    }
+    cluster.isolated.clear();
+
+    cluster.read(deposed);
+    cluster.deliver_this(question);
+    late_responses.into_iter().for_each(|response| cluster.deliver_this(response));
+    assert!(cluster.node(deposed).is_leader());
+    assert_eq!(cluster.reads_answered, 0);
+}
+
 #[test]
 fn responses_wait_for_disk_but_appends_do_not() {
     let mut cluster = Cluster::new(3, 5);
