@@ -134,6 +134,9 @@ async fn serve(config: &Config) -> Result<(), ServerError> {
 
     let options = options::options(config, &setup)?;
     let peers = Peers::new(setup.cluster_id, &setup.member, metrics.clone());
+    if let Some(snapshot) = recovered.data_dir.identity().and_then(runtime::restored_from) {
+        peers.require_snapshot(snapshot);
+    }
     let network = Arc::new(peers.clone());
     let received_states = StateStorage::new(&setup.fs, &recovered.data_dir);
     let member = runtime::start(&setup, recovered, options, metrics.clone(), network)?;

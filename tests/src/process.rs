@@ -212,7 +212,8 @@ impl Server {
         Server::create(program, ports, |_, _| Ok(()))
     }
 
-    fn create(
+    /// Starts a member on a data directory that `prepare` creates, without waiting.
+    pub fn create(
         program: &Program,
         ports: Ports,
         prepare: impl FnOnce(&Path, Ports) -> anyhow::Result<()>,

@@ -72,6 +72,11 @@ impl Message {
         self.0.term
     }
 
+    /// Returns the commit index that the sender reports.
+    pub fn commit_index(&self) -> u64 {
+        self.0.commit
+    }
+
     pub fn kind(&self) -> MessageKind {
         kind(&self.0).expect("`decode` refuses other kinds, and raft sends none")
     }
@@ -84,6 +89,17 @@ impl Message {
         };
         let is_command = |entry: &&eraftpb::Entry| entry.get_entry_type() == EntryType::EntryNormal;
         entries.iter().filter(is_command).map(|entry| entry.data.clone())
+    }
+
+    /// Drops the forwarded commands that `keep` refuses. Returns `None` if that leaves a proposal empty.
+    pub fn retain_forwarded(mut self, keep: impl Fn(&Bytes) -> bool) -> Option<Self> {
+        if self.kind() != MessageKind::Propose {
+            return Some(self);
+        }
+        let entries = &mut self.0.entries;
+        entries
+            .retain(|entry| entry.get_entry_type() != EntryType::EntryNormal || keep(&entry.data));
+        (!entries.is_empty()).then_some(self)
     }
 
     pub(super) fn from_raft(message: eraftpb::Message) -> Self {

@@ -17,6 +17,5 @@ mod router;
 
 pub use connection_limit::{ConnectionLimit, TooFewFiles};
 pub use connections::ConnectionOptions;
-pub(crate) use listener::Stream;
 pub use listener::{ListenError, Listener};
 pub use router::{Router, Services};

@@ -11,19 +11,23 @@
 //!
 //! A message may be lost and is never sent again, because raft repeats what matters. The queue of each peer is
 //! bounded. When it is full, messages are dropped, and raft learns once that the peer is unreachable.
+//!
+//! A member sends only to listed peer URLs, and accepts only the processes that answer there: see `identity`.
 
+mod admission;
 mod connection;
 mod convert;
 mod counts;
+mod identity;
 mod join;
 mod queue;
 mod service;
 mod state;
 
 use std::collections::BTreeMap;
-use std::net::IpAddr;
-use std::sync::Arc;
+use std::hash::{BuildHasher as _, RandomState};
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use parking_lot::{Mutex, RwLock};
@@ -38,8 +42,10 @@ use crate::state_machine::Member;
 use crate::telemetry::Metrics;
 
 use counts::PeerCounts;
+use identity::{NewerUrls, UNKNOWN_PROCESS};
 use queue::Queue;
 
+pub use identity::{ListedProcess, Unverified};
 pub use join::{JoinError, are_all_new, has_cluster, has_leader, join};
 pub use service::PeerServer;
 pub use state::StateStorage;
@@ -52,11 +58,6 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// A connection without any traffic for this long is closed, as in etcd. A busy machine can stop a member for a few
 /// seconds. A shorter limit would then close every connection before it carries messages.
 const SILENCE_MAX: Duration = Duration::from_secs(5);
-
-/// The details of a refusal for a caller that was removed from the cluster, and for one that has lost its data. The caller
-/// then ends. The code alone would not do: a proxy between the members also refuses calls.
-const REMOVED: &[u8] = b"quorate: removed";
-const DATA_LOST: &[u8] = b"quorate: data lost";
 
 /// The most bytes of an answer of another member: a page of lease keys.
 const ANSWER_BYTES_MAX: usize = 512 << 20;
@@ -71,6 +72,12 @@ struct Shared {
     cluster_id: u64,
     member_id: u64,
     incarnation: u64,
+    /// Distinguishes this process from one on a copy of the data directory.
+    process_id: u64,
+    /// The process at `own_urls`.
+    own_process: ListedProcess,
+    /// Describes the snapshot from which the data directory was restored.
+    restored_from: OnceLock<String>,
     peers: RwLock<BTreeMap<u64, Arc<Peer>>>,
     metrics: Arc<Metrics>,
     /// Signals that `peers` has a new member.
@@ -88,9 +95,10 @@ struct Peer {
     disowns: AtomicBool,
     /// The name for the log.
     label: RwLock<String>,
+    /// The peer URLs in the list that this member has applied.
     urls: RwLock<Vec<String>>,
-    /// The address from which the peer has called this member.
-    address: RwLock<Option<IpAddr>>,
+    newer_urls: RwLock<Option<NewerUrls>>,
+    process: ListedProcess,
     queue: Queue,
     /// A state snapshot that the peer needs. A newer one replaces it.
     state: Mutex<Option<Capture>>,
@@ -108,12 +116,21 @@ impl Peers {
             cluster_id,
             member_id: own.id,
             incarnation: own.incarnation,
+            // The keys of a `RandomState` come from the system's random numbers.
+            process_id: RandomState::new().hash_one(own.id).max(UNKNOWN_PROCESS + 1),
+            own_process: ListedProcess::default(),
+            restored_from: OnceLock::new(),
             peers: RwLock::default(),
             metrics,
             added: Notify::new(),
             own_urls: RwLock::default(),
         };
         Self { shared: Arc::new(shared) }
+    }
+
+    /// Refuses peers that were restored from another snapshot than `snapshot`. Call this before the member starts.
+    pub fn require_snapshot(&self, snapshot: &str) {
+        self.shared.restored_from.get_or_init(|| snapshot.to_owned());
     }
 
     /// Returns whether the cluster knows this member with other data.
@@ -129,8 +146,10 @@ impl Peers {
     }
 
     fn greeting(&self, to: u64) -> Greeting {
-        let Shared { cluster_id, member_id, incarnation, .. } = *self.shared;
+        let Shared { cluster_id, member_id, incarnation, process_id, .. } = *self.shared;
         Greeting {
+            process_id,
+            restored_from: self.shared.restored_from.get().cloned().unwrap_or_default(),
             incarnation,
             cluster_id,
             from: member_id,
@@ -142,22 +161,16 @@ impl Peers {
 
     /// Connects to a caller that is not in the list of this member, so that it gets answers. A member that joins with an
     /// empty log knows no other member before.
-    fn add_guest(&self, id: u64, urls: Vec<String>) {
+    fn add_guest(&self, id: u64, urls: &[String]) -> Option<Arc<Peer>> {
         let mut peers = self.shared.peers.write();
         let guests = peers.values().filter(|peer| peer.is_guest.load(Ordering::Relaxed)).count();
         if !urls.is_empty() && !peers.contains_key(&id) && guests < GUESTS_MAX {
-            let peer = self.peer(id, urls);
+            let peer = self.peer(id, urls.to_vec());
             peer.is_guest.store(true, Ordering::Relaxed);
             peers.insert(id, peer);
             self.shared.added.notify_one();
         }
-    }
-
-    /// Notes from which address a peer has called.
-    fn set_address(&self, id: u64, address: Option<IpAddr>) {
-        if let Some(peer) = self.shared.peers.read().get(&id) {
-            *peer.address.write() = address;
-        }
+        peers.get(&id).cloned()
     }
 
     fn peer(&self, id: u64, urls: Vec<String>) -> Arc<Peer> {
@@ -169,7 +182,8 @@ impl Peers {
             disowns: AtomicBool::new(false),
             label: RwLock::new(label),
             urls: RwLock::new(urls),
-            address: RwLock::default(),
+            newer_urls: RwLock::default(),
+            process: ListedProcess::default(),
             queue: Queue::new(counts.sent_failures.clone()),
             counts,
             state: Mutex::default(),

@@ -1,6 +1,5 @@
 //! The peer port: the thread that serves it, and the answers to other members.
 
-use std::net::IpAddr;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 use std::thread;
@@ -19,17 +18,16 @@ use quorate_proto::quoratepb::{
 };
 use tokio::sync::{mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
-use tokio_util::either::Either;
 use tonic::codegen::Service as _;
-use tonic::{Code, Request, Response, Status, Streaming};
+use tonic::{Request, Response, Status, Streaming};
 
 use super::counts::PeerCounts;
 use super::state::{self, Receiver, StateStorage};
-use super::{DATA_LOST, Peers, REMOVED, SILENCE_MAX, Shared, connection, convert};
+use super::{Peers, SILENCE_MAX, Shared, connection, convert};
 use crate::config::ListenAddr;
 use crate::consensus::Message;
-use crate::http_server::{ListenError, Listener, Stream};
-use crate::runtime::handle::{Handle, Stop};
+use crate::http_server::{ListenError, Listener};
+use crate::runtime::handle::Handle;
 
 /// The largest request of a peer, in bytes: one entry may be as long as the log takes.
 const REQUEST_BYTES_MAX: usize = 512 << 20;
@@ -125,10 +123,9 @@ async fn accept(listener: Listener, service: Service) {
             .initial_connection_window_size(2 * WINDOW_BYTES)
             .keep_alive_interval(SILENCE_MAX / 2)
             .keep_alive_timeout(SILENCE_MAX / 2);
-        let (service, address) = (service.clone(), address_of(&stream));
-        let answer = service_fn(move |mut request: http::Request<Incoming>| {
+        let service = service.clone();
+        let answer = service_fn(move |request: http::Request<Incoming>| {
             let mut service = service.clone();
-            request.extensions_mut().insert(address);
             async move {
                 if request.uri().path().contains(SERVICE_NAME) {
                     return service.call(request).await;
@@ -144,11 +141,6 @@ async fn accept(listener: Listener, service: Service) {
             }
         });
     }
-}
-
-fn address_of(stream: &Stream) -> Option<IpAddr> {
-    let Either::Left(tcp) = stream else { return None };
-    tcp.peer_addr().ok().map(|address| address.ip())
 }
 
 /// Answers peers once the member has recovered.
@@ -173,40 +165,22 @@ struct Member {
 }
 
 impl Member {
-    /// Refuses a caller of another cluster, or one that wants to reach another member.
-    fn check(&self, greeting: Option<Greeting>) -> Result<Greeting, Status> {
+    /// Checks the greeting of a first request.
+    async fn check(&self, greeting: Option<Greeting>) -> Result<Greeting, Status> {
         let greeting =
             greeting.ok_or_else(|| Status::invalid_argument("the request has no greeting"))?;
-        let (cluster_id, member_id) = (self.peers.shared.cluster_id, self.peers.shared.member_id);
-        if greeting.cluster_id != cluster_id {
-            let text = format!(
-                "member {member_id:x} belongs to cluster {cluster_id:x}, but the caller to cluster {:x}: give both \
-                 the same --initial-cluster and --initial-cluster-token, or remove the data directory of the one \
-                 that is wrong",
-                greeting.cluster_id
-            );
+        self.peers.admit(&greeting, &self.handle).await.inspect_err(|status| {
             // The caller tries again all the time, and logs the reason once.
-            tracing::debug!(
-                peer_id = format_args!("{:x}", greeting.from),
-                "refused a peer: {text}"
-            );
-            return Err(Status::failed_precondition(text));
-        }
-        self.check_identity(&greeting)?;
-        if greeting.to != member_id {
-            let text = format!(
-                "this is member {member_id:x}, but the caller expects member {:x}: check the peer URLs",
-                greeting.to
-            );
-            return Err(Status::failed_precondition(text));
-        }
+            let (peer_id, reason) = (format!("{:x}", greeting.from), status.message());
+            tracing::debug!(peer_id, reason, "refused a peer");
+        })?;
         Ok(greeting)
     }
 
     /// Passes raft messages of a peer on to the owner thread.
-    fn receive(&self, messages: Vec<Bytes>, greeting: &Greeting) -> Result<(), Status> {
+    async fn receive(&self, messages: Vec<Bytes>, greeting: &Greeting) -> Result<(), Status> {
         // This member may have learned more since the greeting.
-        self.check_identity(greeting)?;
+        self.peers.admit(greeting, &self.handle).await?;
         for message in messages {
             let message = Message::decode(message)
                 .map_err(|error| Status::invalid_argument(error.to_string()))?;
@@ -217,17 +191,6 @@ impl Member {
             self.handle.queue().push_message(message);
         }
         Ok(())
-    }
-
-    fn check_identity(&self, greeting: &Greeting) -> Result<(), Status> {
-        let from = greeting.from;
-        let (details, reason) = match self.handle.expulsion(from, greeting.incarnation) {
-            None => return Ok(()),
-            Some(Stop::Removed) => (REMOVED, "was removed from the cluster"),
-            Some(_) => (DATA_LOST, "has lost its data"),
-        };
-        let text = format!("member {from:x} {reason}");
-        Err(Status::with_details(Code::FailedPrecondition, text, Bytes::from_static(details)))
     }
 }
 
@@ -240,12 +203,9 @@ impl PeerRpc for Service {
         request: Request<Streaming<RaftRequest>>,
     ) -> Result<Response<Self::RaftStream>, Status> {
         let member = self.member()?;
-        let address = request.extensions().get().copied().flatten();
         let mut requests = request.into_inner();
         let first = requests.message().await?.unwrap_or_default();
-        let greeting = member.check(first.greeting)?;
-        member.peers.add_guest(greeting.from, greeting.peer_urls.clone());
-        member.peers.set_address(greeting.from, address);
+        let greeting = member.check(first.greeting).await?;
         let (replies, outgoing) = mpsc::channel(2);
         let accepted = RaftReply { version: env!("CARGO_PKG_VERSION").to_owned() };
         // Cannot fail: the receiver exists, and the channel is empty.
@@ -254,13 +214,12 @@ impl PeerRpc for Service {
         let Shared { metrics, member_id, .. } = &*member.peers.shared;
         let counts = PeerCounts::new(metrics, *member_id, greeting.from);
         tokio::spawn(async move {
+            let Ok(member) = service.member() else { return };
             // The end of this task closes the stream. The peer then connects again.
             while let Ok(Some(request)) = requests.message().await {
                 let bytes = request.messages.iter().map(|message| message.len() as u64).sum();
                 counts.received_bytes.inc_by(bytes);
-                let received =
-                    service.member().and_then(|member| member.receive(request.messages, &greeting));
-                if let Err(status) = received {
+                if let Err(status) = member.receive(request.messages, &greeting).await {
                     counts.received_failures.inc();
                     let (peer_id, reason) = (format!("{:x}", greeting.from), status.message());
                     tracing::warn!(peer_id, reason, "refused a message of a peer");
@@ -279,7 +238,7 @@ impl PeerRpc for Service {
         let member = self.member()?;
         let mut requests = request.into_inner();
         let first = requests.message().await?.unwrap_or_default();
-        member.check(first.greeting.clone())?;
+        member.check(first.greeting.clone()).await?;
         member.receiver.receive(first, requests, &member.handle).await?;
         Ok(Response::new(StateReply {}))
     }
@@ -303,6 +262,8 @@ impl PeerRpc for Service {
         Ok(Response::new(ListMembersReply {
             is_new: false,
             cluster_id: peers.shared.cluster_id,
+            member_id: peers.shared.member_id,
+            process_id: peers.shared.process_id,
             members: Some(convert::members_to(&handle.members())),
             applied_index: raft.applied_index.load(Ordering::Relaxed),
             has_leader: raft.leader_id.load(Ordering::Relaxed) != 0,
@@ -312,7 +273,7 @@ impl PeerRpc for Service {
     async fn ask(&self, request: Request<AskRequest>) -> Result<Response<AskReply>, Status> {
         let AskRequest { greeting, question } = request.into_inner();
         let member = self.member()?;
-        member.check(greeting)?;
+        member.check(greeting).await?;
         let question = question
             .and_then(convert::question_from)
             .ok_or_else(|| Status::unimplemented("this version does not know the question"))?;

@@ -120,6 +120,13 @@ pub enum Fatal {
     Consensus(#[from] ConsensusError),
     #[error("cannot apply the configuration change in entry {index} of the log: {source}")]
     Refused { index: u64, source: ConfChangeError },
+    #[error(
+        "this member has acknowledged entry {index} of the Raft log, but its WAL ends at entry {last_index}: the data \
+         directory is an older copy, or the disk has lost writes. If the current data directory still exists, start on \
+         that one. Otherwise do not restart this member: run `etcdctl member remove` and `etcdctl member add`, and start \
+         it with an empty data directory"
+    )]
+    RolledBack { index: u64, last_index: u64 },
 }
 
 pub struct Replica {
@@ -215,7 +222,7 @@ impl Replica {
                 self.no_space.refuse((id, self.deadline_tick()), effects);
                 self.raise_no_space();
             }
-            Event::Message(message) => self.take_message(*message, effects),
+            Event::Message(message) => self.take_message(*message, effects)?,
             Event::StateSent { to } => self.state_sent(to),
             Event::OfferState { id, index, term, conf_state } => {
                 self.take_offered_state(id, (index, term), conf_state, effects);

@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 
-use super::{Effect, Persist, Replica};
+use super::{Effect, Fatal, Persist, Replica};
 use crate::consensus::{Message, MessageKind, StepError};
 use crate::state_machine::Request;
 
@@ -12,23 +12,31 @@ const UNAPPLIED_BYTES_MAX: usize = 64 << 20;
 
 impl Replica {
     /// Takes a message of another member.
-    pub(super) fn take_message(&mut self, message: Message, effects: &mut Vec<Effect>) {
+    pub(super) fn take_message(
+        &mut self,
+        message: Message,
+        effects: &mut Vec<Effect>,
+    ) -> Result<(), Fatal> {
         // A slow follower drops entries, so that its memory stays flat. Its leader sends them again.
         let has_entries = message.kind() == MessageKind::Append;
         if has_entries && self.progress.waiting_bytes() > UNAPPLIED_BYTES_MAX {
-            return;
+            return Ok(());
         }
         // This member would hand over at once. The leader gives up the transfer after an election timeout.
         if message.kind() == MessageKind::TimeoutNow && self.no_space.disk_is_low {
-            return;
+            return Ok(());
         }
-        // Each member would end at an entry that it cannot read.
-        let is_readable = |command: Bytes| Request::decode(command).is_ok();
-        if !message.forwarded_commands().all(is_readable) {
-            return;
-        }
-        let from = message.from();
+        // Each member would exit at a command that it cannot read. The other commands belong to other clients.
+        let is_readable = |command: &Bytes| Request::decode(command.clone()).is_ok();
+        let Some(message) = message.retain_forwarded(is_readable) else { return Ok(()) };
+        let (from, kind) = (message.from(), message.kind());
         match self.consensus.step(message) {
+            // The commit index of a heartbeat covers only entries that this member has synced and acknowledged, and no
+            // leader replaces committed entries. So neither a crash nor a late message explains their absence. With a
+            // vote, this member could elect a leader that lacks them too.
+            Err(StepError::BeyondLog { index, last_index }) if kind == MessageKind::Heartbeat => {
+                return Err(Fatal::RolledBack { index, last_index });
+            }
             // Usual after a change of the leader or of the members.
             Ok(())
             | Err(
@@ -39,6 +47,7 @@ impl Replica {
             ) => {}
             Err(error) => effects.push(Effect::Ignored { from, error }),
         }
+        Ok(())
     }
 
     /// Takes everything that raft has ready.

@@ -47,7 +47,7 @@ pub use flusher_thread::{Work, Worker};
 pub use log::SegmentJob;
 pub use owner::{BackgroundWork, Owner};
 pub use recovery::{Progress, Recovered, Report, Setup, Survival, recover};
-pub use restore::{BackupRestoreError, RestoreOptions, Restored, restore};
+pub use restore::{BackupRestoreError, RestoreOptions, Restored, restore, restored_from};
 pub use salvage::{Salvaged, salvage};
 
 /// The settings of a running member. Recovery has its own settings in [`Setup`].
@@ -161,6 +161,7 @@ impl RunError {
     /// Returns the exit code of a process that ends for this reason.
     pub fn exit_code(&self) -> u8 {
         match self {
+            Self::Fatal(Fatal::RolledBack { .. }) => exit::DATA_LOST,
             Self::Fatal(Fatal::Apply(FatalError::Rows(error))) if !error.is_damage() => exit::DISK,
             Self::Fatal(_) | Self::Damaged(_) => exit::STATE_DAMAGED,
             Self::Flusher(error) if error.is_damage() => exit::STATE_DAMAGED,

@@ -2,6 +2,9 @@
 //!
 //! The members of the new cluster are those of the flags, not those of the backup. The log begins after the entries
 //! that would have added them. So a member that joins later gets the restored keys as a state snapshot.
+//!
+//! Raft cannot see whether the members were restored from the same backup. So the identity of the data directory
+//! describes the restored contents, and members compare these descriptions.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -14,13 +17,34 @@ use crate::consensus::{ConfState, HardState};
 use crate::mvcc::{Row, RowKey};
 use crate::state_machine::{Inventory, Table, TableRow};
 use crate::storage::backup::{Image, ImageError};
-use crate::storage::data_dir::DataDir;
+use crate::storage::data_dir::{DataDir, Identity};
 use crate::storage::state::{self, Fault, ReceiveError, StateHead, StatePart, StateReceiver};
 use crate::storage::wal::{Metadata, Position, Wal};
 
 /// Rows that are written at once, and the bytes at which fewer rows are enough.
 const ROWS_PER_PART: usize = 10_000;
 const BYTES_PER_PART: usize = 1 << 20;
+
+/// Precedes the description of the backup in [`Identity::created_by`]. Release 0.1 reads and keeps that text, but would
+/// refuse another field.
+const RESTORED_FROM: &str = ", restored from ";
+
+/// Describes the backup from which a data directory was restored. Backups with equal contents have equal descriptions,
+/// in all releases.
+pub fn restored_from(identity: &Identity) -> Option<&str> {
+    identity.created_by.split_once(RESTORED_FROM).map(|(_, backup)| backup)
+}
+
+/// A CRC-32C over the restored contents. The files of two members differ even if their contents are equal.
+#[derive(Default)]
+struct Checksum(u32);
+
+impl Checksum {
+    fn add(&mut self, field: &[u8]) {
+        self.0 = crc32c::crc32c_append(self.0, &(field.len() as u64).to_be_bytes());
+        self.0 = crc32c::crc32c_append(self.0, field);
+    }
+}
 
 /// Settings of a restore, beside those of the member.
 #[derive(Clone, Copy, Debug, Default)]
@@ -94,7 +118,7 @@ pub fn restore(
     let data_dir = DataDir::open_for_restore(fs.clone(), &setup.data_dir, wal_dir);
     let mut data_dir = data_dir.map_err(RecoverError::from)?;
     let head = write_log(setup, &data_dir, revision, image.bytes())?;
-    let (snap_dir, identity) = (data_dir.snap_dir(), identity(setup));
+    let (snap_dir, mut identity) = (data_dir.snap_dir(), identity(setup));
     let of_store = state::Identity { cluster_id: setup.cluster_id, incarnation: setup.incarnation };
     let mut receiver = StateReceiver::create(fs.clone(), &snap_dir, of_store, &head)?;
     let inventory = Inventory {
@@ -106,8 +130,12 @@ pub fn restore(
     };
     let records = inventory.to_rows(scheduled, finished);
     receiver.append(&StatePart { records, rows: Vec::new() })?;
-    write_leases(image, &mut receiver)?;
-    let rows = write_rows(image, &mut receiver, &mut progress)?;
+    let mut checksum = Checksum::default();
+    checksum.add(&scheduled.to_be_bytes());
+    write_leases(image, &mut receiver, &mut checksum)?;
+    let rows = write_rows(image, &mut receiver, &mut checksum, &mut progress)?;
+    identity.created_by +=
+        &format!("{RESTORED_FROM}revision {revision} with checksum {:08x}", checksum.0);
     receiver.finish()?;
     let path = data_dir.state_path();
     state::install(&fs, &snap_dir, head.index, &path)
@@ -135,13 +163,19 @@ fn write_log(
     Ok(StateHead { index, term, conf_state, revision, size_bytes })
 }
 
-fn write_leases(image: &Image, receiver: &mut StateReceiver) -> Result<(), BackupRestoreError> {
+fn write_leases(
+    image: &Image,
+    receiver: &mut StateReceiver,
+    checksum: &mut Checksum,
+) -> Result<(), BackupRestoreError> {
     let mut leases = image.records("lease");
     loop {
         let mut records = Vec::new();
         while records.len() < ROWS_PER_PART
             && let Some((key, value)) = leases.next_record()?
         {
+            checksum.add(&key);
+            checksum.add(&value);
             records.push(TableRow { table: Table::Leases, key, value: Some(value) });
         }
         if records.is_empty() {
@@ -155,6 +189,7 @@ fn write_leases(image: &Image, receiver: &mut StateReceiver) -> Result<(), Backu
 fn write_rows(
     image: &Image,
     receiver: &mut StateReceiver,
+    checksum: &mut Checksum,
     progress: &mut impl FnMut(u64),
 ) -> Result<u64, BackupRestoreError> {
     let (mut records, mut count, mut written_bytes) = (image.records("key"), 0, 0);
@@ -168,6 +203,8 @@ fn write_rows(
             // `etcdutl snapshot restore --bump-revision` adds an empty row, which marks only the revision.
             if !stored.is_empty() {
                 bytes += key.as_bytes().len() + stored.len();
+                checksum.add(key.as_bytes());
+                checksum.add(&stored);
                 rows.push(Row { key, stored });
             }
         }

@@ -59,11 +59,20 @@ impl Cluster {
         count: usize,
         prepare: Prepare<'_>,
     ) -> anyhow::Result<Cluster> {
+        Cluster::spawn_prepared(program, count, prepare)?.healthy()
+    }
+
+    /// Starts a new cluster as [`Cluster::start_prepared`], without waiting.
+    pub fn spawn_prepared(
+        program: &Program,
+        count: usize,
+        prepare: Prepare<'_>,
+    ) -> anyhow::Result<Cluster> {
         let ports = (0..count).map(|_| Ports::free()).collect::<anyhow::Result<Vec<_>>>()?;
         let urls = ports.iter().map(|ports| ports.peer_url()).collect();
         let mut cluster = Cluster { members: Vec::new(), links: None, processes: Arc::default() };
         cluster.spawn_on(program, ports, urls, prepare)?;
-        cluster.healthy()
+        Ok(cluster)
     }
 
     /// Starts a new cluster as [`Cluster::start`], without waiting.

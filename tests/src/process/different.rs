@@ -1,13 +1,16 @@
 //! Clusters whose last member has another value than the others, because it was restored from another backup.
 
 use std::io::Write as _;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::ensure;
+use anyhow::{Context as _, ensure};
 use quorate_proto::etcdserverpb::SnapshotRequest;
 use quorate_proto::etcdserverpb::maintenance_client::MaintenanceClient;
+use quorate_server::storage::data_dir::{DataDir, Identity};
+use quorate_server::storage::os_fs::OsFs;
 
 use super::cluster::Cluster;
 use super::{Kind, Program, Server, run_to_end};
@@ -28,17 +31,17 @@ impl Cluster {
         let (right, wrong) = (backup("right")?, backup("wrong")?);
         Cluster::start_prepared(program, 3, &|member, data_dir, flags| {
             let (_, file) = if member == 2 { &wrong } else { &right };
-            let mut restore = restore(program);
-            restore.arg(file).arg("--data-dir").arg(data_dir).args(flags);
-            let ended = run_to_end(&mut restore, DEADLINE)?;
-            ensure!(ended.code == Some(0), "{restore:?}: {}", ended.text);
+            restore(program, file, data_dir, flags)?;
+            if program.kind == Kind::Quorate {
+                forget_backup(data_dir)?;
+            }
             Ok(())
         })
     }
 }
 
 /// Saves a backup of a server in its folder.
-fn save(server: &Server) -> anyhow::Result<PathBuf> {
+pub fn save(server: &Server) -> anyhow::Result<PathBuf> {
     let path = server.folder().join("backup");
     let mut file = std::fs::File::create_new(&path)?;
     tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
@@ -51,12 +54,26 @@ fn save(server: &Server) -> anyhow::Result<PathBuf> {
     })
 }
 
-/// Returns the command that restores a backup.
-fn restore(program: &Program) -> Command {
+/// Restores a backup for the member with these flags.
+pub fn restore(
+    program: &Program,
+    file: &Path,
+    data_dir: &Path,
+    flags: &[String],
+) -> anyhow::Result<()> {
     let mut command = match program.kind {
         Kind::Quorate => Command::new(&program.path),
         Kind::Etcd => Command::new(program.path.with_file_name("etcdutl")),
     };
-    command.args(["snapshot", "restore"]);
-    command
+    command.args(["snapshot", "restore"]).arg(file).arg("--data-dir").arg(data_dir).args(flags);
+    let ended = run_to_end(&mut command, DEADLINE)?;
+    ensure!(ended.code == Some(0), "{command:?}: {}", ended.text);
+    Ok(())
+}
+
+/// Makes a data directory look as if release 0.1 had restored it. Otherwise the members would refuse each other.
+fn forget_backup(path: &Path) -> anyhow::Result<()> {
+    let mut data_dir = DataDir::open(Arc::new(OsFs), path, None)?;
+    let identity = data_dir.identity().context("a restored member has an identity")?.clone();
+    Ok(data_dir.change_identity(Identity { created_by: "quorate 0.1.0".into(), ..identity })?)
 }

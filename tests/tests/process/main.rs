@@ -6,6 +6,7 @@
 mod cluster;
 mod conformance;
 mod connections;
+mod copies;
 mod ctl;
 mod demo;
 mod differ;

@@ -155,9 +155,6 @@ fn member_joins_once_listed() -> Outcome {
         while let Err(error) = put(&second, "k").await {
             ensure!(Instant::now() < deadline, error);
         }
-        // After its next start, the others know the new voter only by the address from which it calls.
-        let peer_ur_ls = vec![format!("http://member.invalid:{}", ports.peer)];
-        members.member_update(pb::MemberUpdateRequest { id, peer_ur_ls }).await?;
         Ok(())
     })?;
     // The new voter counts: alone, the first one cannot write.

@@ -290,3 +290,17 @@ fn low_disk_raises_alarm_only_if_no_member_takes_leadership() {
     }
     assert_eq!(alarms(&cluster), 1);
 }
+
+#[test]
+fn unreadable_forwarded_command_spares_its_batch() {
+    let mut cluster = Cluster::healthy(3);
+    let follower = cluster.leader() % 3 + 1;
+    // Field 2000 with an empty message.
+    let command = with_id(b"\x82\x7d\x00"[..].into(), 2);
+    for event in [put(1), Event::Propose { id: RequestId(2), command }, put(3)] {
+        cluster.handle(follower, event);
+    }
+    cluster.tick(2);
+    assert_eq!(cluster.replies.keys().collect::<Vec<_>>(), [&1, &3]);
+    assert_eq!(cluster.replicas[&follower].view.current_revision(), 3);
+}

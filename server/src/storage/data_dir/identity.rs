@@ -21,7 +21,7 @@ pub struct Identity {
     pub incarnation: u64,
     /// The name that the member had at the creation. Only people read it.
     pub name: String,
-    /// The version that created the data dir. Only people read it.
+    /// The version that created the data dir, and the backup if the data dir was restored.
     pub created_by: String,
     /// The flags that determined the IDs. Only people read them. `None` in format 1.
     pub made_with: Option<MadeWith>,
