@@ -2,7 +2,7 @@
 //!
 //! Every `bytes` field is a [`bytes::Bytes`]. Three fields of replies hold encoded `mvccpb.KeyValue` messages:
 //! `RangeResponse.kvs`, `PutResponse.prev_kv` and `DeleteRangeResponse.prev_kvs`. Decode them with
-//! `mvccpb::KeyValue::decode`. `proto/README.md` gives the reason.
+//! `mvccpb::KeyValue::decode`. `docs/architecture.md` gives the reason.
 #![allow(unreachable_pub)] // Generated code.
 #![allow(clippy::all)]
 

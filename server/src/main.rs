@@ -1,4 +1,4 @@
-//! `quorate`: runs a member, the client or the demo. `server/README.md` lists the exit codes.
+//! `quorate`: runs a member, the client or the demo. `docs/troubleshooting.md` lists the exit codes.
 
 use std::io::Write as _;
 use std::os::unix::process::CommandExt as _;

@@ -67,7 +67,7 @@ pub enum ServerError {
 }
 
 impl ServerError {
-    /// Returns the exit code of the process. `server/README.md` lists all codes.
+    /// Returns the exit code of the process. `docs/troubleshooting.md` lists all codes.
     pub fn exit_code(&self) -> u8 {
         match self {
             Self::Recover(error) => error.exit_code(),

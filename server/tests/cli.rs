@@ -41,14 +41,17 @@ fn invalid_flags_are_explained_on_stderr() {
 }
 
 #[test]
-fn readme_lists_every_exit_code() {
-    let readme = include_str!("../README.md");
+fn manual_lists_every_exit_code() {
+    let manual = include_str!("../../docs/troubleshooting.md");
     let source = include_str!("../src/storage/data_dir/error.rs");
     let constants = source.lines().filter_map(|line| line.trim().strip_prefix("pub const "));
     let codes: Vec<&str> =
         constants.filter_map(|line| Some(line.split_once(": u8 = ")?.1)).collect();
     assert!(codes.len() > 10, "{codes:?}");
     for code in codes.iter().map(|code| code.trim_end_matches(';')) {
-        assert!(readme.contains(&format!("\n| {code} | ")), "{code} is not in server/README.md");
+        assert!(
+            manual.contains(&format!("\n| {code} | ")),
+            "{code} is not in docs/troubleshooting.md"
+        );
     }
 }

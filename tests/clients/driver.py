@@ -4,7 +4,7 @@
     driver.py --server PATH [--first-port N] NAME=COMMAND...
 
 PATH is a `quorate` or an `etcd`, because both have the same flags. The driver runs COMMAND with the address of the
-server (HOST:PORT) as its last argument. README.md describes the lines that a program prints. The exit code is 0 if
+server (HOST:PORT) as its last argument. docs/client-tests.md describes the lines that a program prints. The exit code is 0 if
 all programs passed.
 """
 

@@ -142,6 +142,7 @@ const TOP_LEVEL: &[&str] = &[
     "proto",
     "crds",
     "charts",
+    "docs",
     "tests",
 ];
 

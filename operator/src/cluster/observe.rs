@@ -32,7 +32,7 @@ use crate::member_client::{MemberClient, MemberList};
 /// Name of the server's container. Service meshes add containers of their own.
 const CONTAINER: &str = "quorate";
 
-/// Exit codes by which the server says that its disk is of no use. `server/README.md` lists them.
+/// Exit codes by which the server says that its disk is of no use. `docs/troubleshooting.md` lists them.
 const IDENTITY_DAMAGED: i32 = 15;
 const LOG_ABSENT: i32 = 18;
 const LOG_DAMAGED: i32 = 21;

@@ -182,7 +182,7 @@ fn sent_snapshot_is_timed_once() -> Outcome {
     })
 }
 
-/// Metrics of etcd that Quorate does not have. `server/README.md` lists them as well.
+/// Metrics of etcd that Quorate does not have. `docs/compatibility.md` lists them as well.
 const ABSENT: [&str; 15] = [
     "etcd_debugging_disk_backend_commit_*",
     "etcd_mvcc_db_open_read_transactions",
@@ -203,10 +203,10 @@ const ABSENT: [&str; 15] = [
 
 #[test]
 fn every_metric_of_etcd_exists_or_is_listed() -> Outcome {
-    let readme = Path::new(env!("CARGO_MANIFEST_DIR")).join("../server/README.md");
-    let readme = std::fs::read_to_string(readme)?;
+    let manual = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/compatibility.md");
+    let manual = std::fs::read_to_string(manual)?;
     for name in ABSENT {
-        assert!(readme.contains(&format!("`{name}`")), "{name} is not in server/README.md");
+        assert!(manual.contains(&format!("`{name}`")), "{name} is not in docs/compatibility.md");
     }
     let Some(etcd) = etcd() else { return Ok(()) };
     let (ours, theirs) = (Cluster::start(&quorate(), 3)?, Cluster::start(&etcd, 3)?);
