@@ -29,6 +29,14 @@ pub enum Fault {
     CutBothWays,
     /// The disk is replaced by an empty one.
     LostDisk,
+    /// A second process starts on a copy of the disk.
+    ClonedDisk,
+    /// The disk is replaced by an older copy.
+    RolledBackDisk,
+    /// Links of the member hold their packets, and then release them in bursts.
+    Stall,
+    /// No thread of the process runs for a while, and its sockets fill.
+    Freeze,
     /// The member is asked to add another one.
     Addition,
     /// The member is asked to let a learner vote.
@@ -68,7 +76,7 @@ pub enum Activity {
 
 impl Fault {
     /// All faults, in the order of the rows.
-    pub const ALL: [Self; 16] = [
+    pub const ALL: [Self; 20] = [
         Self::Crash,
         Self::Kill,
         Self::TornWrite,
@@ -82,6 +90,10 @@ impl Fault {
         Self::CutOneWay,
         Self::CutBothWays,
         Self::LostDisk,
+        Self::ClonedDisk,
+        Self::RolledBackDisk,
+        Self::Stall,
+        Self::Freeze,
         Self::Addition,
         Self::Promotion,
         Self::Removal,
@@ -102,6 +114,10 @@ impl Fault {
             Self::CutOneWay => "cut one way",
             Self::CutBothWays => "cut both ways",
             Self::LostDisk => "lost disk",
+            Self::ClonedDisk => "cloned disk",
+            Self::RolledBackDisk => "disk rollback",
+            Self::Stall => "stalled link",
+            Self::Freeze => "freeze",
             Self::Addition => "addition",
             Self::Promotion => "promotion",
             Self::Removal => "removal",

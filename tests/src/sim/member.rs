@@ -39,13 +39,13 @@ use quorate_server::telemetry::Metrics;
 use self::plan::MemberPlan;
 use super::clients::{Api, Services};
 use crate::sim::coverage::Activity;
-use crate::sim::fs::SimFs;
+use crate::sim::fs::{FaultRates, SimFs};
 use crate::sim::history::leases::{HeldLease, HeldLeases};
 use crate::sim::history::{Revisions, StoredRow};
 use crate::sim::invariants::Violation;
 use crate::sim::invariants::exits::Exit;
 use crate::sim::invariants::member::vote_is_kept;
-use crate::sim::network::Network;
+use crate::sim::network::{Caller, Network};
 
 const CLUSTER_ID: u64 = 0xc1;
 const DATA_DIR: &str = "data";
@@ -126,6 +126,23 @@ impl Member {
         self.incarnation
     }
 
+    /// Returns the identity of the last process.
+    pub(crate) fn caller(&self) -> Caller {
+        Caller { id: self.id, incarnation: self.incarnation, process_id: self.starts }
+    }
+
+    /// Returns this member on a faultless copy of its disk. Each copy of a run has another `number`, from 1.
+    pub(crate) fn copy(&self, number: u64) -> Self {
+        /// No member starts this often, so the processes on a copy get IDs of their own.
+        const STARTS_MAX: u64 = 1 << 16;
+        let disk = self.disk.fork(number);
+        disk.clear_plan();
+        disk.set_rates(FaultRates::default());
+        disk.set_capacity(None);
+        let (place, plan) = ((self.id, self.initial.clone()), self.plan.clone());
+        Self { starts: number * STARTS_MAX, ..Self::new(place, disk, plan, self.network.clone()) }
+    }
+
     /// Replaces the disk by an empty one.
     pub(crate) fn lose_disk(&mut self, empty: SimFs) {
         (self.disk, self.terms, self.incarnation) = (empty, (0, 0), 0);
@@ -161,7 +178,7 @@ impl Member {
         vote_is_kept(self.id, self.terms, (hard_state.term, hard_state.vote))?;
         let report = recovered.report.clone();
         let (work, flusher_queue) = channel();
-        let peers = self.network.port(self.id, self.incarnation);
+        let peers = self.network.port(self.caller());
         let (metrics, rewrites) = (self.metrics.clone(), work.clone());
         let connections = Connections { metrics, peers, rewrites };
         let assembled = match assemble(&setup, recovered, self.options(), connections) {

@@ -45,11 +45,10 @@ struct Mutant {
 }
 
 /// The seeds from 1 to `max`.
-#[derive(Clone, Copy)]
 struct Seeds {
     max: u64,
-    /// The size of the cluster.
-    members: u64,
+    /// The sizes of the clusters, as `simulate --members` takes them.
+    members: String,
 }
 
 impl Seeds {
@@ -57,7 +56,7 @@ impl Seeds {
     fn parse(line: &str) -> Option<Self> {
         let numbers = line.strip_prefix("Seeds: ")?;
         let (max, members) = numbers.split_once(", members: ").unwrap_or((numbers, "1"));
-        Some(Self { max: max.parse().ok()?, members: members.parse().ok()? })
+        Some(Self { max: max.parse().ok()?, members: members.to_owned() })
     }
 }
 
@@ -79,18 +78,19 @@ pub fn run(scratch: &Path) -> anyhow::Result<bool> {
     let mutants = all()?;
     let simulator = build(scratch)?;
     let mut is_right = true;
-    let sizes: BTreeSet<u64> = mutants.iter().map(|mutant| mutant.seeds.members).collect();
+    let sizes: BTreeSet<&str> = mutants.iter().map(|mutant| &*mutant.seeds.members).collect();
     for members in sizes {
         let same_size = mutants.iter().filter(|mutant| mutant.seeds.members == members);
         let max = same_size.map(|mutant| mutant.seeds.max).max().unwrap_or(0);
-        let unexpected = first_failure(&simulator, None, Seeds { max, members })?;
+        let unexpected =
+            first_failure(&simulator, None, &Seeds { max, members: members.to_owned() })?;
         is_right &= unexpected.is_none();
         let found = unexpected.as_deref().unwrap_or("no invariant broke, as expected");
         println!("{:<34}{found}", format!("(no mistake, members: {members})"));
     }
     let mut missed = 0;
     for Mutant { name, seeds } in &mutants {
-        let found = first_failure(&simulator, Some(name), *seeds)?;
+        let found = first_failure(&simulator, Some(name), seeds)?;
         missed += usize::from(found.is_none());
         let found = found.unwrap_or_else(|| format!("NOT FOUND within {} seeds", seeds.max));
         println!("{name:<34}{found}");
@@ -197,10 +197,10 @@ fn copy_project(to: &Path) -> anyhow::Result<()> {
 fn first_failure(
     simulator: &Path,
     mutant: Option<&str>,
-    Seeds { max, members }: Seeds,
+    Seeds { max, members }: &Seeds,
 ) -> anyhow::Result<Option<String>> {
     let mut command = Command::new(simulator);
-    command.args(["--seeds", &max.to_string(), "--members", &members.to_string()]);
+    command.args(["--seeds", &max.to_string(), "--members", members]);
     command.env_remove(VARIABLE).stderr(Stdio::inherit());
     command.envs(mutant.map(|name| (VARIABLE, name)));
     let output = command.output().context("cannot run the simulator")?;

@@ -1,13 +1,14 @@
 //! The simulated network between members.
 //!
 //! Each packet arrives after a delay of its own, so packets overtake each other. The seed decides the delays and which
-//! packets are lost. A link can be cut in one direction: then it loses everything.
+//! packets are lost. A link can be cut in one direction: then it loses everything. A link can also stall, as a TCP
+//! connection does: it holds its packets, and later releases them in order, a few at a time.
 //!
 //! ```text
 //! member 1 -> Port -> packets, each with the time of its arrival -> the scenario -> queue of member 2
 //! ```
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt;
 use std::sync::Arc;
 
@@ -22,6 +23,16 @@ use tokio::sync::oneshot;
 use super::rng::{MILLION, Rng};
 
 const SLOW_US_MAX: u64 = 3_000_000;
+/// The longest time in which a stalled link releases nothing.
+pub(crate) const STALL_US_MAX: u64 = 3_000_000;
+/// The longest pause before each burst of a stalled link.
+const BURST_PAUSE_US_MAX: u64 = 150_000;
+/// The most bursts of a stalled link. The last burst releases all packets.
+const BURSTS_MAX: u64 = 6;
+/// The most packets of any other burst.
+const BURST_PACKETS_MAX: usize = 4;
+/// The longest time that a packet takes.
+pub(crate) const DELAY_US_MAX: u64 = SLOW_US_MAX + STALL_US_MAX + BURSTS_MAX * BURST_PAUSE_US_MAX;
 
 /// The network of one run. Clones share it.
 #[derive(Clone)]
@@ -48,12 +59,29 @@ struct State {
     /// Packets by the time of their arrival and a number that makes the key unique.
     packets: BTreeMap<(u64, u64), Packet>,
     packets_total: u64,
+    /// Stalled links, by sender and receiver.
+    stalls: BTreeMap<(u64, u64), Stall>,
+    /// Packets that stalled links have released.
+    released: VecDeque<Packet>,
+}
+
+struct Stall {
+    held: VecDeque<Packet>,
+    next_burst_us: u64,
+    bursts_left: u64,
+}
+
+/// A process as it introduces itself to other members.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Caller {
+    pub(crate) id: u64,
+    /// Identifies the data on the disk.
+    pub(crate) incarnation: u64,
+    pub(crate) process_id: u64,
 }
 
 pub(crate) struct Packet {
-    pub(crate) from: u64,
-    /// Identifies the data of the sender.
-    pub(crate) incarnation: u64,
+    pub(crate) from: Caller,
     pub(crate) to: u64,
     pub(crate) content: Content,
 }
@@ -94,6 +122,8 @@ impl Network {
             cut: BTreeSet::new(),
             packets: BTreeMap::new(),
             packets_total: 0,
+            stalls: BTreeMap::new(),
+            released: VecDeque::new(),
         };
         Self { state: Arc::new(Mutex::new(state)) }
     }
@@ -103,9 +133,9 @@ impl Network {
         Self::new(Quality { delay_us_max: 0, slow: 0, loss: MILLION }, Rng::new(0))
     }
 
-    /// Returns the network as the member `id` sees it.
-    pub(crate) fn port(&self, id: u64, incarnation: u64) -> Arc<dyn PeerNetwork> {
-        Arc::new(Port { id, incarnation, network: self.clone() })
+    /// Returns the network as one process sees it.
+    pub(crate) fn port(&self, from: Caller) -> Arc<dyn PeerNetwork> {
+        Arc::new(Port { from, network: self.clone() })
     }
 
     pub(crate) fn set_quality(&self, quality: Quality) {
@@ -117,28 +147,67 @@ impl Network {
         self.state.lock().cut.insert((from, to));
     }
 
-    /// Repairs all links.
+    /// Lets a link hold its packets for `stalled_us`, unless the link is stalled already.
+    pub(crate) fn stall(&self, from: u64, to: u64, stalled_us: u64) {
+        let state = &mut *self.state.lock();
+        state.stalls.entry((from, to)).or_insert_with(|| Stall {
+            held: VecDeque::new(),
+            next_burst_us: state.now_us + stalled_us + state.rng.below(BURST_PAUSE_US_MAX),
+            bursts_left: state.rng.between(1, BURSTS_MAX),
+        });
+    }
+
+    pub(crate) fn has_stalls(&self) -> bool {
+        !self.state.lock().stalls.is_empty()
+    }
+
+    /// Returns the number of packets that were sent and not lost.
+    pub(crate) fn packets_total(&self) -> u64 {
+        self.state.lock().packets_total
+    }
+
+    /// Repairs all cut links. Stalls end by themselves.
     pub(crate) fn repair(&self) {
         self.state.lock().cut.clear();
     }
 
     pub(crate) fn pass(&self, elapsed_us: u64) {
-        self.state.lock().now_us += elapsed_us;
+        let State { now_us, stalls, released, rng, .. } = &mut *self.state.lock();
+        *now_us += elapsed_us;
+        stalls.retain(|_, Stall { held, next_burst_us, bursts_left }| {
+            if next_burst_us <= now_us {
+                *bursts_left -= 1;
+                *next_burst_us += rng.below(BURST_PAUSE_US_MAX);
+                let count =
+                    if *bursts_left == 0 { usize::MAX } else { 1 + rng.index(BURST_PACKETS_MAX) };
+                released.extend(held.drain(..count.min(held.len())));
+            }
+            *bursts_left > 0
+        });
     }
 
     /// Takes the packet that has arrived first.
     pub(crate) fn take_arrived(&self) -> Option<Packet> {
         let mut state = self.state.lock();
         let now_us = state.now_us;
-        let first = state.packets.first_entry().filter(|first| first.key().0 <= now_us)?;
-        Some(first.remove())
+        if let Some(packet) = state.released.pop_front() {
+            return Some(packet);
+        }
+        loop {
+            let packet =
+                state.packets.first_entry().filter(|first| first.key().0 <= now_us)?.remove();
+            match state.stalls.get_mut(&(packet.from.id, packet.to)) {
+                Some(stall) => stall.held.push_back(packet),
+                None => return Some(packet),
+            }
+        }
     }
 
     /// Sends a packet. Returns whether it will arrive.
     pub(crate) fn send(&self, packet: Packet) -> bool {
         let mut state = self.state.lock();
         let loss = state.quality.loss;
-        if state.cut.contains(&(packet.from, packet.to)) || state.rng.per_million(loss) {
+        if state.cut.contains(&(packet.from.id, packet.to)) || state.rng.per_million(loss) {
             return false;
         }
         drop(state);
@@ -164,14 +233,13 @@ impl Network {
 
 /// The network as one member sees it.
 struct Port {
-    id: u64,
-    incarnation: u64,
+    from: Caller,
     network: Network,
 }
 
 impl Port {
     fn packet(&self, to: u64, content: Content) -> Packet {
-        Packet { from: self.id, incarnation: self.incarnation, to, content }
+        Packet { from: self.from, to, content }
     }
 }
 
@@ -212,7 +280,7 @@ mod tests {
 
     fn question(from: u64, to: u64) -> Packet {
         let content = Content::Question(Question::Renew { lease: 1 }, oneshot::channel().0);
-        Packet { from, incarnation: 1, to, content }
+        Packet { from: Caller { id: from, incarnation: 1, process_id: 1 }, to, content }
     }
 
     #[test]
@@ -230,8 +298,23 @@ mod tests {
     }
 
     #[test]
+    fn stalled_link_delays_but_loses_nothing() {
+        let network = Network::new(Quality { delay_us_max: 0, slow: 0, loss: 0 }, Rng::new(1));
+        network.stall(1, 2, 1000);
+        assert!((0..50).all(|_| network.send(question(1, 2))) && network.send(question(2, 1)));
+        let arrived_after = |elapsed_us| {
+            network.pass(elapsed_us);
+            std::iter::from_fn(|| network.take_arrived()).count()
+        };
+        assert_eq!(arrived_after(999), 1);
+        let later: usize = (0..BURSTS_MAX).map(|_| arrived_after(BURST_PAUSE_US_MAX)).sum();
+        assert_eq!((later, network.has_stalls()), (50, false));
+    }
+
+    #[test]
     fn asker_learns_that_question_was_lost() {
-        let mut asked = Network::none().port(1, 1).ask(2, Question::Renew { lease: 1 });
+        let mut asked =
+            Network::none().port(question(1, 2).from).ask(2, Question::Renew { lease: 1 });
         let context = &mut std::task::Context::from_waker(std::task::Waker::noop());
         let lost = std::task::Poll::Ready(Err(RequestError::Timeout));
         assert_eq!(asked.as_mut().poll(context), lost);

@@ -105,6 +105,16 @@ impl Traffic {
         Ok(())
     }
 
+    /// Sends a linearizable read of all keys to a member.
+    pub(crate) fn send_read(
+        &mut self,
+        member: &RunningMember,
+        calls: &mut PendingCalls,
+    ) -> Result<(), Violation> {
+        self.urgent.push(all_keys(0));
+        self.send(member, calls)
+    }
+
     /// Returns the next request for the model. Sends a grant or renewal itself, because the model does not
     /// know them, and returns `None`.
     fn next_request(
@@ -240,15 +250,7 @@ impl Traffic {
     pub(crate) fn read_everything(&mut self, Revisions { current, compacted }: Revisions) {
         let past = compacted.max(current - 5).max(1);
         let hash = |revision| Request::HashKv(HashKvRequest { revision });
-        let range = |revision| {
-            Request::Range(RangeRequest {
-                key: "\0".into(),
-                range_end: "\0".into(),
-                revision,
-                ..RangeRequest::default()
-            })
-        };
-        self.urgent = vec![hash(0), hash(past), range(past), range(0)];
+        self.urgent = vec![hash(0), hash(past), all_keys(past), all_keys(0)];
     }
 
     /// Does what an operator does about NOSPACE: compacts everything, then disarms the alarm.
@@ -327,6 +329,11 @@ impl Traffic {
         }
         Ok(())
     }
+}
+
+fn all_keys(revision: i64) -> Request {
+    let (key, range_end) = ("\0".into(), "\0".into());
+    Request::Range(RangeRequest { key, range_end, revision, ..RangeRequest::default() })
 }
 
 fn call(member: &RunningMember, calls: &mut PendingCalls, call: Call, path: ReadPath) {

@@ -14,12 +14,13 @@ use crate::sim::coverage::Fault;
 use crate::sim::invariants::Violation;
 use crate::sim::member::plan::MemberPlan;
 use crate::sim::member::{RunningMember, unstarted};
+use crate::sim::network::DELAY_US_MAX;
 use crate::sim::node::faults::ProcessEnd;
 
 /// The mean number of turns between two requests.
 const TURNS_PER_REQUEST: u64 = 500;
 /// After this time, a request that was lost arrives no more.
-const LATE_US_MAX: u64 = 5_000_000;
+const LATE_US_MAX: u64 = DELAY_US_MAX + 2_000_000;
 
 type Changed = Result<Vec<Member>, ChangeError>;
 

@@ -1,7 +1,11 @@
 //! One member of the cluster on its machine, with a clock of its own.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::future::ready;
+use std::pin::pin;
+use std::task::{Context, Poll, Waker};
 
+use quorate_server::peer::ListedProcess;
 use quorate_server::replica::Event;
 use quorate_server::runtime::handle::{Answer, Handle, RequestError};
 
@@ -10,7 +14,7 @@ use crate::sim::clients::traffic::Traffic;
 use crate::sim::coverage::Activity;
 use crate::sim::invariants::Violation;
 use crate::sim::member::{RunningMember, TICK_MS};
-use crate::sim::network::{Content, Network, Packet, Reply};
+use crate::sim::network::{Caller, Content, Network, Packet, Reply};
 use crate::sim::node::faults::ProcessEnd;
 use crate::sim::node::{Node, Turn};
 use crate::sim::rng::Rng;
@@ -25,6 +29,10 @@ pub(super) struct Machine {
     pub(super) is_ready: bool,
     /// The members that this one is connected to.
     connected: BTreeSet<u64>,
+    /// The process of each other member, as far as this one knows.
+    listed: BTreeMap<u64, ListedProcess>,
+    /// The process takes no turn before this time.
+    pub(super) frozen_until_us: Option<u64>,
     /// The disk was lost. The administrator replaces the member.
     pub(super) has_lost_disk: bool,
     /// The machine is not used any more.
@@ -55,6 +63,8 @@ impl Machine {
             readiness: Tasks::default(),
             is_ready: false,
             connected: BTreeSet::new(),
+            listed: BTreeMap::new(),
+            frozen_until_us: None,
             has_lost_disk: false,
             is_off: false,
             clock: Clock { speed_percent, ticked_us: 0 },
@@ -76,6 +86,18 @@ impl Machine {
         if has_changed {
             process.handle.queue().push_event(Event::PeerConnection { id, is_open });
         }
+    }
+
+    /// Returns whether this member accepts a caller, while the process `answering` is at the caller's URL.
+    pub(super) fn verify(&mut self, caller: Caller, answering: Option<u64>) -> bool {
+        let listed = self.listed.entry(caller.id).or_default();
+        let verified = pin!(listed.verify(caller.process_id, ready(answering)));
+        verified.poll(&mut Context::from_waker(Waker::noop())) == Poll::Ready(Ok(()))
+    }
+
+    /// Returns the process that this member takes for the member `id`.
+    pub(super) fn listed_process(&self, id: u64) -> Option<u64> {
+        self.listed.get(&id)?.get()
     }
 
     pub(super) fn is_connected(&self, id: u64) -> bool {
@@ -138,10 +160,16 @@ impl Machine {
         rng: &mut Rng,
     ) -> Result<Option<Turn>, Violation> {
         let Some(process) = &mut self.process else { return Ok(None) };
+        if self.frozen_until_us.take_if(|until_us| *until_us <= now_us).is_some() {
+            // The member may still take itself for the leader.
+            traffic.send_read(process, &mut self.node.calls)?;
+        }
+        if self.frozen_until_us.is_some() {
+            return Ok(None);
+        }
         if let Some(((to, reply), answer)) = self.answers.poll_one(rng) {
             let content = Content::Answer(answer, reply);
-            let (from, incarnation) = (self.node.member.id(), self.node.member.incarnation());
-            network.send(Packet { from, incarnation, to, content });
+            network.send(Packet { from: self.node.member.caller(), to, content });
         }
         if let Some(((), led)) = self.readiness.poll_one(rng) {
             if led.is_ok() {
@@ -184,6 +212,8 @@ impl Machine {
         (self.answers, self.readiness) = (Tasks::default(), Tasks::default());
         (self.is_ready, self.is_inspected) = (false, false);
         self.connected.clear();
+        self.listed.clear();
+        self.frozen_until_us = None;
         self.start_us = start_us;
     }
 }

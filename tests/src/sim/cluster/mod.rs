@@ -7,10 +7,13 @@
 //! all faults stop. Then the cluster must answer every request, and all members must hold the same.
 
 mod administrator;
+mod copies;
+mod faults;
 mod machine;
 mod run;
 mod transfer;
 
+use self::faults::FaultPlan;
 use self::run::Run;
 use super::clients::traffic::TrafficPlan;
 use super::coverage::{Activity, Fault};
@@ -37,20 +40,6 @@ struct Plan {
     faults: FaultPlan,
 }
 
-/// The kinds of faults that a run has.
-#[derive(Clone, Copy, Debug)]
-struct FaultPlan {
-    /// One in so many turns brings a fault; `None` for no faults.
-    one_in: Option<u64>,
-    crashes: bool,
-    disks: bool,
-    pauses: bool,
-    links: bool,
-    lost_disks: bool,
-    /// Changes of the member list.
-    members: bool,
-}
-
 impl Plan {
     fn draw(rng: &mut Rng, members: u64) -> Self {
         let shared = MemberPlan::draw(rng);
@@ -68,15 +57,7 @@ impl Plan {
                 slow: *rng.pick(&[0, 1000, 20_000, 200_000]),
                 loss: *rng.pick(&[0, 0, 1000, 30_000]),
             },
-            faults: FaultPlan {
-                one_in: *rng.pick(&[None, Some(200), Some(600), Some(600)]),
-                crashes: rng.percent(60),
-                disks: rng.percent(40),
-                pauses: rng.percent(50),
-                links: rng.percent(60),
-                lost_disks: rng.percent(30),
-                members: rng.percent(40),
-            },
+            faults: FaultPlan::draw(rng),
         }
     }
 }
@@ -84,11 +65,16 @@ impl Plan {
 /// Returns whether a fault can hit a member in this role.
 fn possible(fault: Fault, role: Activity) -> bool {
     match role {
+        _ if fault == Fault::Freeze => role == Activity::Lead,
+        _ if fault == Fault::RolledBackDisk => matches!(role, Activity::Follow | Activity::Lag),
         Activity::Lead | Activity::Follow | Activity::Elect | Activity::Lag => {
             fault != Fault::TornWrite
         }
         Activity::Recovery => {
-            matches!(fault, Fault::Crash | Fault::Kill | Fault::LostDisk | Fault::Removal)
+            matches!(
+                fault,
+                Fault::Crash | Fault::Kill | Fault::LostDisk | Fault::ClonedDisk | Fault::Removal
+            )
         }
         _ => false,
     }

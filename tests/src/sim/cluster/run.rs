@@ -3,19 +3,19 @@
 use quorate_server::replica::Capture;
 
 use super::administrator::Administrator;
+use super::copies::Copies;
 use super::machine::Machine;
 use super::transfer::Transfer;
 use super::{FASTEST_CLOCK_PERCENT, FaultPlan, Plan};
 use crate::sim::clients::leases::EXPIRE_ALL_MS;
 use crate::sim::clients::traffic::Traffic;
 use crate::sim::clients::watches::WatchClients;
-use crate::sim::coverage::Fault;
 use crate::sim::fs::SimFs;
 use crate::sim::invariants::Violation;
 use crate::sim::invariants::agreement::{Agreement, AppliedState};
 use crate::sim::member::plan::MemberPlan;
 use crate::sim::member::{Member, TICK_MS};
-use crate::sim::network::{Content, Network, Packet, Quality};
+use crate::sim::network::{Caller, Content, Network, Packet};
 use crate::sim::node::faults::ProcessEnd;
 use crate::sim::node::{Node, Turn};
 use crate::sim::rng::Rng;
@@ -27,14 +27,13 @@ const FAULTY_TURNS_MAX: u64 = 60_000;
 const HEALTHY_TURNS_MAX: u64 = 60_000;
 /// The mean time that a cluster of one member needs for a turn. Larger clusters do more at the same time.
 const TURN_US: u64 = 3000;
-/// The network after all faults have ended.
-const GOOD: Quality = Quality { delay_us_max: 1000, slow: 0, loss: 0 };
 /// Watchers of the member `n` have names above `n` times this.
 const WATCHERS_PER_MEMBER: u64 = 1_000_000;
 
 pub(super) struct Run {
     pub(super) machines: Vec<Machine>,
-    network: Network,
+    pub(super) network: Network,
+    pub(super) copies: Copies,
     pub(super) traffic: Traffic,
     pub(super) agreement: Agreement,
     /// The states that members are sending.
@@ -59,6 +58,7 @@ impl Run {
         let mut run = Self {
             machines: Vec::new(),
             network,
+            copies: Copies::default(),
             traffic,
             agreement: Agreement::default(),
             transfers: Vec::new(),
@@ -103,7 +103,7 @@ impl Run {
         while !self.traffic.is_sent(requests) && turns < FAULTY_TURNS_MAX {
             turns += 1;
             if self.faults.one_in.is_some_and(|one_in| self.rng.one_in(one_in)) {
-                self.inject();
+                self.inject()?;
             }
             self.turn(true)?;
         }
@@ -127,8 +127,7 @@ impl Run {
         if self.rng.percent(50)
             && let Some(packet) = self.network.take_arrived()
         {
-            self.deliver(packet);
-            return Ok(());
+            return self.deliver(packet);
         }
         if !self.transfers.is_empty() && self.rng.percent(10) {
             self.advance_transfer();
@@ -149,7 +148,12 @@ impl Run {
             && (machine.is_ready || self.rng.one_in(50));
         let now = (self.now_us, may_send);
         let turn = machine.draw_turn(now, &mut self.traffic, &self.network, &mut self.rng)?;
-        turn.map_or(Ok(()), |turn| self.take_turn(at, turn))
+        let packets_before = self.network.packets_total();
+        turn.map_or(Ok(()), |turn| self.take_turn(at, turn))?;
+        if turn == Some(Turn::Owner) && self.network.packets_total() > packets_before {
+            self.aim_at_leader(at);
+        }
+        Ok(())
     }
 
     /// Returns whether the process of a machine starts now. A member without data waits until the cluster lists it.
@@ -166,24 +170,42 @@ impl Run {
         newest.is_some_and(|state| state.members.iter().any(|member| member.id == id))
     }
 
-    fn deliver(&mut self, Packet { from, incarnation, to, content }: Packet) {
-        self.traffic.record.trace.line(format_args!("{from} to {to}: {content}"));
-        let is_admitted = self.admit((from, incarnation), to);
-        match content {
-            Content::State(capture) => self.begin_transfer((position(from), position(to)), capture),
-            content if is_admitted => self.machines[position(to)].receive(from, content),
+    fn deliver(&mut self, Packet { from, to, content }: Packet) -> Result<(), Violation> {
+        self.traffic.record.trace.line(format_args!("{} to {to}: {content}", from.id));
+        let ends = (position(from.id), position(to));
+        // A member sends to the process that it takes for its peer.
+        let process_id =
+            self.copies.process_at_url(to).or(self.machines[ends.0].listed_process(to));
+        let copy = process_id.and_then(|process_id| self.copies.find(to, process_id));
+        match (content, copy) {
+            (Content::State(_), _) if self.copies.find(from.id, from.process_id).is_some() => {}
+            (Content::State(capture), _) => self.begin_transfer(ends, capture),
+            (Content::Raft(message), Some(copy)) => {
+                if let Some(error) = self.copies.receive(copy, *message)? {
+                    self.traffic.record.trace.line(format_args!("the copy of {to} exits: {error}"));
+                }
+            }
+            (content, None) if self.admit(from, to) => {
+                self.machines[ends.1].receive(from.id, content)
+            }
             _ => {}
         }
+        Ok(())
     }
 
-    /// Returns whether the member `to` talks to `from`. If not, `from` learns why.
-    fn admit(&self, (from, incarnation): (u64, u64), to: u64) -> bool {
+    /// Returns whether the member `to` talks to `from`. An expelled member learns why not.
+    fn admit(&mut self, from: Caller, to: u64) -> bool {
         let Some(receiver) = &self.machines[position(to)].process else { return false };
-        let Some(stop) = receiver.handle.expulsion(from, incarnation) else { return true };
-        let sender = &self.machines[position(from)];
+        let sender = &self.machines[position(from.id)];
+        let at_url = sender.node.member.caller();
+        let Some(stop) = receiver.handle.expulsion(from.id, from.incarnation) else {
+            let answering = sender.process.as_ref().map(|_| at_url.process_id);
+            let answering = answering.or(self.copies.process_at_url(from.id));
+            return self.machines[position(to)].verify(from, answering);
+        };
         if let Some(process) = &sender.process
-            && sender.node.member.incarnation() == incarnation
-            && !self.network.is_cut(to, from)
+            && at_url == from
+            && !self.network.is_cut(to, from.id)
         {
             process.handle.queue().stop(stop);
         }
@@ -192,10 +214,9 @@ impl Run {
 
     /// Opens and closes the connections of a member to the others.
     fn connect(&mut self, at: usize) {
-        let machine = &self.machines[at];
-        let own = (machine.id(), machine.node.member.incarnation());
-        for other in (1..=self.machines.len() as u64).filter(|id| *id != own.0) {
-            let is_cut = self.network.is_cut(own.0, other) || self.network.is_cut(other, own.0);
+        let own = self.machines[at].node.member.caller();
+        for other in (1..=self.machines.len() as u64).filter(|id| *id != own.id) {
+            let is_cut = self.network.is_cut(own.id, other) || self.network.is_cut(other, own.id);
             let is_known = self.machines[at].is_connected(other);
             let runs = self.machines[position(other)].process.is_some();
             let is_open = !is_cut && runs && (is_known || self.admit(own, other));
@@ -281,6 +302,7 @@ impl Run {
         let before_ms = self.now_us / 1000;
         self.now_us += elapsed_us;
         self.network.pass(elapsed_us);
+        self.copies.tick(self.now_us);
         self.traffic.leases.pass(self.now_us / 1000 - before_ms);
     }
 
@@ -336,73 +358,6 @@ impl Run {
     }
 }
 
-/// Faults.
-impl Run {
-    fn inject(&mut self) {
-        let at = self.rng.index(self.machines.len());
-        let role = self.machines[at].role(self.agreement.applied_index());
-        if self.faults.lost_disks && self.rng.one_in(8) && self.can_lose_disk(at) {
-            self.traffic.record.coverage.hit(Fault::LostDisk, role);
-            self.lose_disk(at);
-            return;
-        }
-        let machine = &mut self.machines[at];
-        machine.node.faults.role = Some(role);
-        let Some(process) = &mut machine.process else { return };
-        let record = &mut self.traffic.record;
-        self.traffic.leases.leader_changed();
-        match self.rng.below(9) {
-            kind @ (0 | 1) if self.faults.crashes => {
-                let end = if kind == 0 { ProcessEnd::PowerLost } else { ProcessEnd::Killed };
-                machine.node.count_end(process, end, record);
-                self.end_process(at, end);
-            }
-            2 if self.faults.pauses => {
-                let turns = *self.rng.pick(&[50, 300, 2000]);
-                machine.node.pause(process, turns, record);
-            }
-            3 if self.faults.pauses => machine.node.slow_down(process, record),
-            4 if self.faults.disks => process.check_free_space(),
-            kind @ (5 | 6) if self.faults.links => {
-                let is_both_ways = kind == 5;
-                let fault = if is_both_ways { Fault::CutBothWays } else { Fault::CutOneWay };
-                record.coverage.hit(fault, role);
-                self.cut(at, is_both_ways);
-            }
-            7 if self.faults.members => self.administrator.wants_change = true,
-            _ => self.network.repair(),
-        }
-    }
-
-    /// Cuts a member off from some others.
-    fn cut(&mut self, at: usize, is_both_ways: bool) {
-        let id = self.machines[at].id();
-        let others = self.machines.iter().map(Machine::id).filter(|other| *other != id);
-        let (percent, hears) = (*self.rng.pick(&[50, 100]), self.rng.percent(50));
-        for other in others {
-            if !self.rng.percent(percent) {
-                continue;
-            }
-            if is_both_ways || hears {
-                self.network.cut(id, other);
-            }
-            if is_both_ways || !hears {
-                self.network.cut(other, id);
-            }
-            self.traffic.record.trace.line(format_args!("cut {id} from {other}"));
-        }
-    }
-
-    fn end_faults(&mut self) {
-        self.traffic.record.trace.line(format_args!("all faults end"));
-        self.faults = FaultPlan { one_in: None, disks: false, ..self.faults };
-        self.network.repair();
-        self.network.set_quality(GOOD);
-        self.machines.iter_mut().for_each(|machine| machine.node.repair());
-        self.traffic.leases.leader_changed();
-    }
-}
-
 /// The end of a run, without faults.
 impl Run {
     /// Runs until every request is answered and all members have applied the same.
@@ -410,6 +365,7 @@ impl Run {
         for _ in 0..HEALTHY_TURNS_MAX {
             if self.traffic.is_sent(0)
                 && self.administrator.is_idle()
+                && !self.network.has_stalls()
                 && (0..self.machines.len()).all(|at| self.is_settled(at))
             {
                 return Ok(());
@@ -428,7 +384,11 @@ impl Run {
         let machine = &self.machines[at];
         let Some(process) = &machine.process else { return !self.is_listed(machine.id()) };
         let has_everything = machine.compared_index == self.agreement.applied_index();
-        machine.is_idle() && machine.is_ready && has_everything && !process.has_work()
+        machine.frozen_until_us.is_none()
+            && machine.is_idle()
+            && machine.is_ready
+            && has_everything
+            && !process.has_work()
     }
 
     /// Compares everything that the members hold, and what they answer.
@@ -453,7 +413,7 @@ impl Run {
                 self.advance_transfer();
             }
             while let Some(packet) = self.network.take_arrived() {
-                self.deliver(packet);
+                self.deliver(packet)?;
             }
             for at in 0..self.machines.len() {
                 for turn in [Turn::Tick, Turn::Flusher, Turn::PrepareSegment, Turn::Owner] {

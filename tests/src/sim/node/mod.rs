@@ -4,7 +4,7 @@
 
 pub(crate) mod faults;
 
-use quorate_server::replica::AutoCompaction;
+use quorate_server::replica::{AutoCompaction, Fatal};
 use quorate_server::runtime::RunError;
 use quorate_server::storage::flusher::Step;
 
@@ -246,7 +246,9 @@ impl Node {
         match turned {
             Err(RunError::StateReceived) => return Ok(Some(ProcessEnd::StateReceived)),
             Err(RunError::Removed) => return Ok(Some(ProcessEnd::Removed)),
-            Err(RunError::DataLost) => return Ok(Some(ProcessEnd::DataLost)),
+            Err(RunError::DataLost | RunError::Fatal(Fatal::RolledBack { .. })) => {
+                return Ok(Some(ProcessEnd::DataLost));
+            }
             _ => {}
         }
         if let Err(error) = turned {

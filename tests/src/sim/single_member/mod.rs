@@ -70,6 +70,10 @@ fn possible(fault: Fault, activity: Activity) -> bool {
         Fault::CutOneWay
         | Fault::CutBothWays
         | Fault::LostDisk
+        | Fault::ClonedDisk
+        | Fault::RolledBackDisk
+        | Fault::Stall
+        | Fault::Freeze
         | Fault::Addition
         | Fault::Promotion
         | Fault::Removal => false,
