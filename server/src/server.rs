@@ -132,7 +132,7 @@ async fn serve(config: &Config) -> Result<(), ServerError> {
     };
     log_recovery(&setup, &recovered.report);
 
-    let options = options::options(config, &setup)?;
+    let options = options::options(config, &setup, recovered.wal.segment_bytes())?;
     let peers = Peers::new(setup.cluster_id, &setup.member, metrics.clone());
     if let Some(snapshot) = recovered.data_dir.identity().and_then(runtime::restored_from) {
         peers.require_snapshot(snapshot);

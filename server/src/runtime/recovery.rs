@@ -148,6 +148,7 @@ pub fn recover(setup: &Setup, progress: &Progress) -> Result<Recovered, RecoverE
     data_dir.check_log(Wal::owner(&setup.fs, data_dir.wal_dir())?)?;
     // The disk may be full, and opening the state store may need space.
     Wal::remove_prepared(&setup.fs, data_dir.wal_dir())?;
+    data_dir.remove_reserves()?;
     let mut opened = open_store(setup, &data_dir, false)?;
     let mut stored = Restored::from_rows(std::mem::take(&mut opened.tables))?;
     let conf_state = &stored.meta.conf_state;

@@ -90,11 +90,11 @@ pub(crate) fn setup(config: &Config, fs: SharedFs) -> io::Result<Setup> {
     })
 }
 
-pub(super) fn options(config: &Config, setup: &Setup) -> io::Result<Options> {
+pub(super) fn options(config: &Config, setup: &Setup, segment_bytes: u64) -> io::Result<Options> {
     let election = election_timeout(config);
     let quota_bytes = config.storage.quota_bytes;
     Ok(Options {
-        replica: replica_config(config, setup)?,
+        replica: replica_config(config, setup, segment_bytes)?,
         tick: config.raft.heartbeat,
         first_request_id: first_request_id(setup.member.id, random()?),
         request_bytes_max: config.limits.request_bytes_max,
@@ -109,7 +109,11 @@ pub(super) fn options(config: &Config, setup: &Setup) -> io::Result<Options> {
     })
 }
 
-fn replica_config(config: &Config, setup: &Setup) -> io::Result<replica::Config> {
+fn replica_config(
+    config: &Config,
+    setup: &Setup,
+    segment_bytes: u64,
+) -> io::Result<replica::Config> {
     let raft = &config.raft;
     let ticks = |duration: Duration| {
         let ticks = duration.as_nanos().div_ceil(raft.heartbeat.as_nanos().max(1));
@@ -132,7 +136,7 @@ fn replica_config(config: &Config, setup: &Setup) -> io::Result<replica::Config>
         request_ticks: ticks(REQUEST_TIMEOUT + 2 * election),
         flush: FlushLimits {
             batch_bytes,
-            log_bytes: saturating_usize(setup.wal.segment_bytes),
+            log_bytes: saturating_usize(segment_bytes),
             interval_ticks: ticks(FLUSH_INTERVAL),
             unflushed_bytes_max: batch_bytes * UNFLUSHED_BATCHES_MAX,
         },

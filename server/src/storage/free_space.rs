@@ -1,7 +1,8 @@
 //! Answers one question: is free space low?
 //!
 //! Free space is low when less than a tenth of a file system is free. The threshold is at least 128 MiB, enough for
-//! the next log segment and for a flush, and at most 1 GiB.
+//! the next log segment and for a flush, and at most 1 GiB. A disk below 512 MiB keeps a quarter free: the first release
+//! ran on such disks, with shorter segments.
 //!
 //! While free space is low, the member does not lead, and the log keeps only the segments that it needs. If no other
 //! member can lead, writes are refused (NOSPACE). Reads, deletes and compaction go on, so that clients can free space.
@@ -27,7 +28,7 @@ pub struct FreeSpace {
 impl FreeSpace {
     /// Returns the threshold below which free space is low.
     pub fn low_bytes(self) -> u64 {
-        (self.total_bytes / 10).clamp(LOW_BYTES_MIN, LOW_BYTES_MAX)
+        (self.total_bytes / 10).clamp(LOW_BYTES_MIN, LOW_BYTES_MAX).min(self.total_bytes / 4)
     }
 
     pub fn is_low(self) -> bool {
@@ -114,8 +115,10 @@ mod tests {
     use crate::storage::tests::test_fs::TestFs;
 
     #[test]
-    fn a_tenth_is_low_between_128_mib_and_1_gib() {
-        for (total_mib, low_mib) in [(1 << 10, 128), (4 << 10, 409), (1 << 20, 1 << 10)] {
+    fn threshold_follows_the_size_of_the_disk() {
+        for (total_mib, low_mib) in
+            [(200, 50), (512, 128), (1 << 10, 128), (4 << 10, 409), (1 << 20, 1 << 10)]
+        {
             let space = |free_bytes| FreeSpace { free_bytes, total_bytes: total_mib << 20 };
             assert!(space((low_mib << 20) - 1).is_low() && !space((low_mib + 1) << 20).is_low());
         }

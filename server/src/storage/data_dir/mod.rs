@@ -50,6 +50,8 @@ const OWN_NAMES: [&str; 7] = [
     "member",
     "lost+found",
 ];
+/// The first bytes of a reserve file, which the first release kept for a start on a full disk.
+const RESERVE_HEAD: [u8; 8] = 0xdc1b_77ae_0bf3_4dad_u64.to_le_bytes();
 /// The maximum length of a file that is read completely, in bytes.
 const SMALL_FILE_BYTES_MAX: u64 = 64 << 10;
 
@@ -167,6 +169,21 @@ impl DataDir {
     pub fn change_identity(&mut self, identity: Identity) -> Result<(), DataDirError> {
         write_whole(&self.fs, &self.layout.identity(), &identity.encode())?;
         self.identity = Some(identity);
+        Ok(())
+    }
+
+    /// Removes the reserve files of the first release. They hold no data, and take up to 96 MiB each.
+    ///
+    /// # Errors
+    /// If the disk fails.
+    pub fn remove_reserves(&self) -> Result<(), DataDirError> {
+        for path in [self.layout.root.join("member/reserve"), self.layout.wal.join("reserve")] {
+            // `--wal-dir` may have a file or a directory of the user with this name.
+            let head = read_whole(&self.fs, &path).unwrap_or_default();
+            if head.is_some_and(|head| head.starts_with(&RESERVE_HEAD)) {
+                remove(&self.fs, &path)?;
+            }
+        }
         Ok(())
     }
 

@@ -39,6 +39,8 @@ struct Inner {
     has_failed: bool,
     /// The reported free space below a folder. All other folders report 1 TiB.
     free_bytes: BTreeMap<PathBuf, u64>,
+    /// The reported size of the disk. `None` means 1 TiB.
+    total_bytes: Option<u64>,
     /// A folder whose syncs fail, and the error.
     unsyncable: Option<(PathBuf, io::ErrorKind)>,
     /// The number of files and folders that can still be opened. `None` means any number.
@@ -146,6 +148,10 @@ impl TestFs {
 
     pub(crate) fn set_free_bytes_below(&self, folder: &Path, bytes: u64) {
         self.0.lock().free_bytes.insert(folder.to_owned(), bytes);
+    }
+
+    pub(crate) fn set_total_bytes(&self, bytes: u64) {
+        self.0.lock().total_bytes = Some(bytes);
     }
 
     pub(crate) fn refuse_to_sync(&self, folder: &Path, kind: io::ErrorKind) {
@@ -497,7 +503,7 @@ impl FileSystem for TestFs {
         inner.call(false)?;
         let reported = inner.free_bytes.iter().rfind(|(folder, _)| path.starts_with(folder));
         let free_bytes = reported.map_or(1 << 40, |(_, bytes)| *bytes);
-        Ok(FreeSpace { free_bytes, total_bytes: 1 << 40 })
+        Ok(FreeSpace { free_bytes, total_bytes: inner.total_bytes.unwrap_or(1 << 40) })
     }
 }
 

@@ -8,6 +8,7 @@ use super::reader::{Next, SegmentReader};
 use super::record::{Chain, Record};
 use super::replay::{Missing, Replay, Replayed};
 use super::segment::Segment;
+use super::short::{self, SEGMENT_BYTES_MIN};
 use super::{Metadata, Owner, SalvagedLog, WalError};
 use crate::storage::fs::SharedFs;
 
@@ -22,8 +23,8 @@ pub(super) struct Log {
     pub(super) chain: Chain,
 }
 
-/// Reads a log, starting with the last segment that begins at or before `from`. Each segment must have at least
-/// `segment_bytes`: a file that was cut between two records would otherwise look complete.
+/// Reads a log, starting with the last segment that begins at or before `from`. A segment of less than
+/// `segment_bytes` is checked for truncation: a file that was cut between two records would otherwise look complete.
 pub(super) fn read(
     fs: &SharedFs,
     dir: &Path,
@@ -31,7 +32,7 @@ pub(super) fn read(
     from: u64,
 ) -> Result<Log, WalError> {
     let mut scan = Scan::begin(fs, dir, from)?;
-    scan.read_segments(fs, segment_bytes)?;
+    scan.read_segments(fs, dir, segment_bytes)?;
     let mut replayed = scan.replay.finish().map_err(|missing| lost(dir, &missing))?;
     replayed.contents.torn_at = scan.torn_at;
     let Scan { segments, chain, last_batch, .. } = scan;
@@ -46,7 +47,7 @@ pub(super) fn salvage(
     from: u64,
 ) -> Result<SalvagedLog, WalError> {
     let mut scan = Scan::begin(fs, dir, from)?;
-    let damage = scan.read_segments(fs, segment_bytes).err();
+    let damage = scan.read_segments(fs, dir, segment_bytes).err();
     let damage = damage.or_else(|| scan.replay.missing().map(|missing| lost(dir, &missing)));
     let (entries, commit) = scan.replay.into_entries();
     Ok(SalvagedLog { entries, commit, damage })
@@ -77,13 +78,22 @@ impl Scan {
         Ok(Self { segments, first, replay, chain, last_batch: 0..0, torn_at: None })
     }
 
-    fn read_segments(&mut self, fs: &SharedFs, segment_bytes: u64) -> Result<(), WalError> {
+    fn read_segments(
+        &mut self,
+        fs: &SharedFs,
+        dir: &Path,
+        segment_bytes: u64,
+    ) -> Result<(), WalError> {
         for position in 0..self.segments.len() {
             let mut reader = SegmentReader::open(fs, &self.segments[position].path)?;
             let bytes = reader.len();
             self.segments[position].bytes = bytes;
             let read = self.read_segment(position, &mut reader);
-            if bytes < segment_bytes {
+            let is_last = position + 1 == self.segments.len();
+            if bytes < segment_bytes
+                && (bytes < SEGMENT_BYTES_MIN
+                    || is_last && read.is_ok() && short::is_truncated(fs, dir, &mut reader)?)
+            {
                 let what = format!("the file ends there, but a segment has {segment_bytes} bytes");
                 return Err(reader.corrupt_at(bytes, what));
             }

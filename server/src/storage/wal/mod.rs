@@ -40,6 +40,7 @@ mod record;
 mod replay;
 mod resync;
 mod segment;
+mod short;
 mod tail;
 
 #[cfg(test)]
@@ -91,7 +92,7 @@ pub struct Position {
 #[derive(Clone, Copy, Debug)]
 pub struct WalOptions {
     /// The length of a segment, in bytes. A segment is longer only if it holds a single entry that does not
-    /// fit. A shorter one counts as damaged, so a new version must not choose a larger length.
+    /// fit. The module `short` says when a segment may be shorter.
     pub segment_bytes: u64,
     /// Old segments are removed only while the log has more segments than this. 0 keeps all (`--max-wals`).
     pub segments_max: usize,
@@ -218,7 +219,8 @@ impl Wal {
         options: WalOptions,
         from: u64,
     ) -> Result<(Self, WalContents), WalError> {
-        let log = log::read(&fs, dir, options.segment_bytes, from)?;
+        let mut log = log::read(&fs, dir, options.segment_bytes, from)?;
+        let segment_bytes = short::adapt(&fs, dir, &mut log.segments, options.segment_bytes)?;
         let crc = log.chain.crc.expect("each segment that was read begins with a checksum");
         let last = log.segments.back().expect("a log that was read has a segment");
         let tail = Tail::reopen(&fs, last, log.last_batch)?;
@@ -233,7 +235,7 @@ impl Wal {
             encoder: Encoder::new(crc, log.chain.stamp),
             tail,
             segments: log.segments,
-            spares: Spares::new(options.segment_bytes),
+            spares: Spares::new(segment_bytes),
             failure: None,
         };
         Ok((wal, log.replayed.contents))
@@ -494,6 +496,11 @@ impl Wal {
 
     pub fn segments(&self) -> usize {
         self.segments.len()
+    }
+
+    /// Returns the length of new segments, in bytes.
+    pub fn segment_bytes(&self) -> u64 {
+        self.spares.bytes()
     }
 
     /// Returns the total length of all segments, in bytes.

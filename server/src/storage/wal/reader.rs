@@ -32,6 +32,7 @@ pub(super) struct SegmentReader {
     len: u64,
     /// The offset of the next record.
     offset: u64,
+    first_entry_end: Option<u64>,
     buffer: Vec<u8>,
     buffer_offset: u64,
 }
@@ -51,7 +52,15 @@ impl SegmentReader {
         let file = fs.open(path, OpenMode::Existing).map_err(WalError::io("open", path))?;
         let len = file.len().map_err(WalError::io("measure", path))?;
         let path = path.to_owned();
-        Ok(Self { path, file, len, offset: 0, buffer: Vec::new(), buffer_offset: 0 })
+        Ok(Self {
+            path,
+            file,
+            len,
+            offset: 0,
+            first_entry_end: None,
+            buffer: Vec::new(),
+            buffer_offset: 0,
+        })
     }
 
     pub(super) fn offset(&self) -> u64 {
@@ -60,6 +69,20 @@ impl SegmentReader {
 
     pub(super) fn len(&self) -> u64 {
         self.len
+    }
+
+    /// Returns the offset after the first entry, once that entry was read.
+    pub(super) fn first_entry_end(&self) -> Option<u64> {
+        self.first_entry_end
+    }
+
+    /// Returns whether the file ends at the reader's offset, or within the record there.
+    pub(super) fn records_fill_file(&mut self) -> Result<bool, WalError> {
+        let Some(rest) = (self.len - self.offset).checked_sub(WORD_BYTES) else { return Ok(true) };
+        let word = self.bytes(self.offset, WORD_BYTES)?;
+        let word = u64::from_le_bytes(word.try_into().expect("eight bytes were asked for"));
+        Ok(record::record_length(word)
+            .is_some_and(|length| length + record::padding(length) > rest))
     }
 
     /// Reads the record at the offset, and advances the offset. [`record::decode`] explains `chain`.
@@ -94,6 +117,9 @@ impl SegmentReader {
         match record::decode(body, chain) {
             Ok(record) => {
                 self.offset = frame_end;
+                if matches!(record, Record::Entry(_)) {
+                    self.first_entry_end.get_or_insert(frame_end);
+                }
                 Ok(Next::Record(record))
             }
             Err(Fault::Invalid(what)) => self.torn(length, &what),

@@ -4,6 +4,7 @@ mod crash;
 mod damage;
 mod etcd;
 mod full;
+mod short;
 
 use std::path::{Path, PathBuf};
 
