@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::{oneshot, watch};
@@ -242,7 +242,11 @@ async fn recover(setup: Arc<Setup>, progress: Arc<Progress>) -> Result<Recovered
         let _ = sender.send(runtime::recover(&setup, &progress));
     })?;
     match recovered.await {
-        Ok(recovered) => Ok(recovered?),
+        Ok(recovered) => {
+            let (recovered, began) = (recovered?, Instant::now());
+            recovered.view.lock_times().start(move || began.elapsed());
+            Ok(recovered)
+        }
         Err(_) => Err(RunError::Failed("the recovery thread ended without a result".into()).into()),
     }
 }

@@ -44,6 +44,9 @@ pub(super) fn refresh(metrics: &Metrics, handle: &Handle) {
     space.db_file_bytes.set(status.sizes.db_file_bytes.load(Relaxed));
     metrics.own.raft_term.set(gauge(status.raft.term.load(Relaxed)));
     raise(&metrics.own.dropped_log_lines, telemetry::dropped_log_lines());
+    let lock_times = handle.view().lock_times();
+    metrics.own.index_lock_wait_seconds_max.set(lock_times.wait_max().as_secs_f64());
+    metrics.own.index_lock_hold_seconds_max.set(lock_times.hold_max().as_secs_f64());
     let ready = status.ready.load(Relaxed);
     metrics.own.ready.set(ready.into());
     if ready {

@@ -205,6 +205,17 @@ metrics! {
         log_sync_stalled_seconds: Gauge =
             "quorate_log_sync_stalled_seconds",
             "Age of a write or sync of the log that takes longer than an election timeout, else 0.";
+        index_lock_wait_seconds_max: Gauge =
+            "quorate_index_lock_wait_seconds_max", "Longest wait for the write lock of the key index since the start.";
+        index_lock_hold_seconds_max: Gauge =
+            "quorate_index_lock_hold_seconds_max", "Longest hold of the write lock of the key index since the start.";
+    }
+    process: ProcessMetrics {
+        received_bytes: IntCounter =
+            "process_network_receive_bytes_total", "Bytes received in the network namespace of the process.";
+        sent_bytes: IntCounter =
+            "process_network_transmit_bytes_total", "Bytes sent in the network namespace of the process.";
+        virtual_bytes_max: Gauge = "process_virtual_memory_max_bytes", "Limit of virtual memory.";
     }
 }
 
@@ -258,6 +269,7 @@ impl Metrics {
 
     /// Returns all metrics in the text format of Prometheus.
     pub fn text(&self) -> String {
+        self.process.refresh();
         let mut families = self.registry.gather();
         // etcd publishes these two numbers under two names.
         for (name, alias) in

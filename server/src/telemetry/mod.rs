@@ -7,6 +7,7 @@ mod grpc;
 mod log;
 mod log_output;
 mod metrics;
+mod process;
 mod register;
 mod traces;
 

@@ -13,7 +13,7 @@ use quorate_proto::etcdserverpb::{
     CompactionRequest, Compare, DeleteRangeRequest, LeaseGrantRequest, LeaseRevokeRequest,
     PutRequest, RangeRequest, RequestOp, SnapshotRequest, TxnRequest,
 };
-use quorate_tests::load::connect;
+use quorate_tests::load::{Session, connect};
 use quorate_tests::process::cluster::Cluster;
 use quorate_tests::process::{Kind, Server};
 use tonic::Status;
@@ -267,4 +267,25 @@ fn counts(server: &Server) -> anyhow::Result<BTreeMap<String, u64>> {
         }
     }
     Ok(counts)
+}
+
+#[test]
+fn traffic_memory_limit_and_lock_are_measured() -> Outcome {
+    const VALUE_BYTES: usize = 1 << 20;
+    const LIMIT_BYTES: u64 = 1 << 40;
+    let wrapper = vec!["prlimit".to_owned(), format!("--as={LIMIT_BYTES}")];
+    let server = Server::start(&quorate().wrapped(wrapper))?;
+    let read = |name: &str| -> f64 {
+        let page = server.get("/metrics").unwrap().1;
+        page.lines().find_map(|line| line.strip_prefix(name)?.trim().parse().ok()).expect(name)
+    };
+    let traffic = ["process_network_receive_bytes_total", "process_network_transmit_bytes_total"];
+    let before = traffic.map(read);
+    Session::open(&server.url())?.put("k".into(), vec![b'v'; VALUE_BYTES].into())?;
+    for (name, before) in traffic.into_iter().zip(before) {
+        assert!(read(name) >= before + VALUE_BYTES as f64, "{name}");
+    }
+    assert_eq!(read("process_virtual_memory_max_bytes"), LIMIT_BYTES as f64);
+    assert!(read("quorate_index_lock_hold_seconds_max") > 0.0);
+    Ok(())
 }

@@ -19,6 +19,7 @@
 
 mod hash;
 mod history;
+mod lock_times;
 mod pins;
 mod point;
 mod range;
@@ -27,7 +28,7 @@ mod sorted;
 
 use std::sync::Arc;
 
-use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
+use parking_lot::{RwLock, RwLockReadGuard};
 
 use crate::mvcc::{
     Bounds, Counts, KeySpace, MvccError, Revision, RowKey, RowsError, Sizes, Unflushed,
@@ -36,6 +37,7 @@ use crate::mvcc::{
 pub(super) use hash::HASHES_MAX;
 pub use hash::{HashRead, HashResult};
 pub use history::{History, HistoryRead, RecentRows};
+pub use lock_times::{LockTimes, WriteGuard};
 pub use pins::{PIN_MS_MAX, Pin};
 pub use point::LatestRow;
 pub use range::{RangeRead, RangeSummary};
@@ -52,6 +54,7 @@ pub const STEP_BYTES_MAX: usize = if cfg!(test) { 100 } else { 1 << 20 };
 /// The key space, shared by the owner thread and all readers.
 pub struct View {
     key_space: RwLock<KeySpace>,
+    lock_times: LockTimes,
     pins: pins::Pins,
     hashes: hash::KeptHashes,
     bounds: Bounds,
@@ -85,6 +88,7 @@ impl View {
         Arc::new(Self {
             bounds: key_space.bounds(),
             key_space: RwLock::new(key_space),
+            lock_times: LockTimes::default(),
             pins: pins::Pins::default(),
             hashes: hash::KeptHashes::default(),
         })
@@ -92,8 +96,12 @@ impl View {
 
     /// Locks the key space for the owner. The owner may take only the lock of the pins while it holds this
     /// lock.
-    pub fn write(&self) -> RwLockWriteGuard<'_, KeySpace> {
-        self.key_space.write()
+    pub fn write(&self) -> WriteGuard<'_> {
+        self.lock_times.write(&self.key_space)
+    }
+
+    pub fn lock_times(&self) -> &LockTimes {
+        &self.lock_times
     }
 
     /// Takes the contents of the next flush, as [`KeySpace::take_unflushed`]. Releases the lock after each

@@ -1,0 +1,27 @@
+//! Measures the `process_*` metrics of etcd that the collector of the `prometheus` crate lacks.
+
+use rustix::process::{Resource, getrlimit};
+
+use super::metrics::ProcessMetrics;
+
+impl ProcessMetrics {
+    pub(super) fn refresh(&self) {
+        // As in etcd, the largest number stands for no limit.
+        let limit = getrlimit(Resource::As).current.unwrap_or(u64::MAX);
+        self.virtual_bytes_max.set(limit as f64);
+        let netstat = std::fs::read_to_string("/proc/self/net/netstat").unwrap_or_default();
+        for (counter, name) in [(&self.received_bytes, "InOctets"), (&self.sent_bytes, "OutOctets")]
+        {
+            if let Some(total) = ip_counter(&netstat, name) {
+                counter.inc_by(total.saturating_sub(counter.get()));
+            }
+        }
+    }
+}
+
+/// Reads a counter from `netstat`, which has a line of names and a line of values for each protocol.
+fn ip_counter(netstat: &str, name: &str) -> Option<u64> {
+    let mut lines = netstat.lines().filter_map(|line| line.strip_prefix("IpExt:"));
+    let mut columns = lines.next()?.split_whitespace().zip(lines.next()?.split_whitespace());
+    columns.find(|(found, _)| *found == name)?.1.parse().ok()
+}
