@@ -47,7 +47,7 @@ fn end_process_on_panic() {
     std::panic::set_hook(Box::new(move |panic| {
         // redb panics if its file is damaged. The process then ends as it does for any other damage.
         if let Some(damaged) = panics::of_file(panic) {
-            tracing::error!(error = %damaged, "the member failed");
+            log_failure(&damaged, damaged.exit_code());
             telemetry::flush_logs();
             std::process::exit(damaged.exit_code().into());
         }
@@ -84,16 +84,28 @@ fn run_member(config: &Config) -> ExitCode {
             let code = error.exit_code();
             if [exit::LOG_ABSENT, exit::LOG_DAMAGED, exit::STATE_DAMAGED].contains(&code) {
                 let data_dir = config.member.data_dir.display();
+                let wal_dir = config.member.wal_dir.as_ref();
+                let wal_flag =
+                    wal_dir.map_or_else(String::new, |dir| format!(" --wal-dir {}", dir.display()));
                 tracing::info!(
-                    "to save the keys that can still be read, run `quorate snapshot save --data-dir {data_dir} FILE`"
+                    "to save the keys that can still be read, run `quorate snapshot save --data-dir {data_dir}{wal_flag} FILE`"
                 );
             }
-            tracing::error!(%error, "the member failed");
+            log_failure(&error, code);
             ExitCode::from(code)
         }
     };
     telemetry::flush_logs();
     code
+}
+
+/// Logs the last line: the error, and then its remedy.
+fn log_failure(error: &dyn std::error::Error, code: u8) {
+    let error = match exit::remedy(code) {
+        Some(remedy) => format!("{error}; {remedy}"),
+        None => error.to_string(),
+    };
+    tracing::error!(%error, "the member failed");
 }
 
 /// Replaces this process by a new one of the same program with the same arguments. The process ID stays, so neither a

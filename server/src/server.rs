@@ -384,8 +384,7 @@ impl ReadyGate {
             }
         };
         if !is_intact {
-            let reason = "the keys of this member differ from those of other members; remove it with `etcdctl member \
-                          remove`, and add it again with an empty data directory";
+            let reason = "the keys of this member differ from those of other members";
             handle.queue().stop(Stop::Damaged(reason.to_owned()));
             return;
         }

@@ -102,8 +102,8 @@ pub enum RecoverError {
     #[error(transparent)]
     IndexFile(#[from] IndexFileError),
     #[error(
-        "the state store has applied entry {store}, but the log can only be read from entry {log} on; \
-         restore the state store and the log from the same copy of the data directory"
+        "the state store has applied entry {store}, but the log can only be read from entry {log} on, \
+         so they may come from different copies of the data directory"
     )]
     Gap { store: u64, log: u64 },
 }
@@ -122,12 +122,13 @@ pub enum RunError {
     #[error("{0}")]
     Damaged(String),
     #[error(
-        "this member was removed from the cluster, and its data is of no use any more; to add the member again, run \
+        "this member was removed from the cluster; to add the member again, move its data directory aside, run \
          `etcdctl member add` and start it with an empty data directory"
     )]
     Removed,
     #[error(
-        "the cluster knows this member with other data, which this member has lost; run `etcdctl member remove` and \
+        "the cluster knows this member with other data, which this member has lost; move its data directory aside, \
+         run `etcdctl member remove` and \
          `etcdctl member add`, and start it with an empty data directory"
     )]
     DataLost,

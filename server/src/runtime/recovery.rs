@@ -414,7 +414,7 @@ mod tests {
             checked.map_err(|error| (error.exit_code(), error.to_string()))
         };
         let damaged = "cannot read the state store state.redb: the file is damaged: the file claims to \
-                       have 7 rows, but has 6; start with an empty data directory and copy the keys from a backup";
+                       have 7 rows, but has 6";
         assert_eq!(check(6, 0), Err((22, damaged.to_owned())));
         assert_eq!(check(8, 0).map_err(|(code, _)| code), Err(22));
         assert_eq!((check(7, 0), check(6, 5)), (Ok(()), Ok(())));

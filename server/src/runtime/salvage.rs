@@ -60,7 +60,7 @@ pub fn salvage(
     let options = StoreOptions {
         cache_bytes: CACHE_BYTES,
         identity: state::Identity {
-            cluster_id: identity.cluster_id,
+            cluster_id: identity.files_cluster_id(),
             incarnation: identity.incarnation,
         },
         create: false,

@@ -182,7 +182,8 @@ fn damaged_page_ends_process_with_advice() -> Outcome {
     ensure!(code == DAMAGED, "{code:?}: {log}");
     let last = log.lines().last().context("an empty log")?;
     let file = format!("the state store {}: the file is damaged: ", store.display());
-    let advice = "; start with an empty data directory and copy the keys from a backup";
+    let advice =
+        "; keep the data directory, and save its readable keys with `quorate snapshot save";
     ensure!(last.contains(&file) && last.contains("redb cannot read it"), "{log}");
     ensure!(last.contains(advice) && !log.contains("panicked"), "{log}");
     Ok(())

@@ -39,6 +39,24 @@ pub mod exit {
     pub const REMOVED: u8 = 23;
     /// The member has lost the data that it had in this cluster.
     pub const DATA_LOST: u8 = 24;
+
+    /// Returns the remedy for all errors with this exit code. Its first step keeps the data, which may be the last copy.
+    pub fn remedy(code: u8) -> Option<&'static str> {
+        match code {
+            DISK => Some(
+                "keep the data directory: free disk space or repair the cause, then restart the member",
+            ),
+            IDENTITY_DAMAGED => Some(
+                "keep the data directory; if the file is lost, replace the member or restore a backup, in a new directory",
+            ),
+            LOG_ABSENT | LOG_DAMAGED | STATE_DAMAGED => Some(
+                "keep the data directory, and save its readable keys with `quorate snapshot save --data-dir DIR FILE`; \
+                 then replace the member if the others have a quorum, or else restore FILE or a backup into a new \
+                 directory with `quorate snapshot restore`",
+            ),
+            _ => None,
+        }
+    }
 }
 
 /// Why a data dir cannot be used.
@@ -100,8 +118,7 @@ pub enum DataDirError {
     },
     /// A file that identifies the data dir is damaged or missing.
     #[error(
-        "cannot use {}: {what}; put the original file back, or start with an empty data directory and copy \
-         the keys from a backup",
+        "cannot use {}: {what}; put the original file back",
         path.display()
     )]
     IdentityDamaged { path: PathBuf, what: String },
@@ -133,15 +150,14 @@ pub enum DataDirError {
     RestoreUnfinished { path: PathBuf },
     /// The data dir is complete, but has no log.
     #[error(
-        "there is no log in {}, but the member is not new; set --wal-dir to the folder of its log, or \
-         start with an empty data directory and copy the keys from a backup",
+        "there is no log in {}, but the member is not new; set --wal-dir to the folder of its log",
         path.display()
     )]
     LogAbsent { path: PathBuf },
     /// Another program has deleted or replaced the files of a running member.
     #[error(
-        "files in {} were deleted or replaced while this member used them; start with an empty data directory and \
-         copy the keys from another member or a backup",
+        "files in {} were deleted or replaced while this member used them; if they were moved, \
+         move them back and restart the member",
         path.display()
     )]
     Deleted { path: PathBuf },

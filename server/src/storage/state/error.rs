@@ -13,9 +13,7 @@ pub enum Fault {
     #[error("{0}")]
     Io(io::Error),
     /// The file does not contain what was written to it.
-    #[error(
-        "the file is damaged: {0}; start with an empty data directory and copy the keys from a backup"
-    )]
+    #[error("the file is damaged: {0}")]
     Damaged(String),
     /// Another version wrote the file.
     #[error("the file has the unknown format {0}")]
@@ -83,8 +81,7 @@ fn fault(error: redb::Error) -> Fault {
 pub enum OpenError {
     /// The state store is missing, and must not be created.
     #[error(
-        "the state store {} is missing; put the file back, or start with an empty data directory and copy \
-         the keys from a backup",
+        "the state store {} is missing; put the file back",
         path.display()
     )]
     Missing { path: PathBuf },

@@ -43,8 +43,7 @@ impl Drop for FileScope {
 pub enum DamagedFile {
     /// The state store.
     #[error(
-        "cannot read the state store {}: the file is damaged: {reason}; start with an empty data \
-         directory and copy the keys from a backup",
+        "cannot read the state store {}: the file is damaged: {reason}",
         path.display()
     )]
     Store {
@@ -108,8 +107,7 @@ mod tests {
             let damaged = DamagedFile::new(Path::new(path), "why".into());
             (damaged.exit_code(), damaged.to_string())
         };
-        let store = "cannot read the state store d/state.redb: the file is damaged: why; start with an \
-                     empty data directory and copy the keys from a backup";
+        let store = "cannot read the state store d/state.redb: the file is damaged: why";
         assert_eq!(ends("d/state.redb"), (22, store.to_owned()));
         let copy = "cannot read d/state.redb.part, a copy of the state store: the file is damaged: why; start the \
                     member again: the state store itself is intact";

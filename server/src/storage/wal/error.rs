@@ -15,8 +15,7 @@ pub enum WalError {
     Io { operation: &'static str, path: PathBuf, error: io::Error },
     /// A segment does not contain the bytes that were written to it.
     #[error(
-        "log segment {} is damaged at byte {offset}: {what}; \
-         start with an empty data directory and copy the keys from a backup",
+        "log segment {} is damaged at byte {offset}: {what}",
         path.display()
     )]
     Corrupt {
@@ -27,8 +26,7 @@ pub enum WalError {
     },
     /// The log begins after the requested index.
     #[error(
-        "the log in {} begins at index {first}, but the state store ends at index {from}; put back the log \
-         and the state store from the same copy of the data directory",
+        "the log in {} begins at index {first}, but the state store ends at index {from}, so they may come from different copies of the data directory",
         dir.display()
     )]
     TooShort {
@@ -40,8 +38,7 @@ pub enum WalError {
     },
     /// The log ends too early: acknowledged entries are missing.
     #[error(
-        "the log in {} ends at index {last}, but entries up to {known} were {how}; \
-         the missing entries are lost: start with an empty data directory and copy the keys from a backup",
+        "the log in {} ends at index {last}, but entries up to {known} were {how}",
         dir.display()
     )]
     Lost {
