@@ -18,7 +18,7 @@ use super::event::Committed;
 use super::{Effect, Fatal, Replica, Reply, RequestError, RequestId};
 use crate::consensus::Entry;
 use crate::state_machine::{
-    Application, ConfChange, ConfChangeKind, Member, MembershipError, Response,
+    Application, ConfChange, ConfChangeKind, FatalError, Member, MembershipError, Response,
 };
 
 /// A member has caught up if it lacks at most this many entries of the leader's log, and at most a tenth of it.
@@ -229,7 +229,8 @@ impl Replica {
         effects: &mut Vec<Effect>,
     ) -> Result<(), Fatal> {
         let (index, term) = (entry.index, entry.term);
-        let change = ConfChange::decode(&entry.data).ok_or(Fatal::ConfChange(index))?;
+        let change = ConfChange::decode_committed(&entry.data)
+            .map_err(|source| FatalError::Command { index, source })?;
         let result = match self.machine.check_conf_change(&change, &self.progress.conf_state) {
             Ok(()) => {
                 let conf_state = self

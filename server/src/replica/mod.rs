@@ -114,8 +114,6 @@ pub struct Recovered {
 pub enum Fatal {
     #[error(transparent)]
     Apply(#[from] FatalError),
-    #[error("cannot read the configuration change in entry {0} of the log")]
-    ConfChange(u64),
     #[error(transparent)]
     Consensus(#[from] ConsensusError),
     #[error("cannot apply the configuration change in entry {index} of the log: {source}")]

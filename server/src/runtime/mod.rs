@@ -28,7 +28,7 @@ use std::time::Duration;
 use crate::mvcc::{DamagedRow, Rows, RowsError};
 use crate::replica::{self, Fatal, Replica};
 use crate::runtime::handle::{Handle, Parts, PeerNetwork, Watches};
-use crate::state_machine::{FatalError, RestoreError};
+use crate::state_machine::{CommandError, FatalError, RestoreError};
 use crate::storage::data_dir::{DataDir, DataDirError, exit};
 use crate::storage::flusher::{Flusher, FlusherError, FlusherOptions};
 use crate::storage::free_space::DiskMonitor;
@@ -145,7 +145,11 @@ impl RecoverError {
             Self::Wal(error) => error.exit_code(),
             Self::Store(OpenError::Format { .. }) => exit::NEWER_FORMAT,
             Self::Store(OpenError::Foreign { .. }) => exit::OTHER_CLUSTER,
-            Self::Store(OpenError::Failed { fault: Fault::Format(_), .. }) => exit::NEWER_FORMAT,
+            Self::Store(OpenError::Failed {
+                fault: Fault::Format(_) | Fault::NewerTable(_),
+                ..
+            }) => exit::NEWER_FORMAT,
+            Self::Records(error) if error.is_newer() => exit::NEWER_FORMAT,
             Self::Store(
                 OpenError::Missing { .. } | OpenError::Failed { fault: Fault::Damaged(_), .. },
             )
@@ -164,6 +168,11 @@ impl RunError {
         match self {
             Self::Fatal(Fatal::RolledBack { .. }) => exit::DATA_LOST,
             Self::Fatal(Fatal::Apply(FatalError::Rows(error))) if !error.is_damage() => exit::DISK,
+            // The entry has passed its checksum, so another disk would not help.
+            Self::Fatal(Fatal::Apply(FatalError::Command {
+                source: CommandError::Unknown,
+                ..
+            })) => exit::NEWER_FORMAT,
             Self::Fatal(_) | Self::Damaged(_) => exit::STATE_DAMAGED,
             Self::Flusher(error) if error.is_damage() => exit::STATE_DAMAGED,
             Self::Log(_) | Self::Flusher(_) | Self::Failed(_) => exit::DISK,
@@ -347,6 +356,16 @@ mod tests {
         }
         assert_eq!(RecoverError::Rows(corrupt()).exit_code(), exit::STATE_DAMAGED);
         assert_eq!(RecoverError::Rows(io()).exit_code(), exit::DISK);
+    }
+
+    #[test]
+    fn unknown_alarm_means_newer_version() {
+        for (key, code) in [(&b"\x10\x09"[..], exit::NEWER_FORMAT), (b"\xff", exit::STATE_DAMAGED)]
+        {
+            let error =
+                RestoreError { table: crate::state_machine::Table::Alarms, key: key.into() };
+            assert_eq!(RecoverError::from(error).exit_code(), code);
+        }
     }
 
     #[test]

@@ -17,6 +17,7 @@ use prost::Message as _;
 use quorate_proto::{membershippb, raftpb};
 
 use super::apply::StateMachine;
+use super::command::CommandError;
 use super::flush::Table;
 use super::records::Member;
 use crate::consensus::ConfState;
@@ -96,11 +97,21 @@ impl ConfChange {
         .into()
     }
 
+    /// Decodes the data of a committed entry.
+    ///
+    /// # Errors
+    /// [`CommandError`]. The process must exit.
+    pub fn decode_committed(data: &[u8]) -> Result<Self, CommandError> {
+        raftpb::ConfChange::decode(data)?;
+        Self::decode(data).ok_or(CommandError::Unknown)
+    }
+
     /// Decodes the data of an entry. Returns `None` for a change that this version does not make.
     pub fn decode(data: &[u8]) -> Option<Self> {
         let change = raftpb::ConfChange::decode(data).ok()?;
         let record = membershippb::Member::decode(change.context()).ok()?;
-        let kind = match change.r#type() {
+        // The getter of prost would turn an unknown kind into an addition.
+        let kind = match raftpb::ConfChangeType::try_from(change.r#type.unwrap_or(0)).ok()? {
             raftpb::ConfChangeType::ConfChangeAddNode if record.raft_attributes.is_none() => {
                 ConfChangeKind::Promote
             }

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use prost::Message as _;
-use quorate_proto::raftpb;
+use quorate_proto::{etcdserverpb, raftpb};
 
 use super::apply::{CLUSTER_VERSION, StateMachine};
 use super::flush::{Table, TableRow};
@@ -75,10 +75,17 @@ pub struct Restored {
 
 /// A record that cannot be decoded. The state store is damaged or from another version.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-#[error("record {key:?} of table {table:?} in the state store cannot be read")]
+#[error("record {key:?} of table {table:?} in the state store cannot be read{}", if self.is_newer() { "; run the newer version that wrote it" } else { "" })]
 pub struct RestoreError {
     pub table: Table,
     pub key: Bytes,
+}
+
+impl RestoreError {
+    /// Returns whether the record is an alarm of a kind that a newer version has added.
+    pub fn is_newer(&self) -> bool {
+        self.table == Table::Alarms && etcdserverpb::AlarmMember::decode(&*self.key).is_ok()
+    }
 }
 
 impl Restored {

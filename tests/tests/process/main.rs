@@ -19,6 +19,7 @@ mod lost_majority;
 mod membership;
 mod metrics;
 mod model;
+mod newer_version;
 mod recovery;
 mod services;
 mod snapshots;

@@ -17,7 +17,7 @@ pub mod exit {
     pub const ETCD: u8 = 11;
     /// The state store belongs to another data dir.
     pub const OTHER_CLUSTER: u8 = 12;
-    /// A newer version wrote the data dir, or another version wrote the state store.
+    /// A newer version wrote the data dir, a command or a table, or another version wrote the state store.
     pub const NEWER_FORMAT: u8 = 14;
     /// The identity of the data dir is damaged or missing.
     pub const IDENTITY_DAMAGED: u8 = 15;
@@ -226,6 +226,7 @@ impl WalError {
         match self {
             Self::Io { .. } | Self::Poisoned { .. } => exit::DISK,
             Self::Corrupt { .. } | Self::TooShort { .. } | Self::Lost { .. } => exit::LOG_DAMAGED,
+            Self::Newer { .. } => exit::NEWER_FORMAT,
             Self::Absent { .. } => exit::LOG_ABSENT,
             Self::Present { .. } => exit::LOG_FOREIGN,
         }

@@ -18,6 +18,9 @@ pub enum Fault {
     /// Another version wrote the file.
     #[error("the file has the unknown format {0}")]
     Format(u64),
+    /// A newer version has added a table.
+    #[error("the file has the table {0:?} of a newer version; run that version")]
+    NewerTable(String),
     /// An earlier operation failed, and its error has the cause.
     #[error("an earlier operation on the file failed")]
     Earlier,

@@ -279,14 +279,16 @@ pub(super) fn write_tables(
 /// Returns all records of the small tables.
 ///
 /// A missing table is empty, because an older version may have written the file. A table with an unknown name
-/// is an error, because damage may have changed the name.
+/// is an error. Every release creates all its tables, so a corrupt name leaves a known table missing. If no table
+/// is missing, a newer version has added the unknown table.
 pub(super) fn read_tables(transaction: &ReadTransaction) -> Result<Vec<TableRow>, Fault> {
-    let is_known = |name: &str| {
-        [REVISIONS.name(), STORE.name()].contains(&name)
-            || Table::ALL.iter().any(|table| table.name() == name)
-    };
-    if let Some(unknown) = transaction.list_tables()?.find(|table| !is_known(table.name())) {
-        return Err(Fault::Damaged(format!("the table {:?} is unknown", unknown.name())));
+    let known = [&[REVISIONS.name(), STORE.name()][..], &Table::ALL.map(Table::name)].concat();
+    let found: Vec<_> = transaction.list_tables()?.map(|table| table.name().to_owned()).collect();
+    if let Some(unknown) = found.iter().find(|name| !known.contains(&name.as_str())) {
+        return Err(match known.iter().find(|known| found.iter().all(|name| name != *known)) {
+            Some(missing) => Fault::Damaged(format!("the table {missing:?} is named {unknown:?}")),
+            None => Fault::NewerTable(unknown.clone()),
+        });
     }
     let mut records = Vec::new();
     for table in Table::ALL {

@@ -24,6 +24,9 @@ pub enum WalError {
         offset: u64,
         what: String,
     },
+    /// A record is intact, but unknown to this version.
+    #[error("a newer version wrote WAL segment {}: {what}; run that version", path.display())]
+    Newer { path: PathBuf, what: String },
     /// The log begins after the requested index.
     #[error(
         "the log in {} begins at index {first}, but the state store ends at index {from}, so they may come from different copies of the data directory",

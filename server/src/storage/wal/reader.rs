@@ -124,6 +124,7 @@ impl SegmentReader {
             }
             Err(Fault::Invalid(what)) => self.torn(length, &what),
             Err(Fault::Meaningless(what)) => Err(self.corrupt(what)),
+            Err(Fault::Newer(what)) => Err(WalError::Newer { path: self.path.clone(), what }),
         }
     }
 

@@ -225,8 +225,10 @@ pub(super) fn padding(length: u64) -> u64 {
 pub(super) enum Fault {
     /// The record does not have the bytes that were written. A crash may have interrupted the write.
     Invalid(String),
-    /// The record has the right checksum, but this version does not understand it.
+    /// The data has the right checksum, but belongs to another type of record.
     Meaningless(String),
+    /// The data has the right checksum, and no type that this version knows.
+    Newer(String),
 }
 
 /// Decodes a record. `chain` describes the records before it, and then includes this record.
@@ -235,7 +237,15 @@ pub(super) enum Fault {
 /// Why the record cannot be decoded. If it is `Invalid`, `chain` is unchanged.
 pub(super) fn decode(body: &[u8], chain: &mut Chain) -> Result<Record, Fault> {
     let (kind, data) = check(body, chain).map_err(Fault::Invalid)?;
-    decode_data(kind, data).map_err(Fault::Meaningless)
+    decode_data(kind, data.clone()).map_err(|what| {
+        // The checksum does not cover the type. If the type is corrupt, the data still fits its original type.
+        let fits = |other| decode_data(other, data.clone()).is_ok();
+        if [METADATA, ENTRY, STATE, SNAPSHOT].into_iter().any(fits) {
+            Fault::Meaningless(what)
+        } else {
+            Fault::Newer(what)
+        }
+    })
 }
 
 /// Returns the type and the data of a record after verifying its checksum. A torn record always fails here.

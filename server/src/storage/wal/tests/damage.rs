@@ -335,6 +335,28 @@ fn unknown_record_type_is_named() {
 }
 
 #[test]
+fn intact_unknown_record_means_newer_version() {
+    use prost::Message as _;
+    let entry_of_unknown_kind = b"\x08\x09\x10\x01\x18\x01\x22\x00";
+    for (kind, data) in [(2, &entry_of_unknown_kind[..]), (11, b"\x78\x01")] {
+        let (fs, path, _) = one_segment();
+        let crc = log::read(&fs.shared(), dir(), 0, 0).unwrap().chain.crc;
+        let crc = crc.map(|before| crc32c::crc32c_append(before, data));
+        let body =
+            quorate_proto::walpb::Record { r#type: Some(kind), crc, data: Some(data.into()) };
+        let length = body.encoded_len() as u64;
+        let word = match record::padding(length) {
+            0 => length,
+            padding => length | (0x80 | padding) << 56,
+        };
+        let known = &fs.bytes(&path)[..*record_offsets(&fs, &path).last().unwrap()];
+        fs.put(&path, &[known, &word.to_le_bytes(), &body.encode_to_vec(), &[0; 64]].concat());
+        let error = Wal::read(&fs.shared(), dir(), 0).unwrap_err();
+        assert_eq!(error.exit_code(), 14, "{error}");
+    }
+}
+
+#[test]
 fn damaged_length_causes_no_huge_allocation() {
     let (fs, path, synced) = one_segment();
     let mut bytes = fs.bytes(&path);
