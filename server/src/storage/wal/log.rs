@@ -89,10 +89,13 @@ impl Scan {
             let bytes = reader.len();
             self.segments[position].bytes = bytes;
             let read = self.read_segment(position, &mut reader);
+            let follows_short = position > 0 && self.segments[position - 1].bytes < segment_bytes;
             let is_last = position + 1 == self.segments.len();
             if bytes < segment_bytes
                 && (bytes < SEGMENT_BYTES_MIN
-                    || is_last && read.is_ok() && short::is_truncated(fs, dir, &mut reader)?)
+                    || is_last
+                        && read.is_ok()
+                        && short::is_truncated(fs, dir, &mut reader, follows_short)?)
             {
                 let what = format!("the file ends there, but a segment has {segment_bytes} bytes");
                 return Err(reader.corrupt_at(bytes, what));

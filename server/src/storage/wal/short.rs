@@ -36,13 +36,17 @@ pub(super) fn is_truncated(
     fs: &SharedFs,
     dir: &Path,
     reader: &mut SegmentReader,
+    follows_short_segment: bool,
 ) -> Result<bool, WalError> {
     if !reader.records_fill_file()? {
         return Ok(false);
     }
     let has_one_entry =
         reader.first_entry_end().is_none_or(|end| reader.len() - end <= HARD_STATE_BYTES_MAX);
-    Ok(!has_one_entry || reader.len() < scaled_bytes(measure(fs, dir)?))
+    let is_oversized = reader.len() >= scaled_bytes(measure(fs, dir)?);
+    // The disk may have grown since. A truncation would have to hit the exact end of the first batch.
+    let was_oversized = follows_short_segment && reader.offset() == reader.len();
+    Ok(!(has_one_entry && (is_oversized || was_oversized)))
 }
 
 /// Adapts a verified WAL to its disk, and returns the length for new segments.

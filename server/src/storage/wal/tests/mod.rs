@@ -364,7 +364,7 @@ fn unusable_folder_is_refused_with_its_reason() {
     }
     wal.sync().unwrap();
     wal.release(150).unwrap();
-    assert!(refused(&fs, 1).contains("but the state store ends at index 1; put back the log"));
+    assert!(refused(&fs, 1).contains("but the state store ends at index 1, so they may"));
     let paths = segment_paths(&fs);
     fs.shared().remove_file(&paths[1]).unwrap();
     assert!(refused(&fs, 150).contains("the previous segment is missing"));

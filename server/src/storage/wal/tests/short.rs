@@ -28,8 +28,13 @@ fn lengths(fs: &TestFs) -> Vec<usize> {
 
 #[test]
 fn truncation_that_loses_a_record_is_refused() {
-    for disk_bytes in [SMALL_DISK_BYTES, 1 << 40] {
-        let fs = written(2 * MIB, &[MIB - 4096, 8192, 9, MIB - 4096, 8192, 9]);
+    for (disk_bytes, segment_bytes, first_bytes) in [
+        (SMALL_DISK_BYTES, 2 * MIB, MIB - 4096),
+        (1 << 40, 2 * MIB, MIB - 4096),
+        (1 << 40, 4 * MIB, 2 * MIB),
+    ] {
+        let fs =
+            written(segment_bytes, &[segment_bytes - MIB - 4096, 8192, 9, first_bytes, 8192, 9]);
         fs.set_total_bytes(disk_bytes);
         assert_eq!(lengths(&fs).len(), 2);
         for path in segment_paths(&fs) {
@@ -73,7 +78,7 @@ fn only_an_oversized_entry_fills_its_file() {
         let path = segment_paths(&fs).remove(1);
         let bytes = fs.bytes(&path);
         fs.put(&path, &bytes[..bytes.len() - torn_bytes]);
-        assert!(count_entries(&fs).is_err(), "on a large disk the entry fits into a segment");
+        assert_eq!(count_entries(&fs.copy()).is_ok(), torn_bytes == 0, "on a disk that has grown");
         fs.set_total_bytes(SMALL_DISK_BYTES);
         assert_eq!(count_entries(&fs).unwrap(), expected);
     }
