@@ -168,6 +168,7 @@ fn with_better_hint(mut error: clap::Error) -> clap::Error {
 /// Turns `-name` into `--name`: Go's flag package, and so etcd, accepts both.
 fn with_two_dashes(arg: OsString) -> OsString {
     match arg.to_str().and_then(|text| text.strip_prefix('-')) {
+        Some("-h") => "--help".into(),
         Some(name) if name.len() > 1 && name.starts_with(|c: char| c.is_ascii_alphabetic()) => {
             format!("--{name}").into()
         }
