@@ -14,5 +14,7 @@ pub mod load;
 pub mod model;
 /// Server processes.
 pub mod process;
+/// Data and interfaces of released versions.
+pub mod release;
 /// Whole members on a simulated disk with a simulated clock.
 pub mod sim;

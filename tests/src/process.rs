@@ -29,6 +29,7 @@ use tempfile::TempDir;
 
 pub mod cluster;
 pub mod different;
+pub mod disk;
 pub mod links;
 pub mod locate;
 pub mod usage;
@@ -228,6 +229,11 @@ impl Server {
     /// Starts the process again on the same data directory and ports, without waiting.
     pub fn respawn(&mut self) -> anyhow::Result<()> {
         self.respawn_with(&[])
+    }
+
+    /// Chooses the binary for all later starts.
+    pub fn set_binary(&mut self, path: &Path) {
+        self.program.path = path.to_owned();
     }
 
     /// As [`Server::respawn`], with more flags for this start.

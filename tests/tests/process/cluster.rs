@@ -28,11 +28,12 @@ use quorate_proto::v3lockpb::{LockRequest, UnlockRequest};
 use quorate_tests::load::{RetryingWriters, Session, connect};
 use quorate_tests::process::Server;
 use quorate_tests::process::cluster::Cluster;
+use quorate_tests::process::disk::Disk;
 use tonic::metadata::MetadataValue;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Request, Status};
 
-use super::full_disk::Disk;
+use super::full_disk::DISK_MIB;
 use super::{Outcome, etcd, quorate, runtime};
 
 const MEMBERS: usize = 3;
@@ -137,7 +138,7 @@ fn killed_follower_stops_no_writes() -> Outcome {
 fn leader_with_full_disk_is_replaced() -> Outcome {
     /// Free space that the ballast leaves: the member need not end.
     const LEFT_BYTES: u64 = 64 << 20;
-    let Some(disk) = Disk::mount()? else { return Ok(()) };
+    let Some(disk) = Disk::mount(DISK_MIB)? else { return Ok(()) };
     let mut cluster = Cluster::start_prepared(&quorate(), MEMBERS, &|member, data_dir, _| {
         if member == 0 { Ok(symlink(&disk.root, data_dir)?) } else { Ok(()) }
     })?;

@@ -3,10 +3,7 @@
 //! The disk is a file system in memory, in a mount namespace of its own. If this user may not mount one, the test
 //! prints a line that begins with `skipped:`.
 
-use std::io::{BufRead as _, BufReader};
 use std::os::unix::fs::symlink;
-use std::path::PathBuf;
-use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
@@ -20,15 +17,15 @@ use quorate_proto::etcdserverpb::{
     AlarmMember, AlarmRequest, CompactionRequest, DeleteRangeRequest, PutRequest, RangeRequest,
 };
 use quorate_tests::load::connect;
-use quorate_tests::process::{Server, locate};
-use tempfile::TempDir;
+use quorate_tests::process::Server;
+use quorate_tests::process::disk::Disk;
 use tokio::task::JoinSet;
 use tonic::Code;
 use tonic::transport::Channel;
 
 use super::{Outcome, quorate};
 
-const DISK_MIB: u32 = 1024;
+pub(super) const DISK_MIB: u32 = 1024;
 /// The exit code of a member whose disk is full.
 const EXIT_DISK: i32 = 20;
 /// The longest time until a member ends, serves, or takes writes again.
@@ -36,49 +33,6 @@ const DEADLINE: Duration = Duration::from_secs(60);
 const POLL: Duration = Duration::from_millis(200);
 /// Puts that have to succeed in a row: they take as long as three checks of the free space.
 const PUTS_TAKEN: usize = 15;
-
-/// A small file system in memory. Dropping it unmounts it.
-pub(super) struct Disk {
-    holder: Child,
-    pub(super) root: PathBuf,
-    _mount_point: TempDir,
-}
-
-impl Disk {
-    /// Mounts a disk. Returns `None` if this user may not mount a file system.
-    pub(super) fn mount() -> anyhow::Result<Option<Disk>> {
-        let mount_point = tempfile::tempdir()?;
-        // The holder of the mount ends when its standard input is closed.
-        let script =
-            format!("mount -t tmpfs -o size={DISK_MIB}m none \"$0\" && echo ready && exec cat");
-        let mut holder = Command::new("unshare")
-            .args(["--map-root-user", "--mount", "sh", "-c", &script])
-            .arg(mount_point.path())
-            .stdin(Stdio::piped())
-            .stdout(Stdio::piped())
-            .spawn()
-            .context("cannot run unshare")?;
-        let mut line = String::new();
-        let stdout = holder.stdout.take().context("stdout is piped")?;
-        BufReader::new(stdout).read_line(&mut line)?;
-        if line != "ready\n" {
-            holder.wait()?;
-            locate::say("skipped: full_disk: this user may not mount a file system");
-            return Ok(None);
-        }
-        let relative = mount_point.path().strip_prefix("/")?;
-        let root = PathBuf::from(format!("/proc/{}/root", holder.id())).join(relative);
-        Ok(Some(Disk { holder, root, _mount_point: mount_point }))
-    }
-}
-
-impl Drop for Disk {
-    fn drop(&mut self) {
-        // Both fail only if the process has ended already.
-        let _ = self.holder.kill();
-        let _ = self.holder.wait();
-    }
-}
 
 #[derive(Default)]
 struct Filled {
@@ -189,7 +143,7 @@ struct Filling {
 }
 
 async fn fill_and_recover(filling: Filling) -> Outcome {
-    let Some(disk) = Disk::mount()? else { return Ok(()) };
+    let Some(disk) = Disk::mount(DISK_MIB)? else { return Ok(()) };
     let without_warnings = ["--warning-unary-request-duration=1m", "--warning-apply-duration=1m"];
     let program = quorate().with(&without_warnings);
     let mut server = Server::start_on(&program, |data_dir, _| Ok(symlink(&disk.root, data_dir)?))?;

@@ -21,6 +21,7 @@ mod metrics;
 mod model;
 mod newer_version;
 mod recovery;
+mod releases;
 mod services;
 mod snapshots;
 mod start_and_stop;

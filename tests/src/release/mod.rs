@@ -1,0 +1,211 @@
+//! Holds each version to the data and the interfaces of the releases in `tests/releases`.
+//!
+//! ```text
+//! list.txt               the released commits, oldest first
+//! COMMIT.surface.txt     one line for each flag, metric, exit code, CRD field, chart value and peer RPC
+//! COMMIT.tar.xz          CASE/m0           a data directory that the released binary wrote
+//!                        CASE/contents     the keys, history and leases that the released binary served from it
+//! ```
+
+mod client;
+pub mod surface;
+
+use std::ffi::OsStr;
+use std::fs::File;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use anyhow::ensure;
+use tempfile::TempDir;
+
+pub use self::client::Client;
+use crate::process::{Ports, Program, START_DEADLINE, Server, run_to_end};
+
+const DIR: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/releases");
+/// The first release had no clusters, and ran on smaller disks than later releases.
+const FIRST: &str = "d3d9c7d";
+/// The histories of the recorded data directories. The last two need a cluster.
+const CASES: [&str; 8] = [
+    "stopped",
+    "killed",
+    "never-stopped",
+    "segments",
+    "small-disk",
+    "wal-dir",
+    "cluster",
+    "survivor",
+];
+
+pub struct Release {
+    /// The short name of the commit.
+    pub name: String,
+}
+
+impl Release {
+    pub fn all() -> anyhow::Result<Vec<Release>> {
+        let list = std::fs::read_to_string(Path::new(DIR).join("list.txt"))?;
+        ensure!(list.starts_with(FIRST), "{DIR}/list.txt lacks the first release");
+        Ok(list.lines().map(|name| Release { name: name.to_owned() }).collect())
+    }
+
+    pub fn cases(&self) -> &'static [&'static str] {
+        if self.name == FIRST { &CASES[..CASES.len() - 2] } else { &CASES }
+    }
+
+    /// Returns the smallest disk that the release supported.
+    pub fn small_disk_mib(&self) -> u32 {
+        if self.name == FIRST { 200 } else { 1024 }
+    }
+
+    pub fn surface_path(&self) -> PathBuf {
+        format!("{DIR}/{}.surface.txt", self.name).into()
+    }
+
+    pub fn archive_path(&self) -> PathBuf {
+        format!("{DIR}/{}.tar.xz", self.name).into()
+    }
+
+    /// Compresses the fixtures in `root`.
+    pub fn pack(&self, root: &Path) -> anyhow::Result<()> {
+        // A single thread writes a single block, which stores repeated data once.
+        let (xz, archive) = ("--use-compress-program=xz -3 -T1", self.archive_path());
+        run("tar", &[&xz, &"--numeric-owner", &"--sparse", &"-cf", &archive, &"-C", &root, &"."])
+            .map(drop)
+    }
+
+    /// Returns a directory with all fixtures.
+    pub fn unpack(&self) -> anyhow::Result<TempDir> {
+        let root = tempfile::tempdir()?;
+        run("tar", &[&"--no-same-owner", &"-xf", &self.archive_path(), &"-C", &root.path()])?;
+        Ok(root)
+    }
+}
+
+/// The data directories of one case.
+pub struct Fixture {
+    pub case: &'static str,
+    pub dir: PathBuf,
+    /// Peer URLs are a part of the data, so they are fixed. The lock lets one fixture use them at a time.
+    _lock: File,
+}
+
+impl Fixture {
+    pub fn new(root: &Path, case: &'static str) -> anyhow::Result<Fixture> {
+        let name = format!("quorate-fixture-{}.lock", rustix::process::getuid().as_raw());
+        let lock = File::create(std::env::temp_dir().join(name))?;
+        lock.lock()?;
+        Ok(Fixture { case, dir: root.join(case), _lock: lock })
+    }
+
+    pub fn members(&self) -> usize {
+        if self.case == "cluster" { 3 } else { 1 }
+    }
+
+    pub fn has_many_segments(&self) -> bool {
+        matches!(self.case, "segments" | "small-disk")
+    }
+
+    pub fn contents_path(&self) -> PathBuf {
+        self.dir.join("contents")
+    }
+
+    /// Only the case `stopped` has a snapshot.
+    pub fn snapshot_path(&self) -> PathBuf {
+        self.dir.join("snapshot.db")
+    }
+
+    /// Returns the WAL directory of the first member.
+    pub fn wal_dir(&self) -> PathBuf {
+        self.dir.join(if self.case == "wal-dir" { "wal" } else { "m0/member/wal" })
+    }
+
+    /// Returns the WAL segments of the first member, oldest first.
+    pub fn segments(&self) -> anyhow::Result<Vec<PathBuf>> {
+        let mut paths = list(&self.wal_dir())?;
+        paths.retain(|path| path.extension().is_some_and(|end| end == "wal"));
+        Ok(paths)
+    }
+
+    /// Starts all members, and waits until they are healthy.
+    pub fn start(&self, binary: &Path, flags: &[&str]) -> anyhow::Result<Vec<Server>> {
+        self.start_some(binary, self.members(), flags)
+    }
+
+    /// Starts the first `count` members, and waits until they are healthy.
+    pub fn start_some(
+        &self,
+        binary: &Path,
+        count: usize,
+        flags: &[&str],
+    ) -> anyhow::Result<Vec<Server>> {
+        let mut members = self.spawn(binary, count, flags)?;
+        members.iter_mut().try_for_each(|member| member.wait_healthy(START_DEADLINE))?;
+        Ok(members)
+    }
+
+    /// Starts the first `count` members, without waiting.
+    pub fn spawn(
+        &self,
+        binary: &Path,
+        count: usize,
+        flags: &[&str],
+    ) -> anyhow::Result<Vec<Server>> {
+        // These ports are below those of `Ports::free`.
+        let url = |member| format!("http://127.0.0.1:1938{member}");
+        let cluster: Vec<_> =
+            (0..count).map(|member| format!("m{member}={}", url(member))).collect();
+        let spawn = |member| {
+            let mut program = Program::quorate(binary.to_owned()).with(flags);
+            program.flags.extend([
+                format!("--name=m{member}"),
+                format!("--data-dir={}/m{member}", self.dir.display()),
+                format!("--listen-peer-urls={}", url(member)),
+                format!("--initial-advertise-peer-urls={}", url(member)),
+                format!("--initial-cluster={}", cluster.join(",")),
+            ]);
+            if self.case == "wal-dir" {
+                program.flags.push(format!("--wal-dir={}", self.wal_dir().display()));
+            }
+            Server::spawn(&program, Ports::free()?)
+        };
+        (0..count).map(spawn).collect()
+    }
+
+    /// Checks that each member serves the recorded contents.
+    pub fn check(&self, members: &[Server]) -> anyhow::Result<()> {
+        let expected = std::fs::read_to_string(self.contents_path())?;
+        for member in members {
+            let found = Client::open(member)?.contents()?;
+            ensure!(found == expected, "expected:\n{expected}\nfound:\n{found}");
+        }
+        Ok(())
+    }
+
+    /// Writes more history, and records the new contents.
+    pub fn extend(&self, member: &Server) -> anyhow::Result<()> {
+        let client = Client::open(member)?;
+        client.write_history(3)?;
+        Ok(std::fs::write(self.contents_path(), client.contents()?)?)
+    }
+}
+
+/// Copies a directory into `parent`. Zeros become holes.
+pub fn copy(dir: &Path, parent: &Path) -> anyhow::Result<()> {
+    run("cp", &[&"-r", &"--preserve=mode", &"--sparse=always", &dir, &parent]).map(drop)
+}
+
+/// Runs a command that has to succeed, and returns its output.
+pub fn run(binary: impl AsRef<OsStr>, args: &[&dyn AsRef<OsStr>]) -> anyhow::Result<String> {
+    let mut command = Command::new(binary);
+    let ended = run_to_end(command.args(args), START_DEADLINE)?;
+    ensure!(ended.code == Some(0), "{command:?} failed: {}", ended.text);
+    Ok(ended.text)
+}
+
+/// Returns the paths in a directory, sorted.
+fn list(dir: &Path) -> std::io::Result<Vec<PathBuf>> {
+    let paths = std::fs::read_dir(dir)?.map(|entry| Ok(entry?.path()));
+    let mut paths = paths.collect::<std::io::Result<Vec<_>>>()?;
+    paths.sort();
+    Ok(paths)
+}

@@ -1,0 +1,106 @@
+//! This version opens the data of every release, and keeps its interfaces. `tests/releases/add` records a release.
+
+use std::path::Path;
+
+use anyhow::{Context as _, ensure};
+use quorate_tests::process::disk::Disk;
+use quorate_tests::process::{START_DEADLINE, Server};
+use quorate_tests::release::{Client, Fixture, Release, copy, run, surface};
+
+use super::{Outcome, quorate};
+
+/// The first release refused a start with the flags of another member. Later releases ignore these flags, as etcd does.
+const RETIRED: [&str; 1] = ["exit 13 OTHER_MEMBER"];
+
+#[test]
+fn released_surface_is_kept() -> Outcome {
+    let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
+    let current = surface::read(&quorate().path, &source)?;
+    for release in Release::all()? {
+        let released = std::fs::read_to_string(release.surface_path())?;
+        let is_lost = |line: &&str| !current.contains(*line) && !RETIRED.contains(line);
+        let lost: Vec<_> = released.lines().filter(is_lost).collect();
+        ensure!(lost.is_empty(), "users of {} depend on:\n{}", release.name, lost.join("\n"));
+    }
+    Ok(())
+}
+
+#[test]
+fn released_data_opens_and_takes_writes() -> Outcome {
+    for release in Release::all()? {
+        let unpacked = release.unpack()?;
+        for case in release.cases() {
+            let disk =
+                if *case == "small-disk" { Disk::mount(release.small_disk_mib())? } else { None };
+            if let Some(disk) = &disk {
+                copy(&unpacked.path().join(case), &disk.root)?;
+            }
+            let root = disk.as_ref().map_or(unpacked.path(), |disk| &disk.root);
+            open_and_write(&Fixture::new(root, case)?)
+                .with_context(|| format!("{} {case}", release.name))?;
+        }
+    }
+    Ok(())
+}
+
+fn open_and_write(fixture: &Fixture) -> Outcome {
+    let released = fixture.segments()?;
+    let members = fixture.start(&quorate().path, &["--max-wals=2"])?;
+    fixture.check(&members)?;
+    for dir in [fixture.dir.join("m0/member"), fixture.wal_dir()] {
+        ensure!(!dir.join("reserve").exists(), "{} keeps its reserve file", dir.display());
+    }
+    if fixture.has_many_segments() {
+        let is_trimmed = || Ok(released.iter().all(|segment| !segment.exists()));
+        Client::open(&members[0])?.grow_wal_until(is_trimmed)?;
+    }
+    fixture.extend(&members[0])?;
+    // Dropping a member kills it.
+    drop(members);
+    fixture.check(&fixture.start(&quorate().path, &[])?)
+}
+
+#[test]
+fn released_snapshots_and_stopped_members_restore() -> Outcome {
+    let binary = quorate().path;
+    for release in Release::all()? {
+        let unpacked = release.unpack()?;
+        for case in release.cases() {
+            let fixture = Fixture::new(unpacked.path(), case)?;
+            let (snapshot, data, wal) =
+                (fixture.snapshot_path(), fixture.dir.join("m0"), fixture.wal_dir());
+            if *case != "stopped" {
+                run(
+                    &binary,
+                    &[&"snapshot", &"save", &snapshot, &"--data-dir", &data, &"--wal-dir", &wal],
+                )?;
+            }
+            let restored = Server::start_on(&quorate(), |dir, ports| {
+                let cluster = format!("--initial-cluster=default={}", ports.peer_url());
+                let url = format!("--initial-advertise-peer-urls={}", ports.peer_url());
+                run(
+                    &binary,
+                    &[&"snapshot", &"restore", &snapshot, &"--data-dir", &dir, &cluster, &url],
+                )
+                .map(drop)
+            })?;
+            fixture.check(&[restored]).with_context(|| format!("{} {case}", release.name))?;
+        }
+    }
+    Ok(())
+}
+
+#[test]
+fn truncated_released_segment_is_refused() -> Outcome {
+    for release in Release::all()? {
+        let unpacked = release.unpack()?;
+        let fixture = Fixture::new(unpacked.path(), "segments")?;
+        let last = fixture.segments()?.pop().context("no segment")?;
+        // The segment has one entry of 1 MiB, and then more than 20,000 bytes of acknowledged writes.
+        std::fs::File::options().write(true).open(last)?.set_len((1 << 20) + 8192)?;
+        let mut member = fixture.spawn(&quorate().path, 1, &[])?.remove(0);
+        let (code, log) = (member.wait_ended(START_DEADLINE)?, member.log());
+        ensure!(code == Some(21) && log.contains("bytes; keep the data directory"), "{log}");
+    }
+    Ok(())
+}

@@ -1,0 +1,104 @@
+//! Runs this version together with the binary of the last release.
+//!
+//! ```sh
+//! QUORATE_RELEASED=$(tests/releases/build) cargo test -p quorate-tests --test upgrade
+//! ```
+
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, ensure};
+use quorate_proto::etcdserverpb::HashKvRequest;
+use quorate_proto::etcdserverpb::maintenance_client::MaintenanceClient;
+use quorate_tests::load::{RetryingWriters, Session, connect};
+use quorate_tests::process::cluster::Cluster;
+use quorate_tests::process::{Program, START_DEADLINE};
+use quorate_tests::release::{Client, Fixture, Release};
+
+type Outcome = anyhow::Result<()>;
+
+const MEMBERS: usize = 3;
+const WRITES_PER_LEADER: i64 = 50;
+const POLL: Duration = Duration::from_millis(10);
+
+fn current() -> PathBuf {
+    env!("CARGO_BIN_EXE_tested-quorate").into()
+}
+
+fn released() -> anyhow::Result<PathBuf> {
+    let path = std::env::var_os("QUORATE_RELEASED");
+    Ok(path.context("set QUORATE_RELEASED to the path that tests/releases/build prints")?.into())
+}
+
+/// Restarts a member with another binary.
+fn replace(cluster: &mut Cluster, member: usize, binary: &Path) -> Outcome {
+    ensure!(cluster.terminate(member)? == Some(0), "{}", cluster[member].log());
+    cluster.as_mut()[member].set_binary(binary);
+    cluster.restart(member)
+}
+
+/// Waits until each member serves new writes to a linearizable read.
+fn wait_for_writes(cluster: &Cluster) -> Outcome {
+    let deadline = Instant::now() + START_DEADLINE;
+    let wait_for = |url: &str, wanted| loop {
+        match Session::open(url)?.revision() {
+            Ok(revision) if revision >= wanted => return Ok(revision),
+            found => ensure!(Instant::now() < deadline, "{url} lacks revision {wanted}: {found:?}"),
+        }
+        std::thread::sleep(POLL);
+    };
+    let wanted = wait_for(&cluster[0].url(), 0)? + WRITES_PER_LEADER;
+    cluster.urls().iter().try_for_each(|url| wait_for(url, wanted).map(drop))
+}
+
+#[test]
+fn roll_and_rollback_lose_no_write() -> Outcome {
+    let mut cluster = Cluster::start(&Program::quorate(released()?), MEMBERS)?;
+    let writers = RetryingWriters::start(&cluster.urls())?;
+    wait_for_writes(&cluster)?;
+    for (round, binary) in (2..).zip([current(), released()?]) {
+        for member in 0..MEMBERS {
+            replace(&mut cluster, member, &binary)?;
+            // Both versions lead each mixed cluster.
+            for leader in [member, (member + 1) % MEMBERS] {
+                cluster.move_leader(leader)?;
+                wait_for_writes(&cluster)?;
+            }
+            // A follower forwards leases, deletions and a transaction to a leader of the other version.
+            Client::open(&cluster[member])?.write_history(10 * round + i64::try_from(member)?)?;
+        }
+    }
+    let written = writers.stop()?;
+    cluster.check_running()?;
+    let revision = Session::open(&cluster[0].url())?.revision()?;
+    tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
+        let mut hashes = Vec::new();
+        for url in cluster.urls() {
+            written.check(&url).await?;
+            let mut member = MaintenanceClient::new(connect(&url).await?);
+            hashes.push(member.hash_kv(HashKvRequest { revision }).await?.into_inner().hash);
+        }
+        ensure!(hashes == [hashes[0]; MEMBERS], "members differ: {hashes:?}");
+        Ok(())
+    })
+}
+
+#[test]
+fn upgraded_data_opens_after_rollback() -> Outcome {
+    let released = released()?;
+    for release in Release::all()? {
+        let unpacked = release.unpack()?;
+        for case in release.cases() {
+            println!("checking {} {case}", release.name);
+            let fixture = Fixture::new(unpacked.path(), case)?;
+            // A user may have tried the last release first. Even if that start failed, the data has to open.
+            drop(fixture.start(&released, &[]));
+            let members = fixture.start(&current(), &[])?;
+            fixture.check(&members)?;
+            fixture.extend(&members[0])?;
+            drop(members);
+            fixture.check(&fixture.start(&released, &[])?)?;
+        }
+    }
+    Ok(())
+}
