@@ -128,8 +128,7 @@ pub enum RunError {
     Removed,
     #[error(
         "the cluster knows this member with other data, which this member has lost; move its data directory aside, \
-         run `etcdctl member remove` and \
-         `etcdctl member add`, and start it with an empty data directory"
+         run `etcdctl member remove` and `etcdctl member add`, and start it with an empty data directory"
     )]
     DataLost,
     /// Not a failure: the process has to start again with a state snapshot that it received.

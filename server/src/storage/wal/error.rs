@@ -29,7 +29,8 @@ pub enum WalError {
     Newer { path: PathBuf, what: String },
     /// The log begins after the requested index.
     #[error(
-        "the log in {} begins at index {first}, but the state store ends at index {from}, so they may come from different copies of the data directory",
+        "the log in {} begins at index {first}, but the state store ends at index {from}, so they may come \
+         from different copies of the data directory",
         dir.display()
     )]
     TooShort {
