@@ -5,15 +5,18 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
+use serde::{Serialize, Serializer};
 
 /// A JSON value whose objects keep the order of their fields.
-#[derive(Clone, Debug, PartialEq)]
+#[derive(Clone, Debug, PartialEq, Serialize)]
+#[serde(untagged)]
 pub(super) enum Json {
     Null,
     Bool(bool),
     Number(i128),
     Text(String),
     List(Vec<Json>),
+    #[serde(serialize_with = "in_order")]
     Object(Vec<(&'static str, Json)>),
 }
 
@@ -85,49 +88,19 @@ impl From<String> for Json {
     }
 }
 
-impl fmt::Display for Json {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Null => f.write_str("null"),
-            Self::Bool(value) => write!(f, "{value}"),
-            Self::Number(number) => write!(f, "{number}"),
-            Self::Text(text) => write_json_text(f, text),
-            Self::List(items) => {
-                f.write_char('[')?;
-                for (index, item) in items.iter().enumerate() {
-                    write!(f, "{}{item}", if index == 0 { "" } else { "," })?;
-                }
-                f.write_char(']')
-            }
-            Self::Object(fields) => {
-                f.write_char('{')?;
-                for (index, (name, value)) in fields.iter().enumerate() {
-                    write!(f, "{}\"{name}\":{value}", if index == 0 { "" } else { "," })?;
-                }
-                f.write_char('}')
-            }
-        }
-    }
+fn in_order<S: Serializer>(fields: &[(&str, Json)], serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.collect_map(fields.iter().map(|(name, value)| (name, value)))
 }
 
-/// Escapes more than JSON demands, because Go's output is safe inside a web page.
-fn write_json_text(f: &mut fmt::Formatter<'_>, text: &str) -> fmt::Result {
-    f.write_char('"')?;
-    for c in text.chars() {
-        match c {
-            '"' | '\\' => write!(f, "\\{c}")?,
-            '\n' => f.write_str("\\n")?,
-            '\r' => f.write_str("\\r")?,
-            '\t' => f.write_str("\\t")?,
-            '\u{8}' => f.write_str("\\b")?,
-            '\u{c}' => f.write_str("\\f")?,
-            '\0'..' ' | '<' | '>' | '&' | '\u{2028}' | '\u{2029}' => {
-                write!(f, "\\u{:04x}", u32::from(c))?;
-            }
-            _ => f.write_char(c)?,
-        }
+impl fmt::Display for Json {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let json = serde_json::to_string(self).map_err(|_| fmt::Error)?;
+        // Go also escapes these characters, so that its output is safe inside a web page. They occur only in strings.
+        json.chars().try_for_each(|c| match c {
+            '<' | '>' | '&' | '\u{2028}' | '\u{2029}' => write!(f, "\\u{:04x}", u32::from(c)),
+            _ => f.write_char(c),
+        })
     }
-    f.write_char('"')
 }
 
 /// Characters with an escape of one letter.
@@ -307,6 +280,18 @@ mod tests {
         for (nanos, text) in cases {
             assert_eq!(duration(Duration::from_nanos(nanos)), text);
         }
+    }
+
+    #[test]
+    fn json_has_escapes_and_order_of_go() {
+        let text = Json::Text("\"\\/\r\t\u{8}\u{c}\u{1f}>&\u{2028}\u{2029}\u{7f}\u{e9}".into());
+        let list = Json::List(vec![u64::MAX.into(), i64::MIN.into(), true.into()]);
+        let expected = concat!(
+            r#"{"z":"\"\\/\r\t\b\f\u001f\u003e\u0026\u2028\u2029"#,
+            "\u{7f}\u{e9}",
+            r#"","a":[18446744073709551615,-9223372036854775808,true]}"#
+        );
+        assert_eq!(Json::object([("z", text), ("a", list)]).to_string(), expected);
     }
 
     #[test]
