@@ -8,9 +8,9 @@
 //! ```text
 //!   clients                                       other members
 //!      |                                                |
-//!  http_server                                        peer
+//!  net, http                                        net, peer
 //!      |                                                |
-//!  api, status_pages                                    |  raft messages
+//!  grpc, api                                            |  raft messages
 //!      |   |                                            |
 //!      |   +--- writes, lease requests ---+             |
 //!      |                                  v             v
@@ -48,16 +48,15 @@
 //! - [`runtime`]: recovers a member and runs its threads. Its [`runtime::handle`] is how API, peers and status pages
 //!   reach the owner thread. Must not decide anything on which the members must agree.
 //! - [`peer`]: the connections to other members. Must not wait for a client or for the disk.
-//! - [`api`]: the gRPC services. Must not change the state except by a request to the owner thread.
-//! - [`http_server`]: sockets, connections and routes. Must not interpret requests.
-//! - [`status_pages`]: `/health`, `/metrics` and `/version`. Must not change the state.
+//! - [`net`]: sockets, and the limits on connections and memory. Must not interpret requests.
+//! - [`http`]: routes requests, and serves `/health`, `/metrics` and `/version`. Must not change the state.
+//! - [`grpc`]: headers, bodies and dispatch of RPCs. Must not decide what a caller may do.
+//! - [`api`]: the services. Must not change the state except by a request to the owner thread.
+//! - [`backup`]: restores, salvages and stores backups. Must not change a running member.
 //! - [`telemetry`]: logs and metrics. Must not use any other folder.
 //! - [`config`]: the settings, from flags and environment variables. Must not start anything.
 //! - [`server`]: starts and stops all parts in the right order. Must not contain any other logic.
-//! - [`snapshot`]: `quorate snapshot`, which saves, checks and restores backups. Must not change a running member.
-//! - [`ctl`]: `quorate ctl`, a client with the commands of `etcdctl`. Must not share memory with a member.
-//! - [`demo`]: `quorate demo`, a cluster of three processes on one machine. Must not share memory with a
-//!   member.
+//! - [`cli`]: the command tree, with `ctl`, `snapshot` and `demo`. Must not share memory with a member.
 //!
 //! `tests/tests/tidy.rs` lists which folder may import which, and checks it.
 //!
@@ -121,20 +120,26 @@
 //! - No lock that is held across an `await`.
 
 pub mod api;
+pub mod backup;
+pub mod cli;
 pub mod config;
 pub mod consensus;
-pub mod ctl;
-pub mod demo;
-pub mod http_server;
+pub mod grpc;
+pub mod http;
 pub mod lease;
 pub mod mvcc;
+pub mod net;
 pub mod peer;
 pub mod replica;
 pub mod runtime;
 pub mod server;
-pub mod snapshot;
 pub mod state_machine;
-pub mod status_pages;
 pub mod storage;
 pub mod telemetry;
 pub mod watch;
+
+// The paths of release 0.1.
+#[doc(hidden)]
+pub use crate::cli::{ctl, demo, snapshot};
+#[doc(hidden)]
+pub use crate::http::{self as http_server, status_pages};

@@ -5,11 +5,12 @@ use std::os::unix::process::CommandExt as _;
 use std::process::{Command, ExitCode};
 use std::time::Duration;
 
+use quorate_server::cli::{self, ctl, demo, snapshot};
 use quorate_server::config::{self, Config};
 use quorate_server::storage::data_dir::exit;
 use quorate_server::storage::state::panics;
 use quorate_server::telemetry::Traces;
-use quorate_server::{ctl, demo, server, snapshot, telemetry};
+use quorate_server::{server, telemetry};
 
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
@@ -23,9 +24,9 @@ fn main() -> ExitCode {
     if let Some((program, args)) = ctl::args_of(std::env::args_os()) {
         return ctl::run(program, args);
     }
-    let args = config::parse_args(std::env::args_os()).unwrap_or_else(|error| error.exit());
+    let args = cli::parse_args(std::env::args_os()).unwrap_or_else(|error| error.exit());
     // Without a subcommand, the binary runs a member, as etcd does.
-    if args.subcommand_name() == Some(config::DEMO) {
+    if args.subcommand_name() == Some(cli::DEMO) {
         return demo::run().map_or_else(|error| refuse_start(&error), |()| ExitCode::SUCCESS);
     }
     if let Some((snapshot::NAME, args)) = args.subcommand() {

@@ -16,15 +16,16 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::{oneshot, watch};
 use tokio::task::JoinHandle;
 
-use crate::api::{Api, CallTimes, ClientMemory, METHODS};
+use crate::api::METHODS;
+use crate::backup;
 use crate::config::{Config, ETCD_CLUSTER_VERSION, ETCD_VERSION};
-use crate::http_server::{
-    ConnectionLimit, ConnectionOptions, ListenError, Listener, Router, Services, TooFewFiles,
-};
+use crate::grpc::{Api, CallTimes};
+use crate::http::status_pages::{PageSet, StatusPages};
+use crate::http::{ConnectionOptions, Router, Services};
+use crate::net::{ClientMemory, ConnectionLimit, ListenError, Listener, TooFewFiles};
 use crate::peer::{JoinError, PeerServer, Peers, StateStorage};
 use crate::runtime::handle::{Handle, RequestError, Stop};
 use crate::runtime::{self, Progress, RecoverError, Recovered, Report, RunError, Running, Setup};
-use crate::status_pages::{PageSet, StatusPages};
 use crate::storage::data_dir::exit;
 use crate::storage::free_space::log_full_disks;
 use crate::storage::os_fs::{OsFs, is_open_to_others};
@@ -134,7 +135,7 @@ async fn serve(config: &Config) -> Result<(), ServerError> {
 
     let options = options::options(config, &setup, recovered.wal.segment_bytes())?;
     let peers = Peers::new(setup.cluster_id, &setup.member, metrics.clone());
-    if let Some(snapshot) = recovered.data_dir.identity().and_then(runtime::restored_from) {
+    if let Some(snapshot) = recovered.data_dir.identity().and_then(backup::restored_from) {
         peers.require_snapshot(snapshot);
     }
     let network = Arc::new(peers.clone());

@@ -12,65 +12,96 @@ use std::collections::BTreeSet;
 
 use source::{File, Tree, declared, has_word, tracked};
 
-/// The folders of `server/src` with the other folders that each may import.
+/// The folders of `server/src` with the other folders that each may import. Imports point down, so they form no cycle.
 const IMPORTS: &[(&str, &[&str])] = &[
-    ("mvcc", &[]),
-    ("watch", &["mvcc"]),
-    ("lease", &["mvcc"]),
-    ("consensus", &[]),
-    // A flush stores the members together with the keys that were applied at the same index.
-    ("state_machine", &["mvcc", "lease", "consensus"]),
-    ("replica", &["consensus", "state_machine", "lease", "mvcc"]),
-    ("storage", &["mvcc", "consensus", "state_machine"]),
-    ("telemetry", &[]),
+    // The binary is a crate of its own, and sees only the public names of the library.
+    ("main", &[]),
+    ("lib", &[]),
+    ("cli", &["server", "backup", "runtime", "net", "config", "telemetry", "storage", "mvcc"]),
+    (
+        "server",
+        &[
+            "http",
+            "grpc",
+            "api",
+            "peer",
+            "backup",
+            "runtime",
+            "net",
+            "config",
+            "telemetry",
+            "storage",
+            "replica",
+            "state_machine",
+            "consensus",
+            "watch",
+            "mvcc",
+        ],
+    ),
+    // `/health` names alarms.
+    ("http", &["grpc", "runtime", "net", "config", "telemetry", "state_machine", "mvcc"]),
+    ("grpc", &["api", "runtime", "net", "config", "telemetry", "watch"]),
+    // `Maintenance.Snapshot` builds a file of etcd while it sends the file.
+    (
+        "api",
+        &[
+            "runtime",
+            "net",
+            "config",
+            "telemetry",
+            "storage",
+            "state_machine",
+            "lease",
+            "watch",
+            "mvcc",
+        ],
+    ),
     // A state snapshot goes from the state store of one member to that of another.
     (
         "peer",
         &[
             "runtime",
-            "consensus",
+            "net",
+            "config",
+            "telemetry",
+            "storage",
             "replica",
             "state_machine",
+            "consensus",
             "mvcc",
-            "storage",
-            "config",
-            "http_server",
-            "telemetry",
         ],
+    ),
+    // A backup becomes the files of a member.
+    (
+        "backup",
+        &["runtime", "config", "telemetry", "storage", "state_machine", "consensus", "mvcc"],
     ),
     (
         "runtime",
         &[
-            "mvcc",
-            "watch",
-            "lease",
-            "consensus",
-            "state_machine",
-            "replica",
-            "storage",
-            "telemetry",
             "config",
+            "telemetry",
+            "storage",
+            "replica",
+            "state_machine",
+            "consensus",
+            "lease",
+            "watch",
+            "mvcc",
         ],
     ),
-    // `Maintenance.Snapshot` builds a file of etcd while it sends the file.
-    (
-        "api",
-        &["runtime", "watch", "mvcc", "lease", "state_machine", "telemetry", "config", "storage"],
-    ),
-    // `/health` names alarms.
-    ("status_pages", &["runtime", "telemetry", "mvcc", "config", "state_machine"]),
-    ("config", ALL),
-    ("server", ALL),
-    ("demo", &["server"]),
-    // A client needs a connection, and the functions that people see the same way elsewhere.
-    ("ctl", &["config", "server", "snapshot", "telemetry"]),
-    // A backup becomes the files of a member.
-    ("snapshot", &["config", "mvcc", "runtime", "server", "storage", "telemetry"]),
-    ("http_server", ALL),
-    ("main", ALL),
-    ("lib", ALL),
+    ("net", &["config", "telemetry"]),
+    ("config", &["telemetry"]),
+    ("telemetry", &[]),
+    ("storage", &["state_machine", "consensus", "mvcc"]),
+    ("replica", &["state_machine", "consensus", "lease", "mvcc"]),
+    // A flush stores the members together with the keys that were applied at the same index.
+    ("state_machine", &["consensus", "lease", "mvcc"]),
+    ("consensus", &[]),
+    ("lease", &["mvcc"]),
+    ("watch", &["mvcc"]),
+    ("mvcc", &[]),
 ];
-const ALL: &[&str] = &["*"];
 
 /// Folders without I/O, clock, randomness and environment. The same input gives the same bytes on every member, and
 /// the simulator can replay a whole member from a seed.
@@ -98,20 +129,7 @@ const CONFINED: &[(&str, &[&str])] = &[
     ("raft", &["consensus"]),
     ("redb", &["storage"]),
     // `consensus` reads changes of the configuration from entries.
-    (
-        "quorate_proto",
-        &[
-            "api",
-            "state_machine",
-            "storage",
-            "status_pages",
-            "consensus",
-            "peer",
-            "demo",
-            "ctl",
-            "snapshot",
-        ],
-    ),
+    ("quorate_proto", &["cli", "grpc", "api", "peer", "storage", "state_machine", "consensus"]),
 ];
 
 /// Lines of code in a file, without comments, blank lines and test modules.
@@ -159,6 +177,17 @@ fn folders_import_only_listed_folders() {
     );
 }
 
+#[test]
+fn imports_form_no_cycle() {
+    let mut found = Vec::new();
+    for (at, (folder, allowed)) in IMPORTS.iter().enumerate() {
+        let is_below = |name: &str| IMPORTS[at + 1..].iter().any(|(below, _)| *below == name);
+        let upward = allowed.iter().filter(|name| !is_below(name));
+        found.extend(upward.map(|name| format!("`{name}` is not below `{folder}` in `IMPORTS`")));
+    }
+    assert_none(&found, "move the shared code to a folder below both");
+}
+
 fn imports(tree: &Tree) -> Vec<String> {
     let mut found = Vec::new();
     for (folder, file) in tree.server() {
@@ -166,11 +195,16 @@ fn imports(tree: &Tree) -> Vec<String> {
             found.push(format!("{}: `{folder}` is not in `IMPORTS`", file.path));
             continue;
         };
+        let mut previous = "";
         for (number, line) in file.shipped() {
+            // A hidden re-export only keeps a released path alive.
+            let is_hidden = std::mem::replace(&mut previous, line) == "#[doc(hidden)]";
+            if is_hidden && line.starts_with("pub use ") {
+                continue;
+            }
+            // Former names of folders and `crate::{a, b}` are findings too, because they would hide an import.
             for named in file.folders_named_in(line) {
-                let is_known = IMPORTS.iter().any(|(name, _)| *name == named);
-                let is_allowed = *allowed == ALL || named == folder || allowed.contains(&named);
-                if is_known && !is_allowed {
+                if named != folder && !allowed.contains(&named) {
                     found.push(format!("{}:{number}: `{folder}` imports `{named}`", file.path));
                 }
             }
@@ -349,6 +383,8 @@ mod rules {
         ];
         assert_eq!(found, expected);
         assert_eq!(imports(&server("misc/a.rs", "//! A file.\n")).len(), 1);
+        let text = "#[doc(hidden)]\npub use crate::cli::A;\npub use crate::cli::B;\nuse crate::{api, cli};\n";
+        assert_eq!(imports(&server("config/mod.rs", text)).len(), 2);
     }
 
     #[test]

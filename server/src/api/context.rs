@@ -9,13 +9,13 @@ use quorate_proto::etcdserverpb::ResponseHeader;
 use tokio::sync::Semaphore;
 use tonic::Status;
 
-use super::client_memory::CallMemory;
 use super::errors::Refusal;
 use super::request::Command;
 use super::timers::Timers;
 use crate::config::LimitConfig;
 use crate::mvcc::read::{Pin, RangeRead, RangeSummary, ReadError};
 use crate::mvcc::{self, Compare, CompareRead, RangeQuery, Revision};
+use crate::net::CallMemory;
 use crate::runtime::handle::{Committed, Handle, RequestError};
 use crate::telemetry::Metrics;
 

@@ -183,7 +183,7 @@ impl Refusal {
 }
 
 /// Returns the error for a reply that no client could receive, in the words of gRPC for Go.
-pub(super) fn reply_too_large(bytes: usize, bytes_max: usize) -> Status {
+pub(crate) fn reply_too_large(bytes: usize, bytes_max: usize) -> Status {
     Status::resource_exhausted(format!(
         "grpc: trying to send message larger than max ({bytes} vs. {bytes_max})"
     ))

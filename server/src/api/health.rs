@@ -16,7 +16,7 @@ use tonic::{Request, Response, Status};
 const SERVER: &str = "";
 
 #[derive(Clone, Copy)]
-pub(super) struct HealthService;
+pub(crate) struct HealthService;
 
 fn reply(status: ServingStatus) -> HealthCheckResponse {
     HealthCheckResponse { status: status.into() }

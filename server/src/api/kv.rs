@@ -16,7 +16,7 @@ use super::context::Context;
 use super::errors::Refusal;
 use super::range_stream::{self, RangeStream};
 use super::request::Command;
-use super::{large_reply, reply, request, validate};
+use super::{reply, request, validate};
 use crate::mvcc::read::Pin;
 use crate::mvcc::{Outcome, Revision};
 use crate::runtime::handle::{Committed, Response as ApplyResponse};
@@ -143,7 +143,7 @@ impl Kv for KvService {
         let started = Instant::now();
         let reply = self.read_range(request.into_inner()).await;
         self.context.timers().range.observe(started, reply.is_ok());
-        reply.and_then(large_reply::detach)
+        reply.map(Response::new)
     }
 
     async fn range_stream(
@@ -212,5 +212,24 @@ impl Kv for KvService {
         };
         let header = Some(self.context.header_at(current, committed.term));
         Ok(Response::new(CompactionResponse { header }))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::Ordering::Relaxed;
+
+    use super::*;
+    use crate::api::context::tests::{context, put};
+
+    #[tokio::test]
+    async fn large_range_in_process_has_all_rows() {
+        let context = context();
+        context.handle().status().ready.store(true, Relaxed);
+        ["a", "b", "c"].iter().for_each(|key| put(&context, key, &"v".repeat(1 << 19)));
+        let (key, range_end) = ("a".into(), "z".into());
+        let request = RangeRequest { key, range_end, serializable: true, ..Default::default() };
+        let reply = Kv::range(&KvService::new(context), Request::new(request)).await.unwrap();
+        assert_eq!(reply.get_ref().kvs.len(), 3);
     }
 }

@@ -24,14 +24,14 @@ use super::lease::LeaseService;
 use super::watch::{WatchStream, split_message};
 use crate::mvcc::RowsError;
 
-pub(super) struct LocalClient {
+pub(crate) struct LocalClient {
     context: Context,
     kv: KvService,
     leases: LeaseService,
 }
 
 impl LocalClient {
-    pub(super) fn new(context: Context) -> Self {
+    pub(crate) fn new(context: Context) -> Self {
         let kv = KvService::new(context.clone());
         let leases = LeaseService::new(context.clone());
         Self { context, kv, leases }

@@ -160,12 +160,12 @@ fn without_code(status: Status) -> Status {
     Status::unknown(status.message())
 }
 
-pub(super) struct LockService {
+pub(crate) struct LockService {
     client: Arc<LocalClient>,
 }
 
 impl LockService {
-    pub(super) fn new(client: Arc<LocalClient>) -> Self {
+    pub(crate) fn new(client: Arc<LocalClient>) -> Self {
         Self { client }
     }
 
@@ -202,12 +202,12 @@ impl Lock for LockService {
     }
 }
 
-pub(super) struct ElectionService {
+pub(crate) struct ElectionService {
     client: Arc<LocalClient>,
 }
 
 impl ElectionService {
-    pub(super) fn new(client: Arc<LocalClient>) -> Self {
+    pub(crate) fn new(client: Arc<LocalClient>) -> Self {
         Self { client }
     }
 

@@ -67,7 +67,7 @@ pub const METHODS: [(&str, &str, MethodKind); 54] = [
 ///
 /// # Errors
 /// There is no such method.
-pub(super) fn find(path: &str) -> Result<usize, Status> {
+pub(crate) fn find(path: &str) -> Result<usize, Status> {
     let (service, method) = path.trim_start_matches('/').rsplit_once('/').unwrap_or((path, ""));
     let found = METHODS.iter().position(|(s, m, _)| *m == method && *s == service);
     found.ok_or_else(|| match METHODS.iter().any(|(s, ..)| *s == service) {

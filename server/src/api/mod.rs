@@ -1,9 +1,8 @@
-//! The gRPC API of etcd.
+//! The services of etcd's API, without their transport.
 //!
 //! # A put, from the socket to the owner thread and back
 //!
-//! 1. `http_server` passes the HTTP request to [`Api::call`] (`dispatch`), which checks its headers
-//!    (`headers`), finds the method (`methods`), counts the call and limits its size (`body`).
+//! 1. [`crate::grpc`] finds the method (`methods`) and decodes the request.
 //! 2. `KvService::put` (`kv`) checks the request (`validate`).
 //! 3. `Context::propose` (`context`) encodes it as a command for the log (`request`) and gives it to
 //!    `runtime::handle::Handle::propose`, which queues it for the owner thread and waits.
@@ -17,7 +16,7 @@
 //!    leads alone need not wait.
 //! 3. `Context::read` reads the rows from the view on the thread of the call, past the owner thread. It
 //!    yields to other calls after each step.
-//! 4. tonic encodes the response, or `large_reply` if it is large.
+//! 4. [`crate::grpc`] encodes the response.
 //!
 //! # The rest
 //!
@@ -26,34 +25,32 @@
 //!
 //! The API never retries a proposal: it may have been applied. It holds no lock over an await.
 
-mod auth;
-mod body;
-mod client_memory;
-mod cluster;
-mod context;
-mod dispatch;
-mod errors;
-mod headers;
-mod health;
-mod kv;
-mod large_reply;
-mod lease;
-mod local_client;
-mod locks;
-mod maintenance;
-mod methods;
+pub(crate) mod auth;
+pub(crate) mod cluster;
+pub(crate) mod context;
+pub(crate) mod errors;
+pub(crate) mod health;
+pub(crate) mod kv;
+pub(crate) mod lease;
+pub(crate) mod local_client;
+pub(crate) mod locks;
+pub(crate) mod maintenance;
+pub(crate) mod methods;
 mod range_stream;
 mod reply;
 mod request;
 mod snapshot;
 mod timers;
 mod validate;
-mod watch;
+pub(crate) mod watch;
 
-pub use body::ReplyBody;
-pub use client_memory::{Account, ClientMemory, OpenAccount};
-pub use dispatch::{Api, CallTimes};
 pub use methods::METHODS;
+
+// The paths of release 0.1.
+#[doc(hidden)]
+pub use crate::grpc::{Api, CallTimes, ReplyBody};
+#[doc(hidden)]
+pub use crate::net::{Account, ClientMemory, OpenAccount};
 
 use quorate_proto::etcdserverpb::{
     kv_server::Kv, lease_server::Lease, maintenance_server::Maintenance,

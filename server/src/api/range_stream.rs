@@ -14,12 +14,12 @@ use tokio::sync::mpsc;
 use tokio_stream::Stream;
 use tonic::Status;
 
-use super::client_memory::CallMemory;
 use super::context::Context;
 use super::kv::header_revision;
 use super::request;
 use crate::mvcc::read::{Pin, RangeRead, RangeSummary};
 use crate::mvcc::{Revision, Rows};
+use crate::net::CallMemory;
 
 /// A message is sent when it has this many bytes of rows.
 const CHUNK_BYTES: usize = 512 * 1024;

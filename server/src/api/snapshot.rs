@@ -15,11 +15,11 @@ use tokio::sync::{Semaphore, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
-use super::client_memory::CallMemory;
 use super::context::Context;
 use super::errors::Refusal;
 use crate::config::ETCD_CLUSTER_VERSION;
 use crate::mvcc::read::History;
+use crate::net::CallMemory;
 use crate::runtime::handle::Capture;
 use crate::storage::backup::{Backup, BackupError};
 

@@ -11,21 +11,17 @@ use std::task::{Context as TaskContext, Poll, ready};
 use std::time::Duration;
 
 use bytes::{Buf as _, Bytes, BytesMut};
-use http::header::CONTENT_TYPE;
-use http::{HeaderValue, Response};
-use http_body::{Body, Frame};
-use prost::Message as _;
 use quorate_proto::etcdserverpb::watch_create_request::FilterType;
 use quorate_proto::etcdserverpb::watch_request::RequestUnion;
 use quorate_proto::etcdserverpb::{WatchCreateRequest, WatchRequest};
 use tokio::time::{Instant, Interval};
+use tokio_stream::Stream;
 use tonic::Status;
 
-use super::body::{RequestBody, trailers};
-use super::client_memory::CallMemory;
 use super::context::Context;
 use super::errors::{Refusal, reply_too_large};
 use crate::mvcc::{KeyRange, RangeEnd, Rows, RowsError};
+use crate::net::CallMemory;
 use crate::runtime::handle::Handle;
 use crate::watch::{
     CreateError, Filter, Head, Hub, Interest, MESSAGE_BYTES_MAX, Notice, PREFIX_LEN, Pulled,
@@ -42,25 +38,14 @@ const NO_WATCHER: i64 = -1;
 /// not send them all at once.
 const JITTER_PERCENT: u64 = 10;
 
-/// Opens the watch stream of a client.
-pub(super) fn answer(
-    context: Context,
-    requests: RequestBody,
-    progress_interval: Duration,
-) -> Response<tonic::body::Body> {
-    let mut stream = WatchStream::new(context);
-    stream.requests = Some(Requests { body: requests, buffer: BytesMut::new() });
-    stream.progress_interval = progress_interval;
-    let mut response = Response::new(tonic::body::Body::new(stream));
-    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
-    response
-}
+/// The requests of a client.
+type Requests = Pin<Box<dyn Stream<Item = Result<WatchRequest, Status>> + Send>>;
 
 /// A step of a scan. Returns the scan, and whether it has ended.
 type Step = Pin<Box<dyn Future<Output = Result<(Scan, Result<bool, RowsError>), Status>> + Send>>;
 
 /// The responses of one watch stream.
-pub(super) struct WatchStream {
+pub(crate) struct WatchStream {
     context: Context,
     id: StreamId,
     /// `None` after the last request.
@@ -74,7 +59,6 @@ pub(super) struct WatchStream {
     step: Option<Step>,
     /// The pieces of responses that the client has not taken yet.
     unsent: VecDeque<Bytes>,
-    has_ended: bool,
 }
 
 impl WatchStream {
@@ -89,8 +73,15 @@ impl WatchStream {
             scan: None,
             step: None,
             unsent: VecDeque::new(),
-            has_ended: false,
         }
+    }
+
+    /// Opens the watch stream of a client.
+    pub(crate) fn open(context: Context, requests: Requests, progress_interval: Duration) -> Self {
+        let mut stream = Self::new(context);
+        stream.requests = Some(requests);
+        stream.progress_interval = progress_interval;
+        stream
     }
 
     /// Opens a stream with one watcher, for a service of this member.
@@ -98,6 +89,14 @@ impl WatchStream {
         let mut stream = Self::new(context);
         stream.create(WatchCreateRequest { progress_notify: false, ..request });
         stream
+    }
+
+    /// Returns the next piece of [`WatchStream::poll_responses`].
+    pub(crate) fn poll_piece(&mut self, cx: &mut TaskContext<'_>) -> Poll<Result<Bytes, Status>> {
+        if self.unsent.is_empty() {
+            self.unsent = hold(ready!(self.poll_responses(cx))?);
+        }
+        Poll::Ready(Ok(self.unsent.pop_front().unwrap_or_default()))
     }
 
     /// Returns the next encoded responses.
@@ -180,7 +179,7 @@ impl WatchStream {
             if !hub(self.context.handle()).takes_requests(self.id) {
                 return Ok(());
             }
-            let Poll::Ready(request) = requests.poll_next(cx) else { return Ok(()) };
+            let Poll::Ready(request) = requests.as_mut().poll_next(cx) else { return Ok(()) };
             match request {
                 Some(request) => self.perform(request?),
                 // The client sends no more requests, but still receives events.
@@ -248,30 +247,6 @@ impl WatchStream {
     }
 }
 
-impl Body for WatchStream {
-    type Data = Bytes;
-    type Error = Status;
-
-    fn poll_frame(
-        mut self: Pin<&mut Self>,
-        cx: &mut TaskContext<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        if self.has_ended {
-            return Poll::Ready(None);
-        }
-        if self.unsent.is_empty() {
-            match ready!(self.poll_responses(cx)) {
-                Ok(responses) => self.unsent = hold(responses),
-                Err(status) => {
-                    self.has_ended = true;
-                    return Poll::Ready(Some(Ok(trailers(&status))));
-                }
-            }
-        }
-        Poll::Ready(Some(Ok(Frame::data(self.unsent.pop_front().unwrap_or_default()))))
-    }
-}
-
 impl Drop for WatchStream {
     fn drop(&mut self) {
         hub(self.context.handle()).close(self.id);
@@ -319,40 +294,8 @@ fn interest(request: WatchCreateRequest) -> Result<Interest, String> {
     })
 }
 
-/// The requests of a client, decoded as they arrive.
-///
-/// tonic would keep a buffer of 8 KiB for each stream, and a server may have ten thousand idle ones.
-struct Requests {
-    body: RequestBody,
-    /// Bytes that arrived and are not decoded.
-    buffer: BytesMut,
-}
-
-impl Requests {
-    fn poll_next(
-        &mut self,
-        cx: &mut TaskContext<'_>,
-    ) -> Poll<Option<Result<WatchRequest, Status>>> {
-        loop {
-            if let Some(message) = split_message(&mut self.buffer) {
-                let request = WatchRequest::decode(message);
-                return Poll::Ready(Some(request.map_err(|error| {
-                    Status::internal(format!("the watch request cannot be decoded: {error}"))
-                })));
-            }
-            match ready!(Pin::new(&mut self.body).poll_frame(cx)) {
-                Some(Ok(frame)) => {
-                    self.buffer.extend_from_slice(&frame.into_data().unwrap_or_default());
-                }
-                Some(Err(status)) => return Poll::Ready(Some(Err(status))),
-                None => return Poll::Ready(None),
-            }
-        }
-    }
-}
-
 /// Takes the first message from a buffer, without its prefix, if the buffer has all of it.
-pub(super) fn split_message(buffer: &mut BytesMut) -> Option<Bytes> {
+pub(crate) fn split_message(buffer: &mut BytesMut) -> Option<Bytes> {
     let [_, len @ ..] = *buffer.first_chunk::<PREFIX_LEN>()?;
     let len = u32::from_be_bytes(len) as usize;
     if buffer.len() < PREFIX_LEN + len {

@@ -11,9 +11,9 @@
 //! says that it has no effect.
 //!
 //! ```
-//! use quorate_server::config;
+//! use quorate_server::{cli, config};
 //!
-//! let args = config::parse_args(["quorate", "--name=a", "-max-wals", "7"].map(Into::into))?;
+//! let args = cli::parse_args(["quorate", "--name=a", "-max-wals", "7"].map(Into::into))?;
 //! let config = config::load(&args, [("ETCD_MAX_TXN_OPS".into(), "9".into())])?;
 //! assert_eq!(config.member.data_dir.to_str(), Some("a.etcd"));
 //! assert_eq!((config.storage.wals_max, config.limits.txn_ops_max), (Some(7), 9));
@@ -38,10 +38,13 @@ use crate::telemetry::{LogConfig, TraceConfig};
 
 pub use checks::REQUEST_BYTES_MAX;
 pub use cluster::{InitialCluster, InitialMember, added_member_id};
-pub(crate) use flags::command;
-pub use flags::{DEMO, parse_args};
+pub(crate) use flags::{member_args, unsupported_flags_help};
 pub use urls::{ListenAddr, Url};
 pub(crate) use value::{boolean, duration};
+
+// The paths of release 0.1.
+#[doc(hidden)]
+pub use crate::cli::{DEMO, parse_args};
 
 /// The version of etcd whose API and behaviour clients find here.
 pub const ETCD_VERSION: &str = "3.7.3";

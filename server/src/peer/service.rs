@@ -26,7 +26,7 @@ use super::state::{self, Receiver, StateStorage};
 use super::{Peers, SILENCE_MAX, Shared, connection, convert};
 use crate::config::ListenAddr;
 use crate::consensus::Message;
-use crate::http_server::{ListenError, Listener};
+use crate::net::{ListenError, Listener};
 use crate::runtime::handle::Handle;
 
 /// The largest request of a peer, in bytes: one entry may be as long as the log takes.

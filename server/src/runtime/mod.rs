@@ -10,9 +10,7 @@ pub mod handle;
 mod leader_log;
 mod log;
 mod owner;
-mod recovery;
-mod restore;
-mod salvage;
+pub(crate) mod recovery;
 mod survivor;
 mod thread;
 mod time_slice;
@@ -47,8 +45,10 @@ pub use flusher_thread::{Work, Worker};
 pub use log::SegmentJob;
 pub use owner::{BackgroundWork, Owner};
 pub use recovery::{Progress, Recovered, Report, Setup, Survival, recover};
-pub use restore::{BackupRestoreError, RestoreOptions, Restored, restore, restored_from};
-pub use salvage::{Salvaged, salvage};
+
+// The paths of release 0.1.
+#[doc(hidden)]
+pub use crate::backup::{BackupRestoreError, RestoreOptions, Restored, Salvaged, restore, salvage};
 
 /// The settings of a running member. Recovery has its own settings in [`Setup`].
 pub struct Options {

@@ -128,9 +128,9 @@ pub struct Report {
 }
 
 /// Collects the facts and the progress while the index is rebuilt.
-pub(super) struct Reporter<'a> {
-    pub(super) report: &'a mut Report,
-    pub(super) progress: &'a Progress,
+pub(crate) struct Reporter<'a> {
+    pub(crate) report: &'a mut Report,
+    pub(crate) progress: &'a Progress,
 }
 
 /// Recovers a member from its data directory, or creates the directory.
@@ -224,7 +224,7 @@ fn create(setup: &Setup, data_dir: &mut DataDir) -> Result<(), RecoverError> {
 }
 
 /// Returns the identity of a new data directory.
-pub(super) fn identity(setup: &Setup) -> Identity {
+pub(crate) fn identity(setup: &Setup) -> Identity {
     Identity {
         cluster_id: setup.cluster_id,
         member_id: setup.member.id,
@@ -349,7 +349,7 @@ fn check_rows(path: PathBuf, recorded: u64, report: &Report) -> Result<(), OpenE
 }
 
 /// Attaches the keys to their leases.
-pub(super) fn attach_keys(key_space: &KeySpace, lessor: &mut Lessor) {
+pub(crate) fn attach_keys(key_space: &KeySpace, lessor: &mut Lessor) {
     if lessor.is_empty() {
         return;
     }
@@ -375,7 +375,7 @@ fn restore_index_file(limits: Limits, reader: IndexFileReader) -> Result<Restore
 }
 
 /// Adds the rows after `revision` to the index, and returns the complete key space.
-pub(super) fn add_rows(
+pub(crate) fn add_rows(
     mut restorer: Restorer,
     revision: i64,
     stored_revisions: StoredRevisions,

@@ -16,12 +16,9 @@ use tokio::io::Interest;
 use tokio::sync::{OwnedSemaphorePermit, watch};
 use tokio_util::either::Either;
 
-use super::client_stream::ClientStream;
-use super::connection_limit::ConnectionLimit;
-use super::listener::{Listener, Stream};
 use super::router::Router;
-use crate::api::ClientMemory;
 use crate::config::Http2Config;
+use crate::net::{ClientMemory, ClientStream, ConnectionLimit, FRAME_BYTES_MAX, Listener, Stream};
 use crate::telemetry::Metrics;
 
 /// Bytes that a client may send on one stream, and on one connection, before the server reads them.
@@ -31,8 +28,6 @@ use crate::telemetry::Metrics;
 /// create thousands of watchers.
 const STREAM_WINDOW_BYTES: u32 = 1 << 20;
 const CONNECTION_WINDOW_BYTES: u32 = 32 << 20;
-/// The largest HTTP/2 frame that the server receives, in bytes.
-pub(super) const FRAME_BYTES_MAX: u32 = 256 << 10;
 /// Longest metadata of a call, as in gRPC for Go.
 const HEADER_BYTES_MAX: u32 = 16 << 20;
 /// Bytes that may wait to be sent on one stream.
@@ -230,7 +225,7 @@ mod tests {
 
     use super::*;
     use crate::config::ListenAddr;
-    use crate::http_server::router::tests::router;
+    use crate::http::router::tests::router;
 
     const HTTP2: Http2Config = Http2Config {
         concurrent_streams_max: u32::MAX,

@@ -231,8 +231,8 @@ mod tests {
     use http::{Method, Uri};
 
     use super::*;
+    use crate::http::status_pages::PageSet;
     use crate::runtime::handle::tests::handle;
-    use crate::status_pages::PageSet;
     use crate::telemetry::Metrics;
 
     /// A ready member that leads alone.

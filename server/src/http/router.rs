@@ -8,9 +8,9 @@ use http::{Method, Request, Response, StatusCode, Version};
 use hyper::body::Incoming;
 use tokio::sync::watch;
 
-use crate::api::{Api, ReplyBody};
+use crate::grpc::{Api, ReplyBody};
+use crate::http::status_pages::{PageSet, StatusPages, page_while_loading};
 use crate::runtime::Progress;
-use crate::status_pages::{PageSet, StatusPages, page_while_loading};
 
 /// Answers the requests of one listener.
 #[derive(Clone)]
@@ -90,13 +90,13 @@ pub(super) mod tests {
     use tokio::net::UnixStream;
 
     use super::*;
-    use crate::api::ClientMemory;
     use crate::config::{Http2Config, ListenAddr};
-    use crate::http_server::{ConnectionLimit, ConnectionOptions, Listener};
+    use crate::http::ConnectionOptions;
+    use crate::net::{ClientMemory, ConnectionLimit, Listener};
     use crate::telemetry::Metrics;
 
     /// Serves nothing.
-    pub(in crate::http_server) fn router() -> Router {
+    pub(in crate::http) fn router() -> Router {
         let services = watch::channel(None).1;
         Router { grpc: false, pages: None, services, recovery: Arc::default() }
     }

@@ -8,7 +8,7 @@ use http::{HeaderMap, HeaderValue, Method, StatusCode};
 use tokio::time::Instant;
 use tonic::Status;
 
-use super::errors::Refusal;
+use crate::api::errors::Refusal;
 
 /// Digits of the minor version in a metrics label. The client chooses the version, and labels are kept for
 /// ever.

@@ -10,12 +10,12 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::RecoverError;
-use super::recovery::{Progress, Report, Reporter, add_rows, attach_keys};
 use crate::config::ETCD_CLUSTER_VERSION;
 use crate::consensus::EntryKind;
 use crate::mvcc::read::View;
 use crate::mvcc::{KeySpace, Limits, Revision, Rows, StoredRevisions};
+use crate::runtime::RecoverError;
+use crate::runtime::recovery::{Progress, Report, Reporter, add_rows, attach_keys};
 use crate::state_machine::{Request, Restored};
 use crate::storage::backup::Backup;
 use crate::storage::data_dir::DataDir;

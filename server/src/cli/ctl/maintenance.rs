@@ -17,7 +17,7 @@ use super::client::{Client, Connection};
 use super::encode::{Json, duration};
 use super::output::{self, Format, Reply, Table, Text};
 use super::{Failure, kv, member, say};
-use crate::snapshot;
+use crate::cli::snapshot;
 
 const ALL_FORMATS: &[Format] = &[Format::Simple, Format::Json, Format::Fields, Format::Table];
 

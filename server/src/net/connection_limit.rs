@@ -81,13 +81,13 @@ impl ConnectionLimit {
         Self::new(PROBES_MAX)
     }
 
-    pub(super) fn new(connections_max: usize) -> Self {
+    pub(crate) fn new(connections_max: usize) -> Self {
         let free = Arc::new(Semaphore::new(connections_max));
         Self { free, connections_max, last_warning: Arc::default() }
     }
 
     /// Waits until one more connection fits. The connection counts until the permit is dropped.
-    pub(super) async fn acquire(&self) -> OwnedSemaphorePermit {
+    pub(crate) async fn acquire(&self) -> OwnedSemaphorePermit {
         if let Ok(permit) = Arc::clone(&self.free).try_acquire_owned() {
             return permit;
         }

@@ -32,7 +32,7 @@ use clap::ArgMatches;
 use clap::error::ErrorKind;
 use clap_complete::Shell;
 
-use crate::config::{self, ETCD_VERSION};
+use crate::config::ETCD_VERSION;
 
 use args::{MISSING, Options};
 use client::Client;
@@ -188,7 +188,7 @@ fn complete(program: &str, args: &ArgMatches) -> Result<(), Failure> {
     })?;
     let (mut command, name) = match program {
         ETCDCTL => (command(ETCDCTL), ETCDCTL),
-        _ => (config::command(), "quorate"),
+        _ => (super::command(), "quorate"),
     };
     let mut script = Vec::new();
     clap_complete::generate(shell, &mut command, name, &mut script);

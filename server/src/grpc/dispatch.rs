@@ -22,22 +22,21 @@ use tonic::codegen::Service as _;
 use tonic::{Status, body::Body};
 use tracing::Instrument as _;
 
-use super::auth::AuthService;
 use super::body::{CallRecord, ReplyBody, RequestBody, until};
-use super::client_memory::{Account, CALLS_MAX};
-use super::cluster::ClusterService;
-use super::context::Context;
-use super::errors::Refusal;
-use super::health::HealthService;
-use super::kv::KvService;
-use super::large_reply::LargeReply;
-use super::lease::LeaseService;
-use super::local_client::LocalClient;
-use super::locks::{ElectionService, LockService};
-use super::maintenance::MaintenanceService;
-use super::methods::{self, METHODS};
-use super::{headers, watch};
+use super::{headers, large_reply, watch};
+use crate::api::auth::AuthService;
+use crate::api::cluster::ClusterService;
+use crate::api::context::Context;
+use crate::api::errors::Refusal;
+use crate::api::health::HealthService;
+use crate::api::kv::KvService;
+use crate::api::lease::LeaseService;
+use crate::api::local_client::LocalClient;
+use crate::api::locks::{ElectionService, LockService};
+use crate::api::maintenance::MaintenanceService;
+use crate::api::methods::{self, METHODS};
 use crate::config::LimitConfig;
+use crate::net::{Account, CALLS_MAX};
 use crate::runtime::handle::Handle;
 use crate::telemetry::{MethodKind, Metrics, call_span};
 
@@ -147,11 +146,8 @@ impl Api {
         // Each layer around the large future would copy it.
         let answer = Box::pin(self.answer(method, request).instrument(call.span.clone()));
         let reply = match headers::until(deadline, call.memory.scope(answer)).await {
-            Ok(mut reply) => match LargeReply::take(reply.extensions_mut()) {
-                Some(large) => reply.map(|_| Body::new(large)),
-                None if METHODS[method].2 == MethodKind::Unary => reply,
-                None => reply.map(|stream| limited(stream, deadline, leader_lost)),
-            },
+            Ok(reply) if METHODS[method].2 == MethodKind::Unary => reply,
+            Ok(reply) => reply.map(|stream| limited(stream, deadline, leader_lost)),
             Err(exceeded) => exceeded.into_http(),
         };
         ReplyBody::of_call(reply, call)
@@ -191,10 +187,13 @@ impl Api {
     /// Passes a call to the service of `METHODS[method]`.
     async fn answer(&self, method: usize, request: Request<RequestBody>) -> Response<Body> {
         let Ok(reply) = match METHODS[method].0 {
+            "etcdserverpb.KV" if METHODS[method].1 == "Range" => {
+                Ok(Box::pin(large_reply::answer(&self.context, request)).await)
+            }
             "etcdserverpb.KV" => self.kv.clone().call(request).await,
             "etcdserverpb.Watch" => {
                 let interval = self.times.progress_interval;
-                Ok(watch::answer(self.context.clone(), request.into_body(), interval))
+                Ok(watch::answer(self.context.clone(), request, interval))
             }
             "etcdserverpb.Lease" => self.lease.clone().call(request).await,
             "etcdserverpb.Maintenance" => self.maintenance.clone().call(request).await,

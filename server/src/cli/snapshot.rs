@@ -3,8 +3,6 @@
 //! A snapshot is the file that `etcdctl snapshot save` writes: a bbolt database with its SHA-256 at the end. So
 //! etcd and its tools read the snapshots of this program, and this program reads theirs.
 
-mod storage;
-
 use std::collections::HashSet;
 use std::ffi::OsString;
 use std::fs::File;
@@ -20,16 +18,16 @@ use quorate_proto::etcdserverpb::SnapshotRequest;
 use quorate_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use tonic::transport::Endpoint;
 
+use crate::backup::location::{LocalFile, Location, LocationError, Summary};
+use crate::backup::{BackupRestoreError, RestoreOptions, restore, salvage};
 use crate::config::{self, ConfigError};
 use crate::mvcc::{self, RowKey};
-use crate::runtime::{BackupRestoreError, RecoverError, RestoreOptions, restore, salvage};
+use crate::runtime::RecoverError;
 use crate::server::setup;
 use crate::storage::backup::{Image, ImageError};
 use crate::storage::fs::SharedFs;
 use crate::storage::os_fs::{OsFs, open_read_only};
 use crate::telemetry::root_cause;
-
-use storage::{LocalFile, Location, LocationError, Summary};
 
 /// The name of the subcommand.
 pub const NAME: &str = "snapshot";
@@ -200,7 +198,7 @@ async fn save(place: &Location, source: Source<'_>) -> Result<Summary, SnapshotE
     if let Some(data_dir) = damaged.filter(|_| summary.keys == 0) {
         return Err(SnapshotError::NoKeys { path: data_dir.display().to_string() });
     }
-    place.store(part, &summary, &mut Progress::new("Uploaded")).await?;
+    place.store(part, &summary, &mut Progress::callback("Uploaded")).await?;
     say(&format!(
         "Saved revision {} (keys: {}, size: {}) to {place}",
         summary.revision,
@@ -328,7 +326,7 @@ async fn download(endpoint: &str, file: File) -> Result<String, String> {
 }
 
 async fn status(place: &Location) -> Result<(), SnapshotError> {
-    let file = place.fetch(&mut Progress::new("Downloaded")).await?;
+    let file = place.fetch(&mut Progress::callback("Downloaded")).await?;
     let summary = summarize(&open(file.path(), place)?, place)?;
     let Summary { hash, revision, keys, size_bytes } = summary;
     let size = size(size_bytes);
@@ -343,7 +341,7 @@ async fn status(place: &Location) -> Result<(), SnapshotError> {
 }
 
 async fn verify(place: &Location) -> Result<(), SnapshotError> {
-    let file = place.fetch(&mut Progress::new("Downloaded")).await?;
+    let file = place.fetch(&mut Progress::callback("Downloaded")).await?;
     let image = open(file.path(), place)?;
     image.check_digest()?;
     let summary = summarize(&image, place)?;
@@ -355,7 +353,7 @@ async fn restore_member(place: &Location, args: &ArgMatches) -> Result<(), Snaps
         Some((name.into_string().ok()?, value.into_string().ok()?))
     };
     let config = config::load(args, std::env::vars_os().filter_map(text))?;
-    let file = place.fetch(&mut Progress::new("Downloaded")).await?;
+    let file = place.fetch(&mut Progress::callback("Downloaded")).await?;
     let image = open(file.path(), place)?;
     if !args.get_flag("skip-hash-check") {
         image.check_digest()?;
@@ -429,6 +427,11 @@ struct Progress {
 impl Progress {
     fn new(verb: &'static str) -> Self {
         Self { verb, reported: Instant::now(), is_shown: false }
+    }
+
+    fn callback(verb: &'static str) -> impl FnMut(u64, u64) {
+        let mut progress = Self::new(verb);
+        move |bytes, total_bytes| progress.report(bytes, total_bytes)
     }
 
     fn report(&mut self, bytes: u64, total_bytes: u64) {

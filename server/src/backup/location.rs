@@ -9,11 +9,12 @@ use std::io;
 use std::os::fd::AsRawFd as _;
 use std::path::{Path, PathBuf};
 
-use super::Progress;
+/// Takes the bytes transferred so far, and the size of the snapshot.
+type Progress = dyn FnMut(u64, u64);
 
 /// A file or an object.
 #[derive(Clone, Debug)]
-pub(super) enum Location {
+pub(crate) enum Location {
     File(PathBuf),
     /// An URL like `s3://bucket/name`.
     Object(String),
@@ -21,13 +22,13 @@ pub(super) enum Location {
 
 /// Facts about a snapshot.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Summary {
+pub(crate) struct Summary {
     /// As `etcdutl snapshot status` computes it: CRC-32C over the names, keys and values of all buckets.
-    pub(super) hash: u32,
-    pub(super) revision: i64,
+    pub(crate) hash: u32,
+    pub(crate) revision: i64,
     /// Keys that exist at the last revision.
-    pub(super) keys: u64,
-    pub(super) size_bytes: u64,
+    pub(crate) keys: u64,
+    pub(crate) size_bytes: u64,
 }
 
 /// Why a snapshot could not be stored or fetched.
@@ -47,7 +48,7 @@ pub enum LocationError {
 }
 
 /// A file with a snapshot on this machine.
-pub(super) struct LocalFile {
+pub(crate) struct LocalFile {
     path: PathBuf,
     /// Whether the file is removed when this is dropped.
     is_temporary: bool,
@@ -57,7 +58,7 @@ pub(super) struct LocalFile {
 
 impl LocalFile {
     /// Returns the file in which a snapshot is kept until it is complete.
-    pub(super) fn part_of(path: &Path) -> Self {
+    pub(crate) fn part_of(path: &Path) -> Self {
         let mut name = path.to_owned().into_os_string();
         name.push(".part");
         Self { path: name.into(), is_temporary: true, _unnamed: None }
@@ -72,12 +73,12 @@ impl LocalFile {
         Ok(Self { path, is_temporary: false, _unnamed: Some(file) })
     }
 
-    pub(super) fn path(&self) -> &Path {
+    pub(crate) fn path(&self) -> &Path {
         &self.path
     }
 
     /// Gives this file another name, even if there is a file with that name.
-    pub(super) fn replace(self, path: &Path) -> Result<(), LocationError> {
+    pub(crate) fn replace(self, path: &Path) -> Result<(), LocationError> {
         let failed = |error| LocationError::File { action: "create", path: path.to_owned(), error };
         fs::rename(&self.path, path).and_then(|()| sync_folder(path)).map_err(failed)
     }
@@ -110,7 +111,7 @@ impl fmt::Display for Location {
 impl Location {
     /// # Errors
     /// `Unsupported` if this program has no support for object stores.
-    pub(super) fn parse(text: &str) -> Result<Self, LocationError> {
+    pub(crate) fn parse(text: &str) -> Result<Self, LocationError> {
         if !text.contains("://") {
             return Ok(Self::File(text.into()));
         }
@@ -124,7 +125,7 @@ impl Location {
     }
 
     /// Returns a new file for a snapshot that is not complete.
-    pub(super) fn part(&self) -> Result<LocalFile, LocationError> {
+    pub(crate) fn part(&self) -> Result<LocalFile, LocationError> {
         match self {
             Self::File(path) if path.exists() => Err(LocationError::Exists(self.to_string())),
             Self::File(path) => {
@@ -142,7 +143,7 @@ impl Location {
     }
 
     /// Gives a complete snapshot its final name.
-    pub(super) async fn store(
+    pub(crate) async fn store(
         &self,
         part: LocalFile,
         summary: &Summary,
@@ -163,7 +164,7 @@ impl Location {
         }
     }
 
-    pub(super) async fn delete(&self) -> Result<(), LocationError> {
+    pub(crate) async fn delete(&self) -> Result<(), LocationError> {
         match self {
             Self::File(path) => fs::remove_file(path).map_err(|error| LocationError::File {
                 action: "delete",
@@ -175,7 +176,7 @@ impl Location {
     }
 
     /// Returns the snapshot as a file on this machine.
-    pub(super) async fn fetch(&self, progress: &mut Progress) -> Result<LocalFile, LocationError> {
+    pub(crate) async fn fetch(&self, progress: &mut Progress) -> Result<LocalFile, LocationError> {
         match self {
             Self::File(path) => {
                 Ok(LocalFile { path: path.clone(), is_temporary: false, _unnamed: None })
@@ -286,7 +287,7 @@ mod object {
             upload.write(&buffer[..read]);
             digest.update(&buffer[..read]);
             sent += read as u64;
-            progress.report(sent, total);
+            progress(sent, total);
         }
         upload.finish().await.map_err(text)?;
         let manifest = serde_json::json!({
@@ -321,7 +322,7 @@ mod object {
             let part = part.map_err(|error| failed(root_cause(&error)))?;
             target.write_all(&part).map_err(|error| failed(error.to_string()))?;
             received += part.len() as u64;
-            progress.report(received, total);
+            progress(received, total);
         }
         match received == total {
             true => Ok(()),

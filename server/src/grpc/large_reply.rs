@@ -12,18 +12,24 @@
 use std::convert::Infallible;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
+use std::task::{self, Poll};
 
 use bytes::{BufMut, Bytes, BytesMut};
 use http_body::{Body, Frame};
 use parking_lot::Mutex;
 use prost::Message as _;
 use prost::encoding::{WireType, encode_key, encode_varint, encoded_len_varint, key_len};
-use quorate_proto::etcdserverpb::RangeResponse;
-use tonic::{Response, Status};
+use quorate_proto::Codec;
+use quorate_proto::etcdserverpb::kv_server::Kv;
+use quorate_proto::etcdserverpb::{RangeRequest, RangeResponse};
+use tonic::codegen::BoxFuture;
+use tonic::server::{Grpc, UnaryService};
+use tonic::{Request, Response, Status};
 
-use super::body::trailers;
-use super::errors::reply_too_large;
+use super::body::{RequestBody, trailers};
+use crate::api::context::Context;
+use crate::api::errors::reply_too_large;
+use crate::api::kv::KvService;
 use crate::watch::PREFIX_LEN;
 
 /// Bytes of rows from which a reply is encoded in pieces.
@@ -35,8 +41,34 @@ const MESSAGE_BYTES_MAX: usize = i32::MAX as usize;
 /// The field number of `RangeResponse.kvs`.
 const KVS: u32 = 2;
 
+/// Answers `KV.Range`.
+pub(super) async fn answer(
+    context: &Context,
+    request: http::Request<RequestBody>,
+) -> http::Response<tonic::body::Body> {
+    // `RequestBody` limits the length of the request.
+    let mut grpc = Grpc::new(Codec::default()).max_decoding_message_size(usize::MAX);
+    let mut reply = grpc.unary(Range(context.clone()), request).await;
+    match LargeReply::take(reply.extensions_mut()) {
+        Some(large) => reply.map(|_| tonic::body::Body::new(large)),
+        None => reply,
+    }
+}
+
+struct Range(Context);
+
+impl UnaryService<RangeRequest> for Range {
+    type Response = RangeResponse;
+    type Future = BoxFuture<Response<RangeResponse>, Status>;
+
+    fn call(&mut self, request: Request<RangeRequest>) -> Self::Future {
+        let kv = KvService::new(self.0.clone());
+        Box::pin(async move { detach(Kv::range(&kv, request).await?.into_inner()) })
+    }
+}
+
 /// The body of a large reply.
-pub(super) struct LargeReply {
+struct LargeReply {
     /// The prefix of the message and its fields before the rows.
     head: Option<Bytes>,
     kvs: std::vec::IntoIter<Bytes>,
@@ -51,7 +83,7 @@ struct Detached(Arc<Mutex<Option<LargeReply>>>);
 ///
 /// # Errors
 /// If the message is longer than any that etcd sends.
-pub(super) fn detach(mut reply: RangeResponse) -> Result<Response<RangeResponse>, Status> {
+fn detach(mut reply: RangeResponse) -> Result<Response<RangeResponse>, Status> {
     if reply.kvs.iter().map(Bytes::len).sum::<usize>() < LARGE_BYTES {
         return Ok(Response::new(reply));
     }
@@ -75,7 +107,7 @@ fn field_len(kv: &Bytes) -> usize {
 
 impl LargeReply {
     /// Returns the large reply that [`detach`] left in a response, if any.
-    pub(super) fn take(extensions: &mut http::Extensions) -> Option<Self> {
+    fn take(extensions: &mut http::Extensions) -> Option<Self> {
         extensions.remove::<Detached>().and_then(|Detached(reply)| reply.lock().take())
     }
 
@@ -104,7 +136,7 @@ impl Body for LargeReply {
 
     fn poll_frame(
         mut self: Pin<&mut Self>,
-        _: &mut Context<'_>,
+        _: &mut task::Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
         Poll::Ready(match self.next_piece() {
             Some(piece) => Some(Ok(Frame::data(piece))),

@@ -13,9 +13,9 @@ use hyper::body::Incoming;
 use tonic::{Code, Status};
 use tracing::Span;
 
-use super::client_memory::{Account, CallMemory};
-use super::errors::Refusal;
-use super::methods::METHODS;
+use crate::api::errors::Refusal;
+use crate::api::methods::METHODS;
+use crate::net::{Account, CallMemory};
 use crate::telemetry::{MethodKind, MethodMetrics, Metrics, code_name};
 use crate::watch::PREFIX_LEN;
 

@@ -26,7 +26,7 @@ use tokio_util::sync::PollSemaphore;
 /// The memory of a call beside its messages, in bytes.
 const CALL_BYTES: usize = 8 << 10;
 /// The unary calls of one connection that may wait for their reply or for the client to read it.
-pub(super) const CALLS_MAX: usize = 10_000;
+pub(crate) const CALLS_MAX: usize = 10_000;
 const SHARED_BYTES_MAX: usize = 64 << 10;
 /// The most bytes of proposals that one connection may have in the log's queue.
 const PROPOSAL_BYTES_MAX: usize = 8 << 20;
@@ -74,7 +74,7 @@ pub struct OpenAccount(Account);
 
 /// The memory of one call, which counts until the last clone is dropped.
 #[derive(Clone, Default)]
-pub(super) struct CallMemory(Arc<Mutex<Held>>);
+pub(crate) struct CallMemory(Arc<Mutex<Held>>);
 
 /// Memory on an account, until this is dropped.
 #[derive(Default)]
@@ -149,7 +149,7 @@ impl fmt::Display for Account {
 
 impl Account {
     /// Returns how many unary calls wait for a reply, or for the client to read it.
-    pub(super) fn calls(&self) -> usize {
+    pub(crate) fn calls(&self) -> usize {
         let used = self.memory.used.lock();
         used.connections.get(&self.id).map_or(0, |connection| connection.calls)
     }
@@ -165,12 +165,12 @@ impl Account {
         held
     }
 
-    pub(super) fn hold_call(&self, is_unary: bool) -> CallMemory {
+    pub(crate) fn hold_call(&self, is_unary: bool) -> CallMemory {
         CallMemory(Arc::new(Mutex::new(self.hold(CALL_BYTES, is_unary.into()))))
     }
 
     /// Returns a piece of a reply that is on the account until it is sent.
-    pub(super) fn hold_piece(&self, piece: Bytes, is_unary: bool, may_be_shared: bool) -> Bytes {
+    pub(crate) fn hold_piece(&self, piece: Bytes, is_unary: bool, may_be_shared: bool) -> Bytes {
         struct Unsent(Bytes, #[expect(dead_code, reason = "held until the piece is sent")] Held);
         impl AsRef<[u8]> for Unsent {
             fn as_ref(&self) -> &[u8] {
@@ -186,37 +186,37 @@ impl Account {
 
 impl CallMemory {
     /// Returns the memory of the call that this task answers.
-    pub(super) fn current() -> Self {
+    pub(crate) fn current() -> Self {
         CALL.try_with(Self::clone).unwrap_or_default()
     }
 
     /// Runs `answer` as a part of this call.
-    pub(super) async fn scope<T>(&self, answer: impl Future<Output = T>) -> T {
+    pub(crate) async fn scope<T>(&self, answer: impl Future<Output = T>) -> T {
         CALL.scope(self.clone(), answer).await
     }
 
     /// Polls the body of the reply as a part of this call.
-    pub(super) fn sync_scope<T>(&self, poll: impl FnOnce() -> T) -> T {
+    pub(crate) fn sync_scope<T>(&self, poll: impl FnOnce() -> T) -> T {
         CALL.sync_scope(self.clone(), poll)
     }
 
-    pub(super) fn account(&self) -> Account {
+    pub(crate) fn account(&self) -> Account {
         self.0.lock().account.clone()
     }
 
     /// Waits for the turn of a proposal, which ends when the permit is dropped.
-    pub(super) async fn turn(&self, bytes: usize) -> OwnedSemaphorePermit {
+    pub(crate) async fn turn(&self, bytes: usize) -> OwnedSemaphorePermit {
         let proposals = self.account().proposals.0;
         let turn = proposals.acquire_many_owned(bytes.min(PROPOSAL_BYTES_MAX) as u32);
         turn.await.expect("the semaphore is never closed")
     }
 
-    pub(super) fn add_rows(&self, rows: &[Bytes]) {
+    pub(crate) fn add_rows(&self, rows: &[Bytes]) {
         self.replace(0, rows.iter().map(|row| size_of::<Bytes>() + row.len()).sum());
     }
 
     /// Counts `new` bytes instead of `old` ones.
-    pub(super) fn replace(&self, old: usize, new: usize) {
+    pub(crate) fn replace(&self, old: usize, new: usize) {
         let mut held = self.0.lock();
         let (bytes, calls) = (held.bytes.saturating_sub(old).max(CALL_BYTES) + new, held.calls);
         held.set(bytes, calls);

@@ -11,10 +11,10 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::recovery::identity;
-use super::{RecoverError, Setup};
 use crate::consensus::{ConfState, HardState};
 use crate::mvcc::{Row, RowKey};
+use crate::runtime::recovery::identity;
+use crate::runtime::{RecoverError, Setup};
 use crate::state_machine::{Inventory, Table, TableRow};
 use crate::storage::backup::{Image, ImageError};
 use crate::storage::data_dir::{DataDir, Identity};

@@ -25,8 +25,8 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::Sleep;
 use tokio_util::sync::PollSemaphore;
 
-use super::connections::FRAME_BYTES_MAX;
-
+/// The largest HTTP/2 frame that the server receives, in bytes.
+pub(crate) const FRAME_BYTES_MAX: u32 = 256 << 10;
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 const FRAME_HEAD_BYTES: usize = 9;
 const DATA: u8 = 0;
@@ -43,7 +43,7 @@ const PRIORITY: u8 = 0x20;
 const AUTHORITY: usize = 1;
 
 /// A connection to a client.
-pub(super) struct ClientStream<S> {
+pub(crate) struct ClientStream<S> {
     stream: S,
     /// Bytes from the client that the server has not read.
     received: BytesMut,
@@ -62,7 +62,7 @@ pub(super) struct ClientStream<S> {
 }
 
 impl<S> ClientStream<S> {
-    pub(super) fn new(stream: S, reading: PollSemaphore) -> Self {
+    pub(crate) fn new(stream: S, reading: PollSemaphore) -> Self {
         Self {
             stream,
             received: BytesMut::new(),
@@ -335,7 +335,7 @@ mod tests {
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
     use super::*;
-    use crate::api::ClientMemory;
+    use crate::net::ClientMemory;
 
     fn reading() -> PollSemaphore {
         ClientMemory::new(0).open("").0.account().reading()

@@ -1,0 +1,12 @@
+//! Backups outside a running member. [`crate::storage::backup`] has their file format.
+//!
+//! - [`restore()`] turns a backup into the data directory of a new member.
+//! - [`salvage()`] turns the readable part of a data directory into a backup.
+//! - `location` keeps backups in files and in object storage.
+
+pub(crate) mod location;
+mod restore;
+mod salvage;
+
+pub use restore::{BackupRestoreError, RestoreOptions, Restored, restore, restored_from};
+pub use salvage::{Salvaged, salvage};

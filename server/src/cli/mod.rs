@@ -1,0 +1,120 @@
+//! The command tree of `quorate`. Without a subcommand, the binary runs a member.
+//!
+//! - [`ctl`]: a client with the commands of `etcdctl`.
+//! - [`snapshot`]: saves, checks and restores backups.
+//! - [`demo`]: a cluster of three processes on one machine.
+
+pub mod ctl;
+pub mod demo;
+pub mod snapshot;
+
+use std::ffi::OsString;
+
+use clap::error::{ContextKind, ContextValue};
+use clap::{ArgMatches, Command};
+
+use crate::config::{self, ETCD_VERSION};
+
+/// The subcommand that starts a cluster on this machine.
+pub const DEMO: &str = "demo";
+
+/// Reads the command line, whose first argument is the name of the program.
+///
+/// # Errors
+/// Returns an error that prints itself: a mistake, or the text of `--help` or `--version`.
+pub fn parse_args(args: impl IntoIterator<Item = OsString>) -> Result<ArgMatches, clap::Error> {
+    let mut args: Vec<OsString> = args.into_iter().map(with_two_dashes).collect();
+    match args.get(1).and_then(|arg| arg.to_str()) {
+        // `help snapshot save` stands for `snapshot save --help`.
+        Some("help") => {
+            args.remove(1);
+            args.push("--help".into());
+        }
+        // Next to other flags, -v has no effect, as in etcd.
+        Some("version" | "-v") if args.len() == 2 => args[1] = "--version".into(),
+        _ => {}
+    }
+    command().try_get_matches_from(args).map_err(with_better_hint)
+}
+
+/// The names of flags in other programs, and the flags of this one.
+const FOREIGN_FLAGS: [(&str, &str); 6] = [
+    ("--port", "--listen-client-urls"),
+    ("--host", "--listen-client-urls"),
+    ("--bind", "--listen-client-urls"),
+    ("--listen", "--listen-client-urls"),
+    ("--dir", "--data-dir"),
+    ("--datadir", "--data-dir"),
+];
+
+/// Names what the user probably meant, where clap would name a flag with similar letters.
+fn with_better_hint(mut error: clap::Error) -> clap::Error {
+    let text = |kind| match error.get(kind) {
+        Some(ContextValue::String(text)) => text.clone(),
+        _ => String::new(),
+    };
+    let (flag, subcommand) = (text(ContextKind::InvalidArg), text(ContextKind::InvalidSubcommand));
+    if let Some((_, ours)) = FOREIGN_FLAGS.iter().find(|(theirs, _)| *theirs == flag) {
+        error.insert(ContextKind::SuggestedArg, ContextValue::String((*ours).to_owned()));
+    }
+    let hint = match subcommand.as_str() {
+        "start" | "run" | "serve" | "server" => {
+            "`quorate` without a subcommand starts a member".to_owned()
+        }
+        "get" | "put" | "del" | "txn" | "watch" | "lease" | "member" | "endpoint" | "lock" => {
+            format!("clients use `quorate ctl {subcommand}`")
+        }
+        _ => return error,
+    };
+    error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![hint.into()]));
+    error
+}
+
+/// Turns `-name` into `--name`: Go's flag package, and so etcd, accepts both.
+fn with_two_dashes(arg: OsString) -> OsString {
+    match arg.to_str().and_then(|text| text.strip_prefix('-')) {
+        Some("-h") => "--help".into(),
+        Some(name) if name.len() > 1 && name.starts_with(|c: char| c.is_ascii_alphabetic()) => {
+            format!("--{name}").into()
+        }
+        _ => arg,
+    }
+}
+
+/// Returns the command line of the whole program.
+fn command() -> Command {
+    let arch = match std::env::consts::ARCH {
+        "x86_64" => "amd64",
+        "aarch64" => "arm64",
+        other => other,
+    };
+    // Tools read the first lines of `etcd --version`, which begin with "etcd Version: ".
+    let version = format!(
+        "Version: {ETCD_VERSION}\nGit SHA: Not provided\nGo Version: none\nGo OS/Arch: {}/{arch}\n\
+         quorate Version: {}",
+        std::env::consts::OS,
+        env!("CARGO_PKG_VERSION"),
+    );
+    Command::new("quorate")
+        .display_name("etcd")
+        .override_usage("quorate [OPTIONS]\n       quorate <COMMAND>")
+        .version(version)
+        .about(
+            "Runs a member of a key-value store that speaks the etcd v3 API.\n\n\
+             Without options it stores its data in ./default.etcd and serves clients on localhost:2379.\n\n\
+             Each option can be set by an environment variable: --max-wals by ETCD_MAX_WALS. Variables of \
+             options that etcd does not have begin with QUORATE_: --quorate-cache-bytes is QUORATE_CACHE_BYTES.",
+        )
+        .args_override_self(true)
+        .args_conflicts_with_subcommands(true)
+        .disable_help_subcommand(true)
+        .subcommand(Command::new(DEMO).about(
+            "Starts a cluster of three members on this machine, with data in a temporary folder",
+        ))
+        .subcommand(snapshot::command(config::member_args()))
+        // For help and completion only: `ctl::args_of` takes its command line before this one is read.
+        .subcommand(ctl::command(ctl::NAME))
+        .max_term_width(100)
+        .args(config::member_args())
+        .after_help(config::unsupported_flags_help())
+}

@@ -1,0 +1,17 @@
+//! The HTTP server of the client ports. gRPC and the status pages share a port, as in etcd.
+//!
+//! - `connections` serves connections with hyper, and ends them when the member stops. gRPC clients wait there until
+//!   the member serves.
+//! - `router` passes a request to [`crate::grpc`] or to a status page.
+//! - [`status_pages`] answers `/health`, `/metrics` and `/version`.
+
+mod connections;
+mod router;
+pub mod status_pages;
+
+pub use connections::ConnectionOptions;
+pub use router::{Router, Services};
+
+// The paths of release 0.1.
+#[doc(hidden)]
+pub use crate::net::{ConnectionLimit, ListenError, Listener, TooFewFiles};
