@@ -3,7 +3,6 @@
 //! There are no users and no roles. Requests for one get the error of an etcd without users. Requests to add
 //! one are refused as not available.
 
-use quorate_proto::etcdserverpb::auth_server::Auth;
 use quorate_proto::etcdserverpb::{
     AuthDisableRequest, AuthDisableResponse, AuthEnableRequest, AuthEnableResponse,
     AuthRoleAddRequest, AuthRoleAddResponse, AuthRoleDeleteRequest, AuthRoleDeleteResponse,
@@ -16,8 +15,9 @@ use quorate_proto::etcdserverpb::{
     AuthUserListRequest, AuthUserListResponse, AuthUserRevokeRoleRequest,
     AuthUserRevokeRoleResponse, AuthenticateRequest, AuthenticateResponse, ResponseHeader,
 };
-use tonic::{Request, Response, Status};
+use tonic::Status;
 
+use super::caller::Caller;
 use super::context::Context;
 use super::errors::Refusal;
 use super::unavailable;
@@ -28,7 +28,7 @@ const AUTH_REVISION: u64 = 1;
 const PASSWORD_LEN_MAX: usize = 72;
 
 pub(crate) struct AuthService {
-    context: Context,
+    pub(super) context: Context,
 }
 
 impl AuthService {
@@ -38,19 +38,18 @@ impl AuthService {
 
     /// Returns the header of a reply, after the cluster has confirmed that this member is up to date.
     async fn header(&self) -> Result<Option<ResponseHeader>, Status> {
-        self.context.check_not_learner()?;
         self.context.linearize().await?;
         Ok(Some(self.context.current_header()))
     }
 
     /// Returns an error that depends on the state of the cluster, as [`AuthService::header`] does.
-    async fn refuse<T>(&self, refusal: Refusal) -> Result<Response<T>, Status> {
+    async fn refuse<T>(&self, refusal: Refusal) -> Result<T, Status> {
         self.header().await?;
         Err(refusal.into())
     }
 }
 
-fn not_available<T>(what: &str) -> Result<Response<T>, Status> {
+fn not_available<T>(what: &str) -> Result<T, Status> {
     Err(unavailable(&format!("adding {what}, and with it authentication,")))
 }
 
@@ -63,43 +62,47 @@ fn is_range(key: &[u8], range_end: &[u8]) -> bool {
     !key.is_empty() && (range_end.is_empty() || key < range_end || range_end == b"\0")
 }
 
-#[tonic::async_trait]
-impl Auth for AuthService {
-    async fn auth_enable(
+/// The methods, which `methods` calls once it has admitted the caller.
+impl AuthService {
+    pub(super) async fn auth_enable(
         &self,
-        _: Request<AuthEnableRequest>,
-    ) -> Result<Response<AuthEnableResponse>, Status> {
+        _: &Caller,
+        _: AuthEnableRequest,
+    ) -> Result<AuthEnableResponse, Status> {
         self.refuse(Refusal::ROOT_USER_NOT_FOUND).await
     }
 
-    async fn auth_disable(
+    pub(super) async fn auth_disable(
         &self,
-        _: Request<AuthDisableRequest>,
-    ) -> Result<Response<AuthDisableResponse>, Status> {
-        Ok(Response::new(AuthDisableResponse { header: self.header().await? }))
+        _: &Caller,
+        _: AuthDisableRequest,
+    ) -> Result<AuthDisableResponse, Status> {
+        Ok(AuthDisableResponse { header: self.header().await? })
     }
 
-    async fn auth_status(
+    pub(super) async fn auth_status(
         &self,
-        _: Request<AuthStatusRequest>,
-    ) -> Result<Response<AuthStatusResponse>, Status> {
+        _: &Caller,
+        _: AuthStatusRequest,
+    ) -> Result<AuthStatusResponse, Status> {
         let header = self.header().await?;
         let auth_revision = AUTH_REVISION;
-        Ok(Response::new(AuthStatusResponse { header, enabled: false, auth_revision }))
+        Ok(AuthStatusResponse { header, enabled: false, auth_revision })
     }
 
-    async fn authenticate(
+    pub(super) async fn authenticate(
         &self,
-        _: Request<AuthenticateRequest>,
-    ) -> Result<Response<AuthenticateResponse>, Status> {
+        _: &Caller,
+        _: AuthenticateRequest,
+    ) -> Result<AuthenticateResponse, Status> {
         self.refuse(Refusal::AUTH_NOT_ENABLED).await
     }
 
-    async fn user_add(
+    pub(super) async fn user_add(
         &self,
-        request: Request<AuthUserAddRequest>,
-    ) -> Result<Response<AuthUserAddResponse>, Status> {
-        let request = request.into_inner();
+        _: &Caller,
+        request: AuthUserAddRequest,
+    ) -> Result<AuthUserAddResponse, Status> {
         if !request.options.is_some_and(|options| options.no_password) {
             check_password(&request.password)?;
         }
@@ -109,87 +112,98 @@ impl Auth for AuthService {
         not_available("a user")
     }
 
-    async fn user_get(
+    pub(super) async fn user_get(
         &self,
-        _: Request<AuthUserGetRequest>,
-    ) -> Result<Response<AuthUserGetResponse>, Status> {
+        _: &Caller,
+        _: AuthUserGetRequest,
+    ) -> Result<AuthUserGetResponse, Status> {
         self.refuse(Refusal::USER_NOT_FOUND).await
     }
 
-    async fn user_list(
+    pub(super) async fn user_list(
         &self,
-        _: Request<AuthUserListRequest>,
-    ) -> Result<Response<AuthUserListResponse>, Status> {
+        _: &Caller,
+        _: AuthUserListRequest,
+    ) -> Result<AuthUserListResponse, Status> {
         let header = self.header().await?;
-        Ok(Response::new(AuthUserListResponse { header, users: Vec::new() }))
+        Ok(AuthUserListResponse { header, users: Vec::new() })
     }
 
-    async fn user_delete(
+    pub(super) async fn user_delete(
         &self,
-        _: Request<AuthUserDeleteRequest>,
-    ) -> Result<Response<AuthUserDeleteResponse>, Status> {
+        _: &Caller,
+        _: AuthUserDeleteRequest,
+    ) -> Result<AuthUserDeleteResponse, Status> {
         self.refuse(Refusal::USER_NOT_FOUND).await
     }
 
-    async fn user_change_password(
+    pub(super) async fn user_change_password(
         &self,
-        request: Request<AuthUserChangePasswordRequest>,
-    ) -> Result<Response<AuthUserChangePasswordResponse>, Status> {
-        check_password(&request.get_ref().password)?;
+        _: &Caller,
+        request: AuthUserChangePasswordRequest,
+    ) -> Result<AuthUserChangePasswordResponse, Status> {
+        check_password(&request.password)?;
         self.refuse(Refusal::USER_NOT_FOUND).await
     }
 
-    async fn user_grant_role(
+    pub(super) async fn user_grant_role(
         &self,
-        _: Request<AuthUserGrantRoleRequest>,
-    ) -> Result<Response<AuthUserGrantRoleResponse>, Status> {
+        _: &Caller,
+        _: AuthUserGrantRoleRequest,
+    ) -> Result<AuthUserGrantRoleResponse, Status> {
         self.refuse(Refusal::USER_NOT_FOUND).await
     }
 
-    async fn user_revoke_role(
+    pub(super) async fn user_revoke_role(
         &self,
-        _: Request<AuthUserRevokeRoleRequest>,
-    ) -> Result<Response<AuthUserRevokeRoleResponse>, Status> {
+        _: &Caller,
+        _: AuthUserRevokeRoleRequest,
+    ) -> Result<AuthUserRevokeRoleResponse, Status> {
         self.refuse(Refusal::USER_NOT_FOUND).await
     }
 
-    async fn role_add(
+    pub(super) async fn role_add(
         &self,
-        request: Request<AuthRoleAddRequest>,
-    ) -> Result<Response<AuthRoleAddResponse>, Status> {
-        if request.get_ref().name.is_empty() {
+        _: &Caller,
+        request: AuthRoleAddRequest,
+    ) -> Result<AuthRoleAddResponse, Status> {
+        if request.name.is_empty() {
             return self.refuse(Refusal::ROLE_EMPTY).await;
         }
         not_available("a role")
     }
 
-    async fn role_get(
+    pub(super) async fn role_get(
         &self,
-        _: Request<AuthRoleGetRequest>,
-    ) -> Result<Response<AuthRoleGetResponse>, Status> {
+        _: &Caller,
+        _: AuthRoleGetRequest,
+    ) -> Result<AuthRoleGetResponse, Status> {
         self.refuse(Refusal::ROLE_NOT_FOUND).await
     }
 
-    async fn role_list(
+    pub(super) async fn role_list(
         &self,
-        _: Request<AuthRoleListRequest>,
-    ) -> Result<Response<AuthRoleListResponse>, Status> {
+        _: &Caller,
+        _: AuthRoleListRequest,
+    ) -> Result<AuthRoleListResponse, Status> {
         let header = self.header().await?;
-        Ok(Response::new(AuthRoleListResponse { header, roles: Vec::new() }))
+        Ok(AuthRoleListResponse { header, roles: Vec::new() })
     }
 
-    async fn role_delete(
+    pub(super) async fn role_delete(
         &self,
-        _: Request<AuthRoleDeleteRequest>,
-    ) -> Result<Response<AuthRoleDeleteResponse>, Status> {
+        _: &Caller,
+        _: AuthRoleDeleteRequest,
+    ) -> Result<AuthRoleDeleteResponse, Status> {
         self.refuse(Refusal::ROLE_NOT_FOUND).await
     }
 
-    async fn role_grant_permission(
+    pub(super) async fn role_grant_permission(
         &self,
-        request: Request<AuthRoleGrantPermissionRequest>,
-    ) -> Result<Response<AuthRoleGrantPermissionResponse>, Status> {
-        let refusal = match request.into_inner().perm {
+        _: &Caller,
+        request: AuthRoleGrantPermissionRequest,
+    ) -> Result<AuthRoleGrantPermissionResponse, Status> {
+        let refusal = match request.perm {
             None => Refusal::PERMISSION_NOT_GIVEN,
             Some(perm) if !is_range(&perm.key, &perm.range_end) => Refusal::INVALID_AUTH_MANAGEMENT,
             Some(_) => Refusal::ROLE_NOT_FOUND,
@@ -197,10 +211,11 @@ impl Auth for AuthService {
         self.refuse(refusal).await
     }
 
-    async fn role_revoke_permission(
+    pub(super) async fn role_revoke_permission(
         &self,
-        _: Request<AuthRoleRevokePermissionRequest>,
-    ) -> Result<Response<AuthRoleRevokePermissionResponse>, Status> {
+        _: &Caller,
+        _: AuthRoleRevokePermissionRequest,
+    ) -> Result<AuthRoleRevokePermissionResponse, Status> {
         self.refuse(Refusal::ROLE_NOT_FOUND).await
     }
 }

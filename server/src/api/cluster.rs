@@ -2,21 +2,21 @@
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use quorate_proto::etcdserverpb::cluster_server::Cluster;
 use quorate_proto::etcdserverpb::{
     Member as WireMember, MemberAddRequest, MemberAddResponse, MemberListRequest,
     MemberListResponse, MemberPromoteRequest, MemberPromoteResponse, MemberRemoveRequest,
     MemberRemoveResponse, MemberUpdateRequest, MemberUpdateResponse, ResponseHeader,
 };
-use tonic::{Request, Response, Status};
+use tonic::Status;
 
+use super::caller::Caller;
 use super::context::Context;
 use super::errors::Refusal;
 use crate::config::{Url, added_member_id};
 use crate::state_machine::{ConfChangeKind, Member};
 
 pub(crate) struct ClusterService {
-    context: Context,
+    pub(super) context: Context,
 }
 
 impl ClusterService {
@@ -71,61 +71,61 @@ fn wire(member: &Member) -> WireMember {
     }
 }
 
-#[tonic::async_trait]
-impl Cluster for ClusterService {
-    async fn member_list(
+/// The methods, which `methods` calls once it has admitted the caller.
+impl ClusterService {
+    pub(super) async fn member_list(
         &self,
-        request: Request<MemberListRequest>,
-    ) -> Result<Response<MemberListResponse>, Status> {
-        self.context.check_not_learner()?;
-        if request.get_ref().linearizable {
+        _: &Caller,
+        request: MemberListRequest,
+    ) -> Result<MemberListResponse, Status> {
+        if request.linearizable {
             self.context.linearize().await?;
         }
         let members = self.members();
-        Ok(Response::new(MemberListResponse { header: self.header(), members }))
+        Ok(MemberListResponse { header: self.header(), members })
     }
 
-    async fn member_add(
+    pub(super) async fn member_add(
         &self,
-        request: Request<MemberAddRequest>,
-    ) -> Result<Response<MemberAddResponse>, Status> {
-        self.context.check_not_learner()?;
-        let MemberAddRequest { peer_ur_ls: urls, is_learner } = request.into_inner();
+        _: &Caller,
+        request: MemberAddRequest,
+    ) -> Result<MemberAddResponse, Status> {
+        let MemberAddRequest { peer_ur_ls: urls, is_learner } = request;
         let member = added_member(&urls, is_learner)?;
         let members = self.change(ConfChangeKind::Add, member.clone()).await?;
         let member = Some(wire(&member));
-        Ok(Response::new(MemberAddResponse { header: self.header(), member, members }))
+        Ok(MemberAddResponse { header: self.header(), member, members })
     }
 
-    async fn member_remove(
+    pub(super) async fn member_remove(
         &self,
-        request: Request<MemberRemoveRequest>,
-    ) -> Result<Response<MemberRemoveResponse>, Status> {
-        self.context.check_not_learner()?;
-        let member = Member { id: request.get_ref().id, ..Member::default() };
+        _: &Caller,
+        request: MemberRemoveRequest,
+    ) -> Result<MemberRemoveResponse, Status> {
+        let member = Member { id: request.id, ..Member::default() };
         let members = self.change(ConfChangeKind::Remove, member).await?;
-        Ok(Response::new(MemberRemoveResponse { header: self.header(), members }))
+        Ok(MemberRemoveResponse { header: self.header(), members })
     }
 
-    /// Accepts any text as a URL, as etcd does. Only [`Cluster::member_add`] checks them.
-    async fn member_update(
+    /// Accepts any text as a URL, as etcd does. Only [`Self::member_add`] checks them.
+    pub(super) async fn member_update(
         &self,
-        request: Request<MemberUpdateRequest>,
-    ) -> Result<Response<MemberUpdateResponse>, Status> {
-        self.context.check_not_learner()?;
-        let MemberUpdateRequest { id, peer_ur_ls: peer_urls } = request.into_inner();
+        _: &Caller,
+        request: MemberUpdateRequest,
+    ) -> Result<MemberUpdateResponse, Status> {
+        let MemberUpdateRequest { id, peer_ur_ls: peer_urls } = request;
         let member = Member { id, peer_urls, ..Member::default() };
         let members = self.change(ConfChangeKind::Update, member).await?;
-        Ok(Response::new(MemberUpdateResponse { header: self.header(), members }))
+        Ok(MemberUpdateResponse { header: self.header(), members })
     }
 
-    async fn member_promote(
+    pub(super) async fn member_promote(
         &self,
-        request: Request<MemberPromoteRequest>,
-    ) -> Result<Response<MemberPromoteResponse>, Status> {
-        self.context.check_not_learner()?;
-        let member = Member { id: request.get_ref().id, ..Member::default() };
+        _: &Caller,
+        request: MemberPromoteRequest,
+    ) -> Result<MemberPromoteResponse, Status> {
+        let member = Member { id: request.id, ..Member::default() };
         let members = self.change(ConfChangeKind::Promote, member).await?;
-        Ok(Response::new(MemberPromoteResponse { header: self.header(), members }))
+        Ok(MemberPromoteResponse { header: self.header(), members })
     }
 }

@@ -9,6 +9,7 @@ use quorate_proto::etcdserverpb::ResponseHeader;
 use tokio::sync::Semaphore;
 use tonic::Status;
 
+use super::caller::Caller;
 use super::errors::Refusal;
 use super::request::Command;
 use super::timers::Timers;
@@ -125,12 +126,6 @@ impl Context {
         }
     }
 
-    /// Refuses a request on a learner, which serves only reads that need no agreement.
-    pub(crate) fn check_not_learner(&self) -> Result<(), Refusal> {
-        let is_learner = self.shared.handle.status().raft.is_learner.load(Relaxed);
-        if is_learner { Err(Refusal::NOT_FOR_LEARNER) } else { Ok(()) }
-    }
-
     /// Waits until this member has applied everything that the cluster had committed at the call.
     pub(crate) async fn linearize(&self) -> Result<(), Refusal> {
         self.check_ready()?;
@@ -143,7 +138,11 @@ impl Context {
     }
 
     /// Proposes a command and waits until this member has applied it.
-    pub(crate) async fn propose(&self, command: Command) -> Result<Committed, Refusal> {
+    pub(crate) async fn propose(
+        &self,
+        caller: &Caller,
+        command: Command,
+    ) -> Result<Committed, Refusal> {
         self.check_ready()?;
         let member_id = self.shared.handle.status().member_id.load(Relaxed);
         let started = Instant::now();
@@ -151,7 +150,7 @@ impl Context {
         let timer = self.shared.timers.of(&command);
         // Frees the memory of the request, which may be large, before the wait.
         drop(command);
-        let _turn = CallMemory::current().turn(bytes.len()).await;
+        let _turn = caller.account.turn(bytes.len()).await;
         let proposed = self.shared.handle.propose(bytes).await;
         timer.observe(started, proposed.is_ok());
         proposed.map_err(Refusal::from)

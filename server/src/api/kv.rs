@@ -3,15 +3,15 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use quorate_proto::etcdserverpb::kv_server::Kv;
 use quorate_proto::etcdserverpb::request_op::Request as RangeOp;
 use quorate_proto::etcdserverpb::response_op::Response as OpResponse;
 use quorate_proto::etcdserverpb::{
     CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, PutRequest,
     PutResponse, RangeRequest, RangeResponse, ResponseHeader, ResponseOp, TxnRequest, TxnResponse,
 };
-use tonic::{Request, Response, Status};
+use tonic::Status;
 
+use super::caller::Caller;
 use super::context::Context;
 use super::errors::Refusal;
 use super::range_stream::{self, RangeStream};
@@ -23,7 +23,7 @@ use crate::runtime::handle::{Committed, Response as ApplyResponse};
 use crate::state_machine::compare_of;
 
 pub(crate) struct KvService {
-    context: Context,
+    pub(super) context: Context,
 }
 
 impl KvService {
@@ -31,11 +31,7 @@ impl KvService {
         Self { context }
     }
 
-    /// Answers a range as one message, however large it is.
-    pub(super) async fn read_range(&self, request: RangeRequest) -> Result<RangeResponse, Status> {
-        if !request.serializable {
-            self.context.check_not_learner()?;
-        }
+    async fn read_range(&self, request: RangeRequest) -> Result<RangeResponse, Status> {
         validate::range(&request)?;
         if !request.serializable {
             self.context.linearize().await?;
@@ -60,9 +56,10 @@ impl KvService {
     /// needs.
     async fn write(
         &self,
+        caller: &Caller,
         command: Command,
     ) -> Result<(ResponseHeader, Outcome, Option<Arc<Pin>>), Refusal> {
-        let Committed { term, result, pin } = self.context.propose(command).await?;
+        let Committed { term, result, pin } = self.context.propose(caller, command).await?;
         match result? {
             ApplyResponse::Kv(applied) => {
                 Ok((self.context.header_at(applied.revision, term), applied.outcome, pin))
@@ -132,75 +129,76 @@ pub(super) fn header_revision(context: &Context, requested: i64, pin: &Pin) -> i
     if requested <= 0 { pin.revision() } else { context.handle().view().current_revision() }
 }
 
-#[tonic::async_trait]
-impl Kv for KvService {
-    type RangeStreamStream = RangeStream;
-
-    async fn range(
+/// The methods, which `methods` calls once it has admitted the caller.
+impl KvService {
+    pub(super) async fn range(
         &self,
-        request: Request<RangeRequest>,
-    ) -> Result<Response<RangeResponse>, Status> {
+        _: &Caller,
+        request: RangeRequest,
+    ) -> Result<RangeResponse, Status> {
         let started = Instant::now();
-        let reply = self.read_range(request.into_inner()).await;
+        let reply = self.read_range(request).await;
         self.context.timers().range.observe(started, reply.is_ok());
-        reply.map(Response::new)
+        reply
     }
 
-    async fn range_stream(
+    pub(super) async fn range_stream(
         &self,
-        request: Request<RangeRequest>,
-    ) -> Result<Response<RangeStream>, Status> {
-        let request = request.into_inner();
-        self.context.check_not_learner()?;
+        caller: &Caller,
+        request: RangeRequest,
+    ) -> Result<RangeStream, Status> {
         validate::range_stream(&request)?;
         if !request.serializable {
             self.context.linearize().await?;
         }
         self.context.check_ready()?;
-        range_stream::start(self.context.clone(), request).map(Response::new)
+        range_stream::start(self.context.clone(), caller, request)
     }
 
-    async fn put(&self, request: Request<PutRequest>) -> Result<Response<PutResponse>, Status> {
-        self.context.check_not_learner()?;
-        let request = request.into_inner();
-        validate::put(&request)?;
-        let (header, outcome, pin) = self.write(Command::Put(request)).await?;
-        reply::put(&self.context, header, outcome, pin).await.map(Response::new)
-    }
-
-    async fn delete_range(
+    pub(super) async fn put(
         &self,
-        request: Request<DeleteRangeRequest>,
-    ) -> Result<Response<DeleteRangeResponse>, Status> {
-        self.context.check_not_learner()?;
-        let request = request.into_inner();
-        validate::delete_range(&request)?;
-        let (header, outcome, pin) = self.write(Command::DeleteRange(request)).await?;
-        reply::delete_range(&self.context, header, outcome, pin).await.map(Response::new)
+        caller: &Caller,
+        request: PutRequest,
+    ) -> Result<PutResponse, Status> {
+        validate::put(&request)?;
+        let (header, outcome, pin) = self.write(caller, Command::Put(request)).await?;
+        reply::put(&self.context, header, outcome, pin).await
     }
 
-    async fn txn(&self, request: Request<TxnRequest>) -> Result<Response<TxnResponse>, Status> {
-        let request = request.into_inner();
-        self.context.check_not_learner()?;
+    pub(super) async fn delete_range(
+        &self,
+        caller: &Caller,
+        request: DeleteRangeRequest,
+    ) -> Result<DeleteRangeResponse, Status> {
+        validate::delete_range(&request)?;
+        let (header, outcome, pin) = self.write(caller, Command::DeleteRange(request)).await?;
+        reply::delete_range(&self.context, header, outcome, pin).await
+    }
+
+    pub(super) async fn txn(
+        &self,
+        caller: &Caller,
+        request: TxnRequest,
+    ) -> Result<TxnResponse, Status> {
         validate::txn(&request, self.context.limits().txn_ops_max)?;
         if !request::is_read_only(&request) {
-            let (header, outcome, pin) = self.write(Command::Txn(request)).await?;
-            return reply::txn(&self.context, header, outcome, pin).await.map(Response::new);
+            let (header, outcome, pin) = self.write(caller, Command::Txn(request)).await?;
+            return reply::txn(&self.context, header, outcome, pin).await;
         }
         let started = Instant::now();
         let reply = self.read_txn(request).await;
         self.context.timers().read_only_txn.observe(started, reply.is_ok());
-        reply.map(Response::new)
+        reply
     }
 
-    async fn compact(
+    pub(super) async fn compact(
         &self,
-        request: Request<CompactionRequest>,
-    ) -> Result<Response<CompactionResponse>, Status> {
-        self.context.check_not_learner()?;
-        let CompactionRequest { revision, physical } = request.into_inner();
+        caller: &Caller,
+        request: CompactionRequest,
+    ) -> Result<CompactionResponse, Status> {
+        let CompactionRequest { revision, physical } = request;
         let command = Command::Compaction(CompactionRequest { revision, physical });
-        let committed = self.context.propose(command).await?;
+        let committed = self.context.propose(caller, command).await?;
         let result = committed.result.map_err(Refusal::from)?;
         if physical {
             let finished = self.context.handle().compaction_finished(revision).await;
@@ -211,13 +209,16 @@ impl Kv for KvService {
             _ => self.context.handle().view().current_revision(),
         };
         let header = Some(self.context.header_at(current, committed.term));
-        Ok(Response::new(CompactionResponse { header }))
+        Ok(CompactionResponse { header })
     }
 }
 
 #[cfg(test)]
 mod tests {
     use std::sync::atomic::Ordering::Relaxed;
+
+    use quorate_proto::etcdserverpb::kv_server::Kv;
+    use tonic::Request;
 
     use super::*;
     use crate::api::context::tests::{context, put};

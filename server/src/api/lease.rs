@@ -7,15 +7,15 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context as TaskContext, Poll, ready};
 
-use quorate_proto::etcdserverpb::lease_server::Lease;
 use quorate_proto::etcdserverpb::{
     LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse,
     LeaseLeasesRequest, LeaseLeasesResponse, LeaseRevokeRequest, LeaseRevokeResponse, LeaseStatus,
     LeaseTimeToLiveRequest, LeaseTimeToLiveResponse, ResponseHeader,
 };
 use tokio_stream::Stream;
-use tonic::{Request, Response, Status, Streaming};
+use tonic::{Status, Streaming};
 
+use super::caller::Caller;
 use super::context::Context;
 use super::errors::Refusal;
 use super::request::Command;
@@ -29,7 +29,7 @@ const RENEWALS_PER_STREAM_MAX: usize = 128;
 const RENEWALS_MAX: usize = 2000;
 
 pub(crate) struct LeaseService {
-    context: Context,
+    pub(super) context: Context,
     /// Counts the pending renewals of all streams.
     renewals: Arc<AtomicUsize>,
 }
@@ -40,8 +40,12 @@ impl LeaseService {
     }
 
     /// Proposes a command and returns the header of its reply.
-    async fn apply(&self, command: Command) -> Result<Option<ResponseHeader>, Status> {
-        let committed = self.context.propose(command).await?;
+    async fn apply(
+        &self,
+        caller: &Caller,
+        command: Command,
+    ) -> Result<Option<ResponseHeader>, Status> {
+        let committed = self.context.propose(caller, command).await?;
         match committed.result.map_err(Refusal::from)? {
             ApplyResponse::Lease { revision } => {
                 Ok(Some(self.context.header_at(revision, committed.term)))
@@ -51,54 +55,52 @@ impl LeaseService {
     }
 }
 
-#[tonic::async_trait]
-impl Lease for LeaseService {
-    type LeaseKeepAliveStream = KeepAlive;
-
-    async fn lease_grant(
+/// The methods, which `methods` calls once it has admitted the caller.
+impl LeaseService {
+    pub(super) async fn lease_grant(
         &self,
-        request: Request<LeaseGrantRequest>,
-    ) -> Result<Response<LeaseGrantResponse>, Status> {
-        self.context.check_not_learner()?;
-        let LeaseGrantRequest { ttl, id } = request.into_inner();
+        caller: &Caller,
+        request: LeaseGrantRequest,
+    ) -> Result<LeaseGrantResponse, Status> {
+        let LeaseGrantRequest { ttl, id } = request;
         let handle = self.context.handle();
         let id = if id == 0 { handle.new_lease_id() } else { id };
         // Raised before the proposal: members with different timeouts must apply the same TTL.
         let ttl = ttl.max(handle.lease_ttl_min_s());
-        let header = self.apply(Command::LeaseGrant(LeaseGrantRequest { ttl, id })).await?;
+        let header = self.apply(caller, Command::LeaseGrant(LeaseGrantRequest { ttl, id })).await?;
         #[allow(clippy::cast_precision_loss)] // For a bucket of a histogram.
         self.context.metrics().lease.ttl_seconds.observe(ttl as f64);
-        Ok(Response::new(LeaseGrantResponse { header, id, ttl, error: String::new() }))
+        Ok(LeaseGrantResponse { header, id, ttl, error: String::new() })
     }
 
-    async fn lease_revoke(
+    pub(super) async fn lease_revoke(
         &self,
-        request: Request<LeaseRevokeRequest>,
-    ) -> Result<Response<LeaseRevokeResponse>, Status> {
-        self.context.check_not_learner()?;
-        let header = self.apply(Command::LeaseRevoke(request.into_inner())).await?;
-        Ok(Response::new(LeaseRevokeResponse { header }))
+        caller: &Caller,
+        request: LeaseRevokeRequest,
+    ) -> Result<LeaseRevokeResponse, Status> {
+        let header = self.apply(caller, Command::LeaseRevoke(request)).await?;
+        Ok(LeaseRevokeResponse { header })
     }
 
-    async fn lease_keep_alive(
+    pub(super) async fn lease_keep_alive(
         &self,
-        request: Request<Streaming<LeaseKeepAliveRequest>>,
-    ) -> Result<Response<KeepAlive>, Status> {
-        self.context.check_not_learner()?;
-        Ok(Response::new(KeepAlive {
+        _: &Caller,
+        request: Streaming<LeaseKeepAliveRequest>,
+    ) -> Result<KeepAlive, Status> {
+        Ok(KeepAlive {
             context: self.context.clone(),
             all_renewals: Arc::clone(&self.renewals),
-            requests: Some(request.into_inner()),
+            requests: Some(request),
             renewals: VecDeque::new(),
-        }))
+        })
     }
 
-    async fn lease_time_to_live(
+    pub(super) async fn lease_time_to_live(
         &self,
-        request: Request<LeaseTimeToLiveRequest>,
-    ) -> Result<Response<LeaseTimeToLiveResponse>, Status> {
-        self.context.check_not_learner()?;
-        let LeaseTimeToLiveRequest { id, keys } = request.into_inner();
+        _: &Caller,
+        request: LeaseTimeToLiveRequest,
+    ) -> Result<LeaseTimeToLiveResponse, Status> {
+        let LeaseTimeToLiveRequest { id, keys } = request;
         let found = self.context.handle().time_to_live(id, keys).await.map_err(Refusal::from)?;
         let header = Some(self.context.current_header());
         let reply = match found {
@@ -112,18 +114,18 @@ impl Lease for LeaseService {
                 keys: lease.keys,
             },
         };
-        Ok(Response::new(reply))
+        Ok(reply)
     }
 
-    async fn lease_leases(
+    pub(super) async fn lease_leases(
         &self,
-        _: Request<LeaseLeasesRequest>,
-    ) -> Result<Response<LeaseLeasesResponse>, Status> {
-        self.context.check_not_learner()?;
+        _: &Caller,
+        _: LeaseLeasesRequest,
+    ) -> Result<LeaseLeasesResponse, Status> {
         let leases = self.context.handle().leases().await.map_err(Refusal::from)?;
         let leases = leases.into_iter().map(|id| LeaseStatus { id }).collect();
         let header = Some(self.context.current_header());
-        Ok(Response::new(LeaseLeasesResponse { header, leases }))
+        Ok(LeaseLeasesResponse { header, leases })
     }
 }
 

@@ -6,8 +6,8 @@ use std::future::poll_fn;
 use bytes::{Bytes, BytesMut};
 use prost::Message as _;
 use quorate_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
-use quorate_proto::etcdserverpb::kv_server::Kv as _;
-use quorate_proto::etcdserverpb::lease_server::Lease as _;
+use quorate_proto::etcdserverpb::kv_server::Kv;
+use quorate_proto::etcdserverpb::lease_server::Lease;
 use quorate_proto::etcdserverpb::request_op::Request as Op;
 use quorate_proto::etcdserverpb::response_op::Response as OpResponse;
 use quorate_proto::etcdserverpb::{
@@ -15,8 +15,9 @@ use quorate_proto::etcdserverpb::{
     ResponseHeader, TxnRequest, TxnResponse, WatchCreateRequest, WatchResponse,
 };
 use quorate_proto::mvccpb::{Event, KeyValue};
-use tonic::{Request, Status};
+use tonic::Status;
 
+use super::caller::Caller;
 use super::context::Context;
 use super::errors::Refusal;
 use super::kv::KvService;
@@ -24,22 +25,26 @@ use super::lease::LeaseService;
 use super::watch::{WatchStream, split_message};
 use crate::mvcc::RowsError;
 
-pub(crate) struct LocalClient {
+/// Sends each request through the table of methods, on behalf of one caller. Cheap to clone.
+#[derive(Clone)]
+pub(super) struct LocalClient {
     context: Context,
-    kv: KvService,
-    leases: LeaseService,
+    caller: Caller,
 }
 
 impl LocalClient {
-    pub(crate) fn new(context: Context) -> Self {
-        let kv = KvService::new(context.clone());
-        let leases = LeaseService::new(context.clone());
-        Self { context, kv, leases }
+    pub(super) fn new(context: &Context, caller: &Caller) -> Self {
+        Self { context: context.clone(), caller: caller.clone() }
+    }
+
+    fn kv(&self) -> impl Kv {
+        KvService::new(self.context.clone())
     }
 
     pub(super) async fn grant(&self, ttl: i64) -> Result<i64, Status> {
-        let request = Request::new(LeaseGrantRequest { ttl, id: 0 });
-        Ok(self.leases.lease_grant(request).await?.into_inner().id)
+        let leases = LeaseService::new(self.context.clone());
+        let request = self.caller.request(LeaseGrantRequest { ttl, id: 0 });
+        Ok(Lease::lease_grant(&leases, request).await?.into_inner().id)
     }
 
     /// Returns the first row of a range.
@@ -47,14 +52,14 @@ impl LocalClient {
         &self,
         request: RangeRequest,
     ) -> Result<(ResponseHeader, Option<KeyValue>), Status> {
-        let reply = self.kv.read_range(request).await?;
+        let reply = self.kv().range(self.caller.request(request)).await?.into_inner();
         let row = reply.kvs.first().map(|row| self.decode(row)).transpose()?;
         Ok((reply.header.unwrap_or_default(), row))
     }
 
     pub(super) async fn delete(&self, key: Bytes) -> Result<Option<ResponseHeader>, Status> {
         let request = DeleteRangeRequest { key, ..DeleteRangeRequest::default() };
-        Ok(self.kv.delete_range(Request::new(request)).await?.into_inner().header)
+        Ok(self.kv().delete_range(self.caller.request(request)).await?.into_inner().header)
     }
 
     /// Performs `success` if `key` was created at `revision`, and `failure` otherwise. The revision 0 stands
@@ -76,7 +81,7 @@ impl LocalClient {
             |ops: Vec<Op>| ops.into_iter().map(|op| RequestOp { request: Some(op) }).collect();
         let (success, failure) = (ops(success), ops(failure));
         let request = TxnRequest { compare: vec![compare], success, failure };
-        Ok(self.kv.txn(Request::new(request)).await?.into_inner())
+        Ok(self.kv().txn(self.caller.request(request)).await?.into_inner())
     }
 
     /// Puts a key if it was created at `revision`. Returns `None` if it was not.
@@ -122,7 +127,8 @@ impl LocalClient {
     }
 
     pub(super) fn watch(&self, request: WatchCreateRequest) -> KeyWatch {
-        KeyWatch::new(self.context.clone(), request)
+        let stream = WatchStream::of_one(self.context.clone(), self.caller.clone(), request);
+        KeyWatch { stream, events: VecDeque::new(), is_compacted: false }
     }
 }
 
@@ -135,11 +141,6 @@ pub(super) struct KeyWatch {
 }
 
 impl KeyWatch {
-    fn new(context: Context, request: WatchCreateRequest) -> Self {
-        let stream = WatchStream::of_one(context, request);
-        Self { stream, events: VecDeque::new(), is_compacted: false }
-    }
-
     /// Returns the next event with the header of its response, or `None` if a compaction deleted it.
     ///
     /// # Errors
@@ -178,7 +179,7 @@ mod tests {
     fn watch(context: &Context, start_revision: i64) -> KeyWatch {
         let key = Bytes::from_static(b"k");
         let request = WatchCreateRequest { key, start_revision, ..WatchCreateRequest::default() };
-        KeyWatch::new(context.clone(), request)
+        LocalClient::new(context, &Caller::default()).watch(request)
     }
 
     fn publish(context: &Context) {

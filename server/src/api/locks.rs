@@ -11,8 +11,6 @@
 //!
 //! Each client watches only the key before its own, so the end of one client wakes only one other.
 
-use std::sync::Arc;
-
 use bytes::Bytes;
 use quorate_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use quorate_proto::etcdserverpb::request_op::Request as Op;
@@ -20,17 +18,17 @@ use quorate_proto::etcdserverpb::watch_create_request::FilterType;
 use quorate_proto::etcdserverpb::{PutRequest, RangeRequest, ResponseHeader, WatchCreateRequest};
 use quorate_proto::mvccpb::KeyValue;
 use quorate_proto::mvccpb::event::EventType;
-use quorate_proto::v3electionpb::election_server::Election;
 use quorate_proto::v3electionpb::{
     CampaignRequest, CampaignResponse, LeaderKey, LeaderRequest, LeaderResponse, ProclaimRequest,
     ProclaimResponse, ResignRequest, ResignResponse,
 };
-use quorate_proto::v3lockpb::lock_server::Lock;
 use quorate_proto::v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockResponse};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Request, Response, Status};
+use tonic::Status;
 
+use super::caller::Caller;
+use super::context::Context;
 use super::errors::Refusal;
 use super::local_client::LocalClient;
 
@@ -39,7 +37,7 @@ const LEASE_TTL_S: i64 = 60;
 
 /// The keys of one lock or election, in the order of their creation.
 struct Queue {
-    client: Arc<LocalClient>,
+    client: LocalClient,
     start: Bytes,
     end: Bytes,
 }
@@ -57,9 +55,9 @@ struct Entry {
 }
 
 impl Queue {
-    fn new(client: &Arc<LocalClient>, name: &[u8]) -> Self {
+    fn new(client: &LocalClient, name: &[u8]) -> Self {
         let key = |last: u8| Bytes::from([name, &[last]].concat());
-        Self { client: Arc::clone(client), start: key(b'/'), end: key(b'/' + 1) }
+        Self { client: client.clone(), start: key(b'/'), end: key(b'/' + 1) }
     }
 
     /// Returns the key of a lease: the name, and the ID in hexadecimal digits with its sign.
@@ -127,14 +125,14 @@ async fn lease_of(client: &LocalClient, lease: i64) -> Result<i64, Status> {
 
 /// Deletes the key of a client that gives up waiting.
 struct EntryGuard {
-    client: Arc<LocalClient>,
+    client: LocalClient,
     /// `None` once the key may stay.
     entry: Option<(Bytes, i64)>,
 }
 
 impl EntryGuard {
-    fn new(client: &Arc<LocalClient>, entry: &Entry) -> Self {
-        Self { client: Arc::clone(client), entry: Some((entry.key.clone(), entry.created)) }
+    fn new(client: &LocalClient, entry: &Entry) -> Self {
+        Self { client: client.clone(), entry: Some((entry.key.clone(), entry.created)) }
     }
 
     fn keep(mut self) {
@@ -146,7 +144,7 @@ impl Drop for EntryGuard {
     fn drop(&mut self) {
         let Some((key, created)) = self.entry.take() else { return };
         let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
-        let client = Arc::clone(&self.client);
+        let client = self.client.clone();
         runtime.spawn(async move {
             // If the deletion fails, the key ends with its lease.
             let _ = client.delete_if_created_at(key, created).await;
@@ -161,25 +159,25 @@ fn without_code(status: Status) -> Status {
 }
 
 pub(crate) struct LockService {
-    client: Arc<LocalClient>,
+    pub(super) context: Context,
 }
 
 impl LockService {
-    pub(crate) fn new(client: Arc<LocalClient>) -> Self {
-        Self { client }
+    pub(crate) fn new(context: Context) -> Self {
+        Self { context }
     }
 
-    async fn acquire(&self, request: LockRequest) -> Result<LockResponse, Status> {
-        let lease = lease_of(&self.client, request.lease).await?;
-        let queue = Queue::new(&self.client, &request.name);
+    async fn acquire(client: &LocalClient, request: LockRequest) -> Result<LockResponse, Status> {
+        let lease = lease_of(client, request.lease).await?;
+        let queue = Queue::new(client, &request.name);
         let entry = queue.enter(lease, Bytes::new()).await?;
         if entry.is_first {
             return Ok(LockResponse { header: Some(entry.header), key: entry.key });
         }
-        let guard = EntryGuard::new(&self.client, &entry);
+        let guard = EntryGuard::new(client, &entry);
         queue.wait_turn(entry.created).await?;
         let own = RangeRequest { key: entry.key.clone(), ..RangeRequest::default() };
-        let (header, own) = self.client.get(own).await?;
+        let (header, own) = client.get(own).await?;
         guard.keep();
         // The lease may have expired during the wait.
         own.ok_or(Refusal::SESSION_EXPIRED)?;
@@ -187,39 +185,49 @@ impl LockService {
     }
 }
 
-#[tonic::async_trait]
-impl Lock for LockService {
-    async fn lock(&self, request: Request<LockRequest>) -> Result<Response<LockResponse>, Status> {
-        self.acquire(request.into_inner()).await.map(Response::new).map_err(without_code)
+/// The methods, which `methods` calls once it has admitted the caller.
+impl LockService {
+    pub(super) async fn lock(
+        &self,
+        caller: &Caller,
+        request: LockRequest,
+    ) -> Result<LockResponse, Status> {
+        let client = LocalClient::new(&self.context, caller);
+        Self::acquire(&client, request).await.map_err(without_code)
     }
 
-    async fn unlock(
+    pub(super) async fn unlock(
         &self,
-        request: Request<UnlockRequest>,
-    ) -> Result<Response<UnlockResponse>, Status> {
-        let header = self.client.delete(request.into_inner().key).await.map_err(without_code)?;
-        Ok(Response::new(UnlockResponse { header }))
+        caller: &Caller,
+        request: UnlockRequest,
+    ) -> Result<UnlockResponse, Status> {
+        let client = LocalClient::new(&self.context, caller);
+        let header = client.delete(request.key).await.map_err(without_code)?;
+        Ok(UnlockResponse { header })
     }
 }
 
 pub(crate) struct ElectionService {
-    client: Arc<LocalClient>,
+    pub(super) context: Context,
 }
 
 impl ElectionService {
-    pub(crate) fn new(client: Arc<LocalClient>) -> Self {
-        Self { client }
+    pub(crate) fn new(context: Context) -> Self {
+        Self { context }
     }
 
-    async fn win(&self, request: CampaignRequest) -> Result<CampaignResponse, Status> {
+    async fn win(
+        client: &LocalClient,
+        request: CampaignRequest,
+    ) -> Result<CampaignResponse, Status> {
         let CampaignRequest { name, lease, value } = request;
-        let lease = lease_of(&self.client, lease).await?;
-        let queue = Queue::new(&self.client, &name);
+        let lease = lease_of(client, lease).await?;
+        let queue = Queue::new(client, &name);
         let entry = queue.enter(lease, value.clone()).await?;
-        let guard = EntryGuard::new(&self.client, &entry);
+        let guard = EntryGuard::new(client, &entry);
         if entry.old_value.as_ref().is_some_and(|old| *old != value) {
             let own = (entry.key.clone(), entry.created);
-            let header = self.client.put_if_created_at(own, lease, value).await?;
+            let header = client.put_if_created_at(own, lease, value).await?;
             header.ok_or(Refusal::ELECTION_NOT_LEADER)?;
         }
         queue.wait_turn(entry.created).await?;
@@ -228,28 +236,38 @@ impl ElectionService {
         Ok(CampaignResponse { header: Some(entry.header), leader: Some(leader) })
     }
 
-    async fn set_value(&self, request: ProclaimRequest) -> Result<ProclaimResponse, Status> {
+    async fn set_value(
+        client: &LocalClient,
+        request: ProclaimRequest,
+    ) -> Result<ProclaimResponse, Status> {
         let leader = request.leader.ok_or(Refusal::NO_LEADER_KEY)?;
-        let lease = lease_of(&self.client, leader.lease).await?;
+        let lease = lease_of(client, leader.lease).await?;
         let own = (leader.key, leader.rev);
-        let header = self.client.put_if_created_at(own, lease, request.value).await?;
+        let header = client.put_if_created_at(own, lease, request.value).await?;
         Ok(ProclaimResponse { header: Some(header.ok_or(Refusal::ELECTION_NOT_LEADER)?) })
     }
 
-    async fn find_leader(&self, request: LeaderRequest) -> Result<LeaderResponse, Status> {
-        let queue = Queue::new(&self.client, &request.name);
-        let (header, leader) = self.client.get(queue.first()).await?;
+    async fn find_leader(
+        client: &LocalClient,
+        request: LeaderRequest,
+    ) -> Result<LeaderResponse, Status> {
+        let queue = Queue::new(client, &request.name);
+        let (header, leader) = client.get(queue.first()).await?;
         let leader = leader.ok_or(Refusal::ELECTION_NO_LEADER)?;
         Ok(LeaderResponse { header: Some(header), kv: Some(leader) })
     }
 
-    async fn step_down(&self, request: ResignRequest) -> Result<ResignResponse, Status> {
+    async fn step_down(
+        client: &LocalClient,
+        request: ResignRequest,
+    ) -> Result<ResignResponse, Status> {
         let leader = request.leader.ok_or(Refusal::NO_LEADER_KEY)?;
-        let header = self.client.delete_if_created_at(leader.key, leader.rev).await?;
+        let header = client.delete_if_created_at(leader.key, leader.rev).await?;
         Ok(ResignResponse { header })
     }
 }
 
+pub(super) type LeaderStream = ReceiverStream<Result<LeaderResponse, Status>>;
 type Leaders = mpsc::Sender<Result<LeaderResponse, Status>>;
 
 /// Sends each value of each leader, until the client cancels the call.
@@ -314,46 +332,54 @@ async fn send_leader(
     sent.map_err(|_| Status::cancelled("the client has cancelled the call"))
 }
 
-#[tonic::async_trait]
-impl Election for ElectionService {
-    type ObserveStream = ReceiverStream<Result<LeaderResponse, Status>>;
-
-    async fn campaign(
+/// The methods, which `methods` calls once it has admitted the caller.
+impl ElectionService {
+    pub(super) async fn campaign(
         &self,
-        request: Request<CampaignRequest>,
-    ) -> Result<Response<CampaignResponse>, Status> {
-        self.win(request.into_inner()).await.map(Response::new).map_err(without_code)
+        caller: &Caller,
+        request: CampaignRequest,
+    ) -> Result<CampaignResponse, Status> {
+        let client = LocalClient::new(&self.context, caller);
+        Self::win(&client, request).await.map_err(without_code)
     }
 
-    async fn proclaim(
+    pub(super) async fn proclaim(
         &self,
-        request: Request<ProclaimRequest>,
-    ) -> Result<Response<ProclaimResponse>, Status> {
-        self.set_value(request.into_inner()).await.map(Response::new).map_err(without_code)
+        caller: &Caller,
+        request: ProclaimRequest,
+    ) -> Result<ProclaimResponse, Status> {
+        let client = LocalClient::new(&self.context, caller);
+        Self::set_value(&client, request).await.map_err(without_code)
     }
 
-    async fn leader(
+    pub(super) async fn leader(
         &self,
-        request: Request<LeaderRequest>,
-    ) -> Result<Response<LeaderResponse>, Status> {
-        self.find_leader(request.into_inner()).await.map(Response::new).map_err(without_code)
+        caller: &Caller,
+        request: LeaderRequest,
+    ) -> Result<LeaderResponse, Status> {
+        let client = LocalClient::new(&self.context, caller);
+        Self::find_leader(&client, request).await.map_err(without_code)
     }
 
-    async fn observe(
+    pub(super) async fn observe(
         &self,
-        request: Request<LeaderRequest>,
-    ) -> Result<Response<Self::ObserveStream>, Status> {
+        caller: &Caller,
+        request: LeaderRequest,
+    ) -> Result<LeaderStream, Status> {
+        let client = LocalClient::new(&self.context, caller);
         let (leaders, stream) = mpsc::channel(1);
-        let queue = Queue::new(&self.client, &request.get_ref().name);
+        let queue = Queue::new(&client, &request.name);
         tokio::spawn(observe(queue, leaders));
-        Ok(Response::new(ReceiverStream::new(stream)))
+        Ok(ReceiverStream::new(stream))
     }
 
-    async fn resign(
+    pub(super) async fn resign(
         &self,
-        request: Request<ResignRequest>,
-    ) -> Result<Response<ResignResponse>, Status> {
-        self.step_down(request.into_inner()).await.map(Response::new).map_err(without_code)
+        caller: &Caller,
+        request: ResignRequest,
+    ) -> Result<ResignResponse, Status> {
+        let client = LocalClient::new(&self.context, caller);
+        Self::step_down(&client, request).await.map_err(without_code)
     }
 }
 
@@ -364,7 +390,7 @@ mod tests {
 
     #[test]
     fn keys_are_named_after_their_lease() {
-        let client = Arc::new(LocalClient::new(context()));
+        let client = LocalClient::new(&context(), &Caller::default());
         let queue = Queue::new(&client, b"l");
         for (lease, expected) in [
             (0x390d_a205_0726_57a0, "l/390da205072657a0"),

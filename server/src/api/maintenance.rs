@@ -5,7 +5,6 @@ use std::time::Instant;
 
 use quorate_proto::etcdserverpb::alarm_request::AlarmAction;
 use quorate_proto::etcdserverpb::downgrade_request::DowngradeAction;
-use quorate_proto::etcdserverpb::maintenance_server::Maintenance;
 use quorate_proto::etcdserverpb::{
     AlarmMember, AlarmRequest, AlarmResponse, AlarmType, DefragmentRequest, DefragmentResponse,
     DowngradeInfo, DowngradeRequest, DowngradeResponse, HashKvRequest, HashKvResponse, HashRequest,
@@ -13,8 +12,9 @@ use quorate_proto::etcdserverpb::{
     StatusResponse,
 };
 use tokio::sync::Semaphore;
-use tonic::{Request, Response, Status};
+use tonic::Status;
 
+use super::caller::Caller;
 use super::context::Context;
 use super::errors::Refusal;
 use super::request::Command;
@@ -30,7 +30,7 @@ use crate::state_machine::Alarm;
 const HASHES_MAX: usize = 2;
 
 pub(crate) struct MaintenanceService {
-    context: Context,
+    pub(super) context: Context,
     snapshots: Snapshots,
     hashes: Semaphore,
 }
@@ -91,8 +91,12 @@ impl MaintenanceService {
         }
     }
 
-    async fn change_alarm(&self, request: AlarmRequest) -> Result<Vec<Alarm>, Status> {
-        let committed = self.context.propose(Command::Alarm(request)).await?;
+    async fn change_alarm(
+        &self,
+        caller: &Caller,
+        request: AlarmRequest,
+    ) -> Result<Vec<Alarm>, Status> {
+        let committed = self.context.propose(caller, Command::Alarm(request)).await?;
         match committed.result.map_err(Refusal::from)? {
             ApplyResponse::Alarms(alarms) => Ok(alarms),
             _ => Ok(Vec::new()),
@@ -118,16 +122,13 @@ fn major_minor(version: &str) -> Option<(u64, u64)> {
     }
 }
 
-#[tonic::async_trait]
-impl Maintenance for MaintenanceService {
-    type SnapshotStream = SnapshotStream;
-
-    async fn alarm(
+/// The methods, which `methods` calls once it has admitted the caller.
+impl MaintenanceService {
+    pub(super) async fn alarm(
         &self,
-        request: Request<AlarmRequest>,
-    ) -> Result<Response<AlarmResponse>, Status> {
-        self.context.check_not_learner()?;
-        let request = request.into_inner();
+        caller: &Caller,
+        request: AlarmRequest,
+    ) -> Result<AlarmResponse, Status> {
         let action = AlarmAction::try_from(request.action);
         let action = action.map_err(|_| Refusal::UNKNOWN_ALARM_ACTION)?;
         let kind = AlarmType::try_from(request.alarm).map_err(|_| Refusal::UNKNOWN_ALARM_TYPE)?;
@@ -140,74 +141,78 @@ impl Maintenance for MaintenanceService {
                 all.iter().filter(is_wanted).copied().collect()
             }
             (_, AlarmType::None) => Vec::new(),
-            _ => self.change_alarm(request).await?,
+            _ => self.change_alarm(caller, request).await?,
         };
         let wire = |a: &Alarm| AlarmMember { member_id: a.member_id, alarm: a.kind as i32 };
         let alarms = alarms.iter().map(wire).collect();
-        Ok(Response::new(AlarmResponse { header: Some(self.context.current_header()), alarms }))
+        Ok(AlarmResponse { header: Some(self.context.current_header()), alarms })
     }
 
-    async fn status(&self, _: Request<StatusRequest>) -> Result<Response<StatusResponse>, Status> {
-        Ok(Response::new(self.status_now()))
-    }
-
-    async fn defragment(
+    pub(super) async fn status(
         &self,
-        _: Request<DefragmentRequest>,
-    ) -> Result<Response<DefragmentResponse>, Status> {
-        self.context.check_not_learner()?;
+        _: &Caller,
+        _: StatusRequest,
+    ) -> Result<StatusResponse, Status> {
+        Ok(self.status_now())
+    }
+
+    pub(super) async fn defragment(
+        &self,
+        _: &Caller,
+        _: DefragmentRequest,
+    ) -> Result<DefragmentResponse, Status> {
         let disk = &self.context.metrics().disk;
         let started = Instant::now();
         let done = self.context.handle().defragment().await;
         disk.defrag_seconds.observe(started.elapsed().as_secs_f64());
         done.map_err(Refusal::from)?.map_err(Status::unknown)?;
-        Ok(Response::new(DefragmentResponse { header: None }))
+        Ok(DefragmentResponse { header: None })
     }
 
     /// Hashes only the current keys. etcd hashes its whole database file, which differs between members here.
-    async fn hash(&self, _: Request<HashRequest>) -> Result<Response<HashResponse>, Status> {
-        self.context.check_not_learner()?;
+    pub(super) async fn hash(&self, _: &Caller, _: HashRequest) -> Result<HashResponse, Status> {
         let started = Instant::now();
         let summary = self.hash_at(0).await?;
         let seconds = started.elapsed().as_secs_f64();
         self.context.metrics().mvcc.hash_seconds.observe(seconds);
         let header = Some(self.context.current_header());
-        Ok(Response::new(HashResponse { header, hash: summary.hash }))
+        Ok(HashResponse { header, hash: summary.hash })
     }
 
-    async fn hash_kv(
+    pub(super) async fn hash_kv(
         &self,
-        request: Request<HashKvRequest>,
-    ) -> Result<Response<HashKvResponse>, Status> {
-        self.context.check_not_learner()?;
+        _: &Caller,
+        request: HashKvRequest,
+    ) -> Result<HashKvResponse, Status> {
         let started = Instant::now();
-        let summary = self.hash_at(request.get_ref().revision).await?;
+        let summary = self.hash_at(request.revision).await?;
         let seconds = started.elapsed().as_secs_f64();
         self.context.metrics().mvcc.hash_revision_seconds.observe(seconds);
-        Ok(Response::new(HashKvResponse {
+        Ok(HashKvResponse {
             header: Some(self.context.current_header()),
             hash: summary.hash,
             compact_revision: summary.compact_revision,
             hash_revision: summary.hash_revision,
-        }))
+        })
     }
 
-    async fn snapshot(
+    pub(super) async fn snapshot(
         &self,
-        _: Request<SnapshotRequest>,
-    ) -> Result<Response<Self::SnapshotStream>, Status> {
+        caller: &Caller,
+        _: SnapshotRequest,
+    ) -> Result<SnapshotStream, Status> {
         self.context.check_ready()?;
-        self.snapshots.start(self.context.clone()).await.map(Response::new)
+        self.snapshots.start(self.context.clone(), caller).await
     }
 
-    async fn move_leader(
+    pub(super) async fn move_leader(
         &self,
-        request: Request<MoveLeaderRequest>,
-    ) -> Result<Response<MoveLeaderResponse>, Status> {
-        self.context.check_not_learner()?;
-        let target = request.get_ref().target_id;
+        _: &Caller,
+        request: MoveLeaderRequest,
+    ) -> Result<MoveLeaderResponse, Status> {
+        let target = request.target_id;
         match self.context.handle().transfer_leader(Some(target)).await {
-            Ok(Ok(())) => Ok(Response::new(MoveLeaderResponse { header: None })),
+            Ok(Ok(())) => Ok(MoveLeaderResponse { header: None }),
             Ok(Err(TransferError::NotLeader)) => Err(Refusal::NOT_LEADER.into()),
             Ok(Err(_)) => Err(Refusal::BAD_LEADER_TRANSFEREE.into()),
             Err(RequestError::Timeout) => Err(Refusal::TRANSFER_TIMEOUT.into()),
@@ -216,12 +221,12 @@ impl Maintenance for MaintenanceService {
     }
 
     /// Refuses every downgrade, because no older version can read the files of this one.
-    async fn downgrade(
+    pub(super) async fn downgrade(
         &self,
-        request: Request<DowngradeRequest>,
-    ) -> Result<Response<DowngradeResponse>, Status> {
-        self.context.check_not_learner()?;
-        let DowngradeRequest { action, version: target } = request.into_inner();
+        _: &Caller,
+        request: DowngradeRequest,
+    ) -> Result<DowngradeResponse, Status> {
+        let DowngradeRequest { action, version: target } = request;
         match DowngradeAction::try_from(action) {
             Ok(DowngradeAction::Validate | DowngradeAction::Enable) => {
                 check_downgrade(&target)?;
@@ -233,7 +238,7 @@ impl Maintenance for MaintenanceService {
                 let (version, _patch) =
                     ETCD_CLUSTER_VERSION.rsplit_once('.').expect("a version has three numbers");
                 let (header, version) = (Some(self.context.current_header()), version.to_owned());
-                Ok(Response::new(DowngradeResponse { header, version }))
+                Ok(DowngradeResponse { header, version })
             }
             Err(_) => Err(Refusal::DOWNGRADE_ACTION.into()),
         }

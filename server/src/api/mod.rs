@@ -2,7 +2,7 @@
 //!
 //! # A put, from the socket to the owner thread and back
 //!
-//! 1. [`crate::grpc`] finds the method (`methods`) and decodes the request.
+//! 1. [`crate::grpc`] decodes the request. The table in `methods` checks its policy and finds its `Caller`.
 //! 2. `KvService::put` (`kv`) checks the request (`validate`).
 //! 3. `Context::propose` (`context`) encodes it as a command for the log (`request`) and gives it to
 //!    `runtime::handle::Handle::propose`, which queues it for the owner thread and waits.
@@ -21,18 +21,19 @@
 //! # The rest
 //!
 //! Each service has a file. `watch` encodes its responses itself, for all watchers of a key at once. `locks`
-//! uses the KV service through `local_client`. `errors` is the table of all refusals.
+//! uses the KV service as its caller, through `local_client`. `errors` is the table of all refusals.
 //!
 //! The API never retries a proposal: it may have been applied. It holds no lock over an await.
 
 pub(crate) mod auth;
+pub(crate) mod caller;
 pub(crate) mod cluster;
 pub(crate) mod context;
 pub(crate) mod errors;
 pub(crate) mod health;
 pub(crate) mod kv;
 pub(crate) mod lease;
-pub(crate) mod local_client;
+mod local_client;
 pub(crate) mod locks;
 pub(crate) mod maintenance;
 pub(crate) mod methods;

@@ -14,6 +14,7 @@ use tokio::sync::mpsc;
 use tokio_stream::Stream;
 use tonic::Status;
 
+use super::caller::Caller;
 use super::context::Context;
 use super::kv::header_revision;
 use super::request;
@@ -54,9 +55,13 @@ impl Stream for RangeStream {
 ///
 /// # Errors
 /// The revision cannot be read.
-pub(super) fn start(context: Context, request: RangeRequest) -> Result<RangeStream, Status> {
+pub(super) fn start(
+    context: Context,
+    caller: &Caller,
+    request: RangeRequest,
+) -> Result<RangeStream, Status> {
     let pin = Arc::new(context.pin_for_stream(request.revision)?);
-    pin.name_client(format!("RangeStream for {}", CallMemory::current().account()));
+    pin.name_client(format!("RangeStream for {}", caller.account));
     let header = context.header(header_revision(&context, request.revision, &pin));
     let at = Revision::end_of(pin.revision());
     let read = context.handle().view().range(request::query(&request), at, pin.clone());
@@ -152,7 +157,7 @@ mod tests {
         }
         let request =
             RangeRequest { key: "k".into(), range_end: "l".into(), ..RangeRequest::default() };
-        let mut stream = start(context.clone(), request).unwrap();
+        let mut stream = start(context.clone(), &Caller::default(), request).unwrap();
         let (mut count, mut messages) = (0, 0);
         loop {
             context.handle().view().advance_clock(PIN_MS_MAX + 1);

@@ -15,11 +15,11 @@ use tokio::sync::{Semaphore, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
+use super::caller::Caller;
 use super::context::Context;
 use super::errors::Refusal;
 use crate::config::ETCD_CLUSTER_VERSION;
 use crate::mvcc::read::History;
-use crate::net::CallMemory;
 use crate::runtime::handle::Capture;
 use crate::storage::backup::{Backup, BackupError};
 
@@ -54,11 +54,15 @@ impl Snapshots {
     ///
     /// # Errors
     /// Too many snapshots are being sent, or the member stops.
-    pub(crate) async fn start(&self, context: Context) -> Result<SnapshotStream, Status> {
+    pub(crate) async fn start(
+        &self,
+        context: Context,
+        caller: &Caller,
+    ) -> Result<SnapshotStream, Status> {
         let permit = self.capture.acquire().await.map_err(|_| Refusal::STOPPED)?;
         self.check_limit()?;
         let capture = context.handle().capture().await.map_err(Refusal::from)?;
-        capture.history.name_client(format!("Snapshot for {}", CallMemory::current().account()));
+        capture.history.name_client(format!("Snapshot for {}", caller.account));
         self.sent.lock().push(Arc::downgrade(&capture.history));
         drop(permit);
         let revision = capture.history.revision();

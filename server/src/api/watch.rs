@@ -18,10 +18,11 @@ use tokio::time::{Instant, Interval};
 use tokio_stream::Stream;
 use tonic::Status;
 
+use super::caller::Caller;
 use super::context::Context;
 use super::errors::{Refusal, reply_too_large};
 use crate::mvcc::{KeyRange, RangeEnd, Rows, RowsError};
-use crate::net::CallMemory;
+use crate::net::Account;
 use crate::runtime::handle::Handle;
 use crate::watch::{
     CreateError, Filter, Head, Hub, Interest, MESSAGE_BYTES_MAX, Notice, PREFIX_LEN, Pulled,
@@ -47,6 +48,7 @@ type Step = Pin<Box<dyn Future<Output = Result<(Scan, Result<bool, RowsError>), 
 /// The responses of one watch stream.
 pub(crate) struct WatchStream {
     context: Context,
+    caller: Caller,
     id: StreamId,
     /// `None` after the last request.
     requests: Option<Requests>,
@@ -62,10 +64,11 @@ pub(crate) struct WatchStream {
 }
 
 impl WatchStream {
-    fn new(context: Context) -> Self {
+    fn new(context: Context, caller: Caller) -> Self {
         let id = hub(context.handle()).open();
         Self {
             context,
+            caller,
             id,
             requests: None,
             progress_interval: Duration::MAX,
@@ -77,16 +80,21 @@ impl WatchStream {
     }
 
     /// Opens the watch stream of a client.
-    pub(crate) fn open(context: Context, requests: Requests, progress_interval: Duration) -> Self {
-        let mut stream = Self::new(context);
+    pub(crate) fn open(
+        context: Context,
+        caller: Caller,
+        requests: Requests,
+        progress_interval: Duration,
+    ) -> Self {
+        let mut stream = Self::new(context, caller);
         stream.requests = Some(requests);
         stream.progress_interval = progress_interval;
         stream
     }
 
     /// Opens a stream with one watcher, for a service of this member.
-    pub(super) fn of_one(context: Context, request: WatchCreateRequest) -> Self {
-        let mut stream = Self::new(context);
+    pub(super) fn of_one(context: Context, caller: Caller, request: WatchCreateRequest) -> Self {
+        let mut stream = Self::new(context, caller);
         stream.create(WatchCreateRequest { progress_notify: false, ..request });
         stream
     }
@@ -94,7 +102,7 @@ impl WatchStream {
     /// Returns the next piece of [`WatchStream::poll_responses`].
     pub(crate) fn poll_piece(&mut self, cx: &mut TaskContext<'_>) -> Poll<Result<Bytes, Status>> {
         if self.unsent.is_empty() {
-            self.unsent = hold(ready!(self.poll_responses(cx))?);
+            self.unsent = hold(ready!(self.poll_responses(cx))?, &self.caller.account);
         }
         Poll::Ready(Ok(self.unsent.pop_front().unwrap_or_default()))
     }
@@ -254,8 +262,7 @@ impl Drop for WatchStream {
 }
 
 /// Returns the pieces of responses, which are on the account of the client until they are sent.
-fn hold(responses: Responses) -> VecDeque<Bytes> {
-    let account = CallMemory::current().account();
+fn hold(responses: Responses, account: &Account) -> VecDeque<Bytes> {
     // Only this stream has read these events, although its cache may share them.
     let may_be_shared = !responses.has_history;
     let pieces = responses.into_pieces().into_iter();

@@ -31,7 +31,6 @@ use crate::api::errors::Refusal;
 use crate::api::health::HealthService;
 use crate::api::kv::KvService;
 use crate::api::lease::LeaseService;
-use crate::api::local_client::LocalClient;
 use crate::api::locks::{ElectionService, LockService};
 use crate::api::maintenance::MaintenanceService;
 use crate::api::methods::{self, METHODS};
@@ -80,7 +79,6 @@ impl Api {
         times: CallTimes,
     ) -> Arc<Self> {
         let context = Context::new(handle, Arc::clone(&metrics), limits);
-        let client = Arc::new(LocalClient::new(context.clone()));
         // `RequestBody` limits the length of messages, with the error that etcd's clients know.
         let unlimited = usize::MAX;
         let kv = KvServer::new(KvService::new(context.clone()));
@@ -88,8 +86,8 @@ impl Api {
         let cluster = ClusterServer::new(ClusterService::new(context.clone()));
         let maintenance = MaintenanceServer::new(MaintenanceService::new(context.clone()));
         let auth = AuthServer::new(AuthService::new(context.clone()));
-        let lock = LockServer::new(LockService::new(Arc::clone(&client)));
-        let election = ElectionServer::new(ElectionService::new(client));
+        let lock = LockServer::new(LockService::new(context.clone()));
+        let election = ElectionServer::new(ElectionService::new(context.clone()));
         Arc::new(Self {
             message_bytes_max: limits.message_bytes_max(),
             times,

@@ -14,17 +14,19 @@ use tokio_stream::Stream;
 use tonic::Status;
 
 use super::body::{RequestBody, trailers};
+use crate::api::caller::Caller;
 use crate::api::context::Context;
 use crate::api::watch::{WatchStream, split_message};
 
 /// Opens the watch stream of a client.
 pub(super) fn answer(
     context: Context,
-    request: Request<RequestBody>,
+    mut request: Request<RequestBody>,
     progress_interval: Duration,
 ) -> Response<tonic::body::Body> {
+    let caller = Caller::take(request.extensions_mut());
     let requests = Box::pin(Requests { body: request.into_body(), buffer: BytesMut::new() });
-    let stream = WatchStream::open(context, requests, progress_interval);
+    let stream = WatchStream::open(context, caller, requests, progress_interval);
     let mut response = Response::new(tonic::body::Body::new(Replies { stream, has_ended: false }));
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
     response

@@ -159,6 +159,13 @@ impl Account {
         PollSemaphore::new(Arc::clone(&self.proposals.0))
     }
 
+    /// Waits for the turn of a proposal, which ends when the permit is dropped.
+    pub(crate) async fn turn(&self, bytes: usize) -> OwnedSemaphorePermit {
+        let proposals = Arc::clone(&self.proposals.0);
+        let turn = proposals.acquire_many_owned(bytes.min(PROPOSAL_BYTES_MAX) as u32);
+        turn.await.expect("the semaphore is never closed")
+    }
+
     fn hold(&self, bytes: usize, calls: usize) -> Held {
         let mut held = Held { account: self.clone(), bytes: 0, calls: 0 };
         held.set(bytes, calls);
@@ -198,17 +205,6 @@ impl CallMemory {
     /// Polls the body of the reply as a part of this call.
     pub(crate) fn sync_scope<T>(&self, poll: impl FnOnce() -> T) -> T {
         CALL.sync_scope(self.clone(), poll)
-    }
-
-    pub(crate) fn account(&self) -> Account {
-        self.0.lock().account.clone()
-    }
-
-    /// Waits for the turn of a proposal, which ends when the permit is dropped.
-    pub(crate) async fn turn(&self, bytes: usize) -> OwnedSemaphorePermit {
-        let proposals = self.account().proposals.0;
-        let turn = proposals.acquire_many_owned(bytes.min(PROPOSAL_BYTES_MAX) as u32);
-        turn.await.expect("the semaphore is never closed")
     }
 
     pub(crate) fn add_rows(&self, rows: &[Bytes]) {
@@ -309,9 +305,9 @@ mod tests {
     #[tokio::test]
     async fn connection_is_not_read_while_proposals_wait() {
         let (open, _closed) = ClientMemory::new(usize::MAX).open("a");
-        let (mut reading, call) = (open.account().reading(), open.account().hold_call(true));
-        let first = call.turn(PROPOSAL_BYTES_MAX).await;
-        let mut second = Box::pin(call.turn(PROPOSAL_BYTES_MAX));
+        let (mut reading, account) = (open.account().reading(), open.account());
+        let first = account.turn(PROPOSAL_BYTES_MAX).await;
+        let mut second = Box::pin(account.turn(PROPOSAL_BYTES_MAX));
         let mut cx = Context::from_waker(Waker::noop());
         assert!(second.as_mut().poll(&mut cx).is_pending());
         assert!(reading.poll_acquire(&mut cx).is_pending());
