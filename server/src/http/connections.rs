@@ -1,7 +1,6 @@
 //! Accepts connections, serves them with hyper, and lets them end when the member stops.
 
 use std::io;
-use std::os::fd::{AsFd as _, BorrowedFd};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,8 +10,6 @@ use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use hyper_util::server::graceful::{GracefulShutdown, Watcher};
-use rustix::net::{RecvFlags, recv};
-use tokio::io::Interest;
 use tokio::sync::{OwnedSemaphorePermit, watch};
 use tokio_util::either::Either;
 
@@ -34,10 +31,8 @@ const HEADER_BYTES_MAX: u32 = 16 << 20;
 const SEND_BUFFER_BYTES_MAX: usize = 1 << 20;
 /// Streams that a client may open and cancel before the server accepts them. Kubernetes cancels many.
 const PENDING_RESETS_MAX: usize = 4096;
-/// The time for the first byte of a connection, and then for the head of an HTTP/1 request.
+/// The time for the first bytes of a connection, and then for the head of an HTTP/1 request.
 const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
-/// The first byte of an HTTP/2 connection. No page takes a request that begins with it.
-const HTTP2_FIRST_BYTE: u8 = b'P';
 /// The pause after a failed accept. The usual reason, too few file descriptors, lasts for a while.
 const ACCEPT_RETRY: Duration = Duration::from_millis(100);
 
@@ -144,22 +139,16 @@ async fn serve(
     graceful: Watcher,
     memory: ClientMemory,
 ) {
-    let Some(first) = first_byte_within(FIRST_REQUEST_TIMEOUT, &stream).await else { return };
-    // Without the first frame of the server, a client with several endpoints uses another one.
-    if first == HTTP2_FIRST_BYTE && router.grpc {
-        // The client may have left meanwhile.
-        let served = tokio::time::timeout(FIRST_REQUEST_TIMEOUT, router.serves()).await;
-        if served != Ok(true) {
-            return;
-        }
-    }
     let address = match &stream {
         Either::Left(tcp) => tcp.peer_addr().map_or_else(|_| String::new(), |ip| ip.to_string()),
         Either::Right(_) => "a Unix socket".to_owned(),
     };
     let (open, over_budget) = memory.open(&address);
     let account = open.account();
-    let stream = ClientStream::new(stream, account.reading());
+    let mut stream = ClientStream::new(stream, account.reading());
+    if !may_begin(&mut stream, &mut router, FIRST_REQUEST_TIMEOUT).await {
+        return;
+    }
     let service = service_fn(move |mut request: Request<Incoming>| {
         request.extensions_mut().insert(account.clone());
         // hyper keeps the memory of the future until the client has read the reply.
@@ -176,20 +165,20 @@ async fn serve(
     }
 }
 
-/// Waits for the first byte of the client, without taking it from the socket.
-async fn first_byte_within(timeout: Duration, stream: &Stream) -> Option<u8> {
-    let peek = |socket: BorrowedFd<'_>| {
-        let mut first = [0; 1];
-        let (received, _) = recv(socket, &mut first, RecvFlags::PEEK)?;
-        Ok((received == 1).then_some(first[0]))
-    };
-    let first_byte = async {
-        match stream {
-            Either::Left(tcp) => tcp.async_io(Interest::READABLE, || peek(tcp.as_fd())).await,
-            Either::Right(unix) => unix.async_io(Interest::READABLE, || peek(unix.as_fd())).await,
+/// Waits for the first bytes of a client, and for a gRPC client also until the member serves. Each may take `timeout`.
+async fn may_begin(
+    stream: &mut ClientStream<Stream>,
+    router: &mut Router,
+    timeout: Duration,
+) -> bool {
+    match tokio::time::timeout(timeout, stream.is_http2()).await {
+        // Without the first frame of the server, a client with several endpoints uses another one.
+        Ok(Some(true)) if router.grpc => {
+            tokio::time::timeout(timeout, router.serves()).await == Ok(true)
         }
-    };
-    tokio::time::timeout(timeout, first_byte).await.ok()?.ok()?
+        Ok(Some(_)) => true,
+        Ok(None) | Err(_) => false,
+    }
 }
 
 /// Asks all connections to end, and returns whether they did.
@@ -226,6 +215,7 @@ mod tests {
     use super::*;
     use crate::config::ListenAddr;
     use crate::http::router::tests::router;
+    use crate::net::Account;
 
     const HTTP2: Http2Config = Http2Config {
         concurrent_streams_max: u32::MAX,
@@ -285,13 +275,12 @@ mod tests {
 
     #[tokio::test]
     async fn silent_clients_are_disconnected() {
-        let dir = tempfile::tempdir().unwrap();
-        let listener = listen(&dir.path().join("socket"));
-        let mut client = UnixStream::connect(dir.path().join("socket")).await.unwrap();
-        let stream = listener.accept().await.unwrap();
-        assert_eq!(first_byte_within(Duration::from_millis(5), &stream).await, None);
-        client.write_all(b"P").await.unwrap();
-        assert_eq!(first_byte_within(Duration::MAX, &stream).await, Some(b'P'));
+        let (mut client, server) = UnixStream::pair().unwrap();
+        let mut stream = ClientStream::new(Either::Right(server), Account::default().reading());
+        let mut router = Router { grpc: true, ..router() };
+        assert!(!may_begin(&mut stream, &mut router, Duration::from_millis(5)).await);
+        client.write_all(b"POST").await.unwrap();
+        assert!(may_begin(&mut stream, &mut router, Duration::MAX).await, "HTTP/1 does not wait");
     }
 
     #[tokio::test]

@@ -3,16 +3,21 @@
 //! - `listener` binds addresses and accepts connections.
 //! - `connection_limit` keeps file descriptors free for the data.
 //! - `client_memory` bounds the memory that clients take.
-//! - `client_stream` lets requests wait whose client does not read, and accepts what h2 would refuse.
+//! - `client_stream` lets requests wait whose client does not read.
+//! - `frames` and `authority` repair what h2 would refuse. `pong` saves a write for each ping.
 
+mod authority;
 mod client_memory;
 mod client_stream;
 mod connection_limit;
+mod frames;
 mod listener;
+mod pong;
 
 pub use client_memory::{Account, ClientMemory, OpenAccount};
 pub(crate) use client_memory::{CALLS_MAX, CallMemory};
-pub(crate) use client_stream::{ClientStream, FRAME_BYTES_MAX};
+pub(crate) use client_stream::ClientStream;
 pub use connection_limit::{ConnectionLimit, TooFewFiles};
+pub(crate) use frames::FRAME_BYTES_MAX;
 pub(crate) use listener::Stream;
 pub use listener::{ListenError, Listener};

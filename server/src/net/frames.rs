@@ -1,0 +1,175 @@
+//! Repairs the HTTP/2 frames of a client that etcd accepts and h2 would refuse. Does no I/O.
+//!
+//! - Empty DATA frames are left out. Some proxies send them. h2 ends a connection after 100, with all its watches.
+//! - HEADERS frames pass `authority`.
+
+use bytes::{Buf as _, BytesMut};
+use tokio::io::ReadBuf;
+
+use super::authority::replace_authority;
+
+/// The largest HTTP/2 frame that the server receives, in bytes.
+pub(crate) const FRAME_BYTES_MAX: u32 = 256 << 10;
+const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
+pub(super) const FRAME_HEAD_BYTES: usize = 9;
+const DATA: u8 = 0;
+const HEADERS: u8 = 1;
+const END_STREAM: u8 = 0x01;
+
+#[derive(Default)]
+pub(super) struct Frames {
+    /// Bytes from the client that the server has not read.
+    received: BytesMut,
+    /// The first bytes of `received` that the server may read.
+    ready_bytes: usize,
+    /// Bytes after the ready ones that need no change. `None` until the protocol is known.
+    unchanged_bytes: Option<usize>,
+}
+
+impl Frames {
+    pub(super) fn push(&mut self, received: &[u8]) {
+        self.received.extend_from_slice(received);
+    }
+
+    /// Returns whether there are bytes for [`Frames::take`].
+    pub(super) fn is_ready(&mut self) -> bool {
+        self.prepare();
+        self.ready_bytes > 0
+    }
+
+    /// Returns the protocol, after [`Frames::is_ready`] and before the first [`Frames::take`].
+    pub(super) fn is_http2(&self) -> bool {
+        self.received.starts_with(PREFACE)
+    }
+
+    pub(super) fn take(&mut self, buf: &mut ReadBuf<'_>) {
+        let len = self.ready_bytes.min(buf.remaining());
+        buf.put_slice(&self.received[..len]);
+        self.received.advance(len);
+        self.ready_bytes -= len;
+    }
+
+    /// Moves the end of the ready bytes behind the last complete frame with headers, and into any other frame.
+    fn prepare(&mut self) {
+        if self.unchanged_bytes.is_none() {
+            let len = self.received.len().min(PREFACE.len());
+            self.unchanged_bytes = match self.received[..len] == PREFACE[..len] {
+                true if len < PREFACE.len() => return,
+                true => Some(PREFACE.len()),
+                // HTTP/1 has no frames.
+                false => Some(usize::MAX),
+            };
+        }
+        let unchanged_bytes = self.unchanged_bytes.get_or_insert_default();
+        loop {
+            let passed = (self.received.len() - self.ready_bytes).min(*unchanged_bytes);
+            self.ready_bytes += passed;
+            *unchanged_bytes -= passed;
+            let Some(&[a, b, c, kind, flags, ..]) =
+                self.received[self.ready_bytes..].first_chunk::<FRAME_HEAD_BYTES>()
+            else {
+                return;
+            };
+            let payload_bytes = u32::from_be_bytes([0, a, b, c]);
+            let frame_bytes = FRAME_HEAD_BYTES + payload_bytes as usize;
+            if kind == DATA && payload_bytes == 0 && flags & END_STREAM == 0 {
+                if self.ready_bytes > 0 {
+                    // The server reads the frames before it first.
+                    return;
+                }
+                self.received.advance(FRAME_HEAD_BYTES);
+                continue;
+            }
+            // h2 refuses a frame that is too long. So its bytes need not wait here, where no account counts them.
+            if kind == HEADERS && payload_bytes <= FRAME_BYTES_MAX {
+                let mut rest = self.received.split_off(self.ready_bytes);
+                if rest.len() < frame_bytes {
+                    self.received.unsplit(rest);
+                    return;
+                }
+                let behind = rest.split_off(frame_bytes);
+                replace_authority(&mut rest);
+                *unchanged_bytes = rest.len();
+                self.received.unsplit(rest);
+                self.received.unsplit(behind);
+            } else {
+                *unchanged_bytes = frame_bytes;
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns a frame with these fields.
+    fn frame(kind: u8, flags: u8, payload: &[u8]) -> Vec<u8> {
+        let mut frame = vec![0, 0, u8::try_from(payload.len()).unwrap(), kind, flags, 0, 0, 0, 1];
+        frame.extend_from_slice(payload);
+        frame
+    }
+
+    /// Returns what the server reads if the client sends `sent` in pieces of `piece_len`.
+    fn read(sent: &[u8], piece_len: usize) -> Vec<u8> {
+        let mut frames = Frames::default();
+        for piece in sent.chunks(piece_len) {
+            frames.received.extend_from_slice(piece);
+            frames.prepare();
+        }
+        frames.received[..frames.ready_bytes].to_vec()
+    }
+
+    #[test]
+    fn authority_becomes_host_name_in_each_encoding() {
+        let post = b"\x83\x86\x3f\x10";
+        let path = b"\x44\x02/x";
+        for (sent, expected) in [
+            (&b"\x41\x03#[]"[..], &b"\x41\x03aaa"[..]),
+            (b"\x01\x83\xff\xff\xff", b"\x01\x03aaa"),
+            (b"\x40\x0a:authority\x01%", b"\x40\x0a:authority\x01a"),
+            (b"\x41\x03b:1", b"\x41\x03b:1"),
+            // `/a` in Huffman code.
+            (b"\x41\x82\x60\x7f", b"\x41\x02aa"),
+            (b"\x41\x00", b"\x41\x01a"),
+            (b"\x81", b"\x01\x01a"),
+            (b"\x66\x03#[]", b"\x66\x03#[]"),
+        ] {
+            for (flags, begin) in [(4, &b""[..]), (0x2c, b"\0\0\0\0\0\0")] {
+                let exchange = |field: &[u8]| {
+                    let fields = [begin, post, field, path].concat();
+                    let data = frame(0, 0, &frame(HEADERS, 4, b"\x41\x01#"));
+                    [PREFACE, &data, &frame(HEADERS, flags, &fields), &data].concat()
+                };
+                for piece_len in [1, 7, 1000] {
+                    assert_eq!(read(&exchange(sent), piece_len), exchange(expected));
+                }
+            }
+        }
+    }
+
+    proptest::proptest! {
+        #[test]
+        fn any_headers_pass_as_one_frame(name in 0..3_usize, rest: Vec<u8>) {
+            let len = 0x80 | u8::try_from(rest.len()).unwrap();
+            let fields = [&[0x41, len][..name], &rest].concat();
+            let read = read(&[PREFACE, &frame(HEADERS, 4, &fields)].concat(), 7);
+            let passed = &read[PREFACE.len()..];
+            assert_eq!(passed, frame(HEADERS, 4, &passed[FRAME_HEAD_BYTES..]));
+        }
+    }
+
+    #[test]
+    fn bytes_of_too_long_frame_do_not_wait() {
+        let begin = [PREFACE, b"\xff\xff\xff\x01\x04\0\0\0\x01\x83"].concat();
+        assert_eq!(read(&begin, 1000), begin);
+    }
+
+    #[test]
+    fn http1_is_unchanged() {
+        let request = b"POST /x HTTP/1.1\r\n\r\n\0\0\x03\x01\x04\0\0\0\x01\x41\x01#";
+        for piece_len in [1, 1000] {
+            assert_eq!(read(request, piece_len), request);
+        }
+    }
+}
