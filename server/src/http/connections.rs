@@ -1,6 +1,5 @@
-//! Accepts connections, serves them with hyper, and lets them end when the member stops.
+//! Serves the connections of clients with hyper, and lets them end when the member stops.
 
-use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,7 +9,7 @@ use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use hyper_util::server::graceful::{GracefulShutdown, Watcher};
-use tokio::sync::{OwnedSemaphorePermit, watch};
+use tokio::sync::watch;
 use tokio_util::either::Either;
 
 use super::router::Router;
@@ -33,8 +32,6 @@ const SEND_BUFFER_BYTES_MAX: usize = 1 << 20;
 const PENDING_RESETS_MAX: usize = 4096;
 /// The time for the first bytes of a connection, and then for the head of an HTTP/1 request.
 const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
-/// The pause after a failed accept. The usual reason, too few file descriptors, lasts for a while.
-const ACCEPT_RETRY: Duration = Duration::from_millis(100);
 
 /// At a stop, the time for calls that are still in the network.
 const STOP_ARRIVAL: Duration = Duration::from_millis(50);
@@ -63,46 +60,24 @@ impl Listener {
     ) {
         let http = Arc::new(http(options.http2));
         let graceful = GracefulShutdown::new();
-        loop {
-            let accepted = tokio::select! {
-                accepted = self.accept_within(&options.limit) => accepted,
-                _ = stop.wait_for(|stop| *stop) => break,
-            };
-            match accepted {
-                Ok((stream, permit)) => {
-                    let (http, memory) = (Arc::clone(&http), options.memory.clone());
-                    let connection =
-                        serve(stream, http, router.clone(), graceful.watcher(), memory);
-                    let open = options.metrics.own.connections.clone();
-                    open.inc();
-                    tokio::spawn(async move {
-                        connection.await;
-                        open.dec();
-                        drop(permit);
-                    });
-                }
-                Err(error) => {
-                    tracing::warn!(%error, "connection not accepted");
-                    if tokio::time::timeout(ACCEPT_RETRY, stop.wait_for(|stop| *stop)).await.is_ok()
-                    {
-                        break;
-                    }
-                }
+        let accepting = self.accept_each("connection", &options.limit, |stream, _| {
+            let (http, memory) = (Arc::clone(&http), options.memory.clone());
+            let connection = serve(stream, http, router.clone(), graceful.watcher(), memory);
+            let open = options.metrics.own.connections.clone();
+            open.inc();
+            async move {
+                connection.await;
+                open.dec();
             }
+        });
+        tokio::select! {
+            never = accepting => match never {},
+            _ = stop.wait_for(|stop| *stop) => {}
         }
         drop(self);
         if !all_ended(graceful, || router.has_open_calls()).await {
             tracing::info!("connections are still open and end with the process");
         }
-    }
-
-    /// Accepts a connection, then waits until the limit admits it. Further connections wait in the kernel.
-    async fn accept_within(
-        &self,
-        limit: &ConnectionLimit,
-    ) -> io::Result<(Stream, OwnedSemaphorePermit)> {
-        let stream = self.accept().await?;
-        Ok((stream, limit.acquire().await))
     }
 }
 

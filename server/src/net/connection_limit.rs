@@ -7,13 +7,19 @@
 //! ```text
 //! 1024 descriptors = 150 for the member + 874 connections, of all listeners together
 //! ```
+//!
+//! The peer port must not let connections wait for others: idle ones would keep out heartbeats and identity call-backs.
+//! So the connections of admitted members do not count, and a new connection evicts the oldest of the rest.
 
-use std::sync::Arc;
+use std::collections::VecDeque;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::task::AbortHandle;
 
 /// Descriptors that connections leave to the member, as in etcd. The member has about 20 files open. Each
 /// listener may hold one more connection, which waits for the limit.
@@ -22,6 +28,13 @@ const RESERVED_FILES: u64 = 150;
 /// The most connections of health checks and metrics, on ports of their own. They take descriptors from the
 /// reserve of the member, so that a member whose clients use all others still answers probes.
 const PROBES_MAX: usize = 50;
+
+/// The most connections on the peer port whose callers are not admitted. They use the reserve too. Each member needs
+/// about three, for a few round trips.
+const UNADMITTED_PEERS_MAX: usize = 48;
+/// The pause before an eviction. However fast connections arrive, each lives for [`UNADMITTED_PEERS_MAX`] pauses. A
+/// listener's full backlog still drains within the 5 s that a call-back waits.
+const EVICTION_PAUSE: Duration = Duration::from_millis(3);
 
 /// A limit below this many connections is logged as a warning.
 const FEW_CONNECTIONS: usize = 1000;
@@ -45,6 +58,29 @@ pub struct ConnectionLimit {
     free: Arc<Semaphore>,
     connections_max: usize,
     last_warning: Arc<Mutex<Option<Instant>>>,
+    /// Set on the peer port.
+    evictable: Option<Arc<Mutex<Tasks>>>,
+}
+
+/// The tasks of connections, oldest first.
+type Tasks = VecDeque<(Weak<Slot>, AbortHandle)>;
+
+/// Counts one connection until it is dropped or exempt.
+pub(crate) struct Slot {
+    permit: Mutex<Option<OwnedSemaphorePermit>>,
+    is_exempt: AtomicBool,
+}
+
+impl Slot {
+    /// Takes the connection out of the limit. It is never evicted afterwards.
+    pub(crate) fn exempt(&self) {
+        self.is_exempt.store(true, Relaxed);
+        self.permit.lock().take();
+    }
+
+    pub(crate) fn is_exempt(&self) -> bool {
+        self.is_exempt.load(Relaxed)
+    }
 }
 
 impl ConnectionLimit {
@@ -81,13 +117,67 @@ impl ConnectionLimit {
         Self::new(PROBES_MAX)
     }
 
-    pub(crate) fn new(connections_max: usize) -> Self {
-        let free = Arc::new(Semaphore::new(connections_max));
-        Self { free, connections_max, last_warning: Arc::default() }
+    /// Returns the limit for the peer port.
+    pub(crate) fn for_peers() -> Self {
+        Self { evictable: Some(Arc::default()), ..Self::new(UNADMITTED_PEERS_MAX) }
     }
 
-    /// Waits until one more connection fits. The connection counts until the permit is dropped.
-    pub(crate) async fn acquire(&self) -> OwnedSemaphorePermit {
+    pub(crate) fn new(connections_max: usize) -> Self {
+        let free = Arc::new(Semaphore::new(connections_max));
+        Self { free, connections_max, last_warning: Arc::default(), evictable: None }
+    }
+
+    /// Waits until one more connection fits.
+    pub(super) async fn acquire(&self) -> Arc<Slot> {
+        let permit = match &self.evictable {
+            Some(tasks) => self.permit_by_eviction(tasks).await,
+            None => self.permit_by_waiting().await,
+        };
+        Arc::new(Slot { permit: Mutex::new(Some(permit)), is_exempt: AtomicBool::new(false) })
+    }
+
+    /// Runs a connection until it ends or is evicted.
+    pub(super) fn spawn(
+        &self,
+        slot: Arc<Slot>,
+        connection: impl Future<Output = ()> + Send + 'static,
+    ) {
+        // Without the box, the task would have space for the large future twice.
+        let (counted, connection) = (Arc::downgrade(&slot), Box::pin(connection));
+        let task = tokio::spawn(async move {
+            connection.await;
+            drop(slot);
+        });
+        if let Some(tasks) = &self.evictable {
+            let mut tasks = tasks.lock();
+            tasks.retain(|(slot, _)| slot.strong_count() > 0);
+            tasks.push_back((counted, task.abort_handle()));
+        }
+    }
+
+    async fn permit_by_eviction(&self, tasks: &Mutex<Tasks>) -> OwnedSemaphorePermit {
+        loop {
+            if let Ok(permit) = Arc::clone(&self.free).try_acquire_owned() {
+                return permit;
+            }
+            if self.is_warning_due() {
+                tracing::warn!(
+                    connections_max = self.connections_max,
+                    "closing the oldest connections of unknown callers on the peer port; clients use --listen-client-urls"
+                );
+            }
+            tokio::time::sleep(EVICTION_PAUSE).await;
+            for (slot, task) in tasks.lock().iter() {
+                // An exempt connection has no permit.
+                if let Some(permit) = slot.upgrade().and_then(|slot| slot.permit.lock().take()) {
+                    task.abort();
+                    return permit;
+                }
+            }
+        }
+    }
+
+    async fn permit_by_waiting(&self) -> OwnedSemaphorePermit {
         if let Ok(permit) = Arc::clone(&self.free).try_acquire_owned() {
             return permit;
         }

@@ -1,17 +1,22 @@
 //! Sockets that listen: a TCP address or the path of a Unix socket, bound when the process starts.
 
+use std::convert::Infallible;
 use std::io;
 use std::net::SocketAddr;
 use std::os::unix::fs::FileTypeExt as _;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 use socket2::{SockRef, TcpKeepalive};
 use tokio::net::{TcpListener, TcpSocket, TcpStream, UnixListener, UnixStream};
 use tokio_util::either::Either;
 
+use super::connection_limit::{ConnectionLimit, Slot};
 use crate::config::ListenAddr;
 
+/// The pause after a failed accept. The usual reason, too few file descriptors, lasts for a while.
+const ACCEPT_RETRY: Duration = Duration::from_millis(100);
 /// Connections that may wait to be accepted.
 const BACKLOG: u32 = 1024;
 /// Silence on a connection after which the kernel probes whether the client still exists, as in etcd.
@@ -93,7 +98,30 @@ impl Listener {
         })
     }
 
-    pub(crate) async fn accept(&self) -> io::Result<Stream> {
+    /// Accepts connections within `limit`, and runs `serve` for each in a task. `kind` names them in the log.
+    pub(crate) async fn accept_each<F: Future<Output = ()> + Send + 'static>(
+        &self,
+        kind: &str,
+        limit: &ConnectionLimit,
+        serve: impl Fn(Stream, Arc<Slot>) -> F,
+    ) -> Infallible {
+        loop {
+            match self.accept().await {
+                Ok(stream) => {
+                    // Further connections wait in the kernel.
+                    let slot = limit.acquire().await;
+                    let connection = serve(stream, Arc::clone(&slot));
+                    limit.spawn(slot, connection);
+                }
+                Err(error) => {
+                    tracing::warn!(%error, "{kind} not accepted");
+                    tokio::time::sleep(ACCEPT_RETRY).await;
+                }
+            }
+        }
+    }
+
+    async fn accept(&self) -> io::Result<Stream> {
         match self {
             Self::Tcp(listener) => {
                 let (stream, _) = listener.accept().await?;

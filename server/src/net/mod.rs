@@ -17,6 +17,7 @@ mod pong;
 pub use client_memory::{Account, ClientMemory, OpenAccount};
 pub(crate) use client_memory::{CALLS_MAX, CallMemory};
 pub(crate) use client_stream::ClientStream;
+pub(crate) use connection_limit::Slot;
 pub use connection_limit::{ConnectionLimit, TooFewFiles};
 pub(crate) use frames::FRAME_BYTES_MAX;
 pub(crate) use listener::Stream;

@@ -20,6 +20,7 @@ mod convert;
 mod counts;
 mod identity;
 mod join;
+mod port;
 mod queue;
 mod service;
 mod state;

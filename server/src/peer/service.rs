@@ -3,38 +3,24 @@
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 use std::thread;
-use std::time::Duration;
 
 use bytes::Bytes;
-use hyper::body::Incoming;
-use hyper::service::service_fn;
-use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
-use quorate_proto::quoratepb::peer_server::{
-    Peer as PeerRpc, PeerServer as PeerRpcServer, SERVICE_NAME,
-};
+use quorate_proto::quoratepb::peer_server::Peer as PeerRpc;
 use quorate_proto::quoratepb::{
     AskReply, AskRequest, Greeting, ListMembersReply, ListMembersRequest, PingReply, PingRequest,
     RaftReply, RaftRequest, StateReply, StateRequest,
 };
 use tokio::sync::{mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::codegen::Service as _;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::counts::PeerCounts;
 use super::state::{self, Receiver, StateStorage};
-use super::{Peers, SILENCE_MAX, Shared, connection, convert};
+use super::{Peers, Shared, connection, convert, port};
 use crate::config::ListenAddr;
 use crate::consensus::Message;
-use crate::net::{ListenError, Listener};
+use crate::net::{ConnectionLimit, ListenError, Listener};
 use crate::runtime::handle::Handle;
-
-/// The largest request of a peer, in bytes: one entry may be as long as the log takes.
-const REQUEST_BYTES_MAX: usize = 512 << 20;
-/// Bytes that a peer may send before this member has read them.
-const WINDOW_BYTES: u32 = 8 << 20;
-/// The pause after a failed accept.
-const ACCEPT_RETRY: Duration = Duration::from_millis(100);
 
 /// The thread that connects this member with its peers. It ends with the process.
 pub struct PeerServer {
@@ -62,8 +48,9 @@ impl PeerServer {
                 Err(error) => return bound_sender.send(Err(error)).unwrap_or(()),
             };
             let _ = bound_sender.send(Ok(()));
+            let limit = ConnectionLimit::for_peers();
             for listener in listeners {
-                tokio::spawn(accept(listener, served.clone()));
+                tokio::spawn(port::serve(listener, limit.clone(), served.clone()));
             }
             // The sender is dropped if the member does not start.
             if let Ok(member) = started.await {
@@ -104,61 +91,22 @@ async fn run(Member { peers, handle, .. }: &Member) {
     }
 }
 
-async fn accept(listener: Listener, service: Service) {
-    let service = PeerRpcServer::new(service);
-    let service = service.max_decoding_message_size(REQUEST_BYTES_MAX);
-    loop {
-        let stream = match listener.accept().await {
-            Ok(stream) => stream,
-            Err(error) => {
-                tracing::warn!(%error, "connection of a peer not accepted");
-                tokio::time::sleep(ACCEPT_RETRY).await;
-                continue;
-            }
-        };
-        let mut http = hyper::server::conn::http2::Builder::new(TokioExecutor::new());
-        http.timer(TokioTimer::new())
-            .initial_stream_window_size(WINDOW_BYTES)
-            // Heartbeats pass a state snapshot that waits for the disk.
-            .initial_connection_window_size(2 * WINDOW_BYTES)
-            .keep_alive_interval(SILENCE_MAX / 2)
-            .keep_alive_timeout(SILENCE_MAX / 2);
-        let service = service.clone();
-        let answer = service_fn(move |request: http::Request<Incoming>| {
-            let mut service = service.clone();
-            async move {
-                if request.uri().path().contains(SERVICE_NAME) {
-                    return service.call(request).await;
-                }
-                let reason = "this port is for other members; clients use --listen-client-urls";
-                Ok(Status::unimplemented(reason).into_http())
-            }
-        });
-        let connection = http.serve_connection(TokioIo::new(stream), answer);
-        tokio::spawn(async move {
-            if let Err(error) = connection.await {
-                tracing::debug!(%error, "connection of a peer ended");
-            }
-        });
-    }
-}
-
 /// Answers peers once the member has recovered.
 #[derive(Clone, Default)]
-struct Service {
+pub(super) struct Service {
     member: Arc<OnceLock<Member>>,
     /// The ID of a new cluster whose other members this member waits for.
     new_cluster: Arc<OnceLock<u64>>,
 }
 
 impl Service {
-    fn member(&self) -> Result<&Member, Status> {
+    pub(super) fn member(&self) -> Result<&Member, Status> {
         self.member.get().ok_or_else(|| Status::unavailable("this member is starting"))
     }
 }
 
 /// The parts of a recovered member that peers need.
-struct Member {
+pub(super) struct Member {
     peers: Peers,
     handle: Handle,
     receiver: Receiver,
@@ -166,7 +114,7 @@ struct Member {
 
 impl Member {
     /// Checks the greeting of a first request.
-    async fn check(&self, greeting: Option<Greeting>) -> Result<Greeting, Status> {
+    pub(super) async fn check(&self, greeting: Option<Greeting>) -> Result<Greeting, Status> {
         let greeting =
             greeting.ok_or_else(|| Status::invalid_argument("the request has no greeting"))?;
         self.peers.admit(&greeting, &self.handle).await.inspect_err(|status| {

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
 use quorate_tests::load::Session;
+use quorate_tests::process::cluster::Cluster;
 use quorate_tests::process::{Ports, Program, START_DEADLINE, Server, run_to_end};
 
 use super::{Outcome, quorate};
@@ -77,6 +78,30 @@ fn excess_clients_wait_while_member_works() -> Outcome {
     let clients = connect_all(&server)?;
     ensure!(server.terminate()? == Some(0), "{}", server.log());
     drop(clients);
+    Ok(())
+}
+
+/// Idle connections neither close the connection of a member nor keep a restarted member out.
+#[test]
+fn full_peer_port_still_admits_members() -> Outcome {
+    let mut cluster = Cluster::start_direct(&limited(OPEN_FILES)?, 3)?;
+    let leader = cluster.leader()?;
+    let [restarted, steady] = cluster.others(leader)[..] else { unreachable!() };
+    let url = cluster[leader].peer_url();
+    let connects = |server: &Server| server.log().matches("connected to a peer").count();
+    cluster.kill(restarted)?;
+    Session::open(&cluster[steady].url())?.put("key".into(), "before".into())?;
+    let before = connects(&cluster[steady]);
+
+    let connect = |_| TcpStream::connect(url.trim_start_matches("http://"));
+    let mut idle = (0..CLIENTS).map(connect).collect::<Result<Vec<_>, _>>()?;
+    idle[CLIENTS / 2].set_read_timeout(Some(DEADLINE))?;
+    idle[CLIENTS / 2].read_to_end(&mut Vec::new()).context("an old connection stays open")?;
+    Session::open(&cluster[steady].url())?.put("key".into(), "during".into())?;
+    ensure!(connects(&cluster[steady]) == before, "{}", cluster[steady].log());
+
+    cluster.restart(restarted)?;
+    Session::open(&cluster[restarted].url())?.put("key".into(), vec![0; VALUE_BYTES].into())?;
     Ok(())
 }
 

@@ -48,7 +48,11 @@ struct End {
 
 impl Client {
     async fn open(server: &Server) -> anyhow::Result<Client> {
-        let stream = tokio::net::TcpStream::connect(server.address()).await?;
+        Self::open_at(server.address().to_string()).await
+    }
+
+    async fn open_at(authority: String) -> anyhow::Result<Client> {
+        let stream = tokio::net::TcpStream::connect(&authority).await?;
         let mut builder = h2::client::Builder::new();
         let (requests, connection) = builder
             .initial_max_send_streams(10_000)
@@ -57,7 +61,7 @@ impl Client {
             .handshake(stream)
             .await?;
         tokio::spawn(connection);
-        Ok(Client { requests, authority: server.address().to_string() })
+        Ok(Client { requests, authority })
     }
 
     /// Sends the head of a request. The caller sends the messages.
@@ -332,6 +336,32 @@ fn many_short_messages_are_served() -> Outcome {
         }
         let end = end_of(reply).await?;
         ensure!(end.as_ref().is_ok_and(|end| end.code == Code::Ok), "{end:?}");
+        Ok(())
+    })
+}
+
+#[test]
+fn peer_port_refuses_stranger_before_large_message() -> Outcome {
+    let server = Server::start(&quorate())?;
+    // The first MiB of a message of 256 MiB, whose greeting names cluster 1.
+    let mut start = b"\0\x10\0\0\0\x0a\x09\x09\x01".to_vec();
+    start.resize(1 << 20, 0);
+    runtime()?.block_on(async {
+        let client = Client::open_at(server.peer_url().replace("http://", "")).await?;
+        for (method, code) in [
+            ("Raft", Code::FailedPrecondition),
+            ("State", Code::FailedPrecondition),
+            ("Ask", Code::FailedPrecondition),
+            ("Ping", Code::OutOfRange),
+            ("ListMembers", Code::OutOfRange),
+        ] {
+            let path = format!("/quoratepb.Peer/{method}");
+            let (reply, mut send) = client.begin("POST", &path, &[GRPC]).await?;
+            send.send_data(start.clone().into(), false)?;
+            let reply = tokio::time::timeout(DEADLINE, reply).await.context(method)??;
+            let status = tonic::Status::from_header_map(reply.headers()).context(method)?;
+            ensure!(status.code() == code, "{method}: {status}");
+        }
         Ok(())
     })
 }

@@ -1,0 +1,126 @@
+//! The connections on the peer port. A caller may send only small messages until its greeting is admitted.
+//!
+//! The greeting is the first field of a request, so it can be checked before the rest of the message is read. This also
+//! admits a state snapshot that a proxy sends over a new connection.
+//!
+//! The check here only lifts limits. `service` still checks the caller of each request.
+
+use std::convert::Infallible;
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+
+use bytes::{Bytes, BytesMut};
+use http::{Request, Response};
+use http_body::{Body, Frame};
+use hyper::body::Incoming;
+use hyper::service::service_fn;
+use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use prost::Message as _;
+use quorate_proto::quoratepb::Greeting;
+use quorate_proto::quoratepb::peer_server::{PeerServer, SERVICE_NAME};
+use tonic::Status;
+use tonic::codegen::Service as _;
+
+use super::SILENCE_MAX;
+use super::service::Service;
+use crate::net::{ConnectionLimit, Listener, Slot};
+
+/// The largest request of a peer, in bytes: one entry may be as long as the log takes.
+const REQUEST_BYTES_MAX: usize = 512 << 20;
+/// Bytes that a peer may send before this member has read them.
+const WINDOW_BYTES: u32 = 8 << 20;
+/// The largest message, or greeting, of a caller that is not admitted.
+const UNADMITTED_BYTES_MAX: usize = 64 << 10;
+/// The methods whose first message begins with a greeting.
+const GREETED: [&str; 3] = ["/Raft", "/State", "/Ask"];
+/// The protobuf tag of the field `greeting`.
+const GREETING_TAG: u8 = 0x0a;
+
+pub(super) async fn serve(
+    listener: Listener,
+    limit: ConnectionLimit,
+    service: Service,
+) -> Infallible {
+    let mut http = hyper::server::conn::http2::Builder::new(TokioExecutor::new());
+    http.timer(TokioTimer::new())
+        .initial_stream_window_size(WINDOW_BYTES)
+        // Heartbeats pass a state snapshot that waits for the disk.
+        .initial_connection_window_size(2 * WINDOW_BYTES)
+        .keep_alive_interval(SILENCE_MAX / 2)
+        .keep_alive_timeout(SILENCE_MAX / 2);
+    let service = Arc::new(service);
+    let serve = |stream, slot: Arc<Slot>| {
+        let service = Arc::clone(&service);
+        let answer =
+            service_fn(move |request| answer(Arc::clone(&service), Arc::clone(&slot), request));
+        let connection = http.serve_connection(TokioIo::new(stream), answer);
+        async move {
+            if let Err(error) = connection.await {
+                tracing::debug!(%error, "connection of a peer ended");
+            }
+        }
+    };
+    listener.accept_each("connection of a peer", &limit, serve).await
+}
+
+async fn answer(
+    service: Arc<Service>,
+    slot: Arc<Slot>,
+    request: Request<Incoming>,
+) -> Result<Response<tonic::body::Body>, Infallible> {
+    let mut request = request.map(|rest| RequestBody { head: BytesMut::new(), rest });
+    let Some((_, method)) = request.uri().path().split_once(SERVICE_NAME) else {
+        let reason = "this port is for other members; clients use --listen-client-urls";
+        return Ok(Status::unimplemented(reason).into_http());
+    };
+    if !slot.is_exempt() && GREETED.contains(&method) {
+        let admitted = async { service.member()?.check(request.body_mut().greeting().await).await };
+        match admitted.await {
+            Ok(_) => slot.exempt(),
+            Err(status) => return Ok(status.into_http()),
+        }
+    }
+    let bytes_max = if slot.is_exempt() { REQUEST_BYTES_MAX } else { UNADMITTED_BYTES_MAX };
+    PeerServer::from_arc(service).max_decoding_message_size(bytes_max).call(request).await
+}
+
+struct RequestBody {
+    /// The bytes that were read for the greeting. tonic reads them again.
+    head: BytesMut,
+    rest: Incoming,
+}
+
+impl RequestBody {
+    /// Reads the start of the first message, and returns its greeting.
+    async fn greeting(&mut self) -> Option<Greeting> {
+        loop {
+            // A gRPC message follows a flag and its length.
+            if let Some((&[_, len @ ..], message)) = self.head.split_first_chunk::<5>()
+                && let len = UNADMITTED_BYTES_MAX.min(u32::from_be_bytes(len) as usize)
+                && let Some(start) = message.get(..len)
+            {
+                return Greeting::decode_length_delimited(start.strip_prefix(&[GREETING_TAG])?)
+                    .ok();
+            }
+            let frame = poll_fn(|cx| Pin::new(&mut self.rest).poll_frame(cx)).await?.ok()?;
+            self.head.extend_from_slice(frame.data_ref()?);
+        }
+    }
+}
+
+impl Body for RequestBody {
+    type Data = Bytes;
+    type Error = hyper::Error;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, hyper::Error>>> {
+        if self.head.is_empty() {
+            return Pin::new(&mut self.rest).poll_frame(cx);
+        }
+        Poll::Ready(Some(Ok(Frame::data(std::mem::take(&mut self.head).freeze()))))
+    }
+}
