@@ -128,6 +128,8 @@ const IMPURE: &[&str] = &[
 const CONFINED: &[(&str, &[&str])] = &[
     ("raft", &["consensus"]),
     ("redb", &["storage"]),
+    // This type of tonic dials.
+    ("Endpoint", &["net"]),
     // `consensus` reads changes of the configuration from entries.
     ("quorate_proto", &["cli", "grpc", "api", "peer", "storage", "state_machine", "consensus"]),
 ];

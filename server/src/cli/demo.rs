@@ -16,8 +16,9 @@ use quorate_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use quorate_proto::etcdserverpb::{StatusRequest, StatusResponse};
 use rustix::process::{Signal, set_parent_process_death_signal};
 use tokio::signal::unix::{SignalKind, signal};
-use tonic::transport::{Channel, Endpoint};
+use tonic::transport::Channel;
 
+use crate::net::Connector;
 use crate::server::StopSignals;
 
 const NAMES: [&str; 3] = ["a", "b", "c"];
@@ -125,7 +126,7 @@ impl Demo {
                 "--log-format=console".to_owned(),
             ];
             let process = spawn(&program, &flags, &log).map_err(failed("start a member"))?;
-            let endpoint = Endpoint::from_shared(client_url.clone());
+            let endpoint = Connector::new(client_url.clone());
             let client = endpoint.expect("the URL is valid").connect_lazy();
             let client = MaintenanceClient::new(client);
             let has_ended = false;

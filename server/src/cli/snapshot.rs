@@ -16,12 +16,12 @@ use bytes::Bytes;
 use clap::{Arg, ArgAction, ArgMatches, Command};
 use quorate_proto::etcdserverpb::SnapshotRequest;
 use quorate_proto::etcdserverpb::maintenance_client::MaintenanceClient;
-use tonic::transport::Endpoint;
 
 use crate::backup::location::{LocalFile, Location, LocationError, Summary};
 use crate::backup::{BackupRestoreError, RestoreOptions, restore, salvage};
 use crate::config::{self, ConfigError};
 use crate::mvcc::{self, RowKey};
+use crate::net::Connector;
 use crate::runtime::RecoverError;
 use crate::server::setup;
 use crate::storage::backup::{Image, ImageError};
@@ -294,15 +294,12 @@ async fn download_any(endpoints: &str, path: &Path) -> Result<String, SnapshotEr
 
 /// Writes the snapshot of one member to `file`. Returns the version of the server.
 async fn download(endpoint: &str, file: File) -> Result<String, String> {
-    let url =
-        if endpoint.contains("://") { endpoint.to_owned() } else { format!("http://{endpoint}") };
     let text = |error: &dyn std::error::Error| root_cause(error);
-    let channel = Endpoint::from_shared(url)
+    let channel = Connector::of_endpoint(endpoint)
         .map_err(|error| text(&error))?
-        .connect_timeout(CONNECT_TIMEOUT)
+        .with(|options| options.connect_timeout(CONNECT_TIMEOUT))
         .connect()
-        .await
-        .map_err(|error| text(&error))?;
+        .await?;
     let mut client = MaintenanceClient::new(channel);
     let mut messages = client
         .snapshot(SnapshotRequest {})

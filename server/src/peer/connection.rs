@@ -18,7 +18,7 @@ use super::identity::{UNKNOWN_PROCESS, listed_in};
 use super::{ANSWER_BYTES_MAX, Peer, Peers, endpoint};
 use crate::replica::Event;
 use crate::runtime::handle::{Handle, Stop};
-use crate::telemetry::{root_cause, status_reason};
+use crate::telemetry::status_reason;
 
 /// Bytes of messages that are sent as one request.
 const REQUEST_BYTES: usize = 1 << 20;
@@ -93,12 +93,13 @@ pub(super) async fn run(peers: Peers, peer: Arc<Peer>, handle: Handle) {
 /// The address from which a peer calls is never dialed, even while DNS is stale: the caller may be a copy.
 async fn connect(urls: &[String], attempt: usize) -> Result<Channel, String> {
     let url = urls.get(attempt % urls.len().max(1)).ok_or("the member has no peer URL")?;
-    let endpoint = endpoint(url.clone())
-        .map_err(|error| format!("{url}: {error}"))?
-        .tcp_nodelay(true)
-        .initial_stream_window_size(WINDOW_BYTES)
-        .initial_connection_window_size(WINDOW_BYTES);
-    endpoint.connect().await.map_err(|error| format!("{url}: {}", root_cause(&error)))
+    let endpoint =
+        endpoint(url.clone()).map_err(|error| format!("{url}: {error}"))?.with(|options| {
+            options
+                .initial_stream_window_size(WINDOW_BYTES)
+                .initial_connection_window_size(WINDOW_BYTES)
+        });
+    endpoint.connect().await.map_err(|error| format!("{url}: {error}"))
 }
 
 /// Asks which process is at the other end of a new connection.

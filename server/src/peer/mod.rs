@@ -35,9 +35,10 @@ use parking_lot::{Mutex, RwLock};
 use quorate_proto::quoratepb::peer_client::PeerClient;
 use quorate_proto::quoratepb::{AskRequest, Greeting};
 use tokio::sync::Notify;
-use tonic::transport::{Channel, Endpoint};
+use tonic::transport::Channel;
 
 use crate::consensus::Message;
+use crate::net::Connector;
 use crate::runtime::handle::{Asked, Capture, PeerNetwork, Question, RequestError};
 use crate::state_machine::Member;
 use crate::telemetry::Metrics;
@@ -262,12 +263,14 @@ impl PeerNetwork for Peers {
 }
 
 /// Returns how to connect to a member at `url`.
-fn endpoint(url: String) -> Result<Endpoint, tonic::transport::Error> {
-    Ok(Endpoint::from_shared(url)?
-        .connect_timeout(CONNECT_TIMEOUT)
-        .http2_keep_alive_interval(SILENCE_MAX / 2)
-        .keep_alive_timeout(SILENCE_MAX / 2)
-        .keep_alive_while_idle(true))
+fn endpoint(url: String) -> Result<Connector, tonic::transport::Error> {
+    Ok(Connector::new(url)?.with(|options| {
+        options
+            .connect_timeout(CONNECT_TIMEOUT)
+            .http2_keep_alive_interval(SILENCE_MAX / 2)
+            .keep_alive_timeout(SILENCE_MAX / 2)
+            .keep_alive_while_idle(true)
+    }))
 }
 
 impl Peer {

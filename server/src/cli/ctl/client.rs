@@ -3,7 +3,6 @@
 use std::cell::{Cell, RefCell};
 use std::time::Duration;
 
-use bytes::Bytes;
 use quorate_proto::etcdserverpb::StatusRequest;
 use quorate_proto::etcdserverpb::cluster_client::ClusterClient;
 use quorate_proto::etcdserverpb::kv_client::KvClient;
@@ -12,13 +11,14 @@ use quorate_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use quorate_proto::etcdserverpb::watch_client::WatchClient;
 use quorate_proto::v3electionpb::election_client::ElectionClient;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
-use tonic::transport::{Channel, Endpoint};
+use tonic::transport::Channel;
 use tonic::{Code, Response, Status};
 
 use super::args::{Options, warn};
 use super::encode::duration;
 use super::{Failure, say};
-use crate::telemetry::{root_cause, status_reason as reason};
+use crate::net::Connector;
+use crate::telemetry::status_reason as reason;
 
 /// Time between two attempts to reach a cluster.
 pub(super) const RETRY_INTERVAL: Duration = Duration::from_millis(200);
@@ -206,16 +206,17 @@ async fn open(
         let reason = format!("{endpoint}: TLS is not supported yet; use http://");
         return Err(Failure::arguments(reason));
     }
-    let has_scheme = endpoint.contains("://") || endpoint.starts_with("unix:");
-    let url = if has_scheme { endpoint.to_owned() } else { format!("http://{endpoint}") };
-    let target = Endpoint::from_shared(Bytes::from(url))
+    let target = Connector::of_endpoint(endpoint)
         .map_err(|error| {
             Failure::arguments(format!("{endpoint} is no endpoint like 127.0.0.1:2379: {error}"))
         })?
-        .http2_keep_alive_interval(options.keepalive_time.max(KEEPALIVE_TIME_MIN))
-        .keep_alive_timeout(options.keepalive_timeout);
+        .with(|target| {
+            target
+                .http2_keep_alive_interval(options.keepalive_time.max(KEEPALIVE_TIME_MIN))
+                .keep_alive_timeout(options.keepalive_timeout)
+        });
     let connecting = async {
-        let channel = target.connect().await.map_err(|error| root_cause(&error))?;
+        let channel = target.connect().await?;
         let connection = Connection {
             endpoint: endpoint.to_owned(),
             channel,
