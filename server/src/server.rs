@@ -10,21 +10,22 @@ use std::path::{Path, PathBuf};
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::{oneshot, watch};
 use tokio::task::JoinHandle;
 
-use crate::api::{Api, CallTimes, ClientMemory, METHODS};
+use crate::api::METHODS;
+use crate::backup;
 use crate::config::{Config, ETCD_CLUSTER_VERSION, ETCD_VERSION};
-use crate::http_server::{
-    ConnectionLimit, ConnectionOptions, ListenError, Listener, Router, Services, TooFewFiles,
-};
+use crate::grpc::{Api, CallTimes};
+use crate::http::status_pages::{PageSet, StatusPages};
+use crate::http::{ConnectionOptions, Router, Services};
+use crate::net::{ClientMemory, ConnectionLimit, ListenError, Listener, TooFewFiles};
 use crate::peer::{JoinError, PeerServer, Peers, StateStorage};
 use crate::runtime::handle::{Handle, RequestError, Stop};
 use crate::runtime::{self, Progress, RecoverError, Recovered, Report, RunError, Running, Setup};
-use crate::status_pages::{PageSet, StatusPages};
 use crate::storage::data_dir::exit;
 use crate::storage::free_space::log_full_disks;
 use crate::storage::os_fs::{OsFs, is_open_to_others};
@@ -132,9 +133,9 @@ async fn serve(config: &Config) -> Result<(), ServerError> {
     };
     log_recovery(&setup, &recovered.report);
 
-    let options = options::options(config, &setup)?;
+    let options = options::options(config, &setup, recovered.wal.segment_bytes())?;
     let peers = Peers::new(setup.cluster_id, &setup.member, metrics.clone());
-    if let Some(snapshot) = recovered.data_dir.identity().and_then(runtime::restored_from) {
+    if let Some(snapshot) = recovered.data_dir.identity().and_then(backup::restored_from) {
         peers.require_snapshot(snapshot);
     }
     let network = Arc::new(peers.clone());
@@ -242,7 +243,11 @@ async fn recover(setup: Arc<Setup>, progress: Arc<Progress>) -> Result<Recovered
         let _ = sender.send(runtime::recover(&setup, &progress));
     })?;
     match recovered.await {
-        Ok(recovered) => Ok(recovered?),
+        Ok(recovered) => {
+            let (recovered, began) = (recovered?, Instant::now());
+            recovered.view.lock_times().start(move || began.elapsed());
+            Ok(recovered)
+        }
         Err(_) => Err(RunError::Failed("the recovery thread ended without a result".into()).into()),
     }
 }
@@ -380,8 +385,7 @@ impl ReadyGate {
             }
         };
         if !is_intact {
-            let reason = "the keys of this member differ from those of other members; remove it with `etcdctl member \
-                          remove`, and add it again with an empty data directory";
+            let reason = "the keys of this member differ from those of other members";
             handle.queue().stop(Stop::Damaged(reason.to_owned()));
             return;
         }

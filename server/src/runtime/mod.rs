@@ -10,9 +10,7 @@ pub mod handle;
 mod leader_log;
 mod log;
 mod owner;
-mod recovery;
-mod restore;
-mod salvage;
+pub(crate) mod recovery;
 mod survivor;
 mod thread;
 mod time_slice;
@@ -28,7 +26,7 @@ use std::time::Duration;
 use crate::mvcc::{DamagedRow, Rows, RowsError};
 use crate::replica::{self, Fatal, Replica};
 use crate::runtime::handle::{Handle, Parts, PeerNetwork, Watches};
-use crate::state_machine::{FatalError, RestoreError};
+use crate::state_machine::{CommandError, FatalError, RestoreError};
 use crate::storage::data_dir::{DataDir, DataDirError, exit};
 use crate::storage::flusher::{Flusher, FlusherError, FlusherOptions};
 use crate::storage::free_space::DiskMonitor;
@@ -47,8 +45,10 @@ pub use flusher_thread::{Work, Worker};
 pub use log::SegmentJob;
 pub use owner::{BackgroundWork, Owner};
 pub use recovery::{Progress, Recovered, Report, Setup, Survival, recover};
-pub use restore::{BackupRestoreError, RestoreOptions, Restored, restore, restored_from};
-pub use salvage::{Salvaged, salvage};
+
+// The paths of release 0.1.
+#[doc(hidden)]
+pub use crate::backup::{BackupRestoreError, RestoreOptions, Restored, Salvaged, restore, salvage};
 
 /// The settings of a running member. Recovery has its own settings in [`Setup`].
 pub struct Options {
@@ -102,8 +102,8 @@ pub enum RecoverError {
     #[error(transparent)]
     IndexFile(#[from] IndexFileError),
     #[error(
-        "the state store has applied entry {store}, but the log can only be read from entry {log} on; \
-         restore the state store and the log from the same copy of the data directory"
+        "the state store has applied entry {store}, but the log can only be read from entry {log} on, \
+         so they may come from different copies of the data directory"
     )]
     Gap { store: u64, log: u64 },
 }
@@ -122,13 +122,13 @@ pub enum RunError {
     #[error("{0}")]
     Damaged(String),
     #[error(
-        "this member was removed from the cluster, and its data is of no use any more; to add the member again, run \
+        "this member was removed from the cluster; to add the member again, move its data directory aside, run \
          `etcdctl member add` and start it with an empty data directory"
     )]
     Removed,
     #[error(
-        "the cluster knows this member with other data, which this member has lost; run `etcdctl member remove` and \
-         `etcdctl member add`, and start it with an empty data directory"
+        "the cluster knows this member with other data, which this member has lost; move its data directory aside, \
+         run `etcdctl member remove` and `etcdctl member add`, and start it with an empty data directory"
     )]
     DataLost,
     /// Not a failure: the process has to start again with a state snapshot that it received.
@@ -144,7 +144,11 @@ impl RecoverError {
             Self::Wal(error) => error.exit_code(),
             Self::Store(OpenError::Format { .. }) => exit::NEWER_FORMAT,
             Self::Store(OpenError::Foreign { .. }) => exit::OTHER_CLUSTER,
-            Self::Store(OpenError::Failed { fault: Fault::Format(_), .. }) => exit::NEWER_FORMAT,
+            Self::Store(OpenError::Failed {
+                fault: Fault::Format(_) | Fault::NewerTable(_),
+                ..
+            }) => exit::NEWER_FORMAT,
+            Self::Records(error) if error.is_newer() => exit::NEWER_FORMAT,
             Self::Store(
                 OpenError::Missing { .. } | OpenError::Failed { fault: Fault::Damaged(_), .. },
             )
@@ -163,6 +167,11 @@ impl RunError {
         match self {
             Self::Fatal(Fatal::RolledBack { .. }) => exit::DATA_LOST,
             Self::Fatal(Fatal::Apply(FatalError::Rows(error))) if !error.is_damage() => exit::DISK,
+            // The entry has passed its checksum, so another disk would not help.
+            Self::Fatal(Fatal::Apply(FatalError::Command {
+                source: CommandError::Unknown,
+                ..
+            })) => exit::NEWER_FORMAT,
             Self::Fatal(_) | Self::Damaged(_) => exit::STATE_DAMAGED,
             Self::Flusher(error) if error.is_damage() => exit::STATE_DAMAGED,
             Self::Log(_) | Self::Flusher(_) | Self::Failed(_) => exit::DISK,
@@ -346,6 +355,16 @@ mod tests {
         }
         assert_eq!(RecoverError::Rows(corrupt()).exit_code(), exit::STATE_DAMAGED);
         assert_eq!(RecoverError::Rows(io()).exit_code(), exit::DISK);
+    }
+
+    #[test]
+    fn unknown_alarm_means_newer_version() {
+        for (key, code) in [(&b"\x10\x09"[..], exit::NEWER_FORMAT), (b"\xff", exit::STATE_DAMAGED)]
+        {
+            let error =
+                RestoreError { table: crate::state_machine::Table::Alarms, key: key.into() };
+            assert_eq!(RecoverError::from(error).exit_code(), code);
+        }
     }
 
     #[test]

@@ -128,9 +128,9 @@ pub struct Report {
 }
 
 /// Collects the facts and the progress while the index is rebuilt.
-pub(super) struct Reporter<'a> {
-    pub(super) report: &'a mut Report,
-    pub(super) progress: &'a Progress,
+pub(crate) struct Reporter<'a> {
+    pub(crate) report: &'a mut Report,
+    pub(crate) progress: &'a Progress,
 }
 
 /// Recovers a member from its data directory, or creates the directory.
@@ -148,6 +148,7 @@ pub fn recover(setup: &Setup, progress: &Progress) -> Result<Recovered, RecoverE
     data_dir.check_log(Wal::owner(&setup.fs, data_dir.wal_dir())?)?;
     // The disk may be full, and opening the state store may need space.
     Wal::remove_prepared(&setup.fs, data_dir.wal_dir())?;
+    data_dir.remove_reserves()?;
     let mut opened = open_store(setup, &data_dir, false)?;
     let mut stored = Restored::from_rows(std::mem::take(&mut opened.tables))?;
     let conf_state = &stored.meta.conf_state;
@@ -223,7 +224,7 @@ fn create(setup: &Setup, data_dir: &mut DataDir) -> Result<(), RecoverError> {
 }
 
 /// Returns the identity of a new data directory.
-pub(super) fn identity(setup: &Setup) -> Identity {
+pub(crate) fn identity(setup: &Setup) -> Identity {
     Identity {
         cluster_id: setup.cluster_id,
         member_id: setup.member.id,
@@ -348,7 +349,7 @@ fn check_rows(path: PathBuf, recorded: u64, report: &Report) -> Result<(), OpenE
 }
 
 /// Attaches the keys to their leases.
-pub(super) fn attach_keys(key_space: &KeySpace, lessor: &mut Lessor) {
+pub(crate) fn attach_keys(key_space: &KeySpace, lessor: &mut Lessor) {
     if lessor.is_empty() {
         return;
     }
@@ -374,7 +375,7 @@ fn restore_index_file(limits: Limits, reader: IndexFileReader) -> Result<Restore
 }
 
 /// Adds the rows after `revision` to the index, and returns the complete key space.
-pub(super) fn add_rows(
+pub(crate) fn add_rows(
     mut restorer: Restorer,
     revision: i64,
     stored_revisions: StoredRevisions,
@@ -413,7 +414,7 @@ mod tests {
             checked.map_err(|error| (error.exit_code(), error.to_string()))
         };
         let damaged = "cannot read the state store state.redb: the file is damaged: the file claims to \
-                       have 7 rows, but has 6; start with an empty data directory and copy the keys from a backup";
+                       have 7 rows, but has 6";
         assert_eq!(check(6, 0), Err((22, damaged.to_owned())));
         assert_eq!(check(8, 0).map_err(|(code, _)| code), Err(22));
         assert_eq!((check(7, 0), check(6, 5)), (Ok(()), Ok(())));

@@ -13,13 +13,14 @@ pub enum Fault {
     #[error("{0}")]
     Io(io::Error),
     /// The file does not contain what was written to it.
-    #[error(
-        "the file is damaged: {0}; start with an empty data directory and copy the keys from a backup"
-    )]
+    #[error("the file is damaged: {0}")]
     Damaged(String),
     /// Another version wrote the file.
     #[error("the file has the unknown format {0}")]
     Format(u64),
+    /// A newer version has added a table.
+    #[error("the file has the table {0:?} of a newer version; run that version")]
+    NewerTable(String),
     /// An earlier operation failed, and its error has the cause.
     #[error("an earlier operation on the file failed")]
     Earlier,
@@ -83,8 +84,7 @@ fn fault(error: redb::Error) -> Fault {
 pub enum OpenError {
     /// The state store is missing, and must not be created.
     #[error(
-        "the state store {} is missing; put the file back, or start with an empty data directory and copy \
-         the keys from a backup",
+        "the state store {} is missing; put the file back",
         path.display()
     )]
     Missing { path: PathBuf },

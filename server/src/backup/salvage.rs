@@ -1,0 +1,141 @@
+//! Reads what is left of a stopped member whose files are damaged, for a snapshot of it.
+//!
+//! The state store has a checksum for each row, so damaged rows can be left out. The log has the changes of the last
+//! seconds before a crash. It is applied up to the first damage, with the entries that may not be committed: the member
+//! may have acknowledged them.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use crate::config::ETCD_CLUSTER_VERSION;
+use crate::consensus::EntryKind;
+use crate::mvcc::read::View;
+use crate::mvcc::{KeySpace, Limits, Revision, Rows, StoredRevisions};
+use crate::runtime::RecoverError;
+use crate::runtime::recovery::{Progress, Report, Reporter, add_rows, attach_keys};
+use crate::state_machine::{Request, Restored};
+use crate::storage::backup::Backup;
+use crate::storage::data_dir::DataDir;
+use crate::storage::fs::SharedFs;
+use crate::storage::state::{self, ReadableRows, StateStore, StoreOptions};
+use crate::storage::wal::{SalvagedLog, Wal};
+
+const CACHE_BYTES: usize = 64 << 20;
+const WINDOW_BYTES: u64 = 8 << 20;
+
+/// The readable keys of a stopped member.
+pub struct Salvaged {
+    pub backup: Backup,
+    rows: Arc<ReadableRows>,
+    /// Why later changes are missing that only the log had.
+    pub log_failure: Option<String>,
+    /// The last entries of the log that the member did not know to be committed. Their changes are in the backup.
+    pub uncertain_entries: u64,
+    /// `rows` can be read as long as the store is open.
+    _store: StateStore,
+    /// Keeps the data directory locked.
+    _lock: Box<dyn Send + Sync>,
+}
+
+impl Salvaged {
+    /// Returns the revision of each row that cannot be read, and its key if that can be read.
+    pub fn lost_rows(&self) -> BTreeMap<Revision, Option<Bytes>> {
+        self.rows.lost()
+    }
+}
+
+/// Opens the data directory of a stopped member.
+///
+/// # Errors
+/// [`RecoverError`] if a process uses the directory, or if nothing can be read.
+pub fn salvage(
+    fs: &SharedFs,
+    data_dir: &Path,
+    wal_dir: Option<&Path>,
+) -> Result<Salvaged, RecoverError> {
+    let (identity, lock) = DataDir::lock_stopped(fs, data_dir)?;
+    let options = StoreOptions {
+        cache_bytes: CACHE_BYTES,
+        identity: state::Identity {
+            cluster_id: identity.files_cluster_id(),
+            incarnation: identity.incarnation,
+        },
+        create: false,
+        generation: 0,
+    };
+    let inside = data_dir.join("member/wal");
+    let log_from = |index| Wal::salvage(fs, wal_dir.unwrap_or(&inside), index);
+    let path = data_dir.join("member/state.redb");
+    let opened = StateStore::open(fs.clone(), &path, &options).or_else(|error| {
+        // A log that begins with the first entry has all changes, and needs only an empty store.
+        let log = log_from(0).ok();
+        if log.and_then(|log| log.entries.first().map(|entry| entry.index)) != Some(1) {
+            return Err(error);
+        }
+        let path = path.with_extension("redb.part");
+        let opened = StateStore::open(fs.clone(), &path, &StoreOptions { create: true, ..options });
+        // The file exists as long as it is open. If this fails, the next start of the member removes the file.
+        let _ = fs.remove_file(&path);
+        opened
+    })?;
+    let mut stored = Restored::from_rows(opened.tables)?;
+    let rows = Arc::new(ReadableRows::new(opened.store.reader()));
+    let stored_revisions = StoredRevisions {
+        revision: opened.revision,
+        compact_scheduled: stored.meta.compact_scheduled,
+        compact_begun: stored.meta.compact_begun,
+        compact_finished: stored.meta.compact_finished,
+    };
+    let (mut report, progress) = (Report::default(), Progress::default());
+    let mut reporter = Reporter { report: &mut report, progress: &progress };
+    let restorer = KeySpace::restore(Limits::window(WINDOW_BYTES));
+    let space = add_rows(restorer, 0, stored_revisions, &*rows, &mut reporter)?;
+    attach_keys(&space, stored.machine.lessor_mut());
+    let view = View::new(space);
+
+    let (uncertain_entries, log_failure) = match log_from(opened.applied_index) {
+        Ok(log) => {
+            let commit = log.commit.max(opened.applied_index);
+            let (last, failure) = apply(log, opened.applied_index, &mut stored, &view, &*rows);
+            (last.saturating_sub(commit), failure)
+        }
+        Err(error) => (0, Some(error.to_string())),
+    };
+    let applied_index = (opened.applied_index, stored.meta.applied_term);
+    let inventory = stored.machine.inventory(applied_index, stored.meta.conf_state);
+    let keys = (view.history(), rows.clone() as Arc<dyn Rows>);
+    let backup = Backup::new(keys, &inventory, ETCD_CLUSTER_VERSION);
+    let _store = opened.store;
+    Ok(Salvaged { backup, rows, log_failure, uncertain_entries, _store, _lock: lock })
+}
+
+/// Applies the changes that were not flushed. Returns the index of the last one, and why later ones are missing.
+fn apply(
+    log: SalvagedLog,
+    flushed_index: u64,
+    stored: &mut Restored,
+    view: &View,
+    rows: &dyn Rows,
+) -> (u64, Option<String>) {
+    let mut applied_index = flushed_index;
+    for entry in log.entries {
+        if entry.index != applied_index + 1 {
+            return (applied_index, Some(format!("the log has no entry {}", applied_index + 1)));
+        }
+        if entry.kind == EntryKind::Normal && !entry.data.is_empty() {
+            let request = Request::decode(entry.data).map_err(|error| error.to_string());
+            let applied = request.and_then(|request| {
+                let applied = stored.machine.apply(request, &mut view.write(), rows);
+                applied.map_err(|error| error.to_string())
+            });
+            if let Err(reason) = applied {
+                return (applied_index, Some(reason));
+            }
+        }
+        applied_index = entry.index;
+    }
+    (applied_index, log.damage.map(|damage| damage.to_string()))
+}

@@ -1,0 +1,238 @@
+//! From an HTTP request to the method that answers it, and from its reply to the HTTP response.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+
+use http::uri::PathAndQuery;
+use http::{HeaderMap, Request, Response};
+use hyper::body::Incoming;
+use quorate_proto::etcdserverpb::auth_server::AuthServer;
+use quorate_proto::etcdserverpb::cluster_server::ClusterServer;
+use quorate_proto::etcdserverpb::kv_server::KvServer;
+use quorate_proto::etcdserverpb::lease_server::LeaseServer;
+use quorate_proto::etcdserverpb::maintenance_server::MaintenanceServer;
+use quorate_proto::grpc_health::health_server::HealthServer;
+use quorate_proto::v3electionpb::election_server::ElectionServer;
+use quorate_proto::v3lockpb::lock_server::LockServer;
+use tokio::sync::Notify;
+use tokio::sync::futures::OwnedNotified;
+use tonic::codegen::Service as _;
+use tonic::{Status, body::Body};
+use tracing::Instrument as _;
+
+use super::body::{CallRecord, ReplyBody, RequestBody, until};
+use super::{headers, large_reply, watch};
+use crate::api::auth::AuthService;
+use crate::api::cluster::ClusterService;
+use crate::api::context::Context;
+use crate::api::errors::Refusal;
+use crate::api::health::HealthService;
+use crate::api::kv::KvService;
+use crate::api::lease::LeaseService;
+use crate::api::locks::{ElectionService, LockService};
+use crate::api::maintenance::MaintenanceService;
+use crate::api::methods::{self, METHODS};
+use crate::config::LimitConfig;
+use crate::net::{Account, CALLS_MAX};
+use crate::runtime::handle::Handle;
+use crate::telemetry::{MethodKind, Metrics, call_span};
+
+/// Election timeouts without a leader after which streams that require one end.
+const LEADERLESS_TIMEOUTS: u32 = 3;
+
+#[derive(Clone, Copy, Debug)]
+pub struct CallTimes {
+    /// A unary call that takes longer is logged.
+    pub slow: Duration,
+    /// The time between two progress notifications to a watcher.
+    pub progress_interval: Duration,
+}
+
+/// All gRPC services of one member.
+pub struct Api {
+    context: Context,
+    metrics: Arc<Metrics>,
+    message_bytes_max: usize,
+    times: CallTimes,
+    /// Shared by all open calls whose reply needs nothing more from the client.
+    open_calls: Arc<()>,
+    /// Wakes the streams that require a leader.
+    leader_lost: Arc<Notify>,
+
+    kv: KvServer<KvService>,
+    lease: LeaseServer<LeaseService>,
+    cluster: ClusterServer<ClusterService>,
+    maintenance: MaintenanceServer<MaintenanceService>,
+    auth: AuthServer<AuthService>,
+    lock: LockServer<LockService>,
+    election: ElectionServer<ElectionService>,
+}
+
+impl Api {
+    /// Returns the services of the member behind `handle`. `metrics` must have been created with [`METHODS`].
+    pub fn new(
+        handle: Handle,
+        metrics: Arc<Metrics>,
+        limits: LimitConfig,
+        times: CallTimes,
+    ) -> Arc<Self> {
+        let context = Context::new(handle, Arc::clone(&metrics), limits);
+        // `RequestBody` limits the length of messages, with the error that etcd's clients know.
+        let unlimited = usize::MAX;
+        let kv = KvServer::new(KvService::new(context.clone()));
+        let lease = LeaseServer::new(LeaseService::new(context.clone()));
+        let cluster = ClusterServer::new(ClusterService::new(context.clone()));
+        let maintenance = MaintenanceServer::new(MaintenanceService::new(context.clone()));
+        let auth = AuthServer::new(AuthService::new(context.clone()));
+        let lock = LockServer::new(LockService::new(context.clone()));
+        let election = ElectionServer::new(ElectionService::new(context.clone()));
+        Arc::new(Self {
+            message_bytes_max: limits.message_bytes_max(),
+            times,
+            open_calls: Arc::default(),
+            leader_lost: Arc::default(),
+            kv: kv.max_decoding_message_size(unlimited).max_encoding_message_size(unlimited),
+            lease: lease.max_decoding_message_size(unlimited),
+            cluster: cluster.max_decoding_message_size(unlimited),
+            maintenance: maintenance.max_decoding_message_size(unlimited),
+            auth: auth.max_decoding_message_size(unlimited),
+            lock: lock.max_decoding_message_size(unlimited),
+            election: election.max_decoding_message_size(unlimited),
+            context,
+            metrics,
+        })
+    }
+
+    /// Returns whether a call is open whose reply needs nothing more from the client. Endless streams, like
+    /// watches, do not count.
+    pub fn has_open_calls(&self) -> bool {
+        Arc::strong_count(&self.open_calls) > 1
+    }
+
+    /// Answers one gRPC call.
+    pub async fn call(self: Arc<Self>, request: Request<Incoming>) -> Response<ReplyBody> {
+        let deadline = match headers::check_call(request.method(), request.headers()) {
+            Ok(deadline) => deadline,
+            Err((http_status, status)) => {
+                let mut reply = ReplyBody::refusal(status);
+                *reply.status_mut() = http_status;
+                return reply;
+            }
+        };
+        // For gRPC a query is part of the name of the method.
+        let path = request.uri().path_and_query().map_or("", PathAndQuery::as_str);
+        let method = match methods::find(path) {
+            Ok(method) => method,
+            Err(status) => return ReplyBody::refusal(status),
+        };
+        let account = request.extensions().get::<Account>().cloned().unwrap_or_default();
+        let has_many_calls = account.calls() >= CALLS_MAX;
+        let (slow, open_calls) = (self.times.slow, &self.open_calls);
+        let mut call = CallRecord::start(&self.metrics, method, slow, open_calls, account);
+        call.span = call_span(path, request.headers());
+        if has_many_calls && METHODS[method].2 == MethodKind::Unary {
+            return ReplyBody::of_call(Status::from(Refusal::TOO_MANY_REQUESTS).into_http(), call);
+        }
+        if let Err(refusal) = self.check_metadata(request.headers(), method) {
+            return ReplyBody::of_call(Status::from(refusal).into_http(), call);
+        }
+        let leader_lost = headers::requires_leader(request.headers())
+            .then(|| self.leader_lost.clone().notified_owned());
+        let request = request.map(|body| RequestBody::new(body, self.message_bytes_max, &call));
+        // Each layer around the large future would copy it.
+        let answer = Box::pin(self.answer(method, request).instrument(call.span.clone()));
+        let reply = match headers::until(deadline, call.memory.scope(answer)).await {
+            Ok(reply) if METHODS[method].2 == MethodKind::Unary => reply,
+            Ok(reply) => reply.map(|stream| limited(stream, deadline, leader_lost)),
+            Err(exceeded) => exceeded.into_http(),
+        };
+        ReplyBody::of_call(reply, call)
+    }
+
+    /// Reports clients that delayed a compaction. Ends the streams that require a leader once there was none for three election timeouts, as in etcd. Spawn this on the
+    /// runtime that serves the streams.
+    pub async fn watch_streams(self: Arc<Self>, election_timeout: Duration) -> Infallible {
+        let leader_id = &self.context.handle().status().raft.leader_id;
+        let mut leaderless = 0;
+        loop {
+            tokio::time::sleep(election_timeout).await;
+            for client in self.context.handle().view().take_stalled_clients() {
+                tracing::warn!(
+                    client,
+                    "ended the read of a client that reads too slowly, because it delayed a compaction"
+                );
+            }
+            leaderless = if leader_id.load(Relaxed) == 0 { leaderless + 1 } else { 0 };
+            if leaderless >= LEADERLESS_TIMEOUTS {
+                self.leader_lost.notify_waiters();
+            }
+        }
+    }
+
+    fn check_metadata(&self, headers: &HeaderMap, method: usize) -> Result<(), Refusal> {
+        let version = headers::client_version(headers)?;
+        let kind = if METHODS[method].2 == MethodKind::Unary { "unary" } else { "stream" };
+        self.metrics.requests.clients.with_label_values(&[kind, version]).inc();
+        let leader_id = &self.context.handle().status().raft.leader_id;
+        if headers::requires_leader(headers) && leader_id.load(Relaxed) == 0 {
+            return Err(Refusal::NO_LEADER);
+        }
+        Ok(())
+    }
+
+    /// Passes a call to the service of `METHODS[method]`.
+    async fn answer(&self, method: usize, request: Request<RequestBody>) -> Response<Body> {
+        let Ok(reply) = match METHODS[method].0 {
+            "etcdserverpb.KV" if METHODS[method].1 == "Range" => {
+                Ok(Box::pin(large_reply::answer(&self.context, request)).await)
+            }
+            "etcdserverpb.KV" => self.kv.clone().call(request).await,
+            "etcdserverpb.Watch" => {
+                let interval = self.times.progress_interval;
+                Ok(watch::answer(self.context.clone(), request, interval))
+            }
+            "etcdserverpb.Lease" => self.lease.clone().call(request).await,
+            "etcdserverpb.Maintenance" => self.maintenance.clone().call(request).await,
+            "etcdserverpb.Cluster" => self.cluster.clone().call(request).await,
+            "etcdserverpb.Auth" => self.auth.clone().call(request).await,
+            "v3lockpb.Lock" => self.lock.clone().call(request).await,
+            "v3electionpb.Election" => self.election.clone().call(request).await,
+            "grpc.health.v1.Health" => HealthServer::new(HealthService).call(request).await,
+            "grpc.reflection.v1.ServerReflection" => {
+                reflection().build_v1().expect(DESCRIBED).call(request).await
+            }
+            "grpc.reflection.v1alpha.ServerReflection" => {
+                reflection().build_v1alpha().expect(DESCRIBED).call(request).await
+            }
+            service => unreachable!("{service} is in METHODS and not served"),
+        };
+        reply
+    }
+}
+
+/// Ends a stream at its deadline, and when the leader is lost that it requires.
+fn limited(
+    stream: Body,
+    deadline: Option<tokio::time::Instant>,
+    leader_lost: Option<OwnedNotified>,
+) -> Body {
+    let stream = match leader_lost {
+        Some(lost) => until(stream, lost, Refusal::NO_LEADER),
+        None => stream,
+    };
+    match deadline {
+        Some(deadline) => {
+            until(stream, tokio::time::sleep_until(deadline), Refusal::DEADLINE_EXCEEDED)
+        }
+        None => stream,
+    }
+}
+
+const DESCRIBED: &str = "the descriptors are compiled in";
+
+fn reflection() -> tonic_reflection::server::Builder<'static> {
+    tonic_reflection::server::Builder::configure()
+        .register_encoded_file_descriptor_set(quorate_proto::DESCRIPTORS)
+}

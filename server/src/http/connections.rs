@@ -1,0 +1,277 @@
+//! Serves the connections of clients with hyper, and lets them end when the member stops.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use http::Request;
+use hyper::body::Incoming;
+use hyper::service::service_fn;
+use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use hyper_util::server::conn::auto;
+use hyper_util::server::graceful::{GracefulShutdown, Watcher};
+use tokio::sync::watch;
+use tokio_util::either::Either;
+
+use super::router::Router;
+use crate::config::Http2Config;
+use crate::net::{ClientMemory, ClientStream, ConnectionLimit, FRAME_BYTES_MAX, Listener, Stream};
+use crate::telemetry::Metrics;
+
+/// Bytes that a client may send on one stream, and on one connection, before the server reads them.
+///
+/// h2 ends a connection with too many short messages, because it takes them for an attack. It adds up by how much each
+/// message is shorter than 256 bytes, and allows half of the connection's window. The window is large for clients that
+/// create thousands of watchers.
+const STREAM_WINDOW_BYTES: u32 = 1 << 20;
+const CONNECTION_WINDOW_BYTES: u32 = 32 << 20;
+/// Longest metadata of a call, as in gRPC for Go.
+const HEADER_BYTES_MAX: u32 = 16 << 20;
+/// Bytes that may wait to be sent on one stream.
+const SEND_BUFFER_BYTES_MAX: usize = 1 << 20;
+/// Streams that a client may open and cancel before the server accepts them. Kubernetes cancels many.
+const PENDING_RESETS_MAX: usize = 4096;
+/// The time for the first bytes of a connection, and then for the head of an HTTP/1 request.
+const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// At a stop, the time for calls that are still in the network.
+const STOP_ARRIVAL: Duration = Duration::from_millis(50);
+/// At a stop, the time between two checks whether calls wait for a reply.
+const STOP_POLL: Duration = Duration::from_millis(5);
+/// At a stop, the longest that the member waits for connections to end.
+const STOP_MAX: Duration = Duration::from_millis(500);
+
+/// How a listener treats its connections.
+#[derive(Clone)]
+pub struct ConnectionOptions {
+    pub http2: Http2Config,
+    pub limit: ConnectionLimit,
+    /// Counts open connections.
+    pub metrics: Arc<Metrics>,
+    pub memory: ClientMemory,
+}
+
+impl Listener {
+    /// Serves `router` until `stop` is true, then lets open calls end for a moment.
+    pub async fn serve(
+        self,
+        router: Router,
+        options: ConnectionOptions,
+        mut stop: watch::Receiver<bool>,
+    ) {
+        let http = Arc::new(http(options.http2));
+        let graceful = GracefulShutdown::new();
+        let accepting = self.accept_each("connection", &options.limit, |stream, _| {
+            let (http, memory) = (Arc::clone(&http), options.memory.clone());
+            let connection = serve(stream, http, router.clone(), graceful.watcher(), memory);
+            let open = options.metrics.own.connections.clone();
+            open.inc();
+            async move {
+                connection.await;
+                open.dec();
+            }
+        });
+        tokio::select! {
+            never = accepting => match never {},
+            _ = stop.wait_for(|stop| *stop) => {}
+        }
+        drop(self);
+        if !all_ended(graceful, || router.has_open_calls()).await {
+            tracing::info!("connections are still open and end with the process");
+        }
+    }
+}
+
+/// Returns a server for clients of HTTP/1 and HTTP/2.
+fn http(config: Http2Config) -> auto::Builder<TokioExecutor> {
+    let mut builder = auto::Builder::new(TokioExecutor::new());
+    builder.http1().timer(TokioTimer::new()).header_read_timeout(FIRST_REQUEST_TIMEOUT);
+    // A timeout of zero disables pings, as in etcd.
+    let keepalive = config.keepalive_interval.filter(|_| !config.keepalive_timeout.is_zero());
+    builder
+        .http2()
+        .timer(TokioTimer::new())
+        .auto_date_header(false)
+        .initial_stream_window_size(STREAM_WINDOW_BYTES)
+        .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
+        .max_frame_size(FRAME_BYTES_MAX)
+        .max_header_list_size(HEADER_BYTES_MAX)
+        .max_send_buf_size(SEND_BUFFER_BYTES_MAX)
+        .max_concurrent_streams(config.concurrent_streams_max)
+        .max_pending_accept_reset_streams(PENDING_RESETS_MAX)
+        // Each refused request causes an error if the client goes on sending it. A limit would end the connection with all
+        // its watches.
+        .max_local_error_reset_streams(None)
+        .keep_alive_interval(keepalive)
+        .keep_alive_timeout(config.keepalive_timeout);
+    builder
+}
+
+/// Serves one connection to its end. Closes the connection of a client that never sends anything.
+async fn serve(
+    stream: Stream,
+    http: Arc<auto::Builder<TokioExecutor>>,
+    mut router: Router,
+    graceful: Watcher,
+    memory: ClientMemory,
+) {
+    let address = match &stream {
+        Either::Left(tcp) => tcp.peer_addr().map_or_else(|_| String::new(), |ip| ip.to_string()),
+        Either::Right(_) => "a Unix socket".to_owned(),
+    };
+    let (open, over_budget) = memory.open(&address);
+    let account = open.account();
+    let mut stream = ClientStream::new(stream, account.reading());
+    if !may_begin(&mut stream, &mut router, FIRST_REQUEST_TIMEOUT).await {
+        return;
+    }
+    let service = service_fn(move |mut request: Request<Incoming>| {
+        request.extensions_mut().insert(account.clone());
+        // hyper keeps the memory of the future until the client has read the reply.
+        Box::pin(router.clone().answer(request))
+    });
+    let connection = http.serve_connection(TokioIo::new(stream), service);
+    tokio::select! {
+        end = graceful.watch(connection) => tracing::debug!(?end, "connection ended"),
+        Ok(bytes) = over_budget => tracing::warn!(
+            address,
+            bytes,
+            "closed the connection of a client that reads no replies; raise --quorate-client-bytes if it needs them"
+        ),
+    }
+}
+
+/// Waits for the first bytes of a client, and for a gRPC client also until the member serves. Each may take `timeout`.
+async fn may_begin(
+    stream: &mut ClientStream<Stream>,
+    router: &mut Router,
+    timeout: Duration,
+) -> bool {
+    match tokio::time::timeout(timeout, stream.is_http2()).await {
+        // Without the first frame of the server, a client with several endpoints uses another one.
+        Ok(Some(true)) if router.grpc => {
+            tokio::time::timeout(timeout, router.serves()).await == Ok(true)
+        }
+        Ok(Some(_)) => true,
+        Ok(None) | Err(_) => false,
+    }
+}
+
+/// Asks all connections to end, and returns whether they did.
+///
+/// Returns early once no gRPC call waits for a reply. The remaining connections then only have pages and
+/// endless streams: a watch continues on another member and gains nothing by a wait.
+async fn all_ended(graceful: GracefulShutdown, has_open_calls: impl Fn() -> bool) -> bool {
+    let answered = async {
+        tokio::time::sleep(STOP_ARRIVAL).await;
+        while has_open_calls() {
+            tokio::time::sleep(STOP_POLL).await;
+        }
+    };
+    let ended = async {
+        tokio::select! {
+            biased;
+            () = graceful.shutdown() => true,
+            () = answered => false,
+        }
+    };
+    tokio::time::timeout(STOP_MAX, ended).await.unwrap_or(false)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+    use std::path::Path;
+    use std::time::Instant;
+
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+    use tokio::net::UnixStream;
+    use tokio::task::JoinHandle;
+
+    use super::*;
+    use crate::config::ListenAddr;
+    use crate::http::router::tests::router;
+    use crate::net::Account;
+
+    const HTTP2: Http2Config = Http2Config {
+        concurrent_streams_max: u32::MAX,
+        keepalive_interval: None,
+        keepalive_timeout: Duration::from_secs(20),
+    };
+
+    fn listen(path: &Path) -> Listener {
+        Listener::bind(&ListenAddr::Unix(path.to_owned()), "--flag", false).unwrap()
+    }
+
+    async fn get(path: std::path::PathBuf) -> String {
+        let mut stream = UnixStream::connect(path).await.unwrap();
+        let request = b"GET / HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n";
+        stream.write_all(request).await.unwrap();
+        let mut reply = String::new();
+        stream.read_to_string(&mut reply).await.unwrap();
+        reply
+    }
+
+    #[tokio::test]
+    async fn connections_beyond_the_limit_wait_for_others() {
+        let dir = tempfile::tempdir().unwrap();
+        let paths = ["one", "other"].map(|name| dir.path().join(name));
+        let metrics = Arc::new(Metrics::new(&[], false));
+        let options = ConnectionOptions {
+            http2: HTTP2,
+            limit: ConnectionLimit::new(1),
+            metrics: metrics.clone(),
+            memory: ClientMemory::new(usize::MAX),
+        };
+        let (stop, stopping) = watch::channel(false);
+        let serve =
+            |path| tokio::spawn(listen(path).serve(router(), options.clone(), stopping.clone()));
+        let servers: Vec<JoinHandle<()>> = paths.iter().map(|path| serve(path)).collect();
+
+        let mut first = UnixStream::connect(&paths[0]).await.unwrap();
+        first.write_all(b"GET / HTTP/1.1\r\nHost: x\r\n\r\n").await.unwrap();
+        assert_eq!(first.read_u8().await.unwrap(), b'H');
+        let waiting = [0, 1, 1].map(|listener| tokio::spawn(get(paths[listener].clone())));
+        // Lets each listener accept the one connection that it holds back.
+        for _ in 0..100 {
+            tokio::task::yield_now().await;
+        }
+        assert_eq!(metrics.own.connections.get(), 1);
+        assert!(waiting.iter().all(|reply| !reply.is_finished()));
+        drop(first);
+        for reply in waiting {
+            assert!(reply.await.unwrap().starts_with("HTTP/1.1 404"));
+        }
+        stop.send(true).unwrap();
+        for server in servers {
+            server.await.unwrap();
+        }
+        assert!(UnixStream::connect(&paths[0]).await.is_err());
+    }
+
+    #[tokio::test]
+    async fn silent_clients_are_disconnected() {
+        let (mut client, server) = UnixStream::pair().unwrap();
+        let mut stream = ClientStream::new(Either::Right(server), Account::default().reading());
+        let mut router = Router { grpc: true, ..router() };
+        assert!(!may_begin(&mut stream, &mut router, Duration::from_millis(5)).await);
+        client.write_all(b"POST").await.unwrap();
+        assert!(may_begin(&mut stream, &mut router, Duration::MAX).await, "HTTP/1 does not wait");
+    }
+
+    #[tokio::test]
+    async fn stop_waits_for_replies_but_not_for_streams() {
+        assert!(all_ended(GracefulShutdown::new(), || true).await, "no connection is open");
+        for replies_owed in [0, 3, usize::MAX] {
+            let graceful = GracefulShutdown::new();
+            let _connection = graceful.watcher();
+            let (began, checks) = (Instant::now(), Cell::new(0));
+            let has_open_calls = || {
+                checks.set(checks.get() + 1);
+                checks.get() <= replies_owed
+            };
+            assert!(!all_ended(graceful, has_open_calls).await, "a connection is open");
+            assert_eq!(began.elapsed() >= STOP_MAX, replies_owed == usize::MAX);
+            assert!(checks.get() > replies_owed || replies_owed == usize::MAX);
+        }
+    }
+}

@@ -1,0 +1,138 @@
+//! Passes each HTTP request to the gRPC API or to a status page.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+
+use http::header::CONTENT_TYPE;
+use http::{Method, Request, Response, StatusCode, Version};
+use hyper::body::Incoming;
+use tokio::sync::watch;
+
+use crate::grpc::{Api, ReplyBody};
+use crate::http::status_pages::{PageSet, StatusPages, page_while_loading};
+use crate::runtime::Progress;
+
+/// Answers the requests of one listener.
+#[derive(Clone)]
+pub struct Router {
+    /// Whether the listener serves gRPC.
+    pub grpc: bool,
+    /// The pages that the listener serves, if any.
+    pub pages: Option<PageSet>,
+    /// `None` until the member has recovered and knows a leader. The channel closes if the member stops before, for
+    /// example to start again with a state snapshot.
+    pub services: watch::Receiver<Option<Services>>,
+    /// The progress of recovery, shown until the member has recovered.
+    pub recovery: Arc<Progress>,
+}
+
+/// The services of a recovered member.
+#[derive(Clone)]
+pub struct Services {
+    pub api: Arc<Api>,
+    /// Whether new connections may use `api`.
+    pub admits_calls: bool,
+    pub pages: Arc<StatusPages>,
+}
+
+impl Router {
+    pub(super) async fn answer(
+        self,
+        request: Request<Incoming>,
+    ) -> Result<Response<ReplyBody>, Infallible> {
+        let services = self.services.borrow().clone();
+        let page = match (self.pages, services) {
+            (_, Some(services)) if self.grpc && is_call(&request) => {
+                return Ok(services.api.call(request).await);
+            }
+            (None, _) => return Ok(plain(StatusCode::NOT_FOUND, "404 page not found\n")),
+            (Some(set), Some(services)) => {
+                services.pages.answer(request.method(), request.uri(), set).await
+            }
+            (Some(_), None) => page_while_loading(request.uri().path(), self.recovery.rows()),
+        };
+        Ok(page.map(ReplyBody::page))
+    }
+
+    /// Waits until the member takes gRPC calls. Returns false if it stops before.
+    pub(super) async fn serves(&mut self) -> bool {
+        let admits =
+            |services: &Option<Services>| services.as_ref().is_some_and(|it| it.admits_calls);
+        self.services.wait_for(admits).await.is_ok()
+    }
+
+    /// Returns whether a call is open whose reply needs nothing more from the client.
+    pub(super) fn has_open_calls(&self) -> bool {
+        self.services.borrow().as_ref().is_some_and(|services| services.api.has_open_calls())
+    }
+}
+
+/// Returns whether a request is meant as a gRPC call, well-formed or not.
+///
+/// Pages are served over HTTP/2 too. So a request that is no POST must have the content type of gRPC.
+fn is_call<B>(request: &Request<B>) -> bool {
+    let content_type = request.headers().get(CONTENT_TYPE).map(|value| value.as_bytes());
+    let is_grpc = content_type.is_some_and(|value| value.starts_with(b"application/grpc"));
+    request.version() == Version::HTTP_2 && (request.method() == Method::POST || is_grpc)
+}
+
+fn plain(status: StatusCode, text: &'static str) -> Response<ReplyBody> {
+    let mut response = Response::new(ReplyBody::page(text.to_owned()));
+    *response.status_mut() = status;
+    response
+}
+
+#[cfg(test)]
+pub(super) mod tests {
+    use std::time::Duration;
+
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+    use tokio::net::UnixStream;
+
+    use super::*;
+    use crate::config::{Http2Config, ListenAddr};
+    use crate::http::ConnectionOptions;
+    use crate::net::{ClientMemory, ConnectionLimit, Listener};
+    use crate::telemetry::Metrics;
+
+    /// Serves nothing.
+    pub(in crate::http) fn router() -> Router {
+        let services = watch::channel(None).1;
+        Router { grpc: false, pages: None, services, recovery: Arc::default() }
+    }
+
+    #[tokio::test]
+    async fn grpc_clients_see_no_server_until_it_serves() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("socket");
+        let listener = Listener::bind(&ListenAddr::Unix(path.clone()), "--flag", false).unwrap();
+        let options = ConnectionOptions {
+            http2: Http2Config {
+                concurrent_streams_max: 10,
+                keepalive_interval: None,
+                keepalive_timeout: Duration::ZERO,
+            },
+            limit: ConnectionLimit::for_probes(),
+            metrics: Arc::new(Metrics::new(&[], false)),
+            memory: ClientMemory::new(usize::MAX),
+        };
+        let (serving, services) = watch::channel(None);
+        let router = Router { grpc: true, pages: Some(PageSet::All), services, ..router() };
+        let (stop, stopping) = watch::channel(false);
+        let server = tokio::spawn(listener.serve(router, options, stopping));
+
+        let mut client = UnixStream::connect(&path).await.unwrap();
+        client.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n").await.unwrap();
+        let mut probe = UnixStream::connect(&path).await.unwrap();
+        probe.write_all(b"GET /readyz HTTP/1.1\r\nHost: x\r\n\r\n").await.unwrap();
+        let mut reply = [0; 12];
+        probe.read_exact(&mut reply).await.unwrap();
+        assert_eq!(&reply, b"HTTP/1.1 503", "pages are served");
+        assert!(client.try_read(&mut reply).is_err(), "a client would choose this member");
+
+        drop(serving);
+        assert_eq!(client.read(&mut reply).await.unwrap_or(0), 0, "the member stopped");
+        stop.send(true).unwrap();
+        server.await.unwrap();
+    }
+}
