@@ -6,13 +6,16 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
+use http_body_util::{BodyExt as _, Limited};
 use quorate_proto::etcdserverpb::cluster_client::ClusterClient;
 use quorate_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use quorate_proto::etcdserverpb::{
     Member, MemberAddRequest, MemberListRequest, MemberPromoteRequest, MemberRemoveRequest,
-    StatusRequest, StatusResponse,
+    MemberUpdateRequest, StatusRequest, StatusResponse,
 };
 use tonic::Status;
+use tonic::body::Body;
+use tonic::client::GrpcService as _;
 use tonic::transport::{Channel, Endpoint};
 
 use crate::cluster::build::CLIENT_PORT;
@@ -21,6 +24,7 @@ use crate::cluster::observed::Id;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// A change of the member list waits for a sync of each disk.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
+const METRICS_BYTES_MAX: usize = 8 << 20;
 
 /// A connection to one member.
 #[derive(Clone, Debug)]
@@ -90,4 +94,30 @@ impl MemberClient {
     pub(crate) async fn remove(&self, id: Id) -> Result<(), Status> {
         self.cluster().member_remove(MemberRemoveRequest { id: id.0 }).await.map(drop)
     }
+
+    /// # Errors
+    /// The change was refused, or its outcome is unknown.
+    pub(crate) async fn set_peer_url(&self, id: Id, peer_url: String) -> Result<(), Status> {
+        let request = MemberUpdateRequest { id: id.0, peer_ur_ls: vec![peer_url] };
+        self.cluster().member_update(request).await.map(drop)
+    }
+
+    /// Returns this member with each peer to which it has no connection. Only the metrics have this fact.
+    pub(crate) async fn disconnected(mut self) -> Option<Vec<(Id, Id)>> {
+        let page = async {
+            std::future::poll_fn(|context| self.channel.poll_ready(context)).await.ok()?;
+            let request = http::Request::get("/metrics").body(Body::empty()).ok()?;
+            let body = self.channel.call(request).await.ok()?.into_body();
+            Limited::new(body, METRICS_BYTES_MAX).collect().await.ok()
+        };
+        let page = tokio::time::timeout(CALL_TIMEOUT, page).await.ok()??.to_bytes();
+        Some(String::from_utf8_lossy(&page).lines().filter_map(inactive_peer).collect())
+    }
+}
+
+/// Parses a line like `etcd_network_active_peers{Local="1a",Remote="2b"} 0`.
+fn inactive_peer(line: &str) -> Option<(Id, Id)> {
+    let labels = line.strip_prefix("etcd_network_active_peers{Local=\"")?.strip_suffix("\"} 0")?;
+    let (local, remote) = labels.split_once("\",Remote=\"")?;
+    Some((local.parse().ok()?, remote.parse().ok()?))
 }

@@ -10,9 +10,12 @@ use kube::{Api, Client, ResourceExt as _};
 use serde_json::{Value, json};
 use tracing::instrument;
 
-use super::build::{CLUSTER_UID_LABEL, MEMBER_ANNOTATION, children};
+use super::build::{
+    CLUSTER_UID_LABEL, LOST_NODE_ANNOTATION, MEMBER_ANNOTATION, TAG_ANNOTATION, children_for,
+};
+use super::nodes::LostNode;
 use super::observe::{Objects, ordinal_of};
-use super::observed::Observed;
+use super::observed::{Observed, Ordinal};
 use super::validate::{Cluster, bytes};
 use crate::api::cluster::OnDelete;
 use crate::context::MANAGER;
@@ -26,11 +29,12 @@ pub(super) async fn apply(
     observed: &Observed,
 ) -> Vec<String> {
     let mut failures = Vec::new();
-    for child in children(cluster, observed.cluster_id.is_some()) {
+    let pods = observed.set.as_ref().map_or(cluster.wanted.replicas, |set| set.replicas);
+    for child in children_for(cluster, observed.cluster_id.is_some(), pods) {
         failures.extend(apply_child(client, cluster, &child).await.err());
     }
     for claim in &objects.claims {
-        if let Some(patch) = claim_patch(cluster, claim, observed) {
+        if let Some(patch) = claim_patch(cluster, claim, objects, observed) {
             let claims: Api<PersistentVolumeClaim> =
                 Api::namespaced(client.clone(), &cluster.namespace);
             let patched = claims
@@ -76,10 +80,11 @@ async fn apply_child(client: &Client, cluster: &Cluster, child: &Value) -> Resul
     api.patch(name, &params, &Patch::Apply(&wanted)).await.map(drop).map_err(failure)
 }
 
-/// Returns the changes that a claim needs: its new owner, the ID of its member, or a larger size.
+/// Returns the changes that a claim needs: its new owner, its annotations, or a larger size.
 fn claim_patch(
     cluster: &Cluster,
     claim: &PersistentVolumeClaim,
+    objects: &Objects,
     observed: &Observed,
 ) -> Option<Value> {
     let mut patch = json!({"metadata": {}});
@@ -97,8 +102,10 @@ fn claim_patch(
         let owners = if is_deleted_with_cluster { json!([cluster.owner()]) } else { json!([]) };
         patch["metadata"]["ownerReferences"] = owners;
     }
-    if let Some(id) = member_on(claim, observed) {
-        patch["metadata"]["annotations"] = json!({MEMBER_ANNOTATION: id});
+    for (key, value) in annotations(cluster, ordinal_of(&claim.name_any())?, objects, observed) {
+        if claim.annotations().get(key) != value.as_ref() {
+            patch["metadata"]["annotations"][key] = json!(value);
+        }
     }
     let requests = claim.spec.as_ref()?.resources.as_ref()?.requests.as_ref()?;
     if bytes(requests.get("storage")?)? < cluster.storage_bytes {
@@ -112,14 +119,22 @@ fn claim_patch(
     Some(patch)
 }
 
-/// Returns the ID of the member that runs on a claim, if the claim does not have it yet.
-///
-/// The member itself must have confirmed the ID: only then its data is on this disk.
-fn member_on(claim: &PersistentVolumeClaim, observed: &Observed) -> Option<String> {
-    let member = observed.member(ordinal_of(&claim.name_any())?)?;
-    observed.report(member)?;
-    let id = member.id.to_string();
-    (claim.annotations().get(MEMBER_ANNOTATION) != Some(&id)).then_some(id)
+/// Returns the annotations of a claim for which this observation has evidence. `None` removes an annotation.
+fn annotations(
+    cluster: &Cluster,
+    ordinal: Ordinal,
+    objects: &Objects,
+    observed: &Observed,
+) -> Vec<(&'static str, Option<String>)> {
+    let Some(pod) = observed.pods.get(&ordinal) else { return Vec::new() };
+    let lost = objects.lost_nodes.get(&cluster.pod_name(ordinal));
+    let mut annotations = vec![(LOST_NODE_ANNOTATION, lost.map(LostNode::annotation))];
+    // Only a response of the member proves that its data is on this disk, and that this image can read the data.
+    if let Some(report) = observed.member(ordinal).and_then(|member| observed.report(member)) {
+        annotations.push((MEMBER_ANNOTATION, Some(report.member.to_string())));
+        annotations.push((TAG_ANNOTATION, pod.tag.clone()));
+    }
+    annotations
 }
 
 #[cfg(test)]
@@ -163,6 +178,6 @@ mod tests {
             matches!(&failures[..], [failure] if failure.ends_with("not allowed")),
             "{failures:?}"
         );
-        assert_eq!(patches.load(Ordering::Relaxed), children(&cluster, false).len());
+        assert_eq!(patches.load(Ordering::Relaxed), children_for(&cluster, false, 3).len());
     }
 }

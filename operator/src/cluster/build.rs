@@ -2,6 +2,7 @@
 
 use serde_json::{Value, json};
 
+use super::evidence::evictions_max;
 use super::observed::{Id, Ordinal};
 use super::validate::Cluster;
 use crate::api::backup::Target;
@@ -16,6 +17,10 @@ pub const CLUSTER_UID_LABEL: &str = "quorate.io/cluster-uid";
 pub const TEMPLATE_LABEL: &str = "quorate.io/template";
 /// On a claim: the member that stored its data there.
 pub const MEMBER_ANNOTATION: &str = "quorate.io/member-id";
+/// On a claim: the image tag with which its member last answered.
+pub const TAG_ANNOTATION: &str = "quorate.io/image-tag";
+/// On a claim: the lost node that its pod needs, and the time of the loss.
+pub const LOST_NODE_ANNOTATION: &str = "quorate.io/lost-node";
 /// On the StatefulSet: the template that worked, while the set carries a new one for one pod.
 pub const SETTLED_TEMPLATE: &str = "quorate.io/settled-template";
 
@@ -95,7 +100,12 @@ impl Cluster {
 
 /// Returns the objects that are kept as they are here. The client Service exists once the cluster has formed.
 pub fn children(cluster: &Cluster, has_formed: bool) -> Vec<Value> {
-    let mut children = vec![peers_service(cluster), disruption_budget(cluster)];
+    children_for(cluster, has_formed, cluster.wanted.replicas)
+}
+
+/// Returns the [`children`] of a cluster that has this number of pods now.
+pub(super) fn children_for(cluster: &Cluster, has_formed: bool, pods: u32) -> Vec<Value> {
+    let mut children = vec![peers_service(cluster), disruption_budget(cluster, pods)];
     if has_formed {
         children.push(client_service(cluster));
     }
@@ -135,13 +145,13 @@ fn client_service(cluster: &Cluster) -> Value {
     })
 }
 
-fn disruption_budget(cluster: &Cluster) -> Value {
+fn disruption_budget(cluster: &Cluster, pods: u32) -> Value {
     json!({
         "apiVersion": "policy/v1",
         "kind": "PodDisruptionBudget",
         "metadata": cluster.metadata(&cluster.name),
         "spec": {
-            "maxUnavailable": 1,
+            "maxUnavailable": evictions_max(pods, cluster.wanted.replicas),
             "selector": {"matchLabels": {CLUSTER_LABEL: cluster.name}},
         },
     })

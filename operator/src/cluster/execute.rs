@@ -14,7 +14,7 @@ use tonic::Code;
 
 use super::apply::reason;
 use super::build::{self, SETTLED_TEMPLATE};
-use super::observe::Objects;
+use super::observe::{Objects, belongs_to};
 use super::observed::{Observed, Ordinal, Restore};
 use super::step::Step;
 use super::validate::Cluster;
@@ -93,6 +93,9 @@ impl Executor<'_> {
                 result => Ok(result?),
             },
             Step::RemoveMember { id, .. } => Ok(self.member()?.remove(*id).await?),
+            Step::SetPeerUrl { ordinal, id } => {
+                Ok(self.member()?.set_peer_url(*id, self.cluster.peer_url(*ordinal)).await?)
+            }
             Step::StartRecovery { cluster, survivor } => {
                 self.create::<ConfigMap>(build::recovery(self.cluster, *cluster, *survivor)).await
             }
@@ -161,6 +164,20 @@ impl Executor<'_> {
         // An earlier attempt may have ended after it made the claim.
         if claims.get_opt(&self.cluster.claim_name(0)).await?.is_none() {
             self.create::<PersistentVolumeClaim>(build::first_claim(self.cluster)).await?;
+        }
+        // An earlier Job may wait for an image that does not exist.
+        let (jobs, job_name) = (self.api::<Job>(), self.cluster.restore_name());
+        if let Some(job) =
+            jobs.get_opt(&job_name).await?.filter(|job| belongs_to(job, &self.cluster.uid))
+        {
+            // The Job stays until its pod is gone, so two pods never write to the volume.
+            let preconditions = Some(Preconditions { uid: job.uid(), resource_version: None });
+            jobs.delete_opt(
+                &job_name,
+                &DeleteParams { preconditions, ..DeleteParams::foreground() },
+            )
+            .await?;
+            return Err(StepError::TooEarly("the previous restore Job still exists".to_owned()));
         }
         self.create::<Job>(build::restore_job(self.cluster, self.object, target, name)).await
     }

@@ -2,7 +2,8 @@
 //!
 //! | file | does |
 //! |---|---|
-//! | `observe` | reads objects and members |
+//! | `observe`, `nodes` | read objects, members and nodes |
+//! | `evidence` | decides what an observation proves |
 //! | `validate` | turns the spec into settings, and finds its mistakes |
 //! | `build` | describes the Kubernetes objects |
 //! | `apply` | keeps the objects that cannot affect the quorum |
@@ -10,11 +11,14 @@
 //! | `execute` | takes that step |
 //! | `status` | describes the result |
 //!
-//! `validate`, `build`, `plan` and `status` do no I/O. `observed` and `step` hold the types between the files.
+//! `evidence`, `validate`, `build`, `plan` and `status` do no I/O.
+//! `observed` and `step` hold the types between the files.
 
 mod apply;
 pub mod build;
+pub mod evidence;
 mod execute;
+mod nodes;
 mod observe;
 pub mod observed;
 pub mod plan;

@@ -1,13 +1,12 @@
 //! Reads the state of a cluster from Kubernetes and from each member.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::batch::v1::Job;
 use k8s_openapi::api::core::v1::{
-    ConfigMap, ContainerState, Node, PersistentVolume, PersistentVolumeClaim, Pod as KubePod,
-    PodCondition,
+    ConfigMap, ContainerState, PersistentVolumeClaim, Pod as KubePod, PodCondition, PodSpec,
 };
 use k8s_openapi::jiff::Timestamp;
 use kube::api::ListParams;
@@ -17,12 +16,13 @@ use tokio::task::JoinSet;
 use tracing::instrument;
 
 use super::build::{
-    CLUSTER_LABEL, CLUSTER_UID_LABEL, MEMBER_ANNOTATION, SETTLED_TEMPLATE, TEMPLATE_LABEL,
+    CLUSTER_LABEL, CLUSTER_UID_LABEL, MEMBER_ANNOTATION, SETTLED_TEMPLATE, TAG_ANNOTATION,
+    TEMPLATE_LABEL,
 };
-use super::observed::{
-    Claim, Disk, Id, Member, Observed, Ordinal, Pod, Recovery, Report, Restore, Set,
-};
-use super::validate::{Cluster, Limits, bytes, version};
+use super::evidence;
+use super::nodes::{self, LostNode};
+use super::observed::{Claim, Id, Member, Observed, Ordinal, Pod, Recovery, Report, Restore, Set};
+use super::validate::{Cluster, Limits, bytes};
 use crate::api::backup::QuorateBackup;
 use crate::api::cluster::QuorateCluster;
 use crate::backup::{self, end_of, last_message};
@@ -31,14 +31,6 @@ use crate::member_client::{MemberClient, MemberList};
 
 /// Name of the server's container. Service meshes add containers of their own.
 const CONTAINER: &str = "quorate";
-
-/// Exit codes by which the server says that its disk is of no use. `server/README.md` lists them.
-const IDENTITY_DAMAGED: i32 = 15;
-const LOG_ABSENT: i32 = 18;
-const LOG_DAMAGED: i32 = 21;
-const STATE_DAMAGED: i32 = 22;
-const REMOVED: i32 = 23;
-const DATA_LOST: i32 = 24;
 
 /// The Kubernetes objects of a cluster.
 #[derive(Debug, Default)]
@@ -50,8 +42,8 @@ pub(super) struct Objects {
     pub(super) claims: Vec<PersistentVolumeClaim>,
     seed: Option<ConfigMap>,
     recovery: Option<ConfigMap>,
-    /// For each pod that does not run, the time since when its node is lost.
-    lost_nodes: BTreeMap<String, Timestamp>,
+    /// The lost nodes, by the name of the pod that needs them.
+    pub(super) lost_nodes: BTreeMap<String, LostNode>,
 }
 
 /// Reads the objects of a cluster, without any cache.
@@ -84,71 +76,26 @@ pub(super) async fn objects(client: &Client, object: &QuorateCluster) -> kube::R
         lost_nodes: BTreeMap::new(),
     };
     objects.forget_foreign(&object.uid().unwrap_or_default());
-    objects.lost_nodes = lost_nodes(client, &objects).await?;
+    objects.claims.retain(|claim| is_claim_of(&name, &claim.name_any()));
+    for pod in objects.pods.iter().filter(|pod| !is_ready(pod)) {
+        let lost = nodes::lost(client, pod, objects.claim_of(pod), Timestamp::now()).await?;
+        objects.lost_nodes.extend(lost.map(|lost| (pod.name_any(), lost)));
+    }
     Ok(objects)
+}
+
+/// Returns whether a pod of the cluster mounts the PVC of this name. A user's clone of a PVC may have the same labels.
+fn is_claim_of(cluster: &str, claim: &str) -> bool {
+    ordinal_of(claim).is_some_and(|ordinal| claim == format!("data-{cluster}-{ordinal}"))
 }
 
 /// Returns whether an object belongs to the owner with this UID. Names do not tell: a deleted cluster of the same
 /// name leaves objects for a while.
-fn belongs_to<K: kube::Resource>(object: &K, uid: &str) -> bool {
+pub(super) fn belongs_to<K: kube::Resource>(object: &K, uid: &str) -> bool {
     object.owner_references().iter().any(|owner| owner.uid == uid)
 }
 
-/// Looks at the nodes of pods that are not ready.
-async fn lost_nodes(
-    client: &Client,
-    objects: &Objects,
-) -> kube::Result<BTreeMap<String, Timestamp>> {
-    let nodes: Api<Node> = Api::all(client.clone());
-    let mut lost = BTreeMap::new();
-    for pod in objects.pods.iter().filter(|pod| !is_ready(pod)) {
-        let runs_on = pod.spec.as_ref().and_then(|spec| spec.node_name.clone());
-        let node = match (runs_on, objects.claim_of(pod)) {
-            (None, Some(claim)) => node_of_disk(client, claim).await?,
-            (runs_on, _) => runs_on,
-        };
-        let Some(node) = node else { continue };
-        let since = match nodes.get_opt(&node).await? {
-            Some(node) => node_lost_since(&node),
-            // The pod waits for a node that does not exist any more.
-            None => pod.metadata.creation_timestamp.as_ref().map(|time| time.0),
-        };
-        if let Some(since) = since {
-            lost.insert(pod.name_any(), since);
-        }
-    }
-    Ok(lost)
-}
-
-/// Returns the node of a local disk. A network disk follows its pod, which may only wait for free resources.
-async fn node_of_disk(
-    client: &Client,
-    claim: &PersistentVolumeClaim,
-) -> kube::Result<Option<String>> {
-    let node = claim.annotations().get("volume.kubernetes.io/selected-node");
-    let volume = claim.spec.as_ref().and_then(|spec| spec.volume_name.as_ref());
-    let (Some(node), Some(volume)) = (node, volume) else { return Ok(None) };
-    let volumes: Api<PersistentVolume> = Api::all(client.clone());
-    let volume = volumes.get_opt(volume).await?;
-    Ok(volume.filter(|volume| is_tied_to(volume, node)).map(|_| node.clone()))
-}
-
-fn is_tied_to(volume: &PersistentVolume, node: &String) -> bool {
-    let affinity =
-        volume.spec.as_ref().and_then(|spec| spec.node_affinity.as_ref()?.required.as_ref());
-    let terms = affinity.into_iter().flat_map(|required| &required.node_selector_terms);
-    let mut rules = terms.flat_map(|term| term.match_expressions.iter().flatten());
-    rules.any(|rule| rule.values.as_ref().is_some_and(|values| values.contains(node)))
-}
-
-fn node_lost_since(node: &Node) -> Option<Timestamp> {
-    let conditions = node.status.as_ref()?.conditions.as_ref()?;
-    let ready = conditions.iter().find(|condition| condition.type_ == "Ready")?;
-    let is_lost = ready.status != "True";
-    ready.last_transition_time.as_ref().filter(|_| is_lost).map(|time| time.0)
-}
-
-fn condition<'a>(pod: &'a KubePod, type_: &str) -> Option<&'a PodCondition> {
+pub(super) fn condition<'a>(pod: &'a KubePod, type_: &str) -> Option<&'a PodCondition> {
     let conditions = pod.status.as_ref()?.conditions.as_ref()?;
     conditions.iter().find(|condition| condition.type_ == type_)
 }
@@ -186,11 +133,22 @@ impl Objects {
 
     /// Returns what the running cluster allows its spec.
     pub(super) fn limits(&self, uid: &str) -> Limits {
-        let tags = self.pods.iter().filter_map(tag);
         Limits {
             claims_bytes_max: self.claims_bytes_max(uid),
-            version: tags.filter_map(|tag| version(&tag)).min(),
+            version: evidence::cluster_version(self.observed_claims(uid).values()),
         }
+    }
+
+    fn observed_claims(&self, uid: &str) -> BTreeMap<Ordinal, Claim> {
+        let mut claims: BTreeMap<_, _> =
+            self.claims.iter().filter_map(|one| claim(one, uid)).collect();
+        // The annotation follows one reconcile later.
+        for pod in self.pods.iter().filter(|pod| is_ready(pod)) {
+            if let Some(claim) = ordinal_of(&pod.name_any()).and_then(|at| claims.get_mut(&at)) {
+                claim.tag = tag(pod.spec.as_ref(), CONTAINER);
+            }
+        }
+        claims
     }
 
     /// Returns the size of the largest disk. The disks that a deleted cluster left do not count.
@@ -200,7 +158,9 @@ impl Objects {
         };
         let size = |claim: &PersistentVolumeClaim| {
             let requests = claim.spec.as_ref()?.resources.as_ref()?.requests.as_ref()?;
-            bytes(requests.get("storage")?)
+            // A user can revert a request that no volume has met. A volume may also be larger than requested.
+            let capacity = claim.status.as_ref()?.capacity.as_ref()?;
+            Some(bytes(requests.get("storage")?)?.min(bytes(capacity.get("storage")?)?))
         };
         self.claims.iter().filter(is_own).filter_map(size).max().unwrap_or(0)
     }
@@ -224,12 +184,8 @@ impl Objects {
             state.and_then(|state| Some(state.terminated.as_ref()?.exit_code))
         };
         let last = container.and_then(|container| container.last_state.as_ref());
-        let disk = match exit_code(state).or_else(|| exit_code(last)).filter(|_| !is_running) {
-            Some(REMOVED) => Disk::Removed,
-            Some(DATA_LOST) => Disk::Lost,
-            Some(IDENTITY_DAMAGED | LOG_ABSENT | LOG_DAMAGED | STATE_DAMAGED) => Disk::Damaged,
-            _ => Disk::Fine,
-        };
+        let disk =
+            evidence::disk(exit_code(state).or_else(|| exit_code(last)).filter(|_| !is_running));
         let ordinal = ordinal_of(&pod.name_any())?;
         let pod = Pod {
             uid: pod.uid()?,
@@ -239,19 +195,21 @@ impl Objects {
             is_ready: is_ready(pod),
             is_terminating: pod.metadata.deletion_timestamp.is_some(),
             disk,
-            node_lost_since: self.lost_nodes.get(&pod.name_any()).copied(),
+            node_lost_since: self.lost_nodes.get(&pod.name_any()).map(|lost| lost.since),
             node: pod.spec.as_ref().and_then(|spec| spec.node_name.clone()),
-            tag: tag(pod),
+            tag: tag(pod.spec.as_ref(), CONTAINER),
             obstacle: obstacle(pod, state),
         };
         Some((ordinal, pod))
     }
 }
 
-/// Returns the tag of the server's image.
-fn tag(pod: &KubePod) -> Option<String> {
-    let mut containers = pod.spec.as_ref()?.containers.iter();
-    let image = containers.find(|one| one.name == CONTAINER)?.image.as_ref()?;
+/// Returns the tag of a container's image.
+fn tag(pod: Option<&PodSpec>, container: &str) -> Option<String> {
+    tag_of(pod?.containers.iter().find(|one| one.name == container)?.image.as_ref()?)
+}
+
+fn tag_of(image: &str) -> Option<String> {
     // The part before the last slash may have a port.
     let name = image.split('@').next()?.rsplit('/').next()?;
     Some(name.split_once(':')?.1.to_owned())
@@ -284,6 +242,7 @@ fn claim(claim: &PersistentVolumeClaim, uid: &str) -> Option<(Ordinal, Claim)> {
         uid: claim.uid()?,
         foreign: made_by.filter(|made_by| *made_by != uid).cloned(),
         member: member.and_then(|id| id.parse().ok()),
+        tag: claim.annotations().get(TAG_ANNOTATION).cloned(),
         is_terminating: claim.metadata.deletion_timestamp.is_some(),
     };
     Some((ordinal, claim))
@@ -314,13 +273,20 @@ pub(super) async fn observe(
         recovery: objects.recovery.as_ref().and_then(recovery),
         set: objects.set.as_ref().and_then(set),
         pods: objects.pods.iter().filter_map(|pod| objects.pod(pod)).collect(),
-        claims: objects.claims.iter().filter_map(|one| claim(one, &cluster.uid)).collect(),
+        claims: objects.observed_claims(&cluster.uid),
         reports: reports(&objects.addresses()).await,
         ..Observed::default()
     };
     let (list, has_quorum) = member_list(&objects.addresses(), &observed).await;
     observed.has_quorum = has_quorum;
-    observed.members = list.map(|list| members(cluster, list)).unwrap_or_default();
+    if let Some(list) = list {
+        let original = original(cluster, &list);
+        observed.members = members(original.as_ref().unwrap_or(cluster), list);
+        observed.copied_from = original.map(|original| original.namespace);
+    }
+    if has_quorum && observed.pods.values().any(|pod| pod.template != cluster.wanted.template) {
+        observed.disconnected = disconnected(&objects.addresses(), &observed).await;
+    }
     observed
 }
 
@@ -339,6 +305,7 @@ pub(super) async fn restore(
     let jobs: Api<Job> = Api::namespaced(context.client.clone(), &cluster.namespace);
     let name = cluster.restore_name();
     let job = jobs.get_opt(&name).await?.filter(|job| belongs_to(job, &cluster.uid));
+    let job = job.filter(|job| !waits_for_other_tag(job, cluster));
     Ok(Some(match job.as_ref().map(end_of) {
         // The disk may be left from an attempt that ended before it made the Job.
         None => return new_restore(&context.client, cluster).await,
@@ -364,6 +331,28 @@ async fn new_restore(client: &Client, cluster: &Cluster) -> kube::Result<Option<
         Some(snapshot) => Restore::NotStarted(Box::new(snapshot)),
         None => Restore::NoBackup(name),
     }))
+}
+
+/// Returns whether a restore Job does not run, and has an image tag that the user has corrected since.
+fn waits_for_other_tag(job: &Job, cluster: &Cluster) -> bool {
+    let pod = job.spec.as_ref().and_then(|spec| spec.template.spec.as_ref());
+    let desired = tag_of(&cluster.spec.pods.image.reference());
+    let status = job.status.clone().unwrap_or_default();
+    let is_waiting = status.active == Some(1) && status.ready == Some(0);
+    is_waiting && tag(pod, backup::job::CONTAINER).is_some_and(|tag| Some(tag) != desired)
+}
+
+/// Asks the members for the peers that they cannot reach. A member without metrics blocks no roll.
+async fn disconnected(
+    addresses: &BTreeMap<Ordinal, IpAddr>,
+    observed: &Observed,
+) -> BTreeSet<(Id, Id)> {
+    let mut calls = JoinSet::new();
+    for (_, address) in addresses.iter().filter(|(at, _)| observed.reports.contains_key(at)) {
+        let member = MemberClient::new(*address);
+        calls.spawn(async move { member.disconnected().await.unwrap_or_default() });
+    }
+    calls.join_all().await.into_iter().flatten().collect()
 }
 
 async fn reports(addresses: &BTreeMap<Ordinal, IpAddr>) -> BTreeMap<Ordinal, Report> {
@@ -420,6 +409,20 @@ async fn member_list(
     (None, false)
 }
 
+/// Returns the cluster of another namespace whose pods the list names, if the list names no pod of this cluster.
+fn original(cluster: &Cluster, list: &MemberList) -> Option<Cluster> {
+    let is_named = |cluster: &Cluster| {
+        members(cluster, list.clone()).iter().any(|member| member.ordinal.is_some())
+    };
+    if is_named(cluster) {
+        return None;
+    }
+    let urls = list.members.iter().flat_map(|member| &member.peer_ur_ls);
+    // The host is POD.SERVICE.NAMESPACE.svc.
+    let namespaces = urls.filter_map(|url| Some(url.split('.').nth(2)?.to_owned()));
+    namespaces.map(|namespace| Cluster { namespace, ..cluster.clone() }).find(is_named)
+}
+
 fn members(cluster: &Cluster, list: MemberList) -> Vec<Member> {
     /// One more than the largest cluster has, for members that are about to be removed.
     const ORDINALS_MAX: Ordinal = 10;
@@ -441,6 +444,8 @@ mod tests {
 
     use super::*;
     use crate::cluster::build::tests::object;
+    use crate::cluster::evidence::{DATA_LOST, REMOVED};
+    use crate::cluster::observed::Disk;
     use crate::cluster::validate::{Limits, validate};
 
     #[test]
@@ -463,6 +468,9 @@ mod tests {
                 member(9, "demo-1", "http://demo-1.other:2380".to_owned()),
             ],
         };
+        assert!(original(&cluster, &list).is_none());
+        let copy = Cluster { namespace: "drill".to_owned(), ..cluster.clone() };
+        assert_eq!(original(&copy, &list).unwrap().namespace, "shop");
         let found = members(&cluster, list);
         let ordinals: Vec<_> = found.iter().map(|member| (member.id.0, member.ordinal)).collect();
         assert_eq!(ordinals, [(7, Some(2)), (8, Some(0)), (9, None)]);
@@ -480,20 +488,6 @@ mod tests {
             (json!({"containers": containers}), json!({"containerStatuses": statuses}));
         let pod = json!({"metadata": metadata, "spec": spec, "status": status});
         Objects { pods: vec![serde_json::from_value(pod).unwrap()], ..Objects::default() }
-    }
-
-    #[test]
-    fn only_local_disks_are_tied_to_a_node() {
-        let volume = |key: &str, value: &str| -> PersistentVolume {
-            let rule = json!({"key": key, "operator": "In", "values": [value]});
-            let terms = json!([{"matchExpressions": [rule]}]);
-            let affinity = json!({"required": {"nodeSelectorTerms": terms}});
-            serde_json::from_value(json!({"metadata": {}, "spec": {"nodeAffinity": affinity}}))
-                .unwrap()
-        };
-        let node = "node1".to_owned();
-        assert!(is_tied_to(&volume("kubernetes.io/hostname", "node1"), &node));
-        assert!(!is_tied_to(&volume("topology.kubernetes.io/zone", "zone1"), &node));
     }
 
     #[test]
@@ -516,6 +510,42 @@ mod tests {
         let (own, rewritten) =
             (objects("quorate:1.2.3"), objects("mirror:5000/quorate:1.2.3@sha256:00"));
         assert_eq!(own.pod(&own.pods[0]), rewritten.pod(&rewritten.pods[0]));
-        assert_eq!([own.limits("").version, rewritten.limits("").version], [Some((1, 2)); 2]);
+        assert_eq!(own.pod(&own.pods[0]).unwrap().1.tag.unwrap(), "1.2.3");
+    }
+
+    fn used_claim(requested: &str, capacity: &str) -> PersistentVolumeClaim {
+        let annotations = json!({MEMBER_ANNOTATION: "7", TAG_ANNOTATION: "0.1.0"});
+        let claim = json!({
+            "metadata": {"name": "data-demo-0", "uid": "2", "annotations": annotations},
+            "spec": {"resources": {"requests": {"storage": requested}}},
+            "status": {"capacity": {"storage": capacity}},
+        });
+        serde_json::from_value(claim).unwrap()
+    }
+
+    #[test]
+    fn only_an_image_that_ran_limits_versions() {
+        let mut objects =
+            objects(&json!([{"name": "quorate", "image": "quorate:0.2.0"}]), &json!([]));
+        assert_eq!(objects.limits("").version, None);
+        objects.claims.push(used_claim("1", "1"));
+        assert_eq!(objects.limits("").version, Some((0, 1)));
+        let ready = json!({"conditions": [{"type": "Ready", "status": "True"}]});
+        objects.pods[0].status = serde_json::from_value(ready).unwrap();
+        assert_eq!(objects.limits("").version, Some((0, 2)));
+    }
+
+    #[test]
+    fn only_a_granted_request_limits_the_size() {
+        for claim in [used_claim("1Ti", "1Gi"), used_claim("1Gi", "4Gi")] {
+            let objects = Objects { claims: vec![claim], ..Objects::default() };
+            assert_eq!(objects.limits("").claims_bytes_max, 1 << 30);
+        }
+    }
+
+    #[test]
+    fn cloned_claims_belong_to_no_member() {
+        let names = ["data-demo-1", "saved-data-demo-1", "data-demo-1-2", "data-demo-01"];
+        assert_eq!(names.map(|name| is_claim_of("demo", name)), [true, false, false, false]);
     }
 }

@@ -3,7 +3,7 @@
 //! An *ordinal* is the number at the end of a pod's name. It ties a pod, its claim and its member together: the
 //! member of ordinal 2 has the peer URL of pod `NAME-2`. Names and positions in lists never decide.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use k8s_openapi::jiff::Timestamp;
@@ -50,6 +50,10 @@ pub struct Observed {
     pub has_quorum: bool,
     /// Replies to `Maintenance.Status`.
     pub reports: BTreeMap<Ordinal, Report>,
+    /// The other namespace whose pods the member list names. `members` then have the ordinals of those pods.
+    pub copied_from: Option<String>,
+    /// Pairs of a member and a peer to which it has no connection. Read only during a roll.
+    pub disconnected: BTreeSet<(Id, Id)>,
 }
 
 /// The StatefulSet.
@@ -89,11 +93,13 @@ pub struct Pod {
 pub enum Disk {
     #[default]
     Fine,
-    /// The disk belongs to a member that was removed.
+    /// At least one peer replied that the member was removed.
     Removed,
-    /// The disk is empty, but its member once had data.
+    /// The disk is empty or rolled back, but its member once had data.
     Lost,
     Damaged,
+    /// A newer version wrote the data.
+    Newer,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -103,6 +109,8 @@ pub struct Claim {
     pub foreign: Option<String>,
     /// The member that stored its data on this disk.
     pub member: Option<Id>,
+    /// The image tag with which that member last answered.
+    pub tag: Option<String>,
     pub is_terminating: bool,
 }
 
@@ -179,7 +187,10 @@ impl Observed {
     /// Returns whether a member formed another cluster, as the survivor of a recovery that came too late.
     pub fn has_left(&self, member: &Member) -> bool {
         let report = member.ordinal.and_then(|ordinal| self.reports.get(&ordinal));
-        report.is_some_and(|report| Some(report.cluster) != self.cluster_id)
+        // A survivor keeps its ID. Any other process may have inherited the IP address of a dead pod.
+        report.is_some_and(|report| {
+            report.member == member.id && Some(report.cluster) != self.cluster_id
+        })
     }
 
     /// Returns the replies from members of this cluster. A survivor may have formed another one.

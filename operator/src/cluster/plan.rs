@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use k8s_openapi::jiff::{SignedDuration, Timestamp};
 
+use super::evidence::is_data_gone;
 use super::observed::{
     Claim, Disk, Id, Member, Observed, Ordinal, Pod, Recovery, Restore, Set, quorum,
 };
@@ -48,7 +49,8 @@ pub fn plan(wanted: &Wanted, observed: &Observed, now: Timestamp) -> Plan {
 /// Forms a new cluster with one member, or starts the members of existing disks.
 fn create(wanted: &Wanted, observed: &Observed) -> Plan {
     if observed.is_name_taken {
-        return Plan::Wait(Wait::NameTaken);
+        let is_copy = !observed.claims.is_empty();
+        return Plan::Wait(if is_copy { Wait::CopiedObjects } else { Wait::NameTaken });
     }
     if let Some(uid) = observed.claims.values().find_map(|claim| claim.foreign.clone()) {
         return Plan::Wait(Wait::ForeignClaims { uid });
@@ -96,11 +98,16 @@ impl Planner<'_> {
         if let Some(plan) = found {
             return plan;
         }
+        // A quorum that a copy reports may be that of the original, so it justifies no membership change.
+        if self.observed.copied_from.is_some() {
+            return self.move_survivor().unwrap_or_else(|| self.without_quorum());
+        }
         if !self.observed.has_quorum {
             return self.without_quorum();
         }
         let rules = [
             self.end_recovery(),
+            self.exited().map(Plan::Wait),
             self.remove_learner(),
             self.promote(),
             self.start_pods(),
@@ -154,6 +161,28 @@ impl Planner<'_> {
         step.or(recovery).unwrap_or_else(|| Plan::Wait(self.no_quorum()))
     }
 
+    /// Completes the recovery of a copy. The new cluster ID proves that the change cannot reach the original.
+    fn move_survivor(&self) -> Option<Plan> {
+        let Recovery { cluster, survivor, .. } = *self.observed.recovery.as_ref()?;
+        let id = self.observed.member(survivor)?.id;
+        let is_recovered = self.observed.has_quorum && self.observed.cluster_id != Some(cluster);
+        is_recovered.then_some(Plan::Do(Step::SetPeerUrl { ordinal: survivor, id }))
+    }
+
+    /// Returns a member whose exit code blames its data, but is too little evidence for a repair.
+    fn exited(&self) -> Option<Wait> {
+        self.observed.pods.iter().find_map(|(&ordinal, pod)| {
+            let id = match self.observed.members.is_empty() {
+                true => self.observed.claims.get(&ordinal)?.member?,
+                false => self.observed.member(ordinal)?.id,
+            };
+            let has_exited = pod.disk != Disk::Fine && self.is_down(ordinal, pod);
+            let is_decided =
+                is_data_gone(self.observed, ordinal) || self.wanted.replace_member == Some(id);
+            (has_exited && !is_decided).then_some(Wait::Exited { ordinal, id, disk: pod.disk })
+        })
+    }
+
     /// Returns a pod that serves according to its node, but does not answer the operator.
     fn unreachable(&self) -> Option<Wait> {
         let mut pods = self.observed.pods.iter();
@@ -163,6 +192,11 @@ impl Planner<'_> {
     }
 
     fn no_quorum(&self) -> Wait {
+        if let Some((cluster, from)) =
+            self.observed.cluster_id.zip(self.observed.copied_from.clone())
+        {
+            return Wait::CopiedVolumes { cluster, from };
+        }
         if let Some(wait) = self.unreachable() {
             return wait;
         }
@@ -175,18 +209,34 @@ impl Planner<'_> {
         }
         let cluster =
             self.observed.cluster_id.filter(|_| voters > 0 && voters - lost < quorum(voters));
-        Wait::NoQuorum { lost_cluster: cluster }
+        let exited = self.exited().filter(|_| cluster.is_none());
+        exited.unwrap_or(Wait::NoQuorum { lost_cluster: cluster })
     }
 
+    /// Returns whether a recovery, which only a user starts, can go without this member.
     fn has_lost_disk(&self, member: &Member) -> bool {
         let Some(ordinal) = member.ordinal else { return false };
         if self.has_deleted_disk(member.ordinal) {
             return true;
         }
-        match self.observed.pods.get(&ordinal) {
-            Some(pod) => pod.disk != Disk::Fine || self.has_lost_node(pod),
-            None => !self.observed.claims.contains_key(&ordinal),
-        }
+        let claim = self.observed.claims.get(&ordinal);
+        let Some(pod) = self.observed.pods.get(&ordinal) else { return claim.is_none() };
+        // If a copy lacks a PVC, the pod waits on an empty volume and does not exit.
+        let is_not_copied = self.observed.copied_from.is_some()
+            && claim.is_none_or(|claim| claim.member.is_none())
+            && self.observed.report(member).is_none();
+        is_not_copied || self.fails_with_any_image(ordinal, pod) || self.has_lost_node(pod)
+    }
+
+    /// Returns whether a pod exits for another reason than its image, according to the evidence or to a user.
+    fn fails_with_any_image(&self, ordinal: Ordinal, pod: &Pod) -> bool {
+        let is_given_up = match self.observed.member(ordinal) {
+            Some(member) => self.wanted.replace_member == Some(member.id),
+            None => !self.observed.members.is_empty(),
+        };
+        pod.disk == Disk::Removed
+            || pod.disk != Disk::Fine && is_given_up
+            || is_data_gone(self.observed, ordinal)
     }
 
     /// Returns whether a person deleted the claim of a member. Kubernetes keeps the claim until its pod ends.
@@ -208,13 +258,18 @@ impl Planner<'_> {
             // The server reads the ConfigMap when it starts.
             let pod = self.observed.pods.get(survivor)?;
             let is_older = pod.created_at <= *created_at && !pod.is_terminating;
-            return is_older.then(|| Plan::Do(restart(*survivor, pod)));
+            return is_older.then(|| Plan::Do(self.restart(*survivor, pod)));
         }
-        if !matches!(self.no_quorum(), Wait::NoQuorum { lost_cluster: Some(_) }) {
+        if !matches!(
+            self.no_quorum(),
+            Wait::NoQuorum { lost_cluster: Some(_) } | Wait::CopiedVolumes { .. }
+        ) {
             return None;
         }
+        // The copy of a single voter elects itself.
+        let is_alone = self.observed.voters().count() == 1;
         let tells_log = |member: &&Member| {
-            self.observed.report(member).is_some_and(|report| report.leader.is_none())
+            self.observed.report(member).is_some_and(|report| report.leader.is_none() || is_alone)
         };
         let silent =
             self.observed.voters().find(|member| !tells_log(member) && !self.has_lost_disk(member));
@@ -223,9 +278,11 @@ impl Planner<'_> {
             return Some(Plan::Wait(Wait::Survivor { ordinal: *ordinal }));
         }
         let survivors = self.observed.members.iter().filter(|member| !self.has_lost_disk(member));
-        let logs = survivors
-            .filter_map(|member| Some((self.observed.report(member)?.last_log, member.ordinal?)));
-        let (_, survivor) = logs.max()?;
+        let logs = survivors.filter_map(|member| {
+            let report = self.observed.report(member)?;
+            Some((report.leader == Some(member.id), report.last_log, member.ordinal?))
+        });
+        let (_, _, survivor) = logs.max()?;
         Some(Plan::Do(Step::StartRecovery { cluster, survivor }))
     }
 
@@ -298,12 +355,13 @@ impl Planner<'_> {
         if let Some(uid) = &claim.foreign {
             return Some(Plan::Wait(Wait::ForeignClaims { uid: uid.clone() }));
         }
-        if self.is_listed(claim) {
-            return Some(Plan::Wait(Wait::PeerUrl { ordinal }));
-        }
-        let is_used = claim.member.is_some() || pod.is_some_and(|pod| pod.disk != Disk::Fine);
+        let is_useless = |pod: &Pod| !matches!(pod.disk, Disk::Fine | Disk::Newer);
+        let is_used = claim.member.is_some() || pod.is_some_and(is_useless);
         if !claim.is_terminating && !is_used {
             return None;
+        }
+        if self.may_be_listed(claim) {
+            return Some(Plan::Wait(Wait::PeerUrl { ordinal }));
         }
         if !claim.is_terminating {
             return Some(Plan::Do(Step::DeleteClaim { ordinal, uid: claim.uid.clone() }));
@@ -317,9 +375,12 @@ impl Planner<'_> {
         }
     }
 
-    /// Returns whether the member list has the member of a claim, even with the URL of another pod.
-    fn is_listed(&self, claim: &Claim) -> bool {
-        claim.member.is_some_and(|id| self.observed.members.iter().any(|member| member.id == id))
+    /// Returns whether the member list may have the member of a claim, even with the URL of another pod.
+    fn may_be_listed(&self, claim: &Claim) -> bool {
+        self.observed.members.iter().any(|member| match claim.member {
+            Some(id) => member.id == id,
+            None => member.ordinal.is_none() && !claim.is_terminating,
+        })
     }
 
     /// Removes one voter whose disk or node is lost, or that a person wants replaced.
@@ -345,13 +406,10 @@ impl Planner<'_> {
         let pod = member.ordinal.and_then(|ordinal| self.observed.pods.get(&ordinal));
         let is_asked =
             self.wanted.replace_member == Some(member.id) || self.has_deleted_disk(member.ordinal);
-        let is_gone = |pod: &Pod| {
-            pod.disk != Disk::Fine
-                || self.has_lost_node(pod) && self.observed.report(member).is_none()
-        };
-        is_asked
-            || self.observed.has_left(member)
-            || self.wanted.repairs && pod.is_some_and(is_gone)
+        let is_gone = member.ordinal.is_some_and(|ordinal| is_data_gone(self.observed, ordinal))
+            || pod.is_some_and(|pod| self.has_lost_node(pod))
+                && self.observed.report(member).is_none();
+        is_asked || self.observed.has_left(member) || self.wanted.repairs && is_gone
     }
 
     fn has_lost_node(&self, pod: &Pod) -> bool {
@@ -407,7 +465,14 @@ impl Planner<'_> {
         if !self.set.is_current {
             return Some(Plan::Wait(Wait::Controller));
         }
-        Some(Plan::Do(restart(ordinal, pod)))
+        Some(Plan::Do(self.restart(ordinal, pod)))
+    }
+
+    fn restart(&self, ordinal: Ordinal, pod: &Pod) -> Step {
+        // The budget of two pods allows no eviction, so no drain can compete with a deletion. The other pods of a copy
+        // never become ready.
+        let evicts = self.set.replicas != 2 && self.observed.copied_from.is_none();
+        Step::RestartPod { ordinal, uid: pod.uid.clone(), is_ready: pod.is_ready && evicts }
     }
 
     /// Returns the step that gives the next pod the wanted template, unless it gets that already.
@@ -456,6 +521,10 @@ impl Planner<'_> {
             return Ok(());
         }
         if self.is_down(ordinal, pod) {
+            // Its present image cannot read the data, so only another image can help.
+            if pod.disk != Disk::Fine && !self.fails_with_any_image(ordinal, pod) {
+                return Ok(());
+            }
             // It may only be starting, so it keeps the template that worked while the wanted one has failed.
             return self.failed_update().map_or(Ok(()), |ordinal| Err(Wait::Updated { ordinal }));
         }
@@ -471,7 +540,20 @@ impl Planner<'_> {
         if let Some(ordinal) = self.unready_after_update() {
             return Err(Wait::Updated { ordinal });
         }
-        self.keeps_quorum(ordinal)
+        self.keeps_quorum(ordinal)?;
+        self.missing_connection(ordinal).map_or(Ok(()), Err)
+    }
+
+    /// Returns two healthy voters, besides one, that could not elect each other.
+    ///
+    /// A restarted pod is ready once the leader reaches it. DNS may give other members its old address for longer.
+    fn missing_connection(&self, besides: Ordinal) -> Option<Wait> {
+        let needed = |id: &Id| {
+            let voter = self.observed.voters().find(|voter| voter.id == *id)?;
+            voter.ordinal.filter(|ordinal| *ordinal != besides && self.observed.is_healthy(voter))
+        };
+        let mut pairs = self.observed.disconnected.iter();
+        pairs.find_map(|(from, to)| Some(Wait::Connection { from: needed(from)?, to: needed(to)? }))
     }
 
     /// Returns a member that runs the wanted template and does not serve.
@@ -487,7 +569,8 @@ impl Planner<'_> {
     fn failed_update(&self) -> Option<Ordinal> {
         let mut pods = self.observed.pods.iter();
         let found = pods.find(|(ordinal, pod)| {
-            let has_disk = pod.disk == Disk::Fine && pod.node_lost_since.is_none();
+            let has_disk =
+                !self.fails_with_any_image(**ordinal, pod) && pod.node_lost_since.is_none();
             pod.template == self.wanted.template && has_disk && self.is_down(**ordinal, pod)
         });
         found.map(|(ordinal, _)| *ordinal)
@@ -547,15 +630,11 @@ impl Planner<'_> {
     fn delete_leftover_claim(&self) -> Option<Plan> {
         let mut beyond = self.observed.claims.range(self.set.replicas..);
         let is_left = |claim: &Claim| {
-            claim.foreign.is_none() && !claim.is_terminating && !self.is_listed(claim)
+            claim.foreign.is_none() && !claim.is_terminating && !self.may_be_listed(claim)
         };
         let (ordinal, claim) = beyond.find(|(_, claim)| is_left(claim))?;
         Some(Plan::Do(Step::DeleteClaim { ordinal: *ordinal, uid: claim.uid.clone() }))
     }
-}
-
-fn restart(ordinal: Ordinal, pod: &Pod) -> Step {
-    Step::RestartPod { ordinal, uid: pod.uid.clone(), is_ready: pod.is_ready }
 }
 
 fn removal(member: &Member, ordinal: Ordinal) -> Step {

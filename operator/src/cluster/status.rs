@@ -203,6 +203,9 @@ fn problem(facts: &Facts) -> Option<(&'static str, String)> {
             wait,
             Wait::ForeignClaims { .. }
                 | Wait::NameTaken
+                | Wait::CopiedObjects
+                | Wait::CopiedVolumes { .. }
+                | Wait::Exited { .. }
                 | Wait::RestoreFailed { .. }
                 | Wait::PeerUrl { .. }
                 | Wait::DeletedDisk { .. }

@@ -3,7 +3,7 @@
 use std::fmt;
 
 use super::build::CLIENT_PORT;
-use super::observed::{Id, Ordinal};
+use super::observed::{Disk, Id, Ordinal};
 use super::validate::Cluster;
 use crate::api::cluster::Snapshot;
 
@@ -42,6 +42,7 @@ pub enum Step {
     SettleTemplate,
     /// Evicts a ready pod, so that the PodDisruptionBudget chooses between this step and others who drain a node.
     /// Deletes a pod that is not ready, because the budget protects it as long as the cluster has no quorum.
+    /// `is_ready` is also false if the budget would never allow the eviction.
     RestartPod {
         ordinal: Ordinal,
         uid: String,
@@ -64,6 +65,11 @@ pub enum Step {
         id: Id,
     },
     RemoveMember {
+        ordinal: Ordinal,
+        id: Id,
+    },
+    /// Gives the survivor of a copied cluster the peer URL of its own pod.
+    SetPeerUrl {
         ordinal: Ordinal,
         id: Id,
     },
@@ -91,6 +97,24 @@ pub enum Wait {
     SpecRefused,
     /// The StatefulSet of another owner has the cluster's name.
     NameTaken,
+    /// The StatefulSet and the PVCs were restored without their owner.
+    CopiedObjects,
+    /// The member list on the volumes names the pods of the namespace `from`.
+    CopiedVolumes {
+        cluster: Id,
+        from: String,
+    },
+    /// A member exits because of its data, but the data may be intact.
+    Exited {
+        ordinal: Ordinal,
+        id: Id,
+        disk: Disk,
+    },
+    /// A member has no connection to a peer that it needs during the next restart.
+    Connection {
+        from: Ordinal,
+        to: Ordinal,
+    },
     /// The spec says `paused: true`.
     Paused,
     /// Another operator process has just taken a step.
@@ -158,7 +182,7 @@ impl Step {
             Self::AddLearner { .. } => "AddingMember",
             Self::Promote { .. } => "PromotingMember",
             Self::RemoveMember { .. } => "RemovingMember",
-            Self::StartRecovery { .. } => "RecoveringQuorum",
+            Self::StartRecovery { .. } | Self::SetPeerUrl { .. } => "RecoveringQuorum",
             Self::EndRecovery => "RecoveryEnded",
         }
     }
@@ -172,6 +196,7 @@ impl Step {
             | Self::AddLearner { ordinal }
             | Self::Promote { ordinal, .. }
             | Self::RemoveMember { ordinal, .. }
+            | Self::SetPeerUrl { ordinal, .. }
             | Self::StartRecovery { survivor: ordinal, .. } => Some(*ordinal),
             _ => None,
         }
@@ -216,6 +241,9 @@ impl fmt::Display for Step {
                     "start the lost cluster {cluster} again from the disk of member {survivor}"
                 )
             }
+            Self::SetPeerUrl { ordinal, .. } => {
+                write!(f, "give member {ordinal} the peer URL of its pod")
+            }
             Self::EndRecovery => f.write_str("end the recovery"),
         }
     }
@@ -230,7 +258,10 @@ impl Wait {
             Self::RestoreFailed { .. } => "RestoreFailed",
             Self::Forming => "Forming",
             Self::SpecRefused => "SpecRefused",
-            Self::NameTaken => "NameTaken",
+            Self::NameTaken | Self::CopiedObjects => "NameTaken",
+            Self::CopiedVolumes { .. } => "CopiedVolumes",
+            Self::Exited { .. } => "MemberExited",
+            Self::Connection { .. } => "WaitingForPeers",
             Self::Paused => "Paused",
             Self::OtherOperator => "OtherOperator",
             Self::ForeignClaims { .. } => "DisksOfAnotherCluster",
@@ -256,10 +287,7 @@ impl Wait {
                 format!("the QuorateBackup {name} does not exist, or it is not complete yet")
             }
             Self::Restoring => "the backup is being restored to the first disk".to_owned(),
-            Self::RestoreFailed { reason } => format!(
-                "the backup was not restored: {reason}; to try again, run `kubectl -n {namespace} \
-                 delete qc/{cluster} pvc/data-{cluster}-0`, and apply the cluster again"
-            ),
+            Self::RestoreFailed { reason } => restore_failed(cluster, namespace, reason),
             Self::Forming => "the first member is starting".to_owned(),
             Self::SpecRefused => "the spec has a mistake".to_owned(),
             Self::NameTaken => format!(
@@ -267,10 +295,12 @@ impl Wait {
             ),
             Self::Paused => "the spec says paused; members are watched but not changed".to_owned(),
             Self::OtherOperator => "another operator process is taking a step".to_owned(),
-            Self::ForeignClaims { uid } => format!(
-                "a deleted cluster of this name left disks; take them over with `kubectl -n {namespace} \
-                 annotate qc {cluster} quorate.io/adopt-claims={uid}`, or delete them with `kubectl -n {namespace} \
-                 delete pvc -l quorate.io/cluster-uid={uid}`"
+            Self::ForeignClaims { uid } => foreign_claims(cluster, namespace, uid),
+            Self::CopiedObjects => copied_objects(cluster, namespace),
+            Self::CopiedVolumes { cluster: id, from } => copied(cluster, namespace, *id, from),
+            Self::Exited { ordinal, id, disk } => exited(cluster, namespace, *ordinal, *id, *disk),
+            Self::Connection { from, to } => format!(
+                "{cluster}-{from} has no connection to {cluster}-{to} yet; if it stays so, check DNS and NetworkPolicies"
             ),
             Self::Controller => "Kubernetes is starting pods".to_owned(),
             Self::Pod { ordinal } => format!("pod {cluster}-{ordinal} does not run yet"),
@@ -311,16 +341,67 @@ impl Wait {
             Self::NoQuorum { lost_cluster: None } => {
                 "fewer than a majority of the members answer; waiting for them".to_owned()
             }
-            Self::NoQuorum { lost_cluster: Some(id) } => format!(
-                "a majority of the members is missing; if their nodes or disks can come back, wait for them; if not, start \
-                 again from the survivor with the newest data by `kubectl -n {namespace} annotate qc {cluster} \
-                 quorate.io/recover-quorum={id}`; writes that only the missing disks have are lost then"
-            ),
+            Self::NoQuorum { lost_cluster: Some(id) } => quorum_lost(cluster, namespace, *id),
             Self::Survivor { ordinal } => format!(
                 "member {cluster}-{ordinal} does not answer, and it may have the newest data"
             ),
         }
     }
+}
+
+fn restore_failed(cluster: &str, namespace: &str, reason: &str) -> String {
+    format!(
+        "the backup was not restored: {reason}; to try again, run `kubectl -n {namespace} \
+         delete qc/{cluster} pvc/data-{cluster}-0`, and apply the cluster again"
+    )
+}
+
+fn quorum_lost(cluster: &str, namespace: &str, id: Id) -> String {
+    format!(
+        "a majority of the members is missing; if their nodes or disks can come back, wait for them; if not, start \
+         again from the survivor with the newest data by `kubectl -n {namespace} annotate qc {cluster} \
+         quorate.io/recover-quorum={id}`; writes that only the missing disks have are lost then"
+    )
+}
+
+fn foreign_claims(cluster: &str, namespace: &str, uid: &str) -> String {
+    format!(
+        "a deleted or copied cluster of this name left disks; take them over with `kubectl -n {namespace} \
+         annotate qc {cluster} --overwrite quorate.io/adopt-claims={uid}`, or delete them with `kubectl -n {namespace} \
+         delete pvc -l quorate.io/cluster-uid={uid}`"
+    )
+}
+
+fn copied_objects(cluster: &str, namespace: &str) -> String {
+    format!(
+        "the StatefulSet {cluster} belongs to something else; if it was copied or restored with the PVCs, run `kubectl \
+         -n {namespace} delete sts,pod,svc,pdb,cm -l quorate.io/cluster={cluster}`, which keeps the PVCs, and read this \
+         status again; otherwise choose another name"
+    )
+}
+
+fn copied(cluster: &str, namespace: &str, id: Id, from: &str) -> String {
+    format!(
+        "the PVCs are copies: their member list names the pods in the namespace {from}; to start an independent cluster \
+         from the newest PVC and replace the other PVCs, run `kubectl -n {namespace} annotate qc {cluster} --overwrite \
+         quorate.io/recover-quorum={id}`; or restore a backup into a new cluster"
+    )
+}
+
+fn exited(cluster: &str, namespace: &str, ordinal: Ordinal, id: Id, disk: Disk) -> String {
+    let cause = match disk {
+        Disk::Newer => "a newer version wrote its data; set image.tag to that version",
+        Disk::Removed => {
+            "a peer replied that it was removed, but no quorum confirms that; see its logs"
+        }
+        _ => {
+            "its image cannot read data that another image may have written; set image.tag to the tag that worked"
+        }
+    };
+    format!(
+        "{cluster}-{ordinal} exits and keeps its PVC: {cause}; to discard its data instead, run `kubectl -n {namespace} \
+         annotate qc {cluster} --overwrite quorate.io/replace-member={id}`"
+    )
 }
 
 #[cfg(test)]

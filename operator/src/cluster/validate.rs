@@ -44,7 +44,7 @@ pub type Version = (u32, u32);
 pub struct Limits {
     /// Size of the largest claim.
     pub claims_bytes_max: u64,
-    /// The lowest version among the pods, which is the version of the cluster.
+    /// The lowest version that the members last ran, which is the version of the cluster.
     pub version: Option<Version>,
 }
 
@@ -116,7 +116,7 @@ pub fn validate(object: &QuorateCluster, limits: Limits) -> Cluster {
 /// Returns why a cluster cannot run the version of a tag.
 ///
 /// The members of a cluster may differ by one minor version. Once all of them run a version, their data may need it.
-fn refuse_version(tag: &str, cluster: Version) -> Option<String> {
+pub fn refuse_version(tag: &str, cluster: Version) -> Option<String> {
     let (major, minor) = cluster;
     let wanted = version(tag)?;
     if wanted < cluster {
@@ -125,9 +125,9 @@ fn refuse_version(tag: &str, cluster: Version) -> Option<String> {
              or restore a backup into a new cluster"
         ));
     }
-    let is_next = wanted == (major, minor + 1) || wanted == (major + 1, 0);
+    let next = minor.saturating_add(1);
+    let is_next = wanted == (major, next) || wanted == (major.saturating_add(1), 0);
     (wanted != cluster && !is_next).then(|| {
-        let next = minor + 1;
         format!(
             "image.tag {tag} skips a version, because the cluster has {major}.{minor}; update to {major}.{next} first"
         )
@@ -150,7 +150,7 @@ fn flags(config: &Config) -> Result<Vec<String>, String> {
     })?;
     let heartbeat = time("heartbeatInterval", &config.heartbeat_interval)?;
     let election = time("electionTimeout", &config.election_timeout)?;
-    if heartbeat.is_zero() || election < heartbeat * HEARTBEATS_PER_ELECTION_MIN {
+    if heartbeat.is_zero() || election < heartbeat.saturating_mul(HEARTBEATS_PER_ELECTION_MIN) {
         return Err(format!(
             "config.electionTimeout must be at least {HEARTBEATS_PER_ELECTION_MIN} times config.heartbeatInterval"
         ));

@@ -106,6 +106,7 @@ fn disks_of_another_cluster_stop_the_bootstrap() {
         uid: "1".to_owned(),
         foreign: Some(uid.clone()),
         member: None,
+        tag: None,
         is_terminating: false,
     };
     let observed = Observed { claims: BTreeMap::from([(2, claim)]), ..Observed::default() };

@@ -1,20 +1,30 @@
 //! A simulated Kubernetes with a simulated cluster. Both do what the real ones do, one small action at a time.
 
+mod truth;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use k8s_openapi::jiff::{SignedDuration, Timestamp};
+use quorate_operator::cluster::evidence::{self, evictions_max};
 use quorate_operator::cluster::observed::{
-    Claim, Disk, Id, Member, Observed, Ordinal, Pod, Recovery, Report, Set, quorum,
+    Claim, Id, Member, Observed, Ordinal, Pod, Recovery, Report, Set, quorum,
 };
 use quorate_operator::cluster::plan::{Wanted, plan};
 use quorate_operator::cluster::status::cluster_id;
 use quorate_operator::cluster::step::{Plan, Step};
 
+use self::truth::tag;
+
 /// The content of a disk.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum Data {
+    #[default]
     Empty,
-    Of { cluster: Id, member: Id },
+    Corrupt,
+    Of {
+        cluster: Id,
+        member: Id,
+    },
 }
 
 impl Data {
@@ -23,13 +33,23 @@ impl Data {
     }
 }
 
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 struct SimClaim {
     uid: u64,
     data: Data,
     /// The operator's note of the member.
     noted: Option<Id>,
+    noted_tag: Option<String>,
+    noted_loss: Option<Timestamp>,
+    /// The newest version that opened the data. Older versions cannot read it.
+    format: Option<String>,
     is_terminating: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Volume {
+    Local,
+    Network,
 }
 
 #[derive(Clone, Debug)]
@@ -38,8 +58,12 @@ struct SimPod {
     template: String,
     created_at: Timestamp,
     is_running: bool,
-    disk: Disk,
+    exit_code: Option<i32>,
+    /// The code with which the server exits although its data is intact.
+    false_exit_code: Option<i32>,
     node_lost_since: Option<Timestamp>,
+    /// Set if the Node object is deleted.
+    orphaned: Option<Volume>,
     is_terminating: bool,
 }
 
@@ -51,6 +75,8 @@ struct SimMember {
     is_learner: bool,
     /// Whether the member has had data.
     has_started: bool,
+    /// Whether the peer URL names a pod of another namespace.
+    is_copy: bool,
 }
 
 #[derive(Debug)]
@@ -80,9 +106,11 @@ pub(crate) struct World {
 /// An observation with the cluster object of that time.
 #[derive(Clone, Debug)]
 pub(crate) struct Seen {
-    observed: Observed,
+    pub(crate) observed: Observed,
     wanted: Wanted,
     version: u64,
+    /// The time from which the true state justifies the removal of a member.
+    removable: BTreeMap<Id, Timestamp>,
 }
 
 impl Seen {
@@ -162,7 +190,8 @@ impl World {
         let members = self.members.iter().filter(|member| member.cluster == cluster);
         let voters: Vec<_> = members.filter(|member| !member.is_learner).collect();
         let up = voters.iter().filter(|member| self.is_up(member)).count();
-        !voters.is_empty() && up >= quorum(voters.len())
+        let is_isolated = voters.len() > 1 && voters.iter().any(|voter| voter.is_copy);
+        !voters.is_empty() && !is_isolated && up >= quorum(voters.len())
     }
 
     pub(crate) fn has_learner(&self) -> bool {
@@ -185,24 +214,31 @@ impl World {
             .recovery
             .as_ref()
             .filter(|recovery| recovery.survivor == ordinal && recovery.created_at < started_at);
-        let disk = match (claim.data, member) {
+        let pod = &self.pods[&ordinal];
+        let exit_code = match (claim.data, member) {
+            (Data::Corrupt, _) => Some(22),
+            // Old images report unknown data as corrupt.
+            _ if claim.format > Some(tag(&pod.template)) => self.rng.choice([14, 15, 21, 22]),
+            (Data::Of { .. }, _) if pod.false_exit_code.is_some() => pod.false_exit_code,
+            (Data::Of { .. }, _) if pod.template.starts_with("misreading") => Some(21),
+            (Data::Empty, Some(member)) if member.is_copy => None,
             (Data::Of { cluster, member }, _)
                 if recovers.is_some_and(|one| one.cluster == cluster) =>
             {
                 self.form(ordinal, member);
-                Disk::Fine
+                None
             }
             (Data::Of { cluster, member: id }, _) => {
                 let is_listed =
                     self.members.iter().any(|member| member.cluster == cluster && member.id == id);
-                if !is_listed && self.has_quorum_in(cluster) { Disk::Removed } else { Disk::Fine }
+                (!is_listed && self.has_quorum_in(cluster)).then_some(23)
             }
-            (Data::Empty, Some(member)) if member.has_started => Disk::Lost,
+            (Data::Empty, Some(member)) if member.has_started => Some(24),
             (Data::Empty, Some(member)) => {
                 if self.has_quorum() {
                     self.store(ordinal, member.cluster, member.id);
                 }
-                Disk::Fine
+                None
             }
             (Data::Empty, None) => {
                 if self.seed_exists && ordinal == 0 {
@@ -210,12 +246,16 @@ impl World {
                     let id = Id(self.uid());
                     self.form(ordinal, id);
                 }
-                Disk::Fine
+                None
             }
         };
         let pod = self.pods.get_mut(&ordinal).expect("the caller found this pod");
-        pod.disk = disk;
-        pod.is_running = disk == Disk::Fine;
+        pod.exit_code = exit_code;
+        pod.is_running = exit_code.is_none();
+        let claim = self.claims.get_mut(&ordinal).expect("the claim was found above");
+        if pod.is_running && claim.data != Data::Empty {
+            claim.format = Some(tag(&pod.template));
+        }
     }
 
     fn store(&mut self, ordinal: Ordinal, cluster: Id, member: Id) {
@@ -229,7 +269,9 @@ impl World {
     /// Starts a cluster with one member.
     fn form(&mut self, ordinal: Ordinal, id: Id) {
         let cluster = Id(self.uid());
-        let member = SimMember { cluster, id, ordinal, is_learner: false, has_started: true };
+        let is_copy = self.is_copy();
+        let member =
+            SimMember { cluster, id, ordinal, is_learner: false, has_started: true, is_copy };
         self.members.push(member);
         self.store(ordinal, cluster, id);
     }
@@ -246,7 +288,7 @@ impl World {
             if is_starting
                 || pod.is_terminating
                 || pod.node_lost_since.is_some()
-                || pod.template == "broken"
+                || pod.template.starts_with("broken")
             {
                 continue;
             }
@@ -260,6 +302,7 @@ impl World {
 
     /// Does the work of the StatefulSet controller, and ends terminating pods.
     fn control(&mut self) {
+        self.collect_orphaned_pods();
         let is_held = |pod: &SimPod| pod.node_lost_since.is_some();
         self.pods.retain(|_, pod| !pod.is_terminating || is_held(pod));
         let used: BTreeSet<Ordinal> = self.pods.keys().copied().collect();
@@ -278,7 +321,7 @@ impl World {
             }
             if !self.claims.contains_key(&ordinal) {
                 let uid = self.uid();
-                let claim = SimClaim { uid, data: Data::Empty, noted: None, is_terminating: false };
+                let claim = SimClaim { uid, ..SimClaim::default() };
                 self.claims.insert(ordinal, claim);
             }
             let pod = SimPod {
@@ -286,7 +329,9 @@ impl World {
                 template: set.template.clone(),
                 created_at: self.now,
                 is_running: false,
-                disk: Disk::Fine,
+                exit_code: None,
+                false_exit_code: None,
+                orphaned: None,
                 node_lost_since: None,
                 is_terminating: false,
             };
@@ -301,9 +346,14 @@ impl World {
         for member in up {
             if let Some(claim) = self.claims.get_mut(&member.ordinal) {
                 claim.noted = Some(member.id);
+                claim.noted_tag = Some(tag(&self.pods[&member.ordinal].template));
             }
         }
-        let recorded = cluster_id(&self.observe().observed);
+        let observed = self.observe().observed;
+        for (ordinal, pod) in &observed.pods {
+            self.claims.entry(*ordinal).and_modify(|claim| claim.noted_loss = pod.node_lost_since);
+        }
+        let recorded = cluster_id(&observed);
         let is_given_up = self.has_quorum() && recorded != self.cluster_id;
         assert!(!is_given_up, "a cluster with a quorum is given up: {self:#?}");
         self.cluster_id = recorded;
@@ -319,16 +369,17 @@ impl World {
             is_running: pod.is_running,
             is_ready: self.is_ready(*ordinal),
             is_terminating: pod.is_terminating,
-            disk: pod.disk,
-            node_lost_since: pod.node_lost_since,
+            disk: evidence::disk(pod.exit_code),
+            node_lost_since: self.observed_loss(*ordinal),
             obstacle: None,
             node: None,
-            tag: None,
+            tag: Some(tag(&pod.template)),
         };
         let claim = |claim: &SimClaim| Claim {
             uid: claim.uid.to_string(),
             foreign: None,
             member: claim.noted,
+            tag: claim.noted_tag.clone(),
             is_terminating: claim.is_terminating,
         };
         let member = |member: &SimMember| Member {
@@ -348,12 +399,15 @@ impl World {
             members: self.members().map(member).collect(),
             has_quorum: self.has_quorum(),
             reports: self.reports(),
+            copied_from: self.is_copy().then(|| "original".to_owned()),
+            disconnected: BTreeSet::new(),
         };
-        Seen { observed, wanted: self.wanted.clone(), version: self.version }
+        let wanted = Wanted { is_refused: self.is_refused(&observed), ..self.wanted.clone() };
+        Seen { observed, wanted, version: self.version, removable: self.removable() }
     }
 
     fn is_ready(&self, ordinal: Ordinal) -> bool {
-        self.has_quorum() && self.members().any(|one| one.ordinal == ordinal && self.is_up(one))
+        self.has_quorum() && self.voters().any(|one| one.ordinal == ordinal && self.is_up(one))
     }
 
     fn reports(&self) -> BTreeMap<Ordinal, Report> {
@@ -387,13 +441,15 @@ impl World {
 
     /// Records a step in the cluster object, as the operator does before it acts. Fails if the object has changed.
     pub(crate) fn claim(&mut self, seen: &Seen) -> bool {
-        let is_newest = self.version == seen.version && self.wanted == seen.wanted;
+        let spec = Wanted { is_refused: false, ..seen.wanted.clone() };
+        let is_newest = self.version == seen.version && self.wanted == spec;
         self.version += u64::from(is_newest);
         is_newest
     }
 
     /// Takes a step, if its preconditions still hold.
     pub(crate) fn take(&mut self, step: &Step, seen: &Seen) {
+        self.check_evidence(step, seen);
         match step {
             Step::StartRestore { .. } => unreachable!("no cluster here has a backup"),
             Step::CreateSeed => self.seed_exists = true,
@@ -422,7 +478,10 @@ impl World {
                 self.recovery = None;
                 self.wanted.recover.take_if(|_| seen.observed.has_quorum);
             }
-            Step::AddLearner { .. } | Step::Promote { .. } | Step::RemoveMember { .. } => {
+            Step::AddLearner { .. }
+            | Step::Promote { .. }
+            | Step::RemoveMember { .. }
+            | Step::SetPeerUrl { .. } => {
                 self.change_members(step);
             }
             Step::SetReplicas { .. }
@@ -457,11 +516,15 @@ impl World {
 
     /// Answers as the PodDisruptionBudget does. It does not know a member whose pod a person stopped by hand, but no
     /// person here does that in the middle of a drain.
-    fn is_eviction_allowed(&self, ordinal: Ordinal) -> bool {
+    pub(crate) fn is_eviction_allowed(&self, ordinal: Ordinal) -> bool {
         let members = self.members().map(|member| member.ordinal);
         let mut others = members.chain(self.pods.keys().copied()).filter(|other| *other != ordinal);
-        others.all(|other| self.is_ready(other))
+        let pods = self.set.as_ref().map_or(0, |set| set.replicas);
+        evictions_max(pods, self.wanted.replicas) > 0
+            && others.all(|other| self.is_ready(other))
+            && (0..pods).all(|other| self.pods.contains_key(&other))
     }
+
     fn restart_pod(&mut self, ordinal: Ordinal, uid: &str, evicts: bool) {
         if evicts && !self.is_eviction_allowed(ordinal) {
             return;
@@ -495,8 +558,14 @@ impl World {
                     |one: &SimMember| one.is_learner || one.ordinal == *ordinal || !self.is_up(one);
                 if !self.members().any(refuses) {
                     let (id, ordinal) = (Id(self.uid()), *ordinal);
-                    let member =
-                        SimMember { cluster, id, ordinal, is_learner: true, has_started: false };
+                    let member = SimMember {
+                        cluster,
+                        id,
+                        ordinal,
+                        is_learner: true,
+                        has_started: false,
+                        is_copy: false,
+                    };
                     self.members.push(member);
                 }
             }
@@ -506,6 +575,12 @@ impl World {
                 if let Some(at) = member.filter(|at| self.is_up(&self.members[*at])) {
                     self.members[at].is_learner = false;
                 }
+            }
+            Step::SetPeerUrl { id, .. } => {
+                let members = self.members.iter_mut();
+                members
+                    .filter(|one| one.cluster == cluster && one.id == *id)
+                    .for_each(|one| one.is_copy = false);
             }
             Step::RemoveMember { id, .. } => {
                 // The server refuses a removal after which no quorum would be up.
@@ -578,7 +653,12 @@ impl World {
         let ordinal = self.rng.u32(..20);
         let pod = self.pods.get(&ordinal).filter(|_| self.may_end(ordinal));
         if let Some(uid) = pod.map(|pod| pod.uid.to_string()) {
+            // A user who shrinks the StatefulSet bypasses the budget.
+            let pods = self.set.as_ref().map_or(0, |set| set.replicas);
+            let is_whole = self.voters().all(|voter| voter.ordinal < pods);
+            let is_protected = is_whole && self.has_quorum() && self.voters().count() > 1;
             self.restart_pod(ordinal, &uid, true);
+            assert!(!is_protected || self.has_quorum(), "a drain costs the quorum: {self:#?}");
         }
     }
 
@@ -611,6 +691,7 @@ impl World {
             }
             20 => self.lose_nodes(),
             21 => self.refuse_template(),
+            22..26 => self.mislead(ordinal),
             _ => {}
         }
     }
@@ -637,15 +718,18 @@ impl World {
     }
 
     fn return_nodes(&mut self) {
-        self.pods.values_mut().for_each(|pod| pod.node_lost_since = None);
+        for pod in self.pods.values_mut() {
+            (pod.node_lost_since, pod.orphaned, pod.false_exit_code) = (None, None, None);
+        }
     }
 
     /// Ends all faults, and leaves a spec that can be reached.
     pub(crate) fn heal(&mut self) {
         self.return_nodes();
         self.wanted.hibernated = false;
-        self.wanted.template = "last".to_owned();
-        self.wanted.replace_member = None;
+        self.wanted.template = "last:0.2.0".to_owned();
+        // Corruption during an upgrade needs the decision of a user.
+        self.wanted.replace_member = self.corrupt_claim().and_then(|claim| claim.noted);
         // The operator asks for a second member if the only one has a deleted claim.
         if !self.voters().any(|voter| self.keeps_data(voter)) {
             self.wanted.replicas = self.wanted.replicas.max(2);
