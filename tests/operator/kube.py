@@ -1,12 +1,17 @@
 """Runs kubectl and helm, and waits for conditions."""
 
+import contextlib
 import json
+import os
 import subprocess
 import time
 
 
-# The namespace of all objects that the tests make.
+# The namespace of the operator and its clusters.
 NAMESPACE = "quorate-tests"
+# This variable names the kubeconfig context. Helm reads it, and worker processes inherit it.
+CONTEXT = "HELM_KUBECONTEXT"
+namespaces = [NAMESPACE]
 
 
 class Failure(Exception):
@@ -22,7 +27,18 @@ def run(*command, text=None, timeout=120):
 
 
 def kubectl(*arguments, text=None, timeout=120):
-    return run("kubectl", "--namespace", NAMESPACE, *arguments, text=text, timeout=timeout)
+    place = ["--context", os.environ[CONTEXT], "--namespace", namespaces[-1]]
+    return run("kubectl", *place, *arguments, text=text, timeout=timeout)
+
+
+@contextlib.contextmanager
+def inside(namespace):
+    """Lets kubectl use another namespace during the block."""
+    namespaces.append(namespace)
+    try:
+        yield
+    finally:
+        namespaces.pop()
 
 
 def get(kind, name="", *more):
@@ -87,6 +103,24 @@ def pods(name):
 
 def uids(name):
     return {pod: one["metadata"]["uid"] for pod, one in pods(name).items()}
+
+
+def claims(name):
+    """Returns the UIDs of a cluster's PVCs by name, without PVCs that are being deleted."""
+    found = [claim["metadata"] for claim in get("pvc", "", "-l", f"quorate.io/cluster={name}")["items"]]
+    return {claim["name"]: claim["uid"] for claim in found if "deletionTimestamp" not in claim}
+
+
+def reported(name, reason, seconds=90):
+    """Waits until the condition Ready has this reason, and returns its message."""
+
+    def message():
+        found = conditions(name).get("Ready", {})
+        if found.get("reason") != reason:
+            raise Failure(f"it reports {found}")
+        return found["message"]
+
+    return until(seconds, f"{name} reports {reason}", message)
 
 
 def events(name):

@@ -1,17 +1,24 @@
 #!/usr/bin/env python3
 """End-to-end tests of the operator on a real Kubernetes.
 
-usage: tests/operator/suite.py --image REPOSITORY:TAG [--short] [--at-once N] [--lab PATH] [--s3 URL] [--set VALUE]
-                               [SCENARIO ...]
+usage: tests/operator/suite.py --context NAME --image REPOSITORY:TAG [--short] [--at-once N] [--lab PATH] [--s3 URL]
+                               [--set VALUE] [SCENARIO ...]
 
-Needs `kubectl` and `helm`, and takes the cluster of KUBECONFIG. Works in the namespace quorate-tests only. The nodes
-must have the image, made by `operator/build-image ... --add LOAD`, where LOAD is the example `load` of the operator's
-crate. `.ci/operator` does all this in the lab.
+Use a disposable Kubernetes cluster. The suite changes more than its namespace quorate-tests:
 
+- It installs or upgrades the CRDs, ClusterRoles and ClusterRoleBindings of the operator, and leaves them there.
+- It cordons nodes, and uncordons them afterwards.
+- With --lab it also stops nodes and the API server, deletes a Node, changes firewall rules of a node, and creates
+  PersistentVolumes and the namespace quorate-tests-copy.
+
+Needs `kubectl` and `helm`. The nodes must have the image, made by `operator/build-image ... --add LOAD`, where LOAD is
+the example `load` of the operator's crate. Its tag should start with a version. `.ci/operator` does all this in the lab.
+
+--context  names the kubeconfig context. The current context is never the default
 --short    runs the scenarios that find most mistakes within some minutes
 --at-once  is the number of scenarios that run at the same time, each with its own cluster. Default: 4
---lab      names a program that ends nodes (`PATH node kill|cut|heal|add N`, `PATH down --keep`, `PATH up NODES`);
-           without it no node is lost
+--lab      names a program that ends nodes (`PATH node kill|cut|heal|add N`, `PATH down --keep`, `PATH up NODES`) and runs
+           commands on them (`PATH exec N ...`); the volumes must be directories of this machine
 --s3       is a server with the bucket `backups` and the keys `test` and `testtest`; without it backups go to a volume
 --set      passes a value to the operator's chart, like `crds.install=false` where the definitions exist
 """
@@ -21,15 +28,20 @@ import concurrent.futures
 import contextlib
 import io
 import json
+import os
 import pathlib
+import re
 import subprocess
 import sys
+import tempfile
 import time
 
 sys.dont_write_bytecode = True
 
+import volumes  # noqa: E402
 from kube import (  # noqa: E402
-    NAMESPACE, Failure, annotate, apply, conditions, events, get, kubectl, patch, pods, ready, run, uids, until,
+    CONTEXT, NAMESPACE, Failure, annotate, apply, claims, conditions, events, get, inside, kubectl, patch, pods, ready,
+    reported, run, uids, until,
 )
 
 TOP = pathlib.Path(__file__).resolve().parent.parent.parent
@@ -48,6 +60,17 @@ def cluster(name, replicas=3, **spec):
         "metadata": {"name": name},
         "spec": {"replicas": replicas, "storage": {"size": "100Mi", "onDelete": "Delete"}} | spec,
     }
+
+
+def follow(message):
+    """Runs the first kubectl command of a status message."""
+    kubectl(*re.search("`kubectl ([^`]*)`", message)[1].split())
+
+
+def rolled(name, before):
+    """Waits until a cluster is ready without the pods that it had before."""
+    until(180, "all pods are new", lambda: not set(before.values()) & set(uids(name).values()))
+    ready(name)
 
 
 class Suite:
@@ -115,15 +138,15 @@ class Suite:
 
     # --- Scenarios -------------------------------------------------------------------------------------------------
 
-    def install(self):
+    def install(self, namespace=NAMESPACE, *values):
         """The chart installs the operator, and prints the next command."""
         repository, tag = self.image.rsplit(":", 1)
+        values = [f"image.repository={repository},image.tag={tag},watchNamespace={namespace}", *self.values, *values]
         notes = run(
             "helm", "upgrade", "--install", "quorate-operator", str(TOP / "charts" / "quorate-operator"),
-            "--namespace", NAMESPACE, "--create-namespace", "--wait", "--timeout=90s",
-            "--set", ",".join([f"image.repository={repository},image.tag={tag},watchNamespace={NAMESPACE}", *self.values]),
+            "--namespace", namespace, "--create-namespace", "--wait", "--timeout=90s", "--set", ",".join(values),
         )
-        check(f"kubectl -n {NAMESPACE} apply" in notes, "the notes lack the next command")
+        check(f"kubectl -n {namespace} apply" in notes, "the notes lack the next command")
 
     def create(self):
         """A minimal manifest becomes a cluster with one member per node within a minute."""
@@ -199,6 +222,102 @@ class Suite:
             patch("broken", {"image": {"tag": None}})
             ready("broken", 60)
 
+    def mistyped_tag(self):
+        """A version that never ran can be reverted, in a new cluster and in a cluster of one member."""
+        version = re.match(r"v?(\d+)\.(\d+)", self.image.rsplit(":", 1)[1])
+        major, minor = map(int, version.groups()) if version else (0, 1)
+        image = {"tag": f"{major}.{minor + 1}.999", "pullPolicy": "Never"}
+        message = lambda: conditions("mistyped").get("Ready", {}).get("message", "")
+        try:
+            for _ in ("new", "running"):
+                apply(cluster("mistyped", replicas=1, image=image))
+                until(90, "the image is missing", lambda: image["tag"] in message() and "cannot run" in message())
+                patch("mistyped", {"image": {"tag": None}})
+                ready("mistyped")
+            if version:
+                patch("mistyped", {"image": {"tag": "0.0.1"}})
+                check("is older" in reported("mistyped", "SpecRefused"), "a downgrade is accepted")
+        finally:
+            kubectl("delete", "qc", "mistyped")
+
+    def two_members(self):
+        """Neither of two members can be evicted, but the operator still restarts them."""
+        with self.cluster("pair", replicas=2):
+            until(30, "the budget counts both pods", lambda: get("pdb", "pair")["status"]["currentHealthy"] == 2)
+            before = uids("pair")
+            eviction = json.dumps({"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": "pair-1"}})
+            try:
+                kubectl("create", "--raw", f"/api/v1/namespaces/{NAMESPACE}/pods/pair-1/eviction", "-f", "-", text=eviction)
+            except Failure as error:
+                check("disruption budget" in str(error), str(error))
+            else:
+                raise Failure("an eviction cost the quorum")
+            annotate("pair", "restart", "now")
+            rolled("pair", before)
+            patch("pair", {"replicas": 3})
+            until(90, "three members allow a drain", lambda: get("pdb", "pair")["status"]["disruptionsAllowed"] == 1)
+
+    def unreadable_data(self):
+        """A PVC with data of a newer version is kept. A corrupt PVC is replaced."""
+        with self.cluster("unread"):
+            before = claims("unread")
+            # A running member reports any change of its identity file as corruption.
+            patch("unread", {"hibernated": True})
+            until(60, "no pod is left", lambda: not pods("unread"))
+            identity = next(volumes.directory("data-unread-1").rglob("identity.json"))
+            identity.write_text(json.dumps(json.loads(identity.read_text()) | {"format": 999}))
+            patch("unread", {"hibernated": False})
+            until(90, "the quorum is back", lambda: get("qc", "unread")["status"]["readyMembers"] == 2)
+            check("newer version" in reported("unread", "MemberExited"), "the status lacks the cause")
+            check(claims("unread") == before, "a PVC was deleted")
+            identity.write_text("corrupt")
+            until(120, "the PVC is replaced", lambda: claims("unread") != before)
+            ready("unread", 120)
+
+    def copy(self):
+        """A copy in another namespace leaves the original alone and keeps its PVCs. Its status has the remedy."""
+        other = f"{NAMESPACE}-copy"
+        ctl = lambda ordinal, *arguments: kubectl("exec", f"twin-{ordinal}", "--", "etcdctl", *arguments).split()
+        keys = lambda: [ctl(ordinal, "get", "--prefix", "twin/", "--keys-only") for ordinal in range(3)]
+        with self.cluster("twin"), contextlib.ExitStack() as undo:
+            ctl(0, "put", "twin/both", "yes")
+            original = ctl(0, "member", "list"), claims("twin")
+            self.copy_cluster("twin", other, undo)
+            ctl(0, "put", "twin/original", "yes")
+            with inside(other):
+                copied = claims("twin")
+                warning = "another process answers at the peer URL of this member"
+                until(90, "the copy warns", lambda: all(warning in kubectl("logs", f"twin-{at}") for at in range(3)))
+            with self.load("twin", 60):
+                before = uids("twin")
+                annotate("twin", "restart", "now")
+                rolled("twin", before)
+            with inside(other):
+                follow(reported("twin", "NameTaken"))
+                follow(reported("twin", "DisksOfAnotherCluster"))
+                remedy = reported("twin", "CopiedVolumes")
+                check(claims("twin") == copied, "a PVC of the copy was deleted")
+                follow(remedy)
+                ready("twin", 180)
+                ctl(0, "put", "twin/copy", "yes")
+                check(keys() == [["twin/both", "twin/copy"]] * 3, f"the copy has {keys()}")
+            check(keys() == [["twin/both", "twin/original"]] * 3, f"the original has {keys()}")
+            check((ctl(0, "member", "list"), claims("twin")) == original, "members of the original changed")
+
+    def copy_cluster(self, name, namespace, undo):
+        """Restores the volumes and objects of a cluster in a new namespace, which has its own operator."""
+        directory = pathlib.Path(undo.enter_context(tempfile.TemporaryDirectory()))
+        for claim in claims(name):
+            volumes.snapshot(volumes.directory(claim), directory / claim)
+            volumes.provide(directory / claim, namespace, claim, undo)
+        self.install(namespace, "crds.install=false", "replicas=1")
+        undo.callback(kubectl, "delete", "namespace", namespace)
+        undo.callback(run, "helm", "uninstall", "quorate-operator", "--namespace", namespace)
+        objects = [*get("pvc,pod,svc,pdb,sts", "", "-l", f"quorate.io/cluster={name}")["items"], get("qc", name)]
+        with inside(namespace):
+            for saved in objects:
+                apply(volumes.restored(saved))
+
     def upgrade_operator(self):
         """An upgrade of the operator restarts no member."""
         before = uids("demo")
@@ -255,6 +374,9 @@ class Suite:
         file = pathlib.Path(get("qb", "saved")["status"]["location"]).stem
         kubectl("delete", "qb", "saved")
         snapshot = {"snapshot": {"name": file, "target": target}}
+        mistyped = {"tag": "does-not-exist", "pullPolicy": "Never"}
+        apply(cluster("restored", replicas=1, bootstrap={"fromBackup": snapshot}, image=mistyped))
+        until(60, "the restore waits for its image", lambda: get("job", "restored-restore")["status"].get("active"))
         with self.cluster("restored", replicas=1, bootstrap={"fromBackup": snapshot}):
             check(self.etcdctl("restored", "get", "kept").split() == ["kept", "yes"], "the key is gone")
 
@@ -327,8 +449,8 @@ class Suite:
             patch("asleep", {"hibernated": False})
             ready("asleep")
             check(self.etcdctl("asleep", "get", "kept").split() == ["kept", "yes"], "the key is gone")
-            claims = get("pvc", "", "-l", "quorate.io/cluster=asleep")["items"]
-            sizes = {claim["spec"]["resources"]["requests"]["storage"] for claim in claims}
+            found = get("pvc", "", "-l", "quorate.io/cluster=asleep")["items"]
+            sizes = {claim["spec"]["resources"]["requests"]["storage"] for claim in found}
             check(sizes == {"200Mi"}, f"disks have {sizes}")
 
     def adopt(self):
@@ -409,6 +531,59 @@ class Suite:
             now = {one["name"]: one["id"] for one in get("qc", "noded")["status"]["members"]}
             check((now[name] != members[name]) == replaced, f"{name} had the ID {members[name]}, and has {now[name]}")
 
+    def delete_node(self):
+        """After a Node is deleted, a network volume moves. A local volume is replaced after `repair.after`."""
+        with contextlib.ExitStack() as undo:
+            directory = pathlib.Path(undo.enter_context(tempfile.TemporaryDirectory()))
+            for ordinal in range(3):
+                volumes.provide(directory / str(ordinal), NAMESPACE, f"data-network-{ordinal}", undo)
+            after = 40
+            undo.enter_context(self.cluster("local", repair={"after": f"{after}s"}))
+            created = time.monotonic()
+            undo.enter_context(self.cluster("network", repair={"after": "1s"}))
+            until(after, "the pods are older than repair.after", lambda: time.monotonic() > created + after)
+            local, network = claims("local"), claims("network")
+            on_nodes = lambda name: {pod["spec"].get("nodeName"): key for key, pod in pods(name).items()}
+            everything = get("pods", "", "-A")["items"]
+            dns = {pod["spec"]["nodeName"] for pod in everything if "coredns" in pod["metadata"]["name"]}
+            node = min(on_nodes("local").keys() & on_nodes("network").keys() - dns)
+            lab = lambda action: subprocess.run(
+                [self.lab, "node", action, node.removeprefix("node")], check=True, stdout=subprocess.DEVNULL
+            )
+            lab("kill")
+            undo.callback(lab, "add")
+            lost = time.monotonic()
+            kubectl("delete", "node", node)
+            # The kubelet of a spot instance reports this during its shutdown.
+            unready = json.dumps({"status": {"conditions": [{"type": "Ready", "status": "False"}]}})
+            for name in ("local", "network"):
+                kubectl("patch", "pod", on_nodes(name)[node], "--subresource=status", "-p", unready)
+            until(180, "the local volume is replaced", lambda: claims("local") != local)
+            check(time.monotonic() > lost + after, "the PVC was deleted before repair.after")
+            until(120, "the pod leaves the deleted node", lambda: node not in on_nodes("network"))
+            ready("local", 120)
+            ready("network", 120)
+            check(claims("network") == network, "an intact PVC was deleted")
+
+    def cut_followers(self):
+        """A roll keeps the leader while its followers cannot reach each other, as with outdated DNS records."""
+        with self.cluster("apart"):
+            before, status = uids("apart"), ready("apart")
+            one, other = [member for member in status["members"] if member["role"] == "Follower"]
+            subnet = get("pod", other["name"])["status"]["podIP"] + "/24"
+            rule = ["FORWARD", "-d", subnet, "-p", "tcp", "--dport", "2380", "-j", "DROP"]
+            iptables = lambda action: run(self.lab, "exec", one["node"].removeprefix("node"), "iptables", action, *rule)
+            iptables("-I")
+            try:
+                annotate("apart", "restart", "now")
+                kept = lambda: [pod for pod, uid in uids("apart").items() if before[pod] == uid]
+                until(120, "the followers restart", lambda: kept() == [status["leader"]])
+                reported("apart", "WaitingForPeers")
+                check(kept() == [status["leader"]], "the leader restarted")
+            finally:
+                iptables("-D")
+            rolled("apart", before)
+
     def lose_power(self):
         """All nodes and the API server stop at once and start again. No disk and no key is lost."""
         with self.cluster("dark"):
@@ -439,12 +614,14 @@ GROUPS = [
     ["create"],
     [
         "schedule", "scale", "repair", "roll", "broken_image", "backup", "lose_quorum", "hibernate", "adopt", "pause",
-        "fill", "refuse",
+        "fill", "refuse", "copy", "mistyped_tag", "two_members", "unreadable_data",
     ],
     # These end the operator or nodes, so nothing else runs meanwhile.
-    ["upgrade_operator"], ["kill_operator"], ["drain"], ["lose_node"], ["lose_power"], ["uninstall"],
+    ["upgrade_operator"], ["kill_operator"], ["drain"], ["cut_followers"], ["lose_node"], ["delete_node"],
+    ["lose_power"], ["uninstall"],
 ]
 SCENARIOS = [name for group in GROUPS for name in group]
+NEED_LAB = ["copy", "unreadable_data", "cut_followers", "lose_node", "delete_node", "lose_power"]
 SHORT = ["install", "create", "refuse", "scale", "roll", "broken_image", "repair", "backup"]
 
 
@@ -463,7 +640,8 @@ def tried(suite, name):
 
 
 def main():
-    args = argparse.ArgumentParser(usage=__doc__.split("\n\n")[1].removeprefix("usage: "))
+    args = argparse.ArgumentParser(usage=__doc__.split("usage: ")[1])
+    args.add_argument("--context", required=True)
     args.add_argument("--image", required=True)
     args.add_argument("--short", action="store_true")
     args.add_argument("--at-once", type=int, default=4)
@@ -472,11 +650,14 @@ def main():
     args.add_argument("--set", action="append", default=[], dest="values")
     args.add_argument("scenarios", nargs="*", choices=[*SCENARIOS, []])
     args = args.parse_args()
+    if not args.context:
+        sys.exit("--context is empty; name the context of a disposable cluster")
+    os.environ[CONTEXT] = args.context
     suite, failed = Suite(args), []
     chosen = args.scenarios or (SHORT if args.short else SCENARIOS)
     if not args.lab:
-        print("left out, because no --lab can end nodes: lose_node, lose_power")
-        chosen = [name for name in chosen if name not in ("lose_node", "lose_power")]
+        print(f"left out, because they need --lab: {', '.join(NEED_LAB)}")
+        chosen = [name for name in chosen if name not in NEED_LAB]
     with concurrent.futures.ProcessPoolExecutor(args.at_once) as processes:
         for group in GROUPS:
             runs = {processes.submit(tried, suite, name): name for name in group if name in chosen}

@@ -1,0 +1,49 @@
+"""Reads, copies and creates volumes of the lab, whose nodes share the file system of this machine."""
+
+import pathlib
+import shutil
+
+from kube import apply, get, kubectl, run, until
+
+
+def directory(claim):
+    """Returns the directory of a PVC."""
+    return pathlib.Path(get("pv", get("pvc", claim)["spec"]["volumeName"])["spec"]["local"]["path"])
+
+
+def snapshot(source, target):
+    """Copies the directory of an idle member, again if a file changed meanwhile."""
+
+    def is_copied():
+        shutil.rmtree(target, ignore_errors=True)
+        run("cp", "-a", str(source), str(target))
+        return run("diff", "-r", str(source), str(target)) == ""
+
+    until(60, f"{source} is copied", is_copied)
+
+
+def provide(path, namespace, claim, undo):
+    """Reserves a directory for a PVC. Like a network volume, it attaches to any node. `undo` deletes the volume."""
+    path.mkdir(exist_ok=True)
+    path.chmod(0o777)
+    spec = {
+        "accessModes": ["ReadWriteOnce"],
+        "capacity": {"storage": "100Mi"},
+        "hostPath": {"path": str(path)},
+        "storageClassName": "local",
+        "claimRef": {"namespace": namespace, "name": claim},
+    }
+    name = f"{namespace}-{claim}"
+    apply({"apiVersion": "v1", "kind": "PersistentVolume", "metadata": {"name": name}, "spec": spec})
+    undo.callback(kubectl, "delete", "pv", name, "--wait=false")
+
+
+def restored(saved):
+    """Returns an object as Velero restores it: without UID, owners, status, and what Kubernetes has assigned."""
+    metadata = saved["metadata"]
+    annotations = {key: value for key, value in metadata.get("annotations", {}).items() if "kubernetes.io/" not in key}
+    spec = {key: value for key, value in saved["spec"].items() if key not in ("volumeName", "nodeName", "clusterIPs")}
+    if spec.get("clusterIP") != "None":
+        spec.pop("clusterIP", None)
+    metadata = {"name": metadata["name"], "labels": metadata.get("labels", {}), "annotations": annotations}
+    return {"apiVersion": saved["apiVersion"], "kind": saved["kind"], "metadata": metadata, "spec": spec}
