@@ -11,4 +11,6 @@ pub mod controller;
 pub mod lease;
 mod member_client;
 pub mod metrics;
+#[cfg(test)]
+mod pinned;
 pub mod telemetry;

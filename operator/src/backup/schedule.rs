@@ -410,6 +410,13 @@ mod tests {
     }
 
     #[test]
+    fn schedule_keeps_its_objects() {
+        let mut schedule = schedule("uid");
+        schedule.spec.time_zone = Some("Europe/Berlin".to_owned());
+        crate::pinned::check("schedule", json!([cron(&schedule), record(&schedule, "nightly-7")]));
+    }
+
+    #[test]
     fn schedules_of_one_name_save_to_different_files() {
         let saved_to = |uid| {
             let template = cron(&schedule(uid)).spec.job_template;

@@ -1,0 +1,384 @@
+- apiVersion: v1
+  kind: Service
+  metadata:
+    labels:
+      app.kubernetes.io/instance: demo
+      app.kubernetes.io/managed-by: quorate-operator
+      app.kubernetes.io/name: quorate
+      quorate.io/cluster: demo
+    name: demo-peers
+    namespace: shop
+    ownerReferences:
+    - apiVersion: quorate.io/v1alpha1
+      blockOwnerDeletion: true
+      controller: true
+      kind: QuorateCluster
+      name: demo
+      uid: uid
+  spec:
+    clusterIP: None
+    ports:
+    - name: client
+      port: 2379
+      protocol: TCP
+      targetPort: client
+    - name: peer
+      port: 2380
+      protocol: TCP
+      targetPort: peer
+    publishNotReadyAddresses: true
+    selector:
+      quorate.io/cluster: demo
+- apiVersion: policy/v1
+  kind: PodDisruptionBudget
+  metadata:
+    labels:
+      app.kubernetes.io/instance: demo
+      app.kubernetes.io/managed-by: quorate-operator
+      app.kubernetes.io/name: quorate
+      quorate.io/cluster: demo
+    name: demo
+    namespace: shop
+    ownerReferences:
+    - apiVersion: quorate.io/v1alpha1
+      blockOwnerDeletion: true
+      controller: true
+      kind: QuorateCluster
+      name: demo
+      uid: uid
+  spec:
+    maxUnavailable: 1
+    selector:
+      matchLabels:
+        quorate.io/cluster: demo
+- apiVersion: v1
+  kind: Service
+  metadata:
+    annotations:
+      note: service
+    labels:
+      app.kubernetes.io/instance: demo
+      app.kubernetes.io/managed-by: quorate-operator
+      app.kubernetes.io/name: quorate
+      quorate.io/cluster: demo
+    name: demo
+    namespace: shop
+    ownerReferences:
+    - apiVersion: quorate.io/v1alpha1
+      blockOwnerDeletion: true
+      controller: true
+      kind: QuorateCluster
+      name: demo
+      uid: uid
+  spec:
+    ports:
+    - name: client
+      port: 2379
+      protocol: TCP
+      targetPort: client
+    selector:
+      quorate.io/cluster: demo
+    type: NodePort
+- apiVersion: v1
+  data:
+    seed: demo-0
+  kind: ConfigMap
+  metadata:
+    labels:
+      app.kubernetes.io/instance: demo
+      app.kubernetes.io/managed-by: quorate-operator
+      app.kubernetes.io/name: quorate
+      quorate.io/cluster: demo
+    name: demo-seed
+    namespace: shop
+    ownerReferences:
+    - apiVersion: quorate.io/v1alpha1
+      blockOwnerDeletion: true
+      controller: true
+      kind: QuorateCluster
+      name: demo
+      uid: uid
+- apiVersion: v1
+  data:
+    recover: ab demo-1
+  kind: ConfigMap
+  metadata:
+    labels:
+      app.kubernetes.io/instance: demo
+      app.kubernetes.io/managed-by: quorate-operator
+      app.kubernetes.io/name: quorate
+      quorate.io/cluster: demo
+    name: demo-recover
+    namespace: shop
+    ownerReferences:
+    - apiVersion: quorate.io/v1alpha1
+      blockOwnerDeletion: true
+      controller: true
+      kind: QuorateCluster
+      name: demo
+      uid: uid
+- apiVersion: v1
+  kind: PersistentVolumeClaim
+  metadata:
+    labels:
+      quorate.io/cluster: demo
+      quorate.io/cluster-uid: uid
+    name: data-demo-0
+    namespace: shop
+  spec:
+    accessModes:
+    - ReadWriteOnce
+    resources:
+      requests:
+        storage: 8Gi
+    storageClassName: fast
+- apiVersion: apps/v1
+  kind: StatefulSet
+  metadata:
+    labels:
+      app.kubernetes.io/instance: demo
+      app.kubernetes.io/managed-by: quorate-operator
+      app.kubernetes.io/name: quorate
+      quorate.io/cluster: demo
+    name: demo
+    namespace: shop
+    ownerReferences:
+    - apiVersion: quorate.io/v1alpha1
+      blockOwnerDeletion: true
+      controller: true
+      kind: QuorateCluster
+      name: demo
+      uid: uid
+  spec:
+    podManagementPolicy: Parallel
+    replicas: 3
+    selector:
+      matchLabels:
+        quorate.io/cluster: demo
+    serviceName: demo-peers
+    template:
+      metadata:
+        annotations:
+          note: pod
+        labels:
+          app.kubernetes.io/instance: demo
+          app.kubernetes.io/managed-by: quorate-operator
+          app.kubernetes.io/name: store
+          quorate.io/cluster: demo
+          quorate.io/template: f403d2e5b2
+      spec:
+        affinity:
+          podAntiAffinity:
+            preferredDuringSchedulingIgnoredDuringExecution:
+            - podAffinityTerm:
+                labelSelector:
+                  matchLabels:
+                    quorate.io/cluster: demo
+                topologyKey: kubernetes.io/hostname
+              weight: 100
+        automountServiceAccountToken: false
+        containers:
+        - args:
+          - --name=$(POD_NAME)
+          - --data-dir=/var/lib/quorate/data
+          - --listen-client-urls=http://0.0.0.0:2379
+          - --advertise-client-urls=http://$(POD_NAME).demo-peers.shop.svc:2379
+          - --listen-peer-urls=http://0.0.0.0:2380
+          - --initial-advertise-peer-urls=http://$(POD_NAME).demo-peers.shop.svc:2380
+          - --join=http://demo-peers.shop.svc:2380
+          - --start-dir=/etc/quorate/start
+          - --initial-cluster-token=uid
+          - --quota-backend-bytes=4294967296
+          - --auto-compaction-mode=periodic
+          - --auto-compaction-retention=1h
+          - --heartbeat-interval=100
+          - --election-timeout=1000
+          - --log-level=debug
+          env:
+          - name: POD_NAME
+            valueFrom:
+              fieldRef:
+                apiVersion: v1
+                fieldPath: metadata.name
+          - name: TZ
+            value: UTC
+          image: quorate:0.1.0
+          imagePullPolicy: Always
+          livenessProbe:
+            failureThreshold: 6
+            httpGet:
+              path: /livez
+              port: client
+            periodSeconds: 10
+            timeoutSeconds: 5
+          name: quorate
+          ports:
+          - containerPort: 2379
+            name: client
+            protocol: TCP
+          - containerPort: 2380
+            name: peer
+            protocol: TCP
+          readinessProbe:
+            failureThreshold: 3
+            httpGet:
+              path: /readyz
+              port: client
+            periodSeconds: 2
+            timeoutSeconds: 5
+          resources:
+            limits:
+              memory: 1Gi
+            requests:
+              cpu: 250m
+          securityContext:
+            allowPrivilegeEscalation: false
+            capabilities:
+              drop:
+              - ALL
+            readOnlyRootFilesystem: true
+          volumeMounts:
+          - mountPath: /var/lib/quorate
+            name: data
+          - mountPath: /etc/quorate/start
+            name: start
+            readOnly: true
+        enableServiceLinks: false
+        imagePullSecrets:
+        - name: pull
+        nodeSelector:
+          disk: local
+        priorityClassName: high
+        securityContext:
+          fsGroup: 65532
+          fsGroupChangePolicy: OnRootMismatch
+          runAsGroup: 65532
+          runAsNonRoot: true
+          runAsUser: 65532
+          seccompProfile:
+            type: RuntimeDefault
+        terminationGracePeriodSeconds: 30
+        tolerations:
+        - key: storage
+          operator: Exists
+        topologySpreadConstraints:
+        - labelSelector:
+            matchLabels:
+              quorate.io/cluster: demo
+          maxSkew: 1
+          topologyKey: kubernetes.io/hostname
+          whenUnsatisfiable: ScheduleAnyway
+        - labelSelector:
+            matchLabels:
+              quorate.io/cluster: demo
+          maxSkew: 1
+          topologyKey: topology.kubernetes.io/zone
+          whenUnsatisfiable: ScheduleAnyway
+        volumes:
+        - name: start
+          projected:
+            sources:
+            - configMap:
+                name: demo-seed
+                optional: true
+            - configMap:
+                name: demo-recover
+                optional: true
+    updateStrategy:
+      type: OnDelete
+    volumeClaimTemplates:
+    - metadata:
+        labels:
+          quorate.io/cluster: demo
+          quorate.io/cluster-uid: uid
+        name: data
+      spec:
+        accessModes:
+        - ReadWriteOnce
+        resources:
+          requests:
+            storage: 8Gi
+        storageClassName: fast
+- apiVersion: batch/v1
+  kind: Job
+  metadata:
+    labels: {}
+    name: demo-restore
+    namespace: shop
+    ownerReferences:
+    - apiVersion: quorate.io/v1alpha1
+      blockOwnerDeletion: true
+      controller: true
+      kind: QuorateCluster
+      name: demo
+      uid: uid
+  spec:
+    activeDeadlineSeconds: 21600
+    backoffLimit: 2
+    template:
+      spec:
+        automountServiceAccountToken: false
+        containers:
+        - args:
+          - snapshot
+          - restore
+          - s3://b/saved.db
+          - --data-dir=/var/lib/quorate/data
+          - --name=demo-0
+          - --initial-cluster=demo-0=http://demo-0.demo-peers.shop.svc:2380
+          - --initial-advertise-peer-urls=http://demo-0.demo-peers.shop.svc:2380
+          - --initial-cluster-token=uid
+          - --bump-revision=1000000000
+          env:
+          - name: AWS_ENDPOINT_URL
+            value: http://s3
+          - name: AWS_REGION
+            value: r
+          envFrom:
+          - secretRef:
+              name: keys
+          image: quorate:0.1.0
+          imagePullPolicy: Always
+          name: snapshot
+          resources:
+            limits:
+              memory: 1Gi
+            requests:
+              cpu: 10m
+              memory: 64Mi
+          securityContext:
+            allowPrivilegeEscalation: false
+            capabilities:
+              drop:
+              - ALL
+            readOnlyRootFilesystem: true
+          terminationMessagePolicy: FallbackToLogsOnError
+          volumeMounts:
+          - mountPath: /tmp
+            name: tmp
+          - mountPath: /var/lib/quorate
+            name: data
+        imagePullSecrets:
+        - name: pull
+        nodeSelector:
+          disk: local
+        priorityClassName: high
+        restartPolicy: Never
+        securityContext:
+          fsGroup: 65532
+          fsGroupChangePolicy: OnRootMismatch
+          runAsGroup: 65532
+          runAsNonRoot: true
+          runAsUser: 65532
+          seccompProfile:
+            type: RuntimeDefault
+        tolerations:
+        - key: storage
+          operator: Exists
+        volumes:
+        - emptyDir: {}
+          name: tmp
+        - name: data
+          persistentVolumeClaim:
+            claimName: data-demo-0
+    ttlSecondsAfterFinished: 86400
