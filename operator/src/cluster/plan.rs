@@ -216,7 +216,10 @@ impl Planner<'_> {
     /// Returns whether a recovery, which only a user starts, can go without this member.
     fn has_lost_disk(&self, member: &Member) -> bool {
         let Some(ordinal) = member.ordinal else { return false };
-        if self.has_deleted_disk(member.ordinal) {
+        // The survivor of an earlier recovery that came too late never votes in this cluster again.
+        let survivor = self.observed.recovery.as_ref().map(|recovery| recovery.survivor);
+        let has_left = self.observed.has_left(member) && survivor != Some(ordinal);
+        if has_left || self.has_deleted_disk(member.ordinal) {
             return true;
         }
         let claim = self.observed.claims.get(&ordinal);

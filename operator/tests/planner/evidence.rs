@@ -132,6 +132,17 @@ fn changed_peer_url_protects_an_unannotated_claim() {
 }
 
 #[test]
+fn member_that_left_blocks_no_recovery() {
+    let mut world = running(3);
+    world.lose_disk(1);
+    world.advance();
+    let mut seen = world.observe();
+    seen.observed.has_quorum = false;
+    seen.observed.reports.get_mut(&0).unwrap().cluster = Id(1000);
+    assert_eq!(world.plan(&seen), Plan::Wait(Wait::NoQuorum { lost_cluster: world.cluster_id }));
+}
+
+#[test]
 fn roll_waits_until_remaining_members_are_connected() {
     let mut world = running(3);
     world.wanted.template = "new".to_owned();
