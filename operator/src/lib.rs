@@ -13,4 +13,5 @@ mod member_client;
 pub mod metrics;
 #[cfg(test)]
 mod pinned;
+mod pods;
 pub mod telemetry;

@@ -3,12 +3,18 @@
 //! A Job runs `quorate snapshot ...` of the cluster's image. The operator never sees credentials: the pods take them
 //! from the Secret that the target names.
 
-use k8s_openapi::api::batch::v1::Job;
+use k8s_openapi::api::batch::v1::{Job, JobSpec};
+use k8s_openapi::api::core::v1::{
+    Container, EnvFromSource, EnvVar, PodSpec, PodTemplateSpec, ResourceRequirements,
+    SecretEnvSource, Volume,
+};
+use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use kube::ResourceExt;
 use serde_json::{Value, json};
 
 use crate::api::backup::Target;
 use crate::api::cluster::QuorateCluster;
+use crate::pods;
 
 /// On Jobs and backups: the schedule that made them.
 pub const SCHEDULE_LABEL: &str = "quorate.io/schedule";
@@ -19,10 +25,8 @@ const VOLUME: &str = "/backups";
 /// Kubernetes keeps the content of this file in the status of the pod.
 const RESULT_FILE: &str = "/dev/termination-log";
 /// A Job that takes longer is ended.
-const SECONDS_MAX: u32 = 6 * 3600;
-const FINISHED_SECONDS: u32 = 24 * 3600;
-/// Owner of the files on the disks.
-const USER: u32 = 65532;
+const SECONDS_MAX: i64 = 6 * 3600;
+const FINISHED_SECONDS: i32 = 24 * 3600;
 /// Name of the container that runs `quorate snapshot`. A sidecar may stand before it.
 pub const CONTAINER: &str = "snapshot";
 
@@ -79,76 +83,77 @@ pub fn delete(location: &str) -> Vec<String> {
 
 /// Returns the spec of a Job that runs `quorate snapshot` with these arguments.
 pub fn spec(cluster: &QuorateCluster, target: &Target, args: Vec<String>) -> Value {
-    let (image, scheduling) = (cluster.image(), &cluster.spec.pods.scheduling);
-    // A Job needs less memory than a member with the same keys.
-    let limits = &cluster.spec.pods.resources.limits;
-    let (env, secret) = access(target);
-    let env_from = secret.map(|name| json!([{"secretRef": {"name": name}}]));
-    let mut volumes = vec![json!({"name": "tmp", "emptyDir": {}})];
-    let mut mounts = vec![json!({"name": "tmp", "mountPath": "/tmp"})];
-    if let Some(claim) = &target.volume_claim {
-        let source = json!({"claimName": claim.name});
-        volumes.push(json!({"name": "backups", "persistentVolumeClaim": source}));
-        mounts.push(json!({"name": "backups", "mountPath": VOLUME}));
+    json!(running(pod(cluster, target, args)))
+}
+
+/// Returns the spec of a Job that runs this pod.
+pub(crate) fn running(pod: PodSpec) -> JobSpec {
+    JobSpec {
+        backoff_limit: Some(2),
+        active_deadline_seconds: Some(SECONDS_MAX),
+        ttl_seconds_after_finished: Some(FINISHED_SECONDS),
+        template: PodTemplateSpec { metadata: None, spec: Some(pod) },
+        ..Default::default()
     }
-    let mut command = vec!["snapshot".to_owned()];
-    command.extend(args);
-    json!({
-        "backoffLimit": 2,
-        "activeDeadlineSeconds": SECONDS_MAX,
-        "ttlSecondsAfterFinished": FINISHED_SECONDS,
-        "template": {"spec": {
-            "restartPolicy": "Never",
-            "automountServiceAccountToken": false,
-            "imagePullSecrets": image.pull_secrets,
-            // The Job that restores a backup chooses the node or the zone of the first disk.
-            "nodeSelector": scheduling.node_selector,
-            "tolerations": scheduling.tolerations,
-            "priorityClassName": scheduling.priority_class_name,
-            "securityContext": pod_security(),
-            "volumes": volumes,
-            "containers": [{
-                "name": CONTAINER,
-                "image": image.reference(),
-                "imagePullPolicy": image.pull_policy,
-                "args": command,
-                "resources": {"requests": {"cpu": "10m", "memory": "64Mi"}, "limits": limits},
-                "env": env,
-                "envFrom": env_from.unwrap_or(json!([])),
-                // The end of the log explains a failure.
-                "terminationMessagePolicy": "FallbackToLogsOnError",
-                "volumeMounts": mounts,
-                "securityContext": container_security(),
-            }],
-        }},
-    })
+}
+
+/// Returns a pod that runs `quorate snapshot` with these arguments.
+pub(crate) fn pod(cluster: &QuorateCluster, target: &Target, args: Vec<String>) -> PodSpec {
+    let (env, secret) = access(target);
+    let env_from = secret.map(|name| EnvFromSource {
+        secret_ref: Some(SecretEnvSource { name: name.to_owned(), optional: None }),
+        ..Default::default()
+    });
+    let requests = [("cpu", "10m"), ("memory", "64Mi")];
+    let requests = requests.map(|(name, amount)| (name.to_owned(), Quantity(amount.to_owned())));
+    let container = Container {
+        name: CONTAINER.to_owned(),
+        args: Some(std::iter::once("snapshot".to_owned()).chain(args).collect()),
+        resources: Some(ResourceRequirements {
+            requests: Some(requests.into()),
+            // A Job needs less memory than a member with the same keys.
+            limits: cluster.spec.pods.resources.limits.clone(),
+            ..Default::default()
+        }),
+        env: Some(env),
+        env_from: Some(env_from.into_iter().collect()),
+        // The end of the log explains a failure.
+        termination_message_policy: Some("FallbackToLogsOnError".to_owned()),
+        volume_mounts: Some(vec![pods::mount("tmp", "/tmp")]),
+        ..Default::default()
+    };
+    let mut pod = PodSpec {
+        restart_policy: Some("Never".to_owned()),
+        volumes: Some(vec![Volume {
+            name: "tmp".to_owned(),
+            empty_dir: Some(Default::default()),
+            ..Default::default()
+        }]),
+        // The Job that restores a backup chooses the node or the zone of the first disk.
+        ..pods::spec(&cluster.image(), &cluster.spec.pods.scheduling, container)
+    };
+    if let Some(claim) = &target.volume_claim {
+        pods::mount_claim(&mut pod, claim.name.clone(), pods::mount("backups", VOLUME));
+    }
+    pod
 }
 
 /// Returns the security settings of all pods that use the cluster's image.
 pub fn pod_security() -> Value {
-    json!({
-        "runAsNonRoot": true,
-        "runAsUser": USER,
-        "runAsGroup": USER,
-        "fsGroup": USER,
-        "fsGroupChangePolicy": "OnRootMismatch",
-        "seccompProfile": {"type": "RuntimeDefault"},
-    })
+    json!(pods::security())
 }
 
 /// Returns the security settings of the containers in these pods.
 pub fn container_security() -> Value {
-    json!({
-        "allowPrivilegeEscalation": false,
-        "readOnlyRootFilesystem": true,
-        "capabilities": {"drop": ["ALL"]},
-    })
+    json!(pods::container_security())
 }
 
 /// Returns the variables for the target, and the name of the Secret with the credentials.
-fn access(target: &Target) -> (Vec<Value>, Option<&str>) {
+fn access(target: &Target) -> (Vec<EnvVar>, Option<&str>) {
     let mut env = Vec::new();
-    let mut set = |name: &str, value: &str| env.push(json!({"name": name, "value": value}));
+    let mut set = |name: &str, value: &str| {
+        env.push(EnvVar { name: name.to_owned(), value: Some(value.to_owned()), value_from: None });
+    };
     let secret = match target {
         Target { s3: Some(s3), .. } => {
             if let Some(endpoint) = &s3.endpoint {

@@ -17,15 +17,15 @@ use std::time::Duration;
 
 use k8s_openapi::api::batch::v1::Job;
 use k8s_openapi::api::core::v1::Pod;
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, ObjectMeta, Time};
 use k8s_openapi::jiff::Timestamp;
 use kube::api::{ListParams, Patch, PatchParams};
 use kube::core::PartialObjectMeta;
 use kube::runtime::controller::Action;
 use kube::runtime::events::EventType;
-use kube::{Api, Resource as _, ResourceExt as _};
+use kube::{Api, Resource, ResourceExt as _};
 use serde::Deserialize;
-use serde_json::{Value, json};
+use serde_json::json;
 
 use self::job::SCHEDULE_LABEL;
 use crate::api::backup::{BackupStatus, QuorateBackup};
@@ -129,13 +129,8 @@ async fn advance(object: &QuorateBackup, context: &Context) -> kube::Result<Back
             return Ok(running(Some(format!("waiting for the QuorateCluster {cluster}"))));
         };
         let args = job::save(&cluster.name_any(), &location);
-        let manifest = json!({
-            "apiVersion": "batch/v1",
-            "kind": "Job",
-            "metadata": {"name": name, "ownerReferences": [object.controller_owner_ref(&())]},
-            "spec": job::spec(&cluster, &object.spec.target, args),
-        });
-        create(&jobs, manifest).await?;
+        let spec = Some(job::running(job::pod(&cluster, &object.spec.target, args)));
+        create(&jobs, &Job { metadata: owned_by(object, &name), spec, status: None }).await?;
         return Ok(running(None));
     };
     let is_own =
@@ -216,15 +211,19 @@ pub(crate) async fn last_message(
 }
 
 /// Creates an object, unless an earlier attempt did.
-async fn create<K>(api: &Api<K>, manifest: Value) -> kube::Result<()>
+async fn create<K>(api: &Api<K>, object: &K) -> kube::Result<()>
 where
     K: Clone + std::fmt::Debug + serde::Serialize + serde::de::DeserializeOwned,
 {
-    let object = serde_json::from_value(manifest).expect("the manifest has the form of its kind");
-    match api.create(&Default::default(), &object).await {
+    match api.create(&Default::default(), object).await {
         Err(kube::Error::Api(status)) if status.code == 409 => Ok(()),
         result => result.map(drop),
     }
+}
+
+fn owned_by(owner: &impl Resource<DynamicType = ()>, name: &str) -> ObjectMeta {
+    let owner_references = owner.controller_owner_ref(&()).map(|owner| vec![owner]);
+    ObjectMeta { name: Some(name.to_owned()), owner_references, ..Default::default() }
 }
 
 async fn tell(context: &Context, object: &QuorateBackup, status: &BackupStatus) {

@@ -4,19 +4,24 @@ use std::cmp::Reverse;
 use std::sync::Arc;
 use std::time::Duration;
 
-use k8s_openapi::api::batch::v1::{CronJob, Job};
+use k8s_openapi::api::batch::v1::{CronJob, CronJobSpec, Job, JobTemplateSpec};
+use k8s_openapi::api::core::v1::{ObjectFieldSelector, PodSpec};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::api::{DeleteParams, ListParams, Patch, PatchParams, Preconditions};
 use kube::core::PartialObjectMeta;
 use kube::runtime::controller::Action;
 use kube::runtime::events::EventType;
-use kube::{Api, Resource as _, ResourceExt as _};
-use serde_json::{Value, json};
+use kube::{Api, ResourceExt as _};
+use serde_json::json;
 
 use super::job::{self, SCHEDULE_LABEL, VERIFIES_LABEL};
-use super::{create, end_of, is_complete, is_finished, last_message};
-use crate::api::backup::{QuorateBackup, QuorateBackupSchedule, ScheduleSpec, ScheduleStatus};
+use super::{create, end_of, is_complete, is_finished, last_message, owned_by};
+use crate::api::backup::{
+    BackupSpec, QuorateBackup, QuorateBackupSchedule, ScheduleSpec, ScheduleStatus,
+};
 use crate::api::cluster::QuorateCluster;
 use crate::context::{Context, MANAGER};
+use crate::pods;
 
 const INTERVAL: Duration = Duration::from_secs(10);
 /// Kubernetes sets it on the pods of a Job.
@@ -84,7 +89,7 @@ async fn keep(
     let mut backups = apis.backups.list(&of_schedule).await?.items;
     for job in apis.jobs.list(&of_schedule).await? {
         if !backups.iter().any(|backup| backup.name_any() == job.name_any()) {
-            create(&apis.backups, record(object, &job.name_any())).await?;
+            create(&apis.backups, &record(object, &job.name_any())).await?;
         }
     }
     sort(&mut backups);
@@ -130,9 +135,9 @@ async fn keep_verification(
         return Ok(None);
     };
     let Some(newest) = newest else { return Ok(None) };
-    let job = job::spec(cluster, &newest.spec.target, job::verify(location(newest)));
-    let labels = json!({VERIFIES_LABEL: newest.name_any()});
-    let check = cron_job(object, (&name, &verify.schedule), &labels, job);
+    let pod = job::pod(cluster, &newest.spec.target, job::verify(location(newest)));
+    let label = (VERIFIES_LABEL, newest.name_any());
+    let check = cron_job(object, (&name, &verify.schedule), label, pod);
     apply(&apis.cron_jobs, object, check).await
 }
 
@@ -150,9 +155,9 @@ fn is_owned(job: &CronJob, object: &QuorateBackupSchedule) -> bool {
 async fn apply(
     api: &Api<CronJob>,
     object: &QuorateBackupSchedule,
-    mut job: Value,
+    mut job: CronJob,
 ) -> kube::Result<Option<String>> {
-    let name = job["metadata"]["name"].as_str().unwrap_or_default().to_owned();
+    let name = job.name_any();
     if let Some(found) = api.get_opt(&name).await? {
         if !is_owned(&found, object) {
             return Ok(Some(format!(
@@ -160,7 +165,7 @@ async fn apply(
             )));
         }
         // With its UID, the patch fails if the object was replaced meanwhile.
-        job["metadata"]["uid"] = json!(found.uid());
+        job.metadata.uid = found.uid();
     }
     let params = PatchParams::apply(MANAGER).force();
     match api.patch(&name, &params, &Patch::Apply(&job)).await {
@@ -238,50 +243,44 @@ fn outdated(backups: &[QuorateBackup], kept: usize) -> impl Iterator<Item = &Quo
 }
 
 /// Returns the CronJob that saves the cluster.
-fn saving(object: &QuorateBackupSchedule, cluster: &QuorateCluster) -> Value {
+fn saving(object: &QuorateBackupSchedule, cluster: &QuorateCluster) -> CronJob {
     let (name, ScheduleSpec { target, schedule, .. }) = (object.name_any(), &object.spec);
     let location = job::location(target, &job::file_name(job::JOB_NAME, object));
-    let job = job::spec(cluster, target, job::save(&cluster.name_any(), &location));
-    cron_job(object, (&name, schedule), &json!({SCHEDULE_LABEL: name}), job)
+    let pod = job::pod(cluster, target, job::save(&cluster.name_any(), &location));
+    cron_job(object, (&name, schedule), (SCHEDULE_LABEL, name.clone()), pod)
 }
 
-/// Returns a CronJob of a schedule. `labels` are for its Jobs.
+/// Returns a CronJob of a schedule. The label is for its Jobs.
 fn cron_job(
     object: &QuorateBackupSchedule,
     (name, schedule): (&str, &str),
-    labels: &Value,
-    mut job: Value,
-) -> Value {
-    let ScheduleSpec { time_zone, suspend, .. } = &object.spec;
-    let job_name = json!({
-        "name": "JOB_NAME",
-        "valueFrom": {"fieldRef": {"fieldPath": format!("metadata.labels['{JOB_NAME_LABEL}']")}},
-    });
-    let env = &mut job["template"]["spec"]["containers"][0]["env"];
-    env.as_array_mut().expect("the spec of a Job has a list of variables").push(job_name);
-    json!({
-        "apiVersion": "batch/v1",
-        "kind": "CronJob",
-        "metadata": {"name": name, "ownerReferences": [object.controller_owner_ref(&())]},
-        "spec": {
-            "schedule": schedule,
-            "timeZone": time_zone,
-            "suspend": suspend,
-            "concurrencyPolicy": "Forbid",
-            "jobTemplate": {"metadata": {"labels": labels}, "spec": job},
+    (label, value): (&str, String),
+    mut pod: PodSpec,
+) -> CronJob {
+    let field_path = format!("metadata.labels['{JOB_NAME_LABEL}']");
+    let field = ObjectFieldSelector { api_version: None, field_path };
+    pod.containers[0].env.get_or_insert_default().push(pods::field_variable("JOB_NAME", field));
+    let labels = Some([(label.to_owned(), value)].into());
+    let spec = CronJobSpec {
+        schedule: schedule.to_owned(),
+        time_zone: object.spec.time_zone.clone(),
+        suspend: Some(object.spec.suspend),
+        concurrency_policy: Some("Forbid".to_owned()),
+        job_template: JobTemplateSpec {
+            metadata: Some(ObjectMeta { labels, ..Default::default() }),
+            spec: Some(job::running(pod)),
         },
-    })
+        ..Default::default()
+    };
+    CronJob { metadata: owned_by(object, name), spec, status: None }
 }
 
 /// Returns the record of a backup that a Job of the schedule makes. It outlives the schedule.
-fn record(object: &QuorateBackupSchedule, name: &str) -> Value {
-    let ScheduleSpec { cluster_ref, target, .. } = &object.spec;
-    json!({
-        "apiVersion": "quorate.io/v1alpha1",
-        "kind": "QuorateBackup",
-        "metadata": {"name": name, "labels": {SCHEDULE_LABEL: object.name_any()}},
-        "spec": {"clusterRef": cluster_ref, "target": target},
-    })
+fn record(object: &QuorateBackupSchedule, name: &str) -> QuorateBackup {
+    let ScheduleSpec { cluster_ref, target, .. } = object.spec.clone();
+    let labels = Some([(SCHEDULE_LABEL.to_owned(), object.name_any())].into());
+    let metadata = ObjectMeta { name: Some(name.to_owned()), labels, ..Default::default() };
+    QuorateBackup { metadata, spec: BackupSpec { cluster_ref, target }, status: None }
 }
 
 /// Deletes the snapshot of an old backup by a Job, and then its record. Returns the problem, if there is one.
@@ -294,13 +293,9 @@ async fn delete(
     let job_name = format!("{name}-delete");
     let Some(job) = apis.jobs.get_opt(&job_name).await? else {
         let args = job::delete(location(backup));
-        let manifest = json!({
-            "apiVersion": "batch/v1",
-            "kind": "Job",
-            "metadata": {"name": job_name, "ownerReferences": [backup.controller_owner_ref(&())]},
-            "spec": job::spec(cluster, &backup.spec.target, args),
-        });
-        return create(&apis.jobs, manifest).await.map(|()| None);
+        let spec = Some(job::running(job::pod(cluster, &backup.spec.target, args)));
+        let job = Job { metadata: owned_by(backup, &job_name), spec, status: None };
+        return create(&apis.jobs, &job).await.map(|()| None);
     };
     match end_of(&job) {
         Some("Complete") => forget(backup, apis).await.map(|()| None),
@@ -338,10 +333,10 @@ mod tests {
     use std::convert::Infallible;
 
     use http::{Request, Response};
-    use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
     use kube::Client;
     use kube::client::Body;
     use kube::runtime::events::{Recorder, Reporter};
+    use serde_json::Value;
 
     use super::*;
     use crate::api::cluster::{Image, Snapshot};
@@ -406,7 +401,7 @@ mod tests {
     fn cron(schedule: &QuorateBackupSchedule) -> CronJob {
         let spec = json!({"replicas": 3, "storage": {"size": "1Gi"}});
         let cluster = QuorateCluster::new("demo", serde_json::from_value(spec).unwrap());
-        serde_json::from_value(saving(schedule, &cluster)).unwrap()
+        saving(schedule, &cluster)
     }
 
     #[test]
@@ -446,7 +441,7 @@ mod tests {
         });
         let api = Api::namespaced(Client::new(server, "default"), "shop");
         let own = schedule("own");
-        let problem = apply(&api, &own, json!(cron(&own))).await.unwrap();
+        let problem = apply(&api, &own, cron(&own)).await.unwrap();
         assert!(problem.unwrap().contains("belongs to something else"));
     }
 

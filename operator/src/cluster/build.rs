@@ -1,5 +1,20 @@
-//! The Kubernetes objects of a cluster. Each function returns one manifest.
+//! The Kubernetes objects of a cluster. Each function builds one typed object; public functions return it as JSON.
 
+use std::collections::BTreeMap;
+
+use k8s_openapi::api::apps::v1::{StatefulSet, StatefulSetSpec, StatefulSetUpdateStrategy};
+use k8s_openapi::api::batch::v1::Job;
+use k8s_openapi::api::core::v1::{
+    Affinity, ConfigMap, ConfigMapProjection, Container, ContainerPort, HTTPGetAction,
+    ObjectFieldSelector, PersistentVolumeClaim, PersistentVolumeClaimSpec, PodAffinityTerm,
+    PodAntiAffinity, PodSpec, PodTemplateSpec, Probe, ProjectedVolumeSource, Service, ServicePort,
+    ServiceSpec, TopologySpreadConstraint, Volume, VolumeMount, VolumeProjection,
+    VolumeResourceRequirements, WeightedPodAffinityTerm,
+};
+use k8s_openapi::api::policy::v1::{PodDisruptionBudget, PodDisruptionBudgetSpec};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, ObjectMeta, OwnerReference};
+use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
+use kube::Resource as _;
 use serde_json::{Value, json};
 
 use super::evidence::evictions_max;
@@ -8,6 +23,7 @@ use super::validate::Cluster;
 use crate::api::backup::Target;
 use crate::api::cluster::QuorateCluster;
 use crate::backup::job;
+use crate::pods;
 
 /// Selects everything that belongs to the cluster with this name.
 pub const CLUSTER_LABEL: &str = "quorate.io/cluster";
@@ -68,34 +84,48 @@ impl Cluster {
         format!("http://{}:{PEER_PORT}", self.host(&self.pod_name(ordinal)))
     }
 
-    fn labels(&self) -> Value {
-        json!({
-            CLUSTER_LABEL: self.name,
-            "app.kubernetes.io/name": "quorate",
-            "app.kubernetes.io/instance": self.name,
-            "app.kubernetes.io/managed-by": "quorate-operator",
-        })
+    fn labels(&self) -> BTreeMap<String, String> {
+        map(&[
+            (CLUSTER_LABEL, &self.name),
+            ("app.kubernetes.io/name", "quorate"),
+            ("app.kubernetes.io/instance", &self.name),
+            ("app.kubernetes.io/managed-by", "quorate-operator"),
+        ])
+    }
+
+    fn selector(&self) -> LabelSelector {
+        let match_labels = Some(map(&[(CLUSTER_LABEL, &self.name)]));
+        LabelSelector { match_labels, match_expressions: None }
     }
 
     pub fn owner(&self) -> Value {
-        json!({
-            "apiVersion": "quorate.io/v1alpha1",
-            "kind": "QuorateCluster",
-            "name": self.name,
-            "uid": self.uid,
-            "controller": true,
-            "blockOwnerDeletion": true,
-        })
+        json!(self.owner_reference())
     }
 
-    fn metadata(&self, name: &str) -> Value {
-        json!({
-            "name": name,
-            "namespace": self.namespace,
-            "labels": self.labels(),
-            "ownerReferences": [self.owner()],
-        })
+    fn owner_reference(&self) -> OwnerReference {
+        OwnerReference {
+            api_version: QuorateCluster::api_version(&()).into(),
+            kind: QuorateCluster::kind(&()).into(),
+            name: self.name.clone(),
+            uid: self.uid.clone(),
+            controller: Some(true),
+            block_owner_deletion: Some(true),
+        }
     }
+
+    fn metadata(&self, name: &str) -> ObjectMeta {
+        ObjectMeta {
+            name: Some(name.to_owned()),
+            namespace: Some(self.namespace.clone()),
+            labels: Some(self.labels()),
+            owner_references: Some(vec![self.owner_reference()]),
+            ..Default::default()
+        }
+    }
+}
+
+fn map(pairs: &[(&str, &str)]) -> BTreeMap<String, String> {
+    pairs.iter().map(|&(key, value)| (key.to_owned(), value.to_owned())).collect()
 }
 
 /// Returns the objects that are kept as they are here. The client Service exists once the cluster has formed.
@@ -105,105 +135,91 @@ pub fn children(cluster: &Cluster, has_formed: bool) -> Vec<Value> {
 
 /// Returns the [`children`] of a cluster that has this number of pods now.
 pub(super) fn children_for(cluster: &Cluster, has_formed: bool, pods: u32) -> Vec<Value> {
-    let mut children = vec![peers_service(cluster), disruption_budget(cluster, pods)];
+    let mut children = vec![json!(peers_service(cluster)), json!(disruption_budget(cluster, pods))];
     if has_formed {
-        children.push(client_service(cluster));
+        children.push(json!(client_service(cluster)));
     }
     children
 }
 
-fn peers_service(cluster: &Cluster) -> Value {
-    json!({
-        "apiVersion": "v1",
-        "kind": "Service",
-        "metadata": cluster.metadata(&cluster.peers_name()),
-        "spec": {
-            "clusterIP": "None",
-            // Members must find each other before they are ready.
-            "publishNotReadyAddresses": true,
-            "selector": {CLUSTER_LABEL: cluster.name},
-            "ports": [
-                {"name": "client", "port": CLIENT_PORT, "protocol": "TCP", "targetPort": "client"},
-                {"name": "peer", "port": PEER_PORT, "protocol": "TCP", "targetPort": "peer"},
-            ],
-        },
-    })
+fn service_port(name: &str, port: u16) -> ServicePort {
+    ServicePort {
+        name: Some(name.to_owned()),
+        port: port.into(),
+        protocol: Some("TCP".to_owned()),
+        target_port: Some(IntOrString::String(name.to_owned())),
+        ..Default::default()
+    }
 }
 
-fn client_service(cluster: &Cluster) -> Value {
+fn peers_service(cluster: &Cluster) -> Service {
+    let spec = ServiceSpec {
+        cluster_ip: Some("None".to_owned()),
+        // Members must find each other before they are ready.
+        publish_not_ready_addresses: Some(true),
+        selector: cluster.selector().match_labels,
+        ports: Some(vec![service_port("client", CLIENT_PORT), service_port("peer", PEER_PORT)]),
+        ..Default::default()
+    };
+    Service { metadata: cluster.metadata(&cluster.peers_name()), spec: Some(spec), status: None }
+}
+
+fn client_service(cluster: &Cluster) -> Service {
     let mut metadata = cluster.metadata(&cluster.name);
-    metadata["annotations"] = json!(cluster.spec.service.annotations);
-    json!({
-        "apiVersion": "v1",
-        "kind": "Service",
-        "metadata": metadata,
-        "spec": {
-            "type": cluster.spec.service.type_,
-            "selector": {CLUSTER_LABEL: cluster.name},
-            "ports": [{"name": "client", "port": CLIENT_PORT, "protocol": "TCP", "targetPort": "client"}],
-        },
-    })
+    metadata.annotations = Some(cluster.spec.service.annotations.clone());
+    let spec = ServiceSpec {
+        type_: Some(format!("{:?}", cluster.spec.service.type_)),
+        selector: cluster.selector().match_labels,
+        ports: Some(vec![service_port("client", CLIENT_PORT)]),
+        ..Default::default()
+    };
+    Service { metadata, spec: Some(spec), status: None }
 }
 
-fn disruption_budget(cluster: &Cluster, pods: u32) -> Value {
-    json!({
-        "apiVersion": "policy/v1",
-        "kind": "PodDisruptionBudget",
-        "metadata": cluster.metadata(&cluster.name),
-        "spec": {
-            "maxUnavailable": evictions_max(pods, cluster.wanted.replicas),
-            "selector": {"matchLabels": {CLUSTER_LABEL: cluster.name}},
-        },
-    })
+fn disruption_budget(cluster: &Cluster, pods: u32) -> PodDisruptionBudget {
+    let spec = Some(PodDisruptionBudgetSpec {
+        max_unavailable: Some(IntOrString::Int(evictions_max(pods, cluster.wanted.replicas))),
+        selector: Some(cluster.selector()),
+        ..Default::default()
+    });
+    PodDisruptionBudget { metadata: cluster.metadata(&cluster.name), spec, status: None }
 }
 
 /// Lets the first member form a new cluster.
 pub fn seed(cluster: &Cluster) -> Value {
-    config_map(cluster, &cluster.seed_name(), json!({"seed": cluster.pod_name(0)}))
+    json!(config_map(cluster, &cluster.seed_name(), ("seed", &cluster.pod_name(0))))
 }
 
 /// Lets one survivor start a lost cluster again.
 pub fn recovery(cluster: &Cluster, lost: Id, survivor: Ordinal) -> Value {
     let text = format!("{lost} {}", cluster.pod_name(survivor));
-    config_map(cluster, &cluster.recovery_name(), json!({"recover": text}))
+    json!(config_map(cluster, &cluster.recovery_name(), ("recover", &text)))
 }
 
-fn config_map(cluster: &Cluster, name: &str, data: Value) -> Value {
-    json!({
-        "apiVersion": "v1",
-        "kind": "ConfigMap",
-        "metadata": cluster.metadata(name),
-        "data": data,
-    })
+fn config_map(cluster: &Cluster, name: &str, file: (&str, &str)) -> ConfigMap {
+    ConfigMap { metadata: cluster.metadata(name), data: Some(map(&[file])), ..Default::default() }
 }
 
-/// Returns a claim for a disk, without a kind, as a StatefulSet has it.
-fn claim(cluster: &Cluster, name: &str) -> Value {
-    let mut claim = json!({
-        // Argo CD finds its objects by `app.kubernetes.io/instance`, and deletes those that are not in Git. A claim has
-        // no owner that would protect it.
-        "metadata": {
-            "name": name,
-            "labels": {CLUSTER_LABEL: cluster.name, CLUSTER_UID_LABEL: cluster.uid},
-        },
-        "spec": {
-            "accessModes": ["ReadWriteOnce"],
-            "resources": {"requests": {"storage": cluster.spec.storage.size}},
-        },
-    });
-    if let Some(class) = &cluster.spec.storage.storage_class_name {
-        claim["spec"]["storageClassName"] = json!(class);
-    }
-    claim
+fn claim(cluster: &Cluster, name: &str) -> PersistentVolumeClaim {
+    // Argo CD finds its objects by `app.kubernetes.io/instance`, and deletes those that are not in Git. A claim has
+    // no owner that would protect it.
+    let labels = Some(map(&[(CLUSTER_LABEL, &cluster.name), (CLUSTER_UID_LABEL, &cluster.uid)]));
+    let metadata = ObjectMeta { name: Some(name.to_owned()), labels, ..Default::default() };
+    let requests = Some([("storage".to_owned(), cluster.spec.storage.size.clone())].into());
+    let spec = PersistentVolumeClaimSpec {
+        access_modes: Some(vec!["ReadWriteOnce".to_owned()]),
+        resources: Some(VolumeResourceRequirements { requests, limits: None }),
+        storage_class_name: cluster.spec.storage.storage_class_name.clone(),
+        ..Default::default()
+    };
+    PersistentVolumeClaim { metadata, spec: Some(spec), status: None }
 }
 
 /// Returns the disk of the first member, which exists before its pod if a backup is restored to it.
 pub fn first_claim(cluster: &Cluster) -> Value {
     let mut claim = claim(cluster, &cluster.claim_name(0));
-    claim["apiVersion"] = json!("v1");
-    claim["kind"] = json!("PersistentVolumeClaim");
-    claim["metadata"]["namespace"] = json!(cluster.namespace);
-    claim
+    claim.metadata.namespace = Some(cluster.namespace.clone());
+    json!(claim)
 }
 
 /// Returns the Job that restores a backup to the first disk. The member is alone; the others join it.
@@ -224,123 +240,125 @@ pub fn restore_job(
         format!("--initial-cluster-token={}", cluster.uid),
         format!("--bump-revision={RESTORED_REVISIONS}"),
     ];
-    let mut spec = job::spec(object, target, args);
-    let pod = &mut spec["template"]["spec"];
-    let disk = json!({"claimName": cluster.claim_name(0)});
-    let push = |list: &mut Value, item: Value| {
-        list.as_array_mut().expect("the spec of a Job has this list").push(item);
-    };
-    push(&mut pod["volumes"], json!({"name": "data", "persistentVolumeClaim": disk}));
-    let mounts = &mut pod["containers"][0]["volumeMounts"];
-    push(mounts, json!({"name": "data", "mountPath": DATA}));
+    let mut pod = job::pod(object, target, args);
+    pods::mount_claim(&mut pod, cluster.claim_name(0), pods::mount("data", DATA));
     let mut metadata = cluster.metadata(&cluster.restore_name());
     // The pods of the cluster are selected by their labels.
-    metadata["labels"] = json!({});
-    json!({"apiVersion": "batch/v1", "kind": "Job", "metadata": metadata, "spec": spec})
+    metadata.labels = Some(BTreeMap::new());
+    json!(Job { metadata, spec: Some(job::running(pod)), status: None })
 }
 
 pub fn stateful_set(cluster: &Cluster, replicas: u32) -> Value {
-    json!({
-        "apiVersion": "apps/v1",
-        "kind": "StatefulSet",
-        "metadata": cluster.metadata(&cluster.name),
-        "spec": {
-            "serviceName": cluster.peers_name(),
-            "replicas": replicas,
-            "podManagementPolicy": "Parallel",
-            // The operator alone decides when a pod restarts.
-            "updateStrategy": {"type": "OnDelete"},
-            "selector": {"matchLabels": {CLUSTER_LABEL: cluster.name}},
-            "template": pod_template(cluster),
-            "volumeClaimTemplates": [claim(cluster, "data")],
-        },
-    })
+    let spec = StatefulSetSpec {
+        service_name: Some(cluster.peers_name()),
+        replicas: Some(replicas.cast_signed()),
+        pod_management_policy: Some("Parallel".to_owned()),
+        // The operator alone decides when a pod restarts.
+        update_strategy: Some(StatefulSetUpdateStrategy {
+            type_: Some("OnDelete".to_owned()),
+            rolling_update: None,
+        }),
+        selector: cluster.selector(),
+        template: template(cluster),
+        volume_claim_templates: Some(vec![claim(cluster, "data")]),
+        ..Default::default()
+    };
+    json!(StatefulSet { metadata: cluster.metadata(&cluster.name), spec, status: None })
 }
 
 /// Returns the template of all pods.
 pub fn pod_template(cluster: &Cluster) -> Value {
-    let pods = &cluster.spec.pods;
-    let mut labels = cluster.labels();
-    for (key, value) in &pods.pod_template.labels {
-        if !key.starts_with("quorate.io/") {
-            labels[key] = json!(value);
-        }
-    }
-    labels[TEMPLATE_LABEL] = json!(cluster.wanted.template);
-    let config_map = |name| json!({"configMap": {"name": name, "optional": true}});
-    let spread = ["kubernetes.io/hostname", "topology.kubernetes.io/zone"].map(|key| {
-        json!({
-            "maxSkew": 1,
-            "topologyKey": key,
-            "whenUnsatisfiable": "ScheduleAnyway",
-            "labelSelector": {"matchLabels": {CLUSTER_LABEL: cluster.name}},
-        })
-    });
-    // The scheduler weighs a soft spread less than free space, so this asks for different nodes once more.
-    let apart = json!({
-        "weight": 100,
-        "podAffinityTerm": {
-            "topologyKey": "kubernetes.io/hostname",
-            "labelSelector": {"matchLabels": {CLUSTER_LABEL: cluster.name}},
-        },
-    });
-    json!({
-        "metadata": {"labels": labels, "annotations": pods.pod_template.annotations},
-        "spec": {
-            "automountServiceAccountToken": false,
-            "enableServiceLinks": false,
-            "terminationGracePeriodSeconds": 30,
-            "nodeSelector": pods.scheduling.node_selector,
-            "tolerations": pods.scheduling.tolerations,
-            "priorityClassName": pods.scheduling.priority_class_name,
-            "topologySpreadConstraints": spread,
-            "affinity": {"podAntiAffinity": {"preferredDuringSchedulingIgnoredDuringExecution": [apart]}},
-            "securityContext": job::pod_security(),
-            "imagePullSecrets": pods.image.pull_secrets,
-            "containers": [container(cluster)],
-            "volumes": [{
-                "name": "start",
-                "projected": {"sources": [
-                    config_map(cluster.seed_name()),
-                    config_map(cluster.recovery_name()),
-                ]},
-            }],
-        },
-    })
+    json!(template(cluster))
 }
 
-fn container(cluster: &Cluster) -> Value {
-    let pods = &cluster.spec.pods;
-    let own_name = json!({"fieldRef": {"apiVersion": "v1", "fieldPath": "metadata.name"}});
-    let mut env = vec![json!({"name": "POD_NAME", "valueFrom": own_name})];
-    env.extend(pods.pod_template.env.iter().map(|variable| json!(variable)));
-    let probe = |path: &str, period: u32, failures: u32| {
-        json!({
-            "httpGet": {"path": path, "port": "client"},
-            "periodSeconds": period,
-            "timeoutSeconds": 5,
-            "failureThreshold": failures,
-        })
+fn template(cluster: &Cluster) -> PodTemplateSpec {
+    let settings = &cluster.spec.pods;
+    let added = settings.pod_template.labels.clone().into_iter();
+    let mut labels = cluster.labels();
+    labels.extend(added.filter(|(key, _)| !key.starts_with("quorate.io/")));
+    labels.insert(TEMPLATE_LABEL.to_owned(), cluster.wanted.template.clone());
+    let annotations = Some(settings.pod_template.annotations.clone());
+    let metadata = ObjectMeta { labels: Some(labels), annotations, ..Default::default() };
+    let spread = ["kubernetes.io/hostname", "topology.kubernetes.io/zone"].map(|key| {
+        TopologySpreadConstraint {
+            max_skew: 1,
+            topology_key: key.to_owned(),
+            when_unsatisfiable: "ScheduleAnyway".to_owned(),
+            label_selector: Some(cluster.selector()),
+            ..Default::default()
+        }
+    });
+    let spec = PodSpec {
+        enable_service_links: Some(false),
+        termination_grace_period_seconds: Some(30),
+        topology_spread_constraints: Some(spread.into()),
+        affinity: Some(affinity(cluster)),
+        volumes: Some(vec![start_volume(cluster)]),
+        ..pods::spec(&settings.image, &settings.scheduling, container(cluster))
     };
-    json!({
-        "name": "quorate",
-        "image": pods.image.reference(),
-        "imagePullPolicy": pods.image.pull_policy,
-        "args": args(cluster),
-        "env": env,
-        "resources": pods.resources,
-        "ports": [
-            {"name": "client", "containerPort": CLIENT_PORT, "protocol": "TCP"},
-            {"name": "peer", "containerPort": PEER_PORT, "protocol": "TCP"},
-        ],
-        "livenessProbe": probe("/livez", 10, 6),
-        "readinessProbe": probe("/readyz", 2, 3),
-        "securityContext": job::container_security(),
-        "volumeMounts": [
-            {"name": "data", "mountPath": DATA},
-            {"name": "start", "mountPath": START, "readOnly": true},
-        ],
-    })
+    PodTemplateSpec { metadata: Some(metadata), spec: Some(spec) }
+}
+
+/// The scheduler weighs a soft spread less than free space, so this asks for different nodes once more.
+fn affinity(cluster: &Cluster) -> Affinity {
+    let pod_affinity_term = PodAffinityTerm {
+        topology_key: "kubernetes.io/hostname".to_owned(),
+        label_selector: Some(cluster.selector()),
+        ..Default::default()
+    };
+    let term = WeightedPodAffinityTerm { weight: 100, pod_affinity_term };
+    let apart = PodAntiAffinity {
+        preferred_during_scheduling_ignored_during_execution: Some(vec![term]),
+        ..Default::default()
+    };
+    Affinity { pod_anti_affinity: Some(apart), ..Default::default() }
+}
+
+fn start_volume(cluster: &Cluster) -> Volume {
+    let sources = [cluster.seed_name(), cluster.recovery_name()].map(|name| VolumeProjection {
+        config_map: Some(ConfigMapProjection { name, optional: Some(true), items: None }),
+        ..Default::default()
+    });
+    let projected = ProjectedVolumeSource { sources: Some(sources.into()), ..Default::default() };
+    Volume { name: "start".to_owned(), projected: Some(projected), ..Default::default() }
+}
+
+fn container(cluster: &Cluster) -> Container {
+    let own_name = ObjectFieldSelector {
+        api_version: Some("v1".to_owned()),
+        field_path: "metadata.name".to_owned(),
+    };
+    let mut env = vec![pods::field_variable("POD_NAME", own_name)];
+    env.extend_from_slice(&cluster.spec.pods.pod_template.env);
+    let port = |name: &str, port: u16| ContainerPort {
+        name: Some(name.to_owned()),
+        container_port: port.into(),
+        protocol: Some("TCP".to_owned()),
+        ..Default::default()
+    };
+    let probe = |path: &str, period, failures| Probe {
+        http_get: Some(HTTPGetAction {
+            path: Some(path.to_owned()),
+            port: IntOrString::String("client".to_owned()),
+            ..Default::default()
+        }),
+        period_seconds: Some(period),
+        timeout_seconds: Some(5),
+        failure_threshold: Some(failures),
+        ..Default::default()
+    };
+    let start = VolumeMount { read_only: Some(true), ..pods::mount("start", START) };
+    Container {
+        name: "quorate".to_owned(),
+        args: Some(args(cluster)),
+        env: Some(env),
+        resources: Some(cluster.spec.pods.resources.clone()),
+        ports: Some(vec![port("client", CLIENT_PORT), port("peer", PEER_PORT)]),
+        liveness_probe: Some(probe("/livez", 10, 6)),
+        readiness_probe: Some(probe("/readyz", 2, 3)),
+        volume_mounts: Some(vec![pods::mount("data", DATA), start]),
+        ..Default::default()
+    }
 }
 
 fn args(cluster: &Cluster) -> Vec<String> {

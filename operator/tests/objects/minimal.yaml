@@ -273,7 +273,9 @@
     updateStrategy:
       type: OnDelete
     volumeClaimTemplates:
-    - metadata:
+    - apiVersion: v1
+      kind: PersistentVolumeClaim
+      metadata:
         labels:
           quorate.io/cluster: demo
           quorate.io/cluster-uid: uid

@@ -1,0 +1,77 @@
+//! The parts that member pods and Job pods share.
+
+use k8s_openapi::api::core::v1::{
+    Capabilities, Container, EnvVar, EnvVarSource, ObjectFieldSelector,
+    PersistentVolumeClaimVolumeSource, PodSecurityContext, PodSpec, SeccompProfile,
+    SecurityContext, Volume, VolumeMount,
+};
+
+use crate::api::cluster::{Image, Scheduling};
+
+/// Owner of the files on the disks.
+const USER: i64 = 65532;
+
+/// Returns an unprivileged pod with one container.
+pub(crate) fn spec(image: &Image, scheduling: &Scheduling, container: Container) -> PodSpec {
+    PodSpec {
+        automount_service_account_token: Some(false),
+        image_pull_secrets: Some(image.pull_secrets.clone()),
+        node_selector: Some(scheduling.node_selector.clone()),
+        tolerations: Some(scheduling.tolerations.clone()),
+        priority_class_name: Some(scheduling.priority_class_name.clone()),
+        security_context: Some(security()),
+        containers: vec![Container {
+            image: Some(image.reference()),
+            image_pull_policy: image.pull_policy.map(|policy| format!("{policy:?}")),
+            security_context: Some(container_security()),
+            ..container
+        }],
+        ..Default::default()
+    }
+}
+
+pub(crate) fn security() -> PodSecurityContext {
+    PodSecurityContext {
+        run_as_non_root: Some(true),
+        run_as_user: Some(USER),
+        run_as_group: Some(USER),
+        fs_group: Some(USER),
+        fs_group_change_policy: Some("OnRootMismatch".to_owned()),
+        seccomp_profile: Some(SeccompProfile {
+            type_: "RuntimeDefault".to_owned(),
+            ..Default::default()
+        }),
+        ..Default::default()
+    }
+}
+
+pub(crate) fn container_security() -> SecurityContext {
+    SecurityContext {
+        allow_privilege_escalation: Some(false),
+        read_only_root_filesystem: Some(true),
+        capabilities: Some(Capabilities { add: None, drop: Some(vec!["ALL".to_owned()]) }),
+        ..Default::default()
+    }
+}
+
+pub(crate) fn mount(name: &str, path: &str) -> VolumeMount {
+    VolumeMount { name: name.to_owned(), mount_path: path.to_owned(), ..Default::default() }
+}
+
+/// Mounts a PVC in a pod that [`spec`] returned.
+pub(crate) fn mount_claim(pod: &mut PodSpec, claim_name: String, mount: VolumeMount) {
+    let source = PersistentVolumeClaimVolumeSource { claim_name, read_only: None };
+    let volume = Volume {
+        name: mount.name.clone(),
+        persistent_volume_claim: Some(source),
+        ..Default::default()
+    };
+    pod.volumes.get_or_insert_default().push(volume);
+    pod.containers[0].volume_mounts.get_or_insert_default().push(mount);
+}
+
+/// Returns an environment variable with the value of a pod field.
+pub(crate) fn field_variable(name: &str, field: ObjectFieldSelector) -> EnvVar {
+    let source = EnvVarSource { field_ref: Some(field), ..Default::default() };
+    EnvVar { name: name.to_owned(), value: None, value_from: Some(source) }
+}
