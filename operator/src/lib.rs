@@ -11,4 +11,7 @@ pub mod controller;
 pub mod lease;
 mod member_client;
 pub mod metrics;
+#[cfg(test)]
+mod pinned;
+mod pods;
 pub mod telemetry;
