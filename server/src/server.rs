@@ -3,6 +3,7 @@
 mod cluster;
 mod corruption;
 mod options;
+mod rollback;
 
 pub(crate) use options::setup;
 
@@ -63,6 +64,13 @@ pub enum ServerError {
     NothingToJoin { data_dir: PathBuf },
     #[error("cannot read {}: {error}", path.display())]
     StartFile { path: PathBuf, error: std::io::Error },
+    #[error(
+        "an earlier start found that the data directory is an older copy, or that the disk has lost writes. If you have \
+         put the current data back, delete {}. Otherwise move the directory aside, run `etcdctl member remove` and \
+         `etcdctl member add`, and start the member with an empty data directory",
+        marker.display()
+    )]
+    RolledBack { marker: PathBuf },
     #[error("cannot start: {0}")]
     Io(#[from] std::io::Error),
 }
@@ -73,7 +81,7 @@ impl ServerError {
         match self {
             Self::Recover(error) => error.exit_code(),
             Self::Run(error) => error.exit_code(),
-            Self::Join(JoinError::DataLost { .. }) => exit::DATA_LOST,
+            Self::Join(JoinError::DataLost { .. }) | Self::RolledBack { .. } => exit::DATA_LOST,
             Self::Files(_)
             | Self::Listen(_)
             | Self::NothingToJoin { .. }
@@ -125,6 +133,7 @@ async fn serve(config: &Config) -> Result<(), ServerError> {
         found = cluster::find(&mut setup, config, &peer_server) => found?,
         () = signals.received() => return Ok(()),
     }
+    rollback::check(&setup)?;
     let setup = Arc::new(setup);
     log_start(&setup);
     let recovered = tokio::select! {
@@ -152,7 +161,7 @@ async fn serve(config: &Config) -> Result<(), ServerError> {
     let gate = ReadyGate { services_sender, services, checks_keys };
     tokio::spawn(gate.open_once_led(handle.clone(), client_addresses(config)));
 
-    let ended = member.ended();
+    let ended = rollback::mark_if_found(&setup, member.ended());
     tokio::pin!(ended);
     tokio::select! {
         result = &mut ended => {

@@ -119,7 +119,9 @@ pub(super) fn range(message: &eraftpb::Message, node: &RawNode<LogView>) -> Resu
         false => Err(StepError::BeyondLog { index, last_index }),
     };
     match kind(message) {
-        Some(MessageKind::Heartbeat) => within(message.commit),
+        Some(MessageKind::Heartbeat) => {
+            within(message.commit).and_then(|()| check_acknowledged(message, node))
+        }
         // On a message of a newer term a leader steps down, and ignores the other fields.
         Some(MessageKind::AppendResponse)
             if message.term == raft.term && raft.state == StateRole::Leader =>
@@ -128,6 +130,23 @@ pub(super) fn range(message: &eraftpb::Message, node: &RawNode<LogView>) -> Resu
         }
         Some(MessageKind::Append) => check_committed(message, node),
         _ => Ok(()),
+    }
+}
+
+/// Checks that the entry at a heartbeat's commit index is the entry that this member has acknowledged.
+///
+/// Raft commits that entry unseen. A rolled-back disk may hold an entry of a former leader there. The commit index is 0
+/// until this member has acknowledged entries in the leader's term, and this member syncs the term before that.
+fn check_acknowledged(
+    message: &eraftpb::Message,
+    node: &RawNode<LogView>,
+) -> Result<(), StepError> {
+    // Term 0 is unknown: the entry was trimmed, or the leader runs release 0.1.
+    let terms = [message.commit_term, node.raft.raft_log.term(message.commit).unwrap_or(0)];
+    let is_other_entry = !terms.contains(&0) && terms[0] != terms[1];
+    match message.commit > 0 && (message.term > node.raft.term || is_other_entry) {
+        true => Err(StepError::Forgotten { index: message.commit }),
+        false => Ok(()),
     }
 }
 

@@ -113,6 +113,9 @@ pub enum StepError {
     /// The sender expects this member to have more entries than it has. One of the two has lost data.
     #[error("the sender names entry {index}, but the log of this member ends at {last_index}")]
     BeyondLog { index: u64, last_index: u64 },
+    /// The leader has an acknowledgement that the disk of this member does not show.
+    #[error("this member has acknowledged entry {index} of the sender, but has no record of that")]
+    Forgotten { index: u64 },
     /// The log of the leader contradicts the committed entries of this member.
     #[error(
         "entry {index} of the sender has term {term}, but this member has committed term \

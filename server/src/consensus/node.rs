@@ -338,6 +338,12 @@ impl Consensus {
 
     /// Translates the next `Ready` of raft. Its messages go to the gate, which releases them later.
     fn take_raft_ready(&mut self) -> Ready {
+        // A follower compares this term with its own entry, to detect a rolled-back disk.
+        let raft::Raft { msgs, r: core, .. } = &mut self.node.raft;
+        for heartbeat in msgs.iter_mut().filter(|it| it.get_msg_type() == MessageType::MsgHeartbeat)
+        {
+            heartbeat.commit_term = core.raft_log.term(heartbeat.commit).unwrap_or(0);
+        }
         let mut raft_ready = self.node.ready();
         // Raft reads entries from the log as soon as `advance_append_async` is called.
         let entries = raft_ready.take_entries();

@@ -23,18 +23,14 @@ impl Peers {
     /// The refusal for the caller.
     pub(super) async fn admit(&self, greeting: &Greeting, handle: &Handle) -> Result<(), Status> {
         let peer = self.find_caller(greeting, handle)?;
-        self.verify(&peer, greeting, handle).await.map_err(|unverified| {
-            let urls = peer.listed_urls(handle);
-            match unverified {
-                Unverified::OtherProcess => refuse_copy(&urls),
-                Unverified::Unreachable => Status::unavailable(format!(
-                    "the peer cannot reach this member at its listed peer URL {}; check DNS and firewalls. If this \
-                     member has moved, run `etcdctl member update {:x} --peer-urls=URL`",
-                    urls.join(","),
-                    peer.id
-                )),
-            }
-        })?;
+        let verified = self.verify(&peer, greeting, handle).await;
+        verified.map_err(|why| refuse_unverified(why, peer.id, &peer.listed_urls(handle)))?;
+        // The caller has dialed the listed URL of this member. Release 0.1 dials other addresses only after a greeting
+        // from there, and this process greets that release only once it is verified.
+        let Shared { own_process, process_id, .. } = &*self.shared;
+        if own_process.get() != Some(*process_id) {
+            own_process.set(*process_id);
+        }
         // This member may have applied entries while it called back.
         check_expulsion(greeting, handle)
     }
@@ -85,12 +81,19 @@ impl Peers {
     }
 }
 
-/// Returns the refusal for a process that is not the one at `urls`.
-pub(super) fn refuse_copy(urls: &[String]) -> Status {
+/// Returns the refusal for a process that claims to be the member `id`, which is listed at `urls`.
+pub(super) fn refuse_unverified(why: Unverified, id: u64, urls: &[String]) -> Status {
+    let urls = urls.join(",");
+    if why == Unverified::Unreachable {
+        return Status::unavailable(format!(
+            "the peer cannot reach this member at its listed peer URL {urls}; check DNS and firewalls. If this member \
+             has moved, run `etcdctl member update {id:x} --peer-urls=URL`. If the peer has missed that update, forward \
+             the old URL to this member until the peer has caught up"
+        ));
+    }
     let text = format!(
-        "another process answers at the peer URL of this member, {}: this process runs on a copy of that member's data \
-         directory. Stop this process, or start it with --force-new-cluster to make the copy a separate cluster",
-        urls.join(",")
+        "another process answers at the peer URL of this member, {urls}: this process runs on a copy of that member's \
+         data directory. Stop this process, or start it with --force-new-cluster to make the copy a separate cluster"
     );
     refusal(text, COPY)
 }

@@ -13,7 +13,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 use tonic::transport::Channel;
 
-use super::admission::{COPY, DATA_LOST, REMOVED, refuse_copy};
+use super::admission::{COPY, DATA_LOST, REMOVED, refuse_unverified};
 use super::identity::{UNKNOWN_PROCESS, listed_in};
 use super::{ANSWER_BYTES_MAX, Peer, Peers, endpoint};
 use crate::replica::Event;
@@ -116,8 +116,14 @@ async fn identify(
     if peers.is_from(&called, peer.id) {
         peer.process.set(called.process_id);
         // Release 0.1 would accept a copy, so this process checks itself.
-        if called.process_id == UNKNOWN_PROCESS && peers.is_copy().await {
-            return Err(refuse_copy(&peers.shared.own_urls.read()));
+        if called.process_id == UNKNOWN_PROCESS
+            && let Err(why) = peers.verify_self().await
+        {
+            return Err(refuse_unverified(
+                why,
+                peers.shared.member_id,
+                &peers.shared.own_urls.read(),
+            ));
         }
     }
     Ok(called)

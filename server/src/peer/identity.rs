@@ -126,16 +126,14 @@ impl Peers {
         peer.process.verify(greeting.process_id, call_back).await
     }
 
-    /// Returns whether another process answers at the listed URL of this member.
+    /// Checks that this process is the one at the listed URL of this member.
     ///
-    /// A member need not be able to reach its own URL. Without an answer the last result stands, so a copy stays a copy
-    /// while the original restarts.
-    pub(super) async fn is_copy(&self) -> bool {
+    /// Silence at that URL proves nothing, because the original of a copy may be restarting. A member that cannot reach
+    /// its own URL is verified by the first call of a peer instead: see [`Peers::admit`].
+    pub(super) async fn verify_self(&self) -> Result<(), Unverified> {
         let shared = &self.shared;
         let urls = shared.own_urls.read().clone();
-        let call_back = self.process_at(shared.member_id, urls);
-        let verified = shared.own_process.verify(shared.process_id, call_back).await;
-        verified.is_err() && shared.own_process.get().is_some()
+        shared.own_process.verify(shared.process_id, self.process_at(shared.member_id, urls)).await
     }
 
     /// Returns whether `reply` is from a process that runs the member `id` of this cluster.

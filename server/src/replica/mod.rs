@@ -119,12 +119,12 @@ pub enum Fatal {
     #[error("cannot apply the configuration change in entry {index} of the log: {source}")]
     Refused { index: u64, source: ConfChangeError },
     #[error(
-        "this member has acknowledged entry {index} of the Raft log, but its WAL ends at entry {last_index}: the data \
-         directory is an older copy, or the disk has lost writes. If the current data directory still exists, start on \
-         that one. Otherwise do not restart this member: run `etcdctl member remove` and `etcdctl member add`, and start \
-         it with an empty data directory"
+        "this member has acknowledged entry {index} of the Raft log, but its WAL lacks that entry: the data directory \
+         is an older copy, or the disk has lost writes. If the current data directory still exists, start on that one. \
+         Otherwise move this directory aside, run `etcdctl member remove` and `etcdctl member add`, and start the member \
+         with an empty data directory"
     )]
-    RolledBack { index: u64, last_index: u64 },
+    RolledBack { index: u64 },
 }
 
 pub struct Replica {

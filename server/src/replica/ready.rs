@@ -34,8 +34,10 @@ impl Replica {
             // The commit index of a heartbeat covers only entries that this member has synced and acknowledged, and no
             // leader replaces committed entries. So neither a crash nor a late message explains their absence. With a
             // vote, this member could elect a leader that lacks them too.
-            Err(StepError::BeyondLog { index, last_index }) if kind == MessageKind::Heartbeat => {
-                return Err(Fatal::RolledBack { index, last_index });
+            Err(StepError::BeyondLog { index, .. } | StepError::Forgotten { index })
+                if kind == MessageKind::Heartbeat =>
+            {
+                return Err(Fatal::RolledBack { index });
             }
             // Usual after a change of the leader or of the members.
             Ok(())

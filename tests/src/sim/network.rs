@@ -13,7 +13,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use quorate_server::consensus::Message;
+use quorate_server::consensus::{Message, MessageKind};
 use quorate_server::runtime::handle::{
     Answer, Asked, Capture, PeerNetwork, Question, RequestError,
 };
@@ -26,13 +26,13 @@ const SLOW_US_MAX: u64 = 3_000_000;
 /// The longest time in which a stalled link releases nothing.
 pub(crate) const STALL_US_MAX: u64 = 3_000_000;
 /// The longest pause before each burst of a stalled link.
-const BURST_PAUSE_US_MAX: u64 = 150_000;
-/// The most bursts of a stalled link. The last burst releases all packets.
-const BURSTS_MAX: u64 = 6;
-/// The most packets of any other burst.
-const BURST_PACKETS_MAX: usize = 4;
+const BURST_PAUSE_US_MAX: u64 = 300_000;
+/// The bursts of a stalled link. The last burst releases all packets.
+const BURSTS: u64 = 4;
+/// Any other burst releases the packets that arrived within at most this time.
+const BURST_SPAN_US_MAX: u64 = 1_200_000;
 /// The longest time that a packet takes.
-pub(crate) const DELAY_US_MAX: u64 = SLOW_US_MAX + STALL_US_MAX + BURSTS_MAX * BURST_PAUSE_US_MAX;
+pub(crate) const DELAY_US_MAX: u64 = SLOW_US_MAX + STALL_US_MAX + BURSTS * BURST_PAUSE_US_MAX;
 
 /// The network of one run. Clones share it.
 #[derive(Clone)]
@@ -59,6 +59,7 @@ struct State {
     /// Packets by the time of their arrival and a number that makes the key unique.
     packets: BTreeMap<(u64, u64), Packet>,
     packets_total: u64,
+    heartbeats_total: u64,
     /// Stalled links, by sender and receiver.
     stalls: BTreeMap<(u64, u64), Stall>,
     /// Packets that stalled links have released.
@@ -66,7 +67,8 @@ struct State {
 }
 
 struct Stall {
-    held: VecDeque<Packet>,
+    /// Each packet with the time of its arrival.
+    held: VecDeque<(u64, Packet)>,
     next_burst_us: u64,
     bursts_left: u64,
 }
@@ -122,6 +124,7 @@ impl Network {
             cut: BTreeSet::new(),
             packets: BTreeMap::new(),
             packets_total: 0,
+            heartbeats_total: 0,
             stalls: BTreeMap::new(),
             released: VecDeque::new(),
         };
@@ -152,8 +155,8 @@ impl Network {
         let state = &mut *self.state.lock();
         state.stalls.entry((from, to)).or_insert_with(|| Stall {
             held: VecDeque::new(),
-            next_burst_us: state.now_us + stalled_us + state.rng.below(BURST_PAUSE_US_MAX),
-            bursts_left: state.rng.between(1, BURSTS_MAX),
+            next_burst_us: state.now_us + stalled_us + burst_pause_us(&mut state.rng),
+            bursts_left: BURSTS,
         });
     }
 
@@ -161,9 +164,10 @@ impl Network {
         !self.state.lock().stalls.is_empty()
     }
 
-    /// Returns the number of packets that were sent and not lost.
-    pub(crate) fn packets_total(&self) -> u64 {
-        self.state.lock().packets_total
+    /// Returns the number of packets that were sent, and the number of heartbeats.
+    pub(crate) fn sent_totals(&self) -> (u64, u64) {
+        let state = self.state.lock();
+        (state.packets_total, state.heartbeats_total)
     }
 
     /// Repairs all cut links. Stalls end by themselves.
@@ -177,10 +181,12 @@ impl Network {
         stalls.retain(|_, Stall { held, next_burst_us, bursts_left }| {
             if next_burst_us <= now_us {
                 *bursts_left -= 1;
-                *next_burst_us += rng.below(BURST_PAUSE_US_MAX);
+                *next_burst_us += burst_pause_us(rng);
+                let until_us =
+                    held.front().map_or(0, |first| first.0) + rng.below(BURST_SPAN_US_MAX);
                 let count =
-                    if *bursts_left == 0 { usize::MAX } else { 1 + rng.index(BURST_PACKETS_MAX) };
-                released.extend(held.drain(..count.min(held.len())));
+                    held.partition_point(|(at_us, _)| *bursts_left == 0 || *at_us <= until_us);
+                released.extend(held.drain(..count).map(|(_, packet)| packet));
             }
             *bursts_left > 0
         });
@@ -197,7 +203,7 @@ impl Network {
             let packet =
                 state.packets.first_entry().filter(|first| first.key().0 <= now_us)?.remove();
             match state.stalls.get_mut(&(packet.from.id, packet.to)) {
-                Some(stall) => stall.held.push_back(packet),
+                Some(stall) => stall.held.push_back((now_us, packet)),
                 None => return Some(packet),
             }
         }
@@ -231,6 +237,10 @@ impl Network {
     }
 }
 
+fn burst_pause_us(rng: &mut Rng) -> u64 {
+    rng.between(BURST_PAUSE_US_MAX / 3, BURST_PAUSE_US_MAX - 1)
+}
+
 /// The network as one member sees it.
 struct Port {
     from: Caller,
@@ -248,6 +258,8 @@ impl PeerNetwork for Port {
         let mut lost = BTreeSet::new();
         for message in messages {
             let to = message.to();
+            self.network.state.lock().heartbeats_total +=
+                u64::from(message.kind() == MessageKind::Heartbeat);
             // The receiver checks messages, which come from another process.
             let message = Message::decode(message.encode()).expect("members understand each other");
             let content = Content::Raft(Box::new(message));
@@ -307,7 +319,7 @@ mod tests {
             std::iter::from_fn(|| network.take_arrived()).count()
         };
         assert_eq!(arrived_after(999), 1);
-        let later: usize = (0..BURSTS_MAX).map(|_| arrived_after(BURST_PAUSE_US_MAX)).sum();
+        let later: usize = (0..BURSTS).map(|_| arrived_after(BURST_PAUSE_US_MAX)).sum();
         assert_eq!((later, network.has_stalls()), (50, false));
     }
 

@@ -67,10 +67,16 @@ fn rolled_back_follower_exits_with_remedy() -> Outcome {
     cluster.restart(third)?;
     cluster.kill(follower)?;
 
-    cluster.respawn_with(follower, &[&format!("--data-dir={}", old.display())])?;
+    let on_old = format!("--data-dir={}", old.display());
+    cluster.respawn_with(follower, &[&on_old])?;
     let (code, log) = (cluster.wait_ended(follower, DEADLINE)?, cluster[follower].log());
     ensure!(code == DATA_LOST && log.contains("is an older copy"), "{code:?}: {log}");
     ensure!(log.contains("etcdctl member remove"), "{log}");
+    // The next start needs no leader to refuse the directory.
+    cluster[leader].pause()?;
+    cluster.respawn_with(follower, &[&on_old])?;
+    ensure!(cluster.wait_ended(follower, DEADLINE)? == DATA_LOST, "{}", cluster[follower].log());
+    cluster[leader].resume()?;
     cluster.restart(follower)?;
     ensure!(put(&cluster[follower], "last")? == 22);
     Ok(())

@@ -125,6 +125,10 @@ fn messages_that_contradict_the_log_change_nothing() {
     let before = node.status();
     let beyond = StepError::BeyondLog { index: 6, last_index: 5 };
     assert_eq!(step(&mut node, MsgHeartbeat, |m| m.commit = 6), Err(beyond));
+    // A rolled-back disk has an older term, or another entry, than this member has acknowledged.
+    let forgotten = Err(StepError::Forgotten { index: 5 });
+    assert_eq!(step(&mut node, MsgHeartbeat, |m| (m.commit, m.term) = (5, 9)), forgotten);
+    assert_eq!(step(&mut node, MsgHeartbeat, |m| (m.commit, m.commit_term) = (5, 9)), forgotten);
     assert_eq!(step(&mut node, MsgHeartbeat, |m| m.to = 9), Err(StepError::Misaddressed { to: 9 }));
     assert_eq!(step(&mut node, MsgHeartbeat, |m| m.from = 1), Err(StepError::FromMyself));
     let stranger = StepError::UnknownSender { from: 9 };

@@ -106,7 +106,7 @@ impl Run {
         let raft = original.process.as_ref().map(|process| process.published().raft);
         let follower = raft.filter(|raft| raft.leader_id != 0 && !raft.is_leader);
         let can_roll_back =
-            self.faults.lost_disks && !original.has_lost_disk && self.can_lose_disk(at);
+            self.rng.percent(60) && !original.has_lost_disk && self.can_lose_disk(at);
         let followed = follower.filter(|_| can_roll_back).map(|raft| (raft.leader_id, raft.term));
         let started = member.start()?.map_err(|exit| exit.text);
         let process = Violation::check("a copy of a disk opens", started)?;

@@ -21,7 +21,7 @@ pub(super) struct FaultPlan {
     pauses: bool,
     links: bool,
     stalls: bool,
-    pub(super) lost_disks: bool,
+    lost_disks: bool,
     copies: bool,
     /// Changes of the member list.
     members: bool,
@@ -42,7 +42,7 @@ impl FaultPlan {
             lost_disks: rng.percent(30),
             copies: rng.percent(40),
             members: rng.percent(40),
-            freeze_one_in: *rng.pick(&[None, None, Some(10), Some(40)]),
+            freeze_one_in: *rng.pick(&[None, None, Some(2), Some(6)]),
         }
     }
 }
@@ -122,7 +122,7 @@ impl Run {
         if !(is_leader && machine.is_ready && is_calm && self.rng.one_in(one_in)) {
             return;
         }
-        let (id, frozen_us) = (machine.id(), self.rng.between(STALL_US_MAX / 4, STALL_US_MAX));
+        let (id, frozen_us) = (machine.id(), self.rng.between(STALL_US_MAX / 2, STALL_US_MAX));
         self.machines[at].frozen_until_us = Some(self.now_us + frozen_us);
         self.machines.iter().for_each(|other| self.network.stall(other.id(), id, frozen_us));
         self.traffic.leases.leader_changed();

@@ -148,9 +148,13 @@ impl Run {
             && (machine.is_ready || self.rng.one_in(50));
         let now = (self.now_us, may_send);
         let turn = machine.draw_turn(now, &mut self.traffic, &self.network, &mut self.rng)?;
-        let packets_before = self.network.packets_total();
+        let (packets_before, heartbeats_before) = self.network.sent_totals();
         turn.map_or(Ok(()), |turn| self.take_turn(at, turn))?;
-        if turn == Some(Turn::Owner) && self.network.packets_total() > packets_before {
+        let (packets, heartbeats) = self.network.sent_totals();
+        // Heartbeats between two ticks confirm reads. A leader sends appends far more often.
+        let is_aimed =
+            heartbeats > heartbeats_before || (packets > packets_before && self.rng.one_in(20));
+        if turn == Some(Turn::Owner) && is_aimed {
             self.aim_at_leader(at);
         }
         Ok(())
