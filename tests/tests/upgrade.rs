@@ -12,7 +12,7 @@ use quorate_proto::etcdserverpb::HashKvRequest;
 use quorate_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use quorate_tests::load::{RetryingWriters, Session, connect};
 use quorate_tests::process::cluster::Cluster;
-use quorate_tests::process::{Program, START_DEADLINE};
+use quorate_tests::process::{Ports, Program, START_DEADLINE, Server};
 use quorate_tests::release::{Client, Fixture, Release};
 
 type Outcome = anyhow::Result<()>;
@@ -100,5 +100,22 @@ fn upgraded_data_opens_after_rollback() -> Outcome {
             fixture.check(&fixture.start(&released, &[])?)?;
         }
     }
+    Ok(())
+}
+
+/// Members of release 0.1 accept any caller with the right IDs.
+#[test]
+fn copy_greets_no_released_member() -> Outcome {
+    let mut cluster = Cluster::start_direct(&Program::quorate(released()?), MEMBERS)?;
+    cluster.terminate(0)?;
+    let mut copy = Server::create(&Program::quorate(current()), Ports::free()?, |data_dir, _| {
+        let mut cp = std::process::Command::new("cp");
+        ensure!(cp.arg("-a").arg(cluster[0].data_dir()).arg(data_dir).status()?.success());
+        Ok(())
+    })?;
+    copy.wait_log("cannot reach this member at its listed peer URL", START_DEADLINE)?;
+    cluster.restart(0)?;
+    copy.wait_log("another process answers at the peer URL of this member", START_DEADLINE)?;
+    ensure!(!copy.log().contains("connected to a peer"), "{}", copy.log());
     Ok(())
 }

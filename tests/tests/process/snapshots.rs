@@ -16,6 +16,7 @@ use quorate_proto::etcdserverpb::{
     SnapshotRequest, SnapshotResponse,
 };
 use quorate_tests::load::connect;
+use quorate_tests::process::cluster::Cluster;
 use quorate_tests::process::{Program, Server, locate, run_to_end};
 use serde_json::Value;
 use tokio::runtime::Runtime;
@@ -178,7 +179,9 @@ fn etcd_restores_backup_with_history() -> Outcome {
 fn quorate_restores_own_and_etcd_snapshots() -> Outcome {
     let Some(tools) = Tools::find() else { return Ok(()) };
     let program = quorate();
-    let source = Server::start(&Program::etcd(tools.etcd.clone()))?;
+    let cluster = Cluster::start_direct(&Program::etcd(tools.etcd.clone()), 1)?;
+    cluster.wait_store_versions()?;
+    let source = &cluster[0];
     let etcd = Client::open(&source.url())?;
     for key in 0..300 {
         etcd.put(&format!("key/{key:04}"), vec![b'v'; 1000])?;
@@ -187,7 +190,7 @@ fn quorate_restores_own_and_etcd_snapshots() -> Outcome {
     etcd.compact(200, true)?;
     etcd.put("last", "one")?;
     let mut saved = source.folder().join("0.db");
-    tools.save(&source, &saved)?;
+    tools.save(source, &saved)?;
     let mut command = Command::new(&program.path);
     let ours_status = succeed(command.args(["snapshot", "status"]).arg(&saved))?;
     let mut command = Command::new(&tools.etcdutl);
