@@ -66,8 +66,9 @@ pub enum ServerError {
     StartFile { path: PathBuf, error: std::io::Error },
     #[error(
         "an earlier start found that the data directory is an older copy, or that the disk has lost writes. If you have \
-         put the current data back, delete {}. Otherwise move the directory aside, run `etcdctl member remove` and \
-         `etcdctl member add`, and start the member with an empty data directory",
+         put the current data back, or have restored all members and stopped the old ones, delete {}. Otherwise move \
+         the directory aside, run `etcdctl member remove` and `etcdctl member add`, and start the member with an empty \
+         data directory",
         marker.display()
     )]
     RolledBack { marker: PathBuf },

@@ -144,6 +144,11 @@ fn check_acknowledged(
     // Term 0 is unknown: the entry was trimmed, or the leader runs release 0.1.
     let terms = [message.commit_term, node.raft.raft_log.term(message.commit).unwrap_or(0)];
     let is_other_entry = !terms.contains(&0) && terms[0] != terms[1];
+    // An older copy of a disk has fewer committed entries, never other ones. So here the leader has lost writes.
+    if is_other_entry && message.commit <= node.raft.raft_log.committed {
+        let [term, committed_term] = terms;
+        return Err(StepError::BelowCommitted { index: message.commit, term, committed_term });
+    }
     match message.commit > 0 && (message.term > node.raft.term || is_other_entry) {
         true => Err(StepError::Forgotten { index: message.commit }),
         false => Ok(()),

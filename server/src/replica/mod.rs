@@ -125,6 +125,12 @@ pub enum Fatal {
          with an empty data directory"
     )]
     RolledBack { index: u64 },
+    #[error(
+        "the leader lacks entry {index} of the Raft log, which this member has committed: other members run on older \
+         copies of their disks. Keep this data directory, which may have the last copy of acknowledged writes, and run \
+         `quorate snapshot save --data-dir DIR FILE`. Then restore the cluster from that file, or replace this member"
+    )]
+    Diverged { index: u64 },
 }
 
 pub struct Replica {

@@ -39,6 +39,9 @@ impl Replica {
             {
                 return Err(Fatal::RolledBack { index });
             }
+            Err(StepError::BelowCommitted { index, .. }) if kind == MessageKind::Heartbeat => {
+                return Err(Fatal::Diverged { index });
+            }
             // Usual after a change of the leader or of the members.
             Ok(())
             | Err(

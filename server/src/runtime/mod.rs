@@ -165,6 +165,8 @@ impl RunError {
     /// Returns the exit code of a process that ends for this reason.
     pub fn exit_code(&self) -> u8 {
         match self {
+            // The operator keeps the PVC after this exit code.
+            Self::Fatal(Fatal::Diverged { .. }) => exit::OTHER_CLUSTER,
             Self::Fatal(Fatal::RolledBack { .. }) => exit::DATA_LOST,
             Self::Fatal(Fatal::Apply(FatalError::Rows(error))) if !error.is_damage() => exit::DISK,
             // The entry has passed its checksum, so another disk would not help.

@@ -183,7 +183,7 @@ fn sent_snapshot_is_timed_once() -> Outcome {
 }
 
 /// Metrics of etcd that Quorate does not have. `docs/compatibility.md` lists them as well.
-const ABSENT: [&str; 15] = [
+const ABSENT: [&str; 13] = [
     "etcd_debugging_disk_backend_commit_*",
     "etcd_mvcc_db_open_read_transactions",
     "etcd_debugging_mvcc_db_compaction_pause_*",
@@ -197,8 +197,6 @@ const ABSENT: [&str; 15] = [
     "go_*",
     "etcd_server_go_version",
     "promhttp_*",
-    "process_network_*",
-    "process_virtual_memory_max_bytes",
 ];
 
 #[test]

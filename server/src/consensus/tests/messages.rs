@@ -129,6 +129,9 @@ fn messages_that_contradict_the_log_change_nothing() {
     let forgotten = Err(StepError::Forgotten { index: 5 });
     assert_eq!(step(&mut node, MsgHeartbeat, |m| (m.commit, m.term) = (5, 9)), forgotten);
     assert_eq!(step(&mut node, MsgHeartbeat, |m| (m.commit, m.commit_term) = (5, 9)), forgotten);
+    let diverged =
+        step(&mut node, MsgHeartbeat, |m| (m.commit, m.commit_term) = (before.commit_index, 9));
+    assert!(matches!(diverged, Err(StepError::BelowCommitted { .. })), "{diverged:?}");
     assert_eq!(step(&mut node, MsgHeartbeat, |m| m.to = 9), Err(StepError::Misaddressed { to: 9 }));
     assert_eq!(step(&mut node, MsgHeartbeat, |m| m.from = 1), Err(StepError::FromMyself));
     let stranger = StepError::UnknownSender { from: 9 };
