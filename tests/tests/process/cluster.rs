@@ -67,6 +67,12 @@ fn under_load(
     let_write();
     fail(cluster)?;
     let_write();
+    // A busy machine needs more time for enough puts.
+    let deadline = Instant::now() + DEADLINE;
+    let revision = || Session::open(&cluster[0].url())?.revision();
+    while !revision().is_ok_and(|revision| revision > 300) && Instant::now() < deadline {
+        let_write();
+    }
     let written = writers.stop()?;
     ensure!(written.count() > 100, "only {} puts were acknowledged", written.count());
     let gap = written.longest_gap();
