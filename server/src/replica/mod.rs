@@ -128,7 +128,8 @@ pub enum Fatal {
     #[error(
         "the leader lacks entry {index} of the Raft log, which this member has committed: other members run on older \
          copies of their disks. Keep this data directory, which may have the last copy of acknowledged writes, and run \
-         `quorate snapshot save --data-dir DIR FILE`. Then restore the cluster from that file, or replace this member"
+         `quorate snapshot save --data-dir DIR FILE`. Save a snapshot of the running cluster too: each file has writes \
+         that the other file lacks. Then restore the cluster from one of them"
     )]
     Diverged { index: u64 },
 }
