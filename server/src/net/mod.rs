@@ -1,6 +1,6 @@
 //! Sockets and their limits, for clients and peers alike.
 //!
-//! - `listener` binds addresses and accepts connections. `connector` dials.
+//! - `listener` binds addresses and accepts connections.
 //! - `connection_limit` keeps file descriptors free for the data.
 //! - `client_memory` bounds the memory that clients take.
 //! - `client_stream` lets requests wait whose client does not read.
@@ -10,7 +10,6 @@ mod authority;
 mod client_memory;
 mod client_stream;
 mod connection_limit;
-mod connector;
 mod frames;
 mod listener;
 mod pong;
@@ -20,7 +19,7 @@ pub(crate) use client_memory::{CALLS_MAX, CallMemory};
 pub(crate) use client_stream::ClientStream;
 pub(crate) use connection_limit::Slot;
 pub use connection_limit::{ConnectionLimit, TooFewFiles};
-pub(crate) use connector::Connector;
 pub(crate) use frames::FRAME_BYTES_MAX;
 pub(crate) use listener::Stream;
 pub use listener::{ListenError, Listener};
+pub(crate) use quorate_transport::Connector;
