@@ -1,6 +1,5 @@
-//! Checks the Helm charts. Needs `helm`; without it each test prints a line that begins with `skipped:`.
+//! Checks the Helm charts. Needs `helm`, so only `cargo test --workspace --test charts` runs these tests.
 
-use std::io::Write as _;
 use std::path::Path;
 use std::process::Command;
 
@@ -12,34 +11,27 @@ const OPERATOR: &str = "charts/quorate-operator";
 const CLUSTER: &str = "charts/quorate";
 
 /// Runs helm at the top of the repository. Returns its output, or its error.
-fn helm(args: &[&str]) -> Option<Result<String, String>> {
+fn helm(args: &[&str]) -> Result<String, String> {
     let top = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
-    let Ok(output) = Command::new("helm").args(args).current_dir(top).output() else {
-        // The test runner would hide a line of `println!`.
-        let _ = writeln!(std::io::stdout(), "skipped: there is no helm on the PATH");
-        return None;
-    };
+    let output = Command::new("helm").args(args).current_dir(top).output();
+    let output = output.expect("helm is on the PATH; run `PATH=$(tests/lab/install helm):$PATH`");
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-    Some(match output.status.success() {
+    match output.status.success() {
         true => Ok(text(&output.stdout)),
         false => Err(text(&output.stderr)),
-    })
+    }
 }
 
 /// Returns the objects that a chart makes with these values.
-fn rendered(chart: &str, values: &Value) -> Option<Vec<Value>> {
+fn rendered(chart: &str, values: &Value) -> Vec<Value> {
     let mut args = vec!["template".to_owned(), "demo".to_owned(), chart.to_owned()];
     for (name, value) in values.as_object().expect("values are an object") {
         args.extend(["--set-json".to_owned(), format!("{name}={value}")]);
     }
     let args: Vec<&str> = args.iter().map(String::as_str).collect();
-    let text = helm(&args)?.expect("the values are valid");
+    let text = helm(&args).expect("the values are valid");
     let documents = text.split("\n---\n").filter(|document| document.contains("kind:"));
-    Some(
-        documents
-            .map(|document| serde_saphyr::from_str(document).expect("helm prints YAML"))
-            .collect(),
-    )
+    documents.map(|document| serde_saphyr::from_str(document).expect("helm prints YAML")).collect()
 }
 
 fn kinds(objects: &[Value]) -> Vec<&str> {
@@ -49,23 +41,21 @@ fn kinds(objects: &[Value]) -> Vec<&str> {
 #[test]
 fn charts_pass_lint() {
     for chart in [OPERATOR, CLUSTER] {
-        let Some(result) = helm(&["lint", "--strict", chart]) else { return };
-        result.unwrap();
+        helm(&["lint", "--strict", chart]).unwrap();
     }
 }
 
 #[test]
 fn misspelled_values_are_refused() {
     for (chart, mistake) in [(OPERATOR, "monitoring.alert=true"), (CLUSTER, "replica=3")] {
-        let Some(result) = helm(&["template", "demo", chart, "--set", mistake]) else { return };
-        let error = result.unwrap_err();
+        let error = helm(&["template", "demo", chart, "--set", mistake]).unwrap_err();
         assert!(error.contains("additional properties"), "{mistake}: {error}");
     }
 }
 
 #[test]
 fn operator_of_one_namespace_changes_no_other() {
-    let Some(objects) = rendered(OPERATOR, &json!({"watchNamespace": "shop"})) else { return };
+    let objects = rendered(OPERATOR, &json!({"watchNamespace": "shop"}));
     let of_kind = |kind: &'static str| objects.iter().filter(move |object| object["kind"] == kind);
     for binding in of_kind("ClusterRoleBinding") {
         let role = of_kind("ClusterRole")
@@ -82,9 +72,9 @@ fn operator_of_one_namespace_changes_no_other() {
 fn cluster_chart_makes_cluster_and_backup_schedule() {
     let target = json!({"s3": {"bucket": "b", "credentialsSecretRef": {"name": "s"}}});
     let backup = json!({"schedule": "0 3 * * *", "target": target});
-    let Some(alone) = rendered(CLUSTER, &json!({})) else { return };
+    let alone = rendered(CLUSTER, &json!({}));
     assert_eq!(kinds(&alone), ["QuorateCluster"]);
-    let both = rendered(CLUSTER, &json!({"replicas": 5, "backup": backup})).unwrap();
+    let both = rendered(CLUSTER, &json!({"replicas": 5, "backup": backup}));
     let [first, second] = <[Value; 2]>::try_from(both).unwrap();
     let is_cluster = first["kind"] == "QuorateCluster";
     let (cluster, schedule) = if is_cluster { (first, second) } else { (second, first) };
@@ -96,9 +86,9 @@ fn cluster_chart_makes_cluster_and_backup_schedule() {
 
 #[test]
 fn monitoring_is_optional_and_names_existing_metrics() {
-    let Some(without) = rendered(OPERATOR, &json!({})) else { return };
+    let without = rendered(OPERATOR, &json!({}));
     let all = json!({"serviceMonitors": true, "alerts": true, "dashboard": true});
-    let with = rendered(OPERATOR, &json!({"monitoring": all})).unwrap();
+    let with = rendered(OPERATOR, &json!({"monitoring": all}));
     let is_new = |object: &&Value| !without.contains(object);
     let added: Vec<Value> = with.iter().filter(is_new).cloned().collect();
     let mut added_kinds = kinds(&added);

@@ -1,5 +1,7 @@
 //! Code that the tests and benchmarks of Quorate share.
 
+/// Blocking requests and commands.
+pub mod blocking;
 /// A collector of traces.
 pub mod collector;
 /// Benchmarks against etcd.

@@ -33,6 +33,13 @@ pub fn on_path(name: &str) -> Option<PathBuf> {
     std::env::split_paths(&path).map(|folder| folder.join(name)).find(|file| file.is_file())
 }
 
+/// Returns one of etcd's binaries on the PATH, or an error that says how to install it.
+pub fn required(name: &str) -> anyhow::Result<PathBuf> {
+    on_path(name).with_context(|| {
+        format!("there is no {name} on the PATH; run `PATH=$(tests/lab/install etcd):$PATH`")
+    })
+}
+
 /// Returns a tool that the running test needs. If there is none, prints that the test skips what needs it.
 pub fn tool(name: &str) -> Option<PathBuf> {
     let path = on_path(name);

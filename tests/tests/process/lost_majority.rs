@@ -79,12 +79,10 @@ fn start_from_survivor(program: &Program) -> anyhow::Result<(Cluster, usize)> {
 }
 
 #[test]
-fn etcd_starts_again_from_survivor() -> Outcome {
-    etcd().map_or(Ok(()), |program| start_from_survivor(&program).map(drop))
-}
-
-#[test]
 fn survivor_keeps_writes_and_gets_new_members() -> Outcome {
+    if let Some(etcd) = etcd() {
+        start_from_survivor(&etcd).context("etcd")?;
+    }
     let program = quorate().with(&["--strict-reconfig-check=false"]);
     let (mut cluster, survivor) = start_from_survivor(&program)?;
     ensure!(cluster[survivor].log().contains("left the lost cluster"));

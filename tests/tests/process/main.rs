@@ -1,7 +1,7 @@
 //! Tests of whole processes: `quorate` is started, called, killed and started again.
 //!
-//! Most tests run on a real etcd as well ([`on_both`]), which proves that they expect etcd's behaviour. Without an
-//! `etcd` on the PATH a test prints a line that begins with `skipped:` and checks `quorate` only.
+//! Every test checks `quorate`. With an `etcd` on the PATH, most run on etcd as well ([`on_both`]), which proves that
+//! they expect etcd's behaviour. A test that checks nothing without etcd belongs to the target `etcd`.
 
 mod cluster;
 mod conformance;
@@ -18,7 +18,6 @@ mod http2;
 mod lost_majority;
 mod membership;
 mod metrics;
-mod model;
 mod newer_version;
 mod recovery;
 mod releases;
@@ -37,9 +36,9 @@ fn quorate() -> Program {
     Program::quorate(env!("CARGO_BIN_EXE_tested-quorate").into())
 }
 
-/// Returns the etcd on the PATH. If there is none, prints that the test skips it.
+/// Returns the etcd on the PATH, if there is one.
 fn etcd() -> Option<Program> {
-    locate::tool("etcd").map(Program::etcd)
+    locate::on_path("etcd").map(Program::etcd)
 }
 
 /// Starts `quorate` and then etcd with these flags, and runs the same check on each.

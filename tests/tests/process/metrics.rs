@@ -1,7 +1,6 @@
-//! `/metrics` has the names and types of etcd's metrics, and its counters count what etcd counts.
+//! The counters of `/metrics` count what etcd counts.
 
 use std::collections::BTreeMap;
-use std::path::Path;
 use std::time::{Duration, Instant};
 
 use quorate_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
@@ -14,12 +13,11 @@ use quorate_proto::etcdserverpb::{
     PutRequest, RangeRequest, RequestOp, SnapshotRequest, TxnRequest,
 };
 use quorate_tests::load::{Session, connect};
-use quorate_tests::process::cluster::Cluster;
 use quorate_tests::process::{Kind, Server};
 use tonic::Status;
 use tonic::transport::Channel;
 
-use super::{Outcome, etcd, on_both, quorate, runtime};
+use super::{Outcome, on_both, quorate, runtime};
 
 const LEASE: i64 = 77;
 const DEADLINE: Duration = Duration::from_secs(30);
@@ -180,54 +178,6 @@ fn sent_snapshot_is_timed_once() -> Outcome {
         }
         Ok(())
     })
-}
-
-/// Metrics of etcd that Quorate does not have. `docs/compatibility.md` lists them as well.
-const ABSENT: [&str; 13] = [
-    "etcd_debugging_disk_backend_commit_*",
-    "etcd_mvcc_db_open_read_transactions",
-    "etcd_debugging_mvcc_db_compaction_pause_*",
-    "etcd_debugging_mvcc_index_compaction_pause_*",
-    "etcd_snap_*",
-    "etcd_debugging_snap_*",
-    "etcd_debugging_server_watch_send_loop_*",
-    "etcd_debugging_mvcc_pending_events_total",
-    "etcd_debugging_store_*",
-    "etcd_grpc_proxy_*",
-    "go_*",
-    "etcd_server_go_version",
-    "promhttp_*",
-];
-
-#[test]
-fn every_metric_of_etcd_exists_or_is_listed() -> Outcome {
-    let manual = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/compatibility.md");
-    let manual = std::fs::read_to_string(manual)?;
-    for name in ABSENT {
-        assert!(manual.contains(&format!("`{name}`")), "{name} is not in docs/compatibility.md");
-    }
-    let Some(etcd) = etcd() else { return Ok(()) };
-    let (ours, theirs) = (Cluster::start(&quorate(), 3)?, Cluster::start(&etcd, 3)?);
-    let (ours, theirs) = (types(&ours[ours.leader()?])?, types(&theirs[theirs.leader()?])?);
-    assert!(theirs.len() > 100, "{theirs:?}");
-    let is_absent = |name: &str| {
-        ABSENT.iter().any(|absent| match absent.strip_suffix('*') {
-            Some(prefix) => name.starts_with(prefix),
-            None => name == *absent,
-        })
-    };
-    for (name, kind) in &theirs {
-        let expected = (!is_absent(name)).then_some(kind);
-        assert_eq!(ours.get(name), expected, "{name}");
-    }
-    Ok(())
-}
-
-/// Returns the type of each metric by name.
-fn types(server: &Server) -> anyhow::Result<BTreeMap<String, String>> {
-    let (_, page) = server.get("/metrics")?;
-    let lines = page.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.split_once(' '));
-    Ok(lines.map(|(name, kind)| (name.to_owned(), kind.to_owned())).collect())
 }
 
 async fn send(channel: &Channel, ask: Ask) -> Result<(), Status> {

@@ -17,16 +17,13 @@ use quorate_proto::v3electionpb::LeaderRequest;
 use quorate_proto::v3electionpb::election_client::ElectionClient;
 use quorate_proto::v3lockpb::LockRequest;
 use quorate_proto::v3lockpb::lock_client::LockClient;
-use quorate_tests::conformance::members::Members;
-use quorate_tests::conformance::session::Session;
-use quorate_tests::conformance::step;
 use quorate_tests::load::connect;
 use quorate_tests::process::Server;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
 use tonic::{Code, Response, Status};
 
-use super::{Outcome, etcd, on_both, quorate, runtime};
+use super::{Outcome, on_both, quorate, runtime};
 
 const DEADLINE: Duration = Duration::from_secs(60);
 
@@ -154,47 +151,6 @@ fn slow_observer_gets_every_proclamation() -> Outcome {
             }
             Ok(())
         })
-    })
-}
-
-/// Requests in the language of the transcripts, most of them invalid. `%` stands for each of the values.
-const ADMIN_REQUESTS: &[(&str, &[&str])] = &[
-    ("user add \"\" password=%", &["\"\"", "p*73"]),
-    ("user add \"\" password=p*73 options.nopassword=%", &["true"]),
-    ("user password x password=%", &["\"\"", "p", "p*73"]),
-    ("user delete %", &["\"\"", "x", "root"]),
-    ("user grant % role=%", &["\"\"", "x", "root"]),
-    ("user revoke % role=%", &["\"\"", "x", "root"]),
-    ("role delete %", &["\"\"", "x", "root"]),
-    ("role grant x perm.key=%", &["a", "\"\""]),
-    ("role grant x perm.key=b perm.rangeend=%", &["a", "b", "c", "\\0"]),
-    ("member add %", &["x", "http://127.0.0.1", "http://a:1/"]),
-    ("member remove %", &["0", "5", "$member"]),
-    ("member promote %", &["0", "5", "$member"]),
-    ("member update 5 peerurls=%", &["x", "<peer-url>"]),
-    ("move leader %", &["0", "5", "$member"]),
-    ("downgrade validate version=%", &["v3.6", "3", "3.6.0.0", "3.6.0-a..b", "3.5", "3.8"]),
-    ("downgrade enable version=%", &["v3.6", "3.7.0", "4.0"]),
-    ("downgrade cancel version=%", &["3", "3.6"]),
-    ("downgrade 7 version=%", &["3", "3.5"]),
-];
-
-#[test]
-fn admin_requests_answer_as_etcd() -> Outcome {
-    let Some(etcd) = etcd() else { return Ok(()) };
-    let quorate = quorate();
-    runtime()?.block_on(async {
-        let start = async |program| Session::start(Members::start(program, 1)?, "m0").await;
-        let (mut ours, mut theirs) = (start(&quorate).await?, start(&etcd).await?);
-        for (template, values) in ADMIN_REQUESTS {
-            for value in *values {
-                let line = [template.replace('%', value)];
-                let (ours, theirs) =
-                    (step::run(&mut ours, &line).await?, step::run(&mut theirs, &line).await?);
-                ensure!(ours == theirs, "{}\nquorate: {ours:?}\netcd: {theirs:?}", line[0]);
-            }
-        }
-        Ok(())
     })
 }
 

@@ -1,218 +1,20 @@
-//! A backup that `etcdctl snapshot save` makes of `quorate` is restored into a real etcd, with equal keys and hashes.
+//! Snapshots that are corrupt, cancelled or stalled, and snapshots of a corrupt member.
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::{Ipv4Addr, TcpListener};
-use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use anyhow::{Context as _, ensure};
 use bytes::Bytes;
-use quorate_proto::etcdserverpb::kv_client::KvClient;
-use quorate_proto::etcdserverpb::maintenance_client::MaintenanceClient;
-use quorate_proto::etcdserverpb::{
-    CompactionRequest, DeleteRangeRequest, HashKvRequest, HashKvResponse, PutRequest, RangeRequest,
-    SnapshotRequest, SnapshotResponse,
-};
-use quorate_tests::load::connect;
-use quorate_tests::process::cluster::Cluster;
-use quorate_tests::process::{Program, Server, locate, run_to_end};
-use serde_json::Value;
-use tokio::runtime::Runtime;
-use tonic::Streaming;
-use tonic::transport::Channel;
+use quorate_proto::etcdserverpb::RangeRequest;
+use quorate_tests::blocking::{COMMAND_DEADLINE, Client, succeed};
+use quorate_tests::process::{Server, run_to_end};
 
-use super::{Outcome, quorate, runtime};
+use super::{Outcome, quorate};
 
-const COMMAND_DEADLINE: Duration = Duration::from_secs(60);
-/// The length of the SHA-256 at the end of a backup.
-const DIGEST_BYTES: u64 = 32;
 /// The number of snapshots that a member sends at the same time.
 const SNAPSHOTS_MAX: usize = 4;
-
-struct Tools {
-    etcd: PathBuf,
-    etcdctl: PathBuf,
-    etcdutl: PathBuf,
-}
-
-impl Tools {
-    fn find() -> Option<Self> {
-        let [etcd, etcdctl, etcdutl] = ["etcd", "etcdctl", "etcdutl"].map(locate::tool);
-        Some(Self { etcd: etcd?, etcdctl: etcdctl?, etcdutl: etcdutl? })
-    }
-
-    /// Saves a backup of `server` to `path`.
-    fn save(&self, server: &Server, path: &Path) -> Outcome {
-        let mut command = Command::new(&self.etcdctl);
-        command.arg(format!("--endpoints={}", server.url())).args(["snapshot", "save"]).arg(path);
-        succeed(&mut command).map(drop)
-    }
-
-    /// Has `etcdutl` check every page of a backup, and returns its summary.
-    fn status(&self, path: &Path) -> anyhow::Result<Value> {
-        let mut command = Command::new(&self.etcdutl);
-        let text = succeed(command.args(["snapshot", "status", "-w", "json"]).arg(path))?;
-        Ok(serde_json::from_str(&text)?)
-    }
-
-    /// Restores a backup with `etcdutl`, which verifies the digest, and starts an etcd on the restored data.
-    fn restored(&self, path: &Path) -> anyhow::Result<Server> {
-        Server::start_on(&Program::etcd(self.etcd.clone()), |data_dir, ports| {
-            let mut command = Command::new(&self.etcdutl);
-            command.args(["snapshot", "restore"]).arg(path).arg("--data-dir").arg(data_dir);
-            let peer = ports.peer_url();
-            command.arg(format!("--initial-cluster=default={peer}"));
-            command.arg(format!("--initial-advertise-peer-urls={peer}")).arg("--name=default");
-            succeed(&mut command).map(drop)
-        })
-    }
-}
-
-fn succeed(command: &mut Command) -> anyhow::Result<String> {
-    let ended = run_to_end(command, COMMAND_DEADLINE)?;
-    ensure!(ended.code == Some(0), "{command:?} failed: {}", ended.text);
-    Ok(ended.text)
-}
-
-/// A connection with its runtime, so that a test can call one method after the other.
-struct Client {
-    runtime: Runtime,
-    channel: Channel,
-}
-
-impl Client {
-    fn open(url: &str) -> anyhow::Result<Self> {
-        let runtime = runtime()?;
-        let channel = runtime.block_on(connect(url))?;
-        Ok(Self { runtime, channel })
-    }
-
-    fn kv(&self) -> KvClient<Channel> {
-        KvClient::new(self.channel.clone()).max_decoding_message_size(usize::MAX)
-    }
-
-    fn put(&self, key: &str, value: impl Into<Bytes>) -> anyhow::Result<i64> {
-        let (key, value) = (Bytes::from(key.to_owned()), value.into());
-        let put = PutRequest { key, value, ..Default::default() };
-        let reply = self.runtime.block_on(self.kv().put(put))?.into_inner();
-        Ok(reply.header.context("a header")?.revision)
-    }
-
-    fn delete(&self, key: &str) -> Outcome {
-        let delete = DeleteRangeRequest { key: key.to_owned().into(), ..Default::default() };
-        Ok(self.runtime.block_on(self.kv().delete_range(delete)).map(drop)?)
-    }
-
-    fn compact(&self, revision: i64, physical: bool) -> Outcome {
-        let compaction = CompactionRequest { revision, physical };
-        Ok(self.runtime.block_on(self.kv().compact(compaction)).map(drop)?)
-    }
-
-    /// Returns all keys at `revision`, encoded.
-    fn all(&self, revision: i64) -> anyhow::Result<Vec<Bytes>> {
-        let all = Bytes::from_static(b"\0");
-        let range =
-            RangeRequest { key: all.clone(), range_end: all, revision, ..Default::default() };
-        Ok(self.runtime.block_on(self.kv().range(range))?.into_inner().kvs)
-    }
-
-    fn hash(&self, revision: i64) -> anyhow::Result<HashKvResponse> {
-        let mut client = MaintenanceClient::new(self.channel.clone());
-        let reply = self.runtime.block_on(client.hash_kv(HashKvRequest { revision }))?;
-        Ok(HashKvResponse { header: None, ..reply.into_inner() })
-    }
-
-    fn snapshot(&self) -> Result<Streaming<SnapshotResponse>, tonic::Status> {
-        let mut client = MaintenanceClient::new(self.channel.clone());
-        self.runtime.block_on(client.snapshot(SnapshotRequest {})).map(tonic::Response::into_inner)
-    }
-}
-
-/// Compares keys and hashes at each of `revisions`.
-fn assert_equal(ours: &Client, etcd: &Client, revisions: impl Iterator<Item = i64>) -> Outcome {
-    for revision in revisions {
-        assert_eq!(ours.all(revision)?, etcd.all(revision)?, "keys at {revision}");
-        assert_eq!(ours.hash(revision)?, etcd.hash(revision)?, "the hash at {revision}");
-    }
-    Ok(())
-}
-
-#[test]
-fn etcd_restores_backup_with_history() -> Outcome {
-    let Some(tools) = Tools::find() else { return Ok(()) };
-    let server = Server::start(&quorate())?;
-    let ours = Client::open(&server.url())?;
-    for round in 0..5 {
-        for key in 0..200 {
-            ours.put(&format!("key/{key:04}"), format!("{round}"))?;
-        }
-    }
-    ours.put("large", vec![7; 1 << 20])?;
-    ours.put("medium", vec![8; 10_000])?;
-    for key in 0..20 {
-        ours.delete(&format!("key/{key:04}"))?;
-    }
-    let compacted = ours.put("after", "deletions")? - 1;
-    // The tombstone at the compact revision stays.
-    ours.compact(compacted, true)?;
-    ours.delete("key/0100")?;
-    let revision = ours.put("last", "one")?;
-
-    let file = server.folder().join("saved.db");
-    tools.save(&server, &file)?;
-    let status = tools.status(&file)?;
-    let length = std::fs::metadata(&file)?.len();
-    assert_eq!(length % 512, DIGEST_BYTES);
-    assert_eq!(status["totalSize"], length - DIGEST_BYTES);
-    assert_eq!(status["revision"], revision);
-    assert_eq!(status["totalKey"], ours.all(0)?.len());
-    assert_eq!(status["version"], "3.7.0");
-    let restored = tools.restored(&file)?;
-    // Only a member that has executed a compaction knows the hash from before.
-    assert_equal(&ours, &Client::open(&restored.url())?, compacted + 1..=revision)
-}
-
-/// The snapshot of each server makes a new cluster of the other, with equal keys, history and hashes.
-#[test]
-fn quorate_restores_own_and_etcd_snapshots() -> Outcome {
-    let Some(tools) = Tools::find() else { return Ok(()) };
-    let program = quorate();
-    let cluster = Cluster::start_direct(&Program::etcd(tools.etcd.clone()), 1)?;
-    cluster.wait_store_versions()?;
-    let source = &cluster[0];
-    let etcd = Client::open(&source.url())?;
-    for key in 0..300 {
-        etcd.put(&format!("key/{key:04}"), vec![b'v'; 1000])?;
-    }
-    etcd.delete("key/0007")?;
-    etcd.compact(200, true)?;
-    etcd.put("last", "one")?;
-    let mut saved = source.folder().join("0.db");
-    tools.save(source, &saved)?;
-    let mut command = Command::new(&program.path);
-    let ours_status = succeed(command.args(["snapshot", "status"]).arg(&saved))?;
-    let mut command = Command::new(&tools.etcdutl);
-    let etcd_status = succeed(command.args(["snapshot", "status"]).arg(&saved))?;
-    assert_eq!(format!("{}, 3.7.0", ours_status.trim()), etcd_status.trim());
-    // The second round restores a snapshot that the first one saved.
-    for round in 1..=2 {
-        let restored = Server::start_on(&program, |data_dir, ports| {
-            let mut command = Command::new(&program.path);
-            command.args(["snapshot", "restore"]).arg(&saved).arg("--data-dir").arg(data_dir);
-            command.arg(format!("--initial-cluster=default={}", ports.peer_url()));
-            command.arg(format!("--initial-advertise-peer-urls={}", ports.peer_url()));
-            succeed(&mut command).map(drop)
-        })?;
-        assert_equal(&Client::open(&restored.url())?, &etcd, 201..=303)?;
-        saved = source.folder().join(format!("{round}.db"));
-        let mut command = Command::new(&program.path);
-        command.args(["snapshot", "save"]).arg(&saved).args(["--endpoints", &restored.url()]);
-        succeed(&mut command)?;
-    }
-    Ok(())
-}
 
 #[test]
 fn damaged_snapshot_is_refused() -> Outcome {
@@ -255,7 +57,6 @@ fn damaged_snapshot_is_refused() -> Outcome {
 fn object_that_cannot_be_seen_is_not_replaced() -> Outcome {
     let store = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
     let store_url = format!("http://{}", store.local_addr()?);
-    // The thread waits for ever if the program has no support for object stores.
     std::thread::spawn(move || -> std::io::Result<()> {
         let (mut stream, _) = store.accept()?;
         let mut head = BufReader::new(stream.try_clone()?).lines();
@@ -268,77 +69,8 @@ fn object_that_cannot_be_seen_is_not_replaced() -> Outcome {
     command.envs([("AWS_ENDPOINT_URL", store_url.as_str()), ("AWS_REGION", "any")]);
     command.envs([("AWS_ACCESS_KEY_ID", "key"), ("AWS_SECRET_ACCESS_KEY", "secret")]);
     let ended = run_to_end(&mut command, COMMAND_DEADLINE)?;
-    let reasons = ["403 Forbidden", "built without support"];
-    ensure!(
-        ended.code == Some(1) && reasons.iter().any(|it| ended.text.contains(it)),
-        "{}",
-        ended.text
-    );
+    ensure!(ended.code == Some(1) && ended.text.contains("403 Forbidden"), "{}", ended.text);
     Ok(())
-}
-
-#[test]
-fn etcd_restores_empty_backup() -> Outcome {
-    let Some(tools) = Tools::find() else { return Ok(()) };
-    let server = Server::start(&quorate())?;
-    let file = server.folder().join("saved.db");
-    tools.save(&server, &file)?;
-    assert_eq!(tools.status(&file)?["totalKey"], 0);
-    let restored = tools.restored(&file)?;
-    let (ours, etcd) = (Client::open(&server.url())?, Client::open(&restored.url())?);
-    assert_equal(&ours, &etcd, 1..=1)?;
-    assert_eq!(etcd.put("a", "1")?, 2);
-    Ok(())
-}
-
-/// Clients write and compact while the backup is made.
-#[test]
-fn backup_under_load_shows_one_revision() -> Outcome {
-    let Some(tools) = Tools::find() else { return Ok(()) };
-    let server = Server::start(&quorate())?;
-    let ours = Client::open(&server.url())?;
-    for key in 0..60 {
-        ours.put(&format!("bulk/{key}"), vec![key; 500_000])?;
-    }
-    let file = server.folder().join("saved.db");
-    let (stop, written) = (AtomicBool::new(false), AtomicU64::new(0));
-    let during = std::thread::scope(|scope| -> anyhow::Result<(u64, i64)> {
-        let writer = scope.spawn(|| -> Outcome {
-            let client = Client::open(&server.url())?;
-            while !stop.load(Ordering::Acquire) {
-                let count = written.fetch_add(1, Ordering::AcqRel);
-                client.put(&format!("small/{}", count % 50), format!("{count}"))?;
-            }
-            Ok(())
-        });
-        let result = (|| {
-            let deadline = Instant::now() + COMMAND_DEADLINE;
-            while written.load(Ordering::Acquire) < 200 {
-                ensure!(Instant::now() < deadline, "fewer than 200 writes");
-                std::thread::yield_now();
-            }
-            let before = written.load(Ordering::Acquire);
-            ours.compact(100, false)?;
-            let compaction = scope.spawn(|| Client::open(&server.url())?.compact(150, false));
-            tools.save(&server, &file)?;
-            compaction.join().expect("no panic")?;
-            Ok((written.load(Ordering::Acquire) - before, 150))
-        })();
-        stop.store(true, Ordering::Release);
-        writer.join().expect("the writer does not panic")?;
-        result
-    })?;
-    let (written, compacted) = during;
-    ensure!(written > 10, "only {written} writes while the backup was made");
-    let status = tools.status(&file)?;
-    let revision = status["revision"].as_i64().context("a revision")?;
-    let restored = tools.restored(&file)?;
-    let etcd = Client::open(&restored.url())?;
-    // The second compaction came before or after the backup. Hashes are equal only if both stores have it.
-    if etcd.hash(0)?.compact_revision < compacted {
-        etcd.compact(compacted, true)?;
-    }
-    assert_equal(&ours, &etcd, revision - 5..=revision)
 }
 
 #[test]

@@ -15,7 +15,7 @@ use quorate_tests::process::{Ended, Ports, Program, Server, run_to_end};
 use rustix::fs::{FileType, Mode, OFlags};
 use tonic::transport::Channel;
 
-use super::{Outcome, etcd, quorate, runtime};
+use super::{Outcome, quorate, runtime};
 
 const RESTARTS: usize = 3;
 const CALLS: usize = 20;
@@ -173,23 +173,6 @@ fn data_dir_rules_over_cluster_flags() -> Outcome {
     let made_with = format!("{} and --initial-cluster-token=etcd-cluster", flags[1]);
     ensure!(restarted.log().contains(&made_with), "{}", restarted.log());
     ensure!(restarted.terminate()? == Some(0), "{}", restarted.log());
-    Ok(())
-}
-
-#[test]
-fn data_dir_of_etcd_is_refused_unchanged() -> Outcome {
-    let Some(etcd) = etcd() else { return Ok(()) };
-    let program = quorate();
-    let mut server = Server::start(&etcd)?;
-    Session::open(&server.url())?.put("of".into(), "etcd".into())?;
-    server.kill()?;
-    let folder = server.data_dir().display().to_string();
-    let ended = start_refused(&program, server.data_dir())?;
-    assert_refused(&ended, 11, &[&folder, "etcdctl make-mirror"]);
-    let inside = start_refused(&program, &server.data_dir().join("member"))?;
-    assert_refused(&inside, 11, &[&folder, "a data directory of etcd"]);
-    server.restart()?;
-    ensure!(holds(&server, "of")?, "the refusal changed the data");
     Ok(())
 }
 

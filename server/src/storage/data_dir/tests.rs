@@ -1,11 +1,8 @@
 //! A data dir is refused for each reason, and survives a crash at each step of its creation.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
 use super::*;
-use crate::storage::os_fs::OsFs;
-use crate::storage::tests::real_etcd::RealEtcd;
 use crate::storage::tests::test_fs::TestFs;
 use crate::storage::wal::{Metadata, Wal, WalOptions};
 
@@ -369,28 +366,6 @@ fn missing_permission_is_reported() {
     let error = DataDirError::io("list", root())(io::ErrorKind::PermissionDenied.into());
     assert_eq!(error.exit_code(), exit::NO_PERMISSION);
     assert!(error.to_string().starts_with("no permission for /x/d; create the data directory"));
-}
-
-#[test]
-fn etcd_and_quorate_refuse_each_others_data_dirs() {
-    let dir = tempfile::tempdir().unwrap();
-    let (theirs, ours) = (dir.path().join("theirs"), dir.path().join("ours"));
-    let Some(mut etcd) = RealEtcd::start(&theirs, 23790) else { return };
-    assert!(etcd.becomes_ready(), "{}", etcd.log_text);
-    drop(etcd);
-    let fs: SharedFs = Arc::new(OsFs);
-    let error = DataDir::open(fs.clone(), &theirs, None).map(|_| ()).unwrap_err();
-    assert_eq!(error.exit_code(), exit::ETCD);
-    assert!(!theirs.join("lock").exists());
-
-    drop(start(&fs, &ours, None).unwrap());
-    let log = ours.join("member/wal/0000000000000000-0000000000000000.wal");
-    let before = std::fs::read(&log).unwrap();
-    let mut etcd = RealEtcd::start(&ours, 23790).unwrap();
-    assert!(!etcd.becomes_ready());
-    assert!(etcd.log_text.contains("invalid database"), "{}", etcd.log_text);
-    assert_eq!(std::fs::read(&log).unwrap(), before);
-    assert_eq!(start(&fs, &ours, None).unwrap().identity(), Some(&identity(7)));
 }
 
 #[test]

@@ -1,4 +1,3 @@
 //! Helpers for tests that access the disk.
 
-pub(super) mod real_etcd;
 pub(crate) mod test_fs;

@@ -2,7 +2,6 @@
 
 mod crash;
 mod damage;
-mod etcd;
 mod full;
 mod short;
 

@@ -50,8 +50,7 @@ impl Clients {
 
 #[test]
 fn model_answers_as_etcd() -> Outcome {
-    let Some(etcd) = etcd() else { return Ok(()) };
-    let etcd = etcd.with(&["--unsafe-no-fsync"]);
+    let etcd = etcd()?.with(&["--unsafe-no-fsync"]);
     for seed in SEEDS {
         let server = Server::start(&etcd)?;
         let compared = runtime()?.block_on(async {
