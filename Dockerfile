@@ -2,10 +2,10 @@
 #
 # `operator/build-image` chooses the files. It also makes the whole image, without a container engine.
 FROM rust:1.95-slim-bookworm AS build
-RUN apt-get update && apt-get install -y --no-install-recommends cmake make python3
+RUN apt-get update && apt-get install -y --no-install-recommends ca-certificates cmake make python3
 WORKDIR /quorate
 COPY . .
-RUN cargo build --release --locked -p quorate-server -p quorate-operator --features quorate-server/object-storage
+RUN cargo build --release --locked --workspace --bin quorate --bin quorate-operator
 RUN operator/build-image quorate:files /image.tar \
     && mkdir /image \
     && tar -xOf /image.tar --wildcards '*/layer.tar' | tar -xC /image
@@ -13,5 +13,6 @@ RUN operator/build-image quorate:files /image.tar \
 FROM scratch
 COPY --from=build /image/ /
 USER 65532:65532
+WORKDIR /data
 ENV PATH=/usr/local/bin
 ENTRYPOINT ["/usr/local/bin/quorate"]
