@@ -1,4 +1,4 @@
-"""Starts a Kubernetes cluster on this machine, and the server in which its API server stores everything."""
+"""Starts a Kubernetes cluster on this machine, and the three members in which its API server stores everything."""
 
 import collections
 import os
@@ -8,25 +8,31 @@ import signal
 import subprocess
 import sys
 
-from checking import parse_metrics, until
+import kubeadm
+from checking import parse_metrics, require, until
 
-CHECKOUT = pathlib.Path(os.path.abspath(__file__)).parent.parent.parent
-LAB = CHECKOUT.parent / "shared" / "kube" / "lab"
+LAB = pathlib.Path(os.path.abspath(__file__)).parent.parent / "lab" / "lab"
 KEPT = pathlib.Path(os.environ.get("KUBE_LAB", pathlib.Path.home() / ".cache" / "kube-lab"))
 STATE = KEPT / "state"
-NETWORK = pathlib.Path("/run/netns/lab-cp")  # the network of the control plane, which includes the server
+NETWORK = pathlib.Path("/run/netns/lab-cp")  # the network of the control plane
+MEMBERS = {f"store{n}": f"10.200.0.2{n}" for n in (1, 2, 3)}  # each on a host of its own
+
+
+def run(*arguments, **variables):
+    """Runs a command of the lab, and returns its output."""
+    done = subprocess.run([LAB, *arguments], env=os.environ | variables, capture_output=True, text=True, timeout=300)
+    require(done.returncode == 0, (done.stdout + done.stderr)[-600:])
+    return done.stdout
 
 
 def up(server, flags):
-    """Starts a cluster with one node. Returns whether it is ready, and the output of the lab."""
-    done = subprocess.run(
-        [LAB, "up", "1"],
-        env={**os.environ, "ETCD_BIN": server.binary, "APISERVER_FLAGS": flags},
-        capture_output=True,
-        text=True,
-        timeout=180,
-    )
-    return done.returncode == 0, done.stdout + done.stderr
+    """Starts the members, and a cluster with one node. Returns the output of the lab."""
+    for member, address in MEMBERS.items():
+        run("host", member, address)
+    server.flags, client_flags = kubeadm.generate(run, STATE, MEMBERS)
+    server.start(MEMBERS)
+    until(60, "the members pass kubeadm's probes", server.probe)
+    return run("up", "1", APISERVER_FLAGS=" ".join([flags, *client_flags]))
 
 
 def down():
@@ -34,27 +40,33 @@ def down():
     subprocess.run([LAB, "down"], capture_output=True, timeout=90)
 
 
+def page(member, path):
+    """Reads a page of the metrics listener, which kubeadm binds to the loopback address."""
+    read = f"import urllib.request as r; print(r.urlopen('http://127.0.0.1:2381{path}', timeout=5).read().decode())"
+    return run("exec", member, sys.executable, "-c", read)
+
+
+def pid(member):
+    return int((STATE / "run" / f"{member}.member.pid").read_text())
+
+
 class Server:
-    """The store of the API server. It is killed and restarted, and measured over all its processes."""
+    """The store of the API server. Its members are killed and restarted, and measured over all their processes."""
 
     def __init__(self, name, binary):
-        self.name, self.binary = name, str(binary)
+        self.name, self.binary, self.flags = name, str(binary), {}
         self.cost = collections.Counter()
         self.calls = collections.Counter()
 
-    def pid(self):
-        return int((STATE / "run" / "cp.etcd.pid").read_text())
+    def probe(self):
+        return [page(member, path) for member in MEMBERS for path in ("/livez", "/readyz")]
 
-    def metrics(self):
-        """Reads /metrics from within the network of the cluster."""
-        url = "http://127.0.0.1:2379/metrics"
-        read = f"import urllib.request as r; print(r.urlopen('{url}', timeout=5).read().decode())"
-        command = ["nsenter", f"--net={NETWORK}", sys.executable, "-c", read]
-        return parse_metrics(subprocess.run(command, capture_output=True, text=True).stdout)
+    def leaders(self):
+        return [member for member in MEMBERS if parse_metrics(page(member, "/metrics"))["etcd_server_is_leader"]]
 
-    def account(self):
+    def account(self, member):
         """Adds the usage of the current process, once before its end."""
-        proc = pathlib.Path("/proc") / str(self.pid())
+        proc = pathlib.Path("/proc") / str(pid(member))
         ticks = proc.joinpath("stat").read_text().rsplit(")", 1)[1].split()[11:13]
         self.cost["CPU seconds"] += sum(map(int, ticks)) / os.sysconf("SC_CLK_TCK")
         # `write_bytes` would count whole pages of the cache, up to 512 times too much.
@@ -65,36 +77,28 @@ class Server:
             kib = int(re.search(rf"^{field}:\s+(\d+)", status, re.M)[1])
             peak = self.cost[name] if field == "VmHWM" else 0
             self.cost[name] = max(peak, kib / 1024)
-        for line, value in self.metrics().items():
+        for line, value in parse_metrics(page(member, "/metrics")).items():
             if found := re.match(r'grpc_server_(\w+)_total\{.*grpc_method="(\w+)"', line):
                 code = re.search(r'grpc_code="(\w+)"', line)
                 self.calls[found[2], found[1], code[1] if code else ""] += value
 
-    def kill(self):
-        self.account()
-        os.kill(self.pid(), signal.SIGKILL)
-        until(5, "the killed server is gone", lambda: not alive(self.pid()), every=0.01)
+    def kill(self, members):
+        for member in members:
+            self.account(member)
+        for member in members:
+            os.kill(pid(member), signal.SIGKILL)
+        until(20, "the killed members are gone", lambda: not any(alive(pid(each)) for each in members), every=0.01)
 
-    def start(self):
-        """Starts the server like the lab does. The lab reads the process id from the same file."""
-        command = ["nsenter", f"--net={NETWORK}", self.binary, "--data-dir", STATE / "etcd"]
-        with open(STATE / "log" / "cp.etcd.log", "ab") as log:
-            child = subprocess.Popen(
-                [*command, "--log-level", "warn"], stdout=log, stderr=log, start_new_session=True
-            )
-        (STATE / "run" / "cp.etcd.pid").write_text(str(child.pid))
-        self.child = child  # `alive` waits for it, so that it does not stay a zombie
+    def start(self, members):
+        for member in members:
+            run("start", member, "member", self.binary, *self.flags[member])
 
     def data_mib(self):
-        files = (file for file in (STATE / "etcd").rglob("*") if file.is_file())
+        files = (file for file in STATE.glob("store*/var/lib/etcd/**/*") if file.is_file())
         return sum(file.stat().st_blocks * 512 for file in files) / 2**20
 
 
 def alive(pid):
-    try:
-        os.waitpid(pid, os.WNOHANG)
-    except ChildProcessError:
-        pass
     try:
         return pathlib.Path(f"/proc/{pid}/stat").read_text().rsplit(")", 1)[1].split()[0] != "Z"
     except FileNotFoundError:

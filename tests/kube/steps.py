@@ -10,11 +10,11 @@ import time
 
 import lab
 from checking import Failed, log_classes, parse_metrics, require, total, until
-from clients import PAGE, Api, Renewals, Watcher, create_all
+from clients import PAGE, WRITERS, Api, Renewals, Watcher, create_all
 
 OBJECTS = 2000
-KILLS_DOWN_SECONDS = (0, 0, 1, 5)
-KILL_OBJECTS = 1000  # written before and after each kill
+KILLS = ("leader", "leader", "all", "all")
+KILL_OBJECTS = 1000  # written around each kill
 EVENT_SECONDS = 60
 COMPACTION_SECONDS = 20
 RENEWAL_GAP_SECONDS_MAX = 30  # the node renews every 10 s and counts as gone after 40 s
@@ -90,8 +90,7 @@ class Run:
             thread.ending.set()
 
     def up(self):
-        is_up, said = lab.up(self.server, API_SERVER_FLAGS)
-        require(is_up, said[-600:])
+        said = lab.up(self.server, API_SERVER_FLAGS)
         return re.findall(r"([\d.]+) s  DNS is ready", said)[0] + " s"
 
     def ready(self):
@@ -177,22 +176,28 @@ class Run:
     def kills(self):
         counts = collections.Counter()
         slowest = 0
-        for number, down_seconds in enumerate(KILLS_DOWN_SECONDS):
+        for number, victims in enumerate(KILLS):
             # Secrets are read back from the server, ConfigMaps arrive through the cache's watch.
             path = (CONFIG_MAPS, SECRETS)[number % 2]
             names = [f"kill-{number}-{n:05}" for n in range(KILL_OBJECTS)]
             acknowledged, unknown = [], []
             arguments = (path, names, acknowledged, unknown)
             writing = threading.Thread(target=create_all, args=arguments, daemon=True)
+            killed = lab.MEMBERS if victims == "all" else until(60, "a leader", self.server.leaders)[:1]
             writing.start()
-            until(60, "writes", lambda: len(acknowledged) >= KILL_OBJECTS // 2, every=0.01)
-            self.server.kill()
-            time.sleep(down_seconds)
-            from_ = time.monotonic()
-            self.server.start()
+            until(60, "writes", lambda: len(acknowledged) >= KILL_OBJECTS // 10, every=0.01)
+            self.server.kill(killed)
+            from_, before = time.monotonic(), len(acknowledged)
+            if victims == "all":
+                self.server.start(killed)
             until(60, "the API server is ready again", self.ready, every=0.05)
             slowest = max(slowest, time.monotonic() - from_)
             writing.join()
+            require(len(acknowledged) > before + WRITERS, f"no write succeeded after kill {number}")
+            # A killed leader returns only now, so the other two members have served the writes.
+            if victims == "leader":
+                self.server.start(killed)
+            until(60, "the members pass kubeadm's probes", self.server.probe)
             pages = self.api.pages(path)
             found = {each["metadata"]["name"] for page in pages for each in page["items"]}
             found = {name for name in found if name.startswith(f"kill-{number}-")}
@@ -234,7 +239,7 @@ class Run:
         from_ = time.monotonic()
         for name in ("bulk", "rolls"):
             path = f"/api/v1/namespaces/{name}"
-            until(120, f"{name} is gone", lambda: self.api.ask("GET", path)[0] == 404)
+            until(300, f"{name} is gone", lambda: self.api.ask("GET", path)[0] == 404)
         for path in (CONFIG_MAPS, SECRETS, "/api/v1/namespaces/rolls/pods"):
             require(not self.api.get(path)["items"], f"{path} still has objects")
         return f"{sum(left.values())} objects in {time.monotonic() - from_:.0f} s"
@@ -277,13 +282,16 @@ class Run:
         return f"{from_cache:.0f} reads, {otherwise:.0f} otherwise, {bookmarks:.0f} marks of progress"
 
     def server_log(self):
-        text = (lab.STATE / "log" / "cp.etcd.log").read_text(errors="replace")
+        text = "".join((lab.STATE / "log" / f"{each}.member.log").read_text(errors="replace") for each in lab.MEMBERS)
         bad = re.findall(r'.*(?:"level":"(?i:error|fatal|panic)"|panicked at).*', text)
+        # etcd logs an error for each probe during an election.
+        bad = [line for line in bad if "Health check error" not in line]
         require(not bad, f"{len(bad)} lines, such as {bad[:1]}")
-        return f"{len(text.splitlines())} lines of warnings"
+        return f"{len(text.splitlines())} lines"
 
     def measure(self):
-        self.server.account()
+        for member in lab.MEMBERS:
+            self.server.account(member)
         self.server.cost["MiB of data dir"] = self.server.data_mib()
         self.log_classes = log_classes(lab.STATE / "log" / "cp.kube-apiserver.log")
         return "see the table below"
