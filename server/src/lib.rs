@@ -37,9 +37,10 @@
 //! - [`consensus`]: raft. The members agree on a log of entries. Must not interpret the commands in the entries.
 //! - [`mvcc`]: the keys with their history, and reads of them. Must not use any other folder.
 //! - [`lease`]: the leases, and the times at which they expire. Must not delete keys itself.
+//! - [`auth`]: users, roles and permissions. Must not check passwords or tokens.
 //! - [`state_machine`]: applies committed entries. Must not use any other input, because all members must reach the
 //!   same state.
-//! - [`replica`]: connects the four folders above to one member. Must not wait for anything.
+//! - [`replica`]: connects the five folders above to one member. Must not wait for anything.
 //! - [`watch`]: finds and encodes the events of each watcher. Must not delay the owner thread.
 //!
 //! These folders connect a member to its disk and to the network:
@@ -120,6 +121,7 @@
 //! - No lock that is held across an `await`.
 
 pub mod api;
+pub mod auth;
 pub mod backup;
 pub mod cli;
 pub mod config;

@@ -18,6 +18,7 @@ use tokio::sync::{oneshot, watch};
 use tokio::task::JoinHandle;
 
 use crate::api::METHODS;
+use crate::api::context::Context;
 use crate::backup;
 use crate::config::{Config, ETCD_CLUSTER_VERSION, ETCD_VERSION};
 use crate::grpc::{Api, CallTimes};
@@ -27,13 +28,10 @@ use crate::net::{ClientMemory, ConnectionLimit, ListenError, Listener, TooFewFil
 use crate::peer::{JoinError, PeerServer, Peers, StateStorage};
 use crate::runtime::handle::{Handle, RequestError, Stop};
 use crate::runtime::{self, Progress, RecoverError, Recovered, Report, RunError, Running, Setup};
-use crate::storage::data_dir::exit;
+use crate::storage::data_dir::{APPLY_LEVEL, exit};
 use crate::storage::free_space::log_full_disks;
 use crate::storage::os_fs::{OsFs, is_open_to_others};
 use crate::telemetry::Metrics;
-
-/// The newest version of the rules for applying entries that this binary knows.
-const APPLY_LEVEL: u32 = 1;
 
 /// Longest time that calls wait for a leader after a start, as in etcd.
 const LEADER_WAIT: Duration = Duration::from_secs(5);
@@ -282,8 +280,10 @@ fn services_of(config: &Config, handle: &Handle, metrics: &Arc<Metrics>) -> Serv
         progress_interval: config.monitor.watch_progress_interval,
     };
     let election = options::election_timeout(config);
+    let context =
+        Context::new(handle.clone(), metrics.clone(), config.limits, config.member.auth.clone());
     Services {
-        api: Api::new(handle.clone(), metrics.clone(), config.limits, times),
+        api: Api::of(context, times),
         admits_calls: false,
         pages: Arc::new(StatusPages::new(handle.clone(), metrics.clone(), APPLY_LEVEL, election)),
     }

@@ -35,6 +35,7 @@ const IMPORTS: &[(&str, &[&str])] = &[
             "state_machine",
             "consensus",
             "watch",
+            "auth",
             "mvcc",
         ],
     ),
@@ -53,6 +54,7 @@ const IMPORTS: &[(&str, &[&str])] = &[
             "state_machine",
             "lease",
             "watch",
+            "auth",
             "mvcc",
         ],
     ),
@@ -74,7 +76,16 @@ const IMPORTS: &[(&str, &[&str])] = &[
     // A backup becomes the files of a member.
     (
         "backup",
-        &["runtime", "config", "telemetry", "storage", "state_machine", "consensus", "mvcc"],
+        &[
+            "runtime",
+            "config",
+            "telemetry",
+            "storage",
+            "state_machine",
+            "consensus",
+            "auth",
+            "mvcc",
+        ],
     ),
     (
         "runtime",
@@ -87,16 +98,18 @@ const IMPORTS: &[(&str, &[&str])] = &[
             "consensus",
             "lease",
             "watch",
+            "auth",
             "mvcc",
         ],
     ),
     ("net", &["config", "telemetry"]),
     ("config", &["telemetry"]),
     ("telemetry", &[]),
-    ("storage", &["state_machine", "consensus", "mvcc"]),
-    ("replica", &["state_machine", "consensus", "lease", "mvcc"]),
+    ("storage", &["state_machine", "consensus", "auth", "mvcc"]),
+    ("replica", &["state_machine", "consensus", "lease", "auth", "mvcc"]),
     // A flush stores the members together with the keys that were applied at the same index.
-    ("state_machine", &["consensus", "lease", "mvcc"]),
+    ("state_machine", &["consensus", "lease", "auth", "mvcc"]),
+    ("auth", &["lease", "mvcc"]),
     ("consensus", &[]),
     ("lease", &["mvcc"]),
     ("watch", &["mvcc"]),
@@ -105,7 +118,7 @@ const IMPORTS: &[(&str, &[&str])] = &[
 
 /// Folders without I/O, clock, randomness and environment. The same input gives the same bytes on every member, and
 /// the simulator can replay a whole member from a seed.
-const PURE: &[&str] = &["mvcc", "watch", "lease", "consensus", "state_machine", "replica"];
+const PURE: &[&str] = &["mvcc", "watch", "lease", "auth", "consensus", "state_machine", "replica"];
 /// Names that no pure folder contains. The order of a `HashMap` is random.
 const IMPURE: &[&str] = &[
     "tokio",
@@ -131,7 +144,10 @@ const CONFINED: &[(&str, &[&str])] = &[
     // This type of tonic dials.
     ("Endpoint", &["net"]),
     // `consensus` reads changes of the configuration from entries.
-    ("quorate_proto", &["cli", "grpc", "api", "peer", "storage", "state_machine", "consensus"]),
+    (
+        "quorate_proto",
+        &["cli", "grpc", "api", "peer", "storage", "state_machine", "auth", "consensus"],
+    ),
 ];
 
 /// Lines of code in a file, without comments, blank lines and test modules.

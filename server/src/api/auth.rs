@@ -1,31 +1,21 @@
-//! The Auth service of a cluster on which authentication was never set up.
-//!
-//! There are no users and no roles. Requests for one get the error of an etcd without users. Requests to add
-//! one are refused as not available.
+//! The Auth service: logins, users and roles. Changes go through the Raft log, and carry only hashes of passwords.
 
-use quorate_proto::etcdserverpb::{
-    AuthDisableRequest, AuthDisableResponse, AuthEnableRequest, AuthEnableResponse,
-    AuthRoleAddRequest, AuthRoleAddResponse, AuthRoleDeleteRequest, AuthRoleDeleteResponse,
-    AuthRoleGetRequest, AuthRoleGetResponse, AuthRoleGrantPermissionRequest,
-    AuthRoleGrantPermissionResponse, AuthRoleListRequest, AuthRoleListResponse,
-    AuthRoleRevokePermissionRequest, AuthRoleRevokePermissionResponse, AuthStatusRequest,
-    AuthStatusResponse, AuthUserAddRequest, AuthUserAddResponse, AuthUserChangePasswordRequest,
-    AuthUserChangePasswordResponse, AuthUserDeleteRequest, AuthUserDeleteResponse,
-    AuthUserGetRequest, AuthUserGetResponse, AuthUserGrantRoleRequest, AuthUserGrantRoleResponse,
-    AuthUserListRequest, AuthUserListResponse, AuthUserRevokeRoleRequest,
-    AuthUserRevokeRoleResponse, AuthenticateRequest, AuthenticateResponse, ResponseHeader,
-};
+use std::mem::take;
+use std::sync::Arc;
+
+use quorate_proto::authpb::{Permission, permission};
+use quorate_proto::etcdserverpb::*;
 use tonic::Status;
 
+use super::access::Check;
 use super::caller::Caller;
 use super::context::Context;
 use super::errors::Refusal;
-use super::unavailable;
+use super::request::Command;
+use crate::auth::{AuthStore, Change, ROOT, Rights};
+use crate::state_machine::encode;
 
-/// The revision of users and roles before the first change of any.
-const AUTH_REVISION: u64 = 1;
-/// The longest password that bcrypt accepts, in bytes.
-const PASSWORD_LEN_MAX: usize = 72;
+const TOKEN_KEY_BYTES: usize = 32;
 
 pub(crate) struct AuthService {
     pub(super) context: Context,
@@ -36,48 +26,80 @@ impl AuthService {
         Self { context }
     }
 
-    /// Returns the header of a reply, after the cluster has confirmed that this member is up to date.
-    async fn header(&self) -> Result<Option<ResponseHeader>, Status> {
+    fn header(&self) -> Option<ResponseHeader> {
+        Some(self.context.current_header())
+    }
+
+    /// Returns the users as a linearizable read.
+    async fn current(&self) -> Result<Arc<AuthStore>, Refusal> {
         self.context.linearize().await?;
-        Ok(Some(self.context.current_header()))
+        Ok(self.context.handle().auth())
     }
 
-    /// Returns an error that depends on the state of the cluster, as [`AuthService::header`] does.
-    async fn refuse<T>(&self, refusal: Refusal) -> Result<T, Status> {
-        self.header().await?;
-        Err(refusal.into())
+    async fn read(&self, caller: &Caller, check: impl Check) -> Result<Arc<AuthStore>, Refusal> {
+        let store = self.current().await?;
+        self.context.judge(caller, check).map(|_| store)
+    }
+
+    /// Proposes the change that `set` puts into a command, and returns the header of the reply.
+    async fn change(
+        &self,
+        caller: &Caller,
+        set: impl FnOnce(&mut InternalRaftRequest),
+    ) -> Result<Option<ResponseHeader>, Status> {
+        let mut command = Box::<InternalRaftRequest>::default();
+        set(&mut command);
+        let store = self.read(caller, |rights| rights.root()).await?;
+        if store.is_pristine() {
+            // A request that fails or changes nothing stays out of the log, so that a rollback remains possible.
+            let change = Change::of((*command).clone()).expect("`set` has put a change");
+            if store.after(&change).map_err(Refusal::from)?.is_pristine() {
+                return Ok(self.header());
+            }
+        }
+        self.context.raise_level().await?;
+        self.context
+            .propose(caller, Command::Auth(encode(&command)))
+            .await?
+            .result
+            .map_err(Refusal::from)?;
+        Ok(self.header())
+    }
+
+    /// Replicates a key for simple tokens. If several members do so at once, the first key stays.
+    async fn create_token_key(&self) -> Result<(), Status> {
+        let mut key = vec![0; TOKEN_KEY_BYTES];
+        getrandom::fill(&mut key).map_err(|error| Status::internal(error.to_string()))?;
+        let command = encode(&InternalRaftRequest { token_key: key.into(), ..Default::default() });
+        let committed = self.context.handle().propose(command).await.map_err(Refusal::from)?;
+        Ok(committed.result.map(drop).map_err(Refusal::from)?)
     }
 }
 
-fn not_available<T>(what: &str) -> Result<T, Status> {
-    Err(unavailable(&format!("adding {what}, and with it authentication,")))
-}
-
-fn check_password(password: &str) -> Result<(), Refusal> {
-    if password.len() > PASSWORD_LEN_MAX { Err(Refusal::PASSWORD_TOO_LONG) } else { Ok(()) }
-}
-
-/// Returns whether a permission has a valid range. The end `\0` stands for all keys from `key`.
-fn is_range(key: &[u8], range_end: &[u8]) -> bool {
-    !key.is_empty() && (range_end.is_empty() || key < range_end || range_end == b"\0")
+/// Defines the methods whose request is the command.
+macro_rules! changes {
+    ($($function:ident($request:ty) -> $reply:ident, $field:ident;)*) => {
+        $(pub(super) async fn $function(&self, caller: &Caller, request: $request) -> Result<$reply, Status> {
+            let header = self.change(caller, |command| command.$field = Some(request)).await?;
+            Ok($reply { header })
+        })*
+    };
 }
 
 /// The methods, which `methods` calls once it has admitted the caller.
 impl AuthService {
-    pub(super) async fn auth_enable(
-        &self,
-        _: &Caller,
-        _: AuthEnableRequest,
-    ) -> Result<AuthEnableResponse, Status> {
-        self.refuse(Refusal::ROOT_USER_NOT_FOUND).await
-    }
-
-    pub(super) async fn auth_disable(
-        &self,
-        _: &Caller,
-        _: AuthDisableRequest,
-    ) -> Result<AuthDisableResponse, Status> {
-        Ok(AuthDisableResponse { header: self.header().await? })
+    changes! {
+        auth_enable(AuthEnableRequest) -> AuthEnableResponse, auth_enable;
+        auth_disable(AuthDisableRequest) -> AuthDisableResponse, auth_disable;
+        user_delete(AuthUserDeleteRequest) -> AuthUserDeleteResponse, auth_user_delete;
+        user_grant_role(AuthUserGrantRoleRequest) -> AuthUserGrantRoleResponse, auth_user_grant_role;
+        user_revoke_role(AuthUserRevokeRoleRequest) -> AuthUserRevokeRoleResponse, auth_user_revoke_role;
+        role_add(AuthRoleAddRequest) -> AuthRoleAddResponse, auth_role_add;
+        role_delete(AuthRoleDeleteRequest) -> AuthRoleDeleteResponse, auth_role_delete;
+        role_grant_permission(AuthRoleGrantPermissionRequest) -> AuthRoleGrantPermissionResponse,
+            auth_role_grant_permission;
+        role_revoke_permission(AuthRoleRevokePermissionRequest) -> AuthRoleRevokePermissionResponse,
+            auth_role_revoke_permission;
     }
 
     pub(super) async fn auth_status(
@@ -85,137 +107,122 @@ impl AuthService {
         _: &Caller,
         _: AuthStatusRequest,
     ) -> Result<AuthStatusResponse, Status> {
-        let header = self.header().await?;
-        let auth_revision = AUTH_REVISION;
-        Ok(AuthStatusResponse { header, enabled: false, auth_revision })
+        let store = self.current().await?;
+        Ok(AuthStatusResponse {
+            header: self.header(),
+            enabled: store.is_enabled(),
+            auth_revision: store.revision(),
+        })
     }
 
     pub(super) async fn authenticate(
         &self,
         _: &Caller,
-        _: AuthenticateRequest,
+        request: AuthenticateRequest,
     ) -> Result<AuthenticateResponse, Status> {
-        self.refuse(Refusal::AUTH_NOT_ENABLED).await
+        let (checked, verifiers) = (self.current().await?, self.context.verifiers());
+        if !checked.is_enabled() {
+            return Err(Refusal::AUTH_NOT_ENABLED.into());
+        }
+        let user = checked.user(&request.name);
+        let hash =
+            user.map(|user| user.password.clone().ok_or(Refusal::NO_PASSWORD_USER)).transpose()?;
+        if !verifiers.passwords.verify(&request.password, hash).await? {
+            return Err(Refusal::AUTH_FAILED.into());
+        }
+        if verifiers.tokens.are_simple() && self.context.handle().auth().token_key().is_none() {
+            self.create_token_key().await?;
+        }
+        // The token must belong to the verified password, which may have changed during the hash.
+        let store = self.context.handle().auth();
+        if store.user(&request.name).map(|user| user.since) != user.map(|user| user.since) {
+            return Err(Refusal::AUTH_FAILED.into());
+        }
+        let keyless = if verifiers.tokens.are_simple() {
+            Refusal::AUTH_NOT_ENABLED
+        } else {
+            Refusal::VERIFY_ONLY
+        };
+        let token = verifiers.tokens.issue(&request.name, &store).ok_or(keyless)?;
+        Ok(AuthenticateResponse { header: self.header(), token })
     }
 
     pub(super) async fn user_add(
         &self,
-        _: &Caller,
-        request: AuthUserAddRequest,
+        caller: &Caller,
+        mut request: AuthUserAddRequest,
     ) -> Result<AuthUserAddResponse, Status> {
-        if !request.options.is_some_and(|options| options.no_password) {
-            check_password(&request.password)?;
+        let password = take(&mut request.password);
+        let has_hash = password.is_empty() && !request.hashed_password.is_empty();
+        if !has_hash && !request.options.is_some_and(|options| options.no_password) {
+            request.hashed_password = self.context.verifiers().passwords.hash(password).await?;
         }
-        if request.name.is_empty() {
-            return self.refuse(Refusal::USER_EMPTY).await;
-        }
-        not_available("a user")
-    }
-
-    pub(super) async fn user_get(
-        &self,
-        _: &Caller,
-        _: AuthUserGetRequest,
-    ) -> Result<AuthUserGetResponse, Status> {
-        self.refuse(Refusal::USER_NOT_FOUND).await
-    }
-
-    pub(super) async fn user_list(
-        &self,
-        _: &Caller,
-        _: AuthUserListRequest,
-    ) -> Result<AuthUserListResponse, Status> {
-        let header = self.header().await?;
-        Ok(AuthUserListResponse { header, users: Vec::new() })
-    }
-
-    pub(super) async fn user_delete(
-        &self,
-        _: &Caller,
-        _: AuthUserDeleteRequest,
-    ) -> Result<AuthUserDeleteResponse, Status> {
-        self.refuse(Refusal::USER_NOT_FOUND).await
+        let header = self.change(caller, |command| command.auth_user_add = Some(request)).await?;
+        Ok(AuthUserAddResponse { header })
     }
 
     pub(super) async fn user_change_password(
         &self,
-        _: &Caller,
-        request: AuthUserChangePasswordRequest,
+        caller: &Caller,
+        mut request: AuthUserChangePasswordRequest,
     ) -> Result<AuthUserChangePasswordResponse, Status> {
-        check_password(&request.password)?;
-        self.refuse(Refusal::USER_NOT_FOUND).await
-    }
-
-    pub(super) async fn user_grant_role(
-        &self,
-        _: &Caller,
-        _: AuthUserGrantRoleRequest,
-    ) -> Result<AuthUserGrantRoleResponse, Status> {
-        self.refuse(Refusal::USER_NOT_FOUND).await
-    }
-
-    pub(super) async fn user_revoke_role(
-        &self,
-        _: &Caller,
-        _: AuthUserRevokeRoleRequest,
-    ) -> Result<AuthUserRevokeRoleResponse, Status> {
-        self.refuse(Refusal::USER_NOT_FOUND).await
-    }
-
-    pub(super) async fn role_add(
-        &self,
-        _: &Caller,
-        request: AuthRoleAddRequest,
-    ) -> Result<AuthRoleAddResponse, Status> {
-        if request.name.is_empty() {
-            return self.refuse(Refusal::ROLE_EMPTY).await;
+        let password = take(&mut request.password);
+        if !password.is_empty() {
+            request.hashed_password = self.context.verifiers().passwords.hash(password).await?;
         }
-        not_available("a role")
+        let header = self
+            .change(caller, |command| command.auth_user_change_password = Some(request))
+            .await?;
+        Ok(AuthUserChangePasswordResponse { header })
+    }
+
+    pub(super) async fn user_get(
+        &self,
+        caller: &Caller,
+        request: AuthUserGetRequest,
+    ) -> Result<AuthUserGetResponse, Status> {
+        let is_own = |rights: Rights<'_>| match rights {
+            Rights::Of { name, .. } if name == request.name => Ok(()),
+            _ => rights.root(),
+        };
+        let store = self.read(caller, is_own).await?;
+        let roles = store.user(&request.name).ok_or(Refusal::USER_NOT_FOUND)?.roles.clone();
+        Ok(AuthUserGetResponse { header: self.header(), roles })
     }
 
     pub(super) async fn role_get(
         &self,
-        _: &Caller,
-        _: AuthRoleGetRequest,
+        caller: &Caller,
+        request: AuthRoleGetRequest,
     ) -> Result<AuthRoleGetResponse, Status> {
-        self.refuse(Refusal::ROLE_NOT_FOUND).await
+        let is_own = |rights: Rights<'_>| match rights {
+            Rights::Of { user, .. } if user.has_role(&request.role) => Ok(()),
+            _ => rights.root(),
+        };
+        let store = self.read(caller, is_own).await?;
+        let mut perm = store.role(&request.role).ok_or(Refusal::ROLE_NOT_FOUND)?.to_vec();
+        if request.role == ROOT {
+            let perm_type = permission::Type::Readwrite.into();
+            perm = vec![Permission { perm_type, key: "".into(), range_end: "\0".into() }];
+        }
+        Ok(AuthRoleGetResponse { header: self.header(), perm })
+    }
+
+    pub(super) async fn user_list(
+        &self,
+        caller: &Caller,
+        _: AuthUserListRequest,
+    ) -> Result<AuthUserListResponse, Status> {
+        let users = self.read(caller, |rights| rights.root()).await?.user_names();
+        Ok(AuthUserListResponse { header: self.header(), users })
     }
 
     pub(super) async fn role_list(
         &self,
-        _: &Caller,
+        caller: &Caller,
         _: AuthRoleListRequest,
     ) -> Result<AuthRoleListResponse, Status> {
-        let header = self.header().await?;
-        Ok(AuthRoleListResponse { header, roles: Vec::new() })
-    }
-
-    pub(super) async fn role_delete(
-        &self,
-        _: &Caller,
-        _: AuthRoleDeleteRequest,
-    ) -> Result<AuthRoleDeleteResponse, Status> {
-        self.refuse(Refusal::ROLE_NOT_FOUND).await
-    }
-
-    pub(super) async fn role_grant_permission(
-        &self,
-        _: &Caller,
-        request: AuthRoleGrantPermissionRequest,
-    ) -> Result<AuthRoleGrantPermissionResponse, Status> {
-        let refusal = match request.perm {
-            None => Refusal::PERMISSION_NOT_GIVEN,
-            Some(perm) if !is_range(&perm.key, &perm.range_end) => Refusal::INVALID_AUTH_MANAGEMENT,
-            Some(_) => Refusal::ROLE_NOT_FOUND,
-        };
-        self.refuse(refusal).await
-    }
-
-    pub(super) async fn role_revoke_permission(
-        &self,
-        _: &Caller,
-        _: AuthRoleRevokePermissionRequest,
-    ) -> Result<AuthRoleRevokePermissionResponse, Status> {
-        self.refuse(Refusal::ROLE_NOT_FOUND).await
+        let roles = self.read(caller, |rights| rights.root()).await?.role_names();
+        Ok(AuthRoleListResponse { header: self.header(), roles })
     }
 }

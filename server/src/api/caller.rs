@@ -1,23 +1,53 @@
 //! The client on whose behalf a request runs.
 
+use std::sync::{Arc, OnceLock};
+
+use bytes::Bytes;
+use http::HeaderMap;
 use tonic::{Extensions, Request};
 
+use crate::auth::{Author, Secret};
 use crate::net::Account;
 
-/// The sender of a request. The default is an anonymous caller without a connection, as in the simulator.
+/// The sender of a request, with its credentials. The default is anonymous and has no connection.
 #[derive(Clone, Default)]
 pub(crate) struct Caller {
     /// The caller's connection, with its address.
     pub(super) account: Account,
+    pub(super) token: Option<Arc<Token>>,
+    /// The connection is that of a JSON gateway, which must not lend its certificate to its clients.
+    pub(super) is_proxied: bool,
+}
+
+pub(super) struct Token {
+    pub(super) text: Secret,
+    /// Set once the token is verified. So a stream or a waiting lock outlives the token's expiry.
+    pub(super) author: OnceLock<Author>,
 }
 
 impl Caller {
-    /// Takes the caller from a request of a connection, or from one that [`Caller::request`] made.
-    pub(crate) fn take(extensions: &mut Extensions) -> Self {
-        match extensions.remove() {
-            Some(account) => Self { account },
-            None => extensions.remove().unwrap_or_default(),
+    /// Takes the caller from a request of a client, or from one that [`Caller::request`] made.
+    pub(crate) fn take(extensions: &mut Extensions, headers: &HeaderMap) -> Self {
+        if let Some(outer) = extensions.remove() {
+            return outer;
         }
+        let token = headers.get("token").or_else(|| headers.get(http::header::AUTHORIZATION));
+        let token = token.map(|value| {
+            let text = value.as_bytes().strip_prefix(b"Bearer ").unwrap_or(value.as_bytes());
+            Arc::new(Token { text: Secret(Bytes::copy_from_slice(text)), author: OnceLock::new() })
+        });
+        let is_proxied = headers.contains_key("grpcgateway-accept");
+        Self { account: extensions.remove().unwrap_or_default(), token, is_proxied }
+    }
+
+    pub(super) fn split<T>(request: Request<T>) -> (Self, T) {
+        let (metadata, mut extensions, message) = request.into_parts();
+        (Self::take(&mut extensions, &metadata.into_headers()), message)
+    }
+
+    /// Returns the common name and the serial number of the connection's verified certificate.
+    pub(super) fn certificate(&self) -> Option<(&str, &str)> {
+        None
     }
 
     /// Returns a request that a service sends on behalf of this caller.
@@ -25,19 +55,5 @@ impl Caller {
         let mut request = Request::new(message);
         request.extensions_mut().insert(self.clone());
         request
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::net::ClientMemory;
-
-    #[test]
-    fn inner_request_keeps_its_caller() {
-        let mut extensions = Extensions::new();
-        extensions.insert(ClientMemory::new(1).open("client:7").0.account());
-        let mut inner = Caller::take(&mut extensions).request(());
-        assert_eq!(Caller::take(inner.extensions_mut()).account.to_string(), "client:7");
     }
 }

@@ -9,15 +9,17 @@ use quorate_proto::etcdserverpb::ResponseHeader;
 use tokio::sync::Semaphore;
 use tonic::Status;
 
+use super::access::Verifiers;
 use super::caller::Caller;
 use super::errors::Refusal;
 use super::request::Command;
 use super::timers::Timers;
-use crate::config::LimitConfig;
+use crate::config::{AuthConfig, LimitConfig};
 use crate::mvcc::read::{Pin, RangeRead, RangeSummary, ReadError};
 use crate::mvcc::{self, Compare, CompareRead, RangeQuery, Revision};
 use crate::net::CallMemory;
 use crate::runtime::handle::{Committed, Handle, RequestError};
+use crate::state_machine::with_author;
 use crate::telemetry::Metrics;
 
 /// Cheap to clone.
@@ -31,6 +33,7 @@ struct Shared {
     metrics: Arc<Metrics>,
     limits: LimitConfig,
     timers: Timers,
+    verifiers: Verifiers,
     /// Whether reads may wait for the disk on threads of their own. The simulator has no threads.
     has_threads: bool,
     /// Bounds the steps on these threads, because no account counts the rows that a step has just read.
@@ -50,8 +53,13 @@ const READING_STEPS_MAX: usize = 8;
 const STORED_PER_STEP: usize = if cfg!(test) { 7 } else { 1000 };
 
 impl Context {
-    pub(crate) fn new(handle: Handle, metrics: Arc<Metrics>, limits: LimitConfig) -> Self {
-        Self::with_threads(handle, metrics, limits, true)
+    pub(crate) fn new(
+        handle: Handle,
+        metrics: Arc<Metrics>,
+        limits: LimitConfig,
+        auth: AuthConfig,
+    ) -> Self {
+        Self::with_threads(handle, metrics, limits, auth, true)
     }
 
     /// Returns a context whose reads do everything on the thread of the call, for the simulator.
@@ -60,18 +68,21 @@ impl Context {
         metrics: Arc<Metrics>,
         limits: LimitConfig,
     ) -> Self {
-        Self::with_threads(handle, metrics, limits, false)
+        let auth = AuthConfig { bcrypt_cost: 4, ..AuthConfig::default() };
+        Self::with_threads(handle, metrics, limits, auth, false)
     }
 
     fn with_threads(
         handle: Handle,
         metrics: Arc<Metrics>,
         limits: LimitConfig,
+        auth: AuthConfig,
         has_threads: bool,
     ) -> Self {
         let timers = Timers::new(&metrics);
         let reading = Semaphore::new(READING_STEPS_MAX);
-        let shared = Shared { handle, metrics, limits, timers, has_threads, reading };
+        let verifiers = Verifiers::new(auth, has_threads);
+        let shared = Shared { handle, metrics, limits, timers, verifiers, has_threads, reading };
         Self { shared: Arc::new(shared) }
     }
 
@@ -79,12 +90,16 @@ impl Context {
         &self.shared.handle
     }
 
-    pub(crate) fn metrics(&self) -> &Metrics {
+    pub(crate) fn metrics(&self) -> &Arc<Metrics> {
         &self.shared.metrics
     }
 
     pub(crate) fn limits(&self) -> &LimitConfig {
         &self.shared.limits
+    }
+
+    pub(super) fn verifiers(&self) -> &Verifiers {
+        &self.shared.verifiers
     }
 
     pub(super) fn timers(&self) -> &Timers {
@@ -144,9 +159,12 @@ impl Context {
         command: Command,
     ) -> Result<Committed, Refusal> {
         self.check_ready()?;
+        // Apply decides. This check keeps the requests of strangers out of the WAL.
+        let author = self.authorize(caller, |_| Ok(())).await?;
         let member_id = self.shared.handle.status().member_id.load(Relaxed);
         let started = Instant::now();
         let bytes = command.encode(self.shared.limits.request_bytes_max, member_id)?;
+        let bytes = with_author(bytes, author);
         let timer = self.shared.timers.of(&command);
         // Frees the memory of the request, which may be large, before the wait.
         drop(command);
@@ -293,7 +311,12 @@ pub(crate) mod tests {
 
     pub(crate) fn context() -> Context {
         let limits = LimitConfig { txn_ops_max: 128, request_bytes_max: 1 << 20 };
-        Context::new(handle(None), Arc::new(Metrics::new(&METHODS, false)), limits)
+        Context::new(
+            handle(None),
+            Arc::new(Metrics::new(&METHODS, false)),
+            limits,
+            AuthConfig::default(),
+        )
     }
 
     /// Puts a key without the log.

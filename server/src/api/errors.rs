@@ -5,6 +5,7 @@
 
 use tonic::{Code, Status};
 
+use crate::auth::AuthError;
 use crate::lease::LeaseError;
 use crate::mvcc::read::ReadError;
 use crate::mvcc::{MvccError, RowsError};
@@ -90,6 +91,16 @@ refusals! {
     ROLE_NOT_FOUND: FailedPrecondition "etcdserver: role name not found"
     PERMISSION_NOT_GIVEN: InvalidArgument "etcdserver: permission not given"
     INVALID_AUTH_MANAGEMENT: InvalidArgument "etcdserver: invalid auth management"
+    ROOT_ROLE_NOT_FOUND: FailedPrecondition "etcdserver: root user does not have root role"
+    USER_EXISTS: FailedPrecondition "etcdserver: user name already exists"
+    ROLE_EXISTS: FailedPrecondition "etcdserver: role name already exists"
+    ROLE_NOT_GRANTED: FailedPrecondition "etcdserver: role is not granted to the user"
+    PERMISSION_NOT_GRANTED: FailedPrecondition "etcdserver: permission is not granted to the role"
+    PERMISSION_DENIED: PermissionDenied "etcdserver: permission denied"
+    INVALID_TOKEN: Unauthenticated "etcdserver: invalid auth token"
+    AUTH_FAILED: InvalidArgument "etcdserver: authentication failed, invalid user ID or password"
+    NO_PASSWORD_USER: Unknown "auth: authentication failed, password was given for no password user"
+    VERIFY_ONLY: Unknown "auth: token signing attempted with verify-only key"
     PASSWORD_TOO_LONG: Unknown "bcrypt: password length exceeds 72 bytes"
     SESSION_EXPIRED: Unknown "mutex: session is expired"
     ELECTION_NO_LEADER: Unknown "election: no leader"
@@ -140,6 +151,30 @@ impl From<ApplyError> for Refusal {
             ApplyError::NoSpace => Self::NO_SPACE,
             ApplyError::Corrupt => Self::CORRUPT,
             ApplyError::Membership(error) => error.into(),
+            ApplyError::Auth(error) => error.into(),
+        }
+    }
+}
+
+impl From<AuthError> for Refusal {
+    fn from(error: AuthError) -> Self {
+        match error {
+            AuthError::UserEmpty => Self::USER_EMPTY,
+            AuthError::InvalidToken => Self::INVALID_TOKEN,
+            AuthError::PermissionDenied => Self::PERMISSION_DENIED,
+            AuthError::NotEnabled => Self::AUTH_NOT_ENABLED,
+            AuthError::UserExists => Self::USER_EXISTS,
+            AuthError::UserNotFound => Self::USER_NOT_FOUND,
+            AuthError::RoleEmpty => Self::ROLE_EMPTY,
+            AuthError::RoleExists => Self::ROLE_EXISTS,
+            AuthError::RoleNotFound => Self::ROLE_NOT_FOUND,
+            AuthError::RoleNotGranted => Self::ROLE_NOT_GRANTED,
+            AuthError::PermissionNotGiven => Self::PERMISSION_NOT_GIVEN,
+            AuthError::PermissionNotGranted => Self::PERMISSION_NOT_GRANTED,
+            AuthError::RootUserMissing => Self::ROOT_USER_NOT_FOUND,
+            AuthError::RootRoleMissing => Self::ROOT_ROLE_NOT_FOUND,
+            AuthError::InvalidChange => Self::INVALID_AUTH_MANAGEMENT,
+            AuthError::InvalidHash => Self::NO_PASSWORD_USER,
         }
     }
 }
@@ -169,6 +204,17 @@ impl From<ChangeError> for Refusal {
 }
 
 impl Refusal {
+    /// Returns whether a request failed for its credentials or permissions.
+    pub(super) fn is_denial(status: &Status) -> bool {
+        let denials = [Self::USER_EMPTY, Self::INVALID_TOKEN, Self::PERMISSION_DENIED];
+        denials.iter().any(|denial| denial.text == status.message())
+    }
+
+    /// Returns the refusal as Go prints a status. Clients compare the reason of a cancelled watcher with this text.
+    pub(super) fn cancel_reason(self) -> String {
+        format!("rpc error: code = {:?} desc = {}", self.code, self.text)
+    }
+
     /// Returns the refusal of a read.
     ///
     /// # Errors

@@ -11,12 +11,14 @@ use quorate_proto::etcdserverpb::{
 };
 use tonic::Status;
 
+use super::access::Check;
 use super::caller::Caller;
 use super::context::Context;
 use super::errors::Refusal;
 use super::range_stream::{self, RangeStream};
 use super::request::Command;
 use super::{reply, request, validate};
+use crate::auth::Rights;
 use crate::mvcc::read::Pin;
 use crate::mvcc::{Outcome, Revision};
 use crate::runtime::handle::{Committed, Response as ApplyResponse};
@@ -31,21 +33,47 @@ impl KvService {
         Self { context }
     }
 
-    async fn read_range(&self, request: RangeRequest) -> Result<RangeResponse, Status> {
-        validate::range(&request)?;
-        if !request.serializable {
+    /// Waits until a read may begin, and returns the result of `pin` if the caller may read.
+    async fn begin_read<T>(
+        &self,
+        caller: &Caller,
+        serializable: bool,
+        check: impl Check,
+        pin: impl FnOnce() -> T,
+    ) -> Result<T, Refusal> {
+        if serializable {
+            self.context.authorize(caller, &check).await?;
+        } else {
             self.context.linearize().await?;
         }
         self.context.check_ready()?;
+        // In this order, the read sees no write that followed a revocation.
+        let pinned = pin();
+        self.context.judge(caller, check).map(|_| pinned)
+    }
+
+    async fn read_range(
+        &self,
+        caller: &Caller,
+        request: RangeRequest,
+    ) -> Result<RangeResponse, Status> {
+        validate::range(&request)?;
+        let check =
+            |rights: Rights<'_>| request::may_read(rights, &request.key, &request.range_end);
+        let pin = || self.context.pin(request.revision);
+        let pin = self.begin_read(caller, request.serializable, check, pin).await?;
         let started = Instant::now();
-        let reply = self.range_of_view(request).await;
+        let reply = async { self.range_of_view(request, pin?).await }.await;
         self.context.count_reads(1);
         self.context.timers().range_alone.observe(started, reply.is_ok());
         reply
     }
 
-    async fn range_of_view(&self, request: RangeRequest) -> Result<RangeResponse, Status> {
-        let pin = self.context.pin(request.revision)?;
+    async fn range_of_view(
+        &self,
+        request: RangeRequest,
+        pin: Pin,
+    ) -> Result<RangeResponse, Status> {
         let revision = header_revision(&self.context, request.revision, &pin);
         let at = Revision::end_of(pin.revision());
         let rows = self.context.read(request::query(&request), at, Arc::new(pin)).await?;
@@ -69,12 +97,11 @@ impl KvService {
     }
 
     /// Answers a transaction that only reads. All its compares and ranges see the revision that it pins first.
-    async fn read_txn(&self, request: TxnRequest) -> Result<TxnResponse, Status> {
-        if !request::is_serializable(&request) {
-            self.context.linearize().await?;
-        }
-        self.context.check_ready()?;
-        let pin = Arc::new(self.context.pin(0)?);
+    async fn read_txn(&self, caller: &Caller, request: TxnRequest) -> Result<TxnResponse, Status> {
+        let check = |rights: Rights<'_>| request::may_read_txn(rights, &request);
+        let serializable = request::is_serializable(&request);
+        let pin =
+            Arc::new(self.begin_read(caller, serializable, check, || self.context.pin(0)).await??);
         let revision = pin.revision();
         let (mut succeeded, mut ranges_read) = (true, 0);
         for compare in request.compare {
@@ -133,11 +160,11 @@ pub(super) fn header_revision(context: &Context, requested: i64, pin: &Pin) -> i
 impl KvService {
     pub(super) async fn range(
         &self,
-        _: &Caller,
+        caller: &Caller,
         request: RangeRequest,
     ) -> Result<RangeResponse, Status> {
         let started = Instant::now();
-        let reply = self.read_range(request).await;
+        let reply = self.read_range(caller, request).await;
         self.context.timers().range.observe(started, reply.is_ok());
         reply
     }
@@ -148,11 +175,10 @@ impl KvService {
         request: RangeRequest,
     ) -> Result<RangeStream, Status> {
         validate::range_stream(&request)?;
-        if !request.serializable {
-            self.context.linearize().await?;
-        }
-        self.context.check_ready()?;
-        range_stream::start(self.context.clone(), caller, request)
+        let check =
+            |rights: Rights<'_>| request::may_read(rights, &request.key, &request.range_end);
+        let start = || range_stream::start(self.context.clone(), caller, request.clone());
+        self.begin_read(caller, request.serializable, check, start).await?
     }
 
     pub(super) async fn put(
@@ -186,7 +212,7 @@ impl KvService {
             return reply::txn(&self.context, header, outcome, pin).await;
         }
         let started = Instant::now();
-        let reply = self.read_txn(request).await;
+        let reply = self.read_txn(caller, request).await;
         self.context.timers().read_only_txn.observe(started, reply.is_ok());
         reply
     }

@@ -15,10 +15,12 @@ use quorate_proto::etcdserverpb::{
 use tokio_stream::Stream;
 use tonic::{Status, Streaming};
 
+use super::access::audit;
 use super::caller::Caller;
 use super::context::Context;
 use super::errors::Refusal;
 use super::request::Command;
+use crate::auth::Access;
 use crate::runtime::handle::Response as ApplyResponse;
 
 /// The most renewals of one stream that wait for the owner thread.
@@ -84,11 +86,12 @@ impl LeaseService {
 
     pub(super) async fn lease_keep_alive(
         &self,
-        _: &Caller,
+        caller: &Caller,
         request: Streaming<LeaseKeepAliveRequest>,
     ) -> Result<KeepAlive, Status> {
         Ok(KeepAlive {
             context: self.context.clone(),
+            caller: caller.clone(),
             all_renewals: Arc::clone(&self.renewals),
             requests: Some(request),
             renewals: VecDeque::new(),
@@ -97,11 +100,18 @@ impl LeaseService {
 
     pub(super) async fn lease_time_to_live(
         &self,
-        _: &Caller,
+        caller: &Caller,
         request: LeaseTimeToLiveRequest,
     ) -> Result<LeaseTimeToLiveResponse, Status> {
         let LeaseTimeToLiveRequest { id, keys } = request;
         let found = self.context.handle().time_to_live(id, keys).await.map_err(Refusal::from)?;
+        if let Some(lease) = found.as_ref().filter(|_| keys) {
+            // The keys come from the leader, so the users must be as new.
+            self.context.confirm().await?;
+            self.context.judge(caller, |rights| {
+                lease.keys.iter().try_for_each(|key| rights.key(Access::Read, key))
+            })?;
+        }
         let header = Some(self.context.current_header());
         let reply = match found {
             None => LeaseTimeToLiveResponse { header, id, ttl: -1, ..Default::default() },
@@ -119,10 +129,11 @@ impl LeaseService {
 
     pub(super) async fn lease_leases(
         &self,
-        _: &Caller,
+        caller: &Caller,
         _: LeaseLeasesRequest,
     ) -> Result<LeaseLeasesResponse, Status> {
         let leases = self.context.handle().leases().await.map_err(Refusal::from)?;
+        self.context.authorize_leases(caller, Access::Read, &leases).await?;
         let leases = leases.into_iter().map(|id| LeaseStatus { id }).collect();
         let header = Some(self.context.current_header());
         Ok(LeaseLeasesResponse { header, leases })
@@ -135,6 +146,7 @@ impl LeaseService {
 /// the owner renews many in one round.
 pub(crate) struct KeepAlive {
     context: Context,
+    caller: Caller,
     all_renewals: Arc<AtomicUsize>,
     /// `None` after the last request, or after an error.
     requests: Option<Streaming<LeaseKeepAliveRequest>>,
@@ -164,7 +176,8 @@ impl KeepAlive {
                 Poll::Pending => return,
                 Poll::Ready(Some(Ok(request))) => {
                     let count = RenewalCount::new(&self.all_renewals);
-                    let mut renewal = Box::pin(renew(self.context.clone(), request.id, count));
+                    let mut renewal =
+                        Box::pin(renew(self.context.clone(), self.caller.clone(), request, count));
                     // The first poll sends the renewal to the owner thread.
                     self.renewals.push_back(match renewal.as_mut().poll(cx) {
                         Poll::Ready(reply) => Renewal::Done(reply),
@@ -222,7 +235,20 @@ impl Drop for RenewalCount {
     }
 }
 
-async fn renew(context: Context, id: i64, _count: RenewalCount) -> KeepAliveReply {
+async fn renew(
+    context: Context,
+    caller: Caller,
+    request: LeaseKeepAliveRequest,
+    _count: RenewalCount,
+) -> KeepAliveReply {
+    let id = request.id;
+    context
+        .authorize_leases(&caller, Access::Write, &[id])
+        .await
+        .map_err(Status::from)
+        .inspect_err(|status| {
+            audit::Entry::begin(&context, &caller, "LeaseKeepAlive", &request).end(Some(status));
+        })?;
     // As in etcd, the header has a revision from before the renewal.
     let header = Some(context.current_header());
     let ttl = context.handle().renew(id).await.map_err(Refusal::from)?;

@@ -133,7 +133,7 @@ impl LocalClient {
 }
 
 /// The events of one watcher, one by one. Ends the watch when it is dropped.
-pub(super) struct KeyWatch {
+pub struct KeyWatch {
     stream: WatchStream,
     /// Events that were received and not returned.
     events: VecDeque<(ResponseHeader, Event)>,
@@ -145,7 +145,7 @@ impl KeyWatch {
     ///
     /// # Errors
     /// The status with which the watch stream of a client would end.
-    pub(super) async fn next(&mut self) -> Result<Option<(ResponseHeader, Event)>, Status> {
+    pub async fn next(&mut self) -> Result<Option<(ResponseHeader, Event)>, Status> {
         loop {
             if let Some(event) = self.events.pop_front() {
                 return Ok(Some(event));

@@ -25,6 +25,7 @@ use crate::mvcc::Rows;
 use crate::mvcc::read::{HashRead, HashResult};
 use crate::runtime::handle::{RequestError, Response as ApplyResponse, TransferError};
 use crate::state_machine::Alarm;
+use crate::storage::data_dir::APPLY_LEVEL;
 
 /// Hashes that are computed at the same time. Each reads all rows, so further requests wait.
 const HASHES_MAX: usize = 2;
@@ -70,6 +71,10 @@ impl MaintenanceService {
             downgrade_info: Some(DowngradeInfo::default()),
             last_log_term: status.raft.last_log_term.load(Relaxed),
             last_log_index: status.raft.last_log_index.load(Relaxed),
+            apply_level: APPLY_LEVEL,
+            level: handle.level().get(),
+            client_tls: None,
+            peer_tls: None,
         }
     }
 

@@ -10,6 +10,7 @@ use quorate_proto::v3electionpb::*;
 use quorate_proto::v3lockpb::*;
 use tonic::{Request, Response, Status, Streaming};
 
+use super::access::audit;
 use super::auth::AuthService;
 use super::caller::Caller;
 use super::cluster::ClusterService;
@@ -23,6 +24,7 @@ use super::range_stream::RangeStream;
 use super::snapshot::SnapshotStream;
 use crate::telemetry::MethodKind;
 
+use Need::{Anyone, Keys, Root, RootByQuorum, RootUnless, User};
 use Policy::{AnyMember, Voter, VoterUnless};
 
 /// The members that answer a request of type `T`.
@@ -33,27 +35,71 @@ enum Policy<T> {
     VoterUnless(fn(&T) -> bool),
 }
 
-/// Checks a request against the policy of its method. Returns the caller and the message.
-fn admit<T>(
-    context: &Context,
-    policy: Policy<T>,
-    mut request: Request<T>,
-) -> Result<(Caller, T), Refusal> {
-    let needs_voter = match policy {
-        AnyMember => false,
-        Voter => true,
-        VoterUnless(is_exempt) => !is_exempt(request.get_ref()),
-    };
-    if needs_voter && context.handle().status().raft.is_learner.load(Relaxed) {
-        return Err(Refusal::NOT_FOR_LEARNER);
+/// The callers that may send a request of type `T` while authentication is enabled.
+enum Need<T> {
+    Anyone,
+    /// Any user. The request only reads, so the caller is judged again before it gets the reply.
+    User,
+    /// A user with permissions on the request's keys. `access` says where each kind of request is judged.
+    Keys,
+    /// The role `root`.
+    Root,
+    /// The role `root` as of a read index, because apply cannot judge the request.
+    RootByQuorum,
+    RootUnless(fn(&T) -> bool),
+}
+
+impl<T> Policy<T> {
+    fn check(self, context: &Context, message: &T) -> Result<(), Refusal> {
+        let needs_voter = match self {
+            AnyMember => false,
+            Voter => true,
+            VoterUnless(is_exempt) => !is_exempt(message),
+        };
+        let is_learner = context.handle().status().raft.is_learner.load(Relaxed);
+        if needs_voter && is_learner { Err(Refusal::NOT_FOR_LEARNER) } else { Ok(()) }
     }
-    Ok((Caller::take(request.extensions_mut()), request.into_inner()))
+}
+
+impl<T> Need<T> {
+    fn of(self, message: &T) -> Need<()> {
+        match self {
+            Anyone => Anyone,
+            User => User,
+            Keys => Keys,
+            RootUnless(is_exempt) if is_exempt(message) => User,
+            Root | RootUnless(_) => Root,
+            RootByQuorum => RootByQuorum,
+        }
+    }
+}
+
+/// Checks a caller before its request runs.
+async fn admit(context: &Context, caller: &Caller, need: &Need<()>) -> Result<(), Refusal> {
+    match need {
+        Anyone => return Ok(()),
+        Keys => {
+            context.verify_token(caller);
+            return Ok(());
+        }
+        RootByQuorum => Box::pin(context.confirm()).await?,
+        User | Root | RootUnless(_) => {}
+    }
+    let needs_root = !matches!(need, User);
+    context
+        .authorize(caller, |rights| if needs_root { rights.root() } else { Ok(()) })
+        .await
+        .map(drop)
+}
+
+fn lists_alarms(request: &AlarmRequest) -> bool {
+    request.action == i32::from(alarm_request::AlarmAction::Get)
 }
 
 macro_rules! methods {
     (
         $($service:literal: $rpcs:path => $handler:ty $(, $stream:ident = $stream_type:ty)? {
-            $($method:ident, $kind:ident, $policy:expr, $function:ident($request:ty) -> $reply:ty;)*
+            $($method:ident, $kind:ident, $policy:expr, $need:expr, $function:ident($request:ty) -> $reply:ty;)*
         })*
         unrestricted { $($other_service:literal, $other_method:ident, $other_kind:ident;)* }
     ) => {
@@ -68,83 +114,95 @@ macro_rules! methods {
             $(type $stream = $stream_type;)?
 
             $(async fn $function(&self, request: Request<$request>) -> Result<Response<$reply>, Status> {
-                let (caller, message) = admit::<$request>(&self.context, $policy, request)?;
-                // Calls the service's own function of this name, which takes precedence over the trait's.
-                self.$function(&caller, message).await.map(Response::new)
+                let (context, (caller, message)) = (&self.context, Caller::split(request));
+                Policy::<$request>::check($policy, context, &message)?;
+                let need = Need::<$request>::of($need, &message);
+                let entry = audit::Entry::begin(context, &caller, stringify!($method), &message);
+                let reply = async {
+                    admit(context, &caller, &need).await?;
+                    // Calls the service's own function of this name, which takes precedence over the trait's.
+                    let reply = self.$function(&caller, message).await?;
+                    if matches!(need, User) {
+                        context.judge(&caller, |_| Ok(()))?;
+                    }
+                    Ok(Response::new(reply))
+                }.await;
+                entry.end(reply.as_ref().err());
+                reply
             })*
         })*
     };
 }
 
-// Each row has name, kind, policy and function. Frequent methods come first, because `find` searches from the start.
+// Each row has name, kind, policy, need and function. Frequent methods come first, because `find` searches in order.
 methods! {
     "etcdserverpb.KV": kv_server::Kv => KvService, RangeStreamStream = RangeStream {
-        Range, Unary, VoterUnless(|range| range.serializable), range(RangeRequest) -> RangeResponse;
-        Put, Unary, Voter, put(PutRequest) -> PutResponse;
-        Txn, Unary, Voter, txn(TxnRequest) -> TxnResponse;
-        DeleteRange, Unary, Voter, delete_range(DeleteRangeRequest) -> DeleteRangeResponse;
-        Compact, Unary, Voter, compact(CompactionRequest) -> CompactionResponse;
-        RangeStream, ServerStream, Voter, range_stream(RangeRequest) -> RangeStream;
+        Range, Unary, VoterUnless(|range| range.serializable), Keys, range(RangeRequest) -> RangeResponse;
+        Put, Unary, Voter, Keys, put(PutRequest) -> PutResponse;
+        Txn, Unary, Voter, Keys, txn(TxnRequest) -> TxnResponse;
+        DeleteRange, Unary, Voter, Keys, delete_range(DeleteRangeRequest) -> DeleteRangeResponse;
+        Compact, Unary, Voter, Root, compact(CompactionRequest) -> CompactionResponse;
+        RangeStream, ServerStream, Voter, Keys, range_stream(RangeRequest) -> RangeStream;
     }
     "etcdserverpb.Lease": lease_server::Lease => LeaseService, LeaseKeepAliveStream = KeepAlive {
-        LeaseGrant, Unary, Voter, lease_grant(LeaseGrantRequest) -> LeaseGrantResponse;
-        LeaseRevoke, Unary, Voter, lease_revoke(LeaseRevokeRequest) -> LeaseRevokeResponse;
-        LeaseKeepAlive, BidiStream, Voter, lease_keep_alive(Streaming<LeaseKeepAliveRequest>) -> KeepAlive;
-        LeaseTimeToLive, Unary, Voter, lease_time_to_live(LeaseTimeToLiveRequest) -> LeaseTimeToLiveResponse;
-        LeaseLeases, Unary, Voter, lease_leases(LeaseLeasesRequest) -> LeaseLeasesResponse;
+        LeaseGrant, Unary, Voter, Keys, lease_grant(LeaseGrantRequest) -> LeaseGrantResponse;
+        LeaseRevoke, Unary, Voter, Keys, lease_revoke(LeaseRevokeRequest) -> LeaseRevokeResponse;
+        LeaseKeepAlive, BidiStream, Voter, Keys, lease_keep_alive(Streaming<LeaseKeepAliveRequest>) -> KeepAlive;
+        LeaseTimeToLive, Unary, Voter, User, lease_time_to_live(LeaseTimeToLiveRequest) -> LeaseTimeToLiveResponse;
+        LeaseLeases, Unary, Voter, User, lease_leases(LeaseLeasesRequest) -> LeaseLeasesResponse;
     }
     "etcdserverpb.Cluster": cluster_server::Cluster => ClusterService {
-        MemberAdd, Unary, Voter, member_add(MemberAddRequest) -> MemberAddResponse;
-        MemberRemove, Unary, Voter, member_remove(MemberRemoveRequest) -> MemberRemoveResponse;
-        MemberUpdate, Unary, Voter, member_update(MemberUpdateRequest) -> MemberUpdateResponse;
-        MemberList, Unary, Voter, member_list(MemberListRequest) -> MemberListResponse;
-        MemberPromote, Unary, Voter, member_promote(MemberPromoteRequest) -> MemberPromoteResponse;
+        MemberAdd, Unary, Voter, RootByQuorum, member_add(MemberAddRequest) -> MemberAddResponse;
+        MemberRemove, Unary, Voter, RootByQuorum, member_remove(MemberRemoveRequest) -> MemberRemoveResponse;
+        MemberUpdate, Unary, Voter, RootByQuorum, member_update(MemberUpdateRequest) -> MemberUpdateResponse;
+        MemberList, Unary, Voter, User, member_list(MemberListRequest) -> MemberListResponse;
+        MemberPromote, Unary, Voter, RootByQuorum, member_promote(MemberPromoteRequest) -> MemberPromoteResponse;
     }
     "etcdserverpb.Maintenance": maintenance_server::Maintenance => MaintenanceService, SnapshotStream = SnapshotStream {
-        Alarm, Unary, Voter, alarm(AlarmRequest) -> AlarmResponse;
-        Status, Unary, AnyMember, status(StatusRequest) -> StatusResponse;
-        Defragment, Unary, Voter, defragment(DefragmentRequest) -> DefragmentResponse;
-        Hash, Unary, Voter, hash(HashRequest) -> HashResponse;
-        HashKV, Unary, Voter, hash_kv(HashKvRequest) -> HashKvResponse;
-        Snapshot, ServerStream, AnyMember, snapshot(SnapshotRequest) -> SnapshotStream;
-        MoveLeader, Unary, Voter, move_leader(MoveLeaderRequest) -> MoveLeaderResponse;
-        Downgrade, Unary, Voter, downgrade(DowngradeRequest) -> DowngradeResponse;
+        Alarm, Unary, Voter, RootUnless(lists_alarms), alarm(AlarmRequest) -> AlarmResponse;
+        Status, Unary, AnyMember, User, status(StatusRequest) -> StatusResponse;
+        Defragment, Unary, Voter, Root, defragment(DefragmentRequest) -> DefragmentResponse;
+        Hash, Unary, Voter, Root, hash(HashRequest) -> HashResponse;
+        HashKV, Unary, Voter, Root, hash_kv(HashKvRequest) -> HashKvResponse;
+        Snapshot, ServerStream, AnyMember, Root, snapshot(SnapshotRequest) -> SnapshotStream;
+        MoveLeader, Unary, Voter, Root, move_leader(MoveLeaderRequest) -> MoveLeaderResponse;
+        Downgrade, Unary, Voter, Root, downgrade(DowngradeRequest) -> DowngradeResponse;
     }
     "etcdserverpb.Auth": auth_server::Auth => AuthService {
-        AuthEnable, Unary, Voter, auth_enable(AuthEnableRequest) -> AuthEnableResponse;
-        AuthDisable, Unary, Voter, auth_disable(AuthDisableRequest) -> AuthDisableResponse;
-        AuthStatus, Unary, Voter, auth_status(AuthStatusRequest) -> AuthStatusResponse;
-        Authenticate, Unary, Voter, authenticate(AuthenticateRequest) -> AuthenticateResponse;
-        UserAdd, Unary, Voter, user_add(AuthUserAddRequest) -> AuthUserAddResponse;
-        UserGet, Unary, Voter, user_get(AuthUserGetRequest) -> AuthUserGetResponse;
-        UserList, Unary, Voter, user_list(AuthUserListRequest) -> AuthUserListResponse;
-        UserDelete, Unary, Voter, user_delete(AuthUserDeleteRequest) -> AuthUserDeleteResponse;
-        UserChangePassword, Unary, Voter, user_change_password(AuthUserChangePasswordRequest)
+        AuthEnable, Unary, Voter, Root, auth_enable(AuthEnableRequest) -> AuthEnableResponse;
+        AuthDisable, Unary, Voter, Root, auth_disable(AuthDisableRequest) -> AuthDisableResponse;
+        AuthStatus, Unary, Voter, Anyone, auth_status(AuthStatusRequest) -> AuthStatusResponse;
+        Authenticate, Unary, Voter, Anyone, authenticate(AuthenticateRequest) -> AuthenticateResponse;
+        UserAdd, Unary, Voter, Root, user_add(AuthUserAddRequest) -> AuthUserAddResponse;
+        UserGet, Unary, Voter, User, user_get(AuthUserGetRequest) -> AuthUserGetResponse;
+        UserList, Unary, Voter, Root, user_list(AuthUserListRequest) -> AuthUserListResponse;
+        UserDelete, Unary, Voter, Root, user_delete(AuthUserDeleteRequest) -> AuthUserDeleteResponse;
+        UserChangePassword, Unary, Voter, Root, user_change_password(AuthUserChangePasswordRequest)
             -> AuthUserChangePasswordResponse;
-        UserGrantRole, Unary, Voter, user_grant_role(AuthUserGrantRoleRequest) -> AuthUserGrantRoleResponse;
-        UserRevokeRole, Unary, Voter, user_revoke_role(AuthUserRevokeRoleRequest) -> AuthUserRevokeRoleResponse;
-        RoleAdd, Unary, Voter, role_add(AuthRoleAddRequest) -> AuthRoleAddResponse;
-        RoleGet, Unary, Voter, role_get(AuthRoleGetRequest) -> AuthRoleGetResponse;
-        RoleList, Unary, Voter, role_list(AuthRoleListRequest) -> AuthRoleListResponse;
-        RoleDelete, Unary, Voter, role_delete(AuthRoleDeleteRequest) -> AuthRoleDeleteResponse;
-        RoleGrantPermission, Unary, Voter, role_grant_permission(AuthRoleGrantPermissionRequest)
+        UserGrantRole, Unary, Voter, Root, user_grant_role(AuthUserGrantRoleRequest) -> AuthUserGrantRoleResponse;
+        UserRevokeRole, Unary, Voter, Root, user_revoke_role(AuthUserRevokeRoleRequest) -> AuthUserRevokeRoleResponse;
+        RoleAdd, Unary, Voter, Root, role_add(AuthRoleAddRequest) -> AuthRoleAddResponse;
+        RoleGet, Unary, Voter, User, role_get(AuthRoleGetRequest) -> AuthRoleGetResponse;
+        RoleList, Unary, Voter, Root, role_list(AuthRoleListRequest) -> AuthRoleListResponse;
+        RoleDelete, Unary, Voter, Root, role_delete(AuthRoleDeleteRequest) -> AuthRoleDeleteResponse;
+        RoleGrantPermission, Unary, Voter, Root, role_grant_permission(AuthRoleGrantPermissionRequest)
             -> AuthRoleGrantPermissionResponse;
-        RoleRevokePermission, Unary, Voter, role_revoke_permission(AuthRoleRevokePermissionRequest)
+        RoleRevokePermission, Unary, Voter, Root, role_revoke_permission(AuthRoleRevokePermissionRequest)
             -> AuthRoleRevokePermissionResponse;
     }
     // Locks and elections call the methods above as their caller, so those policies apply.
     "v3lockpb.Lock": lock_server::Lock => LockService {
-        Lock, Unary, AnyMember, lock(LockRequest) -> LockResponse;
-        Unlock, Unary, AnyMember, unlock(UnlockRequest) -> UnlockResponse;
+        Lock, Unary, AnyMember, Keys, lock(LockRequest) -> LockResponse;
+        Unlock, Unary, AnyMember, Keys, unlock(UnlockRequest) -> UnlockResponse;
     }
     "v3electionpb.Election": election_server::Election => ElectionService, ObserveStream = LeaderStream {
-        Campaign, Unary, AnyMember, campaign(CampaignRequest) -> CampaignResponse;
-        Proclaim, Unary, AnyMember, proclaim(ProclaimRequest) -> ProclaimResponse;
-        Leader, Unary, AnyMember, leader(LeaderRequest) -> LeaderResponse;
-        Observe, ServerStream, AnyMember, observe(LeaderRequest) -> LeaderStream;
-        Resign, Unary, AnyMember, resign(ResignRequest) -> ResignResponse;
+        Campaign, Unary, AnyMember, Keys, campaign(CampaignRequest) -> CampaignResponse;
+        Proclaim, Unary, AnyMember, Keys, proclaim(ProclaimRequest) -> ProclaimResponse;
+        Leader, Unary, AnyMember, Keys, leader(LeaderRequest) -> LeaderResponse;
+        Observe, ServerStream, AnyMember, Keys, observe(LeaderRequest) -> LeaderStream;
+        Resign, Unary, AnyMember, Keys, resign(ResignRequest) -> ResignResponse;
     }
-    // Every member answers these methods, and `grpc` calls them directly. A watch stream holds its caller.
+    // Every member answers these methods, and `grpc` calls them directly. A watcher needs to read its keys.
     unrestricted {
         "etcdserverpb.Watch", Watch, BidiStream;
         "grpc.health.v1.Health", Check, Unary;

@@ -22,9 +22,11 @@
 //!
 //! Each service has a file. `watch` encodes its responses itself, for all watchers of a key at once. `locks`
 //! uses the KV service as its caller, through `local_client`. `errors` is the table of all refusals.
+//! `access` identifies callers and checks their permissions.
 //!
 //! The API never retries a proposal: it may have been applied. It holds no lock over an await.
 
+mod access;
 pub(crate) mod auth;
 pub(crate) mod caller;
 pub(crate) mod cluster;
@@ -45,6 +47,7 @@ mod timers;
 mod validate;
 pub(crate) mod watch;
 
+pub use local_client::KeyWatch;
 pub use methods::METHODS;
 
 // The paths of release 0.1.
@@ -54,7 +57,8 @@ pub use crate::grpc::{Api, CallTimes, ReplyBody};
 pub use crate::net::{Account, ClientMemory, OpenAccount};
 
 use quorate_proto::etcdserverpb::{
-    kv_server::Kv, lease_server::Lease, maintenance_server::Maintenance,
+    WatchCreateRequest, auth_server::Auth, kv_server::Kv, lease_server::Lease,
+    maintenance_server::Maintenance,
 };
 use tonic::Status;
 
@@ -74,6 +78,29 @@ pub fn services(
         lease::LeaseService::new(context.clone()),
         maintenance::MaintenanceService::new(context),
     )
+}
+
+/// The services of a member for callers with tokens, without HTTP and threads. For the simulator.
+#[derive(Clone)]
+pub struct InProcess(context::Context);
+
+impl InProcess {
+    pub fn new(handle: Handle, metrics: std::sync::Arc<Metrics>, limits: LimitConfig) -> Self {
+        Self(context::Context::without_threads(handle, metrics, limits))
+    }
+
+    pub fn kv(&self) -> impl Kv + use<> {
+        kv::KvService::new(self.0.clone())
+    }
+
+    pub fn auth(&self) -> impl Auth + use<> {
+        auth::AuthService::new(self.0.clone())
+    }
+
+    pub fn watch(&self, request: tonic::Request<WatchCreateRequest>) -> KeyWatch {
+        let (caller, request) = caller::Caller::split(request);
+        local_client::LocalClient::new(&self.0, &caller).watch(request)
+    }
 }
 
 /// Refuses a request for a feature that does not exist yet.

@@ -7,11 +7,12 @@ use quorate_proto::etcdserverpb::{
 };
 
 use super::errors::Refusal;
-use crate::mvcc::RangeQuery;
+use crate::auth::{Access, AuthError, Rights};
+use crate::mvcc::{KeyRange, RangeQuery};
 use crate::state_machine::range_query;
 
-/// Bytes left free behind a command, so that `Handle::propose` can append the request ID without a copy.
-const HEADER_BYTES_MAX: usize = 32;
+/// Bytes left free behind a command, so that the request ID and a usual user name can be appended without a copy.
+const HEADER_BYTES_MAX: usize = 96;
 
 /// Returns the query of a validated range, which does not include its revision.
 pub(crate) fn query(request: &RangeRequest) -> RangeQuery {
@@ -31,6 +32,30 @@ pub(crate) fn is_serializable(request: &TxnRequest) -> bool {
     })
 }
 
+/// Checks the permission for a range in the form of the API.
+pub(super) fn may_read(
+    rights: Rights<'_>,
+    key: &Bytes,
+    range_end: &Bytes,
+) -> Result<(), AuthError> {
+    rights.root().or_else(|_| {
+        rights.range(Access::Read, &KeyRange::from_wire(key.clone(), range_end.clone()))
+    })
+}
+
+/// Checks the permission for the compares and both branches of a read-only transaction.
+pub(super) fn may_read_txn(rights: Rights<'_>, txn: &TxnRequest) -> Result<(), AuthError> {
+    txn.compare
+        .iter()
+        .try_for_each(|compare| may_read(rights, &compare.key, &compare.range_end))?;
+    ops(txn).try_for_each(|op| match &op.request {
+        Some(request_op::Request::RequestRange(range)) => {
+            may_read(rights, &range.key, &range.range_end)
+        }
+        _ => Err(AuthError::PermissionDenied),
+    })
+}
+
 fn ops(request: &TxnRequest) -> impl Iterator<Item = &RequestOp> {
     request.success.iter().chain(&request.failure)
 }
@@ -44,6 +69,8 @@ pub(crate) enum Command {
     LeaseGrant(LeaseGrantRequest),
     LeaseRevoke(LeaseRevokeRequest),
     Alarm(AlarmRequest),
+    /// An encoded change of users or roles.
+    Auth(Bytes),
 }
 
 impl Command {
@@ -62,6 +89,7 @@ impl Command {
             Self::LeaseGrant(request) => field(8, request, len_max),
             Self::LeaseRevoke(request) => field(9, request, len_max),
             Self::Alarm(request) => field(10, request, len_max),
+            Self::Auth(command) => Ok(command.clone()),
         }
     }
 }

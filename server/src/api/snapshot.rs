@@ -62,6 +62,8 @@ impl Snapshots {
         let permit = self.capture.acquire().await.map_err(|_| Refusal::STOPPED)?;
         self.check_limit()?;
         let capture = context.handle().capture().await.map_err(Refusal::from)?;
+        // The capture may have writes that followed a revocation.
+        context.judge(caller, |rights| rights.root())?;
         capture.history.name_client(format!("Snapshot for {}", caller.account));
         self.sent.lock().push(Arc::downgrade(&capture.history));
         drop(permit);

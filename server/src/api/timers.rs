@@ -42,6 +42,7 @@ pub(super) struct Timers {
     lease_grant: Timer,
     lease_revoke: Timer,
     alarm: Timer,
+    auth: Timer,
 }
 
 impl Timers {
@@ -58,6 +59,7 @@ impl Timers {
             lease_grant: timer("LeaseGrant"),
             lease_revoke: timer("LeaseRevoke"),
             alarm: timer("Alarm"),
+            auth: timer("Auth"),
         }
     }
 
@@ -70,6 +72,7 @@ impl Timers {
             Command::LeaseGrant(_) => &self.lease_grant,
             Command::LeaseRevoke(_) => &self.lease_revoke,
             Command::Alarm(_) => &self.alarm,
+            Command::Auth(_) => &self.auth,
         }
     }
 }

@@ -6,6 +6,7 @@
 
 use std::collections::VecDeque;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::task::{Context as TaskContext, Poll, ready};
 use std::time::Duration;
@@ -18,9 +19,11 @@ use tokio::time::{Instant, Interval};
 use tokio_stream::Stream;
 use tonic::Status;
 
+use super::access::{Check, audit};
 use super::caller::Caller;
 use super::context::Context;
 use super::errors::{Refusal, reply_too_large};
+use crate::auth::{Access, AuthStore, Rights};
 use crate::mvcc::{KeyRange, RangeEnd, Rows, RowsError};
 use crate::net::Account;
 use crate::runtime::handle::Handle;
@@ -45,6 +48,9 @@ type Requests = Pin<Box<dyn Stream<Item = Result<WatchRequest, Status>> + Send>>
 /// A step of a scan. Returns the scan, and whether it has ended.
 type Step = Pin<Box<dyn Future<Output = Result<(Scan, Result<bool, RowsError>), Status>> + Send>>;
 
+/// A request for a watcher, until its caller is judged.
+type Admission = Pin<Box<dyn Future<Output = (WatchCreateRequest, Option<Refusal>)> + Send>>;
+
 /// The responses of one watch stream.
 pub(crate) struct WatchStream {
     context: Context,
@@ -61,12 +67,19 @@ pub(crate) struct WatchStream {
     step: Option<Step>,
     /// The pieces of responses that the client has not taken yet.
     unsent: VecDeque<Bytes>,
+    /// Later requests wait for this one.
+    admission: Option<Admission>,
+    /// The users by which all watchers were last judged.
+    judged_by: Arc<AuthStore>,
 }
 
 impl WatchStream {
     fn new(context: Context, caller: Caller) -> Self {
         let id = hub(context.handle()).open();
+        context.verify_token(&caller);
         Self {
+            judged_by: context.handle().auth(),
+            admission: None,
             context,
             caller,
             id,
@@ -95,7 +108,8 @@ impl WatchStream {
     /// Opens a stream with one watcher, for a service of this member.
     pub(super) fn of_one(context: Context, caller: Caller, request: WatchCreateRequest) -> Self {
         let mut stream = Self::new(context, caller);
-        stream.create(WatchCreateRequest { progress_notify: false, ..request });
+        let refusal = stream.context.judge(&stream.caller, may_watch(&request)).err();
+        stream.create(WatchCreateRequest { progress_notify: false, ..request }, refusal);
         stream
     }
 
@@ -123,8 +137,9 @@ impl WatchStream {
             // Sends what was read before it pulls again: the hub may have to free memory for the next scan.
             let pulled = match unread {
                 Some(scan) => Pulled::Lagging(scan),
-                None => hub(self.context.handle()).pull(self.id, &mut responses, cx.waker()),
+                None => self.pull(&mut responses, cx),
             };
+            self.context.check_users_known()?;
             if let Some(bytes) = responses.too_large_bytes {
                 return Poll::Ready(Err(reply_too_large(bytes, MESSAGE_BYTES_MAX)));
             }
@@ -140,6 +155,23 @@ impl WatchStream {
         }
         cx.waker().wake_by_ref();
         Poll::Pending
+    }
+
+    /// Pulls the next responses. First cancels the watchers that have lost their permission.
+    fn pull(&mut self, responses: &mut Responses, cx: &TaskContext<'_>) -> Pulled {
+        let Self { context, caller, judged_by, .. } = self;
+        hub(context.handle()).pull_checked(self.id, responses, cx.waker(), |watchers| {
+            let store = context.handle().auth();
+            if Arc::ptr_eq(&store, judged_by) {
+                return;
+            }
+            let rights = context.identify(caller, &store).and_then(|author| store.rights(&author));
+            watchers.cancel_refused(|keys| {
+                let refused = rights.and_then(|rights| rights.range(Access::Read, keys)).err();
+                refused.map(|error| Refusal::from(error).cancel_reason())
+            });
+            *judged_by = store;
+        })
     }
 
     fn head(&self) -> Head {
@@ -183,6 +215,14 @@ impl WatchStream {
 
     fn poll_requests(&mut self, cx: &mut TaskContext<'_>) -> Result<(), Status> {
         for _ in 0..REQUESTS_PER_POLL {
+            if let Some(admission) = &mut self.admission {
+                // The verdict and the creation are one step, so the next pull sees any change between them.
+                let Poll::Ready((create, refusal)) = admission.as_mut().poll(cx) else {
+                    return Ok(());
+                };
+                self.admission = None;
+                self.create(create, refusal);
+            }
             let Some(requests) = &mut self.requests else { return Ok(()) };
             if !hub(self.context.handle()).takes_requests(self.id) {
                 return Ok(());
@@ -201,7 +241,17 @@ impl WatchStream {
     fn perform(&mut self, request: WatchRequest) {
         let handle = self.context.handle();
         match request.request_union {
-            Some(RequestUnion::CreateRequest(create)) => self.create(create),
+            Some(RequestUnion::CreateRequest(create)) => {
+                let (context, caller) = (self.context.clone(), self.caller.clone());
+                self.admission = Some(Box::pin(async move {
+                    let refusal = context.authorize(&caller, may_watch(&create)).await.err();
+                    if let Some(refusal) = refusal {
+                        audit::Entry::begin(&context, &caller, "Watch", &create)
+                            .end(Some(&refusal.into()));
+                    }
+                    (create, refusal)
+                }));
+            }
             Some(RequestUnion::CancelRequest(cancel)) => {
                 hub(handle).cancel(self.id, cancel.watch_id, handle.view());
             }
@@ -212,10 +262,10 @@ impl WatchStream {
         }
     }
 
-    fn create(&mut self, request: WatchCreateRequest) {
+    fn create(&mut self, request: WatchCreateRequest, refusal: Option<Refusal>) {
         let handle = self.context.handle();
         let wants_progress = request.progress_notify;
-        let created = interest(request).and_then(|interest| {
+        let created = interest(request, refusal).and_then(|interest| {
             match hub(handle).create(self.id, interest, handle.view()) {
                 Ok(()) | Err(CreateError::NoStream) => Ok(()),
                 Err(duplicate) => Err(duplicate.to_string()),
@@ -273,14 +323,25 @@ fn hub(handle: &Handle) -> &Hub {
     handle.watches().hub()
 }
 
+fn watched_keys(request: &WatchCreateRequest) -> KeyRange {
+    let key = if request.key.is_empty() { Bytes::from_static(b"\0") } else { request.key.clone() };
+    KeyRange::from_wire(key, request.range_end.clone())
+}
+
+fn may_watch(request: &WatchCreateRequest) -> impl Check {
+    |rights: Rights<'_>| rights.range(Access::Read, &watched_keys(request))
+}
+
 /// Returns what a watcher wants to see, or why it cannot be created.
-fn interest(request: WatchCreateRequest) -> Result<Interest, String> {
+fn interest(request: WatchCreateRequest, refusal: Option<Refusal>) -> Result<Interest, String> {
     // etcd checks in this order, and a client sees only the first reason.
     if request.start_revision < 0 {
         return Err(Refusal::COMPACTED.text.to_owned());
     }
-    let key = if request.key.is_empty() { Bytes::from_static(b"\0") } else { request.key };
-    let range = KeyRange::from_wire(key, request.range_end);
+    if let Some(refusal) = refusal {
+        return Err(refusal.cancel_reason());
+    }
+    let range = watched_keys(&request);
     if let RangeEnd::Before(end) = &range.end
         && *end <= range.start
     {
@@ -322,7 +383,7 @@ mod tests {
             let (key, range_end) = ("b".into(), "a".into());
             let request =
                 WatchCreateRequest { key, range_end, start_revision, ..Default::default() };
-            interest(request).unwrap_err()
+            interest(request, None).unwrap_err()
         };
         assert_eq!(refusal(-1), "etcdserver: mvcc: required revision has been compacted");
         assert_eq!(refusal(0), "mvcc: watcher range is empty");

@@ -11,13 +11,14 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
+use crate::auth::{self, AuthStore};
 use crate::consensus::{ConfState, HardState};
 use crate::mvcc::{Row, RowKey};
 use crate::runtime::recovery::identity;
 use crate::runtime::{RecoverError, Setup};
 use crate::state_machine::{Inventory, Table, TableRow};
 use crate::storage::backup::{Image, ImageError};
-use crate::storage::data_dir::{DataDir, Identity};
+use crate::storage::data_dir::{DataDir, Identity, USERS_LEVEL};
 use crate::storage::state::{self, Fault, ReceiveError, StateHead, StatePart, StateReceiver};
 use crate::storage::wal::{Metadata, Position, Wal};
 
@@ -70,7 +71,8 @@ pub enum BackupRestoreError {
         path.display()
     )]
     NotEmpty { path: PathBuf },
-    #[error("the backup has users with passwords, which Quorate does not support yet")]
+    /// Only release 0.1 returns this error.
+    #[error("the backup has users")]
     HasUsers,
     #[error(transparent)]
     Image(#[from] ImageError),
@@ -82,7 +84,7 @@ pub enum BackupRestoreError {
     Install { path: PathBuf, fault: Fault },
 }
 
-/// Creates the member of `setup` with the keys and leases of `image`. Calls `progress` with the bytes written so far.
+/// Creates the member of `setup` with the keys, leases and users of `image`. Calls `progress` with the bytes written so far.
 ///
 /// # Errors
 /// [`BackupRestoreError`].
@@ -97,10 +99,8 @@ pub fn restore(
     if existing.map_err(RecoverError::from)?.is_some() {
         return Err(BackupRestoreError::NotEmpty { path: setup.data_dir.clone() });
     }
-    let has_users = Some(Bytes::from_static(b"\x01"));
-    if value(image, "auth", b"authEnabled")? == has_users {
-        return Err(BackupRestoreError::HasUsers);
-    }
+    let mut checksum = Checksum::default();
+    let auth = Arc::new(read_users(image, &mut checksum)?);
     let compacted = |name: &[u8]| -> Result<i64, ImageError> {
         let revision = value(image, "meta", name)?.and_then(|value| RowKey::decode(&value));
         Ok(revision.map_or(-1, |key| key.revision().main))
@@ -121,7 +121,11 @@ pub fn restore(
     let (snap_dir, mut identity) = (data_dir.snap_dir(), identity(setup));
     let of_store = state::Identity { cluster_id: setup.cluster_id, incarnation: setup.incarnation };
     let mut receiver = StateReceiver::create(fs.clone(), &snap_dir, of_store, &head)?;
+    if !auth.is_pristine() {
+        identity.level = USERS_LEVEL;
+    }
     let inventory = Inventory {
+        auth,
         applied_index: head.index,
         applied_term: head.term,
         conf_state: head.conf_state.clone(),
@@ -130,7 +134,6 @@ pub fn restore(
     };
     let records = inventory.to_rows(scheduled, finished);
     receiver.append(&StatePart { records, rows: Vec::new() })?;
-    let mut checksum = Checksum::default();
     checksum.add(&scheduled.to_be_bytes());
     write_leases(image, &mut receiver, &mut checksum)?;
     let rows = write_rows(image, &mut receiver, &mut checksum, &mut progress)?;
@@ -161,6 +164,23 @@ fn write_log(
     wal.append(&[], Some(&HardState { term, vote: 0, commit: index }))?;
     wal.sync()?;
     Ok(StateHead { index, term, conf_state, revision, size_bytes })
+}
+
+fn read_users(image: &Image, checksum: &mut Checksum) -> Result<AuthStore, ImageError> {
+    let mut all = Vec::new();
+    for bucket in auth::BUCKETS {
+        let mut records = image.records(bucket);
+        while let Some((key, value)) = records.next_record()? {
+            all.push(([bucket.as_bytes(), b"/", &key].concat().into(), value));
+        }
+    }
+    let store = AuthStore::from_records(all)
+        .map_err(|key| image.damaged(format!("record {key:?} cannot be read")))?;
+    for (key, value) in store.records_since(&AuthStore::default()) {
+        checksum.add(&key);
+        checksum.add(&value.unwrap_or_default());
+    }
+    Ok(store)
 }
 
 fn write_leases(

@@ -43,7 +43,7 @@ pub(super) fn config(mut settings: Settings) -> Result<Config, ConfigError> {
         }
     }
     Ok(Config {
-        member: member(&settings)?,
+        member: member(&settings, &mut notices)?,
         join: join(&settings, &cluster)?,
         cluster,
         membership: MembershipConfig {
@@ -101,7 +101,7 @@ fn watch_progress_interval(settings: &Settings) -> Result<Duration, ConfigError>
     }
 }
 
-fn member(settings: &Settings) -> Result<MemberConfig, ConfigError> {
+fn member(settings: &Settings, notices: &mut Vec<String>) -> Result<MemberConfig, ConfigError> {
     let name = settings.text("name").to_owned();
     if name.is_empty() || name.contains([',', '=']) {
         let rule = "must not be empty, and must not contain a comma or an equals sign";
@@ -126,7 +126,8 @@ fn member(settings: &Settings) -> Result<MemberConfig, ConfigError> {
     }
     let advertise_client_urls = settings.urls("advertise-client-urls").to_vec();
     let force_new_cluster = settings.flag("force-new-cluster");
-    Ok(MemberConfig { name, data_dir, wal_dir, advertise_client_urls, force_new_cluster })
+    let auth = super::auth::read(settings, notices)?;
+    Ok(MemberConfig { name, data_dir, wal_dir, advertise_client_urls, force_new_cluster, auth })
 }
 
 fn initial_cluster(settings: &Settings) -> Result<InitialCluster, ConfigError> {

@@ -20,10 +20,12 @@
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 
+mod auth;
 mod checks;
 mod cluster;
 mod features;
 mod flags;
+mod jwt;
 mod settings;
 mod urls;
 mod value;
@@ -36,9 +38,11 @@ use std::time::Duration;
 
 use crate::telemetry::{LogConfig, TraceConfig};
 
+pub use auth::AuthConfig;
 pub use checks::REQUEST_BYTES_MAX;
 pub use cluster::{InitialCluster, InitialMember, added_member_id};
 pub(crate) use flags::{member_args, unsupported_flags_help};
+pub use jwt::{Claims, Jwt};
 pub use urls::{ListenAddr, Url};
 pub(crate) use value::{boolean, duration};
 
@@ -85,6 +89,7 @@ pub struct MemberConfig {
     pub advertise_client_urls: Vec<Url>,
     /// Whether to start again from this member alone, after a majority of the members was lost.
     pub force_new_cluster: bool,
+    pub auth: AuthConfig,
 }
 
 #[derive(Clone, Debug)]

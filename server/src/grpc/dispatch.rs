@@ -34,7 +34,7 @@ use crate::api::lease::LeaseService;
 use crate::api::locks::{ElectionService, LockService};
 use crate::api::maintenance::MaintenanceService;
 use crate::api::methods::{self, METHODS};
-use crate::config::LimitConfig;
+use crate::config::{AuthConfig, LimitConfig};
 use crate::net::{Account, CALLS_MAX};
 use crate::runtime::handle::Handle;
 use crate::telemetry::{MethodKind, Metrics, call_span};
@@ -78,7 +78,11 @@ impl Api {
         limits: LimitConfig,
         times: CallTimes,
     ) -> Arc<Self> {
-        let context = Context::new(handle, Arc::clone(&metrics), limits);
+        Self::of(Context::new(handle, metrics, limits, AuthConfig::default()), times)
+    }
+
+    pub(crate) fn of(context: Context, times: CallTimes) -> Arc<Self> {
+        let (metrics, limits) = (context.metrics().clone(), *context.limits());
         // `RequestBody` limits the length of messages, with the error that etcd's clients know.
         let unlimited = usize::MAX;
         let kv = KvServer::new(KvService::new(context.clone()));
@@ -155,9 +159,13 @@ impl Api {
     /// runtime that serves the streams.
     pub async fn watch_streams(self: Arc<Self>, election_timeout: Duration) -> Infallible {
         let leader_id = &self.context.handle().status().raft.leader_id;
-        let mut leaderless = 0;
+        let (mut leaderless, mut users) = (0, self.context.handle().auth());
         loop {
             tokio::time::sleep(election_timeout).await;
+            if !Arc::ptr_eq(&std::mem::replace(&mut users, self.context.handle().auth()), &users) {
+                // An idle watcher would otherwise learn of a revocation only at its next event.
+                self.context.handle().watches().hub().wake_all();
+            }
             for client in self.context.handle().view().take_stalled_clients() {
                 tracing::warn!(
                     client,

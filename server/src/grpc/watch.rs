@@ -21,11 +21,12 @@ use crate::api::watch::{WatchStream, split_message};
 /// Opens the watch stream of a client.
 pub(super) fn answer(
     context: Context,
-    mut request: Request<RequestBody>,
+    request: Request<RequestBody>,
     progress_interval: Duration,
 ) -> Response<tonic::body::Body> {
-    let caller = Caller::take(request.extensions_mut());
-    let requests = Box::pin(Requests { body: request.into_body(), buffer: BytesMut::new() });
+    let (mut head, body) = request.into_parts();
+    let caller = Caller::take(&mut head.extensions, &head.headers);
+    let requests = Box::pin(Requests { body, buffer: BytesMut::new() });
     let stream = WatchStream::open(context, caller, requests, progress_interval);
     let mut response = Response::new(tonic::body::Body::new(Replies { stream, has_ended: false }));
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));

@@ -192,6 +192,15 @@ impl Lessor {
             .flat_map(move |record| record.keys.range::<[u8], _>(range))
     }
 
+    /// Returns the first key of a lease that is not below `from`.
+    pub fn first_key_from(&self, id: i64, from: &[u8]) -> Option<&Bytes> {
+        self.records
+            .get(&id)?
+            .keys
+            .range::<[u8], _>((Bound::Included(from), Bound::Unbounded))
+            .next()
+    }
+
     /// Returns all leases, ascending by ID.
     pub fn leases(&self) -> impl Iterator<Item = Lease> {
         self.leases_after(None)

@@ -7,7 +7,7 @@ use quorate_proto::quoratepb::Greeting;
 use tonic::{Code, Status};
 
 use super::identity::Unverified;
-use super::{Peer, Peers, Shared};
+use super::{Peer, Peers, Shared, level};
 use crate::runtime::handle::{Handle, Stop};
 
 /// The details of refusals on which the caller acts. The code alone would not do: a proxy between the members also
@@ -54,6 +54,7 @@ impl Peers {
             )));
         }
         self.check_snapshot(greeting)?;
+        level::check(greeting.from, greeting.apply_level, handle.level().get())?;
         let known = self.shared.peers.read().get(&greeting.from).cloned();
         known.or_else(|| self.add_guest(greeting.from, &greeting.peer_urls)).ok_or_else(|| {
             Status::unavailable(format!("member {member_id:x} does not list the caller yet"))

@@ -7,7 +7,9 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use quorate_proto::quoratepb::peer_client::PeerClient;
-use quorate_proto::quoratepb::{ListMembersReply, ListMembersRequest, PingRequest, RaftRequest};
+use quorate_proto::quoratepb::{
+    ListMembersReply, ListMembersRequest, PingRequest, RaftReply, RaftRequest,
+};
 use tokio_stream::StreamExt as _;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
@@ -15,7 +17,7 @@ use tonic::transport::Channel;
 
 use super::admission::{COPY, DATA_LOST, REMOVED, refuse_unverified};
 use super::identity::{UNKNOWN_PROCESS, listed_in};
-use super::{ANSWER_BYTES_MAX, Peer, Peers, endpoint};
+use super::{ANSWER_BYTES_MAX, Peer, Peers, endpoint, level};
 use crate::replica::Event;
 use crate::runtime::handle::{Handle, Stop};
 use crate::telemetry::status_reason;
@@ -148,7 +150,7 @@ async fn send(
     let (requests, outgoing) = tokio::sync::mpsc::channel(REQUESTS_AHEAD);
     let greeting = Some(peers.greeting(peer.id));
     // Cannot fail: the receiver exists, and the channel is empty.
-    let _ = requests.send(RaftRequest { greeting, messages: Vec::new() }).await;
+    let _ = requests.send(RaftRequest { greeting, ..Default::default() }).await;
     let refused = |status: Status| {
         match status.details() {
             REMOVED if !has_foreign_data(&called, peer, handle) => {
@@ -168,7 +170,8 @@ async fn send(
     let mut replies =
         client.raft(ReceiverStream::new(outgoing)).await.map_err(refused)?.into_inner();
     let accepted = replies.message().await.map_err(refused)?;
-    let version = accepted.ok_or_else(closed_by_peer)?.version;
+    let RaftReply { version, apply_level } = accepted.ok_or_else(closed_by_peer)?;
+    level::check(peer.id, apply_level, handle.level().get())?;
     *peer.channel.write() = Some(channel);
     handle.queue().push_event(Event::PeerConnection { id: peer.id, is_open: true });
     {
@@ -179,10 +182,13 @@ async fn send(
     peer.counts.is_connected.set(1);
     let sent = async {
         while let Some(messages) = peer.queue.take(REQUEST_BYTES).await {
+            // The level rises before a message can have data of that level.
+            let level = handle.level().get();
+            level::check(peer.id, apply_level, level)?;
             let messages: Vec<_> = messages.iter().map(|message| message.encode()).collect();
             let bytes = messages.iter().map(|message| message.len() as u64).sum();
             peer.counts.sent_bytes.inc_by(bytes);
-            if requests.send(RaftRequest { greeting: None, messages }).await.is_err() {
+            if requests.send(RaftRequest { greeting: None, messages, level }).await.is_err() {
                 return Err(closed_by_peer());
             }
         }

@@ -20,6 +20,7 @@ mod convert;
 mod counts;
 mod identity;
 mod join;
+mod level;
 mod port;
 mod queue;
 mod service;
@@ -33,14 +34,15 @@ use std::time::Duration;
 
 use parking_lot::{Mutex, RwLock};
 use quorate_proto::quoratepb::peer_client::PeerClient;
-use quorate_proto::quoratepb::{AskRequest, Greeting};
+use quorate_proto::quoratepb::{AskRequest, Greeting, ListMembersRequest};
 use tokio::sync::Notify;
 use tonic::transport::Channel;
 
 use crate::consensus::Message;
 use crate::net::Connector;
-use crate::runtime::handle::{Asked, Capture, PeerNetwork, Question, RequestError};
+use crate::runtime::handle::{Asked, AskedLevel, Capture, PeerNetwork, Question, RequestError};
 use crate::state_machine::Member;
+use crate::storage::data_dir::APPLY_LEVEL;
 use crate::telemetry::Metrics;
 
 use counts::PeerCounts;
@@ -158,6 +160,9 @@ impl Peers {
             to,
             version: env!("CARGO_PKG_VERSION").to_owned(),
             peer_urls: self.shared.own_urls.read().clone(),
+            apply_level: APPLY_LEVEL,
+            // Only a state snapshot has data that needs a level.
+            level: 0,
         }
     }
 
@@ -224,6 +229,18 @@ impl PeerNetwork for Peers {
                 RequestError::Timeout
             })?;
             convert::answer(reply.into_inner())
+        })
+    }
+
+    fn apply_level(&self, member_id: u64) -> AskedLevel {
+        let peer = self.shared.peers.read().get(&member_id).cloned();
+        let channel = peer.and_then(|peer| peer.channel.read().clone());
+        Box::pin(async move {
+            let mut client = PeerClient::new(channel?).max_decoding_message_size(ANSWER_BYTES_MAX);
+            let reply =
+                tokio::time::timeout(SILENCE_MAX / 2, client.list_members(ListMembersRequest {}))
+                    .await;
+            Some(reply.ok()?.ok()?.into_inner().apply_level)
         })
     }
 

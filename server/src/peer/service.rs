@@ -4,7 +4,6 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 use std::thread;
 
-use bytes::Bytes;
 use quorate_proto::quoratepb::peer_server::Peer as PeerRpc;
 use quorate_proto::quoratepb::{
     AskReply, AskRequest, Greeting, ListMembersReply, ListMembersRequest, PingReply, PingRequest,
@@ -16,11 +15,12 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::counts::PeerCounts;
 use super::state::{self, Receiver, StateStorage};
-use super::{Peers, Shared, connection, convert, port};
+use super::{Peers, Shared, connection, convert, level, port};
 use crate::config::ListenAddr;
 use crate::consensus::Message;
 use crate::net::{ConnectionLimit, ListenError, Listener};
 use crate::runtime::handle::Handle;
+use crate::storage::data_dir::APPLY_LEVEL;
 
 /// The thread that connects this member with its peers. It ends with the process.
 pub struct PeerServer {
@@ -122,14 +122,16 @@ impl Member {
             let (peer_id, reason) = (format!("{:x}", greeting.from), status.message());
             tracing::debug!(peer_id, reason, "refused a peer");
         })?;
+        level::follow(greeting.to, greeting.level, &self.handle).await?;
         Ok(greeting)
     }
 
     /// Passes raft messages of a peer on to the owner thread.
-    async fn receive(&self, messages: Vec<Bytes>, greeting: &Greeting) -> Result<(), Status> {
+    async fn receive(&self, request: RaftRequest, greeting: &Greeting) -> Result<(), Status> {
+        level::follow(greeting.to, request.level, &self.handle).await?;
         // This member may have learned more since the greeting.
         self.peers.admit(greeting, &self.handle).await?;
-        for message in messages {
+        for message in request.messages {
             let message = Message::decode(message)
                 .map_err(|error| Status::invalid_argument(error.to_string()))?;
             if message.from() != greeting.from {
@@ -155,7 +157,8 @@ impl PeerRpc for Service {
         let first = requests.message().await?.unwrap_or_default();
         let greeting = member.check(first.greeting).await?;
         let (replies, outgoing) = mpsc::channel(2);
-        let accepted = RaftReply { version: env!("CARGO_PKG_VERSION").to_owned() };
+        let accepted =
+            RaftReply { version: env!("CARGO_PKG_VERSION").to_owned(), apply_level: APPLY_LEVEL };
         // Cannot fail: the receiver exists, and the channel is empty.
         let _ = replies.send(Ok(accepted)).await;
         let service = self.clone();
@@ -167,7 +170,7 @@ impl PeerRpc for Service {
             while let Ok(Some(request)) = requests.message().await {
                 let bytes = request.messages.iter().map(|message| message.len() as u64).sum();
                 counts.received_bytes.inc_by(bytes);
-                if let Err(status) = member.receive(request.messages, &greeting).await {
+                if let Err(status) = member.receive(request, &greeting).await {
                     counts.received_failures.inc();
                     let (peer_id, reason) = (format!("{:x}", greeting.from), status.message());
                     tracing::warn!(peer_id, reason, "refused a message of a peer");
@@ -209,6 +212,7 @@ impl PeerRpc for Service {
         let raft = &handle.status().raft;
         Ok(Response::new(ListMembersReply {
             is_new: false,
+            apply_level: APPLY_LEVEL,
             cluster_id: peers.shared.cluster_id,
             member_id: peers.shared.member_id,
             process_id: peers.shared.process_id,

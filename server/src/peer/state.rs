@@ -61,7 +61,7 @@ async fn send(
     handle: &Handle,
 ) -> Result<u64, String> {
     let channel = peer.channel.read().clone().ok_or("the member is not connected")?;
-    let greeting = peers.greeting(peer.id);
+    let greeting = pb::Greeting { level: handle.level().get(), ..peers.greeting(peer.id) };
     let rows = handle.rows().clone();
     let (requests, outgoing) = mpsc::channel(PARTS_AHEAD);
     // Reading may wait for the disk, so another thread does it.
@@ -183,7 +183,7 @@ impl Receiver {
 }
 
 /// Runs work that waits for the disk on another thread.
-async fn blocking<T: Send + 'static, E: std::fmt::Display + Send + 'static>(
+pub(super) async fn blocking<T: Send + 'static, E: std::fmt::Display + Send + 'static>(
     work: impl FnOnce() -> Result<T, E> + Send + 'static,
 ) -> Result<T, Status> {
     let done = tokio::task::spawn_blocking(work).await;
@@ -233,7 +233,7 @@ fn part_to_wire(part: StatePart) -> (Vec<pb::StateRecord>, Vec<pb::StateRow>) {
 /// Reads a part. A newer leader may send tables that this version does not know, and must not be obeyed then.
 fn part_from_wire(request: pb::StateRequest) -> Result<StatePart, Status> {
     let record = |pb::StateRecord { table, key, value }| {
-        let table = Table::ALL.into_iter().find(|known| known.name() == table);
+        let table = Table::known().find(|known| known.name() == table);
         let unknown = || Status::unimplemented("the state has a table of a newer version");
         Ok(TableRow { table: table.ok_or_else(unknown)?, key, value: Some(value) })
     };

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::compaction::AutoCompaction;
+use crate::auth::{Access, AuthError, Author};
 use crate::consensus::{ConfState, Entry, HardState, Message, StepError, TransferError};
 use crate::lease::LeaseCounts;
 use crate::mvcc::Sizes;
@@ -55,6 +56,8 @@ pub enum Event {
     },
     /// Asks for the leases with IDs above `after`, at most [`LEASES_MAX`](super::LEASES_MAX).
     ListLeases { id: RequestId, after: Option<i64> },
+    /// Asks whether a user has access to all keys of these leases.
+    CheckLeases { id: RequestId, author: Author, access: Access, leases: Vec<i64> },
     /// Refuses a write that exceeds the quota. The reply, [`RequestError::NoSpace`], waits until the NOSPACE
     /// alarm of this member is raised, or until the request times out.
     RefuseForSpace { id: RequestId },
@@ -138,6 +141,7 @@ pub enum Reply {
     /// One page of leases, ascending by ID: remaining time in milliseconds, then ID. An empty page is the
     /// last.
     Leases(Vec<(u64, i64)>),
+    LeasesChecked(Result<(), AuthError>),
     /// The requested member leads, or the reason why it does not.
     LeaderMoved(Result<(), TransferError>),
     Failed(RequestError),

@@ -223,6 +223,10 @@ impl Replica {
             Event::ListLeases { id, after } => {
                 effects.push(Effect::Reply { id, reply: self.list_leases(after) });
             }
+            Event::CheckLeases { id, author, access, leases } => {
+                let checked = self.machine.check_leases(&author, access, &leases);
+                effects.push(Effect::Reply { id, reply: Reply::LeasesChecked(checked) });
+            }
             Event::RefuseForSpace { id } => {
                 self.no_space.refuse((id, self.deadline_tick()), effects);
                 self.raise_no_space();

@@ -225,7 +225,7 @@ pub fn assemble(
     let Connections { metrics, peers, rewrites } = connections;
     let Recovered { data_dir, wal, store, view, replica: recovered_replica, report } = recovered;
     let rows: Arc<dyn Rows> = Arc::new(store.reader());
-    let handle = Handle::new(Parts {
+    let parts = Parts {
         view: view.clone(),
         rows: rows.clone(),
         watches: Watches::new(Hub::new(
@@ -242,7 +242,9 @@ pub fn assemble(
         request_timeout: options.request_timeout,
         lease_ttl_min_s: options.lease_ttl_min_s,
         defragment: Box::new(move |done| drop(rewrites.send(Work::Rewrite(done)))),
-    });
+    };
+    let auth = recovered_replica.stored.machine.shared_auth();
+    let handle = Handle::with_users(parts, auth, data_dir.level());
     let status = handle.status();
     status.cluster_id.store(setup.cluster_id, Ordering::Relaxed);
     status.member_id.store(setup.member.id, Ordering::Relaxed);

@@ -24,7 +24,7 @@ use crate::mvcc::read::View;
 use crate::mvcc::{KeySpace, Limits, Restorer, Revision, Rows, ScanBounds, StoredRevisions};
 use crate::replica;
 use crate::state_machine::{ConfChange, ConfChangeKind, Member, Restored};
-use crate::storage::data_dir::{DataDir, Identity, MadeWith};
+use crate::storage::data_dir::{DataDir, FIRST_LEVEL, Identity, MadeWith};
 use crate::storage::fs::SharedFs;
 use crate::storage::index_file::{self, IndexFileReader, load_newest};
 use crate::storage::state::{self, OpenError, Opened, StateStore, StoreOptions, check_count};
@@ -233,6 +233,7 @@ pub(crate) fn identity(setup: &Setup) -> Identity {
         created_by: format!("quorate {}", env!("CARGO_PKG_VERSION")),
         made_with: Some(setup.made_with.clone()),
         survivor: None,
+        level: FIRST_LEVEL,
     }
 }
 

@@ -13,9 +13,10 @@ use std::time::Duration;
 
 use tokio::task::JoinSet;
 
+use crate::auth::{Author, ROOT};
 use crate::config::CorruptionChecks;
 use crate::runtime::handle::{Answer, Handle, Hash, Question};
-use crate::state_machine::{Alarm, AlarmKind, internal};
+use crate::state_machine::{Alarm, AlarmKind, internal, with_author};
 
 /// The longest wait for the hash of another member.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -67,8 +68,11 @@ async fn compare(handle: &Handle, revision: i64) {
             ?hashes,
             "the keys of the members differ; replace the member that the alarm names, and disarm it"
         );
+        // The user `root` exists whenever authentication is enabled.
+        let name = if handle.auth().is_enabled() { ROOT } else { "" };
+        let author = Author { name: name.to_owned(), revision: 0 };
         // The next comparison raises the alarm if this fails.
-        let _ = handle.propose(internal::raise(alarm)).await;
+        let _ = handle.propose(with_author(internal::raise(alarm), author)).await;
     }
 }
 

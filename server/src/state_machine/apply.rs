@@ -1,6 +1,7 @@
 //! Applies one committed entry to the state.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use bytes::Bytes;
 
@@ -8,6 +9,7 @@ use super::command::{AlarmAction, Command, CommandError, Request};
 use super::flush::{Table, TableRow};
 use super::membership::MembershipError;
 use super::records::{Alarm, AlarmKind, Member, encode_lease};
+use crate::auth::{AuthError, AuthStore, SharedAuth};
 use crate::lease::{Grant, LeaseError, Lessor};
 use crate::mvcc::{Applied, KeySpace, LeaseChange, MvccError, Op, Rows, RowsError, Txn};
 
@@ -49,6 +51,8 @@ pub enum ApplyError {
     /// The member list does not allow the change.
     #[error(transparent)]
     Membership(#[from] MembershipError),
+    #[error(transparent)]
+    Auth(#[from] AuthError),
 }
 
 /// Why a member cannot apply an entry. The process must end, because no entry may be skipped.
@@ -77,6 +81,8 @@ pub struct StateMachine {
     pub(super) alarms: BTreeSet<Alarm>,
     pub(super) cluster_version: Option<String>,
     pub(super) lessor: Lessor,
+    pub(super) auth: Arc<AuthStore>,
+    pub(super) shared_auth: SharedAuth,
     /// The records that have changed since the last flush. `None` removes a record.
     pub(super) dirty: BTreeMap<(Table, Bytes), Option<Bytes>>,
     /// The number of changes of records. Callers compare it to find out whether a record has changed.
@@ -139,7 +145,8 @@ impl StateMachine {
         rows: &dyn Rows,
     ) -> Result<Application, RowsError> {
         let id = request.id;
-        let result = match self.refusal(&request.command) {
+        let denial = self.check_permission(&request).err().map(ApplyError::from);
+        let result = match denial.or_else(|| self.refusal(&request.command)) {
             Some(refusal) => Err(refusal),
             None => self.execute(request, key_space, rows)?,
         };
@@ -199,7 +206,7 @@ impl StateMachine {
 
     fn execute(
         &mut self,
-        Request { id: by, command }: Request,
+        Request { id: by, command, .. }: Request,
         key_space: &mut KeySpace,
         rows: &dyn Rows,
     ) -> Result<Result<Response, ApplyError>, RowsError> {
@@ -231,6 +238,9 @@ impl StateMachine {
                 Ok(Response::Done)
             }
             Command::Alarm(action) => Ok(Response::Alarms(self.alarm(action))),
+            Command::Auth(change) => {
+                self.change_auth(&change).map(|()| Response::Done).map_err(ApplyError::from)
+            }
             Command::SetAttributes(published) => {
                 self.set_attributes(published);
                 Ok(Response::Done)

@@ -5,6 +5,7 @@ use prost::Message as _;
 use quorate_proto::{etcdserverpb as pb, membershippb};
 
 use super::records::{Alarm, AlarmKind, Member};
+use crate::auth::{Author, Change};
 use crate::lease::{Grant, LEASE_BYTES};
 use crate::mvcc::{
     Compare, CompareResult, CompareTarget, DeleteRange, KeyRange, Op, Put, RangeQuery,
@@ -19,6 +20,7 @@ const QUOTA_PUT_OVERHEAD_BYTES: u64 = 256;
 pub struct Request {
     /// Unique among all members and starts; 0 if no request waits for the command.
     pub id: u64,
+    pub author: Author,
     pub command: Command,
 }
 
@@ -48,6 +50,7 @@ pub enum Command {
     SetAttributes(Member),
     /// Sets the API version that all members support.
     SetClusterVersion(String),
+    Auth(Change),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -78,12 +81,11 @@ impl Request {
     /// # Errors
     /// [`CommandError`]. The process must end.
     pub fn decode(data: Bytes) -> Result<Self, CommandError> {
-        let request = pb::InternalRaftRequest::decode(data)?;
-        let id = match &request.header {
-            Some(header) if header.id != 0 => header.id,
-            _ => request.id,
-        };
-        Ok(Self { id, command: command(request)? })
+        let mut request = pb::InternalRaftRequest::decode(data)?;
+        let header = request.header.take().unwrap_or_default();
+        let id = if header.id == 0 { request.id } else { header.id };
+        let author = Author { name: header.username, revision: header.auth_revision };
+        Ok(Self { id, author, command: command(request)? })
     }
 }
 
@@ -95,10 +97,23 @@ pub fn encode(request: &pb::InternalRaftRequest) -> Bytes {
 /// Sets `header.ID` of an encoded command by appending the header to it. In protobuf the fields of a message
 /// may have any order.
 pub fn with_id(command: Bytes, id: u64) -> Bytes {
-    let header = pb::InternalRaftRequest {
-        header: Some(pb::RequestHeader { id, ..Default::default() }),
-        ..Default::default()
-    };
+    with_header(command, pb::RequestHeader { id, ..Default::default() })
+}
+
+/// Names the author of an encoded command. An anonymous command stays as release 0.1 writes it.
+pub fn with_author(command: Bytes, author: Author) -> Bytes {
+    if author.name.is_empty() {
+        return command;
+    }
+    with_header(
+        command,
+        pb::RequestHeader { id: 0, username: author.name, auth_revision: author.revision },
+    )
+}
+
+/// Appends a header. Protobuf merges several headers of one command.
+fn with_header(command: Bytes, header: pb::RequestHeader) -> Bytes {
+    let header = pb::InternalRaftRequest { header: Some(header), ..Default::default() };
     // Usually there is no other reference to the buffer, and it has free space at its end.
     let mut data = command.try_into_mut().unwrap_or_else(|shared| BytesMut::from(shared.as_ref()));
     data.reserve(header.encoded_len());
@@ -175,7 +190,7 @@ fn command(request: pb::InternalRaftRequest) -> Result<Command, CommandError> {
     if let Some(set) = request.cluster_version_set {
         return Ok(Command::SetClusterVersion(set.ver));
     }
-    Err(CommandError::Unknown)
+    Change::of(request).map(Command::Auth).ok_or(CommandError::Unknown)
 }
 
 fn attributes_of(set: membershippb::ClusterMemberAttrSetRequest) -> Command {

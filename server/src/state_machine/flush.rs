@@ -35,11 +35,19 @@ pub enum Table {
     Alarms,
     /// By lease ID.
     Leases,
+    /// Users and roles. The table exists only at level 2.
+    Auth,
 }
 
 impl Table {
+    /// The tables that all stores have.
     pub const ALL: [Self; 5] =
         [Self::Meta, Self::Members, Self::RemovedMembers, Self::Alarms, Self::Leases];
+
+    /// Returns the tables that a store may have.
+    pub fn known() -> impl Iterator<Item = Self> {
+        Self::ALL.into_iter().chain([Self::Auth])
+    }
 
     /// Returns the name of the table on disk.
     pub fn name(self) -> &'static str {
@@ -49,6 +57,7 @@ impl Table {
             Self::RemovedMembers => "members_removed",
             Self::Alarms => "alarms",
             Self::Leases => "leases",
+            Self::Auth => "auth",
         }
     }
 }

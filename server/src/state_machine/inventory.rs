@@ -1,5 +1,7 @@
 //! A copy of all records at one moment, for backups and state snapshots.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 
 use super::apply::{CLUSTER_VERSION, StateMachine};
@@ -7,6 +9,7 @@ use super::flush::{Table, TableRow};
 use super::membership::id_key;
 use super::records::{Alarm, Member, encode_lease};
 use super::restore::MetaRecords;
+use crate::auth::AuthStore;
 use crate::consensus::ConfState;
 use crate::lease::Lease;
 
@@ -29,6 +32,7 @@ pub struct Inventory {
     pub leases: Vec<Lease>,
     /// The API version that all members support.
     pub cluster_version: Option<String>,
+    pub auth: Arc<AuthStore>,
 }
 
 impl StateMachine {
@@ -44,6 +48,7 @@ impl StateMachine {
             alarms: self.alarms.iter().copied().collect(),
             leases: self.lessor().leases().collect(),
             cluster_version: self.cluster_version.clone(),
+            auth: self.auth.clone(),
         }
     }
 }
@@ -75,6 +80,8 @@ impl Inventory {
             let key = Bytes::copy_from_slice(&lease.id.to_be_bytes());
             row(Table::Leases, key, encode_lease(lease))
         }));
+        let auth = self.auth.records_since(&AuthStore::default()).into_iter();
+        rows.extend(auth.map(|(key, value)| TableRow { table: Table::Auth, key, value }));
         rows
     }
 }

@@ -4,7 +4,7 @@
 //! and the reason may depend only on that state.
 //!
 //! The keys are in the [`KeySpace`](crate::mvcc::KeySpace). The [`StateMachine`] has the rest: members,
-//! alarms, leases and the cluster version. This folder also defines how the state store holds them.
+//! alarms, leases, users and the cluster version. This folder also defines how the state store holds them.
 //!
 //! ```text
 //! entry 5  InternalRaftRequest{header{ID 7}, put{k, v}}  ->  Applied { id 7, Kv(revision 2) }
@@ -12,6 +12,7 @@
 //! entry 7  (empty, the first of a new leader)            ->  no change
 //! ```
 
+mod access;
 mod apply;
 mod command;
 mod flush;
@@ -24,7 +25,7 @@ mod restore;
 pub use apply::{Application, ApplyError, FatalError, Response, StateMachine};
 pub use command::{
     AlarmAction, Command, CommandError, Request, compare_of, encode, quota_cost_bytes, range_query,
-    with_id,
+    with_author, with_id,
 };
 pub use flush::{FlushBatch, Table, TableRow};
 pub use inventory::Inventory;

@@ -7,6 +7,7 @@ use quorate_proto::{etcdserverpb, raftpb};
 use super::apply::{CLUSTER_VERSION, StateMachine};
 use super::flush::{Table, TableRow};
 use super::records::{Alarm, Member, decode_lease};
+use crate::auth::AuthStore;
 use crate::consensus::ConfState;
 
 const APPLIED_TERM: &[u8] = b"applied_term";
@@ -94,13 +95,19 @@ impl Restored {
     /// # Errors
     /// [`RestoreError`] if a record cannot be decoded. The process must end.
     pub fn from_rows(rows: impl IntoIterator<Item = TableRow>) -> Result<Self, RestoreError> {
-        let mut restored = Self::default();
+        let (mut restored, mut auth) = (Self::default(), Vec::new());
         for row in rows {
             let Some(value) = &row.value else { continue };
+            if row.table == Table::Auth {
+                auth.push((row.key.clone(), value.clone()));
+            }
             restored
                 .take(row.table, &row.key, value)
                 .ok_or(RestoreError { table: row.table, key: row.key })?;
         }
+        let auth = AuthStore::from_records(auth)
+            .map_err(|key| RestoreError { table: Table::Auth, key })?;
+        restored.machine.set_auth(auth);
         Ok(restored)
     }
 
@@ -118,6 +125,8 @@ impl Restored {
             }
             Table::Leases => self.machine.lessor.restore(decode_lease(value)?),
             Table::Meta => self.take_meta(key, value)?,
+            // These records depend on each other, so they are read together.
+            Table::Auth => {}
         }
         Some(())
     }

@@ -148,7 +148,7 @@ impl Repeats {
         }
         let lines = self.lines.entry(message.callsite()).or_default();
         *lines += 1;
-        *lines <= REPEATS_MAX || *message.level() > Level::INFO
+        *lines <= REPEATS_MAX || *message.level() > Level::INFO || message.target() == super::AUDIT
     }
 }
 

@@ -19,6 +19,9 @@ pub use traces::{TRACES, Trace, TraceConfig, TraceError, Traces, call_span};
 
 pub use prometheus::{Gauge, Histogram, HistogramVec, IntCounter, IntGauge, TEXT_FORMAT};
 
+/// The target of audit lines that no rate limit may drop.
+pub const AUDIT: &str = "audit";
+
 /// Returns the text of the innermost error, such as `Connection refused`.
 pub fn root_cause(error: &dyn std::error::Error) -> String {
     error.source().map_or_else(|| error.to_string(), root_cause)

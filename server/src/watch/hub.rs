@@ -11,7 +11,7 @@ use super::responses::{Notice, Responses};
 use super::state::State;
 use super::stream::{Interest, StreamId};
 use crate::mvcc::read::View;
-use crate::mvcc::{Bounds, Rows, RowsError};
+use crate::mvcc::{Bounds, KeyRange, Rows, RowsError};
 
 /// All watch streams of a member.
 ///
@@ -132,7 +132,21 @@ impl Hub {
     ///
     /// If this returns [`Pulled::Idle`], the hub calls `waker` as soon as there are more.
     pub fn pull(&self, stream: StreamId, responses: &mut Responses, waker: &Waker) -> Pulled {
+        self.pull_checked(stream, responses, waker, |_| {})
+    }
+
+    /// Pulls as [`Hub::pull`], after `check` has had the chance to cancel watchers.
+    ///
+    /// No event enters the hub between both steps. So every pulled event was applied before `check` began.
+    pub fn pull_checked(
+        &self,
+        stream: StreamId,
+        responses: &mut Responses,
+        waker: &Waker,
+        check: impl FnOnce(Watchers<'_>),
+    ) -> Pulled {
         let mut state = self.lock();
+        check(Watchers { state: &mut state, stream });
         let events_before = responses.events;
         let pulled = state.pull(stream, self.fragment_bytes, responses);
         state.counts.events += responses.events - events_before;
@@ -155,6 +169,13 @@ impl Hub {
         Ok(has_more)
     }
 
+    /// Makes every idle stream pull again.
+    pub fn wake_all(&self) {
+        let wakers: Vec<_> =
+            self.lock().streams.values_mut().filter_map(|stream| stream.waker.take()).collect();
+        wakers.into_iter().for_each(Waker::wake);
+    }
+
     /// Returns whether there are watchers.
     pub fn is_watched(&self) -> bool {
         self.is_watched.load(Ordering::SeqCst)
@@ -167,5 +188,31 @@ impl Hub {
 
     pub(super) fn lock(&self) -> MutexGuard<'_, State> {
         self.state.lock()
+    }
+}
+
+/// The watchers of one stream, while the hub is locked.
+pub struct Watchers<'a> {
+    state: &'a mut State,
+    stream: StreamId,
+}
+
+impl Watchers<'_> {
+    /// Cancels each watcher for whose keys `refuse` returns a reason.
+    pub fn cancel_refused(self, refuse: impl Fn(&KeyRange) -> Option<String>) {
+        let Self { state, stream } = self;
+        let watchers = state.streams.get(&stream).into_iter().flat_map(|stream| &stream.watchers);
+        let refused = watchers.filter_map(|(id, watcher)| {
+            Some((*id, refuse(&state.groups.get(&watcher.group)?.range)?))
+        });
+        for (watch_id, cancel_reason) in refused.collect::<Vec<_>>() {
+            state.remove(stream, watch_id);
+            // The header has no revision: a client would resume there, and skip the events that were not sent.
+            state.notify(
+                stream,
+                0,
+                Notice { watch_id, canceled: true, cancel_reason, ..Notice::default() },
+            );
+        }
     }
 }

@@ -78,7 +78,7 @@ mod tests;
 
 pub use event::Filter;
 pub use event_log::LOG_BYTES_MAX;
-pub use hub::{Counts, CreateError, Hub};
+pub use hub::{Counts, CreateError, Hub, Watchers};
 pub use pull::Pulled;
 pub use responses::{Head, MESSAGE_BYTES_MAX, Notice, PREFIX_LEN, Responses};
 pub use scan::Scan;

@@ -5,7 +5,8 @@ use std::sync::atomic::Ordering;
 use bytes::Bytes;
 
 use super::{Answer, Event, Handle, Question, Reply, RequestError, unexpected};
-use crate::replica::{LEASE_KEYS_MAX, TimeToLive};
+use crate::auth::{Access, AuthError, Author};
+use crate::replica::{LEASE_KEYS_MAX, LEASES_MAX, TimeToLive};
 
 impl Handle {
     /// Renews a lease and returns its granted TTL in seconds, or 0 if the lease does not exist. If the lease
@@ -152,6 +153,27 @@ impl Handle {
         }
         leases.sort_unstable();
         Ok(leases.into_iter().map(|(_, lease)| lease).collect())
+    }
+
+    /// Checks that `author` has `access` to all keys of the leases, as this member has applied them.
+    ///
+    /// # Errors
+    /// [`RequestError`]: the caller may try again. The inner error is the refusal for the client.
+    pub async fn check_leases(
+        &self,
+        author: &Author,
+        access: Access,
+        leases: &[i64],
+    ) -> Result<Result<(), AuthError>, RequestError> {
+        for page in leases.chunks(LEASES_MAX) {
+            let (id, author, leases) = (self.next_id(), author.clone(), page.to_vec());
+            match self.ask_in_time(id, Event::CheckLeases { id, author, access, leases }).await? {
+                Reply::LeasesChecked(Ok(())) => {}
+                Reply::LeasesChecked(refused) => return Ok(refused),
+                reply => unexpected(&reply),
+            }
+        }
+        Ok(Ok(()))
     }
 
     /// Returns a random positive ID for a new lease.

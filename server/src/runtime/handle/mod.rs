@@ -21,18 +21,20 @@ use parking_lot::RwLock;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use tracing::{Instrument as _, info_span};
 
+use crate::auth::{AuthStore, SharedAuth};
 use crate::consensus::ConfState;
 use crate::mvcc::read::{HashResult, ReadError, View};
 use crate::mvcc::{Rows, RowsError};
 use crate::replica::{Event, Reply, RequestId};
 use crate::state_machine::{Alarm, AlarmKind, Member, quota_cost_bytes, with_id};
+use crate::storage::data_dir::Level;
 use crate::telemetry::{TRACES, Trace};
 
 pub use crate::consensus::TransferError;
 pub use crate::replica::{Capture, Committed, RequestError, TimeToLive};
 pub use crate::state_machine::{ApplyError, Response};
 pub use members::ChangeError;
-pub use peers::{Answer, Asked, Hash, PeerNetwork, Question};
+pub use peers::{Answer, Asked, AskedLevel, Hash, PeerNetwork, Question};
 pub use queue::{Batch, OwnerQueue, QueueError, Request, Stop, Waiter};
 pub use status::{LogSync, Status};
 pub use wakeups::{Replies, Watches};
@@ -89,11 +91,19 @@ struct Shared {
     /// IDs of removed members, ascending.
     removed: RwLock<Arc<Vec<u64>>>,
     alarms: RwLock<Arc<Vec<Alarm>>>,
+    auth: SharedAuth,
+    level: Level,
 }
 
 impl Handle {
     pub fn new(parts: Parts) -> Self {
+        Self::with_users(parts, SharedAuth::default(), Level::default())
+    }
+
+    pub(super) fn with_users(parts: Parts, auth: SharedAuth, level: Level) -> Self {
         let shared = Shared {
+            auth,
+            level,
             next_id: AtomicU64::new(parts.first_id),
             parts,
             queue: OwnerQueue::default(),
@@ -255,6 +265,15 @@ impl Handle {
         &self.shared.status
     }
 
+    /// Returns the users and roles. They are never older than a key that the caller has seen before.
+    pub fn auth(&self) -> Arc<AuthStore> {
+        self.shared.auth.get()
+    }
+
+    pub fn level(&self) -> &Level {
+        &self.shared.level
+    }
+
     /// Returns the members in the order of their IDs.
     pub fn members(&self) -> Arc<Vec<Member>> {
         self.shared.members.read().clone()
@@ -314,7 +333,8 @@ impl Handle {
     }
 
     fn next_id(&self) -> RequestId {
-        RequestId(self.shared.next_id.fetch_add(1, Ordering::Relaxed))
+        // 0 marks the commands of the replica, which need no permission.
+        RequestId(self.shared.next_id.fetch_add(1, Ordering::Relaxed).max(1))
     }
 
     /// Queues a request and waits for its reply until the timeout.

@@ -27,7 +27,15 @@ pub trait PeerNetwork: Send + Sync {
 
     /// Connects to new members, and disconnects from removed ones.
     fn set_members(&self, members: &[Member]);
+
+    /// Asks another member for the highest level that its binary supports.
+    fn apply_level(&self, _member_id: u64) -> AskedLevel {
+        Box::pin(async { None })
+    }
 }
+
+/// The level that a binary supports, or `None` if the member does not answer.
+pub type AskedLevel = Pin<Box<dyn Future<Output = Option<u32>> + Send>>;
 
 /// The answer of another member, once it arrives.
 pub type Asked = Pin<Box<dyn Future<Output = Result<Answer, RequestError>> + Send>>;

@@ -2,8 +2,7 @@
 //!
 //! ```text
 //! alarm            etcdserverpb.AlarmMember -> nothing
-//! auth             authRevision -> u64
-//! authRoles, authUsers
+//! auth, authRoles, authUsers   see `auth::records`
 //! cluster          clusterVersion -> "3.7.0"
 //! key              revision -> mvccpb.KeyValue                     (the rows)
 //! lease            ID u64 -> leasepb.Lease
@@ -17,12 +16,10 @@
 
 use bytes::Bytes;
 
+use crate::auth;
 use crate::consensus::ConfState;
 use crate::mvcc::{Revision, RowKey};
 use crate::state_machine::{Alarm, Inventory, Member, encode_lease};
-
-/// The revision of etcd's authentication store as long as authentication was never enabled.
-const AUTH_REVISION: u64 = 1;
 
 pub(super) struct Bucket {
     pub(super) name: &'static str,
@@ -76,9 +73,6 @@ pub(super) fn buckets(
     });
     let mut buckets = vec![
         bucket("alarm", inventory.alarms.iter().map(|alarm| (Alarm::encode(alarm), Bytes::new()))),
-        bucket("auth", [("authRevision".into(), number(AUTH_REVISION))]),
-        bucket("authRoles", []),
-        bucket("authUsers", []),
         bucket("cluster", cluster_version.map(|version| ("clusterVersion".into(), text(version)))),
         Bucket { name: "key", content: Content::Rows },
         bucket("lease", leases),
@@ -86,6 +80,7 @@ pub(super) fn buckets(
         bucket("members_removed", inventory.removed.iter().map(|&id| (hex(id), "removed".into()))),
         bucket("meta", meta(inventory, compact_revision, storage_version)),
     ];
+    buckets.extend(auth::BUCKETS.map(|name| bucket(name, inventory.auth.bucket(name))));
     buckets.sort_unstable_by_key(|bucket| bucket.name);
     buckets
 }

@@ -320,6 +320,7 @@ fn records_have_the_bytes_of_etcd() {
     let id = 14_110_398_080_384_419_260;
     let url = |url: &str| vec![url.to_owned()];
     let inventory = Inventory {
+        auth: Default::default(),
         applied_index: 14,
         applied_term: 2,
         conf_state: ConfState { voters: vec![id], learners: vec![] },

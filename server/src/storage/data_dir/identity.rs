@@ -4,9 +4,13 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// The format that this version writes, and the newest one that it reads.
-pub const FORMAT: u64 = 3;
-/// The previous format, without a [`Survivor`].
+use super::level::{FIRST_LEVEL, USERS_LEVEL};
+
+/// The newest format that this version reads and writes. Its fields are those of format 3, and it stands for level 2.
+pub const FORMAT: u64 = 4;
+/// The newest format of release 0.1.
+const FORMAT_WITHOUT_USERS: u64 = 3;
+/// The format without a [`Survivor`].
 const FORMAT_WITHOUT_SURVIVOR: u64 = 2;
 /// The first format, which does not contain the flags of the creation.
 const FORMAT_WITHOUT_FLAGS: u64 = 1;
@@ -27,6 +31,8 @@ pub struct Identity {
     pub made_with: Option<MadeWith>,
     /// Set once the member has left a lost cluster.
     pub survivor: Option<Survivor>,
+    /// See [`Level`](super::Level).
+    pub level: u32,
 }
 
 /// The traces of a lost cluster, which this member has left to start a new one alone.
@@ -144,6 +150,7 @@ impl Identity {
             created_by: stored.created_by,
             made_with: stored.made_with,
             survivor: stored.survivor.map(survivor).transpose()?,
+            level: if format == FORMAT { USERS_LEVEL } else { FIRST_LEVEL },
         };
         if format != identity.format() || identity.checksum() != stored.checksum {
             return Err(Unreadable::Damaged("the checksum is wrong".to_owned()));
@@ -154,15 +161,17 @@ impl Identity {
     /// Returns the oldest format that can contain this identity.
     fn format(&self) -> u64 {
         match self {
-            Self { survivor: Some(_), .. } => FORMAT,
+            Self { level: USERS_LEVEL.., .. } => FORMAT,
+            Self { survivor: Some(_), .. } => FORMAT_WITHOUT_USERS,
             Self { made_with: Some(_), .. } => FORMAT_WITHOUT_SURVIVOR,
             _ => FORMAT_WITHOUT_FLAGS,
         }
     }
 
     fn checksum(&self) -> String {
-        let Self { cluster_id, member_id, incarnation, name, created_by, made_with, survivor } =
-            self;
+        let Self {
+            cluster_id, member_id, incarnation, name, created_by, made_with, survivor, ..
+        } = self;
         let format = self.format();
         let mut text = format!(
             "{format} {cluster_id:x} {member_id:x} {incarnation:x} {name:?} {created_by:?}"
@@ -192,6 +201,7 @@ mod tests {
     #[test]
     fn flipped_bit_never_changes_an_identity() {
         let identity = Identity {
+            level: USERS_LEVEL,
             cluster_id: 0xdead,
             member_id: u64::MAX,
             incarnation: 7,
@@ -225,8 +235,8 @@ mod tests {
     #[test]
     fn newer_format_is_recognised() {
         assert_eq!(
-            Identity::decode(br#"{"format": 4, "surprise": []}"#),
-            Err(Unreadable::Newer(4))
+            Identity::decode(br#"{"format": 5, "surprise": []}"#),
+            Err(Unreadable::Newer(5))
         );
     }
 

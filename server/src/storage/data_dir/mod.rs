@@ -23,6 +23,7 @@
 
 mod error;
 mod identity;
+mod level;
 
 #[cfg(test)]
 mod tests;
@@ -35,6 +36,7 @@ use serde::{Deserialize, Serialize};
 pub use self::error::{DataDirError, exit};
 use self::identity::Unreadable;
 pub use self::identity::{FORMAT, Identity, MadeWith, Survivor};
+pub use self::level::{APPLY_LEVEL, FIRST_LEVEL, Level, USERS_LEVEL};
 use super::fs::{OpenMode, SharedFs};
 use super::wal::{self, Owner};
 
@@ -234,11 +236,7 @@ impl DataDir {
         // The lock of a copy would be free.
         let is_held = || lock_folder(&self.fs, &self.layout.root, "--data-dir").is_err();
         match has_state.and_then(|exists| Ok((exists, self.layout.inspect(&self.fs)?))) {
-            Ok((true, Found::Complete(identity)))
-                if Some(&identity) == self.identity() && is_held() =>
-            {
-                Ok(())
-            }
+            Ok((true, Found::Complete(identity))) if self.is_own(&identity) && is_held() => Ok(()),
             // A failure of the disk is reported by the next write.
             Err(error) if matches!(error.exit_code(), exit::DISK | exit::NO_PERMISSION) => Ok(()),
             _ => Err(DataDirError::Deleted { path: self.layout.root.clone() }),

@@ -15,6 +15,7 @@ fn root() -> &'static Path {
 
 fn identity(incarnation: u64) -> Identity {
     Identity {
+        level: FIRST_LEVEL,
         cluster_id: METADATA.cluster_id,
         member_id: METADATA.member_id,
         incarnation,

@@ -155,7 +155,7 @@ impl Header {
     }
 }
 
-/// Creates all tables and writes `header`, durably.
+/// Creates the tables of level 1 and writes `header`, durably.
 pub(super) fn initialize(database: &Database, header: &Header) -> Result<(), Fault> {
     let transaction = begin(database, Durability::Immediate)?;
     transaction.open_table(REVISIONS)?;
@@ -279,22 +279,23 @@ pub(super) fn write_tables(
 /// Returns all records of the small tables.
 ///
 /// A missing table is empty, because an older version may have written the file. A table with an unknown name
-/// is an error. Every release creates all its tables, so a corrupt name leaves a known table missing. If no table
+/// is an error. Every release creates the tables of level 1, so a corrupt name leaves a known table missing. If no table
 /// is missing, a newer version has added the unknown table.
 pub(super) fn read_tables(transaction: &ReadTransaction) -> Result<Vec<TableRow>, Fault> {
     let known = [&[REVISIONS.name(), STORE.name()][..], &Table::ALL.map(Table::name)].concat();
     let found: Vec<_> = transaction.list_tables()?.map(|table| table.name().to_owned()).collect();
-    if let Some(unknown) = found.iter().find(|name| !known.contains(&name.as_str())) {
+    let is_known = |name: &str| known.contains(&name) || name == Table::Auth.name();
+    if let Some(unknown) = found.iter().find(|name| !is_known(name)) {
         return Err(match known.iter().find(|known| found.iter().all(|name| name != *known)) {
             Some(missing) => Fault::Damaged(format!("the table {missing:?} is named {unknown:?}")),
             None => Fault::NewerTable(unknown.clone()),
         });
     }
     let mut records = Vec::new();
-    for table in Table::ALL {
+    for table in Table::known() {
         let opened = match transaction.open_table(small(table)) {
             Ok(opened) => opened,
-            // An older version wrote the file.
+            // An older version wrote the file, or there are no users.
             Err(TableError::TableDoesNotExist(_)) => continue,
             Err(error) => return Err(error.into()),
         };

@@ -1,0 +1,184 @@
+//! The audit log: which user did what, and with which result. It never has a value, a password or a token.
+
+use quorate_proto::etcdserverpb::request_op::Request as Op;
+use quorate_proto::etcdserverpb::*;
+use quorate_proto::v3electionpb::{CampaignRequest, LeaderRequest, ProclaimRequest, ResignRequest};
+use quorate_proto::v3lockpb::{LockRequest, UnlockRequest};
+use tonic::{Status, Streaming};
+
+use crate::api::caller::Caller;
+use crate::api::context::Context;
+use crate::api::errors::Refusal;
+use crate::api::request::is_read_only;
+use crate::telemetry::AUDIT;
+
+use Logged::{Always, IfDenied, WithWrites};
+
+/// A longer subject is cut off.
+const SUBJECT_BYTES_MAX: usize = 1024;
+const LOGIN: &str = "Authenticate";
+
+/// When a request is logged. A denial is always logged.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Logged {
+    IfDenied,
+    /// With `--quorate-audit-writes`.
+    WithWrites,
+    Always,
+}
+
+/// The keys, users or members that a request is about.
+#[derive(Default)]
+pub(crate) struct Subject(Vec<u8>);
+
+impl Subject {
+    fn push(&mut self, text: &[u8]) {
+        self.0.extend_from_slice(&text[..text.len().min(SUBJECT_BYTES_MAX - self.0.len())]);
+    }
+
+    fn word(mut self, text: impl AsRef<[u8]>) -> Self {
+        if !self.0.is_empty() {
+            self.push(b" ");
+        }
+        self.push(text.as_ref());
+        self
+    }
+
+    fn id(self, id: impl std::fmt::LowerHex) -> Self {
+        self.word(format!("{id:x}"))
+    }
+
+    fn keys(mut self, key: &[u8], range_end: &[u8]) -> Self {
+        self = self.word(key);
+        if !range_end.is_empty() {
+            self.push(b"..");
+            self.push(range_end);
+        }
+        self
+    }
+
+    fn txn(self, txn: &TxnRequest) -> Self {
+        let ops = txn.success.iter().chain(&txn.failure).filter_map(|op| op.request.as_ref());
+        ops.fold(self, |subject, op| match op {
+            Op::RequestRange(range) => range.describe(subject.word("get")),
+            Op::RequestPut(put) => put.describe(subject.word("put")),
+            Op::RequestDeleteRange(delete) => delete.describe(subject.word("del")),
+            Op::RequestTxn(nested) => subject.txn(nested),
+        })
+    }
+}
+
+pub(crate) trait Audited {
+    fn logged(&self) -> Logged;
+    fn describe(&self, subject: Subject) -> Subject;
+}
+
+macro_rules! audited {
+    (|$it:ident, $subject:ident| $($($request:ty)|+ => $logged:expr, $described:expr;)*) => {
+        $($(#[allow(unused_variables)]
+        impl Audited for $request {
+            fn logged(&self) -> Logged {
+                let $it = self;
+                $logged
+            }
+
+            fn describe(&self, $subject: Subject) -> Subject {
+                let $it = self;
+                $described
+            }
+        })+)*
+    };
+}
+
+audited! { |it, subject|
+    RangeRequest | WatchCreateRequest => IfDenied, subject.keys(&it.key, &it.range_end);
+    PutRequest => WithWrites, subject.word(&it.key);
+    DeleteRangeRequest => WithWrites, subject.keys(&it.key, &it.range_end);
+    TxnRequest => if is_read_only(it) { IfDenied } else { WithWrites }, subject.txn(it);
+    CompactionRequest => WithWrites, subject.word(it.revision.to_string());
+    LeaseGrantRequest | LeaseRevokeRequest => WithWrites, subject.id(it.id);
+    LeaseTimeToLiveRequest | LeaseKeepAliveRequest => IfDenied, subject.id(it.id);
+    MemberAddRequest => Always, subject.word(it.peer_ur_ls.join(","));
+    MemberUpdateRequest => Always, subject.id(it.id).word(it.peer_ur_ls.join(","));
+    MemberRemoveRequest | MemberPromoteRequest => Always, subject.id(it.id);
+    MoveLeaderRequest => Always, subject.id(it.target_id);
+    AlarmRequest => if it.action() == alarm_request::AlarmAction::Get { IfDenied } else { Always },
+        subject.word(it.action().as_str_name()).word(it.alarm().as_str_name()).id(it.member_id);
+    SnapshotRequest | AuthEnableRequest | AuthDisableRequest => Always, subject;
+    AuthenticateRequest | AuthUserAddRequest | AuthUserDeleteRequest | AuthUserChangePasswordRequest
+        | AuthRoleAddRequest => Always, subject.word(&it.name);
+    AuthUserGrantRoleRequest => Always, subject.word(&it.user).word(&it.role);
+    AuthUserRevokeRoleRequest => Always, subject.word(&it.name).word(&it.role);
+    AuthRoleDeleteRequest => Always, subject.word(&it.role);
+    AuthRoleGrantPermissionRequest => Always, it.perm.iter().fold(subject.word(&it.name), |subject, granted| {
+        subject.word(granted.perm_type().as_str_name()).keys(&granted.key, &granted.range_end)
+    });
+    AuthRoleRevokePermissionRequest => Always, subject.word(&it.role).keys(&it.key, &it.range_end);
+    AuthRoleGetRequest => IfDenied, subject.word(&it.role);
+    AuthUserGetRequest | LockRequest | CampaignRequest | LeaderRequest => IfDenied, subject.word(&it.name);
+    Streaming<LeaseKeepAliveRequest> | LeaseLeasesRequest | MemberListRequest | StatusRequest | DefragmentRequest
+        | HashRequest | HashKvRequest | DowngradeRequest | AuthStatusRequest | AuthUserListRequest
+        | AuthRoleListRequest | UnlockRequest | ProclaimRequest | ResignRequest => IfDenied, subject;
+}
+
+/// A running request. The line is written even if the client cancels, because the request may still take effect.
+pub(crate) struct Entry<'a> {
+    caller: &'a Caller,
+    method: &'static str,
+    subject: Subject,
+    /// Whether a line is due for any result.
+    is_due: bool,
+}
+
+impl<'a> Entry<'a> {
+    pub(crate) fn begin(
+        context: &Context,
+        caller: &'a Caller,
+        method: &'static str,
+        request: &impl Audited,
+    ) -> Self {
+        let logged = request.logged();
+        let is_due =
+            logged == Always || (logged == WithWrites && context.verifiers().config.audits_writes);
+        let mut subject = Subject::default();
+        if is_due || context.handle().auth().is_enabled() {
+            subject = request.describe(subject);
+        }
+        Self { caller, method, subject, is_due }
+    }
+
+    pub(crate) fn end(mut self, error: Option<&Status>) {
+        let is_denied = error.is_some_and(Refusal::is_denial);
+        if std::mem::take(&mut self.is_due) || is_denied {
+            // Any client can cause denials and failed logins, so their lines are rate-limited.
+            let is_limited = is_denied || (error.is_some() && self.method == LOGIN);
+            self.write(error.map_or("ok", Status::message), is_limited);
+        }
+    }
+
+    fn user(&self) -> &str {
+        match &self.caller.token {
+            Some(token) => token.author.get().map_or("", |author| &author.name),
+            None => self.caller.certificate().map_or("", |(name, _)| name),
+        }
+    }
+
+    fn write(&self, result: &str, is_limited: bool) {
+        let (user, method, address) = (self.user(), self.method, self.caller.account.to_string());
+        let serial = self.caller.certificate().map(|(_, serial)| serial);
+        let subject = self.subject.0.escape_ascii().to_string();
+        if is_limited {
+            tracing::warn!(user, serial, address, method, subject, result, "audit");
+        } else {
+            tracing::info!(target: AUDIT, user, serial, address, method, subject, result, "audit");
+        }
+    }
+}
+
+impl Drop for Entry<'_> {
+    fn drop(&mut self) {
+        if self.is_due {
+            self.write("cancelled; the outcome is unknown", self.user().is_empty());
+        }
+    }
+}
