@@ -1,34 +1,167 @@
 //! Opens gRPC connections to members, for peers, the command line and the operator.
 
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use http::Uri;
+use http::uri::Scheme;
+use hyper_util::client::legacy::connect::HttpConnector;
+use hyper_util::rt::TokioIo;
+use parking_lot::Mutex;
+use tokio::net::UnixStream;
 use tonic::transport::{Channel, Endpoint, Error};
+use tower::util::BoxService;
+use tower::{BoxError, ServiceExt as _};
+
+use crate::dialed::{Dialed, Handshake, Socket};
+use crate::{Chain, ClientFiles, ClientTls};
+
+/// The longest TLS handshake. The connect timeout covers only TCP, which the kernel of a busy server answers too.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+const UNFINISHED: &str = "the server does not finish the TLS handshake";
 
 /// A URL with the options for dialing it. Nothing is pooled: each channel resolves the name and connects anew.
-pub struct Connector(Endpoint);
+#[derive(Clone)]
+pub struct Connector {
+    endpoint: Endpoint,
+    unix_path: Option<String>,
+    address: Option<SocketAddr>,
+    is_secure: bool,
+    tls: Option<ClientTls>,
+    handshake: Arc<Mutex<Handshake>>,
+}
 
 impl Connector {
+    /// Reads a URL. `https` and `unixs` dial TLS, by default with the system's root certificates.
+    ///
+    /// # Errors
+    /// If `url` is no URL.
     pub fn new(url: String) -> Result<Self, Error> {
-        Ok(Self(Endpoint::from_shared(url)?.tcp_nodelay(true)))
+        let (scheme, rest) = url.split_once(':').unwrap_or_default();
+        let scheme = scheme.to_ascii_lowercase();
+        let is_secure = matches!(&*scheme, "https" | "unixs");
+        let unix_path = matches!(&*scheme, "unix" | "unixs")
+            .then(|| rest.strip_prefix("//").unwrap_or(rest).to_owned());
+        let url = if unix_path.is_some() { "http://localhost".to_owned() } else { url };
+        let endpoint = Endpoint::from_shared(url)?;
+        Ok(Self {
+            endpoint,
+            unix_path,
+            address: None,
+            is_secure,
+            tls: None,
+            handshake: Arc::default(),
+        })
     }
 
     /// Reads an entry of `--endpoints`, which may lack its scheme.
+    ///
+    /// # Errors
+    /// As [`Connector::new`].
     pub fn of_endpoint(endpoint: &str) -> Result<Self, Error> {
-        let has_scheme = endpoint.contains("://") || endpoint.starts_with("unix:");
+        let has_scheme = endpoint.contains("://")
+            || endpoint.starts_with("unix:")
+            || endpoint.starts_with("unixs:");
         Self::new(if has_scheme { endpoint.to_owned() } else { format!("http://{endpoint}") })
+    }
+
+    /// Dials TLS, whatever the scheme of the URL.
+    pub fn tls(self, tls: ClientTls) -> Self {
+        Self { tls: Some(tls), is_secure: true, ..self }
+    }
+
+    /// Dials `address` instead of resolving the host. TLS still verifies the host.
+    pub fn at(self, address: SocketAddr) -> Self {
+        Self { address: Some(address), ..self }
     }
 
     /// Sets timeouts, keepalive and windows.
     pub fn with(self, options: impl FnOnce(Endpoint) -> Endpoint) -> Self {
-        Self(options(self.0))
+        Self { endpoint: options(self.endpoint), ..self }
     }
 
-    /// Connects now. The error is the root cause, for people.
+    /// Connects now.
+    ///
+    /// # Errors
+    /// The root cause, for people.
     pub async fn connect(&self) -> Result<Channel, String> {
-        self.0.connect().await.map_err(|error| root_cause(&error))
+        let connected = Channel::connect(self.dialer(), self.origin()).await;
+        connected.map_err(|error| self.handshake_failure().unwrap_or_else(|| root_cause(&error)))
     }
 
     /// Returns a channel that connects at its first RPC.
     pub fn connect_lazy(&self) -> Channel {
-        self.0.connect_lazy()
+        Channel::new(self.dialer(), self.origin())
+    }
+
+    /// Returns the cause and the remedy if the last dial of this connector or a clone reached a server, but TLS failed.
+    ///
+    /// Ask after the first RPC has failed: in TLS 1.3 the server's refusal arrives after [`Connector::connect`].
+    pub fn handshake_failure(&self) -> Option<String> {
+        self.handshake.lock().failure.clone()
+    }
+
+    /// Returns the certificates of the server that the last dial reached.
+    pub fn server_chain(&self) -> Option<Chain> {
+        self.handshake.lock().server.clone()
+    }
+
+    /// Returns the endpoint with the scheme in use. Go servers ignore client certificates in requests with `http`.
+    fn origin(&self) -> Endpoint {
+        let mut parts = self.endpoint.uri().clone().into_parts();
+        parts.scheme = Some(Scheme::HTTPS);
+        match Uri::from_parts(parts) {
+            Ok(origin) if self.is_secure => self.endpoint.clone().origin(origin),
+            _ => self.endpoint.clone(),
+        }
+    }
+
+    fn dialer(&self) -> BoxService<Uri, TokioIo<Dialed>, BoxError> {
+        let connector = Arc::new(self.clone());
+        BoxService::new(tower::service_fn(move |_| Arc::clone(&connector).dial()))
+    }
+
+    async fn dial(self: Arc<Self>) -> Result<TokioIo<Dialed>, BoxError> {
+        *self.handshake.lock() = Handshake::default();
+        let mut socket = self.open_socket().await?;
+        if self.is_secure {
+            // This reason stays if the caller gives up first.
+            self.handshake.lock().failure = Some(UNFINISHED.to_owned());
+            let secured = self.secure(socket).await;
+            self.handshake.lock().failure = secured.as_ref().err().map(ToString::to_string);
+            socket = secured?;
+        }
+        Ok(TokioIo::new(Dialed { socket, handshake: Some(Arc::clone(&self.handshake)) }))
+    }
+
+    async fn open_socket(&self) -> Result<Box<dyn Socket>, BoxError> {
+        if let Some(path) = &self.unix_path {
+            return Ok(Box::new(UnixStream::connect(path).await?));
+        }
+        let mut tcp = HttpConnector::new();
+        tcp.enforce_http(false);
+        tcp.set_nodelay(true);
+        tcp.set_keepalive(self.endpoint.get_tcp_keepalive());
+        tcp.set_connect_timeout(self.endpoint.get_connect_timeout());
+        let uri: Uri = match self.address {
+            Some(address) => format!("http://{address}").parse()?,
+            None => self.endpoint.uri().clone(),
+        };
+        Ok(Box::new(tcp.oneshot(uri).await?.into_inner()))
+    }
+
+    async fn secure(&self, socket: Box<dyn Socket>) -> Result<Box<dyn Socket>, BoxError> {
+        let tls =
+            self.tls.clone().map_or_else(|| ClientTls::from_files(&ClientFiles::default()), Ok)?;
+        // As in etcd, a Unix socket with a name like `HOST:PORT` stands for that host.
+        let named =
+            self.unix_path.as_ref().and_then(|path| path.rsplit('/').next()?.rsplit_once(':'));
+        let host = named.map(|(host, _)| host).or(self.endpoint.uri().host()).unwrap_or("");
+        let stream = tokio::time::timeout(HANDSHAKE_TIMEOUT, tls.handshake(host, socket)).await;
+        let stream = stream.map_err(|_| UNFINISHED)??;
+        self.handshake.lock().server = Chain::of(stream.get_ref().1);
+        Ok(Box::new(stream))
     }
 }
 

@@ -1,5 +1,28 @@
-//! The connections that the server, its command line and the operator open.
+//! Connections, TLS and certificates, for the server, its command line and the operator.
+//!
+//! - [`Connector`] opens gRPC connections, with the TLS settings of a [`ClientTls`].
+//! - [`PortTls`] accepts TLS connections. A [`Reloader`] makes a new one when the files change.
+//! - `trust` verifies the other side in both directions. `exceptions` has the two cases that rustls would refuse.
+//! - [`issue`] makes certificates, and [`Certificate`] reads them.
 
+mod certificate;
+mod client;
 mod connector;
+mod dialed;
+mod error;
+mod exceptions;
+pub mod issue;
+mod pem;
+mod port;
+mod protocols;
+mod trust;
 
+pub use certificate::{Certificate, unix_now};
+pub use client::{ClientFiles, ClientTls};
 pub use connector::Connector;
+pub use error::TlsError;
+pub use port::{
+    Accepted, Dialing, KeyFiles, PortSettings, PortTls, Refused, Reloader, ServerStream,
+};
+pub use protocols::{Protocols, Version};
+pub use trust::{Callers, Chain};

@@ -1,0 +1,185 @@
+//! An X.509 certificate, with the fields that Quorate reads.
+
+use std::net::IpAddr;
+
+use aws_lc_rs::digest::{SHA256, digest};
+use base64::Engine as _;
+use rustls::pki_types::{CertificateDer, ServerName, SignatureVerificationAlgorithm, UnixTime};
+use rustls::server::ParsedCertificate;
+use x509_parser::asn1_rs::{Any, FromDer as _};
+use x509_parser::prelude::{GeneralName, X509Certificate, X509Version};
+
+use crate::TlsError;
+use crate::pem::Source;
+use crate::protocols::ALGORITHMS;
+
+/// A parsed certificate. Parsing verifies nothing.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Certificate {
+    /// The SHA-256 of the DER, in lowercase hex.
+    pub fingerprint: String,
+    /// The last common name of the subject, as in Go. Empty if there is none.
+    pub common_name: String,
+    /// The DNS names and IP addresses among the subject alternative names.
+    pub names: Vec<String>,
+    /// In lowercase hex, without leading zeros.
+    pub serial: String,
+    /// In Unix seconds.
+    pub not_before: i64,
+    /// In Unix seconds.
+    pub not_after: i64,
+    pub(crate) der: CertificateDer<'static>,
+}
+
+/// The end of a connection at which a certificate is used.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Side {
+    Server,
+    Client,
+}
+
+impl Certificate {
+    /// Reads all certificates of a PEM text.
+    ///
+    /// # Errors
+    /// If the text has no certificate, or a corrupt one.
+    pub fn parse_pem(pem: &[u8]) -> Result<Vec<Self>, TlsError> {
+        Source::new("the PEM text", pem).certificates()
+    }
+
+    pub(crate) fn from_der(der: &CertificateDer<'_>) -> Option<Self> {
+        let ([], parsed) = X509Certificate::from_der(der).ok()? else { return None };
+        let common_name = parsed.subject().iter_common_name().last();
+        let alternatives = parsed.subject_alternative_name().ok()?;
+        let names = alternatives.iter().flat_map(|names| &names.value.general_names);
+        let hash = digest(&SHA256, der);
+        Some(Self {
+            fingerprint: hash.as_ref().iter().map(|byte| format!("{byte:02x}")).collect(),
+            common_name: common_name.and_then(|name| name.as_str().ok()).unwrap_or("").to_owned(),
+            names: names.filter_map(host_of).collect(),
+            serial: format!("{:x}", parsed.serial),
+            not_before: parsed.validity().not_before.timestamp(),
+            not_after: parsed.validity().not_after.timestamp(),
+            der: der.clone().into_owned(),
+        })
+    }
+
+    pub fn to_pem(&self) -> String {
+        let line = |bytes| base64::engine::general_purpose::STANDARD.encode(bytes) + "\n";
+        let lines: String = self.der.chunks(48).map(line).collect();
+        format!("-----BEGIN CERTIFICATE-----\n{lines}-----END CERTIFICATE-----\n")
+    }
+
+    /// Returns whether `issuer` has signed this certificate directly, by an algorithm that rustls accepts.
+    pub fn is_signed_by(&self, issuer: &Self) -> bool {
+        let own = self.parsed();
+        let (signed, signature) = (own.tbs_certificate.as_ref(), &own.signature_value.data);
+        own.issuer().as_raw() == issuer.parsed().subject().as_raw()
+            && self.signature_algorithms().any(|it| issuer.has_signed(it, signed, signature))
+    }
+
+    /// Returns whether a subject alternative name covers `host`, which is a DNS name or an IP address.
+    pub fn is_valid_for(&self, host: &str) -> bool {
+        server_name(host).is_ok_and(|name| self.has_name(&name))
+    }
+
+    pub(crate) fn has_name(&self, name: &ServerName<'_>) -> bool {
+        ParsedCertificate::try_from(&self.der)
+            .is_ok_and(|parsed| rustls::client::verify_server_name(&parsed, name).is_ok())
+    }
+
+    /// Returns the algorithms of rustls that could verify the issuer's signature.
+    pub(crate) fn signature_algorithms(
+        &self,
+    ) -> impl Iterator<Item = &'static dyn SignatureVerificationAlgorithm> {
+        let id = field(&self.der, 1);
+        ALGORITHMS.all.iter().copied().filter(move |it| id == Some(&*it.signature_alg_id()))
+    }
+
+    /// Returns whether the key of this certificate has signed `message`.
+    pub(crate) fn has_signed(
+        &self,
+        algorithm: &dyn SignatureVerificationAlgorithm,
+        message: &[u8],
+        signature: &[u8],
+    ) -> bool {
+        let parsed = self.parsed();
+        let key = parsed.public_key();
+        field(key.raw, 0) == Some(&*algorithm.public_key_alg_id())
+            && algorithm.verify_signature(&key.subject_public_key.data, message, signature).is_ok()
+    }
+
+    /// Returns whether the extended key usage is absent or names `side`.
+    pub(crate) fn is_usable_by(&self, side: Side) -> bool {
+        self.parsed().extended_key_usage().is_ok_and(|usage| {
+            usage.is_none_or(|usage| match side {
+                Side::Server => usage.value.server_auth,
+                Side::Client => usage.value.client_auth,
+            })
+        })
+    }
+
+    /// Returns whether the certificate is that of a CA. Version 1 cannot say so, and counts if it is self-issued.
+    pub(crate) fn may_sign(&self) -> bool {
+        let parsed = self.parsed();
+        let usage = parsed.key_usage();
+        (parsed.is_ca() || self.is_v1() && self.is_self_issued())
+            && usage.is_ok_and(|usage| usage.is_none_or(|usage| usage.value.key_cert_sign()))
+    }
+
+    pub(crate) fn is_self_issued(&self) -> bool {
+        let parsed = self.parsed();
+        parsed.subject().as_raw() == parsed.issuer().as_raw()
+    }
+
+    pub(crate) fn is_v1(&self) -> bool {
+        let parsed = self.parsed();
+        parsed.version() == X509Version::V1 && parsed.extensions().is_empty()
+    }
+
+    pub(crate) fn parsed(&self) -> X509Certificate<'_> {
+        X509Certificate::from_der(&self.der).expect("`from_der` has parsed these bytes").1
+    }
+}
+
+/// Returns the contents of a field of a DER sequence. rustls identifies algorithms by such bytes.
+fn field(sequence: &[u8], index: usize) -> Option<&[u8]> {
+    let mut fields = Any::from_der(sequence).ok()?.1.data;
+    for _ in 0..index {
+        fields = Any::from_der(fields).ok()?.0;
+    }
+    Some(Any::from_der(fields).ok()?.1.data)
+}
+
+fn host_of(name: &GeneralName<'_>) -> Option<String> {
+    match *name {
+        GeneralName::DNSName(name) => Some(name.to_owned()),
+        GeneralName::IPAddress(bytes) => {
+            let v4 = <[u8; 4]>::try_from(bytes).map(IpAddr::from);
+            Some(v4.or(<[u8; 16]>::try_from(bytes).map(IpAddr::from)).ok()?.to_string())
+        }
+        _ => None,
+    }
+}
+
+/// Reads the host of a URL.
+pub(crate) fn server_name(host: &str) -> Result<ServerName<'static>, TlsError> {
+    ServerName::try_from(host.trim_matches(['[', ']']).to_owned()).map_err(|_| {
+        TlsError(format!(
+            "{host:?} is no DNS name or IP address; give a host without scheme and port"
+        ))
+    })
+}
+
+/// Returns the time in Unix seconds.
+pub fn unix_now() -> i64 {
+    UnixTime::now().as_secs().cast_signed()
+}
+
+/// Formats Unix seconds for people.
+pub(crate) fn date(seconds: i64) -> String {
+    match time::OffsetDateTime::from_unix_timestamp(seconds) {
+        Ok(at) => format!("{} {:02}:{:02} UTC", at.date(), at.hour(), at.minute()),
+        Err(_) => format!("Unix time {seconds}"),
+    }
+}

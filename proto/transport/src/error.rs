@@ -1,0 +1,128 @@
+//! Says what is wrong with a file or a handshake, and what to do about it.
+
+use std::{fmt, io};
+
+use rustls::{AlertDescription as Alert, CertificateError as Invalid, Error};
+
+use crate::certificate::date;
+
+/// An unusable certificate, key or setting. The text names the file, the cause and the remedy.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct TlsError(pub(crate) String);
+
+impl TlsError {
+    pub(crate) fn new(subject: impl fmt::Display, problem: impl fmt::Display) -> Self {
+        Self(format!("{subject}: {problem}"))
+    }
+}
+
+pub(crate) const NO_NAMES: &str = "has no subject alternative name (SAN), and the common name does not count; \
+                                   reissue it with the DNS names and IP addresses of the member";
+pub(crate) const WEAK: &str =
+    "has an unsupported signature, such as SHA-1; reissue it with SHA-256";
+
+/// Returns the error of rustls that `error` carries.
+pub(crate) fn tls_cause(error: &io::Error) -> Option<&Error> {
+    error.get_ref()?.downcast_ref()
+}
+
+/// Explains a failed handshake. `other` is "server" or "client".
+pub(crate) fn explain_io(error: &io::Error, other: &str) -> String {
+    match tls_cause(error) {
+        Some(error) => explain(error, other),
+        None => format!(
+            "the {other} left during the TLS handshake ({error}); check that both sides use TLS"
+        ),
+    }
+}
+
+pub(crate) fn explain(error: &Error, other: &str) -> String {
+    match error {
+        Error::InvalidCertificate(why) => {
+            format!("the {other}'s certificate {}", invalid(why, other))
+        }
+        Error::NoCertificatesPresented => {
+            format!("the {other} sent no certificate; give it one that a trusted CA has signed")
+        }
+        Error::AlertReceived(alert) => format!("the {other} {}", alerted(*alert)),
+        Error::InvalidMessage(_) => {
+            format!("the {other} does not speak TLS; use the same URL scheme on both sides")
+        }
+        Error::PeerIncompatible(why) => format!(
+            "the {other} has no TLS version or algorithm in common with this side ({why:?}); check \
+             --tls-min-version, --tls-max-version and --cipher-suites"
+        ),
+        error => format!("TLS failed: {error}"),
+    }
+}
+
+fn invalid(why: &Invalid, other: &str) -> String {
+    match why {
+        Invalid::ExpiredContext { not_after, .. } => expired(not_after.as_secs().cast_signed()),
+        Invalid::NotValidYetContext { not_before, .. } => early(not_before.as_secs().cast_signed()),
+        Invalid::UnknownIssuer => {
+            "is not signed by a trusted, unexpired CA; add its CA to the CA file, and any \
+                                   intermediate certificates to the certificate file"
+                .into()
+        }
+        Invalid::BadSignature => {
+            "has a bad signature; check that the CA file has its current CA, and that RSA \
+                                  keys have at least 2048 bits"
+                .into()
+        }
+        Invalid::Revoked => "is revoked by the CRL; issue a new one".into(),
+        Invalid::NotValidForName => NO_NAMES.into(),
+        Invalid::NotValidForNameContext { expected, presented } => format!(
+            "is not valid for {}, only for {}; use one of these names, or reissue it",
+            expected.to_str(),
+            presented.join(", ").escape_debug()
+        ),
+        Invalid::InvalidPurpose | Invalid::InvalidPurposeContext { .. } => lacks_usage(other),
+        Invalid::UnsupportedSignatureAlgorithmContext { .. }
+        | Invalid::UnsupportedSignatureAlgorithmForPublicKeyContext { .. } => WEAK.into(),
+        Invalid::ApplicationVerificationFailure => {
+            "has no allowed name; reissue it, or extend the list of allowed names".into()
+        }
+        why => format!("is invalid ({why}); reissue it as an X.509 v3 certificate that is no CA"),
+    }
+}
+
+pub(crate) fn expired(not_after: i64) -> String {
+    format!("expired on {}; renew it", date(not_after))
+}
+
+pub(crate) fn early(not_before: i64) -> String {
+    format!("is not valid before {}; check the clocks", date(not_before))
+}
+
+pub(crate) fn lacks_usage(side: &str) -> String {
+    format!("lacks the extended key usage {side}Auth; reissue it with that usage")
+}
+
+fn alerted(alert: Alert) -> String {
+    match alert {
+        Alert::CertificateRequired => {
+            "requires a client certificate; give a certificate and its key"
+        }
+        Alert::UnknownCA => {
+            "does not trust this side's certificate; use a certificate of a CA in its CA file"
+        }
+        Alert::CertificateExpired => {
+            "finds this side's certificate expired or not yet valid; renew it"
+        }
+        Alert::CertificateRevoked => "finds this side's certificate revoked; issue a new one",
+        Alert::AccessDenied => {
+            "does not allow the names in this side's certificate; use another one"
+        }
+        Alert::ProtocolVersion => {
+            "needs another TLS version; check --tls-min-version and --tls-max-version"
+        }
+        alert => {
+            return format!(
+                "refused the TLS handshake or this side's certificate ({alert:?}); see its logs"
+            );
+        }
+    }
+    .to_owned()
+}

@@ -1,0 +1,237 @@
+//! The TLS of a member's client or peer port, and its reload.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use rustls::ServerConfig;
+use rustls::server::{Acceptor, NoServerSessionStorage};
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio_rustls::LazyConfigAcceptor;
+pub use tokio_rustls::server::TlsStream as ServerStream;
+
+use crate::certificate::{Certificate, Side};
+use crate::error::{TlsError, explain, explain_io};
+use crate::pem::{Identity, Source};
+use crate::trust::{Callers, Chain, ClientVerifier, Trust};
+use crate::{ClientTls, Protocols};
+
+const HTTP1: &[u8] = b"http/1.1";
+
+/// The files of a certificate and its key.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct KeyFiles {
+    pub cert: PathBuf,
+    pub key: PathBuf,
+}
+
+/// How a member dials the same port of other members.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Dialing {
+    /// Replaces the port's certificate as the client certificate.
+    pub files: Option<KeyFiles>,
+    /// Accepts any server.
+    pub skip_verify: bool,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct PortSettings {
+    pub files: KeyFiles,
+    /// Without a bundle no caller is asked for a certificate, and `crl` and `callers` have no effect.
+    pub ca: Option<PathBuf>,
+    pub crl: Option<PathBuf>,
+    pub callers: Callers,
+    pub protocols: Protocols,
+    pub dialing: Option<Dialing>,
+}
+
+/// The contents of all files of a port.
+#[derive(Clone, PartialEq, Eq)]
+struct Contents {
+    serving: (Source, Source),
+    dialing: Option<(Source, Source)>,
+    ca: Option<Source>,
+    crl: Option<Source>,
+}
+
+impl Contents {
+    fn read(settings: &PortSettings) -> Result<Self, TlsError> {
+        let pair = |files: &KeyFiles| {
+            Ok::<_, TlsError>((Source::read(&files.cert)?, Source::read(&files.key)?))
+        };
+        let dialing = settings.dialing.as_ref().and_then(|dialing| dialing.files.as_ref());
+        Ok(Self {
+            serving: pair(&settings.files)?,
+            dialing: dialing.map(pair).transpose()?,
+            ca: settings.ca.as_deref().map(Source::read).transpose()?,
+            crl: settings.crl.as_deref().map(Source::read).transpose()?,
+        })
+    }
+}
+
+/// One consistent set of a port's certificate, key, CA bundle and CRL.
+pub struct PortTls {
+    config: Arc<ServerConfig>,
+    identity: Identity,
+    trust: Option<Arc<Trust>>,
+    dialer: Option<(ClientTls, Identity)>,
+}
+
+/// A connection after its handshake.
+pub struct Accepted<S> {
+    pub stream: Box<ServerStream<S>>,
+    /// The verified certificates of the caller.
+    pub chain: Option<Chain>,
+    /// Browsers, curl and probes offer HTTP/1 beside HTTP/2. gRPC clients do not.
+    pub offers_http1: bool,
+}
+
+/// A failed handshake.
+pub struct Refused<S> {
+    /// The cause and the remedy.
+    pub reason: String,
+    /// Closing the socket at once could discard the alert that tells the caller why.
+    pub socket: Option<S>,
+}
+
+impl PortTls {
+    fn new(settings: &PortSettings, contents: &Contents) -> Result<Self, TlsError> {
+        let identity = Identity::new(&contents.serving.0, &contents.serving.1)?;
+        let revoked = contents.crl.as_ref().map(Source::revoked_serials).transpose()?;
+        let bundle = contents.ca.as_ref().map(Source::certificates).transpose()?;
+        let trust = bundle.map(|bundle| Trust::new(bundle, revoked.unwrap_or_default()));
+
+        let builder = settings.protocols.builder(ServerConfig::builder_with_provider);
+        let builder =
+            match trust.clone().map(|it| ClientVerifier::new(it, settings.callers.clone())) {
+                Some(verifier) => builder.with_client_cert_verifier(Arc::new(verifier)),
+                None => builder.with_no_client_auth(),
+            };
+        let mut config = builder.with_cert_resolver(identity.resolver.clone());
+        config.alpn_protocols = vec![b"h2".to_vec(), HTTP1.to_vec()];
+        // A resumed session would skip the verification of the caller.
+        config.session_storage = Arc::new(NoServerSessionStorage {});
+        config.send_tls13_tickets = 0;
+
+        let mut dialer = None;
+        if let Some(dialing) = &settings.dialing {
+            let own = contents.dialing.as_ref().map(|(cert, key)| Identity::new(cert, key));
+            let own = own.transpose()?.unwrap_or_else(|| identity.clone());
+            let servers =
+                (!dialing.skip_verify).then(|| trust.clone().map_or_else(Trust::of_system, Ok));
+            dialer =
+                Some((ClientTls::new(servers.transpose()?, Some(&own), &settings.protocols), own));
+        }
+        Ok(Self { config: Arc::new(config), identity, trust, dialer })
+    }
+
+    pub fn certificate(&self) -> &Certificate {
+        &self.identity.leaf
+    }
+
+    /// Returns the first expiry of the certificates for serving and dialing, in Unix seconds.
+    pub fn not_after(&self) -> i64 {
+        let dialing = self.dialer.iter().map(|(_, own)| own.leaf.not_after);
+        dialing.fold(self.identity.leaf.not_after, i64::min)
+    }
+
+    /// Returns the CA bundle.
+    pub fn trusted(&self) -> &[Certificate] {
+        self.trust.as_ref().map_or(&[], |trust| &trust.bundle)
+    }
+
+    /// Returns the settings for dialing, if the port has [`PortSettings::dialing`].
+    pub fn dialer(&self) -> Option<&ClientTls> {
+        self.dialer.as_ref().map(|(dialer, _)| dialer)
+    }
+
+    /// Returns why others would refuse a certificate of this port now.
+    pub fn fault(&self) -> Option<TlsError> {
+        // Members without a bundle ask for no client certificate.
+        let dialer = self.dialer.as_ref().filter(|_| self.trust.is_some());
+        self.identity.fault(Side::Server).or_else(|| dialer?.1.fault(Side::Client))
+    }
+
+    /// Returns whether both sets have the same bundle and CRL.
+    pub fn has_trust_of(&self, other: &Self) -> bool {
+        self.trust == other.trust
+    }
+
+    /// Checks the caller of an open connection against this bundle and CRL.
+    ///
+    /// # Errors
+    /// The reason to close the connection.
+    pub fn recheck(&self, caller: &Chain) -> Result<(), String> {
+        let Some(trust) = &self.trust else { return Ok(()) };
+        trust.verify(caller, Side::Client).map_err(|error| explain(&error, "client"))
+    }
+
+    /// Runs the handshake with a caller, without a time limit.
+    ///
+    /// # Errors
+    /// [`Refused`]: close the socket.
+    pub async fn accept<S>(&self, socket: S) -> Result<Accepted<S>, Refused<S>>
+    where
+        S: AsyncRead + AsyncWrite + Unpin,
+    {
+        let refused = |error, socket| Refused { reason: explain_io(&error, "client"), socket };
+        let mut hello = LazyConfigAcceptor::new(Acceptor::default(), socket);
+        let start = (&mut hello).await.map_err(|error| refused(error, hello.take_io()))?;
+        let offers_http1 =
+            start.client_hello().alpn().is_some_and(|mut all| all.any(|it| it == HTTP1));
+        let accepting = start.into_stream(self.config.clone()).into_fallible();
+        let stream = accepting.await.map_err(|(error, socket)| refused(error, Some(socket)))?;
+        Ok(Accepted {
+            chain: Chain::of(stream.get_ref().1),
+            stream: Box::new(stream),
+            offers_http1,
+        })
+    }
+}
+
+/// Notices changes of a port's files by their contents. Times and inodes would miss some ways to replace a file.
+pub struct Reloader {
+    settings: PortSettings,
+    current: Arc<PortTls>,
+    loaded: Contents,
+    last_read: Result<Contents, TlsError>,
+}
+
+impl Reloader {
+    /// Loads the files. A [`PortTls::fault`] is no error here, so that a member can wait for its renewal.
+    ///
+    /// # Errors
+    /// If a file is unusable.
+    pub fn new(settings: PortSettings) -> Result<Self, TlsError> {
+        let loaded = Contents::read(&settings)?;
+        let current = Arc::new(PortTls::new(&settings, &loaded)?);
+        Ok(Self { settings, current, last_read: Ok(loaded.clone()), loaded })
+    }
+
+    /// Returns the last good set.
+    pub fn current(&self) -> &Arc<PortTls> {
+        &self.current
+    }
+
+    /// Reads the files, and returns whether a new set is in use.
+    ///
+    /// A change counts once two calls in a row have seen it. Half a bundle could be valid, and would close connections.
+    ///
+    /// # Errors
+    /// At each call while the files are unusable. The last good set stays in use.
+    pub fn poll(&mut self) -> Result<bool, TlsError> {
+        let before = std::mem::replace(&mut self.last_read, Contents::read(&self.settings));
+        if before != self.last_read {
+            return Ok(false);
+        }
+        let contents = before?;
+        if contents == self.loaded {
+            return Ok(false);
+        }
+        let next = PortTls::new(&self.settings, &contents)?;
+        if let (Some(fault), None) = (next.fault(), self.current.fault()) {
+            return Err(fault);
+        }
+        (self.current, self.loaded) = (Arc::new(next), contents);
+        Ok(true)
+    }
+}
