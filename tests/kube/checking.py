@@ -53,6 +53,9 @@ CHANCE = (
     r'while syncing ConfigMap .* namespaces .* not found',
     # A call reached its deadline while the server was down.
     r"DeadlineExceeded desc = latest balancer error: connection error",
+    # A request was in flight when the leader was killed.
+    r"etcdserver: (leader changed|no leader|request timed out)",
+    r"http: Handler timeout|[Pp]ost-timeout activity",
     # A client of the API server disconnected while it received an event.
     r'watch\.go:\d+\] "Unhandled Error" err="http2: stream closed"',
 )
