@@ -5,7 +5,7 @@ use std::os::unix::process::CommandExt as _;
 use std::process::{Command, ExitCode};
 use std::time::Duration;
 
-use quorate_server::cli::{self, ctl, demo, snapshot};
+use quorate_server::cli::{self, certs, ctl, demo, snapshot};
 use quorate_server::config::{self, Config};
 use quorate_server::storage::data_dir::exit;
 use quorate_server::storage::state::panics;
@@ -26,8 +26,12 @@ fn main() -> ExitCode {
     }
     let args = cli::parse_args(std::env::args_os()).unwrap_or_else(|error| error.exit());
     // Without a subcommand, the binary runs a member, as etcd does.
-    if args.subcommand_name() == Some(cli::DEMO) {
-        return demo::run().map_or_else(|error| refuse_start(&error), |()| ExitCode::SUCCESS);
+    if let Some((certs::NAME, args)) = args.subcommand() {
+        return certs::run(args).map_or_else(|error| refuse_start(&error), |()| ExitCode::SUCCESS);
+    }
+    if let Some((cli::DEMO, args)) = args.subcommand() {
+        return demo::run_with(args.get_flag(demo::TLS))
+            .map_or_else(|error| refuse_start(&error), |()| ExitCode::SUCCESS);
     }
     if let Some((snapshot::NAME, args)) = args.subcommand() {
         return snapshot::run(args)

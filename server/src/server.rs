@@ -3,12 +3,14 @@
 mod cluster;
 mod corruption;
 mod options;
+mod ready_gate;
 mod rollback;
+mod tls;
 
 pub(crate) use options::setup;
+pub(crate) use tls::write_private;
 
 use std::path::{Path, PathBuf};
-use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -17,6 +19,7 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::{oneshot, watch};
 use tokio::task::JoinHandle;
 
+use self::ready_gate::ReadyGate;
 use crate::api::METHODS;
 use crate::api::context::Context;
 use crate::backup;
@@ -24,17 +27,16 @@ use crate::config::{Config, ETCD_CLUSTER_VERSION, ETCD_VERSION};
 use crate::grpc::{Api, CallTimes};
 use crate::http::status_pages::{PageSet, StatusPages};
 use crate::http::{ConnectionOptions, Router, Services};
-use crate::net::{ClientMemory, ConnectionLimit, ListenError, Listener, TooFewFiles};
-use crate::peer::{JoinError, PeerServer, Peers, StateStorage};
-use crate::runtime::handle::{Handle, RequestError, Stop};
+use crate::net::{
+    Acceptor, ClientMemory, ConnectionLimit, ListenError, Listener, TlsPorts, TooFewFiles,
+};
+use crate::peer::{JoinError, PeerSecurity, PeerServer, Peers, StateStorage};
+use crate::runtime::handle::{Handle, RequestError};
 use crate::runtime::{self, Progress, RecoverError, Recovered, Report, RunError, Running, Setup};
 use crate::storage::data_dir::{APPLY_LEVEL, exit};
 use crate::storage::free_space::log_full_disks;
 use crate::storage::os_fs::{OsFs, is_open_to_others};
 use crate::telemetry::Metrics;
-
-/// Longest time that calls wait for a leader after a start, as in etcd.
-const LEADER_WAIT: Duration = Duration::from_secs(5);
 
 /// The most threads that read stored rows for clients. Each one may hold a piece of a reply that no account counts yet.
 const READING_THREADS_MAX: usize = 8;
@@ -70,6 +72,10 @@ pub enum ServerError {
         marker.display()
     )]
     RolledBack { marker: PathBuf },
+    #[error(transparent)]
+    Tls(#[from] quorate_transport::TlsError),
+    #[error("cannot write {}: {error}; check the permissions and the free space of --data-dir", path.display())]
+    SelfSigned { path: PathBuf, error: std::io::Error },
     #[error("cannot start: {0}")]
     Io(#[from] std::io::Error),
 }
@@ -85,6 +91,8 @@ impl ServerError {
             | Self::Listen(_)
             | Self::NothingToJoin { .. }
             | Self::StartFile { .. }
+            | Self::Tls(_)
+            | Self::SelfSigned { .. }
             | Self::Io(_) => exit::SETTING,
         }
     }
@@ -120,12 +128,14 @@ pub fn run(config: &Config) -> Result<(), ServerError> {
 async fn serve(config: &Config) -> Result<(), ServerError> {
     let mut signals = StopSignals::new()?;
     let metrics = metrics(config);
+    let tls = tls::start(config, &metrics)?;
     // Listen before recovery: a port in use is reported at once, and health pages show how far recovery is.
     let progress = Arc::new(Progress::default());
     let (services_sender, services) = watch::channel(None);
-    let listeners = Listeners::open(config, services, &progress, &metrics)?;
+    let listeners = Listeners::open(config, &tls, services, &progress, &metrics)?;
     let election_timeout = options::election_timeout(config);
-    let peer_server = PeerServer::bind(config.listen.peer.clone())?;
+    let security = PeerSecurity::new(tls.peer.clone(), config.listen.tls.peer_hosts.clone());
+    let peer_server = PeerServer::bind_with(config.listen.peer.clone(), security)?;
 
     let mut setup = options::setup(config, Arc::new(OsFs))?;
     tokio::select! {
@@ -152,12 +162,11 @@ async fn serve(config: &Config) -> Result<(), ServerError> {
     let handle = member.handle.clone();
     peer_server.start(peers, handle.clone(), received_states);
     spawn_deliveries(&member);
-    let services = services_of(config, &handle, &metrics);
+    let services = services_of(config, &handle, &metrics, tls);
     tokio::spawn(services.api.clone().watch_streams(election_timeout));
     let corruption = config.monitor.corruption;
     tokio::spawn(corruption::run(handle.clone(), corruption));
-    let checks_keys = corruption.at_start;
-    let gate = ReadyGate { services_sender, services, checks_keys };
+    let gate = ReadyGate { services_sender, services, checks_keys: corruption.at_start };
     tokio::spawn(gate.open_once_led(handle.clone(), client_addresses(config)));
 
     let ended = rollback::mark_if_found(&setup, member.ended());
@@ -274,7 +283,12 @@ fn spawn_deliveries(member: &Running) {
     });
 }
 
-fn services_of(config: &Config, handle: &Handle, metrics: &Arc<Metrics>) -> Services {
+fn services_of(
+    config: &Config,
+    handle: &Handle,
+    metrics: &Arc<Metrics>,
+    tls: TlsPorts,
+) -> Services {
     let times = CallTimes {
         slow: config.monitor.warning_unary_request,
         progress_interval: config.monitor.watch_progress_interval,
@@ -283,7 +297,7 @@ fn services_of(config: &Config, handle: &Handle, metrics: &Arc<Metrics>) -> Serv
     let context =
         Context::new(handle.clone(), metrics.clone(), config.limits, config.member.auth.clone());
     Services {
-        api: Api::of(context, times),
+        api: Api::of(context, times, tls),
         admits_calls: false,
         pages: Arc::new(StatusPages::new(handle.clone(), metrics.clone(), APPLY_LEVEL, election)),
     }
@@ -303,6 +317,7 @@ impl Listeners {
     /// Binds every address of the settings, then accepts connections.
     fn open(
         config: &Config,
+        tls: &TlsPorts,
         services: watch::Receiver<Option<Services>>,
         progress: &Arc<Progress>,
         metrics: &Arc<Metrics>,
@@ -334,7 +349,9 @@ impl Listeners {
             for addr in addrs {
                 let listener = Listener::bind(addr, flag, listen.reuse_port)?;
                 let router = Router { grpc, pages, ..router.clone() };
-                let serving = listener.serve(router, connections.clone(), stopping.clone());
+                let acceptor = Acceptor::new(tls.client.as_ref(), flag, addr);
+                let serving =
+                    listener.serve_with(acceptor, router, connections.clone(), stopping.clone());
                 tasks.push(tokio::spawn(serving));
             }
         }
@@ -349,91 +366,6 @@ impl Listeners {
             let _ = task.await;
         }
     }
-}
-
-/// Holds back the calls that clients send before the member serves.
-struct ReadyGate {
-    services_sender: watch::Sender<Option<Services>>,
-    services: Services,
-    /// Whether the keys must equal those of the other members.
-    checks_keys: bool,
-}
-
-impl ReadyGate {
-    /// Admits calls once there is a leader and this member has applied what was committed.
-    ///
-    /// A client that is told `no leader` gives up its watch, so calls wait during the first election.
-    /// If there is no leader after [`LEADER_WAIT`], calls are admitted and get that error. But while this member
-    /// only lags, it shows only its status pages, because clients do better with another one.
-    async fn open_once_led(self, handle: Handle, addresses: Vec<String>) {
-        let raft = &handle.status().raft;
-        let show = |admits_calls| {
-            let services = Services { admits_calls, ..self.services.clone() };
-            self.services_sender.send_replace(Some(services));
-        };
-        let mut led = pin!(is_led(&handle));
-        let is_led = loop {
-            match tokio::time::timeout(LEADER_WAIT, &mut led).await {
-                Ok(is_led) => break is_led,
-                Err(_) => show(raft.leader_id.load(Ordering::Relaxed) == 0),
-            }
-        };
-        if !is_led {
-            return;
-        }
-        let mut checked = pin!(async {
-            // People count on a ready member when they stop another one.
-            let awaits_vote = || raft.awaits_vote.load(Ordering::Relaxed) || is_forming(&handle);
-            wait_while(awaits_vote, &handle).await;
-            !self.checks_keys || corruption::is_intact(&handle).await
-        });
-        let is_intact = match tokio::time::timeout(LEADER_WAIT, &mut checked).await {
-            Ok(is_intact) => is_intact,
-            Err(_) => {
-                show(true);
-                checked.await
-            }
-        };
-        if !is_intact {
-            let reason = "the keys of this member differ from those of other members";
-            handle.queue().stop(Stop::Damaged(reason.to_owned()));
-            return;
-        }
-        handle.status().ready.store(true, Ordering::Relaxed);
-        show(true);
-        for address in addresses {
-            tracing::info!(address, "ready to serve client requests");
-        }
-    }
-}
-
-/// Returns whether the other initial members have not joined yet. Until then, a write would be on one disk only.
-fn is_forming(handle: &Handle) -> bool {
-    let status = handle.status();
-    let own_id = status.member_id.load(Ordering::Relaxed);
-    status.raft.is_only_voter.load(Ordering::Relaxed)
-        && handle.view().current_revision() == 1
-        && handle.members().iter().any(|member| member.id != own_id && !member.is_learner)
-}
-
-/// Waits while `holds` is true and the member runs.
-async fn wait_while(holds: impl Fn() -> bool, handle: &Handle) {
-    const POLL: Duration = Duration::from_millis(10);
-    while handle.linearize().await != Err(RequestError::Stopped) && holds() {
-        tokio::time::sleep(POLL).await;
-    }
-}
-
-/// Waits until a leader has confirmed what is committed. Returns false if the member stops before.
-async fn is_led(handle: &Handle) -> bool {
-    // A timeout means that there is no leader yet.
-    while let Err(error) = handle.linearize().await {
-        if error == RequestError::Stopped {
-            return false;
-        }
-        tokio::task::yield_now().await;
-    }
-    true
 }
 
 fn log_start(setup: &Setup) {

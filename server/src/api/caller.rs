@@ -47,7 +47,7 @@ impl Caller {
 
     /// Returns the common name and the serial number of the connection's verified certificate.
     pub(super) fn certificate(&self) -> Option<(&str, &str)> {
-        None
+        self.account.certificate().map(|leaf| (&*leaf.common_name, &*leaf.serial))
     }
 
     /// Returns a request that a service sends on behalf of this caller.

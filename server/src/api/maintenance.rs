@@ -9,7 +9,7 @@ use quorate_proto::etcdserverpb::{
     AlarmMember, AlarmRequest, AlarmResponse, AlarmType, DefragmentRequest, DefragmentResponse,
     DowngradeInfo, DowngradeRequest, DowngradeResponse, HashKvRequest, HashKvResponse, HashRequest,
     HashResponse, MoveLeaderRequest, MoveLeaderResponse, SnapshotRequest, StatusRequest,
-    StatusResponse,
+    StatusResponse, TlsStatus,
 };
 use tokio::sync::Semaphore;
 use tonic::Status;
@@ -23,6 +23,7 @@ use super::unavailable;
 use crate::config::{ETCD_CLUSTER_VERSION, ETCD_VERSION};
 use crate::mvcc::Rows;
 use crate::mvcc::read::{HashRead, HashResult};
+use crate::net::{Tls, TlsPorts};
 use crate::runtime::handle::{RequestError, Response as ApplyResponse, TransferError};
 use crate::state_machine::Alarm;
 use crate::storage::data_dir::APPLY_LEVEL;
@@ -34,12 +35,24 @@ pub(crate) struct MaintenanceService {
     pub(super) context: Context,
     snapshots: Snapshots,
     hashes: Semaphore,
+    tls: TlsPorts,
+}
+
+fn tls_status(tls: &Tls) -> TlsStatus {
+    let files = tls.current();
+    TlsStatus {
+        fingerprint: files.certificate().fingerprint.clone(),
+        not_after: files.not_after(),
+        trusted: files.trusted().iter().map(|ca| ca.fingerprint.clone()).collect(),
+        accepts_plaintext: tls.config.accepts_plaintext,
+        stale_connections: tls.stale_connections(&files).try_into().unwrap_or(u32::MAX),
+    }
 }
 
 impl MaintenanceService {
-    pub(crate) fn new(context: Context) -> Self {
+    pub(crate) fn new(context: Context, tls: TlsPorts) -> Self {
         let hashes = Semaphore::new(HASHES_MAX);
-        Self { context, snapshots: Snapshots::new(), hashes }
+        Self { context, snapshots: Snapshots::new(), hashes, tls }
     }
 
     fn status_now(&self) -> StatusResponse {
@@ -73,8 +86,8 @@ impl MaintenanceService {
             last_log_index: status.raft.last_log_index.load(Relaxed),
             apply_level: APPLY_LEVEL,
             level: handle.level().get(),
-            client_tls: None,
-            peer_tls: None,
+            client_tls: self.tls.client.as_deref().map(tls_status),
+            peer_tls: self.tls.peer.as_deref().map(tls_status),
         }
     }
 

@@ -76,7 +76,7 @@ pub fn services(
     (
         kv::KvService::new(context.clone()),
         lease::LeaseService::new(context.clone()),
-        maintenance::MaintenanceService::new(context),
+        maintenance::MaintenanceService::new(context, crate::net::TlsPorts::default()),
     )
 }
 

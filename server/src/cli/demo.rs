@@ -14,13 +14,19 @@ use std::time::{Duration, Instant};
 
 use quorate_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use quorate_proto::etcdserverpb::{StatusRequest, StatusResponse};
+use quorate_transport::{ClientFiles, ClientTls, TlsError};
 use rustix::process::{Signal, set_parent_process_death_signal};
 use tokio::signal::unix::{SignalKind, signal};
 use tonic::transport::Channel;
 
+use super::certs::{self, CertsError};
 use crate::net::Connector;
 use crate::server::StopSignals;
 
+/// The flag that secures the cluster.
+pub const TLS: &str = "tls";
+/// The common name of the client certificate.
+const USER: &str = "root";
 const NAMES: [&str; 3] = ["a", "b", "c"];
 /// The name under which the demo starts this program as a member.
 const MEMBER: &str = "quorate-demo-member";
@@ -55,18 +61,35 @@ pub enum DemoError {
     NotReady { log: String },
     #[error("all members have ended")]
     AllEnded,
+    #[error(transparent)]
+    Certs(#[from] CertsError),
+    #[error(transparent)]
+    Tls(#[from] TlsError),
+}
+
+pub(super) fn command() -> clap::Command {
+    let tls = clap::Arg::new(TLS).long(TLS).action(clap::ArgAction::SetTrue);
+    clap::Command::new(super::DEMO)
+        .about("Starts a cluster of three members on this machine, with data in a temporary folder")
+        .arg(tls.help("Make certificates, and require them of clients and peers"))
+}
+
+// The function of release 0.1.
+#[doc(hidden)]
+pub fn run() -> Result<(), DemoError> {
+    run_with(false)
 }
 
 /// Runs the demo until SIGINT, SIGTERM or SIGHUP.
 ///
 /// # Errors
 /// Returns the reason why the cluster cannot run. The members have ended, and their data is removed.
-pub fn run() -> Result<(), DemoError> {
+pub fn run_with(has_tls: bool) -> Result<(), DemoError> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     runtime.map_err(failed("start"))?.block_on(async {
         let mut stop = StopSignals::new().map_err(failed("wait for signals"))?;
         let mut hangup = signal(SignalKind::hangup()).map_err(failed("wait for signals"))?;
-        let mut demo = Demo::start()?;
+        let mut demo = Demo::start(has_tls)?;
         tokio::select! {
             // Ctrl-C also ends the members. This must not look like a failure.
             biased;
@@ -90,6 +113,8 @@ pub fn end_member_with_demo() {
 /// The running members. Dropping it ends them and removes their data.
 struct Demo {
     folder: PathBuf,
+    /// The directory of the certificates, with `--tls`.
+    certs: Option<PathBuf>,
     members: Vec<DemoMember>,
 }
 
@@ -103,19 +128,22 @@ struct DemoMember {
 }
 
 impl Demo {
-    fn start() -> Result<Self, DemoError> {
+    fn start(has_tls: bool) -> Result<Self, DemoError> {
         let ports = free_ports()?;
         let program = std::env::current_exe().map_err(failed("find this program"))?;
         let folder = create_folder()?;
-        let urls = |port: u16| format!("http://127.0.0.1:{port}");
+        let scheme = if has_tls { "https" } else { "http" };
+        let urls = |port: u16| format!("{scheme}://127.0.0.1:{port}");
         let peers =
             NAMES.iter().zip(&ports).map(|(name, port)| format!("{name}={}", urls(port + 1)));
         let cluster = peers.collect::<Vec<_>>().join(",");
-        let mut demo = Self { folder, members: Vec::new() };
+        let mut demo =
+            Self { certs: has_tls.then(|| folder.join("certs")), folder, members: Vec::new() };
+        let tls = demo.certs.as_deref().map(make_certificates).transpose()?;
         for (name, port) in NAMES.into_iter().zip(ports) {
             let (client_url, peer_url) = (urls(port), urls(port + 1));
             let log = demo.folder.join(format!("{name}.log"));
-            let flags = [
+            let mut flags = vec![
                 format!("--name={name}"),
                 format!("--data-dir={}", demo.folder.join(name).display()),
                 format!("--listen-client-urls={client_url}"),
@@ -125,10 +153,13 @@ impl Demo {
                 format!("--initial-cluster={cluster}"),
                 "--log-format=console".to_owned(),
             ];
+            flags.extend(demo.certs.iter().flat_map(|dir| certs::member_flags(dir, name)));
             let process = spawn(&program, &flags, &log).map_err(failed("start a member"))?;
-            let endpoint = Connector::new(client_url.clone());
-            let client = endpoint.expect("the URL is valid").connect_lazy();
-            let client = MaintenanceClient::new(client);
+            let mut connector = Connector::new(client_url.clone()).expect("the URL is valid");
+            if let Some(tls) = &tls {
+                connector = connector.tls(tls.clone());
+            }
+            let client = MaintenanceClient::new(connector.connect_lazy());
             let has_ended = false;
             demo.members.push(DemoMember { name, client_url, process, log, client, has_ended });
         }
@@ -195,9 +226,14 @@ impl Demo {
             text.push_str(&format!("{name:6}{url:25}{role:11}{process}\n"));
         }
         let urls: Vec<&str> = self.members.iter().map(|member| &*member.client_url).collect();
+        let files = self.certs.iter().flat_map(|dir| certs::client_files(dir, USER));
+        let export = |(name, path): (&str, PathBuf)| {
+            format!("export ETCDCTL_{name}='{}'\n", path.to_string_lossy().replace('\'', r"'\''"))
+        };
+        let tls: String = ["CACERT", "CERT", "KEY"].into_iter().zip(files).map(export).collect();
         say(&format!(
             "{text}\nTo use the cluster, run this in another terminal:\n\n\
-             export ETCDCTL_ENDPOINTS={}\n\n\
+             export ETCDCTL_ENDPOINTS={}\n{tls}\n\
              Data and logs are in {} until you press Ctrl-C.",
             urls.join(","),
             self.folder.display()
@@ -238,6 +274,15 @@ impl Drop for Demo {
         }
         let _ = std::fs::remove_dir_all(&self.folder);
     }
+}
+
+/// Writes the files of `quorate certs`, and returns the settings of their client.
+fn make_certificates(dir: &Path) -> Result<ClientTls, DemoError> {
+    let members = NAMES.map(|name| (name.to_owned(), vec![Ipv4Addr::LOCALHOST.to_string()])).into();
+    certs::Options { dir: dir.to_owned(), members, clients: vec![USER.to_owned()], days: 365 }
+        .write()?;
+    let [ca, cert, key] = certs::client_files(dir, USER).map(Some);
+    Ok(ClientTls::from_files(&ClientFiles { ca, cert, key, skip_verify: false })?)
 }
 
 /// Returns the ID of the newest leader that a member knows.

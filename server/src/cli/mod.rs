@@ -2,8 +2,10 @@
 //!
 //! - [`ctl`]: a client with the commands of `etcdctl`.
 //! - [`snapshot`]: saves, checks and restores backups.
+//! - [`certs`]: makes CAs and certificates.
 //! - [`demo`]: a cluster of three processes on one machine.
 
+pub mod certs;
 pub mod ctl;
 pub mod demo;
 pub mod snapshot;
@@ -108,9 +110,8 @@ fn command() -> Command {
         .args_override_self(true)
         .args_conflicts_with_subcommands(true)
         .disable_help_subcommand(true)
-        .subcommand(Command::new(DEMO).about(
-            "Starts a cluster of three members on this machine, with data in a temporary folder",
-        ))
+        .subcommand(demo::command())
+.subcommand(certs::command())
         .subcommand(snapshot::command(config::member_args()))
         // For help and completion only: `ctl::args_of` takes its command line before this one is read.
         .subcommand(ctl::command(ctl::NAME))

@@ -9,7 +9,8 @@ use super::settings::Settings;
 use super::{
     AutoCompaction, Config, ConfigError, CorruptionChecks, FeatureGate, Http2Config,
     InitialCluster, JoinConfig, LimitConfig, ListenAddr, ListenConfig, MemberConfig,
-    MembershipConfig, MonitorConfig, RaftConfig, StorageConfig, Url, cluster, features, value,
+    MembershipConfig, MonitorConfig, RaftConfig, StorageConfig, TlsConfig, Url, cluster, features,
+    tls, value,
 };
 use crate::telemetry::{LogConfig, LogFormat, LogOutput, TraceConfig};
 
@@ -31,19 +32,11 @@ pub(super) fn config(mut settings: Settings) -> Result<Config, ConfigError> {
     let features = features::read(&settings, &mut notices)?;
     warn_of_large_limits(&settings, &mut notices);
     let cluster = initial_cluster(&settings)?;
-    let listen = listen(&settings)?;
-    let is_open =
-        |addr: &&ListenAddr| matches!(addr, ListenAddr::Tcp(ip) if !ip.ip().is_loopback());
-    for (addrs, danger) in [
-        (&listen.client, "read and change all keys: there are no TLS and no users yet"),
-        (&listen.peer, "take over the cluster: members talk without TLS"),
-    ] {
-        if let Some(addr) = addrs.iter().find(is_open) {
-            notices.push(format!("every machine that reaches {addr} can {danger}"));
-        }
-    }
+    let mut listen = listen(&settings)?;
+    let member = member(&settings, &mut notices)?;
+    listen.tls = tls::read(&settings, &member.data_dir, &cluster, &mut notices)?;
     Ok(Config {
-        member: member(&settings, &mut notices)?,
+        member,
         join: join(&settings, &cluster)?,
         cluster,
         membership: MembershipConfig {
@@ -206,21 +199,25 @@ fn listen(settings: &Settings) -> Result<ListenConfig, ConfigError> {
             return Err(settings.error(name, "must have at least one URL"));
         }
     }
-    let mut known: Vec<(&str, ListenAddr)> = Vec::new();
+    let mut known: Vec<(&str, ListenAddr, bool)> = Vec::new();
     let mut addrs = |name| {
         let mut addrs = Vec::new();
         for url in settings.urls(name) {
             let addr = url
                 .listen_addr()
                 .map_err(|why| settings.error(name, &format!("cannot be listened on: {why}")))?;
+            // One listener serves both schemes.
+            if known.contains(&(name, addr.clone(), !url.is_tls())) {
+                continue;
+            }
             // The system chooses a free port for port 0, so each use gets its own.
             let is_same = |known: &ListenAddr| *known == addr && !addr.to_string().ends_with(":0");
-            if let Some((other, _)) = known.iter().find(|(_, known)| is_same(known)) {
+            if let Some((other, ..)) = known.iter().find(|(_, known, _)| is_same(known)) {
                 let rule =
                     format!("has the address {addr}, which {} has too", settings.label(other));
                 return Err(settings.error(name, &rule));
             }
-            known.push((name, addr.clone()));
+            known.push((name, addr.clone(), url.is_tls()));
             addrs.push(addr);
         }
         Ok(addrs)
@@ -237,6 +234,7 @@ fn listen(settings: &Settings) -> Result<ListenConfig, ConfigError> {
         client_http,
         metrics,
         peer,
+        tls: TlsConfig::default(),
         reuse_port: settings.flag("socket-reuse-port"),
         client_bytes_max: usize::try_from(settings.number("quorate-client-bytes")).unwrap_or(0),
         http2: Http2Config {

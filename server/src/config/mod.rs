@@ -27,6 +27,7 @@ mod features;
 mod flags;
 mod jwt;
 mod settings;
+mod tls;
 mod urls;
 mod value;
 
@@ -43,7 +44,9 @@ pub use checks::REQUEST_BYTES_MAX;
 pub use cluster::{InitialCluster, InitialMember, added_member_id};
 pub(crate) use flags::{member_args, unsupported_flags_help};
 pub use jwt::{Claims, Jwt};
+pub use tls::{PortConfig, Schemes, SelfSigned, TlsConfig};
 pub use urls::{ListenAddr, Url};
+pub(crate) use urls::{host_of, is_same_address, is_tls};
 pub(crate) use value::{boolean, duration};
 
 // The paths of release 0.1.
@@ -117,6 +120,7 @@ pub struct ListenConfig {
     /// The memory for unread replies and incomplete requests. 0 stands for a quarter of the memory.
     pub client_bytes_max: usize,
     pub http2: Http2Config,
+    pub tls: TlsConfig,
 }
 
 /// How a member with an empty data directory finds a running cluster.

@@ -91,6 +91,12 @@ impl Settings {
         self.setting(name).is_default
     }
 
+    /// Returns whether the value differs from the default.
+    pub(super) fn is_set(&self, name: &str) -> bool {
+        let value = &self.setting(name).value;
+        FLAGS.iter().any(|flag| flag.name == name && flag.default() != *value)
+    }
+
     pub(super) fn label(&self, name: &str) -> &str {
         &self.setting(name).label
     }
@@ -139,9 +145,9 @@ impl Settings {
 /// Returns whether a variable without a setting was probably meant for this program.
 ///
 /// Kubernetes sets variables like `ETCD_SERVICE_HOST` for a service named `etcd`, and images of etcd set
-/// `ETCD_VERSION`.
+/// `ETCD_VERSION`. `QUORATE_CLIENT_DIR` is for `quorate ctl` in the same container.
 fn is_misspelled(name: &str) -> bool {
-    let foreign = ["SERVICE_", "PORT", "VERSION", "UNSUPPORTED_ARCH"];
+    let foreign = ["SERVICE_", "PORT", "VERSION", "UNSUPPORTED_ARCH", "CLIENT_DIR"];
     name.strip_prefix("ETCD_")
         .or_else(|| name.strip_prefix("QUORATE_"))
         .is_some_and(|rest| !foreign.iter().any(|prefix| rest.starts_with(prefix)))

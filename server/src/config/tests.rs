@@ -81,7 +81,7 @@ fn contradicting_settings_are_refused() {
         ("--max-request-bytes 134217729", "must be from 1 to 134217728"),
         ("--quorate-cache-bytes 7", "--quorate-cache-bytes must be at least 1048576"),
         ("--listen-client-urls http://127.0.0.1:1", "--advertise-client-urls is required when"),
-        ("--listen-peer-urls https://127.0.0.1:1", "needs TLS, which is not available yet"),
+        ("--listen-peer-urls https://127.0.0.1:1", "needs --peer-cert-file and --peer-key-file"),
         (
             "--listen-metrics-urls http://127.0.0.1:2379",
             "--listen-metrics-urls has the address 127.0.0.1:2379, which --listen-client-urls has too",
@@ -129,7 +129,7 @@ fn errors_name_the_variable_that_was_set() {
             ("ETCD_PRE_VOTE", "x"),
             "invalid value \"x\" for ETCD_PRE_VOTE: expected true or false",
         ),
-        ("", ("ETCD_CERT_FILE", "x"), "ETCD_CERT_FILE is not supported: TLS"),
+        ("", ("ETCD_CERT_FILE", "x"), "ETCD_CERT_FILE needs --key-file"),
         ("", ("ETCD_HEARTBEAT_INTERVAL", "900"), "5 times ETCD_HEARTBEAT_INTERVAL"),
     ] {
         let error = load_with(line, &[variable]).unwrap_err().to_string();

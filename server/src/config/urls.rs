@@ -4,7 +4,7 @@ use std::fmt;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 
-/// A URL in a form that etcd accepts: `http://HOST:PORT`, `https://HOST:PORT` or `unix://PATH`.
+/// A URL in a form that etcd accepts: `http://HOST:PORT`, `https://HOST:PORT`, `unix://PATH` or `unixs://PATH`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Url(String);
 
@@ -56,22 +56,40 @@ impl Url {
         &self.0
     }
 
+    pub fn is_tls(&self) -> bool {
+        is_tls(&self.0)
+    }
+
     /// Returns the address to bind. The host must be an IP address or `localhost`.
     ///
     /// # Errors
     /// Returns a clause that names the URL and what is wrong with it.
     pub fn listen_addr(&self) -> Result<ListenAddr, String> {
-        match self.0.split_once("://") {
-            Some(("unix", path)) => Ok(ListenAddr::Unix(PathBuf::from(path))),
-            Some(("http", host)) => {
+        match self.0.split_once("://").unwrap_or_default() {
+            ("unix" | "unixs", path) => Ok(ListenAddr::Unix(PathBuf::from(path))),
+            (_, host) => {
                 let host = host.replace("localhost", &Ipv4Addr::LOCALHOST.to_string());
                 host.parse().map(ListenAddr::Tcp).map_err(|_| {
                     format!("{:?} must have an IP address or localhost, not a DNS name", self.0)
                 })
             }
-            _ => Err(format!("{:?} needs TLS, which is not available yet", self.0)),
         }
     }
+}
+
+pub(crate) fn is_tls(url: &str) -> bool {
+    url.starts_with("https://") || url.starts_with("unixs://")
+}
+
+/// Returns the DNS name or the IP address of a URL. A Unix socket has none.
+pub(crate) fn host_of(url: &str) -> Option<&str> {
+    let (_, address) = url.strip_prefix("http")?.split_once("://")?;
+    Some(address.rsplit_once(':')?.0.trim_matches(['[', ']']))
+}
+
+/// Returns whether two URLs differ at most in their use of TLS. Such URLs lead to the same process.
+pub(crate) fn is_same_address(one: &str, other: &str) -> bool {
+    one.replacen("s://", "://", 1) == other.replacen("s://", "://", 1)
 }
 
 impl fmt::Display for Url {
@@ -107,7 +125,7 @@ mod tests {
             ("127.0.0.1:2379", Err("no scheme")),
             ("ftp://127.0.0.1:2379", Err("must begin with http://")),
             ("http://:2379", Err("no host")),
-            ("https://127.0.0.1:2379", Err("TLS")),
+            ("https://127.0.0.1:2379", Ok("127.0.0.1:2379")),
         ];
         for (text, expected) in cases {
             let found = Url::parse(text).and_then(|url| url.listen_addr());

@@ -35,7 +35,7 @@ use crate::api::locks::{ElectionService, LockService};
 use crate::api::maintenance::MaintenanceService;
 use crate::api::methods::{self, METHODS};
 use crate::config::{AuthConfig, LimitConfig};
-use crate::net::{Account, CALLS_MAX};
+use crate::net::{Account, CALLS_MAX, TlsPorts};
 use crate::runtime::handle::Handle;
 use crate::telemetry::{MethodKind, Metrics, call_span};
 
@@ -78,17 +78,21 @@ impl Api {
         limits: LimitConfig,
         times: CallTimes,
     ) -> Arc<Self> {
-        Self::of(Context::new(handle, metrics, limits, AuthConfig::default()), times)
+        Self::of(
+            Context::new(handle, metrics, limits, AuthConfig::default()),
+            times,
+            TlsPorts::default(),
+        )
     }
 
-    pub(crate) fn of(context: Context, times: CallTimes) -> Arc<Self> {
+    pub(crate) fn of(context: Context, times: CallTimes, tls: TlsPorts) -> Arc<Self> {
         let (metrics, limits) = (context.metrics().clone(), *context.limits());
         // `RequestBody` limits the length of messages, with the error that etcd's clients know.
         let unlimited = usize::MAX;
         let kv = KvServer::new(KvService::new(context.clone()));
         let lease = LeaseServer::new(LeaseService::new(context.clone()));
         let cluster = ClusterServer::new(ClusterService::new(context.clone()));
-        let maintenance = MaintenanceServer::new(MaintenanceService::new(context.clone()));
+        let maintenance = MaintenanceServer::new(MaintenanceService::new(context.clone(), tls));
         let auth = AuthServer::new(AuthService::new(context.clone()));
         let lock = LockServer::new(LockService::new(context.clone()));
         let election = ElectionServer::new(ElectionService::new(context.clone()));

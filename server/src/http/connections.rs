@@ -14,7 +14,10 @@ use tokio_util::either::Either;
 
 use super::router::Router;
 use crate::config::Http2Config;
-use crate::net::{ClientMemory, ClientStream, ConnectionLimit, FRAME_BYTES_MAX, Listener, Stream};
+use crate::net::{
+    Acceptor, ClientMemory, ClientStream, ConnectionLimit, Decrypted, FRAME_BYTES_MAX, Listener,
+    Stream,
+};
 use crate::telemetry::Metrics;
 
 /// Bytes that a client may send on one stream, and on one connection, before the server reads them.
@@ -50,19 +53,36 @@ pub struct ConnectionOptions {
     pub memory: ClientMemory,
 }
 
+/// The parts that all connections of a listener share.
+struct Port {
+    acceptor: Acceptor,
+    http: auto::Builder<TokioExecutor>,
+    memory: ClientMemory,
+}
+
 impl Listener {
-    /// Serves `router` until `stop` is true, then lets open calls end for a moment.
+    /// Serves `router` in plaintext until `stop` is true, then lets open calls end for a moment.
     pub async fn serve(
         self,
         router: Router,
         options: ConnectionOptions,
+        stop: watch::Receiver<bool>,
+    ) {
+        self.serve_with(Acceptor::default(), router, options, stop).await;
+    }
+
+    /// As [`Listener::serve`], with the schemes of `acceptor`.
+    pub(crate) async fn serve_with(
+        self,
+        acceptor: Acceptor,
+        router: Router,
+        options: ConnectionOptions,
         mut stop: watch::Receiver<bool>,
     ) {
-        let http = Arc::new(http(options.http2));
+        let port = Arc::new(Port { acceptor, http: http(options.http2), memory: options.memory });
         let graceful = GracefulShutdown::new();
         let accepting = self.accept_each("connection", &options.limit, |stream, _| {
-            let (http, memory) = (Arc::clone(&http), options.memory.clone());
-            let connection = serve(stream, http, router.clone(), graceful.watcher(), memory);
+            let connection = serve(stream, Arc::clone(&port), router.clone(), graceful.watcher());
             let open = options.metrics.own.connections.clone();
             open.inc();
             async move {
@@ -107,31 +127,34 @@ fn http(config: Http2Config) -> auto::Builder<TokioExecutor> {
 }
 
 /// Serves one connection to its end. Closes the connection of a client that never sends anything.
-async fn serve(
-    stream: Stream,
-    http: Arc<auto::Builder<TokioExecutor>>,
-    mut router: Router,
-    graceful: Watcher,
-    memory: ClientMemory,
-) {
+async fn serve(stream: Stream, port: Arc<Port>, mut router: Router, graceful: Watcher) {
     let address = match &stream {
         Either::Left(tcp) => tcp.peer_addr().map_or_else(|_| String::new(), |ip| ip.to_string()),
         Either::Right(_) => "a Unix socket".to_owned(),
     };
-    let (open, over_budget) = memory.open(&address);
-    let account = open.account();
+    let Some((stream, mut session)) = port.acceptor.accept(stream).await else { return };
+    let (open, over_budget) = port.memory.open(&address);
+    let account = open.account().with_certificate(session.certificate());
     let mut stream = ClientStream::new(stream, account.reading());
-    if !may_begin(&mut stream, &mut router, FIRST_REQUEST_TIMEOUT).await {
+    // Over TLS, probes use HTTP/2 as well. They need `/livez` while the member starts.
+    let waits = router.grpc && !session.offers_http1;
+    let mut rejected = std::pin::pin!(session.rejected());
+    let begins = tokio::select! {
+        begins = may_begin(&mut stream, waits.then_some(&mut router), FIRST_REQUEST_TIMEOUT) => begins,
+        () = &mut rejected => false,
+    };
+    if !begins {
         return;
     }
     let service = service_fn(move |mut request: Request<Incoming>| {
         request.extensions_mut().insert(account.clone());
         // hyper keeps the memory of the future until the client has read the reply.
-        Box::pin(router.clone().answer(request))
+        Box::pin(router.clone().answer(request, waits))
     });
-    let connection = http.serve_connection(TokioIo::new(stream), service);
+    let connection = port.http.serve_connection(TokioIo::new(stream), service);
     tokio::select! {
         end = graceful.watch(connection) => tracing::debug!(?end, "connection ended"),
+        () = rejected => {}
         Ok(bytes) = over_budget => tracing::warn!(
             address,
             bytes,
@@ -140,19 +163,19 @@ async fn serve(
     }
 }
 
-/// Waits for the first bytes of a client, and for a gRPC client also until the member serves. Each may take `timeout`.
+/// Waits for the first bytes of a client, and for an HTTP/2 client also until `gate` serves. Each may take `timeout`.
 async fn may_begin(
-    stream: &mut ClientStream<Stream>,
-    router: &mut Router,
+    stream: &mut ClientStream<Decrypted>,
+    gate: Option<&mut Router>,
     timeout: Duration,
 ) -> bool {
-    match tokio::time::timeout(timeout, stream.is_http2()).await {
+    match (tokio::time::timeout(timeout, stream.is_http2()).await, gate) {
         // Without the first frame of the server, a client with several endpoints uses another one.
-        Ok(Some(true)) if router.grpc => {
+        (Ok(Some(true)), Some(router)) => {
             tokio::time::timeout(timeout, router.serves()).await == Ok(true)
         }
-        Ok(Some(_)) => true,
-        Ok(None) | Err(_) => false,
+        (Ok(Some(_)), _) => true,
+        (Ok(None) | Err(_), _) => false,
     }
 }
 
@@ -251,11 +274,15 @@ mod tests {
     #[tokio::test]
     async fn silent_clients_are_disconnected() {
         let (mut client, server) = UnixStream::pair().unwrap();
-        let mut stream = ClientStream::new(Either::Right(server), Account::default().reading());
+        let mut stream =
+            ClientStream::new(Either::Left(Either::Right(server)), Account::default().reading());
         let mut router = Router { grpc: true, ..router() };
-        assert!(!may_begin(&mut stream, &mut router, Duration::from_millis(5)).await);
+        assert!(!may_begin(&mut stream, Some(&mut router), Duration::from_millis(5)).await);
         client.write_all(b"POST").await.unwrap();
-        assert!(may_begin(&mut stream, &mut router, Duration::MAX).await, "HTTP/1 does not wait");
+        assert!(
+            may_begin(&mut stream, Some(&mut router), Duration::MAX).await,
+            "HTTP/1 does not wait"
+        );
     }
 
     #[tokio::test]

@@ -36,10 +36,15 @@ pub struct Services {
 }
 
 impl Router {
+    /// Answers a request. Unless the connection `has_waited` until the member serves, each RPC waits for that.
     pub(super) async fn answer(
-        self,
+        mut self,
         request: Request<Incoming>,
+        has_waited: bool,
     ) -> Result<Response<ReplyBody>, Infallible> {
+        if !has_waited && self.grpc && is_call(&request) && !self.serves().await {
+            return Ok(plain(StatusCode::SERVICE_UNAVAILABLE, "the member is stopping\n"));
+        }
         let services = self.services.borrow().clone();
         let page = match (self.pages, services) {
             (_, Some(services)) if self.grpc && is_call(&request) => {

@@ -20,6 +20,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
+use quorate_transport::Certificate;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio_util::sync::PollSemaphore;
 
@@ -62,6 +63,7 @@ pub struct Account {
     memory: ClientMemory,
     id: u64,
     address: Arc<str>,
+    certificate: Option<Arc<Certificate>>,
     proposals: Proposals,
 }
 
@@ -99,7 +101,7 @@ impl ClientMemory {
         let id = used.last_id;
         used.connections.insert(id, Connection { bytes: 0, calls: 0, close });
         let (memory, address, proposals) = (self.clone(), address.into(), Proposals::default());
-        (OpenAccount(Account { memory, id, address, proposals }), closed)
+        (OpenAccount(Account { memory, id, address, certificate: None, proposals }), closed)
     }
 }
 
@@ -148,6 +150,15 @@ impl fmt::Display for Account {
 }
 
 impl Account {
+    /// Returns the client's certificate, which the TLS handshake has verified.
+    pub fn certificate(&self) -> Option<&Certificate> {
+        self.certificate.as_deref()
+    }
+
+    pub(crate) fn with_certificate(self, certificate: Option<Arc<Certificate>>) -> Self {
+        Self { certificate, ..self }
+    }
+
     /// Returns how many unary calls wait for a reply, or for the client to read it.
     pub(crate) fn calls(&self) -> usize {
         let used = self.memory.used.lock();

@@ -1,11 +1,13 @@
 //! Sockets and their limits, for clients and peers alike.
 //!
 //! - `listener` binds addresses and accepts connections.
+//! - `acceptor` runs the TLS handshake, with the files that `tls` keeps current.
 //! - `connection_limit` keeps file descriptors free for the data.
 //! - `client_memory` bounds the memory that clients take.
 //! - `client_stream` lets requests wait whose client does not read.
 //! - `frames` and `authority` repair what h2 would refuse. `pong` saves a write for each ping.
 
+mod acceptor;
 mod authority;
 mod client_memory;
 mod client_stream;
@@ -13,7 +15,9 @@ mod connection_limit;
 mod frames;
 mod listener;
 mod pong;
+mod tls;
 
+pub(crate) use acceptor::{Acceptor, Decrypted, caller_ip};
 pub use client_memory::{Account, ClientMemory, OpenAccount};
 pub(crate) use client_memory::{CALLS_MAX, CallMemory};
 pub(crate) use client_stream::ClientStream;
@@ -23,3 +27,4 @@ pub(crate) use frames::FRAME_BYTES_MAX;
 pub(crate) use listener::Stream;
 pub use listener::{ListenError, Listener};
 pub(crate) use quorate_transport::Connector;
+pub(crate) use tls::{DialedWith, Tls, TlsPorts};

@@ -1,4 +1,7 @@
 //! The stream to one peer. It is opened again whenever it breaks, for as long as the peer is a member.
+//!
+//! After new TLS files or a new scheme, the next stream is opened before the old one is closed, so no message is lost.
+//! The next stream passes the same checks as any other.
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
@@ -10,14 +13,17 @@ use quorate_proto::quoratepb::peer_client::PeerClient;
 use quorate_proto::quoratepb::{
     ListMembersReply, ListMembersRequest, PingRequest, RaftReply, RaftRequest,
 };
-use tokio_stream::StreamExt as _;
+use tokio::sync::mpsc;
+use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::Status;
 use tonic::transport::Channel;
+use tonic::{Status, Streaming};
 
 use super::admission::{COPY, DATA_LOST, REMOVED, refuse_unverified};
 use super::identity::{UNKNOWN_PROCESS, listed_in};
-use super::{ANSWER_BYTES_MAX, Peer, Peers, endpoint, level};
+use super::security::Dial;
+use super::{ANSWER_BYTES_MAX, Peer, Peers, SILENCE_MAX, level};
+use crate::config::is_same_address;
 use crate::replica::Event;
 use crate::runtime::handle::{Handle, Stop};
 use crate::telemetry::status_reason;
@@ -30,6 +36,8 @@ const REQUESTS_AHEAD: usize = 2;
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// Time between two attempts of a copy. Each attempt costs the original cluster a connection.
 const COPY_RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// Time between two checks whether a stream must be replaced.
+const RENEWAL_INTERVAL: Duration = Duration::from_millis(250);
 /// The most reasons for failed attempts that are remembered, so that none is logged twice.
 const LOGGED_REASONS_MAX: usize = 16;
 /// Time between two measurements of the round trip, as in etcd.
@@ -64,10 +72,7 @@ pub(super) async fn run(peers: Peers, peer: Arc<Peer>, handle: Handle) {
     // A peer that is down for an hour is logged once. Its refusal afterwards is logged too.
     let mut logged = VecDeque::new();
     while !peer.queue.is_closed() {
-        let result = match connect(&peer.listed_urls(&handle), attempt).await {
-            Ok(channel) => send(&peers, &peer, channel, &handle).await,
-            Err(error) => Err(error.into()),
-        };
+        let result = Sender { peers: &peers, peer: &peer, handle: &handle }.send(attempt).await;
         attempt += 1;
         if peer.channel.write().take().is_some() {
             peer.counts.is_connected.set(0);
@@ -88,20 +93,6 @@ pub(super) async fn run(peers: Peers, peer: Arc<Peer>, handle: Handle) {
         tokio::time::sleep(pause).await;
     }
     tracing::info!(%peer_id, "closed the connection to a removed member");
-}
-
-/// Connects to the next listed URL. This resolves the host name again, because the address of a pod changes.
-///
-/// The address from which a peer calls is never dialed, even while DNS is stale: the caller may be a copy.
-async fn connect(urls: &[String], attempt: usize) -> Result<Channel, String> {
-    let url = urls.get(attempt % urls.len().max(1)).ok_or("the member has no peer URL")?;
-    let endpoint =
-        endpoint(url.clone()).map_err(|error| format!("{url}: {error}"))?.with(|options| {
-            options
-                .initial_stream_window_size(WINDOW_BYTES)
-                .initial_connection_window_size(WINDOW_BYTES)
-        });
-    endpoint.connect().await.map_err(|error| format!("{url}: {error}"))
 }
 
 /// Asks which process is at the other end of a new connection.
@@ -138,22 +129,100 @@ fn has_foreign_data(called: &ListMembersReply, peer: &Peer, handle: &Handle) -> 
     incarnation != 0 && handle.expulsion(peer.id, incarnation) == Some(Stop::DataLost)
 }
 
-/// Sends messages until the connection breaks, or until the peer is removed.
-async fn send(
-    peers: &Peers,
-    peer: &Peer,
+/// A stream that the peer has accepted.
+struct Link {
+    url: String,
+    dial: Dial,
     channel: Channel,
-    handle: &Handle,
-) -> Result<(), Failure> {
-    let mut client = PeerClient::new(channel.clone()).max_decoding_message_size(ANSWER_BYTES_MAX);
-    let called = identify(peers, peer, &mut client).await?;
-    let (requests, outgoing) = tokio::sync::mpsc::channel(REQUESTS_AHEAD);
-    let greeting = Some(peers.greeting(peer.id));
-    // Cannot fail: the receiver exists, and the channel is empty.
-    let _ = requests.send(RaftRequest { greeting, ..Default::default() }).await;
-    let refused = |status: Status| {
+    called: ListMembersReply,
+    accepted: RaftReply,
+    requests: mpsc::Sender<RaftRequest>,
+}
+
+type Replies = Streaming<RaftReply>;
+
+struct Sender<'a> {
+    peers: &'a Peers,
+    peer: &'a Peer,
+    handle: &'a Handle,
+}
+
+impl Sender<'_> {
+    /// Connects to the next listed URL, and sends messages until the connection breaks or the peer is removed.
+    async fn send(&self, attempt: usize) -> Result<(), Failure> {
+        let Self { peer, handle, .. } = *self;
+        let urls = peer.listed_urls(handle);
+        let url = urls.get(attempt % urls.len().max(1));
+        let (mut link, mut replies) =
+            self.open(url.ok_or_else(|| "the member has no peer URL".to_owned())?).await?;
+        *peer.channel.write() = Some(link.channel.clone());
+        handle.queue().push_event(Event::PeerConnection { id: peer.id, is_open: true });
+        {
+            let (peer, peer_id) = (&*peer.label.read(), format_args!("{:x}", peer.id));
+            tracing::info!(peer, peer_id, version = link.accepted.version, "connected to a peer");
+        }
+        peer.disowns.store(false, Ordering::Relaxed);
+        peer.counts.is_connected.set(1);
+        loop {
+            let next = tokio::select! {
+                biased;
+                () = peer.process.replaced(link.called.process_id) => {
+                    return Err("a new process has taken over the URL of the peer".to_owned().into());
+                }
+                reply = replies.message() => {
+                    return Err(reply.map_or_else(|status| self.refused(&link.called, status), |_| closed_by_peer()));
+                }
+                next = self.successor(&link) => next?,
+                never = measure_round_trips(PeerClient::new(link.channel.clone()), peer) => match never {},
+                result = self.forward(&link) => return result,
+            };
+            // Other RPCs on the old connection keep it open until they end.
+            *peer.channel.write() = Some(next.0.channel.clone());
+            // The peer ends its side once it has taken all messages, so they stay in order.
+            drop(link.requests);
+            let ended =
+                timeout(SILENCE_MAX, replies.message()).await.map_err(|_| closed_by_peer())?;
+            ended.map_err(|status| self.refused(&link.called, status))?;
+            (link, replies) = next;
+        }
+    }
+
+    /// Opens a stream. This resolves the host name again, because the address of a pod changes.
+    ///
+    /// The address from which a peer calls is never dialed, even while DNS is stale: the caller may be a copy.
+    async fn open(&self, url: &str) -> Result<(Link, Replies), Failure> {
+        let Self { peers, peer, handle } = *self;
+        let at_url = |error| Failure::from(format!("{url}: {error}"));
+        let dial = peers.security().dial(url).map_err(at_url)?;
+        let connector = dial.connector.clone().with(|options| {
+            options
+                .initial_stream_window_size(WINDOW_BYTES)
+                .initial_connection_window_size(WINDOW_BYTES)
+        });
+        let channel = connector.connect().await.map_err(at_url)?;
+        let mut client =
+            PeerClient::new(channel.clone()).max_decoding_message_size(ANSWER_BYTES_MAX);
+        let called = identify(peers, peer, &mut client).await;
+        let called = called.map_err(|status| {
+            connector.handshake_failure().map_or_else(|| status.into(), at_url)
+        })?;
+        let (requests, outgoing) = mpsc::channel(REQUESTS_AHEAD);
+        let greeting = Some(peers.greeting(peer.id));
+        // Cannot fail: the receiver exists, and the channel is empty.
+        let _ = requests.send(RaftRequest { greeting, ..Default::default() }).await;
+        let refused = |status| self.refused(&called, status);
+        let mut replies =
+            client.raft(ReceiverStream::new(outgoing)).await.map_err(refused)?.into_inner();
+        let accepted = replies.message().await.map_err(refused)?.ok_or_else(closed_by_peer)?;
+        level::check(peer.id, accepted.apply_level, handle.level().get())?;
+        Ok((Link { url: url.to_owned(), dial, channel, called, accepted, requests }, replies))
+    }
+
+    /// Acts on a refusal by the process that answered with `called`.
+    fn refused(&self, called: &ListMembersReply, status: Status) -> Failure {
+        let Self { peers, peer, handle } = *self;
         match status.details() {
-            REMOVED if !has_foreign_data(&called, peer, handle) => {
+            REMOVED if !has_foreign_data(called, peer, handle) => {
                 handle.queue().stop(Stop::Removed);
             }
             DATA_LOST => {
@@ -164,50 +233,59 @@ async fn send(
             }
             _ => {}
         }
-        Failure::from(status)
-    };
-    let closed_by_peer = || Failure::from("the peer closed the connection".to_owned());
-    let mut replies =
-        client.raft(ReceiverStream::new(outgoing)).await.map_err(refused)?.into_inner();
-    let accepted = replies.message().await.map_err(refused)?;
-    let RaftReply { version, apply_level } = accepted.ok_or_else(closed_by_peer)?;
-    level::check(peer.id, apply_level, handle.level().get())?;
-    *peer.channel.write() = Some(channel);
-    handle.queue().push_event(Event::PeerConnection { id: peer.id, is_open: true });
-    {
-        let (peer, peer_id) = (&*peer.label.read(), format_args!("{:x}", peer.id));
-        tracing::info!(peer, peer_id, version, "connected to a peer");
+        status.into()
     }
-    peer.disowns.store(false, Ordering::Relaxed);
-    peer.counts.is_connected.set(1);
-    let sent = async {
-        while let Some(messages) = peer.queue.take(REQUEST_BYTES).await {
+
+    /// Moves messages from the queue to the stream until the peer is removed. Dropping the future loses no message.
+    async fn forward(&self, link: &Link) -> Result<(), Failure> {
+        loop {
+            let space = link.requests.reserve().await.map_err(|_| closed_by_peer())?;
+            let Some(messages) = self.peer.queue.take(REQUEST_BYTES).await else { return Ok(()) };
             // The level rises before a message can have data of that level.
-            let level = handle.level().get();
-            level::check(peer.id, apply_level, level)?;
+            let level = self.handle.level().get();
+            level::check(self.peer.id, link.accepted.apply_level, level)?;
             let messages: Vec<_> = messages.iter().map(|message| message.encode()).collect();
             let bytes = messages.iter().map(|message| message.len() as u64).sum();
-            peer.counts.sent_bytes.inc_by(bytes);
-            if requests.send(RaftRequest { greeting: None, messages, level }).await.is_err() {
-                return Err(closed_by_peer());
+            self.peer.counts.sent_bytes.inc_by(bytes);
+            space.send(RaftRequest { greeting: None, messages, level });
+        }
+    }
+
+    /// Waits until `link` is outdated and the next stream is open. Fails if the new TLS files reject the peer.
+    ///
+    /// A peer may refuse this member's new certificate until it has reloaded its own CA bundle. So `link` stays in use.
+    async fn successor(&self, link: &Link) -> Result<(Link, Replies), Failure> {
+        let (security, mut is_logged) = (self.peers.security(), false);
+        loop {
+            tokio::time::sleep(RENEWAL_INTERVAL).await;
+            let listed = self.peer.listed_urls(self.handle);
+            let same = listed.iter().filter(|url| is_same_address(url, &link.url));
+            let url =
+                same.max_by_key(|url| **url == link.url).or(listed.first()).unwrap_or(&link.url);
+            let has_new_scheme = *url != link.url && is_same_address(url, &link.url);
+            if !has_new_scheme && !security.is_stale(&link.dial) {
+                continue;
+            }
+            let error = match timeout(SILENCE_MAX, self.open(url)).await {
+                Ok(Ok(next)) => return Ok(next),
+                Ok(Err(failure)) => failure.reason,
+                Err(elapsed) => elapsed.to_string(),
+            };
+            security.recheck(&link.dial)?;
+            if !std::mem::replace(&mut is_logged, true) {
+                let peer = &*self.peer.label.read();
+                tracing::warn!(
+                    peer,
+                    error,
+                    "cannot renew the connection to a peer; keeping the old one"
+                );
             }
         }
-        Ok(())
-    };
-    let closed = async {
-        match replies.next().await {
-            Some(Err(status)) => Err(refused(status)),
-            Some(Ok(_)) | None => Err(closed_by_peer()),
-        }
-    };
-    tokio::select! {
-        result = sent => result,
-        result = closed => result,
-        () = peer.process.replaced(called.process_id) => {
-            Err("a new process has taken over the URL of the peer".to_owned().into())
-        }
-        never = measure_round_trips(client, peer) => match never {},
     }
+}
+
+fn closed_by_peer() -> Failure {
+    "the peer closed the connection".to_owned().into()
 }
 
 async fn measure_round_trips(mut client: PeerClient<Channel>, peer: &Peer) -> Infallible {

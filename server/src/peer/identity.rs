@@ -18,7 +18,7 @@
 //! Release 0.1 has no process IDs: all its processes are [`UNKNOWN_PROCESS`]. So such a caller is accepted only while
 //! the process at the URL is of that release too.
 //!
-//! This protects against accidents. It does not authenticate a caller.
+//! This protects against accidents. Only TLS authenticates a caller.
 
 use std::sync::atomic::Ordering;
 
@@ -27,7 +27,8 @@ use quorate_proto::quoratepb::{Greeting, ListMembersReply, ListMembersRequest};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-use super::{ANSWER_BYTES_MAX, Peer, Peers, SILENCE_MAX, convert, endpoint};
+use super::{ANSWER_BYTES_MAX, Peer, Peers, SILENCE_MAX, convert};
+use crate::config::is_same_address;
 use crate::runtime::handle::Handle;
 use crate::state_machine::Member;
 
@@ -156,7 +157,14 @@ impl Peers {
             let id = other.id;
             other.listed_urls(handle).into_iter().map(move |url| (id, url))
         };
-        let urls: Vec<_> = self.shared.peers.read().values().flat_map(|it| urls_of(it)).collect();
+        let mut urls: Vec<_> =
+            self.shared.peers.read().values().flat_map(|it| urls_of(it)).collect();
+        // TLS may have been switched on or off. Host and port are the listed ones, so this reaches no other process.
+        let listed = peer.listed_urls(handle);
+        let is_listed = |url: &&String| listed.iter().any(|listed| is_same_address(listed, url));
+        urls.extend(
+            claimed.iter().filter(is_listed).take(listed.len()).map(|url| (peer.id, url.clone())),
+        );
         let confirmed = |reply: ListMembersReply| {
             let urls = listed_in(&reply, peer.id)?.peer_urls;
             let own_index = handle.status().raft.applied_index.load(Ordering::Relaxed);
@@ -181,8 +189,9 @@ impl Peers {
     ) -> Option<T> {
         let mut asked = JoinSet::new();
         for (id, url) in members {
+            let Ok(dial) = self.security().dial(&url) else { continue };
             asked.spawn(tokio::time::timeout(SILENCE_MAX, async move {
-                let client = PeerClient::new(endpoint(url).ok()?.connect().await.ok()?);
+                let client = PeerClient::new(dial.connector.connect().await.ok()?);
                 let mut client = client.max_decoding_message_size(ANSWER_BYTES_MAX);
                 Some((id, client.list_members(ListMembersRequest {}).await.ok()?.into_inner()))
             }));

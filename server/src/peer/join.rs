@@ -5,18 +5,25 @@
 //!
 //! **A new cluster.** One of the initial members forms it, and the others join. It first waits until all others say that
 //! they are new as well. Otherwise a member that has lost its disk could form a second cluster beside the first.
+//!
+//! **A failed handshake** shows a process, but not whether it has a cluster or a leader. Taking it for absent could form
+//! a second cluster too, so the member waits.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_proto::quoratepb::ListMembersRequest;
 use quorate_proto::quoratepb::peer_client::PeerClient;
 use tokio::task::JoinSet;
+use tonic::Code;
 use tonic::transport::Channel;
 
-use super::{SILENCE_MAX, convert, endpoint};
-use crate::config::Url;
+use super::service::STARTING;
+use super::{PeerSecurity, SILENCE_MAX, convert};
+use crate::config::{Url, is_same_address};
+use crate::net::Connector;
 use crate::state_machine::Member;
 
 /// Time between two attempts.
@@ -51,13 +58,108 @@ struct List {
     has_leader: bool,
 }
 
-/// Logs each reason for waiting once.
+/// The answers of all addresses.
+struct Answers {
+    lists: Vec<List>,
+    /// Why TLS failed with a process, if it did.
+    refusal: Option<String>,
+}
+
+/// The result of asking one address by one scheme.
+enum Answer {
+    /// A member that is starting has no list.
+    Given(Option<List>),
+    Refused(String),
+    Silent,
+}
+
+/// Asks members again and again. The default has no TLS.
 #[derive(Default)]
-struct Waiting {
+pub(crate) struct Search {
+    security: Arc<PeerSecurity>,
+    /// The connections that answered last time.
+    channels: BTreeMap<(SocketAddr, Url), (Connector, Channel)>,
+    /// The last reason for waiting.
     logged: String,
 }
 
-impl Waiting {
+impl Search {
+    pub(super) fn new(security: Arc<PeerSecurity>) -> Self {
+        Self { security, ..Self::default() }
+    }
+
+    /// Waits until the members at `urls` list a member with one of `own_urls`, and returns its place.
+    pub(crate) async fn join(
+        mut self,
+        urls: &[Url],
+        own_urls: &[String],
+    ) -> Result<Listed, JoinError> {
+        loop {
+            let Answers { lists, refusal } = self.ask_all(urls).await;
+            match find(&lists, own_urls) {
+                Ok(found) => {
+                    let listed = found?;
+                    let own = lists.iter().filter(|list| list.cluster_id == listed.cluster_id);
+                    own.for_each(|list| self.security.add_hosts(&list.members));
+                    return Ok(listed);
+                }
+                Err(reason) => {
+                    let has_list = lists.iter().any(|list| !list.is_new);
+                    self.pause(refusal.filter(|_| !has_list).unwrap_or(reason)).await;
+                }
+            }
+        }
+    }
+
+    /// Waits until each of the other initial members is new as well. Returns `false` as soon as one of them belongs to
+    /// a cluster already.
+    pub(crate) async fn are_all_new(mut self, cluster_id: u64, others: &[Vec<Url>]) -> bool {
+        loop {
+            let mut reason = None;
+            for urls in others {
+                let url = urls.first().map_or("", Url::as_str);
+                let Answers { lists, refusal } = self.ask_all(urls).await;
+                if lists.iter().any(|list| !list.is_new) {
+                    return false;
+                } else if refusal.is_some() {
+                    reason = refusal;
+                } else if lists.is_empty() {
+                    reason = Some(format!("the initial member at {url} does not answer"));
+                } else if lists.iter().any(|list| list.cluster_id != cluster_id) {
+                    reason = Some(format!(
+                        "the initial member at {url} has another --initial-cluster or --initial-cluster-token"
+                    ));
+                }
+            }
+            match reason {
+                None => return true,
+                Some(reason) => self.pause(reason).await,
+            }
+        }
+    }
+
+    /// Returns whether a member of a cluster answers at one of the URLs.
+    pub(crate) async fn has_cluster(self, urls: &[Url]) -> bool {
+        self.any(urls, |list| !list.is_new).await
+    }
+
+    /// Returns whether a member of this cluster has a leader, and answers at one of the URLs.
+    pub(crate) async fn has_leader(self, urls: &[Url], cluster_id: u64) -> bool {
+        self.any(urls, |list| list.cluster_id == cluster_id && list.has_leader).await
+    }
+
+    /// Returns whether an answer `matches`. Waits while a failed handshake may hide such an answer.
+    async fn any(mut self, urls: &[Url], matches: impl Fn(&List) -> bool) -> bool {
+        loop {
+            let Answers { lists, refusal } = self.ask_all(urls).await;
+            match (lists.iter().any(&matches), refusal) {
+                (false, Some(reason)) => self.pause(reason).await,
+                (is_found, _) => return is_found,
+            }
+        }
+    }
+
+    /// Logs each reason for waiting once.
     async fn pause(&mut self, reason: String) {
         if reason != self.logged {
             tracing::info!(reason, "waiting for a cluster");
@@ -65,57 +167,61 @@ impl Waiting {
         }
         tokio::time::sleep(RETRY_INTERVAL).await;
     }
-}
 
-/// Waits until the members at `urls` list a member with one of `own_urls`, and returns its place.
-///
-/// # Errors
-/// [`JoinError`]: the process must end.
-pub async fn join(urls: &[Url], own_urls: &[String]) -> Result<Listed, JoinError> {
-    let (mut connections, mut waiting) = (Connections::default(), Waiting::default());
-    loop {
-        match find(&connections.ask_all(urls).await, own_urls) {
-            Ok(found) => return found,
-            Err(reason) => waiting.pause(reason).await,
-        }
-    }
-}
-
-/// Waits until each of the other initial members is new as well. Returns `false` as soon as one of them belongs to a
-/// cluster already.
-pub async fn are_all_new(cluster_id: u64, others: &[Vec<Url>]) -> bool {
-    let (mut connections, mut waiting) = (Connections::default(), Waiting::default());
-    loop {
-        let mut reason = None;
-        for urls in others {
-            let url = urls.first().map_or("", Url::as_str);
-            let lists = connections.ask_all(urls).await;
-            if lists.iter().any(|list| !list.is_new) {
-                return false;
-            } else if lists.is_empty() {
-                reason = Some(format!("the initial member at {url} does not answer"));
-            } else if lists.iter().any(|list| list.cluster_id != cluster_id) {
-                reason = Some(format!(
-                    "the initial member at {url} has another --initial-cluster or --initial-cluster-token"
-                ));
+    /// Asks every address of the URLs at the same time: the name of a Kubernetes service stands for many members.
+    async fn ask_all(&mut self, urls: &[Url]) -> Answers {
+        let (mut asked, mut refusals) = (JoinSet::new(), BTreeMap::new());
+        for target in resolve(urls).await {
+            let connect = || -> Result<_, String> {
+                let connector = self.security.dial(target.1.as_str())?.connector.at(target.0);
+                Ok((connector.clone(), connector.connect_lazy()))
+            };
+            match self.channels.remove(&target).map_or_else(connect, Ok) {
+                Ok(open) => drop(asked.spawn(async move { (ask(&open).await, target, open) })),
+                Err(reason) => drop(refusals.insert(target, reason)),
             }
         }
-        match reason {
-            None => return true,
-            Some(reason) => waiting.pause(reason).await,
+        let (mut lists, mut answering) = (Vec::new(), BTreeSet::new());
+        for (answer, target, open) in asked.join_all().await {
+            match answer {
+                Answer::Given(list) => {
+                    lists.extend(list);
+                    answering.insert(target.0);
+                    self.channels.insert(target, open);
+                }
+                Answer::Refused(reason) => drop(refusals.insert(target, reason)),
+                Answer::Silent => {}
+            }
+        }
+        // If the URLs have both schemes, one answer of a process is enough.
+        let refusal = refusals.iter().find(|((address, _), _)| !answering.contains(address));
+        Answers {
+            lists,
+            refusal: refusal
+                .map(|((address, url), reason)| format!("{url} at {address}: {reason}")),
         }
     }
 }
 
-/// Returns whether a member of a cluster answers at one of the URLs now.
-pub async fn has_cluster(urls: &[Url]) -> bool {
-    Connections::default().ask_all(urls).await.iter().any(|list| !list.is_new)
+// The functions of release 0.1, which have no TLS.
+#[doc(hidden)]
+pub async fn join(urls: &[Url], own_urls: &[String]) -> Result<Listed, JoinError> {
+    Search::default().join(urls, own_urls).await
 }
 
-/// Returns whether a member of this cluster has a leader, and answers at one of the URLs now.
+#[doc(hidden)]
+pub async fn are_all_new(cluster_id: u64, others: &[Vec<Url>]) -> bool {
+    Search::default().are_all_new(cluster_id, others).await
+}
+
+#[doc(hidden)]
+pub async fn has_cluster(urls: &[Url]) -> bool {
+    Search::default().has_cluster(urls).await
+}
+
+#[doc(hidden)]
 pub async fn has_leader(urls: &[Url], cluster_id: u64) -> bool {
-    let lists = Connections::default().ask_all(urls).await;
-    lists.iter().any(|list| list.cluster_id == cluster_id && list.has_leader)
+    Search::default().has_leader(urls, cluster_id).await
 }
 
 /// Looks for this member in the newest list of a cluster. The outer error says what the member waits for.
@@ -127,9 +233,12 @@ fn find(lists: &[List], own_urls: &[String]) -> Result<Result<Listed, JoinError>
         let known = newest.entry(list.cluster_id).or_insert(list);
         *known = if list.applied_index > known.applied_index { list } else { known };
     }
+    // The list and the flags differ in their scheme while TLS is switched on or off.
+    let is_own_url = |url: &String| own_urls.iter().any(|own| is_same_address(own, url));
     let own = |list: &List| {
-        let is_own = |member: &&Member| member.peer_urls.iter().any(|url| own_urls.contains(url));
-        list.members.iter().find(is_own).cloned()
+        let is_own = |member: &&Member| member.peer_urls.iter().any(is_own_url);
+        // If the address is listed with both schemes, a started member counts: this process may have lost its data.
+        list.members.iter().filter(is_own).min_by_key(|member| member.name.is_empty()).cloned()
     };
     let expects = |list: &&&List| own(list).is_some_and(|member| member.name.is_empty());
     let expecting: Vec<&List> = newest.values().filter(expects).copied().collect();
@@ -158,49 +267,47 @@ fn find(lists: &[List], own_urls: &[String]) -> Result<Result<Listed, JoinError>
     Ok(Ok(Listed { cluster_id, member }))
 }
 
-/// Connections to the members that are asked again and again.
-#[derive(Default)]
-struct Connections {
-    channels: BTreeMap<SocketAddr, Channel>,
-}
-
-impl Connections {
-    /// Asks every address of the URLs at the same time: the name of a Kubernetes service stands for many members.
-    async fn ask_all(&mut self, urls: &[Url]) -> Vec<List> {
-        let mut asked = JoinSet::new();
-        for address in resolve(urls).await {
-            let channel = self.channels.entry(address).or_insert_with(|| {
-                let endpoint = endpoint(format!("http://{address}"));
-                endpoint.expect("an address makes a URL").connect_lazy()
-            });
-            asked.spawn(tokio::time::timeout(SILENCE_MAX, ask(channel.clone())));
-        }
-        asked.join_all().await.into_iter().flatten().flatten().collect()
-    }
-}
-
-async fn resolve(urls: &[Url]) -> BTreeSet<SocketAddr> {
+/// Returns each address with its URL, whose scheme and name the dial keeps.
+async fn resolve(urls: &[Url]) -> BTreeSet<(SocketAddr, Url)> {
     let mut addresses = BTreeSet::new();
     for url in urls {
-        let Some(host) = url.as_str().strip_prefix("http://") else { continue };
+        let Some(("http" | "https", host)) = url.as_str().split_once("://") else { continue };
         match tokio::net::lookup_host(host).await {
-            Ok(found) => addresses.extend(found),
+            Ok(found) => addresses.extend(found.map(|address| (address, url.clone()))),
             Err(error) => tracing::debug!(%url, %error, "cannot resolve a name"),
         }
     }
     addresses
 }
 
-async fn ask(channel: Channel) -> Option<List> {
-    let reply = PeerClient::new(channel).list_members(ListMembersRequest {}).await;
-    let reply = reply.ok()?.into_inner();
-    Some(List {
+async fn ask((connector, channel): &(Connector, Channel)) -> Answer {
+    let mut client = PeerClient::new(channel.clone());
+    let reply = match tokio::time::timeout(SILENCE_MAX, client.list_members(ListMembersRequest {}))
+        .await
+    {
+        Ok(Ok(reply)) => reply.into_inner(),
+        Ok(Err(status)) if status.code() == Code::PermissionDenied => {
+            return Answer::Refused(status.message().to_owned());
+        }
+        failed => {
+            let is_starting = matches!(failed, Ok(Err(status)) if status.message() == STARTING);
+            // In TLS 1.3, a connection that breaks after this side's handshake may be a refusal whose alert was lost.
+            let unanswered =
+                connector.server_chain().map(|_| "no answer after the TLS handshake".to_owned());
+            return match connector.handshake_failure().or(unanswered) {
+                _ if is_starting => Answer::Given(None),
+                Some(reason) => Answer::Refused(reason),
+                None => Answer::Silent,
+            };
+        }
+    };
+    Answer::Given(Some(List {
         cluster_id: reply.cluster_id,
         applied_index: reply.applied_index,
         members: convert::members_from(&reply.members.unwrap_or_default()),
         is_new: reply.is_new,
         has_leader: reply.has_leader,
-    })
+    }))
 }
 
 #[cfg(test)]

@@ -13,6 +13,7 @@
 //! bounded. When it is full, messages are dropped, and raft learns once that the peer is unreachable.
 //!
 //! A member sends only to listed peer URLs, and accepts only the processes that answer there: see `identity`.
+//! With TLS, `security` first checks that a caller has the certificate of a peer.
 
 mod admission;
 mod connection;
@@ -23,6 +24,7 @@ mod join;
 mod level;
 mod port;
 mod queue;
+mod security;
 mod service;
 mod state;
 
@@ -39,7 +41,6 @@ use tokio::sync::Notify;
 use tonic::transport::Channel;
 
 use crate::consensus::Message;
-use crate::net::Connector;
 use crate::runtime::handle::{Asked, AskedLevel, Capture, PeerNetwork, Question, RequestError};
 use crate::state_machine::Member;
 use crate::storage::data_dir::APPLY_LEVEL;
@@ -51,14 +52,13 @@ use queue::Queue;
 
 pub use identity::{ListedProcess, Unverified};
 pub use join::{JoinError, are_all_new, has_cluster, has_leader, join};
+pub(crate) use security::PeerSecurity;
 pub use service::PeerServer;
 pub use state::StateStorage;
 
 /// The most connected callers that are not in the list of this member.
 const GUESTS_MAX: usize = 16;
 
-/// The longest wait for a connection. The kernel of a peer accepts connections even if the process is slow.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// A connection without any traffic for this long is closed, as in etcd. A busy machine can stop a member for a few
 /// seconds. A shorter limit would then close every connection before it carries messages.
 const SILENCE_MAX: Duration = Duration::from_secs(5);
@@ -88,6 +88,7 @@ struct Shared {
     added: Notify,
     /// Where other members reach this member.
     own_urls: RwLock<Vec<String>>,
+    security: OnceLock<Arc<PeerSecurity>>,
 }
 
 /// Another member.
@@ -128,6 +129,7 @@ impl Peers {
             metrics,
             added: Notify::new(),
             own_urls: RwLock::default(),
+            security: OnceLock::new(),
         };
         Self { shared: Arc::new(shared) }
     }
@@ -147,6 +149,10 @@ impl Peers {
         let peers = peers.read();
         let disowning = peers.values().filter(|peer| peer.disowns.load(Ordering::Relaxed)).count();
         !members.iter().any(is_known) || 2 * disowning > voters
+    }
+
+    fn security(&self) -> &PeerSecurity {
+        self.shared.security.get().expect("`PeerServer::start` precedes every dial")
     }
 
     fn greeting(&self, to: u64) -> Greeting {
@@ -277,17 +283,6 @@ impl PeerNetwork for Peers {
         drop(peers);
         self.shared.added.notify_one();
     }
-}
-
-/// Returns how to connect to a member at `url`.
-fn endpoint(url: String) -> Result<Connector, tonic::transport::Error> {
-    Ok(Connector::new(url)?.with(|options| {
-        options
-            .connect_timeout(CONNECT_TIMEOUT)
-            .http2_keep_alive_interval(SILENCE_MAX / 2)
-            .keep_alive_timeout(SILENCE_MAX / 2)
-            .keep_alive_while_idle(true)
-    }))
 }
 
 impl Peer {

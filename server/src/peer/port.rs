@@ -3,10 +3,13 @@
 //! The greeting is the first field of a request, so it can be checked before the rest of the message is read. This also
 //! admits a state snapshot that a proxy sends over a new connection.
 //!
-//! The check here only lifts limits. `service` still checks the caller of each request.
+//! A caller with a certificate gets no answer at all unless the certificate is that of a peer.
+//!
+//! The check of the greeting only lifts limits. `service` still checks the caller of each request.
 
 use std::convert::Infallible;
 use std::future::poll_fn;
+use std::net::IpAddr;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -20,12 +23,14 @@ use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use prost::Message as _;
 use quorate_proto::quoratepb::Greeting;
 use quorate_proto::quoratepb::peer_server::{PeerServer, SERVICE_NAME};
+use quorate_transport::Certificate;
+use tokio::sync::OnceCell;
 use tonic::Status;
 use tonic::codegen::Service as _;
 
 use super::SILENCE_MAX;
 use super::service::Service;
-use crate::net::{ConnectionLimit, Listener, Slot};
+use crate::net::{Acceptor, ConnectionLimit, Listener, Slot, Stream, caller_ip};
 
 /// The largest request of a peer, in bytes: one entry may be as long as the log takes.
 const REQUEST_BYTES_MAX: usize = 512 << 20;
@@ -40,6 +45,7 @@ const GREETING_TAG: u8 = 0x0a;
 
 pub(super) async fn serve(
     listener: Listener,
+    acceptor: Acceptor,
     limit: ConnectionLimit,
     service: Service,
 ) -> Infallible {
@@ -51,23 +57,48 @@ pub(super) async fn serve(
         .keep_alive_interval(SILENCE_MAX / 2)
         .keep_alive_timeout(SILENCE_MAX / 2);
     let service = Arc::new(service);
-    let serve = |stream, slot: Arc<Slot>| {
-        let service = Arc::clone(&service);
-        let answer =
-            service_fn(move |request| answer(Arc::clone(&service), Arc::clone(&slot), request));
-        let connection = http.serve_connection(TokioIo::new(stream), answer);
+    let serve = |socket: Stream, slot| {
+        let (service, acceptor, http) = (Arc::clone(&service), acceptor.clone(), http.clone());
         async move {
-            if let Err(error) = connection.await {
-                tracing::debug!(%error, "connection of a peer ended");
+            let address = caller_ip(&socket);
+            let Some((stream, mut session)) = acceptor.accept(socket).await else { return };
+            let certificate = session.certificate();
+            let caller = Arc::new(Caller { slot, address, certificate, is_peer: OnceCell::new() });
+            let answer = service_fn(move |request| {
+                answer(Arc::clone(&service), Arc::clone(&caller), request)
+            });
+            tokio::select! {
+                end = http.serve_connection(TokioIo::new(stream), answer) => {
+                    tracing::debug!(?end, "connection of a peer ended");
+                }
+                () = session.rejected() => {}
             }
         }
     };
     listener.accept_each("connection of a peer", &limit, serve).await
 }
 
+/// The other end of a connection.
+struct Caller {
+    slot: Arc<Slot>,
+    address: Option<IpAddr>,
+    certificate: Option<Arc<Certificate>>,
+    is_peer: OnceCell<()>,
+}
+
+impl Caller {
+    /// Checks the names in the certificate. A caller lacks one only if the listener requires none.
+    async fn check_certificate(&self, service: &Service) -> Result<(), Status> {
+        let Some(certificate) = &self.certificate else { return Ok(()) };
+        let members = service.member().map(|member| member.handle.members()).unwrap_or_default();
+        let check = || service.security.check(certificate, self.address, &members);
+        self.is_peer.get_or_try_init(check).await.copied()
+    }
+}
+
 async fn answer(
     service: Arc<Service>,
-    slot: Arc<Slot>,
+    caller: Arc<Caller>,
     request: Request<Incoming>,
 ) -> Result<Response<tonic::body::Body>, Infallible> {
     let mut request = request.map(|rest| RequestBody { head: BytesMut::new(), rest });
@@ -75,6 +106,10 @@ async fn answer(
         let reason = "this port is for other members; clients use --listen-client-urls";
         return Ok(Status::unimplemented(reason).into_http());
     };
+    if let Err(status) = caller.check_certificate(&service).await {
+        return Ok(status.into_http());
+    }
+    let slot = &caller.slot;
     if !slot.is_exempt() && GREETED.contains(&method) {
         let admitted = async { service.member()?.check(request.body_mut().greeting().await).await };
         match admitted.await {

@@ -14,13 +14,17 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::counts::PeerCounts;
+use super::join::Search;
 use super::state::{self, Receiver, StateStorage};
-use super::{Peers, Shared, connection, convert, level, port};
+use super::{PeerSecurity, Peers, Shared, connection, convert, level, port};
 use crate::config::ListenAddr;
 use crate::consensus::Message;
-use crate::net::{ConnectionLimit, ListenError, Listener};
+use crate::net::{Acceptor, ConnectionLimit, ListenError, Listener};
 use crate::runtime::handle::Handle;
 use crate::storage::data_dir::APPLY_LEVEL;
+
+/// The answer of a member that has not recovered yet. Callers compare the text.
+pub(super) const STARTING: &str = "this member is starting";
 
 /// The thread that connects this member with its peers. It ends with the process.
 pub struct PeerServer {
@@ -29,7 +33,7 @@ pub struct PeerServer {
 }
 
 impl PeerServer {
-    /// Binds the peer port. Refuses all calls until [`PeerServer::start`].
+    /// Binds the peer port, without TLS. Refuses all calls until [`PeerServer::start`].
     ///
     /// # Errors
     /// If an address cannot be bound: the process prints the error and ends.
@@ -37,20 +41,29 @@ impl PeerServer {
     /// # Panics
     /// If the system cannot start a thread.
     pub fn bind(addrs: Vec<ListenAddr>) -> Result<Self, ListenError> {
+        Self::bind_with(addrs, PeerSecurity::default())
+    }
+
+    pub(crate) fn bind_with(
+        addrs: Vec<ListenAddr>,
+        security: PeerSecurity,
+    ) -> Result<Self, ListenError> {
+        const FLAG: &str = "--listen-peer-urls";
         let (start, started) = oneshot::channel();
         let (bound_sender, bound) = std::sync::mpsc::channel();
-        let service = Service::default();
+        let service = Service { security: Arc::new(security), ..Service::default() };
         let served = service.clone();
         let serve = async move {
-            let bind = |addr: &ListenAddr| Listener::bind(addr, "--listen-peer-urls", false);
+            let bind = |addr: &ListenAddr| Listener::bind(addr, FLAG, false);
             let listeners = match addrs.iter().map(bind).collect::<Result<Vec<_>, _>>() {
                 Ok(listeners) => listeners,
                 Err(error) => return bound_sender.send(Err(error)).unwrap_or(()),
             };
             let _ = bound_sender.send(Ok(()));
             let limit = ConnectionLimit::for_peers();
-            for listener in listeners {
-                tokio::spawn(port::serve(listener, limit.clone(), served.clone()));
+            for (listener, addr) in listeners.into_iter().zip(&addrs) {
+                let acceptor = Acceptor::new(served.security.tls.as_ref(), FLAG, addr);
+                tokio::spawn(port::serve(listener, acceptor, limit.clone(), served.clone()));
             }
             // The sender is dropped if the member does not start.
             if let Ok(member) = started.await {
@@ -66,6 +79,11 @@ impl PeerServer {
         bound.recv().expect("the thread answers before it ends").map(|()| Self { start, service })
     }
 
+    /// Begins a search for a cluster, with the TLS of this port.
+    pub(crate) fn search(&self) -> Search {
+        Search::new(Arc::clone(&self.service.security))
+    }
+
     /// Tells the other initial members of a new cluster that this member has an empty data directory.
     pub fn wait_as_new(&self, cluster_id: u64) {
         self.service.new_cluster.get_or_init(|| cluster_id);
@@ -73,6 +91,7 @@ impl PeerServer {
 
     /// Connects to the peers, and answers them.
     pub fn start(self, peers: Peers, handle: Handle, storage: StateStorage) {
+        peers.shared.security.get_or_init(|| self.service.security);
         // The thread waits for this.
         let _ = self.start.send(Member { peers, handle, receiver: Receiver::new(storage) });
     }
@@ -97,18 +116,19 @@ pub(super) struct Service {
     member: Arc<OnceLock<Member>>,
     /// The ID of a new cluster whose other members this member waits for.
     new_cluster: Arc<OnceLock<u64>>,
+    pub(super) security: Arc<PeerSecurity>,
 }
 
 impl Service {
     pub(super) fn member(&self) -> Result<&Member, Status> {
-        self.member.get().ok_or_else(|| Status::unavailable("this member is starting"))
+        self.member.get().ok_or_else(|| Status::unavailable(STARTING))
     }
 }
 
 /// The parts of a recovered member that peers need.
 pub(super) struct Member {
     peers: Peers,
-    handle: Handle,
+    pub(super) handle: Handle,
     receiver: Receiver,
 }
 

@@ -12,7 +12,7 @@ use std::io::ErrorKind;
 
 use super::{ServerError, options};
 use crate::config::{Config, InitialMember, Url};
-use crate::peer::{self, PeerServer};
+use crate::peer::PeerServer;
 use crate::runtime::{RecoverError, Setup};
 use crate::state_machine::Member;
 use crate::storage::data_dir::{DataDir, Identity};
@@ -32,7 +32,7 @@ pub(super) async fn find(
         setup.cluster_id = identity.cluster_id;
         setup.member.id = identity.member_id;
         setup.member.incarnation = identity.incarnation;
-        setup.survival.is_survivor = is_survivor(config, &identity).await?;
+        setup.survival.is_survivor = is_survivor(config, &identity, peer_server).await?;
         if setup.survival.is_survivor {
             setup.cluster_id = options::random()?;
         }
@@ -41,11 +41,14 @@ pub(super) async fn find(
     if setup.survival.is_forced {
         tracing::warn!("ignoring --force-new-cluster, because the data directory is empty");
     }
-    let is_seed = read(config, "seed")?.as_ref() == Some(&config.member.name);
+    let is_seed = || read(config, "seed").map(|seed| seed.as_ref() == Some(&config.member.name));
     // The seed of an earlier start may still be there. Two clusters would be worse than a member that waits.
     let forms = match config.cluster.is_new {
         true => forms_cluster(setup, config, peer_server).await,
-        false => is_seed && !peer::has_cluster(&config.join.urls).await,
+        // The search may wait for long, and the file may name another member by then.
+        false => {
+            is_seed()? && !peer_server.search().has_cluster(&config.join.urls).await && is_seed()?
+        }
     };
     if forms {
         let own_id = setup.member.id;
@@ -56,7 +59,7 @@ pub(super) async fn find(
     if config.join.urls.is_empty() {
         return Err(ServerError::NothingToJoin { data_dir: setup.data_dir.clone() });
     }
-    let listed = peer::join(&config.join.urls, &setup.member.peer_urls).await?;
+    let listed = peer_server.search().join(&config.join.urls, &setup.member.peer_urls).await?;
     setup.cluster_id = listed.cluster_id;
     setup.member = Member { id: listed.member.id, ..setup.member.clone() };
     // The log of the cluster adds all members.
@@ -74,21 +77,30 @@ async fn forms_cluster(setup: &Setup, config: &Config, peer_server: &PeerServer)
         other.peer_urls.iter().filter_map(|url| Url::parse(url).ok()).collect()
     };
     others.iter().all(|other| other.id > setup.member.id)
-        && peer::are_all_new(setup.cluster_id, &others.iter().map(urls).collect::<Vec<_>>()).await
+        && peer_server
+            .search()
+            .are_all_new(setup.cluster_id, &others.iter().map(urls).collect::<Vec<_>>())
+            .await
 }
 
 /// Returns whether the member has to leave its cluster, which has lost a majority of its members.
-async fn is_survivor(config: &Config, identity: &Identity) -> Result<bool, ServerError> {
+async fn is_survivor(
+    config: &Config,
+    identity: &Identity,
+    peer_server: &PeerServer,
+) -> Result<bool, ServerError> {
     let own = format!("{:x} {}", identity.cluster_id, config.member.name);
-    if read(config, "recover")? == Some(own) {
+    let is_asked = || read(config, "recover").map(|asked| asked.as_ref() == Some(&own));
+    if is_asked()? {
         // A majority may be back since the file was written.
-        let is_back = peer::has_leader(&config.join.urls, identity.cluster_id).await;
+        let is_back = peer_server.search().has_leader(&config.join.urls, identity.cluster_id).await;
         if is_back {
             tracing::warn!(
                 "ignoring the request to leave the lost cluster, because it has a leader again"
             );
         }
-        return Ok(!is_back);
+        // The search may wait for long, and the request may be withdrawn by then.
+        return Ok(!is_back && is_asked()?);
     }
     let is_done = identity.survivor.is_some_and(|survivor| survivor.is_still_forced);
     if config.member.force_new_cluster && is_done {

@@ -1,7 +1,7 @@
 //! Compares the keys of the members, as `--corrupt-check-time` and two feature gates of etcd ask for.
 //!
 //! The leader hashes its keys at a revision, and asks the other members for their hash at the same revision. A member
-//! that differs from the majority gets the alarm CORRUPT, which refuses all requests about keys until a person
+//! that differs from the majority gets the alarm CORRUPT, which refuses writes, but no reads, until a person
 //! disarms it. Without a majority the alarm names no member.
 //!
 //! Two hashes can be compared only if both members hashed after the same compaction. Other members are left out until

@@ -164,6 +164,18 @@ metrics! {
             "etcd_network_peer_round_trip_time_seconds", "Time until another member answers a ping.",
             (["To"], Buckets(0.0001, 16));
     }
+    tls: TlsMetrics {
+        certificate_expiry: IntGaugeVec =
+            "quorate_tls_certificate_expiry_timestamp_seconds", "Unix time at which the certificate expires.", ["port"];
+        ca_expiry: IntGaugeVec =
+            "quorate_tls_ca_expiry_timestamp_seconds", "Unix time at which the last trusted CA expires.", ["port"];
+        reload_failures: IntCounterVec =
+            "quorate_tls_reload_failures_total", "Checks that found the TLS files unusable.", ["port"];
+        handshake_failures: IntCounterVec =
+            "quorate_tls_handshake_failures_total", "Callers whose handshake failed or whose certificate was refused.", ["port"];
+        plaintext_connections: IntGaugeVec =
+            "quorate_plaintext_connections", "Open plaintext connections to a port that has TLS.", ["port"];
+    }
     apply: ApplyMetrics {
         seconds: Histogram =
             "etcd_server_apply_duration_seconds", "Time of a turn of the owner thread that applied entries.",
@@ -196,6 +208,7 @@ metrics! {
     }
     own: OwnMetrics {
         ready: IntGauge = "quorate_ready", "1 once the member serves clients.";
+        auth_revision: IntGauge = "etcd_debugging_auth_revision", "Revision of users and roles.";
         raft_term: IntGauge = "quorate_raft_term", "Term of raft.";
         value_reads: IntCounter =
             "quorate_apply_value_reads_total", "Values that applying entries read from the state store.";
@@ -219,7 +232,7 @@ metrics! {
     }
 }
 
-/// Registers metrics of etcd that never change on a single member without users.
+/// Registers metrics of etcd that never change here.
 fn register_constants(registry: &Registry) {
     let _: IntCounter = Metric::register(
         registry,
@@ -227,13 +240,6 @@ fn register_constants(registry: &Registry) {
         "Learners that became voters.",
         (),
     );
-    let auth_revision: IntGauge = Metric::register(
-        registry,
-        "etcd_debugging_auth_revision",
-        "Revision of users and roles.",
-        (),
-    );
-    auth_revision.set(1);
     if let Err(error) = registry.register(Box::new(ProcessCollector::for_self())) {
         tracing::warn!(%error, "cannot measure the process");
     }

@@ -42,6 +42,7 @@ pub(super) fn refresh(metrics: &Metrics, handle: &Handle) {
     space.db_total_bytes.set(status.sizes.db_size_bytes.load(Relaxed) + own_bytes);
     space.db_in_use_bytes.set(status.sizes.db_size_in_use_bytes.load(Relaxed) + own_bytes);
     space.db_file_bytes.set(status.sizes.db_file_bytes.load(Relaxed));
+    metrics.own.auth_revision.set(gauge(handle.auth().revision()));
     metrics.own.raft_term.set(gauge(status.raft.term.load(Relaxed)));
     raise(&metrics.own.dropped_log_lines, telemetry::dropped_log_lines());
     let lock_times = handle.view().lock_times();

@@ -4,6 +4,7 @@
 //! D/identity.json        the owner of the data dir; exists only if the data dir is complete
 //! D/creating.json        exists only while the data dir is created
 //! D/lock                 locked by the process that uses the data dir
+//! D/fixtures/            the certificates of --auto-tls and --peer-auto-tls
 //! D/member/wal/          the log and its own lock, unless --wal-dir names another folder
 //! D/member/state.redb    the state store
 //! D/member/index/        index files
@@ -43,7 +44,8 @@ use super::wal::{self, Owner};
 /// The content of `member/snap/db`, where etcd expects its database. etcd reports `invalid database` and stops.
 const NOTE_TO_ETCD: &[u8] = b"This is a data dir of Quorate, not of etcd.\n";
 /// The names in a data dir that belong to Quorate or to the file system.
-const OWN_NAMES: [&str; 7] = [
+const OWN_NAMES: [&str; 8] = [
+    "fixtures",
     "identity.json",
     "identity.part",
     "creating.json",

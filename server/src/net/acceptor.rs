@@ -1,0 +1,172 @@
+//! Turns an accepted socket into a plaintext or a TLS connection. Every listener uses this one path.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use quorate_transport::{Accepted, Certificate, Chain, PortTls, Refused, ServerStream};
+use rustix::net::{RecvFlags, recv};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, Interest};
+use tokio::sync::watch;
+use tokio::time::timeout;
+use tokio_util::either::Either;
+
+use super::{Stream, Tls};
+use crate::config::{ListenAddr, Schemes};
+use crate::telemetry::IntGauge;
+
+/// The time for the first byte, and then for the handshake.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The first byte of a TLS handshake. No HTTP request begins with it.
+const TLS_HANDSHAKE: u8 = 0x16;
+/// How long, and for how many bytes, a refused caller may go on sending.
+const LINGER: Duration = Duration::from_secs(1);
+const LINGER_BYTES_MAX: u64 = 128 << 10;
+
+/// The decrypted bytes of a connection.
+pub(crate) type Decrypted = Either<Stream, Box<ServerStream<Stream>>>;
+
+/// The TLS of one listener. The default accepts only plaintext.
+#[derive(Clone, Default)]
+pub(crate) struct Acceptor {
+    tls: Option<Arc<Tls>>,
+    schemes: Schemes,
+    plaintext_connections: Option<IntGauge>,
+}
+
+/// The facts about an open connection.
+pub(crate) struct Session {
+    /// The caller offered HTTP/1 in its handshake, so it may use HTTP/2 for pages.
+    pub(crate) offers_http1: bool,
+    verified: Option<Verified>,
+    counted_in: Option<IntGauge>,
+}
+
+struct Verified {
+    chain: Chain,
+    tls: Arc<Tls>,
+    files: watch::Receiver<Arc<PortTls>>,
+}
+
+impl Acceptor {
+    /// Returns the acceptor for `addr`, which `flag` lists.
+    pub(crate) fn new(tls: Option<&Arc<Tls>>, flag: &str, addr: &ListenAddr) -> Self {
+        let Some(tls) = tls else { return Self::default() };
+        // The gauge shows who must still move to TLS. Probes may stay.
+        let is_counted = flag != "--listen-metrics-urls";
+        let plaintext_connections = is_counted.then(|| tls.plaintext_connections.clone());
+        Self {
+            tls: Some(Arc::clone(tls)),
+            schemes: tls.config.schemes(flag, addr),
+            plaintext_connections,
+        }
+    }
+
+    /// Returns `None` if the caller has left or is refused.
+    pub(crate) async fn accept(&self, socket: Stream) -> Option<(Decrypted, Session)> {
+        if let Some(tls) = self.tls.as_ref().filter(|_| self.schemes != Schemes::Plaintext) {
+            // A TCP probe sends nothing, and is no failed handshake.
+            let first = timeout(HANDSHAKE_TIMEOUT, first_byte(&socket)).await.ok()??;
+            if first == TLS_HANDSHAKE || self.schemes == Schemes::Tls {
+                // Without the box, each connection would keep the memory of a handshake.
+                return Box::pin(handshake(tls, socket)).await;
+            }
+        }
+        let counted_in = self.plaintext_connections.clone().inspect(IntGauge::inc);
+        Some((Either::Left(socket), Session { offers_http1: false, verified: None, counted_in }))
+    }
+}
+
+/// Returns the caller's address, unless the socket is a Unix socket.
+pub(crate) fn caller_ip(socket: &Stream) -> Option<IpAddr> {
+    let Either::Left(tcp) = socket else { return None };
+    Some(tcp.peer_addr().ok()?.ip().to_canonical())
+}
+
+/// Returns the first byte, and leaves it in the socket.
+async fn first_byte(socket: &Stream) -> Option<u8> {
+    let mut first = [0];
+    let len = match socket {
+        Either::Left(tcp) => tcp.peek(&mut first).await,
+        Either::Right(unix) => {
+            let peek = || Ok(recv(unix, &mut first[..], RecvFlags::PEEK)?.0);
+            unix.async_io(Interest::READABLE, peek).await
+        }
+    };
+    (len.ok()? == 1).then_some(first[0])
+}
+
+async fn handshake(tls: &Arc<Tls>, socket: Stream) -> Option<(Decrypted, Session)> {
+    let caller = caller_ip(&socket);
+    // The subscription precedes the handshake, so that a reload during the handshake is noticed.
+    let files = tls.files.subscribe();
+    let accepting = async {
+        let _turn = tls.handshakes.acquire().await;
+        let current = tls.current();
+        tls.offload(async move { current.accept(socket).await }).await
+    };
+    let late = |_| Err(Refused { reason: "the TLS handshake timed out".into(), socket: None });
+    match timeout(HANDSHAKE_TIMEOUT, accepting).await.unwrap_or_else(late) {
+        Ok(Accepted { stream, chain, offers_http1 }) => {
+            let mut verified = chain.map(|chain| Verified { chain, tls: Arc::clone(tls), files });
+            if let Some(verified) = &mut verified
+                && verified.files.has_changed().unwrap_or(true)
+                && !verified.is_still_trusted().await
+            {
+                return None;
+            }
+            Some((Either::Right(stream), Session { offers_http1, verified, counted_in: None }))
+        }
+        Err(Refused { reason, socket }) => {
+            tls.report_refusal(caller, &reason);
+            let _ = timeout(LINGER, drain(socket?)).await;
+            None
+        }
+    }
+}
+
+/// Reads until the caller closes. A socket that is closed with unread bytes resets, and the caller misses the alert.
+async fn drain(mut socket: Stream) -> std::io::Result<u64> {
+    socket.shutdown().await?;
+    tokio::io::copy(&mut socket.take(LINGER_BYTES_MAX), &mut tokio::io::sink()).await
+}
+
+impl Verified {
+    async fn is_still_trusted(&mut self) -> bool {
+        let (files, chain) = (self.files.borrow_and_update().clone(), self.chain.clone());
+        let Err(reason) = self.tls.offload(async move { files.recheck(&chain) }).await else {
+            return true;
+        };
+        let Certificate { common_name, serial, .. } = &*self.chain.leaf;
+        let port = self.tls.port;
+        tracing::warn!(
+            port,
+            common_name,
+            serial,
+            reason,
+            "closed a connection that the new TLS files reject"
+        );
+        false
+    }
+}
+
+impl Session {
+    /// Returns the verified certificate of the caller.
+    pub(crate) fn certificate(&self) -> Option<Arc<Certificate>> {
+        self.verified.as_ref().map(|verified| Arc::clone(&verified.chain.leaf))
+    }
+
+    /// Waits until a new CA bundle or CRL rejects the caller. The connection must then be dropped.
+    pub(crate) async fn rejected(&mut self) {
+        let Some(verified) = &mut self.verified else { return std::future::pending().await };
+        while verified.files.changed().await.is_ok() && verified.is_still_trusted().await {}
+    }
+}
+
+impl Drop for Session {
+    fn drop(&mut self) {
+        if let Some(open) = &self.counted_in {
+            open.dec();
+        }
+    }
+}

@@ -1,0 +1,146 @@
+//! Decides how this member dials its peers, and which certificates are those of peers.
+//!
+//! The peer CA may sign other certificates too: kubeadm has one CA for members and clients. So a certificate must name
+//! a known peer host or the caller's address. This check only opens the port. The rules of `identity` still decide
+//! which process is a member.
+
+use std::net::{IpAddr, Ipv4Addr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::RwLock;
+use quorate_transport::Certificate;
+use tokio::task::JoinSet;
+use tonic::Status;
+
+use super::SILENCE_MAX;
+use crate::config::{host_of, is_tls};
+use crate::net::{Connector, DialedWith, Tls};
+use crate::state_machine::Member;
+
+/// The longest wait for a connection. The kernel of a peer accepts connections even if the process is slow.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+/// The most DNS names of one certificate that are resolved.
+const RESOLVED_NAMES_MAX: usize = 16;
+
+/// The TLS of the peer port. The default has none.
+#[derive(Default)]
+pub(crate) struct PeerSecurity {
+    pub(super) tls: Option<Arc<Tls>>,
+    /// The peer hosts that are known without a member list. `None` accepts every verified certificate.
+    hosts: Option<RwLock<Vec<String>>>,
+}
+
+/// The way to one peer URL.
+pub(super) struct Dial {
+    pub(super) connector: Connector,
+    files: Option<Arc<DialedWith>>,
+}
+
+impl PeerSecurity {
+    pub(crate) fn new(tls: Option<Arc<Tls>>, hosts: Option<Vec<String>>) -> Self {
+        Self { tls, hosts: hosts.map(RwLock::new) }
+    }
+
+    /// Returns how to connect to a member at `url`.
+    ///
+    /// An `https` URL is never dialed in plaintext. A member that accepts only TLS dials every URL by TLS, because the
+    /// Raft log that it replays may still list `http`.
+    pub(super) fn dial(&self, url: &str) -> Result<Dial, String> {
+        let connector = Connector::new(url.to_owned()).map_err(|error| error.to_string())?;
+        let connector = connector.with(|options| {
+            options
+                .connect_timeout(CONNECT_TIMEOUT)
+                .http2_keep_alive_interval(SILENCE_MAX / 2)
+                .keep_alive_timeout(SILENCE_MAX / 2)
+                .keep_alive_while_idle(true)
+        });
+        match &self.tls {
+            Some(tls) if is_tls(url) || !tls.config.accepts_plaintext => {
+                let files = tls.for_dialing();
+                let dialer = files.0.dialer().expect("the peer port dials").clone();
+                Ok(Dial { connector: connector.tls(dialer), files: Some(files) })
+            }
+            None if is_tls(url) => {
+                Err("this member has no peer TLS; give it --peer-cert-file, --peer-key-file and \
+                                        --peer-trusted-ca-file"
+                    .to_owned())
+            }
+            _ => Ok(Dial { connector, files: None }),
+        }
+    }
+
+    /// Returns whether the TLS files have changed since `dial` was made.
+    pub(super) fn is_stale(&self, dial: &Dial) -> bool {
+        let (Some(tls), Some(files)) = (&self.tls, &dial.files) else { return false };
+        !Arc::ptr_eq(&files.0, &tls.current())
+    }
+
+    /// Checks the peer that `dial` has reached against the current CA bundle and CRL.
+    pub(super) fn recheck(&self, dial: &Dial) -> Result<(), String> {
+        let (Some(tls), Some(peer)) = (&self.tls, dial.connector.server_chain()) else {
+            return Ok(());
+        };
+        tls.current().dialer().expect("the peer port dials").recheck(&peer)
+    }
+
+    /// Remembers the hosts of the cluster that this member joins. Its leader calls before this member has a list.
+    pub(super) fn add_hosts(&self, members: &[Member]) {
+        if let Some(hosts) = &self.hosts {
+            hosts.write().extend(hosts_of(members).map(str::to_owned));
+        }
+    }
+
+    /// Checks that the verified `certificate` of a caller is that of a peer.
+    pub(super) async fn check(
+        &self,
+        certificate: &Certificate,
+        caller: Option<IpAddr>,
+        members: &[Member],
+    ) -> Result<(), Status> {
+        let (Some(tls), Some(hosts)) = (&self.tls, &self.hosts) else { return Ok(()) };
+        let is_known = hosts.read().iter().any(|host| certificate.is_valid_for(host))
+            || hosts_of(members).any(|host| certificate.is_valid_for(host));
+        // A caller on a Unix socket runs on this machine.
+        let address = caller.unwrap_or(Ipv4Addr::LOCALHOST.into());
+        if is_known || names_address(certificate, address).await {
+            return Ok(());
+        }
+        let Certificate { common_name, names, .. } = certificate;
+        let reason = format!(
+            "the certificate {common_name:?} is not that of a peer: its names {names:?} match no peer URL, nor the \
+             caller's address {address}; reissue it, or use --peer-cert-allowed-cn or --peer-cert-allowed-hostname"
+        );
+        tls.report_refusal(caller, &reason);
+        Err(Status::permission_denied(reason))
+    }
+}
+
+fn hosts_of(members: &[Member]) -> impl Iterator<Item = &str> {
+    members.iter().flat_map(|member| &member.peer_urls).filter_map(|url| host_of(url))
+}
+
+/// Returns whether a name of the certificate is `address`, or resolves to it.
+async fn names_address(certificate: &Certificate, address: IpAddr) -> bool {
+    if certificate.is_valid_for(&address.to_string()) {
+        return true;
+    }
+    let mut lookups = JoinSet::new();
+    for name in
+        certificate.names.iter().filter(|name| !name.starts_with('*')).take(RESOLVED_NAMES_MAX)
+    {
+        // The refusal must arrive before the caller gives up, or the caller would take this member for absent.
+        lookups.spawn(tokio::time::timeout(
+            SILENCE_MAX / 2,
+            tokio::net::lookup_host((name.clone(), 0)),
+        ));
+    }
+    while let Some(ended) = lookups.join_next().await {
+        if let Ok(Ok(Ok(mut found))) = ended
+            && found.any(|found| found.ip().to_canonical() == address)
+        {
+            return true;
+        }
+    }
+    false
+}
