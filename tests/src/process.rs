@@ -32,6 +32,7 @@ pub mod different;
 pub mod disk;
 pub mod links;
 pub mod locate;
+pub mod tls;
 pub mod usage;
 
 use self::usage::Usage;
@@ -87,15 +88,23 @@ pub struct Program {
     /// A command that runs the binary, such as `strace` with its options. The command has to replace itself with the
     /// server or keep it as its own process, so that the process id is the server's.
     pub wrapper: Vec<String>,
+    /// Whether all URLs are `https`.
+    pub has_tls: bool,
 }
 
 impl Program {
     pub fn etcd(path: PathBuf) -> Program {
-        Program { kind: Kind::Etcd, path, flags: Vec::new(), wrapper: Vec::new() }
+        Program { kind: Kind::Etcd, path, flags: Vec::new(), wrapper: Vec::new(), has_tls: false }
     }
 
     pub fn quorate(path: PathBuf) -> Program {
-        Program { kind: Kind::Quorate, path, flags: Vec::new(), wrapper: Vec::new() }
+        Program {
+            kind: Kind::Quorate,
+            path,
+            flags: Vec::new(),
+            wrapper: Vec::new(),
+            has_tls: false,
+        }
     }
 
     /// Adds flags.
@@ -103,6 +112,17 @@ impl Program {
     pub fn with(mut self, flags: &[&str]) -> Program {
         self.flags.extend(flags.iter().map(|flag| (*flag).to_owned()));
         self
+    }
+
+    /// Requires certificates of clients and peers.
+    #[must_use]
+    pub fn with_tls(mut self, files: &tls::TlsFiles) -> Program {
+        self.flags.extend(files.flags());
+        Program { has_tls: true, ..self }
+    }
+
+    fn url(&self, port: u16) -> String {
+        format!("{}://127.0.0.1:{port}", if self.has_tls { "https" } else { "http" })
     }
 
     /// Runs the binary by way of another command.
@@ -128,13 +148,13 @@ impl Program {
         command.args(&words[1..]);
         command.arg("--name=default").arg(format!("--data-dir={}", data_dir.display()));
         for flag in ["listen-client-urls", "advertise-client-urls"] {
-            command.arg(format!("--{flag}={}", ports.client_url()));
+            command.arg(format!("--{flag}={}", self.url(ports.client)));
         }
         for flag in ["listen-peer-urls", "initial-advertise-peer-urls"] {
-            command.arg(format!("--{flag}={}", ports.peer_url()));
+            command.arg(format!("--{flag}={}", self.url(ports.peer)));
         }
         if !self.flags.iter().any(|flag| flag.starts_with("--join=")) {
-            command.arg(format!("--initial-cluster=default={}", ports.peer_url()));
+            command.arg(format!("--initial-cluster=default={}", self.url(ports.peer)));
         }
         command.args(&self.flags).stdin(Stdio::null());
         command
@@ -344,6 +364,9 @@ impl Server {
     /// Returns status and body of a GET of one of the server's pages, such as `/metrics`.
     pub fn get(&self, path: &str) -> anyhow::Result<(u16, String)> {
         let address = self.address();
+        if self.program.has_tls {
+            return tls::get(address, path, &tls::CLIENT);
+        }
         let mut stream = TcpStream::connect_timeout(&address, HTTP_TIMEOUT)?;
         stream.set_read_timeout(Some(HTTP_TIMEOUT))?;
         stream.set_write_timeout(Some(HTTP_TIMEOUT))?;
@@ -379,12 +402,12 @@ impl Server {
 
     /// Returns the URL for other members.
     pub fn peer_url(&self) -> String {
-        self.ports.peer_url()
+        self.program.url(self.ports.peer)
     }
 
     /// Returns the URL for clients.
     pub fn url(&self) -> String {
-        self.ports.client_url()
+        self.program.url(self.ports.client)
     }
 
     /// Returns the address for clients.

@@ -7,6 +7,7 @@ use clap::{Parser, ValueEnum};
 use quorate_tests::compare::rows::Group;
 use quorate_tests::compare::sample::Scale;
 use quorate_tests::compare::{Setup, compare};
+use quorate_tests::process::tls::TlsFiles;
 use quorate_tests::process::{Program, locate};
 
 /// Compares the performance of Quorate and etcd on this machine, and prints a table of ratios.
@@ -30,6 +31,9 @@ struct Options {
     /// Members of each cluster
     #[arg(long, default_value_t = 1)]
     members: usize,
+    /// Use mutual TLS with P-256 certificates for clients and peers
+    #[arg(long)]
+    tls: bool,
     /// Rows to measure, separated by commas [default: all that clusters of this size have]
     #[arg(long, value_enum, value_delimiter = ',')]
     rows: Vec<Group>,
@@ -51,6 +55,8 @@ fn main() -> anyhow::Result<()> {
         Against::Etcd => etcd.clone(),
         Against::Quorate => Program::quorate(locate::quorate(options.quorate.as_deref())?),
     };
+    let files = options.tls.then(TlsFiles::new).transpose()?;
+    let [etcd, ours] = [etcd, ours].map(|program| files.iter().fold(program, Program::with_tls));
     let possible = Group::of(options.members);
     if let Some(group) = options.rows.iter().find(|group| !possible.contains(group)) {
         bail!("{group:?} cannot be measured with --members {}", options.members);

@@ -19,6 +19,7 @@ pub mod failover;
 pub mod leasing;
 pub mod million;
 pub mod ranges;
+pub mod reconnects;
 pub mod report;
 pub mod rewrites;
 pub mod rows;
@@ -79,7 +80,10 @@ pub fn compare(setup: &Setup, say: &mut dyn FnMut(&str)) -> anyhow::Result<Repor
         }
     }
     let Scale { pairs, slow_pairs, .. } = setup.scale;
-    let slow: [(&[Group], usize, TakeSamples); 5] = [
+    let slow: [(&[Group], usize, TakeSamples); 6] = [
+        (&[Group::P18], pairs, |programs, scale| {
+            programs.iter().map(|program| reconnects::storms(program, scale)).collect()
+        }),
         (&[Group::P17], pairs, |programs, scale| {
             programs.iter().map(|program| failover::pauses(program, scale)).collect()
         }),

@@ -11,6 +11,8 @@ use super::{Measured, Pair, Setup};
 const TARGETS: [&str; 3] = ["must", "goal", "stretch"];
 /// A null run with fewer ratios is too often on one side of 1.0 by chance.
 const NULL_RATIOS_MIN: usize = 3;
+/// Figures that count rare events, which a median would hide.
+const EVENTS: [&str; 2] = ["elections", "lost_leases"];
 /// P4 allows this time in addition to that of the disk.
 const LONE_PUT_ABOVE_DISK_US: f64 = 150.0;
 
@@ -149,8 +151,15 @@ fn other_figures(measured: &Measured) -> Vec<String> {
         .keys()
         .filter(|figure| !has_row(figure))
         .filter_map(|figure| {
-            let (ours, etcd) = medians(&measured.pairs, figure)?;
             let groups = &measured.groups;
+            if EVENTS.contains(figure) {
+                let all = figures(&measured.pairs, figure)?.into_iter();
+                let (ours, etcd) = all.fold((0.0, 0.0), |sum, one| (sum.0 + one.0, sum.1 + one.1));
+                return Some(format!(
+                    "{groups:?} {figure} in all samples: quorate {ours}, etcd {etcd}"
+                ));
+            }
+            let (ours, etcd) = medians(&measured.pairs, figure)?;
             Some(format!("{groups:?} {figure}: quorate {}, etcd {}", short(ours), short(etcd)))
         })
         .collect()

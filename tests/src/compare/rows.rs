@@ -35,6 +35,8 @@ pub enum Group {
     P16,
     /// Pause of writes after the leader ends
     P17,
+    /// 1,000 clients with leases reconnect at once
+    P18,
     /// Number of syncs
     Syncs,
 }
@@ -42,11 +44,11 @@ pub enum Group {
 impl Group {
     /// Returns the groups that can be measured on a cluster of this size.
     pub fn of(members: usize) -> Vec<Group> {
-        use Group::{P1, P2, P3, P4, P17};
-        let of_one = |group: &Group| !matches!(group, P3 | P17);
+        use Group::{P1, P2, P3, P4, P17, P18};
+        let of_one = |group: &Group| !matches!(group, P3 | P17 | P18);
         match members {
             1 => Group::value_variants().iter().copied().filter(of_one).collect(),
-            _ => vec![P1, P2, P3, P4, P17],
+            _ => vec![P1, P2, P3, P4, P17, P18],
         }
     }
 }
@@ -74,7 +76,7 @@ const fn row(
 }
 
 /// All rows in the order of the table. A text that begins with dots continues the row above.
-pub const ROWS: [Row; 27] = [
+pub const ROWS: [Row; 29] = [
     row(
         Group::P1,
         ("put_cpu", "s/10k"),
@@ -177,4 +179,11 @@ pub const ROWS: [Row; 27] = [
         "longest pause of 20 times when the leader gets SIGTERM",
         [0.3, 0.1, 0.03],
     ),
+    row(
+        Group::P18,
+        ("reconnect_time", "s"),
+        "time until 1,000 clients have reconnected and renewed their leases of 5 s",
+        [1.0, 0.0, 0.0],
+    ),
+    row(Group::P18, ("reconnect_cpu", "s"), "... CPU", [1.0, 0.0, 0.0]),
 ];

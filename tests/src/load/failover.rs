@@ -12,8 +12,9 @@ use prost::Message as _;
 use quorate_proto::etcdserverpb::kv_client::KvClient;
 use quorate_proto::etcdserverpb::{PutRequest, RangeRequest};
 use quorate_proto::mvccpb::KeyValue;
+use quorate_transport::Connector;
 use tonic::Code;
-use tonic::transport::{Channel, Endpoint};
+use tonic::transport::Channel;
 
 use super::WatchStream;
 
@@ -43,7 +44,7 @@ pub struct Written {
 impl RetryingWriters {
     pub fn start(urls: &[String]) -> anyhow::Result<RetryingWriters> {
         let stop = Arc::new(AtomicBool::new(false));
-        let endpoints = urls.iter().map(|url| Endpoint::from_shared(url.clone()));
+        let endpoints = urls.iter().map(|url| super::connector(url));
         let endpoints = endpoints.collect::<Result<Vec<_>, _>>()?;
         let stopping = Arc::clone(&stop);
         let thread = std::thread::spawn(move || {
@@ -67,7 +68,7 @@ impl Drop for RetryingWriters {
     }
 }
 
-async fn write_all(endpoints: &[Endpoint], stop: &Arc<AtomicBool>) -> anyhow::Result<Written> {
+async fn write_all(endpoints: &[Connector], stop: &Arc<AtomicBool>) -> anyhow::Result<Written> {
     let mut clients = tokio::task::JoinSet::new();
     for writer in 0..WRITERS {
         // Each client has connections of its own, and begins at another member.

@@ -24,8 +24,11 @@ use bytes::Bytes;
 use hdrhistogram::Histogram;
 use quorate_proto::etcdserverpb::kv_client::KvClient;
 use quorate_proto::etcdserverpb::{PutRequest, RangeRequest};
+use quorate_transport::Connector;
 use tokio::task::LocalSet;
-use tonic::transport::{Channel, Endpoint};
+use tonic::transport::Channel;
+
+use crate::process::tls;
 
 mod failover;
 mod keys;
@@ -106,12 +109,14 @@ fn latencies() -> Histogram<u64> {
 
 /// Opens one connection.
 pub async fn connect(url: &str) -> anyhow::Result<Channel> {
-    Endpoint::from_shared(url.to_owned())?
-        .tcp_nodelay(true)
-        .connect_timeout(CONNECT_TIMEOUT)
-        .connect()
-        .await
-        .with_context(|| format!("cannot connect to {url}"))
+    let connected = connector(url)?.connect().await.map_err(anyhow::Error::msg);
+    connected.with_context(|| format!("cannot connect to {url}"))
+}
+
+/// Dials an `https` URL as [`tls::CLIENT`].
+fn connector(url: &str) -> anyhow::Result<Connector> {
+    let connector = Connector::new(url.to_owned())?.with(|it| it.connect_timeout(CONNECT_TIMEOUT));
+    Ok(if url.starts_with("https:") { connector.tls(tls::CLIENT.clone()) } else { connector })
 }
 
 struct Shared {

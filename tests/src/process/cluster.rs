@@ -69,7 +69,7 @@ impl Cluster {
         prepare: Prepare<'_>,
     ) -> anyhow::Result<Cluster> {
         let ports = (0..count).map(|_| Ports::free()).collect::<anyhow::Result<Vec<_>>>()?;
-        let urls = ports.iter().map(|ports| ports.peer_url()).collect();
+        let urls = ports.iter().map(|ports| program.url(ports.peer)).collect();
         let mut cluster = Cluster { members: Vec::new(), links: None, processes: Arc::default() };
         cluster.spawn_on(program, ports, urls, prepare)?;
         Ok(cluster)
@@ -118,7 +118,8 @@ impl Cluster {
     /// Starts another member, without waiting. The member list has its peer URL already.
     pub fn join(&mut self, program: &Program, ports: Ports) -> anyhow::Result<()> {
         let program = program.clone().with(&["--initial-cluster-state=existing"]);
-        let urls = self.members.iter().map(Server::peer_url).chain([ports.peer_url()]).collect();
+        let urls =
+            self.members.iter().map(Server::peer_url).chain([program.url(ports.peer)]).collect();
         self.spawn_on(&program, vec![ports], urls, &|_, _, _| Ok(()))
     }
 

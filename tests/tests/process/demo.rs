@@ -60,15 +60,17 @@ fn demo_serves_until_interrupt() -> Outcome {
 }
 
 #[test]
-fn members_end_with_killed_demo() -> Outcome {
-    let mut demo = Command::new(quorate().path).arg("demo").stdout(Stdio::piped()).spawn()?;
+fn members_end_with_killed_tls_demo() -> Outcome {
+    let mut demo =
+        Command::new(quorate().path).args(["demo", "--tls"]).stdout(Stdio::piped()).spawn()?;
     let mut output = BufReader::new(demo.stdout.take().context("the output is a pipe")?);
-    let export = line_with("export ETCDCTL_ENDPOINTS=", &mut output)?;
+    let export = line_with("export ETCDCTL_ENDPOINTS=https://", &mut output)?;
+    line_with("export ETCDCTL_KEY=", &mut output)?;
     let folder = line_with("Data and logs are in ", &mut output)?;
     demo.kill()?;
     demo.wait()?;
     let deadline = Instant::now() + DEADLINE;
-    for url in export.trim().split("http://").skip(1) {
+    for url in export.trim().split("https://").skip(1) {
         while TcpStream::connect(url.trim_end_matches(',')).is_ok() {
             ensure!(Instant::now() < deadline, "the member at {url} still runs");
             std::thread::sleep(POLL);

@@ -1,0 +1,228 @@
+//! Clusters that change their TLS while clients write.
+
+use std::io::Write as _;
+use std::net::TcpStream;
+
+use anyhow::Context as _;
+use quorate_proto::etcdserverpb::cluster_client::ClusterClient;
+use quorate_proto::etcdserverpb::{MemberAddRequest, MemberUpdateRequest, TlsStatus};
+use quorate_tests::load::{Keys, PacedWriters, RetryingWriters, Session, connect};
+use quorate_tests::process::cluster::Cluster;
+use quorate_tests::process::tls::{self, CA, TlsFiles};
+use quorate_tests::process::{Ports, Program, Server};
+use quorate_transport::Certificate;
+
+use super::listeners::list_members;
+use super::{DEADLINE, Outcome, READY, assert_refused, eventually, metric, quorate, runtime};
+
+/// A busy test machine causes no election with this timeout. A stalled handshake lasts twice as long.
+const PATIENT: &str = "--election-timeout=5000";
+
+fn wait_peer_tls(cluster: &Cluster, holds: impl Fn(&TlsStatus) -> bool) -> Outcome {
+    (0..3).try_for_each(|member| {
+        eventually("the member uses the new files", || {
+            let tls = cluster.status(member)?.peer_tls.context("no TLS status")?;
+            Ok(holds(&tls) && tls.stale_connections == 0)
+        })
+    })
+}
+
+/// Returns the lost peer connections and the Raft terms of all members, once they are connected.
+fn disruptions(cluster: &Cluster) -> anyhow::Result<Vec<f64>> {
+    let mut counts = Vec::new();
+    for member in (0..3).map(|member| &cluster[member]) {
+        eventually(
+            "all are connected",
+            || Ok(metric(member, "etcd_network_active_peers")? == 2.0),
+        )?;
+        counts.push(metric(member, "etcd_network_disconnected_peers_total")?);
+        counts.push(metric(member, "quorate_raft_term")?);
+    }
+    Ok(counts)
+}
+
+#[test]
+fn ca_rotation_fails_no_request() -> Outcome {
+    let files = TlsFiles::new()?;
+    let cluster = Cluster::start_direct(&quorate().with_tls(&files).with(&[PATIENT]), 3)?;
+    let before = disruptions(&cluster)?;
+    let write = |url: &String| PacedWriters::start(url, Keys::new(100, 64), "v".into(), 100);
+    let writers: Vec<_> = cluster.urls().iter().map(write).collect();
+
+    let ca = tls::new_ca();
+    files.write("peer-trusted-ca-file", &(CA.cert_pem.clone() + &ca.cert_pem))?;
+    wait_peer_tls(&cluster, |tls| tls.trusted.len() == 2)?;
+    let leaf = tls::leaf(&ca, "member", &["127.0.0.1"]);
+    let fingerprint = Certificate::parse_pem(leaf.cert_pem.as_bytes())?.remove(0).fingerprint;
+    files.write_pair("peer-", &leaf)?;
+    files.write_pair("", &tls::leaf(&CA, "renewed", &["127.0.0.1"]))?;
+    wait_peer_tls(&cluster, |tls| tls.fingerprint == fingerprint)?;
+    files.write("peer-trusted-ca-file", &ca.cert_pem)?;
+    wait_peer_tls(&cluster, |tls| tls.trusted.len() == 1)?;
+
+    for writer in writers {
+        assert!(writer.stop()? > 0);
+    }
+    assert_eq!(disruptions(&cluster)?, before);
+    assert_refused(list_members(&cluster[0], &tls::CLIENT), "the server's certificate");
+    Ok(())
+}
+
+#[test]
+fn distrusted_peer_loses_both_connections() -> Outcome {
+    let (files, own) = (TlsFiles::new()?, TlsFiles::new()?);
+    let mut cluster = Cluster::start_direct(&quorate().with_tls(&files), 3)?;
+    cluster.terminate(0)?;
+    cluster.respawn_with(0, &own.flags().iter().map(String::as_str).collect::<Vec<_>>())?;
+    disruptions(&cluster)?;
+    own.write("peer-trusted-ca-file", &tls::new_ca().cert_pem)?;
+    [0.0, 1.0, 1.0].into_iter().enumerate().try_for_each(|(member, peers)| {
+        eventually("the connections close", || {
+            Ok(metric(&cluster[member], "etcd_network_active_peers")? == peers)
+        })
+    })
+}
+
+#[test]
+fn stalled_handshakes_cause_no_election() -> Outcome {
+    let files = TlsFiles::new()?;
+    let cluster = Cluster::start_direct(&quorate().with_tls(&files).with(&[PATIENT]), 3)?;
+    let (before, leader) = (disruptions(&cluster)?, &cluster[cluster.leader()?]);
+    let mut stalled = Vec::new();
+    for url in [leader.url(), leader.peer_url()].iter().cycle().take(200) {
+        let mut socket = TcpStream::connect(url.trim_start_matches("https://"))?;
+        socket.write_all(b"\x16\x03\x01\x02\x00\x01")?;
+        stalled.push(socket);
+    }
+    Session::open(&leader.url())?.put("k".into(), "v".into())?;
+    for socket in stalled {
+        socket.set_read_timeout(Some(DEADLINE))?;
+        let end = socket.peek(&mut [0]).map_err(|error| error.kind());
+        assert!(matches!(end, Ok(0) | Err(std::io::ErrorKind::ConnectionReset)), "{end:?}");
+    }
+    assert_eq!(disruptions(&cluster)?, before);
+    Ok(())
+}
+
+fn with_schemes(url: &str, schemes: &[&str]) -> String {
+    schemes.iter().map(|scheme| url.replace("http", scheme)).collect::<Vec<_>>().join(",")
+}
+
+/// Restarts each member with these schemes on its peer port. The client port always accepts plaintext too.
+fn roll(cluster: &mut Cluster, files: &TlsFiles, schemes: &[&str]) -> Outcome {
+    for member in 0..3 {
+        let mut flags = vec![format!(
+            "--listen-peer-urls={}",
+            with_schemes(&cluster[member].peer_url(), schemes)
+        )];
+        if schemes.contains(&"https") {
+            flags.push(format!(
+                "--listen-client-urls={}",
+                with_schemes(&cluster[member].url(), &["http", "https"])
+            ));
+            flags.extend(files.flags());
+        }
+        cluster.terminate(member)?;
+        cluster.respawn_with(member, &flags.iter().map(String::as_str).collect::<Vec<_>>())?;
+        cluster.wait_healthy(member)?;
+    }
+    Ok(())
+}
+
+fn update_peer_urls(cluster: &Cluster, scheme: &str) -> Outcome {
+    (0..3).try_for_each(|member| {
+        eventually("the URL is updated", || {
+            let id = cluster.status(member)?.header.context("no header")?.member_id;
+            let peer_ur_ls = vec![with_schemes(&cluster[member].peer_url(), &[scheme])];
+            runtime()?.block_on(async {
+                let mut client = ClusterClient::new(connect(&cluster[member].url()).await?);
+                client.member_update(MemberUpdateRequest { id, peer_ur_ls }).await?;
+                Ok(true)
+            })
+        })
+    })
+}
+
+#[test]
+fn live_switch_loses_no_write() -> Outcome {
+    let files = TlsFiles::new()?;
+    let mut cluster = Cluster::start_direct(&quorate(), 3)?;
+    let writers = RetryingWriters::start(&cluster.urls())?;
+    let wait_plaintext = |cluster: &Cluster, count| {
+        let gauge = "quorate_plaintext_connections{port=\"peer\"}";
+        (0..3).try_for_each(|member| {
+            eventually(gauge, || Ok(metric(&cluster[member], gauge)? == count))
+        })
+    };
+    roll(&mut cluster, &files, &["http", "https"])?;
+    wait_plaintext(&cluster, 2.0)?;
+    update_peer_urls(&cluster, "https")?;
+    wait_plaintext(&cluster, 0.0)?;
+    roll(&mut cluster, &files, &["https"])?;
+    wait_peer_tls(&cluster, |tls| !tls.accepts_plaintext)?;
+    assert_eq!(tls::get(cluster[0].address(), "/livez", &tls::CLIENT)?.0, 200);
+
+    roll(&mut cluster, &files, &["http", "https"])?;
+    update_peer_urls(&cluster, "http")?;
+    wait_plaintext(&cluster, 2.0)?;
+    roll(&mut cluster, &files, &["http"])?;
+    let written = writers.stop()?;
+    assert!(written.count() > 0);
+    cluster.urls().iter().try_for_each(|url| runtime()?.block_on(written.check(url)))
+}
+
+#[test]
+fn member_joins_under_the_other_scheme() -> Outcome {
+    let files = TlsFiles::new()?;
+    let (program, ports) = (quorate().with_tls(&files), Ports::free()?);
+    let first = Server::start(&program)?;
+    runtime()?.block_on(async {
+        let request = MemberAddRequest { peer_ur_ls: vec![ports.peer_url()], is_learner: true };
+        anyhow::Ok(ClusterClient::new(connect(&first.url()).await?).member_add(request).await?)
+    })?;
+    let program = program.with(&["--name=second", &format!("--join={}", first.peer_url())]);
+    Server::spawn(&program, ports)?.wait_log(READY, DEADLINE)
+}
+
+#[test]
+fn seed_waits_after_failed_handshake() -> Outcome {
+    let [files, foreign, nameless] = [TlsFiles::new()?, TlsFiles::new()?, TlsFiles::new()?];
+    foreign.write_pair("peer-", &tls::leaf(&tls::new_ca(), "member", &["127.0.0.1"]))?;
+    nameless.write_pair("peer-", &tls::leaf(&CA, "member", &["192.0.2.1"]))?;
+    let (secure, plain) = (Server::start(&quorate().with_tls(&files))?, Server::start(&quorate())?);
+    let start_dir = tempfile::tempdir()?;
+    std::fs::write(start_dir.path().join("seed"), "default")?;
+    let seed = |program: Program, url: String, reason| {
+        let flags =
+            [format!("--join={url}"), format!("--start-dir={}", start_dir.path().display())];
+        let mut seed = Server::spawn(&program.with(&[&flags[0], &flags[1]]), Ports::free()?)?;
+        seed.wait_log(reason, DEADLINE)?;
+        assert!(!seed.data_dir().exists(), "{reason}");
+        anyhow::Ok(seed)
+    };
+    seed(quorate(), secure.peer_url().replace("https", "http"), "accepts only TLS")?;
+    seed(quorate(), secure.peer_url(), "has no peer TLS")?;
+    seed(quorate().with_tls(&files), plain.peer_url(), "waiting for a cluster")?;
+    seed(quorate().with_tls(&nameless), secure.peer_url(), "is not that of a peer")?;
+    let mut last =
+        seed(quorate().with_tls(&foreign), secure.peer_url(), "this side's certificate")?;
+    drop(secure);
+    last.wait_log(READY, DEADLINE)
+}
+
+#[test]
+fn auto_tls_forms_cluster_and_keeps_certificates() -> Outcome {
+    let program = Program { has_tls: true, ..quorate().with(&["--auto-tls", "--peer-auto-tls"]) };
+    let mut cluster = Cluster::spawn_prepared(&program, 3, &|_, _, _| Ok(()))?;
+    (0..3).try_for_each(|member| cluster.wait_log(member, READY))?;
+    let pinned = std::fs::read(cluster[0].data_dir().join("fixtures/client/cert.pem"))?;
+    let pinned = quorate_transport::ClientTls::from_pem(&pinned, None)?;
+    cluster.terminate(0)?;
+    cluster.respawn(0)?;
+    eventually("the member is back", || {
+        Ok(tls::get(cluster[0].address(), "/health", &pinned)?.0 == 200)
+    })?;
+    let log = cluster[0].log();
+    assert!(log.contains("authenticates no peer") && !log.contains("unknown file"), "{log}");
+    Ok(())
+}

@@ -1,0 +1,63 @@
+//! `quorate certs`, and TLS flags that are refused.
+
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::Path;
+use std::process::Command;
+
+use quorate_tests::process::{Ended, run_to_end};
+use quorate_transport::Certificate;
+
+use super::{DEADLINE, Outcome, quorate};
+
+fn run(directory: &Path, line: &str) -> anyhow::Result<Ended> {
+    run_to_end(Command::new(quorate().path).current_dir(directory).args(line.split(' ')), DEADLINE)
+}
+
+#[test]
+fn certs_renews_under_the_same_cas() -> Outcome {
+    let directory = tempfile::tempdir()?;
+    let path = |name: &str| directory.path().join("certs").join(name);
+    let read = |name| anyhow::Ok(Certificate::parse_pem(&std::fs::read(path(name))?)?.remove(0));
+    let certs = |line: &str| run(directory.path(), &format!("certs {line}"));
+    assert!(certs("--member a=ok,https://a:1")?.text.contains("no DNS name or IP address"));
+    assert!(certs("--client ../a")?.text.contains("without slashes"));
+    assert!(!path("").exists(), "a failed run writes nothing");
+
+    let line = "--member a=10.0.0.1,a.test --client root";
+    assert_eq!(certs(line)?.code, Some(0));
+    let (ca, peer_ca, first) = (read("ca.crt")?, read("peer-ca.crt")?, read("a-server.crt")?);
+    assert_eq!(certs(line)?.code, Some(0));
+    let (server, peer, root) =
+        (read("a-server.crt")?, read("a-peer.crt")?, read("root-client.crt")?);
+    assert!(server != first && server.is_signed_by(&ca) && server.is_valid_for("localhost"));
+    assert!(peer.is_signed_by(&peer_ca) && peer.names == ["10.0.0.1", "a.test"]);
+    assert!(root.is_signed_by(&ca) && !root.is_signed_by(&peer_ca) && root.common_name == "root");
+    assert_eq!(path("ca.key").metadata()?.permissions().mode() & 0o777, 0o600);
+
+    std::fs::remove_file(path("ca.key"))?;
+    assert!(certs(line)?.text.contains("ca.key is missing"));
+    assert_eq!(read("ca.crt")?, ca);
+    Ok(())
+}
+
+#[test]
+fn flags_without_effect_are_refused() -> Outcome {
+    let directory = tempfile::tempdir()?;
+    let peer = "--listen-peer-urls=https://127.0.0.1:0 --peer-cert-file=c --peer-key-file=k";
+    for (line, expected) in [
+        ("--cert-file=c --key-file=k", "needs an https:// URL in --listen-client-urls"),
+        ("--listen-metrics-urls=https://127.0.0.1:0", "needs --cert-file and --key-file"),
+        ("--auto-tls --client-cert-auth", "--client-cert-auth needs --trusted-ca-file"),
+        ("--auto-tls --cert-file=c", "cannot be used together with --cert-file"),
+        ("--peer-auto-tls --peer-trusted-ca-file=ca", "needs --peer-cert-file"),
+        ("--tls-min-version=TLS1.3", "needs --cert-file or"),
+        ("PEER --peer-crl-file=crl", "needs --peer-trusted-ca-file"),
+        ("PEER --peer-trusted-ca-file=ca --peer-cert-allowed-cn=,", "at least one name"),
+        ("PEER --tls-min-version=TLS1.3 --tls-max-version=TLS1.2", "is above"),
+        ("PEER", "cannot read c: No such file"),
+    ] {
+        let Ended { code, text } = run(directory.path(), &line.replace("PEER", peer))?;
+        assert!(code == Some(1) && text.contains(expected), "{line}: {code:?} {text}");
+    }
+    Ok(())
+}

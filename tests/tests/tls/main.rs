@@ -1,0 +1,58 @@
+//! TLS between real processes. `proto/transport/tests` has the rules for single certificates.
+
+mod cluster;
+mod commands;
+mod listeners;
+
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, ensure};
+use quorate_tests::process::{Program, Server};
+use tokio::runtime::Runtime;
+
+type Outcome = anyhow::Result<()>;
+
+const DEADLINE: Duration = Duration::from_secs(60);
+const READY: &str = "ready to serve client requests";
+
+fn quorate() -> Program {
+    Program::quorate(env!("CARGO_BIN_EXE_tested-quorate").into())
+}
+
+fn runtime() -> anyhow::Result<Runtime> {
+    Ok(tokio::runtime::Builder::new_current_thread().enable_all().build()?)
+}
+
+/// Reads a certificate with its key, as openssl, cfssl or kubeadm made them.
+fn fixture(name: &str) -> String {
+    let directory =
+        Path::new(env!("CARGO_MANIFEST_DIR")).join("../proto/transport/tests/certificates");
+    std::fs::read_to_string(directory.join(format!("{name}.pem"))).expect("the fixture exists")
+}
+
+/// Waits until `holds` returns true. An error counts as false.
+fn eventually(claim: &str, mut holds: impl FnMut() -> anyhow::Result<bool>) -> Outcome {
+    let deadline = Instant::now() + DEADLINE;
+    loop {
+        match holds() {
+            Ok(true) => return Ok(()),
+            last => ensure!(Instant::now() < deadline, "never true: {claim}: {last:?}"),
+        }
+        std::thread::sleep(Duration::from_millis(20));
+    }
+}
+
+/// Returns the sum of the series that begin with `name`.
+fn metric(server: &Server, name: &str) -> anyhow::Result<f64> {
+    let (_, page) = server.get("/metrics")?;
+    let lines = page.lines().filter(|line| line.starts_with(name));
+    let values = lines.filter_map(|line| line.rsplit(' ').next()?.parse::<f64>().ok());
+    values.reduce(|sum, value| sum + value).with_context(|| format!("no metric {name}"))
+}
+
+#[track_caller]
+fn assert_refused<T: std::fmt::Debug>(result: anyhow::Result<T>, reason: &str) {
+    let error = format!("{:#}", result.expect_err(reason));
+    assert!(error.contains(reason), "{error}; expected {reason}");
+}
