@@ -17,11 +17,11 @@ use clap::{Arg, ArgAction, ArgMatches, Command};
 use quorate_proto::etcdserverpb::SnapshotRequest;
 use quorate_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 
+use super::ctl::Credentials;
 use crate::backup::location::{LocalFile, Location, LocationError, Summary};
 use crate::backup::{BackupRestoreError, RestoreOptions, restore, salvage};
 use crate::config::{self, ConfigError};
 use crate::mvcc::{self, RowKey};
-use crate::net::Connector;
 use crate::runtime::RecoverError;
 use crate::server::setup;
 use crate::storage::backup::{Image, ImageError};
@@ -100,6 +100,7 @@ pub fn command(member_args: impl Iterator<Item = Arg>) -> Command {
                         .value_name("URLS")
                         .help("Members to ask, separated by commas"),
                 )
+                .args(Credentials::args())
                 .arg(
                     folder("data-dir").help(
                         "Save the readable keys of a stopped member, whose files may be damaged",
@@ -155,7 +156,7 @@ pub fn run(args: &ArgMatches) -> Result<(), SnapshotError> {
             let folder = |name| args.get_one::<PathBuf>(name).map(PathBuf::as_path);
             let source = match folder("data-dir") {
                 Some(data_dir) => Source::Stopped { data_dir, wal_dir: folder("wal-dir") },
-                None => Source::Endpoints(endpoints),
+                None => Source::Endpoints(endpoints, credentials(args)?),
             };
             let summary = runtime.block_on(save(&place, source))?;
             match args.get_one::<String>("result") {
@@ -173,9 +174,16 @@ pub fn run(args: &ArgMatches) -> Result<(), SnapshotError> {
     }
 }
 
+fn credentials(args: &ArgMatches) -> Result<Credentials, SnapshotError> {
+    Credentials::read(args)
+        .and_then(|credentials| credentials.ask_password().map(|()| credentials))
+        .map_err(io::Error::other)
+        .map_err(failed("connect"))
+}
+
 /// The member of which a snapshot is saved.
 enum Source<'a> {
-    Endpoints(&'a str),
+    Endpoints(&'a str, Credentials),
     Stopped { data_dir: &'a Path, wal_dir: Option<&'a Path> },
 }
 
@@ -183,8 +191,8 @@ async fn save(place: &Location, source: Source<'_>) -> Result<Summary, SnapshotE
     // A snapshot becomes visible only when it is complete and was checked.
     let part = place.part()?;
     let damaged = match source {
-        Source::Endpoints(endpoints) => {
-            download_any(endpoints, part.path()).await?;
+        Source::Endpoints(endpoints, credentials) => {
+            download_any(endpoints, &credentials, part.path()).await?;
             None
         }
         Source::Stopped { data_dir, wal_dir } => {
@@ -270,20 +278,28 @@ fn write_result(file: &str, summary: &Summary) -> Result<(), SnapshotError> {
 ///
 /// # Errors
 /// [`SnapshotError`], with a text for people. Then the old file is unchanged.
-pub(crate) async fn save_file(path: &Path, endpoints: &str) -> Result<String, SnapshotError> {
+pub(crate) async fn save_file(
+    path: &Path,
+    endpoints: &str,
+    credentials: &Credentials,
+) -> Result<String, SnapshotError> {
     let part = LocalFile::part_of(path);
-    let version = download_any(endpoints, part.path()).await?;
+    let version = download_any(endpoints, credentials, part.path()).await?;
     open(part.path(), &Location::File(path.to_owned()))?.check_digest()?;
     part.replace(path)?;
     Ok(version)
 }
 
 /// Writes the snapshot of the first member that sends one to `path`. Returns the version of the server.
-async fn download_any(endpoints: &str, path: &Path) -> Result<String, SnapshotError> {
+async fn download_any(
+    endpoints: &str,
+    credentials: &Credentials,
+    path: &Path,
+) -> Result<String, SnapshotError> {
     let mut failure = (String::new(), "no endpoint is given".to_owned());
     for endpoint in endpoints.split(',').map(str::trim).filter(|endpoint| !endpoint.is_empty()) {
         let file = File::create(path).map_err(failed(&format!("create {}", path.display())))?;
-        match download(endpoint, file).await {
+        match download(endpoint, credentials, file).await {
             Ok(version) => return Ok(version),
             Err(reason) => failure = (endpoint.to_owned(), reason),
         }
@@ -293,19 +309,17 @@ async fn download_any(endpoints: &str, path: &Path) -> Result<String, SnapshotEr
 }
 
 /// Writes the snapshot of one member to `file`. Returns the version of the server.
-async fn download(endpoint: &str, file: File) -> Result<String, String> {
+async fn download(endpoint: &str, credentials: &Credentials, file: File) -> Result<String, String> {
     let text = |error: &dyn std::error::Error| root_cause(error);
-    let channel = Connector::of_endpoint(endpoint)
-        .map_err(|error| text(&error))?
-        .with(|options| options.connect_timeout(CONNECT_TIMEOUT))
-        .connect()
-        .await?;
-    let mut client = MaintenanceClient::new(channel);
-    let mut messages = client
-        .snapshot(SnapshotRequest {})
-        .await
-        .map_err(|status| status.message().to_owned())?
-        .into_inner();
+    let connector =
+        credentials.connector(endpoint)?.with(|options| options.connect_timeout(CONNECT_TIMEOUT));
+    let refused = |status| credentials.explain(endpoint, &connector, &status);
+    let channel = connector.connect().await?;
+    // The token may have expired during the download from another member.
+    credentials.expire();
+    credentials.log_in(&channel).await.map_err(refused)?;
+    let mut client = MaintenanceClient::with_interceptor(channel, credentials.clone());
+    let mut messages = client.snapshot(SnapshotRequest {}).await.map_err(refused)?.into_inner();
     let mut file = io::BufWriter::new(file);
     let mut progress = Progress::new("Received");
     let (mut bytes, mut version) = (0, String::new());

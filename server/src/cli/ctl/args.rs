@@ -10,6 +10,7 @@ use clap::builder::ValueParser;
 use clap::parser::ValueSource;
 use clap::{Arg, ArgAction, ArgMatches, Command, value_parser};
 
+use super::credentials::Credentials;
 use super::output::{Format, Output};
 use super::{Failure, say};
 use crate::config::{boolean, duration};
@@ -19,30 +20,13 @@ const WORDS: &str = "words";
 /// The program that `watch` runs for each event, behind `--`.
 pub(super) const PROGRAM: &str = "program";
 
-/// Flags for encrypted connections and for finding members by DNS. A client that ignored them would mislead its user.
-const REFUSED: &[(&str, &str, &str)] = &[
-    ("cacert", "", "TLS is not supported yet"),
-    ("cert", "", "TLS is not supported yet"),
-    ("key", "", "TLS is not supported yet"),
-    ("insecure-transport", "true", "TLS is not supported yet"),
-    ("discovery-srv", "", "finding members by DNS is not supported; name them with --endpoints"),
-    (
-        "discovery-srv-name",
-        "",
-        "finding members by DNS is not supported; name them with --endpoints",
-    ),
-];
-/// Flags that change nothing until there are users and TLS.
-const WITHOUT_EFFECT: &[&str] =
-    &["user", "password", "auth-jwt-token", "insecure-discovery", "insecure-skip-tls-verify"];
+/// Flags for finding members by DNS. A client that ignored them would mislead its user.
+const REFUSED: [&str; 2] = ["discovery-srv", "discovery-srv-name"];
 /// Variables that `etcdctl` itself or older versions of it read.
 const OTHER_VARIABLES: &[&str] = &["ETCDCTL_API", "ETCDCTL_WATCH_KEY", "ETCDCTL_WATCH_RANGE_END"];
 
-/// The commands that need users, or that another tool does.
+/// The commands that another tool does.
 pub(super) const MISSING: &[(&str, &str)] = &[
-    ("auth", "users and roles are not supported yet"),
-    ("role", "users and roles are not supported yet"),
-    ("user", "users and roles are not supported yet"),
     ("make-mirror", "copying to another cluster is not supported yet; use etcd's own etcdctl"),
     ("downgrade", "a Quorate cluster has no older version to go back to"),
 ];
@@ -51,6 +35,7 @@ pub(super) const MISSING: &[(&str, &str)] = &[
 #[derive(Clone, Debug)]
 pub(super) struct Options {
     pub(super) endpoints: Vec<String>,
+    pub(super) credentials: Credentials,
     pub(super) output: Output,
     pub(super) dial_timeout: Duration,
     pub(super) command_timeout: Duration,
@@ -104,17 +89,10 @@ pub(super) fn warn(text: &str) {
 
 impl Options {
     fn read(args: &ArgMatches) -> Result<Self, Failure> {
-        for (flag, default, reason) in REFUSED {
-            if text(args, flag) != *default {
-                return Err(Failure::arguments(format!("--{flag}: {reason}")));
-            }
-        }
-        for flag in WITHOUT_EFFECT {
-            if args.value_source(flag) == Some(ValueSource::CommandLine) {
-                warn(&format!(
-                    "--{flag} has no effect, because users and TLS are not supported yet"
-                ));
-            }
+        if let Some(flag) = REFUSED.iter().find(|flag| !text(args, flag).is_empty()) {
+            return Err(Failure::arguments(format!(
+                "--{flag}: finding members by DNS is not supported; name them with --endpoints"
+            )));
         }
         let format = text(args, "write-out");
         let format =
@@ -127,6 +105,7 @@ impl Options {
         };
         Ok(Self {
             endpoints: endpoints.filter(|endpoint| !endpoint.is_empty()).collect(),
+            credentials: Credentials::read(args).map_err(Failure::arguments)?,
             output: Output {
                 format: format.ok_or_else(|| {
                     Failure::new(
@@ -183,7 +162,7 @@ fn option(name: &'static str, default: &'static str, parser: impl Into<ValuePars
         .value_parser(parser.into())
 }
 
-fn string(name: &'static str, default: &'static str, help: &'static str) -> Arg {
+pub(super) fn string(name: &'static str, default: &'static str, help: &'static str) -> Arg {
     option(name, default, value_parser!(String)).value_name("TEXT").help(help)
 }
 
@@ -196,7 +175,7 @@ fn bytes(name: &'static str, help: &'static str) -> Arg {
 }
 
 /// A flag that is `--name` or `--name=false`, as Go reads it.
-fn flag(name: &'static str, help: &'static str) -> Arg {
+pub(super) fn flag(name: &'static str, help: &'static str) -> Arg {
     let parse = |text: &str| boolean(text).ok_or("expected true or false");
     option(name, "false", parse)
         .num_args(0..=1)
@@ -230,26 +209,10 @@ fn globals() -> Vec<Arg> {
         bytes("max-recv-bytes", "Size limit of a reply; 0 stands for 2 GiB"),
         flag("debug", "Report each connection on standard error"),
     ];
-    for (name, default, _) in REFUSED {
-        let arg = match *default {
-            "true" => {
-                // The value stays text, like that of the other refused flags.
-                string(name, default, "")
-                    .num_args(0..=1)
-                    .require_equals(true)
-                    .default_missing_value("true")
-            }
-            _ => string(name, default, ""),
-        };
-        globals.push(arg.hide(true));
-    }
-    for name in WITHOUT_EFFECT {
-        let arg = match name.starts_with("insecure") {
-            true => flag(name, ""),
-            false => string(name, "", ""),
-        };
-        globals.push(arg.hide(true));
-    }
+    globals.extend(Credentials::args());
+    globals.extend(REFUSED.map(|name| string(name, "", "").hide(true)));
+    // It only concerns finding members by DNS.
+    globals.push(flag("insecure-discovery", "").hide(true));
     let global = |arg: Arg| {
         let is_common = arg.get_id() == "endpoints" || arg.get_id() == "write-out";
         arg.global(true).hide_short_help(!is_common).help_heading("Options of all commands")
@@ -365,6 +328,55 @@ fn endpoint() -> Command {
     ])
 }
 
+fn auth() -> Command {
+    group("auth", "Turns authentication on and off").subcommands([
+        with_words("enable", "", "Demands a user for each request. The user root must exist"),
+        with_words("disable", "", "Allows every client everything"),
+        with_words("status", "", "Tells whether authentication is on"),
+    ])
+}
+
+fn user() -> Command {
+    let interactive = || {
+        flag("interactive", "If false, read the password once, without a prompt")
+            .default_value("true")
+    };
+    group("user", "Lists and changes users").subcommands([
+        with_words("add", "USER[:PASSWORD]", "Adds a user").args([
+            interactive(),
+            string("new-user-password", "", "Password of the new user"),
+            flag("no-password", "Identify the user by its client certificate only"),
+        ]),
+        with_words("delete", "USER", "Deletes a user"),
+        with_words("get", "USER", "Prints the roles of a user")
+            .arg(flag("detail", "Print the permissions of each role")),
+        with_words("list", "", "Lists the users"),
+        with_words("passwd", "USER", "Changes the password of a user").arg(interactive()),
+        with_words("grant-role", "USER ROLE", "Grants a role to a user"),
+        with_words("revoke-role", "USER ROLE", "Revokes a role from a user"),
+    ])
+}
+
+fn role() -> Command {
+    let range = || {
+        [flag("prefix", "All keys that begin with KEY"), flag("from-key", "All keys from KEY on")]
+    };
+    group("role", "Lists and changes roles and their permissions").subcommands([
+        with_words("add", "ROLE", "Adds a role"),
+        with_words("delete", "ROLE", "Deletes a role, and revokes it from all users"),
+        with_words("get", "ROLE", "Prints the permissions of a role"),
+        with_words("list", "", "Lists the roles"),
+        with_words(
+            "grant-permission",
+            "ROLE read|write|readwrite KEY [RANGE_END]",
+            "Grants access to a key or a range",
+        )
+        .args(range()),
+        with_words("revoke-permission", "ROLE KEY [RANGE_END]", "Revokes a permission")
+            .args(range()),
+    ])
+}
+
 fn check() -> Command {
     group("check", "Measures the cluster").subcommand(
         Command::new("perf")
@@ -393,7 +405,10 @@ pub fn command(name: &'static str) -> Command {
     });
     Command::new(name)
         .about("Reads and changes a cluster, with the commands of etcdctl")
-        .after_help("An ETCDCTL_* variable can stand for each option of all commands: ETCDCTL_ENDPOINTS for --endpoints.")
+        .after_help(
+            "An ETCDCTL_* variable can stand for each option of all commands: ETCDCTL_ENDPOINTS for --endpoints. \
+             QUORATE_CLIENT_DIR names a directory whose ca.crt, tls.crt and tls.key are the defaults of --cacert, --cert and --key.",
+        )
         .args_override_self(true)
         .infer_subcommands(true)
         .subcommand_required(true)
@@ -424,6 +439,9 @@ pub fn command(name: &'static str) -> Command {
                 .arg(option("ttl", "10", value_parser!(i64)).help("Seconds after which a lost client loses the lock")),
             with_words("elect", "NAME [PROPOSAL]", "Takes part in an election, or observes it")
                 .arg(flag("listen", "Observe the election").short('l')),
+            auth(),
+            user(),
+            role(),
             check(),
             with_words("completion", "SHELL", "Prints a completion script for bash, elvish, fish, powershell or zsh"),
             with_words("version", "", "Prints the version"),

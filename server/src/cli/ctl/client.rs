@@ -4,24 +4,30 @@ use std::cell::{Cell, RefCell};
 use std::time::Duration;
 
 use quorate_proto::etcdserverpb::StatusRequest;
+use quorate_proto::etcdserverpb::auth_client::AuthClient;
 use quorate_proto::etcdserverpb::cluster_client::ClusterClient;
 use quorate_proto::etcdserverpb::kv_client::KvClient;
 use quorate_proto::etcdserverpb::lease_client::LeaseClient;
 use quorate_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use quorate_proto::etcdserverpb::watch_client::WatchClient;
+use quorate_proto::grpc_health::HealthCheckRequest;
+use quorate_proto::grpc_health::health_client::HealthClient;
 use quorate_proto::v3electionpb::election_client::ElectionClient;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
+use tonic::service::interceptor::InterceptedService;
 use tonic::transport::Channel;
 use tonic::{Code, Response, Status};
 
 use super::args::{Options, warn};
+use super::credentials::{Credentials, NO_USER};
 use super::encode::duration;
 use super::{Failure, say};
-use crate::net::Connector;
 use crate::telemetry::status_reason as reason;
 
 /// Time between two attempts to reach a cluster.
 pub(super) const RETRY_INTERVAL: Duration = Duration::from_millis(200);
+/// New logins for one request. In etcd, each change of any user outdates all JSON Web Tokens.
+const LOGINS_MAX: usize = 3;
 /// Servers end a connection that sends keepalive pings more often than every 5 s.
 const KEEPALIVE_TIME_MIN: Duration = Duration::from_secs(10);
 /// Stands for no time limit. [`Duration::MAX`] would be too long for an [`Instant`].
@@ -41,6 +47,7 @@ pub(super) struct Client {
 pub(super) struct Connection {
     pub(super) endpoint: String,
     channel: Channel,
+    credentials: Credentials,
     request_bytes_max: usize,
     reply_bytes_max: usize,
 }
@@ -48,8 +55,8 @@ pub(super) struct Connection {
 macro_rules! services {
     ($($name:ident: $client:ident),*) => {
         impl Connection {
-            $(pub(super) fn $name(&self) -> $client<Channel> {
-                $client::new(self.channel.clone())
+            $(pub(super) fn $name(&self) -> $client<InterceptedService<Channel, Credentials>> {
+                $client::with_interceptor(self.channel.clone(), self.credentials.clone())
                     .max_encoding_message_size(self.request_bytes_max)
                     .max_decoding_message_size(self.reply_bytes_max)
             })*
@@ -57,6 +64,7 @@ macro_rules! services {
     };
 }
 services!(
+    auth: AuthClient,
     kv: KvClient,
     watch: WatchClient,
     lease: LeaseClient,
@@ -92,6 +100,13 @@ impl Client {
         Self { options, connection: RefCell::default(), next: Cell::default() }
     }
 
+    pub(super) fn ask_password(&self) -> Result<(), Failure> {
+        self.options
+            .credentials
+            .ask_password()
+            .map_err(|reason| Failure::new(Failure::ERROR, reason))
+    }
+
     /// Returns the end of the time limit for a command that begins now.
     pub(super) fn deadline(&self) -> Instant {
         Instant::now() + self.options.command_timeout
@@ -122,16 +137,14 @@ impl Client {
         call: impl AsyncFn(Connection) -> Result<Response<T>, Status>,
     ) -> Result<T, Failure> {
         let deadline = self.deadline();
+        let mut logins = 0;
         loop {
             let connection = self.connect(deadline).await?;
             let endpoint = connection.endpoint.clone();
-            let reply = timeout_at(deadline, call(connection)).await.map_err(|_| {
-                let limit = duration(self.options.command_timeout);
-                let reason = format!("{endpoint} did not answer the {action} within {limit}");
-                Failure::new(Failure::ERROR, reason)
-            })?;
-            match reply {
+            let reply = timeout_at(deadline, call(connection)).await;
+            match reply.map_err(|_| self.timed_out(&endpoint, action))? {
                 Ok(reply) => return Ok(reply.into_inner()),
+                Err(status) if self.renews_login(status.message(), &mut logins) => {}
                 Err(status) if is_repeatable && is_lost(&status) && Instant::now() < deadline => {
                     self.leave(&status);
                     sleep(RETRY_INTERVAL).await;
@@ -141,11 +154,47 @@ impl Client {
         }
     }
 
-    /// Returns the connection in use, or connects to the next endpoint that answers.
+    fn timed_out(&self, endpoint: &str, action: &str) -> Failure {
+        let limit = duration(self.options.command_timeout);
+        Failure::new(
+            Failure::ERROR,
+            format!("{endpoint} did not answer the {action} within {limit}"),
+        )
+    }
+
+    /// Whether to repeat a refused request. If so, [`Client::connect`] logs in again. `logins` counts the attempts.
+    pub(super) fn renews_login(&self, reason: &str, logins: &mut usize) -> bool {
+        let renews = *logins < LOGINS_MAX && self.options.credentials.is_outdated(reason);
+        if renews {
+            *logins += 1;
+            self.say(&format!("logging in again: {reason}"));
+            self.options.credentials.expire();
+        }
+        renews
+    }
+
+    /// Returns a connection on which the user is logged in.
     ///
     /// # Errors
-    /// If no endpoint answers before the deadline.
+    /// If no endpoint answers before the deadline, or the login is refused.
     pub(super) async fn connect(&self, deadline: Instant) -> Result<Connection, Failure> {
+        let failure = loop {
+            let member = self.dial(deadline).await?;
+            match timeout_at(deadline, member.credentials.log_in(&member.channel)).await {
+                Ok(Ok(())) => return Ok(member),
+                Ok(Err(status)) if is_lost(&status) && Instant::now() < deadline => {
+                    self.leave(&status);
+                    sleep(RETRY_INTERVAL).await;
+                }
+                Ok(Err(status)) => break refusal(&member.endpoint, "login", &status),
+                Err(_) => break self.timed_out(&member.endpoint, "login"),
+            }
+        };
+        Err(failure.with_code(Failure::CONNECTION))
+    }
+
+    /// Returns the connection in use, or connects to the next endpoint that answers.
+    async fn dial(&self, deadline: Instant) -> Result<Connection, Failure> {
         if let Some(connection) = &*self.connection.borrow() {
             return Ok(connection.clone());
         }
@@ -185,6 +234,8 @@ impl Client {
     pub(super) fn leave(&self, status: &Status) {
         if let Some(connection) = self.connection.take() {
             self.say(&format!("leaving {}: {}", connection.endpoint, reason(status)));
+            // A stream may have outlived its token, and `Observe` would not report that.
+            self.options.credentials.expire();
             self.next.set(self.next.get() + 1);
         }
     }
@@ -202,30 +253,31 @@ async fn open(
     options: &Options,
     left: Duration,
 ) -> Result<Result<Connection, String>, Failure> {
-    if endpoint.starts_with("https:") || endpoint.starts_with("unixs:") {
-        let reason = format!("{endpoint}: TLS is not supported yet; use http://");
-        return Err(Failure::arguments(reason));
-    }
-    let target = Connector::of_endpoint(endpoint)
-        .map_err(|error| {
-            Failure::arguments(format!("{endpoint} is no endpoint like 127.0.0.1:2379: {error}"))
-        })?
-        .with(|target| {
-            target
-                .http2_keep_alive_interval(options.keepalive_time.max(KEEPALIVE_TIME_MIN))
-                .keep_alive_timeout(options.keepalive_timeout)
-        });
+    let credentials = &options.credentials;
+    let target = credentials.connector(endpoint).map_err(Failure::arguments)?.with(|target| {
+        target
+            .http2_keep_alive_interval(options.keepalive_time.max(KEEPALIVE_TIME_MIN))
+            .keep_alive_timeout(options.keepalive_timeout)
+    });
     let connecting = async {
         let channel = target.connect().await?;
         let connection = Connection {
             endpoint: endpoint.to_owned(),
             channel,
+            credentials: credentials.clone(),
             request_bytes_max: options.request_bytes_max,
             reply_bytes_max: options.reply_bytes_max,
         };
         // A member that is still starting takes connections, but answers nothing.
-        match connection.maintenance().status(StatusRequest {}).await {
-            Err(status) if is_lost(&status) => Err(reason(&status)),
+        let answer = if credentials.needs_login() {
+            // `Status` needs a user, and its denial would appear in the audit log.
+            let mut health = HealthClient::new(connection.channel.clone());
+            health.check(HealthCheckRequest::default()).await.map(drop)
+        } else {
+            connection.maintenance().status(StatusRequest {}).await.map(drop)
+        };
+        match answer {
+            Err(status) if is_lost(&status) => Err(credentials.explain(endpoint, &target, &status)),
             _ => Ok(connection),
         }
     };
@@ -240,5 +292,7 @@ pub(super) fn is_lost(status: &Status) -> bool {
 }
 
 pub(super) fn refusal(endpoint: &str, action: &str, status: &Status) -> Failure {
-    Failure::new(Failure::ERROR, format!("{endpoint} refused the {action}: {}", reason(status)))
+    let reason = reason(status);
+    let remedy = if reason == NO_USER { "; name a user with --user or --cert" } else { "" };
+    Failure::new(Failure::ERROR, format!("{endpoint} refused the {action}: {reason}{remedy}"))
 }

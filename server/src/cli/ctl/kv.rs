@@ -19,7 +19,7 @@ use super::replies::{Deleted, Keys, Put};
 use super::{Failure, hex_id};
 
 /// The end of a range that has no end.
-const NO_END: Bytes = Bytes::from_static(b"\0");
+pub(super) const NO_END: Bytes = Bytes::from_static(b"\0");
 /// Time for Ctrl-C before a range is deleted whose end may be a mistake.
 const DELETE_DELAY: Duration = Duration::from_secs(2);
 
@@ -214,7 +214,15 @@ pub(super) fn delete_request(args: &ArgMatches) -> Result<DeleteRangeRequest, Fa
 fn key_range(args: &ArgMatches, command: &str) -> Result<(Bytes, Bytes), Failure> {
     let mut words = words(args).into_iter();
     let key = words.next().ok_or_else(|| Failure::arguments(format!("{command} needs a key")))?;
-    let end = words.next();
+    range_of(args, key, words.next())
+}
+
+/// Applies `--prefix` and `--from-key` to a key.
+pub(super) fn range_of(
+    args: &ArgMatches,
+    key: Bytes,
+    end: Option<Bytes>,
+) -> Result<(Bytes, Bytes), Failure> {
     match (is_set(args, "prefix"), is_set(args, "from-key"), end) {
         (true, true, _) => Err(Failure::arguments("--prefix and --from-key exclude each other")),
         (true, _, Some(_)) | (_, true, Some(_)) => Err(Failure::arguments(

@@ -114,8 +114,11 @@ async fn check(member: Client, endpoint: String) -> Health {
     let read = read.await;
     let took = duration(start.elapsed());
     let error = match read {
-        Err(failure) => failure.to_string(),
-        Ok(_) => match alarms(&member).await {
+        // The user need not be allowed to read this key: the alarm list needs a quorum too.
+        Err(failure) if !failure.is_caused_by("etcdserver: permission denied") => {
+            failure.to_string()
+        }
+        _ => match alarms(&member).await {
             Err(_) => "Unable to fetch the alarm list".to_owned(),
             Ok(reply) if reply.alarms.is_empty() => String::new(),
             Ok(reply) => {
@@ -183,7 +186,9 @@ pub(super) async fn snapshot(client: &Client, args: &ArgMatches) -> Result<(), F
         return Err(Failure::arguments("snapshot save needs the name of a file"));
     };
     let file: OsString = std::os::unix::ffi::OsStringExt::from_vec(file.to_vec());
-    let saved = snapshot::save_file(Path::new(&file), &client.options.endpoints.join(",")).await;
+    let endpoints = client.options.endpoints.join(",");
+    let saved =
+        snapshot::save_file(Path::new(&file), &endpoints, &client.options.credentials).await;
     let version = saved.map_err(|error| Failure::new(Failure::INTERRUPTED, error.to_string()))?;
     let file = file.display();
     output::write(format!("Snapshot saved at {file}\nServer version {version}\n").as_bytes())

@@ -1,22 +1,26 @@
 //! `quorate ctl`: a client for Quorate and etcd that speaks the command line of `etcdctl`.
 //!
 //! ```text
-//! args      the commands and their flags, by clap
-//! client    finds a member that answers, and repeats what is safe to repeat
-//! output    prints a reply as text, JSON, fields or table
+//! args         the commands and their flags, by clap
+//! credentials  certificates, login and token; `password` has the prompts
+//! client       finds a member that answers, and repeats what is safe to repeat
+//! output       prints a reply as text, JSON, fields or table
 //! ```
 //!
 //! The other files are the commands. Standard output and exit code are those of `etcdctl`, so that scripts work on.
 //! The text of an error is our own: it names the endpoint. If the program is called `etcdctl`, it is this client.
 
 mod args;
+mod auth;
 mod client;
+mod credentials;
 mod encode;
 mod kv;
 mod lease;
 mod maintenance;
 mod member;
 mod output;
+mod password;
 mod perf;
 mod replies;
 mod session;
@@ -38,6 +42,7 @@ use args::{MISSING, Options};
 use client::Client;
 
 pub use args::command;
+pub(crate) use credentials::Credentials;
 
 /// The name of the subcommand.
 pub const NAME: &str = "ctl";
@@ -77,6 +82,11 @@ impl Failure {
             Self::Command { reason, .. } => Self::Command { code, reason },
             Self::Usage(_) => self,
         }
+    }
+
+    /// Whether a member refused the request with this text.
+    fn is_caused_by(&self, text: &str) -> bool {
+        matches!(self, Self::Command { reason, .. } if reason.contains(text))
     }
 
     /// Prints the reason, and returns the exit code.
@@ -146,6 +156,9 @@ async fn dispatch(program: &str, matches: &ArgMatches, options: Options) -> Resu
         return Err(Failure::new(Failure::FEATURE, format!("{name}: {reason}")));
     }
     let client = Client::new(options)?;
+    if !matches!(name, "user" | "completion" | "version") {
+        client.ask_password()?;
+    }
     match name {
         "get" => kv::get(&client, args).await,
         "put" => kv::put(&client, args).await,
@@ -162,6 +175,9 @@ async fn dispatch(program: &str, matches: &ArgMatches, options: Options) -> Resu
         "snapshot" => maintenance::snapshot(&client, args).await,
         "lock" => session::lock(&client, args).await,
         "elect" => session::elect(&client, args).await,
+        "auth" => auth::auth(&client, args).await,
+        "user" => auth::user(&client, args).await,
+        "role" => auth::role(&client, args).await,
         "check" => perf::run(&client, args).await,
         "completion" => complete(program, args),
         _ => {

@@ -50,6 +50,7 @@ impl<'a> Watch<'a> {
 
     /// Returns the next events or progress. After a reply that is `canceled`, no other follows.
     pub(super) async fn next(&mut self) -> Result<WatchResponse, Failure> {
+        let mut logins = 0;
         loop {
             let Some(stream) = &mut self.stream else {
                 self.stream = self.open().await?;
@@ -58,6 +59,11 @@ impl<'a> Watch<'a> {
             let status = match stream.replies.message().await {
                 Ok(Some(reply)) if reply.created && !reply.canceled => {
                     self.follow(reply.header.map_or(0, |header| header.revision), true);
+                    logins = 0;
+                    continue;
+                }
+                Ok(Some(reply)) if self.client.renews_login(&reply.cancel_reason, &mut logins) => {
+                    self.stream = None;
                     continue;
                 }
                 Ok(Some(reply)) => {

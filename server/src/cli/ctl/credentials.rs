@@ -1,0 +1,208 @@
+//! The certificates, password or token with which `ctl` and `snapshot save` connect.
+
+use std::cell::{Cell, OnceCell, RefCell};
+use std::fmt;
+use std::path::PathBuf;
+use std::rc::Rc;
+
+use clap::parser::ValueSource;
+use clap::{Arg, ArgMatches};
+use quorate_proto::etcdserverpb::AuthenticateRequest;
+use quorate_proto::etcdserverpb::auth_client::AuthClient;
+use quorate_transport::{ClientFiles, ClientTls, Connector};
+use tonic::metadata::AsciiMetadataValue;
+use tonic::service::Interceptor;
+use tonic::transport::Channel;
+use tonic::{Request, Status};
+
+use super::args::{flag, string};
+use super::password;
+use crate::config::boolean;
+use crate::telemetry::status_reason;
+
+/// Names a directory with `ca.crt`, `tls.crt` and `tls.key`, the files of a Kubernetes TLS Secret.
+const DIRECTORY_VARIABLE: &str = "QUORATE_CLIENT_DIR";
+
+const AUTH_DISABLED: &str = "etcdserver: authentication is not enabled";
+pub(super) const NO_USER: &str = "etcdserver: user name is empty";
+const INVALID_TOKEN: &str = "etcdserver: invalid auth token";
+const OLD_REVISION: &str = "etcdserver: revision of auth store is old";
+
+/// Adds the token to each request. Clones share one login.
+#[derive(Clone)]
+pub(crate) struct Credentials(Rc<Shared>);
+
+struct Shared {
+    files: ClientFiles,
+    /// Whether an endpoint without a scheme is dialed with TLS.
+    prefers_tls: bool,
+    user: Option<String>,
+    password: OnceCell<String>,
+    needs_login: Cell<bool>,
+    token: RefCell<Option<AsciiMetadataValue>>,
+}
+
+impl Credentials {
+    /// Returns the flags that [`Credentials::read`] takes.
+    pub(crate) fn args() -> [Arg; 8] {
+        let file = |name, help| string(name, "", help).value_name("FILE");
+        [
+            file("cacert", "Verify members with this CA bundle instead of the system's"),
+            file("cert", "Client certificate"),
+            file("key", "Private key of the client certificate"),
+            flag("insecure-transport", "If false, use TLS even without other TLS options")
+                .default_value("true"),
+            flag("insecure-skip-tls-verify", "Accept any certificate of a member; for tests only"),
+            string("user", "", "Log in as this user; asks for a missing password")
+                .value_name("NAME[:PASSWORD]"),
+            string("password", "", "Password of the user"),
+            string("auth-jwt-token", "", "Send this token instead of logging in"),
+        ]
+    }
+
+    /// Reads each flag, or its `ETCDCTL_*` variable.
+    pub(crate) fn read(args: &ArgMatches) -> Result<Self, String> {
+        let directory = std::env::var_os(DIRECTORY_VARIABLE).filter(|path| !path.is_empty());
+        let file = |flag, name| match given(args, flag).as_deref() {
+            Some("") => Err(format!("--{flag} is empty; name a file or remove the flag")),
+            Some(path) => Ok(Some(PathBuf::from(path))),
+            None => Ok(directory.as_ref().map(|directory| PathBuf::from(directory).join(name))),
+        };
+        let is_set = |flag, default| {
+            let value = given(args, flag).map_or(Some(default), |text| boolean(&text));
+            value.ok_or_else(|| format!("{} must be true or false", variable(flag)))
+        };
+        let files = ClientFiles {
+            ca: file("cacert", "ca.crt")?,
+            cert: file("cert", "tls.crt")?,
+            key: file("key", "tls.key")?,
+            skip_verify: is_set("insecure-skip-tls-verify", false)?,
+        };
+        let has_files = files.ca.is_some() || files.cert.is_some() || files.key.is_some();
+        let prefers_tls = has_files || files.skip_verify || !is_set("insecure-transport", true)?;
+
+        let text = |flag| given(args, flag).filter(|text| !text.is_empty());
+        let token = text("auth-jwt-token").map(|token| header(token.trim())).transpose()?;
+        let user = text("user").filter(|_| token.is_none());
+        let in_one = user.as_deref().and_then(|user| user.split_once(':'));
+        let (user, password) = match (in_one, text("password")) {
+            (Some((name, password)), None) => (Some(name.to_owned()), Some(password.to_owned())),
+            (_, password) => (user, password),
+        };
+        Ok(Self(Rc::new(Shared {
+            files,
+            prefers_tls,
+            needs_login: user.is_some().into(),
+            user,
+            password: password.map(OnceCell::from).unwrap_or_default(),
+            token: token.into(),
+        })))
+    }
+
+    /// Asks for the password if `--user` came without one. Call it before a time limit begins.
+    pub(crate) fn ask_password(&self) -> Result<(), String> {
+        if self.0.user.is_some() && self.0.password.get().is_none() {
+            let password = password::ask("Password: ")?;
+            self.0.password.get_or_init(|| password);
+        }
+        Ok(())
+    }
+
+    fn uses_tls(&self, endpoint: &str) -> bool {
+        let endpoint = endpoint.to_ascii_lowercase();
+        let demands_tls = endpoint.starts_with("https://") || endpoint.starts_with("unixs:");
+        demands_tls || (self.0.prefers_tls && !endpoint.starts_with("http://"))
+    }
+
+    /// Prepares a connection. It reads the files anew, so that a long watch reconnects with renewed certificates.
+    pub(crate) fn connector(&self, endpoint: &str) -> Result<Connector, String> {
+        let connector = Connector::of_endpoint(endpoint)
+            .map_err(|error| format!("{endpoint} is no endpoint like 127.0.0.1:2379: {error}"))?;
+        if !self.uses_tls(endpoint) {
+            return Ok(connector);
+        }
+        Ok(connector.tls(ClientTls::from_files(&self.0.files).map_err(|error| error.to_string())?))
+    }
+
+    /// Returns why the first request on a connection failed.
+    pub(crate) fn explain(&self, endpoint: &str, connector: &Connector, status: &Status) -> String {
+        let reason = status_reason(status);
+        let is_closed = std::error::Error::source(status).is_some();
+        // etcd closes a plaintext connection to a TLS port without an alert, and a reset can overtake any alert.
+        connector.handshake_failure().unwrap_or_else(|| {
+            match (is_closed, self.uses_tls(endpoint)) {
+                (false, _) => reason,
+                (true, false) => {
+                    format!("{reason}; if the member serves TLS, use https:// and --cacert")
+                }
+                (true, true) => {
+                    format!("{reason}; if the member requires a client certificate, check --cert")
+                }
+            }
+        })
+    }
+
+    pub(super) fn needs_login(&self) -> bool {
+        self.0.needs_login.get()
+    }
+
+    /// Fetches a token, unless the last login still counts. A cluster without authentication needs no token.
+    pub(crate) async fn log_in(&self, channel: &Channel) -> Result<(), Status> {
+        let Some(name) = self.0.user.clone().filter(|_| self.needs_login()) else { return Ok(()) };
+        let password = self.0.password.get().cloned().unwrap_or_default();
+        let request = AuthenticateRequest { name, password };
+        let token = match AuthClient::new(channel.clone()).authenticate(request).await {
+            Ok(reply) => Some(header(&reply.into_inner().token).map_err(Status::internal)?),
+            Err(status) if status.message() == AUTH_DISABLED => None,
+            Err(status) => return Err(status),
+        };
+        self.0.token.replace(token);
+        self.0.needs_login.set(false);
+        Ok(())
+    }
+
+    /// Makes the next [`Credentials::log_in`] fetch a new token.
+    pub(crate) fn expire(&self) {
+        self.0.needs_login.set(self.0.user.is_some());
+    }
+
+    /// Whether a request that was refused for this reason may succeed after a new login. The request had no effect.
+    pub(super) fn is_outdated(&self, reason: &str) -> bool {
+        let lacks_token = reason.ends_with(INVALID_TOKEN) || reason.ends_with(NO_USER);
+        // etcd also reports an old revision to the owner of a certificate, if any user changes during the request.
+        reason.ends_with(OLD_REVISION) || (lacks_token && self.0.user.is_some())
+    }
+}
+
+impl Interceptor for Credentials {
+    fn call(&mut self, mut request: Request<()>) -> Result<Request<()>, Status> {
+        if let Some(token) = &*self.0.token.borrow() {
+            request.metadata_mut().insert("token", token.clone());
+        }
+        Ok(request)
+    }
+}
+
+impl fmt::Debug for Credentials {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Credentials").field("user", &self.0.user).finish_non_exhaustive()
+    }
+}
+
+fn given(args: &ArgMatches, flag: &str) -> Option<String> {
+    if args.value_source(flag) == Some(ValueSource::CommandLine) {
+        return Some(args.get_raw(flag)?.next_back()?.to_string_lossy().into_owned());
+    }
+    std::env::var(variable(flag)).ok().filter(|value| !value.is_empty())
+}
+
+fn variable(flag: &str) -> String {
+    format!("ETCDCTL_{}", flag.to_uppercase().replace('-', "_"))
+}
+
+fn header(token: &str) -> Result<AsciiMetadataValue, &'static str> {
+    let mut value: AsciiMetadataValue =
+        token.parse().map_err(|_| "the token has a line break or another control character")?;
+    value.set_sensitive(true);
+    Ok(value)
+}

@@ -1,0 +1,78 @@
+//! Reads passwords from standard input. A terminal does not show them.
+
+use std::io::{self, Read as _, Write as _};
+
+use rustix::process::{Signal, getpid, kill_process};
+use rustix::termios::{
+    LocalModes, OptionalActions, SpecialCodeIndex, Termios, tcgetattr, tcsetattr,
+};
+
+use super::args::warn;
+
+const LINE_BYTES_MAX: u64 = 4096;
+
+/// Prints a prompt and reads one line.
+pub(super) fn ask(prompt: &str) -> Result<String, String> {
+    text(match tcgetattr(io::stdin()) {
+        Ok(terminal) => ask_terminal(prompt, &terminal),
+        // Scripts that were written for `etcdctl` expect the prompt in their output.
+        Err(_) => writeln!(io::stdout(), "{prompt}").and_then(|()| read_line(b'\n')),
+    })
+}
+
+/// Reads the new password of a user: twice after prompts, or once without a prompt.
+pub(super) fn ask_new(user: &str, is_interactive: bool) -> Result<String, String> {
+    if !is_interactive {
+        let line = text(read_line(b'\n'))?;
+        let mut words = line.split_whitespace();
+        let password = words.next().unwrap_or_default().to_owned();
+        if words.next().is_some() {
+            warn("the password ends at the first space, as in etcdctl; the prompt accepts spaces");
+        }
+        return Ok(password);
+    }
+    let password = ask(&format!("Password of {user}: "))?;
+    if password.is_empty() {
+        return Err("the password is empty; nothing was changed".to_owned());
+    }
+    if password != ask(&format!("Type password of {user} again for confirmation: "))? {
+        return Err("the passwords differ; in a script, use --interactive=false".to_owned());
+    }
+    Ok(password)
+}
+
+fn ask_terminal(prompt: &str, terminal: &Termios) -> io::Result<Vec<u8>> {
+    // Ctrl-C ends the line instead of the process, so that the echo is restored before the signal.
+    let interrupt = terminal.special_codes[SpecialCodeIndex::VINTR];
+    let mut silent = terminal.clone();
+    silent.local_modes.remove(LocalModes::ECHO | LocalModes::ISIG);
+    silent.special_codes[SpecialCodeIndex::VEOL] = interrupt;
+    tcsetattr(io::stdin(), OptionalActions::Now, &silent)?;
+    let line = write!(io::stderr(), "{prompt}").and_then(|()| read_line(interrupt));
+    tcsetattr(io::stdin(), OptionalActions::Now, terminal)?;
+    writeln!(io::stderr())?;
+    if line.as_ref().is_ok_and(|line| line.last() == Some(&interrupt)) {
+        kill_process(getpid(), Signal::INT)?;
+        return Err(io::ErrorKind::Interrupted.into());
+    }
+    line
+}
+
+/// Reads up to and including a line break or the byte `end`.
+fn read_line(end: u8) -> io::Result<Vec<u8>> {
+    let mut line = Vec::new();
+    for byte in io::stdin().lock().take(LINE_BYTES_MAX).bytes() {
+        let byte = byte?;
+        line.push(byte);
+        if byte == b'\n' || byte == end {
+            break;
+        }
+    }
+    Ok(line)
+}
+
+fn text(line: io::Result<Vec<u8>>) -> Result<String, String> {
+    let line = line.map_err(|error| format!("cannot read the password: {error}"))?;
+    let line = String::from_utf8(line).map_err(|_| "the password is not UTF-8")?;
+    Ok(line.trim_end_matches(['\r', '\n']).to_owned())
+}
