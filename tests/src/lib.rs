@@ -12,6 +12,7 @@ pub mod conformance;
 pub mod diff;
 /// A load generator.
 pub mod load;
+pub mod login;
 /// A simple model of the API.
 pub mod model;
 /// Server processes.

@@ -1,7 +1,7 @@
 //! A short run of the simulator. The commands `simulate` and `crashpoints` do the same for many seeds.
 
 use quorate_tests::sim::runner::{Options, Scenario, run_all};
-use quorate_tests::sim::{cluster, mutants, single_member};
+use quorate_tests::sim::{cluster, mutants, single_member, users};
 
 /// Each scenario with the size of its clusters and a few seeds, as many as take some seconds.
 const SCENARIOS: [(Scenario, u64, u64); 2] =
@@ -26,6 +26,14 @@ fn seed_replays_to_same_event_log() {
         assert_eq!((first.hash, first.coverage), (second.hash, second.coverage));
         assert_ne!(first.hash, other.hash);
     }
+}
+
+#[test]
+fn no_access_follows_its_revocation() {
+    let options = Options { members: 3, ..Options::default() };
+    let summary = run_all(1, 4, &|seed| (users::SCENARIO.run_seed)(seed, &options), &|_| {});
+    assert!(summary.failures.is_empty(), "{:#?}", summary.failures);
+    assert!(summary.requests > 200 && summary.restarts > 0, "{summary:?}");
 }
 
 #[test]

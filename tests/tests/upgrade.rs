@@ -8,9 +8,10 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
-use quorate_proto::etcdserverpb::HashKvRequest;
 use quorate_proto::etcdserverpb::maintenance_client::MaintenanceClient;
+use quorate_proto::etcdserverpb::{HashKvRequest, MemberAddRequest};
 use quorate_tests::load::{RetryingWriters, Session, connect};
+use quorate_tests::login::{Login, verdict};
 use quorate_tests::process::cluster::Cluster;
 use quorate_tests::process::{Ports, Program, START_DEADLINE, Server};
 use quorate_tests::release::{Client, Fixture, Release};
@@ -51,6 +52,59 @@ fn wait_for_writes(cluster: &Cluster) -> Outcome {
     cluster.urls().iter().try_for_each(|url| wait_for(url, wanted).map(drop))
 }
 
+/// Lets a follower lag until it needs a state snapshot. Its peers run the other version.
+fn send_state_snapshot(cluster: &mut Cluster, follower: usize) -> Outcome {
+    let received =
+        |cluster: &Cluster| cluster[follower].log().matches("receiving a state snapshot").count();
+    let before = received(cluster);
+    cluster.kill(follower)?;
+    Login::anonymous(&cluster[follower + 1].url())?.outrun_log()?;
+    cluster.restart(follower)?;
+    ensure!(received(cluster) > before, "{}", cluster[follower].log());
+    wait_for_writes(cluster)
+}
+
+#[test]
+fn users_never_reach_a_released_binary() -> Outcome {
+    let old = Program::quorate(released()?);
+    let mut cluster = Cluster::start_direct(&old, MEMBERS)?;
+    (0..2).try_for_each(|member| replace(&mut cluster, member, &current()))?;
+    cluster.move_leader(0)?;
+    let client = Login::anonymous(&cluster[0].url())?;
+    let refusal = verdict(client.add_user("root"));
+    ensure!(refusal.contains("(m2) runs release 0.1"), "{refusal}");
+    // These requests change nothing, so they must stay out of the Raft log.
+    assert_eq!(
+        ["Auth/AuthEnable", "Auth/AuthDisable"].map(|method| verdict(client.send(method, ()))),
+        ["root user does not exist", "ok"]
+    );
+    Login::anonymous(&cluster[2].url())?.put("k", "v")?;
+
+    replace(&mut cluster, 2, &current())?;
+    let root = Login::secure(&cluster[0].url())?;
+    root.at(&cluster[2].url())?.put("k", "v")?;
+    let (ports, deadline) = (Ports::free()?, Instant::now() + START_DEADLINE);
+    let learner = MemberAddRequest { peer_ur_ls: vec![ports.peer_url()], is_learner: true };
+    // The leader adds members only some seconds after a restart of a peer.
+    while let Err(error) = root.send("Cluster/MemberAdd", learner.clone()) {
+        ensure!(Instant::now() < deadline, error);
+        std::thread::sleep(10 * POLL);
+    }
+    cluster.join(&old, ports)?;
+    cluster.wait_log(3, "supports only level 1")?;
+    replace(&mut cluster, 3, &current())?;
+
+    for member in [2, 3] {
+        cluster.kill(member)?;
+        cluster.as_mut()[member].set_binary(&released()?);
+        cluster.respawn(member)?;
+        assert_eq!(cluster.wait_ended(member, START_DEADLINE)?, Some(14));
+    }
+    cluster.as_mut()[2].set_binary(&current());
+    cluster.restart(2)?;
+    Login::of("shop", &cluster[2].url())?.put("shop/a", "v")
+}
+
 #[test]
 fn roll_and_rollback_lose_no_write() -> Outcome {
     let mut cluster = Cluster::start(&Program::quorate(released()?), MEMBERS)?;
@@ -63,6 +117,9 @@ fn roll_and_rollback_lose_no_write() -> Outcome {
             for leader in [member, (member + 1) % MEMBERS] {
                 cluster.move_leader(leader)?;
                 wait_for_writes(&cluster)?;
+            }
+            if member == 0 {
+                send_state_snapshot(&mut cluster, member)?;
             }
             // A follower forwards leases, deletions and a transaction to a leader of the other version.
             Client::open(&cluster[member])?.write_history(10 * round + i64::try_from(member)?)?;

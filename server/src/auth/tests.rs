@@ -1,3 +1,5 @@
+//! Compares random stores with their records, and with a naive reading of their permissions.
+
 use super::*;
 use crate::lease::{Grant, Lessor};
 use crate::mvcc::KeyRange;

@@ -9,7 +9,7 @@ use clap::Parser;
 use quorate_tests::sim::runner::{
     Options, Scenario, SeedReport, Summary, name_seeds_in_panics, run_all,
 };
-use quorate_tests::sim::{cluster, mutants, single_member};
+use quorate_tests::sim::{cluster, mutants, single_member, users};
 
 /// With fewer seeds, a fault may miss an activity by chance.
 const SEEDS_FOR_COVERAGE: u64 = 1000;
@@ -20,6 +20,7 @@ Examples:
   simulate --seeds 50 --from 7  runs the seeds 7 to 56
   simulate --seed 17 --trace    replays the seed 17 and prints its event log
   simulate --members 3,5        runs clusters, half of the seeds with three members and half with five
+  simulate --members 3 --users  revokes permissions while their users write, read and watch
   simulate --mutants            checks that the simulator finds known mistakes
 
 The exit code is 1 if an invariant was broken, if one of at least 1000 seeds never met a possible
@@ -37,6 +38,9 @@ struct Arguments {
     #[arg(long, value_name = "NUMBERS", value_delimiter = ',', default_value = "1")]
     #[arg(value_parser = clap::value_parser!(u64).range(1..=9))]
     members: Vec<u64>,
+    /// Run the scenario of users and revoked permissions
+    #[arg(long)]
+    users: bool,
     /// How many seeds to run
     #[arg(long, value_name = "NUMBER", default_value_t = 1000)]
     seeds: u64,
@@ -60,13 +64,18 @@ struct Simulation {
     scenario: Scenario,
     /// The sizes of the clusters. Each seed has one of them.
     sizes: Vec<u64>,
+    has_users: bool,
 }
 
 impl Simulation {
     /// Returns the simulation of a lone member, or of clusters.
-    fn new(sizes: Vec<u64>) -> Self {
-        let scenario = if sizes == [1] { single_member::SCENARIO } else { cluster::SCENARIO };
-        Self { scenario, sizes }
+    fn new(sizes: Vec<u64>, has_users: bool) -> Self {
+        let scenario = match sizes[..] {
+            _ if has_users => users::SCENARIO,
+            [1] => single_member::SCENARIO,
+            _ => cluster::SCENARIO,
+        };
+        Self { scenario, sizes, has_users }
     }
 
     fn size(&self, seed: u64) -> u64 {
@@ -81,7 +90,7 @@ impl Simulation {
 fn main() -> anyhow::Result<ExitCode> {
     let arguments = Arguments::parse();
     name_seeds_in_panics();
-    let simulation = Simulation::new(arguments.members);
+    let simulation = Simulation::new(arguments.members, arguments.users);
     let has_passed = match arguments.seed {
         _ if arguments.mutants => run_mutants()?,
         Some(seed) => simulation.run_one(seed, arguments.trace),
@@ -140,9 +149,10 @@ impl Simulation {
     fn print_failures(&self, summary: &Summary) -> bool {
         for (seed, failure) in &summary.failures {
             let size = self.size(*seed);
+            let users = if self.has_users { " --users" } else { "" };
             println!("\nseed {seed} {failure}");
             println!("{}\n{}", failure.text, failure.trace);
-            println!("replay it with: simulate --members {size} --seed {seed} --trace");
+            println!("replay it with: simulate --members {size}{users} --seed {seed} --trace");
         }
         summary.failures.is_empty()
     }

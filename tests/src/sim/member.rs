@@ -203,6 +203,11 @@ impl Member {
         }))
     }
 
+    /// Returns the services of a process for clients with tokens.
+    pub(crate) fn services(&self, process: &RunningMember) -> api::InProcess {
+        api::InProcess::new(process.handle.clone(), self.metrics.clone(), LIMITS)
+    }
+
     /// Remembers the newest term that the member is in or leads.
     pub(crate) fn observe(&mut self, published: &Published) {
         let (newest, led) = &mut self.terms;

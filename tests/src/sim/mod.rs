@@ -46,7 +46,8 @@
 //!
 //! # Where to add what
 //!
-//! [`single_member`] and [`cluster`] are scenarios. A scenario decides who gets the next turn: a [`Node`](node::Node),
+//! [`single_member`], [`cluster`] and [`users`] are scenarios.
+//! A scenario decides who gets the next turn: a [`Node`](node::Node),
 //! which is a member with its clients, or the network. Nodes, clients, history and invariants do not know the scenario.
 
 pub(crate) mod clients;
@@ -63,4 +64,5 @@ pub mod rng;
 pub mod runner;
 pub mod single_member;
 pub mod trace;
+pub mod users;
 pub mod workload;

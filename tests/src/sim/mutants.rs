@@ -47,7 +47,7 @@ struct Mutant {
 /// The seeds from 1 to `max`.
 struct Seeds {
     max: u64,
-    /// The sizes of the clusters, as `simulate --members` takes them.
+    /// The sizes of the clusters, as `simulate --members` takes them. Further options may follow.
     members: String,
 }
 
@@ -200,7 +200,7 @@ fn first_failure(
     Seeds { max, members }: &Seeds,
 ) -> anyhow::Result<Option<String>> {
     let mut command = Command::new(simulator);
-    command.args(["--seeds", &max.to_string(), "--members", members]);
+    command.args(["--seeds", &max.to_string(), "--members"]).args(members.split(' '));
     command.env_remove(VARIABLE).stderr(Stdio::inherit());
     command.envs(mutant.map(|name| (VARIABLE, name)));
     let output = command.output().context("cannot run the simulator")?;

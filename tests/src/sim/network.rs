@@ -15,9 +15,10 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use quorate_server::consensus::{Message, MessageKind};
 use quorate_server::runtime::handle::{
-    Answer, Asked, Capture, PeerNetwork, Question, RequestError,
+    Answer, Asked, AskedLevel, Capture, PeerNetwork, Question, RequestError,
 };
 use quorate_server::state_machine::Member;
+use quorate_server::storage::data_dir::APPLY_LEVEL;
 use tokio::sync::oneshot;
 
 use super::rng::{MILLION, Rng};
@@ -284,6 +285,10 @@ impl PeerNetwork for Port {
     }
 
     fn set_members(&self, _: &[Member]) {}
+
+    fn apply_level(&self, _: u64) -> AskedLevel {
+        Box::pin(async { Some(APPLY_LEVEL) })
+    }
 }
 
 #[cfg(test)]

@@ -3,6 +3,7 @@
 //! Every test checks `quorate`. With an `etcd` on the PATH, most run on etcd as well ([`on_both`]), which proves that
 //! they expect etcd's behaviour. A test that checks nothing without etcd belongs to the target `etcd`.
 
+mod access;
 mod cluster;
 mod conformance;
 mod connections;

@@ -8,7 +8,6 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, ensure};
 use bytes::Bytes;
 use quorate_proto::etcdserverpb as pb;
-use quorate_proto::etcdserverpb::auth_client::AuthClient;
 use quorate_proto::etcdserverpb::cluster_client::ClusterClient;
 use quorate_proto::etcdserverpb::kv_client::KvClient;
 use quorate_proto::etcdserverpb::lease_client::LeaseClient;
@@ -154,7 +153,7 @@ fn slow_observer_gets_every_proclamation() -> Outcome {
     })
 }
 
-/// etcd does all of this: it stores users and roles, and prepares its files for the previous version.
+/// etcd prepares its files for the previous version.
 #[test]
 fn missing_features_answer_unimplemented() -> Outcome {
     fn check<T: Debug>(reply: Result<Response<T>, Status>) -> Outcome {
@@ -167,10 +166,6 @@ fn missing_features_answer_unimplemented() -> Outcome {
     let server = Server::start(&quorate())?;
     runtime()?.block_on(async {
         let channel = connect(&server.url()).await?;
-        let mut auth = AuthClient::new(channel.clone());
-        let user = pb::AuthUserAddRequest { name: "x".into(), ..Default::default() };
-        check(auth.user_add(user).await)?;
-        check(auth.role_add(pb::AuthRoleAddRequest { name: "x".into() }).await)?;
         let mut maintenance = MaintenanceClient::new(channel);
         for action in [0, 1] {
             let downgrade = pb::DowngradeRequest { action, version: "3.6".into() };

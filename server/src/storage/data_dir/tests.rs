@@ -87,7 +87,7 @@ fn refusal_has_advice_and_exit_code() {
                 refused(fs, None)
             },
             exit::NEWER_FORMAT,
-            "format 9, but this version only reads formats up to 3",
+            "format 9, but this version only reads formats up to 4",
         ),
         (
             "damaged",

@@ -1,0 +1,217 @@
+//! Users on real members: the need of each method, tokens, levels and the audit log.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use anyhow::ensure;
+use prost::Message as _;
+use quorate_proto::etcdserverpb as pb;
+use quorate_proto::etcdserverpb::watch_request::RequestUnion;
+use quorate_proto::v3electionpb::LeaderKey;
+use quorate_server::api::METHODS;
+use quorate_tests::login::{Login, password, verdict};
+use quorate_tests::process::cluster::Cluster;
+use quorate_tests::process::{Program, START_DEADLINE, Server};
+
+use super::{Outcome, quorate};
+
+const ANONYMOUS: &str = "user name is empty";
+const DENIED: &str = "permission denied";
+const INVALID: &str = "invalid auth token";
+
+fn program() -> Program {
+    quorate().with(&["--bcrypt-cost=4"])
+}
+
+fn watch(key: &'static str) -> pb::WatchRequest {
+    let create = pb::WatchCreateRequest { key: key.into(), ..Default::default() };
+    pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) }
+}
+
+/// Calls a method about the key `k`, or about the lease 1, which has that key.
+fn try_method(client: &Login, service: &str, method: &str) -> String {
+    let path = format!("{service}/{method}");
+    let first_field = |bytes: Vec<u8>| {
+        client.send(&path, pb::PutRequest { key: bytes.into(), ..Default::default() })
+    };
+    verdict(match method {
+        "Watch" => client.call(&path, watch("k")).and_then(|reply: pb::WatchResponse| {
+            ensure!(
+                !reply.canceled,
+                "{}",
+                reply.cancel_reason.rsplit(": ").next().unwrap_or_default()
+            );
+            Ok(())
+        }),
+        "Txn" => first_field(pb::Compare { key: "k".into(), ..Default::default() }.encode_to_vec()),
+        "Proclaim" | "Resign" => {
+            first_field(LeaderKey { key: "k".into(), ..Default::default() }.encode_to_vec())
+        }
+        "LeaseRevoke" | "LeaseKeepAlive" | "LeaseTimeToLive" => {
+            client.send(&path, pb::LeaseTimeToLiveRequest { id: 1, keys: true })
+        }
+        "Alarm" => client.send(&path, pb::AlarmRequest { action: 1, member_id: 1, alarm: 1 }),
+        "Range" | "RangeStream" | "Put" | "DeleteRange" | "Unlock" => first_field(b"k".into()),
+        _ => client.send(&path, ()),
+    })
+}
+
+#[test]
+fn every_method_checks_its_caller() -> Outcome {
+    let server = Server::start(&program())?;
+    let root = Login::secure(&server.url())?;
+    root.send("Lease/LeaseGrant", pb::LeaseGrantRequest { id: 1, ttl: 600 })?;
+    root.send("KV/Put", pb::PutRequest { key: "k".into(), lease: 1, ..Default::default() })?;
+    let mut clients = [Login::anonymous(&server.url())?, root, Login::of("shop", &server.url())?];
+    clients[1].token.insert(0, 'x');
+    // Health and reflection have no data.
+    for (service, method, _) in METHODS.iter().filter(|(service, ..)| !service.starts_with("grpc."))
+    {
+        let expected = match *method {
+            "AuthStatus" => ["ok"; 3],
+            "Authenticate" => ["authentication failed, invalid user ID or password"; 3],
+            "LeaseGrant" | "MemberList" | "Status" => [ANONYMOUS, INVALID, "ok"],
+            _ => [ANONYMOUS, INVALID, DENIED],
+        };
+        assert_eq!(
+            clients.each_ref().map(|client| try_method(client, service, method)),
+            expected,
+            "{method}"
+        );
+    }
+    Ok(())
+}
+
+#[test]
+fn token_outlives_failover_but_not_its_password() -> Outcome {
+    let mut cluster = Cluster::start(&program(), 3)?;
+    let leader = cluster.leader()?;
+    let (root, shop) =
+        (Login::secure(&cluster[leader].url())?, Login::of("shop", &cluster[leader].url())?);
+    cluster.kill(leader)?;
+    cluster.restart(leader)?;
+    for member in 0..3 {
+        cluster.wait_healthy(member)?;
+        shop.at(&cluster[member].url())?.put("shop/a", "1")?;
+    }
+    let shop = shop.at(&cluster[0].url())?;
+    let mut events = shop.open::<pb::WatchResponse>("Watch/Watch", watch("shop/a"))?;
+    ensure!(!shop.next(&mut events)?.canceled);
+    let change = pb::AuthUserChangePasswordRequest {
+        name: "shop".into(),
+        password: "new".into(),
+        ..Default::default()
+    };
+    root.at(&cluster[1].url())?.send("Auth/UserChangePassword", change)?;
+    assert_eq!(verdict(shop.put("shop/a", "2")), INVALID);
+    // The watcher is idle, and ends all the same.
+    ensure!(shop.next(&mut events)?.cancel_reason.ends_with(INVALID));
+    Ok(())
+}
+
+#[test]
+fn first_user_needs_all_members() -> Outcome {
+    let mut cluster = Cluster::start(&program(), 3)?;
+    let leader = cluster.leader()?;
+    let (follower, url) = (cluster.others(leader)[0], cluster[leader].url());
+    cluster.kill(follower)?;
+    let refusal = verdict(Login::secure(&url));
+    ensure!(refusal.contains(&format!("(m{follower}) is not connected")), "{refusal}");
+    assert_eq!(cluster.status(leader)?.level, 1);
+    Ok(())
+}
+
+#[test]
+fn state_snapshot_brings_users() -> Outcome {
+    let mut cluster = Cluster::start_direct(&program(), 3)?;
+    let leader = cluster.leader()?;
+    let (follower, url) = (cluster.others(leader)[0], cluster[leader].url());
+    Login::anonymous(&url)?.add_user("first")?;
+    cluster.kill(follower)?;
+    let (root, shop) = (Login::secure(&url)?, Login::of("shop", &url)?);
+    root.outrun_log()?;
+    cluster.restart(follower)?;
+    cluster.wait_log(follower, "receiving a state snapshot")?;
+    let shop = shop.at(&cluster[follower].url())?;
+    assert_eq!(["shop/a", "other"].map(|key| verdict(shop.put(key, ""))), ["ok", DENIED]);
+    Ok(())
+}
+
+#[test]
+fn member_compacts_without_being_a_user() -> Outcome {
+    let server = Server::start(&program().with(&["--auto-compaction-retention=1s"]))?;
+    let (root, deadline) =
+        (Login::secure(&server.url())?, std::time::Instant::now() + START_DEADLINE);
+    let old = pb::RangeRequest { key: "k".into(), revision: 1, ..Default::default() };
+    while !verdict(root.send("KV/Range", old.clone())).contains("compacted") {
+        ensure!(std::time::Instant::now() < deadline, "{}", server.log());
+        root.put("k", "v")?;
+    }
+    Ok(())
+}
+
+#[test]
+fn logins_cost_no_election_and_no_lease() -> Outcome {
+    const CLIENTS: usize = 64;
+    let cluster = Cluster::start_direct(&quorate(), 3)?;
+    let url = cluster[cluster.leader()?].url();
+    let (root, has_ended) = (Login::secure(&url)?, AtomicBool::new(false));
+    let granted: pb::LeaseGrantResponse =
+        root.call("Lease/LeaseGrant", pb::LeaseGrantRequest { id: 1, ttl: 3 })?;
+    std::thread::scope(|scope| {
+        let logins = scope.spawn(|| {
+            let clients: Vec<_> =
+                (0..CLIENTS).map(|_| scope.spawn(|| verdict(Login::of("shop", &url)))).collect();
+            let verdicts: Vec<_> =
+                clients.into_iter().filter_map(|client| client.join().ok()).collect();
+            has_ended.store(true, Ordering::Relaxed);
+            verdicts
+        });
+        while !has_ended.load(Ordering::Relaxed) {
+            let renewed: pb::LeaseKeepAliveResponse =
+                root.call("Lease/LeaseKeepAlive", pb::LeaseKeepAliveRequest { id: 1 })?;
+            ensure!(
+                (renewed.ttl, renewed.header) == (3, granted.header),
+                "{renewed:?} after {granted:?}"
+            );
+            std::thread::sleep(std::time::Duration::from_millis(100));
+        }
+        assert_eq!(logins.join().unwrap_or_default(), ["ok"; CLIENTS]);
+        Ok(())
+    })
+}
+
+#[test]
+fn audit_log_has_actions_and_no_secrets() -> Outcome {
+    const PUTS: usize = 50;
+    let mut server = Server::start(&program().with(&[
+        "--quorate-audit-writes",
+        "--log-level=debug",
+        "--log-format=json",
+    ]))?;
+    let (root, shop) = (Login::secure(&server.url())?, Login::of("shop", &server.url())?);
+    (0..PUTS).try_for_each(|_| shop.put("shop/a", "a-value"))?;
+    assert_eq!(verdict(shop.put("line\nbreak", "a-value")), DENIED);
+    root.send("Maintenance/Snapshot", ())?;
+    server.terminate()?;
+    let log = server.log();
+    let lines = log.lines().filter_map(|line| serde_json::from_str::<serde_json::Value>(line).ok());
+    let audited: Vec<_> = lines.filter(|line| line["message"] == "audit").collect();
+    for (fields, count) in [
+        (["", "RoleGrantPermission", "shop READWRITE shop/..shop0", "ok"], 1),
+        (["", "Authenticate", "shop", "ok"], 1),
+        (["shop", "Put", "shop/a", "ok"], PUTS),
+        (["shop", "Put", r"line\nbreak", "etcdserver: permission denied"], 1),
+        (["root", "Snapshot", "", "ok"], 1),
+    ] {
+        let found = audited.iter().filter(|line| {
+            ["user", "method", "subject", "result"].map(|name| &line[name]) == fields.each_ref()
+        });
+        assert_eq!(found.count(), count, "{fields:?} in {log}");
+    }
+    for secret in [&*password(""), &root.token, &shop.token, "$2a$", "a-value"] {
+        ensure!(!log.contains(secret), "{secret} in {log}");
+    }
+    let mut grep = std::process::Command::new("grep");
+    assert_eq!(grep.args(["-rqF", &password("")]).arg(server.data_dir()).status()?.code(), Some(1));
+    Ok(())
+}
