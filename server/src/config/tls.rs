@@ -114,7 +114,7 @@ const NEEDS: &[(&[&str], &[&str])] = &[
     (&[PEER.key, PEER.ca, DIAL_CERT], &[PEER.cert]),
     (&[DIAL_CERT], &[DIAL_KEY]),
     (&[DIAL_KEY], &[DIAL_CERT]),
-    (&["peer-client-cert-auth", PEER.crl, PEER_HOSTS, PEER_NAMES], &[PEER.ca]),
+    (&["peer-client-cert-auth", PEER.crl, PEER_HOSTS, PEER_NAMES, SKIP_SAN], &[PEER.ca]),
     (&[VALIDITY], &[CLIENT.auto, PEER.auto]),
     (
         &["cipher-suites", "tls-min-version", "tls-max-version"],

@@ -19,6 +19,9 @@ use crate::telemetry::IntGauge;
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The first byte of a TLS handshake. No HTTP request begins with it.
 const TLS_HANDSHAKE: u8 = 0x16;
+/// The answer to a plaintext GET. gRPC clients get a TLS alert instead, which the connector recognises.
+const USE_HTTPS: &[u8] =
+    b"HTTP/1.0 400 Bad Request\r\n\r\nThis port accepts only TLS; use https://\n";
 /// How long, and for how many bytes, a refused caller may go on sending.
 const LINGER: Duration = Duration::from_secs(1);
 const LINGER_BYTES_MAX: u64 = 128 << 10;
@@ -67,6 +70,14 @@ impl Acceptor {
         if let Some(tls) = self.tls.as_ref().filter(|_| self.schemes != Schemes::Plaintext) {
             // A TCP probe sends nothing, and is no failed handshake.
             let first = timeout(HANDSHAKE_TIMEOUT, first_byte(&socket)).await.ok()??;
+            if first == b'G' && self.schemes == Schemes::Tls {
+                tls.report_refusal(
+                    caller_ip(&socket),
+                    "the client sent plaintext HTTP; use https://",
+                );
+                let _ = timeout(LINGER, close(socket, USE_HTTPS)).await;
+                return None;
+            }
             if first == TLS_HANDSHAKE || self.schemes == Schemes::Tls {
                 // Without the box, each connection would keep the memory of a handshake.
                 return Box::pin(handshake(tls, socket)).await;
@@ -119,14 +130,16 @@ async fn handshake(tls: &Arc<Tls>, socket: Stream) -> Option<(Decrypted, Session
         }
         Err(Refused { reason, socket }) => {
             tls.report_refusal(caller, &reason);
-            let _ = timeout(LINGER, drain(socket?)).await;
+            let _ = timeout(LINGER, close(socket?, &[])).await;
             None
         }
     }
 }
 
-/// Reads until the caller closes. A socket that is closed with unread bytes resets, and the caller misses the alert.
-async fn drain(mut socket: Stream) -> std::io::Result<u64> {
+/// Sends `last`, and reads until the caller closes. Closing with unread bytes would reset the connection, and the caller
+/// could miss the reason.
+async fn close(mut socket: Stream, last: &[u8]) -> std::io::Result<u64> {
+    socket.write_all(last).await?;
     socket.shutdown().await?;
     tokio::io::copy(&mut socket.take(LINGER_BYTES_MAX), &mut tokio::io::sink()).await
 }

@@ -63,7 +63,7 @@ impl TlsFiles {
         Ok(std::fs::write(self.path(flag), text)?)
     }
 
-    /// Replaces a certificate and its key. `prefix` is empty or `peer-`.
+    /// Replaces a certificate and its key. `prefix` precedes `cert-file` and `key-file` in the flags.
     pub fn write_pair(&self, prefix: &str, pair: &Pair) -> anyhow::Result<()> {
         self.write(&format!("{prefix}cert-file"), &pair.cert_pem)?;
         self.write(&format!("{prefix}key-file"), &pair.key_pem)

@@ -3,6 +3,7 @@
 //! `cargo test` leaves this target out. Run it with `cargo test --workspace --test etcd`.
 
 mod backed_up_users;
+mod curl;
 mod files;
 mod interfaces;
 mod model;

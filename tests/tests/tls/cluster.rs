@@ -129,13 +129,12 @@ fn roll(cluster: &mut Cluster, files: &TlsFiles, schemes: &[&str]) -> Outcome {
     Ok(())
 }
 
-fn update_peer_urls(cluster: &Cluster, scheme: &str) -> Outcome {
-    (0..3).try_for_each(|member| {
+fn update_peer_urls(cluster: &Cluster, ids: &[u64], scheme: &str) -> Outcome {
+    ids.iter().enumerate().try_for_each(|(member, &id)| {
         eventually("the URL is updated", || {
-            let id = cluster.status(member)?.header.context("no header")?.member_id;
             let peer_ur_ls = vec![with_schemes(&cluster[member].peer_url(), &[scheme])];
             runtime()?.block_on(async {
-                let mut client = ClusterClient::new(connect(&cluster[member].url()).await?);
+                let mut client = ClusterClient::new(connect(&cluster[2].url()).await?);
                 client.member_update(MemberUpdateRequest { id, peer_ur_ls }).await?;
                 Ok(true)
             })
@@ -147,6 +146,8 @@ fn update_peer_urls(cluster: &Cluster, scheme: &str) -> Outcome {
 fn live_switch_loses_no_write() -> Outcome {
     let files = TlsFiles::new()?;
     let mut cluster = Cluster::start_direct(&quorate(), 3)?;
+    let id = |member| Ok(cluster.status(member)?.header.context("no header")?.member_id);
+    let ids = (0..3).map(id).collect::<anyhow::Result<Vec<_>>>()?;
     let writers = RetryingWriters::start(&cluster.urls())?;
     let wait_plaintext = |cluster: &Cluster, count| {
         let gauge = "quorate_plaintext_connections{port=\"peer\"}";
@@ -156,15 +157,17 @@ fn live_switch_loses_no_write() -> Outcome {
     };
     roll(&mut cluster, &files, &["http", "https"])?;
     wait_plaintext(&cluster, 2.0)?;
-    update_peer_urls(&cluster, "https")?;
+    update_peer_urls(&cluster, &ids, "https")?;
     wait_plaintext(&cluster, 0.0)?;
     roll(&mut cluster, &files, &["https"])?;
     wait_peer_tls(&cluster, |tls| !tls.accepts_plaintext)?;
     assert_eq!(tls::get(cluster[0].address(), "/livez", &tls::CLIENT)?.0, 200);
 
     roll(&mut cluster, &files, &["http", "https"])?;
-    update_peer_urls(&cluster, "http")?;
-    wait_plaintext(&cluster, 2.0)?;
+    // This member misses the update, and returns without TLS while it still lists `https`.
+    cluster.terminate(0)?;
+    update_peer_urls(&cluster, &ids, "http")?;
+    cluster.restart(0)?;
     roll(&mut cluster, &files, &["http"])?;
     let written = writers.stop()?;
     assert!(written.count() > 0);
@@ -174,7 +177,10 @@ fn live_switch_loses_no_write() -> Outcome {
 #[test]
 fn member_joins_under_the_other_scheme() -> Outcome {
     let files = TlsFiles::new()?;
-    let (program, ports) = (quorate().with_tls(&files), Ports::free()?);
+    // Only the separate certificate for dialing has the allowed name.
+    files.write_pair("peer-client-", &tls::leaf(&CA, "dialer", &[]))?;
+    let (program, ports) =
+        (quorate().with_tls(&files).with(&["--peer-cert-allowed-cn=dialer"]), Ports::free()?);
     let first = Server::start(&program)?;
     runtime()?.block_on(async {
         let request = MemberAddRequest { peer_ur_ls: vec![ports.peer_url()], is_learner: true };

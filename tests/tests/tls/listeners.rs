@@ -1,8 +1,9 @@
 //! The callers that the listeners of one member accept.
 
 use anyhow::Context as _;
+use quorate_proto::etcdserverpb::kv_client::KvClient;
 use quorate_proto::etcdserverpb::maintenance_client::MaintenanceClient;
-use quorate_proto::etcdserverpb::{StatusRequest, StatusResponse};
+use quorate_proto::etcdserverpb::{PutRequest, StatusRequest, StatusResponse};
 use quorate_proto::quoratepb::ListMembersRequest;
 use quorate_proto::quoratepb::peer_client::PeerClient;
 use quorate_tests::load::WatchStream;
@@ -44,7 +45,7 @@ fn connector(url: &str, tls: Option<&ClientTls>) -> anyhow::Result<Connector> {
     Ok(tls.map_or(plain.clone(), |tls| plain.tls(tls.clone())))
 }
 
-pub(super) fn status(url: &str, tls: Option<&ClientTls>) -> anyhow::Result<StatusResponse> {
+fn status(url: &str, tls: Option<&ClientTls>) -> anyhow::Result<StatusResponse> {
     let connector = connector(url, tls)?;
     let call =
         async { MaintenanceClient::new(connector.connect_lazy()).status(StatusRequest {}).await };
@@ -190,8 +191,8 @@ fn reload_closes_only_rejected_connections() -> Outcome {
             files.write(flag, &fixture(contents))?;
             assert_refused(closed.next().await, "h2 protocol error");
         }
-        let put = quorate_proto::etcdserverpb::PutRequest { key: "k".into(), ..Default::default() };
-        quorate_proto::etcdserverpb::kv_client::KvClient::new(channel).put(put).await?;
+        let put = PutRequest { key: "k".into(), ..Default::default() };
+        KvClient::new(channel).put(put).await?;
         assert_eq!(kept.next().await?, 1);
         Ok(())
     })
