@@ -21,3 +21,5 @@ pub mod process;
 pub mod release;
 /// Whole members on a simulated disk with a simulated clock.
 pub mod sim;
+/// The command-line clients.
+pub mod tool;

@@ -104,10 +104,12 @@ impl AuthService {
 
     pub(super) async fn auth_status(
         &self,
-        _: &Caller,
+        caller: &Caller,
         _: AuthStatusRequest,
     ) -> Result<AuthStatusResponse, Status> {
         let store = self.current().await?;
+        // As in etcd, the request needs no token, but an invalid token is refused.
+        self.context.identify(caller, &store).map_err(Refusal::from)?;
         Ok(AuthStatusResponse {
             header: self.header(),
             enabled: store.is_enabled(),

@@ -280,3 +280,68 @@ impl KeyFile {
         })
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use quorate_transport::issue::{self, Validity};
+
+    use super::*;
+
+    fn load(method: &str, files: &[(&str, &str)]) -> Result<Jwt, String> {
+        let directory = tempfile::tempdir().unwrap();
+        let mut options = BTreeMap::from([("sign-method".to_owned(), method.to_owned())]);
+        for (option, contents) in files {
+            let path = directory.path().join(option);
+            std::fs::write(&path, contents).unwrap();
+            options.insert((*option).to_owned(), path.display().to_string());
+        }
+        Jwt::new(&options)
+    }
+
+    #[test]
+    fn changed_or_expired_token_is_refused() {
+        let pair = issue::ca("jwt", Validity::days(1)).unwrap();
+        let jwt = load("ES256", &[("priv-key", &pair.key_pem)]).unwrap();
+        let claims = Claims { username: "a\"b".into(), revision: 7, expires_s: 100 };
+        let token = jwt.sign(&claims).unwrap();
+        assert_eq!((jwt.verify(&token, 99), jwt.verify(&token, 100)), (Some(claims), None));
+        for at in 0..token.len() {
+            let other = if &token[at..=at] == "A" { "B" } else { "A" };
+            assert_eq!(jwt.verify(&[&token[..at], other, &token[at + 1..]].concat(), 0), None);
+            assert_eq!(jwt.verify(&token[..at], 0), None);
+        }
+    }
+
+    #[test]
+    fn signed_token_needs_method_and_claims() {
+        let jwt = load("HS256", &[("priv-key", "secret")]).unwrap();
+        let is_valid = |method: &str, claims: Value| {
+            let parts = [json!({"alg": method}), claims];
+            let signed = parts.map(|part| BASE64.encode(part.to_string())).join(".");
+            let signature = BASE64.encode(jwt.keys.sign(signed.as_bytes()).unwrap());
+            jwt.verify(&format!("{signed}.{signature}"), 50).is_some()
+        };
+        assert!(is_valid("HS256", json!({"username": "a", "revision": 1.0})));
+        assert!(!is_valid("none", json!({"username": "a", "revision": 1})));
+        assert!(!is_valid("HS256", json!({"username": "a", "revision": 1, "nbf": 51})));
+        assert!(!is_valid("HS256", json!({"username": "a", "revision": 1, "exp": "never"})));
+        assert!(!is_valid("HS256", json!({"username": "a"})));
+        assert!(!is_valid("HS256", json!({"revision": 1})));
+    }
+
+    #[test]
+    fn unusable_keys_are_explained() {
+        let [own, other] = [(); 2].map(|()| issue::ca("jwt", Validity::days(1)).unwrap());
+        let key = ("priv-key", &*own.key_pem);
+        for (result, expected) in [
+            (load("none", &[key]), "set it to EdDSA"),
+            (load("ES256", &[]), "add priv-key=FILE"),
+            (load("HS256", &[("priv-key", "")]), "/priv-key is empty"),
+            (load("ES384", &[key]), "/priv-key has no unencrypted private P-384 key"),
+            (load("RS256", &[("pub-key", &own.cert_pem)]), "/pub-key has no public RSA key"),
+            (load("ES256", &[key, ("pub-key", &other.cert_pem)]), "does not belong"),
+        ] {
+            assert!(result.as_ref().is_err_and(|error| error.contains(expected)), "{result:?}");
+        }
+    }
+}

@@ -31,6 +31,9 @@ struct Options {
     /// Members of each cluster. They get the requests in turns
     #[arg(long, default_value_t = 1)]
     members: usize,
+    /// Turn authentication on, change users and roles, and send the requests as random users
+    #[arg(long)]
+    users: bool,
     /// Number of requests
     #[arg(long, default_value_t = 100_000)]
     ops: usize,
@@ -58,7 +61,8 @@ fn main() -> anyhow::Result<ExitCode> {
         Against::Etcd => left.clone(),
         Against::Quorate => Program::quorate(locate::quorate(options.quorate.as_deref())?),
     };
-    let contest = Contest { programs: [left, right], members: options.members };
+    let contest =
+        Contest { programs: [left, right], members: options.members, has_users: options.users };
     let right = contest.programs[1].name();
     let seed = options.seed.unwrap_or_else(seed_from_clock);
     println!("etcd against {right}, seed {seed}, {} requests", options.ops);
@@ -79,9 +83,10 @@ fn main() -> anyhow::Result<ExitCode> {
         runtime.block_on(print_shrunk(&contest, &summary))?;
     }
     println!(
-        "to repeat it: --members {} --seed {seed} --ops {}",
+        "to repeat it: --members {} --seed {seed} --ops {}{}",
         options.members,
-        difference.number + 1
+        difference.number + 1,
+        if options.users { " --users" } else { "" }
     );
     Ok(ExitCode::FAILURE)
 }

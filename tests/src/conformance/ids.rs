@@ -8,9 +8,6 @@ use anyhow::{Context as _, bail};
 
 use super::script::{LATER, Script};
 
-/// The missing features for which a claim may be marked `later`.
-const REASONS: [&str; 3] = ["authentication", LATER[0], LATER[1]];
-
 /// A sentence about the API that clients rely on.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Claim {
@@ -29,8 +26,8 @@ pub fn parse(text: &str) -> anyhow::Result<BTreeMap<String, Claim>> {
             None => Claim { text: rest.to_owned(), later: None },
             Some(rest) => {
                 let (reason, text) = rest.split_once("): ").with_context(|| line.to_owned())?;
-                if !REASONS.contains(&reason) {
-                    bail!("{id}: `{reason}` is none of {REASONS:?}");
+                if !LATER.contains(&reason) {
+                    bail!("{id}: `{reason}` is none of {LATER:?}");
                 }
                 Claim { text: text.to_owned(), later: Some(reason.to_owned()) }
             }
@@ -82,7 +79,7 @@ mod tests {
     #[test]
     fn mismatches_are_found_in_both_directions() {
         let claims = "# x\n3.1.1  One.\n3.1.2 Two.\n3.1.3 Three.\n\
-                      3.7.1 later (authentication): Four.\n3.7.2 later (authentication): Five.\n";
+                      3.7.1 later (an older version): Four.\n3.7.2 later (an older version): Five.\n";
         let claims = parse(claims).unwrap();
         let cases = "# case: A [3.1.1]\n# case: B [9.9 3.7.1]\nput a\n----\n\n\
                      # case: C [3.1.3 3.7.2]\n# needs: an older version\nput a\n----\n";

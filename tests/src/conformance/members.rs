@@ -8,8 +8,9 @@ use std::time::Duration;
 use anyhow::{Context as _, bail, ensure};
 use quorate_proto::etcdserverpb::ResponseHeader;
 
+use super::users::TlsPort;
 use crate::process::cluster::Cluster;
-use crate::process::{Ports, Program};
+use crate::process::{Ports, Program, Server};
 
 /// The longest time until a removed member ends.
 const END_DEADLINE: Duration = Duration::from_secs(60);
@@ -76,6 +77,21 @@ impl Members {
         all.clone().try_for_each(|member| self.cluster.wait_leader(member))?;
         self.running = all.collect();
         self.cluster.move_leader(0)
+    }
+
+    /// Restarts a member with a second client URL, which demands certificates.
+    pub fn restart_with_tls(&mut self, name: &str) -> anyhow::Result<TlsPort> {
+        let member = self.number(name)?;
+        let (port, flags) = TlsPort::prepare(&self.cluster[member])?;
+        self.cluster.kill(member)?;
+        self.cluster.respawn_with(member, &flags.iter().map(String::as_str).collect::<Vec<_>>())?;
+        self.cluster.wait_leader(member)?;
+        Ok(port)
+    }
+
+    /// Returns `m0`.
+    pub fn first(&self) -> &Server {
+        &self.cluster[0]
     }
 
     /// Makes `m0` the leader again. Returns false if a command has ended, paused or added a member.

@@ -15,13 +15,15 @@
 //!
 //! # Replies
 //!
-//! A reply shows every field that is set. So a missing or an additional field is a difference.
+//! A reply shows every field of etcd's protocol that is set. So a missing or an additional field is a difference.
 //!
 //! - Revisions count from the start of the case: `+1` is the first revision that the case makes.
 //! - `rev=+1` stands for a header with this revision and the cluster, member and term of the server. Any other header
 //!   is shown field by field, such as `header{rev=+1}`. A missing header is `header=none`.
 //! - Values that differ between servers have aliases: `<cluster>`, `<member>`, `<id>`, `<hash 1>`, `<bytes>`,
 //!   `<index>`. Equal hashes have the same number.
+//! - If `docs/compatibility.md` lists a difference, a line `---- quorate` and Quorate's replies follow etcd's. They are
+//!   written by hand.
 //!
 //! # Commands
 //!
@@ -44,6 +46,10 @@
 //! | `use M` | sends the next requests to this member: `m0`, `m1` or `m2` |
 //! | `kill M`, `stop M`, `pause M`, `resume M`, `start M` | sends SIGKILL, SIGTERM, SIGSTOP or SIGCONT to a member; starts it. `start m3` starts a member that joins |
 //! | `ended M` | waits until a removed member ends |
+//! | `users` | enables authentication with `root`, and with `reader`, `writer` and the write-only `sender` of the keys `a..c` |
+//! | `as USER,USER COMMAND` | runs a command with each user's last token, `$token`. `everyone` is `anonymous,reader,writer,root` |
+//! | `tls M`, `certificate NAME` | restarts a member with a TLS port; sends the next requests there, with this common name |
+//! | `stored TEXT` | searches the data directory and the logs of `m0` |
 //!
 //! A number may be `+3` (the third revision of the case), `0x10`, or a variable: `$id` (the last id that the server
 //! chose), `$key` (the last key of a lock), `$member` (this member), `$m1` (a member by name), `$other` (another
@@ -51,7 +57,8 @@
 //!
 //! # Requirements of a case
 //!
-//! Each case begins with the deletion of all keys, leases and alarms. A comment states what a case needs:
+//! Each case begins with the deletion of all keys, leases and alarms, and of the users of earlier cases.
+//! A comment states what a case needs:
 //!
 //! | comment | meaning |
 //! |---|---|
@@ -79,6 +86,7 @@ pub mod step;
 pub mod streams;
 pub mod tally;
 pub mod txn;
+pub mod users;
 pub mod verbs;
 pub mod wire;
 pub mod words;

@@ -122,16 +122,16 @@ pub fn scripts(folder: &Path) -> anyhow::Result<Vec<Script>> {
 pub async fn run(script: &Script, target: &Target) -> anyhow::Result<Outcome> {
     let mut session = None;
     let mut verdicts = Vec::new();
+    let is_quorate =
+        matches!(target, Target::Cluster { program, .. } if program.kind == Kind::Quorate);
     for case in &script.cases {
-        if let (Target::Cluster { program, .. }, Some(need)) = (target, case.later)
-            && program.kind == Kind::Quorate
-        {
+        if let Some(need) = case.later.filter(|_| is_quorate) {
             verdicts.push(Verdict::Later(need));
             continue;
         }
         let verdict = match ready(&mut session, script, case, target).await? {
             Err(reason) => Verdict::Skipped(reason),
-            Ok(session) => match differences(session, script, case).await {
+            Ok(session) => match differences(session, script, case, is_quorate).await {
                 Ok(None) => Verdict::Passed,
                 Ok(Some(difference)) => Verdict::Failed(difference),
                 Err(error) => Verdict::Failed(report::aborted(script, case, &error)),
@@ -232,6 +232,7 @@ async fn differences(
     session: &mut Session,
     script: &Script,
     case: &Case,
+    is_quorate: bool,
 ) -> anyhow::Result<Option<String>> {
     session.begin(case).await?;
     for step in script.steps(case) {
@@ -242,8 +243,12 @@ async fn differences(
                 return Err(error);
             }
         };
+        let mut step = step.clone();
+        if is_quorate && !step.of_quorate.is_empty() {
+            step.expected = std::mem::take(&mut step.of_quorate);
+        }
         if replies != step.expected {
-            return Ok(Some(report::difference(script, case, step, &replies)));
+            return Ok(Some(report::difference(script, case, &step, &replies)));
         }
     }
     Ok(None)

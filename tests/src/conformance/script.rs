@@ -10,6 +10,8 @@ pub const LATER: [&str; 2] = ["an older version", "an open watch across a state 
 
 /// The line between commands and replies.
 const DASHES: &str = "----";
+/// The line before the replies of Quorate, where they differ on purpose.
+const QUORATE: &str = "---- quorate";
 
 /// A file of cases.
 #[derive(Clone, Debug, Default)]
@@ -60,6 +62,8 @@ pub struct Step {
     pub input: Vec<String>,
     /// The lines of the replies.
     pub expected: Vec<String>,
+    /// The replies of Quorate if they differ, or no lines.
+    pub of_quorate: Vec<String>,
 }
 
 impl Script {
@@ -88,7 +92,9 @@ impl Script {
             while let Some((_, line)) = lines.next_if(|(_, line)| !line.is_empty()) {
                 expected.push(line.to_owned());
             }
-            script.step(Step { line: number, input, expected })?;
+            let end = expected.iter().position(|line| line == QUORATE).unwrap_or(expected.len());
+            let of_quorate = expected.drain(end..).skip(1).collect();
+            script.step(Step { line: number, input, expected, of_quorate })?;
         }
         Ok(script)
     }
@@ -187,6 +193,10 @@ impl Script {
                     for line in &step.expected {
                         writeln!(text, "{line}").expect(TO_A_STRING);
                     }
+                    if !step.of_quorate.is_empty() {
+                        writeln!(text, "{QUORATE}\n{}", step.of_quorate.join("\n"))
+                            .expect(TO_A_STRING);
+                    }
                 }
             }
         }
@@ -205,7 +215,7 @@ mod tests {
     use super::*;
 
     const TEXT: &str = "# What.\n\n# case: One [3.1.1 3.1.2a]\n# needs: fresh\nput a=1\n----\nrev=+1\n\n\
-                        # case: Two [3.1.1]\n# needs: an older version\nrange a\ntxn\n  then range a\n----\nx\ny\n";
+                        # case: Two [3.1.1]\n# needs: an older version\nrange a\ntxn\n  then range a\n----\nx\ny\n---- quorate\nz\n";
 
     #[test]
     fn writing_keeps_the_file() {

@@ -15,6 +15,7 @@ use super::aliases::Aliases;
 use super::members::Members;
 use super::script::Case;
 use super::streams::Stream;
+use super::users::{self, TlsPort};
 use super::wire::{self, Answer, Call};
 use super::{requests, show, verbs, words};
 use crate::process::START_DEADLINE;
@@ -31,6 +32,13 @@ pub struct Session {
     pub streams: BTreeMap<String, Stream>,
     /// Calls of `bg` by name.
     pub waiting: BTreeMap<String, JoinHandle<anyhow::Result<Answer>>>,
+    /// The last token of each user.
+    pub tokens: BTreeMap<String, String>,
+    /// Whether the case has added a user or a role.
+    pub has_users: bool,
+    /// The auth revisions that earlier cases have made. Replies do not count them.
+    pub auth_changes: u64,
+    tls: Option<TlsPort>,
     members: Option<Members>,
     url: String,
 }
@@ -43,6 +51,10 @@ impl Session {
             aliases: Aliases::default(),
             streams: BTreeMap::new(),
             waiting: BTreeMap::new(),
+            tokens: BTreeMap::new(),
+            has_users: false,
+            auth_changes: 0,
+            tls: None,
             members: None,
             url: url.to_owned(),
         };
@@ -107,6 +119,27 @@ impl Session {
         Ok(Vec::new())
     }
 
+    /// Runs `tls`, `certificate` or `stored`, and returns the output.
+    pub async fn security_command(
+        &mut self,
+        command: &str,
+        word: &str,
+    ) -> anyhow::Result<Vec<String>> {
+        let members = self.members.as_mut().context(FOREIGN)?;
+        match command {
+            "tls" => {
+                self.tls = Some(members.restart_with_tls(word)?);
+                self.wait_serving().await?;
+            }
+            "certificate" => {
+                self.channel =
+                    self.tls.as_ref().context("`tls` comes first")?.connect(word).await?;
+            }
+            _ => return Ok(vec![users::stored(members.first(), word)?]),
+        }
+        Ok(Vec::new())
+    }
+
     /// Returns to `m0` as the leader. Returns false if the cluster is no longer as at its start.
     pub async fn restore(&mut self) -> anyhow::Result<bool> {
         let is_restored = self.members.as_ref().context(FOREIGN)?.restore()?;
@@ -149,9 +182,12 @@ impl Session {
         self.members.as_mut().map_or(Ok(()), Members::check_running)
     }
 
-    /// Deletes alarms, leases and keys, and begins a case.
+    /// Deletes users, alarms, leases and keys, and begins a case.
     pub async fn begin(&mut self, case: &Case) -> anyhow::Result<()> {
         self.forget();
+        if std::mem::take(&mut self.has_users) && self.members.is_some() {
+            users::delete(self).await?;
+        }
         if case.needs_fresh {
             self.aliases.begin(0, true);
             return Ok(());
@@ -244,7 +280,7 @@ impl Session {
         Ok(())
     }
 
-    async fn call(&mut self, line: &str) -> anyhow::Result<Answer> {
+    pub(super) async fn call(&mut self, line: &str) -> anyhow::Result<Answer> {
         let words = words::split(line)?;
         let call = prepared(words, &[], &self.aliases)?;
         wire::ask(self.channel.clone(), call).await
@@ -279,13 +315,14 @@ pub fn prepared(
 }
 
 /// Decodes the message of a reply.
-fn message(answer: &Answer) -> anyhow::Result<DynamicMessage> {
+pub fn message(answer: &Answer) -> anyhow::Result<DynamicMessage> {
     let method = answer.method.as_ref().context("the protocol lacks the method")?;
     let bytes = answer.messages.first().with_context(|| format!("no reply: {:?}", answer.error))?;
     Ok(DynamicMessage::decode(method.output(), bytes.clone())?)
 }
 
-fn strings(message: &DynamicMessage, field: &str) -> Vec<String> {
+/// Returns a text field, or the items of a list of texts.
+pub fn strings(message: &DynamicMessage, field: &str) -> Vec<String> {
     let value = message.get_field_by_name(field).map(|value| value.into_owned());
     match value {
         Some(prost_reflect::Value::String(text)) => vec![text],

@@ -8,6 +8,9 @@ use super::words::escaped;
 /// The remaining time of a lease may be this much below its TTL and is still shown as `~TTL`.
 const PASSED_S_MAX: i64 = 5;
 
+/// Fields from this number on are Quorate's additions, which etcd's clients ignore.
+const OWN_FIELD_MIN: u32 = 1000;
+
 /// Formats a reply.
 pub fn reply(message: &DynamicMessage, aliases: &mut Aliases) -> Vec<String> {
     let mut lines = Vec::new();
@@ -76,6 +79,7 @@ fn plain_fields(
     }
     for (field, value) in message.fields() {
         match value {
+            _ if field.number() >= OWN_FIELD_MIN => {}
             _ if field.name() == "header" || field.name() == "watch_id" => {}
             Value::Message(child) => children.push((field.name().to_owned(), child.clone())),
             Value::List(list) if field.kind().as_message().is_some() => {
@@ -215,6 +219,7 @@ fn scalar(
         Value::U64(id) if matches!(name, "ID" | "memberID" | "leader") => aliases.member_id(*id),
         Value::U64(number) => number.to_string(),
         Value::U32(hash) if name == "hash" => aliases.hash(*hash),
+        Value::String(_) if name == "token" => "<token>".to_owned(),
         Value::String(text) if name == "name" && *text == aliases.name => "<name>".to_owned(),
         Value::String(text) if name == "version" || name == "storageVersion" => patch(text),
         // The number of spaces between words differs between builds of etcd.

@@ -12,11 +12,11 @@ use tokio::task::JoinSet;
 use tonic::Code;
 use tonic::metadata::MetadataMap;
 
-use super::session::{Session, prepared};
+use super::session::{Session, message, prepared, strings};
 use super::streams::{MESSAGE_DEADLINE, Received, SILENCE, Stream};
 use super::verbs::Leading;
 use super::wire::{self, Answer, CALL_DEADLINE};
-use super::{requests, show, tally, words};
+use super::{requests, show, tally, users, words};
 
 const WATCH: &str = "etcdserverpb.Watch/Watch";
 const KEEP_ALIVE: &str = "etcdserverpb.Lease/LeaseKeepAlive";
@@ -50,7 +50,7 @@ pub fn numbered(words: &[String], number: usize) -> Vec<String> {
     words.iter().map(|word| word.replace('%', &number.to_string())).collect()
 }
 
-async fn command(
+pub(super) async fn command(
     session: &mut Session,
     words: Vec<String>,
     below: &[String],
@@ -72,6 +72,11 @@ async fn command(
         "fill" => fill(session, rest).await,
         "restart" => session.restart().await.map(|()| vec!["(restarted)".to_owned()]),
         "identity" => identity(session).await,
+        "users" => users::create(session).await,
+        "as" => users::act_as(session, rest, below).await,
+        "tls" | "certificate" | "stored" => {
+            session.security_command(name, rest.first().context("an argument is missing")?).await
+        }
         "await" => until_shown(session, rest, below).await,
         "use" | "start" | "stop" | "kill" | "pause" | "resume" | "ended" => {
             let member = rest.first().context("the name of a member is missing")?;
@@ -87,8 +92,15 @@ async fn call(
     words: Vec<String>,
     below: &[String],
 ) -> anyhow::Result<Vec<String>> {
-    let call = prepared(words, below, &session.aliases)?;
+    let call = prepared(words.clone(), below, &session.aliases)?;
     let answer = wire::ask(session.channel.clone(), call).await?;
+    match (&words[..], &answer.error) {
+        ([verb, user, ..], None) if verb == "authenticate" => {
+            session.tokens.insert(user.clone(), strings(&message(&answer)?, "token").concat());
+        }
+        ([kind, verb, ..], None) if verb == "add" && kind != "member" => session.has_users = true,
+        _ => {}
+    }
     shown(session, &answer)
 }
 
@@ -98,14 +110,19 @@ fn shown(session: &mut Session, answer: &Answer) -> anyhow::Result<Vec<String>> 
     let mut lines = Vec::new();
     if let Some(method) = &answer.method {
         match method.name() {
-            "Snapshot" => lines = tally::snapshot(&answer.messages),
+            "Snapshot" if !answer.messages.is_empty() => lines = tally::snapshot(&answer.messages),
             "RangeStream" => {
                 let merged = tally::merged(&answer.messages);
                 lines.extend(merged.iter().flat_map(|merged| show::reply(merged, aliases)));
             }
             _ => {
                 for message in &answer.messages {
-                    let message = DynamicMessage::decode(method.output(), message.clone())?;
+                    let mut message = DynamicMessage::decode(method.output(), message.clone())?;
+                    if let Some(Value::U64(revision)) =
+                        message.get_field_by_name_mut("authRevision")
+                    {
+                        *revision = revision.saturating_sub(session.auth_changes);
+                    }
                     lines.extend(show::reply(&message, aliases));
                 }
             }
@@ -282,14 +299,16 @@ async fn keep_alive(session: &mut Session, ids: &[String]) -> anyhow::Result<Vec
 
 fn observe(session: &mut Session, words: &[String]) -> anyhow::Result<Vec<String>> {
     let (name, words) = words.split_first().context("observe W NAME")?;
+    let mut words = words.to_vec();
+    let metadata = wire::take_metadata(&mut words)?;
     let mut request = DynamicMessage::new(requests::message("v3electionpb.LeaderRequest"));
-    requests::fill(&mut request, Leading::One("name"), words, &session.aliases)?;
+    requests::fill(&mut request, Leading::One("name"), &words, &session.aliases)?;
     let path = "v3electionpb.Election/Observe";
     let call = wire::Call {
         path: path.to_owned(),
         method: requests::method(path),
         body: request.encode_to_vec().into(),
-        metadata: MetadataMap::new(),
+        metadata,
     };
     let stream = Stream::of_call(&session.channel, call);
     session.streams.insert(name.clone(), stream);

@@ -8,12 +8,14 @@ use quorate_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use quorate_proto::etcdserverpb::{
     AlarmResponse, CompactionResponse, DeleteRangeResponse, HashKvResponse, MemberListResponse,
     PutResponse, RangeRequest, RangeResponse, ResponseHeader, StatusResponse, TxnResponse,
+    WatchResponse,
 };
 use tonic::transport::Channel;
 use tonic::{Code, Response, Status};
 
 use super::leases::LeaseReply;
 use super::operation::Operation;
+use super::users::{Caller, UserChannel, try_watch};
 use super::watches::WatchStream;
 
 #[derive(Clone, Debug, PartialEq)]
@@ -29,6 +31,8 @@ pub enum Reply {
     Alarm(AlarmResponse),
     HashKv(HashKvResponse),
     Lease(LeaseReply),
+    Auth(Vec<String>),
+    Watch(WatchResponse),
     Refused {
         code: Code,
         message: String,
@@ -49,7 +53,8 @@ impl Reply {
             Reply::Alarm(reply) => reply.header.as_mut(),
             Reply::HashKv(reply) => reply.header.as_mut(),
             Reply::Lease(reply) => reply.header_mut(),
-            Reply::Refused { .. } => None,
+            Reply::Watch(reply) => reply.header.as_mut(),
+            Reply::Auth(_) | Reply::Refused { .. } => None,
         }
     }
 
@@ -71,6 +76,9 @@ impl Reply {
             Reply::Alarm(_) => "alarm",
             Reply::HashKv(_) => "hashkv",
             Reply::Lease(reply) => reply.outcome(),
+            Reply::Auth(_) => "auth",
+            Reply::Watch(reply) if reply.canceled => "watch refused",
+            Reply::Watch(_) => "watch permitted",
             Reply::Refused { code, message } => return format!("{code:?}: {message}").into(),
         })
     }
@@ -85,29 +93,48 @@ impl Reply {
 /// A connection to one of the two servers.
 #[derive(Clone, Debug)]
 pub struct Peer {
-    kv: KvClient<Channel>,
-    cluster: ClusterClient<Channel>,
-    maintenance: MaintenanceClient<Channel>,
+    kv: KvClient<UserChannel>,
+    cluster: ClusterClient<UserChannel>,
+    maintenance: MaintenanceClient<UserChannel>,
     channel: Channel,
+    caller: Caller,
 }
 
 impl Peer {
-    pub async fn connect(url: &str) -> anyhow::Result<Peer> {
-        let channel = crate::load::connect(url).await?;
-        Ok(Peer {
-            kv: KvClient::new(channel.clone()).max_decoding_message_size(usize::MAX),
-            cluster: ClusterClient::new(channel.clone()),
-            maintenance: MaintenanceClient::new(channel.clone()),
+    pub async fn connect(url: &str, caller: &Caller) -> anyhow::Result<Peer> {
+        Ok(Peer::of(crate::load::connect(url).await?, caller.clone()))
+    }
+
+    fn of(channel: Channel, caller: Caller) -> Peer {
+        let of_user = UserChannel::new(channel.clone(), caller.clone());
+        Peer {
+            kv: KvClient::new(of_user.clone()).max_decoding_message_size(usize::MAX),
+            cluster: ClusterClient::new(of_user.clone()),
+            maintenance: MaintenanceClient::new(of_user),
             channel,
-        })
+            caller,
+        }
+    }
+
+    fn user_channel(&self) -> UserChannel {
+        UserChannel::new(self.channel.clone(), self.caller.clone())
     }
 
     pub async fn watch(&self) -> anyhow::Result<WatchStream> {
-        WatchStream::open(self.channel.clone()).await
+        WatchStream::open(self.user_channel()).await
     }
 
     /// Sends a request and waits for its whole reply. Panics at operations that are no single request.
     pub async fn ask(&mut self, operation: &Operation) -> Reply {
+        match operation {
+            Operation::As(user, request) => {
+                Peer::of(self.channel.clone(), self.caller.other(user)).send(request).await
+            }
+            request => self.send(request).await,
+        }
+    }
+
+    async fn send(&mut self, operation: &Operation) -> Reply {
         match operation.clone() {
             Operation::Range(request) => reply(self.kv.range(request).await, Reply::Range),
             Operation::RangeStream(request) => match self.range_stream(request).await {
@@ -128,11 +155,19 @@ impl Peer {
             Operation::HashKv(request) => {
                 reply(self.maintenance.hash_kv(request).await, Reply::HashKv)
             }
-            Operation::Lease(operation) => match operation.ask(self.channel.clone()).await {
+            Operation::Lease(operation) => match operation.ask(self.user_channel()).await {
                 Ok(reply) => Reply::Lease(reply),
                 Err(status) => refused(&status),
             },
-            Operation::Check { .. }
+            Operation::Auth(line) => {
+                let lines = self.caller.run(self.channel.clone(), &line).await;
+                reply(lines.map(Response::new), Reply::Auth)
+            }
+            Operation::TryWatch(create) => {
+                reply(try_watch(self.user_channel(), create).await.map(Response::new), Reply::Watch)
+            }
+            Operation::As(..)
+            | Operation::Check { .. }
             | Operation::Watch(..)
             | Operation::CancelWatch(..)
             | Operation::WatchProgress(_)

@@ -32,6 +32,7 @@ use super::watches::PRESENT;
 use crate::sim::rng::Rng;
 
 mod txn;
+mod users;
 
 const KEYS: [&[u8]; 26] = [
     b"a",
@@ -100,6 +101,8 @@ pub struct Generator {
     compactions: BTreeSet<i64>,
     /// The background deletion of a compaction may still run.
     is_deleting: bool,
+    /// Role, key and range end of earlier grants.
+    grants: Vec<(&'static str, String, String)>,
 }
 
 impl Generator {
@@ -111,6 +114,7 @@ impl Generator {
             compacted: 0,
             compactions: BTreeSet::new(),
             is_deleting: false,
+            grants: Vec::new(),
         }
     }
 

@@ -10,9 +10,9 @@ use quorate_proto::etcdserverpb::{
 };
 use tonic::Status;
 use tonic::codegen::tokio_stream;
-use tonic::transport::Channel;
 
 use super::exchange::Reply;
+use super::users::UserChannel;
 
 /// The remaining time of a lease may differ this much, because the servers granted it one after the other.
 const REMAINING_DIFFERENCE_MAX_S: i64 = 5;
@@ -37,7 +37,7 @@ pub enum LeaseReply {
 }
 
 impl LeaseOperation {
-    pub async fn ask(self, channel: Channel) -> Result<LeaseReply, Status> {
+    pub async fn ask(self, channel: UserChannel) -> Result<LeaseReply, Status> {
         let mut client = LeaseClient::new(channel);
         Ok(match self {
             Self::Grant(request) => {

@@ -8,6 +8,8 @@
 //! 4. [`watches`] collects the events of each watcher. Their comparison waits until all events have arrived.
 //! 5. [`shrink`] searches for a shorter history after a difference.
 //!
+//! With [`users`], authentication is on. The history also changes users and roles, and random users send the requests.
+//!
 //! The first difference ends the run, because the two stores are not comparable after it.
 
 pub mod exchange;
@@ -17,4 +19,5 @@ pub mod normal;
 pub mod operation;
 pub mod run;
 pub mod shrink;
+pub mod users;
 pub mod watches;

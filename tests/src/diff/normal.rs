@@ -30,7 +30,7 @@ pub fn normal(operation: &Operation, mut reply: Reply) -> Reply {
     if let Some(header) = reply.header_mut() {
         mask_header(header);
     }
-    match (operation, &mut reply) {
+    match (operation.request(), &mut reply) {
         (Operation::Range(request), Reply::Range(reply)) => order_ties(request, reply),
         (Operation::Txn(request), Reply::Txn(reply)) => normal_txn(request, reply),
         (_, Reply::MemberList(reply)) => mask_members(reply),
@@ -66,6 +66,8 @@ fn mask_members(reply: &mut MemberListResponse) {
 }
 
 fn mask_status(reply: &mut StatusResponse) {
+    // etcd lacks these fields.
+    (reply.apply_level, reply.level) = (0, 0);
     mask(&mut reply.leader);
     mask(&mut reply.raft_index);
     mask(&mut reply.raft_term);

@@ -26,6 +26,12 @@ pub enum Operation {
     Alarm(AlarmRequest),
     HashKv(HashKvRequest),
     Lease(LeaseOperation),
+    /// A request to the Auth service, as a command of the conformance cases.
+    Auth(String),
+    /// A single request of another user than `root`.
+    As(&'static str, Box<Operation>),
+    /// Creates a watcher only to learn whether the server permits it.
+    TryWatch(WatchCreateRequest),
     /// Creates a watcher on a stream. A watcher of the future is created on the stream for such watchers instead.
     Watch(usize, WatchCreateRequest),
     /// Cancels a watcher, by the numbers of its stream and its id.
@@ -38,6 +44,16 @@ pub enum Operation {
     Check {
         compact: i64,
     },
+}
+
+impl Operation {
+    /// Returns the operation without its user.
+    pub fn request(&self) -> &Operation {
+        match self {
+            Operation::As(_, request) => request,
+            request => request,
+        }
+    }
 }
 
 /// The text shows only the length of a longer value.
@@ -61,6 +77,9 @@ impl Display for Operation {
             Operation::Alarm(_) => write!(f, "alarm list"),
             Operation::HashKv(request) => write!(f, "hashkv revision={}", request.revision),
             Operation::Lease(operation) => write!(f, "{operation}"),
+            Operation::Auth(line) => write!(f, "{line}"),
+            Operation::As(user, request) => write!(f, "as {user} {request}"),
+            Operation::TryWatch(request) => write!(f, "try watch {}", watch(request)),
             Operation::Watch(stream, request) => {
                 write!(f, "watch on stream {stream} {}", watch(request))
             }

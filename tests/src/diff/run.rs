@@ -15,6 +15,7 @@ use super::generate::Generator;
 use super::leases::align_remaining_time;
 use super::normal::{normal, readable};
 use super::operation::Operation;
+use super::users::{self, Caller};
 use crate::process::Program;
 use crate::process::cluster::Cluster;
 
@@ -64,6 +65,7 @@ pub struct Summary {
 pub struct Contest {
     pub programs: [Program; 2],
     pub members: usize,
+    pub has_users: bool,
 }
 
 /// Two running clusters with the same history.
@@ -94,7 +96,8 @@ pub async fn run(
     let mut generator = Generator::new(seed);
     let mut steps = Vec::with_capacity(operations + operations / CHECK_EVERY);
     for number in 1..=operations {
-        let operation = generator.draw();
+        let operation =
+            if contest.has_users { generator.draw_with_users() } else { generator.draw() };
         let mut difference = pair.record(operation, &mut generator, &mut steps).await?;
         if difference.is_none() && number % CHECK_EVERY == 0 {
             let check = generator.check();
@@ -110,14 +113,23 @@ pub async fn run(
 
 impl ClusterPair {
     /// Starts both clusters on empty data directories.
-    pub async fn start(Contest { programs, members }: &Contest) -> anyhow::Result<ClusterPair> {
-        let start = |program| Cluster::start_direct(program, *members);
+    pub async fn start(contest: &Contest) -> anyhow::Result<ClusterPair> {
+        let Contest { programs, members, has_users } = contest;
+        let flags = if *has_users { users::FLAGS } else { &[] };
+        let start =
+            |program: &Program| Cluster::start_direct(&program.clone().with(flags), *members);
         let clusters = [start(&programs[0])?, start(&programs[1])?];
         clusters.iter().try_for_each(Cluster::wait_store_versions)?;
         let [left, right] = clusters.each_ref().map(Cluster::urls_from_leader);
-        let mut peers = Vec::new();
+        let (mut peers, roots) = (Vec::new(), [Caller::root(), Caller::root()]);
         for (left, right) in left?.iter().zip(&right?) {
-            peers.push([Peer::connect(left).await?, Peer::connect(right).await?]);
+            peers.push([
+                Peer::connect(left, &roots[0]).await?,
+                Peer::connect(right, &roots[1]).await?,
+            ]);
+        }
+        if *has_users {
+            enable_auth(&mut peers).await?;
         }
         Ok(ClusterPair {
             clusters,
@@ -242,7 +254,8 @@ impl ClusterPair {
         let [left, right] = &mut self.peers[member];
         let (mut left, right) = tokio::join!(left.ask(operation), right.ask(operation));
         self.compared += 1;
-        *self.outcomes.entry(left.outcome().into_owned()).or_default() += 1;
+        let caller = if matches!(operation, Operation::As(..)) { "as a user: " } else { "" };
+        self.count(&format!("{caller}{}", left.outcome()), 1);
         for (reply, cluster) in [&left, &right].into_iter().zip(&mut self.clusters) {
             if reply.may_be_lost() {
                 cluster.check_running().with_context(|| format!("after {operation}"))?;
@@ -268,12 +281,29 @@ impl ClusterPair {
     /// Lets a member of both clusters apply everything so far, because some replies show the state of one member.
     async fn catch_up(&mut self, member: usize) {
         if self.peers.len() > 1 {
-            let read =
-                Operation::Range(RangeRequest { key: FILLER_KEY.into(), ..Default::default() });
+            let read = linearizable_read();
             let [left, right] = &mut self.peers[member];
             tokio::join!(left.ask(&read), right.ask(&read));
         }
     }
+}
+
+/// Enables authentication, and waits until each member knows the token of `root`.
+async fn enable_auth(peers: &mut [[Peer; 2]]) -> anyhow::Result<()> {
+    for leader in &mut peers[0] {
+        for line in users::ENABLE {
+            let reply = leader.ask(&Operation::Auth(line.to_owned())).await;
+            anyhow::ensure!(matches!(reply, Reply::Auth(_)), "{line}: {reply:?}");
+        }
+    }
+    for peer in peers.iter_mut().flatten() {
+        peer.ask(&linearizable_read()).await;
+    }
+    Ok(())
+}
+
+fn linearizable_read() -> Operation {
+    Operation::Range(RangeRequest { key: FILLER_KEY.into(), ..Default::default() })
 }
 
 async fn fill(mut peer: Peer, next: Arc<AtomicI64>, revision: i64) -> anyhow::Result<()> {

@@ -73,8 +73,12 @@ async fn shortest_end(
     deadline: Instant,
 ) -> anyhow::Result<Option<Shrunk>> {
     for length in ENDS {
-        let end = &steps[steps.len().saturating_sub(length)..];
-        let found = replay(contest, end, end[0].revision, end[0].compacted).await?;
+        let (start, end) = steps.split_at(steps.len().saturating_sub(length));
+        // The end depends on the users and roles of the whole history.
+        let auth =
+            start.iter().filter(|step| matches!(step.operation.request(), Operation::Auth(_)));
+        let part: Vec<Step> = auth.chain(end).cloned().collect();
+        let found = replay(contest, &part, end[0].revision, end[0].compacted).await?;
         if found.is_some() || end.len() == steps.len() || Instant::now() > deadline {
             return Ok(found);
         }
@@ -128,6 +132,9 @@ async fn replay(
 fn smaller(operation: &Operation) -> Vec<Operation> {
     match operation {
         Operation::Txn(txn) => smaller_txns(txn).into_iter().map(Operation::Txn).collect(),
+        Operation::As(user, request) => {
+            smaller(request).into_iter().map(|one| Operation::As(user, Box::new(one))).collect()
+        }
         _ => Vec::new(),
     }
 }

@@ -26,9 +26,9 @@ use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 use tokio::time::{Instant, timeout_at};
 use tonic::Status;
 use tonic::codegen::tokio_stream::{self, StreamExt as _};
-use tonic::transport::Channel;
 
 use super::normal::mask_header;
+use super::users::UserChannel;
 
 /// The key that marks the end of the events so far. No history uses this key.
 pub const MARK_KEY: &str = "zz/mark";
@@ -77,7 +77,7 @@ pub struct WatchStream {
 
 impl WatchStream {
     /// Opens a stream with a watcher of [`MARK_KEY`].
-    pub async fn open(channel: Channel) -> anyhow::Result<Self> {
+    pub async fn open(channel: UserChannel) -> anyhow::Result<Self> {
         let (requests, queue) = unbounded_channel();
         let (arrived, responses) = unbounded_channel();
         let mut stream = Self {

@@ -40,24 +40,10 @@ pub fn required(name: &str) -> anyhow::Result<PathBuf> {
     })
 }
 
-/// Returns a tool that the running test needs. If there is none, prints that the test skips what needs it.
-pub fn tool(name: &str) -> Option<PathBuf> {
-    let path = on_path(name);
-    if path.is_none() {
-        say(&format!("skipped: {}: there is no {name} on the PATH", test_name()));
-    }
-    path
-}
-
 /// Prints a line while a test runs. The test runner hides what a passing test prints with `println!`.
 pub fn say(line: &str) {
     // A line that cannot be written is no reason for a test to fail.
     let _ = std::io::stderr().write_all(format!("{line}\n").as_bytes());
-}
-
-/// Returns the name of the running test: the test runner gives it to the test's thread.
-fn test_name() -> String {
-    std::thread::current().name().unwrap_or("a test").to_owned()
 }
 
 /// Returns `target/debug` or `target/release`: cargo puts tests into `deps` below it, and other executables into it.

@@ -6,7 +6,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
-use quorate_tests::process::{Server, locate, run_to_end};
+use quorate_tests::process::{locate, run_to_end};
 
 use super::{Outcome, on_both};
 
@@ -36,8 +36,8 @@ impl Etcdctl<'_> {
 }
 
 fn with_etcdctl(check: impl Fn(&Etcdctl<'_>) -> Outcome) -> Outcome {
-    let Some(path) = locate::tool("etcdctl") else { return Ok(()) };
-    on_both(&[], |server: &mut Server| check(&Etcdctl { path: &path, url: server.url() }))
+    let path = locate::required("etcdctl")?;
+    on_both(&[], |server| check(&Etcdctl { path: &path, url: server.url() }))
 }
 
 #[test]

@@ -4,12 +4,15 @@
 
 mod backed_up_users;
 mod curl;
+mod ctl;
+mod etcdctl;
 mod files;
 mod interfaces;
+mod jwt;
 mod model;
 mod snapshots;
 
-use quorate_tests::process::{Program, locate};
+use quorate_tests::process::{Program, Server, locate};
 use tokio::runtime::Runtime;
 
 type Outcome = anyhow::Result<()>;
@@ -20,6 +23,14 @@ fn quorate() -> Program {
 
 fn etcd() -> anyhow::Result<Program> {
     locate::required("etcd").map(Program::etcd)
+}
+
+/// Starts etcd and then `quorate` with these flags, and runs the same check on each.
+fn on_both(flags: &[&str], check: impl Fn(&Server) -> Outcome) -> Outcome {
+    [etcd()?, quorate()].into_iter().try_for_each(|program| {
+        println!("checking {}", program.name());
+        check(&Server::start(&program.with(flags))?)
+    })
 }
 
 fn runtime() -> anyhow::Result<Runtime> {

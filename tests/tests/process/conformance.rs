@@ -52,7 +52,8 @@ macro_rules! files {
 }
 
 files! {
-    alarm, auth, cluster, compact, compare, delete, different, downgrade, downgrade_job, election,
+    alarm, auth, auth_certificates, auth_keys, auth_rpcs, auth_users,
+    cluster, compact, compare, delete, different, downgrade, downgrade_job, election,
     hash, headers, keepalive, learner, lease, lease_expiry, limits, lock, maintenance, members,
     method, progress, put, quota, range, restart, state_snapshot, stream, txn, txn_limits, watch,
     watch_events, watch_history, watch_many,

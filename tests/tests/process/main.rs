@@ -12,7 +12,6 @@ mod ctl;
 mod demo;
 mod differ;
 mod durability;
-mod etcdctl;
 mod frames;
 mod full_disk;
 mod http2;

@@ -234,8 +234,6 @@ impl Client {
     pub(super) fn leave(&self, status: &Status) {
         if let Some(connection) = self.connection.take() {
             self.say(&format!("leaving {}: {}", connection.endpoint, reason(status)));
-            // A stream may have outlived its token, and `Observe` would not report that.
-            self.options.credentials.expire();
             self.next.set(self.next.get() + 1);
         }
     }

@@ -26,7 +26,9 @@ pub(super) fn ask_new(user: &str, is_interactive: bool) -> Result<String, String
         let line = text(read_line(b'\n'))?;
         let mut words = line.split_whitespace();
         let password = words.next().unwrap_or_default().to_owned();
-        if words.next().is_some() {
+        if password.is_empty() {
+            warn("the password is empty; set another one with `user passwd`");
+        } else if words.next().is_some() {
             warn("the password ends at the first space, as in etcdctl; the prompt accepts spaces");
         }
         return Ok(password);

@@ -219,6 +219,13 @@ async fn observe(
     // After a lost connection, the first reply repeats the last leader.
     let mut last = None;
     loop {
+        // etcd ends `Observe` without an error if the token or the permission is missing. A read reports both.
+        let (key, range_end) = kv::prefix_range([name, &b"/"[..]].concat().into());
+        kv::range(
+            client,
+            RangeRequest { key, range_end, count_only: true, ..RangeRequest::default() },
+        )
+        .await?;
         let request = LeaderRequest { name: name.clone() };
         let call = async |member: Connection| member.election().observe(request.clone()).await;
         let mut leaders = client.call("election", call).await?;
