@@ -53,6 +53,7 @@ spec:
               retention:
                 default:
                   keepLast: 7
+                description: Deletion of old backups.
                 properties:
                   keepLast:
                     default: 7
@@ -64,7 +65,7 @@ spec:
                     type: integer
                 type: object
               schedule:
-                description: "Time of the backups, in the form of cron: `0 3 * * *` is every night at three."
+                description: "Cron expression for the backups: `0 3 * * *` is every night at three."
                 type: string
               suspend:
                 default: false
@@ -77,8 +78,10 @@ spec:
                     description: A container in Azure Blob Storage.
                     properties:
                       account:
+                        description: Name of the storage account.
                         type: string
                       container:
+                        description: Name of the container.
                         type: string
                       credentialsSecretRef:
                         description: "Secret with `AZURE_STORAGE_ACCOUNT_KEY`. Default: the identity of the pod."
@@ -91,7 +94,7 @@ spec:
                         type: object
                       prefix:
                         default: ""
-                        description: Folder in the container.
+                        description: Prefix of the blob names.
                         type: string
                     required:
                     - account
@@ -101,6 +104,7 @@ spec:
                     description: A bucket in Google Cloud Storage.
                     properties:
                       bucket:
+                        description: Name of the bucket.
                         type: string
                       credentialsSecretRef:
                         description: "Secret with `GOOGLE_SERVICE_ACCOUNT_KEY`. Default: the identity of the pod."
@@ -113,7 +117,7 @@ spec:
                         type: object
                       prefix:
                         default: ""
-                        description: Folder in the bucket.
+                        description: Prefix of the object names.
                         type: string
                     required:
                     - bucket
@@ -122,6 +126,7 @@ spec:
                     description: A bucket in S3, or in a server that speaks its API.
                     properties:
                       bucket:
+                        description: Name of the bucket.
                         type: string
                       credentialsSecretRef:
                         description: "Secret with `AWS_ACCESS_KEY_ID` and `AWS_SECRET_ACCESS_KEY`. Default: the identity of the pod."
@@ -137,9 +142,10 @@ spec:
                         type: string
                       prefix:
                         default: ""
-                        description: Folder in the bucket.
+                        description: Prefix of the object names.
                         type: string
                       region:
+                        description: Region of the bucket, such as `eu-central-1`.
                         type: string
                     required:
                     - bucket
@@ -148,10 +154,11 @@ spec:
                     description: An existing PersistentVolumeClaim.
                     properties:
                       name:
+                        description: Name of the PVC, in the same namespace.
                         type: string
                       path:
                         default: ""
-                        description: Folder on the volume.
+                        description: Directory on the volume.
                         type: string
                     required:
                     - name
@@ -167,7 +174,7 @@ spec:
                 description: Regular checks of the newest backup.
                 properties:
                   schedule:
-                    description: Time of the checks, in the form of cron.
+                    description: Cron expression for the checks.
                     type: string
                 required:
                 - schedule
@@ -185,17 +192,11 @@ spec:
                 format: int32
                 type: integer
               lastSuccess:
-                description: >-
-                  Time is a wrapper around time.Time which supports correct marshaling to YAML
-                  and JSON.  Wrappers are provided for many of the factory methods that the time
-                  package offers.
+                description: The start of the newest successful backup.
                 format: date-time
                 type: string
               lastVerified:
-                description: >-
-                  Time is a wrapper around time.Time which supports correct marshaling to YAML
-                  and JSON.  Wrappers are provided for many of the factory methods that the time
-                  package offers.
+                description: The end of the newest successful verification.
                 format: date-time
                 type: string
               message:

@@ -51,8 +51,19 @@ spec:
                 properties:
                   enabled:
                     default: false
-                    description: Needs TLS, which does not work yet.
+                    description: >-
+                      Limits each client to the permissions of its user. Needs `tls.mode`, without
+                      `tls.allowPlaintext`.
                     type: boolean
+                  rootSecretRef:
+                    description: "Secret whose key `password` is the password of `root`. Default: `root` logs in by certificate only."
+                    properties:
+                      name:
+                        description: "Name of the referent. This field is effectively required, but due to backwards compatibility is allowed to be empty. Instances of this type with an empty value here are almost certainly wrong. More info: https://kubernetes.io/docs/concepts/overview/working-with-objects/names/#names"
+                        type: string
+                    required:
+                    - name
+                    type: object
                 type: object
               bootstrap:
                 default: {}
@@ -76,7 +87,7 @@ spec:
                           of the Kubernetes cluster.
                         properties:
                           name:
-                            description: Name of the file of the backup, without `.db`.
+                            description: The backup's file name, without `.db`.
                             type: string
                           target:
                             description: The target of the backup.
@@ -85,8 +96,10 @@ spec:
                                 description: A container in Azure Blob Storage.
                                 properties:
                                   account:
+                                    description: Name of the storage account.
                                     type: string
                                   container:
+                                    description: Name of the container.
                                     type: string
                                   credentialsSecretRef:
                                     description: "Secret with `AZURE_STORAGE_ACCOUNT_KEY`. Default: the identity of the pod."
@@ -99,7 +112,7 @@ spec:
                                     type: object
                                   prefix:
                                     default: ""
-                                    description: Folder in the container.
+                                    description: Prefix of the blob names.
                                     type: string
                                 required:
                                 - account
@@ -109,6 +122,7 @@ spec:
                                 description: A bucket in Google Cloud Storage.
                                 properties:
                                   bucket:
+                                    description: Name of the bucket.
                                     type: string
                                   credentialsSecretRef:
                                     description: "Secret with `GOOGLE_SERVICE_ACCOUNT_KEY`. Default: the identity of the pod."
@@ -121,7 +135,7 @@ spec:
                                     type: object
                                   prefix:
                                     default: ""
-                                    description: Folder in the bucket.
+                                    description: Prefix of the object names.
                                     type: string
                                 required:
                                 - bucket
@@ -130,6 +144,7 @@ spec:
                                 description: A bucket in S3, or in a server that speaks its API.
                                 properties:
                                   bucket:
+                                    description: Name of the bucket.
                                     type: string
                                   credentialsSecretRef:
                                     description: "Secret with `AWS_ACCESS_KEY_ID` and `AWS_SECRET_ACCESS_KEY`. Default: the identity of the pod."
@@ -145,9 +160,10 @@ spec:
                                     type: string
                                   prefix:
                                     default: ""
-                                    description: Folder in the bucket.
+                                    description: Prefix of the object names.
                                     type: string
                                   region:
+                                    description: Region of the bucket, such as `eu-central-1`.
                                     type: string
                                 required:
                                 - bucket
@@ -156,10 +172,11 @@ spec:
                                 description: An existing PersistentVolumeClaim.
                                 properties:
                                   name:
+                                    description: Name of the PVC, in the same namespace.
                                     type: string
                                   path:
                                     default: ""
-                                    description: Folder on the volume.
+                                    description: Directory on the volume.
                                     type: string
                                 required:
                                 - name
@@ -178,7 +195,9 @@ spec:
                       rule: has(self.backupRef) != has(self.snapshot)
                 type: object
                 x-kubernetes-validations:
-                - message: bootstrap applies to a new cluster only; delete this cluster and apply it again
+                - message: >-
+                    bootstrap applies to a new cluster only; restore into a cluster with another
+                    name, because deleting this one can delete its PVCs
                   rule: self == oldSelf || !has(self.fromBackup)
               config:
                 default:
@@ -200,6 +219,7 @@ spec:
                     properties:
                       mode:
                         default: periodic
+                        description: Whether `retention` is a time or a number of revisions.
                         enum:
                         - periodic
                         - revision
@@ -221,10 +241,12 @@ spec:
                     type: string
                   heartbeatInterval:
                     default: 100ms
+                    description: Time between the leader's heartbeats.
                     pattern: ^([0-9]+(ms|s|m|h))+$
                     type: string
                   logLevel:
                     default: info
+                    description: Lowest severity that members log.
                     enum:
                     - debug
                     - info
@@ -238,24 +260,23 @@ spec:
                   snapshotCount:
                     default: 10000
                     description: >-
-                      Has no effect, and exists for values of etcd. Members keep 64 MiB of the log
-                      for those that lag.
+                      Accepted as in etcd, without effect. Members keep 64 MiB of the Raft log for
+                      lagging followers.
                     format: int64
                     minimum: 1.0
                     type: integer
                 type: object
               hibernated:
                 default: false
-                description: Stops all members and keeps their disks.
+                description: Stops all members and keeps their PVCs.
                 type: boolean
               image:
                 default:
                   pullSecrets: []
-                description: >-
-                  Image of the members. Without it they run the image that the operator had when
-                  the cluster was made.
+                description: "Image of the members. Default: the image that the operator had when the cluster was created."
                 properties:
                   pullPolicy:
+                    description: The `imagePullPolicy` of members and backup Jobs.
                     enum:
                     - Always
                     - IfNotPresent
@@ -278,9 +299,23 @@ spec:
                       type: object
                     type: array
                   repository:
+                    description: Registry and name of the image, without the tag.
                     type: string
                   tag:
+                    description: Tag of the image. The operator reads a tag like `1.2.3` as the version.
                     type: string
+                type: object
+              networkPolicy:
+                default:
+                  enabled: false
+                description: The NetworkPolicy of the members.
+                properties:
+                  enabled:
+                    default: false
+                    description: >-
+                      Limits the peer port to members. The policy opens the client and metrics ports
+                      to all sources.
+                    type: boolean
                 type: object
               paused:
                 default: false
@@ -297,6 +332,7 @@ spec:
                     additionalProperties:
                       type: string
                     default: {}
+                    description: Additional annotations.
                     type: object
                   env:
                     default: []
@@ -419,13 +455,14 @@ spec:
                     additionalProperties:
                       type: string
                     default: {}
+                    description: Additional labels. Keys that start with `quorate.io/` are ignored.
                     type: object
                 type: object
               repair:
                 default:
                   after: 10m
                   enabled: true
-                description: Replacement of members whose disk or node is lost.
+                description: Replacement of members whose volume or node is lost.
                 properties:
                   after:
                     default: 10m
@@ -434,6 +471,7 @@ spec:
                     type: string
                   enabled:
                     default: true
+                    description: Replaces such members automatically, which deletes their PVCs.
                     type: boolean
                 type: object
               replicas:
@@ -447,7 +485,7 @@ spec:
                 type: integer
               resources:
                 default: {}
-                description: Requests and limits of each member. The Jobs of backups have the same limits.
+                description: Requests and limits of each member. Backup Jobs have the same limits.
                 properties:
                   claims:
                     description: >-
@@ -496,19 +534,22 @@ spec:
                   priorityClassName: ""
                   tolerations: []
                 description: >-
-                  Nodes that may run members and the Jobs of backups. By default members spread
-                  over nodes and zones.
+                  Nodes that may run members and backup Jobs. By default members spread over
+                  nodes and zones.
                 properties:
                   nodeSelector:
                     additionalProperties:
                       type: string
                     default: {}
+                    description: Labels that a node must have.
                     type: object
                   priorityClassName:
                     default: ""
+                    description: PriorityClass of the pods.
                     type: string
                   tolerations:
                     default: []
+                    description: Taints that the pods tolerate.
                     items:
                       description: >-
                         The pod this Toleration is attached to tolerates any taint that matches the
@@ -559,9 +600,11 @@ spec:
                     additionalProperties:
                       type: string
                     default: {}
+                    description: Annotations of the Service, for example for a load balancer.
                     type: object
                   type:
                     default: ClusterIP
+                    description: Type of the Service.
                     enum:
                     - ClusterIP
                     - NodePort
@@ -569,20 +612,20 @@ spec:
                     type: string
                 type: object
               storage:
-                description: The disk of each member.
+                description: The PVC of each member.
                 properties:
                   onDelete:
                     default: Retain
-                    description: Fate of the disks when the cluster is deleted.
+                    description: Whether the PVCs are deleted with the cluster.
                     enum:
                     - Retain
                     - Delete
                     type: string
                   size:
-                    description: Size of each member's disk. It may grow, never shrink.
+                    description: Size of each member's PVC. It may grow, never shrink.
                     x-kubernetes-int-or-string: true
                   storageClassName:
-                    description: "Default: the default class of the Kubernetes cluster."
+                    description: "StorageClass of the PVCs. Default: the default class of the Kubernetes cluster."
                     type: string
                 required:
                 - size
@@ -594,25 +637,99 @@ spec:
                     (!has(self.storageClassName) || self.storageClassName == oldSelf.storageClassName)
               tls:
                 default:
+                  allowPlaintext: false
                   clientAuth: Required
+                  extraNames: []
                   mode: Disabled
+                  secrets: {}
                 description: Encryption between clients and members, and between members.
                 properties:
+                  allowPlaintext:
+                    default: false
+                    description: >-
+                      Keeps accepting plaintext on the client port, while applications move to or
+                      from TLS.
+                    type: boolean
+                  caOverlap:
+                    description: "Time that applications get to load their Secret again, in each of two stages of a CA rotation. Default: `720h`."
+                    pattern: ^([0-9]+(ms|s|m|h))+$
+                    type: string
+                  certManager:
+                    description: Settings of the mode `CertManager`.
+                    properties:
+                      issuerRef:
+                        description: The issuer of the server certificate. It must publish its CA as `ca.crt`.
+                        properties:
+                          group:
+                            description: "API group of the issuer. Default: `cert-manager.io`."
+                            type: string
+                          kind:
+                            description: "Kind of the issuer, such as `ClusterIssuer`. Default: `Issuer`."
+                            type: string
+                          name:
+                            description: Name of the issuer.
+                            type: string
+                        required:
+                        - name
+                        type: object
+                    required:
+                    - issuerRef
+                    type: object
                   clientAuth:
                     default: Required
+                    description: >-
+                      Whether TLS clients need a certificate. `Optional` admits clients that only
+                      have a password.
                     enum:
                     - Required
                     - Optional
                     type: string
+                  extraNames:
+                    default: []
+                    description: >-
+                      Further DNS names and IP addresses for the server certificate, such as a load
+                      balancer's.
+                    items:
+                      type: string
+                    type: array
                   mode:
                     default: Disabled
-                    description: "Only `Disabled` works so far: clients and members talk in plain text."
+                    description: >-
+                      Source of the server certificate. Every mode except `Disabled` secures clients
+                      and implies mutual TLS between members.
                     enum:
                     - Operator
                     - CertManager
                     - Secrets
                     - Disabled
                     type: string
+                  peers:
+                    description: >-
+                      Mutual TLS between members. If unset, a new cluster on the operator's own image
+                      gets it, and an existing cluster stays as it is.
+                    enum:
+                    - Required
+                    - Disabled
+                    - null
+                    type: string
+                  secrets:
+                    default: {}
+                    description: Your own certificates, as names of Secrets in the cluster's namespace.
+                    properties:
+                      clientCA:
+                        description: >-
+                          Further CAs for client certificates, in `ca.crt`. Such a CA can issue a
+                          certificate for `root`.
+                        type: string
+                      peer:
+                        description: "The peer certificate, with `tls.crt`, `tls.key` and `ca.crt`. Default: the operator issues it."
+                        type: string
+                      server:
+                        description: >-
+                          The server certificate of the mode `Secrets`, with `tls.crt`, `tls.key` and
+                          `ca.crt`.
+                        type: string
+                    type: object
                 type: object
             required:
             - storage
@@ -624,6 +741,7 @@ spec:
                 type: string
               conditions:
                 default: []
+                description: "`Ready`, `Available`, `Progressing`, `Degraded` and `Secure`."
                 items:
                   description: >-
                     Condition contains details for one aspect of the current state of this API
@@ -689,6 +807,7 @@ spec:
                 type: string
               members:
                 default: []
+                description: The member list.
                 items:
                   properties:
                     dbSize:
@@ -696,22 +815,28 @@ spec:
                       format: int64
                       type: integer
                     healthy:
+                      description: >-
+                        Whether the member has a leader, is caught up and, unless it is a learner, is
+                        ready.
                       type: boolean
                     id:
                       description: ID as `etcdctl member list` prints it.
                       type: string
                     lag:
-                      description: Log entries that the leader has and this member has not applied.
+                      description: Raft log entries that the leader has and this member has not applied.
                       format: int64
                       type: integer
                     name:
+                      description: Name of the member and its pod.
                       type: string
                     node:
+                      description: The node that runs the pod.
                       type: string
                     role:
                       description: "`Leader`, `Follower`, `Learner` or `Unreachable`."
                       type: string
                     version:
+                      description: Image tag of the pod.
                       type: string
                   required:
                   - healthy
@@ -731,12 +856,10 @@ spec:
                     description: The operator process that took the step.
                     type: string
                   member:
+                    description: The member that the step affects.
                     type: string
                   since:
-                    description: >-
-                      Time is a wrapper around time.Time which supports correct marshaling to YAML
-                      and JSON.  Wrappers are provided for many of the factory methods that the time
-                      package offers.
+                    description: The start of the step.
                     format: date-time
                     type: string
                   what:
@@ -748,7 +871,7 @@ spec:
                 - what
                 type: object
               phase:
-                description: One word for people. Programs use the conditions.
+                description: A summary in one word. Automation should use the conditions.
                 type: string
               readyMembers:
                 default: 0
@@ -760,6 +883,55 @@ spec:
                 description: Members in the member list.
                 format: int32
                 type: integer
+              security:
+                default: {}
+                description: The state of TLS and auth.
+                properties:
+                  auth:
+                    description: The state of auth. Absent without client TLS.
+                    properties:
+                      enabled:
+                        default: false
+                        description: Whether the members check permissions.
+                        type: boolean
+                      message:
+                        description: The reason why users or roles differ from the spec.
+                        type: string
+                      requested:
+                        default: false
+                        description: >-
+                          Whether the spec asked for auth. The operator never disables auth that it was
+                          not asked for.
+                        type: boolean
+                      rootSecretVersion:
+                        description: UID and resource version of the Secret that last set the password of `root`.
+                        type: string
+                    type: object
+                  clientCA:
+                    description: SHA-256 fingerprint of the operator's newest client CA.
+                    type: string
+                  endpoint:
+                    description: The URL for clients with TLS. Absent until all members accept TLS.
+                    type: string
+                  level:
+                    description: >-
+                      The highest level that a member has reported. The first user or role raises it
+                      to 2, which rules out version 0.1.
+                    format: int64
+                    type: integer
+                  notAfter:
+                    description: >-
+                      The earliest expiry of a certificate in the cluster's Secrets or in use by a
+                      member.
+                    format: date-time
+                    type: string
+                  peerCA:
+                    description: SHA-256 fingerprint of the operator's newest peer CA.
+                    type: string
+                  rotation:
+                    description: The stage of a running CA rotation, and what it waits for.
+                    type: string
+                type: object
               selector:
                 description: Selects the members' pods.
                 type: string

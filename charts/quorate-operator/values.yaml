@@ -21,7 +21,7 @@ monitoring:
   dashboard: false       # a ConfigMap that the sidecar of Grafana finds
   labels: {}             # labels by which your Prometheus selects these objects
 
-# Collector of OpenTelemetry for traces of reconciles, like http://collector:4317. It takes OTLP by gRPC.
+# An OpenTelemetry collector for traces of reconciles, like http://collector:4317. It takes OTLP by gRPC.
 tracesEndpoint: ""
 
 resources:

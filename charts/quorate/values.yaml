@@ -4,6 +4,11 @@ replicas: 3
 storage:
   size: 8Gi
 
+# Without these, clients use plaintext and have full access.
+# tls: {mode: Operator}
+# auth: {enabled: true}
+# networkPolicy: {enabled: true}
+
 # The spec of a QuorateBackupSchedule for this cluster, without `clusterRef`. Empty: no backups.
 backup: {}
 #  schedule: "0 3 * * *"

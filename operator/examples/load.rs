@@ -5,17 +5,19 @@
 //! acknowledged in time, lost writes, and the longest time without an acknowledged write.
 
 use std::collections::BTreeSet;
+use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use clap::Parser;
 use quorate_proto::etcdserverpb::kv_client::KvClient;
 use quorate_proto::etcdserverpb::{PutRequest, RangeRequest};
 use quorate_proto::mvccpb::KeyValue;
+use quorate_transport::{ClientFiles, ClientTls, Connector};
 use serde_json::json;
-use tonic::transport::{Channel, Endpoint};
+use tonic::transport::Channel;
 
 /// Writes keys, and checks that none is lost.
-#[derive(Parser)]
+#[derive(Parser, Clone)]
 struct Args {
     /// URL of the cluster.
     endpoint: String,
@@ -23,6 +25,44 @@ struct Args {
     seconds: u64,
     #[arg(long, default_value_t = 4)]
     writers: usize,
+    /// Pause of each writer between two writes.
+    #[arg(long)]
+    pause_ms: Option<u64>,
+    /// Ends early once this key exists.
+    #[arg(long)]
+    stop_key: Option<String>,
+    /// A mounted Secret of the operator. Writers read it and reconnect every second, so each state gets handshakes.
+    #[arg(long)]
+    secret: Option<PathBuf>,
+}
+
+type Error = Box<dyn std::error::Error + Send + Sync>;
+
+impl Args {
+    fn connect(&self) -> Result<KvClient<Channel>, Error> {
+        // The pings notice a dead node, which never closes its connections.
+        let mut connector = Connector::new(self.endpoint.clone())?.with(|endpoint| {
+            endpoint
+                .connect_timeout(Duration::from_secs(1))
+                .http2_keep_alive_interval(Duration::from_secs(1))
+                .keep_alive_timeout(Duration::from_secs(1))
+        });
+        if let Some(secret) = &self.secret {
+            let [ca, cert, key] =
+                ["ca.crt", "tls.crt", "tls.key"].map(|name| Some(secret.join(name)));
+            let files = ClientFiles { ca, cert, key, skip_verify: false };
+            // The kubelet may replace the files between the certificate and the key.
+            connector = connector
+                .tls(ClientTls::from_files(&files).or_else(|_| ClientTls::from_files(&files))?);
+        }
+        Ok(KvClient::new(connector.connect_lazy()))
+    }
+
+    async fn is_stopped(&self, kv: &mut KvClient<Channel>) -> bool {
+        let Some(key) = self.stop_key.clone() else { return false };
+        let found = kv.range(RangeRequest { key: key.into(), ..RangeRequest::default() });
+        matches!(tokio::time::timeout(CALL_TIMEOUT, found).await, Ok(Ok(reply)) if reply.get_ref().count > 0)
+    }
 }
 
 /// The result of one writer.
@@ -40,10 +80,23 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 const WRITE_MAX: Duration = Duration::from_secs(10);
 const READ_TIMEOUT: Duration = Duration::from_secs(60);
 
-async fn write(channel: Channel, prefix: String, until: Instant) -> Written {
-    let mut kv = KvClient::new(channel);
+async fn write(args: Args, prefix: String, until: Instant) -> Result<Written, Error> {
+    // Each writer has its own connection, so that a Service spreads them over the members.
+    let (mut kv, mut checked) = (args.connect()?, Instant::now());
     let mut written = Written::default();
     for number in 0.. {
+        if let Some(pause_ms) = args.pause_ms {
+            tokio::time::sleep(Duration::from_millis(pause_ms)).await;
+        }
+        if checked.elapsed() > Duration::from_secs(1) {
+            if args.is_stopped(&mut kv).await {
+                break;
+            }
+            if args.secret.is_some() {
+                kv = args.connect()?;
+            }
+            checked = Instant::now();
+        }
         let started = Instant::now();
         if started >= until {
             break;
@@ -54,8 +107,10 @@ async fn write(channel: Channel, prefix: String, until: Instant) -> Written {
             match tokio::time::timeout(CALL_TIMEOUT, kv.put(request)).await {
                 Ok(Ok(_)) => break true,
                 _ if started.elapsed() > WRITE_MAX => break false,
-                _ => written.repeated += 1,
+                Ok(Err(error)) => eprintln!("a put failed: {error}"),
+                Err(_) => eprintln!("a put timed out"),
             }
+            written.repeated += 1;
             tokio::time::sleep(Duration::from_millis(20)).await;
         };
         if is_acknowledged {
@@ -65,13 +120,12 @@ async fn write(channel: Channel, prefix: String, until: Instant) -> Written {
             written.failed += 1;
         }
     }
-    written
+    Ok(written)
 }
 
 /// Reads all keys of a run by linearizable reads.
-async fn read(channel: Channel, prefix: &str) -> Result<BTreeSet<String>, tonic::Status> {
+async fn read(mut kv: KvClient<Channel>, prefix: &str) -> Result<BTreeSet<String>, tonic::Status> {
     const PAGE: i64 = 10_000;
-    let mut kv = KvClient::new(channel);
     let mut keys = BTreeSet::new();
     let mut start = prefix.to_owned();
     // Prefixes end with a slash, and 0 follows the slash.
@@ -98,26 +152,17 @@ async fn read(channel: Channel, prefix: &str) -> Result<BTreeSet<String>, tonic:
 }
 
 #[tokio::main]
-async fn main() -> Result<(), Box<dyn std::error::Error>> {
+async fn main() -> Result<(), Error> {
     let args = Args::parse();
-    // The pings notice a dead node, which never closes its connections.
-    let endpoint = Endpoint::try_from(args.endpoint)?
-        .connect_timeout(Duration::from_secs(1))
-        .http2_keep_alive_interval(Duration::from_secs(1))
-        .keep_alive_timeout(Duration::from_secs(1));
     let run = format!("load/{}/", k8s_openapi::jiff::Timestamp::now().as_millisecond());
     let until = Instant::now() + Duration::from_secs(args.seconds);
     let writers: Vec<_> = (0..args.writers)
-        .map(|writer| {
-            // Each writer has its own connection, so that a Service spreads them over the members.
-            let channel = endpoint.connect_lazy();
-            tokio::spawn(write(channel, format!("{run}{writer}/"), until))
-        })
+        .map(|writer| tokio::spawn(write(args.clone(), format!("{run}{writer}/"), until)))
         .collect();
     let (mut acknowledged, mut times) = (Vec::new(), Vec::new());
     let (mut repeated, mut failed) = (0, 0);
     for writer in writers {
-        let written = writer.await?;
+        let written = writer.await??;
         acknowledged.extend(written.acknowledged);
         times.extend(written.times);
         repeated += written.repeated;
@@ -127,7 +172,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let gap = times.windows(2).map(|pair| pair[1] - pair[0]).max().unwrap_or_default();
     let give_up = Instant::now() + READ_TIMEOUT;
     let found = loop {
-        match read(endpoint.connect_lazy(), &run).await {
+        match read(args.connect()?, &run).await {
             Ok(found) => break found,
             Err(error) if Instant::now() > give_up => return Err(error.into()),
             Err(_) => tokio::time::sleep(Duration::from_millis(500)).await,

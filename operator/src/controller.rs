@@ -1,7 +1,7 @@
 //! Watches clusters and their objects, and reconciles each cluster that changed.
 //!
 //! The watches of `quorate.io` read metadata only. A spec that the operator cannot read then stops the reconcile of its
-//! own object, not the watch of all objects.
+//! own object, not the watch of all objects. Users are the exception: their schema admits no unreadable spec.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -19,9 +19,11 @@ use tokio_stream::{Stream, StreamExt as _};
 
 use crate::api::backup::{QuorateBackup, QuorateBackupSchedule};
 use crate::api::cluster::QuorateCluster;
+use crate::api::user::QuorateUser;
 use crate::backup;
 use crate::cluster::build::CLUSTER_LABEL;
 use crate::cluster::reconcile;
+use crate::cluster::security::reconcile_user;
 use crate::context::Context;
 use crate::metrics;
 
@@ -31,7 +33,22 @@ const RECONCILE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Reconciles everything until the process is asked to end.
 pub async fn run(context: Arc<Context>) {
-    tokio::join!(clusters(context.clone()), backups(context.clone()), schedules(context));
+    tokio::join!(
+        clusters(context.clone()),
+        backups(context.clone()),
+        users(context.clone()),
+        schedules(context)
+    );
+}
+
+async fn users(context: Arc<Context>) {
+    let users: Api<QuorateUser> = context.watched();
+    let results = Controller::new(users, watcher::Config::default()).shutdown_on_signal().run(
+        |one, context| within(RECONCILE_TIMEOUT, reconcile_user(one, context)),
+        |_, _, _| Action::requeue(AFTER_ERROR),
+        context,
+    );
+    log_failures(results).await;
 }
 
 async fn backups(context: Arc<Context>) {
@@ -89,7 +106,13 @@ async fn clusters(context: Arc<Context>) {
     let sets: Api<StatefulSet> = context.watched();
     let pods: Api<Pod> = context.watched();
     let of_clusters = watcher::Config::default().labels(CLUSTER_LABEL);
+    // An error of this watch, as with the CRDs of version 0.1, must not delay the other watches.
+    let users = watcher(context.watched::<QuorateUser>(), watcher::Config::default());
+    let users = users.default_backoff().touched_objects().filter(Result::is_ok);
     let results = Controller::for_stream(clusters, reader)
+        .watches_stream(users, |user| {
+            Some(ObjectRef::new(&user.spec.cluster_ref.name).within(&user.namespace()?))
+        })
         .owns(sets, of_clusters.clone())
         .watches(pods, of_clusters, |pod| {
             let name = pod.labels().get(CLUSTER_LABEL)?;

@@ -3,23 +3,27 @@
 //! The client Service would choose any ready member. The operator needs to know which member answers, also while it
 //! is not ready.
 
-use std::net::IpAddr;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use http_body_util::{BodyExt as _, Limited};
+use quorate_proto::etcdserverpb::auth_client::AuthClient;
 use quorate_proto::etcdserverpb::cluster_client::ClusterClient;
 use quorate_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use quorate_proto::etcdserverpb::{
     Member, MemberAddRequest, MemberListRequest, MemberPromoteRequest, MemberRemoveRequest,
     MemberUpdateRequest, StatusRequest, StatusResponse,
 };
-use tonic::Status;
+use quorate_transport::{ClientTls, Connector};
 use tonic::body::Body;
 use tonic::client::GrpcService as _;
-use tonic::transport::{Channel, Endpoint};
+use tonic::transport::Channel;
+use tonic::{Code, Status};
 
 use crate::cluster::build::CLIENT_PORT;
-use crate::cluster::observed::Id;
+use crate::cluster::observed::{Id, Observed, Ordinal};
+use crate::cluster::security::progress::Refusal;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// A change of the member list waits for a sync of each disk.
@@ -27,8 +31,9 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 const METRICS_BYTES_MAX: usize = 8 << 20;
 
 /// A connection to one member.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub(crate) struct MemberClient {
+    connector: Connector,
     channel: Channel,
 }
 
@@ -39,16 +44,55 @@ pub(crate) struct MemberList {
     pub(crate) members: Vec<Member>,
 }
 
+impl MemberList {
+    /// Returns the members whose peer URL has the scheme `https`.
+    pub(crate) fn https(&self) -> BTreeSet<Id> {
+        let has_https =
+            |member: &&Member| member.peer_ur_ls.iter().any(|url| url.starts_with("https:"));
+        self.members.iter().filter(has_https).map(|member| Id(member.id)).collect()
+    }
+}
+
+/// A connection to each pod with an address, or the reason why the operator has no certificate for it.
+pub(crate) type Members = BTreeMap<Ordinal, Result<MemberClient, String>>;
+
+/// Returns the leader, or else a member that knows a leader.
+pub(crate) fn leading<'a>(members: &'a Members, observed: &Observed) -> Option<&'a MemberClient> {
+    let of_cluster = observed.reports.iter().filter(|(_, report)| {
+        report.leader.is_some() && Some(report.cluster) == observed.cluster_id
+    });
+    let (ordinal, _) = of_cluster
+        .min_by_key(|(_, report)| (report.is_learner, report.leader != Some(report.member)))?;
+    members.get(ordinal)?.as_ref().ok()
+}
+
 impl MemberClient {
     /// Prepares a connection, which opens with the first call.
-    pub(crate) fn new(address: IpAddr) -> Self {
-        let authority = match address {
-            IpAddr::V4(address) => format!("http://{address}:{CLIENT_PORT}"),
-            IpAddr::V6(address) => format!("http://[{address}]:{CLIENT_PORT}"),
-        };
-        let endpoint = Endpoint::try_from(authority).expect("an address and a port are a URI");
-        let endpoint = endpoint.connect_timeout(CONNECT_TIMEOUT).timeout(CALL_TIMEOUT);
-        Self { channel: endpoint.connect_lazy() }
+    pub(crate) fn new(address: IpAddr, tls: Option<ClientTls>) -> Self {
+        let url = format!("http://{}", SocketAddr::new(address, CLIENT_PORT));
+        let mut connector = Connector::new(url)
+            .expect("an address and a port are a URI")
+            .with(|endpoint| endpoint.connect_timeout(CONNECT_TIMEOUT).timeout(CALL_TIMEOUT));
+        if let Some(tls) = tls {
+            connector = connector.tls(tls);
+        }
+        Self { channel: connector.connect_lazy(), connector }
+    }
+
+    /// Returns the cause of a failed RPC, if it is TLS or auth.
+    pub(crate) fn refusal(&self, error: &Status) -> Option<Refusal> {
+        let is_denied = matches!(error.code(), Code::PermissionDenied | Code::Unauthenticated)
+            || error.message().ends_with("user name is empty");
+        let denial = is_denied.then(|| Refusal::Denied(error.message().to_owned()));
+        // The kernel of a frozen node still accepts connections. Such a member is silent, as without TLS.
+        let has_responded = error.code() != Code::DeadlineExceeded;
+        denial.or_else(|| {
+            self.connector.handshake_failure().filter(|_| has_responded).map(Refusal::Handshake)
+        })
+    }
+
+    pub(crate) fn auth(&self) -> AuthClient<Channel> {
+        AuthClient::new(self.channel.clone())
     }
 
     fn cluster(&self) -> ClusterClient<Channel> {
@@ -62,7 +106,11 @@ impl MemberClient {
     /// # Errors
     /// The member did not answer within some seconds. This and the other calls return the member's own text.
     pub(crate) async fn status(&self) -> Result<StatusResponse, Status> {
-        Ok(self.maintenance().status(StatusRequest::default()).await?.into_inner())
+        // This is the first RPC, and the channel's timeout starts only after the handshake.
+        let mut client = self.maintenance();
+        let reply =
+            tokio::time::timeout(CALL_TIMEOUT, client.status(StatusRequest::default())).await;
+        Ok(reply.map_err(|_| Status::deadline_exceeded("no response"))??.into_inner())
     }
 
     /// Returns the member list. A linearizable list needs a quorum.

@@ -43,10 +43,16 @@ pub static AVAILABLE: LazyLock<IntGaugeVec> = LazyLock::new(|| {
     let labels = &["namespace", "cluster"];
     register_int_gauge_vec!("quorate_cluster_available", help, labels).expect("the name is unique")
 });
+pub static CERTIFICATE_EXPIRY: LazyLock<IntGaugeVec> = LazyLock::new(|| {
+    let help = "Earliest expiry of a certificate in the cluster's Secrets or in use by a member";
+    let labels = &["namespace", "cluster"];
+    register_int_gauge_vec!("quorate_cluster_certificate_expiry_timestamp_seconds", help, labels)
+        .expect("the name is unique")
+});
 
 /// Removes the numbers of a cluster that does not exist any more.
 pub fn forget_cluster(namespace: &str, name: &str) {
-    for numbers in [&*READY_MEMBERS, &*WANTED_MEMBERS, &*AVAILABLE] {
+    for numbers in [&*READY_MEMBERS, &*WANTED_MEMBERS, &*AVAILABLE, &*CERTIFICATE_EXPIRY] {
         // Fails if the cluster has no numbers.
         let _ = numbers.remove_label_values(&[namespace, name]);
     }

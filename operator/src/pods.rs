@@ -3,7 +3,7 @@
 use k8s_openapi::api::core::v1::{
     Capabilities, Container, EnvVar, EnvVarSource, ObjectFieldSelector,
     PersistentVolumeClaimVolumeSource, PodSecurityContext, PodSpec, SeccompProfile,
-    SecurityContext, Volume, VolumeMount,
+    SecretVolumeSource, SecurityContext, Volume, VolumeMount,
 };
 
 use crate::api::cluster::{Image, Scheduling};
@@ -68,6 +68,27 @@ pub(crate) fn mount_claim(pod: &mut PodSpec, claim_name: String, mount: VolumeMo
     };
     pod.volumes.get_or_insert_default().push(volume);
     pod.containers[0].volume_mounts.get_or_insert_default().push(mount);
+}
+
+/// Mounts a Secret in a pod that [`spec`] returned. The kubelet keeps its files current.
+pub(crate) fn mount_secret(pod: &mut PodSpec, name: String, mount: VolumeMount) {
+    let source = SecretVolumeSource {
+        secret_name: Some(name),
+        default_mode: Some(0o440),
+        ..Default::default()
+    };
+    let volume = Volume { name: mount.name.clone(), secret: Some(source), ..Default::default() };
+    pod.volumes.get_or_insert_default().push(volume);
+    let mount = VolumeMount { read_only: Some(true), ..mount };
+    pod.containers[0].volume_mounts.get_or_insert_default().push(mount);
+}
+
+/// Lets `etcdctl` and `quorate snapshot` in a pod act as `root` of a cluster.
+pub(crate) fn mount_root(pod: &mut PodSpec, cluster: &str) {
+    const DIRECTORY: &str = "/etc/quorate/root";
+    mount_secret(pod, format!("{cluster}-root"), mount("root", DIRECTORY));
+    let (name, value) = ("QUORATE_CLIENT_DIR".to_owned(), Some(DIRECTORY.to_owned()));
+    pod.containers[0].env.get_or_insert_default().push(EnvVar { name, value, value_from: None });
 }
 
 /// Returns an environment variable with the value of a pod field.

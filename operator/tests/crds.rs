@@ -26,3 +26,10 @@ fn null_is_no_value_of_a_field() {
         assert!(!definition.contains("nullable"), "{file}");
     }
 }
+
+#[test]
+fn every_field_has_a_description() {
+    let reference = include_str!("../../docs/kubernetes/api.md");
+    let blank: Vec<&str> = reference.lines().filter(|row| row.ends_with("|  |")).collect();
+    assert!(blank.is_empty(), "add doc comments in src/api: {blank:#?}");
+}

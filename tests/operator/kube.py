@@ -3,10 +3,14 @@
 import contextlib
 import json
 import os
+import pathlib
+import re
 import subprocess
 import time
 
 
+TOP = pathlib.Path(__file__).resolve().parent.parent.parent
+MANIFESTS = TOP / "operator" / "manifests"
 # The namespace of the operator and its clusters.
 NAMESPACE = "quorate-tests"
 # This variable names the kubeconfig context. Helm reads it, and worker processes inherit it.
@@ -129,3 +133,28 @@ def events(name):
     found = [event for event in found if event["regarding"]["name"] == name]
     found.sort(key=lambda event: event["eventTime"] or "")
     return [(event["reason"], event["note"]) for event in found]
+
+
+def check(holds, what):
+    if not holds:
+        raise Failure(what)
+
+
+def cluster(name, replicas=3, **spec):
+    return {
+        "apiVersion": "quorate.io/v1alpha1",
+        "kind": "QuorateCluster",
+        "metadata": {"name": name},
+        "spec": {"replicas": replicas, "storage": {"size": "100Mi", "onDelete": "Delete"}} | spec,
+    }
+
+
+def follow(message):
+    """Runs the first kubectl command of a status message."""
+    kubectl(*re.search("`kubectl ([^`]*)`", message)[1].split())
+
+
+def rolled(name, before):
+    """Waits until a cluster is ready without the pods that it had before."""
+    until(180, "all pods are new", lambda: not set(before.values()) & set(uids(name).values()))
+    ready(name)

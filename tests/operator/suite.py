@@ -2,16 +2,17 @@
 """End-to-end tests of the operator on a real Kubernetes.
 
 usage: tests/operator/suite.py --context NAME --image REPOSITORY:TAG [--short] [--at-once N] [--lab PATH] [--s3 URL]
-                               [--set VALUE] [SCENARIO ...]
+                               [--old-image REPOSITORY:0.1.0] [--set VALUE] [SCENARIO ...]
 
 Use a disposable Kubernetes cluster. The suite changes more than its namespace quorate-tests:
 
 - It installs or upgrades the CRDs, ClusterRoles and ClusterRoleBindings of the operator, and leaves them there.
+- It installs a stand-in for cert-manager's CRD, unless that CRD exists, and deletes it afterwards.
 - It cordons nodes, and uncordons them afterwards.
 - With --lab it also stops nodes and the API server, deletes a Node, changes firewall rules of a node, and creates
   PersistentVolumes and the namespace quorate-tests-copy.
 
-Needs `kubectl` and `helm`. The nodes must have the image, made by `operator/build-image ... --add LOAD`, where LOAD is
+Needs `kubectl`, `helm` and `openssl`. The nodes must have the image, made by `operator/build-image ... --add LOAD`, where LOAD is
 the example `load` of the operator's crate. Its tag should start with a version. `.ci/operator` does all this in the lab.
 
 --context  names the kubeconfig context. The current context is never the default
@@ -20,6 +21,7 @@ the example `load` of the operator's crate. Its tag should start with a version.
 --lab      names a program that ends nodes (`PATH node kill|cut|heal|add N`, `PATH down --keep`, `PATH up NODES`) and runs
            commands on them (`PATH exec N ...`); the volumes must be directories of this machine
 --s3       is a server with the bucket `backups` and the keys `test` and `testtest`; without it backups go to a volume
+--old-image  has the binaries of release 164a0e3, for the scenario `released`, which first installs the old CRDs
 --set      passes a value to the operator's chart, like `crds.install=false` where the definitions exist
 """
 
@@ -40,42 +42,16 @@ sys.dont_write_bytecode = True
 
 import volumes  # noqa: E402
 from kube import (  # noqa: E402
-    CONTEXT, NAMESPACE, Failure, annotate, apply, claims, conditions, events, get, inside, kubectl, patch, pods, ready,
-    reported, run, uids, until,
+    CONTEXT, MANIFESTS, NAMESPACE, TOP, Failure, annotate, apply, check, claims, cluster, conditions, events, follow, get,
+    inside, kubectl, patch, pods, ready, reported, rolled, run, uids, until,
 )
-
-TOP = pathlib.Path(__file__).resolve().parent.parent.parent
-MANIFESTS = TOP / "operator" / "manifests"
+from security import SecurityScenarios  # noqa: E402
 
 
-def check(holds, what):
-    if not holds:
-        raise Failure(what)
-
-
-def cluster(name, replicas=3, **spec):
-    return {
-        "apiVersion": "quorate.io/v1alpha1",
-        "kind": "QuorateCluster",
-        "metadata": {"name": name},
-        "spec": {"replicas": replicas, "storage": {"size": "100Mi", "onDelete": "Delete"}} | spec,
-    }
-
-
-def follow(message):
-    """Runs the first kubectl command of a status message."""
-    kubectl(*re.search("`kubectl ([^`]*)`", message)[1].split())
-
-
-def rolled(name, before):
-    """Waits until a cluster is ready without the pods that it had before."""
-    until(180, "all pods are new", lambda: not set(before.values()) & set(uids(name).values()))
-    ready(name)
-
-
-class Suite:
+class Suite(SecurityScenarios):
     def __init__(self, args):
         self.image, self.lab, self.s3, self.values = args.image, args.lab, args.s3, args.values
+        self.old_image = args.old_image
 
     # --- Helpers ---------------------------------------------------------------------------------------------------
 
@@ -89,12 +65,15 @@ class Suite:
         finally:
             kubectl("delete", "qc", name)
 
-    def pod(self, name, command, node=None):
-        """Starts a pod with a program of the image, on any node or on this one."""
+    def pod(self, name, command, node=None, secret=None):
+        """Starts a pod with a program of the image, on any node or on this one. It mounts `secret` at /tls."""
         container = {"name": "main", "image": self.image, "imagePullPolicy": "IfNotPresent", "command": command}
         spec = {"restartPolicy": "Never", "terminationGracePeriodSeconds": 0, "containers": [container]}
         if node:
             spec["nodeName"] = node
+        if secret:
+            spec["volumes"] = [{"name": "tls", "secret": {"secretName": secret}}]
+            container["volumeMounts"] = [{"name": "tls", "mountPath": "/tls"}]
         apply({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name}, "spec": spec})
 
     def result(self, name, seconds):
@@ -159,12 +138,13 @@ class Suite:
         check(self.etcdctl("demo", "put", "greeting", "hello") == "OK", "put failed")
         read = kubectl("exec", "demo-0", "--", "etcdctl", "get", "--prefix", "")
         check(read.split() == ["greeting", "hello"], f"etcdctl in a member printed {read}")
+        check("https://demo-2." in kubectl("exec", "demo-0", "--", "etcdctl", "member", "list"), "peers use plaintext")
         told = [reason for reason, _ in events("demo")]
         check("AllMembersServe" in told, f"no Event says that the cluster is ready: {told}")
 
     def refuse(self):
         """The API server refuses mistakes that the schema knows, and the status names the others."""
-        kubectl("apply", "--dry-run=server", "-f", str(MANIFESTS / "cluster-full.yaml"))
+        kubectl("apply", "--dry-run=server", "-f", str(MANIFESTS))
         mistakes = {
             "replicas": cluster("bad", replicas=10),
             "the name is also": cluster("a" * 41),
@@ -313,7 +293,7 @@ class Suite:
         self.install(namespace, "crds.install=false", "replicas=1")
         undo.callback(kubectl, "delete", "namespace", namespace)
         undo.callback(run, "helm", "uninstall", "quorate-operator", "--namespace", namespace)
-        objects = [*get("pvc,pod,svc,pdb,sts", "", "-l", f"quorate.io/cluster={name}")["items"], get("qc", name)]
+        objects = [*get("secret,pvc,pod,svc,pdb,sts", "", "-l", f"quorate.io/cluster={name}")["items"], get("qc", name)]
         with inside(namespace):
             for saved in objects:
                 apply(volumes.restored(saved))
@@ -610,19 +590,21 @@ class Suite:
 
 # Each group begins when the previous one has ended.
 GROUPS = [
+    ["released"],
     ["install"],
     ["create"],
     [
+        "users", "rotate", "passwords", "own_secrets", "cert_manager", "locked_out", "adopt_secured",
         "schedule", "scale", "repair", "roll", "broken_image", "backup", "lose_quorum", "hibernate", "adopt", "pause",
         "fill", "refuse", "copy", "mistyped_tag", "two_members", "unreadable_data",
     ],
     # These end the operator or nodes, so nothing else runs meanwhile.
     ["upgrade_operator"], ["kill_operator"], ["drain"], ["cut_followers"], ["lose_node"], ["delete_node"],
-    ["lose_power"], ["uninstall"],
+    ["switch"], ["interrupt_rotation"], ["expire"], ["lose_power"], ["uninstall"],
 ]
 SCENARIOS = [name for group in GROUPS for name in group]
 NEED_LAB = ["copy", "unreadable_data", "cut_followers", "lose_node", "delete_node", "lose_power"]
-SHORT = ["install", "create", "refuse", "scale", "roll", "broken_image", "repair", "backup"]
+SHORT = ["install", "create", "refuse", "scale", "roll", "broken_image", "repair", "backup", "users", "rotate"]
 
 
 def tried(suite, name):
@@ -647,6 +629,7 @@ def main():
     args.add_argument("--at-once", type=int, default=4)
     args.add_argument("--lab")
     args.add_argument("--s3")
+    args.add_argument("--old-image")
     args.add_argument("--set", action="append", default=[], dest="values")
     args.add_argument("scenarios", nargs="*", choices=[*SCENARIOS, []])
     args = args.parse_args()
@@ -658,6 +641,9 @@ def main():
     if not args.lab:
         print(f"left out, because they need --lab: {', '.join(NEED_LAB)}")
         chosen = [name for name in chosen if name not in NEED_LAB]
+    if "released" in chosen and not args.old_image:
+        print("left out, because it needs --old-image: released")
+        chosen = [name for name in chosen if name != "released"]
     with concurrent.futures.ProcessPoolExecutor(args.at_once) as processes:
         for group in GROUPS:
             runs = {processes.submit(tried, suite, name): name for name in group if name in chosen}

@@ -42,8 +42,10 @@ def restored(saved):
     """Returns an object as Velero restores it: without UID, owners, status, and what Kubernetes has assigned."""
     metadata = saved["metadata"]
     annotations = {key: value for key, value in metadata.get("annotations", {}).items() if "kubernetes.io/" not in key}
+    metadata = {"name": metadata["name"], "labels": metadata.get("labels", {}), "annotations": annotations}
+    if saved["kind"] == "Secret":
+        return saved | {"metadata": metadata}
     spec = {key: value for key, value in saved["spec"].items() if key not in ("volumeName", "nodeName", "clusterIPs")}
     if spec.get("clusterIP") != "None":
         spec.pop("clusterIP", None)
-    metadata = {"name": metadata["name"], "labels": metadata.get("labels", {}), "annotations": annotations}
     return {"apiVersion": saved["apiVersion"], "kind": saved["kind"], "metadata": metadata, "spec": spec}

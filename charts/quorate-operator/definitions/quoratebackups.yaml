@@ -60,8 +60,10 @@ spec:
                     description: A container in Azure Blob Storage.
                     properties:
                       account:
+                        description: Name of the storage account.
                         type: string
                       container:
+                        description: Name of the container.
                         type: string
                       credentialsSecretRef:
                         description: "Secret with `AZURE_STORAGE_ACCOUNT_KEY`. Default: the identity of the pod."
@@ -74,7 +76,7 @@ spec:
                         type: object
                       prefix:
                         default: ""
-                        description: Folder in the container.
+                        description: Prefix of the blob names.
                         type: string
                     required:
                     - account
@@ -84,6 +86,7 @@ spec:
                     description: A bucket in Google Cloud Storage.
                     properties:
                       bucket:
+                        description: Name of the bucket.
                         type: string
                       credentialsSecretRef:
                         description: "Secret with `GOOGLE_SERVICE_ACCOUNT_KEY`. Default: the identity of the pod."
@@ -96,7 +99,7 @@ spec:
                         type: object
                       prefix:
                         default: ""
-                        description: Folder in the bucket.
+                        description: Prefix of the object names.
                         type: string
                     required:
                     - bucket
@@ -105,6 +108,7 @@ spec:
                     description: A bucket in S3, or in a server that speaks its API.
                     properties:
                       bucket:
+                        description: Name of the bucket.
                         type: string
                       credentialsSecretRef:
                         description: "Secret with `AWS_ACCESS_KEY_ID` and `AWS_SECRET_ACCESS_KEY`. Default: the identity of the pod."
@@ -120,9 +124,10 @@ spec:
                         type: string
                       prefix:
                         default: ""
-                        description: Folder in the bucket.
+                        description: Prefix of the object names.
                         type: string
                       region:
+                        description: Region of the bucket, such as `eu-central-1`.
                         type: string
                     required:
                     - bucket
@@ -131,10 +136,11 @@ spec:
                     description: An existing PersistentVolumeClaim.
                     properties:
                       name:
+                        description: Name of the PVC, in the same namespace.
                         type: string
                       path:
                         default: ""
-                        description: Folder on the volume.
+                        description: Directory on the volume.
                         type: string
                     required:
                     - name
@@ -208,13 +214,14 @@ spec:
                 description: The reason of a failure.
                 type: string
               phase:
-                description: "`Running`, `Complete` or `Failed`. Programs use the conditions."
+                description: "`Running`, `Complete` or `Failed`. Automation should use the conditions."
                 type: string
               revision:
                 description: Revision of the keys in the snapshot.
                 format: int64
                 type: integer
               size:
+                description: Size of the snapshot, with its unit.
                 type: string
               verified:
                 description: The time at which a schedule has verified the snapshot.

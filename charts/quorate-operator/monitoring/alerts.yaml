@@ -47,3 +47,12 @@ groups:
         annotations:
           summary: The operator fails at the step {{ $labels.reason }}.
           action: Run `kubectl get events -A --field-selector reason=StepFailed`.
+      - alert: QuorateCertificateExpiring
+        expr: >-
+          min by (namespace, cluster) (quorate_cluster_certificate_expiry_timestamp_seconds
+          or quorate_tls_certificate_expiry_timestamp_seconds) - time() < 7 * 86400
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: A certificate of cluster {{ $labels.namespace }}/{{ $labels.cluster }} expires in {{ $value | humanizeDuration }}.
+          action: Check that the operator runs, then run `kubectl -n {{ $labels.namespace }} describe qc {{ $labels.cluster }}`.

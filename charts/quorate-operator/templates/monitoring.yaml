@@ -39,11 +39,15 @@ spec:
     matchLabels:
       app.kubernetes.io/managed-by: quorate-operator
   endpoints:
-    - port: client
+    # Members with client TLS serve metrics on a plaintext port of their own.
+    {{- range $port, $action := dict "client" "drop" "metrics" "keep" }}
+    - port: {{ $port }}
       relabelings:
+        - {action: {{ $action }}, sourceLabels: [__meta_kubernetes_pod_label_quorate_io_client_tls], regex: .+}
         # The Service for clients lacks members that are not ready.
         - {action: keep, sourceLabels: [__meta_kubernetes_service_name], regex: .+-peers}
         - {action: replace, sourceLabels: [__meta_kubernetes_service_label_quorate_io_cluster], targetLabel: cluster}
+    {{- end }}
 {{- end }}
 {{- if $monitoring.alerts }}
 ---

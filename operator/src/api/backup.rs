@@ -58,13 +58,15 @@ pub struct Target {
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, Default, PartialEq)]
 #[serde(rename_all = "camelCase")]
 pub struct S3 {
+    /// Name of the bucket.
     pub bucket: String,
-    /// Folder in the bucket.
+    /// Prefix of the object names.
     #[serde(default)]
     pub prefix: String,
     /// URL of the server. Default: AWS.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub endpoint: Option<String>,
+    /// Region of the bucket, such as `eu-central-1`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub region: Option<String>,
     /// Secret with `AWS_ACCESS_KEY_ID` and `AWS_SECRET_ACCESS_KEY`. Default: the identity of the pod.
@@ -76,8 +78,9 @@ pub struct S3 {
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, Default, PartialEq)]
 #[serde(rename_all = "camelCase")]
 pub struct Gcs {
+    /// Name of the bucket.
     pub bucket: String,
-    /// Folder in the bucket.
+    /// Prefix of the object names.
     #[serde(default)]
     pub prefix: String,
     /// Secret with `GOOGLE_SERVICE_ACCOUNT_KEY`. Default: the identity of the pod.
@@ -89,9 +92,11 @@ pub struct Gcs {
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, Default, PartialEq)]
 #[serde(rename_all = "camelCase")]
 pub struct Azure {
+    /// Name of the storage account.
     pub account: String,
+    /// Name of the container.
     pub container: String,
-    /// Folder in the container.
+    /// Prefix of the blob names.
     #[serde(default)]
     pub prefix: String,
     /// Secret with `AZURE_STORAGE_ACCOUNT_KEY`. Default: the identity of the pod.
@@ -103,8 +108,9 @@ pub struct Azure {
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, Default, PartialEq)]
 #[serde(rename_all = "camelCase")]
 pub struct VolumeClaim {
+    /// Name of the PVC, in the same namespace.
     pub name: String,
-    /// Folder on the volume.
+    /// Directory on the volume.
     #[serde(default)]
     pub path: String,
 }
@@ -113,12 +119,13 @@ pub struct VolumeClaim {
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, Default, PartialEq)]
 #[serde(rename_all = "camelCase", default)]
 pub struct BackupStatus {
-    /// `Running`, `Complete` or `Failed`. Programs use the conditions.
+    /// `Running`, `Complete` or `Failed`. Automation should use the conditions.
     pub phase: Option<String>,
     /// URL or path of the snapshot.
     pub location: Option<String>,
     /// Revision of the keys in the snapshot.
     pub revision: Option<i64>,
+    /// Size of the snapshot, with its unit.
     pub size: Option<String>,
     /// The time at which a schedule has verified the snapshot.
     pub verified: Option<Time>,
@@ -153,11 +160,12 @@ pub struct BackupStatus {
 pub struct ScheduleSpec {
     /// The cluster, in the same namespace.
     pub cluster_ref: LocalObjectReference,
-    /// Time of the backups, in the form of cron: `0 3 * * *` is every night at three.
+    /// Cron expression for the backups: `0 3 * * *` is every night at three.
     pub schedule: String,
     /// Time zone of the schedules, such as `Europe/Berlin`. Default: that of the Kubernetes cluster.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub time_zone: Option<String>,
+    /// Deletion of old backups.
     #[serde(default)]
     pub retention: Retention,
     /// Regular checks of the newest backup.
@@ -185,7 +193,7 @@ impl Default for Retention {
 
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, PartialEq)]
 pub struct Verify {
-    /// Time of the checks, in the form of cron.
+    /// Cron expression for the checks.
     pub schedule: String,
 }
 
@@ -193,7 +201,9 @@ pub struct Verify {
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, Default, PartialEq)]
 #[serde(rename_all = "camelCase", default)]
 pub struct ScheduleStatus {
+    /// The start of the newest successful backup.
     pub last_success: Option<Time>,
+    /// The end of the newest successful verification.
     pub last_verified: Option<Time>,
     /// Number of successful backups that are kept.
     pub kept: i32,

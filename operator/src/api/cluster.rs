@@ -12,6 +12,8 @@ use serde::{Deserialize, Serialize};
 
 use super::IMAGE;
 use super::backup::Target;
+pub use super::security::{Auth, ClientAuth, Tls, TlsMode};
+use super::security::{NetworkPolicy, SecurityStatus};
 
 /// A replicated key-value store that speaks the etcd v3 API.
 #[derive(CustomResource, KubeSchema, Serialize, Deserialize, Clone, Debug, PartialEq)]
@@ -49,7 +51,7 @@ pub struct ClusterSpec {
     pub replicas: i32,
     #[serde(flatten)]
     pub pods: PodSettings,
-    /// The disk of each member.
+    /// The PVC of each member.
     pub storage: Storage,
     /// Settings of the server. A change restarts the members, one at a time.
     #[serde(default)]
@@ -60,21 +62,24 @@ pub struct ClusterSpec {
     /// Users and roles.
     #[serde(default)]
     pub auth: Auth,
+    /// The NetworkPolicy of the members.
+    #[serde(default)]
+    pub network_policy: NetworkPolicy,
     /// The Service for clients. It has the cluster's name and port 2379.
     #[serde(default)]
     pub service: ClientService,
-    /// Replacement of members whose disk or node is lost.
+    /// Replacement of members whose volume or node is lost.
     #[serde(default)]
     pub repair: Repair,
     /// Source of the keys of a new cluster. Empty for a cluster without keys.
     #[serde(default)]
     #[x_kube(validation = Rule::new("self == oldSelf || !has(self.fromBackup)")
-        .message("bootstrap applies to a new cluster only; delete this cluster and apply it again"))]
+        .message("bootstrap applies to a new cluster only; restore into a cluster with another name, because deleting this one can delete its PVCs"))]
     pub bootstrap: Bootstrap,
     /// Stops all steps that restart, add or remove members.
     #[serde(default)]
     pub paused: bool,
-    /// Stops all members and keeps their disks.
+    /// Stops all members and keeps their PVCs.
     #[serde(default)]
     pub hibernated: bool,
 }
@@ -87,13 +92,13 @@ fn three() -> i32 {
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, Default, PartialEq)]
 #[serde(rename_all = "camelCase")]
 pub struct PodSettings {
-    /// Image of the members. Without it they run the image that the operator had when the cluster was made.
+    /// Image of the members. Default: the image that the operator had when the cluster was created.
     #[serde(default)]
     pub image: Image,
-    /// Requests and limits of each member. The Jobs of backups have the same limits.
+    /// Requests and limits of each member. Backup Jobs have the same limits.
     #[serde(default)]
     pub resources: ResourceRequirements,
-    /// Nodes that may run members and the Jobs of backups. By default members spread over nodes and zones.
+    /// Nodes that may run members and backup Jobs. By default members spread over nodes and zones.
     #[serde(default)]
     pub scheduling: Scheduling,
     /// Additions to the members' pods.
@@ -104,10 +109,13 @@ pub struct PodSettings {
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, Default, PartialEq)]
 #[serde(rename_all = "camelCase")]
 pub struct Image {
+    /// Registry and name of the image, without the tag.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub repository: Option<String>,
+    /// Tag of the image. The operator reads a tag like `1.2.3` as the version.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub tag: Option<String>,
+    /// The `imagePullPolicy` of members and backup Jobs.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub pull_policy: Option<PullPolicy>,
     /// Names of Secrets for a private registry.
@@ -152,18 +160,23 @@ pub enum PullPolicy {
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, Default, PartialEq)]
 #[serde(rename_all = "camelCase")]
 pub struct Scheduling {
+    /// Labels that a node must have.
     #[serde(default)]
     pub node_selector: BTreeMap<String, String>,
+    /// Taints that the pods tolerate.
     #[serde(default)]
     pub tolerations: Vec<Toleration>,
+    /// PriorityClass of the pods.
     #[serde(default)]
     pub priority_class_name: String,
 }
 
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, Default, PartialEq)]
 pub struct PodAdditions {
+    /// Additional labels. Keys that start with `quorate.io/` are ignored.
     #[serde(default)]
     pub labels: BTreeMap<String, String>,
+    /// Additional annotations.
     #[serde(default)]
     pub annotations: BTreeMap<String, String>,
     /// Environment variables of the server.
@@ -177,12 +190,12 @@ pub struct PodAdditions {
     (!has(self.storageClassName) || self.storageClassName == oldSelf.storageClassName)")
     .message("the storage class of a cluster cannot change"))]
 pub struct Storage {
-    /// Size of each member's disk. It may grow, never shrink.
+    /// Size of each member's PVC. It may grow, never shrink.
     pub size: Quantity,
-    /// Default: the default class of the Kubernetes cluster.
+    /// StorageClass of the PVCs. Default: the default class of the Kubernetes cluster.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub storage_class_name: Option<String>,
-    /// Fate of the disks when the cluster is deleted.
+    /// Whether the PVCs are deleted with the cluster.
     #[serde(default)]
     pub on_delete: OnDelete,
 }
@@ -200,14 +213,16 @@ pub struct Config {
     /// Size of the data after which writes are refused.
     pub quota_bytes: Quantity,
     pub auto_compaction: AutoCompaction,
-    /// Has no effect, and exists for values of etcd. Members keep 64 MiB of the log for those that lag.
+    /// Accepted as in etcd, without effect. Members keep 64 MiB of the Raft log for lagging followers.
     #[schemars(range(min = 1))]
     pub snapshot_count: i64,
+    /// Time between the leader's heartbeats.
     #[schemars(regex(pattern = "^([0-9]+(ms|s|m|h))+$"))]
     pub heartbeat_interval: String,
     /// Time without a heartbeat after which members elect a new leader. At least five heartbeat intervals.
     #[schemars(regex(pattern = "^([0-9]+(ms|s|m|h))+$"))]
     pub election_timeout: String,
+    /// Lowest severity that members log.
     pub log_level: LogLevel,
 }
 
@@ -228,6 +243,7 @@ impl Default for Config {
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, PartialEq)]
 #[serde(default)]
 pub struct AutoCompaction {
+    /// Whether `retention` is a time or a number of revisions.
     pub mode: CompactionMode,
     /// A time like `1h` in the mode `periodic`, a number of revisions in the mode `revision`.
     #[schemars(regex(pattern = "^([0-9]+|([0-9]+(ms|s|m|h))+)$"))]
@@ -257,41 +273,12 @@ pub enum LogLevel {
 }
 
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, Default, PartialEq)]
-#[serde(rename_all = "camelCase", default)]
-pub struct Tls {
-    /// Only `Disabled` works so far: clients and members talk in plain text.
-    pub mode: TlsMode,
-    pub client_auth: ClientAuth,
-}
-
-#[derive(Serialize, Deserialize, JsonSchema, Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum TlsMode {
-    Operator,
-    CertManager,
-    Secrets,
-    #[default]
-    Disabled,
-}
-
-#[derive(Serialize, Deserialize, JsonSchema, Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum ClientAuth {
-    #[default]
-    Required,
-    Optional,
-}
-
-#[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, Default, PartialEq)]
-#[serde(default)]
-pub struct Auth {
-    /// Needs TLS, which does not work yet.
-    pub enabled: bool,
-}
-
-#[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, Default, PartialEq)]
 #[serde(default)]
 pub struct ClientService {
+    /// Type of the Service.
     #[serde(rename = "type")]
     pub type_: ServiceType,
+    /// Annotations of the Service, for example for a load balancer.
     pub annotations: BTreeMap<String, String>,
 }
 
@@ -306,6 +293,7 @@ pub enum ServiceType {
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, PartialEq)]
 #[serde(default)]
 pub struct Repair {
+    /// Replaces such members automatically, which deletes their PVCs.
     pub enabled: bool,
     /// Time that a node must be gone before its member is replaced.
     #[schemars(regex(pattern = "^([0-9]+(ms|s|m|h))+$"))]
@@ -342,7 +330,7 @@ pub struct FromBackup {
 
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, PartialEq)]
 pub struct Snapshot {
-    /// Name of the file of the backup, without `.db`.
+    /// The backup's file name, without `.db`.
     pub name: String,
     /// The target of the backup.
     pub target: Target,
@@ -354,12 +342,13 @@ pub struct ClusterStatus {
     /// The `metadata.generation` that this status describes.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub observed_generation: Option<i64>,
-    /// One word for people. Programs use the conditions.
+    /// A summary in one word. Automation should use the conditions.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub phase: Option<String>,
     /// ID of the cluster, as `etcdctl` prints it.
     #[serde(rename = "clusterID", skip_serializing_if = "Option::is_none")]
     pub cluster_id: Option<String>,
+    /// The member list.
     pub members: Vec<MemberStatus>,
     /// Name of the leader.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -380,26 +369,33 @@ pub struct ClusterStatus {
     /// The backup that was completed last.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub last_backup: Option<LastBackup>,
+    /// The state of TLS and auth.
+    pub security: SecurityStatus,
+    /// `Ready`, `Available`, `Progressing`, `Degraded` and `Secure`.
     pub conditions: Vec<Condition>,
 }
 
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, Default, PartialEq)]
 #[serde(rename_all = "camelCase")]
 pub struct MemberStatus {
+    /// Name of the member and its pod.
     pub name: String,
     /// ID as `etcdctl member list` prints it.
     pub id: String,
     /// `Leader`, `Follower`, `Learner` or `Unreachable`.
     pub role: String,
+    /// Image tag of the pod.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub version: Option<String>,
+    /// Whether the member has a leader, is caught up and, unless it is a learner, is ready.
     pub healthy: bool,
-    /// Log entries that the leader has and this member has not applied.
+    /// Raft log entries that the leader has and this member has not applied.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub lag: Option<i64>,
     /// Bytes of data on disk.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub db_size: Option<i64>,
+    /// The node that runs the pod.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub node: Option<String>,
 }
@@ -416,8 +412,10 @@ pub struct LastBackup {
 pub struct Operation {
     /// The step in words.
     pub what: String,
+    /// The member that the step affects.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub member: Option<String>,
+    /// The start of the step.
     pub since: Time,
     /// The operator process that took the step.
     pub by: String,

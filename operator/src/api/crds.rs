@@ -6,6 +6,7 @@ use serde_json::Value;
 
 use super::backup::{QuorateBackup, QuorateBackupSchedule};
 use super::cluster::QuorateCluster;
+use super::user::QuorateUser;
 
 /// Returns the definition of each kind as YAML, with the name of its file.
 pub fn crds() -> Vec<(&'static str, String)> {
@@ -13,6 +14,7 @@ pub fn crds() -> Vec<(&'static str, String)> {
         ("quorateclusters.yaml", definition(QuorateCluster::crd())),
         ("quoratebackups.yaml", definition(QuorateBackup::crd())),
         ("quoratebackupschedules.yaml", definition(QuorateBackupSchedule::crd())),
+        ("quorateusers.yaml", definition(QuorateUser::crd())),
     ]
 }
 

@@ -3,6 +3,8 @@
 pub mod backup;
 pub mod cluster;
 mod crds;
+pub mod security;
+pub mod user;
 
 pub use crds::crds;
 
@@ -17,5 +19,7 @@ pub const RESTART: &str = "quorate.io/restart";
 pub const REPLACE_MEMBER: &str = "quorate.io/replace-member";
 /// Starts the cluster with this ID again from one survivor.
 pub const RECOVER_QUORUM: &str = "quorate.io/recover-quorum";
+/// Replaces the CAs with these fingerprints, which commas separate.
+pub const ROTATE_CA: &str = "quorate.io/rotate-ca";
 /// Takes over the disks of the deleted cluster with this UID.
 pub const ADOPT_CLAIMS: &str = "quorate.io/adopt-claims";

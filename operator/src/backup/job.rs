@@ -60,8 +60,35 @@ pub fn location(target: &Target, name: &str) -> String {
 
 /// Returns the arguments that save the cluster's keys to `location`.
 pub fn save(cluster: &str, location: &str) -> Vec<String> {
-    let endpoints = format!("--endpoints=http://{cluster}:2379");
+    save_from(&plain_endpoint(cluster), location)
+}
+
+pub(crate) fn plain_endpoint(cluster: &str) -> String {
+    format!("http://{cluster}:2379")
+}
+
+fn save_from(endpoint: &str, location: &str) -> Vec<String> {
+    let endpoints = format!("--endpoints={endpoint}");
     vec!["save".into(), location.into(), endpoints, format!("--result={RESULT_FILE}")]
+}
+
+/// Returns a pod that saves the cluster's keys, by TLS once all members accept it.
+pub(crate) fn saving(cluster: &QuorateCluster, target: &Target, location: &str) -> PodSpec {
+    let Some(endpoint) =
+        cluster.status.as_ref().and_then(|status| status.security.endpoint.as_ref())
+    else {
+        return pod(cluster, target, save(&cluster.name_any(), location));
+    };
+    let mut pod = pod(cluster, target, save_from(endpoint, location));
+    pods::mount_root(&mut pod, &cluster.name_any());
+    pod
+}
+
+/// Returns the URL from which a Job saves.
+pub(crate) fn endpoint(job: &JobSpec) -> Option<&str> {
+    let containers = &job.template.spec.as_ref()?.containers;
+    let args = containers.iter().find(|container| container.name == CONTAINER)?.args.as_ref()?;
+    args.iter().find_map(|arg| arg.strip_prefix("--endpoints="))
 }
 
 /// Returns the location to which a Job saves.

@@ -125,11 +125,12 @@ async fn advance(object: &QuorateBackup, context: &Context) -> kube::Result<Back
         }
         let clusters: Api<QuorateCluster> = Api::namespaced(context.client.clone(), &namespace);
         let cluster = &object.spec.cluster_ref.name;
-        let Some(cluster) = clusters.get_opt(cluster).await? else {
+        // The status says whether the cluster needs TLS.
+        let Some(cluster) = clusters.get_opt(cluster).await?.filter(|it| it.status.is_some())
+        else {
             return Ok(running(Some(format!("waiting for the QuorateCluster {cluster}"))));
         };
-        let args = job::save(&cluster.name_any(), &location);
-        let spec = Some(job::running(job::pod(&cluster, &object.spec.target, args)));
+        let spec = Some(job::running(job::saving(&cluster, &object.spec.target, &location)));
         create(&jobs, &Job { metadata: owned_by(object, &name), spec, status: None }).await?;
         return Ok(running(None));
     };

@@ -246,7 +246,7 @@ fn outdated(backups: &[QuorateBackup], kept: usize) -> impl Iterator<Item = &Quo
 fn saving(object: &QuorateBackupSchedule, cluster: &QuorateCluster) -> CronJob {
     let (name, ScheduleSpec { target, schedule, .. }) = (object.name_any(), &object.spec);
     let location = job::location(target, &job::file_name(job::JOB_NAME, object));
-    let pod = job::pod(cluster, target, job::save(&cluster.name_any(), &location));
+    let pod = job::saving(cluster, target, &location);
     cron_job(object, (&name, schedule), (SCHEDULE_LABEL, name.clone()), pod)
 }
 

@@ -2,10 +2,9 @@
 //!
 //! Each change stands alone: if one fails, the others are made, and the failure becomes part of the status.
 
-use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Service};
-use k8s_openapi::api::policy::v1::PodDisruptionBudget;
+use k8s_openapi::api::core::v1::PersistentVolumeClaim;
 use kube::api::{DynamicObject, Patch, PatchParams};
-use kube::core::ApiResource;
+use kube::core::{ApiResource, GroupVersionKind};
 use kube::{Api, Client, ResourceExt as _};
 use serde_json::{Value, json};
 use tracing::instrument;
@@ -13,11 +12,13 @@ use tracing::instrument;
 use super::build::{
     CLUSTER_UID_LABEL, LOST_NODE_ANNOTATION, MEMBER_ANNOTATION, TAG_ANNOTATION, children_for,
 };
+use super::execute::delete_params;
 use super::nodes::LostNode;
-use super::observe::{Objects, ordinal_of};
+use super::observe::{Objects, belongs_to, ordinal_of};
 use super::observed::{Observed, Ordinal};
+use super::security::objects::{certificate, network_policy};
 use super::validate::{Cluster, bytes};
-use crate::api::cluster::OnDelete;
+use crate::api::cluster::{OnDelete, TlsMode};
 use crate::context::MANAGER;
 
 /// Applies all objects and returns what failed, in words.
@@ -27,10 +28,17 @@ pub(super) async fn apply(
     cluster: &Cluster,
     objects: &Objects,
     observed: &Observed,
+    admits_clients: bool,
 ) -> Vec<String> {
     let mut failures = Vec::new();
     let pods = observed.set.as_ref().map_or(cluster.wanted.replicas, |set| set.replicas);
-    for child in children_for(cluster, observed.cluster_id.is_some(), pods) {
+    let has_service = observed.cluster_id.is_some() && admits_clients;
+    let mut children = children_for(cluster, has_service, pods, &objects.ports_in_play());
+    children.push(network_policy(cluster));
+    if cluster.spec.tls.mode != TlsMode::Disabled || cluster.ports.client.has_tls() {
+        children.push(certificate(cluster));
+    }
+    for child in children {
         failures.extend(apply_child(client, cluster, &child).await.err());
     }
     for claim in &objects.claims {
@@ -56,16 +64,28 @@ pub(super) fn reason(error: &kube::Error) -> String {
     }
 }
 
+/// Applies an object, or deletes it if it has no `spec`.
 async fn apply_child(client: &Client, cluster: &Cluster, child: &Value) -> Result<(), String> {
     let kind = child["kind"].as_str().unwrap_or_default();
-    let resource = match kind {
-        "Service" => ApiResource::erase::<Service>(&()),
-        _ => ApiResource::erase::<PodDisruptionBudget>(&()),
-    };
+    let api_version = child["apiVersion"].as_str().unwrap_or_default();
+    let (group, version) = api_version.split_once('/').unwrap_or(("", api_version));
+    let resource = ApiResource::from_gvk(&GroupVersionKind::gvk(group, version, kind));
     let name = child["metadata"]["name"].as_str().unwrap_or_default();
     let api: Api<DynamicObject> =
         Api::namespaced_with(client.clone(), &cluster.namespace, &resource);
-    let failure = |error: kube::Error| format!("{kind} {name}: {}", reason(&error));
+    let failure = |error: kube::Error| match &error {
+        kube::Error::Api(status) if status.code == 404 && kind == "Certificate" => {
+            "tls.mode CertManager needs cert-manager; install it, or set tls.mode to Operator"
+                .to_owned()
+        }
+        _ => format!("{kind} {name}: {}", reason(&error)),
+    };
+    if child["spec"].is_null() {
+        // An unused kind may be unknown to the API server, or forbidden to the operator.
+        let own = api.get(name).await.ok().filter(|found| belongs_to(found, &cluster.uid));
+        let Some(uid) = own.and_then(|own| own.uid()) else { return Ok(()) };
+        return api.delete_opt(name, &delete_params(&uid, None)).await.map(drop).map_err(failure);
+    }
     let mut wanted = child.clone();
     if let Some(found) = api.get_opt(name).await.map_err(failure)? {
         if !found.owner_references().iter().any(|owner| owner.uid == cluster.uid) {
@@ -133,6 +153,8 @@ fn annotations(
     if let Some(report) = observed.member(ordinal).and_then(|member| observed.report(member)) {
         annotations.push((MEMBER_ANNOTATION, Some(report.member.to_string())));
         annotations.push((TAG_ANNOTATION, pod.tag.clone()));
+        let ports = objects.ports(ordinal).labels();
+        annotations.extend(ports.map(|(key, value)| (key, value.map(str::to_owned))));
     }
     annotations
 }
@@ -173,11 +195,11 @@ mod tests {
         let cluster = validate(&object(), Limits::default());
         let observed = Observed::default();
         let client = Client::new(server, "default");
-        let failures = apply(&client, &cluster, &Objects::default(), &observed).await;
+        let failures = apply(&client, &cluster, &Objects::default(), &observed, true).await;
         assert!(
             matches!(&failures[..], [failure] if failure.ends_with("not allowed")),
             "{failures:?}"
         );
-        assert_eq!(patches.load(Ordering::Relaxed), children_for(&cluster, false, 3).len());
+        assert_eq!(patches.load(Ordering::Relaxed), children_for(&cluster, false, 3, &[]).len());
     }
 }

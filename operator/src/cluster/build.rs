@@ -19,6 +19,8 @@ use serde_json::{Value, json};
 
 use super::evidence::evictions_max;
 use super::observed::{Id, Ordinal};
+use super::security::objects::secure;
+use super::security::ports::Ports;
 use super::validate::Cluster;
 use crate::api::backup::Target;
 use crate::api::cluster::QuorateCluster;
@@ -41,7 +43,9 @@ pub const LOST_NODE_ANNOTATION: &str = "quorate.io/lost-node";
 pub const SETTLED_TEMPLATE: &str = "quorate.io/settled-template";
 
 pub const CLIENT_PORT: u16 = 2379;
-const PEER_PORT: u16 = 2380;
+pub(super) const PEER_PORT: u16 = 2380;
+/// Serves probes and metrics in plaintext under client TLS, because the kubelet has no client certificate.
+pub(super) const METRICS_PORT: u16 = 2381;
 /// A restored cluster begins this many revisions after its backup. So clients that watched the old cluster do not see
 /// the revision go back.
 const RESTORED_REVISIONS: u32 = 1_000_000_000;
@@ -81,7 +85,8 @@ impl Cluster {
 
     /// Returns the URL by which the member list knows the member of an ordinal.
     pub fn peer_url(&self, ordinal: Ordinal) -> String {
-        format!("http://{}:{PEER_PORT}", self.host(&self.pod_name(ordinal)))
+        let scheme = if self.has_https_peers { "https" } else { "http" };
+        format!("{scheme}://{}:{PEER_PORT}", self.host(&self.pod_name(ordinal)))
     }
 
     fn labels(&self) -> BTreeMap<String, String> {
@@ -113,7 +118,7 @@ impl Cluster {
         }
     }
 
-    fn metadata(&self, name: &str) -> ObjectMeta {
+    pub(super) fn metadata(&self, name: &str) -> ObjectMeta {
         ObjectMeta {
             name: Some(name.to_owned()),
             namespace: Some(self.namespace.clone()),
@@ -130,12 +135,19 @@ fn map(pairs: &[(&str, &str)]) -> BTreeMap<String, String> {
 
 /// Returns the objects that are kept as they are here. The client Service exists once the cluster has formed.
 pub fn children(cluster: &Cluster, has_formed: bool) -> Vec<Value> {
-    children_for(cluster, has_formed, cluster.wanted.replicas)
+    children_for(cluster, has_formed, cluster.wanted.replicas, &[])
 }
 
-/// Returns the [`children`] of a cluster that has this number of pods now.
-pub(super) fn children_for(cluster: &Cluster, has_formed: bool, pods: u32) -> Vec<Value> {
-    let mut children = vec![json!(peers_service(cluster)), json!(disruption_budget(cluster, pods))];
+/// Returns the [`children`] of a cluster that has this number of pods now, with these ports.
+pub(super) fn children_for(
+    cluster: &Cluster,
+    has_formed: bool,
+    pods: u32,
+    in_play: &[Ports],
+) -> Vec<Value> {
+    let has_metrics = in_play.iter().chain([&cluster.ports]).any(|ports| ports.client.has_tls());
+    let mut children =
+        vec![json!(peers_service(cluster, has_metrics)), json!(disruption_budget(cluster, pods))];
     if has_formed {
         children.push(json!(client_service(cluster)));
     }
@@ -152,13 +164,16 @@ fn service_port(name: &str, port: u16) -> ServicePort {
     }
 }
 
-fn peers_service(cluster: &Cluster) -> Service {
+fn peers_service(cluster: &Cluster, has_metrics: bool) -> Service {
+    let mut ports = vec![service_port("client", CLIENT_PORT), service_port("peer", PEER_PORT)];
+    // The target is a name, so only pods with client TLS become endpoints of this port.
+    ports.extend(has_metrics.then(|| service_port("metrics", METRICS_PORT)));
     let spec = ServiceSpec {
         cluster_ip: Some("None".to_owned()),
         // Members must find each other before they are ready.
         publish_not_ready_addresses: Some(true),
         selector: cluster.selector().match_labels,
-        ports: Some(vec![service_port("client", CLIENT_PORT), service_port("peer", PEER_PORT)]),
+        ports: Some(ports),
         ..Default::default()
     };
     Service { metadata: cluster.metadata(&cluster.peers_name()), spec: Some(spec), status: None }
@@ -277,6 +292,8 @@ fn template(cluster: &Cluster) -> PodTemplateSpec {
     let mut labels = cluster.labels();
     labels.extend(added.filter(|(key, _)| !key.starts_with("quorate.io/")));
     labels.insert(TEMPLATE_LABEL.to_owned(), cluster.wanted.template.clone());
+    let tls = cluster.ports.labels().into_iter();
+    labels.extend(tls.filter_map(|(key, value)| Some((key.to_owned(), value?.to_owned()))));
     let annotations = Some(settings.pod_template.annotations.clone());
     let metadata = ObjectMeta { labels: Some(labels), annotations, ..Default::default() };
     let spread = ["kubernetes.io/hostname", "topology.kubernetes.io/zone"].map(|key| {
@@ -288,7 +305,7 @@ fn template(cluster: &Cluster) -> PodTemplateSpec {
             ..Default::default()
         }
     });
-    let spec = PodSpec {
+    let mut spec = PodSpec {
         enable_service_links: Some(false),
         termination_grace_period_seconds: Some(30),
         topology_spread_constraints: Some(spread.into()),
@@ -296,6 +313,7 @@ fn template(cluster: &Cluster) -> PodTemplateSpec {
         volumes: Some(vec![start_volume(cluster)]),
         ..pods::spec(&settings.image, &settings.scheduling, container(cluster))
     };
+    secure(&mut spec, cluster);
     PodTemplateSpec { metadata: Some(metadata), spec: Some(spec) }
 }
 
@@ -336,10 +354,13 @@ fn container(cluster: &Cluster) -> Container {
         protocol: Some("TCP".to_owned()),
         ..Default::default()
     };
+    let has_tls = cluster.ports.client.has_tls();
+    let mut ports = vec![port("client", CLIENT_PORT), port("peer", PEER_PORT)];
+    ports.extend(has_tls.then(|| port("metrics", METRICS_PORT)));
     let probe = |path: &str, period, failures| Probe {
         http_get: Some(HTTPGetAction {
             path: Some(path.to_owned()),
-            port: IntOrString::String("client".to_owned()),
+            port: IntOrString::String(if has_tls { "metrics" } else { "client" }.to_owned()),
             ..Default::default()
         }),
         period_seconds: Some(period),
@@ -353,7 +374,7 @@ fn container(cluster: &Cluster) -> Container {
         args: Some(args(cluster)),
         env: Some(env),
         resources: Some(cluster.spec.pods.resources.clone()),
-        ports: Some(vec![port("client", CLIENT_PORT), port("peer", PEER_PORT)]),
+        ports: Some(ports),
         liveness_probe: Some(probe("/livez", 10, 6)),
         readiness_probe: Some(probe("/readyz", 2, 3)),
         volume_mounts: Some(vec![pods::mount("data", DATA), start]),
@@ -364,15 +385,16 @@ fn container(cluster: &Cluster) -> Container {
 fn args(cluster: &Cluster) -> Vec<String> {
     let host = cluster.host("$(POD_NAME)");
     let peers = format!("{}.{}.svc", cluster.peers_name(), cluster.namespace);
+    let Ports { client, peer, .. } = cluster.ports;
     let mut args = vec![
         "--name=$(POD_NAME)".to_owned(),
         format!("--data-dir={DATA}/data"),
-        format!("--listen-client-urls=http://0.0.0.0:{CLIENT_PORT}"),
-        format!("--advertise-client-urls=http://{host}:{CLIENT_PORT}"),
-        format!("--listen-peer-urls=http://0.0.0.0:{PEER_PORT}"),
-        format!("--initial-advertise-peer-urls=http://{host}:{PEER_PORT}"),
+        format!("--listen-client-urls={}", client.urls("0.0.0.0", CLIENT_PORT)),
+        format!("--advertise-client-urls={}", client.advertised(&host, CLIENT_PORT)),
+        format!("--listen-peer-urls={}", peer.urls("0.0.0.0", PEER_PORT)),
+        format!("--initial-advertise-peer-urls={}", peer.advertised(&host, PEER_PORT)),
         // An empty disk joins the cluster, except for the one member that the seed names.
-        format!("--join=http://{peers}:{PEER_PORT}"),
+        format!("--join={}", peer.urls(&peers, PEER_PORT)),
         format!("--start-dir={START}"),
         format!("--initial-cluster-token={}", cluster.uid),
     ];

@@ -14,6 +14,7 @@
 //! | its node is not ready, or the Node of its local volume is deleted | `repair.after` after the loss |
 //! | its Node is deleted, and its volume can attach elsewhere | no |
 //! | the member does not answer | no |
+//! | the member refuses a TLS handshake or denies an RPC | no, and it outweighs an exit code or a lost node |
 //!
 //! The planner's model test calls these functions, and checks each decision against the true state of the volumes.
 

@@ -1,8 +1,5 @@
 //! Takes one step. Each request carries what the plan relied on, so that a step from an outdated plan fails.
 
-use std::collections::BTreeMap;
-use std::net::IpAddr;
-
 use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::batch::v1::Job;
 use k8s_openapi::api::core::v1::{ConfigMap, PersistentVolumeClaim, Pod};
@@ -15,12 +12,12 @@ use tonic::Code;
 use super::apply::reason;
 use super::build::{self, SETTLED_TEMPLATE};
 use super::observe::{Objects, belongs_to};
-use super::observed::{Observed, Ordinal, Restore};
+use super::observed::{Observed, Restore};
 use super::step::Step;
 use super::validate::Cluster;
 use crate::api::RECOVER_QUORUM;
 use crate::api::cluster::{QuorateCluster, Snapshot};
-use crate::member_client::MemberClient;
+use crate::member_client::{MemberClient, Members, leading};
 
 /// A step that was not taken, or whose outcome is unknown. The next reconcile finds out.
 #[derive(Debug, thiserror::Error)]
@@ -47,6 +44,7 @@ pub(super) struct Executor<'a> {
     pub(super) object: &'a QuorateCluster,
     pub(super) objects: &'a Objects,
     pub(super) observed: &'a Observed,
+    pub(super) members: &'a Members,
 }
 
 impl Executor<'_> {
@@ -93,7 +91,7 @@ impl Executor<'_> {
                 result => Ok(result?),
             },
             Step::RemoveMember { id, .. } => Ok(self.member()?.remove(*id).await?),
-            Step::SetPeerUrl { ordinal, id } => {
+            Step::SetPeerUrl { ordinal, id } | Step::SetPeerScheme { ordinal, id } => {
                 Ok(self.member()?.set_peer_url(*id, self.cluster.peer_url(*ordinal)).await?)
             }
             Step::StartRecovery { cluster, survivor } => {
@@ -242,21 +240,13 @@ impl Executor<'_> {
 
     // --- Members ---------------------------------------------------------------------------------------------------
 
-    /// Returns the leader, or else a member that knows a leader.
-    fn member(&self) -> Result<MemberClient, StepError> {
-        let addresses: BTreeMap<Ordinal, IpAddr> = self.objects.addresses();
-        let of_cluster = self.observed.reports.iter().filter(|(_, report)| {
-            report.leader.is_some() && Some(report.cluster) == self.observed.cluster_id
-        });
-        let best = of_cluster
-            .min_by_key(|(_, report)| (report.is_learner, report.leader != Some(report.member)));
-        let address = best.and_then(|(ordinal, _)| addresses.get(ordinal));
-        Ok(MemberClient::new(*address.ok_or(StepError::NoMember)?))
+    fn member(&self) -> Result<&MemberClient, StepError> {
+        leading(self.members, self.observed).ok_or(StepError::NoMember)
     }
 }
 
 /// Deletes only the object with this UID.
-fn delete_params(uid: &str, grace_seconds: Option<u32>) -> DeleteParams {
+pub(super) fn delete_params(uid: &str, grace_seconds: Option<u32>) -> DeleteParams {
     DeleteParams {
         grace_period_seconds: grace_seconds,
         preconditions: Some(Preconditions {
@@ -301,6 +291,7 @@ mod tests {
             object: &object,
             objects: &Objects::default(),
             observed: &Observed::default(),
+            members: &Members::new(),
         };
         let (ordinal, uid) = (0, |uid: &str| uid.to_owned());
         for step in [

@@ -5,6 +5,7 @@
 //! | `observe`, `nodes` | read objects, members and nodes |
 //! | `evidence` | decides what an observation proves |
 //! | `validate` | turns the spec into settings, and finds its mistakes |
+//! | `security` | renews certificates, chooses the TLS settings of the next pod, and keeps users |
 //! | `build` | describes the Kubernetes objects |
 //! | `apply` | keeps the objects that cannot affect the quorum |
 //! | `plan` | chooses at most one step that can affect the quorum |
@@ -22,6 +23,7 @@ mod nodes;
 mod observe;
 pub mod observed;
 pub mod plan;
+pub mod security;
 pub mod status;
 pub mod step;
 pub mod validate;
@@ -40,8 +42,8 @@ use tracing::instrument;
 
 use self::apply::reason;
 use self::execute::{Executor, StepError};
-use self::observe::Objects;
 use self::observed::Observed;
+use self::security::Security;
 use self::status::Facts;
 use self::step::{Plan, Step, Wait};
 use self::validate::Cluster;
@@ -95,12 +97,23 @@ async fn advance(
     object: &QuorateCluster,
 ) -> kube::Result<Action> {
     let object = choose_image(api, object.clone(), &context.member_image).await?;
-    let objects = observe::objects(&context.client, &object).await?;
+    let client = &context.client;
+    let objects = observe::objects(client, &object).await?;
     let cluster = validate::validate(&object, objects.limits(&object.uid().unwrap_or_default()));
-    let mut observed = observe::observe(&cluster, &object, &objects).await;
+    let mut security = Security::read(context, &object, &objects, &cluster).await?;
+    let (mut observed, replies) =
+        observe::observe(&cluster, &object, &objects, &security.members).await;
+    security.renew(&cluster, &observed, replies).await;
+    let cluster = security.settle(&cluster, &observed).await?;
+    let is_rolling = observed.pods.values().any(|pod| pod.template != cluster.wanted.template);
+    if observed.has_quorum && (is_rolling || security.switches.peer.waits_for_dialers()) {
+        observed.disconnected = observe::disconnected(&security.members, &observed).await;
+    }
     observed.restore = observe::restore(context, &cluster, &observed).await?;
-    let failures = apply::apply(&context.client, &cluster, &objects, &observed).await;
-    let plan = next(context, &object, &cluster, &observed);
+    let failures =
+        apply::apply(client, &cluster, &objects, &observed, security.admits_clients()).await;
+    let progress = security.progress(&cluster, &observed);
+    let plan = progress.amend(next(context, &object, &cluster, &observed));
     let facts = Facts {
         cluster: &cluster,
         observed: &observed,
@@ -111,25 +124,41 @@ async fn advance(
         now: Timestamp::now(),
     };
     let old = object.status.clone().unwrap_or_default();
-    let new = status::status(&facts, &old);
-    count_members(&cluster, &new);
+    let mut new =
+        ClusterStatus { security: security.status.clone(), ..status::status(&facts, &old) };
+    let secure = progress.condition();
+    new.conditions.push(status::condition(
+        &old.conditions,
+        facts.generation,
+        "Secure",
+        secure,
+        facts.now,
+    ));
+    set_metrics(&cluster, &new);
     let written = write_status(api, &object, &old, &new);
     if !tokio::time::timeout(STATUS_TIMEOUT, written).await.unwrap_or(Ok(false))? {
         return Ok(Action::requeue(AFTER_STEP));
     }
     let mut is_taken = false;
     if let Plan::Do(step) = &plan {
-        is_taken = take(context, &object, &objects, (&cluster, &observed), step).await;
+        let (cluster, object, objects, observed) = (&cluster, &object, &objects, &observed);
+        let executor =
+            Executor { client, cluster, object, objects, observed, members: &security.members };
+        is_taken = take(context, &executor, step).await;
     }
     tell(context, &object, &old, &new).await;
+    if plan != Plan::Wait(Wait::OtherOperator) {
+        security.sync_users(&cluster, &observed).await?;
+    }
     Ok(Action::requeue(match plan {
         Plan::Do(_) if is_taken => AFTER_STEP,
         Plan::Do(_) | Plan::Wait(_) => WHILE_WAITING,
+        Plan::Settled if security.is_busy => WHILE_WAITING,
         Plan::Settled => WHILE_SETTLED,
     }))
 }
 
-fn count_members(cluster: &Cluster, status: &ClusterStatus) {
+fn set_metrics(cluster: &Cluster, status: &ClusterStatus) {
     let labels = [cluster.namespace.as_str(), cluster.name.as_str()];
     metrics::READY_MEMBERS.with_label_values(&labels).set(status.ready_members.into());
     let wanted = if cluster.wanted.hibernated { 0 } else { cluster.wanted.replicas };
@@ -137,6 +166,12 @@ fn count_members(cluster: &Cluster, status: &ClusterStatus) {
     let available = status.conditions.iter().find(|condition| condition.type_ == "Available");
     let is_available = available.is_some_and(|condition| condition.status == "True");
     metrics::AVAILABLE.with_label_values(&labels).set(is_available.into());
+    match &status.security.not_after {
+        Some(time) => {
+            metrics::CERTIFICATE_EXPIRY.with_label_values(&labels).set(time.0.as_second())
+        }
+        None => drop(metrics::CERTIFICATE_EXPIRY.remove_label_values(&labels)),
+    }
 }
 
 /// Notes the operator's own image on a new cluster. A later upgrade of the operator then restarts no member.
@@ -229,14 +264,8 @@ async fn tell(
 
 /// Takes one step and publishes an Event about it. Returns false if it failed.
 #[instrument(name = "take step", skip_all, fields(%step))]
-async fn take(
-    context: &Context,
-    object: &QuorateCluster,
-    objects: &Objects,
-    (cluster, observed): (&Cluster, &Observed),
-    step: &Step,
-) -> bool {
-    let executor = Executor { client: &context.client, cluster, object, objects, observed };
+async fn take(context: &Context, executor: &Executor<'_>, step: &Step) -> bool {
+    let Executor { cluster, object, .. } = *executor;
     let (name, namespace) = (&cluster.name, &cluster.namespace);
     let result = tokio::time::timeout(STEP_TIMEOUT, executor.execute(step)).await;
     let result = result.unwrap_or(Err(StepError::Timeout));

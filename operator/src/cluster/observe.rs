@@ -7,6 +7,7 @@ use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::batch::v1::Job;
 use k8s_openapi::api::core::v1::{
     ConfigMap, ContainerState, PersistentVolumeClaim, Pod as KubePod, PodCondition, PodSpec,
+    PodTemplateSpec,
 };
 use k8s_openapi::jiff::Timestamp;
 use kube::api::ListParams;
@@ -22,12 +23,14 @@ use super::build::{
 use super::evidence;
 use super::nodes::{self, LostNode};
 use super::observed::{Claim, Id, Member, Observed, Ordinal, Pod, Recovery, Report, Restore, Set};
+use super::security::ports::Ports;
+use super::security::progress::{Refusal, Replies};
 use super::validate::{Cluster, Limits, bytes};
 use crate::api::backup::QuorateBackup;
 use crate::api::cluster::QuorateCluster;
 use crate::backup::{self, end_of, last_message};
 use crate::context::Context;
-use crate::member_client::{MemberClient, MemberList};
+use crate::member_client::{MemberList, Members};
 
 /// Name of the server's container. Service meshes add containers of their own.
 const CONTAINER: &str = "quorate";
@@ -174,6 +177,35 @@ impl Objects {
         self.pods.iter().filter_map(address).collect()
     }
 
+    pub(super) fn ports(&self, ordinal: Ordinal) -> Ports {
+        let pod = self.pods.iter().find(|pod| ordinal_of(&pod.name_any()) == Some(ordinal));
+        pod.map(|pod| Ports::from_labels(pod.labels())).unwrap_or_default()
+    }
+
+    fn used_claims(&self) -> impl Iterator<Item = &PersistentVolumeClaim> {
+        self.claims.iter().filter(|claim| claim.annotations().contains_key(MEMBER_ANNOTATION))
+    }
+
+    pub(super) fn has_data(&self) -> bool {
+        self.used_claims().next().is_some()
+    }
+
+    /// Returns the ports of all pods and templates. Without a StatefulSet, the PVCs record how their members last ran.
+    pub(super) fn ports_in_play(&self) -> Vec<Ports> {
+        let Some(set) = &self.set else {
+            return self
+                .used_claims()
+                .map(|claim| Ports::from_labels(claim.annotations()))
+                .collect();
+        };
+        let settled = set.annotations().get(SETTLED_TEMPLATE);
+        let settled: Option<PodTemplateSpec> =
+            settled.and_then(|text| serde_json::from_str(text).ok());
+        let templates = settled.iter().chain([&set.spec.template]);
+        let labels = templates.filter_map(|template| template.metadata.as_ref()?.labels.as_ref());
+        labels.chain(self.pods.iter().map(KubePod::labels)).map(Ports::from_labels).collect()
+    }
+
     fn pod(&self, pod: &KubePod) -> Option<(Ordinal, Pod)> {
         let status = pod.status.as_ref();
         let containers = status.and_then(|status| status.container_statuses.as_ref());
@@ -209,7 +241,7 @@ fn tag(pod: Option<&PodSpec>, container: &str) -> Option<String> {
     tag_of(pod?.containers.iter().find(|one| one.name == container)?.image.as_ref()?)
 }
 
-fn tag_of(image: &str) -> Option<String> {
+pub(super) fn tag_of(image: &str) -> Option<String> {
     // The part before the last slash may have a port.
     let name = image.split('@').next()?.rsplit('/').next()?;
     Some(name.split_once(':')?.1.to_owned())
@@ -264,7 +296,9 @@ pub(super) async fn observe(
     cluster: &Cluster,
     object: &QuorateCluster,
     objects: &Objects,
-) -> Observed {
+    clients: &Members,
+) -> (Observed, Replies) {
+    let mut replies = statuses(clients).await;
     let recorded = object.status.as_ref().and_then(|status| status.cluster_id.as_ref());
     let mut observed = Observed {
         cluster_id: recorded.and_then(|id| id.parse().ok()),
@@ -274,20 +308,19 @@ pub(super) async fn observe(
         set: objects.set.as_ref().and_then(set),
         pods: objects.pods.iter().filter_map(|pod| objects.pod(pod)).collect(),
         claims: objects.observed_claims(&cluster.uid),
-        reports: reports(&objects.addresses()).await,
+        reports: replies.statuses.iter().map(|(at, status)| (*at, report(status))).collect(),
         ..Observed::default()
     };
-    let (list, has_quorum) = member_list(&objects.addresses(), &observed).await;
+    let (list, has_quorum) = member_list(clients, &observed, &mut replies).await;
     observed.has_quorum = has_quorum;
     if let Some(list) = list {
+        replies.https = list.https();
         let original = original(cluster, &list);
         observed.members = members(original.as_ref().unwrap_or(cluster), list);
         observed.copied_from = original.map(|original| original.namespace);
     }
-    if has_quorum && observed.pods.values().any(|pod| pod.template != cluster.wanted.template) {
-        observed.disconnected = disconnected(&objects.addresses(), &observed).await;
-    }
-    observed
+    replies.excuse(&mut observed);
+    (observed, replies)
 }
 
 /// Looks at the Job that restores a backup. Only a new cluster without a pod has one.
@@ -343,28 +376,36 @@ fn waits_for_other_tag(job: &Job, cluster: &Cluster) -> bool {
 }
 
 /// Asks the members for the peers that they cannot reach. A member without metrics blocks no roll.
-async fn disconnected(
-    addresses: &BTreeMap<Ordinal, IpAddr>,
-    observed: &Observed,
-) -> BTreeSet<(Id, Id)> {
+pub(super) async fn disconnected(clients: &Members, observed: &Observed) -> BTreeSet<(Id, Id)> {
     let mut calls = JoinSet::new();
-    for (_, address) in addresses.iter().filter(|(at, _)| observed.reports.contains_key(at)) {
-        let member = MemberClient::new(*address);
+    for member in observed.reports.keys().filter_map(|at| clients.get(at)?.clone().ok()) {
         calls.spawn(async move { member.disconnected().await.unwrap_or_default() });
     }
     calls.join_all().await.into_iter().flatten().collect()
 }
 
-async fn reports(addresses: &BTreeMap<Ordinal, IpAddr>) -> BTreeMap<Ordinal, Report> {
+async fn statuses(clients: &Members) -> Replies {
     let mut calls = JoinSet::new();
-    for (ordinal, address) in addresses {
-        let (ordinal, member) = (*ordinal, MemberClient::new(*address));
-        calls.spawn(async move { Some((ordinal, report(member.status().await.ok()?))) });
+    for (ordinal, member) in clients.clone() {
+        calls.spawn(async move {
+            let status = match member {
+                Ok(member) => member.status().await.map_err(|error| member.refusal(&error)),
+                Err(reason) => Err(Some(Refusal::Handshake(reason))),
+            };
+            (ordinal, status)
+        });
     }
-    calls.join_all().await.into_iter().flatten().collect()
+    let mut replies = Replies::default();
+    for (ordinal, status) in calls.join_all().await {
+        match status {
+            Ok(status) => drop(replies.statuses.insert(ordinal, status)),
+            Err(refusal) => replies.refusals.extend(refusal.map(|refusal| (ordinal, refusal))),
+        }
+    }
+    replies
 }
 
-fn report(reply: StatusResponse) -> Report {
+fn report(reply: &StatusResponse) -> Report {
     let header = reply.header.unwrap_or_default();
     Report {
         cluster: Id(header.cluster_id),
@@ -383,26 +424,30 @@ fn report(reply: StatusResponse) -> Report {
 ///
 /// Members with a leader are asked first. A list from another cluster never counts.
 async fn member_list(
-    addresses: &BTreeMap<Ordinal, IpAddr>,
+    clients: &Members,
     observed: &Observed,
+    replies: &mut Replies,
 ) -> (Option<MemberList>, bool) {
     let is_ours = |cluster: Id| observed.cluster_id == Some(cluster);
     let of_cluster = observed.reports.iter().filter(|(_, report)| is_ours(report.cluster));
     let mut askable: Vec<_> = of_cluster.collect();
     askable.sort_by_key(|(_, report)| (report.is_learner, report.leader != Some(report.member)));
-    let clients: Vec<MemberClient> = askable
+    let clients: Vec<_> = askable
         .iter()
-        .filter_map(|(ordinal, _)| Some(MemberClient::new(*addresses.get(ordinal)?)))
+        .filter_map(|(ordinal, _)| Some((**ordinal, clients.get(ordinal)?.as_ref().ok()?)))
         .collect();
     let has_leader = askable.iter().any(|(_, report)| report.leader.is_some());
     for linearizable in [true, false] {
         if linearizable && !has_leader {
             continue;
         }
-        for client in &clients {
+        for (ordinal, client) in &clients {
             match client.members(linearizable).await {
                 Ok(list) if is_ours(list.cluster) => return (Some(list), linearizable),
-                _ => {}
+                Ok(_) => {}
+                Err(error) => {
+                    replies.refusals.extend(client.refusal(&error).map(|it| (*ordinal, it)))
+                }
             }
         }
     }
@@ -427,11 +472,13 @@ fn members(cluster: &Cluster, list: MemberList) -> Vec<Member> {
     /// One more than the largest cluster has, for members that are about to be removed.
     const ORDINALS_MAX: Ordinal = 10;
     let urls: Vec<String> = (0..ORDINALS_MAX).map(|ordinal| cluster.peer_url(ordinal)).collect();
+    // The scheme changes while a cluster switches to TLS.
+    let is_same = |one: &str, other: &str| one.rsplit("://").next() == other.rsplit("://").next();
     let member = |member: quorate_proto::etcdserverpb::Member| Member {
         id: Id(member.id),
         ordinal: (0..)
             .zip(&urls)
-            .find(|(_, url)| member.peer_ur_ls.contains(url))
+            .find(|(_, url)| member.peer_ur_ls.iter().any(|listed| is_same(listed, url)))
             .map(|(at, _)| at),
         is_learner: member.is_learner,
     };
@@ -459,12 +506,12 @@ mod tests {
             peer_ur_ls: vec![url],
             ..Default::default()
         };
-        // Neither names nor order say which pod a member has.
+        // Neither names, order nor schemes say which pod a member has.
         let list = MemberList {
             cluster: Id(1),
             members: vec![
                 member(7, "demo-0", cluster.peer_url(2)),
-                member(8, "", cluster.peer_url(0)),
+                member(8, "", cluster.peer_url(0).replace("http:", "https:")),
                 member(9, "demo-1", "http://demo-1.other:2380".to_owned()),
             ],
         };

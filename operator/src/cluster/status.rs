@@ -64,8 +64,11 @@ pub fn status(facts: &Facts, old: &ClusterStatus) -> ClusterStatus {
         selector: Some(format!("{CLUSTER_LABEL}={}", facts.cluster.name)),
         operation: operation(facts, old),
         last_backup: old.last_backup.clone(),
+        security: old.security.clone(),
         conditions: conditions
-            .map(|(type_, found)| condition(old, facts.generation, type_, found, facts.now))
+            .map(|(type_, found)| {
+                condition(&old.conditions, facts.generation, type_, found, facts.now)
+            })
             .into(),
         members,
     }
@@ -82,7 +85,7 @@ pub fn failed(
     for (type_, is_true) in [("Ready", false), ("Degraded", true)] {
         new.conditions.retain(|condition| condition.type_ != type_);
         let found = (is_true, "ReconcileFailed", reason.to_owned());
-        new.conditions.push(condition(old, generation, type_, found, now));
+        new.conditions.push(condition(&old.conditions, generation, type_, found, now));
     }
     new
 }
@@ -213,9 +216,14 @@ fn problem(facts: &Facts) -> Option<(&'static str, String)> {
                 | Wait::AllDisksLost
                 | Wait::NoQuorum { lost_cluster: Some(_) }
                 | Wait::Survivor { .. }
+                | Wait::Security { needs_help: true, .. }
         )
     };
     match facts.plan {
+        // A Certificate that was not applied explains its missing Secret.
+        Plan::Wait(Wait::Security { .. }) if !facts.failures.is_empty() => {
+            Some(("ApplyFailed", facts.failures[0].clone()))
+        }
         Plan::Wait(wait) if needs_help(wait) => Some((wait.reason(), wait.message(facts.cluster))),
         _ if facts.observed.reports.values().any(|report| report.is_full) => {
             Some(("OutOfSpace", out_of_space(facts.cluster)))
@@ -280,18 +288,22 @@ fn phase(facts: &Facts, is_ready: bool, is_available: bool) -> &'static str {
         _ if wanted.hibernated => "Hibernated",
         _ if is_ready => "Ready",
         Plan::Wait(Wait::Unreachable { .. }) => "Unknown",
+        Plan::Wait(Wait::Security { .. }) if !is_available => "Unknown",
         _ if !is_available => "NoQuorum",
         Plan::Do(Step::AddLearner { .. } | Step::Promote { .. } | Step::SetReplicas { .. })
         | Plan::Wait(Wait::Learner { .. }) => "Scaling",
         Plan::Do(Step::RemoveMember { .. } | Step::DeleteClaim { .. })
         | Plan::Wait(Wait::Disk { .. }) => "Repairing",
-        Plan::Do(_) | Plan::Wait(Wait::Updated { .. } | Wait::Controller) => "Updating",
+        Plan::Do(_)
+        | Plan::Wait(
+            Wait::Updated { .. } | Wait::Controller | Wait::Security { needs_help: false, .. },
+        ) => "Updating",
         _ => "Degraded",
     }
 }
 
-fn condition(
-    old: &ClusterStatus,
+pub(super) fn condition(
+    old: &[Condition],
     generation: Option<i64>,
     type_: &str,
     found: Found,
@@ -299,7 +311,7 @@ fn condition(
 ) -> Condition {
     let (is_true, reason, message) = found;
     let status = if is_true { "True" } else { "False" };
-    let before = old.conditions.iter().find(|condition| condition.type_ == type_);
+    let before = old.iter().find(|condition| condition.type_ == type_);
     let since = before.filter(|condition| condition.status == status);
     Condition {
         type_: type_.to_owned(),

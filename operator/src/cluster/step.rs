@@ -73,6 +73,11 @@ pub enum Step {
         ordinal: Ordinal,
         id: Id,
     },
+    /// Changes a peer URL between `http` and `https`.
+    SetPeerScheme {
+        ordinal: Ordinal,
+        id: Id,
+    },
     /// Lets a survivor start the lost cluster again.
     StartRecovery {
         cluster: Id,
@@ -166,6 +171,12 @@ pub enum Wait {
     Survivor {
         ordinal: Ordinal,
     },
+    /// TLS or auth is not as the spec says.
+    Security {
+        reason: &'static str,
+        message: String,
+        needs_help: bool,
+    },
 }
 
 impl Step {
@@ -183,6 +194,7 @@ impl Step {
             Self::Promote { .. } => "PromotingMember",
             Self::RemoveMember { .. } => "RemovingMember",
             Self::StartRecovery { .. } | Self::SetPeerUrl { .. } => "RecoveringQuorum",
+            Self::SetPeerScheme { .. } => "SwitchingTls",
             Self::EndRecovery => "RecoveryEnded",
         }
     }
@@ -197,6 +209,7 @@ impl Step {
             | Self::Promote { ordinal, .. }
             | Self::RemoveMember { ordinal, .. }
             | Self::SetPeerUrl { ordinal, .. }
+            | Self::SetPeerScheme { ordinal, .. }
             | Self::StartRecovery { survivor: ordinal, .. } => Some(*ordinal),
             _ => None,
         }
@@ -244,6 +257,9 @@ impl fmt::Display for Step {
             Self::SetPeerUrl { ordinal, .. } => {
                 write!(f, "give member {ordinal} the peer URL of its pod")
             }
+            Self::SetPeerScheme { ordinal, .. } => {
+                write!(f, "change the scheme in the peer URL of member {ordinal}")
+            }
             Self::EndRecovery => f.write_str("end the recovery"),
         }
     }
@@ -276,6 +292,7 @@ impl Wait {
             Self::PeerUrl { .. } => "PeerUrlChanged",
             Self::NoQuorum { .. } | Self::AllDisksLost => "QuorumLost",
             Self::Survivor { .. } => "WaitingForSurvivor",
+            Self::Security { reason, .. } => reason,
         }
     }
 
@@ -334,10 +351,8 @@ impl Wait {
             Self::PeerUrl { ordinal } => format!(
                 "the member on the disk of {cluster}-{ordinal} has another peer URL; set it back with `etcdctl member update`"
             ),
-            Self::AllDisksLost => {
-                "all disks are lost; delete this cluster, and restore a backup into a new one"
-                    .to_owned()
-            }
+            Self::AllDisksLost => ALL_DISKS_LOST.to_owned(),
+            Self::Security { message, .. } => message.clone(),
             Self::NoQuorum { lost_cluster: None } => {
                 "fewer than a majority of the members answer; waiting for them".to_owned()
             }
@@ -348,6 +363,9 @@ impl Wait {
         }
     }
 }
+
+const ALL_DISKS_LOST: &str = "all disks are lost; restore a backup into a cluster with another name; deleting this \
+                              cluster can delete its PVCs, so first salvage any data that they still have";
 
 fn restore_failed(cluster: &str, namespace: &str, reason: &str) -> String {
     format!(
@@ -375,8 +393,8 @@ fn foreign_claims(cluster: &str, namespace: &str, uid: &str) -> String {
 fn copied_objects(cluster: &str, namespace: &str) -> String {
     format!(
         "the StatefulSet {cluster} belongs to something else; if it was copied or restored with the PVCs, run `kubectl \
-         -n {namespace} delete sts,pod,svc,pdb,cm -l quorate.io/cluster={cluster}`, which keeps the PVCs, and read this \
-         status again; otherwise choose another name"
+         -n {namespace} delete sts,pod,svc,pdb,cm,secret,netpol -l quorate.io/cluster={cluster}`, which keeps the PVCs, \
+         and read this status again; otherwise choose another name"
     )
 }
 

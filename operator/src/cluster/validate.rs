@@ -12,10 +12,10 @@ use sha2::{Digest as _, Sha256};
 
 use super::observed::Id;
 use super::plan::Wanted;
-use crate::api::cluster::{
-    ClusterSpec, CompactionMode, Config, PodSettings, QuorateCluster, TlsMode,
-};
-use crate::api::{ADOPT_CLAIMS, RECOVER_QUORUM, REPLACE_MEMBER, RESTART};
+use super::security::ports::Ports;
+use super::security::settings;
+use crate::api::cluster::{ClusterSpec, CompactionMode, Config, PodSettings, QuorateCluster};
+use crate::api::{ADOPT_CLAIMS, RECOVER_QUORUM, REPLACE_MEMBER, RESTART, ROTATE_CA};
 
 /// A cluster as its object describes it.
 #[derive(Clone, Debug)]
@@ -31,6 +31,22 @@ pub struct Cluster {
     /// UID of the deleted cluster whose disks this one takes over.
     pub adopts: Option<String>,
     pub mistakes: Vec<String>,
+    /// The TLS settings of the next pod.
+    pub ports: Ports,
+    /// Whether the peer URLs in the member list should have the scheme `https`.
+    pub has_https_peers: bool,
+}
+
+impl Cluster {
+    /// Adds TLS to the result of [`validate`]. Without TLS, the template keeps the hash that version 0.1 gave it.
+    pub fn with_ports(mut self, ports: Ports, has_https_peers: bool) -> Self {
+        if ports.has_tls() {
+            let labels: Vec<_> =
+                ports.labels().into_iter().filter(|(_, value)| value.is_some()).collect();
+            self.wanted.template = hash(&json!([self.wanted.template, labels]));
+        }
+        Self { ports, has_https_peers, ..self }
+    }
 }
 
 /// The server refuses shorter election timeouts.
@@ -65,12 +81,11 @@ pub fn validate(object: &QuorateCluster, limits: Limits) -> Cluster {
     }
     let tag = spec.pods.image.tag.as_deref().unwrap_or_default();
     mistakes.extend(limits.version.and_then(|cluster| refuse_version(tag, cluster)));
-    if spec.tls.mode != TlsMode::Disabled {
-        mistakes.push("tls.mode must be Disabled: TLS does not work yet".to_owned());
-    }
-    if spec.auth.enabled {
-        mistakes.push("auth.enabled must be false: users do not work yet".to_owned());
-    }
+    mistakes.extend(settings::errors(
+        &object.name_any(),
+        spec,
+        object.annotations().get(ROTATE_CA),
+    ));
     let flags = flags(&spec.config).unwrap_or_else(|mistake| {
         mistakes.push(mistake);
         Vec::new()
@@ -110,6 +125,8 @@ pub fn validate(object: &QuorateCluster, limits: Limits) -> Cluster {
         wanted,
         adopts: annotation(ADOPT_CLAIMS),
         mistakes,
+        ports: Ports::default(),
+        has_https_peers: false,
     }
 }
 
@@ -186,6 +203,10 @@ fn template_hash(spec: &ClusterSpec, restart: Option<&str>) -> String {
     let config = Config { snapshot_count: Config::default().snapshot_count, ..spec.config.clone() };
     let mut value = set(&spec.pods, &config, restart);
     remove_defaults(&mut value, &set(&PodSettings::default(), &Config::default(), None));
+    hash(&value)
+}
+
+fn hash(value: &Value) -> String {
     let hash = Sha256::digest(value.to_string());
     hash.iter().take(5).map(|byte| format!("{byte:02x}")).collect()
 }
@@ -259,7 +280,7 @@ fn quantity(bytes: u64) -> String {
     format!("{number}{}", units[unit])
 }
 
-fn duration(text: &str) -> Option<Duration> {
+pub(super) fn duration(text: &str) -> Option<Duration> {
     let parsed: kube::core::Duration = text.parse().ok()?;
     (!parsed.is_negative()).then(|| parsed.into())
 }
@@ -269,7 +290,7 @@ mod tests {
     use k8s_openapi::api::core::v1::{ResourceRequirements, Toleration};
 
     use super::*;
-    use crate::api::cluster::LogLevel;
+    use crate::api::cluster::{LogLevel, TlsMode};
 
     fn object(change: impl FnOnce(&mut ClusterSpec)) -> QuorateCluster {
         let mut spec: ClusterSpec =
@@ -291,7 +312,7 @@ mod tests {
             found,
             "storage.size 512Mi is less than the 1Gi that the disks have; disks cannot shrink"
         );
-        assert!(mistakes(|spec| spec.tls.mode = TlsMode::Operator).starts_with("tls.mode"));
+        assert!(mistakes(|spec| spec.tls.mode = TlsMode::Secrets).starts_with("tls.mode"));
         assert!(mistakes(|spec| spec.auth.enabled = true).starts_with("auth.enabled"));
         let found = mistakes(|spec| spec.config.heartbeat_interval = "300ms".to_owned());
         assert!(found.starts_with("config.electionTimeout"), "{found}");

@@ -16,6 +16,7 @@ mod pem;
 mod port;
 mod protocols;
 mod trust;
+mod verify;
 
 pub use certificate::{Certificate, unix_now};
 pub use client::{ClientFiles, ClientTls};
@@ -26,3 +27,4 @@ pub use port::{
 };
 pub use protocols::{Protocols, Version};
 pub use trust::{Callers, Chain};
+pub use verify::verify;

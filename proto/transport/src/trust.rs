@@ -32,7 +32,7 @@ pub struct Chain {
 }
 
 impl Chain {
-    fn new(
+    pub(crate) fn new(
         leaf: &CertificateDer<'_>,
         rest: &[CertificateDer<'_>],
         at: UnixTime,

@@ -19,8 +19,10 @@ const UNSUPPORTED: [(&str, &str, &str); 2] = [
 ];
 
 /// Endings of field paths whose types Kubernetes documents. A CRD has no type names.
-const STANDARD_TYPES: [(&str, &str); 6] = [
-    ("Ref", "LocalObjectReference"),
+const STANDARD_TYPES: [(&str, &str); 8] = [
+    ("backupRef", "LocalObjectReference"),
+    ("clusterRef", "LocalObjectReference"),
+    ("SecretRef", "LocalObjectReference"),
     (".pullSecrets", "list of LocalObjectReference"),
     (".resources", "ResourceRequirements"),
     (".tolerations", "list of Toleration"),

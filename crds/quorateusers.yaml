@@ -1,0 +1,157 @@
+apiVersion: apiextensions.k8s.io/v1
+kind: CustomResourceDefinition
+metadata:
+  annotations:
+    helm.sh/resource-policy: keep
+  name: quorateusers.quorate.io
+spec:
+  group: quorate.io
+  names:
+    kind: QuorateUser
+    plural: quorateusers
+    shortNames:
+    - qu
+    singular: quorateuser
+  scope: Namespaced
+  versions:
+  - additionalPrinterColumns:
+    - jsonPath: .spec.clusterRef.name
+      name: Cluster
+      type: string
+    - jsonPath: .spec.secretName
+      name: Secret
+      type: string
+    - jsonPath: .status.conditions[?(@.type=="Ready")].status
+      name: Ready
+      type: string
+    - jsonPath: .status.conditions[?(@.type=="Enforced")].status
+      name: Enforced
+      type: string
+    - jsonPath: .metadata.creationTimestamp
+      name: Age
+      type: date
+    - jsonPath: .status.conditions[?(@.type=="Ready")].message
+      name: Message
+      type: string
+    name: v1alpha1
+    schema:
+      openAPIV3Schema:
+        description: An application's permissions, and the Secret with its certificate.
+        properties:
+          spec:
+            description: An application's permissions, and the Secret with its certificate.
+            properties:
+              clusterRef:
+                description: The cluster, in the same namespace. It needs `tls.mode`.
+                properties:
+                  name:
+                    description: "Name of the referent. This field is effectively required, but due to backwards compatibility is allowed to be empty. Instances of this type with an empty value here are almost certainly wrong. More info: https://kubernetes.io/docs/concepts/overview/working-with-objects/names/#names"
+                    type: string
+                required:
+                - name
+                type: object
+                x-kubernetes-validations:
+                - message: the cluster of a user cannot change
+                  rule: self == oldSelf
+              permissions:
+                default: []
+                description: The keys that the user may access. Overlapping permissions add up.
+                items:
+                  properties:
+                    access:
+                      description: "`Read` allows gets and watches. `Write` allows puts and deletes."
+                      enum:
+                      - Read
+                      - Write
+                      - ReadWrite
+                      type: string
+                    prefix:
+                      description: Covers all keys that start with this text. An empty string covers every key.
+                      maxLength: 1024
+                      type: string
+                  required:
+                  - access
+                  - prefix
+                  type: object
+                maxItems: 100
+                type: array
+              secretName:
+                description: >-
+                  The Secret that the operator creates, with `endpoint`, `ca.crt`, `tls.crt` and
+                  `tls.key`.
+                maxLength: 253
+                pattern: ^[a-z0-9]([-a-z0-9]*[a-z0-9])?(\.[a-z0-9]([-a-z0-9]*[a-z0-9])?)*$
+                type: string
+                x-kubernetes-validations:
+                - message: the Secret of a user cannot change
+                  rule: self == oldSelf
+            required:
+            - clusterRef
+            - secretName
+            type: object
+          status:
+            properties:
+              conditions:
+                default: []
+                description: "`Ready`: the Secret gives access. `Enforced`: the access is limited to `spec.permissions`."
+                items:
+                  description: >-
+                    Condition contains details for one aspect of the current state of this API
+                    Resource.
+                  properties:
+                    lastTransitionTime:
+                      description: >-
+                        lastTransitionTime is the last time the condition transitioned from one status
+                        to another. This should be when the underlying condition changed.  If that is not
+                        known, then using the time when the API field changed is acceptable.
+                      format: date-time
+                      type: string
+                    message:
+                      description: >-
+                        message is a human readable message indicating details about the transition.
+                        This may be an empty string.
+                      type: string
+                    observedGeneration:
+                      description: >-
+                        observedGeneration represents the .metadata.generation that the condition was
+                        set based upon. For instance, if .metadata.generation is currently 12, but the
+                        .status.conditions[x].observedGeneration is 9, the condition is out of date with
+                        respect to the current state of the instance.
+                      format: int64
+                      type: integer
+                    reason:
+                      description: >-
+                        reason contains a programmatic identifier indicating the reason for the
+                        condition's last transition. Producers of specific condition types may define expected
+                        values and meanings for this field, and whether the values are considered a
+                        guaranteed API. The value should be a CamelCase string. This field may not be empty.
+                      type: string
+                    status:
+                      description: status of the condition, one of True, False, Unknown.
+                      type: string
+                    type:
+                      description: type of condition in CamelCase or in foo.example.com/CamelCase.
+                      type: string
+                  required:
+                  - lastTransitionTime
+                  - message
+                  - reason
+                  - status
+                  - type
+                  type: object
+                type: array
+              username:
+                default: ""
+                description: >-
+                  Name of the user and its role in the cluster, and common name of its
+                  certificate.
+                type: string
+            type: object
+        required:
+        - spec
+        title: QuorateUser
+        type: object
+    served: true
+    storage: true
+    subresources:
+      status: {}

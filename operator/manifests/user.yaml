@@ -1,0 +1,11 @@
+# An application's access to the cluster demo. The permissions apply once the cluster has `auth.enabled`.
+apiVersion: quorate.io/v1alpha1
+kind: QuorateUser
+metadata:
+  name: shop
+spec:
+  clusterRef: {name: demo}
+  secretName: shop-quorate           # gets endpoint, ca.crt, tls.crt and tls.key
+  permissions:
+    - {prefix: shop/, access: ReadWrite}
+    - {prefix: config/, access: Read}

@@ -1,0 +1,92 @@
+//! The kind `QuorateUser`. The comments here become the field descriptions that `kubectl explain` shows.
+#![allow(unreachable_pub, reason = "the derived schemas copy each struct into a function")]
+
+use k8s_openapi::api::core::v1::LocalObjectReference;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
+use kube::{CustomResource, KubeSchema, ResourceExt as _};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+/// Starts the names of all users and roles that the operator manages.
+pub const MANAGED_PREFIX: &str = "k8s:";
+
+/// An application's permissions, and the Secret with its certificate.
+#[derive(CustomResource, KubeSchema, Serialize, Deserialize, Clone, Debug, PartialEq)]
+#[kube(
+    group = "quorate.io",
+    version = "v1alpha1",
+    kind = "QuorateUser",
+    namespaced,
+    shortname = "qu",
+    status = "UserStatus",
+    derive = "PartialEq",
+    annotation("helm.sh/resource-policy", "keep"),
+    doc = "An application's permissions, and the Secret with its certificate.",
+    printcolumn(name = "Cluster", type_ = "string", json_path = ".spec.clusterRef.name"),
+    printcolumn(name = "Secret", type_ = "string", json_path = ".spec.secretName"),
+    printcolumn(
+        name = "Ready",
+        type_ = "string",
+        json_path = ".status.conditions[?(@.type==\"Ready\")].status"
+    ),
+    printcolumn(
+        name = "Enforced",
+        type_ = "string",
+        json_path = ".status.conditions[?(@.type==\"Enforced\")].status"
+    ),
+    printcolumn(name = "Age", type_ = "date", json_path = ".metadata.creationTimestamp"),
+    printcolumn(
+        name = "Message",
+        type_ = "string",
+        json_path = ".status.conditions[?(@.type==\"Ready\")].message"
+    )
+)]
+#[serde(rename_all = "camelCase")]
+pub struct UserSpec {
+    /// The cluster, in the same namespace. It needs `tls.mode`.
+    #[x_kube(validation = Rule::new("self == oldSelf").message("the cluster of a user cannot change"))]
+    pub cluster_ref: LocalObjectReference,
+    /// The Secret that the operator creates, with `endpoint`, `ca.crt`, `tls.crt` and `tls.key`.
+    #[schemars(
+        length(max = 253),
+        regex(pattern = r"^[a-z0-9]([-a-z0-9]*[a-z0-9])?(\.[a-z0-9]([-a-z0-9]*[a-z0-9])?)*$")
+    )]
+    #[x_kube(validation = Rule::new("self == oldSelf").message("the Secret of a user cannot change"))]
+    pub secret_name: String,
+    /// The keys that the user may access. Overlapping permissions add up.
+    #[serde(default)]
+    #[schemars(length(max = 100))]
+    pub permissions: Vec<Permission>,
+}
+
+#[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, PartialEq)]
+pub struct Permission {
+    /// Covers all keys that start with this text. An empty string covers every key.
+    #[schemars(length(max = 1024))]
+    pub prefix: String,
+    /// `Read` allows gets and watches. `Write` allows puts and deletes.
+    pub access: Access,
+}
+
+#[derive(Serialize, Deserialize, JsonSchema, Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Access {
+    Read,
+    Write,
+    ReadWrite,
+}
+
+#[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, Default, PartialEq)]
+#[serde(default)]
+pub struct UserStatus {
+    /// Name of the user and its role in the cluster, and common name of its certificate.
+    pub username: String,
+    /// `Ready`: the Secret gives access. `Enforced`: the access is limited to `spec.permissions`.
+    pub conditions: Vec<Condition>,
+}
+
+impl QuorateUser {
+    /// Returns the name in the cluster. No object can become `root`, and a recreated object revokes old certificates.
+    pub fn username(&self) -> String {
+        format!("{MANAGED_PREFIX}{:.40}:{:.8}", self.name_any(), self.uid().unwrap_or_default())
+    }
+}

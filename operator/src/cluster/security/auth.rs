@@ -1,0 +1,244 @@
+//! Makes the users and roles of a cluster match its objects, and switches auth. The operator is `root` by certificate.
+
+use std::collections::BTreeMap;
+
+use k8s_openapi::api::core::v1::Secret;
+use kube::ResourceExt as _;
+use quorate_proto::authpb::permission::Type;
+use quorate_proto::authpb::{Permission, UserAddOptions};
+use quorate_proto::etcdserverpb as pb;
+use quorate_proto::etcdserverpb::auth_client::AuthClient;
+use tonic::transport::Channel;
+use tonic::{Code, Status};
+
+use super::access::{Accounts, Change, Grants, ROOT, changes};
+use crate::api::security::AuthStatus;
+use crate::api::user::Access;
+
+/// bcrypt reads no more.
+const PASSWORD_BYTES_MAX: usize = 72;
+
+/// The desired password of `root`. This type lacks `Debug`.
+pub(super) struct RootPassword {
+    /// `None` leaves only the certificate.
+    text: Option<String>,
+    /// Changes whenever the password may have changed.
+    version: String,
+}
+
+impl RootPassword {
+    pub(super) fn none() -> Self {
+        Self { text: None, version: "none".to_owned() }
+    }
+
+    pub(super) fn of(secret: Option<Secret>) -> Result<Self, &'static str> {
+        let secret = secret.ok_or("it does not exist; create it with the key password")?;
+        let bytes = secret.data.as_ref().and_then(|data| data.get("password"));
+        let text = String::from_utf8(bytes.ok_or("it lacks the key password")?.0.clone()).ok();
+        let text = text.filter(|text| (1..=PASSWORD_BYTES_MAX).contains(&text.len()));
+        let text = text.ok_or("the password must have 1 to 72 bytes of UTF-8")?;
+        // Some clients would send the line break and others would not.
+        if text.ends_with(['\r', '\n']) {
+            return Err(
+                "the password ends with a line break; write it with `printf` or --from-literal",
+            );
+        }
+        let version =
+            [secret.uid(), secret.resource_version()].map(Option::unwrap_or_default).join("/");
+        Ok(Self { text: Some(text), version })
+    }
+}
+
+/// Returns a password that is stored nowhere. A user that was added without a password can never get one.
+fn unknown_password() -> Result<String, Status> {
+    let mut bytes = [0; 32];
+    getrandom::fill(&mut bytes).map_err(|error| Status::internal(error.to_string()))?;
+    Ok(bytes.iter().map(|byte| format!("{byte:02x}")).collect())
+}
+
+/// Returns whether an RPC may succeed when it is repeated, as after an election.
+pub(super) fn is_transient(error: &Status) -> bool {
+    matches!(
+        error.code(),
+        Code::Unavailable | Code::Cancelled | Code::DeadlineExceeded | Code::Unknown
+    )
+}
+
+/// The state that the objects ask for.
+pub(super) struct Desired {
+    /// `None` leaves auth as it is.
+    pub(super) is_enabled: Option<bool>,
+    pub(super) users: BTreeMap<String, Grants>,
+    pub(super) password: Result<RootPassword, String>,
+}
+
+pub(super) struct Session(pub(super) AuthClient<Channel>);
+
+impl Session {
+    /// Makes all changes, and records them in `status`.
+    ///
+    /// # Errors
+    /// An RPC failed, so users may differ from their objects.
+    pub(super) async fn sync(
+        &mut self,
+        desired: Desired,
+        status: &mut AuthStatus,
+    ) -> Result<(), Status> {
+        status.enabled = self.0.auth_status(pb::AuthStatusRequest {}).await?.into_inner().enabled;
+        status.message = None;
+        if desired.is_enabled == Some(false) && status.requested {
+            self.0.auth_disable(pb::AuthDisableRequest {}).await?;
+            *status = AuthStatus::default();
+        }
+        let is_desired = desired.is_enabled == Some(true);
+        // The first user raises the level, which ends the way back to version 0.1.
+        if !is_desired && !status.enabled {
+            return Ok(());
+        }
+        let mut result = Ok(());
+        for (name, change) in changes(&desired.users, &self.accounts(&desired).await?) {
+            if name == ROOT {
+                status.root_secret_version = None;
+            }
+            // A refused change must not keep a later revocation from being made.
+            let made = self.change(name.clone(), change.clone()).await;
+            tracing::info!(
+                user = name,
+                ?change,
+                is_made = made.is_ok(),
+                "user or role change sent"
+            );
+            result = result.and(made);
+        }
+        result?;
+        // The request must be stored first. Otherwise a crash could leave auth that the operator never disables.
+        if !is_desired || !std::mem::replace(&mut status.requested, true) {
+            return Ok(());
+        }
+        if !status.enabled {
+            self.0.auth_enable(pb::AuthEnableRequest {}).await?;
+            status.enabled = true;
+        }
+        match desired.password {
+            Ok(password) => self.set_password(password, status).await?,
+            Err(problem) => status.message = Some(problem),
+        }
+        Ok(())
+    }
+
+    async fn set_password(
+        &mut self,
+        desired: RootPassword,
+        status: &mut AuthStatus,
+    ) -> Result<(), Status> {
+        // A change revokes the tokens of `root`, so it is not repeated.
+        if status.root_secret_version.as_ref() == Some(&desired.version) {
+            return Ok(());
+        }
+        let (name, password) =
+            (ROOT.to_owned(), desired.text.clone().map_or_else(unknown_password, Ok)?);
+        let request = pb::AuthUserChangePasswordRequest {
+            name: name.clone(),
+            password,
+            ..Default::default()
+        };
+        self.0.user_change_password(request).await?;
+        if let Some(password) = desired.text
+            && let Err(error) =
+                self.0.authenticate(pb::AuthenticateRequest { name, password }).await
+        {
+            status.message = Some(format!(
+                "root cannot log in with its password ({}); if it was added with --no-password, remove \
+                 auth.rootSecretRef",
+                error.message()
+            ));
+            return Ok(());
+        }
+        status.root_secret_version = Some(desired.version);
+        Ok(())
+    }
+
+    /// Lists all users and roles. Only those that the operator keeps have their contents.
+    async fn accounts(&mut self, desired: &Desired) -> Result<Accounts, Status> {
+        let mut found = Accounts::default();
+        for name in self.0.user_list(pb::AuthUserListRequest {}).await?.into_inner().users {
+            let roles = found.users.entry(name.clone()).or_default();
+            if name == ROOT || desired.users.contains_key(&name) {
+                roles.extend(
+                    self.0.user_get(pb::AuthUserGetRequest { name }).await?.into_inner().roles,
+                );
+            }
+        }
+        for role in self.0.role_list(pb::AuthRoleListRequest {}).await?.into_inner().roles {
+            let grants = found.roles.entry(role.clone()).or_default();
+            if !desired.users.contains_key(&role) {
+                continue;
+            }
+            for granted in self.0.role_get(pb::AuthRoleGetRequest { role }).await?.into_inner().perm
+            {
+                let access = match granted.perm_type() {
+                    Type::Read => Access::Read,
+                    Type::Write => Access::Write,
+                    Type::Readwrite => Access::ReadWrite,
+                };
+                grants.insert((granted.key.into(), granted.range_end.into()), access);
+            }
+        }
+        Ok(found)
+    }
+
+    async fn change(&mut self, name: String, change: Change) -> Result<(), Status> {
+        let (auth, role) = (&mut self.0, name.clone());
+        match change {
+            Change::AddUser => {
+                let password = if name == ROOT { unknown_password()? } else { String::new() };
+                let options = Some(UserAddOptions { no_password: password.is_empty() });
+                auth.user_add(pb::AuthUserAddRequest {
+                    name,
+                    password,
+                    options,
+                    ..Default::default()
+                })
+                .await
+                .map(drop)
+            }
+            Change::DeleteUser => {
+                auth.user_delete(pb::AuthUserDeleteRequest { name }).await.map(drop)
+            }
+            Change::AddRole => auth.role_add(pb::AuthRoleAddRequest { name }).await.map(drop),
+            Change::DeleteRole => {
+                auth.role_delete(pb::AuthRoleDeleteRequest { role }).await.map(drop)
+            }
+            Change::GrantRole => auth
+                .user_grant_role(pb::AuthUserGrantRoleRequest { user: name, role })
+                .await
+                .map(drop),
+            Change::RevokeRole(role) => {
+                auth.user_revoke_role(pb::AuthUserRevokeRoleRequest { name, role }).await.map(drop)
+            }
+            Change::Grant((key, end), access) => {
+                let type_ = match access {
+                    Access::Read => Type::Read,
+                    Access::Write => Type::Write,
+                    Access::ReadWrite => Type::Readwrite,
+                };
+                let perm = Some(Permission {
+                    perm_type: type_.into(),
+                    key: key.into(),
+                    range_end: end.into(),
+                });
+                auth.role_grant_permission(pb::AuthRoleGrantPermissionRequest { name, perm })
+                    .await
+                    .map(drop)
+            }
+            Change::Revoke((key, end)) => {
+                let request = pb::AuthRoleRevokePermissionRequest {
+                    role,
+                    key: key.into(),
+                    range_end: end.into(),
+                };
+                auth.role_revoke_permission(request).await.map(drop)
+            }
+        }
+    }
+}

@@ -1,0 +1,309 @@
+//! Adds TLS and auth to the reconcile of a cluster.
+//!
+//! | topic | decides, without I/O | reads and writes |
+//! |---|---|---|
+//! | the switch between plaintext and TLS | `settings`, `ports`, `progress`, `objects` | `dialers` |
+//! | renewal and CA rotation | `certificates`, `trust`, `names` | `secrets` |
+//! | users and roles | `access` | `auth`, `users` |
+//!
+//! A reconcile calls the methods of `Security` from top to bottom.
+
+pub mod access;
+mod auth;
+pub mod certificates;
+mod dialers;
+pub mod names;
+pub mod objects;
+pub mod ports;
+pub mod progress;
+mod secrets;
+pub mod settings;
+pub mod trust;
+mod users;
+
+use std::time::Duration;
+
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use k8s_openapi::jiff::Timestamp;
+use kube::api::{Patch, PatchParams};
+use kube::runtime::events::EventType;
+use kube::{Api, ResourceExt as _};
+use serde_json::json;
+
+use self::auth::{Desired, RootPassword, Session};
+use self::ports::{Schemes, Switch};
+use self::progress::{Progress, Replies};
+use self::secrets::Secrets;
+use self::settings::{Current, Switches};
+use self::trust::Stage;
+use self::users::State;
+pub use self::users::reconcile_user;
+use super::observe::Objects;
+use super::observed::{Observed, Ordinal, Pod};
+use super::validate::{Cluster, validate, version};
+use crate::api::ROTATE_CA;
+use crate::api::cluster::QuorateCluster;
+use crate::api::security::SecurityStatus;
+use crate::api::user::QuorateUser;
+use crate::context::Context;
+use crate::member_client::{MemberClient, Members, leading};
+
+/// Longest update of users and roles. The next reconcile continues it.
+const SYNC_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// The state of TLS and auth during one reconcile.
+pub(super) struct Security<'a> {
+    context: &'a Context,
+    object: &'a QuorateCluster,
+    objects: &'a Objects,
+    pub(super) switches: Switches,
+    secrets: Secrets,
+    users: Vec<QuorateUser>,
+    pub(super) members: Members,
+    replies: Replies,
+    unmoved: Option<String>,
+    pub(super) status: SecurityStatus,
+    /// Whether the next reconcile should follow soon.
+    pub(super) is_busy: bool,
+}
+
+fn has_own_image(context: &Context, cluster: &Cluster) -> bool {
+    cluster.spec.pods.image.reference() == context.member_image.reference()
+}
+
+impl<'a> Security<'a> {
+    /// Reads the Secrets and users, and prepares the connections to the members.
+    pub(super) async fn read(
+        context: &'a Context,
+        object: &'a QuorateCluster,
+        objects: &'a Objects,
+        cluster: &Cluster,
+    ) -> kube::Result<Self> {
+        let mut status = object.status.clone().unwrap_or_default().security;
+        let in_play = objects.ports_in_play();
+        status.auth.take_if(|_| in_play.iter().any(|ports| !ports.client.has_tls()));
+        let current = Current {
+            in_play: &in_play,
+            has_own_image: has_own_image(context, cluster),
+            has_data: objects.has_data(),
+            auth: status.auth.as_ref(),
+        };
+        let switches = Switches::new(&cluster.spec, current);
+        let users = users::list(&context.client, cluster).await?;
+        let rotate = settings::fingerprints(object.annotations().get(ROTATE_CA));
+        let ports = (&switches, in_play.is_empty());
+        let secrets = Secrets::read(&context.client, cluster, ports, &users, rotate).await?;
+        let root = secrets.root();
+        // A pod with TLS is never dialed in plaintext.
+        let members = objects.addresses().into_iter().map(|(ordinal, address)| {
+            let tls = objects.ports(ordinal).client.has_tls().then(|| root.clone()).transpose();
+            (ordinal, tls.map(|tls| MemberClient::new(address, tls)))
+        });
+        let (members, replies) = (members.collect(), Replies::default());
+        Ok(Self {
+            context,
+            object,
+            objects,
+            switches,
+            secrets,
+            users,
+            members,
+            replies,
+            unmoved: None,
+            status,
+            is_busy: false,
+        })
+    }
+
+    /// Renews certificates and advances rotations. Renewal needs no member, and ignores pause and validation errors.
+    pub(super) async fn renew(&mut self, cluster: &Cluster, observed: &Observed, replies: Replies) {
+        self.replies = replies;
+        let lagging = observed.pods.iter().find(|(ordinal, pod)| !self.has_loaded(**ordinal, pod));
+        let lagging = lagging.map(|(ordinal, _)| cluster.pod_name(*ordinal));
+        let written = self.secrets.renew(lagging.is_none()).await;
+        if !written.is_empty() {
+            self.is_busy = true;
+            tracing::info!(secrets = ?written, "certificates written");
+            let note = format!("wrote {} Secrets, starting with {}", written.len(), written[0]);
+            self.context.publish(self.object, EventType::Normal, "CertificatesWritten", note).await;
+        }
+        let Secrets { renewal, files, .. } = &self.secrets;
+        let fingerprint = |key| certificates::first(&files.ca, key).map(|ca| ca.fingerprint);
+        let stored = renewal.needed(files).into_iter().flatten().map(|leaf| leaf.not_after);
+        let ports = self.replies.statuses.values().flat_map(|it| [&it.client_tls, &it.peer_tls]);
+        let not_after = ports.flatten().map(|port| port.not_after).chain(stored).min();
+        self.status = SecurityStatus {
+            level: self.status.level.max(self.replies.level(observed)),
+            endpoint: self.switches.client.dials_tls().then(|| renewal.names.endpoint()),
+            peer_ca: fingerprint("peer.crt"),
+            client_ca: fingerprint("client.crt"),
+            rotation: self.rotation(lagging),
+            not_after: not_after.and_then(|second| Timestamp::from_second(second).ok()).map(Time),
+            auth: self.status.auth.take(),
+        };
+    }
+
+    fn has_loaded(&self, ordinal: Ordinal, pod: &Pod) -> bool {
+        // A pod that cannot run gets the current files before it starts.
+        if !pod.is_running && pod.obstacle.is_some() {
+            return true;
+        }
+        let status = self.replies.statuses.get(&ordinal).cloned().unwrap_or_default();
+        let ports = self.objects.ports(ordinal);
+        let client = ports.client.has_tls().then(|| status.client_tls.unwrap_or_default());
+        let peer = ports.peer.has_tls().then(|| status.peer_tls.unwrap_or_default());
+        self.secrets.files.are_loaded(client.as_ref(), peer.as_ref())
+    }
+
+    fn rotation(&mut self, lagging: Option<String>) -> Option<String> {
+        let (bundle, trust) = self.secrets.renewal.rotation(&self.secrets.files)?;
+        let stage = match trust.stage {
+            Stage::Adding => "1 of 3 adds the new CA",
+            Stage::Reissuing => "2 of 3 reissues the certificates",
+            Stage::Removing | Stage::Stable => "3 of 3 removes the old CA",
+        };
+        let end = trust.delivered_at.map(|at| at.saturating_add(self.secrets.renewal.overlap_s));
+        self.is_busy |= end.is_none();
+        let awaited = match (lagging, end.and_then(|end| Timestamp::from_second(end).ok())) {
+            (Some(pod), _) => format!("{pod} to load the files"),
+            (None, Some(end)) => format!("tls.caOverlap until {end}"),
+            (None, None) => "all Secrets to be updated".to_owned(),
+        };
+        Some(format!("{bundle} CA: stage {stage}; waiting for {awaited}"))
+    }
+
+    /// Returns the cluster with the ports of the next pod, and with its image judged by the level.
+    pub(super) async fn settle(
+        &mut self,
+        cluster: &Cluster,
+        observed: &Observed,
+    ) -> kube::Result<Cluster> {
+        let (client, spec, level) = (&self.context.client, &cluster.spec, self.status.level);
+        self.unmoved =
+            dialers::unmoved(client, cluster, self.switches, &self.members, observed).await?;
+        let mut limits = self.objects.limits(&cluster.uid);
+        limits.version = limits.version.map(|ran| settings::data_version(spec, ran, level));
+        let mut settled = validate(self.object, limits);
+        // A tag that all members ran is no downgrade, whatever its number.
+        let desired = spec.pods.image.tag.as_deref().and_then(version);
+        let mut ran = observed.claims.values().filter_map(|claim| claim.tag.as_deref()).peekable();
+        let has_run = ran.peek().is_some() && ran.all(|tag| version(tag) == desired);
+        let schemes = |it: Switch| if self.objects.has_data() { it.highest } else { it.target };
+        let refusal =
+            settings::refuse_old_image(spec, level, self.switches.any(|it| schemes(it).has_tls()));
+        if let Some(refusal) = refusal.filter(|_| !has_run && !has_own_image(self.context, cluster))
+        {
+            settled.mistakes.insert(0, refusal);
+            settled.wanted.is_refused = true;
+        }
+        let ports = self.switches.next(self.progress(cluster, observed).gates());
+        Ok(settled.with_ports(ports, self.switches.peer.dials_tls()))
+    }
+
+    /// Returns whether the client Service may be created. Applications then never meet a cluster that awaits auth.
+    pub(super) fn admits_clients(&self) -> bool {
+        !self.object.spec.auth.enabled
+            || self.switches.client.lowest != Schemes::Tls
+            || self.has_auth()
+    }
+
+    fn has_auth(&self) -> bool {
+        self.status.auth.as_ref().is_some_and(|auth| auth.enabled)
+    }
+
+    pub(super) fn progress<'b>(
+        &'b self,
+        cluster: &'b Cluster,
+        observed: &'b Observed,
+    ) -> Progress<'b> {
+        Progress {
+            cluster,
+            observed,
+            replies: &self.replies,
+            switches: self.switches,
+            auth: self.status.auth.as_ref(),
+            has_files: self.secrets.renewal.needed(&self.secrets.files).iter().all(Option::is_some),
+            problem: self.secrets.problems.first().map(String::as_str),
+            unmoved: self.unmoved.as_deref(),
+        }
+    }
+
+    /// Updates users, roles and auth. This follows the step, which must not act on an old observation.
+    pub(super) async fn sync_users(
+        &mut self,
+        cluster: &Cluster,
+        observed: &Observed,
+    ) -> kube::Result<()> {
+        let is_reachable = observed.has_quorum
+            && observed.copied_from.is_none()
+            && self.switches.client.lowest.has_tls();
+        let is_synced = match leading(&self.members, observed).filter(|_| is_reachable) {
+            Some(member) => self.sync_auth(cluster, Session(member.auth())).await?,
+            None => false,
+        };
+        for user in &self.users {
+            let has_secret =
+                self.secrets.files.users.get(&user.username()).is_some_and(|it| !it.is_empty());
+            let state = if !self.switches.client.target.has_tls() {
+                State::Unusable("NoTls", format!("the cluster {} needs tls.mode", cluster.name))
+            } else if let Some(problem) = self.secrets.user_problems.get(&user.username()) {
+                State::Unusable("SecretProblem", problem.clone())
+            } else if is_synced && has_secret {
+                if self.has_auth() { State::Enforced } else { State::Unlimited }
+            } else if has_secret && users::is_ready(user) {
+                continue;
+            } else {
+                let message = format!(
+                    "the user is not applied yet; see the status of the cluster {}",
+                    cluster.name
+                );
+                State::Unusable("WaitingForCluster", message)
+            };
+            users::report(&self.context.client, user, state).await;
+        }
+        Ok(())
+    }
+
+    /// Returns whether all users match their objects now.
+    async fn sync_auth(&mut self, cluster: &Cluster, mut session: Session) -> kube::Result<bool> {
+        let password = match &cluster.spec.auth.root_secret_ref {
+            Some(secret) => RootPassword::of(self.secrets.get(&secret.name).await?)
+                .map_err(|problem| format!("Secret {}: {problem}", secret.name)),
+            None => Ok(RootPassword::none()),
+        };
+        let is_enabled = cluster.spec.auth.enabled;
+        let may_switch = !cluster.wanted.is_refused
+            && (!is_enabled || self.switches.client.lowest == Schemes::Tls);
+        let users =
+            self.users.iter().map(|user| (user.username(), access::grants(&user.spec.permissions)));
+        let desired = Desired {
+            is_enabled: may_switch.then_some(is_enabled),
+            users: users.collect(),
+            password,
+        };
+        let mut status = self.status.auth.clone().unwrap_or_default();
+        let result = tokio::time::timeout(SYNC_TIMEOUT, session.sync(desired, &mut status)).await;
+        let result = result.unwrap_or_else(|_| Err(tonic::Status::deadline_exceeded("timeout")));
+        if let Err(error) = &result {
+            tracing::warn!(error = error.message(), "users and roles were not updated");
+            self.is_busy = true;
+            // After a failed first RPC, `status.enabled` would be a guess.
+            if self.status.auth.is_none() && !status.enabled && !is_enabled {
+                return Ok(false);
+            }
+            if !auth::is_transient(error) {
+                status.message =
+                    Some(format!("cannot update users and roles: {}", error.message()));
+            }
+        }
+        if self.status.auth.as_ref() != Some(&status) {
+            let api: Api<QuorateCluster> =
+                Api::namespaced(self.context.client.clone(), &cluster.namespace);
+            let patch =
+                json!({"metadata": {"uid": cluster.uid}, "status": {"security": {"auth": status}}});
+            api.patch_status(&cluster.name, &PatchParams::default(), &Patch::Merge(patch)).await?;
+            (self.status.auth, self.is_busy) = (Some(status), true);
+        }
+        Ok(result.is_ok())
+    }
+}

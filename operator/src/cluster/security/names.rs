@@ -1,0 +1,79 @@
+//! The host names that the certificates of a cluster cover. Pure.
+
+use std::net::IpAddr;
+
+use crate::cluster::build::CLIENT_PORT;
+use crate::cluster::validate::Cluster;
+
+#[derive(Clone, Debug)]
+pub struct Names {
+    pub cluster: String,
+    pub namespace: String,
+    /// The entries of `tls.extraNames`.
+    pub extra: Vec<String>,
+}
+
+impl Names {
+    pub fn of(cluster: &Cluster) -> Self {
+        let extra = cluster.spec.tls.extra_names.clone();
+        Self { cluster: cluster.name.clone(), namespace: cluster.namespace.clone(), extra }
+    }
+
+    /// Returns the host of the client Service, which the operator and backup Jobs verify.
+    pub fn service(&self) -> String {
+        format!("{}.{}.svc", self.cluster, self.namespace)
+    }
+
+    /// Returns the host of the headless Service.
+    pub fn peers(&self) -> String {
+        format!("{}-peers.{}.svc", self.cluster, self.namespace)
+    }
+
+    pub fn endpoint(&self) -> String {
+        format!("https://{}:{CLIENT_PORT}", self.service())
+    }
+
+    /// Returns the hosts that members of the largest cluster dial.
+    pub fn dialed_by_peers(&self) -> Vec<String> {
+        let pods = (0..9).map(|ordinal| format!("{}-{ordinal}.{}", self.cluster, self.peers()));
+        pods.chain([self.peers()]).collect()
+    }
+
+    pub fn of_peer(&self) -> Vec<String> {
+        vec![self.peers(), format!("*.{}", self.peers())]
+    }
+
+    /// Returns both Services, all pods, loopback and the valid extra names.
+    pub fn of_server(&self) -> Vec<String> {
+        let Self { cluster, namespace, extra } = self;
+        let peers = format!("{cluster}-peers");
+        let mut names = vec![cluster.clone(), peers.clone()];
+        for host in [cluster, &peers, &format!("*.{peers}")] {
+            let domains = ["", ".svc", ".svc.cluster.local"];
+            names.extend(domains.map(|domain| format!("{host}.{namespace}{domain}")));
+        }
+        names.extend(["localhost", "127.0.0.1", "::1"].map(str::to_owned));
+        names.iter().chain(extra).filter_map(|name| subject_name(name)).collect()
+    }
+}
+
+/// Returns whether a text is a lowercase DNS name, as the names of objects are.
+pub fn is_object_name(name: &str) -> bool {
+    let is_allowed = |byte: u8| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-');
+    let is_label = |label: &str| {
+        !label.is_empty() && label.trim_matches('-') == label && label.bytes().all(is_allowed)
+    };
+    name.len() <= 253 && name.split('.').all(is_label)
+}
+
+/// Returns a DNS name or an IP address as certificates have it.
+pub fn subject_name(text: &str) -> Option<String> {
+    if let Ok(address) = text.parse::<IpAddr>() {
+        return Some(address.to_string());
+    }
+    let name = text.strip_suffix('.').unwrap_or(text).to_ascii_lowercase();
+    let is_valid = is_object_name(name.strip_prefix("*.").unwrap_or(&name))
+        && name.split('.').all(|label| label.len() <= 63)
+        && !name.rsplit('.').next()?.bytes().all(|byte| byte.is_ascii_digit());
+    is_valid.then_some(name)
+}

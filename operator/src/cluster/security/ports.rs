@@ -1,0 +1,129 @@
+//! Decides which schemes the ports of the next pod accept. Pure.
+//!
+//! A running cluster switches in stages, so that any two members always share a scheme:
+//!
+//! ```text
+//! Plain  --roll-->  Both  --peer URLs and backup Jobs move-->  Both  --roll-->  Tls
+//! ```
+//!
+//! No stage is stored. Each follows from the templates *in play*: those of all pods, and those from which the
+//! StatefulSet may still create a pod. So the operator may stop, and the user may reverse the switch, at any time.
+
+use std::collections::BTreeMap;
+
+const CLIENT_LABEL: &str = "quorate.io/client-tls";
+const PEER_LABEL: &str = "quorate.io/peer-tls";
+const CERT_LABEL: &str = "quorate.io/client-cert";
+
+/// The schemes that a port accepts.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Schemes {
+    #[default]
+    Plain,
+    Both,
+    Tls,
+}
+
+impl Schemes {
+    pub fn has_tls(self) -> bool {
+        self != Self::Plain
+    }
+
+    fn label(self) -> Option<&'static str> {
+        match self {
+            Self::Plain => None,
+            Self::Both => Some("Allowed"),
+            Self::Tls => Some("Required"),
+        }
+    }
+}
+
+/// The TLS settings of a pod template. The default is the template of version 0.1.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Ports {
+    pub client: Schemes,
+    pub peer: Schemes,
+    /// Whether the client port admits TLS clients without a certificate.
+    pub is_cert_optional: bool,
+}
+
+impl Ports {
+    pub fn has_tls(self) -> bool {
+        self.client.has_tls() || self.peer.has_tls()
+    }
+
+    /// Returns the labels of a pod, which are also the annotations of its PVC. `None` marks an absent label.
+    pub fn labels(self) -> [(&'static str, Option<&'static str>); 3] {
+        [
+            (CLIENT_LABEL, self.client.label()),
+            (PEER_LABEL, self.peer.label()),
+            (CERT_LABEL, self.is_cert_optional.then_some("Optional")),
+        ]
+    }
+
+    pub fn from_labels(labels: &BTreeMap<String, String>) -> Self {
+        let schemes = |key| {
+            let is_named = |one: &Schemes| one.label() == labels.get(key).map(String::as_str);
+            [Schemes::Both, Schemes::Tls].into_iter().find(is_named).unwrap_or_default()
+        };
+        Self {
+            client: schemes(CLIENT_LABEL),
+            peer: schemes(PEER_LABEL),
+            is_cert_optional: labels.contains_key(CERT_LABEL),
+        }
+    }
+}
+
+/// One port on its way to its target.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Switch {
+    /// The least and the most secure schemes in play.
+    pub lowest: Schemes,
+    pub highest: Schemes,
+    pub target: Schemes,
+}
+
+/// The facts that a switch waits for.
+#[derive(Clone, Copy, Debug)]
+pub struct Gates {
+    /// The certificates exist, and the image is known to accept TLS flags.
+    pub may_start: bool,
+    /// All members and backup Jobs dial as [`Switch::dials_tls`] says.
+    pub have_dialers_moved: bool,
+}
+
+impl Switch {
+    /// A new cluster has nothing in play, and starts at its target.
+    pub fn new(in_play: impl Iterator<Item = Schemes> + Clone, target: Schemes) -> Self {
+        let lowest = in_play.clone().min().unwrap_or(target);
+        Self { lowest, highest: in_play.max().unwrap_or(target), target }
+    }
+
+    pub fn needs_files(self) -> bool {
+        self.highest.has_tls() || self.target.has_tls()
+    }
+
+    pub fn is_done(self) -> bool {
+        self.lowest == self.target && self.highest == self.target
+    }
+
+    /// Returns whether the next roll drops a scheme.
+    pub fn waits_for_dialers(self) -> bool {
+        self.lowest == Schemes::Both && self.highest == Schemes::Both && !self.is_done()
+    }
+
+    /// Returns whether dialers should use TLS. Every template in play accepts the chosen scheme.
+    pub fn dials_tls(self) -> bool {
+        self.lowest.has_tls() && (self.highest == Schemes::Tls || self.target.has_tls())
+    }
+
+    /// Returns the schemes of the next pod. `Plain` and `Tls` are never in play together.
+    pub fn next(self, gates: Gates) -> Schemes {
+        match (self.lowest, self.highest, self.target) {
+            (_, Schemes::Plain, _) if !gates.may_start => Schemes::Plain,
+            (Schemes::Plain, _, Schemes::Tls) | (_, Schemes::Tls, Schemes::Plain) => Schemes::Both,
+            _ if self.waits_for_dialers() && !gates.have_dialers_moved => Schemes::Both,
+            _ => self.target,
+        }
+    }
+}

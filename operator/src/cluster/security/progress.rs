@@ -1,0 +1,253 @@
+//! Adds the steps and waits of TLS and auth to the planner's result, and describes how secure a cluster is. Pure.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use quorate_proto::etcdserverpb::StatusResponse;
+
+use super::ports::{Gates, Schemes, Switch};
+use super::settings::{SECURE_LEVEL, Switches};
+use crate::api::security::AuthStatus;
+use crate::cluster::observe::tag_of;
+use crate::cluster::observed::{Disk, Id, Member, Observed, Ordinal};
+use crate::cluster::step::{Plan, Step, Wait};
+use crate::cluster::validate::Cluster;
+
+/// The reason why a process that listens gave no response.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Refusal {
+    Handshake(String),
+    Denied(String),
+}
+
+/// The parts of the members' responses that only TLS and auth need.
+#[derive(Clone, Debug, Default)]
+pub struct Replies {
+    pub statuses: BTreeMap<Ordinal, StatusResponse>,
+    pub refusals: BTreeMap<Ordinal, Refusal>,
+    /// The members whose peer URL has the scheme `https`.
+    pub https: BTreeSet<Id>,
+}
+
+impl Replies {
+    /// Discards the evidence against members that refuse the operator.
+    ///
+    /// An old exit code or a lost node justifies a removal only while the member is silent. A member that refuses a
+    /// handshake or an RPC is alive, and may be serving its clients and voting.
+    pub fn excuse(&self, observed: &mut Observed) {
+        for (_, pod) in observed.pods.iter_mut().filter(|(at, _)| self.refusals.contains_key(at)) {
+            (pod.is_running, pod.disk, pod.node_lost_since) = (true, Disk::Fine, None);
+        }
+    }
+
+    /// Returns the highest level of a member's data.
+    pub fn level(&self, observed: &Observed) -> Option<i64> {
+        let own = observed.reports.iter().filter(|(_, it)| Some(it.cluster) == observed.cluster_id);
+        own.filter_map(|(at, _)| Some(self.statuses.get(at)?.level.max(1).into())).max()
+    }
+}
+
+/// Everything that a switch depends on.
+#[derive(Clone, Copy, Debug)]
+pub struct Progress<'a> {
+    pub cluster: &'a Cluster,
+    pub observed: &'a Observed,
+    pub replies: &'a Replies,
+    pub switches: Switches,
+    pub auth: Option<&'a AuthStatus>,
+    /// Whether the Secrets have all certificates that the targets need.
+    pub has_files: bool,
+    /// The first Secret that is unusable or cannot be written.
+    pub problem: Option<&'a str>,
+    /// A member or a backup Job that may still dial the scheme that the next roll drops.
+    pub unmoved: Option<&'a str>,
+}
+
+fn pending(reason: &'static str, message: impl Into<String>) -> Wait {
+    Wait::Security { reason, message: message.into(), needs_help: false }
+}
+
+fn blocked(reason: &'static str, message: impl Into<String>) -> Wait {
+    Wait::Security { reason, message: message.into(), needs_help: true }
+}
+
+impl Progress<'_> {
+    pub fn gates(&self) -> Gates {
+        // Before the cluster forms, no member dials another one. Its pods may never answer.
+        let is_unformed = self.observed.cluster_id.is_none()
+            && self.observed.claims.values().all(|claim| claim.member.is_none());
+        let have_moved =
+            self.observed.has_quorum && self.unmoved.is_none() && self.misnamed().is_none();
+        Gates {
+            may_start: self.has_files && self.supports_tls(),
+            have_dialers_moved: is_unformed || have_moved,
+        }
+    }
+
+    /// Returns whether the desired image accepts TLS flags. Only members that run the image can prove that.
+    fn supports_tls(&self) -> bool {
+        let tag = tag_of(&self.cluster.spec.pods.image.reference());
+        let supports = |ordinal| {
+            let status = self.replies.statuses.get(&ordinal);
+            self.observed.pods.get(&ordinal).is_some_and(|pod| pod.tag == tag)
+                && status.is_some_and(|status| i64::from(status.apply_level) >= SECURE_LEVEL)
+        };
+        let set = self.observed.set.as_ref().filter(|set| set.settled_template.is_none());
+        self.switches.any(|switch| switch.highest.has_tls())
+            || set.is_some_and(|set| set.replicas > 0 && (0..set.replicas).all(supports))
+    }
+
+    /// Returns a member whose peer URL has the wrong scheme, the leader last.
+    fn misnamed(&self) -> Option<&Member> {
+        let is_wrong = |member: &&Member| {
+            member.ordinal.is_some()
+                && self.replies.https.contains(&member.id) != self.switches.peer.dials_tls()
+        };
+        let wrong = self.observed.members.iter().filter(is_wrong);
+        wrong.min_by_key(|member| self.observed.leader() == Some(member.id))
+    }
+
+    /// Changes only the scheme of a peer URL, so the same process stays the member.
+    fn move_peer_url(&self) -> Option<Step> {
+        let (observed, peer) = (self.observed, self.switches.peer);
+        let member = self.misnamed()?;
+        // If TLS between members fails, the switch must stop while a quorum can still reverse it.
+        let is_risky = peer.waits_for_dialers() && peer.dials_tls();
+        let is_sound =
+            observed.disconnected.is_empty() && observed.voters().all(|it| observed.is_healthy(it));
+        // A quorum that a copy reports may be that of the original.
+        let may_change = observed.has_quorum
+            && observed.copied_from.is_none()
+            && !self.cluster.wanted.is_refused;
+        (may_change && (is_sound || !is_risky))
+            .then_some(Step::SetPeerScheme { ordinal: member.ordinal?, id: member.id })
+    }
+
+    /// Returns the plan with TLS and auth. Repairs and rolls keep their priority.
+    pub fn amend(&self, plan: Plan) -> Plan {
+        let wait = match (&plan, self.move_peer_url()) {
+            (Plan::Wait(Wait::Paused | Wait::OtherOperator), _) => None,
+            _ if self.denial().is_some() => self.denial(),
+            (Plan::Do(_), _) if self.observed.set.is_none() && !self.has_files => Some(blocked(
+                "CertificateProblem",
+                self.problem.unwrap_or("no certificate exists yet"),
+            )),
+            (Plan::Settled | Plan::Wait(_) | Plan::Do(Step::AddLearner { .. }), Some(step)) => {
+                return Plan::Do(step);
+            }
+            (Plan::Wait(Wait::Unreachable { .. } | Wait::Updated { .. }), _) => {
+                self.failed_handshake()
+            }
+            (Plan::Settled, _) if !self.cluster.wanted.hibernated => {
+                self.failed_handshake().or_else(|| self.unfinished())
+            }
+            _ => None,
+        };
+        wait.map_or(plan, Plan::Wait)
+    }
+
+    fn denial(&self) -> Option<Wait> {
+        self.replies.refusals.values().find_map(|refusal| match refusal {
+            Refusal::Denied(text) if !self.observed.has_quorum => Some(blocked(
+                "AccessDenied",
+                format!(
+                    "members deny the operator ({text}), because auth is on without TLS; run `etcdctl --user root \
+                     auth disable` in a member's pod, then set tls.mode and auth.enabled"
+                ),
+            )),
+            _ => None,
+        })
+    }
+
+    fn failed_handshake(&self) -> Option<Wait> {
+        self.replies.refusals.iter().find_map(|(ordinal, refusal)| {
+            let (Refusal::Handshake(text), pod) = (refusal, self.observed.pods.get(ordinal)?)
+            else {
+                return None;
+            };
+            let cause =
+                self.problem.unwrap_or("a changed Secret takes up to two minutes to reach a pod");
+            let message =
+                format!("TLS to {} fails: {text}; {cause}", self.cluster.pod_name(*ordinal));
+            (pod.is_ready && !pod.is_terminating).then(|| blocked("HandshakeFailed", message))
+        })
+    }
+
+    /// Returns why TLS or auth is not yet as the spec says.
+    fn unfinished(&self) -> Option<Wait> {
+        let (auth, wants_auth) =
+            (self.auth.cloned().unwrap_or_default(), self.cluster.spec.auth.enabled);
+        let is_switching = self.switches.any(|switch| !switch.is_done());
+        Some(if let Some(problem) = self.problem {
+            blocked("CertificateProblem", problem)
+        } else if is_switching && !self.supports_tls() {
+            pending(
+                "WaitingForUpgrade",
+                "TLS starts once all members respond with version 0.2 or newer; check image.tag",
+            )
+        } else if self.switches.any(Switch::waits_for_dialers) {
+            let unmoved = self.unmoved.unwrap_or("the member list");
+            pending(
+                "SwitchingTls",
+                format!("members accept TLS and plaintext while {unmoved} has the old scheme"),
+            )
+        } else if is_switching {
+            pending("SwitchingTls", "members restart with other TLS settings")
+        } else if let Some(message) = auth.message {
+            blocked("AuthProblem", message)
+        } else if wants_auth != auth.enabled && (wants_auth || auth.requested) {
+            pending(
+                "SwitchingAuth",
+                format!("auth is being {}", if wants_auth { "enabled" } else { "disabled" }),
+            )
+        } else if self.switches.is_held_by_auth {
+            pending(
+                "AuthNotDeclared",
+                "TLS stays while auth is on; run `etcdctl auth disable` in a member's pod",
+            )
+        } else {
+            return None;
+        })
+    }
+
+    /// Returns state, reason and message of the condition `Secure`.
+    pub fn condition(&self) -> (bool, &'static str, String) {
+        let has_auth = self.auth.is_some_and(|auth| auth.enabled);
+        if let Some(Wait::Security { reason, message, .. }) = self.unfinished() {
+            return (false, reason, message);
+        }
+        let (is_secure, reason, message) = match self.switches.client.lowest {
+            Schemes::Plain if self.switches.peer.lowest.has_tls() => (
+                false,
+                "PlaintextClients",
+                "members use TLS, but any client has full access; set tls.mode to Operator",
+            ),
+            Schemes::Plain => {
+                (false, "Plaintext", "clients and members use plaintext; set tls.mode to Operator")
+            }
+            Schemes::Both => (
+                false,
+                "PlaintextAllowed",
+                "clients may use plaintext; remove tls.allowPlaintext once the applications have moved",
+            ),
+            Schemes::Tls if has_auth && !self.cluster.spec.auth.enabled => (
+                true,
+                "AuthNotDeclared",
+                "auth is on, although the spec does not ask for it; set auth.enabled",
+            ),
+            Schemes::Tls if has_auth => {
+                (true, "TlsAndAuth", "all connections use TLS, and permissions are checked")
+            }
+            Schemes::Tls if self.switches.is_cert_optional => (
+                false,
+                "AnonymousClients",
+                "clients without a certificate have full access; set auth.enabled, or tls.clientAuth to Required",
+            ),
+            Schemes::Tls => (
+                true,
+                "MutualTls",
+                "all connections use TLS; every certificate has full access until auth.enabled is set",
+            ),
+        };
+        (is_secure, reason, message.to_owned())
+    }
+}

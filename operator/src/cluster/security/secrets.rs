@@ -1,0 +1,261 @@
+//! Reads and writes the Secrets of a cluster. The operator gets them by name, and changes only those that it owns.
+
+use std::collections::BTreeMap;
+
+use k8s_openapi::ByteString;
+use k8s_openapi::api::core::v1::Secret;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use kube::api::{Patch, PatchParams, PostParams};
+use kube::{Api, Client, Resource as _, ResourceExt as _};
+use quorate_transport::ClientTls;
+use quorate_transport::issue::Usage;
+use serde_json::json;
+
+use super::certificates::{self, Data, Files, OWN_SECRETS, Port, Renewal, Source, text};
+use super::names::{Names, is_object_name};
+use super::objects::issued_name;
+use super::ports::Switch;
+use super::settings::{self, Switches};
+use crate::api::security::TlsMode;
+use crate::api::user::QuorateUser;
+use crate::cluster::apply::reason;
+use crate::cluster::observe::belongs_to;
+use crate::cluster::validate::Cluster;
+
+/// The Secrets of one reconcile.
+pub(super) struct Secrets {
+    api: Api<Secret>,
+    pub(super) renewal: Renewal,
+    /// The contents that the API server has.
+    pub(super) files: Files,
+    /// The cluster's Secrets by their suffix, and the users' Secrets by the user's name in the cluster.
+    slots: BTreeMap<String, Slot>,
+    pub(super) problems: Vec<String>,
+    /// The problems of users, by their name in the cluster.
+    pub(super) user_problems: BTreeMap<String, String>,
+}
+
+/// A Secret that the operator wants to write. Its metadata has a UID if it exists.
+struct Slot {
+    metadata: ObjectMeta,
+    is_foreign: bool,
+}
+
+fn data(secret: Secret) -> Data {
+    let entries = secret.data.into_iter().flatten();
+    entries.map(|(key, bytes)| (key, String::from_utf8_lossy(&bytes.0).into_owned())).collect()
+}
+
+impl Secrets {
+    /// Reads the Secrets of the ports that have or get TLS. A plaintext cluster needs no request.
+    pub(super) async fn read(
+        client: &Client,
+        cluster: &Cluster,
+        (switches, is_new): (&Switches, bool),
+        users: &[QuorateUser],
+        rotate: Vec<String>,
+    ) -> kube::Result<Self> {
+        let renewal = Renewal {
+            names: Names::of(cluster),
+            peer: None,
+            client: None,
+            extra_cas: Some(String::new()),
+            rotate,
+            overlap_s: settings::overlap_s(&cluster.spec.tls).unwrap_or(i64::MAX),
+            now: quorate_transport::unix_now(),
+        };
+        let mut secrets = Self {
+            api: Api::namespaced(client.clone(), &cluster.namespace),
+            renewal,
+            files: Files::default(),
+            slots: BTreeMap::new(),
+            problems: Vec::new(),
+            user_problems: BTreeMap::new(),
+        };
+        let port = |switch: Switch, source| Port {
+            source,
+            is_in_use: !is_new && switch.highest.has_tls(),
+        };
+        if switches.client.needs_files() {
+            let source = secrets.read_clients(cluster, users).await?;
+            secrets.renewal.client = Some(port(switches.client, source));
+        }
+        if switches.peer.needs_files() {
+            let hosts = secrets.renewal.names.dialed_by_peers();
+            let source =
+                secrets.source(cluster.spec.tls.secrets.peer.clone(), Usage::Both, &hosts).await?;
+            secrets.renewal.peer = Some(port(switches.peer, source));
+        }
+        if switches.any(Switch::needs_files) {
+            secrets.files.members = secrets.read_own(cluster, "members").await?;
+            // This Secret is written first and read last, so no other Secret is from a later stage.
+            secrets.files.ca = secrets.read_own(cluster, "ca").await?;
+        }
+        Ok(secrets)
+    }
+
+    /// Reads the Secrets for the client port, and returns the source of its certificate.
+    async fn read_clients(
+        &mut self,
+        cluster: &Cluster,
+        users: &[QuorateUser],
+    ) -> kube::Result<Source> {
+        let own = OWN_SECRETS.map(|suffix| format!("{}-{suffix}", cluster.name));
+        let named = settings::named_secrets(&cluster.spec).map(|(_, name)| name.clone());
+        let reserved: Vec<String> = named.chain(own).chain([issued_name(cluster)]).collect();
+        for user in users {
+            let name = &user.spec.secret_name;
+            if reserved.contains(name) {
+                let problem = format!(
+                    "the cluster needs the Secret {name}; recreate the user with another secretName"
+                );
+                self.user_problems.insert(user.username(), problem);
+                continue;
+            }
+            let owner_references = user.controller_owner_ref(&()).map(|owner| vec![owner]);
+            let metadata = ObjectMeta { owner_references, ..cluster.metadata(name) };
+            let data = self.read_slot(user.username(), metadata).await?;
+            self.files.users.insert(user.username(), data);
+        }
+        self.files.root = self.read_own(cluster, "root").await?;
+        self.files.client = self.read_own(cluster, "client").await?;
+        let tls = &cluster.spec.tls;
+        if let Some(name) = &tls.secrets.client_ca {
+            self.renewal.extra_cas = match settings::is_own_secret(&cluster.name, name) {
+                // Validation reports it. Its `ca.crt` could be that of a shared issuer.
+                true => None,
+                false => self.supplied(name, certificates::supplied_cas).await?,
+            };
+        }
+        let name = match tls.mode {
+            TlsMode::CertManager => Some(issued_name(cluster)),
+            TlsMode::Secrets => Some(tls.secrets.server.clone().unwrap_or_default()),
+            TlsMode::Operator | TlsMode::Disabled => None,
+        };
+        self.source(name, Usage::Server, &[self.renewal.names.service()]).await
+    }
+
+    async fn read_own(&mut self, cluster: &Cluster, suffix: &str) -> kube::Result<Data> {
+        let metadata = cluster.metadata(&format!("{}-{suffix}", cluster.name));
+        self.read_slot(suffix.to_owned(), metadata).await
+    }
+
+    /// Returns the contents of a Secret, unless it has another owner than `metadata`.
+    async fn read_slot(&mut self, key: String, mut metadata: ObjectMeta) -> kube::Result<Data> {
+        let found = self.api.get_opt(metadata.name.as_deref().unwrap_or_default()).await?;
+        let mut owners = metadata.owner_references.iter().flatten();
+        let is_foreign =
+            found.as_ref().is_some_and(|it| !owners.any(|owner| belongs_to(it, &owner.uid)));
+        if let Some(found) = &found {
+            (metadata.uid, metadata.resource_version) = (found.uid(), found.resource_version());
+        }
+        self.slots.insert(key, Slot { metadata, is_foreign });
+        Ok(found.filter(|_| !is_foreign).map(data).unwrap_or_default())
+    }
+
+    async fn source(
+        &mut self,
+        name: Option<String>,
+        usage: Usage,
+        hosts: &[String],
+    ) -> kube::Result<Source> {
+        let (Some(name), now) = (name, self.renewal.now) else { return Ok(Source::Operator) };
+        let source = self.supplied(&name, |data| certificates::supplied(data, usage, hosts, now));
+        Ok(source.await?.unwrap_or(Source::Unusable))
+    }
+
+    /// Reads and checks a Secret of the user, or notes its problem.
+    async fn supplied<T>(
+        &mut self,
+        name: &str,
+        check: impl FnOnce(&Data) -> Result<T, String>,
+    ) -> kube::Result<Option<T>> {
+        let checked = match self.get(name).await? {
+            Some(secret) => check(&data(secret)),
+            None => Err("it does not exist; create it, or with cert-manager check the Certificate of this name".to_owned()),
+        };
+        Ok(checked.map_err(|problem| self.problems.push(format!("Secret {name}: {problem}"))).ok())
+    }
+
+    /// Returns a Secret that the spec names. An invalid name must not become part of a URL.
+    pub(super) async fn get(&self, name: &str) -> kube::Result<Option<Secret>> {
+        if is_object_name(name) { self.api.get_opt(name).await } else { Ok(None) }
+    }
+
+    /// Returns the settings with which the operator is `root`.
+    pub(super) fn root(&self) -> Result<ClientTls, String> {
+        let (file, names) = (|key| text(&self.files.root, key).as_bytes(), &self.renewal.names);
+        ClientTls::from_pem(file("ca.crt"), Some((file("tls.crt"), file("tls.key"))))
+            .and_then(|tls| tls.with_server_name(&names.service()))
+            .map_err(|_| format!("the Secret {}-root has no usable certificate yet", names.cluster))
+    }
+
+    /// Writes the next contents, and returns the names of the changed Secrets.
+    pub(super) async fn renew(&mut self, are_loaded: bool) -> Vec<String> {
+        let mut written = Vec::new();
+        let next = match self.renewal.next(&self.files, are_loaded) {
+            Ok(next) => next,
+            Err(error) => {
+                self.problems.push(error.to_string());
+                return written;
+            }
+        };
+        let Files { ca, members, root, client, users } = &mut self.files;
+        let own =
+            [(ca, next.ca), (members, next.members), (root, next.root), (client, next.client)];
+        let own = OWN_SECRETS.map(str::to_owned).into_iter().zip(own);
+        let mut all: Vec<_> = own.collect();
+        all.extend(users.values_mut().zip(next.users).map(|(old, (key, new))| (key, (old, new))));
+        for (key, (stored, desired)) in all {
+            let Some(slot) = self.slots.get(&key).filter(|_| *stored != desired) else { continue };
+            let name = slot.metadata.name.clone().unwrap_or_default();
+            let Err(error) = slot.write(&self.api, stored, &desired).await else {
+                *stored = desired;
+                written.push(name);
+                continue;
+            };
+            let problem = format!("Secret {name}: {error}");
+            match key.as_str() {
+                "root" | "client" => self.problems.push(problem),
+                // Members would refuse the certificates of the remaining Secrets.
+                "ca" | "members" => {
+                    self.problems.push(problem);
+                    break;
+                }
+                _ => drop(self.user_problems.insert(key, problem)),
+            }
+        }
+        written
+    }
+}
+
+impl Slot {
+    async fn write(&self, api: &Api<Secret>, stored: &Data, desired: &Data) -> Result<(), String> {
+        if self.is_foreign {
+            return Err(
+                "it belongs to something else; delete it, or choose another name".to_owned()
+            );
+        }
+        let changed = desired.iter().filter(|(key, value)| stored.get(*key) != Some(value));
+        let data =
+            changed.map(|(key, value)| (key.clone(), ByteString(value.clone().into_bytes())));
+        let data: BTreeMap<_, _> = data.collect();
+        let written = match &self.metadata {
+            ObjectMeta { name: Some(name), uid: Some(uid), resource_version, .. } => {
+                let patch = json!({"metadata": {"uid": uid, "resourceVersion": resource_version}, "data": data});
+                api.patch(name, &PatchParams::default(), &Patch::Merge(patch)).await
+            }
+            metadata => {
+                let type_ = data.contains_key("tls.key").then(|| "kubernetes.io/tls".to_owned());
+                let secret = Secret {
+                    metadata: metadata.clone(),
+                    data: Some(data),
+                    type_,
+                    ..Secret::default()
+                };
+                api.create(&PostParams::default(), &secret).await
+            }
+        };
+        written.map(drop).map_err(|error| reason(&error))
+    }
+}

@@ -1,0 +1,99 @@
+//! Lists the `QuorateUser` objects of a cluster, and writes their status.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use k8s_openapi::jiff::Timestamp;
+use kube::api::{ListParams, Patch, PatchParams};
+use kube::runtime::controller::Action;
+use kube::{Api, Client, ResourceExt as _};
+use serde_json::json;
+
+use super::names::is_object_name;
+use crate::api::cluster::QuorateCluster;
+use crate::api::user::{QuorateUser, UserStatus};
+use crate::cluster::status::condition;
+use crate::cluster::validate::Cluster;
+use crate::context::Context;
+
+const INTERVAL: Duration = Duration::from_secs(60);
+
+/// The access that the Secret of a user gives.
+pub(super) enum State {
+    /// With reason and message.
+    Unusable(&'static str, String),
+    Unlimited,
+    Enforced,
+}
+
+/// Returns the users of a cluster, without any cache: a missing user loses its access.
+pub(super) async fn list(client: &Client, cluster: &Cluster) -> kube::Result<Vec<QuorateUser>> {
+    let api: Api<QuorateUser> = Api::namespaced(client.clone(), &cluster.namespace);
+    let mut users = match api.list(&ListParams::default()).await {
+        // The installed CRDs are those of version 0.1.
+        Err(kube::Error::Api(status)) if status.code == 404 => Vec::new(),
+        result => result?.items,
+    };
+    users.retain(|user| {
+        user.spec.cluster_ref.name == cluster.name && user.metadata.deletion_timestamp.is_none()
+    });
+    Ok(users)
+}
+
+/// Returns whether the status says that the current spec works.
+pub(super) fn is_ready(user: &QuorateUser) -> bool {
+    let ready = user.status.as_ref().and_then(|status| status.conditions.first());
+    ready
+        .is_some_and(|it| it.status == "True" && it.observed_generation == user.metadata.generation)
+}
+
+/// Writes the status of a user if it has changed. The next reconcile repeats a failed write.
+pub(super) async fn report(client: &Client, user: &QuorateUser, state: State) {
+    let (is_ready, is_enforced, reason, message) = match state {
+        State::Unusable(reason, message) => (false, false, reason, message),
+        State::Unlimited => (
+            true,
+            false,
+            "AuthDisabled",
+            "the certificate has full access until the cluster has auth.enabled".to_owned(),
+        ),
+        State::Enforced => (
+            true,
+            true,
+            "PermissionsApplied",
+            "the certificate has the declared permissions".to_owned(),
+        ),
+    };
+    let old = user.status.clone().unwrap_or_default();
+    let conditions = [("Ready", is_ready), ("Enforced", is_enforced)].map(|(type_, is_true)| {
+        let found = (is_true, reason, message.clone());
+        condition(&old.conditions, user.metadata.generation, type_, found, Timestamp::now())
+    });
+    let new = UserStatus { username: user.username(), conditions: conditions.into() };
+    if new == old {
+        return;
+    }
+    let api: Api<QuorateUser> =
+        Api::namespaced(client.clone(), &user.namespace().unwrap_or_default());
+    let patch = Patch::Merge(
+        json!({"metadata": {"resourceVersion": user.resource_version()}, "status": new}),
+    );
+    if let Err(error) = api.patch_status(&user.name_any(), &PatchParams::default(), &patch).await {
+        tracing::info!(name = user.name_any(), %error, "the status of a user was not written");
+    }
+}
+
+/// Reports a user whose cluster does not exist. The reconcile of the cluster does everything else.
+///
+/// # Errors
+/// The API server did not answer. The controller tries again.
+pub async fn reconcile_user(user: Arc<QuorateUser>, context: Arc<Context>) -> kube::Result<Action> {
+    let api: Api<QuorateCluster> =
+        Api::namespaced(context.client.clone(), &user.namespace().unwrap_or_default());
+    let name = &user.spec.cluster_ref.name;
+    if !is_object_name(name) || api.get_metadata_opt(name).await?.is_none() {
+        let message = format!("there is no QuorateCluster {name:?} in this namespace");
+        report(&context.client, &user, State::Unusable("NoCluster", message)).await;
+    }
+    Ok(Action::requeue(INTERVAL))
+}

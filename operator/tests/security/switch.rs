@@ -1,0 +1,296 @@
+//! The defaults for TLS, the live switch, downgrades, and members that refuse the operator.
+
+use k8s_openapi::jiff::Timestamp;
+use quorate_operator::api::security::AuthStatus;
+use quorate_operator::cluster::observed::{Claim, Disk, Id, Member, Observed, Pod, Report, Set};
+use quorate_operator::cluster::plan::plan;
+use quorate_operator::cluster::security::ports::{Ports, Schemes};
+use quorate_operator::cluster::security::progress::{Progress, Refusal, Replies};
+use quorate_operator::cluster::security::settings::{
+    Current, Switches, data_version, refuse_old_image,
+};
+use quorate_operator::cluster::step::{Plan, Step};
+use quorate_operator::cluster::validate::{Cluster, refuse_version};
+use quorate_proto::etcdserverpb::StatusResponse;
+use serde_json::{Value, json};
+
+use super::cluster;
+
+const SECURE: Ports = Ports { client: Schemes::Tls, peer: Schemes::Tls, is_cert_optional: false };
+
+/// Three healthy members that began with plaintext on version 0.1.
+struct World {
+    cluster: Cluster,
+    observed: Observed,
+    replies: Replies,
+    /// Each template is the cluster that built it.
+    pods: Vec<Cluster>,
+    offered: Cluster,
+    settled: Option<Cluster>,
+}
+
+fn spec(tag: &str, tls: &Value) -> Cluster {
+    cluster(json!({"image": {"repository": "quorate", "tag": tag}, "tls": tls}))
+}
+
+impl World {
+    fn new() -> Self {
+        let cluster = spec("0.1.0", &json!({}));
+        let mut observed =
+            Observed { cluster_id: Some(Id(9)), has_quorum: true, ..Observed::default() };
+        for at in 0..3 {
+            let member = Id(at.into());
+            observed.members.push(Member { id: member, ordinal: Some(at), is_learner: false });
+            let claim = Claim {
+                uid: String::new(),
+                foreign: None,
+                member: Some(member),
+                tag: None,
+                is_terminating: false,
+            };
+            observed.claims.insert(at, claim);
+            let report = Report {
+                cluster: Id(9),
+                member,
+                leader: Some(Id(0)),
+                is_learner: false,
+                term: 1,
+                last_log: (0, 0),
+                applied: 1,
+                db_size: 0,
+                is_full: false,
+            };
+            observed.reports.insert(at, report);
+        }
+        let (pods, offered) = (vec![cluster.clone(); 3], cluster.clone());
+        let mut world =
+            Self { cluster, observed, replies: Replies::default(), pods, offered, settled: None };
+        (0..3).for_each(|at| world.restart(at));
+        world
+    }
+
+    fn restart(&mut self, at: u32) {
+        let tag = self.offered.spec.pods.image.tag.clone();
+        let apply_level = if tag.as_deref() == Some("0.1.0") { 0 } else { 2 };
+        assert!(apply_level == 2 || !self.offered.ports.has_tls(), "version 0.1 got TLS flags");
+        let pod = Pod {
+            uid: String::new(),
+            template: self.offered.wanted.template.clone(),
+            created_at: Timestamp::UNIX_EPOCH,
+            is_running: true,
+            is_ready: true,
+            is_terminating: false,
+            disk: Disk::Fine,
+            node_lost_since: None,
+            node: None,
+            tag,
+            obstacle: None,
+        };
+        self.observed.pods.insert(at, pod);
+        self.replies
+            .statuses
+            .insert(at, StatusResponse { apply_level, ..StatusResponse::default() });
+        self.pods[at as usize] = self.offered.clone();
+    }
+
+    /// Plans as a reconcile does, takes the step, and checks that all members can still reach each other.
+    fn turn(&mut self) -> Plan {
+        let settled_template = self.settled.as_ref().map(|it| it.wanted.template.clone());
+        let template = self.offered.wanted.template.clone();
+        self.observed.set = Some(Set { replicas: 3, template, settled_template, is_current: true });
+        let templates = self.pods.iter().chain([&self.offered]).chain(&self.settled);
+        let in_play: Vec<Ports> = templates.map(|template| template.ports).collect();
+        let switches =
+            Switches::new(&self.cluster.spec, Current { in_play: &in_play, ..Current::default() });
+        let unusable = |is_tls| if is_tls { Schemes::Plain } else { Schemes::Tls };
+        for ports in &in_play {
+            assert_ne!(ports.client, unusable(switches.client.dials_tls()));
+            (0..3).for_each(|id| {
+                assert_ne!(ports.peer, unusable(self.replies.https.contains(&Id(id))))
+            });
+        }
+        let Self { cluster, observed, replies, .. } = &*self;
+        let progress = Progress {
+            cluster,
+            observed,
+            replies,
+            switches,
+            auth: None,
+            has_files: true,
+            problem: None,
+            unmoved: None,
+        };
+        let next =
+            cluster.clone().with_ports(switches.next(progress.gates()), switches.peer.dials_tls());
+        let planned = progress.amend(plan(&next.wanted, observed, Timestamp::MAX));
+        match planned {
+            Plan::Do(Step::OfferTemplate) => {
+                self.settled.get_or_insert(std::mem::replace(&mut self.offered, next));
+            }
+            Plan::Do(Step::RestoreTemplate) => {
+                self.offered = self.settled.take().expect("one was offered")
+            }
+            Plan::Do(Step::SettleTemplate) => (self.offered, self.settled) = (next, None),
+            Plan::Do(Step::RestartPod { ordinal, .. }) => self.restart(ordinal),
+            Plan::Do(Step::SetPeerScheme { id, .. }) => {
+                self.replies.https.remove(&id);
+                self.replies.https.extend(next.has_https_peers.then_some(id));
+            }
+            _ => {}
+        }
+        planned
+    }
+
+    /// Takes all steps. Returns the number of restarts, and the reason to wait.
+    fn finish(&mut self) -> (usize, &'static str) {
+        let mut restarts = 0;
+        for _ in 0..60 {
+            match self.turn() {
+                Plan::Do(Step::RestartPod { .. }) => restarts += 1,
+                Plan::Do(_) => {}
+                Plan::Wait(wait) => return (restarts, wait.reason()),
+                Plan::Settled => return (restarts, ""),
+            }
+        }
+        panic!("the steps do not end: {:?}", self.turn());
+    }
+}
+
+#[test]
+fn reversed_switches_keep_members_connected() {
+    let targets = [
+        (json!({"mode": "Operator"}), SECURE),
+        (
+            json!({"mode": "Operator", "allowPlaintext": true}),
+            Ports { client: Schemes::Both, ..SECURE },
+        ),
+        (json!({"peers": "Required"}), Ports { client: Schemes::Plain, ..SECURE }),
+        (json!({"peers": "Disabled"}), Ports::default()),
+    ];
+    for seed in 0..200 {
+        let (mut world, mut rng) = (World::new(), fastrand::Rng::with_seed(seed));
+        let mut expected = Ports::default();
+        for _ in 0..6 {
+            let (tls, ports) = &targets[rng.usize(..4)];
+            (world.cluster, expected) = (spec("0.2.0", tls), *ports);
+            for _ in 0..rng.u8(..16) {
+                world.turn();
+                if rng.u8(..5) == 0 {
+                    world.restart(rng.u32(..3));
+                }
+            }
+        }
+        assert_eq!(world.finish().1, "", "seed {seed}");
+        assert!(world.pods.iter().all(|pod| pod.ports == expected), "seed {seed}");
+    }
+}
+
+#[test]
+fn tls_follows_the_roll_of_the_image() {
+    let (mut world, tls) = (World::new(), json!({"mode": "Operator"}));
+    assert_eq!(world.finish(), (0, ""));
+    world.cluster = spec("0.1.0", &tls);
+    assert_eq!(world.finish(), (0, "WaitingForUpgrade"));
+    world.cluster = spec("0.2.0", &tls);
+    assert_eq!(world.finish(), (9, ""));
+}
+
+#[test]
+fn failing_peer_tls_stops_a_reversible_switch() {
+    let mut world = World::new();
+    world.cluster = spec("0.2.0", &json!({"peers": "Required"}));
+    assert!((0..30).any(|_| matches!(world.turn(), Plan::Do(Step::SetPeerScheme { .. }))));
+    world.observed.disconnected.insert((Id(0), Id(1)));
+    assert_eq!((world.finish(), world.replies.https.len()), ((0, "SwitchingTls"), 1));
+    world.cluster = spec("0.2.0", &json!({"peers": "Disabled"}));
+    world.turn();
+    assert!(world.replies.https.is_empty());
+}
+
+#[test]
+fn member_that_refuses_is_never_removed() {
+    let refusals =
+        [None, Some(Refusal::Handshake(String::new())), Some(Refusal::Denied(String::new()))];
+    for refusal in refusals {
+        for evidence in
+            [(Disk::Lost, None), (Disk::Damaged, None), (Disk::Fine, Some(Timestamp::UNIX_EPOCH))]
+        {
+            let mut world = World::new();
+            world.observed.reports.remove(&1);
+            let pod = world.observed.pods.get_mut(&1).unwrap();
+            (pod.disk, pod.node_lost_since) = evidence;
+            world.replies.refusals.extend(refusal.clone().map(|refusal| (1, refusal)));
+            world.replies.excuse(&mut world.observed);
+            assert_eq!(
+                matches!(world.turn(), Plan::Do(_)),
+                refusal.is_none(),
+                "{refusal:?} {evidence:?}"
+            );
+        }
+    }
+}
+
+#[test]
+fn denied_operator_takes_no_step() {
+    let mut world = World::new();
+    (world.observed.has_quorum, world.observed.cluster_id) = (false, None);
+    world.cluster = spec("0.2.0", &json!({}));
+    world.replies.refusals.insert(0, Refusal::Denied(String::new()));
+    assert_eq!(world.finish(), (0, "AccessDenied"));
+}
+
+#[test]
+fn only_new_clusters_default_to_peer_tls() {
+    for (tag, has_own_image, in_play, expected) in [
+        ("0.2.0", true, &[][..], Schemes::Tls),
+        ("0.2.0", false, &[], Schemes::Plain),
+        ("0.1.0", true, &[], Schemes::Plain),
+        ("0.2.0", true, &[Ports::default()], Schemes::Plain),
+        ("0.2.1", false, &[SECURE], Schemes::Tls),
+    ] {
+        let current = Current { in_play, has_own_image, ..Current::default() };
+        let found = Switches::new(&spec(tag, &json!({})).spec, current);
+        assert_eq!(
+            (found.peer.target, found.client.target),
+            (expected, Schemes::Plain),
+            "{current:?}"
+        );
+    }
+}
+
+#[test]
+fn ports_open_only_after_auth_has_switched() {
+    let optional = cluster(
+        json!({"tls": {"mode": "Operator", "clientAuth": "Optional"}, "auth": {"enabled": true}}),
+    );
+    for enabled in [None, Some(false), Some(true)] {
+        let auth = enabled.map(|enabled| AuthStatus { enabled, ..AuthStatus::default() });
+        let current = Current {
+            in_play: &[SECURE],
+            has_own_image: true,
+            has_data: true,
+            auth: auth.as_ref(),
+        };
+        assert_eq!(Switches::new(&optional.spec, current).is_cert_optional, enabled == Some(true));
+        let target = Switches::new(&cluster(json!({})).spec, current).client.target;
+        assert_eq!(target == Schemes::Plain, enabled == Some(false));
+    }
+}
+
+#[test]
+fn downgrade_needs_level_one_without_tls() {
+    for (tag, ran, level, has_tls, is_refused) in [
+        ("0.1.0", (0, 2), Some(1), false, false),
+        ("0.1.0", (0, 2), Some(1), true, true),
+        ("0.1.0", (0, 2), Some(2), false, true),
+        ("0.1.0", (0, 1), Some(2), false, true),
+        ("0.1.0", (0, 2), None, false, true),
+        ("0.0.9", (0, 2), Some(1), false, true),
+        ("0.3.0", (0, 2), Some(1), true, false),
+    ] {
+        let spec = spec(tag, &json!({})).spec;
+        let refusal = refuse_old_image(&spec, level, has_tls)
+            .or(refuse_version(tag, data_version(&spec, ran, level)));
+        assert_eq!(refusal.is_some(), is_refused, "{tag} {ran:?} {level:?} {has_tls}");
+    }
+}
