@@ -156,7 +156,7 @@ impl Image {
                     page.element(last).ok_or_else(|| self.damaged("a page ends early"))?;
                 return Ok(Some(element.key));
             }
-            page = self.page(page.child(last))?;
+            page = self.child(page.child(last))?;
         }
         Err(self.damaged("its pages are nested too deeply"))
     }
@@ -206,8 +206,9 @@ impl Image {
     }
 
     fn page(&self, id: u64) -> Result<Page, ImageError> {
-        let offset =
-            id.checked_mul(self.page_bytes).filter(|offset| offset + self.page_bytes <= self.bytes);
+        let offset = id
+            .checked_mul(self.page_bytes)
+            .filter(|offset| offset.saturating_add(self.page_bytes) <= self.bytes);
         let offset = offset.ok_or_else(|| self.damaged(format!("it ends before page {id}")))?;
         let head = self.read(offset, HEADER_BYTES as u64)?;
         let length = (u64::from(word(&head, 12)) + 1) * self.page_bytes;
@@ -215,6 +216,12 @@ impl Image {
             return Err(self.damaged(format!("page {id} has an impossible head")));
         }
         self.parse(self.read(offset, length)?)
+    }
+
+    /// Reads a page below a branch. An empty one would hide the last key, and let a walk repeat pages unnoticed.
+    fn child(&self, id: u64) -> Result<Page, ImageError> {
+        let page = self.page(id)?;
+        if page.count == 0 { Err(self.damaged(format!("page {id} is empty"))) } else { Ok(page) }
     }
 
     fn parse(&self, bytes: Bytes) -> Result<Page, ImageError> {
@@ -283,7 +290,7 @@ impl Records<'_> {
                 if self.stack.len() == DEPTH_MAX {
                     return Err(self.image.damaged("its pages are nested too deeply"));
                 }
-                self.stack.push((self.image.page(child)?, 0));
+                self.stack.push((self.image.child(child)?, 0));
                 continue;
             }
             let element =
@@ -324,4 +331,33 @@ fn word(bytes: &[u8], at: usize) -> u32 {
 
 fn long(bytes: &[u8], at: usize) -> u64 {
     u64::from_le_bytes(bytes[at..at + 8].try_into().expect("eight bytes"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::storage::fs::{FileSystem as _, OpenMode};
+    use crate::storage::os_fs::OsFs;
+
+    #[test]
+    fn empty_or_distant_child_is_corruption() {
+        let head = |kind: u16, count: u16| {
+            [&[0; 8][..], &kind.to_le_bytes(), &count.to_le_bytes(), &[0; 4]].concat()
+        };
+        let path = tempfile::NamedTempFile::new().unwrap().into_temp_path();
+        std::fs::write(&path, [head(LEAF, 0), vec![0; 1024]].concat()).unwrap();
+        for child in [0, u64::MAX / 1024] {
+            let branch = [&head(BRANCH, 1)[..], &[0; 8], &child.to_le_bytes()].concat();
+            let image = Image {
+                file: OsFs.open(&path, OpenMode::Existing).unwrap(),
+                path: path.to_path_buf(),
+                page_bytes: 1024,
+                bytes: 1024,
+                has_digest: false,
+                buckets: vec![("key".into(), Root::Inline(branch.into()))],
+            };
+            assert!(matches!(image.last_key("key"), Err(ImageError::Damaged { .. })));
+            assert!(matches!(image.records("key").next_record(), Err(ImageError::Damaged { .. })));
+        }
+    }
 }
