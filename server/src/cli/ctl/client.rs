@@ -199,7 +199,7 @@ impl Client {
             return Ok(connection.clone());
         }
         let endpoints = &self.options.endpoints;
-        let mut is_waiting = false;
+        let (mut is_waiting, mut earlier) = (false, None);
         loop {
             let mut reasons = Vec::new();
             for _ in endpoints {
@@ -218,6 +218,8 @@ impl Client {
             }
             let reasons = reasons.join("; ");
             if Instant::now() + RETRY_INTERVAL >= deadline {
+                // The deadline may have cut this round short, which would hide the real reasons.
+                let reasons = earlier.unwrap_or(reasons);
                 let limit = duration(self.options.command_timeout);
                 let reason = format!("no endpoint answered within {limit} ({reasons})");
                 return Err(Failure::new(Failure::ERROR, reason));
@@ -226,6 +228,7 @@ impl Client {
                 warn(&format!("waiting until an endpoint answers ({reasons})"));
                 is_waiting = true;
             }
+            earlier = Some(reasons);
             sleep(RETRY_INTERVAL).await;
         }
     }
