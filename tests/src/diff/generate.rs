@@ -103,6 +103,7 @@ pub struct Generator {
     is_deleting: bool,
     /// Role, key and range end of earlier grants.
     grants: Vec<(&'static str, String, String)>,
+    has_users: bool,
 }
 
 impl Generator {
@@ -115,6 +116,7 @@ impl Generator {
             compactions: BTreeSet::new(),
             is_deleting: false,
             grants: Vec::new(),
+            has_users: false,
         }
     }
 
@@ -193,13 +195,15 @@ impl Generator {
 
     /// Draws no end, the end of the prefix, the end of all keys, or any key.
     fn range_end(&mut self, key: &Bytes) -> Bytes {
-        match self.rng.below(10) {
+        let end = match self.rng.below(10) {
             0..3 => Bytes::new(),
             3..5 => prefix_end(key),
             5 => Bytes::from_static(b"\0"),
             6..9 => Bytes::from_static(self.rng.pick::<&[u8]>(&ENDS)),
             _ => self.key(),
-        }
+        };
+        // In etcd, the permission for an empty range depends on the shape of an interval tree.
+        if self.has_users && end <= *key && *end != [0] { Bytes::new() } else { end }
     }
 
     fn put(&mut self) -> PutRequest {

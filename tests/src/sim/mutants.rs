@@ -167,7 +167,7 @@ fn build(scratch: &Path) -> anyhow::Result<PathBuf> {
     println!("building the simulator with all mistakes in {}", scratch.display());
     let status = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()))
         .current_dir(&project)
-        .args(["build", "--quiet", "--release", "-p", "quorate-tests", "--bin", "simulate"])
+        .args(["build", "--quiet", "--release", "--workspace", "--bin", "simulate"])
         .arg("--target-dir")
         .arg(&target)
         .status()

@@ -3,8 +3,8 @@
 //! `cargo test` leaves this target out. Run it with `cargo test --workspace --test etcd`.
 
 mod backed_up_users;
-mod curl;
 mod ctl;
+mod curl;
 mod etcdctl;
 mod files;
 mod interfaces;

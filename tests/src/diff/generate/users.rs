@@ -1,7 +1,7 @@
 //! Draws changes of users and roles, and the user who sends a request.
 //!
-//! Two listed differences are left out: an anonymous transaction without keys, and a new access to a range that shares
-//! its key with another range of the role.
+//! Three listed differences are left out. They concern empty ranges, anonymous transactions without keys, and a new
+//! access to a range that shares its key with another range of the role.
 
 use quorate_proto::etcdserverpb::TxnRequest;
 use quorate_proto::etcdserverpb::request_op::Request;
@@ -19,6 +19,7 @@ const GRANTS_MAX: usize = 40;
 impl Generator {
     /// Draws the next request of a history with users.
     pub fn draw_with_users(&mut self) -> Operation {
+        self.has_users = true;
         let (operation, of_root_percent) = match self.rng.below(100) {
             0..3 => (Operation::Auth(self.account()), 90),
             3..9 => (Operation::Auth(self.role()), 80),
