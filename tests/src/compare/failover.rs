@@ -1,4 +1,4 @@
-//! P17: the pause of writes after the leader of a cluster ends.
+//! The pause of writes after the leader of a cluster ends.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! P11: renewal of many leases, and expiry of many leases at the same time.
+//! Renewal of many leases, and expiry of many leases at the same time.
 
 use std::time::{Duration, Instant};
 

@@ -1,4 +1,4 @@
-//! P7, P8 and P14: memory, start and counts of a member with a million keys.
+//! Memory, start and counts of a member with a million keys.
 //!
 //! Loading takes most of the time. So the next member is loaded while the previous one is idle for a minute, after
 //! which its memory is read.
@@ -87,7 +87,7 @@ impl Member {
         Ok(())
     }
 
-    /// Measures P14. The writers only overwrite keys, and 10,000 overwrites come first. So the count is the same now
+    /// Measures counts. The writers only overwrite keys, and 10,000 overwrites come first. So the count is the same now
     /// and at the older revision.
     fn count_keys(&mut self, keys: &Keys) -> anyhow::Result<()> {
         let overwritten = Keys::new(keys.count().min(10_000), KEY_BYTES);
@@ -109,7 +109,7 @@ impl Member {
         Ok(())
     }
 
-    /// Measures P8: the time from the start of the process to the first reply. The page cache is warm.
+    /// Measures the time from the start of the process to the first reply. The page cache is warm.
     fn kill_and_start(&mut self, keys: &Keys) -> anyhow::Result<()> {
         self.server.kill()?;
         let start = Instant::now();
@@ -131,7 +131,7 @@ impl Member {
         Ok(())
     }
 
-    /// Measures the third figure of P7.
+    /// Measures the third memory figure.
     fn read_all(&mut self, keys: &Keys) -> anyhow::Result<()> {
         let mut session = Session::open(&self.server.url())?;
         for _ in 0..FULL_RANGES {

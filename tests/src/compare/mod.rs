@@ -62,13 +62,13 @@ type TakeSamples = fn(&[Program], &Scale) -> anyhow::Result<Vec<Sample>>;
 
 /// Scenarios whose samples take seconds, with a null run of their own.
 const FAST: [(Group, TakeSample); 7] = [
-    (Group::P1, serving::puts),
-    (Group::P2, serving::gets),
-    (Group::P3, serving::large_puts),
-    (Group::P4, serving::lone_puts),
-    (Group::P9, watching::fan_out),
-    (Group::P10, watching::idle),
-    (Group::P13, ranges::large),
+    (Group::Put, serving::puts),
+    (Group::Get, serving::gets),
+    (Group::PutRate, serving::large_puts),
+    (Group::PutLatency, serving::lone_puts),
+    (Group::FanOut, watching::fan_out),
+    (Group::IdleWatches, watching::idle),
+    (Group::LargeRange, ranges::large),
 ];
 
 /// Measures all rows of the setup. Calls `say` with the figures of each sample.
@@ -81,20 +81,20 @@ pub fn compare(setup: &Setup, say: &mut dyn FnMut(&str)) -> anyhow::Result<Repor
     }
     let Scale { pairs, slow_pairs, .. } = setup.scale;
     let slow: [(&[Group], usize, TakeSamples); 6] = [
-        (&[Group::P18], pairs, |programs, scale| {
+        (&[Group::Reconnects], pairs, |programs, scale| {
             programs.iter().map(|program| reconnects::storms(program, scale)).collect()
         }),
-        (&[Group::P17], pairs, |programs, scale| {
+        (&[Group::Failover], pairs, |programs, scale| {
             programs.iter().map(|program| failover::pauses(program, scale)).collect()
         }),
-        (&[Group::P11], slow_pairs, |programs, scale| {
+        (&[Group::Leases], slow_pairs, |programs, scale| {
             programs.iter().map(|program| leasing::leases(program, scale)).collect()
         }),
-        (&[Group::P16], slow_pairs, |programs, scale| {
+        (&[Group::BytesWritten], slow_pairs, |programs, scale| {
             programs.iter().map(|program| serving::written(program, scale)).collect()
         }),
-        (&[Group::P7, Group::P8, Group::P14], pairs, million::samples),
-        (&[Group::P15], slow_pairs, rewrites::samples),
+        (&[Group::Memory, Group::Recovery, Group::Count], pairs, million::samples),
+        (&[Group::StoreSize], slow_pairs, rewrites::samples),
     ];
     for (groups, pairs, run) in slow {
         let groups: Vec<Group> =

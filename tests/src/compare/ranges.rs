@@ -1,4 +1,4 @@
-//! P13: a range of 100,000 keys of 1 KiB, as one reply and as a stream.
+//! A range of 100,000 keys of 1 KiB, as one reply and as a stream.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};

@@ -1,4 +1,4 @@
-//! P18: many clients with leases reconnect at once, as after the restart of a load balancer.
+//! Many clients with leases reconnect at once, as after the restart of a load balancer.
 
 use std::time::{Duration, Instant};
 

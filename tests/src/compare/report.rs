@@ -13,7 +13,7 @@ const TARGETS: [&str; 3] = ["must", "goal", "stretch"];
 const NULL_RATIOS_MIN: usize = 3;
 /// Figures that count rare events, which a median would hide.
 const EVENTS: [&str; 2] = ["elections", "lost_leases"];
-/// P4 allows this time in addition to that of the disk.
+/// A lone put may take this time in addition to that of the disk.
 const LONE_PUT_ABOVE_DISK_US: f64 = 150.0;
 
 #[derive(Debug, Serialize)]
@@ -132,14 +132,14 @@ fn conditions(measured: &Measured) -> Vec<String> {
         }
     };
     let disk = ours("fdatasync_p50_us").map(|disk| disk + LONE_PUT_ABOVE_DISK_US);
-    add("P4: median put against fdatasync of the disk + 150 us", ours("lone_p50"), disk);
-    if measured.groups.contains(&Group::P14) {
+    add("PutLatency: median put against fdatasync of the disk + 150 us", ours("lone_p50"), disk);
+    if measured.groups.contains(&Group::Count) {
         let get = ours("get_us").map(|get| get * 1.2);
-        add("P14 stretch: count against 1.2 gets, us", ours("count_now"), get);
-        add("P14 stretch: count in the past against 1.2 gets, us", ours("count_past"), get);
+        add("Count stretch: count against 1.2 gets, us", ours("count_now"), get);
+        add("Count stretch: count in the past against 1.2 gets, us", ours("count_past"), get);
     }
     let live = ours("live_mib").map(|live| live * 1.3);
-    add("P15 stretch: state store against 1.3 x live data, MiB", ours("compacted_end"), live);
+    add("StoreSize stretch: state store against 1.3 x live data, MiB", ours("compacted_end"), live);
     notes
 }
 
@@ -180,7 +180,7 @@ impl Display for Report {
         writeln!(f, "{}\nagainst {}; lower is better\n", self.programs[0], self.programs[1])?;
         for row in &self.rows {
             let (etcd, ours) = (short(row.etcd), short(row.ours));
-            writeln!(f, "{:<4}{} [{}]", format!("{:?}", row.group), row.what, row.unit)?;
+            writeln!(f, "{:?}: {} [{}]", row.group, row.what, row.unit)?;
             let null = row.null.map_or("none".to_owned(), |null| range(&null));
             let ratio = range(&row.ratio);
             writeln!(f, "    ratio {ratio} | null run {null} | etcd {etcd} | quorate {ours}")?;
@@ -215,7 +215,7 @@ mod tests {
     fn row(ours: f64, null: &[f64]) -> ReportRow {
         let sample = |figure| Sample::from([("put_cpu", figure)]);
         let measured = Measured {
-            groups: vec![Group::P1],
+            groups: vec![Group::Put],
             null: null.iter().map(|&null| (sample(null), sample(1.0))).collect(),
             pairs: vec![(sample(ours), sample(1.0))],
         };

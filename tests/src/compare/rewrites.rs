@@ -1,4 +1,4 @@
-//! P15: the size of the state store after ten rewrites of all keys.
+//! The size of the state store after ten rewrites of all keys.
 
 use std::path::Path;
 use std::time::Instant;

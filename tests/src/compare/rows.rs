@@ -3,40 +3,68 @@
 use clap::ValueEnum;
 use serde::Serialize;
 
-/// Rows that one scenario measures together. `compare --rows` takes these names.
+/// Rows that one scenario measures together. `compare --rows` takes these names, or the numbers of release 0.1.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, ValueEnum)]
 #[value(rename_all = "verbatim")]
 pub enum Group {
     /// CPU per put
-    P1,
+    #[value(alias = "P1")]
+    #[serde(rename = "P1")]
+    Put,
     /// CPU per linearizable get
-    P2,
+    #[value(alias = "P2")]
+    #[serde(rename = "P2")]
+    Get,
     /// Rate of puts of 1 KiB
-    P3,
+    #[value(alias = "P3")]
+    #[serde(rename = "P3")]
+    PutRate,
     /// Latency of puts of one client
-    P4,
+    #[value(alias = "P4")]
+    #[serde(rename = "P4")]
+    PutLatency,
     /// Memory with a million keys
-    P7,
+    #[value(alias = "P7")]
+    #[serde(rename = "P7")]
+    Memory,
     /// Time from a kill to the first read
-    P8,
+    #[value(alias = "P8")]
+    #[serde(rename = "P8")]
+    Recovery,
     /// Events to many watchers
-    P9,
+    #[value(alias = "P9")]
+    #[serde(rename = "P9")]
+    FanOut,
     /// Memory of idle watch streams
-    P10,
+    #[value(alias = "P10")]
+    #[serde(rename = "P10")]
+    IdleWatches,
     /// Renewal and expiry of leases
-    P11,
+    #[value(alias = "P11")]
+    #[serde(rename = "P11")]
+    Leases,
     /// Ranges of 100 MB
-    P13,
+    #[value(alias = "P13")]
+    #[serde(rename = "P13")]
+    LargeRange,
     /// Latency of counting a million keys
-    P14,
+    #[value(alias = "P14")]
+    #[serde(rename = "P14")]
+    Count,
     /// Size of the state store after rewrites
-    P15,
+    #[value(alias = "P15")]
+    #[serde(rename = "P15")]
+    StoreSize,
     /// Bytes written per put
-    P16,
+    #[value(alias = "P16")]
+    #[serde(rename = "P16")]
+    BytesWritten,
     /// Pause of writes after the leader ends
-    P17,
+    #[value(alias = "P17")]
+    #[serde(rename = "P17")]
+    Failover,
     /// 1,000 clients with leases reconnect at once
-    P18,
+    Reconnects,
     /// Number of syncs
     Syncs,
 }
@@ -44,11 +72,11 @@ pub enum Group {
 impl Group {
     /// Returns the groups that can be measured on a cluster of this size.
     pub fn of(members: usize) -> Vec<Group> {
-        use Group::{P1, P2, P3, P4, P17, P18};
-        let of_one = |group: &Group| !matches!(group, P3 | P17 | P18);
+        use Group::{Failover, Get, Put, PutLatency, PutRate, Reconnects};
+        let of_one = |group: &Group| !matches!(group, PutRate | Failover | Reconnects);
         match members {
             1 => Group::value_variants().iter().copied().filter(of_one).collect(),
-            _ => vec![P1, P2, P3, P4, P17, P18],
+            _ => vec![Put, Get, PutRate, PutLatency, Failover, Reconnects],
         }
     }
 }
@@ -78,112 +106,142 @@ const fn row(
 /// All rows in the order of the table. A text that begins with dots continues the row above.
 pub const ROWS: [Row; 29] = [
     row(
-        Group::P1,
+        Group::Put,
         ("put_cpu", "s/10k"),
         "CPU per 10,000 puts; 64 clients, 8 connections, keys of 64 B, values of 256 B",
         [0.7, 0.4, 0.25],
     ),
     row(
-        Group::P2,
+        Group::Get,
         ("get_cpu", "s/10k"),
         "CPU per 10,000 linearizable gets; 64 clients, 8 connections, values of 256 B",
         [0.7, 0.45, 0.33],
     ),
     row(
-        Group::P3,
+        Group::PutRate,
         ("put_time", "s/10k"),
         "time of 10,000 puts of 1 KiB, 256 clients",
         [0.83, 0.59, 0.5],
     ),
-    row(Group::P4, ("lone_p50", "us"), "median latency of puts, 1 client", [1.05, 0.95, 0.8]),
     row(
-        Group::P7,
+        Group::PutLatency,
+        ("lone_p50", "us"),
+        "median latency of puts, 1 client",
+        [1.05, 0.95, 0.8],
+    ),
+    row(
+        Group::Memory,
         ("loaded", "MiB"),
         "anonymous memory with 1 M keys, 60 s after loading",
         [0.6, 0.4, 0.25],
     ),
-    row(Group::P7, ("restarted", "MiB"), "... 60 s after a restart", [0.9, 0.7, 0.5]),
-    row(Group::P7, ("ranged", "MiB"), "... after 5 ranges of all keys", [0.5, 0.2, 0.1]),
+    row(Group::Memory, ("restarted", "MiB"), "... 60 s after a restart", [0.9, 0.7, 0.5]),
+    row(Group::Memory, ("ranged", "MiB"), "... after 5 ranges of all keys", [0.5, 0.2, 0.1]),
     row(
-        Group::P8,
+        Group::Recovery,
         ("start", "s"),
         "time from kill -9 to the first linearizable read, 1 M keys",
         [0.5, 0.25, 0.1],
     ),
     row(
-        Group::P9,
+        Group::FanOut,
         ("fan_out_time", "s/1M"),
         "time per 1 M delivered events; 100 connections with 100 watchers of one prefix each",
         [0.667, 0.25, 0.125],
     ),
-    row(Group::P9, ("fan_out_cpu", "s/1M"), "... CPU", [0.8, 0.25, 0.12]),
+    row(Group::FanOut, ("fan_out_cpu", "s/1M"), "... CPU", [0.8, 0.25, 0.12]),
     row(
-        Group::P10,
+        Group::IdleWatches,
         ("idle_streams", "MiB"),
         "memory of 100 idle watch streams on each of 100 connections",
         [0.6, 0.3, 0.15],
     ),
     row(
-        Group::P11,
+        Group::Leases,
         ("renew_cpu", "s"),
         "CPU of 100,000 lease renewals over 100 streams within 20 s",
         [0.6, 0.33, 0.12],
     ),
     row(
-        Group::P11,
+        Group::Leases,
         ("expired_gone", "s"),
         "time until 100,000 leases that expire together are deleted",
         [0.2, 0.05, 0.01],
     ),
     row(
-        Group::P13,
+        Group::LargeRange,
         ("unary_cpu", "s"),
         "CPU of a range of 100,000 values of 1 KiB in one reply",
         [0.8, 0.25, 0.1],
     ),
-    row(Group::P13, ("unary_peak", "MiB"), "... peak of additional memory", [0.5, 0.05, 0.02]),
-    row(Group::P13, ("stream_cpu", "s"), "CPU of the same range as a stream", [0.8, 0.25, 0.1]),
-    row(Group::P13, ("stream_peak", "MiB"), "... peak of additional memory", [0.5, 0.05, 0.02]),
     row(
-        Group::P14,
+        Group::LargeRange,
+        ("unary_peak", "MiB"),
+        "... peak of additional memory",
+        [0.5, 0.05, 0.02],
+    ),
+    row(
+        Group::LargeRange,
+        ("stream_cpu", "s"),
+        "CPU of the same range as a stream",
+        [0.8, 0.25, 0.1],
+    ),
+    row(
+        Group::LargeRange,
+        ("stream_peak", "MiB"),
+        "... peak of additional memory",
+        [0.5, 0.05, 0.02],
+    ),
+    row(
+        Group::Count,
         ("count_now", "us"),
         "median latency of counting 1 M keys during 1,000 puts/s",
         [0.1, 0.01, 0.0],
     ),
-    row(Group::P14, ("count_past", "us"), "... 10,000 revisions in the past", [0.1, 0.01, 0.0]),
+    row(Group::Count, ("count_past", "us"), "... 10,000 revisions in the past", [0.1, 0.01, 0.0]),
     row(
-        Group::P15,
+        Group::StoreSize,
         ("compacted_each", "MiB"),
         "state store 60 s after 10 rewrites of all keys, a compaction after each",
         [0.8, 0.6, 0.5],
     ),
-    row(Group::P15, ("compacted_end", "MiB"), "... one compaction at the end", [0.3, 0.15, 0.0]),
     row(
-        Group::P16,
+        Group::StoreSize,
+        ("compacted_end", "MiB"),
+        "... one compaction at the end",
+        [0.3, 0.15, 0.0],
+    ),
+    row(
+        Group::BytesWritten,
         ("written_256_many", "B"),
         "bytes written to the disk per put of 256 B, 256 clients",
         [1.0, 0.9, 0.75],
     ),
-    row(Group::P16, ("written_1k_many", "B"), "... of 1 KiB, 256 clients", [1.0, 0.9, 0.75]),
-    row(Group::P16, ("written_256_one", "B"), "... of 256 B, 1 client", [1.0, 0.9, 0.75]),
-    row(Group::P16, ("written_1k_one", "B"), "... of 1 KiB, 1 client", [1.0, 0.9, 0.75]),
     row(
-        Group::P17,
+        Group::BytesWritten,
+        ("written_1k_many", "B"),
+        "... of 1 KiB, 256 clients",
+        [1.0, 0.9, 0.75],
+    ),
+    row(Group::BytesWritten, ("written_256_one", "B"), "... of 256 B, 1 client", [1.0, 0.9, 0.75]),
+    row(Group::BytesWritten, ("written_1k_one", "B"), "... of 1 KiB, 1 client", [1.0, 0.9, 0.75]),
+    row(
+        Group::Failover,
         ("killed_gap", "s"),
         "longest pause of 8 writing clients after the leader is killed",
         [1.0, 0.9, 0.9],
     ),
     row(
-        Group::P17,
+        Group::Failover,
         ("stopped_gap", "s"),
         "longest pause of 20 times when the leader gets SIGTERM",
         [0.3, 0.1, 0.03],
     ),
     row(
-        Group::P18,
+        Group::Reconnects,
         ("reconnect_time", "s"),
         "time until 1,000 clients have reconnected and renewed their leases of 5 s",
         [1.0, 0.0, 0.0],
     ),
-    row(Group::P18, ("reconnect_cpu", "s"), "... CPU", [1.0, 0.0, 0.0]),
+    row(Group::Reconnects, ("reconnect_cpu", "s"), "... CPU", [1.0, 0.0, 0.0]),
 ];

@@ -1,4 +1,4 @@
-//! P1 to P4 and P16: puts and gets.
+//! Puts and gets.
 
 use super::disk::{device_written_bytes, fdatasync_p50_us};
 use super::sample::{
@@ -16,7 +16,7 @@ const LARGE_VALUE_BYTES: usize = 1024;
 /// Size of a value and number of puts: enough to fill a segment of the log, so that preparing a segment counts.
 const WRITTEN_PUTS: [(usize, u64); 2] = [(VALUE_BYTES, 200_000), (LARGE_VALUE_BYTES, 70_000)];
 
-/// P1: CPU of puts.
+/// CPU of puts.
 pub fn puts(program: &Program, scale: &Scale) -> anyhow::Result<Sample> {
     let mut cluster = Cluster::start_direct(program, scale.members)?;
     let urls = &cluster.urls_from_leader()?;
@@ -34,7 +34,7 @@ pub fn puts(program: &Program, scale: &Scale) -> anyhow::Result<Sample> {
     ]))
 }
 
-/// P2: CPU of linearizable gets.
+/// CPU of linearizable gets.
 pub fn gets(program: &Program, scale: &Scale) -> anyhow::Result<Sample> {
     let mut cluster = Cluster::start_direct(program, scale.members)?;
     let urls = &cluster.urls_from_leader()?;
@@ -54,7 +54,7 @@ pub fn gets(program: &Program, scale: &Scale) -> anyhow::Result<Sample> {
     ]))
 }
 
-/// P3: rate of puts of 1 KiB from many clients.
+/// Rate of puts of 1 KiB from many clients.
 pub fn large_puts(program: &Program, scale: &Scale) -> anyhow::Result<Sample> {
     let mut cluster = Cluster::start_direct(program, scale.members)?;
     let urls = &cluster.urls_from_leader()?;
@@ -72,7 +72,7 @@ pub fn large_puts(program: &Program, scale: &Scale) -> anyhow::Result<Sample> {
     ]))
 }
 
-/// P4: latency of the puts of one client, and of the disk.
+/// Latency of the puts of one client, and of the disk.
 pub fn lone_puts(program: &Program, scale: &Scale) -> anyhow::Result<Sample> {
     let mut cluster = Cluster::start_direct(program, scale.members)?;
     let urls = &cluster.urls_from_leader()?;
@@ -94,7 +94,7 @@ pub fn lone_puts(program: &Program, scale: &Scale) -> anyhow::Result<Sample> {
     ]))
 }
 
-/// P16: bytes written to the disk per put, by many clients and by one. Writes of other programs count as well.
+/// Bytes written to the disk per put, by many clients and by one. Writes of other programs count as well.
 pub fn written(program: &Program, scale: &Scale) -> anyhow::Result<Sample> {
     let mut sample = Sample::new();
     let many = ["written_256_many", "written_1k_many"].into_iter().zip(WRITTEN_PUTS);

@@ -1,4 +1,4 @@
-//! P9 and P10: many watchers.
+//! Many watchers.
 
 use std::time::Instant;
 
@@ -19,7 +19,7 @@ const PUTS: u64 = 300;
 const WRITERS: u64 = 4;
 const MILLION: f64 = 1e6;
 
-/// P9: delivers events to 100 watchers of one prefix on each of 100 connections.
+/// Delivers events to 100 watchers of one prefix on each of 100 connections.
 pub fn fan_out(program: &Program, scale: &Scale) -> anyhow::Result<Sample> {
     let server = Server::start(program)?;
     let puts = PUTS / scale.divisor / WRITERS * WRITERS;
@@ -71,7 +71,7 @@ async fn write(
     Ok(())
 }
 
-/// P10: the memory of 100 idle streams on each of 100 connections, with one watcher each.
+/// The memory of 100 idle streams on each of 100 connections, with one watcher each.
 pub fn idle(program: &Program, scale: &Scale) -> anyhow::Result<Sample> {
     let server = Server::start(program)?;
     let streams_per_connection = STREAMS_PER_CONNECTION / usize::try_from(scale.divisor)?;
