@@ -84,11 +84,7 @@ impl MemberClient {
         let is_denied = matches!(error.code(), Code::PermissionDenied | Code::Unauthenticated)
             || error.message().ends_with("user name is empty");
         let denial = is_denied.then(|| Refusal::Denied(error.message().to_owned()));
-        // The kernel of a frozen node still accepts connections. Such a member is silent, as without TLS.
-        let has_responded = error.code() != Code::DeadlineExceeded;
-        denial.or_else(|| {
-            self.connector.handshake_failure().filter(|_| has_responded).map(Refusal::Handshake)
-        })
+        denial.or_else(|| self.connector.handshake_refusal().map(Refusal::Handshake))
     }
 
     pub(crate) fn auth(&self) -> AuthClient<Channel> {

@@ -312,7 +312,10 @@ class SecurityScenarios:
 
     def locked_out(self):
         """An operator that is denied, or has lost all Secrets, reports that and removes nothing."""
+        # An unrelated Secret of this name only switches the default peer TLS off.
+        pki.write("denied-ca", {"other": "data"})
         with self.cluster("denied", replicas=1):
+            check(conditions("denied")["Secure"]["reason"] == "Plaintext", "the status hides the plaintext")
             ctl("denied", "user", "add", "root:by-hand")
             ctl("denied", "auth", "enable")
             reported("denied", "AccessDenied")

@@ -35,7 +35,8 @@ pub(super) async fn apply(
     let has_service = observed.cluster_id.is_some() && admits_clients;
     let mut children = children_for(cluster, has_service, pods, &objects.ports_in_play());
     children.push(network_policy(cluster));
-    if cluster.spec.tls.mode != TlsMode::Disabled || cluster.ports.client.has_tls() {
+    let has_tls = cluster.spec.tls.mode != TlsMode::Disabled || cluster.ports.client.has_tls();
+    if has_tls && !cluster.wanted.is_refused {
         children.push(certificate(cluster));
     }
     for child in children {

@@ -11,7 +11,7 @@ use quorate_operator::cluster::security::settings::{
 };
 use quorate_operator::cluster::step::{Plan, Step};
 use quorate_operator::cluster::validate::{Cluster, refuse_version};
-use quorate_proto::etcdserverpb::StatusResponse;
+use quorate_proto::etcdserverpb::{StatusResponse, TlsStatus};
 use serde_json::{Value, json};
 
 use super::cluster;
@@ -200,7 +200,8 @@ fn failing_peer_tls_stops_a_reversible_switch() {
     let mut world = World::new();
     world.cluster = spec("0.2.0", &json!({"peers": "Required"}));
     assert!((0..30).any(|_| matches!(world.turn(), Plan::Do(Step::SetPeerScheme { .. }))));
-    world.observed.disconnected.insert((Id(0), Id(1)));
+    world.replies.statuses.get_mut(&0).unwrap().peer_tls =
+        Some(TlsStatus { stale_connections: 1, ..TlsStatus::default() });
     assert_eq!((world.finish(), world.replies.https.len()), ((0, "SwitchingTls"), 1));
     world.cluster = spec("0.2.0", &json!({"peers": "Disabled"}));
     world.turn();
@@ -274,6 +275,16 @@ fn ports_open_only_after_auth_has_switched() {
         assert_eq!(Switches::new(&optional.spec, current).is_cert_optional, enabled == Some(true));
         let target = Switches::new(&cluster(json!({})).spec, current).client.target;
         assert_eq!(target == Schemes::Plain, enabled == Some(false));
+    }
+}
+
+#[test]
+fn auth_stays_until_pods_require_certificates() {
+    let spec = cluster(json!({"tls": {"mode": "Operator"}})).spec;
+    for is_cert_optional in [true, false] {
+        let in_play = &[SECURE, Ports { is_cert_optional, ..SECURE }];
+        let switches = Switches::new(&spec, Current { in_play, ..Current::default() });
+        assert_eq!(switches.may_switch_auth(false), !is_cert_optional);
     }
 }
 

@@ -102,6 +102,14 @@ impl Connector {
         self.handshake.lock().failure.clone()
     }
 
+    /// Returns [`Connector::handshake_failure`] only if the server has sent something.
+    ///
+    /// Silence or a closed connection may come from the kernel of a frozen node, or from a proxy.
+    pub fn handshake_refusal(&self) -> Option<String> {
+        self.handshake_failure()
+            .filter(|failure| failure != UNFINISHED && !failure.contains(crate::error::LEFT))
+    }
+
     /// Returns the certificates of the server that the last dial reached.
     pub fn server_chain(&self) -> Option<Chain> {
         self.handshake.lock().server.clone()

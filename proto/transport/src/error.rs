@@ -19,6 +19,7 @@ impl TlsError {
 
 pub(crate) const NO_NAMES: &str = "has no subject alternative name (SAN), and the common name does not count; \
                                    reissue it with the DNS names and IP addresses of the member";
+pub(crate) const LEFT: &str = "left during the TLS handshake";
 pub(crate) const WEAK: &str =
     "has an unsupported signature, such as SHA-1; reissue it with SHA-256";
 
@@ -31,9 +32,7 @@ pub(crate) fn tls_cause(error: &io::Error) -> Option<&Error> {
 pub(crate) fn explain_io(error: &io::Error, other: &str) -> String {
     match tls_cause(error) {
         Some(error) => explain(error, other),
-        None => format!(
-            "the {other} left during the TLS handshake ({error}); check that both sides use TLS"
-        ),
+        None => format!("the {other} {LEFT} ({error}); check that both sides use TLS"),
     }
 }
 

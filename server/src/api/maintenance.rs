@@ -38,14 +38,16 @@ pub(crate) struct MaintenanceService {
     tls: TlsPorts,
 }
 
-fn tls_status(tls: &Tls) -> TlsStatus {
+fn tls_status(tls: &Tls, of_old_scheme: usize) -> TlsStatus {
     let files = tls.current();
     TlsStatus {
         fingerprint: files.certificate().fingerprint.clone(),
         not_after: files.not_after(),
         trusted: files.trusted().iter().map(|ca| ca.fingerprint.clone()).collect(),
         accepts_plaintext: tls.config.accepts_plaintext,
-        stale_connections: tls.stale_connections(&files).try_into().unwrap_or(u32::MAX),
+        stale_connections: (tls.stale_connections(&files) + of_old_scheme)
+            .try_into()
+            .unwrap_or(u32::MAX),
     }
 }
 
@@ -86,8 +88,12 @@ impl MaintenanceService {
             last_log_index: status.raft.last_log_index.load(Relaxed),
             apply_level: APPLY_LEVEL,
             level: handle.level().get(),
-            client_tls: self.tls.client.as_deref().map(tls_status),
-            peer_tls: self.tls.peer.as_deref().map(tls_status),
+            client_tls: self.tls.client.as_deref().map(|tls| tls_status(tls, 0)),
+            peer_tls: self
+                .tls
+                .peer
+                .as_deref()
+                .map(|tls| tls_status(tls, handle.peers().connections_of_old_scheme())),
         }
     }
 

@@ -22,7 +22,7 @@ use tonic::{Status, Streaming};
 use super::admission::{COPY, DATA_LOST, REMOVED, refuse_unverified};
 use super::identity::{UNKNOWN_PROCESS, listed_in};
 use super::security::Dial;
-use super::{ANSWER_BYTES_MAX, Peer, Peers, SILENCE_MAX, level};
+use super::{ANSWER_BYTES_MAX, Connected, Peer, Peers, SILENCE_MAX, level};
 use crate::config::is_same_address;
 use crate::replica::Event;
 use crate::runtime::handle::{Handle, Stop};
@@ -139,6 +139,16 @@ struct Link {
     requests: mpsc::Sender<RaftRequest>,
 }
 
+impl Link {
+    fn connected(&self) -> Connected {
+        Connected {
+            channel: self.channel.clone(),
+            url: self.url[..].into(),
+            apply_level: self.accepted.apply_level,
+        }
+    }
+}
+
 type Replies = Streaming<RaftReply>;
 
 struct Sender<'a> {
@@ -155,7 +165,7 @@ impl Sender<'_> {
         let url = urls.get(attempt % urls.len().max(1));
         let (mut link, mut replies) =
             self.open(url.ok_or_else(|| "the member has no peer URL".to_owned())?).await?;
-        *peer.channel.write() = Some(link.channel.clone());
+        *peer.channel.write() = Some(link.connected());
         handle.queue().push_event(Event::PeerConnection { id: peer.id, is_open: true });
         {
             let (peer, peer_id) = (&*peer.label.read(), format_args!("{:x}", peer.id));
@@ -177,7 +187,7 @@ impl Sender<'_> {
                 result = self.forward(&link) => return result,
             };
             // Other RPCs on the old connection keep it open until they end.
-            *peer.channel.write() = Some(next.0.channel.clone());
+            *peer.channel.write() = Some(next.0.connected());
             // The peer ends its side once it has taken all messages, so they stay in order.
             drop(link.requests);
             let ended =

@@ -40,6 +40,7 @@ use quorate_proto::quoratepb::{AskRequest, Greeting, ListMembersRequest};
 use tokio::sync::Notify;
 use tonic::transport::Channel;
 
+use crate::config::is_same_address;
 use crate::consensus::Message;
 use crate::runtime::handle::{Asked, AskedLevel, Capture, PeerNetwork, Question, RequestError};
 use crate::state_machine::Member;
@@ -110,9 +111,18 @@ struct Peer {
     state_waits: Notify,
     counts: PeerCounts,
     /// Set while the peer is connected.
-    channel: RwLock<Option<Channel>>,
+    channel: RwLock<Option<Connected>>,
     /// Whether a task connects to the peer.
     is_served: AtomicBool,
+}
+
+/// The connection on which a peer has accepted this member.
+#[derive(Clone)]
+struct Connected {
+    channel: Channel,
+    url: Arc<str>,
+    /// The highest level that the peer's binary supports.
+    apply_level: u32,
 }
 
 impl Peers {
@@ -223,7 +233,7 @@ impl PeerNetwork for Peers {
 
     fn ask(&self, member_id: u64, question: Question) -> Asked {
         let peer = self.shared.peers.read().get(&member_id).cloned();
-        let channel = peer.and_then(|peer| peer.channel.read().clone());
+        let channel = peer.and_then(|peer| Some(peer.channel.read().as_ref()?.channel.clone()));
         let (greeting, question) = (Some(self.greeting(member_id)), convert::question(question));
         Box::pin(async move {
             let channel = channel.ok_or(RequestError::NoLeader)?;
@@ -240,7 +250,7 @@ impl PeerNetwork for Peers {
 
     fn apply_level(&self, member_id: u64) -> AskedLevel {
         let peer = self.shared.peers.read().get(&member_id).cloned();
-        let channel = peer.and_then(|peer| peer.channel.read().clone());
+        let channel = peer.and_then(|peer| Some(peer.channel.read().as_ref()?.channel.clone()));
         Box::pin(async move {
             let mut client = PeerClient::new(channel?).max_decoding_message_size(ANSWER_BYTES_MAX);
             let reply =
@@ -248,6 +258,16 @@ impl PeerNetwork for Peers {
                     .await;
             Some(reply.ok()?.ok()?.into_inner().apply_level)
         })
+    }
+
+    fn connections_of_old_scheme(&self) -> usize {
+        let has_old_scheme = |peer: &&Arc<Peer>| {
+            let Some(Connected { url, .. }) = peer.channel.read().clone() else { return false };
+            let listed = peer.urls.read();
+            listed.iter().all(|listed| **listed != *url)
+                && listed.iter().any(|listed| is_same_address(listed, &url))
+        };
+        self.shared.peers.read().values().filter(has_old_scheme).count()
     }
 
     fn send_state(&self, to: u64, capture: Capture) {

@@ -11,7 +11,7 @@ use tokio::sync::{Mutex, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
-use super::{Peer, Peers};
+use super::{Connected, Peer, Peers, level};
 use crate::consensus::ConfState;
 use crate::mvcc::{Row, RowKey};
 use crate::replica::Event;
@@ -60,8 +60,11 @@ async fn send(
     capture: Capture,
     handle: &Handle,
 ) -> Result<u64, String> {
-    let channel = peer.channel.read().clone().ok_or("the member is not connected")?;
+    let Connected { channel, apply_level, .. } =
+        peer.channel.read().clone().ok_or("the member is not connected")?;
     let greeting = pb::Greeting { level: handle.level().get(), ..peers.greeting(peer.id) };
+    level::check(peer.id, apply_level, greeting.level)
+        .map_err(|status| status.message().to_owned())?;
     let rows = handle.rows().clone();
     let (requests, outgoing) = mpsc::channel(PARTS_AHEAD);
     // Reading may wait for the disk, so another thread does it.

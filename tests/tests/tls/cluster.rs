@@ -232,3 +232,21 @@ fn auto_tls_forms_cluster_and_keeps_certificates() -> Outcome {
     assert!(log.contains("authenticates no peer") && !log.contains("unknown file"), "{log}");
     Ok(())
 }
+
+/// The operator stops a switch by this count, while the plaintext connections still work.
+#[test]
+fn failing_switch_reports_stale_connection() -> Outcome {
+    let (files, mut cluster) = (TlsFiles::new()?, Cluster::start_direct(&quorate(), 3)?);
+    files.write_pair("peer-", &tls::leaf(&CA, "member", &["other.invalid"]))?;
+    roll(&mut cluster, &files, &["http", "https"])?;
+    disruptions(&cluster)?;
+    update_peer_urls(
+        &cluster,
+        &[cluster.status(0)?.header.unwrap_or_default().member_id],
+        "https",
+    )?;
+    cluster.wait_log(1, "cannot renew the connection")?;
+    assert_eq!(cluster.status(1)?.peer_tls.unwrap_or_default().stale_connections, 1);
+    files.write_pair("peer-", &tls::leaf(&CA, "member", &["127.0.0.1"]))?;
+    wait_peer_tls(&cluster, |_| true)
+}

@@ -82,9 +82,12 @@ impl<'a> Security<'a> {
         let mut status = object.status.clone().unwrap_or_default().security;
         let in_play = objects.ports_in_play();
         status.auth.take_if(|_| in_play.iter().any(|ports| !ports.client.has_tls()));
+        // A manifest for version 0.1 must still work beside an unrelated Secret like `NAME-ca`.
+        let may_default =
+            in_play.is_empty() && secrets::are_names_free(&context.client, cluster).await?;
         let current = Current {
             in_play: &in_play,
-            has_own_image: has_own_image(context, cluster),
+            has_own_image: may_default && has_own_image(context, cluster),
             has_data: objects.has_data(),
             auth: status.auth.as_ref(),
         };
@@ -272,8 +275,7 @@ impl<'a> Security<'a> {
             None => Ok(RootPassword::none()),
         };
         let is_enabled = cluster.spec.auth.enabled;
-        let may_switch = !cluster.wanted.is_refused
-            && (!is_enabled || self.switches.client.lowest == Schemes::Tls);
+        let may_switch = !cluster.wanted.is_refused && self.switches.may_switch_auth(is_enabled);
         let users =
             self.users.iter().map(|user| (user.username(), access::grants(&user.spec.permissions)));
         let desired = Desired {

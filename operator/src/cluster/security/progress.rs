@@ -39,6 +39,14 @@ impl Replies {
         }
     }
 
+    /// Returns whether a member keeps an old connection to a peer, because the new scheme or certificate does not work yet.
+    fn has_stale_peers(&self) -> bool {
+        self.statuses
+            .values()
+            .filter_map(|status| status.peer_tls.as_ref())
+            .any(|tls| tls.stale_connections > 0)
+    }
+
     /// Returns the highest level of a member's data.
     pub fn level(&self, observed: &Observed) -> Option<i64> {
         let own = observed.reports.iter().filter(|(_, it)| Some(it.cluster) == observed.cluster_id);
@@ -75,8 +83,10 @@ impl Progress<'_> {
         // Before the cluster forms, no member dials another one. Its pods may never answer.
         let is_unformed = self.observed.cluster_id.is_none()
             && self.observed.claims.values().all(|claim| claim.member.is_none());
-        let have_moved =
-            self.observed.has_quorum && self.unmoved.is_none() && self.misnamed().is_none();
+        let have_moved = self.observed.has_quorum
+            && self.unmoved.is_none()
+            && self.misnamed().is_none()
+            && !self.replies.has_stale_peers();
         Gates {
             may_start: self.has_files && self.supports_tls(),
             have_dialers_moved: is_unformed || have_moved,
@@ -112,8 +122,9 @@ impl Progress<'_> {
         let member = self.misnamed()?;
         // If TLS between members fails, the switch must stop while a quorum can still reverse it.
         let is_risky = peer.waits_for_dialers() && peer.dials_tls();
-        let is_sound =
-            observed.disconnected.is_empty() && observed.voters().all(|it| observed.is_healthy(it));
+        let is_sound = observed.disconnected.is_empty()
+            && !self.replies.has_stale_peers()
+            && observed.voters().all(|it| observed.is_healthy(it));
         // A quorum that a copy reports may be that of the original.
         let may_change = observed.has_quorum
             && observed.copied_from.is_none()
@@ -151,7 +162,8 @@ impl Progress<'_> {
                 "AccessDenied",
                 format!(
                     "members deny the operator ({text}), because auth is on without TLS; run `etcdctl --user root \
-                     auth disable` in a member's pod, then set tls.mode and auth.enabled"
+                     auth disable` in a member's pod, then set tls.mode and auth.enabled. If this cluster was just \
+                     restored, restore the backup into a new cluster that has both settings"
                 ),
             )),
             _ => None,
@@ -185,7 +197,10 @@ impl Progress<'_> {
                 "TLS starts once all members respond with version 0.2 or newer; check image.tag",
             )
         } else if self.switches.any(Switch::waits_for_dialers) {
-            let unmoved = self.unmoved.unwrap_or("the member list");
+            let unmoved = match self.replies.has_stale_peers() {
+                true => "a connection between members (see their logs)",
+                false => self.unmoved.unwrap_or("the member list"),
+            };
             pending(
                 "SwitchingTls",
                 format!("members accept TLS and plaintext while {unmoved} has the old scheme"),
@@ -237,11 +252,13 @@ impl Progress<'_> {
             Schemes::Tls if has_auth => {
                 (true, "TlsAndAuth", "all connections use TLS, and permissions are checked")
             }
-            Schemes::Tls if self.switches.is_cert_optional => (
-                false,
-                "AnonymousClients",
-                "clients without a certificate have full access; set auth.enabled, or tls.clientAuth to Required",
-            ),
+            Schemes::Tls if self.switches.is_cert_optional || self.switches.admits_without_cert => {
+                (
+                    false,
+                    "AnonymousClients",
+                    "clients without a certificate have full access; set auth.enabled, or tls.clientAuth to Required",
+                )
+            }
             Schemes::Tls => (
                 true,
                 "MutualTls",

@@ -19,6 +19,7 @@ use super::settings::{self, Switches};
 use crate::api::security::TlsMode;
 use crate::api::user::QuorateUser;
 use crate::cluster::apply::reason;
+use crate::cluster::build::CLUSTER_LABEL;
 use crate::cluster::observe::belongs_to;
 use crate::cluster::validate::Cluster;
 
@@ -44,6 +45,18 @@ struct Slot {
 fn data(secret: Secret) -> Data {
     let entries = secret.data.into_iter().flatten();
     entries.map(|(key, bytes)| (key, String::from_utf8_lossy(&bytes.0).into_owned())).collect()
+}
+
+/// Returns whether the names of the Secrets for peer TLS are free, or will be once a deleted cluster is collected.
+pub(super) async fn are_names_free(client: &Client, cluster: &Cluster) -> kube::Result<bool> {
+    let api: Api<Secret> = Api::namespaced(client.clone(), &cluster.namespace);
+    for suffix in ["ca", "members"] {
+        let found = api.get_metadata_opt(&format!("{}-{suffix}", cluster.name)).await?;
+        if found.is_some_and(|found| found.labels().get(CLUSTER_LABEL) != Some(&cluster.name)) {
+            return Ok(false);
+        }
+    }
+    Ok(true)
 }
 
 impl Secrets {
@@ -130,7 +143,9 @@ impl Secrets {
         let name = match tls.mode {
             TlsMode::CertManager => Some(issued_name(cluster)),
             TlsMode::Secrets => Some(tls.secrets.server.clone().unwrap_or_default()),
-            TlsMode::Operator | TlsMode::Disabled => None,
+            TlsMode::Operator => None,
+            // The port keeps its issuer until TLS is off.
+            TlsMode::Disabled => return Ok(Source::Unusable),
         };
         self.source(name, Usage::Server, &[self.renewal.names.service()]).await
     }
@@ -222,7 +237,11 @@ impl Secrets {
                     self.problems.push(problem);
                     break;
                 }
-                _ => drop(self.user_problems.insert(key, problem)),
+                _ => {
+                    // An outdated Secret of an application holds up every rotation.
+                    self.problems.extend((!stored.is_empty()).then(|| problem.clone()));
+                    self.user_problems.insert(key, problem);
+                }
             }
         }
         written
@@ -233,7 +252,7 @@ impl Slot {
     async fn write(&self, api: &Api<Secret>, stored: &Data, desired: &Data) -> Result<(), String> {
         if self.is_foreign {
             return Err(
-                "it belongs to something else; delete it, or choose another name".to_owned()
+                "it belongs to something else; choose another name, or delete it if nothing needs it".to_owned()
             );
         }
         let changed = desired.iter().filter(|(key, value)| stored.get(*key) != Some(value));

@@ -31,6 +31,8 @@ pub struct Switches {
     pub client: Switch,
     pub peer: Switch,
     pub is_cert_optional: bool,
+    /// Whether a template in play admits clients without a certificate.
+    pub admits_without_cert: bool,
     /// Whether the client port stays more secure than the spec says, because auth may be on.
     pub is_held_by_auth: bool,
 }
@@ -56,15 +58,25 @@ impl Switches {
             None => in_play().any(|ports| ports.peer.has_tls()),
         };
         let peer = if has_peer_tls { Schemes::Tls } else { Schemes::Plain };
+        let admits_without_cert = in_play().any(|ports| ports.is_cert_optional);
         // Until auth is on, a client without a certificate would have full access.
         let may_be_optional = !spec.auth.enabled
             || current.auth.is_some_and(|auth| auth.enabled)
-            || in_play().any(|ports| ports.is_cert_optional);
+            || admits_without_cert;
         Self {
             client,
             peer: Switch::new(in_play().map(|ports| ports.peer), peer),
             is_cert_optional: spec.tls.client_auth == ClientAuth::Optional && may_be_optional,
+            admits_without_cert,
             is_held_by_auth: client.target != desired,
+        }
+    }
+
+    /// Returns whether auth may be switched now. It stays on until the pods ask for certificates as the spec does.
+    pub fn may_switch_auth(&self, is_enabled: bool) -> bool {
+        match is_enabled {
+            true => self.client.lowest == Schemes::Tls,
+            false => self.is_cert_optional || !self.admits_without_cert,
         }
     }
 

@@ -28,6 +28,11 @@ pub trait PeerNetwork: Send + Sync {
     /// Connects to new members, and disconnects from removed ones.
     fn set_members(&self, members: &[Member]);
 
+    /// Counts the connections that remain although the listed URL has changed its scheme.
+    fn connections_of_old_scheme(&self) -> usize {
+        0
+    }
+
     /// Asks another member for the highest level that its binary supports.
     fn apply_level(&self, _member_id: u64) -> AskedLevel {
         Box::pin(async { None })
