@@ -32,7 +32,8 @@ impl AuthService {
 
     /// Returns the users as a linearizable read.
     async fn current(&self) -> Result<Arc<AuthStore>, Refusal> {
-        self.context.linearize().await?;
+        self.context.check_ready()?;
+        self.context.confirm().await?;
         Ok(self.context.handle().auth())
     }
 

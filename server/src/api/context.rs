@@ -160,7 +160,7 @@ impl Context {
     ) -> Result<Committed, Refusal> {
         self.check_ready()?;
         // Apply decides. This check keeps the requests of strangers out of the WAL.
-        let author = self.authorize(caller, |_| Ok(())).await?;
+        let author = self.authorize_lasting(caller, |_| Ok(())).await?;
         let member_id = self.shared.handle.status().member_id.load(Relaxed);
         let started = Instant::now();
         let bytes = command.encode(self.shared.limits.request_bytes_max, member_id)?;

@@ -112,6 +112,8 @@ refusals! {
 refusals! {
     // Only for this text of its own, the Go client of etcd repeats a write at another member.
     NOT_READY: Unavailable "there is no connection available"
+    // For any code but `Unavailable`, the Go client would give up the watches that wait for the login.
+    TOO_MANY_LOGINS: Unavailable "too many logins are waiting; try again"
     UNKNOWN_ALARM_ACTION: InvalidArgument "etcdserver: unknown alarm action"
     UNKNOWN_ALARM_TYPE: InvalidArgument "etcdserver: unknown alarm type"
 }

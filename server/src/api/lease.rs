@@ -1,12 +1,12 @@
 //! The Lease service. Grants and revocations go through the log; the leader answers all other requests.
 
-use std::collections::VecDeque;
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context as TaskContext, Poll, ready};
 
+use futures_util::stream::FuturesOrdered;
 use quorate_proto::etcdserverpb::{
     LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse,
     LeaseLeasesRequest, LeaseLeasesResponse, LeaseRevokeRequest, LeaseRevokeResponse, LeaseStatus,
@@ -94,7 +94,7 @@ impl LeaseService {
             caller: caller.clone(),
             all_renewals: Arc::clone(&self.renewals),
             requests: Some(request),
-            renewals: VecDeque::new(),
+            renewals: FuturesOrdered::new(),
         })
     }
 
@@ -150,15 +150,12 @@ pub(crate) struct KeepAlive {
     all_renewals: Arc<AtomicUsize>,
     /// `None` after the last request, or after an error.
     requests: Option<Streaming<LeaseKeepAliveRequest>>,
-    renewals: VecDeque<Renewal>,
+    renewals: FuturesOrdered<Renewal>,
 }
 
 type KeepAliveReply = Result<LeaseKeepAliveResponse, Status>;
 
-enum Renewal {
-    Pending(Pin<Box<dyn Future<Output = KeepAliveReply> + Send>>),
-    Done(KeepAliveReply),
-}
+type Renewal = Pin<Box<dyn Future<Output = KeepAliveReply> + Send>>;
 
 impl KeepAlive {
     fn may_start_renewal(&self) -> bool {
@@ -176,17 +173,16 @@ impl KeepAlive {
                 Poll::Pending => return,
                 Poll::Ready(Some(Ok(request))) => {
                     let count = RenewalCount::new(&self.all_renewals);
-                    let mut renewal =
-                        Box::pin(renew(self.context.clone(), self.caller.clone(), request, count));
-                    // The first poll sends the renewal to the owner thread.
-                    self.renewals.push_back(match renewal.as_mut().poll(cx) {
-                        Poll::Ready(reply) => Renewal::Done(reply),
-                        Poll::Pending => Renewal::Pending(renewal),
-                    });
+                    self.renewals.push_back(Box::pin(renew(
+                        self.context.clone(),
+                        self.caller.clone(),
+                        request,
+                        count,
+                    )));
                 }
                 Poll::Ready(Some(Err(status))) => {
                     self.requests = None;
-                    self.renewals.push_back(Renewal::Done(Err(status)));
+                    self.renewals.push_back(Box::pin(async { Err(status) }));
                 }
                 Poll::Ready(None) => self.requests = None,
             }
@@ -203,17 +199,15 @@ impl Stream for KeepAlive {
     ) -> Poll<Option<KeepAliveReply>> {
         let this = &mut *self;
         this.start_renewals(cx);
-        let reply = match this.renewals.front_mut() {
-            Some(Renewal::Pending(renewal)) => ready!(renewal.as_mut().poll(cx)),
-            Some(Renewal::Done(reply)) => std::mem::replace(reply, Ok(Default::default())),
+        let reply = match ready!(Pin::new(&mut this.renewals).poll_next(cx)) {
+            Some(reply) => reply,
             None if this.requests.is_none() => return Poll::Ready(None),
             None => return Poll::Pending,
         };
-        this.renewals.pop_front();
         if reply.is_err() {
             // An error ends the stream. Later requests may have been performed.
             this.requests = None;
-            this.renewals.clear();
+            this.renewals = FuturesOrdered::new();
         }
         Poll::Ready(Some(reply))
     }

@@ -83,7 +83,9 @@ async fn admit(context: &Context, caller: &Caller, need: &Need<()>) -> Result<()
             return Ok(());
         }
         RootByQuorum => Box::pin(context.confirm()).await?,
-        User | Root | RootUnless(_) => {}
+        Root | RootUnless(_) => context.check_users_known()?,
+        // The recovery of a lost quorum needs the status and the member list of a starting member.
+        User => {}
     }
     let needs_root = !matches!(need, User);
     context

@@ -167,8 +167,11 @@ impl WatchStream {
             }
             let rights = context.identify(caller, &store).and_then(|author| store.rights(&author));
             watchers.cancel_refused(|keys| {
-                let refused = rights.and_then(|rights| rights.range(Access::Read, keys)).err();
-                refused.map(|error| Refusal::from(error).cancel_reason())
+                let refusal = Refusal::from(
+                    rights.and_then(|rights| rights.range(Access::Read, keys)).err()?,
+                );
+                audit::Entry::begin(context, caller, "Watch", keys).end(Some(&refusal.into()));
+                Some(refusal.cancel_reason())
             });
             *judged_by = store;
         })
@@ -221,6 +224,10 @@ impl WatchStream {
                     return Ok(());
                 };
                 self.admission = None;
+                // Clients reopen a failed stream, but give up a cancelled watcher.
+                if refusal == Some(Refusal::NO_LEADER) {
+                    return Err(Refusal::NO_LEADER.into());
+                }
                 self.create(create, refusal);
             }
             let Some(requests) = &mut self.requests else { return Ok(()) };
@@ -244,7 +251,8 @@ impl WatchStream {
             Some(RequestUnion::CreateRequest(create)) => {
                 let (context, caller) = (self.context.clone(), self.caller.clone());
                 self.admission = Some(Box::pin(async move {
-                    let refusal = context.authorize(&caller, may_watch(&create)).await.err();
+                    let refusal =
+                        context.authorize_lasting(&caller, may_watch(&create)).await.err();
                     if let Some(refusal) = refusal {
                         audit::Entry::begin(&context, &caller, "Watch", &create)
                             .end(Some(&refusal.into()));

@@ -27,7 +27,7 @@ pub enum Reply {
     Txn(TxnResponse),
     Compact(CompactionResponse),
     MemberList(MemberListResponse),
-    Status(StatusResponse),
+    Status(Box<StatusResponse>),
     Alarm(AlarmResponse),
     HashKv(HashKvResponse),
     Lease(LeaseReply),
@@ -148,9 +148,9 @@ impl Peer {
             Operation::MemberList(request) => {
                 reply(self.cluster.member_list(request).await, Reply::MemberList)
             }
-            Operation::Status(request) => {
-                reply(self.maintenance.status(request).await, Reply::Status)
-            }
+            Operation::Status(request) => reply(self.maintenance.status(request).await, |status| {
+                Reply::Status(Box::new(status))
+            }),
             Operation::Alarm(request) => reply(self.maintenance.alarm(request).await, Reply::Alarm),
             Operation::HashKv(request) => {
                 reply(self.maintenance.hash_kv(request).await, Reply::HashKv)

@@ -120,6 +120,29 @@ fn first_user_needs_all_members() -> Outcome {
     Ok(())
 }
 
+/// A crash may lose the commit index, so the member cannot know whether authentication is enabled.
+#[test]
+fn member_without_quorum_trusts_no_stranger() -> Outcome {
+    let mut cluster = Cluster::start_direct(&program(), 3)?;
+    Login::anonymous(&cluster[0].url())?.add_user("root")?;
+    (0..3).try_for_each(|member| cluster.kill(member))?;
+    cluster.respawn(0)?;
+    let deadline = std::time::Instant::now() + START_DEADLINE;
+    while cluster.status(0).is_err() {
+        ensure!(std::time::Instant::now() < deadline, "{}", cluster[0].log());
+        std::thread::sleep(std::time::Duration::from_millis(100));
+    }
+    let client = Login::anonymous(&cluster[0].url())?;
+    for (service, method) in [("Maintenance", "Defragment"), ("Watch", "Watch"), ("KV", "Range")] {
+        assert_eq!(
+            try_method(&client, service, method),
+            "there is no connection available",
+            "{method}"
+        );
+    }
+    Ok(())
+}
+
 #[test]
 fn state_snapshot_brings_users() -> Outcome {
     let mut cluster = Cluster::start_direct(&program(), 3)?;
@@ -159,8 +182,9 @@ fn logins_cost_no_election_and_no_lease() -> Outcome {
         root.call("Lease/LeaseGrant", pb::LeaseGrantRequest { id: 1, ttl: 3 })?;
     std::thread::scope(|scope| {
         let logins = scope.spawn(|| {
-            let clients: Vec<_> =
-                (0..CLIENTS).map(|_| scope.spawn(|| verdict(Login::of("shop", &url)))).collect();
+            let clients: Vec<_> = (0..CLIENTS)
+                .map(|_| scope.spawn(|| verdict(Login::of("stranger", &url))))
+                .collect();
             let verdicts: Vec<_> =
                 clients.into_iter().filter_map(|client| client.join().ok()).collect();
             has_ended.store(true, Ordering::Relaxed);
@@ -175,7 +199,10 @@ fn logins_cost_no_election_and_no_lease() -> Outcome {
             );
             std::thread::sleep(std::time::Duration::from_millis(100));
         }
-        assert_eq!(logins.join().unwrap_or_default(), ["ok"; CLIENTS]);
+        assert_eq!(
+            logins.join().unwrap_or_default(),
+            ["authentication failed, invalid user ID or password"; CLIENTS]
+        );
         Ok(())
     })
 }

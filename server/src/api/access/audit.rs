@@ -10,6 +10,7 @@ use crate::api::caller::Caller;
 use crate::api::context::Context;
 use crate::api::errors::Refusal;
 use crate::api::request::is_read_only;
+use crate::mvcc::{KeyRange, RangeEnd};
 use crate::telemetry::AUDIT;
 
 use Logged::{Always, IfDenied, WithWrites};
@@ -92,6 +93,11 @@ macro_rules! audited {
 
 audited! { |it, subject|
     RangeRequest | WatchCreateRequest => IfDenied, subject.keys(&it.key, &it.range_end);
+    KeyRange => IfDenied, match &it.end {
+        RangeEnd::Single => subject.word(&it.start),
+        RangeEnd::Before(end) => subject.keys(&it.start, end),
+        RangeEnd::Unbounded => subject.keys(&it.start, b"\0"),
+    };
     PutRequest => WithWrites, subject.word(&it.key);
     DeleteRangeRequest => WithWrites, subject.keys(&it.key, &it.range_end);
     TxnRequest => if is_read_only(it) { IfDenied } else { WithWrites }, subject.txn(it);

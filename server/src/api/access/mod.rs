@@ -93,18 +93,38 @@ impl Context {
         Ok(author)
     }
 
-    /// Judges as [`Context::judge`], but catches up if newer users could change the result in the caller's favour.
+    /// Judges as [`Context::judge`], but catches up before a refusal.
     pub(super) async fn authorize(
         &self,
         caller: &Caller,
         check: impl Check,
     ) -> Result<Author, Refusal> {
-        match self.judge(caller, &check) {
-            Ok(author) if caller.token.is_none() || !author.name.is_empty() => return Ok(author),
-            // A token suggests that another member has enabled authentication.
-            Ok(_) | Err(_) => Box::pin(self.catch_up()).await,
+        if let Ok(author) = self.judge(caller, &check) {
+            return Ok(author);
         }
-        self.judge(caller, check)
+        let caught_up = Box::pin(self.catch_up()).await;
+        match self.judge(caller, check) {
+            // The token may be newer than this member's users. So the client should try again.
+            Err(Refusal::INVALID_TOKEN) if !caught_up => Err(Refusal::NO_LEADER),
+            judged => judged,
+        }
+    }
+
+    /// Authorizes a command or a watcher, which newer users will judge again.
+    pub(super) async fn authorize_lasting(
+        &self,
+        caller: &Caller,
+        check: impl Check,
+    ) -> Result<Author, Refusal> {
+        let handle = self.handle();
+        // A token suggests that another member has enabled authentication.
+        if caller.token.is_some()
+            && handle.level().get() >= USERS_LEVEL
+            && !handle.auth().is_enabled()
+        {
+            Box::pin(self.catch_up()).await;
+        }
+        self.authorize(caller, check).await
     }
 
     /// Applies what is committed, also on a member that does not serve keys yet.
@@ -115,11 +135,9 @@ impl Context {
         }
     }
 
-    /// Applies what is committed, if there is a quorum. Without a quorum, the applied users decide.
-    async fn catch_up(&self) {
-        if self.handle().status().raft.leader_id.load(Relaxed) != 0 {
-            let _ = self.confirm().await;
-        }
+    /// Applies what is committed. Returns false without a quorum, and the applied users then decide.
+    async fn catch_up(&self) -> bool {
+        self.handle().status().raft.leader_id.load(Relaxed) != 0 && self.confirm().await.is_ok()
     }
 
     /// Checks that the caller has `access` to all keys of the leases.

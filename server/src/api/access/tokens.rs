@@ -71,8 +71,8 @@ impl Tokens {
         if let Some(jwt) = &self.jwt {
             let Claims { username: name, revision, .. } =
                 jwt.verify(str::from_utf8(&token.0).ok()?, now_ms / 1000)?;
-            // The revision 0 stands for a certificate, which no password change revokes.
-            return (revision != 0).then_some(Author { name, revision });
+            // No password change would revoke a future revision, or 0, which stands for a certificate.
+            return (1..=store.revision()).contains(&revision).then_some(Author { name, revision });
         }
         let token = BASE64.decode(&token.0).ok()?;
         let (mac, rest): (&Mac, _) = token.split_first_chunk()?;
