@@ -19,6 +19,7 @@ mod lost_majority;
 mod membership;
 mod metrics;
 mod newer_version;
+mod object_storage;
 mod recovery;
 mod releases;
 mod services;

@@ -3,6 +3,13 @@
 //! A snapshot is written to a file first and checked there. So a connection that breaks never leaves half a snapshot
 //! under its final name. Next to each object lies a manifest, `NAME.json`.
 
+#[cfg(feature = "object-storage")]
+mod client;
+#[cfg(feature = "object-storage")]
+mod object;
+#[cfg(feature = "object-storage")]
+mod variables;
+
 use std::fmt;
 use std::fs;
 use std::io;
@@ -212,145 +219,5 @@ mod object {
     #[allow(clippy::unused_async)] // The signature of the other implementation.
     pub(super) async fn get(url: &str, _: &Path, _: &mut Progress) -> Result<(), LocationError> {
         Err(LocationError::Unsupported(url.to_owned()))
-    }
-}
-
-#[cfg(feature = "object-storage")]
-mod object {
-    use std::io::{Read as _, Write as _};
-
-    use object_store::path::Path as ObjectPath;
-    use object_store::{ObjectStore, ObjectStoreExt as _, PutMode, WriteMultipart};
-    use sha2::{Digest as _, Sha256};
-    use tokio_stream::StreamExt as _;
-
-    use super::{LocationError, Path, Progress, Summary, fs};
-    use crate::telemetry::root_cause;
-
-    /// The part size of an upload. S3 allows 10,000 parts.
-    const PART_BYTES: usize = 16 << 20;
-    /// Parts that are sent at the same time.
-    const PARTS_IN_FLIGHT: usize = 4;
-
-    /// Connects to the store of an URL. The usual variables give credentials and endpoint, like `AWS_ACCESS_KEY_ID`
-    /// and `AWS_ENDPOINT_URL`.
-    fn connect(url: &str) -> Result<(Box<dyn ObjectStore>, ObjectPath), LocationError> {
-        let failed = |reason: String| error("open", url, reason);
-        let parsed = url::Url::parse(url).map_err(|error| failed(error.to_string()))?;
-        let mut variables: Vec<(String, String)> =
-            std::env::vars().map(|(name, value)| (name.to_ascii_lowercase(), value)).collect();
-        let is_plain = |(name, url): &(String, String)| {
-            name.starts_with("aws_endpoint") && url.starts_with("http://")
-        };
-        if variables.iter().any(is_plain) {
-            variables.push(("aws_allow_http".to_owned(), "true".to_owned()));
-        }
-        object_store::parse_url_opts(&parsed, variables).map_err(|error| failed(root_cause(&error)))
-    }
-
-    pub(super) async fn put(
-        url: &str,
-        file: &Path,
-        summary: &Summary,
-        progress: &mut Progress,
-    ) -> Result<(), LocationError> {
-        let (store, path) = connect(url)?;
-        let failed = |reason: String| error("upload to", url, reason);
-        let text = |error: object_store::Error| failed(root_cause(&error));
-        match store.head(&path).await {
-            Err(object_store::Error::NotFound { .. }) => {}
-            Ok(_) => return Err(LocationError::Exists(url.to_owned())),
-            // The credentials may not allow to see whether there is an object. The reply has a status, but never a reason.
-            Err(error) => {
-                let status = root_cause(&error);
-                let status = status.trim_end_matches([':', ' ']);
-                return Err(failed(format!(
-                    "{status}; check endpoint, bucket, region and credentials"
-                )));
-            }
-        }
-        let mut source = fs::File::open(file).map_err(|error| failed(error.to_string()))?;
-        let total = source.metadata().map_err(|error| failed(error.to_string()))?.len();
-        let upload = store.put_multipart(&path).await.map_err(text)?;
-        let mut upload = WriteMultipart::new_with_chunk_size(upload, PART_BYTES);
-        let (mut digest, mut sent, mut buffer) = (Sha256::new(), 0, vec![0; 1 << 20]);
-        loop {
-            let read = match source.read(&mut buffer) {
-                Ok(0) => break,
-                Ok(read) => read,
-                Err(error) => {
-                    let _ = upload.abort().await;
-                    return Err(failed(error.to_string()));
-                }
-            };
-            upload.wait_for_capacity(PARTS_IN_FLIGHT).await.map_err(text)?;
-            upload.write(&buffer[..read]);
-            digest.update(&buffer[..read]);
-            sent += read as u64;
-            progress(sent, total);
-        }
-        upload.finish().await.map_err(text)?;
-        let manifest = serde_json::json!({
-            "format": 1,
-            "revision": summary.revision,
-            "keys": summary.keys,
-            "hash": format!("{:x}", summary.hash),
-            "size_bytes": total,
-            "sha256": hex(&digest.finalize()),
-            "created_by": format!("quorate {}", env!("CARGO_PKG_VERSION")),
-        });
-        let manifest = manifest.to_string().into_bytes();
-        store
-            .put_opts(&manifest_path(&path), manifest.into(), PutMode::Overwrite.into())
-            .await
-            .map_err(text)?;
-        Ok(())
-    }
-
-    pub(super) async fn get(
-        url: &str,
-        file: &Path,
-        progress: &mut Progress,
-    ) -> Result<(), LocationError> {
-        let (store, path) = connect(url)?;
-        let failed = |reason: String| error("download", url, reason);
-        let reply = store.get(&path).await.map_err(|error| failed(root_cause(&error)))?;
-        let total = reply.meta.size;
-        let mut target = fs::File::create(file).map_err(|error| failed(error.to_string()))?;
-        let (mut parts, mut received) = (reply.into_stream(), 0);
-        while let Some(part) = parts.next().await {
-            let part = part.map_err(|error| failed(root_cause(&error)))?;
-            target.write_all(&part).map_err(|error| failed(error.to_string()))?;
-            received += part.len() as u64;
-            progress(received, total);
-        }
-        match received == total {
-            true => Ok(()),
-            false => Err(failed(format!("it ended after {received} of {total} bytes"))),
-        }
-    }
-
-    /// Deletes a snapshot and its manifest. A snapshot that does not exist counts as deleted.
-    pub(super) async fn delete(url: &str) -> Result<(), LocationError> {
-        let (store, path) = connect(url)?;
-        for path in [manifest_path(&path), path] {
-            match store.delete(&path).await {
-                Ok(()) | Err(object_store::Error::NotFound { .. }) => {}
-                Err(reason) => return Err(error("delete", url, root_cause(&reason))),
-            }
-        }
-        Ok(())
-    }
-
-    fn manifest_path(path: &ObjectPath) -> ObjectPath {
-        ObjectPath::from(format!("{path}.json"))
-    }
-
-    fn hex(bytes: &[u8]) -> String {
-        bytes.iter().map(|byte| format!("{byte:02x}")).collect()
-    }
-
-    fn error(action: &'static str, url: &str, reason: String) -> LocationError {
-        LocationError::Object { action, url: url.to_owned(), reason }
     }
 }

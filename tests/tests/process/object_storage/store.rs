@@ -1,0 +1,157 @@
+//! A mock on loopback that speaks enough of S3, Google Cloud Storage and Azure for one snapshot.
+
+use std::collections::BTreeMap;
+use std::io::{self, BufRead as _, BufReader, Read, Write};
+use std::net::{Ipv4Addr, TcpListener};
+use std::sync::Arc;
+use std::thread;
+use std::time::Duration;
+
+use anyhow::Result;
+use parking_lot::Mutex;
+use quorate_transport::issue::Pair;
+use rustls::pki_types::pem::PemObject as _;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::{ServerConfig, ServerConnection, StreamOwned};
+
+/// A slow transfer pauses after each of its first `SLOW_STEPS` steps, for 3 s in all.
+const STEP_BYTES: usize = 32 << 10;
+const SLOW_STEPS: usize = 60;
+const PAUSE: Duration = Duration::from_millis(50);
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(super) enum Behavior {
+    Healthy,
+    Slow,
+    RefusesParts,
+    RefusesCompletion,
+    NeverAnswersParts,
+    /// Stops in the middle of a download, unless the request has a range.
+    StallsDownload,
+    NeedsChecksum,
+}
+
+pub(super) struct Store {
+    pub(super) url: String,
+    behavior: Behavior,
+    /// The heads of all requests, in lower case.
+    requests: Mutex<Vec<String>>,
+    parts: Mutex<BTreeMap<String, Vec<u8>>>,
+}
+
+impl Store {
+    pub(super) fn start(behavior: Behavior, identity: Option<&Pair>) -> Result<Arc<Self>> {
+        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
+        if behavior == Behavior::Slow {
+            // The default buffers of loopback would take the whole snapshot at once.
+            socket2::SockRef::from(&listener).set_tcp_mss(1400)?;
+            socket2::SockRef::from(&listener).set_recv_buffer_size(STEP_BYTES)?;
+        }
+        let tls = identity.map(tls_config).transpose()?;
+        let scheme = if tls.is_some() { "https" } else { "http" };
+        let url = format!("{scheme}://{}", listener.local_addr()?);
+        let store =
+            Arc::new(Self { url, behavior, requests: Mutex::default(), parts: Mutex::default() });
+        let shared = store.clone();
+        thread::spawn(move || {
+            for stream in listener.incoming().map_while(Result::ok) {
+                let (store, tls) = (shared.clone(), tls.clone());
+                thread::spawn(move || match tls {
+                    Some(tls) => store.serve(StreamOwned::new(ServerConnection::new(tls)?, stream)),
+                    None => store.serve(stream),
+                });
+            }
+        });
+        Ok(store)
+    }
+
+    /// Returns whether the head of any request has this text.
+    pub(super) fn saw(&self, text: &str) -> bool {
+        self.requests.lock().iter().any(|head| head.contains(text))
+    }
+
+    fn serve(&self, stream: impl Read + Write) -> Result<()> {
+        let (mut stream, mut head) = (BufReader::new(stream), String::new());
+        while stream.read_line(&mut head)? > "\r\n".len() {}
+        head.make_ascii_lowercase();
+        self.requests.lock().push(head.clone());
+        let slow_steps = if self.behavior == Behavior::Slow { SLOW_STEPS } else { 0 };
+        let mut body = vec![0; number_after(&head, "content-length: ").unwrap_or(0)];
+        for (step, chunk) in body.chunks_mut(STEP_BYTES).enumerate() {
+            stream.read_exact(chunk)?;
+            if step < slow_steps {
+                thread::sleep(PAUSE);
+            }
+        }
+        for (step, chunk) in self.respond(&head, body).chunks(STEP_BYTES).enumerate() {
+            stream.get_mut().write_all(chunk)?;
+            if step < slow_steps {
+                thread::sleep(PAUSE);
+            }
+        }
+        stream.get_mut().flush()?;
+        // The connection stays open, so an incomplete response is a stall.
+        io::copy(&mut stream, &mut io::sink())?;
+        Ok(())
+    }
+
+    fn respond(&self, head: &str, body: Vec<u8>) -> Vec<u8> {
+        let (method, target) =
+            head.lines().next().and_then(|line| line.split_once(' ')).unwrap_or_default();
+        let is_part = target.contains("partnumber=") || target.contains("blockid=");
+        match (method, self.behavior) {
+            ("head", _) => response(404, "", b""),
+            ("get", _) => self.download(number_after(head, "range: bytes=")),
+            ("put", Behavior::NeverAnswersParts) => Vec::new(),
+            ("put", Behavior::RefusesParts) => response(403, "", b"over quota"),
+            ("put", Behavior::NeedsChecksum) if !head.contains("x-amz-checksum-sha256:") => {
+                response(400, "", b"Content-MD5 or a checksum is required")
+            }
+            ("put", _) if is_part => {
+                self.parts.lock().insert(target.to_owned(), body);
+                response(200, "", b"")
+            }
+            ("post", _) if target.contains("?uploads") => {
+                response(200, "", b"<Result><UploadId>1</UploadId></Result>")
+            }
+            ("post", Behavior::RefusesCompletion) => response(403, "", b"over quota"),
+            _ => response(200, "", b"<Result><ETag>1</ETag></Result>"),
+        }
+    }
+
+    fn download(&self, start: Option<usize>) -> Vec<u8> {
+        let object = self.parts.lock().values().cloned().collect::<Vec<_>>().concat();
+        let total = object.len();
+        if let Some(start) = start {
+            let range = format!("Content-Range: bytes {start}-{}/{total}\r\n", total - 1);
+            return response(206, &range, &object[start..]);
+        }
+        let mut whole = response(200, "", &object);
+        if self.behavior == Behavior::StallsDownload {
+            whole.truncate(total / 2);
+        }
+        whole
+    }
+}
+
+fn number_after(head: &str, start: &str) -> Option<usize> {
+    head.lines().find_map(|line| line.strip_prefix(start))?.split('-').next()?.parse().ok()
+}
+
+fn response(status: u16, headers: &str, body: &[u8]) -> Vec<u8> {
+    let head = format!(
+        "HTTP/1.1 {status} Mock\r\n{headers}Connection: close\r\nETag: 1\r\n\
+         Last-Modified: Thu, 01 Jan 2026 00:00:00 GMT\r\nContent-Length: {}\r\n\r\n",
+        body.len()
+    );
+    [head.as_bytes(), body].concat()
+}
+
+fn tls_config(identity: &Pair) -> Result<Arc<ServerConfig>> {
+    let chain = vec![CertificateDer::from_pem_slice(identity.cert_pem.as_bytes())?];
+    let key = PrivateKeyDer::from_pem_slice(identity.key_pem.as_bytes())?;
+    let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
+    let builder =
+        ServerConfig::builder_with_provider(provider).with_safe_default_protocol_versions()?;
+    Ok(Arc::new(builder.with_no_client_auth().with_single_cert(chain, key)?))
+}
