@@ -198,6 +198,10 @@ fn access(target: &Target) -> (Vec<EnvVar>, Option<&str>) {
         }
         _ => &None,
     };
+    if secret.is_some() {
+        // A key such as `ENDPOINT` in this Secret is meant for the store. Version 0.1 always assumes that.
+        set("SNAPSHOT_UNPREFIXED_VARIABLES", "true");
+    }
     let name = secret.as_ref().map(|secret| secret.name.as_str());
     (env, name)
 }
@@ -218,6 +222,13 @@ mod tests {
         let claim = VolumeClaim { name: "c".into(), path: "p".into() };
         let target = Target { volume_claim: Some(claim), ..Target::default() };
         assert_eq!(location(&target, "n"), "/backups/p/n.db");
+    }
+
+    #[test]
+    fn job_takes_unprefixed_keys_of_its_secret() {
+        let target = json!({"s3": {"bucket": "b", "credentialsSecretRef": {"name": "s"}}});
+        let (env, _) = access(&serde_json::from_value(target).unwrap());
+        assert_eq!(json!(env), json!([{"name": "SNAPSHOT_UNPREFIXED_VARIABLES", "value": "true"}]));
     }
 
     #[test]

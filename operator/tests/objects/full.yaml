@@ -336,6 +336,8 @@
             value: http://s3
           - name: AWS_REGION
             value: r
+          - name: SNAPSHOT_UNPREFIXED_VARIABLES
+            value: "true"
           envFrom:
           - secretRef:
               name: keys
