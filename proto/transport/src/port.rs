@@ -227,6 +227,12 @@ impl Reloader {
         if contents == self.loaded {
             return Ok(false);
         }
+        // An unusable certificate must not hold up a revocation. The next call reports the error.
+        let only_crl = Contents { crl: contents.crl.clone(), ..self.loaded.clone() };
+        self.load(contents).or_else(|error| if only_crl == self.loaded { Err(error) } else { self.load(only_crl) })
+    }
+
+    fn load(&mut self, contents: Contents) -> Result<bool, TlsError> {
         let next = PortTls::new(&self.settings, &contents)?;
         if let (Some(fault), None) = (next.fault(), self.current.fault()) {
             return Err(fault);

@@ -1,7 +1,7 @@
 //! Verifies the certificate of the other side of a connection.
 //!
 //! rustls finds the path to a CA. It would take any certificate of the bundle as a CA, at any date. So it gets only
-//! those that Go would take: certificates that may sign and are in date.
+//! those that Go would take: certificates that may sign, are in date, and whose own limits allow the chain.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -61,7 +61,9 @@ pub(crate) struct Trust {
 
 impl Trust {
     pub(crate) fn new(bundle: Vec<Certificate>, revoked: BTreeSet<String>) -> Arc<Self> {
-        let signers = bundle.iter().filter(|ca| ca.may_sign()).cloned().collect();
+        // The serial number of a root is not one that its CRL speaks of.
+        let is_revoked = |ca: &Certificate| revoked.contains(&ca.serial) && !ca.is_self_issued();
+        let signers = bundle.iter().filter(|ca| ca.may_sign() && !is_revoked(ca)).cloned().collect();
         Arc::new(Self { bundle, signers, revoked })
     }
 
@@ -82,7 +84,14 @@ impl Trust {
         if exceptions::is_pinned(leaf, side, &self.bundle) {
             return Ok(());
         }
-        let mut signers = self.signers.iter().filter(|ca| check_dates(ca, *at).is_ok());
+        // rustls ignores the key usage of intermediate CAs.
+        let presented = intermediates.iter().filter_map(Certificate::from_der);
+        let between = presented.filter(|ca| ca.may_sign() && !self.bundle.contains(ca));
+        let intermediates = &between.map(|ca| ca.der).collect::<Vec<_>>();
+        let mut signers = self.signers.iter().filter(|ca| {
+            let is_direct = || ca.permits(side, 0) && leaf.is_signed_by(ca);
+            check_dates(ca, *at).is_ok() && (ca.permits(side, intermediates.len()) || is_direct())
+        });
         if side == Side::Client && leaf.is_v1() {
             let is_signed = signers.any(|ca| exceptions::is_v1_client_of(leaf, ca));
             return if is_signed { Ok(()) } else { Err(CertificateError::UnknownIssuer.into()) };

@@ -122,12 +122,57 @@ async fn pinning_needs_same_bytes_date_usage_and_name() {
         ["by-leaf", "sec1", UNTRUSTED, UNTRUSTED],
         ["pinned-twin", "pinned", "is invalid", "is invalid"],
         ["pinned-expired", "pinned-expired", "expired on", "expired on"],
-        ["pinned-usage", "pinned-usage", "is invalid", "is invalid"],
+        ["pinned-usage", "pinned-usage", UNTRUSTED, "is invalid"],
     ])
     .await;
     let client = client("sec1", "pinned").with_server_name("other").unwrap();
     let found = handshake(&port(settings("pinned", "ca", Version::Tls13)), &client).await;
     assert_outcome(found, "not valid for other, only for localhost, 127.0.0.1", "name");
+}
+
+#[tokio::test]
+async fn limits_of_a_ca_are_enforced() {
+    use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, CustomExtension, DnType, ExtendedKeyUsagePurpose, IsCa, KeyPair, KeyUsagePurpose};
+    let (key, dir) = (|| KeyPair::generate().unwrap(), tempfile::tempdir().unwrap());
+    for case in ["none", "usage", "depth", "critical", "may not sign"] {
+        let [mut root, mut between] = ["root", "between"].map(|name| {
+            let mut ca = CertificateParams::default();
+            ca.distinguished_name.push(DnType::CommonName, name);
+            ca.is_ca = IsCa::Ca(BasicConstraints::Constrained(1));
+            ca
+        });
+        let mut unknown = CustomExtension::from_oid_content(&[1, 2, 3, 4], vec![5, 0]);
+        unknown.set_criticality(case == "critical");
+        root.custom_extensions.push(unknown);
+        match case {
+            "usage" => root.extended_key_usages.push(ExtendedKeyUsagePurpose::ServerAuth),
+            "depth" => root.is_ca = IsCa::Ca(BasicConstraints::Constrained(0)),
+            "may not sign" => between.key_usages.push(KeyUsagePurpose::CrlSign),
+            _ => {}
+        }
+        let root = CertifiedIssuer::self_signed(root, key()).unwrap();
+        let (between, own) = (CertifiedIssuer::signed_by(between, key(), &root).unwrap(), key());
+        let leaf = CertificateParams::new(["client".to_owned()]).unwrap().signed_by(&own, &between).unwrap();
+        let pem = [leaf.pem(), between.pem(), root.pem(), own.serialize_pem()].concat().into_bytes();
+        std::fs::write(dir.path().join("ca"), root.pem()).unwrap();
+        let port = port(PortSettings { ca: Some(dir.path().join("ca")), ..settings("sec1", "ca", Version::Tls13) });
+        let client = ClientTls::from_pem(&read("ca"), Some((&pem, &pem))).unwrap();
+        assert_outcome(handshake(&port, &client).await, if case == "none" { OK } else { UNTRUSTED }, case);
+    }
+}
+
+#[tokio::test]
+async fn wrong_key_holds_up_no_revocation() {
+    let dir = tempfile::tempdir().unwrap();
+    let copy = |name, file| std::fs::copy(path(name), dir.path().join(file)).map(|_| dir.path().join(file)).unwrap();
+    let mut settings = settings("sec1", "ca", Version::Tls13);
+    (settings.files.key, settings.crl) = (copy("sec1", "key"), Some(copy("crl-empty", "crl")));
+    let mut reloader = Reloader::new(settings).unwrap();
+    copy("p521", "key");
+    copy("crl", "crl");
+    assert_eq!([reloader.poll(), reloader.poll()], [Ok(false), Ok(true)]);
+    assert_outcome(reloader.poll(), "does not match", "key");
+    assert_outcome(handshake(reloader.current(), &client("revoked", "ca")).await, "revoked", "CRL");
 }
 
 /// Presents the certificate `name`, but signs with the key of `key`.

@@ -259,6 +259,9 @@ fn warn_of_open_ports(settings: &Settings, notices: &mut Vec<String>) {
             notices.push(format!("every machine that reaches {addr} can {danger}; {remedy}"));
         }
     }
+    if settings.flag(OPTIONAL) {
+        notices.push(format!("with {}, any client has full access unless authentication is on", settings.label(OPTIONAL)));
+    }
     if settings.flag(PEER.auto) {
         notices.push(format!("{} encrypts, but authenticates no peer", settings.label(PEER.auto)));
     }

@@ -90,8 +90,8 @@ impl Caller {
     /// Checks the names in the certificate. A caller lacks one only if the listener requires none.
     async fn check_certificate(&self, service: &Service) -> Result<(), Status> {
         let Some(certificate) = &self.certificate else { return Ok(()) };
-        let members = service.member().map(|member| member.handle.members()).unwrap_or_default();
-        let check = || service.security.check(certificate, self.address, &members);
+        let own = service.member().ok().map(|member| (&member.peers, &member.handle));
+        let check = || service.security.check(certificate, self.address, own);
         self.is_peer.get_or_try_init(check).await.copied()
     }
 }

@@ -13,9 +13,10 @@ use quorate_transport::Certificate;
 use tokio::task::JoinSet;
 use tonic::Status;
 
-use super::SILENCE_MAX;
+use super::{Peers, SILENCE_MAX};
 use crate::config::{host_of, is_tls};
 use crate::net::{Connector, DialedWith, Tls};
+use crate::runtime::handle::Handle;
 use crate::state_machine::Member;
 
 /// The longest wait for a connection. The kernel of a peer accepts connections even if the process is slow.
@@ -29,6 +30,8 @@ pub(crate) struct PeerSecurity {
     pub(super) tls: Option<Arc<Tls>>,
     /// The peer hosts that are known without a member list. `None` accepts every verified certificate.
     hosts: Option<RwLock<Vec<String>>>,
+    /// Held during a search in the lists of peers. Members that refuse each other would multiply such searches.
+    search: tokio::sync::Mutex<()>,
 }
 
 /// The way to one peer URL.
@@ -39,7 +42,7 @@ pub(super) struct Dial {
 
 impl PeerSecurity {
     pub(crate) fn new(tls: Option<Arc<Tls>>, hosts: Option<Vec<String>>) -> Self {
-        Self { tls, hosts: hosts.map(RwLock::new) }
+        Self { tls, hosts: hosts.map(RwLock::new), search: Default::default() }
     }
 
     /// Returns how to connect to a member at `url`.
@@ -91,29 +94,47 @@ impl PeerSecurity {
         }
     }
 
-    /// Checks that the verified `certificate` of a caller is that of a peer.
+    /// Checks that the verified `certificate` of a caller is that of a peer. `own` is this member, once it runs.
     pub(super) async fn check(
         &self,
         certificate: &Certificate,
         caller: Option<IpAddr>,
-        members: &[Member],
+        own: Option<(&Peers, &Handle)>,
     ) -> Result<(), Status> {
         let (Some(tls), Some(hosts)) = (&self.tls, &self.hosts) else { return Ok(()) };
-        let is_known = hosts.read().iter().any(|host| certificate.is_valid_for(host))
-            || hosts_of(members).any(|host| certificate.is_valid_for(host));
         // A caller on a Unix socket runs on this machine.
         let address = caller.unwrap_or(Ipv4Addr::LOCALHOST.into());
+        let claims = |host: &str| may_claim(certificate, address, host);
+        let is_listed = |members: &[Member]| hosts_of(members).any(claims);
+        let is_known = hosts.read().iter().any(|host| claims(host)) || own.is_some_and(|(_, handle)| is_listed(&handle.members()));
         if is_known || names_address(certificate, address).await {
+            return Ok(());
+        }
+        // This member may have missed the addition of its leader. Only listed peers are asked, one search at a time.
+        if let Some((peers, handle)) = own
+            && let Ok(_searching) = self.search.try_lock()
+            && tokio::time::timeout(SILENCE_MAX / 4, peers.has_newer_list(handle, is_listed)).await == Ok(true)
+        {
             return Ok(());
         }
         let Certificate { common_name, names, .. } = certificate;
         let reason = format!(
-            "the certificate {common_name:?} is not that of a peer: its names {names:?} match no peer URL, nor the \
-             caller's address {address}; reissue it, or use --peer-cert-allowed-cn or --peer-cert-allowed-hostname"
+            "the certificate {common_name:?} is not that of a peer: its names {names:?} need the caller's address \
+             {address}, or a peer host and the usage serverAuth; reissue it, or use \
+             --peer-cert-allowed-cn or --peer-cert-allowed-hostname"
         );
         tls.report_refusal(caller, &reason);
         Err(Status::permission_denied(reason))
     }
+}
+
+/// Returns whether a caller at `address` may stand for the member at `host`.
+///
+/// A client on a member's host often has that host in its certificate, and many certificates name `localhost`.
+fn may_claim(certificate: &Certificate, address: IpAddr, host: &str) -> bool {
+    let ip = host.trim_matches(['[', ']']).parse::<IpAddr>();
+    let is_local = host.eq_ignore_ascii_case("localhost") || ip.is_ok_and(|ip| ip.is_loopback());
+    certificate.may_serve() && certificate.is_valid_for(host) && (!is_local || address.is_loopback())
 }
 
 fn hosts_of(members: &[Member]) -> impl Iterator<Item = &str> {
@@ -143,4 +164,27 @@ async fn names_address(certificate: &Certificate, address: IpAddr) -> bool {
         }
     }
     false
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_transport::issue::{self, Leaf, Usage, Validity};
+
+    use super::*;
+
+    #[test]
+    fn client_cannot_claim_a_peer_host() {
+        let validity = Validity::days(1);
+        let ca = issue::ca("ca", validity).unwrap();
+        for (usage, host, caller, expected) in [
+            (Usage::Both, "a.test", "192.0.2.1", true),
+            (Usage::Client, "a.test", "192.0.2.1", false),
+            (Usage::Both, "localhost", "192.0.2.1", false),
+            (Usage::Both, "127.0.0.2", "127.0.0.1", true),
+        ] {
+            let leaf = Leaf { common_name: "c".into(), names: vec![host.into()], usage, validity };
+            let chain = Certificate::parse_pem(issue::leaf(&ca, &leaf).unwrap().cert_pem.as_bytes()).unwrap();
+            assert_eq!(may_claim(&chain[0], caller.parse().unwrap(), host), expected, "{leaf:?}");
+        }
+    }
 }

@@ -127,7 +127,7 @@ impl Service {
 
 /// The parts of a recovered member that peers need.
 pub(super) struct Member {
-    peers: Peers,
+    pub(super) peers: Peers,
     pub(super) handle: Handle,
     receiver: Receiver,
 }
