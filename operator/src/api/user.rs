@@ -1,5 +1,6 @@
 //! The kind `QuorateUser`. The comments here become the field descriptions that `kubectl explain` shows.
 #![allow(unreachable_pub, reason = "the derived schemas copy each struct into a function")]
+#![allow(clippy::duplicated_attributes, reason = "columns may have the same type")]
 
 use k8s_openapi::api::core::v1::LocalObjectReference;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;

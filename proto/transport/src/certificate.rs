@@ -135,11 +135,16 @@ impl Certificate {
     /// Returns whether this CA's own limits allow a leaf for `side` below so many intermediate CAs.
     pub(crate) fn permits(&self, side: Side, intermediates: usize) -> bool {
         let parsed = self.parsed();
-        let has_any_usage = matches!(parsed.extended_key_usage(), Ok(Some(usage)) if usage.value.any);
-        let depth_max = parsed.basic_constraints().ok().flatten().and_then(|it| it.value.path_len_constraint);
+        let has_any_usage =
+            matches!(parsed.extended_key_usage(), Ok(Some(usage)) if usage.value.any);
+        let depth_max =
+            parsed.basic_constraints().ok().flatten().and_then(|it| it.value.path_len_constraint);
         (has_any_usage || self.is_usable_by(side))
             && depth_max.is_none_or(|max| intermediates <= max as usize)
-            && !parsed.extensions().iter().any(|it| it.critical && it.parsed_extension().unsupported())
+            && !parsed
+                .extensions()
+                .iter()
+                .any(|it| it.critical && it.parsed_extension().unsupported())
     }
 
     pub(crate) fn is_self_issued(&self) -> bool {

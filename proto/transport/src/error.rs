@@ -61,7 +61,7 @@ fn invalid(why: &Invalid, other: &str) -> String {
         Invalid::ExpiredContext { not_after, .. } => expired(not_after.as_secs().cast_signed()),
         Invalid::NotValidYetContext { not_before, .. } => early(not_before.as_secs().cast_signed()),
         Invalid::UnknownIssuer => {
-            "is not signed by a trusted, unexpired CA; add its CA to the CA file, and any \
+            "is not signed by a trusted, unexpired CA; add its CA to the CA file (--cacert in a client), and any \
                                    intermediate certificates to the certificate file"
                 .into()
         }

@@ -229,7 +229,8 @@ impl Reloader {
         }
         // An unusable certificate must not hold up a revocation. The next call reports the error.
         let only_crl = Contents { crl: contents.crl.clone(), ..self.loaded.clone() };
-        self.load(contents).or_else(|error| if only_crl == self.loaded { Err(error) } else { self.load(only_crl) })
+        self.load(contents)
+            .or_else(|error| if only_crl == self.loaded { Err(error) } else { self.load(only_crl) })
     }
 
     fn load(&mut self, contents: Contents) -> Result<bool, TlsError> {

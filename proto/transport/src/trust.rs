@@ -63,7 +63,8 @@ impl Trust {
     pub(crate) fn new(bundle: Vec<Certificate>, revoked: BTreeSet<String>) -> Arc<Self> {
         // The serial number of a root is not one that its CRL speaks of.
         let is_revoked = |ca: &Certificate| revoked.contains(&ca.serial) && !ca.is_self_issued();
-        let signers = bundle.iter().filter(|ca| ca.may_sign() && !is_revoked(ca)).cloned().collect();
+        let signers =
+            bundle.iter().filter(|ca| ca.may_sign() && !is_revoked(ca)).cloned().collect();
         Arc::new(Self { bundle, signers, revoked })
     }
 

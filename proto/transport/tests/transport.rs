@@ -132,7 +132,10 @@ async fn pinning_needs_same_bytes_date_usage_and_name() {
 
 #[tokio::test]
 async fn limits_of_a_ca_are_enforced() {
-    use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, CustomExtension, DnType, ExtendedKeyUsagePurpose, IsCa, KeyPair, KeyUsagePurpose};
+    use rcgen::{
+        BasicConstraints, CertificateParams, CertifiedIssuer, CustomExtension, DnType,
+        ExtendedKeyUsagePurpose, IsCa, KeyPair, KeyUsagePurpose,
+    };
     let (key, dir) = (|| KeyPair::generate().unwrap(), tempfile::tempdir().unwrap());
     for case in ["none", "usage", "depth", "critical", "may not sign"] {
         let [mut root, mut between] = ["root", "between"].map(|name| {
@@ -152,19 +155,32 @@ async fn limits_of_a_ca_are_enforced() {
         }
         let root = CertifiedIssuer::self_signed(root, key()).unwrap();
         let (between, own) = (CertifiedIssuer::signed_by(between, key(), &root).unwrap(), key());
-        let leaf = CertificateParams::new(["client".to_owned()]).unwrap().signed_by(&own, &between).unwrap();
-        let pem = [leaf.pem(), between.pem(), root.pem(), own.serialize_pem()].concat().into_bytes();
+        let leaf = CertificateParams::new(["client".to_owned()])
+            .unwrap()
+            .signed_by(&own, &between)
+            .unwrap();
+        let pem =
+            [leaf.pem(), between.pem(), root.pem(), own.serialize_pem()].concat().into_bytes();
         std::fs::write(dir.path().join("ca"), root.pem()).unwrap();
-        let port = port(PortSettings { ca: Some(dir.path().join("ca")), ..settings("sec1", "ca", Version::Tls13) });
+        let port = port(PortSettings {
+            ca: Some(dir.path().join("ca")),
+            ..settings("sec1", "ca", Version::Tls13)
+        });
         let client = ClientTls::from_pem(&read("ca"), Some((&pem, &pem))).unwrap();
-        assert_outcome(handshake(&port, &client).await, if case == "none" { OK } else { UNTRUSTED }, case);
+        assert_outcome(
+            handshake(&port, &client).await,
+            if case == "none" { OK } else { UNTRUSTED },
+            case,
+        );
     }
 }
 
 #[tokio::test]
 async fn wrong_key_holds_up_no_revocation() {
     let dir = tempfile::tempdir().unwrap();
-    let copy = |name, file| std::fs::copy(path(name), dir.path().join(file)).map(|_| dir.path().join(file)).unwrap();
+    let copy = |name, file| {
+        std::fs::copy(path(name), dir.path().join(file)).map(|_| dir.path().join(file)).unwrap()
+    };
     let mut settings = settings("sec1", "ca", Version::Tls13);
     (settings.files.key, settings.crl) = (copy("sec1", "key"), Some(copy("crl-empty", "crl")));
     let mut reloader = Reloader::new(settings).unwrap();

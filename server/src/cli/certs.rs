@@ -46,7 +46,7 @@ pub enum CertsError {
     HalfCa(PathBuf),
     #[error("{} has expired; make a new CA in another --dir", .0.display())]
     ExpiredCa(PathBuf),
-    #[error("cannot issue a certificate by {}: {error}", ca.display())]
+    #[error("cannot issue a certificate by {} and its .key file: {error}", ca.display())]
     Issue { ca: PathBuf, error: TlsError },
 }
 

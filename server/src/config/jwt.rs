@@ -269,7 +269,8 @@ impl KeyFile {
     /// Returns the first PEM block that `parse` accepts. `openssl ecparam` writes another block before the key.
     fn find<T>(&self, expected: &str, parse: impl Fn(&[u8]) -> Option<T>) -> Result<T, String> {
         let text = String::from_utf8_lossy(&self.contents);
-        let lines: Vec<&str> = text.trim_start_matches('\u{feff}').lines().map(str::trim).collect();
+        let lines: Vec<&str> =
+            text.trim_start_matches('\u{feff}').split(['\r', '\n']).map(str::trim).collect();
         let text = lines.join("\n");
         let mut blocks = Pem::iter_from_buffer(text.as_bytes()).map_while(Result::ok);
         blocks.find_map(|block| parse(&block.contents)).ok_or_else(|| {

@@ -260,7 +260,10 @@ fn warn_of_open_ports(settings: &Settings, notices: &mut Vec<String>) {
         }
     }
     if settings.flag(OPTIONAL) {
-        notices.push(format!("with {}, any client has full access unless authentication is on", settings.label(OPTIONAL)));
+        notices.push(format!(
+            "with {}, any client has full access unless authentication is on",
+            settings.label(OPTIONAL)
+        ));
     }
     if settings.flag(PEER.auto) {
         notices.push(format!("{} encrypts, but authenticates no peer", settings.label(PEER.auto)));

@@ -180,14 +180,19 @@ impl Peers {
     }
 
     /// Returns whether a listed member has a newer list that `matches`. An older list could have a removed member.
-    pub(super) async fn has_newer_list(&self, handle: &Handle, matches: impl Fn(&[Member]) -> bool) -> bool {
+    pub(super) async fn has_newer_list(
+        &self,
+        handle: &Handle,
+        matches: impl Fn(&[Member]) -> bool,
+    ) -> bool {
         let own_index = handle.status().raft.applied_index.load(Ordering::Relaxed);
         let mut urls = Vec::new();
         for member in handle.members().iter().filter(|member| member.id != self.shared.member_id) {
             urls.extend(member.peer_urls.iter().map(|url| (member.id, url.clone())));
         }
         let read = |reply: ListMembersReply| {
-            (reply.applied_index > own_index && matches(&convert::members_from(&reply.members?))).then_some(())
+            (reply.applied_index > own_index && matches(&convert::members_from(&reply.members?)))
+                .then_some(())
         };
         self.ask_first(urls, read).await.is_some()
     }

@@ -106,14 +106,16 @@ impl PeerSecurity {
         let address = caller.unwrap_or(Ipv4Addr::LOCALHOST.into());
         let claims = |host: &str| may_claim(certificate, address, host);
         let is_listed = |members: &[Member]| hosts_of(members).any(claims);
-        let is_known = hosts.read().iter().any(|host| claims(host)) || own.is_some_and(|(_, handle)| is_listed(&handle.members()));
+        let is_known = hosts.read().iter().any(|host| claims(host))
+            || own.is_some_and(|(_, handle)| is_listed(&handle.members()));
         if is_known || names_address(certificate, address).await {
             return Ok(());
         }
         // This member may have missed the addition of its leader. Only listed peers are asked, one search at a time.
         if let Some((peers, handle)) = own
             && let Ok(_searching) = self.search.try_lock()
-            && tokio::time::timeout(SILENCE_MAX / 4, peers.has_newer_list(handle, is_listed)).await == Ok(true)
+            && tokio::time::timeout(SILENCE_MAX / 4, peers.has_newer_list(handle, is_listed)).await
+                == Ok(true)
         {
             return Ok(());
         }
@@ -134,7 +136,9 @@ impl PeerSecurity {
 fn may_claim(certificate: &Certificate, address: IpAddr, host: &str) -> bool {
     let ip = host.trim_matches(['[', ']']).parse::<IpAddr>();
     let is_local = host.eq_ignore_ascii_case("localhost") || ip.is_ok_and(|ip| ip.is_loopback());
-    certificate.may_serve() && certificate.is_valid_for(host) && (!is_local || address.is_loopback())
+    certificate.may_serve()
+        && certificate.is_valid_for(host)
+        && (!is_local || address.is_loopback())
 }
 
 fn hosts_of(members: &[Member]) -> impl Iterator<Item = &str> {
@@ -183,7 +187,9 @@ mod tests {
             (Usage::Both, "127.0.0.2", "127.0.0.1", true),
         ] {
             let leaf = Leaf { common_name: "c".into(), names: vec![host.into()], usage, validity };
-            let chain = Certificate::parse_pem(issue::leaf(&ca, &leaf).unwrap().cert_pem.as_bytes()).unwrap();
+            let chain =
+                Certificate::parse_pem(issue::leaf(&ca, &leaf).unwrap().cert_pem.as_bytes())
+                    .unwrap();
             assert_eq!(may_claim(&chain[0], caller.parse().unwrap(), host), expected, "{leaf:?}");
         }
     }

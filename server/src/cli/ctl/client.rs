@@ -294,6 +294,10 @@ pub(super) fn is_lost(status: &Status) -> bool {
 
 pub(super) fn refusal(endpoint: &str, action: &str, status: &Status) -> Failure {
     let reason = reason(status);
-    let remedy = if reason == NO_USER { "; name a user with --user or --cert" } else { "" };
+    let remedy = if reason == NO_USER {
+        "; name a user with --user, or with --cert if the member has --client-cert-auth"
+    } else {
+        ""
+    };
     Failure::new(Failure::ERROR, format!("{endpoint} refused the {action}: {reason}{remedy}"))
 }

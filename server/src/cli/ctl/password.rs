@@ -38,7 +38,9 @@ pub(super) fn ask_new(user: &str, is_interactive: bool) -> Result<String, String
         return Err("the password is empty; nothing was changed".to_owned());
     }
     if password != ask(&format!("Type password of {user} again for confirmation: "))? {
-        return Err("the passwords differ; in a script, use --interactive=false".to_owned());
+        return Err(
+            "the passwords differ; try again, or in a script use --interactive=false".to_owned()
+        );
     }
     Ok(password)
 }
