@@ -11,6 +11,7 @@ use rustls::sign::{CertifiedKey, SingleCertAndKey};
 
 use crate::certificate::{Certificate, Side, unix_now};
 use crate::error::{self, TlsError};
+use crate::trust::Revoked;
 
 /// The largest file. A CRL with a million entries fits.
 const FILE_BYTES_MAX: u64 = 64 << 20;
@@ -82,8 +83,8 @@ impl Source {
         })
     }
 
-    /// Returns the serial numbers of CRLs in PEM or DER. As in etcd, issuer, signature and dates are ignored.
-    pub(crate) fn revoked_serials(&self) -> Result<BTreeSet<String>, TlsError> {
+    /// Reads CRLs in PEM or DER. As in etcd, signatures and dates are ignored.
+    pub(crate) fn revoked_serials(&self) -> Result<Revoked, TlsError> {
         let mut lists = self.blocks::<CertificateRevocationListDer>()?;
         if lists.is_empty() {
             lists.push(self.bytes.clone().into());
@@ -95,9 +96,10 @@ impl Source {
                 let (after, list) = x509_parser::parse_x509_crl(rest).map_err(|_| {
                     self.error("no certificate revocation list in PEM or DER; make one by `openssl ca -gencrl`")
                 })?;
-                serials.extend(
-                    list.iter_revoked_certificates().map(|it| format!("{:x}", it.serial())),
-                );
+                for entry in list.iter_revoked_certificates() {
+                    serials
+                        .insert((format!("{:x}", entry.serial()), list.issuer().as_raw().to_vec()));
+                }
                 rest = after.trim_ascii_start();
                 if rest.is_empty() {
                     break;

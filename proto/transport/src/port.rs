@@ -193,7 +193,8 @@ pub struct Reloader {
     settings: PortSettings,
     current: Arc<PortTls>,
     loaded: Contents,
-    last_read: Result<Contents, TlsError>,
+    /// All files, and the CRL alone.
+    last_read: (Result<Contents, TlsError>, Option<Source>),
 }
 
 impl Reloader {
@@ -204,7 +205,7 @@ impl Reloader {
     pub fn new(settings: PortSettings) -> Result<Self, TlsError> {
         let loaded = Contents::read(&settings)?;
         let current = Arc::new(PortTls::new(&settings, &loaded)?);
-        Ok(Self { settings, current, last_read: Ok(loaded.clone()), loaded })
+        Ok(Self { settings, current, last_read: (Ok(loaded.clone()), loaded.crl.clone()), loaded })
     }
 
     /// Returns the last good set.
@@ -219,17 +220,20 @@ impl Reloader {
     /// # Errors
     /// At each call while the files are unusable. The last good set stays in use.
     pub fn poll(&mut self) -> Result<bool, TlsError> {
-        let before = std::mem::replace(&mut self.last_read, Contents::read(&self.settings));
+        let crl = self.settings.crl.as_deref().and_then(|path| Source::read(path).ok());
+        let before = std::mem::replace(&mut self.last_read, (Contents::read(&self.settings), crl));
         if before != self.last_read {
             return Ok(false);
         }
-        let contents = before?;
-        if contents == self.loaded {
+        let (contents, crl) = before;
+        if contents.as_ref() == Ok(&self.loaded) {
             return Ok(false);
         }
         // An unusable certificate must not hold up a revocation. The next call reports the error.
-        let only_crl = Contents { crl: contents.crl.clone(), ..self.loaded.clone() };
-        self.load(contents)
+        let only_crl =
+            Contents { crl: crl.or_else(|| self.loaded.crl.clone()), ..self.loaded.clone() };
+        contents
+            .and_then(|contents| self.load(contents))
             .or_else(|error| if only_crl == self.loaded { Err(error) } else { self.load(only_crl) })
     }
 

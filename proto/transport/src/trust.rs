@@ -51,6 +51,9 @@ fn parse(der: &CertificateDer<'_>) -> Result<Certificate, Error> {
     Certificate::from_der(der).ok_or(CertificateError::BadEncoding.into())
 }
 
+/// Serial numbers, each with the issuer of its CRL.
+pub(crate) type Revoked = BTreeSet<(String, Vec<u8>)>;
+
 /// A CA bundle with the serial numbers of a CRL.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Trust {
@@ -60,11 +63,15 @@ pub(crate) struct Trust {
 }
 
 impl Trust {
-    pub(crate) fn new(bundle: Vec<Certificate>, revoked: BTreeSet<String>) -> Arc<Self> {
-        // The serial number of a root is not one that its CRL speaks of.
-        let is_revoked = |ca: &Certificate| revoked.contains(&ca.serial) && !ca.is_self_issued();
+    pub(crate) fn new(bundle: Vec<Certificate>, revoked: Revoked) -> Arc<Self> {
+        // A CA may share its serial number with one of its own certificates, so only its issuer can revoke it.
+        let is_revoked = |ca: &Certificate| {
+            let entry = (ca.serial.clone(), ca.parsed().issuer().as_raw().to_vec());
+            revoked.contains(&entry) && !ca.is_self_issued()
+        };
         let signers =
             bundle.iter().filter(|ca| ca.may_sign() && !is_revoked(ca)).cloned().collect();
+        let revoked = revoked.into_iter().map(|(serial, _)| serial).collect();
         Arc::new(Self { bundle, signers, revoked })
     }
 
@@ -88,10 +95,11 @@ impl Trust {
         // rustls ignores the key usage of intermediate CAs.
         let presented = intermediates.iter().filter_map(Certificate::from_der);
         let between = presented.filter(|ca| ca.may_sign() && !self.bundle.contains(ca));
+        let depth = between.clone().filter(|ca| !ca.is_self_issued()).count(); // As in RFC 5280.
         let intermediates = &between.map(|ca| ca.der).collect::<Vec<_>>();
         let mut signers = self.signers.iter().filter(|ca| {
             let is_direct = || ca.permits(side, 0) && leaf.is_signed_by(ca);
-            check_dates(ca, *at).is_ok() && (ca.permits(side, intermediates.len()) || is_direct())
+            check_dates(ca, *at).is_ok() && (ca.permits(side, depth) || is_direct())
         });
         if side == Side::Client && leaf.is_v1() {
             let is_signed = signers.any(|ca| exceptions::is_v1_client_of(leaf, ca));
@@ -255,4 +263,20 @@ impl ClientCertVerifier for ClientVerifier {
     }
 
     handshake_methods!();
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_its_issuer_revokes_a_trusted_ca() {
+        let chain =
+            Certificate::parse_pem(include_bytes!("../tests/certificates/chain.pem")).unwrap();
+        let (ca, parsed) = (&chain[1], chain[1].parsed());
+        for (issuer, signers) in [(parsed.issuer(), 0), (parsed.subject(), 1)] {
+            let revoked = Revoked::from([(ca.serial.clone(), issuer.as_raw().to_vec())]);
+            assert_eq!(Trust::new(vec![ca.clone()], revoked).signers.len(), signers);
+        }
+    }
 }

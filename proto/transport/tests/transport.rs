@@ -176,19 +176,29 @@ async fn limits_of_a_ca_are_enforced() {
 }
 
 #[tokio::test]
-async fn wrong_key_holds_up_no_revocation() {
+async fn wrong_or_missing_key_holds_up_no_revocation() {
     let dir = tempfile::tempdir().unwrap();
     let copy = |name, file| {
         std::fs::copy(path(name), dir.path().join(file)).map(|_| dir.path().join(file)).unwrap()
     };
     let mut settings = settings("sec1", "ca", Version::Tls13);
     (settings.files.key, settings.crl) = (copy("sec1", "key"), Some(copy("crl-empty", "crl")));
-    let mut reloader = Reloader::new(settings).unwrap();
+    let [mut reloader, mut keyless] = [(); 2].map(|()| Reloader::new(settings.clone()).unwrap());
     copy("p521", "key");
     copy("crl", "crl");
     assert_eq!([reloader.poll(), reloader.poll()], [Ok(false), Ok(true)]);
     assert_outcome(reloader.poll(), "does not match", "key");
     assert_outcome(handshake(reloader.current(), &client("revoked", "ca")).await, "revoked", "CRL");
+
+    std::fs::remove_file(&settings.files.key).unwrap();
+    assert_eq!([keyless.poll(), keyless.poll()], [Ok(false), Ok(true)]);
+    std::fs::remove_file(settings.crl.unwrap()).unwrap();
+    assert_eq!([keyless.poll().ok(), keyless.poll().ok()], [Some(false), None]);
+    assert_outcome(
+        handshake(keyless.current(), &client("revoked", "ca")).await,
+        "revoked",
+        "no key",
+    );
 }
 
 /// Presents the certificate `name`, but signs with the key of `key`.

@@ -67,7 +67,7 @@ fn every_method_checks_its_caller() -> Outcome {
     for (service, method, _) in METHODS.iter().filter(|(service, ..)| !service.starts_with("grpc."))
     {
         let expected = match *method {
-            "AuthStatus" => ["ok"; 3],
+            "AuthStatus" => ["ok", INVALID, "ok"],
             "Authenticate" => ["authentication failed, invalid user ID or password"; 3],
             "LeaseGrant" | "MemberList" | "Status" => [ANONYMOUS, INVALID, "ok"],
             _ => [ANONYMOUS, INVALID, DENIED],
