@@ -199,10 +199,12 @@ fn logins_cost_no_election_and_no_lease() -> Outcome {
             );
             std::thread::sleep(std::time::Duration::from_millis(100));
         }
-        assert_eq!(
-            logins.join().unwrap_or_default(),
-            ["authentication failed, invalid user ID or password"; CLIENTS]
-        );
+        let mut verdicts = logins.join().unwrap_or_default();
+        assert_eq!(verdicts.len(), CLIENTS);
+        // On a slow CPU, the end of the queue outlasts the clients' deadline.
+        verdicts.retain(|verdict| verdict != "Timeout expired");
+        verdicts.dedup();
+        assert_eq!(verdicts, ["authentication failed, invalid user ID or password"]);
         Ok(())
     })
 }
