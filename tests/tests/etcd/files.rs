@@ -80,6 +80,9 @@ fn rewrite(fs: &SharedFs, dir: &Path, records: Vec<walpb::Record>) -> anyhow::Re
 /// Starts a server, writes keys and kills it.
 fn killed_with_keys(program: &Program) -> anyhow::Result<Server> {
     let mut server = Server::start(program)?;
+    // A clean stop flushes the database, which etcd expects to be as new as the WAL's membership record.
+    server.terminate()?;
+    server.restart()?;
     let client = Client::open(&server.url())?;
     for key in 0..KEYS {
         client.put(&key.to_string(), vec![b'v'; 1500])?;
@@ -107,8 +110,8 @@ fn etcd_starts_from_our_log() -> Outcome {
     let theirs = std::fs::read(server.data_dir().join(FIRST_SEGMENT))?;
     std::fs::remove_dir_all(&wal_dir)?;
     assert!(rewrite(&fs, &wal_dir, records(&theirs)?)? > 2);
-    let ours = Wal::salvage(&fs, &wal_dir, 0)?;
-    assert!(ours.damage.is_none() && ours.entries.len() > KEYS && ours.commit > KEYS as u64);
+    let (_, ours) = Wal::open(fs, &wal_dir, SMALL, 0)?;
+    assert!(ours.entries.len() > KEYS && ours.hard_state.commit > KEYS as u64);
     restarts_with_keys(&mut server)
 }
 
