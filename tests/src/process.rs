@@ -14,11 +14,10 @@
 use std::fs::File;
 use std::io::{Read as _, Write as _};
 use std::marker::PhantomData;
-use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
+use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 use std::os::unix::process::ExitStatusExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
-use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail};
@@ -32,9 +31,11 @@ pub mod different;
 pub mod disk;
 pub mod links;
 pub mod locate;
+mod ports;
 pub mod tls;
 pub mod usage;
 
+use self::ports::free_port;
 use self::usage::Usage;
 
 /// The longest time until a started server is healthy. A member with a million keys needs a few seconds.
@@ -44,8 +45,6 @@ pub const STOP_DEADLINE: Duration = Duration::from_secs(60);
 
 const POLL: Duration = Duration::from_millis(10);
 const LOG_TAIL_LINES: usize = 15;
-/// Ports for servers: below the range that the kernel uses for outgoing connections.
-const PORTS: std::ops::Range<u16> = 20_000..32_000;
 const HTTP_TIMEOUT: Duration = Duration::from_secs(2);
 const HTTP_REPLY_BYTES_MAX: u64 = 4 << 20;
 
@@ -181,22 +180,6 @@ impl Ports {
     pub fn peer_url(self) -> String {
         format!("http://127.0.0.1:{}", self.peer)
     }
-}
-
-/// Returns a port on which no process listens, and which this process has not returned before.
-fn free_port() -> anyhow::Result<u16> {
-    static NEXT: AtomicU16 = AtomicU16::new(0);
-    let length = PORTS.end - PORTS.start;
-    // Test processes that run at the same time begin at different ports.
-    let first = u16::try_from(std::process::id() % u32::from(length)).expect("below a u16");
-    for _ in 0..length {
-        let offset = NEXT.fetch_add(1, Ordering::Relaxed);
-        let port = PORTS.start + (u32::from(first) * 7 + u32::from(offset)) as u16 % length;
-        if TcpListener::bind((Ipv4Addr::LOCALHOST, port)).is_ok() {
-            return Ok(port);
-        }
-    }
-    bail!("no free port on 127.0.0.1 from {} to {}", PORTS.start, PORTS.end)
 }
 
 /// One running server process.
