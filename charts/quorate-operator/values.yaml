@@ -3,7 +3,13 @@ image:
   repository: quorate
   tag: ""                # default: the version of the chart
   pullPolicy: IfNotPresent
+# New clusters that inherit the image need Secrets of these names in their own namespace.
 imagePullSecrets: []
+
+# Run the operator, and by default new clusters, as user 65532. Set false where the platform assigns users (OpenShift).
+fixedUser: true
+
+fullnameOverride: ""     # the name of the objects; default: the name of the release
 
 replicas: 2              # one works, the other takes over if the first fails
 
@@ -24,9 +30,24 @@ monitoring:
 # An OpenTelemetry collector for traces of reconciles, like http://collector:4317. It takes OTLP by gRPC.
 tracesEndpoint: ""
 
+# The remaining values apply only to the operator's own pods.
+serviceAccount:
+  create: true
+  name: ""               # default: the name of the Deployment
+  annotations: {}
 resources:
   requests: {cpu: 50m, memory: 64Mi}
   limits: {memory: 256Mi}
 nodeSelector: {}
 tolerations: []
 priorityClassName: ""
+affinity: {}
+topologySpreadConstraints: []
+podLabels: {}
+podAnnotations: {}
+# Each field replaces that field of the defaults, which meet the Pod Security Standard `restricted`.
+podSecurityContext: {}
+containerSecurityContext: {}
+env: []
+volumes: []
+volumeMounts: []

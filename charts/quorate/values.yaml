@@ -1,5 +1,7 @@
-# The values besides `backup` are the fields of a QuorateCluster: `kubectl explain qc.spec` describes each. The cluster has the name of
-# the release.
+# The name of the cluster. Default: the name of the release.
+fullnameOverride: ""
+
+# The other values, besides `backup`, are the fields of a QuorateCluster: `kubectl explain qc.spec` describes each.
 replicas: 3
 storage:
   size: 8Gi

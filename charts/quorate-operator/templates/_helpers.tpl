@@ -1,22 +1,69 @@
-{{- define "labels" -}}
+{{- define "quorate-operator.name" -}}
+{{ .Values.fullnameOverride | default .Release.Name }}
+{{- end }}
+
+{{- define "quorate-operator.selector" -}}
 app.kubernetes.io/name: quorate-operator
-app.kubernetes.io/instance: {{ .Release.Name }}
+app.kubernetes.io/instance: {{ .Release.Name | quote }}
+{{- end }}
+
+{{- define "quorate-operator.labels" -}}
+{{ include "quorate-operator.selector" . }}
 app.kubernetes.io/version: {{ .Chart.AppVersion | quote }}
 app.kubernetes.io/managed-by: {{ .Release.Service }}
 {{- end }}
 
-{{- define "selector" -}}
-app.kubernetes.io/name: quorate-operator
-app.kubernetes.io/instance: {{ .Release.Name }}
-{{- end }}
-
-{{- define "image" -}}
-{{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}
-{{- end }}
-
-{{- define "monitoring.labels" -}}
-{{ include "labels" . }}
+{{- define "quorate-operator.monitoringLabels" -}}
+{{ include "quorate-operator.labels" . }}
 {{- with .Values.monitoring.labels }}
-{{ toYaml . }}
+{{ include "quorate-operator.textMap" (list "monitoring.labels" .) }}
 {{- end }}
+{{- end }}
+
+{{- define "quorate-operator.image" -}}
+{{ .Values.image.repository }}:{{ include "quorate-operator.text" (list "image.tag" .Values.image.tag) | default .Chart.AppVersion }}
+{{- end }}
+
+{{- define "quorate-operator.watchNamespace" -}}
+{{ include "quorate-operator.text" (list "watchNamespace" .Values.watchNamespace) }}
+{{- end }}
+
+{{- define "quorate-operator.serviceAccount" -}}
+{{ (.Values.serviceAccount).name | default (include "quorate-operator.name" .) }}
+{{- end }}
+
+{{- /* Prints a map of defaults, with whole fields replaced by those of a second map. `merge` would mix nested fields. */}}
+{{- define "quorate-operator.override" }}
+  {{- $fields := first . }}
+  {{- range $key, $value := last . }}
+    {{- $_ := set $fields $key $value }}
+  {{- end }}
+  {{- toYaml $fields }}
+{{- end }}
+
+{{- /* Prints a map whose values Kubernetes takes only as strings. Takes the map's path and the map. */}}
+{{- define "quorate-operator.textMap" }}
+  {{- $texts := dict }}
+  {{- range $key, $value := last . }}
+    {{- if not (kindIs "invalid" $value) }}
+      {{- $_ := set $texts $key (include "quorate-operator.text" (list (printf "%s.%s" (first $) $key) $value)) }}
+    {{- end }}
+  {{- end }}
+  {{- toYaml $texts }}
+{{- end }}
+
+{{- /*
+Prints a scalar as text. Takes the value's path and the value. Helm reads each number of a values file as a float,
+which prints 20261225 as 2.0261225e+07, and has lost digits of 1.10 and of integers from 2^53 on.
+*/}}
+{{- define "quorate-operator.text" }}
+  {{- $value := last . }}
+  {{- if kindIs "float64" $value }}
+    {{- if or (ne $value (floor $value)) (ge $value 9007199254740992.0) }}
+      {{- fail (printf "%s was read as the number %v, which may have lost digits; put the value in quotes" (first .) $value) }}
+    {{- end }}
+    {{- int64 $value }}
+  {{- else if not (kindIs "invalid" $value) }}
+    {{- $value }}
+  {{- end }}
 {{- end }}

@@ -1,43 +1,75 @@
+{{- $name := include "quorate-operator.name" . }}
+{{- /* `helm upgrade --reuse-values` omits the defaults of values that the installed chart lacks. */}}
+{{- $fixedUser := ne (toString .Values.fixedUser) "false" }}
+{{- $podSecurity := dict "runAsNonRoot" true "seccompProfile" (dict "type" "RuntimeDefault") }}
+{{- if $fixedUser }}
+  {{- $_ := set $podSecurity "runAsUser" 65532 }}
+{{- end }}
+{{- $containerSecurity := dict "allowPrivilegeEscalation" false "readOnlyRootFilesystem" true "capabilities" (dict "drop" (list "ALL")) }}
+{{- $podLabels := merge (include "quorate-operator.labels" . | fromYaml) (.Values.podLabels | default dict) }}
+{{- $pullSecrets := list }}
+{{- range .Values.imagePullSecrets }}
+  {{- $pullSecrets = append $pullSecrets .name }}
+{{- end }}
 apiVersion: apps/v1
 kind: Deployment
 metadata:
-  name: {{ .Release.Name }}
-  labels: {{- include "labels" . | nindent 4 }}
+  name: {{ $name | quote }}
+  namespace: {{ .Release.Namespace | quote }}
+  labels: {{- include "quorate-operator.labels" . | nindent 4 }}
 spec:
   replicas: {{ .Values.replicas }}
   selector:
-    matchLabels: {{- include "selector" . | nindent 6 }}
+    matchLabels: {{- include "quorate-operator.selector" . | nindent 6 }}
   template:
     metadata:
-      labels: {{- include "labels" . | nindent 8 }}
+      labels: {{- include "quorate-operator.textMap" (list "podLabels" $podLabels) | nindent 8 }}
+      {{- with .Values.podAnnotations }}
+      annotations: {{- include "quorate-operator.textMap" (list "podAnnotations" .) | nindent 8 }}
+      {{- end }}
     spec:
-      serviceAccountName: {{ .Release.Name }}
+      serviceAccountName: {{ include "quorate-operator.serviceAccount" . | quote }}
       priorityClassName: {{ .Values.priorityClassName | quote }}
-      nodeSelector: {{- toYaml .Values.nodeSelector | nindent 8 }}
+      nodeSelector: {{- include "quorate-operator.textMap" (list "nodeSelector" .Values.nodeSelector) | nindent 8 }}
       tolerations: {{- toYaml .Values.tolerations | nindent 8 }}
       imagePullSecrets: {{- toYaml .Values.imagePullSecrets | nindent 8 }}
-      securityContext:
-        runAsNonRoot: true
-        runAsUser: 65532
-        seccompProfile: {type: RuntimeDefault}
+      {{- with .Values.affinity }}
+      affinity: {{- toYaml . | nindent 8 }}
+      {{- end }}
+      {{- with .Values.topologySpreadConstraints }}
+      topologySpreadConstraints: {{- toYaml . | nindent 8 }}
+      {{- end }}
+      {{- with .Values.volumes }}
+      volumes: {{- toYaml . | nindent 8 }}
+      {{- end }}
+      securityContext: {{- include "quorate-operator.override" (list $podSecurity .Values.podSecurityContext) | nindent 8 }}
       containers:
         - name: operator
-          image: {{ include "image" . }}
+          image: {{ include "quorate-operator.image" . | quote }}
           imagePullPolicy: {{ .Values.image.pullPolicy }}
           command: [/usr/local/bin/quorate-operator, run]
           env:
-            - {name: MEMBER_IMAGE, value: {{ include "image" . | quote }}}
+            - {name: MEMBER_IMAGE, value: {{ include "quorate-operator.image" . | quote }}}
             - {name: MEMBER_PULL_POLICY, value: {{ .Values.image.pullPolicy }}}
-            - {name: WATCH_NAMESPACE, value: {{ .Values.watchNamespace | quote }}}
+            - {name: MEMBER_PULL_SECRETS, value: {{ join "," $pullSecrets | quote }}}
+            - {name: MEMBER_FIXED_USER, value: {{ $fixedUser | quote }}}
+            - {name: WATCH_NAMESPACE, value: {{ include "quorate-operator.watchNamespace" . | quote }}}
             - {name: OTEL_EXPORTER_OTLP_ENDPOINT, value: {{ .Values.tracesEndpoint | quote }}}
             - {name: POD_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
             - {name: POD_NAMESPACE, valueFrom: {fieldRef: {fieldPath: metadata.namespace}}}
+            {{- range .Values.env }}
+            {{- if .valueFrom }}
+            - {{ toJson . }}
+            {{- else }}
+            - {name: {{ .name | quote }}, value: {{ include "quorate-operator.text" (list (print "env." .name) .value) | quote }}}
+            {{- end }}
+            {{- end }}
+          {{- with .Values.volumeMounts }}
+          volumeMounts: {{- toYaml . | nindent 12 }}
+          {{- end }}
           ports:
             - {name: http, containerPort: 8080}
           livenessProbe: {httpGet: {path: /healthz, port: http}, periodSeconds: 10, failureThreshold: 3}
-          readinessProbe: {httpGet: {path: /healthz, port: http}, periodSeconds: 5}
+          readinessProbe: {httpGet: {path: "/healthz?ready", port: http}, periodSeconds: 5}
           resources: {{- toYaml .Values.resources | nindent 12 }}
-          securityContext:
-            allowPrivilegeEscalation: false
-            readOnlyRootFilesystem: true
-            capabilities: {drop: [ALL]}
+          securityContext: {{- include "quorate-operator.override" (list $containerSecurity .Values.containerSecurityContext) | nindent 12 }}

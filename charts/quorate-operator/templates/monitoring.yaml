@@ -1,24 +1,28 @@
+{{- $name := include "quorate-operator.name" . }}
+{{- $watched := include "quorate-operator.watchNamespace" . }}
 {{- $monitoring := .Values.monitoring }}
 {{- if $monitoring.serviceMonitors }}
 apiVersion: v1
 kind: Service
 metadata:
-  name: {{ .Release.Name }}-metrics
-  labels: {{- include "labels" . | nindent 4 }}
+  name: {{ $name }}-metrics
+  namespace: {{ .Release.Namespace | quote }}
+  labels: {{- include "quorate-operator.labels" . | nindent 4 }}
 spec:
   clusterIP: None
-  selector: {{- include "selector" . | nindent 4 }}
+  selector: {{- include "quorate-operator.selector" . | nindent 4 }}
   ports:
     - {name: http, port: 8080, targetPort: http}
 ---
 apiVersion: monitoring.coreos.com/v1
 kind: ServiceMonitor
 metadata:
-  name: {{ .Release.Name }}
-  labels: {{- include "monitoring.labels" . | nindent 4 }}
+  name: {{ $name | quote }}
+  namespace: {{ .Release.Namespace | quote }}
+  labels: {{- include "quorate-operator.monitoringLabels" . | nindent 4 }}
 spec:
   selector:
-    matchLabels: {{- include "selector" . | nindent 6 }}
+    matchLabels: {{- include "quorate-operator.selector" . | nindent 6 }}
   endpoints:
     # The metrics of clusters have the namespaces of these clusters.
     - {port: http, honorLabels: true}
@@ -26,12 +30,13 @@ spec:
 apiVersion: monitoring.coreos.com/v1
 kind: ServiceMonitor
 metadata:
-  name: {{ .Release.Name }}-members
-  labels: {{- include "monitoring.labels" . | nindent 4 }}
+  name: {{ $name }}-members
+  namespace: {{ .Release.Namespace | quote }}
+  labels: {{- include "quorate-operator.monitoringLabels" . | nindent 4 }}
 spec:
   namespaceSelector:
-    {{- if .Values.watchNamespace }}
-    matchNames: [{{ .Values.watchNamespace | quote }}]
+    {{- if $watched }}
+    matchNames: [{{ $watched | quote }}]
     {{- else }}
     any: true
     {{- end }}
@@ -54,8 +59,9 @@ spec:
 apiVersion: monitoring.coreos.com/v1
 kind: PrometheusRule
 metadata:
-  name: {{ .Release.Name }}
-  labels: {{- include "monitoring.labels" . | nindent 4 }}
+  name: {{ $name | quote }}
+  namespace: {{ .Release.Namespace | quote }}
+  labels: {{- include "quorate-operator.monitoringLabels" . | nindent 4 }}
 spec: {{- .Files.Get "monitoring/alerts.yaml" | nindent 2 }}
 {{- end }}
 {{- if $monitoring.dashboard }}
@@ -63,10 +69,11 @@ spec: {{- .Files.Get "monitoring/alerts.yaml" | nindent 2 }}
 apiVersion: v1
 kind: ConfigMap
 metadata:
-  name: {{ .Release.Name }}-dashboard
+  name: {{ $name }}-dashboard
+  namespace: {{ .Release.Namespace | quote }}
   labels:
     grafana_dashboard: "1"
-    {{- include "monitoring.labels" . | nindent 4 }}
+    {{- include "quorate-operator.monitoringLabels" . | nindent 4 }}
 data:
   quorate.json: {{- .Files.Get "monitoring/dashboard.json" | toJson | indent 1 }}
 {{- end }}

@@ -1,23 +1,32 @@
+{{- $name := include "quorate-operator.name" . }}
+{{- $watched := include "quorate-operator.watchNamespace" . }}
+{{- $account := include "quorate-operator.serviceAccount" . }}
 {{- /* Releases in other namespaces may have the same name. */}}
-{{- $name := printf "%s:%s" .Release.Namespace .Release.Name }}
+{{- $global := printf "%s:%s" .Release.Namespace $name }}
+{{- if ne (toString (.Values.serviceAccount).create) "false" }}
 apiVersion: v1
 kind: ServiceAccount
 metadata:
-  name: {{ .Release.Name }}
-  labels: {{- include "labels" . | nindent 4 }}
+  name: {{ $account | quote }}
+  namespace: {{ .Release.Namespace | quote }}
+  labels: {{- include "quorate-operator.labels" . | nindent 4 }}
+  {{- with (.Values.serviceAccount).annotations }}
+  annotations: {{- include "quorate-operator.textMap" (list "serviceAccount.annotations" .) | nindent 4 }}
+  {{- end }}
+{{- end }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:
-  name: {{ $name }}
-  labels: {{- include "labels" . | nindent 4 }}
+  name: {{ $global | quote }}
+  labels: {{- include "quorate-operator.labels" . | nindent 4 }}
 rules:
   - apiGroups: [quorate.io]
     resources: [quorateclusters]
     verbs: [get, list, watch, patch]
   - apiGroups: [quorate.io]
     resources: [quoratebackups]
-    verbs: [get, list, watch, create, delete]
+    verbs: [get, list, watch, create, patch, delete]
   - apiGroups: [quorate.io]
     resources: [quoratebackupschedules]
     verbs: [get, list, watch]
@@ -36,7 +45,7 @@ rules:
     verbs: [get, create, patch, delete]
   - apiGroups: [networking.k8s.io]
     resources: [networkpolicies]
-    verbs: [get, create, patch, delete]
+    verbs: [get, list, watch, create, patch, delete]
   - apiGroups: [batch]
     resources: [jobs]
     verbs: [get, list, watch, create, delete]
@@ -45,13 +54,16 @@ rules:
     verbs: [get, create, patch, delete]
   - apiGroups: [apps]
     resources: [statefulsets]
-    verbs: [get, list, watch, create, update, patch]
+    verbs: [get, list, watch, create, update, patch, delete]
   - apiGroups: [""]
-    resources: [services, secrets]
+    resources: [services]
+    verbs: [get, list, watch, create, patch]
+  - apiGroups: [""]
+    resources: [secrets]
     verbs: [get, create, patch]
   - apiGroups: [""]
     resources: [configmaps]
-    verbs: [get, create, delete]
+    verbs: [get, create, patch, delete]
   - apiGroups: [""]
     resources: [pods]
     verbs: [get, list, watch, delete]
@@ -60,51 +72,55 @@ rules:
     verbs: [create]
   - apiGroups: [""]
     resources: [persistentvolumeclaims]
-    verbs: [get, list, create, patch, delete]
+    verbs: [get, list, watch, create, patch, delete]
   - apiGroups: [policy]
     resources: [poddisruptionbudgets]
-    verbs: [get, create, patch]
+    verbs: [get, list, watch, create, patch]
   - apiGroups: [events.k8s.io]
     resources: [events]
-    verbs: [create, patch]
+    verbs: [list, create, patch]
 ---
 apiVersion: rbac.authorization.k8s.io/v1
-kind: {{ if .Values.watchNamespace }}RoleBinding{{ else }}ClusterRoleBinding{{ end }}
+kind: {{ if $watched }}RoleBinding{{ else }}ClusterRoleBinding{{ end }}
 metadata:
-  name: {{ $name }}
-  {{- with .Values.watchNamespace }}
-  namespace: {{ . }}
+  name: {{ $global | quote }}
+  {{- with $watched }}
+  namespace: {{ . | quote }}
   {{- end }}
-  labels: {{- include "labels" . | nindent 4 }}
-roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: {{ $name | quote }}}
+  labels: {{- include "quorate-operator.labels" . | nindent 4 }}
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: {{ $global | quote }}}
 subjects:
-  - {kind: ServiceAccount, name: {{ .Release.Name }}, namespace: {{ .Release.Namespace }}}
+  - {kind: ServiceAccount, name: {{ $account | quote }}, namespace: {{ .Release.Namespace | quote }}}
 ---
 # Nodes and volumes belong to no namespace.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:
-  name: {{ $name }}:nodes
-  labels: {{- include "labels" . | nindent 4 }}
+  name: "{{ $global }}:nodes"
+  labels: {{- include "quorate-operator.labels" . | nindent 4 }}
 rules:
   - apiGroups: [""]
-    resources: [nodes, persistentvolumes]
+    resources: [nodes]
+    verbs: [get, list]
+  - apiGroups: [""]
+    resources: [persistentvolumes]
     verbs: [get]
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding
 metadata:
-  name: {{ $name }}:nodes
-  labels: {{- include "labels" . | nindent 4 }}
-roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: "{{ $name }}:nodes"}
+  name: "{{ $global }}:nodes"
+  labels: {{- include "quorate-operator.labels" . | nindent 4 }}
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: "{{ $global }}:nodes"}
 subjects:
-  - {kind: ServiceAccount, name: {{ .Release.Name }}, namespace: {{ .Release.Namespace }}}
+  - {kind: ServiceAccount, name: {{ $account | quote }}, namespace: {{ .Release.Namespace | quote }}}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:
-  name: {{ .Release.Name }}
-  labels: {{- include "labels" . | nindent 4 }}
+  name: {{ $name | quote }}
+  namespace: {{ .Release.Namespace | quote }}
+  labels: {{- include "quorate-operator.labels" . | nindent 4 }}
 rules:
   - apiGroups: [coordination.k8s.io]
     resources: [leases]
@@ -113,11 +129,12 @@ rules:
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
 metadata:
-  name: {{ .Release.Name }}
-  labels: {{- include "labels" . | nindent 4 }}
-roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: {{ .Release.Name }}}
+  name: {{ $name | quote }}
+  namespace: {{ .Release.Namespace | quote }}
+  labels: {{- include "quorate-operator.labels" . | nindent 4 }}
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: {{ $name | quote }}}
 subjects:
-  - {kind: ServiceAccount, name: {{ .Release.Name }}, namespace: {{ .Release.Namespace }}}
+  - {kind: ServiceAccount, name: {{ $account | quote }}, namespace: {{ .Release.Namespace | quote }}}
 {{- if .Values.crds.install }}
 {{- $all := list "get" "list" "watch" "create" "update" "patch" "delete" "deletecollection" }}
 {{- /* Kubernetes adds these rules to its own roles for users. */}}
@@ -126,10 +143,10 @@ subjects:
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:
-  name: {{ $name }}:{{ $role }}
+  name: "{{ $global }}:{{ $role }}"
   labels:
     rbac.authorization.k8s.io/aggregate-to-{{ $role }}: "true"
-    {{- include "labels" $ | nindent 4 }}
+    {{- include "quorate-operator.labels" $ | nindent 4 }}
 rules:
   - apiGroups: [quorate.io]
     resources: ["*"]

@@ -1,13 +1,10 @@
-{{- with .Values.backup }}
+{{- if .Values.backup }}
+{{- $spec := deepCopy .Values.backup }}
+{{- include "quorate.quoteScalars" (list "backup" $spec) }}
 apiVersion: quorate.io/v1alpha1
 kind: QuorateBackupSchedule
-metadata:
-  name: {{ $.Release.Name }}
-  labels:
-    app.kubernetes.io/name: quorate
-    app.kubernetes.io/instance: {{ $.Release.Name }}
-    app.kubernetes.io/managed-by: {{ $.Release.Service }}
+metadata: {{- include "quorate.metadata" . | nindent 2 }}
 spec:
-  clusterRef: {name: {{ $.Release.Name }}}
-  {{- toYaml . | nindent 2 }}
+  clusterRef: {name: {{ include "quorate.name" . | quote }}}
+  {{- toYaml $spec | nindent 2 }}
 {{- end }}

@@ -1,14 +1,6 @@
-{{- $spec := omit .Values "backup" "global" }}
-{{- /* `--set image.tag=1` gives a number. */}}
-{{- if hasKey .Values.image "tag" }}
-{{- $spec = merge (dict "image" (dict "tag" (toString .Values.image.tag))) $spec }}
-{{- end }}
+{{- $spec := omit .Values "backup" "enabled" "fullnameOverride" "global" | deepCopy }}
+{{- include "quorate.quoteScalars" (list "" $spec) }}
 apiVersion: quorate.io/v1alpha1
 kind: QuorateCluster
-metadata:
-  name: {{ .Release.Name }}
-  labels:
-    app.kubernetes.io/name: quorate
-    app.kubernetes.io/instance: {{ .Release.Name }}
-    app.kubernetes.io/managed-by: {{ .Release.Service }}
+metadata: {{- include "quorate.metadata" . | nindent 2 }}
 spec: {{- toYaml $spec | nindent 2 }}
