@@ -1,3 +1,4 @@
+# Members share metric names with etcd. `and quorate_ready` keeps only the series of Quorate's scrape targets.
 groups:
   - name: quorate
     rules:
@@ -18,7 +19,8 @@ groups:
           action: Run `kubectl -n {{ $labels.namespace }} describe qc {{ $labels.cluster }}`.
       - alert: QuorateQuotaAlmostUsed
         expr: >-
-          max by (namespace, cluster) (etcd_mvcc_db_total_size_in_use_in_bytes / etcd_server_quota_backend_bytes) > 0.8
+          max by (namespace, cluster)
+          (etcd_mvcc_db_total_size_in_use_in_bytes / etcd_server_quota_backend_bytes and quorate_ready) > 0.8
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -33,8 +35,8 @@ groups:
           action: Raise `storage.size`.
       - alert: QuorateSlowDisk
         expr: >-
-          histogram_quantile(0.99,
-          sum by (namespace, cluster, pod, le) (rate(etcd_disk_wal_fsync_duration_seconds_bucket[5m]))) > 0.5
+          histogram_quantile(0.99, sum by (namespace, cluster, pod, le)
+          (rate(etcd_disk_wal_fsync_duration_seconds_bucket[5m]) and ignoring (le) quorate_ready)) > 0.5
         for: 10m
         labels: {severity: warning}
         annotations:
@@ -56,3 +58,53 @@ groups:
         annotations:
           summary: A certificate of cluster {{ $labels.namespace }}/{{ $labels.cluster }} expires in {{ $value | humanizeDuration }}.
           action: Check that the operator runs, then run `kubectl -n {{ $labels.namespace }} describe qc {{ $labels.cluster }}`.
+      - alert: QuorateBackupFailing
+        expr: max by (namespace, schedule) (quorate_backup_failing unless quorate_backup_suspended == 1) == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: Backup schedule {{ $labels.namespace }}/{{ $labels.schedule }} reports a problem.
+          action: Run `kubectl -n {{ $labels.namespace }} get qbs {{ $labels.schedule }}`.
+      # Without a backup, the age counts from the schedule's creation. An unknown interval counts as a week.
+      - alert: QuorateBackupTooOld
+        expr: >-
+          max by (namespace, schedule) (
+          time() - (quorate_backup_last_success_timestamp_seconds > 0 or quorate_backup_schedule_created_timestamp_seconds)
+          > 600 + 1.5 * (quorate_backup_interval_seconds or 0 * quorate_backup_suspended + 7 * 86400)
+          unless quorate_backup_suspended == 1)
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: Backup schedule {{ $labels.namespace }}/{{ $labels.schedule }} has made no backup for {{ $value | humanizeDuration }}.
+          action: Run `kubectl -n {{ $labels.namespace }} get qbs {{ $labels.schedule }}`.
+      # Without a verification, the age counts from the time at which the first backup was due.
+      - alert: QuorateBackupNotVerified
+        expr: >-
+          max by (namespace, schedule) (
+          time() - (quorate_backup_last_verified_timestamp_seconds > 0
+          or quorate_backup_schedule_created_timestamp_seconds
+          + (quorate_backup_interval_seconds or 0 * quorate_backup_suspended + 7 * 86400))
+          > 600 + 1.5 * (quorate_backup_verify_interval_seconds or 0 * quorate_backup_suspended + 7 * 86400)
+          and quorate_backup_last_verified_timestamp_seconds
+          unless quorate_backup_suspended == 1)
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: The verification of backup schedule {{ $labels.namespace }}/{{ $labels.schedule }} is overdue.
+          action: Run `kubectl -n {{ $labels.namespace }} get qbs {{ $labels.schedule }}`.
+      - alert: QuorateOperatorMetricsAbsent
+        expr: absent(quorate_operator_active == 1)
+        for: 10m
+        labels: {severity: critical}
+        annotations:
+          summary: Prometheus scrapes no active Quorate operator, so the quorum and backup alerts cannot fire.
+          action: Run `kubectl get pods -A -l app.kubernetes.io/name=quorate-operator`, then check Prometheus' targets.
+      - alert: QuorateMemberMetricsAbsent
+        expr: >-
+          max by (namespace, cluster) (quorate_cluster_ready_members and quorate_cluster_available == 1)
+          unless count by (namespace, cluster) (quorate_ready) >= max by (namespace, cluster) (quorate_cluster_ready_members)
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: Prometheus lacks the metrics of ready members of cluster {{ $labels.namespace }}/{{ $labels.cluster }}.
+          action: Check Prometheus' targets, and the NetworkPolicies of namespace {{ $labels.namespace }}.
