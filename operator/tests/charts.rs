@@ -1,7 +1,9 @@
-//! Checks the Helm charts. Needs `helm`, so only `cargo test --workspace --test charts` runs these tests.
+//! Checks the Helm charts and their alerts. Needs `helm` and `promtool`, so only
+//! `cargo test --workspace --test charts` runs these tests.
 
+use std::io::Write as _;
 use std::path::Path;
-use std::process::Command;
+use std::process::{Command, Stdio};
 
 use quorate_operator::api::backup::QuorateBackupSchedule;
 use quorate_operator::api::cluster::QuorateCluster;
@@ -10,28 +12,63 @@ use serde_json::{Value, json};
 const OPERATOR: &str = "charts/quorate-operator";
 const CLUSTER: &str = "charts/quorate";
 
-/// Runs helm at the top of the repository. Returns its output, or its error.
-fn helm(args: &[&str]) -> Result<String, String> {
-    let top = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
-    let output = Command::new("helm").args(args).current_dir(top).output();
-    let output = output.expect("helm is on the PATH; run `PATH=$(tests/lab/install helm):$PATH`");
+/// Runs a tool at the top of the repository. Returns its output, or its error.
+fn run(tool: &str, args: &[&str], input: &str) -> Result<String, String> {
+    let mut command = Command::new(tool);
+    command.args(args).current_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join(".."));
+    command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    let mut child = command.spawn().unwrap_or_else(|error| {
+        panic!("cannot run {tool}: {error}; run `PATH=$(tests/lab/install helm prometheus):$PATH`")
+    });
+    let mut stdin = child.stdin.take().expect("the input is piped");
+    stdin.write_all(input.as_bytes()).expect("the tool reads its input");
+    drop(stdin);
+    let output = child.wait_with_output().expect("the tool was started");
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     match output.status.success() {
         true => Ok(text(&output.stdout)),
-        false => Err(text(&output.stderr)),
+        false => Err(text(&[output.stdout, output.stderr].concat())),
     }
 }
 
-/// Returns the objects that a chart makes with these values.
+fn helm(args: &[&str]) -> Result<String, String> {
+    run("helm", args, "")
+}
+
+/// Returns the objects that `helm template` prints with this values file.
+fn template(args: &[&str], values: &Value) -> Result<Vec<Value>, String> {
+    let mut all = vec!["template", "--values", "-"];
+    all.extend_from_slice(args);
+    let text = run("helm", &all, &values.to_string())?;
+    Ok(text.split("\n---\n").filter(|document| document.contains("kind:")).map(yaml).collect())
+}
+
 fn rendered(chart: &str, values: &Value) -> Vec<Value> {
-    let mut args = vec!["template".to_owned(), "demo".to_owned(), chart.to_owned()];
-    for (name, value) in values.as_object().expect("values are an object") {
-        args.extend(["--set-json".to_owned(), format!("{name}={value}")]);
-    }
-    let args: Vec<&str> = args.iter().map(String::as_str).collect();
-    let text = helm(&args).expect("the values are valid");
-    let documents = text.split("\n---\n").filter(|document| document.contains("kind:"));
-    documents.map(|document| serde_saphyr::from_str(document).expect("helm prints YAML")).collect()
+    template(&["demo", chart], values).expect("the values are valid")
+}
+
+fn yaml(text: &str) -> Value {
+    serde_saphyr::from_str(text).expect("the text is YAML")
+}
+
+/// Returns the items of a list. A missing list has no items.
+fn items(list: &Value) -> impl Iterator<Item = &Value> {
+    list.as_array().into_iter().flatten()
+}
+
+fn find<'a>(objects: &'a [Value], kind: &str) -> &'a Value {
+    objects.iter().find(|object| object["kind"] == kind).expect("the chart makes this kind")
+}
+
+/// Returns the pod template of the operator.
+fn pod(objects: &[Value]) -> &Value {
+    &find(objects, "Deployment")["spec"]["template"]
+}
+
+/// Returns an environment variable of the operator.
+fn variable<'a>(objects: &'a [Value], name: &str) -> &'a Value {
+    let mut variables = items(&pod(objects)["spec"]["containers"][0]["env"]);
+    &variables.find(|variable| variable["name"] == name).expect("the variable is set")["value"]
 }
 
 fn kinds(objects: &[Value]) -> Vec<&str> {
@@ -62,7 +99,7 @@ fn operator_of_one_namespace_changes_no_other() {
             .find(|role| role["metadata"]["name"] == binding["roleRef"]["name"])
             .unwrap();
         for rule in role["rules"].as_array().unwrap() {
-            assert_eq!(rule["verbs"], json!(["get"]), "{rule}");
+            assert!(items(&rule["verbs"]).all(|verb| verb == "get" || verb == "list"), "{rule}");
         }
     }
     assert!(of_kind("RoleBinding").any(|binding| binding["metadata"]["namespace"] == "shop"));
@@ -85,6 +122,190 @@ fn cluster_chart_makes_cluster_and_backup_schedule() {
 }
 
 #[test]
+fn unknown_tls_mode_is_refused() {
+    let error = template(&["demo", CLUSTER], &json!({"tls": {"mode": "operator"}})).unwrap_err();
+    assert!(error.contains("CertManager"), "{error}");
+}
+
+#[test]
+fn operator_cannot_list_secrets() {
+    let objects = rendered(OPERATOR, &json!({}));
+    let rules = objects.iter().flat_map(|object| items(&object["rules"]));
+    let rules = rules.filter(|rule| items(&rule["resources"]).any(|name| name == "secrets"));
+    let verbs: Vec<&Value> = rules.map(|rule| &rule["verbs"]).collect();
+    assert_eq!(verbs, [&json!(["get", "create", "patch"])]);
+}
+
+#[test]
+fn objects_have_their_namespace_even_if_numeric() {
+    let monitoring = json!({"serviceMonitors": true, "alerts": true, "dashboard": true});
+    let operator = json!({"monitoring": monitoring, "watchNamespace": 20261225});
+    let cluster = json!({"backup": {"schedule": "@daily", "target": {}}});
+    for (chart, values) in [(OPERATOR, operator), (CLUSTER, cluster)] {
+        for object in template(&["123", chart, "-n", "20261225"], &values).unwrap() {
+            let (kind, metadata) = (object["kind"].as_str().unwrap(), &object["metadata"]);
+            if kind == "CustomResourceDefinition" {
+                continue;
+            }
+            let namespace = (!kind.starts_with("Cluster")).then_some("20261225");
+            assert_eq!(metadata["namespace"].as_str(), namespace, "{object}");
+            assert!(metadata["name"].is_string(), "{object}");
+            assert_eq!(metadata["labels"]["app.kubernetes.io/instance"], "123");
+            for subject in items(&object["subjects"]) {
+                assert!(subject["name"] == "123" && subject["namespace"] == "20261225");
+            }
+        }
+    }
+}
+
+#[test]
+fn integer_tags_keep_their_digits() {
+    for flag in ["--set", "--set-json", "--set-string"] {
+        let objects = |chart| template(&["demo", chart, flag, "image.tag=20261225"], &json!({}));
+        assert_eq!(variable(&objects(OPERATOR).unwrap(), "MEMBER_IMAGE"), "quorate:20261225");
+        assert_eq!(objects(CLUSTER).unwrap()[0]["spec"]["image"]["tag"], "20261225");
+    }
+}
+
+#[test]
+fn tags_that_lost_digits_are_refused() {
+    for tag in [1.10, 1234e56] {
+        let image = json!({"image": {"tag": tag}});
+        let jobs = json!({"jobs": image});
+        for (chart, values) in [(OPERATOR, &image), (CLUSTER, &image), (CLUSTER, &jobs)] {
+            let error = template(&["demo", chart], values).unwrap_err();
+            assert!(error.contains("image.tag") && error.contains("in quotes"), "{error}");
+        }
+    }
+}
+
+#[test]
+fn cluster_values_get_the_types_of_the_api() {
+    let spec = |number: Value, switch: Value| {
+        let pod = json!({
+            "labels": {"build": number, "sidecar.istio.io/inject": switch},
+            "env": [{"name": "BUILD", "value": number}],
+            "fixedUser": false,
+            "securityContext": {"runAsUser": 1000680000},
+        });
+        json!({
+            "replicas": 3,
+            "image": {"tag": number},
+            "storage": {"size": 10_000_000_000_u64},
+            "config": {"autoCompaction": {"mode": "revision", "retention": number}},
+            "service": {"ipFamilyPolicy": "PreferDualStack"},
+            "podTemplate": pod,
+            "jobs": {"image": {"tag": number}, "podTemplate": pod},
+        })
+    };
+    let objects = rendered(CLUSTER, &spec(json!(20261225), json!(false)));
+    assert_eq!(objects[0]["spec"], spec(json!("20261225"), json!("false")));
+}
+
+#[test]
+fn charts_are_conditional_subcharts_of_one_parent() {
+    let with = |operator: bool, cluster: bool| {
+        let values = json!({
+            "quorate-operator": {"enabled": operator},
+            "quorate": {"enabled": cluster, "fullnameOverride": "store"},
+        });
+        rendered("operator/tests/parent-chart", &values)
+    };
+    assert!(with(false, false).is_empty());
+    assert_eq!(kinds(&with(false, true)), ["QuorateCluster"]);
+    let both = with(true, true);
+    assert_eq!(pod(&both), pod(&rendered(OPERATOR, &json!({}))));
+    let cluster = find(&both, "QuorateCluster");
+    assert_eq!(cluster["metadata"]["name"], "store");
+    assert_eq!(cluster["spec"], rendered(CLUSTER, &json!({}))[0]["spec"]);
+}
+
+#[test]
+fn operator_pods_take_the_platform_settings() {
+    let values = json!({
+        "imagePullSecrets": [{"name": "a"}, {"name": "b"}],
+        "podLabels": {"build": 20261225, "app.kubernetes.io/name": "other"},
+        "podAnnotations": {"inject": false},
+        "podSecurityContext": {"runAsUser": 1000680000},
+        "containerSecurityContext": {"readOnlyRootFilesystem": false},
+        "affinity": {"nodeAffinity": {}},
+        "topologySpreadConstraints": [{"maxSkew": 1}],
+        "env": [{"name": "BUILD", "value": 20261225}],
+        "volumes": [{"name": "ca", "emptyDir": {}}],
+        "volumeMounts": [{"name": "ca", "mountPath": "/ca"}],
+    });
+    let objects = rendered(OPERATOR, &values);
+    let (metadata, spec) = (&pod(&objects)["metadata"], &pod(&objects)["spec"]);
+    assert_eq!(metadata["labels"]["build"], "20261225");
+    assert_eq!(metadata["labels"]["app.kubernetes.io/name"], "quorate-operator");
+    assert_eq!(metadata["annotations"]["inject"], "false");
+    for field in ["imagePullSecrets", "affinity", "topologySpreadConstraints", "volumes"] {
+        assert_eq!(spec[field], values[field]);
+    }
+    assert_eq!(spec["securityContext"]["runAsUser"], 1000680000);
+    let container = &spec["containers"][0];
+    assert_eq!(container["volumeMounts"], values["volumeMounts"]);
+    assert_eq!(container["securityContext"]["readOnlyRootFilesystem"], json!(false));
+    assert_eq!(container["securityContext"]["capabilities"], json!({"drop": ["ALL"]}));
+    assert_eq!(variable(&objects, "BUILD"), "20261225");
+    assert_eq!(variable(&objects, "MEMBER_PULL_SECRETS"), "a,b");
+}
+
+#[test]
+fn existing_service_account_gets_the_roles() {
+    let objects = rendered(OPERATOR, &json!({"serviceAccount": {"create": false, "name": "own"}}));
+    assert!(!kinds(&objects).contains(&"ServiceAccount"));
+    assert_eq!(pod(&objects)["spec"]["serviceAccountName"], "own");
+    let mut subjects = objects.iter().flat_map(|object| items(&object["subjects"]));
+    assert!(subjects.all(|subject| subject["name"] == "own"));
+}
+
+#[test]
+fn user_is_fixed_unless_switched_off() {
+    // Null removes a default, as `helm upgrade --reuse-values` from an older chart does.
+    for (value, is_fixed) in [(json!(true), true), (Value::Null, true), (json!(false), false)] {
+        let objects = rendered(OPERATOR, &json!({"fixedUser": value}));
+        let user = pod(&objects)["spec"]["securityContext"]["runAsUser"].as_u64();
+        assert_eq!(user, is_fixed.then_some(65532));
+        assert_eq!(variable(&objects, "MEMBER_FIXED_USER"), &json!(is_fixed.to_string()));
+    }
+}
+
+#[test]
+fn pasted_notes_create_a_cluster_and_wait() {
+    let output = helm(&["install", "demo", OPERATOR, "-n", "ops", "--dry-run=client"]).unwrap();
+    let notes = output.split_once("\nNOTES:\n").unwrap().1;
+    let mut script =
+        vec![r#"kubectl() { if [ "$3" = apply ]; then cat; else echo "RAN $*"; fi; }"#];
+    script.extend(notes.lines().filter(|line| line.starts_with("  ")));
+    let printed = run("sh", &["-ec", &script.join("\n")], "").unwrap();
+    let (manifest, _) = printed.split_once("RAN -n ops wait").unwrap();
+    let cluster: QuorateCluster = serde_json::from_value(yaml(manifest)).unwrap();
+    assert_eq!(cluster.spec.replicas, 3);
+}
+
+#[test]
+fn alerts_pass_their_cases() {
+    if let Err(report) = run("promtool", &["test", "rules", "operator/tests/alerts.yaml"], "") {
+        panic!("{report}");
+    }
+}
+
+#[test]
+fn every_alert_has_firing_and_quiet_cases() {
+    let alerts = yaml(include_str!("../../charts/quorate-operator/monitoring/alerts.yaml"));
+    let tests = yaml(include_str!("alerts.yaml"));
+    let cases = items(&tests["tests"]).flat_map(|test| items(&test["alert_rule_test"]));
+    let covered: Vec<(&Value, bool)> =
+        cases.map(|case| (&case["alertname"], case["exp_alerts"][0].is_object())).collect();
+    for rule in items(&alerts["groups"]).flat_map(|group| items(&group["rules"])) {
+        let name = &rule["alert"];
+        assert!(covered.contains(&(name, true)), "add a firing case for {name} to alerts.yaml");
+        assert!(covered.contains(&(name, false)), "add a quiet case for {name} to alerts.yaml");
+    }
+}
+
+#[test]
 fn monitoring_is_optional_and_names_existing_metrics() {
     let without = rendered(OPERATOR, &json!({}));
     let all = json!({"serviceMonitors": true, "alerts": true, "dashboard": true});
@@ -96,11 +317,10 @@ fn monitoring_is_optional_and_names_existing_metrics() {
     let expected = ["ConfigMap", "PrometheusRule", "Service", "ServiceMonitor", "ServiceMonitor"];
     assert_eq!(added_kinds, expected);
 
-    let find = |kind: &str| added.iter().find(|object| object["kind"] == kind).unwrap();
-    let dashboard = find("ConfigMap")["data"]["quorate.json"].as_str().unwrap();
+    let dashboard = find(&added, "ConfigMap")["data"]["quorate.json"].as_str().unwrap();
     let dashboard: Value = serde_json::from_str(dashboard).unwrap();
     let panels = dashboard["panels"].as_array().unwrap().iter();
-    let rules = find("PrometheusRule")["spec"]["groups"][0]["rules"].as_array().unwrap().iter();
+    let rules = items(&find(&added, "PrometheusRule")["spec"]["groups"][0]["rules"]);
     let queries =
         panels.map(|panel| &panel["targets"][0]["expr"]).chain(rules.map(|rule| &rule["expr"]));
     for query in queries.map(|query| query.as_str().unwrap()) {
@@ -108,9 +328,8 @@ fn monitoring_is_optional_and_names_existing_metrics() {
         let is_metric = |word: &&str| {
             ["etcd_", "quorate_", "grpc_", "process_"].iter().any(|prefix| word.starts_with(prefix))
         };
-        let mut metrics = words.filter(is_metric).peekable();
-        assert!(metrics.peek().is_some(), "{query}");
-        for metric in metrics {
+        assert!(query.contains("quorate_"), "this query also matches etcd: {query}");
+        for metric in words.filter(is_metric) {
             let name = metric.trim_end_matches("_bucket");
             assert!(SOURCES.iter().any(|source| source.contains(&format!("\"{name}\""))), "{name}");
         }

@@ -1,0 +1,315 @@
+# Cases for `promtool test rules`, which charts.rs runs. Each rule needs a firing and a quiet case.
+# Time starts at 0. `1x30` is the value 1 until minute 30. A case lists all firing alerts, so other series must stay quiet.
+rule_files: [../../charts/quorate-operator/monitoring/alerts.yaml]
+tests:
+  - name: lost quorum fires, hibernation does not
+    interval: 1m
+    input_series:
+      - {series: 'quorate_cluster_wanted_members{namespace="shop",cluster="demo"}', values: 3x30}
+      - {series: 'quorate_cluster_available{namespace="shop",cluster="demo"}', values: 1x9 0x9 1x9}
+      - {series: 'quorate_cluster_wanted_members{namespace="shop",cluster="hibernated"}', values: 0x30}
+      - {series: 'quorate_cluster_available{namespace="shop",cluster="hibernated"}', values: 0x30}
+    alert_rule_test:
+      - {alertname: QuorateNoQuorum, eval_time: 11m, exp_alerts: []}
+      - alertname: QuorateNoQuorum
+        eval_time: 12m
+        exp_alerts:
+          - exp_labels: {severity: critical, namespace: shop, cluster: demo}
+            exp_annotations:
+              summary: Cluster shop/demo has no quorum and refuses writes.
+              action: Run `kubectl -n shop describe qc demo`.
+      - {alertname: QuorateNoQuorum, eval_time: 20m, exp_alerts: []}
+
+  - name: missing members fire after 15 minutes
+    interval: 1m
+    input_series:
+      - {series: 'quorate_cluster_wanted_members{namespace="shop",cluster="demo"}', values: 5x30}
+      - {series: 'quorate_cluster_ready_members{namespace="shop",cluster="demo"}', values: 3x19 5x9}
+    alert_rule_test:
+      - {alertname: QuorateMembersMissing, eval_time: 14m, exp_alerts: []}
+      - alertname: QuorateMembersMissing
+        eval_time: 15m
+        exp_alerts:
+          - exp_labels: {severity: warning, namespace: shop, cluster: demo}
+            exp_annotations:
+              summary: Cluster shop/demo lacks 2 members.
+              action: Run `kubectl -n shop describe qc demo`.
+      - {alertname: QuorateMembersMissing, eval_time: 20m, exp_alerts: []}
+
+  - name: a full quota fires, except for etcd
+    interval: 1m
+    input_series:
+      - {series: 'quorate_ready{namespace="shop",cluster="demo",pod="demo-0"}', values: 1x30}
+      - {series: 'etcd_mvcc_db_total_size_in_use_in_bytes{namespace="shop",cluster="demo",pod="demo-0"}', values: 80x9 90x20}
+      - {series: 'etcd_server_quota_backend_bytes{namespace="shop",cluster="demo",pod="demo-0"}', values: 100x30}
+      - {series: 'etcd_mvcc_db_total_size_in_use_in_bytes{namespace="kube-system",pod="etcd"}', values: 99x30}
+      - {series: 'etcd_server_quota_backend_bytes{namespace="kube-system",pod="etcd"}', values: 100x30}
+    alert_rule_test:
+      - {alertname: QuorateQuotaAlmostUsed, eval_time: 14m, exp_alerts: []}
+      - alertname: QuorateQuotaAlmostUsed
+        eval_time: 15m
+        exp_alerts:
+          - exp_labels: {severity: warning, namespace: shop, cluster: demo}
+            exp_annotations:
+              summary: Cluster shop/demo uses 90% of its quota.
+              action: Delete keys, compact the history, or raise `config.quotaBytes`. The cluster refuses writes at 100 %.
+
+  - name: free space below twice the reserve fires
+    interval: 1m
+    input_series:
+      - {series: 'quorate_disk_free_bytes{namespace="shop",cluster="demo",pod="demo-0"}', values: 200x9 199x20}
+      - {series: 'quorate_disk_low_bytes{namespace="shop",cluster="demo",pod="demo-0"}', values: 100x30}
+    alert_rule_test:
+      - {alertname: QuorateDiskAlmostFull, eval_time: 14m, exp_alerts: []}
+      - alertname: QuorateDiskAlmostFull
+        eval_time: 15m
+        exp_alerts:
+          - exp_labels: {severity: warning, namespace: shop, cluster: demo, pod: demo-0}
+            exp_annotations:
+              summary: The disk of member shop/demo-0 is almost full.
+              action: Raise `storage.size`.
+
+  - name: slow syncs fire, except for etcd
+    interval: 1m
+    input_series:
+      - {series: 'quorate_ready{namespace="shop",cluster="demo",pod="demo-0"}', values: 1x30}
+      - {series: 'etcd_disk_wal_fsync_duration_seconds_bucket{namespace="shop",cluster="demo",pod="demo-0",le="1.024"}', values: 0x30}
+      - {series: 'etcd_disk_wal_fsync_duration_seconds_bucket{namespace="shop",cluster="demo",pod="demo-0",le="+Inf"}', values: 0+60x30}
+      - {series: 'quorate_ready{namespace="shop",cluster="demo",pod="demo-1"}', values: 1x30}
+      - {series: 'etcd_disk_wal_fsync_duration_seconds_bucket{namespace="shop",cluster="demo",pod="demo-1",le="0.256"}', values: 0+60x30}
+      - {series: 'etcd_disk_wal_fsync_duration_seconds_bucket{namespace="shop",cluster="demo",pod="demo-1",le="+Inf"}', values: 0+60x30}
+      - {series: 'etcd_disk_wal_fsync_duration_seconds_bucket{namespace="kube-system",pod="etcd",le="1.024"}', values: 0x30}
+      - {series: 'etcd_disk_wal_fsync_duration_seconds_bucket{namespace="kube-system",pod="etcd",le="+Inf"}', values: 0+60x30}
+    alert_rule_test:
+      - {alertname: QuorateSlowDisk, eval_time: 9m, exp_alerts: []}
+      - alertname: QuorateSlowDisk
+        eval_time: 15m
+        exp_alerts:
+          - exp_labels: {severity: warning, namespace: shop, cluster: demo, pod: demo-0}
+            exp_annotations:
+              summary: The disk of member shop/demo-0 takes 1.024s for a sync.
+              action: Use a storage class with faster disks.
+
+  - name: only repeated errors of a step fire
+    interval: 1m
+    input_series:
+      - {series: 'quorate_operator_steps_total{reason="Evict",result="error"}', values: 0+1x30}
+      - {series: 'quorate_operator_steps_total{reason="Promote",result="ok"}', values: 0+1x30}
+      - {series: 'quorate_operator_steps_total{reason="Promote",result="error"}', values: 0x9 2x20}
+    alert_rule_test:
+      - {alertname: QuorateStepsFail, eval_time: 8m, exp_alerts: []}
+      - alertname: QuorateStepsFail
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {severity: warning, reason: Evict}
+            exp_annotations:
+              summary: The operator fails at the step Evict.
+              action: Run `kubectl get events -A --field-selector reason=StepFailed`.
+
+  - name: certificates of Secrets and of members fire
+    interval: 1m
+    input_series:
+      - {series: 'quorate_cluster_certificate_expiry_timestamp_seconds{namespace="shop",cluster="demo"}', values: 87300x30}
+      - {series: 'quorate_cluster_certificate_expiry_timestamp_seconds{namespace="shop",cluster="stale"}', values: 9000000x30}
+      - {series: 'quorate_tls_certificate_expiry_timestamp_seconds{namespace="shop",cluster="stale",pod="stale-0"}', values: 87300x30}
+      - {series: 'quorate_cluster_certificate_expiry_timestamp_seconds{namespace="shop",cluster="renewed"}', values: 9000000x30}
+    alert_rule_test:
+      - {alertname: QuorateCertificateExpiring, eval_time: 14m, exp_alerts: []}
+      - alertname: QuorateCertificateExpiring
+        eval_time: 15m
+        exp_alerts:
+          - exp_labels: {severity: warning, namespace: shop, cluster: demo}
+            exp_annotations:
+              summary: A certificate of cluster shop/demo expires in 1d 0h 0m 0s.
+              action: Check that the operator runs, then run `kubectl -n shop describe qc demo`.
+          - exp_labels: {severity: warning, namespace: shop, cluster: stale}
+            exp_annotations:
+              summary: A certificate of cluster shop/stale expires in 1d 0h 0m 0s.
+              action: Check that the operator runs, then run `kubectl -n shop describe qc stale`.
+
+  - name: a failing schedule fires unless it is suspended
+    interval: 1m
+    input_series:
+      - {series: 'quorate_backup_failing{namespace="shop",schedule="hourly"}', values: 0x9 1x9 0x9}
+      - {series: 'quorate_backup_suspended{namespace="shop",schedule="hourly"}', values: 0x30}
+      - {series: 'quorate_backup_failing{namespace="shop",schedule="suspended"}', values: 1x30}
+      - {series: 'quorate_backup_suspended{namespace="shop",schedule="suspended"}', values: 1x30}
+    alert_rule_test:
+      - {alertname: QuorateBackupFailing, eval_time: 14m, exp_alerts: []}
+      - alertname: QuorateBackupFailing
+        eval_time: 15m
+        exp_alerts:
+          - exp_labels: {severity: warning, namespace: shop, schedule: hourly}
+            exp_annotations:
+              summary: Backup schedule shop/hourly reports a problem.
+              action: Run `kubectl -n shop get qbs hourly`.
+      - {alertname: QuorateBackupFailing, eval_time: 20m, exp_alerts: []}
+
+  - name: an old backup fires until the next success
+    interval: 1m
+    input_series:
+      - {series: 'quorate_backup_schedule_created_timestamp_seconds{namespace="shop",schedule="hourly"}', values: 0x300}
+      - {series: 'quorate_backup_suspended{namespace="shop",schedule="hourly"}', values: 0x300}
+      - {series: 'quorate_backup_interval_seconds{namespace="shop",schedule="hourly"}', values: 3600x300}
+      - {series: 'quorate_backup_last_success_timestamp_seconds{namespace="shop",schedule="hourly"}', values: 0x59 3600x119 10800x9}
+    alert_rule_test:
+      - {alertname: QuorateBackupTooOld, eval_time: 165m, exp_alerts: []}
+      - alertname: QuorateBackupTooOld
+        eval_time: 166m
+        exp_alerts:
+          - exp_labels: {severity: critical, namespace: shop, schedule: hourly}
+            exp_annotations:
+              summary: Backup schedule shop/hourly has made no backup for 1h 46m 0s.
+              action: Run `kubectl -n shop get qbs hourly`.
+      - {alertname: QuorateBackupTooOld, eval_time: 180m, exp_alerts: []}
+
+  - name: a schedule without backups fires until its suspension
+    interval: 1m
+    input_series:
+      - {series: 'quorate_backup_schedule_created_timestamp_seconds{namespace="shop",schedule="hourly"}', values: 600x300}
+      - {series: 'quorate_backup_suspended{namespace="shop",schedule="hourly"}', values: 0x119 1x9}
+      - {series: 'quorate_backup_interval_seconds{namespace="shop",schedule="hourly"}', values: 3600x300}
+      - {series: 'quorate_backup_last_success_timestamp_seconds{namespace="shop",schedule="hourly"}', values: 0x300}
+    alert_rule_test:
+      - {alertname: QuorateBackupTooOld, eval_time: 115m, exp_alerts: []}
+      - alertname: QuorateBackupTooOld
+        eval_time: 116m
+        exp_alerts:
+          - exp_labels: {severity: critical, namespace: shop, schedule: hourly}
+            exp_annotations:
+              summary: Backup schedule shop/hourly has made no backup for 1h 46m 0s.
+              action: Run `kubectl -n shop get qbs hourly`.
+      - {alertname: QuorateBackupTooOld, eval_time: 120m, exp_alerts: []}
+
+  - name: an unknown backup interval counts as a week
+    interval: 1m
+    input_series:
+      - {series: 'quorate_backup_schedule_created_timestamp_seconds{namespace="shop",schedule="hourly"}', values: -907200x30}
+      - {series: 'quorate_backup_suspended{namespace="shop",schedule="hourly"}', values: 0x300}
+      - {series: 'quorate_backup_last_success_timestamp_seconds{namespace="shop",schedule="hourly"}', values: 0x30}
+    alert_rule_test:
+      - {alertname: QuorateBackupTooOld, eval_time: 15m, exp_alerts: []}
+      - alertname: QuorateBackupTooOld
+        eval_time: 16m
+        exp_alerts:
+          - exp_labels: {severity: critical, namespace: shop, schedule: hourly}
+            exp_annotations:
+              summary: Backup schedule shop/hourly has made no backup for 10d 12h 16m 0s.
+              action: Run `kubectl -n shop get qbs hourly`.
+
+  - name: an old verification fires until the next success
+    interval: 1m
+    input_series:
+      - {series: 'quorate_backup_schedule_created_timestamp_seconds{namespace="shop",schedule="hourly"}', values: 0x300}
+      - {series: 'quorate_backup_suspended{namespace="shop",schedule="hourly"}', values: 0x300}
+      - {series: 'quorate_backup_interval_seconds{namespace="shop",schedule="hourly"}', values: 600x300}
+      - {series: 'quorate_backup_verify_interval_seconds{namespace="shop",schedule="hourly"}', values: 3600x300}
+      - {series: 'quorate_backup_last_verified_timestamp_seconds{namespace="shop",schedule="hourly"}', values: 0x59 3600x119 10800x9}
+    alert_rule_test:
+      - {alertname: QuorateBackupNotVerified, eval_time: 165m, exp_alerts: []}
+      - alertname: QuorateBackupNotVerified
+        eval_time: 166m
+        exp_alerts:
+          - exp_labels: {severity: warning, namespace: shop, schedule: hourly}
+            exp_annotations:
+              summary: The verification of backup schedule shop/hourly is overdue.
+              action: Run `kubectl -n shop get qbs hourly`.
+      - {alertname: QuorateBackupNotVerified, eval_time: 180m, exp_alerts: []}
+
+  - name: the first verification waits for the first backup
+    interval: 1m
+    input_series:
+      - {series: 'quorate_backup_schedule_created_timestamp_seconds{namespace="shop",schedule="hourly"}', values: 0x300}
+      - {series: 'quorate_backup_suspended{namespace="shop",schedule="hourly"}', values: 0x119 1x9}
+      - {series: 'quorate_backup_interval_seconds{namespace="shop",schedule="hourly"}', values: 3600x300}
+      - {series: 'quorate_backup_verify_interval_seconds{namespace="shop",schedule="hourly"}', values: 1200x300}
+      - {series: 'quorate_backup_last_verified_timestamp_seconds{namespace="shop",schedule="hourly"}', values: 0x300}
+    alert_rule_test:
+      - {alertname: QuorateBackupNotVerified, eval_time: 105m, exp_alerts: []}
+      - alertname: QuorateBackupNotVerified
+        eval_time: 106m
+        exp_alerts:
+          - exp_labels: {severity: warning, namespace: shop, schedule: hourly}
+            exp_annotations:
+              summary: The verification of backup schedule shop/hourly is overdue.
+              action: Run `kubectl -n shop get qbs hourly`.
+      - {alertname: QuorateBackupNotVerified, eval_time: 120m, exp_alerts: []}
+
+  - name: unknown intervals delay the verification alert
+    interval: 1m
+    input_series:
+      - {series: 'quorate_backup_schedule_created_timestamp_seconds{namespace="shop",schedule="hourly"}', values: -1512000x30}
+      - {series: 'quorate_backup_suspended{namespace="shop",schedule="hourly"}', values: 0x300}
+      - {series: 'quorate_backup_last_verified_timestamp_seconds{namespace="shop",schedule="hourly"}', values: 0x30}
+    alert_rule_test:
+      - {alertname: QuorateBackupNotVerified, eval_time: 15m, exp_alerts: []}
+      - alertname: QuorateBackupNotVerified
+        eval_time: 16m
+        exp_alerts:
+          - exp_labels: {severity: warning, namespace: shop, schedule: hourly}
+            exp_annotations:
+              summary: The verification of backup schedule shop/hourly is overdue.
+              action: Run `kubectl -n shop get qbs hourly`.
+
+  - name: a schedule without verification stays quiet
+    interval: 1m
+    input_series:
+      - {series: 'quorate_backup_schedule_created_timestamp_seconds{namespace="shop",schedule="hourly"}', values: -9000000x30}
+      - {series: 'quorate_backup_suspended{namespace="shop",schedule="hourly"}', values: 0x300}
+      - {series: 'quorate_backup_interval_seconds{namespace="shop",schedule="hourly"}', values: 3600x30}
+    alert_rule_test:
+      - {alertname: QuorateBackupNotVerified, eval_time: 30m, exp_alerts: []}
+
+  - name: an operator that was never scraped fires
+    interval: 1m
+    input_series:
+      - {series: 'up{job="operator"}', values: 0x30}
+    alert_rule_test:
+      - {alertname: QuorateOperatorMetricsAbsent, eval_time: 9m, exp_alerts: []}
+      - alertname: QuorateOperatorMetricsAbsent
+        eval_time: 10m
+        exp_alerts:
+          - exp_labels: {severity: critical}
+            exp_annotations:
+              summary: Prometheus scrapes no active Quorate operator, so the quorum and backup alerts cannot fire.
+              action: Run `kubectl get pods -A -l app.kubernetes.io/name=quorate-operator`, then check Prometheus' targets.
+
+  - name: a standby alone fires until it takes over
+    interval: 1m
+    input_series:
+      - {series: 'quorate_operator_active{pod="a"}', values: 1x9 stale}
+      - {series: 'quorate_operator_active{pod="b"}', values: 0x24 1x5}
+    alert_rule_test:
+      - {alertname: QuorateOperatorMetricsAbsent, eval_time: 19m, exp_alerts: []}
+      - alertname: QuorateOperatorMetricsAbsent
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {severity: critical}
+            exp_annotations:
+              summary: Prometheus scrapes no active Quorate operator, so the quorum and backup alerts cannot fire.
+              action: Run `kubectl get pods -A -l app.kubernetes.io/name=quorate-operator`, then check Prometheus' targets.
+      - {alertname: QuorateOperatorMetricsAbsent, eval_time: 25m, exp_alerts: []}
+
+  - name: unscraped members fire only if their cluster serves
+    interval: 1m
+    input_series:
+      - {series: 'quorate_cluster_available{namespace="shop",cluster="demo"}', values: 1x30}
+      - {series: 'quorate_cluster_ready_members{namespace="shop",cluster="demo"}', values: 2x30}
+      - {series: 'quorate_ready{namespace="shop",cluster="demo",pod="demo-0"}', values: 1x30}
+      - {series: 'quorate_ready{namespace="shop",cluster="demo",pod="demo-1"}', values: _x20 1x9}
+      - {series: 'quorate_cluster_available{namespace="shop",cluster="unscraped"}', values: 1x19 0x9}
+      - {series: 'quorate_cluster_ready_members{namespace="shop",cluster="unscraped"}', values: 3x19 1x9}
+    alert_rule_test:
+      - {alertname: QuorateMemberMetricsAbsent, eval_time: 9m, exp_alerts: []}
+      - alertname: QuorateMemberMetricsAbsent
+        eval_time: 10m
+        exp_alerts:
+          - exp_labels: {severity: warning, namespace: shop, cluster: demo}
+            exp_annotations:
+              summary: Prometheus lacks the metrics of ready members of cluster shop/demo.
+              action: Check Prometheus' targets, and the NetworkPolicies of namespace shop.
+          - exp_labels: {severity: warning, namespace: shop, cluster: unscraped}
+            exp_annotations:
+              summary: Prometheus lacks the metrics of ready members of cluster shop/unscraped.
+              action: Check Prometheus' targets, and the NetworkPolicies of namespace shop.
+      - {alertname: QuorateMemberMetricsAbsent, eval_time: 21m, exp_alerts: []}
