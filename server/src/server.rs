@@ -347,7 +347,13 @@ impl Listeners {
         let mut tasks = Vec::new();
         for (flag, addrs, grpc, pages, connections) in groups {
             for addr in addrs {
-                let listener = Listener::bind(addr, flag, listen.reuse_port)?;
+                let others = [&listen.client, &listen.client_http, &listen.metrics, &listen.peer];
+                let listener = Listener::bind_among(
+                    addr,
+                    others.into_iter().flatten(),
+                    flag,
+                    listen.reuse_port,
+                )?;
                 let router = Router { grpc, pages, ..router.clone() };
                 let acceptor = Acceptor::new(tls.client.as_ref(), flag, addr);
                 let serving =

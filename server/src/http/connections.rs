@@ -129,7 +129,10 @@ fn http(config: Http2Config) -> auto::Builder<TokioExecutor> {
 /// Serves one connection to its end. Closes the connection of a client that never sends anything.
 async fn serve(stream: Stream, port: Arc<Port>, mut router: Router, graceful: Watcher) {
     let address = match &stream {
-        Either::Left(tcp) => tcp.peer_addr().map_or_else(|_| String::new(), |ip| ip.to_string()),
+        Either::Left(tcp) => tcp.peer_addr().map_or_else(
+            |_| String::new(),
+            |it| std::net::SocketAddr::new(it.ip().to_canonical(), it.port()).to_string(),
+        ),
         Either::Right(_) => "a Unix socket".to_owned(),
     };
     let Some((stream, mut session)) = port.acceptor.accept(stream).await else { return };

@@ -2,7 +2,7 @@
 
 use std::convert::Infallible;
 use std::io;
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::unix::fs::FileTypeExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -98,6 +98,25 @@ impl Listener {
         })
     }
 
+    /// As [`Listener::bind`], but `0.0.0.0` serves IPv6 too, as in etcd.
+    ///
+    /// It stays IPv4 if the kernel lacks IPv6, or if another process or one of `others` has the port on IPv6.
+    pub(crate) fn bind_among<'a>(
+        addr: &ListenAddr,
+        mut others: impl Iterator<Item = &'a ListenAddr>,
+        flag: &'static str,
+        reuse_port: bool,
+    ) -> Result<Self, ListenError> {
+        if let ListenAddr::Tcp(ip) = addr
+            && ip.ip() == Ipv4Addr::UNSPECIFIED
+            && !others.any(|other| matches!(other, ListenAddr::Tcp(SocketAddr::V6(it)) if it.port() == ip.port()))
+            && let Ok(listener) = bind_both_families(ip.port(), reuse_port)
+        {
+            return Ok(Self::Tcp(listener));
+        }
+        Self::bind(addr, flag, reuse_port)
+    }
+
     /// Accepts connections within `limit`, and runs `serve` for each in a task. `kind` names them in the log.
     pub(crate) async fn accept_each<F: Future<Output = ()> + Send + 'static>(
         &self,
@@ -144,6 +163,16 @@ impl Drop for Listener {
 
 fn bind_tcp(addr: SocketAddr, reuse_port: bool) -> io::Result<TcpListener> {
     let socket = if addr.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
+    listen(socket, addr, reuse_port)
+}
+
+fn bind_both_families(port: u16, reuse_port: bool) -> io::Result<TcpListener> {
+    let socket = TcpSocket::new_v6()?;
+    SockRef::from(&socket).set_only_v6(false)?;
+    listen(socket, (Ipv6Addr::UNSPECIFIED, port).into(), reuse_port)
+}
+
+fn listen(socket: TcpSocket, addr: SocketAddr, reuse_port: bool) -> io::Result<TcpListener> {
     // Lets a restarted member bind its port while connections of the previous process time out.
     socket.set_reuseaddr(true)?;
     if reuse_port {
@@ -251,5 +280,20 @@ mod tests {
             assert!(std::fs::symlink_metadata(path(name)).is_ok(), "{name} is gone");
         }
         assert_eq!(std::fs::read(path("file")).unwrap(), b"data");
+    }
+
+    #[tokio::test]
+    async fn ipv4_wildcard_serves_every_family() {
+        let [wildcard, ipv6] =
+            ["0.0.0.0:0", "[::1]:0"].map(|it| ListenAddr::Tcp(it.parse().unwrap()));
+        let has_ipv6 = Listener::bind(&ipv6, FLAG, false).is_ok();
+        for (other, serves_ipv6) in [(&wildcard, has_ipv6), (&ipv6, false)] {
+            let listener =
+                Listener::bind_among(&wildcard, [other].into_iter(), FLAG, false).unwrap();
+            let Listener::Tcp(socket) = &listener else { unreachable!() };
+            let port = socket.local_addr().unwrap().port();
+            TcpStream::connect(("127.0.0.1", port)).await.unwrap();
+            assert_eq!(TcpStream::connect(("::1", port)).await.is_ok(), serves_ipv6);
+        }
     }
 }

@@ -54,7 +54,7 @@ impl PeerServer {
         let service = Service { security: Arc::new(security), ..Service::default() };
         let served = service.clone();
         let serve = async move {
-            let bind = |addr: &ListenAddr| Listener::bind(addr, FLAG, false);
+            let bind = |addr: &ListenAddr| Listener::bind_among(addr, addrs.iter(), FLAG, false);
             let listeners = match addrs.iter().map(bind).collect::<Result<Vec<_>, _>>() {
                 Ok(listeners) => listeners,
                 Err(error) => return bound_sender.send(Err(error)).unwrap_or(()),
