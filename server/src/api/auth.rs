@@ -71,6 +71,7 @@ impl AuthService {
     async fn create_token_key(&self) -> Result<(), Status> {
         let mut key = vec![0; TOKEN_KEY_BYTES];
         getrandom::fill(&mut key).map_err(|error| Status::internal(error.to_string()))?;
+        let key = [&self.context.verifiers().tokens.cluster_id.to_be_bytes()[..], &key].concat();
         let command = encode(&InternalRaftRequest { token_key: key.into(), ..Default::default() });
         let committed = self.context.handle().propose(command).await.map_err(Refusal::from)?;
         Ok(committed.result.map(drop).map_err(Refusal::from)?)
@@ -133,7 +134,9 @@ impl AuthService {
         if !verifiers.passwords.verify(&request.password, hash).await? {
             return Err(Refusal::AUTH_FAILED.into());
         }
-        if verifiers.tokens.are_simple() && self.context.handle().auth().token_key().is_none() {
+        if verifiers.tokens.are_simple()
+            && self.context.handle().auth().token_key(verifiers.tokens.cluster_id).is_none()
+        {
             self.create_token_key().await?;
         }
         // The token must belong to the verified password, which may have changed during the hash.

@@ -81,7 +81,7 @@ impl Context {
     ) -> Self {
         let timers = Timers::new(&metrics);
         let reading = Semaphore::new(READING_STEPS_MAX);
-        let verifiers = Verifiers::new(auth, has_threads);
+        let verifiers = Verifiers::new(auth, handle.status().cluster_id.load(Relaxed), has_threads);
         let shared = Shared { handle, metrics, limits, timers, verifiers, has_threads, reading };
         Self { shared: Arc::new(shared) }
     }

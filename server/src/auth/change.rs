@@ -7,7 +7,7 @@ use bytes::Bytes;
 use quorate_proto::authpb::Permission;
 use quorate_proto::etcdserverpb::InternalRaftRequest;
 
-use super::{Access, AuthError, AuthStore, ROOT, Ranges, Secret, User};
+use super::{Access, AuthError, AuthStore, ROOT, Ranges, Secret, User, cluster_of};
 
 /// A password is a bcrypt hash in Base64, as in etcd's log.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -124,6 +124,7 @@ impl AuthStore {
             }
             Change::SetTokenKey(key) => {
                 require(self.is_enabled, AuthError::NotEnabled)?;
+                next.token_key.take_if(|old| cluster_of(old) != cluster_of(key));
                 next.token_key.get_or_insert_with(|| key.clone());
             }
             _ if self.is_repeated_by(change) => {}

@@ -118,8 +118,8 @@ impl AuthStore {
         self.changes + 1
     }
 
-    pub fn token_key(&self) -> Option<&Secret> {
-        self.token_key.as_ref()
+    pub fn token_key(&self, cluster_id: u64) -> Option<&Secret> {
+        self.token_key.as_ref().filter(|key| cluster_of(key) == Some(cluster_id))
     }
 
     pub fn user(&self, name: &str) -> Option<&User> {
@@ -157,4 +157,9 @@ impl SharedAuth {
     pub(crate) fn set(&self, store: Arc<AuthStore>) {
         *self.0.write() = store;
     }
+}
+
+/// A token key starts with the ID of its cluster. A recovered copy has another ID, so its first login replaces the key.
+fn cluster_of(token_key: &Secret) -> Option<u64> {
+    token_key.0.first_chunk().copied().map(u64::from_be_bytes)
 }

@@ -37,9 +37,9 @@ pub(super) struct Verifiers {
 }
 
 impl Verifiers {
-    pub(super) fn new(config: AuthConfig, has_threads: bool) -> Self {
+    pub(super) fn new(config: AuthConfig, cluster_id: u64, has_threads: bool) -> Self {
         Self {
-            tokens: Tokens::new(&config),
+            tokens: Tokens::new(&config, cluster_id),
             passwords: Passwords::new(config.bcrypt_cost, has_threads),
             config,
         }

@@ -24,6 +24,7 @@ const USES_MAX: usize = 100_000;
 type Mac = [u8; 32];
 
 pub(crate) struct Tokens {
+    pub(crate) cluster_id: u64,
     jwt: Option<Arc<Jwt>>,
     ttl_ms: u64,
     uses: Mutex<Uses>,
@@ -37,9 +38,9 @@ struct Uses {
 }
 
 impl Tokens {
-    pub(super) fn new(config: &AuthConfig) -> Self {
+    pub(super) fn new(config: &AuthConfig, cluster_id: u64) -> Self {
         let ttl_ms = u64::try_from(config.token_ttl.as_millis()).unwrap_or(u64::MAX);
-        Self { jwt: config.jwt.clone(), ttl_ms, uses: Mutex::default() }
+        Self { cluster_id, jwt: config.jwt.clone(), ttl_ms, uses: Mutex::default() }
     }
 
     /// Returns whether tokens need [`AuthStore::token_key`].
@@ -59,7 +60,10 @@ impl Tokens {
         }
         let issued = now_ms().to_be_bytes();
         Some(
-            BASE64.encode([sign(name, issued, store)?.as_ref(), &issued, name.as_bytes()].concat()),
+            BASE64.encode(
+                [sign(name, issued, store, self.cluster_id)?.as_ref(), &issued, name.as_bytes()]
+                    .concat(),
+            ),
         )
     }
 
@@ -78,7 +82,11 @@ impl Tokens {
         let (mac, rest): (&Mac, _) = token.split_first_chunk()?;
         let (issued, name) = rest.split_first_chunk()?;
         let name = str::from_utf8(name).ok()?;
-        constant_time::verify_slices_are_equal(sign(name, *issued, store)?.as_ref(), mac).ok()?;
+        constant_time::verify_slices_are_equal(
+            sign(name, *issued, store, self.cluster_id)?.as_ref(),
+            mac,
+        )
+        .ok()?;
         let author = Author { name: name.to_owned(), revision: store.revision() };
         self.renew(mac, u64::from_be_bytes(*issued), now_ms).then_some(author)
     }
@@ -100,10 +108,12 @@ impl Tokens {
     }
 }
 
-fn sign(name: &str, issued: [u8; 8], store: &AuthStore) -> Option<hmac::Tag> {
+fn sign(name: &str, issued: [u8; 8], store: &AuthStore, cluster_id: u64) -> Option<hmac::Tag> {
     let user = store.user(name)?;
-    let mut mac =
-        hmac::Context::with_key(&hmac::Key::new(hmac::HMAC_SHA256, &store.token_key()?.0));
+    let mut mac = hmac::Context::with_key(&hmac::Key::new(
+        hmac::HMAC_SHA256,
+        &store.token_key(cluster_id)?.0,
+    ));
     for number in [issued, user.since.to_be_bytes(), (name.len() as u64).to_be_bytes()] {
         mac.update(&number);
     }
@@ -122,16 +132,20 @@ mod tests {
     use super::*;
     use crate::auth::{Change, ROOT};
 
+    fn set_key(cluster_id: u64, key: &str) -> Change {
+        Change::SetTokenKey(Secret([&cluster_id.to_be_bytes(), key.as_bytes()].concat().into()))
+    }
+
     fn login() -> (Tokens, AuthStore, Secret) {
         let changes = [
             Change::AddUser { user: ROOT.into(), password: Some(Secret("aGFzaA==".into())) },
             Change::GrantRole { user: ROOT.into(), role: ROOT.into() },
             Change::Enable,
-            Change::SetTokenKey(Secret("key".into())),
+            set_key(1, "key"),
         ];
         let store =
             changes.iter().fold(AuthStore::default(), |store, change| store.after(change).unwrap());
-        let tokens = Tokens::new(&AuthConfig::default());
+        let tokens = Tokens::new(&AuthConfig::default(), 1);
         let token = Secret(tokens.issue(ROOT, &store).unwrap().into());
         (tokens, store, token)
     }
@@ -157,5 +171,18 @@ mod tests {
             assert_eq!(tokens.verify(&Secret(flipped.into()), &store), None);
             assert_eq!(tokens.verify(&Secret(token.0.slice(..bit / 8)), &store), None);
         }
+    }
+
+    #[test]
+    fn recovered_copy_shares_no_tokens() {
+        let (original, store, token) = login();
+        assert!(original.verify(&token, &store.after(&set_key(1, "late")).unwrap()).is_some());
+        let (copy, renewed) =
+            (Tokens::new(&AuthConfig::default(), 2), store.after(&set_key(2, "new")).unwrap());
+        assert_eq!([copy.verify(&token, &store), copy.verify(&token, &renewed)], [None, None]);
+        let token = Secret(copy.issue(ROOT, &renewed).unwrap().into());
+        assert!(
+            copy.verify(&token, &renewed).is_some() && original.verify(&token, &store).is_none()
+        );
     }
 }
