@@ -9,20 +9,24 @@ use std::time::Duration;
 
 use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::batch::v1::Job;
-use k8s_openapi::api::core::v1::Pod;
-use kube::core::PartialObjectMeta;
+use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod, Service};
+use k8s_openapi::api::networking::v1::NetworkPolicy;
+use k8s_openapi::api::policy::v1::PodDisruptionBudget;
+use kube::core::{NamespaceResourceScope, PartialObjectMeta};
 use kube::runtime::controller::{self, Action};
 use kube::runtime::reflector::{self, ObjectRef};
 use kube::runtime::{Controller, Predicate as _, WatchStreamExt as _, predicates, watcher};
-use kube::{Api, ResourceExt as _};
+use kube::{Api, Resource, ResourceExt as _};
 use tokio_stream::{Stream, StreamExt as _};
 
 use crate::api::backup::{QuorateBackup, QuorateBackupSchedule};
 use crate::api::cluster::QuorateCluster;
 use crate::api::user::QuorateUser;
 use crate::backup;
+use crate::backup::job::SCHEDULE_LABEL;
 use crate::cluster::build::CLUSTER_LABEL;
-use crate::cluster::reconcile;
+use crate::cluster::idle::Monitors;
+use crate::cluster::reconcile_until_idle;
 use crate::cluster::security::reconcile_user;
 use crate::context::Context;
 use crate::metrics;
@@ -33,8 +37,13 @@ const RECONCILE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Reconciles everything until the process is asked to end.
 pub async fn run(context: Arc<Context>) {
+    run_with(context, true).await;
+}
+
+/// As [`run`], with the default of `podTemplate.fixedUser` for new clusters.
+pub async fn run_with(context: Arc<Context>, has_fixed_user: bool) {
     tokio::join!(
-        clusters(context.clone()),
+        clusters(context.clone(), has_fixed_user),
         backups(context.clone()),
         users(context.clone()),
         schedules(context)
@@ -67,12 +76,37 @@ async fn backups(context: Arc<Context>) {
 
 async fn schedules(context: Arc<Context>) {
     let schedules: Api<PartialObjectMeta<QuorateBackupSchedule>> = context.watched();
-    let results = Controller::new(schedules, watcher::Config::default()).shutdown_on_signal().run(
-        |one, context| within(RECONCILE_TIMEOUT, backup::reconcile_schedule(one, context)),
-        |_, _, _| Action::requeue(AFTER_ERROR),
-        context,
-    );
-    log_failures(results).await;
+    let controller = Controller::new(schedules, watcher::Config::default());
+    let known = controller.store();
+    let clusters: Api<PartialObjectMeta<QuorateCluster>> = context.watched();
+    let clusters =
+        watcher(clusters, watcher::Config::default()).default_backoff().applied_objects();
+    let results = controller
+        .watches_stream(labelled::<Job>(&context, SCHEDULE_LABEL), named_by(SCHEDULE_LABEL))
+        .watches_stream(
+            labelled::<QuorateBackup>(&context, SCHEDULE_LABEL),
+            named_by(SCHEDULE_LABEL),
+        )
+        .watches_stream(
+            clusters.predicate_filter(predicates::generation, Default::default()),
+            move |cluster| {
+                // The metadata of a schedule does not name its cluster.
+                let beside = known
+                    .state()
+                    .into_iter()
+                    .filter(move |it| it.namespace() == cluster.namespace());
+                beside.map(|schedule| ObjectRef::from_obj(&*schedule))
+            },
+        )
+        .shutdown_on_signal()
+        .run(
+            |one, context| within(RECONCILE_TIMEOUT, backup::reconcile_schedule(one, context)),
+            |_, _, _| Action::requeue(AFTER_ERROR),
+            context,
+        );
+    let forget =
+        |namespace: &str, name: &str| metrics::ScheduleGauges::default().export(namespace, name);
+    log_failures(without_deleted(results, forget)).await;
 }
 
 /// Ends a reconcile after this time.
@@ -93,7 +127,40 @@ async fn log_failures<T, E: std::fmt::Display>(results: impl Stream<Item = Resul
     }
 }
 
-async fn clusters(context: Arc<Context>) {
+/// Watches the metadata of the objects that have a label. An error, as with older RBAC rules, delays no other watch.
+fn labelled<K>(
+    context: &Context,
+    label: &str,
+) -> impl Stream<Item = watcher::Result<PartialObjectMeta<K>>> + use<K>
+where
+    K: Resource<DynamicType = (), Scope = NamespaceResourceScope>,
+    K: Clone + std::fmt::Debug + serde::de::DeserializeOwned + Send + 'static,
+{
+    let api: Api<PartialObjectMeta<K>> = context.watched();
+    let events = watcher(api, watcher::Config::default().labels(label));
+    events.default_backoff().touched_objects().filter(Result::is_ok)
+}
+
+/// Maps an object to the object that its label names.
+fn named_by<O: Resource, K: Resource<DynamicType = ()>>(
+    label: &'static str,
+) -> impl Fn(O) -> Option<ObjectRef<K>> {
+    move |object| Some(ObjectRef::new(object.labels().get(label)?).within(&object.namespace()?))
+}
+
+/// Calls `forget` with the namespace and name of each deleted object, whose dependents still cause reconciles.
+fn without_deleted<T, E, Q>(
+    results: impl Stream<Item = Result<T, controller::Error<E, Q>>>,
+    forget: impl Fn(&str, &str),
+) -> impl Stream<Item = Result<T, controller::Error<E, Q>>> {
+    results.filter(move |result| {
+        let Err(controller::Error::ObjectNotFound(deleted)) = result else { return true };
+        forget(deleted.namespace.as_deref().unwrap_or_default(), &deleted.name);
+        false
+    })
+}
+
+async fn clusters(context: Arc<Context>, has_fixed_user: bool) {
     let clusters: Api<PartialObjectMeta<QuorateCluster>> = context.watched();
     let (reader, writer) = reflector::store();
     // A change of the status alone, which the operator itself writes, needs no reconcile.
@@ -109,33 +176,38 @@ async fn clusters(context: Arc<Context>) {
     // An error of this watch, as with the CRDs of version 0.1, must not delay the other watches.
     let users = watcher(context.watched::<QuorateUser>(), watcher::Config::default());
     let users = users.default_backoff().touched_objects().filter(Result::is_ok);
+    let (monitors, changed) = Monitors::new();
     let results = Controller::for_stream(clusters, reader)
         .watches_stream(users, |user| {
             Some(ObjectRef::new(&user.spec.cluster_ref.name).within(&user.namespace()?))
         })
-        .owns(sets, of_clusters.clone())
-        .watches(pods, of_clusters, |pod| {
-            let name = pod.labels().get(CLUSTER_LABEL)?;
-            Some(ObjectRef::new(name).within(&pod.namespace()?))
-        })
+        .watches(sets, of_clusters.clone(), named_by(CLUSTER_LABEL))
+        .watches(pods, of_clusters, named_by(CLUSTER_LABEL))
+        .watches_stream(
+            labelled::<PersistentVolumeClaim>(&context, CLUSTER_LABEL),
+            named_by(CLUSTER_LABEL),
+        )
+        .watches_stream(labelled::<Service>(&context, CLUSTER_LABEL), named_by(CLUSTER_LABEL))
+        .watches_stream(
+            labelled::<PodDisruptionBudget>(&context, CLUSTER_LABEL),
+            named_by(CLUSTER_LABEL),
+        )
+        .watches_stream(labelled::<NetworkPolicy>(&context, CLUSTER_LABEL), named_by(CLUSTER_LABEL))
+        .reconcile_on(changed)
         .shutdown_on_signal()
         .run(
-            |one, context| within(RECONCILE_TIMEOUT, reconcile(one, context)),
+            move |one, context| {
+                let (monitors, cluster) = (monitors.clone(), ObjectRef::from_obj(&*one));
+                within(RECONCILE_TIMEOUT, async move {
+                    monitors.stop(&cluster);
+                    let (action, idle) = reconcile_until_idle(one, context, has_fixed_user).await?;
+                    Ok(idle.map_or(action, |idle| monitors.start(cluster, idle)))
+                })
+            },
             |_, _, _| Action::requeue(AFTER_ERROR),
             context,
         );
-    // The objects of a deleted cluster still change.
-    let existing = results.filter(|result| match result {
-        Err(controller::Error::ObjectNotFound(deleted)) => {
-            metrics::forget_cluster(
-                deleted.namespace.as_deref().unwrap_or_default(),
-                &deleted.name,
-            );
-            false
-        }
-        _ => true,
-    });
-    log_failures(existing).await;
+    log_failures(without_deleted(results, metrics::forget_cluster)).await;
 }
 
 #[cfg(test)]

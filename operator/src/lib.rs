@@ -11,7 +11,10 @@ pub mod controller;
 pub mod lease;
 mod member_client;
 pub mod metrics;
+mod objects;
+mod obstacles;
 #[cfg(test)]
 mod pinned;
 mod pods;
+pub mod rights;
 pub mod telemetry;

@@ -5,12 +5,13 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use clap::{Parser, Subcommand};
+use k8s_openapi::api::core::v1::LocalObjectReference;
 use kube::Client;
 use kube::runtime::events::{Recorder, Reporter};
 use quorate_operator::api::cluster::{Image, PullPolicy};
 use quorate_operator::context::Context;
 use quorate_operator::lease::WorkLease;
-use quorate_operator::{api, controller, metrics, telemetry};
+use quorate_operator::{api, controller, metrics, rights, telemetry};
 use tokio::signal::unix::{SignalKind, signal};
 use tracing_subscriber::util::SubscriberInitExt as _;
 
@@ -25,7 +26,7 @@ struct Args {
 #[derive(Subcommand)]
 enum Command {
     /// Watches all QuorateClusters and keeps them as their specs say.
-    Run(RunArgs),
+    Run(Box<RunArgs>),
     /// Writes the CustomResourceDefinitions as YAML files.
     Crds {
         /// The directory for the files. It must exist.
@@ -37,10 +38,16 @@ enum Command {
 struct RunArgs {
     /// Image for members of clusters that name none, as REPOSITORY:TAG.
     #[arg(long, env = "MEMBER_IMAGE", value_parser = parse_image)]
-    member_image: (String, String),
+    member_image: Image,
     /// Pull policy of that image: Always, IfNotPresent or Never.
     #[arg(long, env = "MEMBER_PULL_POLICY", value_parser = parse_policy)]
     member_pull_policy: Option<PullPolicy>,
+    /// Pull Secrets of that image, separated by commas. Each namespace with a cluster needs them.
+    #[arg(long, env = "MEMBER_PULL_SECRETS", value_delimiter = ',')]
+    member_pull_secrets: Vec<String>,
+    /// Whether new clusters run as user 65532. With false, the platform assigns the user.
+    #[arg(long, env = "MEMBER_FIXED_USER", default_value_t = true, action = clap::ArgAction::Set)]
+    member_fixed_user: bool,
     /// Name of the operator's pod, for Events.
     #[arg(long, env = "POD_NAME", default_value = "quorate-operator")]
     pod_name: String,
@@ -58,11 +65,8 @@ struct RunArgs {
     traces_endpoint: Option<String>,
 }
 
-fn parse_image(text: &str) -> Result<(String, String), String> {
-    // The registry may have a port, and a digest behind the tag has a colon too.
-    let name_at = text.rfind('/').map_or(0, |slash| slash + 1);
-    let colon = text[name_at..].find(':').ok_or("it has no tag")? + name_at;
-    Ok((text[..colon].to_owned(), text[colon + 1..].to_owned()))
+fn parse_image(text: &str) -> Result<Image, &'static str> {
+    Image::parse(text).ok_or("it has no tag")
 }
 
 fn parse_policy(text: &str) -> Result<PullPolicy, serde_json::Error> {
@@ -72,7 +76,7 @@ fn parse_policy(text: &str) -> Result<PullPolicy, serde_json::Error> {
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
     match Args::parse().command {
-        Command::Run(args) => run(args).await,
+        Command::Run(args) => run(*args).await,
         Command::Crds { directory } => write_crds(&directory),
     }
 }
@@ -91,7 +95,7 @@ async fn run(args: RunArgs) -> Result<(), Box<dyn std::error::Error>> {
     };
     telemetry::subscriber(traces.as_ref()).init();
     let client = Client::try_default().await?;
-    let (repository, tag) = args.member_image;
+    let pull_secrets = args.member_pull_secrets.into_iter().filter(|name| !name.is_empty());
     let started = k8s_openapi::jiff::Timestamp::now().as_millisecond();
     let reporter = Reporter {
         controller: "quorate-operator".to_owned(),
@@ -101,19 +105,21 @@ async fn run(args: RunArgs) -> Result<(), Box<dyn std::error::Error>> {
         events: Recorder::new(client.clone(), reporter),
         client,
         member_image: Image {
-            repository: Some(repository),
-            tag: Some(tag),
             pull_policy: args.member_pull_policy,
-            pull_secrets: Vec::new(),
+            pull_secrets: pull_secrets.map(|name| LocalObjectReference { name }).collect(),
+            ..args.member_image
         },
         watch_namespace: args.watch_namespace.filter(|namespace| !namespace.is_empty()),
         identity: format!("{}/{started}", args.pod_name),
     };
+    let context = Arc::new(context);
+    metrics::ACTIVE.set(0);
     let lease = WorkLease::new(&context, &args.pod_namespace);
     tracing::info!(operator = context.identity, "the operator started");
     tokio::select! {
         served = metrics::serve(args.http_address) => served?,
-        result = work(context, &lease) => result?,
+        never = rights::watch(&context, &args.pod_namespace) => match never {},
+        result = work(context.clone(), &lease, args.member_fixed_user) => result?,
     }
     lease.release().await;
     if let Some(traces) = traces {
@@ -123,16 +129,21 @@ async fn run(args: RunArgs) -> Result<(), Box<dyn std::error::Error>> {
 }
 
 /// Reconciles clusters as long as this process has the Lease, until Kubernetes asks the process to end.
-async fn work(context: Context, lease: &WorkLease) -> Result<(), Box<dyn std::error::Error>> {
+async fn work(
+    context: Arc<Context>,
+    lease: &WorkLease,
+    has_fixed_user: bool,
+) -> Result<(), Box<dyn std::error::Error>> {
     let mut terminate = signal(SignalKind::terminate())?;
     tokio::select! {
         () = lease.acquire() => {}
         _ = terminate.recv() => return Ok(()),
     }
     tracing::info!("this operator process works now");
+    metrics::ACTIVE.set(1);
     tokio::select! {
         // After the signal, the controllers finish their reconciles.
-        () = controller::run(Arc::new(context)) => Ok(()),
+        () = controller::run_with(context, has_fixed_user) => Ok(()),
         () = lease.keep() => Err("another operator process has taken over".into()),
     }
 }
@@ -144,6 +155,7 @@ mod tests {
     #[test]
     fn tag_of_member_image_keeps_its_digest() {
         let parsed = parse_image("registry:5000/quorate:0.1.0@sha256:abc").unwrap();
-        assert_eq!(parsed, ("registry:5000/quorate".to_owned(), "0.1.0@sha256:abc".to_owned()));
+        assert_eq!(parsed.repository.unwrap(), "registry:5000/quorate");
+        assert_eq!(parsed.tag.unwrap(), "0.1.0@sha256:abc");
     }
 }

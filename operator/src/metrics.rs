@@ -1,19 +1,22 @@
 //! Serves `/healthz` and `/metrics`.
 
 use std::convert::Infallible;
-use std::net::SocketAddr;
-use std::sync::LazyLock;
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::sync::{LazyLock, OnceLock};
 
+use http::header::{CONTENT_TYPE, HeaderValue};
 use http::{Request, Response, StatusCode};
 use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
 use prometheus::{
-    Histogram, IntCounterVec, IntGaugeVec, TextEncoder, register_histogram,
-    register_int_counter_vec, register_int_gauge_vec,
+    Histogram, IntCounterVec, IntGauge, IntGaugeVec, TextEncoder, register_histogram,
+    register_int_counter_vec, register_int_gauge, register_int_gauge_vec,
 };
 use tokio::net::TcpListener;
+
+use crate::rights;
 
 pub static RECONCILE_SECONDS: LazyLock<Histogram> = LazyLock::new(|| {
     let help = "Duration of one reconcile of one cluster";
@@ -49,6 +52,72 @@ pub static CERTIFICATE_EXPIRY: LazyLock<IntGaugeVec> = LazyLock::new(|| {
     register_int_gauge_vec!("quorate_cluster_certificate_expiry_timestamp_seconds", help, labels)
         .expect("the name is unique")
 });
+pub static ACTIVE: LazyLock<IntGauge> = LazyLock::new(|| {
+    let help =
+        "Whether this process holds the Lease, and exports the metrics of clusters and backups";
+    register_int_gauge!("quorate_operator_active", help).expect("the name is unique")
+});
+
+/// The gauges of a schedule, with times in seconds. `None` removes a gauge.
+#[derive(Default)]
+pub(crate) struct ScheduleGauges {
+    pub(crate) created: Option<i64>,
+    pub(crate) last_success: Option<i64>,
+    pub(crate) last_verified: Option<i64>,
+    pub(crate) interval: Option<i64>,
+    pub(crate) verify_interval: Option<i64>,
+    pub(crate) suspended: Option<i64>,
+    pub(crate) failing: Option<i64>,
+}
+
+impl ScheduleGauges {
+    pub(crate) fn export(self, namespace: &str, schedule: &str) {
+        static GAUGES: OnceLock<[IntGaugeVec; 7]> = OnceLock::new();
+        let rows = [
+            (
+                self.created,
+                "quorate_backup_schedule_created_timestamp_seconds",
+                "Creation of the schedule",
+            ),
+            (
+                self.last_success,
+                "quorate_backup_last_success_timestamp_seconds",
+                "Start of the newest successful backup, or 0",
+            ),
+            (
+                self.last_verified,
+                "quorate_backup_last_verified_timestamp_seconds",
+                "End of the newest successful verification, or 0",
+            ),
+            (
+                self.interval,
+                "quorate_backup_interval_seconds",
+                "Longest time between two scheduled backups",
+            ),
+            (
+                self.verify_interval,
+                "quorate_backup_verify_interval_seconds",
+                "Longest time between two scheduled verifications",
+            ),
+            (
+                self.suspended,
+                "quorate_backup_suspended",
+                "Whether a user suspended the schedule or hibernated its cluster",
+            ),
+            (self.failing, "quorate_backup_failing", "Whether the schedule reports a problem"),
+        ];
+        let register = |(_, name, help): (_, &str, &str)| {
+            register_int_gauge_vec!(name, help, &["namespace", "schedule"])
+                .expect("the name is unique")
+        };
+        for (gauge, (value, ..)) in GAUGES.get_or_init(|| rows.map(register)).iter().zip(rows) {
+            match value {
+                Some(value) => gauge.with_label_values(&[namespace, schedule]).set(value),
+                None => drop(gauge.remove_label_values(&[namespace, schedule])),
+            }
+        }
+    }
+}
 
 /// Removes the numbers of a cluster that does not exist any more.
 pub fn forget_cluster(namespace: &str, name: &str) {
@@ -63,7 +132,11 @@ pub fn forget_cluster(namespace: &str, name: &str) {
 /// # Errors
 /// The address cannot be listened on.
 pub async fn serve(address: SocketAddr) -> std::io::Result<()> {
-    let listener = TcpListener::bind(address).await?;
+    // The IPv6 wildcard serves both families. The given address remains for kernels without IPv6.
+    let both = (address.ip() == Ipv4Addr::UNSPECIFIED)
+        .then(|| (Ipv6Addr::UNSPECIFIED, address.port()).into());
+    let addresses: Vec<SocketAddr> = both.into_iter().chain([address]).collect();
+    let listener = TcpListener::bind(&addresses[..]).await?;
     loop {
         let (stream, _) = listener.accept().await?;
         tokio::spawn(async move {
@@ -78,7 +151,11 @@ pub async fn serve(address: SocketAddr) -> std::io::Result<()> {
 
 async fn page(request: Request<Incoming>) -> Result<Response<String>, Infallible> {
     let (status, body) = match request.uri().path() {
-        "/healthz" => (StatusCode::OK, "ok\n".to_owned()),
+        // Readiness is a query, so that the chart also works with an image of version 0.1.
+        "/healthz" => match rights::problem().filter(|_| request.uri().query() == Some("ready")) {
+            Some(problem) => (StatusCode::SERVICE_UNAVAILABLE, problem + "\n"),
+            None => (StatusCode::OK, "ok\n".to_owned()),
+        },
         "/metrics" => match TextEncoder::new().encode_to_string(&prometheus::gather()) {
             Ok(text) => (StatusCode::OK, text),
             Err(error) => (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()),
@@ -87,5 +164,6 @@ async fn page(request: Request<Incoming>) -> Result<Response<String>, Infallible
     };
     let mut response = Response::new(body);
     *response.status_mut() = status;
+    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(prometheus::TEXT_FORMAT));
     Ok(response)
 }

@@ -1,33 +1,63 @@
 //! The parts that member pods and Job pods share.
 
+use k8s_openapi::DeepMerge as _;
 use k8s_openapi::api::core::v1::{
     Capabilities, Container, EnvVar, EnvVarSource, ObjectFieldSelector,
     PersistentVolumeClaimVolumeSource, PodSecurityContext, PodSpec, SeccompProfile,
     SecretVolumeSource, SecurityContext, Volume, VolumeMount,
 };
 
-use crate::api::cluster::{Image, Scheduling};
+use crate::api::cluster::{PodAdditions, PodSettings};
 
 /// Owner of the files on the disks.
 const USER: i64 = 65532;
+/// The names of the volumes that the operator adds to members or Jobs.
+pub(crate) const OWN_VOLUMES: [&str; 5] = ["data", "start", "tls", "root", "backups"];
 
-/// Returns an unprivileged pod with one container.
-pub(crate) fn spec(image: &Image, scheduling: &Scheduling, container: Container) -> PodSpec {
+/// Returns an unprivileged pod with one container, and with the user's settings.
+pub(crate) fn spec(settings: &PodSettings, mut container: Container) -> PodSpec {
+    let PodSettings { image, resources, scheduling, pod_template: added } = settings.clone();
+    let (mut pod_security, mut container_security) = (security(), container_security());
+    if added.fixed_user == Some(false) {
+        (pod_security.run_as_user, pod_security.run_as_group, pod_security.fs_group) =
+            (None, None, None);
+    }
+    pod_security.merge_from(added.security_context.unwrap_or_default());
+    container_security.merge_from(added.container_security_context.unwrap_or_default());
+    container.env.get_or_insert_default().extend(added.env);
+    container.volume_mounts.get_or_insert_default().extend(added.volume_mounts);
     PodSpec {
-        automount_service_account_token: Some(false),
-        image_pull_secrets: Some(image.pull_secrets.clone()),
-        node_selector: Some(scheduling.node_selector.clone()),
-        tolerations: Some(scheduling.tolerations.clone()),
-        priority_class_name: Some(scheduling.priority_class_name.clone()),
-        security_context: Some(security()),
         containers: vec![Container {
             image: Some(image.reference()),
             image_pull_policy: image.pull_policy.map(|policy| format!("{policy:?}")),
-            security_context: Some(container_security()),
+            security_context: Some(container_security),
+            resources: Some(resources),
             ..container
         }],
+        service_account_name: added.service_account_name,
+        automount_service_account_token: Some(
+            added.automount_service_account_token.unwrap_or(false),
+        ),
+        image_pull_secrets: Some(image.pull_secrets),
+        node_selector: Some(scheduling.node_selector),
+        tolerations: Some(scheduling.tolerations),
+        priority_class_name: Some(scheduling.priority_class_name),
+        affinity: scheduling.affinity,
+        topology_spread_constraints: Some(scheduling.topology_spread_constraints)
+            .filter(|it| !it.is_empty()),
+        security_context: Some(pod_security),
+        volumes: Some(added.volumes),
         ..Default::default()
     }
+}
+
+/// Returns the user's labels. The operator's own labels would make a pod count as a member.
+pub(crate) fn labels(added: &PodAdditions) -> impl Iterator<Item = (String, String)> {
+    added.labels.clone().into_iter().filter(|(key, _)| !key.starts_with("quorate.io/"))
+}
+
+pub(crate) fn variable(name: &str, value: &str) -> EnvVar {
+    EnvVar { name: name.to_owned(), value: Some(value.to_owned()), value_from: None }
 }
 
 pub(crate) fn security() -> PodSecurityContext {
@@ -87,8 +117,7 @@ pub(crate) fn mount_secret(pod: &mut PodSpec, name: String, mount: VolumeMount) 
 pub(crate) fn mount_root(pod: &mut PodSpec, cluster: &str) {
     const DIRECTORY: &str = "/etc/quorate/root";
     mount_secret(pod, format!("{cluster}-root"), mount("root", DIRECTORY));
-    let (name, value) = ("QUORATE_CLIENT_DIR".to_owned(), Some(DIRECTORY.to_owned()));
-    pod.containers[0].env.get_or_insert_default().push(EnvVar { name, value, value_from: None });
+    pod.containers[0].env.get_or_insert_default().push(variable("QUORATE_CLIENT_DIR", DIRECTORY));
 }
 
 /// Returns an environment variable with the value of a pod field.

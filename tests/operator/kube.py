@@ -56,6 +56,16 @@ def apply(manifest):
     return kubectl("apply", "-f", "-", text=text)
 
 
+@contextlib.contextmanager
+def temporary(version, kind, name, **fields):
+    """Applies an object, and deletes it after the block."""
+    apply({"apiVersion": version, "kind": kind, "metadata": {"name": name}} | fields)
+    try:
+        yield
+    finally:
+        kubectl("delete", kind, name, "--wait=false")
+
+
 def patch(name, spec):
     kubectl("patch", "qc", name, "--type=merge", "-p", json.dumps({"spec": spec}))
 

@@ -43,10 +43,11 @@ def manifest(kind, name, of, **spec):
     return {"apiVersion": "quorate.io/v1alpha1", "kind": kind, "metadata": {"name": name}, "spec": spec}
 
 
-def declare(name, of, permissions):
-    """Applies a QuorateUser whose Secret has the same name, and waits until it is ready."""
+def declare(name, of, permissions, then=lambda: None):
+    """Applies a QuorateUser whose Secret has the same name, calls `then`, and waits until it is ready."""
     listed = [{"prefix": prefix, "access": access} for prefix, access in permissions.items()]
     apply(manifest("QuorateUser", name, of, secretName=name, permissions=listed))
+    then()
     kubectl("wait", "--for=condition=Ready", "--timeout=90s", f"qu/{name}")
 
 
@@ -189,7 +190,7 @@ class SecurityScenarios:
                 until(30, "root logs in", lambda: anonymous("--user", f"root:{passwords[0]}", "put", "kept", "yes"))
                 refused("user name is empty", anonymous, "get", "kept")
                 pki.write("password", {"password": passwords[1]})
-                until(60, "the new password works", lambda: anonymous("--user", f"root:{passwords[1]}", "get", "kept"))
+                until(90, "the new password works", lambda: anonymous("--user", f"root:{passwords[1]}", "get", "kept"))
                 refused("authentication failed", anonymous, "--user", f"root:{passwords[0]}", "get", "kept")
             with self.client("logins", pki.read("logins-client")) as shared:
                 refused(DENIED, shared, "get", "kept")

@@ -8,11 +8,12 @@ Use a disposable Kubernetes cluster. The suite changes more than its namespace q
 
 - It installs or upgrades the CRDs, ClusterRoles and ClusterRoleBindings of the operator, and leaves them there.
 - It installs a stand-in for cert-manager's CRD, unless that CRD exists, and deletes it afterwards.
+- It creates StorageClasses, FlowSchemas, an admission policy and a second namespace, and deletes them afterwards.
 - It cordons nodes, and uncordons them afterwards.
 - With --lab it also stops nodes and the API server, deletes a Node, changes firewall rules of a node, and creates
   PersistentVolumes and the namespace quorate-tests-copy.
 
-Needs `kubectl`, `helm` and `openssl`. The nodes must have the image, made by `operator/build-image ... --add LOAD`, where LOAD is
+Needs `kubectl`, `helm`, `openssl`, and Prometheus 3 for `scrape`. The nodes must have the image, made by `operator/build-image ... --add LOAD`, where LOAD is
 the example `load` of the operator's crate. Its tag should start with a version. `.ci/operator` does all this in the lab.
 
 --context  names the kubeconfig context. The current context is never the default
@@ -40,15 +41,19 @@ import time
 
 sys.dont_write_bytecode = True
 
+import pki  # noqa: E402
 import volumes  # noqa: E402
+from backups import BackupScenarios, complete, scheduled, shows, start  # noqa: E402
+from gitops import GitOpsScenarios  # noqa: E402
 from kube import (  # noqa: E402
     CONTEXT, MANIFESTS, NAMESPACE, TOP, Failure, annotate, apply, check, claims, cluster, conditions, events, follow, get,
     inside, kubectl, patch, pods, ready, reported, rolled, run, uids, until,
 )
+from platforms import PlatformScenarios  # noqa: E402
 from security import SecurityScenarios  # noqa: E402
 
 
-class Suite(SecurityScenarios):
+class Suite(BackupScenarios, GitOpsScenarios, PlatformScenarios, SecurityScenarios):
     def __init__(self, args):
         self.image, self.lab, self.s3, self.values = args.image, args.lab, args.s3, args.values
         self.old_image = args.old_image
@@ -261,6 +266,9 @@ class Suite(SecurityScenarios):
         keys = lambda: [ctl(ordinal, "get", "--prefix", "twin/", "--keys-only") for ordinal in range(3)]
         with self.cluster("twin"), contextlib.ExitStack() as undo:
             ctl(0, "put", "twin/both", "yes")
+            undo.enter_context(scheduled("twin", self.target("twin"), retention={"keepLast": 1}))
+            start("twin", "twin-old")
+            saved, ca = complete("twin-old"), pki.read("twin-ca")
             original = ctl(0, "member", "list"), claims("twin")
             self.copy_cluster("twin", other, undo)
             ctl(0, "put", "twin/original", "yes")
@@ -273,14 +281,22 @@ class Suite(SecurityScenarios):
                 annotate("twin", "restart", "now")
                 rolled("twin", before)
             with inside(other):
-                follow(reported("twin", "NameTaken"))
-                follow(reported("twin", "DisksOfAnotherCluster"))
+                shows("twin", "suspended: the cluster twin is a copy")
+                check(get("cronjob", "twin")["spec"]["suspend"], "the copied CronJob runs")
                 remedy = reported("twin", "CopiedVolumes")
                 check(claims("twin") == copied, "a PVC of the copy was deleted")
                 follow(remedy)
                 ready("twin", 180)
                 ctl(0, "put", "twin/copy", "yes")
                 check(keys() == [["twin/both", "twin/copy"]] * 3, f"the copy has {keys()}")
+                check(ca["peer.crt"] not in "".join(pki.read("twin-members").values()), "the copy trusts the original")
+                self.target("twin")
+                until(60, "the schedule resumes", lambda: not get("cronjob", "twin")["spec"]["suspend"])
+                for name in ("twin-new1", "twin-new2"):
+                    start("twin", name)
+                    complete(name)
+                until(120, "retention runs", lambda: "twin-new1" not in kubectl("get", "qb"))
+                check(complete("twin-old") == saved | {"inherited": True}, "the inherited backup has changed")
             check(keys() == [["twin/both", "twin/original"]] * 3, f"the original has {keys()}")
             check((ctl(0, "member", "list"), claims("twin")) == original, "members of the original changed")
 
@@ -294,6 +310,7 @@ class Suite(SecurityScenarios):
         undo.callback(kubectl, "delete", "namespace", namespace)
         undo.callback(run, "helm", "uninstall", "quorate-operator", "--namespace", namespace)
         objects = [*get("secret,pvc,pod,svc,pdb,sts", "", "-l", f"quorate.io/cluster={name}")["items"], get("qc", name)]
+        objects += [get("cronjob", name), get("qb", f"{name}-old"), get("qbs", name)]
         with inside(namespace):
             for saved in objects:
                 apply(volumes.restored(saved))
@@ -597,13 +614,17 @@ GROUPS = [
         "users", "rotate", "passwords", "own_secrets", "cert_manager", "locked_out", "adopt_secured",
         "schedule", "scale", "repair", "roll", "broken_image", "backup", "lose_quorum", "hibernate", "adopt", "pause",
         "fill", "refuse", "copy", "mistyped_tag", "two_members", "unreadable_data",
+        "loud", "sidecar", "fitted", "grow", "budget", "orphans", "templated", "scrape",
     ],
     # These end the operator or nodes, so nothing else runs meanwhile.
     ["upgrade_operator"], ["kill_operator"], ["drain"], ["cut_followers"], ["lose_node"], ["delete_node"],
-    ["switch"], ["interrupt_rotation"], ["expire"], ["lose_power"], ["uninstall"],
+    ["static_volume"], ["away"], ["idle"], ["switch"], ["interrupt_rotation"], ["expire"], ["lose_power"], ["uninstall"],
 ]
 SCENARIOS = [name for group in GROUPS for name in group]
-NEED_LAB = ["copy", "unreadable_data", "cut_followers", "lose_node", "delete_node", "lose_power"]
+NEED_LAB = [
+    "copy", "unreadable_data", "cut_followers", "lose_node", "delete_node", "lose_power", "grow", "static_volume", "away",
+    "scrape",
+]
 SHORT = ["install", "create", "refuse", "scale", "roll", "broken_image", "repair", "backup", "users", "rotate"]
 
 

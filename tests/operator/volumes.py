@@ -3,7 +3,7 @@
 import pathlib
 import shutil
 
-from kube import apply, get, kubectl, run, until
+from kube import apply, get, kubectl, run, temporary, until
 
 
 def directory(claim):
@@ -36,6 +36,21 @@ def provide(path, namespace, claim, undo):
     name = f"{namespace}-{claim}"
     apply({"apiVersion": "v1", "kind": "PersistentVolume", "metadata": {"name": name}, "spec": spec})
     undo.callback(kubectl, "delete", "pv", name, "--wait=false")
+
+
+def local(path, node):
+    """Returns a static local volume of the class `static`, as a context manager."""
+    path.mkdir()
+    path.chmod(0o777)
+    on_node = {"key": "kubernetes.io/hostname", "operator": "In", "values": [node]}
+    spec = {
+        "accessModes": ["ReadWriteOnce"],
+        "capacity": {"storage": "100Mi"},
+        "local": {"path": str(path)},
+        "storageClassName": "static",
+        "nodeAffinity": {"required": {"nodeSelectorTerms": [{"matchExpressions": [on_node]}]}},
+    }
+    return temporary("v1", "PersistentVolume", path.name, spec=spec)
 
 
 def restored(saved):

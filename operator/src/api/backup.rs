@@ -121,6 +121,10 @@ pub struct VolumeClaim {
 pub struct BackupStatus {
     /// `Running`, `Complete` or `Failed`. Automation should use the conditions.
     pub phase: Option<String>,
+    /// The time at which the Job was created.
+    pub started: Option<Time>,
+    /// True if this record was restored or copied. Retention never deletes its snapshot.
+    pub inherited: Option<bool>,
     /// URL or path of the snapshot.
     pub location: Option<String>,
     /// Revision of the keys in the snapshot.

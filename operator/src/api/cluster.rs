@@ -3,15 +3,15 @@
 
 use std::collections::BTreeMap;
 
-use k8s_openapi::api::core::v1::{EnvVar, LocalObjectReference, ResourceRequirements, Toleration};
+use k8s_openapi::api::core::v1::LocalObjectReference;
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
-use kube::{CustomResource, KubeSchema, ResourceExt as _};
+use kube::{CustomResource, KubeSchema};
 use schemars::JsonSchema;
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize};
 
-use super::IMAGE;
 use super::backup::Target;
+pub use super::pods::{Image, PodAdditions, PodSettings, PullPolicy, Scheduling};
 pub use super::security::{Auth, ClientAuth, Tls, TlsMode};
 use super::security::{NetworkPolicy, SecurityStatus};
 
@@ -51,6 +51,9 @@ pub struct ClusterSpec {
     pub replicas: i32,
     #[serde(flatten)]
     pub pods: PodSettings,
+    /// Settings of backup and restore Jobs, where they differ from the members'. A change restarts no member.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub jobs: Option<PodSettings>,
     /// The PVC of each member.
     pub storage: Storage,
     /// Settings of the server. A change restarts the members, one at a time.
@@ -86,102 +89,6 @@ pub struct ClusterSpec {
 
 fn three() -> i32 {
     3
-}
-
-/// The settings that shape the members' pods. A change restarts the members, one at a time.
-#[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, Default, PartialEq)]
-#[serde(rename_all = "camelCase")]
-pub struct PodSettings {
-    /// Image of the members. Default: the image that the operator had when the cluster was created.
-    #[serde(default)]
-    pub image: Image,
-    /// Requests and limits of each member. Backup Jobs have the same limits.
-    #[serde(default)]
-    pub resources: ResourceRequirements,
-    /// Nodes that may run members and backup Jobs. By default members spread over nodes and zones.
-    #[serde(default)]
-    pub scheduling: Scheduling,
-    /// Additions to the members' pods.
-    #[serde(default)]
-    pub pod_template: PodAdditions,
-}
-
-#[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, Default, PartialEq)]
-#[serde(rename_all = "camelCase")]
-pub struct Image {
-    /// Registry and name of the image, without the tag.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub repository: Option<String>,
-    /// Tag of the image. The operator reads a tag like `1.2.3` as the version.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub tag: Option<String>,
-    /// The `imagePullPolicy` of members and backup Jobs.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub pull_policy: Option<PullPolicy>,
-    /// Names of Secrets for a private registry.
-    #[serde(default)]
-    pub pull_secrets: Vec<LocalObjectReference>,
-}
-
-impl QuorateCluster {
-    /// Returns the image of the members.
-    pub fn image(&self) -> Image {
-        let chosen = self.annotations().get(IMAGE).and_then(|text| serde_json::from_str(text).ok());
-        self.spec.pods.image.clone().or(chosen.unwrap_or_default())
-    }
-}
-
-impl Image {
-    /// Takes from `other` what this image leaves out.
-    pub fn or(self, other: Self) -> Self {
-        let set = |text: Option<String>| text.filter(|text| !text.is_empty());
-        Self {
-            repository: set(self.repository).or(other.repository),
-            tag: set(self.tag).or(other.tag),
-            pull_policy: self.pull_policy.or(other.pull_policy),
-            pull_secrets: self.pull_secrets,
-        }
-    }
-
-    /// Returns the name by which nodes pull the image.
-    pub fn reference(&self) -> String {
-        let text = |part: &Option<String>| part.clone().unwrap_or_default();
-        format!("{}:{}", text(&self.repository), text(&self.tag))
-    }
-}
-
-#[derive(Serialize, Deserialize, JsonSchema, Clone, Copy, Debug, PartialEq, Eq)]
-pub enum PullPolicy {
-    Always,
-    IfNotPresent,
-    Never,
-}
-
-#[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, Default, PartialEq)]
-#[serde(rename_all = "camelCase")]
-pub struct Scheduling {
-    /// Labels that a node must have.
-    #[serde(default)]
-    pub node_selector: BTreeMap<String, String>,
-    /// Taints that the pods tolerate.
-    #[serde(default)]
-    pub tolerations: Vec<Toleration>,
-    /// PriorityClass of the pods.
-    #[serde(default)]
-    pub priority_class_name: String,
-}
-
-#[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, Default, PartialEq)]
-pub struct PodAdditions {
-    /// Additional labels. Keys that start with `quorate.io/` are ignored.
-    #[serde(default)]
-    pub labels: BTreeMap<String, String>,
-    /// Additional annotations.
-    #[serde(default)]
-    pub annotations: BTreeMap<String, String>,
-    /// Environment variables of the server.
-    #[serde(default)]
-    pub env: Vec<EnvVar>,
 }
 
 #[derive(KubeSchema, Serialize, Deserialize, Clone, Debug, PartialEq)]
@@ -245,9 +152,24 @@ impl Default for Config {
 pub struct AutoCompaction {
     /// Whether `retention` is a time or a number of revisions.
     pub mode: CompactionMode,
-    /// A time like `1h` in the mode `periodic`, a number of revisions in the mode `revision`.
-    #[schemars(regex(pattern = "^([0-9]+|([0-9]+(ms|s|m|h))+)$"))]
+    /// A time like `30m` or a number of hours in the mode `periodic`, a number of revisions in the mode `revision`.
+    #[serde(deserialize_with = "text_or_number")]
+    #[schemars(schema_with = "retention_schema")]
     pub retention: String,
+}
+
+fn text_or_number<'de, D: Deserializer<'de>>(deserializer: D) -> Result<String, D::Error> {
+    Ok(match serde_json::Value::deserialize(deserializer)? {
+        serde_json::Value::String(text) => text,
+        number => number.to_string(),
+    })
+}
+
+fn retention_schema(_: &mut schemars::SchemaGenerator) -> schemars::Schema {
+    schemars::json_schema!({
+        "x-kubernetes-int-or-string": true,
+        "pattern": "^([0-9]+|([0-9]+([.][0-9]+)?(ms|s|m|h))+)$",
+    })
 }
 
 impl Default for AutoCompaction {
@@ -273,13 +195,23 @@ pub enum LogLevel {
 }
 
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, Default, PartialEq)]
-#[serde(default)]
+#[serde(rename_all = "camelCase", default)]
 pub struct ClientService {
     /// Type of the Service.
     #[serde(rename = "type")]
     pub type_: ServiceType,
     /// Annotations of the Service, for example for a load balancer.
     pub annotations: BTreeMap<String, String>,
+    /// Gives the Service both an IPv4 and an IPv6 address. Members of version 0.1 serve only IPv4.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub ip_family_policy: Option<IpFamilyPolicy>,
+}
+
+#[derive(Serialize, Deserialize, JsonSchema, Clone, Copy, Debug, PartialEq, Eq)]
+pub enum IpFamilyPolicy {
+    SingleStack,
+    PreferDualStack,
+    RequireDualStack,
 }
 
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -371,8 +303,17 @@ pub struct ClusterStatus {
     pub last_backup: Option<LastBackup>,
     /// The state of TLS and auth.
     pub security: SecurityStatus,
-    /// `Ready`, `Available`, `Progressing`, `Degraded` and `Secure`.
+    /// `Ready`, `Available`, `Progressing`, `Degraded` and `Secure`. A copy has `Copied` until it is independent.
     pub conditions: Vec<Condition>,
+}
+
+impl ClusterStatus {
+    /// Returns whether the condition of this type is true.
+    pub fn is(&self, type_: &str) -> bool {
+        self.conditions
+            .iter()
+            .any(|condition| condition.type_ == type_ && condition.status == "True")
+    }
 }
 
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, Default, PartialEq)]
@@ -419,4 +360,7 @@ pub struct Operation {
     pub since: Time,
     /// The operator process that took the step.
     pub by: String,
+    /// The reason why the last attempt failed.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub error: Option<String>,
 }

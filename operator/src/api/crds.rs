@@ -8,6 +8,17 @@ use super::backup::{QuorateBackup, QuorateBackupSchedule};
 use super::cluster::QuorateCluster;
 use super::user::QuorateUser;
 
+/// Fields whose parts are described elsewhere: by Kubernetes, or as the settings of the members.
+const LARGE_FIELDS: [&str; 7] = [
+    "jobs",
+    "affinity",
+    "topologySpreadConstraints",
+    "securityContext",
+    "containerSecurityContext",
+    "volumes",
+    "volumeMounts",
+];
+
 /// Returns the definition of each kind as YAML, with the name of its file.
 pub fn crds() -> Vec<(&'static str, String)> {
     vec![
@@ -37,9 +48,20 @@ fn simplify(value: &mut Value) {
                 *text = text.replace('\n', " ");
             }
             fields.remove("nullable");
+            for name in LARGE_FIELDS {
+                let Some(Value::Object(schema)) = fields.get_mut(name) else { continue };
+                schema.values_mut().for_each(remove_descriptions);
+            }
             fields.values_mut().for_each(simplify);
         }
         Value::Array(items) => items.iter_mut().for_each(simplify),
         _ => {}
+    }
+}
+
+fn remove_descriptions(schema: &mut Value) {
+    if let Value::Object(fields) = schema {
+        fields.retain(|name, field| name != "description" || !field.is_string());
+        fields.values_mut().for_each(remove_descriptions);
     }
 }

@@ -3,6 +3,7 @@
 pub mod backup;
 pub mod cluster;
 mod crds;
+pub mod pods;
 pub mod security;
 pub mod user;
 
@@ -13,6 +14,8 @@ pub const DOMAIN: &str = "quorate.io";
 
 /// The image that the operator chose for a new cluster, for what the spec leaves out.
 pub const IMAGE: &str = "quorate.io/image";
+/// Further settings that the operator chose for a new cluster.
+pub const DEFAULTS: &str = "quorate.io/defaults";
 /// Restarts all members, one at a time. The value is a time, as `kubectl rollout restart` has it.
 pub const RESTART: &str = "quorate.io/restart";
 /// Replaces the member with this ID by one with an empty disk.
@@ -21,5 +24,7 @@ pub const REPLACE_MEMBER: &str = "quorate.io/replace-member";
 pub const RECOVER_QUORUM: &str = "quorate.io/recover-quorum";
 /// Replaces the CAs with these fingerprints, which commas separate.
 pub const ROTATE_CA: &str = "quorate.io/rotate-ca";
-/// Takes over the disks of the deleted cluster with this UID.
+/// Takes over the PVCs and the ownerless objects of the deleted cluster with this UID.
 pub const ADOPT_CLAIMS: &str = "quorate.io/adopt-claims";
+/// Adopts the PVCs that were copied from the cluster with this UID, and makes them an independent cluster.
+pub const SEPARATE_COPY: &str = "quorate.io/separate-copy";

@@ -5,15 +5,15 @@
 
 use k8s_openapi::api::batch::v1::{Job, JobSpec};
 use k8s_openapi::api::core::v1::{
-    Container, EnvFromSource, EnvVar, PodSpec, PodTemplateSpec, ResourceRequirements,
-    SecretEnvSource, Volume,
+    Container, EnvFromSource, EnvVar, PodSpec, PodTemplateSpec, SecretEnvSource, Volume,
 };
-use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use kube::ResourceExt;
+use kube::api::ObjectMeta;
 use serde_json::{Value, json};
 
+use super::settings;
 use crate::api::backup::Target;
-use crate::api::cluster::QuorateCluster;
+use crate::api::cluster::{PodSettings, QuorateCluster};
 use crate::pods;
 
 /// On Jobs and backups: the schedule that made them.
@@ -26,7 +26,7 @@ const VOLUME: &str = "/backups";
 const RESULT_FILE: &str = "/dev/termination-log";
 /// A Job that takes longer is ended.
 const SECONDS_MAX: i64 = 6 * 3600;
-const FINISHED_SECONDS: i32 = 24 * 3600;
+pub(super) const FINISHED_SECONDS: i32 = 24 * 3600;
 /// Name of the container that runs `quorate snapshot`. A sidecar may stand before it.
 pub const CONTAINER: &str = "snapshot";
 
@@ -72,16 +72,16 @@ fn save_from(endpoint: &str, location: &str) -> Vec<String> {
     vec!["save".into(), location.into(), endpoints, format!("--result={RESULT_FILE}")]
 }
 
-/// Returns a pod that saves the cluster's keys, by TLS once all members accept it.
-pub(crate) fn saving(cluster: &QuorateCluster, target: &Target, location: &str) -> PodSpec {
+/// Returns a Job that saves the cluster's keys, by TLS once all members accept it.
+pub(crate) fn saving(cluster: &QuorateCluster, target: &Target, location: &str) -> JobSpec {
     let Some(endpoint) =
         cluster.status.as_ref().and_then(|status| status.security.endpoint.as_ref())
     else {
-        return pod(cluster, target, save(&cluster.name_any(), location));
+        return running(cluster, target, save(&cluster.name_any(), location));
     };
-    let mut pod = pod(cluster, target, save_from(endpoint, location));
-    pods::mount_root(&mut pod, &cluster.name_any());
-    pod
+    let mut job = running(cluster, target, save_from(endpoint, location));
+    pods::mount_root(pod_of(&mut job), &cluster.name_any());
+    job
 }
 
 /// Returns the URL from which a Job saves.
@@ -110,59 +110,72 @@ pub fn delete(location: &str) -> Vec<String> {
 
 /// Returns the spec of a Job that runs `quorate snapshot` with these arguments.
 pub fn spec(cluster: &QuorateCluster, target: &Target, args: Vec<String>) -> Value {
-    json!(running(pod(cluster, target, args)))
+    json!(running(cluster, target, args))
 }
 
-/// Returns the spec of a Job that runs this pod.
-pub(crate) fn running(pod: PodSpec) -> JobSpec {
-    JobSpec {
-        backoff_limit: Some(2),
-        active_deadline_seconds: Some(SECONDS_MAX),
-        ttl_seconds_after_finished: Some(FINISHED_SECONDS),
-        template: PodTemplateSpec { metadata: None, spec: Some(pod) },
-        ..Default::default()
+pub(crate) fn running(cluster: &QuorateCluster, target: &Target, args: Vec<String>) -> JobSpec {
+    let stages =
+        target.volume_claim.is_none() && args.first().is_some_and(|command| command != "delete");
+    build(settings::of_job(cluster, stages), target, args)
+}
+
+/// Returns a Job that restores. It downloads to the member's `volume`, because the size of the snapshot is unknown.
+pub(crate) fn restoring(
+    cluster: &QuorateCluster,
+    target: &Target,
+    args: Vec<String>,
+    volume: &str,
+) -> JobSpec {
+    let mut settings = settings::of_restore(cluster);
+    if target.volume_claim.is_none() && !settings::has_scratch_volume(&settings.pod_template) {
+        settings.pod_template.env.insert(0, pods::variable("TMPDIR", volume));
     }
+    build(settings, target, args)
 }
 
-/// Returns a pod that runs `quorate snapshot` with these arguments.
-pub(crate) fn pod(cluster: &QuorateCluster, target: &Target, args: Vec<String>) -> PodSpec {
+pub(crate) fn pod_of(job: &mut JobSpec) -> &mut PodSpec {
+    job.template.spec.get_or_insert_default()
+}
+
+fn build(mut settings: PodSettings, target: &Target, args: Vec<String>) -> JobSpec {
     let (env, secret) = access(target);
+    let added = &mut settings.pod_template;
+    added.env = settings::merged(std::mem::take(&mut added.env), env, |variable| &variable.name);
+    if !settings::has_scratch_volume(added) {
+        added.volumes.push(Volume {
+            name: "tmp".to_owned(),
+            empty_dir: Some(Default::default()),
+            ..Default::default()
+        });
+        added.volume_mounts.push(pods::mount("tmp", "/tmp"));
+    }
+    let (labels, annotations) =
+        (Some(pods::labels(added).collect()), Some(added.annotations.clone()));
     let env_from = secret.map(|name| EnvFromSource {
         secret_ref: Some(SecretEnvSource { name: name.to_owned(), optional: None }),
         ..Default::default()
     });
-    let requests = [("cpu", "10m"), ("memory", "64Mi")];
-    let requests = requests.map(|(name, amount)| (name.to_owned(), Quantity(amount.to_owned())));
     let container = Container {
         name: CONTAINER.to_owned(),
         args: Some(std::iter::once("snapshot".to_owned()).chain(args).collect()),
-        resources: Some(ResourceRequirements {
-            requests: Some(requests.into()),
-            // A Job needs less memory than a member with the same keys.
-            limits: cluster.spec.pods.resources.limits.clone(),
-            ..Default::default()
-        }),
-        env: Some(env),
         env_from: Some(env_from.into_iter().collect()),
         // The end of the log explains a failure.
         termination_message_policy: Some("FallbackToLogsOnError".to_owned()),
-        volume_mounts: Some(vec![pods::mount("tmp", "/tmp")]),
         ..Default::default()
     };
-    let mut pod = PodSpec {
-        restart_policy: Some("Never".to_owned()),
-        volumes: Some(vec![Volume {
-            name: "tmp".to_owned(),
-            empty_dir: Some(Default::default()),
-            ..Default::default()
-        }]),
-        // The Job that restores a backup chooses the node or the zone of the first disk.
-        ..pods::spec(&cluster.image(), &cluster.spec.pods.scheduling, container)
-    };
+    let mut pod =
+        PodSpec { restart_policy: Some("Never".to_owned()), ..pods::spec(&settings, container) };
     if let Some(claim) = &target.volume_claim {
         pods::mount_claim(&mut pod, claim.name.clone(), pods::mount("backups", VOLUME));
     }
-    pod
+    let metadata = Some(ObjectMeta { labels, annotations, ..Default::default() });
+    JobSpec {
+        backoff_limit: Some(2),
+        active_deadline_seconds: Some(SECONDS_MAX),
+        ttl_seconds_after_finished: Some(FINISHED_SECONDS),
+        template: PodTemplateSpec { metadata, spec: Some(pod) },
+        ..Default::default()
+    }
 }
 
 /// Returns the security settings of all pods that use the cluster's image.
@@ -178,9 +191,7 @@ pub fn container_security() -> Value {
 /// Returns the variables for the target, and the name of the Secret with the credentials.
 fn access(target: &Target) -> (Vec<EnvVar>, Option<&str>) {
     let mut env = Vec::new();
-    let mut set = |name: &str, value: &str| {
-        env.push(EnvVar { name: name.to_owned(), value: Some(value.to_owned()), value_from: None });
-    };
+    let mut set = |name: &str, value: &str| env.push(pods::variable(name, value));
     let secret = match target {
         Target { s3: Some(s3), .. } => {
             if let Some(endpoint) = &s3.endpoint {

@@ -9,17 +9,20 @@
 //!
 //! Kubernetes watches the clock and starts the Jobs, so backups go on while the operator is away.
 
+mod cron;
 pub mod job;
+mod outcome;
+mod retention;
 mod schedule;
+mod settings;
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use k8s_openapi::api::batch::v1::Job;
-use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, ObjectMeta, Time};
-use k8s_openapi::jiff::Timestamp;
-use kube::api::{ListParams, Patch, PatchParams};
+use k8s_openapi::jiff::{SignedDuration, Timestamp};
+use kube::api::{Patch, PatchParams};
 use kube::core::PartialObjectMeta;
 use kube::runtime::controller::Action;
 use kube::runtime::events::EventType;
@@ -28,15 +31,21 @@ use serde::Deserialize;
 use serde_json::json;
 
 use self::job::SCHEDULE_LABEL;
+use crate::api::IMAGE;
 use crate::api::backup::{BackupStatus, QuorateBackup};
 use crate::api::cluster::{LastBackup, QuorateCluster, Snapshot};
+use crate::cluster::validate::pod_error;
 use crate::context::Context;
+use crate::objects::{belongs_to, delete_exactly};
 
+pub(crate) use outcome::{Outcome, end_of};
 pub use schedule::reconcile as reconcile_schedule;
 
 const WHILE_RUNNING: Duration = Duration::from_secs(3);
-/// Longer texts of a Job are cut.
-const CHARS_MAX: usize = 300;
+/// On a backup: its UID, from before its Job starts. Another UID reveals a restored or copied record.
+const ORIGIN: &str = "quorate.io/origin-uid";
+/// On a backup: its final status as JSON. A restore keeps annotations, but drops the status.
+const RESULT: &str = "quorate.io/result";
 
 /// The result that `quorate snapshot save --result` writes.
 #[derive(Deserialize)]
@@ -57,21 +66,119 @@ pub async fn reconcile(
     let backups: Api<QuorateBackup> = Api::namespaced(context.client.clone(), &namespace);
     let Some(object) = backups.get_opt(&name).await? else { return Ok(Action::await_change()) };
     let old = object.status.clone().unwrap_or_default();
-    if object.metadata.deletion_timestamp.is_some() || is_finished(&old) {
+    if object.metadata.deletion_timestamp.is_some() {
         return Ok(Action::await_change());
     }
-    let new = advance(&object, &context).await?;
-    if is_complete(&new) {
+    let jobs: Api<Job> = Api::namespaced(context.client.clone(), &namespace);
+    let (new, job) = if is_inherited(&object) {
+        (inherited_status(&object), None)
+    } else {
+        annotate(&backups, &object, ORIGIN, object.uid().unwrap_or_default()).await?;
+        let job = jobs.get_opt(&name).await?;
+        (
+            if is_finished(&old) {
+                old.clone()
+            } else {
+                advance(&object, job.as_ref(), &context).await?
+            },
+            job,
+        )
+    };
+    let is_news = new.phase != old.phase && new.inherited.is_none();
+    if is_news && is_complete(&new) {
         record(&object, &context).await?;
     }
     if new != old {
         let patch = json!({"status": new});
         backups.patch_status(&name, &PatchParams::default(), &Patch::Merge(&patch)).await?;
-        if new.phase != old.phase {
-            tell(&context, &object, &new).await;
-        }
     }
-    Ok(if is_finished(&new) { Action::await_change() } else { Action::requeue(WHILE_RUNNING) })
+    if is_news {
+        tell(&context, &object, &new).await;
+    }
+    if !is_finished(&new) {
+        return Ok(Action::requeue(WHILE_RUNNING));
+    }
+    annotate(&backups, &object, RESULT, json!(new).to_string()).await?;
+    // A sidecar keeps this Job running, and a CronJob would start no other.
+    if let Some(job) = job.filter(|job| end_of(job).is_none() && is_job_of(job, &object))
+        && Outcome::of(&context.client, &job).await?.end.is_some()
+    {
+        delete_exactly(&jobs, &job).await?;
+    }
+    Ok(Action::await_change())
+}
+
+async fn annotate(
+    api: &Api<QuorateBackup>,
+    backup: &QuorateBackup,
+    key: &str,
+    value: String,
+) -> kube::Result<()> {
+    if backup.annotations().get(key) != Some(&value) {
+        let patch =
+            Patch::Merge(json!({"metadata": {"uid": backup.uid(), "annotations": {key: value}}}));
+        api.patch(&backup.name_any(), &PatchParams::default(), &patch).await?;
+    }
+    Ok(())
+}
+
+/// Returns whether a record was restored or copied. Another cluster may rely on its snapshot.
+fn is_inherited(backup: &QuorateBackup) -> bool {
+    /// The clocks of the operator and the API server differ by less.
+    const SKEW: SignedDuration = SignedDuration::from_secs(60);
+    let status = backup.status.clone().unwrap_or_default();
+    let is_restored = match backup.annotations().get(ORIGIN) {
+        Some(origin) => Some(origin) != backup.metadata.uid.as_ref(),
+        // Version 0.1 wrote no annotation.
+        None => {
+            let times = status.conditions.first().zip(backup.creation_timestamp());
+            backup.labels().contains_key("velero.io/restore-name")
+                || times.is_some_and(|(end, created)| {
+                    created.0.duration_since(end.last_transition_time.0) > SKEW
+                })
+        }
+    };
+    is_restored || status.inherited == Some(true)
+}
+
+/// An inherited backup never runs: its name stands for the data of an earlier time.
+fn inherited_status(backup: &QuorateBackup) -> BackupStatus {
+    let noted = || serde_json::from_str(backup.annotations().get(RESULT)?).ok().filter(is_finished);
+    let status = backup.status.clone().filter(is_finished).or_else(noted).unwrap_or_else(|| {
+        let message = "this record was restored without its result, and does not run again; restore its file by \
+                       bootstrap.fromBackup.snapshot";
+        finished(BackupStatus { message: Some(message.to_owned()), ..BackupStatus::default() }, "Failed")
+    });
+    BackupStatus { inherited: Some(true), ..status }
+}
+
+fn is_job_of(job: &Job, backup: &QuorateBackup) -> bool {
+    let schedule = backup.labels().get(SCHEDULE_LABEL);
+    belongs_to(job, &backup.uid().unwrap_or_default())
+        || schedule.is_some() && job.labels().get(SCHEDULE_LABEL) == schedule
+}
+
+/// Returns why no Job can save a cluster now.
+fn obstacle(cluster: &QuorateCluster) -> Option<String> {
+    let (name, status) = (cluster.name_any(), cluster.status.clone().unwrap_or_default());
+    if status.is("Copied") {
+        Some(format!(
+            "the cluster {name} is a copy; its status shows the command that separates it"
+        ))
+    } else if status.cluster_id.is_none() || !cluster.annotations().contains_key(IMAGE) {
+        // Until then, the image and the need for TLS are unknown.
+        Some(format!("the cluster {name} has not started yet"))
+    } else if is_asleep(cluster) {
+        Some(format!("the cluster {name} is hibernated"))
+    } else {
+        None
+    }
+}
+
+/// A paused cluster does not hibernate, so it still takes writes.
+fn is_asleep(cluster: &QuorateCluster) -> bool {
+    cluster.spec.hibernated
+        && !(cluster.spec.paused && cluster.status.as_ref().is_some_and(|it| it.is("Available")))
 }
 
 /// Shows a complete backup in the status of its cluster.
@@ -104,16 +211,56 @@ pub(crate) fn snapshot(backup: QuorateBackup) -> Option<Snapshot> {
     Some(Snapshot { name: file.strip_suffix(".db")?.to_owned(), target: backup.spec.target })
 }
 
-async fn advance(object: &QuorateBackup, context: &Context) -> kube::Result<BackupStatus> {
-    let (name, namespace) = (object.name_any(), object.namespace().unwrap_or_default());
-    let jobs: Api<Job> = Api::namespaced(context.client.clone(), &namespace);
-    let job = jobs.get_opt(&name).await?;
+/// Creates the Job of a backup, or returns why that has to wait.
+async fn start(
+    object: &QuorateBackup,
+    location: &str,
+    context: &Context,
+) -> kube::Result<Option<String>> {
+    let (cluster, namespace) =
+        (&object.spec.cluster_ref.name, object.namespace().unwrap_or_default());
+    let clusters: Api<QuorateCluster> = Api::namespaced(context.client.clone(), &namespace);
+    let Some(cluster) = clusters.get_opt(cluster).await? else {
+        return Ok(Some(format!("waiting for the QuorateCluster {cluster}")));
+    };
+    if let Some(obstacle) = obstacle(&cluster).or_else(|| settings_error(&cluster)) {
+        return Ok(Some(obstacle));
+    }
+    let spec = Some(job::saving(&cluster, &object.spec.target, location));
+    let job = Job { metadata: owned_by(object, &object.name_any()), spec, status: None };
+    refusal(create(&Api::namespaced(context.client.clone(), &namespace), &job).await)
+}
+
+fn settings_error(cluster: &QuorateCluster) -> Option<String> {
+    let error = pod_error("jobs.", cluster.spec.jobs.as_ref()?)?;
+    Some(format!("in the cluster {}, {error}", cluster.name_any()))
+}
+
+/// Returns the message with which the API server refused a request, as by a quota or a policy.
+fn refusal<T>(result: kube::Result<T>) -> kube::Result<Option<String>> {
+    match result {
+        Err(kube::Error::Api(status)) if status.code != 409 => Ok(Some(status.message)),
+        result => result.map(|_| None),
+    }
+}
+
+async fn advance(
+    object: &QuorateBackup,
+    job: Option<&Job>,
+    context: &Context,
+) -> kube::Result<BackupStatus> {
+    let name = object.name_any();
     let own = || job::location(&object.spec.target, &job::file_name(&name, object));
     let known = || object.status.as_ref()?.location.clone();
     // The Job of a schedule exists before this object.
-    let location = job.as_ref().and_then(job::saved_to).or_else(known).unwrap_or_else(own);
+    let location = job
+        .filter(|job| is_job_of(job, object))
+        .and_then(job::saved_to)
+        .or_else(known)
+        .unwrap_or_else(own);
     let running = |message| BackupStatus {
         phase: Some("Running".to_owned()),
+        started: job.and_then(Job::creation_timestamp),
         location: Some(location.clone()),
         message,
         ..BackupStatus::default()
@@ -123,26 +270,15 @@ async fn advance(object: &QuorateBackup, context: &Context) -> kube::Result<Back
             let text = "the Job was deleted before its result was recorded".to_owned();
             return Ok(finished(running(Some(text)), "Failed"));
         }
-        let clusters: Api<QuorateCluster> = Api::namespaced(context.client.clone(), &namespace);
-        let cluster = &object.spec.cluster_ref.name;
-        // The status says whether the cluster needs TLS.
-        let Some(cluster) = clusters.get_opt(cluster).await?.filter(|it| it.status.is_some())
-        else {
-            return Ok(running(Some(format!("waiting for the QuorateCluster {cluster}"))));
-        };
-        let spec = Some(job::running(job::saving(&cluster, &object.spec.target, &location)));
-        create(&jobs, &Job { metadata: owned_by(object, &name), spec, status: None }).await?;
-        return Ok(running(None));
+        return Ok(running(start(object, &location, context).await?));
     };
-    let is_own =
-        job.owner_references().iter().any(|owner| Some(&owner.uid) == object.uid().as_ref());
-    if !is_own && !object.labels().contains_key(SCHEDULE_LABEL) {
+    if !is_job_of(job, object) {
         let text =
             format!("the Job {name} belongs to something else; give the backup another name");
         return Ok(finished(running(Some(text)), "Failed"));
     }
-    let message = last_message(context, &namespace, &name).await?;
-    let Some(end) = end_of(&job) else {
+    let Outcome { end, message, .. } = Outcome::of(&context.client, job).await?;
+    let Some(end) = end else {
         // The message of a finished pod is the result, which the status gets when the Job has ended.
         return Ok(running(message.filter(|text| parse(text).is_none())));
     };
@@ -172,43 +308,6 @@ fn finished(status: BackupStatus, end: &str) -> BackupStatus {
         observed_generation: None,
     };
     BackupStatus { phase: Some(end.to_owned()), conditions: vec![condition], ..status }
-}
-
-/// Returns `Complete` or `Failed` for a Job that has ended.
-pub(crate) fn end_of(job: &Job) -> Option<&'static str> {
-    let conditions = job.status.as_ref()?.conditions.as_ref()?;
-    ["Complete", "Failed"].into_iter().find(|type_| {
-        conditions.iter().any(|found| found.type_ == *type_ && found.status == "True")
-    })
-}
-
-/// Returns the last words of the newest pod of a Job, or why the pod cannot start.
-pub(crate) async fn last_message(
-    context: &Context,
-    namespace: &str,
-    job: &str,
-) -> kube::Result<Option<String>> {
-    let pods: Api<Pod> = Api::namespaced(context.client.clone(), namespace);
-    let of_job = ListParams::default().labels(&format!("batch.kubernetes.io/job-name={job}"));
-    let mut pods = pods.list(&of_job).await?.items;
-    pods.sort_by_key(|pod| pod.creation_timestamp().map(|time| time.0));
-    if pods.is_empty() {
-        return Ok(Some(format!("the Job {job} has no pod; see its Events")));
-    }
-    let message = |pod: &Pod| {
-        let status = pod.status.as_ref()?;
-        let mut containers = status.container_statuses.iter().flatten();
-        let container = containers.find(|container| container.name == job::CONTAINER);
-        let state = container.and_then(|container| container.state.as_ref());
-        let waiting = || state?.waiting.as_ref()?.message.clone();
-        let terminated = || state?.terminated.as_ref()?.message.clone();
-        let mut conditions = status.conditions.iter().flatten();
-        let unscheduled =
-            conditions.find(|found| found.type_ == "PodScheduled" && found.status == "False");
-        waiting().or_else(terminated).or_else(|| unscheduled?.message.clone())
-    };
-    let message = pods.iter().rev().find_map(message);
-    Ok(message.map(|text| text.trim().chars().take(CHARS_MAX).collect()))
 }
 
 /// Creates an object, unless an earlier attempt did.

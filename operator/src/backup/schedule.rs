@@ -1,38 +1,47 @@
 //! Reconciles a schedule: its CronJobs, the records of its backups, and their retention.
 
-use std::cmp::Reverse;
 use std::sync::Arc;
 use std::time::Duration;
 
-use k8s_openapi::api::batch::v1::{CronJob, CronJobSpec, Job, JobTemplateSpec};
-use k8s_openapi::api::core::v1::{ObjectFieldSelector, PodSpec};
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-use kube::api::{DeleteParams, ListParams, Patch, PatchParams, Preconditions};
+use k8s_openapi::api::batch::v1::{CronJob, CronJobSpec, Job, JobSpec, JobTemplateSpec};
+use k8s_openapi::api::core::v1::ObjectFieldSelector;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
+use k8s_openapi::jiff::Timestamp;
+use kube::api::{ListParams, Patch, PatchParams};
 use kube::core::PartialObjectMeta;
 use kube::runtime::controller::Action;
 use kube::runtime::events::EventType;
 use kube::{Api, ResourceExt as _};
 use serde_json::json;
 
+use super::cron::longest_gap_s;
 use super::job::{self, SCHEDULE_LABEL, VERIFIES_LABEL};
-use super::{create, end_of, is_complete, is_finished, last_message, owned_by};
+use super::{
+    ORIGIN, Outcome, create, end_of, is_asleep, is_complete, is_finished, is_inherited, obstacle,
+    owned_by, refusal, retention, settings_error,
+};
 use crate::api::backup::{
     BackupSpec, QuorateBackup, QuorateBackupSchedule, ScheduleSpec, ScheduleStatus,
 };
 use crate::api::cluster::QuorateCluster;
 use crate::context::{Context, MANAGER};
-use crate::pods;
+use crate::metrics::ScheduleGauges;
+use crate::objects::{belongs_to, delete_exactly, is_orphan, to_apply};
+use crate::{obstacles, pods};
 
-const INTERVAL: Duration = Duration::from_secs(10);
+const INTERVAL: Duration = Duration::from_secs(45);
+const WHILE_FAILING: Duration = Duration::from_secs(10);
+/// The time after which a late or running Job is reported. With [`INTERVAL`], that takes less than two minutes.
+const PATIENCE_S: i64 = 60;
 /// Kubernetes sets it on the pods of a Job.
 const JOB_NAME_LABEL: &str = "batch.kubernetes.io/job-name";
 
 /// The Kubernetes API for the objects of one schedule.
-struct Apis<'a> {
-    context: &'a Context,
+pub(super) struct Apis<'a> {
+    pub(super) context: &'a Context,
     cron_jobs: Api<CronJob>,
-    jobs: Api<Job>,
-    backups: Api<QuorateBackup>,
+    pub(super) jobs: Api<Job>,
+    pub(super) backups: Api<QuorateBackup>,
 }
 
 /// Keeps the CronJobs of a schedule, records finished backups, and deletes old ones.
@@ -56,167 +65,349 @@ pub async fn reconcile(
         backups: Api::namespaced(context.client.clone(), &namespace),
     };
     let clusters: Api<QuorateCluster> = Api::namespaced(context.client.clone(), &namespace);
-    let cluster = clusters.get_opt(&object.spec.cluster_ref.name).await?;
-    let new = match &cluster {
-        Some(cluster) => keep(&object, cluster, &apis).await?,
-        None => ScheduleStatus {
-            message: Some(format!("there is no QuorateCluster {}", object.spec.cluster_ref.name)),
-            ..object.status.clone().unwrap_or_default()
-        },
+    let (old, mut is_suspended) = (object.status.clone().unwrap_or_default(), object.spec.suspend);
+    let kept = async {
+        let cluster = clusters.get_opt(&object.spec.cluster_ref.name).await?;
+        is_suspended |= cluster.as_ref().is_some_and(is_asleep);
+        keep(&object, cluster.as_ref(), &apis).await
     };
+    let (mut new, remark) = kept.await.unwrap_or_else(|error| {
+        let message = Some(format!("the operator cannot keep this schedule: {error}"));
+        (ScheduleStatus { message, ..old.clone() }, None)
+    });
+    gauges(&object, &new, is_suspended).export(&namespace, &name);
+    let problem = new.message.clone();
+    new.message = new.message.or(remark);
     if object.status.as_ref() != Some(&new) {
         let patch = json!({"status": new});
         schedules.patch_status(&name, &PatchParams::default(), &Patch::Merge(&patch)).await?;
-        let old = object.status.as_ref().and_then(|status| status.message.as_ref());
-        if let Some(message) = new.message.filter(|message| Some(message) != old) {
+        if let Some(message) = problem.clone().filter(|_| problem != old.message) {
             context.publish(&object, EventType::Warning, "ScheduleFails", message).await;
         }
     }
-    Ok(Action::requeue(INTERVAL))
+    Ok(Action::requeue(if problem.is_some() { WHILE_FAILING } else { INTERVAL }))
 }
 
+fn gauges(
+    object: &QuorateBackupSchedule,
+    status: &ScheduleStatus,
+    is_suspended: bool,
+) -> ScheduleGauges {
+    let seconds = |time: &Option<Time>| Some(time.as_ref().map_or(0, |time| time.0.as_second()));
+    let verify = object.spec.verify.as_ref();
+    ScheduleGauges {
+        created: seconds(&object.metadata.creation_timestamp),
+        last_success: seconds(&status.last_success),
+        last_verified: verify.and(seconds(&status.last_verified)),
+        interval: longest_gap_s(&object.spec.schedule),
+        verify_interval: verify.and_then(|verify| longest_gap_s(&verify.schedule)),
+        suspended: Some(is_suspended.into()),
+        failing: Some(status.message.is_some().into()),
+    }
+}
+
+/// Returns the status with the first problem, and a remark to show if there is no problem.
 async fn keep(
     object: &QuorateBackupSchedule,
-    cluster: &QuorateCluster,
+    cluster: Option<&QuorateCluster>,
     apis: &Apis<'_>,
-) -> kube::Result<ScheduleStatus> {
-    let kept = object.spec.retention.keep_last as usize;
-    let mut problems = Vec::new();
-    problems.extend(apply(&apis.cron_jobs, object, saving(object, cluster)).await?);
+) -> kube::Result<(ScheduleStatus, Option<String>)> {
+    let (name, kept) = (object.name_any(), object.spec.retention.keep_last as usize);
+    let saves = apis.cron_jobs.get_opt(&name).await?;
+    let verifies = apis.cron_jobs.get_opt(&format!("{name}-verify")).await?;
+    let (jobs, mut backups, mut problem) = records(object, apis).await?;
+    retention::delete_jobs(&jobs, &backups, apis).await?;
+    // An inherited backup is neither deleted, nor a success of this cluster.
+    backups.retain(|backup| !is_inherited(backup));
+    let unverified = record_verifications(&mut backups, apis).await?;
+    let complete = |backup: &&QuorateBackup| backup.status.as_ref().is_some_and(is_complete);
+    let (newest, mut remark) = (backups.iter().find(complete), None);
+    match usable(object, cluster, saves.as_ref()) {
+        Ok(cluster) => {
+            let problems = [
+                settings_error(cluster),
+                apply(apis, object, saving(object, cluster), saves.as_ref()).await?,
+                problem,
+                failed_save(&backups),
+                failed_verification(&backups).or(unverified),
+                keep_verification(object, cluster, newest, verifies.as_ref(), apis).await?,
+                retention::prune(&backups, kept, cluster, apis).await?,
+            ];
+            (problem, remark) = (problems.into_iter().flatten().next(), slow_save(&jobs, cluster));
+        }
+        Err(cause) => {
+            for cron_job in [saves, verifies].into_iter().flatten() {
+                if is_own(&cron_job, object) && cron_job.spec.suspend != Some(true) {
+                    let patch =
+                        json!({"metadata": {"uid": cron_job.uid()}, "spec": {"suspend": true}});
+                    apis.cron_jobs
+                        .patch(&cron_job.name_any(), &PatchParams::default(), &Patch::Merge(patch))
+                        .await?;
+                }
+            }
+            let is_intended = cluster.is_some_and(is_asleep);
+            *(if is_intended { &mut remark } else { &mut problem }) =
+                Some(format!("suspended: {cause}"));
+        }
+    }
+    let status = ScheduleStatus {
+        last_success: newest.and_then(retention::started),
+        last_verified: backups
+            .iter()
+            .filter_map(|backup| backup.status.as_ref()?.verified.clone())
+            .max(),
+        kept: i32::try_from(backups.iter().filter(complete).count().min(kept)).unwrap_or(i32::MAX),
+        message: problem,
+    };
+    Ok((status, remark))
+}
 
+/// Returns the cluster, or why the schedule is suspended.
+fn usable<'a>(
+    object: &QuorateBackupSchedule,
+    cluster: Option<&'a QuorateCluster>,
+    saves: Option<&CronJob>,
+) -> Result<&'a QuorateCluster, String> {
+    let name = &object.spec.cluster_ref.name;
+    let cluster = cluster.ok_or_else(|| format!("there is no QuorateCluster {name}"))?;
+    // A resumed CronJob starts its missed run at once.
+    let resumes =
+        saves.is_some_and(|found| found.spec.suspend == Some(true)) && !object.spec.suspend;
+    let is_waking =
+        resumes && !cluster.status.as_ref().is_some_and(|status| status.is("Available"));
+    obstacle(cluster)
+        .or(is_waking.then(|| format!("the cluster {name} does not serve yet")))
+        .map_or(Ok(cluster), Err)
+}
+
+/// Gives each Job of a schedule a record. Returns the Jobs, the sorted earlier records, and a refusal.
+async fn records(
+    object: &QuorateBackupSchedule,
+    apis: &Apis<'_>,
+) -> kube::Result<(Vec<Job>, Vec<QuorateBackup>, Option<String>)> {
     let of_schedule =
         ListParams::default().labels(&format!("{SCHEDULE_LABEL}={}", object.name_any()));
     let mut backups = apis.backups.list(&of_schedule).await?.items;
-    for job in apis.jobs.list(&of_schedule).await? {
-        if !backups.iter().any(|backup| backup.name_any() == job.name_any()) {
-            create(&apis.backups, &record(object, &job.name_any())).await?;
+    let (jobs, mut problem) = (apis.jobs.list(&of_schedule).await?.items, None);
+    for job in &jobs {
+        let name = job.name_any();
+        if job.metadata.deletion_timestamp.is_some()
+            || backups.iter().any(|backup| backup.name_any() == name)
+        {
+            continue;
         }
+        let mut record = record(object, &name);
+        // A copied Job or CronJob has the file names of the original.
+        let own_file = format!("/{}.db", job::file_name(&name, object));
+        if job::saved_to(job).is_none_or(|location| !location.ends_with(&own_file)) {
+            record.annotations_mut().insert(ORIGIN.to_owned(), "unknown".to_owned());
+        }
+        problem = problem.or(refusal(create(&apis.backups, &record).await)?);
     }
-    sort(&mut backups);
-    record_verifications(&mut backups, apis).await?;
-    problems.extend(failed_save(&backups));
-    problems.extend(failed_verification(&backups));
-    for old in outdated(&backups, kept) {
-        problems.extend(delete(old, cluster, apis).await?);
-    }
-    let is_failed = |backup: &&QuorateBackup| {
-        backup.status.as_ref().is_some_and(|status| is_finished(status) && !is_complete(status))
-    };
-    for old in backups.iter().filter(is_failed).skip(kept) {
-        forget(old, apis).await?;
-    }
-    let complete = |backup: &&QuorateBackup| backup.status.as_ref().is_some_and(is_complete);
-    let newest = backups.iter().find(complete);
-    problems.extend(keep_verification(object, cluster, newest, apis).await?);
-
-    let verified = backups.iter().filter_map(|backup| backup.status.as_ref()?.verified.clone());
-    let kept = backups.iter().filter(complete).count().min(kept);
-    Ok(ScheduleStatus {
-        last_success: newest.and_then(QuorateBackup::creation_timestamp),
-        last_verified: verified.max_by_key(|time| time.0),
-        kept: i32::try_from(kept).unwrap_or(i32::MAX),
-        message: problems.into_iter().next(),
-    })
+    retention::sort(&mut backups);
+    Ok((jobs, backups, problem))
 }
 
-/// Keeps the CronJob that verifies the newest backup, or deletes it if the schedule wants none.
+/// Keeps the CronJob that verifies the newest backup, or deletes it if there is nothing to verify.
 async fn keep_verification(
     object: &QuorateBackupSchedule,
     cluster: &QuorateCluster,
     newest: Option<&QuorateBackup>,
+    found: Option<&CronJob>,
     apis: &Apis<'_>,
 ) -> kube::Result<Option<String>> {
-    let name = format!("{}-verify", object.name_any());
-    let Some(verify) = &object.spec.verify else {
-        let found = apis.cron_jobs.get_opt(&name).await?;
-        if let Some(own) = found.filter(|found| is_owned(found, object)) {
-            delete_exactly(&apis.cron_jobs, &own).await?;
+    let (Some(verify), Some(newest)) = (&object.spec.verify, newest) else {
+        if let Some(own) = found.filter(|found| is_own(found, object)) {
+            delete_exactly(&apis.cron_jobs, own).await?;
         }
         return Ok(None);
     };
-    let Some(newest) = newest else { return Ok(None) };
-    let pod = job::pod(cluster, &newest.spec.target, job::verify(location(newest)));
-    let label = (VERIFIES_LABEL, newest.name_any());
-    let check = cron_job(object, (&name, &verify.schedule), label, pod);
-    apply(&apis.cron_jobs, object, check).await
+    let job = job::running(cluster, &newest.spec.target, job::verify(location(newest)));
+    let (name, label) =
+        (format!("{}-verify", object.name_any()), (VERIFIES_LABEL, newest.name_any()));
+    apply(apis, object, cron_job(object, (&name, &verify.schedule), label, job), found).await
 }
 
-/// Returns the location of a complete backup.
-fn location(backup: &QuorateBackup) -> &str {
+/// Returns the location of a finished backup.
+pub(super) fn location(backup: &QuorateBackup) -> &str {
     let status = backup.status.as_ref();
     status.and_then(|status| status.location.as_deref()).unwrap_or_default()
 }
 
-fn is_owned(job: &CronJob, object: &QuorateBackupSchedule) -> bool {
-    job.owner_references().iter().any(|owner| Some(&owner.uid) == object.uid().as_ref())
+/// Returns whether a schedule owns a CronJob, or adopts it after a restore.
+fn is_own(cron_job: &CronJob, object: &QuorateBackupSchedule) -> bool {
+    let labels =
+        cron_job.spec.job_template.metadata.as_ref().and_then(|metadata| metadata.labels.as_ref());
+    let is_made_here = labels.is_some_and(|it| {
+        it.get(SCHEDULE_LABEL) == object.metadata.name.as_ref() || it.contains_key(VERIFIES_LABEL)
+    });
+    belongs_to(cron_job, &object.uid().unwrap_or_default()) || is_orphan(cron_job) && is_made_here
 }
 
 /// Applies a CronJob of a schedule. Returns the problem, if there is one, such as an unknown time zone.
 async fn apply(
-    api: &Api<CronJob>,
+    apis: &Apis<'_>,
     object: &QuorateBackupSchedule,
-    mut job: CronJob,
+    desired: CronJob,
+    found: Option<&CronJob>,
 ) -> kube::Result<Option<String>> {
-    let name = job.name_any();
-    if let Some(found) = api.get_opt(&name).await? {
-        if !is_owned(&found, object) {
-            return Ok(Some(format!(
-                "the CronJob {name} belongs to something else; give the schedule another name"
-            )));
+    let (name, params) = (desired.name_any(), PatchParams::apply(MANAGER).force());
+    match (found, to_apply(json!(desired), found)) {
+        (Some(found), _) if !is_own(found, object) => Ok(Some(format!(
+            "the CronJob {name} belongs to something else; give the schedule another name"
+        ))),
+        // The tool that restored it manages its fields, so an apply could never remove one.
+        (Some(found), _) if is_orphan(found) => {
+            delete_exactly(&apis.cron_jobs, found).await?;
+            refusal(apis.cron_jobs.patch(&name, &params, &Patch::Apply(&desired)).await)
         }
-        // With its UID, the patch fails if the object was replaced meanwhile.
-        job.metadata.uid = found.uid();
-    }
-    let params = PatchParams::apply(MANAGER).force();
-    match api.patch(&name, &params, &Patch::Apply(&job)).await {
-        Err(kube::Error::Api(status)) if status.code == 422 => Ok(Some(status.message)),
-        result => result.map(|_| None),
+        (_, Some(manifest)) => {
+            match apis.cron_jobs.patch(&name, &params, &Patch::Apply(manifest)).await {
+                Ok(applied) if found.is_some_and(|found| found.spec == applied.spec) => {
+                    Ok(missed_run(apis, &applied).await)
+                }
+                Ok(applied) => delete_stuck_jobs(apis, &applied).await.map(|()| None),
+                result => refusal(result),
+            }
+        }
+        (found, None) => Ok(missed_run(apis, found.unwrap_or(&desired)).await),
     }
 }
 
-/// Sorts backups from the newest to the oldest.
-fn sort(backups: &mut [QuorateBackup]) {
-    // Backups of the time without an operator are recorded within one second. Their names end with the scheduled time.
-    backups.sort_by_key(|backup| {
-        Reverse((backup.creation_timestamp().map(|time| time.0), backup.name_any()))
-    });
+/// Lets a corrected CronJob run. A Job whose pod cannot start with the old settings would block it for hours.
+async fn delete_stuck_jobs(apis: &Apis<'_>, changed: &CronJob) -> kube::Result<()> {
+    for active in changed.status.iter().flat_map(|status| status.active.iter().flatten()) {
+        let Some(name) = &active.name else { continue };
+        if let Some(job) = apis.jobs.get_opt(name).await?
+            && Outcome::of(&apis.context.client, &job).await?.is_stuck
+        {
+            delete_exactly(&apis.jobs, &job).await?;
+        }
+    }
+    Ok(())
 }
 
-/// Writes into each backup how its latest verification ended.
-async fn record_verifications(backups: &mut [QuorateBackup], apis: &Apis<'_>) -> kube::Result<()> {
-    let jobs = apis.jobs.list(&ListParams::default().labels(VERIFIES_LABEL)).await?.items;
+/// Returns why Kubernetes has not created the Job that is due.
+async fn missed_run(apis: &Apis<'_>, cron_job: &CronJob) -> Option<String> {
+    const HOUR_S: i64 = 3600;
+    let (name, spec, status) =
+        (cron_job.name_any(), &cron_job.spec, cron_job.status.clone().unwrap_or_default());
+    if spec.suspend == Some(true) || status.active.is_some_and(|jobs| !jobs.is_empty()) {
+        return None;
+    }
+    let last = status
+        .last_successful_time
+        .max(status.last_schedule_time)
+        .or(cron_job.creation_timestamp())?
+        .0;
+    if let Some((_, warning)) =
+        obstacles::warning(&apis.context.client, cron_job).await.filter(|(time, _)| *time > last)
+    {
+        return Some(format!("the CronJob {name} starts no Job: {warning}"));
+    }
+    let Some(gap_s) = longest_gap_s(&spec.schedule) else {
+        return Some(format!(
+            "cannot find the next run of {:?}; check its day and month",
+            spec.schedule
+        ));
+    };
+    // Daylight saving time can move a run by an hour.
+    let shift_s =
+        if gap_s > HOUR_S && !spec.time_zone.as_ref().is_some_and(|zone| zone.ends_with("UTC")) {
+            HOUR_S
+        } else {
+            0
+        };
+    (Timestamp::now().duration_since(last).as_secs() - shift_s - PATIENCE_S > gap_s).then(|| {
+        format!("the CronJob {name} has started no Job since {last}; check kube-controller-manager")
+    })
+}
+
+/// Writes into each backup how its latest verification ended. Returns what holds up a running verification.
+async fn record_verifications(
+    backups: &mut [QuorateBackup],
+    apis: &Apis<'_>,
+) -> kube::Result<Option<String>> {
+    let mut jobs = apis.jobs.list(&ListParams::default().labels(VERIFIES_LABEL)).await?.items;
+    jobs.sort_by_key(Job::creation_timestamp);
+    let mut obstacle = None;
     for backup in backups {
         let name = backup.name_any();
-        let of_backup = |job: &&Job| job.labels().get(VERIFIES_LABEL) == Some(&name);
-        let ended = jobs.iter().filter(of_backup).filter(|job| end_of(job).is_some());
-        let latest = ended.max_by_key(|job| job.creation_timestamp().map(|time| time.0));
-        let (Some(job), Some(old)) = (latest, &backup.status) else { continue };
+        let of_backup =
+            || jobs.iter().filter(|job| job.labels().get(VERIFIES_LABEL) == Some(&name));
+        let (Some(old), mut held) = (&backup.status, Vec::new()) else { continue };
         let mut new = old.clone();
-        // Only a successful Job has this time.
-        if let Some(time) = job.status.as_ref().and_then(|status| status.completion_time.clone()) {
-            (new.verified, new.message) = (Some(time), None);
-        } else if old.message.is_none() {
-            let namespace = job.namespace().unwrap_or_default();
-            let reason = last_message(apis.context, &namespace, &job.name_any()).await?;
-            let reason = reason.unwrap_or_else(|| format!("see the Job {}", job.name_any()));
-            new.message = Some(format!("the backup {name} was not verified: {reason}"));
+        let ended = of_backup().rfind(|job| end_of(job).is_some());
+        for job in ended.into_iter().chain(of_backup().filter(|job| end_of(job).is_none())) {
+            // Only a successful Job has this time.
+            if let Some(time) =
+                job.status.as_ref().and_then(|status| status.completion_time.clone())
+            {
+                (new.verified, new.message) = (Some(time), None);
+                continue;
+            }
+            let Outcome { end, message, .. } = Outcome::of(&apis.context.client, job).await?;
+            match end {
+                None => {
+                    obstacle = obstacle
+                        .or(message
+                            .map(|it| format!("the backup {name} is not verified yet: {it}")))
+                }
+                Some("Complete") => {
+                    (new.verified, new.message) = (Some(Time(Timestamp::now())), None)
+                }
+                Some(_) => {
+                    let reason =
+                        message.unwrap_or_else(|| format!("see the Job {}", job.name_any()));
+                    new.message = Some(format!("the backup {name} was not verified: {reason}"));
+                }
+            }
+            // A sidecar keeps the Job running. The older Jobs go too, or their results would count again.
+            if end != end_of(job) {
+                held = of_backup().collect();
+            }
         }
         if new != *old {
             let patch = Patch::Merge(json!({"status": new}));
             apis.backups.patch_status(&name, &PatchParams::default(), &patch).await?;
             backup.status = Some(new);
         }
+        for job in held {
+            delete_exactly(&apis.jobs, job).await?;
+        }
     }
-    Ok(())
+    Ok(obstacle)
 }
 
-/// Returns why the latest backup failed, if it did. `backups` begins with the newest.
+/// Returns why a running backup is held up, or why the latest backup failed. `backups` begins with the newest.
 fn failed_save(backups: &[QuorateBackup]) -> Option<String> {
-    let status = |backup: &QuorateBackup| backup.status.clone().filter(is_finished);
-    let (name, latest) =
-        backups.iter().find_map(|backup| Some((backup.name_any(), status(backup)?)))?;
-    let reason = latest.message.as_deref().unwrap_or_default();
-    (!is_complete(&latest)).then(|| format!("the backup {name} failed: {reason}"))
+    let statuses =
+        || backups.iter().filter_map(|backup| Some((backup.name_any(), backup.status.as_ref()?)));
+    let mut running = statuses().filter(|(_, status)| !is_finished(status));
+    running
+        .find_map(|(name, status)| {
+            Some(format!("the backup {name} is held up: {}", status.message.as_ref()?))
+        })
+        .or_else(|| {
+            let (name, latest) = statuses().find(|(_, status)| is_finished(status))?;
+            let reason = latest.message.as_deref().unwrap_or_default();
+            (!is_complete(latest)).then(|| format!("the backup {name} failed: {reason}"))
+        })
+}
+
+/// Names a Job that runs for long without a known cause. A large backup may do so.
+fn slow_save(jobs: &[Job], cluster: &QuorateCluster) -> Option<String> {
+    let mut running = jobs.iter().filter(|job| end_of(job).is_none());
+    let (job, since) =
+        running.find_map(|job| Some((job.name_any(), job.creation_timestamp()?.0)))?;
+    let is_serving = cluster.status.as_ref().is_some_and(|status| status.is("Available"));
+    let cause = if is_serving {
+        format!("see `kubectl logs job/{job}`")
+    } else {
+        "the cluster has no quorum".to_owned()
+    };
+    (Timestamp::now().duration_since(since).as_secs() > PATIENCE_S)
+        .then(|| format!("the backup {job} has been running since {since}, and the next one waits for it; {cause}"))
 }
 
 /// Returns why the latest verification failed, if it did. `backups` begins with the newest.
@@ -229,25 +420,17 @@ fn failed_verification(backups: &[QuorateBackup]) -> Option<String> {
     tried.next()?.message.clone()
 }
 
-/// Returns the complete backups beyond the `kept` newest, except the newest verified backup.
-///
-/// `backups` begins with the newest.
-fn outdated(backups: &[QuorateBackup], kept: usize) -> impl Iterator<Item = &QuorateBackup> {
-    let status = |backup: &QuorateBackup| backup.status.clone().unwrap_or_default();
-    let complete = move |backup: &&QuorateBackup| is_complete(&status(backup));
-    let verified = move |backup: &&QuorateBackup| status(backup).verified.is_some();
-    let newest_verified = backups.iter().filter(complete).find(verified);
-    let newest_verified = newest_verified.map(QuorateBackup::name_any);
-    let old = backups.iter().filter(complete).skip(kept);
-    old.filter(move |backup| Some(backup.name_any()) != newest_verified)
-}
-
 /// Returns the CronJob that saves the cluster.
 fn saving(object: &QuorateBackupSchedule, cluster: &QuorateCluster) -> CronJob {
     let (name, ScheduleSpec { target, schedule, .. }) = (object.name_any(), &object.spec);
     let location = job::location(target, &job::file_name(job::JOB_NAME, object));
-    let pod = job::saving(cluster, target, &location);
-    cron_job(object, (&name, schedule), (SCHEDULE_LABEL, name.clone()), pod)
+    // Each Job stays until the operator has recorded its file.
+    let job =
+        JobSpec { ttl_seconds_after_finished: None, ..job::saving(cluster, target, &location) };
+    let mut saves = cron_job(object, (&name, schedule), (SCHEDULE_LABEL, name.clone()), job);
+    saves.spec.successful_jobs_history_limit = Some(i32::MAX);
+    saves.spec.failed_jobs_history_limit = Some(i32::MAX);
+    saves
 }
 
 /// Returns a CronJob of a schedule. The label is for its Jobs.
@@ -255,11 +438,13 @@ fn cron_job(
     object: &QuorateBackupSchedule,
     (name, schedule): (&str, &str),
     (label, value): (&str, String),
-    mut pod: PodSpec,
+    mut job: JobSpec,
 ) -> CronJob {
     let field_path = format!("metadata.labels['{JOB_NAME_LABEL}']");
     let field = ObjectFieldSelector { api_version: None, field_path };
-    pod.containers[0].env.get_or_insert_default().push(pods::field_variable("JOB_NAME", field));
+    let env = job::pod_of(&mut job).containers[0].env.get_or_insert_default();
+    env.retain(|variable| variable.name != "JOB_NAME");
+    env.push(pods::field_variable("JOB_NAME", field));
     let labels = Some([(label.to_owned(), value)].into());
     let spec = CronJobSpec {
         schedule: schedule.to_owned(),
@@ -268,7 +453,7 @@ fn cron_job(
         concurrency_policy: Some("Forbid".to_owned()),
         job_template: JobTemplateSpec {
             metadata: Some(ObjectMeta { labels, ..Default::default() }),
-            spec: Some(job::running(pod)),
+            spec: Some(job),
         },
         ..Default::default()
     };
@@ -283,53 +468,8 @@ fn record(object: &QuorateBackupSchedule, name: &str) -> QuorateBackup {
     QuorateBackup { metadata, spec: BackupSpec { cluster_ref, target }, status: None }
 }
 
-/// Deletes the snapshot of an old backup by a Job, and then its record. Returns the problem, if there is one.
-async fn delete(
-    backup: &QuorateBackup,
-    cluster: &QuorateCluster,
-    apis: &Apis<'_>,
-) -> kube::Result<Option<String>> {
-    let name = backup.name_any();
-    let job_name = format!("{name}-delete");
-    let Some(job) = apis.jobs.get_opt(&job_name).await? else {
-        let args = job::delete(location(backup));
-        let spec = Some(job::running(job::pod(cluster, &backup.spec.target, args)));
-        let job = Job { metadata: owned_by(backup, &job_name), spec, status: None };
-        return create(&apis.jobs, &job).await.map(|()| None);
-    };
-    match end_of(&job) {
-        Some("Complete") => forget(backup, apis).await.map(|()| None),
-        Some(_) => {
-            Ok(Some(format!("the old backup {name} cannot be deleted; see the Job {job_name}")))
-        }
-        None => Ok(None),
-    }
-}
-
-/// Deletes the record of a backup. Its Job goes first, because a Job without a record gets a new one.
-async fn forget(backup: &QuorateBackup, apis: &Apis<'_>) -> kube::Result<()> {
-    match apis.jobs.delete(&backup.name_any(), &DeleteParams::background()).await {
-        Err(kube::Error::Api(status)) if status.code == 404 => {}
-        result => drop(result?),
-    }
-    delete_exactly(&apis.backups, backup).await
-}
-
-/// Deletes this object, but never another one that has its name by now.
-async fn delete_exactly<K>(api: &Api<K>, object: &K) -> kube::Result<()>
-where
-    K: kube::Resource + Clone + std::fmt::Debug + serde::de::DeserializeOwned,
-{
-    let same = Preconditions { uid: object.uid(), resource_version: None };
-    let params = DeleteParams::background().preconditions(same);
-    match api.delete(&object.name_any(), &params).await {
-        Err(kube::Error::Api(status)) if status.code == 404 || status.code == 409 => Ok(()),
-        result => result.map(drop),
-    }
-}
-
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use std::convert::Infallible;
 
     use http::{Request, Response};
@@ -348,7 +488,7 @@ mod tests {
         json!([{"type": end, "status": "True", "reason": "", "message": "", "lastTransitionTime": TIME}])
     }
 
-    fn backup(name: &str, end: &str, is_verified: bool) -> QuorateBackup {
+    pub(in crate::backup) fn backup(name: &str, end: &str, is_verified: bool) -> QuorateBackup {
         serde_json::from_value(json!({
             "apiVersion": "quorate.io/v1alpha1",
             "kind": "QuorateBackup",
@@ -357,30 +497,6 @@ mod tests {
             "status": {"conditions": ended(end), "verified": is_verified.then_some(TIME)},
         }))
         .unwrap()
-    }
-
-    #[test]
-    fn newest_verified_backup_is_kept() {
-        let backups = [
-            backup("6", "Failed", false),
-            backup("5", "Complete", false),
-            backup("4", "Complete", false),
-            backup("3", "Complete", true),
-            backup("2", "Complete", true),
-            backup("1", "Failed", false),
-        ];
-        let names =
-            |kept| outdated(&backups, kept).map(QuorateBackup::name_any).collect::<Vec<_>>();
-        assert_eq!(names(1), ["4", "2"]);
-        assert_eq!(names(3), ["2"]);
-    }
-
-    #[test]
-    fn newest_of_simultaneous_records_is_kept() {
-        let mut backups = ["nightly-1", "nightly-2"].map(|name| backup(name, "Complete", false));
-        sort(&mut backups);
-        let deleted: Vec<_> = outdated(&backups, 1).map(QuorateBackup::name_any).collect();
-        assert_eq!(deleted, ["nightly-1"]);
     }
 
     fn schedule(uid: &str) -> QuorateBackupSchedule {
@@ -431,18 +547,29 @@ mod tests {
         assert_eq!(job::location(&target, &name), file);
     }
 
-    #[tokio::test]
-    async fn foreign_cron_job_is_left_alone() {
-        let foreign = json!(cron(&schedule("other"))).to_string();
-        let server = tower::service_fn(move |request: Request<Body>| {
-            assert_eq!(request.method(), http::Method::GET);
-            let reply = Response::new(Body::from(foreign.clone().into_bytes()));
-            async { Ok::<_, Infallible>(reply) }
-        });
-        let api = Api::namespaced(Client::new(server, "default"), "shop");
-        let own = schedule("own");
-        let problem = apply(&api, &own, cron(&own)).await.unwrap();
-        assert!(problem.unwrap().contains("belongs to something else"));
+    #[test]
+    fn foreign_cron_job_is_left_alone() {
+        let (own, mut found) = (schedule("own"), cron(&schedule("other")));
+        assert!(!is_own(&found, &own));
+        found.metadata.owner_references = None;
+        assert!(is_own(&found, &own));
+        found.spec.job_template.metadata = None;
+        assert!(!is_own(&found, &own));
+    }
+
+    #[test]
+    fn restored_records_are_inherited() {
+        for (metadata, expected) in [
+            (json!({"uid": "1", "annotations": {ORIGIN: "1"}}), false),
+            (json!({"uid": "2", "annotations": {ORIGIN: "1"}}), true),
+            (json!({"creationTimestamp": TIME}), false),
+            (json!({"creationTimestamp": "2026-01-02T00:00:00Z"}), true),
+            (json!({"labels": {"velero.io/restore-name": "drill"}}), true),
+        ] {
+            let metadata = serde_json::from_value(metadata).unwrap();
+            let record = QuorateBackup { metadata, ..backup("", "Complete", false) };
+            assert_eq!(is_inherited(&record), expected, "{:?}", record.metadata);
+        }
     }
 
     /// Answers as an API server with a Job that failed to verify the backup `2`, and has a sidecar.

@@ -9,17 +9,20 @@ use kube::{Api, Client, ResourceExt as _};
 use serde_json::{Value, json};
 use tracing::instrument;
 
+use super::adopt::is_left_by;
 use super::build::{
-    CLUSTER_UID_LABEL, LOST_NODE_ANNOTATION, MEMBER_ANNOTATION, TAG_ANNOTATION, children_for,
+    CLUSTER_UID_LABEL, LOST_NODE_ANNOTATION, MEMBER_ANNOTATION, NAMESPACE_ANNOTATION,
+    TAG_ANNOTATION, children_for,
 };
 use super::execute::delete_params;
 use super::nodes::LostNode;
-use super::observe::{Objects, belongs_to, ordinal_of};
+use super::observe::{Objects, ordinal_of, requested_bytes};
 use super::observed::{Observed, Ordinal};
 use super::security::objects::{certificate, network_policy};
-use super::validate::{Cluster, bytes};
+use super::validate::Cluster;
 use crate::api::cluster::{OnDelete, TlsMode};
 use crate::context::MANAGER;
+use crate::objects::{belongs_to, to_apply};
 
 /// Applies all objects and returns what failed, in words.
 #[instrument(name = "apply objects", skip_all)]
@@ -40,7 +43,7 @@ pub(super) async fn apply(
         children.push(certificate(cluster));
     }
     for child in children {
-        failures.extend(apply_child(client, cluster, &child).await.err());
+        failures.extend(apply_child(client, cluster, &child, objects.set.is_some()).await.err());
     }
     for claim in &objects.claims {
         if let Some(patch) = claim_patch(cluster, claim, objects, observed) {
@@ -57,6 +60,35 @@ pub(super) async fn apply(
     failures
 }
 
+/// Raises the PVCs below `storage.size`. Returns a refusal, which leaves the cluster as healthy as before.
+pub(super) async fn expand(
+    client: &Client,
+    cluster: &Cluster,
+    objects: &Objects,
+) -> Option<String> {
+    let claims: Api<PersistentVolumeClaim> = Api::namespaced(client.clone(), &cluster.namespace);
+    let is_small = |claim: &&PersistentVolumeClaim| {
+        claim.labels().get(CLUSTER_UID_LABEL) == Some(&cluster.uid)
+            && requested_bytes(claim).is_some_and(|bytes| bytes < cluster.storage_bytes)
+    };
+    let mut refusal = None;
+    for claim in objects.claims.iter().filter(is_small) {
+        let spec = json!({"resources": {"requests": {"storage": cluster.spec.storage.size}}});
+        let patch = Patch::Merge(json!({"metadata": {"uid": claim.uid()}, "spec": spec}));
+        if let Err(error) = claims.patch(&claim.name_any(), &PatchParams::default(), &patch).await {
+            let Cluster { name, namespace, .. } = cluster;
+            let member = claim.annotations().get(MEMBER_ANNOTATION).map_or("ID", String::as_str);
+            refusal.get_or_insert(format!(
+                "{} is below storage.size and was not expanded ({}); to give its member a new PVC, run `kubectl -n \
+                 {namespace} annotate qc {name} --overwrite quorate.io/replace-member={member}`",
+                claim.name_any(),
+                reason(&error)
+            ));
+        }
+    }
+    refusal
+}
+
 /// Returns the message of the API server, without the noise around it.
 pub(super) fn reason(error: &kube::Error) -> String {
     match error {
@@ -65,8 +97,13 @@ pub(super) fn reason(error: &kube::Error) -> String {
     }
 }
 
-/// Applies an object, or deletes it if it has no `spec`.
-async fn apply_child(client: &Client, cluster: &Cluster, child: &Value) -> Result<(), String> {
+/// Applies an object, or deletes it if it has no `spec`. A cluster with a StatefulSet `adopts` its orphans.
+async fn apply_child(
+    client: &Client,
+    cluster: &Cluster,
+    child: &Value,
+    adopts: bool,
+) -> Result<(), String> {
     let kind = child["kind"].as_str().unwrap_or_default();
     let api_version = child["apiVersion"].as_str().unwrap_or_default();
     let (group, version) = api_version.split_once('/').unwrap_or(("", api_version));
@@ -81,27 +118,27 @@ async fn apply_child(client: &Client, cluster: &Cluster, child: &Value) -> Resul
         }
         _ => format!("{kind} {name}: {}", reason(&error)),
     };
+    let is_own = |found: &DynamicObject| {
+        belongs_to(found, &cluster.uid) || adopts && is_left_by(&cluster.name, found)
+    };
     if child["spec"].is_null() {
         // An unused kind may be unknown to the API server, or forbidden to the operator.
-        let own = api.get(name).await.ok().filter(|found| belongs_to(found, &cluster.uid));
+        let own = api.get(name).await.ok().filter(is_own);
         let Some(uid) = own.and_then(|own| own.uid()) else { return Ok(()) };
         return api.delete_opt(name, &delete_params(&uid, None)).await.map(drop).map_err(failure);
     }
-    let mut wanted = child.clone();
-    if let Some(found) = api.get_opt(name).await.map_err(failure)? {
-        if !found.owner_references().iter().any(|owner| owner.uid == cluster.uid) {
-            return Err(format!(
-                "{kind} {name} belongs to something else; give the cluster another name"
-            ));
-        }
-        // With its UID, the patch fails if the object was replaced meanwhile.
-        wanted["metadata"]["uid"] = json!(found.uid());
+    let found = api.get_opt(name).await.map_err(failure)?;
+    if found.as_ref().is_some_and(|found| !is_own(found)) {
+        return Err(format!(
+            "{kind} {name} belongs to something else; give the cluster another name"
+        ));
     }
+    let Some(wanted) = to_apply(child.clone(), found.as_ref()) else { return Ok(()) };
     let params = PatchParams::apply(MANAGER).force();
     api.patch(name, &params, &Patch::Apply(&wanted)).await.map(drop).map_err(failure)
 }
 
-/// Returns the changes that a claim needs: its new owner, its annotations, or a larger size.
+/// Returns the changes that a claim needs: its new owner, or its annotations.
 fn claim_patch(
     cluster: &Cluster,
     claim: &PersistentVolumeClaim,
@@ -128,11 +165,6 @@ fn claim_patch(
             patch["metadata"]["annotations"][key] = json!(value);
         }
     }
-    let requests = claim.spec.as_ref()?.resources.as_ref()?.requests.as_ref()?;
-    if bytes(requests.get("storage")?)? < cluster.storage_bytes {
-        let size = &cluster.spec.storage.size;
-        patch["spec"] = json!({"resources": {"requests": {"storage": size}}});
-    }
     if patch == json!({"metadata": {}}) {
         return None;
     }
@@ -154,6 +186,8 @@ fn annotations(
     if let Some(report) = observed.member(ordinal).and_then(|member| observed.report(member)) {
         annotations.push((MEMBER_ANNOTATION, Some(report.member.to_string())));
         annotations.push((TAG_ANNOTATION, pod.tag.clone()));
+        let namespace = observed.copied_from.as_ref().unwrap_or(&cluster.namespace);
+        annotations.push((NAMESPACE_ANNOTATION, Some(namespace.clone())));
         let ports = objects.ports(ordinal).labels();
         annotations.extend(ports.map(|(key, value)| (key, value.map(str::to_owned))));
     }

@@ -5,11 +5,11 @@ use std::collections::BTreeMap;
 use k8s_openapi::api::apps::v1::{StatefulSet, StatefulSetSpec, StatefulSetUpdateStrategy};
 use k8s_openapi::api::batch::v1::Job;
 use k8s_openapi::api::core::v1::{
-    Affinity, ConfigMap, ConfigMapProjection, Container, ContainerPort, HTTPGetAction,
-    ObjectFieldSelector, PersistentVolumeClaim, PersistentVolumeClaimSpec, PodAffinityTerm,
-    PodAntiAffinity, PodSpec, PodTemplateSpec, Probe, ProjectedVolumeSource, Service, ServicePort,
-    ServiceSpec, TopologySpreadConstraint, Volume, VolumeMount, VolumeProjection,
-    VolumeResourceRequirements, WeightedPodAffinityTerm,
+    ConfigMap, ConfigMapProjection, Container, ContainerPort, HTTPGetAction, ObjectFieldSelector,
+    PersistentVolumeClaim, PersistentVolumeClaimSpec, PodAffinityTerm, PodAntiAffinity, PodSpec,
+    PodTemplateSpec, Probe, ProjectedVolumeSource, Service, ServicePort, ServiceSpec,
+    TopologySpreadConstraint, Volume, VolumeMount, VolumeProjection, VolumeResourceRequirements,
+    WeightedPodAffinityTerm,
 };
 use k8s_openapi::api::policy::v1::{PodDisruptionBudget, PodDisruptionBudgetSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, ObjectMeta, OwnerReference};
@@ -21,7 +21,7 @@ use super::evidence::evictions_max;
 use super::observed::{Id, Ordinal};
 use super::security::objects::secure;
 use super::security::ports::Ports;
-use super::validate::Cluster;
+use super::validate::{Cluster, hash};
 use crate::api::backup::Target;
 use crate::api::cluster::QuorateCluster;
 use crate::backup::job;
@@ -39,6 +39,8 @@ pub const MEMBER_ANNOTATION: &str = "quorate.io/member-id";
 pub const TAG_ANNOTATION: &str = "quorate.io/image-tag";
 /// On a claim: the lost node that its pod needs, and the time of the loss.
 pub const LOST_NODE_ANNOTATION: &str = "quorate.io/lost-node";
+/// On a claim: the namespace in which its member last answered.
+pub const NAMESPACE_ANNOTATION: &str = "quorate.io/namespace";
 /// On the StatefulSet: the template that worked, while the set carries a new one for one pod.
 pub const SETTLED_TEMPLATE: &str = "quorate.io/settled-template";
 
@@ -68,6 +70,11 @@ impl Cluster {
 
     pub fn restore_name(&self) -> String {
         format!("{}-restore", self.name)
+    }
+
+    /// Returns a hash of the settings that shape the restore Job.
+    pub(super) fn restore_settings(&self) -> String {
+        hash(&json!([self.spec.pods, self.spec.jobs]))
     }
 
     pub fn recovery_name(&self) -> String {
@@ -184,6 +191,7 @@ fn client_service(cluster: &Cluster) -> Service {
     metadata.annotations = Some(cluster.spec.service.annotations.clone());
     let spec = ServiceSpec {
         type_: Some(format!("{:?}", cluster.spec.service.type_)),
+        ip_family_policy: cluster.spec.service.ip_family_policy.map(|policy| format!("{policy:?}")),
         selector: cluster.selector().match_labels,
         ports: Some(vec![service_port("client", CLIENT_PORT)]),
         ..Default::default()
@@ -215,7 +223,7 @@ fn config_map(cluster: &Cluster, name: &str, file: (&str, &str)) -> ConfigMap {
     ConfigMap { metadata: cluster.metadata(name), data: Some(map(&[file])), ..Default::default() }
 }
 
-fn claim(cluster: &Cluster, name: &str) -> PersistentVolumeClaim {
+pub(super) fn claim(cluster: &Cluster, name: &str) -> PersistentVolumeClaim {
     // Argo CD finds its objects by `app.kubernetes.io/instance`, and deletes those that are not in Git. A claim has
     // no owner that would protect it.
     let labels = Some(map(&[(CLUSTER_LABEL, &cluster.name), (CLUSTER_UID_LABEL, &cluster.uid)]));
@@ -255,12 +263,13 @@ pub fn restore_job(
         format!("--initial-cluster-token={}", cluster.uid),
         format!("--bump-revision={RESTORED_REVISIONS}"),
     ];
-    let mut pod = job::pod(object, target, args);
-    pods::mount_claim(&mut pod, cluster.claim_name(0), pods::mount("data", DATA));
+    let mut spec = job::restoring(object, target, args, DATA);
+    pods::mount_claim(job::pod_of(&mut spec), cluster.claim_name(0), pods::mount("data", DATA));
     let mut metadata = cluster.metadata(&cluster.restore_name());
     // The pods of the cluster are selected by their labels.
     metadata.labels = Some(BTreeMap::new());
-    json!(Job { metadata, spec: Some(job::running(pod)), status: None })
+    metadata.annotations = Some(map(&[(TEMPLATE_LABEL, &cluster.restore_settings())]));
+    json!(Job { metadata, spec: Some(spec), status: None })
 }
 
 pub fn stateful_set(cluster: &Cluster, replicas: u32) -> Value {
@@ -288,9 +297,8 @@ pub fn pod_template(cluster: &Cluster) -> Value {
 
 fn template(cluster: &Cluster) -> PodTemplateSpec {
     let settings = &cluster.spec.pods;
-    let added = settings.pod_template.labels.clone().into_iter();
     let mut labels = cluster.labels();
-    labels.extend(added.filter(|(key, _)| !key.starts_with("quorate.io/")));
+    labels.extend(pods::labels(&settings.pod_template));
     labels.insert(TEMPLATE_LABEL.to_owned(), cluster.wanted.template.clone());
     let tls = cluster.ports.labels().into_iter();
     labels.extend(tls.filter_map(|(key, value)| Some((key.to_owned(), value?.to_owned()))));
@@ -301,35 +309,38 @@ fn template(cluster: &Cluster) -> PodTemplateSpec {
             max_skew: 1,
             topology_key: key.to_owned(),
             when_unsatisfiable: "ScheduleAnyway".to_owned(),
-            label_selector: Some(cluster.selector()),
             ..Default::default()
         }
     });
     let mut spec = PodSpec {
         enable_service_links: Some(false),
         termination_grace_period_seconds: Some(30),
-        topology_spread_constraints: Some(spread.into()),
-        affinity: Some(affinity(cluster)),
-        volumes: Some(vec![start_volume(cluster)]),
-        ..pods::spec(&settings.image, &settings.scheduling, container(cluster))
+        ..pods::spec(settings, container(cluster))
     };
+    for constraint in spec.topology_spread_constraints.get_or_insert_with(|| spread.into()) {
+        constraint.label_selector.get_or_insert_with(|| cluster.selector());
+    }
+    spec.affinity
+        .get_or_insert_default()
+        .pod_anti_affinity
+        .get_or_insert_with(|| anti_affinity(cluster));
+    spec.volumes.get_or_insert_default().push(start_volume(cluster));
     secure(&mut spec, cluster);
     PodTemplateSpec { metadata: Some(metadata), spec: Some(spec) }
 }
 
 /// The scheduler weighs a soft spread less than free space, so this asks for different nodes once more.
-fn affinity(cluster: &Cluster) -> Affinity {
+fn anti_affinity(cluster: &Cluster) -> PodAntiAffinity {
     let pod_affinity_term = PodAffinityTerm {
         topology_key: "kubernetes.io/hostname".to_owned(),
         label_selector: Some(cluster.selector()),
         ..Default::default()
     };
     let term = WeightedPodAffinityTerm { weight: 100, pod_affinity_term };
-    let apart = PodAntiAffinity {
+    PodAntiAffinity {
         preferred_during_scheduling_ignored_during_execution: Some(vec![term]),
         ..Default::default()
-    };
-    Affinity { pod_anti_affinity: Some(apart), ..Default::default() }
+    }
 }
 
 fn start_volume(cluster: &Cluster) -> Volume {
@@ -346,8 +357,7 @@ fn container(cluster: &Cluster) -> Container {
         api_version: Some("v1".to_owned()),
         field_path: "metadata.name".to_owned(),
     };
-    let mut env = vec![pods::field_variable("POD_NAME", own_name)];
-    env.extend_from_slice(&cluster.spec.pods.pod_template.env);
+    let env = vec![pods::field_variable("POD_NAME", own_name)];
     let port = |name: &str, port: u16| ContainerPort {
         name: Some(name.to_owned()),
         container_port: port.into(),
@@ -373,10 +383,9 @@ fn container(cluster: &Cluster) -> Container {
         name: "quorate".to_owned(),
         args: Some(args(cluster)),
         env: Some(env),
-        resources: Some(cluster.spec.pods.resources.clone()),
         ports: Some(ports),
         liveness_probe: Some(probe("/livez", 10, 6)),
-        readiness_probe: Some(probe("/readyz", 2, 3)),
+        readiness_probe: Some(probe("/readyz", 1, 6)),
         volume_mounts: Some(vec![pods::mount("data", DATA), start]),
         ..Default::default()
     }

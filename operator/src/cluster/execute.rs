@@ -3,7 +3,13 @@
 use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::batch::v1::Job;
 use k8s_openapi::api::core::v1::{ConfigMap, PersistentVolumeClaim, Pod};
-use kube::api::{DeleteParams, EvictParams, Patch, PatchParams, PostParams, Preconditions};
+use k8s_openapi::api::policy::v1::PodDisruptionBudget;
+use kube::api::{
+    DeleteParams, EvictParams, ListParams, ObjectMeta, Patch, PatchParams, PostParams,
+    Preconditions,
+};
+use kube::core::{Selector, SelectorExt as _};
+use kube::runtime::wait::{await_condition, conditions};
 use kube::{Api, Client, Resource, ResourceExt as _};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
@@ -11,13 +17,14 @@ use tonic::Code;
 
 use super::apply::reason;
 use super::build::{self, SETTLED_TEMPLATE};
-use super::observe::{Objects, belongs_to};
+use super::observe::Objects;
 use super::observed::{Observed, Restore};
 use super::step::Step;
 use super::validate::Cluster;
-use crate::api::RECOVER_QUORUM;
 use crate::api::cluster::{QuorateCluster, Snapshot};
+use crate::api::{RECOVER_QUORUM, SEPARATE_COPY};
 use crate::member_client::{MemberClient, Members, leading};
+use crate::objects::belongs_to;
 
 /// A step that was not taken, or whose outcome is unknown. The next reconcile finds out.
 #[derive(Debug, thiserror::Error)]
@@ -62,6 +69,7 @@ impl Executor<'_> {
             Step::SetReplicas { replicas } => {
                 self.patch_set(json!({"spec": {"replicas": replicas}})).await
             }
+            Step::RecreateSet => self.recreate_set().await,
             Step::OfferTemplate => self.offer_template().await,
             Step::RestoreTemplate => self.restore_template().await,
             Step::SettleTemplate => {
@@ -82,7 +90,14 @@ impl Executor<'_> {
                 self.delete::<PersistentVolumeClaim>(&name, uid, None).await
             }
             Step::AddLearner { ordinal } => {
-                Ok(self.member()?.add_learner(self.cluster.peer_url(*ordinal)).await?)
+                match self.member()?.add_learner(self.cluster.peer_url(*ordinal)).await {
+                    Err(status) if status.message().ends_with("unhealthy cluster") => {
+                        Err(StepError::TooEarly(
+                            "the members must have been connected for 5 s".to_owned(),
+                        ))
+                    }
+                    result => Ok(result?),
+                }
             }
             Step::Promote { id, .. } => match self.member()?.promote(*id).await {
                 Err(status) if status.code() == Code::FailedPrecondition => {
@@ -127,7 +142,35 @@ impl Executor<'_> {
         Ok(())
     }
 
+    /// Returns a PodDisruptionBudget that would refuse an eviction. The client repeats a refused request until the
+    /// step times out, which hides the cause.
+    async fn closed_budget(&self, pod: &str) -> Option<String> {
+        let labels = self.objects.pods.iter().find(|found| found.name_any() == pod)?.labels();
+        let budgets = self.api::<PodDisruptionBudget>().list(&ListParams::default()).await.ok()?;
+        let selects = |budget: &PodDisruptionBudget| {
+            let selector = budget
+                .spec
+                .as_ref()
+                .and_then(|spec| Selector::try_from(spec.selector.clone()?).ok());
+            selector.is_some_and(|selector| selector.matches(labels))
+        };
+        match &budgets.into_iter().filter(selects).collect::<Vec<_>>()[..] {
+            [] => None,
+            [budget] => (json!(budget.status)["disruptionsAllowed"] == 0).then(|| {
+                format!("the PodDisruptionBudget {} allows no eviction now", budget.name_any())
+            }),
+            several => Some(format!(
+                "Kubernetes evicts no pod that has several PodDisruptionBudgets ({}); keep only {}",
+                several.iter().map(PodDisruptionBudget::name_any).collect::<Vec<_>>().join(", "),
+                self.cluster.name
+            )),
+        }
+    }
+
     async fn evict(&self, pod: &str, uid: &str) -> Result<(), StepError> {
+        if let Some(refusal) = self.closed_budget(pod).await {
+            return Err(StepError::TooEarly(refusal));
+        }
         let options = Some(delete_params(uid, None));
         let params = EvictParams { delete_options: options, ..EvictParams::default() };
         match self.api::<Pod>().evict(pod, &params).await {
@@ -148,7 +191,7 @@ impl Executor<'_> {
     async fn end_recovery(&self) -> Result<(), StepError> {
         self.delete_map(&self.cluster.recovery_name()).await?;
         if self.observed.has_quorum {
-            let metadata = json!({"uid": self.cluster.uid, "annotations": {RECOVER_QUORUM: null}});
+            let metadata = json!({"uid": self.cluster.uid, "annotations": {RECOVER_QUORUM: null, SEPARATE_COPY: null}});
             let patch = Patch::Merge(json!({"metadata": metadata}));
             let params = PatchParams::default();
             self.api::<QuorateCluster>().patch(&self.cluster.name, &params, &patch).await?;
@@ -202,6 +245,29 @@ impl Executor<'_> {
         patch["metadata"]["resourceVersion"] = json!(set.resource_version());
         let params = PatchParams::default();
         self.api::<StatefulSet>().patch(&self.cluster.name, &params, &Patch::Merge(&patch)).await?;
+        Ok(())
+    }
+
+    /// Orphans the pods and PVCs, so Kubernetes deletes none of them. If the operator stops between the deletion and
+    /// the creation, the members keep serving, and the next plan creates the StatefulSet.
+    async fn recreate_set(&self) -> Result<(), StepError> {
+        let (old, api, name) = (self.set()?, self.api::<StatefulSet>(), &self.cluster.name);
+        let ObjectMeta { labels, annotations, uid, resource_version, .. } = old.metadata.clone();
+        let metadata = ObjectMeta { labels, annotations, ..self.cluster.metadata(name) };
+        let mut new = StatefulSet { metadata, spec: old.spec.clone(), status: None };
+        new.spec.volume_claim_templates = Some(vec![build::claim(self.cluster, "data")]);
+        // Validation and admission come before the conflict with the existing name.
+        match api.create(&PostParams { dry_run: true, field_manager: None }, &new).await {
+            Err(kube::Error::Api(status)) if status.code == 409 => {}
+            result => drop(result?),
+        }
+        let same = Preconditions { uid: uid.clone(), resource_version };
+        api.delete(name, &DeleteParams::orphan().preconditions(same)).await?;
+        // If the watch fails, the creation reports a conflict.
+        let _ =
+            await_condition(api.clone(), name, conditions::is_deleted(&uid.unwrap_or_default()))
+                .await;
+        api.create(&PostParams::default(), &new).await?;
         Ok(())
     }
 

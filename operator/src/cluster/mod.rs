@@ -2,7 +2,8 @@
 //!
 //! | file | does |
 //! |---|---|
-//! | `observe`, `nodes` | read objects, members and nodes |
+//! | `observe`, `members`, `nodes` | read objects, members and nodes |
+//! | `defaults`, `adopt` | choose the defaults of a new cluster, and take over restored objects |
 //! | `evidence` | decides what an observation proves |
 //! | `validate` | turns the spec into settings, and finds its mistakes |
 //! | `security` | renews certificates, chooses the TLS settings of the next pod, and keeps users |
@@ -11,14 +12,19 @@
 //! | `plan` | chooses at most one step that can affect the quorum |
 //! | `execute` | takes that step |
 //! | `status` | describes the result |
+//! | `idle` | polls a settled cluster until it needs the next reconcile |
 //!
 //! `evidence`, `validate`, `build`, `plan` and `status` do no I/O.
 //! `observed` and `step` hold the types between the files.
 
+mod adopt;
 mod apply;
 pub mod build;
+mod defaults;
 pub mod evidence;
 mod execute;
+pub(crate) mod idle;
+mod members;
 mod nodes;
 mod observe;
 pub mod observed;
@@ -42,18 +48,22 @@ use tracing::instrument;
 
 use self::apply::reason;
 use self::execute::{Executor, StepError};
+use self::idle::Idle;
+use self::observe::Objects;
 use self::observed::Observed;
 use self::security::Security;
-use self::status::Facts;
+use self::status::{Facts, Remarks};
 use self::step::{Plan, Step, Wait};
 use self::validate::Cluster;
-use crate::api::IMAGE;
-use crate::api::cluster::{ClusterStatus, Image, QuorateCluster};
-use crate::context::{Context, MANAGER};
+use crate::api::SEPARATE_COPY;
+use crate::api::cluster::{ClusterStatus, QuorateCluster};
+use crate::context::Context;
 use crate::metrics;
 
 /// Pause after a step. Most steps also end a pause early, because they change a watched object.
-const AFTER_STEP: Duration = Duration::from_millis(500);
+const AFTER_STEP: Duration = Duration::from_millis(200);
+/// Pause after a member list change that came a moment too early.
+const WHILE_JOINING: Duration = Duration::from_millis(500);
 const WHILE_WAITING: Duration = Duration::from_secs(2);
 const WHILE_SETTLED: Duration = Duration::from_secs(15);
 const STATUS_TIMEOUT: Duration = Duration::from_secs(4);
@@ -65,21 +75,42 @@ const STEP_SECONDS_MAX: i64 = 15;
 ///
 /// # Errors
 /// The API server did not answer. The controller tries again.
-#[instrument(skip_all, fields(name = object.name_any(), namespace = object.namespace()))]
 pub async fn reconcile(
     object: Arc<PartialObjectMeta<QuorateCluster>>,
     context: Arc<Context>,
 ) -> kube::Result<Action> {
-    let api: Api<QuorateCluster> =
-        Api::namespaced(context.client.clone(), &object.namespace().unwrap_or_default());
+    Ok(reconcile_until_idle(object, context, true).await?.0)
+}
+
+/// As [`reconcile`]. If nothing is left to do, it also returns the state to monitor instead of further reconciles.
+#[instrument(name = "reconcile", skip_all, fields(name = object.name_any(), namespace = object.namespace()))]
+pub(crate) async fn reconcile_until_idle(
+    object: Arc<PartialObjectMeta<QuorateCluster>>,
+    context: Arc<Context>,
+    has_fixed_user: bool,
+) -> kube::Result<(Action, Option<Idle>)> {
+    let (client, name, namespace) =
+        (&context.client, object.name_any(), object.namespace().unwrap_or_default());
+    let api: Api<QuorateCluster> = Api::namespaced(client.clone(), &namespace);
     let _timer = metrics::RECONCILE_SECONDS.start_timer();
-    let Some(object) = api.get_opt(&object.name_any()).await? else {
-        return Ok(Action::await_change());
+    let Some(object) =
+        api.get_opt(&name).await?.filter(|it| it.metadata.deletion_timestamp.is_none())
+    else {
+        metrics::forget_cluster(&namespace, &name);
+        return Ok((Action::await_change(), None));
     };
-    if object.metadata.deletion_timestamp.is_some() {
-        return Ok(Action::await_change());
+    let result = async {
+        let mut objects = observe::objects(client, &object).await?;
+        let object = defaults::keep(&context, object.clone(), &mut objects, has_fixed_user).await?;
+        let object = adopt::with_request_of_copy(object, &objects);
+        let cluster =
+            validate::validate(&object, objects.limits(&object.uid().unwrap_or_default()));
+        if adopt::adopt(client, &cluster, &objects).await? {
+            return Ok((AFTER_STEP, None));
+        }
+        advance(&context, &api, &object, &objects, &cluster).await
     }
-    let result = advance(&context, &api, &object).await;
+    .await;
     if let Err(error) = &result {
         let old = object.status.clone().unwrap_or_default();
         let new =
@@ -87,75 +118,67 @@ pub async fn reconcile(
         // The API server may be what failed. The controller logs the first error.
         let _ = write_status(&api, &object, &old, &new).await;
     }
-    result
+    result.map(|(pause, idle)| (Action::requeue(pause), idle))
 }
 
-/// Observes the cluster, and does what is next.
+/// Observes the cluster, and does what is next. Returns the pause until the next reconcile.
 async fn advance(
     context: &Context,
     api: &Api<QuorateCluster>,
     object: &QuorateCluster,
-) -> kube::Result<Action> {
-    let object = choose_image(api, object.clone(), &context.member_image).await?;
+    objects: &Objects,
+    cluster: &Cluster,
+) -> kube::Result<(Duration, Option<Idle>)> {
     let client = &context.client;
-    let objects = observe::objects(client, &object).await?;
-    let cluster = validate::validate(&object, objects.limits(&object.uid().unwrap_or_default()));
-    let mut security = Security::read(context, &object, &objects, &cluster).await?;
+    let mut security = Security::read(context, object, objects, cluster).await?;
     let (mut observed, replies) =
-        observe::observe(&cluster, &object, &objects, &security.members).await;
-    security.renew(&cluster, &observed, replies).await;
-    let cluster = security.settle(&cluster, &observed).await?;
+        observe::observe(cluster, object, objects, &security.members).await;
+    security.renew(cluster, &observed, replies).await;
+    let cluster = &security.settle(cluster, &observed).await?;
     let is_rolling = observed.pods.values().any(|pod| pod.template != cluster.wanted.template);
     if observed.has_quorum && (is_rolling || security.switches.peer.waits_for_dialers()) {
-        observed.disconnected = observe::disconnected(&security.members, &observed).await;
+        observed.disconnected = members::disconnected(&security.members, &observed).await;
     }
-    observed.restore = observe::restore(context, &cluster, &observed).await?;
+    let mut obstacle = objects.obstacle.clone();
+    observed.restore = observe::restore(context, cluster, &observed, &mut obstacle).await?;
+    let observed = &observed;
     let failures =
-        apply::apply(client, &cluster, &objects, &observed, security.admits_clients()).await;
-    let progress = security.progress(&cluster, &observed);
-    let plan = progress.amend(next(context, &object, &cluster, &observed));
-    let facts = Facts {
-        cluster: &cluster,
-        observed: &observed,
-        plan: &plan,
-        failures: &failures,
-        generation: object.metadata.generation,
-        operator: &context.identity,
-        now: Timestamp::now(),
-    };
+        apply::apply(client, cluster, objects, observed, security.admits_clients()).await;
+    let job_error = cluster.spec.jobs.as_ref().and_then(|jobs| validate::pod_error("jobs.", jobs));
+    let hint = apply::expand(client, cluster, objects).await.or(job_error);
+    let progress = security.progress(cluster, observed);
+    let plan = progress.amend(next(context, object, cluster, objects, observed));
+    let (generation, operator, now) =
+        (object.metadata.generation, &context.identity, Timestamp::now());
+    let facts =
+        Facts { cluster, observed, plan: &plan, failures: &failures, generation, operator, now };
     let old = object.status.clone().unwrap_or_default();
-    let mut new =
-        ClusterStatus { security: security.status.clone(), ..status::status(&facts, &old) };
+    let mut new = status::status_with(&facts, &old, &Remarks { obstacle, hint });
+    new.security = security.status.clone();
     let secure = progress.condition();
-    new.conditions.push(status::condition(
-        &old.conditions,
-        facts.generation,
-        "Secure",
-        secure,
-        facts.now,
-    ));
-    set_metrics(&cluster, &new);
-    let written = write_status(api, &object, &old, &new);
+    new.conditions.push(status::condition(&old.conditions, generation, "Secure", secure, now));
+    set_metrics(cluster, &new);
+    let written = write_status(api, object, &old, &new);
     if !tokio::time::timeout(STATUS_TIMEOUT, written).await.unwrap_or(Ok(false))? {
-        return Ok(Action::requeue(AFTER_STEP));
+        return Ok((AFTER_STEP, None));
     }
-    let mut is_taken = false;
-    if let Plan::Do(step) = &plan {
-        let (cluster, object, objects, observed) = (&cluster, &object, &objects, &observed);
-        let executor =
-            Executor { client, cluster, object, objects, observed, members: &security.members };
-        is_taken = take(context, &executor, step).await;
-    }
-    tell(context, &object, &old, &new).await;
-    if plan != Plan::Wait(Wait::OtherOperator) {
-        security.sync_users(&cluster, &observed).await?;
-    }
-    Ok(Action::requeue(match plan {
-        Plan::Do(_) if is_taken => AFTER_STEP,
-        Plan::Do(_) | Plan::Wait(_) => WHILE_WAITING,
-        Plan::Settled if security.is_busy => WHILE_WAITING,
+    let pause = match &plan {
+        Plan::Do(step) => {
+            let members = &security.members;
+            take(context, &Executor { client, cluster, object, objects, observed, members }, step)
+                .await
+        }
+        Plan::Wait(_) if new.cluster_id != old.cluster_id => AFTER_STEP,
+        Plan::Wait(_) => WHILE_WAITING,
         Plan::Settled => WHILE_SETTLED,
-    }))
+    };
+    tell(context, object, &old, &new).await;
+    if plan != Plan::Wait(Wait::OtherOperator) {
+        security.sync_users(cluster, observed).await?;
+    }
+    let pause = if security.is_busy { pause.min(WHILE_WAITING) } else { pause };
+    let is_asleep = cluster.wanted.hibernated && plan == Plan::Settled && !new.is("Degraded");
+    Ok((pause, security.into_idle().filter(|_| new.is("Ready") || is_asleep)))
 }
 
 fn set_metrics(cluster: &Cluster, status: &ClusterStatus) {
@@ -163,9 +186,7 @@ fn set_metrics(cluster: &Cluster, status: &ClusterStatus) {
     metrics::READY_MEMBERS.with_label_values(&labels).set(status.ready_members.into());
     let wanted = if cluster.wanted.hibernated { 0 } else { cluster.wanted.replicas };
     metrics::WANTED_MEMBERS.with_label_values(&labels).set(wanted.into());
-    let available = status.conditions.iter().find(|condition| condition.type_ == "Available");
-    let is_available = available.is_some_and(|condition| condition.status == "True");
-    metrics::AVAILABLE.with_label_values(&labels).set(is_available.into());
+    metrics::AVAILABLE.with_label_values(&labels).set(status.is("Available").into());
     match &status.security.not_after {
         Some(time) => {
             metrics::CERTIFICATE_EXPIRY.with_label_values(&labels).set(time.0.as_second())
@@ -174,34 +195,12 @@ fn set_metrics(cluster: &Cluster, status: &ClusterStatus) {
     }
 }
 
-/// Notes the operator's own image on a new cluster. A later upgrade of the operator then restarts no member.
-///
-/// The spec stays as it is: `helm upgrade` and `kubectl apply --server-side` refuse to change what others wrote there.
-async fn choose_image(
-    api: &Api<QuorateCluster>,
-    mut object: QuorateCluster,
-    own: &Image,
-) -> kube::Result<QuorateCluster> {
-    if !object.annotations().contains_key(IMAGE) {
-        let own = serde_json::to_string(own).expect("an image has string keys");
-        let patch = json!({"metadata": {
-            "uid": object.uid(),
-            "resourceVersion": object.resource_version(),
-            "annotations": {IMAGE: own},
-        }});
-        let params =
-            PatchParams { field_manager: Some(MANAGER.to_owned()), ..PatchParams::default() };
-        object = api.patch(&object.name_any(), &params, &Patch::Merge(&patch)).await?;
-    }
-    object.spec.pods.image = object.image();
-    Ok(object)
-}
-
 /// Plans, unless the cluster is paused or another operator process is in the middle of a step.
 fn next(
     context: &Context,
     object: &QuorateCluster,
     cluster: &Cluster,
+    objects: &Objects,
     observed: &Observed,
 ) -> Plan {
     let now = Timestamp::now();
@@ -212,12 +211,47 @@ fn next(
         operation.by != context.identity && age < SignedDuration::from_secs(STEP_SECONDS_MAX)
     });
     if cluster.spec.paused {
-        Plan::Wait(Wait::Paused)
+        return Plan::Wait(Wait::Paused);
     } else if is_foreign {
-        Plan::Wait(Wait::OtherOperator)
-    } else {
-        plan::plan(&cluster.wanted, observed, now)
+        return Plan::Wait(Wait::OtherOperator);
     }
+    let mut wanted = cluster.wanted.clone();
+    // Only the member list of a copy names another namespace. The request ends once the survivor has a new cluster ID.
+    let is_recovered =
+        observed.recovery.as_ref().is_some_and(|it| Some(it.cluster) != observed.cluster_id);
+    if object.annotations().contains_key(SEPARATE_COPY)
+        && observed.copied_from.is_some()
+        && !is_recovered
+    {
+        wanted.recover = observed.cluster_id;
+    }
+    match (plan::plan(&wanted, observed, now), adopt::origin(cluster, objects)) {
+        (Plan::Wait(Wait::ForeignClaims { uid }), Some(from)) => {
+            Plan::Wait(Wait::CopiedClaims { uid, from })
+        }
+        // A failing step takes turns with the others, so it blocks no repair.
+        (plan @ Plan::Do(_), _) if last_error(object, &Step::RecreateSet).is_some() => plan,
+        _ if needs_new_set(cluster, objects, observed) => Plan::Do(Step::RecreateSet),
+        (plan, _) => plan,
+    }
+}
+
+/// Returns whether the next PVC would get an outdated size or owner, and the StatefulSet can be recreated now.
+///
+/// During a roll, the StatefulSet is the only record of the template that worked.
+fn needs_new_set(cluster: &Cluster, objects: &Objects, observed: &Observed) -> bool {
+    let is_outdated = objects.claim_template().is_some_and(|claim| {
+        observe::requested_bytes(claim) != Some(cluster.storage_bytes)
+            || claim.labels().get(build::CLUSTER_UID_LABEL) != Some(&cluster.uid)
+    });
+    let is_calm = |set: &observed::Set| {
+        set.settled_template.is_none() && set.template == cluster.wanted.template
+    };
+    is_outdated
+        && observed.has_quorum
+        && observed.copied_from.is_none()
+        && !cluster.wanted.is_refused
+        && observed.set.as_ref().is_some_and(is_calm)
 }
 
 /// Writes the status if it changed. Returns false if the object changed since it was read.
@@ -262,14 +296,21 @@ async fn tell(
     }
 }
 
-/// Takes one step and publishes an Event about it. Returns false if it failed.
+/// Takes one step and publishes an Event about it. Returns the pause until the next reconcile.
 #[instrument(name = "take step", skip_all, fields(%step))]
-async fn take(context: &Context, executor: &Executor<'_>, step: &Step) -> bool {
+async fn take(context: &Context, executor: &Executor<'_>, step: &Step) -> Duration {
     let Executor { cluster, object, .. } = *executor;
     let (name, namespace) = (&cluster.name, &cluster.namespace);
     let result = tokio::time::timeout(STEP_TIMEOUT, executor.execute(step)).await;
     let result = result.unwrap_or(Err(StepError::Timeout));
-    let is_taken = result.is_ok();
+    let pause = match (&result, step) {
+        (Ok(()), _) => AFTER_STEP,
+        (Err(StepError::TooEarly(_)), Step::AddLearner { .. } | Step::Promote { .. }) => {
+            WHILE_JOINING
+        }
+        (Err(_), _) => WHILE_WAITING,
+    };
+    record_error(context, object, step, result.as_ref().err()).await;
     let label = match &result {
         Ok(()) => "ok",
         Err(StepError::TooEarly(_)) => "early",
@@ -297,5 +338,28 @@ async fn take(context: &Context, executor: &Executor<'_>, step: &Step) -> bool {
             context.publish(object, EventType::Warning, "StepFailed", note).await;
         }
     }
-    is_taken
+    pause
+}
+
+/// Lets the next status say why a step fails.
+async fn record_error(
+    context: &Context,
+    object: &QuorateCluster,
+    step: &Step,
+    error: Option<&StepError>,
+) {
+    let is_conflict = |error: &&StepError| matches!(error, StepError::Kubernetes(kube::Error::Api(it)) if it.code == 409);
+    let error = error.filter(|error| !is_conflict(error)).map(ToString::to_string);
+    if error.as_ref() != last_error(object, step) {
+        let api: Api<QuorateCluster> =
+            Api::namespaced(context.client.clone(), &object.namespace().unwrap_or_default());
+        let patch = Patch::Merge(json!({"status": {"operation": {"error": error}}}));
+        // The next attempt repeats a failed write.
+        let _ = api.patch_status(&object.name_any(), &PatchParams::default(), &patch).await;
+    }
+}
+
+fn last_error<'a>(object: &'a QuorateCluster, step: &Step) -> Option<&'a String> {
+    let operation = object.status.as_ref()?.operation.as_ref()?;
+    operation.error.as_ref().filter(|_| operation.what == step.to_string())
 }

@@ -1,7 +1,10 @@
 //! Reads whether the node of a pod is lost, and since when.
 
-use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, Pod};
+use k8s_openapi::api::core::v1::{
+    Node, NodeSelectorRequirement, PersistentVolume, PersistentVolumeClaim, Pod,
+};
 use k8s_openapi::jiff::Timestamp;
+use kube::api::ListParams;
 use kube::{Api, Client, ResourceExt as _};
 
 use super::build::LOST_NODE_ANNOTATION;
@@ -10,6 +13,7 @@ use super::observe::condition;
 
 /// The scheduler sets this annotation on a PVC before its volume is provisioned.
 const SELECTED_NODE: &str = "volume.kubernetes.io/selected-node";
+const HOSTNAME: &str = "kubernetes.io/hostname";
 
 /// A loss is recorded on the PVC, which outlives the Node, the pod and the operator process.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -43,7 +47,8 @@ pub(super) async fn lost(
         Some(name) => Api::<PersistentVolume>::all(client.clone()).get_opt(name).await?,
         None => None,
     };
-    let has_volume = |node: &String| volume.as_ref().is_some_and(|volume| is_tied_to(volume, node));
+    let has_volume =
+        |node: &String| volume.iter().flat_map(single_values).any(|(_, value)| value == node);
     let noted = claim.and_then(LostNode::noted_on);
     let selected = claim.and_then(|claim| claim.annotations().get(SELECTED_NODE));
     // A pending pod with a network volume needs no particular node.
@@ -52,8 +57,31 @@ pub(super) async fn lost(
         .chain(noted.as_ref().map(|noted| &noted.name))
         .find(|node| has_volume(node));
     let runs_on = pod.spec.as_ref().and_then(|spec| spec.node_name.as_ref());
-    let Some(name) = runs_on.or(local).cloned() else { return Ok(None) };
-    let state = match Api::<Node>::all(client.clone()).get_opt(&name).await? {
+    // The PVC of a static local volume names no node, so only the volume does.
+    let required = |key| {
+        volume
+            .iter()
+            .flat_map(single_values)
+            .find(|(found, _)| *found == key)
+            .map(|(_, value)| value)
+    };
+    let nodes = Api::<Node>::all(client.clone());
+    let mut name = runs_on.or(local).or(required("metadata.name"));
+    let mut node = match name {
+        Some(name) => nodes.get_opt(name).await?,
+        None => None,
+    };
+    // The label often differs from the name of its Node. So only an empty list proves that the host is gone.
+    if node.is_none()
+        && let Some(host) = required(HOSTNAME)
+    {
+        let hosts =
+            nodes.list(&ListParams::default().labels(&format!("{HOSTNAME}={host}"))).await?;
+        let latest_loss = |node: &Node| unready_since(node).unwrap_or(Timestamp::MAX);
+        (name, node) = (Some(host), hosts.into_iter().max_by_key(latest_loss));
+    }
+    let Some(name) = name.cloned() else { return Ok(None) };
+    let state = match node {
         Some(node) => {
             unready_since(&node).map_or(NodeState::Ready, |since| NodeState::NotReady { since })
         }
@@ -66,16 +94,19 @@ pub(super) async fn lost(
     Ok(node_lost_since(state, noted, now).map(|since| LostNode { name, since }))
 }
 
-/// Returns whether only this node can mount a volume.
-fn is_tied_to(volume: &PersistentVolume, node: &String) -> bool {
+/// Returns the labels and fields for which a volume accepts exactly one value.
+fn single_values(volume: &PersistentVolume) -> Vec<(&str, &String)> {
+    fn single(rule: &NodeSelectorRequirement) -> Option<(&str, &String)> {
+        let [value] = rule.values.as_deref()? else { return None };
+        (rule.operator == "In").then_some((&rule.key, value))
+    }
     let affinity =
         volume.spec.as_ref().and_then(|spec| spec.node_affinity.as_ref()?.required.as_ref());
     // A node must match one of the terms, and each rule of that term.
     let Some([term]) = affinity.map(|required| &required.node_selector_terms[..]) else {
-        return false;
+        return Vec::new();
     };
-    let mut rules = term.match_expressions.iter().chain(&term.match_fields).flatten();
-    rules.any(|rule| rule.operator == "In" && rule.values.iter().flatten().eq([node]))
+    term.match_expressions.iter().chain(&term.match_fields).flatten().filter_map(single).collect()
 }
 
 fn unready_since(node: &Node) -> Option<Timestamp> {
@@ -139,6 +170,38 @@ mod tests {
         for runs_on in [Some("node1"), None] {
             assert_eq!(loss(runs_on, &["zone1"], "").await, None);
             assert_eq!(loss(runs_on, &["node1", "node2"], "").await, None);
+        }
+    }
+
+    #[tokio::test]
+    async fn static_volume_is_lost_with_its_host() {
+        let node = |ready| {
+            let condition = json!({"type": "Ready", "status": ready, "lastTransitionTime": "2026-01-01T00:00:00Z"});
+            json!({"metadata": {"name": "host1.internal"}, "status": {"conditions": [condition]}})
+        };
+        for (nodes, since) in [
+            (vec![], Some(NOW)),
+            (vec![node("Unknown")], Some("2026-01-01T00:00:00Z")),
+            (vec![node("True"), node("Unknown")], None),
+        ] {
+            let terms = json!([{"matchExpressions": [{"key": HOSTNAME, "operator": "In", "values": ["host1"]}]}]);
+            // One body serves as the volume and as the list of Nodes.
+            let body = json!({"metadata": {}, "items": nodes, "spec": {"nodeAffinity": {"required": {"nodeSelectorTerms": terms}}}});
+            let server = tower::service_fn(move |_: Request<Body>| {
+                std::future::ready(
+                    Response::builder().body(Body::from(body.to_string().into_bytes())),
+                )
+            });
+            let claim =
+                from_value(json!({"metadata": {}, "spec": {"volumeName": "volume"}})).unwrap();
+            let found = lost(
+                &Client::new(server, "shop"),
+                &Pod::default(),
+                Some(&claim),
+                NOW.parse().unwrap(),
+            )
+            .await;
+            assert_eq!(found.unwrap().map(|lost| lost.since.to_string()).as_deref(), since);
         }
     }
 }

@@ -1,6 +1,6 @@
-//! Reads the state of a cluster from Kubernetes and from each member.
+//! Reads the state of a cluster from Kubernetes, and adds the responses of its members.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use k8s_openapi::api::apps::v1::StatefulSet;
@@ -12,28 +12,29 @@ use k8s_openapi::api::core::v1::{
 use k8s_openapi::jiff::Timestamp;
 use kube::api::ListParams;
 use kube::{Api, Client, ResourceExt as _};
-use quorate_proto::etcdserverpb::StatusResponse;
-use tokio::task::JoinSet;
 use tracing::instrument;
 
+use super::adopt::is_left_by;
 use super::build::{
     CLUSTER_LABEL, CLUSTER_UID_LABEL, MEMBER_ANNOTATION, SETTLED_TEMPLATE, TAG_ANNOTATION,
     TEMPLATE_LABEL,
 };
-use super::evidence;
 use super::nodes::{self, LostNode};
-use super::observed::{Claim, Id, Member, Observed, Ordinal, Pod, Recovery, Report, Restore, Set};
+use super::observed::{Claim, Observed, Ordinal, Pod, Recovery, Restore, Set};
 use super::security::ports::Ports;
-use super::security::progress::{Refusal, Replies};
+use super::security::progress::Replies;
 use super::validate::{Cluster, Limits, bytes};
+use super::{evidence, members};
 use crate::api::backup::QuorateBackup;
 use crate::api::cluster::QuorateCluster;
-use crate::backup::{self, end_of, last_message};
+use crate::backup::{self, Outcome, end_of};
 use crate::context::Context;
-use crate::member_client::{MemberList, Members};
+use crate::member_client::Members;
+use crate::objects::belongs_to;
+use crate::obstacles;
 
 /// Name of the server's container. Service meshes add containers of their own.
-const CONTAINER: &str = "quorate";
+pub(super) const CONTAINER: &str = "quorate";
 
 /// The Kubernetes objects of a cluster.
 #[derive(Debug, Default)]
@@ -41,12 +42,16 @@ pub(super) struct Objects {
     /// Whether the StatefulSet of another cluster has this cluster's name.
     is_name_taken: bool,
     pub(super) set: Option<StatefulSet>,
-    pods: Vec<KubePod>,
+    /// The StatefulSet that an earlier object of this cluster left without an owner.
+    pub(super) orphaned_set: Option<StatefulSet>,
+    pub(super) pods: Vec<KubePod>,
     pub(super) claims: Vec<PersistentVolumeClaim>,
     seed: Option<ConfigMap>,
     recovery: Option<ConfigMap>,
     /// The lost nodes, by the name of the pod that needs them.
     pub(super) lost_nodes: BTreeMap<String, LostNode>,
+    /// The reason why a member's pod or the restore Job does not start.
+    pub(super) obstacle: Option<String>,
 }
 
 /// Reads the objects of a cluster, without any cache.
@@ -70,32 +75,52 @@ pub(super) async fn objects(client: &Client, object: &QuorateCluster) -> kube::R
         maps.get_opt(&recovery),
     )?;
     let mut objects = Objects {
-        is_name_taken: false,
         set,
         pods: pods.items,
         claims: claims.items,
         seed,
         recovery,
-        lost_nodes: BTreeMap::new(),
+        ..Objects::default()
     };
-    objects.forget_foreign(&object.uid().unwrap_or_default());
+    objects.forget_foreign(&name, &object.uid().unwrap_or_default());
     objects.claims.retain(|claim| is_claim_of(&name, &claim.name_any()));
     for pod in objects.pods.iter().filter(|pod| !is_ready(pod)) {
         let lost = nodes::lost(client, pod, objects.claim_of(pod), Timestamp::now()).await?;
         objects.lost_nodes.extend(lost.map(|lost| (pod.name_any(), lost)));
     }
+    objects.obstacle = find_obstacle(client, &objects).await;
     Ok(objects)
+}
+
+async fn find_obstacle(client: &Client, objects: &Objects) -> Option<String> {
+    for pod in &objects.pods {
+        if let Some(obstacle) = obstacles::of_pod(client, pod).await {
+            return Some(format!("{} cannot run: {obstacle}", pod.name_any()));
+        }
+    }
+    let lacks_pod = |set: &&StatefulSet| set.spec.replicas > i32::try_from(objects.pods.len()).ok();
+    let (time, warning) =
+        obstacles::warning(client, objects.set.as_ref().filter(lacks_pod)?).await?;
+    objects
+        .pods
+        .iter()
+        .filter_map(KubePod::creation_timestamp)
+        .all(|created| created.0 <= time)
+        .then_some(warning)
 }
 
 /// Returns whether a pod of the cluster mounts the PVC of this name. A user's clone of a PVC may have the same labels.
 fn is_claim_of(cluster: &str, claim: &str) -> bool {
-    ordinal_of(claim).is_some_and(|ordinal| claim == format!("data-{cluster}-{ordinal}"))
+    claim.strip_prefix("data-").is_some_and(|pod| is_pod_of(cluster, pod))
 }
 
-/// Returns whether an object belongs to the owner with this UID. Names do not tell: a deleted cluster of the same
-/// name leaves objects for a while.
-pub(super) fn belongs_to<K: kube::Resource>(object: &K, uid: &str) -> bool {
-    object.owner_references().iter().any(|owner| owner.uid == uid)
+pub(super) fn is_pod_of(cluster: &str, pod: &str) -> bool {
+    ordinal_of(pod).is_some_and(|ordinal| pod == format!("{cluster}-{ordinal}"))
+}
+
+/// Returns the bytes that a PVC requests.
+pub(super) fn requested_bytes(claim: &PersistentVolumeClaim) -> Option<u64> {
+    bytes(claim.spec.as_ref()?.resources.as_ref()?.requests.as_ref()?.get("storage")?)
 }
 
 pub(super) fn condition<'a>(pod: &'a KubePod, type_: &str) -> Option<&'a PodCondition> {
@@ -120,13 +145,24 @@ pub(super) fn ordinal_of(name: &str) -> Option<Ordinal> {
 
 impl Objects {
     /// Drops everything that another cluster of the same name made, except claims.
-    fn forget_foreign(&mut self, uid: &str) {
+    fn forget_foreign(&mut self, name: &str, uid: &str) {
         self.is_name_taken = self.set.as_ref().is_some_and(|set| !belongs_to(set, uid));
-        self.set.take_if(|set| !belongs_to(set, uid));
+        self.orphaned_set =
+            self.set.take_if(|set| !belongs_to(set, uid)).filter(|set| is_left_by(name, set));
         self.seed.take_if(|map| !belongs_to(map, uid));
         self.recovery.take_if(|map| !belongs_to(map, uid));
         let set_uid = self.set.as_ref().and_then(|set| set.uid());
-        self.pods.retain(|pod| set_uid.as_ref().is_some_and(|uid| belongs_to(pod, uid)));
+        // A recreated StatefulSet adopts its pods a moment later.
+        let is_adoptable =
+            |pod: &KubePod| pod.owner_references().is_empty() && is_pod_of(name, &pod.name_any());
+        self.pods.retain(|pod| {
+            set_uid.as_ref().is_some_and(|uid| belongs_to(pod, uid) || is_adoptable(pod))
+        });
+    }
+
+    /// Returns the template from which Kubernetes creates the next PVC.
+    pub(super) fn claim_template(&self) -> Option<&PersistentVolumeClaim> {
+        self.set.as_ref()?.spec.volume_claim_templates.as_ref()?.first()
     }
 
     fn claim_of(&self, pod: &KubePod) -> Option<&PersistentVolumeClaim> {
@@ -154,18 +190,18 @@ impl Objects {
         claims
     }
 
-    /// Returns the size of the largest disk. The disks that a deleted cluster left do not count.
+    /// Returns the largest size that the spec asked for and got. An autoresizer may have grown PVCs beyond it.
     fn claims_bytes_max(&self, uid: &str) -> u64 {
         let is_own = |claim: &&PersistentVolumeClaim| {
             claim.labels().get(CLUSTER_UID_LABEL).is_none_or(|made_by| made_by == uid)
         };
         let size = |claim: &PersistentVolumeClaim| {
-            let requests = claim.spec.as_ref()?.resources.as_ref()?.requests.as_ref()?;
             // A user can revert a request that no volume has met. A volume may also be larger than requested.
             let capacity = claim.status.as_ref()?.capacity.as_ref()?;
-            Some(bytes(requests.get("storage")?)?.min(bytes(capacity.get("storage")?)?))
+            Some(requested_bytes(claim)?.min(bytes(capacity.get("storage")?)?))
         };
-        self.claims.iter().filter(is_own).filter_map(size).max().unwrap_or(0)
+        let granted = self.claims.iter().filter(is_own).filter_map(size).max();
+        granted.min(self.claim_template().and_then(requested_bytes)).unwrap_or(0)
     }
 
     /// Returns the addresses of the pods that may answer.
@@ -298,7 +334,6 @@ pub(super) async fn observe(
     objects: &Objects,
     clients: &Members,
 ) -> (Observed, Replies) {
-    let mut replies = statuses(clients).await;
     let recorded = object.status.as_ref().and_then(|status| status.cluster_id.as_ref());
     let mut observed = Observed {
         cluster_id: recorded.and_then(|id| id.parse().ok()),
@@ -308,18 +343,9 @@ pub(super) async fn observe(
         set: objects.set.as_ref().and_then(set),
         pods: objects.pods.iter().filter_map(|pod| objects.pod(pod)).collect(),
         claims: objects.observed_claims(&cluster.uid),
-        reports: replies.statuses.iter().map(|(at, status)| (*at, report(status))).collect(),
         ..Observed::default()
     };
-    let (list, has_quorum) = member_list(clients, &observed, &mut replies).await;
-    observed.has_quorum = has_quorum;
-    if let Some(list) = list {
-        replies.https = list.https();
-        let original = original(cluster, &list);
-        observed.members = members(original.as_ref().unwrap_or(cluster), list);
-        observed.copied_from = original.map(|original| original.namespace);
-    }
-    replies.excuse(&mut observed);
+    let replies = members::ask(cluster, clients, &mut observed).await;
     (observed, replies)
 }
 
@@ -328,6 +354,7 @@ pub(super) async fn restore(
     context: &Context,
     cluster: &Cluster,
     observed: &Observed,
+    obstacle: &mut Option<String>,
 ) -> kube::Result<Option<Restore>> {
     let is_new = observed.set.is_none() && observed.cluster_id.is_none();
     // Disks that a deleted cluster left have newer data than its backup.
@@ -338,16 +365,17 @@ pub(super) async fn restore(
     let jobs: Api<Job> = Api::namespaced(context.client.clone(), &cluster.namespace);
     let name = cluster.restore_name();
     let job = jobs.get_opt(&name).await?.filter(|job| belongs_to(job, &cluster.uid));
-    let job = job.filter(|job| !waits_for_other_tag(job, cluster));
-    Ok(Some(match job.as_ref().map(end_of) {
-        // The disk may be left from an attempt that ended before it made the Job.
-        None => return new_restore(&context.client, cluster).await,
-        Some(None) => Restore::Running,
-        Some(Some("Complete")) => Restore::Done,
-        Some(Some(_)) => {
-            let reason = last_message(context, &cluster.namespace, &name).await?;
-            Restore::Failed(reason.unwrap_or_else(|| format!("see the Job {name}")))
+    let job = job.filter(|job| !waits_with_old_settings(job, cluster));
+    // The disk may be left from an attempt that ended before it made the Job.
+    let Some(job) = job else { return new_restore(&context.client, cluster).await };
+    let Outcome { end, message, .. } = Outcome::of(&context.client, &job).await?;
+    Ok(Some(match end {
+        None => {
+            *obstacle = message;
+            Restore::Running
         }
+        Some("Complete") => Restore::Done,
+        Some(_) => Restore::Failed(message.unwrap_or_else(|| format!("see the Job {name}"))),
     }))
 }
 
@@ -366,123 +394,21 @@ async fn new_restore(client: &Client, cluster: &Cluster) -> kube::Result<Option<
     }))
 }
 
-/// Returns whether a restore Job does not run, and has an image tag that the user has corrected since.
-fn waits_for_other_tag(job: &Job, cluster: &Cluster) -> bool {
-    let pod = job.spec.as_ref().and_then(|spec| spec.template.spec.as_ref());
-    let desired = tag_of(&cluster.spec.pods.image.reference());
+/// Returns whether a restore Job does not run, and has settings that the user has corrected since.
+fn waits_with_old_settings(job: &Job, cluster: &Cluster) -> bool {
     let status = job.status.clone().unwrap_or_default();
-    let is_waiting = status.active == Some(1) && status.ready == Some(0);
-    is_waiting && tag(pod, backup::job::CONTAINER).is_some_and(|tag| Some(tag) != desired)
-}
-
-/// Asks the members for the peers that they cannot reach. A member without metrics blocks no roll.
-pub(super) async fn disconnected(clients: &Members, observed: &Observed) -> BTreeSet<(Id, Id)> {
-    let mut calls = JoinSet::new();
-    for member in observed.reports.keys().filter_map(|at| clients.get(at)?.clone().ok()) {
-        calls.spawn(async move { member.disconnected().await.unwrap_or_default() });
-    }
-    calls.join_all().await.into_iter().flatten().collect()
-}
-
-async fn statuses(clients: &Members) -> Replies {
-    let mut calls = JoinSet::new();
-    for (ordinal, member) in clients.clone() {
-        calls.spawn(async move {
-            let status = match member {
-                Ok(member) => member.status().await.map_err(|error| member.refusal(&error)),
-                Err(reason) => Err(Some(Refusal::Handshake(reason))),
-            };
-            (ordinal, status)
-        });
-    }
-    let mut replies = Replies::default();
-    for (ordinal, status) in calls.join_all().await {
-        match status {
-            Ok(status) => drop(replies.statuses.insert(ordinal, status)),
-            Err(refusal) => replies.refusals.extend(refusal.map(|refusal| (ordinal, refusal))),
-        }
-    }
-    replies
-}
-
-fn report(reply: &StatusResponse) -> Report {
-    let header = reply.header.unwrap_or_default();
-    Report {
-        cluster: Id(header.cluster_id),
-        member: Id(header.member_id),
-        leader: Some(Id(reply.leader)).filter(|id| id.0 != 0),
-        is_learner: reply.is_learner,
-        term: reply.raft_term,
-        last_log: (reply.last_log_term, reply.last_log_index),
-        applied: reply.raft_applied_index,
-        db_size: reply.db_size,
-        is_full: reply.errors.iter().any(|error| error.ends_with("alarm:NOSPACE")),
-    }
-}
-
-/// Returns the member list of this cluster, and whether a quorum confirmed it.
-///
-/// Members with a leader are asked first. A list from another cluster never counts.
-async fn member_list(
-    clients: &Members,
-    observed: &Observed,
-    replies: &mut Replies,
-) -> (Option<MemberList>, bool) {
-    let is_ours = |cluster: Id| observed.cluster_id == Some(cluster);
-    let of_cluster = observed.reports.iter().filter(|(_, report)| is_ours(report.cluster));
-    let mut askable: Vec<_> = of_cluster.collect();
-    askable.sort_by_key(|(_, report)| (report.is_learner, report.leader != Some(report.member)));
-    let clients: Vec<_> = askable
-        .iter()
-        .filter_map(|(ordinal, _)| Some((**ordinal, clients.get(ordinal)?.as_ref().ok()?)))
-        .collect();
-    let has_leader = askable.iter().any(|(_, report)| report.leader.is_some());
-    for linearizable in [true, false] {
-        if linearizable && !has_leader {
-            continue;
-        }
-        for (ordinal, client) in &clients {
-            match client.members(linearizable).await {
-                Ok(list) if is_ours(list.cluster) => return (Some(list), linearizable),
-                Ok(_) => {}
-                Err(error) => {
-                    replies.refusals.extend(client.refusal(&error).map(|it| (*ordinal, it)))
-                }
+    // A pod that has just finished is not active either, but is counted or about to be.
+    let has_succeeded = status.succeeded.is_some()
+        || status.uncounted_terminated_pods.is_some_and(|it| it.succeeded.is_some());
+    let is_waiting = status.ready == Some(0) && !has_succeeded && end_of(job).is_none();
+    let pod = job.spec.as_ref().and_then(|spec| spec.template.spec.as_ref());
+    is_waiting
+        && match job.annotations().get(TEMPLATE_LABEL) {
+            Some(settings) => *settings != cluster.restore_settings(),
+            None => {
+                tag(pod, backup::job::CONTAINER) != tag_of(&cluster.spec.pods.image.reference())
             }
         }
-    }
-    (None, false)
-}
-
-/// Returns the cluster of another namespace whose pods the list names, if the list names no pod of this cluster.
-fn original(cluster: &Cluster, list: &MemberList) -> Option<Cluster> {
-    let is_named = |cluster: &Cluster| {
-        members(cluster, list.clone()).iter().any(|member| member.ordinal.is_some())
-    };
-    if is_named(cluster) {
-        return None;
-    }
-    let urls = list.members.iter().flat_map(|member| &member.peer_ur_ls);
-    // The host is POD.SERVICE.NAMESPACE.svc.
-    let namespaces = urls.filter_map(|url| Some(url.split('.').nth(2)?.to_owned()));
-    namespaces.map(|namespace| Cluster { namespace, ..cluster.clone() }).find(is_named)
-}
-
-fn members(cluster: &Cluster, list: MemberList) -> Vec<Member> {
-    /// One more than the largest cluster has, for members that are about to be removed.
-    const ORDINALS_MAX: Ordinal = 10;
-    let urls: Vec<String> = (0..ORDINALS_MAX).map(|ordinal| cluster.peer_url(ordinal)).collect();
-    // The scheme changes while a cluster switches to TLS.
-    let is_same = |one: &str, other: &str| one.rsplit("://").next() == other.rsplit("://").next();
-    let member = |member: quorate_proto::etcdserverpb::Member| Member {
-        id: Id(member.id),
-        ordinal: (0..)
-            .zip(&urls)
-            .find(|(_, url)| member.peer_ur_ls.iter().any(|listed| is_same(listed, url)))
-            .map(|(at, _)| at),
-        is_learner: member.is_learner,
-    };
-    list.members.into_iter().map(member).collect()
 }
 
 #[cfg(test)]
@@ -490,38 +416,11 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+    use crate::cluster::build::stateful_set;
     use crate::cluster::build::tests::object;
     use crate::cluster::evidence::{DATA_LOST, REMOVED};
     use crate::cluster::observed::Disk;
     use crate::cluster::validate::{Limits, validate};
-
-    #[test]
-    fn members_are_found_by_peer_url() {
-        let mut object = object();
-        object.metadata.namespace = Some("shop".to_owned());
-        let cluster = validate(&object, Limits::default());
-        let member = |id, name: &str, url: String| quorate_proto::etcdserverpb::Member {
-            id,
-            name: name.to_owned(),
-            peer_ur_ls: vec![url],
-            ..Default::default()
-        };
-        // Neither names, order nor schemes say which pod a member has.
-        let list = MemberList {
-            cluster: Id(1),
-            members: vec![
-                member(7, "demo-0", cluster.peer_url(2)),
-                member(8, "", cluster.peer_url(0).replace("http:", "https:")),
-                member(9, "demo-1", "http://demo-1.other:2380".to_owned()),
-            ],
-        };
-        assert!(original(&cluster, &list).is_none());
-        let copy = Cluster { namespace: "drill".to_owned(), ..cluster.clone() };
-        assert_eq!(original(&copy, &list).unwrap().namespace, "shop");
-        let found = members(&cluster, list);
-        let ordinals: Vec<_> = found.iter().map(|member| (member.id.0, member.ordinal)).collect();
-        assert_eq!(ordinals, [(7, Some(2)), (8, Some(0)), (9, None)]);
-    }
 
     /// Returns the objects of a cluster with one pod.
     fn objects(containers: &serde_json::Value, statuses: &serde_json::Value) -> Objects {
@@ -584,8 +483,19 @@ mod tests {
 
     #[test]
     fn only_a_granted_request_limits_the_size() {
-        for claim in [used_claim("1Ti", "1Gi"), used_claim("1Gi", "4Gi")] {
-            let objects = Objects { claims: vec![claim], ..Objects::default() };
+        for (size, requested, capacity) in
+            [("1Ti", "1Ti", "1Gi"), ("2Gi", "1Gi", "4Gi"), ("1Gi", "4Gi", "4Gi")]
+        {
+            let mut object = object();
+            object.spec.storage.size.0 = size.to_owned();
+            let set =
+                serde_json::from_value(stateful_set(&validate(&object, Limits::default()), 1))
+                    .unwrap();
+            let objects = Objects {
+                set,
+                claims: vec![used_claim(requested, capacity)],
+                ..Objects::default()
+            };
             assert_eq!(objects.limits("").claims_bytes_max, 1 << 30);
         }
     }

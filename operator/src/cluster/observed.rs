@@ -222,7 +222,7 @@ impl Observed {
 
 /// A member with a larger lag does not count as healthy. A busy cluster writes some hundred entries between the
 /// replies of two members.
-const LAG_ENTRIES_MAX: u64 = 5_000;
+pub(super) const LAG_ENTRIES_MAX: u64 = 5_000;
 
 /// Returns the number of members that must agree.
 pub fn quorum(voters: usize) -> usize {

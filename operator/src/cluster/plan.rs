@@ -48,12 +48,11 @@ pub fn plan(wanted: &Wanted, observed: &Observed, now: Timestamp) -> Plan {
 
 /// Forms a new cluster with one member, or starts the members of existing disks.
 fn create(wanted: &Wanted, observed: &Observed) -> Plan {
-    if observed.is_name_taken {
-        let is_copy = !observed.claims.is_empty();
-        return Plan::Wait(if is_copy { Wait::CopiedObjects } else { Wait::NameTaken });
-    }
     if let Some(uid) = observed.claims.values().find_map(|claim| claim.foreign.clone()) {
         return Plan::Wait(Wait::ForeignClaims { uid });
+    }
+    if observed.is_name_taken {
+        return Plan::Wait(Wait::NameTaken);
     }
     if wanted.is_refused {
         return Plan::Wait(Wait::SpecRefused);

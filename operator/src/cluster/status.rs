@@ -27,8 +27,23 @@ pub struct Facts<'a> {
     pub now: Timestamp,
 }
 
+/// Texts that only extend the messages of the conditions.
+#[derive(Default)]
+pub(super) struct Remarks {
+    /// The reason why a pod does not start.
+    pub(super) obstacle: Option<String>,
+    /// A hint for a ready cluster.
+    pub(super) hint: Option<String>,
+}
+
 /// Returns the new status. `old` has the times at which conditions changed.
 pub fn status(facts: &Facts, old: &ClusterStatus) -> ClusterStatus {
+    status_with(facts, old, &Remarks::default())
+}
+
+pub(super) fn status_with(facts: &Facts, old: &ClusterStatus, remarks: &Remarks) -> ClusterStatus {
+    let operation = operation(facts, old);
+    let progressing = progress(facts, remarks, operation.as_ref());
     let observed = facts.observed;
     let members = members(facts, old);
     let leader = members.iter().find(|member| member.role == "Leader");
@@ -36,7 +51,10 @@ pub fn status(facts: &Facts, old: &ClusterStatus) -> ClusterStatus {
     let is_new = old.phase.as_ref().is_none_or(|phase| phase == CREATING);
     let voters = members.len() - usize::from(observed.learner().is_some());
     let [mut is_ready, available, progressing, degraded] =
-        conditions(facts, (ready, voters), is_new);
+        conditions(facts, progressing, (ready, voters), is_new);
+    if let Some(hint) = remarks.hint.as_ref().filter(|_| is_ready.0) {
+        is_ready.2 += &format!("; {hint}");
+    }
     if is_ready.0
         && let Some((node, count)) = indispensable_node(&members)
     {
@@ -62,16 +80,30 @@ pub fn status(facts: &Facts, old: &ClusterStatus) -> ClusterStatus {
         ready_members: count(ready),
         replicas: count(members.len()),
         selector: Some(format!("{CLUSTER_LABEL}={}", facts.cluster.name)),
-        operation: operation(facts, old),
+        operation,
         last_backup: old.last_backup.clone(),
         security: old.security.clone(),
         conditions: conditions
+            .into_iter()
+            .chain(copied(facts, old))
             .map(|(type_, found)| {
                 condition(&old.conditions, facts.generation, type_, found, facts.now)
             })
-            .into(),
+            .collect(),
         members,
     }
+}
+
+/// Returns the condition `Copied`. Only a member list that names this cluster's own pods ends it.
+fn copied(facts: &Facts, old: &ClusterStatus) -> Option<(&'static str, Found)> {
+    let is_copy = match facts.plan {
+        Plan::Wait(Wait::CopiedClaims { .. }) => true,
+        _ if facts.observed.members.is_empty() => old.is("Copied"),
+        _ => facts.observed.copied_from.is_some(),
+    };
+    is_copy.then(|| {
+        ("Copied", (true, "CopiedVolumes", "the PVCs come from another namespace".to_owned()))
+    })
 }
 
 /// Returns the old status with the reason why the operator can do nothing for the cluster.
@@ -171,13 +203,17 @@ fn member_status(facts: &Facts, member: &Member) -> MemberStatus {
 /// The state of a condition, its reason and its message.
 type Found = (bool, &'static str, String);
 
-fn conditions(facts: &Facts, (ready, voters): (usize, usize), is_new: bool) -> [Found; 4] {
+fn conditions(
+    facts: &Facts,
+    progressing: Found,
+    (ready, voters): (usize, usize),
+    is_new: bool,
+) -> [Found; 4] {
     let wanted = facts.cluster.wanted.replicas as usize;
     let is_available = facts.observed.has_quorum && ready >= quorum(voters);
     let serving = format!("{ready} of {voters} members serve");
     let reason = if is_available { "QuorumServes" } else { "NoQuorum" };
     let available = (is_available, reason, serving.clone());
-    let progressing = progress(facts);
     let problem = problem(facts);
     let has_no_plan = matches!(facts.plan, Plan::Settled | Plan::Wait(Wait::Paused));
     let is_complete = is_available && ready == wanted && voters == wanted && has_no_plan;
@@ -206,7 +242,7 @@ fn problem(facts: &Facts) -> Option<(&'static str, String)> {
             wait,
             Wait::ForeignClaims { .. }
                 | Wait::NameTaken
-                | Wait::CopiedObjects
+                | Wait::CopiedClaims { .. }
                 | Wait::CopiedVolumes { .. }
                 | Wait::Exited { .. }
                 | Wait::RestoreFailed { .. }
@@ -239,9 +275,16 @@ fn out_of_space(Cluster { name, namespace, .. }: &Cluster) -> String {
     )
 }
 
-fn progress(facts: &Facts) -> Found {
+fn progress(facts: &Facts, remarks: &Remarks, operation: Option<&Operation>) -> Found {
+    let explained = |message, facts| match &remarks.obstacle {
+        Some(obstacle) => format!("{message}; {obstacle}"),
+        None => explained(message, facts),
+    };
     match facts.plan {
-        Plan::Do(step) => (true, step.reason(), step.to_string()),
+        Plan::Do(step) => match operation.and_then(|operation| operation.error.as_ref()) {
+            Some(error) => (true, step.reason(), format!("cannot {step}: {error}")),
+            None => (true, step.reason(), step.to_string()),
+        },
         Plan::Wait(wait) => {
             let is_stopped = matches!(wait, Wait::Paused | Wait::SpecRefused);
             (!is_stopped, wait.reason(), explained(wait.message(facts.cluster), facts))
@@ -332,6 +375,11 @@ fn operation(facts: &Facts, old: &ClusterStatus) -> Option<Operation> {
             member: step.ordinal().map(|ordinal| facts.cluster.pod_name(ordinal)),
             since: Time(facts.now),
             by: facts.operator.to_owned(),
+            error: old
+                .operation
+                .clone()
+                .filter(|it| it.what == step.to_string())
+                .and_then(|it| it.error),
         }),
         Plan::Wait(_) => old.operation.clone(),
         Plan::Settled => None,

@@ -34,6 +34,8 @@ pub enum Step {
     SetReplicas {
         replicas: u32,
     },
+    /// Recreates the StatefulSet around its running pods, because its template for PVCs is immutable.
+    RecreateSet,
     /// Gives the next pod the new template, and remembers the one that worked.
     OfferTemplate,
     /// Gives the next pod the template that worked.
@@ -102,8 +104,11 @@ pub enum Wait {
     SpecRefused,
     /// The StatefulSet of another owner has the cluster's name.
     NameTaken,
-    /// The StatefulSet and the PVCs were restored without their owner.
-    CopiedObjects,
+    /// The PVCs of the cluster with this UID were copied from the namespace `from`.
+    CopiedClaims {
+        uid: String,
+        from: String,
+    },
     /// The member list on the volumes names the pods of the namespace `from`.
     CopiedVolumes {
         cluster: Id,
@@ -187,7 +192,10 @@ impl Step {
             Self::StartRestore { .. } => "Restoring",
             Self::DeleteSeed => "ClusterFormed",
             Self::SetReplicas { .. } => "ScalingPods",
-            Self::OfferTemplate | Self::RestoreTemplate | Self::SettleTemplate => "Updating",
+            Self::OfferTemplate
+            | Self::RestoreTemplate
+            | Self::SettleTemplate
+            | Self::RecreateSet => "Updating",
             Self::RestartPod { .. } | Self::DeletePod { .. } => "RestartingMember",
             Self::DeleteClaim { .. } => "DeletingDisk",
             Self::AddLearner { .. } => "AddingMember",
@@ -229,6 +237,9 @@ impl fmt::Display for Step {
             Self::CreateSet { replicas } => write!(f, "start {replicas} pods"),
             Self::SetReplicas { replicas: 0 } => f.write_str("stop all pods and keep their disks"),
             Self::SetReplicas { replicas } => write!(f, "change the number of pods to {replicas}"),
+            Self::RecreateSet => {
+                f.write_str("recreate the StatefulSet for future PVCs; no pod restarts")
+            }
             Self::OfferTemplate => f.write_str("use the new settings for the next pod"),
             Self::RestoreTemplate => f.write_str("use the previous settings for pods that restart"),
             Self::SettleTemplate => f.write_str("all members run the new settings"),
@@ -274,8 +285,8 @@ impl Wait {
             Self::RestoreFailed { .. } => "RestoreFailed",
             Self::Forming => "Forming",
             Self::SpecRefused => "SpecRefused",
-            Self::NameTaken | Self::CopiedObjects => "NameTaken",
-            Self::CopiedVolumes { .. } => "CopiedVolumes",
+            Self::NameTaken => "NameTaken",
+            Self::CopiedVolumes { .. } | Self::CopiedClaims { .. } => "CopiedVolumes",
             Self::Exited { .. } => "MemberExited",
             Self::Connection { .. } => "WaitingForPeers",
             Self::Paused => "Paused",
@@ -313,8 +324,12 @@ impl Wait {
             Self::Paused => "the spec says paused; members are watched but not changed".to_owned(),
             Self::OtherOperator => "another operator process is taking a step".to_owned(),
             Self::ForeignClaims { uid } => foreign_claims(cluster, namespace, uid),
-            Self::CopiedObjects => copied_objects(cluster, namespace),
-            Self::CopiedVolumes { cluster: id, from } => copied(cluster, namespace, *id, from),
+            Self::CopiedClaims { uid, from } => {
+                copied(cluster, namespace, from, &format!("separate-copy={uid}"))
+            }
+            Self::CopiedVolumes { cluster: id, from } => {
+                copied(cluster, namespace, from, &format!("recover-quorum={id}"))
+            }
             Self::Exited { ordinal, id, disk } => exited(cluster, namespace, *ordinal, *id, *disk),
             Self::Connection { from, to } => format!(
                 "{cluster}-{from} has no connection to {cluster}-{to} yet; if it stays so, check DNS and NetworkPolicies"
@@ -390,19 +405,11 @@ fn foreign_claims(cluster: &str, namespace: &str, uid: &str) -> String {
     )
 }
 
-fn copied_objects(cluster: &str, namespace: &str) -> String {
-    format!(
-        "the StatefulSet {cluster} belongs to something else; if it was copied or restored with the PVCs, run `kubectl \
-         -n {namespace} delete sts,pod,svc,pdb,cm,secret,netpol -l quorate.io/cluster={cluster}`, which keeps the PVCs, \
-         and read this status again; otherwise choose another name"
-    )
-}
-
-fn copied(cluster: &str, namespace: &str, id: Id, from: &str) -> String {
+fn copied(cluster: &str, namespace: &str, from: &str, annotation: &str) -> String {
     format!(
         "the PVCs are copies: their member list names the pods in the namespace {from}; to start an independent cluster \
          from the newest PVC and replace the other PVCs, run `kubectl -n {namespace} annotate qc {cluster} --overwrite \
-         quorate.io/recover-quorum={id}`; or restore a backup into a new cluster"
+         quorate.io/{annotation}`; or restore a backup into a new cluster"
     )
 }
 

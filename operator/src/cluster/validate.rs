@@ -16,6 +16,7 @@ use super::security::ports::Ports;
 use super::security::settings;
 use crate::api::cluster::{ClusterSpec, CompactionMode, Config, PodSettings, QuorateCluster};
 use crate::api::{ADOPT_CLAIMS, RECOVER_QUORUM, REPLACE_MEMBER, RESTART, ROTATE_CA};
+use crate::pods::OWN_VOLUMES;
 
 /// A cluster as its object describes it.
 #[derive(Clone, Debug)]
@@ -86,6 +87,7 @@ pub fn validate(object: &QuorateCluster, limits: Limits) -> Cluster {
         spec,
         object.annotations().get(ROTATE_CA),
     ));
+    mistakes.extend(pod_error("", &spec.pods));
     let flags = flags(&spec.config).unwrap_or_else(|mistake| {
         mistakes.push(mistake);
         Vec::new()
@@ -128,6 +130,34 @@ pub fn validate(object: &QuorateCluster, limits: Limits) -> Cluster {
         ports: Ports::default(),
         has_https_peers: false,
     }
+}
+
+/// Returns a validation error that the API server would report without its field, or only when it creates a pod.
+pub(crate) fn pod_error(prefix: &str, settings: &PodSettings) -> Option<String> {
+    let PodSettings { resources, pod_template, .. } = settings;
+    for (field, amounts) in [("requests", &resources.requests), ("limits", &resources.limits)] {
+        if let Some((name, Quantity(text))) =
+            amounts.iter().flatten().find(|(_, amount)| !is_quantity(amount))
+        {
+            return Some(format!(
+                "{prefix}resources.{field}.{name} {text:?} is not a quantity like 500m, 1G or 1Gi"
+            ));
+        }
+    }
+    let own =
+        pod_template.volumes.iter().find(|volume| OWN_VOLUMES.contains(&volume.name.as_str()))?;
+    Some(format!(
+        "{prefix}podTemplate.volumes: the operator uses the name {}; choose another name",
+        own.name
+    ))
+}
+
+fn is_quantity(Quantity(text): &Quantity) -> bool {
+    let number = text.trim().trim_end_matches(|letter: char| letter.is_ascii_alphabetic());
+    let units =
+        ["", "n", "u", "m", "k", "M", "G", "T", "P", "E", "Ki", "Mi", "Gi", "Ti", "Pi", "Ei"];
+    units.contains(&&text.trim()[number.len()..])
+        && number.parse::<f64>().is_ok_and(|number| number >= 0.0)
 }
 
 /// Returns why a cluster cannot run the version of a tag.
@@ -174,8 +204,17 @@ fn flags(config: &Config) -> Result<Vec<String>, String> {
     }
     let compaction = &config.auto_compaction;
     let (mode, is_valid) = match compaction.mode {
-        CompactionMode::Periodic => ("periodic", duration(&compaction.retention).is_some()),
-        CompactionMode::Revision => ("revision", compaction.retention.parse::<u64>().is_ok()),
+        CompactionMode::Periodic => {
+            // A number without a unit counts hours, as in etcd.
+            (
+                "periodic",
+                compaction.retention.parse::<u32>().is_ok()
+                    || duration(&compaction.retention).is_some(),
+            )
+        }
+        CompactionMode::Revision => {
+            ("revision", compaction.retention.parse::<i64>().is_ok_and(|it| it >= 0))
+        }
     };
     if !is_valid {
         return Err(format!(
@@ -206,7 +245,7 @@ fn template_hash(spec: &ClusterSpec, restart: Option<&str>) -> String {
     hash(&value)
 }
 
-fn hash(value: &Value) -> String {
+pub(crate) fn hash(value: &Value) -> String {
     let hash = Sha256::digest(value.to_string());
     hash.iter().take(5).map(|byte| format!("{byte:02x}")).collect()
 }
@@ -280,7 +319,7 @@ fn quantity(bytes: u64) -> String {
     format!("{number}{}", units[unit])
 }
 
-pub(super) fn duration(text: &str) -> Option<Duration> {
+pub(crate) fn duration(text: &str) -> Option<Duration> {
     let parsed: kube::core::Duration = text.parse().ok()?;
     (!parsed.is_negative()).then(|| parsed.into())
 }
@@ -316,8 +355,32 @@ mod tests {
         assert!(mistakes(|spec| spec.auth.enabled = true).starts_with("auth.enabled"));
         let found = mistakes(|spec| spec.config.heartbeat_interval = "300ms".to_owned());
         assert!(found.starts_with("config.electionTimeout"), "{found}");
-        let found = mistakes(|spec| spec.config.auto_compaction.retention = "1000".to_owned());
+        let found = mistakes(|spec| spec.config.auto_compaction.retention = "-1".to_owned());
         assert!(found.starts_with("config.autoCompaction.retention"), "{found}");
+        let limit = |text: &str| {
+            mistakes(|spec| {
+                spec.pods.resources =
+                    serde_json::from_value(json!({"limits": {"memory": text}})).unwrap()
+            })
+        };
+        for text in ["1GB", "1 Gi", "1gi", "-1", "", "inf", "0,5"] {
+            assert!(limit(text).starts_with("resources.limits.memory"), "{text}");
+        }
+        assert_eq!(["1G", ".5Gi", "1e9", "100m"].map(limit), [""; 4]);
+    }
+
+    #[test]
+    fn retention_may_be_a_number() {
+        for (mode, retention, flag) in [
+            ("periodic", json!("1"), "1"),
+            ("periodic", json!(8), "8"),
+            ("periodic", json!("1.5h"), "1.5h"),
+            ("revision", json!(1000), "1000"),
+        ] {
+            let config = json!({"autoCompaction": {"mode": mode, "retention": retention}});
+            let flags = flags(&serde_json::from_value(config).unwrap()).unwrap();
+            assert_eq!(flags[2], format!("--auto-compaction-retention={flag}"));
+        }
     }
 
     #[test]

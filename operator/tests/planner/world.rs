@@ -452,6 +452,7 @@ impl World {
         self.check_evidence(step, seen);
         match step {
             Step::StartRestore { .. } => unreachable!("no cluster here has a backup"),
+            Step::RecreateSet => unreachable!("no PVC here changes its size"),
             Step::SetPeerScheme { .. } => unreachable!("no cluster here has TLS"),
             Step::CreateSeed => self.seed_exists = true,
             Step::DeleteSeed => self.seed_exists = false,

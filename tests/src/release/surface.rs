@@ -148,6 +148,9 @@ fn add_schema(path: &str, schema: &Value, surface: &mut Surface) {
     if each(&schema["type"]).is_empty() {
         surface.insert(path.to_owned());
     }
+    if schema["x-kubernetes-int-or-string"] == true {
+        surface.extend(["integer", "string"].map(|type_| format!("{path} type {type_:?}")));
+    }
     for keyword in ["type", "enum"] {
         surface
             .extend(each(&schema[keyword]).iter().map(|value| format!("{path} {keyword} {value}")));

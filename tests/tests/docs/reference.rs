@@ -19,7 +19,15 @@ const UNSUPPORTED: [(&str, &str, &str); 2] = [
 ];
 
 /// Endings of field paths whose types Kubernetes documents. A CRD has no type names.
-const STANDARD_TYPES: [(&str, &str); 8] = [
+const STANDARD_TYPES: [(&str, &str); 16] = [
+    (".jobs", "`image`, `resources`, `scheduling` and `podTemplate`"),
+    (".autoCompaction.retention", "string or integer"),
+    (".affinity", "Affinity"),
+    (".topologySpreadConstraints", "list of TopologySpreadConstraint"),
+    (".securityContext", "PodSecurityContext"),
+    (".containerSecurityContext", "SecurityContext"),
+    (".volumes", "list of Volume"),
+    (".volumeMounts", "list of VolumeMount"),
     ("backupRef", "LocalObjectReference"),
     ("clusterRef", "LocalObjectReference"),
     ("SecretRef", "LocalObjectReference"),

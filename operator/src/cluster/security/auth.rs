@@ -75,7 +75,7 @@ pub(super) struct Desired {
 pub(super) struct Session(pub(super) AuthClient<Channel>);
 
 impl Session {
-    /// Makes all changes, and records them in `status`.
+    /// Makes all changes, and records them in `status`. `revision` becomes the auth revision before the changes.
     ///
     /// # Errors
     /// An RPC failed, so users may differ from their objects.
@@ -83,8 +83,10 @@ impl Session {
         &mut self,
         desired: Desired,
         status: &mut AuthStatus,
+        revision: &mut Option<u64>,
     ) -> Result<(), Status> {
-        status.enabled = self.0.auth_status(pb::AuthStatusRequest {}).await?.into_inner().enabled;
+        let found = self.0.auth_status(pb::AuthStatusRequest {}).await?.into_inner();
+        (status.enabled, *revision) = (found.enabled, Some(found.auth_revision));
         status.message = None;
         if desired.is_enabled == Some(false) && status.requested {
             self.0.auth_disable(pb::AuthDisableRequest {}).await?;

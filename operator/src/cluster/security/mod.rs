@@ -38,6 +38,7 @@ use self::settings::{Current, Switches};
 use self::trust::Stage;
 use self::users::State;
 pub use self::users::reconcile_user;
+use super::idle::Idle;
 use super::observe::Objects;
 use super::observed::{Observed, Ordinal, Pod};
 use super::validate::{Cluster, validate, version};
@@ -62,6 +63,7 @@ pub(super) struct Security<'a> {
     pub(super) members: Members,
     replies: Replies,
     unmoved: Option<String>,
+    auth_revision: Option<u64>,
     pub(super) status: SecurityStatus,
     /// Whether the next reconcile should follow soon.
     pub(super) is_busy: bool,
@@ -113,6 +115,7 @@ impl<'a> Security<'a> {
             members,
             replies,
             unmoved: None,
+            auth_revision: None,
             status,
             is_busy: false,
         })
@@ -262,7 +265,7 @@ impl<'a> Security<'a> {
                 );
                 State::Unusable("WaitingForCluster", message)
             };
-            users::report(&self.context.client, user, state).await;
+            self.is_busy |= !users::report(&self.context.client, user, state).await;
         }
         Ok(())
     }
@@ -284,7 +287,11 @@ impl<'a> Security<'a> {
             password,
         };
         let mut status = self.status.auth.clone().unwrap_or_default();
-        let result = tokio::time::timeout(SYNC_TIMEOUT, session.sync(desired, &mut status)).await;
+        let result = tokio::time::timeout(
+            SYNC_TIMEOUT,
+            session.sync(desired, &mut status, &mut self.auth_revision),
+        )
+        .await;
         let result = result.unwrap_or_else(|_| Err(tonic::Status::deadline_exceeded("timeout")));
         if let Err(error) = &result {
             tracing::warn!(error = error.message(), "users and roles were not updated");
@@ -307,5 +314,20 @@ impl<'a> Security<'a> {
             (self.status.auth, self.is_busy) = (Some(status), true);
         }
         Ok(result.is_ok())
+    }
+
+    /// Returns the state to monitor, unless a rotation or a failed write needs further reconciles.
+    pub(super) fn into_idle(self) -> Option<Idle> {
+        let is_done = !self.is_busy
+            && self.status.rotation.is_none()
+            && self.secrets.user_problems.is_empty();
+        is_done.then_some(Idle {
+            clients: self.members,
+            statuses: self.replies.statuses,
+            members: self.replies.members,
+            auth_revision: self.auth_revision,
+            api: self.secrets.api,
+            secrets: self.secrets.versions,
+        })
     }
 }

@@ -26,6 +26,8 @@ pub struct Replies {
     pub refusals: BTreeMap<Ordinal, Refusal>,
     /// The members whose peer URL has the scheme `https`.
     pub https: BTreeSet<Id>,
+    /// The member list as it was received.
+    pub members: Vec<quorate_proto::etcdserverpb::Member>,
 }
 
 impl Replies {

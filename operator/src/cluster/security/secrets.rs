@@ -18,14 +18,17 @@ use super::ports::Switch;
 use super::settings::{self, Switches};
 use crate::api::security::TlsMode;
 use crate::api::user::QuorateUser;
+use crate::cluster::adopt::{is_left_by, own};
 use crate::cluster::apply::reason;
 use crate::cluster::build::CLUSTER_LABEL;
-use crate::cluster::observe::belongs_to;
 use crate::cluster::validate::Cluster;
+use crate::objects::belongs_to;
 
 /// The Secrets of one reconcile.
 pub(super) struct Secrets {
-    api: Api<Secret>,
+    pub(super) api: Api<Secret>,
+    /// The resource version of each Secret that was read, by its name.
+    pub(super) versions: BTreeMap<String, Option<String>>,
     pub(super) renewal: Renewal,
     /// The contents that the API server has.
     pub(super) files: Files,
@@ -79,6 +82,7 @@ impl Secrets {
         };
         let mut secrets = Self {
             api: Api::namespaced(client.clone(), &cluster.namespace),
+            versions: BTreeMap::new(),
             renewal,
             files: Files::default(),
             slots: BTreeMap::new(),
@@ -157,7 +161,17 @@ impl Secrets {
 
     /// Returns the contents of a Secret, unless it has another owner than `metadata`.
     async fn read_slot(&mut self, key: String, mut metadata: ObjectMeta) -> kube::Result<Data> {
-        let found = self.api.get_opt(metadata.name.as_deref().unwrap_or_default()).await?;
+        let mut found = self.get(metadata.name.as_deref().unwrap_or_default()).await?;
+        // A restored user gets its Secret back. The certificate shows that the Secret was written for this user.
+        if let Some(secret) =
+            found.as_mut().filter(|it| is_left_by(&self.renewal.names.cluster, *it))
+            && !OWN_SECRETS.contains(&key.as_str())
+            && certificates::first(&data(secret.clone()), "tls.crt")
+                .is_some_and(|it| it.common_name == key)
+        {
+            *secret = own(&self.api, secret, json!(metadata.owner_references)[0].take(), json!({}))
+                .await?;
+        }
         let mut owners = metadata.owner_references.iter().flatten();
         let is_foreign =
             found.as_ref().is_some_and(|it| !owners.any(|owner| belongs_to(it, &owner.uid)));
@@ -193,8 +207,13 @@ impl Secrets {
     }
 
     /// Returns a Secret that the spec names. An invalid name must not become part of a URL.
-    pub(super) async fn get(&self, name: &str) -> kube::Result<Option<Secret>> {
-        if is_object_name(name) { self.api.get_opt(name).await } else { Ok(None) }
+    pub(super) async fn get(&mut self, name: &str) -> kube::Result<Option<Secret>> {
+        if !is_object_name(name) {
+            return Ok(None);
+        }
+        let found = self.api.get_opt(name).await?;
+        self.versions.insert(name.to_owned(), found.as_ref().and_then(Secret::resource_version));
+        Ok(found)
     }
 
     /// Returns the settings with which the operator is `root`.

@@ -47,8 +47,8 @@ pub(super) fn is_ready(user: &QuorateUser) -> bool {
         .is_some_and(|it| it.status == "True" && it.observed_generation == user.metadata.generation)
 }
 
-/// Writes the status of a user if it has changed. The next reconcile repeats a failed write.
-pub(super) async fn report(client: &Client, user: &QuorateUser, state: State) {
+/// Writes the status of a user if it has changed. Returns false if the next reconcile must repeat the write.
+pub(super) async fn report(client: &Client, user: &QuorateUser, state: State) -> bool {
     let (is_ready, is_enforced, reason, message) = match state {
         State::Unusable(reason, message) => (false, false, reason, message),
         State::Unlimited => (
@@ -71,7 +71,7 @@ pub(super) async fn report(client: &Client, user: &QuorateUser, state: State) {
     });
     let new = UserStatus { username: user.username(), conditions: conditions.into() };
     if new == old {
-        return;
+        return true;
     }
     let api: Api<QuorateUser> =
         Api::namespaced(client.clone(), &user.namespace().unwrap_or_default());
@@ -80,7 +80,9 @@ pub(super) async fn report(client: &Client, user: &QuorateUser, state: State) {
     );
     if let Err(error) = api.patch_status(&user.name_any(), &PatchParams::default(), &patch).await {
         tracing::info!(name = user.name_any(), %error, "the status of a user was not written");
+        return false;
     }
+    true
 }
 
 /// Reports a user whose cluster does not exist. The reconcile of the cluster does everything else.

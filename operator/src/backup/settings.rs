@@ -1,0 +1,223 @@
+//! Derives the pod settings of Jobs from those of the members and from `spec.jobs`. Pure.
+
+use std::collections::BTreeMap;
+
+use k8s_openapi::DeepMerge as _;
+use k8s_openapi::api::core::v1::{Affinity, EnvVar};
+use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
+
+use crate::api::cluster::{PodAdditions, PodSettings, QuorateCluster, Scheduling};
+use crate::cluster::validate::bytes;
+
+const EPHEMERAL_STORAGE: &str = "ephemeral-storage";
+const REQUESTS: [(&str, &str); 2] = [("cpu", "10m"), ("memory", "64Mi")];
+const SCRATCH_MIB_MIN: u64 = 64;
+
+/// Returns the settings of a Job. With `stages`, the Job keeps a snapshot in `/tmp`.
+pub(super) fn of_job(cluster: &QuorateCluster, stages: bool) -> PodSettings {
+    let own = cluster.spec.jobs.clone().unwrap_or_default();
+    let PodSettings { image, mut resources, scheduling, pod_template } = inherited(cluster);
+    let pod_template = additions(pod_template, own.pod_template);
+    let has_own_size = [&own.resources.requests, &own.resources.limits]
+        .into_iter()
+        .flatten()
+        .any(|it| it.contains_key(EPHEMERAL_STORAGE));
+    // A limit that suits the logs of a member would evict the Job.
+    let had_limit = resources
+        .limits
+        .as_mut()
+        .filter(|_| stages)
+        .and_then(|limits| limits.remove(EPHEMERAL_STORAGE))
+        .is_some();
+    if stages && !has_own_size && !has_scratch_volume(&pod_template) {
+        let size = |mib: u64| [(EPHEMERAL_STORAGE.to_owned(), Quantity(format!("{mib}Mi")))];
+        let mib = scratch_mib(cluster);
+        resources.requests.get_or_insert_default().extend(size(mib));
+        if had_limit {
+            let quota_mib = bytes(&cluster.spec.config.quota_bytes).unwrap_or(0) >> 20;
+            resources.limits.get_or_insert_default().extend(size(mib.max(2 * quota_mib)));
+        }
+    }
+    resources.merge_from(own.resources);
+    PodSettings {
+        image: own.image.or(image),
+        resources,
+        scheduling: placement(scheduling, own.scheduling),
+        pod_template,
+    }
+}
+
+/// Returns the settings of a restore Job. It chooses the node, the format and the owner of the first member's files.
+pub(super) fn of_restore(cluster: &QuorateCluster) -> PodSettings {
+    let (job, members) = (of_job(cluster, false), inherited(cluster));
+    let PodAdditions { fixed_user, security_context, container_security_context, .. } =
+        members.pod_template;
+    let pod_template = PodAdditions {
+        fixed_user,
+        security_context,
+        container_security_context,
+        ..job.pod_template
+    };
+    PodSettings {
+        image: members.image,
+        scheduling: members.scheduling,
+        resources: job.resources,
+        pod_template,
+    }
+}
+
+pub(super) fn has_scratch_volume(added: &PodAdditions) -> bool {
+    added.volume_mounts.iter().any(|mount| mount.mount_path.trim_end_matches('/') == "/tmp")
+}
+
+/// Returns space for a snapshot and for growth. A power of two keeps the CronJob from changing often.
+fn scratch_mib(cluster: &QuorateCluster) -> u64 {
+    let members = cluster.status.iter().flat_map(|status| &status.members);
+    let mib = members.filter_map(|member| member.db_size).max().unwrap_or(0).unsigned_abs() >> 20;
+    (mib + mib / 2).next_power_of_two().max(SCRATCH_MIB_MIN)
+}
+
+/// Returns the members' settings without those that would break a Job.
+fn inherited(cluster: &QuorateCluster) -> PodSettings {
+    let mut settings = cluster.pod_settings();
+    let PodSettings { image, resources, scheduling, pod_template } = &mut settings;
+    // The members do not run a refused tag, and it may not know their flags.
+    let is_tag_refused = |message: &String| message.starts_with("image.tag ");
+    if let Some(status) = cluster
+        .status
+        .as_ref()
+        .filter(|it| it.conditions.iter().any(|it| is_tag_refused(&it.message)))
+    {
+        image.tag = status.version.clone().or(image.tag.take());
+    }
+    // A Job needs less memory than a member with the same keys, so the limits stay.
+    resources.requests = Some(BTreeMap::from(
+        REQUESTS.map(|(name, amount)| (name.to_owned(), Quantity(amount.to_owned()))),
+    ));
+    resources.claims = None;
+    // A rule that keeps members apart could leave no node for a Job.
+    let node_affinity = scheduling.affinity.take().and_then(|affinity| affinity.node_affinity);
+    scheduling.affinity =
+        node_affinity.map(|nodes| Affinity { node_affinity: Some(nodes), ..Default::default() });
+    scheduling.topology_spread_constraints.clear();
+    // Such an annotation names the server's container, as for AppArmor.
+    pod_template.annotations.retain(|key, _| !key.ends_with("/quorate"));
+    pod_template.env.retain(|variable| !is_for_members(variable));
+    settings
+}
+
+/// A variable of the server or of `etcdctl` would conflict with the Job's flags.
+fn is_for_members(variable: &EnvVar) -> bool {
+    let names_container = variable
+        .value_from
+        .as_ref()
+        .and_then(|from| from.resource_field_ref.as_ref()?.container_name.as_ref());
+    names_container.is_some()
+        || ["ETCD", "QUORATE_", "TMPDIR"].iter().any(|start| variable.name.starts_with(start))
+}
+
+fn or<T: Default + PartialEq>(own: T, inherited: T) -> T {
+    if own == T::default() { inherited } else { own }
+}
+
+fn placement(inherited: Scheduling, own: Scheduling) -> Scheduling {
+    Scheduling {
+        node_selector: or(own.node_selector, inherited.node_selector),
+        tolerations: or(own.tolerations, inherited.tolerations),
+        priority_class_name: or(own.priority_class_name, inherited.priority_class_name),
+        affinity: own.affinity.or(inherited.affinity),
+        topology_spread_constraints: own.topology_spread_constraints,
+    }
+}
+
+fn additions(inherited: PodAdditions, own: PodAdditions) -> PodAdditions {
+    PodAdditions {
+        labels: inherited.labels.into_iter().chain(own.labels).collect(),
+        annotations: inherited.annotations.into_iter().chain(own.annotations).collect(),
+        env: merged(inherited.env, own.env, |variable| &variable.name),
+        volumes: merged(inherited.volumes, own.volumes, |volume| &volume.name),
+        volume_mounts: merged(inherited.volume_mounts, own.volume_mounts, |mount| {
+            &mount.mount_path
+        }),
+        service_account_name: own.service_account_name.or(inherited.service_account_name),
+        automount_service_account_token: own
+            .automount_service_account_token
+            .or(inherited.automount_service_account_token),
+        fixed_user: own.fixed_user.or(inherited.fixed_user),
+        security_context: own.security_context.or(inherited.security_context),
+        container_security_context: own
+            .container_security_context
+            .or(inherited.container_security_context),
+    }
+}
+
+/// Joins two lists. Of two items with the same key, the later one stays: a server-side apply refuses duplicates.
+pub(super) fn merged<T>(first: Vec<T>, second: Vec<T>, key: impl Fn(&T) -> &String) -> Vec<T> {
+    let mut items = Vec::new();
+    for item in first.into_iter().chain(second) {
+        items.retain(|earlier| key(earlier) != key(&item));
+        items.push(item);
+    }
+    items
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    fn cluster(mut spec: Value) -> QuorateCluster {
+        spec["storage"] = json!({"size": "8Gi"});
+        let member = json!({"name": "", "id": "", "role": "", "healthy": true, "dbSize": 1 << 30});
+        let status = serde_json::from_value(json!({"members": [member]})).unwrap();
+        QuorateCluster {
+            status,
+            ..QuorateCluster::new("demo", serde_json::from_value(spec).unwrap())
+        }
+    }
+
+    #[test]
+    fn jobs_inherit_unless_told_otherwise() {
+        let cluster = cluster(json!({
+            "scheduling": {"nodeSelector": {"pool": "disks"}, "affinity": {"nodeAffinity": {}, "podAntiAffinity": {}}},
+            "podTemplate": {
+                "labels": {"team": "a", "mesh": "on"},
+                "serviceAccountName": "members",
+                "env": [{"name": "TZ"}, {"name": "ETCDCTL_ENDPOINTS"}],
+            },
+            "jobs": {
+                "scheduling": {"nodeSelector": {"pool": "batch"}},
+                "podTemplate": {"labels": {"mesh": "off"}, "serviceAccountName": "backups"},
+            },
+        }));
+        let (job, restore) = (json!(of_job(&cluster, false)), json!(of_restore(&cluster)));
+        let expected = json!({
+            "labels": {"team": "a", "mesh": "off"}, "annotations": {}, "serviceAccountName": "backups", "env": [{"name": "TZ"}],
+        });
+        assert_eq!([&job["podTemplate"], &restore["podTemplate"]], [&expected; 2]);
+        assert_eq!(job["scheduling"]["affinity"], json!({"nodeAffinity": {}}));
+        assert_eq!(
+            [job, restore].map(|it| it["scheduling"]["nodeSelector"]["pool"].clone()),
+            ["batch", "disks"]
+        );
+    }
+
+    #[test]
+    fn staged_snapshot_gets_its_space() {
+        let space = |spec| {
+            let resources = json!(of_job(&cluster(spec), true).resources);
+            json!([
+                resources["requests"][EPHEMERAL_STORAGE],
+                resources["limits"][EPHEMERAL_STORAGE]
+            ])
+        };
+        let limited = json!({"resources": {"limits": {EPHEMERAL_STORAGE: "50Mi"}}});
+        assert_eq!(space(json!({})), json!(["2048Mi", null]));
+        assert_eq!(space(json!({"jobs": limited})), json!([null, "50Mi"]));
+        assert_eq!(space(limited), json!(["2048Mi", "4096Mi"]));
+        let mounted =
+            json!({"podTemplate": {"volumeMounts": [{"name": "scratch", "mountPath": "/tmp"}]}});
+        assert_eq!(space(json!({"jobs": mounted})), json!([null, null]));
+    }
+}

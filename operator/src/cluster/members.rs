@@ -1,0 +1,212 @@
+//! Asks the members of a cluster for their status and the member list.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use quorate_proto::etcdserverpb::StatusResponse;
+use tokio::task::{JoinHandle, JoinSet};
+use tokio::time::{Instant, timeout_at};
+
+use super::observed::{Id, Member, Observed, Ordinal, Report};
+use super::security::progress::{Refusal, Replies};
+use super::validate::Cluster;
+use crate::member_client::{MemberClient, MemberList, Members};
+
+/// The time for the response of a pod that probably waits to join.
+const JOINING_TIMEOUT: Duration = Duration::from_millis(100);
+
+type Reply = Result<StatusResponse, Option<Refusal>>;
+
+/// Adds the reports and the member list to an observation.
+///
+/// A pod that waits to join holds each RPC until the timeout. So a new pod gets little time, but only if it is known to
+/// be no member: a confirmed member list lacks it, or the seed names another pod. Its silence then justifies no step.
+pub(super) async fn ask(cluster: &Cluster, clients: &Members, observed: &mut Observed) -> Replies {
+    let calls: Vec<_> =
+        clients.iter().map(|(at, client)| (*at, tokio::spawn(status(client.clone())))).collect();
+    let (mut replies, deadline) = (Replies::default(), Instant::now() + JOINING_TIMEOUT);
+    let mut late: BTreeMap<Ordinal, JoinHandle<Reply>> = BTreeMap::new();
+    for (ordinal, mut call) in calls {
+        let is_new = observed.pods.get(&ordinal).is_some_and(|pod| pod.is_running && !pod.is_ready)
+            && observed.claims.get(&ordinal).is_some_and(|claim| claim.member.is_none());
+        let reply =
+            if is_new { timeout_at(deadline, &mut call).await } else { Ok((&mut call).await) };
+        match reply {
+            Ok(reply) => note(&mut replies, ordinal, reply.unwrap_or(Err(None))),
+            Err(_) => drop(late.insert(ordinal, call)),
+        }
+    }
+    add_list(cluster, clients, observed, &mut replies).await;
+    let mut has_waited = false;
+    for (ordinal, call) in late {
+        let is_no_member = match observed.cluster_id {
+            Some(_) => observed.has_quorum && observed.member(ordinal).is_none(),
+            None => observed.seed_exists && ordinal != 0,
+        };
+        if is_no_member {
+            call.abort();
+        } else {
+            note(&mut replies, ordinal, call.await.unwrap_or(Err(None)));
+            has_waited = true;
+        }
+    }
+    if has_waited {
+        // The list must be the newest part of the observation.
+        add_list(cluster, clients, observed, &mut replies).await;
+    }
+    replies.excuse(observed);
+    replies
+}
+
+async fn status(client: Result<MemberClient, String>) -> Reply {
+    let client = client.map_err(|reason| Some(Refusal::Handshake(reason)))?;
+    client.status().await.map_err(|error| client.refusal(&error))
+}
+
+fn note(replies: &mut Replies, ordinal: Ordinal, reply: Reply) {
+    match reply {
+        Ok(status) => drop(replies.statuses.insert(ordinal, status)),
+        Err(refusal) => replies.refusals.extend(refusal.map(|refusal| (ordinal, refusal))),
+    }
+}
+
+async fn add_list(
+    cluster: &Cluster,
+    clients: &Members,
+    observed: &mut Observed,
+    replies: &mut Replies,
+) {
+    observed.reports = replies.statuses.iter().map(|(at, status)| (*at, report(status))).collect();
+    let (list, has_quorum) = member_list(clients, observed, replies).await;
+    observed.has_quorum = has_quorum;
+    if let Some(list) = list {
+        (replies.https, replies.members) = (list.https(), list.members.clone());
+        let original = original(cluster, &list);
+        observed.members = members(original.as_ref().unwrap_or(cluster), list);
+        observed.copied_from = original.map(|original| original.namespace);
+    }
+}
+
+/// Asks the members for the peers that they cannot reach. A member without metrics blocks no roll.
+pub(super) async fn disconnected(clients: &Members, observed: &Observed) -> BTreeSet<(Id, Id)> {
+    let mut calls = JoinSet::new();
+    for member in observed.reports.keys().filter_map(|at| clients.get(at)?.clone().ok()) {
+        calls.spawn(async move { member.disconnected().await.unwrap_or_default() });
+    }
+    calls.join_all().await.into_iter().flatten().collect()
+}
+
+fn report(reply: &StatusResponse) -> Report {
+    let header = reply.header.unwrap_or_default();
+    Report {
+        cluster: Id(header.cluster_id),
+        member: Id(header.member_id),
+        leader: Some(Id(reply.leader)).filter(|id| id.0 != 0),
+        is_learner: reply.is_learner,
+        term: reply.raft_term,
+        last_log: (reply.last_log_term, reply.last_log_index),
+        applied: reply.raft_applied_index,
+        db_size: reply.db_size,
+        is_full: reply.errors.iter().any(|error| error.ends_with("alarm:NOSPACE")),
+    }
+}
+
+/// Returns the member list of this cluster, and whether a quorum confirmed it.
+///
+/// Members with a leader are asked first. A list from another cluster never counts.
+async fn member_list(
+    clients: &Members,
+    observed: &Observed,
+    replies: &mut Replies,
+) -> (Option<MemberList>, bool) {
+    let is_ours = |cluster: Id| observed.cluster_id == Some(cluster);
+    let of_cluster = observed.reports.iter().filter(|(_, report)| is_ours(report.cluster));
+    let mut askable: Vec<_> = of_cluster.collect();
+    askable.sort_by_key(|(_, report)| (report.is_learner, report.leader != Some(report.member)));
+    let clients: Vec<_> = askable
+        .iter()
+        .filter_map(|(ordinal, _)| Some((**ordinal, clients.get(ordinal)?.as_ref().ok()?)))
+        .collect();
+    let has_leader = askable.iter().any(|(_, report)| report.leader.is_some());
+    for linearizable in [true, false] {
+        if linearizable && !has_leader {
+            continue;
+        }
+        for (ordinal, client) in &clients {
+            match client.members(linearizable).await {
+                Ok(list) if is_ours(list.cluster) => return (Some(list), linearizable),
+                Ok(_) => {}
+                Err(error) => {
+                    replies.refusals.extend(client.refusal(&error).map(|it| (*ordinal, it)))
+                }
+            }
+        }
+    }
+    (None, false)
+}
+
+/// Returns the cluster of another namespace whose pods the list names, if the list names no pod of this cluster.
+fn original(cluster: &Cluster, list: &MemberList) -> Option<Cluster> {
+    let is_named = |cluster: &Cluster| {
+        members(cluster, list.clone()).iter().any(|member| member.ordinal.is_some())
+    };
+    if is_named(cluster) {
+        return None;
+    }
+    let urls = list.members.iter().flat_map(|member| &member.peer_ur_ls);
+    // The host is POD.SERVICE.NAMESPACE.svc.
+    let namespaces = urls.filter_map(|url| Some(url.split('.').nth(2)?.to_owned()));
+    namespaces.map(|namespace| Cluster { namespace, ..cluster.clone() }).find(is_named)
+}
+
+fn members(cluster: &Cluster, list: MemberList) -> Vec<Member> {
+    /// One more than the largest cluster has, for members that are about to be removed.
+    const ORDINALS_MAX: Ordinal = 10;
+    let urls: Vec<String> = (0..ORDINALS_MAX).map(|ordinal| cluster.peer_url(ordinal)).collect();
+    // The scheme changes while a cluster switches to TLS.
+    let is_same = |one: &str, other: &str| one.rsplit("://").next() == other.rsplit("://").next();
+    let member = |member: quorate_proto::etcdserverpb::Member| Member {
+        id: Id(member.id),
+        ordinal: (0..)
+            .zip(&urls)
+            .find(|(_, url)| member.peer_ur_ls.iter().any(|listed| is_same(listed, url)))
+            .map(|(at, _)| at),
+        is_learner: member.is_learner,
+    };
+    list.members.into_iter().map(member).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cluster::build::tests::object;
+    use crate::cluster::validate::{Limits, validate};
+
+    #[test]
+    fn members_are_found_by_peer_url() {
+        let mut object = object();
+        object.metadata.namespace = Some("shop".to_owned());
+        let cluster = validate(&object, Limits::default());
+        let member = |id, name: &str, url: String| quorate_proto::etcdserverpb::Member {
+            id,
+            name: name.to_owned(),
+            peer_ur_ls: vec![url],
+            ..Default::default()
+        };
+        // Neither names, order nor schemes say which pod a member has.
+        let list = MemberList {
+            cluster: Id(1),
+            members: vec![
+                member(7, "demo-0", cluster.peer_url(2)),
+                member(8, "", cluster.peer_url(0).replace("http:", "https:")),
+                member(9, "demo-1", "http://demo-1.other:2380".to_owned()),
+            ],
+        };
+        assert!(original(&cluster, &list).is_none());
+        let copy = Cluster { namespace: "drill".to_owned(), ..cluster.clone() };
+        assert_eq!(original(&copy, &list).unwrap().namespace, "shop");
+        let found = members(&cluster, list);
+        let ordinals: Vec<_> = found.iter().map(|member| (member.id.0, member.ordinal)).collect();
+        assert_eq!(ordinals, [(7, Some(2)), (8, Some(0)), (9, None)]);
+    }
+}

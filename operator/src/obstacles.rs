@@ -1,0 +1,61 @@
+//! Finds out why a pod does not start. The results only shape messages, so a failed request is ignored.
+
+use k8s_openapi::api::core::v1::{Pod, Secret};
+use k8s_openapi::api::events::v1::Event;
+use k8s_openapi::jiff::Timestamp;
+use kube::api::ListParams;
+use kube::{Api, Client, Resource, ResourceExt as _};
+
+use crate::cluster::security::names::is_object_name;
+
+/// Returns the latest warning about an object, with its time. Only Events report refusals by quotas and policies.
+pub(crate) async fn warning(
+    client: &Client,
+    object: &impl Resource,
+) -> Option<(Timestamp, String)> {
+    let events: Api<Event> = Api::namespaced(client.clone(), &object.namespace()?);
+    let about =
+        ListParams::default().fields(&format!("regarding.uid={},type=Warning", object.uid()?));
+    let timed = |event: Event| {
+        let repeated = event.series.map(|series| series.last_observed_time.0);
+        let time = event.deprecated_last_timestamp.or(event.metadata.creation_timestamp)?;
+        Some((repeated.unwrap_or(time.0), event.note?))
+    };
+    let events = events.list(&about).await.ok()?.into_iter();
+    // A CronJob also warns about harmless things, such as a Job that a user created from it.
+    events
+        .filter(|event| event.reason.as_ref().is_some_and(|it| it.starts_with("Failed")))
+        .filter_map(timed)
+        .max()
+}
+
+/// Returns why a pod is pending.
+pub(crate) async fn of_pod(client: &Client, pod: &Pod) -> Option<String> {
+    let status = pod.status.as_ref().filter(|status| status.phase.as_deref() == Some("Pending"))?;
+    let containers =
+        status.init_container_statuses.iter().chain(&status.container_statuses).flatten();
+    let mut waiting = containers.filter_map(|container| container.state.as_ref()?.waiting.as_ref());
+    if let Some(waiting) = waiting.find(|waiting| waiting.message.is_some()) {
+        let is_pulling = waiting.reason.as_ref().is_some_and(|reason| reason.contains("Image"));
+        let missing = if is_pulling { missing_pull_secret(client, pod).await } else { None };
+        return Some(missing.unwrap_or_default() + waiting.message.as_ref()?);
+    }
+    let mut conditions = status.conditions.iter().flatten();
+    match conditions.find(|found| found.type_ == "PodScheduled" && found.status == "False") {
+        Some(unscheduled) => unscheduled.message.clone(),
+        None => Some(warning(client, pod).await?.1),
+    }
+}
+
+async fn missing_pull_secret(client: &Client, pod: &Pod) -> Option<String> {
+    let namespace = pod.namespace()?;
+    let secrets: Api<Secret> = Api::namespaced(client.clone(), &namespace);
+    for name in pod.spec.as_ref()?.image_pull_secrets.iter().flatten().map(|secret| &secret.name) {
+        if !is_object_name(name) || secrets.get_metadata_opt(name).await.ok()?.is_none() {
+            return Some(format!(
+                "the pull Secret {name} does not exist; create it in the namespace {namespace}: "
+            ));
+        }
+    }
+    None
+}

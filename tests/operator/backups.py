@@ -1,0 +1,110 @@
+"""The scenarios of suite.py for backups that do not happen, and for retention."""
+
+import contextlib
+import json
+
+import volumes
+from kube import apply, check, get, kubectl, patch, temporary, until
+from security import OPERATOR, manifest
+
+
+@contextlib.contextmanager
+def scheduled(name, target, **spec):
+    """Gives the cluster of this name a schedule, which by default does not run by itself."""
+    apply(manifest("QuorateBackupSchedule", name, name, **{"schedule": "0 0 29 2 *", "target": target} | spec))
+    try:
+        until(60, "the CronJob exists", lambda: get("cronjob", name))
+        yield
+    finally:
+        kubectl("delete", "qbs", name, "--cascade=foreground")
+        kubectl("delete", "qb", "-l", f"quorate.io/schedule={name}")
+
+
+def start(cron_job, name, *sidecars):
+    """Starts a Job of a CronJob now, with the containers that a service mesh would inject."""
+    job = json.loads(kubectl("create", "job", name, f"--from=cronjob/{cron_job}", "--dry-run=client", "-o", "json"))
+    job["spec"]["template"]["spec"]["containers"] += sidecars
+    apply(job)
+
+
+def complete(name):
+    until(120, f"{name} is complete", lambda: get("qb", name).get("status", {}).get("phase") == "Complete")
+    return get("qb", name)["status"]
+
+
+def shows(name, words, seconds=120):
+    def has_words():
+        table = kubectl("get", "qbs", name)
+        check(words in table, table)
+        return True
+
+    until(seconds, f"the schedule shows {words!r}", has_words)
+
+
+@contextlib.contextmanager
+def denied_jobs(prefix):
+    version, name = "admissionregistration.k8s.io/v1", "quorate-tests"
+    rule = {"apiGroups": ["batch"], "apiVersions": ["v1"], "operations": ["CREATE"], "resources": ["jobs"]}
+    validation = {"expression": f"!object.metadata.name.startsWith('{prefix}')", "message": "Jobs need a cost center"}
+    policy = {"matchConstraints": {"resourceRules": [rule]}, "validations": [validation]}
+    with (
+        temporary(version, "ValidatingAdmissionPolicy", name, spec=policy),
+        temporary(version, "ValidatingAdmissionPolicyBinding", name, spec={"policyName": name, "validationActions": ["Deny"]}),
+    ):
+        yield
+
+
+class BackupScenarios:
+    def loud(self):
+        """A schedule shows why its backup does not happen. Hibernation suspends it."""
+        target = self.target("loud")
+        with self.cluster("loud", 1), contextlib.ExitStack() as undo:
+            with denied_jobs("loud-"):
+                patch("loud", {"jobs": {"podTemplate": {"serviceAccountName": "loud"}}})
+                undo.enter_context(scheduled("loud", target, schedule="* * * * *"))
+                shows("loud", "Jobs need a cost center", 180)
+            shows("loud", 'serviceaccount "loud" not found', 180)
+            volume = {"volumes": [{"name": "ca", "secret": {"secretName": "absent"}}], "volumeMounts": [{"name": "ca", "mountPath": "/ca"}]}
+            patch("loud", {"jobs": {"podTemplate": volume | {"serviceAccountName": None}}})
+            shows("loud", 'secret "absent" not found', 180)
+            patch("loud", {"jobs": None})
+            until(180, "the corrected schedule works", lambda: get("qbs", "loud")["status"].keys() == {"kept", "lastSuccess"})
+            patch("loud", {"hibernated": True})
+            shows("loud", "suspended: the cluster loud is hibernated")
+            check(get("cronjob", "loud")["spec"]["suspend"], "the CronJob still runs")
+            patch("loud", {"hibernated": False})
+            until(120, "the schedule resumes", lambda: not get("cronjob", "loud")["spec"]["suspend"])
+
+    def sidecar(self):
+        """A sidecar that never exits blocks neither backups nor verifications."""
+        # The image has no `sleep`.
+        command = ["/usr/local/bin/load", "http://meshed:2379", "--pause-ms=1200000"]
+        proxy = {"name": "proxy", "image": self.image, "command": command}
+        with self.cluster("meshed", 1), scheduled("meshed", self.target("meshed"), verify={"schedule": "0 0 29 2 *"}):
+            start("meshed", "meshed-1", proxy)
+            check(complete("meshed-1")["revision"] > 0, "the result is missing")
+            until(60, "a verification is scheduled", lambda: get("cronjob", "meshed-verify"))
+            start("meshed-verify", "meshed-2", proxy)
+            until(120, "the backup is verified", lambda: get("qbs", "meshed")["status"].get("lastVerified"))
+            until(30, "both Jobs have ended", lambda: "meshed-" not in kubectl("get", "jobs"))
+
+    def away(self):
+        """Retention covers all backups that were saved while no operator ran."""
+        spec = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "100Mi"}}}
+        with (
+            temporary("v1", "PersistentVolumeClaim", "away", spec=spec),
+            self.cluster("away", 1),
+            scheduled("away", {"volumeClaim": {"name": "away"}}, retention={"keepLast": 2}),
+        ):
+            kubectl("scale", "deployment/quorate-operator", "--replicas=0")
+            try:
+                until(90, "the operator is gone", lambda: not get("pods", "", "-l", OPERATOR)["items"])
+                for number in range(6):
+                    start("away", f"away-{number}")
+                    kubectl("wait", "--for=condition=Complete", "--timeout=90s", f"job/away-{number}")
+                started = get("job", "away-5")["metadata"]["creationTimestamp"]
+            finally:
+                kubectl("scale", "deployment/quorate-operator", "--replicas=2")
+            directory = volumes.directory("away")
+            until(180, "two backups are left", lambda: {file.name[:6] for file in directory.iterdir()} == {"away-4", "away-5"})
+            check(get("qbs", "away")["status"]["lastSuccess"] == started, "the backup seems younger than it is")
