@@ -52,11 +52,20 @@ pub async fn run_with(context: Arc<Context>, has_fixed_user: bool) {
 
 async fn users(context: Arc<Context>) {
     let users: Api<QuorateUser> = context.watched();
-    let results = Controller::new(users, watcher::Config::default()).shutdown_on_signal().run(
-        |one, context| within(RECONCILE_TIMEOUT, reconcile_user(one, context)),
-        |_, _, _| Action::requeue(AFTER_ERROR),
-        context,
-    );
+    let controller = Controller::new(users, watcher::Config::default());
+    let known = controller.store();
+    let clusters: Api<PartialObjectMeta<QuorateCluster>> = context.watched();
+    let events = watcher(clusters, watcher::Config::default()).default_backoff();
+    let deleted =
+        events.filter(|event| matches!(event, Ok(watcher::Event::Delete(_)))).touched_objects();
+    let results = controller
+        .watches_stream(deleted, move |cluster| beside(&known, &cluster))
+        .shutdown_on_signal()
+        .run(
+            |one, context| within(RECONCILE_TIMEOUT, reconcile_user(one, context)),
+            |_, _, _| Action::requeue(AFTER_ERROR),
+            context,
+        );
     log_failures(results).await;
 }
 
@@ -89,14 +98,7 @@ async fn schedules(context: Arc<Context>) {
         )
         .watches_stream(
             clusters.predicate_filter(predicates::generation, Default::default()),
-            move |cluster| {
-                // The metadata of a schedule does not name its cluster.
-                let beside = known
-                    .state()
-                    .into_iter()
-                    .filter(move |it| it.namespace() == cluster.namespace());
-                beside.map(|schedule| ObjectRef::from_obj(&*schedule))
-            },
+            move |cluster| beside(&known, &cluster),
         )
         .shutdown_on_signal()
         .run(
@@ -141,6 +143,15 @@ where
     events.default_backoff().touched_objects().filter(Result::is_ok)
 }
 
+/// Returns the known objects in the namespace of a cluster.
+fn beside<K: Resource<DynamicType = ()> + Clone>(
+    known: &reflector::Store<K>,
+    cluster: &impl Resource,
+) -> Vec<ObjectRef<K>> {
+    let objects = known.state().into_iter().filter(|it| it.namespace() == cluster.namespace());
+    objects.map(|object| ObjectRef::from_obj(&*object)).collect()
+}
+
 /// Maps an object to the object that its label names.
 fn named_by<O: Resource, K: Resource<DynamicType = ()>>(
     label: &'static str,
@@ -149,7 +160,7 @@ fn named_by<O: Resource, K: Resource<DynamicType = ()>>(
 }
 
 /// Calls `forget` with the namespace and name of each deleted object, whose dependents still cause reconciles.
-fn without_deleted<T, E, Q>(
+fn without_deleted<T, E: 'static, Q: 'static>(
     results: impl Stream<Item = Result<T, controller::Error<E, Q>>>,
     forget: impl Fn(&str, &str),
 ) -> impl Stream<Item = Result<T, controller::Error<E, Q>>> {

@@ -36,7 +36,12 @@ pub(crate) fn to_apply(
 fn contains(found: &Value, desired: &Value) -> bool {
     match desired {
         Value::Object(fields) => {
-            fields.iter().all(|(name, field)| name == "resources" || contains(&found[name], field))
+            fields.iter().all(|(name, field)| match name.as_str() {
+                "resources" => true,
+                // An added key changes the meaning of these.
+                "selector" | "podSelector" | "ingress" => found[name] == *field,
+                _ => contains(&found[name], field),
+            })
         }
         Value::Array(items) => {
             found.as_array().map_or(0, Vec::len) == items.len()

@@ -1,6 +1,8 @@
 //! Finds out why a pod does not start. The results only shape messages, so a failed request is ignored.
 
-use k8s_openapi::api::core::v1::{Pod, Secret};
+use k8s_openapi::api::core::v1::{
+    ContainerStateWaiting, LocalObjectReference, Pod, PodStatus, Secret,
+};
 use k8s_openapi::api::events::v1::Event;
 use k8s_openapi::jiff::Timestamp;
 use kube::api::ListParams;
@@ -32,25 +34,30 @@ pub(crate) async fn warning(
 /// Returns why a pod is pending.
 pub(crate) async fn of_pod(client: &Client, pod: &Pod) -> Option<String> {
     let status = pod.status.as_ref().filter(|status| status.phase.as_deref() == Some("Pending"))?;
-    let containers =
-        status.init_container_statuses.iter().chain(&status.container_statuses).flatten();
-    let mut waiting = containers.filter_map(|container| container.state.as_ref()?.waiting.as_ref());
-    if let Some(waiting) = waiting.find(|waiting| waiting.message.is_some()) {
+    if let Some(waiting) = waiting(status) {
         let is_pulling = waiting.reason.as_ref().is_some_and(|reason| reason.contains("Image"));
         let missing = if is_pulling { missing_pull_secret(client, pod).await } else { None };
         return Some(missing.unwrap_or_default() + waiting.message.as_ref()?);
     }
-    let mut conditions = status.conditions.iter().flatten();
-    match conditions.find(|found| found.type_ == "PodScheduled" && found.status == "False") {
+    let conditions = status.conditions.as_deref().unwrap_or_default();
+    match conditions.iter().find(|found| found.type_ == "PodScheduled" && found.status == "False") {
         Some(unscheduled) => unscheduled.message.clone(),
         None => Some(warning(client, pod).await?.1),
     }
 }
 
+fn waiting(status: &PodStatus) -> Option<&ContainerStateWaiting> {
+    let mut containers =
+        status.init_container_statuses.iter().chain(&status.container_statuses).flatten();
+    containers.find_map(|it| {
+        it.state.as_ref()?.waiting.as_ref().filter(|waiting| waiting.message.is_some())
+    })
+}
+
 async fn missing_pull_secret(client: &Client, pod: &Pod) -> Option<String> {
     let namespace = pod.namespace()?;
     let secrets: Api<Secret> = Api::namespaced(client.clone(), &namespace);
-    for name in pod.spec.as_ref()?.image_pull_secrets.iter().flatten().map(|secret| &secret.name) {
+    for LocalObjectReference { name } in pod.spec.as_ref()?.image_pull_secrets.as_ref()? {
         if !is_object_name(name) || secrets.get_metadata_opt(name).await.ok()?.is_none() {
             return Some(format!(
                 "the pull Secret {name} does not exist; create it in the namespace {namespace}: "

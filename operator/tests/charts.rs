@@ -133,7 +133,7 @@ fn operator_cannot_list_secrets() {
     let rules = objects.iter().flat_map(|object| items(&object["rules"]));
     let rules = rules.filter(|rule| items(&rule["resources"]).any(|name| name == "secrets"));
     let verbs: Vec<&Value> = rules.map(|rule| &rule["verbs"]).collect();
-    assert_eq!(verbs, [&json!(["get", "create", "patch"])]);
+    assert_eq!(verbs, [&json!(["get", "create", "patch", "delete"])]);
 }
 
 #[test]

@@ -207,6 +207,11 @@ spec:
                   - type
                   type: object
                 type: array
+              inherited:
+                description: >-
+                  True if this record was restored or copied. Retention never deletes its
+                  snapshot.
+                type: boolean
               location:
                 description: URL or path of the snapshot.
                 type: string
@@ -222,6 +227,10 @@ spec:
                 type: integer
               size:
                 description: Size of the snapshot, with its unit.
+                type: string
+              started:
+                description: The time at which the Job was created.
+                format: date-time
                 type: string
               verified:
                 description: The time at which a schedule has verified the snapshot.

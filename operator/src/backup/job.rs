@@ -32,6 +32,8 @@ pub const CONTAINER: &str = "snapshot";
 
 /// In the arguments of a container, Kubernetes replaces it with the name of the Job.
 pub const JOB_NAME: &str = "$(JOB_NAME)";
+/// As [`JOB_NAME`]. The Jobs of a copied CronJob have the names of the original's Jobs, but not their UIDs.
+pub(super) const JOB_UID: &str = "$(JOB_UID)";
 
 /// Returns a name for the file of a backup. `maker` is the backup or its schedule.
 ///
@@ -96,7 +98,11 @@ pub fn saved_to(job: &Job) -> Option<String> {
     let containers = &job.spec.as_ref()?.template.spec.as_ref()?.containers;
     let args = containers.iter().find(|container| container.name == CONTAINER)?.args.as_ref()?;
     let location = args.iter().skip_while(|arg| *arg != "save").nth(1)?;
-    Some(location.replace(JOB_NAME, &job.name_any()))
+    Some(
+        location
+            .replace(JOB_NAME, &job.name_any())
+            .replace(JOB_UID, &job.uid().unwrap_or_default()),
+    )
 }
 
 /// Returns the arguments that read the whole snapshot at `location`.
@@ -116,18 +122,24 @@ pub fn spec(cluster: &QuorateCluster, target: &Target, args: Vec<String>) -> Val
 pub(crate) fn running(cluster: &QuorateCluster, target: &Target, args: Vec<String>) -> JobSpec {
     let stages =
         target.volume_claim.is_none() && args.first().is_some_and(|command| command != "delete");
-    build(settings::of_job(cluster, stages), target, args)
+    build(settings::of_job(cluster, stages.then(|| settings::snapshot_mib(cluster))), target, args)
 }
 
-/// Returns a Job that restores. It downloads to the member's `volume`, because the size of the snapshot is unknown.
+/// Returns a Job that restores. The size of the snapshot is unknown, but its data must fit the quota and the PVC.
+///
+/// The Job downloads to the member's `volume` if that has ample space.
 pub(crate) fn restoring(
     cluster: &QuorateCluster,
     target: &Target,
     args: Vec<String>,
     volume: &str,
 ) -> JobSpec {
-    let mut settings = settings::of_restore(cluster);
-    if target.volume_claim.is_none() && !settings::has_scratch_volume(&settings.pod_template) {
+    let [claim_mib, quota_mib] =
+        [&cluster.spec.storage.size, &cluster.spec.config.quota_bytes].map(settings::mib);
+    let (downloads, is_ample) = (target.volume_claim.is_none(), claim_mib >= 3 * quota_mib);
+    let mut settings =
+        settings::of_restore(cluster, (downloads && !is_ample).then_some(claim_mib.min(quota_mib)));
+    if downloads && is_ample && !settings::has_scratch_volume(&settings.pod_template) {
         settings.pod_template.env.insert(0, pods::variable("TMPDIR", volume));
     }
     build(settings, target, args)
@@ -143,11 +155,11 @@ fn build(mut settings: PodSettings, target: &Target, args: Vec<String>) -> JobSp
     added.env = settings::merged(std::mem::take(&mut added.env), env, |variable| &variable.name);
     if !settings::has_scratch_volume(added) {
         added.volumes.push(Volume {
-            name: "tmp".to_owned(),
+            name: "quorate-tmp".to_owned(),
             empty_dir: Some(Default::default()),
             ..Default::default()
         });
-        added.volume_mounts.push(pods::mount("tmp", "/tmp"));
+        added.volume_mounts.push(pods::mount("quorate-tmp", "/tmp"));
     }
     let (labels, annotations) =
         (Some(pods::labels(added).collect()), Some(added.annotations.clone()));

@@ -10,6 +10,7 @@
 //! Kubernetes watches the clock and starts the Jobs, so backups go on while the operator is away.
 
 mod cron;
+mod cron_jobs;
 pub mod job;
 mod outcome;
 mod retention;
@@ -42,8 +43,8 @@ pub(crate) use outcome::{Outcome, end_of};
 pub use schedule::reconcile as reconcile_schedule;
 
 const WHILE_RUNNING: Duration = Duration::from_secs(3);
-/// On a backup: its UID, from before its Job starts. Another UID reveals a restored or copied record.
-const ORIGIN: &str = "quorate.io/origin-uid";
+/// On a backup: `NAME/UID`, from before its Job starts. Another UID reveals a restored or copied record.
+const ORIGIN: &str = "quorate.io/origin";
 /// On a backup: its final status as JSON. A restore keeps annotations, but drops the status.
 const RESULT: &str = "quorate.io/result";
 
@@ -73,16 +74,13 @@ pub async fn reconcile(
     let (new, job) = if is_inherited(&object) {
         (inherited_status(&object), None)
     } else {
-        annotate(&backups, &object, ORIGIN, object.uid().unwrap_or_default()).await?;
+        annotate(&backups, &object, ORIGIN, format!("{name}/{}", object.uid().unwrap_or_default()))
+            .await?;
         let job = jobs.get_opt(&name).await?;
-        (
-            if is_finished(&old) {
-                old.clone()
-            } else {
-                advance(&object, job.as_ref(), &context).await?
-            },
-            job,
-        )
+        match is_finished(&old) {
+            true => (old.clone(), job),
+            false => (advance(&object, job.as_ref(), &context).await?, job),
+        }
     };
     let is_news = new.phase != old.phase && new.inherited.is_none();
     if is_news && is_complete(&new) {
@@ -108,6 +106,7 @@ pub async fn reconcile(
     Ok(Action::await_change())
 }
 
+/// Records a fact for a later restore. A policy that forbids this must not stop backups.
 async fn annotate(
     api: &Api<QuorateBackup>,
     backup: &QuorateBackup,
@@ -115,9 +114,15 @@ async fn annotate(
     value: String,
 ) -> kube::Result<()> {
     if backup.annotations().get(key) != Some(&value) {
+        let mut annotations = json!({RESULT: null});
+        annotations[key] = json!(value);
         let patch =
-            Patch::Merge(json!({"metadata": {"uid": backup.uid(), "annotations": {key: value}}}));
-        api.patch(&backup.name_any(), &PatchParams::default(), &patch).await?;
+            Patch::Merge(json!({"metadata": {"uid": backup.uid(), "annotations": annotations}}));
+        if let Some(error) =
+            refusal(api.patch(&backup.name_any(), &PatchParams::default(), &patch).await)?
+        {
+            tracing::warn!(name = backup.name_any(), error, "a backup was not annotated");
+        }
     }
     Ok(())
 }
@@ -127,17 +132,21 @@ fn is_inherited(backup: &QuorateBackup) -> bool {
     /// The clocks of the operator and the API server differ by less.
     const SKEW: SignedDuration = SignedDuration::from_secs(60);
     let status = backup.status.clone().unwrap_or_default();
-    let is_restored = match backup.annotations().get(ORIGIN) {
-        Some(origin) => Some(origin) != backup.metadata.uid.as_ref(),
-        // Version 0.1 wrote no annotation.
-        None => {
-            let times = status.conditions.first().zip(backup.creation_timestamp());
-            backup.labels().contains_key("velero.io/restore-name")
-                || times.is_some_and(|(end, created)| {
-                    created.0.duration_since(end.last_transition_time.0) > SKEW
-                })
-        }
-    };
+    let is_restored =
+        match backup.annotations().get(ORIGIN).and_then(|origin| origin.split_once('/')) {
+            // Under another name, a user has taken the record as the template of a new backup.
+            Some((name, uid)) => {
+                name == backup.name_any() && Some(uid) != backup.metadata.uid.as_deref()
+            }
+            // Version 0.1 wrote no annotation.
+            None => {
+                let times = status.conditions.first().zip(backup.creation_timestamp());
+                backup.labels().contains_key("velero.io/restore-name")
+                    || times.is_some_and(|(end, created)| {
+                        created.0.duration_since(end.last_transition_time.0) > SKEW
+                    })
+            }
+        };
     is_restored || status.inherited == Some(true)
 }
 
@@ -175,10 +184,9 @@ fn obstacle(cluster: &QuorateCluster) -> Option<String> {
     }
 }
 
-/// A paused cluster does not hibernate, so it still takes writes.
+/// A cluster that is paused, or has a terminating PVC, does not hibernate and still takes writes.
 fn is_asleep(cluster: &QuorateCluster) -> bool {
-    cluster.spec.hibernated
-        && !(cluster.spec.paused && cluster.status.as_ref().is_some_and(|it| it.is("Available")))
+    cluster.spec.hibernated && !cluster.status.as_ref().is_some_and(|it| it.is("Available"))
 }
 
 /// Shows a complete backup in the status of its cluster.

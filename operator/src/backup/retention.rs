@@ -54,12 +54,21 @@ pub(super) async fn prune(
         backup.status.as_ref().is_some_and(|status| is_finished(status) && !is_complete(status))
     };
     // A Job can fail after its upload, so a failed backup may have a file too.
-    let old: Vec<_> =
-        outdated(backups, kept).chain(backups.iter().filter(is_failed).skip(kept)).collect();
+    let old: Vec<_> = {
+        let mut complete =
+            backups.iter().filter(|backup| backup.status.as_ref().is_some_and(is_complete));
+        let oldest_kept = complete.nth(kept.saturating_sub(1)).and_then(started);
+        let failed = backups.iter().filter(is_failed).enumerate();
+        let failed = failed.filter(|(at, backup)| *at >= kept || started(backup) < oldest_kept);
+        outdated(backups, kept).chain(failed.map(|(_, backup)| backup)).collect()
+    };
     let (mut problem, mut running) = (None, 0);
     for backup in old {
         let Outcome { end, message, .. } = delete_snapshot(backup, cluster, apis).await?;
-        if end == Some("Complete") || end.is_some() && is_failed(&backup) {
+        let is_missing = message
+            .as_ref()
+            .is_some_and(|it| it.contains("cannot delete") && it.contains("No such file"));
+        if end == Some("Complete") || is_missing || end.is_some() && is_failed(&backup) {
             // The Job goes first, because a Job without a record gets a new one.
             apis.jobs.delete_opt(&backup.name_any(), &DeleteParams::background()).await?;
             delete_exactly(&apis.backups, backup).await?;

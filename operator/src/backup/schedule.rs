@@ -3,8 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use k8s_openapi::api::batch::v1::{CronJob, CronJobSpec, Job, JobSpec, JobTemplateSpec};
-use k8s_openapi::api::core::v1::ObjectFieldSelector;
+use k8s_openapi::api::batch::v1::{CronJob, Job};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 use k8s_openapi::jiff::Timestamp;
 use kube::api::{ListParams, Patch, PatchParams};
@@ -15,31 +14,29 @@ use kube::{Api, ResourceExt as _};
 use serde_json::json;
 
 use super::cron::longest_gap_s;
+use super::cron_jobs::{apply, cron_job, is_own, saving, target_of};
 use super::job::{self, SCHEDULE_LABEL, VERIFIES_LABEL};
 use super::{
     ORIGIN, Outcome, create, end_of, is_asleep, is_complete, is_finished, is_inherited, obstacle,
-    owned_by, refusal, retention, settings_error,
+    refusal, retention, settings_error,
 };
 use crate::api::backup::{
     BackupSpec, QuorateBackup, QuorateBackupSchedule, ScheduleSpec, ScheduleStatus,
 };
 use crate::api::cluster::QuorateCluster;
-use crate::context::{Context, MANAGER};
+use crate::context::Context;
 use crate::metrics::ScheduleGauges;
-use crate::objects::{belongs_to, delete_exactly, is_orphan, to_apply};
-use crate::{obstacles, pods};
+use crate::objects::delete_exactly;
 
 const INTERVAL: Duration = Duration::from_secs(45);
 const WHILE_FAILING: Duration = Duration::from_secs(10);
 /// The time after which a late or running Job is reported. With [`INTERVAL`], that takes less than two minutes.
-const PATIENCE_S: i64 = 60;
-/// Kubernetes sets it on the pods of a Job.
-const JOB_NAME_LABEL: &str = "batch.kubernetes.io/job-name";
+pub(super) const PATIENCE_S: i64 = 60;
 
 /// The Kubernetes API for the objects of one schedule.
 pub(super) struct Apis<'a> {
     pub(super) context: &'a Context,
-    cron_jobs: Api<CronJob>,
+    pub(super) cron_jobs: Api<CronJob>,
     pub(super) jobs: Api<Job>,
     pub(super) backups: Api<QuorateBackup>,
 }
@@ -54,10 +51,12 @@ pub async fn reconcile(
 ) -> kube::Result<Action> {
     let (name, namespace) = (object.name_any(), object.namespace().unwrap_or_default());
     let schedules: Api<QuorateBackupSchedule> = Api::namespaced(context.client.clone(), &namespace);
-    let Some(object) = schedules.get_opt(&name).await? else { return Ok(Action::await_change()) };
-    if object.metadata.deletion_timestamp.is_some() {
+    let Some(object) =
+        schedules.get_opt(&name).await?.filter(|it| it.metadata.deletion_timestamp.is_none())
+    else {
+        ScheduleGauges::default().export(&namespace, &name);
         return Ok(Action::await_change());
-    }
+    };
     let apis = Apis {
         context: &context,
         cron_jobs: Api::namespaced(context.client.clone(), &namespace),
@@ -66,16 +65,20 @@ pub async fn reconcile(
     };
     let clusters: Api<QuorateCluster> = Api::namespaced(context.client.clone(), &namespace);
     let (old, mut is_suspended) = (object.status.clone().unwrap_or_default(), object.spec.suspend);
+    let (mut verifies, mut is_changing) = (None, false);
     let kept = async {
+        verifies = apis.cron_jobs.get_opt(&format!("{name}-verify")).await?;
         let cluster = clusters.get_opt(&object.spec.cluster_ref.name).await?;
         is_suspended |= cluster.as_ref().is_some_and(is_asleep);
-        keep(&object, cluster.as_ref(), &apis).await
+        // No watch reports when the cluster starts or stops to serve.
+        is_changing = cluster.as_ref().is_some_and(|it| it.spec.hibernated == has(it, "Available"));
+        keep(&object, cluster.as_ref(), verifies.clone(), &apis).await
     };
     let (mut new, remark) = kept.await.unwrap_or_else(|error| {
         let message = Some(format!("the operator cannot keep this schedule: {error}"));
         (ScheduleStatus { message, ..old.clone() }, None)
     });
-    gauges(&object, &new, is_suspended).export(&namespace, &name);
+    gauges(&object, &new, verifies.as_ref(), is_suspended).export(&namespace, &name);
     let problem = new.message.clone();
     new.message = new.message.or(remark);
     if object.status.as_ref() != Some(&new) {
@@ -85,22 +88,33 @@ pub async fn reconcile(
             context.publish(&object, EventType::Warning, "ScheduleFails", message).await;
         }
     }
-    Ok(Action::requeue(if problem.is_some() { WHILE_FAILING } else { INTERVAL }))
+    Ok(Action::requeue(if problem.is_some() || is_changing { WHILE_FAILING } else { INTERVAL }))
+}
+
+fn has(cluster: &QuorateCluster, condition: &str) -> bool {
+    cluster.status.as_ref().is_some_and(|status| status.is(condition))
 }
 
 fn gauges(
     object: &QuorateBackupSchedule,
     status: &ScheduleStatus,
+    verifies: Option<&CronJob>,
     is_suspended: bool,
 ) -> ScheduleGauges {
     let seconds = |time: &Option<Time>| Some(time.as_ref().map_or(0, |time| time.0.as_second()));
     let verify = object.spec.verify.as_ref();
+    let verify_interval = verify.and_then(|verify| longest_gap_s(&verify.schedule));
+    // `verify` may be much younger than its schedule.
+    let age_s = verifies
+        .and_then(CronJob::creation_timestamp)
+        .map(|it| Timestamp::now().duration_since(it.0).as_secs());
+    let was_due = status.last_verified.is_some() || age_s > verify_interval;
     ScheduleGauges {
         created: seconds(&object.metadata.creation_timestamp),
         last_success: seconds(&status.last_success),
-        last_verified: verify.and(seconds(&status.last_verified)),
+        last_verified: verify.filter(|_| was_due).and(seconds(&status.last_verified)),
         interval: longest_gap_s(&object.spec.schedule),
-        verify_interval: verify.and_then(|verify| longest_gap_s(&verify.schedule)),
+        verify_interval,
         suspended: Some(is_suspended.into()),
         failing: Some(status.message.is_some().into()),
     }
@@ -110,11 +124,11 @@ fn gauges(
 async fn keep(
     object: &QuorateBackupSchedule,
     cluster: Option<&QuorateCluster>,
+    verifies: Option<CronJob>,
     apis: &Apis<'_>,
 ) -> kube::Result<(ScheduleStatus, Option<String>)> {
     let (name, kept) = (object.name_any(), object.spec.retention.keep_last as usize);
     let saves = apis.cron_jobs.get_opt(&name).await?;
-    let verifies = apis.cron_jobs.get_opt(&format!("{name}-verify")).await?;
     let (jobs, mut backups, mut problem) = records(object, apis).await?;
     retention::delete_jobs(&jobs, &backups, apis).await?;
     // An inherited backup is neither deleted, nor a success of this cluster.
@@ -145,7 +159,7 @@ async fn keep(
                         .await?;
                 }
             }
-            let is_intended = cluster.is_some_and(is_asleep);
+            let is_intended = cluster.is_some_and(|it| is_asleep(it) || !has(it, "Degraded"));
             *(if is_intended { &mut remark } else { &mut problem }) =
                 Some(format!("suspended: {cause}"));
         }
@@ -173,8 +187,7 @@ fn usable<'a>(
     // A resumed CronJob starts its missed run at once.
     let resumes =
         saves.is_some_and(|found| found.spec.suspend == Some(true)) && !object.spec.suspend;
-    let is_waking =
-        resumes && !cluster.status.as_ref().is_some_and(|status| status.is("Available"));
+    let is_waking = resumes && !has(cluster, "Available");
     obstacle(cluster)
         .or(is_waking.then(|| format!("the cluster {name} does not serve yet")))
         .map_or(Ok(cluster), Err)
@@ -191,16 +204,23 @@ async fn records(
     let (jobs, mut problem) = (apis.jobs.list(&of_schedule).await?.items, None);
     for job in &jobs {
         let name = job.name_any();
-        if job.metadata.deletion_timestamp.is_some()
-            || backups.iter().any(|backup| backup.name_any() == name)
-        {
+        let known = backups.iter().find(|backup| backup.name_any() == name);
+        if known.is_some_and(|it| {
+            !is_inherited(it) && it.creation_timestamp() < job.creation_timestamp()
+        }) {
+            problem = Some(format!(
+                "the Job {name} has the name of an earlier backup; delete it, and choose another name"
+            ));
+        }
+        if job.metadata.deletion_timestamp.is_some() || known.is_some() {
             continue;
         }
         let mut record = record(object, &name);
-        // A copied Job or CronJob has the file names of the original.
-        let own_file = format!("/{}.db", job::file_name(&name, object));
+        record.spec.target = target_of(job).unwrap_or(record.spec.target);
+        // The file of a copied Job or CronJob has the suffix of the original schedule.
+        let own_file = job::file_name("", object) + ".db";
         if job::saved_to(job).is_none_or(|location| !location.ends_with(&own_file)) {
-            record.annotations_mut().insert(ORIGIN.to_owned(), "unknown".to_owned());
+            record.annotations_mut().insert(ORIGIN.to_owned(), format!("{name}/unknown"));
         }
         problem = problem.or(refusal(create(&apis.backups, &record).await)?);
     }
@@ -225,102 +245,14 @@ async fn keep_verification(
     let job = job::running(cluster, &newest.spec.target, job::verify(location(newest)));
     let (name, label) =
         (format!("{}-verify", object.name_any()), (VERIFIES_LABEL, newest.name_any()));
-    apply(apis, object, cron_job(object, (&name, &verify.schedule), label, job), found).await
+    apply(apis, object, cron_job(object, cluster, (&name, &verify.schedule), label, job), found)
+        .await
 }
 
 /// Returns the location of a finished backup.
 pub(super) fn location(backup: &QuorateBackup) -> &str {
     let status = backup.status.as_ref();
     status.and_then(|status| status.location.as_deref()).unwrap_or_default()
-}
-
-/// Returns whether a schedule owns a CronJob, or adopts it after a restore.
-fn is_own(cron_job: &CronJob, object: &QuorateBackupSchedule) -> bool {
-    let labels =
-        cron_job.spec.job_template.metadata.as_ref().and_then(|metadata| metadata.labels.as_ref());
-    let is_made_here = labels.is_some_and(|it| {
-        it.get(SCHEDULE_LABEL) == object.metadata.name.as_ref() || it.contains_key(VERIFIES_LABEL)
-    });
-    belongs_to(cron_job, &object.uid().unwrap_or_default()) || is_orphan(cron_job) && is_made_here
-}
-
-/// Applies a CronJob of a schedule. Returns the problem, if there is one, such as an unknown time zone.
-async fn apply(
-    apis: &Apis<'_>,
-    object: &QuorateBackupSchedule,
-    desired: CronJob,
-    found: Option<&CronJob>,
-) -> kube::Result<Option<String>> {
-    let (name, params) = (desired.name_any(), PatchParams::apply(MANAGER).force());
-    match (found, to_apply(json!(desired), found)) {
-        (Some(found), _) if !is_own(found, object) => Ok(Some(format!(
-            "the CronJob {name} belongs to something else; give the schedule another name"
-        ))),
-        // The tool that restored it manages its fields, so an apply could never remove one.
-        (Some(found), _) if is_orphan(found) => {
-            delete_exactly(&apis.cron_jobs, found).await?;
-            refusal(apis.cron_jobs.patch(&name, &params, &Patch::Apply(&desired)).await)
-        }
-        (_, Some(manifest)) => {
-            match apis.cron_jobs.patch(&name, &params, &Patch::Apply(manifest)).await {
-                Ok(applied) if found.is_some_and(|found| found.spec == applied.spec) => {
-                    Ok(missed_run(apis, &applied).await)
-                }
-                Ok(applied) => delete_stuck_jobs(apis, &applied).await.map(|()| None),
-                result => refusal(result),
-            }
-        }
-        (found, None) => Ok(missed_run(apis, found.unwrap_or(&desired)).await),
-    }
-}
-
-/// Lets a corrected CronJob run. A Job whose pod cannot start with the old settings would block it for hours.
-async fn delete_stuck_jobs(apis: &Apis<'_>, changed: &CronJob) -> kube::Result<()> {
-    for active in changed.status.iter().flat_map(|status| status.active.iter().flatten()) {
-        let Some(name) = &active.name else { continue };
-        if let Some(job) = apis.jobs.get_opt(name).await?
-            && Outcome::of(&apis.context.client, &job).await?.is_stuck
-        {
-            delete_exactly(&apis.jobs, &job).await?;
-        }
-    }
-    Ok(())
-}
-
-/// Returns why Kubernetes has not created the Job that is due.
-async fn missed_run(apis: &Apis<'_>, cron_job: &CronJob) -> Option<String> {
-    const HOUR_S: i64 = 3600;
-    let (name, spec, status) =
-        (cron_job.name_any(), &cron_job.spec, cron_job.status.clone().unwrap_or_default());
-    if spec.suspend == Some(true) || status.active.is_some_and(|jobs| !jobs.is_empty()) {
-        return None;
-    }
-    let last = status
-        .last_successful_time
-        .max(status.last_schedule_time)
-        .or(cron_job.creation_timestamp())?
-        .0;
-    if let Some((_, warning)) =
-        obstacles::warning(&apis.context.client, cron_job).await.filter(|(time, _)| *time > last)
-    {
-        return Some(format!("the CronJob {name} starts no Job: {warning}"));
-    }
-    let Some(gap_s) = longest_gap_s(&spec.schedule) else {
-        return Some(format!(
-            "cannot find the next run of {:?}; check its day and month",
-            spec.schedule
-        ));
-    };
-    // Daylight saving time can move a run by an hour.
-    let shift_s =
-        if gap_s > HOUR_S && !spec.time_zone.as_ref().is_some_and(|zone| zone.ends_with("UTC")) {
-            HOUR_S
-        } else {
-            0
-        };
-    (Timestamp::now().duration_since(last).as_secs() - shift_s - PATIENCE_S > gap_s).then(|| {
-        format!("the CronJob {name} has started no Job since {last}; check kube-controller-manager")
-    })
 }
 
 /// Writes into each backup how its latest verification ended. Returns what holds up a running verification.
@@ -338,7 +270,9 @@ async fn record_verifications(
         let (Some(old), mut held) = (&backup.status, Vec::new()) else { continue };
         let mut new = old.clone();
         let ended = of_backup().rfind(|job| end_of(job).is_some());
-        for job in ended.into_iter().chain(of_backup().filter(|job| end_of(job).is_none())) {
+        let latest: Vec<_> =
+            ended.into_iter().chain(of_backup().filter(|job| end_of(job).is_none())).collect();
+        for job in latest {
             // Only a successful Job has this time.
             if let Some(time) =
                 job.status.as_ref().and_then(|status| status.completion_time.clone())
@@ -400,7 +334,7 @@ fn slow_save(jobs: &[Job], cluster: &QuorateCluster) -> Option<String> {
     let mut running = jobs.iter().filter(|job| end_of(job).is_none());
     let (job, since) =
         running.find_map(|job| Some((job.name_any(), job.creation_timestamp()?.0)))?;
-    let is_serving = cluster.status.as_ref().is_some_and(|status| status.is("Available"));
+    let is_serving = has(cluster, "Available");
     let cause = if is_serving {
         format!("see `kubectl logs job/{job}`")
     } else {
@@ -418,46 +352,6 @@ fn failed_verification(backups: &[QuorateBackup]) -> Option<String> {
         .filter(|status| is_complete(status));
     let mut tried = complete.filter(|status| status.verified.is_some() || status.message.is_some());
     tried.next()?.message.clone()
-}
-
-/// Returns the CronJob that saves the cluster.
-fn saving(object: &QuorateBackupSchedule, cluster: &QuorateCluster) -> CronJob {
-    let (name, ScheduleSpec { target, schedule, .. }) = (object.name_any(), &object.spec);
-    let location = job::location(target, &job::file_name(job::JOB_NAME, object));
-    // Each Job stays until the operator has recorded its file.
-    let job =
-        JobSpec { ttl_seconds_after_finished: None, ..job::saving(cluster, target, &location) };
-    let mut saves = cron_job(object, (&name, schedule), (SCHEDULE_LABEL, name.clone()), job);
-    saves.spec.successful_jobs_history_limit = Some(i32::MAX);
-    saves.spec.failed_jobs_history_limit = Some(i32::MAX);
-    saves
-}
-
-/// Returns a CronJob of a schedule. The label is for its Jobs.
-fn cron_job(
-    object: &QuorateBackupSchedule,
-    (name, schedule): (&str, &str),
-    (label, value): (&str, String),
-    mut job: JobSpec,
-) -> CronJob {
-    let field_path = format!("metadata.labels['{JOB_NAME_LABEL}']");
-    let field = ObjectFieldSelector { api_version: None, field_path };
-    let env = job::pod_of(&mut job).containers[0].env.get_or_insert_default();
-    env.retain(|variable| variable.name != "JOB_NAME");
-    env.push(pods::field_variable("JOB_NAME", field));
-    let labels = Some([(label.to_owned(), value)].into());
-    let spec = CronJobSpec {
-        schedule: schedule.to_owned(),
-        time_zone: object.spec.time_zone.clone(),
-        suspend: Some(object.spec.suspend),
-        concurrency_policy: Some("Forbid".to_owned()),
-        job_template: JobTemplateSpec {
-            metadata: Some(ObjectMeta { labels, ..Default::default() }),
-            spec: Some(job),
-        },
-        ..Default::default()
-    };
-    CronJob { metadata: owned_by(object, name), spec, status: None }
 }
 
 /// Returns the record of a backup that a Job of the schedule makes. It outlives the schedule.
@@ -531,11 +425,15 @@ pub(super) mod tests {
     fn schedules_of_one_name_save_to_different_files() {
         let saved_to = |uid| {
             let template = cron(&schedule(uid)).spec.job_template;
-            let metadata = ObjectMeta { name: Some("nightly-7".to_owned()), ..Default::default() };
+            let metadata = ObjectMeta {
+                name: Some("nightly-7".to_owned()),
+                uid: Some("job".to_owned()),
+                ..Default::default()
+            };
             job::saved_to(&Job { metadata, spec: template.spec, status: None }).unwrap()
         };
-        assert_eq!(saved_to("11111111-1111"), "s3://b/nightly-7-11111111.db");
-        assert_eq!(saved_to("22222222-2222"), "s3://b/nightly-7-22222222.db");
+        assert_eq!(saved_to("11111111-1111"), "s3://b/nightly-7-job-11111111.db");
+        assert_eq!(saved_to("22222222-2222"), "s3://b/nightly-7-job-22222222.db");
     }
 
     #[test]
@@ -560,8 +458,9 @@ pub(super) mod tests {
     #[test]
     fn restored_records_are_inherited() {
         for (metadata, expected) in [
-            (json!({"uid": "1", "annotations": {ORIGIN: "1"}}), false),
-            (json!({"uid": "2", "annotations": {ORIGIN: "1"}}), true),
+            (json!({"uid": "1", "annotations": {ORIGIN: "/1"}}), false),
+            (json!({"uid": "2", "annotations": {ORIGIN: "template/1"}}), false),
+            (json!({"uid": "2", "annotations": {ORIGIN: "/1"}}), true),
             (json!({"creationTimestamp": TIME}), false),
             (json!({"creationTimestamp": "2026-01-02T00:00:00Z"}), true),
             (json!({"labels": {"velero.io/restore-name": "drill"}}), true),

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use k8s_openapi::DeepMerge as _;
-use k8s_openapi::api::core::v1::{Affinity, EnvVar};
+use k8s_openapi::api::core::v1::{Affinity, EnvVar, VolumeMount};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 
 use crate::api::cluster::{PodAdditions, PodSettings, QuorateCluster, Scheduling};
@@ -11,10 +11,15 @@ use crate::cluster::validate::bytes;
 
 const EPHEMERAL_STORAGE: &str = "ephemeral-storage";
 const REQUESTS: [(&str, &str); 2] = [("cpu", "10m"), ("memory", "64Mi")];
-const SCRATCH_MIB_MIN: u64 = 64;
+const SCRATCH_STEP_MIB: u64 = 64;
+/// The first words of the variables that the server, `etcdctl` or `object_store` reads.
+const RESERVED_WORDS: &str = "ETCD ETCDCTL QUORATE TMPDIR AWS AZURE GOOGLE ACCESS ACCOUNT ALLOW APPLICATION AUTHORITY BASE \
+    BEARER BUCKET CHECKSUM CLIENT CONDITIONAL CONNECT CONTAINER COPY CREDENTIAL DEFAULT DISABLE ENCRYPTION ENDPOINT FABRIC \
+    FEDERATED HTTP1 HTTP2 IDENTITY IMDSV1 MASTER METADATA MSI OBJECT POOL PROXY RANDOMIZE READ REGION REQUEST ROLE S3 SAS \
+    SECRET SERVER SERVICE SESSION SKIP SSE TENANT TIMEOUT TOKEN UNSIGNED USE USER VIRTUAL WEB";
 
-/// Returns the settings of a Job. With `stages`, the Job keeps a snapshot in `/tmp`.
-pub(super) fn of_job(cluster: &QuorateCluster, stages: bool) -> PodSettings {
+/// Returns the settings of a Job that needs `scratch_mib` in `/tmp` for a snapshot.
+pub(super) fn of_job(cluster: &QuorateCluster, scratch_mib: Option<u64>) -> PodSettings {
     let own = cluster.spec.jobs.clone().unwrap_or_default();
     let PodSettings { image, mut resources, scheduling, pod_template } = inherited(cluster);
     let pod_template = additions(pod_template, own.pod_template);
@@ -26,16 +31,19 @@ pub(super) fn of_job(cluster: &QuorateCluster, stages: bool) -> PodSettings {
     let had_limit = resources
         .limits
         .as_mut()
-        .filter(|_| stages)
+        .filter(|_| scratch_mib.is_some())
         .and_then(|limits| limits.remove(EPHEMERAL_STORAGE))
         .is_some();
-    if stages && !has_own_size && !has_scratch_volume(&pod_template) {
+    if let Some(scratch_mib) = scratch_mib
+        && !has_own_size
+        && !has_scratch_volume(&pod_template)
+    {
         let size = |mib: u64| [(EPHEMERAL_STORAGE.to_owned(), Quantity(format!("{mib}Mi")))];
-        let mib = scratch_mib(cluster);
-        resources.requests.get_or_insert_default().extend(size(mib));
+
+        resources.requests.get_or_insert_default().extend(size(scratch_mib));
         if had_limit {
-            let quota_mib = bytes(&cluster.spec.config.quota_bytes).unwrap_or(0) >> 20;
-            resources.limits.get_or_insert_default().extend(size(mib.max(2 * quota_mib)));
+            let quota_mib = mib(&cluster.spec.config.quota_bytes);
+            resources.limits.get_or_insert_default().extend(size(scratch_mib.max(2 * quota_mib)));
         }
     }
     resources.merge_from(own.resources);
@@ -48,8 +56,8 @@ pub(super) fn of_job(cluster: &QuorateCluster, stages: bool) -> PodSettings {
 }
 
 /// Returns the settings of a restore Job. It chooses the node, the format and the owner of the first member's files.
-pub(super) fn of_restore(cluster: &QuorateCluster) -> PodSettings {
-    let (job, members) = (of_job(cluster, false), inherited(cluster));
+pub(super) fn of_restore(cluster: &QuorateCluster, scratch_mib: Option<u64>) -> PodSettings {
+    let (job, members) = (of_job(cluster, scratch_mib), inherited(cluster));
     let PodAdditions { fixed_user, security_context, container_security_context, .. } =
         members.pod_template;
     let pod_template = PodAdditions {
@@ -67,14 +75,22 @@ pub(super) fn of_restore(cluster: &QuorateCluster) -> PodSettings {
 }
 
 pub(super) fn has_scratch_volume(added: &PodAdditions) -> bool {
-    added.volume_mounts.iter().any(|mount| mount.mount_path.trim_end_matches('/') == "/tmp")
+    added.volume_mounts.iter().any(is_scratch)
 }
 
-/// Returns space for a snapshot and for growth. A power of two keeps the CronJob from changing often.
-fn scratch_mib(cluster: &QuorateCluster) -> u64 {
+fn is_scratch(mount: &VolumeMount) -> bool {
+    mount.mount_path.trim_end_matches('/') == "/tmp"
+}
+
+/// Returns space for a snapshot and for growth. The rounding keeps the CronJob from changing often.
+pub(super) fn snapshot_mib(cluster: &QuorateCluster) -> u64 {
     let members = cluster.status.iter().flat_map(|status| &status.members);
     let mib = members.filter_map(|member| member.db_size).max().unwrap_or(0).unsigned_abs() >> 20;
-    (mib + mib / 2).next_power_of_two().max(SCRATCH_MIB_MIN)
+    (mib + mib / 4 + 1).next_multiple_of(SCRATCH_STEP_MIB)
+}
+
+pub(super) fn mib(size: &Quantity) -> u64 {
+    bytes(size).unwrap_or(0).div_ceil(1 << 20)
 }
 
 /// Returns the members' settings without those that would break a Job.
@@ -102,18 +118,20 @@ fn inherited(cluster: &QuorateCluster) -> PodSettings {
     scheduling.topology_spread_constraints.clear();
     // Such an annotation names the server's container, as for AppArmor.
     pod_template.annotations.retain(|key, _| !key.ends_with("/quorate"));
+    pod_template.volume_mounts.retain(|mount| !is_scratch(mount));
     pod_template.env.retain(|variable| !is_for_members(variable));
     settings
 }
 
-/// A variable of the server or of `etcdctl` would conflict with the Job's flags.
+/// Such a variable would conflict with the Job's flags, or send the backup to another server.
 fn is_for_members(variable: &EnvVar) -> bool {
     let names_container = variable
         .value_from
         .as_ref()
         .and_then(|from| from.resource_field_ref.as_ref()?.container_name.as_ref());
+    let first = variable.name.split('_').next().unwrap_or_default();
     names_container.is_some()
-        || ["ETCD", "QUORATE_", "TMPDIR"].iter().any(|start| variable.name.starts_with(start))
+        || RESERVED_WORDS.split(' ').any(|word| word.eq_ignore_ascii_case(first))
 }
 
 fn or<T: Default + PartialEq>(own: T, inherited: T) -> T {
@@ -184,14 +202,14 @@ mod tests {
             "podTemplate": {
                 "labels": {"team": "a", "mesh": "on"},
                 "serviceAccountName": "members",
-                "env": [{"name": "TZ"}, {"name": "ETCDCTL_ENDPOINTS"}],
+                "env": [{"name": "TZ"}, {"name": "ETCDCTL_ENDPOINTS"}, {"name": "ENDPOINT"}],
             },
             "jobs": {
                 "scheduling": {"nodeSelector": {"pool": "batch"}},
                 "podTemplate": {"labels": {"mesh": "off"}, "serviceAccountName": "backups"},
             },
         }));
-        let (job, restore) = (json!(of_job(&cluster, false)), json!(of_restore(&cluster)));
+        let (job, restore) = (json!(of_job(&cluster, None)), json!(of_restore(&cluster, None)));
         let expected = json!({
             "labels": {"team": "a", "mesh": "off"}, "annotations": {}, "serviceAccountName": "backups", "env": [{"name": "TZ"}],
         });
@@ -206,16 +224,17 @@ mod tests {
     #[test]
     fn staged_snapshot_gets_its_space() {
         let space = |spec| {
-            let resources = json!(of_job(&cluster(spec), true).resources);
+            let cluster = cluster(spec);
+            let resources = json!(of_job(&cluster, Some(snapshot_mib(&cluster))).resources);
             json!([
                 resources["requests"][EPHEMERAL_STORAGE],
                 resources["limits"][EPHEMERAL_STORAGE]
             ])
         };
         let limited = json!({"resources": {"limits": {EPHEMERAL_STORAGE: "50Mi"}}});
-        assert_eq!(space(json!({})), json!(["2048Mi", null]));
+        assert_eq!(space(json!({})), json!(["1344Mi", null]));
         assert_eq!(space(json!({"jobs": limited})), json!([null, "50Mi"]));
-        assert_eq!(space(limited), json!(["2048Mi", "4096Mi"]));
+        assert_eq!(space(limited), json!(["1344Mi", "4096Mi"]));
         let mounted =
             json!({"podTemplate": {"volumeMounts": [{"name": "scratch", "mountPath": "/tmp"}]}});
         assert_eq!(space(json!({"jobs": mounted})), json!([null, null]));

@@ -23,6 +23,9 @@ use crate::api::cluster::QuorateCluster;
 use crate::api::{ADOPT_CLAIMS, SEPARATE_COPY};
 use crate::objects::{delete_exactly, is_orphan};
 
+/// On a PVC: the UID of the cluster from which it was adopted.
+pub(super) const ADOPTED_FROM: &str = "quorate.io/adopted-from";
+
 /// Returns whether the operator made an object for a cluster of this name, which no longer owns it.
 pub(super) fn is_left_by(cluster: &str, object: &impl Resource) -> bool {
     let has = |key, value: &str| object.labels().get(key).is_some_and(|found| found == value);
@@ -60,6 +63,13 @@ pub(super) fn with_request_of_copy(
         object.annotations_mut().insert(ADOPT_CLAIMS.to_owned(), uid);
     }
     object
+}
+
+/// Returns whether `separate-copy` names the cluster from which these PVCs came, and not that of an earlier copy.
+pub(super) fn is_separation_asked(object: &QuorateCluster, objects: &Objects) -> bool {
+    let mut formers =
+        objects.claims.iter().filter_map(|claim| claim.annotations().get(ADOPTED_FROM));
+    formers.any(|uid| Some(uid) == object.annotations().get(SEPARATE_COPY))
 }
 
 /// Adopts objects if their PVCs are the cluster's own, or if a user has named them.

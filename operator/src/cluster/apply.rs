@@ -9,7 +9,7 @@ use kube::{Api, Client, ResourceExt as _};
 use serde_json::{Value, json};
 use tracing::instrument;
 
-use super::adopt::is_left_by;
+use super::adopt::{ADOPTED_FROM, is_left_by};
 use super::build::{
     CLUSTER_UID_LABEL, LOST_NODE_ANNOTATION, MEMBER_ANNOTATION, NAMESPACE_ANNOTATION,
     TAG_ANNOTATION, children_for,
@@ -42,8 +42,9 @@ pub(super) async fn apply(
     if has_tls && !cluster.wanted.is_refused {
         children.push(certificate(cluster));
     }
+    let adopts = objects.set.is_some() || observed.disks() > 0;
     for child in children {
-        failures.extend(apply_child(client, cluster, &child, objects.set.is_some()).await.err());
+        failures.extend(apply_child(client, cluster, &child, adopts).await.err());
     }
     for claim in &objects.claims {
         if let Some(patch) = claim_patch(cluster, claim, objects, observed) {
@@ -65,6 +66,7 @@ pub(super) async fn expand(
     client: &Client,
     cluster: &Cluster,
     objects: &Objects,
+    failures: &mut Vec<String>,
 ) -> Option<String> {
     let claims: Api<PersistentVolumeClaim> = Api::namespaced(client.clone(), &cluster.namespace);
     let is_small = |claim: &&PersistentVolumeClaim| {
@@ -76,6 +78,10 @@ pub(super) async fn expand(
         let spec = json!({"resources": {"requests": {"storage": cluster.spec.storage.size}}});
         let patch = Patch::Merge(json!({"metadata": {"uid": claim.uid()}, "spec": spec}));
         if let Err(error) = claims.patch(&claim.name_any(), &PatchParams::default(), &patch).await {
+            if !matches!(&error, kube::Error::Api(status) if [403, 422].contains(&status.code)) {
+                failures.push(format!("PVC {}: {}", claim.name_any(), reason(&error)));
+                continue;
+            }
             let Cluster { name, namespace, .. } = cluster;
             let member = claim.annotations().get(MEMBER_ANNOTATION).map_or("ID", String::as_str);
             refusal.get_or_insert(format!(
@@ -97,7 +103,7 @@ pub(super) fn reason(error: &kube::Error) -> String {
     }
 }
 
-/// Applies an object, or deletes it if it has no `spec`. A cluster with a StatefulSet `adopts` its orphans.
+/// Applies an object, or deletes it if it has no `spec`. A cluster with its own PVCs `adopts` its orphans.
 async fn apply_child(
     client: &Client,
     cluster: &Cluster,
@@ -153,6 +159,7 @@ fn claim_patch(
     }
     if !is_own {
         patch["metadata"]["labels"] = json!({CLUSTER_UID_LABEL: cluster.uid});
+        patch["metadata"]["annotations"] = json!({ADOPTED_FROM: made_by});
     }
     let is_deleted_with_cluster = cluster.spec.storage.on_delete == OnDelete::Delete;
     let owned_by_cluster = claim.owner_references().iter().any(|owner| owner.uid == cluster.uid);

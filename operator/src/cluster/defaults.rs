@@ -33,7 +33,9 @@ pub(super) async fn keep(
 ) -> kube::Result<QuorateCluster> {
     let (name, namespace) = (object.name_any(), object.namespace().unwrap_or_default());
     let params = PatchParams { field_manager: Some(MANAGER.to_owned()), ..PatchParams::default() };
-    if !object.annotations().contains_key(IMAGE) {
+    let may_return = objects.orphaned_set.is_none()
+        && objects.awaits_adoption(&object.uid().unwrap_or_default());
+    if !object.annotations().contains_key(IMAGE) && !may_return {
         let earlier = objects.set.as_ref().or(objects.orphaned_set.as_ref()).and_then(earlier);
         let mut missing = earlier.unwrap_or_else(|| new(&context.member_image, has_fixed_user));
         missing.retain(|key, _| !object.annotations().contains_key(key));

@@ -5,11 +5,10 @@ use k8s_openapi::api::batch::v1::Job;
 use k8s_openapi::api::core::v1::{ConfigMap, PersistentVolumeClaim, Pod};
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use kube::api::{
-    DeleteParams, EvictParams, ListParams, ObjectMeta, Patch, PatchParams, PostParams,
-    Preconditions,
+    DeleteParams, EvictParams, ListParams, Patch, PatchParams, PostParams, Preconditions,
 };
 use kube::core::{Selector, SelectorExt as _};
-use kube::runtime::wait::{await_condition, conditions};
+
 use kube::{Api, Client, Resource, ResourceExt as _};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
@@ -69,7 +68,9 @@ impl Executor<'_> {
             Step::SetReplicas { replicas } => {
                 self.patch_set(json!({"spec": {"replicas": replicas}})).await
             }
-            Step::RecreateSet => self.recreate_set().await,
+            Step::RecreateSet => {
+                Ok(super::recreate::recreate(self.client, self.cluster, self.set()?).await?)
+            }
             Step::OfferTemplate => self.offer_template().await,
             Step::RestoreTemplate => self.restore_template().await,
             Step::SettleTemplate => {
@@ -245,29 +246,6 @@ impl Executor<'_> {
         patch["metadata"]["resourceVersion"] = json!(set.resource_version());
         let params = PatchParams::default();
         self.api::<StatefulSet>().patch(&self.cluster.name, &params, &Patch::Merge(&patch)).await?;
-        Ok(())
-    }
-
-    /// Orphans the pods and PVCs, so Kubernetes deletes none of them. If the operator stops between the deletion and
-    /// the creation, the members keep serving, and the next plan creates the StatefulSet.
-    async fn recreate_set(&self) -> Result<(), StepError> {
-        let (old, api, name) = (self.set()?, self.api::<StatefulSet>(), &self.cluster.name);
-        let ObjectMeta { labels, annotations, uid, resource_version, .. } = old.metadata.clone();
-        let metadata = ObjectMeta { labels, annotations, ..self.cluster.metadata(name) };
-        let mut new = StatefulSet { metadata, spec: old.spec.clone(), status: None };
-        new.spec.volume_claim_templates = Some(vec![build::claim(self.cluster, "data")]);
-        // Validation and admission come before the conflict with the existing name.
-        match api.create(&PostParams { dry_run: true, field_manager: None }, &new).await {
-            Err(kube::Error::Api(status)) if status.code == 409 => {}
-            result => drop(result?),
-        }
-        let same = Preconditions { uid: uid.clone(), resource_version };
-        api.delete(name, &DeleteParams::orphan().preconditions(same)).await?;
-        // If the watch fails, the creation reports a conflict.
-        let _ =
-            await_condition(api.clone(), name, conditions::is_deleted(&uid.unwrap_or_default()))
-                .await;
-        api.create(&PostParams::default(), &new).await?;
         Ok(())
     }
 

@@ -10,7 +10,7 @@
 //! | `build` | describes the Kubernetes objects |
 //! | `apply` | keeps the objects that cannot affect the quorum |
 //! | `plan` | chooses at most one step that can affect the quorum |
-//! | `execute` | takes that step |
+//! | `execute`, `recreate` | take that step |
 //! | `status` | describes the result |
 //! | `idle` | polls a settled cluster until it needs the next reconcile |
 //!
@@ -29,6 +29,7 @@ mod nodes;
 mod observe;
 pub mod observed;
 pub mod plan;
+mod recreate;
 pub mod security;
 pub mod status;
 pub mod step;
@@ -55,7 +56,7 @@ use self::security::Security;
 use self::status::{Facts, Remarks};
 use self::step::{Plan, Step, Wait};
 use self::validate::Cluster;
-use crate::api::SEPARATE_COPY;
+
 use crate::api::cluster::{ClusterStatus, QuorateCluster};
 use crate::context::Context;
 use crate::metrics;
@@ -135,19 +136,19 @@ async fn advance(
         observe::observe(cluster, object, objects, &security.members).await;
     security.renew(cluster, &observed, replies).await;
     let cluster = &security.settle(cluster, &observed).await?;
-    let is_rolling = observed.pods.values().any(|pod| pod.template != cluster.wanted.template);
-    if observed.has_quorum && (is_rolling || security.switches.peer.waits_for_dialers()) {
-        observed.disconnected = members::disconnected(&security.members, &observed).await;
-    }
+    observe_connections(cluster, &security, &mut observed).await;
     let mut obstacle = objects.obstacle.clone();
     observed.restore = observe::restore(context, cluster, &observed, &mut obstacle).await?;
     let observed = &observed;
-    let failures =
+    let mut failures =
         apply::apply(client, cluster, objects, observed, security.admits_clients()).await;
+    let unexpanded = apply::expand(client, cluster, objects, &mut failures).await;
+    let recreates = recreate::is_due(client, cluster, objects, observed).await;
     let job_error = cluster.spec.jobs.as_ref().and_then(|jobs| validate::pod_error("jobs.", jobs));
-    let hint = apply::expand(client, cluster, objects).await.or(job_error);
+    let hint = recreates.clone().err().or(unexpanded).or(job_error);
     let progress = security.progress(cluster, observed);
-    let plan = progress.amend(next(context, object, cluster, objects, observed));
+    let plan =
+        progress.amend(next(context, object, cluster, (objects, observed), recreates == Ok(true)));
     let (generation, operator, now) =
         (object.metadata.generation, &context.identity, Timestamp::now());
     let facts =
@@ -165,8 +166,8 @@ async fn advance(
     let pause = match &plan {
         Plan::Do(step) => {
             let members = &security.members;
-            take(context, &Executor { client, cluster, object, objects, observed, members }, step)
-                .await
+            let executor = Executor { client, cluster, object, objects, observed, members };
+            take(context, &executor, step).await
         }
         Plan::Wait(_) if new.cluster_id != old.cluster_id => AFTER_STEP,
         Plan::Wait(_) => WHILE_WAITING,
@@ -179,6 +180,14 @@ async fn advance(
     let pause = if security.is_busy { pause.min(WHILE_WAITING) } else { pause };
     let is_asleep = cluster.wanted.hibernated && plan == Plan::Settled && !new.is("Degraded");
     Ok((pause, security.into_idle().filter(|_| new.is("Ready") || is_asleep)))
+}
+
+/// Only a roll and a switch of peer TLS depend on the connections between members.
+async fn observe_connections(cluster: &Cluster, security: &Security<'_>, observed: &mut Observed) {
+    let is_rolling = observed.pods.values().any(|pod| pod.template != cluster.wanted.template);
+    if observed.has_quorum && (is_rolling || security.switches.peer.waits_for_dialers()) {
+        observed.disconnected = members::disconnected(&security.members, observed).await;
+    }
 }
 
 fn set_metrics(cluster: &Cluster, status: &ClusterStatus) {
@@ -200,8 +209,8 @@ fn next(
     context: &Context,
     object: &QuorateCluster,
     cluster: &Cluster,
-    objects: &Objects,
-    observed: &Observed,
+    (objects, observed): (&Objects, &Observed),
+    recreates: bool,
 ) -> Plan {
     let now = Timestamp::now();
     let operation = object.status.as_ref().and_then(|status| status.operation.as_ref());
@@ -214,12 +223,15 @@ fn next(
         return Plan::Wait(Wait::Paused);
     } else if is_foreign {
         return Plan::Wait(Wait::OtherOperator);
+    } else if recreates {
+        // This precedes every step that makes Kubernetes create a PVC.
+        return Plan::Do(Step::RecreateSet);
     }
     let mut wanted = cluster.wanted.clone();
     // Only the member list of a copy names another namespace. The request ends once the survivor has a new cluster ID.
     let is_recovered =
         observed.recovery.as_ref().is_some_and(|it| Some(it.cluster) != observed.cluster_id);
-    if object.annotations().contains_key(SEPARATE_COPY)
+    if adopt::is_separation_asked(object, objects)
         && observed.copied_from.is_some()
         && !is_recovered
     {
@@ -229,29 +241,8 @@ fn next(
         (Plan::Wait(Wait::ForeignClaims { uid }), Some(from)) => {
             Plan::Wait(Wait::CopiedClaims { uid, from })
         }
-        // A failing step takes turns with the others, so it blocks no repair.
-        (plan @ Plan::Do(_), _) if last_error(object, &Step::RecreateSet).is_some() => plan,
-        _ if needs_new_set(cluster, objects, observed) => Plan::Do(Step::RecreateSet),
         (plan, _) => plan,
     }
-}
-
-/// Returns whether the next PVC would get an outdated size or owner, and the StatefulSet can be recreated now.
-///
-/// During a roll, the StatefulSet is the only record of the template that worked.
-fn needs_new_set(cluster: &Cluster, objects: &Objects, observed: &Observed) -> bool {
-    let is_outdated = objects.claim_template().is_some_and(|claim| {
-        observe::requested_bytes(claim) != Some(cluster.storage_bytes)
-            || claim.labels().get(build::CLUSTER_UID_LABEL) != Some(&cluster.uid)
-    });
-    let is_calm = |set: &observed::Set| {
-        set.settled_template.is_none() && set.template == cluster.wanted.template
-    };
-    is_outdated
-        && observed.has_quorum
-        && observed.copied_from.is_none()
-        && !cluster.wanted.is_refused
-        && observed.set.as_ref().is_some_and(is_calm)
 }
 
 /// Writes the status if it changed. Returns false if the object changed since it was read.

@@ -165,6 +165,12 @@ impl Objects {
         self.set.as_ref()?.spec.volume_claim_templates.as_ref()?.first()
     }
 
+    /// Returns whether the PVCs wait for adoption. A restore may still bring back the other objects.
+    pub(super) fn awaits_adoption(&self, uid: &str) -> bool {
+        self.set.is_none()
+            && self.observed_claims(uid).values().any(|claim| claim.foreign.is_some())
+    }
+
     fn claim_of(&self, pod: &KubePod) -> Option<&PersistentVolumeClaim> {
         let name = format!("data-{}", pod.name_any());
         self.claims.iter().find(|claim| claim.name_any() == name)

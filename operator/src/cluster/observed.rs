@@ -167,6 +167,11 @@ impl Observed {
         own.map(|(ordinal, _)| ordinal + 1).max().unwrap_or(0)
     }
 
+    /// Returns whether a member has stored data on a PVC.
+    pub fn has_data(&self) -> bool {
+        self.claims.values().any(|claim| claim.member.is_some())
+    }
+
     pub fn member(&self, ordinal: Ordinal) -> Option<&Member> {
         self.members.iter().find(|member| member.ordinal == Some(ordinal))
     }

@@ -58,7 +58,12 @@ fn create(wanted: &Wanted, observed: &Observed) -> Plan {
         return Plan::Wait(Wait::SpecRefused);
     }
     if wanted.hibernated {
-        return Plan::Settled;
+        // Orphaned pods may still run, and only a StatefulSet stops them.
+        return if observed.has_data() {
+            Plan::Do(Step::CreateSet { replicas: 0 })
+        } else {
+            Plan::Settled
+        };
     }
     match &observed.restore {
         // The first member would form a cluster without keys.
@@ -201,9 +206,9 @@ impl Planner<'_> {
         }
         let voters = self.observed.voters().count();
         let lost = self.observed.voters().filter(|member| self.has_lost_disk(member)).count();
-        let has_data = self.observed.claims.values().any(|claim| claim.member.is_some());
+
         // Without any answer, there is no member list.
-        if lost == voters && !has_data {
+        if lost == voters && !self.observed.has_data() {
             return Wait::AllDisksLost;
         }
         let cluster =
@@ -519,7 +524,8 @@ impl Planner<'_> {
         if pod.is_terminating {
             return Err(Wait::Pod { ordinal });
         }
-        if self.observed.cluster_id.is_none() {
+        // An adopted cluster has data before its status has an ID.
+        if self.observed.cluster_id.is_none() && !self.observed.has_data() {
             return Ok(());
         }
         if self.is_down(ordinal, pod) {

@@ -299,7 +299,8 @@ pub fn bytes(quantity: &Quantity) -> Option<u64> {
     let (number, factor) =
         UNITS.iter().find_map(|(unit, factor)| Some((text.strip_suffix(unit)?, factor)))?;
     let number: f64 = number.parse().ok()?;
-    let total = (number * factor).ceil();
+    // In binary, 8.3 times a billion is slightly more than 8,300 million.
+    let total = (number * factor - 1e-3).ceil();
     #[expect(
         clippy::cast_possible_truncation,
         clippy::cast_sign_loss,
@@ -424,7 +425,13 @@ mod tests {
 
     #[test]
     fn quantities_are_read_as_kubernetes_does() {
-        let cases = [("8Gi", 8 << 30), ("1.5G", 1_500_000_000), ("17", 17), ("1e3", 1000)];
+        let cases = [
+            ("8Gi", 8 << 30),
+            ("1.5G", 1_500_000_000),
+            ("17", 17),
+            ("8.3G", 8_300_000_000),
+            ("1e3", 1000),
+        ];
         for (text, expected) in cases {
             assert_eq!(bytes(&Quantity(text.to_owned())), Some(expected), "{text}");
         }

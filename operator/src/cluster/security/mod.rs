@@ -126,7 +126,10 @@ impl<'a> Security<'a> {
         self.replies = replies;
         let lagging = observed.pods.iter().find(|(ordinal, pod)| !self.has_loaded(**ordinal, pod));
         let lagging = lagging.map(|(ordinal, _)| cluster.pod_name(*ordinal));
-        let written = self.secrets.renew(lagging.is_none()).await;
+        let written = match self.objects.awaits_adoption(&cluster.uid) {
+            true => Vec::new(),
+            false => self.secrets.renew(lagging.is_none()).await,
+        };
         if !written.is_empty() {
             self.is_busy = true;
             tracing::info!(secrets = ?written, "certificates written");

@@ -169,8 +169,12 @@ impl Secrets {
             && certificates::first(&data(secret.clone()), "tls.crt")
                 .is_some_and(|it| it.common_name == key)
         {
-            *secret = own(&self.api, secret, json!(metadata.owner_references)[0].take(), json!({}))
-                .await?;
+            match own(&self.api, secret, json!(metadata.owner_references)[0].take(), json!({}))
+                .await
+            {
+                Ok(owned) => *secret = owned,
+                Err(error) => tracing::warn!(%error, user = key, "a Secret was not adopted"),
+            }
         }
         let mut owners = metadata.owner_references.iter().flatten();
         let is_foreign =

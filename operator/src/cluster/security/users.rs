@@ -16,7 +16,7 @@ use crate::cluster::status::condition;
 use crate::cluster::validate::Cluster;
 use crate::context::Context;
 
-const INTERVAL: Duration = Duration::from_secs(60);
+const INTERVAL: Duration = Duration::from_secs(600);
 
 /// The access that the Secret of a user gives.
 pub(super) enum State {

@@ -173,11 +173,15 @@ impl Location {
 
     pub(crate) async fn delete(&self) -> Result<(), LocationError> {
         match self {
-            Self::File(path) => fs::remove_file(path).map_err(|error| LocationError::File {
-                action: "delete",
-                path: path.clone(),
-                error,
-            }),
+            Self::File(path) => {
+                // A killed save leaves its part behind.
+                drop(LocalFile::part_of(path));
+                fs::remove_file(path).map_err(|error| LocationError::File {
+                    action: "delete",
+                    path: path.clone(),
+                    error,
+                })
+            }
             Self::Object(url) => object::delete(url).await,
         }
     }

@@ -1,0 +1,181 @@
+//! Builds and applies the CronJobs of a schedule, and finds out why one starts no Job.
+
+use k8s_openapi::api::batch::v1::{CronJob, CronJobSpec, Job, JobSpec, JobTemplateSpec};
+use k8s_openapi::api::core::v1::ObjectFieldSelector;
+use k8s_openapi::jiff::Timestamp;
+use kube::ResourceExt as _;
+use kube::api::{ObjectMeta, Patch, PatchParams};
+use serde_json::json;
+
+use super::cron::longest_gap_s;
+use super::job::{self, SCHEDULE_LABEL, VERIFIES_LABEL};
+use super::schedule::{Apis, PATIENCE_S};
+use super::{Outcome, owned_by, refusal};
+use crate::api::backup::{QuorateBackupSchedule, ScheduleSpec, Target};
+use crate::api::cluster::QuorateCluster;
+use crate::cluster::validate::hash;
+use crate::context::MANAGER;
+use crate::objects::{belongs_to, delete_exactly, is_orphan, to_apply};
+use crate::{obstacles, pods};
+
+/// On a Job: a hash of the user's settings that shaped it.
+const SETTINGS: &str = "quorate.io/settings";
+/// On a Job: the schedule's target as JSON. The schedule may have another one when the Job gets its record.
+const TARGET: &str = "quorate.io/target";
+
+/// Returns the CronJob that saves the cluster.
+pub(super) fn saving(object: &QuorateBackupSchedule, cluster: &QuorateCluster) -> CronJob {
+    let (name, ScheduleSpec { target, schedule, .. }) = (object.name_any(), &object.spec);
+    let location = job::location(
+        target,
+        &job::file_name(&format!("{}-{}", job::JOB_NAME, job::JOB_UID), object),
+    );
+    let mut job = job::saving(cluster, target, &location);
+    let env = job::pod_of(&mut job).containers[0].env.get_or_insert_default();
+    for (variable, label) in [("JOB_NAME", "job-name"), ("JOB_UID", "controller-uid")] {
+        let field_path = format!("metadata.labels['batch.kubernetes.io/{label}']");
+        env.retain(|found| found.name != variable);
+        env.push(pods::field_variable(
+            variable,
+            ObjectFieldSelector { api_version: None, field_path },
+        ));
+    }
+    // Each Job stays until the operator has recorded its file.
+    job.ttl_seconds_after_finished = None;
+    let mut saves =
+        cron_job(object, cluster, (&name, schedule), (SCHEDULE_LABEL, name.clone()), job);
+    saves.spec.successful_jobs_history_limit = Some(i32::MAX);
+    saves.spec.failed_jobs_history_limit = Some(i32::MAX);
+    saves
+}
+
+/// Returns a CronJob of a schedule. The label is for its Jobs.
+pub(super) fn cron_job(
+    object: &QuorateBackupSchedule,
+    cluster: &QuorateCluster,
+    (name, schedule): (&str, &str),
+    (label, value): (&str, String),
+    job: JobSpec,
+) -> CronJob {
+    let (labels, target) = (Some([(label.to_owned(), value)].into()), json!(object.spec.target));
+    let settings = hash(&json!([cluster.spec.pods, cluster.spec.jobs, target]));
+    let annotations =
+        Some([(SETTINGS.to_owned(), settings), (TARGET.to_owned(), target.to_string())].into());
+    let spec = CronJobSpec {
+        schedule: schedule.to_owned(),
+        time_zone: object.spec.time_zone.clone(),
+        suspend: Some(object.spec.suspend),
+        concurrency_policy: Some("Forbid".to_owned()),
+        job_template: JobTemplateSpec {
+            metadata: Some(ObjectMeta { labels, annotations, ..Default::default() }),
+            spec: Some(job),
+        },
+        ..Default::default()
+    };
+    CronJob { metadata: owned_by(object, name), spec, status: None }
+}
+
+pub(super) fn target_of(job: &Job) -> Option<Target> {
+    serde_json::from_str(job.annotations().get(TARGET)?).ok()
+}
+
+/// Returns whether a schedule owns a CronJob, or adopts it after a restore.
+pub(super) fn is_own(cron_job: &CronJob, object: &QuorateBackupSchedule) -> bool {
+    let labels =
+        cron_job.spec.job_template.metadata.as_ref().and_then(|metadata| metadata.labels.as_ref());
+    let is_made_here = labels.is_some_and(|it| {
+        it.get(SCHEDULE_LABEL) == object.metadata.name.as_ref() || it.contains_key(VERIFIES_LABEL)
+    });
+    belongs_to(cron_job, &object.uid().unwrap_or_default()) || is_orphan(cron_job) && is_made_here
+}
+
+/// Applies a CronJob of a schedule. Returns the problem, if there is one, such as an unknown time zone.
+pub(super) async fn apply(
+    apis: &Apis<'_>,
+    object: &QuorateBackupSchedule,
+    desired: CronJob,
+    found: Option<&CronJob>,
+) -> kube::Result<Option<String>> {
+    let (name, params) = (desired.name_any(), PatchParams::apply(MANAGER).force());
+    match (found, to_apply(json!(desired), found)) {
+        (Some(found), _) if !is_own(found, object) => Ok(Some(format!(
+            "the CronJob {name} belongs to something else; give the schedule another name"
+        ))),
+        // The tool that restored it manages its fields, so an apply could never remove one.
+        (Some(found), _) if is_orphan(found) => {
+            delete_exactly(&apis.cron_jobs, found).await?;
+            refusal(apis.cron_jobs.patch(&name, &params, &Patch::Apply(&desired)).await)
+        }
+        (_, Some(manifest)) => {
+            match apis.cron_jobs.patch(&name, &params, &Patch::Apply(manifest)).await {
+                // A webhook may alter the CronJob, so that it never matches its manifest.
+                Ok(applied) if found.is_some_and(|found| found.spec == applied.spec) => {
+                    check(apis, &applied).await
+                }
+                result => refusal(result),
+            }
+        }
+        (found, None) => check(apis, found.unwrap_or(&desired)).await,
+    }
+}
+
+async fn check(apis: &Apis<'_>, cron_job: &CronJob) -> kube::Result<Option<String>> {
+    delete_stuck_jobs(apis, cron_job).await?;
+    Ok(missed_run(apis, cron_job).await)
+}
+
+/// Lets a corrected CronJob run. A Job whose pod cannot start with the old settings would block it for hours.
+async fn delete_stuck_jobs(apis: &Apis<'_>, cron_job: &CronJob) -> kube::Result<()> {
+    let current = cron_job
+        .spec
+        .job_template
+        .metadata
+        .as_ref()
+        .and_then(|it| it.annotations.as_ref()?.get(SETTINGS));
+    for active in cron_job.status.clone().unwrap_or_default().active.unwrap_or_default() {
+        let Some(name) = &active.name else { continue };
+        if let Some(job) = apis.jobs.get_opt(name).await?
+            && job.annotations().get(SETTINGS).is_some_and(|settings| Some(settings) != current)
+            && Outcome::of(&apis.context.client, &job).await?.is_stuck
+        {
+            delete_exactly(&apis.jobs, &job).await?;
+        }
+    }
+    Ok(())
+}
+
+/// Returns why Kubernetes has not created the Job that is due.
+async fn missed_run(apis: &Apis<'_>, cron_job: &CronJob) -> Option<String> {
+    const HOUR_S: i64 = 3600;
+    let (name, spec, status) =
+        (cron_job.name_any(), &cron_job.spec, cron_job.status.clone().unwrap_or_default());
+    if spec.suspend == Some(true) || status.active.is_some_and(|jobs| !jobs.is_empty()) {
+        return None;
+    }
+    let last = status
+        .last_successful_time
+        .max(status.last_schedule_time)
+        .or(cron_job.creation_timestamp())?
+        .0;
+    if let Some((_, warning)) =
+        obstacles::warning(&apis.context.client, cron_job).await.filter(|(time, _)| *time > last)
+    {
+        return Some(format!("the CronJob {name} starts no Job: {warning}"));
+    }
+    let Some(gap_s) = longest_gap_s(&spec.schedule) else {
+        return Some(format!(
+            "cannot find the next run of {:?}; check its day and month",
+            spec.schedule
+        ));
+    };
+    // Daylight saving time can move a run by an hour.
+    let shift_s =
+        if gap_s > HOUR_S && !spec.time_zone.as_ref().is_some_and(|zone| zone.ends_with("UTC")) {
+            HOUR_S
+        } else {
+            0
+        };
+    (Timestamp::now().duration_since(last).as_secs() - shift_s - PATIENCE_S > gap_s).then(|| {
+        format!("the CronJob {name} has started no Job since {last}; check kube-controller-manager")
+    })
+}

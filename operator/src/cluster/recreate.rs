@@ -1,0 +1,96 @@
+//! Recreates a StatefulSet around its running pods, because its template for PVCs is immutable.
+//!
+//! The deletion orphans the pods and PVCs, so Kubernetes deletes none of them. If the operator stops before the
+//! creation, the members keep serving, and the next plan creates the StatefulSet with the same pod template.
+
+use k8s_openapi::api::apps::v1::StatefulSet;
+use kube::api::{DeleteParams, ObjectMeta, PostParams, Preconditions};
+use kube::runtime::wait::{await_condition, conditions};
+use kube::{Api, Client, ResourceExt as _};
+
+use super::apply::reason;
+use super::build::{self, CLUSTER_UID_LABEL};
+use super::observe::{Objects, requested_bytes};
+use super::observed::{Observed, Set};
+use super::validate::Cluster;
+
+/// The size and owner for which the StatefulSet was recreated. A webhook that rounds sizes then causes no loop.
+const PURPOSE: &str = "quorate.io/recreated-for";
+
+fn purpose(cluster: &Cluster) -> String {
+    format!("{} {}", cluster.storage_bytes, cluster.uid)
+}
+
+/// Returns whether the next PVC would get an outdated size or owner, and the StatefulSet can be recreated now.
+///
+/// # Errors
+/// The API server would refuse the step, which therefore must not hold up other steps.
+pub(super) async fn is_due(
+    client: &Client,
+    cluster: &Cluster,
+    objects: &Objects,
+    observed: &Observed,
+) -> Result<bool, String> {
+    let Some((set, claim)) = objects.set.as_ref().zip(objects.claim_template()) else {
+        return Ok(false);
+    };
+    let is_current = set.annotations().get(PURPOSE) == Some(&purpose(cluster))
+        || requested_bytes(claim) == Some(cluster.storage_bytes)
+            && claim.labels().get(CLUSTER_UID_LABEL) == Some(&cluster.uid);
+    // During a roll, the StatefulSet is the only record of the template that worked.
+    let is_calm =
+        |set: &Set| set.settled_template.is_none() && set.template == cluster.wanted.template;
+    let would_return = !cluster.wanted.is_refused
+        && !cluster.wanted.hibernated
+        && observed.claims.values().all(|claim| claim.foreign.is_none());
+    let is_safe = observed.has_quorum
+        && observed.copied_from.is_none()
+        && observed.set.as_ref().is_some_and(is_calm);
+    if is_current || !is_safe || !would_return || set.metadata.deletion_timestamp.is_some() {
+        return Ok(false);
+    }
+    let api: Api<StatefulSet> = Api::namespaced(client.clone(), &cluster.namespace);
+    let tried = match api
+        .create(&PostParams { dry_run: true, field_manager: None }, &successor(cluster, set))
+        .await
+    {
+        // Validation and admission come before the conflict with the existing name.
+        Err(kube::Error::Api(status)) if status.code == 409 => {
+            api.delete(&cluster.name, &DeleteParams::orphan().dry_run()).await.map(drop)
+        }
+        result => result.map(drop),
+    };
+    tried.map(|()| true).map_err(|error| {
+        format!(
+            "new PVCs keep their old size, because the StatefulSet cannot be recreated: {}",
+            reason(&error)
+        )
+    })
+}
+
+pub(super) async fn recreate(
+    client: &Client,
+    cluster: &Cluster,
+    old: &StatefulSet,
+) -> kube::Result<()> {
+    let api: Api<StatefulSet> = Api::namespaced(client.clone(), &cluster.namespace);
+    let same = Preconditions { uid: old.uid(), resource_version: old.resource_version() };
+    api.delete(&cluster.name, &DeleteParams::orphan().preconditions(same)).await?;
+    // If the watch fails, the creation reports a conflict.
+    let _ = await_condition(
+        api.clone(),
+        &cluster.name,
+        conditions::is_deleted(&old.uid().unwrap_or_default()),
+    )
+    .await;
+    api.create(&PostParams::default(), &successor(cluster, old)).await.map(drop)
+}
+
+fn successor(cluster: &Cluster, old: &StatefulSet) -> StatefulSet {
+    let ObjectMeta { labels, annotations, .. } = old.metadata.clone();
+    let metadata = ObjectMeta { labels, annotations, ..cluster.metadata(&cluster.name) };
+    let mut new = StatefulSet { metadata, spec: old.spec.clone(), status: None };
+    new.spec.volume_claim_templates = Some(vec![build::claim(cluster, "data")]);
+    new.annotations_mut().insert(PURPOSE.to_owned(), purpose(cluster));
+    new
+}
