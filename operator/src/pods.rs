@@ -34,6 +34,8 @@ pub(crate) fn spec(settings: &PodSettings, mut container: Container) -> PodSpec 
             resources: Some(resources),
             ..container
         }],
+        // The API server restores a removed name from this alias, unless the same apply removes both.
+        service_account: added.service_account_name.clone(),
         service_account_name: added.service_account_name,
         automount_service_account_token: Some(
             added.automount_service_account_token.unwrap_or(false),

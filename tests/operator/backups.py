@@ -82,7 +82,7 @@ class BackupScenarios:
         proxy = {"name": "proxy", "image": self.image, "command": command}
         with self.cluster("meshed", 1), scheduled("meshed", self.target("meshed"), verify={"schedule": "0 0 29 2 *"}):
             start("meshed", "meshed-1", proxy)
-            check(complete("meshed-1")["revision"] > 0, "the result is missing")
+            check("size" in complete("meshed-1"), "the result is missing")
             until(60, "a verification is scheduled", lambda: get("cronjob", "meshed-verify"))
             start("meshed-verify", "meshed-2", proxy)
             until(120, "the backup is verified", lambda: get("qbs", "meshed")["status"].get("lastVerified"))

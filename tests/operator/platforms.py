@@ -145,12 +145,14 @@ class PlatformScenarios:
             kubectl("replace", "-f", "-", text=json.dumps(manifest))
             until(30, "the choices are back", lambda: chosen.items() <= get("qc", "orphan")["metadata"].get("annotations", {}).items())
             kubectl("delete", "qc/orphan", "--cascade=orphan")
-            kubectl("delete", "qu/orphan-app", "--cascade=orphan")
             apply(manifest)
-            remedy = reported("orphan", "DisksOfAnotherCluster")
-            declare("orphan-app", "orphan", {"load/": "ReadWrite"}, then=lambda: follow(remedy))
+            follow(reported("orphan", "DisksOfAnotherCluster"))
             ready("orphan")
         check(state() == before, "a pod, a PVC or a Secret has changed")
+        kubectl("delete", "qu/orphan-app", "--cascade=orphan")
+        declare("orphan-app", "orphan", {"load/": "ReadWrite"})
+        with self.client("orphan", pki.read("orphan-app")) as application:
+            application("get", "load/key")
         self.replace_first("orphan")
         kubectl("delete", "qc/orphan", "qu/orphan-app")
         kinds = "sts,pod,svc,pdb,secret,pvc"

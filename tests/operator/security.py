@@ -43,11 +43,10 @@ def manifest(kind, name, of, **spec):
     return {"apiVersion": "quorate.io/v1alpha1", "kind": kind, "metadata": {"name": name}, "spec": spec}
 
 
-def declare(name, of, permissions, then=lambda: None):
-    """Applies a QuorateUser whose Secret has the same name, calls `then`, and waits until it is ready."""
+def declare(name, of, permissions):
+    """Applies a QuorateUser whose Secret has the same name, and waits until it is ready."""
     listed = [{"prefix": prefix, "access": access} for prefix, access in permissions.items()]
     apply(manifest("QuorateUser", name, of, secretName=name, permissions=listed))
-    then()
     kubectl("wait", "--for=condition=Ready", "--timeout=90s", f"qu/{name}")
 
 

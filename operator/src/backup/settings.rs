@@ -169,7 +169,7 @@ fn additions(inherited: PodAdditions, own: PodAdditions) -> PodAdditions {
     }
 }
 
-/// Joins two lists. Of two items with the same key, the later one stays: a server-side apply refuses duplicates.
+/// Joins two lists. A later item replaces an item with the same key, because a server-side apply refuses duplicates.
 pub(super) fn merged<T>(first: Vec<T>, second: Vec<T>, key: impl Fn(&T) -> &String) -> Vec<T> {
     let mut items = Vec::new();
     for item in first.into_iter().chain(second) {

@@ -220,11 +220,11 @@
             name: peer
             protocol: TCP
           readinessProbe:
-            failureThreshold: 3
+            failureThreshold: 6
             httpGet:
               path: /readyz
               port: client
-            periodSeconds: 2
+            periodSeconds: 1
             timeoutSeconds: 5
           resources:
             limits:
@@ -304,6 +304,8 @@
 - apiVersion: batch/v1
   kind: Job
   metadata:
+    annotations:
+      quorate.io/template: 2b6a41ce74
     labels: {}
     name: demo-restore
     namespace: shop
@@ -318,6 +320,11 @@
     activeDeadlineSeconds: 21600
     backoffLimit: 2
     template:
+      metadata:
+        annotations:
+          note: pod
+        labels:
+          app.kubernetes.io/name: store
       spec:
         automountServiceAccountToken: false
         containers:
@@ -332,6 +339,8 @@
           - --initial-cluster-token=uid
           - --bump-revision=1000000000
           env:
+          - name: TZ
+            value: UTC
           - name: AWS_ENDPOINT_URL
             value: http://s3
           - name: AWS_REGION
@@ -349,6 +358,7 @@
               memory: 1Gi
             requests:
               cpu: 10m
+              ephemeral-storage: 4096Mi
               memory: 64Mi
           securityContext:
             allowPrivilegeEscalation: false
@@ -359,7 +369,7 @@
           terminationMessagePolicy: FallbackToLogsOnError
           volumeMounts:
           - mountPath: /tmp
-            name: tmp
+            name: quorate-tmp
           - mountPath: /var/lib/quorate
             name: data
         imagePullSecrets:
@@ -381,7 +391,7 @@
           operator: Exists
         volumes:
         - emptyDir: {}
-          name: tmp
+          name: quorate-tmp
         - name: data
           persistentVolumeClaim:
             claimName: data-demo-0

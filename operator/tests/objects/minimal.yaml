@@ -214,11 +214,11 @@
             name: peer
             protocol: TCP
           readinessProbe:
-            failureThreshold: 3
+            failureThreshold: 6
             httpGet:
               path: /readyz
               port: client
-            periodSeconds: 2
+            periodSeconds: 1
             timeoutSeconds: 5
           resources: {}
           securityContext:
@@ -289,6 +289,8 @@
 - apiVersion: batch/v1
   kind: Job
   metadata:
+    annotations:
+      quorate.io/template: 2d7dc2cb9f
     labels: {}
     name: demo-restore
     namespace: shop
@@ -303,6 +305,9 @@
     activeDeadlineSeconds: 21600
     backoffLimit: 2
     template:
+      metadata:
+        annotations: {}
+        labels: {}
       spec:
         automountServiceAccountToken: false
         containers:
@@ -333,7 +338,7 @@
           terminationMessagePolicy: FallbackToLogsOnError
           volumeMounts:
           - mountPath: /tmp
-            name: tmp
+            name: quorate-tmp
           - mountPath: /backups
             name: backups
           - mountPath: /var/lib/quorate
@@ -353,7 +358,7 @@
         tolerations: []
         volumes:
         - emptyDir: {}
-          name: tmp
+          name: quorate-tmp
         - name: backups
           persistentVolumeClaim:
             claimName: backups

@@ -10,21 +10,28 @@
       uid: uid
   spec:
     concurrencyPolicy: Forbid
+    failedJobsHistoryLimit: 2147483647
     jobTemplate:
       metadata:
+        annotations:
+          quorate.io/settings: 1c03d74629
+          quorate.io/target: "{\"s3\":{\"bucket\":\"b\",\"prefix\":\"\"}}"
         labels:
           quorate.io/schedule: nightly
       spec:
         activeDeadlineSeconds: 21600
         backoffLimit: 2
         template:
+          metadata:
+            annotations: {}
+            labels: {}
           spec:
             automountServiceAccountToken: false
             containers:
             - args:
               - snapshot
               - save
-              - s3://b/$(JOB_NAME)-uid.db
+              - s3://b/$(JOB_NAME)-$(JOB_UID)-uid.db
               - --endpoints=http://demo:2379
               - --result=/dev/termination-log
               env:
@@ -32,12 +39,17 @@
                 valueFrom:
                   fieldRef:
                     fieldPath: metadata.labels['batch.kubernetes.io/job-name']
+              - name: JOB_UID
+                valueFrom:
+                  fieldRef:
+                    fieldPath: metadata.labels['batch.kubernetes.io/controller-uid']
               envFrom: []
               image: ":"
               name: snapshot
               resources:
                 requests:
                   cpu: 10m
+                  ephemeral-storage: 64Mi
                   memory: 64Mi
               securityContext:
                 allowPrivilegeEscalation: false
@@ -48,7 +60,7 @@
               terminationMessagePolicy: FallbackToLogsOnError
               volumeMounts:
               - mountPath: /tmp
-                name: tmp
+                name: quorate-tmp
             imagePullSecrets: []
             nodeSelector: {}
             priorityClassName: ""
@@ -64,9 +76,9 @@
             tolerations: []
             volumes:
             - emptyDir: {}
-              name: tmp
-        ttlSecondsAfterFinished: 86400
+              name: quorate-tmp
     schedule: 0 3 * * *
+    successfulJobsHistoryLimit: 2147483647
     suspend: false
     timeZone: Europe/Berlin
 - apiVersion: quorate.io/v1alpha1

@@ -162,12 +162,13 @@ impl Secrets {
     /// Returns the contents of a Secret, unless it has another owner than `metadata`.
     async fn read_slot(&mut self, key: String, mut metadata: ObjectMeta) -> kube::Result<Data> {
         let mut found = self.get(metadata.name.as_deref().unwrap_or_default()).await?;
-        // A restored user gets its Secret back. The certificate shows that the Secret was written for this user.
+        // A restored user gets its Secret back, if the certificate there has its name with an earlier UID.
+        let without_uid = |name: &str| name.rsplit_once(':').map(|(name, _)| name.to_owned());
         if let Some(secret) =
             found.as_mut().filter(|it| is_left_by(&self.renewal.names.cluster, *it))
             && !OWN_SECRETS.contains(&key.as_str())
             && certificates::first(&data(secret.clone()), "tls.crt")
-                .is_some_and(|it| it.common_name == key)
+                .is_some_and(|it| without_uid(&it.common_name) == without_uid(&key))
         {
             match own(&self.api, secret, json!(metadata.owner_references)[0].take(), json!({}))
                 .await
