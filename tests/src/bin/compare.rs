@@ -12,7 +12,7 @@ use quorate_tests::process::{Program, locate};
 
 /// Compares the performance of Quorate and etcd on this machine, and prints a table of ratios.
 ///
-/// The command starts both servers itself, again and again, and takes about 40 minutes for all rows. Close other
+/// The command starts both servers itself, again and again, and takes about an hour for all rows. Close other
 /// programs meanwhile. Lower ratios are better for Quorate.
 #[derive(Debug, Parser)]
 struct Options {
