@@ -26,7 +26,7 @@ pub(crate) async fn warning(
     let events = events.list(&about).await.ok()?.into_iter();
     // A CronJob also warns about harmless things, such as a Job that a user created from it.
     events
-        .filter(|event| event.reason.as_ref().is_some_and(|it| it.starts_with("Failed")))
+        .filter(|event| event.reason.as_ref().is_some_and(|it| it.contains("Failed")))
         .filter_map(timed)
         .max()
 }

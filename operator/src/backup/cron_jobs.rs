@@ -4,13 +4,13 @@ use k8s_openapi::api::batch::v1::{CronJob, CronJobSpec, Job, JobSpec, JobTemplat
 use k8s_openapi::api::core::v1::ObjectFieldSelector;
 use k8s_openapi::jiff::Timestamp;
 use kube::ResourceExt as _;
-use kube::api::{ObjectMeta, Patch, PatchParams};
+use kube::api::{ListParams, ObjectMeta, Patch, PatchParams};
 use serde_json::json;
 
 use super::cron::longest_gap_s;
 use super::job::{self, SCHEDULE_LABEL, VERIFIES_LABEL};
 use super::schedule::{Apis, PATIENCE_S};
-use super::{Outcome, owned_by, refusal};
+use super::{Outcome, end_of, owned_by, refusal};
 use crate::api::backup::{QuorateBackupSchedule, ScheduleSpec, Target};
 use crate::api::cluster::QuorateCluster;
 use crate::cluster::validate::hash;
@@ -126,15 +126,18 @@ async fn check(apis: &Apis<'_>, cron_job: &CronJob) -> kube::Result<Option<Strin
 
 /// Lets a corrected CronJob run. A Job whose pod cannot start with the old settings would block it for hours.
 async fn delete_stuck_jobs(apis: &Apis<'_>, cron_job: &CronJob) -> kube::Result<()> {
-    let current = cron_job
-        .spec
-        .job_template
-        .metadata
-        .as_ref()
-        .and_then(|it| it.annotations.as_ref()?.get(SETTINGS));
-    for active in cron_job.status.clone().unwrap_or_default().active.unwrap_or_default() {
-        let Some(name) = &active.name else { continue };
-        if let Some(job) = apis.jobs.get_opt(name).await?
+    let ObjectMeta { labels, annotations, .. } =
+        cron_job.spec.job_template.metadata.clone().unwrap_or_default();
+    let current = annotations.as_ref().and_then(|it| it.get(SETTINGS));
+    // The status of a CronJob omits the Jobs that a user has started.
+    let label = if labels.is_some_and(|it| it.contains_key(SCHEDULE_LABEL)) {
+        SCHEDULE_LABEL
+    } else {
+        VERIFIES_LABEL
+    };
+    for job in apis.jobs.list(&ListParams::default().labels(label)).await? {
+        if end_of(&job).is_none()
+            && belongs_to(&job, &cron_job.uid().unwrap_or_default())
             && job.annotations().get(SETTINGS).is_some_and(|settings| Some(settings) != current)
             && Outcome::of(&apis.context.client, &job).await?.is_stuck
         {
@@ -176,6 +179,6 @@ async fn missed_run(apis: &Apis<'_>, cron_job: &CronJob) -> Option<String> {
             0
         };
     (Timestamp::now().duration_since(last).as_secs() - shift_s - PATIENCE_S > gap_s).then(|| {
-        format!("the CronJob {name} has started no Job since {last}; check kube-controller-manager")
+        format!("the CronJob {name} has started no Job since {last}; check quotas, admission policies and kube-controller-manager")
     })
 }

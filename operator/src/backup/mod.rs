@@ -275,7 +275,10 @@ async fn advance(
     };
     let Some(job) = job else {
         if object.labels().contains_key(SCHEDULE_LABEL) {
-            let text = "the Job was deleted before its result was recorded".to_owned();
+            let text = match object.status.as_ref().and_then(|status| status.message.as_ref()) {
+                Some(cause) => format!("the Job was deleted while it was held up: {cause}"),
+                None => "the Job was deleted before its result was recorded".to_owned(),
+            };
             return Ok(finished(running(Some(text)), "Failed"));
         }
         return Ok(running(start(object, &location, context).await?));

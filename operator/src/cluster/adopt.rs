@@ -34,6 +34,17 @@ pub(super) fn is_left_by(cluster: &str, object: &impl Resource) -> bool {
         && has("app.kubernetes.io/managed-by", "quorate-operator")
 }
 
+/// Returns whether a cluster may become the owner of an orphan that was read before this call.
+///
+/// `kubectl delete --cascade=orphan` may have started during this reconcile. It marks the cluster before it orphans any
+/// object. Kubernetes would delete an object that got this owner back.
+pub(super) async fn may_own(client: &Client, cluster: &Cluster) -> kube::Result<bool> {
+    let api: Api<QuorateCluster> = Api::namespaced(client.clone(), &cluster.namespace);
+    let found = api.get_metadata_opt(&cluster.name).await?.map(|found| found.metadata);
+    Ok(found
+        .is_some_and(|it| it.uid.as_ref() == Some(&cluster.uid) && it.deletion_timestamp.is_none()))
+}
+
 /// Returns the other namespace in which the members last ran, according to the objects.
 pub(super) fn origin(cluster: &Cluster, objects: &Objects) -> Option<String> {
     let of_set = objects.orphaned_set.as_ref().and_then(|set| {
@@ -85,6 +96,9 @@ pub(super) async fn adopt(
     let is_own = objects.orphaned_set.is_some() && makers().any(|uid| *uid == cluster.uid);
     if objects.set.is_some() || !is_asked && !is_own {
         return Ok(false);
+    }
+    if !may_own(client, cluster).await? {
+        return Ok(true);
     }
     let (name, namespace, is_copy) =
         (&cluster.name, &cluster.namespace, origin(cluster, objects).is_some());

@@ -9,7 +9,7 @@ use kube::{Api, Client, ResourceExt as _};
 use serde_json::{Value, json};
 use tracing::instrument;
 
-use super::adopt::{ADOPTED_FROM, is_left_by};
+use super::adopt::{ADOPTED_FROM, is_left_by, may_own};
 use super::build::{
     CLUSTER_UID_LABEL, LOST_NODE_ANNOTATION, MEMBER_ANNOTATION, NAMESPACE_ANNOTATION,
     TAG_ANNOTATION, children_for,
@@ -48,6 +48,11 @@ pub(super) async fn apply(
     }
     for claim in &objects.claims {
         if let Some(patch) = claim_patch(cluster, claim, objects, observed) {
+            let gains_owner = patch["metadata"]["ownerReferences"][0].is_object();
+            if gains_owner && !may_own(client, cluster).await.unwrap_or(false) {
+                failures.push(format!("PVC {} has no owner yet", claim.name_any()));
+                continue;
+            }
             let claims: Api<PersistentVolumeClaim> =
                 Api::namespaced(client.clone(), &cluster.namespace);
             let patched = claims
@@ -140,6 +145,9 @@ async fn apply_child(
         ));
     }
     let Some(wanted) = to_apply(child.clone(), found.as_ref()) else { return Ok(()) };
+    if found.is_some() && !may_own(client, cluster).await.map_err(failure)? {
+        return Ok(());
+    }
     let params = PatchParams::apply(MANAGER).force();
     api.patch(name, &params, &Patch::Apply(&wanted)).await.map(drop).map_err(failure)
 }
@@ -243,5 +251,25 @@ mod tests {
             "{failures:?}"
         );
         assert_eq!(patches.load(Ordering::Relaxed), children_for(&cluster, false, 3, &[]).len());
+    }
+
+    #[tokio::test]
+    async fn deleted_cluster_takes_no_orphan_back() {
+        let cluster = validate(&object(), Limits::default());
+        let child = children_for(&cluster, true, 3, &[]).remove(0);
+        let mut orphan = child.clone();
+        orphan["metadata"]["ownerReferences"].take();
+        let server = tower::service_fn(move |request: Request<Body>| {
+            assert_eq!(request.method(), Method::GET);
+            let deleted =
+                json!({"metadata": {"uid": "", "deletionTimestamp": "2026-01-01T00:00:00Z"}});
+            let body =
+                if request.uri().path().contains("quorateclusters") { &deleted } else { &orphan };
+            std::future::ready(Response::builder().body(Body::from(body.to_string().into_bytes())))
+        });
+        assert_eq!(
+            apply_child(&Client::new(server, "default"), &cluster, &child, true).await,
+            Ok(())
+        );
     }
 }

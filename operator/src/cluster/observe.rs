@@ -92,9 +92,32 @@ pub(super) async fn objects(client: &Client, object: &QuorateCluster) -> kube::R
     Ok(objects)
 }
 
+/// Describes the exit of a server that waits for its restart.
+fn last_exit(pod: &KubePod) -> Option<String> {
+    let mut containers = pod.status.as_ref()?.container_statuses.as_ref()?.iter();
+    let container = containers.find(|it| {
+        it.name == CONTAINER && it.state.as_ref().is_some_and(|it| it.waiting.is_some())
+    })?;
+    let code = container.last_state.as_ref()?.terminated.as_ref()?.exit_code;
+    Some(format!(
+        "it exits with code {code}; see `kubectl -n {} logs {}`",
+        pod.namespace()?,
+        pod.name_any()
+    ))
+}
+
 async fn find_obstacle(client: &Client, objects: &Objects) -> Option<String> {
     for pod in &objects.pods {
-        if let Some(obstacle) = obstacles::of_pod(client, pod).await {
+        if let Some(mut obstacle) = obstacles::of_pod(client, pod).await.or_else(|| last_exit(pod))
+        {
+            let unbound = objects
+                .claim_of(pod)
+                .filter(|it| it.spec.as_ref().is_some_and(|spec| spec.volume_name.is_none()));
+            if let Some(claim) = unbound
+                && let Some((_, warning)) = obstacles::warning(client, claim).await
+            {
+                obstacle = format!("PVC {}: {warning}", claim.name_any());
+            }
             return Some(format!("{} cannot run: {obstacle}", pod.name_any()));
         }
     }

@@ -400,7 +400,7 @@ fn quorum_lost(cluster: &str, namespace: &str, id: Id) -> String {
 fn foreign_claims(cluster: &str, namespace: &str, uid: &str) -> String {
     format!(
         "a deleted or copied cluster of this name left disks; take them over with `kubectl -n {namespace} \
-         annotate qc {cluster} --overwrite quorate.io/adopt-claims={uid}`, or delete them with `kubectl -n {namespace} \
+         annotate qc {cluster} --overwrite quorate.io/adopt-claims={uid}`, or delete them and their data with `kubectl -n {namespace} \
          delete pvc -l quorate.io/cluster-uid={uid}`"
     )
 }

@@ -167,8 +167,9 @@ impl Secrets {
         if let Some(secret) =
             found.as_mut().filter(|it| is_left_by(&self.renewal.names.cluster, *it))
             && !OWN_SECRETS.contains(&key.as_str())
-            && certificates::first(&data(secret.clone()), "tls.crt")
-                .is_some_and(|it| without_uid(&it.common_name) == without_uid(&key))
+            && certificates::first(&data(secret.clone()), "tls.crt").is_some_and(|it| {
+                it.common_name != key && without_uid(&it.common_name) == without_uid(&key)
+            })
         {
             match own(&self.api, secret, json!(metadata.owner_references)[0].take(), json!({}))
                 .await
