@@ -151,33 +151,34 @@ class SecurityScenarios:
             check(conditions("teams")["Secure"]["reason"] == "TlsAndAuth", "the cluster is ready without auth")
             check(get("netpol", "teams")["spec"]["ingress"][0]["ports"][0]["port"] == 2380, "the peer port is open")
             patch("teams", {"networkPolicy": {"enabled": False}})
-            declare("shop", "teams", {"shop/": "ReadWrite", "load/": "ReadWrite"})
-            with self.client("teams", pki.read("shop")) as shop:
-                with self.writes("teams", "shop"):
-                    shop("put", "shop/a", "1")
-                    refused(DENIED, shop, "get", "bank/a")
-                    declare("shop", "teams", {"shop/": "Read", "load/": "ReadWrite"})
-                    refused(DENIED, shop, "put", "shop/a", "2")
-                    ctl("teams", "user", "grant-role", get("qu", "shop")["status"]["username"], "root")
-                    until(60, "the drift is corrected", lambda: refused(DENIED, shop, "get", "bank/a"))
-                check(shop("get", "shop/a").split() == ["shop/a", "1"], "the user cannot read")
-                kubectl("delete", "qu", "shop")
-                until(60, "the access ends", lambda: refused(DENIED, shop, "get", "shop/a"))
-                declare("shop", "teams", {"shop/": "ReadWrite"})
-                refused(DENIED, shop, "get", "shop/a")
-            before = pki.read("shop"), pki.read("teams-root")
+            # The name differs from that in the example manifest, which `refuse` applies at the same time.
+            declare("store", "teams", {"store/": "ReadWrite", "load/": "ReadWrite"})
+            with self.client("teams", pki.read("store")) as store:
+                with self.writes("teams", "store"):
+                    store("put", "store/a", "1")
+                    refused(DENIED, store, "get", "bank/a")
+                    declare("store", "teams", {"store/": "Read", "load/": "ReadWrite"})
+                    refused(DENIED, store, "put", "store/a", "2")
+                    ctl("teams", "user", "grant-role", get("qu", "store")["status"]["username"], "root")
+                    until(60, "the drift is corrected", lambda: refused(DENIED, store, "get", "bank/a"))
+                check(store("get", "store/a").split() == ["store/a", "1"], "the user cannot read")
+                kubectl("delete", "qu", "store")
+                until(60, "the access ends", lambda: refused(DENIED, store, "get", "store/a"))
+                declare("store", "teams", {"store/": "ReadWrite"})
+                refused(DENIED, store, "get", "store/a")
+            before = pki.read("store"), pki.read("teams-root")
             for of, secret, reason in [
-                ("teams", "shop", "SecretProblem"),
+                ("teams", "store", "SecretProblem"),
                 ("teams", "teams-root", "SecretProblem"),
                 ("missing", "other", "NoCluster"),
             ]:
                 apply(manifest("QuorateUser", "root", of, secretName=secret))
                 kubectl("wait", f"--for=jsonpath={{.status.conditions[0].reason}}={reason}", "--timeout=60s", "qu/root")
                 kubectl("delete", "qu", "root")
-            check((pki.read("shop"), pki.read("teams-root")) == before, "a user changed a foreign Secret")
+            check((pki.read("store"), pki.read("teams-root")) == before, "a user changed a foreign Secret")
             refused("not found", get, "netpol", "teams")
             self.check_tools("teams")
-            kubectl("delete", "qu", "shop")
+            kubectl("delete", "qu", "store")
 
     def passwords(self):
         """The password of root follows its Secret. Backups keep users. No log or Event shows a password or a key."""

@@ -73,6 +73,8 @@ class Suite(BackupScenarios, GitOpsScenarios, PlatformScenarios, SecurityScenari
     def pod(self, name, command, node=None, secret=None):
         """Starts a pod with a program of the image, on any node or on this one. It mounts `secret` at /tls."""
         container = {"name": "main", "image": self.image, "imagePullPolicy": "IfNotPresent", "command": command}
+        # Members request CPU time. On a busy node, a client without a request would get none, and time out.
+        container["resources"] = {"requests": {"cpu": "100m"}}
         spec = {"restartPolicy": "Never", "terminationGracePeriodSeconds": 0, "containers": [container]}
         if node:
             spec["nodeName"] = node

@@ -48,6 +48,8 @@ spec:
         image: localhost/coredns:1
         imagePullPolicy: Never
         args: [-conf, /etc/coredns/Corefile]
+        # As kubeadm has it. Without a request, busy members would leave DNS no CPU time.
+        resources: {requests: {cpu: 100m}}
         ports: [{containerPort: 53, name: dns, protocol: UDP}, {containerPort: 53, name: dns-tcp, protocol: TCP}]
         readinessProbe: {httpGet: {path: /ready, port: 8181}, periodSeconds: 2}
         volumeMounts: [{name: c, mountPath: /etc/coredns}]
