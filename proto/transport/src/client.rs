@@ -111,7 +111,7 @@ impl ClientTls {
     /// The reason to close the connection.
     pub fn recheck(&self, server: &Chain) -> Result<(), String> {
         let Some(trust) = &self.trust else { return Ok(()) };
-        trust.verify(server, Side::Server).map_err(|error| explain(&error, "server"))
+        trust.recheck(server, Side::Server).map_err(|error| explain(&error, "server"))
     }
 
     /// Runs the handshake with the server `host`. In TLS 1.3 the server's refusal arrives only with the first read.

@@ -62,7 +62,7 @@ fn invalid(why: &Invalid, other: &str) -> String {
         Invalid::NotValidYetContext { not_before, .. } => early(not_before.as_secs().cast_signed()),
         Invalid::UnknownIssuer => {
             "is not signed by a trusted, unexpired CA; add its CA to the CA file (--cacert in a client), and any \
-                                   intermediate certificates to the certificate file"
+                                   intermediate certificates to the certificate file, or for X.509 v1 to the CA file"
                 .into()
         }
         Invalid::BadSignature => {

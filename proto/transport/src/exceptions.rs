@@ -26,6 +26,17 @@ pub(crate) fn is_v1_client_of(leaf: &Certificate, ca: &Certificate) -> bool {
     leaf.is_v1() && matches!(ca.parsed().name_constraints(), Ok(None)) && leaf.is_signed_by(ca)
 }
 
+/// Returns why no CA has passed [`is_v1_client_of`].
+pub(crate) fn v1_refusal(leaf: &Certificate) -> CertificateError {
+    if leaf.signature_algorithms().next().is_some() {
+        return CertificateError::UnknownIssuer;
+    }
+    CertificateError::UnsupportedSignatureAlgorithmContext {
+        signature_algorithm_id: Vec::new(),
+        supported_algorithms: Vec::new(),
+    }
+}
+
 /// Checks that the other side has the private key of a version 1 certificate, which rustls cannot parse.
 pub(crate) fn verify_v1_handshake(
     version: Version,

@@ -162,7 +162,7 @@ impl PortTls {
     /// The reason to close the connection.
     pub fn recheck(&self, caller: &Chain) -> Result<(), String> {
         let Some(trust) = &self.trust else { return Ok(()) };
-        trust.verify(caller, Side::Client).map_err(|error| explain(&error, "client"))
+        trust.recheck(caller, Side::Client).map_err(|error| explain(&error, "client"))
     }
 
     /// Runs the handshake with a caller, without a time limit.

@@ -103,7 +103,7 @@ impl Trust {
         });
         if side == Side::Client && leaf.is_v1() {
             let is_signed = signers.any(|ca| exceptions::is_v1_client_of(leaf, ca));
-            return if is_signed { Ok(()) } else { Err(CertificateError::UnknownIssuer.into()) };
+            return if is_signed { Ok(()) } else { Err(exceptions::v1_refusal(leaf).into()) };
         }
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(signers.map(|ca| CertificateDer::from(&*ca.der)));
@@ -122,6 +122,13 @@ impl Trust {
         // Building fails only without roots.
         let verifier = verifier.build().map_err(|_| CertificateError::UnknownIssuer)?;
         verifier.verify_client_cert(&leaf.der, intermediates, *at).map(drop)
+    }
+
+    /// Checks the chain of an open connection, which stays if it was valid at its handshake or is valid now. A CA that
+    /// was reissued with the same key may be younger than the connection.
+    pub(crate) fn recheck(&self, chain: &Chain, side: Side) -> Result<(), Error> {
+        let now = || Chain { at: UnixTime::now(), ..chain.clone() };
+        self.verify(chain, side).or_else(|error| self.verify(&now(), side).map_err(|_| error))
     }
 
     fn check_revocation(&self, chain: &Chain) -> Result<(), Error> {

@@ -105,7 +105,7 @@ async fn version_1_needs_direct_signature_of_ca() {
         ["v1", "ca", OK],
         ["v1-rsa", "ca", OK],
         ["v1-expired", "ca", "expired on"],
-        ["v1-sha1", "ca", UNTRUSTED],
+        ["v1-sha1", "ca", "SHA-1"],
         ["v1-foreign", "ca", UNTRUSTED],
         ["v1-by-v1", "ca", UNTRUSTED],
         ["v1-by-v1", "v1", UNTRUSTED],
@@ -268,6 +268,32 @@ async fn expired_crl_revokes_in_pem_and_der() {
             assert_outcome(with.recheck(&open), expected, name);
         }
     }
+}
+
+#[tokio::test]
+async fn reissued_ca_keeps_open_connections() {
+    let (dir, key) = (tempfile::tempdir().unwrap(), rcgen::KeyPair::generate().unwrap());
+    let port_with_ca_since = |seconds: i64| {
+        let mut params = rcgen::CertificateParams::default();
+        params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
+        params.not_before = time::OffsetDateTime::from_unix_timestamp(seconds).unwrap();
+        let (ca, cert_pem) = (dir.path().join("ca"), params.self_signed(&key).unwrap().pem());
+        std::fs::write(&ca, &cert_pem).unwrap();
+        let settings = PortSettings { ca: Some(ca), ..settings("sec1", "ca", Version::Tls13) };
+        (port(settings), issue::Pair { cert_pem, key_pem: key.serialize_pem() })
+    };
+    let (before, ca) = port_with_ca_since(0);
+    let (common_name, validity) = ("app".to_owned(), Validity::days(1));
+    let leaf = Leaf { common_name, names: Vec::new(), usage: Usage::Client, validity };
+    let own = issue::leaf(&ca, &leaf).unwrap();
+    let own = Some((own.cert_pem.as_bytes(), own.key_pem.as_bytes()));
+    let open = handshake(&before, &ClientTls::from_pem(&read("ca"), own).unwrap()).await;
+
+    let later = quorate_transport::unix_now() + 1;
+    while quorate_transport::unix_now() < later {
+        std::thread::sleep(std::time::Duration::from_millis(50));
+    }
+    assert_eq!(port_with_ca_since(later).0.recheck(&open.unwrap().unwrap()), Ok(()));
 }
 
 #[tokio::test]
