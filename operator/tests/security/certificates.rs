@@ -238,3 +238,17 @@ fn unusable_secrets_are_refused_with_their_cause() {
         assert!(error.contains(cause), "{error}");
     }
 }
+
+/// The Secret may be restored into another namespace, where a full name would still reach the original.
+#[test]
+fn endpoint_of_applications_has_no_namespace() {
+    let world = World::new();
+    assert_eq!(text(&world.application, "endpoint"), "https://demo:2379");
+
+    let validity = Validity::days(1);
+    let (common_name, names) = ("demo".to_owned(), vec![world.renewal.names.service()]);
+    let own = issue::self_signed(&Leaf { common_name, names, usage: Usage::Server, validity });
+    let own = parse(&own.expect("the names are valid").cert_pem);
+    let endpoint = world.renewal.names.endpoint_in_namespace(own.first());
+    assert_eq!(endpoint, "https://demo.shop.svc:2379");
+}

@@ -216,6 +216,8 @@ impl Renewal {
         if servers.is_empty() {
             return Ok(files);
         }
+        let endpoint =
+            self.names.endpoint_in_namespace(first(&files.members, "server.crt").as_ref());
         let users = files.users.iter_mut().map(|(name, data)| (name.as_str(), data));
         for (name, data) in
             users.chain([(ROOT, &mut files.root), (WITHOUT_ROLES, &mut files.client)])
@@ -223,7 +225,7 @@ impl Renewal {
             let leaf = self.leaf(name, Vec::new(), Usage::Client);
             set_pair(data, "tls", self.renewed(pair(data, "tls"), &trust, &ca, &leaf)?);
             data.insert("ca.crt".to_owned(), servers.clone());
-            data.insert("endpoint".to_owned(), self.names.endpoint());
+            data.insert("endpoint".to_owned(), endpoint.clone());
         }
         Ok(files)
     }

@@ -2,6 +2,8 @@
 
 use std::net::IpAddr;
 
+use quorate_transport::Certificate;
+
 use crate::cluster::build::CLIENT_PORT;
 use crate::cluster::validate::Cluster;
 
@@ -31,6 +33,15 @@ impl Names {
 
     pub fn endpoint(&self) -> String {
         format!("https://{}:{CLIENT_PORT}", self.service())
+    }
+
+    /// Returns the endpoint for the Secrets of applications. It has no namespace unless `server` needs it, so that an
+    /// application that is restored into another namespace never writes to the original cluster.
+    pub fn endpoint_in_namespace(&self, server: Option<&Certificate>) -> String {
+        match server.is_none_or(|server| server.is_valid_for(&self.cluster)) {
+            true => format!("https://{}:{CLIENT_PORT}", self.cluster),
+            false => self.endpoint(),
+        }
     }
 
     /// Returns the hosts that members of the largest cluster dial.
