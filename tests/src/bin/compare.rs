@@ -31,6 +31,9 @@ struct Options {
     /// Members of each cluster
     #[arg(long, default_value_t = 1)]
     members: usize,
+    /// Pairs of samples for each row [default: 5, and 2 for the slowest rows]
+    #[arg(long, value_parser = clap::value_parser!(u8).range(1..))]
+    pairs: Option<u8>,
     /// Use mutual TLS with P-256 certificates for clients and peers
     #[arg(long)]
     tls: bool,
@@ -64,6 +67,11 @@ fn main() -> anyhow::Result<()> {
     let groups = if options.rows.is_empty() { possible } else { options.rows };
     let scale = if options.quick { Scale::QUICK } else { Scale::WHOLE };
     let scale = Scale { members: options.members, ..scale };
+    let scale = options.pairs.map(usize::from).map_or(scale, |pairs| Scale {
+        pairs,
+        slow_pairs: pairs,
+        ..scale
+    });
     let setup = Setup { etcd, ours, groups: groups.into_iter().collect(), scale };
     let report = compare(&setup, &mut |line| eprintln!("{line}"))?;
     println!("{report}");

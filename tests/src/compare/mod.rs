@@ -26,6 +26,7 @@ pub mod rows;
 pub mod sample;
 pub mod serving;
 pub mod statistics;
+pub mod stored;
 pub mod syncs;
 pub mod watching;
 
@@ -61,9 +62,8 @@ type TakeSample = fn(&Program, &Scale) -> anyhow::Result<Sample>;
 type TakeSamples = fn(&[Program], &Scale) -> anyhow::Result<Vec<Sample>>;
 
 /// Scenarios whose samples take seconds, with a null run of their own.
-const FAST: [(Group, TakeSample); 7] = [
+const FAST: [(Group, TakeSample); 6] = [
     (Group::Put, serving::puts),
-    (Group::Get, serving::gets),
     (Group::PutRate, serving::large_puts),
     (Group::PutLatency, serving::lone_puts),
     (Group::FanOut, watching::fan_out),
@@ -80,7 +80,13 @@ pub fn compare(setup: &Setup, say: &mut dyn FnMut(&str)) -> anyhow::Result<Repor
         }
     }
     let Scale { pairs, slow_pairs, .. } = setup.scale;
-    let slow: [(&[Group], usize, TakeSamples); 6] = [
+    let slow: [(&[Group], usize, TakeSamples); 8] = [
+        (&[Group::Get], pairs, |programs, scale| {
+            programs.iter().map(|program| stored::reads(program, scale)).collect()
+        }),
+        (&[Group::Update], pairs, |programs, scale| {
+            programs.iter().map(|program| stored::updates(program, scale)).collect()
+        }),
         (&[Group::Reconnects], pairs, |programs, scale| {
             programs.iter().map(|program| reconnects::storms(program, scale)).collect()
         }),

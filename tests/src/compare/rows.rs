@@ -11,10 +11,12 @@ pub enum Group {
     #[value(alias = "P1")]
     #[serde(rename = "P1")]
     Put,
-    /// CPU per linearizable get
+    /// CPU per linearizable get and range, in a store of 1 GiB
     #[value(alias = "P2")]
     #[serde(rename = "P2")]
     Get,
+    /// CPU per swap, large put and operation of a Kubernetes mix, in a store of 1 GiB
+    Update,
     /// Rate of puts of 1 KiB
     #[value(alias = "P3")]
     #[serde(rename = "P3")]
@@ -72,11 +74,11 @@ pub enum Group {
 impl Group {
     /// Returns the groups that can be measured on a cluster of this size.
     pub fn of(members: usize) -> Vec<Group> {
-        use Group::{Failover, Get, Put, PutLatency, PutRate, Reconnects};
+        use Group::{Failover, Get, Put, PutLatency, PutRate, Reconnects, Update};
         let of_one = |group: &Group| !matches!(group, PutRate | Failover | Reconnects);
         match members {
             1 => Group::value_variants().iter().copied().filter(of_one).collect(),
-            _ => vec![Put, Get, PutRate, PutLatency, Failover, Reconnects],
+            _ => vec![Put, Get, Update, PutRate, PutLatency, Failover, Reconnects],
         }
     }
 }
@@ -104,7 +106,7 @@ const fn row(
 }
 
 /// All rows in the order of the table. A text that begins with dots continues the row above.
-pub const ROWS: [Row; 29] = [
+pub const ROWS: [Row; 36] = [
     row(
         Group::Put,
         ("put_cpu", "s/10k"),
@@ -113,10 +115,32 @@ pub const ROWS: [Row; 29] = [
     ),
     row(
         Group::Get,
-        ("get_cpu", "s/10k"),
-        "CPU per 10,000 linearizable gets; 64 clients, 8 connections, values of 256 B",
-        [0.7, 0.45, 0.33],
+        ("get_cpu", "us"),
+        "CPU per linearizable get of 256 B in a store of 1 GiB; 64 clients, 8 connections",
+        [0.55, 0.3, 0.0],
     ),
+    row(Group::Get, ("restarted_get_cpu", "us"), "... after a restart", [0.55, 0.3, 0.0]),
+    row(Group::Get, ("user_get_cpu", "us"), "... by a user with a token", [0.55, 0.3, 0.0]),
+    row(
+        Group::Get,
+        ("range_100_cpu", "us"),
+        "CPU per range of 100 values of 4 KB",
+        [0.6, 0.3, 0.0],
+    ),
+    row(Group::Get, ("range_500_cpu", "us"), "... of 500 values", [0.6, 0.3, 0.0]),
+    row(
+        Group::Update,
+        ("swap_cpu", "us"),
+        "CPU per read and compare-and-swap of 4 KB in a store of 1 GiB",
+        [0.5, 0.3, 0.0],
+    ),
+    row(
+        Group::Update,
+        ("kubernetes_cpu", "us"),
+        "... with paged lists, 3 watches with previous values, leases and compactions",
+        [0.5, 0.3, 0.0],
+    ),
+    row(Group::Update, ("huge_put_cpu", "us"), "CPU per put of 10 KB", [0.55, 0.35, 0.0]),
     row(
         Group::PutRate,
         ("put_time", "s/10k"),

@@ -1,13 +1,14 @@
 //! Takes samples: loads keys, waits until the server is quiet, and reads its usage.
 
 use std::collections::BTreeMap;
+use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 
 use crate::load::{Keys, Outcome, Plan, Work, run};
 use crate::process::Server;
-use crate::process::usage::Usage;
+use crate::process::usage::{Usage, cpu_by_thread};
 
 /// The figures of one run of one program, by name.
 pub type Sample = BTreeMap<&'static str, f64>;
@@ -85,6 +86,24 @@ pub fn measure(
 /// Returns what all servers together have used until now.
 pub fn usage(servers: &mut impl AsMut<[Server]>) -> anyhow::Result<Usage> {
     servers.as_mut().iter().map(Server::usage).sum()
+}
+
+/// The CPU time of all threads of a server at one moment.
+pub struct ThreadTimes(BTreeMap<PathBuf, Duration>);
+
+impl ThreadTimes {
+    pub fn of(server: &Server) -> anyhow::Result<Self> {
+        cpu_by_thread(server.pid()).map(Self)
+    }
+
+    /// Returns the share of the busiest thread in the CPU time since that moment.
+    pub fn busiest_share(&self, server: &Server) -> anyhow::Result<f64> {
+        let since = |(thread, now): (PathBuf, Duration)| {
+            now.saturating_sub(self.0.get(&thread).copied().unwrap_or_default()).as_secs_f64()
+        };
+        let used: Vec<f64> = cpu_by_thread(server.pid())?.into_iter().map(since).collect();
+        Ok(used.iter().copied().fold(0.0, f64::max) / used.iter().sum::<f64>().max(f64::EPSILON))
+    }
 }
 
 /// Runs a plan. If a server has ended, the error holds the end of its log.

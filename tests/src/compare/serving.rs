@@ -1,16 +1,13 @@
-//! Puts and gets.
+//! Puts.
 
 use super::disk::{device_written_bytes, fdatasync_p50_us};
-use super::sample::{
-    KEY_BYTES, Sample, Scale, VALUE_BYTES, load, measure, run_on, settle, usage, value,
-};
+use super::sample::{KEY_BYTES, Sample, Scale, VALUE_BYTES, load, measure, run_on, settle, value};
 use crate::load::{Keys, Plan, Work};
 use crate::process::cluster::Cluster;
 use crate::process::{Program, Server};
 
 const KEYS: u64 = 10_000;
 const PUTS: u64 = 60_000;
-const GETS: u64 = 100_000;
 const LONE_PUTS: u64 = 3_000;
 const LARGE_VALUE_BYTES: usize = 1024;
 /// Size of a value and number of puts: enough to fill a segment of the log, so that preparing a segment counts.
@@ -28,26 +25,6 @@ pub fn puts(program: &Program, scale: &Scale) -> anyhow::Result<Sample> {
     let (outcome, used) = measure(&mut cluster, &plan)?;
     Ok(Sample::from([
         ("put_cpu", used.cpu.as_secs_f64() * 10_000.0 / operations as f64),
-        ("rate", outcome.rate()),
-        ("p50_us", outcome.latency_us(0.5)),
-        ("p99_us", outcome.latency_us(0.99)),
-    ]))
-}
-
-/// CPU of linearizable gets.
-pub fn gets(program: &Program, scale: &Scale) -> anyhow::Result<Sample> {
-    let mut cluster = Cluster::start_direct(program, scale.members)?;
-    let urls = &cluster.urls_from_leader()?;
-    let keys = Keys::new(KEYS, KEY_BYTES);
-    load(&mut cluster, &keys, VALUE_BYTES)?;
-    settle(&mut cluster)?;
-    let operations = GETS / scale.divisor;
-    let plan = Plan { urls, clients: 64, connections: 8, operations, work: Work::Get { keys } };
-    let before = usage(&mut cluster)?;
-    let outcome = run_on(&mut cluster, &plan)?;
-    let cpu = usage(&mut cluster)?.cpu.saturating_sub(before.cpu);
-    Ok(Sample::from([
-        ("get_cpu", cpu.as_secs_f64() * 10_000.0 / operations as f64),
         ("rate", outcome.rate()),
         ("p50_us", outcome.latency_us(0.5)),
         ("p99_us", outcome.latency_us(0.99)),

@@ -7,7 +7,7 @@ use quorate_proto::etcdserverpb::PutRequest;
 use quorate_proto::etcdserverpb::kv_client::KvClient;
 use tokio::task::LocalSet;
 
-use super::sample::{KEY_BYTES, Sample, Scale, VALUE_BYTES, value};
+use super::sample::{KEY_BYTES, Sample, Scale, ThreadTimes, VALUE_BYTES, value};
 use crate::load::{Keys, WatchStream, connect};
 use crate::process::{Program, Server};
 
@@ -25,6 +25,7 @@ pub fn fan_out(program: &Program, scale: &Scale) -> anyhow::Result<Sample> {
     let puts = PUTS / scale.divisor / WRITERS * WRITERS;
     let deliveries = puts as f64 * (CONNECTIONS * WATCHERS_PER_CONNECTION) as f64;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let threads = ThreadTimes::of(&server)?;
     let (before, elapsed) = LocalSet::new().block_on(&runtime, async {
         let mut streams = Vec::new();
         for _ in 0..CONNECTIONS {
@@ -51,6 +52,7 @@ pub fn fan_out(program: &Program, scale: &Scale) -> anyhow::Result<Sample> {
     Ok(Sample::from([
         ("fan_out_time", elapsed.as_secs_f64() * MILLION / deliveries),
         ("fan_out_cpu", cpu.as_secs_f64() * MILLION / deliveries),
+        ("busiest_thread", threads.busiest_share(&server)?),
         ("deliveries_per_second", deliveries / elapsed.as_secs_f64()),
     ]))
 }

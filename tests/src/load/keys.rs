@@ -18,11 +18,19 @@ pub struct Keys {
 impl Keys {
     /// Makes keys of the letter `k` and a decimal number with leading zeros.
     pub fn new(count: u64, width: usize) -> Keys {
-        assert!(width > 20 && count > 0, "a key holds any number, and there is a key");
+        Self::below("k", count, width)
+    }
+
+    /// Makes keys of `prefix` and a decimal number with leading zeros.
+    pub fn below(prefix: &str, count: u64, width: usize) -> Keys {
+        assert!(
+            width >= prefix.len() + 20 && count > 0,
+            "a key holds any number, and there is a key"
+        );
         let mut buffer = BytesMut::with_capacity(width * usize::try_from(count).expect("64 bits"));
-        let digits = width - 1;
+        let digits = width - prefix.len();
         for index in 0..count {
-            write!(buffer, "k{index:0digits$}").expect("writing to memory cannot fail");
+            write!(buffer, "{prefix}{index:0digits$}").expect("writing to memory cannot fail");
         }
         Keys { buffer: buffer.freeze(), count, width }
     }
@@ -36,6 +44,15 @@ impl Keys {
     /// Returns key number `index` in an order that visits all keys and looks random.
     pub fn spread(&self, index: u64) -> Bytes {
         self.at(index % self.count * STRIDE)
+    }
+
+    /// Returns `key` and `range_end` for `count` neighbouring keys, at a place that looks random.
+    pub fn spread_range(&self, index: u64, count: u64) -> (Bytes, Bytes) {
+        if count == 1 {
+            return (self.spread(index), Bytes::new());
+        }
+        let first = index % self.count * STRIDE % (self.count - count);
+        (self.at(first), self.at(first + count))
     }
 
     pub fn count(&self) -> u64 {

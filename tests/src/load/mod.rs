@@ -20,10 +20,7 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail};
-use bytes::Bytes;
 use hdrhistogram::Histogram;
-use quorate_proto::etcdserverpb::kv_client::KvClient;
-use quorate_proto::etcdserverpb::{PutRequest, RangeRequest};
 use quorate_transport::Connector;
 use tokio::task::LocalSet;
 use tonic::transport::Channel;
@@ -35,12 +32,14 @@ mod keys;
 mod paced;
 mod session;
 mod watchers;
+mod work;
 
 pub use failover::{RetryingWriters, Written};
 pub use keys::Keys;
 pub use paced::PacedWriters;
 pub use session::Session;
 pub use watchers::WatchStream;
+pub use work::Work;
 
 const DEADLINE: Duration = Duration::from_secs(600);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -58,16 +57,6 @@ pub struct Plan<'a> {
     /// Requests of all clients together.
     pub operations: u64,
     pub work: Work,
-}
-
-#[derive(Clone, Debug)]
-pub enum Work {
-    /// Puts the value under keys in an order that looks random.
-    Put { keys: Keys, value: Bytes },
-    /// Puts the value under each key, in the order of keys.
-    Load { keys: Keys, value: Bytes },
-    /// Reads keys in an order that looks random. The reads are linearizable.
-    Get { keys: Keys },
 }
 
 /// The measurements of a plan.
@@ -140,8 +129,8 @@ async fn drive(plan: &Plan<'_>) -> anyhow::Result<Outcome> {
     let start = Instant::now();
     let clients: Vec<_> = (0..plan.clients)
         .map(|client| {
-            let kv = KvClient::new(channels[client % channels.len()].clone());
-            tokio::task::spawn_local(loop_closed(kv, Rc::clone(&shared)))
+            let channel = channels[client % channels.len()].clone();
+            tokio::task::spawn_local(loop_closed(channel, Rc::clone(&shared)))
         })
         .collect();
     for client in clients {
@@ -152,7 +141,8 @@ async fn drive(plan: &Plan<'_>) -> anyhow::Result<Outcome> {
     Ok(Outcome { operations: plan.operations, elapsed, latencies })
 }
 
-async fn loop_closed(mut kv: KvClient<Channel>, shared: Rc<Shared>) -> anyhow::Result<()> {
+async fn loop_closed(channel: Channel, shared: Rc<Shared>) -> anyhow::Result<()> {
+    let mut client = work::Client::new(channel);
     loop {
         let index = shared.next.get();
         if index >= shared.operations {
@@ -160,30 +150,8 @@ async fn loop_closed(mut kv: KvClient<Channel>, shared: Rc<Shared>) -> anyhow::R
         }
         shared.next.set(index + 1);
         let start = Instant::now();
-        shared.work.send(index, &mut kv).await?;
+        shared.work.send(index, &mut client).await?;
         let latency_ns = u64::try_from(start.elapsed().as_nanos()).unwrap_or(LATENCY_NS_MAX);
         shared.latencies.borrow_mut().saturating_record(latency_ns);
     }
-}
-
-impl Work {
-    async fn send(&self, index: u64, kv: &mut KvClient<Channel>) -> anyhow::Result<()> {
-        match self {
-            Work::Put { keys, value } => put(kv, keys.spread(index), value.clone()).await,
-            Work::Load { keys, value } => put(kv, keys.at(index), value.clone()).await,
-            Work::Get { keys } => {
-                let request = RangeRequest { key: keys.spread(index), ..Default::default() };
-                let reply = kv.range(request).await.context("a get failed")?;
-                if reply.get_ref().count != 1 {
-                    bail!("a get did not find a key that was put");
-                }
-                Ok(())
-            }
-        }
-    }
-}
-
-async fn put(kv: &mut KvClient<Channel>, key: Bytes, value: Bytes) -> anyhow::Result<()> {
-    kv.put(PutRequest { key, value, ..Default::default() }).await.context("a put failed")?;
-    Ok(())
 }

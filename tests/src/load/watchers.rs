@@ -44,15 +44,19 @@ impl WatchStream {
         watchers: usize,
         start_revision: i64,
     ) -> anyhow::Result<WatchStream> {
+        let create = WatchCreateRequest { key, range_end, start_revision, ..Default::default() };
+        Self::open_with(channel, &create, watchers).await
+    }
+
+    /// Does the same as [`WatchStream::open`], with watchers of any kind.
+    pub async fn open_with(
+        channel: Channel,
+        create: &WatchCreateRequest,
+        watchers: usize,
+    ) -> anyhow::Result<WatchStream> {
         let (requests, receiver) = tokio::sync::mpsc::channel(watchers.max(1));
         for _ in 0..watchers {
-            let create = WatchCreateRequest {
-                key: key.clone(),
-                range_end: range_end.clone(),
-                start_revision,
-                ..Default::default()
-            };
-            let request_union = Some(RequestUnion::CreateRequest(create));
+            let request_union = Some(RequestUnion::CreateRequest(create.clone()));
             requests.send(WatchRequest { request_union }).await?;
         }
         let outgoing = tokio_stream::wrappers::ReceiverStream::new(receiver);

@@ -1,8 +1,9 @@
 //! CPU time, memory and disk usage of a process, read from `/proc` and the file system.
 
+use std::collections::BTreeMap;
 use std::iter::Sum;
 use std::os::unix::fs::MetadataExt as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::Context as _;
@@ -37,6 +38,16 @@ impl Usage {
             resident_bytes: field(&memory, "Rss:")? * 1024,
         })
     }
+}
+
+/// Returns the CPU time of each living thread of a process, by its directory in `/proc`.
+pub fn cpu_by_thread(pid: u32) -> anyhow::Result<BTreeMap<PathBuf, Duration>> {
+    let threads = std::fs::read_dir(format!("/proc/{pid}/task"))?.filter_map(|thread| {
+        let path = thread.ok()?.path();
+        let used = cpu(&std::fs::read_to_string(path.join("stat")).ok()?)?;
+        Some((path, used))
+    });
+    Ok(threads.collect())
 }
 
 impl Sum for Usage {
