@@ -16,7 +16,7 @@ use super::request::Command;
 use super::timers::Timers;
 use crate::config::{AuthConfig, LimitConfig};
 use crate::mvcc::read::{Pin, RangeRead, RangeSummary, ReadError};
-use crate::mvcc::{self, Compare, CompareRead, RangeQuery, Revision};
+use crate::mvcc::{self, CachedRows, Compare, CompareRead, RangeQuery, Revision};
 use crate::net::CallMemory;
 use crate::runtime::handle::{Committed, Handle, RequestError};
 use crate::state_machine::with_author;
@@ -192,7 +192,7 @@ impl Context {
     }
 
     /// Does one step of a read. A step that may wait for the disk runs on another thread, because this thread
-    /// serves all clients.
+    /// serves other clients too.
     pub(super) async fn step<R: Send + 'static, T: Send + 'static>(
         &self,
         mut read: R,
@@ -216,6 +216,24 @@ impl Context {
         Ok((read, result))
     }
 
+    /// Does a step on this thread if its rows are in memory, and otherwise repeats it on another thread. The hand-off
+    /// costs more CPU time than the whole rest of a get.
+    ///
+    /// `step` must change nothing if it fails to read rows.
+    pub(super) async fn repeatable_step<R: Send + 'static, T: Send + 'static>(
+        &self,
+        mut read: R,
+        mut step: impl FnMut(&mut R, &dyn mvcc::Rows) -> T + Send + 'static,
+    ) -> Result<(R, T), Status> {
+        let cached = CachedRows::new(self.shared.handle.rows().as_ref());
+        let result = step(&mut read, &cached);
+        if cached.has_missed() {
+            // Without the box, each call would carry the memory of the rare case.
+            return Box::pin(self.step(read, true, step)).await;
+        }
+        Ok((read, result))
+    }
+
     /// Reads a range. Other requests get their turn between its steps.
     pub(crate) async fn read(
         &self,
@@ -229,11 +247,10 @@ impl Context {
         loop {
             // The range may belong to a committed transaction, whose reply must not fail for being slow.
             pin.renew();
-            let may_wait = read.reads_rows() && !view.holds_all_rows();
             let step =
                 |(read, kvs): &mut (RangeRead, _), rows: &dyn mvcc::Rows| read.step(rows, kvs);
             let result;
-            ((read, kvs), result) = self.step((read, kvs), may_wait, step).await?;
+            ((read, kvs), result) = self.repeatable_step((read, kvs), step).await?;
             memory.add_rows(&kvs[counted..]);
             counted = kvs.len();
             match result.map_err(|error| self.refuse_read(error))? {
@@ -256,7 +273,8 @@ impl Context {
             pin.renew();
             let step = |read: &mut CompareRead, rows: &dyn mvcc::Rows| read.step(rows);
             let result;
-            (read, result) = self.step(read, !view.holds_all_rows(), step).await?;
+            let may_wait = read.reads_rows() && !view.holds_all_rows();
+            (read, result) = self.step(read, may_wait, step).await?;
             match result.map_err(|error| self.refuse_read(error))? {
                 Some(holds) => return Ok(holds),
                 None => tokio::task::yield_now().await,
@@ -276,12 +294,12 @@ impl Context {
         while let Some(chunk) = chunks.next() {
             pin.renew();
             let (chunk, view, pin) = (chunk.to_vec(), Arc::clone(view), Arc::clone(pin));
-            let may_wait = !view.holds_rows(&chunk);
-            let step =
-                move |kvs: &mut _, rows: &dyn mvcc::Rows| view.stored(&chunk, &pin, rows, kvs);
-            let result;
             let counted = kvs.len();
-            (kvs, result) = self.step(kvs, may_wait, step).await?;
+            let step = move |kvs: &mut Vec<Bytes>, rows: &dyn mvcc::Rows| {
+                view.stored(&chunk, &pin, rows, kvs).inspect_err(|_| kvs.truncate(counted))
+            };
+            let result;
+            (kvs, result) = self.repeatable_step(kvs, step).await?;
             CallMemory::current().add_rows(&kvs[counted..]);
             result.map_err(|error| self.refuse_read(error))?;
             if chunks.peek().is_some() {

@@ -86,13 +86,12 @@ async fn send(
     loop {
         // The client may read as slowly as it likes, until the revision is compacted.
         pin.renew();
-        let may_wait = read.reads_rows() && !context.handle().view().holds_all_rows();
         let step = |read: &mut RangeRead, rows: &dyn Rows| {
             let mut kvs = Vec::new();
             read.step(rows, &mut kvs).map(|summary| (kvs, summary))
         };
         let result;
-        (read, result) = context.step(read, may_wait, step).await?;
+        (read, result) = context.repeatable_step(read, step).await?;
         let (kvs, summary) = result.map_err(|error| context.refuse_read(error))?;
         CallMemory::current().add_rows(&kvs);
         unsent.add(kvs);

@@ -145,6 +145,11 @@ impl View {
 }
 
 impl CompareRead {
+    /// Returns whether steps read rows, and not only the index.
+    pub fn reads_rows(&self) -> bool {
+        matches!(self.compare.target, CompareTarget::Value(_))
+    }
+
     /// Examines more keys. Returns whether the compare holds, once that is decided.
     ///
     /// # Errors

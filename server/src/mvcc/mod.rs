@@ -72,6 +72,6 @@ pub use request::{
     Applied, Compare, CompareResult, CompareTarget, DeleteRange, KeyRange, MvccError, Op, Outcome,
     Put, RangeEnd, RangeQuery, RevisionBounds, Sort, SortTarget, Txn,
 };
-pub use rows::{Revision, Row, RowKey, Rows, RowsError, ScanBounds};
+pub use rows::{CachedRows, Revision, Row, RowKey, Rows, RowsError, ScanBounds};
 pub use stored::key_of_row;
 pub use window::Evicted;

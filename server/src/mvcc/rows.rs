@@ -4,6 +4,7 @@
 //! state store holds the older ones, and the key space reads them through the trait [`Rows`].
 
 use std::fmt;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 
@@ -142,6 +143,19 @@ pub trait Rows: Send + Sync {
     /// the store cannot be read.
     fn get_many(&self, revisions: &[Revision], out: &mut Vec<Bytes>) -> Result<(), RowsError>;
 
+    /// Does the same as [`Rows::get_many`] without waiting for the disk. Returns false and leaves `out` as it was if
+    /// that is impossible.
+    ///
+    /// # Errors
+    /// As [`Rows::get_many`].
+    fn get_cached(
+        &self,
+        _revisions: &[Revision],
+        _out: &mut Vec<Bytes>,
+    ) -> Result<bool, RowsError> {
+        Ok(false)
+    }
+
     /// Appends puts and tombstones from the revision `from` on to `out`, ascending, until a bound is reached.
     /// Returns whether there may be more.
     ///
@@ -160,6 +174,40 @@ pub trait Rows: Send + Sync {
     /// As [`Rows::scan_within`].
     fn scan(&self, from: Revision, rows_max: usize, out: &mut Vec<Row>) -> Result<(), RowsError> {
         self.scan_within(from, ScanBounds { rows_max, bytes_max: usize::MAX }, out).map(drop)
+    }
+}
+
+/// The rows that can be read without waiting for the disk, for threads that serve clients.
+///
+/// A call that needs other rows fails. The caller must ask [`CachedRows::has_missed`] before it believes an error.
+pub struct CachedRows<'a> {
+    rows: &'a dyn Rows,
+    has_missed: AtomicBool,
+}
+
+impl<'a> CachedRows<'a> {
+    pub fn new(rows: &'a dyn Rows) -> Self {
+        Self { rows, has_missed: AtomicBool::new(false) }
+    }
+
+    /// Returns whether a call has failed because it would have waited.
+    pub fn has_missed(&self) -> bool {
+        self.has_missed.load(Ordering::Relaxed)
+    }
+
+    fn miss(&self) -> RowsError {
+        self.has_missed.store(true, Ordering::Relaxed);
+        RowsError::Io("the rows are not cached".to_owned())
+    }
+}
+
+impl Rows for CachedRows<'_> {
+    fn get_many(&self, revisions: &[Revision], out: &mut Vec<Bytes>) -> Result<(), RowsError> {
+        if self.rows.get_cached(revisions, out)? { Ok(()) } else { Err(self.miss()) }
+    }
+
+    fn scan_within(&self, _: Revision, _: ScanBounds, _: &mut Vec<Row>) -> Result<bool, RowsError> {
+        Err(self.miss())
     }
 }
 

@@ -62,6 +62,12 @@ pub trait File: Send + Sync {
     /// `UnexpectedEof` if the file ends too early.
     fn read_at(&self, offset: u64, buffer: &mut [u8]) -> io::Result<()>;
 
+    /// Fills `buffer` as [`File::read_at`] does, but only from the page cache. Returns false if that fails for any
+    /// reason; `read_at` then waits, or reports the error.
+    fn read_cached_at(&self, _offset: u64, _buffer: &mut [u8]) -> bool {
+        false
+    }
+
     /// Writes all of `data` at `offset`. The file grows if necessary.
     fn write_at(&self, offset: u64, data: &[u8]) -> io::Result<()>;
 

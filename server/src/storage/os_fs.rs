@@ -11,6 +11,7 @@ use std::os::unix::fs::{
 use std::path::{Path, PathBuf};
 
 use rustix::fs::FlockOperation;
+use rustix::io::{ReadWriteFlags, preadv2};
 
 use super::data_dir::parent;
 use super::free_space::FreeSpace;
@@ -119,6 +120,12 @@ struct OsFile(fs::File);
 impl File for OsFile {
     fn read_at(&self, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
         self.0.read_exact_at(buffer, offset)
+    }
+
+    fn read_cached_at(&self, offset: u64, buffer: &mut [u8]) -> bool {
+        let len = buffer.len();
+        preadv2(&self.0, &mut [io::IoSliceMut::new(buffer)], offset, ReadWriteFlags::NOWAIT)
+            == Ok(len)
     }
 
     fn write_at(&self, offset: u64, data: &[u8]) -> io::Result<()> {

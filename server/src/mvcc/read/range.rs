@@ -43,6 +43,8 @@ pub struct RangeRead {
     seen: i64,
     /// The last key examined.
     after: Option<Bytes>,
+    /// The result of [`RangeRead::next_keys`] for a step that could not read their rows.
+    unread: Option<(Vec<FoundKey>, bool)>,
     phase: Phase,
 }
 
@@ -74,7 +76,7 @@ impl View {
             false => Phase::Sort(Sorted::new(&query, limit(&query))),
         };
         let (view, count) = (self.clone(), Count::default());
-        RangeRead { view, pin, query, at, count, seen: 0, after: None, phase }
+        RangeRead { view, pin, query, at, count, seen: 0, after: None, unread: None, phase }
     }
 }
 
@@ -83,21 +85,32 @@ impl RangeRead {
     /// `keys_only`. Returns the summary with the last step.
     ///
     /// # Errors
-    /// As [`View::stored`].
+    /// As [`View::stored`]. A step that fails to read its rows appends nothing, and can be repeated.
     pub fn step(
         &mut self,
         rows: &dyn Rows,
         out: &mut Vec<Bytes>,
     ) -> Result<Option<RangeSummary>, ReadError> {
-        match &self.phase {
-            Phase::InOrder => {
-                let (found, is_last) = self.scan()?;
-                self.append(found, rows, out)?;
-                Ok(is_last.then(|| self.summary()))
-            }
-            Phase::Sort(_) => self.sort_step(rows).map(|()| None),
-            Phase::Reply { .. } => self.reply_step(rows, out),
+        let (found, is_last) = self.next_keys()?;
+        let start = out.len();
+        if self.reads_rows()
+            && let Err(error) = append_rows(&found, rows, out)
+        {
+            out.truncate(start);
+            self.unread = Some((found, is_last));
+            return Err(self.pin.explain(error));
         }
+        let summary = match &self.phase {
+            Phase::InOrder => self.summary(),
+            Phase::Reply { summary, .. } => *summary,
+            Phase::Sort(_) => {
+                return self.sort(found, out.split_off(start), is_last).map(|()| None);
+            }
+        };
+        if !self.reads_rows() {
+            out.extend(found.iter().map(FoundKey::without_value));
+        }
+        Ok(is_last.then_some(summary))
     }
 
     /// Returns whether the next step reads rows, and not only the index.
@@ -106,6 +119,26 @@ impl RangeRead {
             Phase::Sort(sorted) => sorted.is_by_value(),
             Phase::InOrder | Phase::Reply { .. } => !is_from_index(&self.query),
         }
+    }
+
+    /// Returns the keys of the next step, and whether they are the last of their phase.
+    fn next_keys(&mut self) -> Result<(Vec<FoundKey>, bool), ReadError> {
+        if let Some(unread) = self.unread.take() {
+            return Ok(unread);
+        }
+        let Phase::Reply { rest, .. } = &mut self.phase else { return self.scan() };
+        if !self.pin.is_valid() {
+            return Err(ReadError::Compacted);
+        }
+        let (mut found, mut bytes) = (Vec::new(), 0);
+        while bytes < STEP_BYTES_MAX
+            && found.len() < self.view.step_keys()
+            && let Some(next) = rest.take_first()
+        {
+            bytes += next.unread_bytes();
+            found.push(next);
+        }
+        Ok((found, rest.is_empty()))
     }
 
     /// Scans the next keys. Returns those that may be in the reply, and whether the scan is complete.
@@ -175,16 +208,27 @@ impl RangeRead {
         self.count.known().unwrap_or(self.seen)
     }
 
-    fn sort_step(&mut self, rows: &dyn Rows) -> Result<(), ReadError> {
-        let (found, is_last) = self.scan()?;
-        let by_value = matches!(&self.phase, Phase::Sort(sorted) if sorted.is_by_value());
-        let found = match by_value {
-            true => self.read_values(found, rows)?,
-            false => found.into_iter().map(|found| (found, Bytes::new())).collect(),
-        };
+    /// Adds keys to the sort. A sort by value also gets their `rows`.
+    fn sort(
+        &mut self,
+        found: Vec<FoundKey>,
+        rows: Vec<Bytes>,
+        is_last: bool,
+    ) -> Result<(), ReadError> {
         let count = self.count();
         let Phase::Sort(sorted) = &mut self.phase else { return Ok(()) };
-        found.into_iter().for_each(|(found, value)| sorted.add(found, value));
+        if sorted.is_by_value() {
+            for (FoundKey { version, .. }, row) in found.into_iter().zip(rows) {
+                let damaged = RowsError::Damaged(version.revision);
+                let KeyValue { key, value, numbers } = stored::decode(&row).ok_or(damaged)?;
+                // As in etcd, a `keys_only` reply has the leases if the sort has read the rows.
+                let row =
+                    if self.query.keys_only { stored::encode(&key, b"", numbers) } else { row };
+                sorted.add(FoundKey { version, key: Bytes::new(), row: Some(row) }, value);
+            }
+        } else {
+            found.into_iter().for_each(|found| sorted.add(found, Bytes::new()));
+        }
         if is_last {
             let rest = std::mem::replace(sorted, Sorted::new(&self.query, None));
             let summary = RangeSummary { count, more: rest.is_cut() };
@@ -192,83 +236,14 @@ impl RangeRead {
         }
         Ok(())
     }
+}
 
-    /// Reads the rows of keys, and returns the keys with their values.
-    fn read_values(
-        &self,
-        found: Vec<FoundKey>,
-        rows: &dyn Rows,
-    ) -> Result<Vec<(FoundKey, Bytes)>, ReadError> {
-        let versions: Vec<Version> = found.iter().map(|found| found.version).collect();
-        let mut read = Vec::with_capacity(found.len());
-        self.append_rows(found, rows, &mut read)?;
-        let valued = read.into_iter().zip(versions).map(|(row, version)| {
-            let damaged = RowsError::Damaged(version.revision);
-            let KeyValue { key, value, numbers } = stored::decode(&row).ok_or(damaged)?;
-            // As in etcd, a `keys_only` reply has the leases if the sort has read the rows.
-            let row = if self.query.keys_only { stored::encode(&key, b"", numbers) } else { row };
-            Ok((FoundKey { version, key: Bytes::new(), row: Some(row) }, value))
-        });
-        valued.collect()
+fn append_rows(found: &[FoundKey], rows: &dyn Rows, out: &mut Vec<Bytes>) -> Result<(), RowsError> {
+    let mut unread = UnreadRows::default();
+    for FoundKey { version, row, .. } in found {
+        unread.push(version.revision, row.clone(), out);
     }
-
-    /// Replies with the next sorted keys, as many as one step may read.
-    fn reply_step(
-        &mut self,
-        rows: &dyn Rows,
-        out: &mut Vec<Bytes>,
-    ) -> Result<Option<RangeSummary>, ReadError> {
-        let Phase::Reply { summary, rest } = &mut self.phase else { return Ok(None) };
-        if !self.pin.is_valid() {
-            return Err(ReadError::Compacted);
-        }
-        let (mut found, mut bytes) = (Vec::new(), 0);
-        while bytes < STEP_BYTES_MAX
-            && found.len() < self.view.step_keys()
-            && let Some(next) = rest.take_first()
-        {
-            bytes += next.unread_bytes();
-            found.push(next);
-        }
-        let done = rest.is_empty().then_some(*summary);
-        self.append(found, rows, out)?;
-        Ok(done)
-    }
-
-    fn append(
-        &self,
-        found: Vec<FoundKey>,
-        rows: &dyn Rows,
-        out: &mut Vec<Bytes>,
-    ) -> Result<(), ReadError> {
-        if !is_from_index(&self.query) {
-            return self.append_rows(found, rows, out);
-        }
-        // As in etcd 3.7, a reply from the index has no leases.
-        out.extend(found.into_iter().map(|FoundKey { version, key, .. }| {
-            let numbers = Numbers {
-                create_revision: version.create_revision,
-                mod_revision: version.revision.main,
-                version: version.version,
-                lease: 0,
-            };
-            stored::encode(&key, b"", numbers)
-        }));
-        Ok(())
-    }
-
-    fn append_rows(
-        &self,
-        found: Vec<FoundKey>,
-        rows: &dyn Rows,
-        out: &mut Vec<Bytes>,
-    ) -> Result<(), ReadError> {
-        let mut unread = UnreadRows::default();
-        for FoundKey { version, row, .. } in found {
-            unread.push(version.revision, row, out);
-        }
-        unread.read(rows, out).map_err(|error| self.pin.explain(error))
-    }
+    unread.read(rows, out)
 }
 
 impl FoundKey {
@@ -278,6 +253,17 @@ impl FoundKey {
             false => (Bytes::new(), key_space.recent(version.revision).cloned()),
         };
         Self { version: *version, key, row }
+    }
+
+    /// Returns the row that the index alone can give. As in etcd 3.7, it has no lease.
+    fn without_value(&self) -> Bytes {
+        let numbers = Numbers {
+            create_revision: self.version.create_revision,
+            mod_revision: self.version.revision.main,
+            version: self.version.version,
+            lease: 0,
+        };
+        stored::encode(&self.key, b"", numbers)
     }
 
     /// Returns the bytes to read from the state store for this key.

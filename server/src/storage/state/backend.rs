@@ -16,6 +16,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use parking_lot::Mutex;
 use redb::{Builder, Database, StorageBackend};
 
+use super::cached;
 use super::error::Fault;
 use crate::storage::fs::{File, FileSystem, OpenMode};
 
@@ -104,7 +105,7 @@ impl StorageBackend for Backend {
     }
 
     fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
-        self.file.read_at(offset, out)?;
+        cached::read_page(self.file.as_ref(), offset, out)?;
         if offset >= PAGE_BYTES && !matches!(out.first(), Some(&(PAGE_LEAF | PAGE_BRANCH))) {
             let reason = format!("the page at byte {offset} is neither leaf nor branch");
             return Err(io::Error::new(io::ErrorKind::InvalidData, reason));

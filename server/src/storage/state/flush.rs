@@ -4,6 +4,8 @@
 //! the header, and commits. Each step writes a limited number of rows. Readers see the batch only after its
 //! last step. After a crash, the store contains all of the batch or nothing of it.
 
+use std::sync::Arc;
+
 use redb::{Durability, WriteTransaction};
 
 use super::StateStore;
@@ -76,6 +78,8 @@ impl StateStore {
             return Err(FlushError::Refused { path: self.path().to_owned(), refusal });
         }
         self.drop_retired();
+        let shared = Arc::clone(&self.shared);
+        let _writing = shared.writing.write();
         let begun = self
             .shared
             .database()
@@ -105,6 +109,8 @@ impl StateStore {
     /// If no flush is running.
     pub fn step_flush(&mut self, rows_max: usize) -> Result<FlushProgress, FlushError> {
         let _scope = panics::enter(&self.shared.path);
+        let shared = Arc::clone(&self.shared);
+        let _writing = shared.writing.write();
         let mut running = self.running.take().expect("begin_flush comes before its steps");
         match running.step(rows_max) {
             Ok(true) => {

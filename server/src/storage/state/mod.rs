@@ -20,6 +20,7 @@
 //! redb accesses the disk through [`FileSystem`](crate::storage::fs::FileSystem).
 
 mod backend;
+mod cached;
 mod checksum;
 mod error;
 mod flush;

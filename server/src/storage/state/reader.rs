@@ -14,8 +14,9 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
-use redb::{Database, ReadOnlyTable, ReadableDatabase, ReadableTable};
+use redb::{Database, ReadOnlyTable, ReadTransaction, ReadableDatabase, ReadableTable};
 
+use super::cached::without_waiting;
 use super::checksum::verify_checksum;
 use super::error::Fault;
 use super::panics::{self, FileScope};
@@ -28,6 +29,9 @@ pub(super) struct Shared {
     /// The current file, or `None` if the store is closed. The lock is held only to copy or replace the
     /// pointer, never while reading or taking another lock.
     current: RwLock<Option<Arc<Database>>>,
+    /// The writer holds this lock while it calls redb, and reads that must not wait hold its read side. redb syncs a
+    /// growing file under a lock that each new transaction needs.
+    pub(super) writing: RwLock<()>,
     failed: AtomicBool,
     point_reads: AtomicU64,
 }
@@ -37,6 +41,7 @@ impl Shared {
         Arc::new(Self {
             path,
             current: RwLock::new(Some(Arc::new(database))),
+            writing: RwLock::default(),
             failed: AtomicBool::new(false),
             point_reads: AtomicU64::new(0),
         })
@@ -105,6 +110,23 @@ impl StoreReader {
         scan(&database, from.as_bytes(), bounds, out, on_damage).map_err(|fault| self.error(&fault))
     }
 
+    fn begin(&self) -> Result<(InUse, ReadTransaction), RowsError> {
+        let database = self.shared.database().map_err(|fault| self.error(&fault))?;
+        let transaction = database.begin_read().map_err(|error| self.error(&error.into()))?;
+        Ok((database, transaction))
+    }
+
+    fn get(
+        &self,
+        transaction: &ReadTransaction,
+        revisions: &[Revision],
+        out: &mut Vec<Bytes>,
+    ) -> Result<(), RowsError> {
+        let missing = get_many(transaction, revisions, out).map_err(|fault| self.error(&fault))?;
+        self.shared.point_reads.fetch_add(revisions.len() as u64, Ordering::Relaxed);
+        missing.map_or(Ok(()), |missing| Err(RowsError::Missing(missing)))
+    }
+
     fn error(&self, fault: &Fault) -> RowsError {
         let text = format!("{}: {fault}", self.shared.path.display());
         if fault.is_damage() { RowsError::Corrupt(text) } else { RowsError::Io(text) }
@@ -113,13 +135,19 @@ impl StoreReader {
 
 impl Rows for StoreReader {
     fn get_many(&self, revisions: &[Revision], out: &mut Vec<Bytes>) -> Result<(), RowsError> {
-        self.shared.point_reads.fetch_add(revisions.len() as u64, Ordering::Relaxed);
-        let database = self.shared.database().map_err(|fault| self.error(&fault))?;
-        match get_many(&database, revisions, out) {
-            Ok(None) => Ok(()),
-            Ok(Some(missing)) => Err(RowsError::Missing(missing)),
-            Err(fault) => Err(self.error(&fault)),
-        }
+        let (_database, transaction) = self.begin()?;
+        self.get(&transaction, revisions, out)
+    }
+
+    fn get_cached(&self, revisions: &[Revision], out: &mut Vec<Bytes>) -> Result<bool, RowsError> {
+        let Some(_not_writing) = self.shared.writing.try_read() else { return Ok(false) };
+        let (_database, transaction) = self.begin()?;
+        let start = out.len();
+        let Some(result) = without_waiting(|| self.get(&transaction, revisions, out)) else {
+            out.truncate(start);
+            return Ok(false);
+        };
+        result.map(|()| true)
     }
 
     fn scan_within(
@@ -217,11 +245,11 @@ pub(super) fn scan(
 
 /// Appends the values of the rows at `revisions` to `out`. Returns the first missing revision.
 fn get_many(
-    database: &Database,
+    transaction: &ReadTransaction,
     revisions: &[Revision],
     out: &mut Vec<Bytes>,
 ) -> Result<Option<Revision>, Fault> {
-    let table = database.begin_read()?.open_table(REVISIONS)?;
+    let table = transaction.open_table(REVISIONS)?;
     if revisions.is_sorted() {
         return get_ascending(&table, revisions, out);
     }

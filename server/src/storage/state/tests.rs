@@ -13,6 +13,7 @@ use crate::mvcc::{Revision, Row, RowKey, Rows, RowsError};
 use crate::state_machine::{FlushBatch, Table, TableRow};
 use crate::storage::tests::test_fs::{Failure, Survivors, TestFs};
 
+mod cached;
 mod refusals;
 
 const PATH: &str = "member/state.redb";

@@ -45,6 +45,8 @@ struct Inner {
     unsyncable: Option<(PathBuf, io::ErrorKind)>,
     /// The number of files and folders that can still be opened. `None` means any number.
     files_left: Option<u64>,
+    /// The number of reads that the page cache can still answer.
+    cached_reads_left: u64,
 }
 
 /// A failure that a test requests.
@@ -103,6 +105,11 @@ struct Content {
 }
 
 impl TestFs {
+    /// Lets the page cache answer the next `count` reads that must not wait.
+    pub(crate) fn cache_reads(&self, count: u64) {
+        self.0.lock().cached_reads_left = count;
+    }
+
     /// Returns a file system that contains `folder` and records all changes.
     pub(crate) fn recording(folder: &str) -> Self {
         let fs = Self::default();
@@ -532,6 +539,12 @@ impl File for TestFile {
         let bytes = end.and_then(|end| inner.disk.files[self.id].now.get(from..end));
         buffer.copy_from_slice(bytes.ok_or(io::ErrorKind::UnexpectedEof)?);
         Ok(())
+    }
+
+    fn read_cached_at(&self, offset: u64, buffer: &mut [u8]) -> bool {
+        let left = self.fs.0.lock().cached_reads_left;
+        self.fs.cache_reads(left.saturating_sub(1));
+        left > 0 && self.read_at(offset, buffer).is_ok()
     }
 
     fn write_at(&self, offset: u64, data: &[u8]) -> io::Result<()> {
