@@ -28,7 +28,8 @@ use crate::grpc::{Api, CallTimes};
 use crate::http::status_pages::{PageSet, StatusPages};
 use crate::http::{ConnectionOptions, Router, Services};
 use crate::net::{
-    Acceptor, ClientMemory, ConnectionLimit, ListenError, Listener, TlsPorts, TooFewFiles,
+    self, Acceptor, ClientMemory, ClientThreads, ConnectionLimit, ListenError, Listener, TlsPorts,
+    TooFewFiles,
 };
 use crate::peer::{JoinError, PeerSecurity, PeerServer, Peers, StateStorage};
 use crate::runtime::handle::{Handle, RequestError};
@@ -37,9 +38,6 @@ use crate::storage::data_dir::{APPLY_LEVEL, exit};
 use crate::storage::free_space::log_full_disks;
 use crate::storage::os_fs::{OsFs, is_open_to_others};
 use crate::telemetry::Metrics;
-
-/// The most threads that read stored rows for clients. Each one may hold a piece of a reply that no account counts yet.
-const READING_THREADS_MAX: usize = 8;
 
 /// The pause before the process starts again, so that pending replies are sent.
 const RESTART_PAUSE: Duration = Duration::from_millis(100);
@@ -108,11 +106,8 @@ impl ServerError {
 /// # Errors
 /// Returns the reason, which the caller prints. The process then exits with [`ServerError::exit_code`].
 pub fn run(config: &Config) -> Result<(), ServerError> {
-    // One thread serves all sockets: on few cores this costs half the CPU of several threads.
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .max_blocking_threads(READING_THREADS_MAX)
-        .build()?;
+    // This thread serves the peers, and also the clients unless they have threads of their own.
+    let runtime = net::runtime()?;
     let result = runtime.block_on(serve(config));
     // A backup may still be reading from a disk that hangs. The process does not wait for it.
     runtime.shutdown_background();
@@ -161,7 +156,7 @@ async fn serve(config: &Config) -> Result<(), ServerError> {
     let member = runtime::start(&setup, recovered, options, metrics.clone(), network)?;
     let handle = member.handle.clone();
     peer_server.start(peers, handle.clone(), received_states);
-    spawn_deliveries(&member);
+    spawn_deliveries(&member, &listeners.threads);
     let services = services_of(config, &handle, &metrics, tls);
     tokio::spawn(services.api.clone().watch_streams(election_timeout));
     let corruption = config.monitor.corruption;
@@ -273,7 +268,11 @@ async fn recover(setup: Arc<Setup>, progress: Arc<Progress>) -> Result<Recovered
 ///
 /// The tasks need no supervision: a failure of the watches stops the owner thread, and a panic aborts the
 /// process.
-fn spawn_deliveries(member: &Running) {
+fn spawn_deliveries(member: &Running, threads: &ClientThreads) {
+    for (runtime, lane) in threads.runtimes().zip(1..) {
+        let replies = member.handle.clone();
+        runtime.spawn(async move { replies.replies().deliver_lane(lane).await });
+    }
     let replies = member.handle.clone();
     tokio::spawn(async move { replies.replies().deliver().await });
     let watches = member.handle.clone();
@@ -311,6 +310,7 @@ fn client_addresses(config: &Config) -> Vec<String> {
 struct Listeners {
     tasks: Vec<JoinHandle<()>>,
     stop: watch::Sender<bool>,
+    threads: ClientThreads,
 }
 
 impl Listeners {
@@ -324,9 +324,10 @@ impl Listeners {
     ) -> Result<Self, ServerError> {
         let listen = &config.listen;
         let router = Router { grpc: true, pages: None, services, recovery: progress.clone() };
+        let threads = ClientThreads::start(listen.client_threads)?;
         let clients = ConnectionOptions {
             http2: listen.http2,
-            limit: ConnectionLimit::from_open_files()?,
+            limit: ConnectionLimit::beside(&threads)?,
             metrics: metrics.clone(),
             memory: ClientMemory::new(listen.client_bytes_max),
         };
@@ -356,12 +357,13 @@ impl Listeners {
                 )?;
                 let router = Router { grpc, pages, ..router.clone() };
                 let acceptor = Acceptor::new(tls.client.as_ref(), flag, addr);
+                let (threads, options) = (threads.clone(), connections.clone());
                 let serving =
-                    listener.serve_with(acceptor, router, connections.clone(), stopping.clone());
+                    listener.serve_with(acceptor, threads, router, options, stopping.clone());
                 tasks.push(tokio::spawn(serving));
             }
         }
-        Ok(Self { tasks, stop })
+        Ok(Self { tasks, stop, threads })
     }
 
     /// Stops accepting connections and gives open calls a moment to end.

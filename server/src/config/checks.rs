@@ -7,8 +7,8 @@ use tracing::level_filters::LevelFilter;
 
 use super::settings::Settings;
 use super::{
-    AutoCompaction, Config, ConfigError, CorruptionChecks, FeatureGate, Http2Config,
-    InitialCluster, JoinConfig, LimitConfig, ListenAddr, ListenConfig, MemberConfig,
+    AutoCompaction, CLIENT_THREADS_MAX, Config, ConfigError, CorruptionChecks, FeatureGate,
+    Http2Config, InitialCluster, JoinConfig, LimitConfig, ListenAddr, ListenConfig, MemberConfig,
     MembershipConfig, MonitorConfig, RaftConfig, StorageConfig, TlsConfig, Url, cluster, features,
     tls, value,
 };
@@ -21,6 +21,7 @@ const REQUEST_BYTES_USUAL_MAX: usize = 10 << 20;
 /// The largest value of `--max-request-bytes`. One record of the log holds a whole request.
 pub const REQUEST_BYTES_MAX: usize = 128 << 20;
 const CACHE_BYTES_MIN: u64 = 1 << 20;
+const CLIENT_THREADS_DEFAULT_MAX: usize = 8;
 const SAMPLING_RATE_MAX: u32 = 1_000_000;
 const ELECTION_MS_MAX: u64 = 50_000;
 const HEARTBEATS_PER_ELECTION_MIN: u64 = 5;
@@ -237,6 +238,7 @@ fn listen(settings: &Settings) -> Result<ListenConfig, ConfigError> {
         tls: TlsConfig::default(),
         reuse_port: settings.flag("socket-reuse-port"),
         client_bytes_max: usize::try_from(settings.number("quorate-client-bytes")).unwrap_or(0),
+        client_threads: client_threads(settings)?,
         http2: Http2Config {
             // With a limit of 0 no call would ever be answered. As in etcd, 0 means no limit.
             concurrent_streams_max: if streams_max == 0 { u32::MAX } else { streams_max },
@@ -244,6 +246,19 @@ fn listen(settings: &Settings) -> Result<ListenConfig, ConfigError> {
             keepalive_timeout: settings.duration("grpc-keepalive-timeout"),
         },
     })
+}
+
+fn client_threads(settings: &Settings) -> Result<usize, ConfigError> {
+    const NAME: &str = "quorate-client-threads";
+    match usize::try_from(settings.number(NAME)) {
+        Ok(0) => {
+            // This count respects the CPU quota of the cgroup. The other cores serve Raft, the WAL and the flusher.
+            let cores = std::thread::available_parallelism().map_or(1, usize::from);
+            Ok((cores / 2).clamp(1, CLIENT_THREADS_DEFAULT_MAX))
+        }
+        Ok(threads) if threads <= CLIENT_THREADS_MAX => Ok(threads),
+        _ => Err(settings.error(NAME, &format!("must be from 0 to {CLIENT_THREADS_MAX}"))),
+    }
 }
 
 fn limits(settings: &Settings) -> Result<LimitConfig, ConfigError> {

@@ -106,6 +106,9 @@ pub struct RaftConfig {
     pub lease_checkpoint: bool,
 }
 
+/// The limit of `--quorate-client-threads`.
+pub const CLIENT_THREADS_MAX: usize = 64;
+
 #[derive(Clone, Debug)]
 pub struct ListenConfig {
     /// Listeners for gRPC. They serve HTTP as well if `client_http` is empty.
@@ -119,6 +122,8 @@ pub struct ListenConfig {
     pub reuse_port: bool,
     /// The memory for unread replies and incomplete requests. 0 stands for a quarter of the memory.
     pub client_bytes_max: usize,
+    /// The threads that serve client connections, from 1 to [`CLIENT_THREADS_MAX`].
+    pub client_threads: usize,
     pub http2: Http2Config,
     pub tls: TlsConfig,
 }

@@ -15,8 +15,8 @@ use tokio_util::either::Either;
 use super::router::Router;
 use crate::config::Http2Config;
 use crate::net::{
-    Acceptor, ClientMemory, ClientStream, ConnectionLimit, Decrypted, FRAME_BYTES_MAX, Listener,
-    Stream,
+    Acceptor, ClientMemory, ClientStream, ClientThreads, ConnectionLimit, Decrypted,
+    FRAME_BYTES_MAX, Listener, Stream,
 };
 use crate::telemetry::Metrics;
 
@@ -68,20 +68,21 @@ impl Listener {
         options: ConnectionOptions,
         stop: watch::Receiver<bool>,
     ) {
-        self.serve_with(Acceptor::default(), router, options, stop).await;
+        self.serve_with(Acceptor::default(), ClientThreads::default(), router, options, stop).await;
     }
 
-    /// As [`Listener::serve`], with the schemes of `acceptor`.
+    /// As [`Listener::serve`], with the schemes of `acceptor`, on `threads`.
     pub(crate) async fn serve_with(
         self,
         acceptor: Acceptor,
+        threads: ClientThreads,
         router: Router,
         options: ConnectionOptions,
         mut stop: watch::Receiver<bool>,
     ) {
         let port = Arc::new(Port { acceptor, http: http(options.http2), memory: options.memory });
         let graceful = GracefulShutdown::new();
-        let accepting = self.accept_each("connection", &options.limit, |stream, _| {
+        let accepting = self.accept_each("connection", &options.limit, &threads, |stream, _| {
             let connection = serve(stream, Arc::clone(&port), router.clone(), graceful.watcher());
             let open = options.metrics.own.connections.clone();
             open.inc();

@@ -18,8 +18,11 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use tokio::runtime::Handle;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::AbortHandle;
+
+use super::threads::{Assignment, ClientThreads};
 
 /// Descriptors that connections leave to the member, as in etcd. The member has about 20 files open. Each
 /// listener may hold one more connection, which waits for the limit.
@@ -89,6 +92,11 @@ impl ConnectionLimit {
     /// # Errors
     /// If no connection fits: the process prints the error and ends.
     pub fn from_open_files() -> Result<Self, TooFewFiles> {
+        Self::beside(&ClientThreads::default())
+    }
+
+    /// As [`ConnectionLimit::from_open_files`], without the descriptors of `threads`.
+    pub(crate) fn beside(threads: &ClientThreads) -> Result<Self, TooFewFiles> {
         let limit = getrlimit(Resource::Nofile);
         let raised = Rlimit { current: limit.maximum, maximum: limit.maximum };
         let open_files_max = match setrlimit(Resource::Nofile, raised) {
@@ -96,7 +104,7 @@ impl ConnectionLimit {
             // Some kernels refuse a value above a limit of their own.
             Err(_) => limit.current,
         };
-        Self::for_open_files(open_files_max.unwrap_or(u64::MAX))
+        Self::for_open_files(open_files_max.unwrap_or(u64::MAX).saturating_sub(threads.files()))
     }
 
     fn for_open_files(open_files_max: u64) -> Result<Self, TooFewFiles> {
@@ -139,14 +147,15 @@ impl ConnectionLimit {
     /// Runs a connection until it ends or is evicted.
     pub(super) fn spawn(
         &self,
-        slot: Arc<Slot>,
+        runtime: &Handle,
+        (slot, assignment): (Arc<Slot>, Assignment),
         connection: impl Future<Output = ()> + Send + 'static,
     ) {
         // Without the box, the task would have space for the large future twice.
         let (counted, connection) = (Arc::downgrade(&slot), Box::pin(connection));
-        let task = tokio::spawn(async move {
+        let task = runtime.spawn(async move {
             connection.await;
-            drop(slot);
+            drop((slot, assignment));
         });
         if let Some(tasks) = &self.evictable {
             let mut tasks = tasks.lock();

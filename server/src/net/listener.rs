@@ -13,6 +13,7 @@ use tokio::net::{TcpListener, TcpSocket, TcpStream, UnixListener, UnixStream};
 use tokio_util::either::Either;
 
 use super::connection_limit::{ConnectionLimit, Slot};
+use super::threads::ClientThreads;
 use crate::config::ListenAddr;
 
 /// The pause after a failed accept. The usual reason, too few file descriptors, lasts for a while.
@@ -117,20 +118,22 @@ impl Listener {
         Self::bind(addr, flag, reuse_port)
     }
 
-    /// Accepts connections within `limit`, and runs `serve` for each in a task. `kind` names them in the log.
+    /// Accepts connections within `limit`, and runs `serve` for each in a task of `threads`. `kind` names them in
+    /// the log.
     pub(crate) async fn accept_each<F: Future<Output = ()> + Send + 'static>(
         &self,
         kind: &str,
         limit: &ConnectionLimit,
+        threads: &ClientThreads,
         serve: impl Fn(Stream, Arc<Slot>) -> F,
     ) -> Infallible {
         loop {
-            match self.accept().await {
-                Ok(stream) => {
+            match self.accept().await.and_then(|stream| threads.assign(stream)) {
+                Ok((stream, runtime, assignment)) => {
                     // Further connections wait in the kernel.
                     let slot = limit.acquire().await;
                     let connection = serve(stream, Arc::clone(&slot));
-                    limit.spawn(slot, connection);
+                    limit.spawn(&runtime, (slot, assignment), connection);
                 }
                 Err(error) => {
                     tracing::warn!(%error, "{kind} not accepted");

@@ -1,6 +1,7 @@
 //! Sockets and their limits, for clients and peers alike.
 //!
 //! - `listener` binds addresses and accepts connections.
+//! - `threads` spreads the connections of clients over threads.
 //! - `acceptor` runs the TLS handshake, with the files that `tls` keeps current.
 //! - `connection_limit` keeps file descriptors free for the data.
 //! - `client_memory` bounds the memory that clients take.
@@ -15,6 +16,7 @@ mod connection_limit;
 mod frames;
 mod listener;
 mod pong;
+mod threads;
 mod tls;
 
 pub(crate) use acceptor::{Acceptor, Decrypted, caller_ip};
@@ -27,4 +29,5 @@ pub(crate) use frames::FRAME_BYTES_MAX;
 pub(crate) use listener::Stream;
 pub use listener::{ListenError, Listener};
 pub(crate) use quorate_transport::Connector;
+pub(crate) use threads::{ClientThreads, runtime};
 pub(crate) use tls::{DialedWith, Tls, TlsPorts};

@@ -30,7 +30,7 @@ use tonic::codegen::Service as _;
 
 use super::SILENCE_MAX;
 use super::service::Service;
-use crate::net::{Acceptor, ConnectionLimit, Listener, Slot, Stream, caller_ip};
+use crate::net::{Acceptor, ClientThreads, ConnectionLimit, Listener, Slot, Stream, caller_ip};
 
 /// The largest request of a peer, in bytes: one entry may be as long as the log takes.
 const REQUEST_BYTES_MAX: usize = 512 << 20;
@@ -75,7 +75,7 @@ pub(super) async fn serve(
             }
         }
     };
-    listener.accept_each("connection of a peer", &limit, serve).await
+    listener.accept_each("connection of a peer", &limit, &ClientThreads::default(), serve).await
 }
 
 /// The other end of a connection.

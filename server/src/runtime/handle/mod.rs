@@ -375,8 +375,8 @@ impl Handle {
         permit: Option<OwnedSemaphorePermit>,
     ) -> Result<Reply, RequestError> {
         let (reply, wait) = oneshot::channel();
-        let request =
-            Request { id, event, waiter: Waiter { reply, permit }, trace: Trace::current() };
+        let waiter = Waiter { reply, permit, lane: wakeups::lane() };
+        let request = Request { id, event, waiter, trace: Trace::current() };
         self.queue().push_request(request).map_err(|error| match error {
             QueueError::Full => RequestError::TooManyRequests,
             QueueError::Closed => RequestError::Stopped,
