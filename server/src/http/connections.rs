@@ -155,9 +155,10 @@ async fn serve(stream: Stream, port: Arc<Port>, mut router: Router, graceful: Wa
         // hyper keeps the memory of the future until the client has read the reply.
         Box::pin(router.clone().answer(request, waits))
     });
+    let sender = stream.sender();
     let connection = port.http.serve_connection(TokioIo::new(stream), service);
     tokio::select! {
-        end = graceful.watch(connection) => tracing::debug!(?end, "connection ended"),
+        end = sender.serve(graceful.watch(connection)) => tracing::debug!(?end, "connection ended"),
         () = rejected => {}
         Ok(bytes) = over_budget => tracing::warn!(
             address,

@@ -3,52 +3,102 @@
 //! **Requests wait while the client does not read**, and while many of its proposals wait for the log. Otherwise a client
 //! that only writes would fill the memory with replies or requests.
 //!
-//! Incoming bytes pass `frames`, and outgoing bytes pass `pong`.
+//! Incoming bytes pass `frames`, and outgoing bytes of HTTP/2 pass `outbox`.
 
+use std::future::poll_fn;
 use std::io::{self, IoSlice};
-use std::pin::Pin;
+use std::pin::{Pin, pin};
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
-use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, ReadBuf};
+use parking_lot::Mutex;
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_util::sync::PollSemaphore;
 
 use super::frames::Frames;
-use super::pong::{PONG_BYTES, Pong};
+use super::outbox::Outbox;
 
 /// A connection to a client.
-pub(crate) struct ClientStream<S> {
+pub(crate) struct ClientStream<S>(Arc<Mutex<State<S>>>);
+
+/// Sends the bytes that a [`ClientStream`] has collected. Both belong to one task.
+pub(crate) struct Sender<S>(Arc<Mutex<State<S>>>);
+
+struct State<S> {
     stream: S,
     frames: Frames,
     /// The client takes no more bytes.
     is_write_blocked: bool,
-    pong: Pong,
+    outbox: Outbox,
+    /// Whether writes wait in the outbox for the [`Sender`].
+    collects: bool,
     /// Has permits unless the next requests must wait.
     reading: PollSemaphore,
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> ClientStream<S> {
     pub(crate) fn new(stream: S, reading: PollSemaphore) -> Self {
-        Self {
+        Self(Arc::new(Mutex::new(State {
             stream,
             frames: Frames::default(),
             is_write_blocked: false,
-            pong: Pong::default(),
+            outbox: Outbox::default(),
+            collects: false,
             reading,
-        }
+        })))
     }
 
     /// Waits until the first bytes show the protocol, and keeps them for the reader. Returns `None` if the client left.
     pub(crate) async fn is_http2(&mut self) -> Option<bool> {
-        let mut first = [0; 64];
-        while !self.frames.is_ready() {
-            let len = self.stream.read(&mut first).await.ok().filter(|len| *len > 0)?;
-            self.frames.push(&first[..len]);
-        }
-        Some(self.frames.is_http2())
+        poll_fn(|cx| {
+            let (State { stream, frames, .. }, mut first) = (&mut *self.0.lock(), [0; 64]);
+            while !frames.is_ready() {
+                let mut first = ReadBuf::new(&mut first);
+                let read = ready!(Pin::new(&mut *stream).poll_read(cx, &mut first));
+                if read.is_err() || first.filled().is_empty() {
+                    return Poll::Ready(None);
+                }
+                frames.push(first.filled());
+            }
+            Poll::Ready(Some(frames.is_http2()))
+        })
+        .await
     }
 
+    /// Begins to collect the writes of HTTP/2. The connection must then run within [`Sender::serve`].
+    pub(crate) fn sender(&self) -> Sender<S> {
+        let mut state = self.0.lock();
+        state.collects = state.frames.is_http2();
+        Sender(Arc::clone(&self.0))
+    }
+}
+
+impl<S: AsyncWrite + Unpin> Sender<S> {
+    /// Runs `connection`, and sends its bytes whenever it has nothing more to write. So no reply waits for a later one.
+    ///
+    /// # Errors
+    /// If a write fails. The connection has ended.
+    pub(crate) async fn serve<T>(self, connection: impl Future<Output = T>) -> io::Result<T> {
+        let mut connection = pin!(connection);
+        poll_fn(|cx| {
+            let end = connection.as_mut().poll(cx);
+            let mut state = self.0.lock();
+            // If the socket is full, it wakes this task later.
+            if state.collects
+                && let Poll::Ready(Err(error)) = state.flush(cx)
+                && end.is_pending()
+            {
+                return Poll::Ready(Err(error));
+            }
+            end.map(Ok)
+        })
+        .await
+    }
+}
+
+impl<S: AsyncWrite + Unpin> State<S> {
     fn write(&mut self, cx: &mut Context<'_>, data: &[IoSlice<'_>]) -> Poll<io::Result<usize>> {
-        let written = self.pong.write(&mut self.stream, cx, data);
+        let written = self.outbox.write(&mut self.stream, cx, data);
         let was_blocked = std::mem::replace(&mut self.is_write_blocked, written.is_pending());
         if was_blocked && written.is_ready() {
             // hyper reads before it writes, so a read may have been refused.
@@ -56,30 +106,38 @@ impl<S: AsyncRead + AsyncWrite + Unpin> ClientStream<S> {
         }
         written
     }
+
+    fn flush(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        if self.outbox.is_due(cx) {
+            ready!(self.write(cx, &[]))?;
+        }
+        Pin::new(&mut self.stream).poll_flush(cx)
+    }
 }
 
 impl<S: AsyncRead + Unpin> AsyncRead for ClientStream<S> {
     fn poll_read(
-        mut self: Pin<&mut Self>,
+        self: Pin<&mut Self>,
         cx: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        if self.is_write_blocked {
+        let State { stream, frames, is_write_blocked, reading, .. } = &mut *self.0.lock();
+        if *is_write_blocked {
             // The next successful write wakes the task.
             return Poll::Pending;
         }
         // Proposals need nothing more from the client, so they end.
-        drop(ready!(self.reading.poll_acquire(cx)));
-        while !self.frames.is_ready() {
+        drop(ready!(reading.poll_acquire(cx)));
+        while !frames.is_ready() {
             let before = buf.filled().len();
-            ready!(Pin::new(&mut self.stream).poll_read(cx, buf))?;
+            ready!(Pin::new(&mut *stream).poll_read(cx, buf))?;
             if buf.filled().len() == before {
                 return Poll::Ready(Ok(()));
             }
-            self.frames.push(&buf.filled()[before..]);
+            frames.push(&buf.filled()[before..]);
             buf.set_filled(before);
         }
-        self.frames.take(buf);
+        frames.take(buf);
         Poll::Ready(Ok(()))
     }
 }
@@ -93,30 +151,34 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for ClientStream<S> {
         self.poll_write_vectored(cx, &[IoSlice::new(data)])
     }
 
-    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        if self.pong.is_due(cx) {
-            ready!(self.write(cx, &[]))?;
-        }
-        Pin::new(&mut self.stream).poll_flush(cx)
+    fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let mut state = self.0.lock();
+        // h2 flushes after each frame.
+        if state.collects { Poll::Ready(Ok(())) } else { state.flush(cx) }
     }
 
-    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_shutdown(cx)
+    fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let mut state = self.0.lock();
+        ready!(state.write(cx, &[]))?;
+        Pin::new(&mut state.stream).poll_shutdown(cx)
     }
 
     fn poll_write_vectored(
-        mut self: Pin<&mut Self>,
+        self: Pin<&mut Self>,
         cx: &mut Context<'_>,
         data: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        if self.pong.hold(data) {
-            return Poll::Ready(Ok(PONG_BYTES));
+        let mut state = self.0.lock();
+        // A blocked write must reach the socket again, or reading would never resume.
+        let may_hold = state.collects && !state.is_write_blocked;
+        match may_hold.then(|| state.outbox.hold(data)).flatten() {
+            Some(len) => Poll::Ready(Ok(len)),
+            None => state.write(cx, data),
         }
-        self.write(cx, data)
     }
 
     fn is_write_vectored(&self) -> bool {
-        self.stream.is_write_vectored()
+        self.0.lock().stream.is_write_vectored()
     }
 }
 
@@ -124,11 +186,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for ClientStream<S> {
 mod tests {
     use std::task::Waker;
 
-    use tokio::io::AsyncWriteExt as _;
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream};
 
     use super::*;
     use crate::net::ClientMemory;
-    use crate::net::pong::PONG_HEAD;
+    use crate::net::outbox::PONG_HEAD;
 
     fn reading() -> PollSemaphore {
         ClientMemory::new(0).open("").0.account().reading()
@@ -169,27 +231,62 @@ mod tests {
         assert_eq!(server.read_u8().await.unwrap(), b'E');
     }
 
+    /// Returns a stream that collects its writes.
+    async fn http2(
+        socket_bytes: usize,
+    ) -> (DuplexStream, ClientStream<DuplexStream>, Sender<DuplexStream>) {
+        let (mut client, server) = tokio::io::duplex(socket_bytes);
+        client.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n").await.unwrap();
+        let mut server = ClientStream::new(server, reading());
+        assert_eq!(server.is_http2().await, Some(true));
+        let sender = server.sender();
+        (client, server, sender)
+    }
+
+    fn has_bytes(client: &mut DuplexStream) -> bool {
+        pin!(client.read_u8()).poll(&mut Context::from_waker(Waker::noop())).is_ready()
+    }
+
+    #[tokio::test]
+    async fn writes_are_sent_once_the_connection_waits() {
+        let pong = [PONG_HEAD, b"12345678"].concat();
+        let (mut client, mut server, sender) = http2(100).await;
+        let connection = async {
+            for frames in [&[&pong[..], b"one", b"two"][..], &[&pong]] {
+                for frame in frames {
+                    server.write_all(frame).await.unwrap();
+                    server.flush().await.unwrap();
+                }
+                assert!(!has_bytes(&mut client));
+                let mut received = vec![0; frames.concat().len()];
+                client.read_exact(&mut received).await.unwrap();
+                assert_eq!(received, frames.concat());
+            }
+        };
+        sender.serve(connection).await.unwrap();
+    }
+
     #[tokio::test]
     async fn reply_to_ping_waits_for_other_bytes() {
-        let pong = [PONG_HEAD, b"12345678"].concat();
-        let (mut client, server) = tokio::io::duplex(100);
-        let mut server = ClientStream::new(server, reading());
-        server.write_all(&pong).await.unwrap();
-        server.flush().await.unwrap();
-        let mut cx = Context::from_waker(Waker::noop());
-        assert!(std::pin::pin!(client.read_u8()).poll(&mut cx).is_pending());
-        server.write_all(b"reply").await.unwrap();
-        let mut received = [0; PONG_BYTES + 5];
-        client.read_exact(&mut received).await.unwrap();
-        assert_eq!(received[..], [&pong, &b"reply"[..]].concat());
+        let (mut client, mut server, sender) = http2(100).await;
+        server.write_all(&[PONG_HEAD, b"12345678"].concat()).await.unwrap();
+        sender.serve(async {}).await.unwrap();
+        assert!(!has_bytes(&mut client));
+    }
 
-        server.write_all(&pong).await.unwrap();
-        let mut alone = std::pin::pin!(client.read_exact(&mut received[..PONG_BYTES]));
-        let flush_and_read = |cx: &mut Context<'_>| {
-            let _ = Pin::new(&mut server).poll_flush(cx);
-            alone.as_mut().poll(cx)
+    #[tokio::test]
+    async fn slow_client_gets_all_bytes_in_order() {
+        let (mut client, mut server, sender) = http2(1000).await;
+        let frames: Vec<_> = (0..40).map(|number| vec![number; 1 << (number % 18)]).collect();
+        let connection = async {
+            for frame in &frames {
+                server.write_all(frame).await.unwrap();
+            }
+            server.shutdown().await.unwrap();
         };
-        std::future::poll_fn(flush_and_read).await.unwrap();
-        assert_eq!(received[..PONG_BYTES], pong);
+        let mut received = Vec::new();
+        let (sent, read) =
+            tokio::join!(sender.serve(connection), client.read_to_end(&mut received));
+        assert!(sent.is_ok() && read.is_ok() && received == frames.concat());
     }
 }

@@ -6,7 +6,7 @@
 //! - `connection_limit` keeps file descriptors free for the data.
 //! - `client_memory` bounds the memory that clients take.
 //! - `client_stream` lets requests wait whose client does not read.
-//! - `frames` and `authority` repair what h2 would refuse. `pong` saves a write for each ping.
+//! - `frames` and `authority` repair what h2 would refuse. `outbox` merges small writes.
 
 mod acceptor;
 mod authority;
@@ -15,7 +15,7 @@ mod client_stream;
 mod connection_limit;
 mod frames;
 mod listener;
-mod pong;
+mod outbox;
 mod threads;
 mod tls;
 

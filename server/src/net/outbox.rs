@@ -1,0 +1,87 @@
+//! Collects the small writes of an HTTP/2 connection, so that they share one system call and one TLS record.
+//!
+//! h2 writes each DATA frame of 256 bytes or more on its own. Such a write costs more than the rest of a get.
+//!
+//! The reply to a ping waits for the next bytes, at most [`PONG_DELAY`]. gRPC for Go sends a ping with almost every
+//! request, to measure the bandwidth.
+
+use std::io::{self, IoSlice};
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use bytes::{Buf as _, BytesMut};
+use tokio::io::AsyncWrite;
+use tokio::time::Sleep;
+
+/// The most bytes that wait. No account counts them.
+const UNSENT_BYTES_MAX: usize = 64 << 10;
+/// The longest time that the reply to a ping waits for other bytes.
+const PONG_DELAY: Duration = Duration::from_millis(5);
+/// The first bytes of a reply to a ping. Eight bytes of the ping follow.
+pub(super) const PONG_HEAD: &[u8] = b"\0\0\x08\x06\x01\0\0\0\0";
+const PONG_BYTES: usize = PONG_HEAD.len() + 8;
+
+#[derive(Default)]
+pub(super) struct Outbox {
+    unsent: BytesMut,
+    /// Set while only the reply to a ping waits.
+    pong_due: Option<Pin<Box<Sleep>>>,
+}
+
+impl Outbox {
+    /// Keeps `data` for later, and returns its length. Returns `None` if it does not fit.
+    pub(super) fn hold(&mut self, data: &[IoSlice<'_>]) -> Option<usize> {
+        let len = data.iter().map(|part| part.len()).sum::<usize>();
+        let is_lone_pong = self.unsent.is_empty()
+            && matches!(data, [frame] if len == PONG_BYTES && frame.starts_with(PONG_HEAD));
+        self.pong_due = is_lone_pong.then(|| Box::pin(tokio::time::sleep(PONG_DELAY)));
+        let total = self.unsent.len() + len;
+        if total > UNSENT_BYTES_MAX {
+            return None;
+        }
+        if total > self.unsent.capacity() {
+            // Few steps of growth, because each step copies.
+            self.unsent.reserve((4 * total).min(UNSENT_BYTES_MAX) - self.unsent.len());
+        }
+        data.iter().for_each(|part| self.unsent.extend_from_slice(part));
+        Some(len)
+    }
+
+    /// Returns whether bytes must be sent now. Wakes the task once a waiting reply to a ping is due.
+    pub(super) fn is_due(&mut self, cx: &mut Context<'_>) -> bool {
+        !self.unsent.is_empty()
+            && self.pong_due.as_mut().is_none_or(|due| due.as_mut().poll(cx).is_ready())
+    }
+
+    /// Writes the waiting bytes and `data`. Returns how many bytes of `data` were written.
+    pub(super) fn write(
+        &mut self,
+        stream: &mut (impl AsyncWrite + Unpin),
+        cx: &mut Context<'_>,
+        data: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        while !self.unsent.is_empty() {
+            let waiting = std::iter::once(&*self.unsent);
+            let all: Vec<_> =
+                waiting.chain(data.iter().map(|part| &**part)).map(IoSlice::new).collect();
+            let written = ready!(Pin::new(&mut *stream).poll_write_vectored(cx, &all))?;
+            if written == 0 {
+                return Poll::Ready(Err(io::ErrorKind::WriteZero.into()));
+            }
+            let Some(of_data) = written.checked_sub(self.unsent.len()) else {
+                self.unsent.advance(written);
+                continue;
+            };
+            // An idle connection keeps no buffer.
+            *self = Self::default();
+            if of_data > 0 {
+                return Poll::Ready(Ok(of_data));
+            }
+        }
+        match data {
+            [] => Poll::Ready(Ok(0)),
+            data => Pin::new(&mut *stream).poll_write_vectored(cx, data),
+        }
+    }
+}
