@@ -48,7 +48,7 @@ pub const STEP_KEYS_MAX: usize = if cfg!(test) { 7 } else { 1000 };
 
 /// The bytes of rows at which one step ends. One row may be larger.
 ///
-/// The step copies these rows from the state store in one call, on a thread that serves all clients.
+/// The step copies these rows from the state store in one call, on a thread that serves other clients too.
 pub const STEP_BYTES_MAX: usize = if cfg!(test) { 100 } else { 1 << 20 };
 
 /// The key space, shared by the owner thread and all readers.

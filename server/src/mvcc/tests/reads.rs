@@ -6,8 +6,8 @@ use super::plain;
 use super::store::Store;
 use crate::mvcc::read::{PIN_MS_MAX, ReadError, STEP_BYTES_MAX, STEP_KEYS_MAX, View};
 use crate::mvcc::{
-    DeleteRange, KeyRange, KeySpace, Limits, Put, RangeQuery, Revision, RevisionBounds, RowsError,
-    Sort, SortTarget,
+    CachedRows, DeleteRange, KeyRange, KeySpace, Limits, Put, RangeQuery, Revision, RevisionBounds,
+    RowsError, Sort, SortTarget,
 };
 
 fn all() -> RangeQuery {
@@ -198,5 +198,30 @@ fn hashes_equal_those_of_etcd() {
             assert_eq!(hash(revision), value, "at {revision}, compacted: {is_compacted}");
         }
         compact(&view, &store, 3);
+    }
+}
+
+#[test]
+fn step_without_its_rows_can_be_repeated() {
+    let (view, store) = flushed_view("value");
+    let orders = [None, sorted_by(SortTarget::Mod, true), sorted_by(SortTarget::Value, false)];
+    for (sort, limit) in orders.into_iter().flat_map(|sort| [(sort, 0), (sort, 9)]) {
+        let read_all = |tries_cache: bool| {
+            let (query, at) = (RangeQuery { sort, limit, ..all() }, Revision::end_of(50));
+            let mut read = view.range(query, at, Arc::new(view.pin(50).unwrap()));
+            let (mut kvs, mut misses) = (Vec::new(), 0);
+            loop {
+                let cached = CachedRows::new(&store);
+                let mut result = read.step(if tries_cache { &cached } else { &store }, &mut kvs);
+                if cached.has_missed() {
+                    (result, misses) = (read.step(&store, &mut kvs), misses + 1);
+                }
+                if let Some(summary) = result.unwrap() {
+                    assert_eq!(misses > 1, tries_cache);
+                    return (kvs, summary);
+                }
+            }
+        };
+        assert_eq!(read_all(true), read_all(false), "{sort:?}, {limit}");
     }
 }

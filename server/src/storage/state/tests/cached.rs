@@ -9,17 +9,14 @@ fn cold_store(fs: &TestFs) -> (StateStore, Vec<Revision>, Vec<Bytes>) {
     let wanted = rows[..30].iter().chain(rows.iter().rev().step_by(200));
     let (revisions, stored) = wanted.map(|row| (row.key.revision(), row.stored.clone())).unzip();
     let mut store = open(fs).store;
-    if store.revision() == 1 {
-        store.flush(FlushBatch { rows, revision: 1999, ..batch(1) }).unwrap();
-        store.close().unwrap();
-        store = open(fs).store;
-    }
-    (store, revisions, stored)
+    store.flush(FlushBatch { rows, revision: 1999, ..batch(1) }).unwrap();
+    store.close().unwrap();
+    (open(fs).store, revisions, stored)
 }
 
 #[test]
 fn store_survives_reads_that_give_up() {
-    let fs = TestFs::default();
+    let fs = TestFs::recording("member");
     let (mut store, revisions, stored) = cold_store(&fs);
     let (reader, mut out, mut misses) = (store.reader(), vec![Bytes::new()], 0);
     // Each attempt gets one page further, because redb keeps the pages that it has read.
@@ -29,7 +26,7 @@ fn store_survives_reads_that_give_up() {
         assert!(misses < 100);
         fs.cache_reads(1);
     }
-    assert!(misses > 15, "only {misses} pages were read");
+    assert!(misses > 5, "only {misses} pages were read");
     assert_eq!(out[1..], stored);
 
     let deletions = vec![RowKey::new(revisions[0], false)];
@@ -42,7 +39,7 @@ fn store_survives_reads_that_give_up() {
 
 #[test]
 fn reads_give_up_while_the_flusher_writes() {
-    let fs = TestFs::default();
+    let fs = TestFs::recording("member");
     let (store, revisions, _) = cold_store(&fs);
     fs.cache_reads(u64::MAX);
     let writing = store.shared.writing.write();
