@@ -410,6 +410,8 @@ impl WatchTest {
         if received.compacted.is_some() || !received.created {
             return;
         }
+        let last = received.events.last().map_or(0, |(main, _)| *main);
+        assert!(last <= upto, "watcher {watch_id} got progress {upto} after event {last}");
         let expected = self.expected(received, upto);
         let found: Vec<_> = received.events.iter().filter(|(main, _)| *main <= upto).collect();
         assert_eq!(found.len(), expected.len(), "watcher {watch_id} up to {upto}: {received:?}");
