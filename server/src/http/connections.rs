@@ -194,6 +194,8 @@ async fn all_ended(graceful: GracefulShutdown, has_open_calls: impl Fn() -> bool
         while has_open_calls() {
             tokio::time::sleep(STOP_POLL).await;
         }
+        // Another thread may have yet to write the last reply.
+        tokio::time::sleep(STOP_POLL).await;
     };
     let ended = async {
         tokio::select! {

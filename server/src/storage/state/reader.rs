@@ -14,7 +14,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
-use redb::{Database, ReadOnlyTable, ReadTransaction, ReadableDatabase, ReadableTable};
+use redb::{Database, ReadOnlyTable, ReadableDatabase, ReadableTable};
 
 use super::cached::without_waiting;
 use super::checksum::verify_checksum;
@@ -110,19 +110,13 @@ impl StoreReader {
         scan(&database, from.as_bytes(), bounds, out, on_damage).map_err(|fault| self.error(&fault))
     }
 
-    fn begin(&self) -> Result<(InUse, ReadTransaction), RowsError> {
-        let database = self.shared.database().map_err(|fault| self.error(&fault))?;
-        let transaction = database.begin_read().map_err(|error| self.error(&error.into()))?;
-        Ok((database, transaction))
-    }
-
     fn get(
         &self,
-        transaction: &ReadTransaction,
+        database: &Database,
         revisions: &[Revision],
         out: &mut Vec<Bytes>,
     ) -> Result<(), RowsError> {
-        let missing = get_many(transaction, revisions, out).map_err(|fault| self.error(&fault))?;
+        let missing = get_many(database, revisions, out).map_err(|fault| self.error(&fault))?;
         self.shared.point_reads.fetch_add(revisions.len() as u64, Ordering::Relaxed);
         missing.map_or(Ok(()), |missing| Err(RowsError::Missing(missing)))
     }
@@ -135,15 +129,15 @@ impl StoreReader {
 
 impl Rows for StoreReader {
     fn get_many(&self, revisions: &[Revision], out: &mut Vec<Bytes>) -> Result<(), RowsError> {
-        let (_database, transaction) = self.begin()?;
-        self.get(&transaction, revisions, out)
+        let database = self.shared.database().map_err(|fault| self.error(&fault))?;
+        self.get(&database, revisions, out)
     }
 
     fn get_cached(&self, revisions: &[Revision], out: &mut Vec<Bytes>) -> Result<bool, RowsError> {
         let Some(_not_writing) = self.shared.writing.try_read() else { return Ok(false) };
-        let (_database, transaction) = self.begin()?;
+        let database = self.shared.database().map_err(|fault| self.error(&fault))?;
         let start = out.len();
-        let Some(result) = without_waiting(|| self.get(&transaction, revisions, out)) else {
+        let Some(result) = without_waiting(|| self.get(&database, revisions, out)) else {
             out.truncate(start);
             return Ok(false);
         };
@@ -245,11 +239,11 @@ pub(super) fn scan(
 
 /// Appends the values of the rows at `revisions` to `out`. Returns the first missing revision.
 fn get_many(
-    transaction: &ReadTransaction,
+    database: &Database,
     revisions: &[Revision],
     out: &mut Vec<Bytes>,
 ) -> Result<Option<Revision>, Fault> {
-    let table = transaction.open_table(REVISIONS)?;
+    let table = database.begin_read()?.open_table(REVISIONS)?;
     if revisions.is_sorted() {
         return get_ascending(&table, revisions, out);
     }

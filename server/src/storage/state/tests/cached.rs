@@ -2,7 +2,7 @@
 
 use super::*;
 
-/// Returns a store whose cache is empty, and some of its rows: neighbours and scattered ones.
+/// Returns a store that was just opened, and some of its rows: neighbours and scattered ones.
 fn cold_store(fs: &TestFs) -> (StateStore, Vec<Revision>, Vec<Bytes>) {
     let rows: Vec<Row> =
         (2..2000).filter(|main| main % 7 != 0).map(|main| row(main, 900)).collect();
@@ -11,7 +11,9 @@ fn cold_store(fs: &TestFs) -> (StateStore, Vec<Revision>, Vec<Bytes>) {
     let mut store = open(fs).store;
     store.flush(FlushBatch { rows, revision: 1999, ..batch(1) }).unwrap();
     store.close().unwrap();
-    (open(fs).store, revisions, stored)
+    // Without a cache, even the start of a transaction reads a page.
+    let options = StoreOptions { cache_bytes: 0, ..options() };
+    (StateStore::open(fs.shared(), Path::new(PATH), &options).unwrap().store, revisions, stored)
 }
 
 #[test]
@@ -19,14 +21,16 @@ fn store_survives_reads_that_give_up() {
     let fs = TestFs::recording("member");
     let (mut store, revisions, stored) = cold_store(&fs);
     let (reader, mut out, mut misses) = (store.reader(), vec![Bytes::new()], 0);
-    // Each attempt gets one page further, because redb keeps the pages that it has read.
+    let mut calls = fs.calls();
+    // Each attempt gets one page further.
     while !reader.get_cached(&revisions, &mut out).unwrap() {
         assert_eq!(out.len(), 1, "a read that gave up returned rows");
-        misses += 1;
+        assert_eq!(fs.calls() - calls, misses, "a read waited for the disk");
+        (calls, misses) = (fs.calls(), misses + 1);
         assert!(misses < 100);
-        fs.cache_reads(1);
+        fs.cache_reads(misses);
     }
-    assert!(misses > 5, "only {misses} pages were read");
+    assert!(misses > 15, "only {misses} pages were read");
     assert_eq!(out[1..], stored);
 
     let deletions = vec![RowKey::new(revisions[0], false)];
