@@ -612,11 +612,13 @@ GROUPS = [
     ["released"],
     ["install"],
     ["create"],
+    # These allow no request to time out. The loads of the next group can starve a member of CPU time for seconds.
+    ["rotate", "orphans"],
     [
-        "users", "rotate", "passwords", "own_secrets", "cert_manager", "locked_out", "adopt_secured",
+        "users", "passwords", "own_secrets", "cert_manager", "locked_out", "adopt_secured",
         "schedule", "scale", "repair", "roll", "broken_image", "backup", "lose_quorum", "hibernate", "adopt", "pause",
         "fill", "refuse", "copy", "mistyped_tag", "two_members", "unreadable_data",
-        "loud", "sidecar", "fitted", "grow", "budget", "orphans", "templated", "scrape",
+        "loud", "sidecar", "fitted", "grow", "budget", "templated", "scrape",
     ],
     # These end the operator or nodes, so nothing else runs meanwhile.
     ["upgrade_operator"], ["kill_operator"], ["drain"], ["cut_followers"], ["lose_node"], ["delete_node"],
