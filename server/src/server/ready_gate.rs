@@ -1,5 +1,10 @@
 //! Decides when a started member begins to serve clients.
 
+use std::ffi::OsStr;
+use std::io;
+use std::os::linux::net::SocketAddrExt as _;
+use std::os::unix::ffi::OsStrExt as _;
+use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::pin::pin;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -66,7 +71,25 @@ impl ReadyGate {
         for address in addresses {
             tracing::info!(address, "ready to serve client requests");
         }
+        if let Some(socket) = std::env::var_os("NOTIFY_SOCKET").filter(|name| !name.is_empty()) {
+            // The send blocks while the queue of the service manager is full.
+            tokio::task::spawn_blocking(move || {
+                if let Err(error) = notify_ready(&socket) {
+                    let socket = socket.display();
+                    tracing::warn!(%socket, %error, "cannot report readiness to NOTIFY_SOCKET");
+                }
+            });
+        }
     }
+}
+
+/// Reports readiness to a service manager, as in `sd_notify(3)`. A leading `@` names an abstract socket.
+fn notify_ready(socket: &OsStr) -> io::Result<()> {
+    let address = match socket.as_bytes().strip_prefix(b"@") {
+        Some(name) => SocketAddr::from_abstract_name(name),
+        None => SocketAddr::from_pathname(socket),
+    }?;
+    UnixDatagram::unbound()?.send_to_addr(b"READY=1", &address).map(drop)
 }
 
 /// Returns whether the other initial members have not joined yet. Until then, a write would be on one disk only.
