@@ -14,6 +14,7 @@ use tracing_subscriber::layer::{Layer as _, SubscriberExt as _};
 use tracing_subscriber::util::SubscriberInitExt as _;
 
 use super::log_output::Outputs;
+use super::log_rotation::{RotatedFile, Rotation};
 use super::traces::{TRACES, Traces};
 
 /// Libraries that log each frame or poll. Only their warnings and errors are logged.
@@ -43,6 +44,7 @@ pub enum LogOutput {
     Stderr,
     Stdout,
     File(PathBuf),
+    RotatedFile(PathBuf, Rotation),
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -101,6 +103,10 @@ fn open(output: &LogOutput) -> Result<Box<dyn Write + Send>, LogError> {
         LogOutput::Stdout => Box::new(io::stdout()),
         LogOutput::File(path) => {
             let file = OpenOptions::new().create(true).append(true).open(path);
+            Box::new(file.map_err(|error| LogError::Open { path: path.clone(), error })?)
+        }
+        LogOutput::RotatedFile(path, rotation) => {
+            let file = RotatedFile::open(path, *rotation);
             Box::new(file.map_err(|error| LogError::Open { path: path.clone(), error })?)
         }
     })

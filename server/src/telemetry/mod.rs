@@ -6,6 +6,7 @@
 mod grpc;
 mod log;
 mod log_output;
+mod log_rotation;
 mod metrics;
 mod process;
 mod register;
@@ -14,6 +15,7 @@ mod traces;
 pub use grpc::{GrpcMetrics, MethodKind, MethodMetrics, code_name};
 pub use log::{LogConfig, LogError, LogFormat, LogOutput, init as init_logs};
 pub use log_output::{dropped_lines as dropped_log_lines, flush as flush_logs};
+pub use log_rotation::Rotation;
 pub use metrics::Metrics;
 pub use traces::{TRACES, Trace, TraceConfig, TraceError, Traces, call_span};
 
