@@ -5,7 +5,7 @@ use std::os::unix::process::CommandExt as _;
 use std::process::{Command, ExitCode};
 use std::time::Duration;
 
-use quorate_server::cli::{self, certs, ctl, demo, snapshot};
+use quorate_server::cli::{self, certs, ctl, demo, discovery, snapshot};
 use quorate_server::config::{self, Config};
 use quorate_server::storage::data_dir::exit;
 use quorate_server::storage::state::panics;
@@ -41,7 +41,7 @@ fn main() -> ExitCode {
         Some((name.into_string().ok()?, value.into_string().ok()?))
     };
     match config::load(&args, std::env::vars_os().filter_map(text)) {
-        Ok(config) => run_member(&config),
+        Ok(config) => run_member(config),
         Err(error) => refuse_start(&error),
     }
 }
@@ -67,7 +67,7 @@ fn end_process_on_panic() {
     }));
 }
 
-fn run_member(config: &Config) -> ExitCode {
+fn run_member(mut config: Config) -> ExitCode {
     let traces = match config.traces.as_ref().map(Traces::start).transpose() {
         Ok(traces) => traces,
         Err(error) => return refuse_start(&error),
@@ -78,7 +78,14 @@ fn run_member(config: &Config) -> ExitCode {
     for notice in &config.notices {
         tracing::warn!("{notice}");
     }
-    let result = server::run(config);
+    let result = match discovery::complete(&mut config) {
+        Ok(true) => server::run(&config),
+        Ok(false) => Ok(()),
+        Err(error) => {
+            telemetry::flush_logs();
+            return refuse_start(&error);
+        }
+    };
     if let Some(traces) = traces {
         traces.stop();
     }

@@ -4,10 +4,12 @@
 //! - [`snapshot`]: saves, checks and restores backups.
 //! - [`certs`]: makes CAs and certificates.
 //! - [`demo`]: a cluster of three processes on one machine.
+//! - [`discovery`]: finds the initial members before a member's first start.
 
 pub mod certs;
 pub mod ctl;
 pub mod demo;
+pub mod discovery;
 pub mod snapshot;
 
 use std::ffi::OsString;
@@ -25,7 +27,7 @@ pub const DEMO: &str = "demo";
 /// # Errors
 /// Returns an error that prints itself: a mistake, or the text of `--help` or `--version`.
 pub fn parse_args(args: impl IntoIterator<Item = OsString>) -> Result<ArgMatches, clap::Error> {
-    let mut args: Vec<OsString> = args.into_iter().map(with_two_dashes).collect();
+    let mut args: Vec<OsString> = in_clap_syntax(args);
     match args.get(1).and_then(|arg| arg.to_str()) {
         // `help snapshot save` stands for `snapshot save --help`.
         Some("help") => {
@@ -72,15 +74,49 @@ fn with_better_hint(mut error: clap::Error) -> clap::Error {
     error
 }
 
-/// Turns `-name` into `--name`: Go's flag package, and so etcd, accepts both.
-fn with_two_dashes(arg: OsString) -> OsString {
-    match arg.to_str().and_then(|text| text.strip_prefix('-')) {
-        Some("-h") => "--help".into(),
-        Some(name) if name.len() > 1 && name.starts_with(|c: char| c.is_ascii_alphabetic()) => {
-            format!("--{name}").into()
+/// Rewrites the spellings that Go's flag package, and so etcd, accepts: `-name`, and values that begin with a dash.
+fn in_clap_syntax(args: impl IntoIterator<Item = OsString>) -> Vec<OsString> {
+    let (mut args, mut rewritten) = (args.into_iter().peekable(), Vec::new());
+    while let Some(arg) = args.next() {
+        let Some(flag) = without_dashes(&arg) else {
+            rewritten.push(arg);
+            continue;
+        };
+        if config::takes_value(flag) == Some(true)
+            && let Some(value) = args.next_if(is_value_with_dash)
+        {
+            let mut joined = OsString::from(format!("--{flag}="));
+            joined.push(value);
+            rewritten.push(joined);
+            continue;
         }
-        _ => arg,
+        match flag.split_once('=') {
+            Some(("version", value)) if config::boolean(value) == Some(false) => {}
+            Some(("version", value)) if config::boolean(value) == Some(true) => {
+                rewritten.push("--version".into());
+            }
+            _ if arg == "--h" => rewritten.push("--help".into()),
+            // `-v`, `-w json` and `-w=json` are short flags.
+            Some(("w", _)) => rewritten.push(arg),
+            _ if flag.len() == 1 => rewritten.push(arg),
+            _ => rewritten.push(format!("--{flag}").into()),
+        }
     }
+    rewritten
+}
+
+/// Go takes even a flag for the value of the flag before it. After an empty shell variable, that would hide a setting.
+fn is_value_with_dash(arg: &OsString) -> bool {
+    let Some(text) = arg.to_str().and_then(|text| text.strip_prefix('-')) else { return false };
+    let name = text.split('=').next().unwrap_or(text);
+    !name.starts_with('-') && !matches!(name, "h" | "help") && config::takes_value(name).is_none()
+}
+
+/// Returns `name` or `name=value` if the argument looks like a flag.
+fn without_dashes(arg: &OsString) -> Option<&str> {
+    let text = arg.to_str()?.strip_prefix('-')?;
+    let flag = text.strip_prefix('-').unwrap_or(text);
+    flag.starts_with(|c: char| c.is_ascii_alphabetic()).then_some(flag)
 }
 
 /// Returns the command line of the whole program.
@@ -111,7 +147,7 @@ fn command() -> Command {
         .args_conflicts_with_subcommands(true)
         .disable_help_subcommand(true)
         .subcommand(demo::command())
-.subcommand(certs::command())
+        .subcommand(certs::command())
         .subcommand(snapshot::command(config::member_args()))
         // For help and completion only: `ctl::args_of` takes its command line before this one is read.
         .subcommand(ctl::command(ctl::NAME))

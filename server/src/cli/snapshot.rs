@@ -13,14 +13,16 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use clap::{Arg, ArgAction, ArgMatches, Command};
+use clap::parser::ValueSource;
+use clap::{Arg, ArgMatches, Command};
 use quorate_proto::etcdserverpb::SnapshotRequest;
 use quorate_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 
-use super::ctl::Credentials;
+use super::ctl::{Credentials, etcdutl, flag};
+use super::discovery::find_members;
 use crate::backup::location::{LocalFile, Location, LocationError, Summary};
-use crate::backup::{BackupRestoreError, RestoreOptions, restore, salvage};
-use crate::config::{self, ConfigError};
+use crate::backup::{BackupRestoreError, RestoreOptions, Restored, restore, salvage};
+use crate::config::{self, Config, ConfigError};
 use crate::mvcc::{self, RowKey};
 use crate::runtime::RecoverError;
 use crate::server::setup;
@@ -75,10 +77,6 @@ pub fn command(member_args: impl Iterator<Item = Arg>) -> Command {
     let source = || place("A file, or an URL like s3://bucket/name");
     let endpoints = std::env::var("ETCDCTL_ENDPOINTS");
     let endpoints = endpoints.unwrap_or_else(|_| "http://127.0.0.1:2379".to_owned());
-    let skip_hash_check = Arg::new("skip-hash-check")
-        .long("skip-hash-check")
-        .action(ArgAction::SetTrue)
-        .help("Accept a copy of a database file, which has no digest at its end");
     Command::new(NAME)
         .about("Saves the keys of a cluster, and makes a new cluster from them")
         .subcommand_required(true)
@@ -111,7 +109,11 @@ pub fn command(member_args: impl Iterator<Item = Arg>) -> Command {
         .subcommand(
             Command::new("delete").about("Deletes a snapshot in an object store, or a file").arg(source()),
         )
-        .subcommand(Command::new("status").about("Shows revision, keys and size of a snapshot").arg(source()))
+        .subcommand(
+            Command::new("status")
+                .about("Shows revision, keys and size of a snapshot")
+                .args([source(), etcdutl::write_out()]),
+        )
         .subcommand(
             Command::new("verify").about("Reads a whole snapshot and checks every row").arg(source()),
         )
@@ -123,21 +125,27 @@ pub fn command(member_args: impl Iterator<Item = Arg>) -> Command {
                      start.",
                 )
                 .arg(source())
-                .arg(skip_hash_check)
-                .arg(
-                    Arg::new("bump-revision")
-                        .long("bump-revision")
-                        .default_value("0")
-                        .value_parser(clap::value_parser!(u32))
-                        .value_name("NUMBER")
-                        .help("Raise the revision, so that clients do not see it go back"),
-                )
-                .arg(
-                    // etcdutl demands it together with --bump-revision, which implies it here.
-                    Arg::new("mark-compacted").long("mark-compacted").action(ArgAction::SetTrue).hide(true),
-                )
+                .args(restore_args())
                 .args(member_args),
         )
+}
+
+/// Returns the flags of a restore that are no flags of a member.
+pub(super) fn restore_args() -> [Arg; 4] {
+    let revisions = |text: &str| config::integer::<u32>(text).ok_or("expected a number below 2^32");
+    let bytes = |text: &str| config::integer::<u64>(text).ok_or("expected a number of bytes");
+    let number = |name: &'static str| Arg::new(name).long(name).value_name("NUMBER");
+    [
+        flag("skip-hash-check", "Accept a copy of a database file, which has no digest at its end"),
+        number("bump-revision")
+            .default_value("0")
+            .value_parser(revisions)
+            .help("Raise the revision, so that clients do not see it go back"),
+        // etcdutl demands it together with --bump-revision, which implies it here.
+        flag("mark-compacted", "").hide(true),
+        // It tunes etcd's database.
+        number("initial-memory-map-size").value_parser(bytes).hide(true),
+    ]
 }
 
 /// Runs `quorate snapshot ...`.
@@ -163,6 +171,12 @@ pub fn run(args: &ArgMatches) -> Result<(), SnapshotError> {
                 Some(file) => write_result(file, &summary),
                 None => Ok(()),
             }
+        }
+        "status" if args.value_source("write-out") == Some(ValueSource::CommandLine) => {
+            let format: &String = args.get_one("write-out").expect("it is given");
+            let printed = runtime.block_on(etcdutl::status(&place, format));
+            printed
+                .map_err(|failure| failed("show the status")(io::Error::other(failure.to_string())))
         }
         "status" => runtime.block_on(status(&place)),
         "delete" => {
@@ -336,10 +350,21 @@ async fn download(endpoint: &str, credentials: &Credentials, file: File) -> Resu
     Ok(version)
 }
 
-async fn status(place: &Location) -> Result<(), SnapshotError> {
+/// Returns the summary of a snapshot, and the storage version that it names.
+pub(super) async fn inspect(place: &Location) -> Result<(Summary, String), SnapshotError> {
     let file = place.fetch(&mut Progress::callback("Downloaded")).await?;
-    let summary = summarize(&open(file.path(), place)?, place)?;
-    let Summary { hash, revision, keys, size_bytes } = summary;
+    let image = open(file.path(), place)?;
+    let (mut records, mut version) = (image.records("meta"), String::new());
+    while let Some((key, value)) = records.next_record()? {
+        if key == "storageVersion" {
+            version = String::from_utf8_lossy(&value).into_owned();
+        }
+    }
+    Ok((summarize(&image, place)?, version))
+}
+
+async fn status(place: &Location) -> Result<(), SnapshotError> {
+    let (Summary { hash, revision, keys, size_bytes }, _) = inspect(place).await?;
     let size = size(size_bytes);
     if io::stdout().is_terminal() {
         return say(&format!(
@@ -364,6 +389,27 @@ async fn restore_member(place: &Location, args: &ArgMatches) -> Result<(), Snaps
         Some((name.into_string().ok()?, value.into_string().ok()?))
     };
     let config = config::load(args, std::env::vars_os().filter_map(text))?;
+    // An ignored --data-dir would restore to an unexpected place.
+    if let Some(ignored) = config.notices.iter().find(|text| text.contains(config::BESIDE_FILE)) {
+        return Err(ConfigError(ignored.clone()).into());
+    }
+    let data_dir = config.member.data_dir.clone();
+    let restored = restore_with(place, config, args).await?;
+    say(&format!(
+        "Restored revision {} ({} rows) to {}.\nStart the member with the same flags.",
+        restored.revision,
+        restored.rows,
+        data_dir.display()
+    ))
+}
+
+/// Creates the data directory of the member in `config`. `args` has the flags of [`restore_args`].
+pub(super) async fn restore_with(
+    place: &Location,
+    mut config: Config,
+    args: &ArgMatches,
+) -> Result<Restored, SnapshotError> {
+    find_members(&mut config).await?;
     let file = place.fetch(&mut Progress::callback("Downloaded")).await?;
     let image = open(file.path(), place)?;
     if !args.get_flag("skip-hash-check") {
@@ -375,13 +421,7 @@ async fn restore_member(place: &Location, args: &ArgMatches) -> Result<(), Snaps
     let restored = restore(&setup, &image, RestoreOptions { bump_revision }, |bytes| {
         progress.report(bytes, total);
     })?;
-    drop(progress);
-    say(&format!(
-        "Restored revision {} ({} rows) to {}.\nStart the member with the same flags.",
-        restored.revision,
-        restored.rows,
-        setup.data_dir.display()
-    ))
+    Ok(restored)
 }
 
 fn open(path: &Path, place: &Location) -> Result<Image, SnapshotError> {

@@ -7,12 +7,11 @@ use tracing::level_filters::LevelFilter;
 
 use super::settings::Settings;
 use super::{
-    AutoCompaction, Config, ConfigError, CorruptionChecks, FeatureGate, Http2Config,
-    InitialCluster, JoinConfig, LimitConfig, ListenAddr, ListenConfig, MemberConfig,
-    MembershipConfig, MonitorConfig, RaftConfig, StorageConfig, TlsConfig, Url, cluster, features,
-    tls, value,
+    AutoCompaction, Config, ConfigError, CorruptionChecks, FeatureGate, Http2Config, LimitConfig,
+    ListenAddr, ListenConfig, MemberConfig, MembershipConfig, MonitorConfig, RaftConfig,
+    StorageConfig, TlsConfig, features, first_start, tls, value,
 };
-use crate::telemetry::{LogConfig, LogFormat, LogOutput, TraceConfig};
+use crate::telemetry::{LogConfig, LogFormat, LogOutput, Rotation, TraceConfig};
 
 const QUOTA_BYTES_DEFAULT: u64 = 2 << 30;
 /// Above this quota etcd warns, and so does Quorate.
@@ -24,6 +23,7 @@ const CACHE_BYTES_MIN: u64 = 1 << 20;
 const SAMPLING_RATE_MAX: u32 = 1_000_000;
 const ELECTION_MS_MAX: u64 = 50_000;
 const HEARTBEATS_PER_ELECTION_MIN: u64 = 5;
+const WARNING_UNARY_REQUEST_DEFAULT: Duration = Duration::from_millis(300);
 const WATCH_PROGRESS_INTERVAL_DEFAULT: Duration = Duration::from_secs(600);
 const WATCH_PROGRESS_INTERVAL_MIN: Duration = Duration::from_millis(100);
 
@@ -31,13 +31,13 @@ pub(super) fn config(mut settings: Settings) -> Result<Config, ConfigError> {
     let mut notices = std::mem::take(&mut settings.notices);
     let features = features::read(&settings, &mut notices)?;
     warn_of_large_limits(&settings, &mut notices);
-    let cluster = initial_cluster(&settings)?;
+    let (cluster, join) = first_start::read(&settings, &mut notices)?;
     let mut listen = listen(&settings)?;
     let member = member(&settings, &mut notices)?;
     listen.tls = tls::read(&settings, &member.data_dir, &cluster, &mut notices)?;
     Ok(Config {
         member,
-        join: join(&settings, &cluster)?,
+        join,
         cluster,
         membership: MembershipConfig {
             strict_check: settings.flag("strict-reconfig-check"),
@@ -48,12 +48,15 @@ pub(super) fn config(mut settings: Settings) -> Result<Config, ConfigError> {
         limits: limits(&settings)?,
         storage: storage(&settings)?,
         auto_compaction: auto_compaction(&settings)?,
-        log: log(&settings)?,
+        log: log(&settings, &mut notices)?,
         traces: traces(&settings)?,
         monitor: MonitorConfig {
             extensive_metrics: settings.text("metrics") == "extensive",
-            warning_unary_request: settings.duration("warning-unary-request-duration"),
-            watch_progress_interval: watch_progress_interval(&settings)?,
+            warning_unary_request: match settings.duration("warning-unary-request-duration") {
+                Duration::ZERO => WARNING_UNARY_REQUEST_DEFAULT,
+                time => time,
+            },
+            watch_progress_interval: watch_progress_interval(&settings, &mut notices),
             warning_apply: settings.duration("warning-apply-duration"),
             corruption: corruption_checks(&settings, &features),
             features,
@@ -83,14 +86,15 @@ fn corruption_checks(settings: &Settings, features: &[FeatureGate]) -> Corruptio
     }
 }
 
-fn watch_progress_interval(settings: &Settings) -> Result<Duration, ConfigError> {
+fn watch_progress_interval(settings: &Settings, notices: &mut Vec<String>) -> Duration {
     const NAME: &str = "watch-progress-notify-interval";
     match settings.duration(NAME) {
-        Duration::ZERO => Ok(WATCH_PROGRESS_INTERVAL_DEFAULT),
+        Duration::ZERO => WATCH_PROGRESS_INTERVAL_DEFAULT,
         interval if interval < WATCH_PROGRESS_INTERVAL_MIN => {
-            Err(settings.error(NAME, "must be at least 100ms"))
+            notices.push(format!("{} must be at least 100ms; using 100ms", settings.label(NAME)));
+            WATCH_PROGRESS_INTERVAL_MIN
         }
-        interval => Ok(interval),
+        interval => interval,
     }
 }
 
@@ -111,61 +115,19 @@ fn member(settings: &Settings, notices: &mut Vec<String>) -> Result<MemberConfig
         return Err(settings.error("wal-dir", &rule));
     }
     if !settings.is_default("listen-client-urls") && settings.is_default("advertise-client-urls") {
-        return Err(ConfigError(format!(
-            "--advertise-client-urls is required when {} is set: give the URLs at which clients reach \
-             this member",
-            settings.label("listen-client-urls")
-        )));
+        let advice = "give the URLs at which clients reach this member";
+        if !settings.has_file {
+            let listen = settings.label("listen-client-urls");
+            let rule = format!("is required when {listen} is set: {advice}");
+            return Err(settings.error("advertise-client-urls", &rule));
+        }
+        // etcd checks only its command line.
+        notices.push(format!("advertise-client-urls defaults to http://localhost:2379; {advice}"));
     }
     let advertise_client_urls = settings.urls("advertise-client-urls").to_vec();
     let force_new_cluster = settings.flag("force-new-cluster");
     let auth = super::auth::read(settings, notices)?;
     Ok(MemberConfig { name, data_dir, wal_dir, advertise_client_urls, force_new_cluster, auth })
-}
-
-fn initial_cluster(settings: &Settings) -> Result<InitialCluster, ConfigError> {
-    let name = settings.text("name");
-    let own_urls = settings.urls("initial-advertise-peer-urls");
-    if own_urls.is_empty() {
-        return Err(settings.error("initial-advertise-peer-urls", "must have at least one URL"));
-    }
-    let members = if settings.is_default("initial-cluster") {
-        [(name.to_owned(), own_urls.to_vec())].into()
-    } else {
-        cluster::parse_members(settings.text("initial-cluster"))
-            .map_err(|why| settings.error("initial-cluster", &format!("is invalid: {why}")))?
-    };
-    let is_new =
-        settings.text("initial-cluster-state") == "new" && settings.urls("join").is_empty();
-    let token = settings.text("initial-cluster-token");
-    let cluster = InitialCluster::new(name, members, is_new, token)
-        .map_err(|why| settings.error("initial-cluster", &why))?;
-    let own = cluster.members.iter().find(|member| member.id == cluster.member_id);
-    if own.is_none_or(|own| !own.peer_urls.iter().eq(own_urls.iter().map(Url::as_str))) {
-        let rule = format!(
-            "must give {name:?} the same URLs as {}",
-            settings.label("initial-advertise-peer-urls")
-        );
-        return Err(settings.error("initial-cluster", &rule));
-    }
-    Ok(cluster)
-}
-
-fn join(settings: &Settings, cluster: &InitialCluster) -> Result<JoinConfig, ConfigError> {
-    let start_dir = Some(settings.text("start-dir")).filter(|text| !text.is_empty());
-    let urls = settings.urls("join");
-    if !urls.is_empty() && !settings.is_default("initial-cluster") {
-        let rule = format!("cannot be used together with {}", settings.label("initial-cluster"));
-        return Err(settings.error("join", &rule));
-    }
-    if urls.is_empty() && start_dir.is_some() {
-        return Err(settings.error("start-dir", "needs --join"));
-    }
-    // etcd asks the other initial members.
-    let others = cluster.members.iter().filter(|member| member.id != cluster.member_id);
-    let others = others.flat_map(|member| &member.peer_urls).filter_map(|url| Url::parse(url).ok());
-    let urls = if urls.is_empty() { others.collect() } else { urls.to_vec() };
-    Ok(JoinConfig { urls, start_dir: start_dir.map(PathBuf::from) })
 }
 
 fn raft(settings: &Settings, lease_checkpoint: bool) -> Result<RaftConfig, ConfigError> {
@@ -303,19 +265,24 @@ fn auto_compaction(settings: &Settings) -> Result<AutoCompaction, ConfigError> {
     }
 }
 
-fn log(settings: &Settings) -> Result<LogConfig, ConfigError> {
-    let outputs = settings.text("log-outputs").split(',').map(str::trim);
-    let outputs: Vec<LogOutput> = outputs
-        .filter(|output| !output.is_empty())
-        .map(|output| match output {
-            "default" | "stderr" | "/dev/stderr" => LogOutput::Stderr,
+fn log(settings: &Settings, notices: &mut Vec<String>) -> Result<LogConfig, ConfigError> {
+    let mut outputs = Vec::new();
+    for name in settings.text("log-outputs").split(',').map(str::trim) {
+        let output = match name {
+            "" => continue,
+            // systemd connects standard error to the journal.
+            "default" | "stderr" | "/dev/stderr" | "systemd/journal" => LogOutput::Stderr,
             "stdout" | "/dev/stdout" => LogOutput::Stdout,
-            path => LogOutput::File(PathBuf::from(path)),
-        })
-        .collect();
-    if outputs.is_empty() {
-        return Err(settings.error("log-outputs", "must have at least one output"));
+            path => LogOutput::File(path.strip_prefix("file://").unwrap_or(path).into()),
+        };
+        if !outputs.contains(&output) {
+            outputs.push(output);
+        }
     }
+    if outputs.is_empty() {
+        outputs.push(LogOutput::Stderr);
+    }
+    rotate(settings, &mut outputs, notices)?;
     Ok(LogConfig {
         // etcd's levels panic and fatal are not used here: they log what `error` logs.
         level: settings.text("log-level").parse().unwrap_or(LevelFilter::ERROR),
@@ -326,6 +293,41 @@ fn log(settings: &Settings) -> Result<LogConfig, ConfigError> {
         },
         outputs,
     })
+}
+
+/// Makes the file among `outputs` a rotated file, if the settings ask for it.
+fn rotate(
+    settings: &Settings,
+    outputs: &mut [LogOutput],
+    notices: &mut Vec<String>,
+) -> Result<(), ConfigError> {
+    const SWITCH: &str = "enable-log-rotation";
+    const JSON: &str = "log-rotation-config-json";
+    if !settings.flag(SWITCH) {
+        if settings.is_set(JSON) {
+            let (json, switch) = (settings.label(JSON), settings.label(SWITCH));
+            notices.push(format!("{json} has no effect without {switch}"));
+        }
+        return Ok(());
+    }
+    let rotation = Rotation::from_json(settings.text(JSON)).map_err(|why| {
+        settings.error(JSON, &format!("is invalid: {why}; write it like {{\"maxsize\": 100}}"))
+    })?;
+    let mut files = outputs.iter_mut().filter_map(|output| match output {
+        LogOutput::File(path) => Some((path.clone(), output)),
+        _ => None,
+    });
+    match (files.next(), files.next()) {
+        (Some((path, output)), None) => *output = LogOutput::RotatedFile(path, rotation),
+        (None, _) if settings.text("log-outputs").contains(',') => {
+            notices.push(format!("{} has no effect: no output is a file", settings.label(SWITCH)));
+        }
+        _ => {
+            let rule = format!("needs exactly one file in {}", settings.label("log-outputs"));
+            return Err(settings.error(SWITCH, &rule));
+        }
+    }
+    Ok(())
 }
 
 fn traces(settings: &Settings) -> Result<Option<TraceConfig>, ConfigError> {

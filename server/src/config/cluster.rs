@@ -10,6 +10,9 @@ use sha1::{Digest, Sha1};
 
 use super::Url;
 
+/// The sorted peer URLs of each member, by name.
+pub(crate) type Members = BTreeMap<String, Vec<Url>>;
+
 /// The members with which a cluster starts.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct InitialCluster {
@@ -38,7 +41,7 @@ impl InitialCluster {
     /// Returns the rest of a sentence that begins with `--initial-cluster`.
     pub(super) fn new(
         name: &str,
-        members: BTreeMap<String, Vec<Url>>,
+        members: Members,
         is_new: bool,
         token: &str,
     ) -> Result<Self, String> {
@@ -73,14 +76,14 @@ impl InitialCluster {
 }
 
 /// Reads `name=url,name=url` into the sorted URLs of each name. A member with two URLs has its name twice.
-pub(super) fn parse_members(text: &str) -> Result<BTreeMap<String, Vec<Url>>, String> {
-    let mut members: BTreeMap<String, Vec<Url>> = BTreeMap::new();
+pub(crate) fn parse_members(text: &str) -> Result<Members, String> {
+    let mut members: Members = BTreeMap::new();
     for item in text.split(',').map(str::trim).filter(|item| !item.is_empty()) {
         let (name, url) = item
             .split_once('=')
             .filter(|(name, _)| !name.is_empty())
             .ok_or_else(|| format!("{item:?} does not have the form name=url"))?;
-        let url = Url::parse(url)?;
+        let url = Url::parse_flag(url)?;
         if members.values().flatten().any(|known| *known == url) {
             return Err(format!("{url} is given twice"));
         }

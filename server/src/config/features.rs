@@ -1,21 +1,21 @@
 //! The feature gates of etcd, which `--feature-gates` switches.
 
+use std::collections::BTreeMap;
+
+use super::flags::FEATURE_GATES as NAME;
 use super::settings::Settings;
 use super::{ConfigError, FeatureGate, value};
-
-const NAME: &str = "feature-gates";
 
 /// The result of switching a gate away from its default.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Switched {
     Works,
     HasNoEffect,
-    IsRefused,
 }
-use Switched::{HasNoEffect, IsRefused, Works};
+use Switched::{HasNoEffect, Works};
 
 const GATES: [(FeatureGate, Switched); 11] = [
-    (gate("AllAlpha", "ALPHA", false), IsRefused),
+    (gate("AllAlpha", "ALPHA", false), Works),
     (gate("AllBeta", "BETA", false), HasNoEffect),
     (gate("CompactHashCheck", "ALPHA", false), Works),
     (gate("FastLeaseKeepAlive", "BETA", true), HasNoEffect),
@@ -24,8 +24,8 @@ const GATES: [(FeatureGate, Switched); 11] = [
     (gate("LeaseCheckpoint", "ALPHA", true), Works),
     // Every checkpoint is persisted.
     (gate("LeaseCheckpointPersist", "ALPHA", true), HasNoEffect),
-    (gate("PriorityRequest", "ALPHA", false), IsRefused),
-    (gate("SetMemberLocalAddr", "ALPHA", false), IsRefused),
+    (gate("PriorityRequest", "ALPHA", false), HasNoEffect),
+    (gate("SetMemberLocalAddr", "ALPHA", false), HasNoEffect),
     (gate("StopGRPCServiceOnDefrag", "ALPHA", false), HasNoEffect),
     (gate("TxnModeWriteWithSharedBuffer", "BETA", true), HasNoEffect),
 ];
@@ -39,32 +39,31 @@ pub(super) fn read(
     settings: &Settings,
     notices: &mut Vec<String>,
 ) -> Result<Vec<FeatureGate>, ConfigError> {
-    let mut gates = GATES;
+    let mut given = BTreeMap::new();
     for item in settings.text(NAME).split(',').map(str::trim).filter(|item| !item.is_empty()) {
         let switch = item.split_once('=').and_then(|(name, is_on)| {
-            let found = gates.iter_mut().find(|(gate, _)| gate.name == name)?;
-            Some((found, value::boolean(is_on)?))
+            let (gate, _) = GATES.iter().find(|(gate, _)| gate.name == name.trim())?;
+            Some((gate.name, value::boolean(is_on.trim())?))
         });
-        let Some(((gate, switched), is_on)) = switch else {
+        let Some((name, is_on)) = switch else {
             let names = GATES.map(|(gate, _)| gate.name).join(", ");
             let rule =
                 format!("has {item:?}, which is not NAME=true or NAME=false with one of {names}");
             return Err(settings.error(NAME, &rule));
         };
-        if gate.is_on != is_on {
-            match switched {
-                Works => {}
-                HasNoEffect => {
-                    notices.push(format!("{} {item} has no effect", settings.label(NAME)))
-                }
-                IsRefused => {
-                    return Err(settings.error(NAME, &format!("{item} is not supported yet")));
-                }
-            }
-        }
-        gate.is_on = is_on;
+        given.insert(name, is_on);
     }
-    Ok(gates.map(|(gate, _)| gate).into())
+    let has_all_alpha = given.get("AllAlpha") == Some(&true);
+    let switch = |(gate, switched): (FeatureGate, Switched)| {
+        let FeatureGate { name, stage, is_on: default } = gate;
+        let is_on =
+            given.get(name).copied().unwrap_or(default || (has_all_alpha && stage == "ALPHA"));
+        if is_on != default && switched == HasNoEffect {
+            notices.push(format!("{} {name}={is_on} has no effect", settings.label(NAME)));
+        }
+        FeatureGate { is_on, ..gate }
+    };
+    Ok(GATES.map(switch).into())
 }
 
 /// Returns whether the gate is on.

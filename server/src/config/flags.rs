@@ -2,18 +2,33 @@
 
 use std::sync::LazyLock;
 
-use clap::Arg;
+use clap::{Arg, ArgAction};
 
 use super::value::Value;
 
 /// Flags that etcd does not have, beside those that begin with `quorate-`.
 const OWN_FLAGS: [&str; 3] = ["quota-auto-disarm", "join", "start-dir"];
 
+/// Flags outside the headings `TLS` and `Users` that protect a member or its data.
+const SECURITY_FLAGS: [&str; 8] = [
+    "cors",
+    "host-whitelist",
+    "discovery-insecure-transport",
+    "discovery-cert",
+    "discovery-key",
+    "discovery-cacert",
+    "discovery-user",
+    "discovery-password",
+];
+
+/// The one flag that adds to its earlier values if it is repeated.
+pub(super) const FEATURE_GATES: &str = "feature-gates";
+
 /// One line of the table.
 pub(super) struct Flag {
     pub(super) name: &'static str,
     /// The form of the value. See [`Value::parse`].
-    kind: &'static str,
+    pub(super) kind: &'static str,
     default: &'static str,
     help: &'static str,
     pub(super) support: Support,
@@ -26,6 +41,8 @@ pub(super) enum Support {
     Used(&'static str),
     /// The flag is accepted without effect, for this reason.
     NoEffect(&'static str),
+    /// The flag is a former name of this flag or feature gate.
+    Renamed(&'static str),
     /// Any value but the default is refused, for this reason.
     Refused(&'static str),
 }
@@ -41,6 +58,7 @@ fn parse_table(table: &'static str) -> Vec<Flag> {
         if let Some(heading) = line.strip_prefix('[') {
             support = match heading.split_once(']') {
                 Some(("no effect", reason)) => Support::NoEffect(reason.trim()),
+                Some(("renamed", _)) => Support::Renamed(""),
                 Some(("refused", reason)) => Support::Refused(reason.trim()),
                 _ => Support::Used(heading.trim_end_matches(']')),
             };
@@ -49,14 +67,46 @@ fn parse_table(table: &'static str) -> Vec<Flag> {
         let mut columns = line.splitn(4, '|').map(str::trim);
         let mut column = || columns.next().unwrap_or_default();
         let (name, kind, default, help) = (column(), column(), column(), column());
+        let support = match support {
+            Support::Renamed(_) => Support::Renamed(help),
+            other => other,
+        };
         flags.push(Flag { name, kind, default, help, support });
     }
     flags
 }
 
 impl Flag {
+    pub(super) fn named(name: &str) -> Option<&'static Self> {
+        FLAGS.iter().find(|flag| flag.name == name)
+    }
+
     pub(super) fn parse(&self, text: &str) -> Result<Value, String> {
+        // etcd takes these spellings too.
+        let text = match (self.name, text.to_ascii_lowercase().as_str()) {
+            ("log-level", "warning") => "warn",
+            ("log-level", "dpanic") => "panic",
+            ("log-level" | "log-format" | "metrics" | "tls-min-version", "") => self.default,
+            ("auto-compaction-retention", "") => self.default,
+            ("log-level", level) => return Value::parse(self.kind, level),
+            _ => text,
+        };
         Value::parse(self.kind, text)
+    }
+
+    /// Returns whether etcd has no such flag.
+    pub(super) fn is_own(&self) -> bool {
+        self.name.starts_with("quorate-") || OWN_FLAGS.contains(&self.name)
+    }
+
+    /// Returns whether ignoring the flag could leave the member less protected than its user believes.
+    pub(super) fn is_for_security(&self) -> bool {
+        matches!(self.support, Support::Used("TLS" | "Users"))
+            || SECURITY_FLAGS.contains(&self.name)
+    }
+
+    fn is_switch(&self) -> bool {
+        matches!(self.kind, "bool" | "ignored")
     }
 
     pub(super) fn default(&self) -> Value {
@@ -67,11 +117,8 @@ impl Flag {
     ///
     /// Variables of flags that etcd does not have begin with `QUORATE_`.
     pub(super) fn variable(&self) -> String {
-        let (prefix, name) = match self.name.strip_prefix("quorate-") {
-            Some(name) => ("QUORATE_", name),
-            None if OWN_FLAGS.contains(&self.name) => ("QUORATE_", self.name),
-            None => ("ETCD_", self.name),
-        };
+        let prefix = if self.is_own() { "QUORATE_" } else { "ETCD_" };
+        let name = self.name.trim_start_matches("quorate-");
         format!("{prefix}{}", name.to_ascii_uppercase().replace('-', "_"))
     }
 
@@ -87,11 +134,12 @@ impl Flag {
             [letter] => arg.short(char::from(*letter)),
             _ => arg,
         };
-        let arg = match self.kind {
+        let arg = match self.name {
             // Go reads `--pre-vote` and `--pre-vote=false`, but not `--pre-vote false`.
-            "bool" | "ignored" => {
+            _ if self.is_switch() => {
                 arg.num_args(0..=1).require_equals(true).default_missing_value("true")
             }
+            FEATURE_GATES => arg.action(ArgAction::Append),
             _ => arg,
         };
         let arg = match self.kind.contains(',') {
@@ -101,7 +149,7 @@ impl Flag {
         match self.support {
             Support::Used("Options") => arg,
             Support::Used(heading) => arg.help_heading(heading),
-            Support::NoEffect(_) | Support::Refused(_) => arg.hide(true),
+            Support::NoEffect(_) | Support::Renamed(_) | Support::Refused(_) => arg.hide(true),
         }
     }
 }
@@ -111,12 +159,20 @@ pub(crate) fn member_args() -> impl Iterator<Item = Arg> {
     FLAGS.iter().map(Flag::arg)
 }
 
+/// Returns whether the member flag with this name needs a value, or `None` if there is no such flag.
+pub(crate) fn takes_value(name: &str) -> Option<bool> {
+    Flag::named(name).map(|flag| !flag.is_switch())
+}
+
 /// Returns the end of `--help`.
 pub(crate) fn unsupported_flags_help() -> String {
+    let renamed = FLAGS.iter().filter(|flag| matches!(flag.support, Support::Renamed(_)));
     format!(
         "Options of etcd without effect here:\n{}\n\
+             Options of etcd 3.5 and 3.6 that set their successors:\n    {}\n\n\
              Options of etcd that are refused, unless they have etcd's default:\n{}",
         names_by_reason(|support| matches!(support, Support::NoEffect(_))),
+        renamed.map(|flag| flag.name).collect::<Vec<_>>().join(", "),
         names_by_reason(|support| matches!(support, Support::Refused(_))),
     )
 }

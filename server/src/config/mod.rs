@@ -1,8 +1,9 @@
-//! The settings: flags and `ETCD_*` variables, read once at the start into a checked [`Config`].
+//! The settings: flags, `ETCD_*` variables or a configuration file, read once at the start into a checked [`Config`].
 //!
 //! ```text
 //! flags.txt -> flags     the command line, by clap
-//!              settings  one value per flag, from the command line, the environment or the default
+//!              file      the keys of `--config-file`, as flags
+//!              settings  one value per flag, from the command line, the environment, the file or the default
 //!              checks    the typed Config; settings that contradict each other are refused
 //! ```
 //!
@@ -24,6 +25,8 @@ mod auth;
 mod checks;
 mod cluster;
 mod features;
+mod file;
+mod first_start;
 mod flags;
 mod jwt;
 mod settings;
@@ -42,12 +45,15 @@ use crate::telemetry::{LogConfig, TraceConfig};
 pub use auth::AuthConfig;
 pub use checks::REQUEST_BYTES_MAX;
 pub use cluster::{InitialCluster, InitialMember, added_member_id};
-pub(crate) use flags::{member_args, unsupported_flags_help};
+pub(crate) use cluster::{Members, parse_members};
+pub(crate) use first_start::{FirstStart, MemberSource, RegistryConfig, SrvConfig};
+pub(crate) use flags::{member_args, takes_value, unsupported_flags_help};
 pub use jwt::{Claims, Jwt};
+pub(crate) use settings::BESIDE_FILE;
 pub use tls::{PortConfig, Schemes, SelfSigned, TlsConfig};
 pub use urls::{ListenAddr, Url};
 pub(crate) use urls::{host_of, is_same_address, is_tls};
-pub(crate) use value::{boolean, duration};
+pub(crate) use value::{boolean, duration, integer};
 
 // The paths of release 0.1.
 #[doc(hidden)]
@@ -61,7 +67,7 @@ pub const ETCD_CLUSTER_VERSION: &str = "3.7.0";
 /// An invalid setting. The text names the setting and a valid value.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
-pub struct ConfigError(String);
+pub struct ConfigError(pub(crate) String);
 
 /// All settings of a member.
 #[derive(Clone, Debug)]
@@ -130,6 +136,8 @@ pub struct JoinConfig {
     pub urls: Vec<Url>,
     /// The directory of the files `seed` and `recover`.
     pub start_dir: Option<PathBuf>,
+    /// Set while the initial members are unknown or unchecked. Until then the member neither forms nor joins a cluster.
+    pub(crate) first_start: Option<FirstStart>,
 }
 
 /// The checks before a change of the member list.
@@ -223,7 +231,7 @@ pub struct FeatureGate {
     pub is_on: bool,
 }
 
-/// Merges the command line and the environment, and checks the result.
+/// Merges the command line, the environment and the configuration file, and checks the result.
 ///
 /// # Errors
 /// Returns the first setting that is invalid, not supported or in contradiction to another one.

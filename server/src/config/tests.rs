@@ -42,6 +42,7 @@ fn flags_have_the_syntax_of_go() {
         "--name a --max-wals 7 --pre-vote=false",
         "-name a -max-wals=7 -pre-vote=F -v",
         "--name=b --name=a --max-wals=7 --pre-vote --pre-vote=0 --snapshot=9",
+        "--initial-cluster-token -x --name a --max-wals 0b1_11 --version=false --pre-vote=f --",
     ] {
         let config = config(line);
         assert_eq!(config.member.name, "a", "{line}");
@@ -55,6 +56,7 @@ fn command_line_mistakes_are_explained() {
     for (line, expected) in [
         ("--data-dirr x", "a similar argument exists: '--data-dir'"),
         ("--name", "a value is required for '--name <TEXT>'"),
+        ("--name --client-cert-auth", "a value is required for '--name <TEXT>'"),
         ("extra", "unrecognized subcommand 'extra'"),
         ("start", "`quorate` without a subcommand starts a member"),
         ("get", "clients use `quorate ctl get`"),
@@ -88,12 +90,20 @@ fn contradicting_settings_are_refused() {
         ),
         ("--auto-compaction-retention x", "because --auto-compaction-mode is periodic"),
         ("--wal-dir a --data-dir a", "must not be the same as --data-dir"),
-        ("--unsafe-no-fsync", "is not supported: an acknowledged write is always on disk"),
+        ("--discovery http://a", "is not supported: etcd 3.7 has no v2 discovery either"),
+        ("--discovery-srv a --initial-cluster a=http://a:1", "cannot be used together with"),
+        ("--discovery-token a", "--discovery-token needs --discovery-endpoints"),
+        (
+            "--discovery-token a --discovery-endpoints http://a:1 --discovery-cacert ca",
+            "--discovery-cacert needs https:// URLs",
+        ),
+        ("--enable-log-rotation", "needs exactly one file in --log-outputs"),
+        (
+            "--enable-log-rotation --log-outputs a --log-rotation-config-json {\"maxage\":\"7\"}",
+            "maxage must be a whole number",
+        ),
         ("--feature-gates Nope=true", "--feature-gates has \"Nope=true\", which is not"),
-        ("--feature-gates AllAlpha=true", "AllAlpha=true is not supported yet"),
         ("--distributed-tracing-sampling-rate 1000001", "must be at most 1000000"),
-        ("--initial-cluster x", "--initial-cluster is invalid: \"x\" does not have the form"),
-        ("--initial-cluster default=http://x:1", "same URLs as --initial-advertise-peer-urls"),
     ] {
         let error = load_with(line, &[]).expect_err(line).to_string();
         assert!(error.contains(expected), "{line}: {error}");
@@ -145,6 +155,137 @@ fn flags_without_effect_are_logged_unless_default() {
     assert!(notices[0].starts_with("--backend-batch-limit has no effect: "));
     assert!(notices[1].starts_with("--snapshot has no effect: "));
     assert!(config("--unsafe-no-fsync=false --auth-token=simple").notices.is_empty());
+}
+
+#[test]
+fn experimental_flags_set_their_successors() {
+    let line = "--experimental-initial-corrupt-check --experimental-corrupt-check-time 7s \
+                --experimental-compact-hash-check-enabled --feature-gates CompactHashCheck=false \
+                --experimental-max-learners 5 --max-learners 3 --feature-gates AllBeta=false";
+    let config = load_with(line, &[("ETCD_EXPERIMENTAL_WARNING_APPLY_DURATION", "9s")]).unwrap();
+    let CorruptionChecks { at_start, interval, after_compactions } = config.monitor.corruption;
+    assert_eq!((at_start, interval, after_compactions), (true, Some(Duration::from_secs(7)), None));
+    assert_eq!((config.monitor.warning_apply.as_secs(), config.membership.learners_max), (9, 3));
+    let expected = "--experimental-corrupt-check-time is deprecated; use --corrupt-check-time";
+    assert!(config.notices.iter().any(|notice| notice == expected), "{:?}", config.notices);
+    for flag in flags::FLAGS.iter() {
+        let flags::Support::Renamed(successor) = flag.support else { continue };
+        match flags::Flag::named(successor) {
+            Some(successor) => assert_eq!(flag.default(), successor.default(), "{}", flag.name),
+            None => assert!(config.monitor.features.iter().any(|gate| gate.name == successor)),
+        }
+    }
+}
+
+/// The server must be safe even if the data directory is emptied after `cli::discovery` has looked at it.
+#[test]
+fn unchecked_members_neither_form_nor_join() {
+    for line in [
+        "--initial-cluster x",
+        "--initial-cluster other=http://x:1",
+        "--initial-cluster default=http://x:1,b=http://x:2",
+        "--discovery-srv x",
+        "--discovery-endpoints x:1 --discovery-token x",
+    ] {
+        let Config { cluster, join, .. } = config(line);
+        assert!(join.first_start.is_some() && join.urls.is_empty() && !cluster.is_new, "{line}");
+    }
+}
+
+/// Loads a configuration file, which the messages call `F`.
+fn load_file(
+    text: impl AsRef<[u8]>,
+    line: &str,
+    env: &[(&str, &str)],
+) -> Result<Config, ConfigError> {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&file, text).unwrap();
+    let path = file.path().to_str().unwrap();
+    let mut config = load_with(&format!("--config-file {path} {line}"), env)
+        .map_err(|error| ConfigError(error.0.replace(path, "F")))?;
+    config.notices.iter_mut().for_each(|notice| *notice = notice.replace(path, "F"));
+    Ok(config)
+}
+
+#[test]
+fn file_gives_the_settings_of_its_flags() {
+    let text = "# A comment\nName: '7'\nwal-dir:\ndata-dir: ''\nlog-outputs: [stdout, a.log]\n\
+                quota-backend-bytes: 8.589934592e+09\npre-vote: no\nmax-wals: 010\n\
+                corrupt-check-time: 5000000000\nwarning-apply-duration: 2s\n\
+                listen-peer-urls: &peer https://127.0.0.1:2\ninitial-advertise-peer-urls: *peer\n\
+                socket-options: {reuse-port: true}\nclient-transport-security:\n\
+                peer-transport-security:\n  <<: {cert-file: c}\n  key-file: k\n  trusted-ca-file: a\n  \
+                allowed-cn:\n  - x\n  - z\n  allowed-hostname: []\n";
+    let flags = config(
+        "--name 7 --log-outputs stdout,a.log --quota-backend-bytes 8589934592 --pre-vote=false \
+         --max-wals 8 --corrupt-check-time 5s --warning-apply-duration 2s --socket-reuse-port \
+         --listen-peer-urls https://127.0.0.1:2 --initial-advertise-peer-urls https://127.0.0.1:2 \
+         --peer-cert-file c --peer-key-file k --peer-trusted-ca-file a --peer-cert-allowed-cn x,z",
+    );
+    let windows = format!("\u{feff}{}", text.replace('\n', "\r\n"));
+    let utf16 = windows.encode_utf16().flat_map(u16::to_le_bytes).collect();
+    for bytes in [text.into(), format!("---\n{text}---\n").into(), windows.into_bytes(), utf16] {
+        assert_eq!(format!("{:?}", load_file(bytes, "", &[]).unwrap()), format!("{flags:?}"));
+    }
+    assert_eq!(load_file("", "", &[]).unwrap().notices, ["F has no settings; using the defaults"]);
+}
+
+#[test]
+fn errors_in_a_file_name_the_line() {
+    let nested = format!("\na: {}", "[".repeat(100_000));
+    let cases: [(&[u8], &str); 10] = [
+        (b"name: a\r\n\r\nmax-wals: many\r\n", "max-wals (F line 3) is invalid: expected a whole"),
+        (b"\nelection-timeout: 300", "election-timeout (F line 2) must be at least 5 times"),
+        (b"name: a\ndata-dir: b: c\n", "line 2"),
+        (b"name: a\ndata-dir: \xe9\n", "line 2 is not UTF-8"),
+        (b"ETCD_NAME=a\n", "line 1 does not have the form `key: value`"),
+        (b"name: a\n---\nname: b\n", "line 3 begins a second document"),
+        (b"name: 1.10", "name (F line 1) is invalid: put the value in quotes"),
+        (b"name: {a: b}", "name (F line 1) is invalid: expected a value"),
+        (
+            b"peer-transport-security:\n  cert-file: c\n",
+            "peer-transport-security.cert-file (F line 2) needs peer-transport-security.key-file",
+        ),
+        (nested.as_bytes(), "line 2"),
+    ];
+    for (text, expected) in cases {
+        let error = load_file(text, "", &[]).expect_err(expected).to_string();
+        assert!(error.contains(expected), "{expected}: {error}");
+    }
+}
+
+#[test]
+fn file_never_ignores_a_security_setting() {
+    for (text, line, expected) in [
+        ("trusted-ca-file: a", "", "move it to client-transport-security.trusted-ca-file"),
+        ("peer-transport-security:\n  ca-flie: a", "", "ca-flie (F line 2) is no setting"),
+        ("client-transport:\n  auto-tls: true", "", "auto-tls (F line 2) is no setting"),
+        ("etcd:\n  client_cert_auth: true", "", "(F line 2) is no setting"),
+        ("client-transport-security: true", "", "needs indented lines"),
+        ("peer-transport-security: {allowed-cn: ['']}", "", "not empty"),
+        ("peer-transport-security: {allowed-cn: ['a,b']}", "", "must not contain a comma"),
+        ("tls-min-version: TLS1.3\ntls-min-version:", "", "(F line 2) overrides tls-min-version"),
+        ("name: a", "--peer-auto-tls", "--peer-auto-tls has no effect beside --config-file"),
+    ] {
+        let error = load_file(text, line, &[]).expect_err(text).to_string();
+        assert!(error.contains(expected), "{text}: {error}");
+    }
+    assert!(load_file("", "", &[("ETCD_TRUSTED_CA_FILE", "a")]).is_err());
+}
+
+#[test]
+fn file_overrides_only_the_flags_of_etcd() {
+    let env = [("ETCD_MAX_WALS", "x"), ("ETCD_NAME", "a"), ("ETCD_CONFIG_FILE", "/nowhere")];
+    let config =
+        load_file("name: a\nproxy: 'off'", "--data-dir d --quota-auto-disarm", &env).unwrap();
+    assert_eq!(config.member.data_dir, Path::new("a.etcd"));
+    assert!(config.storage.quota_auto_disarm);
+    let expected = [
+        "proxy (F line 2) is no setting; correct or remove it",
+        "--data-dir has no effect beside --config-file; set data-dir in F",
+        "ETCD_MAX_WALS has no effect beside --config-file; set max-wals in F",
+    ];
+    assert_eq!(config.notices, expected);
 }
 
 #[test]

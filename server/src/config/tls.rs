@@ -96,12 +96,14 @@ const PEER: Flags = Flags {
 };
 const OPTIONAL: &str = "quorate-client-cert-optional";
 const CLIENT_HOSTS: &str = "client-cert-allowed-hostname";
+const CLIENT_NAMES: &str = "quorate-client-cert-allowed-cn";
 const PEER_HOSTS: &str = "peer-cert-allowed-hostname";
 const PEER_NAMES: &str = "peer-cert-allowed-cn";
 const SKIP_SAN: &str = "peer-skip-client-san-verification";
 const DIAL_CERT: &str = "peer-client-cert-file";
 const DIAL_KEY: &str = "peer-client-key-file";
 const VALIDITY: &str = "self-signed-cert-validity";
+const PROTOCOL_FLAGS: &[&str] = &["cipher-suites", "tls-min-version", "tls-max-version"];
 
 /// Each flag on the left needs one of the flags on the right.
 const NEEDS: &[(&[&str], &[&str])] = &[
@@ -109,23 +111,22 @@ const NEEDS: &[(&[&str], &[&str])] = &[
     (&[CLIENT.key], &[CLIENT.cert]),
     (&[CLIENT.ca], &[CLIENT.cert, CLIENT.auto]),
     // etcd would trust the clients of every public CA.
-    (&["client-cert-auth", CLIENT.crl, CLIENT_HOSTS, OPTIONAL], &[CLIENT.ca]),
+    (&["client-cert-auth", CLIENT.crl, CLIENT_HOSTS, CLIENT_NAMES, OPTIONAL], &[CLIENT.ca]),
     (&[PEER.cert], &[PEER.key]),
     (&[PEER.key, PEER.ca, DIAL_CERT], &[PEER.cert]),
     (&[DIAL_CERT], &[DIAL_KEY]),
     (&[DIAL_KEY], &[DIAL_CERT]),
     (&["peer-client-cert-auth", PEER.crl, PEER_HOSTS, PEER_NAMES, SKIP_SAN], &[PEER.ca]),
     (&[VALIDITY], &[CLIENT.auto, PEER.auto]),
-    (
-        &["cipher-suites", "tls-min-version", "tls-max-version"],
-        &[CLIENT.cert, CLIENT.auto, PEER.cert, PEER.auto],
-    ),
+    (PROTOCOL_FLAGS, &[CLIENT.cert, CLIENT.auto, PEER.cert, PEER.auto]),
 ];
-const CONFLICTS: [(&str, &str); 4] = [
+const CONFLICTS: [(&str, &str); 6] = [
     (CLIENT.auto, CLIENT.cert),
     (PEER.auto, PEER.cert),
     (PEER_NAMES, PEER_HOSTS),
+    (CLIENT_NAMES, CLIENT_HOSTS),
     (OPTIONAL, CLIENT_HOSTS),
+    (OPTIONAL, CLIENT_NAMES),
 ];
 
 pub(super) fn read(
@@ -134,12 +135,13 @@ pub(super) fn read(
     cluster: &InitialCluster,
     notices: &mut Vec<String>,
 ) -> Result<TlsConfig, ConfigError> {
-    check_combinations(settings)?;
+    check_combinations(settings, notices)?;
     let protocols = protocols(settings, notices)?;
     let mut client = port(settings, &CLIENT, data_dir, &protocols)?;
     if let Some(PortConfig { settings: port, .. }) = &mut client {
         port.callers.is_certificate_optional = settings.flag(OPTIONAL);
         port.callers.hosts = list(settings, CLIENT_HOSTS)?;
+        port.callers.common_names = list(settings, CLIENT_NAMES)?;
     }
     let mut peer = port(settings, &PEER, data_dir, &protocols)?;
     if let Some(PortConfig { settings: port, .. }) = &mut peer {
@@ -160,7 +162,7 @@ pub(super) fn read(
     Ok(TlsConfig { client, peer, peer_hosts })
 }
 
-fn check_combinations(settings: &Settings) -> Result<(), ConfigError> {
+fn check_combinations(settings: &Settings, notices: &mut Vec<String>) -> Result<(), ConfigError> {
     let first_set =
         |names: &[&'static str]| names.iter().copied().find(|name| settings.is_set(name));
     for (name, other) in CONFLICTS {
@@ -172,7 +174,13 @@ fn check_combinations(settings: &Settings) -> Result<(), ConfigError> {
     }
     for (names, needed) in NEEDS {
         if let (Some(name), None) = (first_set(names), first_set(needed)) {
-            return Err(settings.error(name, &format!("needs --{}", needed.join(" or --"))));
+            // etcd's sample file lists cipher suites without any certificate.
+            if settings.has_file && *names == PROTOCOL_FLAGS {
+                notices.push(format!("{} has no effect: no port uses TLS", settings.label(name)));
+                continue;
+            }
+            let needed: Vec<&str> = needed.iter().map(|name| settings.label(name)).collect();
+            return Err(settings.error(name, &format!("needs {}", needed.join(" or "))));
         }
     }
     Ok(())
@@ -207,11 +215,13 @@ fn port(
         (None, None) => return Ok(None),
         (Some(_), Some(_)) => {}
         (None, Some(name)) => {
-            return Err(settings.error(name, &format!("needs an https:// URL in --{}", listen[0])));
+            let rule = format!("needs an https:// URL in {}", settings.label(listen[0]));
+            return Err(settings.error(name, &rule));
         }
         (Some((name, url)), None) => {
+            let (cert, key) = (settings.label(cert), settings.label(key));
             let rule =
-                format!("has {url}, which needs --{cert} and --{key}; `quorate certs` makes them");
+                format!("has {url}, which needs {cert} and {key}; `quorate certs` makes them");
             return Err(settings.error(name, &rule));
         }
     }

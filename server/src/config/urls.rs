@@ -41,14 +41,26 @@ impl Url {
         }
     }
 
-    /// Reads URLs separated by commas, and sorts them as etcd does.
+    /// As [`Url::parse`], and also takes a scheme in upper case and `unix:/PATH`, as etcd's flags do.
+    pub(super) fn parse_flag(text: &str) -> Result<Self, String> {
+        match text.trim().split_once(":/") {
+            Some((scheme @ ("unix" | "unixs"), path)) if !path.starts_with('/') => {
+                Self::parse(&format!("{scheme}:///{path}"))
+            }
+            Some((scheme, rest)) => Self::parse(&format!("{}:/{rest}", scheme.to_lowercase())),
+            None => Self::parse(text),
+        }
+    }
+
+    /// Reads URLs separated by commas, then sorts them and removes repeated URLs, as etcd does.
     ///
     /// # Errors
     /// As [`Url::parse`].
     pub fn parse_list(text: &str) -> Result<Vec<Self>, String> {
         let items = text.split(',').map(str::trim).filter(|url| !url.is_empty());
-        let mut urls = items.map(Self::parse).collect::<Result<Vec<_>, _>>()?;
+        let mut urls = items.map(Self::parse_flag).collect::<Result<Vec<_>, _>>()?;
         urls.sort();
+        urls.dedup();
         Ok(urls)
     }
 

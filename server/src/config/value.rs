@@ -21,10 +21,15 @@ impl Value {
         let (value, expected) = match kind {
             "bool" => (boolean(text).map(Self::Bool), "true or false"),
             "text" | "path" | "ignored" => (Some(Self::Text(text.to_owned())), ""),
-            "number" => (text.parse().ok().map(Self::Number), "a whole number, 0 or more"),
-            "integer" => (text.parse().ok().map(Self::Integer), "a whole number"),
+            "number" => (integer(text).map(Self::Number), "a whole number, 0 or more"),
+            "integer" => (integer(text).map(Self::Integer), "a whole number"),
             "duration" => {
-                (duration(text).map(Self::Duration), "a duration like 500ms, 5s or 1m30s")
+                // etcd treats a negative time like 0.
+                let time = match text.strip_prefix('-') {
+                    Some(rest) => duration(rest).map(|_| Duration::ZERO),
+                    None => duration(text),
+                };
+                (time.map(Self::Duration), "a duration like 500ms, 5s or 1m30s")
             }
             "urls" => return Url::parse_list(text).map(Self::Urls),
             choices => {
@@ -44,10 +49,29 @@ pub(crate) fn boolean(text: &str) -> Option<bool> {
     }
 }
 
+/// Reads an integer in Go's syntax: `-5`, `1_000`, `0x10`, `0b11`, and the octal `0o17` or `017`.
+pub(crate) fn integer<T: TryFrom<i128>>(text: &str) -> Option<T> {
+    let unsigned = text.strip_prefix(['-', '+']).unwrap_or(text);
+    let (radix, digits) = match unsigned.as_bytes() {
+        [b'0', b'x' | b'X', _, ..] => (16, &unsigned[2..]),
+        [b'0', b'o' | b'O', _, ..] => (8, &unsigned[2..]),
+        [b'0', b'b' | b'B', _, ..] => (2, &unsigned[2..]),
+        // Go refuses `09`, which earlier releases read as 9.
+        [b'0', ..] if !unsigned.contains(['8', '9']) => (8, unsigned),
+        _ => (10, unsigned),
+    };
+    if unsigned.split('_').any(str::is_empty) || digits.contains(['-', '+']) {
+        return None;
+    }
+    let number = i128::from_str_radix(&digits.replace('_', ""), radix).ok()?;
+    T::try_from(if text.starts_with('-') { -number } else { number }).ok()
+}
+
 /// Reads `0`, or numbers with units, like `1m30s` or `1.5h`.
 pub(crate) fn duration(text: &str) -> Option<Duration> {
     /// Go holds a duration in 63 bits, as nanoseconds.
     const MAX: Duration = Duration::from_nanos(i64::MAX as u64);
+    let text = text.strip_prefix('+').unwrap_or(text);
     match text {
         "" => return None,
         "0" => return Some(Duration::ZERO),
@@ -78,6 +102,17 @@ pub(crate) fn duration(text: &str) -> Option<Duration> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn integers_have_the_syntax_of_go() {
+        for text in ["15", "+15", "1_5", "0xF", "0X_f", "0o17", "017", "0b1111"] {
+            assert_eq!(integer(text), Some(15_u8), "{text}");
+        }
+        assert_eq!(integer("-0x10"), Some(-16_i8));
+        for text in ["", "-", "0x", "_1", "1_", "1__5", "--1", "0x-0", "1e3", "1.0", "256", "-1"] {
+            assert_eq!(integer::<u8>(text), None, "{text}");
+        }
+    }
 
     #[test]
     fn durations_have_the_units_of_go() {

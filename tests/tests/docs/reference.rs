@@ -58,6 +58,13 @@ pub(super) fn flags(table: &str) -> String {
             page += &row(&[&format!("`--{name}`"), &kind.replace(',', ", "), &code(default), help]);
         }
     }
+    page += "\n## Renamed flags\n\nA member takes these flags of etcd 3.5 and 3.6, and logs a warning. \
+             A successor that is set too wins.\n\n| flag | successor |\n|---|---|\n";
+    let renamed = groups.clone().filter(|(heading, ..)| *heading == "renamed");
+    for flag in renamed.flat_map(|(_, _, flags)| flags) {
+        let gate = if flag[3].starts_with(char::is_uppercase) { "feature-gates " } else { "" };
+        page += &row(&[&format!("`--{}`", flag[0]), &format!("`--{gate}{}`", flag[3])]);
+    }
     for (support, title, introduction) in UNSUPPORTED {
         page += &format!("\n## {title}\n\n{introduction}\n\n| reason | flags |\n|---|---|\n");
         for (_, reason, flags) in groups.clone().filter(|(heading, ..)| *heading == support) {

@@ -13,7 +13,7 @@ use clap::{Arg, ArgAction, ArgMatches, Command, value_parser};
 use super::credentials::Credentials;
 use super::output::{Format, Output};
 use super::{Failure, say};
-use crate::config::{boolean, duration};
+use crate::config::{self, boolean, duration};
 
 /// The arguments of a command that are no flags.
 const WORDS: &str = "words";
@@ -26,10 +26,8 @@ const REFUSED: [&str; 2] = ["discovery-srv", "discovery-srv-name"];
 const OTHER_VARIABLES: &[&str] = &["ETCDCTL_API", "ETCDCTL_WATCH_KEY", "ETCDCTL_WATCH_RANGE_END"];
 
 /// The commands that another tool does.
-pub(super) const MISSING: &[(&str, &str)] = &[
-    ("make-mirror", "copying to another cluster is not supported yet; use etcd's own etcdctl"),
-    ("downgrade", "a Quorate cluster has no older version to go back to"),
-];
+pub(super) const MISSING: &[(&str, &str)] =
+    &[("downgrade", "a Quorate cluster has no older version to go back to")];
 
 /// The values of the flags that every command takes.
 #[derive(Clone, Debug)]
@@ -54,6 +52,7 @@ pub(super) fn parse(
     variables: &BTreeMap<String, String>,
 ) -> Result<(ArgMatches, Options), Failure> {
     let command = || command(program).bin_name(program);
+    let args = commands_first(&command(), args);
     let given = command().try_get_matches_from(&args)?;
     let mut used = vec![OsString::from(program)];
     for (variable, value) in variables {
@@ -73,9 +72,33 @@ pub(super) fn parse(
         }
     }
     used.extend(args.into_iter().skip(1));
-    let matches = command().try_get_matches_from(used)?;
+    let matches = command().try_get_matches_from(commands_first(&command(), used))?;
     let options = Options::read(leaf(&matches))?;
     Ok((matches, options))
+}
+
+/// Moves the names of commands before all flags. Go's `cobra` also takes the flags of a command before its name.
+pub(super) fn commands_first(root: &Command, mut args: Vec<OsString>) -> Vec<OsString> {
+    let (mut path, mut at) = (vec![root], 1);
+    while let Some(word) = args.get(at).and_then(|arg| arg.to_str()).filter(|arg| *arg != "--") {
+        if let Some(name) = word.strip_prefix('-') {
+            let flags = path.iter().flat_map(|command| command.get_arguments());
+            let mut switches = flags.filter(|flag| flag.is_require_equals_set());
+            let is_switch = switches.any(|flag| flag.get_long() == name.strip_prefix('-'));
+            let has_value = word.contains('=') || (!name.starts_with('-') && name.len() > 1);
+            at += if is_switch || has_value || matches!(name, "h" | "-help") { 1 } else { 2 };
+            continue;
+        }
+        let commands = || path[path.len() - 1].get_subcommands();
+        // clap reports an ambiguous beginning of a name.
+        let found = commands().find(|command| command.get_name() == word);
+        let found = found.or_else(|| commands().find(|it| it.get_name().starts_with(word)));
+        let Some(found) = found else { break };
+        args[path.len()..=at].rotate_right(1);
+        path.push(found);
+        at += 1;
+    }
+    args
 }
 
 /// Returns the arguments of the innermost command, which include the flags of all.
@@ -94,11 +117,9 @@ impl Options {
                 "--{flag}: finding members by DNS is not supported; name them with --endpoints"
             )));
         }
-        let format = text(args, "write-out");
-        let format =
-            Format::NAMES.iter().find(|(name, _)| *name == format).map(|(_, format)| *format);
         let endpoints = args.get_many::<String>("endpoints").into_iter().flatten();
-        let endpoints = endpoints.map(|endpoint| endpoint.trim().to_owned());
+        // Go reads the list as CSV, which may have quotes.
+        let endpoints = endpoints.map(|endpoint| endpoint.trim().trim_matches('"').to_owned());
         let size = |flag, default| match *get::<usize>(args, flag) {
             0 => default,
             bytes => bytes,
@@ -107,12 +128,7 @@ impl Options {
             endpoints: endpoints.filter(|endpoint| !endpoint.is_empty()).collect(),
             credentials: Credentials::read(args).map_err(Failure::arguments)?,
             output: Output {
-                format: format.ok_or_else(|| {
-                    Failure::new(
-                        Failure::FEATURE,
-                        "unsupported output format; use simple, json, fields or table",
-                    )
-                })?,
+                format: Format::named(text(args, "write-out"))?,
                 hex: is_set(args, "hex"),
                 is_value_only: false,
             },
@@ -166,16 +182,20 @@ pub(super) fn string(name: &'static str, default: &'static str, help: &'static s
     option(name, default, value_parser!(String)).value_name("TEXT").help(help)
 }
 
+fn whole_number<T: TryFrom<i128>>(text: &str) -> Result<T, &'static str> {
+    config::integer(text).ok_or("expected a whole number")
+}
+
 fn number(name: &'static str, help: &'static str) -> Arg {
-    option(name, "0", value_parser!(i64)).value_name("NUMBER").help(help)
+    option(name, "0", whole_number::<i64>).value_name("NUMBER").help(help)
 }
 
 fn bytes(name: &'static str, help: &'static str) -> Arg {
-    option(name, "0", value_parser!(usize)).value_name("BYTES").help(help)
+    option(name, "0", whole_number::<usize>).value_name("BYTES").help(help)
 }
 
 /// A flag that is `--name` or `--name=false`, as Go reads it.
-pub(super) fn flag(name: &'static str, help: &'static str) -> Arg {
+pub(in crate::cli) fn flag(name: &'static str, help: &'static str) -> Arg {
     let parse = |text: &str| boolean(text).ok_or("expected true or false");
     option(name, "false", parse)
         .num_args(0..=1)
@@ -185,7 +205,7 @@ pub(super) fn flag(name: &'static str, help: &'static str) -> Arg {
         .help(help)
 }
 
-fn time(name: &'static str, default: &'static str, help: &'static str) -> Arg {
+pub(super) fn time(name: &'static str, default: &'static str, help: &'static str) -> Arg {
     let parse = |text: &str| duration(text).ok_or("expected a duration like 500ms, 5s or 1m30s");
     option(name, default, parse).value_name("DURATION").help(help)
 }
@@ -197,7 +217,7 @@ fn globals() -> Vec<Arg> {
             .action(ArgAction::Append)
             .value_delimiter(',')
             .value_name("ENDPOINTS"),
-        string("write-out", "simple", "Output format: simple, json, fields or table")
+        string("write-out", "simple", "Output format: simple, json, fields, table or protobuf")
             .short('w')
             .value_name("FORMAT"),
         flag("hex", "Print keys, values and IDs as hexadecimal numbers"),
@@ -221,13 +241,13 @@ fn globals() -> Vec<Arg> {
 }
 
 /// A command that takes any number of arguments. The command itself counts them, because the exit code depends on it.
-fn with_words(name: &'static str, words: &'static str, about: &'static str) -> Command {
+pub(super) fn with_words(name: &'static str, words: &'static str, about: &'static str) -> Command {
     let usage = format!("{name} [OPTIONS] {words}");
     let words = Arg::new(WORDS).num_args(0..).value_parser(value_parser!(OsString)).hide(true);
     Command::new(name).about(about).override_usage(usage).arg(words)
 }
 
-fn group(name: &'static str, about: &'static str) -> Command {
+pub(super) fn group(name: &'static str, about: &'static str) -> Command {
     Command::new(name).about(about).subcommand_required(true).arg_required_else_help(true)
 }
 
@@ -394,15 +414,37 @@ fn check() -> Command {
     )
 }
 
+fn make_mirror() -> Command {
+    let about = "Copies keys to another cluster, and follows their changes until Ctrl-C";
+    let file = |name, help| string(name, "", help).value_name("FILE");
+    with_words("make-mirror", "DESTINATION", about).args([
+        string("prefix", "", "Copy only the keys that begin with this prefix"),
+        number("rev", "Copy only the changes from this revision on"),
+        number("max-txn-ops", "Most operations in a transaction").default_value("128"),
+        string("dest-prefix", "", "Replace --prefix by this prefix"),
+        flag("no-dest-prefix", "Remove --prefix from the keys"),
+        file("dest-cacert", "Verify the destination with this CA bundle"),
+        file("dest-cert", "Client certificate for the destination"),
+        file("dest-key", "Private key of --dest-cert"),
+        flag("dest-insecure-transport", "If false, use TLS even without other TLS options")
+            .default_value("true"),
+        string("dest-user", "", "Log in at the destination as this user")
+            .value_name("NAME[:PASSWORD]"),
+        string("dest-password", "", "Password of --dest-user"),
+    ])
+}
+
+/// Returns a hidden command that takes any arguments, so that its refusal can give a reason.
+pub(super) fn missing(name: &'static str) -> Command {
+    let any = Arg::new(WORDS).num_args(0..).trailing_var_arg(true).allow_hyphen_values(true);
+    Command::new(name)
+        .hide(true)
+        .disable_help_flag(true)
+        .arg(any.value_parser(value_parser!(OsString)))
+}
+
 /// Returns all commands below a command with this name.
 pub fn command(name: &'static str) -> Command {
-    let missing = MISSING.iter().map(|(name, _)| {
-        let any = Arg::new(WORDS).num_args(0..).trailing_var_arg(true).allow_hyphen_values(true);
-        Command::new(*name)
-            .hide(true)
-            .disable_help_flag(true)
-            .arg(any.value_parser(value_parser!(OsString)))
-    });
     Command::new(name)
         .about("Reads and changes a cluster, with the commands of etcdctl")
         .after_help(
@@ -436,15 +478,16 @@ pub fn command(name: &'static str) -> Command {
             group("snapshot", "Makes backups")
                 .subcommand(with_words("save", "FILE", "Saves all keys and leases to a file")),
             with_words("lock", "NAME [PROGRAM] [ARGS]", "Holds a lock until Ctrl-C, or while a program runs")
-                .arg(option("ttl", "10", value_parser!(i64)).help("Seconds after which a lost client loses the lock")),
+                .arg(option("ttl", "10", whole_number::<i64>).help("Seconds after which a lost client loses the lock")),
             with_words("elect", "NAME [PROPOSAL]", "Takes part in an election, or observes it")
                 .arg(flag("listen", "Observe the election").short('l')),
             auth(),
             user(),
             role(),
             check(),
+            make_mirror(),
             with_words("completion", "SHELL", "Prints a completion script for bash, elvish, fish, powershell or zsh"),
             with_words("version", "", "Prints the version"),
         ])
-        .subcommands(missing)
+        .subcommands(MISSING.iter().map(|(name, _)| missing(name)))
 }

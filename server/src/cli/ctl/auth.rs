@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use clap::ArgMatches;
+use prost::Message as _;
 use quorate_proto::authpb::permission::Type;
 use quorate_proto::authpb::{Permission, UserAddOptions};
 use quorate_proto::etcdserverpb::{self as pb, ResponseHeader};
@@ -10,13 +11,12 @@ use super::args::{is_set, text, words};
 use super::client::Client;
 use super::encode::{Json, quote};
 use super::kv::{NO_END, prefix_range, range_of};
-use super::output::{self, Format, Reply, Text};
+use super::output::{self, Format, Reply, Text, WITHOUT_FIELDS};
 use super::{Failure, password};
 
 const ROOT: &str = "root";
 const NO_ROOT_ROLE: &str = "etcdserver: root user does not have root role";
 const ROLE_EXISTS: &str = "etcdserver: role name already exists";
-const WITHOUT_FIELDS: &[Format] = &[Format::Simple, Format::Json];
 
 /// Sends a request to the Auth service by [`Client::call`] or [`Client::call_once`].
 macro_rules! send {
@@ -272,6 +272,11 @@ impl Reply for Done {
     fn fields(&self, text: &mut Text) {
         text.header(self.header.as_ref());
     }
+
+    fn protobuf(&self) -> Vec<u8> {
+        // Each reply to a change has only a header.
+        pb::AuthUserAddResponse { header: self.header }.encode_to_vec()
+    }
 }
 
 impl Reply for pb::AuthStatusResponse {
@@ -289,6 +294,10 @@ impl Reply for pb::AuthStatusResponse {
             ("authRevision", self.auth_revision.into()),
         ])
     }
+
+    fn protobuf(&self) -> Vec<u8> {
+        self.encode_to_vec()
+    }
 }
 
 impl Reply for User {
@@ -304,6 +313,10 @@ impl Reply for User {
     fn json(&self, _: bool) -> Json {
         names_json(self.reply.header.as_ref(), "roles", &self.reply.roles)
     }
+
+    fn protobuf(&self) -> Vec<u8> {
+        self.reply.encode_to_vec()
+    }
 }
 
 impl Reply for pb::AuthUserListResponse {
@@ -315,6 +328,10 @@ impl Reply for pb::AuthUserListResponse {
 
     fn json(&self, _: bool) -> Json {
         names_json(self.header.as_ref(), "users", &self.users)
+    }
+
+    fn protobuf(&self) -> Vec<u8> {
+        self.encode_to_vec()
     }
 }
 
@@ -331,6 +348,10 @@ impl Reply for pb::AuthRoleListResponse {
         text.header(self.header.as_ref());
         let roles = self.roles.iter().map(|role| quote(role.as_bytes()));
         text.line(roles.fold("\"Roles\" :".to_owned(), |line, role| line + " " + &role));
+    }
+
+    fn protobuf(&self) -> Vec<u8> {
+        self.encode_to_vec()
     }
 }
 
@@ -375,5 +396,9 @@ impl Reply for Role {
             text.quoted("Key", &permission.key);
             text.quoted("RangeEnd", &permission.range_end);
         }
+    }
+
+    fn protobuf(&self) -> Vec<u8> {
+        self.reply.encode_to_vec()
     }
 }

@@ -42,6 +42,17 @@ struct Shared {
     token: RefCell<Option<AsciiMetadataValue>>,
 }
 
+/// The settings for one cluster.
+pub(crate) struct Login {
+    pub(crate) files: ClientFiles,
+    /// Whether to use TLS even without any file.
+    pub(crate) demands_tls: bool,
+    /// `NAME`, or `NAME:PASSWORD` if there is no `password`.
+    pub(crate) user: Option<String>,
+    pub(crate) password: Option<String>,
+    pub(crate) token: Option<AsciiMetadataValue>,
+}
+
 impl Credentials {
     /// Returns the flags that [`Credentials::read`] takes.
     pub(crate) fn args() -> [Arg; 8] {
@@ -78,31 +89,39 @@ impl Credentials {
             key: file("key", "tls.key")?,
             skip_verify: is_set("insecure-skip-tls-verify", false)?,
         };
-        let has_files = files.ca.is_some() || files.cert.is_some() || files.key.is_some();
-        let prefers_tls = has_files || files.skip_verify || !is_set("insecure-transport", true)?;
-
+        let demands_tls = !is_set("insecure-transport", true)?;
         let text = |flag| given(args, flag).filter(|text| !text.is_empty());
         let token = text("auth-jwt-token").map(|token| header(token.trim())).transpose()?;
-        let user = text("user").filter(|_| token.is_none());
+        let (user, password) = (text("user").filter(|_| token.is_none()), text("password"));
+        Ok(Self::new(Login { files, demands_tls, user, password, token }))
+    }
+
+    pub(crate) fn new(Login { files, demands_tls, user, password, token }: Login) -> Self {
+        let has_files = files.ca.is_some() || files.cert.is_some() || files.key.is_some();
+        let prefers_tls = has_files || files.skip_verify || demands_tls;
         let in_one = user.as_deref().and_then(|user| user.split_once(':'));
-        let (user, password) = match (in_one, text("password")) {
+        let (user, password) = match (in_one, password) {
             (Some((name, password)), None) => (Some(name.to_owned()), Some(password.to_owned())),
             (_, password) => (user, password),
         };
-        Ok(Self(Rc::new(Shared {
+        Self(Rc::new(Shared {
             files,
             prefers_tls,
             needs_login: user.is_some().into(),
             user,
             password: password.map(OnceCell::from).unwrap_or_default(),
             token: token.into(),
-        })))
+        }))
     }
 
     /// Asks for the password if `--user` came without one. Call it before a time limit begins.
     pub(crate) fn ask_password(&self) -> Result<(), String> {
+        self.ask_password_as("Password: ")
+    }
+
+    pub(super) fn ask_password_as(&self, prompt: &str) -> Result<(), String> {
         if self.0.user.is_some() && self.0.password.get().is_none() {
-            let password = password::ask("Password: ")?;
+            let password = password::ask(prompt)?;
             self.0.password.get_or_init(|| password);
         }
         Ok(())

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use clap::ArgMatches;
+use prost::Message as _;
 use quorate_proto::etcdserverpb::{
     LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse,
     LeaseLeasesRequest, LeaseLeasesResponse, LeaseRevokeRequest, LeaseRevokeResponse,
@@ -166,6 +167,10 @@ impl Reply for LeaseGrantResponse {
         text.lease("ID", self.id);
         text.field("TTL", self.ttl);
     }
+
+    fn protobuf(&self) -> Vec<u8> {
+        self.encode_to_vec()
+    }
 }
 
 impl Reply for Revoked {
@@ -179,6 +184,10 @@ impl Reply for Revoked {
 
     fn fields(&self, text: &mut Text) {
         text.header(self.reply.header.as_ref());
+    }
+
+    fn protobuf(&self) -> Vec<u8> {
+        self.reply.encode_to_vec()
     }
 }
 
@@ -197,6 +206,10 @@ impl Reply for LeaseKeepAliveResponse {
         text.header(self.header.as_ref());
         text.lease("ID", self.id);
         text.field("TTL", self.ttl);
+    }
+
+    fn protobuf(&self) -> Vec<u8> {
+        self.encode_to_vec()
     }
 }
 
@@ -237,6 +250,10 @@ impl Reply for Lifetime {
         text.field("GrantedTTL", self.reply.granted_ttl);
         self.reply.keys.iter().for_each(|key| text.quoted("Key", key));
     }
+
+    fn protobuf(&self) -> Vec<u8> {
+        self.reply.encode_to_vec()
+    }
 }
 
 impl Reply for LeaseLeasesResponse {
@@ -255,5 +272,9 @@ impl Reply for LeaseLeasesResponse {
     fn fields(&self, text: &mut Text) {
         text.header(self.header.as_ref());
         self.leases.iter().for_each(|lease| text.lease("ID", lease.id));
+    }
+
+    fn protobuf(&self) -> Vec<u8> {
+        self.encode_to_vec()
     }
 }

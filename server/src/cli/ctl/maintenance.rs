@@ -5,6 +5,7 @@ use std::path::Path;
 use std::time::Instant;
 
 use clap::ArgMatches;
+use prost::Message as _;
 use quorate_proto::etcdserverpb::alarm_request::AlarmAction;
 use quorate_proto::etcdserverpb::{
     AlarmMember, AlarmRequest, AlarmResponse, DefragmentRequest, HashKvRequest, HashKvResponse,
@@ -15,11 +16,9 @@ use tokio::task::JoinHandle;
 use super::args::{integer, is_set, words};
 use super::client::{Client, Connection};
 use super::encode::{Json, duration};
-use super::output::{self, Format, Reply, Table, Text};
+use super::output::{self, Format, REPORT_FORMATS, Reply, Table, Text};
 use super::{Failure, kv, member, say};
 use crate::cli::snapshot;
-
-const ALL_FORMATS: &[Format] = &[Format::Simple, Format::Json, Format::Fields, Format::Table];
 
 /// Returns the given endpoints, or with `--cluster` those of all members.
 async fn endpoints(client: &Client, args: &ArgMatches) -> Result<Vec<String>, Failure> {
@@ -195,7 +194,7 @@ pub(super) async fn snapshot(client: &Client, args: &ArgMatches) -> Result<(), F
 }
 
 impl Reply for Answers<StatusResponse> {
-    const FORMATS: &'static [Format] = ALL_FORMATS;
+    const FORMATS: &'static [Format] = REPORT_FORMATS;
 
     fn simple(&self, text: &mut Text) {
         // The others are wider than a terminal.
@@ -300,7 +299,7 @@ impl Reply for Answers<StatusResponse> {
 }
 
 impl Reply for Answers<HashKvResponse> {
-    const FORMATS: &'static [Format] = ALL_FORMATS;
+    const FORMATS: &'static [Format] = REPORT_FORMATS;
 
     fn simple(&self, text: &mut Text) {
         text.rows(&self.table(), &[0, 1, 2]);
@@ -338,7 +337,7 @@ impl Reply for Answers<HashKvResponse> {
 }
 
 impl Reply for Vec<Health> {
-    const FORMATS: &'static [Format] = ALL_FORMATS;
+    const FORMATS: &'static [Format] = REPORT_FORMATS;
 
     fn simple(&self, text: &mut Text) {
         for Health { endpoint, took, .. } in self.iter().filter(|health| health.error.is_empty()) {
@@ -409,5 +408,9 @@ impl Reply for AlarmResponse {
             text.field("AlarmType", alarm.alarm().as_str_name());
             text.line("");
         }
+    }
+
+    fn protobuf(&self) -> Vec<u8> {
+        self.encode_to_vec()
     }
 }

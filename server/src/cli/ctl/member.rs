@@ -1,16 +1,18 @@
 //! `member` and `move-leader`: lists and changes the members of a cluster.
 
 use clap::ArgMatches;
+use prost::Message as _;
 use quorate_proto::etcdserverpb::{
-    Member, MemberAddRequest, MemberListRequest, MemberListResponse, MemberPromoteRequest,
-    MemberRemoveRequest, MemberUpdateRequest, MoveLeaderRequest, ResponseHeader, StatusRequest,
+    Member, MemberAddRequest, MemberAddResponse, MemberListRequest, MemberListResponse,
+    MemberPromoteRequest, MemberRemoveRequest, MemberUpdateRequest, MoveLeaderRequest,
+    MoveLeaderResponse, ResponseHeader, StatusRequest,
 };
 
 use super::args::{is_set, text, words};
 use super::client::{Client, Connection};
 use super::encode::Json;
 use super::kv::is_serializable;
-use super::output::{self, Format, Reply, Table, Text};
+use super::output::{self, Format, Reply, Table, Text, WITHOUT_FIELDS};
 use super::{Failure, hex_id};
 
 pub(super) async fn run(client: &Client, args: &ArgMatches) -> Result<(), Failure> {
@@ -200,7 +202,7 @@ fn header(header: Option<&ResponseHeader>, hex: bool) -> Json {
 }
 
 impl Reply for Changed {
-    const FORMATS: &'static [Format] = &[Format::Simple, Format::Json];
+    const FORMATS: &'static [Format] = WITHOUT_FIELDS;
 
     fn simple(&self, text: &mut Text) {
         text.line(&self.text);
@@ -213,11 +215,20 @@ impl Reply for Changed {
             ("members", Json::list(&self.members, |each| member(each, hex))),
         ])
     }
+
+    fn protobuf(&self) -> Vec<u8> {
+        let (header, members) = (self.header, self.members.clone());
+        match self.member.clone() {
+            member @ Some(_) => MemberAddResponse { header, member, members }.encode_to_vec(),
+            // The replies to the other changes have the fields of a list.
+            None => MemberListResponse { header, members }.encode_to_vec(),
+        }
+    }
 }
 
 impl Reply for MemberListResponse {
     const FORMATS: &'static [Format] =
-        &[Format::Simple, Format::Json, Format::Fields, Format::Table];
+        &[Format::Simple, Format::Json, Format::Fields, Format::Table, Format::Protobuf];
 
     fn simple(&self, text: &mut Text) {
         text.rows(&self.table(), &[0, 1, 2, 3, 4, 5]);
@@ -256,10 +267,14 @@ impl Reply for MemberListResponse {
         let header = &["ID", "status", "name", "peer addrs", "client addrs", "is learner"];
         Table { header, rows: self.members.iter().map(row).collect() }
     }
+
+    fn protobuf(&self) -> Vec<u8> {
+        self.encode_to_vec()
+    }
 }
 
 impl Reply for Moved {
-    const FORMATS: &'static [Format] = &[Format::Simple, Format::Json];
+    const FORMATS: &'static [Format] = WITHOUT_FIELDS;
 
     fn simple(&self, text: &mut Text) {
         text.line(format!("Leadership transferred from {:x} to {:x}", self.from, self.to));
@@ -267,6 +282,10 @@ impl Reply for Moved {
 
     fn json(&self, _: bool) -> Json {
         Json::message([("header", output::header(self.header.as_ref()))])
+    }
+
+    fn protobuf(&self) -> Vec<u8> {
+        MoveLeaderResponse { header: self.header }.encode_to_vec()
     }
 }
 

@@ -4,21 +4,24 @@
 //! args         the commands and their flags, by clap
 //! credentials  certificates, login and token; `password` has the prompts
 //! client       finds a member that answers, and repeats what is safe to repeat
-//! output       prints a reply as text, JSON, fields or table
+//! output       prints a reply as text, JSON, fields, table or protobuf
 //! ```
 //!
 //! The other files are the commands. Standard output and exit code are those of `etcdctl`, so that scripts work on.
 //! The text of an error is our own: it names the endpoint. If the program is called `etcdctl`, it is this client.
+//! If it is called `etcdutl`, it runs the commands in `etcdutl`.
 
 mod args;
 mod auth;
 mod client;
 mod credentials;
 mod encode;
+pub(super) mod etcdutl;
 mod kv;
 mod lease;
 mod maintenance;
 mod member;
+mod mirror;
 mod output;
 mod password;
 mod perf;
@@ -42,7 +45,8 @@ use args::{MISSING, Options};
 use client::Client;
 
 pub use args::command;
-pub(crate) use credentials::Credentials;
+pub(super) use args::flag;
+pub(crate) use credentials::{Credentials, Login};
 
 /// The name of the subcommand.
 pub const NAME: &str = "ctl";
@@ -51,7 +55,7 @@ const ETCDCTL: &str = "etcdctl";
 
 /// Why a command failed.
 #[derive(Debug, thiserror::Error)]
-enum Failure {
+pub(super) enum Failure {
     /// A mistake on the command line, or the text of `--help`.
     #[error(transparent)]
     Usage(#[from] clap::Error),
@@ -119,11 +123,12 @@ impl From<prost::DecodeError> for Failure {
     }
 }
 
-/// Returns the program and its arguments if `args` call this client: as `quorate ctl`, or as `etcdctl`.
+/// Returns the program and its arguments if `args` call this client: as `quorate ctl`, as `etcdctl` or as `etcdutl`.
 pub fn args_of(args: impl Iterator<Item = OsString>) -> Option<(&'static str, Vec<OsString>)> {
     let mut args: Vec<OsString> = args.collect();
-    if Path::new(args.first()?).file_name()? == ETCDCTL {
-        return Some((ETCDCTL, args));
+    let called = Path::new(args.first()?).file_name()?;
+    if let Some(program) = [ETCDCTL, etcdutl::NAME].into_iter().find(|name| called == *name) {
+        return Some((program, args));
     }
     if args.get(1)? == NAME {
         args.remove(0);
@@ -138,11 +143,17 @@ pub fn run(program: &'static str, args: Vec<OsString>) -> ExitCode {
         .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
         .filter(|(name, value)| name.starts_with("ETCDCTL_") && !value.is_empty())
         .collect();
-    let result = args::parse(program, args, &variables).and_then(|(matches, options)| {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-        let runtime = runtime.map_err(|error| Failure::new(Failure::ERROR, error.to_string()))?;
-        let result =
-            tokio::task::LocalSet::new().block_on(&runtime, dispatch(program, &matches, options));
+    let command = async {
+        if program == etcdutl::NAME {
+            return etcdutl::run(args).await;
+        }
+        let (matches, options) = args::parse(program, args, &variables)?;
+        dispatch(program, &matches, options).await
+    };
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    let runtime = runtime.map_err(|error| Failure::new(Failure::ERROR, error.to_string()));
+    let result = runtime.and_then(|runtime| {
+        let result = tokio::task::LocalSet::new().block_on(&runtime, command);
         // A thread may still wait for standard input.
         runtime.shutdown_background();
         result
@@ -179,14 +190,15 @@ async fn dispatch(program: &str, matches: &ArgMatches, options: Options) -> Resu
         "user" => auth::user(&client, args).await,
         "role" => auth::role(&client, args).await,
         "check" => perf::run(&client, args).await,
+        "make-mirror" => mirror::run(&client, args).await,
         "completion" => complete(program, args),
-        _ => {
-            let (api, _) = ETCD_VERSION.rsplit_once('.').expect("a version has three numbers");
-            output::write(
-                format!("etcdctl version: {ETCD_VERSION}\nAPI version: {api}\n").as_bytes(),
-            )
-        }
+        _ => print_version(ETCDCTL),
     }
+}
+
+fn print_version(tool: &str) -> Result<(), Failure> {
+    let (api, _) = ETCD_VERSION.rsplit_once('.').expect("a version has three numbers");
+    output::write(format!("{tool} version: {ETCD_VERSION}\nAPI version: {api}\n").as_bytes())
 }
 
 /// Prints a script that completes commands and flags in a shell.

@@ -1,4 +1,4 @@
-//! The output formats: each reply of a cluster as text, JSON, fields or a table.
+//! The output formats: each reply of a cluster as text, JSON, fields, a table or protobuf.
 
 use std::fmt::Display;
 use std::io::{self, IsTerminal as _, Write as _};
@@ -18,15 +18,28 @@ pub(super) enum Format {
     Json,
     Fields,
     Table,
+    Protobuf,
 }
 
+/// The formats of a report that is no single message.
+pub(super) const REPORT_FORMATS: &[Format] =
+    &[Format::Simple, Format::Json, Format::Fields, Format::Table];
+pub(super) const WITHOUT_FIELDS: &[Format] = &[Format::Simple, Format::Json, Format::Protobuf];
+
 impl Format {
-    pub(super) const NAMES: [(&'static str, Format); 4] = [
+    const NAMES: [(&'static str, Format); 5] = [
         ("simple", Self::Simple),
         ("json", Self::Json),
         ("fields", Self::Fields),
         ("table", Self::Table),
+        ("protobuf", Self::Protobuf),
     ];
+
+    pub(super) fn named(name: &str) -> Result<Self, Failure> {
+        let reason = "unsupported output format; use simple, json, fields, table or protobuf";
+        let found = Self::NAMES.iter().find(|(known, _)| *known == name);
+        found.map(|(_, format)| *format).ok_or_else(|| Failure::new(Failure::FEATURE, reason))
+    }
 
     fn name(self) -> &'static str {
         Self::NAMES.iter().find(|(_, format)| *format == self).map_or("", |(name, _)| name)
@@ -35,7 +48,8 @@ impl Format {
 
 /// A reply that can be printed. The formats are those that `etcdctl` has for it.
 pub(super) trait Reply {
-    const FORMATS: &'static [Format] = &[Format::Simple, Format::Json, Format::Fields];
+    const FORMATS: &'static [Format] =
+        &[Format::Simple, Format::Json, Format::Fields, Format::Protobuf];
 
     fn simple(&self, text: &mut Text);
 
@@ -43,6 +57,11 @@ pub(super) trait Reply {
     fn json(&self, hex: bool) -> Json;
 
     fn fields(&self, _text: &mut Text) {
+        unreachable!("`FORMATS` does not list this format");
+    }
+
+    /// Returns the message that the member sent.
+    fn protobuf(&self) -> Vec<u8> {
         unreachable!("`FORMATS` does not list this format");
     }
 
@@ -78,6 +97,7 @@ impl Output {
             Format::Json => text.line(reply.json(hex).to_string()),
             Format::Fields => reply.fields(&mut text),
             Format::Table => text.line(reply.table().with_borders()),
+            Format::Protobuf => text.bytes = reply.protobuf(),
         }
         write(&text.bytes)
     }

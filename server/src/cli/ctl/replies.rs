@@ -95,6 +95,30 @@ impl TryFrom<TxnResponse> for Transaction {
     }
 }
 
+fn encode(kv: &KeyValue) -> Bytes {
+    kv.encode_to_vec().into()
+}
+
+impl From<&Keys> for RangeResponse {
+    fn from(keys: &Keys) -> Self {
+        let Keys { header, more, count, .. } = *keys;
+        Self { header, kvs: keys.kvs.iter().map(encode).collect(), more, count }
+    }
+}
+
+impl From<&Put> for PutResponse {
+    fn from(put: &Put) -> Self {
+        Self { header: put.header, prev_kv: put.previous.as_ref().map(encode).unwrap_or_default() }
+    }
+}
+
+impl From<&Deleted> for DeleteRangeResponse {
+    fn from(reply: &Deleted) -> Self {
+        let Deleted { header, deleted, .. } = *reply;
+        Self { header, deleted, prev_kvs: reply.previous.iter().map(encode).collect() }
+    }
+}
+
 pub(super) fn key_value(kv: &KeyValue) -> Json {
     Json::message([
         ("key", Json::bytes(&kv.key)),
@@ -126,6 +150,10 @@ impl Reply for Keys {
         text.field("More", self.more);
         text.field("Count", self.count);
     }
+
+    fn protobuf(&self) -> Vec<u8> {
+        RangeResponse::from(self).encode_to_vec()
+    }
 }
 
 impl Reply for Put {
@@ -144,6 +172,10 @@ impl Reply for Put {
     fn fields(&self, text: &mut Text) {
         text.header(self.header.as_ref());
         self.previous.iter().for_each(|kv| text.stored("Prev", kv));
+    }
+
+    fn protobuf(&self) -> Vec<u8> {
+        PutResponse::from(self).encode_to_vec()
     }
 }
 
@@ -165,6 +197,10 @@ impl Reply for Deleted {
         text.header(self.header.as_ref());
         text.field("Deleted", self.deleted);
         self.previous.iter().for_each(|kv| text.stored("Prev", kv));
+    }
+
+    fn protobuf(&self) -> Vec<u8> {
+        DeleteRangeResponse::from(self).encode_to_vec()
     }
 }
 
@@ -207,5 +243,16 @@ impl Reply for Transaction {
                 Operation::Delete(reply) => reply.fields(text),
             }
         }
+    }
+
+    fn protobuf(&self) -> Vec<u8> {
+        let response = |reply: &Operation| match reply {
+            Operation::Range(reply) => Response::ResponseRange(reply.into()),
+            Operation::Put(reply) => Response::ResponsePut(reply.into()),
+            Operation::Delete(reply) => Response::ResponseDeleteRange(reply.into()),
+        };
+        let responses = self.replies.iter().map(|it| ResponseOp { response: Some(response(it)) });
+        let Self { header, succeeded, .. } = *self;
+        TxnResponse { header, succeeded, responses: responses.collect() }.encode_to_vec()
     }
 }

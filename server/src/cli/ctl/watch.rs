@@ -7,6 +7,7 @@ use std::io::BufRead as _;
 use std::sync::Arc;
 
 use clap::ArgMatches;
+use prost::Message as _;
 use quorate_proto::etcdserverpb::watch_request::RequestUnion;
 use quorate_proto::etcdserverpb::{
     WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse,
@@ -166,7 +167,7 @@ impl<'a> Watch<'a> {
     }
 }
 
-fn reason(canceled: &WatchResponse) -> String {
+pub(super) fn reason(canceled: &WatchResponse) -> String {
     match canceled.compact_revision {
         0 if canceled.cancel_reason.is_empty() => "it gave no reason".to_owned(),
         0 => canceled.cancel_reason.clone(),
@@ -291,6 +292,11 @@ async fn run_interactive(
 }
 
 impl Reply for WatchResponse {
+    fn protobuf(&self) -> Vec<u8> {
+        // `etcdctl` leaves these fields out.
+        Self { watch_id: 0, cancel_reason: String::new(), ..self.clone() }.encode_to_vec()
+    }
+
     fn simple(&self, text: &mut Text) {
         for event in &self.events {
             text.line(event.r#type().as_str_name());

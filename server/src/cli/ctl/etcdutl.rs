@@ -1,0 +1,142 @@
+//! The binary under the name `etcdutl`: `snapshot status`, `snapshot restore` and `version`.
+//!
+//! Flags, standard output and exit codes are those of etcd's tool. A restore creates a data directory for Quorate.
+
+use std::ffi::OsString;
+use std::os::unix::ffi::OsStrExt as _;
+
+use clap::{ArgMatches, Command};
+
+use super::args::{self, text, with_words};
+use super::encode::Json;
+use super::output::{Format, Output, REPORT_FORMATS, Reply, Table, Text};
+use super::{Failure, print_version};
+use crate::backup::location::{Location, Summary};
+use crate::cli::{parse_args, snapshot};
+use crate::config;
+
+pub(super) const NAME: &str = "etcdutl";
+
+/// The commands that work on etcd's database file, each with the way to the same result.
+const MISSING: [(&str, &str); 3] = [
+    ("defrag", "start the member, and run `etcdctl defrag`"),
+    ("hashkv", "start the member, and run `etcdctl endpoint hashkv`"),
+    ("migrate", "a Quorate data directory has no storage version of etcd"),
+];
+
+/// The flags of a member that a restore takes.
+const MEMBER_FLAGS: [(&str, &str); 6] = [
+    ("name", "Name of this member"),
+    ("data-dir", "Directory to create"),
+    ("wal-dir", "Separate directory for the WAL"),
+    ("initial-cluster", "Members of the new cluster, as name=URL,name=URL"),
+    ("initial-cluster-token", "Distinguishes clusters whose members have the same URLs"),
+    ("initial-advertise-peer-urls", "URLs at which other members reach this member"),
+];
+
+fn command() -> Command {
+    let restore = with_words("restore", "FILE", "Creates the data directory of a member")
+        .args(MEMBER_FLAGS.map(|(name, help)| args::string(name, "", help)))
+        .args(snapshot::restore_args());
+    let status = with_words("status", "FILE", "Prints hash, revision, keys and size");
+    Command::new(NAME)
+        .about("Checks and restores snapshots, with the commands of etcdutl")
+        .args_override_self(true)
+        .infer_subcommands(true)
+        .subcommand_required(true)
+        .arg_required_else_help(true)
+        .arg(write_out().global(true))
+        // No command waits for a lock.
+        .arg(args::time("timeout", "10s", "").global(true).hide(true))
+        .subcommand(args::group("snapshot", "Reads snapshots").subcommands([restore, status]))
+        .subcommand(with_words("version", "", "Prints the version"))
+        .subcommands(MISSING.map(|(name, _)| args::missing(name)))
+}
+
+pub(in crate::cli) fn write_out() -> clap::Arg {
+    let help = "Output format: simple, json, fields or table";
+    args::string("write-out", "simple", help).short('w').value_name("FORMAT")
+}
+
+pub(super) async fn run(args: Vec<OsString>) -> Result<(), Failure> {
+    let matches = command().try_get_matches_from(args::commands_first(&command(), args))?;
+    let (name, args) = matches.subcommand().expect("clap requires a subcommand");
+    if let Some((_, remedy)) = MISSING.iter().find(|(missing, _)| *missing == name) {
+        return Err(Failure::new(Failure::FEATURE, format!("{name} is not supported: {remedy}")));
+    }
+    let Some((name, args)) = args.subcommand() else { return print_version(NAME) };
+    let [file] = &args::words(args)[..] else {
+        return Err(Failure::arguments(format!("snapshot {name} needs exactly one file")));
+    };
+    let place = Location::File(std::ffi::OsStr::from_bytes(file).into());
+    match name {
+        "status" => status(&place, text(args, "write-out")).await,
+        _ => restore(&place, args).await,
+    }
+}
+
+pub(in crate::cli) async fn status(place: &Location, format: &str) -> Result<(), Failure> {
+    let output = Output { format: Format::named(format)?, hex: false, is_value_only: false };
+    let output = output.check::<Status>()?;
+    let (summary, version) = snapshot::inspect(place).await.map_err(failure)?;
+    output.print(&Status { summary, version })
+}
+
+async fn restore(place: &Location, args: &ArgMatches) -> Result<(), Failure> {
+    let given = MEMBER_FLAGS.iter().filter(|(name, _)| !text(args, name).is_empty());
+    let given = given.map(|(name, _)| format!("--{name}={}", text(args, name)).into());
+    let member = parse_args(std::iter::once(NAME.into()).chain(given))?;
+    // Runbooks load the member's `ETCD_*` variables and pass them as flags, so the variables must not count.
+    let config = config::load(&member, []).map_err(failure)?;
+    snapshot::restore_with(place, config, args).await.map(drop).map_err(failure)
+}
+
+fn failure(error: impl std::error::Error) -> Failure {
+    Failure::new(Failure::ERROR, error.to_string())
+}
+
+struct Status {
+    summary: Summary,
+    /// Empty in a snapshot of etcd 3.5.
+    version: String,
+}
+
+impl Reply for Status {
+    const FORMATS: &'static [Format] = REPORT_FORMATS;
+
+    fn simple(&self, text: &mut Text) {
+        text.line(self.table().rows.concat().join(", "));
+    }
+
+    fn json(&self, _: bool) -> Json {
+        let Summary { hash, revision, keys, size_bytes } = self.summary;
+        Json::object([
+            ("hash", u64::from(hash).into()),
+            ("revision", revision.into()),
+            ("totalKey", keys.into()),
+            ("totalSize", size_bytes.into()),
+            ("version", (&self.version).into()),
+        ])
+    }
+
+    fn fields(&self, text: &mut Text) {
+        text.field("Hash", self.summary.hash);
+        text.field("Revision", self.summary.revision);
+        text.field("Keys", self.summary.keys);
+        text.field("Size", self.summary.size_bytes);
+        text.field("Version", &self.version);
+    }
+
+    fn table(&self) -> Table {
+        let Summary { hash, revision, keys, size_bytes } = self.summary;
+        let row = vec![
+            format!("{hash:x}"),
+            revision.to_string(),
+            keys.to_string(),
+            snapshot::size(size_bytes),
+            self.version.clone(),
+        ];
+        let header = &["hash", "revision", "total keys", "total size", "version"];
+        Table { header, rows: vec![row] }
+    }
+}

@@ -1,0 +1,184 @@
+//! `make-mirror`: copies keys to another cluster, and then follows their changes.
+//!
+//! The copy reads all pages at one revision, and the watch begins after that revision. The changes of one revision
+//! become one transaction, unless they exceed `--max-txn-ops`. The keys get new revisions and no leases.
+
+use std::cell::Cell;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use bytes::Bytes;
+use clap::ArgMatches;
+use quorate_proto::etcdserverpb::request_op::Request;
+use quorate_proto::etcdserverpb::{
+    DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, WatchCreateRequest,
+};
+use quorate_proto::mvccpb::event::EventType;
+use quorate_proto::mvccpb::{Event, KeyValue};
+use quorate_transport::ClientFiles;
+
+use super::args::{Options, integer, is_set, text, words};
+use super::client::Client;
+use super::credentials::{Credentials, Login};
+use super::kv::{self, prefix_range};
+use super::watch::{self, Watch};
+use super::{Failure, output};
+
+const PAGE_KEYS: i64 = 1000;
+/// The first copy sends a transaction before its keys and values would exceed this size.
+const COPY_BATCH_BYTES: usize = 256 << 10;
+/// Time between two reports of the number of copied changes. As in `etcdctl`.
+const REPORT_INTERVAL: Duration = Duration::from_secs(30);
+
+struct Mirror {
+    source: Client,
+    destination: Client,
+    prefix: Bytes,
+    destination_prefix: Bytes,
+    operations_max: usize,
+    changes: Cell<usize>,
+}
+
+pub(super) async fn run(client: &Client, args: &ArgMatches) -> Result<(), Failure> {
+    let [endpoint] = &words(args)[..] else {
+        return Err(Failure::arguments("make-mirror needs one endpoint of the destination"));
+    };
+    let prefix = text(args, "prefix");
+    let destination_prefix = match (text(args, "dest-prefix"), is_set(args, "no-dest-prefix")) {
+        ("", false) => prefix,
+        ("", true) => "",
+        (other, false) => other,
+        (_, true) => {
+            return Err(Failure::arguments(
+                "--dest-prefix and --no-dest-prefix exclude each other",
+            ));
+        }
+    };
+    let destination = Client::new(Options {
+        endpoints: vec![String::from_utf8_lossy(endpoint).into_owned()],
+        credentials: destination_credentials(args),
+        ..client.options.clone()
+    })?;
+    let asked = destination.options.credentials.ask_password_as("Destination Password: ");
+    asked.map_err(|reason| Failure::new(Failure::ERROR, reason))?;
+    // A wrong endpoint or password is reported at once. Later, the mirror waits for a cluster that restarts.
+    client.connect(client.deadline()).await?;
+    destination.connect(destination.deadline()).await?;
+    let operations_max = usize::try_from(integer(args, "max-txn-ops")).ok();
+    let mirror = Mirror {
+        source: client.without_time_limit(),
+        destination: destination.without_time_limit(),
+        prefix: prefix.to_owned().into(),
+        destination_prefix: destination_prefix.to_owned().into(),
+        operations_max: operations_max.unwrap_or(0).max(1),
+        changes: Cell::new(0),
+    };
+    let mirroring = async {
+        match integer(args, "rev") {
+            ..=1 => mirror.follow(mirror.copy().await? + 1).await,
+            revision => mirror.follow(revision).await,
+        }
+    };
+    tokio::select! {
+        result = mirroring => result,
+        result = mirror.report() => result,
+    }
+}
+
+/// Reads the `--dest-*` flags. No credential of the source is sent to the destination.
+fn destination_credentials(args: &ArgMatches) -> Credentials {
+    let given = |flag| Some(text(args, flag).to_owned()).filter(|text| !text.is_empty());
+    let file = |flag| given(flag).map(PathBuf::from);
+    let (ca, cert, key) = (file("dest-cacert"), file("dest-cert"), file("dest-key"));
+    Credentials::new(Login {
+        files: ClientFiles { ca, cert, key, skip_verify: false },
+        demands_tls: !is_set(args, "dest-insecure-transport"),
+        user: given("dest-user"),
+        password: given("dest-password"),
+        token: None,
+    })
+}
+
+impl Mirror {
+    /// Copies the current keys, and returns their revision.
+    async fn copy(&self) -> Result<i64, Failure> {
+        let (key, range_end) = prefix_range(self.prefix.clone());
+        let mut request = RangeRequest { key, range_end, limit: PAGE_KEYS, ..Default::default() };
+        loop {
+            let page = kv::range(&self.source, request.clone()).await?;
+            if request.revision == 0 {
+                request.revision = page.header.map_or(0, |header| header.revision);
+            }
+            let (mut batch, mut bytes) = (Vec::new(), 0);
+            for kv in &page.kvs {
+                let size = kv.key.len() + kv.value.len();
+                if bytes + size > COPY_BATCH_BYTES {
+                    self.write(&std::mem::take(&mut batch)).await?;
+                    bytes = 0;
+                }
+                batch.push(self.operation(EventType::Put, kv));
+                bytes += size;
+            }
+            self.write(&batch).await?;
+            match page.kvs.last().filter(|_| page.more) {
+                Some(last) => request.key = [&last.key[..], b"\0"].concat().into(),
+                None => return Ok(request.revision),
+            }
+        }
+    }
+
+    async fn follow(&self, start_revision: i64) -> Result<(), Failure> {
+        let (key, range_end) = prefix_range(self.prefix.clone());
+        let create = WatchCreateRequest { key, range_end, start_revision, ..Default::default() };
+        let mut changes = Watch::new(&self.source, create);
+        loop {
+            let reply = changes.next().await?;
+            if reply.canceled {
+                let reason = format!("the source canceled the watch: {}", watch::reason(&reply));
+                return Err(Failure::new(Failure::ERROR, reason));
+            }
+            let revision = |event: &Event| event.kv.as_ref().map(|kv| kv.mod_revision);
+            for events in reply.events.chunk_by(|one, other| revision(one) == revision(other)) {
+                let operation =
+                    |event: &Event| Some(self.operation(event.r#type(), event.kv.as_ref()?));
+                self.write(&events.iter().filter_map(operation).collect::<Vec<_>>()).await?;
+            }
+        }
+    }
+
+    fn operation(&self, kind: EventType, kv: &KeyValue) -> RequestOp {
+        let rest = kv.key.strip_prefix(&self.prefix[..]).unwrap_or(&kv.key);
+        let key = [&self.destination_prefix, rest].concat().into();
+        let request = match kind {
+            EventType::Put => Request::RequestPut(PutRequest {
+                key,
+                value: kv.value.clone(),
+                ..Default::default()
+            }),
+            EventType::Delete => {
+                Request::RequestDeleteRange(DeleteRangeRequest { key, ..Default::default() })
+            }
+        };
+        RequestOp { request: Some(request) }
+    }
+
+    /// Sends each transaction once: a lost attempt could still take effect after a later change.
+    async fn write(&self, operations: &[RequestOp]) -> Result<(), Failure> {
+        for chunk in operations.chunks(self.operations_max) {
+            let request = TxnRequest { success: chunk.to_vec(), ..Default::default() };
+            let destination = &self.destination;
+            destination
+                .call_once("txn", async |member| member.kv().txn(request.clone()).await)
+                .await?;
+            self.changes.set(self.changes.get() + chunk.len());
+        }
+        Ok(())
+    }
+
+    async fn report(&self) -> Result<(), Failure> {
+        loop {
+            tokio::time::sleep(REPORT_INTERVAL).await;
+            output::write(format!("{}\n", self.changes.get()).as_bytes())?;
+        }
+    }
+}

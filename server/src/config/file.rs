@@ -1,0 +1,333 @@
+//! Reads the YAML file of `--config-file` into the values of flags.
+//!
+//! Most keys are named after their flags. TLS, socket and discovery settings are in sections, such as
+//! `peer-transport-security.cert-file` for `--peer-cert-file`. An empty value leaves the default.
+//!
+//! etcd ignores unknown keys, so a file of another version starts. Quorate ignores them with a warning, but refuses an
+//! unknown key that may be meant to protect the member.
+
+use std::collections::HashMap;
+use std::fmt;
+use std::io::Read as _;
+
+use serde::de::{Deserialize, Deserializer, MapAccess, SeqAccess, Visitor};
+use serde_saphyr::{DuplicateKeyPolicy, Spanned};
+
+use super::ConfigError;
+use super::flags::Flag;
+use super::settings::Setting;
+
+const FILE_BYTES_MAX: u64 = 1 << 20;
+
+/// The keys inside sections, each with its flag.
+const NESTED: [(&str, &str); 34] = [
+    ("client-transport-security.cert-file", "cert-file"),
+    ("client-transport-security.key-file", "key-file"),
+    ("client-transport-security.client-cert-file", "client-cert-file"),
+    ("client-transport-security.client-key-file", "client-key-file"),
+    ("client-transport-security.client-cert-auth", "client-cert-auth"),
+    ("client-transport-security.trusted-ca-file", "trusted-ca-file"),
+    ("client-transport-security.auto-tls", "auto-tls"),
+    ("client-transport-security.allowed-cn", "quorate-client-cert-allowed-cn"),
+    ("client-transport-security.allowed-hostname", "client-cert-allowed-hostname"),
+    ("peer-transport-security.cert-file", "peer-cert-file"),
+    ("peer-transport-security.key-file", "peer-key-file"),
+    ("peer-transport-security.client-cert-file", "peer-client-cert-file"),
+    ("peer-transport-security.client-key-file", "peer-client-key-file"),
+    ("peer-transport-security.client-cert-auth", "peer-client-cert-auth"),
+    ("peer-transport-security.trusted-ca-file", "peer-trusted-ca-file"),
+    ("peer-transport-security.auto-tls", "peer-auto-tls"),
+    ("peer-transport-security.allowed-cn", "peer-cert-allowed-cn"),
+    ("peer-transport-security.allowed-hostname", "peer-cert-allowed-hostname"),
+    ("peer-transport-security.skip-client-san-verification", "peer-skip-client-san-verification"),
+    ("socket-options.reuse-port", "socket-reuse-port"),
+    ("socket-options.reuse-address", "socket-reuse-address"),
+    ("discovery-config.token", "discovery-token"),
+    ("discovery-config.client.endpoints", "discovery-endpoints"),
+    ("discovery-config.client.dial-timeout", "discovery-dial-timeout"),
+    ("discovery-config.client.request-timeout", "discovery-request-timeout"),
+    ("discovery-config.client.keepalive-time", "discovery-keepalive-time"),
+    ("discovery-config.client.keepalive-timeout", "discovery-keepalive-timeout"),
+    ("discovery-config.client.secure.cert", "discovery-cert"),
+    ("discovery-config.client.secure.key", "discovery-key"),
+    ("discovery-config.client.secure.cacert", "discovery-cacert"),
+    ("discovery-config.client.secure.insecure-transport", "discovery-insecure-transport"),
+    (
+        "discovery-config.client.secure.insecure-skip-tls-verify",
+        "discovery-insecure-skip-tls-verify",
+    ),
+    ("discovery-config.client.auth.username", "discovery-user"),
+    ("discovery-config.client.auth.password", "discovery-password"),
+];
+
+/// Keys without effect in etcd 3.7. Ignoring them keeps a check, so they are not refused.
+const HARMLESS: [&str; 2] = [
+    "client-transport-security.skip-client-san-verification",
+    "experimental-peer-skip-client-san-verification",
+];
+
+/// An unknown key is refused if one of its words begins like one of these.
+const SECURITY_WORDS: [&str; 21] = [
+    "allow",
+    "auth",
+    "bcrypt",
+    "cacert",
+    "cafile",
+    "cert",
+    "cipher",
+    "cors",
+    "crl",
+    "crt",
+    "encrypt",
+    "jwt",
+    "key",
+    "passw",
+    "secur",
+    "ssl",
+    "suite",
+    "tls",
+    "transport",
+    "trust",
+    "white",
+];
+
+/// A YAML value.
+enum Node {
+    Empty,
+    Text(String),
+    /// A number or a bool, as a flag takes it. The spelling in the file is lost.
+    Literal(String),
+    List(Vec<Node>),
+    Section(Vec<(Spanned<String>, Node)>),
+}
+
+/// The settings that were found so far in one file.
+struct Reader<'a> {
+    path: &'a str,
+    settings: HashMap<&'static str, Setting>,
+    notices: &'a mut Vec<String>,
+}
+
+/// Returns the settings of the file by the names of their flags.
+pub(super) fn read(
+    path: &str,
+    notices: &mut Vec<String>,
+) -> Result<HashMap<&'static str, Setting>, ConfigError> {
+    let invalid = |why: String| ConfigError(format!("cannot read --config-file {path}: {why}"));
+    let text = text_of(path).map_err(invalid)?;
+    let options = serde_saphyr::options! {
+        duplicate_keys: DuplicateKeyPolicy::PassThrough,
+        legacy_octal_numbers: true,
+        // A snippet could show a password.
+        with_snippet: false,
+    };
+    let documents: Vec<Spanned<Node>> = serde_saphyr::from_multiple_with_options(&text, options)
+        .map_err(|error| invalid(format!("invalid YAML: {error}")))?;
+    let mut reader = Reader { path, settings: HashMap::new(), notices };
+    for (index, document) in documents.into_iter().enumerate() {
+        let line = document.referenced.line();
+        match document.value {
+            Node::Empty => {}
+            Node::Section(entries) if index == 0 => reader.section("", entries)?,
+            Node::Section(_) => {
+                let why = "etcd would ignore it; remove the `---` before it";
+                return Err(invalid(format!("line {line} begins a second document, and {why}")));
+            }
+            _ => return Err(invalid(format!("line {line} does not have the form `key: value`"))),
+        }
+    }
+    if reader.settings.is_empty() {
+        reader.notices.push(format!("{path} has no settings; using the defaults"));
+    }
+    Ok(reader.settings)
+}
+
+/// Returns the key of a flag in the file.
+pub(super) fn key_of(flag: &Flag) -> &'static str {
+    NESTED.iter().find(|(_, name)| *name == flag.name).map_or(flag.name, |(key, _)| key)
+}
+
+/// Reads UTF-8, or UTF-16 with a byte order mark, as Windows PowerShell writes it.
+fn text_of(path: &str) -> Result<String, String> {
+    let mut bytes = Vec::new();
+    std::fs::File::open(path)
+        .and_then(|file| file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes))
+        .map_err(|error| error.to_string())?;
+    if bytes.len() as u64 > FILE_BYTES_MAX {
+        return Err("the file is larger than 1 MiB; name the YAML file with the settings".into());
+    }
+    let utf16 = |bytes: &[u8], unit: fn([u8; 2]) -> u16| {
+        let units: Vec<u16> = bytes.as_chunks().0.iter().copied().map(unit).collect();
+        String::from_utf16(&units).map_err(|_| "invalid UTF-16; save the file as UTF-8".to_owned())
+    };
+    match &bytes[..] {
+        [0xff, 0xfe, rest @ ..] => utf16(rest, u16::from_le_bytes),
+        [0xfe, 0xff, rest @ ..] => utf16(rest, u16::from_be_bytes),
+        [0xef, 0xbb, 0xbf, rest @ ..] | rest => match std::str::from_utf8(rest) {
+            Ok(text) => Ok(text.to_owned()),
+            Err(error) => {
+                let line = rest[..error.valid_up_to()].split(|byte| *byte == b'\n').count();
+                Err(format!("line {line} is not UTF-8; save the file as UTF-8"))
+            }
+        },
+    }
+}
+
+impl Reader<'_> {
+    fn section(
+        &mut self,
+        prefix: &str,
+        entries: Vec<(Spanned<String>, Node)>,
+    ) -> Result<(), ConfigError> {
+        for (name, node) in entries {
+            // etcd compares keys without regard to case.
+            let key = format!("{prefix}{}", name.value.to_lowercase());
+            let label = format!("{key} ({} line {})", self.path, name.referenced.line());
+            let nested = NESTED.iter().find(|(known, _)| *known == key);
+            let flag = Flag::named(nested.map_or(&key, |(_, flag)| flag));
+            let flag = flag.filter(|flag| flag.name != "config-file" && !HARMLESS.contains(&&*key));
+            match (flag, node) {
+                (Some(flag), node) if key_of(flag) == key => self.set(flag, &node, label)?,
+                (_, Node::Section(entries)) => self.section(&format!("{key}."), entries)?,
+                (_, Node::Empty) => {}
+                (Some(flag), Node::Literal(text)) if flag.parse(&text) == Ok(flag.default()) => {}
+                (Some(flag), _) => self.ignore(&key, &label, Some(flag))?,
+                (None, _) => self.ignore(&key, &label, None)?,
+            }
+        }
+        Ok(())
+    }
+
+    fn set(&mut self, flag: &'static Flag, node: &Node, label: String) -> Result<(), ConfigError> {
+        let invalid = |why: &str| ConfigError(format!("{label} is invalid: {why}"));
+        let value = match node.text(flag).map_err(invalid)? {
+            None => None,
+            // etcd reads a duration as a number of nanoseconds.
+            Some(text) if flag.kind == "duration" && text.parse::<i64>().is_ok() => {
+                Some(flag.parse(&format!("{text}ns")))
+            }
+            Some(text) => Some(flag.parse(&text)),
+        };
+        let value = value.transpose().map_err(|why| invalid(&why))?;
+        if let Some(earlier) = self.settings.remove(flag.name)
+            && value.as_ref() != Some(&earlier.value)
+        {
+            let text = format!("{label} overrides {}; remove one of them", earlier.label);
+            if flag.is_for_security() {
+                return Err(ConfigError(text));
+            }
+            self.notices.push(text);
+        }
+        if let Some(value) = value {
+            self.settings.insert(flag.name, Setting { value, is_default: false, label });
+        }
+        Ok(())
+    }
+
+    /// Reports a key that sets nothing. `flag` is the flag of the same name, whose key belongs in a section.
+    fn ignore(&mut self, key: &str, label: &str, flag: Option<&Flag>) -> Result<(), ConfigError> {
+        let is_section = NESTED.iter().any(|(known, _)| known.starts_with(&format!("{key}.")));
+        let text = match flag {
+            Some(flag) => format!("{label} is misplaced; move it to {}", key_of(flag)),
+            None if is_section => format!("{label} needs indented lines like `key: value`"),
+            None => format!("{label} is no setting; correct or remove it"),
+        };
+        let is_protective =
+            |word: &str| word == "ca" || SECURITY_WORDS.iter().any(|start| word.starts_with(start));
+        if key.split(|c: char| !c.is_alphanumeric()).any(is_protective) && !HARMLESS.contains(&key)
+        {
+            return Err(ConfigError(format!(
+                "{text}, because a security setting must not be ignored"
+            )));
+        }
+        self.notices.push(text);
+        Ok(())
+    }
+}
+
+impl Node {
+    /// Returns the value as `flag` takes it on the command line, or `None` if the value is empty.
+    fn text(&self, flag: &Flag) -> Result<Option<String>, &'static str> {
+        let is_text =
+            matches!(flag.kind, "text" | "path") && flag.name != "auto-compaction-retention";
+        match self {
+            Self::Empty => Ok(None),
+            // The name `1.10` must not become `1.1`. etcd refuses such values too.
+            Self::Literal(_) if is_text => Err("put the value in quotes"),
+            Self::Text(text) | Self::Literal(text) => Ok(Some(text.clone())),
+            Self::List(items) => {
+                let items = items.iter().map(|item| match item {
+                    // The flag would read two names, and allow more than the file does.
+                    Self::Text(text) if text.contains(',') && flag.is_for_security() => {
+                        Err("an item must not contain a comma")
+                    }
+                    Self::Text(text) => Ok(text.as_str()),
+                    _ => Err("each item must be text that is not empty; put numbers in quotes"),
+                });
+                Ok(Some(items.collect::<Result<Vec<_>, _>>()?.join(",")))
+            }
+            Self::Section(_) => Err("expected a value, not keys; quote a value with braces"),
+        }
+    }
+}
+
+impl<'de> Deserialize<'de> for Node {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_any(NodeVisitor)
+    }
+}
+
+struct NodeVisitor;
+
+impl<'de> Visitor<'de> for NodeVisitor {
+    type Value = Node;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("a value, a list or keys")
+    }
+
+    fn visit_unit<E>(self) -> Result<Node, E> {
+        Ok(Node::Empty)
+    }
+
+    fn visit_none<E>(self) -> Result<Node, E> {
+        Ok(Node::Empty)
+    }
+
+    fn visit_bool<E>(self, value: bool) -> Result<Node, E> {
+        Ok(Node::Literal(value.to_string()))
+    }
+
+    fn visit_i64<E>(self, value: i64) -> Result<Node, E> {
+        Ok(Node::Literal(value.to_string()))
+    }
+
+    fn visit_u64<E>(self, value: u64) -> Result<Node, E> {
+        Ok(Node::Literal(value.to_string()))
+    }
+
+    /// Helm writes large integers like `8.589934592e+09`. The text of a whole number has no fraction.
+    fn visit_f64<E>(self, value: f64) -> Result<Node, E> {
+        Ok(Node::Literal(value.to_string()))
+    }
+
+    fn visit_str<E>(self, text: &str) -> Result<Node, E> {
+        Ok(if text.is_empty() { Node::Empty } else { Node::Text(text.to_owned()) })
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(self, mut list: A) -> Result<Node, A::Error> {
+        let mut items = Vec::new();
+        while let Some(item) = list.next_element()? {
+            items.push(item);
+        }
+        Ok(if items.is_empty() { Node::Empty } else { Node::List(items) })
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Node, A::Error> {
+        let mut entries = Vec::new();
+        while let Some(entry) = map.next_entry()? {
+            entries.push(entry);
+        }
+        Ok(Node::Section(entries))
+    }
+}
