@@ -29,7 +29,7 @@ fn with_tools(check: impl Fn(&[Tool; 2]) -> Outcome) -> Outcome {
 }
 
 /// Returns `etcdctl` and `quorate ctl` for a server.
-fn tools(server: &Server) -> anyhow::Result<[Tool; 2]> {
+pub(super) fn tools(server: &Server) -> anyhow::Result<[Tool; 2]> {
     let etcdctl = locate::required("etcdctl")?;
     // The name of the program makes it the client.
     let ours = server.folder().join("etcdctl");
@@ -99,6 +99,9 @@ fn ctl_reads_and_writes_as_etcdctl() -> Outcome {
              = get a --min-mod-rev=3 --max-mod-rev=2
              = get a --sort-by=x
              = get a --unknown
+             = get a z --limit 0x1 --rev=0_3 -wjson --keys-only=T
+             = --limit 1 --hex get a z -w=fields
+             = --keys-only=true -w json ge a
              = get a --hex=x
              = get a --prefix --from-key
              = get nothing -w json

@@ -11,6 +11,8 @@ mod interfaces;
 mod jwt;
 mod model;
 mod snapshots;
+mod startup;
+mod tools;
 
 use quorate_tests::process::{Program, Server, locate};
 use tokio::runtime::Runtime;
