@@ -15,7 +15,7 @@ pub(crate) struct Caller {
     /// The caller's connection, with its address.
     pub(super) account: Account,
     pub(super) token: Option<Arc<Token>>,
-    /// The connection is that of a JSON gateway, which must not lend its certificate to its clients.
+    /// The request came through a JSON gateway, so the connection's certificate does not identify the caller.
     pub(super) is_proxied: bool,
 }
 
@@ -38,6 +38,11 @@ impl Caller {
         });
         let is_proxied = headers.contains_key("grpcgateway-accept");
         Self { account: extensions.remove().unwrap_or_default(), token, is_proxied }
+    }
+
+    /// Returns a client of the JSON gateway. Its certificate never counts: a browser would lend it to any web page.
+    pub(crate) fn by_token(account: Account, metadata: &HeaderMap) -> Self {
+        Self { account, is_proxied: true, ..Self::take(&mut Extensions::new(), metadata) }
     }
 
     pub(super) fn split<T>(request: Request<T>) -> (Self, T) {

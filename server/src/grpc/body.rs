@@ -13,6 +13,7 @@ use hyper::body::Incoming;
 use tonic::{Code, Status};
 use tracing::Span;
 
+use super::gzip;
 use crate::api::errors::Refusal;
 use crate::api::methods::METHODS;
 use crate::net::{Account, CallMemory};
@@ -56,9 +57,7 @@ impl Framing {
                 let [_, len @ ..] = self.prefix;
                 let len = u32::from_be_bytes(len) as usize;
                 if len > len_max {
-                    return Err(Status::resource_exhausted(format!(
-                        "grpc: received message larger than max ({len} vs. {len_max})"
-                    )));
+                    return Err(too_long(len, len_max));
                 }
                 self.missing_bytes = len;
                 self.prefix_len = 0;
@@ -71,6 +70,15 @@ impl Framing {
     fn is_between_messages(&self) -> bool {
         self.missing_bytes == 0 && self.prefix_len == 0
     }
+}
+
+pub(super) fn too_long(len: usize, len_max: usize) -> Status {
+    let text = format!("grpc: received message larger than max ({len} vs. {len_max})");
+    Status::resource_exhausted(text)
+}
+
+pub(super) fn cut_short() -> Status {
+    Status::unknown("the request ended within a message")
 }
 
 /// Records one call in the metrics: at its start, and when it ends or is dropped.
@@ -163,9 +171,30 @@ fn is_unary(method: usize) -> bool {
     METHODS[method].2 == MethodKind::Unary
 }
 
+/// The origin of the messages in a request.
+pub(super) enum Source {
+    Network(Incoming),
+    /// The messages were JSON, or compressed.
+    Translated(tonic::body::Body),
+}
+
+impl Source {
+    pub(super) fn poll_frame(
+        &mut self,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        match self {
+            Self::Network(body) => {
+                Pin::new(body).poll_frame(cx).map_err(|error| Status::from_error(error.into()))
+            }
+            Self::Translated(body) => Pin::new(body).poll_frame(cx),
+        }
+    }
+}
+
 /// The body of a request.
 pub(super) struct RequestBody {
-    inner: Incoming,
+    inner: Source,
     framing: Framing,
     len_max: usize,
     /// The memory of the call, which includes the request.
@@ -179,7 +208,10 @@ pub(super) struct RequestBody {
 
 impl RequestBody {
     /// Wraps the body of a call whose messages may have `len_max` bytes.
-    pub(super) fn new(inner: Incoming, len_max: usize, call: &CallRecord) -> Self {
+    pub(super) fn new(mut inner: Source, is_gzip: bool, len_max: usize, call: &CallRecord) -> Self {
+        if is_gzip {
+            inner = gzip::decompressed(inner, len_max, call.account.hold_call(false));
+        }
         let metrics = Arc::clone(&call.metrics);
         Self {
             inner,
@@ -219,31 +251,34 @@ impl Body for RequestBody {
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        Poll::Ready(match ready!(Pin::new(&mut self.inner).poll_frame(cx)) {
+        Poll::Ready(match ready!(self.inner.poll_frame(cx)) {
             Some(Ok(frame)) => {
                 let received = frame.data_ref().map_or(Ok(()), |data| self.received(data));
                 Some(received.map(|()| frame))
             }
-            Some(Err(error)) => Some(Err(Status::from_error(error.into()))),
+            Some(Err(status)) => Some(Err(status)),
             None if self.framing.is_between_messages() => None,
             None => {
                 // Reports the error once. A further poll returns the end.
                 self.framing = Framing::default();
-                Some(Err(Status::unknown("the request ended within a message")))
+                Some(Err(cut_short()))
             }
         })
     }
 
     fn is_end_stream(&self) -> bool {
-        self.inner.is_end_stream()
+        matches!(&self.inner, Source::Network(body) if body.is_end_stream())
     }
 
     fn size_hint(&self) -> SizeHint {
-        self.inner.size_hint()
+        match &self.inner {
+            Source::Network(body) => body.size_hint(),
+            Source::Translated(_) => SizeHint::default(),
+        }
     }
 }
 
-/// The body of a reply: a status page, or the messages and trailers of a recorded call.
+/// The body of a reply: a status page, JSON, or the messages and trailers of a recorded call.
 pub struct ReplyBody {
     inner: tonic::body::Body,
     call: Option<CallRecord>,
@@ -251,7 +286,11 @@ pub struct ReplyBody {
 
 impl ReplyBody {
     pub fn page(text: String) -> Self {
-        Self { inner: tonic::body::Body::new(text), call: None }
+        Self::unrecorded(tonic::body::Body::new(text))
+    }
+
+    pub(super) fn unrecorded(inner: tonic::body::Body) -> Self {
+        Self { inner, call: None }
     }
 
     /// Wraps the reply to a call. Without messages the status is in the headers already.
@@ -267,7 +306,7 @@ impl ReplyBody {
 
     /// Wraps the refusal of a request that is not recorded, because it is not a call.
     pub(super) fn refusal(status: Status) -> Response<Self> {
-        status.into_http().map(|inner| Self { inner, call: None })
+        status.into_http().map(Self::unrecorded)
     }
 }
 

@@ -22,8 +22,8 @@ use tonic::codegen::Service as _;
 use tonic::{Status, body::Body};
 use tracing::Instrument as _;
 
-use super::body::{CallRecord, ReplyBody, RequestBody, until};
-use super::{headers, large_reply, watch};
+use super::body::{CallRecord, ReplyBody, RequestBody, Source, until};
+use super::{gzip, headers, large_reply, watch};
 use crate::api::auth::AuthService;
 use crate::api::cluster::ClusterService;
 use crate::api::context::Context;
@@ -119,8 +119,23 @@ impl Api {
         Arc::strong_count(&self.open_calls) > 1
     }
 
+    pub(super) fn message_bytes_max(&self) -> usize {
+        self.message_bytes_max
+    }
+
     /// Answers one gRPC call.
-    pub async fn call(self: Arc<Self>, request: Request<Incoming>) -> Response<ReplyBody> {
+    pub fn call(
+        self: Arc<Self>,
+        request: Request<Incoming>,
+    ) -> impl Future<Output = Response<ReplyBody>> {
+        self.call_from(request.map(Source::Network))
+    }
+
+    /// Answers a call from the network or from the JSON gateway.
+    pub(super) async fn call_from(
+        self: Arc<Self>,
+        mut request: Request<Source>,
+    ) -> Response<ReplyBody> {
         let deadline = match headers::check_call(request.method(), request.headers()) {
             Ok(deadline) => deadline,
             Err((http_status, status)) => {
@@ -148,7 +163,8 @@ impl Api {
         }
         let leader_lost = headers::requires_leader(request.headers())
             .then(|| self.leader_lost.clone().notified_owned());
-        let request = request.map(|body| RequestBody::new(body, self.message_bytes_max, &call));
+        let (is_gzip, len_max) = (gzip::take_header(request.headers_mut()), self.message_bytes_max);
+        let request = request.map(|body| RequestBody::new(body, is_gzip, len_max, &call));
         // Each layer around the large future would copy it.
         let answer = Box::pin(self.answer(method, request).instrument(call.span.clone()));
         let reply = match headers::until(deadline, call.memory.scope(answer)).await {

@@ -4,9 +4,13 @@
 //! - `headers` reads content type, deadline and etcd's metadata.
 //! - `body` counts and limits messages.
 //! - `large_reply` and `watch` replace tonic's buffers where these would take too much memory.
+//! - `gzip` decompresses requests.
+//! - `gateway` translates JSON requests into calls, and their replies into JSON.
 
 mod body;
 mod dispatch;
+pub(crate) mod gateway;
+mod gzip;
 mod headers;
 mod large_reply;
 mod watch;
