@@ -2,10 +2,12 @@
 //!
 //! - `connections` serves connections with hyper, and ends them when the member stops. gRPC clients wait there until
 //!   the member serves.
-//! - `router` passes a request to [`crate::grpc`] or to a status page.
+//! - `router` passes a request to [`crate::grpc`], to its JSON gateway or to a status page.
+//! - `link` applies CORS and the host allow list, and hands a connection over to a WebSocket.
 //! - [`status_pages`] answers `/health`, `/metrics` and `/version`.
 
 mod connections;
+mod link;
 mod router;
 pub mod status_pages;
 

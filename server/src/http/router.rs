@@ -1,14 +1,15 @@
-//! Passes each HTTP request to the gRPC API or to a status page.
+//! Passes each HTTP request to the gRPC API, to the JSON gateway or to a status page.
 
 use std::convert::Infallible;
 use std::sync::Arc;
 
-use http::header::CONTENT_TYPE;
+use http::header::{CONTENT_TYPE, ORIGIN};
 use http::{Method, Request, Response, StatusCode, Version};
 use hyper::body::Incoming;
 use tokio::sync::watch;
 
-use crate::grpc::{Api, ReplyBody};
+use super::link::{Link, PageTrust};
+use crate::grpc::{Api, ReplyBody, gateway};
 use crate::http::status_pages::{PageSet, StatusPages, page_while_loading};
 use crate::runtime::Progress;
 
@@ -36,27 +37,72 @@ pub struct Services {
 }
 
 impl Router {
-    /// Answers a request. Unless the connection `has_waited` until the member serves, each RPC waits for that.
+    /// Answers a request. Unless the connection has waited until the member serves, each RPC waits for that.
     pub(super) async fn answer(
         mut self,
         request: Request<Incoming>,
-        has_waited: bool,
+        link: Arc<Link>,
     ) -> Result<Response<ReplyBody>, Infallible> {
-        if !has_waited && self.grpc && is_call(&request) && !self.serves().await {
-            return Ok(plain(StatusCode::SERVICE_UNAVAILABLE, "the member is stopping\n"));
+        if !(self.grpc && is_call(&request)) {
+            // Without the box, each RPC would carry the memory of this future.
+            return Ok(Box::pin(self.answer_http(request, &link)).await);
         }
-        let services = self.services.borrow().clone();
-        let page = match (self.pages, services) {
-            (_, Some(services)) if self.grpc && is_call(&request) => {
-                return Ok(services.api.call(request).await);
-            }
-            (None, _) => return Ok(plain(StatusCode::NOT_FOUND, "404 page not found\n")),
-            (Some(set), Some(services)) => {
-                services.pages.answer(request.method(), request.uri(), set).await
-            }
-            (Some(_), None) => page_while_loading(request.uri().path(), self.recovery.rows()),
+        let serves = link.has_waited || self.serves().await;
+        Ok(match self.api().filter(|_| serves) {
+            Some(api) => api.call(request).await,
+            None => plain(StatusCode::SERVICE_UNAVAILABLE, "the member is stopping\n"),
+        })
+    }
+
+    /// Answers a request that is no gRPC call.
+    async fn answer_http(self, request: Request<Incoming>, link: &Link) -> Response<ReplyBody> {
+        let Some(set) = self.pages else {
+            return plain(StatusCode::NOT_FOUND, "404 page not found\n");
         };
-        Ok(page.map(ReplyBody::page))
+        // Probes reach a metrics listener by any address, as in etcd.
+        let is_for_clients = set == PageSet::All;
+        if is_for_clients && !link.allows_host(&request) {
+            let text =
+                "the Host header is not allowed; add the name to --host-whitelist, or use TLS\n";
+            return plain(StatusCode::MISDIRECTED_REQUEST, text);
+        }
+        let origin = request.headers().get(ORIGIN).cloned();
+        let is_json = link.has_gateway() && gateway::is_gateway_path(request.uri().path());
+        let mut response = if is_for_clients && request.method() == Method::OPTIONS {
+            plain(StatusCode::OK, "")
+        } else if is_for_clients && is_json {
+            self.answer_json(request, link).await
+        } else {
+            let services = self.services.borrow().clone();
+            let page = match services {
+                Some(services) => services.pages.answer(request.method(), request.uri(), set).await,
+                None => page_while_loading(request.uri().path(), self.recovery.rows()),
+            };
+            page.map(ReplyBody::page)
+        };
+        link.set_cors(origin, response.headers_mut());
+        response
+    }
+
+    /// Answers a request to the JSON gateway, once the member serves.
+    async fn answer_json(mut self, request: Request<Incoming>, link: &Link) -> Response<ReplyBody> {
+        let serves = self.serves().await;
+        let Some(api) = self.api().filter(|_| serves) else { return gateway::stopping() };
+        if !gateway::is_websocket(request.headers()) {
+            return gateway::answer(api, request).await;
+        }
+        let trust = link.page_trust(&request);
+        if trust == PageTrust::Refused {
+            return plain(StatusCode::FORBIDDEN, "the origin is not allowed; add it to --cors\n");
+        }
+        let (response, session) =
+            gateway::accept_websocket(api, request, trust == PageTrust::Trusted);
+        link.set_websocket(session);
+        response
+    }
+
+    fn api(&self) -> Option<Arc<Api>> {
+        self.services.borrow().as_ref().map(|services| Arc::clone(&services.api))
     }
 
     /// Waits until the member takes gRPC calls. Returns false if it stops before.
@@ -74,11 +120,14 @@ impl Router {
 
 /// Returns whether a request is meant as a gRPC call, well-formed or not.
 ///
-/// Pages are served over HTTP/2 too. So a request that is no POST must have the content type of gRPC.
+/// Pages and the gateway are served over HTTP/2 too. So a request that could be for either must have the content type of
+/// gRPC.
 fn is_call<B>(request: &Request<B>) -> bool {
     let content_type = request.headers().get(CONTENT_TYPE).map(|value| value.as_bytes());
     let is_grpc = content_type.is_some_and(|value| value.starts_with(b"application/grpc"));
-    request.version() == Version::HTTP_2 && (request.method() == Method::POST || is_grpc)
+    let is_post = || request.method() == Method::POST;
+    request.version() == Version::HTTP_2
+        && (is_grpc || (is_post() && !gateway::is_gateway_path(request.uri().path())))
 }
 
 fn plain(status: StatusCode, text: &'static str) -> Response<ReplyBody> {
