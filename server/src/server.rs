@@ -356,8 +356,14 @@ impl Listeners {
                 )?;
                 let router = Router { grpc, pages, ..router.clone() };
                 let acceptor = Acceptor::new(tls.client.as_ref(), flag, addr);
-                let serving =
-                    listener.serve_with(acceptor, router, connections.clone(), stopping.clone());
+                let http = Arc::new(listen.http.clone());
+                let serving = listener.serve_with(
+                    acceptor,
+                    http,
+                    router,
+                    connections.clone(),
+                    stopping.clone(),
+                );
                 tasks.push(tokio::spawn(serving));
             }
         }

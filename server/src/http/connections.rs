@@ -12,8 +12,9 @@ use hyper_util::server::graceful::{GracefulShutdown, Watcher};
 use tokio::sync::watch;
 use tokio_util::either::Either;
 
+use super::link::Link;
 use super::router::Router;
-use crate::config::Http2Config;
+use crate::config::{Http2Config, HttpConfig};
 use crate::net::{
     Acceptor, ClientMemory, ClientStream, ConnectionLimit, Decrypted, FRAME_BYTES_MAX, Listener,
     Stream,
@@ -58,6 +59,7 @@ struct Port {
     acceptor: Acceptor,
     http: auto::Builder<TokioExecutor>,
     memory: ClientMemory,
+    config: Arc<HttpConfig>,
 }
 
 impl Listener {
@@ -68,18 +70,20 @@ impl Listener {
         options: ConnectionOptions,
         stop: watch::Receiver<bool>,
     ) {
-        self.serve_with(Acceptor::default(), router, options, stop).await;
+        self.serve_with(Acceptor::default(), Arc::default(), router, options, stop).await;
     }
 
-    /// As [`Listener::serve`], with the schemes of `acceptor`.
+    /// As [`Listener::serve`], with the schemes of `acceptor` and the rules of `config`.
     pub(crate) async fn serve_with(
         self,
         acceptor: Acceptor,
+        config: Arc<HttpConfig>,
         router: Router,
         options: ConnectionOptions,
         mut stop: watch::Receiver<bool>,
     ) {
-        let port = Arc::new(Port { acceptor, http: http(options.http2), memory: options.memory });
+        let port =
+            Arc::new(Port { acceptor, http: http(options.http2), memory: options.memory, config });
         let graceful = GracefulShutdown::new();
         let accepting = self.accept_each("connection", &options.limit, |stream, _| {
             let connection = serve(stream, Arc::clone(&port), router.clone(), graceful.watcher());
@@ -138,6 +142,7 @@ async fn serve(stream: Stream, port: Arc<Port>, mut router: Router, graceful: Wa
     let Some((stream, mut session)) = port.acceptor.accept(stream).await else { return };
     let (open, over_budget) = port.memory.open(&address);
     let account = open.account().with_certificate(session.certificate());
+    let is_tls = matches!(stream, Either::Right(_));
     let mut stream = ClientStream::new(stream, account.reading());
     // Over TLS, probes use HTTP/2 as well. They need `/livez` while the member starts.
     let waits = router.grpc && !session.offers_http1;
@@ -149,14 +154,15 @@ async fn serve(stream: Stream, port: Arc<Port>, mut router: Router, graceful: Wa
     if !begins {
         return;
     }
-    let service = service_fn(move |mut request: Request<Incoming>| {
+    let link = Link::new(Arc::clone(&port.config), is_tls, waits);
+    let service = service_fn(|mut request: Request<Incoming>| {
         request.extensions_mut().insert(account.clone());
         // hyper keeps the memory of the future until the client has read the reply.
-        Box::pin(router.clone().answer(request, waits))
+        Box::pin(router.clone().answer(request, Arc::clone(&link)))
     });
-    let connection = port.http.serve_connection(TokioIo::new(stream), service);
+    let connection = port.http.serve_connection_with_upgrades(TokioIo::new(stream), service);
     tokio::select! {
-        end = graceful.watch(connection) => tracing::debug!(?end, "connection ended"),
+        end = link.serve(graceful.watch(connection)) => tracing::debug!(?end, "connection ended"),
         () = rejected => {}
         Ok(bytes) = over_budget => tracing::warn!(
             address,
