@@ -237,6 +237,7 @@ fn listen(settings: &Settings) -> Result<ListenConfig, ConfigError> {
         tls: TlsConfig::default(),
         reuse_port: settings.flag("socket-reuse-port"),
         client_bytes_max: usize::try_from(settings.number("quorate-client-bytes")).unwrap_or(0),
+        http: super::http::read(settings)?,
         http2: Http2Config {
             // With a limit of 0 no call would ever be answered. As in etcd, 0 means no limit.
             concurrent_streams_max: if streams_max == 0 { u32::MAX } else { streams_max },

@@ -25,6 +25,7 @@ mod checks;
 mod cluster;
 mod features;
 mod flags;
+mod http;
 mod jwt;
 mod settings;
 mod tls;
@@ -43,6 +44,7 @@ pub use auth::AuthConfig;
 pub use checks::REQUEST_BYTES_MAX;
 pub use cluster::{InitialCluster, InitialMember, added_member_id};
 pub(crate) use flags::{member_args, unsupported_flags_help};
+pub use http::{AllowList, HttpConfig};
 pub use jwt::{Claims, Jwt};
 pub use tls::{PortConfig, Schemes, SelfSigned, TlsConfig};
 pub use urls::{ListenAddr, Url};
@@ -119,6 +121,7 @@ pub struct ListenConfig {
     pub reuse_port: bool,
     /// The memory for unread replies and incomplete requests. 0 stands for a quarter of the memory.
     pub client_bytes_max: usize,
+    pub http: HttpConfig,
     pub http2: Http2Config,
     pub tls: TlsConfig,
 }
