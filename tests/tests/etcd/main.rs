@@ -7,6 +7,7 @@ mod ctl;
 mod curl;
 mod etcdctl;
 mod files;
+mod gateway;
 mod interfaces;
 mod jwt;
 mod model;

@@ -14,6 +14,8 @@ mod differ;
 mod durability;
 mod frames;
 mod full_disk;
+mod gateway;
+mod gzip;
 mod http2;
 mod lost_majority;
 mod membership;

@@ -1,0 +1,251 @@
+//! The JSON gateway as `curl` sees it, compared with that of etcd.
+
+use std::collections::HashMap;
+use std::io::{BufRead as _, BufReader};
+use std::process::{Command, Stdio};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, ensure};
+use base64::prelude::{BASE64_STANDARD, Engine as _};
+use quorate_tests::blocking::succeed;
+use quorate_tests::process::tls::{self, CA, TlsFiles};
+use quorate_tests::process::{START_DEADLINE, Server, locate};
+use serde_json::{Value, json};
+
+use super::{Outcome, etcd, on_both, quorate};
+
+/// Fields whose values depend on ports, time or storage. The comparison sees only their JSON types.
+const VARYING: &str = "cluster_id member_id memberID raft_term token hash peerURLs clientURLs dbSize dbSizeInUse \
+                       raftIndex raftTerm raftAppliedIndex";
+const COMPARED_HEADERS: [&str; 3] = ["content-type:", "www-authenticate:", "access-control-"];
+
+/// An HTTP response, with the headers that are compared.
+#[derive(Debug, PartialEq)]
+struct Reply {
+    status: u16,
+    headers: Vec<String>,
+    lines: Vec<String>,
+}
+
+struct Curl<'a> {
+    server: &'a Server,
+    options: Vec<String>,
+}
+
+impl<'a> Curl<'a> {
+    fn new(server: &'a Server, protocol: &str, files: Option<&TlsFiles>) -> Self {
+        let mut options = vec![protocol.to_owned()];
+        for (flag, file) in
+            [("--cacert", "trusted-ca-file"), ("--cert", "cert-file"), ("--key", "key-file")]
+        {
+            let path = files.map(|files| files.path(file).display().to_string());
+            options.extend(path.into_iter().flat_map(|path| [flag.to_owned(), path]));
+        }
+        Self { server, options }
+    }
+
+    /// Returns the response up to its end, or up to `lines_max` lines of its body.
+    fn send(&self, path: &str, options: &[&str], lines_max: usize) -> anyhow::Result<Reply> {
+        let mut curl = Command::new(locate::required("curl")?)
+            .args(["-sSNi", "--max-time", "60", "--noproxy", "*", "-H", "Expect:"])
+            .args(&self.options)
+            .args(options)
+            .arg(self.server.url() + path)
+            .stdout(Stdio::piped())
+            .spawn()?;
+        let out = BufReader::new(curl.stdout.take().context("standard output is a pipe")?);
+        let mut lines = out.lines().map_while(Result::ok);
+        let status = lines.next().and_then(|line| line.split(' ').nth(1)?.parse().ok());
+        let head = lines.by_ref().take_while(|line| !line.is_empty());
+        let mut headers: Vec<String> = head.map(|line| line.to_lowercase()).collect();
+        headers.retain(|line| COMPARED_HEADERS.iter().any(|name| line.starts_with(name)));
+        headers.sort();
+        let lines = lines.by_ref().take(lines_max).collect();
+        curl.kill()?;
+        curl.wait()?;
+        Ok(Reply { status: status.context("no response")?, headers, lines })
+    }
+
+    fn post(&self, path: &str, body: &str) -> anyhow::Result<Reply> {
+        self.send(path, &["-d", body], usize::MAX)
+    }
+}
+
+/// Runs one line of `gateway.txt`, and returns the part of the response that is compared.
+fn run(curl: &Curl<'_>, line: &str, seen: &mut HashMap<String, Value>) -> anyhow::Result<Value> {
+    let (mut lines_max, mut is_code_only, mut header) = (usize::MAX, false, String::new());
+    let mut words = line.split(' ');
+    let path = loop {
+        match words.next().context("a line has a path")? {
+            "code" => is_code_only = true,
+            "token" => header = seen["token"].as_str().context("a token is text")?.to_owned(),
+            word if word.starts_with("lines=") => lines_max = word["lines=".len()..].parse()?,
+            path if path.starts_with('/') => break path.to_owned(),
+            path => break format!("/v3/{path}"),
+        }
+    };
+    let encode = |(at, part): (usize, &str)| match at % 2 {
+        0 => part.to_owned(),
+        _ => format!("\"{}\"", BASE64_STANDARD.encode(part)),
+    };
+    let mut body: String =
+        words.collect::<Vec<_>>().join(" ").split(['<', '>']).enumerate().map(encode).collect();
+    for (name, value) in &*seen {
+        body = body.replace(&format!("${name}"), &value.to_string());
+    }
+    // curl leaves out a header without a value.
+    let options = ["-d", &body, "-H", &format!("Authorization:{header}")];
+    let Reply { status, headers, lines } = curl.send(&path, &options, lines_max)?;
+    let mut messages = Vec::new();
+    for line in lines {
+        let mut message: Value = serde_json::from_str(&line).context(line)?;
+        mask(&mut message, &path, seen);
+        messages.push(if is_code_only { message["code"].take() } else { message });
+    }
+    Ok(json!({"status": status, "headers": headers, "messages": messages}))
+}
+
+/// Replaces the values that differ between two correct servers, and remembers all values.
+fn mask(value: &mut Value, path: &str, seen: &mut HashMap<String, Value>) {
+    let varies = |name: &str| match name {
+        "ID" => path.contains("member"),
+        "leader" => path.ends_with("status"),
+        "TTL" => path.ends_with("timetolive"),
+        "hash" if path.ends_with("hashkv") => false,
+        _ => VARYING.split(' ').any(|varying| varying == name),
+    };
+    match value {
+        Value::Array(items) => items.iter_mut().for_each(|item| mask(item, path, seen)),
+        Value::Object(fields) => {
+            for (name, field) in fields {
+                seen.insert(name.clone(), field.clone());
+                if varies(name) {
+                    *field = json!([field.is_string(), field.is_number(), field.is_array()]);
+                }
+                mask(field, path, seen);
+            }
+        }
+        _ => {}
+    }
+}
+
+fn compare_script(protocol: &str, files: Option<&TlsFiles>) -> Outcome {
+    let mut servers = Vec::new();
+    for mut program in [etcd()?, quorate()] {
+        if let Some(files) = files {
+            program = program.with_tls(files);
+        }
+        servers.push(Server::start(&program.with(&["--bcrypt-cost=4"]))?);
+    }
+    let [of_etcd, ours] = [0, 1].map(|at| Curl::new(&servers[at], protocol, files));
+    // etcd sets the version of its storage shortly after its start.
+    let deadline = Instant::now() + START_DEADLINE;
+    while !of_etcd.post("/v3/maintenance/status", "")?.lines.concat().contains("storageVersion") {
+        ensure!(Instant::now() < deadline, "etcd reports no storage version");
+        std::thread::sleep(Duration::from_millis(50));
+    }
+    let (mut seen_at_etcd, mut seen, mut differences) =
+        (HashMap::new(), HashMap::new(), Vec::new());
+    let script = include_str!("gateway.txt").lines();
+    for line in script.filter(|line| !line.is_empty() && !line.starts_with('#')) {
+        let expected = run(&of_etcd, line, &mut seen_at_etcd).context(line)?;
+        let found = run(&ours, line, &mut seen).context(line)?;
+        if found != expected {
+            differences.push(format!("{line}\n     etcd: {expected}\n  quorate: {found}"));
+        }
+    }
+    assert!(differences.is_empty(), "{}", differences.join("\n"));
+    Ok(())
+}
+
+#[test]
+fn responses_equal_those_of_etcd() -> Outcome {
+    compare_script("--http1.1", None)
+}
+
+#[test]
+fn responses_are_equal_over_tls_and_http2() -> Outcome {
+    // With users, etcd refuses a certificate that has a common name.
+    let files = TlsFiles::new()?;
+    files.write_pair("", &tls::leaf(&CA, "", &["127.0.0.1"]))?;
+    compare_script("--http2", Some(&files))
+}
+
+#[test]
+fn certificate_identifies_no_json_client() -> Outcome {
+    let files = TlsFiles::new()?;
+    files.write_pair("", &tls::leaf(&CA, "root", &["127.0.0.1"]))?;
+    // With TLS, the allow list does not apply.
+    let flags = ["--bcrypt-cost=4", "--host-whitelist=other.test"];
+    let server = Server::start(&quorate().with_tls(&files).with(&flags))?;
+    let (curl, mut seen) = (Curl::new(&server, "--http2", Some(&files)), HashMap::new());
+    for (line, is_anonymous) in [
+        (r#"auth/user/add {"name":"root","password":"secret"}"#, false),
+        (r#"auth/user/grant {"user":"root","role":"root"}"#, false),
+        ("auth/enable", false),
+        (r#"kv/put {"key":<a>}"#, true),
+        (r#"lock/unlock {"key":<a>}"#, true),
+        ("maintenance/snapshot", true),
+        (r#"lines=1 watch {"create_request":{"key":<a>}}"#, true),
+        (r#"auth/authenticate {"name":"root","password":"secret"}"#, false),
+        (r#"token kv/put {"key":<a>}"#, false),
+    ] {
+        let reply = run(&curl, line, &mut seen)?;
+        let is_refused = reply.to_string().contains("user name is empty");
+        assert!(if is_anonymous { is_refused } else { reply["status"] == 200 }, "{line}: {reply}");
+    }
+    let mut etcdctl = Command::new(locate::required("etcdctl")?);
+    etcdctl.args(&curl.options[1..]).args(["--endpoints", &server.url(), "--command-timeout=60s"]);
+    assert_eq!(succeed(etcdctl.args(["put", "a", "1"]))?.trim(), "OK", "gRPC uses the certificate");
+    Ok(())
+}
+
+#[test]
+fn streamed_snapshot_is_a_valid_backup() -> Outcome {
+    on_both(&[], |server| {
+        let curl = Curl::new(server, "--http1.1", None);
+        curl.post("/v3/kv/put", r#"{"key":"YQ=="}"#)?;
+        let mut file = Vec::new();
+        for line in curl.post("/v3/maintenance/snapshot", "")?.lines {
+            let message: Value = serde_json::from_str(&line)?;
+            file.extend(BASE64_STANDARD.decode(message["result"]["blob"].as_str().context(line)?)?);
+        }
+        let path = server.folder().join("backup");
+        std::fs::write(&path, file)?;
+        let mut restore = Command::new(locate::required("etcdutl")?);
+        restore.args(["snapshot", "restore", "--data-dir"]).arg(server.folder().join("restored"));
+        succeed(restore.arg(path)).map(drop)
+    })
+}
+
+#[test]
+fn origins_and_hosts_are_judged_as_by_etcd() -> Outcome {
+    let restricted = ["--cors=http://app.test:8080", "--host-whitelist=127.0.0.1,db.test,::1"];
+    for flags in [&[][..], &restricted, &["--enable-grpc-gateway=false"]] {
+        let servers =
+            [Server::start(&etcd()?.with(flags))?, Server::start(&quorate().with(flags))?];
+        for path in ["/version", "/v3/lease/leases"] {
+            for options in [
+                "-X POST",
+                "-X GET",
+                "-X OPTIONS -H Origin:http://app.test:8080",
+                "-X POST -H Origin:http://app.test:8080",
+                "-X GET -H Origin:http://other.test:8080",
+                "-X POST -H Host:db.test",
+                "-X POST -H Host:[::1]:2379",
+                "-X POST -H Host:other.test:2379",
+                "-X OPTIONS -H Host:other.test",
+                "-X POST -H Grpc-Timeout:soon",
+            ] {
+                let words: Vec<&str> = options.split(' ').collect();
+                let [expected, found] = servers.each_ref().map(|server| {
+                    let mut reply = Curl::new(server, "--http1.1", None).send(path, &words, 0)?;
+                    reply.headers.retain(|line| line.starts_with("access-control-"));
+                    anyhow::Ok(reply)
+                });
+                assert_eq!(found?, expected?, "{flags:?} {options} {path}");
+            }
+        }
+    }
+    Ok(())
+}
