@@ -26,7 +26,7 @@ use crate::backup;
 use crate::config::{Config, ETCD_CLUSTER_VERSION, ETCD_VERSION};
 use crate::grpc::{Api, CallTimes};
 use crate::http::status_pages::{PageSet, StatusPages};
-use crate::http::{ConnectionOptions, Router, Services};
+use crate::http::{ConnectionOptions, Router, Services, Serving};
 use crate::net::{
     self, Acceptor, ClientMemory, ClientThreads, ConnectionLimit, ListenError, Listener, TlsPorts,
     TooFewFiles,
@@ -357,9 +357,10 @@ impl Listeners {
                 )?;
                 let router = Router { grpc, pages, ..router.clone() };
                 let acceptor = Acceptor::new(tls.client.as_ref(), flag, addr);
-                let (threads, options) = (threads.clone(), connections.clone());
+                let config = Arc::new(listen.http.clone());
+                let serving = Serving { acceptor, config, threads: threads.clone() };
                 let serving =
-                    listener.serve_with(acceptor, threads, router, options, stopping.clone());
+                    listener.serve_with(serving, router, connections.clone(), stopping.clone());
                 tasks.push(tokio::spawn(serving));
             }
         }

@@ -28,6 +28,7 @@ mod features;
 mod file;
 mod first_start;
 mod flags;
+mod http;
 mod jwt;
 mod settings;
 mod tls;
@@ -48,6 +49,7 @@ pub use cluster::{InitialCluster, InitialMember, added_member_id};
 pub(crate) use cluster::{Members, parse_members};
 pub(crate) use first_start::{FirstStart, MemberSource, RegistryConfig, SrvConfig};
 pub(crate) use flags::{member_args, takes_value, unsupported_flags_help};
+pub use http::{AllowList, HttpConfig};
 pub use jwt::{Claims, Jwt};
 pub(crate) use settings::BESIDE_FILE;
 pub use tls::{PortConfig, Schemes, SelfSigned, TlsConfig};
@@ -130,6 +132,7 @@ pub struct ListenConfig {
     pub client_bytes_max: usize,
     /// The threads that serve client connections, from 1 to [`CLIENT_THREADS_MAX`].
     pub client_threads: usize,
+    pub http: HttpConfig,
     pub http2: Http2Config,
     pub tls: TlsConfig,
 }
