@@ -28,7 +28,10 @@ pub(super) async fn find(
 ) -> Result<(), ServerError> {
     let found = DataDir::identity_at(&setup.fs, &setup.data_dir, setup.wal_dir.as_deref());
     if let Some(identity) = found.map_err(RecoverError::from)? {
-        log_ignored_flags(setup, &identity);
+        // Only a first start resolves or discovers members, so these flags say nothing about the cluster yet.
+        if config.join.first_start.is_none() {
+            log_ignored_flags(setup, &identity);
+        }
         setup.cluster_id = identity.cluster_id;
         setup.member.id = identity.member_id;
         setup.member.incarnation = identity.incarnation;

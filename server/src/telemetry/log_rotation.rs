@@ -142,7 +142,9 @@ fn clean_up(path: &Path, rotation: Rotation) -> io::Result<()> {
         let name = name.strip_prefix(&prefix)?;
         let (time, rest) = NaiveDateTime::parse_and_remainder(name, TIME_FORMAT).ok()?;
         let is_compressed = rest.strip_suffix(COMPRESSED) == Some(&suffix);
-        (is_compressed || rest == suffix).then_some((time, is_compressed))
+        // The parser also takes a time without milliseconds, which marks a foreign file.
+        let is_own = name.starts_with(&time.format(TIME_FORMAT).to_string());
+        (is_own && (is_compressed || rest == suffix)).then_some((time, is_compressed))
     };
     let mut old = Vec::new();
     for entry in fs::read_dir(path.parent().unwrap_or(path))? {

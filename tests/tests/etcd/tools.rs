@@ -40,6 +40,8 @@ fn etcdutl_checks_and_restores_snapshots() -> Outcome {
         "snapshot status /nowhere",
         "snapshot status",
         "snapshot restore FILE --unknown",
+        "snapshot restore FILE --data-dir FILE.m1 --name m1",
+        "snapshot restore FILE --data-dir FILE.m1 --name m1 --initial-cluster=",
     ] {
         assert_eq!(run(&tools[0], line)?, run(&tools[1], line)?, "{line}");
     }

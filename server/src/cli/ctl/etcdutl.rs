@@ -83,6 +83,16 @@ pub(in crate::cli) async fn status(place: &Location, format: &str) -> Result<(),
 }
 
 async fn restore(place: &Location, args: &ArgMatches) -> Result<(), Failure> {
+    // A member would form a cluster alone. After a restore on three hosts, that would give three clusters.
+    let is_default = |flag, default| ["", default].contains(&text(args, flag));
+    if is_default("initial-cluster", "default=http://localhost:2380")
+        && !(is_default("name", "default")
+            && is_default("initial-advertise-peer-urls", "http://localhost:2380"))
+    {
+        let reason =
+            "--initial-cluster does not list this member; give all members as name=URL,name=URL";
+        return Err(Failure::new(Failure::ERROR, reason));
+    }
     let given = MEMBER_FLAGS.iter().filter(|(name, _)| !text(args, name).is_empty());
     let given = given.map(|(name, _)| format!("--{name}={}", text(args, name)).into());
     let member = parse_args(std::iter::once(NAME.into()).chain(given))?;

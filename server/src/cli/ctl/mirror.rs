@@ -22,7 +22,7 @@ use super::client::Client;
 use super::credentials::{Credentials, Login};
 use super::kv::{self, prefix_range};
 use super::watch::{self, Watch};
-use super::{Failure, output};
+use super::{Failure, member, output};
 
 const PAGE_KEYS: i64 = 1000;
 /// The first copy sends a transaction before its keys and values would exceed this size.
@@ -137,6 +137,8 @@ impl Mirror {
                 let reason = format!("the source canceled the watch: {}", watch::reason(&reply));
                 return Err(Failure::new(Failure::ERROR, reason));
             }
+            // A write is never repeated, so this call waits for a destination that has gone away meanwhile.
+            member::list(&self.destination, false).await?;
             let revision = |event: &Event| event.kv.as_ref().map(|kv| kv.mod_revision);
             for events in reply.events.chunk_by(|one, other| revision(one) == revision(other)) {
                 let operation =
