@@ -19,6 +19,24 @@ fn config(line: &str) -> Config {
 }
 
 #[test]
+fn open_port_of_the_gateway_is_reported() {
+    let warns = |more: &str| {
+        let notices =
+            config(&format!("--listen-client-http-urls=http://0.0.0.0:2382 {more}")).notices;
+        notices.iter().any(|notice| notice.contains("reaches 0.0.0.0:2382 can read and change"))
+    };
+    assert!(warns("") && !warns("--enable-grpc-gateway=false"));
+}
+
+#[test]
+fn client_threads_are_bounded() {
+    assert!((1..=8).contains(&config("").listen.client_threads));
+    assert_eq!(config("--quorate-client-threads=64").listen.client_threads, 64);
+    let refusal = load_with("--quorate-client-threads=65", &[]).unwrap_err().to_string();
+    assert!(refusal.contains("must be from 0 to 64"), "{refusal}");
+}
+
+#[test]
 fn defaults_are_those_of_etcd() {
     let config = config("");
     assert_eq!(config.member.name, "default");

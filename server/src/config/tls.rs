@@ -248,8 +248,16 @@ fn port(
         protocols: protocols.clone(),
         dialing: None,
     };
-    let accepts_plaintext = !settings.urls(listen[0]).iter().all(Url::is_tls);
+    let accepts_plaintext = !api_urls(settings, flags).all(Url::is_tls);
     Ok(Some(PortConfig { settings: port, self_signed, accepts_plaintext, urls }))
+}
+
+/// Returns the URLs of a port that serve more than status pages.
+fn api_urls<'a>(settings: &'a Settings, flags: &Flags) -> impl Iterator<Item = &'a Url> + use<'a> {
+    const HTTP: &str = "listen-client-http-urls";
+    let has_gateway = flags.listen.contains(&HTTP) && settings.flag("enable-grpc-gateway");
+    let of_gateway = if has_gateway { settings.urls(HTTP) } else { &[] };
+    settings.urls(flags.listen[0]).iter().chain(of_gateway)
 }
 
 fn warn_of_open_ports(settings: &Settings, notices: &mut Vec<String>) {
@@ -258,8 +266,7 @@ fn warn_of_open_ports(settings: &Settings, notices: &mut Vec<String>) {
         (PEER, "take over the cluster"),
     ] {
         let has_ca = settings.is_set(flags.ca);
-        let unchecked =
-            settings.urls(flags.listen[0]).iter().filter(|url| !(has_ca && url.is_tls()));
+        let unchecked = api_urls(settings, &flags).filter(|url| !(has_ca && url.is_tls()));
         let is_remote =
             |addr: &ListenAddr| matches!(addr, ListenAddr::Tcp(ip) if !ip.ip().is_loopback());
         if let Some(addr) =

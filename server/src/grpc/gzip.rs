@@ -13,7 +13,7 @@ use http_body::Frame;
 use http_body_util::StreamBody;
 use tonic::Status;
 
-use super::body::{Source, cut_short, too_long};
+use super::body::{Source, cut_short, take_front, too_long};
 use crate::net::CallMemory;
 use crate::watch::PREFIX_LEN;
 
@@ -77,15 +77,10 @@ impl Messages {
         if self.buffer.len() < PREFIX_LEN + len {
             return Ok(None);
         }
-        let message = self.buffer.split_to(PREFIX_LEN + len).freeze();
-        if self.buffer.is_empty() {
-            // Frees the buffer of an idle stream.
-            self.buffer = BytesMut::new();
-        }
-        Ok(Some(message))
+        Ok(Some(take_front(&mut self.buffer, PREFIX_LEN + len)))
     }
 
-    /// Decompresses in steps, because one thread serves all sockets and a short input can take long.
+    /// Decompresses in steps, because this thread serves other sockets too, and a short input can take long.
     async fn decompress(&mut self, mut compressed: Bytes) -> Result<Bytes, Status> {
         let mut decoder = MultiGzDecoder::new(vec![0; PREFIX_LEN]);
         while !compressed.is_empty() {

@@ -293,6 +293,16 @@ fn websocket_closes_after_last_reply() -> Outcome {
 }
 
 #[test]
+fn websocket_delivers_a_long_reply_whole() -> Outcome {
+    let server = Server::start(&quorate())?;
+    call(&server, "kv/put", &put_of(300_000))?;
+    let (_, mut socket) = upgrade(&server, "kv/range", "")?;
+    let reply = exchange(&mut socket, r#"{"key":"YQ=="}"#)?;
+    assert_eq!(reply["kvs"][0]["value"], BASE64_STANDARD.encode(vec![7; 300_000]));
+    Ok(())
+}
+
+#[test]
 fn foreign_page_gets_no_websocket_or_cookie() -> Outcome {
     for (cors, origin, is_root) in [
         ("*", "http://other.test", Some(false)),

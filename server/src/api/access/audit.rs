@@ -165,6 +165,7 @@ impl<'a> Entry<'a> {
     fn user(&self) -> &str {
         match &self.caller.token {
             Some(token) => token.author.get().map_or("", |author| &author.name),
+            None if self.caller.is_proxied => "",
             None => self.caller.certificate().map_or("", |(name, _)| name),
         }
     }

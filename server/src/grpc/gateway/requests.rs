@@ -15,6 +15,7 @@ use tonic::Status;
 
 use super::from_json::{encode, invalid};
 use super::routes::Route;
+use crate::grpc::body::take_front;
 use crate::net::{Account, CallMemory};
 
 /// Objects and lists that may be open at once. The limit bounds the parser's stack.
@@ -131,7 +132,7 @@ impl Objects {
                 b'}' | b']' if self.depth > 1 => self.depth -= 1,
                 b'}' | b']' => {
                     (self.depth, self.scanned_bytes) = (0, 0);
-                    return Ok(Some(self.text.split_to(at + 1).freeze()));
+                    return Ok(Some(take_front(&mut self.text, at + 1)));
                 }
                 _ => {}
             }

@@ -22,8 +22,10 @@ use hyper_util::rt::TokioIo;
 use sha1::{Digest as _, Sha1};
 use tokio::sync::mpsc;
 use tokio_tungstenite::WebSocketStream;
+use tokio_tungstenite::tungstenite::protocol::frame::Frame;
+use tokio_tungstenite::tungstenite::protocol::frame::coding::{Data, OpCode};
 use tokio_tungstenite::tungstenite::protocol::{Role, WebSocketConfig};
-use tokio_tungstenite::tungstenite::{self, Message, Utf8Bytes};
+use tokio_tungstenite::tungstenite::{self, Message};
 use tokio_util::io::InspectReader;
 use tonic::Status;
 
@@ -36,6 +38,8 @@ const KEY_SUFFIX: &str = "258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
 /// A browser cannot set headers. So it offers this subprotocol, and its token as a second one.
 const BEARER: &str = "Bearer";
 const READ_BUFFER_BYTES: usize = 4 << 10;
+/// The library copies each frame into a buffer that never shrinks, and moves the rest after each partial write.
+const FRAGMENT_BYTES_MAX: usize = 64 << 10;
 /// The bytes before the payload in a client's ping or pong.
 const CONTROL_HEAD_BYTES: usize = 6;
 /// The time for the closing handshake.
@@ -123,10 +127,14 @@ async fn serve(api: Arc<Api>, call: Call, connection: Upgraded) {
     let (requests, mut received) = mpsc::channel(1);
     let account = call.account.clone();
     let receive = async {
+        // The library never shrinks its buffer.
+        let (kept, mut kept_bytes) = (account.hold_call(false), 0);
         while let Some(message) = incoming.next().await {
             match message {
                 Ok(message @ (Message::Text(_) | Message::Binary(_))) => {
                     incomplete.replace(usize::MAX, 0);
+                    kept_bytes = message.len().max(kept_bytes);
+                    kept.replace(usize::MAX, kept_bytes);
                     let text = account.hold_piece(message.into_data(), false, false);
                     // Fails if the method takes no more requests.
                     let _ = requests.send(Ok(text)).await;
@@ -149,8 +157,10 @@ async fn serve(api: Arc<Api>, call: Call, connection: Upgraded) {
         let mut replies = call.start(api, input.boxed()).await;
         while let Some(reply) = replies.next().await {
             let reply = reply.unwrap_or_else(|status| error_json(&status, is_stream));
-            // The library copies the message. The original stays on the account until the copy is sent.
-            outgoing.send(text_message(&reply)).await?;
+            // The reply stays on the account until its last fragment is sent.
+            for fragment in fragments(&reply) {
+                outgoing.send(Message::Frame(fragment)).await?;
+            }
         }
         outgoing.close().await
     };
@@ -161,7 +171,12 @@ async fn serve(api: Arc<Api>, call: Call, connection: Upgraded) {
     }
 }
 
-fn text_message(json: &Bytes) -> Message {
-    let line = json.slice(..json.trim_ascii_end().len());
-    Message::Text(Utf8Bytes::try_from(line).expect("JSON is UTF-8"))
+/// Returns the frames of one text message.
+fn fragments(json: &Bytes) -> impl Iterator<Item = Frame> {
+    let len = json.trim_ascii_end().len();
+    (0..len).step_by(FRAGMENT_BYTES_MAX).map(move |start| {
+        let end = len.min(start + FRAGMENT_BYTES_MAX);
+        let kind = if start == 0 { Data::Text } else { Data::Continue };
+        Frame::message(json.slice(start..end), OpCode::Data(kind), end == len)
+    })
 }
