@@ -33,7 +33,7 @@ use crate::api::kv::KvService;
 use crate::watch::PREFIX_LEN;
 
 /// Bytes of rows from which a reply is encoded in pieces.
-const LARGE_BYTES: usize = 1 << 20;
+const LARGE_BYTES: usize = 32 << 10;
 /// A piece is complete when it has this many bytes.
 const PIECE_BYTES: usize = 256 << 10;
 /// The longest message that etcd sends, in bytes.
@@ -115,13 +115,15 @@ impl LargeReply {
         if let Some(head) = self.head.take() {
             return Some(head);
         }
-        let mut piece = BytesMut::new();
-        while piece.len() < PIECE_BYTES
-            && let Some(kv) = self.kvs.next()
+        // The exact length, because a buffer that grows is copied.
+        let (mut count, mut bytes) = (0, 0);
+        while bytes < PIECE_BYTES
+            && let Some(kv) = self.kvs.as_slice().get(count)
         {
-            if piece.is_empty() {
-                piece.reserve(field_len(&kv).max(PIECE_BYTES));
-            }
+            (count, bytes) = (count + 1, bytes + field_len(kv));
+        }
+        let mut piece = BytesMut::with_capacity(bytes);
+        for kv in self.kvs.by_ref().take(count) {
             encode_key(KVS, WireType::LengthDelimited, &mut piece);
             encode_varint(kv.len() as u64, &mut piece);
             piece.put(kv);

@@ -2,6 +2,9 @@
 //!
 //! Small and large values alternate in the store, and neighbouring keys are far apart in it. The page cache is warm.
 
+use std::fs::File;
+use std::io::{BufRead as _, BufReader};
+
 use quorate_proto::etcdserverpb::WatchCreateRequest;
 use tonic::metadata::AsciiMetadataValue;
 
@@ -10,8 +13,8 @@ use super::sample::{
 };
 use crate::load::{Keys, Plan, WatchStream, Work, connect};
 use crate::login::Login;
-use crate::process::Program;
 use crate::process::cluster::Cluster;
+use crate::process::{Kind, Program};
 
 /// The number of small values, and of large values.
 const KEYS: u64 = 245_000;
@@ -94,6 +97,20 @@ impl Store {
         Ok(Self { cluster, urls, small, objects, divisor: scale.divisor, sample: Sample::new() })
     }
 
+    /// Reads the state stores into the page cache. Virtual machines may drop idle pages although memory is free.
+    fn warm(&mut self) -> anyhow::Result<()> {
+        for server in self.cluster.as_mut() {
+            let name =
+                if server.kind() == Kind::Etcd { "member/snap/db" } else { "member/state.redb" };
+            let file = File::open(server.data_dir().join(name))?;
+            let mut file = BufReader::with_capacity(1 << 20, file);
+            while let len @ 1.. = file.fill_buf()?.len() {
+                file.consume(len);
+            }
+        }
+        Ok(())
+    }
+
     fn gets(
         &mut self,
         names: [&'static str; 2],
@@ -108,6 +125,7 @@ impl Store {
         operations: u64,
         work: Work,
     ) -> anyhow::Result<()> {
+        self.warm()?;
         let plan = plan(&self.urls, operations / self.divisor, work);
         let (before, threads) = (usage(&mut self.cluster)?.cpu, ThreadTimes::of(&self.cluster[0])?);
         run_on(&mut self.cluster, &plan)?;
@@ -118,6 +136,7 @@ impl Store {
     }
 
     fn write(&mut self, cpu: &'static str, work: Work) -> anyhow::Result<()> {
+        self.warm()?;
         let plan = plan(&self.urls, SWAPS / self.divisor, work);
         let (_, used) = measure(&mut self.cluster, &plan)?;
         self.sample.insert(cpu, used.cpu.as_secs_f64() * 1e6 / plan.operations as f64);
