@@ -38,6 +38,8 @@ struct Shared {
     has_threads: bool,
     /// Bounds the steps on these threads, because no account counts the rows that a step has just read.
     reading: Semaphore,
+    /// Does the same for steps that copy cached rows.
+    copying: Semaphore,
 }
 
 /// The encoded rows of a range, and its summary.
@@ -48,6 +50,9 @@ pub(crate) struct Rows {
 
 /// The most steps of reads that wait for the disk at the same time.
 const READING_STEPS_MAX: usize = 8;
+
+/// A step that copies more bytes lets the other tasks of its thread run.
+const SMALL_STEP_BYTES_MAX: usize = 32 << 10;
 
 /// Rows that [`Context::stored`] reads before other requests get their turn.
 const STORED_PER_STEP: usize = if cfg!(test) { 7 } else { 1000 };
@@ -80,9 +85,10 @@ impl Context {
         has_threads: bool,
     ) -> Self {
         let timers = Timers::new(&metrics);
-        let reading = Semaphore::new(READING_STEPS_MAX);
+        let [reading, copying] = [READING_STEPS_MAX; 2].map(Semaphore::new);
         let verifiers = Verifiers::new(auth, handle.status().cluster_id.load(Relaxed), has_threads);
-        let shared = Shared { handle, metrics, limits, timers, verifiers, has_threads, reading };
+        let shared =
+            Shared { handle, metrics, limits, timers, verifiers, has_threads, reading, copying };
         Self { shared: Arc::new(shared) }
     }
 
@@ -225,11 +231,18 @@ impl Context {
         mut read: R,
         mut step: impl FnMut(&mut R, &dyn mvcc::Rows) -> T + Send + 'static,
     ) -> Result<(R, T), Status> {
+        let permit = self.shared.copying.acquire().await.map_err(|_| Refusal::STOPPED)?;
         let cached = CachedRows::new(self.shared.handle.rows().as_ref());
         let result = step(&mut read, &cached);
         if cached.has_missed() {
+            drop(permit);
             // Without the box, each call would carry the memory of the rare case.
             return Box::pin(self.step(read, true, step)).await;
+        }
+        if cached.read_bytes() > SMALL_STEP_BYTES_MAX {
+            // The permit stays meanwhile. Otherwise all waiting calls would read their rows before the thread could
+            // close a connection that exceeds the budget, and free its memory.
+            tokio::task::yield_now().await;
         }
         Ok((read, result))
     }

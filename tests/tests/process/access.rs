@@ -94,7 +94,8 @@ fn token_outlives_failover_but_not_its_password() -> Outcome {
         shop.at(&cluster[member].url())?.put("shop/a", "1")?;
     }
     let shop = shop.at(&cluster[0].url())?;
-    let mut events = shop.open::<pb::WatchResponse>("Watch/Watch", watch("shop/a"))?;
+    // This member may not have applied the last put yet, so a watcher of that key could get an event.
+    let mut events = shop.open::<pb::WatchResponse>("Watch/Watch", watch("shop/idle"))?;
     ensure!(!shop.next(&mut events)?.canceled);
     let change = pb::AuthUserChangePasswordRequest {
         name: "shop".into(),

@@ -189,6 +189,7 @@ fn unread_replies_take_little_memory() -> Outcome {
         let peak =
             status.lines().find_map(|line| line.strip_prefix("VmHWM:")).context("no peak")?;
         let peak_kib: u64 = peak.trim().trim_end_matches(" kB").parse()?;
+        println!("{path}: {peak_kib} KiB");
         ensure!(peak_kib < PEAK_KIB_MAX, "{path}: {peak_kib} KiB");
     }
     Ok(())
