@@ -108,6 +108,10 @@ impl Context {
         &self.shared.verifiers
     }
 
+    pub(super) fn has_threads(&self) -> bool {
+        self.shared.has_threads
+    }
+
     pub(super) fn timers(&self) -> &Timers {
         &self.shared.timers
     }

@@ -34,6 +34,8 @@ use crate::watch::{
 
 /// Steps of work after which other streams get their turn.
 const STEPS_PER_POLL: usize = 4;
+/// Steps of a scan in one turn at the disk. A scan needs several steps to find the end of a large revision.
+const SCAN_STEPS_MAX: usize = 64;
 /// Requests that one poll takes.
 const REQUESTS_PER_POLL: usize = 64;
 /// The ID in the response to a watcher that was not created.
@@ -193,8 +195,12 @@ impl WatchStream {
             self.step = Some(Box::pin(async move {
                 let handle = context.handle().clone();
                 let may_wait = !handle.view().holds_all_rows();
+                // No account counts the rows of an incomplete scan, so the scan must not queue for another turn.
+                let steps = if may_wait && context.has_threads() { SCAN_STEPS_MAX } else { 1 };
                 let step = move |scan: &mut Scan, rows: &dyn Rows| {
-                    scan.step(hub(&handle), handle.view(), rows)
+                    let mut results =
+                        (0..steps).map(|_| scan.step(hub(&handle), handle.view(), rows));
+                    results.find(|result| !matches!(result, Ok(false))).unwrap_or(Ok(false))
                 };
                 context.step(scan, may_wait, step).await
             }));

@@ -179,6 +179,8 @@ fn unread_replies_take_little_memory() -> Outcome {
                 }
             }
             connections.push(connection);
+            // Later watchers begin while the first fill the cache of history, and so read smaller batches.
+            session.revision()?;
         }
         // Each connection wants more than the limit, so the member closes all.
         for mut connection in connections {
