@@ -104,16 +104,17 @@ impl ConnectionLimit {
             // Some kernels refuse a value above a limit of their own.
             Err(_) => limit.current,
         };
-        Self::for_open_files(open_files_max.unwrap_or(u64::MAX).saturating_sub(threads.files()))
+        Self::for_open_files(open_files_max.unwrap_or(u64::MAX), threads.files())
     }
 
-    fn for_open_files(open_files_max: u64) -> Result<Self, TooFewFiles> {
-        let connections_max = open_files_max.saturating_sub(RESERVED_FILES);
-        let connections_max = usize::try_from(connections_max).unwrap_or(usize::MAX);
-        let connections_max = connections_max.min(Semaphore::MAX_PERMITS);
-        if connections_max == 0 {
+    fn for_open_files(open_files_max: u64, thread_files: u64) -> Result<Self, TooFewFiles> {
+        if open_files_max <= RESERVED_FILES {
             return Err(TooFewFiles { open_files_max });
         }
+        // The default number of threads would still fit into the reserve.
+        let connections_max = (open_files_max - RESERVED_FILES).saturating_sub(thread_files).max(1);
+        let connections_max = usize::try_from(connections_max).unwrap_or(usize::MAX);
+        let connections_max = connections_max.min(Semaphore::MAX_PERMITS);
         if connections_max < FEW_CONNECTIONS {
             tracing::warn!(connections_max, open_files_max, "the limit of open files is low");
         }
@@ -218,7 +219,7 @@ mod tests {
     #[test]
     fn connections_leave_files_to_the_member() {
         let connections = |open_files_max| {
-            let limit = ConnectionLimit::for_open_files(open_files_max);
+            let limit = ConnectionLimit::for_open_files(open_files_max, 0);
             limit.map(|limit| limit.connections_max).map_err(|error| error.to_string())
         };
         assert_eq!(connections(1024), Ok(874));
