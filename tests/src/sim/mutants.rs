@@ -184,8 +184,10 @@ fn copy_project(to: &Path) -> anyhow::Result<()> {
     ensure!(output.status.success(), "git cannot list the files of the project");
     for path in String::from_utf8(output.stdout)?.split_terminator('\0') {
         let (from, to) = (Path::new(PROJECT).join(path), to.join(path));
-        // A file that was deleted without `git rm` is still listed.
-        let Ok(metadata) = fs::metadata(&from) else { continue };
+        // A file that was deleted without `git rm` is still listed. No build needs a link to a directory.
+        let Some(metadata) = fs::metadata(&from).ok().filter(fs::Metadata::is_file) else {
+            continue;
+        };
         fs::create_dir_all(to.parent().context("a file is in a folder")?)?;
         fs::copy(&from, &to).with_context(|| format!("cannot copy {}", from.display()))?;
         fs::File::options().append(true).open(&to)?.set_modified(metadata.modified()?)?;
