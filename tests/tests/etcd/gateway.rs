@@ -94,7 +94,10 @@ fn run(curl: &Curl<'_>, line: &str, seen: &mut HashMap<String, Value>) -> anyhow
         body = body.replace(&format!("${name}"), &value.to_string());
     }
     // curl leaves out a header without a value.
-    let options = ["-d", &body, "-H", &format!("Authorization:{header}")];
+    let authorization = format!("Authorization:{header}");
+    // etcd may reset a stream whose body it does not read, and curl then drops the response.
+    let [flag, value] = if body.is_empty() { ["-X", "POST"] } else { ["-d", &body] };
+    let options = [flag, value, "-H", &authorization];
     let Reply { status, headers, lines } = curl.send(&path, &options, lines_max)?;
     let mut messages = Vec::new();
     for line in lines {

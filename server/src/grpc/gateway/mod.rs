@@ -53,7 +53,7 @@ const METADATA: [(&str, &str); 4] = [
 /// Answers an HTTP request whose path belongs to the gateway.
 pub(crate) async fn answer(api: Arc<Api>, request: Request<Incoming>) -> Response<ReplyBody> {
     let (head, body) = request.into_parts();
-    let input = Upload::new(body, head.version).boxed();
+    let input = Upload::new(body).boxed();
     let call = match Call::new(&head) {
         Ok(_) if head.method != Method::POST => {
             return refusal(&Status::unimplemented("Method Not Allowed"));

@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use bytes::{Buf as _, Bytes, BytesMut};
 use futures_util::stream::{BoxStream, Stream, StreamExt as _};
-use http::Version;
 use http_body::{Body, Frame};
 use hyper::body::Incoming;
 use prost_reflect::MessageDescriptor;
@@ -151,17 +150,16 @@ pub(super) fn too_long(bytes_max: usize) -> Status {
 
 /// The body of an HTTP request.
 ///
-/// hyper closes an HTTP/1 connection whose body is dropped early. A client that still sends would then get a reset
-/// instead of the error. So the rest of the body is discarded in the background.
+/// If a body is dropped early, hyper closes an HTTP/1 connection, and resets an HTTP/2 stream. Clients like curl then
+/// report the reset instead of the error. So the rest of the body is discarded in the background.
 pub(super) struct Upload {
     /// `None` after the end.
     body: Option<Incoming>,
-    version: Version,
 }
 
 impl Upload {
-    pub(super) fn new(body: Incoming, version: Version) -> Self {
-        Self { body: Some(body), version }
+    pub(super) fn new(body: Incoming) -> Self {
+        Self { body: Some(body) }
     }
 }
 
@@ -183,7 +181,6 @@ impl Drop for Upload {
     fn drop(&mut self) {
         if let Some(mut body) = self.body.take()
             && !body.is_end_stream()
-            && self.version < Version::HTTP_2
             && let Ok(runtime) = tokio::runtime::Handle::try_current()
         {
             let discard = async move {
