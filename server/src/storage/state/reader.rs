@@ -29,8 +29,8 @@ pub(super) struct Shared {
     /// The current file, or `None` if the store is closed. The lock is held only to copy or replace the
     /// pointer, never while reading or taking another lock.
     current: RwLock<Option<Arc<Database>>>,
-    /// The writer holds this lock while it calls redb, and reads that must not wait hold its read side. redb syncs a
-    /// growing file under a lock that each new transaction needs.
+    /// The writer holds this lock while it calls redb. Reads that must not wait hold its read side.
+    /// They need it because redb syncs a growing file under a lock that each new transaction takes.
     pub(super) writing: RwLock<()>,
     failed: AtomicBool,
     point_reads: AtomicU64,
