@@ -92,11 +92,7 @@ impl WatchStream {
             reads_history: false,
         };
         // etcd sends no response headers before the first request.
-        stream.send(RequestUnion::CreateRequest(WatchCreateRequest {
-            key: Bytes::from_static(MARK_KEY.as_bytes()),
-            watch_id: MARK_WATCHER,
-            ..Default::default()
-        }))?;
+        stream.send(watch_mark())?;
         let queue = tokio_stream::wrappers::UnboundedReceiverStream::new(queue);
         let mut client = WatchClient::new(channel).max_decoding_message_size(usize::MAX);
         let mut from_server = client.watch(queue).await?.into_inner();
@@ -148,8 +144,15 @@ impl WatchStream {
         self.until(|stream| !stream.live.contains(&watch_id)).await.map(drop)
     }
 
-    pub fn request_progress(&self) -> anyhow::Result<()> {
-        self.send(RequestUnion::ProgressRequest(WatchProgressRequest {}))
+    /// Requests the progress, and waits until the server has handled the request. Otherwise a later put could overtake it.
+    ///
+    /// A server handles the requests of a stream in order, and always refuses a second watcher of [`MARK_KEY`].
+    pub async fn request_progress(&mut self) -> anyhow::Result<()> {
+        self.send(RequestUnion::ProgressRequest(WatchProgressRequest {}))?;
+        self.send(watch_mark())?;
+        let refused = self.create_response().await?.is_some_and(|response| response.canceled);
+        anyhow::ensure!(refused, "the server did not refuse a watcher with a duplicate id");
+        Ok(())
     }
 
     /// Waits for the event of [`MARK_KEY`] at `revision`. Returns `false` if it does not arrive.
@@ -162,7 +165,7 @@ impl WatchStream {
         let deadline = Instant::now() + RESPONSE_DEADLINE;
         let known = self.progress.len();
         while self.reads_history && Instant::now() < deadline {
-            self.request_progress()?;
+            self.request_progress().await?;
             let again = Instant::now() + PROGRESS_INTERVAL;
             self.reads_history =
                 !self.until_time(again, |stream| stream.progress.len() > known).await?;
@@ -236,4 +239,13 @@ impl WatchStream {
         }
         Ok(())
     }
+}
+
+fn watch_mark() -> RequestUnion {
+    let key = Bytes::from_static(MARK_KEY.as_bytes());
+    RequestUnion::CreateRequest(WatchCreateRequest {
+        key,
+        watch_id: MARK_WATCHER,
+        ..Default::default()
+    })
 }

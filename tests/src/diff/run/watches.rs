@@ -73,8 +73,8 @@ impl ClusterPair {
         if let Some(difference) = self.compare_watches().await? {
             return Ok(Some(difference));
         }
-        for side in &self.watches.0[stream] {
-            side.request_progress()?;
+        for side in &mut self.watches.0[stream] {
+            side.request_progress().await?;
         }
         if let Some(difference) = self.wait_for_mark().await? {
             return Ok(Some(difference));
