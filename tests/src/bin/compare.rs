@@ -6,7 +6,7 @@ use anyhow::{Context as _, bail};
 use clap::{Parser, ValueEnum};
 use quorate_tests::compare::rows::Group;
 use quorate_tests::compare::sample::Scale;
-use quorate_tests::compare::{Setup, compare};
+use quorate_tests::compare::{Setup, compare, sample_alone};
 use quorate_tests::process::tls::TlsFiles;
 use quorate_tests::process::{Program, locate};
 
@@ -34,6 +34,12 @@ struct Options {
     /// Pairs of samples for each row [default: 5, and 2 for the slowest rows]
     #[arg(long, value_parser = clap::value_parser!(u8).range(1..))]
     pairs: Option<u8>,
+    /// Keys of the rows that name a million keys
+    #[arg(long, value_parser = clap::value_parser!(u64).range(10_000..))]
+    keys: Option<u64>,
+    /// Take one sample of the server of --against, and print its figures without ratios
+    #[arg(long, conflicts_with_all = ["pairs", "json"])]
+    alone: bool,
     /// Use mutual TLS with P-256 certificates for clients and peers
     #[arg(long)]
     tls: bool,
@@ -60,19 +66,26 @@ fn main() -> anyhow::Result<()> {
     };
     let files = options.tls.then(TlsFiles::new).transpose()?;
     let [etcd, ours] = [etcd, ours].map(|program| files.iter().fold(program, Program::with_tls));
-    let possible = Group::of(options.members);
+    let mut possible = Group::of(options.members);
+    possible.retain(|group| !options.tls || *group != Group::Transfers);
     if let Some(group) = options.rows.iter().find(|group| !possible.contains(group)) {
-        bail!("{group:?} cannot be measured with --members {}", options.members);
+        let tls = if options.tls { " --tls" } else { "" };
+        bail!("{group:?} cannot be measured with --members {}{tls}", options.members);
     }
     let groups = if options.rows.is_empty() { possible } else { options.rows };
     let scale = if options.quick { Scale::QUICK } else { Scale::WHOLE };
-    let scale = Scale { members: options.members, ..scale };
+    let (keys, has_transfers) =
+        (options.keys.unwrap_or(scale.keys), groups.contains(&Group::Transfers));
+    let scale = Scale { members: options.members, keys, has_transfers, ..scale };
     let scale = options.pairs.map(usize::from).map_or(scale, |pairs| Scale {
         pairs,
         slow_pairs: pairs,
         ..scale
     });
     let setup = Setup { etcd, ours, groups: groups.into_iter().collect(), scale };
+    if options.alone {
+        return sample_alone(&setup, &mut |line| println!("{line}"));
+    }
     let report = compare(&setup, &mut |line| eprintln!("{line}"))?;
     println!("{report}");
     if options.quick {

@@ -14,8 +14,10 @@ use std::collections::BTreeSet;
 
 use crate::process::Program;
 
+mod cache;
 pub mod disk;
 pub mod failover;
+pub mod large;
 pub mod leasing;
 pub mod million;
 pub mod ranges;
@@ -71,16 +73,10 @@ const FAST: [(Group, TakeSample); 6] = [
     (Group::LargeRange, ranges::large),
 ];
 
-/// Measures all rows of the setup. Calls `say` with the figures of each sample.
-pub fn compare(setup: &Setup, say: &mut dyn FnMut(&str)) -> anyhow::Result<Report> {
-    let mut measured = Vec::new();
-    for (group, run) in FAST {
-        if setup.groups.contains(&group) {
-            measured.push(setup.fast(group, run, say)?);
-        }
-    }
-    let Scale { pairs, slow_pairs, .. } = setup.scale;
-    let slow: [(&[Group], usize, TakeSamples); 8] = [
+/// Returns the scenarios whose samples take minutes, each with its groups and its number of pairs.
+fn slow(scale: &Scale) -> [(&'static [Group], usize, TakeSamples); 9] {
+    let Scale { pairs, slow_pairs, .. } = *scale;
+    [
         (&[Group::Get], pairs, |programs, scale| {
             programs.iter().map(|program| stored::reads(program, scale)).collect()
         }),
@@ -101,8 +97,36 @@ pub fn compare(setup: &Setup, say: &mut dyn FnMut(&str)) -> anyhow::Result<Repor
         }),
         (&[Group::Memory, Group::Recovery, Group::Count], pairs, million::samples),
         (&[Group::StoreSize], slow_pairs, rewrites::samples),
-    ];
-    for (groups, pairs, run) in slow {
+        (&[Group::LargeStore, Group::Transfers], slow_pairs, |programs, scale| {
+            programs.iter().map(|program| large::store(program, scale)).collect()
+        }),
+    ]
+}
+
+/// Takes one sample of each scenario from `setup.ours` alone. Calls `say` with its figures.
+pub fn sample_alone(setup: &Setup, say: &mut dyn FnMut(&str)) -> anyhow::Result<()> {
+    for (group, run) in FAST.iter().filter(|(group, _)| setup.groups.contains(group)) {
+        say(&format!("{group:?}: {}", text(&run(&setup.ours, &setup.scale)?)));
+    }
+    for (groups, _, run) in slow(&setup.scale) {
+        if groups.iter().any(|group| setup.groups.contains(group)) {
+            for sample in run(std::slice::from_ref(&setup.ours), &setup.scale)? {
+                say(&format!("{groups:?}: {}", text(&sample)));
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Measures all rows of the setup. Calls `say` with the figures of each sample.
+pub fn compare(setup: &Setup, say: &mut dyn FnMut(&str)) -> anyhow::Result<Report> {
+    let mut measured = Vec::new();
+    for (group, run) in FAST {
+        if setup.groups.contains(&group) {
+            measured.push(setup.fast(group, run, say)?);
+        }
+    }
+    for (groups, pairs, run) in slow(&setup.scale) {
         let groups: Vec<Group> =
             groups.iter().copied().filter(|group| setup.groups.contains(group)).collect();
         if !groups.is_empty() {

@@ -65,6 +65,10 @@ pub enum Group {
     #[value(alias = "P17")]
     #[serde(rename = "P17")]
     Failover,
+    /// Memory, latency, restart and compaction with a million keys of 1.6 KB
+    LargeStore,
+    /// Backup, restore and catch-up of that store
+    Transfers,
     /// 1,000 clients with leases reconnect at once
     Reconnects,
     /// Number of syncs
@@ -105,8 +109,11 @@ const fn row(
     Row { group, figure, unit, what, targets }
 }
 
+/// The only target is to be as good as etcd.
+const EQUAL: [f64; 3] = [1.0, 0.0, 0.0];
+
 /// All rows in the order of the table. A text that begins with dots continues the row above.
-pub const ROWS: [Row; 36] = [
+pub const ROWS: [Row; 44] = [
     row(
         Group::Put,
         ("put_cpu", "s/10k"),
@@ -268,4 +275,27 @@ pub const ROWS: [Row; 36] = [
         [1.0, 0.0, 0.0],
     ),
     row(Group::Reconnects, ("reconnect_cpu", "s"), "... CPU", [1.0, 0.0, 0.0]),
+    row(
+        Group::LargeStore,
+        ("large_memory", "MiB"),
+        "anonymous memory with keys of 1.6 KB, 60 s after loading",
+        [0.4, 0.0, 0.0],
+    ),
+    row(Group::LargeStore, ("large_get", "us"), "... median latency of gets, 1 client", EQUAL),
+    row(Group::LargeStore, ("large_put", "us"), "... median latency of puts, 1 client", EQUAL),
+    row(Group::LargeStore, ("large_start", "s"), "... time from kill -9 to the first read", EQUAL),
+    row(
+        Group::LargeStore,
+        ("large_compaction", "s"),
+        "... time to compact after a tenth was overwritten",
+        EQUAL,
+    ),
+    row(
+        Group::Transfers,
+        ("catch_up", "s"),
+        "time until a new member has all keys of 1.6 KB",
+        EQUAL,
+    ),
+    row(Group::Transfers, ("backup", "s"), "... time to save a backup", EQUAL),
+    row(Group::Transfers, ("restore", "s"), "... time to restore the backup", [1.3, 0.8, 0.0]),
 ];

@@ -37,6 +37,8 @@ pub struct Scale {
     pub rewrite_keys: u64,
     /// Idle time before memory and sizes are read.
     pub idle: Duration,
+    /// Whether the large store is also saved, restored and sent to a new member.
+    pub has_transfers: bool,
 }
 
 impl Scale {
@@ -48,6 +50,7 @@ impl Scale {
         keys: 1_000_000,
         rewrite_keys: 100_000,
         idle: Duration::from_secs(60),
+        has_transfers: true,
     };
 
     /// Enough to see that the comparison works. Its figures mean nothing.
@@ -59,6 +62,7 @@ impl Scale {
         keys: 50_000,
         rewrite_keys: 10_000,
         idle: Duration::from_secs(5),
+        has_transfers: true,
     };
 }
 

@@ -2,12 +2,10 @@
 //!
 //! Small and large values alternate in the store, and neighbouring keys are far apart in it. The page cache is warm.
 
-use std::fs::File;
-use std::io::{BufRead as _, BufReader};
-
 use quorate_proto::etcdserverpb::WatchCreateRequest;
 use tonic::metadata::AsciiMetadataValue;
 
+use super::cache::CachedFile;
 use super::sample::{
     KEY_BYTES, Sample, Scale, ThreadTimes, VALUE_BYTES, measure, run_on, settle, usage, value,
 };
@@ -34,6 +32,7 @@ struct Store {
     objects: Keys,
     divisor: u64,
     sample: Sample,
+    cached: Vec<CachedFile>,
 }
 
 /// Measures the CPU time of reads, in microseconds per operation.
@@ -94,20 +93,18 @@ impl Store {
         let (operations, work) = (Work::fills(&small), Work::Fill { sets });
         run_on(&mut cluster, &Plan { urls: &urls, clients: 8, connections: 8, operations, work })?;
         settle(&mut cluster)?;
-        Ok(Self { cluster, urls, small, objects, divisor: scale.divisor, sample: Sample::new() })
+        let (sample, cached) = (Sample::new(), Vec::new());
+        Ok(Self { cluster, urls, small, objects, divisor: scale.divisor, sample, cached })
     }
 
-    /// Reads the state stores into the page cache. Virtual machines may drop idle pages although memory is free.
+    /// Locks the state stores into the page cache, as far as they have grown.
     fn warm(&mut self) -> anyhow::Result<()> {
-        for server in self.cluster.as_mut() {
+        let cached = self.cluster.as_mut().iter().map(|server| {
             let name =
                 if server.kind() == Kind::Etcd { "member/snap/db" } else { "member/state.redb" };
-            let file = File::open(server.data_dir().join(name))?;
-            let mut file = BufReader::with_capacity(1 << 20, file);
-            while let len @ 1.. = file.fill_buf()?.len() {
-                file.consume(len);
-            }
-        }
+            CachedFile::of(&server.data_dir().join(name))
+        });
+        self.cached = cached.collect::<anyhow::Result<_>>()?;
         Ok(())
     }
 

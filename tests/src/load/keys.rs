@@ -35,6 +35,13 @@ impl Keys {
         Keys { buffer: buffer.freeze(), count, width }
     }
 
+    /// Returns at most `count` keys, from number `first` on.
+    pub fn part(&self, first: u64, count: u64) -> Keys {
+        let start = usize::try_from(first).expect("64 bits") * self.width;
+        let count = count.min(self.count - first);
+        Keys { buffer: self.buffer.slice(start..), count, width: self.width }
+    }
+
     /// Returns key number `index`. After the last key comes the first again.
     pub fn at(&self, index: u64) -> Bytes {
         let start = usize::try_from(index % self.count).expect("64 bits") * self.width;

@@ -11,8 +11,8 @@ use quorate_proto::etcdserverpb::{
 use tokio::runtime::Runtime;
 use tonic::transport::Channel;
 
-/// The longest time that one request may take. A range of a million keys takes a few seconds.
-const TIMEOUT: Duration = Duration::from_secs(120);
+/// The longest time that one request may take. etcd compacts ten million keys in a few minutes.
+const TIMEOUT: Duration = Duration::from_secs(600);
 
 /// A connection with the runtime that drives it.
 #[derive(Debug)]

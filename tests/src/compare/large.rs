@@ -1,0 +1,138 @@
+//! A store with a million keys of 1.6 KB, or as many as `--keys` says: latency, memory, restart and compaction.
+//! The transfers add a backup, a restore and a new member.
+
+use std::path::Path;
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, ensure};
+use quorate_proto::etcdserverpb::cluster_client::ClusterClient;
+use quorate_proto::etcdserverpb::{MemberAddRequest, RangeRequest};
+
+use super::cache::CachedFile;
+use super::sample::{KEY_BYTES, Sample, Scale, run_on, settle, value};
+use crate::load::{Keys, Plan, Session, Work, connect};
+use crate::process::cluster::Cluster;
+use crate::process::{Kind, Ports, Program, Server, run_to_end};
+
+const MIB: f64 = 1024.0 * 1024.0;
+const VALUE_BYTES: usize = 1536;
+/// The gets, and the puts, of the one client whose latency is measured.
+const LONE_REQUESTS: u64 = 2000;
+/// One of this many keys is written again before the compaction.
+const OVERWRITTEN: u64 = 10;
+const LAST_KEY: &str = "last";
+/// The longest time of one step.
+const DEADLINE: Duration = Duration::from_secs(1200);
+const RETRY: Duration = Duration::from_millis(10);
+
+pub fn store(program: &Program, scale: &Scale) -> anyhow::Result<Sample> {
+    let program = program.clone().with(&["--quota-backend-bytes=68719476736"]);
+    let mut cluster = Cluster::start_direct(&program, 1)?;
+    let (keys, value, urls) =
+        (Keys::new(scale.keys, KEY_BYTES), value(VALUE_BYTES), cluster.urls());
+    let plan = |clients, operations, work| Plan {
+        urls: &urls,
+        clients,
+        connections: clients,
+        operations,
+        work,
+    };
+    // In parts, because each plan has a deadline.
+    for part in 0..keys.count().div_ceil(Scale::WHOLE.keys) {
+        let keys = keys.part(part * Scale::WHOLE.keys, Scale::WHOLE.keys);
+        let fills = Work::fills(&keys);
+        run_on(&mut cluster, &plan(8, fills, Work::Fill { sets: vec![(keys, value.clone())] }))?;
+    }
+    std::thread::sleep(scale.idle);
+    let mut sample = Sample::new();
+    sample.insert("large_memory", cluster[0].usage()?.anonymous_bytes as f64 / MIB);
+
+    for (name, work) in [
+        ("large_get", Work::Get { keys: keys.clone(), count: 1, token: None }),
+        ("large_put", Work::Put { keys: keys.clone(), value: value.clone() }),
+    ] {
+        sample.insert(name, run_on(&mut cluster, &plan(1, LONE_REQUESTS, work))?.latency_us(0.5));
+    }
+    Session::open(&urls[0])?.put(LAST_KEY.into(), value.clone())?;
+    cluster.kill(0)?;
+    let start = Instant::now();
+    cluster.respawn(0)?;
+    wait_for_last_key(&mut cluster.as_mut()[0])?;
+    sample.insert("large_start", start.elapsed().as_secs_f64());
+    cluster.wait_healthy(0)?;
+
+    let fills = Work::fills(&keys) / OVERWRITTEN;
+    run_on(&mut cluster, &plan(8, fills, Work::Fill { sets: vec![(keys.clone(), value)] }))?;
+    settle(&mut cluster)?;
+    let (mut session, start) = (Session::open(&urls[0])?, Instant::now());
+    session.compact(true)?;
+    sample.insert("large_compaction", start.elapsed().as_secs_f64());
+    if scale.has_transfers {
+        transfer(&program, cluster, &mut sample)?;
+    }
+    Ok(sample)
+}
+
+/// Deletes each copy of the data before it makes the third one.
+fn transfer(program: &Program, mut cluster: Cluster, sample: &mut Sample) -> anyhow::Result<()> {
+    settle(&mut cluster)?;
+    let (url, ports) = (cluster[0].url(), Ports::free()?);
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let add = MemberAddRequest { peer_ur_ls: vec![ports.peer_url()], is_learner: true };
+    runtime.block_on(async {
+        ClusterClient::new(connect(&url).await?)
+            .member_add(add)
+            .await
+            .context("cannot add a learner")
+    })?;
+    let start = Instant::now();
+    cluster.join(program, ports)?;
+    wait_for_last_key(&mut cluster.as_mut()[1])?;
+    sample.insert("catch_up", start.elapsed().as_secs_f64());
+    cluster.kill(1)?;
+    std::fs::remove_dir_all(cluster[1].data_dir())?;
+
+    let dir = tempfile::tempdir()?;
+    let file = dir.path().join("backup.db");
+    let mut save = snapshot_command(program, "etcdctl", "save", &file);
+    sample.insert("backup", seconds_of(save.args(["--endpoints", &url]))?);
+    drop(cluster);
+    let _cached = CachedFile::of(&file)?;
+    let mut restore = snapshot_command(program, "etcdutl", "restore", &file);
+    sample.insert("restore", seconds_of(restore.arg("--data-dir").arg(dir.path().join("data")))?);
+    Ok(())
+}
+
+/// etcd's `tool` is expected beside its server.
+fn snapshot_command(program: &Program, tool: &str, verb: &str, file: &Path) -> Command {
+    let mut command = Command::new(match program.kind {
+        Kind::Etcd => program.path.with_file_name(tool),
+        Kind::Quorate => program.path.clone(),
+    });
+    command.args(["snapshot", verb]).arg(file);
+    command
+}
+
+fn seconds_of(command: &mut Command) -> anyhow::Result<f64> {
+    let start = Instant::now();
+    let ended = run_to_end(command, DEADLINE)?;
+    ensure!(ended.code == Some(0), "{command:?} failed: {ended:?}");
+    Ok(start.elapsed().as_secs_f64())
+}
+
+/// Waits for the key that was written last. The read is serializable, because etcd's learners refuse other reads.
+fn wait_for_last_key(server: &mut Server) -> anyhow::Result<()> {
+    let last = RangeRequest { key: LAST_KEY.into(), serializable: true, ..Default::default() };
+    let start = Instant::now();
+    loop {
+        let reply =
+            Session::open(&server.url()).and_then(|mut session| session.range(last.clone()));
+        if reply.is_ok_and(|(reply, _)| reply.count == 1) {
+            return Ok(());
+        }
+        server.check_running()?;
+        ensure!(start.elapsed() < DEADLINE, "{} lacks keys after {DEADLINE:?}", server.name());
+        std::thread::sleep(RETRY);
+    }
+}
