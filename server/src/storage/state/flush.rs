@@ -6,11 +6,12 @@
 
 use std::sync::Arc;
 
-use redb::{Durability, WriteTransaction};
+use redb::{Durability, ReadableDatabase as _, WriteTransaction};
 
 use super::StateStore;
 use super::error::{Fault, FlushError, Refusal};
 use super::panics;
+use super::reader::Shared;
 use super::tables::{self, Appended, Header};
 use crate::mvcc::{Row, RowKey};
 use crate::state_machine::FlushBatch;
@@ -127,7 +128,7 @@ impl StateStore {
             Err(Appended::Fault(fault)) => return Err(self.flush_failed(fault)),
         }
         let Running { transaction, batch, header, written_bytes_before, .. } = running;
-        transaction.commit().map_err(|error| self.flush_failed(error.into()))?;
+        commit(&shared, transaction).map_err(|fault| self.flush_failed(fault))?;
         self.header = header;
         self.report_deletions(&batch.deletions);
         Ok(FlushProgress::Done(FlushReport {
@@ -198,6 +199,15 @@ impl Running {
         self.header.write(&self.transaction)?;
         Ok(false)
     }
+}
+
+/// Commits while a read transaction is open, so that the next commit frees the replaced pages.
+///
+/// Otherwise redb frees them at once, in another commit whose pages stay in its write buffer. Until the next flush, each
+/// cache miss of a reader would then search that buffer under 131 locks, and might write to the disk.
+fn commit(shared: &Shared, transaction: WriteTransaction) -> Result<(), Fault> {
+    let _reading = shared.database()?.begin_read()?;
+    Ok(transaction.commit()?)
 }
 
 /// Returns the next items after the first `done`: at most `max`, but at least one if any are left.
