@@ -384,12 +384,28 @@ pub(crate) fn split_message(buffer: &mut BytesMut) -> Option<Bytes> {
         return None;
     }
     buffer.advance(PREFIX_LEN);
-    Some(buffer.split_to(len).freeze())
+    Some(take_front(buffer, len))
+}
+
+/// Removes the first `len` bytes of `buffer`. A short rest is copied, or an idle stream would keep the whole allocation.
+pub(crate) fn take_front(buffer: &mut BytesMut, len: usize) -> Bytes {
+    let front = buffer.split_to(len).freeze();
+    if buffer.len() < len {
+        *buffer = BytesMut::from(&buffer[..]);
+    }
+    front
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn short_rest_frees_the_large_message() {
+        let mut buffer = BytesMut::from(&[7; 1001][..]);
+        let front = take_front(&mut buffer, 1000);
+        assert!(front.is_unique() && front.len() == 1000 && buffer[..] == [7]);
+    }
 
     #[test]
     fn negative_start_is_reported_before_empty_range() {

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use http::{HeaderMap, Response};
 use http_body::{Body, Frame, SizeHint};
 use hyper::body::Incoming;
@@ -75,15 +75,6 @@ impl Framing {
 pub(super) fn too_long(len: usize, len_max: usize) -> Status {
     let text = format!("grpc: received message larger than max ({len} vs. {len_max})");
     Status::resource_exhausted(text)
-}
-
-/// Removes the first `len` bytes of `buffer`. A short rest is copied, or an idle stream would keep the whole allocation.
-pub(super) fn take_front(buffer: &mut BytesMut, len: usize) -> Bytes {
-    let front = buffer.split_to(len).freeze();
-    if buffer.len() < len {
-        *buffer = BytesMut::from(&buffer[..]);
-    }
-    front
 }
 
 pub(super) fn cut_short() -> Status {
@@ -418,13 +409,6 @@ impl<E: Future<Output = ()>> Body for Until<E> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn short_rest_frees_the_large_message() {
-        let mut buffer = BytesMut::from(&[7; 1001][..]);
-        let front = take_front(&mut buffer, 1000);
-        assert!(front.is_unique() && front.len() == 1000 && buffer[..] == [7]);
-    }
 
     #[test]
     fn messages_are_counted_in_pieces_of_any_size() {

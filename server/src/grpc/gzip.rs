@@ -13,7 +13,8 @@ use http_body::Frame;
 use http_body_util::StreamBody;
 use tonic::Status;
 
-use super::body::{Source, cut_short, take_front, too_long};
+use super::body::{Source, cut_short, too_long};
+use crate::api::watch::take_front;
 use crate::net::CallMemory;
 use crate::watch::PREFIX_LEN;
 

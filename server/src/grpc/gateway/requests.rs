@@ -14,7 +14,7 @@ use tonic::Status;
 
 use super::from_json::{encode, invalid};
 use super::routes::Route;
-use crate::grpc::body::take_front;
+use crate::api::watch::take_front;
 use crate::net::{Account, CallMemory};
 
 /// Objects and lists that may be open at once. The limit bounds the parser's stack.
