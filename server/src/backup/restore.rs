@@ -8,6 +8,7 @@
 
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::mpsc::sync_channel;
 
 use bytes::Bytes;
 
@@ -17,7 +18,7 @@ use crate::mvcc::{Row, RowKey};
 use crate::runtime::recovery::identity;
 use crate::runtime::{RecoverError, Setup};
 use crate::state_machine::{Inventory, Table, TableRow};
-use crate::storage::backup::{Image, ImageError};
+use crate::storage::backup::{Image, ImageError, Records};
 use crate::storage::data_dir::{DataDir, Identity, USERS_LEVEL};
 use crate::storage::state::{self, Fault, ReceiveError, StateHead, StatePart, StateReceiver};
 use crate::storage::wal::{Metadata, Position, Wal};
@@ -25,6 +26,8 @@ use crate::storage::wal::{Metadata, Position, Wal};
 /// Rows that are written at once, and the bytes at which fewer rows are enough.
 const ROWS_PER_PART: usize = 10_000;
 const BYTES_PER_PART: usize = 1 << 20;
+/// The parts that one thread reads while another thread still writes earlier parts.
+const PARTS_AHEAD: usize = 8;
 
 /// Precedes the description of the backup in [`Identity::created_by`]. Release 0.1 reads and keeps that text, but would
 /// refuse another field.
@@ -212,29 +215,50 @@ fn write_rows(
     checksum: &mut Checksum,
     progress: &mut impl FnMut(u64),
 ) -> Result<u64, BackupRestoreError> {
-    let (mut records, mut count, mut written_bytes) = (image.records("key"), 0, 0);
-    loop {
-        let (mut rows, mut bytes) = (Vec::new(), 0);
-        while rows.len() < ROWS_PER_PART
-            && bytes < BYTES_PER_PART
-            && let Some((key, stored)) = records.next_record()?
-        {
-            let key = revision_of(image, &key)?;
-            // `etcdutl snapshot restore --bump-revision` adds an empty row, which marks only the revision.
-            if !stored.is_empty() {
-                bytes += key.as_bytes().len() + stored.len();
-                checksum.add(key.as_bytes());
-                checksum.add(&stored);
-                rows.push(Row { key, stored });
+    let (sender, parts) = sync_channel(PARTS_AHEAD);
+    std::thread::scope(|scope| {
+        let mut records = image.records("key");
+        // Ends with an error, after the last rows, or when the writer has failed.
+        scope.spawn(move || {
+            while let Some(part) = read_rows(image, &mut records, checksum).transpose() {
+                let has_failed = part.is_err();
+                if sender.send(part).is_err() || has_failed {
+                    return;
+                }
             }
+        });
+        let (mut count, mut written_bytes) = (0, 0);
+        for part in parts {
+            let (rows, bytes) = part?;
+            (count, written_bytes) = (count + rows.len() as u64, written_bytes + bytes as u64);
+            receiver.append(&StatePart { records: Vec::new(), rows })?;
+            progress(written_bytes);
         }
-        if rows.is_empty() {
-            return Ok(count);
+        Ok(count)
+    })
+}
+
+/// Returns the next rows and their bytes, or `None` after the last row.
+fn read_rows(
+    image: &Image,
+    records: &mut Records<'_>,
+    checksum: &mut Checksum,
+) -> Result<Option<(Vec<Row>, usize)>, ImageError> {
+    let (mut rows, mut bytes) = (Vec::new(), 0);
+    while rows.len() < ROWS_PER_PART
+        && bytes < BYTES_PER_PART
+        && let Some((key, stored)) = records.next_record()?
+    {
+        let key = revision_of(image, &key)?;
+        // `etcdutl snapshot restore --bump-revision` adds an empty row, which marks only the revision.
+        if !stored.is_empty() {
+            bytes += key.as_bytes().len() + stored.len();
+            checksum.add(key.as_bytes());
+            checksum.add(&stored);
+            rows.push(Row { key, stored });
         }
-        (count, written_bytes) = (count + rows.len() as u64, written_bytes + bytes as u64);
-        receiver.append(&StatePart { records: Vec::new(), rows })?;
-        progress(written_bytes);
     }
+    Ok((!rows.is_empty()).then_some((rows, bytes)))
 }
 
 fn revision_of(image: &Image, key: &[u8]) -> Result<RowKey, ImageError> {

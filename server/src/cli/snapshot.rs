@@ -27,6 +27,7 @@ use crate::mvcc::{self, RowKey};
 use crate::runtime::RecoverError;
 use crate::server::setup;
 use crate::storage::backup::{Image, ImageError};
+use crate::storage::bulk_fs::BulkFs;
 use crate::storage::fs::SharedFs;
 use crate::storage::os_fs::{OsFs, open_read_only};
 use crate::telemetry::root_cause;
@@ -415,7 +416,7 @@ pub(super) async fn restore_with(
     if !args.get_flag("skip-hash-check") {
         image.check_digest()?;
     }
-    let setup = setup(&config, Arc::new(OsFs)).map_err(failed("start"))?;
+    let setup = setup(&config, Arc::new(BulkFs)).map_err(failed("start"))?;
     let bump_revision = *args.get_one("bump-revision").expect("it has a default");
     let (mut progress, total) = (Progress::new("Restored"), image.bytes());
     let restored = restore(&setup, &image, RestoreOptions { bump_revision }, |bytes| {

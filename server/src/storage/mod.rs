@@ -2,6 +2,7 @@
 //! files.
 
 pub mod backup;
+pub mod bulk_fs;
 pub mod data_dir;
 pub mod flusher;
 pub mod free_space;

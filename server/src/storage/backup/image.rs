@@ -17,7 +17,7 @@ const SECTOR_BYTES: u64 = 512;
 /// Page sizes of all machines that run etcd.
 const PAGE_BYTES: std::ops::RangeInclusive<u64> = 1024..=(64 << 10);
 /// Bytes that are read at once to compute the digest.
-const READ_BYTES: usize = 1 << 20;
+const READ_BYTES: usize = 256 << 10;
 /// Levels of a tree. Real ones have at most six.
 const DEPTH_MAX: usize = 32;
 
@@ -105,10 +105,13 @@ impl Image {
             return Err(ImageError::NoDigest { path });
         }
         let (mut digest, mut offset) = (Sha256::new(), 0);
+        let mut buffer = vec![0; READ_BYTES];
         while offset < self.bytes {
-            let length = (self.bytes - offset).min(READ_BYTES as u64);
-            digest.update(self.read(offset, length)?);
-            offset += length;
+            let part = &mut buffer[..(self.bytes - offset).min(READ_BYTES as u64) as usize];
+            let read = self.file.read_at(offset, part);
+            read.map_err(|error| ImageError::Io { path: path.clone(), error })?;
+            digest.update(&*part);
+            offset += part.len() as u64;
         }
         let expected = self.read(self.bytes, DIGEST_BYTES as u64)?;
         match digest.finalize()[..] == expected[..] {
