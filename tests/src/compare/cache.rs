@@ -1,14 +1,16 @@
 //! Keeps a file in the page cache. Virtual machines may drop idle pages within seconds, although memory is free.
 
 use std::fs::File;
-use std::io;
+use std::io::{self, Seek as _};
 use std::os::fd::AsRawFd as _;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
 use anyhow::Context as _;
+use rustix::fs::{SeekFrom, seek};
 
 /// A longer file is not locked, because the servers need memory too.
-const LOCKED_BYTES_MAX: usize = 4 << 30;
+const LOCKED_BYTES_MAX: u64 = 5 << 30;
 
 /// Locks the pages of a file in memory until it is dropped.
 pub(super) struct CachedFile {
@@ -30,9 +32,17 @@ impl CachedFile {
         if address == libc::MAP_FAILED {
             return Err(io::Error::last_os_error()).with_context(failed);
         }
-        let cached = Self { address, len };
-        // SAFETY: the range is the mapping.
-        if len > LOCKED_BYTES_MAX || unsafe { libc::mlock(address, len) } != 0 {
+        let (cached, mut end) = (Self { address, len }, 0);
+        let mut is_locked = file.metadata()?.blocks() * 512 <= LOCKED_BYTES_MAX;
+        // Half of a state store may be a hole.
+        while is_locked && let Ok(start) = seek(&file, SeekFrom::Data(end)) {
+            end = seek(&file, SeekFrom::Hole(start))?;
+            let part = (start as usize).min(len)..(end as usize).min(len);
+            // SAFETY: the range lies within the mapping.
+            is_locked = unsafe { libc::mlock(address.add(part.start), part.len()) } == 0;
+        }
+        if !is_locked {
+            file.rewind()?;
             io::copy(&mut file, &mut io::sink()).with_context(failed)?;
         }
         Ok(cached)

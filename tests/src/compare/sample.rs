@@ -17,6 +17,8 @@ pub const KEY_BYTES: usize = 64;
 /// The size of a value in rows that name no other size.
 pub const VALUE_BYTES: usize = 256;
 
+/// The client threads, and the pool for reads from the disk.
+const PARALLEL_THREADS: [&str; 2] = ["clients-", "tokio-"];
 const POLL: Duration = Duration::from_millis(250);
 /// A server that writes nothing for this time has flushed everything: Quorate flushes at least every five seconds.
 const QUIET: Duration = Duration::from_secs(7);
@@ -100,13 +102,20 @@ impl ThreadTimes {
         cpu_by_thread(server.pid()).map(Self)
     }
 
-    /// Returns the share of the busiest thread in the CPU time since that moment.
-    pub fn busiest_share(&self, server: &Server) -> anyhow::Result<f64> {
-        let since = |(thread, now): (PathBuf, Duration)| {
-            now.saturating_sub(self.0.get(&thread).copied().unwrap_or_default()).as_secs_f64()
-        };
-        let used: Vec<f64> = cpu_by_thread(server.pid())?.into_iter().map(since).collect();
-        Ok(used.iter().copied().fold(0.0, f64::max) / used.iter().sum::<f64>().max(f64::EPSILON))
+    /// Returns two shares in the CPU time since that moment: that of the busiest thread, and the serial share.
+    ///
+    /// The serial share is that of the busiest thread among those that Quorate does not multiply on a larger machine.
+    pub fn shares(&self, server: &Server) -> anyhow::Result<[f64; 2]> {
+        let (mut all, mut busiest, mut serial) = (f64::EPSILON, 0_f64, 0_f64);
+        for (thread, now) in cpu_by_thread(server.pid())? {
+            let used = now.saturating_sub(self.0.get(&thread).copied().unwrap_or_default());
+            let name = std::fs::read_to_string(thread.join("comm")).unwrap_or_default();
+            (all, busiest) = (all + used.as_secs_f64(), busiest.max(used.as_secs_f64()));
+            if !PARALLEL_THREADS.iter().any(|prefix| name.starts_with(prefix)) {
+                serial = serial.max(used.as_secs_f64());
+            }
+        }
+        Ok([busiest / all, serial / all])
     }
 }
 

@@ -1,7 +1,9 @@
 //! Puts.
 
 use super::disk::{device_written_bytes, fdatasync_p50_us};
-use super::sample::{KEY_BYTES, Sample, Scale, VALUE_BYTES, load, measure, run_on, settle, value};
+use super::sample::{
+    KEY_BYTES, Sample, Scale, ThreadTimes, VALUE_BYTES, load, measure, run_on, settle, value,
+};
 use crate::load::{Keys, Plan, Work};
 use crate::process::cluster::Cluster;
 use crate::process::{Program, Server};
@@ -22,8 +24,12 @@ pub fn puts(program: &Program, scale: &Scale) -> anyhow::Result<Sample> {
     let operations = PUTS / scale.divisor;
     let work = Work::Put { keys, value: value(VALUE_BYTES) };
     let plan = Plan { urls, clients: 64, connections: 8, operations, work };
+    let threads = ThreadTimes::of(&cluster[0])?;
     let (outcome, used) = measure(&mut cluster, &plan)?;
+    let [busiest, serial] = threads.shares(&cluster[0])?;
     Ok(Sample::from([
+        ("busiest_thread", busiest),
+        ("serial_share", serial),
         ("put_cpu", used.cpu.as_secs_f64() * 10_000.0 / operations as f64),
         ("rate", outcome.rate()),
         ("p50_us", outcome.latency_us(0.5)),

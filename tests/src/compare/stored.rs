@@ -38,10 +38,10 @@ struct Store {
 /// Measures the CPU time of reads, in microseconds per operation.
 pub fn reads(program: &Program, scale: &Scale) -> anyhow::Result<Sample> {
     let mut store = Store::fill(program, scale)?;
-    store.gets(["get_cpu", "get_busiest_thread"], None)?;
+    store.gets(["get_cpu", "get_busiest_thread", "get_serial_share"], None)?;
     for (names, count) in [
-        (["range_100_cpu", "range_100_busiest_thread"], 100),
-        (["range_500_cpu", "range_500_busiest_thread"], 500),
+        (["range_100_cpu", "range_100_busiest_thread", "range_100_serial_share"], 100),
+        (["range_500_cpu", "range_500_busiest_thread", "range_500_serial_share"], 500),
     ] {
         let work = Work::Get { keys: store.objects.clone(), count, token: None };
         store.read(names, RANGE_VALUES / count, work)?;
@@ -51,10 +51,14 @@ pub fn reads(program: &Program, scale: &Scale) -> anyhow::Result<Sample> {
         store.cluster.restart(member)?;
     }
     store.urls = store.cluster.urls_from_leader()?;
-    store.gets(["restarted_get_cpu", "restarted_get_busiest_thread"], None)?;
+    store.gets(
+        ["restarted_get_cpu", "restarted_get_busiest_thread", "restarted_get_serial_share"],
+        None,
+    )?;
     Login::secure(&store.urls[0])?;
     let token = Login::of("shop", &store.urls[0])?.token.parse()?;
-    store.gets(["user_get_cpu", "user_get_busiest_thread"], Some(token))?;
+    store
+        .gets(["user_get_cpu", "user_get_busiest_thread", "user_get_serial_share"], Some(token))?;
     Ok(store.sample)
 }
 
@@ -110,7 +114,7 @@ impl Store {
 
     fn gets(
         &mut self,
-        names: [&'static str; 2],
+        names: [&'static str; 3],
         token: Option<AsciiMetadataValue>,
     ) -> anyhow::Result<()> {
         self.read(names, GETS, Work::Get { keys: self.small.clone(), count: 1, token })
@@ -118,7 +122,7 @@ impl Store {
 
     fn read(
         &mut self,
-        [cpu, busiest]: [&'static str; 2],
+        [cpu, shares @ ..]: [&'static str; 3],
         operations: u64,
         work: Work,
     ) -> anyhow::Result<()> {
@@ -128,7 +132,7 @@ impl Store {
         run_on(&mut self.cluster, &plan)?;
         let used = usage(&mut self.cluster)?.cpu.saturating_sub(before);
         self.sample.insert(cpu, used.as_secs_f64() * 1e6 / plan.operations as f64);
-        self.sample.insert(busiest, threads.busiest_share(&self.cluster[0])?);
+        self.sample.extend(shares.into_iter().zip(threads.shares(&self.cluster[0])?));
         Ok(())
     }
 

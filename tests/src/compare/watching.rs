@@ -49,10 +49,12 @@ pub fn fan_out(program: &Program, scale: &Scale) -> anyhow::Result<Sample> {
         anyhow::Ok((before, start.elapsed()))
     })?;
     let cpu = server.usage()?.cpu.saturating_sub(before.cpu);
+    let [busiest, serial] = threads.shares(&server)?;
     Ok(Sample::from([
         ("fan_out_time", elapsed.as_secs_f64() * MILLION / deliveries),
         ("fan_out_cpu", cpu.as_secs_f64() * MILLION / deliveries),
-        ("busiest_thread", threads.busiest_share(&server)?),
+        ("busiest_thread", busiest),
+        ("serial_share", serial),
         ("deliveries_per_second", deliveries / elapsed.as_secs_f64()),
     ]))
 }
