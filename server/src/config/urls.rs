@@ -9,7 +9,7 @@ use std::path::PathBuf;
 pub struct Url(String);
 
 /// The address that a listener binds.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ListenAddr {
     Tcp(SocketAddr),
     Unix(PathBuf),

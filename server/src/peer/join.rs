@@ -6,11 +6,14 @@
 //! **A new cluster.** One of the initial members forms it, and the others join. It first waits until all others say that
 //! they are new as well. Otherwise a member that has lost its disk could form a second cluster beside the first.
 //!
+//! **A new token.** Users replace a cluster by restarting its members one by one, empty and with a new token. Until the
+//! last restart, the former cluster answers at some URLs. The new members wait: they have lost no data of their own
+//! cluster. This is safe, because a waiting member neither votes nor serves, and forming still needs all initial members.
+//!
 //! **A failed handshake** shows a process, but not whether it has a cluster or a leader. Taking it for absent could form
 //! a second cluster too, so the member waits.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -22,7 +25,7 @@ use tonic::transport::Channel;
 
 use super::service::STARTING;
 use super::{PeerSecurity, SILENCE_MAX, convert};
-use crate::config::{Url, is_same_address};
+use crate::config::{InitialCluster, ListenAddr, Url, is_same_address};
 use crate::net::Connector;
 use crate::state_machine::Member;
 
@@ -58,6 +61,35 @@ struct List {
     has_leader: bool,
 }
 
+impl List {
+    /// Returns the entry with one of `own_urls`.
+    fn own(&self, own_urls: &[String]) -> Option<&Member> {
+        // The list and the flags differ in their scheme while TLS is switched on or off.
+        let is_own_url = |url: &String| own_urls.iter().any(|own| is_same_address(own, url));
+        let is_own = |member: &&Member| member.peer_urls.iter().any(is_own_url);
+        // If the address is listed with both schemes, a started member counts: this process may have lost its data.
+        self.members.iter().filter(is_own).min_by_key(|member| member.name.is_empty())
+    }
+
+    /// Returns whether a member with one of `own_urls` was added, and has never started.
+    fn expects(&self, own_urls: &[String]) -> bool {
+        self.own(own_urls).is_some_and(|member| member.name.is_empty())
+    }
+
+    /// Returns whether this cluster began with another token than `initial`, and does not expect this member.
+    ///
+    /// A list has no token, but the IDs of the first members follow from it. These IDs also reveal the token of a
+    /// cluster that has grown, or that a survivor has formed.
+    fn is_unrelated(&self, initial: &InitialCluster) -> bool {
+        let is_listed = |id| self.members.iter().any(|member| member.id == id);
+        self.cluster_id != initial.cluster_id
+            && !initial.members.iter().any(|member| {
+                is_listed(member.id)
+                    || member.id == initial.member_id && self.expects(&member.peer_urls)
+            })
+    }
+}
+
 /// The answers of all addresses.
 struct Answers {
     lists: Vec<List>,
@@ -78,7 +110,9 @@ enum Answer {
 pub(crate) struct Search {
     security: Arc<PeerSecurity>,
     /// The connections that answered last time.
-    channels: BTreeMap<(SocketAddr, Url), (Connector, Channel)>,
+    channels: BTreeMap<(ListenAddr, Url), (Connector, Channel)>,
+    /// The cluster of the flags, if this member may start it.
+    initial: Option<InitialCluster>,
     /// The last reason for waiting.
     logged: String,
 }
@@ -88,6 +122,25 @@ impl Search {
         Self { security, ..Self::default() }
     }
 
+    /// Makes the search wait for the end of unrelated clusters, if this member may start the cluster `initial`.
+    pub(crate) fn for_initial(self, initial: &InitialCluster) -> Self {
+        Self { initial: initial.is_new.then(|| initial.clone()), ..self }
+    }
+
+    /// Removes the lists of unrelated clusters. Returns the reason for waiting if there were any.
+    fn remove_unrelated(&self, lists: &mut Vec<List>) -> Option<String> {
+        let initial = self.initial.as_ref()?;
+        let unrelated = newest(lists).into_iter().filter(|list| list.is_unrelated(initial));
+        let ids: Vec<u64> = unrelated.map(|list| list.cluster_id).collect();
+        lists.retain(|list| list.is_new || !ids.contains(&list.cluster_id));
+        Some(format!(
+            "an initial member still belongs to cluster {:x}, which began with another --initial-cluster or \
+             --initial-cluster-token. To form the new cluster, restart all initial members with empty data directories. \
+             To join that cluster instead, run `etcdctl member remove` if it lists this member, and `etcdctl member add`",
+            ids.first()?
+        ))
+    }
+
     /// Waits until the members at `urls` list a member with one of `own_urls`, and returns its place.
     pub(crate) async fn join(
         mut self,
@@ -95,7 +148,8 @@ impl Search {
         own_urls: &[String],
     ) -> Result<Listed, JoinError> {
         loop {
-            let Answers { lists, refusal } = self.ask_all(urls).await;
+            let Answers { mut lists, refusal } = self.ask_all(urls).await;
+            let unrelated = self.remove_unrelated(&mut lists);
             match find(&lists, own_urls) {
                 Ok(found) => {
                     let listed = found?;
@@ -105,23 +159,21 @@ impl Search {
                 }
                 Err(reason) => {
                     let has_list = lists.iter().any(|list| !list.is_new);
-                    self.pause(refusal.filter(|_| !has_list).unwrap_or(reason)).await;
+                    self.pause(unrelated.or(refusal).filter(|_| !has_list).unwrap_or(reason)).await;
                 }
             }
         }
     }
 
-    /// Waits until each of the other initial members is new as well. Returns `false` as soon as one of them belongs to
-    /// a cluster already.
+    /// Waits until each of the other initial members is new as well. Returns `false` if one of them belongs to a cluster
+    /// already, unless that cluster is unrelated.
     pub(crate) async fn are_all_new(mut self, cluster_id: u64, others: &[Vec<Url>]) -> bool {
         loop {
-            let mut reason = None;
+            let (mut reason, mut all) = (None, Vec::new());
             for urls in others {
                 let url = urls.first().map_or("", Url::as_str);
                 let Answers { lists, refusal } = self.ask_all(urls).await;
-                if lists.iter().any(|list| !list.is_new) {
-                    return false;
-                } else if refusal.is_some() {
+                if refusal.is_some() {
                     reason = refusal;
                 } else if lists.is_empty() {
                     reason = Some(format!("the initial member at {url} does not answer"));
@@ -130,8 +182,13 @@ impl Search {
                         "the initial member at {url} has another --initial-cluster or --initial-cluster-token"
                     ));
                 }
+                all.extend(lists);
             }
-            match reason {
+            let unrelated = self.remove_unrelated(&mut all);
+            if all.iter().any(|list| !list.is_new) {
+                return false;
+            }
+            match unrelated.or(reason) {
                 None => return true,
                 Some(reason) => self.pause(reason).await,
             }
@@ -173,7 +230,10 @@ impl Search {
         let (mut asked, mut refusals) = (JoinSet::new(), BTreeMap::new());
         for target in resolve(urls).await {
             let connect = || -> Result<_, String> {
-                let connector = self.security.dial(target.1.as_str())?.connector.at(target.0);
+                let mut connector = self.security.dial(target.1.as_str())?.connector;
+                if let ListenAddr::Tcp(address) = target.0 {
+                    connector = connector.at(address);
+                }
                 Ok((connector.clone(), connector.connect_lazy()))
             };
             match self.channels.remove(&target).map_or_else(connect, Ok) {
@@ -186,7 +246,7 @@ impl Search {
             match answer {
                 Answer::Given(list) => {
                     lists.extend(list);
-                    answering.insert(target.0);
+                    answering.insert(target.0.clone());
                     self.channels.insert(target, open);
                 }
                 Answer::Refused(reason) => drop(refusals.insert(target, reason)),
@@ -228,21 +288,8 @@ pub async fn has_leader(urls: &[Url], cluster_id: u64) -> bool {
 ///
 /// A lost cluster may still answer beside the one that a survivor has formed. Only the new one expects this member.
 fn find(lists: &[List], own_urls: &[String]) -> Result<Result<Listed, JoinError>, String> {
-    let mut newest: BTreeMap<u64, &List> = BTreeMap::new();
-    for list in lists.iter().filter(|list| !list.is_new) {
-        let known = newest.entry(list.cluster_id).or_insert(list);
-        *known = if list.applied_index > known.applied_index { list } else { known };
-    }
-    // The list and the flags differ in their scheme while TLS is switched on or off.
-    let is_own_url = |url: &String| own_urls.iter().any(|own| is_same_address(own, url));
-    let own = |list: &List| {
-        let is_own = |member: &&Member| member.peer_urls.iter().any(is_own_url);
-        // If the address is listed with both schemes, a started member counts: this process may have lost its data.
-        list.members.iter().filter(is_own).min_by_key(|member| member.name.is_empty()).cloned()
-    };
-    let expects = |list: &&&List| own(list).is_some_and(|member| member.name.is_empty());
-    let expecting: Vec<&List> = newest.values().filter(expects).copied().collect();
-    let all: Vec<&List> = newest.into_values().collect();
+    let all = newest(lists);
+    let expecting: Vec<&List> = all.iter().copied().filter(|list| list.expects(own_urls)).collect();
     let list = match (&expecting[..], &all[..]) {
         ([list], _) | (_, [list]) => list,
         (_, [one, other, ..]) => {
@@ -253,7 +300,7 @@ fn find(lists: &[List], own_urls: &[String]) -> Result<Result<Listed, JoinError>
         (_, []) => return Err("the initial members have not formed a cluster yet".into()),
     };
     let cluster_id = list.cluster_id;
-    let Some(member) = own(list) else {
+    let Some(member) = list.own(own_urls).cloned() else {
         let urls = own_urls.join(",");
         return Err(format!(
             "cluster {cluster_id:x} does not list this member yet; unless it began with this member, run \
@@ -267,13 +314,29 @@ fn find(lists: &[List], own_urls: &[String]) -> Result<Result<Listed, JoinError>
     Ok(Ok(Listed { cluster_id, member }))
 }
 
+/// Returns the newest list of each cluster, in the order of their IDs.
+fn newest(lists: &[List]) -> Vec<&List> {
+    let mut newest: BTreeMap<u64, &List> = BTreeMap::new();
+    for list in lists.iter().filter(|list| !list.is_new) {
+        let known = newest.entry(list.cluster_id).or_insert(list);
+        *known = if list.applied_index > known.applied_index { list } else { known };
+    }
+    newest.into_values().collect()
+}
+
 /// Returns each address with its URL, whose scheme and name the dial keeps.
-async fn resolve(urls: &[Url]) -> BTreeSet<(SocketAddr, Url)> {
+async fn resolve(urls: &[Url]) -> BTreeSet<(ListenAddr, Url)> {
     let mut addresses = BTreeSet::new();
     for url in urls {
-        let Some(("http" | "https", host)) = url.as_str().split_once("://") else { continue };
+        let Some(("http" | "https", host)) = url.as_str().split_once("://") else {
+            // The path of a Unix socket is its address.
+            addresses.extend(url.listen_addr().map(|path| (path, url.clone())));
+            continue;
+        };
         match tokio::net::lookup_host(host).await {
-            Ok(found) => addresses.extend(found.map(|address| (address, url.clone()))),
+            Ok(found) => {
+                addresses.extend(found.map(|address| (ListenAddr::Tcp(address), url.clone())))
+            }
             Err(error) => tracing::debug!(%url, %error, "cannot resolve a name"),
         }
     }
@@ -338,6 +401,26 @@ mod tests {
         assert_eq!(find(&[lost.clone(), list(7, "")], &own).unwrap().unwrap().cluster_id, 9);
         let unrelated = List { members: Vec::new(), ..list(7, "") };
         assert!(waits(&[lost, unrelated], &own).contains("two clusters, 8 and 9"));
+    }
+
+    #[test]
+    fn only_clusters_of_other_tokens_are_unrelated() {
+        let is_unrelated = |cluster_id, member_id, list: List| {
+            let (name, peer_urls) = ("a".to_owned(), vec!["http://a:1".to_owned()]);
+            let members = vec![crate::config::InitialMember { id: member_id, name, peer_urls }];
+            let token = String::new();
+            list.is_unrelated(&InitialCluster {
+                is_new: true,
+                cluster_id,
+                member_id,
+                token,
+                members,
+            })
+        };
+        assert!(is_unrelated(8, 4, list(7, "a")));
+        assert!(!is_unrelated(9, 4, list(7, "a")), "all first members were replaced");
+        assert!(!is_unrelated(8, 5, list(7, "a")), "the cluster has grown");
+        assert!(!is_unrelated(8, 4, list(7, "")), "the member was added");
     }
 
     #[test]

@@ -62,7 +62,8 @@ pub(super) async fn find(
     if config.join.urls.is_empty() {
         return Err(ServerError::NothingToJoin { data_dir: setup.data_dir.clone() });
     }
-    let listed = peer_server.search().join(&config.join.urls, &setup.member.peer_urls).await?;
+    let search = peer_server.search().for_initial(&config.cluster);
+    let listed = search.join(&config.join.urls, &setup.member.peer_urls).await?;
     setup.cluster_id = listed.cluster_id;
     setup.member = Member { id: listed.member.id, ..setup.member.clone() };
     // The log of the cluster adds all members.
@@ -82,6 +83,7 @@ async fn forms_cluster(setup: &Setup, config: &Config, peer_server: &PeerServer)
     others.iter().all(|other| other.id > setup.member.id)
         && peer_server
             .search()
+            .for_initial(&config.cluster)
             .are_all_new(setup.cluster_id, &others.iter().map(urls).collect::<Vec<_>>())
             .await
 }
