@@ -251,13 +251,15 @@ class Suite(BackupScenarios, GitOpsScenarios, PlatformScenarios, SecurityScenari
             # A running member reports any change of its identity file as corruption.
             patch("unread", {"hibernated": True})
             until(60, "no pod is left", lambda: not pods("unread"))
-            identity = next(volumes.directory("data-unread-1").rglob("identity.json"))
-            identity.write_text(json.dumps(json.loads(identity.read_text()) | {"format": 999}))
+            identities = list(volumes.directory("data-unread-1").rglob("identity.json"))
+            for identity in identities:
+                identity.write_text(json.dumps(json.loads(identity.read_text()) | {"format": 999}))
             patch("unread", {"hibernated": False})
             until(90, "the quorum is back", lambda: get("qc", "unread")["status"]["readyMembers"] == 2)
             check("newer version" in reported("unread", "MemberExited"), "the status lacks the cause")
             check(claims("unread") == before, "a PVC was deleted")
-            identity.write_text("corrupt")
+            for identity in identities:
+                identity.write_text("corrupt")
             until(120, "the PVC is replaced", lambda: claims("unread") != before)
             ready("unread", 120)
 

@@ -150,6 +150,7 @@ pub fn recover(setup: &Setup, progress: &Progress) -> Result<Recovered, RecoverE
     Wal::remove_prepared(&setup.fs, data_dir.wal_dir())?;
     data_dir.remove_reserves()?;
     let mut opened = open_store(setup, &data_dir, false)?;
+    data_dir.copy_identity()?;
     let mut stored = Restored::from_rows(std::mem::take(&mut opened.tables))?;
     let conf_state = &stored.meta.conf_state;
     let has_peers = conf_state.voters.len() + conf_state.learners.len() > 1;

@@ -7,6 +7,8 @@
 //! | empty | `--start-dir` has a file `seed` with the member's name | forms a new cluster alone |
 //! | empty | `--join`, or `--initial-cluster-state=existing` | joins a cluster, and waits until that lists the member |
 //! | empty | others | forms a new cluster with the members of `--initial-cluster`, once all of them are there |
+//!
+//! A data directory whose `member` was deleted counts as empty.
 
 use std::io::ErrorKind;
 
@@ -27,7 +29,14 @@ pub(super) async fn find(
     peer_server: &PeerServer,
 ) -> Result<(), ServerError> {
     let found = DataDir::identity_at(&setup.fs, &setup.data_dir, setup.wal_dir.as_deref());
-    if let Some(identity) = found.map_err(RecoverError::from)? {
+    let found = found.map_err(RecoverError::from)?;
+    // The operator deletes the volume of a member that peers refuse, and the original `member` may lie on that volume.
+    // So under automation, a deleted or replaced `member` needs a confirmation.
+    if config.join.start_dir.is_some() {
+        DataDir::check_same_member(&setup.fs, &setup.data_dir, found.as_ref())
+            .map_err(RecoverError::from)?;
+    }
+    if let Some(identity) = found {
         // Only a first start resolves or discovers members, so these flags say nothing about the cluster yet.
         if config.join.first_start.is_none() {
             log_ignored_flags(setup, &identity);

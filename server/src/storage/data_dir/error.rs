@@ -154,6 +154,20 @@ pub enum DataDirError {
         path.display()
     )]
     LogAbsent { path: PathBuf },
+    /// The `member` folder of a data dir under automation is gone.
+    #[error(
+        "{0}/member has no data, but a member ran here; put that directory back, or move {0}/identity.json aside to start \
+         without data",
+        path.display()
+    )]
+    MemberDeleted { path: PathBuf },
+    /// The `member` folder of a data dir under automation is not the one that last ran there.
+    #[error(
+        "{0}/member is not the member that last ran here; put the original back, or move {0}/identity.json aside to start \
+         this one",
+        path.display()
+    )]
+    MemberReplaced { path: PathBuf },
     /// Another program has deleted or replaced the files of a running member.
     #[error(
         "files in {} were deleted or replaced while this member used them; if they were moved, \
@@ -164,7 +178,7 @@ pub enum DataDirError {
     /// The log belongs to another data dir.
     #[error(
         "the log in {} belongs to {found}, not to this data directory; set --wal-dir to the right folder, \
-         or to an empty folder for a new member",
+         or to an empty folder for a new member; a `member` directory of release 0.1 needs its own identity.json",
         path.display()
     )]
     LogForeign {
@@ -188,9 +202,9 @@ impl DataDirError {
             Self::IdentityDamaged { .. } => exit::IDENTITY_DAMAGED,
             Self::NotAFolder { .. } => exit::NOT_A_FOLDER,
             Self::NoPermission { .. } | Self::Forbidden { .. } => exit::NO_PERMISSION,
-            Self::LogAbsent { .. } => exit::LOG_ABSENT,
+            Self::LogAbsent { .. } | Self::MemberDeleted { .. } => exit::LOG_ABSENT,
             Self::Deleted { .. } => exit::STATE_DAMAGED,
-            Self::LogForeign { .. } => exit::LOG_FOREIGN,
+            Self::LogForeign { .. } | Self::MemberReplaced { .. } => exit::LOG_FOREIGN,
             Self::Io { .. } => exit::DISK,
         }
     }

@@ -10,12 +10,11 @@
 //!
 //! So the level travels ahead of the data and needs no entry in the Raft log. Heartbeats complete an interrupted raise.
 
-use std::path::PathBuf;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use parking_lot::Mutex;
 
-use super::{DataDir, DataDirError, Identity, write_whole};
+use super::{DataDir, DataDirError, Identity, Layout};
 use crate::storage::fs::SharedFs;
 
 /// Release 0.1 reads all data of this level.
@@ -29,7 +28,7 @@ pub const APPLY_LEVEL: u32 = USERS_LEVEL;
 #[derive(Default)]
 pub struct Level {
     persisted: AtomicU32,
-    file: Mutex<Option<(SharedFs, PathBuf, Identity)>>,
+    file: Mutex<Option<(SharedFs, Layout, Identity)>>,
 }
 
 impl Level {
@@ -43,10 +42,10 @@ impl Level {
     /// The disk fails. The level stays, and the caller may try again.
     pub fn raise(&self, level: u32) -> Result<(), DataDirError> {
         let file = self.file.lock();
-        if let Some((fs, path, identity)) = &*file
+        if let Some((fs, layout, identity)) = &*file
             && level > self.get()
         {
-            write_whole(fs, path, &Identity { level, ..identity.clone() }.encode())?;
+            layout.write_identity(fs, &Identity { level, ..identity.clone() })?;
             tracing::info!(
                 new_level = level,
                 "raised the level of the data directory; release 0.1 cannot open it"
@@ -61,10 +60,8 @@ impl DataDir {
     /// Returns the level for the running member. From now on, nothing else may change the identity.
     pub fn level(&self) -> Level {
         let persisted = self.identity().map_or(FIRST_LEVEL, |identity| identity.level).into();
-        let file = self
-            .identity
-            .clone()
-            .map(|identity| (self.fs.clone(), self.layout.identity(), identity));
+        let file =
+            self.identity.clone().map(|identity| (self.fs.clone(), self.layout.clone(), identity));
         Level { persisted, file: Mutex::new(file) }
     }
 

@@ -1,10 +1,11 @@
 //! The data dir: the folder that contains all data of a member.
 //!
 //! ```text
-//! D/identity.json        the owner of the data dir; exists only if the data dir is complete
+//! D/identity.json        a copy of the identity, for release 0.1
 //! D/creating.json        exists only while the data dir is created
 //! D/lock                 locked by the process that uses the data dir
 //! D/fixtures/            the certificates of --auto-tls and --peer-auto-tls
+//! D/member/identity.json the owner of the data; exists only if the data dir is complete
 //! D/member/wal/          the log and its own lock, unless --wal-dir names another folder
 //! D/member/state.redb    the state store
 //! D/member/index/        index files
@@ -12,18 +13,20 @@
 //! ```
 //!
 //! A data dir is created in this order: `creating.json`, the folders, the log, the state store,
-//! `identity.json`. At the end, `creating.json` is removed. Each step is durable before the next one begins. So
+//! the identity. At the end, `creating.json` is removed. Each step is durable before the next one begins. So
 //! a crash leaves one of these states:
 //!
-//! - `identity.json` exists: the data dir is complete.
+//! - An identity exists: the data dir is complete.
 //! - Only `creating.json` exists: the next start creates the data dir again. It has no acknowledged data yet. But if
 //!   a backup was being restored, a start refuses the folder.
 //! - Neither file exists, but other data does: a file was lost, and the start refuses the folder.
 //!
+//! Users may delete, replace or move `member` as a whole: see `identity_files`.
 //! Files that do not belong to Quorate are never changed.
 
 mod error;
 mod identity;
+mod identity_files;
 mod level;
 
 #[cfg(test)]
@@ -35,7 +38,6 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize};
 
 pub use self::error::{DataDirError, exit};
-use self::identity::Unreadable;
 pub use self::identity::{FORMAT, Identity, MadeWith, Survivor};
 pub use self::level::{APPLY_LEVEL, FIRST_LEVEL, Level, USERS_LEVEL};
 use super::fs::{OpenMode, SharedFs};
@@ -44,7 +46,8 @@ use super::wal::{self, Owner};
 /// The content of `member/snap/db`, where etcd expects its database. etcd reports `invalid database` and stops.
 const NOTE_TO_ETCD: &[u8] = b"This is a data dir of Quorate, not of etcd.\n";
 /// The names in a data dir that belong to Quorate or to the file system.
-const OWN_NAMES: [&str; 8] = [
+const OWN_NAMES: [&str; 9] = [
+    identity_files::FORMER,
     "fixtures",
     "identity.json",
     "identity.part",
@@ -92,8 +95,10 @@ impl DataDir {
         path: &Path,
     ) -> Result<(Identity, Box<dyn Send + Sync>), DataDirError> {
         let layout = Layout::new(path, None);
-        let bytes = read_whole(fs, &layout.identity())?.unwrap_or_default();
-        let identity = Identity::decode(&bytes).map_err(|error| layout.unreadable(error))?;
+        let identity = layout.read_identity(fs)?.ok_or_else(|| {
+            let what = "the file is missing".to_owned();
+            DataDirError::IdentityDamaged { path: layout.outer_identity(), what }
+        })?;
         Ok((identity, lock_folder(fs, path, "--data-dir")?))
     }
 
@@ -160,7 +165,7 @@ impl DataDir {
     /// If the data dir already has an identity.
     pub fn finish_creation(&mut self, identity: Identity) -> Result<(), DataDirError> {
         assert!(self.identity.is_none(), "a data dir gets its identity once");
-        write_whole(&self.fs, &self.layout.identity(), &identity.encode())?;
+        self.layout.write_identity(&self.fs, &identity)?;
         self.layout.finish_interrupted_changes(&self.fs)?;
         self.identity = Some(identity);
         Ok(())
@@ -171,7 +176,7 @@ impl DataDir {
     /// # Errors
     /// The process must end.
     pub fn change_identity(&mut self, identity: Identity) -> Result<(), DataDirError> {
-        write_whole(&self.fs, &self.layout.identity(), &identity.encode())?;
+        self.layout.write_identity(&self.fs, &identity)?;
         self.identity = Some(identity);
         Ok(())
     }
@@ -236,7 +241,8 @@ impl DataDir {
     pub fn check_not_deleted(&self) -> Result<(), DataDirError> {
         let has_state = exists(&self.fs, &self.layout.state());
         // The lock of a copy would be free.
-        let is_held = || lock_folder(&self.fs, &self.layout.root, "--data-dir").is_err();
+        let is_locked = |folder: &PathBuf| lock_folder(&self.fs, folder, "--data-dir").is_err();
+        let is_held = || is_locked(&self.layout.root) && is_locked(&self.layout.wal);
         match has_state.and_then(|exists| Ok((exists, self.layout.inspect(&self.fs)?))) {
             Ok((true, Found::Complete(identity))) if self.is_own(&identity) && is_held() => Ok(()),
             // A failure of the disk is reported by the next write.
@@ -301,6 +307,7 @@ struct Creating {
     purpose: Purpose,
 }
 
+#[derive(Clone)]
 struct Layout {
     root: PathBuf,
     wal: PathBuf,
@@ -330,10 +337,6 @@ impl Layout {
         self.root.join("member/snap/db")
     }
 
-    fn identity(&self) -> PathBuf {
-        self.root.join("identity.json")
-    }
-
     fn creating(&self) -> PathBuf {
         self.root.join("creating.json")
     }
@@ -352,9 +355,7 @@ impl Layout {
                 _ => {}
             }
         }
-        let path = self.identity();
-        if let Some(bytes) = read_whole(fs, &path)? {
-            let identity = Identity::decode(&bytes).map_err(|error| self.unreadable(error))?;
+        if let Some(identity) = self.read_identity_of_data(fs)? {
             return self.inspect_complete(fs, identity);
         }
         if let Some(creating) = read_whole(fs, &self.creating())? {
@@ -365,7 +366,7 @@ impl Layout {
         let has_log = has_log(fs, &self.wal)?;
         if exists(fs, &self.state())? || has_our_note && has_log {
             let what = "the file is missing, but the folder contains data".to_owned();
-            return Err(DataDirError::IdentityDamaged { path, what });
+            return Err(DataDirError::IdentityDamaged { path: self.outer_identity(), what });
         }
         if note.is_some() && !has_our_note || has_log && !self.is_wal_elsewhere {
             return Err(DataDirError::Etcd { path: self.root.clone() });
@@ -421,17 +422,6 @@ impl Layout {
         DataDirError::LogForeign { path: self.wal.clone(), found }
     }
 
-    fn unreadable(&self, error: Unreadable) -> DataDirError {
-        match error {
-            Unreadable::Newer(found) => {
-                DataDirError::NewerFormat { path: self.root.clone(), found, known: FORMAT }
-            }
-            Unreadable::Damaged(what) => {
-                DataDirError::IdentityDamaged { path: self.identity(), what }
-            }
-        }
-    }
-
     /// Takes the locks, and creates their folders.
     fn lock(&self, fs: &SharedFs) -> Result<Vec<Box<dyn Send + Sync>>, DataDirError> {
         // The log has its own lock, because the --wal-dir of another data dir may name the same folder.
@@ -451,6 +441,7 @@ impl Layout {
             path: self.wal.clone(),
             error: error.into(),
         })?;
+        self.remove_outer_identity(fs)?;
         write_whole(fs, &self.creating(), &text)?;
         for folder in [&self.wal, &self.index(), &self.snap()] {
             create_durably(fs, folder)?;
@@ -479,7 +470,7 @@ impl Layout {
         if exists(fs, &self.creating())? {
             remove(fs, &self.creating())?;
         }
-        // An earlier process may have been killed before it synced a new name.
+        // An earlier process may have been killed before it synced a new name. `create_durably` syncs `member`.
         fs.sync_dir(&self.root).map_err(DataDirError::io("sync", &self.root))?;
         for folder in [self.index(), self.snap()] {
             create_durably(fs, &folder)?;

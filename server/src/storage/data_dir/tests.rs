@@ -1,5 +1,7 @@
 //! A data dir is refused for each reason, and survives a crash at each step of its creation.
 
+mod member;
+
 use std::collections::BTreeMap;
 
 use super::*;
@@ -40,7 +42,14 @@ fn start(fs: &SharedFs, root: &Path, wal_dir: Option<&Path>) -> Result<DataDir, 
         fs.sync_dir(parent(&data_dir.state_path()))?;
         data_dir.finish_creation(identity(7))?;
     }
+    data_dir.copy_identity()?;
     Ok(data_dir)
+}
+
+fn remove_identity(fs: &TestFs) {
+    for name in ["identity.json", "member/identity.json"] {
+        fs.shared().remove_file(&root().join(name)).unwrap();
+    }
 }
 
 fn created() -> TestFs {
@@ -92,6 +101,7 @@ fn refusal_has_advice_and_exit_code() {
         (
             "damaged",
             |fs| {
+                remove_identity(fs);
                 fs.put(&root().join("identity.json"), b"{");
                 refused(fs, None)
             },
@@ -101,7 +111,7 @@ fn refusal_has_advice_and_exit_code() {
         (
             "identity gone",
             |fs| {
-                fs.shared().remove_file(&root().join("identity.json")).unwrap();
+                remove_identity(fs);
                 refused(fs, None)
             },
             exit::IDENTITY_DAMAGED,
@@ -110,7 +120,7 @@ fn refusal_has_advice_and_exit_code() {
         (
             "identity and state gone",
             |fs| {
-                fs.shared().remove_file(&root().join("identity.json")).unwrap();
+                remove_identity(fs);
                 fs.shared().remove_file(&root().join("member/state.redb")).unwrap();
                 refused(fs, None)
             },
@@ -251,7 +261,7 @@ fn files_named_snap_or_wal_are_accepted() {
     for _ in 0..2 {
         drop(start(&fs.shared(), root(), Some(&root().join("wal"))).unwrap());
     }
-    fs.shared().remove_file(&root().join("identity.json")).unwrap();
+    remove_identity(&fs);
     let (code, message) = refused(&fs, Some("/x/d/wal"));
     assert_eq!(code, exit::IDENTITY_DAMAGED, "{message}");
 }
