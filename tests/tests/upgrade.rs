@@ -9,12 +9,12 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
 use quorate_proto::etcdserverpb::maintenance_client::MaintenanceClient;
-use quorate_proto::etcdserverpb::{HashKvRequest, MemberAddRequest};
+use quorate_proto::etcdserverpb::{HashKvRequest, MemberAddRequest, RangeRequest};
 use quorate_tests::load::{RetryingWriters, Session, connect};
 use quorate_tests::login::{Login, verdict};
 use quorate_tests::process::cluster::Cluster;
 use quorate_tests::process::{Ports, Program, START_DEADLINE, Server};
-use quorate_tests::release::{Client, Fixture, Release};
+use quorate_tests::release::{Client, Fixture, Release, copy};
 
 type Outcome = anyhow::Result<()>;
 
@@ -157,6 +157,44 @@ fn upgraded_data_opens_after_rollback() -> Outcome {
             fixture.check(&fixture.start(&released, &[])?)?;
         }
     }
+    Ok(())
+}
+
+/// Release 0.1 reads and changes only the identity outside of `member`.
+#[test]
+fn identity_follows_swaps_and_rollbacks() -> Outcome {
+    let restart = |server: &mut Server, binary: PathBuf, flags: &[&str]| {
+        server.kill()?;
+        server.set_binary(&binary);
+        server.respawn_with(flags)?;
+        server.wait_healthy(START_DEADLINE)?;
+        let (reply, _) = Session::open(&server.url())?
+            .range(RangeRequest { key: "k".into(), ..Default::default() })?;
+        anyhow::Ok((reply.header.context("a header")?.cluster_id, reply.count))
+    };
+    let mut source = Server::start(&Program::quorate(released()?))?;
+    Session::open(&source.url())?.put("k".into(), "v".into())?;
+    let first = restart(&mut source, current(), &[])?;
+    source.kill()?;
+
+    let mut server = Server::start(&Program::quorate(released()?))?;
+    server.kill()?;
+    let (data_dir, member) = (server.data_dir().to_owned(), server.data_dir().join("member"));
+    let swap = |server: &mut Server| {
+        server.kill()?;
+        std::fs::remove_dir_all(&member)?;
+        copy(&source.data_dir().join("member"), &data_dir)
+    };
+    swap(&mut server)?;
+    assert_eq!(restart(&mut server, current(), &[])?, first);
+    assert_eq!(restart(&mut server, released()?, &[])?, first);
+    let forced = restart(&mut server, released()?, &["--force-new-cluster"])?;
+    ensure!(forced.0 != first.0 && forced.1 == 1);
+    assert_eq!(restart(&mut server, current(), &[])?, forced);
+    assert_eq!(restart(&mut server, released()?, &[])?, forced);
+    // This copy has the same incarnation, but has never left its cluster.
+    swap(&mut server)?;
+    assert_eq!(restart(&mut server, current(), &[])?, first);
     Ok(())
 }
 

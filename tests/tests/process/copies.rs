@@ -74,7 +74,11 @@ fn rolled_back_follower_exits_with_remedy() -> Outcome {
     ensure!(log.contains("etcdctl member remove"), "{log}");
     // The next start needs no leader to refuse the directory.
     cluster[leader].pause()?;
-    cluster.respawn_with(follower, &[&on_old])?;
+    // The verdict moves with `member`.
+    let disk = cluster[follower].folder().join("disk");
+    std::fs::create_dir(&disk)?;
+    std::fs::rename(old.join("member"), disk.join("member"))?;
+    cluster.respawn_with(follower, &[&format!("--data-dir={}", disk.display())])?;
     ensure!(cluster.wait_ended(follower, DEADLINE)? == DATA_LOST, "{}", cluster[follower].log());
     cluster[leader].resume()?;
     cluster.restart(follower)?;

@@ -197,19 +197,21 @@ fn deleted_files_end_process() -> Outcome {
         ensure!(server.log().contains("were deleted or replaced"), "{what}: {}", server.log());
         Ok(())
     };
-    for deleted in ["", "member/wal", "member/state.redb"] {
+    for deleted in ["", "member", "member/wal", "member/state.redb"] {
         let server = Server::start(&quorate())?;
         let path = server.data_dir().join(deleted);
         let is_file = path.is_file();
         if is_file { std::fs::remove_file(path) } else { std::fs::remove_dir_all(path) }?;
         check(server, deleted)?;
     }
-    let server = Server::start(&quorate())?;
-    let moved = server.data_dir().with_extension("moved");
-    std::fs::rename(server.data_dir(), &moved)?;
-    let copied = Command::new("cp").arg("-a").args([&moved, server.data_dir()]).status()?;
-    ensure!(copied.success());
-    check(server, "replaced by a copy")
+    for replaced in ["data", "data/member"] {
+        let server = Server::start(&quorate())?;
+        let (path, moved) = (server.folder().join(replaced), server.folder().join("moved"));
+        std::fs::rename(&path, &moved)?;
+        ensure!(Command::new("cp").arg("-a").args([&moved, &path]).status()?.success());
+        check(server, replaced)?;
+    }
+    Ok(())
 }
 
 /// Writes offsets into every leaf page that point far behind the page.

@@ -24,6 +24,7 @@ mod newer_version;
 mod object_storage;
 mod recovery;
 mod releases;
+mod runbooks;
 mod services;
 mod snapshots;
 mod start_and_stop;
