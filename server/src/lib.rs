@@ -53,7 +53,7 @@
 //! - [`http`]: routes requests, and serves `/health`, `/metrics` and `/version`. Must not change the state.
 //! - [`grpc`]: headers, bodies and dispatch of RPCs. Must not decide what a caller may do.
 //! - [`api`]: the services. Must not change the state except by a request to the owner thread.
-//! - [`backup`]: restores, salvages and stores backups. Must not change a running member.
+//! - [`backup`]: restores, salvages and stores backups, and converts etcd's data. Must not change a running member.
 //! - [`telemetry`]: logs and metrics. Must not use any other folder.
 //! - [`config`]: the settings, from flags and environment variables. Must not start anything.
 //! - [`server`]: starts and stops all parts in the right order. Must not contain any other logic.

@@ -5,7 +5,7 @@ use std::os::unix::process::CommandExt as _;
 use std::process::{Command, ExitCode};
 use std::time::Duration;
 
-use quorate_server::cli::{self, certs, ctl, demo, discovery, snapshot};
+use quorate_server::cli::{self, certs, ctl, demo, discovery, migrate, snapshot};
 use quorate_server::config::{self, Config};
 use quorate_server::storage::data_dir::exit;
 use quorate_server::storage::state::panics;
@@ -43,6 +43,11 @@ fn main() -> ExitCode {
     if let Some((snapshot::NAME, args)) = args.subcommand() {
         return snapshot::run(args)
             .map_or_else(|error| refuse_start(&error), |()| ExitCode::SUCCESS);
+    }
+    if let Some((migrate::NAME, args)) = args.subcommand() {
+        let Err(error) = migrate::run(args) else { return ExitCode::SUCCESS };
+        refuse_start(&error);
+        return ExitCode::from(error.exit_code());
     }
     let text = |(name, value): (std::ffi::OsString, std::ffi::OsString)| {
         Some((name.into_string().ok()?, value.into_string().ok()?))

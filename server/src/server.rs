@@ -2,6 +2,7 @@
 
 mod cluster;
 mod corruption;
+mod migration;
 mod options;
 mod ready_gate;
 mod rollback;
@@ -15,6 +16,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
+use futures_util::TryFutureExt as _;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::{oneshot, watch};
 use tokio::task::JoinHandle;
@@ -52,6 +54,8 @@ pub enum ServerError {
     #[error(transparent)]
     Recover(#[from] RecoverError),
     #[error(transparent)]
+    Migrate(#[from] backup::MigrateError),
+    #[error(transparent)]
     Run(#[from] RunError),
     #[error(transparent)]
     Join(#[from] JoinError),
@@ -83,6 +87,7 @@ impl ServerError {
     pub fn exit_code(&self) -> u8 {
         match self {
             Self::Recover(error) => error.exit_code(),
+            Self::Migrate(error) => error.exit_code(),
             Self::Run(error) => error.exit_code(),
             Self::Join(JoinError::DataLost { .. }) | Self::RolledBack { .. } => exit::DATA_LOST,
             Self::Files(_)
@@ -134,7 +139,7 @@ async fn serve(config: &Config) -> Result<(), ServerError> {
 
     let mut setup = options::setup(config, Arc::new(OsFs))?;
     tokio::select! {
-        found = cluster::find(&mut setup, config, &peer_server) => found?,
+        found = migration::run(config).and_then(|()| cluster::find(&mut setup, config, &peer_server)) => found?,
         () = signals.received() => return Ok(()),
     }
     rollback::check(&setup)?;

@@ -1,12 +1,15 @@
 //! Backups outside a running member. [`crate::storage::backup`] has their file format.
 //!
 //! - [`restore()`] turns a backup into the data directory of a new member.
+//! - [`Migration`] converts the data directory of a stopped etcd.
 //! - [`salvage()`] turns the readable part of a data directory into a backup.
 //! - `location` keeps backups in files and in object storage.
 
 pub(crate) mod location;
+mod migrate;
 mod restore;
 mod salvage;
 
+pub use migrate::{MigrateError, Migration};
 pub use restore::{BackupRestoreError, RestoreOptions, Restored, restore, restored_from};
 pub use salvage::{Salvaged, salvage};

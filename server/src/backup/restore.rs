@@ -9,9 +9,7 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use bytes::Bytes;
-
-use crate::auth::{self, AuthStore};
+use crate::auth::AuthStore;
 use crate::consensus::{ConfState, HardState};
 use crate::mvcc::{Row, RowKey};
 use crate::runtime::recovery::identity;
@@ -19,6 +17,8 @@ use crate::runtime::{RecoverError, Setup};
 use crate::state_machine::{Inventory, Table, TableRow};
 use crate::storage::backup::{Image, ImageError};
 use crate::storage::data_dir::{DataDir, Identity, USERS_LEVEL};
+use crate::storage::etcd::{read_users, read_value, without_checkpoint};
+use crate::storage::fs::SharedFs;
 use crate::storage::state::{self, Fault, ReceiveError, StateHead, StatePart, StateReceiver};
 use crate::storage::wal::{Metadata, Position, Wal};
 
@@ -28,7 +28,7 @@ const BYTES_PER_PART: usize = 1 << 20;
 
 /// Precedes the description of the backup in [`Identity::created_by`]. Release 0.1 reads and keeps that text, but would
 /// refuse another field.
-const RESTORED_FROM: &str = ", restored from ";
+pub(super) const RESTORED_FROM: &str = ", restored from ";
 
 /// Describes the backup from which a data directory was restored. Backups with equal contents have equal descriptions,
 /// in all releases.
@@ -99,92 +99,111 @@ pub fn restore(
     if existing.map_err(RecoverError::from)?.is_some() {
         return Err(BackupRestoreError::NotEmpty { path: setup.data_dir.clone() });
     }
-    let mut checksum = Checksum::default();
-    let auth = Arc::new(read_users(image, &mut checksum)?);
-    let compacted = |name: &[u8]| -> Result<i64, ImageError> {
-        let revision = value(image, "meta", name)?.and_then(|value| RowKey::decode(&value));
-        Ok(revision.map_or(-1, |key| key.revision().main))
-    };
-    let (mut scheduled, finished) =
-        (compacted(b"scheduledCompactRev")?, compacted(b"finishedCompactRev")?);
-    let last = image.last_key("key")?;
-    let last = last.map(|key| revision_of(image, &key)).transpose()?;
-    let mut revision = last.map_or(1, |key| key.revision().main).max(scheduled);
-    if options.bump_revision > 0 {
-        revision += i64::from(options.bump_revision);
-        scheduled = revision;
-    }
-
-    let data_dir = DataDir::open_for_restore(fs.clone(), &setup.data_dir, wal_dir);
-    let mut data_dir = data_dir.map_err(RecoverError::from)?;
-    let head = write_log(setup, &data_dir, revision, image.bytes())?;
-    let (snap_dir, mut identity) = (data_dir.snap_dir(), identity(setup));
-    let of_store = state::Identity { cluster_id: setup.cluster_id, incarnation: setup.incarnation };
-    let mut receiver = StateReceiver::create(fs.clone(), &snap_dir, of_store, &head)?;
-    if !auth.is_pristine() {
-        identity.level = USERS_LEVEL;
-    }
+    let contents = Contents::read(image, options)?;
+    let voters: Vec<u64> = setup.initial_members.iter().map(|member| member.id).collect();
     let inventory = Inventory {
-        auth,
-        applied_index: head.index,
-        applied_term: head.term,
-        conf_state: head.conf_state.clone(),
+        auth: Arc::new(read_users(image)?),
+        applied_index: voters.len() as u64,
+        applied_term: 1,
+        conf_state: ConfState { voters, learners: Vec::new() },
         members: setup.initial_members.clone(),
         ..Inventory::default()
     };
-    let records = inventory.to_rows(scheduled, finished);
-    receiver.append(&StatePart { records, rows: Vec::new() })?;
-    checksum.add(&scheduled.to_be_bytes());
-    write_leases(image, &mut receiver, &mut checksum)?;
-    let rows = write_rows(image, &mut receiver, &mut checksum, &mut progress)?;
-    identity.created_by +=
-        &format!("{RESTORED_FROM}revision {revision} with checksum {:08x}", checksum.0);
-    receiver.finish()?;
-    let path = data_dir.state_path();
-    state::install(&fs, &snap_dir, head.index, &path)
-        .map_err(|fault| BackupRestoreError::Install { path, fault })?;
+    let data_dir = DataDir::open_for_restore(fs.clone(), &setup.data_dir, wal_dir);
+    let mut data_dir = data_dir.map_err(RecoverError::from)?;
+    write_log(setup, &data_dir, &inventory)?;
+    let mut identity = identity(setup);
+    if !inventory.auth.is_pristine() {
+        identity.level = USERS_LEVEL;
+    }
+    let (restored, description) =
+        contents.write(&fs, (&data_dir, &identity), &inventory, &mut progress)?;
+    identity.created_by += &format!("{RESTORED_FROM}{description}");
     data_dir.finish_creation(identity).map_err(RecoverError::from)?;
-    Ok(Restored { revision, rows })
+    Ok(restored)
 }
 
 /// Creates a log that begins after the entries which add the initial members.
-fn write_log(
-    setup: &Setup,
-    data_dir: &DataDir,
-    revision: i64,
-    size_bytes: u64,
-) -> Result<StateHead, RecoverError> {
+fn write_log(setup: &Setup, data_dir: &DataDir, inventory: &Inventory) -> Result<(), RecoverError> {
     let metadata = Metadata { cluster_id: setup.cluster_id, member_id: setup.member.id };
     let (fs, stamp) = (Arc::clone(&setup.fs), setup.incarnation);
     let mut wal = Wal::create(fs, data_dir.wal_dir(), setup.wal, metadata, stamp)?;
-    let voters: Vec<u64> = setup.initial_members.iter().map(|member| member.id).collect();
-    let (index, term) = (voters.len() as u64, 1);
-    let conf_state = ConfState { voters, learners: Vec::new() };
-    wal.append_snapshot(Position { index, term }, &conf_state)?;
+    let (index, term) = (inventory.applied_index, inventory.applied_term);
+    wal.append_snapshot(Position { index, term }, &inventory.conf_state)?;
     wal.append(&[], Some(&HardState { term, vote: 0, commit: index }))?;
-    wal.sync()?;
-    Ok(StateHead { index, term, conf_state, revision, size_bytes })
+    Ok(wal.sync()?)
 }
 
-fn read_users(image: &Image, checksum: &mut Checksum) -> Result<AuthStore, ImageError> {
-    let mut all = Vec::new();
-    for bucket in auth::BUCKETS {
-        let mut records = image.records(bucket);
-        while let Some((key, value)) = records.next_record()? {
-            all.push(([bucket.as_bytes(), b"/", &key].concat().into(), value));
+/// The keys and leases of a backup, or of etcd's database.
+pub(super) struct Contents<'a> {
+    image: &'a Image,
+    revision: i64,
+    compact_scheduled: i64,
+    compact_finished: i64,
+    /// Whether leases keep their remaining TTL.
+    pub(super) keeps_checkpoints: bool,
+}
+
+impl<'a> Contents<'a> {
+    pub(super) fn read(image: &'a Image, options: RestoreOptions) -> Result<Self, ImageError> {
+        let compacted = |name: &[u8]| -> Result<i64, ImageError> {
+            let revision =
+                read_value(image, "meta", name)?.and_then(|value| RowKey::decode(&value));
+            Ok(revision.map_or(-1, |key| key.revision().main))
+        };
+        let (mut compact_scheduled, compact_finished) =
+            (compacted(b"scheduledCompactRev")?, compacted(b"finishedCompactRev")?);
+        let last = image.last_key("key")?;
+        let last = last.map(|key| revision_of(image, &key)).transpose()?;
+        let mut revision = last.map_or(1, |key| key.revision().main).max(compact_scheduled);
+        if options.bump_revision > 0 {
+            revision += i64::from(options.bump_revision);
+            compact_scheduled = revision;
         }
+        Ok(Self { image, revision, compact_scheduled, compact_finished, keeps_checkpoints: true })
     }
-    let store = AuthStore::from_records(all)
-        .map_err(|key| image.damaged(format!("record {key:?} cannot be read")))?;
-    for (key, value) in store.records_since(&AuthStore::default()) {
-        checksum.add(&key);
-        checksum.add(&value.unwrap_or_default());
+
+    /// Creates the state store, with the records of `inventory`. Also returns the description for [`restored_from`].
+    pub(super) fn write(
+        &self,
+        fs: &SharedFs,
+        (data_dir, identity): (&DataDir, &Identity),
+        inventory: &Inventory,
+        progress: &mut impl FnMut(u64),
+    ) -> Result<(Restored, String), BackupRestoreError> {
+        let Self { image, revision, compact_scheduled, compact_finished, .. } = *self;
+        let head = StateHead {
+            index: inventory.applied_index,
+            term: inventory.applied_term,
+            conf_state: inventory.conf_state.clone(),
+            revision,
+            size_bytes: image.bytes(),
+        };
+        let Identity { cluster_id, incarnation, .. } = *identity;
+        let (snap_dir, of_store) =
+            (data_dir.snap_dir(), state::Identity { cluster_id, incarnation });
+        let mut receiver = StateReceiver::create(fs.clone(), &snap_dir, of_store, &head)?;
+        let records = inventory.to_rows(compact_scheduled, compact_finished);
+        receiver.append(&StatePart { records, rows: Vec::new() })?;
+        let mut checksum = Checksum::default();
+        for (key, value) in inventory.auth.records_since(&AuthStore::default()) {
+            checksum.add(&key);
+            checksum.add(&value.unwrap_or_default());
+        }
+        checksum.add(&compact_scheduled.to_be_bytes());
+        write_leases(self, &mut receiver, &mut checksum)?;
+        let rows = write_rows(image, &mut receiver, &mut checksum, progress)?;
+        receiver.finish()?;
+        let path = data_dir.state_path();
+        state::install(fs, &snap_dir, head.index, &path)
+            .map_err(|fault| BackupRestoreError::Install { path, fault })?;
+        let description = format!("revision {revision} with checksum {:08x}", checksum.0);
+        Ok((Restored { revision, rows }, description))
     }
-    Ok(store)
 }
 
 fn write_leases(
-    image: &Image,
+    &Contents { image, keeps_checkpoints, .. }: &Contents<'_>,
     receiver: &mut StateReceiver,
     checksum: &mut Checksum,
 ) -> Result<(), BackupRestoreError> {
@@ -196,6 +215,9 @@ fn write_leases(
         {
             checksum.add(&key);
             checksum.add(&value);
+            let value = if keeps_checkpoints { Some(value) } else { without_checkpoint(&value) };
+            let value =
+                value.ok_or_else(|| image.damaged(format!("lease {key:?} cannot be read")))?;
             records.push(TableRow { table: Table::Leases, key, value: Some(value) });
         }
         if records.is_empty() {
@@ -239,14 +261,4 @@ fn write_rows(
 
 fn revision_of(image: &Image, key: &[u8]) -> Result<RowKey, ImageError> {
     RowKey::decode(key).ok_or_else(|| image.damaged(format!("{key:?} is not a revision")))
-}
-
-fn value(image: &Image, bucket: &str, name: &[u8]) -> Result<Option<Bytes>, ImageError> {
-    let mut records = image.records(bucket);
-    while let Some((key, value)) = records.next_record()? {
-        if key == name {
-            return Ok(Some(value));
-        }
-    }
-    Ok(None)
 }

@@ -2,6 +2,7 @@
 //!
 //! - [`ctl`]: a client with the commands of `etcdctl`.
 //! - [`snapshot`]: saves, checks and restores backups.
+//! - [`migrate`]: converts the data directory of a stopped etcd.
 //! - [`certs`]: makes CAs and certificates.
 //! - [`demo`]: a cluster of three processes on one machine.
 //! - [`discovery`]: finds the initial members before a member's first start.
@@ -10,6 +11,7 @@ pub mod certs;
 pub mod ctl;
 pub mod demo;
 pub mod discovery;
+pub mod migrate;
 pub mod snapshot;
 
 use std::ffi::OsString;
@@ -149,6 +151,7 @@ fn command() -> Command {
         .subcommand(demo::command())
         .subcommand(certs::command())
         .subcommand(snapshot::command(config::member_args()))
+        .subcommand(migrate::command(config::member_args()))
         // For help and completion only: `ctl::args_of` takes its command line before this one is read.
         .subcommand(ctl::command(ctl::NAME))
         .max_term_width(100)

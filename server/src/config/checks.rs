@@ -127,8 +127,17 @@ fn member(settings: &Settings, notices: &mut Vec<String>) -> Result<MemberConfig
     }
     let advertise_client_urls = settings.urls("advertise-client-urls").to_vec();
     let force_new_cluster = settings.flag("force-new-cluster");
+    let migrate = settings.flag("quorate-migrate");
     let auth = super::auth::read(settings, notices)?;
-    Ok(MemberConfig { name, data_dir, wal_dir, advertise_client_urls, force_new_cluster, auth })
+    Ok(MemberConfig {
+        name,
+        data_dir,
+        wal_dir,
+        advertise_client_urls,
+        force_new_cluster,
+        migrate,
+        auth,
+    })
 }
 
 fn raft(settings: &Settings, lease_checkpoint: bool) -> Result<RaftConfig, ConfigError> {

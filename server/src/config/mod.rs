@@ -100,6 +100,8 @@ pub struct MemberConfig {
     pub advertise_client_urls: Vec<Url>,
     /// Whether to start again from this member alone, after a majority of the members was lost.
     pub force_new_cluster: bool,
+    /// Whether to convert a data directory of etcd.
+    pub migrate: bool,
     pub auth: AuthConfig,
 }
 

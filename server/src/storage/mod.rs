@@ -3,6 +3,7 @@
 
 pub mod backup;
 pub mod data_dir;
+pub mod etcd;
 pub mod flusher;
 pub mod free_space;
 pub mod fs;

@@ -120,7 +120,7 @@ fn data_dir_of_etcd_is_refused_unchanged() -> Outcome {
     let mut server = killed_with_keys(&etcd()?)?;
     let dir = server.data_dir();
     for (path, text) in
-        [(dir, "etcdctl make-mirror"), (&dir.join("member"), "a data directory of etcd")]
+        [(dir, "quorate migrate"), (&dir.join("member"), "a data directory of etcd")]
     {
         let ended = start_refused(&quorate(), path)?;
         let names_dir = ended.text.contains(&dir.display().to_string());

@@ -10,6 +10,8 @@ mod files;
 mod gateway;
 mod interfaces;
 mod jwt;
+mod migration;
+mod migration_files;
 mod model;
 mod snapshots;
 mod startup;

@@ -74,15 +74,15 @@ pub enum DataDirError {
     },
     /// The folder is a data dir of etcd.
     #[error(
-        "{} is a data directory of etcd; choose another folder with --data-dir, and copy the keys from a \
-         running etcd with `etcdctl make-mirror`",
+        "{} is a data directory of etcd; stop all members of etcd, and convert it with `quorate migrate` or \
+         --quorate-migrate. Or choose another --data-dir, and copy the keys with `etcdctl make-mirror`",
         path.display()
     )]
     Etcd { path: PathBuf },
     /// The folder is the `member` folder in a data dir of etcd.
     #[error(
-        "{} seems to be a part of {}, a data directory of etcd; choose another folder with --data-dir, and \
-         copy the keys from a running etcd with `etcdctl make-mirror`",
+        "{} seems to be a part of {}, a data directory of etcd; set --data-dir to that directory and convert \
+         it with `quorate migrate`, or choose another folder",
         path.display(),
         above.display()
     )]

@@ -54,6 +54,10 @@ const OWN_NAMES: [&str; 8] = [
     "member",
     "lost+found",
 ];
+/// The directory in which a migration works. Once it has etcd's `member`, only the migration may continue.
+pub const ETCD_MIGRATION: &str = "etcd-migration";
+/// The name of etcd's files after a migration. Further migrations append a number.
+pub const ETCD_BACKUP: &str = "etcd-backup";
 /// The first bytes of a reserve file, which the first release kept for a start on a full disk.
 const RESERVE_HEAD: [u8; 8] = 0xdc1b_77ae_0bf3_4dad_u64.to_le_bytes();
 /// The maximum length of a file that is read completely, in bytes.
@@ -226,6 +230,7 @@ impl DataDir {
         let is_own = |name: &PathBuf| OWN_NAMES.iter().any(|own| name == Path::new(own));
         let is_log = |name: &PathBuf| self.layout.wal.starts_with(self.layout.root.join(name));
         names.retain(|name| !is_own(name) && !is_log(name));
+        names.retain(|name| !name.to_string_lossy().starts_with(ETCD_BACKUP));
         Ok(names)
     }
 
@@ -351,6 +356,9 @@ impl Layout {
                 }
                 _ => {}
             }
+        }
+        if exists(fs, &self.root.join(ETCD_MIGRATION).join("member"))? {
+            return Err(DataDirError::Etcd { path: self.root.clone() });
         }
         let path = self.identity();
         if let Some(bytes) = read_whole(fs, &path)? {

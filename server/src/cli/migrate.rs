@@ -1,0 +1,110 @@
+//! `quorate migrate`: converts the data directory of a stopped etcd in place.
+
+use std::ffi::OsString;
+use std::io::{self, Write as _};
+use std::sync::Arc;
+
+use clap::{Arg, ArgMatches, Command};
+
+use super::ctl::flag;
+use crate::backup::{MigrateError, Migration};
+use crate::config::{self, ConfigError};
+use crate::server::setup;
+use crate::storage::data_dir::{DataDir, exit};
+use crate::storage::etcd::EtcdMember;
+use crate::storage::os_fs::OsFs;
+
+/// The name of the subcommand.
+pub const NAME: &str = "migrate";
+
+/// Why the command failed.
+#[derive(Debug, thiserror::Error)]
+pub enum CommandError {
+    #[error(transparent)]
+    Config(#[from] ConfigError),
+    #[error(transparent)]
+    Migrate(#[from] MigrateError),
+}
+
+impl CommandError {
+    /// Returns the exit code, which is that of a member with the same problem.
+    pub fn exit_code(&self) -> u8 {
+        match self {
+            Self::Config(_) => exit::SETTING,
+            Self::Migrate(error) => error.exit_code(),
+        }
+    }
+}
+
+/// Returns the subcommand. `member_args` are the flags of a member, which name its directories.
+pub fn command(member_args: impl Iterator<Item = Arg>) -> Command {
+    let is_shown =
+        |arg: &Arg| ["data-dir", "wal-dir", "config-file"].contains(&arg.get_id().as_str());
+    Command::new(NAME)
+        .about("Converts the data directory of a stopped etcd in place")
+        .after_help(
+            "Stop all members of etcd, and run this for each of them. It accepts all flags and variables of the \
+             member. etcd's files stay in DATA_DIR/etcd-backup.",
+        )
+        .arg(flag("check", "Only check that the directory can be converted"))
+        .args(member_args.map(|arg| if is_shown(&arg) { arg } else { arg.hide(true) }))
+}
+
+/// Runs `quorate migrate`. Succeeds without a change if the directory is converted already.
+///
+/// # Errors
+/// [`CommandError`], with a text for people.
+pub fn run(args: &ArgMatches) -> Result<(), CommandError> {
+    let text = |(name, value): (OsString, OsString)| {
+        Some((name.into_string().ok()?, value.into_string().ok()?))
+    };
+    let config = config::load(args, std::env::vars_os().filter_map(text))?;
+    // An ignored --data-dir would convert another directory.
+    if let Some(ignored) = config.notices.iter().find(|text| text.contains(config::BESIDE_FILE)) {
+        return Err(ConfigError(ignored.clone()).into());
+    }
+    let setup = setup(&config, Arc::new(OsFs));
+    let setup = setup.map_err(|error| ConfigError(format!("cannot start: {error}")))?;
+    let dir = setup.data_dir.display();
+    let Some(migration) = Migration::find(&setup)? else {
+        return match DataDir::identity_at(&setup.fs, &setup.data_dir, setup.wal_dir.as_deref()) {
+            Ok(Some(_)) => {
+                say(&format!("{dir} is a data directory of Quorate already."));
+                Ok(())
+            }
+            Err(error) if error.exit_code() != exit::ETCD => Err(MigrateError::from(error).into()),
+            _ => Err(MigrateError::NotEtcd { path: setup.data_dir.clone() }.into()),
+        };
+    };
+    match &migration {
+        Migration::Whole(etcd) => say(&describe(etcd)),
+        Migration::Interrupted => say("Found an interrupted migration."),
+    }
+    if args.get_flag("check") {
+        say(&format!("{dir} can be migrated."));
+        return Ok(());
+    }
+    let kept = migration.run(&setup, |percent| say(&format!("Converted {percent} %")))?;
+    let kept: Vec<_> = kept.iter().map(|dir| dir.display().to_string()).collect();
+    say(&format!(
+        "Migrated {dir}. Start the member with the flags of etcd.\n\
+         etcd's files are in {}. Delete them once the cluster works; they lack all later writes.",
+        kept.join(" and ")
+    ));
+    Ok(())
+}
+
+fn describe(etcd: &EtcdMember) -> String {
+    let applied = etcd.inventory.applied_index;
+    format!(
+        "Found {} in term {}: the database ends with entry {applied}, and the WAL with entry {}.",
+        etcd.metadata,
+        etcd.hard_state.term,
+        applied + etcd.entries.len() as u64
+    )
+}
+
+fn say(text: &str) {
+    // A closed output is no reason to interrupt a migration.
+    let _ = writeln!(io::stdout(), "{text}");
+}
