@@ -190,6 +190,8 @@ impl<'a> Contents<'a> {
             checksum.add(&key);
             checksum.add(&value.unwrap_or_default());
         }
+        // A restore by `etcdutl` keeps the alarms, which decide the effects of writes.
+        inventory.alarms.iter().for_each(|alarm| checksum.add(&alarm.encode()));
         checksum.add(&compact_scheduled.to_be_bytes());
         write_leases(self, &mut receiver, &mut checksum)?;
         let rows = write_rows(image, &mut receiver, &mut checksum, progress)?;

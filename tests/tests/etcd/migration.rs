@@ -49,6 +49,17 @@ pub(super) fn eventually<T>(mut attempt: impl FnMut() -> anyhow::Result<T>) -> a
     }
 }
 
+/// Returns a kill after which the database has none of the writes from now on. The WAL has all of them.
+fn forget_writes(
+    server: &mut Server,
+) -> anyhow::Result<impl FnOnce(&mut Server) -> Outcome + use<>> {
+    let path = server.data_dir().join("member/snap/db");
+    server.terminate()?;
+    let database = std::fs::read(&path)?;
+    server.restart()?;
+    Ok(move |server: &mut Server| server.kill().and_then(|()| Ok(std::fs::write(path, database)?)))
+}
+
 fn put(key: &str, lease: i64) -> pb::PutRequest {
     pb::PutRequest { key: key.to_owned().into(), lease, ..Default::default() }
 }
@@ -151,18 +162,22 @@ fn entries_have_the_effects_that_etcd_gave_them() -> Outcome {
     let key = tempfile::NamedTempFile::new()?;
     std::fs::write(&key, [b'k'; 64])?;
     let jwt = format!("--auth-token=jwt,sign-method=HS256,priv-key={}", key.path().display());
-    let mut server = Server::start(&unflushed_etcd()?.with(&[&jwt]))?;
+    let mut server = Server::start(&etcd()?.with(&[&jwt]))?;
+    let kill = forget_writes(&mut server)?;
     let url = server.url();
     let root = Login::secure(&url)?;
     let outdated = Login::of("shop", &url)?;
     root.add_user("later")?;
     assert_eq!(verdict(outdated.put("shop/outdated", "")), "revision of auth store is old");
     let (root, shop) = (Login::of("root", &url)?, Login::of("shop", &url)?);
-    for id in [1, 2] {
+    for id in [1, 2, 3] {
         shop.send("Lease/LeaseGrant", pb::LeaseGrantRequest { id, ttl: 600 })?;
     }
     shop.send("KV/Txn", txn(RequestPut(put("shop/own", 1))))?;
     root.send("KV/Put", put("foreign", 2))?;
+    shop.send("KV/Put", put("shop/revoked", 3))?;
+    root.send("KV/Compact", pb::CompactionRequest { revision: 3, physical: true })?;
+    shop.send("Lease/LeaseRevoke", pb::LeaseRevokeRequest { id: 3 })?;
     let denied = [
         shop.put("other", ""),
         shop.send("KV/Put", put("shop/attached", 2)),
@@ -171,9 +186,6 @@ fn entries_have_the_effects_that_etcd_gave_them() -> Outcome {
         shop.send("Auth/RoleAdd", pb::AuthRoleAddRequest { name: "own".into() }),
     ];
     assert_eq!(denied.map(verdict), ["permission denied"; 5]);
-    let learner =
-        pb::MemberAddRequest { peer_ur_ls: vec![Ports::free()?.peer_url()], is_learner: true };
-    root.send("Cluster/MemberAdd", learner)?;
     root.send("Maintenance/Alarm", pb::AlarmRequest { action: 1, member_id: 9, alarm: 1 })?;
     assert_eq!(verdict(root.put("full", "")), "mvcc: database space exceeded");
     let state = |root: &Login| -> anyhow::Result<_> {
@@ -183,12 +195,9 @@ fn entries_have_the_effects_that_etcd_gave_them() -> Outcome {
         Ok((hash(root)?, members(root)?, alarms.alarms, auth.auth_revision, roles.roles))
     };
     let before = state(&root)?;
-    server.kill()?;
+    kill(&mut server)?;
 
-    let text = succeed(&mut migrate_command(&server))?;
-    let numbers = text.lines().next().context("a summary")?.split([' ', ',', '.']).rev();
-    let indexes: Vec<u64> = numbers.filter_map(|word| word.parse().ok()).take(2).collect();
-    assert!(indexes[0] > indexes[1] + 15, "the database has the entries: {text}");
+    succeed(&mut migrate_command(&server))?;
     server.set_binary(&quorate().path);
     // The alarm makes the member unhealthy.
     server.respawn()?;
@@ -199,6 +208,39 @@ fn entries_have_the_effects_that_etcd_gave_them() -> Outcome {
     root.send("Lease/LeaseRevoke", pb::LeaseRevokeRequest { id: 1 })?;
     assert_eq!(count(&root, "shop/own")?, 0);
     Ok(())
+}
+
+#[test]
+fn changes_of_members_are_kept() -> Outcome {
+    let program = etcd()?.with(&["--snapshot-count=5", "--strict-reconfig-check=false"]);
+    let mut cluster = Cluster::start_direct(&program, 1)?;
+    let url = cluster[0].url();
+    let call = |method, id| {
+        eventually(|| Login::anonymous(&url)?.send(method, pb::MemberRemoveRequest { id }))
+    };
+    let add_learner = |ports: Ports| {
+        let request = pb::MemberAddRequest { peer_ur_ls: vec![ports.peer_url()], is_learner: true };
+        let reply: pb::MemberAddResponse =
+            Login::anonymous(&url)?.call("Cluster/MemberAdd", request)?;
+        anyhow::Ok(reply.member.context("a member")?.id)
+    };
+    call("Cluster/MemberRemove", add_learner(Ports::free()?)?)?;
+    let kill = forget_writes(&mut cluster.as_mut()[0])?;
+    let ports = Ports::free()?;
+    let id = add_learner(ports)?;
+    cluster.join(&program, ports)?;
+    cluster.wait_log(1, "ready to serve client requests")?;
+    // A promotion has the same field as a removal.
+    call("Cluster/MemberPromote", id)?;
+    let taken = pb::MemberUpdateRequest { id, peer_ur_ls: vec![cluster[0].peer_url()] };
+    let refusal = verdict(Login::anonymous(&url)?.send("Cluster/MemberUpdate", taken));
+    assert_eq!(refusal, "Peer URLs already exists");
+    add_learner(Ports::free()?)?;
+    let list = |member: &Server| eventually(|| Ok(members(&Login::anonymous(&member.url())?)?.2));
+    let before = list(&cluster[0])?;
+    kill(&mut cluster.as_mut()[0]).and(cluster.kill(1))?;
+    replace(cluster.as_mut(), &["--quorate-migrate"])?;
+    (0..2).try_for_each(|member| eventually(|| Ok(ensure!(list(&cluster[member])? == before))))
 }
 
 /// Returns a stopped cluster whose member 0 has an entry that a later leader has replaced by the key `second`.
@@ -255,10 +297,10 @@ fn survivor_skips_overwritten_entries() -> Outcome {
 
 #[test]
 fn unapplied_change_of_users_needs_etcd() -> Outcome {
-    let mut cluster = Cluster::start_direct(&unflushed_etcd()?, 2)?;
-    cluster.wait_store_versions()?;
+    let mut cluster = Cluster::start_direct(&etcd()?, 2)?;
+    let kill = forget_writes(&mut cluster.as_mut()[0])?;
     Login::anonymous(&cluster[0].url())?.add_user("shop")?;
-    cluster.kill(0)?;
+    kill(&mut cluster.as_mut()[0])?;
     let ended = migrate(&cluster[0], &["--check"])?;
     let names_remedy = ended.text.contains("changes users") && ended.text.contains("SIGTERM");
     ensure!(ended.code == Some(11) && names_remedy, "{}", ended.text);

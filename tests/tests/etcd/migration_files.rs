@@ -5,10 +5,12 @@ use std::io::Write as _;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use std::sync::Arc;
 
 use anyhow::{Context as _, ensure};
 use nix::sys::ptrace;
 use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
+use quorate_server::storage::{data_dir::DataDir, fs::SharedFs, os_fs::OsFs};
 use quorate_tests::blocking::{Client, succeed};
 use quorate_tests::process::Server;
 
@@ -136,6 +138,8 @@ fn start_finishes_interrupted_migration() -> Outcome {
     server.kill()?;
     let member = server.data_dir().join("member");
     assert!(kill_when(&migrate_command(&server), || !member.exists())?);
+    let fs: SharedFs = Arc::new(OsFs);
+    assert!(DataDir::identity_at(&fs, server.data_dir(), None).is_err(), "it counts as empty");
     starts_with_keys(&mut server)?;
     assert_eq!(Client::open(&server.url())?.all(0)?, before);
     Ok(())

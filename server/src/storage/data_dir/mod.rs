@@ -348,6 +348,9 @@ impl Layout {
         let flagged = [(&self.root, "--data-dir"), (&self.wal, "--wal-dir")];
         for (path, flag) in flagged {
             match fs.read_dir(path) {
+                Ok(names) if names.contains(&ETCD_MIGRATION.into()) && is_migrating(fs, path)? => {
+                    return Err(DataDirError::Etcd { path: path.clone() });
+                }
                 Err(error) if error.kind() == io::ErrorKind::NotADirectory => {
                     return Err(DataDirError::NotAFolder { path: path.clone(), flag });
                 }
@@ -356,9 +359,6 @@ impl Layout {
                 }
                 _ => {}
             }
-        }
-        if exists(fs, &self.root.join(ETCD_MIGRATION).join("member"))? {
-            return Err(DataDirError::Etcd { path: self.root.clone() });
         }
         let path = self.identity();
         if let Some(bytes) = read_whole(fs, &path)? {
@@ -509,6 +509,11 @@ fn lock_folder(
         io::ErrorKind::WouldBlock => DataDirError::Locked { path: folder.to_owned(), flag },
         _ => DataDirError::io("lock", &path)(error),
     })
+}
+
+/// Returns whether an interrupted migration has moved etcd's `member` aside.
+fn is_migrating(fs: &SharedFs, root: &Path) -> Result<bool, DataDirError> {
+    exists(fs, &root.join(ETCD_MIGRATION).join("member"))
 }
 
 /// Returns whether a folder contains a log of any owner.

@@ -1,7 +1,7 @@
 //! Reads etcd's WAL.
 //!
-//! The records are those of [`crate::storage::wal`], with other rules: etcd omits empty fields, writes no sync markers,
-//! and continues its old log after a state snapshot that it has not acknowledged.
+//! The records are those of [`crate::storage::wal`], with other rules. etcd omits empty fields, and writes no sync
+//! markers. It continues its old log after a state snapshot that it has not acknowledged.
 
 use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
