@@ -60,6 +60,11 @@ fn forget_writes(
     Ok(move |server: &mut Server| server.kill().and_then(|()| Ok(std::fs::write(path, database)?)))
 }
 
+fn holds(condition: bool, expected: &str) -> Outcome {
+    ensure!(condition, "expected {expected}");
+    Ok(())
+}
+
 fn put(key: &str, lease: i64) -> pb::PutRequest {
     pb::PutRequest { key: key.to_owned().into(), lease, ..Default::default() }
 }
@@ -119,7 +124,8 @@ fn killed_cluster_keeps_every_acknowledged_write() -> Outcome {
     // Member 2 lags, and the databases of the others end at different entries.
     cluster.terminate(2)?;
     let total = AtomicUsize::new(0);
-    let reach = |count| eventually(|| Ok(ensure!(total.load(Ordering::Relaxed) >= count)));
+    let reach =
+        |count| eventually(|| holds(total.load(Ordering::Relaxed) >= count, "enough writes"));
     let acknowledged = std::thread::scope(|threads| {
         let (urls, total) = (&urls, &total);
         let writers: Vec<_> = (0..4)
@@ -240,7 +246,9 @@ fn changes_of_members_are_kept() -> Outcome {
     let before = list(&cluster[0])?;
     kill(&mut cluster.as_mut()[0]).and(cluster.kill(1))?;
     replace(cluster.as_mut(), &["--quorate-migrate"])?;
-    (0..2).try_for_each(|member| eventually(|| Ok(ensure!(list(&cluster[member])? == before))))
+    (0..2).try_for_each(|member| {
+        eventually(|| holds(list(&cluster[member])? == before, "equal members"))
+    })
 }
 
 /// Returns a stopped cluster whose member 0 has an entry that a later leader has replaced by the key `second`.
@@ -260,7 +268,7 @@ fn with_deposed_leader() -> anyhow::Result<Cluster> {
                 &mut std::io::Read::take(std::fs::File::open(&wal)?, 1 << 16),
                 &mut head,
             )?;
-            Ok(ensure!(String::from_utf8_lossy(&head).contains("never committed")))
+            holds(String::from_utf8_lossy(&head).contains("never committed"), "an entry")
         });
         cluster.kill(0).and(is_logged)
     })?;
