@@ -4,6 +4,7 @@
 pub mod backup;
 pub mod bulk_fs;
 pub mod data_dir;
+pub mod etcd;
 pub mod flusher;
 pub mod free_space;
 pub mod fs;

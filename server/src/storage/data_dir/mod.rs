@@ -57,6 +57,10 @@ const OWN_NAMES: [&str; 9] = [
     "member",
     "lost+found",
 ];
+/// The directory in which a migration works. Once it has etcd's `member`, only the migration may continue.
+pub const ETCD_MIGRATION: &str = "etcd-migration";
+/// The name of etcd's files after a migration. Further migrations append a number.
+pub const ETCD_BACKUP: &str = "etcd-backup";
 /// The first bytes of a reserve file, which the first release kept for a start on a full disk.
 const RESERVE_HEAD: [u8; 8] = 0xdc1b_77ae_0bf3_4dad_u64.to_le_bytes();
 /// The maximum length of a file that is read completely, in bytes.
@@ -231,6 +235,7 @@ impl DataDir {
         let is_own = |name: &PathBuf| OWN_NAMES.iter().any(|own| name == Path::new(own));
         let is_log = |name: &PathBuf| self.layout.wal.starts_with(self.layout.root.join(name));
         names.retain(|name| !is_own(name) && !is_log(name));
+        names.retain(|name| !name.to_string_lossy().starts_with(ETCD_BACKUP));
         Ok(names)
     }
 
@@ -346,6 +351,9 @@ impl Layout {
         let flagged = [(&self.root, "--data-dir"), (&self.wal, "--wal-dir")];
         for (path, flag) in flagged {
             match fs.read_dir(path) {
+                Ok(names) if names.contains(&ETCD_MIGRATION.into()) && is_migrating(fs, path)? => {
+                    return Err(DataDirError::Etcd { path: path.clone() });
+                }
                 Err(error) if error.kind() == io::ErrorKind::NotADirectory => {
                     return Err(DataDirError::NotAFolder { path: path.clone(), flag });
                 }
@@ -492,6 +500,11 @@ fn lock_folder(
         io::ErrorKind::WouldBlock => DataDirError::Locked { path: folder.to_owned(), flag },
         _ => DataDirError::io("lock", &path)(error),
     })
+}
+
+/// Returns whether an interrupted migration has moved etcd's `member` aside.
+fn is_migrating(fs: &SharedFs, root: &Path) -> Result<bool, DataDirError> {
+    exists(fs, &root.join(ETCD_MIGRATION).join("member"))
 }
 
 /// Returns whether a folder contains a log of any owner.
