@@ -47,6 +47,7 @@ mod timers;
 mod validate;
 pub(crate) mod watch;
 
+pub(crate) use access::audit::CallDetails;
 pub use local_client::KeyWatch;
 pub use methods::METHODS;
 

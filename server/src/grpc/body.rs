@@ -14,6 +14,7 @@ use tonic::{Code, Status};
 use tracing::Span;
 
 use super::gzip;
+use crate::api::CallDetails;
 use crate::api::errors::Refusal;
 use crate::api::methods::METHODS;
 use crate::net::{Account, CallMemory};
@@ -105,6 +106,7 @@ pub(super) struct CallRecord {
     pub(super) span: Span,
     account: Account,
     pub(super) memory: CallMemory,
+    pub(super) details: CallDetails,
     /// Shared by all open calls whose reply needs nothing more from the client.
     _open: Option<Arc<()>>,
 }
@@ -131,6 +133,7 @@ impl CallRecord {
             has_ended: false,
             sent: Framing::default(),
             span: Span::none(),
+            details: CallDetails::default(),
             memory: account.hold_call(is_unary(method)),
             account,
             _open: has_end.then(|| Arc::clone(open_calls)),
@@ -165,7 +168,18 @@ impl CallRecord {
             let (service, method, _) = METHODS[self.method];
             let code = code_name(code as usize);
             let elapsed_us = u64::try_from(elapsed.as_micros()).unwrap_or(u64::MAX);
-            tracing::warn!(service, method, elapsed_us, code, "slow request");
+            let ((user, subject), address) =
+                (self.details.user_and_subject(), self.account.to_string());
+            tracing::warn!(
+                service,
+                method,
+                elapsed_us,
+                code,
+                subject,
+                address,
+                user,
+                "slow request"
+            );
         }
     }
 }

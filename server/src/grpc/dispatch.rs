@@ -167,6 +167,7 @@ impl Api {
         let request = request.map(|body| RequestBody::new(body, is_gzip, len_max, &call));
         // Each layer around the large future would copy it.
         let answer = Box::pin(self.answer(method, request).instrument(call.span.clone()));
+        let answer = call.details.scope(answer);
         let reply = match headers::until(deadline, call.memory.scope(answer)).await {
             Ok(reply) if METHODS[method].2 == MethodKind::Unary => reply,
             Ok(reply) => reply.map(|stream| limited(stream, deadline, leader_lost)),

@@ -1,5 +1,10 @@
 //! The audit log: which user did what, and with which result. It never has a value, a password or a token.
+//!
+//! The log of slow requests names the same user and subject: see [`CallDetails`].
 
+use std::sync::Arc;
+
+use parking_lot::Mutex;
 use quorate_proto::etcdserverpb::request_op::Request as Op;
 use quorate_proto::etcdserverpb::*;
 use quorate_proto::v3electionpb::{CampaignRequest, LeaderRequest, ProclaimRequest, ResignRequest};
@@ -17,6 +22,8 @@ use Logged::{Always, IfDenied, WithWrites};
 
 /// A longer subject is cut off.
 const SUBJECT_BYTES_MAX: usize = 1024;
+/// Most subjects fit into this capacity.
+const SUBJECT_BYTES_USUAL: usize = 128;
 const LOGIN: &str = "Authenticate";
 
 /// When a request is logged. A denial is always logged.
@@ -32,7 +39,33 @@ pub(crate) enum Logged {
 #[derive(Default)]
 pub(crate) struct Subject(Vec<u8>);
 
+tokio::task_local! {
+    /// The details of the call that the task answers.
+    static DETAILS: CallDetails;
+}
+
+/// The user and the subject of a call. They outlive its request, because sending the reply can make a call slow too.
+#[derive(Clone, Default)]
+pub(crate) struct CallDetails(Arc<Mutex<(String, Subject)>>);
+
+impl CallDetails {
+    /// Runs `answer` as a part of this call.
+    pub(crate) fn scope<F: Future>(&self, answer: F) -> impl Future<Output = F::Output> + use<F> {
+        DETAILS.scope(self.clone(), answer)
+    }
+
+    /// Returns the user and the escaped subject. Both are empty if no service got the request.
+    pub(crate) fn user_and_subject(&self) -> (String, String) {
+        let (user, subject) = &*self.0.lock();
+        (user.clone(), subject.escaped())
+    }
+}
+
 impl Subject {
+    fn escaped(&self) -> String {
+        self.0.escape_ascii().to_string()
+    }
+
     fn push(&mut self, text: &[u8]) {
         self.0.extend_from_slice(&text[..text.len().min(SUBJECT_BYTES_MAX - self.0.len())]);
     }
@@ -124,7 +157,10 @@ audited! { |it, subject|
     AuthUserGetRequest | LockRequest | CampaignRequest | LeaderRequest => IfDenied, subject.word(&it.name);
     Streaming<LeaseKeepAliveRequest> | LeaseLeasesRequest | MemberListRequest | StatusRequest | DefragmentRequest
         | HashRequest | HashKvRequest | DowngradeRequest | AuthStatusRequest | AuthUserListRequest
-        | AuthRoleListRequest | UnlockRequest | ProclaimRequest | ResignRequest => IfDenied, subject;
+        | AuthRoleListRequest => IfDenied, subject;
+    UnlockRequest => IfDenied, subject.word(&it.key);
+    ProclaimRequest | ResignRequest => IfDenied,
+        it.leader.iter().fold(subject, |subject, leader| subject.word(&leader.key));
 }
 
 /// A running request. The line is written even if the client cancels, because the request may still take effect.
@@ -146,10 +182,7 @@ impl<'a> Entry<'a> {
         let logged = request.logged();
         let is_due =
             logged == Always || (logged == WithWrites && context.verifiers().config.audits_writes);
-        let mut subject = Subject::default();
-        if is_due || context.handle().auth().is_enabled() {
-            subject = request.describe(subject);
-        }
+        let subject = request.describe(Subject(Vec::with_capacity(SUBJECT_BYTES_USUAL)));
         Self { caller, method, subject, is_due }
     }
 
@@ -173,7 +206,7 @@ impl<'a> Entry<'a> {
     fn write(&self, result: &str, is_limited: bool) {
         let (user, method, address) = (self.user(), self.method, self.caller.account.to_string());
         let serial = self.caller.certificate().map(|(_, serial)| serial);
-        let subject = self.subject.0.escape_ascii().to_string();
+        let subject = self.subject.escaped();
         if is_limited {
             tracing::warn!(user, serial, address, method, subject, result, "audit");
         } else {
@@ -187,5 +220,8 @@ impl Drop for Entry<'_> {
         if self.is_due {
             self.write("cancelled; the outcome is unknown", self.user().is_empty());
         }
+        // A lock sends requests of its own. The client's request ends last, so its details stay.
+        let details = (self.user().to_owned(), std::mem::take(&mut self.subject));
+        let _ = DETAILS.try_with(|call| *call.0.lock() = details);
     }
 }
