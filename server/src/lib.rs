@@ -99,9 +99,10 @@
 //!
 //! # A lagging member
 //!
-//! The leader keeps the newest entries in memory, and sends them to members that were disconnected. If a
-//! member needs older entries, the leader sends a *state snapshot* instead: all keys and records after one
-//! entry. The member stores the snapshot next to its state store, and starts again with it.
+//! The leader keeps the newest entries in memory, and sends them to members that were disconnected. Another
+//! thread reads older entries from the WAL. If the WAL lacks them too, the leader sends a *state snapshot* instead:
+//! all keys and records after one entry.
+//! The member stores the snapshot next to its state store, and starts again with it.
 //!
 //! # Invariants
 //!

@@ -96,7 +96,7 @@ impl Login {
         )
     }
 
-    /// Writes more than a leader keeps of its Raft log, so that a stopped member needs a state snapshot.
+    /// Writes more than a leader keeps of its Raft log in memory, and more than a WAL segment.
     pub fn outrun_log(&self) -> anyhow::Result<()> {
         let value = "v".repeat(1 << 20);
         // A busy machine can cause an election.

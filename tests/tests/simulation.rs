@@ -1,6 +1,6 @@
 //! A short run of the simulator. The commands `simulate` and `crashpoints` do the same for many seeds.
 
-use quorate_tests::sim::runner::{Options, Scenario, run_all};
+use quorate_tests::sim::runner::{CatchUps, Options, Scenario, run_all};
 use quorate_tests::sim::{cluster, mutants, single_member, users};
 
 /// Each scenario with the size of its clusters and a few seeds, as many as take some seconds.
@@ -14,6 +14,8 @@ fn few_seeds_keep_all_invariants() {
         let summary = run_all(1, seeds, &|seed| (scenario.run_seed)(seed, &options), &|_| {});
         assert!(summary.failures.is_empty(), "{members} members: {:#?}", summary.failures);
         assert!(summary.restarts > 20, "{members} members: {} restarts", summary.restarts);
+        let CatchUps { wal_batches, state_snapshots } = summary.catch_ups;
+        assert!(members == 1 || wal_batches.min(state_snapshots) > 0, "{:?}", summary.catch_ups);
     }
 }
 

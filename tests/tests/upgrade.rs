@@ -59,9 +59,21 @@ fn send_state_snapshot(cluster: &mut Cluster, follower: usize) -> Outcome {
     let before = received(cluster);
     cluster.kill(follower)?;
     Login::anonymous(&cluster[follower + 1].url())?.outrun_log()?;
+    cluster.wait_wal_released(follower)?;
     cluster.restart(follower)?;
     ensure!(received(cluster) > before, "{}", cluster[follower].log());
     wait_for_writes(cluster)
+}
+
+#[test]
+fn released_follower_catches_up_from_wal() -> Outcome {
+    let mut cluster = Cluster::start_direct(&Program::quorate(released()?), MEMBERS)?;
+    (1..MEMBERS).try_for_each(|member| replace(&mut cluster, member, &current()))?;
+    cluster.kill(0)?;
+    Login::anonymous(&cluster[1].url())?.outrun_log()?;
+    cluster.restart(0)?;
+    ensure!(!cluster[0].log().contains("state snapshot"), "{}", cluster[0].log());
+    Ok(())
 }
 
 #[test]
@@ -107,7 +119,8 @@ fn users_never_reach_a_released_binary() -> Outcome {
 
 #[test]
 fn roll_and_rollback_lose_no_write() -> Outcome {
-    let mut cluster = Cluster::start(&Program::quorate(released()?), MEMBERS)?;
+    let mut cluster =
+        Cluster::start(&Program::quorate(released()?).with(&["--max-wals=1"]), MEMBERS)?;
     let writers = RetryingWriters::start(&cluster.urls())?;
     wait_for_writes(&cluster)?;
     for (round, binary) in (2..).zip([current(), released()?]) {

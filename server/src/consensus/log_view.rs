@@ -12,7 +12,7 @@
 //! because a slow follower needs these entries next. The term of the last removed entry is kept.
 //!
 //! If raft asks for a trimmed entry, the answer is "compacted". Raft then asks for a snapshot. The snapshot here
-//! has no data: it only tells raft which state the follower gets by other means.
+//! has no data: it only pauses the follower, which gets entries from the disk or the whole state by other means.
 //!
 //! [`LogView::append`] first removes the entries that the new ones replace. This happens when the entries of
 //! a new leader replace entries that were never committed.

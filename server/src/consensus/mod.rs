@@ -42,12 +42,13 @@
 //! - No message from the network can make the process panic. Messages on which raft would panic are refused
 //!   first.
 //!
-//! A follower may need entries that the leader no longer has in memory. The caller then sends it the whole
-//! state ([`Ready::lagging`]).
+//! A follower may need entries that the leader no longer has in memory. The caller then reads them from
+//! disk, or sends the whole state ([`Ready::lagging`]).
 //!
 //! Not supported on purpose: joint configurations, and reads that rely on a leader lease.
 
 mod bootstrap;
+mod catch_up;
 mod checks;
 mod conf_change;
 mod convert;
@@ -64,6 +65,7 @@ mod tests;
 mod types;
 
 pub use bootstrap::bootstrap_entries;
+pub use catch_up::{Gap, GapEntries};
 pub use error::{
     ConfChangeError, ConsensusError, DecodeError, ProposeError, ReadIndexError, StepError,
     TransferError,

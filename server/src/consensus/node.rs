@@ -6,6 +6,7 @@ use bytes::Bytes;
 use raft::eraftpb::{self, EntryType, MessageType};
 use raft::{INVALID_ID, RawNode, SnapshotStatus, StateRole};
 
+use super::catch_up::{CatchUps, Gap, GapEntries};
 use super::conf_change;
 use super::convert::{from_raft_conf_state, from_raft_entry, from_raft_hard_state};
 use super::error::{
@@ -28,6 +29,7 @@ pub struct Consensus {
     node: RawNode<LogView>,
     jitter: Jitter,
     gate: Gate,
+    catch_ups: CatchUps,
     /// The index of the last committed entry that the caller got.
     handed_out: u64,
     /// On the leader: questions for a read index that wait for the current round of heartbeats to end.
@@ -88,6 +90,7 @@ impl Consensus {
         let mut consensus = Self {
             jitter: Jitter::new(config.seed, config.id),
             gate: Gate::default(),
+            catch_ups: CatchUps::default(),
             handed_out: applied,
             questions: Vec::new(),
             read_rounds: 0,
@@ -113,6 +116,7 @@ impl Consensus {
         self.node.tick();
         self.redraw_timeout();
         self.repeat_transfer();
+        self.catch_ups.tick(&mut self.node.raft);
     }
 
     /// Asks the next leader again to take over. The message may have been lost, or the member did not know yet that it
@@ -222,8 +226,9 @@ impl Consensus {
             self.take_question(message.into_raft());
             return Ok(());
         }
-        let from = message.from();
-        let result = self.node.step(message.into_raft());
+        let (from, mut message) = (message.from(), message.into_raft());
+        self.catch_ups.observe(&mut self.node.raft, &mut message);
+        let result = self.node.step(message);
         self.redraw_timeout();
         result.map_err(|error| match error {
             raft::Error::StepPeerNotFound => StepError::UnknownSender { from },
@@ -445,6 +450,19 @@ impl Consensus {
     /// entries up to `upto`, which must be on disk.
     pub fn trim(&mut self, upto: u64, bytes_max: usize) {
         self.node.mut_store().trim(upto, bytes_max);
+    }
+
+    /// Returns the entries that a member in [`Ready::lagging`] needs next. Read the first of them from disk, and
+    /// then call [`Consensus::fill_gap`]. Returns `None` if the member needs the whole state.
+    pub fn open_gap(&mut self, id: u64) -> Option<Gap> {
+        self.catch_ups.open(&self.node.raft, id)
+    }
+
+    /// Sends the first entries of a gap, unless the member has stopped waiting for them. `read` is `None` if the disk
+    /// lacks the entries. Returns whether the member needs the whole state instead.
+    #[must_use]
+    pub fn fill_gap(&mut self, gap: Gap, read: Option<GapEntries>) -> bool {
+        self.catch_ups.fill(&mut self.node.raft, gap, read)
     }
 
     /// Reports that a member in [`Ready::lagging`] was sent the whole state, or that sending it failed. Raft then

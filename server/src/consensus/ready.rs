@@ -11,8 +11,9 @@ use super::types::{Entry, HardState};
 /// the write is on disk. Writes must reach the disk in the order of the `Ready`s.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Ready {
-    /// Members that need older entries than the log in memory has. Send each of them the whole state, and then
-    /// call [`Consensus::report_state_sent`](super::Consensus::report_state_sent). Until then they get no entries.
+    /// Members that need older entries than the log in memory has. For each of them, call
+    /// [`Consensus::open_gap`](super::Consensus::open_gap), or send the whole state and then call
+    /// [`Consensus::report_state_sent`](super::Consensus::report_state_sent). Until then they get no entries.
     pub lagging: Vec<u64>,
     /// Entries to append to the log on disk. They replace all entries from the first index on: a new leader
     /// may have other entries there.

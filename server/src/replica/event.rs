@@ -6,7 +6,9 @@ use bytes::Bytes;
 
 use super::compaction::AutoCompaction;
 use crate::auth::{Access, AuthError, Author};
-use crate::consensus::{ConfState, Entry, HardState, Message, StepError, TransferError};
+use crate::consensus::{
+    ConfState, Entry, Gap, GapEntries, HardState, Message, StepError, TransferError,
+};
 use crate::lease::LeaseCounts;
 use crate::mvcc::Sizes;
 use crate::mvcc::read::{History, Pin};
@@ -63,6 +65,8 @@ pub enum Event {
     RefuseForSpace { id: RequestId },
     /// A message of another member arrived.
     Message(Box<Message>),
+    /// The result of an [`Effect::ReadLog`], or `None` if the entries cannot be read.
+    LogRead { gap: Gap, read: Option<GapEntries> },
     /// A state was sent to another member, or sending it failed.
     StateSent { to: u64 },
     /// The state after entry `index` of `term` was received and stored. If this member needs it, the process starts
@@ -86,6 +90,8 @@ pub enum Effect {
     /// Send messages to other members now. Everything that they confirm is durable. The leader sends entries
     /// before it persists them, so that the followers write them at the same time.
     Send(Vec<Message>),
+    /// Read the first entries of the gap from the WAL in the background, then report [`Event::LogRead`].
+    ReadLog(Gap),
     /// Send the whole state to a member that lags too far for the log, then report [`Event::StateSent`].
     SendState { to: u64, capture: Box<Capture> },
     /// End the process, and start it again with the received state after entry `index`: replace the log by a

@@ -1,4 +1,7 @@
-//! Members that lag too far for the log in memory, and get the whole state instead.
+//! Members that lag too far for the log in memory.
+//!
+//! The leader sends them entries from its WAL, one [`Effect::ReadLog`] at a time. A member gets the whole state instead
+//! if the WAL lacks its next entry, or if the member has no entry at all:
 //!
 //! ```text
 //! leader     Effect::SendState          the state after entry 1234, read while writes go on
@@ -13,7 +16,7 @@ use std::collections::BTreeMap;
 use super::event::{Effect, Reply, RequestId};
 use super::membership::has_caught_up;
 use super::{LogLimits, Replica};
-use crate::consensus::{ConfState, HardState};
+use crate::consensus::{ConfState, Gap, GapEntries, HardState};
 
 /// Ticks in which a receiver has to start again with the new state, besides the time that sending took: a minute with
 /// the default tick.
@@ -36,14 +39,33 @@ struct Sent {
 }
 
 impl Replica {
-    /// Sends the present state to `members`.
-    pub(super) fn send_state(&mut self, members: Vec<u64>, effects: &mut Vec<Effect>) {
-        for to in members {
-            let (index, begun_tick) = (self.applied_index(), self.now_tick);
-            let sent = Sent { index, begun_tick, until_tick: None };
-            self.leadership.lagging.members.insert(to, sent);
-            effects.push(Effect::SendState { to, capture: Box::new(self.capture()) });
+    /// Starts to read the next entries for each of `members`, or sends the state.
+    pub(super) fn serve_lagging(&mut self, members: Vec<u64>, effects: &mut Vec<Effect>) {
+        for id in members {
+            match self.consensus.open_gap(id) {
+                Some(gap) => effects.push(Effect::ReadLog(gap)),
+                None => self.send_state(id, effects),
+            }
         }
+    }
+
+    /// Sends the entries that were read from the WAL. Without any, sends the state.
+    pub(super) fn log_read(
+        &mut self,
+        gap: Gap,
+        read: Option<GapEntries>,
+        effects: &mut Vec<Effect>,
+    ) {
+        if self.consensus.fill_gap(gap, read) {
+            self.send_state(gap.member_id, effects);
+        }
+    }
+
+    fn send_state(&mut self, to: u64, effects: &mut Vec<Effect>) {
+        let (index, begun_tick) = (self.applied_index(), self.now_tick);
+        let sent = Sent { index, begun_tick, until_tick: None };
+        self.leadership.lagging.members.insert(to, sent);
+        effects.push(Effect::SendState { to, capture: Box::new(self.capture()) });
     }
 
     pub(super) fn state_sent(&mut self, to: u64) {

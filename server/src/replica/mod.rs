@@ -88,7 +88,7 @@ pub struct Config {
 pub struct LogLimits {
     /// For a member without peers.
     pub lone_bytes: usize,
-    /// For a member with peers, which may lag by this much before they need a state snapshot.
+    /// For a member with peers, which may lag by this much before the leader reads its WAL.
     pub cluster_bytes: usize,
     /// While a peer receives a state snapshot. A large state raises this limit.
     pub sending_bytes: usize,
@@ -232,6 +232,7 @@ impl Replica {
                 self.raise_no_space();
             }
             Event::Message(message) => self.take_message(*message, effects)?,
+            Event::LogRead { gap, read } => self.log_read(gap, read, effects),
             Event::StateSent { to } => self.state_sent(to),
             Event::OfferState { id, index, term, conf_state } => {
                 self.take_offered_state(id, (index, term), conf_state, effects);

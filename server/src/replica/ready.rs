@@ -65,7 +65,7 @@ impl Replica {
             if !ready.messages.is_empty() {
                 effects.push(Effect::Send(ready.messages));
             }
-            self.send_state(ready.lagging, effects);
+            self.serve_lagging(ready.lagging, effects);
             self.progress.add_committed(ready.committed);
             if !ready.entries.is_empty() || ready.hard_state.is_some() || ready.sync.is_some() {
                 effects.push(Effect::Persist(Persist {

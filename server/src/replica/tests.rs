@@ -111,6 +111,7 @@ impl Lone {
                 Effect::AutoCompact { revision, .. } => self.compactions.push(revision),
                 Effect::Send(_)
                 | Effect::Ignored { .. }
+                | Effect::ReadLog(_)
                 | Effect::SendState { .. }
                 | Effect::InstallState { .. } => panic!("the member is alone"),
                 Effect::PersistConfState { .. } | Effect::ReleaseLog { .. } => {}

@@ -48,6 +48,10 @@ impl LogWriter {
         }
     }
 
+    pub(super) fn wal(&self) -> &Wal {
+        &self.wal
+    }
+
     /// Appends entries. They are durable after [`LogWriter::sync_if_needed`].
     ///
     /// `status` shows all disk operations as pending, not only syncs. An append that fills a segment needs

@@ -3,12 +3,14 @@
 //! - [`recover`] opens the data directory and rebuilds the state in memory.
 //! - [`Owner`] is the only code that changes the state of a running member. It writes the log.
 //! - [`Worker`] writes applied changes to the state store in the background.
+//! - A [`ReadJob`] reads old entries for a lagging member in the background.
 //! - [`handle`] connects the API, the peers and the status pages to the owner.
 
 mod flusher_thread;
 pub mod handle;
 mod leader_log;
 mod log;
+mod log_reader;
 mod owner;
 pub(crate) mod recovery;
 mod survivor;
@@ -43,6 +45,7 @@ use timings::Timings;
 
 pub use flusher_thread::{Work, Worker};
 pub use log::SegmentJob;
+pub use log_reader::ReadJob;
 pub use owner::{BackgroundWork, Owner};
 pub use recovery::{Progress, Recovered, Report, Setup, Survival, recover};
 
@@ -199,6 +202,7 @@ pub struct Assembled {
 pub struct Core {
     replica: Replica,
     log: log::LogWriter,
+    log_reader: log_reader::LogReader,
     timings: Timings,
     leader_log: LeaderLog,
     tick_clock: owner::TickClock,
@@ -269,6 +273,7 @@ pub fn assemble(
         core: Core {
             replica: Replica::new(options.replica, recovered_replica, view, rows)?,
             log: log::LogWriter::new(wal, metrics.clone()),
+            log_reader: log_reader::LogReader::new(&data_dir),
             timings: Timings::new(&metrics, options.slow_apply),
             leader_log: LeaderLog::new(&metrics),
             tick_clock: owner::TickClock::new(tick_elapsed_max),

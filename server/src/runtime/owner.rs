@@ -15,6 +15,7 @@ use std::time::{Duration, Instant};
 use super::flusher_thread::{ABANDON_TIMEOUT, FlusherThread};
 use super::leader_log::LeaderLog;
 use super::log::{LogWriter, SegmentJob};
+use super::log_reader::{LogReader, ReadJob, ReaderThread};
 use super::thread::Thread;
 use super::time_slice::TimeSlice;
 use super::timings::Timings;
@@ -35,6 +36,11 @@ pub trait BackgroundWork {
 
     /// Starts to prepare the next segment of the log.
     fn prepare(&mut self, job: SegmentJob);
+
+    /// Starts to read entries for a lagging member. By default, the caller waits for the disk.
+    fn read(&mut self, job: ReadJob) {
+        drop(job.run());
+    }
 }
 
 /// Owns the replica and the log of a running member.
@@ -42,6 +48,7 @@ pub struct Owner<B> {
     replica: Replica,
     handle: Handle,
     log: LogWriter,
+    log_reader: LogReader,
     timings: Timings,
     leader_log: LeaderLog,
     tick_clock: TickClock,
@@ -138,12 +145,13 @@ pub(super) struct Threads {
     flusher: FlusherThread,
     /// The last thread that has prepared a log segment. There is one at a time.
     segment: Option<Thread<()>>,
+    reader: ReaderThread,
     data_dir: Arc<DataDir>,
 }
 
 impl Threads {
     pub(super) fn new(flusher: FlusherThread, data_dir: Arc<DataDir>) -> Self {
-        Self { flusher, segment: None, data_dir }
+        Self { flusher, segment: None, reader: ReaderThread::default(), data_dir }
     }
 
     fn stop(self) -> Result<(), RunError> {
@@ -177,17 +185,22 @@ impl BackgroundWork for Threads {
     fn prepare(&mut self, job: SegmentJob) {
         self.segment = job.spawn(self.data_dir.clone());
     }
+
+    fn read(&mut self, job: ReadJob) {
+        self.reader.push(job);
+    }
 }
 
 impl<B: BackgroundWork> Owner<B> {
     pub fn new(core: Core, handle: Handle, background: B) -> Self {
-        let Core { replica, log, timings, leader_log, tick_clock } = core;
+        let Core { replica, log, log_reader, timings, leader_log, tick_clock } = core;
         publish_members(&replica, &handle);
         handle.publish_alarms(replica.alarms());
         Self {
             replica,
             handle,
             log,
+            log_reader,
             timings,
             leader_log,
             tick_clock,
@@ -339,6 +352,9 @@ impl<B: BackgroundWork> Owner<B> {
                         self.handle.queue().push_event(Event::PeerUnreachable { id });
                     }
                 }
+                Effect::ReadLog(gap) => {
+                    self.background.read(self.log_reader.job(self.log.wal(), gap, &self.handle));
+                }
                 Effect::SendState { to, capture } => self.handle.peers().send_state(to, *capture),
                 Effect::InstallState { index, term, conf_state, hard_state } => {
                     let status = &self.handle.status().log_sync;
@@ -426,6 +442,9 @@ impl<B: BackgroundWork> Owner<B> {
         let status = self.handle.status();
         let leads_alone = published.raft.leads_alone && !self.is_stopping;
         status.raft.publish(&RaftState { leads_alone, ..published.raft });
+        if published.raft.leader_id != self.published.raft.leader_id {
+            self.handle.report_leader_change();
+        }
         status.sizes.publish(published.sizes);
         status.leases.publish(&published.leases);
         self.timings.compaction.observe(published.compact_scheduled, published.compact_finished);

@@ -254,7 +254,7 @@ fn open_log(
     if has_peers {
         let earlier = Wal::earlier_index(&setup.fs, wal_dir, applied_index)?;
         let survivor = data_dir.identity().and_then(|identity| identity.survivor);
-        // The earlier entries are no loss: a peer that needs them gets a state snapshot.
+        // The earlier entries are no loss: the leader reads them again when a peer needs them.
         if survivor.is_none_or(|survivor| earlier >= survivor.last_index)
             && let Ok(opened) = open(earlier)
         {

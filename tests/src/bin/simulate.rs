@@ -135,6 +135,8 @@ impl Simulation {
             summary.disk_changes,
             summary.hash()
         );
+        let (batches, states) = (summary.catch_ups.wal_batches, summary.catch_ups.state_snapshots);
+        println!("lagging members got {batches} batches from a WAL and {states} state snapshots");
         let has_passed = self.print_failures(&summary);
         if !has_passed || summary.seeds < SEEDS_FOR_COVERAGE {
             return has_passed;

@@ -10,6 +10,7 @@
 //! # anyhow::Ok(())
 //! ```
 
+use std::fs::DirEntry;
 use std::ops::Index;
 use std::path::Path;
 use std::sync::Arc;
@@ -290,6 +291,21 @@ impl Cluster {
     /// Waits until the log of a member has this text. Fails at once if the process ends.
     pub fn wait_log(&mut self, member: usize, text: &str) -> anyhow::Result<()> {
         self.members[member].wait_log(text, START_DEADLINE)
+    }
+
+    /// Waits until the peers of a member keep a single WAL segment. They must run with `--max-wals=1`.
+    pub fn wait_wal_released(&self, member: usize) -> anyhow::Result<()> {
+        let deadline = Instant::now() + START_DEADLINE;
+        for other in self.others(member) {
+            let wal = self[other].data_dir().join("member/wal");
+            let is_segment =
+                |file: &DirEntry| file.path().extension().is_some_and(|it| it == "wal");
+            while std::fs::read_dir(&wal)?.flatten().filter(is_segment).count() > 1 {
+                ensure!(Instant::now() < deadline, "{} keeps old segments", wal.display());
+                std::thread::sleep(POLL);
+            }
+        }
+        Ok(())
     }
 
     /// Waits until a member is healthy, which includes that it reaches the leader.

@@ -6,6 +6,7 @@
 pub(crate) mod inspect;
 pub(crate) mod plan;
 
+use std::collections::VecDeque;
 use std::convert::Infallible;
 use std::future::Future;
 use std::path::{Path, PathBuf};
@@ -27,13 +28,13 @@ use quorate_server::mvcc::{Bounds, Limits, Revision, Row};
 use quorate_server::replica::{self, LeaseConfig, MembershipConfig, Published};
 use quorate_server::runtime::handle::Handle;
 use quorate_server::runtime::{
-    Assembled, BackgroundWork, Connections, Options, Owner, Progress, RecoverError, Report,
-    RunError, SegmentJob, Setup, Survival, Work, Worker, assemble, recover,
+    Assembled, BackgroundWork, Connections, Options, Owner, Progress, ReadJob, RecoverError,
+    Report, RunError, SegmentJob, Setup, Survival, Work, Worker, assemble, recover,
 };
 use quorate_server::state_machine::{FlushBatch, Member as Listed};
 use quorate_server::storage::data_dir::{DataDir, MadeWith};
 use quorate_server::storage::flusher::{Activity as Flushing, Step};
-use quorate_server::storage::wal::WalOptions;
+use quorate_server::storage::wal::{WalError, WalOptions};
 use quorate_server::telemetry::Metrics;
 
 use self::plan::MemberPlan;
@@ -90,6 +91,7 @@ pub(crate) struct RunningMember {
 pub(crate) struct QueuedWork {
     flusher: Sender<Work>,
     segments: Vec<SegmentJob>,
+    reads: VecDeque<ReadJob>,
     /// Whether the last flush deletes rows.
     is_compacting: bool,
 }
@@ -103,6 +105,10 @@ impl BackgroundWork for QueuedWork {
 
     fn prepare(&mut self, job: SegmentJob) {
         self.segments.push(job);
+    }
+
+    fn read(&mut self, job: ReadJob) {
+        self.reads.push_back(job);
     }
 }
 
@@ -186,7 +192,12 @@ impl Member {
             Err(error) => return Ok(Err(Exit::from(&error))),
         };
         let Assembled { handle, worker: flusher, data_dir, core } = assembled;
-        let queued = QueuedWork { flusher: work, segments: Vec::new(), is_compacting: false };
+        let queued = QueuedWork {
+            flusher: work,
+            segments: Vec::new(),
+            reads: VecDeque::new(),
+            is_compacting: false,
+        };
         let owner = Owner::new(core, handle.clone(), queued);
         let (kv, lease, maintenance) = api::services(handle.clone(), self.metrics.clone(), LIMITS);
         let replies = handle.clone();
@@ -332,6 +343,22 @@ impl RunningMember {
 
     pub(crate) fn needs_segment(&mut self) -> bool {
         !self.owner.background().segments.is_empty()
+    }
+
+    /// Reads the next batch for a lagging member, if the owner thread has asked for one. Returns whether there were entries.
+    ///
+    /// # Errors
+    /// The violation, if the reader takes the WAL for corrupt. A state snapshot would hide that mistake.
+    pub(crate) fn read_log(&mut self) -> Result<bool, Violation> {
+        match self.owner.background().reads.pop_front().map(ReadJob::run) {
+            Some(Ok(entries)) => Ok(entries > 0),
+            Some(Err(WalError::Io { .. })) | None => Ok(false),
+            Some(Err(error)) => Err(Violation::new("a leader can read its WAL", error.to_string())),
+        }
+    }
+
+    pub(crate) fn needs_log_read(&mut self) -> bool {
+        !self.owner.background().reads.is_empty()
     }
 
     /// Delivers the replies of past turns of the owner thread.

@@ -34,6 +34,15 @@ pub struct Options {
     pub echo: bool,
 }
 
+/// How often lagging members were served by other means than the log in memory.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct CatchUps {
+    /// Batches of entries that leaders have read from their WAL.
+    pub wal_batches: u64,
+    /// State snapshots that members have installed.
+    pub state_snapshots: u64,
+}
+
 /// The report of one run.
 #[derive(Clone, Debug, Default)]
 pub struct SeedReport {
@@ -41,6 +50,7 @@ pub struct SeedReport {
     pub hash: u64,
     pub requests: u64,
     pub restarts: u64,
+    pub catch_ups: CatchUps,
     /// The number of disk operations that changed something.
     pub disk_changes: u64,
     /// Whether a planned crash or kill happened.
@@ -73,6 +83,7 @@ pub(crate) struct Record {
     pub(crate) coverage: Coverage,
     pub(crate) requests: u64,
     pub(crate) restarts: u64,
+    pub(crate) catch_ups: CatchUps,
     /// Whether a planned crash or kill happened.
     pub(crate) was_cut: bool,
 }
@@ -81,7 +92,14 @@ impl Record {
     /// Returns an empty record. With `echo`, the event log is also printed.
     pub(crate) fn new(echo: bool) -> Self {
         let (trace, coverage) = (Trace::new(echo), Coverage::default());
-        Self { trace, coverage, requests: 0, restarts: 0, was_cut: false }
+        Self {
+            trace,
+            coverage,
+            requests: 0,
+            restarts: 0,
+            catch_ups: CatchUps::default(),
+            was_cut: false,
+        }
     }
 
     pub(crate) fn report(self, result: Result<(), Violation>, disk_changes: u64) -> SeedReport {
@@ -90,6 +108,7 @@ impl Record {
             hash: self.trace.hash(),
             requests: self.requests,
             restarts: self.restarts,
+            catch_ups: self.catch_ups,
             was_cut: self.was_cut,
             coverage: self.coverage,
             failure: result.err().map(|Violation { invariant, text }| Failure {
@@ -114,6 +133,7 @@ pub struct Summary {
     pub seeds: u64,
     pub requests: u64,
     pub restarts: u64,
+    pub catch_ups: CatchUps,
     pub disk_changes: u64,
     pub coverage: Coverage,
     /// The hash of each event log, by seed or cut.
@@ -165,6 +185,8 @@ impl Summary {
         self.seeds += 1;
         self.requests += report.requests;
         self.restarts += report.restarts;
+        self.catch_ups.wal_batches += report.catch_ups.wal_batches;
+        self.catch_ups.state_snapshots += report.catch_ups.state_snapshots;
         self.disk_changes += report.disk_changes;
         self.coverage.add(&report.coverage);
         self.hashes.insert(number, report.hash);

@@ -146,17 +146,54 @@ fn member_without_quorum_trusts_no_stranger() -> Outcome {
 
 #[test]
 fn state_snapshot_brings_users() -> Outcome {
-    let mut cluster = Cluster::start_direct(&program(), 3)?;
+    let mut cluster = Cluster::start_direct(&program().with(&["--max-wals=1"]), 3)?;
     let leader = cluster.leader()?;
     let (follower, url) = (cluster.others(leader)[0], cluster[leader].url());
     Login::anonymous(&url)?.add_user("first")?;
     cluster.kill(follower)?;
     let (root, shop) = (Login::secure(&url)?, Login::of("shop", &url)?);
     root.outrun_log()?;
+    cluster.wait_wal_released(follower)?;
     cluster.restart(follower)?;
     cluster.wait_log(follower, "receiving a state snapshot")?;
     let shop = shop.at(&cluster[follower].url())?;
     assert_eq!(["shop/a", "other"].map(|key| verdict(shop.put(key, ""))), ["ok", DENIED]);
+    Ok(())
+}
+
+#[test]
+fn slow_request_log_names_keys_and_client() -> Outcome {
+    let server = Server::start(&program().with(&["--warning-unary-request-duration=1us"]))?;
+    Login::secure(&server.url())?;
+    let shop = Login::of("shop", &server.url())?;
+    // The log drops lines that come too often.
+    let line_of = |method: &str, request: &dyn Fn() -> Outcome| {
+        let (deadline, field) =
+            (std::time::Instant::now() + START_DEADLINE, format!(r#""method":"{method}""#));
+        loop {
+            request()?;
+            let log = server.log();
+            let is_slow = |line: &&str| line.contains("slow request") && line.contains(&field);
+            if let Some(line) = log.lines().find(is_slow) {
+                return Ok(line.to_owned());
+            }
+            ensure!(std::time::Instant::now() < deadline, "{log}");
+        }
+    };
+    let (key, range_end) = (b"shop/\n\xff"[..].into(), "shop0".into());
+    let range = pb::RangeRequest { key, range_end, ..Default::default() };
+    let line = line_of("Range", &|| shop.send("KV/Range", range.clone()))?;
+    for field in
+        [r#""subject":"shop/\\n\\xff..shop0""#, r#""address":"127.0.0.1:"#, r#""user":"shop""#]
+    {
+        ensure!(line.contains(field), "{line}");
+    }
+    let long_key = format!("shop/{}", "k".repeat(100_000));
+    let line = line_of("Put", &|| shop.put(&long_key, "secret-value"))?;
+    ensure!(line.contains("shop/kkk") && line.len() < 2000, "{line}");
+    line_of("Authenticate", &|| Login::of("shop", &server.url()).map(drop))?;
+    let log = server.log();
+    ensure!(!log.contains("secret-") && !log.contains(&shop.token), "{log}");
     Ok(())
 }
 

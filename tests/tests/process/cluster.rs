@@ -178,15 +178,16 @@ fn leader_with_hanging_disk_is_replaced() -> Outcome {
     })
 }
 
-/// The log in memory has 64 MiB, and the member needs older entries.
+/// The log in memory and the WAL have 64 MiB, and the member needs older entries.
 #[test]
 fn member_that_lags_far_gets_state_snapshot() -> Outcome {
-    let mut cluster = cluster()?;
+    let mut cluster = Cluster::start(&quorate().with(&["--max-wals=1"]), MEMBERS)?;
     under_load(&mut cluster, ELECTION_MAX, |cluster| {
         let leader = cluster.leader()?;
         let follower = cluster.others(leader)[0];
         cluster.kill(follower)?;
         put_more_than_log(&cluster[leader].url())?;
+        cluster.wait_wal_released(follower)?;
         cluster.respawn(follower)?;
         cluster.wait_log(follower, "receiving a state snapshot")?;
         // The leader keeps what the follower needs after the snapshot.

@@ -12,6 +12,7 @@ mod ctl;
 mod demo;
 mod differ;
 mod durability;
+mod failover;
 mod frames;
 mod full_disk;
 mod gateway;

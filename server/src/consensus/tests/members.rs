@@ -287,3 +287,84 @@ fn follower_that_needs_trimmed_entries_gets_the_state() {
     cluster.settle();
     assert_eq!(cluster.members[&leader].applied, 105);
 }
+
+/// Returns a cluster, its leader without entries in memory, and a former leader that has 50 other entries.
+fn cluster_with_diverged_member() -> (Cluster, u64, u64) {
+    let mut cluster = Cluster::new(3, 5);
+    let away = cluster.elect();
+    cluster.isolated.push(away);
+    cluster.propose(away, 50).unwrap();
+    cluster.settle();
+    cluster.crash(away);
+    cluster.isolated.clear();
+    let first = cluster.elect();
+    cluster.propose(first, 100).unwrap();
+    cluster.settle();
+    // A later leader must search for the last entry that matches.
+    cluster.crash(first);
+    cluster.start(first);
+    let leader = cluster.elect();
+    cluster.node(leader).trim(u64::MAX, 0);
+    cluster.start(away);
+    (cluster, leader, away)
+}
+
+/// Ticks until the leader reports a lagging member, and returns its gap.
+fn next_gap(cluster: &mut Cluster, leader: u64) -> Option<Gap> {
+    for _ in 0..50 {
+        cluster.settle();
+        if let Some(id) = cluster.lagging.pop() {
+            assert!(cluster.lagging.is_empty(), "one batch at a time");
+            return cluster.node(leader).open_gap(id);
+        }
+        cluster.tick_all();
+    }
+    None
+}
+
+/// Reads at most 30 entries from the disk of a member.
+fn read_gap(cluster: &Cluster, id: u64, gap: Gap) -> Option<GapEntries> {
+    let log = &cluster.members[&id].disk.entries[gap.after as usize - 1..gap.applied.0 as usize];
+    let entries = log[1..].iter().take(30).cloned().collect();
+    Some(GapEntries { previous_term: log[0].term, entries })
+}
+
+#[test]
+fn diverged_member_catches_up_despite_lost_batch() {
+    let (mut cluster, leader, away) = cluster_with_diverged_member();
+    let mut asked = Vec::new();
+    while let Some(gap) = next_gap(&mut cluster, leader) {
+        let read = read_gap(&cluster, leader, gap);
+        assert!(!cluster.node(leader).fill_gap(gap, read));
+        cluster.take(leader);
+        asked.push(gap.after);
+        if asked.len() == 3 {
+            cluster.network.clear();
+        }
+        assert!(asked.len() < 10, "{asked:?}");
+    }
+    assert_eq!(asked, [54, 4, 34, 34, 64, 94]);
+    assert_eq!(cluster.members[&away].disk.entries, cluster.members[&leader].disk.entries);
+}
+
+#[test]
+fn deposed_leader_drops_entries_from_disk() {
+    let (mut cluster, leader, away) = cluster_with_diverged_member();
+    let gap = next_gap(&mut cluster, leader).unwrap();
+    let other = 6 - leader - away;
+    cluster.node(leader).transfer_leader(other).unwrap();
+    cluster.take(leader);
+    cluster.settle();
+    assert_eq!(cluster.leader(), Some(other));
+    let read = read_gap(&cluster, leader, gap);
+    assert!(!cluster.node(leader).fill_gap(gap, read));
+    assert_eq!(cluster.node(leader).take_ready(), None);
+}
+
+#[test]
+fn member_needs_state_if_disk_lacks_entries() {
+    let (mut cluster, leader, _) = cluster_with_diverged_member();
+    let gap = next_gap(&mut cluster, leader).unwrap();
+    assert!(cluster.node(leader).fill_gap(gap, None));
+    assert_eq!(next_gap(&mut cluster, leader), None, "the state is on its way");
+}

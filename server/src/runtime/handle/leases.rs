@@ -80,15 +80,37 @@ impl Handle {
         self.peers().ask(leader_id, question).await
     }
 
+    /// Returns once this member knows another leader than `former_id`.
+    async fn await_successor(&self, former_id: u64) {
+        loop {
+            // Created before the check, so that no change is missed.
+            let changed = self.shared.leader_changed.notified();
+            if ![0, former_id].contains(&self.status().raft.leader_id.load(Ordering::Relaxed)) {
+                return;
+            }
+            changed.await;
+        }
+    }
+
     /// Asks the leader, and asks again after an election or a broken connection. So a client does not notice them, as in
     /// etcd. Only for questions that may be answered twice.
+    ///
+    /// A frozen or isolated leader neither responds nor closes its connection, so the question is dropped once there is a
+    /// successor. A late renewal at the former leader can only extend the lease.
     async fn ask_until_answered(&self, question: Question) -> Result<Answer, RequestError> {
         let leader_id = || self.status().raft.leader_id.load(Ordering::Relaxed);
         let own_id = self.status().member_id.load(Ordering::Relaxed);
         let answer = self.in_time(async {
             loop {
-                let is_remote = ![0, own_id].contains(&leader_id());
-                match self.ask_leader(question.clone()).await {
+                let asked_id = leader_id();
+                let is_remote = ![0, own_id].contains(&asked_id);
+                let answer = tokio::select! {
+                    // A fixed order lets the simulator repeat its runs.
+                    biased;
+                    answer = self.ask_leader(question.clone()) => answer,
+                    () = self.await_successor(asked_id) => Err(RequestError::LeaderChanged),
+                };
+                match answer {
                     Err(RequestError::NoLeader | RequestError::LeaderChanged) => {}
                     // The connection to the leader may have broken.
                     Err(RequestError::Timeout) if is_remote => {}

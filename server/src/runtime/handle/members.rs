@@ -21,6 +21,9 @@ impl Handle {
     /// Has the leader change the member list, and returns the new list. As in etcd, only the transport limits the
     /// length of URLs.
     ///
+    /// The request keeps waiting for the asked member after an election. Only that member knows whether the change has
+    /// entered its log, and a leader that is to be removed responds after it has transferred leadership.
+    ///
     /// # Errors
     /// [`ChangeError`]
     pub async fn change_members(

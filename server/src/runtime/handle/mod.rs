@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::RwLock;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, oneshot};
 use tracing::{Instrument as _, info_span};
 
 use crate::auth::{AuthStore, SharedAuth};
@@ -85,6 +85,8 @@ struct Shared {
     proposal_bytes: Arc<Semaphore>,
     replies: Replies,
     status: Status,
+    /// Signals that `status` names another leader, or none.
+    leader_changed: Notify,
     next_id: AtomicU64,
     /// Replaced as a whole, so that readers hold the lock only to copy the pointer.
     members: RwLock<Arc<Vec<Member>>>,
@@ -110,6 +112,7 @@ impl Handle {
             proposal_bytes: Arc::new(Semaphore::new(PROPOSAL_BYTES_MAX)),
             replies: Replies::default(),
             status: Status::default(),
+            leader_changed: Notify::new(),
             members: RwLock::default(),
             removed: RwLock::default(),
             alarms: RwLock::default(),
@@ -330,6 +333,11 @@ impl Handle {
     /// Publishes the alarms in ascending order. Only the owner thread calls this.
     pub fn publish_alarms(&self, alarms: Vec<Alarm>) {
         *self.shared.alarms.write() = Arc::new(alarms);
+    }
+
+    /// Wakes the requests that wait for a leader's response. The owner thread has published the new leader before.
+    pub(super) fn report_leader_change(&self) {
+        self.shared.leader_changed.notify_waiters();
     }
 
     fn next_id(&self) -> RequestId {

@@ -7,7 +7,7 @@ use thiserror::Error;
 
 use crate::storage::fs::is_storage_full;
 
-/// Why the log cannot be read or written. Each of these errors ends the process.
+/// Why the log cannot be read or written. Each of these errors ends the process, except in a read for a lagging member.
 #[derive(Debug, Error)]
 pub enum WalError {
     /// The file system failed. Records that were appended since the last successful sync may be lost.

@@ -168,16 +168,10 @@ fn read_records(
             Next::End => return Ok((false, last_marker)),
             Next::Torn => return Ok((true, last_marker)),
         };
-        let damaged = |what| reader.corrupt_at(offset, what);
-        match record {
-            Record::Metadata(metadata) => replay.metadata(metadata).map_err(damaged)?,
-            Record::Entry(entry) => replay.entry(entry).map_err(damaged)?,
-            Record::State(state) => replay.hard_state(state),
-            Record::Snapshot(position, conf_state) => {
-                replay.snapshot(position, conf_state).map_err(damaged)?;
-            }
-            Record::Crc { .. } => last_marker = offset,
+        if matches!(record, Record::Crc { .. }) {
+            last_marker = offset;
         }
+        replay.record(record).map_err(|what| reader.corrupt_at(offset, what))?;
     }
 }
 

@@ -13,6 +13,8 @@
 //! One thread owns a [`Wal`]. It appends each batch of records with one write, and one sync makes any number of
 //! batches durable. No record is durable before [`Wal::sync`] returns.
 //!
+//! Other threads read committed entries for lagging members through an [`Excerpt`].
+//!
 //! The first batch after a sync begins with a *sync marker*, which is another checksum record. After a crash, a
 //! marker proves that everything before it was synced.
 //!
@@ -34,6 +36,7 @@
 //! ```
 
 mod error;
+mod excerpt;
 mod log;
 mod reader;
 mod record;
@@ -51,6 +54,7 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 
 pub use self::error::WalError;
+pub use self::excerpt::{Cursor, Excerpt};
 pub use self::record::ENTRY_DATA_BYTES_MAX;
 use self::record::Encoder;
 pub(in crate::storage) use self::segment::is_log_file;

@@ -67,6 +67,15 @@ impl SegmentReader {
         self.offset
     }
 
+    /// Continues at `offset`, where an earlier reader has found the beginning of a record.
+    pub(super) fn seek(&mut self, offset: u64) -> Result<(), WalError> {
+        if offset > self.len {
+            return Err(self.corrupt_at(self.len, "the file has become shorter"));
+        }
+        self.offset = offset;
+        Ok(())
+    }
+
     pub(super) fn len(&self) -> u64 {
         self.len
     }

@@ -9,8 +9,14 @@
 //! entries 1..5 @1, snapshot 9 @3   no entries after 9 @3
 //! entries 1..5 @1, snapshot 4 @1   entries 1..5 @1: the record only adds the configuration of entry 4
 //! entries 1..5 @1, snapshot 4 @3   no entries after 4 @3: raft installed a snapshot with another term
+//! entries 1..5 @1, snapshot 4 @1, entry 4 @2    corrupt
 //! ```
+//!
+//! No release writes an entry at or below the index of an earlier snapshot record. That record names a committed
+//! entry: an applied configuration change, a received state or a restored backup. Raft never replaces committed
+//! entries, and a start either continues after a received state or exits.
 
+use super::record::Record;
 use super::segment::NUMBER_MAX;
 use super::{Metadata, Position, WalContents};
 use crate::consensus::{ConfState, Entry, HardState};
@@ -21,6 +27,8 @@ pub(super) struct Replay {
     hard_state: HardState,
     conf_state: Option<(Position, ConfState)>,
     base: Option<Position>,
+    /// The highest index of a snapshot record, since the last one that replaced the log. At most `last_index`.
+    snapshot_index: u64,
     entries: Vec<Entry>,
     /// The index of the last entry so far.
     last_index: u64,
@@ -46,10 +54,23 @@ impl Replay {
             hard_state: HardState::default(),
             conf_state: None,
             base: None,
+            snapshot_index: 0,
             entries: Vec::new(),
             last_index: first_index.saturating_sub(1),
             terms: Vec::new(),
         }
+    }
+
+    /// Takes the next record. The error says how the record contradicts the earlier ones.
+    pub(super) fn record(&mut self, record: Record) -> Result<(), String> {
+        match record {
+            Record::Metadata(metadata) => self.metadata(metadata)?,
+            Record::Entry(entry) => self.entry(entry)?,
+            Record::State(state) => self.hard_state(state),
+            Record::Snapshot(position, conf_state) => self.snapshot(position, conf_state)?,
+            Record::Crc { .. } => {}
+        }
+        Ok(())
     }
 
     pub(super) fn metadata(&mut self, metadata: Metadata) -> Result<(), String> {
@@ -64,14 +85,20 @@ impl Replay {
         }
     }
 
-    pub(super) fn hard_state(&mut self, state: HardState) {
+    fn hard_state(&mut self, state: HardState) {
         self.hard_state = state;
     }
 
-    pub(super) fn entry(&mut self, entry: Entry) -> Result<(), String> {
+    fn entry(&mut self, entry: Entry) -> Result<(), String> {
         let Entry { index, term, .. } = entry;
         if index == 0 || index > self.last_index + 1 {
             return Err(format!("entry {index} follows entry {}", self.last_index));
+        }
+        if index <= self.snapshot_index {
+            return Err(format!(
+                "entry {index} follows a snapshot at index {}",
+                self.snapshot_index
+            ));
         }
         self.cut_terms(index);
         match self.terms.last() {
@@ -93,7 +120,7 @@ impl Replay {
         Ok(())
     }
 
-    pub(super) fn snapshot(
+    fn snapshot(
         &mut self,
         position: Position,
         conf_state: Option<ConfState>,
@@ -104,6 +131,7 @@ impl Replay {
         }
         let replaces =
             index > self.last_index || self.term_at(index).is_some_and(|known| known != term);
+        self.snapshot_index = if replaces { index } else { index.max(self.snapshot_index) };
         if replaces {
             self.entries.clear();
             self.terms = vec![position];
@@ -161,7 +189,13 @@ impl Replay {
         self.base.map_or(self.from, |base| base.index)
     }
 
-    fn term_at(&self, index: u64) -> Option<u64> {
+    pub(super) fn last_index(&self) -> u64 {
+        self.last_index
+    }
+
+    /// Returns the term of the entry at `index`, which is at most the last index. Returns `None` if the entry precedes
+    /// the first record, or a snapshot that replaced the log.
+    pub(super) fn term_at(&self, index: u64) -> Option<u64> {
         if index == 0 {
             return Some(0);
         }

@@ -55,7 +55,7 @@ impl Copies {
             self.running.retain_mut(|copy| {
                 copy.process.prepare_segment();
                 copy.process.flusher_step();
-                copy.process.tick(TICK_MS).is_ok()
+                copy.process.read_log().is_ok() && copy.process.tick(TICK_MS).is_ok()
             });
         }
     }

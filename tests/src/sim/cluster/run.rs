@@ -420,7 +420,9 @@ impl Run {
                 self.deliver(packet)?;
             }
             for at in 0..self.machines.len() {
-                for turn in [Turn::Tick, Turn::Flusher, Turn::PrepareSegment, Turn::Owner] {
+                for turn in
+                    [Turn::Tick, Turn::Flusher, Turn::PrepareSegment, Turn::ReadLog, Turn::Owner]
+                {
                     self.take_turn(at, turn)?;
                 }
             }

@@ -64,6 +64,7 @@ pub(crate) enum Turn {
     Owner,
     Flusher,
     PrepareSegment,
+    ReadLog,
     Tick,
 }
 
@@ -133,13 +134,14 @@ impl Node {
         may_send: bool,
         tick_weight: u64,
     ) -> Turn {
-        const TURNS: [Turn; 7] = [
+        const TURNS: [Turn; 8] = [
             Turn::SendRequest,
             Turn::PollClient,
             Turn::DeliverReplies,
             Turn::Owner,
             Turn::Flusher,
             Turn::PrepareSegment,
+            Turn::ReadLog,
             Turn::Tick,
         ];
         let (owner_runs, flusher_runs) = self.faults.running_threads();
@@ -150,6 +152,7 @@ impl Node {
             if owner_runs { 25 } else { 0 },
             if flusher_runs { 20 } else { 0 },
             if process.needs_segment() { 6 } else { 0 },
+            if process.needs_log_read() { 15 } else { 0 },
             if owner_runs { tick_weight } else { 0 },
         ];
         TURNS[self.rng.weighted(&weights)]
@@ -184,6 +187,10 @@ impl Node {
                 self.faults.activity = process.flusher_activity().unwrap_or(Activity::Flush);
                 let step = process.flusher_step();
                 self.note_flusher_step(step.as_ref(), traffic);
+            }
+            Turn::ReadLog => {
+                self.faults.activity = Activity::Read;
+                traffic.record.catch_ups.wal_batches += u64::from(process.read_log()?);
             }
             Turn::PrepareSegment => {
                 self.faults.activity = Activity::Rotation;
@@ -244,7 +251,10 @@ impl Node {
             return Ok(Some(ProcessEnd::DiskDown));
         }
         match turned {
-            Err(RunError::StateReceived) => return Ok(Some(ProcessEnd::StateReceived)),
+            Err(RunError::StateReceived) => {
+                traffic.record.catch_ups.state_snapshots += 1;
+                return Ok(Some(ProcessEnd::StateReceived));
+            }
             Err(RunError::Removed) => return Ok(Some(ProcessEnd::Removed)),
             Err(RunError::DataLost | RunError::Fatal(Fatal::RolledBack { .. })) => {
                 return Ok(Some(ProcessEnd::DataLost));

@@ -130,6 +130,7 @@ impl Run {
                     .err()
                     .map(|error| error.to_string())
             }
+            _ if process.needs_log_read() => drop(process.read_log()?),
             _ => process.prepare_segment(),
         }
         self.levels[at] = handle.level().get();

@@ -2,6 +2,7 @@
 
 mod crash;
 mod damage;
+mod excerpt;
 mod full;
 mod short;
 
@@ -193,6 +194,27 @@ fn installed_snapshot_replaces_the_log() {
         let (_, contents) = open(&fs, index + 20);
         assert_eq!(contents.snapshot, Position { index: index + 20, term: 7 });
         assert_eq!(contents.entries, entries(index + 21..=index + 30, 7));
+    }
+}
+
+#[test]
+fn entry_at_or_below_snapshot_record_is_corrupt() {
+    // The first two snapshots replace the log. The last one only adds a configuration.
+    for (index, term) in [(9, 2), (4, 2), (4, 1)] {
+        for next in [1, index, index + 1] {
+            let fs = TestFs::default();
+            let mut wal = create(&fs, SMALL);
+            wal.append(&entries(1..=5, 1), None).unwrap();
+            wal.append_snapshot(Position { index, term }, &conf(&[1])).unwrap();
+            wal.append(&[entry(next, 3, 10)], None).unwrap();
+            match Wal::open(fs.shared(), dir(), SMALL, 0) {
+                Ok((wal, _)) => assert_eq!((next, wal.last_index()), (index + 1, next)),
+                Err(error) => {
+                    let text = format!("entry {next} follows a snapshot at index {index}");
+                    assert!(next <= index && error.to_string().ends_with(&text), "{error}");
+                }
+            }
+        }
     }
 }
 

@@ -1,0 +1,162 @@
+//! Failures as clients see them: a lagging member keeps its connections, and no request waits for a former leader.
+
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, bail, ensure};
+use quorate_proto::etcdserverpb as pb;
+use quorate_proto::etcdserverpb::cluster_client::ClusterClient;
+use quorate_proto::etcdserverpb::kv_client::KvClient;
+use quorate_proto::etcdserverpb::lease_client::LeaseClient;
+use quorate_proto::etcdserverpb::watch_request::RequestUnion;
+use quorate_tests::load::connect;
+use quorate_tests::login::Login;
+use quorate_tests::process::START_DEADLINE;
+use quorate_tests::process::cluster::Cluster;
+use tonic::transport::Channel;
+use tonic::{Code, Status, Streaming};
+
+use super::{Outcome, quorate, runtime};
+
+const FROM_WAL: &str = "sending entries from the WAL";
+const LEASE: i64 = 1;
+const POLL: Duration = Duration::from_millis(10);
+
+/// Repeats a request that a slow election may fail.
+fn retry(mut request: impl FnMut() -> Outcome) -> Outcome {
+    let deadline = Instant::now() + START_DEADLINE;
+    loop {
+        match request() {
+            Err(_) if Instant::now() < deadline => std::thread::sleep(POLL),
+            result => return result,
+        }
+    }
+}
+
+/// Cuts a follower off during `meanwhile`, which writes the key `k`. The follower's watch must then get that write.
+fn check_catch_up(meanwhile: impl FnOnce(&mut Cluster, &[usize]) -> Outcome) -> Outcome {
+    let mut cluster = Cluster::start(&quorate(), 3)?;
+    let follower = cluster.others(cluster.leader()?)[0];
+    let others = cluster.others(follower);
+    let client = Login::anonymous(&cluster[follower].url())?;
+    let create = pb::WatchCreateRequest { key: "k".into(), ..Default::default() };
+    let create = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
+    let mut watch: Streaming<pb::WatchResponse> = client.open("Watch/Watch", create)?;
+    ensure!(client.next(&mut watch)?.created);
+    cluster.links().isolate(follower);
+    meanwhile(&mut cluster, &others)?;
+    cluster.links().heal();
+    cluster.wait_healthy(follower)?;
+    let log = cluster[follower].log();
+    ensure!(!log.contains("state snapshot"), "{log}");
+    ensure!(!client.next(&mut watch)?.events.is_empty());
+    // The log line may be written after the entries have arrived.
+    retry(|| {
+        ensure!(others.iter().any(|other| cluster[*other].log().contains(FROM_WAL)));
+        Ok(())
+    })
+}
+
+fn put(cluster: &Cluster, member: usize) -> Outcome {
+    retry(|| Login::anonymous(&cluster[member].url())?.put("k", "v"))
+}
+
+#[test]
+fn follower_catches_up_after_restarts_of_others() -> Outcome {
+    check_catch_up(|cluster, others| {
+        put(cluster, others[0])?;
+        // A clean stop flushes the put. So no later start has it in memory, even after a kill.
+        for &member in others {
+            ensure!(cluster.terminate(member)? == Some(0), "{}", cluster[member].log());
+        }
+        others.iter().try_for_each(|member| cluster.respawn(*member))?;
+        others.iter().try_for_each(|member| cluster.wait_healthy(*member))?;
+        cluster.kill(others[0])?;
+        cluster.kill(others[1])?;
+        others.iter().try_for_each(|member| cluster.respawn(*member))?;
+        others.iter().try_for_each(|member| cluster.wait_healthy(*member))
+    })
+}
+
+#[test]
+fn follower_catches_up_beyond_log_in_memory() -> Outcome {
+    check_catch_up(|cluster, others| {
+        put(cluster, others[0])?;
+        Login::anonymous(&cluster[others[0]].url())?.outrun_log()
+    })
+}
+
+async fn renew(channel: &Channel) -> Result<(), Status> {
+    let requests = tokio_stream::once(pb::LeaseKeepAliveRequest { id: LEASE });
+    let mut replies = LeaseClient::new(channel.clone()).lease_keep_alive(requests).await?;
+    assert_eq!(replies.get_mut().message().await?.map(|reply| reply.ttl), Some(600));
+    Ok(())
+}
+
+/// Sends each kind of request that needs the leader, all at once.
+async fn ask_everything(channel: &Channel) -> Result<(), Status> {
+    let (mut reads, mut writes) = (KvClient::new(channel.clone()), KvClient::new(channel.clone()));
+    let (mut leases, mut members) =
+        (LeaseClient::new(channel.clone()), ClusterClient::new(channel.clone()));
+    let put = pb::PutRequest { key: "once".into(), prev_kv: true, ..Default::default() };
+    let (_, _, lease, _, put) = tokio::try_join!(
+        renew(channel),
+        reads.range(pb::RangeRequest { key: "k".into(), ..Default::default() }),
+        leases.lease_time_to_live(pb::LeaseTimeToLiveRequest { id: LEASE, keys: true }),
+        members.member_list(pb::MemberListRequest { linearizable: true }),
+        writes.put(put),
+    )?;
+    assert_eq!(lease.get_ref().granted_ttl, 600);
+    assert!(put.get_ref().prev_kv.is_empty(), "applied twice");
+    Ok(())
+}
+
+/// Lets the leader fall silent. Requests at a follower must end before the next leader has answered many later ones.
+fn check_requests_move_on(silence: impl FnOnce(&Cluster, usize) -> Outcome) -> Outcome {
+    const LATER_RENEWALS: usize = 100;
+    /// Requests time out if a busy machine needs longer for the election.
+    const REQUEST_TIMEOUT: Duration = Duration::from_secs(7);
+    let cluster = Cluster::start(&quorate(), 3)?;
+    let leader = cluster.leader()?;
+    let url = cluster[cluster.others(leader)[0]].url();
+    let grant = pb::LeaseGrantRequest { id: LEASE, ttl: 600 };
+    Login::anonymous(&url)?.send("Lease/LeaseGrant", grant)?;
+    let runtime = runtime()?;
+    let channel = runtime.block_on(connect(&url))?;
+    silence(&cluster, leader)?;
+    let began = Instant::now();
+    let later = async {
+        // The put ends once the follower knows the next leader.
+        let put = pb::PutRequest { key: "k".into(), ..Default::default() };
+        KvClient::new(channel.clone()).put(put).await?;
+        for _ in 0..LATER_RENEWALS {
+            renew(&channel).await?;
+        }
+        Ok::<(), Status>(())
+    };
+    let asked = runtime.block_on(async {
+        tokio::select! {
+            biased;
+            asked = ask_everything(&channel) => Ok(asked),
+            Ok(()) = later => bail!("a request still waits for the former leader"),
+        }
+    })?;
+    match asked {
+        Err(status) if status.code() == Code::Unavailable && began.elapsed() >= REQUEST_TIMEOUT => {
+            Ok(())
+        }
+        asked => asked.context("a request failed during the election"),
+    }
+}
+
+#[test]
+fn no_request_waits_for_frozen_leader() -> Outcome {
+    check_requests_move_on(|cluster, leader| cluster[leader].pause())
+}
+
+#[test]
+fn no_request_waits_for_isolated_leader() -> Outcome {
+    check_requests_move_on(|cluster, leader| {
+        cluster.links().isolate(leader);
+        Ok(())
+    })
+}
