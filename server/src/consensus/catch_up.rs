@@ -17,7 +17,7 @@
 use std::collections::BTreeMap;
 
 use raft::eraftpb::{self, MessageType};
-use raft::{ProgressState, Raft, StateRole};
+use raft::{Progress, ProgressState, Raft, StateRole};
 
 use super::convert::to_raft_entry;
 use super::log_view::LogView;
@@ -83,10 +83,16 @@ impl CatchUps {
     ) -> bool {
         let is_awaited = |batch: &&mut Batch| batch.gap == gap && batch.sent_ticks.is_none();
         let Some(batch) = self.0.get_mut(&gap.member_id).filter(is_awaited) else { return false };
-        let is_paused = is_paused(raft, gap);
-        let Some(GapEntries { previous_term, entries }) = read.filter(|_| is_paused) else {
+        let applied_index = raft.raft_log.applied;
+        let Some(progress) = paused(raft, gap) else {
             self.0.remove(&gap.member_id);
-            return is_paused;
+            return false;
+        };
+        let Some(GapEntries { previous_term, entries }) = read else {
+            // Raft continues after this index. The caller keeps only the entries after the state that it captures now.
+            progress.pending_snapshot = applied_index;
+            self.0.remove(&gap.member_id);
+            return true;
         };
         batch.sent_ticks = Some(0);
         let mut append = eraftpb::Message {
@@ -138,18 +144,16 @@ impl CatchUps {
     }
 }
 
-/// Returns whether this member still leads the term of `gap`, and raft sends nothing to the lagging member.
-fn is_paused(raft: &Raft<LogView>, gap: Gap) -> bool {
-    let state = raft.prs().get(gap.member_id).map(|progress| progress.state);
-    (raft.state, raft.term, state) == (StateRole::Leader, gap.term, Some(ProgressState::Snapshot))
+/// Returns the progress of the lagging member, if it is still paused and this member still leads the term of `gap`.
+fn paused(raft: &mut Raft<LogView>, gap: Gap) -> Option<&mut Progress> {
+    let leads = (raft.state, raft.term) == (StateRole::Leader, gap.term);
+    let progress = raft.mut_prs().get_mut(gap.member_id)?;
+    (leads && progress.state == ProgressState::Snapshot).then_some(progress)
 }
 
 /// Lets raft wait for the response to the batch, as if raft had sent it as a probe. Returns the matched index.
 fn resume(raft: &mut Raft<LogView>, gap: Gap) -> Option<u64> {
-    if !is_paused(raft, gap) {
-        return None;
-    }
-    let progress = raft.mut_prs().get_mut(gap.member_id)?;
+    let progress = paused(raft, gap)?;
     progress.become_probe();
     progress.next_idx = gap.after.max(progress.matched) + 1;
     progress.pause();

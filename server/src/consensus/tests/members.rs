@@ -343,7 +343,8 @@ fn diverged_member_catches_up_despite_lost_batch() {
         }
         assert!(asked.len() < 10, "{asked:?}");
     }
-    assert_eq!(asked, [54, 4, 34, 34, 64, 94]);
+    // One rejection leads back to the commit index of the member. The third batch is read twice.
+    assert_eq!(asked, [105, 4, 34, 34, 64, 94]);
     assert_eq!(cluster.members[&away].disk.entries, cluster.members[&leader].disk.entries);
 }
 
@@ -363,8 +364,16 @@ fn deposed_leader_drops_entries_from_disk() {
 
 #[test]
 fn member_needs_state_if_disk_lacks_entries() {
-    let (mut cluster, leader, _) = cluster_with_diverged_member();
+    let (mut cluster, leader, away) = cluster_with_diverged_member();
     let gap = next_gap(&mut cluster, leader).unwrap();
+    // The state includes the entries that are applied during the read.
+    cluster.propose(leader, 10).unwrap();
+    cluster.settle();
     assert!(cluster.node(leader).fill_gap(gap, None));
     assert_eq!(next_gap(&mut cluster, leader), None, "the state is on its way");
+    let state = cluster.members[&leader].disk.clone();
+    cluster.node(leader).trim(u64::MAX, 0);
+    cluster.add(away, Disk { hard_state: HardState { vote: 0, ..state.hard_state }, ..state });
+    cluster.node(leader).report_state_sent(away);
+    assert_eq!(next_gap(&mut cluster, leader), None, "raft continues after the state");
 }
