@@ -30,8 +30,7 @@ pub(super) async fn find(
 ) -> Result<(), ServerError> {
     let found = DataDir::identity_at(&setup.fs, &setup.data_dir, setup.wal_dir.as_deref());
     let found = found.map_err(RecoverError::from)?;
-    // The operator deletes the volume of a member that peers refuse, and the original `member` may lie on that volume.
-    // So under automation, a deleted or replaced `member` needs a confirmation.
+    // The operator decides by these exit codes whether it replaces the volume. So they stay those of release 0.1.
     if config.join.start_dir.is_some() {
         DataDir::check_same_member(&setup.fs, &setup.data_dir, found.as_ref())
             .map_err(RecoverError::from)?;

@@ -182,7 +182,8 @@ fn leader_with_hanging_disk_is_replaced() -> Outcome {
 #[test]
 fn member_that_lags_far_gets_state_snapshot() -> Outcome {
     let mut cluster = Cluster::start(&quorate().with(&["--max-wals=1"]), MEMBERS)?;
-    under_load(&mut cluster, ELECTION_MAX, |cluster| {
+    // Writes wait while one of the two running members releases a segment on a busy disk.
+    under_load(&mut cluster, DEADLINE, |cluster| {
         let leader = cluster.leader()?;
         let follower = cluster.others(leader)[0];
         cluster.kill(follower)?;

@@ -110,8 +110,19 @@ async fn ask_everything(channel: &Channel) -> Result<(), Status> {
     Ok(())
 }
 
+fn check_requests_move_on(silence: impl Fn(&Cluster, usize) -> Outcome) -> Outcome {
+    for _ in 0..3 {
+        if requests_move_on(&silence)? {
+            return Ok(());
+        }
+    }
+    bail!("three clusters in a row had no new leader before the requests timed out")
+}
+
 /// Lets the leader fall silent. Requests at a follower must end before the next leader has answered many later ones.
-fn check_requests_move_on(silence: impl FnOnce(&Cluster, usize) -> Outcome) -> Outcome {
+///
+/// Returns `false` if the election took too long to show that.
+fn requests_move_on(silence: impl Fn(&Cluster, usize) -> Outcome) -> anyhow::Result<bool> {
     const LATER_RENEWALS: usize = 100;
     /// Requests time out if a busy machine needs longer for the election.
     const REQUEST_TIMEOUT: Duration = Duration::from_secs(7);
@@ -142,9 +153,9 @@ fn check_requests_move_on(silence: impl FnOnce(&Cluster, usize) -> Outcome) -> O
     })?;
     match asked {
         Err(status) if status.code() == Code::Unavailable && began.elapsed() >= REQUEST_TIMEOUT => {
-            Ok(())
+            Ok(false)
         }
-        asked => asked.context("a request failed during the election"),
+        asked => asked.map(|()| true).context("a request failed during the election"),
     }
 }
 

@@ -12,18 +12,10 @@
 //! D/member/snap/db       a text that keeps etcd from using the data dir
 //! ```
 //!
-//! A data dir is created in this order: `creating.json`, the folders, the log, the state store,
-//! the identity. At the end, `creating.json` is removed. Each step is durable before the next one begins. So
-//! a crash leaves one of these states:
-//!
-//! - An identity exists: the data dir is complete.
-//! - Only `creating.json` exists: the next start creates the data dir again. It has no acknowledged data yet. But if
-//!   a backup was being restored, a start refuses the folder.
-//! - Neither file exists, but other data does: a file was lost, and the start refuses the folder.
-//!
-//! Users may delete, replace or move `member` as a whole: see `identity_files`.
+//! Users may delete, replace or move `member` as a whole: see `identity_files`. `creation` makes a new data dir.
 //! Files that do not belong to Quorate are never changed.
 
+mod creation;
 mod error;
 mod identity;
 mod identity_files;
@@ -35,13 +27,12 @@ mod tests;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use serde::{Deserialize, Serialize};
-
+use self::creation::Purpose;
 pub use self::error::{DataDirError, exit};
 pub use self::identity::{FORMAT, Identity, MadeWith, Survivor};
 pub use self::level::{APPLY_LEVEL, FIRST_LEVEL, Level, USERS_LEVEL};
 use super::fs::{OpenMode, SharedFs};
-use super::wal::{self, Owner};
+use super::wal::Owner;
 
 /// The content of `member/snap/db`, where etcd expects its database. etcd reports `invalid database` and stops.
 const NOTE_TO_ETCD: &[u8] = b"This is a data dir of Quorate, not of etcd.\n";
@@ -293,25 +284,6 @@ enum Found {
     Complete(Identity),
 }
 
-/// The purpose of a new data directory.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-enum Purpose {
-    /// A new member. It has no acknowledged data yet, so a crash loses nothing.
-    #[default]
-    Member,
-    /// `quorate snapshot restore`. A member that began anew instead would seem to have lost the keys.
-    Restore,
-}
-
-/// The content of `creating.json`.
-#[derive(Serialize, Deserialize)]
-struct Creating {
-    /// The folder in which the log is created. A log in any other folder belongs to another data dir.
-    wal_dir: PathBuf,
-    #[serde(default)]
-    purpose: Purpose,
-}
-
 #[derive(Clone)]
 struct Layout {
     root: PathBuf,
@@ -342,10 +314,6 @@ impl Layout {
         self.root.join("member/snap/db")
     }
 
-    fn creating(&self) -> PathBuf {
-        self.root.join("creating.json")
-    }
-
     /// Returns the state of the data dir without changing it.
     fn inspect(&self, fs: &SharedFs) -> Result<Found, DataDirError> {
         let flagged = [(&self.root, "--data-dir"), (&self.wal, "--wal-dir")];
@@ -366,8 +334,8 @@ impl Layout {
         if let Some(identity) = self.read_identity_of_data(fs)? {
             return self.inspect_complete(fs, identity);
         }
-        if let Some(creating) = read_whole(fs, &self.creating())? {
-            return self.inspect_unfinished(fs, &creating);
+        if let Some(purpose) = self.unfinished(fs)? {
+            return Ok(Found::Unfinished(purpose));
         }
         let note = read_whole(fs, &self.note())?;
         let has_our_note = note.as_deref() == Some(NOTE_TO_ETCD);
@@ -415,16 +383,6 @@ impl Layout {
         Ok(Found::Complete(identity))
     }
 
-    fn inspect_unfinished(&self, fs: &SharedFs, creating: &[u8]) -> Result<Found, DataDirError> {
-        let creating: Creating = serde_json::from_slice(creating).map_err(|error| {
-            DataDirError::IdentityDamaged { path: self.creating(), what: error.to_string() }
-        })?;
-        if creating.wal_dir != self.wal && has_log(fs, &self.wal)? {
-            return Err(self.foreign_log());
-        }
-        Ok(Found::Unfinished(creating.purpose))
-    }
-
     fn foreign_log(&self) -> DataDirError {
         let found = "an unknown owner".to_owned();
         DataDirError::LogForeign { path: self.wal.clone(), found }
@@ -440,53 +398,6 @@ impl Layout {
             locks.push(lock_folder(fs, folder, flag)?);
         }
         Ok(locks)
-    }
-
-    fn begin_creation(&self, fs: &SharedFs, purpose: Purpose) -> Result<(), DataDirError> {
-        let creating = Creating { wal_dir: self.wal.clone(), purpose };
-        let text = serde_json::to_vec(&creating).map_err(|error| DataDirError::Io {
-            operation: "encode the path",
-            path: self.wal.clone(),
-            error: error.into(),
-        })?;
-        self.remove_outer_identity(fs)?;
-        write_whole(fs, &self.creating(), &text)?;
-        for folder in [&self.wal, &self.index(), &self.snap()] {
-            create_durably(fs, folder)?;
-        }
-        write_whole(fs, &self.note(), NOTE_TO_ETCD)
-    }
-
-    /// Removes the files of an unfinished creation, and no other files.
-    fn remove_unfinished(&self, fs: &SharedFs) -> Result<(), DataDirError> {
-        for name in list(fs, &self.wal)? {
-            if wal::is_log_file(&name) {
-                remove(fs, &self.wal.join(name))?;
-            }
-        }
-        for name in list(fs, &self.index())? {
-            remove(fs, &self.index().join(name))?;
-        }
-        if exists(fs, &self.state())? {
-            remove(fs, &self.state())?;
-        }
-        Ok(())
-    }
-
-    /// Finishes the changes that a crash interrupted after the data dir was complete.
-    fn finish_interrupted_changes(&self, fs: &SharedFs) -> Result<(), DataDirError> {
-        if exists(fs, &self.creating())? {
-            remove(fs, &self.creating())?;
-        }
-        // An earlier process may have been killed before it synced a new name. `create_durably` syncs `member`.
-        fs.sync_dir(&self.root).map_err(DataDirError::io("sync", &self.root))?;
-        for folder in [self.index(), self.snap()] {
-            create_durably(fs, &folder)?;
-        }
-        if exists(fs, &self.note())? {
-            return Ok(());
-        }
-        write_whole(fs, &self.note(), NOTE_TO_ETCD)
     }
 }
 

@@ -24,6 +24,8 @@ use crate::storage::fs::SharedFs;
 
 /// A batch ends with the entry that reaches this many bytes, or a quarter of a segment.
 const BATCH_BYTES: u64 = 2 << 20;
+/// A member that lags by more gets a state snapshot. Batches might never reach a leader that goes on writing.
+const EXCERPT_BYTES_MAX: u64 = 1 << 30;
 
 /// The segments that may have the entries after an index, as far as they were written at one moment.
 pub struct Excerpt {
@@ -58,9 +60,12 @@ struct Mark {
 impl Wal {
     /// Prepares a read of the entries after index `after`, up to `committed`. Does not access the disk.
     ///
-    /// Returns `None` if the segment of the entry at `after` was removed.
+    /// Returns `None` if the segment of the entry at `after` was removed, or lies too far back.
     pub fn excerpt(&self, after: u64, committed: Position) -> Option<Excerpt> {
         let first = self.segments.iter().rposition(|segment| segment.index <= after)?;
+        if (self.segments.len() - first) as u64 * self.segment_bytes() > EXCERPT_BYTES_MAX {
+            return None;
+        }
         let segments: Vec<_> = self.segments.range(first..).cloned().collect();
         // A crash can undo the removal of an old segment.
         let is_complete = segments.windows(2).all(|pair| pair[0].sequence + 1 == pair[1].sequence);

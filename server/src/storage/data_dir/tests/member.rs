@@ -162,3 +162,18 @@ fn upgrade_starts_on_full_disk() {
     data_dir.copy_identity().unwrap();
     assert_eq!((fs.file(Path::new(INNER)), outer(&fs)), (None, Some(identity(7))));
 }
+
+#[test]
+fn interrupted_creation_keeps_a_returned_member() {
+    for path in ["/x/d/member/state.redb", "/x/d/member/wal/0000000000000000-0000000000000000.wal"]
+    {
+        let fs = released();
+        delete(&fs, "/x/d/member");
+        drop(DataDir::open(fs.shared(), root(), None).unwrap());
+        // The disk is mounted over the new files.
+        delete(&fs, "/x/d/member");
+        put(&fs, path, b"data");
+        assert!(DataDir::open(fs.shared(), root(), None).is_err());
+        assert_eq!(fs.file(Path::new(path)).unwrap(), b"data");
+    }
+}
