@@ -14,6 +14,9 @@ use quorate_tests::process::{Ended, Ports, Program, Server, run_to_end};
 
 use super::{Outcome, etcd, quorate};
 
+/// A busy machine causes no election that would fail a request.
+const PATIENT: &[&str] = &["--election-timeout=4000"];
+
 /// Returns an etcd whose database gets almost no write before a kill, so that the writes must come from the WAL.
 pub(super) fn unflushed_etcd() -> anyhow::Result<Program> {
     Ok(etcd()?.with(&["--backend-batch-interval=1h"]))
@@ -114,7 +117,7 @@ fn write_until_killed(
 
 #[test]
 fn killed_cluster_keeps_every_acknowledged_write() -> Outcome {
-    let mut cluster = Cluster::start_direct(&unflushed_etcd()?, 3)?;
+    let mut cluster = Cluster::start_direct(&unflushed_etcd()?.with(PATIENT), 3)?;
     let root = Login::secure(&cluster[0].url())?;
     root.send("Lease/LeaseGrant", pb::LeaseGrantRequest { id: 7, ttl: 600 })?;
     let login = |url: &String| eventually(|| Login::of("root", url));
@@ -148,7 +151,7 @@ fn killed_cluster_keeps_every_acknowledged_write() -> Outcome {
         hashes.push(eventually(|| hash(&root))?);
     }
     assert_eq!(hashes, [hashes[0]; 3]);
-    let shop = Login::of("shop", &urls[2])?;
+    let shop = eventually(|| Login::of("shop", &urls[2]))?;
     let request = pb::LeaseTimeToLiveRequest { id: 7, keys: true };
     let lease: pb::LeaseTimeToLiveResponse =
         eventually(|| shop.call("Lease/LeaseTimeToLive", request))?;
@@ -218,7 +221,8 @@ fn entries_have_the_effects_that_etcd_gave_them() -> Outcome {
 
 #[test]
 fn changes_of_members_are_kept() -> Outcome {
-    let program = etcd()?.with(&["--snapshot-count=5", "--strict-reconfig-check=false"]);
+    let program =
+        etcd()?.with(&["--snapshot-count=5", "--strict-reconfig-check=false"]).with(PATIENT);
     let mut cluster = Cluster::start_direct(&program, 1)?;
     let url = cluster[0].url();
     let call = |method, id| {
@@ -253,8 +257,7 @@ fn changes_of_members_are_kept() -> Outcome {
 
 /// Returns a stopped cluster whose member 0 has an entry that a later leader has replaced by the key `second`.
 fn with_deposed_leader() -> anyhow::Result<Cluster> {
-    let mut cluster =
-        Cluster::start_direct(&unflushed_etcd()?.with(&["--election-timeout=2000"]), 3)?;
+    let mut cluster = Cluster::start_direct(&unflushed_etcd()?.with(PATIENT), 3)?;
     cluster.move_leader(0)?;
     let (client, url) = (Client::open(&cluster[0].url())?, cluster[0].url());
     eventually(|| client.put("first", ""))?;
@@ -305,7 +308,7 @@ fn survivor_skips_overwritten_entries() -> Outcome {
 
 #[test]
 fn unapplied_change_of_users_needs_etcd() -> Outcome {
-    let mut cluster = Cluster::start_direct(&etcd()?, 2)?;
+    let mut cluster = Cluster::start_direct(&etcd()?.with(PATIENT), 2)?;
     let kill = forget_writes(&mut cluster.as_mut()[0])?;
     Login::anonymous(&cluster[0].url())?.add_user("shop")?;
     kill(&mut cluster.as_mut()[0])?;
@@ -315,6 +318,21 @@ fn unapplied_change_of_users_needs_etcd() -> Outcome {
     cluster.restart(0)?;
     cluster.terminate(0)?;
     succeed(&mut migrate_command(&cluster[0])).map(drop)
+}
+
+#[test]
+fn nested_put_under_alarm_needs_etcd() -> Outcome {
+    use pb::request_op::Request::{RequestPut, RequestTxn};
+    let mut server = Server::start(&etcd()?)?;
+    let kill = forget_writes(&mut server)?;
+    let client = Login::anonymous(&server.url())?;
+    client.send("Maintenance/Alarm", pb::AlarmRequest { action: 1, member_id: 9, alarm: 1 })?;
+    // The verdict depends on etcd's release.
+    let _ = client.send("KV/Txn", txn(RequestTxn(txn(RequestPut(put("nested", 0))))));
+    kill(&mut server)?;
+    let ended = migrate(&server, &["--check"])?;
+    ensure!(ended.code == Some(11) && ended.text.contains("only some releases"), "{}", ended.text);
+    Ok(())
 }
 
 #[test]
@@ -328,6 +346,7 @@ fn received_snapshot_replaces_older_database() -> Outcome {
     (0..50).try_for_each(|key| eventually(|| client.put(&key.to_string(), "")).map(drop))?;
     cluster.restart(2)?;
     cluster.wait_log(2, "applied snapshot")?;
+    eventually(|| client.put("after the snapshot", ""))?;
     let before = eventually(|| hash(&Login::anonymous(&cluster[2].url())?))?;
     cluster.terminate(2)?;
     // A kill before etcd's rename leaves these files.
@@ -400,6 +419,10 @@ fn restored_member_replaces_that_of_quorate() -> Outcome {
         server.restart()?;
         assert_eq!(Client::open(&server.url())?.all(0)?.len(), 1);
         assert!(server.data_dir().join(kept).join("member/snap/db").exists());
+        // Release 0.1 writes no empty line, and no copy into `member`.
+        let path = server.data_dir().join("identity.json");
+        std::fs::write(&path, std::fs::read_to_string(&path)?.trim_end())?;
     }
+    assert!(server.data_dir().join("identity-former.json").exists());
     Ok(())
 }

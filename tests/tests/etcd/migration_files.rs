@@ -186,3 +186,21 @@ fn torn_record_is_dropped_but_corruption_refused() -> Outcome {
     succeed(&mut migrate_command(&server))?;
     starts_with_keys(&mut server)
 }
+
+#[test]
+fn link_to_another_disk_is_refused() -> Outcome {
+    let mut server = with_keys(&[])?;
+    server.terminate()?;
+    let disk = server.folder().join("disk");
+    for name in ["member", "member/snap", "member/wal"] {
+        let link = server.data_dir().join(name);
+        std::fs::rename(&link, &disk)?;
+        std::os::unix::fs::symlink(&disk, &link)?;
+        let ended = migrate(&server, &[])?;
+        ensure!(ended.code == Some(1) && ended.text.contains("is a link"), "{}", ended.text);
+        std::fs::remove_file(&link)?;
+        std::fs::rename(&disk, &link)?;
+    }
+    succeed(&mut migrate_command(&server))?;
+    starts_with_keys(&mut server)
+}

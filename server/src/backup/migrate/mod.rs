@@ -43,13 +43,19 @@ pub enum MigrateError {
         path.display()
     )]
     Recreated { path: PathBuf },
+    #[error(
+        "{} is a link or a mount point, so the converted files would land on another disk; give that disk a real \
+         `member` directory and make it the --data-dir, or use it as a --wal-dir outside of `member`",
+        path.display()
+    )]
+    OtherDisk { path: PathBuf },
 }
 
 impl MigrateError {
     /// Returns the exit code with which the process ends.
     pub fn exit_code(&self) -> u8 {
         match self {
-            Self::NotEtcd { .. } => exit::SETTING,
+            Self::NotEtcd { .. } | Self::OtherDisk { .. } => exit::SETTING,
             Self::Etcd(error) => error.exit_code(),
             Self::DataDir(error) => error.exit_code(),
             Self::Write(BackupRestoreError::Member(error)) => error.exit_code(),
@@ -86,6 +92,7 @@ impl Migration {
             return Ok(None);
         }
         let wal_dir = setup.wal_dir.clone().unwrap_or_else(|| member.join("wal"));
+        swap::check_movable(&member, &wal_dir)?;
         Ok(Some(Self::Whole(Box::new(EtcdMember::read(&member, &wal_dir)?))))
     }
 
@@ -98,7 +105,7 @@ impl Migration {
         match Self::find(setup) {
             found if is_allowed => found,
             Ok(Some(Self::Whole(etcd))) if !etcd.is_restored => Err(refusal.into()),
-            Err(_) => Err(refusal.into()),
+            Err(MigrateError::Etcd(_)) => Err(refusal.into()),
             found => found,
         }
     }

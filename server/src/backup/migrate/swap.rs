@@ -21,8 +21,10 @@ use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
 use std::os::unix::fs::{MetadataExt as _, lchown};
 use std::path::{Path, PathBuf};
 
+use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags, statx};
+
 use super::MigrateError;
-use crate::storage::data_dir::{DataDirError, ETCD_BACKUP, ETCD_MIGRATION};
+use crate::storage::data_dir::{DataDir, DataDirError, ETCD_BACKUP, ETCD_MIGRATION};
 use crate::storage::fs::SharedFs;
 
 /// A file with the path of a separate WAL directory. The next attempt may have other flags.
@@ -31,6 +33,21 @@ const WAL_DIR: &str = "wal-dir";
 /// Returns whether a migration has passed the point of no return, and is not finished.
 pub(super) fn is_begun(root: &Path) -> bool {
     root.join(ETCD_MIGRATION).join("member").symlink_metadata().is_ok()
+}
+
+/// Refuses a `member` of which a rename would move only a link or a mount point, and leave the disk behind.
+pub(super) fn check_movable(member: &Path, wal_dir: &Path) -> Result<(), MigrateError> {
+    let is_mount_point = |path: &Path| {
+        statx(CWD, path, AtFlags::empty(), StatxFlags::empty())
+            .is_ok_and(|found| found.stx_attributes.contains(StatxAttributes::MOUNT_ROOT))
+    };
+    let snap = member.join("snap");
+    let mut inside =
+        snap.ancestors().chain(wal_dir.ancestors()).filter(|path| path.starts_with(member));
+    match inside.find(|path| path.is_symlink() || is_mount_point(path)) {
+        Some(path) => Err(MigrateError::OtherDisk { path: path.to_owned() }),
+        None => Ok(()),
+    }
 }
 
 /// A data directory, locked against members and other migrations.
@@ -117,6 +134,7 @@ impl Swap {
             }
             // This replaces the identity of an earlier member in this directory.
             if exists(&new.join("identity.json"))? {
+                DataDir::keep_former_identity(&self.fs, &self.root)?;
                 self.rename(&new.join("identity.json"), &self.root.join("identity.json"))?;
             }
             self.rename(&new.join("member"), &member)?;

@@ -60,6 +60,11 @@ impl DataDir {
         }
     }
 
+    /// Saves the outer file of the data dir at `path` if that is the only copy, before another program replaces it.
+    pub(crate) fn keep_former_identity(fs: &SharedFs, path: &Path) -> Result<(), DataDirError> {
+        Layout::new(path, None).keep_former(fs, None)
+    }
+
     /// Verifies that `member` is the one that last ran in the data dir at `path`, if any did. Changes nothing.
     pub(crate) fn check_same_member(
         fs: &SharedFs,

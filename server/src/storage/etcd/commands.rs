@@ -20,6 +20,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use bytes::Bytes;
 use prost::Message;
+use quorate_proto::etcdserverpb::alarm_request::AlarmAction;
 use quorate_proto::{etcdserverpb as pb, mvccpb};
 
 use super::EtcdError;
@@ -51,6 +52,8 @@ struct Translator<'a> {
     index: u64,
     auth: AuthStore,
     has_peers: bool,
+    /// Whether an alarm may be raised by now.
+    has_alarm: bool,
     learners: BTreeSet<u64>,
     /// Keys that may be attached to each lease.
     leased: BTreeMap<i64, BTreeSet<Bytes>>,
@@ -73,6 +76,7 @@ pub(super) fn translate(
         index: 0,
         auth: AuthStore::clone(&inventory.auth),
         has_peers: ids.any(|id| id != member_id),
+        has_alarm: !inventory.alarms.is_empty(),
         learners: inventory.conf_state.learners.iter().copied().collect(),
         leased: BTreeMap::new(),
         has_stored_keys: false,
@@ -126,6 +130,12 @@ impl Translator<'_> {
         let command = Request::decode(data.clone()).map_err(|_| self.refusal(UNKNOWN))?.command;
         for put in puts_of(&command) {
             self.add_leased(put.lease.unwrap_or(0), &put.key);
+        }
+        self.has_alarm |=
+            request.alarm.is_some_and(|alarm| alarm.action() == AlarmAction::Activate);
+        // Under NOSPACE, older releases refuse a transaction only for its own puts.
+        if self.has_alarm && has_only_nested_puts(&command) {
+            return Err(self.refusal(DISPUTED));
         }
         // Revision 0 lets the state machine judge by the permissions alone.
         let user = Author { name: header.username, revision: 0 };
@@ -218,6 +228,12 @@ fn has_keys(rights: Rights<'_>, txn: &Txn, checks_nested: bool) -> bool {
             Op::DeleteRange(delete) => rights.delete(delete).is_ok(),
             Op::Txn(nested) => !checks_nested || has_keys(rights, nested, true),
         })
+}
+
+fn has_only_nested_puts(command: &Command) -> bool {
+    let Command::Txn(txn) = command else { return false };
+    let has_own_put = txn.success.iter().chain(&txn.failure).any(|op| matches!(op, Op::Put(_)));
+    !has_own_put && !puts_of(command).is_empty()
 }
 
 fn puts_of(command: &Command) -> Vec<&Put> {
