@@ -44,7 +44,11 @@ pub enum EtcdError {
     Io { path: PathBuf, error: io::Error },
     #[error(transparent)]
     Image(#[from] ImageError),
-    #[error("{} has no WAL of etcd; set --wal-dir as it was set for etcd", path.display())]
+    #[error(
+        "{} has no WAL of etcd; set --wal-dir as it was set for etcd, or for `etcdutl snapshot restore`. \
+         Without that flag, the WAL is in `member/wal`",
+        path.display()
+    )]
     NoWal { path: PathBuf },
     #[error(
         "cannot use {}: {what}; if etcd still starts on this directory, let it catch up and stop it with SIGTERM. \

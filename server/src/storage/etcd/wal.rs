@@ -162,7 +162,9 @@ impl Log {
             |number| (number < NUMBER_MAX).then_some(number).ok_or("has too large a number");
         match (record.r#type(), record.data.unwrap_or_default()) {
             (CRC, stamp) if stamp.is_empty() => {}
-            (CRC, _) => return Err("belongs to Quorate, not to etcd (check --wal-dir)"),
+            (CRC, _) => {
+                return Err("belongs to Quorate, not to etcd (swap --wal-dir along with `member`)");
+            }
             (METADATA, data) => {
                 let ids = etcdserverpb::Metadata::decode(data).map_err(invalid)?;
                 self.metadata = Metadata { cluster_id: ids.cluster_id(), member_id: ids.node_id() };
