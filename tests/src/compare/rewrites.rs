@@ -42,11 +42,11 @@ fn rewritten(
     compact_each: bool,
 ) -> anyhow::Result<(Server, Instant)> {
     let mut server = Server::start(&program.clone().with(&["--quota-backend-bytes=17179869184"]))?;
-    let mut session = Session::open(&server.url())?;
     for rewrite in 0..=REWRITES {
         load(&mut server, keys, VALUE_BYTES)?;
         if compact_each || rewrite == REWRITES {
-            session.compact(true)?;
+            // A server closes a session that stays silent during the loads.
+            Session::open(&server.url())?.compact(true)?;
         }
     }
     Ok((server, Instant::now()))
