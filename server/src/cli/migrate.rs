@@ -1,6 +1,5 @@
 //! `quorate migrate`: converts the data directory of a stopped etcd in place.
 
-use std::ffi::OsString;
 use std::io::{self, Write as _};
 use std::sync::Arc;
 
@@ -8,7 +7,7 @@ use clap::{Arg, ArgMatches, Command};
 
 use super::ctl::flag;
 use crate::backup::{MigrateError, Migration};
-use crate::config::{self, ConfigError};
+use crate::config::ConfigError;
 use crate::server::setup;
 use crate::storage::data_dir::{DataDir, exit};
 use crate::storage::etcd::EtcdMember;
@@ -55,14 +54,7 @@ pub fn command(member_args: impl Iterator<Item = Arg>) -> Command {
 /// # Errors
 /// [`CommandError`], with a text for people.
 pub fn run(args: &ArgMatches) -> Result<(), CommandError> {
-    let text = |(name, value): (OsString, OsString)| {
-        Some((name.into_string().ok()?, value.into_string().ok()?))
-    };
-    let config = config::load(args, std::env::vars_os().filter_map(text))?;
-    // An ignored --data-dir would convert another directory.
-    if let Some(ignored) = config.notices.iter().find(|text| text.contains(config::BESIDE_FILE)) {
-        return Err(ConfigError(ignored.clone()).into());
-    }
+    let config = super::config_of_stopped_member(args)?;
     let setup = setup(&config, Arc::new(OsFs));
     let setup = setup.map_err(|error| ConfigError(format!("cannot start: {error}")))?;
     let dir = setup.data_dir.display();

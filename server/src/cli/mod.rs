@@ -19,7 +19,7 @@ use std::ffi::OsString;
 use clap::error::{ContextKind, ContextValue};
 use clap::{ArgMatches, Command};
 
-use crate::config::{self, ETCD_VERSION};
+use crate::config::{self, Config, ConfigError, ETCD_VERSION};
 
 /// The subcommand that starts a cluster on this machine.
 pub const DEMO: &str = "demo";
@@ -119,6 +119,19 @@ fn without_dashes(arg: &OsString) -> Option<&str> {
     let text = arg.to_str()?.strip_prefix('-')?;
     let flag = text.strip_prefix('-').unwrap_or(text);
     flag.starts_with(|c: char| c.is_ascii_alphabetic()).then_some(flag)
+}
+
+/// Returns the settings for a command that writes a data directory.
+fn config_of_stopped_member(args: &ArgMatches) -> Result<Config, ConfigError> {
+    let text = |(name, value): (OsString, OsString)| {
+        Some((name.into_string().ok()?, value.into_string().ok()?))
+    };
+    let config = config::load(args, std::env::vars_os().filter_map(text))?;
+    // With an ignored --data-dir, the command would change another directory.
+    match config.notices.iter().find(|text| text.contains(config::BESIDE_FILE)) {
+        Some(ignored) => Err(ConfigError(ignored.clone())),
+        None => Ok(config),
+    }
 }
 
 /// Returns the command line of the whole program.

@@ -4,7 +4,6 @@
 //! etcd and its tools read the snapshots of this program, and this program reads theirs.
 
 use std::collections::HashSet;
-use std::ffi::OsString;
 use std::fs::File;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::io::{self, IsTerminal as _, Write as _};
@@ -386,14 +385,7 @@ async fn verify(place: &Location) -> Result<(), SnapshotError> {
 }
 
 async fn restore_member(place: &Location, args: &ArgMatches) -> Result<(), SnapshotError> {
-    let text = |(name, value): (OsString, OsString)| {
-        Some((name.into_string().ok()?, value.into_string().ok()?))
-    };
-    let config = config::load(args, std::env::vars_os().filter_map(text))?;
-    // An ignored --data-dir would restore to an unexpected place.
-    if let Some(ignored) = config.notices.iter().find(|text| text.contains(config::BESIDE_FILE)) {
-        return Err(ConfigError(ignored.clone()).into());
-    }
+    let config = super::config_of_stopped_member(args)?;
     let data_dir = config.member.data_dir.clone();
     let restored = restore_with(place, config, args).await?;
     say(&format!(

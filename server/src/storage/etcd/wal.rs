@@ -13,13 +13,8 @@ use rustix::fs::FlockOperation;
 
 use super::{EtcdError, locked};
 use crate::consensus::{Entry, EntryKind, HardState};
+use crate::storage::wal::record::{CRC, ENTRY, METADATA, SNAPSHOT, STATE};
 use crate::storage::wal::{Metadata, Position};
-
-const METADATA: i64 = 1;
-const ENTRY: i64 = 2;
-const STATE: i64 = 3;
-const CRC: i64 = 4;
-const SNAPSHOT: i64 = 5;
 
 const WORD_BYTES: usize = 8;
 /// The number of bytes that a disk writes atomically.

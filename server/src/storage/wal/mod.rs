@@ -39,7 +39,7 @@ mod error;
 mod excerpt;
 mod log;
 mod reader;
-mod record;
+pub(super) mod record;
 mod replay;
 mod resync;
 mod segment;

@@ -43,11 +43,11 @@ pub(super) const MARKER_FRAME_BYTES: u64 = WORD_BYTES + 24;
 /// The maximum capacity of the buffers that is kept between batches, in bytes.
 const KEPT_BYTES_MAX: usize = 4 << 20;
 
-const METADATA: i64 = 1;
-const ENTRY: i64 = 2;
-const STATE: i64 = 3;
-const CRC: i64 = 4;
-const SNAPSHOT: i64 = 5;
+pub(in crate::storage) const METADATA: i64 = 1;
+pub(in crate::storage) const ENTRY: i64 = 2;
+pub(in crate::storage) const STATE: i64 = 3;
+pub(in crate::storage) const CRC: i64 = 4;
+pub(in crate::storage) const SNAPSHOT: i64 = 5;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Record {
