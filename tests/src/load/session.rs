@@ -11,8 +11,10 @@ use quorate_proto::etcdserverpb::{
 use tokio::runtime::Runtime;
 use tonic::transport::Channel;
 
-/// The longest time that one request may take. etcd compacts ten million keys in a few minutes.
-const TIMEOUT: Duration = Duration::from_secs(600);
+/// The longest time that one request may take. A range of a million keys takes a few seconds.
+const TIMEOUT: Duration = Duration::from_secs(120);
+/// A compaction of ten million keys takes a few minutes.
+const COMPACTION_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// A connection with the runtime that drives it.
 #[derive(Debug)]
@@ -64,7 +66,8 @@ impl Session {
     pub fn compact(&mut self, physical: bool) -> anyhow::Result<()> {
         let revision = self.revision()?;
         let call = self.kv.compact(CompactionRequest { revision, physical });
-        let reply = self.runtime.block_on(async { tokio::time::timeout(TIMEOUT, call).await });
+        let reply =
+            self.runtime.block_on(async { tokio::time::timeout(COMPACTION_TIMEOUT, call).await });
         reply?.context("a compaction failed")?;
         Ok(())
     }
