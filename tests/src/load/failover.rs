@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
@@ -30,8 +30,14 @@ const PREFIX: &str = "failover/";
 /// Eight clients that put new keys without a pause. Each repeats a put at the next member until one acknowledges it.
 #[derive(Debug)]
 pub struct RetryingWriters {
-    stop: Arc<AtomicBool>,
+    shared: Arc<Shared>,
     thread: Option<JoinHandle<anyhow::Result<Written>>>,
+}
+
+#[derive(Debug, Default)]
+struct Shared {
+    stop: AtomicBool,
+    acknowledged: AtomicUsize,
 }
 
 /// The acknowledged puts of all clients.
@@ -43,20 +49,35 @@ pub struct Written {
 
 impl RetryingWriters {
     pub fn start(urls: &[String]) -> anyhow::Result<RetryingWriters> {
-        let stop = Arc::new(AtomicBool::new(false));
+        let shared = Arc::new(Shared::default());
         let endpoints = urls.iter().map(|url| super::connector(url));
         let endpoints = endpoints.collect::<Result<Vec<_>, _>>()?;
-        let stopping = Arc::clone(&stop);
+        let of_thread = Arc::clone(&shared);
         let thread = std::thread::spawn(move || {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-            runtime.block_on(write_all(&endpoints, &stopping))
+            runtime.block_on(write_all(&endpoints, &of_thread))
         });
-        Ok(RetryingWriters { stop, thread: Some(thread) })
+        Ok(RetryingWriters { shared, thread: Some(thread) })
+    }
+
+    /// Waits until `count` more puts are acknowledged.
+    pub fn wait_for_puts(&self, count: usize) -> anyhow::Result<()> {
+        let acknowledged = || self.shared.acknowledged.load(Ordering::Relaxed);
+        let (before, deadline) = (acknowledged(), Instant::now() + DEADLINE);
+        // After a failure of the clients, `stop` returns the reason.
+        while acknowledged() < before + count
+            && !self.thread.as_ref().is_some_and(JoinHandle::is_finished)
+        {
+            let puts = acknowledged() - before;
+            ensure!(Instant::now() < deadline, "only {puts} puts succeeded in {DEADLINE:?}");
+            std::thread::sleep(RETRY_INTERVAL);
+        }
+        Ok(())
     }
 
     /// Stops the clients. Fails if one of them got an error that a client does not retry.
     pub fn stop(mut self) -> anyhow::Result<Written> {
-        self.stop.store(true, Ordering::Relaxed);
+        self.shared.stop.store(true, Ordering::Relaxed);
         let thread = self.thread.take().expect("only `stop` takes the thread");
         thread.join().expect("a writer does not panic")
     }
@@ -64,18 +85,18 @@ impl RetryingWriters {
 
 impl Drop for RetryingWriters {
     fn drop(&mut self) {
-        self.stop.store(true, Ordering::Relaxed);
+        self.shared.stop.store(true, Ordering::Relaxed);
     }
 }
 
-async fn write_all(endpoints: &[Connector], stop: &Arc<AtomicBool>) -> anyhow::Result<Written> {
+async fn write_all(endpoints: &[Connector], shared: &Arc<Shared>) -> anyhow::Result<Written> {
     let mut clients = tokio::task::JoinSet::new();
     for writer in 0..WRITERS {
         // Each client has connections of its own, and begins at another member.
         let mut members: Vec<_> =
             endpoints.iter().map(|endpoint| KvClient::new(endpoint.connect_lazy())).collect();
         members.rotate_left(writer % endpoints.len());
-        clients.spawn(write(members, writer, Arc::clone(stop)));
+        clients.spawn(write(members, writer, Arc::clone(shared)));
     }
     let mut written = Written::default();
     while let Some(client) = clients.join_next().await {
@@ -91,10 +112,10 @@ async fn write_all(endpoints: &[Connector], stop: &Arc<AtomicBool>) -> anyhow::R
 async fn write(
     mut members: Vec<KvClient<Channel>>,
     writer: usize,
-    stop: Arc<AtomicBool>,
+    shared: Arc<Shared>,
 ) -> anyhow::Result<Vec<(Bytes, Instant)>> {
     let mut written = Vec::new();
-    while !stop.load(Ordering::Relaxed) {
+    while !shared.stop.load(Ordering::Relaxed) {
         // A put of a new key has the same effect however often it is repeated.
         let key: Bytes = format!("{PREFIX}{writer}/{}", written.len()).into();
         let deadline = Instant::now() + DEADLINE;
@@ -104,6 +125,7 @@ async fn write(
             tokio::time::sleep(RETRY_INTERVAL).await;
         }
         written.push((key, Instant::now()));
+        shared.acknowledged.fetch_add(1, Ordering::Relaxed);
     }
     Ok(written)
 }
