@@ -10,7 +10,7 @@ use quorate_proto::etcdserverpb::cluster_client::ClusterClient;
 use quorate_proto::etcdserverpb::{MemberAddRequest, RangeRequest};
 
 use super::cache::CachedFile;
-use super::sample::{KEY_BYTES, Sample, Scale, run_on, settle, value};
+use super::sample::{KEY_BYTES, Sample, Scale, run_on, settle, value, wait_for_key};
 use crate::load::{Keys, Plan, Session, Work, connect};
 use crate::process::cluster::Cluster;
 use crate::process::{Kind, Ports, Program, Server, run_to_end};
@@ -24,7 +24,6 @@ const OVERWRITTEN: u64 = 10;
 const LAST_KEY: &str = "last";
 /// The longest time of one step.
 const DEADLINE: Duration = Duration::from_secs(1200);
-const RETRY: Duration = Duration::from_millis(10);
 
 pub fn store(program: &Program, scale: &Scale) -> anyhow::Result<Sample> {
     let program = program.clone().with(&["--quota-backend-bytes=68719476736"]);
@@ -124,15 +123,5 @@ fn seconds_of(command: &mut Command) -> anyhow::Result<f64> {
 /// Waits for the key that was written last. The read is serializable, because etcd's learners refuse other reads.
 fn wait_for_last_key(server: &mut Server) -> anyhow::Result<()> {
     let last = RangeRequest { key: LAST_KEY.into(), serializable: true, ..Default::default() };
-    let start = Instant::now();
-    loop {
-        let reply =
-            Session::open(&server.url()).and_then(|mut session| session.range(last.clone()));
-        if reply.is_ok_and(|(reply, _)| reply.count == 1) {
-            return Ok(());
-        }
-        server.check_running()?;
-        ensure!(start.elapsed() < DEADLINE, "{} lacks keys after {DEADLINE:?}", server.name());
-        std::thread::sleep(RETRY);
-    }
+    wait_for_key(server, &last, DEADLINE)
 }

@@ -10,7 +10,7 @@ use anyhow::{anyhow, bail};
 use bytes::Bytes;
 use quorate_proto::etcdserverpb::RangeRequest;
 
-use super::sample::{KEY_BYTES, Sample, Scale, VALUE_BYTES, load, value};
+use super::sample::{KEY_BYTES, Sample, Scale, VALUE_BYTES, load, value, wait_for_key};
 use super::statistics::Spread;
 use crate::load::{Keys, PacedWriters, Session};
 use crate::process::usage::Usage;
@@ -22,7 +22,6 @@ const COUNTS: usize = 21;
 /// The age of the older revision at which keys are counted.
 const REVISIONS_BACK: i64 = 10_000;
 const WRITES_PER_SECOND: u32 = 1_000;
-const RETRY: Duration = Duration::from_millis(2);
 
 struct Member {
     server: Server,
@@ -115,18 +114,7 @@ impl Member {
         let start = Instant::now();
         self.server.respawn()?;
         let request = RangeRequest { key: keys.at(keys.count() - 1), ..Default::default() };
-        loop {
-            let reply = Session::open(&self.server.url())
-                .and_then(|mut session| session.range(request.clone()));
-            if reply.is_ok_and(|(reply, _)| reply.count == 1) {
-                break;
-            }
-            self.server.check_running()?;
-            if start.elapsed() > START_DEADLINE {
-                bail!("{} does not reply within {START_DEADLINE:?}", self.server.name());
-            }
-            std::thread::sleep(RETRY);
-        }
+        wait_for_key(&mut self.server, &request, START_DEADLINE)?;
         self.sample.insert("start", start.elapsed().as_secs_f64());
         Ok(())
     }

@@ -4,9 +4,11 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
+use anyhow::bail;
 use bytes::Bytes;
+use quorate_proto::etcdserverpb::RangeRequest;
 
-use crate::load::{Keys, Outcome, Plan, Work, run};
+use crate::load::{Keys, Outcome, Plan, Session, Work, run};
 use crate::process::Server;
 use crate::process::usage::{Usage, cpu_by_thread};
 
@@ -151,4 +153,27 @@ pub fn settle(servers: &mut impl AsMut<[Server]>) -> anyhow::Result<()> {
         }
     }
     Ok(())
+}
+
+/// Waits until a starting member finds the key of `request`.
+pub fn wait_for_key(
+    server: &mut Server,
+    request: &RangeRequest,
+    within: Duration,
+) -> anyhow::Result<()> {
+    const RETRY: Duration = Duration::from_millis(2);
+    let start = Instant::now();
+    loop {
+        let reply = Session::open(&server.url()).and_then(|mut it| it.range(request.clone()));
+        let count = reply.map(|(reply, _)| reply.count);
+        if matches!(count, Ok(1)) {
+            return Ok(());
+        }
+        server.check_running()?;
+        if start.elapsed() > within {
+            let (name, log) = (server.name(), server.log());
+            bail!("{name} lacks a key after {within:?}: {count:?}\n{log}");
+        }
+        std::thread::sleep(RETRY);
+    }
 }
