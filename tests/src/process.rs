@@ -45,7 +45,9 @@ pub const STOP_DEADLINE: Duration = Duration::from_secs(60);
 
 const POLL: Duration = Duration::from_millis(10);
 const LOG_TAIL_LINES: usize = 15;
-const HTTP_TIMEOUT: Duration = Duration::from_secs(2);
+const HTTP_TIMEOUT: Duration = Duration::from_secs(60);
+/// The timeout of a request for the health, which is repeated.
+const HEALTH_TIMEOUT: Duration = Duration::from_secs(2);
 const HTTP_REPLY_BYTES_MAX: u64 = 4 << 20;
 
 /// A stopped thread of a server. Only the thread that stopped it can let it continue.
@@ -111,6 +113,14 @@ impl Program {
     pub fn with(mut self, flags: &[&str]) -> Program {
         self.flags.extend(flags.iter().map(|flag| (*flag).to_owned()));
         self
+    }
+
+    /// Sets an election timeout that a busy machine does not reach. Requests then time out after 25 s.
+    ///
+    /// The election after a kill of the leader takes over 10 s, and a lease lasts at least 15 s.
+    #[must_use]
+    pub fn patient(self) -> Program {
+        self.with(&["--election-timeout=10000"])
     }
 
     /// Requires certificates of clients and peers.
@@ -256,7 +266,7 @@ impl Server {
     pub fn wait_healthy(&mut self, within: Duration) -> anyhow::Result<()> {
         let deadline = Instant::now() + within;
         loop {
-            let health = self.get("/health");
+            let health = self.get_within("/health", HEALTH_TIMEOUT);
             if health.is_ok_and(|(status, body)| status == 200 && body.contains("\"true\"")) {
                 return Ok(());
             }
@@ -346,13 +356,25 @@ impl Server {
 
     /// Returns status and body of a GET of one of the server's pages, such as `/metrics`.
     pub fn get(&self, path: &str) -> anyhow::Result<(u16, String)> {
+        self.get_within(path, HTTP_TIMEOUT)
+    }
+
+    /// Returns the sum of the series that begin with `name`.
+    pub fn metric(&self, name: &str) -> anyhow::Result<f64> {
+        let (_, page) = self.get("/metrics")?;
+        let lines = page.lines().filter(|line| line.starts_with(name));
+        let values = lines.filter_map(|line| line.rsplit(' ').next()?.parse::<f64>().ok());
+        values.reduce(|sum, value| sum + value).with_context(|| format!("no metric {name}"))
+    }
+
+    fn get_within(&self, path: &str, timeout: Duration) -> anyhow::Result<(u16, String)> {
         let address = self.address();
         if self.program.has_tls {
             return tls::get(address, path, &tls::CLIENT);
         }
-        let mut stream = TcpStream::connect_timeout(&address, HTTP_TIMEOUT)?;
-        stream.set_read_timeout(Some(HTTP_TIMEOUT))?;
-        stream.set_write_timeout(Some(HTTP_TIMEOUT))?;
+        let mut stream = TcpStream::connect_timeout(&address, timeout)?;
+        stream.set_read_timeout(Some(timeout))?;
+        stream.set_write_timeout(Some(timeout))?;
         // A server sends a reply to HTTP/1.0 in one piece, not in chunks.
         write!(stream, "GET {path} HTTP/1.0\r\nHost: {address}\r\n\r\n")?;
         let mut reply = Vec::new();

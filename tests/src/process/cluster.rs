@@ -24,11 +24,13 @@ use tonic::transport::Channel;
 use tonic::{Response, Status};
 
 use super::links::Links;
-use super::{POLL, Ports, Program, START_DEADLINE, Server};
+use super::{Kind, POLL, Ports, Program, START_DEADLINE, Server};
 
 /// The longest wait for an election. It takes one to two seconds on an idle machine.
 const ELECTION_DEADLINE: Duration = Duration::from_secs(60);
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
+/// The timeout of a request that is repeated.
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Gets the number, the data directory and the flags of a member before its start.
 pub type Prepare<'a> = &'a dyn Fn(usize, &Path, &[String]) -> anyhow::Result<()>;
@@ -45,6 +47,8 @@ pub struct Cluster {
 
 impl Cluster {
     /// Starts a new cluster of `count` members named `m0`, `m1` and so on, and waits until all are healthy.
+    ///
+    /// The members of Quorate are then connected to each other as well.
     pub fn start(program: &Program, count: usize) -> anyhow::Result<Cluster> {
         Cluster::spawn(program, count)?.healthy()
     }
@@ -128,7 +132,22 @@ impl Cluster {
         for member in &mut self.members {
             member.wait_healthy(START_DEADLINE)?;
         }
+        self.wait_connected()?;
         Ok(self)
+    }
+
+    /// Waits until each member of Quorate is connected to all others.
+    ///
+    /// A healthy follower may reach only the leader. It then loses an election, and refuses to add the first user.
+    fn wait_connected(&self) -> anyhow::Result<()> {
+        let (deadline, peers) = (Instant::now() + START_DEADLINE, self.members.len() - 1);
+        for member in self.members.iter().filter(|it| peers > 0 && it.kind() == Kind::Quorate) {
+            while !member.metric("etcd_network_active_peers").is_ok_and(|it| it == peers as f64) {
+                ensure!(Instant::now() < deadline, "a peer is missing:\n{}", member.log_tail());
+                std::thread::sleep(POLL);
+            }
+        }
+        Ok(())
     }
 
     /// Returns the URL of each member for clients.
@@ -163,7 +182,7 @@ impl Cluster {
     pub fn leader_among(&self, members: &[usize]) -> anyhow::Result<usize> {
         let deadline = Instant::now() + ELECTION_DEADLINE;
         loop {
-            let statuses: Vec<_> = members.iter().map(|member| self.status(*member)).collect();
+            let statuses: Vec<_> = members.iter().map(|member| self.poll_status(*member)).collect();
             let statuses = statuses.iter().flatten();
             let known: Vec<(u64, u64)> =
                 statuses.map(|status| (id(status), status.leader)).collect();
@@ -190,7 +209,7 @@ impl Cluster {
             if leader == to {
                 return Ok(());
             }
-            let moved = self.ask(leader, async |mut member| {
+            let moved = self.ask(leader, ATTEMPT_TIMEOUT, async |mut member| {
                 member.move_leader(MoveLeaderRequest { target_id }).await
             });
             if let Err(error) = moved
@@ -204,7 +223,7 @@ impl Cluster {
     /// Waits until a member follows a leader.
     pub fn wait_leader(&mut self, member: usize) -> anyhow::Result<()> {
         let deadline = Instant::now() + START_DEADLINE;
-        while self.status(member).map_or(0, |status| status.leader) == 0 {
+        while self.poll_status(member).map_or(0, |status| status.leader) == 0 {
             self.members[member].check_running()?;
             if Instant::now() > deadline {
                 bail!("member {member} has no leader:\n{}", self.members[member].log_tail());
@@ -216,14 +235,19 @@ impl Cluster {
 
     /// Returns what a member says about itself, if it answers.
     pub fn status(&self, member: usize) -> anyhow::Result<StatusResponse> {
-        self.ask(member, async |mut member| member.status(StatusRequest {}).await)
+        self.ask(member, REQUEST_TIMEOUT, async |mut member| member.status(StatusRequest {}).await)
+    }
+
+    /// As [`Cluster::status`], for a caller that repeats the request.
+    fn poll_status(&self, member: usize) -> anyhow::Result<StatusResponse> {
+        self.ask(member, ATTEMPT_TIMEOUT, async |mut member| member.status(StatusRequest {}).await)
     }
 
     /// Waits until the stores have the version of the members. etcd sets it up to five seconds after its start.
     pub fn wait_store_versions(&self) -> anyhow::Result<()> {
         let deadline = Instant::now() + START_DEADLINE;
         for member in 0..self.members.len() {
-            while !self.status(member).is_ok_and(|status| has_store_version(&status)) {
+            while !self.poll_status(member).is_ok_and(|status| has_store_version(&status)) {
                 ensure!(Instant::now() < deadline, "member {member} has an old store version");
                 std::thread::sleep(POLL);
             }
@@ -234,6 +258,7 @@ impl Cluster {
     fn ask<T: Send>(
         &self,
         member: usize,
+        timeout: Duration,
         request: impl AsyncFnOnce(MaintenanceClient<Channel>) -> Result<Response<T>, Status> + Send,
     ) -> anyhow::Result<T> {
         let url = self.members[member].url();
@@ -243,7 +268,7 @@ impl Cluster {
                 let member = MaintenanceClient::new(crate::load::connect(&url).await?);
                 anyhow::Ok(request(member).await?.into_inner())
             };
-            runtime.block_on(async { tokio::time::timeout(REQUEST_TIMEOUT, ask).await? })
+            runtime.block_on(async { tokio::time::timeout(timeout, ask).await? })
         };
         // The caller may be a task of another runtime.
         std::thread::scope(|threads| threads.spawn(run).join()).expect("a request does not panic")

@@ -15,7 +15,7 @@ use tempfile::TempDir;
 use tonic::body::Body;
 use tonic::codegen::Service as _;
 
-const TIMEOUT: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The CA of this test process.
 pub static CA: LazyLock<Pair> = LazyLock::new(new_ca);

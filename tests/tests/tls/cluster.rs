@@ -13,7 +13,7 @@ use quorate_tests::process::{Ports, Program, Server};
 use quorate_transport::Certificate;
 
 use super::listeners::list_members;
-use super::{DEADLINE, Outcome, READY, assert_refused, eventually, metric, quorate, runtime};
+use super::{DEADLINE, Outcome, READY, assert_refused, eventually, quorate, runtime};
 
 /// A busy test machine causes no election with this timeout. A stalled handshake lasts twice as long.
 const PATIENT: &str = "--election-timeout=5000";
@@ -31,12 +31,9 @@ fn wait_peer_tls(cluster: &Cluster, holds: impl Fn(&TlsStatus) -> bool) -> Outco
 fn disruptions(cluster: &Cluster) -> anyhow::Result<Vec<f64>> {
     let mut counts = Vec::new();
     for member in (0..3).map(|member| &cluster[member]) {
-        eventually(
-            "all are connected",
-            || Ok(metric(member, "etcd_network_active_peers")? == 2.0),
-        )?;
-        counts.push(metric(member, "etcd_network_disconnected_peers_total")?);
-        counts.push(metric(member, "quorate_raft_term")?);
+        eventually("all are connected", || Ok(member.metric("etcd_network_active_peers")? == 2.0))?;
+        counts.push(member.metric("etcd_network_disconnected_peers_total")?);
+        counts.push(member.metric("quorate_raft_term")?);
     }
     Ok(counts)
 }
@@ -78,7 +75,7 @@ fn distrusted_peer_loses_both_connections() -> Outcome {
     own.write("peer-trusted-ca-file", &tls::new_ca().cert_pem)?;
     [0.0, 1.0, 1.0].into_iter().enumerate().try_for_each(|(member, peers)| {
         eventually("the connections close", || {
-            Ok(metric(&cluster[member], "etcd_network_active_peers")? == peers)
+            Ok(cluster[member].metric("etcd_network_active_peers")? == peers)
         })
     })
 }
@@ -152,7 +149,7 @@ fn live_switch_loses_no_write() -> Outcome {
     let wait_plaintext = |cluster: &Cluster, count| {
         let gauge = "quorate_plaintext_connections{port=\"peer\"}";
         (0..3).try_for_each(|member| {
-            eventually(gauge, || Ok(metric(&cluster[member], gauge)? == count))
+            eventually(gauge, || Ok(cluster[member].metric(gauge)? == count))
         })
     };
     roll(&mut cluster, &files, &["http", "https"])?;

@@ -11,9 +11,7 @@ use quorate_tests::process::tls::{self, CA, TlsFiles};
 use quorate_tests::process::{Ports, Program, Server};
 use quorate_transport::{Certificate, ClientTls, Connector};
 
-use super::{
-    DEADLINE, Outcome, READY, assert_refused, eventually, fixture, metric, quorate, runtime,
-};
+use super::{DEADLINE, Outcome, READY, assert_refused, eventually, fixture, quorate, runtime};
 
 fn client(ca: &str, own: &str) -> anyhow::Result<ClientTls> {
     let own = fixture(own);
@@ -211,11 +209,11 @@ fn member_outlives_expired_and_corrupt_files() -> Outcome {
 
     files.write("key-file", &fixture("sec1"))?;
     eventually("the failure counts", || {
-        Ok(metric(&server, "quorate_tls_reload_failures_total")? > 0.0)
+        Ok(server.metric("quorate_tls_reload_failures_total")? > 0.0)
     })?;
     server.wait_log("key-file: the key does not match", DEADLINE)?;
     let expiry =
-        metric(&server, "quorate_tls_certificate_expiry_timestamp_seconds{port=\"client\"}")?;
+        server.metric("quorate_tls_certificate_expiry_timestamp_seconds{port=\"client\"}")?;
     assert_eq!(expiry as i64, Certificate::parse_pem(renewed.cert_pem.as_bytes())?[0].not_after);
 
     server.kill()?;

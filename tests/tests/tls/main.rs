@@ -7,8 +7,8 @@ mod listeners;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, ensure};
-use quorate_tests::process::{Program, Server};
+use anyhow::ensure;
+use quorate_tests::process::Program;
 use tokio::runtime::Runtime;
 
 type Outcome = anyhow::Result<()>;
@@ -41,14 +41,6 @@ fn eventually(claim: &str, mut holds: impl FnMut() -> anyhow::Result<bool>) -> O
         }
         std::thread::sleep(Duration::from_millis(20));
     }
-}
-
-/// Returns the sum of the series that begin with `name`.
-fn metric(server: &Server, name: &str) -> anyhow::Result<f64> {
-    let (_, page) = server.get("/metrics")?;
-    let lines = page.lines().filter(|line| line.starts_with(name));
-    let values = lines.filter_map(|line| line.rsplit(' ').next()?.parse::<f64>().ok());
-    values.reduce(|sum, value| sum + value).with_context(|| format!("no metric {name}"))
 }
 
 #[track_caller]
