@@ -73,7 +73,9 @@ impl Members {
     pub fn restart(&mut self) -> anyhow::Result<()> {
         let all = 0..self.cluster.urls().len();
         all.clone().try_for_each(|member| self.cluster.kill(member))?;
-        all.clone().try_for_each(|member| self.cluster.respawn(member))?;
+        // Patient members would wait long for their election.
+        let default = ["--election-timeout=1000"];
+        all.clone().try_for_each(|member| self.cluster.respawn_with(member, &default))?;
         all.clone().try_for_each(|member| self.cluster.wait_leader(member))?;
         self.running = all.collect();
         self.cluster.move_leader(0)

@@ -187,7 +187,11 @@ async fn ready<'a>(
         Target::Cluster { program, members, through } => {
             if session.is_none() || is_used {
                 let flags: Vec<&str> = script.flags.iter().map(String::as_str).collect();
-                let program = program.clone().with(&flags);
+                let mut program = program.clone().with(&flags);
+                // An unplanned election would change the term in all replies.
+                if script.members.is_none() && *members > 1 && !script.has_short_leases() {
+                    program = program.patient();
+                }
                 let (members, is_different) =
                     (script.members.unwrap_or(*members), script.is_different);
                 let start = move || match is_different {

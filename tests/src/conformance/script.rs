@@ -170,6 +170,15 @@ impl Script {
         }
     }
 
+    /// Returns whether a case grants a lease of less than a minute. The shortest TTL follows from the election timeout.
+    pub fn has_short_leases(&self) -> bool {
+        let lines =
+            self.cases.iter().flat_map(|case| self.steps(case)).flat_map(|step| &step.input);
+        let mut ttls =
+            lines.flat_map(|line| line.split(' ')).filter_map(|word| word.strip_prefix("ttl="));
+        ttls.any(|ttl| ttl.parse().is_ok_and(|seconds: i64| seconds < 60))
+    }
+
     /// Returns the steps of a case.
     pub fn steps(&self, case: &Case) -> impl Iterator<Item = &Step> {
         self.blocks[case.blocks.clone()].iter().filter_map(|block| match block {

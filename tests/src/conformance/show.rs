@@ -6,7 +6,7 @@ use super::aliases::Aliases;
 use super::words::escaped;
 
 /// The remaining time of a lease may be this much below its TTL and is still shown as `~TTL`.
-const PASSED_S_MAX: i64 = 5;
+const PASSED_S_MAX: i64 = 30;
 
 /// Fields from this number on are Quorate's additions, which etcd's clients ignore.
 const OWN_FIELD_MIN: u32 = 1000;

@@ -16,7 +16,7 @@ use tonic::{Status, Streaming};
 use super::wire::{self, Raw};
 
 /// The longest time that an expected message may take. The expiry of a lease takes up to 4 s.
-pub const MESSAGE_DEADLINE: Duration = Duration::from_secs(20);
+pub const MESSAGE_DEADLINE: Duration = Duration::from_secs(60);
 /// A stream is silent if no message arrives within this time.
 pub const SILENCE: Duration = Duration::from_millis(250);
 

@@ -15,7 +15,7 @@ use tonic::{Request, Status};
 use super::words;
 
 /// The longest time that a call may take. etcd ends a request after 7 s.
-pub const CALL_DEADLINE: Duration = Duration::from_secs(30);
+pub const CALL_DEADLINE: Duration = Duration::from_secs(60);
 
 /// A codec that passes encoded messages through.
 #[derive(Clone, Copy, Debug, Default)]

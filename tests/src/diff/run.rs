@@ -116,8 +116,11 @@ impl ClusterPair {
     pub async fn start(contest: &Contest) -> anyhow::Result<ClusterPair> {
         let Contest { programs, members, has_users } = contest;
         let flags = if *has_users { users::FLAGS } else { &[] };
-        let start =
-            |program: &Program| Cluster::start_direct(&program.clone().with(flags), *members);
+        let start = |program: &Program| {
+            let program = program.clone().with(flags);
+            // An election in one cluster would fail a request, and extend its leases.
+            Cluster::start_direct(&if *members > 1 { program.patient() } else { program }, *members)
+        };
         let clusters = [start(&programs[0])?, start(&programs[1])?];
         clusters.iter().try_for_each(Cluster::wait_store_versions)?;
         let [left, right] = clusters.each_ref().map(Cluster::urls_from_leader);

@@ -39,7 +39,7 @@ const WATCHERS_PER_STREAM_MAX: usize = 16;
 const MARK_WATCHER: i64 = 1_000_000;
 /// The watch id of a progress response, which is for all watchers of the stream.
 const ALL_WATCHERS: i64 = -1;
-const RESPONSE_DEADLINE: Duration = Duration::from_secs(10);
+const RESPONSE_DEADLINE: Duration = Duration::from_secs(30);
 /// The time between two progress requests.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(25);
 

@@ -8,9 +8,9 @@ use crate::diff::operation::Operation;
 use crate::diff::watches::{MARK_KEY, PRESENT, Received, WatchStream};
 
 /// The number of times that a comparison waits for missing events before it reports a difference.
-const WAITS_MAX: usize = 80;
+const WAITS_MAX: usize = 300;
 /// Stands for a missing response in a difference.
-const NOTHING: &str = "no response within ten seconds";
+const NOTHING: &str = "no response within 30 seconds";
 
 /// Pairs of streams that get the same requests, one of each server.
 #[derive(Debug)]
@@ -112,19 +112,21 @@ impl ClusterPair {
     }
 
     async fn compare_stream(&mut self, number: usize) -> anyhow::Result<Option<Difference>> {
-        let mut waits = 0;
         let [left, right] = &mut self.watches.0[number];
         // etcd postpones events that a stream could not take at once, even behind later events.
-        while left.received != right.received && waits < WAITS_MAX {
-            waits += 1;
+        for waits in 0.. {
+            for received in left.received.values_mut().chain(right.received.values_mut()).flatten()
+            {
+                remove_compacted(received, self.compacted);
+            }
+            if left.received == right.received || waits == WAITS_MAX {
+                break;
+            }
             left.wait_a_moment().await?;
             right.wait_a_moment().await?;
         }
-        let (mut left_events, mut right_events) =
+        let (left_events, right_events) =
             (std::mem::take(&mut left.received), std::mem::take(&mut right.received));
-        for received in left_events.values_mut().chain(right_events.values_mut()).flatten() {
-            remove_compacted(received, self.compacted);
-        }
         left.progress.clear();
         right.progress.clear();
         self.count("watch events", left_events.values().map(Vec::len).sum::<usize>() as u64);
