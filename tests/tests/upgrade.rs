@@ -78,7 +78,7 @@ fn released_follower_catches_up_from_wal() -> Outcome {
 
 #[test]
 fn users_never_reach_a_released_binary() -> Outcome {
-    let old = Program::quorate(released()?);
+    let old = Program::quorate(released()?).patient();
     let mut cluster = Cluster::start_direct(&old, MEMBERS)?;
     (0..2).try_for_each(|member| replace(&mut cluster, member, &current()))?;
     cluster.move_leader(0)?;
@@ -120,7 +120,7 @@ fn users_never_reach_a_released_binary() -> Outcome {
 #[test]
 fn roll_and_rollback_lose_no_write() -> Outcome {
     let mut cluster =
-        Cluster::start(&Program::quorate(released()?).with(&["--max-wals=1"]), MEMBERS)?;
+        Cluster::start(&Program::quorate(released()?).patient().with(&["--max-wals=1"]), MEMBERS)?;
     let writers = RetryingWriters::start(&cluster.urls())?;
     wait_for_writes(&cluster)?;
     for (round, binary) in (2..).zip([current(), released()?]) {

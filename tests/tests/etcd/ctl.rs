@@ -1,9 +1,10 @@
 //! `quorate ctl` beside the real `etcdctl` on the same server: standard output and exit code are equal.
 
 use std::os::unix::fs::symlink;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
-use quorate_tests::process::{Server, locate};
+use quorate_tests::process::{START_DEADLINE, Server, locate};
 use quorate_tests::tool::{Ended, Tool};
 
 use super::{Outcome, etcd, on_both, quorate};
@@ -268,6 +269,16 @@ fn ctl_handles_leases_as_etcdctl() -> Outcome {
 #[test]
 fn ctl_maintains_members_as_etcdctl() -> Outcome {
     with_tools(|tools| {
+        // etcd sets the version of its storage some time after its start, which may be between two commands.
+        let deadline = Instant::now() + START_DEADLINE;
+        while !tools[0]
+            .run(&["endpoint", "status", "-w", "json"], "")?
+            .out
+            .contains("storageVersion")
+        {
+            ensure!(Instant::now() < deadline, "the server reports no storage version");
+            std::thread::sleep(Duration::from_millis(50));
+        }
         let list = tools[0].run(&["member", "list"], "")?.out;
         let id = list.split(',').next().context("an ID")?;
         let script = "= member list

@@ -111,7 +111,7 @@ fn token_outlives_failover_but_not_its_password() -> Outcome {
 
 #[test]
 fn first_user_needs_all_members() -> Outcome {
-    let mut cluster = Cluster::start(&program(), 3)?;
+    let mut cluster = Cluster::start(&program().patient(), 3)?;
     let leader = cluster.leader()?;
     let (follower, url) = (cluster.others(leader)[0], cluster[leader].url());
     cluster.kill(follower)?;
@@ -146,7 +146,7 @@ fn member_without_quorum_trusts_no_stranger() -> Outcome {
 
 #[test]
 fn state_snapshot_brings_users() -> Outcome {
-    let mut cluster = Cluster::start_direct(&program().with(&["--max-wals=1"]), 3)?;
+    let mut cluster = Cluster::start_direct(&program().patient().with(&["--max-wals=1"]), 3)?;
     let leader = cluster.leader()?;
     let (follower, url) = (cluster.others(leader)[0], cluster[leader].url());
     Login::anonymous(&url)?.add_user("first")?;

@@ -48,7 +48,8 @@ fn ask_health(server: &Server) -> JoinHandle<anyhow::Result<String>> {
 /// While the connections take all files that they may, the member creates a segment, writes its index and compacts.
 #[test]
 fn excess_clients_wait_while_member_works() -> Outcome {
-    let mut server = Server::start(&limited(OPEN_FILES)?)?;
+    let began = Instant::now();
+    let mut server = Server::start(&limited(OPEN_FILES)?.patient())?;
     let mut session = Session::open(&server.url())?;
     let clients = connect_all(&server)?;
     let waiting = ask_health(&server);
@@ -62,7 +63,9 @@ fn excess_clients_wait_while_member_works() -> Outcome {
     ensure!(reply.contains("\"true\""), "{reply}");
     let log = server.log();
     ensure!(log.contains("the limit of open files is low"), "{log}");
-    ensure!(log.matches("the limit of open files is reached").count() == 1, "{log}");
+    // The member warns once a minute.
+    let warnings = log.matches("the limit of open files is reached").count() as u64;
+    ensure!((1..=1 + began.elapsed().as_secs() / 60).contains(&warnings), "{log}");
     ensure!(!log.contains("gave up the index file"), "{log}");
 
     // After a kill the clients reconnect before the member serves.
@@ -84,7 +87,7 @@ fn excess_clients_wait_while_member_works() -> Outcome {
 /// Idle connections neither close the connection of a member nor keep a restarted member out.
 #[test]
 fn full_peer_port_still_admits_members() -> Outcome {
-    let mut cluster = Cluster::start_direct(&limited(OPEN_FILES)?, 3)?;
+    let mut cluster = Cluster::start_direct(&limited(OPEN_FILES)?.patient(), 3)?;
     let leader = cluster.leader()?;
     let [restarted, steady] = cluster.others(leader)[..] else { unreachable!() };
     let url = cluster[leader].peer_url();

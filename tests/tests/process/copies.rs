@@ -31,7 +31,7 @@ fn put(server: &Server, value: &'static str) -> anyhow::Result<i64> {
 
 #[test]
 fn cloned_cluster_leaves_original_undisturbed() -> Outcome {
-    let mut cluster = Cluster::start_direct(&quorate(), 3)?;
+    let mut cluster = Cluster::start_direct(&quorate().patient(), 3)?;
     let mut clones = Vec::new();
     for member in 0..3 {
         let prepare = |data_dir: &Path, _| copy(&cluster[member], data_dir);
@@ -56,7 +56,7 @@ fn cloned_cluster_leaves_original_undisturbed() -> Outcome {
 #[test]
 fn rolled_back_follower_exits_with_remedy() -> Outcome {
     // A new leader would not know which entries the follower had.
-    let mut cluster = Cluster::start_direct(&quorate().with(&["--election-timeout=10000"]), 3)?;
+    let mut cluster = Cluster::start_direct(&quorate().patient(), 3)?;
     let leader = cluster.leader()?;
     let [follower, third] = cluster.others(leader)[..] else { unreachable!() };
     let old = cluster[follower].folder().join("old");

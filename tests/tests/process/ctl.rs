@@ -125,7 +125,11 @@ fn watch_survives_end_of_its_member() -> Outcome {
     });
     first?;
     cluster.kill(0)?;
-    writer.run(&["ctl", "put", "k", "2"], "")?;
+    // An election of several rounds outlasts a command. The loop below would then wait for ever.
+    let deadline = Instant::now() + COMMAND_DEADLINE;
+    while writer.run(&["ctl", "put", "k", "2"], "")?.code != Some(0) {
+        ensure!(Instant::now() < deadline, "the other members take no write");
+    }
     loop {
         let mut event = [0; 8];
         out.read_exact(&mut event)?;

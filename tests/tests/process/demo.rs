@@ -7,6 +7,7 @@ use std::process::{ChildStdout, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
+use parking_lot::Mutex;
 use quorate_proto::etcdserverpb::RangeRequest;
 use quorate_tests::load::Session;
 use quorate_tests::process::wait_until;
@@ -16,6 +17,9 @@ use super::{Outcome, quorate};
 
 const DEADLINE: Duration = Duration::from_secs(60);
 const POLL: Duration = Duration::from_millis(10);
+
+/// A demo looks for free ports before its members bind them. Two demos at a time would choose the same ports.
+static PORTS: Mutex<()> = Mutex::new(());
 
 /// Reads lines until one contains `text`, and returns that line.
 fn line_with(text: &str, output: &mut BufReader<ChildStdout>) -> anyhow::Result<String> {
@@ -31,6 +35,7 @@ fn line_with(text: &str, output: &mut BufReader<ChildStdout>) -> anyhow::Result<
 
 #[test]
 fn demo_serves_until_interrupt() -> Outcome {
+    let _ports = PORTS.lock();
     // The demo has to take other ports. If this fails, another process uses the port already.
     let _default_port = TcpListener::bind((Ipv4Addr::LOCALHOST, 2379));
     let mut demo = Command::new(quorate().path).arg("demo").stdout(Stdio::piped()).spawn()?;
@@ -61,6 +66,7 @@ fn demo_serves_until_interrupt() -> Outcome {
 
 #[test]
 fn members_end_with_killed_tls_demo() -> Outcome {
+    let _ports = PORTS.lock();
     let mut demo =
         Command::new(quorate().path).args(["demo", "--tls"]).stdout(Stdio::piped()).spawn()?;
     let mut output = BufReader::new(demo.stdout.take().context("the output is a pipe")?);

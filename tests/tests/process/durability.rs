@@ -230,7 +230,7 @@ fn spoil_leaves(store: &Path) -> Outcome {
 #[test]
 fn defragmentation_returns_compacted_space() -> Outcome {
     const PUTS: usize = 2000;
-    let server = Server::start(&quorate())?;
+    let server = Server::start(&quorate().patient())?;
     let mut session = Session::open(&server.url())?;
     for _ in 0..PUTS {
         session.put("k".into(), vec![b'v'; 8 << 10].into())?;

@@ -60,20 +60,29 @@ fn put(cluster: &Cluster, member: usize) -> Outcome {
     retry(|| Login::anonymous(&cluster[member].url())?.put("k", "v"))
 }
 
+fn restart(cluster: &mut Cluster, members: &[usize]) -> Outcome {
+    members.iter().try_for_each(|member| cluster.respawn(*member))?;
+    members.iter().try_for_each(|member| cluster.wait_healthy(*member))
+}
+
+fn kill_and_restart(cluster: &mut Cluster, members: &[usize]) -> Outcome {
+    members.iter().try_for_each(|member| cluster.kill(*member))?;
+    restart(cluster, members)
+}
+
 #[test]
 fn follower_catches_up_after_restarts_of_others() -> Outcome {
     check_catch_up(|cluster, others| {
-        put(cluster, others[0])?;
+        // A cut link delivers its bytes when it heals. After this kill, no connection carries the put to the follower.
+        kill_and_restart(cluster, others)?;
+        // Both members have applied the first put once the second one is acknowledged.
+        others.iter().try_for_each(|member| put(cluster, *member))?;
         // A clean stop flushes the put. So no later start has it in memory, even after a kill.
         for &member in others {
             ensure!(cluster.terminate(member)? == Some(0), "{}", cluster[member].log());
         }
-        others.iter().try_for_each(|member| cluster.respawn(*member))?;
-        others.iter().try_for_each(|member| cluster.wait_healthy(*member))?;
-        cluster.kill(others[0])?;
-        cluster.kill(others[1])?;
-        others.iter().try_for_each(|member| cluster.respawn(*member))?;
-        others.iter().try_for_each(|member| cluster.wait_healthy(*member))
+        restart(cluster, others)?;
+        kill_and_restart(cluster, others)
     })
 }
 
@@ -123,7 +132,7 @@ fn check_requests_move_on(silence: impl Fn(&Cluster, usize) -> Outcome) -> Outco
 ///
 /// Returns `false` if the election took too long to show that.
 fn requests_move_on(silence: impl Fn(&Cluster, usize) -> Outcome) -> anyhow::Result<bool> {
-    const LATER_RENEWALS: usize = 100;
+    const LATER_ROUNDS: usize = 100;
     /// Requests time out if a busy machine needs longer for the election.
     const REQUEST_TIMEOUT: Duration = Duration::from_secs(7);
     let cluster = Cluster::start(&quorate(), 3)?;
@@ -136,10 +145,10 @@ fn requests_move_on(silence: impl Fn(&Cluster, usize) -> Outcome) -> anyhow::Res
     silence(&cluster, leader)?;
     let began = Instant::now();
     let later = async {
-        // The put ends once the follower knows the next leader.
-        let put = pb::PutRequest { key: "k".into(), ..Default::default() };
-        KvClient::new(channel.clone()).put(put).await?;
-        for _ in 0..LATER_RENEWALS {
+        for _ in 0..LATER_ROUNDS {
+            // The first put ends once the follower knows the next leader. Renewals alone would overtake a slow sync.
+            let put = pb::PutRequest { key: "k".into(), ..Default::default() };
+            KvClient::new(channel.clone()).put(put).await?;
             renew(&channel).await?;
         }
         Ok::<(), Status>(())

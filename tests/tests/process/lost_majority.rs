@@ -85,7 +85,7 @@ fn survivor_keeps_writes_and_gets_new_members() -> Outcome {
     }
     let program = quorate().with(&["--strict-reconfig-check=false"]);
     let (mut cluster, survivor) = start_from_survivor(&program)?;
-    ensure!(cluster[survivor].log().contains("left the lost cluster"));
+    cluster.wait_log(survivor, "left the lost cluster")?;
     let (cluster_id, _) = list(&cluster[survivor])?;
     for joining in cluster.others(survivor) {
         add(&cluster[survivor], cluster.links().urls()[joining].clone(), false)?;
@@ -103,7 +103,7 @@ fn survivor_keeps_writes_and_gets_new_members() -> Outcome {
         let (id, members) = list(&cluster[survivor])?;
         ensure!((id, members.len()) == (cluster_id, 3), "{id:x} {members:x?}");
     }
-    ensure!(cluster[survivor].log().contains("ignoring --force-new-cluster"));
+    cluster.wait_log(survivor, "ignoring --force-new-cluster")?;
     cluster.leader()?;
     runtime()?.block_on(put(&cluster[survivor], "k"))
 }
@@ -131,6 +131,11 @@ fn recover_file_works_once_and_only_without_leader() -> Outcome {
 
     std::fs::write(folder.path().join("recover"), format!("{lost_cluster_id:x} s0\n"))?;
     survivor.kill()?;
+    // The survivor asks for a leader only once, so it must not start during the election.
+    let deadline = Instant::now() + DEADLINE;
+    while let Err(error) = runtime()?.block_on(put(&lost[0], "k")) {
+        ensure!(Instant::now() < deadline, error);
+    }
     survivor.restart()?;
     ensure!(list(&survivor)?.0 == lost_cluster_id, "the member has left a cluster with a leader");
 

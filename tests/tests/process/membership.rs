@@ -39,7 +39,7 @@ fn ensure_refused<T>(reply: Result<Response<T>, Status>, code: Code, text: &str)
 
 #[test]
 fn removed_leader_hands_over_and_exits() -> Outcome {
-    let program = quorate().with(&["--strict-reconfig-check=false"]);
+    let program = quorate().patient().with(&["--strict-reconfig-check=false"]);
     let mut cluster = Cluster::start(&program, 3)?;
     let leader = cluster.leader()?;
     let [heir, other] = cluster.others(leader)[..] else { unreachable!() };
@@ -73,7 +73,7 @@ fn removed_leader_hands_over_and_exits() -> Outcome {
 
 #[test]
 fn stopping_leader_hands_over() -> Outcome {
-    let mut cluster = Cluster::start(&quorate(), 3)?;
+    let mut cluster = Cluster::start(&quorate().patient(), 3)?;
     let leader = cluster.leader()?;
     ensure!(cluster.terminate(leader)? == Some(0), "{}", cluster[leader].log());
     ensure!(cluster[leader].log().contains("handed leadership over"), "{}", cluster[leader].log());
@@ -83,7 +83,7 @@ fn stopping_leader_hands_over() -> Outcome {
 
 #[test]
 fn followers_pass_member_changes_to_leader() -> Outcome {
-    let cluster = Cluster::start(&quorate().with(&["--strict-reconfig-check=false"]), 3)?;
+    let cluster = Cluster::start(&quorate().patient().with(&["--strict-reconfig-check=false"]), 3)?;
     let follower = cluster.others(cluster.leader()?)[0];
     runtime()?.block_on(async {
         let mut members = members_of(&cluster[follower]).await?;

@@ -41,7 +41,7 @@ fn exits_with(server: &mut Server, flags: &[&str], code: i32) -> Outcome {
 #[test]
 fn deleted_member_rejoins_only_with_new_id() -> Outcome {
     let mut cluster =
-        Cluster::start_direct(&quorate().with(&["--strict-reconfig-check=false"]), 3)?;
+        Cluster::start_direct(&quorate().patient().with(&["--strict-reconfig-check=false"]), 3)?;
     cluster.move_leader(0)?;
     put(&cluster[0])?;
     let id = header(&cluster, 2)?.member_id;
@@ -93,7 +93,7 @@ fn restored_member_can_be_swapped_in() -> Outcome {
 
 #[test]
 fn member_can_move_to_new_disk() -> Outcome {
-    let mut cluster = Cluster::start_direct(&quorate(), 3)?;
+    let mut cluster = Cluster::start_direct(&quorate().patient(), 3)?;
     cluster.move_leader(0)?;
     put(&cluster[2])?;
     cluster.kill(2)?;
@@ -130,7 +130,7 @@ fn changed_member_needs_confirmation_under_automation() -> Outcome {
 
 #[test]
 fn members_with_new_token_wait_for_each_other() -> Outcome {
-    let mut cluster = Cluster::start_direct(&quorate(), 3)?;
+    let mut cluster = Cluster::start_direct(&quorate().patient(), 3)?;
     put(&cluster[0])?;
     let old = header(&cluster, 0)?.cluster_id;
     let replace = |cluster: &mut Cluster, member| {

@@ -84,7 +84,11 @@ fn holds(server: &Server, key: &'static str) -> anyhow::Result<bool> {
 /// The error of a second member on the same ports has a command that starts it.
 #[test]
 fn second_member_starts_by_printed_command() -> Outcome {
-    let first = Server::start(&quorate())?;
+    let ports = Ports::free()?;
+    // The command names ports from ten above the taken one, which must not go to another test.
+    (0..10).try_for_each(|_| Ports::free().map(drop))?;
+    let mut first = Server::spawn(&quorate(), ports)?;
+    first.wait_healthy(DEADLINE)?;
     let url = first.url();
     let folder = tempfile::tempdir()?;
     let program = quorate().path;
@@ -147,8 +151,7 @@ fn readable_data_dir_is_warned_of() -> Outcome {
     ensure!(server.terminate()? == Some(0), "{}", server.log());
     std::fs::set_permissions(server.data_dir(), Permissions::from_mode(0o750))?;
     server.restart()?;
-    ensure!(server.log().contains(WARNING), "{}", server.log());
-    Ok(())
+    server.wait_log(WARNING, DEADLINE)
 }
 
 #[test]
@@ -171,7 +174,7 @@ fn data_dir_rules_over_cluster_flags() -> Outcome {
     let mut restarted =
         Server::start_on(&other, |data_dir, _| Ok(std::fs::rename(server.data_dir(), data_dir)?))?;
     let made_with = format!("{} and --initial-cluster-token=etcd-cluster", flags[1]);
-    ensure!(restarted.log().contains(&made_with), "{}", restarted.log());
+    restarted.wait_log(&made_with, DEADLINE)?;
     ensure!(restarted.terminate()? == Some(0), "{}", restarted.log());
     Ok(())
 }
