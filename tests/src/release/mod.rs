@@ -12,8 +12,10 @@ pub mod surface;
 
 use std::ffi::OsStr;
 use std::fs::File;
+use std::net::{Ipv4Addr, TcpListener};
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::time::{Duration, Instant};
 
 use anyhow::ensure;
 use tempfile::TempDir;
@@ -80,6 +82,9 @@ impl Release {
         Ok(root)
     }
 }
+
+/// The peer ports of fixtures are below those of [`Ports::free`].
+const FIRST_PEER_PORT: u16 = 19_380;
 
 /// The data directories of one case.
 pub struct Fixture {
@@ -150,8 +155,9 @@ impl Fixture {
         count: usize,
         flags: &[&str],
     ) -> anyhow::Result<Vec<Server>> {
-        // These ports are below those of `Ports::free`.
-        let url = |member| format!("http://127.0.0.1:1938{member}");
+        (FIRST_PEER_PORT..).take(count).try_for_each(wait_free)?;
+        let url =
+            |member: usize| format!("http://127.0.0.1:{}", usize::from(FIRST_PEER_PORT) + member);
         let cluster: Vec<_> =
             (0..count).map(|member| format!("m{member}={}", url(member))).collect();
         let spawn = |member| {
@@ -187,6 +193,16 @@ impl Fixture {
         client.write_history(3)?;
         Ok(std::fs::write(self.contents_path(), client.contents()?)?)
     }
+}
+
+/// Waits until no process listens on a port.
+fn wait_free(port: u16) -> anyhow::Result<()> {
+    let deadline = Instant::now() + START_DEADLINE;
+    while let Err(error) = TcpListener::bind((Ipv4Addr::LOCALHOST, port)) {
+        ensure!(Instant::now() < deadline, "a fixture needs port {port}: {error}");
+        std::thread::sleep(Duration::from_millis(10));
+    }
+    Ok(())
 }
 
 /// Copies a directory into `parent`. Zeros become holes.
