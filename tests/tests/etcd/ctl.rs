@@ -271,11 +271,8 @@ fn ctl_maintains_members_as_etcdctl() -> Outcome {
     with_tools(|tools| {
         // etcd sets the version of its storage some time after its start, which may be between two commands.
         let deadline = Instant::now() + START_DEADLINE;
-        while !tools[0]
-            .run(&["endpoint", "status", "-w", "json"], "")?
-            .out
-            .contains("storageVersion")
-        {
+        let status = || tools[0].run(&["endpoint", "status", "-w", "json"], "");
+        while !status()?.out.contains("storageVersion") {
             ensure!(Instant::now() < deadline, "the server reports no storage version");
             std::thread::sleep(Duration::from_millis(50));
         }
