@@ -25,6 +25,7 @@ mod newer_version;
 mod object_storage;
 mod recovery;
 mod releases;
+mod revert;
 mod runbooks;
 mod services;
 mod snapshots;

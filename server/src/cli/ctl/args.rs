@@ -381,7 +381,8 @@ fn role() -> Command {
     let range = || {
         [flag("prefix", "All keys that begin with KEY"), flag("from-key", "All keys from KEY on")]
     };
-    group("role", "Lists and changes roles and their permissions").subcommands([
+    // `etcdctl` has no `revert`, so scripts may shorten `role` to one letter.
+    group("role", "Lists and changes roles and their permissions").alias("r").subcommands([
         with_words("add", "ROLE", "Adds a role"),
         with_words("delete", "ROLE", "Deletes a role, and revokes it from all users"),
         with_words("get", "ROLE", "Prints the permissions of a role"),
@@ -432,6 +433,20 @@ fn make_mirror() -> Command {
             .value_name("NAME[:PASSWORD]"),
         string("dest-password", "", "Password of --dest-user"),
     ])
+}
+
+fn revert() -> Command {
+    Command::new("revert")
+        .about("Puts the keys of a prefix back to an earlier revision. Writes only with --yes")
+        .args([
+            option("prefix", "", value_parser!(OsString))
+                .value_name("TEXT")
+                .help("Revert the keys that begin with this prefix"),
+            flag("all-keys", "Revert all keys, instead of a prefix"),
+            number("to-revision", "Give the keys the values and leases of this revision"),
+            number("from-revision", "Leave keys alone that changed after this revision"),
+            flag("yes", "Write the changes, after showing them"),
+        ])
 }
 
 /// Returns a hidden command that takes any arguments, so that its refusal can give a reason.
@@ -486,6 +501,7 @@ pub fn command(name: &'static str) -> Command {
             role(),
             check(),
             make_mirror(),
+            revert(),
             with_words("completion", "SHELL", "Prints a completion script for bash, elvish, fish, powershell or zsh"),
             with_words("version", "", "Prints the version"),
         ])

@@ -26,6 +26,7 @@ mod output;
 mod password;
 mod perf;
 mod replies;
+mod revert;
 mod session;
 mod txn;
 mod watch;
@@ -191,6 +192,7 @@ async fn dispatch(program: &str, matches: &ArgMatches, options: Options) -> Resu
         "role" => auth::role(&client, args).await,
         "check" => perf::run(&client, args).await,
         "make-mirror" => mirror::run(&client, args).await,
+        "revert" => revert::run(&client, args).await,
         "completion" => complete(program, args),
         _ => print_version(ETCDCTL),
     }
