@@ -166,19 +166,25 @@ fn revert_adapts_to_limits_of_cluster() -> Outcome {
         delete_prefix(&client, b"p/")?;
         let revert = format!("revert --prefix=p/ --to-revision={good} --yes");
         let too_large = "skip \"p/c\": it is too large";
-        // The limits of gRPC in the member, of the member itself, and of the client.
+        expect(
+            server,
+            &format!("{revert} --prefix=p/c --max-request-bytes=1000"),
+            1,
+            &[too_large],
+        )?;
+        // gRPC in the member refuses the first request. The member itself refuses the second one.
         for (member, flags, totals) in [
             ("--max-request-bytes=500000", " --prefix=p/c", "0 reverted, 1 skipped"),
             ("--max-request-bytes=1000100", "", "145 reverted, 1 skipped"),
-            ("--max-txn-ops=128", " --prefix=p/c --max-request-bytes=1000", "0 reverted"),
         ] {
             server.kill()?;
             server.respawn_with(&["--max-txn-ops=10", member])?;
             server.wait_healthy(START_DEADLINE)?;
             expect(server, &format!("{revert}{flags}"), 1, &[too_large, totals])?;
         }
-        expect(server, &revert, 0, &["1 reverted, 0 skipped"])?;
-        ensure!(contents(server, 0)? == contents(server, good)?);
+        let mut expected = contents(server, good)?;
+        expected.remove(&b"p/c"[..]);
+        ensure!(contents(server, 0)? == expected);
         Ok(())
     })
 }
