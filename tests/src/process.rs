@@ -26,6 +26,7 @@ use nix::sys::wait::{WaitPidFlag, waitpid};
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 
+pub mod archiver;
 pub mod cluster;
 pub mod different;
 pub mod disk;
@@ -350,17 +351,7 @@ impl Server {
         if self.program.has_tls {
             return tls::get(address, path, &tls::CLIENT);
         }
-        let mut stream = TcpStream::connect_timeout(&address, HTTP_TIMEOUT)?;
-        stream.set_read_timeout(Some(HTTP_TIMEOUT))?;
-        stream.set_write_timeout(Some(HTTP_TIMEOUT))?;
-        // A server sends a reply to HTTP/1.0 in one piece, not in chunks.
-        write!(stream, "GET {path} HTTP/1.0\r\nHost: {address}\r\n\r\n")?;
-        let mut reply = Vec::new();
-        stream.take(HTTP_REPLY_BYTES_MAX).read_to_end(&mut reply)?;
-        let reply = String::from_utf8_lossy(&reply);
-        let (head, body) = reply.split_once("\r\n\r\n").context("an HTTP reply without a head")?;
-        let status = head.split(' ').nth(1).and_then(|word| word.parse().ok());
-        Ok((status.context("an HTTP reply without a status")?, body.to_owned()))
+        get_plain(address, path)
     }
 
     /// Returns CPU time, bytes written and memory of the process until now.
@@ -440,6 +431,20 @@ impl Drop for Server {
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
+}
+
+fn get_plain(address: SocketAddr, path: &str) -> anyhow::Result<(u16, String)> {
+    let mut stream = TcpStream::connect_timeout(&address, HTTP_TIMEOUT)?;
+    stream.set_read_timeout(Some(HTTP_TIMEOUT))?;
+    stream.set_write_timeout(Some(HTTP_TIMEOUT))?;
+    // A server sends a reply to HTTP/1.0 in one piece, not in chunks.
+    write!(stream, "GET {path} HTTP/1.0\r\nHost: {address}\r\n\r\n")?;
+    let mut reply = Vec::new();
+    stream.take(HTTP_REPLY_BYTES_MAX).read_to_end(&mut reply)?;
+    let reply = String::from_utf8_lossy(&reply);
+    let (head, body) = reply.split_once("\r\n\r\n").context("an HTTP reply without a head")?;
+    let status = head.split(' ').nth(1).and_then(|word| word.parse().ok());
+    Ok((status.context("an HTTP reply without a status")?, body.to_owned()))
 }
 
 fn spawn(program: &Program, data_dir: &Path, ports: Ports, log: &Path) -> anyhow::Result<Child> {

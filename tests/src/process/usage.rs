@@ -40,6 +40,11 @@ impl Usage {
     }
 }
 
+/// Returns the most resident memory that a running process has had.
+pub fn peak_resident_bytes(pid: u32) -> anyhow::Result<u64> {
+    Ok(field(&std::fs::read_to_string(format!("/proc/{pid}/status"))?, "VmHWM:")? * 1024)
+}
+
 /// Returns the CPU time of each living thread of a process, by its directory in `/proc`.
 pub fn cpu_by_thread(pid: u32) -> anyhow::Result<BTreeMap<PathBuf, Duration>> {
     let threads = std::fs::read_dir(format!("/proc/{pid}/task"))?.filter_map(|thread| {

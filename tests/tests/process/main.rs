@@ -23,6 +23,7 @@ mod membership;
 mod metrics;
 mod newer_version;
 mod object_storage;
+mod point_in_time;
 mod recovery;
 mod releases;
 mod revert;
