@@ -67,7 +67,7 @@ fn main() -> anyhow::Result<()> {
     let files = options.tls.then(TlsFiles::new).transpose()?;
     let [etcd, ours] = [etcd, ours].map(|program| files.iter().fold(program, Program::with_tls));
     let mut possible = Group::of(options.members);
-    possible.retain(|group| !options.tls || *group != Group::Transfers);
+    possible.retain(|group| !options.tls || !matches!(group, Group::Transfers | Group::Archive));
     if let Some(group) = options.rows.iter().find(|group| !possible.contains(group)) {
         let tls = if options.tls { " --tls" } else { "" };
         bail!("{group:?} cannot be measured with --members {}{tls}", options.members);

@@ -14,6 +14,7 @@ use std::collections::BTreeSet;
 
 use crate::process::Program;
 
+pub mod archive;
 mod cache;
 pub mod disk;
 pub mod failover;
@@ -74,7 +75,7 @@ const FAST: [(Group, TakeSample); 6] = [
 ];
 
 /// Returns the scenarios whose samples take minutes, each with its groups and its number of pairs.
-fn slow(scale: &Scale) -> [(&'static [Group], usize, TakeSamples); 9] {
+fn slow(scale: &Scale) -> [(&'static [Group], usize, TakeSamples); 10] {
     let Scale { pairs, slow_pairs, .. } = *scale;
     [
         (&[Group::Get], pairs, |programs, scale| {
@@ -99,6 +100,9 @@ fn slow(scale: &Scale) -> [(&'static [Group], usize, TakeSamples); 9] {
         (&[Group::StoreSize], slow_pairs, rewrites::samples),
         (&[Group::LargeStore, Group::Transfers], slow_pairs, |programs, scale| {
             programs.iter().map(|program| large::store(program, scale)).collect()
+        }),
+        (&[Group::Archive], slow_pairs, |programs, scale| {
+            programs.iter().map(|program| archive::follow_and_replay(program, scale)).collect()
         }),
     ]
 }

@@ -123,7 +123,10 @@ fn medians(pairs: &[Pair], figure: &str) -> Option<(f64, f64)> {
 
 /// Returns a note for each target that compares two figures of Quorate.
 fn conditions(measured: &Measured) -> Vec<String> {
-    let ours = |figure| medians(&measured.pairs, figure).map(|(ours, _)| ours);
+    let ours = |figure: &str| {
+        let figures = measured.pairs.iter().map(|(ours, _)| ours.get(figure).copied());
+        Some(Spread::of(&figures.collect::<Option<Vec<f64>>>()?)?.median)
+    };
     let mut notes = Vec::new();
     let mut add = |text: &str, figure: Option<f64>, most: Option<f64>| {
         if let (Some(figure), Some(most)) = (figure, most) {
@@ -140,6 +143,18 @@ fn conditions(measured: &Measured) -> Vec<String> {
     }
     let live = ours("live_mib").map(|live| live * 1.3);
     add("StoreSize stretch: state store against 1.3 x live data, MiB", ours("compacted_end"), live);
+    add(
+        "Archive: largest lag at 2,000 puts of 1 KiB per second, s",
+        ours("archive_lag_s"),
+        Some(15.0),
+    );
+    add("Archive: peak memory of the archiver, MiB", ours("archiver_peak_mib"), Some(100.0));
+    let alone = ours("steady_p99_us").map(|alone| alone * 1.2);
+    add(
+        "Archive: put p99 against 1.2 x that without the archiver, us",
+        ours("followed_p99_us"),
+        alone,
+    );
     notes
 }
 

@@ -69,6 +69,8 @@ pub enum Group {
     LargeStore,
     /// Backup, restore and catch-up of that store
     Transfers,
+    /// Lag, memory and put latency of continuous backups, and the replay of a million revisions
+    Archive,
     /// 1,000 clients with leases reconnect at once
     Reconnects,
     /// Number of syncs
@@ -113,7 +115,7 @@ const fn row(
 const EQUAL: [f64; 3] = [1.0, 0.0, 0.0];
 
 /// All rows in the order of the table. A text that begins with dots continues the row above.
-pub const ROWS: [Row; 44] = [
+pub const ROWS: [Row; 45] = [
     row(
         Group::Put,
         ("put_cpu", "s/10k"),
@@ -298,4 +300,10 @@ pub const ROWS: [Row; 44] = [
     ),
     row(Group::Transfers, ("backup", "s"), "... time to save a backup", EQUAL),
     row(Group::Transfers, ("restore", "s"), "... time to restore the backup", [1.3, 0.8, 0.0]),
+    row(
+        Group::Archive,
+        ("replay", "s"),
+        "time to restore 1 M revisions of 1 KiB from an archive; etcd takes them as puts of 256 clients",
+        [0.333, 0.0, 0.0],
+    ),
 ];

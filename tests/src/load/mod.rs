@@ -29,6 +29,7 @@ use crate::process::tls;
 
 mod failover;
 mod keys;
+mod open;
 mod paced;
 mod session;
 mod watchers;
@@ -36,6 +37,7 @@ mod work;
 
 pub use failover::{RetryingWriters, Written};
 pub use keys::Keys;
+pub use open::run_open;
 pub use paced::PacedWriters;
 pub use session::Session;
 pub use watchers::WatchStream;

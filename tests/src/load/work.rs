@@ -1,5 +1,7 @@
 //! The operations that the load generator sends.
 
+use std::sync::Arc;
+
 use anyhow::{Context as _, ensure};
 use bytes::Bytes;
 use prost::Message as _;
@@ -30,6 +32,8 @@ const EVENT_TTL_S: i64 = 3600;
 pub enum Work {
     /// Puts the value under keys in an order that looks random.
     Put { keys: Keys, value: Bytes },
+    /// Puts the values in turn, under keys in an order that looks random.
+    PutEach { keys: Keys, values: Arc<[Bytes]> },
     /// Puts the value under each key, in the order of keys.
     Load { keys: Keys, value: Bytes },
     /// Puts keys of all sets in one transaction, in an order that scatters each set over the whole store.
@@ -56,6 +60,10 @@ impl Work {
     pub(super) async fn send(&self, index: u64, client: &mut Client) -> anyhow::Result<()> {
         match self {
             Work::Put { keys, value } => client.put(keys.spread(index), value).await,
+            Work::PutEach { keys, values } => {
+                let value = &values[usize::try_from(index)? % values.len()];
+                client.put(keys.spread(index), value).await
+            }
             Work::Load { keys, value } => client.put(keys.at(index), value).await,
             Work::Fill { sets } => {
                 let puts = (index * FILL_KEYS..(index + 1) * FILL_KEYS).flat_map(|at| {
