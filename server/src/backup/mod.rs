@@ -3,8 +3,10 @@
 //! - [`restore()`] turns a backup into the data directory of a new member.
 //! - [`Migration`] converts the data directory of a stopped etcd.
 //! - [`salvage()`] turns the readable part of a data directory into a backup.
+//! - `archive` holds a continuous backup, and restores any of its revisions.
 //! - `location` keeps backups in files and in object storage.
 
+pub(crate) mod archive;
 pub(crate) mod location;
 mod migrate;
 mod restore;

@@ -24,10 +24,10 @@ use crate::storage::state::{self, Fault, ReceiveError, StateHead, StatePart, Sta
 use crate::storage::wal::{Metadata, Position, Wal};
 
 /// Rows that are written at once, and the bytes at which fewer rows are enough.
-const ROWS_PER_PART: usize = 10_000;
-const BYTES_PER_PART: usize = 1 << 20;
+pub(super) const ROWS_PER_PART: usize = 10_000;
+pub(super) const BYTES_PER_PART: usize = 1 << 20;
 /// The parts that one thread reads while another thread still writes earlier parts.
-const PARTS_AHEAD: usize = 8;
+pub(super) const PARTS_AHEAD: usize = 8;
 
 /// Precedes the description of the backup in [`Identity::created_by`]. Release 0.1 reads and keeps that text, but would
 /// refuse another field.
@@ -41,10 +41,10 @@ pub fn restored_from(identity: &Identity) -> Option<&str> {
 
 /// A CRC-32C over the restored contents. The files of two members differ even if their contents are equal.
 #[derive(Default)]
-struct Checksum(u32);
+pub(super) struct Checksum(u32);
 
 impl Checksum {
-    fn add(&mut self, field: &[u8]) {
+    pub(super) fn add(&mut self, field: &[u8]) {
         self.0 = crc32c::crc32c_append(self.0, &(field.len() as u64).to_be_bytes());
         self.0 = crc32c::crc32c_append(self.0, field);
     }
@@ -97,15 +97,33 @@ pub fn restore(
     options: RestoreOptions,
     mut progress: impl FnMut(u64),
 ) -> Result<Restored, BackupRestoreError> {
-    let (fs, wal_dir) = (setup.fs.clone(), setup.wal_dir.as_deref());
-    let existing = DataDir::identity_at(&fs, &setup.data_dir, wal_dir);
-    if existing.map_err(RecoverError::from)?.is_some() {
-        return Err(BackupRestoreError::NotEmpty { path: setup.data_dir.clone() });
-    }
+    check_empty(setup)?;
     let contents = Contents::read(image, options)?;
+    create_member(setup, read_users(image)?, contents.extent, |receiver, checksum| {
+        contents.fill(receiver, checksum, &mut progress)
+    })
+}
+
+/// Refuses a data directory that has a member.
+pub(super) fn check_empty(setup: &Setup) -> Result<(), BackupRestoreError> {
+    let existing = DataDir::identity_at(&setup.fs, &setup.data_dir, setup.wal_dir.as_deref());
+    match existing.map_err(RecoverError::from)? {
+        Some(_) => Err(BackupRestoreError::NotEmpty { path: setup.data_dir.clone() }),
+        None => Ok(()),
+    }
+}
+
+/// Creates the member of `setup`, right after [`check_empty`]. `fill` is that of [`Extent::write`].
+pub(super) fn create_member(
+    setup: &Setup,
+    users: AuthStore,
+    extent: Extent,
+    fill: impl FnOnce(&mut StateReceiver, &mut Checksum) -> Result<u64, BackupRestoreError>,
+) -> Result<Restored, BackupRestoreError> {
+    let (fs, wal_dir) = (setup.fs.clone(), setup.wal_dir.as_deref());
     let voters: Vec<u64> = setup.initial_members.iter().map(|member| member.id).collect();
     let inventory = Inventory {
-        auth: Arc::new(read_users(image)?),
+        auth: Arc::new(users),
         applied_index: voters.len() as u64,
         applied_term: 1,
         conf_state: ConfState { voters, learners: Vec::new() },
@@ -119,8 +137,7 @@ pub fn restore(
     if !inventory.auth.is_pristine() {
         identity.level = USERS_LEVEL;
     }
-    let (restored, description) =
-        contents.write(&fs, (&data_dir, &identity), &inventory, &mut progress)?;
+    let (restored, description) = extent.write(&fs, (&data_dir, &identity), &inventory, fill)?;
     identity.created_by += &format!("{RESTORED_FROM}{description}");
     data_dir.finish_creation(identity).map_err(RecoverError::from)?;
     Ok(restored)
@@ -140,9 +157,7 @@ fn write_log(setup: &Setup, data_dir: &DataDir, inventory: &Inventory) -> Result
 /// The keys and leases of a backup, or of etcd's database.
 pub(super) struct Contents<'a> {
     image: &'a Image,
-    revision: i64,
-    compact_scheduled: i64,
-    compact_finished: i64,
+    pub(super) extent: Extent,
     /// Whether leases keep their remaining TTL.
     pub(super) keeps_checkpoints: bool,
 }
@@ -154,33 +169,73 @@ impl<'a> Contents<'a> {
                 read_value(image, "meta", name)?.and_then(|value| RowKey::decode(&value));
             Ok(revision.map_or(-1, |key| key.revision().main))
         };
-        let (mut compact_scheduled, compact_finished) =
+        let (compact_scheduled, compact_finished) =
             (compacted(b"scheduledCompactRev")?, compacted(b"finishedCompactRev")?);
         let last = image.last_key("key")?;
         let last = last.map(|key| revision_of(image, &key)).transpose()?;
-        let mut revision = last.map_or(1, |key| key.revision().main).max(compact_scheduled);
-        if options.bump_revision > 0 {
-            revision += i64::from(options.bump_revision);
-            compact_scheduled = revision;
-        }
-        Ok(Self { image, revision, compact_scheduled, compact_finished, keeps_checkpoints: true })
+        let revision = last.map_or(1, |key| key.revision().main).max(compact_scheduled);
+        let extent =
+            Extent { revision, compact_scheduled, compact_finished, size_bytes: image.bytes() };
+        Ok(Self { image, extent: extent.bumped(options), keeps_checkpoints: true })
     }
 
     /// Creates the state store, with the records of `inventory`. Also returns the description for [`restored_from`].
     pub(super) fn write(
         &self,
         fs: &SharedFs,
-        (data_dir, identity): (&DataDir, &Identity),
+        member: (&DataDir, &Identity),
         inventory: &Inventory,
         progress: &mut impl FnMut(u64),
     ) -> Result<(Restored, String), BackupRestoreError> {
-        let Self { image, revision, compact_scheduled, compact_finished, .. } = *self;
+        self.extent.write(fs, member, inventory, |receiver, checksum| {
+            self.fill(receiver, checksum, progress)
+        })
+    }
+
+    fn fill(
+        &self,
+        receiver: &mut StateReceiver,
+        checksum: &mut Checksum,
+        progress: &mut impl FnMut(u64),
+    ) -> Result<u64, BackupRestoreError> {
+        write_leases(self, receiver, checksum)?;
+        write_rows(self.image, receiver, checksum, progress)
+    }
+}
+
+/// The revisions and the size of a restored state.
+#[derive(Clone, Copy)]
+pub(super) struct Extent {
+    pub(super) revision: i64,
+    pub(super) compact_scheduled: i64,
+    pub(super) compact_finished: i64,
+    pub(super) size_bytes: u64,
+}
+
+impl Extent {
+    pub(super) fn bumped(mut self, options: RestoreOptions) -> Self {
+        if options.bump_revision > 0 {
+            self.revision += i64::from(options.bump_revision);
+            self.compact_scheduled = self.revision;
+        }
+        self
+    }
+
+    /// Creates the state store. `fill` appends the leases and then the rows, and returns the number of rows.
+    fn write(
+        self,
+        fs: &SharedFs,
+        (data_dir, identity): (&DataDir, &Identity),
+        inventory: &Inventory,
+        fill: impl FnOnce(&mut StateReceiver, &mut Checksum) -> Result<u64, BackupRestoreError>,
+    ) -> Result<(Restored, String), BackupRestoreError> {
+        let Self { revision, compact_scheduled, compact_finished, size_bytes } = self;
         let head = StateHead {
             index: inventory.applied_index,
             term: inventory.applied_term,
             conf_state: inventory.conf_state.clone(),
             revision,
-            size_bytes: image.bytes(),
+            size_bytes,
         };
         let Identity { cluster_id, incarnation, .. } = *identity;
         let (snap_dir, of_store) =
@@ -196,8 +251,7 @@ impl<'a> Contents<'a> {
         // A restore by `etcdutl` keeps the alarms, which decide the effects of writes.
         inventory.alarms.iter().for_each(|alarm| checksum.add(&alarm.encode()));
         checksum.add(&compact_scheduled.to_be_bytes());
-        write_leases(self, &mut receiver, &mut checksum)?;
-        let rows = write_rows(image, &mut receiver, &mut checksum, progress)?;
+        let rows = fill(&mut receiver, &mut checksum)?;
         receiver.finish()?;
         let path = data_dir.state_path();
         state::install(fs, &snap_dir, head.index, &path)
@@ -285,6 +339,6 @@ fn read_rows(
     Ok((!rows.is_empty()).then_some((rows, bytes)))
 }
 
-fn revision_of(image: &Image, key: &[u8]) -> Result<RowKey, ImageError> {
+pub(super) fn revision_of(image: &Image, key: &[u8]) -> Result<RowKey, ImageError> {
     RowKey::decode(key).ok_or_else(|| image.damaged(format!("{key:?} is not a revision")))
 }

@@ -4,7 +4,11 @@
 //! under its final name. Next to each object lies a manifest, `NAME.json`.
 
 #[cfg(feature = "object-storage")]
+mod bucket;
+#[cfg(feature = "object-storage")]
 mod client;
+mod directory;
+mod folder;
 #[cfg(feature = "object-storage")]
 mod object;
 #[cfg(feature = "object-storage")]
@@ -16,8 +20,10 @@ use std::io;
 use std::os::fd::AsRawFd as _;
 use std::path::{Path, PathBuf};
 
+pub(crate) use folder::Folder;
+
 /// Takes the bytes transferred so far, and the size of the snapshot.
-type Progress = dyn FnMut(u64, u64);
+pub(crate) type Progress = dyn FnMut(u64, u64);
 
 /// A file or an object.
 #[derive(Clone, Debug)]
@@ -72,7 +78,7 @@ impl LocalFile {
     }
 
     /// Returns an empty file without a name. So it vanishes with this process, even if that is killed.
-    fn unnamed() -> Result<Self, LocationError> {
+    pub(crate) fn unnamed() -> Result<Self, LocationError> {
         let failed =
             |error| LocationError::File { action: "create", path: std::env::temp_dir(), error };
         let file = tempfile::tempfile().map_err(failed)?;

@@ -5,6 +5,7 @@ use std::fs::{self, File};
 use std::io::{self, Read as _, Write as _};
 use std::path::Path;
 use std::str::FromStr;
+use std::sync::Once;
 use std::time::Duration;
 
 use object_store::aws::AmazonS3Builder;
@@ -31,7 +32,7 @@ const PARTS_IN_FLIGHT: usize = 4;
 /// Shorter than the 30 s between SIGTERM and SIGKILL in Kubernetes.
 const ABORT_TIMEOUT: Duration = Duration::from_secs(20);
 
-type Failure = Box<dyn Error>;
+pub(super) type Failure = Box<dyn Error>;
 
 pub(super) async fn put(
     url: &str,
@@ -60,7 +61,7 @@ pub(super) async fn get(
     progress: &mut Progress,
 ) -> Result<(), LocationError> {
     let object = Object::open(url)?;
-    let result = object.download(file, progress).await;
+    let result = object.download(&object.path, file, progress).await;
     result.map_err(|cause| error("download", url, object.explain(&*cause, "")))
 }
 
@@ -76,20 +77,20 @@ pub(super) async fn delete(url: &str) -> Result<(), LocationError> {
     Ok(())
 }
 
-fn error(action: &'static str, url: &str, reason: String) -> LocationError {
+pub(super) fn error(action: &'static str, url: &str, reason: String) -> LocationError {
     LocationError::Object { action, url: url.to_owned(), reason }
 }
 
-/// A snapshot in a store.
-struct Object {
-    store: Box<dyn ObjectStore>,
-    path: ObjectPath,
+/// A snapshot in a store, or the prefix of an archive.
+pub(super) struct Object {
+    pub(super) store: Box<dyn ObjectStore>,
+    pub(super) path: ObjectPath,
     /// The prefix of the store's environment variables.
     prefix: &'static str,
 }
 
 impl Object {
-    fn open(url: &str) -> Result<Self, LocationError> {
+    pub(super) fn open(url: &str) -> Result<Self, LocationError> {
         Self::build(url).map_err(|cause| error("open", url, root_cause(&*cause)))
     }
 
@@ -127,26 +128,37 @@ impl Object {
         ObjectPath::from(format!("{}.json", self.path))
     }
 
-    async fn upload(
+    /// Uploads a file, with `parts_max` parts in memory. Returns its size and its SHA-256 in hex.
+    pub(super) async fn send_file(
         &self,
+        path: &ObjectPath,
         file: &Path,
-        summary: &Summary,
+        parts_max: usize,
         progress: &mut Progress,
-    ) -> Result<(), Failure> {
+    ) -> Result<(u64, String), Failure> {
         let source = File::open(file)?;
         let total = source.metadata()?.len();
-        let mut upload = self.store.put_multipart(&self.path).await?;
-        let sha256 = match until_signal(send_parts(&mut *upload, &source, total, progress)).await {
-            Ok(sha256) => sha256,
+        let mut upload = self.store.put_multipart(path).await?;
+        match until_signal(send_parts(&mut *upload, &source, total, parts_max, progress)).await {
+            Ok(sha256) => Ok((total, sha256)),
             Err(cause) => {
                 // A store keeps and bills the parts of an unfinished upload, but does not list them as objects.
                 if !matches!(tokio::time::timeout(ABORT_TIMEOUT, upload.abort()).await, Ok(Ok(())))
                 {
                     warn("the upload could not be aborted; its parts may remain in the bucket");
                 }
-                return Err(cause);
+                Err(cause)
             }
-        };
+        }
+    }
+
+    async fn upload(
+        &self,
+        file: &Path,
+        summary: &Summary,
+        progress: &mut Progress,
+    ) -> Result<(), Failure> {
+        let (total, sha256) = self.send_file(&self.path, file, PARTS_IN_FLIGHT, progress).await?;
         let manifest = serde_json::json!({
             "format": 1,
             "revision": summary.revision,
@@ -163,8 +175,13 @@ impl Object {
         .await
     }
 
-    async fn download(&self, file: &Path, progress: &mut Progress) -> Result<(), Failure> {
-        let response = self.store.get(&self.path).await?;
+    pub(super) async fn download(
+        &self,
+        path: &ObjectPath,
+        file: &Path,
+        progress: &mut Progress,
+    ) -> Result<(), Failure> {
+        let response = self.store.get(path).await?;
         let total = response.meta.size;
         let mut target = File::create(file)?;
         let (mut parts, mut received) = (response.into_stream(), 0);
@@ -180,7 +197,7 @@ impl Object {
     }
 
     /// Returns the cause of a failure, followed by its remedy if that is known, or else by `fallback`.
-    fn explain(&self, cause: &dyn Error, fallback: &str) -> String {
+    pub(super) fn explain(&self, cause: &dyn Error, fallback: &str) -> String {
         let (cause, prefix) = (root_cause(cause), self.prefix);
         let cause = cause.trim_end_matches([':', ' ']);
         if cause.contains("UnknownIssuer") {
@@ -199,10 +216,13 @@ impl Object {
 fn configure<K: FromStr + PartialEq>(
     provider: &Provider,
 ) -> Result<(Vec<(K, String)>, Connector), String> {
+    // A command may open its store more than once.
+    static WARNING: Once = Once::new();
     let (settings, prefix) = (variables::read(provider, std::env::vars_os())?, provider.prefix);
     if !settings.ignored.is_empty() {
         let names = settings.ignored.join(", ");
-        warn(&format!("ignoring {names}; variables for this object store start with {prefix}"));
+        let text = format!("ignoring {names}; variables for this object store start with {prefix}");
+        WARNING.call_once(|| warn(&text));
     }
     let roots = settings.ca_bundle.map(read_roots).transpose().map_err(|cause| {
         let cause = root_cause(&*cause);
@@ -227,13 +247,14 @@ async fn send_parts(
     upload: &mut dyn MultipartUpload,
     mut source: &File,
     total: u64,
+    parts_max: usize,
     progress: &mut Progress,
 ) -> Result<String, Failure> {
     let part_bytes = PART_BYTES_MIN.max(total.div_ceil(PARTS_MAX));
     let (mut digest, mut in_flight) = (Sha256::new(), JoinSet::new());
     let (mut read, mut sent) = (0, 0);
     loop {
-        while read < total && in_flight.len() < PARTS_IN_FLIGHT {
+        while read < total && in_flight.len() < parts_max {
             let bytes = part_bytes.min(total - read);
             let mut part = vec![0; usize::try_from(bytes)?];
             source.read_exact(&mut part)?;

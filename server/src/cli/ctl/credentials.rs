@@ -1,4 +1,4 @@
-//! The certificates, password or token with which `ctl` and `snapshot save` connect.
+//! The certificates, password or token with which `ctl` and `snapshot` connect.
 
 use std::cell::{Cell, OnceCell, RefCell};
 use std::fmt;
@@ -186,7 +186,7 @@ impl Credentials {
     }
 
     /// Whether a request that was refused for this reason may succeed after a new login. The request had no effect.
-    pub(super) fn is_outdated(&self, reason: &str) -> bool {
+    pub(crate) fn is_outdated(&self, reason: &str) -> bool {
         let lacks_token = reason.ends_with(INVALID_TOKEN) || reason.ends_with(NO_USER);
         // etcd also reports an old revision to the owner of a certificate, if any user changes during the request.
         reason.ends_with(OLD_REVISION) || (lacks_token && self.0.user.is_some())

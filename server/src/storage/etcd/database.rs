@@ -78,6 +78,20 @@ pub fn read_users(image: &Image) -> Result<AuthStore, ImageError> {
         .map_err(|key| image.damaged(format!("record {key:?} cannot be read")))
 }
 
+/// Returns the ID and the granted TTL of each lease.
+pub(crate) fn read_lease_ttls(image: &Image) -> Result<Vec<(i64, i64)>, ImageError> {
+    let decode = |(key, value): (Bytes, Bytes)| match leasepb::Lease::decode(value) {
+        Ok(lease) => Ok((lease.id, lease.ttl)),
+        Err(_) => Err(image.damaged(format!("lease {key:?} cannot be read"))),
+    };
+    records(image, "lease")?.into_iter().map(decode).collect()
+}
+
+/// Returns the record of a lease that has its full TTL.
+pub(crate) fn lease_record(id: i64, ttl_s: i64) -> Bytes {
+    leasepb::Lease { id, ttl: ttl_s, ..Default::default() }.encode_to_vec().into()
+}
+
 /// Gives the record of a lease its full TTL. Returns `None` if the record is invalid.
 ///
 /// Before 3.6, a database lacks checkpoints that the WAL has. A leader without a checkpoint would not clear it on

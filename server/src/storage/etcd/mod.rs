@@ -26,6 +26,7 @@ use std::sync::Arc;
 
 use rustix::fs::FlockOperation;
 
+pub(crate) use self::database::{lease_record, read_lease_ttls};
 pub use self::database::{read_users, read_value, without_checkpoint};
 use self::wal::Log;
 use super::backup::{Image, ImageError};

@@ -1,0 +1,271 @@
+//! The names of an archive's objects.
+//!
+//! ```text
+//! timelines/TIMELINE-CLUSTER-USERS-REASON
+//! bases/TIME-REVISION-FINGERPRINT-CLUSTER-USERS-TIMELINE.db       or .link
+//! chunks/TIMELINE/LAST-AFTER-SEEN-FROM-TO-WRITER
+//! ```
+//!
+//! A name parses only if it is exactly the name that a writer would choose. Its numbers are bounded, so that
+//! arithmetic on them cannot overflow.
+
+use std::fmt;
+use std::str::FromStr;
+
+use chrono::{DateTime, SecondsFormat, Utc};
+
+use super::Identity;
+
+pub(super) const TIMELINES: &str = "timelines";
+pub(super) const BASES: &str = "bases";
+
+/// The end of the year 9999.
+const TIME_MS_MAX: i64 = 253_402_300_799_999;
+const REVISION_MAX: i64 = i64::MAX / 2;
+/// The random bits of a timeline's ID.
+const RANDOM_BITS: u32 = 20;
+
+/// Returns the milliseconds since 1970, rounded down.
+pub(crate) fn now_ms() -> i64 {
+    Utc::now().timestamp_millis().max(1)
+}
+
+/// Returns a time like `2026-12-26T01:00:00.123Z`.
+pub(crate) fn time_text(time_ms: i64) -> String {
+    let time = DateTime::from_timestamp_millis(time_ms).unwrap_or_default();
+    time.to_rfc3339_opts(SecondsFormat::Millis, true)
+}
+
+/// Returns a number that each change of users raises. Enabling authentication keeps etcd's auth revision.
+pub(crate) fn users_version(auth_revision: u64, is_enabled: bool) -> u64 {
+    auth_revision.saturating_mul(2) | u64::from(is_enabled)
+}
+
+/// The start of a timeline in milliseconds, followed by random bits.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct TimelineId(u64);
+
+impl TimelineId {
+    /// Returns an ID above `previous`, even if the clock went back.
+    pub(crate) fn new(previous: Option<Self>) -> Self {
+        let earliest = previous.map_or(0, |previous| (previous.0 >> RANDOM_BITS) + 1);
+        let random = getrandom::u32().unwrap_or_else(|_| std::process::id());
+        let start = now_ms().cast_unsigned().max(earliest);
+        Self(start << RANDOM_BITS | u64::from(random % (1 << RANDOM_BITS)))
+    }
+}
+
+impl fmt::Display for TimelineId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:016x}", self.0)
+    }
+}
+
+impl FromStr for TimelineId {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        hex(text).map(Self).ok_or("expected an ID that `quorate snapshot status` shows")
+    }
+}
+
+/// Why a timeline began.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Reason {
+    First,
+    Cluster,
+    Users,
+    Compacted,
+    Diverged,
+    Unproven,
+    Oversized,
+    Saved,
+}
+
+const REASONS: [(Reason, &str, &str); 8] = [
+    (Reason::First, "first", "an archiver found no timeline"),
+    (Reason::Cluster, "cluster", "the cluster ID changed"),
+    (Reason::Users, "users", "users or roles changed"),
+    (Reason::Compacted, "compacted", "a compaction overtook the archiver"),
+    (Reason::Diverged, "diverged", "the cluster has another history, as after a restore"),
+    (Reason::Unproven, "unproven", "the last archived revision could not be compared"),
+    (Reason::Oversized, "oversized", "a revision was too large for a chunk"),
+    (Reason::Saved, "saved", "no archiver had recorded the revision of a saved snapshot"),
+];
+
+impl Reason {
+    fn word(self) -> &'static str {
+        REASONS[self as usize].1
+    }
+
+    pub(crate) fn text(self) -> &'static str {
+        REASONS[self as usize].2
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct TimelineName {
+    pub(crate) id: TimelineId,
+    pub(crate) cluster: u64,
+    /// See [`users_version`].
+    pub(crate) users: u64,
+    pub(crate) reason: Reason,
+}
+
+impl TimelineName {
+    pub(super) fn path(&self) -> String {
+        let Self { id, cluster, users, reason } = self;
+        format!("{TIMELINES}/{id}-{cluster:016x}-{users}-{}", reason.word())
+    }
+
+    pub(super) fn parse(text: &str) -> Option<Self> {
+        let [id, cluster, users, word] = fields(text)?;
+        let (reason, ..) = *REASONS.iter().find(|(_, known, _)| *known == word)?;
+        let (id, cluster, users) = (id.parse().ok()?, hex(cluster)?, users.parse().ok()?);
+        Some(Self { id, cluster, users, reason }).filter(|name| is_named(&name.path(), text))
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct BaseName {
+    /// A time at which the snapshot's revision was committed already.
+    pub(crate) time_ms: i64,
+    pub(crate) identity: Identity,
+    pub(crate) cluster: u64,
+    /// The timeline of an archiver's base. A saved snapshot has a new ID, which counts only if it fits no timeline.
+    pub(crate) timeline: TimelineId,
+    /// Whether the object is a link to a snapshot of `save --archive`.
+    pub(crate) is_saved: bool,
+}
+
+impl BaseName {
+    pub(super) fn path(&self) -> String {
+        let Self { time_ms, identity, cluster, timeline, is_saved } = self;
+        let Identity { revision, fingerprint, users } = identity;
+        let extension = if *is_saved { "link" } else { "db" };
+        format!(
+            "{BASES}/{time_ms}-{revision}-{fingerprint:08x}-{cluster:016x}-{users}-{timeline}.{extension}"
+        )
+    }
+
+    pub(super) fn parse(text: &str) -> Option<Self> {
+        let (stem, extension) = text.split_once('.')?;
+        let [time_ms, number, fingerprint, cluster, users, timeline] = fields(stem)?;
+        let identity = Identity {
+            revision: revision(number)?,
+            fingerprint: hex(fingerprint)?.try_into().ok()?,
+            users: users.parse().ok()?,
+        };
+        let (time_ms, cluster, timeline) = (time(time_ms)?, hex(cluster)?, timeline.parse().ok()?);
+        Some(Self { time_ms, identity, cluster, timeline, is_saved: extension == "link" })
+            .filter(|name| is_named(&name.path(), text))
+    }
+
+    /// Whether the names agree. A saved snapshot also needs a proof.
+    pub(super) fn may_belong_to(&self, timeline: &TimelineName) -> bool {
+        (self.is_saved || self.timeline == timeline.id)
+            && (self.cluster, self.identity.users) == (timeline.cluster, timeline.users)
+    }
+}
+
+/// Times at which an archiver had every revision, both ends included. The default has no times.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Span {
+    pub(crate) from_ms: i64,
+    pub(crate) to_ms: i64,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct ChunkName {
+    /// The revision before the first revision of the chunk.
+    pub(crate) after: i64,
+    /// The last revision. It equals `after` in a heartbeat.
+    pub(crate) last: i64,
+    /// The time of revision `last`.
+    pub(crate) seen_ms: i64,
+    /// The span may begin in earlier chunks.
+    pub(crate) span: Span,
+    /// A random number of the archiver's process.
+    pub(crate) writer: u32,
+}
+
+impl ChunkName {
+    pub(super) fn path(&self, timeline: TimelineId) -> String {
+        format!("{}/{}", chunks_of(timeline), self.file_name())
+    }
+
+    fn file_name(&self) -> String {
+        let Self { after, last, seen_ms, span: Span { from_ms, to_ms }, writer } = self;
+        format!("{last:019}-{after}-{seen_ms}-{from_ms}-{to_ms}-{writer:08x}")
+    }
+
+    /// Returns a text that sorts before exactly the chunks that end at `revision` or later.
+    pub(super) fn start(revision: i64) -> String {
+        if revision > 0 { format!("{revision:019}") } else { String::new() }
+    }
+
+    pub(super) fn parse(text: &str) -> Option<Self> {
+        let [last, after, seen_ms, from_ms, to_ms, writer] = fields(text)?;
+        let name = Self {
+            after: revision(after)?,
+            last: revision(last)?,
+            seen_ms: time(seen_ms)?,
+            span: Span { from_ms: time(from_ms)?, to_ms: time(to_ms)? },
+            writer: hex(writer)?.try_into().ok()?,
+        };
+        let is_ordered = name.after <= name.last && name.span.from_ms <= name.span.to_ms;
+        (is_ordered && name.file_name() == text).then_some(name)
+    }
+
+    /// Whether the chunk has the rows of this revision.
+    pub(super) fn holds(&self, revision: i64) -> bool {
+        self.after < revision && revision <= self.last
+    }
+}
+
+pub(super) fn chunks_of(timeline: TimelineId) -> String {
+    format!("chunks/{timeline}")
+}
+
+fn is_named(path: &str, name: &str) -> bool {
+    path.split_once('/').is_some_and(|(_, own)| own == name)
+}
+
+fn fields<const N: usize>(text: &str) -> Option<[&str; N]> {
+    text.split('-').collect::<Vec<_>>().try_into().ok()
+}
+
+fn hex(text: &str) -> Option<u64> {
+    u64::from_str_radix(text, 16).ok()
+}
+
+fn revision(text: &str) -> Option<i64> {
+    text.parse().ok().filter(|revision| (1..=REVISION_MAX).contains(revision))
+}
+
+fn time(text: &str) -> Option<i64> {
+    text.parse().ok().filter(|time_ms| (0..=TIME_MS_MAX).contains(time_ms))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_exact_names_parse() {
+        let chunk = "0000000000000000022-14-1700-1000-1900-0000abcd";
+        assert_eq!(ChunkName::parse(chunk).unwrap().file_name(), chunk);
+        assert!(ChunkName::start(22).as_str() < chunk && chunk < ChunkName::start(23).as_str());
+        for (good, bad) in [("-14-", "-23-"), ("-14-", "-+14-"), ("1000", "2000"), ("cd", "cd.bak")]
+        {
+            assert_eq!(ChunkName::parse(&chunk.replace(good, bad)), None, "{bad}");
+        }
+        let base = "1700-10-0000beef-00000000000000c1-2-000000000000001f.link";
+        assert!(BaseName::parse(base).unwrap().is_saved);
+        assert_eq!(BaseName::parse(&base.replace("link", "db.json")), None);
+        for (reason, word, _) in REASONS {
+            let timeline = format!("000000000000001f-00000000000000c1-2-{word}");
+            assert_eq!(TimelineName::parse(&timeline).unwrap().reason, reason);
+        }
+    }
+}

@@ -1,0 +1,210 @@
+//! Finds the timeline and the revision that a user asks for, or the nearest points that work.
+
+use std::cmp::Reverse;
+
+use chrono::DateTime;
+
+use super::catalog::Timeline;
+use super::{Archive, ArchiveError, Catalog, Range, TimelineId, time_text, usable};
+
+/// The state to restore.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Target<'a> {
+    Newest,
+    Revision(i64),
+    /// A time as the user wrote it.
+    Time(&'a str),
+}
+
+/// A restorable revision.
+pub(crate) struct Point<'a> {
+    pub(super) catalog: &'a Catalog,
+    pub(super) timeline: &'a Timeline,
+    pub(crate) revision: i64,
+    /// Facts that the user should know before relying on the restore.
+    pub(crate) notes: Vec<String>,
+}
+
+impl Point<'_> {
+    pub(crate) fn timeline(&self) -> TimelineId {
+        self.timeline.name.id
+    }
+}
+
+impl Archive {
+    /// Finds `target` in the timeline `chosen`, or else in the newest timeline that has it.
+    pub(crate) async fn locate<'a>(
+        &self,
+        catalog: &'a Catalog,
+        target: Target<'_>,
+        chosen: Option<TimelineId>,
+    ) -> Result<Point<'a>, ArchiveError> {
+        let mut timelines: Vec<&Timeline> = (catalog.timelines.iter())
+            .filter(|it| !it.bases.is_empty() && chosen.is_none_or(|id| id == it.name.id))
+            .collect();
+        timelines.sort_by_cached_key(|timeline| Reverse(timeline.recency()));
+        let Some(end) = timelines.first().and_then(|newest| newest.extent()).map(|it| *it.end())
+        else {
+            return Err(ArchiveError::Refused(match chosen {
+                Some(id) => {
+                    format!("it has no timeline {id}; `quorate snapshot status` lists them")
+                }
+                None => "it has no base yet; run `quorate snapshot follow`".to_owned(),
+            }));
+        };
+        let mut point = match target {
+            Target::Newest => at_revision(catalog, &timelines[..1], end)?,
+            Target::Revision(revision) => at_revision(catalog, &timelines, revision)?,
+            Target::Time(text) => self.at_time(catalog, &timelines, text).await?,
+        };
+        if matches!(target, Target::Newest) {
+            let ranges = point.timeline.ranges();
+            let time = time_text(ranges.iter().map(|range| range.span.to_ms).max().unwrap_or(0));
+            point
+                .notes
+                .push(format!("The newest restorable state is revision {end}, as of {time}."));
+        }
+        Ok(point)
+    }
+
+    async fn at_time<'a>(
+        &self,
+        catalog: &'a Catalog,
+        timelines: &[&'a Timeline],
+        text: &str,
+    ) -> Result<Point<'a>, ArchiveError> {
+        let ranges: Vec<Range> = timelines.iter().flat_map(|timeline| timeline.ranges()).collect();
+        let ends = || ranges.iter().flat_map(|range| [range.span.from_ms, range.span.to_ms]);
+        let flag = |time_ms| format!("--to-time {}", time_text(time_ms));
+        let Ok(time_ms) = DateTime::parse_from_rfc3339(text).map(|time| time.timestamp_millis())
+        else {
+            let [first, last] = [ends().min(), ends().max()].map(|end| time_text(end.unwrap_or(0)));
+            return Err(ArchiveError::Refused(format!(
+                "{text:?} is not an RFC 3339 time with a zone, such as Z or +01:00; the restorable times lie \
+                 between {first} and {last}"
+            )));
+        };
+        let found = ranges.iter().find(|it| (it.span.from_ms..=it.span.to_ms).contains(&time_ms));
+        let found = found.and_then(|range| {
+            Some((range, *timelines.iter().find(|timeline| timeline.name == range.timeline)?))
+        });
+        let Some((range, timeline)) = found else {
+            let before = ends().filter(|end| *end < time_ms).max();
+            let after = ends().filter(|end| *end > time_ms).min();
+            let reason = match (before, after) {
+                (None, _) => "is before the first base",
+                (_, None) => "is after the last archived moment",
+                _ => "lies in a gap, in which no archiver was up to date",
+            };
+            return Err(refusal(&format!("{text} {reason}"), [before.map(flag), after.map(flag)]));
+        };
+        let revision = self.revision_at(catalog, timeline, range, time_ms).await?;
+        Ok(Point { catalog, timeline, revision, notes: Vec::new() })
+    }
+
+    /// Returns the last revision that any archiver had seen at a time in `range`.
+    async fn revision_at(
+        &self,
+        catalog: &Catalog,
+        timeline: &Timeline,
+        range: &Range,
+        time_ms: i64,
+    ) -> Result<i64, ArchiveError> {
+        let run = timeline.runs().into_iter().find(|run| run.contains(&range.to_revision));
+        let run = run.expect("a range lies in a run");
+        // The range begins no earlier than its root, so the root's revision was committed by then.
+        let root = timeline.root(&run).expect("a range has a root").identity.revision;
+        let seen =
+            timeline.chunks.iter().filter(|it| it.seen_ms <= time_ms && run.contains(&it.last));
+        let known = seen.map(|chunk| chunk.last).fold(root, i64::max);
+        let (mut revision, mut defect) = (None, None);
+        for name in timeline.chunks.iter().filter(|name| name.holds(known + 1)) {
+            match usable(self.chunk(timeline.name.id, *name, false).await)? {
+                Ok(chunk) => {
+                    let seen = chunk.revisions().take_while(|(_, entry)| entry.time_ms <= time_ms);
+                    revision = revision.max(Some(seen.map(|(main, _)| main).fold(known, i64::max)));
+                }
+                Err(reason) => defect = Some(reason),
+            }
+        }
+        match (revision, defect) {
+            (None, Some(reason)) => Err(self.broken(catalog, timeline, known, &reason).await),
+            _ => Ok(revision.unwrap_or(known)),
+        }
+    }
+
+    /// Returns the refusal for a chain that cannot be followed beyond the revision `reached`.
+    pub(super) async fn broken(
+        &self,
+        catalog: &Catalog,
+        timeline: &Timeline,
+        reached: i64,
+        reason: &str,
+    ) -> ArchiveError {
+        let mut later: Vec<_> =
+            catalog.bases.iter().filter(|it| it.identity.revision > reached).collect();
+        later.sort_by_key(|base| base.identity.revision);
+        let mut next = None;
+        for base in later {
+            if matches!(self.belongs(base, timeline).await, Ok(true))
+                && matches!(self.exists(base).await, Ok(true))
+            {
+                next = Some(base.identity.revision);
+                break;
+            }
+        }
+        let flags = |revision| revision_flags(revision, timeline.name.id);
+        refusal(reason, [Some(flags(reached)), next.map(flags)])
+    }
+}
+
+/// `timelines` begins with the newest.
+fn at_revision<'a>(
+    catalog: &'a Catalog,
+    timelines: &[&'a Timeline],
+    revision: i64,
+) -> Result<Point<'a>, ArchiveError> {
+    let mut having =
+        timelines.iter().filter(|it| it.extent().is_some_and(|it| it.contains(&revision)));
+    // If the newest timeline has lost a chunk, an older timeline is no substitute: it has another history.
+    let Some(&timeline) = having.next() else {
+        let ranges: Vec<Range> = timelines.iter().flat_map(|timeline| timeline.ranges()).collect();
+        return Err(refusal(&format!("it has no revision {revision}"), nearest(&ranges, revision)));
+    };
+    let ranges = timeline.ranges();
+    if !ranges.iter().any(|range| (range.from_revision..=range.to_revision).contains(&revision)) {
+        let reason = format!("a chunk that leads to revision {revision} is missing");
+        return Err(refusal(&reason, nearest(&ranges, revision)));
+    }
+    let others: Vec<String> = having.map(|other| other.name.id.to_string()).collect();
+    let note = format!(
+        "Revision {revision} is in several timelines. Using the newest, {}; --timeline chooses {}.",
+        timeline.name.id,
+        others.join(" or ")
+    );
+    let notes = if others.is_empty() { Vec::new() } else { vec![note] };
+    Ok(Point { catalog, timeline, revision, notes })
+}
+
+fn nearest(ranges: &[Range], revision: i64) -> [Option<String>; 2] {
+    let ends = ranges
+        .iter()
+        .flat_map(|it| [it.from_revision, it.to_revision].map(|end| (end, it.timeline.id)));
+    let before = ends.clone().filter(|(end, _)| *end < revision).max();
+    let after =
+        ends.filter(|(end, _)| *end > revision).min_by_key(|(end, id)| (*end, Reverse(*id)));
+    [before, after].map(|point| point.map(|(revision, id)| revision_flags(revision, id)))
+}
+
+fn revision_flags(revision: i64, timeline: TimelineId) -> String {
+    format!("--to-revision {revision} --timeline {timeline}")
+}
+
+fn refusal(reason: &str, nearest: [Option<String>; 2]) -> ArchiveError {
+    let nearest: Vec<String> = nearest.iter().flatten().map(|flags| format!("`{flags}`")).collect();
+    let verb = if nearest.len() == 1 { "point is" } else { "points are" };
+    ArchiveError::Refused(format!(
+        "{reason}; the nearest restorable {verb} {}",
+        nearest.join(" and ")
+    ))
+}

@@ -1,0 +1,160 @@
+//! A [`Folder`](super::Folder) in a file system. Only the owner can read its files.
+
+use std::fs::{self, DirBuilder, File};
+use std::io::{self, Read, Seek as _, SeekFrom};
+use std::os::unix::fs::DirBuilderExt as _;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use super::{LocalFile, LocationError, Progress, sync_folder};
+
+/// Begins the name of a file that is being written.
+const TEMPORARY: &str = ".quorate-part-";
+/// A writer that has not touched its temporary file for this long was killed.
+const LEFTOVER_AGE: Duration = Duration::from_secs(24 * 60 * 60);
+
+pub(super) struct Directory(pub(super) PathBuf);
+
+impl Directory {
+    pub(super) fn create(&self) -> Result<(), LocationError> {
+        let created = DirBuilder::new().recursive(true).mode(0o700).create(&self.0);
+        created.and_then(|()| sync_folder(&self.0)).map_err(failed("create", &self.0))
+    }
+
+    pub(super) fn remove_leftovers(&self) {
+        // A leftover only takes space, so errors do not matter. A writer that loses its file fails and retries.
+        for entry in fs::read_dir(&self.0).into_iter().flatten().flatten() {
+            let age = entry.metadata().ok().and_then(|file| file.modified().ok()?.elapsed().ok());
+            if entry.file_name().to_string_lossy().starts_with(TEMPORARY)
+                && age.is_some_and(|age| age > LEFTOVER_AGE)
+            {
+                let _ = fs::remove_file(entry.path());
+            }
+        }
+    }
+
+    /// Returns the segments of this directory's path and of a file's path.
+    pub(super) fn segments_with(&self, file: &Path) -> Option<(Vec<String>, Vec<String>)> {
+        let file = std::path::absolute(file).ok()?;
+        let mut of_file = segments(file.parent()?)?;
+        of_file.push(file.file_name()?.to_str()?.to_owned());
+        Some((segments(&std::path::absolute(&self.0).ok()?)?, of_file))
+    }
+
+    pub(super) async fn list(
+        &self,
+        subfolder: &str,
+        after: &str,
+        found: &mut dyn FnMut(&str),
+    ) -> Result<(), LocationError> {
+        let path = self.0.join(subfolder);
+        let Some(entries) = existing(fs::read_dir(&path)).map_err(failed("list", &path))? else {
+            return fs::metadata(&self.0).map(drop).map_err(failed("list", &self.0));
+        };
+        for entry in entries {
+            let name = entry.map_err(failed("list", &path))?.file_name();
+            name.to_str().filter(|name| *name > after).into_iter().for_each(&mut *found);
+            tokio::task::coop::consume_budget().await;
+        }
+        Ok(())
+    }
+
+    pub(super) async fn size(&self, name: &str) -> Result<Option<u64>, LocationError> {
+        self.run("read", name, |path| Ok(existing(fs::metadata(path))?.map(|file| file.len())))
+            .await
+    }
+
+    pub(super) async fn get(
+        &self,
+        name: &str,
+        offset: u64,
+        bytes_max: u64,
+    ) -> Result<Option<Bytes>, LocationError> {
+        self.run("read", name, move |path| {
+            let Some(mut file) = existing(File::open(path))? else { return Ok(None) };
+            let mut bytes = Vec::with_capacity(file.metadata()?.len().min(bytes_max) as usize);
+            file.seek(SeekFrom::Start(offset))?;
+            file.take(bytes_max).read_to_end(&mut bytes)?;
+            Ok(Some(bytes.into()))
+        })
+        .await
+    }
+
+    pub(super) async fn fetch(
+        &self,
+        name: &str,
+        progress: &mut Progress,
+    ) -> Result<LocalFile, LocationError> {
+        super::Location::File(self.0.join(name)).fetch(progress).await
+    }
+
+    pub(super) async fn put(&self, name: &str, bytes: Bytes) -> Result<(), LocationError> {
+        let root = self.0.clone();
+        self.run("write", name, move |path| write(&root, path, &bytes[..])).await
+    }
+
+    pub(super) async fn put_file(&self, name: &str, file: &Path) -> Result<(), LocationError> {
+        let (root, file) = (self.0.clone(), File::open(file).map_err(failed("open", file))?);
+        self.run("write", name, move |path| write(&root, path, file)).await
+    }
+
+    pub(super) async fn delete(&self, names: Vec<String>) -> Result<(), LocationError> {
+        let Some(last) = names.last() else { return Ok(()) };
+        for path in names.iter().map(|name| self.0.join(name)) {
+            existing(fs::remove_file(&path)).map_err(failed("delete", &path))?;
+        }
+        // The caller relies on the order of its calls, also after a power failure.
+        self.run("delete", last, |path| existing(sync_folder(path)).map(drop)).await
+    }
+
+    /// Runs work on one file in another thread, because a disk may stall.
+    async fn run<T: Send + 'static>(
+        &self,
+        action: &'static str,
+        name: &str,
+        work: impl FnOnce(&Path) -> io::Result<T> + Send + 'static,
+    ) -> Result<T, LocationError> {
+        let path = self.0.join(name);
+        let failed = failed(action, &path);
+        let done = tokio::task::spawn_blocking(move || work(&path)).await;
+        done.unwrap_or_else(|error| Err(io::Error::other(error))).map_err(failed)
+    }
+}
+
+/// Gives a file its name once its content is durable.
+fn write(root: &Path, path: &Path, mut content: impl Read) -> io::Result<()> {
+    // The mode of a temporary file is 0600.
+    let mut part = tempfile::Builder::new().prefix(TEMPORARY).tempfile_in(root)?;
+    io::copy(&mut content, part.as_file_mut())?;
+    part.as_file().sync_all()?;
+    if let Some(folder) = path.parent().filter(|folder| !folder.is_dir()) {
+        DirBuilder::new().recursive(true).mode(0o700).create(folder)?;
+        folder.ancestors().take_while(|created| *created != root).try_for_each(sync_folder)?;
+    }
+    part.persist(path)?;
+    sync_folder(path)
+}
+
+/// Returns the segments of an absolute path without symbolic links. The end of the path need not exist.
+fn segments(path: &Path) -> Option<Vec<String>> {
+    if let Ok(path) = path.canonicalize() {
+        return path.iter().map(|segment| Some(segment.to_str()?.to_owned())).collect();
+    }
+    let mut segments = segments(path.parent()?)?;
+    segments.push(path.file_name()?.to_str()?.to_owned());
+    Some(segments)
+}
+
+fn existing<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+    match result {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        result => result.map(Some),
+    }
+}
+
+fn failed(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> LocationError + use<> {
+    let path = path.to_owned();
+    move |error| LocationError::File { action, path, error }
+}

@@ -1,0 +1,136 @@
+//! Many small objects under one directory, or under one prefix of a bucket.
+
+use std::fmt;
+use std::path::Path;
+
+use bytes::Bytes;
+
+#[cfg(feature = "object-storage")]
+use super::bucket::Bucket;
+use super::directory::Directory;
+use super::{LocalFile, Location, LocationError, Progress};
+
+/// A directory or a prefix. A name is relative to it, has `/` as its separator, and may begin with `../`.
+///
+/// An object appears whole or not at all.
+pub(crate) struct Folder {
+    location: Location,
+    kind: Kind,
+}
+
+enum Kind {
+    Directory(Directory),
+    #[cfg(feature = "object-storage")]
+    Bucket(Bucket),
+}
+
+/// Calls the method of either kind.
+macro_rules! either {
+    ($folder:ident.$method:ident($($argument:expr),*)) => {
+        match &$folder.kind {
+            Kind::Directory(directory) => directory.$method($($argument),*).await,
+            #[cfg(feature = "object-storage")]
+            Kind::Bucket(bucket) => bucket.$method($($argument),*).await,
+        }
+    };
+}
+
+impl Folder {
+    /// Checks the URL and the environment. Sends no request.
+    pub(crate) fn open(location: &Location) -> Result<Self, LocationError> {
+        let kind = match location {
+            Location::File(path) => Kind::Directory(Directory(path.clone())),
+            #[cfg(feature = "object-storage")]
+            Location::Object(url) => Kind::Bucket(Bucket::open(url)?),
+            #[cfg(not(feature = "object-storage"))]
+            Location::Object(url) => return Err(LocationError::Unsupported(url.clone())),
+        };
+        Ok(Self { location: location.clone(), kind })
+    }
+
+    /// Creates a directory. Later writes do not, so that they fail if a volume is unmounted.
+    pub(crate) fn create(&self) -> Result<(), LocationError> {
+        self.directory().map_or(Ok(()), Directory::create)
+    }
+
+    /// Removes the temporary files of killed writers.
+    pub(crate) fn remove_leftovers(&self) {
+        self.directory().into_iter().for_each(Directory::remove_leftovers);
+    }
+
+    fn directory(&self) -> Option<&Directory> {
+        match &self.kind {
+            Kind::Directory(directory) => Some(directory),
+            #[cfg(feature = "object-storage")]
+            Kind::Bucket(_) => None,
+        }
+    }
+
+    /// Returns the name of `other`, if that lies outside this folder in the same file system or bucket.
+    pub(crate) fn name_of(&self, other: &Location) -> Option<String> {
+        let (own, other) = match (&self.kind, other) {
+            (Kind::Directory(directory), Location::File(path)) => directory.segments_with(path)?,
+            #[cfg(feature = "object-storage")]
+            (Kind::Bucket(bucket), Location::Object(url)) => bucket.segments_with(url)?,
+            _ => return None,
+        };
+        let common = own.iter().zip(&other).take_while(|(own, other)| own == other).count();
+        (common < own.len() && common < other.len())
+            .then(|| "../".repeat(own.len() - common) + &other[common..].join("/"))
+    }
+
+    /// Calls `found` with each name in the subfolder that sorts after `after`, in any order.
+    pub(crate) async fn list(
+        &self,
+        subfolder: &str,
+        after: &str,
+        found: &mut dyn FnMut(&str),
+    ) -> Result<(), LocationError> {
+        either!(self.list(subfolder, after, found))
+    }
+
+    /// Returns the size of an object in bytes, or `None` if it does not exist.
+    pub(crate) async fn size(&self, name: &str) -> Result<Option<u64>, LocationError> {
+        either!(self.size(name))
+    }
+
+    /// Returns at most `bytes_max` bytes from `offset` on, or `None` if the object does not exist.
+    pub(crate) async fn get(
+        &self,
+        name: &str,
+        offset: u64,
+        bytes_max: u64,
+    ) -> Result<Option<Bytes>, LocationError> {
+        either!(self.get(name, offset, bytes_max))
+    }
+
+    /// Returns a large object as a file on this machine.
+    pub(crate) async fn fetch(
+        &self,
+        name: &str,
+        progress: &mut Progress,
+    ) -> Result<LocalFile, LocationError> {
+        either!(self.fetch(name, progress))
+    }
+
+    /// Stores an object durably. A repeated call replaces the object.
+    pub(crate) async fn put(&self, name: &str, bytes: Bytes) -> Result<(), LocationError> {
+        either!(self.put(name, bytes))
+    }
+
+    /// Stores a copy of a file, as [`Folder::put`] does.
+    pub(crate) async fn put_file(&self, name: &str, file: &Path) -> Result<(), LocationError> {
+        either!(self.put_file(name, file))
+    }
+
+    /// Deletes objects. An object that does not exist counts as deleted.
+    pub(crate) async fn delete(&self, names: Vec<String>) -> Result<(), LocationError> {
+        either!(self.delete(names))
+    }
+}
+
+impl fmt::Display for Folder {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.location.fmt(f)
+    }
+}

@@ -1,0 +1,189 @@
+//! The commands `status`, `verify`, `restore` and `delete` on an archive.
+
+use std::io::{self, Write as _};
+use std::sync::Arc;
+
+use clap::{Arg, ArgMatches};
+use serde_json::{Value, json};
+
+use super::progress::Progress;
+use super::{SnapshotError, say, say_restored};
+use crate::backup::RestoreOptions;
+use crate::backup::archive::{
+    Archive, ArchiveError, Catalog, Range, Report, Span, Target, TimelineId, time_text,
+};
+use crate::backup::location::Location;
+use crate::cli::config_of_stopped_member;
+use crate::cli::discovery::find_members;
+use crate::server::setup;
+use crate::storage::bulk_fs::BulkFs;
+
+const TO_TIME: &str = "to-time";
+const TO_REVISION: &str = "to-revision";
+const TIMELINE: &str = "timeline";
+
+pub(super) fn flag(help: &'static str) -> Arg {
+    Arg::new("archive").long("archive").value_name("ARCHIVE").help(help)
+}
+
+/// Returns the flags that choose a state of an archive.
+pub(super) fn target_args() -> [Arg; 3] {
+    let arg =
+        |name: &'static str, value, help| Arg::new(name).long(name).value_name(value).help(help);
+    [
+        arg(TO_TIME, "TIME", "Restore an archive to this time, such as 2026-12-26T01:00:00Z"),
+        arg(TO_REVISION, "NUMBER", "Restore an archive to this revision")
+            .value_parser(clap::value_parser!(i64))
+            .conflicts_with(TO_TIME),
+        arg(TIMELINE, "ID", "Use this timeline of the archive, instead of the newest that fits")
+            .value_parser(str::parse::<TimelineId>),
+    ]
+}
+
+pub(super) fn has_target(args: &ArgMatches) -> bool {
+    [TO_TIME, TO_REVISION, TIMELINE].iter().any(|flag| args.contains_id(flag))
+}
+
+pub(super) fn at(location: &Location) -> Result<Archive, SnapshotError> {
+    let is_wrong =
+        matches!(location, Location::File(path) if path.is_file() || path.as_os_str().is_empty());
+    let archive = match is_wrong {
+        true => Err(ArchiveError::Refused("give a directory or the URL of a prefix".to_owned())),
+        false => Archive::at(location),
+    };
+    archive.map_err(failed("use", location))
+}
+
+/// Returns the archive of `--archive`, if the snapshot can be one of its bases.
+pub(super) fn of_flag(
+    args: &ArgMatches,
+    snapshot: &Location,
+) -> Result<Option<Archive>, SnapshotError> {
+    let Some(text) = args.get_one::<String>("archive") else { return Ok(None) };
+    let archive = at(&Location::parse(text)?)?;
+    archive.relative(snapshot).map_err(failed("use", &archive))?;
+    Ok(Some(archive))
+}
+
+pub(super) async fn status(archive: &Archive, format: &str) -> Result<(), SnapshotError> {
+    if !["simple", "table", "json"].contains(&format) {
+        let reason = ArchiveError::Refused("--write-out must be simple, table or json".to_owned());
+        return Err(failed("show", archive)(reason));
+    }
+    let catalog = archive.catalog().await.map_err(failed("read", archive))?;
+    say(&if format == "json" { status_json(&catalog).to_string() } else { status_text(&catalog) })
+}
+
+fn status_json(catalog: &Catalog) -> Value {
+    let ranges = catalog.ranges();
+    let gap = |(span, reason): (Span, &str)| json!({"from_time": time_text(span.from_ms), "to_time": time_text(span.to_ms), "reason": reason});
+    let missing = catalog.missing().into_iter().map(|(id, revisions)| {
+        json!({"timeline": id.to_string(), "from_revision": revisions.start(), "to_revision": revisions.end()})
+    });
+    json!({
+        "ranges": ranges.iter().map(Range::json).collect::<Value>(),
+        "gaps": gaps(&ranges).into_iter().map(gap).collect::<Value>(),
+        "missing": missing.collect::<Value>(),
+    })
+}
+
+fn status_text(catalog: &Catalog) -> String {
+    let ranges = catalog.ranges();
+    let line = |[timeline, from, to, from_time, to_time]: [String; 5]| {
+        format!("{timeline:16}  {from:>13}  {to:>13}  {from_time:24}  {to_time}")
+    };
+    let head = ["TIMELINE", "FROM REVISION", "TO REVISION", "FROM TIME", "TO TIME"];
+    let mut lines = vec![match ranges.is_empty() {
+        true => "The archive has no base yet.".to_owned(),
+        false => line(head.map(str::to_owned)),
+    }];
+    lines.extend(ranges.iter().map(|range| {
+        let (from, to) = (range.from_revision.to_string(), range.to_revision.to_string());
+        let (from_time, to_time) = (time_text(range.span.from_ms), time_text(range.span.to_ms));
+        line([range.timeline.id.to_string(), from, to, from_time, to_time])
+    }));
+    lines.extend(gaps(&ranges).into_iter().map(|(span, reason)| {
+        format!("Gap from {} to {}: {reason}", time_text(span.from_ms), time_text(span.to_ms))
+    }));
+    lines.extend(catalog.missing().into_iter().map(|(id, revisions)| {
+        format!("Missing in timeline {id}: revisions {} to {}", revisions.start(), revisions.end())
+    }));
+    lines.join("\n")
+}
+
+/// Returns the times between the ranges, each with its reason.
+fn gaps(ranges: &[Range]) -> Vec<(Span, &'static str)> {
+    let mut ranges: Vec<&Range> = ranges.iter().collect();
+    ranges.sort_by_key(|range| range.span);
+    let (mut gaps, Some(&(mut before))) = (Vec::new(), ranges.first()) else { return Vec::new() };
+    for (position, &next) in ranges.iter().enumerate() {
+        if next.span.from_ms > before.span.to_ms {
+            let reason = match ranges[..position].iter().rfind(|it| it.timeline == next.timeline) {
+                None => next.timeline.reason.text(),
+                Some(same) if next.from_revision > same.to_revision + 1 => "chunks are missing",
+                Some(_) => "no archiver was up to date; the revisions are restorable by number",
+            };
+            gaps.push((Span { from_ms: before.span.to_ms, to_ms: next.span.from_ms }, reason));
+        }
+        before = if next.span.to_ms > before.span.to_ms { next } else { before };
+    }
+    gaps
+}
+
+pub(super) async fn verify(archive: &Archive) -> Result<(), SnapshotError> {
+    let catalog = archive.catalog().await.map_err(failed("read", archive))?;
+    let findings = archive.verify(&catalog, &mut Progress::counter("Checked")).await;
+    let findings = findings.map_err(failed("read", archive))?;
+    findings.defects.iter().try_for_each(|defect| say(defect))?;
+    let reason = match (findings.defects.len(), catalog.ranges().len()) {
+        (0, 0) => "it has no base yet; run `quorate snapshot follow`",
+        (0, _) => {
+            let (bases, chunks) = (findings.bases, findings.chunks);
+            return say(&format!("{archive} is complete: {bases} bases, {chunks} chunks"));
+        }
+        _ => "the lines above name its defects; `quorate snapshot save --archive` adds a new base",
+    };
+    Err(failed("rely on", archive)(ArchiveError::Refused(reason.to_owned())))
+}
+
+pub(super) async fn restore(archive: &Archive, args: &ArgMatches) -> Result<(), SnapshotError> {
+    let mut config = config_of_stopped_member(args)?;
+    let target = match (args.get_one::<String>(TO_TIME), args.get_one(TO_REVISION)) {
+        (Some(time), _) => Target::Time(time),
+        (None, Some(revision)) => Target::Revision(*revision),
+        (None, None) => Target::Newest,
+    };
+    let failed = || failed("restore from", archive);
+    let catalog = archive.catalog().await.map_err(failed())?;
+    let point = archive.locate(&catalog, target, args.get_one(TIMELINE).copied()).await;
+    let point = point.map_err(failed())?;
+    point.notes.iter().try_for_each(|note| say(note))?;
+    find_members(&mut config).await?;
+    let setup = setup(&config, Arc::new(BulkFs)).map_err(super::failed("start"))?;
+    let bump_revision = *args.get_one("bump-revision").expect("it has a default");
+    let report = Report {
+        downloaded: Box::new(Progress::callback("Downloaded")),
+        replayed: Box::new(Progress::counter("Read revision")),
+        written: Box::new(Progress::callback("Restored")),
+        // A closed stderr must not fail a restore.
+        skipped: |reason| drop(writeln!(io::stderr(), "warning: skipping an object: {reason}")),
+    };
+    let restored = archive.restore(&point, setup, RestoreOptions { bump_revision }, report).await;
+    say_restored(restored.map_err(failed())?, &config.member.data_dir)?;
+    let (revision, timeline) = (point.revision, point.timeline());
+    say(&format!("Restore any other member with --to-revision {revision} --timeline {timeline}"))
+}
+
+pub(super) async fn delete(archive: &Archive, snapshot: &Location) -> Result<(), SnapshotError> {
+    let deleted = archive.delete(snapshot).await.map_err(failed("delete from", archive))?;
+    let (bases, chunks) = (deleted.bases, deleted.chunks);
+    say(&format!("Deleted {snapshot}\nDeleted {bases} bases and {chunks} chunks in {archive}"))
+}
+
+pub(super) fn failed<T: std::fmt::Display>(
+    action: &str,
+    archive: &T,
+) -> impl FnOnce(ArchiveError) -> SnapshotError + use<T> {
+    let action = format!("{action} the archive {archive}");
+    move |error| SnapshotError::Io { action, error: io::Error::other(error.to_string()) }
+}

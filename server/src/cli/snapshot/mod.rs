@@ -1,0 +1,355 @@
+//! `quorate snapshot`: saves the keys of a cluster to a file or an object store, and makes a new cluster from them.
+//!
+//! A snapshot is the file that `etcdctl snapshot save` writes: a bbolt database with its SHA-256 at the end. So
+//! etcd and its tools read the snapshots of this program, and this program reads theirs. An *archive* is a
+//! continuous backup, which `follow` writes.
+
+mod archive;
+mod follow;
+mod member;
+mod progress;
+mod save;
+
+use std::collections::HashSet;
+use std::hash::{DefaultHasher, Hash as _, Hasher as _};
+use std::io::{self, IsTerminal as _, Write as _};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use clap::parser::ValueSource;
+use clap::{Arg, ArgMatches, Command};
+
+use self::progress::Progress;
+pub(crate) use self::progress::size;
+pub(crate) use self::save::save_file;
+use super::ctl::{Credentials, etcdutl, flag};
+use super::discovery::find_members;
+use crate::backup::archive::Archive;
+use crate::backup::location::{Location, LocationError, Summary};
+use crate::backup::{BackupRestoreError, RestoreOptions, Restored, restore};
+use crate::config::{self, Config, ConfigError};
+use crate::mvcc::{self, RowKey};
+use crate::runtime::RecoverError;
+use crate::server::setup;
+use crate::storage::backup::{Image, ImageError};
+use crate::storage::bulk_fs::BulkFs;
+use crate::storage::os_fs::open_read_only;
+
+/// The name of the subcommand.
+pub const NAME: &str = "snapshot";
+
+/// The argument that names the snapshot. No flag of a member has this name.
+const LOCATION: &str = "place";
+
+/// Why a command failed.
+#[derive(Debug, thiserror::Error)]
+pub enum SnapshotError {
+    #[error(transparent)]
+    Config(#[from] ConfigError),
+    #[error(transparent)]
+    Image(#[from] ImageError),
+    #[error(transparent)]
+    Restore(#[from] BackupRestoreError),
+    #[error(transparent)]
+    Location(#[from] LocationError),
+    #[error("cannot {action}: {error}")]
+    Io { action: String, error: io::Error },
+    #[error("{endpoint} did not send a snapshot: {reason}")]
+    Endpoint { endpoint: String, reason: String },
+    #[error(transparent)]
+    Stopped(#[from] RecoverError),
+    #[error("cannot read the keys in {path}: {reason}")]
+    DataDir { path: String, reason: String },
+    #[error("none of the keys in {path} can be read, so nothing was saved")]
+    NoKeys { path: String },
+    #[error("{place} lacks what cannot be read in {path}; the lines above name it")]
+    Incomplete { place: String, path: String },
+    #[error("{path}: row {key} cannot be read, so the snapshot is damaged; use another one")]
+    Row { path: String, key: String },
+}
+
+/// Returns the subcommand. `member_args` are the flags of a member, which a restore takes as well.
+pub fn command(member_args: impl Iterator<Item = Arg>) -> Command {
+    let source = || place("A file, or an URL like s3://bucket/name; or an archive");
+    Command::new(NAME)
+        .about("Saves the keys of a cluster, and makes a new cluster from them")
+        .subcommand_required(true)
+        .arg_required_else_help(true)
+        .subcommand(save_command())
+        .subcommand(
+            Command::new("follow")
+                .about("Archives every revision of a running cluster, until it is stopped")
+                .arg(place("A directory, or an URL like s3://bucket/prefix").value_name("ARCHIVE"))
+                .args(follow::args())
+                .args(connection_args()),
+        )
+        .subcommand(
+            Command::new("delete")
+                .about("Deletes a snapshot in an object store, or a file")
+                .arg(place("A file, or an URL like s3://bucket/name"))
+                .arg(archive::flag("Also delete the history that expires with the snapshot")),
+        )
+        .subcommand(
+            Command::new("status")
+                .about("Shows revision, keys and size of a snapshot, or the ranges of an archive")
+                .args([source(), etcdutl::write_out()]),
+        )
+        .subcommand(
+            Command::new("verify")
+                .about("Reads a whole snapshot or archive, and checks every row")
+                .arg(source()),
+        )
+        .subcommand(
+            Command::new("restore")
+                .about("Creates the data directory of a member from a snapshot or an archive")
+                .after_help(
+                    "Run it once for each member of the new cluster, with the flags with which the member will \
+                     start.",
+                )
+                .arg(source())
+                .args(archive::target_args())
+                .args(restore_args())
+                .args(member_args),
+        )
+}
+
+fn save_command() -> Command {
+    let folder = |name: &'static str| {
+        Arg::new(name).long(name).value_name("DIR").value_parser(clap::value_parser!(PathBuf))
+    };
+    Command::new("save")
+        .about("Saves the keys and leases of a running cluster")
+        .arg(place("A new file, or an URL like s3://bucket/name (also gs:// and az://)"))
+        .arg(
+            Arg::new("result")
+                .long("result")
+                .value_name("FILE")
+                .help("Also write revision, keys and size to this file, as JSON"),
+        )
+        .arg(
+            archive::flag("Also record the snapshot as a base of this archive")
+                .conflicts_with("data-dir"),
+        )
+        .args(connection_args())
+        .arg(
+            folder("data-dir")
+                .help("Save the readable keys of a stopped member, whose files may be damaged"),
+        )
+        .arg(folder("wal-dir").requires("data-dir").help("The directory of its log"))
+}
+
+fn place(help: &'static str) -> Arg {
+    Arg::new(LOCATION).required(true).value_name("SNAPSHOT").help(help)
+}
+
+fn connection_args() -> impl Iterator<Item = Arg> {
+    let endpoints = std::env::var("ETCDCTL_ENDPOINTS");
+    let endpoints = Arg::new("endpoints")
+        .long("endpoints")
+        .default_value(endpoints.unwrap_or_else(|_| "http://127.0.0.1:2379".to_owned()))
+        .value_name("URLS")
+        .help("Members to ask, separated by commas");
+    std::iter::once(endpoints).chain(Credentials::args())
+}
+
+/// Returns the flags of a restore that are no flags of a member.
+pub(super) fn restore_args() -> [Arg; 4] {
+    let revisions = |text: &str| config::integer::<u32>(text).ok_or("expected a number below 2^32");
+    let bytes = |text: &str| config::integer::<u64>(text).ok_or("expected a number of bytes");
+    let number = |name: &'static str| Arg::new(name).long(name).value_name("NUMBER");
+    [
+        flag("skip-hash-check", "Accept a copy of a database file, which has no digest at its end"),
+        number("bump-revision")
+            .default_value("0")
+            .value_parser(revisions)
+            .help("Raise the revision, so that clients do not see it go back"),
+        // etcdutl demands it together with --bump-revision, which implies it here.
+        flag("mark-compacted", "").hide(true),
+        // It tunes etcd's database.
+        number("initial-memory-map-size").value_parser(bytes).hide(true),
+    ]
+}
+
+/// Runs `quorate snapshot ...`.
+///
+/// # Errors
+/// [`SnapshotError`], with a text for people.
+pub fn run(args: &ArgMatches) -> Result<(), SnapshotError> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    let runtime = runtime.map_err(failed("start"))?;
+    let (name, args) = args.subcommand().expect("clap requires a subcommand");
+    let place: &String = args.get_one(LOCATION).expect("clap requires the place");
+    let place = Location::parse(place)?;
+    match name {
+        "save" => runtime.block_on(save::run(&place, args)),
+        "follow" => {
+            let result = runtime.block_on(follow::run(&place, args));
+            // A write to a stalled disk must not delay the exit.
+            runtime.shutdown_background();
+            result
+        }
+        "delete" => runtime.block_on(delete(&place, args)),
+        _ => runtime.block_on(read(name, &place, args)),
+    }
+}
+
+async fn delete(place: &Location, args: &ArgMatches) -> Result<(), SnapshotError> {
+    if let Some(archive) = archive::of_flag(args, place)? {
+        return archive::delete(&archive, place).await;
+    }
+    place.delete().await?;
+    say(&format!("Deleted {place}"))
+}
+
+/// Runs a command that takes either a snapshot or an archive.
+async fn read(name: &str, place: &Location, args: &ArgMatches) -> Result<(), SnapshotError> {
+    let archive = match name {
+        "restore" if archive::has_target(args) => Some(archive::at(place)?),
+        _ => Archive::find(place).await,
+    };
+    let format = || -> &String { args.get_one("write-out").expect("it has a default") };
+    match (name, archive) {
+        ("status", Some(archive)) => archive::status(&archive, format()).await,
+        ("status", None) if args.value_source("write-out") == Some(ValueSource::CommandLine) => {
+            let printed = etcdutl::status(place, format()).await;
+            printed
+                .map_err(|failure| failed("show the status")(io::Error::other(failure.to_string())))
+        }
+        ("status", None) => status(place).await,
+        ("verify", Some(archive)) => archive::verify(&archive).await,
+        ("verify", None) => verify(place).await,
+        (_, Some(archive)) => archive::restore(&archive, args).await,
+        (_, None) => restore_member(place, args).await,
+    }
+}
+
+fn credentials(args: &ArgMatches) -> Result<Credentials, SnapshotError> {
+    Credentials::read(args)
+        .and_then(|credentials| credentials.ask_password().map(|()| credentials))
+        .map_err(io::Error::other)
+        .map_err(failed("connect"))
+}
+
+/// Returns the summary of a snapshot, and the storage version that it names.
+pub(super) async fn inspect(place: &Location) -> Result<(Summary, String), SnapshotError> {
+    let file = place.fetch(&mut Progress::callback("Downloaded")).await?;
+    let image = open(file.path(), place)?;
+    let (mut records, mut version) = (image.records("meta"), String::new());
+    while let Some((key, value)) = records.next_record()? {
+        if key == "storageVersion" {
+            version = String::from_utf8_lossy(&value).into_owned();
+        }
+    }
+    Ok((summarize(&image, place)?, version))
+}
+
+async fn status(place: &Location) -> Result<(), SnapshotError> {
+    let (Summary { hash, revision, keys, size_bytes }, _) = inspect(place).await?;
+    let size = size(size_bytes);
+    if io::stdout().is_terminal() {
+        return say(&format!(
+            "{:10} {:>12} {:>12} {:>12}\n{hash:<10x} {revision:>12} {keys:>12} {size:>12}",
+            "HASH", "REVISION", "TOTAL KEYS", "TOTAL SIZE"
+        ));
+    }
+    // The form of `etcdutl snapshot status`.
+    say(&format!("{hash:x}, {revision}, {keys}, {size}"))
+}
+
+async fn verify(place: &Location) -> Result<(), SnapshotError> {
+    let file = place.fetch(&mut Progress::callback("Downloaded")).await?;
+    let image = open(file.path(), place)?;
+    image.check_digest()?;
+    let summary = summarize(&image, place)?;
+    say(&format!("{place} is complete: revision {}, {} keys", summary.revision, summary.keys))
+}
+
+async fn restore_member(place: &Location, args: &ArgMatches) -> Result<(), SnapshotError> {
+    let config = super::config_of_stopped_member(args)?;
+    let data_dir = config.member.data_dir.clone();
+    say_restored(restore_with(place, config, args).await?, &data_dir)
+}
+
+fn say_restored(restored: Restored, data_dir: &Path) -> Result<(), SnapshotError> {
+    say(&format!(
+        "Restored revision {} ({} rows) to {}.\nStart the member with the same flags.",
+        restored.revision,
+        restored.rows,
+        data_dir.display()
+    ))
+}
+
+/// Creates the data directory of the member in `config`. `args` has the flags of [`restore_args`].
+pub(super) async fn restore_with(
+    place: &Location,
+    mut config: Config,
+    args: &ArgMatches,
+) -> Result<Restored, SnapshotError> {
+    find_members(&mut config).await?;
+    let file = place.fetch(&mut Progress::callback("Downloaded")).await?;
+    let image = open(file.path(), place)?;
+    if !args.get_flag("skip-hash-check") {
+        image.check_digest()?;
+    }
+    let setup = setup(&config, Arc::new(BulkFs)).map_err(failed("start"))?;
+    let bump_revision = *args.get_one("bump-revision").expect("it has a default");
+    let (mut progress, total) = (Progress::new("Restored"), image.bytes());
+    let restored = restore(&setup, &image, RestoreOptions { bump_revision }, |bytes| {
+        progress.report(bytes, total);
+    })?;
+    Ok(restored)
+}
+
+fn open(path: &Path, place: &Location) -> Result<Image, SnapshotError> {
+    let file = open_read_only(path).map_err(failed(&format!("open {place}")))?;
+    Ok(Image::open(file, &PathBuf::from(place.to_string()))?)
+}
+
+/// Reads all records, and decodes each row.
+fn summarize(image: &Image, place: &Location) -> Result<Summary, SnapshotError> {
+    let mut summary = Summary { size_bytes: image.bytes(), ..Summary::default() };
+    let damaged =
+        |key: &Bytes| SnapshotError::Row { path: place.to_string(), key: format!("{key:?}") };
+    // Hashes take less memory than keys. A collision only makes the number of keys wrong by one.
+    let mut live_keys = HashSet::new();
+    for bucket in image.buckets() {
+        summary.hash = crc32c::crc32c_append(summary.hash, bucket);
+        let name = String::from_utf8_lossy(bucket);
+        let mut records = image.records(&name);
+        while let Some((key, value)) = records.next_record()? {
+            summary.hash = crc32c::crc32c_append(crc32c::crc32c_append(summary.hash, &key), &value);
+            if name != "key" {
+                continue;
+            }
+            let row = RowKey::decode(&key).ok_or_else(|| damaged(&key))?;
+            summary.revision = row.revision().main;
+            // An empty row marks only a revision.
+            if !value.is_empty() {
+                let key = hash(&mvcc::key_of_row(&value).ok_or_else(|| damaged(&key))?);
+                if row.is_tombstone() {
+                    live_keys.remove(&key)
+                } else {
+                    live_keys.insert(key)
+                };
+            }
+        }
+    }
+    summary.keys = live_keys.len() as u64;
+    Ok(summary)
+}
+
+fn hash(key: &[u8]) -> u64 {
+    let mut hasher = DefaultHasher::new();
+    key.hash(&mut hasher);
+    hasher.finish()
+}
+
+fn say(text: &str) -> Result<(), SnapshotError> {
+    writeln!(io::stdout(), "{text}").map_err(failed("write to standard output"))
+}
+
+fn failed(action: &str) -> impl FnOnce(io::Error) -> SnapshotError + use<> {
+    let action = action.to_owned();
+    move |error| SnapshotError::Io { action, error }
+}

@@ -1,0 +1,197 @@
+//! `quorate snapshot save`: saves a running cluster, or the files of a stopped member.
+
+use std::fs::File;
+use std::io::{self, Write as _};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use clap::ArgMatches;
+
+use super::member::{Member, split_endpoints};
+use super::progress::{Progress, size};
+use super::{SnapshotError, archive, credentials, failed, open, say, summarize};
+use crate::backup::archive::{Archive, BaseName, Identity, TimelineId};
+use crate::backup::location::{LocalFile, Location, Summary};
+use crate::backup::salvage;
+use crate::cli::ctl::Credentials;
+use crate::storage::fs::SharedFs;
+use crate::storage::os_fs::OsFs;
+
+/// Facts about a downloaded snapshot that its file lacks.
+struct Origin {
+    version: String,
+    time_ms: i64,
+    /// The ID of the cluster, or 0 if the caller did not need it.
+    cluster: u64,
+}
+
+/// The member of which a snapshot is saved.
+enum Source<'a> {
+    Endpoints(&'a str, Credentials),
+    Stopped { data_dir: &'a Path, wal_dir: Option<&'a Path> },
+}
+
+pub(super) async fn run(place: &Location, args: &ArgMatches) -> Result<(), SnapshotError> {
+    let endpoints: &String = args.get_one("endpoints").expect("it has a default");
+    let folder = |name| args.get_one::<PathBuf>(name).map(PathBuf::as_path);
+    let source = match folder("data-dir") {
+        Some(data_dir) => Source::Stopped { data_dir, wal_dir: folder("wal-dir") },
+        None => Source::Endpoints(endpoints, credentials(args)?),
+    };
+    let archive = archive::of_flag(args, place)?;
+    let summary = save(place, source, archive.as_ref()).await?;
+    match args.get_one::<String>("result") {
+        Some(file) => write_result(file, &summary),
+        None => Ok(()),
+    }
+}
+
+async fn save(
+    place: &Location,
+    source: Source<'_>,
+    archive: Option<&Archive>,
+) -> Result<Summary, SnapshotError> {
+    // A snapshot becomes visible only when it is complete and was checked.
+    let part = place.part()?;
+    let (origin, damaged) = match source {
+        Source::Endpoints(endpoints, credentials) => {
+            let origin = download_any(endpoints, &credentials, part.path(), archive.is_some());
+            (Some(origin.await?), None)
+        }
+        Source::Stopped { data_dir, wal_dir } => {
+            let is_complete = save_stopped(data_dir, wal_dir, part.path())?;
+            (None, Some(data_dir).filter(|_| !is_complete))
+        }
+    };
+    let image = open(part.path(), place)?;
+    image.check_digest()?;
+    let summary = summarize(&image, place)?;
+    if let Some(data_dir) = damaged.filter(|_| summary.keys == 0) {
+        return Err(SnapshotError::NoKeys { path: data_dir.display().to_string() });
+    }
+    let mut base = None;
+    if let Some((archive, Origin { time_ms, cluster, .. })) = archive.zip(origin) {
+        let (identity, timeline) = (Identity::of(&image)?, TimelineId::new(None));
+        let name = BaseName { time_ms, identity, cluster, timeline, is_saved: true };
+        let link = archive.link_to(place, part.path()).map_err(archive::failed("use", archive))?;
+        base = Some((archive, name, link));
+    }
+    place.store(part, &summary, &mut Progress::callback("Uploaded")).await?;
+    say(&format!(
+        "Saved revision {} (keys: {}, size: {}) to {place}",
+        summary.revision,
+        summary.keys,
+        size(summary.size_bytes)
+    ))?;
+    if let Some((archive, name, link)) = base {
+        let recorded = archive.add_link(&name, &link).await;
+        recorded.map_err(archive::failed("record the saved snapshot in", archive))?;
+    }
+    match damaged {
+        Some(data_dir) => {
+            let (place, path) = (place.to_string(), data_dir.display().to_string());
+            Err(SnapshotError::Incomplete { place, path })
+        }
+        None => Ok(summary),
+    }
+}
+
+/// Writes the keys of a stopped member to `path`, and prints what is missing. Returns whether nothing is.
+fn save_stopped(
+    data_dir: &Path,
+    wal_dir: Option<&Path>,
+    path: &Path,
+) -> Result<bool, SnapshotError> {
+    let mut salvaged = salvage(&(Arc::new(OsFs) as SharedFs), data_dir, wal_dir)?;
+    let failed_read = |error: &dyn std::error::Error| SnapshotError::DataDir {
+        path: data_dir.display().to_string(),
+        reason: error.to_string(),
+    };
+    while salvaged.backup.measure().map_err(|error| failed_read(&error))?.is_none() {}
+    let file = File::create(path).map_err(failed(&format!("create {}", path.display())))?;
+    let (mut file, mut part) = (io::BufWriter::new(file), Vec::new());
+    let written = || failed(&format!("write {}", path.display()));
+    loop {
+        let has_more = salvaged.backup.write(&mut part).map_err(|error| failed_read(&error))?;
+        file.write_all(&part).map_err(written())?;
+        part.clear();
+        if !has_more {
+            break;
+        }
+    }
+    file.write_all(&salvaged.backup.digest()).map_err(written())?;
+    file.into_inner()
+        .map_err(io::Error::from)
+        .and_then(|file| file.sync_all())
+        .map_err(written())?;
+    let lost_rows = salvaged.lost_rows();
+    for (revision, key) in &lost_rows {
+        let key =
+            key.as_ref().map_or("an unknown key".into(), |key| key.escape_ascii().to_string());
+        say(&format!("Revision {revision} of {key} cannot be read and is missing"))?;
+    }
+    if let Some(reason) = &salvaged.log_failure {
+        say(&format!("Changes of the last seconds before a crash may be missing: {reason}"))?;
+    }
+    if salvaged.uncertain_entries > 0 {
+        say(&format!(
+            "The last {} changes are included, although they may not have been acknowledged",
+            salvaged.uncertain_entries
+        ))?;
+    }
+    Ok(lost_rows.is_empty() && salvaged.log_failure.is_none())
+}
+
+fn write_result(file: &str, summary: &Summary) -> Result<(), SnapshotError> {
+    let Summary { revision, keys, size_bytes, .. } = *summary;
+    let result = serde_json::json!({"revision": revision, "keys": keys, "size": size(size_bytes)});
+    std::fs::write(file, result.to_string()).map_err(failed(&format!("write {file}")))
+}
+
+/// Saves a snapshot to a file, and replaces the file if there is one. Returns the version of the server.
+///
+/// # Errors
+/// [`SnapshotError`], with a text for people. Then the old file is unchanged.
+pub(crate) async fn save_file(
+    path: &Path,
+    endpoints: &str,
+    credentials: &Credentials,
+) -> Result<String, SnapshotError> {
+    let part = LocalFile::part_of(path);
+    let Origin { version, .. } = download_any(endpoints, credentials, part.path(), false).await?;
+    open(part.path(), &Location::File(path.to_owned()))?.check_digest()?;
+    part.replace(path)?;
+    Ok(version)
+}
+
+/// Writes the snapshot of the first member that sends one to `path`.
+async fn download_any(
+    endpoints: &str,
+    credentials: &Credentials,
+    path: &Path,
+    needs_cluster: bool,
+) -> Result<Origin, SnapshotError> {
+    let mut failure = (String::new(), "no endpoint is given".to_owned());
+    for endpoint in split_endpoints(endpoints) {
+        let file = File::create(path).map_err(failed(&format!("create {}", path.display())))?;
+        match download(endpoint, credentials, &file, needs_cluster).await {
+            Ok(origin) => return Ok(origin),
+            Err(reason) => failure = (endpoint.to_owned(), reason),
+        }
+    }
+    let (endpoint, reason) = failure;
+    Err(SnapshotError::Endpoint { endpoint, reason })
+}
+
+async fn download(
+    endpoint: &str,
+    credentials: &Credentials,
+    file: &File,
+    needs_cluster: bool,
+) -> Result<Origin, String> {
+    let member = Member::connect(endpoint, credentials, |connector| connector).await?;
+    let cluster = if needs_cluster { member.cluster_id().await? } else { 0 };
+    let (version, time_ms) = member.snapshot(file, &mut Progress::callback("Received")).await?;
+    file.sync_all().map_err(|error| error.to_string())?;
+    Ok(Origin { version, time_ms, cluster })
+}
