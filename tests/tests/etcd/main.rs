@@ -2,6 +2,7 @@
 //!
 //! `cargo test` leaves this target out. Run it with `cargo test --workspace --test etcd`.
 
+mod archive;
 mod backed_up_users;
 mod ctl;
 mod curl;

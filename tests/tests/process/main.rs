@@ -4,6 +4,7 @@
 //! they expect etcd's behaviour. A test that checks nothing without etcd belongs to the target `etcd`.
 
 mod access;
+mod archive;
 mod cluster;
 mod conformance;
 mod connections;
