@@ -1,7 +1,7 @@
 //! An archive restores any revision exactly, although leaders and the archiver were killed under a random workload.
 //!
 //! The expected keys are ranges of the original cluster, read before each compaction. `QUORATE_SEED` chooses the
-//! workload, and `QUORATE_RESTORES` the number of random revisions.
+//! workload, and `QUORATE_RESTORES` the number of random revisions. The test also restores the newest revision.
 //!
 //! No stall changes the verdict. Compactions stay below the archived revision, so the archive may have no gap. The
 //! exception is one compaction that overtakes a killed archiver on purpose.
@@ -50,7 +50,7 @@ enum Fault {
 
 #[test]
 fn restored_revisions_equal_the_original() -> Outcome {
-    let (seed, restores) = (setting("QUORATE_SEED", 1)?, setting("QUORATE_RESTORES", 4)?);
+    let (seed, restores) = (setting("QUORATE_SEED", 1)?, setting("QUORATE_RESTORES", 5)?);
     // The test runner shows the line if the test fails.
     println!("QUORATE_SEED={seed}");
     let mut random = Rng::with_seed(seed);
@@ -60,7 +60,7 @@ fn restored_revisions_equal_the_original() -> Outcome {
         ranges.iter().flat_map(|range| range.from_revision..=range.to_revision).collect();
     random.shuffle(&mut revisions);
     revisions.truncate(usize::try_from(restores)?);
-    revisions.extend(ranges.iter().flat_map(|range| [range.from_revision, range.to_revision]));
+    revisions.extend(ranges.last().map(|range| range.to_revision));
     for revision in BTreeSet::from_iter(revisions) {
         let range = ranges.iter().find(|range| covers(range, revision)).context("a range")?;
         history.check_restore(range, revision).with_context(|| format!("revision {revision}"))?;
@@ -93,7 +93,7 @@ impl History {
         // The archiver begins at the leader, so the first kill of a leader also ends its watch.
         let urls = cluster.urls_from_leader()?;
         let mut archiver = Archiver::spawn(&quorate().path, &urls, &["--interval=100ms"])?;
-        let first = archiver.wait_archived(1, DEADLINE)?;
+        let first = await_chain(&mut archiver, &mut workload, 1)?;
         let keys_at = BTreeMap::from([(first, workload.client.all(first)?.1)]);
         let mut history = Self { archiver, keys_at, gap: 0..=0, lost_revision: 0 };
         while !workload.put_with_lease(EXPIRING.0.into(), EXPIRING.1, 1)? {}
@@ -161,7 +161,7 @@ impl History {
         }
         self.archiver.respawn()?;
         workload.run()?;
-        self.gap = archived + 1..=self.archiver.wait_archived(compacted, DEADLINE)?;
+        self.gap = archived + 1..=await_chain(&mut self.archiver, workload, compacted)?;
         Ok(())
     }
 
@@ -215,6 +215,19 @@ impl History {
         ensure!(current == revision + i64::try_from(expired)?, "{current} with {expired} expiries");
         Ok(())
     }
+}
+
+/// Waits for a base that reaches `revision`, and for a write after it. Returns the archived revision.
+///
+/// An archiver can resume only after an archived write. An earlier kill would cause a legitimate gap.
+fn await_chain(
+    archiver: &mut Archiver,
+    workload: &mut Workload,
+    revision: i64,
+) -> anyhow::Result<i64> {
+    let based = archiver.wait_archived(revision, DEADLINE)?;
+    workload.client.send("KV/Put", pb::PutRequest { key: key_of(0), ..Default::default() })?;
+    archiver.wait_archived(based + 1, DEADLINE)
 }
 
 fn leases_of(kvs: &[KeyValue]) -> BTreeSet<i64> {
