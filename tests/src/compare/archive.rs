@@ -71,21 +71,20 @@ fn followed(
     let (outcome, lag) = std::thread::scope(|scope| -> anyhow::Result<(Outcome, f64)> {
         let (start, mut lag_max) = (Instant::now(), 0_f64);
         let load = scope.spawn(|| run_open(&url, work, puts, PUTS_PER_SECOND));
-        loop {
+        let mut lacks_puts = || -> anyhow::Result<bool> {
+            std::thread::sleep(LAG_POLL);
             let status = archiver.status()?;
-            let archived = u64::try_from(status.revision() - first)?;
-            if archived >= puts {
-                return Ok((load.join().expect("the load does not panic")?, lag_max));
-            }
+            ensure!(start.elapsed() < DEADLINE, "the archive lacks puts: {status:?}");
             // Each put is one revision, so the schedule gives the age of the oldest put that the archive lacks.
+            let archived = u64::try_from(status.revision() - first)?;
             let age = start.elapsed().as_secs_f64() - archived as f64 / f64::from(PUTS_PER_SECOND);
             lag_max = lag_max.max(age).max(status.lag_seconds.unwrap_or(0.0));
-            if start.elapsed() > DEADLINE {
-                load.join().expect("the load does not panic")?;
-                anyhow::bail!("the archive lacks puts: {status:?}\n{}", archiver.log());
-            }
-            std::thread::sleep(LAG_POLL);
-        }
+            Ok(archived < puts)
+        };
+        while !load.is_finished() && lacks_puts()? {}
+        let outcome = load.join().expect("the load does not panic")?;
+        while lacks_puts()? {}
+        Ok((outcome, lag_max))
     })?;
     let cpu = Usage::of(archiver.pid())?.cpu.saturating_sub(before);
     let peak_bytes = peak_resident_bytes(archiver.pid())?;
