@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, ensure};
 use bytes::Bytes;
 use prost::Message as _;
+use quorate_proto::authpb::{Permission, permission};
 use quorate_proto::etcdserverpb as pb;
 use quorate_proto::etcdserverpb::request_op::Request;
 use quorate_proto::mvccpb::KeyValue;
@@ -20,13 +21,28 @@ use quorate_tests::blocking::Client;
 use quorate_tests::login::{Login, password};
 use quorate_tests::process::{START_DEADLINE, Server, run_to_end};
 use serde_json::{Value, json};
+use tonic::{Code, Status};
 
-use super::{Outcome, on_both, quorate};
+use super::{Outcome, quorate};
 
 const DEADLINE: Duration = Duration::from_secs(120);
 const POLL: Duration = Duration::from_millis(10);
 const PATIENCE: [&str; 3] =
     ["--command-timeout=100s", "--dial-timeout=100s", "--keepalive-timeout=100s"];
+
+/// Runs a check on Quorate and etcd. Begins again if a stalled disk times out one of the test's own requests.
+///
+/// Repeating only that request could add a revision. A failure of the command is no gRPC status, so it is final.
+fn on_both(flags: &[&str], check: impl Fn(&mut Server) -> Outcome) -> Outcome {
+    let deadline = Instant::now() + 2 * DEADLINE;
+    loop {
+        let outcome = super::on_both(flags, &check);
+        let status = outcome.as_ref().err().and_then(|error| error.downcast_ref::<Status>());
+        if status.is_none_or(|it| it.code() != Code::Unavailable) || Instant::now() > deadline {
+            return outcome;
+        }
+    }
+}
 
 /// Runs `quorate ctl`, expects an exit code, and returns the output.
 fn ctl(endpoint: SocketAddr, line: impl AsRef<[u8]>, code: i32) -> anyhow::Result<String> {
@@ -206,8 +222,10 @@ fn revert_reports_missing_permissions() -> Outcome {
         };
         revert("shop/", &["skip \"shop/leased\": the user needs write", "1 reverted, 1 skipped"])?;
         revert("other/", &["needs read permission", "nothing was written"])?;
-        let grant = "role grant-permission shop read other/ --prefix --user=root:";
-        expect(server, &format!("{grant}{}", password("root")), 0, &[])?;
+        let (key, range_end) = ("other/".into(), "other0".into());
+        let perm = Some(Permission { perm_type: permission::Type::Read.into(), key, range_end });
+        let request = pb::AuthRoleGrantPermissionRequest { name: "shop".into(), perm };
+        root.send("Auth/RoleGrantPermission", request)?;
         revert("other/", &["0 reverted, 100 skipped", "needs write permission on the prefix"])
     })
 }
