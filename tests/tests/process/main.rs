@@ -4,6 +4,7 @@
 //! they expect etcd's behaviour. A test that checks nothing without etcd belongs to the target `etcd`.
 
 mod access;
+mod archive;
 mod cluster;
 mod conformance;
 mod connections;
@@ -23,8 +24,10 @@ mod membership;
 mod metrics;
 mod newer_version;
 mod object_storage;
+mod point_in_time;
 mod recovery;
 mod releases;
+mod revert;
 mod runbooks;
 mod services;
 mod snapshots;
