@@ -5,7 +5,7 @@ use std::cmp::Reverse;
 use chrono::DateTime;
 
 use super::catalog::Timeline;
-use super::{Archive, ArchiveError, Catalog, Range, TimelineId, time_text, usable};
+use super::{Archive, ArchiveError, Catalog, ChunkName, Range, TimelineId, time_text, usable};
 
 /// The state to restore.
 #[derive(Clone, Copy, Debug)]
@@ -117,19 +117,27 @@ impl Archive {
         let seen =
             timeline.chunks.iter().filter(|it| it.seen_ms <= time_ms && run.contains(&it.last));
         let known = seen.map(|chunk| chunk.last).fold(root, i64::max);
-        let (mut revision, mut defect) = (None, None);
+        let confirms = |it: &&ChunkName| (it.span.from_ms..=it.span.to_ms).contains(&time_ms);
+        let confirming: Vec<&ChunkName> = timeline.chunks.iter().filter(confirms).collect();
+        // A second archiver may have seen the next revisions late. Its times alone would give too old a state.
+        let mut is_certain =
+            confirming.iter().map(|it| it.last).min().is_none_or(|last| last <= known);
+        let (mut revision, mut defect) = (known, "a chunk with that time is missing".to_owned());
         for name in timeline.chunks.iter().filter(|name| name.holds(known + 1)) {
             match usable(self.chunk(timeline.name.id, *name, false).await)? {
                 Ok(chunk) => {
                     let seen = chunk.revisions().take_while(|(_, entry)| entry.time_ms <= time_ms);
-                    revision = revision.max(Some(seen.map(|(main, _)| main).fold(known, i64::max)));
+                    revision = seen.map(|(main, _)| main).fold(revision, i64::max);
+                    is_certain |= (confirming.iter())
+                        .any(|it| it.writer == name.writer || it.span.from_ms == name.span.from_ms);
                 }
-                Err(reason) => defect = Some(reason),
+                Err(reason) => defect = reason,
             }
         }
-        match (revision, defect) {
-            (None, Some(reason)) => Err(self.broken(catalog, timeline, known, &reason).await),
-            _ => Ok(revision.unwrap_or(known)),
+        if is_certain {
+            Ok(revision)
+        } else {
+            Err(self.broken(catalog, timeline, revision, &defect).await)
         }
     }
 
@@ -207,4 +215,58 @@ fn refusal(reason: &str, nearest: [Option<String>; 2]) -> ArchiveError {
         "{reason}; the nearest restorable {verb} {}",
         nearest.join(" and ")
     ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::{BaseName, Changes, Draft, Identity, NO_ROWS, Reason, Span, TimelineName};
+    use super::*;
+    use crate::backup::location::Location;
+
+    /// Stores revisions that follow `after`, with these times.
+    async fn add(
+        archive: &Archive,
+        id: TimelineId,
+        after: i64,
+        times_ms: &[i64],
+        (writer, span): (u32, Span),
+    ) -> String {
+        let mut draft = Draft::after(after, NO_ROWS, 0);
+        for time_ms in times_ms {
+            let mut changes = Changes::default();
+            changes.delete("key".into());
+            draft.push(changes, *time_ms);
+        }
+        let (name, content) = draft.take(span, writer);
+        archive.add_chunk(id, &name, content.encode(id, &name)).await.unwrap();
+        name.path(id)
+    }
+
+    #[tokio::test]
+    async fn time_needs_the_archiver_that_confirmed_it() {
+        let folder = tempfile::tempdir().unwrap();
+        let archive = Archive::at(&Location::File(folder.path().into())).unwrap();
+        let id = TimelineId::new(None);
+        let identity = Identity { revision: 1, fingerprint: NO_ROWS, users: 2 };
+        let base = BaseName { time_ms: 10, identity, cluster: 1, timeline: id, is_saved: false };
+        archive.create().await.unwrap();
+        archive
+            .add_timeline(&TimelineName { id, cluster: 1, users: 2, reason: Reason::First })
+            .await
+            .unwrap();
+        archive.folder.put(&base.path(), "unread".into()).await.unwrap();
+        let timely = add(&archive, id, 1, &[20, 30], (1, Span { from_ms: 10, to_ms: 22 })).await;
+        add(&archive, id, 3, &[45], (1, Span { from_ms: 10, to_ms: 50 })).await;
+        add(&archive, id, 1, &[900, 900, 900], (2, Span::default())).await;
+        let at = async |time_ms| {
+            let (catalog, time) = (archive.catalog().await.unwrap(), time_text(time_ms));
+            archive.locate(&catalog, Target::Time(&time), None).await.ok().map(|it| it.revision)
+        };
+        for (time_ms, revision) in [(19, 1), (20, 2), (29, 2), (30, 3), (44, 3), (50, 4)] {
+            assert_eq!(at(time_ms).await, Some(revision), "at {time_ms}");
+        }
+        assert_eq!((at(9).await, at(51).await), (None, None));
+        archive.folder.delete(vec![timely]).await.unwrap();
+        assert_eq!((at(29).await, at(50).await), (None, Some(4)));
+    }
 }

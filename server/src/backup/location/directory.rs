@@ -126,7 +126,12 @@ impl Directory {
 /// Gives a file its name once its content is durable.
 fn write(root: &Path, path: &Path, mut content: impl Read) -> io::Result<()> {
     // The mode of a temporary file is 0600.
-    let mut part = tempfile::Builder::new().prefix(TEMPORARY).tempfile_in(root)?;
+    let part = tempfile::Builder::new().prefix(TEMPORARY).tempfile_in(root);
+    // The error's own text has the random name, so each retry would seem to be a new problem.
+    let mut part = part.map_err(|error| match error.kind() {
+        io::ErrorKind::NotFound => io::Error::from_raw_os_error(libc::ENOENT),
+        kind => kind.into(),
+    })?;
     io::copy(&mut content, part.as_file_mut())?;
     part.as_file().sync_all()?;
     if let Some(folder) = path.parent().filter(|folder| !folder.is_dir()) {
