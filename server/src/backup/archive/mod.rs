@@ -162,7 +162,11 @@ impl Archive {
                 chunks = self.chunks(timeline.id, from).await?;
             }
         }
-        let mut last = None;
+        // An archiver that was killed before its first chunk has left only a base.
+        let mut last = bases.iter().rfind(|base| !base.is_saved).map(|base| {
+            let (last, seen_ms, span) = (base.identity.revision, base.time_ms, Span::default());
+            (ChunkName { after: last, last, seen_ms, span, writer: 0 }, base.identity.fingerprint)
+        });
         if let Some(name) = chunks.into_iter().max_by_key(|name| (name.last, name.span.to_ms)) {
             let chunk = usable(self.chunk(timeline.id, name, false).await)?.ok();
             last = chunk.and_then(|chunk| Some((name, chunk.fingerprint(name.last)?)));

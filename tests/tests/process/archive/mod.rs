@@ -193,7 +193,11 @@ fn any_base_and_archiver_give_one_state() -> Outcome {
 #[test]
 fn lease_that_expired_unseen_gets_stated_ttl() -> Outcome {
     let it = Fixture::start(&quorate())?;
+    it.put("first", "value")?;
     it.followed()?.stop()?;
+    // An early kill leaves only the base, from which the next archiver resumes.
+    let chunks = it.path("archive/chunks");
+    chunks.exists().then(|| std::fs::remove_dir_all(chunks)).transpose()?;
     let lease = it.ctl("lease grant 7000")?.split(' ').nth(1).context("no ID")?.to_owned();
     it.ctl(&format!("put leased value --lease={lease}"))?;
     let revision = it.put("other", "value")?;
