@@ -4,7 +4,7 @@
 //! which its memory is read.
 
 use std::thread::JoinHandle;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use anyhow::{anyhow, bail};
 use bytes::Bytes;

@@ -76,6 +76,13 @@ impl Timeline {
         (times.max().unwrap_or(0), self.name.id)
     }
 
+    /// Orders timelines by their last confirmed time. An archiver that catches up sees old revisions late.
+    pub(super) fn freshness(&self) -> (i64, TimelineId) {
+        let chunks = self.chunks.iter().map(|chunk| chunk.span.to_ms);
+        let times = chunks.chain(self.bases.iter().map(|base| base.time_ms));
+        (times.max().unwrap_or(0), self.name.id)
+    }
+
     pub(super) fn ranges(&self) -> Vec<Range> {
         let runs = self.runs();
         runs.iter()
@@ -164,6 +171,19 @@ impl Catalog {
             it.missing().into_iter().map(move |revisions| (id, revisions))
         };
         self.timelines.iter().flat_map(of).collect()
+    }
+
+    /// Returns the defect, if the timeline that was written last cannot be restored at all.
+    pub(super) fn lost_end(&self) -> Option<String> {
+        let (based, baseless): (Vec<_>, Vec<_>) =
+            self.timelines.iter().partition(|timeline| !timeline.bases.is_empty());
+        let restorable = based.iter().map(|timeline| timeline.recency()).max()?;
+        let is_listed = |id| self.timelines.iter().any(|timeline| timeline.name.id == id);
+        let unlisted = self.bases.iter().filter(|it| !it.is_saved && !is_listed(it.timeline));
+        let lost = (baseless.iter().map(|timeline| (timeline.recency(), "a base")))
+            .chain(unlisted.map(|it| ((it.time_ms, it.timeline), "its object in timelines/")));
+        let ((_, id), lack) = lost.max().filter(|(recency, _)| *recency > restorable)?;
+        Some(format!("the newest timeline {id} lacks {lack}"))
     }
 
     /// Whether the last revision of a timeline can be restored.
@@ -296,6 +316,13 @@ mod tests {
     fn second_archiver_covers_an_outage() {
         let chunks = [(2, 5, 10, 30), (4, 8, 25, 55), (5, 9, 50, 60)];
         assert_ranges(timeline(&chunks, &[(2, 10)]), &[(2, 9, 10, 60)]);
+    }
+
+    #[test]
+    fn catching_up_is_older_than_a_snapshot() {
+        let mut late = timeline(&[(2, 5, 10, 20), (5, 8, 10, 20)], &[(2, 10)]);
+        late.chunks[1].seen_ms = 90;
+        assert!(late.freshness() < timeline(&[], &[(30, 50)]).freshness());
     }
 
     #[test]

@@ -216,9 +216,7 @@ impl Archive {
                 Err(reason) => (report.skipped)(&reason),
             }
         }
-        Err(ArchiveError::Refused(format!(
-            "no base at or before revision {target} can be read; `quorate snapshot verify` checks the later bases"
-        )))
+        Err(self.baseless(point).await)
     }
 
     /// Advances `keys` to the target. Returns the chunks that it used, as in [`Plan::chunks`].

@@ -43,9 +43,11 @@ impl Archive {
         }
         let catalog = self.catalog().await?;
         let links = self.links_to(&relative, &catalog).await?;
-        let expired_ms = links.iter().map(|link| link.time_ms).max().unwrap_or(0);
-        let mut expired = catalog.bases.clone();
-        expired.retain(|base| !base.is_saved && base.time_ms <= expired_ms);
+        // Without a link, the archive may have been moved away from its snapshots. They still need their chunks.
+        let Some(expired_ms) = links.iter().map(|link| link.time_ms).max() else {
+            return Ok(Deleted::default());
+        };
+        let mut expired = self.expired(&catalog, expired_ms).await?;
         for timeline in current(&catalog) {
             let kept = self.last_base(&catalog, timeline, &expired).await?;
             expired.retain(|base| Some(*base) != kept);
@@ -57,6 +59,19 @@ impl Archive {
         self.folder.delete(links.iter().map(BaseName::path).collect()).await?;
         self.folder.remove_leftovers();
         Ok(Deleted { bases: expired.len(), chunks })
+    }
+
+    /// Returns the archiver's bases up to a time. Returns none while an older snapshot exists: its user still
+    /// wants that history.
+    async fn expired(&self, catalog: &Catalog, ms: i64) -> Result<Vec<BaseName>, ArchiveError> {
+        let older = catalog.bases.iter().filter(|base| base.time_ms <= ms);
+        let (saved, own): (Vec<BaseName>, Vec<BaseName>) = older.partition(|base| base.is_saved);
+        for base in &saved {
+            if self.exists(base).await? {
+                return Ok(Vec::new());
+            }
+        }
+        Ok(own)
     }
 
     async fn links_to(

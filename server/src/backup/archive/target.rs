@@ -42,7 +42,7 @@ impl Archive {
         let mut timelines: Vec<&Timeline> = (catalog.timelines.iter())
             .filter(|it| !it.bases.is_empty() && chosen.is_none_or(|id| id == it.name.id))
             .collect();
-        timelines.sort_by_cached_key(|timeline| Reverse(timeline.recency()));
+        timelines.sort_by_cached_key(|timeline| Reverse(timeline.freshness()));
         let Some(end) = timelines.first().and_then(|newest| newest.extent()).map(|it| *it.end())
         else {
             return Err(ArchiveError::Refused(match chosen {
@@ -52,11 +52,20 @@ impl Archive {
                 None => "it has no base yet; run `quorate snapshot follow`".to_owned(),
             }));
         };
+        let lost_end = catalog.lost_end().filter(|_| chosen.is_none());
         let mut point = match target {
+            // An older state must not pass for the newest.
+            Target::Newest if let Some(defect) = &lost_end => {
+                return Err(refusal(
+                    defect,
+                    [Some(revision_flags(end, timelines[0].name.id)), None],
+                ));
+            }
             Target::Newest => at_revision(catalog, &timelines[..1], end)?,
             Target::Revision(revision) => at_revision(catalog, &timelines, revision)?,
             Target::Time(text) => self.at_time(catalog, &timelines, text).await?,
         };
+        point.notes.extend(lost_end.map(|defect| format!("Using an older timeline: {defect}.")));
         if matches!(target, Target::Newest) {
             let ranges = point.timeline.ranges();
             let time = time_text(ranges.iter().map(|range| range.span.to_ms).max().unwrap_or(0));
@@ -149,20 +158,38 @@ impl Archive {
         reached: i64,
         reason: &str,
     ) -> ArchiveError {
+        let before = revision_flags(reached, timeline.name.id);
+        refusal(reason, [Some(before), self.next_base(catalog, timeline, reached).await])
+    }
+
+    /// Returns the refusal for a point whose bases cannot be read.
+    pub(super) async fn baseless(&self, point: &Point<'_>) -> ArchiveError {
+        let Point { catalog, timeline, revision, .. } = *point;
+        let mut others = catalog.ranges();
+        others.retain(|range| range.timeline != timeline.name);
+        let [before, after] = nearest(&others, revision);
+        let after = self.next_base(catalog, timeline, revision).await.or(after);
+        refusal(&format!("no base at or before revision {revision} can be read"), [before, after])
+    }
+
+    /// Returns the flags for the first base after the revision `reached`.
+    async fn next_base(
+        &self,
+        catalog: &Catalog,
+        timeline: &Timeline,
+        reached: i64,
+    ) -> Option<String> {
         let mut later: Vec<_> =
             catalog.bases.iter().filter(|it| it.identity.revision > reached).collect();
         later.sort_by_key(|base| base.identity.revision);
-        let mut next = None;
         for base in later {
             if matches!(self.belongs(base, timeline).await, Ok(true))
                 && matches!(self.exists(base).await, Ok(true))
             {
-                next = Some(base.identity.revision);
-                break;
+                return Some(revision_flags(base.identity.revision, timeline.name.id));
             }
         }
-        let flags = |revision| revision_flags(revision, timeline.name.id);
-        refusal(reason, [Some(flags(reached)), next.map(flags)])
+        None
     }
 }
 
@@ -210,6 +237,9 @@ fn revision_flags(revision: i64, timeline: TimelineId) -> String {
 
 fn refusal(reason: &str, nearest: [Option<String>; 2]) -> ArchiveError {
     let nearest: Vec<String> = nearest.iter().flatten().map(|flags| format!("`{flags}`")).collect();
+    if nearest.is_empty() {
+        return ArchiveError::Refused(format!("{reason}; no other point is restorable"));
+    }
     let verb = if nearest.len() == 1 { "point is" } else { "points are" };
     ArchiveError::Refused(format!(
         "{reason}; the nearest restorable {verb} {}",

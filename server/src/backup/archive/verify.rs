@@ -58,6 +58,7 @@ impl Archive {
             let (from, to) = (revisions.start(), revisions.end());
             format!("the chunks of revisions {from} to {to} are missing in timeline {id}")
         }));
+        findings.defects.extend(catalog.lost_end());
         Ok(findings)
     }
 }

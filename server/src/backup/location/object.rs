@@ -198,7 +198,7 @@ impl Object {
 
     /// Returns the cause of a failure, followed by its remedy if that is known, or else by `fallback`.
     pub(super) fn explain(&self, cause: &dyn Error, fallback: &str) -> String {
-        let (cause, prefix) = (root_cause(cause), self.prefix);
+        let (cause, prefix) = (without_details(root_cause(cause)), self.prefix);
         let cause = cause.trim_end_matches([':', ' ']);
         if cause.contains("UnknownIssuer") {
             format!("{cause}; set {prefix}CA_BUNDLE to the certificate of the server's CA")
@@ -210,6 +210,16 @@ impl Object {
             format!("{cause}{fallback}")
         }
     }
+}
+
+/// Shortens an XML error to its code and message. Its other elements may repeat the session token of the request.
+fn without_details(cause: String) -> String {
+    let Some((head, body)) = cause.split_once("<Error>") else { return cause };
+    let text = |element| Some(body.split_once(element)?.1.split(['<', '\n']).next()?.trim());
+    let head = head.split("<?xml").next().unwrap_or(head).trim_end_matches([':', ' ', '\n']);
+    let parts: Vec<&str> =
+        [Some(head), text("<Code>"), text("<Message>")].into_iter().flatten().collect();
+    parts.join(": ")
 }
 
 /// Returns the builder options and the HTTP connector that the environment asks for.
@@ -285,4 +295,17 @@ async fn until_signal<T>(work: impl Future<Output = Result<T, Failure>>) -> Resu
 fn warn(text: &str) {
     // A closed stderr must not fail a backup.
     let _ = writeln!(io::stderr(), "warning: {text}");
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn error_loses_the_echoed_token() {
+        let cause = "400 Bad Request: <?xml version=\"1.0\"?>\n<Error><Code>ExpiredToken</Code>\
+                     <Message>It expired.</Message><Token-0>secret</Token-0></Error>";
+        assert_eq!(
+            super::without_details(cause.into()),
+            "400 Bad Request: ExpiredToken: It expired."
+        );
+    }
 }

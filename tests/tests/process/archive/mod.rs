@@ -218,13 +218,33 @@ fn compaction_leaves_a_reported_gap() -> Outcome {
     archiver.stop()?;
     let (lost, after) = (it.put("a", "lost")?, it.put("a", "kept")?);
     it.client.compact(after, false)?;
-    let _archiver = it.followed()?;
+    let archiver = it.followed()?;
     assert_eq!(it.wait(|_| true)?.from_revision, after);
     let status = succeed(&mut it.command(&["status", &it.archive]))?;
     assert!(status.contains("a compaction overtook the archiver"), "{status}");
     let nearest = [before, after].map(|revision| format!("`--to-revision {revision} "));
     it.assert_refuses(&[&to_revision(lost)], &[&nearest[0], &nearest[1]])?;
-    it.assert_restores(&[], after).map(drop)
+    it.assert_restores(&[], after)?;
+
+    // Without its base, the new timeline must not leave the old one as the newest state.
+    let last = it.put_archived("b")?;
+    archiver.stop()?;
+    let base = it.files("bases")?.into_iter().max().context("no base")?;
+    corrupt(&base)?;
+    it.assert_refuses(&[&to_revision(last)], &["can be read", &nearest[0]])?;
+    std::fs::remove_file(base)?;
+    it.assert_refuses(&[], &["lacks a base", &nearest[0]])?;
+    assert_fails(&mut it.command(&["verify", &it.archive]), &["lacks a base"])
+}
+
+#[test]
+fn emptied_archive_gets_a_new_base() -> Outcome {
+    let it = Fixture::start(&quorate())?;
+    let _archiver = it.followed()?;
+    it.put_archived("a")?;
+    std::fs::rename(&it.archive, it.path("away"))?;
+    std::fs::create_dir_all(&it.archive)?;
+    it.assert_restores(&[], it.put_archived("b")?).map(drop)
 }
 
 #[test]
@@ -310,6 +330,10 @@ fn retention_keeps_the_chain_of_remaining_bases() -> Outcome {
     it.save("saved/3.db")?;
     let between = it.put_archived("e")?;
     it.put_archived("f")?;
+    // Neither a snapshot out of order nor a foreign one lets history expire.
+    it.save("saved/extra.db")?;
+    assert!(it.delete("saved/extra.db")?.contains("Deleted 0 bases"));
+    assert!(it.delete("saved/foreign.db")?.contains("Deleted 0 bases and 0 chunks"));
     assert!(it.delete("saved/2.db")?.contains("Deleted 1 bases"));
     assert!(it.delete("saved/2.db")?.contains("Deleted 0 bases"));
     assert_eq!((it.ranges()?[0].from_revision, it.files("bases")?.len()), (kept, 1));

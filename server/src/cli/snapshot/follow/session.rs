@@ -120,7 +120,9 @@ impl<'a> Session<'a> {
                 }
             }
         };
-        let watch = member.watch(recorder.draft.last).await?;
+        // The first revision of this timeline may be the oversized one, which would end it again.
+        let skips_first = link == Link::Beginning && timeline.reason == Reason::Oversized;
+        let watch = member.watch(recorder.draft.last + i64::from(skips_first)).await?;
         let (leases, checked, now) = (Leases::new(), (began, revision), Instant::now());
         let (open, next_check, heard) = (None, now, now);
         Ok(Self {

@@ -16,6 +16,8 @@ use crate::backup::location::LocalFile;
 pub(super) const RETRY_MAX: Duration = Duration::from_secs(5);
 /// Each attempt may cost the cluster a whole snapshot.
 const BASE_RETRY_MAX: Duration = Duration::from_secs(60);
+/// A member reads all rows before it sends the first byte of a snapshot.
+const SILENCE_MAX: Duration = Duration::from_secs(10 * 60);
 /// The archiver lists the bases once in this many intervals. It lists all chunks only if the bases have changed.
 const INTERVALS_PER_SURVEY: u32 = 12;
 const SURVEY_AGE_MAX: Duration = Duration::from_secs(60 * 60);
@@ -133,12 +135,28 @@ async fn download(
     let local = LocalFile::unnamed().map_err(|error| error.to_string())?;
     let file = File::create(local.path()).map_err(|error| error.to_string())?;
     let cluster = member.cluster_id().await?;
-    let (_, time_ms) = member.snapshot(&file, &mut |_, _| {}).await?;
+    let mut progress = |_, _| {};
+    let (_, time_ms) = tokio::select! {
+        snapshot = member.snapshot(&file, &mut progress) => snapshot?,
+        () = stalled(&file) => return Err(format!("the member sent nothing for {SILENCE_MAX:?}")),
+    };
     let identity = Identity::of_file(local.path(), "the snapshot").await;
     let identity = identity.map_err(|error| error.to_string())?;
     let fits = (cluster, identity.users) == (timeline.cluster, timeline.users);
     let name = BaseName { time_ms, identity, cluster, timeline: id, is_saved: false };
     Ok((fits && identity.revision >= revision).then_some((name, local)))
+}
+
+/// Returns once a file has stopped growing. A member whose disk hangs still answers pings.
+async fn stalled(file: &File) {
+    let bytes = || file.metadata().map_or(0, |file| file.len());
+    loop {
+        let before = bytes();
+        sleep(SILENCE_MAX).await;
+        if bytes() == before {
+            return;
+        }
+    }
 }
 
 /// Keeps the catalog in the state up to date with the deletions and bases of other processes. Never ends.
@@ -153,7 +171,11 @@ pub(super) async fn survey(context: &Context) {
                 return Ok(());
             }
             context.state.borrow_mut().recent = Catalog::default();
-            let mut catalog = context.archive.catalog().await?;
+            let mut catalog = match context.archive.catalog().await {
+                // The archive was emptied. The task for bases creates it again.
+                Err(ArchiveError::Absent(_)) => Catalog::default(),
+                catalog => catalog?,
+            };
             let mut state = context.state.borrow_mut();
             catalog.merge(&state.recent);
             (state.catalog, state.is_surveyed, surveyed) = (catalog, true, Some(Instant::now()));
@@ -171,5 +193,5 @@ fn is_current(bases: &[BaseName], catalog: &Catalog) -> bool {
     // A new snapshot is a range of its own until the chunks have reached it.
     let is_ahead = (catalog.ranges().iter())
         .any(|it| it.timeline.reason == Reason::Saved && now_ms() - it.span.to_ms < CATCH_UP_MS);
-    bases == catalog.bases && !is_ahead
+    !bases.is_empty() && bases == catalog.bases && !is_ahead
 }
