@@ -30,6 +30,18 @@ spec:
     - jsonPath: .status.lastVerified
       name: Last Verified
       type: date
+    - jsonPath: .status.continuous.from
+      name: Restorable From
+      type: string
+    - jsonPath: .status.continuous.to
+      name: Restorable To
+      type: string
+    - jsonPath: .status.continuous.gaps
+      name: Gaps
+      type: integer
+    - jsonPath: .status.continuous.lagSeconds
+      name: Lag Seconds
+      type: integer
     - jsonPath: .status.message
       name: Message
       type: string
@@ -50,6 +62,19 @@ spec:
                 required:
                 - name
                 type: object
+              continuous:
+                description: >-
+                  Archives every change between the backups, for a restore to any second. `{}`
+                  turns it on.
+                properties:
+                  interval:
+                    description: "Time between two uploads. Default: `5s`."
+                    maxLength: 16
+                    type: string
+                    x-kubernetes-validations:
+                    - message: expected whole seconds or milliseconds from 100ms to 10s
+                      rule: self.matches('^([1-9][0-9]{2,3}ms|10000ms|[1-9]s|10s)$')
+                type: object
               retention:
                 default:
                   keepLast: 7
@@ -69,7 +94,7 @@ spec:
                 type: string
               suspend:
                 default: false
-                description: Pauses the schedule.
+                description: Pauses the schedule and its archiver.
                 type: boolean
               target:
                 description: Where backups are kept. Exactly one field is set.
@@ -186,6 +211,51 @@ spec:
             type: object
           status:
             properties:
+              continuous:
+                description: The archive of `spec.continuous`. Its figures are refreshed once a minute.
+                properties:
+                  archive:
+                    default: ""
+                    description: >-
+                      Name of the archive's directory in the target, as
+                      `bootstrap.fromBackup.archive.name` takes it.
+                    type: string
+                  from:
+                    description: >-
+                      The oldest restorable second. An archive with more than 20 ranges may reach
+                      further back.
+                    format: date-time
+                    type: string
+                  gaps:
+                    description: Number of periods between `from` and `to` that are not restorable.
+                    format: int32
+                    type: integer
+                  lagSeconds:
+                    description: >-
+                      Age of the newest restorable moment at the time `observed`. Absent while the
+                      archiver is stopped.
+                    format: int64
+                    type: integer
+                  location:
+                    default: ""
+                    description: URL or path of the archive.
+                    type: string
+                  observed:
+                    description: The time at which the operator asked the archiver.
+                    format: date-time
+                    type: string
+                  problem:
+                    description: The problem of the archiver, and what to do.
+                    type: string
+                  to:
+                    description: The newest restorable second.
+                    format: date-time
+                    type: string
+                  toRevision:
+                    description: The newest restorable revision.
+                    format: int64
+                    type: integer
+                type: object
               kept:
                 default: 0
                 description: Number of successful backups that are kept.

@@ -15,6 +15,7 @@ storage:
 backup: {}
 #  schedule: "0 3 * * *"
 #  retention: {keepLast: 14}
+#  continuous: {}
 #  target:
 #    s3: {bucket: backups, prefix: demo, region: eu-central-1, credentialsSecretRef: {name: backup-s3}}
 

@@ -68,11 +68,12 @@ pub(crate) struct ScheduleGauges {
     pub(crate) verify_interval: Option<i64>,
     pub(crate) suspended: Option<i64>,
     pub(crate) failing: Option<i64>,
+    pub(crate) archive_lag: Option<i64>,
 }
 
 impl ScheduleGauges {
     pub(crate) fn export(self, namespace: &str, schedule: &str) {
-        static GAUGES: OnceLock<[IntGaugeVec; 7]> = OnceLock::new();
+        static GAUGES: OnceLock<[IntGaugeVec; 8]> = OnceLock::new();
         let rows = [
             (
                 self.created,
@@ -105,6 +106,11 @@ impl ScheduleGauges {
                 "Whether a user suspended the schedule or hibernated its cluster",
             ),
             (self.failing, "quorate_backup_failing", "Whether the schedule reports a problem"),
+            (
+                self.archive_lag,
+                "quorate_backup_archive_lag_seconds",
+                "Age of the newest moment that the archive can restore",
+            ),
         ];
         let register = |(_, name, help): (_, &str, &str)| {
             register_int_gauge_vec!(name, help, &["namespace", "schedule"])

@@ -260,6 +260,24 @@ tests:
     alert_rule_test:
       - {alertname: QuorateBackupNotVerified, eval_time: 30m, exp_alerts: []}
 
+  - name: a lagging archive fires unless its schedule is suspended
+    interval: 1m
+    input_series:
+      - {series: 'quorate_backup_archive_lag_seconds{namespace="shop",schedule="hourly"}', values: 5x9 120+60x9 5x9}
+      - {series: 'quorate_backup_suspended{namespace="shop",schedule="hourly"}', values: 0x30}
+      - {series: 'quorate_backup_archive_lag_seconds{namespace="shop",schedule="paused"}', values: 900x30}
+      - {series: 'quorate_backup_suspended{namespace="shop",schedule="paused"}', values: 1x30}
+    alert_rule_test:
+      - {alertname: QuorateArchiveLagging, eval_time: 14m, exp_alerts: []}
+      - alertname: QuorateArchiveLagging
+        eval_time: 15m
+        exp_alerts:
+          - exp_labels: {severity: critical, namespace: shop, schedule: hourly}
+            exp_annotations:
+              summary: The archive of backup schedule shop/hourly lacks the last 7m 0s.
+              action: Run `kubectl -n shop get qbs hourly`.
+      - {alertname: QuorateArchiveLagging, eval_time: 20m, exp_alerts: []}
+
   - name: an operator that was never scraped fires
     interval: 1m
     input_series:

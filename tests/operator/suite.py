@@ -11,7 +11,7 @@ Use a disposable Kubernetes cluster. The suite changes more than its namespace q
 - It creates StorageClasses, FlowSchemas, an admission policy and a second namespace, and deletes them afterwards.
 - It cordons nodes, and uncordons them afterwards.
 - With --lab it also stops nodes and the API server, deletes a Node, changes firewall rules of a node, and creates
-  PersistentVolumes and the namespace quorate-tests-copy.
+  PersistentVolumes and the namespaces quorate-tests-copy and quorate-tests-rewind.
 
 Needs `kubectl`, `helm`, `openssl`, and Prometheus 3 for `scrape`. The nodes must have the image, made by `operator/build-image ... --add LOAD`, where LOAD is
 the example `load` of the operator's crate. Its tag should start with a version. `.ci/operator` does all this in the lab.
@@ -44,6 +44,7 @@ sys.dont_write_bytecode = True
 import pki  # noqa: E402
 import volumes  # noqa: E402
 from backups import BackupScenarios, complete, scheduled, shows, start  # noqa: E402
+from continuous import ContinuousScenarios  # noqa: E402
 from gitops import GitOpsScenarios  # noqa: E402
 from kube import (  # noqa: E402
     CONTEXT, MANIFESTS, NAMESPACE, TOP, Failure, annotate, apply, check, claims, cluster, conditions, events, follow, get,
@@ -53,7 +54,7 @@ from platforms import PlatformScenarios  # noqa: E402
 from security import SecurityScenarios  # noqa: E402
 
 
-class Suite(BackupScenarios, GitOpsScenarios, PlatformScenarios, SecurityScenarios):
+class Suite(BackupScenarios, ContinuousScenarios, GitOpsScenarios, PlatformScenarios, SecurityScenarios):
     def __init__(self, args):
         self.image, self.lab, self.s3, self.values = args.image, args.lab, args.s3, args.values
         self.old_image = args.old_image
@@ -620,7 +621,7 @@ GROUPS = [
         "users", "passwords", "own_secrets", "cert_manager", "locked_out", "adopt_secured",
         "schedule", "scale", "repair", "roll", "broken_image", "backup", "lose_quorum", "hibernate", "adopt", "pause",
         "fill", "refuse", "copy", "mistyped_tag", "two_members", "unreadable_data",
-        "loud", "sidecar", "fitted", "grow", "budget", "templated", "scrape",
+        "loud", "sidecar", "fitted", "grow", "budget", "templated", "scrape", "rewind",
     ],
     # These end the operator or nodes, so nothing else runs meanwhile.
     ["upgrade_operator"], ["kill_operator"], ["drain"], ["cut_followers"], ["lose_node"], ["delete_node"],
@@ -629,7 +630,7 @@ GROUPS = [
 SCENARIOS = [name for group in GROUPS for name in group]
 NEED_LAB = [
     "copy", "unreadable_data", "cut_followers", "lose_node", "delete_node", "lose_power", "grow", "static_volume", "away",
-    "scrape",
+    "scrape", "rewind",
 ]
 SHORT = ["install", "create", "refuse", "scale", "roll", "broken_image", "repair", "backup", "users", "rotate"]
 

@@ -72,6 +72,152 @@ spec:
                   fromBackup:
                     description: Restores a backup into the new cluster.
                     properties:
+                      archive:
+                        description: A moment in the archive of a continuous backup.
+                        properties:
+                          name:
+                            description: >-
+                              The archive's directory in `target`, for example after the loss of the
+                              Kubernetes cluster.
+                            maxLength: 253
+                            type: string
+                            x-kubernetes-validations:
+                            - message: expected a name like nightly-1f0c9a3e-archive, without a slash
+                              rule: self.matches('^[A-Za-z0-9][-_.A-Za-z0-9]*$')
+                          scheduleRef:
+                            description: >-
+                              A `QuorateBackupSchedule` in the same namespace. The archive in its current
+                              target is restored.
+                            properties:
+                              name:
+                                description: "Name of the referent. This field is effectively required, but due to backwards compatibility is allowed to be empty. Instances of this type with an empty value here are almost certainly wrong. More info: https://kubernetes.io/docs/concepts/overview/working-with-objects/names/#names"
+                                type: string
+                            required:
+                            - name
+                            type: object
+                          target:
+                            description: The target of the schedule that wrote the archive.
+                            properties:
+                              azure:
+                                description: A container in Azure Blob Storage.
+                                properties:
+                                  account:
+                                    description: Name of the storage account.
+                                    type: string
+                                  container:
+                                    description: Name of the container.
+                                    type: string
+                                  credentialsSecretRef:
+                                    description: "Secret with `AZURE_STORAGE_ACCOUNT_KEY`. Default: the identity of the pod."
+                                    properties:
+                                      name:
+                                        description: "Name of the referent. This field is effectively required, but due to backwards compatibility is allowed to be empty. Instances of this type with an empty value here are almost certainly wrong. More info: https://kubernetes.io/docs/concepts/overview/working-with-objects/names/#names"
+                                        type: string
+                                    required:
+                                    - name
+                                    type: object
+                                  prefix:
+                                    default: ""
+                                    description: Prefix of the blob names.
+                                    type: string
+                                required:
+                                - account
+                                - container
+                                type: object
+                              gcs:
+                                description: A bucket in Google Cloud Storage.
+                                properties:
+                                  bucket:
+                                    description: Name of the bucket.
+                                    type: string
+                                  credentialsSecretRef:
+                                    description: "Secret with `GOOGLE_SERVICE_ACCOUNT_KEY`. Default: the identity of the pod."
+                                    properties:
+                                      name:
+                                        description: "Name of the referent. This field is effectively required, but due to backwards compatibility is allowed to be empty. Instances of this type with an empty value here are almost certainly wrong. More info: https://kubernetes.io/docs/concepts/overview/working-with-objects/names/#names"
+                                        type: string
+                                    required:
+                                    - name
+                                    type: object
+                                  prefix:
+                                    default: ""
+                                    description: Prefix of the object names.
+                                    type: string
+                                required:
+                                - bucket
+                                type: object
+                              s3:
+                                description: A bucket in S3, or in a server that speaks its API.
+                                properties:
+                                  bucket:
+                                    description: Name of the bucket.
+                                    type: string
+                                  credentialsSecretRef:
+                                    description: "Secret with `AWS_ACCESS_KEY_ID` and `AWS_SECRET_ACCESS_KEY`. Default: the identity of the pod."
+                                    properties:
+                                      name:
+                                        description: "Name of the referent. This field is effectively required, but due to backwards compatibility is allowed to be empty. Instances of this type with an empty value here are almost certainly wrong. More info: https://kubernetes.io/docs/concepts/overview/working-with-objects/names/#names"
+                                        type: string
+                                    required:
+                                    - name
+                                    type: object
+                                  endpoint:
+                                    description: "URL of the server. Default: AWS."
+                                    type: string
+                                  prefix:
+                                    default: ""
+                                    description: Prefix of the object names.
+                                    type: string
+                                  region:
+                                    description: Region of the bucket, such as `eu-central-1`.
+                                    type: string
+                                required:
+                                - bucket
+                                type: object
+                              volumeClaim:
+                                description: An existing PersistentVolumeClaim.
+                                properties:
+                                  name:
+                                    description: Name of the PVC, in the same namespace.
+                                    type: string
+                                  path:
+                                    default: ""
+                                    description: Directory on the volume.
+                                    type: string
+                                required:
+                                - name
+                                type: object
+                            type: object
+                            x-kubernetes-validations:
+                            - message: name exactly one of s3, gcs, azure and volumeClaim
+                              rule: "[has(self.s3), has(self.gcs), has(self.azure), has(self.volumeClaim)].filter(x, x).size() == 1"
+                          timeline:
+                            description: "The timeline, as `quorate snapshot status` lists it. Default: the newest that has the time or the revision."
+                            pattern: ^[-_.A-Za-z0-9]+$
+                            type: string
+                          toRevision:
+                            description: Restores the state at this revision.
+                            format: int64
+                            minimum: 1.0
+                            type: integer
+                          toTime:
+                            description: >-
+                              Restores the state at this time. Without `toTime` and `toRevision`, the newest
+                              state is restored.
+                            maxLength: 64
+                            type: string
+                            x-kubernetes-validations:
+                            - message: >-
+                                expected a time with its zone, like 2026-03-01T14:29:59Z or
+                                2026-03-01T15:29:59+01:00
+                              rule: >-
+                                self.matches('^[0-9]{4}(-[0-9]{2}){2}T[0-9]{2}(:[0-9]{2}){2}([.][0-9]{1,9})?(Z|[-+][0-9]{2}:[0-9]{2})$')
+                        type: object
+                        x-kubernetes-validations:
+                        - message: name either scheduleRef, or both name and target
+                          rule: has(self.scheduleRef) != has(self.name) && has(self.name) == has(self.target)
+                        - message: name at most one of toTime and toRevision
+                          rule: "!has(self.toTime) || !has(self.toRevision)"
                       backupRef:
                         description: A `QuorateBackup` in the same namespace.
                         properties:
@@ -191,14 +337,16 @@ spec:
                         type: object
                     type: object
                     x-kubernetes-validations:
-                    - message: name exactly one of backupRef and snapshot
-                      rule: has(self.backupRef) != has(self.snapshot)
+                    - message: name exactly one of backupRef, snapshot and archive
+                      rule: "[has(self.backupRef), has(self.snapshot), has(self.archive)].filter(x, x).size() == 1"
                 type: object
                 x-kubernetes-validations:
                 - message: >-
                     bootstrap applies to a new cluster only; restore into a cluster with another
                     name, because deleting this one can delete its PVCs
-                  rule: self == oldSelf || !has(self.fromBackup)
+                  rule: >-
+                    self == oldSelf || !has(self.fromBackup) || has(self.fromBackup.archive) &&
+                    has(oldSelf.fromBackup) && has(oldSelf.fromBackup.archive)
               config:
                 default:
                   autoCompaction:
@@ -4128,6 +4276,11 @@ spec:
           rule: >-
             size(self.metadata.name) <= 40 &&
             self.metadata.name.matches('^[a-z]([-a-z0-9]*[a-z0-9])?$')
+        - message: >-
+            bootstrap.fromBackup.archive can change only while the cluster reports
+            RestoreFailed or WaitingForBackup; to go back in time, restore into a cluster with
+            another name
+          rule: "!has(self.spec.bootstrap) || !has(self.spec.bootstrap.fromBackup) || !has(self.spec.bootstrap.fromBackup.archive) || self.spec.bootstrap == oldSelf.spec.bootstrap || has(oldSelf.status) && has(oldSelf.status.conditions) && oldSelf.status.conditions.exists(c, c.type == 'Ready' && (c.reason == 'RestoreFailed' || c.reason == 'WaitingForBackup'))"
     served: true
     storage: true
     subresources:

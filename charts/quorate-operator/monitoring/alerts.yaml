@@ -92,6 +92,14 @@ groups:
         annotations:
           summary: The verification of backup schedule {{ $labels.namespace }}/{{ $labels.schedule }} is overdue.
           action: Run `kubectl -n {{ $labels.namespace }} get qbs {{ $labels.schedule }}`.
+      # The operator exports the lag, so it also grows while the archiver does not answer.
+      - alert: QuorateArchiveLagging
+        expr: max by (namespace, schedule) (quorate_backup_archive_lag_seconds unless quorate_backup_suspended == 1) > 60
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: The archive of backup schedule {{ $labels.namespace }}/{{ $labels.schedule }} lacks the last {{ $value | humanizeDuration }}.
+          action: Run `kubectl -n {{ $labels.namespace }} get qbs {{ $labels.schedule }}`.
       - alert: QuorateOperatorMetricsAbsent
         expr: absent(quorate_operator_active == 1)
         for: 10m

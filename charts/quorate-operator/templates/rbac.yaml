@@ -53,6 +53,9 @@ rules:
     resources: [cronjobs]
     verbs: [get, create, patch, delete]
   - apiGroups: [apps]
+    resources: [deployments]
+    verbs: [get, create, patch, delete]
+  - apiGroups: [apps]
     resources: [statefulsets]
     verbs: [get, list, watch, create, update, patch, delete]
   # OpenShift requires `delete` to adopt a restored Service, Secret or PodDisruptionBudget.

@@ -19,7 +19,7 @@ Takes the path of a map or list, and that map or list.
   {{- $path := first . }}
   {{- $parent := last . }}
   {{- $isTextMap := has (splitList "." $path | last) (list "labels" "annotations" "nodeSelector" "matchLabels") }}
-  {{- $textFields := list "tag" "retention" "name" "value" "account" "bucket" "container" "prefix" "path" }}
+  {{- $textFields := list "tag" "retention" "name" "value" "account" "bucket" "container" "prefix" "path" "timeline" }}
   {{- range $key, $value := $parent }}
     {{- $child := list (printf "%s.%v" $path $key | trimPrefix ".") $value }}
     {{- if has (kindOf $value) (list "map" "slice") }}

@@ -158,6 +158,10 @@ pub struct BackupStatus {
     printcolumn(name = "Suspended", type_ = "boolean", json_path = ".spec.suspend"),
     printcolumn(name = "Last Success", type_ = "date", json_path = ".status.lastSuccess"),
     printcolumn(name = "Last Verified", type_ = "date", json_path = ".status.lastVerified"),
+    printcolumn(name = "Restorable From", type_ = "string", json_path = ".status.continuous.from"),
+    printcolumn(name = "Restorable To", type_ = "string", json_path = ".status.continuous.to"),
+    printcolumn(name = "Gaps", type_ = "integer", json_path = ".status.continuous.gaps"),
+    printcolumn(name = "Lag Seconds", type_ = "integer", json_path = ".status.continuous.lagSeconds"),
     printcolumn(name = "Message", type_ = "string", json_path = ".status.message")
 )]
 #[serde(rename_all = "camelCase")]
@@ -175,7 +179,10 @@ pub struct ScheduleSpec {
     /// Regular checks of the newest backup.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub verify: Option<Verify>,
-    /// Pauses the schedule.
+    /// Archives every change between the backups, for a restore to any second. `{}` turns it on.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub continuous: Option<Continuous>,
+    /// Pauses the schedule and its archiver.
     #[serde(default)]
     pub suspend: bool,
     pub target: Target,
@@ -201,6 +208,16 @@ pub struct Verify {
     pub schedule: String,
 }
 
+#[derive(KubeSchema, Serialize, Deserialize, Clone, Debug, Default, PartialEq)]
+pub struct Continuous {
+    /// Time between two uploads. Default: `5s`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(length(max = 16))]
+    #[x_kube(validation = Rule::new("self.matches('^([1-9][0-9]{2,3}ms|10000ms|[1-9]s|10s)$')")
+        .message("expected whole seconds or milliseconds from 100ms to 10s"))]
+    pub interval: Option<String>,
+}
+
 // The operator writes this by a merge patch, which removes a field by null. So it skips no field.
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, Default, PartialEq)]
 #[serde(rename_all = "camelCase", default)]
@@ -211,6 +228,32 @@ pub struct ScheduleStatus {
     pub last_verified: Option<Time>,
     /// Number of successful backups that are kept.
     pub kept: i32,
+    /// The archive of `spec.continuous`. Its figures are refreshed once a minute.
+    pub continuous: Option<ArchiveStatus>,
     /// The problem, and what to do.
     pub message: Option<String>,
+}
+
+// The operator writes this by a merge patch, which removes a field by null. So it skips no field.
+#[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, Default, PartialEq)]
+#[serde(rename_all = "camelCase", default)]
+pub struct ArchiveStatus {
+    /// Name of the archive's directory in the target, as `bootstrap.fromBackup.archive.name` takes it.
+    pub archive: String,
+    /// URL or path of the archive.
+    pub location: String,
+    /// The oldest restorable second. An archive with more than 20 ranges may reach further back.
+    pub from: Option<Time>,
+    /// The newest restorable second.
+    pub to: Option<Time>,
+    /// The newest restorable revision.
+    pub to_revision: Option<i64>,
+    /// Number of periods between `from` and `to` that are not restorable.
+    pub gaps: Option<i32>,
+    /// Age of the newest restorable moment at the time `observed`. Absent while the archiver is stopped.
+    pub lag_seconds: Option<i64>,
+    /// The time at which the operator asked the archiver.
+    pub observed: Option<Time>,
+    /// The problem of the archiver, and what to do.
+    pub problem: Option<String>,
 }

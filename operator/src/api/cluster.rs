@@ -35,6 +35,12 @@ use super::security::{NetworkPolicy, SecurityStatus};
     ),
     validation = Rule::new("size(self.metadata.name) <= 40 && self.metadata.name.matches('^[a-z]([-a-z0-9]*[a-z0-9])?$')")
         .message("the name is also the name of a Service: at most 40 letters, digits and '-', beginning with a letter"),
+    // The operator records the step `Restoring` before it starts a Job. So no restore runs or has succeeded here.
+    validation = Rule::new("!has(self.spec.bootstrap) || !has(self.spec.bootstrap.fromBackup) || \
+        !has(self.spec.bootstrap.fromBackup.archive) || self.spec.bootstrap == oldSelf.spec.bootstrap || \
+        has(oldSelf.status) && has(oldSelf.status.conditions) && oldSelf.status.conditions.exists(c, \
+        c.type == 'Ready' && (c.reason == 'RestoreFailed' || c.reason == 'WaitingForBackup'))")
+        .message("bootstrap.fromBackup.archive can change only while the cluster reports RestoreFailed or WaitingForBackup; to go back in time, restore into a cluster with another name"),
     printcolumn(name = "Status", type_ = "string", json_path = ".status.phase"),
     printcolumn(name = "Ready", type_ = "integer", json_path = ".status.readyMembers"),
     printcolumn(name = "Wanted", type_ = "integer", json_path = ".spec.replicas"),
@@ -76,7 +82,8 @@ pub struct ClusterSpec {
     pub repair: Repair,
     /// Source of the keys of a new cluster. Empty for a cluster without keys.
     #[serde(default)]
-    #[x_kube(validation = Rule::new("self == oldSelf || !has(self.fromBackup)")
+    #[x_kube(validation = Rule::new("self == oldSelf || !has(self.fromBackup) || \
+        has(self.fromBackup.archive) && has(oldSelf.fromBackup) && has(oldSelf.fromBackup.archive)")
         .message("bootstrap applies to a new cluster only; restore into a cluster with another name, because deleting this one can delete its PVCs"))]
     pub bootstrap: Bootstrap,
     /// Stops all steps that restart, add or remove members.
@@ -249,8 +256,8 @@ pub struct Bootstrap {
 /// A backup. Exactly one field is set.
 #[derive(KubeSchema, Serialize, Deserialize, Clone, Debug, PartialEq)]
 #[serde(rename_all = "camelCase")]
-#[x_kube(validation = Rule::new("has(self.backupRef) != has(self.snapshot)")
-    .message("name exactly one of backupRef and snapshot"))]
+#[x_kube(validation = Rule::new("[has(self.backupRef), has(self.snapshot), has(self.archive)].filter(x, x).size() == 1")
+    .message("name exactly one of backupRef, snapshot and archive"))]
 pub struct FromBackup {
     /// A `QuorateBackup` in the same namespace.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -258,6 +265,46 @@ pub struct FromBackup {
     /// A backup whose `QuorateBackup` does not exist here, for example after the loss of the Kubernetes cluster.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub snapshot: Option<Snapshot>,
+    /// A moment in the archive of a continuous backup.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub archive: Option<Archive>,
+}
+
+#[derive(KubeSchema, Serialize, Deserialize, Clone, Debug, PartialEq)]
+#[serde(rename_all = "camelCase")]
+#[x_kube(
+    validation = Rule::new("has(self.scheduleRef) != has(self.name) && has(self.name) == has(self.target)")
+        .message("name either scheduleRef, or both name and target"),
+    validation = Rule::new("!has(self.toTime) || !has(self.toRevision)")
+        .message("name at most one of toTime and toRevision")
+)]
+pub struct Archive {
+    /// A `QuorateBackupSchedule` in the same namespace. The archive in its current target is restored.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub schedule_ref: Option<LocalObjectReference>,
+    /// The archive's directory in `target`, for example after the loss of the Kubernetes cluster.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(length(max = 253))]
+    #[x_kube(validation = Rule::new("self.matches('^[A-Za-z0-9][-_.A-Za-z0-9]*$')")
+        .message("expected a name like nightly-1f0c9a3e-archive, without a slash"))]
+    pub name: Option<String>,
+    /// The target of the schedule that wrote the archive.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub target: Option<Target>,
+    /// Restores the state at this time. Without `toTime` and `toRevision`, the newest state is restored.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(length(max = 64))]
+    #[x_kube(validation = Rule::new("self.matches('^[0-9]{4}(-[0-9]{2}){2}T[0-9]{2}(:[0-9]{2}){2}([.][0-9]{1,9})?(Z|[-+][0-9]{2}:[0-9]{2})$')")
+        .message("expected a time with its zone, like 2026-03-01T14:29:59Z or 2026-03-01T15:29:59+01:00"))]
+    pub to_time: Option<String>,
+    /// Restores the state at this revision.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(range(min = 1))]
+    pub to_revision: Option<i64>,
+    /// The timeline, as `quorate snapshot status` lists it. Default: the newest that has the time or the revision.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(regex(pattern = "^[-_.A-Za-z0-9]+$"))]
+    pub timeline: Option<String>,
 }
 
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, PartialEq)]

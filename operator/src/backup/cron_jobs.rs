@@ -23,14 +23,19 @@ const SETTINGS: &str = "quorate.io/settings";
 /// On a Job: the schedule's target as JSON. The schedule may have another one when the Job gets its record.
 const TARGET: &str = "quorate.io/target";
 
-/// Returns the CronJob that saves the cluster.
-pub(super) fn saving(object: &QuorateBackupSchedule, cluster: &QuorateCluster) -> CronJob {
+/// Returns the CronJob that saves the cluster. Its snapshots become bases of `archive`.
+pub(super) fn saving(
+    object: &QuorateBackupSchedule,
+    cluster: &QuorateCluster,
+    archive: Option<&str>,
+) -> CronJob {
     let (name, ScheduleSpec { target, schedule, .. }) = (object.name_any(), &object.spec);
     let location = job::location(
         target,
         &job::file_name(&format!("{}-{}", job::JOB_NAME, job::JOB_UID), object),
     );
     let mut job = job::saving(cluster, target, &location);
+    job::add_archive(&mut job, archive);
     let env = job::pod_of(&mut job).containers[0].env.get_or_insert_default();
     for (variable, label) in [("JOB_NAME", "job-name"), ("JOB_UID", "controller-uid")] {
         let field_path = format!("metadata.labels['batch.kubernetes.io/{label}']");

@@ -30,6 +30,11 @@ pub(super) const FINISHED_SECONDS: i32 = 24 * 3600;
 /// Name of the container that runs `quorate snapshot`. A sidecar may stand before it.
 pub const CONTAINER: &str = "snapshot";
 
+/// On an archiver's pod: the MiB that the operator chose for staging a base.
+pub(super) const SCRATCH: &str = "quorate.io/scratch-mib";
+/// Names the archive of which a snapshot is a base.
+pub(super) const ARCHIVE_FLAG: &str = "--archive=";
+
 /// In the arguments of a container, Kubernetes replaces it with the name of the Job.
 pub const JOB_NAME: &str = "$(JOB_NAME)";
 /// As [`JOB_NAME`]. The Jobs of a copied CronJob have the names of the original's Jobs, but not their UIDs.
@@ -44,9 +49,14 @@ pub fn file_name(backup: &str, maker: &impl ResourceExt) -> String {
 
 /// Returns the URL or the path of the snapshot in the file with this name, which lacks `.db`.
 pub fn location(target: &Target, name: &str) -> String {
+    path(target, &format!("{name}.db"))
+}
+
+/// Returns the URL or the path of a file or a directory in the target.
+pub(crate) fn path(target: &Target, name: &str) -> String {
     let join = |start: String, folder: &str| match folder.trim_matches('/') {
-        "" => format!("{start}/{name}.db"),
-        folder => format!("{start}/{folder}/{name}.db"),
+        "" => format!("{start}/{name}"),
+        folder => format!("{start}/{folder}/{name}"),
     };
     match target {
         Target { s3: Some(s3), .. } => join(format!("s3://{}", s3.bucket), &s3.prefix),
@@ -76,9 +86,7 @@ fn save_from(endpoint: &str, location: &str) -> Vec<String> {
 
 /// Returns a Job that saves the cluster's keys, by TLS once all members accept it.
 pub(crate) fn saving(cluster: &QuorateCluster, target: &Target, location: &str) -> JobSpec {
-    let Some(endpoint) =
-        cluster.status.as_ref().and_then(|status| status.security.endpoint.as_ref())
-    else {
+    let Some(endpoint) = tls_endpoint(cluster) else {
         return running(cluster, target, save(&cluster.name_any(), location));
     };
     let mut job = running(cluster, target, save_from(endpoint, location));
@@ -86,18 +94,59 @@ pub(crate) fn saving(cluster: &QuorateCluster, target: &Target, location: &str) 
     job
 }
 
-/// Returns the URL from which a Job saves.
-pub(crate) fn endpoint(job: &JobSpec) -> Option<&str> {
-    let containers = &job.template.spec.as_ref()?.containers;
-    let args = containers.iter().find(|container| container.name == CONTAINER)?.args.as_ref()?;
-    args.iter().find_map(|arg| arg.strip_prefix("--endpoints="))
+fn tls_endpoint(cluster: &QuorateCluster) -> Option<&String> {
+    cluster.status.as_ref()?.security.endpoint.as_ref()
+}
+
+/// Returns a Job with the pod of an archiver, which dials the cluster as [`saving`] does.
+pub(super) fn following(
+    cluster: &QuorateCluster,
+    target: &Target,
+    mut args: Vec<String>,
+    scratch_mib: u64,
+) -> JobSpec {
+    let (name, tls) = (cluster.name_any(), tls_endpoint(cluster));
+    args.push(format!("--endpoints={}", tls.cloned().unwrap_or_else(|| plain_endpoint(&name))));
+    let scratch_mib = target.volume_claim.is_none().then_some(scratch_mib);
+    let mut settings = settings::of_job(cluster, scratch_mib);
+    if let Some(mib) = scratch_mib.filter(|_| settings != settings::of_job(cluster, None)) {
+        settings.pod_template.annotations.insert(SCRATCH.to_owned(), mib.to_string());
+    }
+    let mut job = build(settings, target, args);
+    if tls.is_some() {
+        pods::mount_root(pod_of(&mut job), &name);
+    }
+    job
+}
+
+/// Lets a Job that saves or deletes a snapshot also update the bases of an archive.
+pub(super) fn add_archive(job: &mut JobSpec, archive: Option<&str>) {
+    let args = pod_of(job).containers[0].args.get_or_insert_default();
+    args.extend(archive.map(|archive| format!("{ARCHIVE_FLAG}{archive}")));
+}
+
+pub(super) fn container(pod: &PodSpec) -> Option<&Container> {
+    pod.containers.iter().find(|container| container.name == CONTAINER)
+}
+
+/// Returns the value of a flag, whose name ends with `=`.
+pub(super) fn flag<'a>(pod: &'a PodSpec, name: &str) -> Option<&'a str> {
+    container(pod)?.args.as_ref()?.iter().find_map(|arg| arg.strip_prefix(name))
+}
+
+/// Returns the argument after a subcommand.
+pub(super) fn operand<'a>(pod: &'a PodSpec, subcommand: &str) -> Option<&'a String> {
+    container(pod)?.args.as_ref()?.iter().skip_while(|arg| *arg != subcommand).nth(1)
+}
+
+/// Returns the URL that the pod of a Job or an archiver dials.
+pub(crate) fn endpoint(pod: &PodSpec) -> Option<&str> {
+    flag(pod, "--endpoints=")
 }
 
 /// Returns the location to which a Job saves.
 pub fn saved_to(job: &Job) -> Option<String> {
-    let containers = &job.spec.as_ref()?.template.spec.as_ref()?.containers;
-    let args = containers.iter().find(|container| container.name == CONTAINER)?.args.as_ref()?;
-    let location = args.iter().skip_while(|arg| *arg != "save").nth(1)?;
+    let location = operand(job.spec.as_ref()?.template.spec.as_ref()?, "save")?;
     Some(
         location
             .replace(JOB_NAME, &job.name_any())

@@ -5,10 +5,12 @@
 //! QuorateBackupSchedule   -> CronJob, whose Jobs do the same; each Job gets a QuorateBackup as its record
 //!                         -> CronJob that verifies the newest backup
 //!                         -> Jobs that delete backups beyond the retention
+//!                         -> Deployment of the archiver, which uploads every change between the backups
 //! ```
 //!
 //! Kubernetes watches the clock and starts the Jobs, so backups go on while the operator is away.
 
+pub(crate) mod archiver;
 mod cron;
 mod cron_jobs;
 pub mod job;
@@ -16,6 +18,8 @@ mod outcome;
 mod retention;
 mod schedule;
 mod settings;
+pub(crate) mod volume;
+mod window;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -234,8 +238,10 @@ async fn start(
     if let Some(obstacle) = obstacle(&cluster).or_else(|| settings_error(&cluster)) {
         return Ok(Some(obstacle));
     }
-    let spec = Some(job::saving(&cluster, &object.spec.target, location));
-    let job = Job { metadata: owned_by(object, &object.name_any()), spec, status: None };
+    let mut spec = job::saving(&cluster, &object.spec.target, location);
+    volume::join_archiver(&context.client, &namespace, &object.spec.target, &mut spec).await?;
+    let job =
+        Job { metadata: owned_by(object, &object.name_any()), spec: Some(spec), status: None };
     refusal(create(&Api::namespaced(context.client.clone(), &namespace), &job).await)
 }
 

@@ -50,13 +50,13 @@ impl Outcome {
         };
         let is_stuck = end.is_none() && obstacle.is_some();
         let message = obstacle.or_else(|| pods.iter().rev().find_map(last_words)).or_else(of_job);
-        let one_line = |text: String| text.split_whitespace().collect::<Vec<_>>().join(" ");
-        Ok(Self {
-            end,
-            is_stuck,
-            message: message.map(|text| one_line(text).chars().take(CHARS_MAX).collect()),
-        })
+        Ok(Self { end, is_stuck, message: message.as_deref().map(one_line) })
     }
+}
+
+/// Fits the text of a pod into a status.
+pub(super) fn one_line(text: &str) -> String {
+    text.split_whitespace().collect::<Vec<_>>().join(" ").chars().take(CHARS_MAX).collect()
 }
 
 /// Returns `Complete` or `Failed` for a Job that has ended.

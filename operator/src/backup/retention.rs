@@ -2,18 +2,24 @@
 
 use std::cmp::Reverse;
 
-use k8s_openapi::api::batch::v1::Job;
+use k8s_openapi::api::batch::v1::{Job, JobSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use k8s_openapi::jiff::Timestamp;
 use kube::ResourceExt as _;
 use kube::api::DeleteParams;
 
+use super::archiver::knows_archives;
 use super::schedule::{Apis, location};
-use super::{Outcome, create, end_of, is_complete, is_finished, job, owned_by, refusal};
+use super::{
+    Outcome, create, end_of, is_complete, is_finished, job, owned_by, refusal, settings, volume,
+};
 use crate::api::backup::QuorateBackup;
 use crate::api::cluster::QuorateCluster;
 use crate::objects::delete_exactly;
 
+/// On a backup: the archive in its target of which it is a base. The schedule may have another archive, or none, when
+/// the backup is deleted.
+const ARCHIVE: &str = "quorate.io/archive";
 /// The finished Jobs of a schedule that stay for their logs.
 const FINISHED_JOBS_MAX: usize = 3;
 /// The Jobs of a schedule that delete at the same time. Many backups may be due after the operator was away.
@@ -86,6 +92,24 @@ pub(super) async fn prune(
     Ok(problem)
 }
 
+/// Notes in a new record the archive to which its Job adds a base.
+pub(super) fn note_archive(record: &mut QuorateBackup, job: &Job) {
+    let archive = || job::flag(job.spec.as_ref()?.template.spec.as_ref()?, job::ARCHIVE_FLAG);
+    if let Some(archive) = archive() {
+        record.annotations_mut().insert(ARCHIVE.to_owned(), archive.to_owned());
+    }
+}
+
+/// Returns the Job that deletes a snapshot. The command itself spares the chunks that the other bases need.
+fn deleting(backup: &QuorateBackup, cluster: &QuorateCluster) -> JobSpec {
+    let mut job = job::running(cluster, &backup.spec.target, job::delete(location(backup)));
+    // After a rollback to version 0.1, the snapshot goes alone. That breaks no other base.
+    if knows_archives(&settings::image(cluster)) != Some(false) {
+        job::add_archive(&mut job, backup.annotations().get(ARCHIVE).map(String::as_str));
+    }
+    job
+}
+
 /// Starts the Job that deletes a snapshot, or returns how far it is.
 async fn delete_snapshot(
     backup: &QuorateBackup,
@@ -94,8 +118,11 @@ async fn delete_snapshot(
 ) -> kube::Result<Outcome> {
     let name = format!("{}-delete", backup.name_any());
     let Some(job) = apis.jobs.get_opt(&name).await? else {
-        let spec = Some(job::running(cluster, &backup.spec.target, job::delete(location(backup))));
-        let job = Job { metadata: owned_by(backup, &name), spec, status: None };
+        let (mut spec, namespace) =
+            (deleting(backup, cluster), backup.namespace().unwrap_or_default());
+        volume::join_archiver(&apis.context.client, &namespace, &backup.spec.target, &mut spec)
+            .await?;
+        let job = Job { metadata: owned_by(backup, &name), spec: Some(spec), status: None };
         return Ok(Outcome {
             end: None,
             is_stuck: false,
@@ -128,8 +155,28 @@ pub(super) async fn delete_jobs(
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
-    use crate::backup::schedule::tests::backup;
+    use crate::backup::cron_jobs::saving;
+    use crate::backup::schedule::tests::{backup, schedule};
+
+    #[test]
+    fn deletion_names_the_archive_of_the_save() {
+        let cluster = |tag| {
+            let spec = json!({"storage": {"size": "1Gi"}, "image": {"tag": tag}});
+            QuorateCluster::new("demo", serde_json::from_value(spec).unwrap())
+        };
+        let pruned = |archive, tag| {
+            let spec = saving(&schedule("uid"), &cluster("0.2.0"), archive).spec.job_template.spec;
+            let mut record = backup("1", "Complete", false);
+            note_archive(&mut record, &Job { spec, ..Job::default() });
+            let pod = deleting(&record, &cluster(tag)).template.spec.unwrap();
+            job::flag(&pod, job::ARCHIVE_FLAG).map(str::to_owned)
+        };
+        assert_eq!(pruned(Some("s3://former/a"), "0.2.0").as_deref(), Some("s3://former/a"));
+        assert_eq!([pruned(None, "0.2.0"), pruned(Some("s3://former/a"), "0.1.0")], [None, None]);
+    }
 
     #[test]
     fn newest_verified_backup_is_kept() {

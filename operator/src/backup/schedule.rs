@@ -1,4 +1,4 @@
-//! Reconciles a schedule: its CronJobs, the records of its backups, and their retention.
+//! Reconciles a schedule: its CronJobs, its archiver, the records of its backups, and their retention.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,15 +13,16 @@ use kube::runtime::events::EventType;
 use kube::{Api, ResourceExt as _};
 use serde_json::json;
 
+use super::archiver::{self, Archiver};
 use super::cron::longest_gap_s;
 use super::cron_jobs::{apply, cron_job, is_own, saving, target_of};
 use super::job::{self, SCHEDULE_LABEL, VERIFIES_LABEL};
 use super::{
     ORIGIN, Outcome, create, end_of, is_asleep, is_complete, is_finished, is_inherited, obstacle,
-    refusal, retention, settings_error,
+    refusal, retention, settings_error, volume,
 };
 use crate::api::backup::{
-    BackupSpec, QuorateBackup, QuorateBackupSchedule, ScheduleSpec, ScheduleStatus,
+    BackupSpec, QuorateBackup, QuorateBackupSchedule, ScheduleSpec, ScheduleStatus, Target,
 };
 use crate::api::cluster::QuorateCluster;
 use crate::context::Context;
@@ -29,6 +30,8 @@ use crate::metrics::ScheduleGauges;
 use crate::objects::delete_exactly;
 
 const INTERVAL: Duration = Duration::from_secs(45);
+/// Every second reconcile refreshes the recovery window.
+const WHILE_ARCHIVING: Duration = Duration::from_secs(30);
 const WHILE_FAILING: Duration = Duration::from_secs(10);
 /// The time after which a late or running Job is reported. With [`INTERVAL`], that takes less than two minutes.
 pub(super) const PATIENCE_S: i64 = 60;
@@ -88,7 +91,12 @@ pub async fn reconcile(
             context.publish(&object, EventType::Warning, "ScheduleFails", message).await;
         }
     }
-    Ok(Action::requeue(if problem.is_some() || is_changing { WHILE_FAILING } else { INTERVAL }))
+    Ok(Action::requeue(match new.continuous.filter(|archive| archive.lag_seconds.is_some()) {
+        _ if problem.is_some() || is_changing => WHILE_FAILING,
+        Some(archive) if archive.to.is_none() => WHILE_FAILING,
+        Some(_) => WHILE_ARCHIVING,
+        None => INTERVAL,
+    }))
 }
 
 fn has(cluster: &QuorateCluster, condition: &str) -> bool {
@@ -117,6 +125,7 @@ fn gauges(
         verify_interval,
         suspended: Some(is_suspended.into()),
         failing: Some(status.message.is_some().into()),
+        archive_lag: status.continuous.as_ref().and_then(|archive| archive.lag_seconds),
     }
 }
 
@@ -136,16 +145,23 @@ async fn keep(
     let unverified = record_verifications(&mut backups, apis).await?;
     let complete = |backup: &&QuorateBackup| backup.status.as_ref().is_some_and(is_complete);
     let (newest, mut remark) = (backups.iter().find(complete), None);
-    match usable(object, cluster, saves.as_ref()) {
+    let usable = usable(object, cluster, saves.as_ref());
+    let archiver =
+        archiver::keep(&apis.context.client, object, usable.clone().ok(), saves.as_ref()).await;
+    match usable {
         Ok(cluster) => {
+            let mut desired = saving(object, cluster, archiver.archive.as_deref());
+            place(&mut desired, &object.spec.target, object, &archiver, apis).await?;
             let problems = [
                 settings_error(cluster),
-                apply(apis, object, saving(object, cluster), saves.as_ref()).await?,
+                apply(apis, object, desired, saves.as_ref()).await?,
                 problem,
                 failed_save(&backups),
                 failed_verification(&backups).or(unverified),
-                keep_verification(object, cluster, newest, verifies.as_ref(), apis).await?,
+                keep_verification(object, cluster, newest, verifies.as_ref(), &archiver, apis)
+                    .await?,
                 retention::prune(&backups, kept, cluster, apis).await?,
+                archiver.status.as_ref().and_then(|status| status.problem.clone()),
             ];
             (problem, remark) = (problems.into_iter().flatten().next(), slow_save(&jobs, cluster));
         }
@@ -171,9 +187,33 @@ async fn keep(
             .filter_map(|backup| backup.status.as_ref()?.verified.clone())
             .max(),
         kept: i32::try_from(backups.iter().filter(complete).count().min(kept)).unwrap_or(i32::MAX),
+        continuous: archiver.status,
         message: problem,
     };
     Ok((status, remark))
+}
+
+/// Sends the Jobs of a CronJob to the node of an archiver that holds their target.
+async fn place(
+    cron_job: &mut CronJob,
+    target: &Target,
+    object: &QuorateBackupSchedule,
+    archiver: &Archiver,
+    apis: &Apis<'_>,
+) -> kube::Result<()> {
+    let job = cron_job.spec.job_template.spec.get_or_insert_default();
+    // The schedule's own archiver counts even while it has no pod.
+    if archiver.holds_volume && *target == object.spec.target {
+        volume::share(job, target);
+        return Ok(());
+    }
+    volume::join_archiver(
+        &apis.context.client,
+        &object.namespace().unwrap_or_default(),
+        target,
+        job,
+    )
+    .await
 }
 
 /// Returns the cluster, or why the schedule is suspended.
@@ -217,6 +257,7 @@ async fn records(
         }
         let mut record = record(object, &name);
         record.spec.target = target_of(job).unwrap_or(record.spec.target);
+        retention::note_archive(&mut record, job);
         // The file of a copied Job or CronJob has the suffix of the original schedule.
         let own_file = job::file_name("", object) + ".db";
         if job::saved_to(job).is_none_or(|location| !location.ends_with(&own_file)) {
@@ -234,6 +275,7 @@ async fn keep_verification(
     cluster: &QuorateCluster,
     newest: Option<&QuorateBackup>,
     found: Option<&CronJob>,
+    archiver: &Archiver,
     apis: &Apis<'_>,
 ) -> kube::Result<Option<String>> {
     let (Some(verify), Some(newest)) = (&object.spec.verify, newest) else {
@@ -245,8 +287,9 @@ async fn keep_verification(
     let job = job::running(cluster, &newest.spec.target, job::verify(location(newest)));
     let (name, label) =
         (format!("{}-verify", object.name_any()), (VERIFIES_LABEL, newest.name_any()));
-    apply(apis, object, cron_job(object, cluster, (&name, &verify.schedule), label, job), found)
-        .await
+    let mut desired = cron_job(object, cluster, (&name, &verify.schedule), label, job);
+    place(&mut desired, &newest.spec.target, object, archiver, apis).await?;
+    apply(apis, object, desired, found).await
 }
 
 /// Returns the location of a finished backup.
@@ -393,7 +436,7 @@ pub(super) mod tests {
         .unwrap()
     }
 
-    fn schedule(uid: &str) -> QuorateBackupSchedule {
+    pub(in crate::backup) fn schedule(uid: &str) -> QuorateBackupSchedule {
         serde_json::from_value(json!({
             "apiVersion": "quorate.io/v1alpha1",
             "kind": "QuorateBackupSchedule",
@@ -411,7 +454,7 @@ pub(super) mod tests {
     fn cron(schedule: &QuorateBackupSchedule) -> CronJob {
         let spec = json!({"replicas": 3, "storage": {"size": "1Gi"}});
         let cluster = QuorateCluster::new("demo", serde_json::from_value(spec).unwrap());
-        saving(schedule, &cluster)
+        saving(schedule, &cluster, None)
     }
 
     #[test]

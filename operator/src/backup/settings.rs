@@ -6,7 +6,7 @@ use k8s_openapi::DeepMerge as _;
 use k8s_openapi::api::core::v1::{Affinity, EnvVar, VolumeMount};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 
-use crate::api::cluster::{PodAdditions, PodSettings, QuorateCluster, Scheduling};
+use crate::api::cluster::{Image, PodAdditions, PodSettings, QuorateCluster, Scheduling};
 use crate::cluster::validate::bytes;
 
 const EPHEMERAL_STORAGE: &str = "ephemeral-storage";
@@ -53,6 +53,11 @@ pub(super) fn of_job(cluster: &QuorateCluster, scratch_mib: Option<u64>) -> PodS
         scheduling: placement(scheduling, own.scheduling),
         pod_template,
     }
+}
+
+/// Returns the image of all Jobs except the restore.
+pub(super) fn image(cluster: &QuorateCluster) -> Image {
+    of_job(cluster, None).image
 }
 
 /// Returns the settings of a restore Job. It chooses the node, the format and the owner of the first member's files.

@@ -23,7 +23,7 @@ use super::security::objects::secure;
 use super::security::ports::Ports;
 use super::validate::{Cluster, hash};
 use crate::api::backup::Target;
-use crate::api::cluster::QuorateCluster;
+use crate::api::cluster::{Archive, QuorateCluster};
 use crate::backup::job;
 use crate::pods;
 
@@ -74,7 +74,15 @@ impl Cluster {
 
     /// Returns a hash of the settings that shape the restore Job.
     pub(super) fn restore_settings(&self) -> String {
-        hash(&json!([self.spec.pods, self.spec.jobs]))
+        match self.restored_archive() {
+            Some(archive) => hash(&json!([self.spec.pods, self.spec.jobs, archive])),
+            None => hash(&json!([self.spec.pods, self.spec.jobs])),
+        }
+    }
+
+    /// Returns the archive from which the spec restores this cluster.
+    pub(super) fn restored_archive(&self) -> Option<&Archive> {
+        self.spec.bootstrap.from_backup.as_ref()?.archive.as_ref()
     }
 
     pub fn recovery_name(&self) -> String {
@@ -246,16 +254,28 @@ pub fn first_claim(cluster: &Cluster) -> Value {
 }
 
 /// Returns the Job that restores a backup to the first disk. The member is alone; the others join it.
+///
+/// If the spec restores an archive, `backup` is the archive's name.
 pub fn restore_job(
     cluster: &Cluster,
     object: &QuorateCluster,
     target: &Target,
     backup: &str,
 ) -> Value {
-    let (name, peer_url) = (cluster.pod_name(0), cluster.peer_url(0));
-    let args = vec![
+    json!(restoring(cluster, object, target, backup))
+}
+
+pub(super) fn restoring(
+    cluster: &Cluster,
+    object: &QuorateCluster,
+    target: &Target,
+    backup: &str,
+) -> Job {
+    let (name, peer_url, archive) =
+        (cluster.pod_name(0), cluster.peer_url(0), cluster.restored_archive());
+    let mut args = vec![
         "restore".to_owned(),
-        job::location(target, backup),
+        if archive.is_some() { job::path(target, backup) } else { job::location(target, backup) },
         format!("--data-dir={DATA}/data"),
         format!("--name={name}"),
         format!("--initial-cluster={name}={peer_url}"),
@@ -263,13 +283,18 @@ pub fn restore_job(
         format!("--initial-cluster-token={}", cluster.uid),
         format!("--bump-revision={RESTORED_REVISIONS}"),
     ];
+    if let Some(Archive { to_time, to_revision, timeline, .. }) = archive {
+        args.extend(to_time.as_ref().map(|time| format!("--to-time={time}")));
+        args.extend(to_revision.map(|revision| format!("--to-revision={revision}")));
+        args.extend(timeline.as_ref().map(|timeline| format!("--timeline={timeline}")));
+    }
     let mut spec = job::restoring(object, target, args, DATA);
     pods::mount_claim(job::pod_of(&mut spec), cluster.claim_name(0), pods::mount("data", DATA));
     let mut metadata = cluster.metadata(&cluster.restore_name());
     // The pods of the cluster are selected by their labels.
     metadata.labels = Some(BTreeMap::new());
     metadata.annotations = Some(map(&[(TEMPLATE_LABEL, &cluster.restore_settings())]));
-    json!(Job { metadata, spec: Some(spec), status: None })
+    Job { metadata, spec: Some(spec), status: None }
 }
 
 pub fn stateful_set(cluster: &Cluster, replicas: u32) -> Value {
@@ -443,6 +468,34 @@ pub(super) mod tests {
         let set = stateful_set(&validate(&object(), Limits::default()), 3);
         let labels = &set["spec"]["volumeClaimTemplates"][0]["metadata"]["labels"];
         assert_eq!(labels, &json!({CLUSTER_LABEL: "demo", CLUSTER_UID_LABEL: ""}));
+    }
+
+    #[test]
+    fn restore_job_follows_the_chosen_moment() {
+        let job = |archive| {
+            let mut object = object();
+            object.spec.bootstrap =
+                serde_json::from_value(json!({"fromBackup": {"archive": archive}})).unwrap();
+            let job = restore_job(
+                &validate(&object, Limits::default()),
+                &object,
+                &Target::default(),
+                "a",
+            );
+            let args = job["spec"]["template"]["spec"]["containers"][0]["args"].as_array().unwrap();
+            assert_eq!(args[2], "/backups/a");
+            (json!(args[9..]), job["metadata"]["annotations"].clone())
+        };
+        let (newest, timed) = (job(json!({})), job(json!({"toTime": "2026-01-01T01:00:00+01:00"})));
+        assert_eq!(
+            [newest.0, timed.0],
+            [json!([]), json!(["--to-time=2026-01-01T01:00:00+01:00"])]
+        );
+        assert_ne!(newest.1, timed.1, "a corrected time must replace a failed Job");
+        assert_eq!(
+            job(json!({"toRevision": 7, "timeline": "t"})).0,
+            json!(["--to-revision=7", "--timeline=t"])
+        );
     }
 
     #[test]

@@ -22,6 +22,7 @@ use super::step::Step;
 use super::validate::Cluster;
 use crate::api::cluster::{QuorateCluster, Snapshot};
 use crate::api::{RECOVER_QUORUM, SEPARATE_COPY};
+use crate::backup::volume::join_archiver;
 use crate::member_client::{MemberClient, Members, leading};
 use crate::objects::belongs_to;
 
@@ -207,7 +208,7 @@ impl Executor<'_> {
         if claims.get_opt(&self.cluster.claim_name(0)).await?.is_none() {
             self.create::<PersistentVolumeClaim>(build::first_claim(self.cluster)).await?;
         }
-        // An earlier Job may wait for an image that does not exist.
+        // An earlier Job may wait for an image that does not exist, or have refused a time.
         let (jobs, job_name) = (self.api::<Job>(), self.cluster.restore_name());
         if let Some(job) =
             jobs.get_opt(&job_name).await?.filter(|job| belongs_to(job, &self.cluster.uid))
@@ -221,7 +222,15 @@ impl Executor<'_> {
             .await?;
             return Err(StepError::TooEarly("the previous restore Job still exists".to_owned()));
         }
-        self.create::<Job>(build::restore_job(self.cluster, self.object, target, name)).await
+        let mut job = build::restoring(self.cluster, self.object, target, name);
+        join_archiver(
+            self.client,
+            &self.cluster.namespace,
+            target,
+            job.spec.get_or_insert_default(),
+        )
+        .await?;
+        self.create::<Job>(json!(job)).await
     }
 
     /// Deletes the finished Job that restored a backup. As long as its pod exists, Kubernetes keeps the claim of the first

@@ -21,12 +21,14 @@ use super::build::{
 };
 use super::nodes::{self, LostNode};
 use super::observed::{Claim, Observed, Ordinal, Pod, Recovery, Restore, Set};
+use super::security::names::is_object_name;
 use super::security::ports::Ports;
 use super::security::progress::Replies;
 use super::validate::{Cluster, Limits, bytes};
 use super::{evidence, members};
-use crate::api::backup::QuorateBackup;
-use crate::api::cluster::QuorateCluster;
+use crate::api::backup::{QuorateBackup, QuorateBackupSchedule};
+use crate::api::cluster::{Archive, QuorateCluster, Snapshot};
+use crate::backup::archiver::{archive_name, knows_archives};
 use crate::backup::{self, Outcome, end_of};
 use crate::context::Context;
 use crate::member_client::Members;
@@ -398,21 +400,28 @@ pub(super) async fn restore(
     // The disk may be left from an attempt that ended before it made the Job.
     let Some(job) = job else { return new_restore(&context.client, cluster).await };
     let Outcome { end, message, .. } = Outcome::of(&context.client, &job).await?;
+    let is_corrected = cluster.restored_archive().is_some()
+        && job.annotations().get(TEMPLATE_LABEL) != Some(&cluster.restore_settings());
     Ok(Some(match end {
         None => {
             *obstacle = message;
             Restore::Running
         }
         Some("Complete") => Restore::Done,
+        // A restore never writes to a directory with data, so another attempt can overwrite nothing.
+        Some(_) if is_corrected => return new_restore(&context.client, cluster).await,
         Some(_) => Restore::Failed(message.unwrap_or_else(|| format!("see the Job {name}"))),
     }))
 }
 
-/// Finds the snapshot from which the spec restores this cluster.
+/// Finds the snapshot or the archive from which the spec restores this cluster.
 async fn new_restore(client: &Client, cluster: &Cluster) -> kube::Result<Option<Restore>> {
     let Some(source) = cluster.spec.bootstrap.from_backup.clone() else { return Ok(None) };
     if let Some(snapshot) = source.snapshot {
         return Ok(Some(Restore::NotStarted(Box::new(snapshot))));
+    }
+    if let Some(archive) = source.archive {
+        return archive_restore(client, cluster, archive).await.map(Some);
     }
     let name = source.backup_ref.unwrap_or_default().name;
     let backups: Api<QuorateBackup> = Api::namespaced(client.clone(), &cluster.namespace);
@@ -420,6 +429,28 @@ async fn new_restore(client: &Client, cluster: &Cluster) -> kube::Result<Option<
     Ok(Some(match snapshot {
         Some(snapshot) => Restore::NotStarted(Box::new(snapshot)),
         None => Restore::NoBackup(name),
+    }))
+}
+
+async fn archive_restore(
+    client: &Client,
+    cluster: &Cluster,
+    archive: Archive,
+) -> kube::Result<Restore> {
+    if knows_archives(&cluster.spec.pods.image) == Some(false) {
+        return Ok(Restore::Failed("an archive needs version 0.2 in image.tag".to_owned()));
+    }
+    if let Some((name, target)) = archive.name.zip(archive.target) {
+        return Ok(Restore::NotStarted(Box::new(Snapshot { name, target })));
+    }
+    let name = archive.schedule_ref.unwrap_or_default().name;
+    let schedules: Api<QuorateBackupSchedule> = Api::namespaced(client.clone(), &cluster.namespace);
+    let schedule = if is_object_name(&name) { schedules.get_opt(&name).await? } else { None };
+    Ok(schedule.map_or(Restore::NoBackup(name), |schedule| {
+        Restore::NotStarted(Box::new(Snapshot {
+            name: archive_name(&schedule),
+            target: schedule.spec.target,
+        }))
     }))
 }
 

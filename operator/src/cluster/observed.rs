@@ -150,8 +150,9 @@ pub struct Recovery {
 /// The Job that writes a backup to the disk of the first member, before any pod exists.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Restore {
-    /// There is no complete `QuorateBackup` of this name.
+    /// There is no complete `QuorateBackup`, or no schedule, of this name.
     NoBackup(String),
+    /// With the name and the target of a snapshot or an archive.
     NotStarted(Box<Snapshot>),
     Running,
     Done,

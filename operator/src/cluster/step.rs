@@ -309,13 +309,11 @@ impl Wait {
 
     /// Returns what the operator waits for and, where a person can help, how.
     pub fn message(&self, cluster: &Cluster) -> String {
-        let Cluster { name: cluster, namespace, .. } = cluster;
+        let whole @ Cluster { name: cluster, namespace, .. } = cluster;
         match self {
-            Self::Backup { name } => {
-                format!("the QuorateBackup {name} does not exist, or it is not complete yet")
-            }
+            Self::Backup { name } => missing_backup(whole, name),
             Self::Restoring => "the backup is being restored to the first disk".to_owned(),
-            Self::RestoreFailed { reason } => restore_failed(cluster, namespace, reason),
+            Self::RestoreFailed { reason } => restore_failed(whole, reason),
             Self::Forming => "the first member is starting".to_owned(),
             Self::SpecRefused => "the spec has a mistake".to_owned(),
             Self::NameTaken => format!(
@@ -382,9 +380,21 @@ impl Wait {
 const ALL_DISKS_LOST: &str = "all disks are lost; restore a backup into a cluster with another name; deleting this \
                               cluster can delete its PVCs, so first salvage any data that they still have";
 
-fn restore_failed(cluster: &str, namespace: &str, reason: &str) -> String {
+fn missing_backup(cluster: &Cluster, name: &str) -> String {
+    match cluster.restored_archive() {
+        Some(_) => format!(
+            "the QuorateBackupSchedule {name} does not exist; name the archive by `name` and `target`"
+        ),
+        None => format!("the QuorateBackup {name} does not exist, or it is not complete yet"),
+    }
+}
+
+fn restore_failed(cluster: &Cluster, reason: &str) -> String {
+    let correction =
+        cluster.restored_archive().map_or("", |_| "correct spec.bootstrap.fromBackup.archive, or ");
+    let Cluster { name: cluster, namespace, .. } = cluster;
     format!(
-        "the backup was not restored: {reason}; to try again, run `kubectl -n {namespace} \
+        "the backup was not restored: {reason}; to try again, {correction}run `kubectl -n {namespace} \
          delete qc/{cluster} pvc/data-{cluster}-0`, and apply the cluster again"
     )
 }

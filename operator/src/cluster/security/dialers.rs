@@ -1,12 +1,14 @@
-//! Finds the members and backup Jobs that would be cut off if the next roll dropped a scheme.
+//! Finds the members, backup Jobs and archivers that would be cut off if the next roll dropped a scheme.
 
 use k8s_openapi::api::batch::v1::{CronJob, Job, JobSpec};
+use k8s_openapi::api::core::v1::{Pod, PodSpec};
 use kube::api::ListParams;
 use kube::{Api, Client, ResourceExt as _};
 
 use super::names::Names;
 use super::settings::Switches;
 use crate::api::backup::QuorateBackupSchedule;
+use crate::backup::archiver::ARCHIVER_LABEL;
 use crate::backup::{end_of, job};
 use crate::cluster::observed::Observed;
 use crate::cluster::validate::Cluster;
@@ -46,19 +48,28 @@ pub(super) async fn unmoved(
     backup_dialing(client, &cluster.namespace, &dropped).await
 }
 
-/// Names an unfinished Job or a CronJob that saves from `endpoint`.
+/// Names an unfinished Job, a CronJob or an archiver that saves from `endpoint`.
 async fn backup_dialing(
     client: &Client,
     namespace: &str,
     endpoint: &str,
 ) -> kube::Result<Option<String>> {
-    let dials = |spec: &Option<JobSpec>| spec.as_ref().and_then(job::endpoint) == Some(endpoint);
+    let pod_dials = |pod: &Option<PodSpec>| pod.as_ref().and_then(job::endpoint) == Some(endpoint);
+    let dials =
+        |job: &Option<JobSpec>| job.as_ref().is_some_and(|job| pod_dials(&job.template.spec));
     let schedules: Api<QuorateBackupSchedule> = Api::namespaced(client.clone(), namespace);
     let cron_jobs: Api<CronJob> = Api::namespaced(client.clone(), namespace);
     for schedule in schedules.list_metadata(&ListParams::default()).await? {
         let found = cron_jobs.get_opt(&schedule.name_any()).await?;
         if found.is_some_and(|found| dials(&found.spec.job_template.spec)) {
             return Ok(Some(format!("the CronJob {}", schedule.name_any())));
+        }
+    }
+    let pods: Api<Pod> = Api::namespaced(client.clone(), namespace);
+    let archivers = ListParams::default().labels(ARCHIVER_LABEL).fields("status.phase=Running");
+    for pod in pods.list(&archivers).await? {
+        if pod.metadata.deletion_timestamp.is_none() && pod_dials(&pod.spec) {
+            return Ok(Some(format!("the archiver {}", pod.name_any())));
         }
     }
     let jobs: Api<Job> = Api::namespaced(client.clone(), namespace);

@@ -1,0 +1,206 @@
+//! Derives the recovery window and the lag from what the archiver reports. Pure.
+//!
+//! Both change all the time, and each write of the status causes a reconcile. So the status keeps its figures for a
+//! minute.
+
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use k8s_openapi::jiff::Timestamp;
+use serde::Deserialize;
+
+use super::outcome::one_line;
+use crate::api::backup::ArchiveStatus;
+
+/// The age at which the figures are replaced. The reconcile that is due after a minute may come a little early.
+const REFRESH_S: i64 = 55;
+/// An archiver may be silent this long without a known cause, as during a restart. This exceeds [`REFRESH_S`].
+const SILENCE_S_MAX: i64 = 90;
+
+/// The response to `GET /status`.
+#[derive(Deserialize)]
+pub(super) struct Report {
+    pub(super) ranges: Vec<Range>,
+    pub(super) lag_seconds: f64,
+    pub(super) problem: Option<String>,
+}
+
+/// An unbroken period in which each moment is restorable.
+#[derive(Deserialize)]
+pub(super) struct Range {
+    from_time: Time,
+    to_time: Time,
+    to_revision: i64,
+}
+
+/// The state of an archiver. `since` is the creation of its Deployment.
+pub(super) enum Observation {
+    /// No archiver runs. Without a problem, that is intended.
+    Stopped(Option<String>),
+    Silent {
+        cause: Option<String>,
+        since: Timestamp,
+        deployment: String,
+        port: u16,
+    },
+    Answered {
+        report: Report,
+        since: Timestamp,
+    },
+}
+
+/// Returns the status of the archive with this name and location.
+pub(super) fn status(
+    (archive, location): (String, String),
+    old: Option<&ArchiveStatus>,
+    observation: Observation,
+    now: Timestamp,
+) -> ArchiveStatus {
+    let old = old.filter(|old| old.location == location);
+    // The archive stays restorable without its archiver.
+    let known = ArchiveStatus { archive, location, ..old.cloned().unwrap_or_default() };
+    let age_s = |time: Timestamp| now.duration_since(time).as_secs().max(0);
+    let (window, lag_s, problem) = match observation {
+        Observation::Stopped(problem) => {
+            return ArchiveStatus { lag_seconds: None, observed: None, problem, ..known };
+        }
+        Observation::Silent { cause, since, deployment, port } => {
+            let newest = known.to.as_ref().map_or(since, |time| time.0);
+            let is_overdue = age_s(newest.max(since)) > SILENCE_S_MAX;
+            let problem = match cause {
+                Some(cause) => Some(format!("the archiver does not run: {}", one_line(&cause))),
+                None => is_overdue.then(|| format!(
+                    "the archiver does not answer; see `kubectl logs deployment/{deployment}`, and let the operator \
+                     reach its port {port}"
+                )),
+            };
+            (known, age_s(newest), problem)
+        }
+        Observation::Answered { report: Report { ranges, lag_seconds, problem }, since } => {
+            // Without a base the archiver counts from its start, so each crash would reset the lag.
+            let lag_s =
+                (lag_seconds.round() as i64).max(if ranges.is_empty() { age_s(since) } else { 0 });
+            let problem =
+                problem.map(|text| format!("the archiver has a problem: {}", one_line(&text)));
+            (with_window(known, ranges), lag_s, problem)
+        }
+    };
+    let new =
+        ArchiveStatus { lag_seconds: Some(lag_s), observed: Some(Time(now)), problem, ..window };
+    let is_fresh = |old: &&ArchiveStatus| {
+        old.observed
+            .as_ref()
+            .is_some_and(|time| now.duration_since(time.0).as_secs().abs() < REFRESH_S)
+    };
+    // A user waits for the first window, and for the end of a problem.
+    let has_improved = |old: &ArchiveStatus| {
+        old.to.is_none() && new.to.is_some() || old.problem.is_some() && new.problem.is_none()
+    };
+    old.filter(is_fresh).filter(|old| !has_improved(old)).cloned().unwrap_or(new)
+}
+
+fn with_window(status: ArchiveStatus, mut ranges: Vec<Range>) -> ArchiveStatus {
+    // The status has whole seconds. Rounding inward keeps both ends restorable.
+    let first_s = |range: &Range| {
+        range.from_time.0.as_second() + i64::from(range.from_time.0.subsec_nanosecond() > 0)
+    };
+    let last_s = |range: &Range| range.to_time.0.as_second();
+    let time = |second| Timestamp::from_second(second).ok().map(Time);
+    ranges.retain(|range| first_s(range) <= last_s(range));
+    ranges.sort_by_key(|range| range.from_time.0);
+    let (mut newest, mut gaps) = (ranges.first(), 0);
+    for range in &ranges {
+        gaps += i32::from(newest.is_some_and(|newest| newest.to_time < range.from_time));
+        newest = newest.filter(|newest| newest.to_time > range.to_time).or(Some(range));
+    }
+    ArchiveStatus {
+        from: ranges.first().map(first_s).and_then(time),
+        to: newest.map(last_s).and_then(time),
+        to_revision: newest.map(|range| range.to_revision),
+        gaps: newest.map(|_| gaps),
+        ..status
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn at(second: f64) -> Timestamp {
+        Timestamp::from_millisecond((second * 1000.0) as i64).unwrap()
+    }
+
+    fn answer(ranges: &[(f64, f64)], problem: Option<&str>) -> Observation {
+        let range = |&(from, to): &(f64, f64)| json!({"timeline": "a", "from_time": at(from).to_string(), "to_time": at(to).to_string(), "to_revision": to as i64});
+        let report = json!({"ranges": Vec::from_iter(ranges.iter().map(range)), "lag_seconds": 3.2, "problem": problem});
+        Observation::Answered { report: serde_json::from_value(report).unwrap(), since: at(0.0) }
+    }
+
+    fn silent(cause: Option<&str>) -> Observation {
+        Observation::Silent {
+            cause: cause.map(str::to_owned),
+            since: at(0.0),
+            deployment: "d".to_owned(),
+            port: 1,
+        }
+    }
+
+    fn next(old: Option<&ArchiveStatus>, observation: Observation, now: f64) -> ArchiveStatus {
+        status(("a".to_owned(), "s3://b/a".to_owned()), old, observation, at(now))
+    }
+
+    #[test]
+    fn window_has_restorable_ends_and_counts_gaps() {
+        let ranges = [(1.2, 1.7), (10.5, 30.0), (20.0, 25.0), (28.0, 40.0), (50.0, 60.9)];
+        let status = next(None, answer(&ranges, None), 64.0);
+        assert_eq!((status.from, status.to), (Some(Time(at(11.0))), Some(Time(at(60.0)))));
+        assert_eq!(
+            (status.to_revision, status.gaps, status.lag_seconds),
+            (Some(60), Some(1), Some(3))
+        );
+    }
+
+    #[test]
+    fn status_changes_once_a_minute() {
+        let (mut status, mut writes) = (None, Vec::new());
+        for now in (10..200).step_by(10) {
+            let problem = (now > 80).then(|| format!("attempt {now} failed"));
+            let new =
+                next(status.as_ref(), answer(&[(1.0, now.into())], problem.as_deref()), now.into());
+            if status.replace(new.clone()) != Some(new) {
+                writes.push(now);
+            }
+        }
+        assert_eq!(writes, [10, 70, 130, 190]);
+    }
+
+    #[test]
+    fn good_news_shows_at_once() {
+        let failing = next(None, silent(Some("no\nSecret")), 1.0);
+        assert_eq!(failing.problem.as_deref(), Some("the archiver does not run: no Secret"));
+        let empty = next(Some(&failing), answer(&[], None), 20.0);
+        assert_eq!((&empty.problem, empty.lag_seconds), (&None, Some(20)));
+        assert!(next(Some(&empty), answer(&[(20.0, 21.0)], None), 22.0).to.is_some());
+    }
+
+    #[test]
+    fn lag_grows_while_the_archiver_is_silent() {
+        let healthy = next(None, answer(&[(1.0, 1000.0)], None), 1003.0);
+        let restarting = next(Some(&healthy), silent(None), 1063.0);
+        assert_eq!((&restarting.problem, restarting.lag_seconds), (&None, Some(63)));
+        let lost = next(Some(&restarting), silent(None), 1123.0);
+        assert_eq!((lost.lag_seconds, lost.to), (Some(123), healthy.to));
+        assert!(lost.problem.unwrap().starts_with("the archiver does not answer"));
+    }
+
+    #[test]
+    fn window_outlives_archiver_but_not_target() {
+        let healthy = next(None, answer(&[(1.0, 9.0)], None), 10.0);
+        let stopped = next(Some(&healthy), Observation::Stopped(None), 11.0);
+        assert_eq!((&stopped.to, stopped.lag_seconds), (&healthy.to, None));
+        assert_eq!(next(Some(&stopped), Observation::Stopped(None), 999.0), stopped);
+        let moved =
+            status(("a".to_owned(), "s3://c/a".to_owned()), Some(&healthy), silent(None), at(11.0));
+        assert_eq!(moved.to, None);
+    }
+}
