@@ -211,7 +211,8 @@ spec:
                                 expected a time with its zone, like 2026-03-01T14:29:59Z or
                                 2026-03-01T15:29:59+01:00
                               rule: >-
-                                self.matches('^[0-9]{4}(-[0-9]{2}){2}T[0-9]{2}(:[0-9]{2}){2}([.][0-9]{1,9})?(Z|[-+][0-9]{2}:[0-9]{2})$')
+                                self.matches('^[0-9]{4}(-[0-9]{2}){2}[T
+                                ][0-9]{2}(:[0-9]{2}){2}([.][0-9]{1,9})?(Z|[-+][0-9]{2}:[0-9]{2})$')
                         type: object
                         x-kubernetes-validations:
                         - message: name either scheduleRef, or both name and target

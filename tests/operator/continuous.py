@@ -7,7 +7,20 @@ import time
 
 import pki
 from backups import complete, start
-from kube import NAMESPACE, apply, check, cluster, get, inside, kubectl, patch, ready, reported, run, until
+from kube import (
+    NAMESPACE,
+    apply,
+    check,
+    cluster,
+    get,
+    inside,
+    kubectl,
+    patch,
+    ready,
+    reported,
+    run,
+    until,
+)
 from security import AUTH, DENIED, TLS, ctl, declare, manifest, refused
 
 NAME = "shop"
@@ -16,7 +29,7 @@ PERMISSIONS = {"orders/": "ReadWrite"}
 
 
 def now():
-    return datetime.datetime.now(datetime.timezone.utc)
+    return datetime.datetime.now(datetime.UTC)
 
 
 def archive():

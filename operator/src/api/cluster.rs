@@ -294,7 +294,7 @@ pub struct Archive {
     /// Restores the state at this time. Without `toTime` and `toRevision`, the newest state is restored.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(length(max = 64))]
-    #[x_kube(validation = Rule::new("self.matches('^[0-9]{4}(-[0-9]{2}){2}T[0-9]{2}(:[0-9]{2}){2}([.][0-9]{1,9})?(Z|[-+][0-9]{2}:[0-9]{2})$')")
+    #[x_kube(validation = Rule::new("self.matches('^[0-9]{4}(-[0-9]{2}){2}[T ][0-9]{2}(:[0-9]{2}){2}([.][0-9]{1,9})?(Z|[-+][0-9]{2}:[0-9]{2})$')")
         .message("expected a time with its zone, like 2026-03-01T14:29:59Z or 2026-03-01T15:29:59+01:00"))]
     pub to_time: Option<String>,
     /// Restores the state at this revision.

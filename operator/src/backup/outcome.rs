@@ -9,8 +9,8 @@ use kube::{Api, Client, ResourceExt as _};
 use super::job::CONTAINER;
 use crate::obstacles;
 
-/// Longer texts of a Job are cut.
-const CHARS_MAX: usize = 400;
+/// Longer texts of a pod are cut. A refused restore ends with its nearest points, and an Event takes 1,024 bytes.
+const CHARS_MAX: usize = 600;
 /// A sidecar that ends by itself does so within this time.
 const SIDECAR_PATIENCE: SignedDuration = SignedDuration::from_secs(15);
 

@@ -152,14 +152,14 @@ async fn keep(
         Ok(cluster) => {
             let mut desired = saving(object, cluster, archiver.archive.as_deref());
             place(&mut desired, &object.spec.target, object, &archiver, apis).await?;
+            let checks = verifying(object, cluster, newest, &archiver, apis).await?;
             let problems = [
                 settings_error(cluster),
                 apply(apis, object, desired, saves.as_ref()).await?,
                 problem,
                 failed_save(&backups),
                 failed_verification(&backups).or(unverified),
-                keep_verification(object, cluster, newest, verifies.as_ref(), &archiver, apis)
-                    .await?,
+                keep_verification(object, checks, verifies.as_ref(), apis).await?,
                 retention::prune(&backups, kept, cluster, apis).await?,
                 archiver.status.as_ref().and_then(|status| status.problem.clone()),
             ];
@@ -269,26 +269,36 @@ async fn records(
     Ok((jobs, backups, problem))
 }
 
-/// Keeps the CronJob that verifies the newest backup, or deletes it if there is nothing to verify.
-async fn keep_verification(
+/// Returns the CronJob that verifies the newest backup, if there is something to verify.
+async fn verifying(
     object: &QuorateBackupSchedule,
     cluster: &QuorateCluster,
     newest: Option<&QuorateBackup>,
-    found: Option<&CronJob>,
     archiver: &Archiver,
     apis: &Apis<'_>,
-) -> kube::Result<Option<String>> {
-    let (Some(verify), Some(newest)) = (&object.spec.verify, newest) else {
-        if let Some(own) = found.filter(|found| is_own(found, object)) {
-            delete_exactly(&apis.cron_jobs, own).await?;
-        }
-        return Ok(None);
-    };
+) -> kube::Result<Option<CronJob>> {
+    let (Some(verify), Some(newest)) = (&object.spec.verify, newest) else { return Ok(None) };
     let job = job::running(cluster, &newest.spec.target, job::verify(location(newest)));
     let (name, label) =
         (format!("{}-verify", object.name_any()), (VERIFIES_LABEL, newest.name_any()));
     let mut desired = cron_job(object, cluster, (&name, &verify.schedule), label, job);
     place(&mut desired, &newest.spec.target, object, archiver, apis).await?;
+    Ok(Some(desired))
+}
+
+/// Keeps the CronJob that verifies, or deletes it if none is desired.
+async fn keep_verification(
+    object: &QuorateBackupSchedule,
+    desired: Option<CronJob>,
+    found: Option<&CronJob>,
+    apis: &Apis<'_>,
+) -> kube::Result<Option<String>> {
+    let Some(desired) = desired else {
+        if let Some(own) = found.filter(|found| is_own(found, object)) {
+            delete_exactly(&apis.cron_jobs, own).await?;
+        }
+        return Ok(None);
+    };
     apply(apis, object, desired, found).await
 }
 
