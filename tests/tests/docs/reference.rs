@@ -19,7 +19,7 @@ const UNSUPPORTED: [(&str, &str, &str); 2] = [
 ];
 
 /// Endings of field paths whose types Kubernetes documents. A CRD has no type names.
-const STANDARD_TYPES: [(&str, &str); 16] = [
+const STANDARD_TYPES: [(&str, &str); 17] = [
     (".jobs", "`image`, `resources`, `scheduling` and `podTemplate`"),
     (".autoCompaction.retention", "string or integer"),
     (".affinity", "Affinity"),
@@ -30,6 +30,7 @@ const STANDARD_TYPES: [(&str, &str); 16] = [
     (".volumeMounts", "list of VolumeMount"),
     ("backupRef", "LocalObjectReference"),
     ("clusterRef", "LocalObjectReference"),
+    ("scheduleRef", "LocalObjectReference"),
     ("SecretRef", "LocalObjectReference"),
     (".pullSecrets", "list of LocalObjectReference"),
     (".resources", "ResourceRequirements"),
