@@ -271,7 +271,8 @@ async fn observe(
     let cause = match &pod {
         Some(pod) => match report(pod).await {
             Some(report) => {
-                let report = Report { problem: report.problem.or(refused), ..report };
+                let problem = report.problem.map(|text| with_remedy(text, schedule));
+                let report = Report { problem: problem.or(refused), ..report };
                 return Ok(Observation::Answered { report, since });
             }
             None => obstacles::of_pod(client, pod).await.or_else(|| last_exit(pod)),
@@ -284,6 +285,19 @@ async fn observe(
         deployment: name(schedule),
         port: PORT,
     })
+}
+
+/// A pod reads its Secret only at its start, and the operator does not read the Secret at all.
+fn with_remedy(problem: String, schedule: &QuorateBackupSchedule) -> String {
+    if !["401 Unauthorized", "403 Forbidden"].iter().any(|status| problem.contains(status)) {
+        return problem;
+    }
+    format!(
+        "the target refuses its credentials; after a change of their Secret, run `kubectl -n {} rollout restart \
+         deployment/{}`: {problem}",
+        schedule.namespace().unwrap_or_default(),
+        name(schedule)
+    )
 }
 
 async fn report(pod: &Pod) -> Option<Report> {
@@ -395,6 +409,15 @@ mod tests {
         assert!(problem("0.1.0", Access::Any).contains("need version 0.2"));
         assert!(problem("0.2.0", Access::OnePod).contains("ReadWriteOncePod"));
         assert_eq!([problem("0.2.0", Access::OneNode), problem("latest", Access::Any)], ["", ""]);
+    }
+
+    #[test]
+    fn refused_credentials_name_the_restart() {
+        let explained = |text: &str| with_remedy(text.to_owned(), &schedule("uid"));
+        assert!(
+            explained("status code: 403 Forbidden").contains("restart deployment/nightly-archiver")
+        );
+        assert_eq!(explained("revision 403 is compacted"), "revision 403 is compacted");
     }
 
     #[tokio::test]
