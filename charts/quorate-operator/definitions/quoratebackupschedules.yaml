@@ -30,6 +30,9 @@ spec:
     - jsonPath: .status.lastVerified
       name: Last Verified
       type: date
+    - jsonPath: .status.message
+      name: Message
+      type: string
     - jsonPath: .status.continuous.from
       name: Restorable From
       type: string
@@ -42,9 +45,6 @@ spec:
     - jsonPath: .status.continuous.lagSeconds
       name: Lag Seconds
       type: integer
-    - jsonPath: .status.message
-      name: Message
-      type: string
     name: v1alpha1
     schema:
       openAPIV3Schema:

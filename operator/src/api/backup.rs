@@ -158,11 +158,11 @@ pub struct BackupStatus {
     printcolumn(name = "Suspended", type_ = "boolean", json_path = ".spec.suspend"),
     printcolumn(name = "Last Success", type_ = "date", json_path = ".status.lastSuccess"),
     printcolumn(name = "Last Verified", type_ = "date", json_path = ".status.lastVerified"),
+    printcolumn(name = "Message", type_ = "string", json_path = ".status.message"),
     printcolumn(name = "Restorable From", type_ = "string", json_path = ".status.continuous.from"),
     printcolumn(name = "Restorable To", type_ = "string", json_path = ".status.continuous.to"),
     printcolumn(name = "Gaps", type_ = "integer", json_path = ".status.continuous.gaps"),
-    printcolumn(name = "Lag Seconds", type_ = "integer", json_path = ".status.continuous.lagSeconds"),
-    printcolumn(name = "Message", type_ = "string", json_path = ".status.message")
+    printcolumn(name = "Lag Seconds", type_ = "integer", json_path = ".status.continuous.lagSeconds")
 )]
 #[serde(rename_all = "camelCase")]
 pub struct ScheduleSpec {
