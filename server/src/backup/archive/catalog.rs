@@ -173,6 +173,15 @@ impl Catalog {
         self.timelines.iter().flat_map(of).collect()
     }
 
+    /// Explains why the archive has no range.
+    pub(crate) fn lack_of_bases(&self) -> &'static str {
+        if self.bases.iter().any(|base| base.is_saved) {
+            "the snapshots that its files bases/*.link name are missing; copy them together with the archive"
+        } else {
+            "it has no base yet; run `quorate snapshot follow`"
+        }
+    }
+
     /// Returns the defect, if the timeline that was written last cannot be restored at all.
     pub(super) fn lost_end(&self) -> Option<String> {
         let (based, baseless): (Vec<_>, Vec<_>) =

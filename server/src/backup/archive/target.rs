@@ -49,7 +49,7 @@ impl Archive {
                 Some(id) => {
                     format!("it has no timeline {id}; `quorate snapshot status` lists them")
                 }
-                None => "it has no base yet; run `quorate snapshot follow`".to_owned(),
+                None => catalog.lack_of_bases().to_owned(),
             }));
         };
         let lost_end = catalog.lost_end().filter(|_| chosen.is_none());
@@ -65,6 +65,12 @@ impl Archive {
             Target::Revision(revision) => at_revision(catalog, &timelines, revision)?,
             Target::Time(text) => self.at_time(catalog, &timelines, text).await?,
         };
+        let cluster = point.timeline.name.cluster;
+        if timelines.iter().any(|other| other.name.cluster != cluster) {
+            point.notes.push(format!(
+                "The archive has several clusters. Using cluster {cluster:x}; --timeline chooses another."
+            ));
+        }
         point.notes.extend(lost_end.map(|defect| format!("Using an older timeline: {defect}.")));
         if matches!(target, Target::Newest) {
             let ranges = point.timeline.ranges();

@@ -136,7 +136,7 @@ pub(super) async fn verify(archive: &Archive) -> Result<(), SnapshotError> {
     let findings = findings.map_err(failed("read", archive))?;
     findings.defects.iter().try_for_each(|defect| say(defect))?;
     let reason = match (findings.defects.len(), catalog.ranges().len()) {
-        (0, 0) => "it has no base yet; run `quorate snapshot follow`",
+        (0, 0) => catalog.lack_of_bases(),
         (0, _) => {
             let (bases, chunks) = (findings.bases, findings.chunks);
             return say(&format!("{archive} is complete: {bases} bases, {chunks} chunks"));

@@ -351,6 +351,7 @@ fn retention_keeps_the_chain_of_remaining_bases() -> Outcome {
     std::fs::remove_file(it.path("moved/saved/3.db"))?;
     succeed(&mut it.command(&["save", "moved/saved/3.db", "--endpoints", &it.server.url()]))?;
     assert!(it.ranges()?.is_empty());
+    it.assert_refuses(&[], &["copy them together"])?;
     let _archiver = it.followed()?;
     assert_fails(
         &mut it.command(&["delete", "moved/archive/x", "--archive", &it.archive]),
