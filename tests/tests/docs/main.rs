@@ -1,5 +1,6 @@
 //! Checks the manual against the repository. With `UPDATE_DOCS=1`, the test rewrites the generated pages.
 
+mod chart;
 mod links;
 mod reference;
 
@@ -46,14 +47,18 @@ fn files(pathspec: &str) -> Vec<String> {
 fn assert_generated(path: &str, generated: &str) {
     let marker = format!("<!-- Generated from here on: {UPDATE} -->\n");
     let page = read(path);
-    let (introduction, found) = page.split_once(&marker).expect("a generated page has the marker");
-    if found == generated {
+    let (introduction, _) = page.split_once(&marker).expect("a generated page has the marker");
+    assert_content(path, &[introduction, &marker, generated].concat());
+}
+
+fn assert_content(path: &str, content: &str) {
+    if read(path) == content {
         return;
     }
     assert!(std::env::var_os("UPDATE_DOCS").is_some(), "{path} is outdated; run `{UPDATE}`");
     // The other tests read the page meanwhile, so it is replaced atomically.
     let (part, path) = (top().join(format!("{path}.part")), top().join(path));
-    std::fs::write(&part, [introduction, &marker, generated].concat())
+    std::fs::write(&part, content)
         .and_then(|()| std::fs::rename(part, path))
         .expect("the manual is writable");
 }
@@ -68,6 +73,12 @@ fn configuration_matches_the_flag_table() {
 fn api_reference_matches_the_crds() {
     let crds: Vec<Value> = files("crds/*.yaml").iter().map(|path| yaml(path)).collect();
     assert_generated("docs/kubernetes/api.md", &reference::crds(&crds));
+}
+
+#[test]
+fn chart_matches_the_benchmarks() {
+    let page = read("docs/benchmarks.md");
+    assert_content("docs/benchmarks.svg", &chart::bars(&chart::ratios(&page, "## One member")));
 }
 
 #[test]
