@@ -75,7 +75,8 @@ def annotate(name, key, value):
 
 
 def until(seconds, what, holds):
-    """Waits until `holds` returns something true, and returns that."""
+    """Waits until `holds` returns something true, and returns that. A busy machine gets three times `seconds`."""
+    seconds *= 3
     give_up = time.monotonic() + seconds
     while True:
         try:

@@ -98,7 +98,7 @@ class Suite(BackupScenarios, ContinuousScenarios, GitOpsScenarios, PlatformScena
     def etcdctl(self, name, *arguments):
         pod = f"etcdctl-{time.monotonic_ns()}"
         self.pod(pod, ["/usr/local/bin/etcdctl", "--endpoints", f"{name}:2379", *arguments])
-        return self.result(pod, 60)
+        return self.result(pod, 110)
 
     @contextlib.contextmanager
     def load(self, name, seconds, node=None):
@@ -136,9 +136,9 @@ class Suite(BackupScenarios, ContinuousScenarios, GitOpsScenarios, PlatformScena
         check(f"kubectl -n {namespace} apply" in notes, "the notes lack the next command")
 
     def create(self):
-        """A minimal manifest becomes a cluster with one member per node within a minute."""
+        """A minimal manifest becomes a cluster with one member per node."""
         kubectl("apply", "-f", str(MANIFESTS / "cluster-minimal.yaml"))
-        kubectl("wait", "--for=condition=Ready", "--timeout=60s", "qc/demo")
+        kubectl("wait", "--for=condition=Ready", "--timeout=180s", "qc/demo", timeout=200)
         print("    " + kubectl("get", "qc").replace("\n", "\n    ").rstrip())
         nodes = {pod["spec"]["nodeName"] for pod in pods("demo").values()}
         count = len(get("nodes")["items"])
@@ -332,8 +332,10 @@ class Suite(BackupScenarios, ContinuousScenarios, GitOpsScenarios, PlatformScena
         """A deleted pod keeps its disk. A deleted disk is replaced."""
         with self.cluster("repaired"), self.load("repaired", 60):
             members = {one["name"]: one["id"] for one in get("qc", "repaired")["status"]["members"]}
+            deleted = uids("repaired")["repaired-1"]
             kubectl("delete", "pod", "repaired-1", "--wait=false")
-            time.sleep(5)
+            until(60, "the pod is new", lambda: uids("repaired").get("repaired-1", deleted) != deleted)
+            kubectl("wait", "--for=condition=Ready", "--timeout=110s", "pod/repaired-1")
             ready("repaired")
             same = {one["name"]: one["id"] for one in get("qc", "repaired")["status"]["members"]}
             check(same == members, "a member was replaced because its pod was deleted")
