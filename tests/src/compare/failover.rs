@@ -35,7 +35,7 @@ fn pause(
     end: impl FnOnce(&mut Cluster, usize) -> anyhow::Result<()>,
 ) -> anyhow::Result<Duration> {
     let leader = cluster.leader()?;
-    let writers = RetryingWriters::start(&cluster.urls())?;
+    let writers = RetryingWriters::with_pause(&cluster.urls(), Duration::ZERO)?;
     std::thread::sleep(LOAD);
     end(cluster, leader)?;
     cluster.leader_among(&cluster.others(leader))?;

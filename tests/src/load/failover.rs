@@ -27,7 +27,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(10);
 const DEADLINE: Duration = Duration::from_secs(60);
 const PREFIX: &str = "failover/";
 
-/// Eight clients that put new keys without a pause. Each repeats a put at the next member until one acknowledges it.
+/// Eight clients that put new keys. Each repeats a put at the next member until one acknowledges it.
 #[derive(Debug)]
 pub struct RetryingWriters {
     shared: Arc<Shared>,
@@ -38,6 +38,8 @@ pub struct RetryingWriters {
 struct Shared {
     stop: AtomicBool,
     acknowledged: AtomicUsize,
+    /// The time between two puts of a client.
+    pause: Duration,
 }
 
 /// The acknowledged puts of all clients.
@@ -48,8 +50,13 @@ pub struct Written {
 }
 
 impl RetryingWriters {
+    /// Starts clients that leave enough CPU time for a restarted member to catch up.
     pub fn start(urls: &[String]) -> anyhow::Result<RetryingWriters> {
-        let shared = Arc::new(Shared::default());
+        Self::with_pause(urls, Duration::from_millis(40))
+    }
+
+    pub fn with_pause(urls: &[String], pause: Duration) -> anyhow::Result<RetryingWriters> {
+        let shared = Arc::new(Shared { pause, ..Shared::default() });
         let endpoints = urls.iter().map(|url| super::connector(url));
         let endpoints = endpoints.collect::<Result<Vec<_>, _>>()?;
         let of_thread = Arc::clone(&shared);
@@ -126,6 +133,9 @@ async fn write(
         }
         written.push((key, Instant::now()));
         shared.acknowledged.fetch_add(1, Ordering::Relaxed);
+        if !shared.pause.is_zero() {
+            tokio::time::sleep(shared.pause).await;
+        }
     }
     Ok(written)
 }

@@ -144,7 +144,8 @@ impl Cluster {
         for member in self.members.iter().filter(|it| peers > 0 && it.kind() == Kind::Quorate) {
             while !member.metric("etcd_network_active_peers").is_ok_and(|it| it == peers as f64) {
                 ensure!(Instant::now() < deadline, "a peer is missing:\n{}", member.log_tail());
-                std::thread::sleep(POLL);
+                // Each page of metrics costs the member some CPU time.
+                std::thread::sleep(10 * POLL);
             }
         }
         Ok(())

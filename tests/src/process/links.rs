@@ -163,16 +163,12 @@ async fn pump(
 
 /// Returns the inode of the socket with these ports on 127.0.0.1, its own and that of the other end.
 fn inode_of(ports: [u16; 2]) -> anyhow::Result<Option<String>> {
-    const ADDRESSES: std::ops::Range<usize> = 1..3;
-    const INODE: usize = 9;
+    /// The column, counted from the first address.
+    const INODE: usize = 8;
     let table = std::fs::read_to_string("/proc/net/tcp").context("cannot list sockets")?;
-    let addresses = ports.map(|port| format!("0100007F:{port:04X}"));
-    let found = table.lines().find_map(|line| {
-        let columns: Vec<&str> = line.split_whitespace().collect();
-        (*columns.get(ADDRESSES)? == addresses)
-            .then(|| columns.get(INODE).map(|it| (*it).to_owned()))?
-    });
-    Ok(found.filter(|inode| inode != "0"))
+    let addresses = ports.map(|port| format!("0100007F:{port:04X}")).join(" ");
+    let found = table.find(&addresses).and_then(|at| table[at..].split_whitespace().nth(INODE));
+    Ok(found.filter(|inode| *inode != "0").map(str::to_owned))
 }
 
 fn has_socket(pid: u32, inode: &str) -> bool {
