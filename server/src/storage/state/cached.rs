@@ -7,8 +7,7 @@
 //!
 //! - A lookup changes nothing but the cache, and redb caches a page only after the back end has returned it.
 //! - While it calls the back end, redb holds only the read side of a lock. Unwinding poisons no such lock.
-//! - Dropping the transaction releases it as usual. A mutex that is locked during the unwinding is not poisoned.
-//! - The caller holds the database outside of [`without_waiting`], because redb skips a clean close while unwinding.
+//! - The caller holds the transaction and the database outside of [`without_waiting`], so the unwinding ends neither.
 //!
 //! The test `store_survives_reads_that_give_up` gives up at every page of a read, so it guards new versions of redb.
 

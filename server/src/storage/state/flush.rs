@@ -4,9 +4,7 @@
 //! the header, and commits. Each step writes a limited number of rows. Readers see the batch only after its
 //! last step. After a crash, the store contains all of the batch or nothing of it.
 
-use std::sync::Arc;
-
-use redb::{Durability, ReadableDatabase as _, WriteTransaction};
+use redb::{Durability, WriteTransaction};
 
 use super::StateStore;
 use super::error::{Fault, FlushError, Refusal};
@@ -79,8 +77,6 @@ impl StateStore {
             return Err(FlushError::Refused { path: self.path().to_owned(), refusal });
         }
         self.drop_retired();
-        let shared = Arc::clone(&self.shared);
-        let _writing = shared.writing.write();
         let begun = self
             .shared
             .database()
@@ -110,8 +106,6 @@ impl StateStore {
     /// If no flush is running.
     pub fn step_flush(&mut self, rows_max: usize) -> Result<FlushProgress, FlushError> {
         let _scope = panics::enter(&self.shared.path);
-        let shared = Arc::clone(&self.shared);
-        let _writing = shared.writing.write();
         let mut running = self.running.take().expect("begin_flush comes before its steps");
         match running.step(rows_max) {
             Ok(true) => {
@@ -128,7 +122,7 @@ impl StateStore {
             Err(Appended::Fault(fault)) => return Err(self.flush_failed(fault)),
         }
         let Running { transaction, batch, header, written_bytes_before, .. } = running;
-        commit(&shared, transaction).map_err(|fault| self.flush_failed(fault))?;
+        commit(&self.shared, transaction).map_err(|fault| self.flush_failed(fault))?;
         self.header = header;
         self.report_deletions(&batch.deletions);
         Ok(FlushProgress::Done(FlushReport {
@@ -201,13 +195,16 @@ impl Running {
     }
 }
 
-/// Commits while a read transaction is open, so that the next commit frees the replaced pages.
+/// Commits, and publishes the new rows.
 ///
+/// The read transaction of the last flush is still open during the commit, so the next commit frees the replaced pages.
 /// Otherwise redb frees them at once, in another commit whose pages stay in its write buffer. Until the next flush, each
 /// cache miss of a reader would then search that buffer under 131 locks, and might write to the disk.
 fn commit(shared: &Shared, transaction: WriteTransaction) -> Result<(), Fault> {
-    let _reading = shared.database()?.begin_read()?;
-    Ok(transaction.commit()?)
+    let database = shared.database()?;
+    transaction.commit()?;
+    shared.publish(Some(tables::open_rows(&database)?));
+    Ok(())
 }
 
 /// Returns the next items after the first `done`: at most `max`, but at least one if any are left.

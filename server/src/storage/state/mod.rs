@@ -11,7 +11,7 @@
 //!
 //! - One thread writes: the flusher owns the [`StateStore`]. A flush or a rewrite is split into steps, so that
 //!   the simulator can interleave it with other work.
-//! - Any number of threads read: each call of a [`StoreReader`] has its own transaction.
+//! - Any number of threads read: each call of a [`StoreReader`] sees the rows of one flush.
 //! - Every value has a checksum, and every read verifies it. After a wrong checksum, the process ends.
 //! - Rows must be in ascending order, and there must be as many rows as the file claims.
 //! - redb may panic if its file is damaged. [`panics`] tells such a panic from a bug.
@@ -174,6 +174,7 @@ impl StateStore {
         let _scope = panics::enter(&self.shared.path);
         self.running = None;
         self.retired.clear();
+        self.shared.publish(None);
         match self.shared.replace(None).map(Arc::try_unwrap) {
             Some(Ok(database)) => Ok(database.close()?),
             // The last reader that still uses the file closes it.

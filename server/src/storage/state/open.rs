@@ -56,11 +56,12 @@ impl StateStore {
         tables::check_newest(&database, header.revision)
             .map_err(|fault| unreadable(path, fault))?;
         let rows = tables::row_count(&database).map_err(|fault| unreadable(path, fault))?;
+        let flushed = tables::open_rows(&database).map_err(|fault| unreadable(path, fault))?;
         let file_bytes = meter.file_bytes();
         let store = Self {
             fs,
             cache_bytes: options.cache_bytes,
-            shared: Shared::new(shared_path.clone(), database),
+            shared: Shared::new(shared_path.clone(), database, flushed),
             meter,
             header,
             running: None,

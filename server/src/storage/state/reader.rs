@@ -1,7 +1,8 @@
 //! Reads flushed rows on any thread.
 //!
-//! Each call opens a read transaction, and ends it. A long transaction would be a problem: redb cannot reuse
-//! the pages that it may still read, so the file would grow without limit.
+//! A call that may wait opens a read transaction, and ends it. The other calls share the transaction of the last flush.
+//! A longer transaction would be a problem: redb cannot reuse the pages that it may still read, so the file would grow
+//! without limit.
 //!
 //! If a rewrite replaces the file during a call, the call continues on the old file. The next call uses the new
 //! file, which has the same rows.
@@ -14,13 +15,13 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
-use redb::{Database, ReadOnlyTable, ReadableDatabase, ReadableTable};
+use redb::{Database, ReadableTable};
 
 use super::cached::without_waiting;
 use super::checksum::verify_checksum;
 use super::error::Fault;
 use super::panics::{self, FileScope};
-use super::tables::{REVISIONS, runs, worth_a_walk};
+use super::tables::{RowTable, open_rows, runs, worth_a_walk};
 use crate::mvcc::{Revision, Row, RowKey, Rows, RowsError, ScanBounds, stored};
 
 /// The state that the store shares with its readers.
@@ -29,19 +30,22 @@ pub(super) struct Shared {
     /// The current file, or `None` if the store is closed. The lock is held only to copy or replace the
     /// pointer, never while reading or taking another lock.
     current: RwLock<Option<Arc<Database>>>,
-    /// The writer holds this lock while it calls redb. Reads that must not wait hold its read side.
-    /// They need it because redb syncs a growing file under a lock that each new transaction takes.
-    pub(super) writing: RwLock<()>,
+    /// The rows of the last flush, for reads that must not wait. Such a read cannot begin a transaction, because redb
+    /// syncs a growing file under a lock that each new transaction takes. No holder of this lock waits for the disk.
+    ///
+    /// These rows are never too old: a row never changes, and the recent window keeps new rows until their flush is
+    /// reported. The flush calls [`Shared::publish`] before that.
+    flushed: RwLock<Option<RowTable>>,
     failed: AtomicBool,
     point_reads: AtomicU64,
 }
 
 impl Shared {
-    pub(super) fn new(path: Arc<Path>, database: Database) -> Arc<Self> {
+    pub(super) fn new(path: Arc<Path>, database: Database, rows: RowTable) -> Arc<Self> {
         Arc::new(Self {
             path,
             current: RwLock::new(Some(Arc::new(database))),
-            writing: RwLock::default(),
+            flushed: RwLock::new(Some(rows)),
             failed: AtomicBool::new(false),
             point_reads: AtomicU64::new(0),
         })
@@ -59,6 +63,13 @@ impl Shared {
     /// Replaces the current file, or closes the store if `next` is `None`. Returns the previous file.
     pub(super) fn replace(&self, next: Option<Database>) -> Option<Arc<Database>> {
         std::mem::replace(&mut *self.current.write(), next.map(Arc::new))
+    }
+
+    /// Replaces the rows of the last flush. `None` must precede the close of the file.
+    pub(super) fn publish(&self, rows: Option<RowTable>) {
+        let earlier = std::mem::replace(&mut *self.flushed.write(), rows);
+        // The end of a transaction takes locks of redb, so readers must not wait for it.
+        drop(earlier);
     }
 
     /// Makes all later calls fail.
@@ -112,11 +123,11 @@ impl StoreReader {
 
     fn get(
         &self,
-        database: &Database,
+        table: &RowTable,
         revisions: &[Revision],
         out: &mut Vec<Bytes>,
     ) -> Result<(), RowsError> {
-        let missing = get_many(database, revisions, out).map_err(|fault| self.error(&fault))?;
+        let missing = get_many(table, revisions, out).map_err(|fault| self.error(&fault))?;
         self.shared.point_reads.fetch_add(revisions.len() as u64, Ordering::Relaxed);
         missing.map_or(Ok(()), |missing| Err(RowsError::Missing(missing)))
     }
@@ -130,14 +141,15 @@ impl StoreReader {
 impl Rows for StoreReader {
     fn get_many(&self, revisions: &[Revision], out: &mut Vec<Bytes>) -> Result<(), RowsError> {
         let database = self.shared.database().map_err(|fault| self.error(&fault))?;
-        self.get(&database, revisions, out)
+        self.get(&open_rows(&database).map_err(|fault| self.error(&fault))?, revisions, out)
     }
 
     fn get_cached(&self, revisions: &[Revision], out: &mut Vec<Bytes>) -> Result<bool, RowsError> {
-        let Some(_not_writing) = self.shared.writing.try_read() else { return Ok(false) };
-        let database = self.shared.database().map_err(|fault| self.error(&fault))?;
+        let _database = self.shared.database().map_err(|fault| self.error(&fault))?;
+        let flushed = self.shared.flushed.read();
+        let Some(table) = flushed.as_ref() else { return Ok(false) };
         let start = out.len();
-        let Some(result) = without_waiting(|| self.get(&database, revisions, out)) else {
+        let Some(result) = without_waiting(|| self.get(table, revisions, out)) else {
             out.truncate(start);
             return Ok(false);
         };
@@ -207,7 +219,7 @@ pub(super) fn scan(
 ) -> Result<bool, Fault> {
     let (mut rows, mut bytes) = (0, 0);
     let mut last: Option<RowKey> = None;
-    let table = database.begin_read()?.open_table(REVISIONS)?;
+    let table = open_rows(database)?;
     for pair in ReadableTable::range(&table, from..)? {
         if rows >= bounds.rows_max || bytes >= bounds.bytes_max {
             return Ok(true);
@@ -239,19 +251,18 @@ pub(super) fn scan(
 
 /// Appends the values of the rows at `revisions` to `out`. Returns the first missing revision.
 fn get_many(
-    database: &Database,
+    table: &RowTable,
     revisions: &[Revision],
     out: &mut Vec<Bytes>,
 ) -> Result<Option<Revision>, Fault> {
-    let table = database.begin_read()?.open_table(REVISIONS)?;
     if revisions.is_sorted() {
-        return get_ascending(&table, revisions, out);
+        return get_ascending(table, revisions, out);
     }
     let mut order: Vec<(Revision, usize)> = revisions.iter().copied().zip(0..).collect();
     order.sort_unstable();
     let ascending: Vec<Revision> = order.iter().map(|&(revision, _)| revision).collect();
     let mut found = Vec::with_capacity(ascending.len());
-    if let Some(missing) = get_ascending(&table, &ascending, &mut found)? {
+    if let Some(missing) = get_ascending(table, &ascending, &mut found)? {
         return Ok(Some(missing));
     }
     let start = out.len();
@@ -264,7 +275,7 @@ fn get_many(
 
 /// Reads neighbouring rows with one walk over the leaves of the tree, and other rows with one search each.
 fn get_ascending(
-    table: &ReadOnlyTable<&'static [u8], &'static [u8]>,
+    table: &RowTable,
     revisions: &[Revision],
     out: &mut Vec<Bytes>,
 ) -> Result<Option<Revision>, Fault> {
@@ -279,7 +290,7 @@ fn get_ascending(
 }
 
 fn search(
-    table: &ReadOnlyTable<&'static [u8], &'static [u8]>,
+    table: &RowTable,
     run: &[Revision],
     out: &mut Vec<Bytes>,
 ) -> Result<Option<Revision>, Fault> {
@@ -294,7 +305,7 @@ fn search(
 }
 
 fn walk(
-    table: &ReadOnlyTable<&'static [u8], &'static [u8]>,
+    table: &RowTable,
     run: &[Revision],
     out: &mut Vec<Bytes>,
 ) -> Result<Option<Revision>, Fault> {

@@ -179,6 +179,7 @@ impl Rewrite {
         let part = open_file(&*self.fs, &copied, options);
         let OpenFile { database, meter, .. } = part.map_err(|fault| self.copy_failed(fault))?;
         let rows = tables::row_count(&database).map_err(|fault| self.copy_failed(fault))?;
+        let flushed = tables::open_rows(&database).map_err(|fault| self.copy_failed(fault))?;
         // If the old file has lost rows, the copy must not replace it, because the loss could no longer be
         // detected.
         store
@@ -203,6 +204,7 @@ impl Rewrite {
             dense_live_bytes: header.live_bytes,
             ..header
         };
+        store.shared.publish(Some(flushed));
         store.retired.extend(store.shared.replace(Some(database)));
         store.meter = meter;
         store.drop_retired();

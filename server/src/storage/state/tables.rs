@@ -12,8 +12,8 @@ use std::ops::Bound;
 
 use bytes::Bytes;
 use redb::{
-    Database, Durability, ReadTransaction, ReadableDatabase, ReadableTable, ReadableTableMetadata,
-    TableDefinition, TableError, TableHandle, WriteTransaction,
+    Database, Durability, ReadOnlyTable, ReadTransaction, ReadableDatabase, ReadableTable,
+    ReadableTableMetadata, TableDefinition, TableError, TableHandle, WriteTransaction,
 };
 
 use super::checksum::{CHECKSUM_BYTES, add_checksum, verify_checksum};
@@ -50,6 +50,9 @@ const CHECKSUM: &str = "checksum";
 
 pub(super) const REVISIONS: TableDefinition<'_, &[u8], &[u8]> = TableDefinition::new("revisions");
 const STORE: TableDefinition<'_, &str, u64> = TableDefinition::new("store");
+
+/// All rows of one moment. Keeps its read transaction open.
+pub(super) type RowTable = ReadOnlyTable<&'static [u8], &'static [u8]>;
 
 /// The cluster and the data dir to which a store belongs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -166,14 +169,18 @@ pub(super) fn initialize(database: &Database, header: &Header) -> Result<(), Fau
     Ok(transaction.commit()?)
 }
 
+pub(super) fn open_rows(database: &Database) -> Result<RowTable, Fault> {
+    Ok(database.begin_read()?.open_table(REVISIONS)?)
+}
+
 /// Returns the number of rows that the file claims.
 pub(super) fn row_count(database: &Database) -> Result<u64, Fault> {
-    Ok(database.begin_read()?.open_table(REVISIONS)?.len()?)
+    Ok(open_rows(database)?.len()?)
 }
 
 /// Verifies that no row is newer than the header. Otherwise a part of the file has old content.
 pub(super) fn check_newest(database: &Database, revision: i64) -> Result<(), Fault> {
-    let table = database.begin_read()?.open_table(REVISIONS)?;
+    let table = open_rows(database)?;
     let Some((key, _)) = table.last()? else { return Ok(()) };
     match RowKey::decode(key.value()) {
         Some(newest) if newest.revision().main <= revision => Ok(()),

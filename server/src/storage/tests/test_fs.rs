@@ -47,6 +47,7 @@ struct Inner {
     files_left: Option<u64>,
     /// The number of reads that the page cache can still answer.
     cached_reads_left: u64,
+    before_sync: Option<Arc<dyn Fn() + Send + Sync>>,
 }
 
 /// A failure that a test requests.
@@ -108,6 +109,10 @@ impl TestFs {
     /// Lets the page cache answer the next `count` reads that must not wait.
     pub(crate) fn cache_reads(&self, count: u64) {
         self.0.lock().cached_reads_left = count;
+    }
+
+    pub(crate) fn before_each_sync(&self, hook: impl Fn() + Send + Sync + 'static) {
+        self.0.lock().before_sync = Some(Arc::new(hook));
     }
 
     /// Returns a file system that contains `folder` and records all changes.
@@ -558,6 +563,8 @@ impl File for TestFile {
     }
 
     fn sync_data(&self) -> io::Result<()> {
+        let hook = self.fs.0.lock().before_sync.clone();
+        hook.iter().for_each(|hook| hook());
         let mut inner = self.fs.0.lock();
         inner.call(false)?;
         let result = inner.change();

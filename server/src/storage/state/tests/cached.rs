@@ -1,5 +1,8 @@
 //! Reads that must not wait for the disk.
 
+use std::sync::mpsc;
+use std::time::Duration;
+
 use super::*;
 
 /// Returns a store that was just opened, and some of its rows: neighbours and scattered ones.
@@ -11,7 +14,6 @@ fn cold_store(fs: &TestFs) -> (StateStore, Vec<Revision>, Vec<Bytes>) {
     let mut store = open(fs).store;
     store.flush(FlushBatch { rows, revision: 1999, ..batch(1) }).unwrap();
     store.close().unwrap();
-    // Without a cache, even the start of a transaction reads a page.
     let options = StoreOptions { cache_bytes: 0, ..options() };
     (StateStore::open(fs.shared(), Path::new(PATH), &options).unwrap().store, revisions, stored)
 }
@@ -42,12 +44,46 @@ fn store_survives_reads_that_give_up() {
 }
 
 #[test]
-fn reads_give_up_while_the_flusher_writes() {
+fn cached_reads_go_on_during_every_sync() {
     let fs = TestFs::recording("member");
-    let (store, revisions, _) = cold_store(&fs);
+    let (mut store, revisions, stored) = cold_store(&fs);
     fs.cache_reads(u64::MAX);
-    let writing = store.shared.writing.write();
-    assert!(!store.reader().get_cached(&revisions, &mut Vec::new()).unwrap());
-    drop(writing);
-    assert!(store.reader().get_cached(&revisions, &mut Vec::new()).unwrap());
+    let (reader, (sender, reads)) = (store.reader(), mpsc::channel());
+    fs.before_each_sync(move || {
+        let (reader, revisions, (done, result)) =
+            (reader.clone(), revisions.clone(), mpsc::channel());
+        std::thread::spawn(move || {
+            let mut out = Vec::new();
+            done.send((reader.get_cached(&revisions, &mut out).unwrap(), out))
+        });
+        let _ = sender.send(result.recv_timeout(Duration::from_secs(60)));
+    });
+    let (file_bytes, rows) = (store.space().file_bytes, (2000..9000).map(|main| row(main, 900)));
+    store.flush(FlushBatch { rows: rows.collect(), revision: 8999, ..batch(2) }).unwrap();
+    assert!(store.space().file_bytes > file_bytes, "the file did not grow");
+    let reads: Vec<_> = reads.try_iter().collect();
+    assert!(reads.len() > 2, "only {} syncs", reads.len());
+    assert!(reads.into_iter().all(|read| read == Ok((true, stored.clone()))));
+}
+
+#[test]
+fn cached_reads_follow_flushes_and_rewrites() {
+    let fs = TestFs::recording("member");
+    let (mut store, revisions, _) = cold_store(&fs);
+    fs.cache_reads(u64::MAX);
+    let reader = store.reader();
+    let read = |revision| {
+        let mut out = Vec::new();
+        reader.get_cached(&[revision], &mut out).map(|_| out)
+    };
+    let (new, deletions) = (row(2000, 10), vec![RowKey::new(revisions[0], false)]);
+    let rows = vec![new.clone()];
+    store.flush(FlushBatch { rows, deletions, revision: 2000, ..batch(2) }).unwrap();
+    for _ in 0..2 {
+        assert_eq!(read(new.key.revision()).unwrap(), std::slice::from_ref(&new.stored));
+        assert!(matches!(read(revisions[0]), Err(RowsError::Missing(_))));
+        Rewrite::begin(&mut store).unwrap().finish(&mut store).unwrap();
+    }
+    store.close().unwrap();
+    assert!(read(new.key.revision()).is_err());
 }
