@@ -6,7 +6,7 @@
 //!
 //! ```text
 //! add(batch)   step: Busy, Busy, Flushed        at most a few thousand rows per step
-//!              step: Busy, .., IndexFileWritten after 64 MiB of flushed rows, before a compaction
+//!              step: Busy, .., IndexFileWritten after 64 MiB of flushed rows or more, before a compaction
 //!              step: Busy, ..                   the hash of the keys, before a compaction
 //!              step: Busy, .., Rewritten        when more than half of the file is free
 //!              step: Idle
@@ -44,11 +44,15 @@ const INDEX_FILE_RETRY_FLUSHES: u32 = 100;
 /// The maximum number of doublings.
 const INDEX_FILE_RETRY_DOUBLINGS: u32 = 6;
 
+/// The interval between two index files is that of the options for each this many bytes of the last file. With a fixed
+/// interval, the cost of a put would grow with the number of keys.
+const INDEX_FILE_BYTES_PER_INTERVAL: u64 = if cfg!(test) { 2000 } else { 8 << 20 };
+
 #[derive(Clone, Debug)]
 pub struct FlusherOptions {
     pub index_dir: PathBuf,
     pub cluster_id: u64,
-    /// The number of flushed bytes after which a new index file is written.
+    /// The number of flushed bytes after which a new index file is written, if the index is small.
     pub index_file_interval_bytes: u64,
 }
 
@@ -83,6 +87,8 @@ struct IndexFileProgress {
     /// The flushed revision at which the last index file was begun, even if it failed.
     tried_at: i64,
     flushed_bytes: u64,
+    /// The length of the last index file since the start.
+    file_bytes: u64,
     /// The revision of the newest index file, or 0 if there is none.
     revision: i64,
     /// The number of flushes to wait before the next index file.
@@ -287,7 +293,9 @@ impl Flusher {
         self.rewrite.pause_flushes = self.rewrite.pause_flushes.saturating_sub(1);
         self.index_file.flushed_bytes += report.bytes;
         self.index_file.pause_flushes = self.index_file.pause_flushes.saturating_sub(1);
-        let is_due = self.index_file.flushed_bytes >= self.options.index_file_interval_bytes
+        let intervals = (self.index_file.file_bytes / INDEX_FILE_BYTES_PER_INTERVAL).max(1);
+        let is_due = self.index_file.flushed_bytes / intervals
+            >= self.options.index_file_interval_bytes
             || self.is_outdated(!report.deletions.is_empty());
         if is_due && self.index_file.pause_flushes == 0 {
             self.request_index_file();
@@ -365,6 +373,7 @@ impl Flusher {
         let Some((read, writer)) = self.index_file.under_way.take() else { return Ok(Step::Busy) };
         let report = writer.finish()?;
         (self.index_file.revision, self.index_file.failures) = (read.revision(), 0);
+        self.index_file.file_bytes = report.bytes;
         Ok(Step::IndexFileWritten(report))
     }
 
@@ -535,6 +544,26 @@ mod tests {
             assert_eq!(member.index_file(pause_ms), expected, "{keys} keys, {pause_ms} ms");
             assert_eq!(member.view.oldest_pin(), None);
         }
+    }
+
+    #[test]
+    fn index_files_cost_the_same_per_put() {
+        let written_per_put = |keys: usize| {
+            let (mut member, mut written) = (Member::new(), 0);
+            member.flusher.options.index_file_interval_bytes = 1000;
+            (0..keys).for_each(|key| member.put(key));
+            for put in 0..1000 {
+                member.put(put % keys);
+                if put % 20 == 0 {
+                    member.flush();
+                    let is_written = member.index_file(0).is_some() && put > 0;
+                    written += if is_written { member.flusher.index_file.file_bytes } else { 0 };
+                }
+            }
+            written / 1000
+        };
+        let (small, large) = (written_per_put(400), written_per_put(4000));
+        assert!(small > 0 && large > 0 && large < 2 * small, "{small} and {large} bytes");
     }
 
     /// Once, the pin was taken when the index file was requested, and expired before the file was complete.
