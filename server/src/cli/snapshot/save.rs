@@ -64,8 +64,12 @@ async fn save(
         }
     };
     let image = open(part.path(), place)?;
-    image.check_digest()?;
-    let summary = summarize(&image, place)?;
+    // Both read the whole file. Side by side, they share the pages of a file that exceeds the page cache.
+    let summary = std::thread::scope(|scope| {
+        let summary = scope.spawn(|| summarize(&image, place));
+        image.check_digest()?;
+        summary.join().expect("a summary does not panic")
+    })?;
     if let Some(data_dir) = damaged.filter(|_| summary.keys == 0) {
         return Err(SnapshotError::NoKeys { path: data_dir.display().to_string() });
     }
