@@ -15,7 +15,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use quorate_proto::quoratepb::ListMembersRequest;
 use quorate_proto::quoratepb::peer_client::PeerClient;
@@ -196,22 +196,52 @@ impl Search {
     }
 
     /// Returns whether a member of a cluster answers at one of the URLs.
-    pub(crate) async fn has_cluster(self, urls: &[Url]) -> bool {
-        self.any(urls, |list| !list.is_new).await
+    pub(crate) async fn has_cluster(mut self, urls: &[Url]) -> bool {
+        let has_cluster = |list: &List| !list.is_new;
+        self.lists_unless_hidden(urls, has_cluster).await.iter().any(has_cluster)
     }
 
     /// Returns whether a member of this cluster has a leader, and answers at one of the URLs.
-    pub(crate) async fn has_leader(self, urls: &[Url], cluster_id: u64) -> bool {
-        self.any(urls, |list| list.cluster_id == cluster_id && list.has_leader).await
+    ///
+    /// Members without a leader get the time `election` to elect one, because the caller's own stop may have caused an
+    /// election. The wait can only turn a no into a yes, so it never lets a member leave its cluster.
+    pub(crate) async fn has_leader(
+        mut self,
+        urls: &[Url],
+        cluster_id: u64,
+        election: Duration,
+    ) -> bool {
+        let mut first_answer = None;
+        loop {
+            let members = self
+                .lists_unless_hidden(urls, |list| list.cluster_id == cluster_id && list.has_leader)
+                .await;
+            let mut members =
+                members.iter().filter(|list| list.cluster_id == cluster_id).peekable();
+            if members.peek().is_some() {
+                first_answer.get_or_insert_with(Instant::now);
+            }
+            if members.any(|list| list.has_leader) {
+                return true;
+            }
+            if first_answer.is_none_or(|first| first.elapsed() >= election) {
+                return false;
+            }
+            self.pause("members of the lost cluster respond, and may elect a leader".into()).await;
+        }
     }
 
-    /// Returns whether an answer `matches`. Waits while a failed handshake may hide such an answer.
-    async fn any(mut self, urls: &[Url], matches: impl Fn(&List) -> bool) -> bool {
+    /// Returns all lists. Waits while no list is `wanted`, and a failed handshake may hide such a list.
+    async fn lists_unless_hidden(
+        &mut self,
+        urls: &[Url],
+        wanted: impl Fn(&List) -> bool,
+    ) -> Vec<List> {
         loop {
             let Answers { lists, refusal } = self.ask_all(urls).await;
-            match (lists.iter().any(&matches), refusal) {
-                (false, Some(reason)) => self.pause(reason).await,
-                (is_found, _) => return is_found,
+            match refusal {
+                Some(reason) if !lists.iter().any(&wanted) => self.pause(reason).await,
+                _ => return lists,
             }
         }
     }
@@ -281,7 +311,7 @@ pub async fn has_cluster(urls: &[Url]) -> bool {
 
 #[doc(hidden)]
 pub async fn has_leader(urls: &[Url], cluster_id: u64) -> bool {
-    Search::default().has_leader(urls, cluster_id).await
+    Search::default().has_leader(urls, cluster_id, Duration::ZERO).await
 }
 
 /// Looks for this member in the newest list of a cluster. The outer error says what the member waits for.

@@ -19,6 +19,9 @@ use crate::runtime::{RecoverError, Setup};
 use crate::state_machine::Member;
 use crate::storage::data_dir::{DataDir, Identity};
 
+/// A survivor gives the other members this many election timeouts to elect a leader. A round of votes takes up to two.
+const ELECTION_TIMEOUTS: u32 = 10;
+
 /// Sets the cluster and the ID of the member in `setup`, which has those of the flags.
 ///
 /// # Errors
@@ -106,7 +109,9 @@ async fn is_survivor(
     let is_asked = || read(config, "recover").map(|asked| asked.as_ref() == Some(&own));
     if is_asked()? {
         // A majority may be back since the file was written.
-        let is_back = peer_server.search().has_leader(&config.join.urls, identity.cluster_id).await;
+        let (urls, election) =
+            (&config.join.urls, ELECTION_TIMEOUTS * options::election_timeout(config));
+        let is_back = peer_server.search().has_leader(urls, identity.cluster_id, election).await;
         if is_back {
             tracing::warn!(
                 "ignoring the request to leave the lost cluster, because it has a leader again"

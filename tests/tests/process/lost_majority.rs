@@ -116,7 +116,9 @@ fn recover_file_works_once_and_only_without_leader() -> Outcome {
     let join = format!("--join={}", ports.map(Ports::peer_url).join(","));
     let start_dir = format!("--start-dir={}", folder.path().display());
     let program = quorate().with(&["--strict-reconfig-check=false", &join, &start_dir]);
-    let mut survivor = Server::spawn(&program.clone().with(&["--name=s0"]), ports[0])?;
+    // The timeout lets the survivor wait for an election on a slow machine too.
+    let patient = program.clone().with(&["--name=s0", "--election-timeout=10000"]);
+    let mut survivor = Server::spawn(&patient, ports[0])?;
     survivor.wait_healthy(DEADLINE)?;
     let mut lost = Vec::new();
     for (name, ports) in ["--name=s1", "--name=s2"].into_iter().zip(&ports[1..]) {
@@ -131,12 +133,18 @@ fn recover_file_works_once_and_only_without_leader() -> Outcome {
 
     std::fs::write(folder.path().join("recover"), format!("{lost_cluster_id:x} s0\n"))?;
     survivor.kill()?;
-    // The survivor asks for a leader only once, so it must not start during the election.
+    // The survivor starts before the other members have elected a leader.
+    lost.iter_mut().try_for_each(Server::kill)?;
+    lost[0].respawn()?;
     let deadline = Instant::now() + DEADLINE;
-    while let Err(error) = runtime()?.block_on(put(&lost[0], "k")) {
-        ensure!(Instant::now() < deadline, error);
+    while !lost[0].metric("etcd_server_has_leader").is_ok_and(|has_leader| has_leader == 0.0) {
+        ensure!(Instant::now() < deadline, "the member did not start");
+        std::thread::sleep(Duration::from_millis(20));
     }
-    survivor.restart()?;
+    survivor.respawn()?;
+    survivor.wait_log("may elect a leader", DEADLINE)?;
+    lost[1].restart()?;
+    survivor.wait_healthy(DEADLINE)?;
     ensure!(list(&survivor)?.0 == lost_cluster_id, "the member has left a cluster with a leader");
 
     lost.iter_mut().chain([&mut survivor]).try_for_each(Server::kill)?;
