@@ -61,8 +61,9 @@ pub fn store(program: &Program, scale: &Scale) -> anyhow::Result<Sample> {
     sample.insert("large_start", start.elapsed().as_secs_f64());
     cluster.wait_healthy(0)?;
 
-    let fills = Work::fills(&keys) / OVERWRITTEN;
-    run_on(&mut cluster, &plan(8, fills, Work::Fill { sets: vec![(keys.clone(), value)] }))?;
+    // The replaced rows are scattered over the whole store.
+    let puts = keys.count() / OVERWRITTEN;
+    run_on(&mut cluster, &Plan { connections: 8, ..plan(256, puts, Work::Put { keys, value }) })?;
     settle(&mut cluster)?;
     let (mut session, start) = (Session::open(&urls[0])?, Instant::now());
     session.compact(true)?;

@@ -6,6 +6,8 @@ use bytes::{Bytes, BytesMut};
 
 /// A prime above any number of keys. Steps of this size visit every key once, in an order that looks random.
 const STRIDE: u64 = 2_654_435_761;
+/// Another such prime.
+const FILL_STRIDE: u64 = 4_294_967_311;
 
 /// `count` keys of `width` bytes in ascending order. Clones share the buffer.
 #[derive(Clone, Debug)]
@@ -53,6 +55,12 @@ impl Keys {
         self.at(index % self.count * STRIDE)
     }
 
+    /// Returns key number `index` in another such order, for filling a store. A store keeps rows in the order of their
+    /// writes, so requests in that same order would read neighbouring pages.
+    pub fn scattered(&self, index: u64) -> Bytes {
+        self.at(index % self.count * FILL_STRIDE)
+    }
+
     /// Returns `key` and `range_end` for `count` neighbouring keys, at a place that looks random.
     pub fn spread_range(&self, index: u64, count: u64) -> (Bytes, Bytes) {
         if count == 1 {
@@ -69,7 +77,7 @@ impl Keys {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeSet;
+    use std::collections::{BTreeSet, HashMap};
 
     use super::*;
 
@@ -79,6 +87,21 @@ mod tests {
         let all: Vec<Bytes> = (0..1000).map(|index| keys.at(index)).collect();
         assert!(all.is_sorted() && all.iter().all(|key| key.len() == 64));
         assert_eq!(keys.at(1000), keys.at(0));
+    }
+
+    #[test]
+    fn successive_reads_lie_far_apart_in_the_store() {
+        for count in [245_000, 1_000_000] {
+            let keys = Keys::new(count, 21);
+            let rows: HashMap<Bytes, u64> =
+                (0..count).map(|row| (keys.scattered(row), row)).collect();
+            assert_eq!(rows.len() as u64, count);
+            for order in [Keys::at, Keys::spread] {
+                let mut read: Vec<u64> = (0..100).map(|index| rows[&order(&keys, index)]).collect();
+                read.sort_unstable();
+                assert!(read.windows(2).all(|two| two[1] - two[0] > 100), "{count} keys: {read:?}");
+            }
+        }
     }
 
     #[test]

@@ -67,7 +67,7 @@ impl Work {
             Work::Load { keys, value } => client.put(keys.at(index), value).await,
             Work::Fill { sets } => {
                 let puts = (index * FILL_KEYS..(index + 1) * FILL_KEYS).flat_map(|at| {
-                    sets.iter().map(move |(keys, value)| put(keys.spread(at), value, 0))
+                    sets.iter().map(move |(keys, value)| put(keys.scattered(at), value, 0))
                 });
                 let request = TxnRequest { success: puts.collect(), ..Default::default() };
                 client.kv.txn(request).await.context("a transaction failed").map(drop)
