@@ -197,51 +197,39 @@ impl Search {
 
     /// Returns whether a member of a cluster answers at one of the URLs.
     pub(crate) async fn has_cluster(mut self, urls: &[Url]) -> bool {
-        let has_cluster = |list: &List| !list.is_new;
-        self.lists_unless_hidden(urls, has_cluster).await.iter().any(has_cluster)
+        self.any(urls, |list| !list.is_new).await
     }
 
-    /// Returns whether a member of this cluster has a leader, and answers at one of the URLs.
+    /// Returns whether a member of this cluster has a leader, and answers at one of the URLs within `patience`.
     ///
-    /// Members without a leader get the time `election` to elect one, because the caller's own stop may have caused an
-    /// election. The wait can only turn a no into a yes, so it never lets a member leave its cluster.
+    /// The other members may be starting, or the caller's own stop may have caused an election. The wait can only turn
+    /// a no into a yes, so it never makes a member leave its cluster.
     pub(crate) async fn has_leader(
         mut self,
         urls: &[Url],
         cluster_id: u64,
-        election: Duration,
+        patience: Duration,
     ) -> bool {
-        let mut first_answer = None;
+        let start = Instant::now();
         loop {
-            let members = self
-                .lists_unless_hidden(urls, |list| list.cluster_id == cluster_id && list.has_leader)
-                .await;
-            let mut members =
-                members.iter().filter(|list| list.cluster_id == cluster_id).peekable();
-            if members.peek().is_some() {
-                first_answer.get_or_insert_with(Instant::now);
+            // Checked before the request, so that a stalled process does not decide by old answers.
+            let is_last = urls.is_empty() || start.elapsed() >= patience;
+            let is_led =
+                self.any(urls, |list| list.cluster_id == cluster_id && list.has_leader).await;
+            if is_led || is_last {
+                return is_led;
             }
-            if members.any(|list| list.has_leader) {
-                return true;
-            }
-            if first_answer.is_none_or(|first| first.elapsed() >= election) {
-                return false;
-            }
-            self.pause("members of the lost cluster respond, and may elect a leader".into()).await;
+            self.pause("the lost cluster may still elect a leader".into()).await;
         }
     }
 
-    /// Returns all lists. Waits while no list is `wanted`, and a failed handshake may hide such a list.
-    async fn lists_unless_hidden(
-        &mut self,
-        urls: &[Url],
-        wanted: impl Fn(&List) -> bool,
-    ) -> Vec<List> {
+    /// Returns whether an answer `matches`. Waits while a failed handshake may hide such an answer.
+    async fn any(&mut self, urls: &[Url], matches: impl Fn(&List) -> bool) -> bool {
         loop {
             let Answers { lists, refusal } = self.ask_all(urls).await;
-            match refusal {
-                Some(reason) if !lists.iter().any(&wanted) => self.pause(reason).await,
-                _ => return lists,
+            match (lists.iter().any(&matches), refusal) {
+                (false, Some(reason)) => self.pause(reason).await,
+                (is_found, _) => return is_found,
             }
         }
     }

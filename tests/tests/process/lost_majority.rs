@@ -116,9 +116,7 @@ fn recover_file_works_once_and_only_without_leader() -> Outcome {
     let join = format!("--join={}", ports.map(Ports::peer_url).join(","));
     let start_dir = format!("--start-dir={}", folder.path().display());
     let program = quorate().with(&["--strict-reconfig-check=false", &join, &start_dir]);
-    // The timeout lets the survivor wait for an election on a slow machine too.
-    let patient = program.clone().with(&["--name=s0", "--election-timeout=10000"]);
-    let mut survivor = Server::spawn(&patient, ports[0])?;
+    let mut survivor = Server::spawn(&program.clone().with(&["--name=s0"]), ports[0])?;
     survivor.wait_healthy(DEADLINE)?;
     let mut lost = Vec::new();
     for (name, ports) in ["--name=s1", "--name=s2"].into_iter().zip(&ports[1..]) {
@@ -132,23 +130,17 @@ fn recover_file_works_once_and_only_without_leader() -> Outcome {
     ensure!(members.len() == 3);
 
     std::fs::write(folder.path().join("recover"), format!("{lost_cluster_id:x} s0\n"))?;
-    survivor.kill()?;
-    // The survivor starts before the other members have elected a leader.
-    lost.iter_mut().try_for_each(Server::kill)?;
-    lost[0].respawn()?;
-    let deadline = Instant::now() + DEADLINE;
-    while !lost[0].metric("etcd_server_has_leader").is_ok_and(|has_leader| has_leader == 0.0) {
-        ensure!(Instant::now() < deadline, "the member did not start");
-        std::thread::sleep(Duration::from_millis(20));
-    }
-    survivor.respawn()?;
-    survivor.wait_log("may elect a leader", DEADLINE)?;
-    lost[1].restart()?;
+    lost.iter_mut().chain([&mut survivor]).try_for_each(Server::kill)?;
+    // The survivor starts before the other members. Its timeout lets it wait for them on a slow machine too.
+    survivor.respawn_with(&["--election-timeout=15000"])?;
+    survivor.wait_log("may still elect a leader", DEADLINE)?;
+    lost.iter_mut().try_for_each(Server::respawn)?;
     survivor.wait_healthy(DEADLINE)?;
     ensure!(list(&survivor)?.0 == lost_cluster_id, "the member has left a cluster with a leader");
 
     lost.iter_mut().chain([&mut survivor]).try_for_each(Server::kill)?;
-    survivor.restart()?;
+    survivor.respawn_with(&["--election-timeout=500"])?;
+    survivor.wait_healthy(DEADLINE)?;
     let (cluster_id, members) = list(&survivor)?;
     ensure!(cluster_id != lost_cluster_id && members.len() == 1);
     ensure!(runtime()?.block_on(read(&survivor))?.0 == 1);

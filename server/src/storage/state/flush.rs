@@ -200,6 +200,7 @@ impl Running {
 /// The read transaction of the last flush is still open during the commit, so the next commit frees the replaced pages.
 /// Otherwise redb frees them at once, in another commit whose pages stay in its write buffer. Until the next flush, each
 /// cache miss of a reader would then search that buffer under 131 locks, and might write to the disk.
+/// That can still happen for one flush, if a read of an older state ends during the commit.
 fn commit(shared: &Shared, transaction: WriteTransaction) -> Result<(), Fault> {
     let database = shared.database()?;
     transaction.commit()?;

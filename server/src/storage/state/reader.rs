@@ -31,7 +31,7 @@ pub(super) struct Shared {
     /// pointer, never while reading or taking another lock.
     current: RwLock<Option<Arc<Database>>>,
     /// The rows of the last flush, for reads that must not wait. Such a read cannot begin a transaction, because redb
-    /// syncs a growing file under a lock that each new transaction takes. No holder of this lock waits for the disk.
+    /// syncs a growing file under a lock that each new transaction takes.
     ///
     /// These rows are never too old: a row never changes, and the recent window keeps new rows until their flush is
     /// reported. The flush calls [`Shared::publish`] before that.
