@@ -3,6 +3,7 @@
 
 use std::path::Path;
 use std::process::Command;
+use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
@@ -88,7 +89,7 @@ fn transfer(program: &Program, mut cluster: Cluster, sample: &mut Sample) -> any
     })?;
     let start = Instant::now();
     cluster.join(program, ports)?;
-    wait_for_last_key(&mut cluster.as_mut()[1])?;
+    with_writes(&url, || wait_for_last_key(&mut cluster.as_mut()[1]))?;
     sample.insert("catch_up", start.elapsed().as_secs_f64());
     cluster.kill(1)?;
     std::fs::remove_dir_all(cluster[1].data_dir())?;
@@ -102,6 +103,21 @@ fn transfer(program: &Program, mut cluster: Cluster, sample: &mut Sample) -> any
     let mut restore = snapshot_command(program, "etcdutl", "restore", &file);
     sample.insert("restore", seconds_of(restore.arg("--data-dir").arg(dir.path().join("data")))?);
     Ok(())
+}
+
+/// Puts a key every second while `wait` runs. After a snapshot, a learner of etcd may not start until it gets a new entry.
+fn with_writes(url: &str, wait: impl FnOnce() -> anyhow::Result<()>) -> anyhow::Result<()> {
+    let (waiting, ended) = mpsc::channel::<()>();
+    std::thread::scope(|scope| {
+        scope.spawn(move || {
+            while ended.recv_timeout(Duration::from_secs(1)) == Err(RecvTimeoutError::Timeout) {
+                // A busy server may refuse the put. The next one is just as good.
+                let _ = Session::open(url).and_then(|mut it| it.put("tick".into(), value(1)));
+            }
+        });
+        let _waiting = waiting;
+        wait()
+    })
 }
 
 /// etcd's `tool` is expected beside its server.
