@@ -24,6 +24,10 @@ use super::panics::{self, FileScope};
 use super::tables::{RowTable, open_rows, runs, worth_a_walk};
 use crate::mvcc::{Revision, Row, RowKey, Rows, RowsError, ScanBounds, stored};
 
+/// A search for one row costs about as much as a walk over this many bytes. A shorter row counts as the minimum.
+const SEARCH_COST_BYTES: usize = 3 << 10;
+const SKIPPED_ROW_BYTES_MIN: usize = 1 << 10;
+
 /// The state that the store shares with its readers.
 pub(super) struct Shared {
     pub(super) path: Arc<Path>,
@@ -304,6 +308,7 @@ fn search(
     Ok(None)
 }
 
+/// Searches for the rest of `run` once that is cheaper, because one revision may have any number of unwanted rows.
 fn walk(
     table: &RowTable,
     run: &[Revision],
@@ -311,11 +316,12 @@ fn walk(
 ) -> Result<Option<Revision>, Fault> {
     let (Some(&first), Some(&last)) = (run.first(), run.last()) else { return Ok(None) };
     let (first, last) = (RowKey::new(first, false), RowKey::new(last, false));
-    let mut wanted = run.iter().copied().peekable();
+    let (mut found, mut skipped_bytes) = (0, 0);
     for pair in ReadableTable::range(table, first.as_bytes()..=last.as_bytes())? {
         let (key, raw) = pair?;
+        let found_before = found;
         // The same revision may be requested twice.
-        while let Some(&revision) = wanted.peek() {
+        while let Some(&revision) = run.get(found) {
             let sought = RowKey::new(revision, false);
             if sought.as_bytes() < key.value() {
                 return Ok(Some(revision));
@@ -324,10 +330,16 @@ fn walk(
                 break;
             }
             out.push(stored(&sought, raw.value())?);
-            wanted.next();
+            found += 1;
+        }
+        if found == found_before {
+            skipped_bytes += raw.value().len().max(SKIPPED_ROW_BYTES_MIN);
+            if skipped_bytes > (found + 1) * SEARCH_COST_BYTES {
+                return search(table, &run[found..], out);
+            }
         }
     }
-    Ok(wanted.next())
+    Ok(run.get(found).copied())
 }
 
 /// Verifies a value and copies it. This is the only copy of the bytes in redb's page.

@@ -87,3 +87,31 @@ fn cached_reads_follow_flushes_and_rewrites() {
     store.close().unwrap();
     assert!(read(new.key.revision()).is_err());
 }
+
+#[test]
+fn reads_skip_the_other_rows_of_transactions() {
+    let fs = TestFs::recording("member");
+    let options = StoreOptions { cache_bytes: 0, ..options() };
+    let mut store = StateStore::open(fs.shared(), Path::new(PATH), &options).unwrap().store;
+    let revisions = (2..22).flat_map(|main| (0..100).map(move |sub| Revision::new(main, sub)));
+    let rows: Vec<Row> = revisions
+        .map(|at| Row {
+            key: RowKey::new(at, false),
+            stored: format!("{:900}", format!("{at:?}")).into(),
+        })
+        .collect();
+    store.flush(FlushBatch { rows: rows.clone(), revision: 21, ..batch(1) }).unwrap();
+    // Some neighbours, and then the first row of each transaction.
+    let wanted = rows[..10].iter().chain(rows[100..].iter().step_by(100));
+    let (mut revisions, stored): (Vec<_>, Vec<_>) =
+        wanted.map(|row| (row.key.revision(), row.stored.clone())).unzip();
+    let (calls, mut out) = (fs.calls(), Vec::new());
+    store.reader().get_many(&revisions, &mut out).unwrap();
+    assert_eq!(out, stored);
+    assert!(fs.calls() - calls < 100, "{} of 500 pages were read", fs.calls() - calls);
+
+    let missing = Revision::new(21, 100);
+    revisions.push(missing);
+    let result = store.reader().get_many(&revisions, &mut out);
+    assert!(matches!(result, Err(RowsError::Missing(revision)) if revision == missing));
+}
