@@ -1,20 +1,16 @@
 //! Serves `/healthz` and `/metrics`.
 
-use std::convert::Infallible;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::{LazyLock, OnceLock};
 
 use http::header::{CONTENT_TYPE, HeaderValue};
-use http::{Request, Response, StatusCode};
-use hyper::body::Incoming;
-use hyper::server::conn::http1;
-use hyper::service::service_fn;
-use hyper_util::rt::TokioIo;
+use http::{Response, StatusCode, Uri};
 use prometheus::{
     Histogram, IntCounterVec, IntGauge, IntGaugeVec, TextEncoder, register_histogram,
     register_int_counter_vec, register_int_gauge, register_int_gauge_vec,
 };
 use tokio::net::TcpListener;
+use tokio::task::JoinSet;
 
 use crate::rights;
 
@@ -143,22 +139,17 @@ pub async fn serve(address: SocketAddr) -> std::io::Result<()> {
         .then(|| (Ipv6Addr::UNSPECIFIED, address.port()).into());
     let addresses: Vec<SocketAddr> = both.into_iter().chain([address]).collect();
     let listener = TcpListener::bind(&addresses[..]).await?;
-    loop {
-        let (stream, _) = listener.accept().await?;
-        tokio::spawn(async move {
-            let connection =
-                http1::Builder::new().serve_connection(TokioIo::new(stream), service_fn(page));
-            if let Err(error) = connection.await {
-                tracing::debug!(%error, "a connection for metrics failed");
-            }
-        });
-    }
+    // A task of its own keeps scrapes from delaying the caller's work. Dropping the set ends the task.
+    let mut server = JoinSet::new();
+    server.spawn(quorate_transport::serve_pages(listener, page));
+    server.join_all().await;
+    Ok(())
 }
 
-async fn page(request: Request<Incoming>) -> Result<Response<String>, Infallible> {
-    let (status, body) = match request.uri().path() {
+fn page(uri: &Uri) -> Response<String> {
+    let (status, body) = match uri.path() {
         // Readiness is a query, so that the chart also works with an image of version 0.1.
-        "/healthz" => match rights::problem().filter(|_| request.uri().query() == Some("ready")) {
+        "/healthz" => match rights::problem().filter(|_| uri.query() == Some("ready")) {
             Some(problem) => (StatusCode::SERVICE_UNAVAILABLE, problem + "\n"),
             None => (StatusCode::OK, "ok\n".to_owned()),
         },
@@ -171,5 +162,5 @@ async fn page(request: Request<Incoming>) -> Result<Response<String>, Infallible
     let mut response = Response::new(body);
     *response.status_mut() = status;
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(prometheus::TEXT_FORMAT));
-    Ok(response)
+    response
 }

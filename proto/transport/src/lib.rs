@@ -4,6 +4,7 @@
 //! - [`PortTls`] accepts TLS connections. A [`Reloader`] makes a new one when the files change.
 //! - `trust` verifies the other side in both directions. `exceptions` has the two cases that rustls would refuse.
 //! - [`issue`] makes certificates, and [`Certificate`] reads them.
+//! - [`serve_pages`] serves the status pages of the operator and the archiver.
 
 mod certificate;
 mod client;
@@ -15,6 +16,7 @@ pub mod issue;
 mod pem;
 mod port;
 mod protocols;
+mod status_port;
 mod trust;
 mod verify;
 
@@ -26,5 +28,6 @@ pub use port::{
     Accepted, Dialing, KeyFiles, PortSettings, PortTls, Refused, Reloader, ServerStream,
 };
 pub use protocols::{Protocols, Version};
+pub use status_port::serve_pages;
 pub use trust::{Callers, Chain};
 pub use verify::verify;

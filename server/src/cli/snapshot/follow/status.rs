@@ -1,47 +1,21 @@
 //! Serves the archiver's `/status` and `/metrics`.
 
-use std::convert::Infallible;
-use std::time::Duration;
-
-use futures_util::{StreamExt as _, stream};
 use http::header::CONTENT_TYPE;
-use http::{Request, Response, StatusCode};
-use hyper::server::conn::http1;
-use hyper::service::service_fn;
-use hyper_util::rt::TokioIo;
+use http::{Response, StatusCode, Uri};
 use serde_json::{Value, json};
 use tokio::net::TcpListener;
-use tokio::time::{sleep, timeout};
 
 use super::state::{Context, Part, State};
 use crate::backup::archive::{Range, now_ms};
 use crate::telemetry::TEXT_FORMAT;
 
 const RANGES_MAX: usize = 20;
-const CONNECTIONS_MAX: usize = 64;
-const CONNECTION_TIMEOUT: Duration = Duration::from_secs(30);
-const HEAD_BYTES_MAX: usize = 16 << 10;
-/// The pause after a failed accept, as when the process has no file descriptors left.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 /// Never ends.
 pub(super) async fn serve(listener: Option<TcpListener>, context: &Context) {
     let Some(listener) = listener else { return std::future::pending().await };
-    let service = service_fn(|request: Request<_>| {
-        let response = respond(request.uri().path(), &context.state.borrow());
-        std::future::ready(Ok::<_, Infallible>(response))
-    });
-    let mut settings = http1::Builder::new();
-    settings.keep_alive(false).max_buf_size(HEAD_BYTES_MAX);
-    let connections = stream::poll_fn(|task| listener.poll_accept(task).map(Some));
-    let serve = async |accepted: std::io::Result<_>| {
-        let Ok((socket, _)) = accepted else { return sleep(ACCEPT_PAUSE).await };
-        // A failed connection concerns only its client.
-        let _ =
-            timeout(CONNECTION_TIMEOUT, settings.serve_connection(TokioIo::new(socket), service))
-                .await;
-    };
-    connections.for_each_concurrent(CONNECTIONS_MAX, serve).await;
+    let page = |uri: &Uri| respond(uri.path(), &context.state.borrow());
+    match quorate_transport::serve_pages(listener, page).await {}
 }
 
 fn respond(path: &str, state: &State) -> Response<String> {
