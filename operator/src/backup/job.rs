@@ -199,7 +199,11 @@ pub(crate) fn pod_of(job: &mut JobSpec) -> &mut PodSpec {
 }
 
 fn build(mut settings: PodSettings, target: &Target, args: Vec<String>) -> JobSpec {
-    let (env, secret) = access(target);
+    let (mut env, secret) = access(target);
+    if target.volume_claim.is_some() && args.first().is_some_and(|command| command == "save") {
+        // A restore Job may have another UID. An older image would refuse a flag, but ignores a variable.
+        env.push(pods::variable("SNAPSHOT_READABLE_BY_ALL", "true"));
+    }
     let added = &mut settings.pod_template;
     added.env = settings::merged(std::mem::take(&mut added.env), env, |variable| &variable.name);
     if !settings::has_scratch_volume(added) {
@@ -294,6 +298,18 @@ mod tests {
         let claim = VolumeClaim { name: "c".into(), path: "p".into() };
         let target = Target { volume_claim: Some(claim), ..Target::default() };
         assert_eq!(location(&target, "n"), "/backups/p/n.db");
+    }
+
+    #[test]
+    fn only_snapshots_on_a_pvc_are_shared() {
+        let spec = json!({"replicas": 3, "storage": {"size": "1Gi"}});
+        let cluster = QuorateCluster::new("demo", serde_json::from_value(spec).unwrap());
+        let is_shared = |target: Value| {
+            let job = saving(&cluster, &serde_json::from_value(target).unwrap(), "n");
+            json!(job).to_string().contains(r#"{"name":"SNAPSHOT_READABLE_BY_ALL","value":"true"}"#)
+        };
+        assert!(is_shared(json!({"volumeClaim": {"name": "c"}})));
+        assert!(!is_shared(json!({"s3": {"bucket": "b"}})));
     }
 
     #[test]

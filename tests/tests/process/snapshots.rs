@@ -2,6 +2,7 @@
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::{Ipv4Addr, TcpListener};
+use std::os::unix::fs::PermissionsExt as _;
 use std::process::Command;
 use std::time::Instant;
 
@@ -49,6 +50,35 @@ fn damaged_snapshot_is_refused() -> Outcome {
     }
     let ended = run("save", "good")?;
     ensure!(ended.text.contains("exists already"), "{}", ended.text);
+    Ok(())
+}
+
+#[test]
+fn snapshot_is_private_except_in_backup_jobs() -> Outcome {
+    let program = quorate();
+    let mut server = Server::start(&program)?;
+    Client::open(&server.url())?.put("key", "secret")?;
+    let path = server.folder().join("saved");
+    let mode_after = |script: &str, source: &str| {
+        // A killed save has left a file that all users can read.
+        std::fs::write(path.with_extension("part"), "")?;
+        let mut command = Command::new("sh");
+        command.args(["-c", &format!("umask 022 && {script} \"$1\" \"$2\"")]);
+        let ended =
+            run_to_end(command.arg(&program.path).arg(&path).arg(source), COMMAND_DEADLINE)?;
+        ensure!(ended.code == Some(0), "{script}: {}", ended.text);
+        let mode = std::fs::metadata(&path)?.permissions().mode() & 0o777;
+        std::fs::remove_file(&path)?;
+        Ok(mode)
+    };
+    let endpoints = format!("--endpoints={}", server.url());
+    assert_eq!(mode_after(r#""$0" snapshot save"#, &endpoints)?, 0o600);
+    assert_eq!(mode_after(r#""$0" ctl snapshot save"#, &endpoints)?, 0o600);
+    let in_job = r#"SNAPSHOT_READABLE_BY_ALL=true "$0" snapshot save"#;
+    assert_eq!(mode_after(in_job, &endpoints)?, 0o644);
+    server.terminate()?;
+    let data_dir = format!("--data-dir={}", server.data_dir().display());
+    assert_eq!(mode_after(r#""$0" snapshot save"#, &data_dir)?, 0o600);
     Ok(())
 }
 

@@ -18,6 +18,7 @@ use std::fmt;
 use std::fs;
 use std::io;
 use std::os::fd::AsRawFd as _;
+use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
 pub(crate) use folder::Folder;
@@ -88,6 +89,18 @@ impl LocalFile {
 
     pub(crate) fn path(&self) -> &Path {
         &self.path
+    }
+
+    /// Returns this file, empty and open for writing. Others get at most the access of `mode`, at any moment.
+    pub(crate) fn create(&self, mode: u32) -> io::Result<fs::File> {
+        if !self.is_temporary {
+            return fs::File::create(&self.path);
+        }
+        // A leftover would keep its mode, and its open readers.
+        match fs::remove_file(&self.path) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+            _ => fs::File::options().write(true).create_new(true).mode(mode).open(&self.path),
+        }
     }
 
     /// Gives this file another name, even if there is a file with that name.

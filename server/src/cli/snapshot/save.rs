@@ -17,6 +17,15 @@ use crate::cli::ctl::Credentials;
 use crate::storage::fs::SharedFs;
 use crate::storage::os_fs::OsFs;
 
+/// A snapshot has all values and password hashes, so only its owner may read it, as in etcd.
+const PRIVATE_MODE: u32 = 0o600;
+/// The mode in a backup Job, because a restore Job may have another UID. Access to the PVC protects the file.
+const SHARED_MODE: u32 = 0o644;
+/// The operator sets this variable to `true` in backup Jobs with a PVC.
+const SHARED_VARIABLE: &str = "SNAPSHOT_READABLE_BY_ALL";
+/// The operator of release 0.2 sets no such variable, but only its Jobs have this `--result`.
+const JOB_RESULT: &str = "/dev/termination-log";
+
 /// Facts about a downloaded snapshot that its file lacks.
 struct Origin {
     version: String,
@@ -39,8 +48,14 @@ pub(super) async fn run(place: &Location, args: &ArgMatches) -> Result<(), Snaps
         None => Source::Endpoints(endpoints, credentials(args)?),
     };
     let archive = archive::of_flag(args, place)?;
-    let summary = save(place, source, archive.as_ref()).await?;
-    match args.get_one::<String>("result") {
+    let result = args.get_one::<String>("result");
+    let is_shared = match std::env::var_os(SHARED_VARIABLE) {
+        Some(value) => value == "true",
+        None => result.is_some_and(|file| file == JOB_RESULT),
+    };
+    let mode = if is_shared { SHARED_MODE } else { PRIVATE_MODE };
+    let summary = save(place, source, archive.as_ref(), mode).await?;
+    match result {
         Some(file) => write_result(file, &summary),
         None => Ok(()),
     }
@@ -50,9 +65,11 @@ async fn save(
     place: &Location,
     source: Source<'_>,
     archive: Option<&Archive>,
+    mode: u32,
 ) -> Result<Summary, SnapshotError> {
     // A snapshot becomes visible only when it is complete and was checked.
     let part = place.part()?;
+    create(&part, mode)?;
     let (origin, damaged) = match source {
         Source::Endpoints(endpoints, credentials) => {
             let origin = download_any(endpoints, &credentials, part.path(), archive.is_some());
@@ -98,6 +115,11 @@ async fn save(
         }
         None => Ok(summary),
     }
+}
+
+/// Creates the file with its mode, which later writers keep.
+fn create(part: &LocalFile, mode: u32) -> Result<(), SnapshotError> {
+    part.create(mode).map(drop).map_err(failed(&format!("create {}", part.path().display())))
 }
 
 /// Writes the keys of a stopped member to `path`, and prints what is missing. Returns whether nothing is.
@@ -162,6 +184,7 @@ pub(crate) async fn save_file(
     credentials: &Credentials,
 ) -> Result<String, SnapshotError> {
     let part = LocalFile::part_of(path);
+    create(&part, PRIVATE_MODE)?;
     let Origin { version, .. } = download_any(endpoints, credentials, part.path(), false).await?;
     open(part.path(), &Location::File(path.to_owned()))?.check_digest()?;
     part.replace(path)?;
