@@ -336,11 +336,18 @@ impl Listeners {
             metrics: metrics.clone(),
             memory: ClientMemory::new(listen.client_bytes_max),
         };
-        let probes = ConnectionOptions { limit: ConnectionLimit::for_probes(), ..clients.clone() };
+        // Each flag has a budget of its own, so that the callers of one listener cannot displace those of another.
+        let budget_bytes = clients.memory.bytes_max();
+        let http = ConnectionOptions { memory: ClientMemory::new(budget_bytes), ..clients.clone() };
+        let probes = ConnectionOptions {
+            limit: ConnectionLimit::for_probes(),
+            memory: ClientMemory::new(budget_bytes.min(net::STRANGER_BYTES_MAX)),
+            ..clients.clone()
+        };
         let client_pages = listen.client_http.is_empty().then_some(PageSet::All);
         let groups = [
             ("--listen-client-urls", &listen.client, true, client_pages, &clients),
-            ("--listen-client-http-urls", &listen.client_http, false, Some(PageSet::All), &clients),
+            ("--listen-client-http-urls", &listen.client_http, false, Some(PageSet::All), &http),
             (
                 "--listen-metrics-urls",
                 &listen.metrics,

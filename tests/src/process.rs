@@ -455,7 +455,12 @@ impl Drop for Server {
     }
 }
 
-fn get_plain(address: SocketAddr, path: &str, timeout: Duration) -> anyhow::Result<(u16, String)> {
+/// Returns the status and the text of a page.
+pub fn get_plain(
+    address: SocketAddr,
+    path: &str,
+    timeout: Duration,
+) -> anyhow::Result<(u16, String)> {
     let mut stream = TcpStream::connect_timeout(&address, timeout)?;
     stream.set_read_timeout(Some(timeout))?;
     stream.set_write_timeout(Some(timeout))?;

@@ -121,9 +121,10 @@ impl AuthService {
 
     pub(super) async fn authenticate(
         &self,
-        _: &Caller,
+        caller: &Caller,
         request: AuthenticateRequest,
     ) -> Result<AuthenticateResponse, Status> {
+        let _turn = caller.account.login_turn().await;
         let (checked, verifiers) = (self.current().await?, self.context.verifiers());
         if !checked.is_enabled() {
             return Err(Refusal::AUTH_NOT_ENABLED.into());

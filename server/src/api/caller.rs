@@ -3,7 +3,7 @@
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
-use http::HeaderMap;
+use http::{HeaderMap, HeaderValue};
 use tonic::{Extensions, Request};
 
 use crate::auth::{Author, Secret};
@@ -25,14 +25,18 @@ pub(super) struct Token {
     pub(super) author: OnceLock<Author>,
 }
 
+/// Returns the header with the token of a request.
+pub(crate) fn token(headers: &HeaderMap) -> Option<&HeaderValue> {
+    headers.get("token").or_else(|| headers.get(http::header::AUTHORIZATION))
+}
+
 impl Caller {
     /// Takes the caller from a request of a client, or from one that [`Caller::request`] made.
     pub(crate) fn take(extensions: &mut Extensions, headers: &HeaderMap) -> Self {
         if let Some(outer) = extensions.remove() {
             return outer;
         }
-        let token = headers.get("token").or_else(|| headers.get(http::header::AUTHORIZATION));
-        let token = token.map(|value| {
+        let token = token(headers).map(|value| {
             let text = value.as_bytes().strip_prefix(b"Bearer ").unwrap_or(value.as_bytes());
             Arc::new(Token { text: Secret(Bytes::copy_from_slice(text)), author: OnceLock::new() })
         });

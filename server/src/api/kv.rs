@@ -15,6 +15,7 @@ use super::access::Check;
 use super::caller::Caller;
 use super::context::Context;
 use super::errors::Refusal;
+use super::judged::Judged;
 use super::range_stream::{self, RangeStream};
 use super::request::Command;
 use super::{reply, request, validate};
@@ -173,12 +174,13 @@ impl KvService {
         &self,
         caller: &Caller,
         request: RangeRequest,
-    ) -> Result<RangeStream, Status> {
+    ) -> Result<Judged<RangeStream>, Status> {
         validate::range_stream(&request)?;
-        let check =
-            |rights: Rights<'_>| request::may_read(rights, &request.key, &request.range_end);
+        let RangeRequest { key, range_end, .. } = request.clone();
+        let check = move |rights: Rights<'_>| request::may_read(rights, &key, &range_end);
         let start = || range_stream::start(self.context.clone(), caller, request.clone());
-        self.begin_read(caller, request.serializable, check, start).await?
+        let messages = self.begin_read(caller, request.serializable, &check, start).await??;
+        Ok(Judged::new(messages, &self.context, caller, ("RangeStream", request), check))
     }
 
     pub(super) async fn put(

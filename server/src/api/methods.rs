@@ -16,6 +16,7 @@ use super::caller::Caller;
 use super::cluster::ClusterService;
 use super::context::Context;
 use super::errors::Refusal;
+use super::judged::Judged;
 use super::kv::KvService;
 use super::lease::{KeepAlive, LeaseService};
 use super::locks::{ElectionService, LeaderStream, LockService};
@@ -138,13 +139,13 @@ macro_rules! methods {
 
 // Each row has name, kind, policy, need and function. Frequent methods come first, because `find` searches in order.
 methods! {
-    "etcdserverpb.KV": kv_server::Kv => KvService, RangeStreamStream = RangeStream {
+    "etcdserverpb.KV": kv_server::Kv => KvService, RangeStreamStream = Judged<RangeStream> {
         Range, Unary, VoterUnless(|range| range.serializable), Keys, range(RangeRequest) -> RangeResponse;
         Put, Unary, Voter, Keys, put(PutRequest) -> PutResponse;
         Txn, Unary, Voter, Keys, txn(TxnRequest) -> TxnResponse;
         DeleteRange, Unary, Voter, Keys, delete_range(DeleteRangeRequest) -> DeleteRangeResponse;
         Compact, Unary, Voter, Root, compact(CompactionRequest) -> CompactionResponse;
-        RangeStream, ServerStream, Voter, Keys, range_stream(RangeRequest) -> RangeStream;
+        RangeStream, ServerStream, Voter, Keys, range_stream(RangeRequest) -> Judged<RangeStream>;
     }
     "etcdserverpb.Lease": lease_server::Lease => LeaseService, LeaseKeepAliveStream = KeepAlive {
         LeaseGrant, Unary, Voter, Keys, lease_grant(LeaseGrantRequest) -> LeaseGrantResponse;

@@ -33,6 +33,7 @@ pub(crate) mod cluster;
 pub(crate) mod context;
 pub(crate) mod errors;
 pub(crate) mod health;
+mod judged;
 pub(crate) mod kv;
 pub(crate) mod lease;
 mod local_client;
@@ -44,7 +45,7 @@ mod reply;
 mod request;
 mod snapshot;
 mod timers;
-mod validate;
+pub(crate) mod validate;
 pub(crate) mod watch;
 
 pub(crate) use access::audit::CallDetails;

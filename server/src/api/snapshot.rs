@@ -10,7 +10,7 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use quorate_proto::etcdserverpb::SnapshotResponse;
+use quorate_proto::etcdserverpb::{SnapshotRequest, SnapshotResponse};
 use tokio::sync::{Semaphore, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
@@ -18,6 +18,8 @@ use tonic::Status;
 use super::caller::Caller;
 use super::context::Context;
 use super::errors::Refusal;
+use super::judged::Judged;
+use crate::auth::Rights;
 use crate::config::ETCD_CLUSTER_VERSION;
 use crate::mvcc::read::History;
 use crate::runtime::handle::Capture;
@@ -34,7 +36,7 @@ const MEASURE_STEPS: usize = 16;
 /// Snapshots that are sent at the same time. Each one delays compaction.
 const SNAPSHOTS_MAX: usize = 4;
 
-pub(crate) type SnapshotStream = ReceiverStream<Result<SnapshotResponse, Status>>;
+pub(crate) type SnapshotStream = Judged<ReceiverStream<Result<SnapshotResponse, Status>>>;
 type Messages = mpsc::Sender<Result<SnapshotResponse, Status>>;
 
 /// Limits the snapshots that are sent at the same time.
@@ -63,7 +65,8 @@ impl Snapshots {
         self.check_limit()?;
         let capture = context.handle().capture().await.map_err(Refusal::from)?;
         // The capture may have writes that followed a revocation.
-        context.judge(caller, |rights| rights.root())?;
+        let check = |rights: Rights<'_>| rights.root();
+        context.judge(caller, check)?;
         capture.history.name_client(format!("Snapshot for {}", caller.account));
         self.sent.lock().push(Arc::downgrade(&capture.history));
         drop(permit);
@@ -71,6 +74,8 @@ impl Snapshots {
         tracing::info!(revision, "sending a snapshot to a client");
 
         let (messages, stream) = mpsc::channel(CHUNKS_WAITING_MAX);
+        let request = ("Snapshot", SnapshotRequest {});
+        let stream = Judged::new(ReceiverStream::new(stream), &context, caller, request, check);
         tokio::spawn(async move {
             let started = Instant::now();
             match send(&context, capture, &messages).await {
@@ -84,7 +89,7 @@ impl Snapshots {
             let seconds = started.elapsed().as_secs_f64();
             context.metrics().disk.snapshot_seconds.observe(seconds);
         });
-        Ok(ReceiverStream::new(stream))
+        Ok(stream)
     }
 
     fn check_limit(&self) -> Result<(), Refusal> {

@@ -23,7 +23,7 @@ const TXN_OPS_MAX: usize = 20_000;
 
 /// Returns the limit for everything in a transaction whose lists may have `ops_max` elements. A transaction
 /// without nested ones is never above it, because it has three lists.
-fn total_max(ops_max: usize) -> usize {
+pub(crate) fn total_max(ops_max: usize) -> usize {
     TXN_OPS_MAX.max(ops_max.saturating_mul(3))
 }
 

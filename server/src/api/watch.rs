@@ -25,7 +25,7 @@ use super::context::Context;
 use super::errors::{Refusal, reply_too_large};
 use crate::auth::{Access, AuthStore, Rights};
 use crate::mvcc::{KeyRange, RangeEnd, Rows, RowsError};
-use crate::net::Account;
+use crate::net::{Account, Held};
 use crate::runtime::handle::Handle;
 use crate::watch::{
     CreateError, Filter, Head, Hub, Interest, MESSAGE_BYTES_MAX, Notice, PREFIX_LEN, Pulled,
@@ -73,6 +73,8 @@ pub(crate) struct WatchStream {
     admission: Option<Admission>,
     /// The users by which all watchers were last judged.
     judged_by: Arc<AuthStore>,
+    /// Counts the watchers on the client's account.
+    watchers: Held,
 }
 
 impl WatchStream {
@@ -82,6 +84,7 @@ impl WatchStream {
         Self {
             judged_by: context.handle().auth(),
             admission: None,
+            watchers: caller.account.hold_bytes(0),
             context,
             caller,
             id,
@@ -268,6 +271,7 @@ impl WatchStream {
             }
             Some(RequestUnion::CancelRequest(cancel)) => {
                 hub(handle).cancel(self.id, cancel.watch_id, handle.view());
+                self.count_watchers();
             }
             Some(RequestUnion::ProgressRequest(_)) => {
                 hub(handle).request_progress(self.id, handle.view());
@@ -299,6 +303,11 @@ impl WatchStream {
                 hub(handle).notify(self.id, notice, handle.view());
             }
         }
+        self.count_watchers();
+    }
+
+    fn count_watchers(&mut self) {
+        self.watchers.set_bytes(hub(self.context.handle()).watcher_bytes(self.id));
     }
 
     fn start_progress(&mut self) {
@@ -338,8 +347,9 @@ fn hub(handle: &Handle) -> &Hub {
 }
 
 fn watched_keys(request: &WatchCreateRequest) -> KeyRange {
-    let key = if request.key.is_empty() { Bytes::from_static(b"\0") } else { request.key.clone() };
-    KeyRange::from_wire(key, request.range_end.clone())
+    let key = if request.key.is_empty() { b"\0" } else { &request.key[..] };
+    // Without the copies, a watcher would keep the whole buffer of its request.
+    KeyRange::from_wire(Bytes::copy_from_slice(key), Bytes::copy_from_slice(&request.range_end))
 }
 
 fn may_watch(request: &WatchCreateRequest) -> impl Check {

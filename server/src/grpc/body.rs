@@ -1,5 +1,4 @@
-//! The bodies of calls: they count messages and bytes, refuse large messages, and end streams at their
-//! deadline.
+//! The record of a call, and the body of its reply, which counts messages and bytes and ends streams at their deadline.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -7,13 +6,12 @@ use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use http::{HeaderMap, Response};
+use http::{HeaderMap, HeaderValue, Response};
 use http_body::{Body, Frame, SizeHint};
-use hyper::body::Incoming;
+use http_body_util::Full;
 use tonic::{Code, Status};
 use tracing::Span;
 
-use super::gzip;
 use crate::api::CallDetails;
 use crate::api::errors::Refusal;
 use crate::api::methods::METHODS;
@@ -21,20 +19,23 @@ use crate::net::{Account, CallMemory};
 use crate::telemetry::{MethodKind, MethodMetrics, Metrics, code_name};
 use crate::watch::PREFIX_LEN;
 
+/// A longer error text is cut off. Such a text quotes the request, and no account counts it while it waits in h2.
+const ERROR_BYTES_MAX: usize = 4 << 10;
+
 /// Finds the messages in a body, whose bytes may arrive in pieces of any size.
-#[derive(Default)]
-struct Framing {
+#[derive(Clone, Copy, Default)]
+pub(super) struct Framing {
     prefix: [u8; PREFIX_LEN],
     prefix_len: usize,
     /// Bytes of the current message that have not arrived.
-    missing_bytes: usize,
+    pub(super) missing_bytes: usize,
 }
 
 /// The messages that began in a piece, and the bytes of messages in it.
 #[derive(Debug, Default, PartialEq, Eq)]
-struct Counted {
-    messages: u64,
-    bytes: u64,
+pub(super) struct Counted {
+    pub(super) messages: u64,
+    pub(super) bytes: u64,
 }
 
 impl Framing {
@@ -42,7 +43,7 @@ impl Framing {
     ///
     /// # Errors
     /// A message is longer than `len_max`. Clients show the text of this error.
-    fn take(&mut self, mut data: &[u8], len_max: usize) -> Result<Counted, Status> {
+    pub(super) fn take(&mut self, mut data: &[u8], len_max: usize) -> Result<Counted, Status> {
         let mut counted = Counted::default();
         while !data.is_empty() {
             let len = self.missing_bytes.min(data.len());
@@ -68,8 +69,17 @@ impl Framing {
         Ok(counted)
     }
 
-    fn is_between_messages(&self) -> bool {
+    pub(super) fn is_between_messages(&self) -> bool {
         self.missing_bytes == 0 && self.prefix_len == 0
+    }
+
+    /// Returns the bytes of an incomplete message that have arrived, with its prefix.
+    pub(super) fn arrived_bytes(&self) -> usize {
+        let [_, len @ ..] = self.prefix;
+        match self.missing_bytes {
+            0 => self.prefix_len,
+            missing_bytes => PREFIX_LEN + u32::from_be_bytes(len) as usize - missing_bytes,
+        }
     }
 }
 
@@ -87,15 +97,15 @@ pub(super) fn cut_short() -> Status {
 /// As in etcd, a unary call counts as one message received and one sent, even if it fails. The messages of a
 /// stream are counted when they pass.
 pub(super) struct CallRecord {
-    metrics: Arc<Metrics>,
-    method: usize,
+    pub(super) metrics: Arc<Metrics>,
+    pub(super) method: usize,
     started: Instant,
     slow: Duration,
     has_ended: bool,
     sent: Framing,
     /// The span of the call in its trace, which ends with this record.
     pub(super) span: Span,
-    account: Account,
+    pub(super) account: Account,
     pub(super) memory: CallMemory,
     pub(super) details: CallDetails,
     /// Shared by all open calls whose reply needs nothing more from the client.
@@ -108,12 +118,13 @@ impl CallRecord {
         method: usize,
         slow: Duration,
         open_calls: &Arc<()>,
-        account: Account,
+        (account, memory): (Account, CallMemory),
     ) -> Self {
         let counters = metrics.grpc.method(method);
         counters.started.inc();
         if is_unary(method) {
             counters.received.inc();
+            memory.mark_unary();
         }
         let has_end = is_unary(method) || METHODS[method].1 == "RangeStream";
         Self {
@@ -125,7 +136,7 @@ impl CallRecord {
             sent: Framing::default(),
             span: Span::none(),
             details: CallDetails::default(),
-            memory: account.hold_call(is_unary(method)),
+            memory,
             account,
             _open: has_end.then(|| Arc::clone(open_calls)),
         }
@@ -185,147 +196,71 @@ fn is_unary(method: usize) -> bool {
     METHODS[method].2 == MethodKind::Unary
 }
 
-/// The origin of the messages in a request.
-pub(super) enum Source {
-    Network(Incoming),
-    /// The messages were JSON, or compressed.
-    Translated(tonic::body::Body),
-}
-
-impl Source {
-    pub(super) fn poll_frame(
-        &mut self,
-        cx: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        match self {
-            Self::Network(body) => {
-                Pin::new(body).poll_frame(cx).map_err(|error| Status::from_error(error.into()))
-            }
-            Self::Translated(body) => Pin::new(body).poll_frame(cx),
-        }
-    }
-}
-
-/// The body of a request.
-pub(super) struct RequestBody {
-    inner: Source,
-    framing: Framing,
-    len_max: usize,
-    /// The memory of the call, which includes the request.
-    memory: CallMemory,
-    received_bytes: usize,
-    /// The bytes of the request in `memory`.
-    held_bytes: usize,
-    metrics: Arc<Metrics>,
-    method: usize,
-}
-
-impl RequestBody {
-    /// Wraps the body of a call whose messages may have `len_max` bytes.
-    pub(super) fn new(mut inner: Source, is_gzip: bool, len_max: usize, call: &CallRecord) -> Self {
-        if is_gzip {
-            inner = gzip::decompressed(inner, len_max, call.account.hold_call(false));
-        }
-        let metrics = Arc::clone(&call.metrics);
-        Self {
-            inner,
-            framing: Framing::default(),
-            len_max,
-            memory: call.memory.clone(),
-            received_bytes: 0,
-            held_bytes: 0,
-            metrics,
-            method: call.method,
-        }
-    }
-
-    fn received(&mut self, data: &[u8]) -> Result<(), Status> {
-        let counted = self.framing.take(data, self.len_max)?;
-        // A stream does not keep its complete messages.
-        let is_free = self.framing.is_between_messages() && !is_unary(self.method);
-        self.received_bytes = if is_free { 0 } else { self.received_bytes + data.len() };
-        // tonic allocates a whole message as soon as its length is known.
-        let held_bytes = self.received_bytes + self.framing.missing_bytes;
-        self.memory.replace(self.held_bytes, held_bytes);
-        self.held_bytes = held_bytes;
-        let grpc = &self.metrics.grpc;
-        grpc.received_bytes.inc_by(counted.bytes);
-        if !is_unary(self.method) {
-            grpc.method(self.method).received.inc_by(counted.messages);
-        }
-        Ok(())
-    }
-}
-
-impl Body for RequestBody {
-    type Data = Bytes;
-    type Error = Status;
-
-    fn poll_frame(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        Poll::Ready(match ready!(self.inner.poll_frame(cx)) {
-            Some(Ok(frame)) => {
-                let received = frame.data_ref().map_or(Ok(()), |data| self.received(data));
-                Some(received.map(|()| frame))
-            }
-            Some(Err(status)) => Some(Err(status)),
-            None if self.framing.is_between_messages() => None,
-            None => {
-                // Reports the error once. A further poll returns the end.
-                self.framing = Framing::default();
-                Some(Err(cut_short()))
-            }
-        })
-    }
-
-    fn is_end_stream(&self) -> bool {
-        matches!(&self.inner, Source::Network(body) if body.is_end_stream())
-    }
-
-    fn size_hint(&self) -> SizeHint {
-        match &self.inner {
-            Source::Network(body) => body.size_hint(),
-            Source::Translated(_) => SizeHint::default(),
-        }
-    }
-}
-
 /// The body of a reply: a status page, JSON, or the messages and trailers of a recorded call.
 pub struct ReplyBody {
     inner: tonic::body::Body,
     call: Option<CallRecord>,
+    /// The whole body, if no account counts it yet.
+    uncounted: Option<Bytes>,
 }
 
 impl ReplyBody {
     pub fn page(text: String) -> Self {
-        Self::unrecorded(tonic::body::Body::new(text))
+        Self::whole(text.into())
+    }
+
+    pub(super) fn whole(text: Bytes) -> Self {
+        let inner = tonic::body::Body::new(Full::new(text.clone()));
+        Self { inner, call: None, uncounted: Some(text) }
+    }
+
+    /// Puts a page on `account` until it is sent. Other bodies count their pieces themselves.
+    pub(crate) fn counted(self, account: &Account) -> Self {
+        let Some(text) = self.uncounted.clone() else { return self };
+        let text = account.hold_piece(text, true, false);
+        // The connection may outlive its eviction by many requests.
+        let text = if account.is_evicted() { Bytes::new() } else { text };
+        Self::unrecorded(tonic::body::Body::new(Full::new(text)))
     }
 
     pub(super) fn unrecorded(inner: tonic::body::Body) -> Self {
-        Self { inner, call: None }
+        Self { inner, call: None, uncounted: None }
     }
 
     /// Wraps the reply to a call. Without messages the status is in the headers already.
     pub(super) fn of_call(
-        reply: Response<tonic::body::Body>,
+        mut reply: Response<tonic::body::Body>,
         mut call: CallRecord,
     ) -> Response<Self> {
         if let Some(code) = code_in(reply.headers()) {
             call.end(code);
+            shorten_error(reply.headers_mut());
         }
-        reply.map(|inner| Self { inner, call: Some(call) })
+        reply.map(|inner| Self { inner, call: Some(call), uncounted: None })
     }
 
     /// Wraps the refusal of a request that is not recorded, because it is not a call.
     pub(super) fn refusal(status: Status) -> Response<Self> {
-        status.into_http().map(Self::unrecorded)
+        let mut reply = status.into_http();
+        shorten_error(reply.headers_mut());
+        reply.map(Self::unrecorded)
     }
 }
 
 fn code_in(headers: &HeaderMap) -> Option<Code> {
     headers.get(Status::GRPC_STATUS).map(|value| Code::from_bytes(value.as_bytes()))
+}
+
+fn shorten_error(headers: &mut HeaderMap) {
+    let Some(text) = headers.get_mut(Status::GRPC_MESSAGE) else { return };
+    if text.len() > ERROR_BYTES_MAX {
+        let mut start = &text.as_bytes()[..ERROR_BYTES_MAX];
+        // The cut must not divide the escapes of a character.
+        while let Some(at) = start.iter().rev().take(3).position(|byte| *byte == b'%') {
+            start = &start[..start.len() - at - 1];
+        }
+        *text = HeaderValue::from_bytes(start).expect("the start of a value is a value");
+    }
 }
 
 impl Body for ReplyBody {
@@ -336,17 +271,20 @@ impl Body for ReplyBody {
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        let Self { inner, call } = &mut *self;
+        let Self { inner, call, .. } = &mut *self;
         let mut poll = || Pin::new(&mut *inner).poll_frame(cx);
         let Some(call) = call else { return poll() };
-        let frame = ready!(call.memory.sync_scope(poll));
-        match &frame {
+        let mut frame = ready!(call.memory.sync_scope(poll));
+        match &mut frame {
             Some(Ok(frame)) => {
                 if let Some(data) = frame.data_ref() {
                     call.sent(data);
                 }
-                if let Some(code) = frame.trailers_ref().and_then(code_in) {
+                if let Some(trailers) = frame.trailers_mut()
+                    && let Some(code) = code_in(trailers)
+                {
                     call.end(code);
+                    shorten_error(trailers);
                 }
             }
             Some(Err(status)) => call.end(status.code()),
@@ -447,12 +385,24 @@ mod tests {
         assert_eq!(error.message(), "grpc: received message larger than max (300 vs. 299)");
     }
 
+    #[test]
+    fn long_error_is_cut_between_characters() {
+        for start in ["", "a", "ab", "abc"] {
+            let text = start.to_owned() + &"a\u{fc}\u{20ac}".repeat(1000);
+            let reply = ReplyBody::refusal(Status::not_found(&text));
+            let status = Status::from_header_map(reply.headers()).unwrap();
+            assert_eq!(status.code(), Code::NotFound);
+            assert!(text.starts_with(status.message()), "{status}");
+            assert!((1000..ERROR_BYTES_MAX).contains(&status.message().len()));
+        }
+    }
+
     fn method(name: &str) -> usize {
         METHODS.iter().position(|method| method.1 == name).unwrap()
     }
 
     fn start(metrics: &Arc<Metrics>, name: &str, open_calls: &Arc<()>) -> CallRecord {
-        CallRecord::start(metrics, method(name), Duration::MAX, open_calls, Account::default())
+        CallRecord::start(metrics, method(name), Duration::MAX, open_calls, Default::default())
     }
 
     #[test]

@@ -1,8 +1,8 @@
 //! From an HTTP request to the method that answers it, and from its reply to the HTTP response.
 
 use std::convert::Infallible;
-use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use http::uri::PathAndQuery;
@@ -20,11 +20,14 @@ use tokio::sync::Notify;
 use tokio::sync::futures::OwnedNotified;
 use tonic::codegen::Service as _;
 use tonic::{Status, body::Body};
+use tower::util::BoxCloneSyncService;
 use tracing::Instrument as _;
 
-use super::body::{CallRecord, ReplyBody, RequestBody, Source, until};
+use super::body::{CallRecord, ReplyBody, until};
+use super::request_body::{RequestBody, Source};
 use super::{gzip, headers, large_reply, watch};
 use crate::api::auth::AuthService;
+use crate::api::caller;
 use crate::api::cluster::ClusterService;
 use crate::api::context::Context;
 use crate::api::errors::Refusal;
@@ -35,7 +38,7 @@ use crate::api::locks::{ElectionService, LockService};
 use crate::api::maintenance::MaintenanceService;
 use crate::api::methods::{self, METHODS};
 use crate::config::{AuthConfig, LimitConfig};
-use crate::net::{Account, CALLS_MAX, TlsPorts};
+use crate::net::{Account, CALLS_MAX, CountedBody, TlsPorts};
 use crate::runtime::handle::Handle;
 use crate::telemetry::{MethodKind, Metrics, call_span};
 
@@ -128,6 +131,15 @@ impl Api {
         self: Arc<Self>,
         request: Request<Incoming>,
     ) -> impl Future<Output = Response<ReplyBody>> {
+        let account = request.extensions().get::<Account>().cloned().unwrap_or_default();
+        self.call_counted(request.map(|body| CountedBody::without_connection(body, &account)))
+    }
+
+    /// As [`Api::call`], for a request that its connection counts.
+    pub(crate) fn call_counted(
+        self: Arc<Self>,
+        request: Request<CountedBody>,
+    ) -> impl Future<Output = Response<ReplyBody>> {
         self.call_from(request.map(Source::Network))
     }
 
@@ -153,7 +165,12 @@ impl Api {
         let account = request.extensions().get::<Account>().cloned().unwrap_or_default();
         let has_many_calls = account.calls() >= CALLS_MAX;
         let (slow, open_calls) = (self.times.slow, &self.open_calls);
-        let mut call = CallRecord::start(&self.metrics, method, slow, open_calls, account);
+        let memory = request.body().call_memory(&account);
+        if let Some(token) = caller::token(request.headers()) {
+            memory.keep(0, token.len());
+        }
+        let mut call =
+            CallRecord::start(&self.metrics, method, slow, open_calls, (account, memory));
         call.span = call_span(path, request.headers());
         if has_many_calls && METHODS[method].2 == MethodKind::Unary {
             return ReplyBody::of_call(Status::from(Refusal::TOO_MANY_REQUESTS).into_http(), call);
@@ -163,8 +180,9 @@ impl Api {
         }
         let leader_lost = headers::requires_leader(request.headers())
             .then(|| self.leader_lost.clone().notified_owned());
-        let (is_gzip, len_max) = (gzip::take_header(request.headers_mut()), self.message_bytes_max);
-        let request = request.map(|body| RequestBody::new(body, is_gzip, len_max, &call));
+        let is_gzip = gzip::take_header(request.headers_mut());
+        let limits = *self.context.limits();
+        let request = request.map(|body| RequestBody::new(body, is_gzip, limits, &call));
         // Each layer around the large future would copy it.
         let answer = Box::pin(self.answer(method, request).instrument(call.span.clone()));
         let answer = call.details.scope(answer);
@@ -229,11 +247,9 @@ impl Api {
             "v3lockpb.Lock" => self.lock.clone().call(request).await,
             "v3electionpb.Election" => self.election.clone().call(request).await,
             "grpc.health.v1.Health" => HealthServer::new(HealthService).call(request).await,
-            "grpc.reflection.v1.ServerReflection" => {
-                reflection().build_v1().expect(DESCRIBED).call(request).await
-            }
+            "grpc.reflection.v1.ServerReflection" => REFLECTION_V1.clone().call(request).await,
             "grpc.reflection.v1alpha.ServerReflection" => {
-                reflection().build_v1alpha().expect(DESCRIBED).call(request).await
+                REFLECTION_V1ALPHA.clone().call(request).await
             }
             service => unreachable!("{service} is in METHODS and not served"),
         };
@@ -260,6 +276,13 @@ fn limited(
 }
 
 const DESCRIBED: &str = "the descriptors are compiled in";
+
+/// All streams share one service, because it holds the decoded descriptors.
+type Reflection = LazyLock<BoxCloneSyncService<Request<RequestBody>, Response<Body>, Infallible>>;
+static REFLECTION_V1: Reflection =
+    LazyLock::new(|| BoxCloneSyncService::new(reflection().build_v1().expect(DESCRIBED)));
+static REFLECTION_V1ALPHA: Reflection =
+    LazyLock::new(|| BoxCloneSyncService::new(reflection().build_v1alpha().expect(DESCRIBED)));
 
 fn reflection() -> tonic_reflection::server::Builder<'static> {
     tonic_reflection::server::Builder::configure()

@@ -13,7 +13,8 @@ use http_body::Frame;
 use http_body_util::StreamBody;
 use tonic::Status;
 
-use super::body::{Source, cut_short, too_long};
+use super::body::{cut_short, too_long};
+use super::request_body::Source;
 use crate::api::watch::take_front;
 use crate::net::CallMemory;
 use crate::watch::PREFIX_LEN;
@@ -23,6 +24,8 @@ const ENCODING: &str = "grpc-encoding";
 const COMPRESSED: u8 = 1;
 /// The most compressed bytes in one step. The decoder itself limits the output of a step to 32 KiB.
 const STEP_BYTES_MAX: usize = 4 << 10;
+/// The window and the buffers of a decoder.
+const DECODER_BYTES: usize = 96 << 10;
 
 /// Returns whether the requests of a call may be compressed. Removes the header, which tonic would refuse.
 pub(super) fn take_header(headers: &mut HeaderMap) -> bool {
@@ -83,9 +86,11 @@ impl Messages {
 
     /// Decompresses in steps, because this thread serves other sockets too, and a short input can take long.
     async fn decompress(&mut self, mut compressed: Bytes) -> Result<Bytes, Status> {
+        self.memory.replace(0, compressed.len() + DECODER_BYTES);
+        // An evicted connection ends its calls at this point.
+        tokio::task::yield_now().await;
         let mut decoder = MultiGzDecoder::new(vec![0; PREFIX_LEN]);
         while !compressed.is_empty() {
-            tokio::task::yield_now().await;
             let step = &compressed[..compressed.len().min(STEP_BYTES_MAX)];
             let before = decoder.get_ref().len();
             match decoder.write(step).map_err(corrupt)? {
@@ -94,8 +99,11 @@ impl Messages {
             }
             self.checked_len(decoder.get_ref())?;
             self.memory.replace(0, decoder.get_ref().len() - before);
+            tokio::task::yield_now().await;
         }
         let mut message = decoder.finish().map_err(corrupt)?;
+        // The receiver counts the message from now on.
+        self.memory.replace(usize::MAX, self.buffer.len());
         let len = self.checked_len(&message)?;
         message[1..PREFIX_LEN].copy_from_slice(&len.to_be_bytes());
         Ok(message.into())

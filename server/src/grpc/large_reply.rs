@@ -26,7 +26,8 @@ use tonic::codegen::BoxFuture;
 use tonic::server::{Grpc, UnaryService};
 use tonic::{Request, Response, Status};
 
-use super::body::{RequestBody, trailers};
+use super::body::trailers;
+use super::request_body::RequestBody;
 use crate::api::context::Context;
 use crate::api::errors::reply_too_large;
 use crate::api::kv::KvService;

@@ -2,7 +2,8 @@
 //!
 //! - `dispatch` finds the method and calls its service.
 //! - `headers` reads content type, deadline and etcd's metadata.
-//! - `body` counts and limits messages.
+//! - `request_body` limits and counts requests, and `lists` measures them before they are decoded.
+//! - `body` records calls, and counts their replies.
 //! - `large_reply` and `watch` replace tonic's buffers where these would take too much memory.
 //! - `gzip` decompresses requests.
 //! - `gateway` translates JSON requests into calls, and their replies into JSON.
@@ -13,6 +14,8 @@ pub(crate) mod gateway;
 mod gzip;
 mod headers;
 mod large_reply;
+mod lists;
+mod request_body;
 mod watch;
 
 pub use body::ReplyBody;

@@ -13,7 +13,8 @@ use quorate_proto::etcdserverpb::WatchRequest;
 use tokio_stream::Stream;
 use tonic::Status;
 
-use super::body::{RequestBody, trailers};
+use super::body::trailers;
+use super::request_body::RequestBody;
 use crate::api::caller::Caller;
 use crate::api::context::Context;
 use crate::api::watch::{WatchStream, split_message};

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use http::Request;
 use hyper::body::Incoming;
 use hyper::service::service_fn;
@@ -17,9 +18,9 @@ use super::router::Router;
 use crate::config::{Http2Config, HttpConfig};
 use crate::net::{
     Acceptor, ClientMemory, ClientStream, ClientThreads, ConnectionLimit, Decrypted,
-    FRAME_BYTES_MAX, Listener, Stream,
+    FRAME_BYTES_MAX, Intake, Listener, Metered, Slot, Stream,
 };
-use crate::telemetry::Metrics;
+use crate::telemetry::{IntGauge, Metrics};
 
 /// Bytes that a client may send on one stream, and on one connection, before the server reads them.
 ///
@@ -70,6 +71,15 @@ struct Port {
     config: Arc<HttpConfig>,
 }
 
+/// Counts an open connection until it ends or is evicted.
+struct Counted(IntGauge);
+
+impl Drop for Counted {
+    fn drop(&mut self) {
+        self.0.dec();
+    }
+}
+
 impl Listener {
     /// Serves `router` in plaintext until `stop` is true, then lets open calls end for a moment.
     pub async fn serve(
@@ -89,16 +99,19 @@ impl Listener {
         options: ConnectionOptions,
         mut stop: watch::Receiver<bool>,
     ) {
+        let acceptor = acceptor.beside(&options.memory);
         let port =
             Arc::new(Port { acceptor, http: http(options.http2), memory: options.memory, config });
         let graceful = GracefulShutdown::new();
-        let accepting = self.accept_each("connection", &options.limit, &threads, |stream, _| {
-            let connection = serve(stream, Arc::clone(&port), router.clone(), graceful.watcher());
+        let accepting = self.accept_each("connection", &options.limit, &threads, |stream, slot| {
+            let connection =
+                serve(stream, slot, Arc::clone(&port), router.clone(), graceful.watcher());
             let open = options.metrics.own.connections.clone();
             open.inc();
+            let counted = Counted(open);
             async move {
                 connection.await;
-                open.dec();
+                drop(counted);
             }
         });
         tokio::select! {
@@ -138,7 +151,13 @@ fn http(config: Http2Config) -> auto::Builder<TokioExecutor> {
 }
 
 /// Serves one connection to its end. Closes the connection of a client that never sends anything.
-async fn serve(stream: Stream, port: Arc<Port>, mut router: Router, graceful: Watcher) {
+async fn serve(
+    stream: Stream,
+    slot: Arc<Slot>,
+    port: Arc<Port>,
+    mut router: Router,
+    graceful: Watcher,
+) {
     let address = match &stream {
         Either::Left(tcp) => tcp.peer_addr().map_or_else(
             |_| String::new(),
@@ -149,40 +168,50 @@ async fn serve(stream: Stream, port: Arc<Port>, mut router: Router, graceful: Wa
     let Some((stream, mut session)) = port.acceptor.accept(stream).await else { return };
     let (open, over_budget) = port.memory.open(&address);
     let account = open.account().with_certificate(session.certificate());
+    if router.grpc {
+        slot.keep();
+    } else {
+        slot.spare_while_busy(&account);
+    }
     let is_tls = matches!(stream, Either::Right(_));
-    let mut stream = ClientStream::new(stream, account.reading());
+    let intake = Intake::new(&account, is_tls);
+    let mut stream = ClientStream::new(intake.meter(stream), account.reading());
     // Over TLS, probes use HTTP/2 as well. They need `/livez` while the member starts.
     let waits = router.grpc && !session.offers_http1;
-    let mut rejected = std::pin::pin!(session.rejected());
-    let begins = tokio::select! {
-        begins = may_begin(&mut stream, waits.then_some(&mut router), FIRST_REQUEST_TIMEOUT) => begins,
-        () = &mut rejected => false,
+    let served = async {
+        if !may_begin(&mut stream, waits.then_some(&mut router), FIRST_REQUEST_TIMEOUT).await {
+            return;
+        }
+        let link = Link::new(Arc::clone(&port.config), is_tls, waits);
+        let service = service_fn(|request: Request<Incoming>| {
+            let (request, head) = intake.admit(request);
+            let answer = router.clone().answer(request, account.clone(), Arc::clone(&link));
+            // hyper keeps the memory of the future until the client has read the reply.
+            Box::pin(answer.inspect(move |_| drop(head)))
+        });
+        let sender = stream.sender();
+        let connection = port.http.serve_connection_with_upgrades(TokioIo::new(stream), service);
+        // Without the box, a silent client would take the memory of hyper's state.
+        let connection = Box::pin(sender.serve(graceful.watch(connection)));
+        let end = intake.serve(link.serve(connection)).await;
+        tracing::debug!(?end, "connection ended");
     };
-    if !begins {
-        return;
-    }
-    let link = Link::new(Arc::clone(&port.config), is_tls, waits);
-    let service = service_fn(|mut request: Request<Incoming>| {
-        request.extensions_mut().insert(account.clone());
-        // hyper keeps the memory of the future until the client has read the reply.
-        Box::pin(router.clone().answer(request, Arc::clone(&link)))
-    });
-    let sender = stream.sender();
-    let connection = port.http.serve_connection_with_upgrades(TokioIo::new(stream), service);
     tokio::select! {
-        end = link.serve(sender.serve(graceful.watch(connection))) => tracing::debug!(?end, "connection ended"),
-        () = rejected => {}
+        () = served => {}
+        () = session.rejected() => {}
         Ok(bytes) = over_budget => tracing::warn!(
             address,
             bytes,
-            "closed the connection of a client that reads no replies; raise --quorate-client-bytes if it needs them"
+            bytes_max = port.memory.bytes_max(),
+            "closed a connection, because the callers of its listener hold too much memory; raise \
+             --quorate-client-bytes if clients need more"
         ),
     }
 }
 
 /// Waits for the first bytes of a client, and for an HTTP/2 client also until `gate` serves. Each may take `timeout`.
 async fn may_begin(
-    stream: &mut ClientStream<Decrypted>,
+    stream: &mut ClientStream<Metered<Decrypted>>,
     gate: Option<&mut Router>,
     timeout: Duration,
 ) -> bool {
@@ -293,8 +322,9 @@ mod tests {
     #[tokio::test]
     async fn silent_clients_are_disconnected() {
         let (mut client, server) = UnixStream::pair().unwrap();
-        let mut stream =
-            ClientStream::new(Either::Left(Either::Right(server)), Account::default().reading());
+        let account = Account::default();
+        let server = Intake::new(&account, false).meter(Either::Left(Either::Right(server)));
+        let mut stream = ClientStream::new(server, account.reading());
         let mut router = Router { grpc: true, ..router() };
         assert!(!may_begin(&mut stream, Some(&mut router), Duration::from_millis(5)).await);
         client.write_all(b"POST").await.unwrap();

@@ -5,12 +5,12 @@ use std::sync::Arc;
 
 use http::header::{CONTENT_TYPE, ORIGIN};
 use http::{Method, Request, Response, StatusCode, Version};
-use hyper::body::Incoming;
 use tokio::sync::watch;
 
 use super::link::{Link, PageTrust};
 use crate::grpc::{Api, ReplyBody, gateway};
 use crate::http::status_pages::{PageSet, StatusPages, page_while_loading};
+use crate::net::{Account, CountedBody};
 use crate::runtime::Progress;
 
 /// Answers the requests of one listener.
@@ -40,22 +40,28 @@ impl Router {
     /// Answers a request. Unless the connection has waited until the member serves, each RPC waits for that.
     pub(super) async fn answer(
         mut self,
-        request: Request<Incoming>,
+        mut request: Request<CountedBody>,
+        account: Account,
         link: Arc<Link>,
     ) -> Result<Response<ReplyBody>, Infallible> {
-        if !(self.grpc && is_call(&request)) {
+        request.extensions_mut().insert(account.clone());
+        let response = if account.is_evicted() {
+            plain(StatusCode::SERVICE_UNAVAILABLE, "")
+        } else if self.grpc && is_call(&request) {
+            let serves = link.has_waited || self.serves().await;
+            match self.api().filter(|_| serves) {
+                Some(api) => api.call_counted(request).await,
+                None => plain(StatusCode::SERVICE_UNAVAILABLE, "the member is stopping\n"),
+            }
+        } else {
             // Without the box, each RPC would carry the memory of this future.
-            return Ok(Box::pin(self.answer_http(request, &link)).await);
-        }
-        let serves = link.has_waited || self.serves().await;
-        Ok(match self.api().filter(|_| serves) {
-            Some(api) => api.call(request).await,
-            None => plain(StatusCode::SERVICE_UNAVAILABLE, "the member is stopping\n"),
-        })
+            Box::pin(self.answer_http(request, &link)).await
+        };
+        Ok(response.map(|body| body.counted(&account)))
     }
 
     /// Answers a request that is no gRPC call.
-    async fn answer_http(self, request: Request<Incoming>, link: &Link) -> Response<ReplyBody> {
+    async fn answer_http(self, request: Request<CountedBody>, link: &Link) -> Response<ReplyBody> {
         let Some(set) = self.pages else {
             return plain(StatusCode::NOT_FOUND, "404 page not found\n");
         };
@@ -85,7 +91,11 @@ impl Router {
     }
 
     /// Answers a request to the JSON gateway, once the member serves.
-    async fn answer_json(mut self, request: Request<Incoming>, link: &Link) -> Response<ReplyBody> {
+    async fn answer_json(
+        mut self,
+        request: Request<CountedBody>,
+        link: &Link,
+    ) -> Response<ReplyBody> {
         let serves = self.serves().await;
         let Some(api) = self.api().filter(|_| serves) else { return gateway::stopping() };
         if !gateway::is_websocket(request.headers()) {

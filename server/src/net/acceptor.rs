@@ -4,14 +4,16 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use quorate_transport::{Accepted, Certificate, Chain, PortTls, Refused, ServerStream};
 use rustix::net::{RecvFlags, recv};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, Interest};
 use tokio::sync::watch;
 use tokio::time::timeout;
 use tokio_util::either::Either;
+use tokio_util::io::InspectReader;
 
-use super::{Stream, Tls};
+use super::{Account, ClientMemory, STRANGER_BYTES_MAX, Stream, Tls};
 use crate::config::{ListenAddr, Schemes};
 use crate::telemetry::IntGauge;
 
@@ -26,8 +28,15 @@ const USE_HTTPS: &[u8] =
 const LINGER: Duration = Duration::from_secs(1);
 const LINGER_BYTES_MAX: u64 = 128 << 10;
 
+/// The memory of a caller that has sent nothing.
+const SILENT_BYTES: usize = 4 << 10;
+/// The memory of a handshake, beside the caller's bytes.
+const HANDSHAKE_BYTES: usize = 16 << 10;
+
 /// The decrypted bytes of a connection.
-pub(crate) type Decrypted = Either<Stream, Box<ServerStream<Stream>>>;
+pub(crate) type Decrypted = Either<Stream, Box<ServerStream<Encrypted>>>;
+/// A socket whose bytes count until the end of the handshake.
+type Encrypted = InspectReader<Stream, Box<dyn FnMut(&[u8]) + Send>>;
 
 /// The TLS of one listener. The default accepts only plaintext.
 #[derive(Clone, Default)]
@@ -35,6 +44,8 @@ pub(crate) struct Acceptor {
     tls: Option<Arc<Tls>>,
     schemes: Schemes,
     plaintext_connections: Option<IntGauge>,
+    /// Counts the callers until the end of their handshake, so that strangers take no memory from clients.
+    handshakes: ClientMemory,
 }
 
 /// The facts about an open connection.
@@ -62,29 +73,59 @@ impl Acceptor {
             tls: Some(Arc::clone(tls)),
             schemes: tls.config.schemes(flag, addr),
             plaintext_connections,
+            handshakes: ClientMemory::new(STRANGER_BYTES_MAX),
         }
+    }
+
+    /// Lets handshakes take a quarter as much memory as the listener's clients, if that is more than the default.
+    pub(crate) fn beside(self, clients: &ClientMemory) -> Self {
+        let bytes_max = STRANGER_BYTES_MAX.max(clients.bytes_max() / 4);
+        Self { handshakes: ClientMemory::new(bytes_max), ..self }
     }
 
     /// Returns `None` if the caller has left or is refused.
     pub(crate) async fn accept(&self, socket: Stream) -> Option<(Decrypted, Session)> {
-        if let Some(tls) = self.tls.as_ref().filter(|_| self.schemes != Schemes::Plaintext) {
-            // A TCP probe sends nothing, and is no failed handshake.
-            let first = timeout(HANDSHAKE_TIMEOUT, first_byte(&socket)).await.ok()??;
-            if first == b'G' && self.schemes == Schemes::Tls {
-                tls.report_refusal(
-                    caller_ip(&socket),
-                    "the client sent plaintext HTTP; use https://",
-                );
-                let _ = timeout(LINGER, close(socket, USE_HTTPS)).await;
-                return None;
-            }
-            if first == TLS_HANDSHAKE || self.schemes == Schemes::Tls {
-                // Without the box, each connection would keep the memory of a handshake.
-                return Box::pin(handshake(tls, socket)).await;
+        let Some(tls) = self.tls.as_ref().filter(|_| self.schemes != Schemes::Plaintext) else {
+            return Some(self.plaintext(socket));
+        };
+        let caller = caller_ip(&socket);
+        let (open, over_budget) = self.handshakes.open("");
+        let account = open.account();
+        tokio::select! {
+            accepted = self.negotiate(tls, socket, &account) => accepted,
+            Ok(_) = over_budget => {
+                tls.report_refusal(caller, "too many TLS handshakes are unfinished");
+                None
             }
         }
+    }
+
+    /// Lets the first byte choose between TLS and plaintext.
+    async fn negotiate(
+        &self,
+        tls: &Arc<Tls>,
+        socket: Stream,
+        account: &Account,
+    ) -> Option<(Decrypted, Session)> {
+        let _silent = account.hold_bytes(SILENT_BYTES);
+        // A TCP probe sends nothing, and is no failed handshake.
+        let first = timeout(HANDSHAKE_TIMEOUT, first_byte(&socket)).await.ok()??;
+        if first == b'G' && self.schemes == Schemes::Tls {
+            tls.report_refusal(caller_ip(&socket), "the client sent plaintext HTTP; use https://");
+            let _lingering = account.hold_bytes(HANDSHAKE_BYTES);
+            let _ = timeout(LINGER, close(socket, USE_HTTPS)).await;
+            return None;
+        }
+        if first == TLS_HANDSHAKE || self.schemes == Schemes::Tls {
+            // Without the box, each connection would keep the memory of a handshake.
+            return Box::pin(handshake(tls, socket, account)).await;
+        }
+        Some(self.plaintext(socket))
+    }
+
+    fn plaintext(&self, socket: Stream) -> (Decrypted, Session) {
         let counted_in = self.plaintext_connections.clone().inspect(IntGauge::inc);
-        Some((Either::Left(socket), Session { offers_http1: false, verified: None, counted_in }))
+        (Either::Left(socket), Session { offers_http1: false, verified: None, counted_in })
     }
 }
 
@@ -107,12 +148,25 @@ async fn first_byte(socket: &Stream) -> Option<u8> {
     (len.ok()? == 1).then_some(first[0])
 }
 
-async fn handshake(tls: &Arc<Tls>, socket: Stream) -> Option<(Decrypted, Session)> {
+async fn handshake(
+    tls: &Arc<Tls>,
+    socket: Stream,
+    account: &Account,
+) -> Option<(Decrypted, Session)> {
     let caller = caller_ip(&socket);
+    let held = Arc::new(Mutex::new(account.hold_bytes(HANDSHAKE_BYTES)));
+    let counted = Arc::downgrade(&held);
+    let mut received_bytes = 0;
+    let count = move |bytes: &[u8]| {
+        let Some(held) = counted.upgrade() else { return };
+        received_bytes += bytes.len();
+        // rustls keeps the bytes, and their parsed form.
+        held.lock().set_bytes(HANDSHAKE_BYTES + 3 * received_bytes);
+    };
+    let socket: Encrypted = InspectReader::new(socket, Box::new(count));
     // The subscription precedes the handshake, so that a reload during the handshake is noticed.
     let files = tls.files.subscribe();
     let accepting = async {
-        let _turn = tls.handshakes.acquire().await;
         let current = tls.current();
         tls.offload(async move { current.accept(socket).await }).await
     };
@@ -130,7 +184,7 @@ async fn handshake(tls: &Arc<Tls>, socket: Stream) -> Option<(Decrypted, Session
         }
         Err(Refused { reason, socket }) => {
             tls.report_refusal(caller, &reason);
-            let _ = timeout(LINGER, close(socket?, &[])).await;
+            let _ = timeout(LINGER, close(socket?.into_inner(), &[])).await;
             None
         }
     }

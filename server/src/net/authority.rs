@@ -9,10 +9,8 @@
 use bytes::BytesMut;
 use http::uri::Authority;
 
-use super::frames::FRAME_HEAD_BYTES;
+use super::frames::{FRAME_HEAD_BYTES, PADDED, PRIORITY};
 
-const PADDED: u8 = 0x08;
-const PRIORITY: u8 = 0x20;
 /// The position of the name `:authority` in HPACK's static table.
 const AUTHORITY: usize = 1;
 /// Marks a string in Huffman code.

@@ -1,36 +1,44 @@
-//! The memory that clients take: requests without a reply, and replies that no client has read yet.
+//! The memory that callers take: connections, requests without a reply, and replies that no client has read yet.
 //!
-//! Each connection has an account. If all connections together take more than the budget, the one that takes most is
-//! closed. So a client that reads nothing neither ends the member nor slows other clients down, and a client that reads
+//! Each connection has an account. If all connections of a listener together take more than its budget, `budget` closes
+//! some. So a client that reads nothing neither ends the member nor slows other clients down, and a client that reads
 //! a large reply may use most of the budget.
 //!
 //! A connection with many bytes of proposals waits: the server reads nothing further from it until the log has taken
 //! some. So the requests of a client that only writes wait in its socket, not in memory.
 //!
-//! A call counts its request, and the rows of its reply until they are sent. Then the pieces count that wait in HTTP/2
-//! for the client.
+//! `intake` counts the bytes that hyper holds. A call counts its request, and the rows of its reply until they are
+//! sent. Then the pieces count that wait in HTTP/2 for the client.
 //!
 //! The accounts are estimates. Streams share the large values of new events, so a shared piece of a watch response
 //! counts at most [`SHARED_BYTES_MAX`].
 
-use std::collections::HashMap;
 use std::fmt;
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
 use quorate_transport::Certificate;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit, oneshot};
 use tokio_util::sync::PollSemaphore;
 
+use super::budget::{Amount, Budget, Flags};
+
 /// The memory of a call beside its messages, in bytes.
-const CALL_BYTES: usize = 8 << 10;
+const CALL_BYTES: usize = 6 << 10;
+/// The memory of a piece of a stream beside its bytes. The stream itself counts as a call.
+const PIECE_BYTES: usize = 1 << 10;
 /// The unary calls of one connection that may wait for their reply or for the client to read it.
 pub(crate) const CALLS_MAX: usize = 10_000;
 const SHARED_BYTES_MAX: usize = 64 << 10;
 /// The most bytes of proposals that one connection may have in the log's queue.
 const PROPOSAL_BYTES_MAX: usize = 8 << 20;
+/// The most logins that one connection may have in the queue for passwords.
+const LOGINS_MAX: usize = 8;
+/// The budget of a metrics listener, and of the callers on the peer port that are not admitted.
+pub(crate) const STRANGER_BYTES_MAX: usize = 16 << 20;
 
 tokio::task_local! {
     /// The call that the task answers.
@@ -40,68 +48,78 @@ tokio::task_local! {
 /// The accounts of all connections. Cheap to clone.
 #[derive(Clone, Default)]
 pub struct ClientMemory {
-    used: Arc<Mutex<Used>>,
-}
-
-#[derive(Default)]
-struct Used {
-    bytes_max: usize,
-    bytes: usize,
-    last_id: u64,
-    connections: HashMap<u64, Connection>,
-}
-
-struct Connection {
-    bytes: usize,
-    calls: usize,
-    close: oneshot::Sender<usize>,
+    budget: Arc<Mutex<Budget>>,
 }
 
 /// The account of a connection. Cheap to clone. After the end of the connection it does nothing.
 #[derive(Clone, Default)]
 pub struct Account {
-    memory: ClientMemory,
-    id: u64,
-    address: Arc<str>,
+    owner: Arc<Owner>,
     certificate: Option<Arc<Certificate>>,
-    proposals: Proposals,
 }
 
-/// Gives turns to the proposals of one connection, in the order of their arrival.
-#[derive(Clone)]
-struct Proposals(Arc<Semaphore>);
+/// The connection to which an account belongs.
+#[derive(Default)]
+struct Owner {
+    memory: ClientMemory,
+    id: u64,
+    address: String,
+    flags: Arc<Flags>,
+    turns: Turns,
+}
+
+/// Gives turns to the requests of one connection, in the order of their arrival.
+struct Turns {
+    proposals: Arc<Semaphore>,
+    logins: Semaphore,
+}
 
 /// An open connection, whose account is removed when this is dropped.
 pub struct OpenAccount(Account);
 
 /// The memory of one call, which counts until the last clone is dropped.
 #[derive(Clone, Default)]
-pub(crate) struct CallMemory(Arc<Mutex<Held>>);
+pub(crate) struct CallMemory(Arc<Mutex<Call>>);
+
+#[derive(Default)]
+struct Call {
+    held: Held,
+    /// The bytes of [`CallMemory::keep`].
+    kept_bytes: usize,
+    /// The bytes of [`CallMemory::replace`].
+    passing_bytes: usize,
+}
 
 /// Memory on an account, until this is dropped.
 #[derive(Default)]
-struct Held {
+pub(crate) struct Held {
     account: Account,
-    bytes: usize,
-    calls: usize,
+    amount: Amount,
 }
 
 impl ClientMemory {
     /// Returns accounts that may have `bytes_max` together. 0 stands for a quarter of the memory that the process may use.
     pub fn new(bytes_max: usize) -> Self {
         let bytes_max = if bytes_max == 0 { memory_bytes() / 4 } else { bytes_max };
-        Self { used: Arc::new(Mutex::new(Used { bytes_max, ..Used::default() })) }
+        Self { budget: Arc::new(Mutex::new(Budget::new(bytes_max))) }
+    }
+
+    pub(crate) fn bytes_max(&self) -> usize {
+        self.budget.lock().bytes_max()
     }
 
     /// Opens the account of the client at `address`. The receiver gets the bytes on the account once the connection must be closed.
     pub fn open(&self, address: &str) -> (OpenAccount, oneshot::Receiver<usize>) {
         let (close, closed) = oneshot::channel();
-        let mut used = self.used.lock();
-        used.last_id += 1;
-        let id = used.last_id;
-        used.connections.insert(id, Connection { bytes: 0, calls: 0, close });
-        let (memory, address, proposals) = (self.clone(), address.into(), Proposals::default());
-        (OpenAccount(Account { memory, id, address, certificate: None, proposals }), closed)
+        let flags = Arc::new(Flags::default());
+        let owner = Owner {
+            memory: self.clone(),
+            id: self.budget.lock().open(Arc::clone(&flags), close),
+            address: address.to_owned(),
+            flags,
+            turns: Turns::default(),
+        };
+        (OpenAccount(Account { owner: Arc::new(owner), certificate: None }), closed)
     }
 }
 
@@ -113,39 +131,22 @@ impl OpenAccount {
 
 impl Drop for OpenAccount {
     fn drop(&mut self) {
-        self.0.memory.used.lock().remove(self.0.id);
+        self.0.exempt();
     }
 }
 
-impl Default for Proposals {
+impl Default for Turns {
     fn default() -> Self {
-        Self(Arc::new(Semaphore::new(PROPOSAL_BYTES_MAX)))
-    }
-}
-
-impl Used {
-    fn remove(&mut self, id: u64) -> Option<Connection> {
-        let removed = self.connections.remove(&id)?;
-        self.bytes -= removed.bytes;
-        Some(removed)
-    }
-
-    /// Closes the largest connections until the others fit into the budget.
-    fn enforce(&mut self) {
-        while self.bytes > self.bytes_max {
-            let largest = self.connections.iter().max_by_key(|(_, connection)| connection.bytes);
-            let Some((&id, _)) = largest else { return };
-            if let Some(Connection { bytes, close, .. }) = self.remove(id) {
-                // Fails if the connection ends at this moment.
-                let _ = close.send(bytes);
-            }
+        Self {
+            proposals: Arc::new(Semaphore::new(PROPOSAL_BYTES_MAX)),
+            logins: Semaphore::new(LOGINS_MAX),
         }
     }
 }
 
 impl fmt::Display for Account {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.address)
+        f.write_str(&self.owner.address)
     }
 }
 
@@ -156,35 +157,76 @@ impl Account {
     }
 
     pub(crate) fn with_certificate(self, certificate: Option<Arc<Certificate>>) -> Self {
+        if certificate.is_some() {
+            self.note_credential();
+        }
         Self { certificate, ..self }
+    }
+
+    /// Notes that the client has shown a valid credential, so that anonymous callers cannot displace it.
+    pub(crate) fn note_credential(&self) {
+        self.owner.flags.has_credential.store(true, Relaxed);
+    }
+
+    /// Returns whether the budget has closed the connection. Its requests must then take no more memory.
+    pub(crate) fn is_evicted(&self) -> bool {
+        self.owner.flags.is_evicted.load(Relaxed)
+    }
+
+    /// Takes the connection out of the budget.
+    pub(super) fn exempt(&self) {
+        self.owner.memory.budget.lock().close(self.owner.id);
+    }
+
+    fn held(&self) -> Amount {
+        self.owner.memory.budget.lock().held(self.owner.id)
     }
 
     /// Returns how many unary calls wait for a reply, or for the client to read it.
     pub(crate) fn calls(&self) -> usize {
-        let used = self.memory.used.lock();
-        used.connections.get(&self.id).map_or(0, |connection| connection.calls)
+        self.held().calls
+    }
+
+    /// Returns whether a request waits for its reply, or a reply for the client.
+    pub(super) fn is_busy(&self) -> bool {
+        self.held().requests > 0
     }
 
     /// Returns a semaphore without permits while proposals of the connection wait for their turn.
     pub fn reading(&self) -> PollSemaphore {
-        PollSemaphore::new(Arc::clone(&self.proposals.0))
+        PollSemaphore::new(Arc::clone(&self.owner.turns.proposals))
     }
 
     /// Waits for the turn of a proposal, which ends when the permit is dropped.
     pub(crate) async fn turn(&self, bytes: usize) -> OwnedSemaphorePermit {
-        let proposals = Arc::clone(&self.proposals.0);
+        let proposals = Arc::clone(&self.owner.turns.proposals);
         let turn = proposals.acquire_many_owned(bytes.min(PROPOSAL_BYTES_MAX) as u32);
         turn.await.expect("the semaphore is never closed")
     }
 
-    fn hold(&self, bytes: usize, calls: usize) -> Held {
-        let mut held = Held { account: self.clone(), bytes: 0, calls: 0 };
-        held.set(bytes, calls);
+    /// Waits for the turn of a login. So one connection cannot fill the queue for passwords.
+    pub(crate) async fn login_turn(&self) -> SemaphorePermit<'_> {
+        self.owner.turns.logins.acquire().await.expect("the semaphore is never closed")
+    }
+
+    fn hold(&self, amount: Amount) -> Held {
+        let mut held = Held { account: self.clone(), amount: Amount::default() };
+        held.set(amount);
         held
     }
 
-    pub(crate) fn hold_call(&self, is_unary: bool) -> CallMemory {
-        CallMemory(Arc::new(Mutex::new(self.hold(CALL_BYTES, is_unary.into()))))
+    /// Counts memory that is no request of its own.
+    pub(crate) fn hold_bytes(&self, bytes: usize) -> Held {
+        self.hold(Amount { bytes, ..Amount::default() })
+    }
+
+    fn hold_request(&self, bytes: usize, is_unary: bool) -> Held {
+        self.hold(Amount { bytes, requests: 1, calls: is_unary.into() })
+    }
+
+    pub(crate) fn hold_call(&self) -> CallMemory {
+        let held = self.hold_request(CALL_BYTES, false);
+        CallMemory(Arc::new(Mutex::new(Call { held, kept_bytes: 0, passing_bytes: 0 })))
     }
 
     /// Returns a piece of a reply that is on the account until it is sent.
@@ -197,7 +239,9 @@ impl Account {
         }
         let is_shared = may_be_shared && !piece.is_unique();
         let bytes = if is_shared { piece.len().min(SHARED_BYTES_MAX) } else { piece.len() };
-        let held = self.hold(CALL_BYTES + bytes, is_unary.into());
+        // A unary call has ended with its piece, but hyper keeps its memory.
+        let beside_bytes = if is_unary { CALL_BYTES } else { PIECE_BYTES };
+        let held = self.hold_request(beside_bytes + bytes, is_unary);
         Bytes::from_owner(Unsent(piece, held))
     }
 }
@@ -218,34 +262,54 @@ impl CallMemory {
         CALL.sync_scope(self.clone(), poll)
     }
 
+    /// Counts the call among the [`Account::calls`].
+    pub(crate) fn mark_unary(&self) {
+        let held = &mut self.0.lock().held;
+        held.set(Amount { calls: 1, ..held.amount });
+    }
+
     pub(crate) fn add_rows(&self, rows: &[Bytes]) {
         self.replace(0, rows.iter().map(|row| size_of::<Bytes>() + row.len()).sum());
     }
 
-    /// Counts `new` bytes instead of `old` ones.
+    /// Counts `new` bytes instead of at most `old` ones.
     pub(crate) fn replace(&self, old: usize, new: usize) {
-        let mut held = self.0.lock();
-        let (bytes, calls) = (held.bytes.saturating_sub(old).max(CALL_BYTES) + new, held.calls);
-        held.set(bytes, calls);
+        let mut call = self.0.lock();
+        call.passing_bytes = call.passing_bytes.saturating_sub(old) + new;
+        call.update();
+    }
+
+    /// Counts `new` bytes instead of `old` ones, which an earlier call has added. [`CallMemory::replace`] leaves them.
+    pub(crate) fn keep(&self, old: usize, new: usize) {
+        let mut call = self.0.lock();
+        call.kept_bytes = call.kept_bytes - old + new;
+        call.update();
+    }
+}
+
+impl Call {
+    fn update(&mut self) {
+        self.held.set_bytes(CALL_BYTES + self.kept_bytes + self.passing_bytes);
     }
 }
 
 impl Held {
-    fn set(&mut self, bytes: usize, calls: usize) {
-        let mut used = self.account.memory.used.lock();
-        if let Some(connection) = used.connections.get_mut(&self.account.id) {
-            connection.bytes = connection.bytes + bytes - self.bytes;
-            connection.calls = connection.calls + calls - self.calls;
-            used.bytes = used.bytes + bytes - self.bytes;
-            used.enforce();
+    pub(crate) fn set_bytes(&mut self, bytes: usize) {
+        self.set(Amount { bytes, ..self.amount });
+    }
+
+    fn set(&mut self, amount: Amount) {
+        let old = std::mem::replace(&mut self.amount, amount);
+        if old != amount {
+            let Owner { memory, id, .. } = &*self.account.owner;
+            memory.budget.lock().change(*id, old, amount);
         }
-        (self.bytes, self.calls) = (bytes, calls);
     }
 }
 
 impl Drop for Held {
     fn drop(&mut self) {
-        self.set(0, 0);
+        self.set(Amount::default());
     }
 }
 
@@ -271,20 +335,21 @@ mod tests {
     use std::task::{Context, Waker};
 
     use super::*;
+    use crate::net::budget::TABLE_BYTES;
 
     #[test]
     fn largest_connection_is_closed_beyond_budget() {
         let memory = ClientMemory::new(1000);
         let [(small, mut small_closed), (large, mut large_closed)] =
             ["a", "b"].map(|client| memory.open(client));
-        let _small = small.account().hold(300, 0);
-        let mut held = large.account().hold(700, 0);
+        let _small = small.account().hold_bytes(300);
+        let mut held = large.account().hold_bytes(700);
         assert!(large_closed.try_recv().is_err(), "the budget is not exceeded");
-        held.set(701, 0);
+        held.set_bytes(701);
         assert_eq!(large_closed.try_recv(), Ok(701));
         assert!(small_closed.try_recv().is_err());
         drop((held, large));
-        let _more = small.account().hold(700, 0);
+        let _more = small.account().hold_bytes(700);
         assert!(small_closed.try_recv().is_err(), "the memory of the closed connection is free");
     }
 
@@ -294,7 +359,7 @@ mod tests {
         let (open, _closed) = memory.open("a");
         let counted = |value: Bytes| {
             let _piece = open.account().hold_piece(value, false, true);
-            memory.used.lock().bytes - CALL_BYTES
+            open.account().held().bytes - PIECE_BYTES - TABLE_BYTES
         };
         let value = Bytes::from(vec![1; 1 << 20]);
         assert_eq!(counted(value.clone()), SHARED_BYTES_MAX);
@@ -310,7 +375,7 @@ mod tests {
         drop(piece);
         assert_eq!((open.account().calls(), &rest[..]), (1, &b"ply"[..]));
         drop(rest);
-        assert_eq!((open.account().calls(), memory.used.lock().bytes), (0, 0));
+        assert_eq!((open.account().calls(), open.account().held().bytes), (0, TABLE_BYTES));
     }
 
     #[tokio::test]

@@ -8,12 +8,17 @@
 //! 1024 descriptors = 150 for the member + 874 connections, of all listeners together
 //! ```
 //!
-//! The peer port must not let connections wait for others: idle ones would keep out heartbeats and identity call-backs.
-//! So the connections of admitted members do not count, and a new connection evicts the oldest of the rest.
+//! A waiting caller must not depend on the goodwill of strangers. So a new connection evicts an old one of these kinds:
+//!
+//! | limit | evicts | so that idle connections cannot keep out |
+//! |---|---|---|
+//! | clients | a TLS handshake, or a connection to a listener without gRPC | gRPC clients |
+//! | metrics | any connection | probes |
+//! | peers | a caller that is not admitted; admitted members do not count | heartbeats and identity call-backs |
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
@@ -22,22 +27,31 @@ use tokio::runtime::Handle;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::AbortHandle;
 
+use super::client_memory::Account;
 use super::threads::{Assignment, ClientThreads};
 
 /// Descriptors that connections leave to the member, as in etcd. The member has about 20 files open. Each
 /// listener may hold one more connection, which waits for the limit.
 const RESERVED_FILES: u64 = 150;
 
-/// The most connections of health checks and metrics, on ports of their own. They take descriptors from the
-/// reserve of the member, so that a member whose clients use all others still answers probes.
-const PROBES_MAX: usize = 50;
-
+/// Connections of health checks and metrics, on ports of their own, that take descriptors from the reserve. So a member
+/// whose clients use all others still answers probes.
+const PROBES_MIN: u64 = 50;
+/// Up to this number, such connections get one in [`FILES_PER_PROBE`] descriptors.
+const PROBES_MAX: u64 = 500;
+const FILES_PER_PROBE: u64 = 64;
 /// The most connections on the peer port whose callers are not admitted. They use the reserve too. Each member needs
 /// about three, for a few round trips.
 const UNADMITTED_PEERS_MAX: usize = 48;
-/// The pause before an eviction. However fast connections arrive, each lives for [`UNADMITTED_PEERS_MAX`] pauses. A
-/// listener's full backlog still drains within the 5 s that a call-back waits.
-const EVICTION_PAUSE: Duration = Duration::from_millis(3);
+
+/// However fast connections arrive, each lives for a minimum time. For probes, that time is this much for each
+/// connection of the limit. So a listener's full backlog drains within the second that a probe waits.
+const PROBE_AGE_PER_CONNECTION: Duration = Duration::from_micros(400);
+/// The same time on the peer port. The backlog drains within the 5 s that a call-back waits.
+const PEER_AGE_MIN: Duration = Duration::from_millis(150);
+const CLIENT_AGE_MIN: Duration = Duration::from_secs(1);
+/// A waiting connection tries again to evict another after this time.
+const EVICTION_RETRY: Duration = Duration::from_secs(1);
 
 /// A limit below this many connections is logged as a warning.
 const FEW_CONNECTIONS: usize = 1000;
@@ -61,22 +75,53 @@ pub struct ConnectionLimit {
     free: Arc<Semaphore>,
     connections_max: usize,
     last_warning: Arc<Mutex<Option<Instant>>>,
-    /// Set on the peer port.
-    evictable: Option<Arc<Mutex<Tasks>>>,
+    /// `None` if new connections only wait.
+    eviction: Option<Eviction>,
 }
 
-/// The tasks of connections, oldest first.
-type Tasks = VecDeque<(Weak<Slot>, AbortHandle)>;
+#[derive(Clone)]
+struct Eviction {
+    /// The connections that may be evictable, oldest first.
+    tasks: Arc<Mutex<VecDeque<Task>>>,
+    age_min: Duration,
+    /// Names the listeners in the log.
+    flag: &'static str,
+}
 
-/// Counts one connection until it is dropped or exempt.
+/// The result of an attempt to evict a connection.
+enum Attempt {
+    Evicted { flag: &'static str },
+    TooYoung { wait: Duration },
+    NoCandidate,
+}
+
+struct Task {
+    slot: Weak<Slot>,
+    opened: Instant,
+    handle: AbortHandle,
+}
+
+/// Counts one connection until it ends or is exempt.
+#[derive(Default)]
 pub(crate) struct Slot {
     permit: Mutex<Option<OwnedSemaphorePermit>>,
+    is_kept: AtomicBool,
     is_exempt: AtomicBool,
+    account: OnceLock<Account>,
 }
 
+/// Frees a slot when its connection ends, even if a request still refers to the slot.
+struct Occupied(Arc<Slot>);
+
 impl Slot {
+    /// Protects the connection from eviction. It still counts.
+    pub(crate) fn keep(&self) {
+        self.is_kept.store(true, Relaxed);
+    }
+
     /// Takes the connection out of the limit. It is never evicted afterwards.
     pub(crate) fn exempt(&self) {
+        self.keep();
         self.is_exempt.store(true, Relaxed);
         self.permit.lock().take();
     }
@@ -84,6 +129,53 @@ impl Slot {
     pub(crate) fn is_exempt(&self) -> bool {
         self.is_exempt.load(Relaxed)
     }
+
+    /// Lets idle connections be evicted before this one while `account` has a request.
+    pub(crate) fn spare_while_busy(&self, account: &Account) {
+        self.account.get_or_init(|| account.clone());
+    }
+}
+
+impl Drop for Occupied {
+    fn drop(&mut self) {
+        self.0.keep();
+        self.0.permit.lock().take();
+    }
+}
+
+impl Task {
+    fn is_evictable(&self) -> bool {
+        self.slot.upgrade().is_some_and(|slot| !slot.is_kept.load(Relaxed))
+    }
+
+    fn is_busy(&self) -> bool {
+        self.slot.upgrade().is_some_and(|slot| slot.account.get().is_some_and(Account::is_busy))
+    }
+}
+
+impl Eviction {
+    fn new(age_min: Duration, flag: &'static str) -> Option<Self> {
+        Some(Self { tasks: Arc::default(), age_min, flag })
+    }
+
+    /// Evicts the oldest idle connection of the older half, or the oldest of all.
+    fn evict(&self) -> Attempt {
+        let mut tasks = self.tasks.lock();
+        tasks.retain(Task::is_evictable);
+        let idle = tasks.iter().take(tasks.len() / 2).position(|task| !task.is_busy());
+        let at = idle.unwrap_or(0);
+        let Some(task) = tasks.get(at) else { return Attempt::NoCandidate };
+        if let Some(wait) = self.age_min.checked_sub(task.opened.elapsed()) {
+            return Attempt::TooYoung { wait };
+        }
+        task.handle.abort();
+        tasks.remove(at);
+        Attempt::Evicted { flag: self.flag }
+    }
+}
+
+fn probes_max(open_files_max: u64) -> u64 {
+    (open_files_max / FILES_PER_PROBE).clamp(PROBES_MIN, PROBES_MAX)
 }
 
 impl ConnectionLimit {
@@ -112,37 +204,43 @@ impl ConnectionLimit {
             return Err(TooFewFiles { open_files_max });
         }
         // The default number of threads would still fit into the reserve.
-        let connections_max = (open_files_max - RESERVED_FILES).saturating_sub(thread_files).max(1);
+        let other_files = thread_files + probes_max(open_files_max) - PROBES_MIN;
+        let connections_max = (open_files_max - RESERVED_FILES).saturating_sub(other_files).max(1);
         let connections_max = usize::try_from(connections_max).unwrap_or(usize::MAX);
         let connections_max = connections_max.min(Semaphore::MAX_PERMITS);
         if connections_max < FEW_CONNECTIONS {
             tracing::warn!(connections_max, open_files_max, "the limit of open files is low");
         }
-        Ok(Self::new(connections_max))
+        let eviction = Eviction::new(CLIENT_AGE_MIN, "--listen-client-urls");
+        Ok(Self { eviction, ..Self::new(connections_max) })
     }
 
     /// Returns the limit for ports that serve only health and metrics.
     pub fn for_probes() -> Self {
-        Self::new(PROBES_MAX)
+        let probes_max = probes_max(getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX));
+        let age_min = PROBE_AGE_PER_CONNECTION * probes_max as u32;
+        let eviction = Eviction::new(age_min, "--listen-metrics-urls");
+        Self { eviction, ..Self::new(probes_max as usize) }
     }
 
     /// Returns the limit for the peer port.
     pub(crate) fn for_peers() -> Self {
-        Self { evictable: Some(Arc::default()), ..Self::new(UNADMITTED_PEERS_MAX) }
+        let eviction = Eviction::new(PEER_AGE_MIN, "--listen-peer-urls");
+        Self { eviction, ..Self::new(UNADMITTED_PEERS_MAX) }
     }
 
     pub(crate) fn new(connections_max: usize) -> Self {
         let free = Arc::new(Semaphore::new(connections_max));
-        Self { free, connections_max, last_warning: Arc::default(), evictable: None }
+        Self { free, connections_max, last_warning: Arc::default(), eviction: None }
     }
 
     /// Waits until one more connection fits.
     pub(super) async fn acquire(&self) -> Arc<Slot> {
-        let permit = match &self.evictable {
-            Some(tasks) => self.permit_by_eviction(tasks).await,
-            None => self.permit_by_waiting().await,
+        let permit = match Arc::clone(&self.free).try_acquire_owned() {
+            Ok(permit) => permit,
+            Err(_) => self.permit_beyond_limit().await,
         };
-        Arc::new(Slot { permit: Mutex::new(Some(permit)), is_exempt: AtomicBool::new(false) })
+        Arc::new(Slot { permit: Mutex::new(Some(permit)), ..Slot::default() })
     }
 
     /// Runs a connection until it ends or is evicted.
@@ -153,53 +251,57 @@ impl ConnectionLimit {
         connection: impl Future<Output = ()> + Send + 'static,
     ) {
         // Without the box, the task would have space for the large future twice.
-        let (counted, connection) = (Arc::downgrade(&slot), Box::pin(connection));
+        let connection = Box::pin(connection);
+        let counted = Arc::downgrade(&slot);
+        let occupied = Occupied(slot);
         let task = runtime.spawn(async move {
             connection.await;
-            drop((slot, assignment));
+            drop((occupied, assignment));
         });
-        if let Some(tasks) = &self.evictable {
-            let mut tasks = tasks.lock();
-            tasks.retain(|(slot, _)| slot.strong_count() > 0);
-            tasks.push_back((counted, task.abort_handle()));
+        if let Some(eviction) = &self.eviction {
+            let mut tasks = eviction.tasks.lock();
+            // Pruning only before the queue grows keeps the cost for each connection constant.
+            if tasks.len() == tasks.capacity() {
+                tasks.retain(Task::is_evictable);
+                let len = tasks.len();
+                tasks.reserve(len);
+            }
+            let handle = task.abort_handle();
+            tasks.push_back(Task { slot: counted, opened: Instant::now(), handle });
         }
     }
 
-    async fn permit_by_eviction(&self, tasks: &Mutex<Tasks>) -> OwnedSemaphorePermit {
+    /// Waits for the end of another connection, and evicts one if that is allowed.
+    async fn permit_beyond_limit(&self) -> OwnedSemaphorePermit {
+        let mut permit = std::pin::pin!(Arc::clone(&self.free).acquire_owned());
+        let connections_max = self.connections_max;
         loop {
-            if let Ok(permit) = Arc::clone(&self.free).try_acquire_owned() {
-                return permit;
-            }
-            if self.is_warning_due() {
-                tracing::warn!(
-                    connections_max = self.connections_max,
-                    "closing the oldest connections of unknown callers on the peer port; clients use --listen-client-urls"
-                );
-            }
-            tokio::time::sleep(EVICTION_PAUSE).await;
-            for (slot, task) in tasks.lock().iter() {
-                // An exempt connection has no permit.
-                if let Some(permit) = slot.upgrade().and_then(|slot| slot.permit.lock().take()) {
-                    task.abort();
-                    return permit;
+            let pause = match self.eviction.as_ref().map_or(Attempt::NoCandidate, Eviction::evict) {
+                Attempt::Evicted { flag } => {
+                    if self.is_warning_due() {
+                        tracing::warn!(
+                            flag,
+                            connections_max,
+                            "closing the oldest connections of unknown callers, because new ones wait"
+                        );
+                    }
+                    EVICTION_RETRY
                 }
+                Attempt::TooYoung { wait } => wait,
+                Attempt::NoCandidate => {
+                    if self.is_warning_due() {
+                        tracing::warn!(
+                            connections_max,
+                            "new connections wait: the limit of open files is reached"
+                        );
+                    }
+                    EVICTION_RETRY
+                }
+            };
+            if let Ok(permit) = tokio::time::timeout(pause, &mut permit).await {
+                return permit.expect("the semaphore is never closed");
             }
         }
-    }
-
-    async fn permit_by_waiting(&self) -> OwnedSemaphorePermit {
-        if let Ok(permit) = Arc::clone(&self.free).try_acquire_owned() {
-            return permit;
-        }
-        if self.is_warning_due() {
-            let connections_max = self.connections_max;
-            tracing::warn!(
-                connections_max,
-                "new connections wait: the limit of open files is reached"
-            );
-        }
-        let permit = Arc::clone(&self.free).acquire_owned().await;
-        permit.expect("the semaphore is never closed")
     }
 
     fn is_warning_due(&self) -> bool {

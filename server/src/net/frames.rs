@@ -10,11 +10,13 @@ use super::authority::replace_authority;
 
 /// The largest HTTP/2 frame that the server receives, in bytes.
 pub(crate) const FRAME_BYTES_MAX: u32 = 256 << 10;
-const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
+pub(super) const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 pub(super) const FRAME_HEAD_BYTES: usize = 9;
-const DATA: u8 = 0;
-const HEADERS: u8 = 1;
+pub(super) const DATA: u8 = 0;
+pub(super) const HEADERS: u8 = 1;
 const END_STREAM: u8 = 0x01;
+pub(super) const PADDED: u8 = 0x08;
+pub(super) const PRIORITY: u8 = 0x20;
 
 #[derive(Default)]
 pub(super) struct Frames {
@@ -80,7 +82,7 @@ impl Frames {
                 self.received.advance(FRAME_HEAD_BYTES);
                 continue;
             }
-            // h2 refuses a frame that is too long. So its bytes need not wait here, where no account counts them.
+            // h2 refuses a frame that is too long. So its bytes need not wait here.
             if kind == HEADERS && payload_bytes <= FRAME_BYTES_MAX {
                 let mut rest = self.received.split_off(self.ready_bytes);
                 if rest.len() < frame_bytes {

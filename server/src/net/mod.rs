@@ -4,28 +4,33 @@
 //! - `threads` spreads the connections of clients over threads.
 //! - `acceptor` runs the TLS handshake, with the files that `tls` keeps current.
 //! - `connection_limit` keeps file descriptors free for the data.
-//! - `client_memory` bounds the memory that clients take.
+//! - `client_memory` counts the memory that callers take, and `budget` bounds it.
+//! - `intake` adds the memory of hyper, which `meter` estimates.
 //! - `client_stream` lets requests wait whose client does not read.
 //! - `frames` and `authority` repair what h2 would refuse. `outbox` merges small writes.
 
 mod acceptor;
 mod authority;
+mod budget;
 mod client_memory;
 mod client_stream;
 mod connection_limit;
 mod frames;
+mod intake;
 mod listener;
+mod meter;
 mod outbox;
 mod threads;
 mod tls;
 
 pub(crate) use acceptor::{Acceptor, Decrypted, caller_ip};
 pub use client_memory::{Account, ClientMemory, OpenAccount};
-pub(crate) use client_memory::{CALLS_MAX, CallMemory};
+pub(crate) use client_memory::{CALLS_MAX, CallMemory, Held, STRANGER_BYTES_MAX};
 pub(crate) use client_stream::ClientStream;
 pub(crate) use connection_limit::Slot;
 pub use connection_limit::{ConnectionLimit, TooFewFiles};
 pub(crate) use frames::FRAME_BYTES_MAX;
+pub(crate) use intake::{CountedBody, Intake, Metered};
 pub(crate) use listener::Stream;
 pub use listener::{ListenError, Listener};
 pub(crate) use quorate_transport::Connector;

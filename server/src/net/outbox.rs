@@ -14,7 +14,7 @@ use bytes::{Buf as _, BytesMut};
 use tokio::io::AsyncWrite;
 use tokio::time::Sleep;
 
-/// The most bytes that wait. No account counts them.
+/// The most bytes that wait.
 const UNSENT_BYTES_MAX: usize = 64 << 10;
 /// The longest time that the reply to a ping waits for other bytes.
 const PONG_DELAY: Duration = Duration::from_millis(5);

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use quorate_transport::{PortTls, Reloader};
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 use crate::config::PortConfig;
@@ -19,8 +19,6 @@ use crate::telemetry::{IntCounter, IntGauge, Metrics};
 
 /// The time between two reads of the files. A change takes two reads.
 const RELOAD_INTERVAL: Duration = Duration::from_millis(500);
-/// The most handshakes at a time. Each may hold about 100 KiB.
-const HANDSHAKES_MAX: usize = 2048;
 /// A caller's refusal is logged once in this time, and so is a problem with the files.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
 /// The most refusals that are logged in that time.
@@ -40,7 +38,6 @@ pub(crate) struct Tls {
     /// Notifies only if the CA bundle or the CRL has changed.
     pub(super) files: watch::Sender<Arc<PortTls>>,
     thread: tokio::runtime::Handle,
-    pub(super) handshakes: Semaphore,
     dialed: Mutex<Vec<Weak<DialedWith>>>,
     logged_refusals: Mutex<HashSet<(Option<IpAddr>, String)>>,
     refusals: IntCounter,
@@ -64,7 +61,6 @@ impl Tls {
             config,
             files: watch::Sender::new(reloader.current().clone()),
             thread: runtime.handle().clone(),
-            handshakes: Semaphore::new(HANDSHAKES_MAX),
             dialed: Mutex::default(),
             logged_refusals: Mutex::default(),
             refusals: metrics.tls.handshake_failures.with_label_values(&[port]),

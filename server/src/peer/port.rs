@@ -5,6 +5,8 @@
 //!
 //! A caller with a certificate gets no answer at all unless the certificate is that of a peer.
 //!
+//! Until then, the callers share a small budget of memory.
+//!
 //! The check of the greeting only lifts limits. `service` still checks the caller of each request.
 
 use std::convert::Infallible;
@@ -15,6 +17,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use bytes::{Bytes, BytesMut};
+use futures_util::FutureExt as _;
 use http::{Request, Response};
 use http_body::{Body, Frame};
 use hyper::body::Incoming;
@@ -25,12 +28,16 @@ use quorate_proto::quoratepb::Greeting;
 use quorate_proto::quoratepb::peer_server::{PeerServer, SERVICE_NAME};
 use quorate_transport::Certificate;
 use tokio::sync::OnceCell;
+use tokio_util::either::Either;
 use tonic::Status;
 use tonic::codegen::Service as _;
 
 use super::SILENCE_MAX;
 use super::service::Service;
-use crate::net::{Acceptor, ClientThreads, ConnectionLimit, Listener, Slot, Stream, caller_ip};
+use crate::net::{
+    Acceptor, ClientMemory, ClientThreads, ConnectionLimit, CountedBody, Intake, Listener,
+    STRANGER_BYTES_MAX, Slot, Stream, caller_ip,
+};
 
 /// The largest request of a peer, in bytes: one entry may be as long as the log takes.
 const REQUEST_BYTES_MAX: usize = 512 << 20;
@@ -57,20 +64,30 @@ pub(super) async fn serve(
         .keep_alive_interval(SILENCE_MAX / 2)
         .keep_alive_timeout(SILENCE_MAX / 2);
     let service = Arc::new(service);
+    let strangers = ClientMemory::new(STRANGER_BYTES_MAX);
     let serve = |socket: Stream, slot| {
         let (service, acceptor, http) = (Arc::clone(&service), acceptor.clone(), http.clone());
+        let strangers = strangers.clone();
         async move {
             let address = caller_ip(&socket);
             let Some((stream, mut session)) = acceptor.accept(socket).await else { return };
             let certificate = session.certificate();
-            let caller = Arc::new(Caller { slot, address, certificate, is_peer: OnceCell::new() });
-            let answer = service_fn(move |request| {
-                answer(Arc::clone(&service), Arc::clone(&caller), request)
-            });
+            let (open, over_budget) = strangers.open("");
+            let intake = Intake::new(&open.account(), matches!(stream, Either::Right(_)));
+            let stream = TokioIo::new(intake.meter(stream));
+            let is_peer = OnceCell::new();
+            let caller = Arc::new(Caller { slot, intake, address, certificate, is_peer });
+            let answer =
+                service_fn(|request| answer(Arc::clone(&service), Arc::clone(&caller), request));
             tokio::select! {
-                end = http.serve_connection(TokioIo::new(stream), answer) => {
+                end = caller.intake.serve(http.serve_connection(stream, answer)) => {
                     tracing::debug!(?end, "connection of a peer ended");
                 }
+                Ok(bytes) = over_budget => tracing::warn!(
+                    address = address.map(tracing::field::display),
+                    bytes,
+                    "closed a connection on the peer port, because unknown callers hold too much memory"
+                ),
                 () = session.rejected() => {}
             }
         }
@@ -81,6 +98,7 @@ pub(super) async fn serve(
 /// The other end of a connection.
 struct Caller {
     slot: Arc<Slot>,
+    intake: Intake,
     address: Option<IpAddr>,
     certificate: Option<Arc<Certificate>>,
     is_peer: OnceCell<()>,
@@ -96,12 +114,27 @@ impl Caller {
     }
 }
 
-async fn answer(
+/// Counts a request at once, and returns the future of its response.
+fn answer(
     service: Arc<Service>,
     caller: Arc<Caller>,
     request: Request<Incoming>,
+) -> impl Future<Output = Result<Response<tonic::body::Body>, Infallible>> {
+    let (request, head) = caller.intake.admit(request);
+    let memory = request.body().memory.clone();
+    if !caller.slot.is_exempt() {
+        // The buffers of `RequestBody` and of tonic.
+        memory.keep(0, 2 * UNADMITTED_BYTES_MAX);
+    }
+    let request = request.map(|rest| RequestBody { head: BytesMut::new(), rest });
+    route(service, caller, request).inspect(move |_| drop((head, memory)))
+}
+
+async fn route(
+    service: Arc<Service>,
+    caller: Arc<Caller>,
+    mut request: Request<RequestBody>,
 ) -> Result<Response<tonic::body::Body>, Infallible> {
-    let mut request = request.map(|rest| RequestBody { head: BytesMut::new(), rest });
     let Some((_, method)) = request.uri().path().split_once(SERVICE_NAME) else {
         let reason = "this port is for other members; clients use --listen-client-urls";
         return Ok(Status::unimplemented(reason).into_http());
@@ -113,7 +146,10 @@ async fn answer(
     if !slot.is_exempt() && GREETED.contains(&method) {
         let admitted = async { service.member()?.check(request.body_mut().greeting().await).await };
         match admitted.await {
-            Ok(_) => slot.exempt(),
+            Ok(_) => {
+                slot.exempt();
+                caller.intake.exempt();
+            }
             Err(status) => return Ok(status.into_http()),
         }
     }
@@ -124,7 +160,7 @@ async fn answer(
 struct RequestBody {
     /// The bytes that were read for the greeting. tonic reads them again.
     head: BytesMut,
-    rest: Incoming,
+    rest: CountedBody,
 }
 
 impl RequestBody {
@@ -136,8 +172,10 @@ impl RequestBody {
                 && let len = UNADMITTED_BYTES_MAX.min(u32::from_be_bytes(len) as usize)
                 && let Some(start) = message.get(..len)
             {
-                return Greeting::decode_length_delimited(start.strip_prefix(&[GREETING_TAG])?)
-                    .ok();
+                let greeting = start.strip_prefix(&[GREETING_TAG])?;
+                let greeting = Greeting::decode_length_delimited(greeting).ok()?;
+                self.rest.memory.keep(0, greeting.peer_urls.capacity() * size_of::<String>());
+                return Some(greeting);
             }
             let frame = poll_fn(|cx| Pin::new(&mut self.rest).poll_frame(cx)).await?.ok()?;
             self.head.extend_from_slice(frame.data_ref()?);

@@ -12,6 +12,9 @@ use super::interval_tree::IntervalTree;
 use super::stream::StreamId;
 use crate::mvcc::{KeyRange, RangeEnd};
 
+/// The memory of a group with the watchers of one stream, beside its keys.
+const GROUP_BYTES: usize = 1 << 10;
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct GroupId(pub(super) u64);
 
@@ -40,6 +43,12 @@ impl Group {
             previous_wanted: 0,
             changed_at: None,
         }
+    }
+
+    /// Returns the memory that the group would take if it had only one stream.
+    pub(super) fn bytes(&self) -> usize {
+        let end_bytes = if let RangeEnd::Before(end) = &self.range.end { end.len() } else { 0 };
+        GROUP_BYTES + self.range.start.len() + end_bytes
     }
 
     /// Adds a watcher. Returns whether it is the first of its stream.

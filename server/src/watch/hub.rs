@@ -128,6 +128,11 @@ impl Hub {
         self.lock().takes_requests(stream)
     }
 
+    /// Returns an estimate of the memory that the watchers of a stream take.
+    pub(crate) fn watcher_bytes(&self, stream: StreamId) -> usize {
+        self.lock().streams.get(&stream).map_or(0, |stream| stream.watcher_bytes)
+    }
+
     /// Appends the next responses of a stream to `responses`.
     ///
     /// If this returns [`Pulled::Idle`], the hub calls `waker` as soon as there are more.

@@ -11,6 +11,9 @@ use super::responses::Notice;
 use super::stream::{Interest, NOTICES_MAX, QueuedNotice, Stream, StreamId, Watcher};
 use crate::mvcc::{Bounds, KeyRange, Revision};
 
+/// The memory of a watcher beside its group.
+const WATCHER_BYTES: usize = 128;
+
 #[derive(Debug)]
 pub(super) struct State {
     /// Streams may have every event up to this main revision.
@@ -111,6 +114,7 @@ impl State {
         };
         if let Some(stream) = self.streams.get_mut(&id) {
             stream.watchers.insert(watch_id, watcher);
+            stream.watcher_bytes += WATCHER_BYTES;
             stream.created_count += 1;
         }
         self.counts.watchers += 1;
@@ -131,6 +135,7 @@ impl State {
     pub(super) fn remove(&mut self, id: StreamId, watch_id: i64) -> bool {
         let Some(stream) = self.streams.get_mut(&id) else { return false };
         let Some(watcher) = stream.watchers.remove(&watch_id) else { return false };
+        stream.watcher_bytes -= WATCHER_BYTES;
         stream.lagging.remove(&watch_id);
         self.history.finish_watcher(id, watch_id);
         self.leave_group(id, watch_id, &watcher);
@@ -190,6 +195,7 @@ impl State {
             self.previous_wanted += usize::from(wants_previous);
             if group.add(id, watch_id) {
                 group.idle.insert(id);
+                self.streams.entry(id).and_modify(|stream| stream.watcher_bytes += group.bytes());
             }
         }
         group_id
@@ -206,6 +212,7 @@ impl State {
             && let Some(stream) = self.streams.get_mut(&id)
         {
             stream.ready.remove(watcher.group);
+            stream.watcher_bytes -= group.bytes();
         }
         if group.watchers.is_empty()
             && let Some(group) = self.groups.remove(&watcher.group)

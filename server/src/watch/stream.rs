@@ -77,6 +77,8 @@ pub(super) struct QueuedNotice {
 #[derive(Debug, Default)]
 pub(super) struct Stream {
     pub(super) watchers: BTreeMap<i64, Watcher>,
+    /// An estimate of the memory that the watchers and their groups take.
+    pub(super) watcher_bytes: usize,
     /// Watchers that a compaction has canceled. As in etcd, their watch IDs stay taken until the client cancels
     /// them too.
     pub(super) compacted: BTreeSet<i64>,

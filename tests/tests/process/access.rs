@@ -282,3 +282,50 @@ fn audit_log_has_actions_and_no_secrets() -> Outcome {
     assert_eq!(grep.args(["-rqF", &password("")]).arg(server.data_dir()).status()?.code(), Some(1));
     Ok(())
 }
+
+#[test]
+fn failures_of_strangers_are_rate_limited() -> Outcome {
+    const PUTS: usize = 1000;
+    const LINES_PER_SECOND: usize = 20;
+    let mut server = Server::start(&program().with(&["--quorate-audit-writes"]))?;
+    let root = Login::secure(&server.url())?;
+    let stranger = Login::anonymous(&server.url())?;
+    let began = std::time::Instant::now();
+    for client in [&stranger, &root] {
+        (0..PUTS).for_each(|_| assert_eq!(verdict(client.put("", "")), "key is not provided"));
+    }
+    let lines_max = LINES_PER_SECOND * (began.elapsed().as_secs() as usize + 2);
+    server.terminate()?;
+    let log = server.log();
+    let failures = log.lines().filter(|line| line.contains("key is not provided"));
+    let (of_root, anonymous): (Vec<_>, Vec<_>) = failures.partition(|line| line.contains("root"));
+    assert_eq!(of_root.len(), PUTS);
+    ensure!((1..=lines_max).contains(&anonymous.len()), "{} lines", anonymous.len());
+    Ok(())
+}
+
+#[test]
+fn new_password_ends_snapshot_and_range_stream() -> Outcome {
+    let server = Server::start(&program())?;
+    let root = Login::secure(&server.url())?;
+    // The streams are far longer than the client's window.
+    let value = "v".repeat(1 << 20);
+    (0..40).try_for_each(|key| root.put(&format!("k{key}"), &value))?;
+    let range = pb::RangeRequest { key: "k".into(), range_end: "l".into(), ..Default::default() };
+    let readers = [root.at(&server.url())?, root.at(&server.url())?];
+    let streams = [
+        readers[0].open::<()>("Maintenance/Snapshot", ())?,
+        readers[1].open::<()>("KV/RangeStream", range)?,
+    ];
+    let change = pb::AuthUserChangePasswordRequest {
+        name: "root".into(),
+        password: "new".into(),
+        ..Default::default()
+    };
+    root.send("Auth/UserChangePassword", change)?;
+    for (reader, mut stream) in readers.iter().zip(streams) {
+        let end = std::iter::repeat_with(|| reader.next(&mut stream)).find(Result::is_err);
+        assert_eq!(end.map(verdict).as_deref(), Some(INVALID));
+    }
+    Ok(())
+}

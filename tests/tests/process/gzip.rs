@@ -18,7 +18,7 @@ use super::{Outcome, on_both, runtime};
 
 const PUT: &str = "/etcdserverpb.KV/Put";
 
-fn framed(is_compressed: bool, bytes: &[u8]) -> Vec<u8> {
+pub(super) fn framed(is_compressed: bool, bytes: &[u8]) -> Vec<u8> {
     [&[is_compressed.into()][..], &(bytes.len() as u32).to_be_bytes(), bytes].concat()
 }
 

@@ -32,6 +32,7 @@ mod runbooks;
 mod services;
 mod snapshots;
 mod start_and_stop;
+mod strangers;
 mod traces;
 
 use anyhow::Context as _;

@@ -101,6 +101,37 @@ fn stalled_handshakes_cause_no_election() -> Outcome {
     Ok(())
 }
 
+/// The strangers want more file descriptors and more memory than the member has for them.
+#[test]
+fn new_client_displaces_stalled_handshakes() -> Outcome {
+    let files = TlsFiles::new()?;
+    // The start of a hello of 65,000 bytes, in records of 16,000.
+    let mut record = b"\x16\x03\x01\x3e\x80\x01\0\xfd\xe8".to_vec();
+    record.resize(5 + 16_000, 0);
+    for (open_files, hello, sign) in [
+        (200, &record[..6], "closing the oldest connections"),
+        (1000, &record.repeat(3)[..], "too many TLS handshakes are unfinished"),
+    ] {
+        let wrapper = vec!["prlimit".to_owned(), format!("--nofile={open_files}")];
+        let program =
+            quorate().with_tls(&files).with(&[PATIENT, "--quorate-client-bytes=16000000"]);
+        let mut server = Server::start(&program.wrapped(wrapper))?;
+        let mut early = Session::open(&server.url())?;
+        early.put("k".into(), "before".into())?;
+        let mut stalled = Vec::new();
+        for _ in 0..150 {
+            let mut socket = TcpStream::connect(server.address())?;
+            // Fails if the member closes the connection first.
+            let _ = socket.write_all(hello);
+            stalled.push(socket);
+        }
+        server.wait_log(sign, DEADLINE)?;
+        Session::open(&server.url())?.put("k".into(), "new".into())?;
+        early.put("k".into(), "after".into())?;
+    }
+    Ok(())
+}
+
 fn with_schemes(url: &str, schemes: &[&str]) -> String {
     schemes.iter().map(|scheme| url.replace("http", scheme)).collect::<Vec<_>>().join(",")
 }

@@ -35,6 +35,15 @@ pub(crate) enum Logged {
     Always,
 }
 
+/// The kinds of lines. A caller without any credential can cause the first two, so each of them is rate-limited.
+#[derive(Clone, Copy)]
+enum Line {
+    /// A denial, a failed login, or a request that an anonymous caller has cancelled.
+    Warning,
+    AnonymousFailure,
+    Unlimited,
+}
+
 /// The keys, users or members that a request is about.
 #[derive(Default)]
 pub(crate) struct Subject(Vec<u8>);
@@ -189,9 +198,12 @@ impl<'a> Entry<'a> {
     pub(crate) fn end(mut self, error: Option<&Status>) {
         let is_denied = error.is_some_and(Refusal::is_denial);
         if std::mem::take(&mut self.is_due) || is_denied {
-            // Any client can cause denials and failed logins, so their lines are rate-limited.
-            let is_limited = is_denied || (error.is_some() && self.method == LOGIN);
-            self.write(error.map_or("ok", Status::message), is_limited);
+            let line = match error {
+                Some(_) if is_denied || self.method == LOGIN => Line::Warning,
+                Some(_) if self.user().is_empty() => Line::AnonymousFailure,
+                _ => Line::Unlimited,
+            };
+            self.write(error.map_or("ok", Status::message), line);
         }
     }
 
@@ -203,14 +215,21 @@ impl<'a> Entry<'a> {
         }
     }
 
-    fn write(&self, result: &str, is_limited: bool) {
+    fn write(&self, result: &str, line: Line) {
         let (user, method, address) = (self.user(), self.method, self.caller.account.to_string());
         let serial = self.caller.certificate().map(|(_, serial)| serial);
         let subject = self.subject.escaped();
-        if is_limited {
-            tracing::warn!(user, serial, address, method, subject, result, "audit");
-        } else {
-            tracing::info!(target: AUDIT, user, serial, address, method, subject, result, "audit");
+        // The log limits the lines of each call site, unless their target is `AUDIT`.
+        match line {
+            Line::Warning => {
+                tracing::warn!(user, serial, address, method, subject, result, "audit");
+            }
+            Line::AnonymousFailure => {
+                tracing::info!(user, serial, address, method, subject, result, "audit");
+            }
+            Line::Unlimited => {
+                tracing::info!(target: AUDIT, user, serial, address, method, subject, result, "audit");
+            }
         }
     }
 }
@@ -218,7 +237,8 @@ impl<'a> Entry<'a> {
 impl Drop for Entry<'_> {
     fn drop(&mut self) {
         if self.is_due {
-            self.write("cancelled; the outcome is unknown", self.user().is_empty());
+            let line = if self.user().is_empty() { Line::Warning } else { Line::Unlimited };
+            self.write("cancelled; the outcome is unknown", line);
         }
         // A lock sends requests of its own. The client's request ends last, so its details stay.
         let details = (self.user().to_owned(), std::mem::take(&mut self.subject));

@@ -8,6 +8,7 @@
 //! | a command of the Raft log | again in apply, on every member |
 //! | a read | after its revision is fixed |
 //! | a watcher | again before its next event, whenever the users have changed |
+//! | a snapshot, a `RangeStream` | again before each message |
 //! | a change of the members | after a read index |
 
 pub(super) mod audit;
@@ -64,6 +65,7 @@ impl Context {
                     token.author.get().cloned().or_else(|| tokens.verify(&token.text, store));
                 let author = author.ok_or(AuthError::InvalidToken)?;
                 token.author.get_or_init(|| author.clone());
+                caller.account.note_credential();
                 Ok(author)
             }
             None => {

@@ -24,18 +24,18 @@ use http::request::Parts;
 use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode};
 use http_body::Frame;
 use http_body_util::{Full, StreamBody};
-use hyper::body::Incoming;
 use tonic::{Code, Status};
 
 use self::replies::Replies;
 use self::requests::{Input, Requests, Upload};
 use self::routes::Route;
-use super::body::{ReplyBody, Source};
+use super::body::ReplyBody;
 use super::dispatch::Api;
 use super::headers;
+use super::request_body::Source;
 use crate::api::caller::Caller;
 use crate::api::errors::Refusal;
-use crate::net::Account;
+use crate::net::{Account, CountedBody};
 
 pub(crate) use routes::is_gateway_path;
 pub(crate) use websocket::{WebSocketSession, accept_websocket, is_websocket};
@@ -51,7 +51,7 @@ const METADATA: [(&str, &str); 4] = [
 ];
 
 /// Answers an HTTP request whose path belongs to the gateway.
-pub(crate) async fn answer(api: Arc<Api>, request: Request<Incoming>) -> Response<ReplyBody> {
+pub(crate) async fn answer(api: Arc<Api>, request: Request<CountedBody>) -> Response<ReplyBody> {
     let (head, body) = request.into_parts();
     let input = Upload::new(body).boxed();
     let call = match Call::new(&head) {
@@ -71,14 +71,14 @@ pub(crate) async fn answer(api: Arc<Api>, request: Request<Incoming>) -> Respons
         Err(status) => error(&status, is_stream),
         Ok(whole) if !is_stream && replies.is_between_messages() => match replies.next().await {
             Some(Err(status)) => refusal(&status),
-            _ => json(Full::new(whole)),
+            _ => json(counted(Full::new(whole))),
         },
         Ok(first) => {
             let pieces = stream::iter([Ok(first)]).chain(replies).map(move |piece| match piece {
                 Err(status) if is_stream => Ok(Frame::data(error_json(&status, true))),
                 piece => piece.map(Frame::data),
             });
-            json(StreamBody::new(pieces))
+            json(counted(StreamBody::new(pieces)))
         }
     }
 }
@@ -139,11 +139,16 @@ fn json_bytes_max(api: &Api) -> usize {
     api.message_bytes_max().saturating_mul(2)
 }
 
-fn json<B>(body: B) -> Response<ReplyBody>
+/// Wraps a body whose pieces are on the client's account.
+fn counted<B>(body: B) -> ReplyBody
 where
     B: http_body::Body<Data = Bytes, Error: Into<tonic::codegen::StdError>> + Send + 'static,
 {
-    let mut response = Response::new(ReplyBody::unrecorded(tonic::body::Body::new(body)));
+    ReplyBody::unrecorded(tonic::body::Body::new(body))
+}
+
+fn json(body: ReplyBody) -> Response<ReplyBody> {
+    let mut response = Response::new(body);
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
     response
 }
@@ -154,7 +159,7 @@ fn refusal(status: &Status) -> Response<ReplyBody> {
 
 /// Returns the response to a call that failed before its first reply.
 fn error(status: &Status, is_stream: bool) -> Response<ReplyBody> {
-    let mut response = json(Full::new(error_json(status, is_stream)));
+    let mut response = json(ReplyBody::whole(error_json(status, is_stream)));
     *response.status_mut() = http_status(status.code());
     if status.code() == Code::Unauthenticated
         && let Ok(reason) = HeaderValue::from_str(status.message())

@@ -48,7 +48,7 @@ impl Replies {
             json: Vec::new(),
             is_whole,
             is_unary: !route.has_reply_stream(),
-            memory: account.hold_call(false),
+            memory: account.hold_call(),
             account,
         }
     }

@@ -8,14 +8,13 @@ use std::time::Duration;
 use bytes::{Buf as _, Bytes, BytesMut};
 use futures_util::stream::{BoxStream, Stream, StreamExt as _};
 use http_body::{Body, Frame};
-use hyper::body::Incoming;
 use prost_reflect::MessageDescriptor;
 use tonic::Status;
 
 use super::from_json::{encode, invalid};
 use super::routes::Route;
 use crate::api::watch::take_front;
-use crate::net::{Account, CallMemory};
+use crate::net::{Account, CallMemory, CountedBody};
 
 /// Objects and lists that may be open at once. The limit bounds the parser's stack.
 const DEPTH_MAX: usize = 100;
@@ -48,7 +47,7 @@ impl Requests {
             objects: Objects { bytes_max: json_bytes_max, ..Objects::default() },
             message: route.request(),
             is_stream: route.has_request_stream(),
-            memory: account.hold_call(false),
+            memory: account.hold_call(),
         }
     }
 
@@ -154,11 +153,11 @@ pub(super) fn too_long(bytes_max: usize) -> Status {
 /// report the reset instead of the error. So the rest of the body is discarded in the background.
 pub(super) struct Upload {
     /// `None` after the end.
-    body: Option<Incoming>,
+    body: Option<CountedBody>,
 }
 
 impl Upload {
-    pub(super) fn new(body: Incoming) -> Self {
+    pub(super) fn new(body: CountedBody) -> Self {
         Self { body: Some(body) }
     }
 }

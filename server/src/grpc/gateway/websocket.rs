@@ -16,7 +16,6 @@ use http::header::{
 };
 use http::request::Parts;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode, Version};
-use hyper::body::Incoming;
 use hyper::upgrade::{OnUpgrade, Upgraded};
 use hyper_util::rt::TokioIo;
 use sha1::{Digest as _, Sha1};
@@ -32,6 +31,7 @@ use tonic::Status;
 use super::requests::too_long;
 use super::{Call, error_json, json_bytes_max, refusal};
 use crate::grpc::{Api, ReplyBody};
+use crate::net::CountedBody;
 
 /// RFC 6455 appends this text to the client's key, section 1.3.
 const KEY_SUFFIX: &str = "258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
@@ -56,7 +56,7 @@ pub(crate) fn is_websocket(headers: &HeaderMap) -> bool {
 /// Answers the opening handshake. The cookie `token` counts only if the caller `trusts_cookie`.
 pub(crate) fn accept_websocket(
     api: Arc<Api>,
-    request: Request<Incoming>,
+    request: Request<CountedBody>,
     trusts_cookie: bool,
 ) -> (Response<ReplyBody>, Option<WebSocketSession>) {
     let (mut head, _) = request.into_parts();
@@ -119,7 +119,7 @@ async fn serve(api: Arc<Api>, call: Call, connection: Upgraded) {
         .max_message_size(Some(bytes_max))
         .max_frame_size(Some(bytes_max));
     // The library collects each message in its own buffer, so the bytes are counted as they arrive.
-    let incomplete = call.account.hold_call(false);
+    let incomplete = call.account.hold_call();
     let counted =
         InspectReader::new(TokioIo::new(connection), |bytes| incomplete.replace(0, bytes.len()));
     let socket = WebSocketStream::from_raw_socket(counted, Role::Server, Some(config)).await;
@@ -128,7 +128,7 @@ async fn serve(api: Arc<Api>, call: Call, connection: Upgraded) {
     let account = call.account.clone();
     let receive = async {
         // The library never shrinks its buffer.
-        let (kept, mut kept_bytes) = (account.hold_call(false), 0);
+        let (kept, mut kept_bytes) = (account.hold_call(), 0);
         while let Some(message) = incoming.next().await {
             match message {
                 Ok(message @ (Message::Text(_) | Message::Binary(_))) => {

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use http::header::{ACCESS_CONTROL_ALLOW_ORIGIN, ALLOW, CONTENT_TYPE};
 use http::{HeaderValue, Method, Response, StatusCode, Uri};
+use parking_lot::Mutex;
 
 use crate::config::{ETCD_CLUSTER_VERSION, ETCD_VERSION};
 use crate::runtime::handle::Handle;
@@ -32,6 +33,8 @@ pub struct StatusPages {
     metrics: Arc<Metrics>,
     apply_level: u32,
     log_sync_max: Duration,
+    /// The last text of `/metrics`, and when its rendering began.
+    rendered: Mutex<Option<(Instant, String)>>,
 }
 
 /// The page that a path names.
@@ -53,14 +56,14 @@ impl StatusPages {
         apply_level: u32,
         log_sync_max: Duration,
     ) -> Self {
-        Self { handle, metrics, apply_level, log_sync_max }
+        Self { handle, metrics, apply_level, log_sync_max, rendered: Mutex::default() }
     }
 
     pub async fn answer(&self, method: &Method, uri: &Uri, set: PageSet) -> Page {
         let Some(route) = route(uri.path(), set) else { return not_found() };
         let query = Query::parse(uri.query().unwrap_or_default());
         match route {
-            Route::Metrics => self.metrics_page(),
+            Route::Metrics => self.metrics_page().await,
             _ if method != Method::GET => method_not_allowed(),
             Route::Health => self.health(&query).await,
             Route::Probe(probe, check) => self.probe(probe, check, &query).await,
@@ -68,11 +71,25 @@ impl StatusPages {
         }
     }
 
-    fn metrics_page(&self) -> Page {
+    /// Requests that arrive together share one rendering. Otherwise a burst would stall the clients of this thread.
+    async fn metrics_page(&self) -> Page {
+        let arrived = Instant::now();
+        tokio::task::yield_now().await;
+        let shared = match &*self.rendered.lock() {
+            Some((began, text)) if *began > arrived => Some(text.clone()),
+            _ => None,
+        };
+        page(StatusCode::OK, TEXT_FORMAT, shared.unwrap_or_else(|| self.render_metrics()))
+    }
+
+    fn render_metrics(&self) -> String {
+        let began = Instant::now();
         gauges::refresh(&self.metrics, &self.handle);
         let stalled = self.stalled().unwrap_or_default();
         self.metrics.own.log_sync_stalled_seconds.set(stalled.as_secs_f64());
-        page(StatusCode::OK, TEXT_FORMAT, self.metrics.text())
+        let text = self.metrics.text();
+        *self.rendered.lock() = Some((began, text.clone()));
+        text
     }
 
     fn version_page(&self) -> Page {

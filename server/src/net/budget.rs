@@ -1,0 +1,262 @@
+//! The memory of all connections of a listener, and the choice of the connection that is closed beyond it. Does no I/O.
+//!
+//! Closing only the largest connection would let many small ones displace a client that does real work. So the
+//! connections form groups by their [`Standing`]. The first group that holds more than a quarter of the budget loses a
+//! connection. If there is no such group, the largest connection is closed.
+//!
+//! An evicted connection frees its memory only once its tasks have run. In a burst, each connection could take the place
+//! of the one before, and all would hold their memory at once. So while evicted connections hold more than the budget,
+//! a caller without a credential cannot grow large.
+
+use std::cmp::Reverse;
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+
+use tokio::sync::oneshot;
+
+/// h2 keeps its tables at their largest size. This is their size for one request, or for one piece of a reply.
+pub(super) const TABLE_BYTES: usize = 512;
+
+/// Up to this size, a connection may grow even in a burst.
+const SMALL_BYTES_MAX: usize = 128 << 10;
+
+#[derive(Default)]
+pub(super) struct Budget {
+    bytes_max: usize,
+    bytes: usize,
+    /// Counts events, to order connections by their last use. The value at the opening is the ID of a connection.
+    clock: u64,
+    connections: HashMap<u64, Connection>,
+    /// The bytes that evicted connections still hold.
+    evicted: HashMap<u64, usize>,
+}
+
+/// The parts of an account that its holders read and write without the budget's lock.
+#[derive(Default)]
+pub(super) struct Flags {
+    /// The caller has shown a valid certificate or token.
+    pub(super) has_credential: AtomicBool,
+    pub(super) is_evicted: AtomicBool,
+}
+
+/// Memory on one account.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+pub(super) struct Amount {
+    pub(super) bytes: usize,
+    /// Open requests, and pieces of replies that wait for the client.
+    pub(super) requests: usize,
+    /// The requests and pieces that belong to unary calls.
+    pub(super) calls: usize,
+}
+
+struct Connection {
+    held: Amount,
+    requests_peak: usize,
+    used_at: u64,
+    flags: Arc<Flags>,
+    close: oneshot::Sender<usize>,
+}
+
+/// The groups of connections, beginning with those whose clients lose least by a reconnect.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Standing {
+    /// The connection has not completed the head of any request.
+    Unused,
+    Idle,
+    Anonymous,
+    Known,
+}
+
+impl Connection {
+    fn standing(&self) -> Standing {
+        match (self.requests_peak, self.held.requests) {
+            (0, _) => Standing::Unused,
+            (_, 0) => Standing::Idle,
+            _ if self.flags.has_credential.load(Relaxed) => Standing::Known,
+            _ => Standing::Anonymous,
+        }
+    }
+
+    /// Orders connections so that the greatest is closed first.
+    fn rank(&self) -> (usize, Reverse<u64>) {
+        let bytes = self.held.bytes;
+        // Connections without requests differ little in size. Among such connections, the last use decides.
+        let size = if self.held.requests == 0 { 1 << bytes.max(1).ilog2() } else { bytes };
+        (size, Reverse(self.used_at))
+    }
+}
+
+impl Budget {
+    pub(super) fn new(bytes_max: usize) -> Self {
+        Self { bytes_max, ..Self::default() }
+    }
+
+    pub(super) fn bytes_max(&self) -> usize {
+        self.bytes_max
+    }
+
+    /// Adds a connection and returns its ID. `close` gets the connection's bytes if it is evicted.
+    pub(super) fn open(&mut self, flags: Arc<Flags>, close: oneshot::Sender<usize>) -> u64 {
+        self.clock += 1;
+        let used_at = self.clock;
+        let connection =
+            Connection { held: Amount::default(), requests_peak: 0, used_at, flags, close };
+        self.connections.insert(self.clock, connection);
+        self.clock
+    }
+
+    pub(super) fn close(&mut self, id: u64) {
+        self.remove(id);
+    }
+
+    pub(super) fn held(&self, id: u64) -> Amount {
+        self.connections.get(&id).map(|connection| connection.held).unwrap_or_default()
+    }
+
+    /// Counts `new` instead of `old` for a connection, and evicts connections until the others fit.
+    pub(super) fn change(&mut self, id: u64, old: Amount, new: Amount) {
+        let Some(connection) = self.connections.get_mut(&id) else {
+            if let Some(bytes) = self.evicted.remove(&id) {
+                self.note_evicted(id, bytes + new.bytes - old.bytes);
+            }
+            return;
+        };
+        let held = &mut connection.held;
+        held.requests = held.requests + new.requests - old.requests;
+        held.calls = held.calls + new.calls - old.calls;
+        let more_tables = held.requests.saturating_sub(connection.requests_peak);
+        let added_bytes = new.bytes + more_tables * TABLE_BYTES;
+        held.bytes = held.bytes + added_bytes - old.bytes;
+        connection.requests_peak += more_tables;
+        if new.requests != old.requests {
+            self.clock += 1;
+            connection.used_at = self.clock;
+        }
+        self.bytes = self.bytes + added_bytes - old.bytes;
+        if new.bytes > old.bytes && self.must_yield(id) {
+            self.evict(id);
+        }
+        while self.bytes > self.bytes_max
+            && let Some(victim) = self.victim()
+        {
+            self.evict(victim);
+        }
+    }
+
+    /// Returns whether a connection must not grow, because earlier victims still hold their memory.
+    fn must_yield(&self, id: u64) -> bool {
+        let is_large_stranger = |connection: &Connection| {
+            connection.held.bytes > SMALL_BYTES_MAX
+                && !connection.flags.has_credential.load(Relaxed)
+        };
+        // One or two greedy clients are no burst.
+        let evicted = self.evicted.values().map(|bytes| (self.bytes_max / 2).min(*bytes));
+        !self.evicted.is_empty()
+            && self.connections.get(&id).is_some_and(is_large_stranger)
+            && evicted.sum::<usize>() > self.bytes_max
+    }
+
+    fn evict(&mut self, id: u64) {
+        let Some(connection) = self.remove(id) else { return };
+        self.note_evicted(id, connection.held.bytes - connection.requests_peak * TABLE_BYTES);
+        connection.flags.is_evicted.store(true, Relaxed);
+        // Fails if the connection ends at this moment.
+        let _ = connection.close.send(connection.held.bytes);
+    }
+
+    fn note_evicted(&mut self, id: u64, bytes: usize) {
+        if bytes > 0 {
+            self.evicted.insert(id, bytes);
+        }
+    }
+
+    fn remove(&mut self, id: u64) -> Option<Connection> {
+        let removed = self.connections.remove(&id)?;
+        self.bytes -= removed.held.bytes;
+        Some(removed)
+    }
+
+    fn victim(&self) -> Option<u64> {
+        let mut group_bytes = [0; Standing::Known as usize + 1];
+        for connection in self.connections.values() {
+            group_bytes[connection.standing() as usize] += connection.held.bytes;
+        }
+        let losing = [Standing::Unused, Standing::Idle, Standing::Anonymous]
+            .into_iter()
+            .find(|group| group_bytes[*group as usize] > self.bytes_max / 4);
+        let candidates = self
+            .connections
+            .iter()
+            .filter(|(_, connection)| losing.is_none_or(|group| connection.standing() == group));
+        candidates.max_by_key(|(_, connection)| connection.rank()).map(|(id, _)| *id)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MIB: usize = 1 << 20;
+
+    /// Opens a connection that holds `bytes` in one request, or without any.
+    fn open(budget: &mut Budget, standing: Standing, bytes: usize) -> Arc<Flags> {
+        let flags = Arc::new(Flags::default());
+        flags.has_credential.store(standing == Standing::Known, Relaxed);
+        let id = budget.open(Arc::clone(&flags), oneshot::channel().0);
+        let own = Amount { bytes, ..Amount::default() };
+        let request = Amount { requests: 1, ..Amount::default() };
+        if standing != Standing::Unused {
+            budget.change(id, Amount::default(), request);
+        }
+        if standing == Standing::Idle {
+            budget.change(id, request, Amount::default());
+        }
+        budget.change(id, Amount::default(), own);
+        flags
+    }
+
+    fn is_evicted(flags: &Arc<Flags>) -> bool {
+        flags.is_evicted.load(Relaxed)
+    }
+
+    #[test]
+    fn many_small_connections_cannot_displace_a_client() {
+        for (client, crowd) in [
+            (Standing::Anonymous, Standing::Unused),
+            (Standing::Anonymous, Standing::Idle),
+            (Standing::Known, Standing::Anonymous),
+        ] {
+            let mut budget = Budget::new(16 * MIB);
+            let client = open(&mut budget, client, 11 * MIB);
+            let crowd: Vec<_> = (0..1000).map(|_| open(&mut budget, crowd, 32 << 10)).collect();
+            assert!(!is_evicted(&client));
+            assert!(is_evicted(&crowd[0]) && !is_evicted(&crowd[999]), "the oldest goes first");
+            assert!(budget.bytes <= 16 * MIB);
+        }
+    }
+
+    #[test]
+    fn burst_cannot_outrun_its_evictions() {
+        let mut budget = Budget::new(16 * MIB);
+        let is_admitted = |_: &_| !is_evicted(&open(&mut budget, Standing::Unused, MIB));
+        let admitted = (0..1000).filter(is_admitted).count();
+        assert!((16..40).contains(&admitted), "{admitted}");
+        assert!(!is_evicted(&open(&mut budget, Standing::Known, 2 * MIB)));
+
+        for (id, bytes) in budget.evicted.clone() {
+            budget.change(id, Amount { bytes, ..Amount::default() }, Amount::default());
+        }
+        assert!(budget.evicted.is_empty());
+        assert!(!is_evicted(&open(&mut budget, Standing::Anonymous, 2 * MIB)));
+    }
+
+    #[test]
+    fn greedy_client_loses_before_few_small_ones() {
+        let mut budget = Budget::new(16 * MIB);
+        let others = [Standing::Unused, Standing::Idle, Standing::Anonymous, Standing::Known]
+            .map(|standing| open(&mut budget, standing, MIB));
+        assert!(is_evicted(&open(&mut budget, Standing::Known, 13 * MIB)));
+        assert!(!others.iter().any(is_evicted));
+    }
+}
