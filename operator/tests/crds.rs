@@ -2,7 +2,13 @@
 
 use std::path::Path;
 
+use kube::Resource;
+use quorate_operator::api::backup::{QuorateBackup, QuorateBackupSchedule};
+use quorate_operator::api::cluster::QuorateCluster;
 use quorate_operator::api::crds;
+use quorate_operator::api::user::QuorateUser;
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
 
 #[test]
 fn written_definitions_are_current() {
@@ -32,4 +38,43 @@ fn every_field_has_a_description() {
     let reference = include_str!("../../docs/kubernetes/api.md");
     let blank: Vec<&str> = reference.lines().filter(|row| row.ends_with("|  |")).collect();
     assert!(blank.is_empty(), "add doc comments in src/api: {blank:#?}");
+}
+
+/// Returns a value that has every field of a schema, and a field of a later version in each struct.
+fn later_value(schema: &Value) -> Value {
+    if let Some(first) = schema["enum"].get(0) {
+        return first.clone();
+    }
+    match schema["type"].as_str() {
+        Some("object") => {
+            let Some(fields) = schema["properties"].as_object() else { return json!({}) };
+            let known = fields.iter().map(|(name, field)| (name.clone(), later_value(field)));
+            known.chain([("laterField".to_owned(), json!({"a": [1]}))]).collect()
+        }
+        Some("array") => json!([later_value(&schema["items"])]),
+        Some("integer" | "number") => json!(1),
+        Some("boolean") => json!(true),
+        // A time is valid for every other text too.
+        _ => json!("2026-01-01T00:00:00Z"),
+    }
+}
+
+fn read_later_object<K: Resource<DynamicType = ()> + DeserializeOwned>() {
+    let file = format!("{}.yaml", K::plural(&()));
+    let (_, yaml) = crds().into_iter().find(|(name, _)| *name == file).expect("the kind has a CRD");
+    let crd: Value = serde_saphyr::from_str(&yaml).expect("a CRD is YAML");
+    let mut object = later_value(&crd["spec"]["versions"][0]["schema"]["openAPIV3Schema"]);
+    assert!(object["spec"]["laterField"].is_object() && object["status"]["laterField"].is_object());
+    object["metadata"] = json!({"name": "demo"});
+    if let Err(error) = serde_json::from_value::<K>(object) {
+        panic!("{file}: {error}");
+    }
+}
+
+#[test]
+fn released_types_read_objects_with_later_fields() {
+    read_later_object::<QuorateCluster>();
+    read_later_object::<QuorateBackup>();
+    read_later_object::<QuorateBackupSchedule>();
+    read_later_object::<QuorateUser>();
 }

@@ -1,12 +1,9 @@
 //! The CustomResourceDefinitions, as `crds/` and the operator's chart have them.
 
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
-use kube::CustomResourceExt as _;
 use serde_json::Value;
 
-use super::backup::{QuorateBackup, QuorateBackupSchedule};
-use super::cluster::QuorateCluster;
-use super::user::QuorateUser;
+use super::added::{ExtendedBackup, ExtendedCluster, ExtendedSchedule, ExtendedUser};
 
 /// Fields whose parts are described elsewhere: by Kubernetes, or as the settings of the members.
 const LARGE_FIELDS: [&str; 7] = [
@@ -22,10 +19,10 @@ const LARGE_FIELDS: [&str; 7] = [
 /// Returns the definition of each kind as YAML, with the name of its file.
 pub fn crds() -> Vec<(&'static str, String)> {
     vec![
-        ("quorateclusters.yaml", definition(QuorateCluster::crd())),
-        ("quoratebackups.yaml", definition(QuorateBackup::crd())),
-        ("quoratebackupschedules.yaml", definition(QuorateBackupSchedule::crd())),
-        ("quorateusers.yaml", definition(QuorateUser::crd())),
+        ("quorateclusters.yaml", definition(ExtendedCluster::crd())),
+        ("quoratebackups.yaml", definition(ExtendedBackup::crd())),
+        ("quoratebackupschedules.yaml", definition(ExtendedSchedule::crd())),
+        ("quorateusers.yaml", definition(ExtendedUser::crd())),
     ]
 }
 

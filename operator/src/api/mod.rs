@@ -1,8 +1,12 @@
 //! The kinds of the group `quorate.io`: the interface between users and the operator.
+//!
+//! The public types keep the fields of release 0.2, and ignore later fields. These go into `added`.
 
+pub(crate) mod added;
 pub mod backup;
 pub mod cluster;
 mod crds;
+pub(crate) mod extended;
 pub mod pods;
 pub mod security;
 pub mod user;

@@ -37,8 +37,10 @@ use serde_json::json;
 
 use self::job::SCHEDULE_LABEL;
 use crate::api::IMAGE;
+use crate::api::added::ExtendedBackup;
 use crate::api::backup::{BackupStatus, QuorateBackup};
 use crate::api::cluster::{LastBackup, QuorateCluster, Snapshot};
+use crate::api::extended::Extended;
 use crate::cluster::validate::pod_error;
 use crate::context::Context;
 use crate::objects::{belongs_to, delete_exactly};
@@ -68,9 +70,9 @@ pub async fn reconcile(
     context: Arc<Context>,
 ) -> kube::Result<Action> {
     let (name, namespace) = (object.name_any(), object.namespace().unwrap_or_default());
-    let backups: Api<QuorateBackup> = Api::namespaced(context.client.clone(), &namespace);
+    let backups: Api<ExtendedBackup> = Api::namespaced(context.client.clone(), &namespace);
     let Some(object) = backups.get_opt(&name).await? else { return Ok(Action::await_change()) };
-    let old = object.status.clone().unwrap_or_default();
+    let old = object.extended_status();
     if object.metadata.deletion_timestamp.is_some() {
         return Ok(Action::await_change());
     }
@@ -82,10 +84,11 @@ pub async fn reconcile(
             .await?;
         let job = jobs.get_opt(&name).await?;
         match is_finished(&old) {
-            true => (old.clone(), job),
+            true => (old.released.clone(), job),
             false => (advance(&object, job.as_ref(), &context).await?, job),
         }
     };
+    let new = Extended { released: new, added: old.added.clone() };
     let is_news = new.phase != old.phase && new.inherited.is_none();
     if is_news && is_complete(&new) {
         record(&object, &context).await?;
@@ -112,7 +115,7 @@ pub async fn reconcile(
 
 /// Records a fact for a later restore. A policy that forbids this must not stop backups.
 async fn annotate(
-    api: &Api<QuorateBackup>,
+    api: &Api<ExtendedBackup>,
     backup: &QuorateBackup,
     key: &str,
     value: String,

@@ -21,10 +21,12 @@ use super::{
     ORIGIN, Outcome, create, end_of, is_asleep, is_complete, is_finished, is_inherited, obstacle,
     refusal, retention, settings_error, volume,
 };
+use crate::api::added::ExtendedSchedule;
 use crate::api::backup::{
     BackupSpec, QuorateBackup, QuorateBackupSchedule, ScheduleSpec, ScheduleStatus, Target,
 };
 use crate::api::cluster::QuorateCluster;
+use crate::api::extended::Extended;
 use crate::context::Context;
 use crate::metrics::ScheduleGauges;
 use crate::objects::delete_exactly;
@@ -53,7 +55,7 @@ pub async fn reconcile(
     context: Arc<Context>,
 ) -> kube::Result<Action> {
     let (name, namespace) = (object.name_any(), object.namespace().unwrap_or_default());
-    let schedules: Api<QuorateBackupSchedule> = Api::namespaced(context.client.clone(), &namespace);
+    let schedules: Api<ExtendedSchedule> = Api::namespaced(context.client.clone(), &namespace);
     let Some(object) =
         schedules.get_opt(&name).await?.filter(|it| it.metadata.deletion_timestamp.is_none())
     else {
@@ -67,7 +69,7 @@ pub async fn reconcile(
         backups: Api::namespaced(context.client.clone(), &namespace),
     };
     let clusters: Api<QuorateCluster> = Api::namespaced(context.client.clone(), &namespace);
-    let (old, mut is_suspended) = (object.status.clone().unwrap_or_default(), object.spec.suspend);
+    let (old, mut is_suspended) = (object.extended_status(), object.spec.suspend);
     let (mut verifies, mut is_changing) = (None, false);
     let kept = async {
         verifies = apis.cron_jobs.get_opt(&format!("{name}-verify")).await?;
@@ -79,24 +81,27 @@ pub async fn reconcile(
     };
     let (mut new, remark) = kept.await.unwrap_or_else(|error| {
         let message = Some(format!("the operator cannot keep this schedule: {error}"));
-        (ScheduleStatus { message, ..old.clone() }, None)
+        (ScheduleStatus { message, ..old.released.clone() }, None)
     });
     gauges(&object, &new, verifies.as_ref(), is_suspended).export(&namespace, &name);
     let problem = new.message.clone();
     new.message = new.message.or(remark);
-    if object.status.as_ref() != Some(&new) {
+    let new = Extended { released: new, added: old.added.clone() };
+    if object.status.is_none() || new != old {
         let patch = json!({"status": new});
         schedules.patch_status(&name, &PatchParams::default(), &Patch::Merge(&patch)).await?;
         if let Some(message) = problem.clone().filter(|_| problem != old.message) {
             context.publish(&object, EventType::Warning, "ScheduleFails", message).await;
         }
     }
-    Ok(Action::requeue(match new.continuous.filter(|archive| archive.lag_seconds.is_some()) {
-        _ if problem.is_some() || is_changing => WHILE_FAILING,
-        Some(archive) if archive.to.is_none() => WHILE_FAILING,
-        Some(_) => WHILE_ARCHIVING,
-        None => INTERVAL,
-    }))
+    Ok(Action::requeue(
+        match new.released.continuous.filter(|archive| archive.lag_seconds.is_some()) {
+            _ if problem.is_some() || is_changing => WHILE_FAILING,
+            Some(archive) if archive.to.is_none() => WHILE_FAILING,
+            Some(_) => WHILE_ARCHIVING,
+            None => INTERVAL,
+        },
+    ))
 }
 
 fn has(cluster: &QuorateCluster, condition: &str) -> bool {

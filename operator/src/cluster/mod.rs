@@ -57,7 +57,9 @@ use self::status::{Facts, Remarks};
 use self::step::{Plan, Step, Wait};
 use self::validate::Cluster;
 
+use crate::api::added::{AddedClusterStatus, ExtendedCluster, ExtendedClusterStatus};
 use crate::api::cluster::{ClusterStatus, QuorateCluster};
+use crate::api::extended::Extended;
 use crate::context::Context;
 use crate::metrics;
 
@@ -92,7 +94,7 @@ pub(crate) async fn reconcile_until_idle(
 ) -> kube::Result<(Action, Option<Idle>)> {
     let (client, name, namespace) =
         (&context.client, object.name_any(), object.namespace().unwrap_or_default());
-    let api: Api<QuorateCluster> = Api::namespaced(client.clone(), &namespace);
+    let api: Api<ExtendedCluster> = Api::namespaced(client.clone(), &namespace);
     let _timer = metrics::RECONCILE_SECONDS.start_timer();
     let Some(object) =
         api.get_opt(&name).await?.filter(|it| it.metadata.deletion_timestamp.is_none())
@@ -102,8 +104,9 @@ pub(crate) async fn reconcile_until_idle(
     };
     let result = async {
         let mut objects = observe::objects(client, &object).await?;
-        let object = defaults::keep(&context, object.clone(), &mut objects, has_fixed_user).await?;
-        let object = adopt::with_request_of_copy(object, &objects);
+        let Extended { released, added } = object.clone();
+        let released = defaults::keep(&context, released, &mut objects, has_fixed_user).await?;
+        let object = Extended { released: adopt::with_request_of_copy(released, &objects), added };
         let cluster =
             validate::validate(&object, objects.limits(&object.uid().unwrap_or_default()));
         if adopt::adopt(client, &cluster, &objects).await? {
@@ -113,9 +116,10 @@ pub(crate) async fn reconcile_until_idle(
     }
     .await;
     if let Err(error) = &result {
-        let old = object.status.clone().unwrap_or_default();
-        let new =
+        let old = object.extended_status();
+        let released =
             status::failed(&old, object.metadata.generation, &reason(error), Timestamp::now());
+        let new = Extended { released, added: old.added.clone() };
         // The API server may be what failed. The controller logs the first error.
         let _ = write_status(&api, &object, &old, &new).await;
     }
@@ -125,8 +129,8 @@ pub(crate) async fn reconcile_until_idle(
 /// Observes the cluster, and does what is next. Returns the pause until the next reconcile.
 async fn advance(
     context: &Context,
-    api: &Api<QuorateCluster>,
-    object: &QuorateCluster,
+    api: &Api<ExtendedCluster>,
+    object: &ExtendedCluster,
     objects: &Objects,
     cluster: &Cluster,
 ) -> kube::Result<(Duration, Option<Idle>)> {
@@ -153,11 +157,12 @@ async fn advance(
         (object.metadata.generation, &context.identity, Timestamp::now());
     let facts =
         Facts { cluster, observed, plan: &plan, failures: &failures, generation, operator, now };
-    let old = object.status.clone().unwrap_or_default();
+    let old = object.extended_status();
     let mut new = status::status_with(&facts, &old, &Remarks { obstacle, hint });
     new.security = security.status.clone();
     let secure = progress.condition();
     new.conditions.push(status::condition(&old.conditions, generation, "Secure", secure, now));
+    let new = Extended { released: new, added: AddedClusterStatus::default() };
     set_metrics(cluster, &new);
     let written = write_status(api, object, &old, &new);
     if !tokio::time::timeout(STATUS_TIMEOUT, written).await.unwrap_or(Ok(false))? {
@@ -251,16 +256,16 @@ fn next(
 /// on, and the other sees the step.
 #[instrument(name = "write status", skip_all)]
 async fn write_status(
-    api: &Api<QuorateCluster>,
-    object: &QuorateCluster,
-    old: &ClusterStatus,
-    new: &ClusterStatus,
+    api: &Api<ExtendedCluster>,
+    object: &ExtendedCluster,
+    old: &ExtendedClusterStatus,
+    new: &ExtendedClusterStatus,
 ) -> kube::Result<bool> {
     if old == new {
         return Ok(true);
     }
     let mut object = object.clone();
-    object.status = Some(new.clone());
+    object.set_status(new.clone());
     match api.replace_status(&object.name_any(), &Default::default(), &object).await {
         Ok(_) => Ok(true),
         Err(kube::Error::Api(status)) if status.code == 409 => Ok(false),

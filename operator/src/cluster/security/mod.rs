@@ -43,9 +43,9 @@ use super::observe::Objects;
 use super::observed::{Observed, Ordinal, Pod};
 use super::validate::{Cluster, validate, version};
 use crate::api::ROTATE_CA;
+use crate::api::added::ExtendedUser;
 use crate::api::cluster::QuorateCluster;
 use crate::api::security::SecurityStatus;
-use crate::api::user::QuorateUser;
 use crate::context::Context;
 use crate::member_client::{MemberClient, Members, leading};
 
@@ -59,7 +59,7 @@ pub(super) struct Security<'a> {
     objects: &'a Objects,
     pub(super) switches: Switches,
     secrets: Secrets,
-    users: Vec<QuorateUser>,
+    users: Vec<ExtendedUser>,
     pub(super) members: Members,
     replies: Replies,
     unmoved: Option<String>,

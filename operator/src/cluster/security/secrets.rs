@@ -16,8 +16,8 @@ use super::names::{Names, is_object_name};
 use super::objects::issued_name;
 use super::ports::Switch;
 use super::settings::{self, Switches};
+use crate::api::added::ExtendedUser;
 use crate::api::security::TlsMode;
-use crate::api::user::QuorateUser;
 use crate::cluster::adopt::{is_left_by, own};
 use crate::cluster::apply::reason;
 use crate::cluster::build::CLUSTER_LABEL;
@@ -68,7 +68,7 @@ impl Secrets {
         client: &Client,
         cluster: &Cluster,
         (switches, is_new): (&Switches, bool),
-        users: &[QuorateUser],
+        users: &[ExtendedUser],
         rotate: Vec<String>,
     ) -> kube::Result<Self> {
         let renewal = Renewal {
@@ -115,7 +115,7 @@ impl Secrets {
     async fn read_clients(
         &mut self,
         cluster: &Cluster,
-        users: &[QuorateUser],
+        users: &[ExtendedUser],
     ) -> kube::Result<Source> {
         let own = OWN_SECRETS.map(|suffix| format!("{}-{suffix}", cluster.name));
         let named = settings::named_secrets(&cluster.spec).map(|(_, name)| name.clone());

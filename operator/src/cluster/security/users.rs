@@ -10,6 +10,7 @@ use kube::{Api, Client, ResourceExt as _};
 use serde_json::json;
 
 use super::names::is_object_name;
+use crate::api::added::ExtendedUser;
 use crate::api::cluster::QuorateCluster;
 use crate::api::user::{QuorateUser, UserStatus};
 use crate::cluster::status::condition;
@@ -27,8 +28,8 @@ pub(super) enum State {
 }
 
 /// Returns the users of a cluster, without any cache: a missing user loses its access.
-pub(super) async fn list(client: &Client, cluster: &Cluster) -> kube::Result<Vec<QuorateUser>> {
-    let api: Api<QuorateUser> = Api::namespaced(client.clone(), &cluster.namespace);
+pub(super) async fn list(client: &Client, cluster: &Cluster) -> kube::Result<Vec<ExtendedUser>> {
+    let api: Api<ExtendedUser> = Api::namespaced(client.clone(), &cluster.namespace);
     let mut users = match api.list(&ListParams::default()).await {
         // The installed CRDs are those of version 0.1.
         Err(kube::Error::Api(status)) if status.code == 404 => Vec::new(),
