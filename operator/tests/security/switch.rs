@@ -289,6 +289,26 @@ fn auth_stays_until_pods_require_certificates() {
 }
 
 #[test]
+fn rollback_goes_one_version_at_a_time() {
+    for level in [None, Some(1), Some(2)] {
+        for (tag, ran, is_refused) in [
+            ("0.2.0", (0, 3), false),
+            ("0.1.0", (0, 3), true),
+            ("0.4.0", (0, 3), false),
+            // This operator cannot know what a later version writes.
+            ("0.3.0", (0, 4), true),
+        ] {
+            let version = data_version(&spec(tag, &json!({})).spec, ran, level);
+            assert_eq!(
+                refuse_version(tag, version).is_some(),
+                is_refused,
+                "{tag} {ran:?} {level:?}"
+            );
+        }
+    }
+}
+
+#[test]
 fn downgrade_needs_level_one_without_tls() {
     for (tag, ran, level, has_tls, is_refused) in [
         ("0.1.0", (0, 2), Some(1), false, false),

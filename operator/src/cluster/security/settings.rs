@@ -100,11 +100,16 @@ fn has_old_tag(spec: &ClusterSpec) -> bool {
     version(tag(spec)).is_some_and(|version| version < SECURE_VERSION)
 }
 
-/// Returns the version from which a change of the tag counts. At level 1, version 0.2 writes only what 0.1 reads.
+/// Returns the version from which a change of the tag counts.
+///
+/// Version 0.3 writes only what 0.2 reads. At level 1, version 0.2 writes only what 0.1 reads.
 pub fn data_version(spec: &ClusterSpec, ran: Version, level: Option<i64>) -> Version {
-    const PREVIOUS: Version = (0, 1);
-    let goes_back = ran == SECURE_VERSION && has_old_tag(spec);
-    if goes_back && level == Some(1) { PREVIOUS } else { ran }
+    let goes_back = version(tag(spec)).is_some_and(|desired| desired < ran);
+    match ran {
+        (0, 3) if goes_back => (0, 2),
+        (0, 2) if goes_back && level == Some(1) => (0, 1),
+        _ => ran,
+    }
 }
 
 /// Returns why a cluster cannot change to a tag of version 0.1.
