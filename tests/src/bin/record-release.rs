@@ -1,10 +1,15 @@
 //! Records the data and the interfaces of a release. `tests/releases/add` runs this binary.
 
 use std::path::{Path, PathBuf};
+use std::process::{Child, Command};
+use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
 use clap::Parser;
+use quorate_tests::login::{Login, password};
+use quorate_tests::process::archiver::Status;
 use quorate_tests::process::disk::Disk;
+use quorate_tests::process::{START_DEADLINE, Server, locate};
 use quorate_tests::release::{Client, Fixture, Release, copy, run, surface};
 
 /// Records the data and the interfaces of a release in tests/releases.
@@ -28,7 +33,12 @@ fn main() -> anyhow::Result<()> {
         let disk = (*case == "small-disk").then(mount).transpose()?;
         let root = disk.as_ref().map_or(scratch.path(), |disk| &disk.root);
         let fixture = Fixture::new(root, case)?;
-        record(&fixture, &binary).context(*case)?;
+        let recorded = match *case {
+            "users" => record_users(&fixture, &binary),
+            "migrated" | "migrated-unstarted" => record_migration(&fixture, &binary),
+            _ => record(&fixture, &binary),
+        };
+        recorded.context(*case)?;
         copy(&fixture.dir, work.path())?;
     }
     release.pack(work.path())?;
@@ -73,4 +83,100 @@ fn record(fixture: &Fixture, binary: &Path) -> anyhow::Result<()> {
         ensure!(members[0].terminate()? == Some(0));
     }
     members.iter_mut().try_for_each(|member| member.kill())
+}
+
+/// Records a member that is killed with users in both its state store and its WAL, and the archive of that member.
+fn record_users(fixture: &Fixture, binary: &Path) -> anyhow::Result<()> {
+    let mut member = fixture.start(binary, &[])?.remove(0);
+    Login::secure(&member.url())?;
+    fixture.connect(&member)?.write_history(1)?;
+    ensure!(member.terminate()? == Some(0));
+    member.restart()?;
+
+    let archive = fixture.archive_dir();
+    let client_flags =
+        [format!("--endpoints={}", member.url()), format!("--user=root:{}", password("root"))];
+    let mut follow = Command::new(binary);
+    follow.args(["snapshot", "follow", "--interval=100ms"]).arg(&archive).args(&client_flags);
+    let _archiver = KilledOnDrop(follow.spawn()?);
+    std::fs::create_dir(fixture.states_dir())?;
+    record_state(fixture, binary, &member)?;
+    let root = Login::of("root", &member.url())?;
+    root.put("shop/a", "from a chunk")?;
+    record_state(fixture, binary, &member)?;
+
+    // A change of users starts a second timeline. A saved snapshot is its second base.
+    root.add_user("bank")?;
+    root.put("bank/a", "in the second timeline")?;
+    wait_archived(fixture, binary, |status| {
+        status.ranges.iter().any(|it| it.timeline != status.ranges[0].timeline)
+    })?;
+    root.put("bank/a", "in the saved snapshot")?;
+    record_state(fixture, binary, &member)?;
+    let [endpoints, user] = &client_flags;
+    run(
+        binary,
+        &[&"snapshot", &"save", &fixture.snapshot_path(), &"--archive", &archive, endpoints, user],
+    )?;
+    let client = fixture.connect(&member)?;
+    client.write_history(2)?;
+    record_state(fixture, binary, &member)?;
+    std::fs::write(fixture.contents_path(), client.contents()?)?;
+    member.kill()
+}
+
+/// Records the current state, and waits until the archive has it.
+fn record_state(fixture: &Fixture, binary: &Path, member: &Server) -> anyhow::Result<()> {
+    let (revision, state) = fixture.connect(member)?.state()?;
+    std::fs::write(fixture.states_dir().join(revision.to_string()), state)?;
+    wait_archived(fixture, binary, |status| status.revision() >= revision)
+}
+
+fn wait_archived(
+    fixture: &Fixture,
+    binary: &Path,
+    holds: impl Fn(&Status) -> bool,
+) -> anyhow::Result<()> {
+    let deadline = Instant::now() + START_DEADLINE;
+    loop {
+        let json =
+            run(binary, &[&"snapshot", &"status", &fixture.archive_dir(), &"--write-out=json"]);
+        match json.and_then(|json| Ok(serde_json::from_str(&json)?)) {
+            Ok(status) if holds(&status) => return Ok(()),
+            status => ensure!(Instant::now() < deadline, "the archive lags: {status:?}"),
+        }
+        std::thread::sleep(Duration::from_millis(50));
+    }
+}
+
+struct KilledOnDrop(Child);
+
+impl Drop for KilledOnDrop {
+    fn drop(&mut self) {
+        // Both fail only if the process has ended already.
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+/// Records a directory that etcd wrote and the release converted. etcd's files stay in it, as they do for users.
+fn record_migration(fixture: &Fixture, binary: &Path) -> anyhow::Result<()> {
+    let mut member = fixture.start(&locate::required("etcd")?, &[])?.remove(0);
+    if fixture.has_users() {
+        Login::secure(&member.url())?;
+    }
+    let client = fixture.connect(&member)?;
+    client.write_history(1)?;
+    std::fs::write(fixture.contents_path(), client.contents()?)?;
+    drop(client);
+    member.terminate()?;
+    run(binary, &[&"migrate", &"--data-dir", &fixture.dir.join("m0")])?;
+    if fixture.case == "migrated-unstarted" {
+        return Ok(());
+    }
+    let mut member = fixture.start(binary, &[])?.remove(0);
+    let client = fixture.connect(&member)?;
+    client.write_history(2)?;
+    std::fs::write(fixture.contents_path(), client.contents()?)?;
+    member.kill()
 }

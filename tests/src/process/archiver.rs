@@ -96,6 +96,11 @@ impl Archiver {
         serde_json::from_str(&body).with_context(|| format!("an unexpected status: {body}"))
     }
 
+    /// Returns the page `/metrics` of the running process.
+    pub fn metrics(&self) -> anyhow::Result<String> {
+        Ok(get_plain(self.address, "/metrics", super::HTTP_TIMEOUT)?.1)
+    }
+
     /// Waits until the archive reaches this revision. Returns its newest revision.
     pub fn wait_archived(&mut self, revision: i64, within: Duration) -> anyhow::Result<i64> {
         let deadline = Instant::now() + within;

@@ -15,26 +15,56 @@ use quorate_proto::mvccpb::KeyValue;
 use sha1::{Digest as _, Sha1};
 use tokio::runtime::Runtime;
 use tokio_stream::StreamExt as _;
+use tonic::metadata::AsciiMetadataValue;
+use tonic::service::Interceptor;
+use tonic::service::interceptor::InterceptedService;
 use tonic::transport::Channel;
 
+use super::users;
 use crate::load::connect;
+use crate::login::Login;
 use crate::process::{START_DEADLINE, Server};
 
 /// No lease expires during a test.
 const TTL_S: i64 = 1_000_000;
 const WAL_GROWTH_MIB_MAX: usize = 512;
 
+/// Adds a token to each request. An anonymous client has none.
+#[derive(Clone)]
+struct Token(Option<AsciiMetadataValue>);
+
+impl Interceptor for Token {
+    fn call(&mut self, mut request: tonic::Request<()>) -> tonic::Result<tonic::Request<()>> {
+        if let Some(token) = self.0.clone() {
+            request.metadata_mut().insert("token", token);
+        }
+        Ok(request)
+    }
+}
+
 /// A connection with its runtime.
 pub struct Client {
     runtime: Runtime,
-    channel: Channel,
+    channel: InterceptedService<Channel, Token>,
+    url: String,
+    root: Option<Login>,
 }
 
 impl Client {
     pub fn open(server: &Server) -> anyhow::Result<Client> {
+        Client::connect(server.url(), None)
+    }
+
+    /// Logs in with the password of `root`.
+    pub fn open_as_root(server: &Server) -> anyhow::Result<Client> {
+        Client::connect(server.url(), Some(Login::of("root", &server.url())?))
+    }
+
+    fn connect(url: String, root: Option<Login>) -> anyhow::Result<Client> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-        let channel = runtime.block_on(connect(&server.url()))?;
-        Ok(Client { runtime, channel })
+        let token = Token(root.as_ref().map(|root| root.token.parse()).transpose()?);
+        let channel = InterceptedService::new(runtime.block_on(connect(&url))?, token);
+        Ok(Client { runtime, channel, url, root })
     }
 
     /// Writes puts, deletions, a transaction and leases. Each `round` has its own leases. The first round also compacts.
@@ -70,7 +100,8 @@ impl Client {
         bail!("the WAL lacks the expected segments after {WAL_GROWTH_MIB_MAX} MiB")
     }
 
-    /// Returns the current keys, the keys at the compact revision, all later events, and the leases.
+    /// Returns the current keys, the keys at the compact revision, all later events, and the leases. `root` also
+    /// gets the users and roles.
     ///
     /// The fixtures contain this text, so its form must not change.
     pub fn contents(&self) -> anyhow::Result<String> {
@@ -83,7 +114,19 @@ impl Client {
         self.list_keys(compacted, &mut text)?;
         self.list_events(compacted, revision, &mut text)?;
         self.list_leases(&mut text)?;
-        Ok(text)
+        Ok(text + &self.users()?)
+    }
+
+    /// Returns the current revision, and the part of the contents that an archive restores.
+    pub fn state(&self) -> anyhow::Result<(i64, String)> {
+        let mut text = String::new();
+        let revision = self.list_keys(0, &mut text)?;
+        self.list_leases(&mut text)?;
+        Ok((revision, text + &self.users()?))
+    }
+
+    fn users(&self) -> anyhow::Result<String> {
+        self.root.as_ref().map_or(Ok(String::new()), |root| users::describe(root, &self.url))
     }
 
     pub fn snapshot(&self) -> anyhow::Result<Vec<u8>> {
@@ -146,7 +189,7 @@ impl Client {
         Ok(())
     }
 
-    fn kv(&self) -> KvClient<Channel> {
+    fn kv(&self) -> KvClient<InterceptedService<Channel, Token>> {
         KvClient::new(self.channel.clone())
     }
 

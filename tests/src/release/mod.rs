@@ -2,13 +2,16 @@
 //!
 //! ```text
 //! list.txt               the released commits, oldest first
-//! COMMIT.surface.txt     one line for each flag, metric, exit code, CRD field, chart value and peer RPC
+//! COMMIT.surface.txt     one line for each flag, default, metric, label, exit code, CRD field, chart value and peer RPC
 //! COMMIT.tar.xz          CASE/m0           a data directory that the released binary wrote
-//!                        CASE/contents     the keys, history and leases that the released binary served from it
+//!                        CASE/contents     the keys, history, leases and users that the released binary served from it
+//!                        users/archive     the archive of that case, with a second base in `users/snapshot.db`
+//!                        users/states/N    the keys, leases and users at the archive's revision N
 //! ```
 
 mod client;
 pub mod surface;
+mod users;
 
 use std::ffi::OsStr;
 use std::fs::File;
@@ -26,8 +29,10 @@ use crate::process::{Ports, Program, START_DEADLINE, Server, run_to_end};
 const DIR: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/releases");
 /// The first release had no clusters, and ran on smaller disks than later releases.
 const FIRST: &str = "d3d9c7d";
-/// The histories of the recorded data directories. The last two need a cluster.
-const CASES: [&str; 8] = [
+/// Release 0.1 added clusters. It is the last release without users, TLS, migration and archives.
+const SECOND: &str = "164a0e3";
+/// The histories of the recorded data directories. A release has the cases up to the first that it does not support.
+const CASES: [&str; 11] = [
     "stopped",
     "killed",
     "never-stopped",
@@ -36,6 +41,9 @@ const CASES: [&str; 8] = [
     "wal-dir",
     "cluster",
     "survivor",
+    "users",
+    "migrated",
+    "migrated-unstarted",
 ];
 
 pub struct Release {
@@ -51,7 +59,17 @@ impl Release {
     }
 
     pub fn cases(&self) -> &'static [&'static str] {
-        if self.name == FIRST { &CASES[..CASES.len() - 2] } else { &CASES }
+        let unsupported = match self.name.as_str() {
+            FIRST => "cluster",
+            SECOND => "users",
+            _ => return &CASES,
+        };
+        CASES.split(|case| *case == unsupported).next().unwrap_or_default()
+    }
+
+    /// Returns whether the release has users, and with them migration and archives.
+    pub fn has_users(&self) -> bool {
+        self.cases().contains(&"users")
     }
 
     /// Returns the smallest disk that the release supported.
@@ -110,11 +128,30 @@ impl Fixture {
         matches!(self.case, "segments" | "small-disk")
     }
 
+    /// Returns whether auth is enabled, which raises the data to level 2.
+    pub fn has_users(&self) -> bool {
+        matches!(self.case, "users" | "migrated-unstarted")
+    }
+
+    /// Returns a client that may read everything.
+    pub fn connect(&self, member: &Server) -> anyhow::Result<Client> {
+        if self.has_users() { Client::open_as_root(member) } else { Client::open(member) }
+    }
+
+    /// Only the case `users` has an archive.
+    pub fn archive_dir(&self) -> PathBuf {
+        self.dir.join("archive")
+    }
+
+    pub fn states_dir(&self) -> PathBuf {
+        self.dir.join("states")
+    }
+
     pub fn contents_path(&self) -> PathBuf {
         self.dir.join("contents")
     }
 
-    /// Only the case `stopped` has a snapshot.
+    /// Only the cases `stopped` and `users` have a snapshot.
     pub fn snapshot_path(&self) -> PathBuf {
         self.dir.join("snapshot.db")
     }
@@ -181,7 +218,7 @@ impl Fixture {
     pub fn check(&self, members: &[Server]) -> anyhow::Result<()> {
         let expected = std::fs::read_to_string(self.contents_path())?;
         for member in members {
-            let found = Client::open(member)?.contents()?;
+            let found = self.connect(member)?.contents()?;
             ensure!(found == expected, "expected:\n{expected}\nfound:\n{found}");
         }
         Ok(())
@@ -189,7 +226,7 @@ impl Fixture {
 
     /// Writes more history, and records the new contents.
     pub fn extend(&self, member: &Server) -> anyhow::Result<()> {
-        let client = Client::open(member)?;
+        let client = self.connect(member)?;
         client.write_history(3)?;
         Ok(std::fs::write(self.contents_path(), client.contents()?)?)
     }
@@ -219,7 +256,7 @@ pub fn run(binary: impl AsRef<OsStr>, args: &[&dyn AsRef<OsStr>]) -> anyhow::Res
 }
 
 /// Returns the paths in a directory, sorted.
-fn list(dir: &Path) -> std::io::Result<Vec<PathBuf>> {
+pub fn list(dir: &Path) -> std::io::Result<Vec<PathBuf>> {
     let paths = std::fs::read_dir(dir)?.map(|entry| Ok(entry?.path()));
     let mut paths = paths.collect::<std::io::Result<Vec<_>>>()?;
     paths.sort();

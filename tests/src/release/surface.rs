@@ -10,9 +10,15 @@ use anyhow::Context as _;
 use serde_json::Value;
 
 use super::{Client, list, run};
-use crate::process::{Program, Server};
+use crate::process::archiver::Archiver;
+use crate::process::{Program, START_DEADLINE, Server};
 
 pub type Surface = BTreeSet<String>;
+
+/// The help of each command of `ctl` ends with this section.
+const SHARED_OPTIONS: &str = "Options of all commands:";
+/// The labels with these endings have other values in each run or version.
+const VARYING_LABELS: [&str; 6] = ["_id", "version", "Local", "Remote", "To", "From"];
 
 /// Reads the surface from a binary and its source tree. A missing file adds no line.
 pub fn read(binary: &Path, source: &Path) -> anyhow::Result<Surface> {
@@ -27,9 +33,9 @@ pub fn read(binary: &Path, source: &Path) -> anyhow::Result<Surface> {
     surface.extend(exit_codes(&text("server/src/storage/data_dir/error.rs")));
     surface.extend(peer_protocol(&text("proto/quorate/peer.proto")));
     surface.extend(served_metrics(binary)?);
-    for path in ["server/src/telemetry/metrics.rs", "operator/src/metrics.rs"] {
-        surface.extend(declared_metrics(&text(path)));
-    }
+    // Each row of the server's table ends with a semicolon. Each item of the operator ends with a brace.
+    surface.extend(declared_metrics(&text("server/src/telemetry/metrics.rs"), ";\n"));
+    surface.extend(declared_metrics(&text("operator/src/metrics.rs"), "\n}"));
     for path in list(&source.join("crds")).unwrap_or_default() {
         let crd: Value = serde_saphyr::from_str(&std::fs::read_to_string(&path)?)?;
         add_crd(&crd, &mut surface).with_context(|| format!("{} is no CRD", path.display()))?;
@@ -48,6 +54,11 @@ fn add_subcommands(binary: &Path, words: &[&str], surface: &mut Surface) -> anyh
     let help = run(binary, &args.collect::<Vec<_>>())?;
     let command = words.join(" ");
     let mut heading = "";
+    if !words.is_empty() {
+        let own = help.split_once(SHARED_OPTIONS).filter(|_| words.len() > 1);
+        let defaults = help_defaults(own.map_or(&help, |(own, _)| own));
+        surface.extend(defaults.map(|default| format!("flag {command} {default}")));
+    }
     for line in help.lines() {
         let indent = line.len() - line.trim_start().len();
         let mut names =
@@ -60,7 +71,7 @@ fn add_subcommands(binary: &Path, words: &[&str], surface: &mut Surface) -> anyh
                 surface.insert(format!("command {}", words.join(" ")));
                 add_subcommands(binary, &words, surface)?;
             }
-            (_, "Options of all commands:") if words.len() > 1 => {}
+            (_, SHARED_OPTIONS) if words.len() > 1 => {}
             (2 | 6, _) if !words.is_empty() => {
                 let flags = names.take_while(|name| name.starts_with('-'));
                 let flags = flags.filter(|flag| !["-h", "--help"].contains(flag));
@@ -72,17 +83,55 @@ fn add_subcommands(binary: &Path, words: &[&str], surface: &mut Surface) -> anyh
     Ok(())
 }
 
+/// Returns `--FLAG default VALUE` for each default in a help. The text of a flag can have several lines.
+fn help_defaults(help: &str) -> impl Iterator<Item = String> {
+    let mut entries: Vec<Vec<&str>> = Vec::new();
+    for line in help.lines() {
+        let indent = line.len() - line.trim_start().len();
+        match entries.last_mut() {
+            Some(words) if indent > 6 || line.is_empty() => words.extend(line.split_whitespace()),
+            _ => entries.push(line.split_whitespace().collect()),
+        }
+    }
+    entries.into_iter().filter_map(|words| {
+        let flag = words.iter().take(2).find(|word| word.starts_with("--"))?;
+        let flag = flag.split([',', '[', '=']).next()?;
+        let text = words.join(" ");
+        let default = text.split_once("[default: ")?.1.split_once(']')?.0;
+        Some(format!("{flag} default {default}"))
+    })
+}
+
 /// Reads the table from which the binary builds its command line. The help hides some of these flags.
 fn member_flags(table: &str) -> impl Iterator<Item = String> {
     let lines = table.lines().filter(|line| line.starts_with(char::is_alphabetic));
-    lines.filter_map(|line| Some(format!("flag --{}", line.split('|').next()?.trim())))
+    lines.flat_map(|line| {
+        let mut columns = line.split('|').map(str::trim);
+        let flag = format!("flag --{}", columns.next().unwrap_or_default());
+        [format!("{flag} default {:?}", columns.nth(1).unwrap_or_default()), flag]
+    })
 }
 
-fn operator_flags(source: &str) -> impl Iterator<Item = String> {
-    source.split("#[arg(long").skip(1).filter_map(|rest| {
-        let name = rest.split_once(")]")?.1.split_once(':')?.0;
-        Some(format!("operator flag --{}", name.trim().replace('_', "-")))
-    })
+/// Returns each flag of the operator, with its default and its environment variable.
+fn operator_flags(source: &str) -> Vec<String> {
+    let mut lines = Vec::new();
+    for rest in source.split("#[arg(long").skip(1) {
+        let Some((settings, field)) = rest.split_once(")]") else { continue };
+        let name = field.split(':').next().unwrap_or_default();
+        let flag = format!("operator flag --{}", name.trim().replace('_', "-"));
+        for (key, value) in settings.split(',').filter_map(|setting| setting.split_once('=')) {
+            let value = value.trim().trim_matches('"');
+            match key.trim() {
+                "default_value" | "default_value_t" => {
+                    lines.push(format!("{flag} default {value}"))
+                }
+                "env" => lines.push(format!("{flag} variable {value}")),
+                _ => {}
+            }
+        }
+        lines.push(flag);
+    }
+    lines
 }
 
 fn exit_codes(source: &str) -> impl Iterator<Item = String> {
@@ -104,7 +153,7 @@ fn peer_protocol(proto: &str) -> impl Iterator<Item = String> {
     })
 }
 
-/// Returns the name and the type of each metric of a single member that has served requests.
+/// Returns the metrics of a single member that has served requests, and those of its archiver.
 fn served_metrics(binary: &Path) -> anyhow::Result<Vec<String>> {
     let server =
         Server::start(&Program::quorate(binary.to_owned()).with(&["--metrics=extensive"]))?;
@@ -113,12 +162,36 @@ fn served_metrics(binary: &Path) -> anyhow::Result<Vec<String>> {
     client.contents()?;
     server.get("/readyz")?;
     let (_, page) = server.get("/metrics")?;
-    let types = page.lines().filter_map(|line| line.strip_prefix("# TYPE "));
-    Ok(types.map(|name_and_type| format!("metric {name_and_type}")).collect())
+    let mut archiver = Archiver::spawn(binary, &[server.url()], &[])?;
+    archiver.wait_archived(1, START_DEADLINE)?;
+    Ok(page.lines().chain(archiver.metrics()?.lines()).flat_map(metric_lines).collect())
 }
 
-/// Returns the metric names in a source file. Some metrics are served only after an alarm or the failure of a peer.
-fn declared_metrics(source: &str) -> impl Iterator<Item = String> {
+/// Returns the type that a line of `/metrics` declares, or the labels of its series with their values.
+fn metric_lines(line: &str) -> Vec<String> {
+    if let Some(comment) = line.strip_prefix("# ") {
+        return comment
+            .strip_prefix("TYPE ")
+            .map(|it| format!("metric {it}"))
+            .into_iter()
+            .collect();
+    }
+    let Some((name, rest)) = line.split_once('{') else { return Vec::new() };
+    let labels = rest.split_once("\"}").unwrap_or_default().0.split("\",");
+    let describe = |(label, value): (&str, &str)| match VARYING_LABELS
+        .iter()
+        .any(|end| label.ends_with(end))
+    {
+        true => format!("metric {name} label {label}"),
+        false => format!("metric {name} label {label} {value}"),
+    };
+    labels.filter_map(|label| label.split_once("=\"")).map(describe).collect()
+}
+
+/// Returns the metrics in a source file, each with all its labels. `end` separates their declarations.
+///
+/// Some metrics are served only after an alarm or the failure of a peer, or only on Kubernetes.
+fn declared_metrics(source: &str, end: &str) -> Vec<String> {
     let shipped = source.split("#[cfg(test)]").next().unwrap_or_default();
     let is_name = |text: &&str| {
         (text.starts_with("etcd_") || text.starts_with("quorate_"))
@@ -126,7 +199,17 @@ fn declared_metrics(source: &str) -> impl Iterator<Item = String> {
                 .split('_')
                 .all(|word| !word.is_empty() && word.chars().all(char::is_alphanumeric))
     };
-    shipped.split('"').filter(is_name).map(|name| format!("metric {name}"))
+    let mut lines = Vec::new();
+    for declaration in shipped.split(end) {
+        let list = declaration.split_once("[\"").and_then(|(_, rest)| rest.split_once(']'));
+        let mut labels: Vec<_> = list.unwrap_or_default().0.split('"').step_by(2).collect();
+        labels.retain(|label| !label.is_empty());
+        for name in declaration.split('"').filter(is_name) {
+            lines.push(format!("metric {name}"));
+            lines.extend(labels.iter().map(|label| format!("metric {name} label {label}")));
+        }
+    }
+    lines
 }
 
 fn add_crd(crd: &Value, surface: &mut Surface) -> Option<()> {
@@ -143,7 +226,7 @@ fn add_crd(crd: &Value, surface: &mut Surface) -> Option<()> {
     Some(())
 }
 
-/// Adds the types and the enum values of all fields of a JSON schema, and which fields a manifest may omit.
+/// Adds the types, the enum values and the defaults of all fields of a JSON schema, and which fields a manifest may omit.
 fn add_schema(path: &str, schema: &Value, surface: &mut Surface) {
     if each(&schema["type"]).is_empty() {
         surface.insert(path.to_owned());
@@ -154,6 +237,10 @@ fn add_schema(path: &str, schema: &Value, surface: &mut Surface) {
     for keyword in ["type", "enum"] {
         surface
             .extend(each(&schema[keyword]).iter().map(|value| format!("{path} {keyword} {value}")));
+    }
+    // The default of a struct grows with its fields.
+    if !matches!(schema["default"], Value::Null | Value::Object(_)) {
+        surface.insert(format!("{path} default {}", schema["default"]));
     }
     for (name, field) in schema["properties"].as_object().into_iter().flatten() {
         if !each(&schema["required"]).iter().any(|required| required == name) {

@@ -1,11 +1,12 @@
 //! This version opens the data of every release, and keeps its interfaces. `tests/releases/add` records a release.
 
+use std::ffi::OsStr;
 use std::path::Path;
 
 use anyhow::{Context as _, ensure};
 use quorate_tests::process::disk::Disk;
 use quorate_tests::process::{START_DEADLINE, Server};
-use quorate_tests::release::{Client, Fixture, Release, copy, run, surface};
+use quorate_tests::release::{Client, Fixture, Release, copy, list, run, surface};
 
 use super::{Outcome, quorate};
 
@@ -67,25 +68,57 @@ fn released_snapshots_and_stopped_members_restore() -> Outcome {
         let unpacked = release.unpack()?;
         for case in release.cases() {
             let fixture = Fixture::new(unpacked.path(), case)?;
-            let (snapshot, data, wal) =
+            let (mut snapshot, data, wal) =
                 (fixture.snapshot_path(), fixture.dir.join("m0"), fixture.wal_dir());
             if *case != "stopped" {
+                snapshot.set_file_name("offline.db");
                 run(
                     &binary,
                     &[&"snapshot", &"save", &snapshot, &"--data-dir", &data, &"--wal-dir", &wal],
                 )?;
             }
-            let restored = Server::start_on(&quorate(), |dir, ports| {
-                let cluster = format!("--initial-cluster=default={}", ports.peer_url());
-                let url = format!("--initial-advertise-peer-urls={}", ports.peer_url());
-                run(
-                    &binary,
-                    &[&"snapshot", &"restore", &snapshot, &"--data-dir", &dir, &cluster, &url],
-                )
-                .map(drop)
-            })?;
+            let restored = restore(&snapshot, None)?;
             fixture.check(&[restored]).with_context(|| format!("{} {case}", release.name))?;
         }
+    }
+    Ok(())
+}
+
+/// Starts a single member on a snapshot, or on a point of an archive.
+fn restore(source: &Path, flag: Option<String>) -> anyhow::Result<Server> {
+    Server::start_on(&quorate(), |dir, ports| {
+        let cluster = format!("--initial-cluster=default={}", ports.peer_url());
+        let url = format!("--initial-advertise-peer-urls={}", ports.peer_url());
+        let mut args: Vec<&dyn AsRef<OsStr>> =
+            vec![&"snapshot", &"restore", &source, &"--data-dir", &dir, &cluster, &url];
+        args.extend(flag.iter().map(|flag| flag as &dyn AsRef<OsStr>));
+        run(quorate().path, &args).map(drop)
+    })
+}
+
+#[test]
+fn released_archives_verify_and_restore() -> Outcome {
+    for release in Release::all()?.into_iter().filter(Release::has_users) {
+        let unpacked = release.unpack()?;
+        let fixture = Fixture::new(unpacked.path(), "users")?;
+        let archive = fixture.archive_dir();
+        run(quorate().path, &[&"snapshot", &"verify", &archive])?;
+        let mut states = Vec::new();
+        for path in list(&fixture.states_dir())? {
+            let revision: i64 = path.file_name().context("no name")?.to_string_lossy().parse()?;
+            states.push((revision, std::fs::read_to_string(path)?));
+        }
+        states.sort();
+        let newest = states.last().context("no state")?;
+        let points = states.iter().map(|state| (Some(format!("--to-revision={}", state.0)), state));
+        for (flag, expected) in points.chain([(None, newest)]) {
+            let restored = restore(&archive, flag)?;
+            assert_eq!(&fixture.connect(&restored)?.state()?, expected, "{}", release.name);
+        }
+        // The archive names this snapshot as a base. It also restores alone.
+        let restored = restore(&fixture.snapshot_path(), None)?;
+        let found = fixture.connect(&restored)?.state()?;
+        ensure!(states.contains(&found), "{} has no state {found:?}", release.name);
     }
     Ok(())
 }
