@@ -1,4 +1,4 @@
-"""The scenarios of suite.py for TLS, users and the upgrade from release 164a0e3."""
+"""The scenarios of suite.py for TLS, users and upgrades from releases."""
 
 import base64
 import contextlib
@@ -86,6 +86,43 @@ def reloaded(name, what, holds, *more_pods):
 
 def kill_operator():
     kubectl("delete", "pods", "-l", OPERATOR, "--now", "--wait=false")
+
+
+def helm(*arguments, **options):
+    return run("helm", "--namespace", NAMESPACE, *arguments, **options)
+
+
+def image_spec(image):
+    repository, tag = image.rsplit(":", 1)
+    return {"repository": repository, "tag": tag}
+
+
+def released_chart(commit, image, folder):
+    """Unpacks the charts of a release, and returns the arguments by which helm installs its operator."""
+    run("git", "-C", str(TOP), "archive", "-o", f"{folder}/charts.tar", commit, "charts")
+    run("tar", "-C", folder, "-xf", f"{folder}/charts.tar")
+    repository, tag = image.rsplit(":", 1)
+    values = f"--set=image.repository={repository},image.tag={tag},watchNamespace={NAMESPACE}"
+    return ["quorate-operator", f"{folder}/charts/quorate-operator", "--create-namespace", "--wait", values]
+
+
+def roll(name, spec):
+    before = uids(name)
+    patch(name, spec)
+    ready(name, 400)
+    rolled(name, before)
+
+
+def changes_operator(name, install):
+    """Checks that the operator which `install` starts restarts no member of a cluster."""
+    before = processes(name)
+    replaced = kubectl("get", "pods", "-l", OPERATOR, "-o", "name").split()
+    install()
+    kubectl("wait", "--for=delete", "--timeout=90s", *replaced)
+    # Only the next operator can observe this generation.
+    patch(name, {"service": {"annotations": {"seen": str(time.time())}}})
+    ready(name)
+    check(processes(name) == before, "a member restarted")
 
 
 class SecurityScenarios:
@@ -404,37 +441,34 @@ class SecurityScenarios:
             refused("not found", get, crd, "managed-server")
             check(processes("managed") == before, "a member restarted")
 
+    def last_release(self):
+        """This operator takes over the last release's cluster with TLS and users, upgrades it, and takes it back."""
+        commit = (TOP / "tests/releases/list.txt").read_text().split()[-1]
+        with tempfile.TemporaryDirectory() as old, contextlib.ExitStack() as undo:
+            chart = released_chart(commit, self.last_image, old)
+            helm("upgrade", "--install", *chart)
+            undo.enter_context(self.cluster("last", tls=TLS, auth=AUTH))
+            declare("stayer", "last", {"load/": "ReadWrite"})
+            undo.callback(kubectl, "delete", "qu/stayer")
+            undo.enter_context(self.writes("last", "stayer"))
+            before = claims("last")
+            changes_operator("last", self.install)
+            for image in (self.image, self.last_image):
+                roll("last", {"image": image_spec(image)})
+                kubectl("wait", "--for=condition=Enforced", "qu/stayer")
+            changes_operator("last", lambda: helm("upgrade", *chart))
+            check(claims("last") == before, "a PVC was replaced")
+
     def released(self):
         """This operator takes over a cluster of release 164a0e3 without a restart, upgrades it, and takes it back."""
-        (repository, tag), new = self.old_image.rsplit(":", 1), self.image.rsplit(":", 1)
-        old_image, new_image = {"repository": repository, "tag": tag}, {"repository": new[0], "tag": new[1]}
-        helm = functools.partial(run, "helm", "--namespace", NAMESPACE)
-
-        def roll(spec):
-            before = uids("old")
-            patch("old", spec)
-            ready("old", 400)
-            rolled("old", before)
-
-        def changes_operator(install):
-            before = processes("old")
-            replaced = kubectl("get", "pods", "-l", OPERATOR, "-o", "name").split()
-            install()
-            kubectl("wait", "--for=delete", "--timeout=90s", *replaced)
-            # Only the next operator can observe this generation.
-            patch("old", {"service": {"annotations": {"seen": str(time.time())}}})
-            ready("old")
-            check(processes("old") == before, "a member restarted")
-
+        # Members skip no minor version, so they get the image of release 0.2.
+        old_image, new_image = image_spec(self.old_image), image_spec(self.last_image)
         with tempfile.TemporaryDirectory() as old, contextlib.ExitStack() as undo:
-            run("git", "-C", str(TOP), "archive", "-o", f"{old}/charts.tar", "164a0e3", "charts")
-            run("tar", "-C", old, "-xf", f"{old}/charts.tar")
-            values = f"--set=image.repository={repository},image.tag={tag},watchNamespace={NAMESPACE}"
-            chart = ["quorate-operator", f"{old}/charts/quorate-operator", "--create-namespace", "--wait", values]
+            chart = released_chart("164a0e3", self.old_image, old)
             helm("upgrade", "--install", *chart)
             undo.enter_context(self.cluster("old"))
             undo.enter_context(self.writes("old"))
-            changes_operator(self.install)
+            changes_operator("old", self.install)
             check("set tls.mode" in conditions("old")["Secure"]["message"], "the status lacks the next step")
             for replicas in (4, 3):
                 patch("old", {"replicas": replicas})
@@ -450,10 +484,10 @@ class SecurityScenarios:
             before = claims("old")
             patch("old", {"tls": TLS | {"allowPlaintext": True}})
             reported("old", "WaitingForUpgrade")
-            roll({"image": new_image})
+            roll("old", {"image": new_image})
             patch("old", {"image": old_image})
             check("TLS" in reported("old", "SpecRefused"), "the status lacks the cause")
-            roll({"image": new_image, "tls": {"mode": "Disabled", "peers": "Disabled"}})
-            roll({"image": old_image})
-            changes_operator(lambda: helm("upgrade", *chart))
+            roll("old", {"image": new_image, "tls": {"mode": "Disabled", "peers": "Disabled"}})
+            roll("old", {"image": old_image})
+            changes_operator("old", lambda: helm("upgrade", *chart))
             check(claims("old") == before, "a PVC was replaced")

@@ -2,7 +2,8 @@
 """End-to-end tests of the operator on a real Kubernetes.
 
 usage: tests/operator/suite.py --context NAME --image REPOSITORY:TAG [--short] [--at-once N] [--lab PATH] [--s3 URL]
-                               [--old-image REPOSITORY:0.1.0] [--set VALUE] [SCENARIO ...]
+                               [--old-image REPOSITORY:0.1.0] [--last-image REPOSITORY:0.2.0]
+                               [--set VALUE] [SCENARIO ...]
 
 Use a disposable Kubernetes cluster. The suite changes more than its namespace quorate-tests:
 
@@ -23,6 +24,7 @@ the example `load` of the operator's crate. Its tag should start with a version.
            commands on them (`PATH exec N ...`); the volumes must be directories of this machine
 --s3       is a server with the bucket `backups` and the keys `test` and `testtest`; without it backups go to a volume
 --old-image  has the binaries of release 164a0e3, for the scenario `released`, which first installs the old CRDs
+--last-image  has the binaries of the last release, for the scenarios `last_release` and `released`
 --set      passes a value to the operator's chart, like `crds.install=false` where the definitions exist
 """
 
@@ -57,7 +59,7 @@ from security import SecurityScenarios  # noqa: E402
 class Suite(BackupScenarios, ContinuousScenarios, GitOpsScenarios, PlatformScenarios, SecurityScenarios):
     def __init__(self, args):
         self.image, self.lab, self.s3, self.values = args.image, args.lab, args.s3, args.values
-        self.old_image = args.old_image
+        self.old_image, self.last_image = args.old_image, args.last_image
 
     # --- Helpers ---------------------------------------------------------------------------------------------------
 
@@ -615,6 +617,7 @@ class Suite(BackupScenarios, ContinuousScenarios, GitOpsScenarios, PlatformScena
 # Each group begins when the previous one has ended.
 GROUPS = [
     ["released"],
+    ["last_release"],
     ["install"],
     ["create"],
     # These allow no request to time out. The loads of the next group can starve a member of CPU time for seconds.
@@ -660,6 +663,7 @@ def main():
     args.add_argument("--lab")
     args.add_argument("--s3")
     args.add_argument("--old-image")
+    args.add_argument("--last-image")
     args.add_argument("--set", action="append", default=[], dest="values")
     args.add_argument("scenarios", nargs="*", choices=[*SCENARIOS, []])
     args = args.parse_args()
@@ -671,9 +675,12 @@ def main():
     if not args.lab:
         print(f"left out, because they need --lab: {', '.join(NEED_LAB)}")
         chosen = [name for name in chosen if name not in NEED_LAB]
-    if "released" in chosen and not args.old_image:
-        print("left out, because it needs --old-image: released")
+    if "released" in chosen and not (args.old_image and args.last_image):
+        print("left out, because it needs --old-image and --last-image: released")
         chosen = [name for name in chosen if name != "released"]
+    if "last_release" in chosen and not args.last_image:
+        print("left out, because it needs --last-image: last_release")
+        chosen = [name for name in chosen if name != "last_release"]
     with concurrent.futures.ProcessPoolExecutor(args.at_once) as processes:
         for group in GROUPS:
             runs = {processes.submit(tried, suite, name): name for name in group if name in chosen}

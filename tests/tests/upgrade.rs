@@ -1,7 +1,8 @@
-//! Runs this version together with the binary of the last release.
+//! Runs this version together with the binary of the last release, and with that of release 0.1, which has only level 1.
 //!
 //! ```sh
-//! QUORATE_RELEASED=$(tests/releases/build) cargo test -p quorate-tests --test upgrade
+//! export QUORATE_RELEASED=$(tests/releases/build) QUORATE_RELEASED_0_1=$(tests/releases/build 164a0e3)
+//! cargo test --workspace --test upgrade
 //! ```
 
 use std::path::{Path, PathBuf};
@@ -13,6 +14,7 @@ use quorate_proto::etcdserverpb::{HashKvRequest, MemberAddRequest, RangeRequest}
 use quorate_tests::load::{RetryingWriters, Session, connect};
 use quorate_tests::login::{Login, verdict};
 use quorate_tests::process::cluster::Cluster;
+use quorate_tests::process::tls::TlsFiles;
 use quorate_tests::process::{Ports, Program, START_DEADLINE, Server};
 use quorate_tests::release::{Client, Fixture, Release, copy};
 
@@ -29,6 +31,12 @@ fn current() -> PathBuf {
 fn released() -> anyhow::Result<PathBuf> {
     let path = std::env::var_os("QUORATE_RELEASED");
     Ok(path.context("set QUORATE_RELEASED to the path that tests/releases/build prints")?.into())
+}
+
+fn release_0_1() -> anyhow::Result<PathBuf> {
+    let path = std::env::var_os("QUORATE_RELEASED_0_1");
+    let advice = "set QUORATE_RELEASED_0_1 to the path that `tests/releases/build 164a0e3` prints";
+    Ok(path.context(advice)?.into())
 }
 
 /// Restarts a member with another binary.
@@ -77,8 +85,8 @@ fn released_follower_catches_up_from_wal() -> Outcome {
 }
 
 #[test]
-fn users_never_reach_a_released_binary() -> Outcome {
-    let old = Program::quorate(released()?).patient();
+fn users_never_reach_release_0_1() -> Outcome {
+    let old = Program::quorate(release_0_1()?).patient();
     let mut cluster = Cluster::start_direct(&old, MEMBERS)?;
     (0..2).try_for_each(|member| replace(&mut cluster, member, &current()))?;
     cluster.move_leader(0)?;
@@ -108,7 +116,7 @@ fn users_never_reach_a_released_binary() -> Outcome {
 
     for member in [2, 3] {
         cluster.kill(member)?;
-        cluster.as_mut()[member].set_binary(&released()?);
+        cluster.as_mut()[member].set_binary(&release_0_1()?);
         cluster.respawn(member)?;
         assert_eq!(cluster.wait_ended(member, START_DEADLINE)?, Some(14));
     }
@@ -119,8 +127,47 @@ fn users_never_reach_a_released_binary() -> Outcome {
 
 #[test]
 fn roll_and_rollback_lose_no_write() -> Outcome {
-    let mut cluster =
-        Cluster::start(&Program::quorate(released()?).patient().with(&["--max-wals=1"]), MEMBERS)?;
+    let program = Program::quorate(released()?).patient().with(&["--max-wals=1"]);
+    roll_and_roll_back(Cluster::start(&program, MEMBERS)?, |_, _| Ok(()))
+}
+
+/// All clients are `root` by their certificate, unless they log in.
+#[test]
+fn roll_and_rollback_keep_tls_and_users() -> Outcome {
+    let files = TlsFiles::new()?;
+    let program =
+        Program::quorate(released()?).patient().with(&["--max-wals=1", "--bcrypt-cost=4"]);
+    let cluster = Cluster::start_direct(&program.with_tls(&files), MEMBERS)?;
+    Login::secure(&cluster[0].url())?;
+    let mut users = vec!["shop".to_owned()];
+    roll_and_roll_back(cluster, |cluster, replaced| {
+        let url = cluster[replaced].url();
+        let added = format!("user{}", users.len());
+        Login::of("root", &url)?.add_user(&added)?;
+        users.push(added);
+        for user in &users {
+            // Members of both versions accept a token of the replaced member, and limit it to the user's keys.
+            let login = Login::of(user, &url)?;
+            for url in cluster.urls() {
+                let login = login.at(&url)?;
+                let put = |key: &str| verdict(login.put(key, "v"));
+                assert_eq!(
+                    [put(&format!("{user}/a")), put("other/a")],
+                    ["ok", "permission denied"]
+                );
+            }
+        }
+        Ok(())
+    })
+}
+
+/// Replaces each member by this version, and then by the last release, while clients write.
+///
+/// `check` gets the cluster and the replaced member after each step.
+fn roll_and_roll_back(
+    mut cluster: Cluster,
+    mut check: impl FnMut(&Cluster, usize) -> Outcome,
+) -> Outcome {
     let writers = RetryingWriters::start(&cluster.urls())?;
     wait_for_writes(&cluster)?;
     for (round, binary) in (2..).zip([current(), released()?]) {
@@ -136,6 +183,7 @@ fn roll_and_rollback_lose_no_write() -> Outcome {
             }
             // A follower forwards leases, deletions and a transaction to a leader of the other version.
             Client::open(&cluster[member])?.write_history(10 * round + i64::try_from(member)?)?;
+            check(&cluster, member)?;
         }
     }
     let written = writers.stop()?;
@@ -155,19 +203,25 @@ fn roll_and_rollback_lose_no_write() -> Outcome {
 
 #[test]
 fn upgraded_data_opens_after_rollback() -> Outcome {
-    let released = released()?;
     for release in Release::all()? {
+        // Data that began before release 0.2 also goes back to 0.1.
+        let mut older = if release.has_users() { Vec::new() } else { vec![release_0_1()?] };
+        older.push(released()?);
         let unpacked = release.unpack()?;
         for case in release.cases() {
             println!("checking {} {case}", release.name);
             let fixture = Fixture::new(unpacked.path(), case)?;
-            // A user may have tried the last release first. Even if that start failed, the data has to open.
-            drop(fixture.start(&released, &[]));
+            if !release.has_users() {
+                // A user may have tried release 0.1 first. Even if that start failed, the data has to open.
+                drop(fixture.start(&release_0_1()?, &[]));
+            }
             let members = fixture.start(&current(), &[])?;
             fixture.check(&members)?;
             fixture.extend(&members[0])?;
             drop(members);
-            fixture.check(&fixture.start(&released, &[])?)?;
+            for binary in &older {
+                fixture.check(&fixture.start(binary, &[])?)?;
+            }
         }
     }
     Ok(())
@@ -185,12 +239,12 @@ fn identity_follows_swaps_and_rollbacks() -> Outcome {
             .range(RangeRequest { key: "k".into(), ..Default::default() })?;
         anyhow::Ok((reply.header.context("a header")?.cluster_id, reply.count))
     };
-    let mut source = Server::start(&Program::quorate(released()?))?;
+    let mut source = Server::start(&Program::quorate(release_0_1()?))?;
     Session::open(&source.url())?.put("k".into(), "v".into())?;
     let first = restart(&mut source, current(), &[])?;
     source.kill()?;
 
-    let mut server = Server::start(&Program::quorate(released()?))?;
+    let mut server = Server::start(&Program::quorate(release_0_1()?))?;
     server.kill()?;
     let (data_dir, member) = (server.data_dir().to_owned(), server.data_dir().join("member"));
     let swap = |server: &mut Server| {
@@ -200,11 +254,11 @@ fn identity_follows_swaps_and_rollbacks() -> Outcome {
     };
     swap(&mut server)?;
     assert_eq!(restart(&mut server, current(), &[])?, first);
-    assert_eq!(restart(&mut server, released()?, &[])?, first);
-    let forced = restart(&mut server, released()?, &["--force-new-cluster"])?;
+    assert_eq!(restart(&mut server, release_0_1()?, &[])?, first);
+    let forced = restart(&mut server, release_0_1()?, &["--force-new-cluster"])?;
     ensure!(forced.0 != first.0 && forced.1 == 1);
     assert_eq!(restart(&mut server, current(), &[])?, forced);
-    assert_eq!(restart(&mut server, released()?, &[])?, forced);
+    assert_eq!(restart(&mut server, release_0_1()?, &[])?, forced);
     // This copy has the same incarnation, but has never left its cluster.
     swap(&mut server)?;
     assert_eq!(restart(&mut server, current(), &[])?, first);
@@ -213,8 +267,8 @@ fn identity_follows_swaps_and_rollbacks() -> Outcome {
 
 /// Members of release 0.1 accept any caller with the right IDs.
 #[test]
-fn copy_greets_no_released_member() -> Outcome {
-    let mut cluster = Cluster::start_direct(&Program::quorate(released()?), MEMBERS)?;
+fn copy_greets_no_member_of_0_1() -> Outcome {
+    let mut cluster = Cluster::start_direct(&Program::quorate(release_0_1()?), MEMBERS)?;
     cluster.terminate(0)?;
     let mut copy = Server::create(&Program::quorate(current()), Ports::free()?, |data_dir, _| {
         let mut cp = std::process::Command::new("cp");
