@@ -5,7 +5,8 @@
 //!
 //! - A field in a nested struct or list needs the same path here. So `spec.config.limit` is `config: AddedConfig` in
 //!   [`AddedClusterSpec`], with a new struct that has `limit`. If the released parent is an `Option`, so is its twin.
-//! - Stored objects lack the field, so every struct here has `#[serde(default)]`.
+//! - Stored objects lack the field, so every struct here has `#[serde(default)]`. For validation rules, derive
+//!   `KubeSchema`, which takes that attribute only on each field.
 //! - A new choice is a new field. A released type could not read a new value of its enum.
 //! - A new kind needs no twin: its types are `#[non_exhaustive]` from the start.
 

@@ -192,9 +192,9 @@ mod tests {
     }
 
     #[derive(Serialize, Deserialize, KubeSchema, Default)]
-    #[serde(default)]
     #[x_kube(validation = Rule::new("self.limit < 10"))]
     struct LaterStorage {
+        #[serde(default)]
         limit: i32,
     }
 
