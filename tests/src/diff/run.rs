@@ -2,7 +2,7 @@
 
 mod watches;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 
@@ -80,6 +80,8 @@ pub struct ClusterPair {
     pub revision: i64,
     /// The compacted revision, or 0.
     pub compacted: i64,
+    /// The compactions at revisions without any key, whose hashes differ: see `docs/compatibility.md`.
+    empty_compactions: BTreeSet<i64>,
     pub compared: u64,
     outcomes: BTreeMap<String, u64>,
 }
@@ -141,6 +143,7 @@ impl ClusterPair {
             member: 0,
             revision: 1,
             compacted: 0,
+            empty_compactions: BTreeSet::new(),
             compared: 0,
             outcomes: BTreeMap::new(),
         })
@@ -267,8 +270,17 @@ impl ClusterPair {
         self.revision = self.revision.max(left.revision());
         if let (Operation::Compact(request), Reply::Compact(_)) = (operation, &left) {
             self.compacted = request.revision;
+            if self.is_empty_at(request.revision, member).await {
+                self.empty_compactions.insert(request.revision);
+            }
         }
         let (left, mut right) = (normal(operation, left), normal(operation, right));
+        if let (Reply::HashKv(left), Reply::HashKv(right)) = (&left, &mut right)
+            && left.compact_revision < left.hash_revision
+            && self.empty_compactions.contains(&left.hash_revision)
+        {
+            right.hash = left.hash;
+        }
         align_remaining_time(&left, &mut right);
         if left == right {
             return Ok(None);
@@ -279,6 +291,14 @@ impl ClusterPair {
             left: readable(&left),
             right: readable(&right),
         }))
+    }
+
+    async fn is_empty_at(&mut self, revision: i64, member: usize) -> bool {
+        let (key, range_end) = ("\0".into(), "\0".into());
+        let count =
+            RangeRequest { key, range_end, revision, count_only: true, ..Default::default() };
+        let reply = self.peers[member][0].ask(&Operation::Range(count)).await;
+        matches!(reply, Reply::Range(range) if range.count == 0)
     }
 
     /// Lets a member of both clusters apply everything so far, because some replies show the state of one member.

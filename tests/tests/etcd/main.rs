@@ -9,6 +9,7 @@ mod curl;
 mod etcdctl;
 mod files;
 mod gateway;
+mod hash;
 mod interfaces;
 mod jwt;
 mod migration;

@@ -10,8 +10,12 @@
 //! - All rows above the compact revision count, also those that a later compaction deletes. So the read pins the
 //!   compact revision, not the given one.
 //!
-//! As in etcd, a hash is the same before and after a compaction at its revision. The flusher hashes the keys before it
-//! lets the compaction begin, and the view keeps the last ten of these hashes until the member stops.
+//! A hash is the same before and after a compaction at its revision. The flusher hashes the keys before it lets the
+//! compaction begin, and the view keeps the last ten of these hashes until the member stops.
+//!
+//! etcd's hash does change if that revision has deleted the last key. Its compaction keeps the new tombstones, so it
+//! skips the second rule above. This module must not follow it: the corruption check compares members before and after
+//! their compaction, and of different releases.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
