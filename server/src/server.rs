@@ -4,6 +4,7 @@ mod cluster;
 mod corruption;
 mod migration;
 mod options;
+pub(crate) mod preflight;
 mod ready_gate;
 mod rollback;
 mod tls;
@@ -113,7 +114,7 @@ impl ServerError {
 pub fn run(config: &Config) -> Result<(), ServerError> {
     // This thread serves the peers, and also the clients unless they have threads of their own.
     let runtime = net::runtime()?;
-    let result = runtime.block_on(serve(config));
+    let result = migration::run_before_tls(config).and_then(|()| runtime.block_on(serve(config)));
     // A backup may still be reading from a disk that hangs. The process does not wait for it.
     runtime.shutdown_background();
     if result.as_ref().is_err_and(|error| error.exit_code() == exit::DISK)

@@ -7,11 +7,12 @@ use clap::{Arg, ArgMatches, Command};
 
 use super::ctl::flag;
 use crate::backup::{MigrateError, Migration};
-use crate::config::ConfigError;
-use crate::server::setup;
+use crate::config::{Config, ConfigError};
+use crate::server::{preflight, setup};
 use crate::storage::data_dir::{DataDir, exit};
 use crate::storage::etcd::EtcdMember;
 use crate::storage::os_fs::OsFs;
+use crate::telemetry::Traces;
 
 /// The name of the subcommand.
 pub const NAME: &str = "migrate";
@@ -37,13 +38,13 @@ impl CommandError {
 
 /// Returns the subcommand. `member_args` are the flags of a member, which name its directories.
 pub fn command(member_args: impl Iterator<Item = Arg>) -> Command {
-    let is_shown =
-        |arg: &Arg| ["data-dir", "wal-dir", "config-file"].contains(&arg.get_id().as_str());
+    let shown = ["data-dir", "wal-dir", "config-file", "quorate-drop-v2"];
+    let is_shown = move |arg: &Arg| shown.contains(&arg.get_id().as_str());
     Command::new(NAME)
         .about("Converts the data directory of a stopped etcd in place")
         .after_help(
-            "Stop all members of etcd, and run this for each of them. It accepts all flags and variables of the \
-             member. etcd's files stay in DATA_DIR/etcd-backup.",
+            "Stop all members of etcd, and run this for each of them. Give it all flags and variables of the \
+             member, so that it checks them too. etcd's files stay in DATA_DIR/etcd-backup.",
         )
         .arg(flag("check", "Only check that the directory can be converted"))
         .args(member_args.map(|arg| if is_shown(&arg) { arg } else { arg.hide(true) }))
@@ -72,6 +73,10 @@ pub fn run(args: &ArgMatches) -> Result<(), CommandError> {
         Migration::Whole(etcd) => say(&describe(etcd)),
         Migration::Interrupted => say("Found an interrupted migration."),
     }
+    let warnings = check_settings(&config, &migration)?;
+    for warning in warnings.iter().chain(&migration.check(&setup, config.join.drops_v2)?) {
+        say(&format!("Warning: {warning}."));
+    }
     if args.get_flag("check") {
         say(&format!("{dir} can be migrated."));
         return Ok(());
@@ -84,6 +89,27 @@ pub fn run(args: &ArgMatches) -> Result<(), CommandError> {
         kept.join(" and ")
     ));
     Ok(())
+}
+
+/// Refuses the settings that a start would refuse. Returns warnings.
+fn check_settings(config: &Config, migration: &Migration) -> Result<Vec<String>, ConfigError> {
+    let refused = |error: &dyn std::error::Error| ConfigError(error.to_string());
+    let mut warnings = preflight::check_files(config, migration).map_err(|it| refused(&it))?;
+    preflight::check_listeners(config).map_err(|it| refused(&it))?;
+    if let Some(traces) = &config.traces {
+        Traces::start(traces).map_err(|it| refused(&it))?.stop();
+    }
+    let unchecked = match (&config.listen.tls.client, &config.listen.tls.peer) {
+        (None, None) => "TLS files",
+        (None, Some(_)) => "TLS files for clients",
+        (Some(_), None) => "TLS files for peers",
+        (Some(_), Some(_)) => return Ok(warnings),
+    };
+    warnings.push(format!(
+        "{unchecked} were not checked, because no flag names any. If the member has such flags, give them to this \
+         command too"
+    ));
+    Ok(warnings)
 }
 
 fn describe(etcd: &EtcdMember) -> String {

@@ -109,7 +109,8 @@ pub(super) fn read(
     };
     let start_dir = settings.is_set("start-dir").then(|| settings.text("start-dir").into());
     let first_start = source.map(|source| FirstStart { source, advertised, is_new });
-    Ok((cluster, JoinConfig { urls, start_dir, first_start }))
+    let drops_v2 = settings.flag("quorate-drop-v2");
+    Ok((cluster, JoinConfig { urls, start_dir, first_start, drops_v2 }))
 }
 
 /// Returns whether `--initial-cluster` is given. As in etcd, its default follows the name even if it is written out.

@@ -148,6 +148,8 @@ pub struct JoinConfig {
     pub start_dir: Option<PathBuf>,
     /// Set while the initial members are unknown or unchecked. Until then the member neither forms nor joins a cluster.
     pub(crate) first_start: Option<FirstStart>,
+    /// Whether the migration of a member from etcd may drop data of the v2 API.
+    pub(crate) drops_v2: bool,
 }
 
 /// The checks before a change of the member list.

@@ -2,32 +2,45 @@
 
 use std::sync::Arc;
 
-use super::{ServerError, options};
+use super::{ServerError, options, preflight, tls};
 use crate::backup::{MigrateError, Migration};
 use crate::config::Config;
-use crate::runtime::{RunError, Setup};
+use crate::runtime::RunError;
 use crate::storage::data_dir::DataDirError;
 use crate::storage::os_fs::OsFs;
 
 /// Migrates on another thread, so that the listeners answer meanwhile. The process may exit at any point.
 pub(super) async fn run(config: &Config) -> Result<(), ServerError> {
-    let (setup, is_allowed) = (options::setup(config, Arc::new(OsFs))?, config.member.migrate);
-    let is_operated = config.join.start_dir.is_some();
+    let config = config.clone();
     let (sender, migrated) = tokio::sync::oneshot::channel();
     std::thread::Builder::new().name("migration".into()).spawn(move || {
         // The receiver is gone if the process was stopped meanwhile.
-        let _ = sender.send(migrate(&setup, is_allowed, is_operated));
+        let _ = sender.send(migrate(&config, true));
     })?;
     let ended = |_| RunError::Failed("the migration thread ended without a result".into());
-    Ok(migrated.await.map_err(ended)??)
+    migrated.await.map_err(ended)?
 }
 
-fn migrate(setup: &Setup, is_allowed: bool, is_operated: bool) -> Result<(), MigrateError> {
-    let Some(migration) = Migration::at_start(setup, is_allowed)? else { return Ok(()) };
+/// Migrates early if the listeners need a new self-signed certificate, because etcd's directory must not change before.
+pub(super) fn run_before_tls(config: &Config) -> Result<(), ServerError> {
+    if tls::must_self_sign(config) { migrate(config, false) } else { Ok(()) }
+}
+
+fn migrate(config: &Config, is_listening: bool) -> Result<(), ServerError> {
+    let setup = &options::setup(config, Arc::new(OsFs))?;
+    let Some(migration) = Migration::at_start(setup, config.member.migrate)? else { return Ok(()) };
     // Peers would refuse the swapped member, and the operator would then delete the volume with the original.
     let has_run = setup.data_dir.join("identity.json").exists();
-    if is_operated && has_run && matches!(migration, Migration::Whole(_)) {
-        return Err(DataDirError::MemberReplaced { path: setup.data_dir.clone() }.into());
+    if config.join.start_dir.is_some() && has_run && matches!(migration, Migration::Whole(_)) {
+        let replaced = DataDirError::MemberReplaced { path: setup.data_dir.clone() };
+        return Err(MigrateError::from(replaced).into());
+    }
+    if !is_listening {
+        preflight::check_listeners(config)?;
+    }
+    let warnings = preflight::check_files(config, &migration)?;
+    for warning in warnings.iter().chain(&migration.check(setup, config.join.drops_v2)?) {
+        tracing::warn!("{warning}");
     }
     tracing::info!(data_dir = %setup.data_dir.display(), "migrating the data directory of etcd");
     let kept = migration.run(setup, |percent| tracing::info!(percent, "converting the keys"))?;

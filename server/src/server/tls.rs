@@ -31,14 +31,24 @@ pub(super) fn start(config: &Config, metrics: &Arc<Metrics>) -> Result<TlsPorts,
     Ok(TlsPorts { client: start("client", &tls.client)?, peer: start("peer", &tls.peer)? })
 }
 
+/// Returns whether [`start`] has to write a certificate into the data directory.
+pub(super) fn must_self_sign(config: &Config) -> bool {
+    let mut ports = [&config.listen.tls.client, &config.listen.tls.peer].into_iter().flatten();
+    ports.any(|port| port.self_signed.is_some() && !has_usable_pair(&port.settings.files))
+}
+
+pub(super) fn has_usable_pair(files: &KeyFiles) -> bool {
+    let found = Reloader::new(PortSettings { files: files.clone(), ..PortSettings::default() });
+    found.is_ok_and(|found| found.current().fault().is_none())
+}
+
 /// Makes a certificate, unless a usable one exists. Clients may have pinned that one.
 fn self_sign(
     member: &MemberConfig,
     wanted: &SelfSigned,
     files: &KeyFiles,
 ) -> Result<(), ServerError> {
-    let found = Reloader::new(PortSettings { files: files.clone(), ..PortSettings::default() });
-    if found.is_ok_and(|found| found.current().fault().is_none()) {
+    if has_usable_pair(files) {
         return Ok(());
     }
     // The directory of another program must stay as it is.

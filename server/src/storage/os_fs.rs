@@ -102,6 +102,12 @@ impl FileSystem for OsFs {
     }
 }
 
+/// Verifies that this process may change a file or a directory, without changing it.
+pub(crate) fn check_writable(path: &Path) -> io::Result<()> {
+    use rustix::fs::{Access, AtFlags, CWD, accessat};
+    Ok(accessat(CWD, path, Access::WRITE_OK, AtFlags::EACCESS)?)
+}
+
 /// Returns `.` for an empty path. A file name without a folder has an empty path as its parent.
 fn or_here(path: &Path) -> &Path {
     if path.as_os_str().is_empty() { Path::new(".") } else { path }

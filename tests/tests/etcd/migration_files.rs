@@ -146,6 +146,36 @@ fn start_finishes_interrupted_migration() -> Outcome {
 }
 
 #[test]
+fn manual_leads_back_to_etcd() -> Outcome {
+    let manual = include_str!("../../../docs/migration.md");
+    let section = manual.split_once("## Back before Quorate has served").context("the section")?.1;
+    let blocks: Vec<_> = section.split("```").filter_map(|it| it.strip_prefix("sh\n")).collect();
+    let folder = tempfile::tempdir()?;
+    let flag = format!("--wal-dir={}", folder.path().join("wal").display());
+    for (flags, blocks) in [(&[][..], &blocks[..1]), (&[flag.as_str()], &blocks[..2])] {
+        let mut server = with_keys(flags)?;
+        server.kill()?;
+        succeed(migrate_command(&server).args(flags))?;
+        starts_with_keys(&mut server)?;
+        server.terminate()?;
+        let mut shell = Command::new("sh");
+        shell.env("DIR", server.data_dir()).env("WAL_DIR", folder.path().join("wal"));
+        succeed(shell.args(["-ec", &blocks.concat()]))?;
+        server.set_binary(&super::etcd()?.path);
+        server.restart()?;
+        let client = Client::open(&server.url())?;
+        assert_eq!(client.all(0)?.len(), KEYS);
+
+        // A second attempt has etcd's later writes.
+        client.put("later", "")?;
+        server.terminate()?;
+        replace(server.as_mut(), &["--quorate-migrate"])?;
+        assert_eq!(Client::open(&server.url())?.all(0)?.len(), KEYS + 1);
+    }
+    Ok(())
+}
+
+#[test]
 fn running_etcd_is_refused() -> Outcome {
     let mut server = with_keys(&[])?;
     let is_refused = |server: &Server| {

@@ -22,6 +22,7 @@ mod http2;
 mod lost_majority;
 mod membership;
 mod metrics;
+mod migration;
 mod newer_version;
 mod object_storage;
 mod point_in_time;

@@ -1,13 +1,16 @@
 //! Converts the data directory of a stopped etcd in place.
 //!
 //! [`crate::storage::etcd`] reads etcd's files, and says why the members converge. This module writes a data directory
-//! beside them, and `swap` exchanges the two.
+//! beside them, and `swap` exchanges the two. Before that, `check` refuses whatever would go wrong.
 
+mod check;
+mod space;
 mod swap;
 
 use std::io;
 use std::path::{Path, PathBuf};
 
+use self::check::Refusal;
 use self::swap::Swap;
 use super::BackupRestoreError;
 use super::restore::{Contents, RESTORED_FROM, RestoreOptions};
@@ -60,6 +63,11 @@ impl MigrateError {
             Self::DataDir(error) => error.exit_code(),
             Self::Write(BackupRestoreError::Member(error)) => error.exit_code(),
             Self::Write(BackupRestoreError::Image(_)) | Self::Recreated { .. } => exit::ETCD,
+            Self::Io { error, .. }
+                if let Some(refusal) = error.get_ref().and_then(|it| it.downcast_ref()) =>
+            {
+                Refusal::exit_code(refusal)
+            }
             Self::Io { error, .. } if error.kind() == io::ErrorKind::PermissionDenied => {
                 exit::NO_PERMISSION
             }
@@ -124,6 +132,7 @@ impl Migration {
             let (data_dir, wal_dir) = swap.prepare(setup.wal_dir.as_deref())?;
             let converted =
                 convert(setup, etcd, (&data_dir, &wal_dir), progress).map_err(MigrateError::from);
+            let converted = converted.and_then(|()| space::check_after(setup));
             if let Err(error) = converted.and_then(|()| Ok(etcd.check_not_awaited()?)) {
                 // etcd may need the space.
                 swap.discard()?;

@@ -35,6 +35,15 @@ pub(super) fn is_begun(root: &Path) -> bool {
     root.join(ETCD_MIGRATION).join("member").symlink_metadata().is_ok()
 }
 
+/// Refuses a `member` that is in the way of the converted one.
+pub(super) fn check_not_recreated(root: &Path) -> Result<(), MigrateError> {
+    let member = root.join("member");
+    match exists(&root.join(ETCD_MIGRATION).join("new/member"))? && exists(&member)? {
+        true => Err(MigrateError::Recreated { path: member }),
+        false => Ok(()),
+    }
+}
+
 /// Refuses a `member` of which a rename would move only a link or a mount point, and leave the disk behind.
 pub(super) fn check_movable(member: &Path, wal_dir: &Path) -> Result<(), MigrateError> {
     let is_mount_point = |path: &Path| {
@@ -79,7 +88,7 @@ impl Swap {
         self.fs.create_dir_all(&self.work).map_err(failed("create", &self.work))?;
         let (new, member) = (self.work.join("new"), self.root.join("member"));
         let wal_dir = wal_dir.map_or_else(|| member.join("wal"), Path::to_owned);
-        let resolved = |path: &Path| path.canonicalize().map_err(failed("resolve", path));
+        let resolved = |path: &Path| resolve(path).map_err(failed("resolve", path));
         let (real_wal_dir, real_member) = (resolved(&wal_dir)?, resolved(&member)?);
         if let Ok(inside) = wal_dir.strip_prefix(&member).or(real_wal_dir.strip_prefix(real_member))
         {
@@ -125,10 +134,8 @@ impl Swap {
     pub(super) fn finish(self) -> Result<Vec<PathBuf>, MigrateError> {
         let (new, member, wal_dir) =
             (self.work.join("new"), self.root.join("member"), self.wal_dir()?);
+        check_not_recreated(&self.root)?;
         if exists(&new.join("member"))? {
-            if exists(&member)? {
-                return Err(MigrateError::Recreated { path: member });
-            }
             if let Some(wal_dir) = &wal_dir {
                 self.swap_segments(wal_dir)?;
             }
@@ -195,6 +202,16 @@ impl Swap {
         self.fs.rename(from, to).map_err(failed("move", from))?;
         let mut dirs = [to, from].into_iter().filter_map(Path::parent);
         dirs.try_for_each(|dir| self.fs.sync_dir(dir).map_err(failed("sync", dir)))
+    }
+}
+
+/// Returns an absolute path, without links if possible. The link `/proc/PID/root` may lead to other mounts.
+fn resolve(path: &Path) -> io::Result<PathBuf> {
+    let id = |path: &Path| path.metadata().map(|found| (found.dev(), found.ino()));
+    let own = id(path)?;
+    match path.canonicalize() {
+        Ok(real) if id(&real).is_ok_and(|found| found == own) => Ok(real),
+        _ => std::path::absolute(path),
     }
 }
 

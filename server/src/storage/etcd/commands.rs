@@ -236,7 +236,7 @@ fn has_only_nested_puts(command: &Command) -> bool {
     !has_own_put && !puts_of(command).is_empty()
 }
 
-fn puts_of(command: &Command) -> Vec<&Put> {
+pub(super) fn puts_of(command: &Command) -> Vec<&Put> {
     let mut puts = Vec::new();
     match command {
         Command::Put(put) => puts.push(put),

@@ -46,11 +46,13 @@ pub(super) fn number(image: &Image, name: &[u8]) -> Result<u64, ImageError> {
     number.map_err(|_| image.damaged(format!("{} is not a number", name.escape_ascii())))
 }
 
-pub(super) fn check_version(image: &Image) -> Result<(), EtcdError> {
-    let Some(version) = read_value(image, "cluster", b"clusterVersion")? else { return Ok(()) };
+/// Returns the version of the cluster, if this module knows it.
+pub(super) fn check_version(image: &Image) -> Result<String, EtcdError> {
+    let version = read_value(image, "cluster", b"clusterVersion")?;
+    let version = version.unwrap_or(Bytes::from_static(INITIAL_VERSION.as_bytes()));
     let version = String::from_utf8_lossy(&version).into_owned();
     match version == INITIAL_VERSION || VERSIONS.iter().any(|known| version.starts_with(known)) {
-        true => Ok(()),
+        true => Ok(version),
         false => Err(EtcdError::Version { version }),
     }
 }

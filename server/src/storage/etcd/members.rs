@@ -41,7 +41,10 @@ struct SnapFile {
 }
 
 #[derive(Message)]
-struct Snapshot {
+pub(super) struct Snapshot {
+    /// The store of the v2 API.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub(super) data: Bytes,
     #[prost(message, tag = "2")]
     metadata: Option<SnapshotMetadata>,
 }
@@ -137,27 +140,26 @@ pub(super) fn read(image: &Image, log: &Log, snap_dir: &Path) -> Result<Inventor
 
 /// Returns the index of the last applied snapshot, and for each of its members whether that is a learner.
 fn last_snapshot(log: &Log, snap_dir: &Path) -> Result<(u64, BTreeMap<u64, bool>), EtcdError> {
-    let is_continued = |index| index <= log.applied_index && index + 1 >= log.first_index;
-    let snapshots = log.snapshots.iter().filter(|(position, _)| is_continued(position.index));
-    let missing = || log.corrupt(format!("no snapshot precedes entry {}", log.applied_index));
-    let (position, conf_state) =
-        snapshots.max_by_key(|(position, _)| position.index).ok_or_else(missing)?;
+    let (position, conf_state) = log.last_snapshot()?;
     let conf_state = match conf_state {
         _ if position.index == 0 => raftpb::ConfState::default(),
         Some(conf_state) => conf_state.clone(),
-        None => read_snap_file(snap_dir, *position)?,
+        None => {
+            let metadata = read_snap_file(snap_dir, *position)?.metadata;
+            let missing = || EtcdError::corrupt(snap_dir, "the last snapshot has no members");
+            metadata.and_then(|metadata| metadata.conf_state).ok_or_else(missing)?
+        }
     };
     let voters = conf_state.voters.iter().map(|id| (*id, false));
     let learners = conf_state.learners.iter().map(|id| (*id, true));
     Ok((position.index, voters.chain(learners).collect()))
 }
 
-fn read_snap_file(snap_dir: &Path, position: Position) -> Result<raftpb::ConfState, EtcdError> {
+pub(super) fn read_snap_file(snap_dir: &Path, position: Position) -> Result<Snapshot, EtcdError> {
     let path = snap_dir.join(format!("{:016x}-{:016x}.snap", position.term, position.index));
     let bytes = Bytes::from(std::fs::read(&path).map_err(EtcdError::io(&path))?);
     let file =
         SnapFile::decode(bytes).ok().filter(|file| crc32c::crc32c(&file.snapshot) == file.crc);
-    let conf_state =
-        file.and_then(|file| Snapshot::decode(file.snapshot).ok()?.metadata?.conf_state);
-    conf_state.ok_or_else(|| EtcdError::corrupt(&path, "the file is corrupt"))
+    let snapshot = file.and_then(|file| Snapshot::decode(file.snapshot).ok());
+    snapshot.ok_or_else(|| EtcdError::corrupt(&path, "the file is corrupt"))
 }

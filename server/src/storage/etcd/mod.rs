@@ -11,11 +11,13 @@
 //!
 //! Members stop at different indexes. One member's database has the effects that etcd gave an entry, while another
 //! member applies the translated entry. So a translation must have exactly etcd's effects: see `commands`. If the files
-//! leave any doubt, they are refused.
+//! leave any doubt, they are refused. The database of etcd 3.4 may be ahead of its own index: see `replay`.
 
 mod commands;
 mod database;
 mod members;
+mod replay;
+mod v2;
 mod wal;
 
 use std::fs::File;
@@ -28,6 +30,8 @@ use rustix::fs::FlockOperation;
 
 pub(crate) use self::database::{lease_record, read_lease_ttls};
 pub use self::database::{read_users, read_value, without_checkpoint};
+use self::replay::Replay;
+pub(crate) use self::v2::V2Data;
 use self::wal::Log;
 use super::backup::{Image, ImageError};
 use super::data_dir::exit;
@@ -105,6 +109,10 @@ pub struct EtcdMember {
     pub has_users: bool,
     /// `etcdutl snapshot restore` has created the directory, and the member has seen no leader since.
     pub is_restored: bool,
+    /// An entry that the database may have already. A replay may then differ from etcd, so a migration must refuse.
+    pub(crate) doubtful_index: Option<u64>,
+    /// An error matters only to a user who needs that data.
+    pub(crate) v2: Result<V2Data, EtcdError>,
     lock: File,
 }
 
@@ -131,8 +139,26 @@ impl EtcdMember {
                 (image, log) = open(&received, wal_dir)?;
             }
         }
-        database::check_version(&image)?;
-        let applied_term = log.applied_term(database::number(&image, b"term")?)?;
+        let version = database::check_version(&image)?;
+        let stored_term = database::number(&image, b"term")?;
+        let mut applied_term = log.applied_term(stored_term)?;
+        let mut doubtful_index = None;
+        // Later releases store a term, which stays after a downgrade.
+        if stored_term == 0 || version.starts_with("3.4.") {
+            match replay::find_start(&image, &log, log.tail(applied_term)?)? {
+                Replay::After(index) if index > log.applied_index => {
+                    log.applied_index = index;
+                    applied_term = log.applied_term(0)?;
+                }
+                Replay::After(_) => {}
+                Replay::InDoubt(index) => doubtful_index = Some(index),
+            }
+        }
+        let v2 = match v2::read(&log, &snap_dir) {
+            // From 3.6 on, etcd has no v2 data, and its `.snap` files are optional.
+            Err(_) if version.as_str() >= "3.6." => Ok(V2Data::default()),
+            found => found,
+        };
         let tail = log.tail(applied_term)?;
         let inventory = Inventory {
             applied_index: log.applied_index,
@@ -152,6 +178,8 @@ impl EtcdMember {
             inventory,
             entries,
             has_users,
+            doubtful_index,
+            v2,
             lock,
         })
     }
@@ -184,7 +212,7 @@ impl EtcdMember {
 
 fn open(database: &Path, wal_dir: &Path) -> Result<(Image, Log), EtcdError> {
     let image = Image::open(open_read_only(database).map_err(EtcdError::io(database))?, database)?;
-    let log = Log::read(wal_dir, database::number(&image, b"consistent_index")?)?;
+    let log = Log::read(wal_dir, database::number(&image, b"consistent_index")?, v2::keep)?;
     Ok((image, log))
 }
 

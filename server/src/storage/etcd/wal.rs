@@ -31,16 +31,20 @@ pub(super) struct Log {
     pub(super) applied_index: u64,
     /// The index with which the first segment begins.
     pub(super) first_index: u64,
-    /// Ascending: the changes of members, and all entries from `applied_index` on.
+    /// Ascending: the changes of members, the entries that `keep` returns, and all entries from `applied_index` on.
     pub(super) entries: Vec<Entry>,
     /// In the order of their records. etcd 3.4 stores no configuration there.
     pub(super) snapshots: Vec<(Position, Option<raftpb::ConfState>)>,
     /// The checksum of the data of all records so far.
     crc: Option<u32>,
+    keep: Keep,
 }
 
+/// Returns the part of an applied entry that the reader of the WAL needs.
+type Keep = fn(Entry) -> Option<Entry>;
+
 impl Log {
-    pub(super) fn read(dir: &Path, applied_index: u64) -> Result<Self, EtcdError> {
+    pub(super) fn read(dir: &Path, applied_index: u64, keep: Keep) -> Result<Self, EtcdError> {
         let segments = segments(dir)?;
         let no_wal = || EtcdError::NoWal { path: dir.to_owned() };
         let mut log = Self {
@@ -52,6 +56,7 @@ impl Log {
             entries: Vec::new(),
             snapshots: Vec::new(),
             crc: None,
+            keep,
         };
         for (at, (_, _, path)) in segments.iter().enumerate() {
             let (mut file, mut bytes) =
@@ -70,6 +75,16 @@ impl Log {
         let indexes = self.snapshots.iter().map(|(position, _)| position.index);
         let newest = indexes.filter(|index| *index <= self.hard_state.commit).max();
         newest.filter(|index| *index > self.applied_index)
+    }
+
+    /// Returns the last applied snapshot that the WAL continues.
+    pub(super) fn last_snapshot(
+        &self,
+    ) -> Result<&(Position, Option<raftpb::ConfState>), EtcdError> {
+        let is_continued = |index| index <= self.applied_index && index + 1 >= self.first_index;
+        let snapshots = self.snapshots.iter().filter(|(position, _)| is_continued(position.index));
+        let missing = || self.corrupt(format!("no snapshot precedes entry {}", self.applied_index));
+        snapshots.max_by_key(|(position, _)| position.index).ok_or_else(missing)
     }
 
     /// Returns the term of the applied entry. `stored` is that term in the database, or 0 before etcd 3.5.
@@ -179,10 +194,12 @@ impl Log {
                 let (index, term) = (bounded(entry.index())?, bounded(entry.term())?);
                 // An entry replaces all entries from its index on.
                 self.entries.truncate(self.position_of(index));
-                if index >= self.applied_index || kind == EntryKind::ConfChange {
+                let entry = Entry { index, term, kind, data: entry.data.unwrap_or_default() };
+                let is_needed = index >= self.applied_index || kind == EntryKind::ConfChange;
+                if let Some(entry) = if is_needed { Some(entry) } else { (self.keep)(entry) } {
                     // A slice would keep the whole segment in memory.
-                    let data = Bytes::copy_from_slice(entry.data());
-                    self.entries.push(Entry { index, term, kind, data });
+                    let data = Bytes::copy_from_slice(&entry.data);
+                    self.entries.push(Entry { data, ..entry });
                 }
             }
             (SNAPSHOT, data) => {
