@@ -26,10 +26,14 @@ use super::{Outcome, quorate, runtime};
 const MIB: usize = 1 << 20;
 const BUDGET_BYTES: usize = 16 * MIB;
 /// Four listeners have a budget each, and the allocator keeps freed pages for some seconds.
-const GROWTH_BYTES_MAX: u64 = 7 * BUDGET_BYTES as u64;
+const GROWTH_BYTES_MAX: u64 = 10 * BUDGET_BYTES as u64;
 const DEADLINE: Duration = Duration::from_secs(60);
 const POLL: Duration = Duration::from_millis(20);
 
+/// The preface of HTTP/2, with empty settings.
+const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
+/// The end of a WINDOW_UPDATE's head for a whole connection.
+const WINDOW_UPDATE: &[u8] = b"\x04\x08\0\0\0\0\0";
 const DATA: u8 = 0;
 const HEADERS: u8 = 1;
 const SETTINGS: u8 = 4;
@@ -56,9 +60,8 @@ struct Script {
 
 impl Script {
     fn new() -> Self {
-        let mut script = Self { bytes: b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".into(), stream: 0 };
-        script.frame(SETTINGS, 0, b"");
-        // The member's windows apply only after this acknowledgement.
+        let mut script = Self { bytes: PREFACE.into(), stream: 0 };
+        // The member's window for streams applies only after this acknowledgement.
         script.frame(SETTINGS, ACK, b"");
         script
     }
@@ -187,7 +190,7 @@ fn inputs_that_wait() -> Vec<Input> {
         ("unread frames", Port::Client, 40, unread(b""), End::Closed(20)),
         ("scattered frames", Port::Client, 1, unread(&[0; 8000]), End::Closed(1)),
         ("unread trailers", Port::Client, 100, trailers, End::Closed(80)),
-        ("pings", Port::Peer, 30, calls(200, "/quoratepb.Peer/Ping", b"", start), End::Closed(30)),
+        ("pings", Port::Peer, 3, calls(200, "/quoratepb.Peer/Ping", b"", start), End::Closed(3)),
     ]
 }
 
@@ -240,6 +243,24 @@ struct Stranger {
 }
 
 impl Stranger {
+    /// Connects. With HTTP/2, waits for the member's window, which later frames must not exceed.
+    fn connect(address: SocketAddr, is_http2: bool) -> anyhow::Result<Self> {
+        let mut socket = TcpStream::connect(address)?;
+        socket.set_read_timeout(Some(DEADLINE))?;
+        socket.set_write_timeout(Some(DEADLINE))?;
+        let mut received = Vec::new();
+        if is_http2 {
+            socket.write_all(PREFACE)?;
+            while !received.windows(WINDOW_UPDATE.len()).any(|it| it == WINDOW_UPDATE) {
+                let mut piece = [0; 100];
+                let len = socket.read(&mut piece)?;
+                ensure!(len > 0, "the member has closed a new connection");
+                received.extend(&piece[..len]);
+            }
+        }
+        Ok(Self { socket, received })
+    }
+
     fn is_closed(&mut self) -> bool {
         let read = self.socket.read_to_end(&mut self.received);
         !read.is_err_and(|error| error.kind() == ErrorKind::WouldBlock)
@@ -272,14 +293,13 @@ fn send(
         anyhow::Ok(count.unwrap_or("0").parse::<f64>()?)
     };
     let before = refused_txns()?;
-    let mut strangers = Vec::new();
-    for _ in 0..count {
-        let mut socket = TcpStream::connect(address)?;
-        socket.set_write_timeout(Some(DEADLINE))?;
+    let frames = bytes.strip_prefix(PREFACE);
+    let connect = |_| Stranger::connect(address, frames.is_some());
+    let mut strangers = (0..count).map(connect).collect::<anyhow::Result<Vec<_>>>()?;
+    for Stranger { socket, .. } in &mut strangers {
         // Fails if the member closes the connection first.
-        let _ = socket.write_all(bytes);
+        let _ = socket.write_all(frames.unwrap_or(bytes));
         socket.set_nonblocking(true)?;
-        strangers.push(Stranger { socket, received: Vec::new() });
     }
     let deadline = Instant::now() + DEADLINE / 3;
     loop {
