@@ -4,6 +4,8 @@
 //! export QUORATE_RELEASED=$(tests/releases/build) QUORATE_RELEASED_0_1=$(tests/releases/build 164a0e3)
 //! cargo test --workspace --test upgrade
 //! ```
+//!
+//! A test that needs release 0.1 has `0_1` in its name, so that `.ci/run` can leave it to `.ci/full`.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -202,7 +204,7 @@ fn roll_and_roll_back(
 }
 
 #[test]
-fn upgraded_data_opens_after_rollback() -> Outcome {
+fn upgraded_data_opens_back_to_0_1() -> Outcome {
     for release in Release::all()? {
         // Data that began before release 0.2 also goes back to 0.1.
         let mut older = if release.has_users() { Vec::new() } else { vec![release_0_1()?] };
@@ -229,7 +231,7 @@ fn upgraded_data_opens_after_rollback() -> Outcome {
 
 /// Release 0.1 reads and changes only the identity outside of `member`.
 #[test]
-fn identity_follows_swaps_and_rollbacks() -> Outcome {
+fn identity_follows_rollbacks_to_0_1() -> Outcome {
     let restart = |server: &mut Server, binary: PathBuf, flags: &[&str]| {
         server.kill()?;
         server.set_binary(&binary);
