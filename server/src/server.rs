@@ -342,7 +342,7 @@ impl Listeners {
         let http = ConnectionOptions { memory: ClientMemory::new(budget_bytes), ..clients.clone() };
         let probes = ConnectionOptions {
             limit: ConnectionLimit::for_probes(),
-            memory: ClientMemory::new(budget_bytes.min(net::STRANGER_BYTES_MAX)),
+            memory: ClientMemory::for_probes(&clients.memory),
             ..clients.clone()
         };
         let client_pages = listen.client_http.is_empty().then_some(PageSet::All);

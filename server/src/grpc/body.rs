@@ -218,8 +218,6 @@ impl ReplyBody {
     pub(crate) fn counted(self, account: &Account) -> Self {
         let Some(text) = self.uncounted.clone() else { return self };
         let text = account.hold_piece(text, true, false);
-        // The connection may outlive its eviction by many requests.
-        let text = if account.is_evicted() { Bytes::new() } else { text };
         Self::unrecorded(tonic::body::Body::new(Full::new(text)))
     }
 

@@ -16,7 +16,7 @@ use tonic::Status;
 use super::body::{cut_short, too_long};
 use super::request_body::Source;
 use crate::api::watch::take_front;
-use crate::net::CallMemory;
+use crate::net::Held;
 use crate::watch::PREFIX_LEN;
 
 const ENCODING: &str = "grpc-encoding";
@@ -24,6 +24,8 @@ const ENCODING: &str = "grpc-encoding";
 const COMPRESSED: u8 = 1;
 /// The most compressed bytes in one step. The decoder itself limits the output of a step to 32 KiB.
 const STEP_BYTES_MAX: usize = 4 << 10;
+/// The longest message that is decompressed without a pause.
+const SHORT_BYTES_MAX: usize = 64 << 10;
 /// The window and the buffers of a decoder.
 const DECODER_BYTES: usize = 96 << 10;
 
@@ -33,7 +35,7 @@ pub(super) fn take_header(headers: &mut HeaderMap) -> bool {
 }
 
 /// Returns the messages of `source`, none of which is compressed or longer than `len_max`.
-pub(super) fn decompressed(source: Source, len_max: usize, memory: CallMemory) -> Source {
+pub(super) fn decompressed(source: Source, len_max: usize, memory: Held) -> Source {
     let messages = Messages { source, buffer: BytesMut::new(), len_max, memory };
     let frames = stream::try_unfold(messages, |mut messages| async move {
         let message = messages.next().await?;
@@ -48,14 +50,14 @@ struct Messages {
     buffer: BytesMut,
     len_max: usize,
     /// Counts `buffer`, and the message that is being decompressed.
-    memory: CallMemory,
+    memory: Held,
 }
 
 impl Messages {
     /// Returns the next message with its prefix.
     async fn next(&mut self) -> Result<Option<Bytes>, Status> {
         loop {
-            self.memory.replace(usize::MAX, self.buffer.len());
+            self.memory.set_bytes(self.buffer.len());
             match self.take_buffered()? {
                 Some(message) if message[0] == COMPRESSED => {
                     return self.decompress(message.slice(PREFIX_LEN..)).await.map(Some);
@@ -86,24 +88,26 @@ impl Messages {
 
     /// Decompresses in steps, because this thread serves other sockets too, and a short input can take long.
     async fn decompress(&mut self, mut compressed: Bytes) -> Result<Bytes, Status> {
-        self.memory.replace(0, compressed.len() + DECODER_BYTES);
-        // An evicted connection ends its calls at this point.
+        let total_bytes = compressed.len();
+        let input_bytes = self.buffer.len() + total_bytes;
         tokio::task::yield_now().await;
         let mut decoder = MultiGzDecoder::new(vec![0; PREFIX_LEN]);
         while !compressed.is_empty() {
             let step = &compressed[..compressed.len().min(STEP_BYTES_MAX)];
-            let before = decoder.get_ref().len();
             match decoder.write(step).map_err(corrupt)? {
                 0 => return Err(corrupt(io::ErrorKind::InvalidData.into())),
                 read_bytes => compressed.advance(read_bytes),
             }
             self.checked_len(decoder.get_ref())?;
-            self.memory.replace(0, decoder.get_ref().len() - before);
-            tokio::task::yield_now().await;
+            self.memory.set_bytes(input_bytes + DECODER_BYTES + decoder.get_ref().len());
+            // A short message is done without a pause, so a burst of calls needs only one decoder at a time.
+            if total_bytes.max(decoder.get_ref().len()) > SHORT_BYTES_MAX {
+                tokio::task::yield_now().await;
+            }
         }
         let mut message = decoder.finish().map_err(corrupt)?;
         // The receiver counts the message from now on.
-        self.memory.replace(usize::MAX, self.buffer.len());
+        self.memory.set_bytes(self.buffer.len());
         let len = self.checked_len(&message)?;
         message[1..PREFIX_LEN].copy_from_slice(&len.to_be_bytes());
         Ok(message.into())

@@ -88,7 +88,8 @@ impl RequestBody {
         call: &CallRecord,
     ) -> Self {
         if is_gzip {
-            inner = gzip::decompressed(inner, limits.message_bytes_max(), call.account.hold_call());
+            let memory = call.account.hold_bytes(0);
+            inner = gzip::decompressed(inner, limits.message_bytes_max(), memory);
         }
         let (service, method, _) = METHODS[call.method];
         Self {

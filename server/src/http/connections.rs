@@ -14,7 +14,7 @@ use tokio::sync::watch;
 use tokio_util::either::Either;
 
 use super::link::Link;
-use super::router::Router;
+use super::router::{self, Router};
 use crate::config::{Http2Config, HttpConfig};
 use crate::net::{
     Acceptor, ClientMemory, ClientStream, ClientThreads, ConnectionLimit, Decrypted,
@@ -184,10 +184,14 @@ async fn serve(
         }
         let link = Link::new(Arc::clone(&port.config), is_tls, waits);
         let service = service_fn(|request: Request<Incoming>| {
+            if account.is_evicted() {
+                // hyper still passes on the requests that it has decoded, and makes a task for each.
+                return async { Ok(router::evicted()) }.boxed();
+            }
             let (request, head) = intake.admit(request);
             let answer = router.clone().answer(request, account.clone(), Arc::clone(&link));
             // hyper keeps the memory of the future until the client has read the reply.
-            Box::pin(answer.inspect(move |_| drop(head)))
+            answer.inspect(move |_| drop(head)).boxed()
         });
         let sender = stream.sender();
         let connection = port.http.serve_connection_with_upgrades(TokioIo::new(stream), service);
@@ -197,8 +201,8 @@ async fn serve(
         tracing::debug!(?end, "connection ended");
     };
     tokio::select! {
-        () = served => {}
-        () = session.rejected() => {}
+        // An evicted connection must not run again: its calls have ended early, which a debug build of h2 can take for a bug.
+        biased;
         Ok(bytes) = over_budget => tracing::warn!(
             address,
             bytes,
@@ -206,6 +210,8 @@ async fn serve(
             "closed a connection, because the callers of its listener hold too much memory; raise \
              --quorate-client-bytes if clients need more"
         ),
+        () = session.rejected() => {}
+        () = served => {}
     }
 }
 

@@ -46,7 +46,7 @@ impl Router {
     ) -> Result<Response<ReplyBody>, Infallible> {
         request.extensions_mut().insert(account.clone());
         let response = if account.is_evicted() {
-            plain(StatusCode::SERVICE_UNAVAILABLE, "")
+            evicted()
         } else if self.grpc && is_call(&request) {
             let serves = link.has_waited || self.serves().await;
             match self.api().filter(|_| serves) {
@@ -57,7 +57,9 @@ impl Router {
             // Without the box, each RPC would carry the memory of this future.
             Box::pin(self.answer_http(request, &link)).await
         };
-        Ok(response.map(|body| body.counted(&account)))
+        let response = response.map(|body| body.counted(&account));
+        // The connection may outlive its eviction by many requests, whose pages must not wait in memory.
+        Ok(if account.is_evicted() { evicted() } else { response })
     }
 
     /// Answers a request that is no gRPC call.
@@ -138,6 +140,11 @@ fn is_call<B>(request: &Request<B>) -> bool {
     let is_post = || request.method() == Method::POST;
     request.version() == Version::HTTP_2
         && (is_grpc || (is_post() && !gateway::is_gateway_path(request.uri().path())))
+}
+
+/// Returns the response on a connection that its budget has closed.
+pub(super) fn evicted() -> Response<ReplyBody> {
+    plain(StatusCode::SERVICE_UNAVAILABLE, "callers hold too much memory; try again\n")
 }
 
 fn plain(status: StatusCode, text: &'static str) -> Response<ReplyBody> {

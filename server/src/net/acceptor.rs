@@ -13,7 +13,7 @@ use tokio::time::timeout;
 use tokio_util::either::Either;
 use tokio_util::io::InspectReader;
 
-use super::{Account, ClientMemory, STRANGER_BYTES_MAX, Stream, Tls};
+use super::{Account, ClientMemory, Stream, Tls};
 use crate::config::{ListenAddr, Schemes};
 use crate::telemetry::IntGauge;
 
@@ -32,6 +32,8 @@ const LINGER_BYTES_MAX: u64 = 128 << 10;
 const SILENT_BYTES: usize = 4 << 10;
 /// The memory of a handshake, beside the caller's bytes.
 const HANDSHAKE_BYTES: usize = 16 << 10;
+/// The least budget for handshakes. It holds those of over 2,000 clients that reconnect at once.
+const HANDSHAKES_BYTES_MIN: usize = 64 << 20;
 
 /// The decrypted bytes of a connection.
 pub(crate) type Decrypted = Either<Stream, Box<ServerStream<Encrypted>>>;
@@ -73,13 +75,13 @@ impl Acceptor {
             tls: Some(Arc::clone(tls)),
             schemes: tls.config.schemes(flag, addr),
             plaintext_connections,
-            handshakes: ClientMemory::new(STRANGER_BYTES_MAX),
+            handshakes: ClientMemory::new(HANDSHAKES_BYTES_MIN),
         }
     }
 
     /// Lets handshakes take a quarter as much memory as the listener's clients, if that is more than the default.
     pub(crate) fn beside(self, clients: &ClientMemory) -> Self {
-        let bytes_max = STRANGER_BYTES_MAX.max(clients.bytes_max() / 4);
+        let bytes_max = HANDSHAKES_BYTES_MIN.max(clients.bytes_max() / 4);
         Self { handshakes: ClientMemory::new(bytes_max), ..self }
     }
 

@@ -6,7 +6,7 @@
 //!
 //! An evicted connection frees its memory only once its tasks have run. In a burst, each connection could take the place
 //! of the one before, and all would hold their memory at once. So while evicted connections hold more than the budget,
-//! a caller without a credential cannot grow large.
+//! a caller without a credential cannot grow to a size like theirs.
 
 use std::cmp::Reverse;
 use std::collections::HashMap;
@@ -18,18 +18,24 @@ use tokio::sync::oneshot;
 /// h2 keeps its tables at their largest size. This is their size for one request, or for one piece of a reply.
 pub(super) const TABLE_BYTES: usize = 512;
 
-/// Up to this size, a connection may grow even in a burst.
+/// Differences of size below this say nothing about a caller: a new client is larger than a silent stranger.
 const SMALL_BYTES_MAX: usize = 128 << 10;
 
 #[derive(Default)]
 pub(super) struct Budget {
     bytes_max: usize,
+    /// The size that an ordinary request may reach. Below it, the last use decides between connections with requests.
+    usual_bytes: usize,
     bytes: usize,
     /// Counts events, to order connections by their last use. The value at the opening is the ID of a connection.
     clock: u64,
     connections: HashMap<u64, Connection>,
     /// The bytes that evicted connections still hold.
     evicted: HashMap<u64, usize>,
+    /// The sum of their shares.
+    evicted_bytes: usize,
+    /// The size of the last connection that was evicted for the budget.
+    victim_bytes: usize,
 }
 
 /// The parts of an account that its holders read and write without the budget's lock.
@@ -52,6 +58,8 @@ pub(super) struct Amount {
 
 struct Connection {
     held: Amount,
+    /// The bytes after the last change outside a burst.
+    calm_bytes: usize,
     requests_peak: usize,
     used_at: u64,
     flags: Arc<Flags>,
@@ -79,17 +87,20 @@ impl Connection {
     }
 
     /// Orders connections so that the greatest is closed first.
-    fn rank(&self) -> (usize, Reverse<u64>) {
-        let bytes = self.held.bytes;
-        // Connections without requests differ little in size. Among such connections, the last use decides.
-        let size = if self.held.requests == 0 { 1 << bytes.max(1).ilog2() } else { bytes };
-        (size, Reverse(self.used_at))
+    fn rank(&self, usual_bytes: usize) -> (usize, Reverse<u64>) {
+        let small_bytes = if self.held.requests == 0 { SMALL_BYTES_MAX } else { usual_bytes };
+        (self.held.bytes.max(small_bytes), Reverse(self.used_at))
     }
 }
 
 impl Budget {
     pub(super) fn new(bytes_max: usize) -> Self {
         Self { bytes_max, ..Self::default() }
+    }
+
+    /// Lets requests of up to `usual_bytes` displace older ones that are smaller.
+    pub(super) fn with_usual(self, usual_bytes: usize) -> Self {
+        Self { usual_bytes, ..self }
     }
 
     pub(super) fn bytes_max(&self) -> usize {
@@ -100,8 +111,14 @@ impl Budget {
     pub(super) fn open(&mut self, flags: Arc<Flags>, close: oneshot::Sender<usize>) -> u64 {
         self.clock += 1;
         let used_at = self.clock;
-        let connection =
-            Connection { held: Amount::default(), requests_peak: 0, used_at, flags, close };
+        let connection = Connection {
+            held: Amount::default(),
+            calm_bytes: 0,
+            requests_peak: 0,
+            used_at,
+            flags,
+            close,
+        };
         self.connections.insert(self.clock, connection);
         self.clock
     }
@@ -116,8 +133,10 @@ impl Budget {
 
     /// Counts `new` instead of `old` for a connection, and evicts connections until the others fit.
     pub(super) fn change(&mut self, id: u64, old: Amount, new: Amount) {
+        let is_burst = self.evicted_bytes > self.bytes_max;
         let Some(connection) = self.connections.get_mut(&id) else {
             if let Some(bytes) = self.evicted.remove(&id) {
+                self.evicted_bytes -= self.share(bytes);
                 self.note_evicted(id, bytes + new.bytes - old.bytes);
             }
             return;
@@ -134,27 +153,20 @@ impl Budget {
             connection.used_at = self.clock;
         }
         self.bytes = self.bytes + added_bytes - old.bytes;
-        if new.bytes > old.bytes && self.must_yield(id) {
+
+        let growth_bytes = connection.held.bytes.saturating_sub(connection.calm_bytes);
+        let harmless_bytes = (self.victim_bytes / 2).min(self.bytes_max / 8).max(SMALL_BYTES_MAX);
+        if !is_burst {
+            connection.calm_bytes = connection.held.bytes;
+        } else if growth_bytes > harmless_bytes && !connection.flags.has_credential.load(Relaxed) {
             self.evict(id);
         }
         while self.bytes > self.bytes_max
             && let Some(victim) = self.victim()
         {
+            self.victim_bytes = self.held(victim).bytes;
             self.evict(victim);
         }
-    }
-
-    /// Returns whether a connection must not grow, because earlier victims still hold their memory.
-    fn must_yield(&self, id: u64) -> bool {
-        let is_large_stranger = |connection: &Connection| {
-            connection.held.bytes > SMALL_BYTES_MAX
-                && !connection.flags.has_credential.load(Relaxed)
-        };
-        // One or two greedy clients are no burst.
-        let evicted = self.evicted.values().map(|bytes| (self.bytes_max / 2).min(*bytes));
-        !self.evicted.is_empty()
-            && self.connections.get(&id).is_some_and(is_large_stranger)
-            && evicted.sum::<usize>() > self.bytes_max
     }
 
     fn evict(&mut self, id: u64) {
@@ -168,7 +180,13 @@ impl Budget {
     fn note_evicted(&mut self, id: u64, bytes: usize) {
         if bytes > 0 {
             self.evicted.insert(id, bytes);
+            self.evicted_bytes += self.share(bytes);
         }
+    }
+
+    /// Limits the weight of an evicted connection, because one or two greedy clients are no burst.
+    fn share(&self, bytes: usize) -> usize {
+        bytes.min(self.bytes_max / 2)
     }
 
     fn remove(&mut self, id: u64) -> Option<Connection> {
@@ -189,7 +207,9 @@ impl Budget {
             .connections
             .iter()
             .filter(|(_, connection)| losing.is_none_or(|group| connection.standing() == group));
-        candidates.max_by_key(|(_, connection)| connection.rank()).map(|(id, _)| *id)
+        candidates
+            .max_by_key(|(_, connection)| connection.rank(self.usual_bytes))
+            .map(|(id, _)| *id)
     }
 }
 
@@ -237,17 +257,28 @@ mod tests {
     }
 
     #[test]
+    fn newcomer_displaces_smaller_strangers() {
+        for standing in [Standing::Unused, Standing::Anonymous] {
+            let mut budget = Budget::new(MIB).with_usual(MIB / 8);
+            let crowd: Vec<_> = (0..256).map(|_| open(&mut budget, standing, 4 << 10)).collect();
+            assert!(!is_evicted(&open(&mut budget, standing, 100 << 10)));
+            assert!(is_evicted(&crowd[0]));
+        }
+    }
+
+    #[test]
     fn burst_cannot_outrun_its_evictions() {
         let mut budget = Budget::new(16 * MIB);
         let is_admitted = |_: &_| !is_evicted(&open(&mut budget, Standing::Unused, MIB));
         let admitted = (0..1000).filter(is_admitted).count();
         assert!((16..40).contains(&admitted), "{admitted}");
+        assert!(!is_evicted(&open(&mut budget, Standing::Anonymous, MIB / 3)));
         assert!(!is_evicted(&open(&mut budget, Standing::Known, 2 * MIB)));
 
         for (id, bytes) in budget.evicted.clone() {
             budget.change(id, Amount { bytes, ..Amount::default() }, Amount::default());
         }
-        assert!(budget.evicted.is_empty());
+        assert_eq!((budget.evicted.len(), budget.evicted_bytes), (0, 0));
         assert!(!is_evicted(&open(&mut budget, Standing::Anonymous, 2 * MIB)));
     }
 

@@ -39,6 +39,8 @@ const PROPOSAL_BYTES_MAX: usize = 8 << 20;
 const LOGINS_MAX: usize = 8;
 /// The budget of a metrics listener, and of the callers on the peer port that are not admitted.
 pub(crate) const STRANGER_BYTES_MAX: usize = 16 << 20;
+/// The memory of a connection that reads `/metrics`, with all optional histograms.
+const SCRAPE_BYTES_MAX: usize = 1 << 20;
 
 tokio::task_local! {
     /// The call that the task answers.
@@ -102,6 +104,12 @@ impl ClientMemory {
     pub fn new(bytes_max: usize) -> Self {
         let bytes_max = if bytes_max == 0 { memory_bytes() / 4 } else { bytes_max };
         Self { budget: Arc::new(Mutex::new(Budget::new(bytes_max))) }
+    }
+
+    /// Returns the accounts of a metrics listener, on which many small requests cannot displace a scrape.
+    pub(crate) fn for_probes(clients: &Self) -> Self {
+        let budget = Budget::new(clients.bytes_max().min(STRANGER_BYTES_MAX));
+        Self { budget: Arc::new(Mutex::new(budget.with_usual(SCRAPE_BYTES_MAX))) }
     }
 
     pub(crate) fn bytes_max(&self) -> usize {
@@ -339,17 +347,17 @@ mod tests {
 
     #[test]
     fn largest_connection_is_closed_beyond_budget() {
-        let memory = ClientMemory::new(1000);
+        let memory = ClientMemory::new(1_000_000);
         let [(small, mut small_closed), (large, mut large_closed)] =
             ["a", "b"].map(|client| memory.open(client));
-        let _small = small.account().hold_bytes(300);
-        let mut held = large.account().hold_bytes(700);
+        let _small = small.account().hold_bytes(300_000);
+        let mut held = large.account().hold_bytes(700_000);
         assert!(large_closed.try_recv().is_err(), "the budget is not exceeded");
-        held.set_bytes(701);
-        assert_eq!(large_closed.try_recv(), Ok(701));
+        held.set_bytes(700_001);
+        assert_eq!(large_closed.try_recv(), Ok(700_001));
         assert!(small_closed.try_recv().is_err());
         drop((held, large));
-        let _more = small.account().hold_bytes(700);
+        let _more = small.account().hold_bytes(700_000);
         assert!(small_closed.try_recv().is_err(), "the memory of the closed connection is free");
     }
 

@@ -126,11 +126,14 @@ impl Intake {
 
     /// Counts a request that hyper passes on. Keep the [`Held`] for as long as the request's head.
     pub(crate) fn admit(&self, mut request: Request<Incoming>) -> (Request<CountedBody>, Held) {
-        let state = self.0.lock();
+        let head_bytes = head_bytes(&request);
+        let mut state = self.0.lock();
+        state.meter.head_passed(head_bytes);
+        state.update();
         let account = state.account.clone();
         let has_long_buffers = state.meter.has_long_buffers();
         drop(state);
-        let head = account.hold_bytes(head_bytes(&request).saturating_sub(USUAL_HEAD_BYTES));
+        let head = account.hold_bytes(head_bytes.saturating_sub(USUAL_HEAD_BYTES));
         if has_long_buffers && !account.is_evicted() {
             copy_head(&mut request);
         }

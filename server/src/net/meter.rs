@@ -146,6 +146,11 @@ impl Meter {
         }
     }
 
+    /// Notes that hyper has passed on one request, whose head has `decoded_bytes`.
+    pub(super) fn head_passed(&mut self, decoded_bytes: usize) {
+        self.head_bytes = self.head_bytes.saturating_sub(STREAM_BYTES + decoded_bytes);
+    }
+
     /// Notes that hyper has passed on all requests with a complete head.
     pub(super) fn heads_passed(&mut self) {
         self.head_bytes = 0;

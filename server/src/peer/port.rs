@@ -17,9 +17,9 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use bytes::{Bytes, BytesMut};
-use futures_util::FutureExt as _;
 use http::{Request, Response};
 use http_body::{Body, Frame};
+use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
@@ -35,7 +35,7 @@ use tonic::codegen::Service as _;
 use super::SILENCE_MAX;
 use super::service::Service;
 use crate::net::{
-    Acceptor, ClientMemory, ClientThreads, ConnectionLimit, CountedBody, Intake, Listener,
+    Acceptor, Account, ClientMemory, ClientThreads, ConnectionLimit, CountedBody, Intake, Listener,
     STRANGER_BYTES_MAX, Slot, Stream, caller_ip,
 };
 
@@ -45,6 +45,8 @@ const REQUEST_BYTES_MAX: usize = 512 << 20;
 const WINDOW_BYTES: u32 = 8 << 20;
 /// The largest message, or greeting, of a caller that is not admitted.
 const UNADMITTED_BYTES_MAX: usize = 64 << 10;
+/// The buffer in which tonic encodes a reply.
+const REPLY_BUFFER_BYTES: usize = 8 << 10;
 /// The methods whose first message begins with a greeting.
 const GREETED: [&str; 3] = ["/Raft", "/State", "/Ask"];
 /// The protobuf tag of the field `greeting`.
@@ -73,10 +75,11 @@ pub(super) async fn serve(
             let Some((stream, mut session)) = acceptor.accept(socket).await else { return };
             let certificate = session.certificate();
             let (open, over_budget) = strangers.open("");
-            let intake = Intake::new(&open.account(), matches!(stream, Either::Right(_)));
+            let account = open.account();
+            let intake = Intake::new(&account, matches!(stream, Either::Right(_)));
             let stream = TokioIo::new(intake.meter(stream));
             let is_peer = OnceCell::new();
-            let caller = Arc::new(Caller { slot, intake, address, certificate, is_peer });
+            let caller = Arc::new(Caller { slot, account, intake, address, certificate, is_peer });
             let answer =
                 service_fn(|request| answer(Arc::clone(&service), Arc::clone(&caller), request));
             tokio::select! {
@@ -98,6 +101,7 @@ pub(super) async fn serve(
 /// The other end of a connection.
 struct Caller {
     slot: Arc<Slot>,
+    account: Account,
     intake: Intake,
     address: Option<IpAddr>,
     certificate: Option<Arc<Certificate>>,
@@ -122,12 +126,26 @@ fn answer(
 ) -> impl Future<Output = Result<Response<tonic::body::Body>, Infallible>> {
     let (request, head) = caller.intake.admit(request);
     let memory = request.body().memory.clone();
-    if !caller.slot.is_exempt() {
-        // The buffers of `RequestBody` and of tonic.
-        memory.keep(0, 2 * UNADMITTED_BYTES_MAX);
-    }
+    // The buffers of `RequestBody` and of tonic.
+    let buffer_bytes = if caller.slot.is_exempt() { 0 } else { 2 * UNADMITTED_BYTES_MAX };
+    memory.keep(0, buffer_bytes);
     let request = request.map(|rest| RequestBody { head: BytesMut::new(), rest });
-    route(service, caller, request).inspect(move |_| drop((head, memory)))
+    async move {
+        let Ok(response) = route(service, Arc::clone(&caller), request).await;
+        drop(head);
+        if caller.slot.is_exempt() {
+            return Ok(response);
+        }
+        memory.keep(buffer_bytes, REPLY_BUFFER_BYTES);
+        let hold = move |frame: Frame<Bytes>| {
+            // The closure keeps the memory of the call until the body ends.
+            let _call = &memory;
+            frame.map_data(|data| {
+                caller.account.hold_piece(Bytes::copy_from_slice(&data), true, false)
+            })
+        };
+        Ok(response.map(|body| tonic::body::Body::new(body.map_frame(hold))))
+    }
 }
 
 async fn route(

@@ -38,6 +38,7 @@ const DATA: u8 = 0;
 const HEADERS: u8 = 1;
 const SETTINGS: u8 = 4;
 const GOAWAY: u8 = 7;
+const WINDOW: u8 = 8;
 const CONTINUATION: u8 = 9;
 const UNKNOWN: u8 = 0xee;
 const ACK: u8 = 1;
@@ -151,6 +152,7 @@ fn inputs_before_a_request() -> Vec<Input> {
     let http1 = [&b"GET /livez HTTP/1.1\r\nx: "[..], &[b'v'; 400_000]].concat();
     vec![
         ("idle connections", Port::Metrics, 600, Vec::new(), End::Closed(100)),
+        ("silent connections", Port::Client, 4500, Vec::new(), End::Closed(300)),
         ("idle HTTP/2", Port::Client, 1500, Script::new().bytes, End::Closed(500)),
         ("unfinished headers", Port::Metrics, 3, headers(1_200_000, 0), End::Closed(3)),
         ("unfinished headers", Port::Client, 3, headers(1_200_000, 0), End::Closed(3)),
@@ -161,7 +163,7 @@ fn inputs_before_a_request() -> Vec<Input> {
 }
 
 fn inputs_that_wait() -> Vec<Input> {
-    let get = |path| Script::deaf().repeat(3000, |it| it.head(0x82, path, b"", 5));
+    let get = |path, times| Script::deaf().repeat(times, |it| it.head(0x82, path, b"", 5));
     let calls = |times, path, fields: &[u8], body: &[u8]| {
         Script::deaf().repeat(times, |it| it.call(path, fields, body))
     };
@@ -179,17 +181,23 @@ fn inputs_that_wait() -> Vec<Input> {
         })
     };
     let trailers = stalled().repeat(1, |it| it.frame(HEADERS, 5, &[INDEXED; 16_000]));
+    let pongs = Script::deaf().repeat(100, |it| {
+        it.call("/quoratepb.Peer/Ping", b"", &framed(false, b""));
+        it.end();
+    });
     let (token, start) = (long_header("token"), &framed(false, &[0; 60_000])[..59_000]);
     vec![
-        ("unread metrics", Port::Metrics, 1, get("/metrics"), End::Closed(1)),
-        ("unread metrics", Port::Client, 1, get("/metrics"), End::Closed(1)),
-        ("unread errors", Port::Http, 20, get("/v3/nothing"), End::Closed(20)),
+        ("unread metrics", Port::Metrics, 1, get("/metrics", 3000), End::Closed(1)),
+        ("unread metrics", Port::Client, 1, get("/metrics", 3000), End::Closed(1)),
+        ("unread probes", Port::Metrics, 450, get("/livez", 6), End::Closed(100)),
+        ("unread errors", Port::Http, 20, get("/v3/nothing", 3000), End::Closed(20)),
         ("many headers", Port::Client, 1, calls(200, TXN, &[INDEXED; 16_000], b""), End::Closed(1)),
         ("long tokens", Port::Client, 1, calls(200, WATCH, &token, &watch_k), End::Closed(1)),
         ("reflection", Port::Client, 1, calls(4000, REFLECTION, b"", b""), End::Closed(1)),
         ("unread frames", Port::Client, 40, unread(b""), End::Closed(20)),
         ("scattered frames", Port::Client, 1, unread(&[0; 8000]), End::Closed(1)),
         ("unread trailers", Port::Client, 100, trailers, End::Closed(80)),
+        ("unread pongs", Port::Peer, 40, pongs, End::Closed(20)),
         ("pings", Port::Peer, 3, calls(200, "/quoratepb.Peer/Ping", b"", start), End::Closed(3)),
     ]
 }
@@ -279,6 +287,15 @@ impl Stranger {
     }
 }
 
+/// Returns how many calls of a method have ended with a code.
+fn handled(metrics: SocketAddr, method: &str, code: &str) -> anyhow::Result<f64> {
+    let (_, page) = get_plain(metrics, "/metrics", DEADLINE)?;
+    let labels =
+        format!("grpc_server_handled_total{{grpc_code=\"{code}\",grpc_method=\"{method}\"");
+    let line = page.lines().find(|line| line.starts_with(&labels));
+    Ok(line.and_then(|line| line.rsplit(' ').next()).unwrap_or("0").parse()?)
+}
+
 /// Sends `bytes` on each of many connections, and returns the connections once the input has its end.
 fn send(
     metrics: SocketAddr,
@@ -286,12 +303,7 @@ fn send(
     (count, bytes): (usize, &[u8]),
     end: &End,
 ) -> anyhow::Result<Vec<Stranger>> {
-    let refused_txns = || {
-        let page = get_plain(metrics, "/metrics", DEADLINE)?.1;
-        let is_refused = |line: &&str| line.contains("InvalidArgument") && line.contains("\"Txn\"");
-        let count = page.lines().find(is_refused).and_then(|line| line.rsplit(' ').next());
-        anyhow::Ok(count.unwrap_or("0").parse::<f64>()?)
-    };
+    let refused_txns = || handled(metrics, "Txn", "InvalidArgument");
     let before = refused_txns()?;
     let frames = bytes.strip_prefix(PREFACE);
     let connect = |_| Stranger::connect(address, frames.is_some());
@@ -346,6 +358,12 @@ fn strangers_stop_neither_member_nor_client() -> Outcome {
     server.wait_log("ready to serve client requests", DEADLINE)?;
     Login::secure(&server.url())?;
     let client = Login::of("shop", &server.url())?;
+    let token = client.token.clone();
+    let client_at = |url: &str| {
+        let mut client = Login::anonymous(url)?;
+        client.token.clone_from(&token);
+        anyhow::Ok(client)
+    };
     let peer = server.peer_url().trim_start_matches("http://").parse()?;
     let peak_before = peak_resident_bytes(server.pid())?;
 
@@ -356,7 +374,10 @@ fn strangers_stop_neither_member_nor_client() -> Outcome {
         let sent = inputs.into_iter().flatten().try_for_each(|(name, port, count, bytes, end)| {
             let address = [server.address(), http, metrics, peer][port as usize];
             let _open = send(metrics, address, (count, &bytes), &end).context(name)?;
-            ensure!(get_plain(metrics, "/livez", DEADLINE / 6).context(name)?.0 == 200);
+            // A scraper and a new client get in while the strangers hold their connections.
+            let (status, page) = get_plain(metrics, "/metrics", DEADLINE / 6).context(name)?;
+            ensure!(status == 200 && page.contains("etcd_server_has_leader 1"), "{name}: {page}");
+            client_at(&server.url())?.put("shop/new", "v").context(name)?;
             let growth = peak_resident_bytes(server.pid())?.saturating_sub(peak_before);
             println!("{name}: the peak has grown by {} MiB", growth >> 20);
             ensure!(growth < GROWTH_BYTES_MAX, "{name}: {} MiB more", growth >> 20);
@@ -365,6 +386,31 @@ fn strangers_stop_neither_member_nor_client() -> Outcome {
         is_done.store(true, Relaxed);
         sent.and(working.join().expect("the client does not panic"))
     })
+}
+
+#[test]
+fn burst_of_small_calls_fits_the_budget() -> Outcome {
+    const CALLS: usize = 2000;
+    let server = Server::start(&capped())?;
+    let range = b"\x0a\x01k\x38\x01";
+    for (done, fields, body) in [(0, &b""[..], framed(false, range)), (CALLS, GZIP, gzipped(range))]
+    {
+        let mut script = Script::new();
+        script.frame(WINDOW, 0, &(1_u32 << 30).to_be_bytes());
+        let bytes = script.repeat(CALLS, |it| {
+            it.call("/etcdserverpb.KV/Range", fields, &body);
+            it.end();
+        });
+        let mut client = Stranger::connect(server.address(), true)?;
+        client.socket.write_all(&bytes[PREFACE.len()..])?;
+        client.socket.set_nonblocking(true)?;
+        let deadline = Instant::now() + DEADLINE;
+        while handled(server.address(), "Range", "OK")? < (done + CALLS) as f64 {
+            ensure!(!client.is_closed() && Instant::now() < deadline, "{}", server.log());
+            std::thread::sleep(POLL);
+        }
+    }
+    Ok(())
 }
 
 #[test]

@@ -108,9 +108,9 @@ fn new_client_displaces_stalled_handshakes() -> Outcome {
     // The start of a hello of 65,000 bytes, in records of 16,000.
     let mut record = b"\x16\x03\x01\x3e\x80\x01\0\xfd\xe8".to_vec();
     record.resize(5 + 16_000, 0);
-    for (open_files, hello, sign) in [
-        (200, &record[..6], "closing the oldest connections"),
-        (1000, &record.repeat(3)[..], "too many TLS handshakes are unfinished"),
+    for (open_files, strangers, hello, sign) in [
+        (200, 150, &record[..6], "closing the oldest connections"),
+        (1000, 500, &record.repeat(3)[..], "too many TLS handshakes are unfinished"),
     ] {
         let wrapper = vec!["prlimit".to_owned(), format!("--nofile={open_files}")];
         let program =
@@ -119,7 +119,7 @@ fn new_client_displaces_stalled_handshakes() -> Outcome {
         let mut early = Session::open(&server.url())?;
         early.put("k".into(), "before".into())?;
         let mut stalled = Vec::new();
-        for _ in 0..150 {
+        for _ in 0..strangers {
             let mut socket = TcpStream::connect(server.address())?;
             // Fails if the member closes the connection first.
             let _ = socket.write_all(hello);
