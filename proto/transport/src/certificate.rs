@@ -8,10 +8,14 @@ use rustls::pki_types::{CertificateDer, ServerName, SignatureVerificationAlgorit
 use rustls::server::ParsedCertificate;
 use x509_parser::asn1_rs::{Any, FromDer as _};
 use x509_parser::prelude::{GeneralName, X509Certificate, X509Version};
+use x509_parser::public_key::PublicKey;
 
 use crate::TlsError;
 use crate::pem::Source;
 use crate::protocols::ALGORITHMS;
+
+/// The sizes of the RSA keys that rustls accepts.
+const RSA_BITS: std::ops::RangeInclusive<usize> = 2048..=8192;
 
 /// A parsed certificate. Parsing verifies nothing.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -76,6 +80,28 @@ impl Certificate {
         let (signed, signature) = (own.tbs_certificate.as_ref(), &own.signature_value.data);
         own.issuer().as_raw() == issuer.parsed().subject().as_raw()
             && self.signature_algorithms().any(|it| issuer.has_signed(it, signed, signature))
+    }
+
+    /// Returns whether the name of the issuer is that of `ca`. Verifies no signature.
+    pub fn names_as_issuer(&self, ca: &Self) -> bool {
+        self.parsed().issuer().as_raw() == ca.parsed().subject().as_raw()
+    }
+
+    /// Returns whether rustls can verify a signature by the key of this certificate.
+    pub fn has_supported_key(&self) -> bool {
+        let parsed = self.parsed();
+        let key = parsed.public_key();
+        let is_known =
+            ALGORITHMS.all.iter().any(|it| field(key.raw, 0) == Some(&*it.public_key_alg_id()));
+        match key.parsed() {
+            Ok(PublicKey::RSA(rsa)) => is_known && RSA_BITS.contains(&rsa.key_size()),
+            _ => is_known,
+        }
+    }
+
+    /// Returns whether rustls knows the algorithm of the issuer's signature, or needs no such signature.
+    pub fn has_supported_signature(&self) -> bool {
+        self.signature_algorithms().next().is_some() || self.is_self_issued()
     }
 
     /// Returns whether a subject alternative name covers `host`, which is a DNS name or an IP address.

@@ -12,6 +12,7 @@ mod migrate;
 mod restore;
 mod salvage;
 
+pub(crate) use migrate::Goal;
 pub use migrate::{MigrateError, Migration};
 pub use restore::{BackupRestoreError, RestoreOptions, Restored, restore, restored_from};
 pub use salvage::{Salvaged, salvage};

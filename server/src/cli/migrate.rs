@@ -6,7 +6,7 @@ use std::sync::Arc;
 use clap::{Arg, ArgMatches, Command};
 
 use super::ctl::flag;
-use crate::backup::{MigrateError, Migration};
+use crate::backup::{Goal, MigrateError, Migration};
 use crate::config::{Config, ConfigError};
 use crate::server::{preflight, setup};
 use crate::storage::data_dir::{DataDir, exit};
@@ -73,8 +73,9 @@ pub fn run(args: &ArgMatches) -> Result<(), CommandError> {
         Migration::Whole(etcd) => say(&describe(etcd)),
         Migration::Interrupted => say("Found an interrupted migration."),
     }
+    let goal = if args.get_flag("check") { Goal::Writes } else { Goal::Start };
     let warnings = check_settings(&config, &migration)?;
-    for warning in warnings.iter().chain(&migration.check(&setup, config.join.drops_v2)?) {
+    for warning in warnings.iter().chain(&migration.check(&setup, config.join.drops_v2, goal)?) {
         say(&format!("Warning: {warning}."));
     }
     if args.get_flag("check") {

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::{ServerError, options, preflight, tls};
-use crate::backup::{MigrateError, Migration};
+use crate::backup::{Goal, MigrateError, Migration};
 use crate::config::Config;
 use crate::runtime::RunError;
 use crate::storage::data_dir::DataDirError;
@@ -39,7 +39,9 @@ fn migrate(config: &Config, is_listening: bool) -> Result<(), ServerError> {
         preflight::check_listeners(config)?;
     }
     let warnings = preflight::check_files(config, &migration)?;
-    for warning in warnings.iter().chain(&migration.check(setup, config.join.drops_v2)?) {
+    for warning in
+        warnings.iter().chain(&migration.check(setup, config.join.drops_v2, Goal::Start)?)
+    {
         tracing::warn!("{warning}");
     }
     tracing::info!(data_dir = %setup.data_dir.display(), "migrating the data directory of etcd");

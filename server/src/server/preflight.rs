@@ -3,9 +3,11 @@
 //! etcd takes some files that Quorate refuses. After the migration, such a refusal would leave neither program running.
 
 use std::io::{self, ErrorKind};
+use std::os::unix::fs::FileTypeExt as _;
+use std::os::unix::net::{SocketAddr, UnixStream};
 use std::path::Path;
 
-use quorate_transport::{Callers, PortSettings, Reloader};
+use quorate_transport::{Callers, Certificate, KeyFiles, PortSettings, Reloader};
 
 use super::ServerError;
 use crate::backup::Migration;
@@ -19,6 +21,8 @@ use crate::telemetry::LogOutput;
 const DEFAULT_URLS: [&str; 2] = ["http://localhost:2379", "http://localhost:2380"];
 /// The bytes that one end of a trial handshake may send ahead.
 const PIPE_BYTES: usize = 64 << 10;
+const UNSUPPORTED_CHAIN: &str = "its chain has an unsupported key or signature; reissue it with SHA-256, by a CA whose \
+                                 RSA key has at least 2048 bits";
 
 /// Checks the files that the settings name. Returns warnings. Changes nothing, and must run outside of a runtime.
 pub(crate) fn check_files(
@@ -44,11 +48,20 @@ pub(crate) fn check_files(
         }
     }
     // After a restore there is no etcd to go back to, and a member may wait for its certificate.
-    if let (Some(port), Migration::Whole(etcd)) = (&tls.peer, migration)
-        && port.self_signed.is_none()
-        && !etcd.is_restored
-    {
-        check_peer_handshake(&port.settings, etcd)?;
+    let etcd = match migration {
+        Migration::Whole(etcd) if !etcd.is_restored => Some(&**etcd),
+        _ => None,
+    };
+    if let Some(PortConfig { settings, .. }) = &tls.client {
+        let is_needed = etcd.is_some() && !settings.callers.is_certificate_optional;
+        warnings.extend(check_ca_keys(settings, is_needed)?);
+    }
+    if let Some(PortConfig { settings, self_signed, .. }) = &tls.peer {
+        let hosts = etcd.map(dialed_hosts).unwrap_or_default();
+        warnings.extend(check_ca_keys(settings, !hosts.is_empty())?);
+        if self_signed.is_none() {
+            warnings.extend(check_peer_certificates(settings, &hosts)?);
+        }
     }
     for output in &config.log.outputs {
         let (path, makes_directories) = match output {
@@ -65,17 +78,81 @@ pub(crate) fn check_files(
     Ok(warnings)
 }
 
-/// Connects the peer port to itself in memory, as a peer with the same CA would. A CA that only etcd takes would
-/// otherwise leave the members without a quorum.
-fn check_peer_handshake(settings: &PortSettings, etcd: &EtcdMember) -> Result<(), ServerError> {
-    let members = &etcd.inventory.members;
-    let own = members.iter().find(|member| member.id == etcd.metadata.member_id);
-    let urls = own.into_iter().flat_map(|member| &member.peer_urls);
-    let hosts: Vec<_> = urls.filter(|url| is_tls(url)).filter_map(|url| host_of(url)).collect();
+fn read_certificates(path: &Path) -> Result<Vec<Certificate>, ServerError> {
+    Ok(Certificate::parse_pem(&std::fs::read(path).map_err(cannot("read", path))?)?)
+}
+
+/// Returns a warning if the CA file has an unsupported key. Refuses a needed file that has no other key.
+fn check_ca_keys(settings: &PortSettings, is_needed: bool) -> Result<Option<String>, ServerError> {
+    let Some(path) = &settings.ca else { return Ok(None) };
+    let cas = read_certificates(path)?;
+    let unsupported = cas.iter().filter(|ca| !ca.has_supported_key());
+    let names: Vec<_> = unsupported.map(|ca| format!("{:?}", ca.common_name)).collect();
+    let text = format!(
+        "{} has an unsupported key for {}, so the member refuses the certificates of that issuer; reissue them by a CA \
+         with RSA of 2048 to 8192 bits, P-256, P-384, P-521 or Ed25519",
+        path.display(),
+        names.join(" and ")
+    );
+    if is_needed && names.len() == cas.len() {
+        return Err(io::Error::other(text).into());
+    }
+    Ok((!names.is_empty()).then_some(text))
+}
+
+/// Returns the hosts at which peers dial this member with TLS.
+fn dialed_hosts(etcd: &EtcdMember) -> Vec<&str> {
+    let own = etcd.peer_urls.get(&etcd.metadata.member_id).filter(|_| etcd.peer_urls.len() > 1);
+    own.into_iter().flatten().filter(|url| is_tls(url)).filter_map(|url| host_of(url)).collect()
+}
+
+/// Refuses certificates that would leave the members without a quorum.
+///
+/// The peers may trust other CAs than this member does. So a certificate of another CA causes only a warning, unless no
+/// member could verify it.
+fn check_peer_certificates(
+    settings: &PortSettings,
+    hosts: &[&str],
+) -> Result<Option<String>, ServerError> {
+    let Some(reason) = try_handshake(settings, hosts)? else { return Ok(None) };
+    let cas = settings.ca.as_deref().map(read_certificates).transpose()?.unwrap_or_default();
+    let is_trusted = |it: &Certificate| cas.iter().any(|ca| ca == it || it.is_signed_by(ca));
+    let is_supported = |it: &Certificate| {
+        let has_unsupported_ca =
+            cas.iter().any(|ca| it.names_as_issuer(ca) && !ca.has_supported_key());
+        it.has_supported_key() && it.has_supported_signature() && !has_unsupported_ca
+    };
+    let refusal = |path: &Path, reason: &str| -> ServerError {
+        io::Error::other(format!("the peers would refuse {}: {reason}", path.display())).into()
+    };
+
+    // Members without a CA file ask for no client certificate.
+    let dialing = settings.dialing.as_ref().filter(|_| settings.ca.is_some());
+    let dialing = dialing.and_then(|dialing| dialing.files.as_ref());
+    let mut foreign = None;
+    for KeyFiles { cert: path, .. } in std::iter::once(&settings.files).chain(dialing) {
+        let chain = read_certificates(path)?;
+        if chain.iter().any(is_trusted) {
+            continue;
+        }
+        if !chain.iter().all(is_supported) {
+            return Err(refusal(path, UNSUPPORTED_CHAIN));
+        }
+        foreign.get_or_insert(path);
+    }
+    let path = foreign.ok_or_else(|| refusal(&settings.files.cert, &reason))?;
+    Ok(Some(format!(
+        "this member does not trust the issuer of {}; check that --peer-trusted-ca-file of each peer has that CA",
+        path.display()
+    )))
+}
+
+/// Connects the peer port to itself in memory, as a peer with the same CA file would. Returns the reason of a failure.
+fn try_handshake(settings: &PortSettings, hosts: &[&str]) -> Result<Option<String>, ServerError> {
     // The allowed names are those of the other members.
     let files = Reloader::new(PortSettings { callers: Callers::default(), ..settings.clone() })?;
     let port = files.current();
-    let Some(dialer) = port.dialer().filter(|_| members.len() > 1) else { return Ok(()) };
+    let Some(dialer) = port.dialer() else { return Ok(None) };
     let runtime = net::runtime()?;
     let handshake = |host: &&str| {
         let (near, far) = tokio::io::duplex(PIPE_BYTES);
@@ -85,13 +162,8 @@ fn check_peer_handshake(settings: &PortSettings, etcd: &EtcdMember) -> Result<()
         dialed.map_err(|error| error.to_string()).and(accepted).err()
     };
     // One usable URL is enough.
-    match hosts.iter().map(handshake).collect::<Option<Vec<_>>>().as_deref() {
-        Some([reason, ..]) => {
-            let file = settings.files.cert.display();
-            Err(io::Error::other(format!("the peers would refuse {file}: {reason}")).into())
-        }
-        _ => Ok(()),
-    }
+    let reasons: Option<Vec<_>> = hosts.iter().map(handshake).collect();
+    Ok(reasons.into_iter().flatten().next())
 }
 
 /// Binds the addresses of the settings for a moment. Must run outside of a runtime.
@@ -113,7 +185,7 @@ pub(crate) fn check_listeners(config: &Config) -> Result<(), ServerError> {
     for (flag, addrs, reuse_port) in groups {
         for addr in addrs.iter().filter(|addr| !defaults.iter().flatten().any(|it| it == *addr)) {
             if let ListenAddr::Unix(path) = addr {
-                check_creatable(path, false).map_err(cannot("listen on", path))?;
+                check_socket(path).map_err(cannot("listen on", path))?;
                 continue;
             }
             let others = groups.iter().flat_map(|(_, addrs, _)| *addrs);
@@ -121,6 +193,25 @@ pub(crate) fn check_listeners(config: &Config) -> Result<(), ServerError> {
         }
     }
     Ok(())
+}
+
+/// Verifies that a start could bind a Unix socket. Unlike the start, leaves a stale socket in place.
+fn check_socket(path: &Path) -> io::Result<()> {
+    SocketAddr::from_pathname(path)?;
+    match path.symlink_metadata() {
+        Err(error) if error.kind() == ErrorKind::NotFound => check_creatable(path, false),
+        Err(error) => Err(error),
+        Ok(found) if !found.file_type().is_socket() => {
+            Err(io::Error::new(ErrorKind::AddrInUse, "the path exists and is not a socket"))
+        }
+        Ok(_) => match UnixStream::connect(path) {
+            Err(error) if error.kind() == ErrorKind::ConnectionRefused => {
+                check_writable(&std::path::absolute(path)?.with_file_name(""))
+            }
+            Err(error) => Err(error),
+            Ok(_) => Err(ErrorKind::AddrInUse.into()),
+        },
+    }
 }
 
 /// Verifies that this process may write `path`, or create it if it is missing.

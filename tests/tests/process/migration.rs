@@ -10,7 +10,7 @@ use std::process::Command;
 use anyhow::{Context as _, ensure};
 use quorate_proto::etcdserverpb as pb;
 use quorate_tests::blocking::{COMMAND_DEADLINE, Client, succeed};
-use quorate_tests::login::Login;
+use quorate_tests::login::{Login, verdict};
 use quorate_tests::process::disk::Disk;
 use quorate_tests::process::{Ports, Program, Server, run_to_end};
 use quorate_tests::release::Fixture;
@@ -90,6 +90,14 @@ impl Recorded {
         Server::spawn(&program.with(flags), ports)
     }
 
+    /// Starts three members on their recorded peer ports, without waiting.
+    fn spawn_cluster(&self) -> anyhow::Result<Vec<Server>> {
+        let spawn = |member| {
+            self.spawn(member, Ports { peer: FIRST_PEER_PORT + member, ..Ports::free()? }, &[])
+        };
+        (0..3).map(spawn).collect()
+    }
+
     fn start(&self, flags: &[&str]) -> anyhow::Result<Server> {
         let mut server = self.spawn(0, self.ports, flags)?;
         server.wait_healthy(COMMAND_DEADLINE)?;
@@ -165,11 +173,7 @@ fn put_before_its_lease_stays_refused() -> Outcome {
     for version in VERSIONS {
         let etcd = Recorded::new(version, "late-lease")?;
         let _peer_ports = Fixture::new(etcd.root.path(), "late-lease")?;
-        let spawn = |member| {
-            etcd.spawn(member, Ports { peer: FIRST_PEER_PORT + member, ..Ports::free()? }, &[])
-        };
-        let mut members = (0..3).map(spawn).collect::<anyhow::Result<Vec<_>>>()?;
-        for member in &mut members {
+        for member in &mut etcd.spawn_cluster()? {
             // The lagging member restarts itself with a state snapshot, and a busy machine can cause an election.
             let mut read = || {
                 member.wait_healthy(COMMAND_DEADLINE)?;
@@ -183,6 +187,32 @@ fn put_before_its_lease_stays_refused() -> Outcome {
         }
     }
     Ok(())
+}
+
+#[test]
+fn lagging_member_enables_authentication() -> Outcome {
+    for case in ["late-auth", "restored-late-auth"] {
+        let etcd = Recorded::new("3.4", case)?;
+        let _peer_ports = Fixture::new(etcd.root.path(), case)?;
+        for member in &mut etcd.spawn_cluster()? {
+            // The lagging member restarts itself with a state snapshot, and a busy machine can cause an election.
+            let mut put = || {
+                member.wait_healthy(COMMAND_DEADLINE)?;
+                Login::of("root", &member.url())?.put("root", "")?;
+                anyhow::Ok(verdict(Login::anonymous(&member.url())?.put("anonymous", "")))
+            };
+            let found = put().or_else(|_| put()).or_else(|_| put())?;
+            assert_eq!(found, "user name is empty", "{case}");
+        }
+    }
+    Ok(())
+}
+
+#[test]
+fn doubt_about_authentication_needs_etcd() -> Outcome {
+    Recorded::new("3.4", "restored-learner-auth")?.refuses(&[], 11, "put one key")?;
+    Recorded::new("3.4", "learner-auth")?.check(&[])?;
+    Recorded::new("3.5", "restored-learner-auth")?.check(&[]).map(drop)
 }
 
 #[test]
@@ -224,6 +254,66 @@ fn tls_files_are_tried_first() -> Outcome {
     etcd.program.flags = flags("sec1", "chain");
     assert!(!etcd.check(&[])?.contains("Warning"));
     Ok(())
+}
+
+/// Returns a member with TLS on both ports, whose later flags replace these files.
+fn with_tls(case: &str) -> anyhow::Result<Recorded> {
+    let mut etcd = Recorded::new("3.4", case)?;
+    etcd.program.has_tls = true;
+    etcd.program.flags = [tls_flags("", "sec1"), tls_flags("peer-", "sec1")].concat();
+    Ok(etcd)
+}
+
+#[test]
+fn peers_may_trust_another_ca() -> Outcome {
+    let mut etcd = with_tls("peer-tls")?;
+    let other_ca = format!("--peer-trusted-ca-file={CERTIFICATES}/cfssl-ca.pem");
+    assert!(etcd.check(&[&other_ca])?.contains("does not trust the issuer"));
+    // The issuer of this certificate has the name of the trusted CA.
+    etcd.program.flags = tls_flags("peer-", "foreign").into();
+    etcd.program.flags.extend(tls_flags("", "sec1"));
+    assert!(etcd.check(&[])?.contains("does not trust the issuer"));
+    etcd.program.flags.extend(tls_flags("peer-", "sha1"));
+    etcd.refuses(&[&other_ca], 1, "unsupported key or signature")
+}
+
+#[test]
+fn ca_file_needs_one_supported_key() -> Outcome {
+    let etcd = with_tls("peer-tls")?;
+    let read = |name| std::fs::read(format!("{CERTIFICATES}/{name}.pem"));
+    let mixed = etcd.path("mixed.pem");
+    std::fs::write(
+        &mixed,
+        [read("rsa1024")?, read("ca")?, read("p521")?, read("ed25519")?].concat(),
+    )?;
+    let reason = "unsupported key for \"rsa1024\",";
+    for flag in ["--trusted-ca-file", "--peer-trusted-ca-file"] {
+        let weak = format!("{flag}={CERTIFICATES}/rsa1024.pem");
+        etcd.refuses(&["--client-cert-auth", &weak], 1, "has an unsupported key")?;
+        assert!(etcd.check(&[&format!("{flag}={}", mixed.display())])?.contains(reason));
+    }
+    Ok(())
+}
+
+#[test]
+fn peer_in_wal_tail_is_tried() -> Outcome {
+    let mut etcd = with_tls("late-peer-tls")?;
+    etcd.program.flags.extend(tls_flags("peer-", "sha1"));
+    etcd.refuses(&[], 1, "the peers would refuse")
+}
+
+#[test]
+fn unix_socket_needs_free_path() -> Outcome {
+    let etcd = Recorded::new("3.4", "wal-dir")?;
+    let flag = |name: &str| format!("--listen-metrics-urls=unix://{}", etcd.path(name).display());
+    std::fs::write(etcd.path("file"), "")?;
+    let _listener = std::os::unix::net::UnixListener::bind(etcd.path("socket"))?;
+    for name in [&"x".repeat(120), "file", "m0", "socket"] {
+        etcd.refuses(&[&flag(name)], 1, "cannot listen")?;
+    }
+    let (kind, mode) = (rustix::fs::FileType::Socket, rustix::fs::Mode::RWXU);
+    rustix::fs::mknodat(rustix::fs::CWD, etcd.path("stale"), kind, mode, 0)?;
+    etcd.check(&[&flag("stale")]).map(drop)
 }
 
 #[test]
@@ -283,16 +373,18 @@ fn row_that_fails_a_start_is_refused() -> Outcome {
     etcd.refuses(&[], 11, "damaged")
 }
 
+/// Fills a disk, except for `free_mib`.
+fn leave_free(disk: &Disk, free_mib: u64) -> Outcome {
+    let filler = std::fs::File::create(disk.root.join("filler"))?;
+    let space = rustix::fs::statvfs(&disk.root)?;
+    let bytes = space.f_bavail * space.f_frsize - (free_mib << 20);
+    Ok(rustix::fs::fallocate(filler, rustix::fs::FallocateFlags::empty(), 0, bytes)?)
+}
+
 #[test]
 fn needed_space_is_named_and_enough() -> Outcome {
-    const MIB: u64 = 1 << 20;
     let Some(disk) = Disk::mount(256)? else { return Ok(()) };
-    let leave = |free_mib: u64| {
-        let filler = std::fs::File::create(disk.root.join("filler"))?;
-        let space = rustix::fs::statvfs(&disk.root)?;
-        let bytes = space.f_bavail * space.f_frsize - free_mib * MIB;
-        anyhow::Ok(rustix::fs::fallocate(filler, rustix::fs::FallocateFlags::empty(), 0, bytes)?)
-    };
+    let leave = |free_mib| leave_free(&disk, free_mib);
     let small = Recorded::within(&disk.root, "3.4", "wal-dir")?;
     let large = Recorded::new("3.4", "wal-dir")?;
     // Each of the two directories needs space on its own disk.
@@ -306,9 +398,27 @@ fn needed_space_is_named_and_enough() -> Outcome {
     let refusal = run_to_end(&mut etcd.command(&["migrate", "--check"], &[]), COMMAND_DEADLINE)?;
     let named = refusal.text.split_once("needs ").and_then(|(_, rest)| rest.split(' ').next());
     let needed_mib: u64 = named.with_context(|| refusal.text.clone())?.parse()?;
-    leave(needed_mib - 1)?;
-    etcd.refuses(&[], 20, "too little free space")?;
     leave(needed_mib)?;
-    etcd.check(&[])?;
+    assert!(!etcd.check(&[])?.contains("may refuse writes"));
+    // Only a part of the margin is missing.
+    leave(needed_mib - 2)?;
+    assert!(etcd.check(&[])?.contains("may refuse writes"));
     Client::open(&etcd.start(&[])?.url())?.put("new", "").map(drop)
+}
+
+#[test]
+fn missing_reserve_fails_only_the_check() -> Outcome {
+    let Some(disk) = Disk::mount(256)? else { return Ok(()) };
+    let etcd = Recorded::within(&disk.root, "3.4", "disarmed")?;
+    // The conversion needs a WAL segment and the reserve, of 64 MiB each.
+    leave_free(&disk, 128)?;
+    etcd.refuses(&[], 20, "too little free space")?;
+    leave_free(&disk, 130)?;
+    let check = run_to_end(&mut etcd.command(&["migrate", "--check"], &[]), COMMAND_DEADLINE)?;
+    assert!(check.code == Some(20) && check.text.contains("too little free space"), "{check:?}");
+    let mut server = etcd.spawn(0, etcd.ports, &[])?;
+    server.wait_log("may refuse writes", COMMAND_DEADLINE)?;
+    server.wait_log("ready to serve", COMMAND_DEADLINE)?;
+    assert_eq!(keys(&server)?, ["kept"]);
+    Ok(())
 }

@@ -2,7 +2,7 @@
 
 use std::io::{self, ErrorKind};
 
-use super::{MigrateError, Migration, space, swap};
+use super::{Goal, MigrateError, Migration, space, swap};
 use crate::backup::restore::{Contents, RestoreOptions, revision_of};
 use crate::mvcc::{KeySpace, Row};
 use crate::runtime::Setup;
@@ -22,7 +22,7 @@ pub(super) enum Refusal {
     #[error("it may have data of etcd's v2 API, which cannot be read ({0}); {V2_REMEDY}")]
     V2Unreadable(String),
     #[error(
-        "etcd 3.4 has not recorded whether it has applied entry {0}, so a write that it has refused could succeed now. \
+        "etcd 3.4 has not recorded whether it has applied entry {0}, so the result could differ from etcd's. \
          Start etcd on the members that are not migrated, and put one key. Replace each member whose hash differs in \
          `etcdctl endpoint hashkv --cluster`, and stop the members with SIGTERM"
     )]
@@ -48,8 +48,13 @@ impl Refusal {
 impl Migration {
     /// Verifies that [`Migration::run`] will succeed, and that a member can recover from the result. Changes nothing.
     ///
-    /// Returns a sentence for each kind of data that the migration drops. `drops_v2` is the user's consent.
-    pub(crate) fn check(&self, setup: &Setup, drops_v2: bool) -> Result<Vec<String>, MigrateError> {
+    /// Returns warnings, one for each kind of data that the migration drops. `drops_v2` is the user's consent.
+    pub(crate) fn check(
+        &self,
+        setup: &Setup,
+        drops_v2: bool,
+        goal: Goal,
+    ) -> Result<Vec<String>, MigrateError> {
         let Self::Whole(etcd) = self else {
             swap::check_not_recreated(&setup.data_dir)?;
             check_permissions(setup)?;
@@ -61,10 +66,10 @@ impl Migration {
         if let Some(index) = etcd.doubtful_index {
             return Err(Refusal::Doubtful(index).of(setup));
         }
-        let notices = check_v2(etcd, drops_v2).map_err(|refusal| refusal.of(setup))?;
+        let mut notices = check_v2(etcd, drops_v2).map_err(|refusal| refusal.of(setup))?;
         check_permissions(setup)?;
         let state_bytes = read_state(setup, etcd).map_err(EtcdError::from)?;
-        space::check_before(setup, etcd, state_bytes)?;
+        notices.extend(space::check(setup, etcd, state_bytes, goal)?);
         etcd.check_not_awaited()?;
         Ok(notices)
     }

@@ -11,6 +11,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use self::check::Refusal;
+pub(crate) use self::space::Goal;
 use self::swap::Swap;
 use super::BackupRestoreError;
 use super::restore::{Contents, RESTORED_FROM, RestoreOptions};
@@ -132,7 +133,6 @@ impl Migration {
             let (data_dir, wal_dir) = swap.prepare(setup.wal_dir.as_deref())?;
             let converted =
                 convert(setup, etcd, (&data_dir, &wal_dir), progress).map_err(MigrateError::from);
-            let converted = converted.and_then(|()| space::check_after(setup));
             if let Err(error) = converted.and_then(|()| Ok(etcd.check_not_awaited()?)) {
                 // etcd may need the space.
                 swap.discard()?;

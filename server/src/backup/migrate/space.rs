@@ -1,7 +1,7 @@
 //! Verifies the free space for a migration.
 //!
-//! etcd's files stay until the cluster works, and a member refuses writes while free space is low. So the state store,
-//! the WAL and the next segment must fit above that threshold, each on its own file system.
+//! etcd's files stay until the cluster works, and a member refuses writes while free space is low. Such a member still
+//! serves reads, and deleting etcd's files frees space. So only a conversion that cannot succeed stops a migration.
 
 use std::io;
 use std::os::unix::fs::MetadataExt as _;
@@ -31,65 +31,94 @@ pub(super) fn record_bytes(length: usize) -> u64 {
     }
 }
 
-/// Checks the space for the conversion and the start. `records_bytes` is the sum of [`record_bytes`].
-pub(super) fn check_before(
+/// The result for which the free space must suffice.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Goal {
+    /// The member starts.
+    Start,
+    /// The member also accepts writes.
+    Writes,
+}
+
+/// The bytes that a migration and the start write to one file system.
+#[derive(Clone, Copy, Default)]
+struct Demand {
+    /// The size of etcd's database, if the state store is on this file system.
+    database_bytes: Option<u64>,
+    /// The least size of the state store.
+    records_bytes: u64,
+    wal_bytes: u64,
+    /// The next segment, which a member prepares when it starts.
+    spare_bytes: u64,
+}
+
+/// Checks the space, and returns warnings. `records_bytes` is the sum of [`record_bytes`].
+pub(super) fn check(
     setup: &Setup,
     etcd: &EtcdMember,
     records_bytes: u64,
-) -> Result<(), MigrateError> {
-    // The conversion demands the size of the database, even if most of its pages are free.
-    let state_bytes = etcd.image.bytes().max(records_bytes + records_bytes / INNER_SHARE);
+    goal: Goal,
+) -> Result<Vec<String>, MigrateError> {
+    let spare_bytes = setup.wal.segment_bytes;
     let entries = etcd.entries.iter().map(|entry| entry.data.len() as u64 + ENTRY_OVERHEAD_BYTES);
-    let segments = entries.sum::<u64>().div_ceil(setup.wal.segment_bytes).max(1) + 1;
+    let wal_bytes = entries.sum::<u64>().div_ceil(spare_bytes).max(1) * spare_bytes;
+    let database_bytes = Some(etcd.image.bytes());
+    let state = Demand { database_bytes, records_bytes, ..Demand::default() };
+    let wal = Demand { wal_bytes, spare_bytes, ..Demand::default() };
+
     // The migration first removes the files of an interrupted attempt.
     let reclaimed = |dir: &Path| used_bytes(&dir.join(ETCD_MIGRATION));
-    check(setup, state_bytes + FIXED_BYTES, segments * setup.wal.segment_bytes, reclaimed)
-}
-
-/// Checks the space for the start, because the estimate may be too low, and other processes write too.
-pub(super) fn check_after(setup: &Setup) -> Result<(), MigrateError> {
-    check(setup, 0, setup.wal.segment_bytes, |_| 0)
-}
-
-fn check(
-    setup: &Setup,
-    state_bytes: u64,
-    wal_bytes: u64,
-    reclaimed: impl Fn(&Path) -> u64,
-) -> Result<(), MigrateError> {
     let device = |dir: &Path| dir.metadata().ok().map(|found| found.dev());
     let data_dir = &*setup.data_dir;
-    match setup.wal_dir.as_deref() {
-        Some(wal_dir) if device(wal_dir) != device(data_dir) => {
-            check_disk(setup, data_dir, state_bytes, reclaimed(data_dir))?;
-            check_disk(setup, wal_dir, wal_bytes, reclaimed(wal_dir))
-        }
+    let warnings = match setup.wal_dir.as_deref() {
+        Some(wal_dir) if device(wal_dir) != device(data_dir) => [
+            check_disk(setup, data_dir, state, reclaimed(data_dir), goal)?,
+            check_disk(setup, wal_dir, wal, reclaimed(wal_dir), goal)?,
+        ],
         wal_dir => {
-            let reclaimed_bytes = reclaimed(data_dir) + wal_dir.map_or(0, &reclaimed);
-            check_disk(setup, data_dir, state_bytes + wal_bytes, reclaimed_bytes)
+            let reclaimed_bytes = reclaimed(data_dir) + wal_dir.map_or(0, reclaimed);
+            let both = Demand { wal_bytes, spare_bytes, ..state };
+            [check_disk(setup, data_dir, both, reclaimed_bytes, goal)?, None]
         }
-    }
+    };
+    Ok(warnings.into_iter().flatten().collect())
 }
 
 fn check_disk(
     setup: &Setup,
     dir: &Path,
-    written_bytes: u64,
+    demand: Demand,
     reclaimed_bytes: u64,
-) -> Result<(), MigrateError> {
+    goal: Goal,
+) -> Result<Option<String>, MigrateError> {
     let failed = |action, error| MigrateError::Io { action, path: dir.to_owned(), error };
     let space = setup.fs.free_space(dir).map_err(|error| failed("measure free space in", error))?;
-    let needed_bytes = written_bytes + space.low_bytes();
     let free_bytes = space.free_bytes.saturating_add(reclaimed_bytes);
-    if free_bytes >= needed_bytes {
-        return Ok(());
-    }
+
+    // The conversion demands the size of the database above the threshold, even if most of its pages are free.
+    let Demand { database_bytes, records_bytes, wal_bytes, spare_bytes } = demand;
+    let conversion_bytes = database_bytes.map_or(0, |bytes| bytes + space.low_bytes());
+    let start_bytes = wal_bytes + conversion_bytes.max(records_bytes);
+    let writes_bytes = start_bytes.max(wal_bytes + spare_bytes + records_bytes + space.low_bytes());
+    // The size of the state store is an estimate, so a missing margin proves nothing.
+    let margin_bytes = database_bytes.map_or(0, |_| records_bytes / INNER_SHARE + FIXED_BYTES);
+    let needed_bytes = writes_bytes + margin_bytes;
+
     let text = format!(
-        "too little free space: the member needs {} MiB beside etcd's files, but {} MiB are free",
+        "the member needs {} MiB beside etcd's files, but {} MiB are free",
         needed_bytes.div_ceil(MIB),
         free_bytes / MIB
     );
-    Err(failed("migrate", io::Error::new(io::ErrorKind::StorageFull, text)))
+    if free_bytes < if goal == Goal::Writes { writes_bytes } else { start_bytes } {
+        let text = format!("too little free space: {text}");
+        return Err(failed("migrate", io::Error::new(io::ErrorKind::StorageFull, text)));
+    }
+    Ok((free_bytes < needed_bytes).then(|| {
+        format!(
+            "the member may refuse writes until you free space in {} and run `etcdctl alarm disarm`: {text}",
+            dir.display()
+        )
+    }))
 }
 
 /// Returns the disk space of a file or a directory tree. An unreadable part counts as nothing.

@@ -65,17 +65,14 @@ struct Translator<'a> {
 pub(super) fn translate(
     image: &Image,
     inventory: &Inventory,
-    member_id: u64,
+    has_peers: bool,
     tail: &[Entry],
 ) -> Result<(Vec<Entry>, bool), EtcdError> {
-    let changes = tail.iter().filter(|entry| entry.kind == EntryKind::ConfChange);
-    let changed = changes.filter_map(|entry| Some(decode_change(&entry.data)?.member.id));
-    let mut ids = inventory.members.iter().map(|member| member.id).chain(changed);
     let mut translator = Translator {
         image,
         index: 0,
         auth: AuthStore::clone(&inventory.auth),
-        has_peers: ids.any(|id| id != member_id),
+        has_peers,
         has_alarm: !inventory.alarms.is_empty(),
         learners: inventory.conf_state.learners.iter().copied().collect(),
         leased: BTreeMap::new(),

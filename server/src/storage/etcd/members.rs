@@ -13,7 +13,7 @@ use quorate_proto::raftpb::{self, ConfChangeType};
 
 use super::database::records;
 use super::{EtcdError, Log};
-use crate::consensus::{ConfState, EntryKind};
+use crate::consensus::{ConfState, Entry, EntryKind};
 use crate::state_machine::{ConfChange, ConfChangeKind, Inventory, Member};
 use crate::storage::backup::Image;
 use crate::storage::wal::Position;
@@ -136,6 +136,31 @@ pub(super) fn read(image: &Image, log: &Log, snap_dir: &Path) -> Result<Inventor
     }
     inventory.removed = removed.into_iter().collect();
     Ok(inventory)
+}
+
+fn changes_in(tail: &[Entry]) -> impl Iterator<Item = ConfChange> {
+    let changes = tail.iter().filter(|entry| entry.kind == EntryKind::ConfChange);
+    changes.filter_map(|entry| decode_change(&entry.data))
+}
+
+/// Returns whether the inventory or an entry of `tail` names another member.
+pub(super) fn has_peers(inventory: &Inventory, tail: &[Entry], own_id: u64) -> bool {
+    let changed = changes_in(tail).map(|change| change.member.id);
+    inventory.members.iter().map(|member| member.id).chain(changed).any(|id| id != own_id)
+}
+
+/// Returns the peer URLs of each member, if all changes in `tail` succeed.
+pub(super) fn peer_urls_after(inventory: &Inventory, tail: &[Entry]) -> BTreeMap<u64, Vec<String>> {
+    let mut urls: BTreeMap<_, _> =
+        inventory.members.iter().map(|member| (member.id, member.peer_urls.clone())).collect();
+    for ConfChange { kind, member, .. } in changes_in(tail) {
+        match kind {
+            ConfChangeKind::Remove => drop(urls.remove(&member.id)),
+            ConfChangeKind::Promote => {}
+            _ => drop(urls.insert(member.id, member.peer_urls)),
+        }
+    }
+    urls
 }
 
 /// Returns the index of the last applied snapshot, and for each of its members whether that is a learner.

@@ -20,6 +20,7 @@ mod replay;
 mod v2;
 mod wal;
 
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::MetadataExt as _;
@@ -111,6 +112,8 @@ pub struct EtcdMember {
     pub is_restored: bool,
     /// An entry that the database may have already. A replay may then differ from etcd, so a migration must refuse.
     pub(crate) doubtful_index: Option<u64>,
+    /// The peer URLs of each member after the last entry.
+    pub(crate) peer_urls: BTreeMap<u64, Vec<String>>,
     /// An error matters only to a user who needs that data.
     pub(crate) v2: Result<V2Data, EtcdError>,
     lock: File,
@@ -144,7 +147,8 @@ impl EtcdMember {
         let mut applied_term = log.applied_term(stored_term)?;
         let mut doubtful_index = None;
         // Later releases store a term, which stays after a downgrade.
-        if stored_term == 0 || version.starts_with("3.4.") {
+        let may_be_ahead = stored_term == 0 || version.starts_with("3.4.");
+        if may_be_ahead {
             match replay::find_start(&image, &log, log.tail(applied_term)?)? {
                 Replay::After(index) if index > log.applied_index => {
                     log.applied_index = index;
@@ -160,15 +164,27 @@ impl EtcdMember {
             found => found,
         };
         let tail = log.tail(applied_term)?;
-        let inventory = Inventory {
+        let mut inventory = Inventory {
             applied_index: log.applied_index,
             applied_term,
             alarms: database::read_alarms(&image)?,
             auth: Arc::new(read_users(&image)?),
             ..members::read(&image, &log, &snap_dir)?
         };
-        let (entries, has_users) =
-            commands::translate(&image, &inventory, log.metadata.member_id, tail)?;
+        let has_peers = members::has_peers(&inventory, tail, log.metadata.member_id);
+        let (mut entries, has_users) = commands::translate(&image, &inventory, has_peers, tail)?;
+        let peer_urls = members::peer_urls_after(&inventory, tail);
+        if may_be_ahead {
+            match replay::skip_changes_of_users(&image, &log, tail, &entries, has_peers)? {
+                Replay::After(index) => {
+                    let skipped = entries.partition_point(|entry| entry.index <= index);
+                    if let Some(last) = entries.drain(..skipped).next_back() {
+                        (inventory.applied_index, inventory.applied_term) = (last.index, last.term);
+                    }
+                }
+                Replay::InDoubt(index) => doubtful_index = doubtful_index.or(Some(index)),
+            }
+        }
         let commit = log.hard_state.commit.max(log.applied_index);
         Ok(Self {
             metadata: log.metadata,
@@ -179,6 +195,7 @@ impl EtcdMember {
             entries,
             has_users,
             doubtful_index,
+            peer_urls,
             v2,
             lock,
         })

@@ -1,7 +1,7 @@
 //! Finds the entry with which the database of etcd 3.4 really ends.
 //!
-//! That release stores its applied index only with a change of keys or users. A later lease, alarm or compaction
-//! reaches the database without the index. So a replay from the stored index can revive a refused write:
+//! That release stores its applied index only with a change of keys or users. A later lease, alarm, compaction or
+//! `auth enable` reaches the database without the index. So a replay from the stored index can revive a refused write:
 //!
 //! ```text
 //! entry 7   put a              the stored index
@@ -12,6 +12,9 @@
 //! Up to the real end, no entry after the stored index has changed a key. Most replays of such entries lead to the
 //! same database again; [`find_doubt`] names the exceptions. For those, the earlier entries of the WAL tell which leases
 //! and alarms existed. The database has all entries up to the first one after which these facts agree with it.
+//!
+//! A change of users that the database has already would become an empty entry. A lagging peer would replicate that
+//! entry, and never get the change. So the WAL must begin after such a change: see [`skip_changes_of_users`].
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -29,6 +32,7 @@ const LEASE_TTL_S_MAX: i64 = 9_000_000_000;
 enum Fact {
     Lease(i64),
     Alarm(Alarm),
+    AuthEnabled,
 }
 
 /// An entry, reduced to its relation to the facts.
@@ -42,7 +46,10 @@ enum Step {
     Revoke(i64),
     Raise(Alarm),
     Disarm(Alarm),
+    EnableAuth,
     DisableAuth,
+    /// Another change of users or roles.
+    EditUsers,
     Other,
 }
 
@@ -61,7 +68,9 @@ impl Step {
             Command::LeaseRevoke { id } => Self::Revoke(id),
             Command::Alarm(AlarmAction::Activate(alarm)) => Self::Raise(alarm),
             Command::Alarm(AlarmAction::Deactivate(alarm)) => Self::Disarm(alarm),
+            Command::Auth(Change::Enable) => Self::EnableAuth,
             Command::Auth(Change::Disable) => Self::DisableAuth,
+            Command::Auth(_) => Self::EditUsers,
             _ => Self::Other,
         }
     }
@@ -71,8 +80,13 @@ impl Step {
         match *self {
             Self::Grant(id) | Self::Revoke(id) => Some(Fact::Lease(id)),
             Self::Raise(alarm) | Self::Disarm(alarm) => Some(Fact::Alarm(alarm)),
+            Self::EnableAuth | Self::DisableAuth => Some(Fact::AuthEnabled),
             _ => None,
         }
+    }
+
+    fn changes_users(&self) -> bool {
+        matches!(self, Self::EnableAuth | Self::DisableAuth | Self::EditUsers)
     }
 }
 
@@ -81,6 +95,29 @@ struct Stored {
     facts: BTreeSet<Fact>,
     /// etcd may have denied a request.
     has_users: bool,
+}
+
+impl Stored {
+    fn read(image: &Image) -> Result<Self, EtcdError> {
+        let leases = database::read_lease_ttls(image)?.into_iter().map(|(id, _)| Fact::Lease(id));
+        let alarms = database::read_alarms(image)?.into_iter().map(Fact::Alarm);
+        let users = database::read_users(image)?;
+        let auth = users.is_enabled().then_some(Fact::AuthEnabled);
+        Ok(Self {
+            facts: leases.chain(alarms).chain(auth).collect(),
+            has_users: !users.is_pristine(),
+        })
+    }
+
+    /// Returns whether a step about a lease or an alarm finds its result in the database.
+    fn has_result_of(&self, step: &Step) -> bool {
+        let is_stored = step.fact().is_some_and(|fact| self.facts.contains(&fact));
+        match step {
+            Step::Grant(_) | Step::Raise(_) => is_stored,
+            Step::Revoke(_) | Step::Disarm(_) => !is_stored,
+            _ => false,
+        }
+    }
 }
 
 /// The entries up to the stored index, as far back as the WAL has them.
@@ -131,6 +168,8 @@ impl Tracker {
                 self.alarms.remove(&alarm);
                 (false, false)
             }
+            Step::EnableAuth => (true, true),
+            Step::DisableAuth => (false, true),
             _ => return,
         };
         let Some(fact) = step.fact() else { return };
@@ -220,18 +259,62 @@ pub(super) enum Replay {
 
 /// Returns where the replay begins. `tail` has the entries after the stored index.
 pub(super) fn find_start(image: &Image, log: &Log, tail: &[Entry]) -> Result<Replay, EtcdError> {
-    let leases = database::read_lease_ttls(image)?.into_iter().map(|(id, _)| Fact::Lease(id));
-    let alarms = database::read_alarms(image)?.into_iter().map(Fact::Alarm);
-    let has_users = !database::read_users(image)?.is_pristine();
-    let stored = Stored { facts: leases.chain(alarms).collect(), has_users };
+    let stored = Stored::read(image)?;
     let steps: Vec<_> = tail.iter().map(Step::of).collect();
-    let Some(doubt) = find_doubt(&steps, &stored, &BTreeMap::new()) else {
+    let doubt = find_doubt(&steps, &stored, &BTreeMap::new());
+    if doubt.is_none() && !steps.iter().any(|step| matches!(step, Step::EnableAuth)) {
         return Ok(Replay::After(log.applied_index));
-    };
-    Ok(match count_applied(&read_history(log)?, &steps, &stored) {
-        Some(count) => Replay::After(log.applied_index + count as u64),
-        None => Replay::InDoubt(tail[doubt].index),
+    }
+    Ok(match (count_applied(&read_history(log)?, &steps, &stored), doubt) {
+        (Some(count), _) => Replay::After(log.applied_index + count as u64),
+        (None, Some(doubt)) => Replay::InDoubt(tail[doubt].index),
+        (None, None) => Replay::After(log.applied_index),
     })
+}
+
+/// Returns where the replay begins, so that no change of users is replicated as an empty entry.
+///
+/// `tail` has the entries after [`find_start`], and `translated` their translations. Before 3.4.8, every change of
+/// users lacks the index. The files rarely say whether etcd has refused such a change, or has stored its result.
+pub(super) fn skip_changes_of_users(
+    image: &Image,
+    log: &Log,
+    tail: &[Entry],
+    translated: &[Entry],
+    has_peers: bool,
+) -> Result<Replay, EtcdError> {
+    let stored = Stored::read(image)?;
+    let pairs = tail.iter().zip(translated);
+    let steps: Vec<_> = pairs.map(|(entry, new)| (Step::of(entry), new.data.is_empty())).collect();
+    let committed = tail.partition_point(|entry| entry.index <= log.hard_state.commit);
+    // A member that joins later replicates a WAL that begins with the first entry.
+    let is_replicated = has_peers || log.applied_index == 0;
+    Ok(match count_void(&steps, committed, &stored, is_replicated) {
+        Ok(count) => Replay::After(log.applied_index + count as u64),
+        Err(doubt) => Replay::InDoubt(tail[doubt].index),
+    })
+}
+
+/// Returns how many steps to skip, or the position of a doubt. Each step says whether its translation is empty.
+///
+/// If committed steps leave the database as it is, then it is the state after them, whether or not etcd has applied
+/// them. A lagging peer then gets that state as a snapshot.
+fn count_void(
+    steps: &[(Step, bool)],
+    committed: usize,
+    stored: &Stored,
+    is_replicated: bool,
+) -> Result<usize, usize> {
+    let last = steps.iter().rposition(|(step, is_empty)| *is_empty && step.changes_users());
+    // A database without users has the result of no change.
+    let Some(last) = last.filter(|_| stored.has_users) else { return Ok(0) };
+    let is_void = |(step, is_empty): &(Step, bool)| *is_empty || stored.has_result_of(step);
+    if last < committed && steps[..last].iter().all(is_void) {
+        return Ok(last + 1);
+    }
+    // An earlier change may succeed only because the database has the result of the later change.
+    let may_revive = steps[..last].iter().any(|(step, is_empty)| !is_empty && step.changes_users());
+    if is_replicated || may_revive { Err(last) } else { Ok(0) }
 }
 
 /// Reads the WAL again, because few migrations need its earlier entries.
@@ -298,6 +381,29 @@ mod tests {
             8..11 => Step::Revoke(id),
             11..13 => Step::Raise(alarm),
             _ => Step::Disarm(alarm),
+        }
+    }
+
+    #[test]
+    fn emptied_change_of_users_is_skipped_or_refused() {
+        let stored = Stored { facts: [Fact::Lease(1)].into(), has_users: true };
+        for change in [Step::EnableAuth, Step::DisableAuth, Step::EditUsers] {
+            // The earlier step, the committed steps, and the results with and without peers.
+            for (earlier, committed, shared, alone) in [
+                ((Step::Other, true), 3, Ok(2), Ok(2)),
+                ((Step::EditUsers, true), 2, Ok(2), Ok(2)),
+                ((Step::Grant(1), false), 2, Ok(2), Ok(2)),
+                ((Step::Revoke(2), false), 2, Ok(2), Ok(2)),
+                ((Step::Other, true), 1, Err(1), Ok(0)),
+                ((Step::Grant(2), false), 2, Err(1), Ok(0)),
+                ((Step::Revoke(1), false), 2, Err(1), Ok(0)),
+                ((Step::Delete, false), 2, Err(1), Ok(0)),
+                ((Step::EditUsers, false), 2, Err(1), Err(1)),
+            ] {
+                let steps = [earlier, (change.clone(), true), (Step::Delete, false)];
+                assert_eq!(count_void(&steps, committed, &stored, true), shared, "{steps:?}");
+                assert_eq!(count_void(&steps, committed, &stored, false), alone, "{steps:?}");
+            }
         }
     }
 
