@@ -5,6 +5,7 @@ mod corruption;
 mod migration;
 mod options;
 mod ready_gate;
+mod recover_file;
 mod rollback;
 mod tls;
 
@@ -166,6 +167,7 @@ async fn serve(config: &Config) -> Result<(), ServerError> {
     tokio::spawn(services.api.clone().watch_streams(election_timeout));
     let corruption = config.monitor.corruption;
     tokio::spawn(corruption::run(handle.clone(), corruption));
+    recover_file::spawn_watch(config, &setup, &handle);
     let gate = ReadyGate { services_sender, services, checks_keys: corruption.at_start };
     tokio::spawn(gate.open_once_led(handle.clone(), client_addresses(config)));
 

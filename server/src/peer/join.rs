@@ -13,9 +13,10 @@
 //! **A failed handshake** shows a process, but not whether it has a cluster or a leader. Taking it for absent could form
 //! a second cluster too, so the member waits.
 
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use quorate_proto::quoratepb::ListMembersRequest;
 use quorate_proto::quoratepb::peer_client::PeerClient;
@@ -23,10 +24,11 @@ use tokio::task::JoinSet;
 use tonic::Code;
 use tonic::transport::Channel;
 
-use super::service::STARTING;
+use super::service::starting_state;
 use super::{PeerSecurity, SILENCE_MAX, convert};
 use crate::config::{InitialCluster, ListenAddr, Url, is_same_address};
 use crate::net::Connector;
+use crate::replica::{PeerData, PeerState};
 use crate::state_machine::Member;
 
 /// Time between two attempts.
@@ -59,9 +61,18 @@ struct List {
     /// The member waits for a new cluster, and has no list.
     is_new: bool,
     has_leader: bool,
+    process_id: u64,
 }
 
 impl List {
+    fn state(&self) -> PeerState {
+        let Self { process_id, cluster_id, has_leader, .. } = *self;
+        match self.is_new {
+            true => PeerState::Starting { process_id: None, data: PeerData::Empty },
+            false => PeerState::Running { process_id, cluster_id, has_leader },
+        }
+    }
+
     /// Returns the entry with one of `own_urls`.
     fn own(&self, own_urls: &[String]) -> Option<&Member> {
         // The list and the flags differ in their scheme while TLS is switched on or off.
@@ -95,12 +106,15 @@ struct Answers {
     lists: Vec<List>,
     /// Why TLS failed with a process, if it did.
     refusal: Option<String>,
+    /// The state of each process that answered or refused, by its address.
+    states: BTreeMap<String, PeerState>,
 }
 
 /// The result of asking one address by one scheme.
 enum Answer {
+    Given(List),
     /// A member that is starting has no list.
-    Given(Option<List>),
+    Starting(PeerState),
     Refused(String),
     Silent,
 }
@@ -148,7 +162,7 @@ impl Search {
         own_urls: &[String],
     ) -> Result<Listed, JoinError> {
         loop {
-            let Answers { mut lists, refusal } = self.ask_all(urls).await;
+            let Answers { mut lists, refusal, .. } = self.ask_all(urls).await;
             let unrelated = self.remove_unrelated(&mut lists);
             match find(&lists, own_urls) {
                 Ok(found) => {
@@ -172,7 +186,7 @@ impl Search {
             let (mut reason, mut all) = (None, Vec::new());
             for urls in others {
                 let url = urls.first().map_or("", Url::as_str);
-                let Answers { lists, refusal } = self.ask_all(urls).await;
+                let Answers { lists, refusal, .. } = self.ask_all(urls).await;
                 if refusal.is_some() {
                     reason = refusal;
                 } else if lists.is_empty() {
@@ -200,33 +214,15 @@ impl Search {
         self.any(urls, |list| !list.is_new).await
     }
 
-    /// Returns whether a member of this cluster has a leader, and answers at one of the URLs within `patience`.
-    ///
-    /// The other members may be starting, or the caller's own stop may have caused an election. The wait can only turn
-    /// a no into a yes, so it never makes a member leave its cluster.
-    pub(crate) async fn has_leader(
-        mut self,
-        urls: &[Url],
-        cluster_id: u64,
-        patience: Duration,
-    ) -> bool {
-        let start = Instant::now();
-        loop {
-            // Checked before the request, so that a stalled process does not decide by old answers.
-            let is_last = urls.is_empty() || start.elapsed() >= patience;
-            let is_led =
-                self.any(urls, |list| list.cluster_id == cluster_id && list.has_leader).await;
-            if is_led || is_last {
-                return is_led;
-            }
-            self.pause("the lost cluster may still elect a leader".into()).await;
-        }
+    /// Asks once, and returns the state of each process by its address. Silent addresses are missing.
+    pub(crate) async fn states(&mut self, urls: &[Url]) -> BTreeMap<String, PeerState> {
+        self.ask_all(urls).await.states
     }
 
     /// Returns whether an answer `matches`. Waits while a failed handshake may hide such an answer.
     async fn any(&mut self, urls: &[Url], matches: impl Fn(&List) -> bool) -> bool {
         loop {
-            let Answers { lists, refusal } = self.ask_all(urls).await;
+            let Answers { lists, refusal, .. } = self.ask_all(urls).await;
             match (lists.iter().any(&matches), refusal) {
                 (false, Some(reason)) => self.pause(reason).await,
                 (is_found, _) => return is_found,
@@ -259,25 +255,34 @@ impl Search {
                 Err(reason) => drop(refusals.insert(target, reason)),
             }
         }
-        let (mut lists, mut answering) = (Vec::new(), BTreeSet::new());
+        let (mut lists, mut states) = (Vec::new(), BTreeMap::new());
         for (answer, target, open) in asked.join_all().await {
-            match answer {
+            let state = match answer {
                 Answer::Given(list) => {
-                    lists.extend(list);
-                    answering.insert(target.0.clone());
-                    self.channels.insert(target, open);
+                    let state = list.state();
+                    lists.push(list);
+                    state
                 }
-                Answer::Refused(reason) => drop(refusals.insert(target, reason)),
-                Answer::Silent => {}
+                Answer::Starting(state) => state,
+                Answer::Refused(reason) => {
+                    refusals.insert(target, reason);
+                    continue;
+                }
+                Answer::Silent => continue,
+            };
+            states.insert(target.0.to_string(), state);
+            self.channels.insert(target, open);
+        }
+        let mut refusal = None;
+        for ((address, url), reason) in refusals {
+            // If the URLs have both schemes, one answer of a process is enough.
+            if let Entry::Vacant(state) = states.entry(address.to_string()) {
+                let reason = format!("{url} at {address}: {reason}");
+                refusal.get_or_insert_with(|| reason.clone());
+                state.insert(PeerState::Refused(reason));
             }
         }
-        // If the URLs have both schemes, one answer of a process is enough.
-        let refusal = refusals.iter().find(|((address, _), _)| !answering.contains(address));
-        Answers {
-            lists,
-            refusal: refusal
-                .map(|((address, url), reason)| format!("{url} at {address}: {reason}")),
-        }
+        Answers { lists, refusal, states }
     }
 }
 
@@ -299,7 +304,7 @@ pub async fn has_cluster(urls: &[Url]) -> bool {
 
 #[doc(hidden)]
 pub async fn has_leader(urls: &[Url], cluster_id: u64) -> bool {
-    Search::default().has_leader(urls, cluster_id, Duration::ZERO).await
+    Search::default().any(urls, |list| list.cluster_id == cluster_id && list.has_leader).await
 }
 
 /// Looks for this member in the newest list of a cluster. The outer error says what the member waits for.
@@ -371,24 +376,28 @@ async fn ask((connector, channel): &(Connector, Channel)) -> Answer {
             return Answer::Refused(status.message().to_owned());
         }
         failed => {
-            let is_starting = matches!(failed, Ok(Err(status)) if status.message() == STARTING);
+            if let Ok(Err(status)) = &failed
+                && let Some(state) = starting_state(status)
+            {
+                return Answer::Starting(state);
+            }
             // In TLS 1.3, a connection that breaks after this side's handshake may be a refusal whose alert was lost.
             let unanswered =
                 connector.server_chain().map(|_| "no answer after the TLS handshake".to_owned());
             return match connector.handshake_failure().or(unanswered) {
-                _ if is_starting => Answer::Given(None),
                 Some(reason) => Answer::Refused(reason),
                 None => Answer::Silent,
             };
         }
     };
-    Answer::Given(Some(List {
+    Answer::Given(List {
         cluster_id: reply.cluster_id,
         applied_index: reply.applied_index,
         members: convert::members_from(&reply.members.unwrap_or_default()),
         is_new: reply.is_new,
         has_leader: reply.has_leader,
-    }))
+        process_id: reply.process_id,
+    })
 }
 
 #[cfg(test)]

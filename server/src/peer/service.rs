@@ -1,5 +1,6 @@
 //! The peer port: the thread that serves it, and the answers to other members.
 
+use std::hash::{BuildHasher as _, RandomState};
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 use std::thread;
@@ -20,11 +21,17 @@ use super::{PeerSecurity, Peers, Shared, connection, convert, level, port};
 use crate::config::ListenAddr;
 use crate::consensus::Message;
 use crate::net::{Acceptor, ConnectionLimit, ListenError, Listener};
+use crate::replica::{PeerData, PeerState};
 use crate::runtime::handle::Handle;
 use crate::storage::data_dir::APPLY_LEVEL;
 
 /// The answer of a member that has not recovered yet. Callers compare the text.
-pub(super) const STARTING: &str = "this member is starting";
+const STARTING: &str = "this member is starting";
+/// The metadata of that answer to `ListMembers`: a random ID of the process, and the cluster ID in its data directory.
+/// Both are hexadecimal. The second is [`NO_CLUSTER`] for an empty directory, and missing until the member has read it.
+const PROCESS_KEY: &str = "quorate-process";
+const CLUSTER_KEY: &str = "quorate-cluster";
+const NO_CLUSTER: &str = "none";
 
 /// The thread that connects this member with its peers. It ends with the process.
 pub struct PeerServer {
@@ -51,7 +58,9 @@ impl PeerServer {
         const FLAG: &str = "--listen-peer-urls";
         let (start, started) = oneshot::channel();
         let (bound_sender, bound) = std::sync::mpsc::channel();
-        let service = Service { security: Arc::new(security), ..Service::default() };
+        // The keys of a `RandomState` come from the system's random numbers.
+        let process_id = RandomState::new().hash_one(FLAG);
+        let service = Service { process_id, security: Arc::new(security), ..Service::default() };
         let served = service.clone();
         let serve = async move {
             let bind = |addr: &ListenAddr| Listener::bind_among(addr, addrs.iter(), FLAG, false);
@@ -89,6 +98,16 @@ impl PeerServer {
         self.service.new_cluster.get_or_init(|| cluster_id);
     }
 
+    /// Tells survivors to which cluster the data of this starting member belongs, or that it has none.
+    pub(crate) fn report_data(&self, cluster_id: Option<u64>) {
+        self.service.data_cluster.get_or_init(|| cluster_id);
+    }
+
+    /// Returns the ID with which this process answers while it starts.
+    pub(crate) fn process_id(&self) -> u64 {
+        self.service.process_id
+    }
+
     /// Connects to the peers, and answers them.
     pub fn start(self, peers: Peers, handle: Handle, storage: StateStorage) {
         peers.shared.security.get_or_init(|| self.service.security);
@@ -116,6 +135,9 @@ pub(super) struct Service {
     member: Arc<OnceLock<Member>>,
     /// The ID of a new cluster whose other members this member waits for.
     new_cluster: Arc<OnceLock<u64>>,
+    /// The cluster in the data directory, once the starting member has read it.
+    data_cluster: Arc<OnceLock<Option<u64>>>,
+    process_id: u64,
     pub(super) security: Arc<PeerSecurity>,
 }
 
@@ -123,6 +145,30 @@ impl Service {
     pub(super) fn member(&self) -> Result<&Member, Status> {
         self.member.get().ok_or_else(|| Status::unavailable(STARTING))
     }
+
+    /// Adds the facts by which a survivor decides whether to wait for this starting member.
+    fn describe_start(&self, mut status: Status) -> Status {
+        let hex = |id: u64| format!("{id:x}");
+        let cluster = self.data_cluster.get().map(|id| id.map_or(NO_CLUSTER.to_owned(), hex));
+        for (key, text) in [(PROCESS_KEY, Some(hex(self.process_id))), (CLUSTER_KEY, cluster)] {
+            if let Some(text) = text {
+                status.metadata_mut().insert(key, text.parse().expect("the text is ASCII"));
+            }
+        }
+        status
+    }
+}
+
+/// Reads the answer of a starting member to `ListMembers`. Returns `None` for any other error.
+pub(super) fn starting_state(status: &Status) -> Option<PeerState> {
+    let text = |key| status.metadata().get(key)?.to_str().ok();
+    let id = |key| u64::from_str_radix(text(key)?, 16).ok();
+    let data = match text(CLUSTER_KEY) {
+        Some(NO_CLUSTER) => PeerData::Empty,
+        _ => id(CLUSTER_KEY).map_or(PeerData::Unknown, PeerData::Cluster),
+    };
+    let state = PeerState::Starting { process_id: id(PROCESS_KEY), data };
+    (status.message() == STARTING).then_some(state)
 }
 
 /// The parts of a recovered member that peers need.
@@ -228,7 +274,8 @@ impl PeerRpc for Service {
             let reply = ListMembersReply { cluster_id, is_new: true, ..Default::default() };
             return Ok(Response::new(reply));
         }
-        let Member { peers, handle, .. } = self.member()?;
+        let Member { peers, handle, .. } =
+            self.member().map_err(|status| self.describe_start(status))?;
         let raft = &handle.status().raft;
         Ok(Response::new(ListMembersReply {
             is_new: false,

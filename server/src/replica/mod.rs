@@ -18,6 +18,7 @@
 //! ```
 //!
 //! Each concern has a file, which holds its state and its part of [`Replica`].
+//! [`SurvivorWait`] precedes the replica: it decides whether a starting member leaves a lost cluster.
 
 mod apply;
 mod compaction;
@@ -31,6 +32,7 @@ mod no_space;
 mod proposals;
 mod reads;
 mod ready;
+mod survival;
 #[cfg(test)]
 mod tests;
 
@@ -60,6 +62,7 @@ pub use event::{
 pub use flushing::FlushLimits;
 pub use leases::{LEASE_KEYS_MAX, LEASES_MAX, LeaseConfig};
 pub use membership::MembershipConfig;
+pub use survival::{LeaveRequest, PeerData, PeerState, Stamp, SurvivorWait, Verdict};
 
 /// The API version that a cluster of this version agrees on.
 pub const CLUSTER_VERSION: &str = "3.7.0";

@@ -3,24 +3,20 @@
 //! | data directory | settings | the member |
 //! |---|---|---|
 //! | of a member | are ignored, as in etcd | continues |
-//! | of a lost cluster | `--force-new-cluster` for the first time, or `--start-dir` has a file `recover` with the ID of that cluster and the member's name | starts a new cluster alone, with everything that it has |
+//! | of a lost cluster | `--force-new-cluster` for the first time, or `--start-dir` has a file `recover` with the ID of that cluster and the member's name, which [`RecoverFile`] accepts | starts a new cluster alone, with everything that it has |
 //! | empty | `--start-dir` has a file `seed` with the member's name | forms a new cluster alone |
 //! | empty | `--join`, or `--initial-cluster-state=existing` | joins a cluster, and waits until that lists the member |
 //! | empty | others | forms a new cluster with the members of `--initial-cluster`, once all of them are there |
 //!
 //! A data directory whose `member` was deleted counts as empty.
 
-use std::io::ErrorKind;
-
+use super::recover_file::{RecoverFile, read_file};
 use super::{ServerError, options};
 use crate::config::{Config, InitialMember, Url};
 use crate::peer::PeerServer;
 use crate::runtime::{RecoverError, Setup};
 use crate::state_machine::Member;
 use crate::storage::data_dir::{DataDir, Identity};
-
-/// A survivor gives the other members this many election timeouts to elect a leader. A round of votes takes up to two.
-const ELECTION_TIMEOUTS: u32 = 10;
 
 /// Sets the cluster and the ID of the member in `setup`, which has those of the flags.
 ///
@@ -38,6 +34,7 @@ pub(super) async fn find(
         DataDir::check_same_member(&setup.fs, &setup.data_dir, found.as_ref())
             .map_err(RecoverError::from)?;
     }
+    peer_server.report_data(found.as_ref().map(|identity| identity.cluster_id));
     if let Some(identity) = found {
         // Only a first start resolves or discovers members, so these flags say nothing about the cluster yet.
         if config.join.first_start.is_none() {
@@ -46,7 +43,7 @@ pub(super) async fn find(
         setup.cluster_id = identity.cluster_id;
         setup.member.id = identity.member_id;
         setup.member.incarnation = identity.incarnation;
-        setup.survival.is_survivor = is_survivor(config, &identity, peer_server).await?;
+        setup.survival.is_survivor = is_survivor(setup, config, &identity, peer_server).await?;
         if setup.survival.is_survivor {
             setup.cluster_id = options::random()?;
         }
@@ -101,43 +98,30 @@ async fn forms_cluster(setup: &Setup, config: &Config, peer_server: &PeerServer)
 
 /// Returns whether the member has to leave its cluster, which has lost a majority of its members.
 async fn is_survivor(
+    setup: &Setup,
     config: &Config,
     identity: &Identity,
     peer_server: &PeerServer,
 ) -> Result<bool, ServerError> {
-    let own = format!("{:x} {}", identity.cluster_id, config.member.name);
-    let is_asked = || read(config, "recover").map(|asked| asked.as_ref() == Some(&own));
-    if is_asked()? {
-        // A majority may be back since the file was written.
-        let (urls, election) =
-            (&config.join.urls, ELECTION_TIMEOUTS * options::election_timeout(config));
-        let is_back = peer_server.search().has_leader(urls, identity.cluster_id, election).await;
-        if is_back {
-            tracing::warn!(
-                "ignoring the request to leave the lost cluster, because it has a leader again"
-            );
-        }
-        // The search may wait for long, and the request may be withdrawn by then.
-        return Ok(!is_back && is_asked()?);
-    }
     let is_done = identity.survivor.is_some_and(|survivor| survivor.is_still_forced);
+    let is_forced = config.member.force_new_cluster && !is_done;
+    if let Some(file) = RecoverFile::new(config, setup)
+        && let Some(leaves) = file.decide(config, peer_server, is_forced).await?
+    {
+        return Ok(leaves);
+    }
     if config.member.force_new_cluster && is_done {
         tracing::warn!(
             "ignoring --force-new-cluster, because it has started the new cluster already; start this member without it"
         );
     }
-    Ok(config.member.force_new_cluster && !is_done)
+    Ok(is_forced)
 }
 
 /// Reads a file of `--start-dir`, without white space at its ends.
 fn read(config: &Config, name: &str) -> Result<Option<String>, ServerError> {
     let Some(folder) = &config.join.start_dir else { return Ok(None) };
-    let path = folder.join(name);
-    match std::fs::read_to_string(&path) {
-        Ok(text) => Ok(Some(text.trim().to_owned())),
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(ServerError::StartFile { path, error }),
-    }
+    Ok(read_file(&folder.join(name))?.map(|(text, _)| text))
 }
 
 /// Tells people who start a member with other flags than before.

@@ -7,7 +7,7 @@ use quorate_proto::etcdserverpb as pb;
 use quorate_proto::etcdserverpb::kv_client::KvClient;
 use quorate_tests::load::connect;
 use quorate_tests::process::cluster::Cluster;
-use quorate_tests::process::{Kind, Ports, Program, Server};
+use quorate_tests::process::{Kind, Program, Server};
 
 use super::membership::{add, members_of, put};
 use super::{Outcome, etcd, quorate, runtime};
@@ -17,7 +17,7 @@ const KEYS: i64 = 300;
 const FORCE: &[&str] = &["--force-new-cluster"];
 
 /// Reads the number of keys and the revision on one member.
-async fn read(server: &Server) -> anyhow::Result<(i64, i64)> {
+pub(super) async fn read(server: &Server) -> anyhow::Result<(i64, i64)> {
     let everything = pb::RangeRequest {
         key: "\0".into(),
         range_end: "\0".into(),
@@ -30,7 +30,7 @@ async fn read(server: &Server) -> anyhow::Result<(i64, i64)> {
 }
 
 /// Returns the IDs of the cluster and of its members.
-fn list(server: &Server) -> anyhow::Result<(u64, Vec<u64>)> {
+pub(super) fn list(server: &Server) -> anyhow::Result<(u64, Vec<u64>)> {
     runtime()?.block_on(async {
         let list = members_of(server).await?.member_list(pb::MemberListRequest::default()).await?;
         let list = list.into_inner();
@@ -106,46 +106,4 @@ fn survivor_keeps_writes_and_gets_new_members() -> Outcome {
     cluster.wait_log(survivor, "ignoring --force-new-cluster")?;
     cluster.leader()?;
     runtime()?.block_on(put(&cluster[survivor], "k"))
-}
-
-#[test]
-fn recover_file_works_once_and_only_without_leader() -> Outcome {
-    let folder = tempfile::tempdir()?;
-    std::fs::write(folder.path().join("seed"), "s0")?;
-    let ports = [Ports::free()?, Ports::free()?, Ports::free()?];
-    let join = format!("--join={}", ports.map(Ports::peer_url).join(","));
-    let start_dir = format!("--start-dir={}", folder.path().display());
-    let program = quorate().with(&["--strict-reconfig-check=false", &join, &start_dir]);
-    let mut survivor = Server::spawn(&program.clone().with(&["--name=s0"]), ports[0])?;
-    survivor.wait_healthy(DEADLINE)?;
-    let mut lost = Vec::new();
-    for (name, ports) in ["--name=s1", "--name=s2"].into_iter().zip(&ports[1..]) {
-        add(&survivor, ports.peer_url(), false)?;
-        let mut member = Server::spawn(&program.clone().with(&[name]), *ports)?;
-        member.wait_healthy(DEADLINE)?;
-        lost.push(member);
-    }
-    runtime()?.block_on(put(&lost[0], "k"))?;
-    let (lost_cluster_id, members) = list(&survivor)?;
-    ensure!(members.len() == 3);
-
-    std::fs::write(folder.path().join("recover"), format!("{lost_cluster_id:x} s0\n"))?;
-    lost.iter_mut().chain([&mut survivor]).try_for_each(Server::kill)?;
-    // The survivor starts before the other members. Its timeout lets it wait for them on a slow machine too.
-    survivor.respawn_with(&["--election-timeout=15000"])?;
-    survivor.wait_log("may still elect a leader", DEADLINE)?;
-    lost.iter_mut().try_for_each(Server::respawn)?;
-    survivor.wait_healthy(DEADLINE)?;
-    ensure!(list(&survivor)?.0 == lost_cluster_id, "the member has left a cluster with a leader");
-
-    lost.iter_mut().chain([&mut survivor]).try_for_each(Server::kill)?;
-    survivor.respawn_with(&["--election-timeout=500"])?;
-    survivor.wait_healthy(DEADLINE)?;
-    let (cluster_id, members) = list(&survivor)?;
-    ensure!(cluster_id != lost_cluster_id && members.len() == 1);
-    ensure!(runtime()?.block_on(read(&survivor))?.0 == 1);
-    survivor.kill()?;
-    survivor.restart()?;
-    ensure!(list(&survivor)?.0 == cluster_id, "the survivor has left its new cluster");
-    Ok(())
 }

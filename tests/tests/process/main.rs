@@ -25,6 +25,7 @@ mod metrics;
 mod newer_version;
 mod object_storage;
 mod point_in_time;
+mod recover_file;
 mod recovery;
 mod releases;
 mod revert;

@@ -20,6 +20,7 @@ mod error;
 mod identity;
 mod identity_files;
 mod level;
+mod spent;
 
 #[cfg(test)]
 mod tests;

@@ -1,0 +1,286 @@
+//! The file `recover` in `--start-dir` lets a member leave a lost cluster, but never splits a cluster that is back.
+
+use std::fs::{self, File};
+use std::os::unix::fs::symlink;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+use anyhow::ensure;
+use quorate_tests::process::{Ports, Server};
+use tempfile::TempDir;
+
+use super::lost_majority::{list, read};
+use super::membership::{add, put};
+use super::{Outcome, quorate, runtime};
+
+const DEADLINE: Duration = Duration::from_secs(60);
+/// A survivor with these flags gives silent members one second.
+const HASTY: &[&str] = &["--heartbeat-interval=20", "--election-timeout=100"];
+const SPENT: &str = "the request is spent";
+
+/// The members a, b and c, each with its own `--start-dir`. All requests name c.
+struct Trio {
+    others: [Server; 2],
+    c: Server,
+    cluster_id: u64,
+    folder: TempDir,
+}
+
+impl Trio {
+    /// Starts a cluster that has one key.
+    fn start() -> anyhow::Result<Self> {
+        let folder = tempfile::tempdir()?;
+        let ports = [Ports::free()?, Ports::free()?, Ports::free()?];
+        let join = format!("--join={}", ports.map(Ports::peer_url).join(","));
+        let start = |name: &str, ports| {
+            let start_dir = folder.path().join(name);
+            fs::create_dir(&start_dir)?;
+            fs::write(start_dir.join("seed"), if name == "a" { "a" } else { "" })?;
+            let own = [format!("--name={name}"), format!("--start-dir={}", start_dir.display())];
+            let flags = ["--strict-reconfig-check=false", &join, &own[0], &own[1]];
+            let mut server = Server::spawn(&quorate().with(&flags), ports)?;
+            server.wait_healthy(DEADLINE)?;
+            anyhow::Ok(server)
+        };
+        let a = start("a", ports[0])?;
+        fs::remove_file(folder.path().join("a/seed"))?;
+        add(&a, ports[1].peer_url(), false)?;
+        let b = start("b", ports[1])?;
+        add(&a, ports[2].peer_url(), false)?;
+        let c = start("c", ports[2])?;
+        runtime()?.block_on(put(&c, "k"))?;
+        Ok(Self { cluster_id: list(&c)?.0, others: [a, b], c, folder })
+    }
+
+    fn file(&self, name: &str) -> PathBuf {
+        self.folder.path().join(name).join("recover")
+    }
+
+    fn text(&self) -> String {
+        format!("{:x} c\n", self.cluster_id)
+    }
+
+    fn ask(&self) -> Outcome {
+        Ok(fs::write(self.file("c"), self.text())?)
+    }
+
+    /// Replaces the files of c as the kubelet does, with these pairs of name and text.
+    fn project(&self, files: &[(&str, &str)]) -> Outcome {
+        let volume = self.folder.path().join("c");
+        let version = tempfile::Builder::new().prefix("..").tempdir_in(&volume)?.keep();
+        for (name, text) in files {
+            fs::write(version.join(name), text)?;
+            if !volume.join(name).is_symlink() {
+                symlink(Path::new("..data").join(name), volume.join(name))?;
+            }
+        }
+        symlink(version.strip_prefix(&volume)?, volume.join("..data_tmp"))?;
+        Ok(fs::rename(volume.join("..data_tmp"), volume.join("..data"))?)
+    }
+
+    /// Makes each start of a member hang once it has read its identity: its file `recover` is a pipe without a writer.
+    fn block_starts(&self, name: &str) -> Outcome {
+        ensure!(Command::new("mkfifo").arg(self.file(name)).status()?.success());
+        Ok(())
+    }
+
+    fn unblock_starts(&self, name: &str) -> Outcome {
+        let _writer = File::options().read(true).write(true).open(self.file(name))?;
+        Ok(fs::remove_file(self.file(name))?)
+    }
+
+    fn kill_all(&mut self) -> Outcome {
+        self.others.iter_mut().chain([&mut self.c]).try_for_each(Server::kill)
+    }
+
+    /// Starts c alone after a power cut, and returns the cluster in which it then runs.
+    fn start_c_first(&mut self) -> anyhow::Result<u64> {
+        self.kill_all()?;
+        let recoveries = |c: &Server| c.log().matches("recovered").count();
+        let before = recoveries(&self.c);
+        self.c.respawn_with(HASTY)?;
+        wait_until(&mut self.c, |c| recoveries(c) > before)?;
+        let identity = fs::read(self.c.data_dir().join("member/identity.json"))?;
+        let identity: serde_json::Value = serde_json::from_slice(&identity)?;
+        Ok(u64::from_str_radix(identity["cluster_id"].as_str().unwrap_or_default(), 16)?)
+    }
+
+    fn ensure_rejoined(&mut self, keys: i64) -> Outcome {
+        self.c.wait_healthy(DEADLINE)?;
+        let (cluster_id, members) = list(&self.c)?;
+        ensure!((cluster_id, members.len()) == (self.cluster_id, 3), "c has left its cluster");
+        ensure!(runtime()?.block_on(read(&self.c))?.0 == keys);
+        Ok(())
+    }
+
+    fn ensure_recovered(&mut self) -> Outcome {
+        self.c.wait_healthy(DEADLINE)?;
+        let (cluster_id, members) = list(&self.c)?;
+        ensure!(cluster_id != self.cluster_id && members.len() == 1, "c has not left");
+        ensure!(runtime()?.block_on(read(&self.c))?.0 == 1);
+        Ok(())
+    }
+}
+
+fn wait_until(server: &mut Server, holds: impl Fn(&Server) -> bool) -> Outcome {
+    let deadline = Instant::now() + DEADLINE;
+    while !holds(server) {
+        server.check_running()?;
+        ensure!(Instant::now() < deadline, "timed out:\n{}", server.log());
+        std::thread::sleep(Duration::from_millis(10));
+    }
+    Ok(())
+}
+
+/// Restarts a member, and waits until its peer port is open.
+fn respawn_listening(server: &mut Server) -> Outcome {
+    server.respawn()?;
+    let address = server.peer_url().replace("http://", "");
+    wait_until(server, |_| std::net::TcpStream::connect(&address).is_ok())
+}
+
+/// Returns the longest wait that a survivor has logged for the starting `peer`, in seconds.
+fn waited_s(survivor: &Server, peer: &Server) -> Option<u64> {
+    let reason = format!("{} is starting", peer.peer_url().replace("http://", ""));
+    let seconds = |line: &str| {
+        let rest = line.split_once("waited_s")?.1;
+        rest.split(|c: char| !c.is_ascii_digit()).find(|word| !word.is_empty())?.parse().ok()
+    };
+    survivor.log().lines().filter(|line| line.contains(&reason)).filter_map(seconds).max()
+}
+
+fn has_left(survivor: &Server) -> bool {
+    survivor.log().contains("left the lost cluster")
+}
+
+fn is_marked(survivor: &Server) -> bool {
+    let files = fs::read_dir(survivor.data_dir().join("member")).into_iter().flatten().flatten();
+    files.into_iter().any(|file| file.file_name().to_string_lossy().starts_with("recover-spent-"))
+}
+
+#[test]
+fn survivor_waits_for_slow_starts() -> Outcome {
+    let mut trio = Trio::start()?;
+    trio.c.kill()?;
+    runtime()?.block_on(put(&trio.others[0], "missed by c"))?;
+    trio.kill_all()?;
+    trio.ask()?;
+    ["a", "b"].into_iter().try_for_each(|name| trio.block_starts(name))?;
+    trio.others.iter_mut().try_for_each(respawn_listening)?;
+
+    trio.c.respawn()?;
+    let is_overdue = |c: &Server| trio.others.iter().all(|peer| waited_s(c, peer) >= Some(10));
+    wait_until(&mut trio.c, |c| is_overdue(c) || has_left(c))?;
+    ["a", "b"].into_iter().try_for_each(|name| trio.unblock_starts(name))?;
+    trio.ensure_rejoined(2)
+}
+
+#[test]
+fn ignored_request_is_spent_until_written_again() -> Outcome {
+    let mut trio = Trio::start()?;
+    trio.c.kill()?;
+    trio.ask()?;
+    trio.c.respawn_with(&["--election-timeout=5000"])?;
+    trio.ensure_rejoined(1)?;
+
+    ensure!(trio.start_c_first()? == trio.cluster_id, "c has obeyed a spent request");
+    trio.c.kill()?;
+    trio.others.iter_mut().chain([&mut trio.c]).try_for_each(Server::respawn)?;
+    trio.ensure_rejoined(1)?;
+
+    // The other members now stay silent.
+    trio.kill_all()?;
+    trio.ask()?;
+    let new_cluster_id = trio.start_c_first()?;
+    trio.ensure_recovered()?;
+    ensure!(trio.start_c_first()? == new_cluster_id, "the survivor has left its new cluster");
+    Ok(())
+}
+
+#[test]
+fn serving_member_spends_request_of_a_volume() -> Outcome {
+    let mut trio = Trio::start()?;
+    let text = trio.text();
+    let request = |id| [("recover", text.as_str()), ("recover-id", id)];
+    trio.project(&request("first"))?;
+    trio.c.wait_log(SPENT, DEADLINE)?;
+    // A new pod gets new files.
+    trio.project(&request("first"))?;
+    ensure!(trio.start_c_first()? == trio.cluster_id, "c has obeyed a spent request");
+
+    trio.project(&request("second"))?;
+    trio.start_c_first()?;
+    trio.ensure_recovered()
+}
+
+/// The operator of release 0.2 writes no `recover-id`.
+#[test]
+fn volume_without_id_needs_a_withdrawal() -> Outcome {
+    let mut trio = Trio::start()?;
+    let text = trio.text();
+    trio.project(&[("recover", &text)])?;
+    trio.c.wait_log(SPENT, DEADLINE)?;
+    trio.project(&[("recover", &text)])?;
+    ensure!(trio.start_c_first()? == trio.cluster_id, "c has obeyed a spent request");
+
+    trio.project(&[])?;
+    wait_until(&mut trio.c, |c| !is_marked(c))?;
+    trio.project(&[("recover", &text)])?;
+    trio.start_c_first()?;
+    trio.ensure_recovered()
+}
+
+#[test]
+fn recovery_finishes_beside_empty_and_foreign_disks() -> Outcome {
+    let mut trio = Trio::start()?;
+    let mut stranger = Server::start(&quorate())?;
+    trio.kill_all()?;
+    stranger.kill()?;
+    trio.others.iter().try_for_each(|lost| fs::remove_dir_all(lost.data_dir()))?;
+    fs::rename(stranger.data_dir(), trio.others[1].data_dir())?;
+    trio.block_starts("b")?;
+    trio.others.iter_mut().try_for_each(respawn_listening)?;
+
+    trio.ask()?;
+    trio.c.respawn_with(HASTY)?;
+    trio.c.wait_log("left the lost cluster", DEADLINE)?;
+    trio.ensure_recovered()
+}
+
+#[test]
+fn recovery_finishes_beside_a_crash_loop() -> Outcome {
+    /// The life of each process, well below the time that the survivor gives silent members.
+    const LIFE: Duration = Duration::from_millis(300);
+    let mut trio = Trio::start()?;
+    trio.kill_all()?;
+    trio.block_starts("a")?;
+    trio.ask()?;
+    let Trio { others: [a, _], c, .. } = &mut trio;
+    respawn_listening(a)?;
+    c.respawn_with(HASTY)?;
+    wait_until(c, |c| waited_s(c, a).is_some())?;
+    let deadline = Instant::now() + DEADLINE;
+    while !has_left(c) {
+        ensure!(Instant::now() < deadline, "the crash loop holds the survivor:\n{}", c.log());
+        a.kill()?;
+        respawn_listening(a)?;
+        std::thread::sleep(LIFE);
+    }
+    trio.ensure_recovered()
+}
+
+#[test]
+fn withdrawal_ends_the_wait_for_starting_peer() -> Outcome {
+    let mut trio = Trio::start()?;
+    trio.kill_all()?;
+    trio.block_starts("a")?;
+    trio.ask()?;
+    respawn_listening(&mut trio.others[0])?;
+    trio.c.respawn()?;
+    wait_until(&mut trio.c, |c| waited_s(c, &trio.others[0]).is_some())?;
+    fs::remove_file(trio.file("c"))?;
+    trio.c.wait_log("was withdrawn", DEADLINE)?;
+    trio.others[1].respawn()?;
+    trio.ensure_rejoined(1)
+}
