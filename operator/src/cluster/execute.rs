@@ -4,6 +4,7 @@ use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::batch::v1::Job;
 use k8s_openapi::api::core::v1::{ConfigMap, PersistentVolumeClaim, Pod};
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
+use k8s_openapi::jiff::Timestamp;
 use kube::api::{
     DeleteParams, EvictParams, ListParams, Patch, PatchParams, PostParams, Preconditions,
 };
@@ -112,7 +113,10 @@ impl Executor<'_> {
                 Ok(self.member()?.set_peer_url(*id, self.cluster.peer_url(*ordinal)).await?)
             }
             Step::StartRecovery { cluster, survivor } => {
-                self.create::<ConfigMap>(build::recovery(self.cluster, *cluster, *survivor)).await
+                let mut map = build::recovery(self.cluster, *cluster, *survivor);
+                // The survivor ignores a request that it has found needless. A later one differs only in this ID.
+                map["data"]["recover-id"] = json!(Timestamp::now().to_string());
+                self.create::<ConfigMap>(map).await
             }
             Step::EndRecovery => self.end_recovery().await,
         }
@@ -189,16 +193,17 @@ impl Executor<'_> {
         Ok(())
     }
 
-    /// Deletes the ConfigMap. The request stays without a quorum, so that another survivor is chosen.
+    /// Deletes the ConfigMap. The annotation stays if the survivor was lost, so that another survivor is chosen.
+    ///
+    /// Otherwise the annotation is removed first: without the ConfigMap, it would count as a new request.
     async fn end_recovery(&self) -> Result<(), StepError> {
-        self.delete_map(&self.cluster.recovery_name()).await?;
-        if self.observed.has_quorum {
+        if self.observed.has_quorum || self.observed.is_recovery_declined() {
             let metadata = json!({"uid": self.cluster.uid, "annotations": {RECOVER_QUORUM: null, SEPARATE_COPY: null}});
             let patch = Patch::Merge(json!({"metadata": metadata}));
             let params = PatchParams::default();
             self.api::<QuorateCluster>().patch(&self.cluster.name, &params, &patch).await?;
         }
-        Ok(())
+        self.delete_map(&self.cluster.recovery_name()).await
     }
 
     async fn start_restore(&self, snapshot: &Snapshot) -> Result<(), StepError> {

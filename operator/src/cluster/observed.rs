@@ -199,6 +199,16 @@ impl Observed {
         })
     }
 
+    /// Returns whether the survivor has started since the request to recover, and has stayed in the lost cluster.
+    ///
+    /// A server gives no report while it decides. It stays if the cluster has had a leader since the request.
+    pub fn is_recovery_declined(&self) -> bool {
+        self.recovery.as_ref().is_some_and(|Recovery { cluster, survivor, created_at }| {
+            self.pods.get(survivor).is_some_and(|pod| pod.created_at > *created_at)
+                && self.reports.get(survivor).is_some_and(|report| report.cluster == *cluster)
+        })
+    }
+
     /// Returns the replies from members of this cluster. A survivor may have formed another one.
     fn own_reports(&self) -> impl Iterator<Item = &Report> {
         self.reports.values().filter(|report| Some(report.cluster) == self.cluster_id)

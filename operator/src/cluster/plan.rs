@@ -254,6 +254,10 @@ impl Planner<'_> {
 
     /// Starts the cluster again from one survivor, if a person asked for it and a majority of disks is lost.
     fn recover(&self) -> Option<Plan> {
+        // The quorum was back between two observations. No restart revives that request, and this loss needs its own.
+        if self.observed.is_recovery_declined() {
+            return Some(Plan::Do(Step::EndRecovery));
+        }
         let cluster = self.observed.cluster_id.filter(|id| self.wanted.recover == Some(*id))?;
         if let Some(Recovery { survivor, created_at, .. }) = &self.observed.recovery {
             let member = self.observed.member(*survivor);

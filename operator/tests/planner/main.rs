@@ -9,7 +9,7 @@ mod world;
 
 use std::fmt::Write as _;
 
-use quorate_operator::cluster::step::Plan;
+use quorate_operator::cluster::step::{Plan, Step, Wait};
 use world::World;
 
 /// Lets the operator act once, and then the world.
@@ -127,6 +127,28 @@ fn quorum_ends_the_request_to_recover() {
     world.wanted.recover = world.cluster_id;
     steps(&mut world);
     assert_eq!(world.wanted.recover, None);
+}
+
+#[test]
+fn spent_request_ends_and_a_new_one_works() {
+    let mut world = World::new(1);
+    created(&mut world, 3);
+    let lost_cluster = world.cluster_id;
+    world.lose_disk(0);
+    world.lose_disk(2);
+    world.wanted.recover = lost_cluster;
+    assert!((0..50).any(|_| matches!(turn(&mut world), Plan::Do(Step::StartRecovery { .. }))));
+    world.spend_recovery();
+    let plans: Vec<Plan> = (0..50).map(|_| turn(&mut world)).collect();
+    let taken: Vec<&Plan> = plans.iter().filter(|plan| matches!(plan, Plan::Do(_))).collect();
+    let [restarts @ .., Plan::Do(Step::EndRecovery)] = &taken[..] else { panic!("{taken:?}") };
+    assert!(restarts.iter().all(|plan| matches!(plan, Plan::Do(Step::RestartPod { .. }))));
+    assert_eq!(plans.last(), Some(&Plan::Wait(Wait::NoQuorum { lost_cluster })));
+    assert_eq!((world.wanted.recover, world.cluster_id), (None, lost_cluster));
+
+    world.wanted.recover = lost_cluster;
+    steps(&mut world);
+    assert_ne!(world.cluster_id, lost_cluster);
 }
 
 #[test]

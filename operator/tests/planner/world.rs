@@ -92,6 +92,8 @@ pub(crate) struct World {
     version: u64,
     seed_exists: bool,
     recovery: Option<Recovery>,
+    /// The creation time of the ConfigMap whose request the survivor has spent.
+    spent_recovery: Option<Timestamp>,
     set: Option<Set>,
     pods: BTreeMap<Ordinal, SimPod>,
     claims: BTreeMap<Ordinal, SimClaim>,
@@ -145,6 +147,7 @@ impl World {
             version: 0,
             seed_exists: false,
             recovery: None,
+            spent_recovery: None,
             set: None,
             pods: BTreeMap::new(),
             claims: BTreeMap::new(),
@@ -213,7 +216,8 @@ impl World {
         let recovers = self
             .recovery
             .as_ref()
-            .filter(|recovery| recovery.survivor == ordinal && recovery.created_at < started_at);
+            .filter(|recovery| recovery.survivor == ordinal && recovery.created_at < started_at)
+            .filter(|recovery| self.spent_recovery != Some(recovery.created_at));
         let pod = &self.pods[&ordinal];
         let exit_code = match (claim.data, member) {
             (Data::Corrupt, _) => Some(22),
@@ -478,7 +482,8 @@ impl World {
             }
             Step::EndRecovery => {
                 self.recovery = None;
-                self.wanted.recover.take_if(|_| seen.observed.has_quorum);
+                let is_needless = seen.observed.has_quorum || seen.observed.is_recovery_declined();
+                self.wanted.recover.take_if(|_| is_needless);
             }
             Step::AddLearner { .. }
             | Step::Promote { .. }
@@ -628,6 +633,11 @@ impl World {
         let lost = self.rng.usize(..disks.len().max(1));
         disks.iter().take(lost).for_each(|ordinal| self.lose_disk(*ordinal));
         self.wanted.recover = self.cluster_id;
+    }
+
+    /// Lets the survivor spend the current request, as after a quorum that the operator has missed.
+    pub(crate) fn spend_recovery(&mut self) {
+        self.spent_recovery = self.recovery.as_ref().map(|recovery| recovery.created_at);
     }
 
     /// Stops the last pod, as `kubectl scale statefulset` does.
