@@ -1,7 +1,7 @@
 //! A short run of the simulator. The commands `simulate` and `crashpoints` do the same for many seeds.
 
 use quorate_tests::sim::runner::{CatchUps, Options, Scenario, run_all};
-use quorate_tests::sim::{cluster, mutants, single_member, users};
+use quorate_tests::sim::{cluster, mutants, single_member, survivor, users};
 
 /// Each scenario with the size of its clusters and a few seeds, as many as take some seconds.
 const SCENARIOS: [(Scenario, u64, u64); 2] =
@@ -36,6 +36,14 @@ fn no_access_follows_its_revocation() {
     let summary = run_all(1, 4, &|seed| (users::SCENARIO.run_seed)(seed, &options), &|_| {});
     assert!(summary.failures.is_empty(), "{:#?}", summary.failures);
     assert!(summary.requests > 200 && summary.restarts > 0, "{summary:?}");
+}
+
+#[test]
+fn survivor_leaves_only_a_lost_cluster() {
+    let options = Options { members: 3, ..Options::default() };
+    let summary = run_all(1, 6, &|seed| (survivor::SCENARIO.run_seed)(seed, &options), &|_| {});
+    assert!(summary.failures.is_empty(), "{:#?}", summary.failures);
+    assert!(summary.requests > 60 && summary.restarts > 30, "{summary:?}");
 }
 
 #[test]

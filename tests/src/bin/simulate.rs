@@ -9,19 +9,20 @@ use clap::Parser;
 use quorate_tests::sim::runner::{
     Options, Scenario, SeedReport, Summary, name_seeds_in_panics, run_all,
 };
-use quorate_tests::sim::{cluster, mutants, single_member, users};
+use quorate_tests::sim::{cluster, mutants, single_member, survivor, users};
 
 /// With fewer seeds, a fault may miss an activity by chance.
 const SEEDS_FOR_COVERAGE: u64 = 1000;
 
 const EXAMPLES: &str = "\
 Examples:
-  simulate                      runs the seeds 1 to 1000, which takes some minutes
-  simulate --seeds 50 --from 7  runs the seeds 7 to 56
-  simulate --seed 17 --trace    replays the seed 17 and prints its event log
-  simulate --members 3,5        runs clusters, half of the seeds with three members and half with five
-  simulate --members 3 --users  revokes permissions while their users write, read and watch
-  simulate --mutants            checks that the simulator finds known mistakes
+  simulate                        runs the seeds 1 to 1000, which takes some minutes
+  simulate --seeds 50 --from 7    runs the seeds 7 to 56
+  simulate --seed 17 --trace      replays the seed 17 and prints its event log
+  simulate --members 3,5          runs clusters, half of the seeds with three members and half with five
+  simulate --members 3 --users    revokes permissions while their users write, read and watch
+  simulate --members 3 --recover  asks a member to leave its cluster, with and without a lost majority
+  simulate --mutants              checks that the simulator finds known mistakes
 
 The exit code is 1 if an invariant was broken, if one of at least 1000 seeds never met a possible
 combination of fault and activity, or if a known mistake was not found.";
@@ -41,6 +42,9 @@ struct Arguments {
     /// Run the scenario of users and revoked permissions
     #[arg(long)]
     users: bool,
+    /// Run the scenario of the file `recover`, with slow starts and old requests. It needs at least three members
+    #[arg(long, conflicts_with = "users")]
+    recover: bool,
     /// How many seeds to run
     #[arg(long, value_name = "NUMBER", default_value_t = 1000)]
     seeds: u64,
@@ -64,18 +68,21 @@ struct Simulation {
     scenario: Scenario,
     /// The sizes of the clusters. Each seed has one of them.
     sizes: Vec<u64>,
-    has_users: bool,
+    /// The option that selects the scenario, after a space.
+    option: &'static str,
 }
 
 impl Simulation {
     /// Returns the simulation of a lone member, or of clusters.
-    fn new(sizes: Vec<u64>, has_users: bool) -> Self {
-        let scenario = match sizes[..] {
-            _ if has_users => users::SCENARIO,
-            [1] => single_member::SCENARIO,
-            _ => cluster::SCENARIO,
+    fn new(arguments: &Arguments) -> Self {
+        let sizes = arguments.members.clone();
+        let (scenario, option) = match sizes[..] {
+            _ if arguments.users => (users::SCENARIO, " --users"),
+            _ if arguments.recover => (survivor::SCENARIO, " --recover"),
+            [1] => (single_member::SCENARIO, ""),
+            _ => (cluster::SCENARIO, ""),
         };
-        Self { scenario, sizes, has_users }
+        Self { scenario, sizes, option }
     }
 
     fn size(&self, seed: u64) -> u64 {
@@ -90,7 +97,12 @@ impl Simulation {
 fn main() -> anyhow::Result<ExitCode> {
     let arguments = Arguments::parse();
     name_seeds_in_panics();
-    let simulation = Simulation::new(arguments.members, arguments.users);
+    let has_majority_to_lose = arguments.members.iter().all(|members| *members >= 3);
+    anyhow::ensure!(
+        !arguments.recover || has_majority_to_lose,
+        "--recover needs --members 3 or more"
+    );
+    let simulation = Simulation::new(&arguments);
     let has_passed = match arguments.seed {
         _ if arguments.mutants => run_mutants()?,
         Some(seed) => simulation.run_one(seed, arguments.trace),
@@ -151,10 +163,10 @@ impl Simulation {
     fn print_failures(&self, summary: &Summary) -> bool {
         for (seed, failure) in &summary.failures {
             let size = self.size(*seed);
-            let users = if self.has_users { " --users" } else { "" };
+            let option = self.option;
             println!("\nseed {seed} {failure}");
             println!("{}\n{}", failure.text, failure.trace);
-            println!("replay it with: simulate --members {size}{users} --seed {seed} --trace");
+            println!("replay it with: simulate --members {size}{option} --seed {seed} --trace");
         }
         summary.failures.is_empty()
     }

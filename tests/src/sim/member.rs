@@ -48,8 +48,8 @@ use crate::sim::invariants::exits::Exit;
 use crate::sim::invariants::member::vote_is_kept;
 use crate::sim::network::{Caller, Network};
 
-const CLUSTER_ID: u64 = 0xc1;
-const DATA_DIR: &str = "data";
+pub(crate) const CLUSTER_ID: u64 = 0xc1;
+pub(crate) const DATA_DIR: &str = "data";
 /// The length of a tick in the configuration. The scenario decides how much time really passes.
 pub(crate) const TICK_MS: u64 = 100;
 /// The most time that a member counts for one tick: its election timeout.
@@ -169,13 +169,23 @@ impl Member {
     /// # Errors
     /// Outer: the member has forgotten its vote. Inner: the process exits during its start.
     pub(crate) fn start(&mut self) -> Result<Result<RunningMember, Exit>, Violation> {
+        self.start_in(CLUSTER_ID)
+    }
+
+    /// Starts a process as [`Member::start`] does. If the disk has another cluster, the member leaves it as a survivor.
+    pub(crate) fn start_in(
+        &mut self,
+        cluster_id: u64,
+    ) -> Result<Result<RunningMember, Exit>, Violation> {
         self.starts += 1;
         let known = match DataDir::identity_at(&self.disk.shared(), Path::new(DATA_DIR), None) {
             Ok(known) => known,
             Err(error) => return Ok(Err(Exit::from(&RecoverError::from(error)))),
         };
+        let is_survivor = known.as_ref().is_some_and(|identity| identity.cluster_id != cluster_id);
         self.incarnation = known.map_or(self.starts, |identity| identity.incarnation);
-        let setup = self.setup();
+        let survival = Survival { is_survivor, is_forced: false };
+        let setup = Setup { cluster_id, survival, ..self.setup() };
         let recovered = match recover(&setup, &Progress::default()) {
             Ok(recovered) => recovered,
             Err(error) => return Ok(Err(Exit::from(&error))),

@@ -46,7 +46,7 @@
 //!
 //! # Where to add what
 //!
-//! [`single_member`], [`cluster`] and [`users`] are scenarios.
+//! [`single_member`], [`cluster`], [`users`] and [`survivor`] are scenarios.
 //! A scenario decides who gets the next turn: a [`Node`](node::Node),
 //! which is a member with its clients, or the network. Nodes, clients, history and invariants do not know the scenario.
 
@@ -63,6 +63,7 @@ pub(crate) mod node;
 pub mod rng;
 pub mod runner;
 pub mod single_member;
+pub mod survivor;
 pub mod trace;
 pub mod users;
 pub mod workload;
