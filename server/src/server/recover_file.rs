@@ -174,7 +174,7 @@ impl RecoverFile {
             return Ok(request);
         }
         self.set_spent(None)?;
-        if let Some((text, _)) = found.filter(|(text, _)| !text.is_empty()) {
+        if let Some((text, _)) = found {
             let own = format!("{:x} {}", self.cluster_id, self.name);
             match parse(&text) {
                 Some(_) => tracing::info!(
