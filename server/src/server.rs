@@ -7,6 +7,7 @@ mod options;
 mod ready_gate;
 mod recover_file;
 mod rollback;
+mod roster;
 mod tls;
 
 pub(crate) use options::setup;
@@ -101,9 +102,12 @@ impl ServerError {
         }
     }
 
-    /// Returns whether the process has to start again, with a state snapshot that it received.
+    /// Returns whether the process has to start again, with a state snapshot that it received, or as a survivor.
     pub fn is_restart(&self) -> bool {
-        matches!(self, Self::Run(RunError::StateReceived))
+        match self {
+            Self::Run(RunError::Failed(reason)) => reason == recover_file::REJOIN_FAILED,
+            _ => matches!(self, Self::Run(RunError::StateReceived)),
+        }
     }
 }
 

@@ -201,7 +201,8 @@ impl Observed {
 
     /// Returns whether the survivor has started since the request to recover, and has stayed in the lost cluster.
     ///
-    /// A server gives no report while it decides. It stays if the cluster has had a leader since the request.
+    /// A server gives no report while it decides. It stays if the cluster has had a leader since the request, or if
+    /// enough voters run for a quorum. Both refute the loss of a majority, and ending the request deletes no data.
     pub fn is_recovery_declined(&self) -> bool {
         self.recovery.as_ref().is_some_and(|Recovery { cluster, survivor, created_at }| {
             self.pods.get(survivor).is_some_and(|pod| pod.created_at > *created_at)

@@ -254,7 +254,7 @@ impl Planner<'_> {
 
     /// Starts the cluster again from one survivor, if a person asked for it and a majority of disks is lost.
     fn recover(&self) -> Option<Plan> {
-        // The quorum was back between two observations. No restart revives that request, and this loss needs its own.
+        // A majority was back since the request. Only a person may decide that it is lost again.
         if self.observed.is_recovery_declined() {
             return Some(Plan::Do(Step::EndRecovery));
         }

@@ -144,7 +144,12 @@ fn count(members: usize) -> i32 {
 /// Returns the ID of the cluster. It changes only when a survivor has started the cluster again, and the members of
 /// the lost cluster have no leader.
 pub fn cluster_id(observed: &Observed) -> Option<Id> {
-    if observed.leader().is_some() {
+    // A learner names its last leader for ever, so only a voter shows that the lost cluster is back.
+    let is_led = observed.reports.values().any(|report| {
+        let is_reliable = !report.is_learner || observed.recovery.is_none();
+        is_reliable && report.leader.is_some() && Some(report.cluster) == observed.cluster_id
+    });
+    if is_led {
         return observed.cluster_id;
     }
     let formed = |report: &super::observed::Report| report.leader.map(|_| report.cluster);

@@ -152,6 +152,26 @@ fn spent_request_ends_and_a_new_one_works() {
 }
 
 #[test]
+fn stale_learner_does_not_hide_a_recovery() {
+    use quorate_operator::cluster::observed::{Id, Recovery, Report};
+    use quorate_operator::cluster::status::cluster_id;
+
+    let mut world = World::new(1);
+    created(&mut world, 3);
+    let mut observed = world.observe().observed;
+    let lost = observed.cluster_id.unwrap();
+    let led = observed.reports[&0].clone();
+    let survivor = Report { cluster: Id(!lost.0), ..led.clone() };
+    observed.recovery =
+        Some(Recovery { cluster: lost, survivor: 0, created_at: observed.pods[&0].created_at });
+    for (is_learner, expected) in [(true, survivor.cluster), (false, lost)] {
+        observed.reports =
+            [(0, survivor.clone()), (1, Report { is_learner, ..led.clone() })].into();
+        assert_eq!(cluster_id(&observed), Some(expected));
+    }
+}
+
+#[test]
 fn adopted_minority_of_disks_can_recover() {
     let mut world = World::new(1);
     created(&mut world, 3);

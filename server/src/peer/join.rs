@@ -62,14 +62,17 @@ struct List {
     is_new: bool,
     has_leader: bool,
     process_id: u64,
+    member_id: u64,
 }
 
 impl List {
     fn state(&self) -> PeerState {
-        let Self { process_id, cluster_id, has_leader, .. } = *self;
+        let Self { process_id, cluster_id, member_id, has_leader, .. } = *self;
+        let voters = self.members.iter().filter(|member| !member.is_learner);
+        let voters = voters.map(|member| member.id).collect();
         match self.is_new {
             true => PeerState::Starting { process_id: None, data: PeerData::Empty },
-            false => PeerState::Running { process_id, cluster_id, has_leader },
+            false => PeerState::Running { process_id, cluster_id, member_id, has_leader, voters },
         }
     }
 
@@ -108,6 +111,18 @@ struct Answers {
     refusal: Option<String>,
     /// The state of each process that answered or refused, by its address.
     states: BTreeMap<String, PeerState>,
+    /// Each address that was asked, with its URL.
+    targets: BTreeSet<(ListenAddr, Url)>,
+}
+
+/// The responses that a survivor has got in one round.
+pub(crate) struct Survey {
+    /// The state of each process by its address. Silent addresses are missing.
+    pub(crate) states: BTreeMap<String, PeerState>,
+    /// Each address that was asked, with its URL.
+    pub(crate) targets: BTreeSet<(ListenAddr, Url)>,
+    /// The entries of all returned lists of the survivor's cluster.
+    pub(crate) members: Vec<Member>,
 }
 
 /// The result of asking one address by one scheme.
@@ -214,9 +229,11 @@ impl Search {
         self.any(urls, |list| !list.is_new).await
     }
 
-    /// Asks once, and returns the state of each process by its address. Silent addresses are missing.
-    pub(crate) async fn states(&mut self, urls: &[Url]) -> BTreeMap<String, PeerState> {
-        self.ask_all(urls).await.states
+    /// Asks once for a survivor of the cluster `cluster_id`.
+    pub(crate) async fn survey(&mut self, urls: &[Url], cluster_id: u64) -> Survey {
+        let Answers { lists, states, targets, .. } = self.ask_all(urls).await;
+        let own = lists.into_iter().filter(|list| list.cluster_id == cluster_id);
+        Survey { states, targets, members: own.flat_map(|list| list.members).collect() }
     }
 
     /// Returns whether an answer `matches`. Waits while a failed handshake may hide such an answer.
@@ -242,7 +259,8 @@ impl Search {
     /// Asks every address of the URLs at the same time: the name of a Kubernetes service stands for many members.
     async fn ask_all(&mut self, urls: &[Url]) -> Answers {
         let (mut asked, mut refusals) = (JoinSet::new(), BTreeMap::new());
-        for target in resolve(urls).await {
+        let targets = resolve(urls).await;
+        for target in targets.iter().cloned() {
             let connect = || -> Result<_, String> {
                 let mut connector = self.security.dial(target.1.as_str())?.connector;
                 if let ListenAddr::Tcp(address) = target.0 {
@@ -282,7 +300,7 @@ impl Search {
                 state.insert(PeerState::Refused(reason));
             }
         }
-        Answers { lists, refusal, states }
+        Answers { lists, refusal, states, targets }
     }
 }
 
@@ -397,6 +415,7 @@ async fn ask((connector, channel): &(Connector, Channel)) -> Answer {
         is_new: reply.is_new,
         has_leader: reply.has_leader,
         process_id: reply.process_id,
+        member_id: reply.member_id,
     })
 }
 

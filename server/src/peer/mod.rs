@@ -52,6 +52,7 @@ use identity::{NewerUrls, UNKNOWN_PROCESS};
 use queue::Queue;
 
 pub use identity::{ListedProcess, Unverified};
+pub(crate) use join::Search;
 pub use join::{JoinError, are_all_new, has_cluster, has_leader, join};
 pub(crate) use security::PeerSecurity;
 pub use service::PeerServer;

@@ -62,7 +62,10 @@ pub use event::{
 pub use flushing::FlushLimits;
 pub use leases::{LEASE_KEYS_MAX, LEASES_MAX, LeaseConfig};
 pub use membership::MembershipConfig;
-pub use survival::{LeaveRequest, PeerData, PeerState, Stamp, SurvivorWait, Verdict};
+pub use survival::{
+    LeaveRequest, PeerData, PeerRound, PeerState, Stamp, SurvivorProcess, SurvivorWait, Verdict,
+    rejoin_patience,
+};
 
 /// The API version that a cluster of this version agrees on.
 pub const CLUSTER_VERSION: &str = "3.7.0";

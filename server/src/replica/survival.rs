@@ -6,10 +6,11 @@
 //!
 //! | a peer | the survivor |
 //! |---|---|
-//! | has a leader of this cluster | stays, and the request is spent |
+//! | votes, and has a leader of this cluster | stays, and the request is spent |
+//! | runs without a leader, and could form a quorum with the survivor and other such peers | rejoins |
 //! | is starting, and may have data of this cluster | waits as long as that process is starting |
 //! | has just started, and has no leader | begins the ten election timeouts again |
-//! | fails the TLS handshake | waits, because the failure may hide a leader |
+//! | fails the TLS handshake | waits, and begins the ten election timeouts again: the failure may hide a leader |
 //! | is silent, has an empty disk, or belongs to another cluster | does not wait |
 //!
 //! **Crash loops.** A peer that never completes its start must not prevent a recovery. So only the first
@@ -17,11 +18,20 @@
 //! clearly outlived its predecessors. The survivor still waits for every process that appears within those timeouts,
 //! until that process ends or counts. So the bound never cuts off a start that the survivor is waiting for.
 //!
+//! **Rejoining.** A waiting survivor casts no vote, so the lack of a leader may be its own fault, or that of DNS. If
+//! enough voters run, it starts in the old cluster with the request still open. That loses nothing: Raft decides, and a
+//! quorum spends the request. Only after [`rejoin_patience`] without a quorum does it decide again, without this rule.
+//!
+//! **Copies.** The survivor also asks the URLs of the member list, because `--join` may lack the majority. On a copied
+//! disk, those URLs lead to the original cluster. A survivor is a copy if another process runs its member at its listed
+//! URL. It is also a copy if its flags name another URL, and it does not answer at the listed one. A copy asks only
+//! `--join`, and counts on no quorum with other copies: members refuse a process that is not at its listed URL.
+//!
 //! **Spent requests.** A request describes one loss. Once the cluster has had a leader again, the request says nothing
 //! about the next outage, in which the other members may only be slower to boot. A [`Stamp`] distinguishes the spent
 //! request from a later one with the same text.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 /// The election timeouts that the other members get to elect a leader. A round of votes takes up to two.
@@ -36,6 +46,14 @@ const STARTS_MAX: u32 = 3;
 /// state lasts until the survivor serves, so only a time limit lets that recovery finish.
 const OLD_RELEASE_TIMEOUTS: u32 = 600;
 
+/// The election timeouts for which a survivor that has rejoined waits for a quorum. This outlasts stale DNS records.
+const REJOIN_TIMEOUTS: u32 = 600;
+
+/// Returns the time without a quorum after which a survivor that has rejoined restarts, and decides again.
+pub fn rejoin_patience(election_timeout: Duration) -> Duration {
+    election_timeout.saturating_mul(REJOIN_TIMEOUTS)
+}
+
 /// Distinguishes requests that have the same text.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
@@ -44,7 +62,7 @@ pub enum Stamp {
     Id(u32),
     /// The modification time of the file, in nanoseconds.
     Modified(i128),
-    /// The file has no stable time. A request counts as new only after the member has seen no request.
+    /// The file has no stable time. A request counts as new only after the member has seen a withdrawal.
     Missing,
 }
 
@@ -52,7 +70,6 @@ pub enum Stamp {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum LeaveRequest {
-    /// There is no request. The caller forgets the spent request, so that the next one counts with any stamp.
     Absent,
     /// The caller persists this name to spend the request.
     Open(String),
@@ -66,10 +83,18 @@ impl LeaveRequest {
             None => return Self::Absent,
             Some(Stamp::Id(checksum)) => format!("{cluster_id:x}-id-{checksum:x}"),
             Some(Stamp::Modified(time_ns)) => format!("{cluster_id:x}-time-{time_ns}"),
-            Some(Stamp::Missing) => format!("{cluster_id:x}"),
+            Some(Stamp::Missing) => Self::forgotten_at_withdrawal(cluster_id),
         };
         let is_spent = spent.contains(&name);
         if is_spent { Self::Spent } else { Self::Open(name) }
+    }
+
+    /// Returns the only name that a member forgets when it sees a withdrawal: that of a request without a stamp.
+    ///
+    /// A file that returns with its old stamp is the old request, which was only hidden, as by a late mount. A new request
+    /// has another stamp, so keeping those names blocks no recovery.
+    pub fn forgotten_at_withdrawal(cluster_id: u64) -> String {
+        format!("{cluster_id:x}")
     }
 
     /// Returns the name that a running member spends, if a quorum has confirmed a leader since it read the request.
@@ -88,14 +113,14 @@ impl LeaveRequest {
 #[non_exhaustive]
 pub enum PeerState {
     /// Release 0.2 and older send no process ID.
-    Starting {
-        process_id: Option<u64>,
-        data: PeerData,
-    },
+    Starting { process_id: Option<u64>, data: PeerData },
     Running {
         process_id: u64,
         cluster_id: u64,
+        member_id: u64,
         has_leader: bool,
+        /// The voters in the peer's own member list.
+        voters: Vec<u64>,
     },
     /// TLS failed for this reason.
     Refused(String),
@@ -112,6 +137,34 @@ pub enum PeerData {
     Cluster(u64),
 }
 
+/// The result of asking all peers once.
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+pub struct PeerRound {
+    /// The responses by address. Silent addresses are missing.
+    pub states: BTreeMap<String, PeerState>,
+    /// The addresses of `--join`.
+    pub joined: BTreeSet<String>,
+    /// The addresses of the listed peer URLs, each with the ID of its member.
+    pub listed: BTreeSet<(u64, String)>,
+    /// The voters in the survivor's stored member list.
+    pub voters: Vec<u64>,
+    /// The survivor is listed, but with none of the peer URLs of its flags.
+    pub has_other_url: bool,
+}
+
+/// The process that waits.
+#[derive(Clone, Copy, Debug, Default)]
+#[non_exhaustive]
+pub struct SurvivorProcess {
+    pub cluster_id: u64,
+    pub member_id: u64,
+    /// The survivor finds itself among the starting processes.
+    pub process_id: u64,
+    /// False directly after a rejoin that found no quorum.
+    pub may_rejoin: bool,
+}
+
 /// The next step of a member that has an open request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
@@ -120,19 +173,33 @@ pub enum Verdict {
     Wait(Vec<String>),
     /// Spend the request durably, and then start in the old cluster.
     Stay,
+    /// Start in the old cluster, and keep the request open. Names the addresses of the running peers.
+    Rejoin(Vec<String>),
     Leave,
 }
 
 /// The wait of a survivor for its peers. All times count from the beginning of the wait.
 #[derive(Debug)]
 pub struct SurvivorWait {
-    cluster_id: u64,
-    /// The survivor finds itself among the starting processes.
-    own_process_id: u64,
+    own: SurvivorProcess,
     election_timeout: Duration,
     /// The last time at which a peer gave a reason to wait.
     delayed_at: Duration,
     peers: BTreeMap<String, Starts>,
+    /// The failed handshakes at each address. An unbroken series counts as one process.
+    refusals: BTreeMap<String, Starts>,
+    /// This process has answered at the listed URL of its member.
+    is_listed: bool,
+    /// Another process has answered there as this member.
+    has_original: bool,
+}
+
+/// A member of this cluster that runs without a leader.
+struct Leaderless<'a> {
+    address: &'a str,
+    member_id: u64,
+    voters: &'a [u64],
+    running_since: Duration,
 }
 
 /// The processes that have responded at one address.
@@ -147,7 +214,7 @@ struct Starts {
 #[derive(Debug)]
 struct Process {
     id: Option<u64>,
-    is_running: bool,
+    running_since: Option<Duration>,
     first_seen: Duration,
     last_seen: Duration,
     /// The process has missed a round.
@@ -157,9 +224,16 @@ struct Process {
 }
 
 impl SurvivorWait {
-    pub fn new(cluster_id: u64, own_process_id: u64, election_timeout: Duration) -> Self {
-        let peers = BTreeMap::new();
-        Self { cluster_id, own_process_id, election_timeout, delayed_at: Duration::ZERO, peers }
+    pub fn new(own: SurvivorProcess, election_timeout: Duration) -> Self {
+        Self {
+            own,
+            election_timeout,
+            delayed_at: Duration::ZERO,
+            peers: BTreeMap::new(),
+            refusals: BTreeMap::new(),
+            is_listed: false,
+            has_original: false,
+        }
     }
 
     /// Returns the time that the other members get to elect a leader.
@@ -167,38 +241,139 @@ impl SurvivorWait {
         self.election_timeout.saturating_mul(ELECTION_TIMEOUTS)
     }
 
-    /// Takes the responses of one round by address. Silent addresses are missing.
+    /// Takes the responses of one round.
     ///
     /// The round began at `asked_at`, and ended at `now`. Only a round that began after the whole patience lets the
     /// member leave, so a stalled survivor does not decide by old responses.
-    pub fn decide(
-        &mut self,
-        asked_at: Duration,
-        now: Duration,
-        responses: &BTreeMap<String, PeerState>,
-    ) -> Verdict {
-        let silent = self.peers.iter_mut().filter(|(address, _)| !responses.contains_key(*address));
-        for process in silent.filter_map(|(_, starts)| starts.last.as_mut()) {
-            process.was_silent = true;
-        }
-        let mut reasons = Vec::new();
-        for (address, state) in responses {
+    pub fn decide(&mut self, asked_at: Duration, now: Duration, round: &PeerRound) -> Verdict {
+        self.see_silence(round);
+        let is_copy = self.is_copy(round);
+        let (mut reasons, mut leaderless) = (Vec::new(), Vec::new());
+        for (address, state) in &round.states {
+            if is_copy && !round.joined.contains(address) {
+                continue;
+            }
             match *state {
-                PeerState::Running { cluster_id, .. } if cluster_id != self.cluster_id => {}
-                PeerState::Running { has_leader: true, .. } => return Verdict::Stay,
-                PeerState::Running { process_id, .. } => {
+                PeerState::Running { cluster_id, .. } if cluster_id != self.own.cluster_id => {}
+                PeerState::Running { process_id, member_id, has_leader, ref voters, .. } => {
+                    // Release 0.1 sends no member ID.
+                    let member_id = Some(member_id).filter(|id| *id != 0);
+                    let member_id = member_id.or_else(|| round.member_at(address));
+                    // Only a voter forgets a silent leader. A learner names its last leader for ever, so the survivor
+                    // relies on the voters, whose URLs it has from the learner's list.
+                    if has_leader && member_id.is_none_or(|id| voters.contains(&id)) {
+                        return Verdict::Stay;
+                    }
                     reasons.extend(self.see_running(address, process_id, now));
+                    let may_vote = |id: &u64| !is_copy || round.member_at(address) == Some(*id);
+                    let found = member_id.filter(may_vote).zip(self.running_since(address));
+                    leaderless.extend(found.map(|(member_id, running_since)| Leaderless {
+                        address,
+                        member_id,
+                        voters,
+                        running_since,
+                    }));
                 }
                 PeerState::Starting { process_id, data } => {
                     if self.may_have_data(process_id, data) {
                         reasons.extend(self.see_starting(address, process_id, now));
                     }
                 }
-                PeerState::Refused(ref reason) => reasons.push(reason.clone()),
+                // The survivor's own URL hides no leader, and the survivor may refuse its own certificate.
+                PeerState::Refused(_) if self.is_only_own(round, address) => {}
+                PeerState::Refused(ref reason) => {
+                    self.see_refusal(address, now);
+                    reasons.push(reason.clone());
+                }
+            }
+        }
+
+        if self.own.may_rejoin && self.has_quorum(round, &leaderless, is_copy) {
+            // A peer that then misses a round must stay silent for the whole patience.
+            self.delayed_at = now;
+            let reason =
+                |peer: &Leaderless| format!("the member at {} has no leader", peer.address);
+            reasons.extend(leaderless.iter().map(reason));
+            // A process that exits within the patience is no reason to rejoin, so a crash loop keeps its short bound.
+            leaderless.retain(|peer| now.saturating_sub(peer.running_since) >= self.patience());
+            if self.has_quorum(round, &leaderless, is_copy) {
+                return Verdict::Rejoin(
+                    leaderless.iter().map(|it| it.address.to_owned()).collect(),
+                );
             }
         }
         let is_over = asked_at >= self.deadline();
         if is_over && reasons.is_empty() { Verdict::Leave } else { Verdict::Wait(reasons) }
+    }
+
+    /// Records which processes and which refusals have ended.
+    fn see_silence(&mut self, round: &PeerRound) {
+        let silent = self.peers.iter_mut().filter(|(at, _)| !round.states.contains_key(*at));
+        for process in silent.filter_map(|(_, starts)| starts.last.as_mut()) {
+            process.was_silent = true;
+        }
+        for (address, refusals) in &mut self.refusals {
+            let is_ongoing = matches!(round.states.get(address), Some(PeerState::Refused(_)));
+            refusals.last.iter_mut().for_each(|series| series.was_silent |= !is_ongoing);
+        }
+    }
+
+    /// Returns whether this process is known not to be the one at the listed URL of its member.
+    ///
+    /// Silence at that URL proves nothing, because DNS may be stale. Neither do the flags alone, because a member with
+    /// data may keep outdated flags.
+    fn is_copy(&mut self, round: &PeerRound) -> bool {
+        let own = self.own;
+        let addresses = round.listed.iter().filter(|(id, _)| *id == own.member_id);
+        for state in addresses.filter_map(|(_, address)| round.states.get(address)) {
+            match *state {
+                PeerState::Starting { process_id, .. } => {
+                    self.is_listed |= process_id == Some(own.process_id);
+                }
+                PeerState::Running { cluster_id, member_id, .. } => {
+                    self.has_original |= (cluster_id, member_id) == (own.cluster_id, own.member_id);
+                }
+                PeerState::Refused(_) => {}
+            }
+        }
+        !self.is_listed && (self.has_original || round.has_other_url)
+    }
+
+    /// Returns whether the survivor has asked `address` only to find itself.
+    fn is_only_own(&self, round: &PeerRound, address: &str) -> bool {
+        let mut members = round.listed.iter().filter(|(_, listed)| listed == address);
+        !round.joined.contains(address) && members.all(|(id, _)| *id == self.own.member_id)
+    }
+
+    /// Returns whether `peers` and the survivor are a majority of the voters in any of their lists.
+    ///
+    /// Any list may be the newest. An outdated list causes at most one needless rejoin. The survivor's own vote alone
+    /// does not count, because the only voter leaves no quorum behind.
+    fn has_quorum(&self, round: &PeerRound, peers: &[Leaderless], is_copy: bool) -> bool {
+        let own_id = self.own.member_id;
+        let is_peer = |id: &&u64| **id != own_id && peers.iter().any(|peer| peer.member_id == **id);
+        peers.iter().map(|peer| peer.voters).chain([&round.voters[..]]).any(|voters| {
+            let others = voters.iter().filter(is_peer).count();
+            let own = usize::from(!is_copy && voters.contains(&own_id));
+            others > 0 && others + own > voters.len() / 2
+        })
+    }
+
+    /// Returns since when the process at `address` runs, unless it is in a crash loop.
+    fn running_since(&self, address: &str) -> Option<Duration> {
+        let starts = self.peers.get(address)?;
+        starts.last.as_ref()?.running_since.filter(|_| !starts.is_crash_loop(self.election_timeout))
+    }
+
+    /// Gives a refusing peer the whole patience for the restart that corrects its certificates.
+    ///
+    /// A process that exits during a handshake looks like a refusal too. So refusals have the bound of a crash loop.
+    fn see_refusal(&mut self, address: &str, now: Duration) {
+        let refusals = self.refusals.entry(address.to_owned()).or_default();
+        refusals.see(refusals.last.as_ref().is_some_and(|last| !last.was_silent), None, now);
+        if !refusals.is_crash_loop(self.election_timeout) {
+            self.delayed_at = now;
+        }
     }
 
     fn deadline(&self) -> Duration {
@@ -207,8 +382,9 @@ impl SurvivorWait {
 
     /// Returns whether a starting process may be another member of this cluster.
     fn may_have_data(&self, process_id: Option<u64>, data: PeerData) -> bool {
-        let is_foreign = data != PeerData::Unknown && data != PeerData::Cluster(self.cluster_id);
-        !is_foreign && process_id != Some(self.own_process_id)
+        let is_foreign =
+            data != PeerData::Unknown && data != PeerData::Cluster(self.own.cluster_id);
+        !is_foreign && process_id != Some(self.own.process_id)
     }
 
     /// Returns the reason to wait for a starting process, if it counts.
@@ -216,7 +392,7 @@ impl SurvivorWait {
         let starts = self.peers.entry(address.to_owned()).or_default();
         // Without an ID, only a missed round reveals a restart.
         let is_same = |last: &Process| {
-            !last.is_running && last.id == id && (id.is_some() || !last.was_silent)
+            last.running_since.is_none() && last.id == id && (id.is_some() || !last.was_silent)
         };
         let age = starts.see(starts.last.as_ref().is_some_and(is_same), id, now).age();
         let is_overdue =
@@ -240,8 +416,9 @@ impl SurvivorWait {
     fn see_running(&mut self, address: &str, id: u64, now: Duration) -> Option<String> {
         let starts = self.peers.entry(address.to_owned()).or_default();
         // A process draws another ID at the end of its start.
-        let is_same = |last: &Process| !last.is_running || last.id == Some(id);
-        starts.see(starts.last.as_ref().is_some_and(is_same), Some(id), now).is_running = true;
+        let is_same = |last: &Process| last.running_since.is_none() || last.id == Some(id);
+        let process = starts.see(starts.last.as_ref().is_some_and(is_same), Some(id), now);
+        process.running_since.get_or_insert(now);
         if starts.is_crash_loop(self.election_timeout) {
             return self.last_chance(address);
         }
@@ -260,6 +437,13 @@ impl SurvivorWait {
     }
 }
 
+impl PeerRound {
+    /// Returns the member whose listed URL leads to `address`.
+    fn member_at(&self, address: &str) -> Option<u64> {
+        self.listed.iter().find(|(_, listed)| listed == address).map(|(id, _)| *id)
+    }
+}
+
 impl Starts {
     /// Records a response of the last process, or of its successor.
     fn see(&mut self, is_same: bool, id: Option<u64>, now: Duration) -> &mut Process {
@@ -270,7 +454,7 @@ impl Starts {
         }
         let process = self.last.get_or_insert(Process {
             id,
-            is_running: false,
+            running_since: None,
             first_seen: now,
             last_seen: now,
             was_silent: false,
@@ -308,19 +492,109 @@ mod tests {
         Some(PeerState::Starting { process_id: Some(process_id), data: PeerData::Cluster(CLUSTER) })
     }
 
+    const OWN: SurvivorProcess = SurvivorProcess {
+        cluster_id: CLUSTER,
+        member_id: 3,
+        process_id: OWN_PROCESS,
+        may_rejoin: true,
+    };
+
+    /// One of five voters, so too few for a quorum with the survivor.
     fn running(process_id: u64, cluster_id: u64, has_leader: bool) -> Option<PeerState> {
-        Some(PeerState::Running { process_id, cluster_id, has_leader })
+        let voters = vec![1, 2, 3, 4, 5];
+        Some(PeerState::Running { process_id, cluster_id, member_id: 1, has_leader, voters })
     }
 
-    /// Returns the second in which the survivor leaves, within an hour. Each peer maps a second to its response.
-    fn leaves_at(peers: &[&dyn Fn(u64) -> Option<PeerState>]) -> Option<u64> {
-        let mut wait = SurvivorWait::new(CLUSTER, OWN_PROCESS, Duration::from_secs(1));
-        (0..3600).find(|&second| {
-            let states = peers.iter().map(|peer| peer(second)).enumerate();
-            let responses = states.filter_map(|(at, state)| Some((at.to_string(), state?)));
+    /// A member of a cluster with the voters 1 to 3.
+    fn member(member_id: u64, process_id: u64, has_leader: bool) -> PeerState {
+        let voters = vec![1, 2, 3];
+        PeerState::Running { process_id, cluster_id: CLUSTER, member_id, has_leader, voters }
+    }
+
+    /// Returns a round with responses at addresses of `--join`, and at the listed addresses of members.
+    fn round(joined: &[PeerState], listed: &[(u64, PeerState)]) -> PeerRound {
+        let mut round = PeerRound::default();
+        for (at, state) in joined.iter().enumerate() {
+            round.joined.insert(format!("join {at}"));
+            round.states.insert(format!("join {at}"), state.clone());
+        }
+        for (id, state) in listed {
+            round.listed.insert((*id, format!("member {id}")));
+            round.states.insert(format!("member {id}"), state.clone());
+        }
+        round
+    }
+
+    /// Returns the decision with its second, within an hour.
+    fn outcome(own: SurvivorProcess, round: impl Fn(u64) -> PeerRound) -> Option<(u64, Verdict)> {
+        let mut wait = SurvivorWait::new(own, Duration::from_secs(1));
+        let mut verdicts = (0..3600).map(|second| {
             let now = Duration::from_secs(second);
-            wait.decide(now, now, &responses.collect()) == Verdict::Leave
-        })
+            (second, wait.decide(now, now, &round(second)))
+        });
+        verdicts.find(|(_, verdict)| !matches!(verdict, Verdict::Wait(_)))
+    }
+
+    /// Returns the second in which the survivor leaves. Each peer maps a second to its response.
+    fn leaves_at(peers: &[&dyn Fn(u64) -> Option<PeerState>]) -> Option<u64> {
+        let (second, verdict) = outcome(OWN, |second| {
+            let states = peers.iter().map(|peer| peer(second)).enumerate();
+            let states = states.filter_map(|(at, state)| Some((at.to_string(), state?)));
+            let joined = (0..peers.len()).map(|at| at.to_string()).collect();
+            PeerRound { states: states.collect(), joined, ..PeerRound::default() }
+        })?;
+        assert_eq!(verdict, Verdict::Leave);
+        Some(second)
+    }
+
+    #[test]
+    fn survivor_rejoins_a_possible_quorum_once() {
+        let rejoins = |addresses: &[&str]| {
+            Some((10, Verdict::Rejoin(addresses.iter().map(|it| (*it).to_owned()).collect())))
+        };
+        let majority = round(&[member(1, 1, false), member(2, 2, false)], &[]);
+        assert_eq!(outcome(OWN, |_| majority.clone()), rejoins(&["join 0", "join 1"]));
+        let needs_vote = round(&[member(1, 1, false)], &[]);
+        assert_eq!(outcome(OWN, |_| needs_vote.clone()), rejoins(&["join 0"]));
+        let flapping = |second| if second == 10 { round(&[], &[]) } else { needs_vote.clone() };
+        assert!(matches!(outcome(OWN, flapping), Some((11, Verdict::Rejoin(_)))));
+
+        let again = SurvivorProcess { may_rejoin: false, ..OWN };
+        assert_eq!(outcome(again, |_| majority.clone()), Some((10, Verdict::Leave)));
+        assert_eq!(leaves_at(&[&|second| Some(member(1, second / 2, false))]), Some(16));
+        let twice = |_| running(1, CLUSTER, false);
+        assert_eq!(leaves_at(&[&twice, &twice]), Some(10), "one member has two addresses");
+    }
+
+    #[test]
+    fn listed_leader_stops_all_but_copies() {
+        let decide = |own: Option<PeerState>, has_other_url, copies: &[PeerState]| {
+            let listed = [(1, member(1, 1, true))].into_iter().chain(own.map(|own| (3, own)));
+            let round = PeerRound { has_other_url, ..round(copies, &listed.collect::<Vec<_>>()) };
+            outcome(OWN, |_| round.clone())
+        };
+        let (stays, leaves) = (Some((0, Verdict::Stay)), Some((10, Verdict::Leave)));
+        assert_eq!(decide(None, false, &[]), stays, "DNS may be stale");
+        assert_eq!(decide(Some(member(2, 2, false)), false, &[]), stays, "DNS may be stale");
+        assert_eq!(decide(starting(OWN_PROCESS), true, &[]), stays, "the flags are outdated");
+        let copies = [member(1, 11, false), member(2, 12, false)];
+        assert_eq!(decide(Some(member(3, 3, true)), false, &copies), leaves);
+        assert_eq!(decide(None, true, &copies), leaves);
+        assert_eq!(decide(None, true, &[member(1, 1, true)]), stays, "--join always counts");
+    }
+
+    #[test]
+    fn leader_of_a_learner_proves_nothing() {
+        assert_eq!(leaves_at(&[&|_| Some(member(4, 4, true))]), Some(10));
+    }
+
+    #[test]
+    fn refusing_peer_gets_time_to_restart() {
+        let refuses = |is_up: bool| is_up.then(|| PeerState::Refused("TLS".into()));
+        assert_eq!(leaves_at(&[&|second| refuses(second <= 100)]), Some(110));
+        assert_eq!(leaves_at(&[&|second| refuses(second % 5 == 0)]), Some(21), "a crash loop");
+        let own = round(&[], &[(3, PeerState::Refused("TLS".into()))]);
+        assert_eq!(outcome(OWN, |_| own.clone()), Some((10, Verdict::Leave)));
     }
 
     #[test]
@@ -363,8 +637,8 @@ mod tests {
 
     #[test]
     fn stalled_survivor_asks_again() {
-        let mut wait = SurvivorWait::new(CLUSTER, OWN_PROCESS, Duration::from_secs(1));
-        let verdict = wait.decide(Duration::ZERO, Duration::from_secs(60), &BTreeMap::new());
+        let mut wait = SurvivorWait::new(OWN, Duration::from_secs(1));
+        let verdict = wait.decide(Duration::ZERO, Duration::from_secs(60), &PeerRound::default());
         assert_eq!(verdict, Verdict::Wait(Vec::new()));
     }
 }

@@ -13,7 +13,7 @@ mod log;
 mod log_reader;
 mod owner;
 pub(crate) mod recovery;
-mod survivor;
+pub(crate) mod survivor;
 mod thread;
 mod time_slice;
 mod timings;

@@ -12,13 +12,53 @@
 //! The first write is atomic. After a crash before the second one, the commit index is at most L. So the next start
 //! writes the entries after L again.
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
 
-use super::{Setup, Survival};
+use super::{RecoverError, Setup, Survival};
 use crate::consensus::{Entry, EntryKind, HardState};
 use crate::state_machine::{ConfChange, ConfChangeKind, Member, Restored};
 use crate::storage::data_dir::{DataDir, DataDirError, Identity, Survivor};
+use crate::storage::fs::SharedFs;
+use crate::storage::state;
 use crate::storage::wal::{Wal, WalContents, WalError};
+
+/// Returns the members that a stopped member knows from its state store and its WAL. Changes no file.
+///
+/// An uncommitted addition counts, and an uncommitted removal does not: a survivor should rather ask one peer too many.
+pub(crate) fn stored_members(
+    data_dir: &DataDir,
+    fs: &SharedFs,
+) -> Result<Vec<Member>, RecoverError> {
+    let identity = data_dir.identity().expect("the data directory is complete");
+    let cluster_id = identity.files_cluster_id();
+    let owner = state::Identity { cluster_id, incarnation: identity.incarnation };
+    data_dir.check_log(Wal::owner(fs, data_dir.wal_dir())?)?;
+    let (applied_index, tables) = state::peek_tables(fs, &data_dir.state_path(), owner)?;
+    let stored = Restored::from_rows(tables)?;
+    let mut members: BTreeMap<u64, Member> =
+        stored.machine.members().map(|member| (member.id, member.clone())).collect();
+    // The recovery judges a corrupt WAL, before the member leaves.
+    let log = Wal::salvage(fs, data_dir.wal_dir(), applied_index)?;
+    for entry in log.entries.iter().filter(|entry| entry.kind == EntryKind::ConfChange) {
+        let Some(ConfChange { kind, member, .. }) = ConfChange::decode(&entry.data) else {
+            continue;
+        };
+        match (kind, members.get_mut(&member.id)) {
+            (ConfChangeKind::AddVoter | ConfChangeKind::Add, None) => {
+                members.insert(member.id, member);
+            }
+            (ConfChangeKind::Promote, Some(known)) => known.is_learner = false,
+            (ConfChangeKind::Update, Some(known)) => known.peer_urls = member.peer_urls,
+            (ConfChangeKind::Remove, Some(_)) if entry.index <= log.commit => {
+                members.remove(&member.id);
+            }
+            _ => {}
+        }
+    }
+    Ok(members.into_values().collect())
+}
 
 /// Gives the data directory of a survivor to the new cluster. `last_index` is the last entry of the log.
 ///

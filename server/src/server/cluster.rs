@@ -106,7 +106,7 @@ async fn is_survivor(
     let is_done = identity.survivor.is_some_and(|survivor| survivor.is_still_forced);
     let is_forced = config.member.force_new_cluster && !is_done;
     if let Some(file) = RecoverFile::new(config, setup)
-        && let Some(leaves) = file.decide(config, peer_server, is_forced).await?
+        && let Some(leaves) = file.decide(config, setup, peer_server, is_forced).await?
     {
         return Ok(leaves);
     }

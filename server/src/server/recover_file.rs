@@ -5,7 +5,7 @@
 //! | `--start-dir` | a request is new if |
 //! |---|---|
 //! | has a file `recover-id` | that file has another text |
-//! | is a Kubernetes volume | the member has seen the directory without the request |
+//! | is a Kubernetes volume | the member has seen the mounted volume without the request |
 //! | any other | `recover` has another modification time |
 //!
 //! The kubelet writes its files again for each pod, and after a reboot. Their times would revive a spent request.
@@ -19,12 +19,16 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
+use super::roster::Roster;
 use super::{ServerError, options};
 use crate::config::Config;
 use crate::peer::PeerServer;
-use crate::replica::{LeaveRequest, Stamp, SurvivorWait, Verdict};
-use crate::runtime::handle::Handle;
-use crate::runtime::{RecoverError, Setup};
+use crate::replica::{
+    LeaveRequest, Stamp, SurvivorProcess, SurvivorWait, Verdict, rejoin_patience,
+};
+use crate::runtime::handle::{Handle, Stop};
+use crate::runtime::{RecoverError, Setup, survivor};
+use crate::state_machine::Member;
 use crate::storage::data_dir::DataDir;
 use crate::storage::fs::SharedFs;
 
@@ -37,6 +41,13 @@ const KUBELET_LINK: &str = "..data";
 /// The most bytes that are read from a file of `--start-dir`.
 const FILE_BYTES_MAX: u64 = 64 << 10;
 
+/// The endings of two marks beside the name of an open request. Each start takes them away. So a failed rejoin counts
+/// only for the start that follows it directly, and not after a later power cut.
+const REJOINING: &str = "-rejoining";
+const REJOINED: &str = "-rejoined";
+/// The reason with which a member stops in order to restart.
+pub(super) const REJOIN_FAILED: &str = "the lost cluster has formed no quorum with this member";
+
 /// The file `recover`, as one member of one cluster reads it.
 pub(super) struct RecoverFile {
     start_dir: PathBuf,
@@ -44,6 +55,8 @@ pub(super) struct RecoverFile {
     name: String,
     fs: SharedFs,
     data_dir: PathBuf,
+    wal_dir: Option<PathBuf>,
+    election_timeout: Duration,
 }
 
 impl RecoverFile {
@@ -55,52 +68,85 @@ impl RecoverFile {
             name: config.member.name.clone(),
             fs: setup.fs.clone(),
             data_dir: setup.data_dir.clone(),
+            wal_dir: setup.wal_dir.clone(),
+            election_timeout: options::election_timeout(config),
         }))
     }
 
     /// Returns whether a starting member leaves its cluster, or `None` if no open request names the member.
     ///
-    /// `--force-new-cluster` is a request of its own. With `is_forced`, a spent file only adds the wait for the peers.
+    /// `--force-new-cluster` is a request of its own. With `is_forced`, the file only adds the wait for the peers.
     pub(super) async fn decide(
         self: &Arc<Self>,
         config: &Config,
+        setup: &Setup,
         peer_server: &PeerServer,
         is_forced: bool,
     ) -> Result<Option<bool>, ServerError> {
-        match self.blocking(Self::read_at_start).await? {
+        let marks = self.blocking(Self::take_rejoin_marks).await?;
+        let has_rejoined = match self.blocking(Self::read_at_start).await? {
             LeaveRequest::Absent => return Ok(None),
             LeaveRequest::Spent if !is_forced => {
-                tracing::warn!(
-                    start_dir = %self.start_dir.display(),
-                    "ignoring the request to leave the lost cluster, because the cluster has had a leader since; after \
-                     a new loss, write the file `recover` again, or change `recover-id` if there is one; in a \
-                     Kubernetes volume without `recover-id`, first remove `recover` while this member runs"
-                );
+                log_spent(&self.start_dir);
                 return Ok(None);
             }
-            _ => {}
-        }
-        let election = options::election_timeout(config);
-        let mut wait = SurvivorWait::new(self.cluster_id, peer_server.process_id(), election);
+            LeaveRequest::Spent => false,
+            LeaveRequest::Open(name) => marks.contains(&format!("{name}{REJOINED}")),
+        };
+        let own = SurvivorProcess {
+            cluster_id: self.cluster_id,
+            member_id: setup.member.id,
+            process_id: peer_server.process_id(),
+            may_rejoin: !has_rejoined && !is_forced,
+        };
+        let stored = self.blocking(Self::stored_members).await?;
+        let roster = Roster::new(setup, &config.join.urls, &stored);
+        self.wait(own, roster, peer_server, is_forced).await.map(Some)
+    }
+
+    /// Asks the peers until [`SurvivorWait`] has decided. Returns whether the member leaves.
+    async fn wait(
+        self: &Arc<Self>,
+        own: SurvivorProcess,
+        mut roster: Roster<'_>,
+        peer_server: &PeerServer,
+        is_forced: bool,
+    ) -> Result<bool, ServerError> {
+        let mut wait = SurvivorWait::new(own, self.election_timeout);
         let mut search = peer_server.search();
         let began = Instant::now();
         let mut logged = None;
         loop {
             let asked_at = began.elapsed();
-            let responses = search.states(&config.join.urls).await;
-            let verdict = wait.decide(asked_at, began.elapsed(), &responses);
+            let round = roster.ask(&mut search).await;
+            let verdict = wait.decide(asked_at, began.elapsed(), &round);
             // The wait may be long, and the request may be withdrawn or replaced by then.
             match (self.blocking(Self::read).await?, verdict) {
                 (LeaveRequest::Absent, _) => {
                     tracing::info!("the request to leave the lost cluster was withdrawn");
-                    return Ok(Some(false));
+                    return Ok(false);
                 }
-                (_, Verdict::Leave) => return Ok(Some(true)),
+                // A late `recover-id` has revealed an old request.
+                (LeaveRequest::Spent, _) if !is_forced => {
+                    log_spent(&self.start_dir);
+                    return Ok(false);
+                }
+                (_, Verdict::Leave) => return Ok(true),
                 (LeaveRequest::Open(name), Verdict::Stay) => {
                     self.blocking(move |file| file.spend(&name)).await?;
-                    return Ok(Some(false));
+                    return Ok(false);
                 }
-                (_, Verdict::Stay) => return Ok(Some(false)),
+                (LeaveRequest::Open(name), Verdict::Rejoin(peers)) => {
+                    self.blocking(move |file| file.mark(&format!("{name}{REJOINING}"))).await?;
+                    tracing::warn!(
+                        peers = peers.join(","),
+                        within_s = rejoin_patience(self.election_timeout).as_secs(),
+                        "rejoining the lost cluster, because enough of its voters run for a quorum; without a quorum \
+                         in time, this member restarts and leaves; to leave sooner, stop those peers and restart it"
+                    );
+                    return Ok(false);
+                }
+                (_, Verdict::Stay | Verdict::Rejoin(_)) => return Ok(false),
                 (_, Verdict::Wait(reasons)) => {
                     // A long wait is logged again after each patience.
                     let period = asked_at.as_millis() / wait.patience().as_millis().max(1);
@@ -119,10 +165,15 @@ impl RecoverFile {
     ///
     /// Otherwise a needless request would stay open until the next start, which may follow a power cut of all members.
     async fn watch(self: Arc<Self>, handle: Handle) {
+        let began = Instant::now();
         let mut previous = None;
         let mut logged = None;
         loop {
-            let error = self.review(&mut previous, &handle).await.err().map(|it| it.to_string());
+            let reviewed = self.review(&mut previous, &handle, began).await;
+            // A rejoined member spends its request promptly, because a power cut would leave the request open.
+            let interval =
+                if matches!(reviewed, Ok(true)) { ROUND_INTERVAL } else { WATCH_INTERVAL };
+            let error = reviewed.err().map(|it| it.to_string());
             if let Some(error) = error.as_ref().filter(|_| error != logged) {
                 tracing::error!(
                     error,
@@ -130,31 +181,42 @@ impl RecoverFile {
                 );
             }
             logged = error;
-            tokio::time::sleep(WATCH_INTERVAL).await;
+            tokio::time::sleep(interval).await;
         }
     }
 
+    /// Returns whether the member has rejoined at `began`, and still waits for a quorum.
     async fn review(
         self: &Arc<Self>,
         previous: &mut Option<LeaveRequest>,
         handle: &Handle,
-    ) -> Result<(), ServerError> {
+        began: Instant,
+    ) -> Result<bool, ServerError> {
         let request = self.blocking(Self::read).await?;
-        let is_unchanged = previous.as_ref() == Some(&request);
-        if request == LeaveRequest::Absent && !is_unchanged {
-            self.blocking(|file| file.set_spent(None)).await?;
-        }
+        let is_unchanged = previous.replace(request.clone()).as_ref() == Some(&request);
+        let LeaveRequest::Open(name) = &request else { return Ok(false) };
+        let is_rejoining =
+            self.blocking(Self::marks).await?.contains(&format!("{name}{REJOINING}"));
         // A request that has just changed may be incomplete: its author may still write `recover-id`.
-        let is_open = is_unchanged && matches!(request, LeaveRequest::Open(_));
+        if !is_unchanged {
+            return Ok(is_rejoining);
+        }
         // The read round begins after the file was read, so the quorum is newer than the request.
-        if is_open && handle.linearize().await.is_ok() {
+        if handle.linearize().await.is_ok() {
             let is_only_voter = handle.status().raft.is_only_voter.load(Ordering::Relaxed);
             if let Some(name) = request.refuted_by_quorum(is_only_voter).map(str::to_owned) {
                 self.blocking(move |file| file.spend(&name)).await?;
             }
+            return Ok(false);
         }
-        *previous = Some(request);
-        Ok(())
+        if is_rejoining && began.elapsed() >= rejoin_patience(self.election_timeout) {
+            let mark = format!("{name}{REJOINED}");
+            self.blocking(move |file| file.mark(&mark)).await?;
+            tracing::warn!(reason = REJOIN_FAILED, "restarting to leave the lost cluster");
+            handle.queue().stop(Stop::Failed(REJOIN_FAILED.to_owned()));
+            return Ok(false);
+        }
+        Ok(is_rejoining)
     }
 
     /// Uses the disk on another thread, because the calling thread also serves the probes.
@@ -169,12 +231,11 @@ impl RecoverFile {
     /// Reads the request, and logs why a file has no effect.
     fn read_at_start(&self) -> Result<LeaveRequest, ServerError> {
         let found = read_request(&self.start_dir)?;
-        let request = self.judge(found.as_ref())?;
+        let request = self.judge(&found)?;
         if request != LeaveRequest::Absent {
             return Ok(request);
         }
-        self.set_spent(None)?;
-        if let Some((text, _)) = found {
+        if let Some((text, _)) = found.request {
             let own = format!("{:x} {}", self.cluster_id, self.name);
             match parse(&text) {
                 Some(_) => tracing::info!(
@@ -193,17 +254,34 @@ impl RecoverFile {
     }
 
     fn read(&self) -> Result<LeaveRequest, ServerError> {
-        self.judge(read_request(&self.start_dir)?.as_ref())
+        self.judge(&read_request(&self.start_dir)?)
     }
 
-    fn judge(&self, found: Option<&(String, Stamp)>) -> Result<LeaveRequest, ServerError> {
+    /// Compares the file with the spent requests, and records a withdrawal.
+    fn judge(&self, found: &StartFiles) -> Result<LeaveRequest, ServerError> {
         let own = Some((self.cluster_id, self.name.as_str()));
-        let Some((_, stamp)) = found.filter(|(text, _)| parse(text) == own) else {
-            return Ok(LeaveRequest::Absent);
+        if let Some((_, stamp)) = found.request.as_ref().filter(|(text, _)| parse(text) == own) {
+            return Ok(LeaveRequest::new(self.cluster_id, Some(*stamp), &self.marks()?));
+        }
+        // Only the kubelet's link proves that the directory is mounted, and that the author has removed the request.
+        if found.is_volume {
+            let withdrawn = LeaveRequest::forgotten_at_withdrawal(self.cluster_id);
+            self.forget(|name| name == withdrawn)?;
+        }
+        Ok(LeaveRequest::Absent)
+    }
+
+    /// Reads the member list from the disk. The recovery would fail with the same errors.
+    fn stored_members(&self) -> Result<Vec<Member>, ServerError> {
+        let read = || -> Result<_, RecoverError> {
+            let (path, wal_dir) = (&self.data_dir, self.wal_dir.as_deref());
+            let Some(identity) = DataDir::identity_at(&self.fs, path, wal_dir)? else {
+                return Ok(Vec::new());
+            };
+            let data_dir = DataDir::open_unchanged(self.fs.clone(), path, wal_dir, identity)?;
+            survivor::stored_members(&data_dir, &self.fs)
         };
-        let spent =
-            DataDir::spent_requests(&self.fs, &self.data_dir).map_err(RecoverError::from)?;
-        Ok(LeaveRequest::new(self.cluster_id, Some(*stamp), &spent))
+        Ok(read()?)
     }
 
     fn spend(&self, name: &str) -> Result<(), ServerError> {
@@ -211,17 +289,40 @@ impl RecoverFile {
         for synced in ["recover", "recover-id", "."] {
             let _ = File::open(self.start_dir.join(synced)).and_then(|file| file.sync_all());
         }
-        self.set_spent(Some(name))?;
+        self.mark(name)?;
         tracing::warn!(
             "ignoring the request to leave the lost cluster, because it has a leader again; the request is spent"
         );
         Ok(())
     }
 
-    fn set_spent(&self, name: Option<&str>) -> Result<(), ServerError> {
-        Ok(DataDir::set_spent_request(&self.fs, &self.data_dir, name)
+    /// Returns all marks, and then removes those of a rejoin.
+    fn take_rejoin_marks(&self) -> Result<Vec<String>, ServerError> {
+        let marks = self.marks()?;
+        self.forget(|name| name.ends_with(REJOINING) || name.ends_with(REJOINED))?;
+        Ok(marks)
+    }
+
+    fn marks(&self) -> Result<Vec<String>, ServerError> {
+        Ok(DataDir::spent_requests(&self.fs, &self.data_dir).map_err(RecoverError::from)?)
+    }
+
+    fn mark(&self, name: &str) -> Result<(), ServerError> {
+        Ok(DataDir::spend_request(&self.fs, &self.data_dir, name).map_err(RecoverError::from)?)
+    }
+
+    fn forget(&self, matches: impl Fn(&str) -> bool) -> Result<(), ServerError> {
+        Ok(DataDir::forget_requests(&self.fs, &self.data_dir, matches)
             .map_err(RecoverError::from)?)
     }
+}
+
+/// The result of one read of `--start-dir`.
+struct StartFiles {
+    /// The text of `recover` with its stamp.
+    request: Option<(String, Stamp)>,
+    /// The directory is a mounted Kubernetes volume.
+    is_volume: bool,
 }
 
 /// Watches the file while the member runs, if there is a `--start-dir`.
@@ -229,6 +330,15 @@ pub(super) fn spawn_watch(config: &Config, setup: &Setup, handle: &Handle) {
     if let Some(file) = RecoverFile::new(config, setup) {
         tokio::spawn(file.watch(handle.clone()));
     }
+}
+
+fn log_spent(start_dir: &Path) {
+    tracing::warn!(
+        start_dir = %start_dir.display(),
+        "ignoring the request to leave the lost cluster, because the cluster has had a leader since; after a new loss, \
+         write the file `recover` again, or write a new `recover-id` if there is one; in a Kubernetes volume without \
+         `recover-id`, first remove `recover` while this member runs"
+    );
 }
 
 fn log_wait(reasons: &[String], waited: Duration) {
@@ -239,8 +349,7 @@ fn log_wait(reasons: &[String], waited: Duration) {
     tracing::info!(reason, waited_s = waited.as_secs(), "waiting for a cluster");
 }
 
-/// Returns the text of `recover` with its stamp.
-fn read_request(start_dir: &Path) -> Result<Option<(String, Stamp)>, ServerError> {
+fn read_request(start_dir: &Path) -> Result<StartFiles, ServerError> {
     let link = || std::fs::read_link(start_dir.join(KUBELET_LINK)).ok();
     loop {
         let version = link();
@@ -256,7 +365,7 @@ fn read_request(start_dir: &Path) -> Result<Option<(String, Stamp)>, ServerError
         };
         // The kubelet deletes the files of a replaced version, which must not look like a withdrawal.
         if link() == version {
-            return Ok(request);
+            return Ok(StartFiles { request, is_volume: version.is_some() });
         }
     }
 }
@@ -298,7 +407,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let names_member = |text: &str| {
             fs::write(folder.path().join("recover"), text).unwrap();
-            parse(&read_request(folder.path()).unwrap().unwrap().0) == Some((0xab, "my c"))
+            parse(&read_request(folder.path()).unwrap().request.unwrap().0) == Some((0xab, "my c"))
         };
         for text in ["ab my c", "\u{feff}ab my c\r\n\r\n", " 00AB\tmy c ", "0xab \u{a0}my c\n"] {
             assert!(names_member(text), "{text:?}");
@@ -317,7 +426,7 @@ mod tests {
             fs::write(version.join("recover"), "ab c").unwrap();
             id.iter().for_each(|id| fs::write(version.join("recover-id"), id).unwrap());
             std::os::unix::fs::symlink("..2026", volume.path().join(KUBELET_LINK)).unwrap();
-            read_request(volume.path()).unwrap().unwrap().1
+            read_request(volume.path()).unwrap().request.unwrap().1
         };
         assert_eq!(stamp_in_volume(None), Stamp::Missing);
         assert_eq!(stamp_in_volume(Some("1")), stamp_in_volume(Some("1\n")));

@@ -17,6 +17,7 @@ use super::{Outcome, quorate, runtime};
 const DEADLINE: Duration = Duration::from_secs(60);
 /// A survivor with these flags gives silent members one second.
 const HASTY: &[&str] = &["--heartbeat-interval=20", "--election-timeout=100"];
+const WAITING: &str = "waiting for a cluster";
 const SPENT: &str = "the request is spent";
 
 /// The members a, b and c, each with its own `--start-dir`. All requests name c.
@@ -97,10 +98,7 @@ impl Trio {
     /// Starts c alone after a power cut, and returns the cluster in which it then runs.
     fn start_c_first(&mut self) -> anyhow::Result<u64> {
         self.kill_all()?;
-        let recoveries = |c: &Server| c.log().matches("recovered").count();
-        let before = recoveries(&self.c);
-        self.c.respawn_with(HASTY)?;
-        wait_until(&mut self.c, |c| recoveries(c) > before)?;
+        respawn_until(&mut self.c, HASTY, "recovered")?;
         let identity = fs::read(self.c.data_dir().join("member/identity.json"))?;
         let identity: serde_json::Value = serde_json::from_slice(&identity)?;
         Ok(u64::from_str_radix(identity["cluster_id"].as_str().unwrap_or_default(), 16)?)
@@ -131,6 +129,13 @@ fn wait_until(server: &mut Server, holds: impl Fn(&Server) -> bool) -> Outcome {
         std::thread::sleep(Duration::from_millis(10));
     }
     Ok(())
+}
+
+/// Restarts a member, and waits until the new process logs `text`.
+fn respawn_until(server: &mut Server, flags: &[&str], text: &str) -> Outcome {
+    let before = server.log().matches(text).count();
+    server.respawn_with(flags)?;
+    wait_until(server, |server| server.log().matches(text).count() > before)
 }
 
 /// Restarts a member, and waits until its peer port is open.
@@ -174,6 +179,104 @@ fn survivor_waits_for_slow_starts() -> Outcome {
     wait_until(&mut trio.c, |c| is_overdue(c) || has_left(c))?;
     ["a", "b"].into_iter().try_for_each(|name| trio.unblock_starts(name))?;
     trio.ensure_rejoined(2)
+}
+
+#[test]
+fn survivor_gives_its_vote_to_a_returned_member() -> Outcome {
+    let mut trio = Trio::start()?;
+    trio.c.kill()?;
+    runtime()?.block_on(put(&trio.others[0], "missed by c"))?;
+    trio.kill_all()?;
+    trio.ask()?;
+    respawn_listening(&mut trio.others[0])?;
+    trio.c.respawn_with(HASTY)?;
+    wait_until(&mut trio.c, |c| c.log().contains(SPENT) || has_left(c))?;
+    trio.ensure_rejoined(2)
+}
+
+#[test]
+fn survivor_finds_a_leader_beyond_its_join_urls() -> Outcome {
+    let mut trio = Trio::start()?;
+    trio.c.kill()?;
+    trio.ask()?;
+    let join = format!("--join={}", trio.c.peer_url());
+    trio.c.respawn_with(&[HASTY[0], HASTY[1], &join])?;
+    wait_until(&mut trio.c, |c| c.log().contains(SPENT) || has_left(c))?;
+    trio.ensure_rejoined(1)
+}
+
+#[test]
+fn copy_recovers_beside_its_original() -> Outcome {
+    let mut trio = Trio::start()?;
+    trio.c.kill()?;
+    trio.ask()?;
+    let ports = Ports::free()?;
+    let start_dir = format!("--start-dir={}", trio.folder.path().join("c").display());
+    let join = format!("--join={}", ports.peer_url());
+    let program = quorate().with(HASTY).with(&["--name=c", &start_dir, &join]);
+    let copy = Server::create(&program, ports, |data_dir, _| {
+        ensure!(
+            Command::new("cp").arg("-a").arg(trio.c.data_dir()).arg(data_dir).status()?.success()
+        );
+        Ok(())
+    })?;
+    trio.c = copy;
+    trio.ensure_recovered()
+}
+
+#[test]
+fn recovery_finishes_beside_a_learner() -> Outcome {
+    let mut trio = Trio::start()?;
+    let ports = Ports::free()?;
+    add(&trio.c, ports.peer_url(), true)?;
+    let join = format!("--join={}", trio.c.peer_url());
+    let mut learner = Server::spawn(&quorate().with(&["--name=d", &join]), ports)?;
+    learner.wait_log("ready to serve", DEADLINE)?;
+    trio.kill_all()?;
+    trio.ask()?;
+    let join = format!("--join={}", learner.peer_url());
+    respawn_until(&mut trio.c, &[HASTY[0], HASTY[1], &join], "recovered")?;
+    ensure!(has_left(&trio.c), "{}", trio.c.log());
+    trio.ensure_recovered()
+}
+
+#[test]
+fn spent_request_survives_late_files() -> Outcome {
+    let mut trio = Trio::start()?;
+    let start_dir = trio.folder.path().join("c");
+    let hidden = trio.folder.path().join("hidden");
+    fs::write(start_dir.join("recover-id"), "first")?;
+    trio.ask()?;
+    trio.c.wait_log(SPENT, DEADLINE)?;
+
+    // The directory is mounted late.
+    trio.kill_all()?;
+    fs::rename(&start_dir, &hidden)?;
+    trio.start_c_first()?;
+    fs::rename(&hidden, &start_dir)?;
+    ensure!(trio.start_c_first()? == trio.cluster_id, "c has forgotten a spent request");
+
+    // The ID appears during the wait.
+    trio.c.kill()?;
+    fs::rename(start_dir.join("recover-id"), &hidden)?;
+    respawn_until(&mut trio.c, &[], WAITING)?;
+    let recoveries = trio.c.log().matches("recovered").count();
+    fs::rename(&hidden, start_dir.join("recover-id"))?;
+    wait_until(&mut trio.c, |c| c.log().matches("recovered").count() > recoveries)?;
+    ensure!(!has_left(&trio.c), "c has obeyed a spent request");
+    Ok(())
+}
+
+#[test]
+fn waiting_survivor_changes_no_data() -> Outcome {
+    let mut trio = Trio::start()?;
+    trio.kill_all()?;
+    trio.ask()?;
+    let store = trio.c.data_dir().join("member/state.redb");
+    let before = fs::read(&store)?;
+    respawn_until(&mut trio.c, &["--election-timeout=5000"], WAITING)?;
+    ensure!(fs::read(&store)? == before);
+    Ok(())
 }
 
 #[test]

@@ -98,6 +98,18 @@ impl DataDir {
         Ok((identity, lock_folder(fs, path, "--data-dir")?))
     }
 
+    /// Locks a complete data dir for reading. Unlike [`open`](Self::open), this finishes no interrupted change.
+    pub(crate) fn open_unchanged(
+        fs: SharedFs,
+        path: &Path,
+        wal_dir: Option<&Path>,
+        identity: Identity,
+    ) -> Result<Self, DataDirError> {
+        let layout = Layout::new(path, wal_dir);
+        let locks = layout.lock(&fs)?;
+        Ok(Self { fs, layout, identity: Some(identity), _locks: locks })
+    }
+
     /// Opens a data dir and locks it. Creates the data dir if it does not exist.
     ///
     /// A new data dir has no [`identity`](Self::identity). The caller then creates the log and the state store,

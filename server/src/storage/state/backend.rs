@@ -157,7 +157,15 @@ pub(super) fn open_file(
     path: &Path,
     options: FileOptions,
 ) -> Result<OpenFile, Fault> {
-    let file = fs.open(path, options.mode)?;
+    open_database(fs.open(path, options.mode)?, path, options)
+}
+
+/// Does the work of [`open_file`] on a file that is open already.
+pub(super) fn open_database(
+    file: Box<dyn File>,
+    path: &Path,
+    options: FileOptions,
+) -> Result<OpenFile, Fault> {
     let len = file.len()?;
     if len == 0 && options.mode == OpenMode::Existing {
         return Err(Fault::Damaged("the file is empty".into()));

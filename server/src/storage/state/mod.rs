@@ -27,6 +27,7 @@ mod flush;
 mod new_store;
 mod open;
 pub mod panics;
+mod peek;
 mod reader;
 mod rewrite;
 mod tables;
@@ -49,6 +50,7 @@ use crate::storage::fs::SharedFs;
 
 pub use self::error::{Fault, FlushError, OpenError, Refusal, RewriteError};
 pub use self::flush::{FlushProgress, FlushReport};
+pub(crate) use self::peek::peek_tables;
 pub use self::reader::{ReadableRows, StoreReader};
 pub use self::rewrite::{Rewrite, RewriteProgress, RewriteReport};
 pub use self::tables::{Identity, check_count};

@@ -125,7 +125,7 @@ pub(super) fn remove_if_exists(fs: &dyn FileSystem, path: &Path) -> Result<(), F
     Ok(())
 }
 
-fn unreadable(path: &Path, fault: Fault) -> OpenError {
+pub(super) fn unreadable(path: &Path, fault: Fault) -> OpenError {
     let path = path.to_owned();
     match fault {
         Fault::Format(found) => OpenError::Format { path, found, known: FORMAT },
@@ -133,7 +133,11 @@ fn unreadable(path: &Path, fault: Fault) -> OpenError {
     }
 }
 
-fn check_identity(path: &Path, expected: Identity, found: Identity) -> Result<(), OpenError> {
+pub(super) fn check_identity(
+    path: &Path,
+    expected: Identity,
+    found: Identity,
+) -> Result<(), OpenError> {
     let pairs = [
         ("cluster ID", expected.cluster_id, found.cluster_id),
         ("incarnation", expected.incarnation, found.incarnation),

@@ -28,6 +28,8 @@ const NOTICE_MS: u64 = 3000;
 const SERVE_MS_MAX: u64 = 200_000;
 /// The longest wait of a survivor for an empty disk of release 0.2.
 const OLD_RELEASE_MS_MAX: u64 = 620_000;
+/// The longest time that a survivor spends in its old cluster without a quorum.
+const REJOIN_MS_MAX: u64 = 620_000;
 
 struct Run {
     world: World,
@@ -56,12 +58,16 @@ impl Run {
         self.serve_all()?;
         for _ in 0..FALSE_ALARMS {
             self.withdraw()?;
-            match self.rng.below(3) {
+            match self.rng.below(5) {
                 0 => self.ask_before_slow_starts()?,
                 1 => self.ask_beside_leader()?,
+                2 => self.ask_beside_leaderless_members(self.world.len() - 1)?,
+                3 => self.ask_beside_leaderless_members(self.world.len() / 2)?,
                 _ => self.ask_while_serving()?,
             }
             self.serve_all()?;
+            // A survivor that has rejoined spends its request while it serves.
+            self.world.pass(NOTICE_MS)?;
             if self.rng.percent(60) {
                 self.start_first_with_old_request()?;
                 self.serve_all()?;
@@ -116,6 +122,22 @@ impl Run {
         Ok(())
     }
 
+    /// Lets the survivor miss a write. After a power cut, only `running` others are back, and cannot elect for a while.
+    fn ask_beside_leaderless_members(&mut self, running: usize) -> Result<(), Violation> {
+        let others = self.others();
+        self.world.cut_power(self.survivor);
+        self.world.write(others[0], SERVE_MS_MAX, "a majority that is back serves")?;
+        others.iter().for_each(|at| self.world.cut_power(*at));
+        self.ask();
+        self.world.split(self.rng.below(START_MS_MAX));
+        self.world.boot(self.survivor, Boot::QUICK);
+        for (number, at) in others.into_iter().enumerate() {
+            let silent_ms = if number < running { 0 } else { START_MS_MAX };
+            self.world.boot(at, Boot { silent_ms, ..Boot::QUICK });
+        }
+        Ok(())
+    }
+
     fn ask_beside_leader(&mut self) -> Result<(), Violation> {
         self.world.cut_power(self.survivor);
         self.ask();
@@ -147,8 +169,12 @@ impl Run {
         self.ask();
         self.world.boot(self.survivor, Boot::QUICK);
         let mut within_ms = SERVE_MS_MAX;
-        // The members that remain are too few for a quorum, even with the survivor.
-        let remaining = self.rng.index(self.world.len() / 2);
+        // The members that remain are too few for a quorum, even with the survivor. Or they run, but can never elect.
+        let mut remaining = self.rng.index(self.world.len() / 2);
+        if self.rng.one_in(10) {
+            remaining = self.world.len() / 2;
+            self.world.split(u64::MAX);
+        }
         for (number, at) in self.others().into_iter().enumerate() {
             let starting_ms = self.rng.below(START_MS_MAX);
             let is_old_release = self.rng.one_in(6);
@@ -164,6 +190,9 @@ impl Run {
                 within_ms = SERVE_MS_MAX + OLD_RELEASE_MS_MAX;
             }
             self.world.boot(at, boot);
+        }
+        if remaining == self.world.len() / 2 {
+            within_ms = 2 * within_ms + REJOIN_MS_MAX;
         }
         self.world.write(self.survivor, within_ms, "a real recovery finishes")
     }

@@ -1,6 +1,6 @@
 //! The machines of the scenario: their starts, their requests to leave, and the writes that they acknowledge.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::fmt::Display;
 use std::path::Path;
 use std::pin::pin;
@@ -11,8 +11,8 @@ use bytes::Bytes;
 use prost::Message as _;
 use quorate_proto::etcdserverpb::{InternalRaftRequest, PutRequest};
 use quorate_server::replica::{
-    AutoCompaction, Event, LeaveRequest, LogLimits, PeerData, PeerState, Stamp, SurvivorWait,
-    Verdict,
+    AutoCompaction, Event, LeaveRequest, LogLimits, PeerData, PeerRound, PeerState, Stamp,
+    SurvivorProcess, SurvivorWait, Verdict, rejoin_patience,
 };
 use quorate_server::runtime::handle::RequestError;
 use quorate_server::storage::data_dir::DataDir;
@@ -63,7 +63,7 @@ enum Phase {
     Starting {
         since_ms: u64,
         boot: Boot,
-        wait: Option<SurvivorWait>,
+        wait: Option<Box<SurvivorWait>>,
     },
     Running(Box<RunningMember>),
 }
@@ -77,6 +77,10 @@ struct Machine {
     request: Option<Stamp>,
     /// The request that the running member has read, and its read round.
     review: Option<(LeaveRequest, Pending<Result<(), RequestError>>)>,
+    /// The time at which the running process has rejoined with an open request.
+    rejoined_ms: Option<u64>,
+    /// False in the start that follows a rejoin without a quorum.
+    may_rejoin: bool,
 }
 
 pub(super) struct World {
@@ -84,6 +88,8 @@ pub(super) struct World {
     network: Network,
     now_ms: u64,
     processes: u64,
+    /// Until this time, the members get no Raft messages, but still respond to a survivor.
+    split_until_ms: u64,
     acknowledged: BTreeSet<Bytes>,
     /// The cluster that has acknowledged writes since the last real loss.
     serving_cluster: Option<u64>,
@@ -121,6 +127,8 @@ impl World {
                 phase: Phase::Off,
                 request: None,
                 review: None,
+                rejoined_ms: None,
+                may_rejoin: true,
             }
         };
         Self {
@@ -128,6 +136,7 @@ impl World {
             network,
             now_ms: 0,
             processes: 0,
+            split_until_ms: 0,
             acknowledged: BTreeSet::new(),
             serving_cluster: None,
             rng,
@@ -173,6 +182,8 @@ impl World {
         self.record.restarts += 1;
         let machine = &mut self.machines[at];
         machine.process_id = self.processes;
+        machine.rejoined_ms = None;
+        machine.may_rejoin = true;
         machine.phase =
             Phase::Starting { since_ms: self.now_ms + boot.silent_ms, boot, wait: None };
     }
@@ -187,6 +198,11 @@ impl World {
     pub(super) fn set_request(&mut self, at: usize, request: Option<Stamp>) {
         self.log(at, format_args!("has the request {request:?}"));
         self.machines[at].request = request;
+    }
+
+    /// Drops all Raft messages for a time, as stale DNS records do.
+    pub(super) fn split(&mut self, duration_ms: u64) {
+        self.split_until_ms = self.now_ms.saturating_add(duration_ms);
     }
 
     /// Allows another cluster from now on, because the majority is lost for good.
@@ -255,6 +271,7 @@ impl World {
             let [sender, receiver] = [from.id, to].map(|id| &self.machines[id as usize - 1]);
             if let (Content::Raft(message), Some(process)) = (content, receiver.process())
                 && sender.cluster_id == receiver.cluster_id
+                && self.now_ms >= self.split_until_ms
             {
                 process.handle.queue().push_message(*message);
             }
@@ -262,8 +279,25 @@ impl World {
         for at in 0..self.len() {
             self.machines[at].step(self.now_ms)?;
             if self.now_ms.is_multiple_of(TICK_MS) {
+                self.end_rejoin(at)?;
                 self.continue_start(at)?;
             }
+        }
+        Ok(())
+    }
+
+    /// Restarts a member that has rejoined, and has found no quorum in time.
+    fn end_rejoin(&mut self, at: usize) -> Result<(), Violation> {
+        let machine = &self.machines[at];
+        let waited = machine.rejoined_ms.map(|since| Duration::from_millis(self.now_ms - since));
+        let is_overdue = waited >= Some(rejoin_patience(ELECTION_TIMEOUT));
+        if is_overdue
+            && machine.process().is_some()
+            && matches!(machine.read_request()?, LeaveRequest::Open(_))
+        {
+            self.cut_power(at);
+            self.boot(at, Boot::QUICK);
+            self.machines[at].may_rejoin = false;
         }
         Ok(())
     }
@@ -287,18 +321,26 @@ impl World {
         let state = |machine: &Machine| {
             Some((machine.member.id().to_string(), machine.state(self.now_ms)?))
         };
-        let responses: BTreeMap<_, _> = self.machines.iter().filter_map(state).collect();
-        let Machine { phase: Phase::Starting { wait, .. }, process_id, .. } =
-            &mut self.machines[at]
-        else {
+        let mut round = PeerRound::default();
+        round.states = self.machines.iter().filter_map(state).collect();
+        // `--join` names only one member, and the stored list names the others.
+        round.joined.insert("1".to_owned());
+        round.listed = (1..=self.len() as u64).map(|id| (id, id.to_string())).collect();
+        let machine = &mut self.machines[at];
+        let mut own = SurvivorProcess::default();
+        own.cluster_id = CLUSTER_ID;
+        own.member_id = machine.member.id();
+        own.process_id = machine.process_id;
+        own.may_rejoin = machine.may_rejoin;
+        let Phase::Starting { wait, .. } = &mut machine.phase else {
             unreachable!("the process is still starting")
         };
-        let wait = wait
-            .get_or_insert_with(|| SurvivorWait::new(CLUSTER_ID, *process_id, ELECTION_TIMEOUT));
+        let wait = wait.get_or_insert_with(|| Box::new(SurvivorWait::new(own, ELECTION_TIMEOUT)));
         let now = Duration::from_millis(self.now_ms - since_ms);
-        match wait.decide(now, now, &responses) {
-            Verdict::Stay => self.machines[at].set_spent(Some(&name))?,
-            Verdict::Leave => self.machines[at].cluster_id += 1,
+        match wait.decide(now, now, &round) {
+            Verdict::Stay => machine.spend(&name)?,
+            Verdict::Rejoin(_) => machine.rejoined_ms = Some(self.now_ms),
+            Verdict::Leave => machine.cluster_id += 1,
             _ => return Ok(()),
         }
         self.start(at)
@@ -334,7 +376,9 @@ impl Machine {
             }),
             Phase::Running(process) => {
                 let has_leader = process.published().raft.leader_id != 0;
-                Some(PeerState::Running { process_id, cluster_id, has_leader })
+                let member_id = self.member.id();
+                let voters = process.conf_state().voters.clone();
+                Some(PeerState::Running { process_id, cluster_id, member_id, has_leader, voters })
             }
         }
     }
@@ -362,7 +406,7 @@ impl Machine {
         }
         let Some((request, mut round)) = self.review.take() else { return Ok(()) };
         match (poll(round.as_mut()), request.refuted_by_quorum(is_only_voter)) {
-            (Poll::Ready(Ok(())), Some(name)) => self.set_spent(Some(name))?,
+            (Poll::Ready(Ok(())), Some(name)) => self.spend(name)?,
             (Poll::Ready(_), _) => {}
             (Poll::Pending, _) => self.review = Some((request, round)),
         }
@@ -374,13 +418,16 @@ impl Machine {
         let stamp = self.request.filter(|_| self.cluster_id == CLUSTER_ID);
         let request = LeaveRequest::new(self.cluster_id, stamp, &spent.map_err(failed)?);
         if request == LeaveRequest::Absent {
-            self.set_spent(None)?;
+            let withdrawn = LeaveRequest::forgotten_at_withdrawal(self.cluster_id);
+            let fs = self.member.disk().shared();
+            DataDir::forget_requests(&fs, Path::new(DATA_DIR), |name| name == withdrawn)
+                .map_err(failed)?;
         }
         Ok(request)
     }
 
-    fn set_spent(&self, name: Option<&str>) -> Result<(), Violation> {
+    fn spend(&self, name: &str) -> Result<(), Violation> {
         let fs = self.member.disk().shared();
-        DataDir::set_spent_request(&fs, Path::new(DATA_DIR), name).map_err(failed)
+        DataDir::spend_request(&fs, Path::new(DATA_DIR), name).map_err(failed)
     }
 }
