@@ -6,7 +6,9 @@ mod migration;
 mod options;
 pub(crate) mod preflight;
 mod ready_gate;
+mod recover_file;
 mod rollback;
+mod roster;
 mod tls;
 
 pub(crate) use options::setup;
@@ -101,9 +103,12 @@ impl ServerError {
         }
     }
 
-    /// Returns whether the process has to start again, with a state snapshot that it received.
+    /// Returns whether the process has to start again, with a state snapshot that it received, or as a survivor.
     pub fn is_restart(&self) -> bool {
-        matches!(self, Self::Run(RunError::StateReceived))
+        match self {
+            Self::Run(RunError::Failed(reason)) => reason == recover_file::REJOIN_FAILED,
+            _ => matches!(self, Self::Run(RunError::StateReceived)),
+        }
     }
 }
 
@@ -167,6 +172,7 @@ async fn serve(config: &Config) -> Result<(), ServerError> {
     tokio::spawn(services.api.clone().watch_streams(election_timeout));
     let corruption = config.monitor.corruption;
     tokio::spawn(corruption::run(handle.clone(), corruption));
+    recover_file::spawn_watch(config, &setup, &handle);
     let gate = ReadyGate { services_sender, services, checks_keys: corruption.at_start };
     tokio::spawn(gate.open_once_led(handle.clone(), client_addresses(config)));
 

@@ -9,7 +9,7 @@ mod world;
 
 use std::fmt::Write as _;
 
-use quorate_operator::cluster::step::Plan;
+use quorate_operator::cluster::step::{Plan, Step, Wait};
 use world::World;
 
 /// Lets the operator act once, and then the world.
@@ -127,6 +127,48 @@ fn quorum_ends_the_request_to_recover() {
     world.wanted.recover = world.cluster_id;
     steps(&mut world);
     assert_eq!(world.wanted.recover, None);
+}
+
+#[test]
+fn spent_request_ends_and_a_new_one_works() {
+    let mut world = World::new(1);
+    created(&mut world, 3);
+    let lost_cluster = world.cluster_id;
+    world.lose_disk(0);
+    world.lose_disk(2);
+    world.wanted.recover = lost_cluster;
+    assert!((0..50).any(|_| matches!(turn(&mut world), Plan::Do(Step::StartRecovery { .. }))));
+    world.spend_recovery();
+    let plans: Vec<Plan> = (0..50).map(|_| turn(&mut world)).collect();
+    let taken: Vec<&Plan> = plans.iter().filter(|plan| matches!(plan, Plan::Do(_))).collect();
+    let [restarts @ .., Plan::Do(Step::EndRecovery)] = &taken[..] else { panic!("{taken:?}") };
+    assert!(restarts.iter().all(|plan| matches!(plan, Plan::Do(Step::RestartPod { .. }))));
+    assert_eq!(plans.last(), Some(&Plan::Wait(Wait::NoQuorum { lost_cluster })));
+    assert_eq!((world.wanted.recover, world.cluster_id), (None, lost_cluster));
+
+    world.wanted.recover = lost_cluster;
+    steps(&mut world);
+    assert_ne!(world.cluster_id, lost_cluster);
+}
+
+#[test]
+fn stale_learner_does_not_hide_a_recovery() {
+    use quorate_operator::cluster::observed::{Id, Recovery, Report};
+    use quorate_operator::cluster::status::cluster_id;
+
+    let mut world = World::new(1);
+    created(&mut world, 3);
+    let mut observed = world.observe().observed;
+    let lost = observed.cluster_id.unwrap();
+    let led = observed.reports[&0].clone();
+    let survivor = Report { cluster: Id(!lost.0), ..led.clone() };
+    observed.recovery =
+        Some(Recovery { cluster: lost, survivor: 0, created_at: observed.pods[&0].created_at });
+    for (is_learner, expected) in [(true, survivor.cluster), (false, lost)] {
+        observed.reports =
+            [(0, survivor.clone()), (1, Report { is_learner, ..led.clone() })].into();
+        assert_eq!(cluster_id(&observed), Some(expected));
+    }
 }
 
 #[test]

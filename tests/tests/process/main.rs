@@ -26,6 +26,7 @@ mod migration;
 mod newer_version;
 mod object_storage;
 mod point_in_time;
+mod recover_file;
 mod recovery;
 mod releases;
 mod revert;

@@ -20,6 +20,7 @@ mod error;
 mod identity;
 mod identity_files;
 mod level;
+mod spent;
 
 #[cfg(test)]
 mod tests;
@@ -95,6 +96,18 @@ impl DataDir {
             DataDirError::IdentityDamaged { path: layout.outer_identity(), what }
         })?;
         Ok((identity, lock_folder(fs, path, "--data-dir")?))
+    }
+
+    /// Locks a complete data dir for reading. Unlike [`open`](Self::open), this finishes no interrupted change.
+    pub(crate) fn open_unchanged(
+        fs: SharedFs,
+        path: &Path,
+        wal_dir: Option<&Path>,
+        identity: Identity,
+    ) -> Result<Self, DataDirError> {
+        let layout = Layout::new(path, wal_dir);
+        let locks = layout.lock(&fs)?;
+        Ok(Self { fs, layout, identity: Some(identity), _locks: locks })
     }
 
     /// Opens a data dir and locks it. Creates the data dir if it does not exist.

@@ -1,0 +1,435 @@
+//! Reads the file `recover` of `--start-dir`, and performs the decisions of [`SurvivorWait`] about it.
+//!
+//! The text of the file is the same for every loss of one cluster. The first row that applies identifies a request:
+//!
+//! | `--start-dir` | a request is new if |
+//! |---|---|
+//! | has a file `recover-id` | that file has another text |
+//! | is a Kubernetes volume | the member has seen the mounted volume without the request |
+//! | any other | `recover` has another modification time |
+//!
+//! The kubelet writes its files again for each pod, and after a reboot. Their times would revive a spent request.
+//! Inode numbers and change times are unsafe too: a remount or a `chown` can change them.
+
+use std::fs::File;
+use std::io::{self, ErrorKind, Read as _};
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use super::roster::Roster;
+use super::{ServerError, options};
+use crate::config::Config;
+use crate::peer::PeerServer;
+use crate::replica::{
+    LeaveRequest, Stamp, SurvivorProcess, SurvivorWait, Verdict, rejoin_patience,
+};
+use crate::runtime::handle::{Handle, Stop};
+use crate::runtime::{RecoverError, Setup, survivor};
+use crate::state_machine::Member;
+use crate::storage::data_dir::DataDir;
+use crate::storage::fs::SharedFs;
+
+/// Time between two rounds of requests to the peers.
+const ROUND_INTERVAL: Duration = Duration::from_millis(100);
+/// Time between two reads of the file by a running member.
+const WATCH_INTERVAL: Duration = Duration::from_secs(1);
+/// The link to the current files of a Kubernetes volume. The kubelet replaces the link atomically.
+const KUBELET_LINK: &str = "..data";
+/// The most bytes that are read from a file of `--start-dir`.
+const FILE_BYTES_MAX: u64 = 64 << 10;
+
+/// The endings of two marks beside the name of an open request. Each start takes them away. So a failed rejoin counts
+/// only for the start that follows it directly, and not after a later power cut.
+const REJOINING: &str = "-rejoining";
+const REJOINED: &str = "-rejoined";
+/// The reason with which a member stops in order to restart.
+pub(super) const REJOIN_FAILED: &str = "the lost cluster has formed no quorum with this member";
+
+/// The file `recover`, as one member of one cluster reads it.
+pub(super) struct RecoverFile {
+    start_dir: PathBuf,
+    cluster_id: u64,
+    name: String,
+    fs: SharedFs,
+    data_dir: PathBuf,
+    wal_dir: Option<PathBuf>,
+    election_timeout: Duration,
+}
+
+impl RecoverFile {
+    /// Returns `None` without `--start-dir`.
+    pub(super) fn new(config: &Config, setup: &Setup) -> Option<Arc<Self>> {
+        Some(Arc::new(Self {
+            start_dir: config.join.start_dir.clone()?,
+            cluster_id: setup.cluster_id,
+            name: config.member.name.clone(),
+            fs: setup.fs.clone(),
+            data_dir: setup.data_dir.clone(),
+            wal_dir: setup.wal_dir.clone(),
+            election_timeout: options::election_timeout(config),
+        }))
+    }
+
+    /// Returns whether a starting member leaves its cluster, or `None` if no open request names the member.
+    ///
+    /// `--force-new-cluster` is a request of its own. With `is_forced`, the file only adds the wait for the peers.
+    pub(super) async fn decide(
+        self: &Arc<Self>,
+        config: &Config,
+        setup: &Setup,
+        peer_server: &PeerServer,
+        is_forced: bool,
+    ) -> Result<Option<bool>, ServerError> {
+        let marks = self.blocking(Self::take_rejoin_marks).await?;
+        let has_rejoined = match self.blocking(Self::read_at_start).await? {
+            LeaveRequest::Absent => return Ok(None),
+            LeaveRequest::Spent if !is_forced => {
+                log_spent(&self.start_dir);
+                return Ok(None);
+            }
+            LeaveRequest::Spent => false,
+            LeaveRequest::Open(name) => marks.contains(&format!("{name}{REJOINED}")),
+        };
+        let own = SurvivorProcess {
+            cluster_id: self.cluster_id,
+            member_id: setup.member.id,
+            process_id: peer_server.process_id(),
+            may_rejoin: !has_rejoined && !is_forced,
+        };
+        let stored = self.blocking(Self::stored_members).await?;
+        let roster = Roster::new(setup, &config.join.urls, &stored);
+        self.wait(own, roster, peer_server, is_forced).await.map(Some)
+    }
+
+    /// Asks the peers until [`SurvivorWait`] has decided. Returns whether the member leaves.
+    async fn wait(
+        self: &Arc<Self>,
+        own: SurvivorProcess,
+        mut roster: Roster<'_>,
+        peer_server: &PeerServer,
+        is_forced: bool,
+    ) -> Result<bool, ServerError> {
+        let mut wait = SurvivorWait::new(own, self.election_timeout);
+        let mut search = peer_server.search();
+        let began = Instant::now();
+        let mut logged = None;
+        loop {
+            let asked_at = began.elapsed();
+            let round = roster.ask(&mut search).await;
+            let verdict = wait.decide(asked_at, began.elapsed(), &round);
+            // The wait may be long, and the request may be withdrawn or replaced by then.
+            match (self.blocking(Self::read).await?, verdict) {
+                (LeaveRequest::Absent, _) => {
+                    tracing::info!("the request to leave the lost cluster was withdrawn");
+                    return Ok(false);
+                }
+                // A late `recover-id` has revealed an old request.
+                (LeaveRequest::Spent, _) if !is_forced => {
+                    log_spent(&self.start_dir);
+                    return Ok(false);
+                }
+                (_, Verdict::Leave) => return Ok(true),
+                (LeaveRequest::Open(name), Verdict::Stay) => {
+                    self.blocking(move |file| file.spend(&name)).await?;
+                    return Ok(false);
+                }
+                (LeaveRequest::Open(name), Verdict::Rejoin(peers)) => {
+                    self.blocking(move |file| file.mark(&format!("{name}{REJOINING}"))).await?;
+                    tracing::warn!(
+                        peers = peers.join(","),
+                        within_s = rejoin_patience(self.election_timeout).as_secs(),
+                        "rejoining the lost cluster, because enough of its voters run for a quorum; without a quorum \
+                         in time, this member restarts and leaves; to leave sooner, stop those peers and restart it"
+                    );
+                    return Ok(false);
+                }
+                (_, Verdict::Stay | Verdict::Rejoin(_)) => return Ok(false),
+                (_, Verdict::Wait(reasons)) => {
+                    // A long wait is logged again after each patience.
+                    let period = asked_at.as_millis() / wait.patience().as_millis().max(1);
+                    let state = Some((period, reasons.join("; ")));
+                    if state != logged {
+                        log_wait(&reasons, asked_at);
+                        logged = state;
+                    }
+                }
+            }
+            tokio::time::sleep(ROUND_INTERVAL).await;
+        }
+    }
+
+    /// Spends a request while the cluster of the running member has a quorum, and notices a withdrawal.
+    ///
+    /// Otherwise a needless request would stay open until the next start, which may follow a power cut of all members.
+    async fn watch(self: Arc<Self>, handle: Handle) {
+        let began = Instant::now();
+        let mut previous = None;
+        let mut logged = None;
+        loop {
+            let reviewed = self.review(&mut previous, &handle, began).await;
+            // A rejoined member spends its request promptly, because a power cut would leave the request open.
+            let interval =
+                if matches!(reviewed, Ok(true)) { ROUND_INTERVAL } else { WATCH_INTERVAL };
+            let error = reviewed.err().map(|it| it.to_string());
+            if let Some(error) = error.as_ref().filter(|_| error != logged) {
+                tracing::error!(
+                    error,
+                    "cannot check the file `recover`; delete it if the cluster works"
+                );
+            }
+            logged = error;
+            tokio::time::sleep(interval).await;
+        }
+    }
+
+    /// Returns whether the member has rejoined at `began`, and still waits for a quorum.
+    async fn review(
+        self: &Arc<Self>,
+        previous: &mut Option<LeaveRequest>,
+        handle: &Handle,
+        began: Instant,
+    ) -> Result<bool, ServerError> {
+        let request = self.blocking(Self::read).await?;
+        let is_unchanged = previous.replace(request.clone()).as_ref() == Some(&request);
+        let LeaveRequest::Open(name) = &request else { return Ok(false) };
+        let is_rejoining =
+            self.blocking(Self::marks).await?.contains(&format!("{name}{REJOINING}"));
+        // A request that has just changed may be incomplete: its author may still write `recover-id`.
+        if !is_unchanged {
+            return Ok(is_rejoining);
+        }
+        // The read round begins after the file was read, so the quorum is newer than the request.
+        if handle.linearize().await.is_ok() {
+            let is_only_voter = handle.status().raft.is_only_voter.load(Ordering::Relaxed);
+            if let Some(name) = request.refuted_by_quorum(is_only_voter).map(str::to_owned) {
+                self.blocking(move |file| file.spend(&name)).await?;
+            }
+            return Ok(false);
+        }
+        if is_rejoining && began.elapsed() >= rejoin_patience(self.election_timeout) {
+            let mark = format!("{name}{REJOINED}");
+            self.blocking(move |file| file.mark(&mark)).await?;
+            tracing::warn!(reason = REJOIN_FAILED, "restarting to leave the lost cluster");
+            handle.queue().stop(Stop::Failed(REJOIN_FAILED.to_owned()));
+            return Ok(false);
+        }
+        Ok(is_rejoining)
+    }
+
+    /// Uses the disk on another thread, because the calling thread also serves the probes.
+    async fn blocking<T: Send + 'static>(
+        self: &Arc<Self>,
+        work: impl FnOnce(&Self) -> Result<T, ServerError> + Send + 'static,
+    ) -> Result<T, ServerError> {
+        let file = Arc::clone(self);
+        tokio::task::spawn_blocking(move || work(&file)).await.map_err(io::Error::other)?
+    }
+
+    /// Reads the request, and logs why a file has no effect.
+    fn read_at_start(&self) -> Result<LeaveRequest, ServerError> {
+        let found = read_request(&self.start_dir)?;
+        let request = self.judge(&found)?;
+        if request != LeaveRequest::Absent {
+            return Ok(request);
+        }
+        if let Some((text, _)) = found.request {
+            let own = format!("{:x} {}", self.cluster_id, self.name);
+            match parse(&text) {
+                Some(_) => tracing::info!(
+                    text,
+                    own,
+                    "ignoring the file `recover`, because it names another cluster or member"
+                ),
+                None => tracing::warn!(
+                    own,
+                    "ignoring the file `recover`; write one line with the cluster ID in hexadecimal, a space and the \
+                     name of the survivor"
+                ),
+            }
+        }
+        Ok(request)
+    }
+
+    fn read(&self) -> Result<LeaveRequest, ServerError> {
+        self.judge(&read_request(&self.start_dir)?)
+    }
+
+    /// Compares the file with the spent requests, and records a withdrawal.
+    fn judge(&self, found: &StartFiles) -> Result<LeaveRequest, ServerError> {
+        let own = Some((self.cluster_id, self.name.as_str()));
+        if let Some((_, stamp)) = found.request.as_ref().filter(|(text, _)| parse(text) == own) {
+            return Ok(LeaveRequest::new(self.cluster_id, Some(*stamp), &self.marks()?));
+        }
+        // Only the kubelet's link proves that the directory is mounted, and that the author has removed the request.
+        if found.is_volume {
+            let withdrawn = LeaveRequest::forgotten_at_withdrawal(self.cluster_id);
+            self.forget(|name| name == withdrawn)?;
+        }
+        Ok(LeaveRequest::Absent)
+    }
+
+    /// Reads the member list from the disk. The recovery would fail with the same errors.
+    fn stored_members(&self) -> Result<Vec<Member>, ServerError> {
+        let read = || -> Result<_, RecoverError> {
+            let (path, wal_dir) = (&self.data_dir, self.wal_dir.as_deref());
+            let Some(identity) = DataDir::identity_at(&self.fs, path, wal_dir)? else {
+                return Ok(Vec::new());
+            };
+            let data_dir = DataDir::open_unchanged(self.fs.clone(), path, wal_dir, identity)?;
+            survivor::stored_members(&data_dir, &self.fs)
+        };
+        Ok(read()?)
+    }
+
+    fn spend(&self, name: &str) -> Result<(), ServerError> {
+        // A power cut must not bring back an earlier stamp. A read-only volume may refuse the sync, and needs none.
+        for synced in ["recover", "recover-id", "."] {
+            let _ = File::open(self.start_dir.join(synced)).and_then(|file| file.sync_all());
+        }
+        self.mark(name)?;
+        tracing::warn!(
+            "ignoring the request to leave the lost cluster, because it has a leader again; the request is spent"
+        );
+        Ok(())
+    }
+
+    /// Returns all marks, and then removes those of a rejoin.
+    fn take_rejoin_marks(&self) -> Result<Vec<String>, ServerError> {
+        let marks = self.marks()?;
+        self.forget(|name| name.ends_with(REJOINING) || name.ends_with(REJOINED))?;
+        Ok(marks)
+    }
+
+    fn marks(&self) -> Result<Vec<String>, ServerError> {
+        Ok(DataDir::spent_requests(&self.fs, &self.data_dir).map_err(RecoverError::from)?)
+    }
+
+    fn mark(&self, name: &str) -> Result<(), ServerError> {
+        Ok(DataDir::spend_request(&self.fs, &self.data_dir, name).map_err(RecoverError::from)?)
+    }
+
+    fn forget(&self, matches: impl Fn(&str) -> bool) -> Result<(), ServerError> {
+        Ok(DataDir::forget_requests(&self.fs, &self.data_dir, matches)
+            .map_err(RecoverError::from)?)
+    }
+}
+
+/// The result of one read of `--start-dir`.
+struct StartFiles {
+    /// The text of `recover` with its stamp.
+    request: Option<(String, Stamp)>,
+    /// The directory is a mounted Kubernetes volume.
+    is_volume: bool,
+}
+
+/// Watches the file while the member runs, if there is a `--start-dir`.
+pub(super) fn spawn_watch(config: &Config, setup: &Setup, handle: &Handle) {
+    if let Some(file) = RecoverFile::new(config, setup) {
+        tokio::spawn(file.watch(handle.clone()));
+    }
+}
+
+fn log_spent(start_dir: &Path) {
+    tracing::warn!(
+        start_dir = %start_dir.display(),
+        "ignoring the request to leave the lost cluster, because the cluster has had a leader since; after a new loss, \
+         write the file `recover` again, or write a new `recover-id` if there is one; in a Kubernetes volume without \
+         `recover-id`, first remove `recover` while this member runs"
+    );
+}
+
+fn log_wait(reasons: &[String], waited: Duration) {
+    let reason = match reasons {
+        [] => "the lost cluster may still elect a leader".to_owned(),
+        reasons => reasons.join("; "),
+    };
+    tracing::info!(reason, waited_s = waited.as_secs(), "waiting for a cluster");
+}
+
+fn read_request(start_dir: &Path) -> Result<StartFiles, ServerError> {
+    let link = || std::fs::read_link(start_dir.join(KUBELET_LINK)).ok();
+    loop {
+        let version = link();
+        // The kubelet adds the links of single files one by one, so both files are read behind its link.
+        let folder = version.as_ref().map_or_else(|| start_dir.to_owned(), |it| start_dir.join(it));
+        let request = match read_file(&folder.join("recover"))? {
+            Some((text, modified_ns)) => match read_file(&folder.join("recover-id"))? {
+                Some((id, _)) => Some((text, Stamp::Id(crc32c::crc32c(id.as_bytes())))),
+                None if version.is_some() => Some((text, Stamp::Missing)),
+                None => Some((text, Stamp::Modified(modified_ns))),
+            },
+            None => None,
+        };
+        // The kubelet deletes the files of a replaced version, which must not look like a withdrawal.
+        if link() == version {
+            return Ok(StartFiles { request, is_volume: version.is_some() });
+        }
+    }
+}
+
+/// Reads a file of `--start-dir`. Returns its trimmed text, and its modification time in nanoseconds.
+pub(super) fn read_file(path: &Path) -> Result<Option<(String, i128)>, ServerError> {
+    let read = |file: File| {
+        let text = io::read_to_string((&file).take(FILE_BYTES_MAX)).map_err(|error| {
+            let remedy = || io::Error::new(ErrorKind::InvalidData, "save the file as UTF-8 text");
+            if error.kind() == ErrorKind::InvalidData { remedy() } else { error }
+        })?;
+        let metadata = file.metadata()?;
+        let modified_ns =
+            i128::from(metadata.mtime()) * 1_000_000_000 + i128::from(metadata.mtime_nsec());
+        Ok((text.trim_start_matches('\u{feff}').trim().to_owned(), modified_ns))
+    };
+    match File::open(path).and_then(read) {
+        Ok(found) => Ok(Some(found)),
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(ServerError::StartFile { path: path.to_owned(), error }),
+    }
+}
+
+/// Returns the cluster ID and the name of the survivor.
+fn parse(text: &str) -> Option<(u64, &str)> {
+    let (id, name) = text.split_once(char::is_whitespace).filter(|_| text.lines().count() == 1)?;
+    let digits = id.strip_prefix("0x").unwrap_or(id);
+    Some((u64::from_str_radix(digits, 16).ok()?, name.trim_start()))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+
+    #[test]
+    fn request_is_read_as_editors_save_it() {
+        let folder = tempfile::tempdir().unwrap();
+        let names_member = |text: &str| {
+            fs::write(folder.path().join("recover"), text).unwrap();
+            parse(&read_request(folder.path()).unwrap().request.unwrap().0) == Some((0xab, "my c"))
+        };
+        for text in ["ab my c", "\u{feff}ab my c\r\n\r\n", " 00AB\tmy c ", "0xab \u{a0}my c\n"] {
+            assert!(names_member(text), "{text:?}");
+        }
+        for text in ["", "ab", "ab\nmy c", "# ab my c", "ab my c\nab d", "171 my c", "ab my C"] {
+            assert!(!names_member(text), "{text:?}");
+        }
+    }
+
+    #[test]
+    fn new_pod_keeps_the_stamp_of_its_request() {
+        let stamp_in_volume = |id: Option<&str>| {
+            let volume = tempfile::tempdir().unwrap();
+            let version = volume.path().join("..2026");
+            fs::create_dir(&version).unwrap();
+            fs::write(version.join("recover"), "ab c").unwrap();
+            id.iter().for_each(|id| fs::write(version.join("recover-id"), id).unwrap());
+            std::os::unix::fs::symlink("..2026", volume.path().join(KUBELET_LINK)).unwrap();
+            read_request(volume.path()).unwrap().request.unwrap().1
+        };
+        assert_eq!(stamp_in_volume(None), Stamp::Missing);
+        assert_eq!(stamp_in_volume(Some("1")), stamp_in_volume(Some("1\n")));
+        assert_ne!(stamp_in_volume(Some("1")), stamp_in_volume(Some("2")));
+    }
+}
