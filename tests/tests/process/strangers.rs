@@ -111,8 +111,8 @@ impl Script {
 
 fn gzipped(message: &[u8]) -> Vec<u8> {
     let mut encoder = GzEncoder::new(Vec::new(), Compression::default());
-    encoder.write_all(message).unwrap();
-    framed(true, &encoder.finish().unwrap())
+    encoder.write_all(message).expect("a vector takes all bytes");
+    framed(true, &encoder.finish().expect("a vector takes all bytes"))
 }
 
 /// Returns a header with a value of about 128 KiB.
