@@ -1,6 +1,6 @@
 //! Estimates the memory that hyper and h2 hold for the bytes of a connection, before they decode them. Does no I/O.
 //!
-//! Neither library reports its memory, and their own limits multiply: one byte of HPACK becomes a header of 72 bytes,
+//! Neither library reports its memory, and their own limits multiply. One byte of HPACK becomes a header of 72 bytes,
 //! and one byte of DATA can keep a whole read buffer alive. So the meter follows the frames (RFC 9113) and the fields
 //! of header blocks (RFC 7541):
 //!
