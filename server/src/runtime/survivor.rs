@@ -24,13 +24,20 @@ use crate::storage::fs::SharedFs;
 use crate::storage::state;
 use crate::storage::wal::{Wal, WalContents, WalError};
 
-/// Returns the members that a stopped member knows from its state store and its WAL. Changes no file.
+/// The facts about a stopped member that its survivor's wait needs.
+#[derive(Default)]
+pub(crate) struct Stored {
+    pub(crate) members: Vec<Member>,
+    /// The index of the last entry in the WAL or the state store.
+    pub(crate) last_index: u64,
+    /// The term of that entry, or 0 if the state store has it.
+    pub(crate) last_term: u64,
+}
+
+/// Reads the state store and the WAL of a stopped member. Changes no file.
 ///
 /// An uncommitted addition counts, and an uncommitted removal does not: a survivor should rather ask one peer too many.
-pub(crate) fn stored_members(
-    data_dir: &DataDir,
-    fs: &SharedFs,
-) -> Result<Vec<Member>, RecoverError> {
+pub(crate) fn stored(data_dir: &DataDir, fs: &SharedFs) -> Result<Stored, RecoverError> {
     let identity = data_dir.identity().expect("the data directory is complete");
     let cluster_id = identity.files_cluster_id();
     let owner = state::Identity { cluster_id, incarnation: identity.incarnation };
@@ -57,7 +64,12 @@ pub(crate) fn stored_members(
             _ => {}
         }
     }
-    Ok(members.into_values().collect())
+    let last = log.entries.last().filter(|entry| entry.index > applied_index);
+    Ok(Stored {
+        members: members.into_values().collect(),
+        last_index: last.map_or(applied_index, |entry| entry.index),
+        last_term: last.map_or(0, |entry| entry.term),
+    })
 }
 
 /// Gives the data directory of a survivor to the new cluster. `last_index` is the last entry of the log.

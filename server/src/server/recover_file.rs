@@ -27,8 +27,8 @@ use crate::replica::{
     LeaveRequest, Stamp, SurvivorProcess, SurvivorWait, Verdict, rejoin_patience,
 };
 use crate::runtime::handle::{Handle, Stop};
-use crate::runtime::{RecoverError, Setup, survivor};
-use crate::state_machine::Member;
+use crate::runtime::survivor::{self, Stored};
+use crate::runtime::{RecoverError, Setup};
 use crate::storage::data_dir::DataDir;
 use crate::storage::fs::SharedFs;
 
@@ -43,7 +43,9 @@ const FILE_BYTES_MAX: u64 = 64 << 10;
 
 /// The endings of two marks beside the name of an open request. Each start takes them away. So a failed rejoin counts
 /// only for the start that follows it directly, and not after a later power cut.
-const REJOINING: &str = "-rejoining";
+///
+/// The first is followed by the index and the term at which the Raft log ended.
+const REJOINING: &str = "-rejoining-";
 const REJOINED: &str = "-rejoined";
 /// The reason with which a member stops in order to restart.
 pub(super) const REJOIN_FAILED: &str = "the lost cluster has formed no quorum with this member";
@@ -99,9 +101,9 @@ impl RecoverFile {
             process_id: peer_server.process_id(),
             may_rejoin: !has_rejoined && !is_forced,
         };
-        let stored = self.blocking(Self::stored_members).await?;
-        let roster = Roster::new(setup, &config.join.urls, &stored);
-        self.wait(own, roster, peer_server, is_forced).await.map(Some)
+        let stored = self.blocking(Self::stored).await?;
+        let roster = Roster::new(setup, &config.join.urls, &stored.members);
+        self.wait(own, roster, &stored, peer_server, is_forced).await.map(Some)
     }
 
     /// Asks the peers until [`SurvivorWait`] has decided. Returns whether the member leaves.
@@ -109,6 +111,7 @@ impl RecoverFile {
         self: &Arc<Self>,
         own: SurvivorProcess,
         mut roster: Roster<'_>,
+        stored: &Stored,
         peer_server: &PeerServer,
         is_forced: bool,
     ) -> Result<bool, ServerError> {
@@ -137,7 +140,9 @@ impl RecoverFile {
                     return Ok(false);
                 }
                 (LeaveRequest::Open(name), Verdict::Rejoin(peers)) => {
-                    self.blocking(move |file| file.mark(&format!("{name}{REJOINING}"))).await?;
+                    let mark =
+                        format!("{name}{REJOINING}{}-{}", stored.last_index, stored.last_term);
+                    self.blocking(move |file| file.mark(&mark)).await?;
                     tracing::warn!(
                         peers = peers.join(","),
                         within_s = rejoin_patience(self.election_timeout).as_secs(),
@@ -170,7 +175,7 @@ impl RecoverFile {
         let mut logged = None;
         loop {
             let reviewed = self.review(&mut previous, &handle, began).await;
-            // A rejoined member spends its request promptly, because a power cut would leave the request open.
+            // A rejoined member spends its request promptly, so that its logs show the end of the recovery.
             let interval =
                 if matches!(reviewed, Ok(true)) { ROUND_INTERVAL } else { WATCH_INTERVAL };
             let error = reviewed.err().map(|it| it.to_string());
@@ -195,8 +200,8 @@ impl RecoverFile {
         let request = self.blocking(Self::read).await?;
         let is_unchanged = previous.replace(request.clone()).as_ref() == Some(&request);
         let LeaveRequest::Open(name) = &request else { return Ok(false) };
-        let is_rejoining =
-            self.blocking(Self::marks).await?.contains(&format!("{name}{REJOINING}"));
+        let marks = self.blocking(Self::marks).await?;
+        let is_rejoining = marks.iter().any(|mark| mark.starts_with(&format!("{name}{REJOINING}")));
         // A request that has just changed may be incomplete: its author may still write `recover-id`.
         if !is_unchanged {
             return Ok(is_rejoining);
@@ -266,20 +271,21 @@ impl RecoverFile {
         // Only the kubelet's link proves that the directory is mounted, and that the author has removed the request.
         if found.is_volume {
             let withdrawn = LeaveRequest::forgotten_at_withdrawal(self.cluster_id);
-            self.forget(|name| name == withdrawn)?;
+            // The mark of its rejoin would spend the next request.
+            self.forget(|mark| mark.split(REJOINING).next() == Some(&withdrawn))?;
         }
         Ok(LeaveRequest::Absent)
     }
 
-    /// Reads the member list from the disk. The recovery would fail with the same errors.
-    fn stored_members(&self) -> Result<Vec<Member>, ServerError> {
+    /// Reads the member list and the end of the Raft log from the disk. The recovery would fail with the same errors.
+    fn stored(&self) -> Result<Stored, ServerError> {
         let read = || -> Result<_, RecoverError> {
             let (path, wal_dir) = (&self.data_dir, self.wal_dir.as_deref());
             let Some(identity) = DataDir::identity_at(&self.fs, path, wal_dir)? else {
-                return Ok(Vec::new());
+                return Ok(Stored::default());
             };
             let data_dir = DataDir::open_unchanged(self.fs.clone(), path, wal_dir, identity)?;
-            survivor::stored_members(&data_dir, &self.fs)
+            survivor::stored(&data_dir, &self.fs)
         };
         Ok(read()?)
     }
@@ -297,9 +303,17 @@ impl RecoverFile {
     }
 
     /// Returns all marks, and then removes those of a rejoin.
+    ///
+    /// A rejoined member acknowledges entries before it spends its request, and a power cut may come between the two.
+    /// Only a leader changes a Raft log, so a changed log spends the request now.
     fn take_rejoin_marks(&self) -> Result<Vec<String>, ServerError> {
         let marks = self.marks()?;
-        self.forget(|name| name.ends_with(REJOINING) || name.ends_with(REJOINED))?;
+        for (name, log_end) in marks.iter().filter_map(|mark| mark.split_once(REJOINING)) {
+            if !marks.iter().any(|mark| mark == name) && has_log_changed(log_end, &self.stored()?) {
+                self.spend(name)?;
+            }
+        }
+        self.forget(|name| name.contains(REJOINING) || name.ends_with(REJOINED))?;
         Ok(marks)
     }
 
@@ -315,6 +329,14 @@ impl RecoverFile {
         Ok(DataDir::forget_requests(&self.fs, &self.data_dir, matches)
             .map_err(RecoverError::from)?)
     }
+}
+
+/// Compares the Raft log with the `INDEX-TERM` of a mark. An unreadable mark counts as a change, which is the safe side.
+fn has_log_changed(log_end: &str, stored: &Stored) -> bool {
+    let numbers: Result<Vec<u64>, _> = log_end.split('-').map(str::parse).collect();
+    let Ok([index, term]) = numbers.as_deref() else { return true };
+    let are_terms_known = *term != 0 && stored.last_term != 0;
+    *index != stored.last_index || (are_terms_known && *term != stored.last_term)
 }
 
 /// The result of one read of `--start-dir`.
@@ -401,6 +423,15 @@ mod tests {
     use std::fs;
 
     use super::*;
+
+    #[test]
+    fn only_other_entries_change_the_log() {
+        let stored = |last_index, last_term| Stored { last_index, last_term, members: Vec::new() };
+        for (now, expected) in [((9, 2), false), ((9, 0), false), ((9, 3), true), ((10, 0), true)] {
+            assert_eq!(has_log_changed("9-2", &stored(now.0, now.1)), expected, "{now:?}");
+        }
+        assert!(has_log_changed("9", &stored(9, 2)));
+    }
 
     #[test]
     fn request_is_read_as_editors_save_it() {

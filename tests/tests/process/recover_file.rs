@@ -195,6 +195,32 @@ fn survivor_gives_its_vote_to_a_returned_member() -> Outcome {
 }
 
 #[test]
+fn power_cut_after_a_rejoin_spends_the_request() -> Outcome {
+    const REJOINING: &str = "rejoining the lost cluster";
+    let mut trio = Trio::start()?;
+    trio.kill_all()?;
+    trio.ask()?;
+    respawn_listening(&mut trio.others[0])?;
+    respawn_until(&mut trio.c, HASTY, REJOINING)?;
+    wait_until(&mut trio.c, |c| c.log().contains(SPENT))?;
+    runtime()?.block_on(put(&trio.others[0], "after the rejoin"))?;
+    trio.kill_all()?;
+    let member = trio.c.data_dir().join("member");
+    let marks = || {
+        let files = fs::read_dir(&member).into_iter().flatten().flatten();
+        let names = files.filter_map(|file| file.file_name().into_string().ok());
+        names.filter(|name| name.starts_with("recover-spent-")).collect::<Vec<_>>()
+    };
+    // The power cut came before the last mark.
+    for mark in marks().iter().filter(|mark| !mark.contains("rejoining")) {
+        fs::remove_file(member.join(mark))?;
+    }
+    respawn_until(&mut trio.c, HASTY, "has had a leader since")?;
+    trio.others[0].respawn()?;
+    trio.ensure_rejoined(2)
+}
+
+#[test]
 fn survivor_finds_a_leader_beyond_its_join_urls() -> Outcome {
     let mut trio = Trio::start()?;
     trio.c.kill()?;
