@@ -7,11 +7,16 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::catalog::Timeline;
-use super::chunk::extend_fingerprint;
-use super::{Archive, ArchiveError, BaseName, NO_ROWS, blocking, unusable, usable, users_version};
+use super::chunk::{Chunk, extend_fingerprint};
+use super::signature::users_digest;
+use super::timeline::Timeline;
+use super::{
+    Archive, ArchiveError, BaseName, DELAY_MS_MAX, LiveKeys, MISSING, NO_ROWS, Signature, blocking,
+    undecrypted, unusable, usable, users_version,
+};
 use crate::backup::RestoreOptions;
-use crate::backup::location::{LocalFile, Location, Progress};
+use crate::backup::encryption::{Keyring, is_encrypted_file};
+use crate::backup::location::{LocalFile, Location, LocationError, Progress};
 use crate::backup::restore::{Contents, revision_of};
 use crate::storage::backup::{DIGEST_BYTES, Image, ImageError};
 use crate::storage::etcd::read_users;
@@ -28,12 +33,45 @@ pub(crate) struct Identity {
     pub(crate) users: u64,
 }
 
-impl Identity {
-    /// Checks the digest of a snapshot file, and reads all its rows. Errors call the file `name`.
-    pub(crate) async fn of_file(path: &Path, name: &str) -> Result<Self, ImageError> {
-        Ok(open_checked(path, name).await?.1)
+/// A snapshot on this machine, whose digest was checked.
+pub(crate) struct Snapshot {
+    pub(crate) image: Image,
+    pub(crate) identity: Identity,
+    /// The revision before which the history is compacted.
+    pub(super) compacted: i64,
+    pub(super) users_digest: u64,
+    file: LocalFile,
+}
+
+impl Snapshot {
+    /// Checks the digest of a plain snapshot, and reads all its rows. Errors call the file `name`.
+    pub(crate) async fn open(file: LocalFile, name: &str) -> Result<Arc<Self>, ImageError> {
+        let name = PathBuf::from(name);
+        blocking(move || {
+            let failed = |error| ImageError::Io { path: name.clone(), error };
+            let image = Image::open(open_read_only(file.path()).map_err(failed)?, &name)?;
+            image.check_digest()?;
+            let compacted = Contents::read(&image, RestoreOptions::default())?.extent.compact_scheduled;
+            let identity = Identity::of(&image)?;
+            let users_digest = users_digest(&read_users(&image)?);
+            Ok(Arc::new(Self { image, identity, compacted, users_digest, file }))
+        })
+        .await
     }
 
+    /// Reads the keys at a revision that the snapshot has not compacted.
+    pub(super) async fn keys(self: &Arc<Self>, revision: i64) -> Result<LiveKeys, ImageError> {
+        let snapshot = Arc::clone(self);
+        blocking(move || LiveKeys::of_image(&snapshot.image, revision)).await
+    }
+
+    pub(super) async fn signature(self: &Arc<Self>) -> Result<Signature, ImageError> {
+        let keys = self.keys(self.identity.revision).await?.digest();
+        Ok(Signature { fingerprint: self.identity.fingerprint, keys, users: self.users_digest })
+    }
+}
+
+impl Identity {
     pub(crate) fn of(image: &Image) -> Result<Self, ImageError> {
         // After a bump or a compaction, the revision may be above the last row.
         let revision = Contents::read(image, RestoreOptions::default())?.extent.revision;
@@ -52,32 +90,38 @@ impl Identity {
     }
 }
 
-async fn open_checked(path: &Path, name: &str) -> Result<(Image, Identity), ImageError> {
-    let (path, name) = (path.to_owned(), PathBuf::from(name));
-    blocking(move || {
-        let file =
-            open_read_only(&path).map_err(|error| ImageError::Io { path: name.clone(), error })?;
-        let image = Image::open(file, &name)?;
-        image.check_digest()?;
-        Identity::of(&image).map(|identity| (image, identity))
-    })
-    .await
-}
-
 /// Leads to a snapshot outside the archive.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Link {
     /// Relative to the archive, so that a copy of the bucket keeps its bases.
     pub(super) location: String,
     size_bytes: u64,
-    /// The digest at the end of the snapshot, in hex. Another snapshot may take the location later.
+    /// The last bytes of the stored snapshot, in hex. Another snapshot may take the location later.
     sha256: String,
+    /// The digests of the snapshot's [`Signature`]. A link of release 0.2 has none.
+    #[serde(default)]
+    pub(super) keys_digest: u64,
+    #[serde(default)]
+    users_digest: u64,
 }
 
-/// A base whose digest and identity were checked.
-pub(super) struct OpenBase {
-    pub(super) image: Arc<Image>,
-    _file: LocalFile,
+impl Link {
+    /// Returns the link to a snapshot at a relative location. `file` has the stored bytes of `image`.
+    pub(crate) fn new(location: String, image: &Image, file: &Path) -> Result<Self, ImageError> {
+        let mut digest = [0; DIGEST_BYTES];
+        let size_bytes = File::open(file).and_then(|file| {
+            let size_bytes = file.metadata()?.len();
+            file.read_exact_at(&mut digest, size_bytes.saturating_sub(DIGEST_BYTES as u64))?;
+            Ok(size_bytes)
+        });
+        Ok(Self {
+            location,
+            size_bytes: size_bytes.map_err(|error| ImageError::Io { path: file.into(), error })?,
+            sha256: hex(&digest),
+            keys_digest: LiveKeys::of_image(image, i64::MAX)?.digest(),
+            users_digest: users_digest(&read_users(image)?),
+        })
+    }
 }
 
 impl Archive {
@@ -90,34 +134,48 @@ impl Archive {
         })
     }
 
-    /// Returns the link to a snapshot that has the content of `file`.
-    pub(crate) fn link_to(&self, snapshot: &Location, file: &Path) -> Result<Link, ArchiveError> {
-        let mut digest = [0; DIGEST_BYTES];
-        let size_bytes = File::open(file).and_then(|file| {
-            let size_bytes = file.metadata()?.len();
-            file.read_exact_at(&mut digest, size_bytes.saturating_sub(DIGEST_BYTES as u64))?;
-            Ok(size_bytes)
-        });
-        let size_bytes = size_bytes.map_err(|error| ImageError::Io { path: file.into(), error })?;
-        Ok(Link { location: self.relative(snapshot)?, size_bytes, sha256: hex(&digest) })
-    }
-
     /// Records a saved snapshot. Creates the archive if necessary.
     pub(crate) async fn add_link(&self, name: &BaseName, link: &Link) -> Result<(), ArchiveError> {
         self.create().await?;
         let link = serde_json::to_vec(link).expect("texts and numbers have a JSON form");
-        Ok(self.folder.put(&name.path(), link.into()).await?)
+        self.add(&name.path(), link.into()).await
     }
 
     /// Stores a snapshot of the archiver.
-    pub(crate) async fn add_base(&self, name: &BaseName, file: &Path) -> Result<(), ArchiveError> {
-        Ok(self.folder.put_file(&name.path(), file).await?)
+    pub(crate) async fn add_base(
+        &self,
+        name: &BaseName,
+        snapshot: &Arc<Snapshot>,
+    ) -> Result<(), ArchiveError> {
+        self.add_base_with(self.keyring.clone(), name, snapshot).await
+    }
+
+    pub(super) async fn add_base_with(
+        &self,
+        keyring: Keyring,
+        name: &BaseName,
+        snapshot: &Arc<Snapshot>,
+    ) -> Result<(), ArchiveError> {
+        let mut encrypted = None;
+        if !keyring.is_empty() {
+            let snapshot = Arc::clone(snapshot);
+            let encrypting = blocking(move || {
+                let file = LocalFile::unnamed()?;
+                let target = File::create(file.path());
+                let written = target.and_then(|to| keyring.encrypt_file(snapshot.file.path(), &to));
+                written.map(|()| file).map_err(temporary("encrypt a base in"))
+            });
+            encrypted = Some(encrypting.await?);
+        }
+        let file = encrypted.as_ref().unwrap_or(&snapshot.file);
+        let stored = self.folder.put_file(&name.path(), file.path()).await;
+        self.accept_existing(&name.path(), stored).await
     }
 
     pub(super) async fn link(&self, base: &BaseName) -> Result<Link, ArchiveError> {
         let bytes = self.folder.get(&base.path(), 0, LINK_BYTES_MAX).await?;
         let link =
-            serde_json::from_slice(&bytes.ok_or_else(|| unusable(base.path(), "is missing"))?);
+            serde_json::from_slice(&bytes.ok_or_else(|| unusable(base.path(), MISSING))?);
         // A link is only ever read through, and a restore checks the content that it finds.
         link.ok()
             .filter(|link: &Link| link.location.starts_with("../"))
@@ -132,7 +190,7 @@ impl Archive {
         if !base.is_saved {
             return Ok(self.folder.size(&base.path()).await?.map(|_| base.path()));
         }
-        let Link { location, size_bytes, sha256 } = self.link(base).await?;
+        let Link { location, size_bytes, sha256, .. } = self.link(base).await?;
         if self.folder.size(&location).await? != Some(size_bytes) {
             return Ok(None);
         }
@@ -146,51 +204,125 @@ impl Archive {
     }
 
     /// Whether a base provably belongs to a timeline.
-    ///
-    /// A restored cluster may have the ID and the revisions of the original. So a chunk must have the same rows for
-    /// the last revision of a saved snapshot. A snapshot without such rows proves nothing, unless it is empty.
     pub(super) async fn belongs(
         &self,
         base: &BaseName,
         timeline: &Timeline,
     ) -> Result<bool, ArchiveError> {
-        let Identity { revision, fingerprint, .. } = base.identity;
-        if !base.may_belong_to(&timeline.name) {
-            return Ok(false);
-        }
-        if base.timeline == timeline.name.id || revision == 1 {
-            return Ok(true);
-        }
-        if fingerprint == NO_ROWS {
-            return Ok(false);
-        }
-        let witnesses =
-            timeline.chunks.iter().filter(|it| (it.after..=it.last).contains(&revision));
-        for name in witnesses {
-            let chunk = usable(self.chunk(timeline.name.id, *name, false).await)?.ok();
-            match chunk.and_then(|chunk| chunk.fingerprint(revision)) {
-                None | Some(NO_ROWS) => {}
-                Some(found) => return Ok(found == fingerprint),
-            }
-        }
-        Ok(false)
+        Ok(self.time_in(base, timeline).await?.is_some())
     }
 
+    /// Returns the time of a base by the clock of a timeline, or `None` unless the base provably belongs to it.
+    ///
+    /// A restored cluster may have the ID and the revisions of the original. So a chunk must have the signature of a
+    /// saved snapshot. The clock of the saving process may be wrong, so the chunk also bounds the time.
+    pub(super) async fn time_in(
+        &self,
+        base: &BaseName,
+        timeline: &Timeline,
+    ) -> Result<Option<i64>, ArchiveError> {
+        let revision = base.identity.revision;
+        if !base.may_belong_to(&timeline.name) {
+            return Ok(None);
+        }
+        if base.timeline == timeline.name.id {
+            return Ok(Some(base.time_ms));
+        }
+        let Ok(claimed) = usable(self.claimed_signature(base).await)? else { return Ok(None) };
+        let Some(witness) = self.witness(timeline, revision, claimed).await? else {
+            // All histories begin with an empty store.
+            return Ok((revision == 1).then_some(base.time_ms));
+        };
+        if witness.signature(revision).matches(claimed) != Some(true) {
+            return Ok(None);
+        }
+        let earliest_ms = match witness.entry(revision) {
+            Some(entry) => entry.time_ms,
+            None => timeline.seen_by_ms(revision),
+        };
+        let latest_ms = timeline.outdated_by_ms(revision, &witness).max(earliest_ms);
+        let is_plausible = (earliest_ms - DELAY_MS_MAX..=latest_ms).contains(&base.time_ms);
+        Ok(Some(if is_plausible { base.time_ms } else { earliest_ms }))
+    }
+
+    /// Returns the signature that the name and the link of a base give, without reading its snapshot.
+    pub(super) async fn claimed_signature(&self, base: &BaseName) -> Result<Signature, ArchiveError> {
+        let mut signature = Signature { fingerprint: base.identity.fingerprint, ..Signature::default() };
+        if base.is_saved {
+            let link = self.link(base).await?;
+            signature.keys = link.keys_digest;
+            signature.users = link.users_digest;
+        }
+        Ok(signature)
+    }
+
+    /// Returns a readable chunk whose signature of a revision can be compared with `other`.
+    pub(super) async fn witness(
+        &self,
+        timeline: &Timeline,
+        revision: i64,
+        other: Signature,
+    ) -> Result<Option<Chunk>, ArchiveError> {
+        let names = timeline.chunks.iter().filter(|it| (it.after..=it.last).contains(&revision));
+        for name in names {
+            let chunk = usable(self.chunk(timeline.name.id, *name, false).await)?.ok();
+            if let Some(chunk) = chunk.filter(|it| it.signature(revision).matches(other).is_some()) {
+                return Ok(Some(chunk));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Reads a whole base. Refuses a snapshot that is not the recorded one, or that contradicts the timeline.
     pub(super) async fn open_base(
         &self,
         base: &BaseName,
+        timeline: Option<&Timeline>,
         progress: &mut Progress,
-    ) -> Result<OpenBase, ArchiveError> {
-        let Some(name) = self.snapshot_of(base).await? else {
-            return Err(unusable(base.path(), "has lost its snapshot"));
+    ) -> Result<(Arc<Snapshot>, Signature), ArchiveError> {
+        let lost = || unusable(base.path(), "has lost its snapshot");
+        let name = self.snapshot_of(base).await?.ok_or_else(lost)?;
+        let snapshot = match self.fetch_snapshot(&name, progress).await {
+            // Retention may have deleted it meanwhile.
+            Err(_) if !self.exists(base).await? => return Err(lost()),
+            snapshot => snapshot?,
         };
-        let file = self.folder.fetch(&name, progress).await?;
-        let (image, identity) = open_checked(file.path(), &name).await?;
-        if identity != base.identity {
+        let signature = snapshot.signature().await?;
+        let claimed = self.claimed_signature(base).await?;
+        if snapshot.identity != base.identity || signature.matches(claimed) == Some(false) {
             return Err(unusable(name, "is not the snapshot that the archive recorded"));
         }
-        Ok(OpenBase { image: Arc::new(image), _file: file })
+        let revision = base.identity.revision;
+        if let Some(timeline) = timeline
+            && let Some(witness) = self.witness(timeline, revision, signature).await?
+            && witness.signature(revision).matches(signature) == Some(false)
+        {
+            return Err(unusable(name, format!("has another history at revision {revision}")));
+        }
+        Ok((snapshot, signature))
     }
+
+    async fn fetch_snapshot(
+        &self,
+        name: &str,
+        progress: &mut Progress,
+    ) -> Result<Arc<Snapshot>, ArchiveError> {
+        let mut file = self.folder.fetch(name, progress).await?;
+        let failed = |error| LocationError::File { action: "read", path: name.into(), error };
+        if is_encrypted_file(file.path()).map_err(failed)? {
+            let plain = LocalFile::unnamed()?;
+            let target = File::create(plain.path()).map_err(temporary("decrypt a base in"))?;
+            let keyring = self.keyring.clone();
+            let decrypted = blocking(move || keyring.decrypt_file(file.path(), &target)).await;
+            decrypted.map_err(|error| undecrypted(name, error))?;
+            file = plain;
+        }
+        Ok(Snapshot::open(file, name).await?)
+    }
+}
+
+fn temporary(action: &'static str) -> impl FnOnce(std::io::Error) -> LocationError {
+    move |error| LocationError::File { action, path: std::env::temp_dir(), error }
 }
 
 fn hex(bytes: &[u8]) -> String {

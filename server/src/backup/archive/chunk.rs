@@ -15,7 +15,7 @@ use flate2::bufread::DeflateDecoder;
 use flate2::write::DeflateEncoder;
 use prost::Message;
 
-use super::{ChunkName, Span, TimelineId};
+use super::{ChunkName, LiveKeys, Signature, Span, TimelineId};
 use crate::mvcc::stored::{self, Numbers};
 use crate::mvcc::{Revision, Row, RowKey};
 
@@ -47,10 +47,16 @@ struct Index {
     previous: u32,
     #[prost(message, repeated, tag = "2")]
     revisions: Vec<Entry>,
+    /// The digest of the keys at the revision before the chunk.
+    #[prost(fixed64, tag = "3")]
+    previous_keys: u64,
+    /// The digest of the timeline's users.
+    #[prost(fixed64, tag = "4")]
+    users: u64,
 }
 
 /// One revision in the index.
-#[derive(Message)]
+#[derive(Clone, Message)]
 pub(super) struct Entry {
     #[prost(int64, tag = "1")]
     pub(super) time_ms: i64,
@@ -58,9 +64,15 @@ pub(super) struct Entry {
     pub(super) fingerprint: u32,
     #[prost(message, repeated, tag = "3")]
     pub(super) changes: Vec<Change>,
+    /// The digest of the keys after this revision.
+    #[prost(fixed64, tag = "4")]
+    pub(super) keys: u64,
+    /// Whether the users may have changed before this revision, while no archiver was looking.
+    #[prost(bool, tag = "5")]
+    pub(super) has_unsure_users: bool,
 }
 
-#[derive(Message)]
+#[derive(Clone, Message)]
 pub(super) struct Change {
     #[prost(bytes = "bytes", tag = "1")]
     pub(super) key: Bytes,
@@ -102,8 +114,18 @@ impl Changes {
         self.entry.changes.push(change);
     }
 
-    pub(crate) fn fingerprint(&self) -> u32 {
-        self.entry.fingerprint
+    /// Applies the changes to the keys before this revision, and records the resulting digest.
+    pub(crate) fn apply_to(&mut self, keys: &mut LiveKeys) {
+        let mut rows = self.rows.iter();
+        for change in &self.entry.changes {
+            let row = if change.row_bytes == 0 { None } else { rows.next() };
+            keys.set(&change.key, row.map(|row| &row[..]));
+        }
+        self.entry.keys = keys.digest();
+    }
+
+    pub(crate) fn mark_users_unsure(&mut self) {
+        self.entry.has_unsure_users = true;
     }
 
     /// Whether readers would refuse a chunk with this revision.
@@ -112,35 +134,53 @@ impl Changes {
     }
 }
 
-/// A chunk that an archiver is filling.
+/// A chunk that is being filled.
 pub(crate) struct Draft {
     after: i64,
-    previous: u32,
-    /// The last revision, its fingerprint and its time. An empty draft has those of its predecessor.
+    previous: Signature,
+    /// The last revision, its signature and its time. An empty draft has those of its predecessor.
     pub(crate) last: i64,
-    pub(crate) fingerprint: u32,
-    pub(crate) seen_ms: i64,
+    signature: Signature,
+    seen_ms: i64,
     index: Vec<u8>,
     rows: Vec<u8>,
 }
 
 impl Draft {
-    pub(crate) fn after(after: i64, fingerprint: u32, seen_ms: i64) -> Self {
+    pub(crate) fn after(after: i64, signature: Signature, seen_ms: i64) -> Self {
         let (index, rows) = Default::default();
-        Self { after, previous: fingerprint, last: after, fingerprint, seen_ms, index, rows }
-    }
-
-    /// Sets the fingerprint of the revision before an empty draft.
-    pub(crate) fn set_previous(&mut self, fingerprint: u32) {
-        (self.previous, self.fingerprint) = (fingerprint, fingerprint);
+        Self { after, previous: signature, last: after, signature, seen_ms, index, rows }
     }
 
     /// Adds the next revision.
     pub(crate) fn push(&mut self, Changes { mut entry, rows, .. }: Changes, time_ms: i64) {
         entry.time_ms = time_ms;
-        (self.last, self.fingerprint, self.seen_ms) = (self.last + 1, entry.fingerprint, time_ms);
-        prost::encoding::message::encode(2, &entry, &mut self.index);
+        self.push_entry(&entry);
         rows.iter().for_each(|row| self.rows.extend_from_slice(row));
+    }
+
+    fn push_entry(&mut self, entry: &Entry) {
+        self.last += 1;
+        self.seen_ms = entry.time_ms;
+        self.signature.fingerprint = entry.fingerprint;
+        self.signature.keys = entry.keys;
+        prost::encoding::message::encode(2, entry, &mut self.index);
+    }
+
+    /// Adds the next chunk, which was read with its rows. Returns false for a chunk that does not continue the draft.
+    pub(super) fn append(&mut self, chunk: &Chunk) -> bool {
+        let is_next = chunk.name.after == self.last
+            && chunk.signature(self.last).matches(self.signature) != Some(false);
+        if is_next {
+            chunk.index.revisions.iter().for_each(|entry| self.push_entry(entry));
+            self.rows.extend_from_slice(&chunk.rows);
+        }
+        is_next
+    }
+
+    /// Returns the size before compression.
+    pub(super) fn bytes(&self) -> usize {
+        self.index.len() + self.rows.len()
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -148,22 +188,24 @@ impl Draft {
     }
 
     pub(crate) fn is_full(&self) -> bool {
-        self.index.len() + self.rows.len() >= FULL_BYTES
+        self.bytes() >= FULL_BYTES
     }
 
     /// Returns the content and its name, and begins the next chunk.
     pub(crate) fn take(&mut self, span: Span, writer: u32) -> (ChunkName, Self) {
-        let Self { after, last, fingerprint, seen_ms, .. } = *self;
+        let Self { after, last, signature, seen_ms, .. } = *self;
         let name = ChunkName { after, last, seen_ms, span, writer };
-        (name, std::mem::replace(self, Self::after(last, fingerprint, seen_ms)))
+        (name, std::mem::replace(self, Self::after(last, signature, seen_ms)))
     }
 
-    pub(crate) fn encode(mut self, timeline: TimelineId, name: &ChunkName) -> Bytes {
-        prost::encoding::fixed32::encode(1, &self.previous, &mut self.index);
-        let mut out = Vec::with_capacity(self.index.len() + self.rows.len());
+    pub(super) fn encode(&self, timeline: TimelineId, name: &ChunkName) -> Bytes {
+        let Signature { fingerprint, keys, users } = self.previous;
+        let head = Index { previous: fingerprint, revisions: Vec::new(), previous_keys: keys, users };
+        let index = [&self.index[..], &head.encode_to_vec()].concat();
+        let mut out = Vec::with_capacity(self.bytes());
         out.resize(HEADER_BYTES, 0);
-        compress(&self.index, &mut out);
-        let lengths = [out.len() - HEADER_BYTES, self.index.len(), self.rows.len()];
+        compress(&index, &mut out);
+        let lengths = [out.len() - HEADER_BYTES, index.len(), self.rows.len()];
         compress(&self.rows, &mut out);
         let mut header = &mut out[..HEADER_BYTES];
         header.put_slice(MAGIC);
@@ -216,12 +258,41 @@ impl Chunk {
         Ok(Self { name, index, rows })
     }
 
-    /// Returns the fingerprint of a revision of the chunk, or of the revision before it.
-    pub(super) fn fingerprint(&self, revision: i64) -> Option<u32> {
-        match usize::try_from(revision - self.name.after).ok()?.checked_sub(1) {
-            None => Some(self.index.previous),
-            Some(position) => Some(self.index.revisions.get(position)?.fingerprint),
+    /// Returns the signature of a revision of the chunk, or of the revision before it. Others have an unknown one.
+    pub(super) fn signature(&self, revision: i64) -> Signature {
+        let Index { previous, previous_keys, users, .. } = self.index;
+        match self.entry(revision) {
+            Some(entry) => Signature { fingerprint: entry.fingerprint, keys: entry.keys, users },
+            None if revision == self.name.after => {
+                Signature { fingerprint: previous, keys: previous_keys, users }
+            }
+            None => Signature::default(),
         }
+    }
+
+    pub(super) fn entry(&self, revision: i64) -> Option<&Entry> {
+        self.index.revisions.get(usize::try_from(revision - self.name.after - 1).ok()?)
+    }
+
+    /// Returns the part of this chunk that a chunk with this name had, before a merge replaced it.
+    ///
+    /// # Panics
+    /// If this chunk does not cover the name, or was read without its rows.
+    pub(super) fn part(&self, name: ChunkName) -> Self {
+        let position = |revision: i64| (revision - self.name.after) as usize;
+        let offset = |revision: i64| -> usize {
+            let entries = self.index.revisions[..position(revision)].iter();
+            entries.flat_map(|entry| &entry.changes).map(|change| change.row_bytes as usize).sum()
+        };
+        let Signature { fingerprint, keys, users } = self.signature(name.after);
+        let revisions = self.index.revisions[position(name.after)..position(name.last)].to_vec();
+        let index = Index { previous: fingerprint, revisions, previous_keys: keys, users };
+        Self { name, index, rows: self.rows.slice(offset(name.after)..offset(name.last)) }
+    }
+
+    /// Returns the size before compression, if the chunk was read with its rows.
+    pub(super) fn bytes(&self) -> usize {
+        self.index.encoded_len() + self.rows.len()
     }
 
     pub(super) fn revisions(&self) -> impl Iterator<Item = (i64, &Entry)> {
@@ -274,11 +345,12 @@ mod tests {
     use super::*;
 
     fn encoded() -> (TimelineId, ChunkName, Bytes) {
-        let (mut draft, mut changes) = (Draft::after(4, 77, 10), Changes::default());
+        let previous = Signature { fingerprint: 77, keys: 5, users: 6 };
+        let (mut draft, mut changes) = (Draft::after(4, previous, 10), Changes::default());
         changes.delete("a".into());
         changes.put("b".into(), b"value", Numbers { mod_revision: 5, ..Numbers::default() }, 0);
         draft.push(changes, 20);
-        let (timeline, (name, draft)) = (TimelineId::new(None), draft.take(Span::default(), 1));
+        let (timeline, (name, draft)) = (TimelineId::above(None, 1, 1), draft.take(Span::default(), 1));
         (timeline, name, draft.encode(timeline, &name))
     }
 
@@ -291,8 +363,8 @@ mod tests {
         assert_eq!(stored::decode(&rows[1].stored).unwrap().value, "value");
         let of_rows = rows.iter().fold(NO_ROWS, |sum, row| extend_fingerprint(sum, &row.stored));
         assert_eq!(
-            [3, 4, 5, 6].map(|at| chunk.fingerprint(at)),
-            [None, Some(77), Some(of_rows), None]
+            [3, 4, 5, 6].map(|at| chunk.signature(at).fingerprint),
+            [NO_ROWS, 77, of_rows, NO_ROWS]
         );
     }
 

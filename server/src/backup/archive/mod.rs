@@ -13,54 +13,83 @@
 //! # Invariants
 //!
 //! - An object appears whole, and never changes. Writers choose different names, so they need no lock.
-//! - Each revision has a *fingerprint* of its rows. A reader joins two objects only at a revision for which both
-//!   have the same fingerprint.
+//! - Each revision has a *signature* of the whole state. A reader joins two objects only at a revision for which both
+//!   have the same signature. So does an archiver, when it continues a timeline.
+//! - The order of timelines and of saved snapshots comes from their *ranks*, never from a clock alone.
 //! - The time of a revision is never earlier than its commit, and never earlier than the time of its predecessor.
 //!
 //! # The files, in reading order
 //!
 //! ```text
 //! names       the names of the objects, which alone give the restorable ranges
+//! notes       records of corrupt objects and of clocks that were set back
+//! signature   digests of states
 //! chunk       the bytes of a chunk
 //! base        snapshots as bases, and the proof that a snapshot belongs to a timeline
-//! catalog     lists an archive, and computes its ranges
+//! timeline    the ranges of one timeline
+//! catalog     lists an archive
+//! tip         decides whether a cluster continues the archive
+//! newest      finds the timeline with the newest state
 //! target      finds the revision that a user asks for
-//! replay      creates a data directory
+//! replay      reads the state at that revision
+//! restore     creates a data directory
+//! history     lists revisions
 //! verify      reads everything
+//! merge       replaces many small chunks
 //! retention   deletes
 //! ```
 
 mod base;
 mod catalog;
 mod chunk;
+mod history;
+mod merge;
 mod names;
+mod newest;
+mod notes;
 mod replay;
+mod restore;
 mod retention;
+mod signature;
 mod target;
+mod timeline;
+mod tip;
 mod verify;
 
+use std::cell::RefCell;
 use std::fmt;
+use std::sync::Arc;
 
 use bytes::Bytes;
 
-pub(crate) use self::base::Identity;
-pub(crate) use self::catalog::{Catalog, Range};
+pub(crate) use self::base::{Identity, Link, Snapshot};
+pub(crate) use self::catalog::Catalog;
 pub(crate) use self::chunk::{Changes, Draft, NO_ROWS};
 use self::chunk::{Chunk, OBJECT_BYTES_MAX};
+pub(crate) use self::history::{Filter, Listed};
+pub(crate) use self::merge::MERGE_AGE_MS;
 pub(crate) use self::names::{
-    BaseName, ChunkName, Reason, Span, TimelineId, TimelineName, now_ms, time_text, users_version,
+    BaseName, ChunkName, DELAY_MS_MAX, Reason, Span, TimelineId, TimelineName, now_ms, random,
+    time_text, users_version,
 };
+pub(crate) use self::notes::Note;
 pub(crate) use self::replay::Report;
+pub(crate) use self::signature::{LiveKeys, Signature};
 pub(crate) use self::target::Target;
+pub(crate) use self::timeline::Range;
+pub(crate) use self::tip::{Opening, Tip};
 use super::BackupRestoreError;
+use super::encryption::{DecryptError, Keyring, is_encrypted};
 use super::location::{Folder, Location, LocationError};
 use crate::storage::backup::ImageError;
 
-/// The object that marks an archive, and its content.
+/// The object that marks an archive, and its two contents. Release 0.2 refuses the second.
 const MARKER: &str = "quorate-archive";
-const FORMAT: &str = "format 1\n";
+const PLAIN: &str = "format 1\n";
+const ENCRYPTED: &str = "format 1, encrypted\n";
 /// The objects that a reader requests at the same time.
 const READS_IN_FLIGHT: usize = 8;
+const MISSING: &str = "is missing";
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ArchiveError {
@@ -74,6 +103,12 @@ pub(crate) enum ArchiveError {
     Absent(String),
     #[error("{archive} has {found:?}, but this binary knows only format 1; use a newer binary")]
     Format { archive: String, found: String },
+    /// The archive is encrypted and the writer has no key, or the other way round.
+    #[error("{0}")]
+    Encryption(String),
+    /// The object may be intact. So this error ends a command, and never counts as a defect.
+    #[error("{name}: {reason}")]
+    Key { name: String, reason: String },
     /// An object is missing, or its content is wrong. Another object may replace it.
     #[error("{name} {reason}")]
     Unusable { name: String, reason: String },
@@ -85,24 +120,24 @@ pub(crate) enum ArchiveError {
 /// An archive in a directory or a bucket.
 pub(crate) struct Archive {
     folder: Folder,
-}
-
-/// The end of a timeline, from which an archiver continues.
-pub(crate) struct Tip {
-    pub(crate) timeline: TimelineName,
-    /// The last chunk with the fingerprint of its last revision. `None` if that chunk is unusable.
-    pub(crate) last: Option<(ChunkName, u32)>,
+    keyring: Keyring,
+    /// The last chunk that stood in for a missing one. A merge replaces many chunks in a row.
+    replacement: RefCell<Option<(TimelineId, Arc<Chunk>)>>,
 }
 
 impl Archive {
     /// Sends no request.
-    pub(crate) fn at(location: &Location) -> Result<Self, ArchiveError> {
-        Ok(Self { folder: Folder::open(location)? })
+    pub(crate) fn at(location: &Location, keyring: Keyring) -> Result<Self, ArchiveError> {
+        Ok(Self::in_folder(Folder::open(location)?, keyring))
+    }
+
+    pub(crate) fn in_folder(folder: Folder, keyring: Keyring) -> Self {
+        Self { folder, keyring, replacement: RefCell::new(None) }
     }
 
     /// Returns the archive at a location that may also be a snapshot.
-    pub(crate) async fn find(location: &Location) -> Option<Self> {
-        let archive = Self::at(location).ok()?;
+    pub(crate) async fn find(location: &Location, keyring: Keyring) -> Option<Self> {
+        let archive = Self::at(location, keyring).ok()?;
         let is_archive = match location {
             Location::File(path) => path.is_dir(),
             // The credentials for a snapshot may forbid this request. A download reports any other failure.
@@ -118,17 +153,34 @@ impl Archive {
     }
 
     /// Writes the marker, unless it exists.
-    pub(crate) async fn mark(&self) -> Result<(), ArchiveError> {
-        match self.check_format().await {
-            Err(ArchiveError::Absent(_)) => Ok(self.folder.put(MARKER, FORMAT.into()).await?),
+    async fn mark(&self) -> Result<(), ArchiveError> {
+        match self.check_writer().await {
+            Err(ArchiveError::Absent(_)) => {
+                let marker = if self.keyring.is_empty() { PLAIN } else { ENCRYPTED };
+                self.add(MARKER, marker.into()).await?;
+                // Another writer may have been faster.
+                self.check_writer().await
+            }
             checked => checked,
         }
     }
 
-    async fn check_format(&self) -> Result<(), ArchiveError> {
+    /// Refuses to add plaintext to an encrypted archive, and to add ciphertext where release 0.2 would read it.
+    async fn check_writer(&self) -> Result<(), ArchiveError> {
+        let reason = match (self.is_encrypted().await?, self.keyring.is_empty()) {
+            (true, true) => "is encrypted; give its key in QUORATE_BACKUP_KEY or --backup-key-file",
+            (false, false) => "is not encrypted; a first key needs a new archive, so give another location",
+            _ => return Ok(()),
+        };
+        Err(ArchiveError::Encryption(format!("{self} {reason}")))
+    }
+
+    /// Reads the marker, and refuses an unknown format.
+    async fn is_encrypted(&self) -> Result<bool, ArchiveError> {
         match self.folder.get(MARKER, 0, 64).await? {
             None => Err(ArchiveError::Absent(self.to_string())),
-            Some(found) if found == FORMAT => Ok(()),
+            Some(found) if found == PLAIN => Ok(false),
+            Some(found) if found == ENCRYPTED => Ok(true),
             Some(found) => Err(ArchiveError::Format {
                 archive: self.to_string(),
                 found: String::from_utf8_lossy(&found).trim().to_owned(),
@@ -136,52 +188,65 @@ impl Archive {
         }
     }
 
-    pub(crate) async fn add_timeline(&self, name: &TimelineName) -> Result<(), ArchiveError> {
-        Ok(self.folder.put(&name.path(), Bytes::from_static(b"\n")).await?)
+    /// Returns the keys for objects that replace other objects. A plain archive stays plain.
+    async fn keys_for_copies(&self) -> Result<Keyring, ArchiveError> {
+        if !self.is_encrypted().await? {
+            return Ok(Keyring::default());
+        }
+        self.check_writer().await.map(|()| self.keyring.clone())
     }
 
-    /// Stores the bytes that [`Draft::encode`] returned for this name.
+    /// Stores a small object.
+    async fn add(&self, path: &str, bytes: Bytes) -> Result<(), ArchiveError> {
+        let stored = self.folder.put(path, bytes).await;
+        self.accept_existing(path, stored).await
+    }
+
+    /// Counts a failed write as done if its object exists. A write-once bucket refuses a retry whose first attempt
+    /// succeeded unseen. That is safe, because objects appear whole, and equal names have equal contents.
+    async fn accept_existing(
+        &self,
+        path: &str,
+        stored: Result<(), LocationError>,
+    ) -> Result<(), ArchiveError> {
+        // A file may exist without being durable, and a directory never refuses a second write.
+        if stored.is_err()
+            && !self.folder.is_directory()
+            && matches!(self.folder.size(path).await, Ok(Some(_)))
+        {
+            return Ok(());
+        }
+        Ok(stored?)
+    }
+
+    pub(crate) async fn add_timeline(&self, name: &TimelineName) -> Result<(), ArchiveError> {
+        self.add(&name.path(), Bytes::from_static(b"\n")).await
+    }
+
+    /// Stores a chunk, and returns its size in bytes.
     pub(crate) async fn add_chunk(
         &self,
         timeline: TimelineId,
-        name: &ChunkName,
-        bytes: Bytes,
-    ) -> Result<(), ArchiveError> {
-        Ok(self.folder.put(&name.path(timeline), bytes).await?)
+        name: ChunkName,
+        content: Arc<Draft>,
+    ) -> Result<u64, ArchiveError> {
+        self.add_chunk_with(self.keyring.clone(), timeline, name, content).await
     }
 
-    /// Returns the end of the timeline that began last. Lists only the chunks since the newest base.
-    pub(crate) async fn tip(&self) -> Result<Option<Tip>, ArchiveError> {
-        let Some(timeline) = self.timelines().await?.pop() else { return Ok(None) };
-        let mut bases = self.bases().await?;
-        bases.retain(|base| base.may_belong_to(&timeline));
-        let mut chunks = Vec::new();
-        // The newest base may be ahead of the chunks.
-        for from in bases.iter().rev().take(2).map(|base| base.identity.revision).chain([0]) {
-            if chunks.is_empty() {
-                chunks = self.chunks(timeline.id, from).await?;
-            }
-        }
-        // An archiver that was killed before its first chunk has left only a base.
-        let mut last = bases.iter().rfind(|base| !base.is_saved).map(|base| {
-            let (last, seen_ms, span) = (base.identity.revision, base.time_ms, Span::default());
-            (ChunkName { after: last, last, seen_ms, span, writer: 0 }, base.identity.fingerprint)
+    async fn add_chunk_with(
+        &self,
+        keyring: Keyring,
+        timeline: TimelineId,
+        name: ChunkName,
+        content: Arc<Draft>,
+    ) -> Result<u64, ArchiveError> {
+        let bytes = blocking(move || {
+            let plain = content.encode(timeline, &name);
+            if keyring.is_empty() { plain } else { keyring.encrypt(&plain).into() }
         });
-        if let Some(name) = chunks.into_iter().max_by_key(|name| (name.last, name.span.to_ms)) {
-            let chunk = usable(self.chunk(timeline.id, name, false).await)?.ok();
-            last = chunk.and_then(|chunk| Some((name, chunk.fingerprint(name.last)?)));
-        }
-        Ok(Some(Tip { timeline, last }))
-    }
-
-    /// Returns the timelines in the order of their start.
-    async fn timelines(&self) -> Result<Vec<TimelineName>, ArchiveError> {
-        self.list(names::TIMELINES, "", TimelineName::parse).await
-    }
-
-    /// Returns the bases, oldest first.
-    pub(crate) async fn bases(&self) -> Result<Vec<BaseName>, ArchiveError> {
-        self.list(names::BASES, "", BaseName::parse).await
+        let bytes = bytes.await;
+        let size_bytes = bytes.len() as u64;
+        self.add(&name.path(timeline), bytes).await.map(|()| size_bytes)
     }
 
     /// Returns the chunks that end at `from` or later, in the order of their first revision.
@@ -214,19 +279,59 @@ impl Archive {
         Ok(names)
     }
 
-    /// Reads a chunk and checks its checksum. Decompresses the rows only if `with_rows` is set.
+    /// Reads a chunk, also if a merge has replaced it since the listing. Decompresses the rows if `with_rows` is set.
     async fn chunk(
         &self,
         timeline: TimelineId,
         name: ChunkName,
         with_rows: bool,
     ) -> Result<Chunk, ArchiveError> {
+        if let Some(chunk) = self.stored_chunk(timeline, name, with_rows).await? {
+            return Ok(chunk);
+        }
+        if let Some((id, merged)) = &*self.replacement.borrow()
+            && *id == timeline
+            && merged.name.covers(&name)
+        {
+            return Ok(merged.part(name));
+        }
+        // A merge stores the replacement before it deletes. Each further merge makes the chunk larger, so this ends.
+        let mut missing = name;
+        loop {
+            let listed = self.chunks(timeline, name.last).await?;
+            let covers = |other: &&ChunkName| **other != missing && other.covers(&missing);
+            let Some(&larger) = listed.iter().find(covers) else {
+                return Err(unusable(name.path(timeline), MISSING));
+            };
+            if let Some(merged) = self.stored_chunk(timeline, larger, true).await? {
+                let part = merged.part(name);
+                self.replacement.replace(Some((timeline, Arc::new(merged))));
+                return Ok(part);
+            }
+            missing = larger;
+        }
+    }
+
+    /// Reads exactly this object, and checks its checksum. Returns `None` if it does not exist.
+    async fn stored_chunk(
+        &self,
+        timeline: TimelineId,
+        name: ChunkName,
+        with_rows: bool,
+    ) -> Result<Option<Chunk>, ArchiveError> {
         let path = name.path(timeline);
-        let Some(bytes) = self.folder.get(&path, 0, OBJECT_BYTES_MAX).await? else {
-            return Err(unusable(path, "is missing"));
+        let Some(mut bytes) = self.folder.get(&path, 0, OBJECT_BYTES_MAX).await? else {
+            return Ok(None);
         };
-        let chunk = blocking(move || Chunk::decode(timeline, name, &bytes, with_rows)).await;
-        chunk.map_err(|reason| unusable(path, format!("is corrupt: {reason}")))
+        let keyring = self.keyring.clone();
+        blocking(move || {
+            if is_encrypted(&bytes) {
+                bytes = keyring.decrypt(&bytes).map_err(|error| undecrypted(&path, error))?.into();
+            }
+            let chunk = Chunk::decode(timeline, name, &bytes, with_rows);
+            chunk.map(Some).map_err(|reason| unusable(path, format!("is corrupt: {reason}")))
+        })
+        .await
     }
 }
 
@@ -236,10 +341,22 @@ impl fmt::Display for Archive {
     }
 }
 
-/// Runs work that needs much CPU time in another thread.
-pub(crate) async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
-    let done = tokio::task::spawn_blocking(work).await;
+/// Runs work that needs much CPU time in another thread. The simulator has no runtime, and no other thread.
+async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
+    let Ok(runtime) = tokio::runtime::Handle::try_current() else { return work() };
+    let done = runtime.spawn_blocking(work).await;
     done.expect("a panic ends the process, and the runtime outlives its futures")
+}
+
+fn undecrypted(name: &str, error: DecryptError) -> ArchiveError {
+    let name = name.to_owned();
+    match error {
+        DecryptError::Corrupt(reason) => unusable(name, format!("is corrupt: {reason}")),
+        DecryptError::Key(error) => ArchiveError::Key { name, reason: error.to_string() },
+        DecryptError::Io(error) => {
+            LocationError::File { action: "decrypt", path: name.into(), error }.into()
+        }
+    }
 }
 
 fn unusable(name: String, reason: impl Into<String>) -> ArchiveError {
@@ -249,6 +366,7 @@ fn unusable(name: String, reason: impl Into<String>) -> ArchiveError {
 /// Separates a defect of one object, which is the inner error, from a failure to reach the archive.
 fn usable<T>(result: Result<T, ArchiveError>) -> Result<Result<T, String>, ArchiveError> {
     match result {
+        Err(error @ ArchiveError::Image(ImageError::Io { .. })) => Err(error),
         Err(error @ (ArchiveError::Unusable { .. } | ArchiveError::Image(_))) => {
             Ok(Err(error.to_string()))
         }

@@ -18,7 +18,10 @@ use super::Identity;
 
 pub(super) const TIMELINES: &str = "timelines";
 pub(super) const BASES: &str = "bases";
+pub(super) const CHUNKS: &str = "chunks";
 
+/// The time by which an archiver may see a revision after its commit. Clocks that differ by less count as equal.
+pub(crate) const DELAY_MS_MAX: i64 = 5000;
 /// The end of the year 9999.
 const TIME_MS_MAX: i64 = 253_402_300_799_999;
 const REVISION_MAX: i64 = i64::MAX / 2;
@@ -41,18 +44,30 @@ pub(crate) fn users_version(auth_revision: u64, is_enabled: bool) -> u64 {
     auth_revision.saturating_mul(2) | u64::from(is_enabled)
 }
 
-/// The start of a timeline in milliseconds, followed by random bits.
+/// A *rank*, followed by random bits.
+///
+/// The first rank in an archive is a time in milliseconds. Each later timeline or saved snapshot gets the rank after
+/// the highest one that its writer has listed. So ranks follow cause and effect, whatever the clocks show. Equal
+/// ranks mean that two writers began at the same time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct TimelineId(u64);
 
 impl TimelineId {
-    /// Returns an ID above `previous`, even if the clock went back.
-    pub(crate) fn new(previous: Option<Self>) -> Self {
-        let earliest = previous.map_or(0, |previous| (previous.0 >> RANDOM_BITS) + 1);
-        let random = getrandom::u32().unwrap_or_else(|_| std::process::id());
-        let start = now_ms().cast_unsigned().max(earliest);
-        Self(start << RANDOM_BITS | u64::from(random % (1 << RANDOM_BITS)))
+    /// Returns an ID that ranks above `highest`.
+    pub(crate) fn above(highest: Option<Self>, now_ms: i64, random: u32) -> Self {
+        let rank = highest.map_or(now_ms.cast_unsigned(), |highest| highest.rank() + 1);
+        let rank = rank.min(u64::MAX >> RANDOM_BITS);
+        Self(rank << RANDOM_BITS | u64::from(random % (1 << RANDOM_BITS)))
     }
+
+    pub(crate) fn rank(self) -> u64 {
+        self.0 >> RANDOM_BITS
+    }
+}
+
+/// Returns a number that tells this writer from other writers.
+pub(crate) fn random() -> u32 {
+    getrandom::u32().unwrap_or_else(|_| std::process::id())
 }
 
 impl fmt::Display for TimelineId {
@@ -88,7 +103,7 @@ const REASONS: [(Reason, &str, &str); 8] = [
     (Reason::Users, "users", "users or roles changed"),
     (Reason::Compacted, "compacted", "a compaction overtook the archiver"),
     (Reason::Diverged, "diverged", "the cluster has another history, as after a restore"),
-    (Reason::Unproven, "unproven", "the last archived revision could not be compared"),
+    (Reason::Unproven, "unproven", "the last archived revision could not be compared, or a clock was set back"),
     (Reason::Oversized, "oversized", "a revision was too large for a chunk"),
     (Reason::Saved, "saved", "no archiver had recorded the revision of a saved snapshot"),
 ];
@@ -96,6 +111,11 @@ const REASONS: [(Reason, &str, &str); 8] = [
 impl Reason {
     fn word(self) -> &'static str {
         REASONS[self as usize].1
+    }
+
+    /// Whether the archiver has proven that the cluster left the earlier history.
+    pub(super) fn is_break(self) -> bool {
+        matches!(self, Self::Cluster | Self::Diverged)
     }
 
     pub(crate) fn text(self) -> &'static str {
@@ -139,12 +159,16 @@ pub(crate) struct BaseName {
 }
 
 impl BaseName {
-    pub(super) fn path(&self) -> String {
+    pub(crate) fn path(&self) -> String {
+        format!("{BASES}/{}", self.file_name())
+    }
+
+    pub(super) fn file_name(&self) -> String {
         let Self { time_ms, identity, cluster, timeline, is_saved } = self;
         let Identity { revision, fingerprint, users } = identity;
         let extension = if *is_saved { "link" } else { "db" };
         format!(
-            "{BASES}/{time_ms}-{revision}-{fingerprint:08x}-{cluster:016x}-{users}-{timeline}.{extension}"
+            "{time_ms}-{revision}-{fingerprint:08x}-{cluster:016x}-{users}-{timeline}.{extension}"
         )
     }
 
@@ -175,7 +199,7 @@ pub(crate) struct Span {
     pub(crate) to_ms: i64,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct ChunkName {
     /// The revision before the first revision of the chunk.
     pub(crate) after: i64,
@@ -185,16 +209,36 @@ pub(crate) struct ChunkName {
     pub(crate) seen_ms: i64,
     /// The span may begin in earlier chunks.
     pub(crate) span: Span,
-    /// A random number of the archiver's process.
+    /// A random number of the archiver's connection.
     pub(crate) writer: u32,
 }
 
+impl Span {
+    pub(crate) fn contains(&self, time_ms: i64) -> bool {
+        (self.from_ms..=self.to_ms).contains(&time_ms)
+    }
+
+    /// Returns the times that both spans have.
+    pub(super) fn overlap(self, other: Self) -> Option<Self> {
+        let from_ms = self.from_ms.max(other.from_ms);
+        let to_ms = self.to_ms.min(other.to_ms);
+        (from_ms <= to_ms).then_some(Self { from_ms, to_ms })
+    }
+
+    /// Returns the times before and after `other`.
+    pub(super) fn without(self, other: Self) -> impl Iterator<Item = Self> {
+        let before = Self { to_ms: self.to_ms.min(other.from_ms - 1), ..self };
+        let after = Self { from_ms: self.from_ms.max(other.to_ms + 1), ..self };
+        [before, after].into_iter().filter(|rest| rest.from_ms <= rest.to_ms)
+    }
+}
+
 impl ChunkName {
-    pub(super) fn path(&self, timeline: TimelineId) -> String {
+    pub(crate) fn path(&self, timeline: TimelineId) -> String {
         format!("{}/{}", chunks_of(timeline), self.file_name())
     }
 
-    fn file_name(&self) -> String {
+    pub(super) fn file_name(&self) -> String {
         let Self { after, last, seen_ms, span: Span { from_ms, to_ms }, writer } = self;
         format!("{last:019}-{after}-{seen_ms}-{from_ms}-{to_ms}-{writer:08x}")
     }
@@ -221,17 +265,29 @@ impl ChunkName {
     pub(super) fn holds(&self, revision: i64) -> bool {
         self.after < revision && revision <= self.last
     }
+
+    /// Returns the last time in the name.
+    pub(crate) fn latest_ms(&self) -> i64 {
+        self.seen_ms.max(self.span.to_ms)
+    }
+
+    /// Whether this chunk has all revisions and times of another chunk, so that it can replace that chunk.
+    pub(super) fn covers(&self, other: &Self) -> bool {
+        let is_same_span = self.writer == other.writer && self.span.from_ms == other.span.from_ms;
+        let has_revisions = self.after <= other.after && other.last <= self.last;
+        is_same_span && has_revisions && other.span.to_ms <= self.span.to_ms
+    }
 }
 
 pub(super) fn chunks_of(timeline: TimelineId) -> String {
-    format!("chunks/{timeline}")
+    format!("{CHUNKS}/{timeline}")
 }
 
 fn is_named(path: &str, name: &str) -> bool {
     path.split_once('/').is_some_and(|(_, own)| own == name)
 }
 
-fn fields<const N: usize>(text: &str) -> Option<[&str; N]> {
+pub(super) fn fields<const N: usize>(text: &str) -> Option<[&str; N]> {
     text.split('-').collect::<Vec<_>>().try_into().ok()
 }
 
@@ -243,7 +299,7 @@ fn revision(text: &str) -> Option<i64> {
     text.parse().ok().filter(|revision| (1..=REVISION_MAX).contains(revision))
 }
 
-fn time(text: &str) -> Option<i64> {
+pub(super) fn time(text: &str) -> Option<i64> {
     text.parse().ok().filter(|time_ms| (0..=TIME_MS_MAX).contains(time_ms))
 }
 

@@ -1,38 +1,29 @@
-//! Creates the data directory of a member from a base and the chunks after it.
+//! Reads the state at a revision from a base and the chunks after it.
 //!
 //! A day of history may be far larger than a member's quota. So a restore writes only the rows that a compaction at
 //! the target would leave, in two passes:
 //!
 //! 1. Find the last row of each key. This pass checks every object, and writes nothing.
 //! 2. Read the objects that have such rows again, and write those rows.
-//!
-//! Rows, users and the IDs of leases depend only on the target, not on the base or on the choice among overlapping
-//! chunks. So members that are restored apart accept each other.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::sync::Arc;
 
-use bytes::Bytes;
+use futures_util::future::join;
 use futures_util::{StreamExt as _, stream};
 use tokio::sync::mpsc;
 
-use super::base::OpenBase;
 use super::chunk::Chunk;
-use super::target::Point;
+use super::target::{Point, Target};
 use super::{
-    Archive, ArchiveError, BaseName, ChunkName, NO_ROWS, READS_IN_FLIGHT, blocking, usable,
+    Archive, ArchiveError, ChunkName, LiveKeys, READS_IN_FLIGHT, Signature, Snapshot, TimelineId,
+    usable,
 };
 use crate::backup::location::Progress;
-use crate::backup::restore::{
-    BYTES_PER_PART, Checksum, Extent, PARTS_AHEAD, ROWS_PER_PART, check_empty, create_member,
-    revision_of,
-};
-use crate::backup::{BackupRestoreError, RestoreOptions, Restored};
+use crate::backup::restore::{BYTES_PER_PART, ROWS_PER_PART, revision_of};
 use crate::mvcc::{Revision, Row, stored};
-use crate::runtime::Setup;
-use crate::state_machine::{Table, TableRow};
 use crate::storage::backup::{Image, ImageError};
-use crate::storage::etcd::{lease_record, read_lease_ttls, read_users};
-use crate::storage::state::{StatePart, StateReceiver};
+use crate::storage::etcd::read_lease_ttls;
 
 /// The TTL of a lease that had expired before an archiver saw it.
 const EXPIRED_LEASE_TTL_S: i64 = 60;
@@ -47,6 +38,16 @@ pub(crate) struct Report {
     pub(crate) written: Box<Progress>,
     /// Takes the reason why an object is skipped.
     pub(crate) skipped: fn(&str),
+    /// Takes a fact that the user should know before relying on the restore.
+    pub(crate) noted: fn(&str),
+}
+
+impl Report {
+    fn silent() -> Self {
+        let ignored = || -> Box<Progress> { Box::new(|_, _| {}) };
+        let (skipped, noted) = (|_: &str| {}, |_: &str| {});
+        Self { downloaded: ignored(), replayed: ignored(), written: ignored(), skipped, noted }
+    }
 }
 
 /// The last row of a key.
@@ -64,15 +65,19 @@ struct Version {
 struct Keys {
     target: i64,
     last_rows: HashMap<Box<[u8]>, Version>,
-    /// The revision that the keys have reached, and its fingerprint.
+    /// The revision that the keys have reached, and its signature.
     revision: i64,
-    fingerprint: u32,
+    signature: Signature,
+    /// The last revision at which the cluster is known to have had the timeline's users.
+    users_revision: i64,
 }
 
 impl Keys {
-    fn of_base(image: &Image, base: &BaseName, target: i64) -> Result<Self, ImageError> {
-        let (revision, fingerprint) = (base.identity.revision, base.identity.fingerprint);
-        let mut keys = Self { target, last_rows: HashMap::new(), revision, fingerprint };
+    fn of_base(base: &Snapshot, signature: Signature, target: i64) -> Result<Self, ImageError> {
+        let image: &Image = &base.image;
+        let revision = base.identity.revision;
+        let last_rows = HashMap::new();
+        let mut keys = Self { target, last_rows, revision, signature, users_revision: revision };
         let ttls: HashMap<i64, i64> = read_lease_ttls(image)?.into_iter().collect();
         let mut records = image.records("key");
         while let Some((key, bytes)) = records.next_record()? {
@@ -104,8 +109,7 @@ impl Keys {
 
     /// Applies the new revisions of a chunk, up to the target. Refuses a chunk of another history.
     fn apply(&mut self, chunk: &Chunk) -> Result<(), String> {
-        let found = chunk.fingerprint(self.revision).expect("the chain has no hole");
-        if found != self.fingerprint && found != NO_ROWS && self.fingerprint != NO_ROWS {
+        if chunk.signature(self.revision).matches(self.signature) == Some(false) {
             return Err(format!("the archive has two histories at revision {}", self.revision));
         }
         let new = self.revision + 1..=self.target;
@@ -115,26 +119,43 @@ impl Keys {
                 let revision = Revision::new(main, sub);
                 self.set(&change.key, Version { revision, row_bytes, lease, ttl_s });
             }
-            (self.revision, self.fingerprint) = (main, entry.fingerprint);
+            self.revision = main;
+            self.signature = chunk.signature(main);
+            if !entry.has_unsure_users {
+                self.users_revision = main;
+            }
         }
         Ok(())
     }
 }
 
 /// The result of the first pass.
-struct Plan {
-    base: OpenBase,
+pub(crate) struct Plan {
+    pub(crate) base: Arc<Snapshot>,
     /// The revisions of the rows to write, ascending.
-    rows: Vec<Revision>,
-    size_bytes: u64,
+    pub(super) rows: Vec<Revision>,
+    pub(super) size_bytes: u64,
     /// The TTL of each lease that a key names.
-    leases: BTreeMap<i64, i64>,
+    pub(super) leases: BTreeMap<i64, i64>,
+    /// Names the users of the restore, if the cluster may have had other users at the target.
+    pub(crate) users_note: Option<String>,
+    fingerprint: u32,
     /// The chunks that have any of the rows, each with the revision after which it was used.
     chunks: Vec<(i64, ChunkName)>,
 }
 
 impl Plan {
-    fn new(base: OpenBase, keys: Keys, mut chunks: Vec<(i64, ChunkName)>) -> Self {
+    fn new(base: Arc<Snapshot>, keys: Keys, mut chunks: Vec<(i64, ChunkName)>) -> Self {
+        let users_note = (keys.users_revision < keys.revision).then(|| {
+            format!(
+                "Users and roles are those of revision {} (auth revision {}). They changed while no archiver \
+                 was connected, perhaps before revision {}. Check them with `quorate ctl user list`.",
+                keys.users_revision,
+                base.identity.users / 2,
+                keys.revision
+            )
+        });
+        let fingerprint = keys.signature.fingerprint;
         let mut versions: Vec<Version> = keys.last_rows.into_values().collect();
         versions.sort_unstable_by_key(|version| version.revision);
         let mut leases = BTreeMap::new();
@@ -149,55 +170,53 @@ impl Plan {
             let next = rows.get(rows.partition_point(|row| row.main <= *after));
             next.is_some_and(|row| row.main <= name.last)
         });
-        Self { base, rows, size_bytes, leases, chunks }
+        Self { base, rows, size_bytes, leases, users_note, fingerprint, chunks }
     }
 }
 
 impl Archive {
-    /// Creates the member of `setup` with the state at `point`.
-    pub(crate) async fn restore(
+    /// Passes each row of the state at `point` to `take`.
+    pub(crate) async fn replay(
         &self,
         point: &Point<'_>,
-        setup: Setup,
-        options: RestoreOptions,
-        mut report: Report,
-    ) -> Result<Restored, ArchiveError> {
-        check_empty(&setup)?;
-        let mut plan = self.plan(point, &mut report).await?;
-        let (users, leases) = (read_users(&plan.base.image)?, std::mem::take(&mut plan.leases));
-        let (revision, size_bytes, count) = (point.revision, plan.size_bytes, plan.rows.len());
-        let extent = Extent {
-            revision,
-            compact_scheduled: revision,
-            compact_finished: revision,
-            size_bytes,
+        mut take: impl FnMut(Row),
+    ) -> Result<Plan, ArchiveError> {
+        let mut report = Report::silent();
+        let plan = self.plan(point, &mut report).await?;
+        let (sender, mut parts) = mpsc::channel::<Vec<Row>>(1);
+        let taking = async {
+            while let Some(rows) = parts.recv().await {
+                rows.into_iter().for_each(&mut take);
+            }
         };
-        let (sender, mut parts) = mpsc::channel(PARTS_AHEAD);
-        let image = plan.base.image.clone();
-        let writing = blocking(move || {
-            // The first pass may have taken long.
-            check_empty(&setup)?;
-            create_member(&setup, users, extent.bumped(options), |receiver, checksum| {
-                write_leases(&leases, receiver, checksum)?;
-                match write_rows(&mut parts, receiver, checksum)? {
-                    // A member must not become complete after the reader has failed.
-                    rows if rows != count as u64 => Err(image.damaged("rows are missing").into()),
-                    rows => Ok(rows),
-                }
-            })
-        });
-        let parts = Parts { sender, rows: Vec::new(), bytes: 0, sent_bytes: 0, size_bytes, report };
-        let (read, written) = tokio::join!(self.read_rows(point, &plan, parts), writing);
-        read?;
-        Ok(written?)
+        join(self.read_rows(point, &plan, sender, &mut *report.written), taking).await.0?;
+        Ok(plan)
+    }
+
+    /// Computes the signature of a revision from the rows.
+    pub(super) async fn replayed_signature(
+        &self,
+        timeline: TimelineId,
+        revision: i64,
+    ) -> Result<Signature, ArchiveError> {
+        let catalog = self.catalog().await?;
+        let point = self.locate(&catalog, Target::Revision(revision), Some(timeline)).await?;
+        let mut keys = LiveKeys::new();
+        let take = |row: Row| {
+            if let Some(key) = stored::key(&row.stored).filter(|_| !row.key.is_tombstone()) {
+                keys.set(&key, Some(&row.stored));
+            }
+        };
+        let Plan { base, fingerprint, .. } = self.replay(&point, take).await?;
+        Ok(Signature { fingerprint, keys: keys.digest(), users: base.users_digest })
     }
 
     /// Runs the first pass from the newest usable base.
-    async fn plan(&self, point: &Point<'_>, report: &mut Report) -> Result<Plan, ArchiveError> {
+    pub(super) async fn plan(&self, point: &Point<'_>, report: &mut Report) -> Result<Plan, ArchiveError> {
         let Point { catalog, timeline, revision: target, .. } = *point;
         let run = timeline.runs().into_iter().find(|run| run.contains(&target));
         let usable_revisions = *run.expect("a point lies in a run").start()..=target;
-        let mut bases = catalog.bases.clone();
+        let mut bases = catalog.listing.bases.clone();
         bases.retain(|base| usable_revisions.contains(&base.identity.revision));
         bases.sort_by_key(|base| base.identity.revision);
         for name in bases.into_iter().rev() {
@@ -205,8 +224,9 @@ impl Archive {
                 continue;
             }
             let opened = async {
-                let base = self.open_base(&name, &mut *report.downloaded).await?;
-                Ok((Keys::of_base(&base.image, &name, target)?, base))
+                let (base, signature) =
+                    self.open_base(&name, Some(timeline), &mut *report.downloaded).await?;
+                Ok((Keys::of_base(&base, signature, target)?, base))
             };
             match usable(opened.await)? {
                 Ok((mut keys, base)) => {
@@ -253,12 +273,15 @@ impl Archive {
     }
 
     /// Runs the second pass. Ends early without an error if the writer has failed.
-    async fn read_rows(
+    pub(super) async fn read_rows(
         &self,
         point: &Point<'_>,
         plan: &Plan,
-        mut parts: Parts,
+        sender: mpsc::Sender<Vec<Row>>,
+        progress: &mut Progress,
     ) -> Result<(), ArchiveError> {
+        let size_bytes = plan.size_bytes;
+        let mut parts = Parts { sender, rows: Vec::new(), bytes: 0, sent_bytes: 0, size_bytes, progress };
         // Rows arrive in ascending order, except that overlapping chunks repeat some.
         let mut wanted = plan.rows.iter().peekable();
         let mut is_wanted = |revision: Revision| wanted.next_if_eq(&&revision).is_some();
@@ -287,7 +310,7 @@ impl Archive {
 }
 
 /// Returns the fewest chunks that lead from one revision towards another. `chunks` ascend.
-fn chain(
+pub(super) fn chain(
     chunks: &[ChunkName],
     skipped: &BTreeSet<ChunkName>,
     from: i64,
@@ -306,16 +329,16 @@ fn chain(
 }
 
 /// Collects rows for the writing thread.
-struct Parts {
+struct Parts<'a> {
     sender: mpsc::Sender<Vec<Row>>,
     rows: Vec<Row>,
     bytes: usize,
     sent_bytes: u64,
     size_bytes: u64,
-    report: Report,
+    progress: &'a mut Progress,
 }
 
-impl Parts {
+impl Parts<'_> {
     /// Returns whether the writer takes more rows.
     async fn push(&mut self, row: Row) -> bool {
         self.bytes += row.stored.len();
@@ -325,45 +348,8 @@ impl Parts {
 
     async fn flush(&mut self) -> bool {
         self.sent_bytes += std::mem::take(&mut self.bytes) as u64;
-        (self.report.written)(self.sent_bytes.min(self.size_bytes), self.size_bytes);
+        (self.progress)(self.sent_bytes.min(self.size_bytes), self.size_bytes);
         self.rows.is_empty() || self.sender.send(std::mem::take(&mut self.rows)).await.is_ok()
     }
 }
 
-fn write_leases(
-    leases: &BTreeMap<i64, i64>,
-    receiver: &mut StateReceiver,
-    checksum: &mut Checksum,
-) -> Result<(), BackupRestoreError> {
-    let mut leases = leases.iter().peekable();
-    while leases.peek().is_some() {
-        let record = |(id, ttl_s): (&i64, &i64)| {
-            let key = Bytes::copy_from_slice(&id.to_be_bytes());
-            // One archiver may have seen a lease that another found expired. So the description omits the TTL.
-            // Members may differ in it, because only the leader expires leases.
-            checksum.add(&key);
-            TableRow { table: Table::Leases, key, value: Some(lease_record(*id, *ttl_s)) }
-        };
-        let records = leases.by_ref().take(ROWS_PER_PART).map(record).collect();
-        receiver.append(&StatePart { records, rows: Vec::new() })?;
-    }
-    Ok(())
-}
-
-/// Returns the number of rows.
-fn write_rows(
-    parts: &mut mpsc::Receiver<Vec<Row>>,
-    receiver: &mut StateReceiver,
-    checksum: &mut Checksum,
-) -> Result<u64, BackupRestoreError> {
-    let mut count = 0;
-    while let Some(rows) = parts.blocking_recv() {
-        for row in &rows {
-            checksum.add(row.key.as_bytes());
-            checksum.add(&row.stored);
-        }
-        count += rows.len() as u64;
-        receiver.append(&StatePart { records: Vec::new(), rows })?;
-    }
-    Ok(count)
-}

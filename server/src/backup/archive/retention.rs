@@ -5,20 +5,34 @@
 //! after                                [saved] .....
 //! ```
 //!
-//! The order is: the snapshot, the archiver's older bases, chunks, and last the link to the snapshot. So a killed
-//! command leaves no base without its chunks, and a repeated command still finds the time of the snapshot.
+//! A base goes only after the base that takes its place was read and found intact. Otherwise an archiver's base stays,
+//! and a saved snapshot stays as a copy in the archive. Several commands may run at once: each relies on the next
+//! newer base, and so does the command that deletes that base.
+//!
+//! The order is: copies, the snapshot, the archiver's older bases, chunks, and last the link to the snapshot. So a
+//! killed command leaves no base without its chunks, and a repeated command still finds the rank of the snapshot.
 //!
 //! A running archiver is safe, too. Only listed objects are deleted, and a new base needs no chunk that is older than
 //! an existing base. Any failure to read the archive ends the command before its next deletion.
 
-use std::collections::BTreeMap;
-use std::io::ErrorKind;
+use std::collections::{BTreeMap, BTreeSet};
 
 use futures_util::{StreamExt as _, stream};
 
-use super::catalog::Timeline;
-use super::{Archive, ArchiveError, BaseName, Catalog, ChunkName, READS_IN_FLIGHT, Reason, usable};
-use crate::backup::location::{Location, LocationError};
+use super::signature::UNKNOWN;
+use super::timeline::Timeline;
+use super::{
+    Archive, ArchiveError, BaseName, Catalog, Note, READS_IN_FLIGHT, TimelineId, usable,
+};
+
+/// The objects that may go with a snapshot.
+#[derive(Debug, Default)]
+pub(crate) struct Expiry {
+    links: Vec<BaseName>,
+    bases: Vec<BaseName>,
+    /// The reasons why history stays, and the defects that were found.
+    pub(crate) warnings: Vec<String>,
+}
 
 /// The objects that were deleted besides the snapshot.
 #[derive(Debug, Default)]
@@ -27,133 +41,348 @@ pub(crate) struct Deleted {
     pub(crate) chunks: usize,
 }
 
+/// The state of a base after a reading.
+#[derive(Clone, Copy, PartialEq)]
+enum Health {
+    Intact,
+    Corrupt,
+    Gone,
+}
+
+/// Finds the bases that must stay.
+struct Review<'a> {
+    archive: &'a Archive,
+    catalog: &'a Catalog,
+    expiry: Expiry,
+    health: BTreeMap<BaseName, Health>,
+}
+
 impl Archive {
-    pub(crate) async fn delete(&self, snapshot: &Location) -> Result<Deleted, ArchiveError> {
-        let relative = self.relative(snapshot)?;
-        let exists = match self.check_format().await {
-            Err(ArchiveError::Absent(_)) => false,
-            checked => checked.map(|()| true)?,
+    /// Prepares the deletion of the snapshot at a relative location. Afterwards the caller may delete that snapshot.
+    pub(crate) async fn expire(&self, relative: &str) -> Result<Expiry, ArchiveError> {
+        let catalog = match self.catalog().await {
+            Err(ArchiveError::Absent(_)) => return Ok(Expiry::default()),
+            catalog => catalog?,
         };
-        match snapshot.delete().await {
-            Err(LocationError::File { error, .. }) if error.kind() == ErrorKind::NotFound => {}
-            deleted => deleted?,
-        }
-        if !exists {
-            return Ok(Deleted::default());
-        }
-        let catalog = self.catalog().await?;
-        let links = self.links_to(&relative, &catalog).await?;
-        // Without a link, the archive may have been moved away from its snapshots. They still need their chunks.
-        let Some(expired_ms) = links.iter().map(|link| link.time_ms).max() else {
-            return Ok(Deleted::default());
-        };
-        let mut expired = self.expired(&catalog, expired_ms).await?;
-        for timeline in current(&catalog) {
-            let kept = self.last_base(&catalog, timeline, &expired).await?;
-            expired.retain(|base| Some(*base) != kept);
-        }
-        self.folder.delete(expired.iter().map(BaseName::path).collect()).await?;
-        // Saved snapshots become roots now.
-        let catalog = if expired.is_empty() { catalog } else { self.catalog().await? };
-        let chunks = self.delete_chunks(&catalog).await?;
-        self.folder.delete(links.iter().map(BaseName::path).collect()).await?;
-        self.folder.remove_leftovers();
-        Ok(Deleted { bases: expired.len(), chunks })
-    }
-
-    /// Returns the archiver's bases up to a time. Returns none while an older snapshot exists: its user still
-    /// wants that history.
-    async fn expired(&self, catalog: &Catalog, ms: i64) -> Result<Vec<BaseName>, ArchiveError> {
-        let older = catalog.bases.iter().filter(|base| base.time_ms <= ms);
-        let (saved, own): (Vec<BaseName>, Vec<BaseName>) = older.partition(|base| base.is_saved);
-        for base in &saved {
-            if self.exists(base).await? {
-                return Ok(Vec::new());
-            }
-        }
-        Ok(own)
-    }
-
-    async fn links_to(
-        &self,
-        relative: &str,
-        catalog: &Catalog,
-    ) -> Result<Vec<BaseName>, ArchiveError> {
-        let saved = catalog.bases.iter().filter(|base| base.is_saved).copied();
+        let mut expiry = Expiry::default();
+        let mut is_ranked = true;
+        let saved = catalog.listing.bases.iter().filter(|base| base.is_saved).copied();
         let read = async |base| (self.link(&base).await, base);
-        let (mut links, mut found) =
-            (stream::iter(saved).map(read).buffered(READS_IN_FLIGHT), Vec::new());
+        let mut links = stream::iter(saved).map(read).buffered(READS_IN_FLIGHT);
         while let Some((link, base)) = links.next().await {
-            found.extend(usable(link)?.is_ok_and(|link| link.location == relative).then_some(base));
+            match usable(link)? {
+                Ok(link) if link.location == relative => {
+                    expiry.links.push(base);
+                    is_ranked &= link.keys_digest != UNKNOWN;
+                }
+                Ok(_) => {}
+                Err(_) if self.folder.size(&base.path()).await?.is_none() => {}
+                Err(defect) => expiry.warnings.push(format!("{defect}; delete that object")),
+            }
         }
-        Ok(found)
+        // Without a link, the archive may have been moved away from its snapshots. They still need their chunks.
+        let Some(&deleted) = expiry.links.iter().max_by_key(|link| link.timeline) else {
+            if self.folder.size(relative).await?.is_some() {
+                let warning = "no history expires, because the archive has no link to this snapshot";
+                expiry.warnings.push(format!("{warning}; save snapshots with --archive"));
+            }
+            return Ok(expiry);
+        };
+        match self.older_snapshot(&catalog, &deleted, &expiry.links).await? {
+            Some(older) => expiry.warnings.push(format!(
+                "the history stays for the older snapshot {older}; delete that snapshot with --archive"
+            )),
+            None => expiry.bases = expired(&catalog, &deleted, is_ranked),
+        }
+        let mut review = Review { archive: self, catalog: &catalog, expiry, health: BTreeMap::new() };
+        review.run().await?;
+        Ok(review.expiry)
     }
 
-    /// Returns the expired base that must stay, because no other base leads to the newest state of a timeline.
-    async fn last_base(
+    /// Returns the location of a snapshot that was saved before the `deleted` one. Its user still wants that history.
+    async fn older_snapshot(
         &self,
         catalog: &Catalog,
-        timeline: &Timeline,
-        expired: &[BaseName],
-    ) -> Result<Option<BaseName>, ArchiveError> {
-        let mut runs = timeline.runs().into_iter();
-        let Some(run) = runs.rfind(|run| timeline.root(run).is_some()) else { return Ok(None) };
-        let mut last = None;
-        for base in catalog.bases.iter().filter(|base| run.contains(&base.identity.revision)) {
-            if self.belongs(base, timeline).await? && self.exists(base).await? {
-                if !expired.contains(base) {
-                    return Ok(None);
-                }
-                last = Some(*base);
+        deleted: &BaseName,
+        links: &[BaseName],
+    ) -> Result<Option<String>, ArchiveError> {
+        let others = catalog.listing.bases.iter().filter(|it| it.is_saved && !links.contains(it));
+        for base in others.filter(|base| base.timeline.rank() <= deleted.timeline.rank()) {
+            if let Ok(Some(location)) = usable(self.snapshot_of(base).await)? {
+                return Ok(Some(location));
             }
         }
-        Ok(last)
+        Ok(None)
     }
 
-    /// Returns the number of deleted chunks.
-    async fn delete_chunks(&self, catalog: &Catalog) -> Result<usize, ArchiveError> {
-        let (current, mut count) = (current(catalog), 0);
+    /// Deletes the expired objects, once the snapshot is gone.
+    pub(crate) async fn delete(&self, expiry: &Expiry) -> Result<Deleted, ArchiveError> {
+        if expiry.links.is_empty() {
+            return Ok(Deleted::default());
+        }
+        self.folder.delete(expiry.bases.iter().map(BaseName::path).collect()).await?;
+        // Saved snapshots become roots now.
+        let catalog = self.catalog().await?;
+        let mut gone: BTreeSet<Note> =
+            expiry.bases.iter().chain(&expiry.links).copied().map(Note::Base).collect();
+        let chunks = self.delete_chunks(&catalog, &mut gone).await?;
+        self.folder.delete(expiry.links.iter().map(BaseName::path).collect()).await?;
+        let notes = catalog.listing.notes.iter().filter(|note| gone.contains(note));
+        self.folder.delete(notes.map(Note::path).collect()).await?;
+        self.folder.remove_leftovers();
+        Ok(Deleted { bases: expiry.bases.len(), chunks })
+    }
+
+    /// Returns the number of deleted chunks. Adds the notes that have lost their meaning to `gone`.
+    async fn delete_chunks(
+        &self,
+        catalog: &Catalog,
+        gone: &mut BTreeSet<Note>,
+    ) -> Result<usize, ArchiveError> {
+        let current = current(catalog);
+        let mut count = 0;
+        // The first revision that each remaining timeline needs.
+        let mut remaining: BTreeMap<TimelineId, i64> = BTreeMap::new();
         for timeline in &catalog.timelines {
-            let unneeded = match timeline.extent() {
-                Some(extent) => unneeded(&timeline.chunks, *extent.start()),
+            let id = timeline.name.id;
+            let first = match timeline.extent() {
+                Some(extent) => *extent.start(),
                 // An archiver may be taking the first base.
-                None if current.iter().any(|it| it.name == timeline.name) => continue,
-                None => timeline.chunks.clone(),
+                None if current.contains(&id) => 0,
+                None => i64::MAX,
             };
+            // A chunk that ends at the base stays, because it proves that the base belongs to the timeline.
+            let unneeded = timeline.chunks.iter().filter(|chunk| chunk.last < first);
+            let unneeded: Vec<String> = unneeded.map(|chunk| chunk.path(id)).collect();
             count += unneeded.len();
-            self.folder
-                .delete(unneeded.iter().map(|it| it.path(timeline.name.id)).collect())
-                .await?;
-            if timeline.bases.is_empty() {
+            self.folder.delete(unneeded).await?;
+            if first == i64::MAX {
                 self.folder.delete(vec![timeline.name.path()]).await?;
+            } else {
+                remaining.insert(id, first);
             }
         }
+        // A user can repair an orphan, so it stays as long as any older timeline.
+        let oldest = remaining.keys().next().copied();
+        for (id, chunks) in &catalog.orphans {
+            let has_base = catalog.listing.bases.iter().any(|base| base.timeline == *id);
+            if has_base || !current.iter().any(|it| it > id) || oldest.is_some_and(|it| it < *id) {
+                remaining.insert(*id, 0);
+            } else {
+                count += chunks.len();
+                self.folder.delete(chunks.iter().map(|chunk| chunk.path(*id)).collect()).await?;
+            }
+        }
+        gone.extend(catalog.listing.notes.iter().filter(|note| match note {
+            Note::Base(_) => false,
+            Note::Chunk(id, chunk) => remaining.get(id).is_none_or(|first| chunk.last < *first),
+            Note::Clock(id, _) => remaining.keys().all(|other| other.rank() >= id.rank()),
+        }));
         Ok(count)
     }
 }
 
-/// Returns the timelines that an archiver may be writing, and the newest timeline that has a base.
-fn current(catalog: &Catalog) -> Vec<&Timeline> {
-    let followed = || catalog.timelines.iter().filter(|it| it.name.reason != Reason::Saved);
-    let current = [
-        followed().max_by_key(|timeline| timeline.name.id),
-        followed().max_by_key(|timeline| timeline.recency()),
-        followed().filter(|it| !it.bases.is_empty()).max_by_key(|timeline| timeline.recency()),
-    ];
-    current.into_iter().flatten().collect()
+impl Review<'_> {
+    async fn run(&mut self) -> Result<(), ArchiveError> {
+        let current = current(self.catalog);
+        for timeline in self.catalog.timelines.iter().filter(|timeline| !timeline.is_saved()) {
+            self.secure(timeline, current.contains(&timeline.name.id)).await?;
+        }
+        self.refuse_to_leave_only_corrupt_bases().await
+    }
+
+    fn is_going(&self, base: &BaseName) -> bool {
+        self.expiry.links.contains(base) || self.expiry.bases.contains(base)
+    }
+
+    /// Keeps each base without which the remaining bases of a timeline could not restore their revisions.
+    async fn secure(&mut self, timeline: &Timeline, is_current: bool) -> Result<(), ArchiveError> {
+        let mut candidates = self.catalog.listing.bases.clone();
+        candidates.retain(|base| base.may_belong_to(&timeline.name));
+        if !candidates.iter().any(|base| self.is_going(base)) {
+            return Ok(());
+        }
+        let mut bases = Vec::new();
+        for base in candidates {
+            if self.archive.exists(&base).await? && self.archive.belongs(&base, timeline).await? {
+                bases.push(base);
+            }
+        }
+        // At one revision, the archiver's base is tried first, because it needs no copy.
+        bases.sort_by_key(|base| (base.identity.revision, !base.is_saved));
+        let (going, mut staying): (Vec<BaseName>, Vec<BaseName>) =
+            bases.iter().partition(|base| self.is_going(base));
+        for base in going.into_iter().rev() {
+            let is_needed = self.is_needed(&base, &staying, timeline, is_current).await?;
+            if is_needed && self.health(&base, Some(timeline)).await? == Health::Intact {
+                let kept = self.keep(base, timeline).await?;
+                self.health.insert(kept, Health::Intact);
+                staying.push(kept);
+                staying.sort_by_key(|base| base.identity.revision);
+            }
+        }
+        Ok(())
+    }
+
+    async fn is_needed(
+        &mut self,
+        base: &BaseName,
+        staying: &[BaseName],
+        timeline: &Timeline,
+        is_current: bool,
+    ) -> Result<bool, ArchiveError> {
+        let revision = base.identity.revision;
+        let (older, newer) =
+            staying.split_at(staying.partition_point(|it| it.identity.revision < revision));
+        let next = self.first_existing(newer.iter(), timeline).await?;
+        match next {
+            Some((_, Health::Corrupt)) => return Ok(true),
+            Some((next, _)) if next == revision => return Ok(false),
+            _ => {}
+        }
+        let run = timeline.runs().into_iter().find(|run| run.contains(&revision));
+        Ok(match self.first_existing(older.iter().rev(), timeline).await? {
+            // The history since an older base stays restorable.
+            Some((previous, health)) => {
+                health != Health::Intact || run.is_none_or(|run| !run.contains(&previous))
+            }
+            // The archiver's last base stays. After the last saved snapshot, a running archiver takes a new base.
+            None => next.is_none() && is_current && !base.is_saved,
+        })
+    }
+
+    /// Returns the first revision among `bases` that has an existing base, and whether any of those bases is intact.
+    async fn first_existing(
+        &mut self,
+        bases: impl Iterator<Item = &BaseName>,
+        timeline: &Timeline,
+    ) -> Result<Option<(i64, Health)>, ArchiveError> {
+        let mut corrupt = None;
+        for base in bases {
+            let revision = base.identity.revision;
+            if corrupt.is_some_and(|corrupt| corrupt != revision) {
+                break;
+            }
+            match self.health(base, Some(timeline)).await? {
+                Health::Intact => return Ok(Some((revision, Health::Intact))),
+                Health::Corrupt => corrupt = Some(revision),
+                Health::Gone => {}
+            }
+        }
+        Ok(corrupt.map(|revision| (revision, Health::Corrupt)))
+    }
+
+    /// Spares a base, and returns the name under which it stays.
+    async fn keep(&mut self, base: BaseName, timeline: &Timeline) -> Result<BaseName, ArchiveError> {
+        if !base.is_saved {
+            self.expiry.bases.retain(|expired| *expired != base);
+            return Ok(base);
+        }
+        let archive = self.archive;
+        let time_ms = archive.time_in(&base, timeline).await?.unwrap_or(base.time_ms);
+        let copy = BaseName { time_ms, timeline: timeline.name.id, is_saved: false, ..base };
+        // A repeated command finds its own copy among the expired bases.
+        self.expiry.bases.retain(|expired| *expired != copy);
+        let (snapshot, _) = archive.open_base(&base, Some(timeline), &mut |_, _| {}).await?;
+        archive.add_base_with(archive.keys_for_copies().await?, &copy, &snapshot).await?;
+        archive.open_base(&copy, Some(timeline), &mut |_, _| {}).await?;
+        self.expiry.warnings.push(format!(
+            "no other intact base leads to revision {}, so the archive keeps a copy of the snapshot",
+            base.identity.revision
+        ));
+        Ok(copy)
+    }
+
+    /// Covers the snapshots that share no timeline, as when no archiver ran between them.
+    async fn refuse_to_leave_only_corrupt_bases(&mut self) -> Result<(), ArchiveError> {
+        let (going, mut staying): (Vec<BaseName>, Vec<BaseName>) =
+            self.catalog.listing.bases.iter().partition(|base| self.is_going(base));
+        let is_safe = |(base, health): (&BaseName, &Health)| {
+            *health == Health::Intact && !self.is_going(base)
+        };
+        if self.health.iter().any(is_safe) {
+            return Ok(());
+        }
+        staying.sort_by_key(|base| base.timeline);
+        let mut has_corrupt = false;
+        for base in staying.iter().rev() {
+            match self.health(base, None).await? {
+                Health::Intact => return Ok(()),
+                health => has_corrupt |= health == Health::Corrupt,
+            }
+        }
+        for base in going.iter().filter(|_| has_corrupt) {
+            if self.health(base, None).await? == Health::Intact {
+                let defects = self.expiry.warnings.join("; ");
+                return Err(ArchiveError::Refused(format!(
+                    "nothing was deleted, because all other bases are corrupt ({defects}); save a new snapshot \
+                     with --archive first"
+                )));
+            }
+        }
+        Ok(())
+    }
+
+    /// Reads a base once. Notes a defect, so that `status` and the archiver learn of it.
+    async fn health(
+        &mut self,
+        base: &BaseName,
+        timeline: Option<&Timeline>,
+    ) -> Result<Health, ArchiveError> {
+        if let Some(health) = self.health.get(base) {
+            return Ok(*health);
+        }
+        let archive = self.archive;
+        let health = match usable(archive.open_base(base, timeline, &mut |_, _| {}).await)? {
+            Ok(_) => Health::Intact,
+            Err(_) if !archive.exists(base).await? => Health::Gone,
+            Err(defect) => {
+                self.expiry.warnings.push(defect);
+                if let Err(error) = archive.add_note(&Note::Base(*base)).await {
+                    self.expiry.warnings.push(error.to_string());
+                }
+                Health::Corrupt
+            }
+        };
+        self.health.insert(*base, health);
+        Ok(health)
+    }
 }
 
-/// Returns the chunks before the first base, and the heartbeats that a later heartbeat repeats.
+/// Returns the archiver's bases from before a saved snapshot.
 ///
-/// A chunk that ends at the base stays, because it proves that the base belongs to the timeline.
-fn unneeded(chunks: &[ChunkName], first_base: i64) -> Vec<ChunkName> {
-    let heartbeat = |it: &ChunkName| (it.after == it.last).then_some((it.last, it.span.from_ms));
-    let mut latest = BTreeMap::new();
-    for (chunk, key) in chunks.iter().filter_map(|chunk| Some((chunk, heartbeat(chunk)?))) {
-        let to_ms = latest.entry(key).or_insert(0);
-        *to_ms = chunk.span.to_ms.max(*to_ms);
-    }
-    let is_repeated =
-        |it: &ChunkName| heartbeat(it).is_some_and(|key| it.span.to_ms < latest[&key]);
-    chunks.iter().filter(|it| it.last < first_base || is_repeated(it)).copied().collect()
+/// Release 0.2 gave a snapshot no rank, so its time counts instead.
+fn expired(catalog: &Catalog, deleted: &BaseName, is_ranked: bool) -> Vec<BaseName> {
+    let rank = deleted.timeline.rank();
+    let earlier = catalog.timelines.iter().filter(|it| !it.is_saved() && !it.is_empty());
+    let last_rank = earlier.map(|it| it.name.id.rank()).filter(|other| *other < rank).max();
+    let is_expired = |base: &&BaseName| {
+        if !is_ranked {
+            return base.time_ms <= deleted.time_ms;
+        }
+        // An archiver may have gone on with the last timeline after the snapshot.
+        let has_ended = Some(base.timeline.rank()) < last_rank;
+        base.timeline.rank() < rank && (has_ended || base.identity.revision <= deleted.identity.revision)
+    };
+    catalog.listing.bases.iter().filter(|base| !base.is_saved).filter(is_expired).copied().collect()
+}
+
+/// Returns the timelines that an archiver may be writing, and the newest timelines that have a base.
+fn current(catalog: &Catalog) -> Vec<TimelineId> {
+    let followed = || catalog.timelines.iter().filter(|timeline| !timeline.is_saved());
+    let based = || followed().filter(|timeline| !timeline.bases.is_empty());
+    let mut current: Vec<TimelineId> = Vec::new();
+    // Two archivers that begin at the same time give their timelines one rank.
+    let ranks = [followed().next_back(), based().next_back()].map(|it| Some(it?.name.id.rank()));
+    current.extend(followed().map(|it| it.name.id).filter(|id| ranks.contains(&Some(id.rank()))));
+    // A timeline of a lower rank may have outlived them, unless its clock was wrong.
+    let is_trusted = |timeline: &&Timeline| {
+        catalog.setbacks().all(|(later, _)| later.rank() <= timeline.name.id.rank())
+    };
+    let by_clock = [
+        followed().filter(is_trusted).max_by_key(|timeline| timeline.recency()),
+        based().filter(is_trusted).max_by_key(|timeline| timeline.recency()),
+    ];
+    current.extend(by_clock.into_iter().flatten().map(|timeline| timeline.name.id));
+    current
 }

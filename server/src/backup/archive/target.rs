@@ -4,8 +4,11 @@ use std::cmp::Reverse;
 
 use chrono::DateTime;
 
-use super::catalog::Timeline;
-use super::{Archive, ArchiveError, Catalog, ChunkName, Range, TimelineId, time_text, usable};
+use super::newest::Order;
+use super::timeline::Timeline;
+use super::{
+    Archive, ArchiveError, Catalog, ChunkName, DELAY_MS_MAX, Range, TimelineId, time_text, usable,
+};
 
 /// The state to restore.
 #[derive(Clone, Copy, Debug)]
@@ -39,10 +42,13 @@ impl Archive {
         target: Target<'_>,
         chosen: Option<TimelineId>,
     ) -> Result<Point<'a>, ArchiveError> {
-        let mut timelines: Vec<&Timeline> = (catalog.timelines.iter())
-            .filter(|it| !it.bases.is_empty() && chosen.is_none_or(|id| id == it.name.id))
-            .collect();
-        timelines.sort_by_cached_key(|timeline| Reverse(timeline.freshness()));
+        let Order { timelines, rival } = match chosen {
+            None => self.order(catalog).await?,
+            Some(id) => {
+                let timeline = catalog.timeline(id).filter(|it| !it.bases.is_empty());
+                Order { timelines: timeline.into_iter().collect(), rival: None }
+            }
+        };
         let Some(end) = timelines.first().and_then(|newest| newest.extent()).map(|it| *it.end())
         else {
             return Err(ArchiveError::Refused(match chosen {
@@ -52,7 +58,7 @@ impl Archive {
                 None => catalog.lack_of_bases().to_owned(),
             }));
         };
-        let lost_end = catalog.lost_end().filter(|_| chosen.is_none());
+        let lost_end = catalog.lost_end(timelines[0]).filter(|_| chosen.is_none());
         let mut point = match target {
             // An older state must not pass for the newest.
             Target::Newest if let Some(defect) = &lost_end => {
@@ -61,9 +67,13 @@ impl Archive {
                     [Some(revision_flags(end, timelines[0].name.id)), None],
                 ));
             }
+            Target::Newest if let Some(rival) = rival => {
+                let ends = [timelines[0], rival].map(|it| revision_flags(it.end(), it.name.id));
+                return Err(choice("ranks and clocks disagree on its newest timeline", &ends));
+            }
             Target::Newest => at_revision(catalog, &timelines[..1], end)?,
             Target::Revision(revision) => at_revision(catalog, &timelines, revision)?,
-            Target::Time(text) => self.at_time(catalog, &timelines, text).await?,
+            Target::Time(text) => self.at_time(catalog, &timelines, text, chosen).await?,
         };
         let cluster = point.timeline.name.cluster;
         if timelines.iter().any(|other| other.name.cluster != cluster) {
@@ -87,8 +97,13 @@ impl Archive {
         catalog: &'a Catalog,
         timelines: &[&'a Timeline],
         text: &str,
+        chosen: Option<TimelineId>,
     ) -> Result<Point<'a>, ArchiveError> {
-        let ranges: Vec<Range> = timelines.iter().flat_map(|timeline| timeline.ranges()).collect();
+        // A user who names the timeline vouches for its clock.
+        let (ranges, disputed) = match chosen {
+            Some(_) => (timelines[0].ranges(), Vec::new()),
+            None => (catalog.ranges(), catalog.disputed()),
+        };
         let ends = || ranges.iter().flat_map(|range| [range.span.from_ms, range.span.to_ms]);
         let flag = |time_ms| format!("--to-time {}", time_text(time_ms));
         let Ok(time_ms) = DateTime::parse_from_rfc3339(text).map(|time| time.timestamp_millis())
@@ -99,9 +114,14 @@ impl Archive {
                  between {first} and {last}"
             )));
         };
-        let found = ranges.iter().find(|it| (it.span.from_ms..=it.span.to_ms).contains(&time_ms));
-        let found = found.and_then(|range| {
-            Some((range, *timelines.iter().find(|timeline| timeline.name == range.timeline)?))
+        let has_time = |range: &&Range| range.span.contains(time_ms);
+        if disputed.iter().any(|range| has_time(&range)) {
+            let claims = disputed.iter().chain(&ranges).filter(has_time);
+            return Err(self.ambiguous(catalog, claims, time_ms).await);
+        }
+        let found = timelines.iter().find_map(|timeline| {
+            let range = ranges.iter().filter(has_time).find(|it| it.timeline == timeline.name)?;
+            Some((range, *timeline))
         });
         let Some((range, timeline)) = found else {
             let before = ends().filter(|end| *end < time_ms).max();
@@ -114,7 +134,35 @@ impl Archive {
             return Err(refusal(&format!("{text} {reason}"), [before.map(flag), after.map(flag)]));
         };
         let revision = self.revision_at(catalog, timeline, range, time_ms).await?;
-        Ok(Point { catalog, timeline, revision, notes: Vec::new() })
+        if let Some(older) = contradiction(timeline, revision, time_ms) {
+            let points = [older, revision].map(|it| revision_flags(it, timeline.name.id));
+            return Err(choice("the clocks of two archivers disagree on that time", &points));
+        }
+        let setbacks = catalog.setbacks().filter(|(_, disputed)| disputed.contains(time_ms));
+        let notes = setbacks.map(|(_, disputed)| {
+            let [from, to] = [disputed.to_ms, disputed.from_ms].map(time_text);
+            format!("The archiver's clock went back from {from} to {to}. This time may be wrong.")
+        });
+        Ok(Point { catalog, timeline, revision, notes: notes.collect() })
+    }
+
+    /// Returns the refusal for a time that a clock showed before it was set back.
+    async fn ambiguous(
+        &self,
+        catalog: &Catalog,
+        claims: impl Iterator<Item = &Range>,
+        time_ms: i64,
+    ) -> ArchiveError {
+        let mut points = Vec::new();
+        for range in claims {
+            let timeline = catalog.timeline(range.timeline.id).expect("a range has a timeline");
+            if let Ok(revision) = self.revision_at(catalog, timeline, range, time_ms).await {
+                points.push(revision_flags(revision, timeline.name.id));
+            }
+        }
+        points.dedup();
+        let time = time_text(time_ms);
+        choice(&format!("the archiver's clock was set back, so {time} may be wrong"), &points)
     }
 
     /// Returns the last revision that any archiver had seen at a time in `range`.
@@ -132,7 +180,7 @@ impl Archive {
         let seen =
             timeline.chunks.iter().filter(|it| it.seen_ms <= time_ms && run.contains(&it.last));
         let known = seen.map(|chunk| chunk.last).fold(root, i64::max);
-        let confirms = |it: &&ChunkName| (it.span.from_ms..=it.span.to_ms).contains(&time_ms);
+        let confirms = |it: &&ChunkName| it.span.contains(time_ms);
         let confirming: Vec<&ChunkName> = timeline.chunks.iter().filter(confirms).collect();
         // A second archiver may have seen the next revisions late. Its times alone would give too old a state.
         let mut is_certain =
@@ -143,8 +191,7 @@ impl Archive {
                 Ok(chunk) => {
                     let seen = chunk.revisions().take_while(|(_, entry)| entry.time_ms <= time_ms);
                     revision = seen.map(|(main, _)| main).fold(revision, i64::max);
-                    is_certain |= (confirming.iter())
-                        .any(|it| it.writer == name.writer || it.span.from_ms == name.span.from_ms);
+                    is_certain |= confirming.iter().any(|it| it.writer == name.writer);
                 }
                 Err(reason) => defect = reason,
             }
@@ -186,7 +233,7 @@ impl Archive {
         reached: i64,
     ) -> Option<String> {
         let mut later: Vec<_> =
-            catalog.bases.iter().filter(|it| it.identity.revision > reached).collect();
+            catalog.listing.bases.iter().filter(|it| it.identity.revision > reached).collect();
         later.sort_by_key(|base| base.identity.revision);
         for base in later {
             if matches!(self.belongs(base, timeline).await, Ok(true))
@@ -197,6 +244,13 @@ impl Archive {
         }
         None
     }
+}
+
+/// Returns an older revision that another archiver still had well after a time, by its own clock.
+fn contradiction(timeline: &Timeline, revision: i64, time_ms: i64) -> Option<i64> {
+    let later_ms = time_ms + 2 * DELAY_MS_MAX;
+    let confirming = timeline.chunks.iter().filter(|chunk| chunk.span.contains(later_ms));
+    confirming.map(|chunk| chunk.last).min().filter(|last| *last < revision)
 }
 
 /// `timelines` begins with the newest.
@@ -241,6 +295,16 @@ fn revision_flags(revision: i64, timeline: TimelineId) -> String {
     format!("--to-revision {revision} --timeline {timeline}")
 }
 
+/// Returns the refusal that leaves a choice to the user.
+fn choice(reason: &str, points: &[String]) -> ArchiveError {
+    let points: Vec<String> = points.iter().map(|flags| format!("`{flags}`")).collect();
+    let advice = "check with `quorate snapshot history`, and choose";
+    ArchiveError::Refused(match points.is_empty() {
+        true => format!("{reason}; {advice} a revision"),
+        false => format!("{reason}; {advice} {}", points.join(" or ")),
+    })
+}
+
 fn refusal(reason: &str, nearest: [Option<String>; 2]) -> ArchiveError {
     let nearest: Vec<String> = nearest.iter().flatten().map(|flags| format!("`{flags}`")).collect();
     if nearest.is_empty() {
@@ -267,22 +331,22 @@ mod tests {
         times_ms: &[i64],
         (writer, span): (u32, Span),
     ) -> String {
-        let mut draft = Draft::after(after, NO_ROWS, 0);
+        let mut draft = Draft::after(after, Default::default(), 0);
         for time_ms in times_ms {
             let mut changes = Changes::default();
             changes.delete("key".into());
             draft.push(changes, *time_ms);
         }
         let (name, content) = draft.take(span, writer);
-        archive.add_chunk(id, &name, content.encode(id, &name)).await.unwrap();
+        archive.add_chunk(id, name, content.into()).await.unwrap();
         name.path(id)
     }
 
     #[tokio::test]
     async fn time_needs_the_archiver_that_confirmed_it() {
         let folder = tempfile::tempdir().unwrap();
-        let archive = Archive::at(&Location::File(folder.path().into())).unwrap();
-        let id = TimelineId::new(None);
+        let archive = Archive::at(&Location::File(folder.path().into()), Default::default()).unwrap();
+        let id = TimelineId::above(None, 1, 1);
         let identity = Identity { revision: 1, fingerprint: NO_ROWS, users: 2 };
         let base = BaseName { time_ms: 10, identity, cluster: 1, timeline: id, is_saved: false };
         archive.create().await.unwrap();

@@ -1,12 +1,15 @@
-//! Reads every base and every chunk of an archive, and checks that they fit together.
+//! Reads every base and every chunk of an archive, checks that they fit together, and notes the defects.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use futures_util::{StreamExt as _, stream};
 
-use super::catalog::Timeline;
 use super::chunk::{Chunk, extend_fingerprint};
-use super::{Archive, ArchiveError, Catalog, NO_ROWS, READS_IN_FLIGHT, usable};
+use super::timeline::Timeline;
+use super::{
+    Archive, ArchiveError, BaseName, Catalog, ChunkName, MISSING, NO_ROWS, Note, READS_IN_FLIGHT,
+    Signature, usable,
+};
 use crate::backup::location::Progress;
 
 /// The result of a verification.
@@ -15,62 +18,102 @@ pub(crate) struct Findings {
     pub(crate) bases: u64,
     pub(crate) chunks: u64,
     pub(crate) defects: Vec<String>,
+    /// Why nothing can be restored, if that is so.
+    pub(crate) lack: Option<&'static str>,
+    /// Why the notes in the archive could not be brought up to date.
+    pub(crate) unrecorded: Option<String>,
+    notes: BTreeSet<Note>,
 }
 
 impl Archive {
     /// Calls `progress` with the number of objects that were read.
-    pub(crate) async fn verify(
-        &self,
-        catalog: &Catalog,
-        progress: &mut Progress,
-    ) -> Result<Findings, ArchiveError> {
+    pub(crate) async fn verify(&self, progress: &mut Progress) -> Result<Findings, ArchiveError> {
+        let catalog = self.catalog().await?;
         let mut findings = Findings::default();
         let chunks: usize = catalog.timelines.iter().map(|timeline| timeline.chunks.len()).sum();
-        let total = (catalog.bases.len() + chunks) as u64;
-        for base in &catalog.bases {
-            let checked = async {
-                // A snapshot that a user has deleted is no base any more.
-                if self.snapshot_of(base).await?.is_some() {
-                    self.open_base(base, &mut |_, _| {}).await?;
-                    findings.bases += 1;
-                }
-                Ok(())
-            };
-            let checked = usable(checked.await)?;
-            findings.defects.extend(checked.err());
+        let total = (catalog.listing.bases.len() + chunks) as u64;
+
+        // Read each object. Retention may delete some of them meanwhile, which is no defect.
+        for base in &catalog.listing.bases {
+            match usable(self.verify_base(base, &catalog).await)? {
+                Ok(exists) => findings.bases += u64::from(exists),
+                Err(_) if self.folder.size(&base.path()).await?.is_none() => {}
+                Err(defect) => findings.add(Note::Base(*base), defect),
+            }
             progress(findings.bases, total);
         }
         for timeline in &catalog.timelines {
+            let id = timeline.name.id;
             let mut joints = joints(timeline);
-            let read = |name: &_| self.chunk(timeline.name.id, *name, true);
+            let read = async |name: &ChunkName| (*name, self.chunk(id, *name, true).await);
             let mut chunks = stream::iter(&timeline.chunks).map(read).buffered(READS_IN_FLIGHT);
-            while let Some(chunk) = chunks.next().await {
+            while let Some((name, chunk)) = chunks.next().await {
+                if matches!(&chunk, Err(ArchiveError::Unusable { reason, .. }) if reason == MISSING) {
+                    continue;
+                }
                 let checked = usable(chunk)?.and_then(|chunk| {
-                    let path = chunk.name.path(timeline.name.id);
-                    check(&chunk, &mut joints).map_err(|reason| format!("{path} {reason}"))
+                    check(&chunk, &mut joints).map_err(|reason| format!("{} {reason}", name.path(id)))
                 });
-                findings.defects.extend(checked.err());
+                if let Err(defect) = checked {
+                    findings.add(Note::Chunk(id, name), defect);
+                }
                 findings.chunks += 1;
                 progress(findings.bases + findings.chunks, total);
             }
         }
-        findings.defects.extend(catalog.missing().iter().map(|(id, revisions)| {
-            let (from, to) = (revisions.start(), revisions.end());
-            format!("the chunks of revisions {from} to {to} are missing in timeline {id}")
-        }));
-        findings.defects.extend(catalog.lost_end());
+
+        // A new listing shows the objects that are missing for good.
+        let current = self.catalog().await?;
+        findings.defects.extend(current.defects());
+        for (id, revisions) in current.missing() {
+            // The note has no object. It only makes a running archiver list the chunks.
+            let name = ChunkName { after: revisions.start() - 1, last: *revisions.end(), ..ChunkName::default() };
+            findings.notes.insert(Note::Chunk(id, name));
+        }
+        match self.order(&current).await?.timelines.first() {
+            Some(newest) => findings.defects.extend(current.lost_end(newest)),
+            None => findings.lack = Some(current.lack_of_bases()),
+        }
+        let recorded = self.replace_notes(&catalog.listing.notes, &findings.notes).await;
+        findings.unrecorded = recorded.err().map(|error| error.to_string());
         Ok(findings)
+    }
+
+    /// Returns whether the base exists. A snapshot that a user has deleted is no base any more.
+    async fn verify_base(&self, base: &BaseName, catalog: &Catalog) -> Result<bool, ArchiveError> {
+        if self.snapshot_of(base).await?.is_none() {
+            return Ok(false);
+        }
+        let has_base = |timeline: &&Timeline| timeline.bases.contains(base);
+        match self.open_base(base, catalog.timelines.iter().find(has_base), &mut |_, _| {}).await {
+            Err(_) if self.snapshot_of(base).await?.is_none() => Ok(false),
+            opened => opened.map(|_| true),
+        }
+    }
+
+    /// Stores the notes of new defects, and deletes the notes of objects that were repaired.
+    async fn replace_notes(&self, old: &[Note], new: &BTreeSet<Note>) -> Result<(), ArchiveError> {
+        for note in new.iter().filter(|note| !old.contains(note)) {
+            self.add_note(note).await?;
+        }
+        let outdated = old.iter().filter(|it| !matches!(it, Note::Clock(..)) && !new.contains(it));
+        Ok(self.folder.delete(outdated.map(Note::path).collect()).await?)
     }
 }
 
-/// Returns the revisions at which a restore may pass from one object to the next, with the known fingerprints.
-fn joints(timeline: &Timeline) -> BTreeMap<i64, u32> {
-    let ends = timeline.chunks.iter().map(|chunk| (chunk.last, NO_ROWS));
-    let bases = timeline.bases.iter().map(|it| (it.identity.revision, it.identity.fingerprint));
-    ends.chain(bases).collect()
+impl Findings {
+    fn add(&mut self, note: Note, defect: String) {
+        self.notes.insert(note);
+        self.defects.push(defect);
+    }
 }
 
-fn check(chunk: &Chunk, joints: &mut BTreeMap<i64, u32>) -> Result<(), String> {
+/// Returns the revisions at which a restore may pass from one chunk to the next, each with an unknown signature.
+fn joints(timeline: &Timeline) -> BTreeMap<i64, Signature> {
+    timeline.chunks.iter().map(|chunk| (chunk.last, Signature::default())).collect()
+}
+
+fn check(chunk: &Chunk, joints: &mut BTreeMap<i64, Signature>) -> Result<(), String> {
     let mut rows = chunk.rows(|_| true).into_iter();
     for (revision, entry) in chunk.revisions() {
         let own = rows.by_ref().take(entry.changes.len());
@@ -79,10 +122,12 @@ fn check(chunk: &Chunk, joints: &mut BTreeMap<i64, u32>) -> Result<(), String> {
         }
     }
     for (revision, known) in joints.range_mut(chunk.name.after..=chunk.name.last) {
-        match chunk.fingerprint(*revision) {
-            None | Some(NO_ROWS) => {}
-            Some(found) if *known == NO_ROWS || *known == found => *known = found,
-            Some(_) => return Err(format!("has another history at revision {revision}")),
+        let found = chunk.signature(*revision);
+        if found.matches(*known) == Some(false) {
+            return Err(format!("has another history at revision {revision}"));
+        }
+        if found != Signature::default() {
+            *known = found;
         }
     }
     Ok(())

@@ -48,6 +48,17 @@ impl Bucket {
         Ok(())
     }
 
+    pub(super) async fn subfolders(
+        &self,
+        subfolder: &str,
+        found: &mut dyn FnMut(&str),
+    ) -> Result<(), LocationError> {
+        let listed = self.prefix.store.list_with_delimiter(Some(&self.path(subfolder)?)).await;
+        let listed = listed.map_err(|cause| self.failed("list", subfolder, &cause))?;
+        listed.common_prefixes.iter().filter_map(ObjectPath::filename).for_each(found);
+        Ok(())
+    }
+
     pub(super) async fn size(&self, name: &str) -> Result<Option<u64>, LocationError> {
         let object = existing(self.prefix.store.head(&self.path(name)?).await);
         Ok(object.map_err(|cause| self.failed("read", name, &cause))?.map(|object| object.size))

@@ -9,6 +9,8 @@ use bytes::Bytes;
 use super::bucket::Bucket;
 use super::directory::Directory;
 use super::{LocalFile, Location, LocationError, Progress};
+#[cfg(feature = "simulation")]
+use crate::backup::simulation::Memory;
 
 /// A directory or a prefix. A name is relative to it, has `/` as its separator, and may begin with `../`.
 ///
@@ -22,6 +24,8 @@ enum Kind {
     Directory(Directory),
     #[cfg(feature = "object-storage")]
     Bucket(Bucket),
+    #[cfg(feature = "simulation")]
+    Memory(Memory),
 }
 
 /// Calls the method of either kind.
@@ -31,6 +35,8 @@ macro_rules! either {
             Kind::Directory(directory) => directory.$method($($argument),*).await,
             #[cfg(feature = "object-storage")]
             Kind::Bucket(bucket) => bucket.$method($($argument),*).await,
+            #[cfg(feature = "simulation")]
+            Kind::Memory(memory) => memory.$method($($argument),*).await,
         }
     };
 }
@@ -48,6 +54,11 @@ impl Folder {
         Ok(Self { location: location.clone(), kind })
     }
 
+    #[cfg(feature = "simulation")]
+    pub(crate) fn in_memory(memory: Memory) -> Self {
+        Self { location: Location::Object("memory".to_owned()), kind: Kind::Memory(memory) }
+    }
+
     /// Creates a directory. Later writes do not, so that they fail if a volume is unmounted.
     pub(crate) fn create(&self) -> Result<(), LocationError> {
         self.directory().map_or(Ok(()), Directory::create)
@@ -63,7 +74,13 @@ impl Folder {
             Kind::Directory(directory) => Some(directory),
             #[cfg(feature = "object-storage")]
             Kind::Bucket(_) => None,
+            #[cfg(feature = "simulation")]
+            Kind::Memory(_) => None,
         }
+    }
+
+    pub(crate) fn is_directory(&self) -> bool {
+        self.directory().is_some()
     }
 
     /// Returns the name of `other`, if that lies outside this folder in the same file system or bucket.
@@ -87,6 +104,15 @@ impl Folder {
         found: &mut dyn FnMut(&str),
     ) -> Result<(), LocationError> {
         either!(self.list(subfolder, after, found))
+    }
+
+    /// Calls `found` with the name of each folder in a subfolder. A directory may also report empty ones.
+    pub(crate) async fn subfolders(
+        &self,
+        subfolder: &str,
+        found: &mut dyn FnMut(&str),
+    ) -> Result<(), LocationError> {
+        either!(self.subfolders(subfolder, found))
     }
 
     /// Returns the size of an object in bytes, or `None` if it does not exist.
