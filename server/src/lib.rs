@@ -54,6 +54,7 @@
 //! - [`grpc`]: headers, bodies and dispatch of RPCs. Must not decide what a caller may do.
 //! - [`api`]: the services. Must not change the state except by a request to the owner thread.
 //! - [`backup`]: restores, salvages and stores backups, and converts etcd's data. Must not change a running member.
+//! - `client`: connects and logs in to a cluster, for the commands. Must not read flags or store anything.
 //! - [`telemetry`]: logs and metrics. Must not use any other folder.
 //! - [`config`]: the settings, from flags and environment variables. Must not start anything.
 //! - [`server`]: starts and stops all parts in the right order. Must not contain any other logic.
@@ -125,6 +126,7 @@ pub mod api;
 pub mod auth;
 pub mod backup;
 pub mod cli;
+mod client;
 pub mod config;
 pub mod consensus;
 pub mod grpc;

@@ -17,7 +17,11 @@ const IMPORTS: &[(&str, &[&str])] = &[
     // The binary is a crate of its own, and sees only the public names of the library.
     ("main", &[]),
     ("lib", &[]),
-    ("cli", &["server", "backup", "runtime", "net", "config", "telemetry", "storage", "mvcc"]),
+    (
+        "cli",
+        &["server", "backup", "client", "runtime", "net", "config", "telemetry", "storage", "mvcc"],
+    ),
+    ("client", &["telemetry"]),
     (
         "server",
         &[
@@ -146,7 +150,7 @@ const CONFINED: &[(&str, &[&str])] = &[
     // `consensus` reads changes of the configuration from entries.
     (
         "quorate_proto",
-        &["cli", "grpc", "api", "peer", "storage", "state_machine", "auth", "consensus"],
+        &["cli", "client", "grpc", "api", "peer", "storage", "state_machine", "auth", "consensus"],
     ),
 ];
 

@@ -20,6 +20,7 @@ use crate::{Chain, ClientFiles, ClientTls};
 /// The longest TLS handshake. The connect timeout covers only TCP, which the kernel of a busy server answers too.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 const UNFINISHED: &str = "the server does not finish the TLS handshake";
+const LOST: &str = "the connection was lost";
 
 /// A URL with the options for dialing it. Nothing is pooled: each channel resolves the name and connects anew.
 #[derive(Clone)]
@@ -28,6 +29,7 @@ pub struct Connector {
     unix_path: Option<String>,
     address: Option<SocketAddr>,
     is_secure: bool,
+    dials_once: bool,
     tls: Option<ClientTls>,
     handshake: Arc<Mutex<Handshake>>,
 }
@@ -50,6 +52,7 @@ impl Connector {
             unix_path,
             address: None,
             is_secure,
+            dials_once: false,
             tls: None,
             handshake: Arc::default(),
         })
@@ -74,6 +77,11 @@ impl Connector {
     /// Dials `address` instead of resolving the host. TLS still verifies the host.
     pub fn at(self, address: SocketAddr) -> Self {
         Self { address: Some(address), ..self }
+    }
+
+    /// Makes each channel dial only once. After the loss of its connection, all RPCs of the channel fail.
+    pub fn dial_once(self) -> Self {
+        Self { dials_once: true, ..self }
     }
 
     /// Sets timeouts, keepalive and windows.
@@ -127,7 +135,12 @@ impl Connector {
 
     fn dialer(&self) -> BoxService<Uri, TokioIo<Dialed>, BoxError> {
         let connector = Arc::new(self.clone());
-        BoxService::new(tower::service_fn(move |_| Arc::clone(&connector).dial()))
+        let mut has_dialed = false;
+        BoxService::new(tower::service_fn(move |_| {
+            let is_refused = std::mem::replace(&mut has_dialed, true) && connector.dials_once;
+            let connector = Arc::clone(&connector);
+            async move { if is_refused { Err(LOST.into()) } else { connector.dial().await } }
+        }))
     }
 
     async fn dial(self: Arc<Self>) -> Result<TokioIo<Dialed>, BoxError> {

@@ -4,9 +4,11 @@
 //! - [`Migration`] converts the data directory of a stopped etcd.
 //! - [`salvage()`] turns the readable part of a data directory into a backup.
 //! - `archive` holds a continuous backup, and restores any of its revisions.
+//! - `encryption` encrypts snapshots and the objects of an archive.
 //! - `location` keeps backups in files and in object storage.
 
 pub(crate) mod archive;
+pub(crate) mod encryption;
 pub(crate) mod location;
 mod migrate;
 mod restore;

@@ -244,9 +244,10 @@ impl Settings {
 /// Returns whether a variable without a setting was probably meant for this program.
 ///
 /// Kubernetes sets variables like `ETCD_SERVICE_HOST` for a service named `etcd`, and images of etcd set
-/// `ETCD_VERSION`. `QUORATE_CLIENT_DIR` is for `quorate ctl` in the same container.
+/// `ETCD_VERSION`. `QUORATE_CLIENT_DIR` is for `quorate ctl` in the same container, and `QUORATE_BACKUP_KEY` for
+/// `quorate snapshot`.
 fn is_misspelled(name: &str) -> bool {
-    let foreign = ["SERVICE_", "PORT", "VERSION", "UNSUPPORTED_ARCH", "CLIENT_DIR"];
+    let foreign = ["SERVICE_", "PORT", "VERSION", "UNSUPPORTED_ARCH", "CLIENT_DIR", "BACKUP_KEY"];
     name.strip_prefix("ETCD_")
         .or_else(|| name.strip_prefix("QUORATE_"))
         .is_some_and(|rest| !foreign.iter().any(|prefix| rest.starts_with(prefix)))

@@ -23,6 +23,7 @@ use tokio_stream::StreamExt as _;
 use super::client::Connector;
 use super::variables::{self, AZURE, GCS, Provider, S3};
 use super::{LocationError, Progress, Summary};
+use crate::backup::encryption::is_encrypted_file;
 use crate::telemetry::root_cause;
 
 const PART_BYTES_MIN: u64 = 8 << 20;
@@ -158,16 +159,22 @@ impl Object {
         summary: &Summary,
         progress: &mut Progress,
     ) -> Result<(), Failure> {
+        let is_encrypted = is_encrypted_file(file)?;
         let (total, sha256) = self.send_file(&self.path, file, PARTS_IN_FLIGHT, progress).await?;
-        let manifest = serde_json::json!({
+        let mut manifest = serde_json::json!({
             "format": 1,
             "revision": summary.revision,
             "keys": summary.keys,
-            "hash": format!("{:x}", summary.hash),
             "size_bytes": total,
             "sha256": sha256,
             "created_by": format!("quorate {}", env!("CARGO_PKG_VERSION")),
         });
+        if is_encrypted {
+            // A hash of the plaintext would let a reader of the bucket test guesses about the content.
+            manifest["encryption"] = "age".into();
+        } else {
+            manifest["hash"] = format!("{:x}", summary.hash).into();
+        }
         until_signal(async {
             self.store.put(&self.manifest_path(), manifest.to_string().into()).await?;
             Ok(())

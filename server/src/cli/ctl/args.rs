@@ -10,9 +10,9 @@ use clap::builder::ValueParser;
 use clap::parser::ValueSource;
 use clap::{Arg, ArgAction, ArgMatches, Command, value_parser};
 
-use super::credentials::Credentials;
 use super::output::{Format, Output};
-use super::{Failure, say};
+use super::{Failure, login, say};
+use crate::client::Credentials;
 use crate::config::{self, boolean, duration};
 
 /// The arguments of a command that are no flags.
@@ -126,7 +126,7 @@ impl Options {
         };
         Ok(Self {
             endpoints: endpoints.filter(|endpoint| !endpoint.is_empty()).collect(),
-            credentials: Credentials::read(args).map_err(Failure::arguments)?,
+            credentials: login::read(args).map_err(Failure::arguments)?,
             output: Output {
                 format: Format::named(text(args, "write-out"))?,
                 hex: is_set(args, "hex"),
@@ -229,7 +229,7 @@ fn globals() -> Vec<Arg> {
         bytes("max-recv-bytes", "Size limit of a reply; 0 stands for 2 GiB"),
         flag("debug", "Report each connection on standard error"),
     ];
-    globals.extend(Credentials::args());
+    globals.extend(login::args());
     globals.extend(REFUSED.map(|name| string(name, "", "").hide(true)));
     // It only concerns finding members by DNS.
     globals.push(flag("insecure-discovery", "").hide(true));

@@ -3,25 +3,15 @@
 use std::cell::{Cell, RefCell};
 use std::time::Duration;
 
-use quorate_proto::etcdserverpb::StatusRequest;
-use quorate_proto::etcdserverpb::auth_client::AuthClient;
-use quorate_proto::etcdserverpb::cluster_client::ClusterClient;
-use quorate_proto::etcdserverpb::kv_client::KvClient;
-use quorate_proto::etcdserverpb::lease_client::LeaseClient;
-use quorate_proto::etcdserverpb::maintenance_client::MaintenanceClient;
-use quorate_proto::etcdserverpb::watch_client::WatchClient;
-use quorate_proto::grpc_health::HealthCheckRequest;
-use quorate_proto::grpc_health::health_client::HealthClient;
-use quorate_proto::v3electionpb::election_client::ElectionClient;
+use quorate_transport::Connector;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
-use tonic::service::interceptor::InterceptedService;
-use tonic::transport::Channel;
-use tonic::{Code, Response, Status};
+use tonic::{Response, Status};
 
 use super::args::{Options, warn};
-use super::credentials::{Credentials, NO_USER};
 use super::encode::duration;
-use super::{Failure, say};
+use super::{Failure, login, say};
+use crate::client::{ConnectError, NO_USER};
+pub(super) use crate::client::{Connection, is_lost};
 use crate::telemetry::status_reason as reason;
 
 /// Time between two attempts to reach a cluster.
@@ -41,37 +31,6 @@ pub(super) struct Client {
     /// The position of the endpoint to try next.
     next: Cell<usize>,
 }
-
-/// An open connection to one member.
-#[derive(Clone, Debug)]
-pub(super) struct Connection {
-    pub(super) endpoint: String,
-    channel: Channel,
-    credentials: Credentials,
-    request_bytes_max: usize,
-    reply_bytes_max: usize,
-}
-
-macro_rules! services {
-    ($($name:ident: $client:ident),*) => {
-        impl Connection {
-            $(pub(super) fn $name(&self) -> $client<InterceptedService<Channel, Credentials>> {
-                $client::with_interceptor(self.channel.clone(), self.credentials.clone())
-                    .max_encoding_message_size(self.request_bytes_max)
-                    .max_decoding_message_size(self.reply_bytes_max)
-            })*
-        }
-    };
-}
-services!(
-    auth: AuthClient,
-    kv: KvClient,
-    watch: WatchClient,
-    lease: LeaseClient,
-    cluster: ClusterClient,
-    maintenance: MaintenanceClient,
-    election: ElectionClient
-);
 
 impl Client {
     pub(super) fn new(options: Options) -> Result<Self, Failure> {
@@ -101,9 +60,7 @@ impl Client {
     }
 
     pub(super) fn ask_password(&self) -> Result<(), Failure> {
-        self.options
-            .credentials
-            .ask_password()
+        login::ask_password(&self.options.credentials)
             .map_err(|reason| Failure::new(Failure::ERROR, reason))
     }
 
@@ -180,7 +137,7 @@ impl Client {
     pub(super) async fn connect(&self, deadline: Instant) -> Result<Connection, Failure> {
         let failure = loop {
             let member = self.dial(deadline).await?;
-            match timeout_at(deadline, member.credentials.log_in(&member.channel)).await {
+            match timeout_at(deadline, member.log_in()).await {
                 Ok(Ok(())) => return Ok(member),
                 Ok(Err(status)) if is_lost(&status) && Instant::now() < deadline => {
                     self.leave(&status);
@@ -254,42 +211,25 @@ async fn open(
     options: &Options,
     left: Duration,
 ) -> Result<Result<Connection, String>, Failure> {
-    let credentials = &options.credentials;
-    let target = credentials.connector(endpoint).map_err(Failure::arguments)?.with(|target| {
-        target
-            .http2_keep_alive_interval(options.keepalive_time.max(KEEPALIVE_TIME_MIN))
-            .keep_alive_timeout(options.keepalive_timeout)
-    });
+    let tune = |connector: Connector| {
+        connector.with(|target| {
+            target
+                .http2_keep_alive_interval(options.keepalive_time.max(KEEPALIVE_TIME_MIN))
+                .keep_alive_timeout(options.keepalive_timeout)
+        })
+    };
     let connecting = async {
-        let channel = target.connect().await?;
-        let connection = Connection {
-            endpoint: endpoint.to_owned(),
-            channel,
-            credentials: credentials.clone(),
-            request_bytes_max: options.request_bytes_max,
-            reply_bytes_max: options.reply_bytes_max,
-        };
-        // A member that is still starting takes connections, but answers nothing.
-        let answer = if credentials.needs_login() {
-            // `Status` needs a user, and its denial would appear in the audit log.
-            let mut health = HealthClient::new(connection.channel.clone());
-            health.check(HealthCheckRequest::default()).await.map(drop)
-        } else {
-            connection.maintenance().status(StatusRequest {}).await.map(drop)
-        };
-        match answer {
-            Err(status) if is_lost(&status) => Err(credentials.explain(endpoint, &target, &status)),
-            _ => Ok(connection),
-        }
+        let connection = Connection::open(endpoint, &options.credentials, tune).await?;
+        let connection = connection.with_limits(options.request_bytes_max, options.reply_bytes_max);
+        connection.probe().await.map(|()| connection)
     };
     let limit = options.dial_timeout.min(left);
-    let timed_out = |_| Err(format!("no answer within {}", duration(limit)));
-    Ok(timeout(limit, connecting).await.unwrap_or_else(timed_out))
-}
-
-/// Whether another member may answer where this one did not.
-pub(super) fn is_lost(status: &Status) -> bool {
-    status.code() == Code::Unavailable || std::error::Error::source(status).is_some()
+    match timeout(limit, connecting).await {
+        Ok(Ok(connection)) => Ok(Ok(connection)),
+        Ok(Err(ConnectError::Invalid(reason))) => Err(Failure::arguments(reason)),
+        Ok(Err(ConnectError::Unreachable(reason))) => Ok(Err(reason)),
+        Err(_) => Ok(Err(format!("no answer within {}", duration(limit)))),
+    }
 }
 
 pub(super) fn refusal(endpoint: &str, action: &str, status: &Status) -> Failure {

@@ -11,6 +11,7 @@ use super::args::{self, text, with_words};
 use super::encode::Json;
 use super::output::{Format, Output, REPORT_FORMATS, Reply, Table, Text};
 use super::{Failure, print_version};
+use crate::backup::encryption::Keyring;
 use crate::backup::location::{Location, Summary};
 use crate::cli::{parse_args, snapshot};
 use crate::config;
@@ -37,8 +38,10 @@ const MEMBER_FLAGS: [(&str, &str); 6] = [
 fn command() -> Command {
     let restore = with_words("restore", "FILE", "Creates the data directory of a member")
         .args(MEMBER_FLAGS.map(|(name, help)| args::string(name, "", help)))
-        .args(snapshot::restore_args());
-    let status = with_words("status", "FILE", "Prints hash, revision, keys and size");
+        .args(snapshot::restore_args())
+        .arg(snapshot::keys::file_arg());
+    let status = with_words("status", "FILE", "Prints hash, revision, keys and size")
+        .arg(snapshot::keys::file_arg());
     Command::new(NAME)
         .about("Checks and restores snapshots, with the commands of etcdutl")
         .args_override_self(true)
@@ -70,15 +73,22 @@ pub(super) async fn run(args: Vec<OsString>) -> Result<(), Failure> {
     };
     let place = Location::File(std::ffi::OsStr::from_bytes(file).into());
     match name {
-        "status" => status(&place, text(args, "write-out")).await,
+        "status" => {
+            let keyring = snapshot::keys::given(args).map_err(failure)?;
+            status(&place, &keyring, text(args, "write-out")).await
+        }
         _ => restore(&place, args).await,
     }
 }
 
-pub(in crate::cli) async fn status(place: &Location, format: &str) -> Result<(), Failure> {
+pub(in crate::cli) async fn status(
+    place: &Location,
+    keyring: &Keyring,
+    format: &str,
+) -> Result<(), Failure> {
     let output = Output { format: Format::named(format)?, hex: false, is_value_only: false };
     let output = output.check::<Status>()?;
-    let (summary, version) = snapshot::inspect(place).await.map_err(failure)?;
+    let (summary, version) = snapshot::inspect(place, keyring).await.map_err(failure)?;
     output.print(&Status { summary, version })
 }
 

@@ -19,10 +19,11 @@ use quorate_transport::ClientFiles;
 
 use super::args::{Options, integer, is_set, text, words};
 use super::client::Client;
-use super::credentials::{Credentials, Login};
 use super::kv::{self, prefix_range};
+use super::password;
 use super::watch::{self, Watch};
 use super::{Failure, member, output};
+use crate::client::{Credentials, Login};
 
 const PAGE_KEYS: i64 = 1000;
 /// The first copy sends a transaction before its keys and values would exceed this size.
@@ -59,7 +60,8 @@ pub(super) async fn run(client: &Client, args: &ArgMatches) -> Result<(), Failur
         credentials: destination_credentials(args),
         ..client.options.clone()
     })?;
-    let asked = destination.options.credentials.ask_password_as("Destination Password: ");
+    let ask = || password::ask("Destination Password: ");
+    let asked = destination.options.credentials.complete_password(ask);
     asked.map_err(|reason| Failure::new(Failure::ERROR, reason))?;
     // A wrong endpoint or password is reported at once. Later, the mirror waits for a cluster that restarts.
     client.connect(client.deadline()).await?;

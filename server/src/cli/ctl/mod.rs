@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! args         the commands and their flags, by clap
-//! credentials  certificates, login and token; `password` has the prompts
+//! login        the flags for certificates, user and token; `password` has the prompts
 //! client       finds a member that answers, and repeats what is safe to repeat
 //! output       prints a reply as text, JSON, fields, table or protobuf
 //! ```
@@ -14,11 +14,11 @@
 mod args;
 mod auth;
 mod client;
-mod credentials;
 mod encode;
 pub(super) mod etcdutl;
 mod kv;
 mod lease;
+pub(super) mod login;
 mod maintenance;
 mod member;
 mod mirror;
@@ -47,7 +47,6 @@ use client::Client;
 
 pub use args::command;
 pub(super) use args::flag;
-pub(crate) use credentials::{Credentials, Login};
 
 /// The name of the subcommand.
 pub const NAME: &str = "ctl";

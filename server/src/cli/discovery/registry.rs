@@ -11,16 +11,14 @@ use prost::Message as _;
 use quorate_proto::etcdserverpb::kv_client::KvClient;
 use quorate_proto::etcdserverpb::{PutRequest, RangeRequest};
 use quorate_proto::mvccpb::KeyValue;
-use tonic::service::interceptor::InterceptedService;
-use tonic::transport::Channel;
 use tonic::{Code, Status};
 
 use super::RETRY_INTERVAL;
-use crate::cli::ctl::{Credentials, Login};
+use crate::client::{ConnectError, Connection, Credentials, Login, Service};
 use crate::config::{InitialCluster, Members, RegistryConfig, parse_members};
 use crate::telemetry::status_reason;
 
-type Kv = KvClient<InterceptedService<Channel, Credentials>>;
+type Kv = KvClient<Service>;
 
 /// The reason why a round did not find all members.
 enum Unfinished {
@@ -87,14 +85,16 @@ async fn connect(
     config: &RegistryConfig,
     credentials: &Credentials,
 ) -> Result<Kv, Unfinished> {
-    let connector = credentials.connector(endpoint).map_err(Unfinished::Failed)?;
-    let channel = tokio::time::timeout(config.dial_timeout, connector.connect()).await;
-    let channel =
-        channel.unwrap_or_else(|_| Err("no connection".into())).map_err(Unfinished::Lost)?;
-    credentials.expire();
-    let login = tokio::time::timeout(config.request_timeout, credentials.log_in(&channel)).await;
+    let opening = Connection::open(endpoint, credentials, |connector| connector);
+    let connection = match tokio::time::timeout(config.dial_timeout, opening).await {
+        Ok(Ok(connection)) => connection,
+        Ok(Err(ConnectError::Invalid(reason))) => return Err(Unfinished::Failed(reason)),
+        Ok(Err(ConnectError::Unreachable(reason))) => return Err(Unfinished::Lost(reason)),
+        Err(_) => return Err(Unfinished::Lost("no connection".into())),
+    };
+    let login = tokio::time::timeout(config.request_timeout, connection.log_in_again()).await;
     login.map_err(|_| Status::deadline_exceeded("no response to the login"))??;
-    Ok(KvClient::with_interceptor(channel, credentials.clone()))
+    Ok(connection.kv())
 }
 
 /// Reads the registered members, and registers this member if the cluster has a free place.

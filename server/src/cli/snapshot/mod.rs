@@ -2,10 +2,11 @@
 //!
 //! A snapshot is the file that `etcdctl snapshot save` writes: a bbolt database with its SHA-256 at the end. So
 //! etcd and its tools read the snapshots of this program, and this program reads theirs. An *archive* is a
-//! continuous backup, which `follow` writes.
+//! continuous backup, which `follow` writes. With a key, the stored file is that snapshot in the format of age.
 
 mod archive;
 mod follow;
+pub(super) mod keys;
 mod member;
 mod progress;
 mod save;
@@ -23,11 +24,13 @@ use clap::{Arg, ArgMatches, Command};
 use self::progress::Progress;
 pub(crate) use self::progress::size;
 pub(crate) use self::save::save_file;
-use super::ctl::{Credentials, etcdutl, flag};
+use super::ctl::{etcdutl, flag, login};
 use super::discovery::find_members;
 use crate::backup::archive::Archive;
-use crate::backup::location::{Location, LocationError, Summary};
+use crate::backup::encryption::{DecryptError, Keyring, is_encrypted_file};
+use crate::backup::location::{LocalFile, Location, LocationError, Summary};
 use crate::backup::{BackupRestoreError, RestoreOptions, Restored, restore};
+use crate::client::Credentials;
 use crate::config::{self, Config, ConfigError};
 use crate::mvcc::{self, RowKey};
 use crate::runtime::RecoverError;
@@ -76,6 +79,8 @@ pub fn command(member_args: impl Iterator<Item = Arg>) -> Command {
         .about("Saves the keys of a cluster, and makes a new cluster from them")
         .subcommand_required(true)
         .arg_required_else_help(true)
+        .arg(keys::file_arg().global(true))
+        .arg(flag("encrypt", "Fail unless there is a key, instead of writing plaintext").global(true))
         .subcommand(save_command())
         .subcommand(
             Command::new("follow")
@@ -150,7 +155,7 @@ fn connection_args() -> impl Iterator<Item = Arg> {
         .default_value(endpoints.unwrap_or_else(|_| "http://127.0.0.1:2379".to_owned()))
         .value_name("URLS")
         .help("Members to ask, separated by commas");
-    std::iter::once(endpoints).chain(Credentials::args())
+    std::iter::once(endpoints).chain(login::args())
 }
 
 /// Returns the flags of a restore that are no flags of a member.
@@ -181,6 +186,8 @@ pub fn run(args: &ArgMatches) -> Result<(), SnapshotError> {
     let (name, args) = args.subcommand().expect("clap requires a subcommand");
     let place: &String = args.get_one(LOCATION).expect("clap requires the place");
     let place = Location::parse(place)?;
+    // Every command refuses an invalid key before it does anything.
+    keyring(args)?;
     match name {
         "save" => runtime.block_on(save::run(&place, args)),
         "follow" => {
@@ -208,32 +215,42 @@ async fn read(name: &str, place: &Location, args: &ArgMatches) -> Result<(), Sna
         "restore" if archive::has_target(args) => Some(archive::at(place)?),
         _ => Archive::find(place).await,
     };
+    let keyring = keyring(args)?;
     let format = || -> &String { args.get_one("write-out").expect("it has a default") };
     match (name, archive) {
         ("status", Some(archive)) => archive::status(&archive, format()).await,
         ("status", None) if args.value_source("write-out") == Some(ValueSource::CommandLine) => {
-            let printed = etcdutl::status(place, format()).await;
+            let printed = etcdutl::status(place, &keyring, format()).await;
             printed
                 .map_err(|failure| failed("show the status")(io::Error::other(failure.to_string())))
         }
-        ("status", None) => status(place).await,
+        ("status", None) => status(place, &keyring).await,
         ("verify", Some(archive)) => archive::verify(&archive).await,
-        ("verify", None) => verify(place).await,
+        ("verify", None) => verify(place, &keyring).await,
         (_, Some(archive)) => archive::restore(&archive, args).await,
         (_, None) => restore_member(place, args).await,
     }
 }
 
+/// Returns the keys of the command. Without any key, the keyring is empty and backups are plain.
+fn keyring(args: &ArgMatches) -> Result<Keyring, SnapshotError> {
+    let keyring = keys::given(args)?;
+    if keyring.is_empty() && args.get_flag("encrypt") { Err(keys::missing()) } else { Ok(keyring) }
+}
+
 fn credentials(args: &ArgMatches) -> Result<Credentials, SnapshotError> {
-    Credentials::read(args)
-        .and_then(|credentials| credentials.ask_password().map(|()| credentials))
+    login::read(args)
+        .and_then(|credentials| login::ask_password(&credentials).map(|()| credentials))
         .map_err(io::Error::other)
         .map_err(failed("connect"))
 }
 
 /// Returns the summary of a snapshot, and the storage version that it names.
-pub(super) async fn inspect(place: &Location) -> Result<(Summary, String), SnapshotError> {
-    let file = place.fetch(&mut Progress::callback("Downloaded")).await?;
+pub(super) async fn inspect(
+    place: &Location,
+    keyring: &Keyring,
+) -> Result<(Summary, String), SnapshotError> {
+    let file = fetch(place, keyring).await?;
     let image = open(file.path(), place)?;
     let (mut records, mut version) = (image.records("meta"), String::new());
     while let Some((key, value)) = records.next_record()? {
@@ -244,8 +261,8 @@ pub(super) async fn inspect(place: &Location) -> Result<(Summary, String), Snaps
     Ok((summarize(&image, place)?, version))
 }
 
-async fn status(place: &Location) -> Result<(), SnapshotError> {
-    let (Summary { hash, revision, keys, size_bytes }, _) = inspect(place).await?;
+async fn status(place: &Location, keyring: &Keyring) -> Result<(), SnapshotError> {
+    let (Summary { hash, revision, keys, size_bytes }, _) = inspect(place, keyring).await?;
     let size = size(size_bytes);
     if io::stdout().is_terminal() {
         return say(&format!(
@@ -257,8 +274,8 @@ async fn status(place: &Location) -> Result<(), SnapshotError> {
     say(&format!("{hash:x}, {revision}, {keys}, {size}"))
 }
 
-async fn verify(place: &Location) -> Result<(), SnapshotError> {
-    let file = place.fetch(&mut Progress::callback("Downloaded")).await?;
+async fn verify(place: &Location, keyring: &Keyring) -> Result<(), SnapshotError> {
+    let file = fetch(place, keyring).await?;
     let image = open(file.path(), place)?;
     image.check_digest()?;
     let summary = summarize(&image, place)?;
@@ -280,14 +297,15 @@ fn say_restored(restored: Restored, data_dir: &Path) -> Result<(), SnapshotError
     ))
 }
 
-/// Creates the data directory of the member in `config`. `args` has the flags of [`restore_args`].
+/// Creates the data directory of the member in `config`. `args` has the flags of [`restore_args`] and [`keys::file_arg`].
 pub(super) async fn restore_with(
     place: &Location,
     mut config: Config,
     args: &ArgMatches,
 ) -> Result<Restored, SnapshotError> {
+    let keyring = keys::given(args)?;
     find_members(&mut config).await?;
-    let file = place.fetch(&mut Progress::callback("Downloaded")).await?;
+    let file = fetch(place, &keyring).await?;
     let image = open(file.path(), place)?;
     if !args.get_flag("skip-hash-check") {
         image.check_digest()?;
@@ -299,6 +317,24 @@ pub(super) async fn restore_with(
         progress.report(bytes, total);
     })?;
     Ok(restored)
+}
+
+/// Returns the plaintext of a snapshot as a file on this machine.
+async fn fetch(place: &Location, keyring: &Keyring) -> Result<LocalFile, SnapshotError> {
+    let stored = place.fetch(&mut Progress::callback("Downloaded")).await?;
+    if !is_encrypted_file(stored.path()).map_err(failed(&format!("open {place}")))? {
+        return Ok(stored);
+    }
+    let plain = LocalFile::unnamed()?;
+    let decrypted = std::fs::File::create(plain.path()).map_err(DecryptError::Io);
+    match decrypted.and_then(|file| keyring.decrypt_file(stored.path(), &file)) {
+        Ok(()) => Ok(plain),
+        Err(DecryptError::Io(error)) => {
+            let directory = std::env::temp_dir();
+            Err(failed(&format!("decrypt {place} into TMPDIR ({})", directory.display()))(error))
+        }
+        Err(error) => Err(failed(&format!("decrypt {place}"))(io::Error::other(error))),
+    }
 }
 
 fn open(path: &Path, place: &Location) -> Result<Image, SnapshotError> {

@@ -7,13 +7,13 @@ use std::sync::Arc;
 
 use clap::ArgMatches;
 
-use super::member::{Member, split_endpoints};
 use super::progress::{Progress, size};
-use super::{SnapshotError, archive, credentials, failed, open, say, summarize};
+use super::{SnapshotError, archive, credentials, failed, keyring, keys, open, say, summarize};
 use crate::backup::archive::{Archive, BaseName, Identity, TimelineId};
+use crate::backup::encryption::Keyring;
 use crate::backup::location::{LocalFile, Location, Summary};
 use crate::backup::salvage;
-use crate::cli::ctl::Credentials;
+use crate::client::{Credentials, Member, split_endpoints};
 use crate::storage::fs::SharedFs;
 use crate::storage::os_fs::OsFs;
 
@@ -54,7 +54,7 @@ pub(super) async fn run(place: &Location, args: &ArgMatches) -> Result<(), Snaps
         None => result.is_some_and(|file| file == JOB_RESULT),
     };
     let mode = if is_shared { SHARED_MODE } else { PRIVATE_MODE };
-    let summary = save(place, source, archive.as_ref(), mode).await?;
+    let summary = save(place, source, archive.as_ref(), &keyring(args)?, mode).await?;
     match result {
         Some(file) => write_result(file, &summary),
         None => Ok(()),
@@ -65,22 +65,22 @@ async fn save(
     place: &Location,
     source: Source<'_>,
     archive: Option<&Archive>,
+    keyring: &Keyring,
     mode: u32,
 ) -> Result<Summary, SnapshotError> {
     // A snapshot becomes visible only when it is complete and was checked.
-    let part = place.part()?;
-    create(&part, mode)?;
+    let draft = Draft::create(place.part()?, keyring, mode)?;
     let (origin, damaged) = match source {
         Source::Endpoints(endpoints, credentials) => {
-            let origin = download_any(endpoints, &credentials, part.path(), archive.is_some());
+            let origin = download_any(endpoints, &credentials, draft.path(), archive.is_some());
             (Some(origin.await?), None)
         }
         Source::Stopped { data_dir, wal_dir } => {
-            let is_complete = save_stopped(data_dir, wal_dir, part.path())?;
+            let is_complete = save_stopped(data_dir, wal_dir, draft.path())?;
             (None, Some(data_dir).filter(|_| !is_complete))
         }
     };
-    let image = open(part.path(), place)?;
+    let image = open(draft.path(), place)?;
     // Both read the whole file. Side by side, they share the pages of a file that exceeds the page cache.
     let summary = std::thread::scope(|scope| {
         let summary = scope.spawn(|| summarize(&image, place));
@@ -90,6 +90,7 @@ async fn save(
     if let Some(data_dir) = damaged.filter(|_| summary.keys == 0) {
         return Err(SnapshotError::NoKeys { path: data_dir.display().to_string() });
     }
+    let part = draft.finish()?;
     let mut base = None;
     if let Some((archive, Origin { time_ms, cluster, .. })) = archive.zip(origin) {
         let (identity, timeline) = (Identity::of(&image)?, TimelineId::new(None));
@@ -117,9 +118,39 @@ async fn save(
     }
 }
 
-/// Creates the file with its mode, which later writers keep.
-fn create(part: &LocalFile, mode: u32) -> Result<(), SnapshotError> {
-    part.create(mode).map(drop).map_err(failed(&format!("create {}", part.path().display())))
+/// A snapshot that is being written and checked. With a key, the target never gets any plaintext.
+struct Draft<'a> {
+    /// The file that will be stored.
+    part: LocalFile,
+    /// With a key, the plaintext. This file has no name, so not even a crash leaves it behind.
+    plain: Option<LocalFile>,
+    keyring: &'a Keyring,
+}
+
+impl<'a> Draft<'a> {
+    /// Creates `part` with its mode, which later writers keep.
+    fn create(part: LocalFile, keyring: &'a Keyring, mode: u32) -> Result<Self, SnapshotError> {
+        part.create(mode).map_err(failed(&format!("create {}", part.path().display())))?;
+        let plain = if keyring.is_empty() { None } else { Some(LocalFile::unnamed()?) };
+        Ok(Self { part, plain, keyring })
+    }
+
+    /// Returns the file for the plaintext.
+    fn path(&self) -> &Path {
+        self.plain.as_ref().unwrap_or(&self.part).path()
+    }
+
+    /// Returns the file to store.
+    fn finish(self) -> Result<LocalFile, SnapshotError> {
+        if let Some(plain) = &self.plain {
+            let encrypted = File::create(self.part.path()).and_then(|file| {
+                self.keyring.encrypt_file(plain.path(), &file)?;
+                file.sync_all()
+            });
+            encrypted.map_err(failed(&format!("write {}", self.part.path().display())))?;
+        }
+        Ok(self.part)
+    }
 }
 
 /// Writes the keys of a stopped member to `path`, and prints what is missing. Returns whether nothing is.
@@ -176,6 +207,8 @@ fn write_result(file: &str, summary: &Summary) -> Result<(), SnapshotError> {
 
 /// Saves a snapshot to a file, and replaces the file if there is one. Returns the version of the server.
 ///
+/// A key in the environment encrypts the file.
+///
 /// # Errors
 /// [`SnapshotError`], with a text for people. Then the old file is unchanged.
 pub(crate) async fn save_file(
@@ -183,11 +216,11 @@ pub(crate) async fn save_file(
     endpoints: &str,
     credentials: &Credentials,
 ) -> Result<String, SnapshotError> {
-    let part = LocalFile::part_of(path);
-    create(&part, PRIVATE_MODE)?;
-    let Origin { version, .. } = download_any(endpoints, credentials, part.path(), false).await?;
-    open(part.path(), &Location::File(path.to_owned()))?.check_digest()?;
-    part.replace(path)?;
+    let keyring = keys::of_variable()?;
+    let draft = Draft::create(LocalFile::part_of(path), &keyring, PRIVATE_MODE)?;
+    let Origin { version, .. } = download_any(endpoints, credentials, draft.path(), false).await?;
+    open(draft.path(), &Location::File(path.to_owned()))?.check_digest()?;
+    draft.finish()?.replace(path)?;
     Ok(version)
 }
 

@@ -33,7 +33,7 @@ use super::member::split_endpoints;
 use super::{SnapshotError, archive, credentials, failed};
 use crate::backup::archive::{ArchiveError, Tip};
 use crate::backup::location::Location;
-use crate::cli::ctl::Credentials;
+use crate::client::Credentials;
 use crate::config;
 
 /// The time after a signal in which the archiver still reads revisions.

@@ -11,8 +11,8 @@ use tokio::time::timeout;
 use crate::backup::archive::{
     Archive, ArchiveError, BaseName, Catalog, ChunkName, TimelineName, now_ms, time_text,
 };
-use crate::cli::ctl::Credentials;
 use crate::cli::snapshot::member::Member;
+use crate::client::Credentials;
 
 const RETRY_MIN: Duration = Duration::from_millis(100);
 

@@ -1,12 +1,9 @@
-//! The certificates, password or token with which `ctl` and `snapshot` connect.
+//! The certificates, password or token with which a client connects.
 
 use std::cell::{Cell, OnceCell, RefCell};
 use std::fmt;
-use std::path::PathBuf;
 use std::rc::Rc;
 
-use clap::parser::ValueSource;
-use clap::{Arg, ArgMatches};
 use quorate_proto::etcdserverpb::AuthenticateRequest;
 use quorate_proto::etcdserverpb::auth_client::AuthClient;
 use quorate_transport::{ClientFiles, ClientTls, Connector};
@@ -15,16 +12,10 @@ use tonic::service::Interceptor;
 use tonic::transport::Channel;
 use tonic::{Request, Status};
 
-use super::args::{flag, string};
-use super::password;
-use crate::config::boolean;
 use crate::telemetry::status_reason;
 
-/// Names a directory with `ca.crt`, `tls.crt` and `tls.key`, the files of a Kubernetes TLS Secret.
-const DIRECTORY_VARIABLE: &str = "QUORATE_CLIENT_DIR";
-
 const AUTH_DISABLED: &str = "etcdserver: authentication is not enabled";
-pub(super) const NO_USER: &str = "etcdserver: user name is empty";
+pub(crate) const NO_USER: &str = "etcdserver: user name is empty";
 const INVALID_TOKEN: &str = "etcdserver: invalid auth token";
 const OLD_REVISION: &str = "etcdserver: revision of auth store is old";
 
@@ -54,48 +45,6 @@ pub(crate) struct Login {
 }
 
 impl Credentials {
-    /// Returns the flags that [`Credentials::read`] takes.
-    pub(crate) fn args() -> [Arg; 8] {
-        let file = |name, help| string(name, "", help).value_name("FILE");
-        [
-            file("cacert", "Verify members with this CA bundle instead of the system's"),
-            file("cert", "Client certificate"),
-            file("key", "Private key of the client certificate"),
-            flag("insecure-transport", "If false, use TLS even without other TLS options")
-                .default_value("true"),
-            flag("insecure-skip-tls-verify", "Accept any certificate of a member; for tests only"),
-            string("user", "", "Log in as this user; asks for a missing password")
-                .value_name("NAME[:PASSWORD]"),
-            string("password", "", "Password of the user"),
-            string("auth-jwt-token", "", "Send this token instead of logging in"),
-        ]
-    }
-
-    /// Reads each flag, or its `ETCDCTL_*` variable.
-    pub(crate) fn read(args: &ArgMatches) -> Result<Self, String> {
-        let directory = std::env::var_os(DIRECTORY_VARIABLE).filter(|path| !path.is_empty());
-        let file = |flag, name| match given(args, flag).as_deref() {
-            Some("") => Err(format!("--{flag} is empty; name a file or remove the flag")),
-            Some(path) => Ok(Some(PathBuf::from(path))),
-            None => Ok(directory.as_ref().map(|directory| PathBuf::from(directory).join(name))),
-        };
-        let is_set = |flag, default| {
-            let value = given(args, flag).map_or(Some(default), |text| boolean(&text));
-            value.ok_or_else(|| format!("{} must be true or false", variable(flag)))
-        };
-        let files = ClientFiles {
-            ca: file("cacert", "ca.crt")?,
-            cert: file("cert", "tls.crt")?,
-            key: file("key", "tls.key")?,
-            skip_verify: is_set("insecure-skip-tls-verify", false)?,
-        };
-        let demands_tls = !is_set("insecure-transport", true)?;
-        let text = |flag| given(args, flag).filter(|text| !text.is_empty());
-        let token = text("auth-jwt-token").map(|token| header(token.trim())).transpose()?;
-        let (user, password) = (text("user").filter(|_| token.is_none()), text("password"));
-        Ok(Self::new(Login { files, demands_tls, user, password, token }))
-    }
-
     pub(crate) fn new(Login { files, demands_tls, user, password, token }: Login) -> Self {
         let has_files = files.ca.is_some() || files.cert.is_some() || files.key.is_some();
         let prefers_tls = has_files || files.skip_verify || demands_tls;
@@ -114,14 +63,13 @@ impl Credentials {
         }))
     }
 
-    /// Asks for the password if `--user` came without one. Call it before a time limit begins.
-    pub(crate) fn ask_password(&self) -> Result<(), String> {
-        self.ask_password_as("Password: ")
-    }
-
-    pub(super) fn ask_password_as(&self, prompt: &str) -> Result<(), String> {
+    /// Calls `ask` if the user came without a password.
+    pub(crate) fn complete_password(
+        &self,
+        ask: impl FnOnce() -> Result<String, String>,
+    ) -> Result<(), String> {
         if self.0.user.is_some() && self.0.password.get().is_none() {
-            let password = password::ask(prompt)?;
+            let password = ask()?;
             self.0.password.get_or_init(|| password);
         }
         Ok(())
@@ -144,7 +92,7 @@ impl Credentials {
     }
 
     /// Returns why the first request on a connection failed.
-    pub(crate) fn explain(&self, endpoint: &str, connector: &Connector, status: &Status) -> String {
+    pub(super) fn explain(&self, endpoint: &str, connector: &Connector, status: &Status) -> String {
         let reason = status_reason(status);
         let is_closed = std::error::Error::source(status).is_some();
         // etcd closes a plaintext connection to a TLS port without an alert, and a reset can overtake any alert.
@@ -166,12 +114,12 @@ impl Credentials {
     }
 
     /// Fetches a token, unless the last login still counts. A cluster without authentication needs no token.
-    pub(crate) async fn log_in(&self, channel: &Channel) -> Result<(), Status> {
+    pub(super) async fn log_in(&self, channel: &Channel) -> Result<(), Status> {
         let Some(name) = self.0.user.clone().filter(|_| self.needs_login()) else { return Ok(()) };
         let password = self.0.password.get().cloned().unwrap_or_default();
         let request = AuthenticateRequest { name, password };
         let token = match AuthClient::new(channel.clone()).authenticate(request).await {
-            Ok(reply) => Some(header(&reply.into_inner().token).map_err(Status::internal)?),
+            Ok(reply) => Some(token_header(&reply.into_inner().token).map_err(Status::internal)?),
             Err(status) if status.message() == AUTH_DISABLED => None,
             Err(status) => return Err(status),
         };
@@ -208,18 +156,8 @@ impl fmt::Debug for Credentials {
     }
 }
 
-fn given(args: &ArgMatches, flag: &str) -> Option<String> {
-    if args.value_source(flag) == Some(ValueSource::CommandLine) {
-        return Some(args.get_raw(flag)?.next_back()?.to_string_lossy().into_owned());
-    }
-    std::env::var(variable(flag)).ok().filter(|value| !value.is_empty())
-}
-
-fn variable(flag: &str) -> String {
-    format!("ETCDCTL_{}", flag.to_uppercase().replace('-', "_"))
-}
-
-fn header(token: &str) -> Result<AsciiMetadataValue, &'static str> {
+/// Returns a token as the value of a header, which no log shows.
+pub(crate) fn token_header(token: &str) -> Result<AsciiMetadataValue, &'static str> {
     let mut value: AsciiMetadataValue =
         token.parse().map_err(|_| "the token has a line break or another control character")?;
     value.set_sensitive(true);

@@ -1,0 +1,77 @@
+//! Reads the keys of encrypted backups from `--backup-key-file` or from `QUORATE_BACKUP_KEY`.
+//!
+//! No error repeats a value, because a value in the wrong place may be a secret key.
+
+use std::fs::File;
+use std::io::{self, Read as _};
+use std::path::{Path, PathBuf};
+
+use clap::builder::{PathBufValueParser, TypedValueParser as _};
+use clap::{Arg, ArgMatches};
+
+use super::{SnapshotError, failed};
+use crate::backup::encryption::Keyring;
+
+/// `--key-file` is the TLS key of a member, which a restore takes too.
+const FILE_FLAG: &str = "backup-key-file";
+const VARIABLE: &str = "QUORATE_BACKUP_KEY";
+/// Enough for 500 post-quantum keys with their comments.
+const FILE_BYTES_MAX: u64 = 1 << 20;
+
+/// The keys in a file, or why it has none.
+type KeyFile = Result<Keyring, String>;
+
+/// Returns the flag for [`given`]. Its parser reads the file, because a pipe can be read only once.
+pub(in crate::cli) fn file_arg() -> Arg {
+    Arg::new(FILE_FLAG)
+        .long(FILE_FLAG)
+        .value_name("FILE")
+        // An error of the parser would print the value, so the error is a part of the parsed value.
+        .value_parser(PathBufValueParser::new().map(|path: PathBuf| read_file(&path)))
+        .help("Secret age keys, instead of those in QUORATE_BACKUP_KEY; the first one encrypts")
+}
+
+/// Returns the keys of the flag, or else those of the variable.
+pub(in crate::cli) fn given(args: &ArgMatches) -> Result<Keyring, SnapshotError> {
+    match args.get_one::<KeyFile>(FILE_FLAG) {
+        Some(file) => file.clone().map_err(|reason| unusable(&format!("--{FILE_FLAG}"), reason)),
+        None => of_variable(),
+    }
+}
+
+/// Returns an empty keyring only if the variable is not set. An empty Secret must not lead to a plain backup.
+pub(super) fn of_variable() -> Result<Keyring, SnapshotError> {
+    let Some(text) = std::env::var_os(VARIABLE) else { return Ok(Keyring::default()) };
+    if text.is_empty() {
+        let reason = "it is set but empty; set it to a secret age key, or unset it";
+        return Err(unusable(VARIABLE, reason.to_owned()));
+    }
+    Keyring::parse(&text.to_string_lossy()).map_err(|error| unusable(VARIABLE, error.to_string()))
+}
+
+/// Returns the error for `--encrypt` without a key.
+pub(super) fn missing() -> SnapshotError {
+    let reason = format!("no key is given; give one with --{FILE_FLAG} or in {VARIABLE}");
+    unusable("--encrypt", reason)
+}
+
+fn read_file(path: &Path) -> KeyFile {
+    let name = path.display().to_string();
+    if name.to_ascii_uppercase().contains("AGE-SECRET-KEY-") && !path.exists() {
+        return Err(format!("it takes the name of a file; only {VARIABLE} takes the key itself"));
+    }
+    let mut bytes = Vec::new();
+    let read = File::open(path).and_then(|file| file.take(FILE_BYTES_MAX).read_to_end(&mut bytes));
+    if read.map_err(|error| format!("{name}: {error}"))? as u64 == FILE_BYTES_MAX {
+        return Err(format!("{name} is too large for a key file; give the output of `age-keygen`"));
+    }
+    // PowerShell redirects output to a file in this encoding.
+    if bytes.starts_with(b"\xff\xfe") || bytes.starts_with(b"\xfe\xff") {
+        return Err(format!("{name} is in UTF-16; save it as UTF-8"));
+    }
+    Keyring::parse(&String::from_utf8_lossy(&bytes)).map_err(|error| format!("{name}: {error}"))
+}
+
+fn unusable(source: &str, reason: String) -> SnapshotError {
+    failed(&format!("use {source}"))(io::Error::other(reason))
+}

@@ -1,0 +1,142 @@
+//! Connects to one member, logs in, and makes the gRPC clients of its services.
+
+use std::fmt;
+use std::rc::Rc;
+
+use quorate_proto::etcdserverpb::StatusRequest;
+use quorate_proto::etcdserverpb::auth_client::AuthClient;
+use quorate_proto::etcdserverpb::cluster_client::ClusterClient;
+use quorate_proto::etcdserverpb::kv_client::KvClient;
+use quorate_proto::etcdserverpb::lease_client::LeaseClient;
+use quorate_proto::etcdserverpb::maintenance_client::MaintenanceClient;
+use quorate_proto::etcdserverpb::watch_client::WatchClient;
+use quorate_proto::grpc_health::HealthCheckRequest;
+use quorate_proto::grpc_health::health_client::HealthClient;
+use quorate_proto::v3electionpb::election_client::ElectionClient;
+use quorate_transport::Connector;
+use tonic::service::interceptor::InterceptedService;
+use tonic::transport::Channel;
+use tonic::{Code, Status};
+
+use super::Credentials;
+
+/// The default of gRPC.
+const REPLY_BYTES_MAX: usize = 4 << 20;
+
+/// A channel that adds the token to each request.
+pub(crate) type Service = InterceptedService<Channel, Credentials>;
+
+/// Why no connection was opened.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ConnectError {
+    /// The endpoint or a TLS file is invalid, so another attempt would fail too.
+    #[error("{0}")]
+    Invalid(String),
+    #[error("{0}")]
+    Unreachable(String),
+}
+
+/// An open connection to one member. Clones share it. The caller sets all time limits.
+#[derive(Clone)]
+pub(crate) struct Connection {
+    pub(crate) endpoint: String,
+    connector: Rc<Connector>,
+    channel: Channel,
+    credentials: Credentials,
+    request_bytes_max: usize,
+    reply_bytes_max: usize,
+}
+
+macro_rules! services {
+    ($($name:ident: $client:ident),*) => {
+        impl Connection {
+            $(pub(crate) fn $name(&self) -> $client<Service> {
+                $client::with_interceptor(self.channel.clone(), self.credentials.clone())
+                    .max_encoding_message_size(self.request_bytes_max)
+                    .max_decoding_message_size(self.reply_bytes_max)
+            })*
+        }
+    };
+}
+services!(
+    auth: AuthClient,
+    kv: KvClient,
+    watch: WatchClient,
+    lease: LeaseClient,
+    cluster: ClusterClient,
+    maintenance: MaintenanceClient,
+    election: ElectionClient
+);
+
+impl Connection {
+    /// Connects, without a login. `tune` may change the settings of the connection.
+    pub(crate) async fn open(
+        endpoint: &str,
+        credentials: &Credentials,
+        tune: impl FnOnce(Connector) -> Connector,
+    ) -> Result<Self, ConnectError> {
+        let connector = tune(credentials.connector(endpoint).map_err(ConnectError::Invalid)?);
+        let channel = connector.connect().await.map_err(ConnectError::Unreachable)?;
+        Ok(Self {
+            endpoint: endpoint.to_owned(),
+            connector: Rc::new(connector),
+            channel,
+            credentials: credentials.clone(),
+            request_bytes_max: usize::MAX,
+            reply_bytes_max: REPLY_BYTES_MAX,
+        })
+    }
+
+    pub(crate) fn with_limits(self, request_bytes_max: usize, reply_bytes_max: usize) -> Self {
+        Self { request_bytes_max, reply_bytes_max, ..self }
+    }
+
+    /// Waits for any response. A member that is still starting takes connections, but answers nothing.
+    pub(crate) async fn probe(&self) -> Result<(), ConnectError> {
+        let response = if self.credentials.needs_login() {
+            // `Status` needs a user, and its denial would appear in the audit log.
+            let mut health = HealthClient::new(self.channel.clone());
+            health.check(HealthCheckRequest::default()).await.map(drop)
+        } else {
+            self.maintenance().status(StatusRequest {}).await.map(drop)
+        };
+        match response {
+            Err(status) if is_lost(&status) => {
+                Err(ConnectError::Unreachable(self.explain(&status)))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Fetches a token, unless the last login still counts.
+    pub(crate) async fn log_in(&self) -> Result<(), Status> {
+        self.credentials.log_in(&self.channel).await
+    }
+
+    /// Fetches a new token, because the last one may have expired.
+    pub(crate) async fn log_in_again(&self) -> Result<(), Status> {
+        self.credentials.expire();
+        self.log_in().await
+    }
+
+    /// Whether a refused request may succeed after [`Connection::log_in_again`].
+    pub(super) fn is_outdated(&self, status: &Status) -> bool {
+        self.credentials.is_outdated(status.message())
+    }
+
+    /// Returns why the first request on this connection failed.
+    pub(super) fn explain(&self, status: &Status) -> String {
+        self.credentials.explain(&self.endpoint, &self.connector, status)
+    }
+}
+
+impl fmt::Debug for Connection {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Connection").field("endpoint", &self.endpoint).finish_non_exhaustive()
+    }
+}
+
+/// Whether another member may answer where this one did not.
+pub(crate) fn is_lost(status: &Status) -> bool {
+    status.code() == Code::Unavailable || std::error::Error::source(status).is_some()
+}

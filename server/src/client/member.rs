@@ -1,0 +1,205 @@
+//! A connection to one member, with the requests that backups need.
+//!
+//! All requests of a [`Member`] and of its clones use one TCP connection, and fail once that is lost. A cluster
+//! cannot be restored without a restart of its processes, so all responses come from one history. A new connection
+//! to the same endpoint may lead to another history, even under the same cluster ID.
+
+use std::cell::Cell;
+use std::fs::File;
+use std::io::{BufWriter, Write as _};
+use std::rc::Rc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use chrono::Utc;
+use quorate_proto::etcdserverpb::watch_request::RequestUnion;
+use quorate_proto::etcdserverpb::{
+    AuthStatusRequest, LeaseTimeToLiveRequest, RangeRequest, ResponseHeader, SnapshotRequest,
+    StatusRequest, StatusResponse, WatchCreateRequest, WatchProgressRequest, WatchRequest,
+    WatchResponse,
+};
+use quorate_transport::Connector;
+use tokio::sync::mpsc;
+use tokio::time::timeout;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Code, Response, Status, Streaming};
+
+use super::{Connection, Credentials};
+use crate::telemetry::status_reason;
+
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+pub(crate) const CALL_TIMEOUT: Duration = Duration::from_secs(10);
+/// As a key, the first key. As the end of a range, no end.
+const ZERO: Bytes = Bytes::from_static(b"\0");
+
+/// The error of each method is a text for people.
+#[derive(Clone)]
+pub(crate) struct Member {
+    connection: Connection,
+    /// Once the member has responded, the TLS settings are not the cause of an error.
+    has_responded: Rc<Cell<bool>>,
+}
+
+/// The events of all keys.
+pub(crate) struct Watch {
+    requests: mpsc::Sender<WatchRequest>,
+    responses: Streaming<WatchResponse>,
+}
+
+impl Member {
+    /// Connects and logs in. `tune` may change the settings of the connection.
+    pub(crate) async fn connect(
+        endpoint: &str,
+        credentials: &Credentials,
+        tune: fn(Connector) -> Connector,
+    ) -> Result<Self, String> {
+        let tune = |connector| {
+            tune(connector).with(|options| options.connect_timeout(CONNECT_TIMEOUT)).dial_once()
+        };
+        let connection = Connection::open(endpoint, credentials, tune).await;
+        let connection = connection.map_err(|error| error.to_string())?;
+        let member = Self { connection, has_responded: Rc::default() };
+        // The token may have expired while the caller used another member.
+        member.connection.log_in_again().await.map_err(|status| member.explain(&status))?;
+        Ok(member)
+    }
+
+    /// Returns the ID of the cluster, also if the member has no leader.
+    pub(crate) async fn cluster_id(&self) -> Result<u64, String> {
+        Ok(self.status().await?.header.ok_or("the response has no header")?.cluster_id)
+    }
+
+    async fn status(&self) -> Result<StatusResponse, String> {
+        self.call(async || self.connection.maintenance().status(StatusRequest {}).await).await
+    }
+
+    /// Returns the header of a linearizable read. It has a revision that was current during the call.
+    pub(crate) async fn current(&self) -> Result<ResponseHeader, String> {
+        let request = || RangeRequest { key: ZERO, count_only: true, ..RangeRequest::default() };
+        let response = self.call(async || self.connection.kv().range(request()).await);
+        let header = response.await?.header.filter(|header| header.revision > 0);
+        header.ok_or_else(|| "the response has no revision".to_owned())
+    }
+
+    /// Returns the auth revision, and whether authentication is enabled.
+    pub(crate) async fn users(&self) -> Result<(u64, bool), String> {
+        let status = async || self.connection.auth().auth_status(AuthStatusRequest {}).await;
+        match self.try_call(status).await? {
+            Ok(status) => Ok((status.auth_revision, status.enabled)),
+            Err(status) if status.code() == Code::Unimplemented => Err(self.too_old().await),
+            Err(status) => Err(self.explain(&status)),
+        }
+    }
+
+    /// Returns the error for a server without `AuthStatus`, which came with etcd 3.5.
+    async fn too_old(&self) -> String {
+        let version = self.status().await.map(|status| format!(" {}", status.version));
+        format!(
+            "the server's version{} does not report changes of users; the archiver needs etcd 3.5 or newer",
+            version.unwrap_or_default()
+        )
+    }
+
+    /// Returns the granted TTL of a lease, or 0 if the lease has expired.
+    pub(crate) async fn granted_ttl_s(&self, id: i64) -> Result<i64, String> {
+        let request = LeaseTimeToLiveRequest { id, keys: false };
+        let ask = async || self.connection.lease().lease_time_to_live(request).await;
+        Ok(self.call(ask).await?.granted_ttl.max(0))
+    }
+
+    pub(crate) async fn watch(&self, start_revision: i64) -> Result<Watch, String> {
+        let (key, range_end, fragment) = (ZERO, ZERO, true);
+        let create =
+            WatchCreateRequest { key, range_end, start_revision, fragment, ..Default::default() };
+        let create = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
+        self.call(async || {
+            let (requests, stream) = mpsc::channel(1);
+            requests.try_send(create.clone()).expect("a new channel is empty");
+            // The limits of the member bound the size of a fragment.
+            let mut client = self.connection.watch().max_decoding_message_size(usize::MAX);
+            let response = client.watch(ReceiverStream::new(stream)).await?;
+            Ok(response.map(|responses| Watch { requests, responses }))
+        })
+        .await
+    }
+
+    /// Writes a snapshot to `file`. Returns the server's version, and a time at which the snapshot had begun.
+    ///
+    /// `progress` takes the bytes received so far, and the size of the snapshot.
+    pub(crate) async fn snapshot(
+        &self,
+        file: &File,
+        progress: &mut dyn FnMut(u64, u64),
+    ) -> Result<(String, i64), String> {
+        let response = self.connection.maintenance().snapshot(SnapshotRequest {}).await;
+        let mut messages = response.map_err(|status| self.explain(&status))?.into_inner();
+        self.has_responded.set(true);
+        let (mut file, mut bytes, mut first) = (BufWriter::new(file), 0, None);
+        let mut version = String::new();
+        while let Some(message) =
+            messages.message().await.map_err(|status| status.message().to_owned())?
+        {
+            first.get_or_insert_with(|| now_ms() + 1);
+            file.write_all(&message.blob).map_err(|error| error.to_string())?;
+            bytes += message.blob.len() as u64;
+            version = message.version;
+            progress(bytes, bytes.saturating_add(message.remaining_bytes));
+        }
+        file.flush().map_err(|error| error.to_string())?;
+        Ok((version, first.unwrap_or_else(now_ms)))
+    }
+
+    async fn call<T>(
+        &self,
+        call: impl AsyncFn() -> Result<Response<T>, Status>,
+    ) -> Result<T, String> {
+        self.try_call(call).await?.map_err(|status| self.explain(&status))
+    }
+
+    /// Makes a call within a time limit, or returns the outer error. Repeats it after a new login if the token is outdated.
+    async fn try_call<T>(
+        &self,
+        call: impl AsyncFn() -> Result<Response<T>, Status>,
+    ) -> Result<Result<T, Status>, String> {
+        let calling = async {
+            match call().await {
+                Err(status) if self.connection.is_outdated(&status) => {
+                    self.connection.log_in_again().await?;
+                    call().await
+                }
+                result => result,
+            }
+        };
+        let result = timeout(CALL_TIMEOUT, calling).await;
+        let result = result.map_err(|_| format!("no response within {CALL_TIMEOUT:?}"))?;
+        Ok(result.map(Response::into_inner).inspect(|_| self.has_responded.set(true)))
+    }
+
+    fn explain(&self, status: &Status) -> String {
+        if self.has_responded.get() {
+            status_reason(status)
+        } else {
+            self.connection.explain(status)
+        }
+    }
+}
+
+/// Returns the Unix time in milliseconds. An archive has only positive times.
+fn now_ms() -> i64 {
+    Utc::now().timestamp_millis().max(1)
+}
+
+impl Watch {
+    /// Loses no response if it is cancelled.
+    pub(crate) async fn next(&mut self) -> Result<WatchResponse, String> {
+        let response = self.responses.message().await.map_err(|status| status_reason(&status))?;
+        response.ok_or_else(|| "the member ended the watch".to_owned())
+    }
+
+    /// Asks for a response without events, which the member sends only after all earlier events.
+    pub(crate) fn request_progress(&self) {
+        let request_union = Some(RequestUnion::ProgressRequest(WatchProgressRequest {}));
+        // The caller asks again if no response comes.
+        let _ = self.requests.try_send(WatchRequest { request_union });
+    }
+}
