@@ -304,3 +304,116 @@ fn shorten(public: &str) -> String {
         _ => public.to_owned(),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use age::secrecy::ExposeSecret as _;
+
+    use super::*;
+
+    #[expect(deprecated, reason = "`age-keygen` makes X25519 keys by default")]
+    fn classic_key() -> String {
+        x25519::Identity::generate().to_string().expose_secret().to_owned()
+    }
+
+    fn quantum_key() -> String {
+        pq::Identity::generate().to_string().expose_secret().to_owned()
+    }
+
+    fn keyring(keys: &[&str]) -> Keyring {
+        Keyring::parse(&keys.join("\n")).unwrap()
+    }
+
+    #[test]
+    fn first_key_encrypts_and_any_key_decrypts() {
+        let (old, new) = (classic_key(), quantum_key());
+        let rotated = keyring(&[&new, &old]);
+        for size in [0, 1, BUFFER_BYTES, 2 * BUFFER_BYTES + 1] {
+            let plain = vec![7; size];
+            assert_eq!(rotated.decrypt(&keyring(&[&old]).encrypt(&plain)).unwrap(), plain);
+            let encrypted = rotated.encrypt(&plain);
+            assert!(is_encrypted(&encrypted) && !is_encrypted(&plain));
+            assert_eq!(keyring(&[&new]).decrypt(&encrypted).unwrap(), plain);
+            assert!(matches!(keyring(&[&old]).decrypt(&encrypted), Err(DecryptError::Key(_))));
+        }
+    }
+
+    #[test]
+    fn missing_or_wrong_key_is_named() {
+        for secret in [classic_key(), quantum_key()] {
+            let right = keyring(&[&secret]);
+            let encrypted = right.encrypt(b"plain");
+            for other in [Keyring::default(), keyring(&[&classic_key(), &quantum_key()])] {
+                let Err(DecryptError::Key(error)) = other.decrypt(&encrypted) else { panic!() };
+                let text = format!("{error} {other:?}");
+                assert!(text.contains(&right.0[0].public[..SHOWN_CHARACTERS_MAX]), "{text}");
+                assert!(text.len() < 600 && !text.contains("SECRET"), "{text}");
+            }
+        }
+    }
+
+    #[test]
+    fn corruption_never_looks_like_a_wrong_key() {
+        let keys = keyring(&[&classic_key()]);
+        let good = keys.encrypt(b"plain");
+        let check = |bad: &[u8]| {
+            let result = keys.decrypt(bad);
+            let is_corrupt = matches!(result, Err(DecryptError::Corrupt(_)));
+            assert!(is_corrupt, "{result:?} for {}", bad.escape_ascii());
+        };
+        for at in 0..good.len() {
+            check(&good[..at]);
+            for mask in [0x01, 0x20, 0x80] {
+                let mut bad = good.clone();
+                bad[at] ^= mask;
+                check(&bad);
+            }
+        }
+        check(&[&good[..], b"more"].concat());
+        // The end of a file may be lost between two of its parts.
+        let long = keys.encrypt(&vec![0; BUFFER_BYTES + 1]);
+        check(&long[..long.len() - 17]);
+    }
+
+    #[test]
+    fn file_without_our_stanza_decrypts() {
+        let secret = quantum_key();
+        let recipient = secret.parse::<pq::Identity>().unwrap().to_public();
+        let encrypted = age::encrypt(&recipient, b"plain").unwrap();
+        assert_eq!(keyring(&[&secret]).decrypt(&encrypted).unwrap(), b"plain");
+        let wrong = keyring(&[&quantum_key()]).decrypt(&encrypted);
+        assert!(matches!(wrong, Err(DecryptError::Key(_))), "{wrong:?}");
+    }
+
+    #[test]
+    fn failed_read_or_write_is_no_corruption() {
+        let (keys, directory) = (keyring(&[&classic_key()]), tempfile::tempdir().unwrap());
+        let path = directory.path().join("encrypted");
+        std::fs::write(&path, keys.encrypt(&vec![0; 3 * BUFFER_BYTES])).unwrap();
+        let read_only = File::open(&path).unwrap();
+        for from in [path.as_path(), directory.path()] {
+            let result = keys.decrypt_file(from, &read_only);
+            assert!(matches!(result, Err(DecryptError::Io(_))), "{result:?}");
+        }
+    }
+
+    #[test]
+    fn key_file_is_read_as_people_save_it() {
+        let (first, second) = (classic_key(), classic_key());
+        let expected = keyring(&[&first, &second]).public_keys();
+        for text in [
+            format!("\u{feff}# created: today\r\n{first}\r\n\r\n\u{feff}# old\r\n{second}"),
+            format!("  {first}\t# new\r{}\u{a0}\n", second.to_lowercase()),
+        ] {
+            assert_eq!(Keyring::parse(&text).unwrap().public_keys(), expected);
+        }
+        for (text, error) in [
+            ("# no key\n".to_owned(), KeyError::Empty),
+            (format!("\r\n{}", expected[0]), KeyError::Public { line: 2 }),
+            (format!("{first}\n\n{}", &second[..60]), KeyError::Mistyped { line: 3 }),
+            (format!("key={first}"), KeyError::Unknown { line: 1 }),
+        ] {
+            assert_eq!(Keyring::parse(&text).unwrap_err(), error);
+        }
+    }
+}

@@ -2,7 +2,8 @@
 //!
 //! All requests of a [`Member`] and of its clones use one TCP connection, and fail once that is lost. A cluster
 //! cannot be restored without a restart of its processes, so all responses come from one history. A new connection
-//! to the same endpoint may lead to another history, even under the same cluster ID.
+//! to the same endpoint may lead to another history, even under the same cluster ID. A gRPC proxy that reconnects
+//! by itself hides such a change.
 
 use std::cell::Cell;
 use std::fs::File;
@@ -201,5 +202,76 @@ impl Watch {
         let request_union = Some(RequestUnion::ProgressRequest(WatchProgressRequest {}));
         // The caller asks again if no response comes.
         let _ = self.requests.try_send(WatchRequest { request_union });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use http::{HeaderMap, HeaderValue};
+    use prost::Message as _;
+    use quorate_transport::ClientFiles;
+    use tokio::net::TcpListener;
+
+    use super::*;
+    use crate::client::Login;
+
+    /// Serves one connection like etcd 3.4: it knows `Status`, and no other RPC.
+    async fn serve(listener: &TcpListener) {
+        let (socket, _) = listener.accept().await.unwrap();
+        let mut connection = h2::server::handshake(socket).await.unwrap();
+        while let Some(Ok((request, mut respond))) = connection.accept().await {
+            let head = http::Response::builder().header("content-type", "application/grpc");
+            let mut body = respond.send_response(head.body(()).unwrap(), false).unwrap();
+            let mut code = Code::Unimplemented;
+            if request.uri().path().ends_with("/Status") {
+                let header = Some(ResponseHeader { cluster_id: 7, ..Default::default() });
+                let status =
+                    StatusResponse { header, version: "3.4.23".into(), ..Default::default() };
+                let prefix = [0, 0, 0, 0, u8::try_from(status.encoded_len()).unwrap()];
+                body.send_data([&prefix[..], &status.encode_to_vec()].concat().into(), false)
+                    .unwrap();
+                code = Code::Ok;
+            }
+            let mut trailers = HeaderMap::new();
+            trailers.insert("grpc-status", HeaderValue::from(code as i32));
+            body.send_trailers(trailers).unwrap();
+        }
+    }
+
+    /// Runs a client until its end. Then the server closes the connection.
+    async fn with_server<T>(listener: &TcpListener, client: impl Future<Output = T>) -> T {
+        tokio::select! {
+            result = client => result,
+            () = serve(listener) => panic!("the client closed its connection"),
+        }
+    }
+
+    async fn connect() -> (TcpListener, Member) {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let endpoint = listener.local_addr().unwrap().to_string();
+        let files = ClientFiles::default();
+        let login = Login { files, demands_tls: false, user: None, password: None, token: None };
+        let member = Member::connect(&endpoint, &Credentials::new(login), |it| it).await.unwrap();
+        (listener, member)
+    }
+
+    #[tokio::test]
+    async fn member_never_reconnects() {
+        let (listener, member) = connect().await;
+        assert_eq!(with_server(&listener, member.cluster_id()).await, Ok(7));
+        // A server is ready for a second connection. The first call may still fail on the old one.
+        let calls = async {
+            member.cluster_id().await.unwrap_err();
+            member.cluster_id().await.unwrap_err();
+            member.clone().cluster_id().await
+        };
+        assert_eq!(with_server(&listener, calls).await.unwrap_err(), "the connection was lost");
+    }
+
+    #[tokio::test]
+    async fn old_server_is_named_by_version() {
+        let (listener, member) = connect().await;
+        let error = with_server(&listener, member.users()).await.unwrap_err();
+        assert!(error.contains("version 3.4.23") && error.contains("3.5 or newer"), "{error}");
     }
 }

@@ -136,6 +136,7 @@ fn environment_sets_flags_that_the_command_line_does_not() {
         ("ETCD_SNAPSHOT_COUNT", "7"),
         ("QUORATE_CACHE_BYTES", "7000000"),
         ("ETCD_NOPE", "1"),
+        ("QUORATE_BACKUP_KEY", "for quorate snapshot"),
         ("ETCD_SERVICE_HOST", "10.0.0.1"),
     ];
     let config = load_with("", &env).unwrap();

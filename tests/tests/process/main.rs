@@ -13,6 +13,7 @@ mod ctl;
 mod demo;
 mod differ;
 mod durability;
+mod encryption;
 mod failover;
 mod frames;
 mod full_disk;

@@ -15,8 +15,10 @@ use quorate_tests::blocking::Client;
 use quorate_tests::process::{Server, run_to_end};
 use quorate_transport::issue::{self, Leaf, Usage, Validity};
 use rustix::process::{Pid, Signal, kill_process};
+use sha2::{Digest as _, Sha256};
 
 use self::store::{Behavior, Store};
+use crate::encryption::{KEY, VARIABLE};
 use crate::{Outcome, quorate};
 
 const DEADLINE: Duration = Duration::from_secs(60);
@@ -247,4 +249,18 @@ fn checksums_are_sent_only_on_request() -> Outcome {
     let (server, store) = (server_with(0)?, Store::start(Behavior::NeedsChecksum, None)?);
     fails(&mut S3.save(&server, &store), "set AWS_CHECKSUM_ALGORITHM=sha256")?;
     succeeds(S3.save(&server, &store).env("AWS_CHECKSUM_ALGORITHM", "SHA256"))
+}
+
+#[test]
+fn manifest_describes_the_encrypted_object() -> Outcome {
+    let (server, store) = (server_with(1)?, Store::start(Behavior::Healthy, None)?);
+    succeeds(S3.save(&server, &store).env(VARIABLE, KEY))?;
+    let object = store.object();
+    ensure!(object.starts_with(b"age-encryption.org/v1\n"));
+    let manifest: serde_json::Value = serde_json::from_slice(&store.manifest.lock())?;
+    let sha256: String = Sha256::digest(&object).iter().map(|byte| format!("{byte:02x}")).collect();
+    ensure!(manifest["sha256"] == sha256 && manifest["size_bytes"] == object.len(), "{manifest}");
+    ensure!(manifest["encryption"] == "age" && manifest["hash"].is_null(), "{manifest}");
+    succeeds(S3.command("verify", &store).env(VARIABLE, KEY))?;
+    fails(&mut S3.command("verify", &store), "no key is given")
 }

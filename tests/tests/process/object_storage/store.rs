@@ -37,6 +37,7 @@ pub(super) struct Store {
     /// The heads of all requests, in lower case.
     requests: Mutex<Vec<String>>,
     parts: Mutex<BTreeMap<String, Vec<u8>>>,
+    pub(super) manifest: Mutex<Vec<u8>>,
 }
 
 impl Store {
@@ -50,8 +51,13 @@ impl Store {
         let tls = identity.map(tls_config).transpose()?;
         let scheme = if tls.is_some() { "https" } else { "http" };
         let url = format!("{scheme}://{}", listener.local_addr()?);
-        let store =
-            Arc::new(Self { url, behavior, requests: Mutex::default(), parts: Mutex::default() });
+        let store = Arc::new(Self {
+            url,
+            behavior,
+            requests: Mutex::default(),
+            parts: Mutex::default(),
+            manifest: Mutex::default(),
+        });
         let shared = store.clone();
         thread::spawn(move || {
             for stream in listener.incoming().map_while(Result::ok) {
@@ -111,6 +117,10 @@ impl Store {
                 self.parts.lock().insert(target.to_owned(), body);
                 response(200, "", b"")
             }
+            ("put", _) if target.contains(".json") => {
+                *self.manifest.lock() = body;
+                response(200, "", b"")
+            }
             ("post", _) if target.contains("?uploads") => {
                 response(200, "", b"<Result><UploadId>1</UploadId></Result>")
             }
@@ -119,8 +129,12 @@ impl Store {
         }
     }
 
+    pub(super) fn object(&self) -> Vec<u8> {
+        self.parts.lock().values().cloned().collect::<Vec<_>>().concat()
+    }
+
     fn download(&self, start: Option<usize>) -> Vec<u8> {
-        let object = self.parts.lock().values().cloned().collect::<Vec<_>>().concat();
+        let object = self.object();
         let total = object.len();
         if let Some(start) = start {
             let range = format!("Content-Range: bytes {start}-{}/{total}\r\n", total - 1);
