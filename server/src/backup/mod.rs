@@ -4,15 +4,21 @@
 //! - [`Migration`] converts the data directory of a stopped etcd.
 //! - [`salvage()`] turns the readable part of a data directory into a backup.
 //! - `archive` holds a continuous backup, and restores any of its revisions.
+//! - `archiver` decides what to add to an archive.
 //! - `encryption` encrypts snapshots and the objects of an archive.
 //! - `location` keeps backups in files and in object storage.
+//! - `simulation` tests the archive and the archiver from a seed. Only the feature of that name builds it.
 
 pub(crate) mod archive;
+pub(crate) mod archiver;
 pub(crate) mod encryption;
 pub(crate) mod location;
 mod migrate;
 mod restore;
 mod salvage;
+#[cfg(feature = "simulation")]
+#[doc(hidden)]
+pub mod simulation;
 
 pub(crate) use migrate::Goal;
 pub use migrate::{MigrateError, Migration};

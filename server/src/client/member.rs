@@ -16,7 +16,7 @@ use chrono::Utc;
 use quorate_proto::etcdserverpb::watch_request::RequestUnion;
 use quorate_proto::etcdserverpb::{
     AuthStatusRequest, LeaseTimeToLiveRequest, RangeRequest, ResponseHeader, SnapshotRequest,
-    StatusRequest, StatusResponse, WatchCreateRequest, WatchProgressRequest, WatchRequest,
+    StatusRequest, StatusResponse, WatchCreateRequest, WatchRequest,
     WatchResponse,
 };
 use quorate_transport::Connector;
@@ -43,7 +43,8 @@ pub(crate) struct Member {
 
 /// The events of all keys.
 pub(crate) struct Watch {
-    requests: mpsc::Sender<WatchRequest>,
+    /// Keeps the stream open.
+    _requests: mpsc::Sender<WatchRequest>,
     responses: Streaming<WatchResponse>,
 }
 
@@ -119,7 +120,7 @@ impl Member {
             // The limits of the member bound the size of a fragment.
             let mut client = self.connection.watch().max_decoding_message_size(usize::MAX);
             let response = client.watch(ReceiverStream::new(stream)).await?;
-            Ok(response.map(|responses| Watch { requests, responses }))
+            Ok(response.map(|responses| Watch { _requests: requests, responses }))
         })
         .await
     }
@@ -195,13 +196,6 @@ impl Watch {
     pub(crate) async fn next(&mut self) -> Result<WatchResponse, String> {
         let response = self.responses.message().await.map_err(|status| status_reason(&status))?;
         response.ok_or_else(|| "the member ended the watch".to_owned())
-    }
-
-    /// Asks for a response without events, which the member sends only after all earlier events.
-    pub(crate) fn request_progress(&self) {
-        let request_union = Some(RequestUnion::ProgressRequest(WatchProgressRequest {}));
-        // The caller asks again if no response comes.
-        let _ = self.requests.try_send(WatchRequest { request_union });
     }
 }
 

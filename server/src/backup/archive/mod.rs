@@ -77,7 +77,7 @@ pub(crate) use self::replay::Report;
 pub(crate) use self::signature::{LiveKeys, Signature};
 pub(crate) use self::target::Target;
 pub(crate) use self::timeline::Range;
-pub(crate) use self::tip::{Opening, Tip};
+pub(crate) use self::tip::Opening;
 use super::BackupRestoreError;
 use super::encryption::{DecryptError, Keyring, is_encrypted};
 use super::location::{Folder, Location, LocationError};
@@ -166,7 +166,7 @@ impl Archive {
     }
 
     /// Refuses to add plaintext to an encrypted archive, and to add ciphertext where release 0.2 would read it.
-    async fn check_writer(&self) -> Result<(), ArchiveError> {
+    pub(crate) async fn check_writer(&self) -> Result<(), ArchiveError> {
         let reason = match (self.is_encrypted().await?, self.keyring.is_empty()) {
             (true, true) => "is encrypted; give its key in QUORATE_BACKUP_KEY or --backup-key-file",
             (false, false) => "is not encrypted; a first key needs a new archive, so give another location",

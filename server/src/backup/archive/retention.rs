@@ -66,6 +66,7 @@ impl Archive {
         };
         let mut expiry = Expiry::default();
         let mut is_ranked = true;
+        let mut corrupt_links = Vec::new();
         let saved = catalog.listing.bases.iter().filter(|base| base.is_saved).copied();
         let read = async |base| (self.link(&base).await, base);
         let mut links = stream::iter(saved).map(read).buffered(READS_IN_FLIGHT);
@@ -77,7 +78,10 @@ impl Archive {
                 }
                 Ok(_) => {}
                 Err(_) if self.folder.size(&base.path()).await?.is_none() => {}
-                Err(defect) => expiry.warnings.push(format!("{defect}; delete that object")),
+                Err(defect) => {
+                    expiry.warnings.push(defect);
+                    corrupt_links.push(base);
+                }
             }
         }
         // Without a link, the archive may have been moved away from its snapshots. They still need their chunks.
@@ -94,7 +98,10 @@ impl Archive {
             )),
             None => expiry.bases = expired(&catalog, &deleted, is_ranked),
         }
-        let mut review = Review { archive: self, catalog: &catalog, expiry, health: BTreeMap::new() };
+        // A corrupt link counts as a corrupt base, until it is older than a deleted snapshot.
+        expiry.links.extend(corrupt_links.iter().filter(|link| link.timeline < deleted.timeline));
+        let health = corrupt_links.into_iter().map(|link| (link, Health::Corrupt)).collect();
+        let mut review = Review { archive: self, catalog: &catalog, expiry, health };
         review.run().await?;
         Ok(review.expiry)
     }
@@ -204,7 +211,8 @@ impl Review<'_> {
         }
         let mut bases = Vec::new();
         for base in candidates {
-            if self.archive.exists(&base).await? && self.archive.belongs(&base, timeline).await? {
+            let is_corrupt = self.health.get(&base) == Some(&Health::Corrupt);
+            if is_corrupt || self.archive.exists(&base).await? && self.archive.belongs(&base, timeline).await? {
                 bases.push(base);
             }
         }

@@ -1,20 +1,21 @@
-//! The commands `status`, `verify`, `restore` and `delete` on an archive.
+//! The commands `status`, `verify`, `restore`, `merge` and `delete` on an archive.
 
-use std::io::{self, Write as _};
+use std::io::{self, ErrorKind};
 use std::sync::Arc;
 
 use clap::{Arg, ArgMatches};
 use serde_json::{Value, json};
 
 use super::progress::Progress;
-use super::{SnapshotError, say, say_restored};
+use super::{SnapshotError, keyring, say, say_restored, warn};
 use crate::backup::RestoreOptions;
 use crate::backup::archive::{
-    Archive, ArchiveError, Catalog, Range, Report, Span, Target, TimelineId, time_text,
+    Archive, ArchiveError, Catalog, MERGE_AGE_MS, Range, Report, Span, Target, TimelineId, time_text,
 };
-use crate::backup::location::Location;
+use crate::backup::location::{Location, LocationError};
 use crate::cli::config_of_stopped_member;
 use crate::cli::discovery::find_members;
+use crate::config;
 use crate::server::setup;
 use crate::storage::bulk_fs::BulkFs;
 
@@ -24,6 +25,15 @@ const TIMELINE: &str = "timeline";
 
 pub(super) fn flag(help: &'static str) -> Arg {
     Arg::new("archive").long("archive").value_name("ARCHIVE").help(help)
+}
+
+pub(super) fn age_flag() -> Arg {
+    let age_ms = |text: &str| {
+        let age_ms = config::duration(text).and_then(|age| u32::try_from(age.as_secs()).ok());
+        age_ms.map(|age_s| i64::from(age_s) * 1000).ok_or("expected a time such as 0s or 24h")
+    };
+    let help = "Merge only chunks that are this much older than the newest one [default: 10m]";
+    Arg::new("older-than").long("older-than").value_name("DURATION").value_parser(age_ms).help(help)
 }
 
 /// Returns the flags that choose a state of an archive.
@@ -44,12 +54,12 @@ pub(super) fn has_target(args: &ArgMatches) -> bool {
     [TO_TIME, TO_REVISION, TIMELINE].iter().any(|flag| args.contains_id(flag))
 }
 
-pub(super) fn at(location: &Location) -> Result<Archive, SnapshotError> {
+pub(super) fn at(location: &Location, args: &ArgMatches) -> Result<Archive, SnapshotError> {
     let is_wrong =
         matches!(location, Location::File(path) if path.is_file() || path.as_os_str().is_empty());
     let archive = match is_wrong {
         true => Err(ArchiveError::Refused("give a directory or the URL of a prefix".to_owned())),
-        false => Archive::at(location),
+        false => Archive::at(location, keyring(args)?),
     };
     archive.map_err(failed("use", location))
 }
@@ -60,7 +70,7 @@ pub(super) fn of_flag(
     snapshot: &Location,
 ) -> Result<Option<Archive>, SnapshotError> {
     let Some(text) = args.get_one::<String>("archive") else { return Ok(None) };
-    let archive = at(&Location::parse(text)?)?;
+    let archive = at(&Location::parse(text)?, args)?;
     archive.relative(snapshot).map_err(failed("use", &archive))?;
     Ok(Some(archive))
 }
@@ -70,7 +80,7 @@ pub(super) async fn status(archive: &Archive, format: &str) -> Result<(), Snapsh
         let reason = ArchiveError::Refused("--write-out must be simple, table or json".to_owned());
         return Err(failed("show", archive)(reason));
     }
-    let catalog = archive.catalog().await.map_err(failed("read", archive))?;
+    let catalog = archive.intact_catalog().await.map_err(failed("read", archive))?;
     say(&if format == "json" { status_json(&catalog).to_string() } else { status_text(&catalog) })
 }
 
@@ -84,6 +94,8 @@ fn status_json(catalog: &Catalog) -> Value {
         "ranges": ranges.iter().map(Range::json).collect::<Value>(),
         "gaps": gaps(&ranges).into_iter().map(gap).collect::<Value>(),
         "missing": missing.collect::<Value>(),
+        "corrupt": catalog.corrupt(),
+        "disputed": catalog.disputed().iter().map(Range::json).collect::<Value>(),
     })
 }
 
@@ -108,6 +120,17 @@ fn status_text(catalog: &Catalog) -> String {
     lines.extend(catalog.missing().into_iter().map(|(id, revisions)| {
         format!("Missing in timeline {id}: revisions {} to {}", revisions.start(), revisions.end())
     }));
+    lines.extend(catalog.corrupt().iter().map(|name| format!("Corrupt: {name}")));
+    lines.extend(catalog.disputed().iter().map(|range| {
+        let Range { timeline, from_revision, to_revision, span } = range;
+        format!(
+            "Disputed in timeline {}: times from {} to {}, because the clock was set back; revisions \
+             {from_revision} to {to_revision} are restorable by number",
+            timeline.id,
+            time_text(span.from_ms),
+            time_text(span.to_ms)
+        )
+    }));
     lines.join("\n")
 }
 
@@ -131,13 +154,15 @@ fn gaps(ranges: &[Range]) -> Vec<(Span, &'static str)> {
 }
 
 pub(super) async fn verify(archive: &Archive) -> Result<(), SnapshotError> {
-    let catalog = archive.catalog().await.map_err(failed("read", archive))?;
-    let findings = archive.verify(&catalog, &mut Progress::counter("Checked")).await;
+    let findings = archive.verify(&mut Progress::counter("Checked")).await;
     let findings = findings.map_err(failed("read", archive))?;
     findings.defects.iter().try_for_each(|defect| say(defect))?;
-    let reason = match (findings.defects.len(), catalog.ranges().len()) {
-        (0, 0) => catalog.lack_of_bases(),
-        (0, _) => {
+    if let Some(reason) = &findings.unrecorded {
+        warn(&format!("`status` and the archiver do not learn of this result: {reason}"));
+    }
+    let reason = match (findings.defects.len(), findings.lack) {
+        (0, Some(lack)) => lack,
+        (0, None) => {
             let (bases, chunks) = (findings.bases, findings.chunks);
             return say(&format!("{archive} is complete: {bases} bases, {chunks} chunks"));
         }
@@ -165,8 +190,9 @@ pub(super) async fn restore(archive: &Archive, args: &ArgMatches) -> Result<(), 
         downloaded: Box::new(Progress::callback("Downloaded")),
         replayed: Box::new(Progress::counter("Read revision")),
         written: Box::new(Progress::callback("Restored")),
-        // A closed stderr must not fail a restore.
-        skipped: |reason| drop(writeln!(io::stderr(), "warning: skipping an object: {reason}")),
+        skipped: |reason| warn(&format!("skipping an object: {reason}")),
+        // A closed stdout fails the last lines anyway.
+        noted: |note| drop(say(note)),
     };
     let restored = archive.restore(&point, setup, RestoreOptions { bump_revision }, report).await;
     say_restored(restored.map_err(failed())?, &config.member.data_dir)?;
@@ -174,10 +200,37 @@ pub(super) async fn restore(archive: &Archive, args: &ArgMatches) -> Result<(), 
     say(&format!("Restore any other member with --to-revision {revision} --timeline {timeline}"))
 }
 
-pub(super) async fn delete(archive: &Archive, snapshot: &Location) -> Result<(), SnapshotError> {
-    let deleted = archive.delete(snapshot).await.map_err(failed("delete from", archive))?;
+/// Returns the warnings, which it has also printed.
+pub(super) async fn delete(archive: &Archive, snapshot: &Location) -> Result<Vec<String>, SnapshotError> {
+    let failed = || failed("delete from", archive);
+    let relative = archive.relative(snapshot).map_err(failed())?;
+    let expiry = archive.expire(&relative).await.map_err(failed())?;
+    expiry.warnings.iter().for_each(|warning| warn(warning));
+    match snapshot.delete().await {
+        Err(LocationError::File { error, .. }) if error.kind() == ErrorKind::NotFound => {}
+        deleted => deleted?,
+    }
+    let deleted = archive.delete(&expiry).await.map_err(failed())?;
     let (bases, chunks) = (deleted.bases, deleted.chunks);
-    say(&format!("Deleted {snapshot}\nDeleted {bases} bases and {chunks} chunks in {archive}"))
+    say(&format!("Deleted {snapshot}\nDeleted {bases} bases and {chunks} chunks in {archive}"))?;
+    Ok(expiry.warnings)
+}
+
+pub(super) async fn merge(archive: &Archive, args: &ArgMatches) -> Result<(), SnapshotError> {
+    let age_ms = args.get_one("older-than").copied().unwrap_or(MERGE_AGE_MS);
+    let merged = archive.merge(age_ms).await.map_err(failed("merge", archive))?;
+    merged.defects.iter().for_each(|defect| warn(defect));
+    say(&format!("Replaced {} chunks by {} in {archive}", merged.deleted, merged.added))
+}
+
+/// Returns the warnings, which it has also printed.
+pub(super) async fn merge_after_save(archive: &Archive) -> Vec<String> {
+    let warnings = match archive.merge(MERGE_AGE_MS).await {
+        Ok(merged) => merged.defects,
+        Err(error) => vec![format!("cannot merge the old chunks of {archive}: {error}")],
+    };
+    warnings.iter().for_each(|warning| warn(warning));
+    warnings
 }
 
 pub(super) fn failed<T: std::fmt::Display>(

@@ -6,8 +6,8 @@
 
 mod archive;
 mod follow;
+mod history;
 pub(super) mod keys;
-mod member;
 mod progress;
 mod save;
 
@@ -20,6 +20,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use clap::parser::ValueSource;
 use clap::{Arg, ArgMatches, Command};
+use serde_json::{Value, json};
 
 use self::progress::Progress;
 pub(crate) use self::progress::size;
@@ -85,7 +86,7 @@ pub fn command(member_args: impl Iterator<Item = Arg>) -> Command {
         .subcommand(
             Command::new("follow")
                 .about("Archives every revision of a running cluster, until it is stopped")
-                .arg(place("A directory, or an URL like s3://bucket/prefix").value_name("ARCHIVE"))
+                .arg(archive_place())
                 .args(follow::args())
                 .args(connection_args()),
         )
@@ -93,7 +94,19 @@ pub fn command(member_args: impl Iterator<Item = Arg>) -> Command {
             Command::new("delete")
                 .about("Deletes a snapshot in an object store, or a file")
                 .arg(place("A file, or an URL like s3://bucket/name"))
-                .arg(archive::flag("Also delete the history that expires with the snapshot")),
+                .arg(archive::flag("Also delete the history that expires with the snapshot"))
+                .arg(result_flag("Also write any warning to this file, as JSON")),
+        )
+        .subcommand(
+            Command::new("history")
+                .about("Lists the revisions of an archive, with their times, puts and deletes")
+                .arg(archive_place())
+                .args(history::args()),
+        )
+        .subcommand(
+            Command::new("merge")
+                .about("Replaces the small chunks of an archive by large ones; `save --archive` does that too")
+                .args([archive_place(), archive::age_flag()]),
         )
         .subcommand(
             Command::new("status")
@@ -126,14 +139,9 @@ fn save_command() -> Command {
     Command::new("save")
         .about("Saves the keys and leases of a running cluster")
         .arg(place("A new file, or an URL like s3://bucket/name (also gs:// and az://)"))
+        .arg(result_flag("Also write revision, keys and size to this file, as JSON"))
         .arg(
-            Arg::new("result")
-                .long("result")
-                .value_name("FILE")
-                .help("Also write revision, keys and size to this file, as JSON"),
-        )
-        .arg(
-            archive::flag("Also record the snapshot as a base of this archive")
+            archive::flag("Also record the snapshot as a base of this archive, and merge old chunks")
                 .conflicts_with("data-dir"),
         )
         .args(connection_args())
@@ -146,6 +154,29 @@ fn save_command() -> Command {
 
 fn place(help: &'static str) -> Arg {
     Arg::new(LOCATION).required(true).value_name("SNAPSHOT").help(help)
+}
+
+fn archive_place() -> Arg {
+    place("A directory, or an URL like s3://bucket/prefix").value_name("ARCHIVE")
+}
+
+fn result_flag(help: &'static str) -> Arg {
+    Arg::new("result").long("result").value_name("FILE").help(help)
+}
+
+/// Writes the file of `--result`. A container's termination message has at most 4,096 bytes.
+fn write_result(args: &ArgMatches, mut result: Value, warnings: &[String]) -> Result<(), SnapshotError> {
+    const WARNING_CHARS_MAX: usize = 600;
+    let Some(file) = args.get_one::<String>("result") else { return Ok(()) };
+    if !warnings.is_empty() {
+        result["warning"] = warnings.join("; ").chars().take(WARNING_CHARS_MAX).collect::<String>().into();
+    }
+    std::fs::write(file, result.to_string()).map_err(failed(&format!("write {file}")))
+}
+
+fn warn(text: &str) {
+    // A closed stderr must not fail a backup or a restore.
+    let _ = writeln!(io::stderr(), "warning: {text}");
 }
 
 fn connection_args() -> impl Iterator<Item = Arg> {
@@ -197,25 +228,30 @@ pub fn run(args: &ArgMatches) -> Result<(), SnapshotError> {
             result
         }
         "delete" => runtime.block_on(delete(&place, args)),
+        "history" => runtime.block_on(history::run(&archive::at(&place, args)?, args)),
+        "merge" => runtime.block_on(archive::merge(&archive::at(&place, args)?, args)),
         _ => runtime.block_on(read(name, &place, args)),
     }
 }
 
 async fn delete(place: &Location, args: &ArgMatches) -> Result<(), SnapshotError> {
+    let mut warnings = Vec::new();
     if let Some(archive) = archive::of_flag(args, place)? {
-        return archive::delete(&archive, place).await;
+        warnings = archive::delete(&archive, place).await?;
+    } else {
+        place.delete().await?;
+        say(&format!("Deleted {place}"))?;
     }
-    place.delete().await?;
-    say(&format!("Deleted {place}"))
+    write_result(args, json!({}), &warnings)
 }
 
 /// Runs a command that takes either a snapshot or an archive.
 async fn read(name: &str, place: &Location, args: &ArgMatches) -> Result<(), SnapshotError> {
-    let archive = match name {
-        "restore" if archive::has_target(args) => Some(archive::at(place)?),
-        _ => Archive::find(place).await,
-    };
     let keyring = keyring(args)?;
+    let archive = match name {
+        "restore" if archive::has_target(args) => Some(archive::at(place, args)?),
+        _ => Archive::find(place, keyring.clone()).await,
+    };
     let format = || -> &String { args.get_one("write-out").expect("it has a default") };
     match (name, archive) {
         ("status", Some(archive)) => archive::status(&archive, format()).await,

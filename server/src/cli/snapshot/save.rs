@@ -8,8 +8,8 @@ use std::sync::Arc;
 use clap::ArgMatches;
 
 use super::progress::{Progress, size};
-use super::{SnapshotError, archive, credentials, failed, keyring, keys, open, say, summarize};
-use crate::backup::archive::{Archive, BaseName, Identity, TimelineId};
+use super::{SnapshotError, archive, credentials, failed, keyring, keys, open, say, summarize, write_result};
+use crate::backup::archive::{Archive, ArchiveError, BaseName, Identity, Link, TimelineId, random};
 use crate::backup::encryption::Keyring;
 use crate::backup::location::{LocalFile, Location, Summary};
 use crate::backup::salvage;
@@ -55,10 +55,14 @@ pub(super) async fn run(place: &Location, args: &ArgMatches) -> Result<(), Snaps
     };
     let mode = if is_shared { SHARED_MODE } else { PRIVATE_MODE };
     let summary = save(place, source, archive.as_ref(), &keyring(args)?, mode).await?;
-    match result {
-        Some(file) => write_result(file, &summary),
-        None => Ok(()),
-    }
+    // The snapshot is safe now, so a failed merge must not fail the backup.
+    let warnings = match &archive {
+        Some(archive) => archive::merge_after_save(archive).await,
+        None => Vec::new(),
+    };
+    let Summary { revision, keys, size_bytes, .. } = summary;
+    let result = serde_json::json!({"revision": revision, "keys": keys, "size": size(size_bytes)});
+    write_result(args, result, &warnings)
 }
 
 async fn save(
@@ -68,6 +72,15 @@ async fn save(
     keyring: &Keyring,
     mode: u32,
 ) -> Result<Summary, SnapshotError> {
+    // The snapshot ranks above all that the archive has before the snapshot begins.
+    let highest = match archive {
+        Some(archive) => match archive.highest().await {
+            Err(error @ ArchiveError::Encryption(_)) => return Err(archive::failed("use", archive)(error)),
+            // After any other failure, the snapshot is still worth saving.
+            highest => highest,
+        },
+        None => Ok(None),
+    };
     // A snapshot becomes visible only when it is complete and was checked.
     let draft = Draft::create(place.part()?, keyring, mode)?;
     let (origin, damaged) = match source {
@@ -93,10 +106,13 @@ async fn save(
     let part = draft.finish()?;
     let mut base = None;
     if let Some((archive, Origin { time_ms, cluster, .. })) = archive.zip(origin) {
-        let (identity, timeline) = (Identity::of(&image)?, TimelineId::new(None));
-        let name = BaseName { time_ms, identity, cluster, timeline, is_saved: true };
-        let link = archive.link_to(place, part.path()).map_err(archive::failed("use", archive))?;
-        base = Some((archive, name, link));
+        let identity = Identity::of(&image)?;
+        let name = highest.map(|highest| {
+            let timeline = TimelineId::above(highest, time_ms, random());
+            BaseName { time_ms, identity, cluster, timeline, is_saved: true }
+        });
+        let relative = archive.relative(place).map_err(archive::failed("use", archive))?;
+        base = Some((archive, name, Link::new(relative, &image, part.path())?));
     }
     place.store(part, &summary, &mut Progress::callback("Uploaded")).await?;
     say(&format!(
@@ -106,8 +122,8 @@ async fn save(
         size(summary.size_bytes)
     ))?;
     if let Some((archive, name, link)) = base {
-        let recorded = archive.add_link(&name, &link).await;
-        recorded.map_err(archive::failed("record the saved snapshot in", archive))?;
+        let recorded = async { archive.add_link(&name?, &link).await };
+        recorded.await.map_err(archive::failed("record the saved snapshot in", archive))?;
     }
     match damaged {
         Some(data_dir) => {
@@ -197,12 +213,6 @@ fn save_stopped(
         ))?;
     }
     Ok(lost_rows.is_empty() && salvaged.log_failure.is_none())
-}
-
-fn write_result(file: &str, summary: &Summary) -> Result<(), SnapshotError> {
-    let Summary { revision, keys, size_bytes, .. } = *summary;
-    let result = serde_json::json!({"revision": revision, "keys": keys, "size": size(size_bytes)});
-    std::fs::write(file, result.to_string()).map_err(failed(&format!("write {file}")))
 }
 
 /// Saves a snapshot to a file, and replaces the file if there is one. Returns the version of the server.

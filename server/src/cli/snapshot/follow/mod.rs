@@ -1,43 +1,33 @@
-//! `quorate snapshot follow`: the archiver. It is an ordinary client, so it also follows etcd.
+//! `quorate snapshot follow`: performs the actions of the [`Archiver`] on a cluster and an archive, in one thread.
 //!
-//! ```text
-//! member --watch--> session --> recorder --queue of one chunk--> upload --> archive
-//!    `---snapshot----------------------------------------------> bases  -->   |
-//!                                          status page <-- state <-- survey <-'
-//! ```
-//!
-//! All these tasks share one thread. If the archive is unreachable, the queue fills and the session stops reading.
-//! The member keeps the unread revisions until it compacts them.
+//! It is an ordinary client, so it also follows etcd.
 
-mod clock;
 mod leases;
-mod recorder;
-mod session;
-mod state;
+mod source;
 mod status;
-mod storing;
 
 use std::cell::RefCell;
 use std::io;
 use std::time::Duration;
 
 use clap::{Arg, ArgMatches};
+use futures_util::future::LocalBoxFuture;
+use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt as _, StreamExt as _};
 use tokio::net::TcpListener;
-use tokio::signal::unix::{SignalKind, signal};
-use tokio::sync::{Notify, mpsc, watch};
-use tokio::time::sleep;
+use tokio::signal::unix::{Signal, SignalKind, signal};
+use tokio::time::{Instant, sleep_until};
+use tracing::level_filters::LevelFilter;
 
-use self::recorder::Recorder;
-use self::state::{Backoff, Context, Part, State, log};
-use super::member::split_endpoints;
+use self::source::{Reader, Source};
 use super::{SnapshotError, archive, credentials, failed};
-use crate::backup::archive::{ArchiveError, Tip};
+use crate::backup::archive::{Archive, ArchiveError, now_ms, random};
+use crate::backup::archiver::{Action, Archiver, Event, Moment};
 use crate::backup::location::Location;
-use crate::client::Credentials;
+use crate::client::{Credentials, split_endpoints};
 use crate::config;
+use crate::telemetry::{self, LogConfig, LogFormat, LogOutput};
 
-/// The time after a signal in which the archiver still reads revisions.
-const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
 /// Shorter than the 30 s between SIGTERM and SIGKILL in Kubernetes.
 const STOP_TIMEOUT: Duration = Duration::from_secs(25);
 
@@ -65,37 +55,53 @@ pub(super) async fn run(location: &Location, args: &ArgMatches) -> Result<(), Sn
     let credentials = credentials(args)?;
     let endpoints =
         endpoints(args, &credentials).map_err(io::Error::other).map_err(failed("connect"))?;
-    let mut terminate = signal(SignalKind::terminate()).map_err(failed("start"))?;
-    let mut interrupt = signal(SignalKind::interrupt()).map_err(failed("start"))?;
-    let context = Context {
-        archive: archive::at(location)?,
-        endpoints,
-        credentials,
-        interval: *args.get_one("interval").expect("it has a default"),
-        state: RefCell::new(State::new()),
-        confirmed: Notify::new(),
-        stop: watch::Sender::new(false),
+    let archive = archive::at(location, args)?;
+    let mut signals = Signals {
+        terminate: signal(SignalKind::terminate()).map_err(failed("start"))?,
+        interrupt: signal(SignalKind::interrupt()).map_err(failed("start"))?,
     };
     let mut listener = None;
     if let Some(address) = args.get_one::<String>("listen") {
         let bound = TcpListener::bind(address.as_str()).await;
         listener = Some(bound.map_err(failed(&format!("listen on {address}")))?);
     }
-    let stop = async {
-        tokio::select! {
-            _ = terminate.recv() => {}
-            _ = interrupt.recv() => {}
-        }
-        context.stop.send_replace(true);
-        sleep(STOP_TIMEOUT).await;
-        log(
-            "warning: exiting before the last upload has ended; the next archiver resumes from the archive",
-        );
+    let outputs = vec![LogOutput::Stderr];
+    let log = LogConfig { level: LevelFilter::INFO, format: LogFormat::Auto, outputs };
+    // A program that calls this function may have its own log.
+    let _ = telemetry::init_logs(&log, None);
+
+    let clocks = Clocks(Instant::now());
+    let interval: &Duration = args.get_one("interval").expect("it has a default");
+    let archiver = Archiver::new(clocks.now(), interval.as_millis() as i64, Box::new(random));
+    let archiver = RefCell::new(archiver);
+    let mut driver = Driver {
+        archive: &archive,
+        credentials: &credentials,
+        endpoints: &endpoints,
+        failures: 0,
+        source: None,
+        reader: None,
+        requests: FuturesUnordered::new(),
+        writes: FuturesUnordered::new(),
     };
-    tokio::select! {
-        result = archive_until_stop(&context) => result.map_err(archive::failed("use", location)),
-        () = status::serve(listener, &context) => Ok(()),
-        () = stop => Ok(()),
+    let result = tokio::select! {
+        () = driver.run(&archiver, clocks, &mut signals) => Ok(()),
+        () = status::serve(listener, &archiver, clocks) => Ok(()),
+        error = refusal(&archive) => Err(archive::failed("use", location)(error)),
+    };
+    telemetry::flush_logs();
+    result
+}
+
+/// Returns only if no retry would make the archive usable.
+async fn refusal(archive: &Archive) -> ArchiveError {
+    const RETRY: Duration = Duration::from_secs(5);
+    loop {
+        match archive.check_writer().await {
+            Err(error @ (ArchiveError::Format { .. } | ArchiveError::Encryption(_))) => return error,
+            Err(_) => tokio::time::sleep(RETRY).await,
+            Ok(()) => std::future::pending().await,
+        }
     }
 }
 
@@ -107,50 +113,157 @@ fn endpoints(args: &ArgMatches, credentials: &Credentials) -> Result<Vec<String>
     if endpoints.is_empty() { Err("no endpoint is given".to_owned()) } else { Ok(endpoints) }
 }
 
-async fn archive_until_stop(context: &Context) -> Result<(), ArchiveError> {
-    let tip = tokio::select! {
-        tip = open(context) => tip?,
-        () = context.stopped() => return Ok(()),
-    };
-    let resumed = tip.as_ref().map(|tip| tip.timeline.id);
-    let (queue, chunks) = mpsc::channel(1);
-    let record = async {
-        let mut recorder = Recorder::new(context.interval, queue, tip);
-        tokio::select! {
-            () = session::follow(context, &mut recorder) => {}
-            () = async { context.stopped().await; sleep(CATCH_UP_TIMEOUT).await } => {}
-        }
-        recorder.seal().await;
-    };
-    let work = async {
-        tokio::join!(
-            record,
-            storing::upload(context, chunks),
-            storing::take_bases(context, resumed)
-        );
-    };
-    tokio::select! {
-        () = work => Ok(()),
-        () = storing::survey(context) => Ok(()),
+fn archive_problem(error: &ArchiveError) -> String {
+    match error {
+        ArchiveError::Location(_) => format!("{error}; check the archive's address, permissions and free space"),
+        _ => error.to_string(),
     }
 }
 
-/// Creates the archive if necessary, and returns its end.
-async fn open(context: &Context) -> Result<Option<Tip>, ArchiveError> {
-    let mut backoff = Backoff::up_to(storing::RETRY_MAX);
-    loop {
-        let tip = async {
-            context.archive.create().await?;
-            context.archive.tip().await
-        };
-        match tip.await {
-            Err(error @ ArchiveError::Format { .. }) => return Err(error),
-            Err(error) => context.fail_to_store(Part::Upload, &error),
-            Ok(tip) => {
-                context.succeed(Part::Upload);
-                return Ok(tip);
-            }
+/// The start of the monotonic clock.
+#[derive(Clone, Copy)]
+struct Clocks(Instant);
+
+impl Clocks {
+    fn now(self) -> Moment {
+        Moment { monotonic_ms: self.0.elapsed().as_millis() as i64, time_ms: now_ms() }
+    }
+
+    fn instant(self, monotonic_ms: i64) -> Instant {
+        self.0 + Duration::from_millis(monotonic_ms.unsigned_abs())
+    }
+}
+
+struct Signals {
+    terminate: Signal,
+    interrupt: Signal,
+}
+
+impl Signals {
+    async fn next(&mut self) {
+        tokio::select! {
+            _ = self.terminate.recv() => {}
+            _ = self.interrupt.recv() => {}
         }
-        backoff.wait(context).await;
+    }
+}
+
+/// The end of a request to a member, with the resource that later requests need.
+enum Response {
+    Opened(Source, Event),
+    Read(Box<Reader>, Event),
+    Other(Event),
+}
+
+struct Driver<'a> {
+    archive: &'a Archive,
+    credentials: &'a Credentials,
+    /// Never empty.
+    endpoints: &'a [String],
+    /// Each failure of a member moves on to the next endpoint.
+    failures: usize,
+    source: Option<Source>,
+    /// The watch, while no read is running.
+    reader: Option<Box<Reader>>,
+    /// The running requests to the member. They end with the connection.
+    requests: FuturesUnordered<LocalBoxFuture<'a, Response>>,
+    /// The running uploads and surveys.
+    writes: FuturesUnordered<LocalBoxFuture<'a, Event>>,
+}
+
+impl Driver<'_> {
+    async fn run(&mut self, archiver: &RefCell<Archiver>, clocks: Clocks, signals: &mut Signals) {
+        let mut exit_at: Option<Instant> = None;
+        let mut event = Event::Tick;
+        loop {
+            let deadline = {
+                let mut archiver = archiver.borrow_mut();
+                archiver.step(clocks.now(), event).into_iter().for_each(|action| self.start(action));
+                if archiver.is_finished() {
+                    return;
+                }
+                if let Some(mut reader) = self.reader.take_if(|_| archiver.wants_revisions()) {
+                    self.requests.push(Box::pin(async move {
+                        let event = reader.next().await;
+                        Response::Read(reader, event)
+                    }));
+                }
+                archiver.deadline_ms().map(|deadline_ms| clocks.instant(deadline_ms))
+            };
+            event = tokio::select! {
+                Some(response) = self.requests.next() => self.receive(response),
+                Some(event) = self.writes.next() => event,
+                () = until(deadline) => Event::Tick,
+                () = signals.next(), if exit_at.is_none() => {
+                    exit_at = Some(Instant::now() + STOP_TIMEOUT);
+                    Event::Stop
+                }
+                () = until(exit_at) => {
+                    return tracing::warn!("exiting before the last upload has ended; the next archiver resumes");
+                }
+            };
+        }
+    }
+
+    fn start(&mut self, action: Action) {
+        let archive = self.archive;
+        let problem = |error: ArchiveError| archive_problem(&error);
+        match action {
+            Action::Open(forced) => {
+                let endpoint = &self.endpoints[self.failures % self.endpoints.len()];
+                let opening = Source::open(archive, endpoint, self.credentials, forced);
+                self.requests.push(Box::pin(opening.map(|opened| match opened {
+                    Ok((source, opening)) => Response::Opened(source, Event::Opened(Ok(opening.into()))),
+                    Err(failure) => Response::Other(Event::Opened(Err(failure))),
+                })));
+            }
+            Action::Watch(revision) => self.reader = Some(Box::new(Reader::new(self.source(), revision))),
+            Action::Check => {
+                let source = self.source();
+                self.requests.push(Box::pin(async move { Response::Other(source.check().await) }));
+            }
+            Action::Close => {
+                self.requests.clear();
+                self.source = None;
+                self.reader = None;
+            }
+            Action::Store(upload) => self.writes.push(Box::pin(async move {
+                Event::Stored(upload.store(archive).await.map_err(problem))
+            })),
+            Action::StoreBase(base) => self.writes.push(Box::pin(async move {
+                Event::BaseStored(archive.add_base(&base.name, &base.snapshot).await.map_err(problem))
+            })),
+            Action::Survey { known, own } => self.writes.push(Box::pin(async move {
+                Event::Surveyed(archive.survey(known.as_deref(), own).await.map_err(problem))
+            })),
+        }
+    }
+
+    fn source(&self) -> Source {
+        self.source.clone().expect("the archiver uses a connection only after it was opened")
+    }
+
+    fn receive(&mut self, response: Response) -> Event {
+        let event = match response {
+            Response::Opened(source, event) => {
+                self.source = Some(source);
+                event
+            }
+            Response::Read(reader, event) => {
+                self.reader = Some(reader);
+                event
+            }
+            Response::Other(event) => event,
+        };
+        self.failures += usize::from(matches!(event, Event::Lost(_) | Event::Opened(Err(_))));
+        event
+    }
+}
+
+/// Never returns without a deadline.
+async fn until(deadline: Option<Instant>) {
+    match deadline {
+        Some(deadline) => sleep_until(deadline).await,
+        None => std::future::pending().await,
     }
 }

@@ -15,31 +15,32 @@
 //! a *late* revision ends the span. A pause without revisions does not, however long it is.
 
 use std::collections::VecDeque;
-use std::time::{Duration, Instant};
 
-use crate::backup::archive::{ChunkName, Span, now_ms};
+use crate::backup::archive::{ChunkName, DELAY_MS_MAX, Span};
 
-/// A revision is late if the last confirmed check is older than this.
-pub(super) const DELAY_MAX: Duration = Duration::from_secs(5);
 /// A lagging archiver forgets its oldest checks.
 const WAITING_MAX: usize = 64;
+/// A new process cannot tell a pause from a clock that has jumped ahead. So a longer pause ends the span.
+const PAUSE_MS_MAX: i64 = 10 * 60 * 1000;
 
-/// A reading of both clocks. The wall clock can be set back, and the monotonic clock halts while a machine sleeps.
+/// A reading of both clocks. The wall clock can be set, and the monotonic clock halts while a machine sleeps.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Moment {
-    instant: Instant,
-    pub(super) time_ms: i64,
+pub(crate) struct Moment {
+    /// Never negative.
+    pub(crate) monotonic_ms: i64,
+    /// Since 1970.
+    pub(crate) time_ms: i64,
 }
 
 impl Moment {
-    pub(super) fn now() -> Self {
-        Self { instant: Instant::now(), time_ms: now_ms() }
+    /// Returns the longer of the two clocks' differences.
+    fn since_ms(self, earlier: Self) -> i64 {
+        (self.time_ms - earlier.time_ms).max(self.monotonic_ms - earlier.monotonic_ms)
     }
 
-    /// Returns the longer of the two clocks' differences.
-    pub(super) fn since(self, earlier: Self) -> Duration {
-        let wall = Duration::from_millis((self.time_ms - earlier.time_ms).try_into().unwrap_or(0));
-        wall.max(self.instant.saturating_duration_since(earlier.instant))
+    pub(super) fn has_jumped_since(self, earlier: Self) -> bool {
+        let drift_ms = (self.time_ms - earlier.time_ms) - (self.monotonic_ms - earlier.monotonic_ms);
+        drift_ms.abs() > DELAY_MS_MAX
     }
 }
 
@@ -51,6 +52,8 @@ pub(super) struct Clock {
     /// The last confirmed check on this connection.
     confirmed: Option<Moment>,
     is_late: bool,
+    /// The start of the running check, if its time can be confirmed.
+    checking: Option<Moment>,
     /// Checks whose revisions have not arrived.
     waiting: VecDeque<(Moment, i64)>,
 }
@@ -59,43 +62,41 @@ impl Clock {
     /// Begins without a span.
     pub(super) fn new(floor_ms: i64) -> Self {
         let (span, waiting) = (Span::default(), VecDeque::new());
-        Self { floor_ms, span, confirmed: None, is_late: true, waiting }
+        Self { floor_ms, span, confirmed: None, is_late: true, checking: None, waiting }
     }
 
-    /// Continues after a chunk of an earlier process.
-    pub(super) fn after(chunk: &ChunkName) -> Self {
+    /// Continues after a chunk of an earlier session.
+    pub(super) fn after(chunk: &ChunkName, now: Moment) -> Self {
         let ChunkName { span, seen_ms, .. } = *chunk;
         // The name does not tell whether revisions after the span were late.
-        Self { span, is_late: seen_ms > span.to_ms, ..Self::new(seen_ms.max(span.to_ms + 1)) }
-    }
-
-    pub(super) fn floor_ms(&self) -> i64 {
-        self.floor_ms
+        let is_late = seen_ms > span.to_ms || now.time_ms - span.to_ms > PAUSE_MS_MAX;
+        Self { span, is_late, ..Self::new(seen_ms.max(span.to_ms + 1)) }
     }
 
     pub(super) fn span(&self) -> Span {
         if self.span.from_ms <= self.span.to_ms { self.span } else { Span::default() }
     }
 
-    /// Makes any revision late that arrives before the next confirmation.
-    pub(super) fn disconnect(&mut self) {
-        self.confirmed = None;
-        self.waiting.clear();
+    /// Makes the next confirmation begin a new span.
+    pub(super) fn end_span(&mut self) {
+        self.is_late = true;
     }
 
     /// Returns the time of a revision that was seen at this moment.
     pub(super) fn stamp(&mut self, seen: Moment) -> i64 {
-        self.is_late |= self.confirmed.is_none_or(|check| seen.since(check) > DELAY_MAX);
+        self.is_late |= self.confirmed.is_none_or(|check| seen.since_ms(check) > DELAY_MS_MAX);
         self.floor_ms = self.floor_ms.max(seen.time_ms + 1);
         self.floor_ms
     }
 
-    /// Adds a check. Ignores it if the wall clock was set back, because its time may be confirmed already.
-    pub(super) fn check(&mut self, began: Moment, revision: i64) {
-        if began.time_ms + 1 < self.floor_ms {
-            return;
-        }
-        self.floor_ms = began.time_ms + 1;
+    /// Ignores the check if the wall clock was set back, because its time may be confirmed already.
+    pub(super) fn begin_check(&mut self, began: Moment) {
+        self.checking = Some(began).filter(|began| began.time_ms + 1 >= self.floor_ms);
+        self.floor_ms = self.floor_ms.max(began.time_ms + 1);
+    }
+
+    pub(super) fn end_check(&mut self, revision: i64) {
+        let Some(began) = self.checking.take() else { return };
         if self.waiting.len() == WAITING_MAX {
             self.waiting.pop_front();
         }
@@ -124,9 +125,8 @@ mod tests {
     use super::*;
 
     /// Returns a clock that has confirmed revision 1 from 1001 to 2000, and a function that makes moments.
-    fn started() -> (Clock, impl Fn(u64, i64) -> Moment) {
-        let start = Instant::now();
-        let at = move |ms, time_ms| Moment { instant: start + Duration::from_millis(ms), time_ms };
+    fn started() -> (Clock, impl Fn(i64, i64) -> Moment) {
+        let at = |monotonic_ms, time_ms| Moment { monotonic_ms, time_ms };
         let mut clock = Clock::new(0);
         confirm(&mut clock, at(1000, 1000), 1);
         assert_eq!(clock.span(), Span::default());
@@ -135,7 +135,8 @@ mod tests {
     }
 
     fn confirm(clock: &mut Clock, began: Moment, revision: i64) -> (i64, i64) {
-        clock.check(began, revision);
+        clock.begin_check(began);
+        clock.end_check(revision);
         clock.confirm(revision);
         (clock.span().from_ms, clock.span().to_ms)
     }
@@ -143,7 +144,6 @@ mod tests {
     #[test]
     fn only_a_late_revision_ends_a_span() {
         let (mut clock, at) = started();
-        clock.disconnect();
         assert_eq!(confirm(&mut clock, at(90_000, 90_000), 1), (1001, 90_000));
         assert_eq!(clock.stamp(at(94_000, 94_000)), 94_001);
         assert_eq!(confirm(&mut clock, at(94_500, 94_500), 2), (1001, 94_500));
@@ -155,7 +155,8 @@ mod tests {
     #[test]
     fn silent_watch_confirms_nothing() {
         let (mut clock, at) = started();
-        clock.check(at(3000, 3000), 2);
+        clock.begin_check(at(3000, 3000));
+        clock.end_check(2);
         clock.confirm(1);
         assert_eq!(clock.span().to_ms, 2000);
     }

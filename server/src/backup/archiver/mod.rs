@@ -1,0 +1,350 @@
+//! The archiver: a state machine without I/O, which takes [`Event`]s and returns [`Action`]s.
+//!
+//! `quorate snapshot follow` performs the actions on a real cluster, and the simulator on a model.
+//!
+//! ```text
+//!            Open                     Watch, Check
+//! Waiting ---------> Opening ---------------------------> Following --> Store, StoreBase --> archive
+//!    ^     snapshot,    |     the cluster continues a         |                                 |
+//!    |     compared     |     timeline, or begins one         |             Survey <------------'
+//!    `------------------'-------------------------------------'
+//!        Close: a lost connection, other users, a jump of the clock, a missing base, a higher timeline
+//! ```
+//!
+//! Every change ends the session, and the next session begins from what the archive has. So one proof covers a
+//! restart, a failover and a second archiver. If the archive is unreachable, the uploads queue up and the archiver
+//! stops reading. The member keeps the unread revisions until it compacts them.
+//!
+//! ```text
+//! clock     gives revisions their times
+//! session   turns the revisions of one connection into chunks
+//! uploads   orders and repeats the writes to the archive
+//! status    the restorable ranges, problems and counters
+//! ```
+
+mod clock;
+mod session;
+mod status;
+mod uploads;
+
+use std::rc::Rc;
+
+pub(crate) use self::clock::Moment;
+use self::session::{End, Session};
+pub(crate) use self::status::{Counters, Part, Status};
+use self::uploads::{Backoff, Uploads};
+pub(crate) use self::uploads::{Base, Upload};
+use super::archive::{Catalog, Changes, Opening, Reason, TimelineId, TimelineName};
+
+/// The time after a stop in which the archiver still reads revisions.
+const CATCH_UP_MS_MAX: i64 = 5000;
+const RETRY_MS_MAX: i64 = 2000;
+/// The limit after a failed snapshot, which may have cost the cluster much.
+const SNAPSHOT_RETRY_MS_MAX: i64 = 60_000;
+/// The archiver lists the bases once in this many intervals. It lists all chunks only if anything else has changed.
+const INTERVALS_PER_SURVEY: i64 = 12;
+const CATALOG_AGE_MS_MAX: i64 = 60 * 60 * 1000;
+
+/// A problem with its remedy, and the part that has it.
+pub(crate) type Failure = (Part, String);
+
+/// The response to a linearizable read and to a request for the version of the users.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Check {
+    pub(crate) cluster: u64,
+    pub(crate) revision: i64,
+    pub(crate) users: u64,
+}
+
+/// Each action except `Close` ends with one event. `Watch` has many, while [`Archiver::wants_revisions`] holds.
+pub(crate) enum Action {
+    /// Connects, reads the end of the archive, makes a linearizable read, takes a snapshot, and compares, in this
+    /// order. A reason demands a new timeline. All requests until `Close` must use this one connection.
+    Open(Option<Reason>),
+    /// Watches all keys from this revision on.
+    Watch(i64),
+    Check,
+    /// Drops the connection. No event of `Open`, `Watch` or `Check` may follow.
+    Close,
+    Store(Upload),
+    StoreBase(Base),
+    /// Calls `Archive::survey`.
+    Survey { known: Option<Rc<Catalog>>, own: Option<TimelineName> },
+}
+
+pub(crate) enum Event {
+    Opened(Result<Box<Opening>, Failure>),
+    /// Whole revisions with their numbers, ascending.
+    Revisions(Vec<(i64, Changes)>),
+    /// The next revision is too large for a chunk.
+    Oversized,
+    Checked(Check),
+    /// The watch or a check has failed.
+    Lost(String),
+    /// The size of the stored object in bytes.
+    Stored(Result<u64, String>),
+    BaseStored(Result<(), String>),
+    Surveyed(Result<Option<Catalog>, String>),
+    /// The time of [`Archiver::deadline_ms`] has come.
+    Tick,
+    Stop,
+}
+
+enum Stage {
+    /// Waits for this monotonic time, and for the end of all uploads.
+    Waiting { until_ms: i64 },
+    Opening { since_ms: i64 },
+    Following(Box<Session>),
+}
+
+enum Survey {
+    Due { at_ms: i64 },
+    /// The timeline that the archiver wrote when the survey began, if it had stored that timeline's base.
+    Running { settled: Option<TimelineId> },
+}
+
+pub(crate) struct Archiver {
+    interval_ms: i64,
+    /// Gives the random bits of names.
+    random: Box<dyn FnMut() -> u32>,
+    stage: Stage,
+    backoff: Backoff,
+    /// The reason for which the next session must begin a new timeline.
+    forced: Option<Reason>,
+    /// The last moment at which the wall clock agreed with the monotonic clock.
+    steady: Moment,
+    /// Whether the wall clock has jumped since the last session began.
+    has_jumped: bool,
+    uploads: Uploads,
+    survey: Survey,
+    status: Status,
+    /// The monotonic time at which a stopping archiver gives up reading.
+    stop_by_ms: Option<i64>,
+}
+
+impl Archiver {
+    /// The caller begins with [`Event::Tick`].
+    pub(crate) fn new(now: Moment, interval_ms: i64, random: Box<dyn FnMut() -> u32>) -> Self {
+        Self {
+            interval_ms,
+            random,
+            stage: Stage::Waiting { until_ms: now.monotonic_ms },
+            backoff: Backoff::default(),
+            forced: None,
+            steady: now,
+            has_jumped: false,
+            uploads: Uploads::default(),
+            survey: Survey::Due { at_ms: now.monotonic_ms },
+            status: Status::new(now),
+            stop_by_ms: None,
+        }
+    }
+
+    pub(crate) fn status(&self) -> &Status {
+        &self.status
+    }
+
+    /// Whether the caller may deliver more revisions.
+    pub(crate) fn wants_revisions(&self) -> bool {
+        matches!(&self.stage, Stage::Following(session) if session.wants_revisions(&self.uploads))
+    }
+
+    /// Whether a stopping archiver has done all that it can.
+    pub(crate) fn is_finished(&self) -> bool {
+        self.stop_by_ms.is_some()
+            && matches!(self.stage, Stage::Waiting { .. })
+            && self.uploads.is_empty()
+    }
+
+    /// Returns the monotonic time of the next [`Event::Tick`].
+    pub(crate) fn deadline_ms(&self) -> Option<i64> {
+        let stage = match &self.stage {
+            Stage::Waiting { until_ms } => Some(*until_ms).filter(|_| self.may_open()),
+            Stage::Opening { .. } => None,
+            Stage::Following(session) => {
+                [session.next_check_ms(&self.uploads), self.stop_by_ms].into_iter().flatten().min()
+            }
+        };
+        let survey = match self.survey {
+            Survey::Due { at_ms } => Some(at_ms).filter(|_| self.may_survey()),
+            Survey::Running { .. } => None,
+        };
+        [stage, survey, self.uploads.deadline_ms()].into_iter().flatten().min()
+    }
+
+    pub(crate) fn step(&mut self, now: Moment, event: Event) -> Vec<Action> {
+        let mut actions = Vec::new();
+        // No time may be confirmed across a jump, so the session ends before it sees the event.
+        if now.has_jumped_since(self.steady) {
+            tracing::warn!("the wall clock has jumped");
+            self.has_jumped = true;
+            if matches!(self.stage, Stage::Following(_)) {
+                self.close(now, End::Reopen(None), &mut actions);
+            }
+        }
+        self.steady = now;
+        if let Err(end) = self.take(now, event, &mut actions) {
+            self.close(now, end, &mut actions);
+        }
+        self.start_due_work(now, &mut actions);
+        actions
+    }
+
+    fn take(&mut self, now: Moment, event: Event, actions: &mut Vec<Action>) -> Result<(), End> {
+        match (event, &mut self.stage) {
+            (Event::Opened(opened), Stage::Opening { since_ms }) => {
+                let took_ms = now.monotonic_ms - *since_ms;
+                self.opened(now, opened, took_ms, actions);
+            }
+            (Event::Revisions(revisions), Stage::Following(session)) => {
+                session.receive(now, revisions, &mut self.uploads)?;
+            }
+            (Event::Checked(check), Stage::Following(session)) => {
+                session.checked(now, check, &mut self.uploads)?;
+                self.status.succeed(Part::Cluster);
+            }
+            (Event::Oversized, Stage::Following(_)) => Err(End::Reopen(Some(Reason::Oversized)))?,
+            (Event::Lost(problem), Stage::Following(_)) => Err(End::Lost(problem))?,
+            (Event::Stored(stored), _) => {
+                if stored.is_ok() && matches!(self.stage, Stage::Following(_)) {
+                    self.backoff.reset();
+                }
+                self.uploads.stored(now, stored, &mut self.status);
+            }
+            (Event::BaseStored(stored), _) => self.uploads.base_stored(now, stored, &mut self.status),
+            (Event::Surveyed(surveyed), _) => self.surveyed(now, surveyed)?,
+            (Event::Stop, stage) => {
+                self.stop_by_ms.get_or_insert(now.monotonic_ms + CATCH_UP_MS_MAX);
+                self.uploads.stop();
+                match stage {
+                    Stage::Following(session) => session.stop(),
+                    Stage::Opening { .. } => Err(End::Reopen(None))?,
+                    Stage::Waiting { .. } => {}
+                }
+            }
+            // A jump of the clock has just ended the session of any other event.
+            _ => {}
+        }
+        let is_overdue = self.stop_by_ms.is_some_and(|by_ms| by_ms <= now.monotonic_ms);
+        match &self.stage {
+            Stage::Following(session) if is_overdue || session.has_stopped() => Err(End::Reopen(None)),
+            _ => Ok(()),
+        }
+    }
+
+    fn opened(
+        &mut self,
+        now: Moment,
+        opened: Result<Box<Opening>, Failure>,
+        took_ms: i64,
+        actions: &mut Vec<Action>,
+    ) {
+        let opening = match opened {
+            Ok(opening) => opening,
+            Err((part, problem)) => {
+                self.status.fail(part, problem);
+                let limit_ms = if part == Part::Base { SNAPSHOT_RETRY_MS_MAX } else { RETRY_MS_MAX };
+                self.stage = Stage::Waiting { until_ms: now.monotonic_ms + self.backoff.next_ms(limit_ms) };
+                return actions.push(Action::Close);
+            }
+        };
+        [Part::Upload, Part::Base].into_iter().for_each(|part| self.status.succeed(part));
+        self.forced = None;
+        // Sessions that fail at once must leave the member some time between their snapshots.
+        self.backoff.raise_after_failure(took_ms.min(SNAPSHOT_RETRY_MS_MAX));
+        let mut session = Session::new(now, *opening, self.interval_ms, (self.random)(), &mut self.uploads);
+        if std::mem::take(&mut self.has_jumped) {
+            session.end_span();
+        }
+        actions.push(Action::Watch(session.next_revision()));
+        self.stage = Stage::Following(Box::new(session));
+        // Only a survey shows whether a continued timeline has a base.
+        if let Survey::Due { at_ms } = &mut self.survey {
+            *at_ms = now.monotonic_ms;
+        }
+    }
+
+    fn close(&mut self, now: Moment, end: End, actions: &mut Vec<Action>) {
+        let pause_ms = self.backoff.next_ms(RETRY_MS_MAX);
+        let waiting = Stage::Waiting { until_ms: now.monotonic_ms + pause_ms };
+        if let Stage::Following(mut session) = std::mem::replace(&mut self.stage, waiting) {
+            // These may be the last revisions of a cluster that is lost for good.
+            session.seal(now, &mut self.uploads);
+        }
+        match end {
+            End::Lost(problem) => self.status.fail(Part::Cluster, problem),
+            End::Reopen(forced) => self.forced = forced.or(self.forced),
+        }
+        actions.push(Action::Close);
+    }
+
+    fn surveyed(&mut self, now: Moment, surveyed: Result<Option<Catalog>, String>) -> Result<(), End> {
+        let next = Survey::Due { at_ms: now.monotonic_ms + self.interval_ms * INTERVALS_PER_SURVEY };
+        let Survey::Running { settled } = std::mem::replace(&mut self.survey, next) else {
+            unreachable!("only a running survey ends")
+        };
+        match surveyed {
+            Ok(catalog) => self.status.surveyed(now, catalog),
+            Err(problem) => {
+                self.status.fail(Part::Survey, problem);
+                return Ok(());
+            }
+        }
+        let Some(id) = self.settled_timeline().filter(|id| settled == Some(*id)) else {
+            return Ok(());
+        };
+        if !self.status.catalog().reaches_end(id) {
+            tracing::warn!(timeline = %id, "no intact base leads to the newest revision; taking a new base");
+            self.uploads.demand_base();
+            return Err(End::Reopen(None));
+        }
+        // Readers look for the newest state in the highest timeline first.
+        if self.status.catalog().has_successor(id) {
+            tracing::info!("another archiver has begun a timeline; joining that timeline");
+            return Err(End::Reopen(None));
+        }
+        Ok(())
+    }
+
+    /// Returns the timeline that the session writes, once no upload of its beginning is pending.
+    fn settled_timeline(&self) -> Option<TimelineId> {
+        let Stage::Following(session) = &self.stage else { return None };
+        session.settled_timeline().filter(|_| !self.uploads.is_beginning()).map(|it| it.id)
+    }
+
+    /// The next session begins from the archive, so the archive must have all that the last session has read.
+    fn may_open(&self) -> bool {
+        self.stop_by_ms.is_none() && self.uploads.is_empty()
+    }
+
+    /// The first attempt to open creates the archive.
+    fn may_survey(&self) -> bool {
+        self.stop_by_ms.is_none() && self.backoff.has_begun()
+    }
+
+    fn start_due_work(&mut self, now: Moment, actions: &mut Vec<Action>) {
+        let may_open = self.may_open();
+        match &mut self.stage {
+            Stage::Waiting { until_ms } if may_open && *until_ms <= now.monotonic_ms => {
+                self.stage = Stage::Opening { since_ms: now.monotonic_ms };
+                actions.push(Action::Open(self.forced));
+            }
+            Stage::Following(session) => {
+                if session.begin_check_if_due(now, &self.uploads) {
+                    actions.push(Action::Check);
+                }
+            }
+            Stage::Waiting { .. } | Stage::Opening { .. } => {}
+        }
+        self.uploads.start(now, actions);
+        if matches!(self.survey, Survey::Due { at_ms } if at_ms <= now.monotonic_ms) && self.may_survey() {
+            let settled = self.settled_timeline();
+            let own = match &self.stage {
+                Stage::Following(session) => session.settled_timeline().filter(|_| settled.is_some()),
+                _ => None,
+            };
+            self.survey = Survey::Running { settled };
+            actions.push(Action::Survey { known: self.status.begin_survey(now), own });
+        }
+    }
+}

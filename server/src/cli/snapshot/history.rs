@@ -1,0 +1,178 @@
+//! `quorate snapshot history`: lists the revisions of an archive.
+
+use std::ffi::OsString;
+use std::io::{self, BufWriter, ErrorKind, Write};
+use std::os::unix::ffi::OsStringExt as _;
+
+use base64::Engine as _;
+use base64::prelude::BASE64_STANDARD;
+use chrono::DateTime;
+use clap::{Arg, ArgMatches, value_parser};
+use serde_json::{Value, json};
+
+use super::{SnapshotError, archive, failed, flag, warn};
+use crate::backup::archive::{Archive, ArchiveError, Filter, Listed, Span, TimelineId, time_text};
+
+/// The part of a key that one line shows.
+const KEY_BYTES_SHOWN: usize = 120;
+
+/// How much a revision shows.
+#[derive(Clone, Copy, PartialEq)]
+enum Detail {
+    FirstKey,
+    Keys,
+    Values,
+}
+
+pub(super) fn args() -> [Arg; 8] {
+    let arg = |name: &'static str, value, help| Arg::new(name).long(name).value_name(value).help(help);
+    let time_ms = |text: &str| {
+        let time = DateTime::parse_from_rfc3339(text).map(|time| time.timestamp_millis());
+        time.map_err(|_| "expected an RFC 3339 time with a zone, such as 2026-12-26T01:00:00Z")
+    };
+    [
+        arg("prefix", "PREFIX", "Count only keys with this prefix").value_parser(value_parser!(OsString)),
+        arg("from", "TIME", "List no earlier revisions").value_parser(time_ms),
+        arg("to", "TIME", "List no later revisions").value_parser(time_ms),
+        arg("min-deletes", "NUMBER", "List only revisions that delete at least this many keys")
+            .value_parser(value_parser!(usize)),
+        arg("timeline", "ID", "List only this timeline").value_parser(str::parse::<TimelineId>),
+        flag("keys", "Print all changed keys"),
+        flag("values", "Print all changed keys, and the values of puts"),
+        arg("write-out", "FORMAT", "The format of the output")
+            .short('w')
+            .value_parser(["simple", "table", "json"])
+            .default_value("simple"),
+    ]
+}
+
+pub(super) async fn run(archive: &Archive, args: &ArgMatches) -> Result<(), SnapshotError> {
+    let detail = match (args.get_flag("values"), args.get_flag("keys")) {
+        (true, _) => Detail::Values,
+        (false, true) => Detail::Keys,
+        (false, false) => Detail::FirstKey,
+    };
+    let filter = filter(args, detail).map_err(archive::failed("list", archive))?;
+    let is_json = args.get_one::<String>("write-out").is_some_and(|format| format == "json");
+    let mut output = Output { out: BufWriter::new(io::stdout().lock()), is_json, detail, count: 0 };
+
+    let mut written = Ok(());
+    let mut take = |listed: Listed| {
+        written = output.revision(&listed);
+        written.is_ok()
+    };
+    let defects = archive.history(&filter, &mut take).await;
+    let defects = defects.map_err(archive::failed("list", archive))?;
+    match written.and_then(|()| output.finish()) {
+        // A reader such as `head` has seen enough.
+        Err(error) if error.kind() == ErrorKind::BrokenPipe => return Ok(()),
+        written => written.map_err(failed("write to standard output"))?,
+    }
+
+    defects.iter().for_each(|defect| warn(defect));
+    if defects.is_empty() {
+        return Ok(());
+    }
+    let reason = "the list lacks revisions; `quorate snapshot verify` names the defects";
+    Err(archive::failed("list all of", archive)(ArchiveError::Refused(reason.to_owned())))
+}
+
+fn filter(args: &ArgMatches, detail: Detail) -> Result<Filter, ArchiveError> {
+    let from_ms = args.get_one("from").copied().unwrap_or(i64::MIN);
+    let to_ms = args.get_one("to").copied().unwrap_or(i64::MAX);
+    if from_ms > to_ms {
+        return Err(ArchiveError::Refused("--from is after --to; swap them".to_owned()));
+    }
+    Ok(Filter {
+        prefix: args.get_one::<OsString>("prefix").cloned().unwrap_or_default().into_vec(),
+        times: Span { from_ms, to_ms },
+        deletes_min: args.get_one("min-deletes").copied().unwrap_or(0),
+        timeline: args.get_one("timeline").copied(),
+        with_values: detail == Detail::Values,
+    })
+}
+
+/// Prints each revision at once, because a list may exceed the memory.
+struct Output<W> {
+    out: W,
+    is_json: bool,
+    detail: Detail,
+    count: u64,
+}
+
+impl<W: Write> Output<W> {
+    fn revision(&mut self, listed: &Listed) -> io::Result<()> {
+        let is_first = self.count == 0;
+        self.count += 1;
+        if self.is_json {
+            let start = if is_first { "{\"revisions\":[\n" } else { ",\n" };
+            return write!(self.out, "{start}{}", self.json(listed));
+        }
+        if is_first {
+            self.line(["TIMELINE", "REVISION", "TIME", "PUTS", "DELETES", "FIRST KEY"])?;
+        }
+        let Listed { timeline, revision, time_ms, is_late, puts, deletes } = listed;
+        let time = format!("{}{}", time_text(*time_ms), if *is_late { " (late)" } else { "" });
+        let key = first_key(listed);
+        let shown = &key[..key.len().min(KEY_BYTES_SHOWN)];
+        let key = format!("{}{}", shown.escape_ascii(), if shown.len() < key.len() { "..." } else { "" });
+        let [puts_count, deletes_count] = [puts.len(), deletes.len()].map(|count| count.to_string());
+        self.line([&timeline.to_string(), &revision.to_string(), &time, &puts_count, &deletes_count, &key])?;
+        if self.detail == Detail::FirstKey {
+            return Ok(());
+        }
+        for key in deletes {
+            writeln!(self.out, "  delete {}", key.escape_ascii())?;
+        }
+        for (key, value) in puts {
+            match self.detail {
+                Detail::Values => writeln!(self.out, "  put {} = {}", key.escape_ascii(), value.escape_ascii())?,
+                _ => writeln!(self.out, "  put {}", key.escape_ascii())?,
+            }
+        }
+        Ok(())
+    }
+
+    fn line(&mut self, [timeline, revision, time, puts, deletes, key]: [&str; 6]) -> io::Result<()> {
+        writeln!(self.out, "{timeline:16}  {revision:>12}  {time:31}  {puts:>6}  {deletes:>7}  {key}")
+    }
+
+    /// Keys and values are in base64, as in the JSON of `etcdctl`.
+    fn json(&self, listed: &Listed) -> Value {
+        let encode = |bytes: &[u8]| BASE64_STANDARD.encode(bytes);
+        let mut json = json!({
+            "timeline": listed.timeline.to_string(),
+            "revision": listed.revision,
+            "time": time_text(listed.time_ms),
+            "late": listed.is_late,
+            "puts": listed.puts.len(),
+            "deletes": listed.deletes.len(),
+            "first_key": encode(first_key(listed)),
+        });
+        if self.detail != Detail::FirstKey {
+            let deletes = listed.deletes.iter().map(|key| json!({"type": "DELETE", "key": encode(key)}));
+            let puts = listed.puts.iter().map(|(key, value)| match self.detail {
+                Detail::Values => json!({"type": "PUT", "key": encode(key), "value": encode(value)}),
+                _ => json!({"type": "PUT", "key": encode(key)}),
+            });
+            json["changes"] = deletes.chain(puts).collect();
+        }
+        json
+    }
+
+    fn finish(&mut self) -> io::Result<()> {
+        match (self.is_json, self.count) {
+            (true, 0) => writeln!(self.out, "{{\"revisions\":[]}}")?,
+            (true, _) => writeln!(self.out, "\n]}}")?,
+            (false, 0) => writeln!(self.out, "No archived revision matches.")?,
+            (false, _) => {}
+        }
+        self.out.flush()
+    }
+}
+
+/// A delete comes first, because it is the more likely mistake.
+fn first_key(listed: &Listed) -> &[u8] {
+    let put = listed.puts.first().map(|(key, _)| key);
+    listed.deletes.first().or(put).map_or(&[], |key| key)
+}
