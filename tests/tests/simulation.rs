@@ -1,7 +1,7 @@
 //! A short run of the simulator. The commands `simulate` and `crashpoints` do the same for many seeds.
 
 use quorate_tests::sim::runner::{CatchUps, Options, Scenario, run_all};
-use quorate_tests::sim::{cluster, mutants, single_member, survivor, users};
+use quorate_tests::sim::{archive, cluster, mutants, single_member, survivor, users};
 
 /// Each scenario with the size of its clusters and a few seeds, as many as take some seconds.
 const SCENARIOS: [(Scenario, u64, u64); 2] =
@@ -44,6 +44,15 @@ fn survivor_leaves_only_a_lost_cluster() {
     let summary = run_all(1, 6, &|seed| (survivor::SCENARIO.run_seed)(seed, &options), &|_| {});
     assert!(summary.failures.is_empty(), "{:#?}", summary.failures);
     assert!(summary.requests > 60 && summary.restarts > 30, "{summary:?}");
+}
+
+#[test]
+fn archive_restores_the_model_or_refuses() {
+    let run = |seed| (archive::SCENARIO.run_seed)(seed, &Options::default());
+    let summary = run_all(1, 12, &run, &|_| {});
+    assert!(summary.failures.is_empty(), "{:#?}", summary.failures);
+    assert!(summary.requests > 500 && summary.restarts > 20, "{summary:?}");
+    assert_eq!(run(2).hash, summary.hashes[&2]);
 }
 
 #[test]

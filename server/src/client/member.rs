@@ -16,8 +16,7 @@ use chrono::Utc;
 use quorate_proto::etcdserverpb::watch_request::RequestUnion;
 use quorate_proto::etcdserverpb::{
     AuthStatusRequest, LeaseTimeToLiveRequest, RangeRequest, ResponseHeader, SnapshotRequest,
-    StatusRequest, StatusResponse, WatchCreateRequest, WatchRequest,
-    WatchResponse,
+    StatusRequest, StatusResponse, WatchCreateRequest, WatchRequest, WatchResponse,
 };
 use quorate_transport::Connector;
 use tokio::sync::mpsc;

@@ -9,7 +9,7 @@ use clap::Parser;
 use quorate_tests::sim::runner::{
     Options, Scenario, SeedReport, Summary, name_seeds_in_panics, run_all,
 };
-use quorate_tests::sim::{cluster, mutants, single_member, survivor, users};
+use quorate_tests::sim::{archive, cluster, mutants, single_member, survivor, users};
 
 /// With fewer seeds, a fault may miss an activity by chance.
 const SEEDS_FOR_COVERAGE: u64 = 1000;
@@ -22,6 +22,7 @@ Examples:
   simulate --members 3,5          runs clusters, half of the seeds with three members and half with five
   simulate --members 3 --users    revokes permissions while their users write, read and watch
   simulate --members 3 --recover  asks a member to leave its cluster, with and without a lost majority
+  simulate --archive              archives a model cluster, and restores it through faults
   simulate --mutants              checks that the simulator finds known mistakes
 
 The exit code is 1 if an invariant was broken, if one of at least 1000 seeds never met a possible
@@ -45,6 +46,9 @@ struct Arguments {
     /// Run the scenario of the file `recover`, with slow starts and old requests. It needs at least three members
     #[arg(long, conflicts_with = "users")]
     recover: bool,
+    /// Run the scenario of a continuous backup, with archivers, retention and a faulty store
+    #[arg(long, conflicts_with_all = ["users", "recover"])]
+    archive: bool,
     /// How many seeds to run
     #[arg(long, value_name = "NUMBER", default_value_t = 1000)]
     seeds: u64,
@@ -79,6 +83,7 @@ impl Simulation {
         let (scenario, option) = match sizes[..] {
             _ if arguments.users => (users::SCENARIO, " --users"),
             _ if arguments.recover => (survivor::SCENARIO, " --recover"),
+            _ if arguments.archive => (archive::SCENARIO, " --archive"),
             [1] => (single_member::SCENARIO, ""),
             _ => (cluster::SCENARIO, ""),
         };

@@ -50,6 +50,7 @@
 //! A scenario decides who gets the next turn: a [`Node`](node::Node),
 //! which is a member with its clients, or the network. Nodes, clients, history and invariants do not know the scenario.
 
+pub mod archive;
 pub(crate) mod clients;
 pub mod cluster;
 pub mod coverage;

@@ -51,7 +51,8 @@ impl Snapshot {
             let failed = |error| ImageError::Io { path: name.clone(), error };
             let image = Image::open(open_read_only(file.path()).map_err(failed)?, &name)?;
             image.check_digest()?;
-            let compacted = Contents::read(&image, RestoreOptions::default())?.extent.compact_scheduled;
+            let compacted =
+                Contents::read(&image, RestoreOptions::default())?.extent.compact_scheduled;
             let identity = Identity::of(&image)?;
             let users_digest = users_digest(&read_users(&image)?);
             Ok(Arc::new(Self { image, identity, compacted, users_digest, file }))
@@ -174,8 +175,7 @@ impl Archive {
 
     pub(super) async fn link(&self, base: &BaseName) -> Result<Link, ArchiveError> {
         let bytes = self.folder.get(&base.path(), 0, LINK_BYTES_MAX).await?;
-        let link =
-            serde_json::from_slice(&bytes.ok_or_else(|| unusable(base.path(), MISSING))?);
+        let link = serde_json::from_slice(&bytes.ok_or_else(|| unusable(base.path(), MISSING))?);
         // A link is only ever read through, and a restore checks the content that it finds.
         link.ok()
             .filter(|link: &Link| link.location.starts_with("../"))
@@ -236,18 +236,20 @@ impl Archive {
         if witness.signature(revision).matches(claimed) != Some(true) {
             return Ok(None);
         }
-        let earliest_ms = match witness.entry(revision) {
-            Some(entry) => entry.time_ms,
-            None => timeline.seen_by_ms(revision),
-        };
+        let earliest_ms =
+            witness.time_ms(revision).unwrap_or_else(|| timeline.seen_by_ms(revision));
         let latest_ms = timeline.outdated_by_ms(revision, &witness).max(earliest_ms);
         let is_plausible = (earliest_ms - DELAY_MS_MAX..=latest_ms).contains(&base.time_ms);
         Ok(Some(if is_plausible { base.time_ms } else { earliest_ms }))
     }
 
     /// Returns the signature that the name and the link of a base give, without reading its snapshot.
-    pub(super) async fn claimed_signature(&self, base: &BaseName) -> Result<Signature, ArchiveError> {
-        let mut signature = Signature { fingerprint: base.identity.fingerprint, ..Signature::default() };
+    pub(super) async fn claimed_signature(
+        &self,
+        base: &BaseName,
+    ) -> Result<Signature, ArchiveError> {
+        let mut signature =
+            Signature { fingerprint: base.identity.fingerprint, ..Signature::default() };
         if base.is_saved {
             let link = self.link(base).await?;
             signature.keys = link.keys_digest;
@@ -266,7 +268,8 @@ impl Archive {
         let names = timeline.chunks.iter().filter(|it| (it.after..=it.last).contains(&revision));
         for name in names {
             let chunk = usable(self.chunk(timeline.name.id, *name, false).await)?.ok();
-            if let Some(chunk) = chunk.filter(|it| it.signature(revision).matches(other).is_some()) {
+            if let Some(chunk) = chunk.filter(|it| it.signature(revision).matches(other).is_some())
+            {
                 return Ok(Some(chunk));
             }
         }

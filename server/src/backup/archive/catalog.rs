@@ -61,7 +61,9 @@ impl Catalog {
         for (later, disputed) in self.setbacks() {
             let rest = |range: Range| -> Vec<Range> {
                 match range.timeline.id.rank() < later.rank() {
-                    true => range.span.without(disputed).map(|span| Range { span, ..range }).collect(),
+                    true => {
+                        range.span.without(disputed).map(|span| Range { span, ..range }).collect()
+                    }
                     false => vec![range],
                 }
             };
@@ -131,7 +133,8 @@ impl Catalog {
 
     /// Whether the last revision of a timeline can be restored.
     pub(crate) fn reaches_end(&self, id: TimelineId) -> bool {
-        self.timeline(id).is_some_and(|it| it.runs().last().is_some_and(|run| it.root(run).is_some()))
+        self.timeline(id)
+            .is_some_and(|it| it.runs().last().is_some_and(|run| it.root(run).is_some()))
     }
 
     /// Whether another archiver has written a timeline above this one.
@@ -198,7 +201,8 @@ impl Archive {
         catalog.corrupt.extend(corrupt.iter().map(BaseName::path));
         for name in &listing.timelines {
             let mut chunks = self.chunks(name.id, 0).await?;
-            let corrupt = chunks.extract_if(.., |it| is_corrupt(&listing, Note::Chunk(name.id, *it)));
+            let corrupt =
+                chunks.extract_if(.., |it| is_corrupt(&listing, Note::Chunk(name.id, *it)));
             catalog.corrupt.extend(corrupt.map(|chunk| chunk.path(name.id)));
             let mut own = listing.own_bases(name);
             own.retain(|base| bases.contains(base));

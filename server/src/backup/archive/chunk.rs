@@ -53,6 +53,9 @@ struct Index {
     /// The digest of the timeline's users.
     #[prost(fixed64, tag = "4")]
     users: u64,
+    /// The time of the revision before the chunk. Release 0.2 leaves it 0.
+    #[prost(int64, tag = "5")]
+    previous_ms: i64,
 }
 
 /// One revision in the index.
@@ -138,6 +141,7 @@ impl Changes {
 pub(crate) struct Draft {
     after: i64,
     previous: Signature,
+    previous_ms: i64,
     /// The last revision, its signature and its time. An empty draft has those of its predecessor.
     pub(crate) last: i64,
     signature: Signature,
@@ -149,7 +153,16 @@ pub(crate) struct Draft {
 impl Draft {
     pub(crate) fn after(after: i64, signature: Signature, seen_ms: i64) -> Self {
         let (index, rows) = Default::default();
-        Self { after, previous: signature, last: after, signature, seen_ms, index, rows }
+        Self {
+            after,
+            previous: signature,
+            previous_ms: seen_ms,
+            last: after,
+            signature,
+            seen_ms,
+            index,
+            rows,
+        }
     }
 
     /// Adds the next revision.
@@ -200,7 +213,13 @@ impl Draft {
 
     pub(super) fn encode(&self, timeline: TimelineId, name: &ChunkName) -> Bytes {
         let Signature { fingerprint, keys, users } = self.previous;
-        let head = Index { previous: fingerprint, revisions: Vec::new(), previous_keys: keys, users };
+        let head = Index {
+            previous: fingerprint,
+            revisions: Vec::new(),
+            previous_keys: keys,
+            users,
+            previous_ms: self.previous_ms,
+        };
         let index = [&self.index[..], &head.encode_to_vec()].concat();
         let mut out = Vec::with_capacity(self.bytes());
         out.resize(HEADER_BYTES, 0);
@@ -270,7 +289,17 @@ impl Chunk {
         }
     }
 
-    pub(super) fn entry(&self, revision: i64) -> Option<&Entry> {
+    /// Returns the time of a revision of the chunk, or of the revision before it, if the chunk has that time.
+    pub(super) fn time_ms(&self, revision: i64) -> Option<i64> {
+        match self.entry(revision) {
+            Some(entry) => Some(entry.time_ms),
+            None if revision != self.name.after => None,
+            None if self.name.last == revision => Some(self.name.seen_ms),
+            None => Some(self.index.previous_ms).filter(|time_ms| *time_ms != 0),
+        }
+    }
+
+    fn entry(&self, revision: i64) -> Option<&Entry> {
         self.index.revisions.get(usize::try_from(revision - self.name.after - 1).ok()?)
     }
 
@@ -286,7 +315,9 @@ impl Chunk {
         };
         let Signature { fingerprint, keys, users } = self.signature(name.after);
         let revisions = self.index.revisions[position(name.after)..position(name.last)].to_vec();
-        let index = Index { previous: fingerprint, revisions, previous_keys: keys, users };
+        let previous_ms = self.time_ms(name.after).unwrap_or(0);
+        let index =
+            Index { previous: fingerprint, revisions, previous_keys: keys, users, previous_ms };
         Self { name, index, rows: self.rows.slice(offset(name.after)..offset(name.last)) }
     }
 
@@ -350,7 +381,8 @@ mod tests {
         changes.delete("a".into());
         changes.put("b".into(), b"value", Numbers { mod_revision: 5, ..Numbers::default() }, 0);
         draft.push(changes, 20);
-        let (timeline, (name, draft)) = (TimelineId::above(None, 1, 1), draft.take(Span::default(), 1));
+        let (timeline, (name, draft)) =
+            (TimelineId::above(None, 1, 1), draft.take(Span::default(), 1));
         (timeline, name, draft.encode(timeline, &name))
     }
 

@@ -49,8 +49,9 @@ impl Archive {
         }
         let is_chosen = |id: TimelineId| filter.timeline.is_none_or(|chosen| chosen == id);
         let orphans = catalog.orphans.iter().filter(|(id, _)| is_chosen(*id));
-        let mut defects: Vec<String> =
-            orphans.map(|(id, _)| format!("the timeline {id} lacks its object in timelines/")).collect();
+        let mut defects: Vec<String> = orphans
+            .map(|(id, _)| format!("the timeline {id} lacks its object in timelines/"))
+            .collect();
         for timeline in catalog.timelines.iter().filter(|it| is_chosen(it.name.id)) {
             if !self.list_timeline(timeline, filter, take, &mut defects).await? {
                 break;
@@ -94,7 +95,10 @@ impl Archive {
                     skipped.insert(name);
                     break;
                 };
-                if !select(id, &chunk, filter, &spans).filter(|it| it.revision > reached).all(&mut *take) {
+                if !select(id, &chunk, filter, &spans)
+                    .filter(|it| it.revision > reached)
+                    .all(&mut *take)
+                {
                     return Ok(false);
                 }
                 reached = name.last;
@@ -129,13 +133,14 @@ fn select<'a>(
     chunk.revisions().filter_map(move |(revision, entry)| {
         let time_ms = entry.time_ms;
         // A span begins with the last late revision, and ends with a check shortly before its last revision.
-        let is_late = !spans.iter().any(|span| {
-            span.from_ms < time_ms && time_ms <= span.to_ms + super::DELAY_MS_MAX
-        });
+        let is_late = !spans
+            .iter()
+            .any(|span| span.from_ms < time_ms && time_ms <= span.to_ms + super::DELAY_MS_MAX);
         let mut listed =
             Listed { timeline, revision, time_ms, is_late, puts: Vec::new(), deletes: Vec::new() };
         for change in &entry.changes {
-            let value = rows.next().and_then(|row| stored::decode(&row.stored)).map(|row| row.value);
+            let value =
+                rows.next().and_then(|row| stored::decode(&row.stored)).map(|row| row.value);
             if !change.key.starts_with(&filter.prefix) {
                 continue;
             }

@@ -61,8 +61,12 @@ impl Archive {
             chunks.sort_unstable_by_key(|it| {
                 (group_of(it), it.after, Reverse(it.last), Reverse(it.span.to_ms))
             });
-            let mut merge =
-                Merge { archive: self, keyring: &keyring, timeline: timeline.id, merged: &mut merged };
+            let mut merge = Merge {
+                archive: self,
+                keyring: &keyring,
+                timeline: timeline.id,
+                merged: &mut merged,
+            };
             for group in chunks.chunk_by(|one, other| group_of(one) == group_of(other)) {
                 merge.group(group).await?;
             }
@@ -108,8 +112,9 @@ impl Merge<'_> {
             {
                 continue;
             }
-            let ChunkName { after, seen_ms, .. } = chunk.name;
-            let mut next = Draft::after(after, chunk.signature(after), seen_ms);
+            let after = chunk.name.after;
+            let mut next =
+                Draft::after(after, chunk.signature(after), chunk.time_ms(after).unwrap_or(0));
             next.append(&chunk);
             if let Some(complete) = draft.replace(next) {
                 self.replace(complete, group).await?;

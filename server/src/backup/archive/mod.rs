@@ -169,7 +169,9 @@ impl Archive {
     pub(crate) async fn check_writer(&self) -> Result<(), ArchiveError> {
         let reason = match (self.is_encrypted().await?, self.keyring.is_empty()) {
             (true, true) => "is encrypted; give its key in QUORATE_BACKUP_KEY or --backup-key-file",
-            (false, false) => "is not encrypted; a first key needs a new archive, so give another location",
+            (false, false) => {
+                "is not encrypted; a first key needs a new archive, so give another location"
+            }
             _ => return Ok(()),
         };
         Err(ArchiveError::Encryption(format!("{self} {reason}")))

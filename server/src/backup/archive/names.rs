@@ -103,7 +103,11 @@ const REASONS: [(Reason, &str, &str); 8] = [
     (Reason::Users, "users", "users or roles changed"),
     (Reason::Compacted, "compacted", "a compaction overtook the archiver"),
     (Reason::Diverged, "diverged", "the cluster has another history, as after a restore"),
-    (Reason::Unproven, "unproven", "the last archived revision could not be compared, or a clock was set back"),
+    (
+        Reason::Unproven,
+        "unproven",
+        "the last archived revision could not be compared, or a clock was set back",
+    ),
     (Reason::Oversized, "oversized", "a revision was too large for a chunk"),
     (Reason::Saved, "saved", "no archiver had recorded the revision of a saved snapshot"),
 ];
@@ -259,11 +263,6 @@ impl ChunkName {
         };
         let is_ordered = name.after <= name.last && name.span.from_ms <= name.span.to_ms;
         (is_ordered && name.file_name() == text).then_some(name)
-    }
-
-    /// Whether the chunk has the rows of this revision.
-    pub(super) fn holds(&self, revision: i64) -> bool {
-        self.after < revision && revision <= self.last
     }
 
     /// Returns the last time in the name.

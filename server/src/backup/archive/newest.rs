@@ -72,9 +72,8 @@ impl Archive {
         }
 
         // Only the clock favours the lower timeline.
-        let is_not_ahead = is_same_cluster
-            && lower.end() <= higher.end()
-            && lower.name.users <= higher.name.users;
+        let is_not_ahead =
+            is_same_cluster && lower.end() <= higher.end() && lower.name.users <= higher.name.users;
         if is_not_ahead && !higher.is_saved() {
             return Ok(Newer::Higher);
         }
@@ -127,7 +126,8 @@ impl Catalog {
     pub(super) fn lost_end(&self, newest: &Timeline) -> Option<String> {
         let baseless = self.timelines.iter().filter(|it| it.bases.is_empty() && !it.is_empty());
         let baseless = baseless.map(|it| (it.name.id, &it.chunks, "a base"));
-        let orphans = self.orphans.iter().map(|(id, chunks)| (*id, chunks, "its object in timelines/"));
+        let orphans =
+            self.orphans.iter().map(|(id, chunks)| (*id, chunks, "its object in timelines/"));
         // A saved snapshot outranks the timeline from which it was taken.
         let followed = self.timelines.iter().filter(|it| !it.is_saved() && !it.bases.is_empty());
         let followed_rank = followed.map(|it| it.name.id.rank()).max().unwrap_or(0);

@@ -212,7 +212,11 @@ impl Archive {
     }
 
     /// Runs the first pass from the newest usable base.
-    pub(super) async fn plan(&self, point: &Point<'_>, report: &mut Report) -> Result<Plan, ArchiveError> {
+    pub(super) async fn plan(
+        &self,
+        point: &Point<'_>,
+        report: &mut Report,
+    ) -> Result<Plan, ArchiveError> {
         let Point { catalog, timeline, revision: target, .. } = *point;
         let run = timeline.runs().into_iter().find(|run| run.contains(&target));
         let usable_revisions = *run.expect("a point lies in a run").start()..=target;
@@ -281,7 +285,8 @@ impl Archive {
         progress: &mut Progress,
     ) -> Result<(), ArchiveError> {
         let size_bytes = plan.size_bytes;
-        let mut parts = Parts { sender, rows: Vec::new(), bytes: 0, sent_bytes: 0, size_bytes, progress };
+        let mut parts =
+            Parts { sender, rows: Vec::new(), bytes: 0, sent_bytes: 0, size_bytes, progress };
         // Rows arrive in ascending order, except that overlapping chunks repeat some.
         let mut wanted = plan.rows.iter().peekable();
         let mut is_wanted = |revision: Revision| wanted.next_if_eq(&&revision).is_some();
@@ -352,4 +357,3 @@ impl Parts<'_> {
         self.rows.is_empty() || self.sender.send(std::mem::take(&mut self.rows)).await.is_ok()
     }
 }
-

@@ -52,8 +52,8 @@ impl Archive {
                 match write_rows(&mut parts, receiver, checksum)? {
                     // A member must not become complete after the reader has failed.
                     rows if rows != count as u64 => {
- Err(base.image.damaged("rows are missing").into())
-}
+                        Err(base.image.damaged("rows are missing").into())
+                    }
                     rows => Ok(rows),
                 }
             })

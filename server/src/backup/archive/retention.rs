@@ -21,9 +21,7 @@ use futures_util::{StreamExt as _, stream};
 
 use super::signature::UNKNOWN;
 use super::timeline::Timeline;
-use super::{
-    Archive, ArchiveError, BaseName, Catalog, Note, READS_IN_FLIGHT, TimelineId, usable,
-};
+use super::{Archive, ArchiveError, BaseName, Catalog, Note, READS_IN_FLIGHT, TimelineId, usable};
 
 /// The objects that may go with a snapshot.
 #[derive(Debug, Default)]
@@ -87,7 +85,8 @@ impl Archive {
         // Without a link, the archive may have been moved away from its snapshots. They still need their chunks.
         let Some(&deleted) = expiry.links.iter().max_by_key(|link| link.timeline) else {
             if self.folder.size(relative).await?.is_some() {
-                let warning = "no history expires, because the archive has no link to this snapshot";
+                let warning =
+                    "no history expires, because the archive has no link to this snapshot";
                 expiry.warnings.push(format!("{warning}; save snapshots with --archive"));
             }
             return Ok(expiry);
@@ -212,7 +211,10 @@ impl Review<'_> {
         let mut bases = Vec::new();
         for base in candidates {
             let is_corrupt = self.health.get(&base) == Some(&Health::Corrupt);
-            if is_corrupt || self.archive.exists(&base).await? && self.archive.belongs(&base, timeline).await? {
+            if is_corrupt
+                || self.archive.exists(&base).await?
+                    && self.archive.belongs(&base, timeline).await?
+            {
                 bases.push(base);
             }
         }
@@ -281,7 +283,11 @@ impl Review<'_> {
     }
 
     /// Spares a base, and returns the name under which it stays.
-    async fn keep(&mut self, base: BaseName, timeline: &Timeline) -> Result<BaseName, ArchiveError> {
+    async fn keep(
+        &mut self,
+        base: BaseName,
+        timeline: &Timeline,
+    ) -> Result<BaseName, ArchiveError> {
         if !base.is_saved {
             self.expiry.bases.retain(|expired| *expired != base);
             return Ok(base);
@@ -370,7 +376,8 @@ fn expired(catalog: &Catalog, deleted: &BaseName, is_ranked: bool) -> Vec<BaseNa
         }
         // An archiver may have gone on with the last timeline after the snapshot.
         let has_ended = Some(base.timeline.rank()) < last_rank;
-        base.timeline.rank() < rank && (has_ended || base.identity.revision <= deleted.identity.revision)
+        base.timeline.rank() < rank
+            && (has_ended || base.identity.revision <= deleted.identity.revision)
     };
     catalog.listing.bases.iter().filter(|base| !base.is_saved).filter(is_expired).copied().collect()
 }

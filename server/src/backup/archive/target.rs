@@ -1,6 +1,7 @@
 //! Finds the timeline and the revision that a user asks for, or the nearest points that work.
 
 use std::cmp::Reverse;
+use std::collections::BTreeSet;
 
 use chrono::DateTime;
 
@@ -165,7 +166,10 @@ impl Archive {
         choice(&format!("the archiver's clock was set back, so {time} may be wrong"), &points)
     }
 
-    /// Returns the last revision that any archiver had seen at a time in `range`.
+    /// Returns the last revision that an archiver had seen at a time in `range`.
+    ///
+    /// Only a writer that has confirmed the time counts, and only with its own times. Another writer may have seen
+    /// the next revisions late, or may have another clock.
     async fn revision_at(
         &self,
         catalog: &Catalog,
@@ -176,30 +180,45 @@ impl Archive {
         let run = timeline.runs().into_iter().find(|run| run.contains(&range.to_revision));
         let run = run.expect("a range lies in a run");
         // The range begins no earlier than its root, so the root's revision was committed by then.
-        let root = timeline.root(&run).expect("a range has a root").identity.revision;
-        let seen =
-            timeline.chunks.iter().filter(|it| it.seen_ms <= time_ms && run.contains(&it.last));
-        let known = seen.map(|chunk| chunk.last).fold(root, i64::max);
-        let confirms = |it: &&ChunkName| it.span.contains(time_ms);
-        let confirming: Vec<&ChunkName> = timeline.chunks.iter().filter(confirms).collect();
-        // A second archiver may have seen the next revisions late. Its times alone would give too old a state.
-        let mut is_certain =
-            confirming.iter().map(|it| it.last).min().is_none_or(|last| last <= known);
-        let (mut revision, mut defect) = (known, "a chunk with that time is missing".to_owned());
-        for name in timeline.chunks.iter().filter(|name| name.holds(known + 1)) {
-            match usable(self.chunk(timeline.name.id, *name, false).await)? {
-                Ok(chunk) => {
-                    let seen = chunk.revisions().take_while(|(_, entry)| entry.time_ms <= time_ms);
-                    revision = seen.map(|(main, _)| main).fold(revision, i64::max);
-                    is_certain |= confirming.iter().any(|it| it.writer == name.writer);
+        let root = timeline.root(&run).expect("a range has a root");
+        let mut revision = (time_ms <= timeline.time_ms(root)).then_some(root.identity.revision);
+        let root = root.identity.revision;
+        let chunks =
+            || timeline.chunks.iter().filter(|chunk| (root..=*run.end()).contains(&chunk.last));
+        let confirming = chunks().filter(|chunk| chunk.span.contains(time_ms));
+        let writers: BTreeSet<u32> = confirming.map(|chunk| chunk.writer).collect();
+        let known =
+            chunks().filter(|it| it.seen_ms <= time_ms).map(|it| it.last).fold(root, i64::max);
+        let mut defect = "a chunk with that time is missing".to_owned();
+        for writer in writers {
+            // The time lies before the end of each of these chunks, so the first of them has the revision.
+            let is_later =
+                |chunk: &&ChunkName| chunk.writer == writer && chunk.latest_ms() >= time_ms;
+            let mut later: Vec<&ChunkName> = chunks().filter(is_later).collect();
+            later.sort_by_key(|chunk| (chunk.after, chunk.last));
+            // A chunk and the merged chunk that replaces it may both exist.
+            for name in later.iter().take_while(|chunk| chunk.after <= later[0].last) {
+                if name.seen_ms <= time_ms {
+                    revision = revision.max(Some(name.last));
+                    break;
                 }
-                Err(reason) => defect = reason,
+                match usable(self.chunk(timeline.name.id, **name, false).await)? {
+                    Ok(chunk) => {
+                        let is_seen = |at: &i64| match chunk.time_ms(*at) {
+                            Some(seen_ms) => seen_ms <= time_ms || *at <= root,
+                            None => *at <= known,
+                        };
+                        let seen = (name.after..=name.last).take_while(is_seen).last();
+                        revision = revision.max(seen.map(|seen| seen.max(root)));
+                        break;
+                    }
+                    Err(reason) => defect = reason,
+                }
             }
         }
-        if is_certain {
-            Ok(revision)
-        } else {
-            Err(self.broken(catalog, timeline, revision, &defect).await)
+        match revision {
+            Some(revision) => Ok(revision),
+            None => Err(self.broken(catalog, timeline, known, &defect).await),
         }
     }
 
@@ -331,6 +350,7 @@ mod tests {
         times_ms: &[i64],
         (writer, span): (u32, Span),
     ) -> String {
+        // Like a chunk of release 0.2, it has no time for the revision before it.
         let mut draft = Draft::after(after, Default::default(), 0);
         for time_ms in times_ms {
             let mut changes = Changes::default();
@@ -345,7 +365,8 @@ mod tests {
     #[tokio::test]
     async fn time_needs_the_archiver_that_confirmed_it() {
         let folder = tempfile::tempdir().unwrap();
-        let archive = Archive::at(&Location::File(folder.path().into()), Default::default()).unwrap();
+        let archive =
+            Archive::at(&Location::File(folder.path().into()), Default::default()).unwrap();
         let id = TimelineId::above(None, 1, 1);
         let identity = Identity { revision: 1, fingerprint: NO_ROWS, users: 2 };
         let base = BaseName { time_ms: 10, identity, cluster: 1, timeline: id, is_saved: false };

@@ -74,12 +74,12 @@ impl Timeline {
     /// Returns a time after which a revision was not known to be the current one.
     pub(super) fn outdated_by_ms(&self, revision: i64, witness: &Chunk) -> i64 {
         let later = self.chunks.iter().filter(|chunk| chunk.last > revision);
-        let next_ms = witness.entry(revision + 1).map(|entry| entry.time_ms);
+        let next_ms = witness.time_ms(revision + 1);
         let next_ms = next_ms.or_else(|| later.map(|chunk| chunk.seen_ms).min());
         next_ms.unwrap_or_else(|| self.recency().0)
     }
 
-    fn time_ms(&self, base: &BaseName) -> i64 {
+    pub(super) fn time_ms(&self, base: &BaseName) -> i64 {
         self.root_times_ms.get(base).copied().unwrap_or(base.time_ms)
     }
 

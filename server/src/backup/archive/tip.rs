@@ -162,7 +162,16 @@ impl Ends {
         }
         let Self { highest, latest_ms, .. } = self;
         let users_digest = snapshot.users_digest;
-        Ok(Opening { cluster, snapshot, time_ms, continued, keys, users_digest, highest, latest_ms })
+        Ok(Opening {
+            cluster,
+            snapshot,
+            time_ms,
+            continued,
+            keys,
+            users_digest,
+            highest,
+            latest_ms,
+        })
     }
 
     /// Returns the tip, if only its keys remain to be compared.

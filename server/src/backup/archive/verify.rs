@@ -48,11 +48,13 @@ impl Archive {
             let read = async |name: &ChunkName| (*name, self.chunk(id, *name, true).await);
             let mut chunks = stream::iter(&timeline.chunks).map(read).buffered(READS_IN_FLIGHT);
             while let Some((name, chunk)) = chunks.next().await {
-                if matches!(&chunk, Err(ArchiveError::Unusable { reason, .. }) if reason == MISSING) {
+                if matches!(&chunk, Err(ArchiveError::Unusable { reason, .. }) if reason == MISSING)
+                {
                     continue;
                 }
                 let checked = usable(chunk)?.and_then(|chunk| {
-                    check(&chunk, &mut joints).map_err(|reason| format!("{} {reason}", name.path(id)))
+                    check(&chunk, &mut joints)
+                        .map_err(|reason| format!("{} {reason}", name.path(id)))
                 });
                 if let Err(defect) = checked {
                     findings.add(Note::Chunk(id, name), defect);
@@ -67,7 +69,11 @@ impl Archive {
         findings.defects.extend(current.defects());
         for (id, revisions) in current.missing() {
             // The note has no object. It only makes a running archiver list the chunks.
-            let name = ChunkName { after: revisions.start() - 1, last: *revisions.end(), ..ChunkName::default() };
+            let name = ChunkName {
+                after: revisions.start() - 1,
+                last: *revisions.end(),
+                ..ChunkName::default()
+            };
             findings.notes.insert(Note::Chunk(id, name));
         }
         match self.order(&current).await?.timelines.first() {

@@ -39,7 +39,8 @@ impl Moment {
     }
 
     pub(super) fn has_jumped_since(self, earlier: Self) -> bool {
-        let drift_ms = (self.time_ms - earlier.time_ms) - (self.monotonic_ms - earlier.monotonic_ms);
+        let drift_ms =
+            (self.time_ms - earlier.time_ms) - (self.monotonic_ms - earlier.monotonic_ms);
         drift_ms.abs() > DELAY_MS_MAX
     }
 }

@@ -69,7 +69,10 @@ pub(crate) enum Action {
     Store(Upload),
     StoreBase(Base),
     /// Calls `Archive::survey`.
-    Survey { known: Option<Rc<Catalog>>, own: Option<TimelineName> },
+    Survey {
+        known: Option<Rc<Catalog>>,
+        own: Option<TimelineName>,
+    },
 }
 
 pub(crate) enum Event {
@@ -92,15 +95,23 @@ pub(crate) enum Event {
 
 enum Stage {
     /// Waits for this monotonic time, and for the end of all uploads.
-    Waiting { until_ms: i64 },
-    Opening { since_ms: i64 },
+    Waiting {
+        until_ms: i64,
+    },
+    Opening {
+        since_ms: i64,
+    },
     Following(Box<Session>),
 }
 
 enum Survey {
-    Due { at_ms: i64 },
+    Due {
+        at_ms: i64,
+    },
     /// The timeline that the archiver wrote when the survey began, if it had stored that timeline's base.
-    Running { settled: Option<TimelineId> },
+    Running {
+        settled: Option<TimelineId>,
+    },
 }
 
 pub(crate) struct Archiver {
@@ -211,7 +222,9 @@ impl Archiver {
                 }
                 self.uploads.stored(now, stored, &mut self.status);
             }
-            (Event::BaseStored(stored), _) => self.uploads.base_stored(now, stored, &mut self.status),
+            (Event::BaseStored(stored), _) => {
+                self.uploads.base_stored(now, stored, &mut self.status)
+            }
             (Event::Surveyed(surveyed), _) => self.surveyed(now, surveyed)?,
             (Event::Stop, stage) => {
                 self.stop_by_ms.get_or_insert(now.monotonic_ms + CATCH_UP_MS_MAX);
@@ -227,7 +240,9 @@ impl Archiver {
         }
         let is_overdue = self.stop_by_ms.is_some_and(|by_ms| by_ms <= now.monotonic_ms);
         match &self.stage {
-            Stage::Following(session) if is_overdue || session.has_stopped() => Err(End::Reopen(None)),
+            Stage::Following(session) if is_overdue || session.has_stopped() => {
+                Err(End::Reopen(None))
+            }
             _ => Ok(()),
         }
     }
@@ -243,8 +258,10 @@ impl Archiver {
             Ok(opening) => opening,
             Err((part, problem)) => {
                 self.status.fail(part, problem);
-                let limit_ms = if part == Part::Base { SNAPSHOT_RETRY_MS_MAX } else { RETRY_MS_MAX };
-                self.stage = Stage::Waiting { until_ms: now.monotonic_ms + self.backoff.next_ms(limit_ms) };
+                let limit_ms =
+                    if part == Part::Base { SNAPSHOT_RETRY_MS_MAX } else { RETRY_MS_MAX };
+                self.stage =
+                    Stage::Waiting { until_ms: now.monotonic_ms + self.backoff.next_ms(limit_ms) };
                 return actions.push(Action::Close);
             }
         };
@@ -252,7 +269,8 @@ impl Archiver {
         self.forced = None;
         // Sessions that fail at once must leave the member some time between their snapshots.
         self.backoff.raise_after_failure(took_ms.min(SNAPSHOT_RETRY_MS_MAX));
-        let mut session = Session::new(now, *opening, self.interval_ms, (self.random)(), &mut self.uploads);
+        let mut session =
+            Session::new(now, *opening, self.interval_ms, (self.random)(), &mut self.uploads);
         if std::mem::take(&mut self.has_jumped) {
             session.end_span();
         }
@@ -278,8 +296,13 @@ impl Archiver {
         actions.push(Action::Close);
     }
 
-    fn surveyed(&mut self, now: Moment, surveyed: Result<Option<Catalog>, String>) -> Result<(), End> {
-        let next = Survey::Due { at_ms: now.monotonic_ms + self.interval_ms * INTERVALS_PER_SURVEY };
+    fn surveyed(
+        &mut self,
+        now: Moment,
+        surveyed: Result<Option<Catalog>, String>,
+    ) -> Result<(), End> {
+        let next =
+            Survey::Due { at_ms: now.monotonic_ms + self.interval_ms * INTERVALS_PER_SURVEY };
         let Survey::Running { settled } = std::mem::replace(&mut self.survey, next) else {
             unreachable!("only a running survey ends")
         };
@@ -337,10 +360,14 @@ impl Archiver {
             Stage::Waiting { .. } | Stage::Opening { .. } => {}
         }
         self.uploads.start(now, actions);
-        if matches!(self.survey, Survey::Due { at_ms } if at_ms <= now.monotonic_ms) && self.may_survey() {
+        if matches!(self.survey, Survey::Due { at_ms } if at_ms <= now.monotonic_ms)
+            && self.may_survey()
+        {
             let settled = self.settled_timeline();
             let own = match &self.stage {
-                Stage::Following(session) => session.settled_timeline().filter(|_| settled.is_some()),
+                Stage::Following(session) => {
+                    session.settled_timeline().filter(|_| settled.is_some())
+                }
                 _ => None,
             };
             self.survey = Survey::Running { settled };

@@ -8,9 +8,9 @@
 
 use std::sync::Arc;
 
+use super::Check;
 use super::clock::{Clock, Moment};
 use super::uploads::{Base, Upload, Uploads};
-use super::Check;
 use crate::backup::archive::{
     BaseName, Changes, DELAY_MS_MAX, Draft, LiveKeys, Note, Opening, Reason, Signature, Span,
     TimelineId, TimelineName, time_text,
@@ -90,7 +90,11 @@ impl Session {
         if is_set_back {
             let (from_ms, to_ms) = (now.time_ms.min(opening.time_ms), opening.latest_ms);
             let (clock, archive) = (time_text(from_ms), time_text(to_ms));
-            tracing::warn!(clock, archive, "the clock is behind the archive; the times between are in dispute");
+            tracing::warn!(
+                clock,
+                archive,
+                "the clock is behind the archive; the times between are in dispute"
+            );
             uploads.push(Upload::Note(Note::Clock(id, Span { from_ms, to_ms })));
         }
         let users = opening.snapshot.identity.users;
@@ -102,7 +106,8 @@ impl Session {
         let base_in = |timeline: TimelineName| {
             let Opening { time_ms, cluster, .. } = opening;
             let identity = opening.snapshot.identity;
-            let name = BaseName { time_ms, identity, cluster, timeline: timeline.id, is_saved: false };
+            let name =
+                BaseName { time_ms, identity, cluster, timeline: timeline.id, is_saved: false };
             Base { timeline, name, snapshot: Arc::clone(&opening.snapshot) }
         };
         let mut next = reason.map(|reason| Beginning {
@@ -118,7 +123,12 @@ impl Session {
                 }
                 let draft = Draft::after(tip.chunk.last, tip.signature, tip.chunk.seen_ms);
                 let clock = Clock::after(&tip.chunk, now);
-                Recorder { timeline: tip.timeline, draft, clock, sealed_to_ms: tip.chunk.span.to_ms }
+                Recorder {
+                    timeline: tip.timeline,
+                    draft,
+                    clock,
+                    sealed_to_ms: tip.chunk.span.to_ms,
+                }
             }
             Err(_) => next.take().expect("it has a reason").begin(now, &opening.keys, uploads),
         };
@@ -194,19 +204,27 @@ impl Session {
         true
     }
 
-    pub(super) fn checked(&mut self, now: Moment, check: Check, uploads: &mut Uploads) -> Result<(), End> {
+    pub(super) fn checked(
+        &mut self,
+        now: Moment,
+        check: Check,
+        uploads: &mut Uploads,
+    ) -> Result<(), End> {
         let (began, known) = self.checking.take().expect("only a running check ends");
         let timeline = self.next.as_ref().map_or(self.recorder.timeline, |next| next.base.timeline);
         let is_same_cluster = check.cluster == timeline.cluster && check.revision >= known;
         if !is_same_cluster || check.users != timeline.users {
             return Err(End::Reopen(None));
         }
-        let owes_events = self.checked.is_some_and(|(_, revision)| self.recorder.draft.last < revision);
+        let owes_events =
+            self.checked.is_some_and(|(_, revision)| self.recorder.draft.last < revision);
         if !owes_events || !self.wants_revisions(uploads) {
             self.heard_ms = now.monotonic_ms;
         } else if now.monotonic_ms - self.heard_ms > SILENCE_MS_MAX {
             let silence_s = SILENCE_MS_MAX / 1000;
-            return Err(End::Lost(format!("the watch sent nothing for {silence_s} s; check the member")));
+            return Err(End::Lost(format!(
+                "the watch sent nothing for {silence_s} s; check the member"
+            )));
         }
         self.checked = Some((began.monotonic_ms, check.revision));
         if self.stop == Stop::Checking {
@@ -292,7 +310,9 @@ impl Session {
     fn chunk_due_ms(&self, uploads: &Uploads) -> Option<i64> {
         let pause_ms = match self.recorder.draft.is_empty() {
             false => self.interval_ms,
-            true if self.recorder.has_new_times() => HEARTBEAT_INTERVAL_MS_MAX.min(2 * self.interval_ms),
+            true if self.recorder.has_new_times() => {
+                HEARTBEAT_INTERVAL_MS_MAX.min(2 * self.interval_ms)
+            }
             true => return None,
         };
         (!uploads.is_full()).then_some(self.sealed_ms + pause_ms)

@@ -116,7 +116,8 @@ impl Status {
         let is_young = self.listed_ms.is_some_and(|ms| now.monotonic_ms - ms < CATALOG_AGE_MS_MAX);
         // A new snapshot is a range of its own until the chunks have reached it.
         let is_ahead = self.catalog.ranges().iter().any(|range| {
-            range.timeline.reason == Reason::Saved && (now.time_ms - range.span.to_ms).abs() < CATCH_UP_MS
+            range.timeline.reason == Reason::Saved
+                && (now.time_ms - range.span.to_ms).abs() < CATCH_UP_MS
         });
         (is_young && !is_ahead).then(|| Rc::new(self.catalog.clone()))
     }

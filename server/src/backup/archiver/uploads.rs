@@ -28,7 +28,9 @@ impl Upload {
         match self {
             Self::Note(note) => archive.add_note(&note).await.map(|()| 0),
             Self::Timeline(timeline) => archive.add_timeline(&timeline).await.map(|()| 0),
-            Self::Chunk(timeline, name, content) => archive.add_chunk(timeline.id, name, content).await,
+            Self::Chunk(timeline, name, content) => {
+                archive.add_chunk(timeline.id, name, content).await
+            }
         }
     }
 }
@@ -211,16 +213,24 @@ impl Uploads {
 
     /// Drops all small objects, now and later. A chunk without its predecessors would leave a hole.
     fn give_up(&mut self) {
-        tracing::warn!("the last revisions are not archived; the next archiver resumes from the archive");
+        tracing::warn!(
+            "the last revisions are not archived; the next archiver resumes from the archive"
+        );
         self.queue.clear();
         self.has_given_up = true;
     }
 
-    pub(super) fn base_stored(&mut self, now: Moment, stored: Result<(), String>, status: &mut Status) {
+    pub(super) fn base_stored(
+        &mut self,
+        now: Moment,
+        stored: Result<(), String>,
+        status: &mut Status,
+    ) {
         self.base_attempts.end(now, stored.is_ok());
         match stored {
             Ok(()) => {
-                let Base { timeline, name, .. } = self.base.take().expect("only a running upload ends");
+                let Base { timeline, name, .. } =
+                    self.base.take().expect("only a running upload ends");
                 tracing::info!(timeline = %timeline.id, revision = name.identity.revision, "stored a base");
                 status.succeed(Part::Base);
                 status.add_base(timeline, name);

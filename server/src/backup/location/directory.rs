@@ -67,7 +67,8 @@ impl Directory {
         found: &mut dyn FnMut(&str),
     ) -> Result<(), LocationError> {
         let is_folder = |name: &str| self.0.join(subfolder).join(name).is_dir();
-        self.list(subfolder, "", &mut |name| is_folder(name).then(|| found(name)).unwrap_or(())).await
+        self.list(subfolder, "", &mut |name| is_folder(name).then(|| found(name)).unwrap_or(()))
+            .await
     }
 
     pub(super) async fn size(&self, name: &str) -> Result<Option<u64>, LocationError> {

@@ -69,8 +69,9 @@ impl State {
 
 impl Cluster {
     pub(super) fn new(now_ms: i64) -> Self {
-        let state = State { revision: 1, keys: BTreeMap::new(), changed: Vec::new(), previous: None };
-        let users = Users { revision: 1, role: 0 };
+        let state =
+            State { revision: 1, keys: BTreeMap::new(), changed: Vec::new(), previous: None };
+        let users = Users { revision: 2, role: 0 };
         let periods = vec![Period { from_ms: now_ms, state: Rc::new(state), users, id: 1 }];
         Self { periods, compacted: 0, process: 0 }
     }
@@ -81,7 +82,11 @@ impl Cluster {
 
     pub(super) fn check(&self) -> Check {
         let Period { state, users, id, .. } = self.now();
-        Check { cluster: *id, revision: state.revision, users: users_version(users.revision, false) }
+        Check {
+            cluster: *id,
+            revision: state.revision,
+            users: users_version(users.revision, false),
+        }
     }
 
     fn change(&mut self, from_ms: i64, change: impl FnOnce(&mut Period)) {
@@ -97,13 +102,15 @@ impl Cluster {
         let mut keys = previous.keys.clone();
         let first = rng.usize(..KEYS.len());
         let count = if rng.u32(..5) == 0 { 2 } else { 1 };
-        let changed: Vec<Bytes> = KEYS.iter().skip(first).take(count).map(|key| Bytes::from(*key)).collect();
+        let changed: Vec<Bytes> =
+            KEYS.iter().skip(first).take(count).map(|key| Bytes::from(*key)).collect();
         for key in &changed {
             let old = keys.remove(key).as_ref().and_then(stored::decode).map(|row| row.numbers);
             if old.is_none() || rng.u32(..6) > 0 {
                 let create_revision = old.map_or(revision, |old| old.create_revision);
                 let version = old.map_or(1, |old| old.version + 1);
-                let numbers = Numbers { create_revision, mod_revision: revision, version, lease: 0 };
+                let numbers =
+                    Numbers { create_revision, mod_revision: revision, version, lease: 0 };
                 let value = VALUES[rng.usize(..VALUES.len())];
                 keys.insert(key.clone(), stored::encode(key, value.as_bytes(), numbers));
             }
@@ -113,7 +120,9 @@ impl Cluster {
     }
 
     pub(super) fn change_users(&mut self, now_ms: i64, role: u8) {
-        self.change(now_ms, |period| period.users = Users { revision: period.users.revision + 1, role });
+        self.change(now_ms, |period| {
+            period.users = Users { revision: period.users.revision + 1, role }
+        });
     }
 
     /// Goes back by some revisions, as a restore or a rollback of all disks does. `id` may be the old cluster ID.

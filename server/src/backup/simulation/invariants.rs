@@ -6,8 +6,10 @@ use bytes::Bytes;
 
 use super::cluster::{Period, Users};
 use super::process::poll;
-use super::{Violation, World};
-use crate::backup::archive::{Archive, ArchiveError, Catalog, Range, Reason, Target, TimelineId, time_text};
+use super::{SMALL_JUMP_MS, Violation, World};
+use crate::backup::archive::{
+    Archive, ArchiveError, Catalog, Range, Reason, Target, TimelineId, time_text,
+};
 use crate::mvcc::stored;
 use crate::storage::etcd::read_users;
 
@@ -66,8 +68,14 @@ pub(super) async fn restore(
     });
     let plan = plan.await?;
     let users = read_users(&plan.base.image)?;
-    let users = Users { revision: users.revision(), role: users.role_names()[0].as_bytes()[0] - b'a' };
-    Ok(Restored { revision: point.revision, keys, users, is_users_noted: plan.users_note.is_some() })
+    let users =
+        Users { revision: users.revision(), role: users.role_names()[0].as_bytes()[0] - b'a' };
+    Ok(Restored {
+        revision: point.revision,
+        keys,
+        users,
+        is_users_noted: plan.users_note.is_some(),
+    })
 }
 
 impl Restored {
@@ -77,8 +85,14 @@ impl Restored {
 }
 
 impl World<'_> {
-    fn restore(&self, target: Target<'_>, timeline: Option<TimelineId>) -> Result<Restored, ArchiveError> {
-        at_once(async { restore(&self.reader, &self.reader.catalog().await?, target, timeline).await })
+    fn restore(
+        &self,
+        target: Target<'_>,
+        timeline: Option<TimelineId>,
+    ) -> Result<Restored, ArchiveError> {
+        at_once(async {
+            restore(&self.reader, &self.reader.catalog().await?, target, timeline).await
+        })
     }
 
     /// Returns the true times of the periods that satisfy a condition, each with its end.
@@ -107,12 +121,18 @@ impl World<'_> {
     fn check_time(&self, restored: &Restored, time_ms: i64) -> Result<(), Violation> {
         self.check_state(restored)?;
         let clocks = self.shared.clocks.borrow();
-        let is_right = self.times_of(|period| restored.has_keys_of(period)).iter().any(|(from_ms, to_ms)| {
-            clocks.showed(time_ms, from_ms - TIME_ERROR_MS, to_ms + TIME_ERROR_MS)
-        });
+        // A new process takes a small jump for a pause.
+        let small = clocks.jumps.iter().map(|jump| jump.2.abs()).filter(|ms| *ms <= SMALL_JUMP_MS);
+        let error_ms = TIME_ERROR_MS + 2 * small.max().unwrap_or(0);
+        let is_right = self
+            .times_of(|period| restored.has_keys_of(period))
+            .iter()
+            .any(|(from_ms, to_ms)| clocks.showed(time_ms, from_ms - error_ms, to_ms + error_ms));
         match is_right {
             true => Ok(()),
-            false => violation(RIGHT, format!("at {time_ms}, the cluster did not have {restored:?}")),
+            false => {
+                violation(RIGHT, format!("at {time_ms}, the cluster did not have {restored:?}"))
+            }
         }
     }
 
@@ -141,20 +161,28 @@ impl World<'_> {
 
     /// No state that the archive can restore by its timeline came after the newest state.
     fn check_newest(&self, newest: &Restored) -> Result<(), Violation> {
-        let newest_ms = self.times_of(|period| newest.has_keys_of(period)).last().map(|times| times.1);
+        let newest_ms =
+            self.times_of(|period| newest.has_keys_of(period)).last().map(|times| times.1);
         let catalog = at_once(self.reader.catalog()).expect("a restore has listed it");
         let ranges = [catalog.ranges(), catalog.disputed()].concat();
-        let ends: BTreeMap<TimelineId, i64> = ranges.iter().fold(BTreeMap::new(), |mut ends, range| {
-            let end = ends.entry(range.timeline.id).or_insert(0);
-            *end = range.to_revision.max(*end);
-            ends
-        });
+        let ends: BTreeMap<TimelineId, i64> =
+            ranges.iter().fold(BTreeMap::new(), |mut ends, range| {
+                let end = ends.entry(range.timeline.id).or_insert(0);
+                *end = range.to_revision.max(*end);
+                ends
+            });
         for (id, end) in ends {
             let target = Target::Revision(end);
-            let Ok(other) = at_once(restore(&self.reader, &catalog, target, Some(id))) else { continue };
-            let other_ms = self.times_of(|period| other.has_keys_of(period)).first().map(|times| times.0);
+            let Ok(other) = at_once(restore(&self.reader, &catalog, target, Some(id))) else {
+                continue;
+            };
+            let other_ms =
+                self.times_of(|period| other.has_keys_of(period)).first().map(|times| times.0);
             if other_ms > newest_ms {
-                return violation(NEWEST, format!("it is {newest:?}, but timeline {id} has {other:?}"));
+                return violation(
+                    NEWEST,
+                    format!("it is {newest:?}, but timeline {id} has {other:?}"),
+                );
             }
         }
         Ok(())
@@ -165,21 +193,35 @@ impl World<'_> {
         let Ok(findings) = at_once(self.reader.verify(&mut |_, _| {})) else { return Ok(()) };
         (self.trace)(format_args!("verify finds {:?}", findings.defects));
         // A timeline may lack its base for a while. Any other defect needs a cause.
-        if !self.is_damaged && findings.defects.iter().any(|defect| !defect.contains("lacks a base")) {
-            return violation(OFFERED, format!("no object was damaged, but: {:?}", findings.defects));
+        if !self.is_damaged
+            && findings.defects.iter().any(|defect| !defect.contains("lacks a base"))
+        {
+            return violation(
+                OFFERED,
+                format!("no object was damaged, but: {:?}", findings.defects),
+            );
         }
         let offered = at_once(self.reader.intact_catalog()).expect("verify has listed it");
         let catalog = at_once(self.reader.catalog()).expect("verify has listed it");
         for Range { timeline, from_revision, to_revision, span } in offered.ranges() {
             let time_ms = self.rng.i64(span.from_ms..=span.to_ms);
             let time = time_text(time_ms);
-            for target in [Target::Revision(from_revision), Target::Revision(to_revision), Target::Time(&time)] {
+            for target in [
+                Target::Revision(from_revision),
+                Target::Revision(to_revision),
+                Target::Time(&time),
+            ] {
                 match at_once(restore(&self.reader, &catalog, target, Some(timeline.id))) {
                     Ok(restored) => self.check_state(&restored)?,
                     // `status` does not compare the clocks of two archivers.
-                    Err(error) if error.to_string().contains("clocks of two archivers") && self.has_jumped() => {}
+                    Err(error)
+                        if error.to_string().contains("clocks of two archivers")
+                            && self.has_jumped() => {}
                     Err(error) => {
-                        return violation(OFFERED, format!("{target:?} of timeline {}: {error}", timeline.id));
+                        return violation(
+                            OFFERED,
+                            format!("{target:?} of timeline {}: {error}", timeline.id),
+                        );
                     }
                 }
                 self.restores += 1;
@@ -196,16 +238,24 @@ impl World<'_> {
     pub(super) fn points_from(&mut self, kept: &[super::Saved]) -> Vec<Point> {
         let Ok(catalog) = at_once(self.reader.catalog()) else { return Vec::new() };
         let mut points = Vec::new();
-        for range in [catalog.ranges(), catalog.disputed()].concat().into_iter().filter(is_followed) {
+        for range in [catalog.ranges(), catalog.disputed()].concat().into_iter().filter(is_followed)
+        {
             let id = range.timeline.id;
             for saved in kept {
-                let Ok(at_base) = at_once(restore(&self.reader, &catalog, Target::Revision(saved.revision), Some(id)))
-                else {
+                let Ok(at_base) = at_once(restore(
+                    &self.reader,
+                    &catalog,
+                    Target::Revision(saved.revision),
+                    Some(id),
+                )) else {
                     continue;
                 };
                 let is_base = at_base.keys == saved.keys && at_base.users == saved.users;
                 if is_base && range.timeline.cluster == saved.cluster {
-                    points.extend([(id, saved.revision), (id, range.to_revision.max(saved.revision))]);
+                    points.extend([
+                        (id, saved.revision),
+                        (id, range.to_revision.max(saved.revision)),
+                    ]);
                 }
             }
         }
@@ -222,27 +272,46 @@ impl World<'_> {
         let Ok(catalog) = at_once(self.reader.catalog()) else { return Vec::new() };
         let mut samples = Vec::new();
         for Range { timeline, span, .. } in catalog.ranges().into_iter().filter(is_followed) {
+            // The time of a base counts only until a chunk confirms later times.
+            if span.from_ms == span.to_ms {
+                continue;
+            }
             let time_ms = self.rng.i64(span.from_ms..=span.to_ms);
             let time = time_text(time_ms);
-            let restored = at_once(restore(&self.reader, &catalog, Target::Time(&time), Some(timeline.id)));
-            samples.extend(restored.ok().map(|restored| ((timeline.id, restored.revision), time_ms)));
+            let restored =
+                at_once(restore(&self.reader, &catalog, Target::Time(&time), Some(timeline.id)));
+            samples
+                .extend(restored.ok().map(|restored| ((timeline.id, restored.revision), time_ms)));
         }
         samples
     }
 
-    pub(super) fn check_kept(&self, points: &[Point], times: &[(Point, i64)]) -> Result<(), Violation> {
+    pub(super) fn check_kept(
+        &self,
+        points: &[Point],
+        times: &[(Point, i64)],
+    ) -> Result<(), Violation> {
         for (id, revision) in points.iter().chain(times.iter().map(|(point, _)| point)) {
             let restored = self.restore(Target::Revision(*revision), Some(*id));
             match restored {
                 Ok(restored) => self.check_state(&restored)?,
-                Err(error) => return violation(KEPT, format!("revision {revision} of timeline {id}: {error}")),
+                Err(error) => {
+                    return violation(
+                        KEPT,
+                        format!("revision {revision} of timeline {id}: {error}"),
+                    );
+                }
             }
         }
         for ((id, _), time_ms) in times {
             match self.restore(Target::Time(&time_text(*time_ms)), Some(*id)) {
                 Ok(restored) => self.check_time(&restored, *time_ms)?,
-                Err(error) if error.to_string().contains("clocks of two archivers") && self.has_jumped() => {}
-                Err(error) => return violation(KEPT, format!("time {time_ms} of timeline {id}: {error}")),
+                Err(error)
+                    if error.to_string().contains("clocks of two archivers")
+                        && self.has_jumped() => {}
+                Err(error) => {
+                    return violation(KEPT, format!("time {time_ms} of timeline {id}: {error}"));
+                }
             }
         }
         Ok(())
@@ -253,7 +322,10 @@ impl World<'_> {
         let cluster = self.shared.cluster.borrow();
         match self.restore(Target::Newest, None) {
             Ok(it) if it.has_keys_of(cluster.now()) && it.users == cluster.now().users => Ok(()),
-            other => violation(RECOVERS, format!("at revision {}: {other:?}", cluster.now().state.revision)),
+            other => violation(
+                RECOVERS,
+                format!("at revision {}: {other:?}", cluster.now().state.revision),
+            ),
         }
     }
 }

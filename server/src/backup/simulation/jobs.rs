@@ -75,7 +75,12 @@ impl World<'_> {
     pub(super) fn start_save(&mut self) {
         self.jobs.saves += 1;
         let location = format!("../{}.db", self.jobs.saves);
-        self.jobs.running.push(Box::pin(save(self.shared.clone(), self.memory(), location, self.rng.u32(..))));
+        self.jobs.running.push(Box::pin(save(
+            self.shared.clone(),
+            self.memory(),
+            location,
+            self.rng.u32(..),
+        )));
     }
 
     fn memory(&self) -> Memory {
@@ -90,7 +95,9 @@ impl World<'_> {
         // A snapshot that has lost its file or its link is no base any more.
         let objects = self.store.objects.borrow().clone();
         let mut kept = self.jobs.saved.clone();
-        kept.retain(|it| objects.contains_key(&it.location) && objects.contains_key(&it.name.path()));
+        kept.retain(|it| {
+            objects.contains_key(&it.location) && objects.contains_key(&it.name.path())
+        });
         self.jobs.kept = Some((self.points_from(&kept), Vec::new()));
         (self.trace)(format_args!("deleting {:?}, keeping {:?}", self.jobs.doomed, self.jobs.kept));
         for location in self.jobs.doomed.clone() {
@@ -119,7 +126,9 @@ impl World<'_> {
                 for _ in 0..20 {
                     pause().await;
                 }
-                restore(&archive, &catalog, Target::Revision(revision), Some(id)).await.map(Done::Restored)
+                restore(&archive, &catalog, Target::Revision(revision), Some(id))
+                    .await
+                    .map(Done::Restored)
             }));
         }
         self.jobs.kept = Some((Vec::new(), times));
@@ -127,7 +136,9 @@ impl World<'_> {
 
     fn push_merge(&mut self) {
         let archive = self.shared.archive.clone();
-        self.jobs.running.push(Box::pin(async move { archive.merge(MERGE_AGE_MS).await.map(|_| Done::Merged) }));
+        self.jobs
+            .running
+            .push(Box::pin(async move { archive.merge(MERGE_AGE_MS).await.map(|_| Done::Merged) }));
     }
 
     pub(super) fn advance_jobs(&mut self) -> Result<(), Violation> {
@@ -155,7 +166,8 @@ impl World<'_> {
             Ok(Done::Restored(restored)) => self.check_state(&restored)?,
             Err(error) => {
                 (self.trace)(format_args!("a job has failed: {error}"));
-                let is_merging = self.jobs.kept.as_ref().is_some_and(|(_, times)| !times.is_empty());
+                let is_merging =
+                    self.jobs.kept.as_ref().is_some_and(|(_, times)| !times.is_empty());
                 if is_merging && !self.is_damaged && !matches!(error, ArchiveError::Location(_)) {
                     let invariant = "a merge fails no restore that runs beside it";
                     return Err(Violation { invariant, text: error.to_string() });
@@ -167,7 +179,12 @@ impl World<'_> {
 }
 
 /// Takes the steps of `quorate snapshot save --archive`.
-async fn save(shared: Shared, memory: Memory, location: String, random: u32) -> Result<Done, ArchiveError> {
+async fn save(
+    shared: Shared,
+    memory: Memory,
+    location: String,
+    random: u32,
+) -> Result<Done, ArchiveError> {
     let highest = shared.archive.highest().await?;
     let time_ms = shared.clocks.borrow().moment(SAVER).time_ms + 1;
     let (bytes, cluster, users, state) = {

@@ -42,6 +42,7 @@ const CALM_TURNS: u32 = 1000;
 /// The machines of two archivers, and the machine that saves snapshots.
 const MACHINES: usize = 3;
 const SAVER: usize = 2;
+const SMALL_JUMP_MS: i64 = 90_000;
 
 /// Takes a line of the event log.
 pub type Trace<'a> = dyn FnMut(fmt::Arguments<'_>) + 'a;
@@ -73,10 +74,13 @@ struct Clocks {
 
 impl Clocks {
     fn moment(&self, machine: usize) -> Moment {
-        Moment { monotonic_ms: self.now_ms - START_MS, time_ms: self.now_ms + self.offsets_ms[machine] }
+        Moment {
+            monotonic_ms: self.now_ms - START_MS,
+            time_ms: self.now_ms + self.offsets_ms[machine],
+        }
     }
 
-    /// Whether some clock showed a time between two true times, or jumped ahead across it.
+    /// Whether some clock showed a time between two true times.
     fn showed(&self, time_ms: i64, from_ms: i64, to_ms: i64) -> bool {
         (0..MACHINES).any(|machine| {
             let own = self.jumps.iter().filter(|jump| jump.1 == machine);
@@ -84,7 +88,7 @@ impl Clocks {
             let mut last = from_ms + before;
             let mut offset_ms = before;
             for &(at_ms, _, new_ms) in own.filter(|jump| (from_ms..=to_ms).contains(&jump.0)) {
-                if (last..=at_ms + offset_ms.max(new_ms)).contains(&time_ms) {
+                if (last..=at_ms + offset_ms).contains(&time_ms) {
                     return true;
                 }
                 last = at_ms + new_ms;
@@ -288,12 +292,14 @@ impl<'a> World<'a> {
         let machine = &mut self.machines[number];
         match fault {
             Fault::Kill => *machine = Machine { process: None, paused_until_ms: until_ms },
-            Fault::Stop => machine.process.iter_mut().for_each(|it| it.deliver(Event::Stop, self.trace)),
+            Fault::Stop => {
+                machine.process.iter_mut().for_each(|it| it.deliver(Event::Stop, self.trace))
+            }
             Fault::Freeze => machine.paused_until_ms = until_ms,
             Fault::ClockJump => {
                 let machine = if self.rng.u32(..4) == 0 { SAVER } else { number };
                 let is_right = self.shared.clocks.borrow().offsets_ms[machine] == 0;
-                let size_ms = [2000, 90_000, 3_600_000, 86_400_000][self.rng.usize(..4)];
+                let size_ms = [2000, SMALL_JUMP_MS, 3_600_000, 86_400_000][self.rng.usize(..4)];
                 let offset_ms = if self.rng.bool() { size_ms } else { -size_ms };
                 self.set_clock(machine, if is_right { offset_ms } else { 0 });
             }
@@ -323,7 +329,9 @@ impl<'a> World<'a> {
             cluster.write(now_ms, &mut self.rng);
         }
         let (revision, id) = (cluster.now().state.revision, cluster.now().id);
-        (self.trace)(format_args!("cluster {id} went back by {revisions}, and has revision {revision}"));
+        (self.trace)(format_args!(
+            "cluster {id} went back by {revisions}, and has revision {revision}"
+        ));
     }
 
     fn damage(&mut self, fault: Fault) {
@@ -331,9 +339,11 @@ impl<'a> World<'a> {
         if self.jobs.is_comparing() {
             return;
         }
-        let folder = ["chunks/", "chunks/", "bases/", "../", "../", "timelines/"][self.rng.usize(..6)];
+        let folder =
+            ["chunks/", "chunks/", "bases/", "../", "../", "timelines/"][self.rng.usize(..6)];
         let mut objects = self.store.objects.borrow_mut();
-        let names: Vec<String> = objects.keys().filter(|name| name.starts_with(folder)).cloned().collect();
+        let names: Vec<String> =
+            objects.keys().filter(|name| name.starts_with(folder)).cloned().collect();
         let Some(name) = self.rng.choice(&names) else { return };
         self.is_damaged = true;
         let mut bytes = objects.remove(name).expect("it was listed").to_vec();

@@ -45,7 +45,15 @@ impl Process {
     pub(super) fn start(machine: usize, shared: Shared, mut rng: fastrand::Rng) -> Self {
         let now = shared.clocks.borrow().moment(machine);
         let archiver = Archiver::new(now, INTERVAL_MS, Box::new(move || rng.u32(..)));
-        Self { machine, shared, archiver, connected: 0, watch: None, requests: Vec::new(), writes: Vec::new() }
+        Self {
+            machine,
+            shared,
+            archiver,
+            connected: 0,
+            watch: None,
+            requests: Vec::new(),
+            writes: Vec::new(),
+        }
     }
 
     /// Advances some of the running actions.
@@ -75,8 +83,10 @@ impl Process {
         if cluster.process != self.connected || cluster.compacted > *next {
             return Some(Event::Lost("the watch has ended".to_owned()));
         }
-        let new: Vec<_> = cluster.now().state.history().take_while(|it| it.revision >= *next).collect();
-        let revisions: Vec<_> = new.iter().rev().take(count).map(|it| (it.revision, it.changes())).collect();
+        let new: Vec<_> =
+            cluster.now().state.history().take_while(|it| it.revision >= *next).collect();
+        let revisions: Vec<_> =
+            new.iter().rev().take(count).map(|it| (it.revision, it.changes())).collect();
         *next = revisions.last()?.0 + 1;
         Some(Event::Revisions(revisions))
     }
@@ -104,7 +114,8 @@ impl Process {
             Action::Open(forced) => {
                 self.connected = shared.cluster.borrow().process;
                 let opening = open(shared, self.machine, self.connected, forced);
-                self.requests.push(Box::pin(async move { Event::Opened(opening.await.map(Box::new)) }));
+                self.requests
+                    .push(Box::pin(async move { Event::Opened(opening.await.map(Box::new)) }));
             }
             Action::Watch(revision) => self.watch = Some(revision),
             Action::Check => {
@@ -126,7 +137,9 @@ impl Process {
                 Event::Stored(upload.store(&shared.archive).await.map_err(text))
             })),
             Action::StoreBase(base) => self.writes.push(Box::pin(async move {
-                Event::BaseStored(shared.archive.add_base(&base.name, &base.snapshot).await.map_err(text))
+                Event::BaseStored(
+                    shared.archive.add_base(&base.name, &base.snapshot).await.map_err(text),
+                )
             })),
             Action::Survey { known, own } => self.writes.push(Box::pin(async move {
                 Event::Surveyed(shared.archive.survey(known.as_deref(), own).await.map_err(text))
@@ -135,7 +148,12 @@ impl Process {
     }
 }
 
-async fn open(shared: Shared, machine: usize, connected: u64, forced: Option<Reason>) -> Result<Opening, Failure> {
+async fn open(
+    shared: Shared,
+    machine: usize,
+    connected: u64,
+    forced: Option<Reason>,
+) -> Result<Opening, Failure> {
     let unreadable = |error: ArchiveError| (Part::Upload, error.to_string());
     shared.archive.create().await.map_err(unreadable)?;
     let ends = shared.archive.ends().await.map_err(unreadable)?;
@@ -148,6 +166,7 @@ async fn open(shared: Shared, machine: usize, connected: u64, forced: Option<Rea
     };
     let time_ms = shared.clocks.borrow().moment(machine).time_ms + 1;
     pause().await;
-    let snapshot = Snapshot::open(file_of(&bytes), "the snapshot").await.expect("the model is intact");
+    let snapshot =
+        Snapshot::open(file_of(&bytes), "the snapshot").await.expect("the model is intact");
     ends.compare(id, (snapshot, time_ms), forced).await.map_err(unreadable)
 }

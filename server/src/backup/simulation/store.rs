@@ -100,7 +100,8 @@ impl Memory {
         self.request(subfolder).await?;
         let prefix = format!("{subfolder}/");
         let objects = self.store.objects.borrow();
-        let folders = objects.keys().filter_map(|name| Some(name.strip_prefix(&prefix)?.split_once('/')?.0));
+        let folders =
+            objects.keys().filter_map(|name| Some(name.strip_prefix(&prefix)?.split_once('/')?.0));
         folders.collect::<BTreeSet<_>>().into_iter().for_each(found);
         Ok(())
     }
@@ -123,7 +124,11 @@ impl Memory {
         }))
     }
 
-    pub(crate) async fn fetch(&self, name: &str, _: &mut Progress) -> Result<LocalFile, LocationError> {
+    pub(crate) async fn fetch(
+        &self,
+        name: &str,
+        _: &mut Progress,
+    ) -> Result<LocalFile, LocationError> {
         self.request(name).await?;
         Ok(file_of(&self.object(name).ok_or_else(|| refused(name, "it does not exist"))?))
     }

@@ -10,7 +10,8 @@ use super::progress::Progress;
 use super::{SnapshotError, keyring, say, say_restored, warn};
 use crate::backup::RestoreOptions;
 use crate::backup::archive::{
-    Archive, ArchiveError, Catalog, MERGE_AGE_MS, Range, Report, Span, Target, TimelineId, time_text,
+    Archive, ArchiveError, Catalog, MERGE_AGE_MS, Range, Report, Span, Target, TimelineId,
+    time_text,
 };
 use crate::backup::location::{Location, LocationError};
 use crate::cli::config_of_stopped_member;
@@ -201,7 +202,10 @@ pub(super) async fn restore(archive: &Archive, args: &ArgMatches) -> Result<(), 
 }
 
 /// Returns the warnings, which it has also printed.
-pub(super) async fn delete(archive: &Archive, snapshot: &Location) -> Result<Vec<String>, SnapshotError> {
+pub(super) async fn delete(
+    archive: &Archive,
+    snapshot: &Location,
+) -> Result<Vec<String>, SnapshotError> {
     let failed = || failed("delete from", archive);
     let relative = archive.relative(snapshot).map_err(failed())?;
     let expiry = archive.expire(&relative).await.map_err(failed())?;

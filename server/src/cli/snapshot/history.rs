@@ -25,13 +25,15 @@ enum Detail {
 }
 
 pub(super) fn args() -> [Arg; 8] {
-    let arg = |name: &'static str, value, help| Arg::new(name).long(name).value_name(value).help(help);
+    let arg =
+        |name: &'static str, value, help| Arg::new(name).long(name).value_name(value).help(help);
     let time_ms = |text: &str| {
         let time = DateTime::parse_from_rfc3339(text).map(|time| time.timestamp_millis());
         time.map_err(|_| "expected an RFC 3339 time with a zone, such as 2026-12-26T01:00:00Z")
     };
     [
-        arg("prefix", "PREFIX", "Count only keys with this prefix").value_parser(value_parser!(OsString)),
+        arg("prefix", "PREFIX", "Count only keys with this prefix")
+            .value_parser(value_parser!(OsString)),
         arg("from", "TIME", "List no earlier revisions").value_parser(time_ms),
         arg("to", "TIME", "List no later revisions").value_parser(time_ms),
         arg("min-deletes", "NUMBER", "List only revisions that delete at least this many keys")
@@ -115,9 +117,18 @@ impl<W: Write> Output<W> {
         let time = format!("{}{}", time_text(*time_ms), if *is_late { " (late)" } else { "" });
         let key = first_key(listed);
         let shown = &key[..key.len().min(KEY_BYTES_SHOWN)];
-        let key = format!("{}{}", shown.escape_ascii(), if shown.len() < key.len() { "..." } else { "" });
-        let [puts_count, deletes_count] = [puts.len(), deletes.len()].map(|count| count.to_string());
-        self.line([&timeline.to_string(), &revision.to_string(), &time, &puts_count, &deletes_count, &key])?;
+        let key =
+            format!("{}{}", shown.escape_ascii(), if shown.len() < key.len() { "..." } else { "" });
+        let [puts_count, deletes_count] =
+            [puts.len(), deletes.len()].map(|count| count.to_string());
+        self.line([
+            &timeline.to_string(),
+            &revision.to_string(),
+            &time,
+            &puts_count,
+            &deletes_count,
+            &key,
+        ])?;
         if self.detail == Detail::FirstKey {
             return Ok(());
         }
@@ -126,15 +137,23 @@ impl<W: Write> Output<W> {
         }
         for (key, value) in puts {
             match self.detail {
-                Detail::Values => writeln!(self.out, "  put {} = {}", key.escape_ascii(), value.escape_ascii())?,
+                Detail::Values => {
+                    writeln!(self.out, "  put {} = {}", key.escape_ascii(), value.escape_ascii())?
+                }
                 _ => writeln!(self.out, "  put {}", key.escape_ascii())?,
             }
         }
         Ok(())
     }
 
-    fn line(&mut self, [timeline, revision, time, puts, deletes, key]: [&str; 6]) -> io::Result<()> {
-        writeln!(self.out, "{timeline:16}  {revision:>12}  {time:31}  {puts:>6}  {deletes:>7}  {key}")
+    fn line(
+        &mut self,
+        [timeline, revision, time, puts, deletes, key]: [&str; 6],
+    ) -> io::Result<()> {
+        writeln!(
+            self.out,
+            "{timeline:16}  {revision:>12}  {time:31}  {puts:>6}  {deletes:>7}  {key}"
+        )
     }
 
     /// Keys and values are in base64, as in the JSON of `etcdctl`.
@@ -150,9 +169,12 @@ impl<W: Write> Output<W> {
             "first_key": encode(first_key(listed)),
         });
         if self.detail != Detail::FirstKey {
-            let deletes = listed.deletes.iter().map(|key| json!({"type": "DELETE", "key": encode(key)}));
+            let deletes =
+                listed.deletes.iter().map(|key| json!({"type": "DELETE", "key": encode(key)}));
             let puts = listed.puts.iter().map(|(key, value)| match self.detail {
-                Detail::Values => json!({"type": "PUT", "key": encode(key), "value": encode(value)}),
+                Detail::Values => {
+                    json!({"type": "PUT", "key": encode(key), "value": encode(value)})
+                }
                 _ => json!({"type": "PUT", "key": encode(key)}),
             });
             json["changes"] = deletes.chain(puts).collect();

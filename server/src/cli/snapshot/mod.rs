@@ -141,8 +141,10 @@ fn save_command() -> Command {
         .arg(place("A new file, or an URL like s3://bucket/name (also gs:// and az://)"))
         .arg(result_flag("Also write revision, keys and size to this file, as JSON"))
         .arg(
-            archive::flag("Also record the snapshot as a base of this archive, and merge old chunks")
-                .conflicts_with("data-dir"),
+            archive::flag(
+                "Also record the snapshot as a base of this archive, and merge old chunks",
+            )
+            .conflicts_with("data-dir"),
         )
         .args(connection_args())
         .arg(
@@ -165,11 +167,16 @@ fn result_flag(help: &'static str) -> Arg {
 }
 
 /// Writes the file of `--result`. A container's termination message has at most 4,096 bytes.
-fn write_result(args: &ArgMatches, mut result: Value, warnings: &[String]) -> Result<(), SnapshotError> {
+fn write_result(
+    args: &ArgMatches,
+    mut result: Value,
+    warnings: &[String],
+) -> Result<(), SnapshotError> {
     const WARNING_CHARS_MAX: usize = 600;
     let Some(file) = args.get_one::<String>("result") else { return Ok(()) };
     if !warnings.is_empty() {
-        result["warning"] = warnings.join("; ").chars().take(WARNING_CHARS_MAX).collect::<String>().into();
+        result["warning"] =
+            warnings.join("; ").chars().take(WARNING_CHARS_MAX).collect::<String>().into();
     }
     std::fs::write(file, result.to_string()).map_err(failed(&format!("write {file}")))
 }

@@ -8,7 +8,9 @@ use std::sync::Arc;
 use clap::ArgMatches;
 
 use super::progress::{Progress, size};
-use super::{SnapshotError, archive, credentials, failed, keyring, keys, open, say, summarize, write_result};
+use super::{
+    SnapshotError, archive, credentials, failed, keyring, keys, open, say, summarize, write_result,
+};
 use crate::backup::archive::{Archive, ArchiveError, BaseName, Identity, Link, TimelineId, random};
 use crate::backup::encryption::Keyring;
 use crate::backup::location::{LocalFile, Location, Summary};
@@ -75,7 +77,9 @@ async fn save(
     // The snapshot ranks above all that the archive has before the snapshot begins.
     let highest = match archive {
         Some(archive) => match archive.highest().await {
-            Err(error @ ArchiveError::Encryption(_)) => return Err(archive::failed("use", archive)(error)),
+            Err(error @ ArchiveError::Encryption(_)) => {
+                return Err(archive::failed("use", archive)(error));
+            }
             // After any other failure, the snapshot is still worth saving.
             highest => highest,
         },

@@ -157,6 +157,29 @@ impl Backup {
     }
 }
 
+/// Returns a backup with its digest. The buckets ascend by name.
+#[cfg(feature = "simulation")]
+pub(crate) fn file_of_buckets(mut buckets: Vec<(&'static str, Vec<(Bytes, Bytes)>)>) -> Vec<u8> {
+    buckets.iter_mut().for_each(|(_, records)| records.sort_unstable());
+    let lay_out = |mut pages: Pages| {
+        let mut roots = Vec::new();
+        for (name, records) in &buckets {
+            let mut tree = Tree::default();
+            for (key, value) in records.iter().cloned() {
+                tree.push(Entry { key: Key::Bytes(key), value }, &mut pages);
+            }
+            let value = [tree.finish(&mut pages).to_le_bytes(), [0; 8]].concat().into();
+            roots.push(Entry { key: Key::Bytes((*name).into()), value });
+        }
+        pages.leaf_of_buckets(&roots);
+        pages
+    };
+    let mut file = Vec::new();
+    lay_out(Pages::written(lay_out(Pages::counted()).count())).drain(&mut file);
+    file.extend(Sha256::digest(&file));
+    file
+}
+
 impl Pass {
     fn new(pages: Pages, source: &Source) -> Self {
         Self {

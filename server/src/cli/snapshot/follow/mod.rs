@@ -98,7 +98,9 @@ async fn refusal(archive: &Archive) -> ArchiveError {
     const RETRY: Duration = Duration::from_secs(5);
     loop {
         match archive.check_writer().await {
-            Err(error @ (ArchiveError::Format { .. } | ArchiveError::Encryption(_))) => return error,
+            Err(error @ (ArchiveError::Format { .. } | ArchiveError::Encryption(_))) => {
+                return error;
+            }
             Err(_) => tokio::time::sleep(RETRY).await,
             Ok(()) => std::future::pending().await,
         }
@@ -115,7 +117,9 @@ fn endpoints(args: &ArgMatches, credentials: &Credentials) -> Result<Vec<String>
 
 fn archive_problem(error: &ArchiveError) -> String {
     match error {
-        ArchiveError::Location(_) => format!("{error}; check the archive's address, permissions and free space"),
+        ArchiveError::Location(_) => {
+            format!("{error}; check the archive's address, permissions and free space")
+        }
         _ => error.to_string(),
     }
 }
@@ -178,7 +182,10 @@ impl Driver<'_> {
         loop {
             let deadline = {
                 let mut archiver = archiver.borrow_mut();
-                archiver.step(clocks.now(), event).into_iter().for_each(|action| self.start(action));
+                archiver
+                    .step(clocks.now(), event)
+                    .into_iter()
+                    .for_each(|action| self.start(action));
                 if archiver.is_finished() {
                     return;
                 }
@@ -213,11 +220,15 @@ impl Driver<'_> {
                 let endpoint = &self.endpoints[self.failures % self.endpoints.len()];
                 let opening = Source::open(archive, endpoint, self.credentials, forced);
                 self.requests.push(Box::pin(opening.map(|opened| match opened {
-                    Ok((source, opening)) => Response::Opened(source, Event::Opened(Ok(opening.into()))),
+                    Ok((source, opening)) => {
+                        Response::Opened(source, Event::Opened(Ok(opening.into())))
+                    }
                     Err(failure) => Response::Other(Event::Opened(Err(failure))),
                 })));
             }
-            Action::Watch(revision) => self.reader = Some(Box::new(Reader::new(self.source(), revision))),
+            Action::Watch(revision) => {
+                self.reader = Some(Box::new(Reader::new(self.source(), revision)))
+            }
             Action::Check => {
                 let source = self.source();
                 self.requests.push(Box::pin(async move { Response::Other(source.check().await) }));
@@ -231,7 +242,9 @@ impl Driver<'_> {
                 Event::Stored(upload.store(archive).await.map_err(problem))
             })),
             Action::StoreBase(base) => self.writes.push(Box::pin(async move {
-                Event::BaseStored(archive.add_base(&base.name, &base.snapshot).await.map_err(problem))
+                Event::BaseStored(
+                    archive.add_base(&base.name, &base.snapshot).await.map_err(problem),
+                )
             })),
             Action::Survey { known, own } => self.writes.push(Box::pin(async move {
                 Event::Surveyed(archive.survey(known.as_deref(), own).await.map_err(problem))

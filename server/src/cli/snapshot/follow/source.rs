@@ -56,7 +56,8 @@ impl Source {
         let ends = archive.ends().await.map_err(unreadable)?;
         let check = source.ask().await.map_err(lost)?;
         let snapshot = source.snapshot(check).await.map_err(|reason| {
-            let remedy = "check the free space in TMPDIR, and that the archiver's user has the role root";
+            let remedy =
+                "check the free space in TMPDIR, and that the archiver's user has the role root";
             (Part::Base, format!("cannot take a snapshot of {endpoint}: {reason}; {remedy}"))
         })?;
         let opening = ends.compare(check.cluster, snapshot, forced).await;
@@ -72,9 +73,13 @@ impl Source {
             snapshot = self.member.snapshot(&file, &mut progress) => snapshot?,
             () = stalled(&file) => return Err(format!("the member sent nothing for {SILENCE_MAX:?}")),
         };
-        let snapshot = Snapshot::open(local, "the snapshot").await.map_err(|error| error.to_string())?;
+        let snapshot =
+            Snapshot::open(local, "the snapshot").await.map_err(|error| error.to_string())?;
         if snapshot.identity.revision < check.revision {
-            return Err(format!("it lacks revision {}, which the member has reported", check.revision));
+            return Err(format!(
+                "it lacks revision {}, which the member has reported",
+                check.revision
+            ));
         }
         Ok((snapshot, time_ms))
     }
@@ -125,7 +130,8 @@ impl Reader {
             let is_delete = event.r#type() == EventType::Delete;
             let kv = event.kv.ok_or("an event has no key")?;
             revisions.extend(self.open.take_if(|(revision, _)| *revision != kv.mod_revision));
-            let (_, changes) = self.open.get_or_insert_with(|| (kv.mod_revision, Changes::default()));
+            let (_, changes) =
+                self.open.get_or_insert_with(|| (kv.mod_revision, Changes::default()));
             let numbers = Numbers {
                 create_revision: kv.create_revision,
                 mod_revision: kv.mod_revision,
@@ -148,7 +154,8 @@ impl Reader {
 }
 
 fn cannot_follow(endpoint: &str, reason: &str) -> String {
-    let remedy = "check that the cluster has a leader, and that the archiver's user has the role root";
+    let remedy =
+        "check that the cluster has a leader, and that the archiver's user has the role root";
     format!("cannot follow {endpoint}: {reason}; {remedy}")
 }
 

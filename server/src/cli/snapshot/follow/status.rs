@@ -16,7 +16,11 @@ use crate::telemetry::TEXT_FORMAT;
 const RANGES_MAX: usize = 20;
 
 /// Never ends.
-pub(super) async fn serve(listener: Option<TcpListener>, archiver: &RefCell<Archiver>, clocks: Clocks) {
+pub(super) async fn serve(
+    listener: Option<TcpListener>,
+    archiver: &RefCell<Archiver>,
+    clocks: Clocks,
+) {
     let Some(listener) = listener else { return std::future::pending().await };
     let page = |uri: &Uri| respond(uri.path(), archiver.borrow().status(), clocks.now());
     match quorate_transport::serve_pages(listener, page).await {}
@@ -62,7 +66,11 @@ fn metrics(counters: Counters, lag_seconds: f64, revision: i64) -> prometheus::R
         ("quorate_archive_chunks_total", "Chunks stored by this process.", counters.chunks),
         ("quorate_archive_chunk_bytes_total", "Bytes of these chunks.", counters.chunk_bytes),
         ("quorate_archive_bases_total", "Base snapshots stored by this process.", counters.bases),
-        ("quorate_archive_failures_total", "Failed attempts to use the cluster or the archive.", counters.failures),
+        (
+            "quorate_archive_failures_total",
+            "Failed attempts to use the cluster or the archive.",
+            counters.failures,
+        ),
     ] {
         let counter = IntCounter::new(name, help)?;
         counter.inc_by(value);
