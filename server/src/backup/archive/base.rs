@@ -204,43 +204,54 @@ impl Archive {
     }
 
     /// Whether a base provably belongs to a timeline.
+    ///
+    /// A restored cluster may have the ID and the revisions of the original. So a chunk must have the signature of a
+    /// saved snapshot.
     pub(super) async fn belongs(
         &self,
         base: &BaseName,
         timeline: &Timeline,
     ) -> Result<bool, ArchiveError> {
-        Ok(self.time_in(base, timeline).await?.is_some())
+        let revision = base.identity.revision;
+        if !base.may_belong_to(&timeline.name) {
+            return Ok(false);
+        }
+        if base.timeline == timeline.name.id {
+            return Ok(true);
+        }
+        let Ok(claimed) = usable(self.claimed_signature(base).await)? else { return Ok(false) };
+        Ok(match self.witness(timeline, revision, claimed).await? {
+            Some(witness) => witness.signature(revision).matches(claimed) == Some(true),
+            // All histories begin with an empty store.
+            None => revision == 1,
+        })
     }
 
-    /// Returns the time of a base by the clock of a timeline, or `None` unless the base provably belongs to it.
+    /// Returns the time of a saved snapshot by the clock of its timeline.
     ///
-    /// A restored cluster may have the ID and the revisions of the original. So a chunk must have the signature of a
-    /// saved snapshot. The clock of the saving process may be wrong, so the chunk also bounds the time.
+    /// The saving process may have a wrong clock. So its time counts only while the snapshot's revision was current.
     pub(super) async fn time_in(
         &self,
         base: &BaseName,
         timeline: &Timeline,
-    ) -> Result<Option<i64>, ArchiveError> {
+    ) -> Result<i64, ArchiveError> {
+        /// The time by which the chunks may lag behind a new snapshot.
+        const LAG_MS_MAX: i64 = 6 * DELAY_MS_MAX;
         let revision = base.identity.revision;
-        if !base.may_belong_to(&timeline.name) {
-            return Ok(None);
+        let mut earliest_ms = None;
+        let mut latest_ms = None;
+        for name in timeline.chunks.iter().filter(|it| (it.after..=it.last).contains(&revision)) {
+            if name.last == revision {
+                earliest_ms = earliest_ms.max(Some(name.seen_ms));
+            } else if let Ok(chunk) = usable(self.chunk(timeline.name.id, *name, false).await)? {
+                earliest_ms = earliest_ms.max(chunk.time_ms(revision));
+                latest_ms = latest_ms.max(chunk.time_ms(revision + 1));
+            }
         }
-        if base.timeline == timeline.name.id {
-            return Ok(Some(base.time_ms));
-        }
-        let Ok(claimed) = usable(self.claimed_signature(base).await)? else { return Ok(None) };
-        let Some(witness) = self.witness(timeline, revision, claimed).await? else {
-            // All histories begin with an empty store.
-            return Ok((revision == 1).then_some(base.time_ms));
-        };
-        if witness.signature(revision).matches(claimed) != Some(true) {
-            return Ok(None);
-        }
-        let earliest_ms =
-            witness.time_ms(revision).unwrap_or_else(|| timeline.seen_by_ms(revision));
-        let latest_ms = timeline.outdated_by_ms(revision, &witness).max(earliest_ms);
+        let earliest_ms = earliest_ms.unwrap_or_else(|| timeline.seen_by_ms(revision));
+        let latest_ms = latest_ms.unwrap_or_else(|| timeline.recency().0 + LAG_MS_MAX);
         let is_plausible = (earliest_ms - DELAY_MS_MAX..=latest_ms).contains(&base.time_ms);
-        Ok(Some(if is_plausible { base.time_ms } else { earliest_ms }))
+        Ok(if is_plausible { base.time_ms } else { earliest_ms })
     }
 
     /// Returns the signature that the name and the link of a base give, without reading its snapshot.

@@ -9,8 +9,8 @@ use super::names::{BASES, CHUNKS, TIMELINES};
 use super::notes::NOTES;
 use super::timeline::Timeline;
 use super::{
-    Archive, ArchiveError, BaseName, ChunkName, Note, READS_IN_FLIGHT, Range, Reason, Span,
-    TimelineId, TimelineName,
+    Archive, ArchiveError, BaseName, ChunkName, Note, READS_IN_FLIGHT, Range, Span, TimelineId,
+    TimelineName,
 };
 
 /// The names of all objects except chunks, each list ascending.
@@ -43,13 +43,23 @@ impl Listing {
     }
 }
 
+/// The objects of a timeline that lacks its object in `timelines/`.
+#[derive(Clone, Debug)]
+pub(super) struct Orphan {
+    pub(super) id: TimelineId,
+    pub(super) chunks: Vec<ChunkName>,
+    /// Whether a base may fit. Otherwise the chunks may be uploads that arrived after retention had deleted the timeline.
+    pub(super) has_base: bool,
+}
+
 /// The contents of an archive.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Catalog {
     pub(super) listing: Listing,
     pub(super) timelines: Vec<Timeline>,
-    /// The chunks of each of the listing's orphans.
-    pub(super) orphans: Vec<(TimelineId, Vec<ChunkName>)>,
+    /// A timeline for each saved snapshot. A user may name it, although another timeline covers it by now.
+    pub(super) snapshots: Vec<Timeline>,
+    pub(super) orphans: Vec<Orphan>,
     /// The objects that were left out, because a note calls them corrupt.
     corrupt: Vec<String>,
 }
@@ -113,8 +123,8 @@ impl Catalog {
             let (from, to) = revisions.into_inner();
             format!("the chunks of revisions {from} to {to} are missing in timeline {id}")
         });
-        let orphans = (self.orphans.iter())
-            .map(|(id, _)| format!("the timeline {id} lacks its object in timelines/"));
+        let orphans = (self.orphans.iter().filter(|orphan| orphan.has_base))
+            .map(|orphan| format!("the timeline {} lacks its object in timelines/", orphan.id));
         corrupt.chain(missing).chain(orphans).collect()
     }
 
@@ -210,8 +220,15 @@ impl Archive {
         }
         for id in &listing.orphans {
             let chunks = self.chunks(*id, 0).await?;
-            if !chunks.is_empty() || bases.iter().any(|base| base.timeline == *id) {
-                catalog.orphans.push((*id, chunks));
+            let has_base = bases.iter().any(|base| {
+                let has_revision =
+                    |it: &ChunkName| (it.after..=it.last).contains(&base.identity.revision);
+                let may_fit =
+                    base.is_saved && base.timeline > *id && chunks.iter().any(has_revision);
+                base.timeline == *id || may_fit
+            });
+            if has_base || !chunks.is_empty() {
+                catalog.orphans.push(Orphan { id: *id, chunks, has_base });
             }
         }
 
@@ -220,6 +237,7 @@ impl Archive {
         let newest = saved.iter().max_by_key(|base| base.timeline).copied();
         saved.sort_by_key(|base| base.identity.revision);
         let mut alone = saved.clone();
+        catalog.snapshots = saved.iter().copied().map(Timeline::of_saved).collect();
         for timeline in &mut catalog.timelines {
             let covered = self.find_roots(timeline, &saved, newest).await?;
             alone.retain(|base| !covered.contains(base));
@@ -228,9 +246,7 @@ impl Archive {
         // Each remaining snapshot is a timeline of one revision.
         let checks = stream::iter(alone).map(async |base| (self.exists(&base).await, base));
         for (exists, base) in checks.buffered(READS_IN_FLIGHT).collect::<Vec<_>>().await {
-            let (id, cluster, users) = (base.timeline, base.cluster, base.identity.users);
-            let name = TimelineName { id, cluster, users, reason: Reason::Saved };
-            catalog.timelines.extend(exists?.then(|| Timeline::new(name, Vec::new(), vec![base])));
+            catalog.timelines.extend(exists?.then(|| Timeline::of_saved(base)));
         }
         Ok(Catalog { listing, ..catalog })
     }
@@ -253,12 +269,11 @@ impl Archive {
                 timeline.root(run).is_some_and(|root| root.identity.revision <= revision);
             if has_root && Some(*base) != newest {
                 covered.push(*base);
-            } else if self.exists(base).await?
-                && let Some(time_ms) = self.time_in(base, timeline).await?
-            {
+            } else if self.exists(base).await? && self.belongs(base, timeline).await? {
                 covered.push(*base);
                 timeline.saved_rank = timeline.saved_rank.max(base.timeline.rank());
                 if !has_root {
+                    let time_ms = self.time_in(base, timeline).await?;
                     timeline.bases.push(*base);
                     timeline.root_times_ms.insert(*base, time_ms);
                 }

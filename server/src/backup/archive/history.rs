@@ -48,9 +48,9 @@ impl Archive {
             return Err(ArchiveError::Refused(reason));
         }
         let is_chosen = |id: TimelineId| filter.timeline.is_none_or(|chosen| chosen == id);
-        let orphans = catalog.orphans.iter().filter(|(id, _)| is_chosen(*id));
+        let orphans = catalog.orphans.iter().filter(|it| it.has_base && is_chosen(it.id));
         let mut defects: Vec<String> = orphans
-            .map(|(id, _)| format!("the timeline {id} lacks its object in timelines/"))
+            .map(|it| format!("the timeline {} lacks its object in timelines/", it.id))
             .collect();
         for timeline in catalog.timelines.iter().filter(|it| is_chosen(it.name.id)) {
             if !self.list_timeline(timeline, filter, take, &mut defects).await? {

@@ -60,8 +60,11 @@ impl Archive {
         // The lower timeline may have outlived the higher one in the same history.
         let goes_further = lower.extent().is_some_and(|it| it.contains(&higher.end()))
             && lower.end() > higher.end();
-        if is_same_cluster && is_same_users && goes_further && !catalog.has_break(lower, higher) {
+        let has_earlier_users = is_same_cluster && lower.name.users <= higher.name.users;
+        if has_earlier_users && goes_further && !catalog.has_break(lower, higher) {
             return Ok(match (self.passes_end_of(lower, higher).await?, is_later_by_clock) {
+                // One timeline has the later keys, and the other has the later users.
+                (Some(true), _) | (None, true) if !is_same_users => Newer::Unknown,
                 (Some(true), _) | (None, true) => Newer::Lower,
                 (Some(false), false) => Newer::Higher,
                 (Some(false), true) | (None, false) => Newer::Unknown,
@@ -72,8 +75,7 @@ impl Archive {
         }
 
         // Only the clock favours the lower timeline.
-        let is_not_ahead =
-            is_same_cluster && lower.end() <= higher.end() && lower.name.users <= higher.name.users;
+        let is_not_ahead = has_earlier_users && lower.end() <= higher.end();
         if is_not_ahead && !higher.is_saved() {
             return Ok(Newer::Higher);
         }
@@ -83,7 +85,7 @@ impl Archive {
         Ok(if is_same_end && is_bumped { Newer::Lower } else { Newer::Unknown })
     }
 
-    /// Returns whether `longer` has the last state of `shorter`, or `None` if no object shows that.
+    /// Returns whether `longer` has the last keys of `shorter`, or `None` if no object shows that.
     async fn passes_end_of(
         &self,
         longer: &Timeline,
@@ -103,8 +105,12 @@ impl Archive {
                 }
             };
         }
-        let witness = self.witness(longer, end, signature).await?;
-        Ok(witness.and_then(|chunk| chunk.signature(end).matches(signature)))
+        let Some(witness) = self.witness(longer, end, signature).await? else { return Ok(None) };
+        let found = witness.signature(end);
+        if longer.name.users != shorter.name.users {
+            signature.users = found.users;
+        }
+        Ok(found.matches(signature))
     }
 }
 
@@ -126,8 +132,7 @@ impl Catalog {
     pub(super) fn lost_end(&self, newest: &Timeline) -> Option<String> {
         let baseless = self.timelines.iter().filter(|it| it.bases.is_empty() && !it.is_empty());
         let baseless = baseless.map(|it| (it.name.id, &it.chunks, "a base"));
-        let orphans =
-            self.orphans.iter().map(|(id, chunks)| (*id, chunks, "its object in timelines/"));
+        let orphans = self.orphans.iter().map(|it| (it.id, &it.chunks, "its object in timelines/"));
         // A saved snapshot outranks the timeline from which it was taken.
         let followed = self.timelines.iter().filter(|it| !it.is_saved() && !it.bases.is_empty());
         let followed_rank = followed.map(|it| it.name.id.rank()).max().unwrap_or(0);

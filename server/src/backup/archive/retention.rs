@@ -19,6 +19,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use futures_util::{StreamExt as _, stream};
 
+use super::catalog::Orphan;
 use super::signature::UNKNOWN;
 use super::timeline::Timeline;
 use super::{Archive, ArchiveError, BaseName, Catalog, Note, READS_IN_FLIGHT, TimelineId, usable};
@@ -168,11 +169,8 @@ impl Archive {
                 remaining.insert(id, first);
             }
         }
-        // A user can repair an orphan, so it stays as long as any older timeline.
-        let oldest = remaining.keys().next().copied();
-        for (id, chunks) in &catalog.orphans {
-            let has_base = catalog.listing.bases.iter().any(|base| base.timeline == *id);
-            if has_base || !current.iter().any(|it| it > id) || oldest.is_some_and(|it| it < *id) {
+        for Orphan { id, chunks, has_base } in &catalog.orphans {
+            if *has_base || current.iter().all(|other| other.rank() <= id.rank()) {
                 remaining.insert(*id, 0);
             } else {
                 count += chunks.len();
@@ -293,8 +291,7 @@ impl Review<'_> {
             return Ok(base);
         }
         let archive = self.archive;
-        let time_ms = archive.time_in(&base, timeline).await?.unwrap_or(base.time_ms);
-        let copy = BaseName { time_ms, timeline: timeline.name.id, is_saved: false, ..base };
+        let copy = BaseName { timeline: timeline.name.id, is_saved: false, ..base };
         // A repeated command finds its own copy among the expired bases.
         self.expiry.bases.retain(|expired| *expired != copy);
         let (snapshot, _) = archive.open_base(&base, Some(timeline), &mut |_, _| {}).await?;

@@ -46,7 +46,9 @@ impl Archive {
         let Order { timelines, rival } = match chosen {
             None => self.order(catalog).await?,
             Some(id) => {
-                let timeline = catalog.timeline(id).filter(|it| !it.bases.is_empty());
+                let saved = || catalog.snapshots.iter().find(|it| it.name.id == id);
+                let timeline =
+                    catalog.timeline(id).filter(|it| !it.bases.is_empty()).or_else(saved);
                 Order { timelines: timeline.into_iter().collect(), rival: None }
             }
         };
@@ -125,6 +127,13 @@ impl Archive {
             Some((range, *timeline))
         });
         let Some((range, timeline)) = found else {
+            // `status` shows the time of a base only until chunks confirm later times.
+            for &timeline in timelines {
+                if let Some(base) = timeline.bases.iter().find(|base| base.time_ms == time_ms) {
+                    let revision = base.identity.revision;
+                    return Ok(Point { catalog, timeline, revision, notes: Vec::new() });
+                }
+            }
             let before = ends().filter(|end| *end < time_ms).max();
             let after = ends().filter(|end| *end > time_ms).min();
             let reason = match (before, after) {
@@ -181,7 +190,7 @@ impl Archive {
         let run = run.expect("a range lies in a run");
         // The range begins no earlier than its root, so the root's revision was committed by then.
         let root = timeline.root(&run).expect("a range has a root");
-        let mut revision = (time_ms <= timeline.time_ms(root)).then_some(root.identity.revision);
+        let mut revision = (time_ms == root.time_ms).then_some(root.identity.revision);
         let root = root.identity.revision;
         let chunks =
             || timeline.chunks.iter().filter(|chunk| (root..=*run.end()).contains(&chunk.last));
@@ -205,11 +214,13 @@ impl Archive {
                 match usable(self.chunk(timeline.name.id, **name, false).await)? {
                     Ok(chunk) => {
                         let is_seen = |at: &i64| match chunk.time_ms(*at) {
-                            Some(seen_ms) => seen_ms <= time_ms || *at <= root,
+                            // A snapshot may have a revision before the archiver sees it.
+                            Some(seen_ms) if *at <= root => seen_ms <= time_ms + DELAY_MS_MAX,
+                            Some(seen_ms) => seen_ms <= time_ms,
                             None => *at <= known,
                         };
                         let seen = (name.after..=name.last).take_while(is_seen).last();
-                        revision = revision.max(seen.map(|seen| seen.max(root)));
+                        revision = revision.max(seen.filter(|seen| *seen >= root));
                         break;
                     }
                     Err(reason) => defect = reason,

@@ -8,7 +8,6 @@ use std::ops::RangeInclusive;
 
 use serde_json::{Value, json};
 
-use super::chunk::Chunk;
 use super::{BaseName, ChunkName, Reason, Span, TimelineId, TimelineName, time_text};
 
 /// Restorable revisions and times of one timeline. Both ends are included.
@@ -50,6 +49,16 @@ impl Timeline {
         Self { name, chunks, bases, root_times_ms: BTreeMap::new(), saved_rank: 0 }
     }
 
+    /// Returns the timeline that has only a saved snapshot.
+    pub(super) fn of_saved(base: BaseName) -> Self {
+        let (id, cluster, users) = (base.timeline, base.cluster, base.identity.users);
+        Self::new(
+            TimelineName { id, cluster, users, reason: Reason::Saved },
+            Vec::new(),
+            vec![base],
+        )
+    }
+
     /// Whether the timeline is only a saved snapshot.
     pub(super) fn is_saved(&self) -> bool {
         self.name.reason == Reason::Saved
@@ -71,15 +80,7 @@ impl Timeline {
         later.map(|chunk| chunk.seen_ms).min().unwrap_or(0)
     }
 
-    /// Returns a time after which a revision was not known to be the current one.
-    pub(super) fn outdated_by_ms(&self, revision: i64, witness: &Chunk) -> i64 {
-        let later = self.chunks.iter().filter(|chunk| chunk.last > revision);
-        let next_ms = witness.time_ms(revision + 1);
-        let next_ms = next_ms.or_else(|| later.map(|chunk| chunk.seen_ms).min());
-        next_ms.unwrap_or_else(|| self.recency().0)
-    }
-
-    pub(super) fn time_ms(&self, base: &BaseName) -> i64 {
+    fn time_ms(&self, base: &BaseName) -> i64 {
         self.root_times_ms.get(base).copied().unwrap_or(base.time_ms)
     }
 
@@ -111,14 +112,16 @@ impl Timeline {
     /// Orders timelines by their last sign of life. Two archivers may write two timelines of one cluster at once.
     pub(super) fn recency(&self) -> (i64, TimelineId) {
         let chunks = self.chunks.iter().map(ChunkName::latest_ms);
-        let times = chunks.chain(self.bases.iter().map(|base| self.time_ms(base)));
+        let times =
+            chunks.chain(self.bases.iter().map(|base| base.time_ms.min(self.time_ms(base))));
         (times.max().unwrap_or(0), self.name.id)
     }
 
     /// Orders timelines by their last confirmed time. An archiver that catches up sees old revisions late.
     pub(super) fn freshness(&self) -> (i64, TimelineId) {
         let chunks = self.chunks.iter().map(|chunk| chunk.span.to_ms);
-        let times = chunks.chain(self.bases.iter().map(|base| self.time_ms(base)));
+        let times =
+            chunks.chain(self.bases.iter().map(|base| base.time_ms.min(self.time_ms(base))));
         (times.max().unwrap_or(0), self.name.id)
     }
 
@@ -156,7 +159,11 @@ impl Timeline {
         });
         match ranges.last_mut() {
             Some(last) => last.to_revision = end,
-            None => ranges.push(range(end, root_ms, root_ms)),
+            None => ranges.push({
+                // A snapshot has the state of its own time, whatever the chunks say.
+                let span = Span { from_ms: root.time_ms, to_ms: root.time_ms };
+                Range { timeline, from_revision, to_revision: end, span }
+            }),
         }
         ranges
     }

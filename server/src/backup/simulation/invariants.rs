@@ -306,6 +306,10 @@ impl World<'_> {
         for ((id, _), time_ms) in times {
             match self.restore(Target::Time(&time_text(*time_ms)), Some(*id)) {
                 Ok(restored) => self.check_time(&restored, *time_ms)?,
+                // The time of a saved base counts once the chunks have caught up with the saver's clock.
+                Err(error)
+                    if error.to_string().contains("before the first base") && self.has_jumped() => {
+                }
                 Err(error)
                     if error.to_string().contains("clocks of two archivers")
                         && self.has_jumped() => {}
