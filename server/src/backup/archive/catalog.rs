@@ -163,6 +163,10 @@ impl Catalog {
         timeline.chunks.extend(chunks);
         timeline.bases.extend(bases);
         timeline.condense();
+        // A later survey must notice if these bases vanish.
+        self.listing.bases.extend(bases);
+        self.listing.bases.sort_unstable();
+        self.listing.bases.dedup();
     }
 
     /// Adds the timelines of another catalog, as [`Catalog::add`] does.
