@@ -106,6 +106,14 @@ pub(crate) struct Link {
     users_digest: u64,
 }
 
+/// The object at the location of a base's snapshot.
+pub(super) enum Found {
+    Nothing,
+    Snapshot(String),
+    /// The snapshot was replaced, or its end is corrupt.
+    Other(String),
+}
+
 impl Link {
     /// Returns the link to a snapshot at a relative location. `file` has the stored bytes of `image`.
     pub(crate) fn new(location: String, image: &Image, file: &Path) -> Result<Self, ImageError> {
@@ -182,25 +190,53 @@ impl Archive {
             .ok_or_else(|| unusable(base.path(), "is corrupt"))
     }
 
-    /// Returns the name of a base's snapshot, or `None` if the snapshot was deleted or replaced.
-    pub(super) async fn snapshot_of(
-        &self,
-        base: &BaseName,
-    ) -> Result<Option<String>, ArchiveError> {
+    /// Looks at the size and the last bytes of a base's snapshot. Fails if its link is corrupt.
+    pub(super) async fn snapshot_of(&self, base: &BaseName) -> Result<Found, ArchiveError> {
         if !base.is_saved {
-            return Ok(self.folder.size(&base.path()).await?.map(|_| base.path()));
+            let size = self.folder.size(&base.path()).await?;
+            return Ok(size.map_or(Found::Nothing, |_| Found::Snapshot(base.path())));
         }
         let Link { location, size_bytes, sha256, .. } = self.link(base).await?;
-        if self.folder.size(&location).await? != Some(size_bytes) {
-            return Ok(None);
+        match self.folder.size(&location).await? {
+            None => return Ok(Found::Nothing),
+            Some(found) if found != size_bytes => return Ok(Found::Other(location)),
+            Some(_) => {}
         }
         let length = DIGEST_BYTES as u64;
-        let digest = self.folder.get(&location, size_bytes.saturating_sub(length), length).await?;
-        Ok(digest.filter(|digest| hex(digest) == sha256).map(|_| location))
+        Ok(match self.folder.get(&location, size_bytes.saturating_sub(length), length).await? {
+            None => Found::Nothing,
+            Some(digest) if hex(&digest) == sha256 => Found::Snapshot(location),
+            Some(_) => Found::Other(location),
+        })
     }
 
     pub(super) async fn exists(&self, base: &BaseName) -> Result<bool, ArchiveError> {
-        Ok(matches!(usable(self.snapshot_of(base).await)?, Ok(Some(_))))
+        Ok(matches!(usable(self.snapshot_of(base).await)?, Ok(Found::Snapshot(_))))
+    }
+
+    /// Reads a whole base. Returns false if a user has deleted its snapshot, or has replaced it by an intact one.
+    pub(super) async fn check_base(
+        &self,
+        base: &BaseName,
+        timeline: Option<&Timeline>,
+    ) -> Result<bool, ArchiveError> {
+        let checked = async {
+            match self.snapshot_of(base).await? {
+                Found::Nothing => Ok(false),
+                Found::Other(name) => {
+                    self.fetch_snapshot(&name, &mut |_, _| {}).await.map(|_| false)
+                }
+                Found::Snapshot(_) => {
+                    self.open_base(base, timeline, &mut |_, _| {}).await.map(|_| true)
+                }
+            }
+        };
+        match checked.await {
+            // Retention may have deleted the snapshot or the link meanwhile.
+            Err(_) if self.folder.size(&base.path()).await?.is_none() => Ok(false),
+            Err(_) if matches!(self.snapshot_of(base).await, Ok(Found::Nothing)) => Ok(false),
+            checked => checked,
+        }
     }
 
     /// Whether a base provably belongs to a timeline.
@@ -295,7 +331,7 @@ impl Archive {
         progress: &mut Progress,
     ) -> Result<(Arc<Snapshot>, Signature), ArchiveError> {
         let lost = || unusable(base.path(), "has lost its snapshot");
-        let name = self.snapshot_of(base).await?.ok_or_else(lost)?;
+        let Found::Snapshot(name) = self.snapshot_of(base).await? else { return Err(lost()) };
         let snapshot = match self.fetch_snapshot(&name, progress).await {
             // Retention may have deleted it meanwhile.
             Err(_) if !self.exists(base).await? => return Err(lost()),

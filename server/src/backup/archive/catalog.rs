@@ -5,12 +5,13 @@ use std::ops::RangeInclusive;
 
 use futures_util::{StreamExt as _, stream};
 
+use super::base::Found;
 use super::names::{BASES, CHUNKS, TIMELINES};
 use super::notes::NOTES;
 use super::timeline::Timeline;
 use super::{
     Archive, ArchiveError, BaseName, ChunkName, Note, READS_IN_FLIGHT, Range, Span, TimelineId,
-    TimelineName,
+    TimelineName, usable,
 };
 
 /// The names of all objects except chunks, each list ascending.
@@ -60,6 +61,8 @@ pub(crate) struct Catalog {
     /// A timeline for each saved snapshot. A user may name it, although another timeline covers it by now.
     pub(super) snapshots: Vec<Timeline>,
     pub(super) orphans: Vec<Orphan>,
+    /// A saved snapshot that cannot be used, although no later one can.
+    pub(super) lost_snapshot: Option<BaseName>,
     /// The objects that were left out, because a note calls them corrupt.
     corrupt: Vec<String>,
 }
@@ -238,7 +241,7 @@ impl Archive {
 
         // Sort the saved snapshots into these timelines.
         let mut saved: Vec<BaseName> = bases.into_iter().filter(|base| base.is_saved).collect();
-        let newest = saved.iter().max_by_key(|base| base.timeline).copied();
+        let newest = self.newest_saved(&saved, &mut catalog.lost_snapshot).await?;
         saved.sort_by_key(|base| base.identity.revision);
         let mut alone = saved.clone();
         catalog.snapshots = saved.iter().copied().map(Timeline::of_saved).collect();
@@ -253,6 +256,24 @@ impl Archive {
             catalog.timelines.extend(exists?.then(|| Timeline::of_saved(base)));
         }
         Ok(Catalog { listing, ..catalog })
+    }
+
+    /// Returns the existing snapshot with the highest rank. Sets `lost` to a corrupt one above it.
+    async fn newest_saved(
+        &self,
+        saved: &[BaseName],
+        lost: &mut Option<BaseName>,
+    ) -> Result<Option<BaseName>, ArchiveError> {
+        let mut saved = saved.to_vec();
+        saved.sort_by_key(|base| base.timeline);
+        for base in saved.into_iter().rev() {
+            match usable(self.snapshot_of(&base).await)? {
+                Ok(Found::Snapshot(_)) => return Ok(Some(base)),
+                Ok(Found::Nothing) => {}
+                Ok(Found::Other(_)) | Err(_) => *lost = lost.or(Some(base)),
+            }
+        }
+        Ok(None)
     }
 
     /// Adds the roots among `saved`, which ascend by revision. Returns the snapshots that the timeline covers.
@@ -274,8 +295,14 @@ impl Archive {
             if has_root && Some(*base) != newest {
                 covered.push(*base);
             } else if self.exists(base).await? && self.belongs(base, timeline).await? {
-                covered.push(*base);
-                timeline.saved_rank = timeline.saved_rank.max(base.timeline.rank());
+                // The cluster may have been rolled back to this state, with no write since.
+                let may_be_rollback = Some(*base) == newest
+                    && revision < timeline.end()
+                    && base.time_ms > timeline.recency().0;
+                if !may_be_rollback {
+                    covered.push(*base);
+                    timeline.saved_rank = timeline.saved_rank.max(base.timeline.rank());
+                }
                 if !has_root {
                     let time_ms = self.time_in(base, timeline).await?;
                     timeline.bases.push(*base);

@@ -11,6 +11,7 @@
 //! source takes that part of its replacement.
 
 use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use futures_util::{StreamExt as _, stream};
@@ -42,6 +43,8 @@ struct Merge<'a> {
     archive: &'a Archive,
     keyring: &'a Keyring,
     timeline: TimelineId,
+    /// The revisions after which a writer began. Its history may differ from that of a late upload of another writer.
+    starts: BTreeSet<i64>,
     merged: &'a mut Merged,
 }
 
@@ -56,6 +59,8 @@ impl Archive {
             let newest = chunks.iter().max_by_key(|it| (it.last, it.span.to_ms)).copied();
             let Some(newest) = newest else { continue };
             let cutoff_ms = *cutoff_ms.get_or_insert(newest.latest_ms() - age_ms);
+            let starts: BTreeMap<u32, i64> =
+                chunks.iter().rev().map(|it| (it.writer, it.after)).collect();
             // An archiver continues from the newest chunk.
             chunks.retain(|chunk| *chunk != newest && chunk.latest_ms() <= cutoff_ms);
             chunks.sort_unstable_by_key(|it| {
@@ -65,6 +70,7 @@ impl Archive {
                 archive: self,
                 keyring: &keyring,
                 timeline: timeline.id,
+                starts: starts.into_values().collect(),
                 merged: &mut merged,
             };
             for group in chunks.chunk_by(|one, other| group_of(one) == group_of(other)) {
@@ -108,6 +114,7 @@ impl Merge<'_> {
             let Some(chunk) = chunk else { continue };
             if let Some(open) = &mut draft
                 && open.bytes() + chunk.bytes() <= MERGED_BYTES_MAX
+                && !self.starts.contains(&chunk.name.after)
                 && open.append(&chunk)
             {
                 continue;

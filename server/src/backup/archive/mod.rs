@@ -156,6 +156,7 @@ impl Archive {
     async fn mark(&self) -> Result<(), ArchiveError> {
         match self.check_writer().await {
             Err(ArchiveError::Absent(_)) => {
+                self.check_objects().await?;
                 let marker = if self.keyring.is_empty() { PLAIN } else { ENCRYPTED };
                 self.add(MARKER, marker.into()).await?;
                 // Another writer may have been faster.
@@ -167,7 +168,25 @@ impl Archive {
 
     /// Refuses to add plaintext to an encrypted archive, and to add ciphertext where release 0.2 would read it.
     pub(crate) async fn check_writer(&self) -> Result<(), ArchiveError> {
-        let reason = match (self.is_encrypted().await?, self.keyring.is_empty()) {
+        self.check_keys(self.is_encrypted().await?)
+    }
+
+    /// Makes the same check by a base or a chunk, for an archive that has lost its marker.
+    async fn check_objects(&self) -> Result<(), ArchiveError> {
+        let listing = self.listing().await?;
+        let mut sample = listing.bases.iter().find(|base| !base.is_saved).map(BaseName::path);
+        for timeline in listing.timelines.iter().rev() {
+            if sample.is_none() {
+                sample = self.chunks(timeline.id, 0).await?.last().map(|it| it.path(timeline.id));
+            }
+        }
+        let Some(sample) = sample else { return Ok(()) };
+        let head = self.folder.get(&sample, 0, 256).await?;
+        head.map_or(Ok(()), |head| self.check_keys(is_encrypted(&head)))
+    }
+
+    fn check_keys(&self, is_encrypted: bool) -> Result<(), ArchiveError> {
+        let reason = match (is_encrypted, self.keyring.is_empty()) {
             (true, true) => "is encrypted; give its key in QUORATE_BACKUP_KEY or --backup-key-file",
             (false, false) => {
                 "is not encrypted; a first key needs a new archive, so give another location"

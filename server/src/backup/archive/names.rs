@@ -118,7 +118,7 @@ impl Reason {
     }
 
     /// Whether the archiver has proven that the cluster left the earlier history.
-    pub(super) fn is_break(self) -> bool {
+    pub(crate) fn is_break(self) -> bool {
         matches!(self, Self::Cluster | Self::Diverged)
     }
 

@@ -53,7 +53,7 @@ impl Archive {
             lower.freshness().0 > higher.freshness().0 && !catalog.has_setback(lower, higher);
 
         // A later snapshot has found the cluster in the lower timeline.
-        if higher.is_saved() && lower.saved_rank > higher.name.id.rank() && is_later_by_clock {
+        if higher.is_saved() && lower.saved_rank > higher.name.id.rank() {
             return Ok(Newer::Lower);
         }
 
@@ -65,6 +65,8 @@ impl Archive {
             return Ok(match (self.passes_end_of(lower, higher).await?, is_later_by_clock) {
                 // One timeline has the later keys, and the other has the later users.
                 (Some(true), _) | (None, true) if !is_same_users => Newer::Unknown,
+                // A snapshot of an older state came after the last chunk, unless its clock is ahead.
+                (Some(true), false) if higher.is_saved() => Newer::Unknown,
                 (Some(true), _) | (None, true) => Newer::Lower,
                 (Some(false), false) => Newer::Higher,
                 (Some(false), true) | (None, false) => Newer::Unknown,
@@ -130,6 +132,15 @@ impl Catalog {
 
     /// Returns the defect, if a timeline that cannot be restored at all may be newer than `newest`.
     pub(super) fn lost_end(&self, newest: &Timeline) -> Option<String> {
+        if let Some(lost) = self.lost_snapshot.filter(|it| it.timeline > newest.name.id) {
+            let revision = lost.identity.revision;
+            let is_later = revision != newest.end() && lost.time_ms > newest.recency().0;
+            if revision > newest.end() || is_later {
+                return Some(format!(
+                    "the newest snapshot, of revision {revision}, is corrupt or was replaced"
+                ));
+            }
+        }
         let baseless = self.timelines.iter().filter(|it| it.bases.is_empty() && !it.is_empty());
         let baseless = baseless.map(|it| (it.name.id, &it.chunks, "a base"));
         let orphans = self.orphans.iter().map(|it| (it.id, &it.chunks, "its object in timelines/"));

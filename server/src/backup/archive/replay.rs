@@ -223,6 +223,7 @@ impl Archive {
         let mut bases = catalog.listing.bases.clone();
         bases.retain(|base| usable_revisions.contains(&base.identity.revision));
         bases.sort_by_key(|base| base.identity.revision);
+        let mut missing_key = None;
         for name in bases.into_iter().rev() {
             if !self.belongs(&name, timeline).await? {
                 continue;
@@ -232,7 +233,12 @@ impl Archive {
                     self.open_base(&name, Some(timeline), &mut *report.downloaded).await?;
                 Ok((Keys::of_base(&base, signature, target)?, base))
             };
-            match usable(opened.await)? {
+            let opened = match opened.await {
+                // An older base may have a key that the user has.
+                Err(error @ ArchiveError::Key { .. }) => Err(missing_key.insert(error).to_string()),
+                opened => usable(opened)?,
+            };
+            match opened {
                 Ok((mut keys, base)) => {
                     let chunks = self.follow(point, &mut keys, report).await?;
                     return Ok(Plan::new(base, keys, chunks));
@@ -240,7 +246,10 @@ impl Archive {
                 Err(reason) => (report.skipped)(&reason),
             }
         }
-        Err(self.baseless(point).await)
+        match missing_key {
+            Some(error) => Err(error),
+            None => Err(self.baseless(point).await),
+        }
     }
 
     /// Advances `keys` to the target. Returns the chunks that it used, as in [`Plan::chunks`].

@@ -19,10 +19,15 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use futures_util::{StreamExt as _, stream};
 
+use super::base::Found;
 use super::catalog::Orphan;
+use super::replay::chain;
 use super::signature::UNKNOWN;
 use super::timeline::Timeline;
-use super::{Archive, ArchiveError, BaseName, Catalog, Note, READS_IN_FLIGHT, TimelineId, usable};
+use super::{
+    Archive, ArchiveError, BaseName, Catalog, ChunkName, MARKER, Note, READS_IN_FLIGHT, TimelineId,
+    usable,
+};
 
 /// The objects that may go with a snapshot.
 #[derive(Debug, Default)]
@@ -60,7 +65,7 @@ impl Archive {
     /// Prepares the deletion of the snapshot at a relative location. Afterwards the caller may delete that snapshot.
     pub(crate) async fn expire(&self, relative: &str) -> Result<Expiry, ArchiveError> {
         let catalog = match self.catalog().await {
-            Err(ArchiveError::Absent(_)) => return Ok(Expiry::default()),
+            Err(ArchiveError::Absent(_)) => return self.expire_without_marker().await,
             catalog => catalog?,
         };
         let mut expiry = Expiry::default();
@@ -106,6 +111,18 @@ impl Archive {
         Ok(review.expiry)
     }
 
+    async fn expire_without_marker(&self) -> Result<Expiry, ArchiveError> {
+        // A directory that does not exist cannot be listed.
+        if self.listing().await.is_ok_and(|listing| !listing.bases.is_empty()) {
+            return Err(ArchiveError::Refused(format!(
+                "nothing was deleted, because its object {MARKER} is missing; an archiver or `save --archive` \
+                 writes that object again"
+            )));
+        }
+        let warnings = vec![format!("no history expires, because {self} is not an archive")];
+        Ok(Expiry { warnings, ..Expiry::default() })
+    }
+
     /// Returns the location of a snapshot that was saved before the `deleted` one. Its user still wants that history.
     async fn older_snapshot(
         &self,
@@ -115,7 +132,7 @@ impl Archive {
     ) -> Result<Option<String>, ArchiveError> {
         let others = catalog.listing.bases.iter().filter(|it| it.is_saved && !links.contains(it));
         for base in others.filter(|base| base.timeline.rank() <= deleted.timeline.rank()) {
-            if let Ok(Some(location)) = usable(self.snapshot_of(base).await)? {
+            if let Ok(Found::Snapshot(location)) = usable(self.snapshot_of(base).await)? {
                 return Ok(Some(location));
             }
         }
@@ -140,6 +157,47 @@ impl Archive {
         Ok(Deleted { bases: expiry.bases.len(), chunks })
     }
 
+    /// Whether intact chunks lead from one revision to another.
+    async fn has_chain(
+        &self,
+        timeline: &Timeline,
+        from: i64,
+        to: i64,
+    ) -> Result<bool, ArchiveError> {
+        let names = chain(&timeline.chunks, &BTreeSet::new(), from, to);
+        if names.last().is_none_or(|chunk| chunk.last < to) {
+            return Ok(false);
+        }
+        let read = |name| self.chunk(timeline.name.id, name, false);
+        let mut chunks = stream::iter(names).map(read).buffered(READS_IN_FLIGHT);
+        while let Some(chunk) = chunks.next().await {
+            if usable(chunk)?.is_err() {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
+    /// Returns the heartbeats of the `first` revision that a later intact heartbeat covers. An idle cluster has no others.
+    async fn repeated_heartbeats(
+        &self,
+        timeline: &Timeline,
+        first: i64,
+    ) -> Result<Vec<ChunkName>, ArchiveError> {
+        let mut heartbeats = timeline.chunks.clone();
+        heartbeats.retain(|chunk| chunk.after == first && chunk.last == first);
+        heartbeats.sort_unstable_by_key(|chunk| (chunk.writer, chunk.span));
+        let mut repeated = Vec::new();
+        for group in heartbeats.chunk_by(|earlier, later| later.covers(earlier)) {
+            if let [earlier @ .., _, latest] = group
+                && usable(self.chunk(timeline.name.id, *latest, false).await)?.is_ok()
+            {
+                repeated.extend(&group[..=earlier.len()]);
+            }
+        }
+        Ok(repeated)
+    }
+
     /// Returns the number of deleted chunks. Adds the notes that have lost their meaning to `gone`.
     async fn delete_chunks(
         &self,
@@ -160,7 +218,9 @@ impl Archive {
             };
             // A chunk that ends at the base stays, because it proves that the base belongs to the timeline.
             let unneeded = timeline.chunks.iter().filter(|chunk| chunk.last < first);
-            let unneeded: Vec<String> = unneeded.map(|chunk| chunk.path(id)).collect();
+            let repeated = self.repeated_heartbeats(timeline, first).await?;
+            let unneeded: Vec<String> =
+                unneeded.chain(&repeated).map(|chunk| chunk.path(id)).collect();
             count += unneeded.len();
             self.folder.delete(unneeded).await?;
             if first == i64::MAX {
@@ -209,10 +269,7 @@ impl Review<'_> {
         let mut bases = Vec::new();
         for base in candidates {
             let is_corrupt = self.health.get(&base) == Some(&Health::Corrupt);
-            if is_corrupt
-                || self.archive.exists(&base).await?
-                    && self.archive.belongs(&base, timeline).await?
-            {
+            if is_corrupt || self.archive.belongs(&base, timeline).await? {
                 bases.push(base);
             }
         }
@@ -248,11 +305,11 @@ impl Review<'_> {
             Some((next, _)) if next == revision => return Ok(false),
             _ => {}
         }
-        let run = timeline.runs().into_iter().find(|run| run.contains(&revision));
         Ok(match self.first_existing(older.iter().rev(), timeline).await? {
             // The history since an older base stays restorable.
             Some((previous, health)) => {
-                health != Health::Intact || run.is_none_or(|run| !run.contains(&previous))
+                health != Health::Intact
+                    || !self.archive.has_chain(timeline, previous, revision).await?
             }
             // The archiver's last base stays. After the last saved snapshot, a running archiver takes a new base.
             None => next.is_none() && is_current && !base.is_saved,
@@ -344,9 +401,9 @@ impl Review<'_> {
             return Ok(*health);
         }
         let archive = self.archive;
-        let health = match usable(archive.open_base(base, timeline, &mut |_, _| {}).await)? {
-            Ok(_) => Health::Intact,
-            Err(_) if !archive.exists(base).await? => Health::Gone,
+        let health = match usable(archive.check_base(base, timeline).await)? {
+            Ok(true) => Health::Intact,
+            Ok(false) => Health::Gone,
             Err(defect) => {
                 self.expiry.warnings.push(defect);
                 if let Err(error) = archive.add_note(&Note::Base(*base)).await {

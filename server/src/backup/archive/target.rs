@@ -36,6 +36,16 @@ impl Point<'_> {
 }
 
 impl Archive {
+    /// Lists the archive for a restore. A time that `status` offers gets the revision that the intact objects give.
+    pub(crate) async fn catalog_for(&self, target: Target<'_>) -> Result<Catalog, ArchiveError> {
+        let Target::Time(text) = target else { return self.catalog().await };
+        let intact = self.intact_catalog().await?;
+        let time_ms = DateTime::parse_from_rfc3339(text).map_or(-1, |time| time.timestamp_millis());
+        let ranges = [intact.ranges(), intact.disputed()].concat();
+        let is_offered = ranges.iter().any(|range| range.span.contains(time_ms));
+        if is_offered || intact.corrupt().is_empty() { Ok(intact) } else { self.catalog().await }
+    }
+
     /// Finds `target` in the timeline `chosen`, or else in the newest timeline that has it.
     pub(crate) async fn locate<'a>(
         &self,

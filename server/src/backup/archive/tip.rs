@@ -59,7 +59,11 @@ impl Archive {
             Err(ArchiveError::Absent(_)) => return Ok(None),
             checked => checked?,
         }
-        Ok(self.listing().await?.highest())
+        if self.keyring.is_empty() {
+            return Ok(self.listing().await?.highest());
+        }
+        // Reading the end shows whether the writer has the archive's key.
+        Ok(self.ends().await?.highest)
     }
 
     /// Reads the end of the archive. The caller takes its snapshot afterwards, so the cluster has all archived revisions

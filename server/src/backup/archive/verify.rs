@@ -7,8 +7,7 @@ use futures_util::{StreamExt as _, stream};
 use super::chunk::{Chunk, extend_fingerprint};
 use super::timeline::Timeline;
 use super::{
-    Archive, ArchiveError, BaseName, Catalog, ChunkName, MISSING, NO_ROWS, Note, READS_IN_FLIGHT,
-    Signature, usable,
+    Archive, ArchiveError, ChunkName, MISSING, NO_ROWS, Note, READS_IN_FLIGHT, Signature, usable,
 };
 use crate::backup::location::Progress;
 
@@ -35,9 +34,9 @@ impl Archive {
 
         // Read each object. Retention may delete some of them meanwhile, which is no defect.
         for base in &catalog.listing.bases {
-            match usable(self.verify_base(base, &catalog).await)? {
+            let timeline = catalog.timelines.iter().find(|timeline| timeline.bases.contains(base));
+            match usable(self.check_base(base, timeline).await)? {
                 Ok(exists) => findings.bases += u64::from(exists),
-                Err(_) if self.folder.size(&base.path()).await?.is_none() => {}
                 Err(defect) => findings.add(Note::Base(*base), defect),
             }
             progress(findings.bases, total);
@@ -83,18 +82,6 @@ impl Archive {
         let recorded = self.replace_notes(&catalog.listing.notes, &findings.notes).await;
         findings.unrecorded = recorded.err().map(|error| error.to_string());
         Ok(findings)
-    }
-
-    /// Returns whether the base exists. A snapshot that a user has deleted is no base any more.
-    async fn verify_base(&self, base: &BaseName, catalog: &Catalog) -> Result<bool, ArchiveError> {
-        if self.snapshot_of(base).await?.is_none() {
-            return Ok(false);
-        }
-        let has_base = |timeline: &&Timeline| timeline.bases.contains(base);
-        match self.open_base(base, catalog.timelines.iter().find(has_base), &mut |_, _| {}).await {
-            Err(_) if self.snapshot_of(base).await?.is_none() => Ok(false),
-            opened => opened.map(|_| true),
-        }
     }
 
     /// Stores the notes of new defects, and deletes the notes of objects that were repaired.

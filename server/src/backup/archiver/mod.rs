@@ -43,6 +43,8 @@ const RETRY_MS_MAX: i64 = 2000;
 const SNAPSHOT_RETRY_MS_MAX: i64 = 60_000;
 /// The archiver lists the bases once in this many intervals. It lists all chunks only if anything else has changed.
 const INTERVALS_PER_SURVEY: i64 = 12;
+/// Each failed attempt to join a timeline costs a base.
+const JOIN_RETRY_MS: i64 = 60 * 60 * 1000;
 const CATALOG_AGE_MS_MAX: i64 = 60 * 60 * 1000;
 
 /// A problem with its remedy, and the part that has it.
@@ -126,6 +128,8 @@ pub(crate) struct Archiver {
     steady: Moment,
     /// Whether the wall clock has jumped since the last session began.
     has_jumped: bool,
+    /// The monotonic time before which the archiver joins no higher timeline, because its last attempt failed.
+    join_after_ms: i64,
     uploads: Uploads,
     survey: Survey,
     status: Status,
@@ -144,6 +148,7 @@ impl Archiver {
             forced: None,
             steady: now,
             has_jumped: false,
+            join_after_ms: 0,
             uploads: Uploads::default(),
             survey: Survey::Due { at_ms: now.monotonic_ms },
             status: Status::new(now),
@@ -267,6 +272,9 @@ impl Archiver {
         };
         [Part::Upload, Part::Base].into_iter().for_each(|part| self.status.succeed(part));
         self.forced = None;
+        if !opening.continued.is_err_and(Reason::is_break) {
+            self.join_after_ms = 0;
+        }
         // Sessions that fail at once must leave the member some time between their snapshots.
         self.backoff.raise_after_failure(took_ms.min(SNAPSHOT_RETRY_MS_MAX));
         let mut session =
@@ -322,9 +330,15 @@ impl Archiver {
             return Err(End::Reopen(None));
         }
         // Readers look for the newest state in the highest timeline first.
-        if self.status.catalog().has_successor(id) {
+        if !self.status.catalog().has_successor(id) {
+            self.status.succeed(Part::Rival);
+        } else if self.join_after_ms <= now.monotonic_ms {
             tracing::info!("another archiver has begun a timeline; joining that timeline");
+            self.join_after_ms = now.monotonic_ms + JOIN_RETRY_MS;
             return Err(End::Reopen(None));
+        } else {
+            let problem = "an archiver of another cluster writes to this archive; give each cluster its own archive";
+            self.status.fail(Part::Rival, problem.to_owned());
         }
         Ok(())
     }

@@ -63,6 +63,8 @@ pub(super) struct Session {
     keys: LiveKeys,
     /// The timeline that begins once the session has drained.
     next: Option<Beginning>,
+    /// Whether the users have changed again since the snapshot. The session still drains, so that it makes progress.
+    is_outdated: bool,
     /// Revisions that arrived after a stall. They may follow a change of users, so they wait for a check.
     held: Vec<(i64, Changes)>,
     /// The start of the running check, and the last revision that the session had then.
@@ -138,6 +140,7 @@ impl Session {
             recorder,
             keys: opening.keys,
             next,
+            is_outdated: false,
             held: Vec::new(),
             checking: None,
             checked: None,
@@ -213,7 +216,8 @@ impl Session {
         let (began, known) = self.checking.take().expect("only a running check ends");
         let timeline = self.next.as_ref().map_or(self.recorder.timeline, |next| next.base.timeline);
         let is_same_cluster = check.cluster == timeline.cluster && check.revision >= known;
-        if !is_same_cluster || check.users != timeline.users {
+        self.is_outdated |= check.users != timeline.users;
+        if !is_same_cluster || self.is_outdated && self.next.is_none() {
             return Err(End::Reopen(None));
         }
         let owes_events =
@@ -247,10 +251,20 @@ impl Session {
     pub(super) fn receive(
         &mut self,
         now: Moment,
-        revisions: Vec<(i64, Changes)>,
+        mut revisions: Vec<(i64, Changes)>,
         uploads: &mut Uploads,
     ) -> Result<(), End> {
         self.heard_ms = now.monotonic_ms;
+        // A drain promises nothing about the users, so its revisions need no check.
+        if let Some(next) = &self.next {
+            let end = next.base.name.identity.revision;
+            let later =
+                revisions.split_off(revisions.partition_point(|(revision, _)| *revision <= end));
+            self.record(now, std::mem::replace(&mut revisions, later), uploads)?;
+            if self.is_outdated && self.next.is_none() {
+                return Err(End::Reopen(None));
+            }
+        }
         let is_checked = self.checked.is_some_and(|(began_ms, checked)| {
             let is_recent = now.monotonic_ms - began_ms <= DELAY_MS_MAX;
             is_recent || revisions.last().is_none_or(|(revision, _)| *revision <= checked)

@@ -18,6 +18,7 @@ pub(crate) enum Part {
     Cluster,
     Base,
     Survey,
+    Rival,
     Defects,
 }
 

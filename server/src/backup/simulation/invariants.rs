@@ -91,7 +91,7 @@ impl World<'_> {
         timeline: Option<TimelineId>,
     ) -> Result<Restored, ArchiveError> {
         at_once(async {
-            restore(&self.reader, &self.reader.catalog().await?, target, timeline).await
+            restore(&self.reader, &self.reader.catalog_for(target).await?, target, timeline).await
         })
     }
 
@@ -202,7 +202,6 @@ impl World<'_> {
             );
         }
         let offered = at_once(self.reader.intact_catalog()).expect("verify has listed it");
-        let catalog = at_once(self.reader.catalog()).expect("verify has listed it");
         for Range { timeline, from_revision, to_revision, span } in offered.ranges() {
             let time_ms = self.rng.i64(span.from_ms..=span.to_ms);
             let time = time_text(time_ms);
@@ -211,7 +210,7 @@ impl World<'_> {
                 Target::Revision(to_revision),
                 Target::Time(&time),
             ] {
-                match at_once(restore(&self.reader, &catalog, target, Some(timeline.id))) {
+                match self.restore(target, Some(timeline.id)) {
                     Ok(restored) => self.check_state(&restored)?,
                     // `status` does not compare the clocks of two archivers.
                     Err(error)
@@ -278,8 +277,7 @@ impl World<'_> {
             }
             let time_ms = self.rng.i64(span.from_ms..=span.to_ms);
             let time = time_text(time_ms);
-            let restored =
-                at_once(restore(&self.reader, &catalog, Target::Time(&time), Some(timeline.id)));
+            let restored = self.restore(Target::Time(&time), Some(timeline.id));
             samples
                 .extend(restored.ok().map(|restored| ((timeline.id, restored.revision), time_ms)));
         }

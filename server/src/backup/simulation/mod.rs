@@ -340,16 +340,21 @@ impl<'a> World<'a> {
             return;
         }
         let folder =
-            ["chunks/", "chunks/", "bases/", "../", "../", "timelines/"][self.rng.usize(..6)];
+            ["chunks/", "chunks/", "bases/", "../", "../", "timelines/", "quorate-archive"]
+                [self.rng.usize(..7)];
         let mut objects = self.store.objects.borrow_mut();
         let names: Vec<String> =
             objects.keys().filter(|name| name.starts_with(folder)).cloned().collect();
         let Some(name) = self.rng.choice(&names) else { return };
         self.is_damaged = true;
         let mut bytes = objects.remove(name).expect("it was listed").to_vec();
-        if fault == Fault::Corruption {
+        // Every command refuses a corrupt marker, and nothing repairs it.
+        if fault == Fault::Corruption && name != folder && !bytes.is_empty() {
             let position = self.rng.usize(..bytes.len());
             bytes[position] ^= 0x55;
+            if self.rng.u32(..4) == 0 {
+                bytes.truncate(position + 1);
+            }
             objects.insert(name.clone(), bytes.into());
             (self.trace)(format_args!("byte {position} of {name} is corrupt"));
         }

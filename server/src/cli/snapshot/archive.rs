@@ -180,7 +180,7 @@ pub(super) async fn restore(archive: &Archive, args: &ArgMatches) -> Result<(), 
         (None, None) => Target::Newest,
     };
     let failed = || failed("restore from", archive);
-    let catalog = archive.catalog().await.map_err(failed())?;
+    let catalog = archive.catalog_for(target).await.map_err(failed())?;
     let point = archive.locate(&catalog, target, args.get_one(TIMELINE).copied()).await;
     let point = point.map_err(failed())?;
     point.notes.iter().try_for_each(|note| say(note))?;
