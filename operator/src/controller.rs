@@ -21,10 +21,10 @@ use tokio_stream::{Stream, StreamExt as _};
 
 use crate::api::backup::{QuorateBackup, QuorateBackupSchedule};
 use crate::api::cluster::QuorateCluster;
+use crate::api::keys::CLUSTER_LABEL;
 use crate::api::user::QuorateUser;
 use crate::backup;
 use crate::backup::job::SCHEDULE_LABEL;
-use crate::cluster::build::CLUSTER_LABEL;
 use crate::cluster::idle::Monitors;
 use crate::cluster::reconcile_until_idle;
 use crate::cluster::security::reconcile_user;

@@ -18,3 +18,4 @@ mod pinned;
 mod pods;
 pub mod rights;
 pub mod telemetry;
+mod values;

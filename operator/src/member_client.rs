@@ -21,9 +21,9 @@ use tonic::client::GrpcService as _;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
-use crate::cluster::build::CLIENT_PORT;
+use crate::api::keys::CLIENT_PORT;
 use crate::cluster::observed::{Id, Observed, Ordinal};
-use crate::cluster::security::progress::Refusal;
+use crate::cluster::replies::Refusal;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// A change of the member list waits for a sync of each disk.

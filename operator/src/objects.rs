@@ -1,13 +1,11 @@
 //! Owners of Kubernetes objects, and writes that happen only if they change something.
 
-use kube::api::{DeleteParams, Preconditions};
+use kube::api::{DeleteParams, ObjectMeta, Preconditions};
 use kube::{Api, Resource, ResourceExt as _};
 use serde_json::{Value, json};
 
-use crate::cluster::validate::hash;
-
-/// The hash of the manifest that the operator last applied. It reveals fields that a new manifest drops.
-const APPLIED: &str = "quorate.io/applied";
+use crate::api::keys::{APPLIED, CLUSTER_LABEL};
+use crate::values::hash;
 
 /// Returns whether an object belongs to the owner with this UID. Names do not tell: a deleted cluster of the same
 /// name leaves objects for a while.
@@ -61,6 +59,58 @@ where
     match api.delete(&object.name_any(), &params).await {
         Err(kube::Error::Api(status)) if status.code == 404 || status.code == 409 => Ok(()),
         result => result.map(drop),
+    }
+}
+
+/// Returns whether the operator made an object for a cluster of this name, which no longer owns it.
+pub(crate) fn is_left_by(cluster: &str, object: &impl Resource) -> bool {
+    let has = |key, value: &str| object.labels().get(key).is_some_and(|found| found == value);
+    is_orphan(object)
+        && has(CLUSTER_LABEL, cluster)
+        && has("app.kubernetes.io/managed-by", "quorate-operator")
+}
+
+pub(crate) fn owned_by(owner: &impl Resource<DynamicType = ()>, name: &str) -> ObjectMeta {
+    let owner_references = owner.controller_owner_ref(&()).map(|owner| vec![owner]);
+    ObjectMeta { name: Some(name.to_owned()), owner_references, ..Default::default() }
+}
+
+/// Creates an object, unless an earlier attempt did.
+pub(crate) async fn create<K>(api: &Api<K>, object: &K) -> kube::Result<()>
+where
+    K: Clone + std::fmt::Debug + serde::Serialize + serde::de::DeserializeOwned,
+{
+    match api.create(&Default::default(), object).await {
+        Err(kube::Error::Api(status)) if status.code == 409 => Ok(()),
+        result => result.map(drop),
+    }
+}
+
+/// Deletes only the object with this UID.
+pub(crate) fn delete_params(uid: &str, grace_seconds: Option<u32>) -> DeleteParams {
+    DeleteParams {
+        grace_period_seconds: grace_seconds,
+        preconditions: Some(Preconditions {
+            uid: Some(uid.to_owned()),
+            ..Preconditions::default()
+        }),
+        ..DeleteParams::default()
+    }
+}
+
+/// Returns the message with which the API server refused a request, as by a quota or a policy.
+pub(crate) fn refusal<T>(result: kube::Result<T>) -> kube::Result<Option<String>> {
+    match result {
+        Err(kube::Error::Api(status)) if status.code != 409 => Ok(Some(status.message)),
+        result => result.map(|_| None),
+    }
+}
+
+/// Returns the message of the API server, without the noise around it.
+pub(crate) fn reason(error: &kube::Error) -> String {
+    match error {
+        kube::Error::Api(status) => status.message.clone(),
+        other => other.to_string(),
     }
 }
 

@@ -8,7 +8,7 @@ use k8s_openapi::jiff::Timestamp;
 use kube::api::ListParams;
 use kube::{Api, Client, Resource, ResourceExt as _};
 
-use crate::cluster::security::names::is_object_name;
+use crate::values::is_object_name;
 
 /// Returns the latest warning about an object, with its time. Only Events report refusals by quotas and policies.
 pub(crate) async fn warning(

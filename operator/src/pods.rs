@@ -6,13 +6,16 @@ use k8s_openapi::api::core::v1::{
     PersistentVolumeClaimVolumeSource, PodSecurityContext, PodSpec, SeccompProfile,
     SecretVolumeSource, SecurityContext, Volume, VolumeMount,
 };
+use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 
 use crate::api::cluster::{PodAdditions, PodSettings};
+use crate::api::keys;
+use crate::values::is_quantity;
 
 /// Owner of the files on the disks.
 const USER: i64 = 65532;
 /// The names of the volumes that the operator adds to members or Jobs.
-pub(crate) const OWN_VOLUMES: [&str; 5] = ["data", "start", "tls", "root", "backups"];
+const OWN_VOLUMES: [&str; 5] = ["data", "start", "tls", "root", "backups"];
 
 /// Returns an unprivileged pod with one container, and with the user's settings.
 pub(crate) fn spec(settings: &PodSettings, mut container: Container) -> PodSpec {
@@ -55,7 +58,7 @@ pub(crate) fn spec(settings: &PodSettings, mut container: Container) -> PodSpec 
 
 /// Returns the user's labels. The operator's own labels would make a pod count as a member.
 pub(crate) fn labels(added: &PodAdditions) -> impl Iterator<Item = (String, String)> {
-    added.labels.clone().into_iter().filter(|(key, _)| !key.starts_with("quorate.io/"))
+    added.labels.clone().into_iter().filter(|(key, _)| !keys::is_own(key))
 }
 
 pub(crate) fn variable(name: &str, value: &str) -> EnvVar {
@@ -126,4 +129,24 @@ pub(crate) fn mount_root(pod: &mut PodSpec, cluster: &str) {
 pub(crate) fn field_variable(name: &str, field: ObjectFieldSelector) -> EnvVar {
     let source = EnvVarSource { field_ref: Some(field), ..Default::default() };
     EnvVar { name: name.to_owned(), value: None, value_from: Some(source) }
+}
+
+/// Returns a validation error that the API server would report without its field, or only when it creates a pod.
+pub(crate) fn pod_error(prefix: &str, settings: &PodSettings) -> Option<String> {
+    let PodSettings { resources, pod_template, .. } = settings;
+    for (field, amounts) in [("requests", &resources.requests), ("limits", &resources.limits)] {
+        if let Some((name, Quantity(text))) =
+            amounts.iter().flatten().find(|(_, amount)| !is_quantity(amount))
+        {
+            return Some(format!(
+                "{prefix}resources.{field}.{name} {text:?} is not a quantity like 500m, 1G or 1Gi"
+            ));
+        }
+    }
+    let own =
+        pod_template.volumes.iter().find(|volume| OWN_VOLUMES.contains(&volume.name.as_str()))?;
+    Some(format!(
+        "{prefix}podTemplate.volumes: the operator uses the name {}; choose another name",
+        own.name
+    ))
 }

@@ -3,14 +3,16 @@
 
 use std::collections::BTreeMap;
 
-use k8s_openapi::api::core::v1::LocalObjectReference;
+use k8s_openapi::api::core::v1::{LocalObjectReference, ResourceRequirements};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
-use kube::{CustomResource, KubeSchema};
+use kube::{CustomResource, KubeSchema, ResourceExt as _};
 use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer, Serialize};
 
 use super::backup::Target;
+use super::keys::{DEFAULTS, IMAGE};
+use super::pods::Defaults;
 pub use super::pods::{Image, PodAdditions, PodSettings, PullPolicy, Scheduling};
 pub use super::security::{Auth, ClientAuth, Tls, TlsMode};
 use super::security::{NetworkPolicy, SecurityStatus};
@@ -92,6 +94,28 @@ pub struct ClusterSpec {
     /// Stops all members and keeps their PVCs.
     #[serde(default)]
     pub hibernated: bool,
+}
+
+impl QuorateCluster {
+    /// Returns the image of the members.
+    pub fn image(&self) -> Image {
+        let chosen = self.annotations().get(IMAGE).and_then(|text| serde_json::from_str(text).ok());
+        self.spec.pods.image.clone().or(chosen.unwrap_or_default())
+    }
+
+    /// Returns the settings of the members, with the defaults that the operator chose when the cluster was new.
+    pub fn pod_settings(&self) -> PodSettings {
+        let chosen =
+            self.annotations().get(DEFAULTS).and_then(|text| serde_json::from_str(text).ok());
+        let Defaults { resources, fixed_user } = chosen.unwrap_or_default();
+        let mut settings = PodSettings { image: self.image(), ..self.spec.pods.clone() };
+        // Kubernetes derives a missing request from its limit, so any setting turns the default off.
+        if settings.resources == ResourceRequirements::default() {
+            settings.resources = resources;
+        }
+        settings.pod_template.fixed_user = settings.pod_template.fixed_user.or(fixed_user);
+        settings
+    }
 }
 
 fn three() -> i32 {

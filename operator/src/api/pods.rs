@@ -6,12 +6,8 @@ use k8s_openapi::api::core::v1::{
     Affinity, EnvVar, LocalObjectReference, PodSecurityContext, ResourceRequirements,
     SecurityContext, Toleration, TopologySpreadConstraint, Volume, VolumeMount,
 };
-use kube::ResourceExt as _;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-
-use super::cluster::QuorateCluster;
-use super::{DEFAULTS, IMAGE};
 
 /// The settings that shape the pods of members or of Jobs.
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, Default, PartialEq)]
@@ -48,29 +44,7 @@ pub struct Image {
     pub pull_secrets: Vec<LocalObjectReference>,
 }
 
-impl QuorateCluster {
-    /// Returns the image of the members.
-    pub fn image(&self) -> Image {
-        let chosen = self.annotations().get(IMAGE).and_then(|text| serde_json::from_str(text).ok());
-        self.spec.pods.image.clone().or(chosen.unwrap_or_default())
-    }
-
-    /// Returns the settings of the members, with the defaults that the operator chose when the cluster was new.
-    pub fn pod_settings(&self) -> PodSettings {
-        let chosen =
-            self.annotations().get(DEFAULTS).and_then(|text| serde_json::from_str(text).ok());
-        let Defaults { resources, fixed_user } = chosen.unwrap_or_default();
-        let mut settings = PodSettings { image: self.image(), ..self.spec.pods.clone() };
-        // Kubernetes derives a missing request from its limit, so any setting turns the default off.
-        if settings.resources == ResourceRequirements::default() {
-            settings.resources = resources;
-        }
-        settings.pod_template.fixed_user = settings.pod_template.fixed_user.or(fixed_user);
-        settings
-    }
-}
-
-/// The value of the annotation [`DEFAULTS`].
+/// The value of the annotation [`DEFAULTS`](super::keys::DEFAULTS).
 #[derive(Serialize, Deserialize, Clone, Debug, Default)]
 #[serde(rename_all = "camelCase", default)]
 pub struct Defaults {

@@ -22,20 +22,18 @@ use kube::{Api, Client, ResourceExt as _};
 use serde_json::json;
 use tokio::net::TcpStream;
 
+use super::state::settings_error;
 use super::volume::{self, Access};
 use super::window::{self, Observation, Report};
-use super::{job, owned_by, refusal, settings, settings_error};
+use super::{job, settings};
 use crate::api::backup::{ArchiveStatus, QuorateBackupSchedule};
 use crate::api::cluster::{Image, QuorateCluster};
-use crate::cluster::validate::version;
+use crate::api::keys::{ARCHIVER_LABEL, ARCHIVER_PORT, SCRATCH};
 use crate::context::MANAGER;
-use crate::objects::{belongs_to, delete_exactly, is_orphan, to_apply};
+use crate::objects::{belongs_to, delete_exactly, is_orphan, owned_by, refusal, to_apply};
+use crate::values::version;
 use crate::{obstacles, pods};
 
-/// On an archiver and its pod: the name of the schedule.
-pub(crate) const ARCHIVER_LABEL: &str = "quorate.io/archiver";
-/// Serves `/status` and `/metrics`.
-const PORT: u16 = 2381;
 /// The variable with the pod's address, which may be IPv4 or IPv6.
 const ADDRESS: &str = "ARCHIVER_IP";
 const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
@@ -181,8 +179,11 @@ fn deployment(
     holds_volume: bool,
 ) -> Deployment {
     let target = &schedule.spec.target;
-    let mut args =
-        vec!["follow".to_owned(), location(schedule), format!("--listen=$({ADDRESS}):{PORT}")];
+    let mut args = vec![
+        "follow".to_owned(),
+        location(schedule),
+        format!("--listen=$({ADDRESS}):{ARCHIVER_PORT}"),
+    ];
     let interval = schedule.spec.continuous.as_ref().and_then(|it| it.interval.as_ref());
     args.extend(interval.map(|interval| format!("--interval={interval}")));
     let mut job = job::following(cluster, target, args, scratch_mib(cluster, found));
@@ -193,12 +194,12 @@ fn deployment(
     pod.restart_policy = Some("Always".to_owned());
     let port = ContainerPort {
         name: Some("metrics".to_owned()),
-        container_port: PORT.into(),
+        container_port: ARCHIVER_PORT.into(),
         ..Default::default()
     };
     let request = HTTPGetAction {
         path: Some("/status".to_owned()),
-        port: IntOrString::Int(PORT.into()),
+        port: IntOrString::Int(ARCHIVER_PORT.into()),
         ..Default::default()
     };
     let address = ObjectFieldSelector { api_version: None, field_path: "status.podIP".to_owned() };
@@ -228,18 +229,8 @@ fn deployment(
 
 /// Returns the space for staging a base. Each change restarts the archiver, so the space doubles and never shrinks.
 fn scratch_mib(cluster: &QuorateCluster, found: Option<&Deployment>) -> u64 {
-    let annotated = || {
-        found?
-            .spec
-            .template
-            .metadata
-            .as_ref()?
-            .annotations
-            .as_ref()?
-            .get(job::SCRATCH)?
-            .parse()
-            .ok()
-    };
+    let annotated =
+        || found?.spec.template.metadata.as_ref()?.annotations.as_ref()?.get(SCRATCH)?.parse().ok();
     settings::snapshot_mib(cluster).next_power_of_two().max(annotated().unwrap_or(0))
 }
 
@@ -283,7 +274,7 @@ async fn observe(
         cause: refused.or(cause),
         since,
         deployment: name(schedule),
-        port: PORT,
+        port: ARCHIVER_PORT,
     })
 }
 
@@ -302,7 +293,7 @@ fn with_remedy(problem: String, schedule: &QuorateBackupSchedule) -> String {
 
 async fn report(pod: &Pod) -> Option<Report> {
     let status = pod.status.as_ref().filter(|status| status.phase.as_deref() == Some("Running"))?;
-    let address = SocketAddr::new(status.pod_ip.as_ref()?.parse().ok()?, PORT);
+    let address = SocketAddr::new(status.pod_ip.as_ref()?.parse().ok()?, ARCHIVER_PORT);
     tokio::time::timeout(STATUS_TIMEOUT, fetch(address)).await.ok()?
 }
 

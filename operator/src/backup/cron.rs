@@ -11,7 +11,7 @@ const DAYS: i64 = 5 * 366;
 /// Returns seconds, without changes of daylight saving time. `None` means an unknown syntax, or a date like 30 February.
 pub(super) fn longest_gap_s(schedule: &str) -> Option<i64> {
     if let Some(interval) = schedule.strip_prefix("@every ") {
-        return crate::cluster::validate::duration(interval)?.as_secs().try_into().ok();
+        return crate::values::duration(interval)?.as_secs().try_into().ok();
     }
     let schedule = if schedule == "@midnight" { "@daily" } else { schedule };
     let cron = CronParser::builder().sloppy_ranges(true).build().parse(schedule).ok()?;

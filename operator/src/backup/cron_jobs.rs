@@ -7,21 +7,20 @@ use kube::ResourceExt as _;
 use kube::api::{ListParams, ObjectMeta, Patch, PatchParams};
 use serde_json::json;
 
+use super::apis::Apis;
 use super::cron::longest_gap_s;
 use super::job::{self, SCHEDULE_LABEL, VERIFIES_LABEL};
-use super::schedule::{Apis, PATIENCE_S};
-use super::{Outcome, end_of, owned_by, refusal};
+use super::outcome::{Outcome, end_of};
 use crate::api::backup::{QuorateBackupSchedule, ScheduleSpec, Target};
 use crate::api::cluster::QuorateCluster;
-use crate::cluster::validate::hash;
+use crate::api::keys::{SETTINGS, TARGET};
 use crate::context::MANAGER;
-use crate::objects::{belongs_to, delete_exactly, is_orphan, to_apply};
+use crate::objects::{belongs_to, delete_exactly, is_orphan, owned_by, refusal, to_apply};
+use crate::values::hash;
 use crate::{obstacles, pods};
 
-/// On a Job: a hash of the user's settings that shaped it.
-const SETTINGS: &str = "quorate.io/settings";
-/// On a Job: the schedule's target as JSON. The schedule may have another one when the Job gets its record.
-const TARGET: &str = "quorate.io/target";
+/// The time after which a late or running Job is reported. With the interval of a schedule's reconcile, that takes less than two minutes.
+pub(super) const PATIENCE_S: i64 = 60;
 
 /// Returns the CronJob that saves the cluster. Its snapshots become bases of `archive`.
 pub(super) fn saving(

@@ -14,12 +14,10 @@ use serde_json::{Value, json};
 use super::settings;
 use crate::api::backup::Target;
 use crate::api::cluster::{PodSettings, QuorateCluster};
+use crate::api::keys::{CLIENT_PORT, SCRATCH};
+pub use crate::api::keys::{SCHEDULE_LABEL, VERIFIES_LABEL};
 use crate::pods;
 
-/// On Jobs and backups: the schedule that made them.
-pub const SCHEDULE_LABEL: &str = "quorate.io/schedule";
-/// On Jobs: the backup that they verify.
-pub const VERIFIES_LABEL: &str = "quorate.io/verifies";
 /// Where a volume claim is mounted.
 const VOLUME: &str = "/backups";
 /// Kubernetes keeps the content of this file in the status of the pod.
@@ -30,8 +28,6 @@ pub(super) const FINISHED_SECONDS: i32 = 24 * 3600;
 /// Name of the container that runs `quorate snapshot`. A sidecar may stand before it.
 pub const CONTAINER: &str = "snapshot";
 
-/// On an archiver's pod: the MiB that the operator chose for staging a base.
-pub(super) const SCRATCH: &str = "quorate.io/scratch-mib";
 /// Names the archive of which a snapshot is a base.
 pub(super) const ARCHIVE_FLAG: &str = "--archive=";
 
@@ -76,7 +72,7 @@ pub fn save(cluster: &str, location: &str) -> Vec<String> {
 }
 
 pub(crate) fn plain_endpoint(cluster: &str) -> String {
-    format!("http://{cluster}:2379")
+    format!("http://{cluster}:{CLIENT_PORT}")
 }
 
 fn save_from(endpoint: &str, location: &str) -> Vec<String> {

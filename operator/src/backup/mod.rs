@@ -10,6 +10,7 @@
 //!
 //! Kubernetes watches the clock and starts the Jobs, so backups go on while the operator is away.
 
+mod apis;
 pub(crate) mod archiver;
 mod cron;
 mod cron_jobs;
@@ -18,6 +19,7 @@ mod outcome;
 mod retention;
 mod schedule;
 mod settings;
+mod state;
 pub(crate) mod volume;
 mod window;
 
@@ -25,34 +27,31 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use k8s_openapi::api::batch::v1::Job;
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, ObjectMeta, Time};
-use k8s_openapi::jiff::{SignedDuration, Timestamp};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
+use k8s_openapi::jiff::Timestamp;
 use kube::api::{Patch, PatchParams};
 use kube::core::PartialObjectMeta;
 use kube::runtime::controller::Action;
 use kube::runtime::events::EventType;
-use kube::{Api, Resource, ResourceExt as _};
+use kube::{Api, ResourceExt as _};
 use serde::Deserialize;
 use serde_json::json;
 
 use self::job::SCHEDULE_LABEL;
-use crate::api::IMAGE;
+use self::state::{is_complete, is_finished, is_inherited, obstacle, settings_error};
 use crate::api::added::ExtendedBackup;
 use crate::api::backup::{BackupStatus, QuorateBackup};
-use crate::api::cluster::{LastBackup, QuorateCluster, Snapshot};
+use crate::api::cluster::{LastBackup, QuorateCluster};
 use crate::api::extended::Extended;
-use crate::cluster::validate::pod_error;
+use crate::api::keys::{ORIGIN, RESULT};
 use crate::context::Context;
-use crate::objects::{belongs_to, delete_exactly};
+use crate::objects::{belongs_to, create, delete_exactly, owned_by, refusal};
 
 pub(crate) use outcome::{Outcome, end_of};
 pub use schedule::reconcile as reconcile_schedule;
+pub(crate) use state::snapshot;
 
 const WHILE_RUNNING: Duration = Duration::from_secs(3);
-/// On a backup: `NAME/UID`, from before its Job starts. Another UID reveals a restored or copied record.
-const ORIGIN: &str = "quorate.io/origin";
-/// On a backup: its final status as JSON. A restore keeps annotations, but drops the status.
-const RESULT: &str = "quorate.io/result";
 
 /// The result that `quorate snapshot save --result` writes.
 #[derive(Deserialize)]
@@ -134,29 +133,6 @@ async fn annotate(
     Ok(())
 }
 
-/// Returns whether a record was restored or copied. Another cluster may rely on its snapshot.
-fn is_inherited(backup: &QuorateBackup) -> bool {
-    /// The clocks of the operator and the API server differ by less.
-    const SKEW: SignedDuration = SignedDuration::from_secs(60);
-    let status = backup.status.clone().unwrap_or_default();
-    let is_restored =
-        match backup.annotations().get(ORIGIN).and_then(|origin| origin.split_once('/')) {
-            // Under another name, a user has taken the record as the template of a new backup.
-            Some((name, uid)) => {
-                name == backup.name_any() && Some(uid) != backup.metadata.uid.as_deref()
-            }
-            // Version 0.1 wrote no annotation.
-            None => {
-                let times = status.conditions.first().zip(backup.creation_timestamp());
-                backup.labels().contains_key("velero.io/restore-name")
-                    || times.is_some_and(|(end, created)| {
-                        created.0.duration_since(end.last_transition_time.0) > SKEW
-                    })
-            }
-        };
-    is_restored || status.inherited == Some(true)
-}
-
 /// An inherited backup never runs: its name stands for the data of an earlier time.
 fn inherited_status(backup: &QuorateBackup) -> BackupStatus {
     let noted = || serde_json::from_str(backup.annotations().get(RESULT)?).ok().filter(is_finished);
@@ -174,28 +150,6 @@ fn is_job_of(job: &Job, backup: &QuorateBackup) -> bool {
         || schedule.is_some() && job.labels().get(SCHEDULE_LABEL) == schedule
 }
 
-/// Returns why no Job can save a cluster now.
-fn obstacle(cluster: &QuorateCluster) -> Option<String> {
-    let (name, status) = (cluster.name_any(), cluster.status.clone().unwrap_or_default());
-    if status.is("Copied") {
-        Some(format!(
-            "the cluster {name} is a copy; its status shows the command that separates it"
-        ))
-    } else if status.cluster_id.is_none() || !cluster.annotations().contains_key(IMAGE) {
-        // Until then, the image and the need for TLS are unknown.
-        Some(format!("the cluster {name} has not started yet"))
-    } else if is_asleep(cluster) {
-        Some(format!("the cluster {name} is hibernated"))
-    } else {
-        None
-    }
-}
-
-/// A cluster that is paused, or has a terminating PVC, does not hibernate and still takes writes.
-fn is_asleep(cluster: &QuorateCluster) -> bool {
-    cluster.spec.hibernated && !cluster.status.as_ref().is_some_and(|it| it.is("Available"))
-}
-
 /// Shows a complete backup in the status of its cluster.
 async fn record(object: &QuorateBackup, context: &Context) -> kube::Result<()> {
     let namespace = object.namespace().unwrap_or_default();
@@ -208,22 +162,6 @@ async fn record(object: &QuorateBackup, context: &Context) -> kube::Result<()> {
         Err(kube::Error::Api(status)) if status.code == 404 => Ok(()),
         result => result.map(drop),
     }
-}
-
-/// Returns whether a backup has ended, well or not.
-fn is_finished(status: &BackupStatus) -> bool {
-    status.conditions.iter().any(|condition| condition.status == "True")
-}
-
-pub(crate) fn is_complete(status: &BackupStatus) -> bool {
-    status.conditions.iter().any(|found| found.type_ == "Complete" && found.status == "True")
-}
-
-/// Returns the snapshot of a complete backup.
-pub(crate) fn snapshot(backup: QuorateBackup) -> Option<Snapshot> {
-    let location = backup.status.filter(is_complete)?.location?;
-    let (_, file) = location.rsplit_once('/')?;
-    Some(Snapshot { name: file.strip_suffix(".db")?.to_owned(), target: backup.spec.target })
 }
 
 /// Creates the Job of a backup, or returns why that has to wait.
@@ -246,19 +184,6 @@ async fn start(
     let job =
         Job { metadata: owned_by(object, &object.name_any()), spec: Some(spec), status: None };
     refusal(create(&Api::namespaced(context.client.clone(), &namespace), &job).await)
-}
-
-fn settings_error(cluster: &QuorateCluster) -> Option<String> {
-    let error = pod_error("jobs.", cluster.spec.jobs.as_ref()?)?;
-    Some(format!("in the cluster {}, {error}", cluster.name_any()))
-}
-
-/// Returns the message with which the API server refused a request, as by a quota or a policy.
-fn refusal<T>(result: kube::Result<T>) -> kube::Result<Option<String>> {
-    match result {
-        Err(kube::Error::Api(status)) if status.code != 409 => Ok(Some(status.message)),
-        result => result.map(|_| None),
-    }
 }
 
 async fn advance(
@@ -328,22 +253,6 @@ fn finished(status: BackupStatus, end: &str) -> BackupStatus {
         observed_generation: None,
     };
     BackupStatus { phase: Some(end.to_owned()), conditions: vec![condition], ..status }
-}
-
-/// Creates an object, unless an earlier attempt did.
-async fn create<K>(api: &Api<K>, object: &K) -> kube::Result<()>
-where
-    K: Clone + std::fmt::Debug + serde::Serialize + serde::de::DeserializeOwned,
-{
-    match api.create(&Default::default(), object).await {
-        Err(kube::Error::Api(status)) if status.code == 409 => Ok(()),
-        result => result.map(drop),
-    }
-}
-
-fn owned_by(owner: &impl Resource<DynamicType = ()>, name: &str) -> ObjectMeta {
-    let owner_references = owner.controller_owner_ref(&()).map(|owner| vec![owner]);
-    ObjectMeta { name: Some(name.to_owned()), owner_references, ..Default::default() }
 }
 
 async fn tell(context: &Context, object: &QuorateBackup, status: &BackupStatus) {

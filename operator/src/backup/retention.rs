@@ -8,18 +8,16 @@ use k8s_openapi::jiff::Timestamp;
 use kube::ResourceExt as _;
 use kube::api::DeleteParams;
 
+use super::apis::Apis;
 use super::archiver::knows_archives;
-use super::schedule::{Apis, location};
-use super::{
-    Outcome, create, end_of, is_complete, is_finished, job, owned_by, refusal, settings, volume,
-};
+use super::outcome::{Outcome, end_of};
+use super::state::{is_complete, is_finished, location};
+use super::{job, settings, volume};
 use crate::api::backup::QuorateBackup;
 use crate::api::cluster::QuorateCluster;
-use crate::objects::delete_exactly;
+use crate::api::keys::ARCHIVE;
+use crate::objects::{create, delete_exactly, owned_by, refusal};
 
-/// On a backup: the archive in its target of which it is a base. The schedule may have another archive, or none, when
-/// the backup is deleted.
-const ARCHIVE: &str = "quorate.io/archive";
 /// The finished Jobs of a schedule that stay for their logs.
 const FINISHED_JOBS_MAX: usize = 3;
 /// The Jobs of a schedule that delete at the same time. Many backups may be due after the operator was away.

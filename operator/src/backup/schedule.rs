@@ -13,38 +13,31 @@ use kube::runtime::events::EventType;
 use kube::{Api, ResourceExt as _};
 use serde_json::json;
 
+use super::apis::Apis;
 use super::archiver::{self, Archiver};
 use super::cron::longest_gap_s;
-use super::cron_jobs::{apply, cron_job, is_own, saving, target_of};
+use super::cron_jobs::{PATIENCE_S, apply, cron_job, is_own, saving, target_of};
 use super::job::{self, SCHEDULE_LABEL, VERIFIES_LABEL};
-use super::{
-    ORIGIN, Outcome, create, end_of, is_asleep, is_complete, is_finished, is_inherited, obstacle,
-    refusal, retention, settings_error, volume,
+use super::outcome::{Outcome, end_of};
+use super::state::{
+    is_asleep, is_complete, is_finished, is_inherited, location, obstacle, settings_error,
 };
+use super::{retention, volume};
 use crate::api::added::ExtendedSchedule;
 use crate::api::backup::{
     BackupSpec, QuorateBackup, QuorateBackupSchedule, ScheduleSpec, ScheduleStatus, Target,
 };
 use crate::api::cluster::QuorateCluster;
 use crate::api::extended::Extended;
+use crate::api::keys::ORIGIN;
 use crate::context::Context;
 use crate::metrics::ScheduleGauges;
-use crate::objects::delete_exactly;
+use crate::objects::{create, delete_exactly, refusal};
 
 const INTERVAL: Duration = Duration::from_secs(45);
 /// Every second reconcile refreshes the recovery window.
 const WHILE_ARCHIVING: Duration = Duration::from_secs(30);
 const WHILE_FAILING: Duration = Duration::from_secs(10);
-/// The time after which a late or running Job is reported. With [`INTERVAL`], that takes less than two minutes.
-pub(super) const PATIENCE_S: i64 = 60;
-
-/// The Kubernetes API for the objects of one schedule.
-pub(super) struct Apis<'a> {
-    pub(super) context: &'a Context,
-    pub(super) cron_jobs: Api<CronJob>,
-    pub(super) jobs: Api<Job>,
-    pub(super) backups: Api<QuorateBackup>,
-}
 
 /// Keeps the CronJobs of a schedule, records finished backups, and deletes old ones.
 ///
@@ -305,12 +298,6 @@ async fn keep_verification(
         return Ok(None);
     };
     apply(apis, object, desired, found).await
-}
-
-/// Returns the location of a finished backup.
-pub(super) fn location(backup: &QuorateBackup) -> &str {
-    let status = backup.status.as_ref();
-    status.and_then(|status| status.location.as_deref()).unwrap_or_default()
 }
 
 /// Writes into each backup how its latest verification ended. Returns what holds up a running verification.

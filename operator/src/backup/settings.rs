@@ -7,7 +7,7 @@ use k8s_openapi::api::core::v1::{Affinity, EnvVar, VolumeMount};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 
 use crate::api::cluster::{Image, PodAdditions, PodSettings, QuorateCluster, Scheduling};
-use crate::cluster::validate::bytes;
+use crate::values::bytes;
 
 const EPHEMERAL_STORAGE: &str = "ephemeral-storage";
 const REQUESTS: [(&str, &str); 2] = [("cpu", "10m"), ("memory", "64Mi")];

@@ -10,14 +10,10 @@ use kube::api::ListParams;
 use kube::{Api, Client};
 use serde_json::json;
 
-use super::archiver::ARCHIVER_LABEL;
 use super::job;
 use crate::api::backup::Target;
-use crate::cluster::security::names::is_object_name;
-use crate::cluster::validate::hash;
-
-/// On a pod: a hash of the PVC's name, which may be too long for a label.
-const VOLUME_LABEL: &str = "quorate.io/backup-volume";
+use crate::api::keys::{ARCHIVER_LABEL, VOLUME_LABEL};
+use crate::values::{hash, is_object_name};
 
 /// The pods that can use a target at the same time.
 #[derive(Clone, Copy, PartialEq, Eq)]

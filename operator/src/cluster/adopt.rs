@@ -15,24 +15,15 @@ use kube::api::{ListParams, Patch, PatchParams};
 use kube::{Api, Client, Resource, ResourceExt as _};
 use serde_json::{Value, json};
 
-use super::build::{CLUSTER_LABEL, CLUSTER_UID_LABEL, NAMESPACE_ANNOTATION};
+use super::desired::Cluster;
 use super::observe::{Objects, is_pod_of};
 use super::security::certificates::OWN_SECRETS;
-use super::validate::Cluster;
 use crate::api::cluster::QuorateCluster;
-use crate::api::{ADOPT_CLAIMS, SEPARATE_COPY};
-use crate::objects::{delete_exactly, is_orphan};
-
-/// On a PVC: the UID of the cluster from which it was adopted.
-pub(super) const ADOPTED_FROM: &str = "quorate.io/adopted-from";
-
-/// Returns whether the operator made an object for a cluster of this name, which no longer owns it.
-pub(super) fn is_left_by(cluster: &str, object: &impl Resource) -> bool {
-    let has = |key, value: &str| object.labels().get(key).is_some_and(|found| found == value);
-    is_orphan(object)
-        && has(CLUSTER_LABEL, cluster)
-        && has("app.kubernetes.io/managed-by", "quorate-operator")
-}
+use crate::api::keys::{
+    ADOPT_CLAIMS, ADOPTED_FROM, CLUSTER_LABEL, CLUSTER_UID_LABEL, NAMESPACE_ANNOTATION,
+    SEPARATE_COPY,
+};
+use crate::objects::{delete_exactly, is_left_by, is_orphan};
 
 /// Returns whether a cluster may become the owner of an orphan that was read before this call.
 ///

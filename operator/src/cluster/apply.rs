@@ -9,20 +9,20 @@ use kube::{Api, Client, ResourceExt as _};
 use serde_json::{Value, json};
 use tracing::instrument;
 
-use super::adopt::{ADOPTED_FROM, is_left_by, may_own};
-use super::build::{
-    CLUSTER_UID_LABEL, LOST_NODE_ANNOTATION, MEMBER_ANNOTATION, NAMESPACE_ANNOTATION,
-    TAG_ANNOTATION, children_for,
-};
-use super::execute::delete_params;
+use super::adopt::may_own;
+use super::build::children_for;
+use super::desired::Cluster;
 use super::nodes::LostNode;
 use super::observe::{Objects, ordinal_of, requested_bytes};
 use super::observed::{Observed, Ordinal};
 use super::security::objects::{certificate, network_policy};
-use super::validate::Cluster;
 use crate::api::cluster::{OnDelete, TlsMode};
+use crate::api::keys::{
+    ADOPTED_FROM, CLUSTER_UID_LABEL, LOST_NODE_ANNOTATION, MEMBER_ANNOTATION, NAMESPACE_ANNOTATION,
+    REPLACE_MEMBER, TAG_ANNOTATION,
+};
 use crate::context::MANAGER;
-use crate::objects::{belongs_to, to_apply};
+use crate::objects::{belongs_to, delete_params, is_left_by, reason, to_apply};
 
 /// Applies all objects and returns what failed, in words.
 #[instrument(name = "apply objects", skip_all)]
@@ -91,21 +91,13 @@ pub(super) async fn expand(
             let member = claim.annotations().get(MEMBER_ANNOTATION).map_or("ID", String::as_str);
             refusal.get_or_insert(format!(
                 "{} is below storage.size and was not expanded ({}); to give its member a new PVC, run `kubectl -n \
-                 {namespace} annotate qc {name} --overwrite quorate.io/replace-member={member}`",
+                 {namespace} annotate qc {name} --overwrite {REPLACE_MEMBER}={member}`",
                 claim.name_any(),
                 reason(&error)
             ));
         }
     }
     refusal
-}
-
-/// Returns the message of the API server, without the noise around it.
-pub(super) fn reason(error: &kube::Error) -> String {
-    match error {
-        kube::Error::Api(status) => status.message.clone(),
-        other => other.to_string(),
-    }
 }
 
 /// Applies an object, or deletes it if it has no `spec`. A cluster with its own PVCs `adopts` its orphans.

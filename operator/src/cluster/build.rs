@@ -12,141 +12,30 @@ use k8s_openapi::api::core::v1::{
     WeightedPodAffinityTerm,
 };
 use k8s_openapi::api::policy::v1::{PodDisruptionBudget, PodDisruptionBudgetSpec};
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, ObjectMeta, OwnerReference};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
-use kube::Resource as _;
 use serde_json::{Value, json};
 
+use super::desired::{Cluster, Ports, map};
 use super::evidence::evictions_max;
 use super::observed::{Id, Ordinal};
 use super::security::objects::secure;
-use super::security::ports::Ports;
-use super::validate::{Cluster, hash};
 use crate::api::backup::Target;
 use crate::api::cluster::{Archive, QuorateCluster};
+pub use crate::api::keys::{
+    CLIENT_PORT, CLUSTER_LABEL, CLUSTER_UID_LABEL, LOST_NODE_ANNOTATION, MEMBER_ANNOTATION,
+    NAMESPACE_ANNOTATION, SETTLED_TEMPLATE, TAG_ANNOTATION, TEMPLATE_LABEL,
+};
+use crate::api::keys::{METRICS_PORT, PEER_PORT};
 use crate::backup::job;
 use crate::pods;
 
-/// Selects everything that belongs to the cluster with this name.
-pub const CLUSTER_LABEL: &str = "quorate.io/cluster";
-/// The UID of the cluster object that made a claim.
-pub const CLUSTER_UID_LABEL: &str = "quorate.io/cluster-uid";
-/// Hash of the settings that a pod runs with.
-pub const TEMPLATE_LABEL: &str = "quorate.io/template";
-/// On a claim: the member that stored its data there.
-pub const MEMBER_ANNOTATION: &str = "quorate.io/member-id";
-/// On a claim: the image tag with which its member last answered.
-pub const TAG_ANNOTATION: &str = "quorate.io/image-tag";
-/// On a claim: the lost node that its pod needs, and the time of the loss.
-pub const LOST_NODE_ANNOTATION: &str = "quorate.io/lost-node";
-/// On a claim: the namespace in which its member last answered.
-pub const NAMESPACE_ANNOTATION: &str = "quorate.io/namespace";
-/// On the StatefulSet: the template that worked, while the set carries a new one for one pod.
-pub const SETTLED_TEMPLATE: &str = "quorate.io/settled-template";
-
-pub const CLIENT_PORT: u16 = 2379;
-pub(super) const PEER_PORT: u16 = 2380;
-/// Serves probes and metrics in plaintext under client TLS, because the kubelet has no client certificate.
-pub(super) const METRICS_PORT: u16 = 2381;
 /// A restored cluster begins this many revisions after its backup. So clients that watched the old cluster do not see
 /// the revision go back.
 const RESTORED_REVISIONS: u32 = 1_000_000_000;
 const DATA: &str = "/var/lib/quorate";
 /// The server looks here for permission to form or recover a cluster.
 const START: &str = "/etc/quorate/start";
-
-impl Cluster {
-    pub fn pod_name(&self, ordinal: Ordinal) -> String {
-        format!("{}-{ordinal}", self.name)
-    }
-
-    pub fn claim_name(&self, ordinal: Ordinal) -> String {
-        format!("data-{}-{ordinal}", self.name)
-    }
-
-    pub fn seed_name(&self) -> String {
-        format!("{}-seed", self.name)
-    }
-
-    pub fn restore_name(&self) -> String {
-        format!("{}-restore", self.name)
-    }
-
-    /// Returns a hash of the settings that shape the restore Job.
-    pub(super) fn restore_settings(&self) -> String {
-        match self.restored_archive() {
-            Some(archive) => hash(&json!([self.spec.pods, self.spec.jobs, archive])),
-            None => hash(&json!([self.spec.pods, self.spec.jobs])),
-        }
-    }
-
-    /// Returns the archive from which the spec restores this cluster.
-    pub(super) fn restored_archive(&self) -> Option<&Archive> {
-        self.spec.bootstrap.from_backup.as_ref()?.archive.as_ref()
-    }
-
-    pub fn recovery_name(&self) -> String {
-        format!("{}-recover", self.name)
-    }
-
-    /// Returns the headless Service, which gives each pod a host name.
-    pub fn peers_name(&self) -> String {
-        format!("{}-peers", self.name)
-    }
-
-    fn host(&self, pod: &str) -> String {
-        format!("{pod}.{}.{}.svc", self.peers_name(), self.namespace)
-    }
-
-    /// Returns the URL by which the member list knows the member of an ordinal.
-    pub fn peer_url(&self, ordinal: Ordinal) -> String {
-        let scheme = if self.has_https_peers { "https" } else { "http" };
-        format!("{scheme}://{}:{PEER_PORT}", self.host(&self.pod_name(ordinal)))
-    }
-
-    fn labels(&self) -> BTreeMap<String, String> {
-        map(&[
-            (CLUSTER_LABEL, &self.name),
-            ("app.kubernetes.io/name", "quorate"),
-            ("app.kubernetes.io/instance", &self.name),
-            ("app.kubernetes.io/managed-by", "quorate-operator"),
-        ])
-    }
-
-    fn selector(&self) -> LabelSelector {
-        let match_labels = Some(map(&[(CLUSTER_LABEL, &self.name)]));
-        LabelSelector { match_labels, match_expressions: None }
-    }
-
-    pub fn owner(&self) -> Value {
-        json!(self.owner_reference())
-    }
-
-    fn owner_reference(&self) -> OwnerReference {
-        OwnerReference {
-            api_version: QuorateCluster::api_version(&()).into(),
-            kind: QuorateCluster::kind(&()).into(),
-            name: self.name.clone(),
-            uid: self.uid.clone(),
-            controller: Some(true),
-            block_owner_deletion: Some(true),
-        }
-    }
-
-    pub(super) fn metadata(&self, name: &str) -> ObjectMeta {
-        ObjectMeta {
-            name: Some(name.to_owned()),
-            namespace: Some(self.namespace.clone()),
-            labels: Some(self.labels()),
-            owner_references: Some(vec![self.owner_reference()]),
-            ..Default::default()
-        }
-    }
-}
-
-fn map(pairs: &[(&str, &str)]) -> BTreeMap<String, String> {
-    pairs.iter().map(|&(key, value)| (key.to_owned(), value.to_owned())).collect()
-}
 
 /// Returns the objects that are kept as they are here. The client Service exists once the cluster has formed.
 pub fn children(cluster: &Cluster, has_formed: bool) -> Vec<Value> {

@@ -14,12 +14,10 @@ use serde_json::json;
 
 use super::observe::{CONTAINER, Objects};
 use crate::api::cluster::{Image, QuorateCluster};
+use crate::api::keys::{COPY, DEFAULTS, IMAGE, RESTART};
 use crate::api::pods::Defaults;
-use crate::api::{DEFAULTS, IMAGE, RESTART};
 use crate::context::{Context, MANAGER};
 
-/// On the StatefulSet: the annotations of the cluster that shape its pods, as JSON.
-const COPY: &str = "quorate.io/cluster-annotations";
 const REQUESTS: [(&str, &str); 2] = [("cpu", "100m"), ("memory", "128Mi")];
 
 type Annotations = BTreeMap<String, String>;

@@ -21,7 +21,7 @@
 use k8s_openapi::jiff::Timestamp;
 
 use super::observed::{Claim, Disk, Observed, Ordinal};
-use super::validate::{Version, version};
+use crate::values::{Version, version};
 
 /// Exit codes of the server that describe its data directory.
 const NEWER_VERSION: i32 = 14;

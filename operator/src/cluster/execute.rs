@@ -1,5 +1,7 @@
 //! Takes one step. Each request carries what the plan relied on, so that a step from an outdated plan fails.
 
+use std::time::Duration;
+
 use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::batch::v1::Job;
 use k8s_openapi::api::core::v1::{ConfigMap, PersistentVolumeClaim, Pod};
@@ -15,17 +17,18 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use tonic::Code;
 
-use super::apply::reason;
-use super::build::{self, SETTLED_TEMPLATE};
+use super::build;
+use super::desired::Cluster;
 use super::observe::Objects;
 use super::observed::{Observed, Restore};
 use super::step::Step;
-use super::validate::Cluster;
 use crate::api::cluster::{QuorateCluster, Snapshot};
-use crate::api::{RECOVER_QUORUM, SEPARATE_COPY};
+use crate::api::keys::{RECOVER_QUORUM, SEPARATE_COPY, SETTLED_TEMPLATE};
 use crate::backup::volume::join_archiver;
 use crate::member_client::{MemberClient, Members, leading};
-use crate::objects::belongs_to;
+use crate::objects::{belongs_to, delete_params, reason};
+
+pub(super) const STEP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A step that was not taken, or whose outcome is unknown. The next reconcile finds out.
 #[derive(Debug, thiserror::Error)]
@@ -36,7 +39,7 @@ pub(super) enum StepError {
     Member(#[from] tonic::Status),
     #[error("no member with a leader answers")]
     NoMember,
-    #[error("no answer within {} s", super::STEP_TIMEOUT.as_secs())]
+    #[error("no answer within {} s", STEP_TIMEOUT.as_secs())]
     Timeout,
     #[error("the StatefulSet is gone")]
     NoSet,
@@ -300,18 +303,6 @@ impl Executor<'_> {
 
     fn member(&self) -> Result<&MemberClient, StepError> {
         leading(self.members, self.observed).ok_or(StepError::NoMember)
-    }
-}
-
-/// Deletes only the object with this UID.
-pub(super) fn delete_params(uid: &str, grace_seconds: Option<u32>) -> DeleteParams {
-    DeleteParams {
-        grace_period_seconds: grace_seconds,
-        preconditions: Some(Preconditions {
-            uid: Some(uid.to_owned()),
-            ..Preconditions::default()
-        }),
-        ..DeleteParams::default()
     }
 }
 

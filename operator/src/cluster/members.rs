@@ -7,9 +7,9 @@ use quorate_proto::etcdserverpb::StatusResponse;
 use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::{Instant, timeout_at};
 
+use super::desired::Cluster;
 use super::observed::{Id, Member, Observed, Ordinal, Report};
-use super::security::progress::{Refusal, Replies};
-use super::validate::Cluster;
+use super::replies::{Refusal, Replies};
 use crate::member_client::{MemberClient, MemberList, Members};
 
 /// The time for the response of a pod that probably waits to join.

@@ -21,6 +21,7 @@ mod adopt;
 mod apply;
 pub mod build;
 mod defaults;
+mod desired;
 pub mod evidence;
 mod execute;
 pub(crate) mod idle;
@@ -30,6 +31,7 @@ mod observe;
 pub mod observed;
 pub mod plan;
 mod recreate;
+pub(crate) mod replies;
 pub mod security;
 pub mod status;
 pub mod step;
@@ -47,21 +49,21 @@ use kube::{Api, ResourceExt as _};
 use serde_json::json;
 use tracing::instrument;
 
-use self::apply::reason;
-use self::execute::{Executor, StepError};
+use self::desired::Cluster;
+use self::execute::{Executor, STEP_TIMEOUT, StepError};
 use self::idle::Idle;
 use self::observe::Objects;
 use self::observed::Observed;
 use self::security::Security;
 use self::status::{Facts, Remarks};
 use self::step::{Plan, Step, Wait};
-use self::validate::Cluster;
 
 use crate::api::added::{AddedClusterStatus, ExtendedCluster, ExtendedClusterStatus};
 use crate::api::cluster::{ClusterStatus, QuorateCluster};
 use crate::api::extended::Extended;
 use crate::context::Context;
-use crate::metrics;
+use crate::objects::reason;
+use crate::{metrics, pods};
 
 /// Pause after a step. Most steps also end a pause early, because they change a watched object.
 const AFTER_STEP: Duration = Duration::from_millis(200);
@@ -70,7 +72,6 @@ const WHILE_JOINING: Duration = Duration::from_millis(500);
 const WHILE_WAITING: Duration = Duration::from_secs(2);
 const WHILE_SETTLED: Duration = Duration::from_secs(15);
 const STATUS_TIMEOUT: Duration = Duration::from_secs(4);
-const STEP_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time after which a recorded step has ended: both limits above, and a second for the work between them.
 const STEP_SECONDS_MAX: i64 = 15;
 
@@ -148,7 +149,7 @@ async fn advance(
         apply::apply(client, cluster, objects, observed, security.admits_clients()).await;
     let unexpanded = apply::expand(client, cluster, objects, &mut failures).await;
     let recreates = recreate::is_due(client, cluster, objects, observed).await;
-    let job_error = cluster.spec.jobs.as_ref().and_then(|jobs| validate::pod_error("jobs.", jobs));
+    let job_error = cluster.spec.jobs.as_ref().and_then(|jobs| pods::pod_error("jobs.", jobs));
     let hint = recreates.clone().err().or(unexpanded).or(job_error);
     let progress = security.progress(cluster, observed);
     let plan =

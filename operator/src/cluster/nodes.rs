@@ -1,15 +1,14 @@
 //! Reads whether the node of a pod is lost, and since when.
 
 use k8s_openapi::api::core::v1::{
-    Node, NodeSelectorRequirement, PersistentVolume, PersistentVolumeClaim, Pod,
+    Node, NodeSelectorRequirement, PersistentVolume, PersistentVolumeClaim, Pod, PodCondition,
 };
 use k8s_openapi::jiff::Timestamp;
 use kube::api::ListParams;
 use kube::{Api, Client, ResourceExt as _};
 
-use super::build::LOST_NODE_ANNOTATION;
 use super::evidence::{NodeState, node_lost_since};
-use super::observe::condition;
+use crate::api::keys::LOST_NODE_ANNOTATION;
 
 /// The scheduler sets this annotation on a PVC before its volume is provisioned.
 const SELECTED_NODE: &str = "volume.kubernetes.io/selected-node";
@@ -114,6 +113,11 @@ fn unready_since(node: &Node) -> Option<Timestamp> {
     let ready = conditions.iter().find(|condition| condition.type_ == "Ready")?;
     let is_lost = ready.status != "True";
     ready.last_transition_time.as_ref().filter(|_| is_lost).map(|time| time.0)
+}
+
+pub(super) fn condition<'a>(pod: &'a Pod, type_: &str) -> Option<&'a PodCondition> {
+    let conditions = pod.status.as_ref()?.conditions.as_ref()?;
+    conditions.iter().find(|condition| condition.type_ == type_)
 }
 
 #[cfg(test)]

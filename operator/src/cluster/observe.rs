@@ -6,34 +6,32 @@ use std::net::IpAddr;
 use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::batch::v1::Job;
 use k8s_openapi::api::core::v1::{
-    ConfigMap, ContainerState, PersistentVolumeClaim, Pod as KubePod, PodCondition, PodSpec,
-    PodTemplateSpec,
+    ConfigMap, ContainerState, PersistentVolumeClaim, Pod as KubePod, PodSpec, PodTemplateSpec,
 };
 use k8s_openapi::jiff::Timestamp;
 use kube::api::ListParams;
 use kube::{Api, Client, ResourceExt as _};
 use tracing::instrument;
 
-use super::adopt::is_left_by;
-use super::build::{
-    CLUSTER_LABEL, CLUSTER_UID_LABEL, MEMBER_ANNOTATION, SETTLED_TEMPLATE, TAG_ANNOTATION,
-    TEMPLATE_LABEL,
-};
-use super::nodes::{self, LostNode};
+use super::desired::{Cluster, Ports};
+use super::nodes::{self, LostNode, condition};
 use super::observed::{Claim, Observed, Ordinal, Pod, Recovery, Restore, Set};
-use super::security::names::is_object_name;
-use super::security::ports::Ports;
-use super::security::progress::Replies;
-use super::validate::{Cluster, Limits, bytes};
+use super::replies::Replies;
+use super::validate::Limits;
 use super::{evidence, members};
 use crate::api::backup::{QuorateBackup, QuorateBackupSchedule};
 use crate::api::cluster::{Archive, QuorateCluster, Snapshot};
+use crate::api::keys::{
+    CLUSTER_LABEL, CLUSTER_UID_LABEL, MEMBER_ANNOTATION, SETTLED_TEMPLATE, TAG_ANNOTATION,
+    TEMPLATE_LABEL,
+};
 use crate::backup::archiver::{archive_name, knows_archives};
 use crate::backup::{self, Outcome, end_of};
 use crate::context::Context;
 use crate::member_client::Members;
-use crate::objects::belongs_to;
+use crate::objects::{belongs_to, is_left_by};
 use crate::obstacles;
+use crate::values::{bytes, is_object_name, tag_of};
 
 /// Name of the server's container. Service meshes add containers of their own.
 pub(super) const CONTAINER: &str = "quorate";
@@ -146,11 +144,6 @@ pub(super) fn is_pod_of(cluster: &str, pod: &str) -> bool {
 /// Returns the bytes that a PVC requests.
 pub(super) fn requested_bytes(claim: &PersistentVolumeClaim) -> Option<u64> {
     bytes(claim.spec.as_ref()?.resources.as_ref()?.requests.as_ref()?.get("storage")?)
-}
-
-pub(super) fn condition<'a>(pod: &'a KubePod, type_: &str) -> Option<&'a PodCondition> {
-    let conditions = pod.status.as_ref()?.conditions.as_ref()?;
-    conditions.iter().find(|condition| condition.type_ == type_)
 }
 
 fn is_ready(pod: &KubePod) -> bool {
@@ -306,12 +299,6 @@ impl Objects {
 /// Returns the tag of a container's image.
 fn tag(pod: Option<&PodSpec>, container: &str) -> Option<String> {
     tag_of(pod?.containers.iter().find(|one| one.name == container)?.image.as_ref()?)
-}
-
-pub(super) fn tag_of(image: &str) -> Option<String> {
-    // The part before the last slash may have a port.
-    let name = image.split('@').next()?.rsplit('/').next()?;
-    Some(name.split_once(':')?.1.to_owned())
 }
 
 fn set(set: &StatefulSet) -> Option<Set> {

@@ -11,34 +11,15 @@
 //! ```
 
 use std::cmp::Reverse;
-use std::time::Duration;
 
 use k8s_openapi::jiff::{SignedDuration, Timestamp};
 
+pub use super::desired::Wanted;
 use super::evidence::is_data_gone;
 use super::observed::{
     Claim, Disk, Id, Member, Observed, Ordinal, Pod, Recovery, Restore, Set, quorum,
 };
 use super::step::{Plan, Step, Wait};
-
-/// The part of the spec that decides about steps.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Wanted {
-    pub replicas: u32,
-    pub hibernated: bool,
-    /// Hash of all settings that shape a pod.
-    pub template: String,
-    /// Whether the spec has a mistake. Then no cluster is made and no pod gets a new template.
-    pub is_refused: bool,
-    /// Whether members are replaced when their disk or node is lost.
-    pub repairs: bool,
-    /// Time after which a silent node counts as lost.
-    pub repair_after: Duration,
-    /// The member that a person wants replaced.
-    pub replace_member: Option<Id>,
-    /// The cluster that a person wants started again from a survivor.
-    pub recover: Option<Id>,
-}
 
 /// Chooses the next step for one observation.
 pub fn plan(wanted: &Wanted, observed: &Observed, now: Timestamp) -> Plan {

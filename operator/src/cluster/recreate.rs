@@ -8,14 +8,12 @@ use kube::api::{DeleteParams, ObjectMeta, PostParams, Preconditions};
 use kube::runtime::wait::{await_condition, conditions};
 use kube::{Api, Client, ResourceExt as _};
 
-use super::apply::reason;
-use super::build::{self, CLUSTER_UID_LABEL};
+use super::build;
+use super::desired::Cluster;
 use super::observe::{Objects, requested_bytes};
 use super::observed::{Observed, Set};
-use super::validate::Cluster;
-
-/// The size and owner for which the StatefulSet was recreated. A webhook that rounds sizes then causes no loop.
-const PURPOSE: &str = "quorate.io/recreated-for";
+use crate::api::keys::{CLUSTER_UID_LABEL, PURPOSE};
+use crate::objects::reason;
 
 fn purpose(cluster: &Cluster) -> String {
     format!("{} {}", cluster.storage_bytes, cluster.uid)

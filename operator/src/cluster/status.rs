@@ -3,11 +3,11 @@
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 use k8s_openapi::jiff::Timestamp;
 
-use super::build::CLUSTER_LABEL;
+use super::desired::Cluster;
 use super::observed::{Id, Member, Observed, quorum};
 use super::step::{Plan, Step, Wait};
-use super::validate::Cluster;
 use crate::api::cluster::{ClusterStatus, MemberStatus, Operation};
+use crate::api::keys::CLUSTER_LABEL;
 
 /// The phase until all members serve for the first time.
 const CREATING: &str = "Creating";

@@ -2,10 +2,12 @@
 
 use std::fmt;
 
-use super::build::CLIENT_PORT;
+use super::desired::Cluster;
 use super::observed::{Disk, Id, Ordinal};
-use super::validate::Cluster;
 use crate::api::cluster::Snapshot;
+use crate::api::keys::{
+    ADOPT_CLAIMS, CLIENT_PORT, CLUSTER_UID_LABEL, RECOVER_QUORUM, REPLACE_MEMBER, SEPARATE_COPY,
+};
 
 /// The result of planning.
 #[derive(Clone, Debug, PartialEq)]
@@ -323,10 +325,10 @@ impl Wait {
             Self::OtherOperator => "another operator process is taking a step".to_owned(),
             Self::ForeignClaims { uid } => foreign_claims(cluster, namespace, uid),
             Self::CopiedClaims { uid, from } => {
-                copied(cluster, namespace, from, &format!("separate-copy={uid}"))
+                copied(cluster, namespace, from, &format!("{SEPARATE_COPY}={uid}"))
             }
             Self::CopiedVolumes { cluster: id, from } => {
-                copied(cluster, namespace, from, &format!("recover-quorum={id}"))
+                copied(cluster, namespace, from, &format!("{RECOVER_QUORUM}={id}"))
             }
             Self::Exited { ordinal, id, disk } => exited(cluster, namespace, *ordinal, *id, *disk),
             Self::Connection { from, to } => format!(
@@ -403,15 +405,15 @@ fn quorum_lost(cluster: &str, namespace: &str, id: Id) -> String {
     format!(
         "a majority of the members is missing; if their nodes or disks can come back, wait for them; if not, start \
          again from the survivor with the newest data by `kubectl -n {namespace} annotate qc {cluster} \
-         quorate.io/recover-quorum={id}`; writes that only the missing disks have are lost then"
+         {RECOVER_QUORUM}={id}`; writes that only the missing disks have are lost then"
     )
 }
 
 fn foreign_claims(cluster: &str, namespace: &str, uid: &str) -> String {
     format!(
         "a deleted or copied cluster of this name left disks; take them over with `kubectl -n {namespace} \
-         annotate qc {cluster} --overwrite quorate.io/adopt-claims={uid}`, or delete them and their data with `kubectl -n {namespace} \
-         delete pvc -l quorate.io/cluster-uid={uid}`"
+         annotate qc {cluster} --overwrite {ADOPT_CLAIMS}={uid}`, or delete them and their data with `kubectl -n {namespace} \
+         delete pvc -l {CLUSTER_UID_LABEL}={uid}`"
     )
 }
 
@@ -419,7 +421,7 @@ fn copied(cluster: &str, namespace: &str, from: &str, annotation: &str) -> Strin
     format!(
         "the PVCs are copies: their member list names the pods in the namespace {from}; to start an independent cluster \
          from the newest PVC and replace the other PVCs, run `kubectl -n {namespace} annotate qc {cluster} --overwrite \
-         quorate.io/{annotation}`; or restore a backup into a new cluster"
+         {annotation}`; or restore a backup into a new cluster"
     )
 }
 
@@ -435,7 +437,7 @@ fn exited(cluster: &str, namespace: &str, ordinal: Ordinal, id: Id, disk: Disk) 
     };
     format!(
         "{cluster}-{ordinal} exits and keeps its PVC: {cause}; to discard its data instead, run `kubectl -n {namespace} \
-         annotate qc {cluster} --overwrite quorate.io/replace-member={id}`"
+         annotate qc {cluster} --overwrite {REPLACE_MEMBER}={id}`"
     )
 }
 

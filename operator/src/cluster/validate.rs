@@ -5,56 +5,21 @@
 
 use std::time::Duration;
 
-use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use kube::ResourceExt as _;
 use serde_json::{Value, json};
-use sha2::{Digest as _, Sha256};
 
+pub use super::desired::Cluster;
+use super::desired::{Ports, Wanted};
 use super::observed::Id;
-use super::plan::Wanted;
-use super::security::ports::Ports;
 use super::security::settings;
 use crate::api::cluster::{ClusterSpec, CompactionMode, Config, PodSettings, QuorateCluster};
-use crate::api::{ADOPT_CLAIMS, RECOVER_QUORUM, REPLACE_MEMBER, RESTART, ROTATE_CA};
-use crate::pods::OWN_VOLUMES;
-
-/// A cluster as its object describes it.
-#[derive(Clone, Debug)]
-pub struct Cluster {
-    pub name: String,
-    pub namespace: String,
-    pub uid: String,
-    pub spec: ClusterSpec,
-    /// Settings of the server as flags.
-    pub flags: Vec<String>,
-    pub storage_bytes: u64,
-    pub wanted: Wanted,
-    /// UID of the deleted cluster whose disks this one takes over.
-    pub adopts: Option<String>,
-    pub mistakes: Vec<String>,
-    /// The TLS settings of the next pod.
-    pub ports: Ports,
-    /// Whether the peer URLs in the member list should have the scheme `https`.
-    pub has_https_peers: bool,
-}
-
-impl Cluster {
-    /// Adds TLS to the result of [`validate`]. Without TLS, the template keeps the hash that version 0.1 gave it.
-    pub fn with_ports(mut self, ports: Ports, has_https_peers: bool) -> Self {
-        if ports.has_tls() {
-            let labels: Vec<_> =
-                ports.labels().into_iter().filter(|(_, value)| value.is_some()).collect();
-            self.wanted.template = hash(&json!([self.wanted.template, labels]));
-        }
-        Self { ports, has_https_peers, ..self }
-    }
-}
+use crate::api::keys::{ADOPT_CLAIMS, RECOVER_QUORUM, REPLACE_MEMBER, RESTART, ROTATE_CA};
+use crate::pods::pod_error;
+pub use crate::values::{Version, bytes, version};
+use crate::values::{duration, hash, quantity};
 
 /// The server refuses shorter election timeouts.
 const HEARTBEATS_PER_ELECTION_MIN: u32 = 5;
-
-/// Major and minor version.
-pub type Version = (u32, u32);
 
 /// The facts about a running cluster that limit its spec.
 #[derive(Clone, Copy, Debug, Default)]
@@ -132,34 +97,6 @@ pub fn validate(object: &QuorateCluster, limits: Limits) -> Cluster {
     }
 }
 
-/// Returns a validation error that the API server would report without its field, or only when it creates a pod.
-pub(crate) fn pod_error(prefix: &str, settings: &PodSettings) -> Option<String> {
-    let PodSettings { resources, pod_template, .. } = settings;
-    for (field, amounts) in [("requests", &resources.requests), ("limits", &resources.limits)] {
-        if let Some((name, Quantity(text))) =
-            amounts.iter().flatten().find(|(_, amount)| !is_quantity(amount))
-        {
-            return Some(format!(
-                "{prefix}resources.{field}.{name} {text:?} is not a quantity like 500m, 1G or 1Gi"
-            ));
-        }
-    }
-    let own =
-        pod_template.volumes.iter().find(|volume| OWN_VOLUMES.contains(&volume.name.as_str()))?;
-    Some(format!(
-        "{prefix}podTemplate.volumes: the operator uses the name {}; choose another name",
-        own.name
-    ))
-}
-
-fn is_quantity(Quantity(text): &Quantity) -> bool {
-    let number = text.trim().trim_end_matches(|letter: char| letter.is_ascii_alphabetic());
-    let units =
-        ["", "n", "u", "m", "k", "M", "G", "T", "P", "E", "Ki", "Mi", "Gi", "Ti", "Pi", "Ei"];
-    units.contains(&&text.trim()[number.len()..])
-        && number.parse::<f64>().is_ok_and(|number| number >= 0.0)
-}
-
 /// Returns why a cluster cannot run the version of a tag.
 ///
 /// The members of a cluster may differ by one minor version. Once all of them run a version, their data may need it.
@@ -179,12 +116,6 @@ pub fn refuse_version(tag: &str, cluster: Version) -> Option<String> {
             "image.tag {tag} skips a version, because the cluster has {major}.{minor}; update to {major}.{next} first"
         )
     })
-}
-
-/// Reads a tag like `1.2.3` or `v1.2`. Other tags name no version.
-pub fn version(tag: &str) -> Option<Version> {
-    let mut numbers = tag.strip_prefix('v').unwrap_or(tag).split(['.', '-', '+']);
-    Some((numbers.next()?.parse().ok()?, numbers.next()?.parse().ok()?))
 }
 
 fn flags(config: &Config) -> Result<Vec<String>, String> {
@@ -245,11 +176,6 @@ fn template_hash(spec: &ClusterSpec, restart: Option<&str>) -> String {
     hash(&value)
 }
 
-pub(crate) fn hash(value: &Value) -> String {
-    let hash = Sha256::digest(value.to_string());
-    hash.iter().take(5).map(|byte| format!("{byte:02x}")).collect()
-}
-
 /// Removes the fields that have their default value, or are empty.
 fn remove_defaults(value: &mut Value, default: &Value) {
     match value {
@@ -278,56 +204,11 @@ fn is_empty(value: &Value) -> bool {
     }
 }
 
-/// Returns the bytes of a quantity like `8Gi`, `1.5G` or `1000`.
-pub fn bytes(quantity: &Quantity) -> Option<u64> {
-    const UNITS: [(&str, f64); 13] = [
-        ("Ki", 1024.0),
-        ("Mi", 1_048_576.0),
-        ("Gi", 1_073_741_824.0),
-        ("Ti", 1_099_511_627_776.0),
-        ("Pi", 1_125_899_906_842_624.0),
-        ("k", 1e3),
-        ("M", 1e6),
-        ("G", 1e9),
-        ("T", 1e12),
-        ("P", 1e15),
-        ("E", 1e18),
-        ("m", 1e-3),
-        ("", 1.0),
-    ];
-    let text = quantity.0.trim();
-    let (number, factor) =
-        UNITS.iter().find_map(|(unit, factor)| Some((text.strip_suffix(unit)?, factor)))?;
-    let number: f64 = number.parse().ok()?;
-    // In binary, 8.3 times a billion is slightly more than 8,300 million.
-    let total = (number * factor - 1e-3).ceil();
-    #[expect(
-        clippy::cast_possible_truncation,
-        clippy::cast_sign_loss,
-        reason = "the range is checked"
-    )]
-    (0.0..1e18).contains(&total).then_some(total as u64)
-}
-
-/// Writes bytes with the largest unit that divides them.
-fn quantity(bytes: u64) -> String {
-    let units = ["", "Ki", "Mi", "Gi", "Ti"];
-    let (mut number, mut unit) = (bytes, 0);
-    while number > 0 && number.is_multiple_of(1024) && unit + 1 < units.len() {
-        number /= 1024;
-        unit += 1;
-    }
-    format!("{number}{}", units[unit])
-}
-
-pub(crate) fn duration(text: &str) -> Option<Duration> {
-    let parsed: kube::core::Duration = text.parse().ok()?;
-    (!parsed.is_negative()).then(|| parsed.into())
-}
-
 #[cfg(test)]
 mod tests {
     use k8s_openapi::api::core::v1::{ResourceRequirements, Toleration};
+
+    use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 
     use super::*;
     use crate::api::cluster::{LogLevel, TlsMode};
@@ -421,20 +302,5 @@ mod tests {
             validate(&object(|spec| spec.config.log_level = LogLevel::Debug), Limits::default());
         // If this hash changes, the next version of the operator restarts each member.
         assert_eq!(cluster.wanted.template, "ac935afca9");
-    }
-
-    #[test]
-    fn quantities_are_read_as_kubernetes_does() {
-        let cases = [
-            ("8Gi", 8 << 30),
-            ("1.5G", 1_500_000_000),
-            ("17", 17),
-            ("8.3G", 8_300_000_000),
-            ("1e3", 1000),
-        ];
-        for (text, expected) in cases {
-            assert_eq!(bytes(&Quantity(text.to_owned())), Some(expected), "{text}");
-        }
-        assert_eq!(bytes(&Quantity("8 apples".to_owned())), None);
     }
 }

@@ -8,10 +8,10 @@ use kube::{Api, Client, ResourceExt as _};
 use super::names::Names;
 use super::settings::Switches;
 use crate::api::backup::QuorateBackupSchedule;
-use crate::backup::archiver::ARCHIVER_LABEL;
+use crate::api::keys::ARCHIVER_LABEL;
 use crate::backup::{end_of, job};
+use crate::cluster::desired::Cluster;
 use crate::cluster::observed::Observed;
-use crate::cluster::validate::Cluster;
 use crate::member_client::Members;
 
 /// Names the first dialer that has not moved.

@@ -38,16 +38,18 @@ use self::settings::{Current, Switches};
 use self::trust::Stage;
 use self::users::State;
 pub use self::users::reconcile_user;
+use super::desired::Cluster;
 use super::idle::Idle;
 use super::observe::Objects;
 use super::observed::{Observed, Ordinal, Pod};
-use super::validate::{Cluster, validate, version};
-use crate::api::ROTATE_CA;
+use super::validate::validate;
 use crate::api::added::ExtendedUser;
 use crate::api::cluster::QuorateCluster;
+use crate::api::keys::ROTATE_CA;
 use crate::api::security::SecurityStatus;
 use crate::context::Context;
 use crate::member_client::{MemberClient, Members, leading};
+use crate::values::version;
 
 /// Longest update of users and roles. The next reconcile continues it.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(15);

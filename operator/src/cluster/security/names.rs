@@ -4,8 +4,9 @@ use std::net::IpAddr;
 
 use quorate_transport::Certificate;
 
-use crate::cluster::build::CLIENT_PORT;
-use crate::cluster::validate::Cluster;
+use crate::api::keys::CLIENT_PORT;
+use crate::cluster::desired::Cluster;
+pub use crate::values::is_object_name;
 
 #[derive(Clone, Debug)]
 pub struct Names {
@@ -66,15 +67,6 @@ impl Names {
         names.extend(["localhost", "127.0.0.1", "::1"].map(str::to_owned));
         names.iter().chain(extra).filter_map(|name| subject_name(name)).collect()
     }
-}
-
-/// Returns whether a text is a lowercase DNS name, as the names of objects are.
-pub fn is_object_name(name: &str) -> bool {
-    let is_allowed = |byte: u8| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-');
-    let is_label = |label: &str| {
-        !label.is_empty() && label.trim_matches('-') == label && label.bytes().all(is_allowed)
-    };
-    name.len() <= 253 && name.split('.').all(is_label)
 }
 
 /// Returns a DNS name or an IP address as certificates have it.

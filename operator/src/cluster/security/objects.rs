@@ -7,9 +7,9 @@ use serde_json::{Value, json};
 
 use super::names::Names;
 use super::ports::Schemes;
+use crate::api::keys::{CLIENT_PORT, CLUSTER_LABEL, METRICS_PORT, PEER_PORT};
 use crate::api::security::TlsMode;
-use crate::cluster::build::{CLIENT_PORT, CLUSTER_LABEL, METRICS_PORT, PEER_PORT};
-use crate::cluster::validate::Cluster;
+use crate::cluster::desired::Cluster;
 use crate::pods;
 
 /// Members mount `NAME-members` here.

@@ -9,70 +9,7 @@
 //! No stage is stored. Each follows from the templates *in play*: those of all pods, and those from which the
 //! StatefulSet may still create a pod. So the operator may stop, and the user may reverse the switch, at any time.
 
-use std::collections::BTreeMap;
-
-const CLIENT_LABEL: &str = "quorate.io/client-tls";
-const PEER_LABEL: &str = "quorate.io/peer-tls";
-const CERT_LABEL: &str = "quorate.io/client-cert";
-
-/// The schemes that a port accepts.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Schemes {
-    #[default]
-    Plain,
-    Both,
-    Tls,
-}
-
-impl Schemes {
-    pub fn has_tls(self) -> bool {
-        self != Self::Plain
-    }
-
-    fn label(self) -> Option<&'static str> {
-        match self {
-            Self::Plain => None,
-            Self::Both => Some("Allowed"),
-            Self::Tls => Some("Required"),
-        }
-    }
-}
-
-/// The TLS settings of a pod template. The default is the template of version 0.1.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Ports {
-    pub client: Schemes,
-    pub peer: Schemes,
-    /// Whether the client port admits TLS clients without a certificate.
-    pub is_cert_optional: bool,
-}
-
-impl Ports {
-    pub fn has_tls(self) -> bool {
-        self.client.has_tls() || self.peer.has_tls()
-    }
-
-    /// Returns the labels of a pod, which are also the annotations of its PVC. `None` marks an absent label.
-    pub fn labels(self) -> [(&'static str, Option<&'static str>); 3] {
-        [
-            (CLIENT_LABEL, self.client.label()),
-            (PEER_LABEL, self.peer.label()),
-            (CERT_LABEL, self.is_cert_optional.then_some("Optional")),
-        ]
-    }
-
-    pub fn from_labels(labels: &BTreeMap<String, String>) -> Self {
-        let schemes = |key| {
-            let is_named = |one: &Schemes| one.label() == labels.get(key).map(String::as_str);
-            [Schemes::Both, Schemes::Tls].into_iter().find(is_named).unwrap_or_default()
-        };
-        Self {
-            client: schemes(CLIENT_LABEL),
-            peer: schemes(PEER_LABEL),
-            is_cert_optional: labels.contains_key(CERT_LABEL),
-        }
-    }
-}
+pub use crate::cluster::desired::{Ports, Schemes};
 
 /// One port on its way to its target.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -1,60 +1,13 @@
 //! Adds the steps and waits of TLS and auth to the planner's result, and describes how secure a cluster is. Pure.
 
-use std::collections::{BTreeMap, BTreeSet};
-
-use quorate_proto::etcdserverpb::StatusResponse;
-
 use super::ports::{Gates, Schemes, Switch};
 use super::settings::{SECURE_LEVEL, Switches};
 use crate::api::security::AuthStatus;
-use crate::cluster::observe::tag_of;
-use crate::cluster::observed::{Disk, Id, Member, Observed, Ordinal};
+use crate::cluster::desired::Cluster;
+use crate::cluster::observed::{Member, Observed};
+pub use crate::cluster::replies::{Refusal, Replies};
 use crate::cluster::step::{Plan, Step, Wait};
-use crate::cluster::validate::Cluster;
-
-/// The reason why a process that listens gave no response.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Refusal {
-    Handshake(String),
-    Denied(String),
-}
-
-/// The parts of the members' responses that only TLS and auth need.
-#[derive(Clone, Debug, Default)]
-pub struct Replies {
-    pub statuses: BTreeMap<Ordinal, StatusResponse>,
-    pub refusals: BTreeMap<Ordinal, Refusal>,
-    /// The members whose peer URL has the scheme `https`.
-    pub https: BTreeSet<Id>,
-    /// The member list as it was received.
-    pub members: Vec<quorate_proto::etcdserverpb::Member>,
-}
-
-impl Replies {
-    /// Discards the evidence against members that refuse the operator.
-    ///
-    /// An old exit code or a lost node justifies a removal only while the member is silent. A member that refuses a
-    /// handshake or an RPC is alive, and may be serving its clients and voting.
-    pub fn excuse(&self, observed: &mut Observed) {
-        for (_, pod) in observed.pods.iter_mut().filter(|(at, _)| self.refusals.contains_key(at)) {
-            (pod.is_running, pod.disk, pod.node_lost_since) = (true, Disk::Fine, None);
-        }
-    }
-
-    /// Returns whether a member keeps an old connection to a peer, because the new scheme or certificate does not work yet.
-    fn has_stale_peers(&self) -> bool {
-        self.statuses
-            .values()
-            .filter_map(|status| status.peer_tls.as_ref())
-            .any(|tls| tls.stale_connections > 0)
-    }
-
-    /// Returns the highest level of a member's data.
-    pub fn level(&self, observed: &Observed) -> Option<i64> {
-        let own = observed.reports.iter().filter(|(_, it)| Some(it.cluster) == observed.cluster_id);
-        own.filter_map(|(at, _)| Some(self.statuses.get(at)?.level.max(1).into())).max()
-    }
-}
+use crate::values::tag_of;
 
 /// Everything that a switch depends on.
 #[derive(Clone, Copy, Debug)]

@@ -17,12 +17,11 @@ use super::objects::issued_name;
 use super::ports::Switch;
 use super::settings::{self, Switches};
 use crate::api::added::ExtendedUser;
+use crate::api::keys::CLUSTER_LABEL;
 use crate::api::security::TlsMode;
-use crate::cluster::adopt::{is_left_by, own};
-use crate::cluster::apply::reason;
-use crate::cluster::build::CLUSTER_LABEL;
-use crate::cluster::validate::Cluster;
-use crate::objects::belongs_to;
+use crate::cluster::adopt::own;
+use crate::cluster::desired::Cluster;
+use crate::objects::{belongs_to, is_left_by, reason};
 
 /// The Secrets of one reconcile.
 pub(super) struct Secrets {

@@ -3,10 +3,10 @@
 use super::certificates::OWN_SECRETS;
 use super::names::{is_object_name, subject_name};
 use super::ports::{Gates, Ports, Schemes, Switch};
-use crate::api::ROTATE_CA;
 use crate::api::cluster::ClusterSpec;
+use crate::api::keys::ROTATE_CA;
 use crate::api::security::{AuthStatus, ClientAuth, PeerTls, Tls, TlsMode};
-use crate::cluster::validate::{Version, duration, version};
+use crate::values::{Version, duration, version};
 
 /// The first version with TLS and users, and the level that it supports.
 pub const SECURE_VERSION: Version = (0, 2);

@@ -13,8 +13,8 @@ use super::names::is_object_name;
 use crate::api::added::ExtendedUser;
 use crate::api::cluster::QuorateCluster;
 use crate::api::user::{QuorateUser, UserStatus};
+use crate::cluster::desired::Cluster;
 use crate::cluster::status::condition;
-use crate::cluster::validate::Cluster;
 use crate::context::Context;
 
 const INTERVAL: Duration = Duration::from_secs(600);

@@ -1,0 +1,99 @@
+//! The ports, and all labels and annotations of the operator.
+//!
+//! No other file spells such a key. `docs/kubernetes/labels.md` is generated from the headings and comments here.
+//! Existing objects carry these keys, so a key never changes.
+
+/// Prefix of the operator's annotations and labels.
+pub const DOMAIN: &str = "quorate.io";
+
+/// Returns whether a label or an annotation belongs to the operator.
+pub(crate) fn is_own(key: &str) -> bool {
+    key.split_once('/').is_some_and(|(domain, _)| domain == DOMAIN)
+}
+
+// --- Requests: annotations that you set on a QuorateCluster ---
+
+/// Restarts all members, one at a time. The value is a time, as `kubectl rollout restart` has it.
+pub const RESTART: &str = "quorate.io/restart";
+/// Replaces the member with this ID by one with an empty disk.
+pub const REPLACE_MEMBER: &str = "quorate.io/replace-member";
+/// Starts the cluster with this ID again from one survivor.
+pub const RECOVER_QUORUM: &str = "quorate.io/recover-quorum";
+/// Replaces the CAs with these fingerprints, which commas separate.
+pub const ROTATE_CA: &str = "quorate.io/rotate-ca";
+/// Takes over the PVCs and the ownerless objects of the deleted cluster with this UID.
+pub const ADOPT_CLAIMS: &str = "quorate.io/adopt-claims";
+/// Adopts the PVCs that were copied from the cluster with this UID, and makes them an independent cluster.
+pub const SEPARATE_COPY: &str = "quorate.io/separate-copy";
+
+// --- Labels ---
+
+/// On the pods, PVCs and other objects of a cluster: the cluster's name.
+pub const CLUSTER_LABEL: &str = "quorate.io/cluster";
+/// On a PVC: the UID of the cluster object that made or adopted it.
+pub const CLUSTER_UID_LABEL: &str = "quorate.io/cluster-uid";
+/// On a member's pod: a hash of its settings. A restore Job has this key as an annotation.
+pub const TEMPLATE_LABEL: &str = "quorate.io/template";
+/// On a member's pod: whether TLS is `Allowed` or `Required` for clients. Its PVC has this key as an annotation.
+pub const CLIENT_TLS_LABEL: &str = "quorate.io/client-tls";
+/// On a member's pod: whether TLS is `Allowed` or `Required` for peers. Its PVC has this key as an annotation.
+pub const PEER_TLS_LABEL: &str = "quorate.io/peer-tls";
+/// On a member's pod: `Optional` if clients need no certificate. Its PVC has this key as an annotation.
+pub const CLIENT_CERT_LABEL: &str = "quorate.io/client-cert";
+/// On Jobs and backups: the schedule that made them.
+pub const SCHEDULE_LABEL: &str = "quorate.io/schedule";
+/// On Jobs: the backup that they verify.
+pub const VERIFIES_LABEL: &str = "quorate.io/verifies";
+/// On an archiver and its pod: the name of the schedule.
+pub const ARCHIVER_LABEL: &str = "quorate.io/archiver";
+/// On a pod that shares a target PVC with an archiver: a hash of the PVC's name, which may be too long for a label.
+pub const VOLUME_LABEL: &str = "quorate.io/backup-volume";
+
+// --- Records: annotations that the operator writes ---
+
+/// On a cluster: the image that the operator chose when the cluster was new, for what the spec leaves out.
+pub const IMAGE: &str = "quorate.io/image";
+/// On a cluster: further settings that the operator chose when the cluster was new.
+pub const DEFAULTS: &str = "quorate.io/defaults";
+/// On the StatefulSet: the annotations of the cluster that shape its pods, as JSON.
+pub(crate) const COPY: &str = "quorate.io/cluster-annotations";
+/// On the StatefulSet: the template that worked, while the set carries a new one for one pod.
+pub const SETTLED_TEMPLATE: &str = "quorate.io/settled-template";
+/// On the StatefulSet: the size and owner for which it was recreated. A webhook that rounds sizes then causes no loop.
+pub(crate) const PURPOSE: &str = "quorate.io/recreated-for";
+/// On a PVC: the member that stored its data there.
+pub const MEMBER_ANNOTATION: &str = "quorate.io/member-id";
+/// On a PVC: the image tag with which its member last answered.
+pub const TAG_ANNOTATION: &str = "quorate.io/image-tag";
+/// On a PVC: the lost node that its pod needs, and the time of the loss.
+pub const LOST_NODE_ANNOTATION: &str = "quorate.io/lost-node";
+/// On a PVC: the namespace in which its member last answered.
+pub const NAMESPACE_ANNOTATION: &str = "quorate.io/namespace";
+/// On a PVC: the UID of the cluster from which it was adopted.
+pub(crate) const ADOPTED_FROM: &str = "quorate.io/adopted-from";
+/// On applied objects: a hash of the last manifest. It reveals fields that a new manifest drops.
+pub(crate) const APPLIED: &str = "quorate.io/applied";
+/// On a backup: `NAME/UID`, from before its Job starts. Another UID reveals a restored or copied record.
+pub(crate) const ORIGIN: &str = "quorate.io/origin";
+/// On a backup: its final status as JSON. A restore keeps annotations, but drops the status.
+pub(crate) const RESULT: &str = "quorate.io/result";
+/// On a backup: the archive in its target of which it is a base. The schedule may have another archive, or none, when
+/// the backup is deleted.
+pub(crate) const ARCHIVE: &str = "quorate.io/archive";
+/// On a schedule's Job: a hash of the user's settings that shaped it.
+pub(crate) const SETTINGS: &str = "quorate.io/settings";
+/// On a schedule's Job: the target as JSON. The schedule may have another one when the Job gets its record.
+pub(crate) const TARGET: &str = "quorate.io/target";
+/// On an archiver's pod: the MiB that the operator chose for staging a base.
+pub(crate) const SCRATCH: &str = "quorate.io/scratch-mib";
+
+// --- Ports ---
+
+/// Members serve clients.
+pub const CLIENT_PORT: u16 = 2379;
+/// Members serve each other.
+pub const PEER_PORT: u16 = 2380;
+/// Members with client TLS serve probes and metrics in plaintext, because the kubelet has no client certificate.
+pub const METRICS_PORT: u16 = 2381;
+/// An archiver serves `/status` and `/metrics`.
+pub const ARCHIVER_PORT: u16 = 2381;

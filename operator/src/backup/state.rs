@@ -1,0 +1,81 @@
+//! Reads from a backup how it ended, and from a cluster whether a Job can save it. Pure.
+
+use k8s_openapi::jiff::SignedDuration;
+use kube::ResourceExt as _;
+
+use crate::api::backup::{BackupStatus, QuorateBackup};
+use crate::api::cluster::{QuorateCluster, Snapshot};
+use crate::api::keys::{IMAGE, ORIGIN};
+use crate::pods::pod_error;
+
+/// Returns whether a backup has ended, well or not.
+pub(super) fn is_finished(status: &BackupStatus) -> bool {
+    status.conditions.iter().any(|condition| condition.status == "True")
+}
+
+pub(super) fn is_complete(status: &BackupStatus) -> bool {
+    status.conditions.iter().any(|found| found.type_ == "Complete" && found.status == "True")
+}
+
+/// Returns the location of a finished backup.
+pub(super) fn location(backup: &QuorateBackup) -> &str {
+    let status = backup.status.as_ref();
+    status.and_then(|status| status.location.as_deref()).unwrap_or_default()
+}
+
+/// Returns the snapshot of a complete backup.
+pub(crate) fn snapshot(backup: QuorateBackup) -> Option<Snapshot> {
+    let location = backup.status.filter(is_complete)?.location?;
+    let (_, file) = location.rsplit_once('/')?;
+    Some(Snapshot { name: file.strip_suffix(".db")?.to_owned(), target: backup.spec.target })
+}
+
+/// Returns whether a record was restored or copied. Another cluster may rely on its snapshot.
+pub(super) fn is_inherited(backup: &QuorateBackup) -> bool {
+    /// The clocks of the operator and the API server differ by less.
+    const SKEW: SignedDuration = SignedDuration::from_secs(60);
+    let status = backup.status.clone().unwrap_or_default();
+    let is_restored =
+        match backup.annotations().get(ORIGIN).and_then(|origin| origin.split_once('/')) {
+            // Under another name, a user has taken the record as the template of a new backup.
+            Some((name, uid)) => {
+                name == backup.name_any() && Some(uid) != backup.metadata.uid.as_deref()
+            }
+            // Version 0.1 wrote no annotation.
+            None => {
+                let times = status.conditions.first().zip(backup.creation_timestamp());
+                backup.labels().contains_key("velero.io/restore-name")
+                    || times.is_some_and(|(end, created)| {
+                        created.0.duration_since(end.last_transition_time.0) > SKEW
+                    })
+            }
+        };
+    is_restored || status.inherited == Some(true)
+}
+
+/// Returns why no Job can save a cluster now.
+pub(super) fn obstacle(cluster: &QuorateCluster) -> Option<String> {
+    let (name, status) = (cluster.name_any(), cluster.status.clone().unwrap_or_default());
+    if status.is("Copied") {
+        Some(format!(
+            "the cluster {name} is a copy; its status shows the command that separates it"
+        ))
+    } else if status.cluster_id.is_none() || !cluster.annotations().contains_key(IMAGE) {
+        // Until then, the image and the need for TLS are unknown.
+        Some(format!("the cluster {name} has not started yet"))
+    } else if is_asleep(cluster) {
+        Some(format!("the cluster {name} is hibernated"))
+    } else {
+        None
+    }
+}
+
+/// A cluster that is paused, or has a terminating PVC, does not hibernate and still takes writes.
+pub(super) fn is_asleep(cluster: &QuorateCluster) -> bool {
+    cluster.spec.hibernated && !cluster.status.as_ref().is_some_and(|it| it.is("Available"))
+}
+
+pub(super) fn settings_error(cluster: &QuorateCluster) -> Option<String> {
+    let error = pod_error("jobs.", cluster.spec.jobs.as_ref()?)?;
+    Some(format!("in the cluster {}, {error}", cluster.name_any()))
+}

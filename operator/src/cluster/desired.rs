@@ -1,0 +1,216 @@
+//! A cluster as its object describes it, and the names of its Kubernetes objects.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, ObjectMeta, OwnerReference};
+use kube::Resource as _;
+use serde_json::{Value, json};
+
+use super::observed::{Id, Ordinal};
+use crate::api::cluster::{Archive, ClusterSpec, QuorateCluster};
+use crate::api::keys::{
+    CLIENT_CERT_LABEL, CLIENT_TLS_LABEL, CLUSTER_LABEL, PEER_PORT, PEER_TLS_LABEL,
+};
+use crate::values::hash;
+
+/// A cluster as its object describes it.
+#[derive(Clone, Debug)]
+pub struct Cluster {
+    pub name: String,
+    pub namespace: String,
+    pub uid: String,
+    pub spec: ClusterSpec,
+    /// Settings of the server as flags.
+    pub flags: Vec<String>,
+    pub storage_bytes: u64,
+    pub wanted: Wanted,
+    /// UID of the deleted cluster whose disks this one takes over.
+    pub adopts: Option<String>,
+    pub mistakes: Vec<String>,
+    /// The TLS settings of the next pod.
+    pub ports: Ports,
+    /// Whether the peer URLs in the member list should have the scheme `https`.
+    pub has_https_peers: bool,
+}
+
+/// The part of the spec that decides about steps.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Wanted {
+    pub replicas: u32,
+    pub hibernated: bool,
+    /// Hash of all settings that shape a pod.
+    pub template: String,
+    /// Whether the spec has a mistake. Then no cluster is made and no pod gets a new template.
+    pub is_refused: bool,
+    /// Whether members are replaced when their disk or node is lost.
+    pub repairs: bool,
+    /// Time after which a silent node counts as lost.
+    pub repair_after: Duration,
+    /// The member that a person wants replaced.
+    pub replace_member: Option<Id>,
+    /// The cluster that a person wants started again from a survivor.
+    pub recover: Option<Id>,
+}
+
+impl Cluster {
+    /// Adds TLS to the result of [`validate`](super::validate::validate). Without TLS, the template keeps the hash that version 0.1 gave it.
+    pub fn with_ports(mut self, ports: Ports, has_https_peers: bool) -> Self {
+        if ports.has_tls() {
+            let labels: Vec<_> =
+                ports.labels().into_iter().filter(|(_, value)| value.is_some()).collect();
+            self.wanted.template = hash(&json!([self.wanted.template, labels]));
+        }
+        Self { ports, has_https_peers, ..self }
+    }
+
+    pub fn pod_name(&self, ordinal: Ordinal) -> String {
+        format!("{}-{ordinal}", self.name)
+    }
+
+    pub fn claim_name(&self, ordinal: Ordinal) -> String {
+        format!("data-{}-{ordinal}", self.name)
+    }
+
+    pub fn seed_name(&self) -> String {
+        format!("{}-seed", self.name)
+    }
+
+    pub fn restore_name(&self) -> String {
+        format!("{}-restore", self.name)
+    }
+
+    /// Returns a hash of the settings that shape the restore Job.
+    pub(super) fn restore_settings(&self) -> String {
+        match self.restored_archive() {
+            Some(archive) => hash(&json!([self.spec.pods, self.spec.jobs, archive])),
+            None => hash(&json!([self.spec.pods, self.spec.jobs])),
+        }
+    }
+
+    /// Returns the archive from which the spec restores this cluster.
+    pub(super) fn restored_archive(&self) -> Option<&Archive> {
+        self.spec.bootstrap.from_backup.as_ref()?.archive.as_ref()
+    }
+
+    pub fn recovery_name(&self) -> String {
+        format!("{}-recover", self.name)
+    }
+
+    /// Returns the headless Service, which gives each pod a host name.
+    pub fn peers_name(&self) -> String {
+        format!("{}-peers", self.name)
+    }
+
+    pub(super) fn host(&self, pod: &str) -> String {
+        format!("{pod}.{}.{}.svc", self.peers_name(), self.namespace)
+    }
+
+    /// Returns the URL by which the member list knows the member of an ordinal.
+    pub fn peer_url(&self, ordinal: Ordinal) -> String {
+        let scheme = if self.has_https_peers { "https" } else { "http" };
+        format!("{scheme}://{}:{PEER_PORT}", self.host(&self.pod_name(ordinal)))
+    }
+
+    pub(super) fn labels(&self) -> BTreeMap<String, String> {
+        map(&[
+            (CLUSTER_LABEL, &self.name),
+            ("app.kubernetes.io/name", "quorate"),
+            ("app.kubernetes.io/instance", &self.name),
+            ("app.kubernetes.io/managed-by", "quorate-operator"),
+        ])
+    }
+
+    pub(super) fn selector(&self) -> LabelSelector {
+        let match_labels = Some(map(&[(CLUSTER_LABEL, &self.name)]));
+        LabelSelector { match_labels, match_expressions: None }
+    }
+
+    pub fn owner(&self) -> Value {
+        json!(self.owner_reference())
+    }
+
+    fn owner_reference(&self) -> OwnerReference {
+        OwnerReference {
+            api_version: QuorateCluster::api_version(&()).into(),
+            kind: QuorateCluster::kind(&()).into(),
+            name: self.name.clone(),
+            uid: self.uid.clone(),
+            controller: Some(true),
+            block_owner_deletion: Some(true),
+        }
+    }
+
+    pub(super) fn metadata(&self, name: &str) -> ObjectMeta {
+        ObjectMeta {
+            name: Some(name.to_owned()),
+            namespace: Some(self.namespace.clone()),
+            labels: Some(self.labels()),
+            owner_references: Some(vec![self.owner_reference()]),
+            ..Default::default()
+        }
+    }
+}
+
+pub(super) fn map(pairs: &[(&str, &str)]) -> BTreeMap<String, String> {
+    pairs.iter().map(|&(key, value)| (key.to_owned(), value.to_owned())).collect()
+}
+
+/// The schemes that a port accepts.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Schemes {
+    #[default]
+    Plain,
+    Both,
+    Tls,
+}
+
+impl Schemes {
+    pub fn has_tls(self) -> bool {
+        self != Self::Plain
+    }
+
+    fn label(self) -> Option<&'static str> {
+        match self {
+            Self::Plain => None,
+            Self::Both => Some("Allowed"),
+            Self::Tls => Some("Required"),
+        }
+    }
+}
+
+/// The TLS settings of a pod template. The default is the template of version 0.1.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Ports {
+    pub client: Schemes,
+    pub peer: Schemes,
+    /// Whether the client port admits TLS clients without a certificate.
+    pub is_cert_optional: bool,
+}
+
+impl Ports {
+    pub fn has_tls(self) -> bool {
+        self.client.has_tls() || self.peer.has_tls()
+    }
+
+    /// Returns the labels of a pod, which are also the annotations of its PVC. `None` marks an absent label.
+    pub fn labels(self) -> [(&'static str, Option<&'static str>); 3] {
+        [
+            (CLIENT_TLS_LABEL, self.client.label()),
+            (PEER_TLS_LABEL, self.peer.label()),
+            (CLIENT_CERT_LABEL, self.is_cert_optional.then_some("Optional")),
+        ]
+    }
+
+    pub fn from_labels(labels: &BTreeMap<String, String>) -> Self {
+        let schemes = |key| {
+            let is_named = |one: &Schemes| one.label() == labels.get(key).map(String::as_str);
+            [Schemes::Both, Schemes::Tls].into_iter().find(is_named).unwrap_or_default()
+        };
+        Self {
+            client: schemes(CLIENT_TLS_LABEL),
+            peer: schemes(PEER_TLS_LABEL),
+            is_cert_optional: labels.contains_key(CLIENT_CERT_LABEL),
+        }
+    }
+}

@@ -1,0 +1,113 @@
+//! Reads and writes quantities, durations, versions, names and hashes.
+
+use std::time::Duration;
+
+use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
+use serde_json::Value;
+use sha2::{Digest as _, Sha256};
+
+/// Returns the bytes of a quantity like `8Gi`, `1.5G` or `1000`.
+pub fn bytes(quantity: &Quantity) -> Option<u64> {
+    const UNITS: [(&str, f64); 13] = [
+        ("Ki", 1024.0),
+        ("Mi", 1_048_576.0),
+        ("Gi", 1_073_741_824.0),
+        ("Ti", 1_099_511_627_776.0),
+        ("Pi", 1_125_899_906_842_624.0),
+        ("k", 1e3),
+        ("M", 1e6),
+        ("G", 1e9),
+        ("T", 1e12),
+        ("P", 1e15),
+        ("E", 1e18),
+        ("m", 1e-3),
+        ("", 1.0),
+    ];
+    let text = quantity.0.trim();
+    let (number, factor) =
+        UNITS.iter().find_map(|(unit, factor)| Some((text.strip_suffix(unit)?, factor)))?;
+    let number: f64 = number.parse().ok()?;
+    // In binary, 8.3 times a billion is slightly more than 8,300 million.
+    let total = (number * factor - 1e-3).ceil();
+    #[expect(
+        clippy::cast_possible_truncation,
+        clippy::cast_sign_loss,
+        reason = "the range is checked"
+    )]
+    (0.0..1e18).contains(&total).then_some(total as u64)
+}
+
+/// Writes bytes with the largest unit that divides them.
+pub(crate) fn quantity(bytes: u64) -> String {
+    let units = ["", "Ki", "Mi", "Gi", "Ti"];
+    let (mut number, mut unit) = (bytes, 0);
+    while number > 0 && number.is_multiple_of(1024) && unit + 1 < units.len() {
+        number /= 1024;
+        unit += 1;
+    }
+    format!("{number}{}", units[unit])
+}
+
+pub(crate) fn is_quantity(Quantity(text): &Quantity) -> bool {
+    let number = text.trim().trim_end_matches(|letter: char| letter.is_ascii_alphabetic());
+    let units =
+        ["", "n", "u", "m", "k", "M", "G", "T", "P", "E", "Ki", "Mi", "Gi", "Ti", "Pi", "Ei"];
+    units.contains(&&text.trim()[number.len()..])
+        && number.parse::<f64>().is_ok_and(|number| number >= 0.0)
+}
+
+pub(crate) fn duration(text: &str) -> Option<Duration> {
+    let parsed: kube::core::Duration = text.parse().ok()?;
+    (!parsed.is_negative()).then(|| parsed.into())
+}
+
+/// Major and minor version.
+pub type Version = (u32, u32);
+
+/// Reads a tag like `1.2.3` or `v1.2`. Other tags name no version.
+pub fn version(tag: &str) -> Option<Version> {
+    let mut numbers = tag.strip_prefix('v').unwrap_or(tag).split(['.', '-', '+']);
+    Some((numbers.next()?.parse().ok()?, numbers.next()?.parse().ok()?))
+}
+
+/// Returns the tag in the reference of an image.
+pub(crate) fn tag_of(image: &str) -> Option<String> {
+    // The part before the last slash may have a port.
+    let name = image.split('@').next()?.rsplit('/').next()?;
+    Some(name.split_once(':')?.1.to_owned())
+}
+
+/// Returns whether a text is a lowercase DNS name, as the names of objects are.
+pub fn is_object_name(name: &str) -> bool {
+    let is_allowed = |byte: u8| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-');
+    let is_label = |label: &str| {
+        !label.is_empty() && label.trim_matches('-') == label && label.bytes().all(is_allowed)
+    };
+    name.len() <= 253 && name.split('.').all(is_label)
+}
+
+/// Returns ten hexadecimal digits. Existing objects carry such hashes, so the function never changes.
+pub(crate) fn hash(value: &Value) -> String {
+    let hash = Sha256::digest(value.to_string());
+    hash.iter().take(5).map(|byte| format!("{byte:02x}")).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn quantities_are_read_as_kubernetes_does() {
+        let cases = [
+            ("8Gi", 8 << 30),
+            ("1.5G", 1_500_000_000),
+            ("17", 17),
+            ("8.3G", 8_300_000_000),
+            ("1e3", 1000),
+        ];
+        for (text, expected) in cases {
+            assert_eq!(bytes(&Quantity(text.to_owned())), Some(expected), "{text}");
+        }
+        assert_eq!(bytes(&Quantity("8 apples".to_owned())), None);
+    }
+}
