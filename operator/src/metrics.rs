@@ -65,11 +65,12 @@ pub(crate) struct ScheduleGauges {
     pub(crate) suspended: Option<i64>,
     pub(crate) failing: Option<i64>,
     pub(crate) archive_lag: Option<i64>,
+    pub(crate) archive_defects: Option<i64>,
 }
 
 impl ScheduleGauges {
     pub(crate) fn export(self, namespace: &str, schedule: &str) {
-        static GAUGES: OnceLock<[IntGaugeVec; 8]> = OnceLock::new();
+        static GAUGES: OnceLock<[IntGaugeVec; 9]> = OnceLock::new();
         let rows = [
             (
                 self.created,
@@ -106,6 +107,11 @@ impl ScheduleGauges {
                 self.archive_lag,
                 "quorate_backup_archive_lag_seconds",
                 "Age of the newest moment that the archive can restore",
+            ),
+            (
+                self.archive_defects,
+                "quorate_backup_archive_defects",
+                "Corrupt or missing objects that verifications have found in the archive",
             ),
         ];
         let register = |(_, name, help): (_, &str, &str)| {

@@ -61,8 +61,30 @@ pub(crate) fn labels(added: &PodAdditions) -> impl Iterator<Item = (String, Stri
     added.labels.clone().into_iter().filter(|(key, _)| !keys::is_own(key))
 }
 
+/// Escapes a text for the arguments or variables of a container.
+///
+/// The kubelet replaces `$(NAME)` with a variable, which may come from any Secret of the namespace, and `$$` with `$`.
+pub(crate) fn literal(text: &str) -> String {
+    text.replace('$', "$$")
+}
+
+/// Returns the text that a container gets for an argument. As in the kubelet, an unknown reference stays.
+pub(crate) fn expanded(argument: &str, references: &[(&str, &str)]) -> String {
+    let (mut text, mut rest) = (String::new(), argument);
+    while let Some(at) = rest.find('$') {
+        let (before, dollar) = rest.split_at(at);
+        let known = references.iter().copied().find(|(reference, _)| dollar.starts_with(reference));
+        let escape = if dollar.starts_with("$$") { "$$" } else { "$" };
+        let (reference, value) = known.unwrap_or((escape, "$"));
+        text.extend([before, value]);
+        rest = &dollar[reference.len()..];
+    }
+    text + rest
+}
+
+/// Returns an environment variable with exactly this value.
 pub(crate) fn variable(name: &str, value: &str) -> EnvVar {
-    EnvVar { name: name.to_owned(), value: Some(value.to_owned()), value_from: None }
+    EnvVar { name: name.to_owned(), value: Some(literal(value)), value_from: None }
 }
 
 pub(crate) fn security() -> PodSecurityContext {

@@ -10,11 +10,13 @@
 //! - A new choice is a new field. A released type could not read a new value of its enum.
 //! - A new kind needs no twin: its types are `#[non_exhaustive]` from the start.
 
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::backup::{QuorateBackup, QuorateBackupSchedule};
 use super::cluster::{ClusterStatus, QuorateCluster};
+use super::encryption::{AddedBootstrap, Encryption, Store};
 use super::extended::{Added, Extended};
 use super::user::QuorateUser;
 
@@ -28,7 +30,9 @@ pub(crate) type ExtendedUser = Extended<QuorateUser, Added<AddedUserSpec, AddedU
 
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, Default, PartialEq)]
 #[serde(rename_all = "camelCase", default)]
-pub(crate) struct AddedClusterSpec {}
+pub(crate) struct AddedClusterSpec {
+    pub(crate) bootstrap: AddedBootstrap,
+}
 
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, Default, PartialEq)]
 #[serde(rename_all = "camelCase", default)]
@@ -36,19 +40,85 @@ pub(crate) struct AddedClusterStatus {}
 
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, Default, PartialEq)]
 #[serde(rename_all = "camelCase", default)]
-pub(crate) struct AddedBackupSpec {}
+pub(crate) struct AddedBackupSpec {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) encryption: Option<Encryption>,
+    /// Saves from the member in this pod, which works without a quorum. That member may lack the last writes.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(length(max = 63), regex(pattern = "^[a-z][-a-z0-9]*-[0-9]$"))]
+    pub(crate) member: Option<String>,
+}
+
+impl ExtendedBackup {
+    pub(crate) fn store(&self) -> Store<'_> {
+        Store { target: &self.spec.target, encryption: self.added.spec.encryption.as_ref() }
+    }
+}
 
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, Default, PartialEq)]
 #[serde(rename_all = "camelCase", default)]
-pub(crate) struct AddedBackupStatus {}
+pub(crate) struct AddedBackupStatus {
+    /// A problem that did not stop the backup, such as old changes that were not merged.
+    pub(crate) warning: Option<String>,
+    /// The reason why retention has not deleted this backup. The operator tries again.
+    pub(crate) deletion_problem: Option<String>,
+}
 
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, Default, PartialEq)]
 #[serde(rename_all = "camelCase", default)]
-pub(crate) struct AddedScheduleSpec {}
+pub(crate) struct AddedScheduleSpec {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) encryption: Option<Encryption>,
+}
+
+impl ExtendedSchedule {
+    pub(crate) fn store(&self) -> Store<'_> {
+        Store { target: &self.spec.target, encryption: self.added.spec.encryption.as_ref() }
+    }
+}
 
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, Default, PartialEq)]
 #[serde(rename_all = "camelCase", default)]
-pub(crate) struct AddedScheduleStatus {}
+pub(crate) struct AddedScheduleStatus {
+    /// The generation of the spec that this status describes.
+    pub(crate) observed_generation: Option<i64>,
+    /// `Ready` if the schedule can work with its settings. `Degraded` names all its problems.
+    pub(crate) conditions: Vec<Condition>,
+    /// The latest check of the target.
+    pub(crate) target_check: Option<TargetCheck>,
+    /// The warning of the latest deletion of an old backup, such as the reason why history stays.
+    pub(crate) retention_warning: Option<String>,
+    pub(crate) continuous: Option<AddedArchiveStatus>,
+}
+
+#[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, Default, PartialEq)]
+#[serde(rename_all = "camelCase", default)]
+pub(crate) struct TargetCheck {
+    /// A hash of the settings that were checked.
+    pub(crate) settings: String,
+    /// Whether the target was reached with these settings.
+    pub(crate) passed: bool,
+    /// The reason why the target was not reached.
+    pub(crate) problem: Option<String>,
+}
+
+#[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, Default, PartialEq)]
+#[serde(rename_all = "camelCase", default)]
+pub(crate) struct AddedArchiveStatus {
+    /// Number of corrupt or missing objects that verifications have recorded. Absent with an archiver of version 0.2.
+    pub(crate) defects: Option<i64>,
+    /// The latest verification of the archive that has ended.
+    pub(crate) verification: Option<ArchiveVerification>,
+}
+
+#[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, Default, PartialEq)]
+#[serde(rename_all = "camelCase", default)]
+pub(crate) struct ArchiveVerification {
+    /// The time at which the Job was created.
+    pub(crate) started: Option<Time>,
+    /// The reason of a failure.
+    pub(crate) problem: Option<String>,
+}
 
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, Default, PartialEq)]
 #[serde(rename_all = "camelCase", default)]

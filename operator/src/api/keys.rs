@@ -44,6 +44,10 @@ pub const CLIENT_CERT_LABEL: &str = "quorate.io/client-cert";
 pub const SCHEDULE_LABEL: &str = "quorate.io/schedule";
 /// On Jobs: the backup that they verify.
 pub const VERIFIES_LABEL: &str = "quorate.io/verifies";
+/// On Jobs: the schedule whose archive they verify.
+pub(crate) const VERIFIES_ARCHIVE_LABEL: &str = "quorate.io/verifies-archive";
+/// On Jobs: the schedule whose target they check.
+pub(crate) const CHECKS_LABEL: &str = "quorate.io/checks";
 /// On an archiver and its pod: the name of the schedule.
 pub const ARCHIVER_LABEL: &str = "quorate.io/archiver";
 /// On a pod that shares a target PVC with an archiver: a hash of the PVC's name, which may be too long for a label.
@@ -86,6 +90,10 @@ pub(crate) const SETTINGS: &str = "quorate.io/settings";
 pub(crate) const TARGET: &str = "quorate.io/target";
 /// On an archiver's pod: the MiB that the operator chose for staging a base.
 pub(crate) const SCRATCH: &str = "quorate.io/scratch-mib";
+/// On an archiver's pod: the resource version of the Secret with its key. A change restarts the archiver.
+pub(crate) const KEY_VERSION: &str = "quorate.io/key-version";
+/// On an archiver: a policy has demanded a read-only root file system, so the pod has an `emptyDir`.
+pub(crate) const READ_ONLY_ROOT: &str = "quorate.io/read-only-root";
 
 // --- Ports ---
 

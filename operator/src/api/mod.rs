@@ -6,6 +6,7 @@ pub(crate) mod added;
 pub mod backup;
 pub mod cluster;
 mod crds;
+pub(crate) mod encryption;
 pub(crate) mod extended;
 pub mod keys;
 pub mod pods;

@@ -3,7 +3,7 @@
 use k8s_openapi::api::batch::v1::{CronJob, Job};
 use kube::Api;
 
-use crate::api::backup::QuorateBackup;
+use crate::api::added::ExtendedBackup;
 use crate::context::Context;
 
 /// The Kubernetes API for the objects of one schedule.
@@ -11,5 +11,5 @@ pub(super) struct Apis<'a> {
     pub(super) context: &'a Context,
     pub(super) cron_jobs: Api<CronJob>,
     pub(super) jobs: Api<Job>,
-    pub(super) backups: Api<QuorateBackup>,
+    pub(super) backups: Api<ExtendedBackup>,
 }

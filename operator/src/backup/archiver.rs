@@ -9,10 +9,12 @@ use std::time::Duration;
 
 use http_body_util::{BodyExt as _, Limited};
 use hyper_util::rt::TokioIo;
-use k8s_openapi::api::apps::v1::{Deployment, DeploymentSpec, DeploymentStrategy};
+use k8s_openapi::api::apps::v1::{
+    Deployment, DeploymentSpec, DeploymentStrategy, RollingUpdateDeployment,
+};
 use k8s_openapi::api::batch::v1::{CronJob, JobSpec};
 use k8s_openapi::api::core::v1::{
-    ContainerPort, HTTPGetAction, ObjectFieldSelector, Pod, PodSpec, Probe,
+    ContainerPort, HTTPGetAction, ObjectFieldSelector, Pod, PodSpec, Probe, Toleration,
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
@@ -25,17 +27,20 @@ use tokio::net::TcpStream;
 use super::state::settings_error;
 use super::volume::{self, Access};
 use super::window::{self, Observation, Report};
-use super::{job, settings};
-use crate::api::backup::{ArchiveStatus, QuorateBackupSchedule};
+use super::{encryption, job, settings};
+use crate::api::added::ExtendedSchedule;
+use crate::api::backup::ArchiveStatus;
 use crate::api::cluster::{Image, QuorateCluster};
-use crate::api::keys::{ARCHIVER_LABEL, ARCHIVER_PORT, SCRATCH};
+use crate::api::keys::{ARCHIVER_LABEL, ARCHIVER_PORT, KEY_VERSION, READ_ONLY_ROOT, SCRATCH};
 use crate::context::MANAGER;
 use crate::objects::{belongs_to, delete_exactly, is_orphan, owned_by, refusal, to_apply};
-use crate::values::version;
+use crate::values::{hash, version};
 use crate::{obstacles, pods};
 
 /// The variable with the pod's address, which may be IPv4 or IPv6.
 const ADDRESS: &str = "ARCHIVER_IP";
+/// The time for which the archiver stays on a node that is not ready. Kubernetes' default is five minutes.
+const NODE_PATIENCE_S: i64 = 10;
 const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
 const STATUS_BYTES_MAX: usize = 1 << 20;
 
@@ -47,18 +52,30 @@ pub(super) struct Archiver {
     pub(super) archive: Option<String>,
     /// Whether the archiver keeps the target's PVC attached to one node.
     pub(super) holds_volume: bool,
+    pub(super) has_answered: bool,
+    /// The defects that the archiver has reported. Version 0.2 reports none.
+    pub(super) defects: Option<i64>,
 }
 
 /// Returns the directory of a schedule's archive. The UID keeps a copied schedule out of the original's archive.
-pub(crate) fn archive_name(schedule: &QuorateBackupSchedule) -> String {
-    job::file_name(&schedule.name_any(), schedule) + "-archive"
+///
+/// Each Secret with keys has an archive of its own. So the Secret that a backup names opens all of that backup's archive.
+pub(crate) fn archive_name(schedule: &ExtendedSchedule) -> String {
+    let name = job::file_name(&schedule.name_any(), schedule);
+    match schedule.store().encryption {
+        Some(key) => format!(
+            "{name}-key-{:.6}-archive",
+            hash(&json!([key.secret_ref.name, key.secret_ref.key]))
+        ),
+        None => format!("{name}-archive"),
+    }
 }
 
-fn location(schedule: &QuorateBackupSchedule) -> String {
+fn location(schedule: &ExtendedSchedule) -> String {
     job::path(&schedule.spec.target, &archive_name(schedule))
 }
 
-fn name(schedule: &QuorateBackupSchedule) -> String {
+fn name(schedule: &ExtendedSchedule) -> String {
     format!("{}-archiver", schedule.name_any())
 }
 
@@ -72,7 +89,7 @@ pub(crate) fn knows_archives(image: &Image) -> Option<bool> {
 /// A failure only becomes a problem in the status, so that the schedule's snapshots go on.
 pub(super) async fn keep(
     client: &Client,
-    schedule: &QuorateBackupSchedule,
+    schedule: &ExtendedSchedule,
     cluster: Option<&QuorateCluster>,
     saves: Option<&CronJob>,
 ) -> Archiver {
@@ -88,9 +105,12 @@ pub(super) async fn keep(
     let observation = observation.unwrap_or_else(|error| {
         Observation::Stopped(Some(format!("the operator cannot keep the archiver: {error}")))
     });
+    if let Observation::Answered { report, .. } = &observation {
+        (archiver.has_answered, archiver.defects) = (true, report.defects);
+    }
     // Version 0.1 refuses `--archive`. If the tag names no version, the image first has to run an archiver.
-    let has_proof = matches!(observation, Observation::Answered { .. })
-        || saves.is_some_and(|saves| saves_bases_with(saves, &image));
+    let has_proof =
+        archiver.has_answered || saves.is_some_and(|saves| saves_bases_with(saves, &image));
     archiver.archive = knows_archives(&image).unwrap_or(has_proof).then(|| location(schedule));
     let old = schedule.status.as_ref().and_then(|status| status.continuous.as_ref());
     let names = (archive_name(schedule), location(schedule));
@@ -112,7 +132,7 @@ fn runs(pod: &PodSpec, image: &Image) -> bool {
 
 async fn run(
     client: &Client,
-    schedule: &QuorateBackupSchedule,
+    schedule: &ExtendedSchedule,
     cluster: Option<&QuorateCluster>,
     holds_volume: &mut bool,
 ) -> kube::Result<Observation> {
@@ -144,14 +164,41 @@ async fn run(
         }
         return Ok(Observation::Stopped(problem));
     };
-    let desired = deployment(schedule, cluster, found.as_ref(), *holds_volume);
+    let mut desired = deployment(schedule, cluster, found.as_ref(), *holds_volume);
+    let missing_key = follow_key(client, schedule, &mut desired, found.as_ref()).await?;
     // Invalid settings must not replace a pod that works.
     let mut refused = settings_error(cluster);
     if let Some(manifest) = to_apply(json!(desired), found.as_ref()).filter(|_| refused.is_none()) {
         let params = PatchParams::apply(MANAGER).force();
         refused = refusal(api.patch(&name, &params, &Patch::Apply(manifest)).await)?;
     }
-    observe(client, schedule, &settings::image(cluster), found.as_ref(), refused).await
+    let problem = refused.map(|it| format!("its Deployment is refused: {it}")).or(missing_key);
+    observe(client, schedule, &settings::image(cluster), found.as_ref(), problem).await
+}
+
+/// Lets the archiver restart when the Secret with its key changes. Returns a problem if that Secret is missing.
+async fn follow_key(
+    client: &Client,
+    schedule: &ExtendedSchedule,
+    desired: &mut Deployment,
+    found: Option<&Deployment>,
+) -> kube::Result<Option<String>> {
+    let Some(key) = schedule.store().encryption else { return Ok(None) };
+    let namespace = schedule.namespace().unwrap_or_default();
+    let version = encryption::secret_version(client, &namespace, key).await?;
+    let problem = version.is_none().then(|| {
+        format!("the Secret {} of encryption.secretRef does not exist", key.secret_ref.name)
+    });
+    // A running archiver still has its key, and a restarted one would not.
+    let version = version.or_else(|| pod_annotation(found?, KEY_VERSION).cloned());
+    let metadata = desired.spec.template.metadata.get_or_insert_default();
+    let annotations = metadata.annotations.get_or_insert_default();
+    annotations.extend(version.map(|version| (KEY_VERSION.to_owned(), version)));
+    Ok(problem)
+}
+
+fn pod_annotation<'a>(deployment: &'a Deployment, key: &str) -> Option<&'a String> {
+    deployment.spec.template.metadata.as_ref()?.annotations.as_ref()?.get(key)
 }
 
 /// Returns why a cluster can have no archiver.
@@ -173,23 +220,24 @@ fn obstacle(cluster: &QuorateCluster, access: Access) -> Option<String> {
 }
 
 fn deployment(
-    schedule: &QuorateBackupSchedule,
+    schedule: &ExtendedSchedule,
     cluster: &QuorateCluster,
     found: Option<&Deployment>,
     holds_volume: bool,
 ) -> Deployment {
     let target = &schedule.spec.target;
-    let mut args = vec![
-        "follow".to_owned(),
-        location(schedule),
-        format!("--listen=$({ADDRESS}):{ARCHIVER_PORT}"),
-    ];
+    let mut args = vec!["follow".to_owned(), location(schedule)];
     let interval = schedule.spec.continuous.as_ref().and_then(|it| it.interval.as_ref());
     args.extend(interval.map(|interval| format!("--interval={interval}")));
-    let mut job = job::following(cluster, target, args, scratch_mib(cluster, found));
+    let mut job = job::following(cluster, schedule.store(), args, scratch_mib(cluster, found));
+    job::args_of(&mut job).insert(3, format!("--listen=$({ADDRESS}):{ARCHIVER_PORT}"));
     if holds_volume {
         volume::share(&mut job, target);
+    } else {
+        leave_failed_node(job::pod_of(&mut job));
     }
+    let is_read_only = needs_read_only_root(schedule, found);
+    make_evictable(&mut job, cluster, is_read_only);
     let pod = job::pod_of(&mut job);
     pod.restart_policy = Some("Always".to_owned());
     let port = ContainerPort {
@@ -212,43 +260,108 @@ fn deployment(
     template.metadata.get_or_insert_default().labels.get_or_insert_default().extend(labels.clone());
     let mut metadata = owned_by(schedule, &name(schedule));
     metadata.labels = Some(labels.clone());
+    metadata.annotations =
+        is_read_only.then(|| [(READ_ONLY_ROOT.to_owned(), "true".to_owned())].into());
     let spec = DeploymentSpec {
         replicas: Some(1),
         revision_history_limit: Some(0),
         selector: LabelSelector { match_labels: Some(labels), match_expressions: None },
-        // The old pod uploads its last chunk before the new pod continues the archive.
-        strategy: Some(DeploymentStrategy {
-            type_: Some("Recreate".to_owned()),
-            rolling_update: None,
-        }),
+        strategy: Some(strategy(holds_volume)),
         template,
         ..Default::default()
     };
     Deployment { metadata, spec, status: None }
 }
 
+/// `Recreate` waits until the old pod is gone, which a pod on a dead node never is. Two archivers may share an archive,
+/// so only a volume of one node needs that wait.
+///
+/// Either strategy stops the old pod first. So an archiver without a key does not go on while its successor cannot start.
+fn strategy(holds_volume: bool) -> DeploymentStrategy {
+    let rolling_update = (!holds_volume).then_some(RollingUpdateDeployment {
+        max_surge: Some(IntOrString::Int(0)),
+        max_unavailable: Some(IntOrString::Int(1)),
+    });
+    let type_ = if holds_volume { "Recreate" } else { "RollingUpdate" };
+    DeploymentStrategy { type_: Some(type_.to_owned()), rolling_update }
+}
+
+/// Shortens the stay on a failed node, unless a toleration of the user covers the taint.
+fn leave_failed_node(pod: &mut PodSpec) {
+    let tolerations = pod.tolerations.get_or_insert_default();
+    for taint in ["node.kubernetes.io/not-ready", "node.kubernetes.io/unreachable"] {
+        // An empty key or effect matches every taint.
+        let matches = |field: &Option<String>, value: &str| {
+            field.as_ref().is_none_or(|field| field.is_empty() || field == value)
+        };
+        if !tolerations.iter().any(|it| matches(&it.key, taint) && matches(&it.effect, "NoExecute"))
+        {
+            tolerations.push(Toleration {
+                key: Some(taint.to_owned()),
+                operator: Some("Exists".to_owned()),
+                effect: Some("NoExecute".to_owned()),
+                toleration_seconds: Some(NODE_PATIENCE_S),
+                value: None,
+            });
+        }
+    }
+}
+
+/// Stages bases in the image's own `/tmp`, because `kubectl drain` refuses a pod with an `emptyDir`.
+///
+/// The root file system is writable then, but only root may change the binaries. If the user or a policy demands that it
+/// is read-only, the `emptyDir` stays, and at least the cluster autoscaler may evict the pod.
+fn make_evictable(job: &mut JobSpec, cluster: &QuorateCluster, is_read_only: bool) {
+    let added = settings::of_job(cluster, None).pod_template;
+    if settings::has_scratch_volume(&added) {
+        return;
+    }
+    let demand = added.container_security_context.and_then(|it| it.read_only_root_filesystem);
+    if demand.unwrap_or(is_read_only) {
+        let key = "cluster-autoscaler.kubernetes.io/safe-to-evict-local-volumes".to_owned();
+        let annotations =
+            job.template.metadata.get_or_insert_default().annotations.get_or_insert_default();
+        annotations.entry(key).or_insert_with(|| job::SCRATCH_VOLUME.to_owned());
+        return;
+    }
+    let pod = job::pod_of(job);
+    pod.volumes.get_or_insert_default().retain(|volume| volume.name != job::SCRATCH_VOLUME);
+    let container = &mut pod.containers[0];
+    container
+        .volume_mounts
+        .get_or_insert_default()
+        .retain(|mount| mount.name != job::SCRATCH_VOLUME);
+    container.security_context.get_or_insert_default().read_only_root_filesystem = Some(false);
+}
+
+/// Returns whether a policy has refused a writable root file system, or has made it read-only.
+fn needs_read_only_root(schedule: &ExtendedSchedule, found: Option<&Deployment>) -> bool {
+    let reported = schedule.status.as_ref().and_then(|it| it.continuous.as_ref()?.problem.clone());
+    let mut problems = reported.into_iter().chain(found.and_then(replica_failure));
+    found.is_some_and(|found| found.annotations().contains_key(READ_ONLY_ROOT))
+        || problems.any(|text| text.to_lowercase().replace([' ', '-'], "").contains("readonly"))
+}
+
 /// Returns the space for staging a base. Each change restarts the archiver, so the space doubles and never shrinks.
 fn scratch_mib(cluster: &QuorateCluster, found: Option<&Deployment>) -> u64 {
-    let annotated =
-        || found?.spec.template.metadata.as_ref()?.annotations.as_ref()?.get(SCRATCH)?.parse().ok();
+    let annotated = || pod_annotation(found?, SCRATCH)?.parse().ok();
     settings::snapshot_mib(cluster).next_power_of_two().max(annotated().unwrap_or(0))
 }
 
 /// Asks the archiver for its status, or finds out why it does not answer.
 async fn observe(
     client: &Client,
-    schedule: &QuorateBackupSchedule,
+    schedule: &ExtendedSchedule,
     image: &Image,
     deployment: Option<&Deployment>,
-    refused: Option<String>,
+    known_problem: Option<String>,
 ) -> kube::Result<Observation> {
     let api: Api<Pod> = Api::namespaced(client.clone(), &schedule.namespace().unwrap_or_default());
     let of_schedule = format!("{ARCHIVER_LABEL}={}", schedule.name_any());
     let pods = api.list(&ListParams::default().labels(&of_schedule)).await?;
     // The pod of an earlier target or image may still run.
-    let is_current = |pod: &PodSpec| {
-        job::operand(pod, "follow") == Some(&location(schedule)) && runs(pod, image)
-    };
+    let is_current =
+        |pod: &PodSpec| job::operand(pod, "follow") == Some(location(schedule)) && runs(pod, image);
     let pod = pods
         .into_iter()
         .filter(|pod| {
@@ -258,12 +371,11 @@ async fn observe(
     let since = deployment
         .and_then(Deployment::creation_timestamp)
         .map_or_else(Timestamp::now, |time| time.0);
-    let refused = refused.map(|reason| format!("its Deployment is refused: {reason}"));
     let cause = match &pod {
         Some(pod) => match report(pod).await {
             Some(report) => {
                 let problem = report.problem.map(|text| with_remedy(text, schedule));
-                let report = Report { problem: problem.or(refused), ..report };
+                let report = Report { problem: problem.or(known_problem), ..report };
                 return Ok(Observation::Answered { report, since });
             }
             None => obstacles::of_pod(client, pod).await.or_else(|| last_exit(pod)),
@@ -271,7 +383,7 @@ async fn observe(
         None => deployment.and_then(replica_failure),
     };
     Ok(Observation::Silent {
-        cause: refused.or(cause),
+        cause: known_problem.or(cause),
         since,
         deployment: name(schedule),
         port: ARCHIVER_PORT,
@@ -279,7 +391,7 @@ async fn observe(
 }
 
 /// A pod reads its Secret only at its start, and the operator does not read the Secret at all.
-fn with_remedy(problem: String, schedule: &QuorateBackupSchedule) -> String {
+fn with_remedy(problem: String, schedule: &ExtendedSchedule) -> String {
     if !["401 Unauthorized", "403 Forbidden"].iter().any(|status| problem.contains(status)) {
         return problem;
     }
@@ -323,7 +435,7 @@ fn last_exit(pod: &Pod) -> Option<String> {
             "its image is older than version 0.2; change image or jobs.image of the cluster"
                 .to_owned()
         }
-        (_, Some(text)) => text.to_owned(),
+        (_, Some(text)) => encryption::explained(text).to_owned(),
         (_, None) => format!("exit code {}", exit.exit_code),
     })
 }
@@ -359,10 +471,13 @@ mod tests {
 
     #[test]
     fn archiver_has_the_pod_of_a_job() {
-        let (mut schedule, cluster) = (schedule("11111111-1111"), cluster("0.2.0", 1));
-        schedule.spec.continuous = serde_json::from_value(json!({"interval": "1s"})).unwrap();
+        let (mut schedule, mut cluster) = (schedule("11111111-1111"), cluster("0.2.0", 1));
+        schedule.released.spec.continuous =
+            serde_json::from_value(json!({"interval": "1s"})).unwrap();
+        let read_only = json!({"containerSecurityContext": {"readOnlyRootFilesystem": true}, "serviceAccountName": "backups"});
+        cluster.spec.jobs = serde_json::from_value(json!({"podTemplate": read_only})).unwrap();
         let template = &json!(deployment(&schedule, &cluster, None, false))["spec"]["template"];
-        let job = &json!(job::saving(&cluster, &schedule.spec.target, "file"))["template"]["spec"];
+        let job = &json!(job::saving(&cluster, schedule.store(), "file", None))["template"]["spec"];
         assert_eq!(template["metadata"]["labels"], json!({"team": "a", ARCHIVER_LABEL: "nightly"}));
         let pod = &template["spec"];
         for field in ["volumes", "securityContext", "serviceAccountName"] {
@@ -422,7 +537,7 @@ mod tests {
         let mut schedule = schedule("uid");
         let off = keep(&client, &schedule, Some(&cluster("0.2.0", 1)), None).await;
         assert_eq!((off.status, off.archive), (None, None));
-        schedule.spec.continuous = Some(Default::default());
+        schedule.released.spec.continuous = Some(Default::default());
         let proof = saving(&schedule, &cluster("proven", 1), Some("archive"));
         for (tag, saves_bases) in
             [("0.2.0", true), ("0.1.0", false), ("proven", true), ("other", false)]

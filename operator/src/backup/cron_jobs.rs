@@ -8,15 +8,17 @@ use kube::api::{ListParams, ObjectMeta, Patch, PatchParams};
 use serde_json::json;
 
 use super::apis::Apis;
+use super::archiver::Archiver;
 use super::cron::longest_gap_s;
 use super::job::{self, SCHEDULE_LABEL, VERIFIES_LABEL};
 use super::outcome::{Outcome, end_of};
-use crate::api::backup::{QuorateBackupSchedule, ScheduleSpec, Target};
+use super::volume;
+use crate::api::added::ExtendedSchedule;
+use crate::api::backup::{ScheduleSpec, Target};
 use crate::api::cluster::QuorateCluster;
-use crate::api::keys::{SETTINGS, TARGET};
+use crate::api::keys::{SETTINGS, TARGET, VERIFIES_ARCHIVE_LABEL};
 use crate::context::MANAGER;
 use crate::objects::{belongs_to, delete_exactly, is_orphan, owned_by, refusal, to_apply};
-use crate::values::hash;
 use crate::{obstacles, pods};
 
 /// The time after which a late or running Job is reported. With the interval of a schedule's reconcile, that takes less than two minutes.
@@ -24,16 +26,15 @@ pub(super) const PATIENCE_S: i64 = 60;
 
 /// Returns the CronJob that saves the cluster. Its snapshots become bases of `archive`.
 pub(super) fn saving(
-    object: &QuorateBackupSchedule,
+    object: &ExtendedSchedule,
     cluster: &QuorateCluster,
     archive: Option<&str>,
 ) -> CronJob {
     let (name, ScheduleSpec { target, schedule, .. }) = (object.name_any(), &object.spec);
-    let location = job::location(
-        target,
-        &job::file_name(&format!("{}-{}", job::JOB_NAME, job::JOB_UID), object),
-    );
-    let mut job = job::saving(cluster, target, &location);
+    let file = job::file_name(&format!("{}-{}", job::JOB_NAME, job::JOB_UID), object);
+    let mut job = job::saving(cluster, object.store(), "", None);
+    // The kubelet expands the name of the file, but not the user's text before it.
+    job::args_of(&mut job)[2] = format!("{}{file}.db", pods::literal(&job::path(target, "")));
     job::add_archive(&mut job, archive);
     let env = job::pod_of(&mut job).containers[0].env.get_or_insert_default();
     for (variable, label) in [("JOB_NAME", "job-name"), ("JOB_UID", "controller-uid")] {
@@ -55,14 +56,14 @@ pub(super) fn saving(
 
 /// Returns a CronJob of a schedule. The label is for its Jobs.
 pub(super) fn cron_job(
-    object: &QuorateBackupSchedule,
+    object: &ExtendedSchedule,
     cluster: &QuorateCluster,
     (name, schedule): (&str, &str),
     (label, value): (&str, String),
     job: JobSpec,
 ) -> CronJob {
     let (labels, target) = (Some([(label.to_owned(), value)].into()), json!(object.spec.target));
-    let settings = hash(&json!([cluster.spec.pods, cluster.spec.jobs, target]));
+    let settings = job::settings_hash(cluster, object.store());
     let annotations =
         Some([(SETTINGS.to_owned(), settings), (TARGET.to_owned(), target.to_string())].into());
     let spec = CronJobSpec {
@@ -84,19 +85,61 @@ pub(super) fn target_of(job: &Job) -> Option<Target> {
 }
 
 /// Returns whether a schedule owns a CronJob, or adopts it after a restore.
-pub(super) fn is_own(cron_job: &CronJob, object: &QuorateBackupSchedule) -> bool {
+pub(super) fn is_own(cron_job: &CronJob, object: &ExtendedSchedule) -> bool {
     let labels =
         cron_job.spec.job_template.metadata.as_ref().and_then(|metadata| metadata.labels.as_ref());
     let is_made_here = labels.is_some_and(|it| {
-        it.get(SCHEDULE_LABEL) == object.metadata.name.as_ref() || it.contains_key(VERIFIES_LABEL)
+        let names_schedule = |label| it.get(label) == object.metadata.name.as_ref();
+        names_schedule(SCHEDULE_LABEL)
+            || names_schedule(VERIFIES_ARCHIVE_LABEL)
+            || it.contains_key(VERIFIES_LABEL)
     });
     belongs_to(cron_job, &object.uid().unwrap_or_default()) || is_orphan(cron_job) && is_made_here
+}
+
+/// Sends the Jobs of a CronJob to the node of an archiver that holds their target.
+pub(super) async fn place(
+    cron_job: &mut CronJob,
+    target: &Target,
+    object: &ExtendedSchedule,
+    archiver: &Archiver,
+    apis: &Apis<'_>,
+) -> kube::Result<()> {
+    let job = cron_job.spec.job_template.spec.get_or_insert_default();
+    // The schedule's own archiver counts even while it has no pod.
+    if archiver.holds_volume && *target == object.spec.target {
+        volume::share(job, target);
+        return Ok(());
+    }
+    volume::join_archiver(
+        &apis.context.client,
+        &object.namespace().unwrap_or_default(),
+        target,
+        job,
+    )
+    .await
+}
+
+/// Keeps a CronJob, or deletes it if none is desired.
+pub(super) async fn keep(
+    object: &ExtendedSchedule,
+    desired: Option<CronJob>,
+    found: Option<&CronJob>,
+    apis: &Apis<'_>,
+) -> kube::Result<Option<String>> {
+    let Some(desired) = desired else {
+        if let Some(own) = found.filter(|found| is_own(found, object)) {
+            delete_exactly(&apis.cron_jobs, own).await?;
+        }
+        return Ok(None);
+    };
+    apply(apis, object, desired, found).await
 }
 
 /// Applies a CronJob of a schedule. Returns the problem, if there is one, such as an unknown time zone.
 pub(super) async fn apply(
     apis: &Apis<'_>,
-    object: &QuorateBackupSchedule,
+    object: &ExtendedSchedule,
     desired: CronJob,
     found: Option<&CronJob>,
 ) -> kube::Result<Option<String>> {
@@ -134,11 +177,10 @@ async fn delete_stuck_jobs(apis: &Apis<'_>, cron_job: &CronJob) -> kube::Result<
         cron_job.spec.job_template.metadata.clone().unwrap_or_default();
     let current = annotations.as_ref().and_then(|it| it.get(SETTINGS));
     // The status of a CronJob omits the Jobs that a user has started.
-    let label = if labels.is_some_and(|it| it.contains_key(SCHEDULE_LABEL)) {
-        SCHEDULE_LABEL
-    } else {
-        VERIFIES_LABEL
-    };
+    let label = [SCHEDULE_LABEL, VERIFIES_ARCHIVE_LABEL]
+        .into_iter()
+        .find(|label| labels.as_ref().is_some_and(|it| it.contains_key(*label)))
+        .unwrap_or(VERIFIES_LABEL);
     for job in apis.jobs.list(&ListParams::default().labels(label)).await? {
         if end_of(&job).is_none()
             && belongs_to(&job, &cron_job.uid().unwrap_or_default())

@@ -1,11 +1,14 @@
 //! The Jobs that save, check and delete snapshots. Pure.
 //!
 //! A Job runs `quorate snapshot ...` of the cluster's image. The operator never sees credentials: the pods take them
-//! from the Secret that the target names.
+//! from the Secret that the target names, and their key from the Secret of `encryption`.
+//!
+//! Arguments are escaped on their way into a pod, and unescaped on their way out. So all callers deal in plain text.
 
 use k8s_openapi::api::batch::v1::{Job, JobSpec};
 use k8s_openapi::api::core::v1::{
-    Container, EnvFromSource, EnvVar, PodSpec, PodTemplateSpec, SecretEnvSource, Volume,
+    Container, EnvFromSource, EnvVar, EnvVarSource, PodSpec, PodTemplateSpec, SecretEnvSource,
+    SecretKeySelector, Volume,
 };
 use kube::ResourceExt;
 use kube::api::ObjectMeta;
@@ -14,9 +17,11 @@ use serde_json::{Value, json};
 use super::settings;
 use crate::api::backup::Target;
 use crate::api::cluster::{PodSettings, QuorateCluster};
+use crate::api::encryption::{Encryption, SecretEntry, Store};
 use crate::api::keys::{CLIENT_PORT, SCRATCH};
 pub use crate::api::keys::{SCHEDULE_LABEL, VERIFIES_LABEL};
 use crate::pods;
+use crate::values::hash;
 
 /// Where a volume claim is mounted.
 const VOLUME: &str = "/backups";
@@ -28,6 +33,10 @@ pub(super) const FINISHED_SECONDS: i32 = 24 * 3600;
 /// Name of the container that runs `quorate snapshot`. A sidecar may stand before it.
 pub const CONTAINER: &str = "snapshot";
 
+/// The variable with the keys that encrypt and decrypt.
+pub(super) const KEY_VARIABLE: &str = "QUORATE_BACKUP_KEY";
+/// The `emptyDir` at `/tmp`.
+pub(super) const SCRATCH_VOLUME: &str = "quorate-tmp";
 /// Names the archive of which a snapshot is a base.
 pub(super) const ARCHIVE_FLAG: &str = "--archive=";
 
@@ -77,16 +86,35 @@ pub(crate) fn plain_endpoint(cluster: &str) -> String {
 
 fn save_from(endpoint: &str, location: &str) -> Vec<String> {
     let endpoints = format!("--endpoints={endpoint}");
-    vec!["save".into(), location.into(), endpoints, format!("--result={RESULT_FILE}")]
+    vec!["save".into(), location.into(), endpoints, result_flag()]
+}
+
+pub(super) fn result_flag() -> String {
+    format!("--result={RESULT_FILE}")
 }
 
 /// Returns a Job that saves the cluster's keys, by TLS once all members accept it.
-pub(crate) fn saving(cluster: &QuorateCluster, target: &Target, location: &str) -> JobSpec {
-    let Some(endpoint) = tls_endpoint(cluster) else {
-        return running(cluster, target, save(&cluster.name_any(), location));
+///
+/// The client Service has only members with a quorum, so the Job dials the pod of a chosen `member` directly.
+pub(crate) fn saving(
+    cluster: &QuorateCluster,
+    store: Store,
+    location: &str,
+    member: Option<&str>,
+) -> JobSpec {
+    let (name, tls) = (cluster.name_any(), tls_endpoint(cluster));
+    let endpoint = match member {
+        Some(pod) => {
+            let scheme = if tls.is_some() { "https" } else { "http" };
+            let namespace = cluster.namespace().unwrap_or_default();
+            format!("{scheme}://{pod}.{name}-peers.{namespace}.svc:{CLIENT_PORT}")
+        }
+        None => tls.cloned().unwrap_or_else(|| plain_endpoint(&name)),
     };
-    let mut job = running(cluster, target, save_from(endpoint, location));
-    pods::mount_root(pod_of(&mut job), &cluster.name_any());
+    let mut job = running(cluster, store, save_from(&endpoint, location), 1);
+    if tls.is_some() {
+        pods::mount_root(pod_of(&mut job), &name);
+    }
     job
 }
 
@@ -97,18 +125,18 @@ fn tls_endpoint(cluster: &QuorateCluster) -> Option<&String> {
 /// Returns a Job with the pod of an archiver, which dials the cluster as [`saving`] does.
 pub(super) fn following(
     cluster: &QuorateCluster,
-    target: &Target,
+    store: Store,
     mut args: Vec<String>,
     scratch_mib: u64,
 ) -> JobSpec {
     let (name, tls) = (cluster.name_any(), tls_endpoint(cluster));
     args.push(format!("--endpoints={}", tls.cloned().unwrap_or_else(|| plain_endpoint(&name))));
-    let scratch_mib = target.volume_claim.is_none().then_some(scratch_mib);
+    let scratch_mib = store.needs_scratch().then_some(scratch_mib);
     let mut settings = settings::of_job(cluster, scratch_mib);
     if let Some(mib) = scratch_mib.filter(|_| settings != settings::of_job(cluster, None)) {
         settings.pod_template.annotations.insert(SCRATCH.to_owned(), mib.to_string());
     }
-    let mut job = build(settings, target, args);
+    let mut job = build(settings, store, args);
     if tls.is_some() {
         pods::mount_root(pod_of(&mut job), &name);
     }
@@ -117,8 +145,20 @@ pub(super) fn following(
 
 /// Lets a Job that saves or deletes a snapshot also update the bases of an archive.
 pub(super) fn add_archive(job: &mut JobSpec, archive: Option<&str>) {
-    let args = pod_of(job).containers[0].args.get_or_insert_default();
-    args.extend(archive.map(|archive| format!("{ARCHIVE_FLAG}{archive}")));
+    args_of(job).extend(archive.map(|archive| pods::literal(&format!("{ARCHIVE_FLAG}{archive}"))));
+}
+
+/// Returns the arguments in their escaped form, in which the kubelet expands variables.
+pub(super) fn args_of(job: &mut JobSpec) -> &mut Vec<String> {
+    pod_of(job).containers[0].args.get_or_insert_default()
+}
+
+/// Returns a hash of the user's settings that shape a Job.
+pub(super) fn settings_hash(cluster: &QuorateCluster, store: Store) -> String {
+    let mut settings =
+        vec![json!(cluster.spec.pods), json!(cluster.spec.jobs), json!(store.target)];
+    settings.extend(store.encryption.map(|key| json!(key)));
+    hash(&settings.into())
 }
 
 pub(super) fn container(pod: &PodSpec) -> Option<&Container> {
@@ -126,28 +166,43 @@ pub(super) fn container(pod: &PodSpec) -> Option<&Container> {
 }
 
 /// Returns the value of a flag, whose name ends with `=`.
-pub(super) fn flag<'a>(pod: &'a PodSpec, name: &str) -> Option<&'a str> {
-    container(pod)?.args.as_ref()?.iter().find_map(|arg| arg.strip_prefix(name))
+pub(super) fn flag(pod: &PodSpec, name: &str) -> Option<String> {
+    let value = container(pod)?.args.as_ref()?.iter().find_map(|arg| arg.strip_prefix(name))?;
+    Some(pods::expanded(value, &[]))
 }
 
 /// Returns the argument after a subcommand.
-pub(super) fn operand<'a>(pod: &'a PodSpec, subcommand: &str) -> Option<&'a String> {
+pub(super) fn operand(pod: &PodSpec, subcommand: &str) -> Option<String> {
+    Some(pods::expanded(escaped_operand(pod, subcommand)?, &[]))
+}
+
+fn escaped_operand<'a>(pod: &'a PodSpec, subcommand: &str) -> Option<&'a String> {
     container(pod)?.args.as_ref()?.iter().skip_while(|arg| *arg != subcommand).nth(1)
 }
 
 /// Returns the URL that the pod of a Job or an archiver dials.
-pub(crate) fn endpoint(pod: &PodSpec) -> Option<&str> {
+pub(crate) fn endpoint(pod: &PodSpec) -> Option<String> {
     flag(pod, "--endpoints=")
 }
 
 /// Returns the location to which a Job saves.
 pub fn saved_to(job: &Job) -> Option<String> {
-    let location = operand(job.spec.as_ref()?.template.spec.as_ref()?, "save")?;
-    Some(
-        location
-            .replace(JOB_NAME, &job.name_any())
-            .replace(JOB_UID, &job.uid().unwrap_or_default()),
-    )
+    let location = escaped_operand(job.spec.as_ref()?.template.spec.as_ref()?, "save")?;
+    let (name, uid) = (job.name_any(), job.uid().unwrap_or_default());
+    Some(pods::expanded(location, &[(JOB_NAME, &name), (JOB_UID, &uid)]))
+}
+
+/// Returns the key with which a Job encrypts.
+pub(crate) fn encryption_of(job: &Job) -> Option<Encryption> {
+    let variables = container(job.spec.as_ref()?.template.spec.as_ref()?)?.env.as_ref()?;
+    let variable = variables.iter().find(|variable| variable.name == KEY_VARIABLE)?;
+    let SecretKeySelector { name, key, .. } = variable.value_from.clone()?.secret_key_ref?;
+    Some(Encryption { secret_ref: SecretEntry { name, key } })
+}
+
+/// Returns whether the last words of `verify` say that it has read an archive and found defects.
+pub(super) fn names_defects(last_words: &str) -> bool {
+    last_words.contains("its defects")
 }
 
 /// Returns the arguments that read the whole snapshot at `location`.
@@ -159,15 +214,24 @@ pub fn delete(location: &str) -> Vec<String> {
     vec!["delete".into(), location.into()]
 }
 
-/// Returns the spec of a Job that runs `quorate snapshot` with these arguments.
+/// Returns the spec of a Job that runs `quorate snapshot` with these arguments. The kubelet expands their variables.
 pub fn spec(cluster: &QuorateCluster, target: &Target, args: Vec<String>) -> Value {
-    json!(running(cluster, target, args))
+    let snapshots = args.first().is_some_and(|command| command != "delete").into();
+    let mut job = running(cluster, Store::plain(target), args.clone(), snapshots);
+    args_of(&mut job).splice(1.., args);
+    json!(job)
 }
 
-pub(crate) fn running(cluster: &QuorateCluster, target: &Target, args: Vec<String>) -> JobSpec {
-    let stages =
-        target.volume_claim.is_none() && args.first().is_some_and(|command| command != "delete");
-    build(settings::of_job(cluster, stages.then(|| settings::snapshot_mib(cluster))), target, args)
+/// Returns a Job that runs `quorate snapshot`, and that can stage this number of snapshots at once.
+pub(crate) fn running(
+    cluster: &QuorateCluster,
+    store: Store,
+    args: Vec<String>,
+    snapshots: u64,
+) -> JobSpec {
+    let stages = store.needs_scratch() && snapshots > 0;
+    let scratch_mib = stages.then(|| snapshots * settings::snapshot_mib(cluster));
+    build(settings::of_job(cluster, scratch_mib), store, args)
 }
 
 /// Returns a Job that restores. The size of the snapshot is unknown, but its data must fit the quota and the PVC.
@@ -175,27 +239,37 @@ pub(crate) fn running(cluster: &QuorateCluster, target: &Target, args: Vec<Strin
 /// The Job downloads to the member's `volume` if that has ample space.
 pub(crate) fn restoring(
     cluster: &QuorateCluster,
-    target: &Target,
+    store: Store,
     args: Vec<String>,
     volume: &str,
 ) -> JobSpec {
     let [claim_mib, quota_mib] =
         [&cluster.spec.storage.size, &cluster.spec.config.quota_bytes].map(settings::mib);
-    let (downloads, is_ample) = (target.volume_claim.is_none(), claim_mib >= 3 * quota_mib);
+    let (downloads, is_ample) = (store.needs_scratch(), claim_mib >= 3 * quota_mib);
     let mut settings =
         settings::of_restore(cluster, (downloads && !is_ample).then_some(claim_mib.min(quota_mib)));
     if downloads && is_ample && !settings::has_scratch_volume(&settings.pod_template) {
         settings.pod_template.env.insert(0, pods::variable("TMPDIR", volume));
     }
-    build(settings, target, args)
+    build(settings, store, args)
 }
 
 pub(crate) fn pod_of(job: &mut JobSpec) -> &mut PodSpec {
     job.template.spec.get_or_insert_default()
 }
 
-fn build(mut settings: PodSettings, target: &Target, args: Vec<String>) -> JobSpec {
+fn build(mut settings: PodSettings, store: Store, mut args: Vec<String>) -> JobSpec {
+    let target = store.target;
     let (mut env, secret) = access(target);
+    let writes = args.first().is_some_and(|command| command == "save" || command == "follow");
+    if let Some(key) = store.encryption {
+        env.push(key_variable(key));
+        // An image that would ignore the variable exits at this flag.
+        args.push("--encrypt".to_owned());
+    } else if writes && secret.is_some() {
+        // This hides a key in the target's Secret. Some images would use that key, and no record would name it.
+        env.push(pods::variable(KEY_VARIABLE, ""));
+    }
     if target.volume_claim.is_some() && args.first().is_some_and(|command| command == "save") {
         // A restore Job may have another UID. An older image would refuse a flag, but ignores a variable.
         env.push(pods::variable("SNAPSHOT_READABLE_BY_ALL", "true"));
@@ -204,11 +278,11 @@ fn build(mut settings: PodSettings, target: &Target, args: Vec<String>) -> JobSp
     added.env = settings::merged(std::mem::take(&mut added.env), env, |variable| &variable.name);
     if !settings::has_scratch_volume(added) {
         added.volumes.push(Volume {
-            name: "quorate-tmp".to_owned(),
+            name: SCRATCH_VOLUME.to_owned(),
             empty_dir: Some(Default::default()),
             ..Default::default()
         });
-        added.volume_mounts.push(pods::mount("quorate-tmp", "/tmp"));
+        added.volume_mounts.push(pods::mount(SCRATCH_VOLUME, "/tmp"));
     }
     let (labels, annotations) =
         (Some(pods::labels(added).collect()), Some(added.annotations.clone()));
@@ -216,6 +290,7 @@ fn build(mut settings: PodSettings, target: &Target, args: Vec<String>) -> JobSp
         secret_ref: Some(SecretEnvSource { name: name.to_owned(), optional: None }),
         ..Default::default()
     });
+    let args = args.iter().map(|arg| pods::literal(arg));
     let container = Container {
         name: CONTAINER.to_owned(),
         args: Some(std::iter::once("snapshot".to_owned()).chain(args).collect()),
@@ -237,6 +312,13 @@ fn build(mut settings: PodSettings, target: &Target, args: Vec<String>) -> JobSp
         template: PodTemplateSpec { metadata, spec: Some(pod) },
         ..Default::default()
     }
+}
+
+fn key_variable(key: &Encryption) -> EnvVar {
+    let SecretEntry { name, key } = key.secret_ref.clone();
+    let secret_key_ref = Some(SecretKeySelector { name, key, optional: None });
+    let value_from = Some(EnvVarSource { secret_key_ref, ..Default::default() });
+    EnvVar { name: KEY_VARIABLE.to_owned(), value: None, value_from }
 }
 
 /// Returns the security settings of all pods that use the cluster's image.
@@ -301,7 +383,8 @@ mod tests {
         let spec = json!({"replicas": 3, "storage": {"size": "1Gi"}});
         let cluster = QuorateCluster::new("demo", serde_json::from_value(spec).unwrap());
         let is_shared = |target: Value| {
-            let job = saving(&cluster, &serde_json::from_value(target).unwrap(), "n");
+            let target = serde_json::from_value(target).unwrap();
+            let job = saving(&cluster, Store::plain(&target), "n", None);
             json!(job).to_string().contains(r#"{"name":"SNAPSHOT_READABLE_BY_ALL","value":"true"}"#)
         };
         assert!(is_shared(json!({"volumeClaim": {"name": "c"}})));

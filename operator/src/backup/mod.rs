@@ -3,7 +3,8 @@
 //! ```text
 //! QuorateBackup           -> Job, which saves the snapshot; its result becomes the status of the backup
 //! QuorateBackupSchedule   -> CronJob, whose Jobs do the same; each Job gets a QuorateBackup as its record
-//!                         -> CronJob that verifies the newest backup
+//!                         -> Job that checks the target
+//!                         -> CronJobs that verify the newest backup and the archive
 //!                         -> Jobs that delete backups beyond the retention
 //!                         -> Deployment of the archiver, which uploads every change between the backups
 //! ```
@@ -12,14 +13,20 @@
 
 mod apis;
 pub(crate) mod archiver;
+mod check;
 mod cron;
 mod cron_jobs;
+pub(crate) mod encryption;
+mod health;
 pub mod job;
 mod outcome;
 mod retention;
 mod schedule;
 mod settings;
 mod state;
+#[cfg(test)]
+mod tests;
+mod verification;
 pub(crate) mod volume;
 mod window;
 
@@ -38,7 +45,10 @@ use serde::Deserialize;
 use serde_json::json;
 
 use self::job::SCHEDULE_LABEL;
-use self::state::{is_complete, is_finished, is_inherited, obstacle, settings_error};
+use self::outcome::one_line;
+use self::state::{
+    is_complete, is_finished, is_inherited, lack_of_quorum, obstacle, settings_error,
+};
 use crate::api::added::ExtendedBackup;
 use crate::api::backup::{BackupStatus, QuorateBackup};
 use crate::api::cluster::{LastBackup, QuorateCluster};
@@ -58,6 +68,7 @@ const WHILE_RUNNING: Duration = Duration::from_secs(3);
 struct Saved {
     revision: i64,
     size: String,
+    warning: Option<String>,
 }
 
 /// Starts the Job of a backup, or records how it ended.
@@ -76,6 +87,7 @@ pub async fn reconcile(
         return Ok(Action::await_change());
     }
     let jobs: Api<Job> = Api::namespaced(context.client.clone(), &namespace);
+    let mut added = old.added.clone();
     let (new, job) = if is_inherited(&object) {
         (inherited_status(&object), None)
     } else {
@@ -84,10 +96,10 @@ pub async fn reconcile(
         let job = jobs.get_opt(&name).await?;
         match is_finished(&old) {
             true => (old.released.clone(), job),
-            false => (advance(&object, job.as_ref(), &context).await?, job),
+            false => (advance(&object, job.as_ref(), &mut added.warning, &context).await?, job),
         }
     };
-    let new = Extended { released: new, added: old.added.clone() };
+    let new = Extended { released: new, added };
     let is_news = new.phase != old.phase && new.inherited.is_none();
     if is_news && is_complete(&new) {
         record(&object, &context).await?;
@@ -166,29 +178,72 @@ async fn record(object: &QuorateBackup, context: &Context) -> kube::Result<()> {
 
 /// Creates the Job of a backup, or returns why that has to wait.
 async fn start(
-    object: &QuorateBackup,
+    object: &ExtendedBackup,
     location: &str,
     context: &Context,
 ) -> kube::Result<Option<String>> {
-    let (cluster, namespace) =
-        (&object.spec.cluster_ref.name, object.namespace().unwrap_or_default());
-    let clusters: Api<QuorateCluster> = Api::namespaced(context.client.clone(), &namespace);
-    let Some(cluster) = clusters.get_opt(cluster).await? else {
-        return Ok(Some(format!("waiting for the QuorateCluster {cluster}")));
+    let Some(cluster) = cluster_of(object, context).await? else {
+        return Ok(Some(format!(
+            "waiting for the QuorateCluster {}",
+            object.spec.cluster_ref.name
+        )));
     };
-    if let Some(obstacle) = obstacle(&cluster).or_else(|| settings_error(&cluster)) {
-        return Ok(Some(obstacle));
+    let (store, member) = (object.store(), object.added.spec.member.as_deref());
+    let obstacle = obstacle(&cluster)
+        .or_else(|| settings_error(&cluster))
+        .or_else(|| encryption::obstacle(&cluster, store.encryption))
+        .or_else(|| member.map_or_else(|| lack_of_quorum(&cluster), |it| unknown(it, &cluster)));
+    if obstacle.is_some() {
+        return Ok(obstacle);
     }
-    let mut spec = job::saving(&cluster, &object.spec.target, location);
+    let namespace = object.namespace().unwrap_or_default();
+    let mut spec = job::saving(&cluster, store, location, member);
     volume::join_archiver(&context.client, &namespace, &object.spec.target, &mut spec).await?;
     let job =
         Job { metadata: owned_by(object, &object.name_any()), spec: Some(spec), status: None };
     refusal(create(&Api::namespaced(context.client.clone(), &namespace), &job).await)
 }
 
+async fn cluster_of(
+    backup: &QuorateBackup,
+    context: &Context,
+) -> kube::Result<Option<QuorateCluster>> {
+    let namespace = backup.namespace().unwrap_or_default();
+    Api::namespaced(context.client.clone(), &namespace).get_opt(&backup.spec.cluster_ref.name).await
+}
+
+/// Returns an error if a cluster has no member of this name.
+fn unknown(member: &str, cluster: &QuorateCluster) -> Option<String> {
+    let members = cluster.status.iter().flat_map(|status| &status.members);
+    let names: Vec<_> = members.map(|member| member.name.as_str()).collect();
+    (!names.contains(&member)).then(|| {
+        format!(
+            "there is no member {member}; create another backup with one of {}",
+            names.join(", ")
+        )
+    })
+}
+
+/// Puts the cause before the error of a Job that has found no member behind the client Service.
+async fn with_cause(
+    error: String,
+    backup: &ExtendedBackup,
+    context: &Context,
+) -> kube::Result<String> {
+    if backup.added.spec.member.is_some() || !error.contains("did not send a snapshot") {
+        return Ok(error);
+    }
+    Ok(match cluster_of(backup, context).await?.as_ref().and_then(lack_of_quorum) {
+        Some(cause) => one_line(&format!("{cause}: {error}")),
+        None => error,
+    })
+}
+
+/// Returns the next status of an unfinished backup. Sets `warning` if the Job has succeeded with one.
 async fn advance(
-    object: &QuorateBackup,
+    object: &ExtendedBackup,
     job: Option<&Job>,
+    warning: &mut Option<String>,
     context: &Context,
 ) -> kube::Result<BackupStatus> {
     let name = object.name_any();
@@ -222,16 +277,19 @@ async fn advance(
             format!("the Job {name} belongs to something else; give the backup another name");
         return Ok(finished(running(Some(text)), "Failed"));
     }
-    let Outcome { end, message, .. } = Outcome::of(&context.client, job).await?;
-    let Some(end) = end else {
-        // The message of a finished pod is the result, which the status gets when the Job has ended.
-        return Ok(running(message.filter(|text| parse(text).is_none())));
+    let Outcome { end, message, result, .. } = Outcome::of(&context.client, job).await?;
+    // The message of a successful pod is its result, which the status gets when the Job has ended.
+    let message = match message.filter(|_| result.is_none()) {
+        Some(error) => Some(with_cause(error, object, context).await?),
+        None => None,
     };
+    let Some(end) = end else { return Ok(running(message)) };
     let mut status = running(None);
     if end == "Complete"
-        && let Some(Saved { revision, size }) = message.as_deref().and_then(parse)
+        && let Some(saved) = result.as_deref().and_then(parse)
     {
-        (status.revision, status.size) = (Some(revision), Some(size));
+        (status.revision, status.size) = (Some(saved.revision), Some(saved.size));
+        *warning = saved.warning.as_deref().map(one_line);
     } else if end == "Failed" {
         status.message =
             Some(message.unwrap_or_else(|| "the Job failed; see its Events".to_owned()));

@@ -6,6 +6,7 @@ use k8s_openapi::jiff::{SignedDuration, Timestamp};
 use kube::api::ListParams;
 use kube::{Api, Client, ResourceExt as _};
 
+use super::encryption::explained;
 use super::job::CONTAINER;
 use crate::obstacles;
 
@@ -21,6 +22,8 @@ pub(crate) struct Outcome {
     pub(crate) message: Option<String>,
     /// Whether Kubernetes reports that it cannot create or start the pod.
     pub(crate) is_stuck: bool,
+    /// The uncut content of the `--result` file of a command that has succeeded.
+    pub(crate) result: Option<String>,
 }
 
 impl Outcome {
@@ -50,7 +53,9 @@ impl Outcome {
         };
         let is_stuck = end.is_none() && obstacle.is_some();
         let message = obstacle.or_else(|| pods.iter().rev().find_map(last_words)).or_else(of_job);
-        Ok(Self { end, is_stuck, message: message.as_deref().map(one_line) })
+        let success = pods.iter().filter_map(exit).rfind(|exit| exit.exit_code == 0);
+        let result = success.and_then(|exit| exit.message.clone());
+        Ok(Self { end, is_stuck, result, message: message.as_deref().map(one_line) })
     }
 }
 
@@ -102,6 +107,6 @@ fn last_words(pod: &Pod) -> Option<String> {
         ContainerStateTerminated { message: None, exit_code: code @ 1.., .. } => {
             Some(format!("exit code {code}"))
         }
-        exit => exit.message.clone(),
+        exit => Some(explained(exit.message.as_ref()?).to_owned()),
     }
 }

@@ -16,28 +16,47 @@ use serde_json::json;
 use super::apis::Apis;
 use super::archiver::{self, Archiver};
 use super::cron::longest_gap_s;
-use super::cron_jobs::{PATIENCE_S, apply, cron_job, is_own, saving, target_of};
-use super::job::{self, SCHEDULE_LABEL, VERIFIES_LABEL};
-use super::outcome::{Outcome, end_of};
+use super::cron_jobs::{self, PATIENCE_S, apply, is_own, place, saving, target_of};
+use super::health::Health;
+use super::job::{self, SCHEDULE_LABEL};
+use super::outcome::end_of;
+use super::retention::Pruner;
 use super::state::{
-    is_asleep, is_complete, is_finished, is_inherited, location, obstacle, settings_error,
+    is_asleep, is_complete, is_finished, is_inherited, lack_of_quorum, obstacle, settings_error,
 };
-use super::{retention, volume};
-use crate::api::added::ExtendedSchedule;
+use super::{check, encryption, retention, verification};
+use crate::api::added::{
+    AddedArchiveStatus, AddedBackupSpec, AddedScheduleStatus, ExtendedBackup, ExtendedSchedule,
+};
 use crate::api::backup::{
-    BackupSpec, QuorateBackup, QuorateBackupSchedule, ScheduleSpec, ScheduleStatus, Target,
+    BackupSpec, QuorateBackup, QuorateBackupSchedule, ScheduleSpec, ScheduleStatus,
 };
 use crate::api::cluster::QuorateCluster;
-use crate::api::extended::Extended;
+use crate::api::extended::{Added, Extended};
 use crate::api::keys::ORIGIN;
 use crate::context::Context;
 use crate::metrics::ScheduleGauges;
-use crate::objects::{create, delete_exactly, refusal};
+use crate::objects::{create, refusal};
 
 const INTERVAL: Duration = Duration::from_secs(45);
 /// Every second reconcile refreshes the recovery window.
 const WHILE_ARCHIVING: Duration = Duration::from_secs(30);
 const WHILE_FAILING: Duration = Duration::from_secs(10);
+
+type Status = Extended<ScheduleStatus, AddedScheduleStatus>;
+
+/// One reconcile of a schedule. Its findings stay if a later request fails.
+struct Pass<'a> {
+    object: &'a ExtendedSchedule,
+    apis: &'a Apis<'a>,
+    /// Begins as the old status.
+    status: Status,
+    health: Health,
+    /// The CronJob that verifies the newest backup.
+    verifies: Option<CronJob>,
+    /// Whether the cluster is about to start or to stop serving, which no watch reports.
+    is_changing: bool,
+}
 
 /// Keeps the CronJobs of a schedule, records finished backups, and deletes old ones.
 ///
@@ -61,36 +80,37 @@ pub async fn reconcile(
         jobs: Api::namespaced(context.client.clone(), &namespace),
         backups: Api::namespaced(context.client.clone(), &namespace),
     };
-    let clusters: Api<QuorateCluster> = Api::namespaced(context.client.clone(), &namespace);
-    let (old, mut is_suspended) = (object.extended_status(), object.spec.suspend);
-    let (mut verifies, mut is_changing) = (None, false);
-    let kept = async {
-        verifies = apis.cron_jobs.get_opt(&format!("{name}-verify")).await?;
-        let cluster = clusters.get_opt(&object.spec.cluster_ref.name).await?;
-        is_suspended |= cluster.as_ref().is_some_and(is_asleep);
-        // No watch reports when the cluster starts or stops to serve.
-        is_changing = cluster.as_ref().is_some_and(|it| it.spec.hibernated == has(it, "Available"));
-        keep(&object, cluster.as_ref(), verifies.clone(), &apis).await
+    let old = object.extended_status();
+    let mut pass = Pass {
+        object: &object,
+        apis: &apis,
+        status: old.clone(),
+        health: Health::default(),
+        verifies: None,
+        is_changing: false,
     };
-    let (mut new, remark) = kept.await.unwrap_or_else(|error| {
-        let message = Some(format!("the operator cannot keep this schedule: {error}"));
-        (ScheduleStatus { message, ..old.released.clone() }, None)
-    });
-    gauges(&object, &new, verifies.as_ref(), is_suspended).export(&namespace, &name);
-    let problem = new.message.clone();
-    new.message = new.message.or(remark);
-    let new = Extended { released: new, added: old.added.clone() };
-    if object.status.is_none() || new != old {
+    if let Err(error) = pass.keep().await {
+        let problem = format!("the operator cannot keep this schedule: {error}");
+        pass.health.fail("OperatorFails", Some(problem));
+    }
+
+    // Report.
+    let Pass { status: mut new, health, verifies, is_changing, .. } = pass;
+    let (problem, generation) = (health.problem(), object.metadata.generation);
+    gauges(&object, &new, verifies.as_ref(), &health).export(&namespace, &name);
+    new.released.message = problem.or(health.remark.as_ref()).cloned();
+    new.added.observed_generation = generation;
+    new.added.conditions = health.conditions(&old.added.conditions, generation, Timestamp::now());
+    if new != old {
         let patch = json!({"status": new});
         schedules.patch_status(&name, &PatchParams::default(), &Patch::Merge(&patch)).await?;
-        if let Some(message) = problem.clone().filter(|_| problem != old.message) {
-            context.publish(&object, EventType::Warning, "ScheduleFails", message).await;
+        if let Some(message) = problem.filter(|_| problem != old.message.as_ref()) {
+            context.publish(&object, EventType::Warning, "ScheduleFails", message.clone()).await;
         }
     }
     Ok(Action::requeue(
         match new.released.continuous.filter(|archive| archive.lag_seconds.is_some()) {
-            _ if problem.is_some() || is_changing => WHILE_FAILING,
-            Some(archive) if archive.to.is_none() => WHILE_FAILING,
+            _ if problem.is_some() || is_changing || !health.is_ready() => WHILE_FAILING,
             Some(_) => WHILE_ARCHIVING,
             None => INTERVAL,
         },
@@ -103,9 +123,9 @@ fn has(cluster: &QuorateCluster, condition: &str) -> bool {
 
 fn gauges(
     object: &QuorateBackupSchedule,
-    status: &ScheduleStatus,
+    status: &Status,
     verifies: Option<&CronJob>,
-    is_suspended: bool,
+    health: &Health,
 ) -> ScheduleGauges {
     let seconds = |time: &Option<Time>| Some(time.as_ref().map_or(0, |time| time.0.as_second()));
     let verify = object.spec.verify.as_ref();
@@ -121,113 +141,221 @@ fn gauges(
         last_verified: verify.filter(|_| was_due).and(seconds(&status.last_verified)),
         interval: longest_gap_s(&object.spec.schedule),
         verify_interval,
-        suspended: Some(is_suspended.into()),
-        failing: Some(status.message.is_some().into()),
+        suspended: Some(health.is_suspended.into()),
+        failing: Some(health.problem().is_some().into()),
         archive_lag: status.continuous.as_ref().and_then(|archive| archive.lag_seconds),
+        archive_defects: status.added.continuous.as_ref().map(defects),
     }
 }
 
-/// Returns the status with the first problem, and a remark to show if there is no problem.
-async fn keep(
-    object: &QuorateBackupSchedule,
-    cluster: Option<&QuorateCluster>,
-    verifies: Option<CronJob>,
-    apis: &Apis<'_>,
-) -> kube::Result<(ScheduleStatus, Option<String>)> {
-    let (name, kept) = (object.name_any(), object.spec.retention.keep_last as usize);
-    let saves = apis.cron_jobs.get_opt(&name).await?;
-    let (jobs, mut backups, mut problem) = records(object, apis).await?;
-    retention::delete_jobs(&jobs, &backups, apis).await?;
-    // An inherited backup is neither deleted, nor a success of this cluster.
-    backups.retain(|backup| !is_inherited(backup));
-    let unverified = record_verifications(&mut backups, apis).await?;
-    let complete = |backup: &&QuorateBackup| backup.status.as_ref().is_some_and(is_complete);
-    let (newest, mut remark) = (backups.iter().find(complete), None);
-    let usable = usable(object, cluster, saves.as_ref());
-    let archiver =
-        archiver::keep(&apis.context.client, object, usable.clone().ok(), saves.as_ref()).await;
-    match usable {
-        Ok(cluster) => {
-            let mut desired = saving(object, cluster, archiver.archive.as_deref());
-            place(&mut desired, &object.spec.target, object, &archiver, apis).await?;
-            let checks = verifying(object, cluster, newest, &archiver, apis).await?;
-            let problems = [
-                settings_error(cluster),
-                apply(apis, object, desired, saves.as_ref()).await?,
-                problem,
-                failed_save(&backups),
-                failed_verification(&backups).or(unverified),
-                keep_verification(object, checks, verifies.as_ref(), apis).await?,
-                retention::prune(&backups, kept, cluster, apis).await?,
-                archiver.status.as_ref().and_then(|status| status.problem.clone()),
-            ];
-            (problem, remark) = (problems.into_iter().flatten().next(), slow_save(&jobs, cluster));
+/// An archiver of version 0.2 counts no defects, and a stopped one counts no new ones. So a verification counts too.
+pub(super) fn defects(archive: &AddedArchiveStatus) -> i64 {
+    let is_defective = archive.verification.as_ref().is_some_and(verification::has_found_defects);
+    archive.defects.unwrap_or(0).max(is_defective.into())
+}
+
+impl Pass<'_> {
+    async fn keep(&mut self) -> kube::Result<()> {
+        let Self { object, apis, .. } = *self;
+        let client = &apis.context.client;
+
+        // Observe.
+        self.health.is_suspended = object.spec.suspend;
+        self.verifies = apis.cron_jobs.get_opt(&verification::backup_name(object)).await?;
+        let clusters = Api::namespaced(client.clone(), &object.namespace().unwrap_or_default());
+        let cluster = clusters.get_opt(&object.spec.cluster_ref.name).await?;
+        let cluster: Option<&QuorateCluster> = cluster.as_ref();
+        self.health.is_suspended |= cluster.is_some_and(is_asleep);
+        self.is_changing = cluster.is_some_and(|it| it.spec.hibernated == has(it, "Available"));
+        let saves = apis.cron_jobs.get_opt(&object.name_any()).await?;
+
+        // Record the results of Jobs.
+        let (jobs, mut backups, unrecorded) = records(object, apis).await?;
+        retention::delete_jobs(&jobs, &backups, apis).await?;
+        // An inherited backup is neither deleted, nor a success of this cluster.
+        backups.retain(|backup| !is_inherited(backup));
+        let unverified = verification::record_of_backups(&mut backups, apis).await?;
+        self.count(&backups);
+
+        // Keep the archiver, the CronJobs and the retention.
+        let usable = usable(object, cluster, saves.as_ref());
+        let archiver = archiver::keep(client, object, usable.clone().ok(), saves.as_ref()).await;
+        self.record_archive(&archiver);
+        let cluster = match usable {
+            Ok(cluster) => cluster,
+            Err(cause) => return self.suspend(cause, cluster, saves).await,
+        };
+        let mut desired = saving(object, cluster, archiver.archive.as_deref());
+        place(&mut desired, &object.spec.target, object, &archiver, apis).await?;
+        self.health.fail("SpecRefused", settings_error(cluster));
+        self.health.fail("CronJobFails", apply(apis, object, desired, saves.as_ref()).await?);
+        self.health.warn(unrecorded);
+        self.health.warn(failed_save(&backups));
+        self.check_target(cluster, &backups).await?;
+        self.health.warn(verification::failure_of_backups(&backups).or(unverified));
+        let newest = complete(&backups).next();
+        let checks = verification::of_backup(object, cluster, newest, &archiver, apis).await?;
+        self.health.warn(cron_jobs::keep(object, checks, self.verifies.as_ref(), apis).await?);
+        self.prune(cluster, &backups).await?;
+        self.health.warn(newest.and_then(warning_of_save));
+        self.report_archiver();
+        self.verify_archive(cluster, &archiver).await?;
+        self.health.remark = slow_save(&jobs, cluster);
+        Ok(())
+    }
+
+    fn count(&mut self, backups: &[ExtendedBackup]) {
+        let kept = complete(backups).count().min(self.object.spec.retention.keep_last as usize);
+        let verified = backups.iter().filter_map(|backup| backup.status.as_ref()?.verified.clone());
+        let status = &mut self.status.released;
+        status.last_success = complete(backups).next().and_then(|it| retention::started(it));
+        status.last_verified = verified.max();
+        status.kept = i32::try_from(kept).unwrap_or(i32::MAX);
+    }
+
+    /// Takes over the archiver's figures. Another archive begins without defects.
+    fn record_archive(&mut self, archiver: &Archiver) {
+        let Extended { released, added } = &mut self.status;
+        let is_same = released.continuous.as_ref().map(|old| &old.location)
+            == archiver.status.as_ref().map(|new| &new.location);
+        let mut known = added.continuous.take().filter(|_| is_same).unwrap_or_default();
+        if archiver.has_answered {
+            known.defects = archiver.defects;
         }
-        Err(cause) => {
-            for cron_job in [saves, verifies].into_iter().flatten() {
-                if is_own(&cron_job, object) && cron_job.spec.suspend != Some(true) {
-                    let patch =
-                        json!({"metadata": {"uid": cron_job.uid()}, "spec": {"suspend": true}});
-                    apis.cron_jobs
-                        .patch(&cron_job.name_any(), &PatchParams::default(), &Patch::Merge(patch))
-                        .await?;
-                }
+        known.verification.take_if(|_| self.object.spec.verify.is_none());
+        added.continuous = archiver.status.as_ref().map(|_| known);
+        released.continuous.clone_from(&archiver.status);
+    }
+
+    /// Stops the CronJobs, which would otherwise go on with their former settings.
+    async fn suspend(
+        &mut self,
+        cause: Suspension,
+        cluster: Option<&QuorateCluster>,
+        saves: Option<CronJob>,
+    ) -> kube::Result<()> {
+        let api = &self.apis.cron_jobs;
+        let of_archive = api.get_opt(&verification::archive_name(self.object)).await?;
+        for cron_job in [saves, self.verifies.clone(), of_archive].into_iter().flatten() {
+            if is_own(&cron_job, self.object) && cron_job.spec.suspend != Some(true) {
+                let patch = json!({"metadata": {"uid": cron_job.uid()}, "spec": {"suspend": true}});
+                api.patch(&cron_job.name_any(), &PatchParams::default(), &Patch::Merge(patch))
+                    .await?;
             }
-            let is_intended = cluster.is_some_and(|it| is_asleep(it) || !has(it, "Degraded"));
-            *(if is_intended { &mut remark } else { &mut problem }) =
-                Some(format!("suspended: {cause}"));
+        }
+        let is_intended = cluster.is_some_and(|it| is_asleep(it) || !has(it, "Degraded"));
+        match cause {
+            Suspension::Key(cause) => {
+                self.health.fail("SpecRefused", Some(format!("suspended: {cause}")));
+            }
+            Suspension::Cluster(cause) if is_intended => {
+                self.health.wait("WaitingForCluster", &cause);
+                self.health.remark = Some(format!("suspended: {cause}"));
+            }
+            Suspension::Cluster(cause) => {
+                self.health.fail("WaitingForCluster", Some(format!("suspended: {cause}")));
+            }
+        }
+        Ok(())
+    }
+
+    async fn check_target(
+        &mut self,
+        cluster: &QuorateCluster,
+        backups: &[ExtendedBackup],
+    ) -> kube::Result<()> {
+        if self.object.spec.suspend {
+            return Ok(());
+        }
+        let check = check::keep(self.object, cluster, backups, self.apis).await?;
+        let problem = check.problem.as_ref().map(|it| format!("the target cannot be used: {it}"));
+        self.health.fail("TargetFails", problem);
+        if !check.passed {
+            self.health.wait("CheckingTarget", "a Job checks the target");
+        }
+        self.status.added.target_check = Some(check);
+        Ok(())
+    }
+
+    async fn prune(
+        &mut self,
+        cluster: &QuorateCluster,
+        backups: &[ExtendedBackup],
+    ) -> kube::Result<()> {
+        let AddedScheduleStatus { continuous, retention_warning, .. } = &mut self.status.added;
+        let counts_defects = continuous.as_ref().is_some_and(|it| it.defects.is_some());
+        let pruner = Pruner { schedule: self.object, cluster, counts_defects, apis: self.apis };
+        self.health.warn(pruner.prune(backups, retention_warning).await?);
+        self.health.warn(retention_warning.clone());
+        Ok(())
+    }
+
+    fn report_archiver(&mut self) {
+        let Some(archive) = &self.status.released.continuous else { return };
+        // The archiver goes on after a defect, and reports it until retention deletes the object.
+        let has_defects =
+            self.status.added.continuous.as_ref().is_some_and(|it| it.defects > Some(0));
+        let is_current = archive.lag_seconds.is_some_and(|lag_s| lag_s <= PATIENCE_S);
+        if has_defects && is_current {
+            self.health.warn(archive.problem.clone());
+        } else {
+            self.health.fail("ArchiverFails", archive.problem.clone());
+        }
+        if archive.to.is_none() {
+            self.health.wait("ArchiverStarting", "the archive has no restorable second yet");
         }
     }
-    let status = ScheduleStatus {
-        last_success: newest.and_then(retention::started),
-        last_verified: backups
-            .iter()
-            .filter_map(|backup| backup.status.as_ref()?.verified.clone())
-            .max(),
-        kept: i32::try_from(backups.iter().filter(complete).count().min(kept)).unwrap_or(i32::MAX),
-        continuous: archiver.status,
-        message: problem,
-    };
-    Ok((status, remark))
+
+    async fn verify_archive(
+        &mut self,
+        cluster: &QuorateCluster,
+        archiver: &Archiver,
+    ) -> kube::Result<()> {
+        let Self { object, apis, .. } = *self;
+        self.health.warn(verification::keep_for_archive(object, cluster, archiver, apis).await?);
+        let archive = archiver.archive.as_ref().filter(|_| object.spec.verify.is_some());
+        if let Some((archive, added)) = archive.zip(self.status.added.continuous.as_mut()) {
+            let known = &mut added.verification;
+            let obstacle = verification::record_of_archive(object, archive, known, apis).await?;
+            self.health.warn(known.as_ref().and_then(|it| it.problem.clone()).or(obstacle));
+        }
+        Ok(())
+    }
 }
 
-/// Sends the Jobs of a CronJob to the node of an archiver that holds their target.
-async fn place(
-    cron_job: &mut CronJob,
-    target: &Target,
-    object: &QuorateBackupSchedule,
-    archiver: &Archiver,
-    apis: &Apis<'_>,
-) -> kube::Result<()> {
-    let job = cron_job.spec.job_template.spec.get_or_insert_default();
-    // The schedule's own archiver counts even while it has no pod.
-    if archiver.holds_volume && *target == object.spec.target {
-        volume::share(job, target);
-        return Ok(());
-    }
-    volume::join_archiver(
-        &apis.context.client,
-        &object.namespace().unwrap_or_default(),
-        target,
-        job,
-    )
-    .await
+fn complete(backups: &[ExtendedBackup]) -> impl Iterator<Item = &ExtendedBackup> {
+    backups.iter().filter(|backup| backup.status.as_ref().is_some_and(is_complete))
+}
+
+fn warning_of_save(backup: &ExtendedBackup) -> Option<String> {
+    let warning = backup.added.status.as_ref()?.warning.as_ref()?;
+    Some(format!("the backup {} is complete, but warns: {warning}", backup.name_any()))
+}
+
+/// The reason why the operator suspends a schedule.
+#[derive(Clone)]
+enum Suspension {
+    Cluster(String),
+    Key(String),
 }
 
 /// Returns the cluster, or why the schedule is suspended.
 fn usable<'a>(
-    object: &QuorateBackupSchedule,
+    object: &ExtendedSchedule,
     cluster: Option<&'a QuorateCluster>,
     saves: Option<&CronJob>,
-) -> Result<&'a QuorateCluster, String> {
+) -> Result<&'a QuorateCluster, Suspension> {
     let name = &object.spec.cluster_ref.name;
-    let cluster = cluster.ok_or_else(|| format!("there is no QuorateCluster {name}"))?;
+    let cluster =
+        cluster.ok_or_else(|| Suspension::Cluster(format!("there is no QuorateCluster {name}")))?;
     // A resumed CronJob starts its missed run at once.
     let resumes =
         saves.is_some_and(|found| found.spec.suspend == Some(true)) && !object.spec.suspend;
     let is_waking = resumes && !has(cluster, "Available");
     obstacle(cluster)
         .or(is_waking.then(|| format!("the cluster {name} does not serve yet")))
+        .map(Suspension::Cluster)
+        .or_else(|| encryption::obstacle(cluster, object.store().encryption).map(Suspension::Key))
         .map_or(Ok(cluster), Err)
 }
 
@@ -235,7 +363,7 @@ fn usable<'a>(
 async fn records(
     object: &QuorateBackupSchedule,
     apis: &Apis<'_>,
-) -> kube::Result<(Vec<Job>, Vec<QuorateBackup>, Option<String>)> {
+) -> kube::Result<(Vec<Job>, Vec<ExtendedBackup>, Option<String>)> {
     let of_schedule =
         ListParams::default().labels(&format!("{SCHEDULE_LABEL}={}", object.name_any()));
     let mut backups = apis.backups.list(&of_schedule).await?.items;
@@ -261,105 +389,17 @@ async fn records(
         if job::saved_to(job).is_none_or(|location| !location.ends_with(&own_file)) {
             record.annotations_mut().insert(ORIGIN.to_owned(), format!("{name}/unknown"));
         }
+        // The schedule may have another key by now.
+        let spec = AddedBackupSpec { encryption: job::encryption_of(job), member: None };
+        let record = Extended { released: record, added: Added { spec, status: None } };
         problem = problem.or(refusal(create(&apis.backups, &record).await)?);
     }
     retention::sort(&mut backups);
     Ok((jobs, backups, problem))
 }
 
-/// Returns the CronJob that verifies the newest backup, if there is something to verify.
-async fn verifying(
-    object: &QuorateBackupSchedule,
-    cluster: &QuorateCluster,
-    newest: Option<&QuorateBackup>,
-    archiver: &Archiver,
-    apis: &Apis<'_>,
-) -> kube::Result<Option<CronJob>> {
-    let (Some(verify), Some(newest)) = (&object.spec.verify, newest) else { return Ok(None) };
-    let job = job::running(cluster, &newest.spec.target, job::verify(location(newest)));
-    let (name, label) =
-        (format!("{}-verify", object.name_any()), (VERIFIES_LABEL, newest.name_any()));
-    let mut desired = cron_job(object, cluster, (&name, &verify.schedule), label, job);
-    place(&mut desired, &newest.spec.target, object, archiver, apis).await?;
-    Ok(Some(desired))
-}
-
-/// Keeps the CronJob that verifies, or deletes it if none is desired.
-async fn keep_verification(
-    object: &QuorateBackupSchedule,
-    desired: Option<CronJob>,
-    found: Option<&CronJob>,
-    apis: &Apis<'_>,
-) -> kube::Result<Option<String>> {
-    let Some(desired) = desired else {
-        if let Some(own) = found.filter(|found| is_own(found, object)) {
-            delete_exactly(&apis.cron_jobs, own).await?;
-        }
-        return Ok(None);
-    };
-    apply(apis, object, desired, found).await
-}
-
-/// Writes into each backup how its latest verification ended. Returns what holds up a running verification.
-async fn record_verifications(
-    backups: &mut [QuorateBackup],
-    apis: &Apis<'_>,
-) -> kube::Result<Option<String>> {
-    let mut jobs = apis.jobs.list(&ListParams::default().labels(VERIFIES_LABEL)).await?.items;
-    jobs.sort_by_key(Job::creation_timestamp);
-    let mut obstacle = None;
-    for backup in backups {
-        let name = backup.name_any();
-        let of_backup =
-            || jobs.iter().filter(|job| job.labels().get(VERIFIES_LABEL) == Some(&name));
-        let (Some(old), mut held) = (&backup.status, Vec::new()) else { continue };
-        let mut new = old.clone();
-        let ended = of_backup().rfind(|job| end_of(job).is_some());
-        let latest: Vec<_> =
-            ended.into_iter().chain(of_backup().filter(|job| end_of(job).is_none())).collect();
-        for job in latest {
-            // Only a successful Job has this time.
-            if let Some(time) =
-                job.status.as_ref().and_then(|status| status.completion_time.clone())
-            {
-                (new.verified, new.message) = (Some(time), None);
-                continue;
-            }
-            let Outcome { end, message, .. } = Outcome::of(&apis.context.client, job).await?;
-            match end {
-                None => {
-                    obstacle = obstacle
-                        .or(message
-                            .map(|it| format!("the backup {name} is not verified yet: {it}")))
-                }
-                Some("Complete") => {
-                    (new.verified, new.message) = (Some(Time(Timestamp::now())), None)
-                }
-                Some(_) => {
-                    let reason =
-                        message.unwrap_or_else(|| format!("see the Job {}", job.name_any()));
-                    new.message = Some(format!("the backup {name} was not verified: {reason}"));
-                }
-            }
-            // A sidecar keeps the Job running. The older Jobs go too, or their results would count again.
-            if end != end_of(job) {
-                held = of_backup().collect();
-            }
-        }
-        if new != *old {
-            let patch = Patch::Merge(json!({"status": new}));
-            apis.backups.patch_status(&name, &PatchParams::default(), &patch).await?;
-            backup.status = Some(new);
-        }
-        for job in held {
-            delete_exactly(&apis.jobs, job).await?;
-        }
-    }
-    Ok(obstacle)
-}
-
 /// Returns why a running backup is held up, or why the latest backup failed. `backups` begins with the newest.
-fn failed_save(backups: &[QuorateBackup]) -> Option<String> {
+fn failed_save(backups: &[ExtendedBackup]) -> Option<String> {
     let statuses =
         || backups.iter().filter_map(|backup| Some((backup.name_any(), backup.status.as_ref()?)));
     let mut running = statuses().filter(|(_, status)| !is_finished(status));
@@ -379,24 +419,9 @@ fn slow_save(jobs: &[Job], cluster: &QuorateCluster) -> Option<String> {
     let mut running = jobs.iter().filter(|job| end_of(job).is_none());
     let (job, since) =
         running.find_map(|job| Some((job.name_any(), job.creation_timestamp()?.0)))?;
-    let is_serving = has(cluster, "Available");
-    let cause = if is_serving {
-        format!("see `kubectl logs job/{job}`")
-    } else {
-        "the cluster has no quorum".to_owned()
-    };
+    let cause = lack_of_quorum(cluster).unwrap_or_else(|| format!("see `kubectl logs job/{job}`"));
     (Timestamp::now().duration_since(since).as_secs() > PATIENCE_S)
         .then(|| format!("the backup {job} has been running since {since}, and the next one waits for it; {cause}"))
-}
-
-/// Returns why the latest verification failed, if it did. `backups` begins with the newest.
-fn failed_verification(backups: &[QuorateBackup]) -> Option<String> {
-    let complete = backups
-        .iter()
-        .filter_map(|backup| backup.status.as_ref())
-        .filter(|status| is_complete(status));
-    let mut tried = complete.filter(|status| status.verified.is_some() || status.message.is_some());
-    tried.next()?.message.clone()
 }
 
 /// Returns the record of a backup that a Job of the schedule makes. It outlives the schedule.
@@ -419,6 +444,7 @@ pub(super) mod tests {
 
     use super::*;
     use crate::api::cluster::{Image, Snapshot};
+    use crate::api::keys::VERIFIES_LABEL;
     use crate::backup::snapshot;
 
     const TIME: &str = "2026-01-01T00:00:00Z";
@@ -427,7 +453,7 @@ pub(super) mod tests {
         json!([{"type": end, "status": "True", "reason": "", "message": "", "lastTransitionTime": TIME}])
     }
 
-    pub(in crate::backup) fn backup(name: &str, end: &str, is_verified: bool) -> QuorateBackup {
+    pub(in crate::backup) fn backup(name: &str, end: &str, is_verified: bool) -> ExtendedBackup {
         serde_json::from_value(json!({
             "apiVersion": "quorate.io/v1alpha1",
             "kind": "QuorateBackup",
@@ -438,7 +464,7 @@ pub(super) mod tests {
         .unwrap()
     }
 
-    pub(in crate::backup) fn schedule(uid: &str) -> QuorateBackupSchedule {
+    pub(in crate::backup) fn schedule(uid: &str) -> ExtendedSchedule {
         serde_json::from_value(json!({
             "apiVersion": "quorate.io/v1alpha1",
             "kind": "QuorateBackupSchedule",
@@ -453,7 +479,7 @@ pub(super) mod tests {
     }
 
     /// Returns the CronJob of a schedule.
-    fn cron(schedule: &QuorateBackupSchedule) -> CronJob {
+    fn cron(schedule: &ExtendedSchedule) -> CronJob {
         let spec = json!({"replicas": 3, "storage": {"size": "1Gi"}});
         let cluster = QuorateCluster::new("demo", serde_json::from_value(spec).unwrap());
         saving(schedule, &cluster, None)
@@ -462,7 +488,7 @@ pub(super) mod tests {
     #[test]
     fn schedule_keeps_its_objects() {
         let mut schedule = schedule("uid");
-        schedule.spec.time_zone = Some("Europe/Berlin".to_owned());
+        schedule.released.spec.time_zone = Some("Europe/Berlin".to_owned());
         crate::pinned::check("schedule", json!([cron(&schedule), record(&schedule, "nightly-7")]));
     }
 
@@ -484,7 +510,7 @@ pub(super) mod tests {
     #[test]
     fn restore_reads_the_recorded_file() {
         let file = "/backups/nightly-7-11111111.db";
-        let mut backup = backup("nightly-7", "Complete", false);
+        let mut backup = backup("nightly-7", "Complete", false).released;
         backup.status.as_mut().unwrap().location = Some(file.to_owned());
         let Snapshot { name, target } = snapshot(backup).unwrap();
         assert_eq!(job::location(&target, &name), file);
@@ -511,7 +537,7 @@ pub(super) mod tests {
             (json!({"labels": {"velero.io/restore-name": "drill"}}), true),
         ] {
             let metadata = serde_json::from_value(metadata).unwrap();
-            let record = QuorateBackup { metadata, ..backup("", "Complete", false) };
+            let record = QuorateBackup { metadata, ..backup("", "Complete", false).released };
             assert_eq!(is_inherited(&record), expected, "{:?}", record.metadata);
         }
     }
@@ -558,8 +584,8 @@ pub(super) mod tests {
             backup("2", "Complete", false),
             backup("1", "Complete", true),
         ];
-        record_verifications(&mut backups, &apis).await.unwrap();
-        let message = failed_verification(&backups).unwrap();
+        verification::record_of_backups(&mut backups, &apis).await.unwrap();
+        let message = verification::failure_of_backups(&backups).unwrap();
         assert_eq!(message, "the backup 2 was not verified: wrong hash");
     }
 }

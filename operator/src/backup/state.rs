@@ -70,6 +70,20 @@ pub(super) fn obstacle(cluster: &QuorateCluster) -> Option<String> {
     }
 }
 
+/// Returns why the client Service of a cluster has no member to save from, and the way out.
+pub(super) fn lack_of_quorum(cluster: &QuorateCluster) -> Option<String> {
+    let status = cluster.status.as_ref().filter(|status| !status.is("Available"))?;
+    let name = cluster.name_any();
+    let way_out = match status.members.iter().find(|member| member.role != "Unreachable") {
+        Some(member) => format!(
+            "to save the data of one member now, create another QuorateBackup with `member: {}` in its spec",
+            member.name
+        ),
+        None => format!("no member answers, so see `kubectl describe qc {name}`"),
+    };
+    Some(format!("the cluster {name} has no quorum; {way_out}"))
+}
+
 /// A cluster that is paused, or has a terminating PVC, does not hibernate and still takes writes.
 pub(super) fn is_asleep(cluster: &QuorateCluster) -> bool {
     cluster.spec.hibernated && !cluster.status.as_ref().is_some_and(|it| it.is("Available"))

@@ -21,6 +21,8 @@ pub(super) struct Report {
     pub(super) ranges: Vec<Range>,
     pub(super) lag_seconds: f64,
     pub(super) problem: Option<String>,
+    /// Version 0.2 lacks this field.
+    pub(super) defects: Option<i64>,
 }
 
 /// An unbroken period in which each moment is restorable.
@@ -74,7 +76,7 @@ pub(super) fn status(
             };
             (known, age_s(newest), problem)
         }
-        Observation::Answered { report: Report { ranges, lag_seconds, problem }, since } => {
+        Observation::Answered { report: Report { ranges, lag_seconds, problem, .. }, since } => {
             // Without a base the archiver counts from its start, so each crash would reset the lag.
             let lag_s =
                 (lag_seconds.round() as i64).max(if ranges.is_empty() { age_s(since) } else { 0 });

@@ -22,6 +22,7 @@ use super::observed::{Id, Ordinal};
 use super::security::objects::secure;
 use crate::api::backup::Target;
 use crate::api::cluster::{Archive, QuorateCluster};
+use crate::api::encryption::Store;
 pub use crate::api::keys::{
     CLIENT_PORT, CLUSTER_LABEL, CLUSTER_UID_LABEL, LOST_NODE_ANNOTATION, MEMBER_ANNOTATION,
     NAMESPACE_ANNOTATION, SETTLED_TEMPLATE, TAG_ANNOTATION, TEMPLATE_LABEL,
@@ -151,15 +152,16 @@ pub fn restore_job(
     target: &Target,
     backup: &str,
 ) -> Value {
-    json!(restoring(cluster, object, target, backup))
+    json!(restoring(cluster, object, Store::plain(target), backup))
 }
 
 pub(super) fn restoring(
     cluster: &Cluster,
     object: &QuorateCluster,
-    target: &Target,
+    store: Store,
     backup: &str,
 ) -> Job {
+    let target = store.target;
     let (name, peer_url, archive) =
         (cluster.pod_name(0), cluster.peer_url(0), cluster.restored_archive());
     let mut args = vec![
@@ -177,7 +179,7 @@ pub(super) fn restoring(
         args.extend(to_revision.map(|revision| format!("--to-revision={revision}")));
         args.extend(timeline.as_ref().map(|timeline| format!("--timeline={timeline}")));
     }
-    let mut spec = job::restoring(object, target, args, DATA);
+    let mut spec = job::restoring(object, store, args, DATA);
     pods::mount_claim(job::pod_of(&mut spec), cluster.claim_name(0), pods::mount("data", DATA));
     let mut metadata = cluster.metadata(&cluster.restore_name());
     // The pods of the cluster are selected by their labels.

@@ -19,10 +19,12 @@ use tonic::Code;
 
 use super::build;
 use super::desired::Cluster;
-use super::observe::Objects;
+use super::observe::{Objects, restore_key};
 use super::observed::{Observed, Restore};
 use super::step::Step;
+use crate::api::added::ExtendedCluster;
 use crate::api::cluster::{QuorateCluster, Snapshot};
+use crate::api::encryption::Store;
 use crate::api::keys::{RECOVER_QUORUM, SEPARATE_COPY, SETTLED_TEMPLATE};
 use crate::backup::volume::join_archiver;
 use crate::member_client::{MemberClient, Members, leading};
@@ -52,7 +54,7 @@ pub(super) enum StepError {
 pub(super) struct Executor<'a> {
     pub(super) client: &'a Client,
     pub(super) cluster: &'a Cluster,
-    pub(super) object: &'a QuorateCluster,
+    pub(super) object: &'a ExtendedCluster,
     pub(super) objects: &'a Objects,
     pub(super) observed: &'a Observed,
     pub(super) members: &'a Members,
@@ -230,7 +232,9 @@ impl Executor<'_> {
             .await?;
             return Err(StepError::TooEarly("the previous restore Job still exists".to_owned()));
         }
-        let mut job = build::restoring(self.cluster, self.object, target, name);
+        let key = restore_key(self.client, self.object).await?;
+        let store = Store { target, encryption: key.as_ref() };
+        let mut job = build::restoring(self.cluster, self.object, store, name);
         join_archiver(
             self.client,
             &self.cluster.namespace,
@@ -333,7 +337,7 @@ mod tests {
                 Ok::<_, Infallible>(Response::new(Body::from(done.to_string().into_bytes())))
             }
         });
-        let object = object();
+        let object: ExtendedCluster = serde_json::from_value(json!(object())).unwrap();
         let executor = Executor {
             client: &Client::new(server, "default"),
             cluster: &validate(&object, Limits::default()),

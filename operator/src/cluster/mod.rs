@@ -143,7 +143,7 @@ async fn advance(
     let cluster = &security.settle(cluster, &observed).await?;
     observe_connections(cluster, &security, &mut observed).await;
     let mut obstacle = objects.obstacle.clone();
-    observed.restore = observe::restore(context, cluster, &observed, &mut obstacle).await?;
+    observed.restore = observe::restore(context, object, cluster, &observed, &mut obstacle).await?;
     let observed = &observed;
     let mut failures =
         apply::apply(client, cluster, objects, observed, security.admits_clients()).await;

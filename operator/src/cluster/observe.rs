@@ -19,13 +19,16 @@ use super::observed::{Claim, Observed, Ordinal, Pod, Recovery, Restore, Set};
 use super::replies::Replies;
 use super::validate::Limits;
 use super::{evidence, members};
-use crate::api::backup::{QuorateBackup, QuorateBackupSchedule};
+use crate::api::added::{ExtendedCluster, ExtendedSchedule};
+use crate::api::backup::QuorateBackup;
 use crate::api::cluster::{Archive, QuorateCluster, Snapshot};
+use crate::api::encryption::{AddedSource, Encryption};
 use crate::api::keys::{
     CLUSTER_LABEL, CLUSTER_UID_LABEL, MEMBER_ANNOTATION, SETTLED_TEMPLATE, TAG_ANNOTATION,
     TEMPLATE_LABEL,
 };
 use crate::backup::archiver::{archive_name, knows_archives};
+use crate::backup::encryption::{self, knows_keys};
 use crate::backup::{self, Outcome, end_of};
 use crate::context::Context;
 use crate::member_client::Members;
@@ -370,6 +373,7 @@ pub(super) async fn observe(
 /// Looks at the Job that restores a backup. Only a new cluster without a pod has one.
 pub(super) async fn restore(
     context: &Context,
+    object: &ExtendedCluster,
     cluster: &Cluster,
     observed: &Observed,
     obstacle: &mut Option<String>,
@@ -385,10 +389,14 @@ pub(super) async fn restore(
     let job = jobs.get_opt(&name).await?.filter(|job| belongs_to(job, &cluster.uid));
     let job = job.filter(|job| !waits_with_old_settings(job, cluster));
     // The disk may be left from an attempt that ended before it made the Job.
-    let Some(job) = job else { return new_restore(&context.client, cluster).await };
+    let Some(job) = job else { return usable_restore(&context.client, object, cluster).await };
     let Outcome { end, message, .. } = Outcome::of(&context.client, &job).await?;
-    let is_corrected = cluster.restored_archive().is_some()
-        && job.annotations().get(TEMPLATE_LABEL) != Some(&cluster.restore_settings());
+    let key = object.added.spec.bootstrap.from_backup.as_ref().and_then(AddedSource::encryption);
+    let is_corrected = cluster.restored_archive().is_some_and(|archive| {
+        let has_other_key =
+            archive.target.is_some() && backup::job::encryption_of(&job).as_ref() != key;
+        has_other_key || job.annotations().get(TEMPLATE_LABEL) != Some(&cluster.restore_settings())
+    });
     Ok(Some(match end {
         None => {
             *obstacle = message;
@@ -396,9 +404,37 @@ pub(super) async fn restore(
         }
         Some("Complete") => Restore::Done,
         // A restore never writes to a directory with data, so another attempt can overwrite nothing.
-        Some(_) if is_corrected => return new_restore(&context.client, cluster).await,
+        Some(_) if is_corrected => return usable_restore(&context.client, object, cluster).await,
         Some(_) => Restore::Failed(message.unwrap_or_else(|| format!("see the Job {name}"))),
     }))
+}
+
+/// Returns the key of the backup from which the spec restores this cluster.
+pub(super) async fn restore_key(
+    client: &Client,
+    object: &ExtendedCluster,
+) -> kube::Result<Option<Encryption>> {
+    let Some(source) = &object.spec.bootstrap.from_backup else { return Ok(None) };
+    let added = object.added.spec.bootstrap.from_backup.as_ref();
+    encryption::of_source(client, &object.namespace().unwrap_or_default(), source, added).await
+}
+
+/// As [`new_restore`], but refuses an image that cannot decrypt.
+async fn usable_restore(
+    client: &Client,
+    object: &ExtendedCluster,
+    cluster: &Cluster,
+) -> kube::Result<Option<Restore>> {
+    let restore = new_restore(client, cluster).await?;
+    if matches!(restore, Some(Restore::NotStarted(_)))
+        && knows_keys(&cluster.spec.pods.image) == Some(false)
+        && restore_key(client, object).await?.is_some()
+    {
+        return Ok(Some(Restore::Failed(
+            "an encrypted backup needs version 0.3 in image.tag".to_owned(),
+        )));
+    }
+    Ok(restore)
 }
 
 /// Finds the snapshot or the archive from which the spec restores this cluster.
@@ -431,12 +467,12 @@ async fn archive_restore(
         return Ok(Restore::NotStarted(Box::new(Snapshot { name, target })));
     }
     let name = archive.schedule_ref.unwrap_or_default().name;
-    let schedules: Api<QuorateBackupSchedule> = Api::namespaced(client.clone(), &cluster.namespace);
+    let schedules: Api<ExtendedSchedule> = Api::namespaced(client.clone(), &cluster.namespace);
     let schedule = if is_object_name(&name) { schedules.get_opt(&name).await? } else { None };
     Ok(schedule.map_or(Restore::NoBackup(name), |schedule| {
         Restore::NotStarted(Box::new(Snapshot {
             name: archive_name(&schedule),
-            target: schedule.spec.target,
+            target: schedule.released.spec.target,
         }))
     }))
 }

@@ -54,7 +54,8 @@ async fn backup_dialing(
     namespace: &str,
     endpoint: &str,
 ) -> kube::Result<Option<String>> {
-    let pod_dials = |pod: &Option<PodSpec>| pod.as_ref().and_then(job::endpoint) == Some(endpoint);
+    let pod_dials =
+        |pod: &Option<PodSpec>| pod.as_ref().and_then(job::endpoint).as_deref() == Some(endpoint);
     let dials =
         |job: &Option<JobSpec>| job.as_ref().is_some_and(|job| pod_dials(&job.template.spec));
     let schedules: Api<QuorateBackupSchedule> = Api::namespaced(client.clone(), namespace);

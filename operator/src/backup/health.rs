@@ -1,0 +1,78 @@
+//! Turns the findings about a schedule into its message and its conditions. Pure.
+//!
+//! `Ready` says that the schedule can work with its current settings. `Degraded` also covers the past, such as a failed
+//! backup. So a tool that waits for `Ready` accepts corrected settings before the next run.
+
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
+use k8s_openapi::jiff::Timestamp;
+
+/// The findings of one reconcile, from the most urgent.
+#[derive(Default)]
+pub(super) struct Health {
+    /// The reason and the message of the first finding that denies `Ready`.
+    unready: Option<(&'static str, String)>,
+    problems: Vec<String>,
+    /// The message of a schedule without a problem.
+    pub(super) remark: Option<String>,
+    /// Whether a user has suspended the schedule, or hibernated its cluster.
+    pub(super) is_suspended: bool,
+}
+
+impl Health {
+    /// Notes a problem that keeps the schedule from working.
+    pub(super) fn fail(&mut self, reason: &'static str, problem: Option<String>) {
+        if let Some(problem) = problem {
+            self.wait(reason, &problem);
+            self.problems.push(problem);
+        }
+    }
+
+    /// Notes a problem beside which the schedule works.
+    pub(super) fn warn(&mut self, problem: Option<String>) {
+        self.problems.extend(problem);
+    }
+
+    /// Notes a state that ends by itself.
+    pub(super) fn wait(&mut self, reason: &'static str, message: &str) {
+        self.unready.get_or_insert_with(|| (reason, message.to_owned()));
+    }
+
+    pub(super) fn problem(&self) -> Option<&String> {
+        self.problems.first()
+    }
+
+    pub(super) fn is_ready(&self) -> bool {
+        self.is_suspended || self.unready.is_none()
+    }
+
+    pub(super) fn conditions(
+        &self,
+        old: &[Condition],
+        generation: Option<i64>,
+        now: Timestamp,
+    ) -> Vec<Condition> {
+        let condition = |type_: &str, is_true: bool, reason: &str, message: &str| {
+            let status = if is_true { "True" } else { "False" };
+            let same = old.iter().find(|old| old.type_ == type_ && old.status == status);
+            Condition {
+                type_: type_.to_owned(),
+                status: status.to_owned(),
+                reason: reason.to_owned(),
+                message: message.to_owned(),
+                observed_generation: generation,
+                last_transition_time: same.map_or(Time(now), |it| it.last_transition_time.clone()),
+            }
+        };
+        let (reason, message) = match &self.unready {
+            _ if self.is_suspended => ("Suspended", "the schedule is suspended as desired"),
+            Some((reason, message)) => (*reason, message.as_str()),
+            None => ("Scheduled", "the target is reachable, and backups are scheduled"),
+        };
+        let is_degraded = !self.problems.is_empty();
+        let summary = if is_degraded { "ScheduleFails" } else { "NoProblem" };
+        vec![
+            condition("Ready", self.is_ready(), reason, message),
+            condition("Degraded", is_degraded, summary, &self.problems.join(". Also, ")),
+        ]
+    }
+}

@@ -1,0 +1,470 @@
+//! Runs whole reconciles of a schedule and its backups against an API server in memory.
+
+mod kubernetes;
+
+use std::sync::Arc;
+
+use kube::runtime::events::{Recorder, Reporter};
+use serde_json::{Value, json};
+
+use self::kubernetes::Kubernetes;
+use crate::api::cluster::Image;
+use crate::api::keys::{CHECKS_LABEL, IMAGE, KEY_VERSION};
+use crate::context::Context;
+
+const SCHEDULES: &str = "quoratebackupschedules";
+const BACKUPS: &str = "quoratebackups";
+const CLUSTERS: &str = "quorateclusters";
+const SAVED: &str = r#"{"revision": 7, "size": "1 MB"}"#;
+const LONG_AGO: &str = "2020-01-01T00:00:00Z";
+
+/// The cluster `demo` with the schedule `nightly`, which has an archive and keeps one backup.
+struct Site {
+    kube: Kubernetes,
+    context: Arc<Context>,
+}
+
+fn available(status: &str) -> Value {
+    json!([{"type": "Available", "status": status, "reason": "", "message": "", "lastTransitionTime": LONG_AGO}])
+}
+
+fn key(secret: &str) -> Value {
+    json!({"encryption": {"secretRef": {"name": secret}}})
+}
+
+fn container(pod: &Value) -> &Value {
+    &pod["spec"]["containers"][0]
+}
+
+fn has_arg(pod: &Value, arg: &str) -> bool {
+    container(pod)["args"].as_array().unwrap().contains(&json!(arg))
+}
+
+fn variable(pod: &Value, name: &str) -> Value {
+    let variables = container(pod)["env"].as_array().unwrap();
+    variables.iter().find(|it| it["name"] == name).cloned().unwrap_or_default()
+}
+
+/// Returns the Secret from which a pod takes its key.
+fn key_secret(pod: &Value) -> Value {
+    variable(pod, "QUORATE_BACKUP_KEY")["valueFrom"]["secretKeyRef"]["name"].clone()
+}
+
+#[track_caller]
+fn assert_says(text: &Value, words: &str) {
+    assert!(text.as_str().is_some_and(|text| text.contains(words)), "{text} lacks {words:?}");
+}
+
+impl Site {
+    async fn new(spec: Value) -> Self {
+        let kube = Kubernetes::default();
+        let reporter = Reporter { controller: String::new(), instance: None };
+        let context = Arc::new(Context {
+            events: Recorder::new(kube.client(), reporter),
+            client: kube.client(),
+            member_image: Image::default(),
+            identity: String::new(),
+            watch_namespace: None,
+        });
+        let member = |name, role| json!({"name": name, "id": "", "role": role, "healthy": true});
+        let members = [member("demo-0", "Unreachable"), member("demo-1", "Follower")];
+        kube.create(CLUSTERS, json!({
+            "metadata": {"name": "demo", "annotations": {IMAGE: "{}"}},
+            "spec": {"storage": {"size": "1Gi"}, "image": {"repository": "quorate", "tag": "0.3.0"}},
+            "status": {"clusterID": "1", "conditions": available("True"), "members": members},
+        }));
+        kube.create("secrets", json!({"metadata": {"name": "age", "resourceVersion": "1"}}));
+        kube.create(
+            SCHEDULES,
+            json!({"metadata": {"name": "nightly", "generation": 1}, "spec": {
+                "clusterRef": {"name": "demo"},
+                "schedule": "0 3 * * *",
+                "retention": {"keepLast": 1},
+                "continuous": {},
+                "target": {"s3": {"bucket": "b", "credentialsSecretRef": {"name": "s3"}}},
+            }}),
+        );
+        let site = Self { kube, context };
+        site.change(SCHEDULES, spec).await;
+        site
+    }
+
+    /// Reconciles until each object has seen the effects on the others.
+    async fn settle(&self) {
+        fn object<T: serde::de::DeserializeOwned>(stored: &Value) -> Arc<T> {
+            Arc::new(serde_json::from_value(json!({"metadata": stored["metadata"]})).unwrap())
+        }
+        for _ in 0..3 {
+            let schedule = object(&self.kube.get(SCHEDULES, "nightly"));
+            super::reconcile_schedule(schedule, self.context.clone()).await.unwrap();
+            for backup in self.kube.list(BACKUPS) {
+                super::reconcile(object(&backup), self.context.clone()).await.unwrap();
+            }
+        }
+    }
+
+    async fn change(&self, plural: &str, spec: Value) {
+        let name = if plural == CLUSTERS { "demo" } else { "nightly" };
+        self.kube.patch(plural, name, json!({"spec": spec}));
+        self.settle().await;
+    }
+
+    fn start(&self, cron_job: &str, name: &str) {
+        let mut job = self.kube.get("cronjobs", cron_job)["spec"]["jobTemplate"].clone();
+        job["metadata"]["name"] = json!(name);
+        self.kube.create("jobs", job);
+    }
+
+    async fn end(&self, job: &str, code: i32, message: &str) {
+        self.kube.end(job, code, message);
+        self.settle().await;
+    }
+
+    async fn save(&self, name: &str) {
+        self.start("nightly", name);
+        self.end(name, 0, SAVED).await;
+    }
+
+    /// Ends the check of the target with this error.
+    async fn check(&self, error: &str) -> Value {
+        let is_check = |job: &Value| job["metadata"]["labels"][CHECKS_LABEL] == "nightly";
+        let job = self.kube.list("jobs").into_iter().find(is_check).unwrap();
+        self.end(job["metadata"]["name"].as_str().unwrap(), 1, error).await;
+        job
+    }
+
+    fn status(&self) -> Value {
+        self.kube.get(SCHEDULES, "nightly")["status"].clone()
+    }
+
+    /// Returns the status and the reason of `Ready`.
+    fn ready(&self) -> Value {
+        let ready = &self.status()["conditions"][0];
+        json!([ready["status"], ready["reason"]])
+    }
+
+    fn job_pod(&self, name: &str) -> Value {
+        self.kube.get("jobs", name)["spec"]["template"].clone()
+    }
+
+    fn cron_pod(&self, name: &str) -> Value {
+        self.kube.get("cronjobs", name)["spec"]["jobTemplate"]["spec"]["template"].clone()
+    }
+
+    fn archiver(&self) -> Value {
+        self.kube.get("deployments", "nightly-archiver")["spec"].clone()
+    }
+}
+
+#[tokio::test]
+async fn missing_bucket_denies_ready_until_it_exists() {
+    let site = Site::new(json!({"continuous": null})).await;
+    assert_eq!(site.ready(), json!(["False", "CheckingTarget"]));
+    let job = site.check("error: cannot download s3://b/x.db: 404 Not Found: NoSuchBucket").await;
+    // Kubernetes deletes the failed Job, and the cause stays during the next check.
+    site.kube.delete("jobs", job["metadata"]["name"].as_str().unwrap());
+    site.settle().await;
+    assert_eq!(site.ready(), json!(["False", "TargetFails"]));
+    assert_says(&site.status()["conditions"][0]["message"], "NoSuchBucket");
+
+    site.check("error: cannot download s3://b/x.db: 404 Not Found: NoSuchKey").await;
+    assert_eq!(site.ready(), json!(["True", "Scheduled"]));
+    assert!(site.kube.list("jobs").is_empty() && site.status()["message"].is_null());
+    site.change(SCHEDULES, json!({"target": {"s3": {"bucket": "other"}}})).await;
+    assert_eq!(site.ready(), json!(["False", "CheckingTarget"]));
+}
+
+#[tokio::test]
+async fn failed_backup_degrades_and_repeats_the_check() {
+    let site = Site::new(json!({"continuous": null})).await;
+    site.save("good").await;
+    assert_eq!(site.ready(), json!(["True", "Scheduled"]));
+    site.start("nightly", "bad");
+    site.end("bad", 1, "timeout").await;
+    site.check("NoSuchKey").await;
+    assert_eq!(site.ready(), json!(["True", "Scheduled"]));
+    assert_says(&site.status()["conditions"][1]["message"], "the backup bad failed: timeout");
+}
+
+#[tokio::test]
+async fn defective_archive_leaves_the_snapshot_verified() {
+    let site = Site::new(json!({"verify": {"schedule": "0 5 * * 0"}})).await;
+    assert!(site.cron_pod("nightly-verify-all").is_null(), "the archive has no base yet");
+    site.kube.patch(SCHEDULES, "nightly", json!({"status": {"continuous": {"to": LONG_AGO}}}));
+    site.save("first").await;
+    assert!(has_arg(&site.cron_pod("nightly-verify-all"), "s3://b/nightly-00000003-archive"));
+    site.start("nightly-verify", "snapshot");
+    site.start("nightly-verify-all", "archive");
+    site.end("snapshot", 0, "").await;
+    site.end("archive", 1, "chunks/7 is corrupt\nerror: the lines above name its defects").await;
+    site.kube.delete("jobs", "archive");
+    site.settle().await;
+    let status = site.status();
+    assert!(status["lastVerified"].is_string());
+    assert_says(&status["message"], "the archive has defects");
+    let added = serde_json::from_value(status["continuous"].clone()).unwrap();
+    assert_eq!(super::schedule::defects(&added), 1);
+
+    site.start("nightly-verify-all", "again");
+    site.end("again", 0, "").await;
+    assert!(site.status()["message"].is_null());
+}
+
+#[tokio::test]
+async fn archiver_leaves_a_dead_node_unless_bound() {
+    let site = Site::new(json!({})).await;
+    let patience = || -> Vec<Value> {
+        let tolerations = site.archiver()["template"]["spec"]["tolerations"].clone();
+        tolerations.as_array().unwrap().iter().map(|it| it["tolerationSeconds"].clone()).collect()
+    };
+    assert_eq!(patience(), [10, 10]);
+    assert_eq!(
+        site.archiver()["strategy"]["rollingUpdate"],
+        json!({"maxSurge": 0, "maxUnavailable": 1})
+    );
+    let own = json!({"key": "node.kubernetes.io/unreachable", "operator": "Exists", "tolerationSeconds": 99});
+    site.change(CLUSTERS, json!({"jobs": {"scheduling": {"tolerations": [own]}}})).await;
+    assert_eq!(patience(), [99, 10]);
+    site.change(SCHEDULES, json!({"target": {"s3": null, "volumeClaim": {"name": "disk"}}})).await;
+    assert_eq!(patience(), [99]);
+    assert_eq!(site.archiver()["strategy"], json!({"type": "Recreate"}));
+}
+
+#[tokio::test]
+async fn only_a_policy_brings_back_the_empty_dir() {
+    let site = Site::new(json!({})).await;
+    assert!(!site.archiver().to_string().contains("emptyDir"));
+    let refusal = json!({"type": "ReplicaFailure", "status": "True", "message": "Root filesystem must be read-only"});
+    for conditions in [json!([refusal]), json!([])] {
+        site.kube.patch(
+            "deployments",
+            "nightly-archiver",
+            json!({"status": {"conditions": conditions}}),
+        );
+        site.settle().await;
+        let pod = &site.archiver()["template"];
+        assert_eq!(container(pod)["securityContext"]["readOnlyRootFilesystem"], true);
+        assert_eq!(pod["spec"]["volumes"][0]["emptyDir"], json!({}));
+    }
+}
+
+#[tokio::test]
+async fn failed_deletion_is_reported_and_tried_again() {
+    let site = Site::new(json!({})).await;
+    site.save("old").await;
+    site.save("new").await;
+    let uid = || site.kube.get("jobs", "old-delete")["metadata"]["uid"].clone();
+    let first = uid();
+    site.end("old-delete", 1, "403 Forbidden").await;
+    assert_eq!(uid(), first, "the next attempt comes later");
+    site.kube.patch("jobs", "old-delete", json!({"metadata": {"creationTimestamp": LONG_AGO}}));
+    site.settle().await;
+    let second = uid();
+    assert!(second.is_string() && second != first);
+    assert_says(&site.status()["message"], "the old backup old cannot be deleted: 403");
+
+    site.kube.add_pod("old-delete", "Pending", json!({"waiting": {"message": "no such volume"}}));
+    site.change(CLUSTERS, json!({"jobs": {"podTemplate": {"labels": {"now": "right"}}}})).await;
+    assert_ne!(uid(), second, "corrected settings replace a stuck Job");
+    site.end("old-delete", 0, "{}").await;
+    assert!(site.kube.get(BACKUPS, "old").is_null() && site.status()["message"].is_null());
+}
+
+#[tokio::test]
+async fn archive_loses_one_base_at_a_time() {
+    let site = Site::new(json!({"retention": {"keepLast": 3}})).await;
+    for name in ["a", "b", "c"] {
+        site.save(name).await;
+    }
+    site.change(SCHEDULES, json!({"retention": {"keepLast": 1}})).await;
+    assert!(site.job_pod("b-delete").is_null());
+    let resources = container(&site.job_pod("a-delete"))["resources"].clone();
+    assert_eq!(resources["requests"]["ephemeral-storage"], "128Mi", "space for two snapshots");
+    site.end("a-delete", 0, r#"{"warning": "the base b is corrupt"}"#).await;
+    assert_says(&site.status()["message"], "a warns: the base b is corrupt");
+    site.end("b-delete", 0, "{}").await;
+    assert!(site.status()["message"].is_null());
+}
+
+#[tokio::test]
+async fn only_new_images_get_a_result_file() {
+    for (tag, expected) in [("0.3.0", true), ("0.2.0", false), ("latest", false)] {
+        let site = Site::new(json!({})).await;
+        site.save("old").await;
+        site.start("nightly", "new");
+        site.change(CLUSTERS, json!({"image": {"tag": tag}})).await;
+        site.end("new", 0, SAVED).await;
+        assert_eq!(
+            has_arg(&site.job_pod("old-delete"), "--result=/dev/termination-log"),
+            expected,
+            "{tag}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn long_warning_of_a_save_is_shown() {
+    let site = Site::new(json!({})).await;
+    site.start("nightly", "first");
+    let result = json!({"revision": 7, "size": "1 MB", "warning": "cannot merge ".repeat(99)});
+    site.end("first", 0, &result.to_string()).await;
+    assert_eq!(site.kube.get(BACKUPS, "first")["status"]["revision"], 7);
+    assert_says(&site.status()["message"], "is complete, but warns: cannot merge");
+}
+
+#[tokio::test]
+async fn history_held_by_a_verified_backup_is_reported() {
+    let site = Site::new(json!({"verify": {"schedule": "0 5 * * 0"}})).await;
+    site.save("verified").await;
+    site.start("nightly-verify", "verification");
+    site.end("verification", 0, "").await;
+    site.save("middle").await;
+    site.save("new").await;
+    let location = &site.kube.get(BACKUPS, "verified")["status"]["location"];
+    let result = json!({"warning": format!("history stays for {}", location.as_str().unwrap())});
+    site.end("middle-delete", 0, &result.to_string()).await;
+    assert!(site.status()["message"].is_null(), "the next verification ends this state");
+    site.change(SCHEDULES, json!({"verify": null})).await;
+    assert_says(&site.status()["message"], "keeps all history since verified");
+}
+
+#[tokio::test]
+async fn each_backup_keeps_its_key_and_archive() {
+    let site = Site::new(json!({})).await;
+    let archive = || site.status()["continuous"]["location"].as_str().unwrap().to_owned();
+    assert_eq!(variable(&site.cron_pod("nightly"), "QUORATE_BACKUP_KEY")["value"], "");
+    let plain = archive();
+    site.save("plain").await;
+    site.change(SCHEDULES, key("age")).await;
+    let encrypted = archive();
+    assert_ne!(plain, encrypted);
+    for pod in [site.cron_pod("nightly"), site.archiver()["template"].clone()] {
+        assert!(has_arg(&pod, "--encrypt") && key_secret(&pod) == "age", "{pod}");
+    }
+    // This Job gets its record after the schedule has lost its key.
+    site.start("nightly", "secret");
+    site.change(SCHEDULES, json!({"encryption": null})).await;
+    site.end("secret", 0, SAVED).await;
+    site.save("last").await;
+    for (job, archive, secret) in
+        [("plain-delete", plain, json!(null)), ("secret-delete", encrypted, json!("age"))]
+    {
+        let pod = site.job_pod(job);
+        assert!(
+            has_arg(&pod, &format!("--archive={archive}")) && key_secret(&pod) == secret,
+            "{pod}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn rotation_restarts_the_archiver_but_loss_does_not() {
+    let site = Site::new(key("age")).await;
+    let version = || site.archiver()["template"]["metadata"]["annotations"][KEY_VERSION].clone();
+    site.kube.patch("secrets", "age", json!({"metadata": {"resourceVersion": "2"}}));
+    site.settle().await;
+    assert_eq!(version(), "2");
+    site.kube.delete("secrets", "age");
+    site.kube.patch(
+        SCHEDULES,
+        "nightly",
+        json!({"status": {"continuous": {"observed": LONG_AGO}}}),
+    );
+    site.settle().await;
+    assert_eq!(version(), "2");
+    assert_says(&site.status()["message"], "the Secret age of encryption.secretRef does not exist");
+}
+
+#[tokio::test]
+async fn old_image_stops_all_writers_of_plaintext() {
+    let site = Site::new(json!({})).await;
+    site.change(CLUSTERS, json!({"image": {"tag": "0.2.0"}})).await;
+    let mut spec = key("age");
+    site.change(SCHEDULES, spec.clone()).await;
+    assert_says(&site.status()["message"], "suspended: encryption needs version 0.3");
+    assert!(
+        site.archiver().is_null()
+            && site.kube.get("cronjobs", "nightly")["spec"]["suspend"] == true
+    );
+
+    (spec["clusterRef"], spec["target"]) =
+        (json!({"name": "demo"}), json!({"s3": {"bucket": "b"}}));
+    site.kube.create(BACKUPS, json!({"metadata": {"name": "single"}, "spec": spec}));
+    site.settle().await;
+    assert!(site.job_pod("single").is_null());
+    site.change(CLUSTERS, json!({"image": {"tag": "stable"}})).await;
+    assert!(has_arg(&site.job_pod("single"), "--encrypt"));
+    site.end("single", 2, "error: unexpected argument '--encrypt' found\n\nUsage: …").await;
+    assert_says(&site.kube.get(BACKUPS, "single")["status"]["message"], "needs version 0.3");
+}
+
+#[tokio::test]
+async fn restore_finds_the_key_of_each_source() {
+    let site = Site::new(key("age")).await;
+    site.save("first").await;
+    let mut named = key("own");
+    (named["name"], named["target"]) = (json!("file"), json!({}));
+    for (source, secret) in [
+        (json!({"backupRef": {"name": "first"}}), "age"),
+        (json!({"archive": {"scheduleRef": {"name": "nightly"}}}), "age"),
+        (json!({"snapshot": named}), "own"),
+        (json!({"archive": named}), "own"),
+    ] {
+        let released = serde_json::from_value(source.clone()).unwrap();
+        let added = serde_json::from_value(source).unwrap();
+        let key =
+            super::encryption::of_source(&site.context.client, "shop", &released, Some(&added));
+        assert_eq!(json!(key.await.unwrap()), json!({"secretRef": {"name": secret, "key": "key"}}));
+    }
+}
+
+#[tokio::test]
+async fn backup_without_quorum_offers_a_member() {
+    let site = Site::new(json!({})).await;
+    site.kube.patch(CLUSTERS, "demo", json!({"status": {"conditions": available("False")}}));
+    for (name, member) in [("waits", None), ("saves", Some("demo-1"))] {
+        let spec = json!({"clusterRef": {"name": "demo"}, "target": {"s3": {"bucket": "b"}}, "member": member});
+        site.kube.create(BACKUPS, json!({"metadata": {"name": name}, "spec": spec}));
+    }
+    site.start("nightly", "scheduled");
+    site.end("scheduled", 1, "error: http://demo:2379 did not send a snapshot: Connection refused")
+        .await;
+    for name in ["waits", "scheduled"] {
+        let message = &site.kube.get(BACKUPS, name)["status"]["message"];
+        assert_says(message, "has no quorum");
+        assert_says(message, "`member: demo-1`");
+    }
+    assert!(has_arg(&site.job_pod("saves"), "--endpoints=http://demo-1.demo-peers.shop.svc:2379"));
+}
+
+#[tokio::test]
+async fn text_of_users_is_never_expanded() {
+    let text = "$(password)$$(JOB_NAME)$";
+    let s3 = json!({"bucket": text, "prefix": text, "endpoint": text, "region": text});
+    let site = Site::new(json!({"target": {"s3": s3}, "verify": {"schedule": "0 5 * * 0"}})).await;
+    site.kube.patch(SCHEDULES, "nightly", json!({"status": {"continuous": {"to": LONG_AGO}}}));
+    let mut written = site.kube.list("jobs");
+    site.save("old").await;
+    site.save("new").await;
+    written.extend(
+        ["jobs", "cronjobs", "deployments"].into_iter().flat_map(|kind| site.kube.list(kind)),
+    );
+    assert_eq!(
+        written.len(),
+        8,
+        "the check, two saves, a deletion, three CronJobs and the archiver"
+    );
+    for object in written {
+        let pod = ["/spec/template", "/spec/jobTemplate/spec/template"]
+            .iter()
+            .find_map(|path| object.pointer(path));
+        let container = container(pod.unwrap()).to_string();
+        assert!(container.contains("$$(password)$$$$(JOB_NAME)$$/"), "{container}");
+        assert!(!container.replace("$$", "").contains("$(password)"), "{container}");
+    }
+    let location = &site.kube.get(BACKUPS, "new")["status"]["location"];
+    assert_says(location, &format!("s3://{text}/{text}/new-0"));
+    let escaped =
+        crate::pods::literal(&format!("--archive=s3://{text}/{text}/nightly-00000003-archive"));
+    assert!(has_arg(&site.job_pod("old-delete"), &escaped), "the text is escaped only once");
+}
