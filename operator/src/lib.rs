@@ -1,7 +1,7 @@
 //! Runs Quorate clusters on Kubernetes.
 //!
 //! `api` defines the kinds that users write. `backup` runs the Jobs of backups. `cluster` brings each cluster closer to its spec, one step at a time; its
-//! first lines list the parts of a reconcile. `controller` calls it whenever an object changes.
+//! first lines list the phases of a reconcile. `controller` calls it whenever an object changes.
 
 pub mod api;
 pub mod backup;

@@ -1,25 +1,21 @@
-//! Reconciles one cluster. [`reconcile`] reads as the list of files in this folder:
+//! Reconciles one cluster, in six phases:
 //!
-//! | file | does |
-//! |---|---|
-//! | `observe`, `members`, `nodes` | read objects, members and nodes |
-//! | `defaults`, `adopt` | choose the defaults of a new cluster, and take over restored objects |
-//! | `evidence` | decides what an observation proves |
-//! | `validate` | turns the spec into settings, and finds its mistakes |
-//! | `security` | renews certificates, chooses the TLS settings of the next pod, and keeps users |
-//! | `build` | describes the Kubernetes objects |
-//! | `apply` | keeps the objects that cannot affect the quorum |
-//! | `plan` | chooses at most one step that can affect the quorum |
-//! | `execute`, `recreate` | take that step |
-//! | `status` | describes the result |
-//! | `idle` | polls a settled cluster until it needs the next reconcile |
+//! | phase | does | files |
+//! |---|---|---|
+//! | observe | reads objects, nodes and members | `observe`, `nodes`, `members`, `defaults`, `adopt`, `validate` |
+//! | secure | renews certificates, and chooses the TLS settings of the next pod | `security` |
+//! | apply | keeps the objects that cannot affect the quorum | `apply`, `build` |
+//! | decide | chooses at most one step that can affect the quorum | `decide`, `plan`, `evidence` |
+//! | report | writes the status, which records that step | `status` |
+//! | execute | takes the step, and then updates the users | `execute`, `recreate` |
 //!
-//! `evidence`, `validate`, `build`, `plan` and `status` do no I/O.
-//! `observed` and `step` hold the types between the files.
+//! `desired`, `observed`, `replies` and `step` hold the types between the phases. `idle` polls a settled cluster until
+//! it needs the next reconcile.
 
 mod adopt;
 mod apply;
 pub mod build;
+pub mod decide;
 mod defaults;
 mod desired;
 pub mod evidence;
@@ -40,7 +36,7 @@ pub mod validate;
 use std::sync::Arc;
 use std::time::Duration;
 
-use k8s_openapi::jiff::{SignedDuration, Timestamp};
+use k8s_openapi::jiff::Timestamp;
 use kube::api::{Patch, PatchParams};
 use kube::core::PartialObjectMeta;
 use kube::runtime::controller::Action;
@@ -49,6 +45,7 @@ use kube::{Api, ResourceExt as _};
 use serde_json::json;
 use tracing::instrument;
 
+use self::decide::{Circumstances, STEP_TIME_MAX, decide};
 use self::desired::Cluster;
 use self::execute::{Executor, STEP_TIMEOUT, StepError};
 use self::idle::Idle;
@@ -72,8 +69,10 @@ const WHILE_JOINING: Duration = Duration::from_millis(500);
 const WHILE_WAITING: Duration = Duration::from_secs(2);
 const WHILE_SETTLED: Duration = Duration::from_secs(15);
 const STATUS_TIMEOUT: Duration = Duration::from_secs(4);
-/// Time after which a recorded step has ended: both limits above, and a second for the work between them.
-const STEP_SECONDS_MAX: i64 = 15;
+// Another operator process relies on the end of a recorded step.
+const _: () = assert!(
+    STATUS_TIMEOUT.as_secs() + STEP_TIMEOUT.as_secs() < STEP_TIME_MAX.as_secs().unsigned_abs()
+);
 
 /// Brings one cluster one step closer to its spec.
 ///
@@ -127,7 +126,7 @@ pub(crate) async fn reconcile_until_idle(
     result.map(|(pause, idle)| (Action::requeue(pause), idle))
 }
 
-/// Observes the cluster, and does what is next. Returns the pause until the next reconcile.
+/// Runs the phases. Returns the pause until the next reconcile.
 async fn advance(
     context: &Context,
     api: &Api<ExtendedCluster>,
@@ -136,26 +135,38 @@ async fn advance(
     cluster: &Cluster,
 ) -> kube::Result<(Duration, Option<Idle>)> {
     let client = &context.client;
+
+    // Observe: ask the members, with the certificates that the Secrets have now.
     let mut security = Security::read(context, object, objects, cluster).await?;
     let (mut observed, replies) =
         observe::observe(cluster, object, objects, &security.members).await;
+
+    // Secure: renew certificates, choose the ports of the next pod, and read the facts that depend on those ports.
     security.renew(cluster, &observed, replies).await;
     let cluster = &security.settle(cluster, &observed).await?;
     observe_connections(cluster, &security, &mut observed).await;
     let mut obstacle = objects.obstacle.clone();
     observed.restore = observe::restore(context, cluster, &observed, &mut obstacle).await?;
     let observed = &observed;
+
+    // Apply: keep the objects that cannot affect the quorum.
     let mut failures =
         apply::apply(client, cluster, objects, observed, security.admits_clients()).await;
     let unexpanded = apply::expand(client, cluster, objects, &mut failures).await;
+
+    // Decide: choose at most one step that can affect the quorum.
     let recreates = recreate::is_due(client, cluster, objects, observed).await;
-    let job_error = cluster.spec.jobs.as_ref().and_then(|jobs| pods::pod_error("jobs.", jobs));
-    let hint = recreates.clone().err().or(unexpanded).or(job_error);
+    let mut circumstances = circumstances(context, object, cluster, objects);
+    circumstances.is_set_outdated = recreates == Ok(true);
     let progress = security.progress(cluster, observed);
-    let plan =
-        progress.amend(next(context, object, cluster, (objects, observed), recreates == Ok(true)));
-    let (generation, operator, now) =
-        (object.metadata.generation, &context.identity, Timestamp::now());
+    let now = Timestamp::now();
+    let plan = decide(&progress, &circumstances, now);
+
+    // Report: record the step before it is taken, so that only one operator process goes on.
+    let job_error = cluster.spec.jobs.as_ref().and_then(|jobs| pods::pod_error("jobs.", jobs));
+    let hint = recreates.err().or(unexpanded).or(job_error);
+    let generation = object.metadata.generation;
+    let operator = &context.identity;
     let facts =
         Facts { cluster, observed, plan: &plan, failures: &failures, generation, operator, now };
     let old = object.extended_status();
@@ -169,6 +180,8 @@ async fn advance(
     if !tokio::time::timeout(STATUS_TIMEOUT, written).await.unwrap_or(Ok(false))? {
         return Ok((AFTER_STEP, None));
     }
+
+    // Execute: take the step while the observation is fresh. Events and users follow.
     let pause = match &plan {
         Plan::Do(step) => {
             let members = &security.members;
@@ -186,6 +199,23 @@ async fn advance(
     let pause = if security.is_busy { pause.min(WHILE_WAITING) } else { pause };
     let is_asleep = cluster.wanted.hibernated && plan == Plan::Settled && !new.is("Degraded");
     Ok((pause, security.into_idle().filter(|_| new.is("Ready") || is_asleep)))
+}
+
+/// Collects the facts of a decision that the objects have.
+fn circumstances(
+    context: &Context,
+    object: &QuorateCluster,
+    cluster: &Cluster,
+    objects: &Objects,
+) -> Circumstances {
+    let operation = object.status.as_ref().and_then(|status| status.operation.as_ref());
+    let foreign = operation.filter(|operation| operation.by != context.identity);
+    Circumstances {
+        foreign_step_since: foreign.map(|operation| operation.since.0),
+        is_separation_asked: adopt::is_separation_asked(object, objects),
+        origin: adopt::origin(cluster, objects),
+        ..Circumstances::default()
+    }
 }
 
 /// Only a roll and a switch of peer TLS depend on the connections between members.
@@ -207,47 +237,6 @@ fn set_metrics(cluster: &Cluster, status: &ClusterStatus) {
             metrics::CERTIFICATE_EXPIRY.with_label_values(&labels).set(time.0.as_second())
         }
         None => drop(metrics::CERTIFICATE_EXPIRY.remove_label_values(&labels)),
-    }
-}
-
-/// Plans, unless the cluster is paused or another operator process is in the middle of a step.
-fn next(
-    context: &Context,
-    object: &QuorateCluster,
-    cluster: &Cluster,
-    (objects, observed): (&Objects, &Observed),
-    recreates: bool,
-) -> Plan {
-    let now = Timestamp::now();
-    let operation = object.status.as_ref().and_then(|status| status.operation.as_ref());
-    let is_foreign = operation.is_some_and(|operation| {
-        // The clocks of two machines differ a little.
-        let age = now.duration_since(operation.since.0).abs();
-        operation.by != context.identity && age < SignedDuration::from_secs(STEP_SECONDS_MAX)
-    });
-    if cluster.spec.paused {
-        return Plan::Wait(Wait::Paused);
-    } else if is_foreign {
-        return Plan::Wait(Wait::OtherOperator);
-    } else if recreates {
-        // This precedes every step that makes Kubernetes create a PVC.
-        return Plan::Do(Step::RecreateSet);
-    }
-    let mut wanted = cluster.wanted.clone();
-    // Only the member list of a copy names another namespace. The request ends once the survivor has a new cluster ID.
-    let is_recovered =
-        observed.recovery.as_ref().is_some_and(|it| Some(it.cluster) != observed.cluster_id);
-    if adopt::is_separation_asked(object, objects)
-        && observed.copied_from.is_some()
-        && !is_recovered
-    {
-        wanted.recover = observed.cluster_id;
-    }
-    match (plan::plan(&wanted, observed, now), adopt::origin(cluster, objects)) {
-        (Plan::Wait(Wait::ForeignClaims { uid }), Some(from)) => {
-            Plan::Wait(Wait::CopiedClaims { uid, from })
-        }
-        (plan, _) => plan,
     }
 }
 

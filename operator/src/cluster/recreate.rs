@@ -9,9 +9,10 @@ use kube::runtime::wait::{await_condition, conditions};
 use kube::{Api, Client, ResourceExt as _};
 
 use super::build;
+use super::decide::may_recreate_set;
 use super::desired::Cluster;
 use super::observe::{Objects, requested_bytes};
-use super::observed::{Observed, Set};
+use super::observed::Observed;
 use crate::api::keys::{CLUSTER_UID_LABEL, PURPOSE};
 use crate::objects::reason;
 
@@ -35,16 +36,9 @@ pub(super) async fn is_due(
     let is_current = set.annotations().get(PURPOSE) == Some(&purpose(cluster))
         || requested_bytes(claim) == Some(cluster.storage_bytes)
             && claim.labels().get(CLUSTER_UID_LABEL) == Some(&cluster.uid);
-    // During a roll, the StatefulSet is the only record of the template that worked.
-    let is_calm =
-        |set: &Set| set.settled_template.is_none() && set.template == cluster.wanted.template;
-    let would_return = !cluster.wanted.is_refused
-        && !cluster.wanted.hibernated
-        && observed.claims.values().all(|claim| claim.foreign.is_none());
-    let is_safe = observed.has_quorum
-        && observed.copied_from.is_none()
-        && observed.set.as_ref().is_some_and(is_calm);
-    if is_current || !is_safe || !would_return || set.metadata.deletion_timestamp.is_some() {
+    // This only spares the dry runs. The decision checks it too.
+    let is_safe = may_recreate_set(&cluster.wanted, observed);
+    if is_current || !is_safe || set.metadata.deletion_timestamp.is_some() {
         return Ok(false);
     }
     let api: Api<StatefulSet> = Api::namespaced(client.clone(), &cluster.namespace);

@@ -158,7 +158,10 @@ fn roll_waits_until_remaining_members_are_connected() {
 
 #[test]
 fn copy_becomes_independent_only_on_request() {
-    for (replicas, claims) in [(1, 1), (2, 2), (3, 3), (3, 1), (5, 5)] {
+    let sizes = [(1, 1), (2, 2), (3, 3), (3, 1), (5, 5)];
+    for ((replicas, claims), separates) in
+        sizes.into_iter().flat_map(|it| [(it, false), (it, true)])
+    {
         let mut world = running(replicas);
         let cluster = world.cluster_id.unwrap();
         world.copy(claims);
@@ -169,8 +172,10 @@ fn copy_becomes_independent_only_on_request() {
         let mut seen = world.observe();
         seen.observed.has_quorum = true;
         assert_eq!(world.plan(&seen), copied);
-        world.wanted.recover = Some(cluster);
+        world.wanted.recover = (!separates).then_some(cluster);
+        world.requests.separates = separates;
         assert!(steps(&mut world).contains("the peer URL of its pod"));
+        assert!(!world.requests.separates);
         assert_ne!(world.cluster_id, Some(cluster));
     }
 }

@@ -1,4 +1,4 @@
-//! Runs the planner against a simulated Kubernetes with a simulated cluster.
+//! Runs `decide` against a simulated Kubernetes with a simulated cluster.
 //!
 //! `plans/*.txt` show which steps the planner takes from one state to another. The model test makes random changes and
 //! faults, stops the operator at any step, and checks after each turn that no rule was broken.
@@ -9,6 +9,7 @@ mod world;
 
 use std::fmt::Write as _;
 
+use k8s_openapi::jiff::Timestamp;
 use quorate_operator::cluster::step::{Plan, Step, Wait};
 use world::World;
 
@@ -118,6 +119,16 @@ fn hibernates_after_deleted_disks_are_replaced() {
         world.wanted.hibernated = true;
         steps(world)
     });
+}
+
+#[test]
+fn step_of_another_operator_ends_first() {
+    let mut world = World::new(1);
+    let mut seen = world.observe();
+    seen.circumstances.foreign_step_since = Some(Timestamp::UNIX_EPOCH);
+    assert_eq!(world.plan(&seen), Plan::Wait(Wait::OtherOperator));
+    (0..8).for_each(|_| world.advance());
+    assert_eq!(world.plan(&seen), Plan::Do(Step::CreateSeed));
 }
 
 #[test]

@@ -2,8 +2,8 @@
 
 use k8s_openapi::jiff::Timestamp;
 use quorate_operator::api::security::AuthStatus;
+use quorate_operator::cluster::decide::{Circumstances, decide};
 use quorate_operator::cluster::observed::{Claim, Disk, Id, Member, Observed, Pod, Report, Set};
-use quorate_operator::cluster::plan::plan;
 use quorate_operator::cluster::security::ports::{Ports, Schemes};
 use quorate_operator::cluster::security::progress::{Progress, Refusal, Replies};
 use quorate_operator::cluster::security::settings::{
@@ -122,7 +122,11 @@ impl World {
         };
         let next =
             cluster.clone().with_ports(switches.next(progress.gates()), switches.peer.dials_tls());
-        let planned = progress.amend(plan(&next.wanted, observed, Timestamp::MAX));
+        let planned = decide(
+            &Progress { cluster: &next, ..progress },
+            &Circumstances::default(),
+            Timestamp::MAX,
+        );
         match planned {
             Plan::Do(Step::OfferTemplate) => {
                 self.settled.get_or_insert(std::mem::replace(&mut self.offered, next));

@@ -76,6 +76,12 @@ fn api_reference_matches_the_crds() {
 }
 
 #[test]
+fn labels_page_matches_the_keys() {
+    let generated = reference::keys(&read("operator/src/api/keys.rs"));
+    assert_generated("docs/kubernetes/labels.md", &generated);
+}
+
+#[test]
 fn chart_matches_the_benchmarks() {
     let page = read("docs/benchmarks.md");
     assert_content("docs/benchmarks.svg", &chart::bars(&chart::ratios(&page, "## One member")));

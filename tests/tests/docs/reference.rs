@@ -1,4 +1,4 @@
-//! Renders the flag table and the CRDs as Markdown.
+//! Renders the flag table, the operator's keys and the CRDs as Markdown.
 
 use serde_json::Value;
 
@@ -38,6 +38,24 @@ const STANDARD_TYPES: [(&str, &str); 17] = [
     (".env", "list of EnvVar"),
     (".conditions", "list of Condition"),
 ];
+
+/// Renders `keys.rs`: a table for each heading, and a row for each constant with its comment.
+pub(super) fn keys(source: &str) -> String {
+    let mut page = String::new();
+    for section in source.split("\n// --- ").skip(1) {
+        let (heading, rest) = section.split_once(" ---").expect("a heading ends with dashes");
+        let column = if heading == "Ports" { "port" } else { "key" };
+        page += &format!("\n## {heading}\n\n| {column} | meaning |\n|---|---|\n");
+        for item in rest.split(";\n").filter(|item| item.contains("const ")) {
+            let comment: Vec<&str> =
+                item.lines().filter_map(|it| it.strip_prefix("/// ")).collect();
+            let (_, value) = item.rsplit_once('=').expect("a constant has a value");
+            assert!(!comment.is_empty(), "add a comment to {item}");
+            page += &row(&[&code(value.trim().trim_matches('"')), &comment.join(" ")]);
+        }
+    }
+    page
+}
 
 /// Renders `flags.txt`, whose first lines describe its syntax.
 pub(super) fn flags(table: &str) -> String {

@@ -89,6 +89,12 @@ impl File {
         self.lines(false)
     }
 
+    /// Returns the lines outside of tests as they are written, with strings and comments.
+    pub(super) fn shipped_text(&self) -> impl Iterator<Item = (usize, &str)> {
+        let lines = (1..).zip(self.text.lines()).zip(&self.is_test);
+        lines.filter(|(_, is_test)| !**is_test).map(|(line, _)| line)
+    }
+
     /// Returns the lines of code in tests, with their numbers.
     pub(super) fn tests(&self) -> impl Iterator<Item = (usize, &str)> {
         self.lines(true)

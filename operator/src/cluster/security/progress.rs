@@ -1,4 +1,4 @@
-//! Adds the steps and waits of TLS and auth to the planner's result, and describes how secure a cluster is. Pure.
+//! Finds what TLS and auth wait for, and describes how secure a cluster is. Pure.
 
 use super::ports::{Gates, Schemes, Switch};
 use super::settings::{SECURE_LEVEL, Switches};
@@ -6,7 +6,7 @@ use crate::api::security::AuthStatus;
 use crate::cluster::desired::Cluster;
 use crate::cluster::observed::{Member, Observed};
 pub use crate::cluster::replies::{Refusal, Replies};
-use crate::cluster::step::{Plan, Step, Wait};
+use crate::cluster::step::Wait;
 use crate::values::tag_of;
 
 /// Everything that a switch depends on.
@@ -29,7 +29,7 @@ fn pending(reason: &'static str, message: impl Into<String>) -> Wait {
     Wait::Security { reason, message: message.into(), needs_help: false }
 }
 
-fn blocked(reason: &'static str, message: impl Into<String>) -> Wait {
+pub(in crate::cluster) fn blocked(reason: &'static str, message: impl Into<String>) -> Wait {
     Wait::Security { reason, message: message.into(), needs_help: true }
 }
 
@@ -62,7 +62,7 @@ impl Progress<'_> {
     }
 
     /// Returns a member whose peer URL has the wrong scheme, the leader last.
-    fn misnamed(&self) -> Option<&Member> {
+    pub(in crate::cluster) fn misnamed(&self) -> Option<&Member> {
         let is_wrong = |member: &&Member| {
             member.ordinal.is_some()
                 && self.replies.https.contains(&member.id) != self.switches.peer.dials_tls()
@@ -71,47 +71,7 @@ impl Progress<'_> {
         wrong.min_by_key(|member| self.observed.leader() == Some(member.id))
     }
 
-    /// Changes only the scheme of a peer URL, so the same process stays the member.
-    fn move_peer_url(&self) -> Option<Step> {
-        let (observed, peer) = (self.observed, self.switches.peer);
-        let member = self.misnamed()?;
-        // If TLS between members fails, the switch must stop while a quorum can still reverse it.
-        let is_risky = peer.waits_for_dialers() && peer.dials_tls();
-        let is_sound = observed.disconnected.is_empty()
-            && !self.replies.has_stale_peers()
-            && observed.voters().all(|it| observed.is_healthy(it));
-        // A quorum that a copy reports may be that of the original.
-        let may_change = observed.has_quorum
-            && observed.copied_from.is_none()
-            && !self.cluster.wanted.is_refused;
-        (may_change && (is_sound || !is_risky))
-            .then_some(Step::SetPeerScheme { ordinal: member.ordinal?, id: member.id })
-    }
-
-    /// Returns the plan with TLS and auth. Repairs and rolls keep their priority.
-    pub fn amend(&self, plan: Plan) -> Plan {
-        let wait = match (&plan, self.move_peer_url()) {
-            (Plan::Wait(Wait::Paused | Wait::OtherOperator), _) => None,
-            _ if self.denial().is_some() => self.denial(),
-            (Plan::Do(_), _) if self.observed.set.is_none() && !self.has_files => Some(blocked(
-                "CertificateProblem",
-                self.problem.unwrap_or("no certificate exists yet"),
-            )),
-            (Plan::Settled | Plan::Wait(_) | Plan::Do(Step::AddLearner { .. }), Some(step)) => {
-                return Plan::Do(step);
-            }
-            (Plan::Wait(Wait::Unreachable { .. } | Wait::Updated { .. }), _) => {
-                self.failed_handshake()
-            }
-            (Plan::Settled, _) if !self.cluster.wanted.hibernated => {
-                self.failed_handshake().or_else(|| self.unfinished())
-            }
-            _ => None,
-        };
-        wait.map_or(plan, Plan::Wait)
-    }
-
-    fn denial(&self) -> Option<Wait> {
+    pub(in crate::cluster) fn denial(&self) -> Option<Wait> {
         self.replies.refusals.values().find_map(|refusal| match refusal {
             Refusal::Denied(text) if !self.observed.has_quorum => Some(blocked(
                 "AccessDenied",
@@ -125,7 +85,7 @@ impl Progress<'_> {
         })
     }
 
-    fn failed_handshake(&self) -> Option<Wait> {
+    pub(in crate::cluster) fn failed_handshake(&self) -> Option<Wait> {
         self.replies.refusals.iter().find_map(|(ordinal, refusal)| {
             let (Refusal::Handshake(text), pod) = (refusal, self.observed.pods.get(ordinal)?)
             else {
@@ -140,7 +100,7 @@ impl Progress<'_> {
     }
 
     /// Returns why TLS or auth is not yet as the spec says.
-    fn unfinished(&self) -> Option<Wait> {
+    pub(in crate::cluster) fn unfinished(&self) -> Option<Wait> {
         let (auth, wants_auth) =
             (self.auth.cloned().unwrap_or_default(), self.cluster.spec.auth.enabled);
         let is_switching = self.switches.any(|switch| !switch.is_done());

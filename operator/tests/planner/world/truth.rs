@@ -45,10 +45,14 @@ impl World {
             Step::DeleteClaim { .. } | Step::AddLearner { .. } | Step::Promote { .. } => {
                 is_confirmed
             }
+            Step::StartRecovery { cluster, .. } => {
+                seen.wanted.recover == Some(*cluster) || seen.requests.separates && self.is_copy()
+            }
             // The first cluster is the original.
             Step::SetPeerUrl { .. } => self.cluster_id != Some(self.members[0].cluster),
             _ => true,
         };
+        assert!(!seen.requests.is_paused, "{step:?} in a paused cluster");
         assert!(is_justified, "no evidence for {step:?}: {self:#?}");
     }
 

@@ -1,0 +1,131 @@
+//! Chooses what a reconcile does next. No other file chooses a step, so the model test drives all that can happen.
+//!
+//! The first row that applies decides:
+//!
+//! | situation | result |
+//! |---|---|
+//! | the spec says `paused`, or another operator process is taking a step | wait |
+//! | members deny the operator | wait |
+//! | the next PVC would get an outdated size or owner | recreate the StatefulSet |
+//! | [`plan`](super::plan) has a step: form, recover, repair, roll or scale | that step |
+//! | a peer URL has the wrong scheme | change the scheme; this also precedes a new learner |
+//! | otherwise | the reason of `plan` or of TLS to wait, if there is one |
+
+use k8s_openapi::jiff::{SignedDuration, Timestamp};
+
+use super::desired::Wanted;
+use super::observed::{Observed, Set};
+use super::plan::plan;
+use super::security::progress::{Progress, blocked};
+use super::step::{Plan, Step, Wait};
+
+/// Time after which a recorded step has ended: the limits for the status write and for the step, and a second between.
+pub const STEP_TIME_MAX: SignedDuration = SignedDuration::from_secs(15);
+
+/// The facts of a decision that [`Observed`] lacks.
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+pub struct Circumstances {
+    /// The start of the latest step, if another operator process recorded that step.
+    pub foreign_step_since: Option<Timestamp>,
+    /// Whether the StatefulSet has an outdated template for PVCs, and the API server would accept its successor.
+    pub is_set_outdated: bool,
+    /// Whether `separate-copy` names the cluster from which the PVCs came.
+    pub is_separation_asked: bool,
+    /// The other namespace in which the members last ran, according to the objects.
+    pub origin: Option<String>,
+}
+
+/// Chooses at most one step that can affect the quorum, or the reason to wait.
+pub fn decide(progress: &Progress, circumstances: &Circumstances, now: Timestamp) -> Plan {
+    // The clocks of two machines differ a little.
+    let is_recent = |since| now.duration_since(since).abs() < STEP_TIME_MAX;
+    if progress.cluster.spec.paused {
+        return Plan::Wait(Wait::Paused);
+    }
+    if circumstances.foreign_step_since.is_some_and(is_recent) {
+        return Plan::Wait(Wait::OtherOperator);
+    }
+    progress.amend(for_members(&progress.cluster.wanted, progress.observed, circumstances, now))
+}
+
+/// Plans for the members, without regard to TLS.
+fn for_members(
+    wanted: &Wanted,
+    observed: &Observed,
+    circumstances: &Circumstances,
+    now: Timestamp,
+) -> Plan {
+    // This precedes every step that makes Kubernetes create a PVC.
+    if circumstances.is_set_outdated && may_recreate_set(wanted, observed) {
+        return Plan::Do(Step::RecreateSet);
+    }
+    // Only the member list of a copy names another namespace. The request ends once the survivor has a new cluster ID.
+    let is_recovered =
+        observed.recovery.as_ref().is_some_and(|it| Some(it.cluster) != observed.cluster_id);
+    let mut wanted = wanted.clone();
+    if circumstances.is_separation_asked && observed.copied_from.is_some() && !is_recovered {
+        wanted.recover = observed.cluster_id;
+    }
+    match (plan(&wanted, observed, now), circumstances.origin.clone()) {
+        (Plan::Wait(Wait::ForeignClaims { uid }), Some(from)) => {
+            Plan::Wait(Wait::CopiedClaims { uid, from })
+        }
+        (plan, _) => plan,
+    }
+}
+
+/// Returns whether the next plan would create the same StatefulSet, if the operator stopped after deleting this one.
+pub(super) fn may_recreate_set(wanted: &Wanted, observed: &Observed) -> bool {
+    // During a roll, the StatefulSet is the only record of the template that worked.
+    let is_calm = |set: &Set| set.settled_template.is_none() && set.template == wanted.template;
+    let would_return = !wanted.is_refused
+        && !wanted.hibernated
+        && observed.claims.values().all(|claim| claim.foreign.is_none());
+    let is_safe = observed.has_quorum
+        && observed.copied_from.is_none()
+        && observed.set.as_ref().is_some_and(is_calm);
+    is_safe && would_return
+}
+
+impl Progress<'_> {
+    /// Returns the plan with TLS and auth. Repairs and rolls keep their priority.
+    pub fn amend(&self, plan: Plan) -> Plan {
+        let wait = match (&plan, self.move_peer_url()) {
+            (Plan::Wait(Wait::Paused | Wait::OtherOperator), _) => None,
+            _ if self.denial().is_some() => self.denial(),
+            (Plan::Do(_), _) if self.observed.set.is_none() && !self.has_files => Some(blocked(
+                "CertificateProblem",
+                self.problem.unwrap_or("no certificate exists yet"),
+            )),
+            (Plan::Settled | Plan::Wait(_) | Plan::Do(Step::AddLearner { .. }), Some(step)) => {
+                return Plan::Do(step);
+            }
+            (Plan::Wait(Wait::Unreachable { .. } | Wait::Updated { .. }), _) => {
+                self.failed_handshake()
+            }
+            (Plan::Settled, _) if !self.cluster.wanted.hibernated => {
+                self.failed_handshake().or_else(|| self.unfinished())
+            }
+            _ => None,
+        };
+        wait.map_or(plan, Plan::Wait)
+    }
+
+    /// Changes only the scheme of a peer URL, so the same process stays the member.
+    fn move_peer_url(&self) -> Option<Step> {
+        let (observed, peer) = (self.observed, self.switches.peer);
+        let member = self.misnamed()?;
+        // If TLS between members fails, the switch must stop while a quorum can still reverse it.
+        let is_risky = peer.waits_for_dialers() && peer.dials_tls();
+        let is_sound = observed.disconnected.is_empty()
+            && !self.replies.has_stale_peers()
+            && observed.voters().all(|it| observed.is_healthy(it));
+        // A quorum that a copy reports may be that of the original.
+        let may_change = observed.has_quorum
+            && observed.copied_from.is_none()
+            && !self.cluster.wanted.is_refused;
+        (may_change && (is_sound || !is_risky))
+            .then_some(Step::SetPeerScheme { ordinal: member.ordinal?, id: member.id })
+    }
+}

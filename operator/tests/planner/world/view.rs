@@ -1,0 +1,128 @@
+//! The operator's observation of the world, and its decision.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use quorate_operator::cluster::decide::{Circumstances, decide};
+use quorate_operator::cluster::evidence;
+use quorate_operator::cluster::observed::{Claim, Member, Observed, Ordinal, Pod, Report};
+use quorate_operator::cluster::plan::Wanted;
+use quorate_operator::cluster::security::progress::{Progress, Replies};
+use quorate_operator::cluster::security::settings::{Current, Switches};
+use quorate_operator::cluster::step::Plan;
+
+use super::truth::tag;
+use super::{Data, Seen, SimClaim, SimMember, SimPod, World};
+
+impl World {
+    /// Decides as a reconcile does, for a cluster without TLS.
+    pub(crate) fn plan(&self, seen: &Seen) -> Plan {
+        let mut cluster = super::CLUSTER.clone();
+        cluster.wanted = seen.wanted.clone();
+        cluster.spec.paused = seen.requests.is_paused;
+        let progress = Progress {
+            cluster: &cluster,
+            observed: &seen.observed,
+            replies: &Replies::default(),
+            switches: Switches::new(&cluster.spec, Current::default()),
+            auth: None,
+            has_files: true,
+            problem: None,
+            unmoved: None,
+        };
+        decide(&progress, &seen.circumstances, self.now)
+    }
+
+    fn circumstances(&self) -> Circumstances {
+        let mut circumstances = Circumstances::default();
+        circumstances.is_set_outdated = self.set.is_some() && self.requests.is_resized;
+        circumstances.is_separation_asked = self.requests.separates;
+        circumstances
+    }
+
+    pub(crate) fn observe(&self) -> Seen {
+        let pod = |pod: &SimPod, ordinal: &Ordinal| Pod {
+            uid: pod.uid.to_string(),
+            template: pod.template.clone(),
+            created_at: pod.created_at,
+            is_running: pod.is_running,
+            is_ready: self.is_ready(*ordinal),
+            is_terminating: pod.is_terminating,
+            disk: evidence::disk(pod.exit_code),
+            node_lost_since: self.observed_loss(*ordinal),
+            obstacle: None,
+            node: None,
+            tag: Some(tag(&pod.template)),
+        };
+        let claim = |claim: &SimClaim| Claim {
+            uid: claim.uid.to_string(),
+            foreign: None,
+            member: claim.noted,
+            tag: claim.noted_tag.clone(),
+            is_terminating: claim.is_terminating,
+        };
+        let member = |member: &SimMember| Member {
+            id: member.id,
+            ordinal: Some(member.ordinal),
+            is_learner: member.is_learner,
+        };
+        // The operator sees pods only through their StatefulSet.
+        let owned = self.pods.iter().filter(|_| self.set.is_some());
+        let observed = Observed {
+            restore: None,
+            cluster_id: self.cluster_id,
+            is_name_taken: false,
+            seed_exists: self.seed_exists,
+            recovery: self.recovery.clone(),
+            set: self.set.clone(),
+            pods: owned.map(|(at, one)| (*at, pod(one, at))).collect(),
+            claims: self.claims.iter().map(|(at, one)| (*at, claim(one))).collect(),
+            members: self.members().map(member).collect(),
+            has_quorum: self.has_quorum(),
+            reports: self.reports(),
+            copied_from: self.is_copy().then(|| "original".to_owned()),
+            disconnected: BTreeSet::new(),
+        };
+        let wanted = Wanted { is_refused: self.is_refused(&observed), ..self.wanted.clone() };
+        Seen {
+            observed,
+            circumstances: self.circumstances(),
+            wanted,
+            requests: self.requests.clone(),
+            version: self.version,
+            removable: self.removable(),
+        }
+    }
+
+    pub(super) fn is_ready(&self, ordinal: Ordinal) -> bool {
+        self.has_quorum() && self.voters().any(|one| one.ordinal == ordinal && self.is_up(one))
+    }
+
+    fn reports(&self) -> BTreeMap<Ordinal, Report> {
+        let leader = |cluster| {
+            let mut members = self.members.iter().filter(|member| member.cluster == cluster);
+            let leader = members.find(|one| !one.is_learner && self.is_up(one));
+            leader.filter(|_| self.has_quorum_in(cluster)).map(|leader| leader.id)
+        };
+        let report = |(ordinal, pod): (&Ordinal, &SimPod)| {
+            let is_up = pod.is_running && pod.node_lost_since.is_none() && !pod.is_terminating;
+            let Data::Of { cluster, member } = self.claims.get(ordinal).filter(|_| is_up)?.data
+            else {
+                return None;
+            };
+            let is_learner = |one: &SimMember| one.id == member && one.is_learner;
+            let report = Report {
+                cluster,
+                member,
+                leader: leader(cluster),
+                is_learner: self.members().any(is_learner),
+                term: 1,
+                last_log: (1, u64::from(self.newest_log == Some(*ordinal))),
+                applied: 1,
+                db_size: 0,
+                is_full: false,
+            };
+            Some((*ordinal, report))
+        };
+        self.pods.iter().filter_map(report).collect()
+    }
+}
