@@ -75,6 +75,31 @@ spec:
                       archive:
                         description: A moment in the archive of a continuous backup.
                         properties:
+                          encryption:
+                            description: The key, if the backup in `target` is encrypted.
+                            properties:
+                              secretRef:
+                                description: >-
+                                  A Secret with one `AGE-SECRET-KEY-1...` per line. The first key encrypts, and
+                                  all keys decrypt.
+                                properties:
+                                  key:
+                                    default: key
+                                    description: The entry of the Secret that has the keys.
+                                    maxLength: 253
+                                    pattern: ^[-._a-zA-Z0-9]+$
+                                    type: string
+                                  name:
+                                    description: Name of the Secret, in the same namespace.
+                                    maxLength: 253
+                                    pattern: ^[a-z0-9]([-.a-z0-9]*[a-z0-9])?$
+                                    type: string
+                                required:
+                                - name
+                                type: object
+                            required:
+                            - secretRef
+                            type: object
                           name:
                             description: >-
                               The archive's directory in `target`, for example after the loss of the
@@ -219,6 +244,10 @@ spec:
                           rule: has(self.scheduleRef) != has(self.name) && has(self.name) == has(self.target)
                         - message: name at most one of toTime and toRevision
                           rule: "!has(self.toTime) || !has(self.toRevision)"
+                        - message: >-
+                            a schedule brings its own key; name encryption only together with name and
+                            target
+                          rule: "!has(self.encryption) || has(self.target)"
                       backupRef:
                         description: A `QuorateBackup` in the same namespace.
                         properties:
@@ -233,6 +262,31 @@ spec:
                           A backup whose `QuorateBackup` does not exist here, for example after the loss
                           of the Kubernetes cluster.
                         properties:
+                          encryption:
+                            description: The key, if the backup in `target` is encrypted.
+                            properties:
+                              secretRef:
+                                description: >-
+                                  A Secret with one `AGE-SECRET-KEY-1...` per line. The first key encrypts, and
+                                  all keys decrypt.
+                                properties:
+                                  key:
+                                    default: key
+                                    description: The entry of the Secret that has the keys.
+                                    maxLength: 253
+                                    pattern: ^[-._a-zA-Z0-9]+$
+                                    type: string
+                                  name:
+                                    description: Name of the Secret, in the same namespace.
+                                    maxLength: 253
+                                    pattern: ^[a-z0-9]([-.a-z0-9]*[a-z0-9])?$
+                                    type: string
+                                required:
+                                - name
+                                type: object
+                            required:
+                            - secretRef
+                            type: object
                           name:
                             description: The backup's file name, without `.db`.
                             type: string
@@ -336,6 +390,11 @@ spec:
                         - name
                         - target
                         type: object
+                        x-kubernetes-validations:
+                        - message: >-
+                            a schedule brings its own key; name encryption only together with name and
+                            target
+                          rule: "!has(self.encryption) || has(self.target)"
                     type: object
                     x-kubernetes-validations:
                     - message: name exactly one of backupRef, snapshot and archive

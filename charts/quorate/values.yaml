@@ -16,6 +16,7 @@ backup: {}
 #  schedule: "0 3 * * *"
 #  retention: {keepLast: 14}
 #  continuous: {}
+#  encryption: {secretRef: {name: backup-key}}
 #  target:
 #    s3: {bucket: backups, prefix: demo, region: eu-central-1, credentialsSecretRef: {name: backup-s3}}
 

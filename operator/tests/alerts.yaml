@@ -278,6 +278,21 @@ tests:
               action: Run `kubectl -n shop get qbs hourly`.
       - {alertname: QuorateArchiveLagging, eval_time: 20m, exp_alerts: []}
 
+  - name: a defective archive fires until its defects are gone
+    interval: 1m
+    input_series:
+      - {series: 'quorate_backup_archive_defects{namespace="shop",schedule="hourly"}', values: 0x4 2x4 0x4}
+    alert_rule_test:
+      - {alertname: QuorateArchiveDefective, eval_time: 4m, exp_alerts: []}
+      - alertname: QuorateArchiveDefective
+        eval_time: 6m
+        exp_alerts:
+          - exp_labels: {severity: warning, namespace: shop, schedule: hourly}
+            exp_annotations:
+              summary: The archive of backup schedule shop/hourly has corrupt or missing objects.
+              action: Run `kubectl -n shop describe qbs hourly`.
+      - {alertname: QuorateArchiveDefective, eval_time: 11m, exp_alerts: []}
+
   - name: an operator that was never scraped fires
     interval: 1m
     input_series:

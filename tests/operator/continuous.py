@@ -1,4 +1,4 @@
-"""The scenario of suite.py for continuous backups."""
+"""The scenarios of suite.py for continuous backups."""
 
 import contextlib
 import datetime
@@ -6,7 +6,8 @@ import json
 import time
 
 import pki
-from backups import complete, start
+import volumes
+from backups import NEW_KEY, OLD_KEY, change, complete, condition, scheduled, start
 from kube import (
     NAMESPACE,
     apply,
@@ -19,6 +20,7 @@ from kube import (
     ready,
     reported,
     run,
+    temporary,
     until,
 )
 from security import AUTH, DENIED, TLS, ctl, declare, manifest, refused
@@ -79,6 +81,45 @@ def correct_time(moment, expected):
     refused("another name", patch, "drill", source("2020-01-01T00:00:00Z"))
 
 
+def archivers(name):
+    """Returns the running archiver pods of a schedule."""
+    found = get("pods", "", "-l", f"quorate.io/archiver={name}")["items"]
+    return [pod for pod in found if pod["status"]["phase"] == "Running" and "deletionTimestamp" not in pod["metadata"]]
+
+
+def on_archive(name, command, *arguments):
+    """Runs `quorate snapshot` on the archive of a schedule, with the credentials and keys of its archiver."""
+    pod = until(60, "the archiver runs", lambda: archivers(name))[0]["metadata"]["name"]
+    location = get("qbs", name)["status"]["continuous"]["location"]
+    return kubectl("exec", pod, "--", "quorate", "snapshot", command, location, *arguments).strip()
+
+
+def ranges(name):
+    return json.loads(on_archive(name, "status", "-w", "json"))["ranges"]
+
+
+def parsed(text):
+    return datetime.datetime.fromisoformat(text)
+
+
+def archived(name, *put):
+    """Writes a key. Returns a whole second at which the archive has that write."""
+    ctl(name, "put", *put)
+    revision, written = keys(name)[1], now()
+
+    def second():
+        ends = [parsed(one["to_time"]).replace(microsecond=0) for one in ranges(name) if one["to_revision"] >= revision]
+        return max((end for end in ends if end > written + datetime.timedelta(seconds=2)), default=None)
+
+    return until(60, f"revision {revision} is archived", second)
+
+
+def on_nodes(operator, node):
+    """Returns scheduling settings that choose or avoid a node."""
+    terms = [{"matchExpressions": [{"key": "kubernetes.io/hostname", "operator": operator, "values": [node]}]}]
+    return {"scheduling": {"affinity": {"nodeAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": {"nodeSelectorTerms": terms}}}}}
+
+
 class ContinuousScenarios:
     @contextlib.contextmanager
     def site(self, namespace):
@@ -88,10 +129,10 @@ class ContinuousScenarios:
             try:
                 yield
             finally:
-                volumes = [f"pv/{claim['spec']['volumeName']}" for claim in get("pvc")["items"] if "volumeName" in claim["spec"]]
+                names = [f"pv/{claim['spec']['volumeName']}" for claim in get("pvc")["items"] if "volumeName" in claim["spec"]]
                 run("helm", "uninstall", "quorate-operator", "--namespace", namespace)
                 kubectl("delete", "namespace", namespace, timeout=300)
-                until(120, "the volumes are gone", lambda: not set(volumes) & set(kubectl("get", "pv", "-o", "name").split()))
+                until(120, "the volumes are gone", lambda: not set(names) & set(kubectl("get", "pv", "-o", "name").split()))
 
     def rewind(self):
         """A prefix is deleted, then the namespace with its volumes. One manifest restores the second before the mistake."""
@@ -139,3 +180,92 @@ class ContinuousScenarios:
         with self.client(NAME, {key: files[key] for key in ("ca.crt", "endpoint")}) as anonymous:
             check(anonymous("--user=alice:s3cret", "get", "orders/1").split() == ["orders/1", "paid"], "alice cannot read")
             refused(DENIED, anonymous, "--user=alice:s3cret", "put", "orders/1", "free")
+
+    def lose_archiver(self):
+        """An encrypted, merged archive restores a chosen second after a rotation of its key and the loss of the archiver's node."""
+        check(self.s3, "this scenario needs --s3")
+        name, target = "sealed", self.target("sealed")
+        key = {"encryption": {"secretRef": {"name": name}}}
+        # The member and the cluster's DNS must go on.
+        kept = next(pod["spec"]["nodeName"] for pod in get("pods", "", "-A")["items"] if "coredns" in pod["metadata"]["name"])
+        with (
+            self.cluster(name, 1, **on_nodes("In", kept), jobs=on_nodes("NotIn", kept)),
+            scheduled(name, target, continuous={"interval": "1s"}, **key),
+            contextlib.ExitStack() as undo,
+        ):
+            condition(name, "Ready", "False", f'"{name}" not found')
+            undo.enter_context(temporary("v1", "Secret", name, stringData={"key": OLD_KEY}))
+            condition(name, "Ready", "True")
+            archived(name, "first", "old key")
+            before = archivers(name)[0]["metadata"]["name"]
+            kubectl("patch", "secret", name, "-p", json.dumps({"stringData": {"key": f"{NEW_KEY}\n{OLD_KEY}"}}))
+            until(60, "the archiver has the new key", lambda: [pod for pod in archivers(name) if pod["metadata"]["name"] != before])
+            archived(name, "second", "new key")
+
+            self.kill_archiver(name, undo)
+            moment, expected = archived(name, "third", "new node"), keys(name)[0]
+            archived(name, "first", "mistake")
+            merged = on_archive(name, "merge", "--older-than", "0s")
+            print(f"    {merged}")
+            check(" 0 " not in merged, "nothing was merged")
+            source = {"name": get("qbs", name)["status"]["continuous"]["archive"], "target": target, "toTime": moment.isoformat()}
+            bootstrap = {"fromBackup": {"archive": source | key}}
+            with self.cluster("unsealed", 1, **on_nodes("In", kept), bootstrap=bootstrap):
+                check(keys("unsealed")[0] == expected, f"the cluster has {keys('unsealed')}, not {expected}")
+
+    def kill_archiver(self, name, undo):
+        """Cuts the power of the archiver's node, and checks that archiving resumes within a minute of NotReady."""
+        node = archivers(name)[0]["spec"]["nodeName"]
+        kubectl("drain", node, "--pod-selector=quorate.io/archiver", "--dry-run=client")
+        run(self.lab, "node", "kill", node.removeprefix("node"))
+        undo.callback(run, self.lab, "node", "add", node.removeprefix("node"))
+        killed = now()
+        ctl(name, "put", "during", "the outage")
+        until(60, "another node has an archiver", lambda: [pod for pod in archivers(name) if pod["spec"]["nodeName"] != node])
+        resumed = until(30, "archiving resumes", lambda: [one for one in ranges(name) if parsed(one["from_time"]) > killed])
+        start_of_range = parsed(resumed[0]["from_time"])
+        end_before = max(end for one in ranges(name) if (end := parsed(one["to_time"])) < start_of_range)
+        lost = next(one for one in get("node", node)["status"]["conditions"] if one["type"] == "Ready")
+        delay = (start_of_range - parsed(lost["lastTransitionTime"])).total_seconds()
+        print(f"    a gap of {(start_of_range - end_before).total_seconds():.0f} s, which ends {delay:.0f} s after NotReady")
+        check(delay < 60, "archiving resumed too late")
+
+    def corrupt_chunk(self):
+        """A verification finds a corrupt chunk. The window shrinks, a new base follows, and the snapshot stays verified."""
+        name, never = "flawed", {"schedule": "0 0 29 2 *"}
+        spec = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "100Mi"}}}
+        with (
+            temporary("v1", "PersistentVolumeClaim", name, spec=spec),
+            self.cluster(name, 1),
+            scheduled(name, {"volumeClaim": {"name": name}}, continuous={"interval": "1s"}, verify=never, retention={"keepLast": 1}),
+        ):
+            condition(name, "Ready", "True")
+            start(name, f"{name}-1")
+            complete(f"{name}-1")
+            lost = archived(name, "lost", "x" * 100)
+            chunk = max(volumes.directory(name).glob("*-archive/chunks/*/*"), key=lambda file: file.stat().st_size)
+            archived(name, "later", "yes")
+            content = chunk.read_bytes()
+            chunk.write_bytes(content[:20] + bytes(byte ^ 0xFF for byte in content[20:24]) + content[24:])
+            for cron_job in (f"{name}-verify", f"{name}-verify-all"):
+                until(30, f"{cron_job} exists", lambda cron_job=cron_job: get("cronjob", cron_job))
+                start(cron_job, f"{cron_job}-now")
+            print("    " + condition(name, "Degraded", "True", "has defects", 120))
+            until(120, "the archiver counts the defect", lambda: get("qbs", name)["status"]["continuous"].get("defects"))
+            check("lastVerified" in get("qbs", name)["status"], "the snapshot is not verified")
+            archived(name, "newest", "yes")
+            check(not any(parsed(one["from_time"]) <= lost <= parsed(one["to_time"]) for one in ranges(name)), "a lost second is offered")
+            with self.cluster("mended", 1, bootstrap={"fromBackup": {"archive": {"scheduleRef": {"name": name}}}}):
+                check(keys("mended")[0] == keys(name)[0], f"the cluster has {keys('mended')}")
+
+            # A first key starts another archive, and retention still shrinks the former one.
+            with temporary("v1", "Secret", name, stringData={"key": OLD_KEY}):
+                change(name, encryption={"secretRef": {"name": name}})
+                condition(name, "Ready", "True")
+                for number in (2, 3):
+                    start(name, f"{name}-{number}")
+                    complete(f"{name}-{number}")
+                    until(120, "retention runs", lambda old=f"{name}-{number - 1} ": old not in kubectl("get", "qb"))
+                check(not chunk.exists(), "the former archive has not shrunk")
+                (snapshot,) = volumes.directory(name).glob("*.db")
+                check(snapshot.read_bytes().startswith(b"age-encryption.org/"), "the snapshot is not encrypted")

@@ -627,15 +627,17 @@ GROUPS = [
         "schedule", "scale", "repair", "roll", "broken_image", "backup", "lose_quorum", "hibernate", "adopt", "pause",
         "fill", "refuse", "copy", "mistyped_tag", "two_members", "unreadable_data",
         "loud", "sidecar", "fitted", "grow", "budget", "templated", "scrape", "rewind",
+        "wrong_target", "minority", "corrupt_chunk",
     ],
     # These end the operator or nodes, so nothing else runs meanwhile.
     ["upgrade_operator"], ["kill_operator"], ["drain"], ["cut_followers"], ["lose_node"], ["delete_node"],
+    ["lose_archiver"],
     ["static_volume"], ["away"], ["idle"], ["switch"], ["interrupt_rotation"], ["expire"], ["lose_power"], ["uninstall"],
 ]
 SCENARIOS = [name for group in GROUPS for name in group]
 NEED_LAB = [
     "copy", "unreadable_data", "cut_followers", "lose_node", "delete_node", "lose_power", "grow", "static_volume", "away",
-    "scrape", "rewind",
+    "scrape", "rewind", "wrong_target", "corrupt_chunk", "lose_archiver",
 ]
 SHORT = ["install", "create", "refuse", "scale", "roll", "broken_image", "repair", "backup", "users", "rotate"]
 

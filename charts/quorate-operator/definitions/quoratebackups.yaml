@@ -53,6 +53,38 @@ spec:
                 required:
                 - name
                 type: object
+              encryption:
+                description: Encrypts backups with `age`. Needs version 0.3 in the image of the Jobs.
+                properties:
+                  secretRef:
+                    description: >-
+                      A Secret with one `AGE-SECRET-KEY-1...` per line. The first key encrypts, and
+                      all keys decrypt.
+                    properties:
+                      key:
+                        default: key
+                        description: The entry of the Secret that has the keys.
+                        maxLength: 253
+                        pattern: ^[-._a-zA-Z0-9]+$
+                        type: string
+                      name:
+                        description: Name of the Secret, in the same namespace.
+                        maxLength: 253
+                        pattern: ^[a-z0-9]([-.a-z0-9]*[a-z0-9])?$
+                        type: string
+                    required:
+                    - name
+                    type: object
+                required:
+                - secretRef
+                type: object
+              member:
+                description: >-
+                  Saves from the member in this pod, which works without a quorum. That member
+                  may lack the last writes.
+                maxLength: 63
+                pattern: ^[a-z][-a-z0-9]*-[0-9]$
+                type: string
               target:
                 description: Where backups are kept. Exactly one field is set.
                 properties:
@@ -207,6 +239,9 @@ spec:
                   - type
                   type: object
                 type: array
+              deletionProblem:
+                description: The reason why retention has not deleted this backup. The operator tries again.
+                type: string
               inherited:
                 description: >-
                   True if this record was restored or copied. Retention never deletes its
@@ -235,6 +270,11 @@ spec:
               verified:
                 description: The time at which a schedule has verified the snapshot.
                 format: date-time
+                type: string
+              warning:
+                description: >-
+                  A problem that did not stop the backup, such as old changes that were not
+                  merged.
                 type: string
             type: object
         required:

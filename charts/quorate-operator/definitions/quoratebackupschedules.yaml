@@ -75,6 +75,31 @@ spec:
                     - message: expected whole seconds or milliseconds from 100ms to 10s
                       rule: self.matches('^([1-9][0-9]{2,3}ms|10000ms|[1-9]s|10s)$')
                 type: object
+              encryption:
+                description: Encrypts backups with `age`. Needs version 0.3 in the image of the Jobs.
+                properties:
+                  secretRef:
+                    description: >-
+                      A Secret with one `AGE-SECRET-KEY-1...` per line. The first key encrypts, and
+                      all keys decrypt.
+                    properties:
+                      key:
+                        default: key
+                        description: The entry of the Secret that has the keys.
+                        maxLength: 253
+                        pattern: ^[-._a-zA-Z0-9]+$
+                        type: string
+                      name:
+                        description: Name of the Secret, in the same namespace.
+                        maxLength: 253
+                        pattern: ^[a-z0-9]([-.a-z0-9]*[a-z0-9])?$
+                        type: string
+                    required:
+                    - name
+                    type: object
+                required:
+                - secretRef
+                type: object
               retention:
                 default:
                   keepLast: 7
@@ -211,6 +236,55 @@ spec:
             type: object
           status:
             properties:
+              conditions:
+                default: []
+                description: "`Ready` if the schedule can work with its settings. `Degraded` names all its problems."
+                items:
+                  description: >-
+                    Condition contains details for one aspect of the current state of this API
+                    Resource.
+                  properties:
+                    lastTransitionTime:
+                      description: >-
+                        lastTransitionTime is the last time the condition transitioned from one status
+                        to another. This should be when the underlying condition changed.  If that is not
+                        known, then using the time when the API field changed is acceptable.
+                      format: date-time
+                      type: string
+                    message:
+                      description: >-
+                        message is a human readable message indicating details about the transition.
+                        This may be an empty string.
+                      type: string
+                    observedGeneration:
+                      description: >-
+                        observedGeneration represents the .metadata.generation that the condition was
+                        set based upon. For instance, if .metadata.generation is currently 12, but the
+                        .status.conditions[x].observedGeneration is 9, the condition is out of date with
+                        respect to the current state of the instance.
+                      format: int64
+                      type: integer
+                    reason:
+                      description: >-
+                        reason contains a programmatic identifier indicating the reason for the
+                        condition's last transition. Producers of specific condition types may define expected
+                        values and meanings for this field, and whether the values are considered a
+                        guaranteed API. The value should be a CamelCase string. This field may not be empty.
+                      type: string
+                    status:
+                      description: status of the condition, one of True, False, Unknown.
+                      type: string
+                    type:
+                      description: type of condition in CamelCase or in foo.example.com/CamelCase.
+                      type: string
+                  required:
+                  - lastTransitionTime
+                  - message
+                  - reason
+                  - status
+                  - type
+                  type: object
+                type: array
               continuous:
                 description: The archive of `spec.continuous`. Its figures are refreshed once a minute.
                 properties:
@@ -220,6 +294,12 @@ spec:
                       Name of the archive's directory in the target, as
                       `bootstrap.fromBackup.archive.name` takes it.
                     type: string
+                  defects:
+                    description: >-
+                      Number of corrupt or missing objects that verifications have recorded. Absent
+                      with an archiver of version 0.2.
+                    format: int64
+                    type: integer
                   from:
                     description: >-
                       The oldest restorable second. An archive with more than 20 ranges may reach
@@ -255,6 +335,17 @@ spec:
                     description: The newest restorable revision.
                     format: int64
                     type: integer
+                  verification:
+                    description: The latest verification of the archive that has ended.
+                    properties:
+                      problem:
+                        description: The reason of a failure.
+                        type: string
+                      started:
+                        description: The time at which the Job was created.
+                        format: date-time
+                        type: string
+                    type: object
                 type: object
               kept:
                 default: 0
@@ -272,6 +363,30 @@ spec:
               message:
                 description: The problem, and what to do.
                 type: string
+              observedGeneration:
+                description: The generation of the spec that this status describes.
+                format: int64
+                type: integer
+              retentionWarning:
+                description: >-
+                  The warning of the latest deletion of an old backup, such as the reason why
+                  history stays.
+                type: string
+              targetCheck:
+                description: The latest check of the target.
+                properties:
+                  passed:
+                    default: false
+                    description: Whether the target was reached with these settings.
+                    type: boolean
+                  problem:
+                    description: The reason why the target was not reached.
+                    type: string
+                  settings:
+                    default: ""
+                    description: A hash of the settings that were checked.
+                    type: string
+                type: object
             type: object
         required:
         - spec

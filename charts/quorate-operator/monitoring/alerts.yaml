@@ -116,3 +116,9 @@ groups:
         annotations:
           summary: Prometheus lacks the metrics of ready members of cluster {{ $labels.namespace }}/{{ $labels.cluster }}.
           action: Check Prometheus' targets, and the NetworkPolicies of namespace {{ $labels.namespace }}.
+      - alert: QuorateArchiveDefective
+        expr: max by (namespace, exported_namespace, cluster, schedule) (quorate_backup_archive_defects) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: The archive of backup schedule {{ or $labels.exported_namespace $labels.namespace }}/{{ $labels.schedule }} has corrupt or missing objects.
+          action: Run `kubectl -n {{ or $labels.exported_namespace $labels.namespace }} describe qbs {{ $labels.schedule }}`.

@@ -261,14 +261,15 @@ pub(crate) fn pod_of(job: &mut JobSpec) -> &mut PodSpec {
 fn build(mut settings: PodSettings, store: Store, mut args: Vec<String>) -> JobSpec {
     let target = store.target;
     let (mut env, secret) = access(target);
-    let writes = args.first().is_some_and(|command| command == "save" || command == "follow");
+    // The check of a target runs `status`, and must fail if a save would.
+    let writes = args.first().is_some_and(|it| ["save", "follow", "status"].contains(&it.as_str()));
     if let Some(key) = store.encryption {
         env.push(key_variable(key));
         // An image that would ignore the variable exits at this flag.
         args.push("--encrypt".to_owned());
     } else if writes && secret.is_some() {
-        // This hides a key in the target's Secret. Some images would use that key, and no record would name it.
-        env.push(pods::variable(KEY_VARIABLE, ""));
+        // A key in the target's Secret would encrypt backups whose records name no key, so the command refuses it.
+        env.push(pods::variable("SNAPSHOT_REFUSES_KEY", "true"));
     }
     if target.volume_claim.is_some() && args.first().is_some_and(|command| command == "save") {
         // A restore Job may have another UID. An older image would refuse a flag, but ignores a variable.

@@ -283,7 +283,9 @@ fn warning_of(result: &str) -> Option<String> {
 /// Returns whether a warning only says that history stays for the backup that retention itself spares.
 fn is_about(warning: &str, spared: Option<&ExtendedBackup>) -> bool {
     let file = spared.and_then(|backup| location(backup).rsplit_once('/'));
-    file.is_some_and(|(_, file)| warning.contains(file)) && !warning.contains("corrupt")
+    // A further warning would follow the remedy, after another semicolon.
+    let is_alone = warning.starts_with("the history stays") && warning.matches(';').count() == 1;
+    is_alone && file.is_some_and(|(_, file)| warning.contains(file))
 }
 
 /// Notes in a new record the archive to which its Job adds a base.

@@ -89,7 +89,7 @@ pub async fn reconcile(
         verifies: None,
         is_changing: false,
     };
-    if let Err(error) = pass.keep().await {
+    if let Err(error) = Box::pin(pass.keep()).await {
         let problem = format!("the operator cannot keep this schedule: {error}");
         pass.health.fail("OperatorFails", Some(problem));
     }

@@ -96,9 +96,9 @@ impl Site {
         }
         for _ in 0..3 {
             let schedule = object(&self.kube.get(SCHEDULES, "nightly"));
-            super::reconcile_schedule(schedule, self.context.clone()).await.unwrap();
+            Box::pin(super::reconcile_schedule(schedule, self.context.clone())).await.unwrap();
             for backup in self.kube.list(BACKUPS) {
-                super::reconcile(object(&backup), self.context.clone()).await.unwrap();
+                Box::pin(super::reconcile(object(&backup), self.context.clone())).await.unwrap();
             }
         }
     }
@@ -321,7 +321,7 @@ async fn history_held_by_a_verified_backup_is_reported() {
     site.save("middle").await;
     site.save("new").await;
     let location = &site.kube.get(BACKUPS, "verified")["status"]["location"];
-    let result = json!({"warning": format!("history stays for {}", location.as_str().unwrap())});
+    let result = json!({"warning": format!("the history stays for the older snapshot {}; delete it", location.as_str().unwrap())});
     site.end("middle-delete", 0, &result.to_string()).await;
     assert!(site.status()["message"].is_null(), "the next verification ends this state");
     site.change(SCHEDULES, json!({"verify": null})).await;
@@ -332,7 +332,7 @@ async fn history_held_by_a_verified_backup_is_reported() {
 async fn each_backup_keeps_its_key_and_archive() {
     let site = Site::new(json!({})).await;
     let archive = || site.status()["continuous"]["location"].as_str().unwrap().to_owned();
-    assert_eq!(variable(&site.cron_pod("nightly"), "QUORATE_BACKUP_KEY")["value"], "");
+    assert_eq!(variable(&site.cron_pod("nightly"), "SNAPSHOT_REFUSES_KEY")["value"], "true");
     let plain = archive();
     site.save("plain").await;
     site.change(SCHEDULES, key("age")).await;
