@@ -15,4 +15,6 @@ mod salvage;
 pub(crate) use migrate::Goal;
 pub use migrate::{MigrateError, Migration};
 pub use restore::{BackupRestoreError, RestoreOptions, Restored, restore, restored_from};
+pub(crate) use restore::{RestoreTerms, restore_on};
+pub(crate) use salvage::last_entry;
 pub use salvage::{Salvaged, salvage};

@@ -58,6 +58,31 @@ pub struct RestoreOptions {
     pub bump_revision: u32,
 }
 
+/// All settings of a restore. [`RestoreOptions`] has those of release 0.2.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct RestoreTerms {
+    pub(crate) bump_revision: u32,
+    /// Raises the revision at least to this one, as a bump does.
+    pub(crate) min_revision: i64,
+    pub(crate) refuses_auth: bool,
+}
+
+impl From<RestoreOptions> for RestoreTerms {
+    fn from(RestoreOptions { bump_revision }: RestoreOptions) -> Self {
+        Self { bump_revision, ..Self::default() }
+    }
+}
+
+impl RestoreTerms {
+    pub(super) fn admit(self, users: AuthStore) -> Result<AuthStore, BackupRestoreError> {
+        if self.refuses_auth && users.is_enabled() {
+            Err(BackupRestoreError::HasUsers)
+        } else {
+            Ok(users)
+        }
+    }
+}
+
 /// The result of a restore.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Restored {
@@ -74,8 +99,10 @@ pub enum BackupRestoreError {
         path.display()
     )]
     NotEmpty { path: PathBuf },
-    /// Only release 0.1 returns this error.
-    #[error("the backup has users")]
+    /// Only a restore Job of the operator gets this error, if its cluster has no TLS.
+    #[error(
+        "the backup has auth on, which needs TLS; first set tls.mode and auth.enabled in the cluster"
+    )]
     HasUsers,
     #[error(transparent)]
     Image(#[from] ImageError),
@@ -95,11 +122,21 @@ pub fn restore(
     setup: &Setup,
     image: &Image,
     options: RestoreOptions,
+    progress: impl FnMut(u64),
+) -> Result<Restored, BackupRestoreError> {
+    restore_on(setup, image, options.into(), progress)
+}
+
+/// As [`restore`], with all settings.
+pub(crate) fn restore_on(
+    setup: &Setup,
+    image: &Image,
+    terms: RestoreTerms,
     mut progress: impl FnMut(u64),
 ) -> Result<Restored, BackupRestoreError> {
     check_empty(setup)?;
-    let contents = Contents::read(image, options)?;
-    create_member(setup, read_users(image)?, contents.extent, |receiver, checksum| {
+    let contents = Contents::read(image, terms)?;
+    create_member(setup, terms.admit(read_users(image)?)?, contents.extent, |receiver, checksum| {
         contents.fill(receiver, checksum, &mut progress)
     })
 }
@@ -163,7 +200,10 @@ pub(super) struct Contents<'a> {
 }
 
 impl<'a> Contents<'a> {
-    pub(super) fn read(image: &'a Image, options: RestoreOptions) -> Result<Self, ImageError> {
+    pub(super) fn read(
+        image: &'a Image,
+        options: impl Into<RestoreTerms>,
+    ) -> Result<Self, ImageError> {
         let compacted = |name: &[u8]| -> Result<i64, ImageError> {
             let revision =
                 read_value(image, "meta", name)?.and_then(|value| RowKey::decode(&value));
@@ -213,10 +253,12 @@ pub(super) struct Extent {
 }
 
 impl Extent {
-    pub(super) fn bumped(mut self, options: RestoreOptions) -> Self {
-        if options.bump_revision > 0 {
-            self.revision += i64::from(options.bump_revision);
-            self.compact_scheduled = self.revision;
+    pub(super) fn bumped(mut self, options: impl Into<RestoreTerms>) -> Self {
+        let RestoreTerms { bump_revision, min_revision, .. } = options.into();
+        let raised = (self.revision + i64::from(bump_revision)).max(min_revision);
+        if raised > self.revision {
+            self.revision = raised;
+            self.compact_scheduled = raised;
         }
         self
     }

@@ -18,10 +18,10 @@ use crate::runtime::RecoverError;
 use crate::runtime::recovery::{Progress, Report, Reporter, add_rows, attach_keys};
 use crate::state_machine::{Request, Restored};
 use crate::storage::backup::Backup;
-use crate::storage::data_dir::DataDir;
+use crate::storage::data_dir::{DataDir, Identity};
 use crate::storage::fs::SharedFs;
 use crate::storage::state::{self, ReadableRows, StateStore, StoreOptions};
-use crate::storage::wal::{SalvagedLog, Wal};
+use crate::storage::wal::{Position, SalvagedLog, Wal};
 
 const CACHE_BYTES: usize = 64 << 20;
 const WINDOW_BYTES: u64 = 8 << 20;
@@ -57,15 +57,7 @@ pub fn salvage(
     wal_dir: Option<&Path>,
 ) -> Result<Salvaged, RecoverError> {
     let (identity, lock) = DataDir::lock_stopped(fs, data_dir)?;
-    let options = StoreOptions {
-        cache_bytes: CACHE_BYTES,
-        identity: state::Identity {
-            cluster_id: identity.files_cluster_id(),
-            incarnation: identity.incarnation,
-        },
-        create: false,
-        generation: 0,
-    };
+    let options = store_options(&identity);
     let inside = data_dir.join("member/wal");
     let log_from = |index| Wal::salvage(fs, wal_dir.unwrap_or(&inside), index);
     let path = data_dir.join("member/state.redb");
@@ -110,6 +102,40 @@ pub fn salvage(
     let backup = Backup::new(keys, &inventory, ETCD_CLUSTER_VERSION);
     let _store = opened.store;
     Ok(Salvaged { backup, rows, log_failure, uncertain_entries, _store, _lock: lock })
+}
+
+fn store_options(identity: &Identity) -> StoreOptions {
+    StoreOptions {
+        cache_bytes: CACHE_BYTES,
+        identity: state::Identity {
+            cluster_id: identity.files_cluster_id(),
+            incarnation: identity.incarnation,
+        },
+        create: false,
+        generation: 0,
+    }
+}
+
+/// Returns the cluster ID of a stopped member, and the last entry that [`salvage`] would apply.
+///
+/// # Errors
+/// [`RecoverError`] if a process uses the directory, or if the end of the log cannot be read.
+pub(crate) fn last_entry(
+    fs: &SharedFs,
+    data_dir: &Path,
+    wal_dir: Option<&Path>,
+) -> Result<(u64, Position), RecoverError> {
+    let (identity, _lock) = DataDir::lock_stopped(fs, data_dir)?;
+    let path = data_dir.join("member/state.redb");
+    let opened = StateStore::open(fs.clone(), &path, &store_options(&identity))?;
+    let term = Restored::from_rows(opened.tables)?.meta.applied_term;
+    let flushed = Position { index: opened.applied_index, term };
+    let log = Wal::salvage(fs, wal_dir.unwrap_or(&data_dir.join("member/wal")), flushed.index)?;
+    if let Some(damage) = log.damage {
+        return Err(damage.into());
+    }
+    let last = log.entries.last().map(|entry| Position { index: entry.index, term: entry.term });
+    Ok((identity.cluster_id, last.unwrap_or(flushed)))
 }
 
 /// Applies the changes that were not flushed. Returns the index of the last one, and why later ones are missing.

@@ -10,6 +10,7 @@ use anyhow::{Context as _, ensure};
 use bytes::Bytes;
 use quorate_proto::etcdserverpb::RangeRequest;
 use quorate_tests::blocking::{COMMAND_DEADLINE, Client, succeed};
+use quorate_tests::process::different::{restore, save};
 use quorate_tests::process::{Server, run_to_end};
 
 use super::{Outcome, quorate};
@@ -50,6 +51,79 @@ fn damaged_snapshot_is_refused() -> Outcome {
     }
     let ended = run("save", "good")?;
     ensure!(ended.text.contains("exists already"), "{}", ended.text);
+    Ok(())
+}
+
+#[test]
+fn restore_reaches_the_minimum_revision() -> Outcome {
+    let program = quorate();
+    let server = Server::start(&program)?;
+    let revision = Client::open(&server.url())?.put("key", "value")?;
+    let saved = save(&server)?;
+    for (minimum, expected) in [(1 << 40, 1 << 40), (3, revision + 5)] {
+        let restored = Server::start_on(&program, |data_dir, ports| {
+            let flags = [
+                format!("--initial-cluster=default={}", ports.peer_url()),
+                format!("--initial-advertise-peer-urls={}", ports.peer_url()),
+                "--bump-revision=5".to_owned(),
+                format!("--min-revision={minimum}"),
+            ];
+            restore(&program, &saved, data_dir, &flags)
+        })?;
+        assert_eq!(Client::open(&restored.url())?.put("next", "value")?, expected + 1);
+    }
+    Ok(())
+}
+
+#[test]
+fn job_without_tls_refuses_a_backup_with_auth() -> Outcome {
+    let program = quorate();
+    let server = Server::start(&program)?;
+    let run = |line: &str| {
+        let mut command = Command::new(&program.path);
+        command.args(line.split(' ')).current_dir(server.folder());
+        command.env("SNAPSHOT_REFUSE_AUTH", "true").env("ETCDCTL_ENDPOINTS", server.url());
+        run_to_end(&mut command, COMMAND_DEADLINE)
+    };
+    for line in [
+        "ctl user add root:secret",
+        "snapshot save open",
+        "ctl auth enable",
+        "snapshot save locked --user=root:secret",
+        "snapshot restore open --data-dir=from-open",
+    ] {
+        let ended = run(line)?;
+        ensure!(ended.code == Some(0), "{line}: {}", ended.text);
+    }
+    let ended = run("snapshot restore locked --data-dir=from-locked")?;
+    ensure!(ended.code == Some(1) && ended.text.contains("has auth on"), "{}", ended.text);
+    Ok(())
+}
+
+#[test]
+fn last_entry_is_read_from_log_or_store() -> Outcome {
+    let program = quorate();
+    let mut server = Server::start(&program)?;
+    let client = Client::open(&server.url())?;
+    client.put("key", "value")?;
+    let header = client.hash(0)?.header.context("a response has a header")?;
+    let last_entry = |server: &Server| -> anyhow::Result<(u64, u64)> {
+        let mut command = Command::new(&program.path);
+        command.args(["snapshot", "last-entry", "--data-dir"]).arg(server.data_dir());
+        let line = succeed(&mut command)?;
+        let numbers = line.trim().strip_prefix(&format!("{:x} ", header.cluster_id));
+        let (term, index) = numbers.and_then(|it| it.split_once(' ')).context(line.clone())?;
+        Ok((term.parse()?, index.parse()?))
+    };
+    ensure!(last_entry(&server).is_err(), "the member runs");
+    server.kill()?;
+    let killed = last_entry(&server)?;
+    assert_eq!(killed.0, header.raft_term);
+    server.restart()?;
+    Client::open(&server.url())?.put("key", "later")?;
+    server.terminate()?;
+    let flushed = last_entry(&server)?;
+    ensure!(flushed.0 > killed.0 && flushed.1 > killed.1, "{killed:?}, then {flushed:?}");
     Ok(())
 }
 

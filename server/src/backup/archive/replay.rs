@@ -26,7 +26,7 @@ use crate::backup::restore::{
     BYTES_PER_PART, Checksum, Extent, PARTS_AHEAD, ROWS_PER_PART, check_empty, create_member,
     revision_of,
 };
-use crate::backup::{BackupRestoreError, RestoreOptions, Restored};
+use crate::backup::{BackupRestoreError, RestoreTerms, Restored};
 use crate::mvcc::{Revision, Row, stored};
 use crate::runtime::Setup;
 use crate::state_machine::{Table, TableRow};
@@ -159,12 +159,13 @@ impl Archive {
         &self,
         point: &Point<'_>,
         setup: Setup,
-        options: RestoreOptions,
+        options: RestoreTerms,
         mut report: Report,
     ) -> Result<Restored, ArchiveError> {
         check_empty(&setup)?;
         let mut plan = self.plan(point, &mut report).await?;
         let (users, leases) = (read_users(&plan.base.image)?, std::mem::take(&mut plan.leases));
+        let users = options.admit(users)?;
         let (revision, size_bytes, count) = (point.revision, plan.size_bytes, plan.rows.len());
         let extent = Extent {
             revision,

@@ -8,7 +8,6 @@ use serde_json::{Value, json};
 
 use super::progress::Progress;
 use super::{SnapshotError, say, say_restored};
-use crate::backup::RestoreOptions;
 use crate::backup::archive::{
     Archive, ArchiveError, Catalog, Range, Report, Span, Target, TimelineId, time_text,
 };
@@ -160,7 +159,6 @@ pub(super) async fn restore(archive: &Archive, args: &ArgMatches) -> Result<(), 
     point.notes.iter().try_for_each(|note| say(note))?;
     find_members(&mut config).await?;
     let setup = setup(&config, Arc::new(BulkFs)).map_err(super::failed("start"))?;
-    let bump_revision = *args.get_one("bump-revision").expect("it has a default");
     let report = Report {
         downloaded: Box::new(Progress::callback("Downloaded")),
         replayed: Box::new(Progress::counter("Read revision")),
@@ -168,7 +166,7 @@ pub(super) async fn restore(archive: &Archive, args: &ArgMatches) -> Result<(), 
         // A closed stderr must not fail a restore.
         skipped: |reason| drop(writeln!(io::stderr(), "warning: skipping an object: {reason}")),
     };
-    let restored = archive.restore(&point, setup, RestoreOptions { bump_revision }, report).await;
+    let restored = archive.restore(&point, setup, super::terms(args), report).await;
     say_restored(restored.map_err(failed())?, &config.member.data_dir)?;
     let (revision, timeline) = (point.revision, point.timeline());
     say(&format!("Restore any other member with --to-revision {revision} --timeline {timeline}"))

@@ -6,6 +6,7 @@
 
 mod archive;
 mod follow;
+mod last_entry;
 mod member;
 mod progress;
 mod save;
@@ -27,7 +28,7 @@ use super::ctl::{Credentials, etcdutl, flag};
 use super::discovery::find_members;
 use crate::backup::archive::Archive;
 use crate::backup::location::{Location, LocationError, Summary};
-use crate::backup::{BackupRestoreError, RestoreOptions, Restored, restore};
+use crate::backup::{BackupRestoreError, RestoreTerms, Restored, restore_on};
 use crate::config::{self, Config, ConfigError};
 use crate::mvcc::{self, RowKey};
 use crate::runtime::RecoverError;
@@ -112,6 +113,7 @@ pub fn command(member_args: impl Iterator<Item = Arg>) -> Command {
                 .args(restore_args())
                 .args(member_args),
         )
+        .subcommand(last_entry::command())
 }
 
 fn save_command() -> Command {
@@ -154,7 +156,7 @@ fn connection_args() -> impl Iterator<Item = Arg> {
 }
 
 /// Returns the flags of a restore that are no flags of a member.
-pub(super) fn restore_args() -> [Arg; 4] {
+pub(super) fn restore_args() -> [Arg; 5] {
     let revisions = |text: &str| config::integer::<u32>(text).ok_or("expected a number below 2^32");
     let bytes = |text: &str| config::integer::<u64>(text).ok_or("expected a number of bytes");
     let number = |name: &'static str| Arg::new(name).long(name).value_name("NUMBER");
@@ -164,11 +166,25 @@ pub(super) fn restore_args() -> [Arg; 4] {
             .default_value("0")
             .value_parser(revisions)
             .help("Raise the revision, so that clients do not see it go back"),
+        number("min-revision")
+            .default_value("0")
+            .value_parser(clap::value_parser!(i64).range(0..1 << 62))
+            .help("Raise the revision at least to this one"),
         // etcdutl demands it together with --bump-revision, which implies it here.
         flag("mark-compacted", "").hide(true),
         // It tunes etcd's database.
         number("initial-memory-map-size").value_parser(bytes).hide(true),
     ]
+}
+
+/// Reads the flags of [`restore_args`].
+fn terms(args: &ArgMatches) -> RestoreTerms {
+    RestoreTerms {
+        bump_revision: *args.get_one("bump-revision").expect("it has a default"),
+        min_revision: *args.get_one("min-revision").expect("it has a default"),
+        // The operator sets this variable, because an older image would refuse a flag.
+        refuses_auth: std::env::var_os("SNAPSHOT_REFUSE_AUTH").is_some_and(|value| value == "true"),
+    }
 }
 
 /// Runs `quorate snapshot ...`.
@@ -179,6 +195,9 @@ pub fn run(args: &ArgMatches) -> Result<(), SnapshotError> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(failed("start"))?;
     let (name, args) = args.subcommand().expect("clap requires a subcommand");
+    if name == last_entry::NAME {
+        return last_entry::run(args);
+    }
     let place: &String = args.get_one(LOCATION).expect("clap requires the place");
     let place = Location::parse(place)?;
     match name {
@@ -293,9 +312,8 @@ pub(super) async fn restore_with(
         image.check_digest()?;
     }
     let setup = setup(&config, Arc::new(BulkFs)).map_err(failed("start"))?;
-    let bump_revision = *args.get_one("bump-revision").expect("it has a default");
     let (mut progress, total) = (Progress::new("Restored"), image.bytes());
-    let restored = restore(&setup, &image, RestoreOptions { bump_revision }, |bytes| {
+    let restored = restore_on(&setup, &image, terms(args), |bytes| {
         progress.report(bytes, total);
     })?;
     Ok(restored)

@@ -1,0 +1,37 @@
+//! `quorate snapshot last-entry`: tells which stopped member of a cluster has the newest log.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use clap::{Arg, ArgMatches, Command};
+
+use super::{SnapshotError, failed, say};
+use crate::backup::last_entry;
+use crate::storage::fs::SharedFs;
+use crate::storage::os_fs::OsFs;
+
+pub(super) const NAME: &str = "last-entry";
+
+pub(super) fn command() -> Command {
+    let path = |name: &'static str, kind| {
+        Arg::new(name).long(name).value_name(kind).value_parser(clap::value_parser!(PathBuf))
+    };
+    Command::new(NAME)
+        .about(
+            "Prints the cluster ID of a stopped member, and term and index of its last Raft entry",
+        )
+        .arg(path("data-dir", "DIR").required(true).help("The directory of the member"))
+        .arg(path("wal-dir", "DIR").help("The directory of its log"))
+        .arg(path("result", "FILE").help("Also write the line to this file"))
+}
+
+pub(super) fn run(args: &ArgMatches) -> Result<(), SnapshotError> {
+    let path = |name| args.get_one::<PathBuf>(name).map(PathBuf::as_path);
+    let data_dir = path("data-dir").expect("clap requires it");
+    let (cluster, position) = last_entry(&(Arc::new(OsFs) as SharedFs), data_dir, path("wal-dir"))?;
+    let line = format!("{cluster:x} {} {}", position.term, position.index);
+    if let Some(file) = path("result") {
+        std::fs::write(file, &line).map_err(failed(&format!("write {}", file.display())))?;
+    }
+    say(&line)
+}
