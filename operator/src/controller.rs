@@ -188,9 +188,14 @@ async fn clusters(context: Arc<Context>, has_fixed_user: bool) {
     let users = watcher(context.watched::<QuorateUser>(), watcher::Config::default());
     let users = users.default_backoff().touched_objects().filter(Result::is_ok);
     let (monitors, changed) = Monitors::new();
+    let known = reader.clone();
     let results = Controller::for_stream(clusters, reader)
-        .watches_stream(users, |user| {
-            Some(ObjectRef::new(&user.spec.cluster_ref.name).within(&user.namespace()?))
+        // A user that has moved must also lose its access to the cluster that it no longer names.
+        .watches_stream(users, move |user| match user.metadata.generation {
+            Some(1) => Vec::from_iter(
+                user.namespace().map(|it| ObjectRef::new(&user.spec.cluster_ref.name).within(&it)),
+            ),
+            _ => beside(&known, &user),
         })
         .watches(sets, of_clusters.clone(), named_by(CLUSTER_LABEL))
         .watches(pods, of_clusters, named_by(CLUSTER_LABEL))

@@ -53,10 +53,11 @@ from kube import (  # noqa: E402
     inside, kubectl, patch, pods, ready, reported, rolled, run, uids, until,
 )
 from platforms import PlatformScenarios  # noqa: E402
+from restores import RestoreScenarios  # noqa: E402
 from security import SecurityScenarios  # noqa: E402
 
 
-class Suite(BackupScenarios, ContinuousScenarios, GitOpsScenarios, PlatformScenarios, SecurityScenarios):
+class Suite(BackupScenarios, ContinuousScenarios, GitOpsScenarios, PlatformScenarios, RestoreScenarios, SecurityScenarios):
     def __init__(self, args):
         self.image, self.lab, self.s3, self.values = args.image, args.lab, args.s3, args.values
         self.old_image, self.last_image = args.old_image, args.last_image
@@ -632,7 +633,8 @@ GROUPS = [
     # These end the operator or nodes, so nothing else runs meanwhile.
     ["upgrade_operator"], ["kill_operator"], ["drain"], ["cut_followers"], ["lose_node"], ["delete_node"],
     ["lose_archiver"],
-    ["static_volume"], ["away"], ["idle"], ["switch"], ["interrupt_rotation"], ["expire"], ["lose_power"], ["uninstall"],
+    ["static_volume"], ["away"], ["idle"], ["switch"], ["interrupt_rotation"], ["expire"], ["restore_in_place"],
+    ["lose_power"], ["uninstall"],
 ]
 SCENARIOS = [name for group in GROUPS for name in group]
 NEED_LAB = [

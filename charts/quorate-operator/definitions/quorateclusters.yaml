@@ -257,6 +257,11 @@ spec:
                         required:
                         - name
                         type: object
+                      keepRevision:
+                        description: >-
+                          Keeps the revision of the backup. By default it rises by 1,000,000,000, so that
+                          clients never see it go back.
+                        type: boolean
                       snapshot:
                         description: >-
                           A backup whose `QuorateBackup` does not exist here, for example after the loss
@@ -4173,6 +4178,13 @@ spec:
                   - type
                   type: object
                 type: array
+              formerClusters:
+                description: >-
+                  The IDs of the clusters that restores have replaced, and whose PVCs still
+                  exist. The oldest comes first.
+                items:
+                  type: string
+                type: array
               lastBackup:
                 description: The backup that was completed last.
                 properties:
@@ -4270,6 +4282,37 @@ spec:
                 default: 0
                 description: Members in the member list.
                 format: int32
+                type: integer
+              restore:
+                description: The progress of the annotation `quorate.io/restore`.
+                properties:
+                  message:
+                    description: The current work, or the cause of a failure.
+                    type: string
+                  phase:
+                    description: "`Pending`, `Restoring`, `Stopping`, `Starting`, and finally `Complete`, `Failed` or `Ignored`."
+                    enum:
+                    - Pending
+                    - Restoring
+                    - Stopping
+                    - Starting
+                    - Complete
+                    - Failed
+                    - Ignored
+                    type: string
+                  request:
+                    description: The text of the request that this status describes.
+                    type: string
+                required:
+                - message
+                - phase
+                - request
+                type: object
+              revisionBound:
+                description: >-
+                  A bound above all revisions that members have reported. A restore under the
+                  same name exceeds it.
+                format: int64
                 type: integer
               security:
                 default: {}

@@ -42,7 +42,9 @@ spec:
             description: An application's permissions, and the Secret with its certificate.
             properties:
               clusterRef:
-                description: The cluster, in the same namespace. It needs `tls.mode`.
+                description: >-
+                  The cluster, in the same namespace. It needs `tls.mode`. A change moves the
+                  user, with a new certificate.
                 properties:
                   name:
                     description: "Name of the referent. This field is effectively required, but due to backwards compatibility is allowed to be empty. Instances of this type with an empty value here are almost certainly wrong. More info: https://kubernetes.io/docs/concepts/overview/working-with-objects/names/#names"
@@ -50,9 +52,6 @@ spec:
                 required:
                 - name
                 type: object
-                x-kubernetes-validations:
-                - message: the cluster of a user cannot change
-                  rule: self == oldSelf
               permissions:
                 default: []
                 description: The keys that the user may access. Overlapping permissions add up.

@@ -18,6 +18,7 @@ use super::backup::{QuorateBackup, QuorateBackupSchedule};
 use super::cluster::{ClusterStatus, QuorateCluster};
 use super::encryption::{AddedBootstrap, Encryption, Store};
 use super::extended::{Added, Extended};
+use super::restore::RestoreStatus;
 use super::user::QuorateUser;
 
 pub(crate) type ExtendedCluster =
@@ -36,7 +37,16 @@ pub(crate) struct AddedClusterSpec {
 
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, Default, PartialEq)]
 #[serde(rename_all = "camelCase", default)]
-pub(crate) struct AddedClusterStatus {}
+pub(crate) struct AddedClusterStatus {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) restore: Option<RestoreStatus>,
+    /// The IDs of the clusters that restores have replaced, and whose PVCs still exist. The oldest comes first.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(crate) former_clusters: Vec<String>,
+    /// A bound above all revisions that members have reported. A restore under the same name exceeds it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) revision_bound: Option<i64>,
+}
 
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, Default, PartialEq)]
 #[serde(rename_all = "camelCase", default)]

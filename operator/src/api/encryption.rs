@@ -44,6 +44,9 @@ pub(crate) struct AddedSource {
     snapshot: Option<SourceKey>,
     #[serde(skip_serializing_if = "Option::is_none")]
     archive: Option<SourceKey>,
+    /// Keeps the revision of the backup. By default it rises by 1,000,000,000, so that clients never see it go back.
+    #[serde(rename = "keepRevision", skip_serializing_if = "Option::is_none")]
+    pub(crate) keep_revision: Option<bool>,
 }
 
 impl AddedSource {

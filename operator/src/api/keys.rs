@@ -25,6 +25,8 @@ pub const ROTATE_CA: &str = "quorate.io/rotate-ca";
 pub const ADOPT_CLAIMS: &str = "quorate.io/adopt-claims";
 /// Adopts the PVCs that were copied from the cluster with this UID, and makes them an independent cluster.
 pub const SEPARATE_COPY: &str = "quorate.io/separate-copy";
+/// Restores a backup under the same name, if the cluster has the ID that the value names. The restored PVC has a copy.
+pub const RESTORE: &str = "quorate.io/restore";
 
 // --- Labels ---
 
@@ -32,6 +34,10 @@ pub const SEPARATE_COPY: &str = "quorate.io/separate-copy";
 pub const CLUSTER_LABEL: &str = "quorate.io/cluster";
 /// On a PVC: the UID of the cluster object that made or adopted it.
 pub const CLUSTER_UID_LABEL: &str = "quorate.io/cluster-uid";
+/// On a PVC: the ID of the cluster whose data a restore has replaced. The operator never deletes such a PVC.
+pub const FORMER_CLUSTER: &str = "quorate.io/former-cluster";
+/// On a PVC: `true` while a restore under the same name fills it.
+pub const STAGED: &str = "quorate.io/staged";
 /// On a member's pod: a hash of its settings. A restore Job has this key as an annotation.
 pub const TEMPLATE_LABEL: &str = "quorate.io/template";
 /// On a member's pod: whether TLS is `Allowed` or `Required` for clients. Its PVC has this key as an annotation.
@@ -75,6 +81,14 @@ pub const LOST_NODE_ANNOTATION: &str = "quorate.io/lost-node";
 pub const NAMESPACE_ANNOTATION: &str = "quorate.io/namespace";
 /// On a PVC: the UID of the cluster from which it was adopted.
 pub(crate) const ADOPTED_FROM: &str = "quorate.io/adopted-from";
+/// On a restored PVC: the lowest revision that its data can have.
+pub(crate) const MIN_REVISION: &str = "quorate.io/min-revision";
+/// On a former PVC: the request that has replaced its data.
+pub(crate) const REPLACED_BY: &str = "quorate.io/replaced-by";
+/// On a former PVC: the cluster ID, the term and the index of its last Raft entry.
+pub(crate) const LAST_ENTRY: &str = "quorate.io/last-entry";
+/// On the Job of a restore under the same name: the UID of the PVC that it fills or reads.
+pub(crate) const JOB_CLAIM: &str = "quorate.io/claim-uid";
 /// On applied objects: a hash of the last manifest. It reveals fields that a new manifest drops.
 pub(crate) const APPLIED: &str = "quorate.io/applied";
 /// On a backup: `NAME/UID`, from before its Job starts. Another UID reveals a restored or copied record.

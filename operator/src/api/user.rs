@@ -44,8 +44,7 @@ pub const MANAGED_PREFIX: &str = "k8s:";
 )]
 #[serde(rename_all = "camelCase")]
 pub struct UserSpec {
-    /// The cluster, in the same namespace. It needs `tls.mode`.
-    #[x_kube(validation = Rule::new("self == oldSelf").message("the cluster of a user cannot change"))]
+    /// The cluster, in the same namespace. It needs `tls.mode`. A change moves the user, with a new certificate.
     pub cluster_ref: LocalObjectReference,
     /// The Secret that the operator creates, with `endpoint`, `ca.crt`, `tls.crt` and `tls.key`.
     #[schemars(

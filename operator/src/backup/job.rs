@@ -89,7 +89,7 @@ fn save_from(endpoint: &str, location: &str) -> Vec<String> {
     vec!["save".into(), location.into(), endpoints, result_flag()]
 }
 
-pub(super) fn result_flag() -> String {
+pub(crate) fn result_flag() -> String {
     format!("--result={RESULT_FILE}")
 }
 

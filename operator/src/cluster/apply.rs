@@ -18,8 +18,8 @@ use super::observed::{Observed, Ordinal};
 use super::security::objects::{certificate, network_policy};
 use crate::api::cluster::{OnDelete, TlsMode};
 use crate::api::keys::{
-    ADOPTED_FROM, CLUSTER_UID_LABEL, LOST_NODE_ANNOTATION, MEMBER_ANNOTATION, NAMESPACE_ANNOTATION,
-    REPLACE_MEMBER, TAG_ANNOTATION,
+    ADOPTED_FROM, CLUSTER_UID_LABEL, FORMER_CLUSTER, LOST_NODE_ANNOTATION, MEMBER_ANNOTATION,
+    NAMESPACE_ANNOTATION, REPLACE_MEMBER, TAG_ANNOTATION,
 };
 use crate::context::MANAGER;
 use crate::objects::{belongs_to, delete_params, is_left_by, reason, to_apply};
@@ -158,7 +158,7 @@ fn claim_patch(
         return None;
     }
     if !is_own {
-        patch["metadata"]["labels"] = json!({CLUSTER_UID_LABEL: cluster.uid});
+        patch["metadata"]["labels"] = json!({CLUSTER_UID_LABEL: cluster.uid, FORMER_CLUSTER: null});
         patch["metadata"]["annotations"] = json!({ADOPTED_FROM: made_by});
     }
     let is_deleted_with_cluster = cluster.spec.storage.on_delete == OnDelete::Delete;

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use k8s_openapi::api::apps::v1::{StatefulSet, StatefulSetSpec, StatefulSetUpdateStrategy};
-use k8s_openapi::api::batch::v1::Job;
+use k8s_openapi::api::batch::v1::{Job, JobSpec};
 use k8s_openapi::api::core::v1::{
     ConfigMap, ConfigMapProjection, Container, ContainerPort, HTTPGetAction, ObjectFieldSelector,
     PersistentVolumeClaim, PersistentVolumeClaimSpec, PodAffinityTerm, PodAntiAffinity, PodSpec,
@@ -16,8 +16,9 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use serde_json::{Value, json};
 
-use super::desired::{Cluster, Ports, map};
+use super::desired::{Cluster, Ports, RESTORED_REVISIONS, map};
 use super::evidence::evictions_max;
+use super::inventory::{Generation, template_name};
 use super::observed::{Id, Ordinal};
 use super::security::objects::secure;
 use crate::api::backup::Target;
@@ -31,9 +32,6 @@ use crate::api::keys::{METRICS_PORT, PEER_PORT};
 use crate::backup::job;
 use crate::pods;
 
-/// A restored cluster begins this many revisions after its backup. So clients that watched the old cluster do not see
-/// the revision go back.
-const RESTORED_REVISIONS: u32 = 1_000_000_000;
 const DATA: &str = "/var/lib/quorate";
 /// The server looks here for permission to form or recover a cluster.
 const START: &str = "/etc/quorate/start";
@@ -152,7 +150,24 @@ pub fn restore_job(
     target: &Target,
     backup: &str,
 ) -> Value {
-    json!(restoring(cluster, object, Store::plain(target), backup))
+    json!(restoring(cluster, object, Store::plain(target), backup, false))
+}
+
+/// The PVC that a restore fills, and the settings of the cluster that begins there.
+pub(super) struct Destination<'a> {
+    pub(super) claim: String,
+    /// The cluster ID derives from this text.
+    pub(super) token: String,
+    pub(super) revision_flags: Vec<String>,
+    /// The point to restore, if the source is an archive.
+    pub(super) archive: Option<&'a Archive>,
+}
+
+impl Destination<'_> {
+    /// Returns the URL or the path of the snapshot or the archive with this name.
+    pub(super) fn location(&self, target: &Target, name: &str) -> String {
+        if self.archive.is_some() { job::path(target, name) } else { job::location(target, name) }
+    }
 }
 
 pub(super) fn restoring(
@@ -160,27 +175,16 @@ pub(super) fn restoring(
     object: &QuorateCluster,
     store: Store,
     backup: &str,
+    keeps_revision: bool,
 ) -> Job {
-    let target = store.target;
-    let (name, peer_url, archive) =
-        (cluster.pod_name(0), cluster.peer_url(0), cluster.restored_archive());
-    let mut args = vec![
-        "restore".to_owned(),
-        if archive.is_some() { job::path(target, backup) } else { job::location(target, backup) },
-        format!("--data-dir={DATA}/data"),
-        format!("--name={name}"),
-        format!("--initial-cluster={name}={peer_url}"),
-        format!("--initial-advertise-peer-urls={peer_url}"),
-        format!("--initial-cluster-token={}", cluster.uid),
-        format!("--bump-revision={RESTORED_REVISIONS}"),
-    ];
-    if let Some(Archive { to_time, to_revision, timeline, .. }) = archive {
-        args.extend(to_time.as_ref().map(|time| format!("--to-time={time}")));
-        args.extend(to_revision.map(|revision| format!("--to-revision={revision}")));
-        args.extend(timeline.as_ref().map(|timeline| format!("--timeline={timeline}")));
-    }
-    let mut spec = job::restoring(object, store, args, DATA);
-    pods::mount_claim(job::pod_of(&mut spec), cluster.claim_name(0), pods::mount("data", DATA));
+    let bump = (!keeps_revision).then(|| format!("--bump-revision={RESTORED_REVISIONS}"));
+    let into = Destination {
+        claim: cluster.claim_name(0),
+        token: cluster.uid.clone(),
+        revision_flags: bump.into_iter().collect(),
+        archive: cluster.restored_archive(),
+    };
+    let spec = filling(cluster, object, store, into.location(store.target, backup), &into);
     let mut metadata = cluster.metadata(&cluster.restore_name());
     // The pods of the cluster are selected by their labels.
     metadata.labels = Some(BTreeMap::new());
@@ -188,7 +192,41 @@ pub(super) fn restoring(
     Job { metadata, spec: Some(spec), status: None }
 }
 
+/// Returns a Job that restores `location` as the only member of a cluster.
+pub(super) fn filling(
+    cluster: &Cluster,
+    object: &QuorateCluster,
+    store: Store,
+    location: String,
+    into: &Destination,
+) -> JobSpec {
+    let (name, peer_url) = (cluster.pod_name(0), cluster.peer_url(0));
+    let mut args = vec![
+        "restore".to_owned(),
+        location,
+        format!("--data-dir={DATA}/data"),
+        format!("--name={name}"),
+        format!("--initial-cluster={name}={peer_url}"),
+        format!("--initial-advertise-peer-urls={peer_url}"),
+        format!("--initial-cluster-token={}", into.token),
+    ];
+    args.extend(into.revision_flags.iter().cloned());
+    if let Some(Archive { to_time, to_revision, timeline, .. }) = into.archive {
+        args.extend(to_time.as_ref().map(|time| format!("--to-time={time}")));
+        args.extend(to_revision.map(|revision| format!("--to-revision={revision}")));
+        args.extend(timeline.as_ref().map(|timeline| format!("--timeline={timeline}")));
+    }
+    let mut spec = job::restoring(object, store, args, DATA);
+    pods::mount_claim(job::pod_of(&mut spec), into.claim.clone(), pods::mount("data", DATA));
+    spec
+}
+
 pub fn stateful_set(cluster: &Cluster, replicas: u32) -> Value {
+    stateful_set_on(cluster, replicas, 0)
+}
+
+/// Returns the StatefulSet whose pods mount this generation of PVCs.
+pub(super) fn stateful_set_on(cluster: &Cluster, replicas: u32, generation: Generation) -> Value {
     let spec = StatefulSetSpec {
         service_name: Some(cluster.peers_name()),
         replicas: Some(replicas.cast_signed()),
@@ -199,8 +237,8 @@ pub fn stateful_set(cluster: &Cluster, replicas: u32) -> Value {
             rolling_update: None,
         }),
         selector: cluster.selector(),
-        template: template(cluster),
-        volume_claim_templates: Some(vec![claim(cluster, "data")]),
+        template: template(cluster, generation),
+        volume_claim_templates: Some(vec![claim(cluster, &template_name(generation))]),
         ..Default::default()
     };
     json!(StatefulSet { metadata: cluster.metadata(&cluster.name), spec, status: None })
@@ -208,10 +246,10 @@ pub fn stateful_set(cluster: &Cluster, replicas: u32) -> Value {
 
 /// Returns the template of all pods.
 pub fn pod_template(cluster: &Cluster) -> Value {
-    json!(template(cluster))
+    json!(template(cluster, 0))
 }
 
-fn template(cluster: &Cluster) -> PodTemplateSpec {
+pub(super) fn template(cluster: &Cluster, generation: Generation) -> PodTemplateSpec {
     let settings = &cluster.spec.pods;
     let mut labels = cluster.labels();
     labels.extend(pods::labels(&settings.pod_template));
@@ -231,7 +269,7 @@ fn template(cluster: &Cluster) -> PodTemplateSpec {
     let mut spec = PodSpec {
         enable_service_links: Some(false),
         termination_grace_period_seconds: Some(30),
-        ..pods::spec(settings, container(cluster))
+        ..pods::spec(settings, container(cluster, generation))
     };
     for constraint in spec.topology_spread_constraints.get_or_insert_with(|| spread.into()) {
         constraint.label_selector.get_or_insert_with(|| cluster.selector());
@@ -268,7 +306,7 @@ fn start_volume(cluster: &Cluster) -> Volume {
     Volume { name: "start".to_owned(), projected: Some(projected), ..Default::default() }
 }
 
-fn container(cluster: &Cluster) -> Container {
+fn container(cluster: &Cluster, generation: Generation) -> Container {
     let own_name = ObjectFieldSelector {
         api_version: Some("v1".to_owned()),
         field_path: "metadata.name".to_owned(),
@@ -302,7 +340,7 @@ fn container(cluster: &Cluster) -> Container {
         ports: Some(ports),
         liveness_probe: Some(probe("/livez", 10, 6)),
         readiness_probe: Some(probe("/readyz", 1, 6)),
-        volume_mounts: Some(vec![pods::mount("data", DATA), start]),
+        volume_mounts: Some(vec![pods::mount(&template_name(generation), DATA), start]),
         ..Default::default()
     }
 }
@@ -398,5 +436,7 @@ pub(super) mod tests {
             args.is_some_and(|args| args.contains(&json!("--bump-revision=1000000000"))),
             "{job}"
         );
+        let kept = restoring(&cluster, &object(), Store::plain(&Target::default()), "backup", true);
+        assert!(!json!(kept).to_string().contains("-revision"));
     }
 }

@@ -5,7 +5,8 @@
 //! | situation | result |
 //! |---|---|
 //! | the spec says `paused`, or another operator process is taking a step | wait |
-//! | members deny the operator | wait |
+//! | a restore under the same name has its data | the next step of `replace`; until then, its steps run beside those below |
+//! | members deny the operator | wait, unless the cluster is new and switches to TLS |
 //! | the next PVC would get an outdated size or owner | recreate the StatefulSet |
 //! | [`plan`](super::plan) has a step: form, recover, repair, roll or scale | that step |
 //! | a peer URL has the wrong scheme | change the scheme; this also precedes a new learner |
@@ -14,10 +15,13 @@
 use k8s_openapi::jiff::{SignedDuration, Timestamp};
 
 use super::desired::Wanted;
+use super::inventory::Replacement;
 use super::observed::{Observed, Set};
 use super::plan::plan;
+use super::replace::{Next, Rules};
 use super::security::progress::{Progress, blocked};
-use super::step::{Plan, Step, Wait};
+use super::step::{Plan, RestoreStep, Step, Wait};
+use crate::api::restore::{Phase, RestoreStatus};
 
 /// Time after which a recorded step has ended: the limits for the status write and for the step, and a second between.
 pub const STEP_TIME_MAX: SignedDuration = SignedDuration::from_secs(15);
@@ -34,19 +38,57 @@ pub struct Circumstances {
     pub is_separation_asked: bool,
     /// The other namespace in which the members last ran, according to the objects.
     pub origin: Option<String>,
+    pub replacement: Replacement,
+}
+
+/// The result of [`decide`]. At most one of its steps can affect the quorum.
+#[derive(Clone, Debug, PartialEq)]
+#[non_exhaustive]
+pub struct Decision {
+    pub plan: Plan,
+    /// A step of a restore that cannot affect the members. So it neither waits for repairs nor delays them.
+    pub preparation: Option<RestoreStep>,
+    /// A step that moves the cluster to the restored data. `plan` waits meanwhile.
+    pub switch: Option<RestoreStep>,
+    pub restore: Option<RestoreStatus>,
 }
 
 /// Chooses at most one step that can affect the quorum, or the reason to wait.
-pub fn decide(progress: &Progress, circumstances: &Circumstances, now: Timestamp) -> Plan {
+pub fn decide(progress: &Progress, circumstances: &Circumstances, now: Timestamp) -> Decision {
+    let Progress { cluster, observed, has_files, .. } = *progress;
+    let state = &circumstances.replacement;
+    let (next, restore) =
+        Rules { cluster, observed, state, has_certificates: has_files, now }.next();
+    let only = |plan, restore| Decision { plan, preparation: None, switch: None, restore };
+    if cluster.spec.paused {
+        return only(Plan::Wait(Wait::Paused), restore.map(paused));
+    }
     // The clocks of two machines differ a little.
     let is_recent = |since| now.duration_since(since).abs() < STEP_TIME_MAX;
-    if progress.cluster.spec.paused {
-        return Plan::Wait(Wait::Paused);
-    }
     if circumstances.foreign_step_since.is_some_and(is_recent) {
-        return Plan::Wait(Wait::OtherOperator);
+        return only(Plan::Wait(Wait::OtherOperator), restore);
     }
-    progress.amend(for_members(&progress.cluster.wanted, progress.observed, circumstances, now))
+    let members = || progress.amend(for_members(&cluster.wanted, observed, circumstances, now));
+    let message = restore.as_ref().map_or("the members stop", |it| &it.message).to_owned();
+    // The released type has no other variant for a free text.
+    let switching = Plan::Wait(Wait::Security { reason: "Restoring", message, needs_help: false });
+    match next {
+        Next::Members => only(members(), restore),
+        Next::Prepare(step) => Decision { preparation: Some(step), ..only(members(), restore) },
+        Next::Switch(step) => Decision { switch: Some(step), ..only(switching, restore) },
+        Next::Do(step) => only(Plan::Do(step), restore),
+        Next::Wait => only(switching, restore),
+    }
+}
+
+fn paused(mut status: RestoreStatus) -> RestoreStatus {
+    if !status.phase.is_final() {
+        "the restore goes on once `paused` is false".clone_into(&mut status.message);
+    }
+    if status.phase == Phase::Restoring {
+        status.phase = Phase::Pending;
+    }
+    status
 }
 
 /// Plans for the members, without regard to TLS.
@@ -93,7 +135,7 @@ impl Progress<'_> {
     pub fn amend(&self, plan: Plan) -> Plan {
         let wait = match (&plan, self.move_peer_url()) {
             (Plan::Wait(Wait::Paused | Wait::OtherOperator), _) => None,
-            _ if self.denial().is_some() => self.denial(),
+            _ if self.denial().is_some() && !self.is_unlocking() => self.denial(),
             (Plan::Do(_), _) if self.observed.set.is_none() && !self.has_files => Some(blocked(
                 "CertificateProblem",
                 self.problem.unwrap_or("no certificate exists yet"),

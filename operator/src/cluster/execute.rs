@@ -69,7 +69,9 @@ impl Executor<'_> {
             Step::DeleteSeed => self.delete_map(&self.cluster.seed_name()).await,
             Step::StartRestore { snapshot } => self.start_restore(snapshot).await,
             Step::CreateSet { replicas } => {
-                self.create::<StatefulSet>(build::stateful_set(self.cluster, *replicas)).await?;
+                let set =
+                    build::stateful_set_on(self.cluster, *replicas, self.objects.generation());
+                self.create::<StatefulSet>(set).await?;
                 self.delete_restore().await
             }
             Step::SetReplicas { replicas } => {
@@ -81,7 +83,7 @@ impl Executor<'_> {
             Step::OfferTemplate => self.offer_template().await,
             Step::RestoreTemplate => self.restore_template().await,
             Step::SettleTemplate => {
-                let template = build::pod_template(self.cluster);
+                let template = json!(build::template(self.cluster, self.objects.generation()));
                 self.patch_template(template, Value::Null).await
             }
             Step::RestartPod { ordinal, uid, is_ready: true } => {
@@ -94,7 +96,7 @@ impl Executor<'_> {
                 self.delete::<Pod>(&self.cluster.pod_name(*ordinal), uid, Some(0)).await
             }
             Step::DeleteClaim { ordinal, uid } => {
-                let name = self.cluster.claim_name(*ordinal);
+                let name = self.objects.claim_name(&self.cluster.pod_name(*ordinal));
                 self.delete::<PersistentVolumeClaim>(&name, uid, None).await
             }
             Step::AddLearner { ordinal } => {
@@ -234,7 +236,9 @@ impl Executor<'_> {
         }
         let key = restore_key(self.client, self.object).await?;
         let store = Store { target, encryption: key.as_ref() };
-        let mut job = build::restoring(self.cluster, self.object, store, name);
+        let source = self.object.added.spec.bootstrap.from_backup.as_ref();
+        let keeps_revision = source.is_some_and(|source| source.keep_revision == Some(true));
+        let mut job = build::restoring(self.cluster, self.object, store, name, keeps_revision);
         join_archiver(
             self.client,
             &self.cluster.namespace,
@@ -291,7 +295,7 @@ impl Executor<'_> {
         let current =
             serde_json::to_string(&set.spec.template).expect("a template has string keys");
         let settled = set.annotations().get(SETTLED_TEMPLATE).cloned().unwrap_or(current);
-        let template = build::pod_template(self.cluster);
+        let template = json!(build::template(self.cluster, self.objects.generation()));
         self.patch_template(template, json!(settled)).await
     }
 

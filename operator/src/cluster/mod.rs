@@ -5,11 +5,11 @@
 //! | observe | reads objects, nodes and members | `observe`, `nodes`, `members`, `defaults`, `adopt`, `validate` |
 //! | secure | renews certificates, and chooses the TLS settings of the next pod | `security` |
 //! | apply | keeps the objects that cannot affect the quorum | `apply`, `build` |
-//! | decide | chooses at most one step that can affect the quorum | `decide`, `plan`, `evidence` |
+//! | decide | chooses at most one step that can affect the quorum | `decide`, `plan`, `replace`, `evidence` |
 //! | report | writes the status, which records that step | `status` |
-//! | execute | takes the step, and then updates the users | `execute`, `recreate` |
+//! | execute | takes the step, and then updates the users | `execute`, `recreate`, `restore` |
 //!
-//! `desired`, `observed`, `replies` and `step` hold the types between the phases. `idle` polls a settled cluster until
+//! `desired`, `observed`, `inventory`, `replies` and `step` hold the types between the phases. `idle` polls a settled cluster until
 //! it needs the next reconcile.
 
 mod adopt;
@@ -21,13 +21,16 @@ mod desired;
 pub mod evidence;
 mod execute;
 pub(crate) mod idle;
+pub mod inventory;
 mod members;
 mod nodes;
 mod observe;
 pub mod observed;
 pub mod plan;
 mod recreate;
+mod replace;
 pub(crate) mod replies;
+mod restore;
 pub mod security;
 pub mod status;
 pub mod step;
@@ -51,9 +54,10 @@ use self::execute::{Executor, STEP_TIMEOUT, StepError};
 use self::idle::Idle;
 use self::observe::Objects;
 use self::observed::Observed;
+use self::restore::Restorer;
 use self::security::Security;
 use self::status::{Facts, Remarks};
-use self::step::{Plan, Step, Wait};
+use self::step::{Plan, RestoreStep, Step, Wait};
 
 use crate::api::added::{AddedClusterStatus, ExtendedCluster, ExtendedClusterStatus};
 use crate::api::cluster::{ClusterStatus, QuorateCluster};
@@ -138,15 +142,17 @@ async fn advance(
 
     // Observe: ask the members, with the certificates that the Secrets have now.
     let mut security = Security::read(context, object, objects, cluster).await?;
-    let (mut observed, replies) =
-        observe::observe(cluster, object, objects, &security.members).await;
+    let (mut observed, replies) = observe::observe(cluster, objects, &security.members).await;
 
     // Secure: renew certificates, choose the ports of the next pod, and read the facts that depend on those ports.
     security.renew(cluster, &observed, replies).await;
     let cluster = &security.settle(cluster, &observed).await?;
     observe_connections(cluster, &security, &mut observed).await;
     let mut obstacle = objects.obstacle.clone();
-    observed.restore = observe::restore(context, object, cluster, &observed, &mut obstacle).await?;
+    if objects.generation() == 0 {
+        observed.restore =
+            observe::restore(context, object, cluster, &observed, &mut obstacle).await?;
+    }
     let observed = &observed;
 
     // Apply: keep the objects that cannot affect the quorum.
@@ -159,14 +165,17 @@ async fn advance(
     let mut circumstances = circumstances(context, object, cluster, objects);
     circumstances.is_set_outdated = recreates == Ok(true);
     let progress = security.progress(cluster, observed);
-    let now = Timestamp::now();
-    let plan = decide(&progress, &circumstances, now);
+    let restorer = Restorer::read(context, object, cluster, objects, progress.replies).await?;
+    circumstances.replacement = restorer.state.clone();
+    let mut decision = decide(&progress, &circumstances, Timestamp::now());
+    restorer.prepare(&mut decision).await;
+    let plan = decision.plan.clone();
 
     // Report: record the step before it is taken, so that only one operator process goes on.
     let job_error = cluster.spec.jobs.as_ref().and_then(|jobs| pods::pod_error("jobs.", jobs));
     let hint = recreates.err().or(unexpanded).or(job_error);
     let generation = object.metadata.generation;
-    let operator = &context.identity;
+    let (operator, now) = (&context.identity, Timestamp::now());
     let facts =
         Facts { cluster, observed, plan: &plan, failures: &failures, generation, operator, now };
     let old = object.extended_status();
@@ -174,7 +183,8 @@ async fn advance(
     new.security = security.status.clone();
     let secure = progress.condition();
     new.conditions.push(status::condition(&old.conditions, generation, "Secure", secure, now));
-    let new = Extended { released: new, added: AddedClusterStatus::default() };
+    let mut new = Extended { released: new, added: AddedClusterStatus::default() };
+    restorer.report(&decision, &mut new);
     set_metrics(cluster, &new);
     let written = write_status(api, object, &old, &new);
     if !tokio::time::timeout(STATUS_TIMEOUT, written).await.unwrap_or(Ok(false))? {
@@ -188,11 +198,13 @@ async fn advance(
             let executor = Executor { client, cluster, object, objects, observed, members };
             take(context, &executor, step).await
         }
+        _ if let Some(step) = &decision.switch => switch(context, object, &restorer, step).await,
         Plan::Wait(_) if new.cluster_id != old.cluster_id => AFTER_STEP,
         Plan::Wait(_) => WHILE_WAITING,
         Plan::Settled => WHILE_SETTLED,
     };
     tell(context, object, &old, &new).await;
+    security.is_busy |= restorer.tell(&decision).await;
     if plan != Plan::Wait(Wait::OtherOperator) {
         security.sync_users(cluster, observed).await?;
     }
@@ -296,7 +308,7 @@ async fn take(context: &Context, executor: &Executor<'_>, step: &Step) -> Durati
         }
         (Err(_), _) => WHILE_WAITING,
     };
-    record_error(context, object, step, result.as_ref().err()).await;
+    record_error(context, object, &step.to_string(), result.as_ref().err()).await;
     let label = match &result {
         Ok(()) => "ok",
         Err(StepError::TooEarly(_)) => "early",
@@ -327,11 +339,34 @@ async fn take(context: &Context, executor: &Executor<'_>, step: &Step) -> Durati
     pause
 }
 
+/// Takes one step that moves the cluster to restored data. Returns the pause until the next reconcile.
+async fn switch(
+    context: &Context,
+    object: &QuorateCluster,
+    restorer: &Restorer<'_>,
+    step: &RestoreStep,
+) -> Duration {
+    let result = restorer.switch(step).await;
+    record_error(context, object, &step.to_string(), result.as_ref().err()).await;
+    let label = if result.is_ok() { "ok" } else { "error" };
+    metrics::STEPS.with_label_values(&["Restoring", label]).inc();
+    match result {
+        Ok(()) => {
+            context.publish(object, EventType::Normal, "Restoring", step.to_string()).await;
+            AFTER_STEP
+        }
+        Err(error) => {
+            tracing::warn!(name = object.name_any(), %step, %error, "step failed");
+            WHILE_WAITING
+        }
+    }
+}
+
 /// Lets the next status say why a step fails.
 async fn record_error(
     context: &Context,
     object: &QuorateCluster,
-    step: &Step,
+    step: &str,
     error: Option<&StepError>,
 ) {
     let is_conflict = |error: &&StepError| matches!(error, StepError::Kubernetes(kube::Error::Api(it)) if it.code == 409);
@@ -345,7 +380,7 @@ async fn record_error(
     }
 }
 
-fn last_error<'a>(object: &'a QuorateCluster, step: &Step) -> Option<&'a String> {
+fn last_error<'a>(object: &'a QuorateCluster, step: &str) -> Option<&'a String> {
     let operation = object.status.as_ref()?.operation.as_ref()?;
-    operation.error.as_ref().filter(|_| operation.what == step.to_string())
+    operation.error.as_ref().filter(|_| operation.what == step)
 }

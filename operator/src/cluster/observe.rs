@@ -14,17 +14,19 @@ use kube::{Api, Client, ResourceExt as _};
 use tracing::instrument;
 
 use super::desired::{Cluster, Ports};
+use super::inventory::{Generation, Inventory, Role, Volume};
 use super::nodes::{self, LostNode, condition};
 use super::observed::{Claim, Observed, Ordinal, Pod, Recovery, Restore, Set};
 use super::replies::Replies;
+use super::restore::claims;
 use super::validate::Limits;
 use super::{evidence, members};
 use crate::api::added::{ExtendedCluster, ExtendedSchedule};
 use crate::api::backup::QuorateBackup;
-use crate::api::cluster::{Archive, QuorateCluster, Snapshot};
+use crate::api::cluster::{Archive, FromBackup, QuorateCluster, Snapshot};
 use crate::api::encryption::{AddedSource, Encryption};
 use crate::api::keys::{
-    CLUSTER_LABEL, CLUSTER_UID_LABEL, MEMBER_ANNOTATION, SETTLED_TEMPLATE, TAG_ANNOTATION,
+    CLUSTER_LABEL, CLUSTER_UID_LABEL, MEMBER_ANNOTATION, RESTORE, SETTLED_TEMPLATE, TAG_ANNOTATION,
     TEMPLATE_LABEL,
 };
 use crate::backup::archiver::{archive_name, knows_archives};
@@ -48,7 +50,9 @@ pub(super) struct Objects {
     /// The StatefulSet that an earlier object of this cluster left without an owner.
     pub(super) orphaned_set: Option<StatefulSet>,
     pub(super) pods: Vec<KubePod>,
+    /// The PVCs of the running generation.
     pub(super) claims: Vec<PersistentVolumeClaim>,
+    pub(super) inventory: Inventory,
     seed: Option<ConfigMap>,
     recovery: Option<ConfigMap>,
     /// The lost nodes, by the name of the pod that needs them.
@@ -85,8 +89,8 @@ pub(super) async fn objects(client: &Client, object: &QuorateCluster) -> kube::R
         recovery,
         ..Objects::default()
     };
+    objects.take_inventory(object);
     objects.forget_foreign(&name, &object.uid().unwrap_or_default());
-    objects.claims.retain(|claim| is_claim_of(&name, &claim.name_any()));
     for pod in objects.pods.iter().filter(|pod| !is_ready(pod)) {
         let lost = nodes::lost(client, pod, objects.claim_of(pod), Timestamp::now()).await?;
         objects.lost_nodes.extend(lost.map(|lost| (pod.name_any(), lost)));
@@ -135,11 +139,6 @@ async fn find_obstacle(client: &Client, objects: &Objects) -> Option<String> {
         .then_some(warning)
 }
 
-/// Returns whether a pod of the cluster mounts the PVC of this name. A user's clone of a PVC may have the same labels.
-fn is_claim_of(cluster: &str, claim: &str) -> bool {
-    claim.strip_prefix("data-").is_some_and(|pod| is_pod_of(cluster, pod))
-}
-
 pub(super) fn is_pod_of(cluster: &str, pod: &str) -> bool {
     ordinal_of(pod).is_some_and(|ordinal| pod == format!("{cluster}-{ordinal}"))
 }
@@ -165,6 +164,34 @@ pub(super) fn ordinal_of(name: &str) -> Option<Ordinal> {
 }
 
 impl Objects {
+    /// Lists all PVCs in the inventory, and keeps only those of the running generation as claims.
+    fn take_inventory(&mut self, object: &QuorateCluster) {
+        let (name, uid) = (object.name_any(), object.uid().unwrap_or_default());
+        let recorded = object.status.as_ref().and_then(|status| status.cluster_id.as_ref());
+        self.inventory = Inventory {
+            volumes: self.claims.iter().filter_map(|it| claims::volume(it, &name, &uid)).collect(),
+            of_set: self
+                .set
+                .as_ref()
+                .filter(|it| belongs_to(*it, &uid))
+                .map(claims::generation_of_set),
+            of_pods: self.pods.iter().filter_map(claims::generation_of_pod).min(),
+            recorded_id: recorded.and_then(|id| id.parse().ok()),
+        };
+        let running = self.generation();
+        let is_running = |it: &&Volume| it.generation == running && it.role != Role::Staged;
+        let volumes = || self.inventory.volumes.iter().filter(is_running);
+        self.claims.retain(|claim| volumes().any(|volume| volume.name == claim.name_any()));
+    }
+
+    pub(super) fn generation(&self) -> Generation {
+        self.inventory.running()
+    }
+
+    pub(super) fn claim_name(&self, pod: &str) -> String {
+        claims::name(self.generation(), pod)
+    }
+
     /// Drops everything that another cluster of the same name made, except claims.
     fn forget_foreign(&mut self, name: &str, uid: &str) {
         self.is_name_taken = self.set.as_ref().is_some_and(|set| !belongs_to(set, uid));
@@ -176,8 +203,11 @@ impl Objects {
         // A recreated StatefulSet adopts its pods a moment later.
         let is_adoptable =
             |pod: &KubePod| pod.owner_references().is_empty() && is_pod_of(name, &pod.name_any());
+        // A restore must see the former pods until they are gone, whatever owns them.
+        let is_switching = self.generation() != self.inventory.current();
         self.pods.retain(|pod| {
-            set_uid.as_ref().is_some_and(|uid| belongs_to(pod, uid) || is_adoptable(pod))
+            is_switching && is_pod_of(name, &pod.name_any())
+                || set_uid.as_ref().is_some_and(|uid| belongs_to(pod, uid) || is_adoptable(pod))
         });
     }
 
@@ -193,7 +223,7 @@ impl Objects {
     }
 
     fn claim_of(&self, pod: &KubePod) -> Option<&PersistentVolumeClaim> {
-        let name = format!("data-{}", pod.name_any());
+        let name = self.claim_name(&pod.name_any());
         self.claims.iter().find(|claim| claim.name_any() == name)
     }
 
@@ -246,7 +276,8 @@ impl Objects {
     }
 
     fn used_claims(&self) -> impl Iterator<Item = &PersistentVolumeClaim> {
-        self.claims.iter().filter(|claim| claim.annotations().contains_key(MEMBER_ANNOTATION))
+        let is_used = |key: &String| [MEMBER_ANNOTATION, RESTORE].contains(&key.as_str());
+        self.claims.iter().filter(move |claim| claim.annotations().keys().any(is_used))
     }
 
     pub(super) fn has_data(&self) -> bool {
@@ -351,13 +382,11 @@ fn recovery(map: &ConfigMap) -> Option<Recovery> {
 #[instrument(name = "ask members", skip_all)]
 pub(super) async fn observe(
     cluster: &Cluster,
-    object: &QuorateCluster,
     objects: &Objects,
     clients: &Members,
 ) -> (Observed, Replies) {
-    let recorded = object.status.as_ref().and_then(|status| status.cluster_id.as_ref());
     let mut observed = Observed {
-        cluster_id: recorded.and_then(|id| id.parse().ok()),
+        cluster_id: objects.inventory.cluster_id(),
         is_name_taken: objects.is_name_taken,
         seed_exists: objects.seed.is_some(),
         recovery: objects.recovery.as_ref().and_then(recovery),
@@ -440,19 +469,28 @@ async fn usable_restore(
 /// Finds the snapshot or the archive from which the spec restores this cluster.
 async fn new_restore(client: &Client, cluster: &Cluster) -> kube::Result<Option<Restore>> {
     let Some(source) = cluster.spec.bootstrap.from_backup.clone() else { return Ok(None) };
+    find_backup(client, cluster, source).await.map(Some)
+}
+
+/// Finds the snapshot or the archive that a restore names.
+pub(super) async fn find_backup(
+    client: &Client,
+    cluster: &Cluster,
+    source: FromBackup,
+) -> kube::Result<Restore> {
     if let Some(snapshot) = source.snapshot {
-        return Ok(Some(Restore::NotStarted(Box::new(snapshot))));
+        return Ok(Restore::NotStarted(Box::new(snapshot)));
     }
     if let Some(archive) = source.archive {
-        return archive_restore(client, cluster, archive).await.map(Some);
+        return archive_restore(client, cluster, archive).await;
     }
     let name = source.backup_ref.unwrap_or_default().name;
     let backups: Api<QuorateBackup> = Api::namespaced(client.clone(), &cluster.namespace);
-    let snapshot = backups.get_opt(&name).await?.and_then(backup::snapshot);
-    Ok(Some(match snapshot {
+    let backup = if is_object_name(&name) { backups.get_opt(&name).await? } else { None };
+    Ok(match backup.and_then(backup::snapshot) {
         Some(snapshot) => Restore::NotStarted(Box::new(snapshot)),
         None => Restore::NoBackup(name),
-    }))
+    })
 }
 
 async fn archive_restore(
@@ -581,11 +619,5 @@ mod tests {
             };
             assert_eq!(objects.limits("").claims_bytes_max, 1 << 30);
         }
-    }
-
-    #[test]
-    fn cloned_claims_belong_to_no_member() {
-        let names = ["data-demo-1", "saved-data-demo-1", "data-demo-1-2", "data-demo-01"];
-        assert_eq!(names.map(|name| is_claim_of("demo", name)), [true, false, false, false]);
     }
 }

@@ -462,8 +462,9 @@ impl Planner<'_> {
 
     fn restart(&self, ordinal: Ordinal, pod: &Pod) -> Step {
         // The budget of two pods allows no eviction, so no drain can compete with a deletion. The other pods of a copy
-        // never become ready.
-        let evicts = self.set.replicas != 2 && self.observed.copied_from.is_none();
+        // never become ready, nor do those of a cluster that has not formed.
+        let has_formed = self.observed.cluster_id.is_some() || self.observed.has_data();
+        let evicts = self.set.replicas != 2 && self.observed.copied_from.is_none() && has_formed;
         Step::RestartPod { ordinal, uid: pod.uid.clone(), is_ready: pod.is_ready && evicts }
     }
 

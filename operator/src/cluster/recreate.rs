@@ -11,8 +11,10 @@ use kube::{Api, Client, ResourceExt as _};
 use super::build;
 use super::decide::may_recreate_set;
 use super::desired::Cluster;
+use super::inventory::template_name;
 use super::observe::{Objects, requested_bytes};
 use super::observed::Observed;
+use super::restore::claims::generation_of_set;
 use crate::api::keys::{CLUSTER_UID_LABEL, PURPOSE};
 use crate::objects::reason;
 
@@ -82,7 +84,8 @@ fn successor(cluster: &Cluster, old: &StatefulSet) -> StatefulSet {
     let ObjectMeta { labels, annotations, .. } = old.metadata.clone();
     let metadata = ObjectMeta { labels, annotations, ..cluster.metadata(&cluster.name) };
     let mut new = StatefulSet { metadata, spec: old.spec.clone(), status: None };
-    new.spec.volume_claim_templates = Some(vec![build::claim(cluster, "data")]);
+    let template = template_name(generation_of_set(old));
+    new.spec.volume_claim_templates = Some(vec![build::claim(cluster, &template)]);
     new.annotations_mut().insert(PURPOSE.to_owned(), purpose(cluster));
     new
 }

@@ -3,6 +3,7 @@
 use std::fmt;
 
 use super::desired::Cluster;
+use super::inventory::{Generation, LastEntry, Volume};
 use super::observed::{Disk, Id, Ordinal};
 use crate::api::cluster::Snapshot;
 use crate::api::keys::{
@@ -88,6 +89,83 @@ pub enum Step {
         survivor: Ordinal,
     },
     EndRecovery,
+}
+
+/// One step of a restore under the same name. A step that changes a PVC fails if that PVC has changed.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum RestoreStep {
+    /// Creates the first PVC of the next generation.
+    Stage {
+        generation: Generation,
+        min_revision: i64,
+    },
+    /// Starts the Job that reads the last entry of a former PVC.
+    StartReading {
+        volume: Volume,
+    },
+    NoteEntry {
+        volume: Volume,
+        entry: LastEntry,
+    },
+    /// Starts the Job that fills the staged PVC from the requested backup, or from the former PVC `source`.
+    StartJob {
+        volume: Volume,
+        source: Option<Box<Volume>>,
+    },
+    DeleteJob {
+        uid: String,
+    },
+    /// Deletes a staged PVC.
+    Discard {
+        volume: Volume,
+    },
+    /// Makes the staged PVC live.
+    Commit {
+        volume: Volume,
+    },
+    /// Makes a committed PVC staged again.
+    Revoke {
+        volume: Volume,
+    },
+    EndPod {
+        ordinal: Ordinal,
+        uid: String,
+        is_forced: bool,
+    },
+    DeleteSet,
+    /// Marks a PVC as the data of a former cluster.
+    SetAside {
+        volume: Volume,
+        cluster: Id,
+    },
+}
+
+impl fmt::Display for RestoreStep {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Stage { .. } => f.write_str("create a PVC for the restored data"),
+            Self::StartReading { volume } => write!(f, "read the last entry of {}", volume.name),
+            Self::NoteEntry { volume, .. } => write!(f, "note the last entry of {}", volume.name),
+            Self::StartJob { volume, source: None } => {
+                write!(f, "restore the backup to {}", volume.name)
+            }
+            Self::StartJob { volume, source: Some(source) } => {
+                write!(f, "restore the data of {} to {}", source.name, volume.name)
+            }
+            Self::DeleteJob { .. } => f.write_str("delete the restore Job"),
+            Self::Discard { volume } => write!(f, "delete the unused PVC {}", volume.name),
+            Self::Commit { volume } => write!(f, "replace the cluster's data by {}", volume.name),
+            Self::Revoke { .. } => {
+                f.write_str("restore again, because the cluster has had too many writes since")
+            }
+            Self::EndPod { ordinal, .. } => write!(f, "end the pod of the former member {ordinal}"),
+            Self::DeleteSet => f.write_str("delete the StatefulSet of the former members"),
+            Self::SetAside { volume, cluster } => {
+                write!(f, "keep {} as data of the former cluster {cluster}", volume.name)
+            }
+        }
+    }
 }
 
 /// A reason to wait.

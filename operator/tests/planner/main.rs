@@ -5,30 +5,48 @@
 
 mod evidence;
 mod known_failures;
+mod restore;
 mod world;
 
 use std::fmt::Write as _;
 
 use k8s_openapi::jiff::Timestamp;
+use quorate_operator::cluster::decide::Decision;
 use quorate_operator::cluster::step::{Plan, Step, Wait};
-use world::World;
+use world::{Seen, World};
 
-/// Lets the operator act once, and then the world.
-fn turn(world: &mut World) -> Plan {
+/// Lets the operator act once, and then the world. Returns the decision.
+fn act(world: &mut World) -> Decision {
     let observed = world.observe();
-    let plan = world.plan(&observed);
-    if let Plan::Do(step) = &plan {
-        world.take(step, &observed);
-    }
+    let decision = world.decide(&observed);
+    decision.preparation.iter().for_each(|step| world.take_restore_step(step, &observed));
+    world.restores.reported.clone_from(&decision.restore);
+    execute(world, &decision, &observed);
     world.advance();
-    plan
+    decision
+}
+
+fn execute(world: &mut World, decision: &Decision, observed: &Seen) {
+    match (&decision.plan, &decision.switch) {
+        (Plan::Do(step), None) => world.take(step, observed),
+        (Plan::Do(_), Some(_)) => panic!("two steps can affect the quorum: {decision:?}"),
+        (_, switch) => switch.iter().for_each(|step| world.take_restore_step(step, observed)),
+    }
+}
+
+fn turn(world: &mut World) -> Plan {
+    act(world).plan
 }
 
 /// Runs until the cluster is settled, and returns the steps.
 fn steps(world: &mut World) -> String {
     let mut text = String::new();
     for _ in 0..500 {
-        match turn(world) {
+        let Decision { plan, preparation, switch, .. } = act(world);
+        for step in preparation.iter().chain(&switch) {
+            writeln!(text, "{step}").expect("a String takes all text");
+        }
+        match plan {
             Plan::Do(step) => writeln!(text, "{step}").expect("a String takes all text"),
             Plan::Settled if world.is_as_wanted() => return text,
             Plan::Settled | Plan::Wait(_) => {}
@@ -251,22 +269,32 @@ fn refused_pods_get_the_corrected_template() {
 }
 
 /// Makes random changes and faults while two operators work, then lets everything heal.
-fn run(seed: u64) {
+fn run(seed: u64, disturb: fn(&mut World)) {
     let mut world = World::new(seed);
     let mut seen = [world.observe(), world.observe()];
     for _ in 0..150 {
-        world.disturb();
+        disturb(&mut world);
         let operator = world.rng.usize(..2);
         // An operator may act on what it saw some time ago.
         if world.rng.f32() < 0.8 {
             seen[operator] = world.observe();
         }
         let observed = seen[operator].clone();
-        if let Plan::Do(step) = world.plan(&observed) {
+        world.check_rolled_back_operator(&observed);
+        let decision = world.decide(&observed);
+        // The status records no preparation, so even a very old observation may cause one.
+        if let Some(step) = decision.preparation.as_ref().filter(|_| world.rng.f32() < 0.9) {
+            world.take_restore_step(step, &observed);
+        }
+        let has_step = matches!(decision.plan, Plan::Do(_)) || decision.switch.is_some();
+        if has_step || decision.restore != world.restores.reported {
             let is_killed = world.rng.f32() < 0.1;
             world.drain();
-            if world.claim(&observed) && !is_killed {
-                world.take(&step, &observed);
+            if world.claim(&observed) {
+                world.restores.reported.clone_from(&decision.restore);
+                if !is_killed {
+                    execute(&mut world, &decision, &observed);
+                }
             }
         }
         world.advance();
@@ -277,11 +305,16 @@ fn run(seed: u64) {
 
 #[test]
 fn random_runs_keep_quorum_and_converge() {
+    run_seeds(1, World::disturb);
+}
+
+/// Makes one in `share` of the random runs.
+fn run_seeds(share: u64, disturb: fn(&mut World)) {
     let number = |name: &str| std::env::var(name).ok().and_then(|text| text.parse::<u64>().ok());
     // CI sets PLANNER_SEEDS to 10,000, which takes a minute.
     let seeds = match number("PLANNER_SEED") {
         Some(seed) => seed..seed + 1,
-        None => 0..number("PLANNER_SEEDS").unwrap_or(2_000),
+        None => 0..number("PLANNER_SEEDS").unwrap_or(2_000) / share,
     };
     let threads = std::thread::available_parallelism().map_or(1, usize::from);
     std::thread::scope(|scope| {
@@ -289,7 +322,7 @@ fn random_runs_keep_quorum_and_converge() {
             let seeds = seeds.clone().skip(offset).step_by(threads);
             scope.spawn(|| {
                 for seed in seeds {
-                    let result = std::panic::catch_unwind(|| run(seed));
+                    let result = std::panic::catch_unwind(|| run(seed, disturb));
                     assert!(result.is_ok(), "PLANNER_SEED={seed} repeats this run");
                 }
             });

@@ -3,6 +3,7 @@
 mod cluster;
 mod faults;
 mod kubernetes;
+mod restore;
 mod steps;
 mod truth;
 mod view;
@@ -13,6 +14,7 @@ use std::sync::LazyLock;
 use k8s_openapi::jiff::Timestamp;
 use quorate_operator::api::cluster::QuorateCluster;
 use quorate_operator::cluster::decide::Circumstances;
+use quorate_operator::cluster::inventory::{self, Request};
 use quorate_operator::cluster::observed::{Id, Observed, Ordinal, Recovery, Set, quorum};
 use quorate_operator::cluster::plan::Wanted;
 use quorate_operator::cluster::validate::{Cluster, Limits, validate};
@@ -32,6 +34,7 @@ pub(crate) struct Requests {
     pub(crate) is_resized: bool,
     /// Whether the cluster has the annotation `separate-copy`.
     pub(crate) separates: bool,
+    pub(crate) restore: Option<Request>,
 }
 
 /// The content of a disk.
@@ -62,6 +65,8 @@ struct SimClaim {
     noted_loss: Option<Timestamp>,
     /// The newest version that opened the data. Older versions cannot read it.
     format: Option<String>,
+    /// The labels and annotations of restores.
+    volume: inventory::Volume,
     is_terminating: bool,
 }
 
@@ -103,6 +108,7 @@ pub(crate) struct World {
     pub(crate) rng: fastrand::Rng,
     pub(crate) wanted: Wanted,
     pub(crate) requests: Requests,
+    pub(crate) restores: restore::Restores,
     pub(crate) cluster_id: Option<Id>,
     /// The member that has entries which the others lack.
     pub(crate) newest_log: Option<Ordinal>,
@@ -163,6 +169,7 @@ impl World {
             rng: fastrand::Rng::with_seed(seed),
             wanted,
             requests: Requests::default(),
+            restores: restore::Restores::default(),
             cluster_id: None,
             newest_log: None,
             now: Timestamp::UNIX_EPOCH,

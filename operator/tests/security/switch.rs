@@ -126,7 +126,8 @@ impl World {
             &Progress { cluster: &next, ..progress },
             &Circumstances::default(),
             Timestamp::MAX,
-        );
+        )
+        .plan;
         match planned {
             Plan::Do(Step::OfferTemplate) => {
                 self.settled.get_or_insert(std::mem::replace(&mut self.offered, next));

@@ -21,6 +21,9 @@ const WITHOUT_IO: &[&[&str]] = &[
     &["cluster/decide"],
     &[
         "cluster/plan",
+        "cluster/replace",
+        "cluster/restore/claims",
+        "cluster/restore/jobs",
         "cluster/evidence",
         "cluster/step",
         "cluster/status",
@@ -37,7 +40,7 @@ const WITHOUT_IO: &[&[&str]] = &[
     ],
     // The restore Job is an object of the cluster.
     &["backup/job", "backup/settings", "backup/state", "pods"],
-    &["cluster/desired", "cluster/observed", "cluster/replies"],
+    &["cluster/desired", "cluster/observed", "cluster/inventory", "cluster/replies"],
     &["values"],
     &["api", "api/"],
 ];
@@ -61,7 +64,7 @@ const IO: &[&str] = &[
     "SystemTime",
 ];
 /// The file that chooses a step, and then the rules that only this file may ask.
-const DECIDING: &[&str] = &["cluster/decide", "cluster/plan"];
+const DECIDING: &[&str] = &["cluster/decide", "cluster/plan", "cluster/replace"];
 const KEYS: &str = "api/keys";
 
 /// The files by their module, such as `cluster` and `cluster/plan`.

@@ -86,6 +86,8 @@ impl<'a> Security<'a> {
         let mut status = object.status.clone().unwrap_or_default().security;
         let in_play = objects.ports_in_play();
         status.auth.take_if(|_| in_play.iter().any(|ports| !ports.client.has_tls()));
+        // The restored cluster has the users and the password of its backup.
+        status.auth.take_if(|_| objects.inventory.is_starting());
         // A manifest for version 0.1 must still work beside an unrelated Secret like `NAME-ca`.
         let may_default =
             in_play.is_empty() && secrets::are_names_free(&context.client, cluster).await?;

@@ -36,8 +36,7 @@ pub(in crate::cluster) fn blocked(reason: &'static str, message: impl Into<Strin
 impl Progress<'_> {
     pub fn gates(&self) -> Gates {
         // Before the cluster forms, no member dials another one. Its pods may never answer.
-        let is_unformed = self.observed.cluster_id.is_none()
-            && self.observed.claims.values().all(|claim| claim.member.is_none());
+        let is_unformed = self.is_unformed();
         let have_moved = self.observed.has_quorum
             && self.unmoved.is_none()
             && self.misnamed().is_none()
@@ -46,6 +45,18 @@ impl Progress<'_> {
             may_start: self.has_files && self.supports_tls(),
             have_dialers_moved: is_unformed || have_moved,
         }
+    }
+
+    fn is_unformed(&self) -> bool {
+        self.observed.cluster_id.is_none() && !self.observed.has_data()
+    }
+
+    /// Returns whether a backup with auth was restored without TLS, and the spec asks for TLS now.
+    ///
+    /// The operator is `root` only by its certificate, so it must roll without any response. That is safe, because it
+    /// has never added a member: the first member is the only voter. An image with auth also supports TLS.
+    pub(in crate::cluster) fn is_unlocking(&self) -> bool {
+        self.is_unformed() && self.switches.client.target.has_tls() && self.denial().is_some()
     }
 
     /// Returns whether the desired image accepts TLS flags. Only members that run the image can prove that.
@@ -58,6 +69,7 @@ impl Progress<'_> {
         };
         let set = self.observed.set.as_ref().filter(|set| set.settled_template.is_none());
         self.switches.any(|switch| switch.highest.has_tls())
+            || self.is_unlocking()
             || set.is_some_and(|set| set.replicas > 0 && (0..set.replicas).all(supports))
     }
 
@@ -73,12 +85,21 @@ impl Progress<'_> {
 
     pub(in crate::cluster) fn denial(&self) -> Option<Wait> {
         self.replies.refusals.values().find_map(|refusal| match refusal {
+            Refusal::Denied(_) if self.is_unformed() => Some(blocked(
+                "AccessDenied",
+                format!(
+                    "the restored backup has auth on, and without TLS the members deny the operator; the keys stay if \
+                     you add both settings to the spec, as by `kubectl -n {} patch qc {} --type=merge -p '{}'`",
+                    self.cluster.namespace,
+                    self.cluster.name,
+                    r#"{"spec":{"tls":{"mode":"Operator"},"auth":{"enabled":true}}}"#
+                ),
+            )),
             Refusal::Denied(text) if !self.observed.has_quorum => Some(blocked(
                 "AccessDenied",
                 format!(
                     "members deny the operator ({text}), because auth is on without TLS; run `etcdctl --user root \
-                     auth disable` in a member's pod, then set tls.mode and auth.enabled. If this cluster was just \
-                     restored, restore the backup into a new cluster that has both settings"
+                     auth disable` in a member's pod, then set tls.mode and auth.enabled"
                 ),
             )),
             _ => None,

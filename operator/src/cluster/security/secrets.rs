@@ -284,8 +284,11 @@ impl Slot {
             changed.map(|(key, value)| (key.clone(), ByteString(value.clone().into_bytes())));
         let data: BTreeMap<_, _> = data.collect();
         let written = match &self.metadata {
-            ObjectMeta { name: Some(name), uid: Some(uid), resource_version, .. } => {
-                let patch = json!({"metadata": {"uid": uid, "resourceVersion": resource_version}, "data": data});
+            ObjectMeta { name: Some(name), uid: Some(uid), resource_version, labels, .. } => {
+                // The labels change when a user moves to another cluster.
+                let metadata =
+                    json!({"uid": uid, "resourceVersion": resource_version, "labels": labels});
+                let patch = json!({"metadata": metadata, "data": data});
                 api.patch(name, &PatchParams::default(), &Patch::Merge(patch)).await
             }
             metadata => {

@@ -56,7 +56,7 @@ impl World {
         self.refused_template = Some(self.wanted.template.clone());
     }
 
-    pub(super) fn lose_node(&mut self, ordinal: Ordinal) {
+    pub(crate) fn lose_node(&mut self, ordinal: Ordinal) {
         let now = self.now;
         if let Some(pod) = self.pods.get_mut(&ordinal) {
             pod.node_lost_since.get_or_insert(now);
@@ -158,6 +158,9 @@ impl World {
 
     /// Returns whether the cluster is as the spec says.
     pub(crate) fn is_as_wanted(&self) -> bool {
+        if !self.is_restore_over() {
+            return false;
+        }
         if self.wanted.hibernated {
             return self.pods.is_empty();
         }

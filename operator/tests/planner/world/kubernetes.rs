@@ -27,6 +27,7 @@ impl World {
             self.run_server(ordinal);
         }
         self.record();
+        self.advance_restore();
         let down = self.voters().filter(|voter| !self.is_up(voter));
         let down: BTreeSet<Ordinal> = down.map(|voter| voter.ordinal).collect();
         self.restarted.retain(|ordinal| down.contains(ordinal));

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_operator::cluster::decide::{Circumstances, decide};
+use quorate_operator::cluster::decide::{Circumstances, Decision, decide};
 use quorate_operator::cluster::evidence;
 use quorate_operator::cluster::observed::{Claim, Member, Observed, Ordinal, Pod, Report};
 use quorate_operator::cluster::plan::Wanted;
@@ -14,8 +14,12 @@ use super::truth::tag;
 use super::{Data, Seen, SimClaim, SimMember, SimPod, World};
 
 impl World {
-    /// Decides as a reconcile does, for a cluster without TLS.
     pub(crate) fn plan(&self, seen: &Seen) -> Plan {
+        self.decide(seen).plan
+    }
+
+    /// Decides as a reconcile does, for a cluster without TLS.
+    pub(crate) fn decide(&self, seen: &Seen) -> Decision {
         let mut cluster = super::CLUSTER.clone();
         cluster.wanted = seen.wanted.clone();
         cluster.spec.paused = seen.requests.is_paused;
@@ -36,6 +40,7 @@ impl World {
         let mut circumstances = Circumstances::default();
         circumstances.is_set_outdated = self.set.is_some() && self.requests.is_resized;
         circumstances.is_separation_asked = self.requests.separates;
+        circumstances.replacement = self.replacement();
         circumstances
     }
 
@@ -65,8 +70,9 @@ impl World {
             ordinal: Some(member.ordinal),
             is_learner: member.is_learner,
         };
-        // The operator sees pods only through their StatefulSet.
-        let owned = self.pods.iter().filter(|_| self.set.is_some());
+        // The operator sees pods only through their StatefulSet, unless a restore must stop them.
+        let is_visible = self.set.is_some() || self.is_switching();
+        let owned = self.pods.iter().filter(|_| is_visible);
         let observed = Observed {
             restore: None,
             cluster_id: self.cluster_id,

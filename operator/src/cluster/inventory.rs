@@ -1,0 +1,234 @@
+//! All PVCs of a cluster, and the state of a restore under the same name: plain data for [`decide`](super::decide).
+//!
+//! A StatefulSet derives the names of its PVCs from a template. Each restore has another template, and so begins a new
+//! *generation* of PVCs beside the former generation:
+//!
+//! ```text
+//! generation 0   data-demo-0  data-demo-1  data-demo-2     former
+//! generation 1   restored1-demo-0  restored1-demo-1  ...   live
+//! generation 2   restored2-demo-0                          staged, while a Job writes to it
+//! ```
+//!
+//! The PVCs are the only record of a restore, so it survives the loss of the status, the StatefulSet and the cluster.
+
+use std::fmt;
+
+use super::observed::{Id, Ordinal};
+use crate::api::restore::RestoreStatus;
+
+/// Counts the restores under the same name.
+pub type Generation = u32;
+
+/// Returns the name of the template for PVCs. Release 0.2 ignores all PVCs whose names do not begin with `data`.
+pub(super) fn template_name(generation: Generation) -> String {
+    match generation {
+        0 => "data".to_owned(),
+        _ => format!("restored{generation}"),
+    }
+}
+
+/// Reverses [`template_name`].
+pub(super) fn generation_of(template: &str) -> Option<Generation> {
+    let number = template.strip_prefix("restored").map_or(Some(0), |it| it.parse::<u16>().ok());
+    number.map(Generation::from).filter(|generation| template_name(*generation) == template)
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Role {
+    #[default]
+    Live,
+    /// No member has ever run on this PVC.
+    Staged,
+    /// The PVC keeps the data of the replaced cluster with this ID.
+    Former(Id),
+}
+
+/// A PVC.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Volume {
+    pub name: String,
+    pub uid: String,
+    /// The resource version.
+    pub version: String,
+    pub generation: Generation,
+    pub ordinal: Ordinal,
+    pub role: Role,
+    /// Whether this cluster object made or adopted the PVC.
+    pub is_own: bool,
+    pub is_terminating: bool,
+    /// Whether a member has answered from this PVC.
+    pub has_served: bool,
+    /// Set on the PVC to which a restore writes.
+    pub origin: Option<Origin>,
+    /// The text of the request that has replaced the data on this PVC.
+    pub replaced_by: Option<String>,
+    /// Set on a former PVC once a Job has read it.
+    pub last_entry: Option<LastEntry>,
+}
+
+/// The restore that fills a PVC.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Origin {
+    /// The text of the request.
+    pub request: String,
+    pub replaces: Option<Id>,
+    /// The restored data has at least this revision.
+    pub min_revision: i64,
+}
+
+/// The end of the Raft log of a stopped member.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct LastEntry {
+    pub cluster: Id,
+    pub term: u64,
+    pub index: u64,
+}
+
+impl LastEntry {
+    /// Reads the result of `quorate snapshot last-entry`.
+    pub fn parse(text: &str) -> Option<Self> {
+        let [cluster, term, index] = text.split_whitespace().collect::<Vec<_>>()[..] else {
+            return None;
+        };
+        let cluster = cluster.parse().ok()?;
+        Some(Self { cluster, term: term.parse().ok()?, index: index.parse().ok()? })
+    }
+}
+
+impl fmt::Display for LastEntry {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} {} {}", self.cluster, self.term, self.index)
+    }
+}
+
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+pub struct Inventory {
+    pub volumes: Vec<Volume>,
+    /// The generation that the cluster's StatefulSet mounts.
+    pub of_set: Option<Generation>,
+    /// The lowest generation that a member's pod mounts.
+    pub of_pods: Option<Generation>,
+    /// The cluster ID in the status.
+    pub recorded_id: Option<Id>,
+}
+
+impl Inventory {
+    pub(super) fn live(&self) -> impl Iterator<Item = &Volume> {
+        self.volumes.iter().filter(|volume| volume.role == Role::Live)
+    }
+
+    /// Returns the generation on which the cluster should run: the newest live one.
+    pub fn current(&self) -> Generation {
+        // The PVCs of another cluster object never stop a StatefulSet. Without one, they await adoption.
+        let counts = |volume: &&Volume| match volume.is_terminating {
+            true => volume.is_own && volume.has_served,
+            false => volume.is_own || self.of_set.is_none(),
+        };
+        let generations = self.live().filter(counts).map(|volume| volume.generation);
+        generations.chain(self.of_set).max().unwrap_or(0)
+    }
+
+    /// Returns the generation on which members may run now. Only its PVCs are the claims of an observation.
+    pub fn running(&self) -> Generation {
+        let current = self.current();
+        let of_pods = self.of_pods.filter(|it| *it < current && self.owns_current());
+        self.of_set.or(of_pods).unwrap_or(current)
+    }
+
+    pub(super) fn owns_current(&self) -> bool {
+        self.live().any(|volume| volume.is_own && volume.generation == self.current())
+    }
+
+    /// Returns the PVC from which the current generation began, until a repair replaces it.
+    pub(super) fn restored(&self) -> Option<(&Volume, &Origin)> {
+        let mut current = self.live().filter(|volume| volume.generation == self.current());
+        current.find_map(|volume| Some((volume, volume.origin.as_ref()?)))
+    }
+
+    /// Returns whether the former members are gone, and the status lacks the ID of the restored cluster.
+    pub fn is_starting(&self) -> bool {
+        let Some((volume, origin)) = self.restored() else { return false };
+        let is_former = |id| origin.replaces == Some(id) || self.former_clusters().contains(&id);
+        self.running() == self.current()
+            && !volume.has_served
+            && self.recorded_id.is_none_or(is_former)
+    }
+
+    /// Returns the ID that the members on the running generation have, if it is known.
+    pub fn cluster_id(&self) -> Option<Id> {
+        self.recorded_id.filter(|_| !self.is_starting())
+    }
+
+    /// Returns the replaced clusters whose PVCs exist, the oldest first.
+    pub(super) fn former_clusters(&self) -> Vec<Id> {
+        let former = self.volumes.iter().filter_map(|volume| match volume.role {
+            Role::Former(id) if !volume.is_terminating => Some((volume.generation, id)),
+            _ => None,
+        });
+        let mut ids: Vec<_> = former.collect();
+        ids.sort();
+        ids.dedup_by_key(|(_, id)| *id);
+        ids.into_iter().map(|(_, id)| id).collect()
+    }
+}
+
+/// The annotation `restore`.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Request {
+    pub text: String,
+    /// `None` if the text is invalid.
+    pub replaces: Option<Id>,
+    pub source: Source,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Source {
+    /// A snapshot or an archive.
+    #[default]
+    Backup,
+    /// The PVCs of a former cluster, without the PVCs of these names.
+    Former(Id, Vec<String>),
+    /// The reason why the source may exist later.
+    Missing(String),
+    /// The reason why the request cannot work.
+    Invalid(String),
+}
+
+/// The one Job of a restore.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Job {
+    pub uid: String,
+    /// The UID of the PVC that the Job fills, or whose last entry it reads.
+    pub volume: String,
+    /// `None` while the Job runs.
+    pub has_succeeded: Option<bool>,
+    /// The result, the last words, or the reason why its pod does not start.
+    pub message: Option<String>,
+}
+
+impl Job {
+    pub fn running(uid: String, volume: String) -> Self {
+        Self { uid, volume, has_succeeded: None, message: None }
+    }
+}
+
+/// Everything that a restore under the same name depends on.
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+pub struct Replacement {
+    pub inventory: Inventory,
+    pub request: Option<Request>,
+    pub job: Option<Job>,
+    /// The result of the previous decision.
+    pub reported: Option<RestoreStatus>,
+    /// No member has reported a higher revision, now or earlier.
+    pub highest_revision: i64,
+}

@@ -1,0 +1,141 @@
+//! Reads the generation and the role of each PVC from its name and labels, and builds the changes of them. Pure.
+
+use k8s_openapi::api::apps::v1::StatefulSet;
+use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
+use kube::ResourceExt as _;
+use serde_json::{Value, json};
+
+use crate::api::keys::{
+    CLUSTER_UID_LABEL, FORMER_CLUSTER, LAST_ENTRY, MEMBER_ANNOTATION, MIN_REVISION, REPLACED_BY,
+    RESTORE, STAGED,
+};
+use crate::api::restore::RestoreRequest;
+use crate::cluster::build;
+use crate::cluster::desired::{Cluster, Ports};
+use crate::cluster::inventory::{
+    Generation, LastEntry, Origin, Role, Volume, generation_of, template_name,
+};
+use crate::cluster::observed::{Id, Ordinal};
+
+/// Begins the UID label of a former PVC. No cluster object has such a UID.
+const FORMER_UID: &str = "former-";
+
+pub(in crate::cluster) fn name(generation: Generation, pod: &str) -> String {
+    format!("{}-{pod}", template_name(generation))
+}
+
+/// Reverses [`name`]. A user's clone of a PVC may have the same labels, but has another name.
+pub(in crate::cluster) fn place(cluster: &str, claim: &str) -> Option<(Generation, Ordinal)> {
+    let generation = generation_of(claim.split_once('-')?.0)?;
+    let ordinal = claim.rsplit_once('-')?.1.parse().ok()?;
+    (name(generation, &format!("{cluster}-{ordinal}")) == claim).then_some((generation, ordinal))
+}
+
+pub(in crate::cluster) fn generation_of_set(set: &StatefulSet) -> Generation {
+    let mut templates = set.spec.volume_claim_templates.iter().flatten();
+    templates.find_map(|template| generation_of(&template.name_any())).unwrap_or(0)
+}
+
+/// Returns the generation of a member's pod. The pod of a Job has none.
+pub(in crate::cluster) fn generation_of_pod(pod: &Pod) -> Option<Generation> {
+    pod.spec.as_ref()?.volumes.iter().flatten().find_map(|volume| {
+        let generation = generation_of(&volume.name)?;
+        let claim = &volume.persistent_volume_claim.as_ref()?.claim_name;
+        (*claim == name(generation, &pod.name_any())).then_some(generation)
+    })
+}
+
+/// Reads a PVC of the cluster with this name and UID.
+pub(in crate::cluster) fn volume(
+    claim: &PersistentVolumeClaim,
+    cluster: &str,
+    uid: &str,
+) -> Option<Volume> {
+    let (generation, ordinal) = place(cluster, &claim.name_any())?;
+    let annotation = |key| claim.annotations().get(key);
+    let made_by = claim.labels().get(CLUSTER_UID_LABEL);
+    let has_served = annotation(MEMBER_ANNOTATION).is_some();
+    let role = match made_by.and_then(|it| it.strip_prefix(FORMER_UID)?.parse().ok()) {
+        Some(id) => Role::Former(id),
+        // A label that was added by mistake must not get data deleted.
+        None if claim.labels().contains_key(STAGED) && !has_served => Role::Staged,
+        None => Role::Live,
+    };
+    let origin = annotation(RESTORE).map(|text| Origin {
+        request: text.clone(),
+        replaces: RestoreRequest::parse(text).ok().and_then(|it| it.replaces.parse().ok()),
+        min_revision: annotation(MIN_REVISION).and_then(|it| it.parse().ok()).unwrap_or(0),
+    });
+    Some(Volume {
+        name: claim.name_any(),
+        uid: claim.uid()?,
+        version: claim.resource_version().unwrap_or_default(),
+        generation,
+        ordinal,
+        role,
+        is_own: made_by.is_none_or(|made_by| made_by == uid),
+        is_terminating: claim.metadata.deletion_timestamp.is_some(),
+        has_served,
+        origin,
+        replaced_by: annotation(REPLACED_BY).cloned(),
+        last_entry: annotation(LAST_ENTRY).and_then(|text| LastEntry::parse(text)),
+    })
+}
+
+/// Returns the PVC that a restore fills. It is deleted with the cluster, as long as it is staged.
+pub(super) fn staged(
+    cluster: &Cluster,
+    generation: Generation,
+    request: &str,
+    min_revision: i64,
+) -> PersistentVolumeClaim {
+    let mut claim = build::claim(cluster, &name(generation, &cluster.pod_name(0)));
+    claim.metadata.owner_references = cluster.metadata("").owner_references;
+    claim.labels_mut().insert(STAGED.to_owned(), "true".to_owned());
+    claim.annotations_mut().insert(RESTORE.to_owned(), request.to_owned());
+    claim.annotations_mut().insert(MIN_REVISION.to_owned(), min_revision.to_string());
+    claim
+}
+
+/// Returns the metadata of a committed PVC. Without a StatefulSet, only the PVC records the TLS settings.
+pub(super) fn committed(cluster: &Cluster) -> Value {
+    // The backup may have auth off. Until auth is on again, a client without a certificate would have full access.
+    let is_cert_optional = cluster.ports.is_cert_optional && !cluster.spec.auth.enabled;
+    let ports = Ports { is_cert_optional, ..cluster.ports }.labels();
+    let annotations: Value = ports.into_iter().collect();
+    json!({"labels": {STAGED: null}, "annotations": annotations, "ownerReferences": null})
+}
+
+pub(super) fn revoked(cluster: &Cluster) -> Value {
+    json!({"labels": {STAGED: "true"}, "ownerReferences": [cluster.owner()]})
+}
+
+/// Returns the metadata of a former PVC. Without an owner, it also outlives a cluster with `onDelete: Delete`.
+pub(super) fn set_aside(cluster: Id, request: Option<&String>) -> Value {
+    json!({
+        "labels": {CLUSTER_UID_LABEL: format!("{FORMER_UID}{cluster}"), FORMER_CLUSTER: cluster.to_string()},
+        "annotations": {REPLACED_BY: request, LAST_ENTRY: null},
+        "ownerReferences": null,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn cloned_claims_belong_to_no_member() {
+        let places = ["data-demo-1", "restored12-demo-0"].map(|claim| place("demo", claim));
+        assert_eq!(places, [Some((0, 1)), Some((12, 0))]);
+        for claim in [
+            "saved-data-demo-1",
+            "data-demo-1-2",
+            "data-demo-01",
+            "restored0-demo-0",
+            "restored01-demo-0",
+            "restored-demo-0",
+        ] {
+            assert_eq!(place("demo", claim), None, "{claim}");
+        }
+    }
+}

@@ -1,0 +1,128 @@
+//! The Jobs of a restore under the same name. They are built as the Job that restores into a new cluster. Pure.
+
+use k8s_openapi::api::batch::v1::{Job, JobSpec};
+use k8s_openapi::api::core::v1::Container;
+
+use crate::api::backup::{Target, VolumeClaim};
+use crate::api::cluster::{Archive, Image, QuorateCluster};
+use crate::api::encryption::Store;
+use crate::api::keys::JOB_CLAIM;
+use crate::backup::job;
+use crate::cluster::build::{self, Destination};
+use crate::cluster::desired::{Cluster, RESTORED_REVISIONS, map};
+use crate::cluster::inventory::Volume;
+use crate::pods;
+use crate::values::{Version, bytes, version};
+
+/// The first version with `--min-revision` and `last-entry`.
+const FULL_SUPPORT: Version = (0, 3);
+
+fn version_of(image: &Image) -> Option<Version> {
+    version(image.tag.as_deref()?)
+}
+
+/// Returns where and how a Job restores. The UID of the PVC gives each attempt its own cluster ID.
+pub(super) fn destination<'a>(
+    cluster: &Cluster,
+    staged: &Volume,
+    archive: Option<&'a Archive>,
+) -> Destination<'a> {
+    let min_revision = staged.origin.as_ref().map_or(0, |origin| origin.min_revision);
+    let may_be_old = version_of(&cluster.spec.pods.image) < Some(FULL_SUPPORT);
+    let revision_flags = match u32::try_from(min_revision) {
+        // Every image knows this flag. The revision of a backup is positive, so the sum exceeds the minimum.
+        Ok(bump) if may_be_old => vec![format!("--bump-revision={bump}")],
+        _ => vec![
+            format!("--bump-revision={RESTORED_REVISIONS}"),
+            format!("--min-revision={min_revision}"),
+        ],
+    };
+    Destination { claim: staged.name.clone(), token: staged.uid.clone(), revision_flags, archive }
+}
+
+/// Returns a Job that saves the data of a former member to a scratch file, and then restores that file.
+pub(super) fn returning(
+    cluster: &Cluster,
+    object: &QuorateCluster,
+    source: &Volume,
+    staged: &Volume,
+) -> JobSpec {
+    // With a PVC no larger than the quota, the Job requests its scratch space in `/tmp`.
+    let mut object = object.clone();
+    if bytes(&object.spec.storage.size) > bytes(&object.spec.config.quota_bytes) {
+        object.spec.storage.size = object.spec.config.quota_bytes.clone();
+    }
+    let file = format!("/tmp/{}.db", staged.uid);
+    let into = destination(cluster, staged, None);
+    let mut spec =
+        build::filling(cluster, &object, Store::plain(&Target::default()), file.clone(), &into);
+    let pod = job::pod_of(&mut spec);
+    pods::mount_claim(pod, source.name.clone(), pods::mount("backups", "/former"));
+    let args = ["snapshot", "save", &file, "--data-dir=/former/data"].map(str::to_owned);
+    let saving =
+        Container { name: "save".to_owned(), args: Some(args.into()), ..pod.containers[0].clone() };
+    pod.init_containers = Some(vec![saving]);
+    spec
+}
+
+/// Returns a Job that reports the last entry on a former PVC. An old image lacks that command, but `own_image` has it.
+pub(super) fn reading(object: &QuorateCluster, own_image: &Image, volume: &Volume) -> JobSpec {
+    let mut object = object.clone();
+    if version_of(&object.spec.pods.image).is_some_and(|version| version < FULL_SUPPORT) {
+        object.spec.pods.image = own_image.clone();
+    }
+    let claim = VolumeClaim { name: volume.name.clone(), path: String::new() };
+    let target = Target { volume_claim: Some(claim), ..Target::default() };
+    let data_dir = format!("--data-dir={}", job::path(&target, "data"));
+    let args = vec!["last-entry".to_owned(), data_dir, job::result_flag()];
+    job::restoring(&object, Store::plain(&target), args, "")
+}
+
+/// Returns the Job that works on a PVC. It has no time to live, because it is the record of a failure.
+pub(super) fn job(cluster: &Cluster, volume: &Volume, mut spec: JobSpec) -> Job {
+    spec.ttl_seconds_after_finished = None;
+    if !cluster.ports.client.has_tls() {
+        // Without TLS the operator could not log in, so the Job must fail while the members still serve.
+        let env = job::pod_of(&mut spec).containers[0].env.get_or_insert_default();
+        env.push(pods::variable("SNAPSHOT_REFUSE_AUTH", "true"));
+    }
+    let mut metadata = cluster.metadata(&cluster.restore_name());
+    // The pods of the cluster are selected by their labels.
+    metadata.labels = None;
+    metadata.annotations = Some(map(&[(JOB_CLAIM, &volume.uid)]));
+    Job { metadata, spec: Some(spec), status: None }
+}
+
+/// Replaces the usage text with which an older image refuses `--min-revision`.
+pub(super) fn explained(last_words: String) -> String {
+    match last_words.contains("unexpected argument '--min-revision'") {
+        true => "a revision this high needs version 0.3 in image.tag".to_owned(),
+        false => last_words,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cluster::build::tests::object;
+    use crate::cluster::inventory::Origin;
+    use crate::cluster::validate::{Limits, validate};
+
+    #[test]
+    fn old_images_get_only_flags_that_they_know() {
+        let flags = |tag: &str, min_revision| {
+            let mut object = object();
+            object.spec.pods.image.tag = Some(tag.to_owned());
+            let origin = Some(Origin { min_revision, ..Origin::default() });
+            let staged = Volume { origin, ..Volume::default() };
+            destination(&validate(&object, Limits::default()), &staged, None)
+                .revision_flags
+                .join(" ")
+        };
+        for tag in ["0.2.0", "latest"] {
+            assert_eq!(flags(tag, 2_000_000_000), "--bump-revision=2000000000");
+            assert!(flags(tag, 5_000_000_000).ends_with("--min-revision=5000000000"));
+        }
+        assert_eq!(flags("0.3.0", 7), "--bump-revision=1000000000 --min-revision=7");
+    }
+}
