@@ -289,3 +289,106 @@ impl<'a> Restorer<'a> {
 fn exactly(uid: Option<String>, resource_version: Option<String>) -> DeleteParams {
     DeleteParams::background().preconditions(Preconditions { uid, resource_version })
 }
+
+#[cfg(test)]
+mod tests {
+    use std::convert::Infallible;
+    use std::sync::{Arc, Mutex};
+
+    use http::{Method, Response};
+    use kube::Client;
+    use kube::client::Body;
+    use kube::runtime::events::Recorder;
+
+    use super::*;
+    use crate::cluster::validate::{Limits, validate};
+
+    /// Takes a step for a cluster with this request, and returns the body of its write.
+    async fn written(request: Value, step: &RestoreStep) -> Value {
+        let writes = Arc::new(Mutex::new(Value::Null));
+        let last = Arc::clone(&writes);
+        let server = tower::service_fn(move |request: http::Request<Body>| {
+            let last = Arc::clone(&last);
+            async move {
+                let (code, reply) = if request.method() != Method::GET {
+                    let body = request.into_body().collect_bytes().await.unwrap();
+                    *last.lock().unwrap() = serde_json::from_slice(&body).unwrap();
+                    (409, json!({"reason": "Conflict", "code": 409}))
+                } else if request.uri().path().ends_with("/nightly") {
+                    let spec = json!({
+                        "clusterRef": {"name": "demo"},
+                        "schedule": "@daily",
+                        "target": {"s3": {"bucket": "b"}},
+                        "encryption": {"secretRef": {"name": "of-schedule"}},
+                    });
+                    (200, json!({"metadata": {"name": "nightly"}, "spec": spec}))
+                } else {
+                    (404, json!({"reason": "NotFound", "code": 404}))
+                };
+                let body = Body::from(reply.to_string().into_bytes());
+                Ok::<_, Infallible>(Response::builder().status(code).body(body).unwrap())
+            }
+        });
+        let client = Client::new(server, "shop");
+        let context = Context {
+            events: Recorder::new(client.clone(), "test".into()),
+            client,
+            member_image: Default::default(),
+            identity: String::new(),
+            watch_namespace: None,
+        };
+        let metadata = json!({"name": "demo", "namespace": "shop", "annotations": {RESTORE: request.to_string()}});
+        let object = json!({"metadata": metadata, "spec": {"storage": {"size": "1Gi"}}});
+        let object: ExtendedCluster = serde_json::from_value(object).unwrap();
+        let cluster = validate(&object, Limits::default());
+        let mut objects = Objects::default();
+        objects.inventory.recorded_id = Some(Id(0xa));
+        let replies = Replies::default();
+        let restorer = Restorer::read(&context, &object, &cluster, &objects, &replies).await;
+        assert!(restorer.unwrap().execute(step).await.is_err(), "the conflict is reported");
+        writes.lock().unwrap().take()
+    }
+
+    fn volume() -> Volume {
+        let text = str::to_owned;
+        Volume {
+            name: text("restored1-demo-0"),
+            uid: text("u"),
+            version: text("7"),
+            ..Volume::default()
+        }
+    }
+
+    #[tokio::test]
+    async fn job_gets_the_key_and_the_point() {
+        let key = json!({"secretRef": {"name": "beside-target"}});
+        let snapshot = json!({"name": "n", "target": {"s3": {"bucket": "b"}}, "encryption": key});
+        let archive = json!({"scheduleRef": {"name": "nightly"}, "toRevision": 5});
+        for (request, secret, flag) in [
+            (json!({"replaces": "a", "snapshot": snapshot}), "beside-target", "s3://b/n.db"),
+            (json!({"replaces": "a", "archive": archive}), "of-schedule", "--to-revision=5"),
+        ] {
+            let job =
+                written(request, &RestoreStep::StartJob { volume: volume(), source: None }).await;
+            let container = &job["spec"]["template"]["spec"]["containers"][0];
+            let (args, env) =
+                (container["args"].as_array().unwrap(), container["env"].as_array().unwrap());
+            for flag in [flag, "--encrypt", "--initial-cluster-token=u"] {
+                assert!(args.contains(&json!(flag)), "{args:?}");
+            }
+            assert!(
+                env.iter().any(|it| it["valueFrom"]["secretKeyRef"]["name"] == secret),
+                "{env:?}"
+            );
+        }
+    }
+
+    #[tokio::test]
+    async fn discard_and_commit_exclude_each_other() {
+        let discard = written(json!({}), &RestoreStep::Discard { volume: volume() }).await;
+        let commit = written(json!({}), &RestoreStep::Commit { volume: volume() }).await;
+        for guard in [&discard["preconditions"], &commit["metadata"]] {
+            assert_eq!([&guard["uid"], &guard["resourceVersion"]], ["u", "7"]);
+        }
+    }
+}
