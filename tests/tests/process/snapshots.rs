@@ -60,7 +60,7 @@ fn restore_reaches_the_minimum_revision() -> Outcome {
     let server = Server::start(&program)?;
     let revision = Client::open(&server.url())?.put("key", "value")?;
     let saved = save(&server)?;
-    for (minimum, expected) in [(1 << 40, 1 << 40), (3, revision + 5)] {
+    for (minimum, expected) in [(1_i64 << 40, 1 << 40), (3, revision + 5)] {
         let restored = Server::start_on(&program, |data_dir, ports| {
             let flags = [
                 format!("--initial-cluster=default={}", ports.peer_url()),
@@ -106,7 +106,9 @@ fn last_entry_is_read_from_log_or_store() -> Outcome {
     let mut server = Server::start(&program)?;
     let client = Client::open(&server.url())?;
     client.put("key", "value")?;
-    let header = client.hash(0)?.header.context("a response has a header")?;
+    let range = RangeRequest { key: "key".into(), ..Default::default() };
+    let response = client.runtime.block_on(client.kv().range(range))?.into_inner();
+    let header = response.header.context("a response has a header")?;
     let last_entry = |server: &Server| -> anyhow::Result<(u64, u64)> {
         let mut command = Command::new(&program.path);
         command.args(["snapshot", "last-entry", "--data-dir"]).arg(server.data_dir());
