@@ -6,13 +6,16 @@ use k8s_openapi::api::core::v1::{
     PersistentVolumeClaimVolumeSource, PodSecurityContext, PodSpec, SeccompProfile,
     SecretVolumeSource, SecurityContext, Volume, VolumeMount,
 };
+use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 
 use crate::api::cluster::{PodAdditions, PodSettings};
+use crate::api::keys;
+use crate::values::is_quantity;
 
 /// Owner of the files on the disks.
 const USER: i64 = 65532;
 /// The names of the volumes that the operator adds to members or Jobs.
-pub(crate) const OWN_VOLUMES: [&str; 5] = ["data", "start", "tls", "root", "backups"];
+const OWN_VOLUMES: [&str; 5] = ["data", "start", "tls", "root", "backups"];
 
 /// Returns an unprivileged pod with one container, and with the user's settings.
 pub(crate) fn spec(settings: &PodSettings, mut container: Container) -> PodSpec {
@@ -55,11 +58,33 @@ pub(crate) fn spec(settings: &PodSettings, mut container: Container) -> PodSpec 
 
 /// Returns the user's labels. The operator's own labels would make a pod count as a member.
 pub(crate) fn labels(added: &PodAdditions) -> impl Iterator<Item = (String, String)> {
-    added.labels.clone().into_iter().filter(|(key, _)| !key.starts_with("quorate.io/"))
+    added.labels.clone().into_iter().filter(|(key, _)| !keys::is_own(key))
 }
 
+/// Escapes a text for the arguments or variables of a container.
+///
+/// The kubelet replaces `$(NAME)` with a variable, which may come from any Secret of the namespace, and `$$` with `$`.
+pub(crate) fn literal(text: &str) -> String {
+    text.replace('$', "$$")
+}
+
+/// Returns the text that a container gets for an argument. As in the kubelet, an unknown reference stays.
+pub(crate) fn expanded(argument: &str, references: &[(&str, &str)]) -> String {
+    let (mut text, mut rest) = (String::new(), argument);
+    while let Some(at) = rest.find('$') {
+        let (before, dollar) = rest.split_at(at);
+        let known = references.iter().copied().find(|(reference, _)| dollar.starts_with(reference));
+        let escape = if dollar.starts_with("$$") { "$$" } else { "$" };
+        let (reference, value) = known.unwrap_or((escape, "$"));
+        text.extend([before, value]);
+        rest = &dollar[reference.len()..];
+    }
+    text + rest
+}
+
+/// Returns an environment variable with exactly this value.
 pub(crate) fn variable(name: &str, value: &str) -> EnvVar {
-    EnvVar { name: name.to_owned(), value: Some(value.to_owned()), value_from: None }
+    EnvVar { name: name.to_owned(), value: Some(literal(value)), value_from: None }
 }
 
 pub(crate) fn security() -> PodSecurityContext {
@@ -126,4 +151,24 @@ pub(crate) fn mount_root(pod: &mut PodSpec, cluster: &str) {
 pub(crate) fn field_variable(name: &str, field: ObjectFieldSelector) -> EnvVar {
     let source = EnvVarSource { field_ref: Some(field), ..Default::default() };
     EnvVar { name: name.to_owned(), value: None, value_from: Some(source) }
+}
+
+/// Returns a validation error that the API server would report without its field, or only when it creates a pod.
+pub(crate) fn pod_error(prefix: &str, settings: &PodSettings) -> Option<String> {
+    let PodSettings { resources, pod_template, .. } = settings;
+    for (field, amounts) in [("requests", &resources.requests), ("limits", &resources.limits)] {
+        if let Some((name, Quantity(text))) =
+            amounts.iter().flatten().find(|(_, amount)| !is_quantity(amount))
+        {
+            return Some(format!(
+                "{prefix}resources.{field}.{name} {text:?} is not a quantity like 500m, 1G or 1Gi"
+            ));
+        }
+    }
+    let own =
+        pod_template.volumes.iter().find(|volume| OWN_VOLUMES.contains(&volume.name.as_str()))?;
+    Some(format!(
+        "{prefix}podTemplate.volumes: the operator uses the name {}; choose another name",
+        own.name
+    ))
 }

@@ -75,6 +75,31 @@ spec:
                       archive:
                         description: A moment in the archive of a continuous backup.
                         properties:
+                          encryption:
+                            description: The key, if the backup in `target` is encrypted.
+                            properties:
+                              secretRef:
+                                description: >-
+                                  A Secret with one `AGE-SECRET-KEY-1...` per line. The first key encrypts, and
+                                  all keys decrypt.
+                                properties:
+                                  key:
+                                    default: key
+                                    description: The entry of the Secret that has the keys.
+                                    maxLength: 253
+                                    pattern: ^[-._a-zA-Z0-9]+$
+                                    type: string
+                                  name:
+                                    description: Name of the Secret, in the same namespace.
+                                    maxLength: 253
+                                    pattern: ^[a-z0-9]([-.a-z0-9]*[a-z0-9])?$
+                                    type: string
+                                required:
+                                - name
+                                type: object
+                            required:
+                            - secretRef
+                            type: object
                           name:
                             description: >-
                               The archive's directory in `target`, for example after the loss of the
@@ -219,6 +244,10 @@ spec:
                           rule: has(self.scheduleRef) != has(self.name) && has(self.name) == has(self.target)
                         - message: name at most one of toTime and toRevision
                           rule: "!has(self.toTime) || !has(self.toRevision)"
+                        - message: >-
+                            a schedule brings its own key; name encryption only together with name and
+                            target
+                          rule: "!has(self.encryption) || has(self.target)"
                       backupRef:
                         description: A `QuorateBackup` in the same namespace.
                         properties:
@@ -228,11 +257,41 @@ spec:
                         required:
                         - name
                         type: object
+                      keepRevision:
+                        description: >-
+                          Keeps the revision of the backup. By default it rises by 1,000,000,000, so that
+                          clients never see it go back.
+                        type: boolean
                       snapshot:
                         description: >-
                           A backup whose `QuorateBackup` does not exist here, for example after the loss
                           of the Kubernetes cluster.
                         properties:
+                          encryption:
+                            description: The key, if the backup in `target` is encrypted.
+                            properties:
+                              secretRef:
+                                description: >-
+                                  A Secret with one `AGE-SECRET-KEY-1...` per line. The first key encrypts, and
+                                  all keys decrypt.
+                                properties:
+                                  key:
+                                    default: key
+                                    description: The entry of the Secret that has the keys.
+                                    maxLength: 253
+                                    pattern: ^[-._a-zA-Z0-9]+$
+                                    type: string
+                                  name:
+                                    description: Name of the Secret, in the same namespace.
+                                    maxLength: 253
+                                    pattern: ^[a-z0-9]([-.a-z0-9]*[a-z0-9])?$
+                                    type: string
+                                required:
+                                - name
+                                type: object
+                            required:
+                            - secretRef
+                            type: object
                           name:
                             description: The backup's file name, without `.db`.
                             type: string
@@ -336,6 +395,11 @@ spec:
                         - name
                         - target
                         type: object
+                        x-kubernetes-validations:
+                        - message: >-
+                            a schedule brings its own key; name encryption only together with name and
+                            target
+                          rule: "!has(self.encryption) || has(self.target)"
                     type: object
                     x-kubernetes-validations:
                     - message: name exactly one of backupRef, snapshot and archive
@@ -4114,6 +4178,13 @@ spec:
                   - type
                   type: object
                 type: array
+              formerClusters:
+                description: >-
+                  The IDs of the clusters that restores have replaced, and whose PVCs still
+                  exist. The oldest comes first.
+                items:
+                  type: string
+                type: array
               lastBackup:
                 description: The backup that was completed last.
                 properties:
@@ -4211,6 +4282,37 @@ spec:
                 default: 0
                 description: Members in the member list.
                 format: int32
+                type: integer
+              restore:
+                description: The progress of the annotation `quorate.io/restore`.
+                properties:
+                  message:
+                    description: The current work, or the cause of a failure.
+                    type: string
+                  phase:
+                    description: "`Pending`, `Restoring`, `Stopping`, `Starting`, and finally `Complete`, `Failed` or `Ignored`."
+                    enum:
+                    - Pending
+                    - Restoring
+                    - Stopping
+                    - Starting
+                    - Complete
+                    - Failed
+                    - Ignored
+                    type: string
+                  request:
+                    description: The text of the request that this status describes.
+                    type: string
+                required:
+                - message
+                - phase
+                - request
+                type: object
+              revisionBound:
+                description: >-
+                  A bound above all revisions that members have reported. A restore under the
+                  same name exceeds it.
+                format: int64
                 type: integer
               security:
                 default: {}

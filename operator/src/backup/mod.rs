@@ -3,21 +3,30 @@
 //! ```text
 //! QuorateBackup           -> Job, which saves the snapshot; its result becomes the status of the backup
 //! QuorateBackupSchedule   -> CronJob, whose Jobs do the same; each Job gets a QuorateBackup as its record
-//!                         -> CronJob that verifies the newest backup
+//!                         -> Job that checks the target
+//!                         -> CronJobs that verify the newest backup and the archive
 //!                         -> Jobs that delete backups beyond the retention
 //!                         -> Deployment of the archiver, which uploads every change between the backups
 //! ```
 //!
 //! Kubernetes watches the clock and starts the Jobs, so backups go on while the operator is away.
 
+mod apis;
 pub(crate) mod archiver;
+mod check;
 mod cron;
 mod cron_jobs;
+pub(crate) mod encryption;
+mod health;
 pub mod job;
 mod outcome;
 mod retention;
 mod schedule;
 mod settings;
+mod state;
+#[cfg(test)]
+mod tests;
+mod verification;
 pub(crate) mod volume;
 mod window;
 
@@ -25,40 +34,41 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use k8s_openapi::api::batch::v1::Job;
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, ObjectMeta, Time};
-use k8s_openapi::jiff::{SignedDuration, Timestamp};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
+use k8s_openapi::jiff::Timestamp;
 use kube::api::{Patch, PatchParams};
 use kube::core::PartialObjectMeta;
 use kube::runtime::controller::Action;
 use kube::runtime::events::EventType;
-use kube::{Api, Resource, ResourceExt as _};
+use kube::{Api, ResourceExt as _};
 use serde::Deserialize;
 use serde_json::json;
 
 use self::job::SCHEDULE_LABEL;
-use crate::api::IMAGE;
+use self::outcome::one_line;
+use self::state::{
+    is_complete, is_finished, is_inherited, lack_of_quorum, obstacle, settings_error,
+};
 use crate::api::added::ExtendedBackup;
 use crate::api::backup::{BackupStatus, QuorateBackup};
-use crate::api::cluster::{LastBackup, QuorateCluster, Snapshot};
+use crate::api::cluster::{LastBackup, QuorateCluster};
 use crate::api::extended::Extended;
-use crate::cluster::validate::pod_error;
+use crate::api::keys::{ORIGIN, RESULT};
 use crate::context::Context;
-use crate::objects::{belongs_to, delete_exactly};
+use crate::objects::{belongs_to, create, delete_exactly, owned_by, refusal};
 
 pub(crate) use outcome::{Outcome, end_of};
 pub use schedule::reconcile as reconcile_schedule;
+pub(crate) use state::snapshot;
 
 const WHILE_RUNNING: Duration = Duration::from_secs(3);
-/// On a backup: `NAME/UID`, from before its Job starts. Another UID reveals a restored or copied record.
-const ORIGIN: &str = "quorate.io/origin";
-/// On a backup: its final status as JSON. A restore keeps annotations, but drops the status.
-const RESULT: &str = "quorate.io/result";
 
 /// The result that `quorate snapshot save --result` writes.
 #[derive(Deserialize)]
 struct Saved {
     revision: i64,
     size: String,
+    warning: Option<String>,
 }
 
 /// Starts the Job of a backup, or records how it ended.
@@ -77,6 +87,7 @@ pub async fn reconcile(
         return Ok(Action::await_change());
     }
     let jobs: Api<Job> = Api::namespaced(context.client.clone(), &namespace);
+    let mut added = old.added.clone();
     let (new, job) = if is_inherited(&object) {
         (inherited_status(&object), None)
     } else {
@@ -85,10 +96,10 @@ pub async fn reconcile(
         let job = jobs.get_opt(&name).await?;
         match is_finished(&old) {
             true => (old.released.clone(), job),
-            false => (advance(&object, job.as_ref(), &context).await?, job),
+            false => (advance(&object, job.as_ref(), &mut added.warning, &context).await?, job),
         }
     };
-    let new = Extended { released: new, added: old.added.clone() };
+    let new = Extended { released: new, added };
     let is_news = new.phase != old.phase && new.inherited.is_none();
     if is_news && is_complete(&new) {
         record(&object, &context).await?;
@@ -134,29 +145,6 @@ async fn annotate(
     Ok(())
 }
 
-/// Returns whether a record was restored or copied. Another cluster may rely on its snapshot.
-fn is_inherited(backup: &QuorateBackup) -> bool {
-    /// The clocks of the operator and the API server differ by less.
-    const SKEW: SignedDuration = SignedDuration::from_secs(60);
-    let status = backup.status.clone().unwrap_or_default();
-    let is_restored =
-        match backup.annotations().get(ORIGIN).and_then(|origin| origin.split_once('/')) {
-            // Under another name, a user has taken the record as the template of a new backup.
-            Some((name, uid)) => {
-                name == backup.name_any() && Some(uid) != backup.metadata.uid.as_deref()
-            }
-            // Version 0.1 wrote no annotation.
-            None => {
-                let times = status.conditions.first().zip(backup.creation_timestamp());
-                backup.labels().contains_key("velero.io/restore-name")
-                    || times.is_some_and(|(end, created)| {
-                        created.0.duration_since(end.last_transition_time.0) > SKEW
-                    })
-            }
-        };
-    is_restored || status.inherited == Some(true)
-}
-
 /// An inherited backup never runs: its name stands for the data of an earlier time.
 fn inherited_status(backup: &QuorateBackup) -> BackupStatus {
     let noted = || serde_json::from_str(backup.annotations().get(RESULT)?).ok().filter(is_finished);
@@ -174,28 +162,6 @@ fn is_job_of(job: &Job, backup: &QuorateBackup) -> bool {
         || schedule.is_some() && job.labels().get(SCHEDULE_LABEL) == schedule
 }
 
-/// Returns why no Job can save a cluster now.
-fn obstacle(cluster: &QuorateCluster) -> Option<String> {
-    let (name, status) = (cluster.name_any(), cluster.status.clone().unwrap_or_default());
-    if status.is("Copied") {
-        Some(format!(
-            "the cluster {name} is a copy; its status shows the command that separates it"
-        ))
-    } else if status.cluster_id.is_none() || !cluster.annotations().contains_key(IMAGE) {
-        // Until then, the image and the need for TLS are unknown.
-        Some(format!("the cluster {name} has not started yet"))
-    } else if is_asleep(cluster) {
-        Some(format!("the cluster {name} is hibernated"))
-    } else {
-        None
-    }
-}
-
-/// A cluster that is paused, or has a terminating PVC, does not hibernate and still takes writes.
-fn is_asleep(cluster: &QuorateCluster) -> bool {
-    cluster.spec.hibernated && !cluster.status.as_ref().is_some_and(|it| it.is("Available"))
-}
-
 /// Shows a complete backup in the status of its cluster.
 async fn record(object: &QuorateBackup, context: &Context) -> kube::Result<()> {
     let namespace = object.namespace().unwrap_or_default();
@@ -210,60 +176,74 @@ async fn record(object: &QuorateBackup, context: &Context) -> kube::Result<()> {
     }
 }
 
-/// Returns whether a backup has ended, well or not.
-fn is_finished(status: &BackupStatus) -> bool {
-    status.conditions.iter().any(|condition| condition.status == "True")
-}
-
-pub(crate) fn is_complete(status: &BackupStatus) -> bool {
-    status.conditions.iter().any(|found| found.type_ == "Complete" && found.status == "True")
-}
-
-/// Returns the snapshot of a complete backup.
-pub(crate) fn snapshot(backup: QuorateBackup) -> Option<Snapshot> {
-    let location = backup.status.filter(is_complete)?.location?;
-    let (_, file) = location.rsplit_once('/')?;
-    Some(Snapshot { name: file.strip_suffix(".db")?.to_owned(), target: backup.spec.target })
-}
-
 /// Creates the Job of a backup, or returns why that has to wait.
 async fn start(
-    object: &QuorateBackup,
+    object: &ExtendedBackup,
     location: &str,
     context: &Context,
 ) -> kube::Result<Option<String>> {
-    let (cluster, namespace) =
-        (&object.spec.cluster_ref.name, object.namespace().unwrap_or_default());
-    let clusters: Api<QuorateCluster> = Api::namespaced(context.client.clone(), &namespace);
-    let Some(cluster) = clusters.get_opt(cluster).await? else {
-        return Ok(Some(format!("waiting for the QuorateCluster {cluster}")));
+    let Some(cluster) = cluster_of(object, context).await? else {
+        return Ok(Some(format!(
+            "waiting for the QuorateCluster {}",
+            object.spec.cluster_ref.name
+        )));
     };
-    if let Some(obstacle) = obstacle(&cluster).or_else(|| settings_error(&cluster)) {
-        return Ok(Some(obstacle));
+    let (store, member) = (object.store(), object.added.spec.member.as_deref());
+    let obstacle = obstacle(&cluster)
+        .or_else(|| settings_error(&cluster))
+        .or_else(|| encryption::obstacle(&cluster, store.encryption))
+        .or_else(|| member.map_or_else(|| lack_of_quorum(&cluster), |it| unknown(it, &cluster)));
+    if obstacle.is_some() {
+        return Ok(obstacle);
     }
-    let mut spec = job::saving(&cluster, &object.spec.target, location);
+    let namespace = object.namespace().unwrap_or_default();
+    let mut spec = job::saving(&cluster, store, location, member);
     volume::join_archiver(&context.client, &namespace, &object.spec.target, &mut spec).await?;
     let job =
         Job { metadata: owned_by(object, &object.name_any()), spec: Some(spec), status: None };
     refusal(create(&Api::namespaced(context.client.clone(), &namespace), &job).await)
 }
 
-fn settings_error(cluster: &QuorateCluster) -> Option<String> {
-    let error = pod_error("jobs.", cluster.spec.jobs.as_ref()?)?;
-    Some(format!("in the cluster {}, {error}", cluster.name_any()))
+async fn cluster_of(
+    backup: &QuorateBackup,
+    context: &Context,
+) -> kube::Result<Option<QuorateCluster>> {
+    let namespace = backup.namespace().unwrap_or_default();
+    Api::namespaced(context.client.clone(), &namespace).get_opt(&backup.spec.cluster_ref.name).await
 }
 
-/// Returns the message with which the API server refused a request, as by a quota or a policy.
-fn refusal<T>(result: kube::Result<T>) -> kube::Result<Option<String>> {
-    match result {
-        Err(kube::Error::Api(status)) if status.code != 409 => Ok(Some(status.message)),
-        result => result.map(|_| None),
+/// Returns an error if a cluster has no member of this name.
+fn unknown(member: &str, cluster: &QuorateCluster) -> Option<String> {
+    let members = cluster.status.iter().flat_map(|status| &status.members);
+    let names: Vec<_> = members.map(|member| member.name.as_str()).collect();
+    (!names.contains(&member)).then(|| {
+        format!(
+            "there is no member {member}; create another backup with one of {}",
+            names.join(", ")
+        )
+    })
+}
+
+/// Puts the cause before the error of a Job that has found no member behind the client Service.
+async fn with_cause(
+    error: String,
+    backup: &ExtendedBackup,
+    context: &Context,
+) -> kube::Result<String> {
+    if backup.added.spec.member.is_some() || !error.contains("did not send a snapshot") {
+        return Ok(error);
     }
+    Ok(match cluster_of(backup, context).await?.as_ref().and_then(lack_of_quorum) {
+        Some(cause) => one_line(&format!("{cause}: {error}")),
+        None => error,
+    })
 }
 
+/// Returns the next status of an unfinished backup. Sets `warning` if the Job has succeeded with one.
 async fn advance(
-    object: &QuorateBackup,
+    object: &ExtendedBackup,
     job: Option<&Job>,
+    warning: &mut Option<String>,
     context: &Context,
 ) -> kube::Result<BackupStatus> {
     let name = object.name_any();
@@ -297,16 +277,19 @@ async fn advance(
             format!("the Job {name} belongs to something else; give the backup another name");
         return Ok(finished(running(Some(text)), "Failed"));
     }
-    let Outcome { end, message, .. } = Outcome::of(&context.client, job).await?;
-    let Some(end) = end else {
-        // The message of a finished pod is the result, which the status gets when the Job has ended.
-        return Ok(running(message.filter(|text| parse(text).is_none())));
+    let Outcome { end, message, result, .. } = Outcome::of(&context.client, job).await?;
+    // The message of a successful pod is its result, which the status gets when the Job has ended.
+    let message = match message.filter(|_| result.is_none()) {
+        Some(error) => Some(with_cause(error, object, context).await?),
+        None => None,
     };
+    let Some(end) = end else { return Ok(running(message)) };
     let mut status = running(None);
     if end == "Complete"
-        && let Some(Saved { revision, size }) = message.as_deref().and_then(parse)
+        && let Some(saved) = result.as_deref().and_then(parse)
     {
-        (status.revision, status.size) = (Some(revision), Some(size));
+        (status.revision, status.size) = (Some(saved.revision), Some(saved.size));
+        *warning = saved.warning.as_deref().map(one_line);
     } else if end == "Failed" {
         status.message =
             Some(message.unwrap_or_else(|| "the Job failed; see its Events".to_owned()));
@@ -328,22 +311,6 @@ fn finished(status: BackupStatus, end: &str) -> BackupStatus {
         observed_generation: None,
     };
     BackupStatus { phase: Some(end.to_owned()), conditions: vec![condition], ..status }
-}
-
-/// Creates an object, unless an earlier attempt did.
-async fn create<K>(api: &Api<K>, object: &K) -> kube::Result<()>
-where
-    K: Clone + std::fmt::Debug + serde::Serialize + serde::de::DeserializeOwned,
-{
-    match api.create(&Default::default(), object).await {
-        Err(kube::Error::Api(status)) if status.code == 409 => Ok(()),
-        result => result.map(drop),
-    }
-}
-
-fn owned_by(owner: &impl Resource<DynamicType = ()>, name: &str) -> ObjectMeta {
-    let owner_references = owner.controller_owner_ref(&()).map(|owner| vec![owner]);
-    ObjectMeta { name: Some(name.to_owned()), owner_references, ..Default::default() }
 }
 
 async fn tell(context: &Context, object: &QuorateBackup, status: &BackupStatus) {

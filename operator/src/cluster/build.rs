@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use k8s_openapi::api::apps::v1::{StatefulSet, StatefulSetSpec, StatefulSetUpdateStrategy};
-use k8s_openapi::api::batch::v1::Job;
+use k8s_openapi::api::batch::v1::{Job, JobSpec};
 use k8s_openapi::api::core::v1::{
     ConfigMap, ConfigMapProjection, Container, ContainerPort, HTTPGetAction, ObjectFieldSelector,
     PersistentVolumeClaim, PersistentVolumeClaimSpec, PodAffinityTerm, PodAntiAffinity, PodSpec,
@@ -12,141 +12,29 @@ use k8s_openapi::api::core::v1::{
     WeightedPodAffinityTerm,
 };
 use k8s_openapi::api::policy::v1::{PodDisruptionBudget, PodDisruptionBudgetSpec};
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, ObjectMeta, OwnerReference};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
-use kube::Resource as _;
 use serde_json::{Value, json};
 
+use super::desired::{Cluster, Ports, RESTORED_REVISIONS, map};
 use super::evidence::evictions_max;
+use super::inventory::{Generation, template_name};
 use super::observed::{Id, Ordinal};
 use super::security::objects::secure;
-use super::security::ports::Ports;
-use super::validate::{Cluster, hash};
 use crate::api::backup::Target;
 use crate::api::cluster::{Archive, QuorateCluster};
+use crate::api::encryption::Store;
+pub use crate::api::keys::{
+    CLIENT_PORT, CLUSTER_LABEL, CLUSTER_UID_LABEL, LOST_NODE_ANNOTATION, MEMBER_ANNOTATION,
+    NAMESPACE_ANNOTATION, SETTLED_TEMPLATE, TAG_ANNOTATION, TEMPLATE_LABEL,
+};
+use crate::api::keys::{METRICS_PORT, PEER_PORT};
 use crate::backup::job;
 use crate::pods;
 
-/// Selects everything that belongs to the cluster with this name.
-pub const CLUSTER_LABEL: &str = "quorate.io/cluster";
-/// The UID of the cluster object that made a claim.
-pub const CLUSTER_UID_LABEL: &str = "quorate.io/cluster-uid";
-/// Hash of the settings that a pod runs with.
-pub const TEMPLATE_LABEL: &str = "quorate.io/template";
-/// On a claim: the member that stored its data there.
-pub const MEMBER_ANNOTATION: &str = "quorate.io/member-id";
-/// On a claim: the image tag with which its member last answered.
-pub const TAG_ANNOTATION: &str = "quorate.io/image-tag";
-/// On a claim: the lost node that its pod needs, and the time of the loss.
-pub const LOST_NODE_ANNOTATION: &str = "quorate.io/lost-node";
-/// On a claim: the namespace in which its member last answered.
-pub const NAMESPACE_ANNOTATION: &str = "quorate.io/namespace";
-/// On the StatefulSet: the template that worked, while the set carries a new one for one pod.
-pub const SETTLED_TEMPLATE: &str = "quorate.io/settled-template";
-
-pub const CLIENT_PORT: u16 = 2379;
-pub(super) const PEER_PORT: u16 = 2380;
-/// Serves probes and metrics in plaintext under client TLS, because the kubelet has no client certificate.
-pub(super) const METRICS_PORT: u16 = 2381;
-/// A restored cluster begins this many revisions after its backup. So clients that watched the old cluster do not see
-/// the revision go back.
-const RESTORED_REVISIONS: u32 = 1_000_000_000;
 const DATA: &str = "/var/lib/quorate";
 /// The server looks here for permission to form or recover a cluster.
 const START: &str = "/etc/quorate/start";
-
-impl Cluster {
-    pub fn pod_name(&self, ordinal: Ordinal) -> String {
-        format!("{}-{ordinal}", self.name)
-    }
-
-    pub fn claim_name(&self, ordinal: Ordinal) -> String {
-        format!("data-{}-{ordinal}", self.name)
-    }
-
-    pub fn seed_name(&self) -> String {
-        format!("{}-seed", self.name)
-    }
-
-    pub fn restore_name(&self) -> String {
-        format!("{}-restore", self.name)
-    }
-
-    /// Returns a hash of the settings that shape the restore Job.
-    pub(super) fn restore_settings(&self) -> String {
-        match self.restored_archive() {
-            Some(archive) => hash(&json!([self.spec.pods, self.spec.jobs, archive])),
-            None => hash(&json!([self.spec.pods, self.spec.jobs])),
-        }
-    }
-
-    /// Returns the archive from which the spec restores this cluster.
-    pub(super) fn restored_archive(&self) -> Option<&Archive> {
-        self.spec.bootstrap.from_backup.as_ref()?.archive.as_ref()
-    }
-
-    pub fn recovery_name(&self) -> String {
-        format!("{}-recover", self.name)
-    }
-
-    /// Returns the headless Service, which gives each pod a host name.
-    pub fn peers_name(&self) -> String {
-        format!("{}-peers", self.name)
-    }
-
-    fn host(&self, pod: &str) -> String {
-        format!("{pod}.{}.{}.svc", self.peers_name(), self.namespace)
-    }
-
-    /// Returns the URL by which the member list knows the member of an ordinal.
-    pub fn peer_url(&self, ordinal: Ordinal) -> String {
-        let scheme = if self.has_https_peers { "https" } else { "http" };
-        format!("{scheme}://{}:{PEER_PORT}", self.host(&self.pod_name(ordinal)))
-    }
-
-    fn labels(&self) -> BTreeMap<String, String> {
-        map(&[
-            (CLUSTER_LABEL, &self.name),
-            ("app.kubernetes.io/name", "quorate"),
-            ("app.kubernetes.io/instance", &self.name),
-            ("app.kubernetes.io/managed-by", "quorate-operator"),
-        ])
-    }
-
-    fn selector(&self) -> LabelSelector {
-        let match_labels = Some(map(&[(CLUSTER_LABEL, &self.name)]));
-        LabelSelector { match_labels, match_expressions: None }
-    }
-
-    pub fn owner(&self) -> Value {
-        json!(self.owner_reference())
-    }
-
-    fn owner_reference(&self) -> OwnerReference {
-        OwnerReference {
-            api_version: QuorateCluster::api_version(&()).into(),
-            kind: QuorateCluster::kind(&()).into(),
-            name: self.name.clone(),
-            uid: self.uid.clone(),
-            controller: Some(true),
-            block_owner_deletion: Some(true),
-        }
-    }
-
-    pub(super) fn metadata(&self, name: &str) -> ObjectMeta {
-        ObjectMeta {
-            name: Some(name.to_owned()),
-            namespace: Some(self.namespace.clone()),
-            labels: Some(self.labels()),
-            owner_references: Some(vec![self.owner_reference()]),
-            ..Default::default()
-        }
-    }
-}
-
-fn map(pairs: &[(&str, &str)]) -> BTreeMap<String, String> {
-    pairs.iter().map(|&(key, value)| (key.to_owned(), value.to_owned())).collect()
-}
 
 /// Returns the objects that are kept as they are here. The client Service exists once the cluster has formed.
 pub fn children(cluster: &Cluster, has_formed: bool) -> Vec<Value> {
@@ -262,34 +150,41 @@ pub fn restore_job(
     target: &Target,
     backup: &str,
 ) -> Value {
-    json!(restoring(cluster, object, target, backup))
+    json!(restoring(cluster, object, Store::plain(target), backup, false))
+}
+
+/// The PVC that a restore fills, and the settings of the cluster that begins there.
+pub(super) struct Destination<'a> {
+    pub(super) claim: String,
+    /// The cluster ID derives from this text.
+    pub(super) token: String,
+    pub(super) revision_flags: Vec<String>,
+    /// The point to restore, if the source is an archive.
+    pub(super) archive: Option<&'a Archive>,
+}
+
+impl Destination<'_> {
+    /// Returns the URL or the path of the snapshot or the archive with this name.
+    pub(super) fn location(&self, target: &Target, name: &str) -> String {
+        if self.archive.is_some() { job::path(target, name) } else { job::location(target, name) }
+    }
 }
 
 pub(super) fn restoring(
     cluster: &Cluster,
     object: &QuorateCluster,
-    target: &Target,
+    store: Store,
     backup: &str,
+    keeps_revision: bool,
 ) -> Job {
-    let (name, peer_url, archive) =
-        (cluster.pod_name(0), cluster.peer_url(0), cluster.restored_archive());
-    let mut args = vec![
-        "restore".to_owned(),
-        if archive.is_some() { job::path(target, backup) } else { job::location(target, backup) },
-        format!("--data-dir={DATA}/data"),
-        format!("--name={name}"),
-        format!("--initial-cluster={name}={peer_url}"),
-        format!("--initial-advertise-peer-urls={peer_url}"),
-        format!("--initial-cluster-token={}", cluster.uid),
-        format!("--bump-revision={RESTORED_REVISIONS}"),
-    ];
-    if let Some(Archive { to_time, to_revision, timeline, .. }) = archive {
-        args.extend(to_time.as_ref().map(|time| format!("--to-time={time}")));
-        args.extend(to_revision.map(|revision| format!("--to-revision={revision}")));
-        args.extend(timeline.as_ref().map(|timeline| format!("--timeline={timeline}")));
-    }
-    let mut spec = job::restoring(object, target, args, DATA);
-    pods::mount_claim(job::pod_of(&mut spec), cluster.claim_name(0), pods::mount("data", DATA));
+    let bump = (!keeps_revision).then(|| format!("--bump-revision={RESTORED_REVISIONS}"));
+    let into = Destination {
+        claim: cluster.claim_name(0),
+        token: cluster.uid.clone(),
+        revision_flags: bump.into_iter().collect(),
+        archive: cluster.restored_archive(),
+    };
+    let spec = filling(cluster, object, store, into.location(store.target, backup), &into);
     let mut metadata = cluster.metadata(&cluster.restore_name());
     // The pods of the cluster are selected by their labels.
     metadata.labels = Some(BTreeMap::new());
@@ -297,7 +192,41 @@ pub(super) fn restoring(
     Job { metadata, spec: Some(spec), status: None }
 }
 
+/// Returns a Job that restores `location` as the only member of a cluster.
+pub(super) fn filling(
+    cluster: &Cluster,
+    object: &QuorateCluster,
+    store: Store,
+    location: String,
+    into: &Destination,
+) -> JobSpec {
+    let (name, peer_url) = (cluster.pod_name(0), cluster.peer_url(0));
+    let mut args = vec![
+        "restore".to_owned(),
+        location,
+        format!("--data-dir={DATA}/data"),
+        format!("--name={name}"),
+        format!("--initial-cluster={name}={peer_url}"),
+        format!("--initial-advertise-peer-urls={peer_url}"),
+        format!("--initial-cluster-token={}", into.token),
+    ];
+    args.extend(into.revision_flags.iter().cloned());
+    if let Some(Archive { to_time, to_revision, timeline, .. }) = into.archive {
+        args.extend(to_time.as_ref().map(|time| format!("--to-time={time}")));
+        args.extend(to_revision.map(|revision| format!("--to-revision={revision}")));
+        args.extend(timeline.as_ref().map(|timeline| format!("--timeline={timeline}")));
+    }
+    let mut spec = job::restoring(object, store, args, DATA);
+    pods::mount_claim(job::pod_of(&mut spec), into.claim.clone(), pods::mount("data", DATA));
+    spec
+}
+
 pub fn stateful_set(cluster: &Cluster, replicas: u32) -> Value {
+    stateful_set_on(cluster, replicas, 0)
+}
+
+/// Returns the StatefulSet whose pods mount this generation of PVCs.
+pub(super) fn stateful_set_on(cluster: &Cluster, replicas: u32, generation: Generation) -> Value {
     let spec = StatefulSetSpec {
         service_name: Some(cluster.peers_name()),
         replicas: Some(replicas.cast_signed()),
@@ -308,8 +237,8 @@ pub fn stateful_set(cluster: &Cluster, replicas: u32) -> Value {
             rolling_update: None,
         }),
         selector: cluster.selector(),
-        template: template(cluster),
-        volume_claim_templates: Some(vec![claim(cluster, "data")]),
+        template: template(cluster, generation),
+        volume_claim_templates: Some(vec![claim(cluster, &template_name(generation))]),
         ..Default::default()
     };
     json!(StatefulSet { metadata: cluster.metadata(&cluster.name), spec, status: None })
@@ -317,10 +246,10 @@ pub fn stateful_set(cluster: &Cluster, replicas: u32) -> Value {
 
 /// Returns the template of all pods.
 pub fn pod_template(cluster: &Cluster) -> Value {
-    json!(template(cluster))
+    json!(template(cluster, 0))
 }
 
-fn template(cluster: &Cluster) -> PodTemplateSpec {
+pub(super) fn template(cluster: &Cluster, generation: Generation) -> PodTemplateSpec {
     let settings = &cluster.spec.pods;
     let mut labels = cluster.labels();
     labels.extend(pods::labels(&settings.pod_template));
@@ -340,7 +269,7 @@ fn template(cluster: &Cluster) -> PodTemplateSpec {
     let mut spec = PodSpec {
         enable_service_links: Some(false),
         termination_grace_period_seconds: Some(30),
-        ..pods::spec(settings, container(cluster))
+        ..pods::spec(settings, container(cluster, generation))
     };
     for constraint in spec.topology_spread_constraints.get_or_insert_with(|| spread.into()) {
         constraint.label_selector.get_or_insert_with(|| cluster.selector());
@@ -377,7 +306,7 @@ fn start_volume(cluster: &Cluster) -> Volume {
     Volume { name: "start".to_owned(), projected: Some(projected), ..Default::default() }
 }
 
-fn container(cluster: &Cluster) -> Container {
+fn container(cluster: &Cluster, generation: Generation) -> Container {
     let own_name = ObjectFieldSelector {
         api_version: Some("v1".to_owned()),
         field_path: "metadata.name".to_owned(),
@@ -411,7 +340,7 @@ fn container(cluster: &Cluster) -> Container {
         ports: Some(ports),
         liveness_probe: Some(probe("/livez", 10, 6)),
         readiness_probe: Some(probe("/readyz", 1, 6)),
-        volume_mounts: Some(vec![pods::mount("data", DATA), start]),
+        volume_mounts: Some(vec![pods::mount(&template_name(generation), DATA), start]),
         ..Default::default()
     }
 }
@@ -507,5 +436,7 @@ pub(super) mod tests {
             args.is_some_and(|args| args.contains(&json!("--bump-revision=1000000000"))),
             "{job}"
         );
+        let kept = restoring(&cluster, &object(), Store::plain(&Target::default()), "backup", true);
+        assert!(!json!(kept).to_string().contains("-revision"));
     }
 }

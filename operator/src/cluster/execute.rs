@@ -1,5 +1,7 @@
 //! Takes one step. Each request carries what the plan relied on, so that a step from an outdated plan fails.
 
+use std::time::Duration;
+
 use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::batch::v1::Job;
 use k8s_openapi::api::core::v1::{ConfigMap, PersistentVolumeClaim, Pod};
@@ -15,17 +17,20 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use tonic::Code;
 
-use super::apply::reason;
-use super::build::{self, SETTLED_TEMPLATE};
-use super::observe::Objects;
+use super::build;
+use super::desired::Cluster;
+use super::observe::{Objects, restore_key};
 use super::observed::{Observed, Restore};
 use super::step::Step;
-use super::validate::Cluster;
+use crate::api::added::ExtendedCluster;
 use crate::api::cluster::{QuorateCluster, Snapshot};
-use crate::api::{RECOVER_QUORUM, SEPARATE_COPY};
+use crate::api::encryption::Store;
+use crate::api::keys::{RECOVER_QUORUM, SEPARATE_COPY, SETTLED_TEMPLATE};
 use crate::backup::volume::join_archiver;
 use crate::member_client::{MemberClient, Members, leading};
-use crate::objects::belongs_to;
+use crate::objects::{belongs_to, delete_params, reason};
+
+pub(super) const STEP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A step that was not taken, or whose outcome is unknown. The next reconcile finds out.
 #[derive(Debug, thiserror::Error)]
@@ -36,7 +41,7 @@ pub(super) enum StepError {
     Member(#[from] tonic::Status),
     #[error("no member with a leader answers")]
     NoMember,
-    #[error("no answer within {} s", super::STEP_TIMEOUT.as_secs())]
+    #[error("no answer within {} s", STEP_TIMEOUT.as_secs())]
     Timeout,
     #[error("the StatefulSet is gone")]
     NoSet,
@@ -49,7 +54,7 @@ pub(super) enum StepError {
 pub(super) struct Executor<'a> {
     pub(super) client: &'a Client,
     pub(super) cluster: &'a Cluster,
-    pub(super) object: &'a QuorateCluster,
+    pub(super) object: &'a ExtendedCluster,
     pub(super) objects: &'a Objects,
     pub(super) observed: &'a Observed,
     pub(super) members: &'a Members,
@@ -64,7 +69,9 @@ impl Executor<'_> {
             Step::DeleteSeed => self.delete_map(&self.cluster.seed_name()).await,
             Step::StartRestore { snapshot } => self.start_restore(snapshot).await,
             Step::CreateSet { replicas } => {
-                self.create::<StatefulSet>(build::stateful_set(self.cluster, *replicas)).await?;
+                let set =
+                    build::stateful_set_on(self.cluster, *replicas, self.objects.generation());
+                self.create::<StatefulSet>(set).await?;
                 self.delete_restore().await
             }
             Step::SetReplicas { replicas } => {
@@ -76,7 +83,7 @@ impl Executor<'_> {
             Step::OfferTemplate => self.offer_template().await,
             Step::RestoreTemplate => self.restore_template().await,
             Step::SettleTemplate => {
-                let template = build::pod_template(self.cluster);
+                let template = json!(build::template(self.cluster, self.objects.generation()));
                 self.patch_template(template, Value::Null).await
             }
             Step::RestartPod { ordinal, uid, is_ready: true } => {
@@ -89,7 +96,7 @@ impl Executor<'_> {
                 self.delete::<Pod>(&self.cluster.pod_name(*ordinal), uid, Some(0)).await
             }
             Step::DeleteClaim { ordinal, uid } => {
-                let name = self.cluster.claim_name(*ordinal);
+                let name = self.objects.claim_name(&self.cluster.pod_name(*ordinal));
                 self.delete::<PersistentVolumeClaim>(&name, uid, None).await
             }
             Step::AddLearner { ordinal } => {
@@ -227,7 +234,11 @@ impl Executor<'_> {
             .await?;
             return Err(StepError::TooEarly("the previous restore Job still exists".to_owned()));
         }
-        let mut job = build::restoring(self.cluster, self.object, target, name);
+        let key = restore_key(self.client, self.object).await?;
+        let store = Store { target, encryption: key.as_ref() };
+        let source = self.object.added.spec.bootstrap.from_backup.as_ref();
+        let keeps_revision = source.is_some_and(|source| source.keep_revision == Some(true));
+        let mut job = build::restoring(self.cluster, self.object, store, name, keeps_revision);
         join_archiver(
             self.client,
             &self.cluster.namespace,
@@ -284,7 +295,7 @@ impl Executor<'_> {
         let current =
             serde_json::to_string(&set.spec.template).expect("a template has string keys");
         let settled = set.annotations().get(SETTLED_TEMPLATE).cloned().unwrap_or(current);
-        let template = build::pod_template(self.cluster);
+        let template = json!(build::template(self.cluster, self.objects.generation()));
         self.patch_template(template, json!(settled)).await
     }
 
@@ -300,18 +311,6 @@ impl Executor<'_> {
 
     fn member(&self) -> Result<&MemberClient, StepError> {
         leading(self.members, self.observed).ok_or(StepError::NoMember)
-    }
-}
-
-/// Deletes only the object with this UID.
-pub(super) fn delete_params(uid: &str, grace_seconds: Option<u32>) -> DeleteParams {
-    DeleteParams {
-        grace_period_seconds: grace_seconds,
-        preconditions: Some(Preconditions {
-            uid: Some(uid.to_owned()),
-            ..Preconditions::default()
-        }),
-        ..DeleteParams::default()
     }
 }
 
@@ -342,7 +341,7 @@ mod tests {
                 Ok::<_, Infallible>(Response::new(Body::from(done.to_string().into_bytes())))
             }
         });
-        let object = object();
+        let object: ExtendedCluster = serde_json::from_value(json!(object())).unwrap();
         let executor = Executor {
             client: &Client::new(server, "default"),
             cluster: &validate(&object, Limits::default()),

@@ -6,34 +6,37 @@ use std::net::IpAddr;
 use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::batch::v1::Job;
 use k8s_openapi::api::core::v1::{
-    ConfigMap, ContainerState, PersistentVolumeClaim, Pod as KubePod, PodCondition, PodSpec,
-    PodTemplateSpec,
+    ConfigMap, ContainerState, PersistentVolumeClaim, Pod as KubePod, PodSpec, PodTemplateSpec,
 };
 use k8s_openapi::jiff::Timestamp;
 use kube::api::ListParams;
 use kube::{Api, Client, ResourceExt as _};
 use tracing::instrument;
 
-use super::adopt::is_left_by;
-use super::build::{
-    CLUSTER_LABEL, CLUSTER_UID_LABEL, MEMBER_ANNOTATION, SETTLED_TEMPLATE, TAG_ANNOTATION,
+use super::desired::{Cluster, Ports};
+use super::inventory::{Generation, Inventory, Role, Volume};
+use super::nodes::{self, LostNode, condition};
+use super::observed::{Claim, Observed, Ordinal, Pod, Recovery, Restore, Set};
+use super::replies::Replies;
+use super::restore::claims;
+use super::validate::Limits;
+use super::{evidence, members};
+use crate::api::added::{ExtendedCluster, ExtendedSchedule};
+use crate::api::backup::QuorateBackup;
+use crate::api::cluster::{Archive, FromBackup, QuorateCluster, Snapshot};
+use crate::api::encryption::{AddedSource, Encryption};
+use crate::api::keys::{
+    CLUSTER_LABEL, CLUSTER_UID_LABEL, MEMBER_ANNOTATION, RESTORE, SETTLED_TEMPLATE, TAG_ANNOTATION,
     TEMPLATE_LABEL,
 };
-use super::nodes::{self, LostNode};
-use super::observed::{Claim, Observed, Ordinal, Pod, Recovery, Restore, Set};
-use super::security::names::is_object_name;
-use super::security::ports::Ports;
-use super::security::progress::Replies;
-use super::validate::{Cluster, Limits, bytes};
-use super::{evidence, members};
-use crate::api::backup::{QuorateBackup, QuorateBackupSchedule};
-use crate::api::cluster::{Archive, QuorateCluster, Snapshot};
 use crate::backup::archiver::{archive_name, knows_archives};
+use crate::backup::encryption::{self, knows_keys};
 use crate::backup::{self, Outcome, end_of};
 use crate::context::Context;
 use crate::member_client::Members;
-use crate::objects::belongs_to;
+use crate::objects::{belongs_to, is_left_by};
 use crate::obstacles;
+use crate::values::{bytes, is_object_name, tag_of};
 
 /// Name of the server's container. Service meshes add containers of their own.
 pub(super) const CONTAINER: &str = "quorate";
@@ -47,7 +50,9 @@ pub(super) struct Objects {
     /// The StatefulSet that an earlier object of this cluster left without an owner.
     pub(super) orphaned_set: Option<StatefulSet>,
     pub(super) pods: Vec<KubePod>,
+    /// The PVCs of the running generation.
     pub(super) claims: Vec<PersistentVolumeClaim>,
+    pub(super) inventory: Inventory,
     seed: Option<ConfigMap>,
     recovery: Option<ConfigMap>,
     /// The lost nodes, by the name of the pod that needs them.
@@ -84,8 +89,8 @@ pub(super) async fn objects(client: &Client, object: &QuorateCluster) -> kube::R
         recovery,
         ..Objects::default()
     };
+    objects.take_inventory(object);
     objects.forget_foreign(&name, &object.uid().unwrap_or_default());
-    objects.claims.retain(|claim| is_claim_of(&name, &claim.name_any()));
     for pod in objects.pods.iter().filter(|pod| !is_ready(pod)) {
         let lost = nodes::lost(client, pod, objects.claim_of(pod), Timestamp::now()).await?;
         objects.lost_nodes.extend(lost.map(|lost| (pod.name_any(), lost)));
@@ -134,11 +139,6 @@ async fn find_obstacle(client: &Client, objects: &Objects) -> Option<String> {
         .then_some(warning)
 }
 
-/// Returns whether a pod of the cluster mounts the PVC of this name. A user's clone of a PVC may have the same labels.
-fn is_claim_of(cluster: &str, claim: &str) -> bool {
-    claim.strip_prefix("data-").is_some_and(|pod| is_pod_of(cluster, pod))
-}
-
 pub(super) fn is_pod_of(cluster: &str, pod: &str) -> bool {
     ordinal_of(pod).is_some_and(|ordinal| pod == format!("{cluster}-{ordinal}"))
 }
@@ -146,11 +146,6 @@ pub(super) fn is_pod_of(cluster: &str, pod: &str) -> bool {
 /// Returns the bytes that a PVC requests.
 pub(super) fn requested_bytes(claim: &PersistentVolumeClaim) -> Option<u64> {
     bytes(claim.spec.as_ref()?.resources.as_ref()?.requests.as_ref()?.get("storage")?)
-}
-
-pub(super) fn condition<'a>(pod: &'a KubePod, type_: &str) -> Option<&'a PodCondition> {
-    let conditions = pod.status.as_ref()?.conditions.as_ref()?;
-    conditions.iter().find(|condition| condition.type_ == type_)
 }
 
 fn is_ready(pod: &KubePod) -> bool {
@@ -169,6 +164,34 @@ pub(super) fn ordinal_of(name: &str) -> Option<Ordinal> {
 }
 
 impl Objects {
+    /// Lists all PVCs in the inventory, and keeps only those of the running generation as claims.
+    fn take_inventory(&mut self, object: &QuorateCluster) {
+        let (name, uid) = (object.name_any(), object.uid().unwrap_or_default());
+        let recorded = object.status.as_ref().and_then(|status| status.cluster_id.as_ref());
+        self.inventory = Inventory {
+            volumes: self.claims.iter().filter_map(|it| claims::volume(it, &name, &uid)).collect(),
+            of_set: self
+                .set
+                .as_ref()
+                .filter(|it| belongs_to(*it, &uid))
+                .map(claims::generation_of_set),
+            of_pods: self.pods.iter().filter_map(claims::generation_of_pod).min(),
+            recorded_id: recorded.and_then(|id| id.parse().ok()),
+        };
+        let running = self.generation();
+        let is_running = |it: &&Volume| it.generation == running && it.role != Role::Staged;
+        let volumes = || self.inventory.volumes.iter().filter(is_running);
+        self.claims.retain(|claim| volumes().any(|volume| volume.name == claim.name_any()));
+    }
+
+    pub(super) fn generation(&self) -> Generation {
+        self.inventory.running()
+    }
+
+    pub(super) fn claim_name(&self, pod: &str) -> String {
+        claims::name(self.generation(), pod)
+    }
+
     /// Drops everything that another cluster of the same name made, except claims.
     fn forget_foreign(&mut self, name: &str, uid: &str) {
         self.is_name_taken = self.set.as_ref().is_some_and(|set| !belongs_to(set, uid));
@@ -180,8 +203,11 @@ impl Objects {
         // A recreated StatefulSet adopts its pods a moment later.
         let is_adoptable =
             |pod: &KubePod| pod.owner_references().is_empty() && is_pod_of(name, &pod.name_any());
+        // A restore must see the former pods until they are gone, whatever owns them.
+        let is_switching = self.generation() != self.inventory.current();
         self.pods.retain(|pod| {
-            set_uid.as_ref().is_some_and(|uid| belongs_to(pod, uid) || is_adoptable(pod))
+            is_switching && is_pod_of(name, &pod.name_any())
+                || set_uid.as_ref().is_some_and(|uid| belongs_to(pod, uid) || is_adoptable(pod))
         });
     }
 
@@ -197,7 +223,7 @@ impl Objects {
     }
 
     fn claim_of(&self, pod: &KubePod) -> Option<&PersistentVolumeClaim> {
-        let name = format!("data-{}", pod.name_any());
+        let name = self.claim_name(&pod.name_any());
         self.claims.iter().find(|claim| claim.name_any() == name)
     }
 
@@ -250,7 +276,8 @@ impl Objects {
     }
 
     fn used_claims(&self) -> impl Iterator<Item = &PersistentVolumeClaim> {
-        self.claims.iter().filter(|claim| claim.annotations().contains_key(MEMBER_ANNOTATION))
+        let is_used = |key: &String| [MEMBER_ANNOTATION, RESTORE].contains(&key.as_str());
+        self.claims.iter().filter(move |claim| claim.annotations().keys().any(is_used))
     }
 
     pub(super) fn has_data(&self) -> bool {
@@ -308,12 +335,6 @@ fn tag(pod: Option<&PodSpec>, container: &str) -> Option<String> {
     tag_of(pod?.containers.iter().find(|one| one.name == container)?.image.as_ref()?)
 }
 
-pub(super) fn tag_of(image: &str) -> Option<String> {
-    // The part before the last slash may have a port.
-    let name = image.split('@').next()?.rsplit('/').next()?;
-    Some(name.split_once(':')?.1.to_owned())
-}
-
 fn set(set: &StatefulSet) -> Option<Set> {
     let spec = &set.spec;
     let labels = spec.template.metadata.as_ref()?.labels.as_ref();
@@ -361,13 +382,11 @@ fn recovery(map: &ConfigMap) -> Option<Recovery> {
 #[instrument(name = "ask members", skip_all)]
 pub(super) async fn observe(
     cluster: &Cluster,
-    object: &QuorateCluster,
     objects: &Objects,
     clients: &Members,
 ) -> (Observed, Replies) {
-    let recorded = object.status.as_ref().and_then(|status| status.cluster_id.as_ref());
     let mut observed = Observed {
-        cluster_id: recorded.and_then(|id| id.parse().ok()),
+        cluster_id: objects.inventory.cluster_id(),
         is_name_taken: objects.is_name_taken,
         seed_exists: objects.seed.is_some(),
         recovery: objects.recovery.as_ref().and_then(recovery),
@@ -383,6 +402,7 @@ pub(super) async fn observe(
 /// Looks at the Job that restores a backup. Only a new cluster without a pod has one.
 pub(super) async fn restore(
     context: &Context,
+    object: &ExtendedCluster,
     cluster: &Cluster,
     observed: &Observed,
     obstacle: &mut Option<String>,
@@ -398,10 +418,14 @@ pub(super) async fn restore(
     let job = jobs.get_opt(&name).await?.filter(|job| belongs_to(job, &cluster.uid));
     let job = job.filter(|job| !waits_with_old_settings(job, cluster));
     // The disk may be left from an attempt that ended before it made the Job.
-    let Some(job) = job else { return new_restore(&context.client, cluster).await };
+    let Some(job) = job else { return usable_restore(&context.client, object, cluster).await };
     let Outcome { end, message, .. } = Outcome::of(&context.client, &job).await?;
-    let is_corrected = cluster.restored_archive().is_some()
-        && job.annotations().get(TEMPLATE_LABEL) != Some(&cluster.restore_settings());
+    let key = object.added.spec.bootstrap.from_backup.as_ref().and_then(AddedSource::encryption);
+    let is_corrected = cluster.restored_archive().is_some_and(|archive| {
+        let has_other_key =
+            archive.target.is_some() && backup::job::encryption_of(&job).as_ref() != key;
+        has_other_key || job.annotations().get(TEMPLATE_LABEL) != Some(&cluster.restore_settings())
+    });
     Ok(Some(match end {
         None => {
             *obstacle = message;
@@ -409,27 +433,64 @@ pub(super) async fn restore(
         }
         Some("Complete") => Restore::Done,
         // A restore never writes to a directory with data, so another attempt can overwrite nothing.
-        Some(_) if is_corrected => return new_restore(&context.client, cluster).await,
+        Some(_) if is_corrected => return usable_restore(&context.client, object, cluster).await,
         Some(_) => Restore::Failed(message.unwrap_or_else(|| format!("see the Job {name}"))),
     }))
+}
+
+/// Returns the key of the backup from which the spec restores this cluster.
+pub(super) async fn restore_key(
+    client: &Client,
+    object: &ExtendedCluster,
+) -> kube::Result<Option<Encryption>> {
+    let Some(source) = &object.spec.bootstrap.from_backup else { return Ok(None) };
+    let added = object.added.spec.bootstrap.from_backup.as_ref();
+    encryption::of_source(client, &object.namespace().unwrap_or_default(), source, added).await
+}
+
+/// As [`new_restore`], but refuses an image that cannot decrypt.
+async fn usable_restore(
+    client: &Client,
+    object: &ExtendedCluster,
+    cluster: &Cluster,
+) -> kube::Result<Option<Restore>> {
+    let restore = new_restore(client, cluster).await?;
+    if matches!(restore, Some(Restore::NotStarted(_)))
+        && knows_keys(&cluster.spec.pods.image) == Some(false)
+        && restore_key(client, object).await?.is_some()
+    {
+        return Ok(Some(Restore::Failed(
+            "an encrypted backup needs version 0.3 in image.tag".to_owned(),
+        )));
+    }
+    Ok(restore)
 }
 
 /// Finds the snapshot or the archive from which the spec restores this cluster.
 async fn new_restore(client: &Client, cluster: &Cluster) -> kube::Result<Option<Restore>> {
     let Some(source) = cluster.spec.bootstrap.from_backup.clone() else { return Ok(None) };
+    find_backup(client, cluster, source).await.map(Some)
+}
+
+/// Finds the snapshot or the archive that a restore names.
+pub(super) async fn find_backup(
+    client: &Client,
+    cluster: &Cluster,
+    source: FromBackup,
+) -> kube::Result<Restore> {
     if let Some(snapshot) = source.snapshot {
-        return Ok(Some(Restore::NotStarted(Box::new(snapshot))));
+        return Ok(Restore::NotStarted(Box::new(snapshot)));
     }
     if let Some(archive) = source.archive {
-        return archive_restore(client, cluster, archive).await.map(Some);
+        return archive_restore(client, cluster, archive).await;
     }
     let name = source.backup_ref.unwrap_or_default().name;
     let backups: Api<QuorateBackup> = Api::namespaced(client.clone(), &cluster.namespace);
-    let snapshot = backups.get_opt(&name).await?.and_then(backup::snapshot);
-    Ok(Some(match snapshot {
+    let backup = if is_object_name(&name) { backups.get_opt(&name).await? } else { None };
+    Ok(match backup.and_then(backup::snapshot) {
         Some(snapshot) => Restore::NotStarted(Box::new(snapshot)),
         None => Restore::NoBackup(name),
-    }))
+    })
 }
 
 async fn archive_restore(
@@ -444,12 +505,12 @@ async fn archive_restore(
         return Ok(Restore::NotStarted(Box::new(Snapshot { name, target })));
     }
     let name = archive.schedule_ref.unwrap_or_default().name;
-    let schedules: Api<QuorateBackupSchedule> = Api::namespaced(client.clone(), &cluster.namespace);
+    let schedules: Api<ExtendedSchedule> = Api::namespaced(client.clone(), &cluster.namespace);
     let schedule = if is_object_name(&name) { schedules.get_opt(&name).await? } else { None };
     Ok(schedule.map_or(Restore::NoBackup(name), |schedule| {
         Restore::NotStarted(Box::new(Snapshot {
             name: archive_name(&schedule),
-            target: schedule.spec.target,
+            target: schedule.released.spec.target,
         }))
     }))
 }
@@ -558,11 +619,5 @@ mod tests {
             };
             assert_eq!(objects.limits("").claims_bytes_max, 1 << 30);
         }
-    }
-
-    #[test]
-    fn cloned_claims_belong_to_no_member() {
-        let names = ["data-demo-1", "saved-data-demo-1", "data-demo-1-2", "data-demo-01"];
-        assert_eq!(names.map(|name| is_claim_of("demo", name)), [true, false, false, false]);
     }
 }

@@ -1,4 +1,4 @@
-//! Chooses the next step that can affect the quorum, or the reason to wait.
+//! The rules for members, which [`decide`](super::decide) asks: the next step, or the reason to wait.
 //!
 //! Each call looks at one observation and forgets the previous ones. So the operator may stop between any two steps,
 //! and the next call goes on from what it finds. For example, growing from one member to two:
@@ -11,34 +11,15 @@
 //! ```
 
 use std::cmp::Reverse;
-use std::time::Duration;
 
 use k8s_openapi::jiff::{SignedDuration, Timestamp};
 
+pub use super::desired::Wanted;
 use super::evidence::is_data_gone;
 use super::observed::{
     Claim, Disk, Id, Member, Observed, Ordinal, Pod, Recovery, Restore, Set, quorum,
 };
 use super::step::{Plan, Step, Wait};
-
-/// The part of the spec that decides about steps.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Wanted {
-    pub replicas: u32,
-    pub hibernated: bool,
-    /// Hash of all settings that shape a pod.
-    pub template: String,
-    /// Whether the spec has a mistake. Then no cluster is made and no pod gets a new template.
-    pub is_refused: bool,
-    /// Whether members are replaced when their disk or node is lost.
-    pub repairs: bool,
-    /// Time after which a silent node counts as lost.
-    pub repair_after: Duration,
-    /// The member that a person wants replaced.
-    pub replace_member: Option<Id>,
-    /// The cluster that a person wants started again from a survivor.
-    pub recover: Option<Id>,
-}
 
 /// Chooses the next step for one observation.
 pub fn plan(wanted: &Wanted, observed: &Observed, now: Timestamp) -> Plan {
@@ -481,8 +462,9 @@ impl Planner<'_> {
 
     fn restart(&self, ordinal: Ordinal, pod: &Pod) -> Step {
         // The budget of two pods allows no eviction, so no drain can compete with a deletion. The other pods of a copy
-        // never become ready.
-        let evicts = self.set.replicas != 2 && self.observed.copied_from.is_none();
+        // never become ready, nor do those of a cluster that has not formed.
+        let has_formed = self.observed.cluster_id.is_some() || self.observed.has_data();
+        let evicts = self.set.replicas != 2 && self.observed.copied_from.is_none() && has_formed;
         Step::RestartPod { ordinal, uid: pod.uid.clone(), is_ready: pod.is_ready && evicts }
     }
 

@@ -2,10 +2,13 @@
 
 use std::fmt;
 
-use super::build::CLIENT_PORT;
+use super::desired::Cluster;
+use super::inventory::{Generation, LastEntry, Volume};
 use super::observed::{Disk, Id, Ordinal};
-use super::validate::Cluster;
 use crate::api::cluster::Snapshot;
+use crate::api::keys::{
+    ADOPT_CLAIMS, CLIENT_PORT, CLUSTER_UID_LABEL, RECOVER_QUORUM, REPLACE_MEMBER, SEPARATE_COPY,
+};
 
 /// The result of planning.
 #[derive(Clone, Debug, PartialEq)]
@@ -86,6 +89,83 @@ pub enum Step {
         survivor: Ordinal,
     },
     EndRecovery,
+}
+
+/// One step of a restore under the same name. A step that changes a PVC fails if that PVC has changed.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum RestoreStep {
+    /// Creates the first PVC of the next generation.
+    Stage {
+        generation: Generation,
+        min_revision: i64,
+    },
+    /// Starts the Job that reads the last entry of a former PVC.
+    StartReading {
+        volume: Volume,
+    },
+    NoteEntry {
+        volume: Volume,
+        entry: LastEntry,
+    },
+    /// Starts the Job that fills the staged PVC from the requested backup, or from the former PVC `source`.
+    StartJob {
+        volume: Volume,
+        source: Option<Box<Volume>>,
+    },
+    DeleteJob {
+        uid: String,
+    },
+    /// Deletes a staged PVC.
+    Discard {
+        volume: Volume,
+    },
+    /// Makes the staged PVC live.
+    Commit {
+        volume: Volume,
+    },
+    /// Makes a committed PVC staged again.
+    Revoke {
+        volume: Volume,
+    },
+    EndPod {
+        ordinal: Ordinal,
+        uid: String,
+        is_forced: bool,
+    },
+    DeleteSet,
+    /// Marks a PVC as the data of a former cluster.
+    SetAside {
+        volume: Volume,
+        cluster: Id,
+    },
+}
+
+impl fmt::Display for RestoreStep {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Stage { .. } => f.write_str("create a PVC for the restored data"),
+            Self::StartReading { volume } => write!(f, "read the last entry of {}", volume.name),
+            Self::NoteEntry { volume, .. } => write!(f, "note the last entry of {}", volume.name),
+            Self::StartJob { volume, source: None } => {
+                write!(f, "restore the backup to {}", volume.name)
+            }
+            Self::StartJob { volume, source: Some(source) } => {
+                write!(f, "restore the data of {} to {}", source.name, volume.name)
+            }
+            Self::DeleteJob { .. } => f.write_str("delete the restore Job"),
+            Self::Discard { volume } => write!(f, "delete the unused PVC {}", volume.name),
+            Self::Commit { volume } => write!(f, "replace the cluster's data by {}", volume.name),
+            Self::Revoke { .. } => {
+                f.write_str("restore again, because the cluster has had too many writes since")
+            }
+            Self::EndPod { ordinal, .. } => write!(f, "end the pod of the former member {ordinal}"),
+            Self::DeleteSet => f.write_str("delete the StatefulSet of the former members"),
+            Self::SetAside { volume, cluster } => {
+                write!(f, "keep {} as data of the former cluster {cluster}", volume.name)
+            }
+        }
+    }
 }
 
 /// A reason to wait.
@@ -323,10 +403,10 @@ impl Wait {
             Self::OtherOperator => "another operator process is taking a step".to_owned(),
             Self::ForeignClaims { uid } => foreign_claims(cluster, namespace, uid),
             Self::CopiedClaims { uid, from } => {
-                copied(cluster, namespace, from, &format!("separate-copy={uid}"))
+                copied(cluster, namespace, from, &format!("{SEPARATE_COPY}={uid}"))
             }
             Self::CopiedVolumes { cluster: id, from } => {
-                copied(cluster, namespace, from, &format!("recover-quorum={id}"))
+                copied(cluster, namespace, from, &format!("{RECOVER_QUORUM}={id}"))
             }
             Self::Exited { ordinal, id, disk } => exited(cluster, namespace, *ordinal, *id, *disk),
             Self::Connection { from, to } => format!(
@@ -403,15 +483,15 @@ fn quorum_lost(cluster: &str, namespace: &str, id: Id) -> String {
     format!(
         "a majority of the members is missing; if their nodes or disks can come back, wait for them; if not, start \
          again from the survivor with the newest data by `kubectl -n {namespace} annotate qc {cluster} \
-         quorate.io/recover-quorum={id}`; writes that only the missing disks have are lost then"
+         {RECOVER_QUORUM}={id}`; writes that only the missing disks have are lost then"
     )
 }
 
 fn foreign_claims(cluster: &str, namespace: &str, uid: &str) -> String {
     format!(
         "a deleted or copied cluster of this name left disks; take them over with `kubectl -n {namespace} \
-         annotate qc {cluster} --overwrite quorate.io/adopt-claims={uid}`, or delete them and their data with `kubectl -n {namespace} \
-         delete pvc -l quorate.io/cluster-uid={uid}`"
+         annotate qc {cluster} --overwrite {ADOPT_CLAIMS}={uid}`, or delete them and their data with `kubectl -n {namespace} \
+         delete pvc -l {CLUSTER_UID_LABEL}={uid}`"
     )
 }
 
@@ -419,7 +499,7 @@ fn copied(cluster: &str, namespace: &str, from: &str, annotation: &str) -> Strin
     format!(
         "the PVCs are copies: their member list names the pods in the namespace {from}; to start an independent cluster \
          from the newest PVC and replace the other PVCs, run `kubectl -n {namespace} annotate qc {cluster} --overwrite \
-         quorate.io/{annotation}`; or restore a backup into a new cluster"
+         {annotation}`; or restore a backup into a new cluster"
     )
 }
 
@@ -435,7 +515,7 @@ fn exited(cluster: &str, namespace: &str, ordinal: Ordinal, id: Id, disk: Disk) 
     };
     format!(
         "{cluster}-{ordinal} exits and keeps its PVC: {cause}; to discard its data instead, run `kubectl -n {namespace} \
-         annotate qc {cluster} --overwrite quorate.io/replace-member={id}`"
+         annotate qc {cluster} --overwrite {REPLACE_MEMBER}={id}`"
     )
 }
 

@@ -8,10 +8,10 @@ use kube::{Api, Client, ResourceExt as _};
 use super::names::Names;
 use super::settings::Switches;
 use crate::api::backup::QuorateBackupSchedule;
-use crate::backup::archiver::ARCHIVER_LABEL;
+use crate::api::keys::ARCHIVER_LABEL;
 use crate::backup::{end_of, job};
+use crate::cluster::desired::Cluster;
 use crate::cluster::observed::Observed;
-use crate::cluster::validate::Cluster;
 use crate::member_client::Members;
 
 /// Names the first dialer that has not moved.
@@ -54,7 +54,8 @@ async fn backup_dialing(
     namespace: &str,
     endpoint: &str,
 ) -> kube::Result<Option<String>> {
-    let pod_dials = |pod: &Option<PodSpec>| pod.as_ref().and_then(job::endpoint) == Some(endpoint);
+    let pod_dials =
+        |pod: &Option<PodSpec>| pod.as_ref().and_then(job::endpoint).as_deref() == Some(endpoint);
     let dials =
         |job: &Option<JobSpec>| job.as_ref().is_some_and(|job| pod_dials(&job.template.spec));
     let schedules: Api<QuorateBackupSchedule> = Api::namespaced(client.clone(), namespace);

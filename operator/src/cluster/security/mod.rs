@@ -38,16 +38,18 @@ use self::settings::{Current, Switches};
 use self::trust::Stage;
 use self::users::State;
 pub use self::users::reconcile_user;
+use super::desired::Cluster;
 use super::idle::Idle;
 use super::observe::Objects;
 use super::observed::{Observed, Ordinal, Pod};
-use super::validate::{Cluster, validate, version};
-use crate::api::ROTATE_CA;
+use super::validate::validate;
 use crate::api::added::ExtendedUser;
 use crate::api::cluster::QuorateCluster;
+use crate::api::keys::ROTATE_CA;
 use crate::api::security::SecurityStatus;
 use crate::context::Context;
 use crate::member_client::{MemberClient, Members, leading};
+use crate::values::version;
 
 /// Longest update of users and roles. The next reconcile continues it.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(15);
@@ -84,6 +86,8 @@ impl<'a> Security<'a> {
         let mut status = object.status.clone().unwrap_or_default().security;
         let in_play = objects.ports_in_play();
         status.auth.take_if(|_| in_play.iter().any(|ports| !ports.client.has_tls()));
+        // The restored cluster has the users and the password of its backup.
+        status.auth.take_if(|_| objects.inventory.is_starting());
         // A manifest for version 0.1 must still work beside an unrelated Secret like `NAME-ca`.
         let may_default =
             in_play.is_empty() && secrets::are_names_free(&context.client, cluster).await?;

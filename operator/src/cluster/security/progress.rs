@@ -1,60 +1,13 @@
-//! Adds the steps and waits of TLS and auth to the planner's result, and describes how secure a cluster is. Pure.
-
-use std::collections::{BTreeMap, BTreeSet};
-
-use quorate_proto::etcdserverpb::StatusResponse;
+//! Finds what TLS and auth wait for, and describes how secure a cluster is. Pure.
 
 use super::ports::{Gates, Schemes, Switch};
 use super::settings::{SECURE_LEVEL, Switches};
 use crate::api::security::AuthStatus;
-use crate::cluster::observe::tag_of;
-use crate::cluster::observed::{Disk, Id, Member, Observed, Ordinal};
-use crate::cluster::step::{Plan, Step, Wait};
-use crate::cluster::validate::Cluster;
-
-/// The reason why a process that listens gave no response.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Refusal {
-    Handshake(String),
-    Denied(String),
-}
-
-/// The parts of the members' responses that only TLS and auth need.
-#[derive(Clone, Debug, Default)]
-pub struct Replies {
-    pub statuses: BTreeMap<Ordinal, StatusResponse>,
-    pub refusals: BTreeMap<Ordinal, Refusal>,
-    /// The members whose peer URL has the scheme `https`.
-    pub https: BTreeSet<Id>,
-    /// The member list as it was received.
-    pub members: Vec<quorate_proto::etcdserverpb::Member>,
-}
-
-impl Replies {
-    /// Discards the evidence against members that refuse the operator.
-    ///
-    /// An old exit code or a lost node justifies a removal only while the member is silent. A member that refuses a
-    /// handshake or an RPC is alive, and may be serving its clients and voting.
-    pub fn excuse(&self, observed: &mut Observed) {
-        for (_, pod) in observed.pods.iter_mut().filter(|(at, _)| self.refusals.contains_key(at)) {
-            (pod.is_running, pod.disk, pod.node_lost_since) = (true, Disk::Fine, None);
-        }
-    }
-
-    /// Returns whether a member keeps an old connection to a peer, because the new scheme or certificate does not work yet.
-    fn has_stale_peers(&self) -> bool {
-        self.statuses
-            .values()
-            .filter_map(|status| status.peer_tls.as_ref())
-            .any(|tls| tls.stale_connections > 0)
-    }
-
-    /// Returns the highest level of a member's data.
-    pub fn level(&self, observed: &Observed) -> Option<i64> {
-        let own = observed.reports.iter().filter(|(_, it)| Some(it.cluster) == observed.cluster_id);
-        own.filter_map(|(at, _)| Some(self.statuses.get(at)?.level.max(1).into())).max()
-    }
-}
+use crate::cluster::desired::Cluster;
+use crate::cluster::observed::{Member, Observed};
+pub use crate::cluster::replies::{Refusal, Replies};
+use crate::cluster::step::Wait;
+use crate::values::tag_of;
 
 /// Everything that a switch depends on.
 #[derive(Clone, Copy, Debug)]
@@ -76,15 +29,14 @@ fn pending(reason: &'static str, message: impl Into<String>) -> Wait {
     Wait::Security { reason, message: message.into(), needs_help: false }
 }
 
-fn blocked(reason: &'static str, message: impl Into<String>) -> Wait {
+pub(in crate::cluster) fn blocked(reason: &'static str, message: impl Into<String>) -> Wait {
     Wait::Security { reason, message: message.into(), needs_help: true }
 }
 
 impl Progress<'_> {
     pub fn gates(&self) -> Gates {
         // Before the cluster forms, no member dials another one. Its pods may never answer.
-        let is_unformed = self.observed.cluster_id.is_none()
-            && self.observed.claims.values().all(|claim| claim.member.is_none());
+        let is_unformed = self.is_unformed();
         let have_moved = self.observed.has_quorum
             && self.unmoved.is_none()
             && self.misnamed().is_none()
@@ -93,6 +45,18 @@ impl Progress<'_> {
             may_start: self.has_files && self.supports_tls(),
             have_dialers_moved: is_unformed || have_moved,
         }
+    }
+
+    fn is_unformed(&self) -> bool {
+        self.observed.cluster_id.is_none() && !self.observed.has_data()
+    }
+
+    /// Returns whether a backup with auth was restored without TLS, and the spec asks for TLS now.
+    ///
+    /// The operator is `root` only by its certificate, so it must roll without any response. That is safe, because it
+    /// has never added a member: the first member is the only voter. An image with auth also supports TLS.
+    pub(in crate::cluster) fn is_unlocking(&self) -> bool {
+        self.is_unformed() && self.switches.client.target.has_tls() && self.denial().is_some()
     }
 
     /// Returns whether the desired image accepts TLS flags. Only members that run the image can prove that.
@@ -105,11 +69,12 @@ impl Progress<'_> {
         };
         let set = self.observed.set.as_ref().filter(|set| set.settled_template.is_none());
         self.switches.any(|switch| switch.highest.has_tls())
+            || self.is_unlocking()
             || set.is_some_and(|set| set.replicas > 0 && (0..set.replicas).all(supports))
     }
 
     /// Returns a member whose peer URL has the wrong scheme, the leader last.
-    fn misnamed(&self) -> Option<&Member> {
+    pub(in crate::cluster) fn misnamed(&self) -> Option<&Member> {
         let is_wrong = |member: &&Member| {
             member.ordinal.is_some()
                 && self.replies.https.contains(&member.id) != self.switches.peer.dials_tls()
@@ -118,61 +83,30 @@ impl Progress<'_> {
         wrong.min_by_key(|member| self.observed.leader() == Some(member.id))
     }
 
-    /// Changes only the scheme of a peer URL, so the same process stays the member.
-    fn move_peer_url(&self) -> Option<Step> {
-        let (observed, peer) = (self.observed, self.switches.peer);
-        let member = self.misnamed()?;
-        // If TLS between members fails, the switch must stop while a quorum can still reverse it.
-        let is_risky = peer.waits_for_dialers() && peer.dials_tls();
-        let is_sound = observed.disconnected.is_empty()
-            && !self.replies.has_stale_peers()
-            && observed.voters().all(|it| observed.is_healthy(it));
-        // A quorum that a copy reports may be that of the original.
-        let may_change = observed.has_quorum
-            && observed.copied_from.is_none()
-            && !self.cluster.wanted.is_refused;
-        (may_change && (is_sound || !is_risky))
-            .then_some(Step::SetPeerScheme { ordinal: member.ordinal?, id: member.id })
-    }
-
-    /// Returns the plan with TLS and auth. Repairs and rolls keep their priority.
-    pub fn amend(&self, plan: Plan) -> Plan {
-        let wait = match (&plan, self.move_peer_url()) {
-            (Plan::Wait(Wait::Paused | Wait::OtherOperator), _) => None,
-            _ if self.denial().is_some() => self.denial(),
-            (Plan::Do(_), _) if self.observed.set.is_none() && !self.has_files => Some(blocked(
-                "CertificateProblem",
-                self.problem.unwrap_or("no certificate exists yet"),
-            )),
-            (Plan::Settled | Plan::Wait(_) | Plan::Do(Step::AddLearner { .. }), Some(step)) => {
-                return Plan::Do(step);
-            }
-            (Plan::Wait(Wait::Unreachable { .. } | Wait::Updated { .. }), _) => {
-                self.failed_handshake()
-            }
-            (Plan::Settled, _) if !self.cluster.wanted.hibernated => {
-                self.failed_handshake().or_else(|| self.unfinished())
-            }
-            _ => None,
-        };
-        wait.map_or(plan, Plan::Wait)
-    }
-
-    fn denial(&self) -> Option<Wait> {
+    pub(in crate::cluster) fn denial(&self) -> Option<Wait> {
         self.replies.refusals.values().find_map(|refusal| match refusal {
+            Refusal::Denied(_) if self.is_unformed() => Some(blocked(
+                "AccessDenied",
+                format!(
+                    "the restored backup has auth on, and without TLS the members deny the operator; the keys stay if \
+                     you add both settings to the spec, as by `kubectl -n {} patch qc {} --type=merge -p '{}'`",
+                    self.cluster.namespace,
+                    self.cluster.name,
+                    r#"{"spec":{"tls":{"mode":"Operator"},"auth":{"enabled":true}}}"#
+                ),
+            )),
             Refusal::Denied(text) if !self.observed.has_quorum => Some(blocked(
                 "AccessDenied",
                 format!(
                     "members deny the operator ({text}), because auth is on without TLS; run `etcdctl --user root \
-                     auth disable` in a member's pod, then set tls.mode and auth.enabled. If this cluster was just \
-                     restored, restore the backup into a new cluster that has both settings"
+                     auth disable` in a member's pod, then set tls.mode and auth.enabled"
                 ),
             )),
             _ => None,
         })
     }
 
-    fn failed_handshake(&self) -> Option<Wait> {
+    pub(in crate::cluster) fn failed_handshake(&self) -> Option<Wait> {
         self.replies.refusals.iter().find_map(|(ordinal, refusal)| {
             let (Refusal::Handshake(text), pod) = (refusal, self.observed.pods.get(ordinal)?)
             else {
@@ -187,7 +121,7 @@ impl Progress<'_> {
     }
 
     /// Returns why TLS or auth is not yet as the spec says.
-    fn unfinished(&self) -> Option<Wait> {
+    pub(in crate::cluster) fn unfinished(&self) -> Option<Wait> {
         let (auth, wants_auth) =
             (self.auth.cloned().unwrap_or_default(), self.cluster.spec.auth.enabled);
         let is_switching = self.switches.any(|switch| !switch.is_done());

@@ -17,12 +17,11 @@ use super::objects::issued_name;
 use super::ports::Switch;
 use super::settings::{self, Switches};
 use crate::api::added::ExtendedUser;
+use crate::api::keys::CLUSTER_LABEL;
 use crate::api::security::TlsMode;
-use crate::cluster::adopt::{is_left_by, own};
-use crate::cluster::apply::reason;
-use crate::cluster::build::CLUSTER_LABEL;
-use crate::cluster::validate::Cluster;
-use crate::objects::belongs_to;
+use crate::cluster::adopt::own;
+use crate::cluster::desired::Cluster;
+use crate::objects::{belongs_to, is_left_by, reason};
 
 /// The Secrets of one reconcile.
 pub(super) struct Secrets {
@@ -285,8 +284,11 @@ impl Slot {
             changed.map(|(key, value)| (key.clone(), ByteString(value.clone().into_bytes())));
         let data: BTreeMap<_, _> = data.collect();
         let written = match &self.metadata {
-            ObjectMeta { name: Some(name), uid: Some(uid), resource_version, .. } => {
-                let patch = json!({"metadata": {"uid": uid, "resourceVersion": resource_version}, "data": data});
+            ObjectMeta { name: Some(name), uid: Some(uid), resource_version, labels, .. } => {
+                // The labels change when a user moves to another cluster.
+                let metadata =
+                    json!({"uid": uid, "resourceVersion": resource_version, "labels": labels});
+                let patch = json!({"metadata": metadata, "data": data});
                 api.patch(name, &PatchParams::default(), &Patch::Merge(patch)).await
             }
             metadata => {

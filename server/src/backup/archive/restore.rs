@@ -15,7 +15,7 @@ use super::{Archive, ArchiveError, blocking};
 use crate::backup::restore::{
     Checksum, Extent, PARTS_AHEAD, ROWS_PER_PART, check_empty, create_member,
 };
-use crate::backup::{BackupRestoreError, RestoreOptions, Restored};
+use crate::backup::{BackupRestoreError, RestoreTerms, Restored};
 use crate::mvcc::Row;
 use crate::runtime::Setup;
 use crate::state_machine::{Table, TableRow};
@@ -28,13 +28,14 @@ impl Archive {
         &self,
         point: &Point<'_>,
         setup: Setup,
-        options: RestoreOptions,
+        options: RestoreTerms,
         mut report: Report,
     ) -> Result<Restored, ArchiveError> {
         check_empty(&setup)?;
         let mut plan = self.plan(point, &mut report).await?;
         plan.users_note.iter().for_each(|note| (report.noted)(note));
         let (users, leases) = (read_users(&plan.base.image)?, std::mem::take(&mut plan.leases));
+        let users = options.admit(users)?;
         let (revision, size_bytes, count) = (point.revision, plan.size_bytes, plan.rows.len());
         let extent = Extent {
             revision,

@@ -8,7 +8,6 @@ use serde_json::{Value, json};
 
 use super::progress::Progress;
 use super::{SnapshotError, keyring, say, say_restored, warn};
-use crate::backup::RestoreOptions;
 use crate::backup::archive::{
     Archive, ArchiveError, Catalog, MERGE_AGE_MS, Range, Report, Span, Target, TimelineId,
     time_text,
@@ -186,7 +185,6 @@ pub(super) async fn restore(archive: &Archive, args: &ArgMatches) -> Result<(), 
     point.notes.iter().try_for_each(|note| say(note))?;
     find_members(&mut config).await?;
     let setup = setup(&config, Arc::new(BulkFs)).map_err(super::failed("start"))?;
-    let bump_revision = *args.get_one("bump-revision").expect("it has a default");
     let report = Report {
         downloaded: Box::new(Progress::callback("Downloaded")),
         replayed: Box::new(Progress::counter("Read revision")),
@@ -195,7 +193,7 @@ pub(super) async fn restore(archive: &Archive, args: &ArgMatches) -> Result<(), 
         // A closed stdout fails the last lines anyway.
         noted: |note| drop(say(note)),
     };
-    let restored = archive.restore(&point, setup, RestoreOptions { bump_revision }, report).await;
+    let restored = archive.restore(&point, setup, super::terms(args), report).await;
     say_restored(restored.map_err(failed())?, &config.member.data_dir)?;
     let (revision, timeline) = (point.revision, point.timeline());
     say(&format!("Restore any other member with --to-revision {revision} --timeline {timeline}"))
