@@ -26,6 +26,8 @@ monitoring:
   alerts: false          # a PrometheusRule
   dashboard: false       # a ConfigMap that the sidecar of Grafana finds
   labels: {}             # labels by which your Prometheus selects these objects
+  # The namespaces with clusters, if Prometheus keeps each ServiceMonitor and rule to its own namespace (OpenShift).
+  namespaces: []
 
 # An OpenTelemetry collector for traces of reconciles, like http://collector:4317. It takes OTLP by gRPC.
 tracesEndpoint: ""

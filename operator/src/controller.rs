@@ -2,6 +2,7 @@
 //!
 //! The watches of `quorate.io` read metadata only. A spec that the operator cannot read then stops the reconcile of its
 //! own object, not the watch of all objects. Users are the exception: their schema admits no unreadable spec.
+//! Every watch goes through `watch`, which accepts any time in an object.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -16,11 +17,12 @@ use kube::core::{NamespaceResourceScope, PartialObjectMeta};
 use kube::runtime::controller::{self, Action};
 use kube::runtime::reflector::{self, ObjectRef};
 use kube::runtime::{Controller, Predicate as _, WatchStreamExt as _, predicates, watcher};
-use kube::{Api, Resource, ResourceExt as _};
+use kube::{Resource, ResourceExt as _};
 use tokio_stream::{Stream, StreamExt as _};
 
 use crate::api::backup::{QuorateBackup, QuorateBackupSchedule};
 use crate::api::cluster::QuorateCluster;
+use crate::api::times::AnyTime;
 use crate::api::user::QuorateUser;
 use crate::backup;
 use crate::backup::job::SCHEDULE_LABEL;
@@ -51,11 +53,9 @@ pub async fn run_with(context: Arc<Context>, has_fixed_user: bool) {
 }
 
 async fn users(context: Arc<Context>) {
-    let users: Api<QuorateUser> = context.watched();
-    let controller = Controller::new(users, watcher::Config::default());
+    let controller = controller_of::<QuorateUser>(&context);
     let known = controller.store();
-    let clusters: Api<PartialObjectMeta<QuorateCluster>> = context.watched();
-    let events = watcher(clusters, watcher::Config::default()).default_backoff();
+    let events = watch::<PartialObjectMeta<QuorateCluster>>(&context, None);
     let deleted =
         events.filter(|event| matches!(event, Ok(watcher::Event::Delete(_)))).touched_objects();
     let results = controller
@@ -70,10 +70,8 @@ async fn users(context: Arc<Context>) {
 }
 
 async fn backups(context: Arc<Context>) {
-    let backups: Api<PartialObjectMeta<QuorateBackup>> = context.watched();
-    let jobs: Api<Job> = context.watched();
-    let results = Controller::new(backups, watcher::Config::default())
-        .owns(jobs, watcher::Config::default())
+    let results = controller_of::<PartialObjectMeta<QuorateBackup>>(&context)
+        .owns_stream(watch::<PartialObjectMeta<Job>>(&context, None).touched_objects())
         .shutdown_on_signal()
         .run(
             |one, context| within(RECONCILE_TIMEOUT, backup::reconcile(one, context)),
@@ -84,12 +82,9 @@ async fn backups(context: Arc<Context>) {
 }
 
 async fn schedules(context: Arc<Context>) {
-    let schedules: Api<PartialObjectMeta<QuorateBackupSchedule>> = context.watched();
-    let controller = Controller::new(schedules, watcher::Config::default());
+    let controller = controller_of::<PartialObjectMeta<QuorateBackupSchedule>>(&context);
     let known = controller.store();
-    let clusters: Api<PartialObjectMeta<QuorateCluster>> = context.watched();
-    let clusters =
-        watcher(clusters, watcher::Config::default()).default_backoff().applied_objects();
+    let clusters = watch::<PartialObjectMeta<QuorateCluster>>(&context, None).applied_objects();
     let results = controller
         .watches_stream(labelled::<Job>(&context, SCHEDULE_LABEL), named_by(SCHEDULE_LABEL))
         .watches_stream(
@@ -138,9 +133,41 @@ where
     K: Resource<DynamicType = (), Scope = NamespaceResourceScope>,
     K: Clone + std::fmt::Debug + serde::de::DeserializeOwned + Send + 'static,
 {
-    let api: Api<PartialObjectMeta<K>> = context.watched();
-    let events = watcher(api, watcher::Config::default().labels(label));
-    events.default_backoff().touched_objects().filter(Result::is_ok)
+    watch::<PartialObjectMeta<K>>(context, Some(label)).touched_objects().filter(Result::is_ok)
+}
+
+/// Watches all objects of a kind, or those that have a label.
+fn watch<K>(
+    context: &Context,
+    label: Option<&str>,
+) -> impl Stream<Item = watcher::Result<watcher::Event<K>>> + use<K>
+where
+    K: Resource<DynamicType = (), Scope = NamespaceResourceScope>,
+    K: Clone + std::fmt::Debug + serde::de::DeserializeOwned + Send + 'static,
+{
+    use watcher::Event::{Apply, Delete, Init, InitApply, InitDone};
+
+    let config = watcher::Config { label_selector: label.map(str::to_owned), ..Default::default() };
+    let events = watcher(context.watched::<AnyTime<K>>(), config).default_backoff();
+    events.map(|event| {
+        event.map(|event| match event {
+            Apply(AnyTime(object)) => Apply(object),
+            Delete(AnyTime(object)) => Delete(object),
+            InitApply(AnyTime(object)) => InitApply(object),
+            Init => Init,
+            InitDone => InitDone,
+        })
+    })
+}
+
+/// Returns a controller that reconciles each changed object of a kind.
+fn controller_of<K>(context: &Context) -> Controller<K>
+where
+    K: Resource<DynamicType = (), Scope = NamespaceResourceScope>,
+    K: Clone + std::fmt::Debug + serde::de::DeserializeOwned + Send + Sync + 'static,
+{
+    let (reader, writer) = reflector::store();
+    Controller::for_stream(watch::<K>(context, None).reflect(writer).applied_objects(), reader)
 }
 
 /// Returns the known objects in the namespace of a cluster.
@@ -172,28 +199,24 @@ fn without_deleted<T, E: 'static, Q: 'static>(
 }
 
 async fn clusters(context: Arc<Context>, has_fixed_user: bool) {
-    let clusters: Api<PartialObjectMeta<QuorateCluster>> = context.watched();
     let (reader, writer) = reflector::store();
     // A change of the status alone, which the operator itself writes, needs no reconcile.
     let changes = predicates::generation.combine(predicates::annotations);
-    let clusters = watcher(clusters, watcher::Config::default())
-        .default_backoff()
+    let clusters = watch::<PartialObjectMeta<QuorateCluster>>(&context, None)
         .reflect(writer)
         .applied_objects()
         .predicate_filter(changes, Default::default());
-    let sets: Api<StatefulSet> = context.watched();
-    let pods: Api<Pod> = context.watched();
-    let of_clusters = watcher::Config::default().labels(CLUSTER_LABEL);
+    let sets = watch::<PartialObjectMeta<StatefulSet>>(&context, Some(CLUSTER_LABEL));
+    let pods = watch::<PartialObjectMeta<Pod>>(&context, Some(CLUSTER_LABEL));
     // An error of this watch, as with the CRDs of version 0.1, must not delay the other watches.
-    let users = watcher(context.watched::<QuorateUser>(), watcher::Config::default());
-    let users = users.default_backoff().touched_objects().filter(Result::is_ok);
+    let users = watch::<QuorateUser>(&context, None).touched_objects().filter(Result::is_ok);
     let (monitors, changed) = Monitors::new();
     let results = Controller::for_stream(clusters, reader)
         .watches_stream(users, |user| {
             Some(ObjectRef::new(&user.spec.cluster_ref.name).within(&user.namespace()?))
         })
-        .watches(sets, of_clusters.clone(), named_by(CLUSTER_LABEL))
-        .watches(pods, of_clusters, named_by(CLUSTER_LABEL))
+        .watches_stream(sets.touched_objects(), named_by(CLUSTER_LABEL))
+        .watches_stream(pods.touched_objects(), named_by(CLUSTER_LABEL))
         .watches_stream(
             labelled::<PersistentVolumeClaim>(&context, CLUSTER_LABEL),
             named_by(CLUSTER_LABEL),
@@ -223,7 +246,49 @@ async fn clusters(context: Arc<Context>, has_fixed_user: bool) {
 
 #[cfg(test)]
 mod tests {
+    use kube::client::Body;
+    use kube::runtime::events::Recorder;
+    use serde_json::json;
+
     use super::*;
+    use crate::objects::Find as _;
+
+    #[tokio::test]
+    async fn unparsable_time_hides_no_object() {
+        let user = |name, time| {
+            let metadata =
+                json!({"name": name, "resourceVersion": "1", "managedFields": [{"time": time}]});
+            let spec = json!({"clusterRef": {"name": "demo"}, "secretName": name});
+            let status = json!({"conditions": [{"lastTransitionTime": time}]});
+            json!({"metadata": metadata, "spec": spec, "status": status})
+        };
+        let (late, usual) = ("9999-12-31T23:59:59Z", "2026-01-01T00:00:00Z");
+        let items = [user("a", late), user("b", usual)];
+        let list = json!({"metadata": {"resourceVersion": "1"}, "items": items}).to_string();
+        let changes = [user("c", late), user("d", usual)]
+            .map(|user| json!({"type": "ADDED", "object": user}).to_string() + "\n");
+        let server = tower::service_fn(move |request: http::Request<Body>| {
+            let is_watch = request.uri().to_string().contains("watch=true");
+            let body = if is_watch { changes.concat() } else { list.clone() };
+            async { Ok::<_, std::io::Error>(http::Response::new(Body::from(body.into_bytes()))) }
+        });
+        let client = kube::Client::new(server, "default");
+        let context = Context {
+            events: Recorder::new(client.clone(), "test".into()),
+            client,
+            member_image: Default::default(),
+            identity: String::new(),
+            watch_namespace: None,
+        };
+        let whole = watch::<QuorateUser>(&context, None).applied_objects();
+        let names: Vec<_> = whole.take(4).map(|it| it.unwrap().name_any()).collect().await;
+        assert_eq!(names, ["a", "b", "c", "d"]);
+        let metadata = watch::<PartialObjectMeta<QuorateUser>>(&context, None).applied_objects();
+        let names: Vec<_> = metadata.take(4).map(|it| it.unwrap().name_any()).collect().await;
+        assert_eq!(names, ["a", "b", "c", "d"]);
+        let listed = context.watched::<QuorateUser>().find_all(&Default::default()).await.unwrap();
+        assert_eq!(listed.len(), 2);
+    }
 
     #[tokio::test]
     async fn reconcile_without_answer_ends() {

@@ -331,3 +331,38 @@ tests:
               summary: Prometheus lacks the metrics of ready members of cluster shop/unscraped.
               action: Check Prometheus' targets, and the NetworkPolicies of namespace shop.
       - {alertname: QuorateMemberMetricsAbsent, eval_time: 21m, exp_alerts: []}
+
+  - name: clusters stay apart if the platform overwrites namespace and cluster
+    interval: 1m
+    input_series:
+      - {series: 'quorate_cluster_wanted_members{namespace="ops",exported_namespace="shop",cluster="prod",quoratecluster="a"}', values: 3x30}
+      - {series: 'quorate_cluster_available{namespace="ops",exported_namespace="shop",cluster="prod",quoratecluster="a"}', values: 0x30}
+      - {series: 'quorate_cluster_wanted_members{namespace="ops",exported_namespace="blog",cluster="prod",quoratecluster="a"}', values: 3x30}
+      - {series: 'quorate_cluster_available{namespace="ops",exported_namespace="blog",cluster="prod",quoratecluster="a"}', values: 1x30}
+      - {series: 'quorate_cluster_ready_members{namespace="ops",exported_namespace="blog",cluster="prod",quoratecluster="a"}', values: 1x30}
+      - {series: 'quorate_ready{namespace="blog",cluster="prod",quoratecluster="a",pod="a-0"}', values: 1x30}
+      - {series: 'quorate_cluster_available{namespace="ops",exported_namespace="blog",cluster="prod",quoratecluster="b"}', values: 1x30}
+      - {series: 'quorate_cluster_ready_members{namespace="ops",exported_namespace="blog",cluster="prod",quoratecluster="b"}', values: 1x30}
+      - {series: 'quorate_backup_failing{namespace="ops",exported_namespace="shop",cluster="prod",schedule="nightly"}', values: 1x30}
+    alert_rule_test:
+      - alertname: QuorateNoQuorum
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {severity: critical, namespace: ops, exported_namespace: shop, cluster: prod, quoratecluster: a}
+            exp_annotations:
+              summary: Cluster shop/a has no quorum and refuses writes.
+              action: Run `kubectl -n shop describe qc a`.
+      - alertname: QuorateMemberMetricsAbsent
+        eval_time: 10m
+        exp_alerts:
+          - exp_labels: {severity: warning, namespace: blog, exported_namespace: blog, cluster: prod, quoratecluster: b}
+            exp_annotations:
+              summary: Prometheus lacks the metrics of ready members of cluster blog/b.
+              action: Check Prometheus' targets, and the NetworkPolicies of namespace blog.
+      - alertname: QuorateBackupFailing
+        eval_time: 5m
+        exp_alerts:
+          - exp_labels: {severity: warning, namespace: ops, exported_namespace: shop, cluster: prod, schedule: nightly}
+            exp_annotations:
+              summary: Backup schedule shop/nightly reports a problem.
+              action: Run `kubectl -n shop get qbs nightly`.

@@ -336,6 +336,57 @@ fn monitoring_is_optional_and_names_existing_metrics() {
     }
 }
 
+fn rules(spec: &Value) -> impl Iterator<Item = &Value> {
+    items(&spec["groups"]).flat_map(|group| items(&group["rules"]))
+}
+
+#[test]
+fn alerts_keep_the_copies_of_overwritten_labels() {
+    let alerts = yaml(include_str!("../../charts/quorate-operator/monitoring/alerts.yaml"));
+    for rule in rules(&alerts) {
+        let (name, query) = (&rule["alert"], rule["expr"].as_str().unwrap());
+        let Some((_, rest)) = query.split_once(" by (namespace") else { continue };
+        let labels = rest.split(')').next().unwrap();
+        let reads_operator =
+            query.contains("quorate_cluster_") || query.contains("quorate_backup_");
+        let keeps_namespace = labels.contains("exported_namespace")
+            && !rule["annotations"].to_string().contains("{{ $labels.namespace }}");
+        assert!(keeps_namespace || !reads_operator, "{name} must use exported_namespace");
+        assert!(labels.contains("quoratecluster") || labels.contains("schedule"), "{name}");
+    }
+}
+
+#[test]
+fn isolated_namespaces_get_their_own_monitoring() {
+    let monitoring = json!({"serviceMonitors": true, "alerts": true, "namespaces": ["shop", 7]});
+    let objects =
+        template(&["demo", OPERATOR, "-n", "ops"], &json!({"monitoring": monitoring})).unwrap();
+    let spec = |kind: &str, namespace: &str| {
+        let is_it = |it: &&Value| it["kind"] == kind && it["metadata"]["namespace"] == namespace;
+        let [found] = <[_; 1]>::try_from(objects.iter().filter(is_it).collect::<Vec<_>>()).unwrap();
+        &found["spec"]
+    };
+    let names = |spec| rules(spec).map(|rule| rule["alert"].as_str().unwrap()).collect::<Vec<_>>();
+    let of_operator = names(spec("PrometheusRule", "ops"));
+    let of_members = names(spec("PrometheusRule", "shop"));
+    for namespace in ["shop", "7"] {
+        let monitor = spec("ServiceMonitor", namespace);
+        assert_eq!(monitor["namespaceSelector"]["matchNames"], json!([namespace]));
+        assert_eq!(monitor["endpoints"][0]["relabelings"][3]["targetLabel"], "quoratecluster");
+        let text = spec("PrometheusRule", namespace).to_string();
+        run("promtool", &["check", "rules"], &text).unwrap();
+        assert!(!text.contains("quorate_operator_"), "this namespace lacks the operator's metrics");
+    }
+    let relabeling = &spec("ServiceMonitor", "ops")["endpoints"][0]["metricRelabelings"][0];
+    assert_eq!(relabeling["targetLabel"], "quoratecluster");
+    // Without the metrics of members, this rule would always fire.
+    assert!(!of_operator.contains(&"QuorateMemberMetricsAbsent"));
+    let alerts = yaml(include_str!("../../charts/quorate-operator/monitoring/alerts.yaml"));
+    for name in names(&alerts) {
+        assert!(of_operator.contains(&name) || of_members.contains(&name), "{name} is missing");
+    }
+}
+
 /// The files that define metrics.
 const SOURCES: [&str; 4] = [
     include_str!("../src/metrics.rs"),

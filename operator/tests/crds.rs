@@ -27,6 +27,28 @@ fn written_definitions_are_current() {
 }
 
 #[test]
+fn gitops_tools_never_prune_a_definition() {
+    for (file, definition) in crds() {
+        let crd: Value = serde_saphyr::from_str(&definition).unwrap();
+        let expected = json!({
+            "helm.sh/resource-policy": "keep",
+            "argocd.argoproj.io/sync-options": "Prune=false,Delete=false",
+            "kustomize.toolkit.fluxcd.io/prune": "disabled",
+        });
+        assert_eq!(crd["metadata"]["annotations"], expected, "{file}");
+    }
+}
+
+#[test]
+fn new_objects_have_an_unobserved_generation() {
+    for (file, definition) in crds() {
+        let crd: Value = serde_saphyr::from_str(&definition).unwrap();
+        let fields = &crd["spec"]["versions"][0]["schema"]["openAPIV3Schema"]["properties"];
+        assert_eq!(fields["status"]["default"], json!({"observedGeneration": -1}), "{file}");
+    }
+}
+
+#[test]
 fn null_is_no_value_of_a_field() {
     for (file, definition) in crds() {
         assert!(!definition.contains("nullable"), "{file}");

@@ -1,33 +1,42 @@
 # Members share metric names with etcd. `and quorate_ready` keeps only the series of Quorate's scrape targets.
+#
+# Some platforms overwrite two labels, so each rule also keeps their copies:
+# - `exported_namespace` is the namespace in the operator's metrics if Prometheus ignores `honorLabels`, as on OpenShift.
+# - `quoratecluster` is the name of the QuorateCluster, also where Thanos sets `cluster` to the Kubernetes cluster.
 groups:
   - name: quorate
     rules:
       - alert: QuorateNoQuorum
         expr: >-
-          max by (namespace, cluster) (quorate_cluster_wanted_members unless quorate_cluster_available == 1) > 0
+          max by (namespace, exported_namespace, cluster, quoratecluster)
+          (quorate_cluster_wanted_members unless quorate_cluster_available == 1) > 0
         for: 2m
         labels: {severity: critical}
         annotations:
-          summary: Cluster {{ $labels.namespace }}/{{ $labels.cluster }} has no quorum and refuses writes.
-          action: Run `kubectl -n {{ $labels.namespace }} describe qc {{ $labels.cluster }}`.
+          summary: Cluster {{ or $labels.exported_namespace $labels.namespace }}/{{ or $labels.quoratecluster $labels.cluster }} has no quorum and refuses writes.
+          action: Run `kubectl -n {{ or $labels.exported_namespace $labels.namespace }} describe qc {{ or $labels.quoratecluster $labels.cluster }}`.
       - alert: QuorateMembersMissing
-        expr: max by (namespace, cluster) (quorate_cluster_wanted_members - quorate_cluster_ready_members) > 0
+        expr: >-
+          max by (namespace, exported_namespace, cluster, quoratecluster)
+          (quorate_cluster_wanted_members - quorate_cluster_ready_members) > 0
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: Cluster {{ $labels.namespace }}/{{ $labels.cluster }} lacks {{ $value }} members.
-          action: Run `kubectl -n {{ $labels.namespace }} describe qc {{ $labels.cluster }}`.
+          summary: Cluster {{ or $labels.exported_namespace $labels.namespace }}/{{ or $labels.quoratecluster $labels.cluster }} lacks {{ $value }} members.
+          action: Run `kubectl -n {{ or $labels.exported_namespace $labels.namespace }} describe qc {{ or $labels.quoratecluster $labels.cluster }}`.
       - alert: QuorateQuotaAlmostUsed
         expr: >-
-          max by (namespace, cluster)
+          max by (namespace, cluster, quoratecluster)
           (etcd_mvcc_db_total_size_in_use_in_bytes / etcd_server_quota_backend_bytes and quorate_ready) > 0.8
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: Cluster {{ $labels.namespace }}/{{ $labels.cluster }} uses {{ $value | humanizePercentage }} of its quota.
+          summary: Cluster {{ $labels.namespace }}/{{ or $labels.quoratecluster $labels.cluster }} uses {{ $value | humanizePercentage }} of its quota.
           action: Delete keys, compact the history, or raise `config.quotaBytes`. The cluster refuses writes at 100 %.
       - alert: QuorateDiskAlmostFull
-        expr: min by (namespace, cluster, pod) (quorate_disk_free_bytes - 2 * quorate_disk_low_bytes) < 0
+        expr: >-
+          min by (namespace, cluster, quoratecluster, pod)
+          (quorate_disk_free_bytes - 2 * quorate_disk_low_bytes) < 0
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -35,7 +44,7 @@ groups:
           action: Raise `storage.size`.
       - alert: QuorateSlowDisk
         expr: >-
-          histogram_quantile(0.99, sum by (namespace, cluster, pod, le)
+          histogram_quantile(0.99, sum by (namespace, cluster, quoratecluster, pod, le)
           (rate(etcd_disk_wal_fsync_duration_seconds_bucket[5m]) and ignoring (le) quorate_ready)) > 0.5
         for: 10m
         labels: {severity: warning}
@@ -51,36 +60,38 @@ groups:
           action: Run `kubectl get events -A --field-selector reason=StepFailed`.
       - alert: QuorateCertificateExpiring
         expr: >-
-          min by (namespace, cluster) (quorate_cluster_certificate_expiry_timestamp_seconds
+          min by (namespace, exported_namespace, cluster, quoratecluster) (quorate_cluster_certificate_expiry_timestamp_seconds
           or quorate_tls_certificate_expiry_timestamp_seconds) - time() < 7 * 86400
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: A certificate of cluster {{ $labels.namespace }}/{{ $labels.cluster }} expires in {{ $value | humanizeDuration }}.
-          action: Check that the operator runs, then run `kubectl -n {{ $labels.namespace }} describe qc {{ $labels.cluster }}`.
+          summary: A certificate of cluster {{ or $labels.exported_namespace $labels.namespace }}/{{ or $labels.quoratecluster $labels.cluster }} expires in {{ $value | humanizeDuration }}.
+          action: Check that the operator runs, then run `kubectl -n {{ or $labels.exported_namespace $labels.namespace }} describe qc {{ or $labels.quoratecluster $labels.cluster }}`.
       - alert: QuorateBackupFailing
-        expr: max by (namespace, schedule) (quorate_backup_failing unless quorate_backup_suspended == 1) == 1
+        expr: >-
+          max by (namespace, exported_namespace, cluster, schedule)
+          (quorate_backup_failing unless quorate_backup_suspended == 1) == 1
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: Backup schedule {{ $labels.namespace }}/{{ $labels.schedule }} reports a problem.
-          action: Run `kubectl -n {{ $labels.namespace }} get qbs {{ $labels.schedule }}`.
+          summary: Backup schedule {{ or $labels.exported_namespace $labels.namespace }}/{{ $labels.schedule }} reports a problem.
+          action: Run `kubectl -n {{ or $labels.exported_namespace $labels.namespace }} get qbs {{ $labels.schedule }}`.
       # Without a backup, the age counts from the schedule's creation. An unknown interval counts as a week.
       - alert: QuorateBackupTooOld
         expr: >-
-          max by (namespace, schedule) (
+          max by (namespace, exported_namespace, cluster, schedule) (
           time() - (quorate_backup_last_success_timestamp_seconds > 0 or quorate_backup_schedule_created_timestamp_seconds)
           > 600 + 1.5 * (quorate_backup_interval_seconds or 0 * quorate_backup_suspended + 7 * 86400)
           unless quorate_backup_suspended == 1)
         for: 5m
         labels: {severity: critical}
         annotations:
-          summary: Backup schedule {{ $labels.namespace }}/{{ $labels.schedule }} has made no backup for {{ $value | humanizeDuration }}.
-          action: Run `kubectl -n {{ $labels.namespace }} get qbs {{ $labels.schedule }}`.
+          summary: Backup schedule {{ or $labels.exported_namespace $labels.namespace }}/{{ $labels.schedule }} has made no backup for {{ $value | humanizeDuration }}.
+          action: Run `kubectl -n {{ or $labels.exported_namespace $labels.namespace }} get qbs {{ $labels.schedule }}`.
       # Without a verification, the age counts from the time at which the first backup was due.
       - alert: QuorateBackupNotVerified
         expr: >-
-          max by (namespace, schedule) (
+          max by (namespace, exported_namespace, cluster, schedule) (
           time() - (quorate_backup_last_verified_timestamp_seconds > 0
           or quorate_backup_schedule_created_timestamp_seconds
           + (quorate_backup_interval_seconds or 0 * quorate_backup_suspended + 7 * 86400))
@@ -90,16 +101,18 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: The verification of backup schedule {{ $labels.namespace }}/{{ $labels.schedule }} is overdue.
-          action: Run `kubectl -n {{ $labels.namespace }} get qbs {{ $labels.schedule }}`.
+          summary: The verification of backup schedule {{ or $labels.exported_namespace $labels.namespace }}/{{ $labels.schedule }} is overdue.
+          action: Run `kubectl -n {{ or $labels.exported_namespace $labels.namespace }} get qbs {{ $labels.schedule }}`.
       # The operator exports the lag, so it also grows while the archiver does not answer.
       - alert: QuorateArchiveLagging
-        expr: max by (namespace, schedule) (quorate_backup_archive_lag_seconds unless quorate_backup_suspended == 1) > 60
+        expr: >-
+          max by (namespace, exported_namespace, cluster, schedule)
+          (quorate_backup_archive_lag_seconds unless quorate_backup_suspended == 1) > 60
         for: 5m
         labels: {severity: critical}
         annotations:
-          summary: The archive of backup schedule {{ $labels.namespace }}/{{ $labels.schedule }} lacks the last {{ $value | humanizeDuration }}.
-          action: Run `kubectl -n {{ $labels.namespace }} get qbs {{ $labels.schedule }}`.
+          summary: The archive of backup schedule {{ or $labels.exported_namespace $labels.namespace }}/{{ $labels.schedule }} lacks the last {{ $value | humanizeDuration }}.
+          action: Run `kubectl -n {{ or $labels.exported_namespace $labels.namespace }} get qbs {{ $labels.schedule }}`.
       - alert: QuorateOperatorMetricsAbsent
         expr: absent(quorate_operator_active == 1)
         for: 10m
@@ -109,10 +122,13 @@ groups:
           action: Run `kubectl get pods -A -l app.kubernetes.io/name=quorate-operator`, then check Prometheus' targets.
       - alert: QuorateMemberMetricsAbsent
         expr: >-
-          max by (namespace, cluster) (quorate_cluster_ready_members and quorate_cluster_available == 1)
-          unless count by (namespace, cluster) (quorate_ready) >= max by (namespace, cluster) (quorate_cluster_ready_members)
+          max by (namespace, exported_namespace, cluster, quoratecluster) (label_replace(
+          quorate_cluster_ready_members and quorate_cluster_available == 1, "namespace", "$1", "exported_namespace", "(.+)"))
+          unless on (namespace, cluster, quoratecluster) count by (namespace, cluster, quoratecluster) (quorate_ready)
+          >= max by (namespace, cluster, quoratecluster)
+          (label_replace(quorate_cluster_ready_members, "namespace", "$1", "exported_namespace", "(.+)"))
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: Prometheus lacks the metrics of ready members of cluster {{ $labels.namespace }}/{{ $labels.cluster }}.
-          action: Check Prometheus' targets, and the NetworkPolicies of namespace {{ $labels.namespace }}.
+          summary: Prometheus lacks the metrics of ready members of cluster {{ or $labels.exported_namespace $labels.namespace }}/{{ or $labels.quoratecluster $labels.cluster }}.
+          action: Check Prometheus' targets, and the NetworkPolicies of namespace {{ or $labels.exported_namespace $labels.namespace }}.

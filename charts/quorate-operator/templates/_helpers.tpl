@@ -67,3 +67,24 @@ which prints 20261225 as 2.0261225e+07, and has lost digits of 1.10 and of integ
     {{- $value }}
   {{- end }}
 {{- end }}
+
+{{- /*
+Prints the rules that work on the metrics of one source alone. Takes the root context, and `operator` or `members`.
+QuorateMemberMetricsAbsent compares both sources. Here it fires if Prometheus reaches no member of a cluster.
+*/}}
+{{- define "quorate-operator.isolatedRules" }}
+  {{- $metrics := get (dict "operator" "quorate_(cluster|backup|operator)_" "members" "quorate_(ready|disk_|tls_)") (last .) }}
+  {{- $rules := list }}
+  {{- range ((first .).Files.Get "monitoring/alerts.yaml" | fromYaml).groups }}
+    {{- range .rules }}
+      {{- if ne .alert "QuorateMemberMetricsAbsent" }}
+        {{- if regexMatch $metrics .expr }}
+          {{- $rules = append $rules . }}
+        {{- end }}
+      {{- else if eq (last $) "members" }}
+        {{- $rules = append $rules (set . "expr" `max by (namespace, cluster, quoratecluster) (up{quoratecluster!=""}) == 0`) }}
+      {{- end }}
+    {{- end }}
+  {{- end }}
+  {{- toYaml (dict "groups" (list (dict "name" "quorate" "rules" $rules))) }}
+{{- end }}

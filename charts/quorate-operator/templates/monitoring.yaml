@@ -1,6 +1,11 @@
 {{- $name := include "quorate-operator.name" . }}
 {{- $watched := include "quorate-operator.watchNamespace" . }}
 {{- $monitoring := .Values.monitoring }}
+{{- /* The namespaces that need monitoring objects of their own, because Prometheus keeps each object to its namespace. */}}
+{{- $isolated := list }}
+{{- range $monitoring.namespaces }}
+  {{- $isolated = append $isolated (include "quorate-operator.text" (list "monitoring.namespaces" .)) | uniq }}
+{{- end }}
 {{- if $monitoring.serviceMonitors }}
 apiVersion: v1
 kind: Service
@@ -25,17 +30,23 @@ spec:
     matchLabels: {{- include "quorate-operator.selector" . | nindent 6 }}
   endpoints:
     # The metrics of clusters have the namespaces of these clusters.
-    - {port: http, honorLabels: true}
+    - port: http
+      honorLabels: true
+      metricRelabelings:
+        - {action: replace, sourceLabels: [__name__, cluster], regex: "quorate_cluster_.+;(.+)", targetLabel: quoratecluster}
+{{- range $namespace := $isolated | default (list .Release.Namespace) }}
 ---
 apiVersion: monitoring.coreos.com/v1
 kind: ServiceMonitor
 metadata:
   name: {{ $name }}-members
-  namespace: {{ .Release.Namespace | quote }}
-  labels: {{- include "quorate-operator.monitoringLabels" . | nindent 4 }}
+  namespace: {{ $namespace | quote }}
+  labels: {{- include "quorate-operator.monitoringLabels" $ | nindent 4 }}
 spec:
   namespaceSelector:
-    {{- if $watched }}
+    {{- if $isolated }}
+    matchNames: [{{ $namespace | quote }}]
+    {{- else if $watched }}
     matchNames: [{{ $watched | quote }}]
     {{- else }}
     any: true
@@ -52,7 +63,9 @@ spec:
         # The Service for clients lacks members that are not ready.
         - {action: keep, sourceLabels: [__meta_kubernetes_service_name], regex: .+-peers}
         - {action: replace, sourceLabels: [__meta_kubernetes_service_label_quorate_io_cluster], targetLabel: cluster}
+        - {action: replace, sourceLabels: [__meta_kubernetes_service_label_quorate_io_cluster], targetLabel: quoratecluster}
     {{- end }}
+{{- end }}
 {{- end }}
 {{- if $monitoring.alerts }}
 ---
@@ -62,7 +75,21 @@ metadata:
   name: {{ $name | quote }}
   namespace: {{ .Release.Namespace | quote }}
   labels: {{- include "quorate-operator.monitoringLabels" . | nindent 4 }}
+{{- if $isolated }}
+spec: {{- include "quorate-operator.isolatedRules" (list . "operator") | nindent 2 }}
+{{- else }}
 spec: {{- .Files.Get "monitoring/alerts.yaml" | nindent 2 }}
+{{- end }}
+{{- range $namespace := $isolated }}
+---
+apiVersion: monitoring.coreos.com/v1
+kind: PrometheusRule
+metadata:
+  name: {{ $name }}-members
+  namespace: {{ $namespace | quote }}
+  labels: {{- include "quorate-operator.monitoringLabels" $ | nindent 4 }}
+spec: {{- include "quorate-operator.isolatedRules" (list $ "members") | nindent 2 }}
+{{- end }}
 {{- end }}
 {{- if $monitoring.dashboard }}
 ---

@@ -10,6 +10,7 @@
 //! - A new choice is a new field. A released type could not read a new value of its enum.
 //! - A new kind needs no twin: its types are `#[non_exhaustive]` from the start.
 
+use kube::KubeSchema;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -28,7 +29,52 @@ pub(crate) type ExtendedUser = Extended<QuorateUser, Added<AddedUserSpec, AddedU
 
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, Default, PartialEq)]
 #[serde(rename_all = "camelCase", default)]
-pub(crate) struct AddedClusterSpec {}
+pub(crate) struct AddedClusterSpec {
+    pub(crate) tls: AddedTls,
+}
+
+#[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, Default, PartialEq)]
+#[serde(rename_all = "camelCase", default)]
+pub(crate) struct AddedTls {
+    /// A DNS domain of the Kubernetes cluster that the server certificate covers besides `cluster.local`. Default for
+    /// a new cluster: the operator's domain.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(
+        length(max = 120),
+        regex(pattern = r"^([a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?\.)*[a-z]([-a-z0-9]{0,61}[a-z0-9])?$")
+    )]
+    pub(crate) cluster_domain: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) cert_manager: Option<AddedCertManager>,
+}
+
+#[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, Default, PartialEq)]
+#[serde(rename_all = "camelCase", default)]
+pub(crate) struct AddedCertManager {
+    /// The key of the server certificate. Default: ECDSA with 256 bits. A default Vault role needs RSA.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) private_key: Option<PrivateKey>,
+}
+
+#[derive(Serialize, Deserialize, KubeSchema, Clone, Copy, Debug, Default, PartialEq)]
+#[x_kube(validation = Rule::new("!has(self.size) || self.size in (self.algorithm == 'RSA' ? [2048, 3072, 4096] : [256, 384])")
+    .message("size is 2048, 3072 or 4096 for RSA, and 256 or 384 for ECDSA"))]
+pub(crate) struct PrivateKey {
+    /// Type of the key.
+    #[serde(default)]
+    pub(crate) algorithm: KeyAlgorithm,
+    /// Bits of the key. Default: 256 for ECDSA, 2048 for RSA.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) size: Option<i64>,
+}
+
+#[derive(Serialize, Deserialize, JsonSchema, Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[serde(rename_all = "UPPERCASE")]
+pub(crate) enum KeyAlgorithm {
+    #[default]
+    Ecdsa,
+    Rsa,
+}
 
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, Default, PartialEq)]
 #[serde(rename_all = "camelCase", default)]
@@ -40,7 +86,10 @@ pub(crate) struct AddedBackupSpec {}
 
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, Default, PartialEq)]
 #[serde(rename_all = "camelCase", default)]
-pub(crate) struct AddedBackupStatus {}
+pub(crate) struct AddedBackupStatus {
+    /// The `metadata.generation` that this status describes.
+    pub(crate) observed_generation: Option<i64>,
+}
 
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, Default, PartialEq)]
 #[serde(rename_all = "camelCase", default)]
@@ -56,4 +105,7 @@ pub(crate) struct AddedUserSpec {}
 
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, Default, PartialEq)]
 #[serde(rename_all = "camelCase", default)]
-pub(crate) struct AddedUserStatus {}
+pub(crate) struct AddedUserStatus {
+    /// The `metadata.generation` that this status describes.
+    pub(crate) observed_generation: Option<i64>,
+}

@@ -1,7 +1,7 @@
 //! The CustomResourceDefinitions, as `crds/` and the operator's chart have them.
 
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::added::{ExtendedBackup, ExtendedCluster, ExtendedSchedule, ExtendedUser};
 
@@ -14,6 +14,12 @@ const LARGE_FIELDS: [&str; 7] = [
     "containerSecurityContext",
     "volumes",
     "volumeMounts",
+];
+
+/// Deleting a CRD deletes all its objects. Argo CD and Flux prune it despite `helm.sh/resource-policy`.
+const KEPT: [(&str, &str); 2] = [
+    ("argocd.argoproj.io/sync-options", "Prune=false,Delete=false"),
+    ("kustomize.toolkit.fluxcd.io/prune", "disabled"),
 ];
 
 /// Returns the definition of each kind as YAML, with the name of its file.
@@ -29,6 +35,15 @@ pub fn crds() -> Vec<(&'static str, String)> {
 fn definition(crd: CustomResourceDefinition) -> String {
     let mut value = serde_json::to_value(crd).expect("a definition has string keys");
     simplify(&mut value);
+    for (key, text) in KEPT {
+        value["metadata"]["annotations"][key] = json!(text);
+    }
+    let schema = &mut value["spec"]["versions"][0]["schema"]["openAPIV3Schema"];
+    let status = &mut schema["properties"]["status"];
+    // Helm and Flux take an object without a status for ready. With this default they wait for the operator.
+    if status["properties"].get("observedGeneration").is_some() {
+        status["default"] = json!({"observedGeneration": -1});
+    }
     serde_saphyr::to_string(&value).expect("a definition has string keys")
 }
 

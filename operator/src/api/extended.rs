@@ -26,6 +26,8 @@ use serde::ser::Error as _;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::Value;
 
+use super::times;
+
 /// An object or a status with all its fields. It dereferences to the released type, which released functions take.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Extended<R, A> {
@@ -131,8 +133,8 @@ impl<R: Serialize, A: Serialize> Serialize for Extended<R, A> {
 impl<'de, R: DeserializeOwned, A: DeserializeOwned> Deserialize<'de> for Extended<R, A> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let value = Value::deserialize(deserializer)?;
-        let released = R::deserialize(&value).map_err(D::Error::custom)?;
-        Ok(Self { released, added: A::deserialize(value).map_err(D::Error::custom)? })
+        let released = times::from_value(value.clone()).map_err(D::Error::custom)?;
+        Ok(Self { released, added: times::from_value(value).map_err(D::Error::custom)? })
     }
 }
 

@@ -9,6 +9,7 @@ mod crds;
 pub(crate) mod extended;
 pub mod pods;
 pub mod security;
+pub(crate) mod times;
 pub mod user;
 
 pub use crds::crds;
