@@ -44,7 +44,10 @@ fn new_objects_have_an_unobserved_generation() {
     for (file, definition) in crds() {
         let crd: Value = serde_saphyr::from_str(&definition).unwrap();
         let fields = &crd["spec"]["versions"][0]["schema"]["openAPIV3Schema"]["properties"];
-        assert_eq!(fields["status"]["default"], json!({"observedGeneration": -1}), "{file}");
+        let has_field = fields["status"]["properties"]["observedGeneration"].is_object();
+        assert!(has_field || file == "quoratebackupschedules.yaml", "{file}");
+        let expected = has_field.then(|| json!({"observedGeneration": -1}));
+        assert_eq!(fields["status"]["default"], json!(expected), "{file}");
     }
 }
 

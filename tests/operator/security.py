@@ -125,6 +125,23 @@ def changes_operator(name, install):
     check(processes(name) == before, "a member restarted")
 
 
+def play_cert_manager(undo):
+    """Installs a stand-in for cert-manager's CRD until `undo` ends, unless that CRD exists."""
+    crd = "certificates.cert-manager.io"
+    if kubectl("get", "crd", crd, "--ignore-not-found"):
+        return
+    schema = {"openAPIV3Schema": {"type": "object", "x-kubernetes-preserve-unknown-fields": True}}
+    spec = {
+        "group": "cert-manager.io",
+        "scope": "Namespaced",
+        "names": {"kind": "Certificate", "plural": "certificates"},
+        "versions": [{"name": "v1", "served": True, "storage": True, "schema": schema}],
+    }
+    kind = {"apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition"}
+    apply(kind | {"metadata": {"name": crd}, "spec": spec})
+    undo.callback(kubectl, "delete", "crd", crd)
+
+
 class SecurityScenarios:
     # --- Helpers ---------------------------------------------------------------------------------------------------
 
@@ -251,7 +268,10 @@ class SecurityScenarios:
             seen = []
 
             def has_ended():
-                stage = security(name).get("rotation", "").split(";")[0]
+                status = get("qc", name)["status"]
+                stage = status["security"].get("rotation", "").split(";")[0]
+                rotating = [one["status"] for one in status["conditions"] if one["type"] == "RotatingCA"]
+                check(rotating == [str(bool(stage))], f"RotatingCA is {rotating} in the stage {stage!r}")
                 if stage and stage not in seen:
                     seen.append(stage)
                     if at_each_stage:
@@ -418,16 +438,7 @@ class SecurityScenarios:
             undo.callback(kubectl, "delete", "qc/managed", "secret/managed-server", "--ignore-not-found")
             if not kubectl("get", "crd", crd, "--ignore-not-found"):
                 check("install it" in reported("managed", "ApplyFailed"), "the status lacks the remedy")
-                schema = {"openAPIV3Schema": {"type": "object", "x-kubernetes-preserve-unknown-fields": True}}
-                spec = {
-                    "group": "cert-manager.io",
-                    "scope": "Namespaced",
-                    "names": {"kind": "Certificate", "plural": "certificates"},
-                    "versions": [{"name": "v1", "served": True, "storage": True, "schema": schema}],
-                }
-                kind = {"apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition"}
-                apply(kind | {"metadata": {"name": crd}, "spec": spec})
-                undo.callback(kubectl, "delete", "crd", crd)
+                play_cert_manager(undo)
             asked = until(60, "a Certificate exists", lambda: get(crd, "managed-server")["spec"])
             check(not pods("managed"), "a pod started without its certificate")
             names = [f"DNS:{name}" for name in asked["dnsNames"]] + [f"IP:{name}" for name in asked["ipAddresses"]]

@@ -54,9 +54,10 @@ from kube import (  # noqa: E402
 )
 from platforms import PlatformScenarios  # noqa: E402
 from security import SecurityScenarios  # noqa: E402
+from status import StatusScenarios  # noqa: E402
 
 
-class Suite(BackupScenarios, ContinuousScenarios, GitOpsScenarios, PlatformScenarios, SecurityScenarios):
+class Suite(BackupScenarios, ContinuousScenarios, GitOpsScenarios, PlatformScenarios, SecurityScenarios, StatusScenarios):
     def __init__(self, args):
         self.image, self.lab, self.s3, self.values = args.image, args.lab, args.s3, args.values
         self.old_image, self.last_image = args.old_image, args.last_image
@@ -628,12 +629,14 @@ GROUPS = [
         "fill", "refuse", "copy", "mistyped_tag", "two_members", "unreadable_data",
         "loud", "sidecar", "fitted", "grow", "budget", "templated", "scrape", "rewind",
     ],
+    ["helm_wait", "quiet_restart", "memory_limit", "late_time", "vault"],
     # These end the operator or nodes, so nothing else runs meanwhile.
     ["upgrade_operator"], ["kill_operator"], ["drain"], ["cut_followers"], ["lose_node"], ["delete_node"],
     ["static_volume"], ["away"], ["idle"], ["switch"], ["interrupt_rotation"], ["expire"], ["lose_power"], ["uninstall"],
 ]
 SCENARIOS = [name for group in GROUPS for name in group]
 NEED_LAB = [
+    "memory_limit",
     "copy", "unreadable_data", "cut_followers", "lose_node", "delete_node", "lose_power", "grow", "static_volume", "away",
     "scrape", "rewind",
 ]
