@@ -22,8 +22,8 @@ use tokio_stream::{Stream, StreamExt as _};
 
 use crate::api::backup::{QuorateBackup, QuorateBackupSchedule};
 use crate::api::cluster::QuorateCluster;
-use crate::api::times::AnyTime;
 use crate::api::keys::CLUSTER_LABEL;
+use crate::api::times::AnyTime;
 use crate::api::user::QuorateUser;
 use crate::backup;
 use crate::backup::job::SCHEDULE_LABEL;
@@ -287,7 +287,7 @@ mod tests {
         let names: Vec<_> = metadata.take(4).map(|it| it.unwrap().name_any()).collect().await;
         assert_eq!(names, ["a", "b", "c", "d"]);
         let listed = context.watched::<QuorateUser>().find_all(&Default::default()).await.unwrap();
-        assert_eq!(listed.len(), 2);
+        assert_eq!(listed.items.len(), 2);
     }
 
     #[tokio::test]

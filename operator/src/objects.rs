@@ -1,11 +1,66 @@
 //! Owners of Kubernetes objects, and writes that happen only if they change something.
 
-use kube::api::{DeleteParams, ObjectMeta, Preconditions};
+use kube::api::{DeleteParams, GetParams, ListParams, ObjectList, ObjectMeta, Preconditions};
+use kube::core::{PartialObjectMeta, Request, request};
 use kube::{Api, Resource, ResourceExt as _};
+use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use crate::api::keys::{APPLIED, CLUSTER_LABEL};
+use crate::api::times::AnyTime;
 use crate::values::hash;
+
+/// The reads of [`Api`], for objects with [any time](crate::api::times). Use these for lists and for objects of others.
+pub(crate) trait Find<K: Clone> {
+    /// As [`Api::get_opt`].
+    async fn find(&self, name: &str) -> kube::Result<Option<K>>;
+    /// As [`Api::get_metadata_opt`].
+    async fn find_metadata(&self, name: &str) -> kube::Result<Option<PartialObjectMeta<K>>>;
+    /// As [`Api::list`].
+    async fn find_all(&self, params: &ListParams) -> kube::Result<ObjectList<K>>;
+    /// As [`Api::list_metadata`].
+    async fn find_all_metadata(
+        &self,
+        params: &ListParams,
+    ) -> kube::Result<ObjectList<PartialObjectMeta<K>>>;
+}
+
+impl<K: Resource + Clone + DeserializeOwned> Find<K> for Api<K> {
+    async fn find(&self, name: &str) -> kube::Result<Option<K>> {
+        unless_missing(read(self, |url| url.get(name, &GetParams::default())).await)
+    }
+
+    async fn find_metadata(&self, name: &str) -> kube::Result<Option<PartialObjectMeta<K>>> {
+        unless_missing(read(self, |url| url.get_metadata(name, &GetParams::default())).await)
+    }
+
+    async fn find_all(&self, params: &ListParams) -> kube::Result<ObjectList<K>> {
+        read(self, |url| url.list(params)).await
+    }
+
+    async fn find_all_metadata(
+        &self,
+        params: &ListParams,
+    ) -> kube::Result<ObjectList<PartialObjectMeta<K>>> {
+        read(self, |url| url.list_metadata(params)).await
+    }
+}
+
+async fn read<K: Resource + Clone, T: DeserializeOwned>(
+    api: &Api<K>,
+    build: impl FnOnce(Request) -> Result<http::Request<Vec<u8>>, request::Error>,
+) -> kube::Result<T> {
+    let request = build(Request::new(api.resource_url())).map_err(kube::Error::BuildRequest)?;
+    Ok(api.clone().into_client().request::<AnyTime<T>>(request).await?.0)
+}
+
+/// Only the API server's word proves that an object is missing. An unreadable object stays an error.
+fn unless_missing<T>(result: kube::Result<T>) -> kube::Result<Option<T>> {
+    match result {
+        Err(kube::Error::Api(status)) if status.is_not_found() => Ok(None),
+        result => result.map(Some),
+    }
+}
 
 /// Returns whether an object belongs to the owner with this UID. Names do not tell: a deleted cluster of the same
 /// name leaves objects for a while.

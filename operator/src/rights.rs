@@ -8,8 +8,10 @@ use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::api::core::v1::{Node, Pod};
 use kube::Api;
 use kube::api::ListParams;
+use kube::core::PartialObjectMeta;
 
 use crate::api::cluster::QuorateCluster;
+use crate::api::times::AnyTime;
 use crate::context::{Context, MANAGER};
 
 const INTERVAL: Duration = Duration::from_secs(30);
@@ -48,8 +50,8 @@ pub async fn watch(context: &Context, namespace: &str) -> Infallible {
 async fn check(context: &Context, namespace: &str) -> Result<(), String> {
     let (client, one) = (&context.client, ListParams::default().limit(1));
     let errors = [
-        context.watched::<QuorateCluster>().list_metadata(&one).await.err(),
-        context.watched::<Pod>().list_metadata(&one).await.err(),
+        context.watched::<AnyTime<PartialObjectMeta<QuorateCluster>>>().list(&one).await.err(),
+        context.watched::<AnyTime<PartialObjectMeta<Pod>>>().list(&one).await.err(),
         Api::<Node>::all(client.clone()).get_metadata(MANAGER).await.err(),
         Api::<Lease>::namespaced(client.clone(), namespace).get_metadata(MANAGER).await.err(),
     ];

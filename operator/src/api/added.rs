@@ -41,11 +41,19 @@ pub(crate) struct AddedTls {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(
         length(max = 120),
-        regex(pattern = r"^([a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?\.)*[a-z]([-a-z0-9]{0,61}[a-z0-9])?$")
+        regex(
+            pattern = r"^([a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?\.)*[a-z]([-a-z0-9]{0,61}[a-z0-9])?$"
+        )
     )]
     pub(crate) cluster_domain: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) cert_manager: Option<AddedCertManager>,
+}
+
+impl AddedTls {
+    pub(crate) fn private_key(&self) -> PrivateKey {
+        self.cert_manager.as_ref().and_then(|settings| settings.private_key).unwrap_or_default()
+    }
 }
 
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, Default, PartialEq)]

@@ -135,7 +135,7 @@ pub struct BackupStatus {
     pub verified: Option<Time>,
     /// The reason of a failure.
     pub message: Option<String>,
-    /// `Complete` or `Failed`, as a Job has them.
+    /// `Complete` or `Failed`, as a Job has them. `Ready` and `Stalled` repeat them for Helm and Flux.
     pub conditions: Vec<Condition>,
 }
 

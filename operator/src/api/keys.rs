@@ -55,6 +55,8 @@ pub const VOLUME_LABEL: &str = "quorate.io/backup-volume";
 pub const IMAGE: &str = "quorate.io/image";
 /// On a cluster: further settings that the operator chose when the cluster was new.
 pub const DEFAULTS: &str = "quorate.io/defaults";
+/// On a cluster: the operator's DNS domain when the cluster was new, unless that is `cluster.local`.
+pub(crate) const CLUSTER_DOMAIN: &str = "quorate.io/cluster-domain";
 /// On the StatefulSet: the annotations of the cluster that shape its pods, as JSON.
 pub(crate) const COPY: &str = "quorate.io/cluster-annotations";
 /// On the StatefulSet: the template that worked, while the set carries a new one for one pod.

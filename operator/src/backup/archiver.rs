@@ -30,7 +30,9 @@ use crate::api::backup::{ArchiveStatus, QuorateBackupSchedule};
 use crate::api::cluster::{Image, QuorateCluster};
 use crate::api::keys::{ARCHIVER_LABEL, ARCHIVER_PORT, SCRATCH};
 use crate::context::MANAGER;
-use crate::objects::{belongs_to, delete_exactly, is_orphan, owned_by, refusal, to_apply};
+use crate::objects::{
+    Find as _, belongs_to, delete_exactly, is_orphan, owned_by, refusal, to_apply,
+};
 use crate::values::version;
 use crate::{obstacles, pods};
 
@@ -244,7 +246,7 @@ async fn observe(
 ) -> kube::Result<Observation> {
     let api: Api<Pod> = Api::namespaced(client.clone(), &schedule.namespace().unwrap_or_default());
     let of_schedule = format!("{ARCHIVER_LABEL}={}", schedule.name_any());
-    let pods = api.list(&ListParams::default().labels(&of_schedule)).await?;
+    let pods = api.find_all(&ListParams::default().labels(&of_schedule)).await?;
     // The pod of an earlier target or image may still run.
     let is_current = |pod: &PodSpec| {
         job::operand(pod, "follow") == Some(&location(schedule)) && runs(pod, image)

@@ -15,7 +15,9 @@ use crate::api::backup::{QuorateBackupSchedule, ScheduleSpec, Target};
 use crate::api::cluster::QuorateCluster;
 use crate::api::keys::{SETTINGS, TARGET};
 use crate::context::MANAGER;
-use crate::objects::{belongs_to, delete_exactly, is_orphan, owned_by, refusal, to_apply};
+use crate::objects::{
+    Find as _, belongs_to, delete_exactly, is_orphan, owned_by, refusal, to_apply,
+};
 use crate::values::hash;
 use crate::{obstacles, pods};
 
@@ -139,7 +141,7 @@ async fn delete_stuck_jobs(apis: &Apis<'_>, cron_job: &CronJob) -> kube::Result<
     } else {
         VERIFIES_LABEL
     };
-    for job in apis.jobs.list(&ListParams::default().labels(label)).await? {
+    for job in apis.jobs.find_all(&ListParams::default().labels(label)).await? {
         if end_of(&job).is_none()
             && belongs_to(&job, &cron_job.uid().unwrap_or_default())
             && job.annotations().get(SETTINGS).is_some_and(|settings| Some(settings) != current)

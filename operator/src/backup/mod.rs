@@ -16,6 +16,7 @@ mod cron;
 mod cron_jobs;
 pub mod job;
 mod outcome;
+mod readiness;
 mod retention;
 mod schedule;
 mod settings;
@@ -42,10 +43,10 @@ use self::state::{is_complete, is_finished, is_inherited, obstacle, settings_err
 use crate::api::added::ExtendedBackup;
 use crate::api::backup::{BackupStatus, QuorateBackup};
 use crate::api::cluster::{LastBackup, QuorateCluster};
-use crate::api::extended::Extended;
 use crate::api::keys::{ORIGIN, RESULT};
+use crate::api::times::AnyTime;
 use crate::context::Context;
-use crate::objects::{belongs_to, create, delete_exactly, owned_by, refusal};
+use crate::objects::{Find as _, belongs_to, create, delete_exactly, owned_by, refusal};
 
 pub(crate) use outcome::{Outcome, end_of};
 pub use schedule::reconcile as reconcile_schedule;
@@ -87,7 +88,7 @@ pub async fn reconcile(
             false => (advance(&object, job.as_ref(), &context).await?, job),
         }
     };
-    let new = Extended { released: new, added: old.added.clone() };
+    let new = readiness::describe(new, &old, object.metadata.generation, Timestamp::now());
     let is_news = new.phase != old.phase && new.inherited.is_none();
     if is_news && is_complete(&new) {
         record(&object, &context).await?;
@@ -153,7 +154,8 @@ fn is_job_of(job: &Job, backup: &QuorateBackup) -> bool {
 /// Shows a complete backup in the status of its cluster.
 async fn record(object: &QuorateBackup, context: &Context) -> kube::Result<()> {
     let namespace = object.namespace().unwrap_or_default();
-    let clusters: Api<QuorateCluster> = Api::namespaced(context.client.clone(), &namespace);
+    let clusters: Api<AnyTime<QuorateCluster>> =
+        Api::namespaced(context.client.clone(), &namespace);
     let last = LastBackup { name: object.name_any(), time: Time(Timestamp::now()) };
     let patch = Patch::Merge(json!({"status": {"lastBackup": last}}));
     let cluster = &object.spec.cluster_ref.name;
@@ -173,7 +175,7 @@ async fn start(
     let (cluster, namespace) =
         (&object.spec.cluster_ref.name, object.namespace().unwrap_or_default());
     let clusters: Api<QuorateCluster> = Api::namespaced(context.client.clone(), &namespace);
-    let Some(cluster) = clusters.get_opt(cluster).await? else {
+    let Some(cluster) = clusters.find(cluster).await? else {
         return Ok(Some(format!("waiting for the QuorateCluster {cluster}")));
     };
     if let Some(obstacle) = obstacle(&cluster).or_else(|| settings_error(&cluster)) {

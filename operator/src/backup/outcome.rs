@@ -7,6 +7,7 @@ use kube::api::ListParams;
 use kube::{Api, Client, ResourceExt as _};
 
 use super::job::CONTAINER;
+use crate::objects::Find as _;
 use crate::obstacles;
 
 /// Longer texts of a pod are cut. A refused restore ends with its nearest points, and an Event takes 1,024 bytes.
@@ -31,7 +32,7 @@ impl Outcome {
         // The pods of an earlier Job of this name may still exist.
         let of_job =
             format!("batch.kubernetes.io/controller-uid={}", job.uid().unwrap_or_default());
-        let mut pods = api.list(&ListParams::default().labels(&of_job)).await?.items;
+        let mut pods = api.find_all(&ListParams::default().labels(&of_job)).await?.items;
         pods.sort_by_key(Pod::creation_timestamp);
         let end = end_of(job).or_else(|| end_beside_sidecar(pods.last()?, Timestamp::now()));
         let obstacle = match pods.last() {

@@ -32,7 +32,7 @@ use crate::api::extended::Extended;
 use crate::api::keys::ORIGIN;
 use crate::context::Context;
 use crate::metrics::ScheduleGauges;
-use crate::objects::{create, delete_exactly, refusal};
+use crate::objects::{Find as _, create, delete_exactly, refusal};
 
 const INTERVAL: Duration = Duration::from_secs(45);
 /// Every second reconcile refreshes the recovery window.
@@ -66,7 +66,7 @@ pub async fn reconcile(
     let (mut verifies, mut is_changing) = (None, false);
     let kept = async {
         verifies = apis.cron_jobs.get_opt(&format!("{name}-verify")).await?;
-        let cluster = clusters.get_opt(&object.spec.cluster_ref.name).await?;
+        let cluster = clusters.find(&object.spec.cluster_ref.name).await?;
         is_suspended |= cluster.as_ref().is_some_and(is_asleep);
         // No watch reports when the cluster starts or stops to serve.
         is_changing = cluster.as_ref().is_some_and(|it| it.spec.hibernated == has(it, "Available"));
@@ -238,8 +238,8 @@ async fn records(
 ) -> kube::Result<(Vec<Job>, Vec<QuorateBackup>, Option<String>)> {
     let of_schedule =
         ListParams::default().labels(&format!("{SCHEDULE_LABEL}={}", object.name_any()));
-    let mut backups = apis.backups.list(&of_schedule).await?.items;
-    let (jobs, mut problem) = (apis.jobs.list(&of_schedule).await?.items, None);
+    let mut backups = apis.backups.find_all(&of_schedule).await?.items;
+    let (jobs, mut problem) = (apis.jobs.find_all(&of_schedule).await?.items, None);
     for job in &jobs {
         let name = job.name_any();
         let known = backups.iter().find(|backup| backup.name_any() == name);
@@ -305,7 +305,7 @@ async fn record_verifications(
     backups: &mut [QuorateBackup],
     apis: &Apis<'_>,
 ) -> kube::Result<Option<String>> {
-    let mut jobs = apis.jobs.list(&ListParams::default().labels(VERIFIES_LABEL)).await?.items;
+    let mut jobs = apis.jobs.find_all(&ListParams::default().labels(VERIFIES_LABEL)).await?.items;
     jobs.sort_by_key(Job::creation_timestamp);
     let mut obstacle = None;
     for backup in backups {

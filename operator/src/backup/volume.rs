@@ -13,6 +13,7 @@ use serde_json::json;
 use super::job;
 use crate::api::backup::Target;
 use crate::api::keys::{ARCHIVER_LABEL, VOLUME_LABEL};
+use crate::objects::Find as _;
 use crate::values::{hash, is_object_name};
 
 /// The pods that can use a target at the same time.
@@ -56,7 +57,7 @@ pub(crate) async fn join_archiver(
     let archivers =
         ListParams::default().labels(&format!("{ARCHIVER_LABEL},{VOLUME_LABEL}={label}"));
     let pods: Api<Pod> = Api::namespaced(client.clone(), namespace);
-    if !pods.list_metadata(&archivers).await?.items.is_empty() {
+    if !pods.find_all_metadata(&archivers).await?.items.is_empty() {
         share(job, target);
     }
     Ok(())

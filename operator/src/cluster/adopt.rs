@@ -23,7 +23,7 @@ use crate::api::keys::{
     ADOPT_CLAIMS, ADOPTED_FROM, CLUSTER_LABEL, CLUSTER_UID_LABEL, NAMESPACE_ANNOTATION,
     SEPARATE_COPY,
 };
-use crate::objects::{delete_exactly, is_left_by, is_orphan};
+use crate::objects::{Find as _, delete_exactly, is_left_by, is_orphan};
 
 /// Returns whether a cluster may become the owner of an orphan that was read before this call.
 ///
@@ -31,7 +31,7 @@ use crate::objects::{delete_exactly, is_left_by, is_orphan};
 /// object. Kubernetes would delete an object that got this owner back.
 pub(super) async fn may_own(client: &Client, cluster: &Cluster) -> kube::Result<bool> {
     let api: Api<QuorateCluster> = Api::namespaced(client.clone(), &cluster.namespace);
-    let found = api.get_metadata_opt(&cluster.name).await?.map(|found| found.metadata);
+    let found = api.find_metadata(&cluster.name).await?.map(|found| found.metadata);
     Ok(found
         .is_some_and(|it| it.uid.as_ref() == Some(&cluster.uid) && it.deletion_timestamp.is_none()))
 }
@@ -95,7 +95,7 @@ pub(super) async fn adopt(
         (&cluster.name, &cluster.namespace, origin(cluster, objects).is_some());
     let secrets: Api<Secret> = Api::namespaced(client.clone(), namespace);
     for suffix in OWN_SECRETS {
-        let found = secrets.get_opt(&format!("{name}-{suffix}")).await?;
+        let found = secrets.find(&format!("{name}-{suffix}")).await?;
         let Some(secret) = found.filter(|found| is_left_by(name, found)) else { continue };
         let keys = secret.data.iter().flatten().filter(|_| is_copy);
         let emptied: serde_json::Map<_, _> =
@@ -105,7 +105,7 @@ pub(super) async fn adopt(
     let mut has_changed = false;
     let maps: Api<ConfigMap> = Api::namespaced(client.clone(), namespace);
     for map in [cluster.seed_name(), cluster.recovery_name()] {
-        if let Some(map) = maps.get_opt(&map).await?.filter(|found| is_left_by(name, found)) {
+        if let Some(map) = maps.find(&map).await?.filter(|found| is_left_by(name, found)) {
             has_changed = true;
             match is_copy {
                 true => delete_exactly(&maps, &map).await?,
@@ -124,8 +124,9 @@ pub(super) async fn adopt(
     if is_copy {
         // The next StatefulSet would adopt these pods.
         let pods: Api<Pod> = Api::namespaced(client.clone(), namespace);
-        let found =
-            pods.list(&ListParams::default().labels(&format!("{CLUSTER_LABEL}={name}"))).await?;
+        let found = pods
+            .find_all(&ListParams::default().labels(&format!("{CLUSTER_LABEL}={name}")))
+            .await?;
         for pod in found.iter().filter(|pod| is_orphan(*pod) && is_pod_of(name, &pod.name_any())) {
             delete_exactly(&pods, pod).await?;
         }

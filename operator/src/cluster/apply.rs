@@ -2,7 +2,7 @@
 //!
 //! Each change stands alone: if one fails, the others are made, and the failure becomes part of the status.
 
-use k8s_openapi::api::core::v1::PersistentVolumeClaim;
+use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Secret};
 use kube::api::{DynamicObject, Patch, PatchParams};
 use kube::core::{ApiResource, GroupVersionKind};
 use kube::{Api, Client, ResourceExt as _};
@@ -15,14 +15,15 @@ use super::desired::Cluster;
 use super::nodes::LostNode;
 use super::observe::{Objects, ordinal_of, requested_bytes};
 use super::observed::{Observed, Ordinal};
-use super::security::objects::{certificate, network_policy};
+use super::security::objects::{certificate_with, network_policy};
+use crate::api::added::PrivateKey;
 use crate::api::cluster::{OnDelete, TlsMode};
 use crate::api::keys::{
     ADOPTED_FROM, CLUSTER_UID_LABEL, LOST_NODE_ANNOTATION, MEMBER_ANNOTATION, NAMESPACE_ANNOTATION,
     REPLACE_MEMBER, TAG_ANNOTATION,
 };
 use crate::context::MANAGER;
-use crate::objects::{belongs_to, delete_params, is_left_by, reason, to_apply};
+use crate::objects::{Find as _, belongs_to, delete_params, is_left_by, reason, to_apply};
 
 /// Applies all objects and returns what failed, in words.
 #[instrument(name = "apply objects", skip_all)]
@@ -32,6 +33,7 @@ pub(super) async fn apply(
     objects: &Objects,
     observed: &Observed,
     admits_clients: bool,
+    key: PrivateKey,
 ) -> Vec<String> {
     let mut failures = Vec::new();
     let pods = observed.set.as_ref().map_or(cluster.wanted.replicas, |set| set.replicas);
@@ -40,7 +42,7 @@ pub(super) async fn apply(
     children.push(network_policy(cluster));
     let has_tls = cluster.spec.tls.mode != TlsMode::Disabled || cluster.ports.client.has_tls();
     if has_tls && !cluster.wanted.is_refused {
-        children.push(certificate(cluster));
+        children.push(certificate_with(cluster, key));
     }
     let adopts = objects.set.is_some() || observed.disks() > 0;
     for child in children {
@@ -130,11 +132,14 @@ async fn apply_child(
         let Some(uid) = own.and_then(|own| own.uid()) else { return Ok(()) };
         return api.delete_opt(name, &delete_params(&uid, None)).await.map(drop).map_err(failure);
     }
-    let found = api.get_opt(name).await.map_err(failure)?;
+    let found = api.find(name).await.map_err(failure)?;
     if found.as_ref().is_some_and(|found| !is_own(found)) {
         return Err(format!(
             "{kind} {name} belongs to something else; give the cluster another name"
         ));
+    }
+    if kind == "Certificate" && found.is_none() {
+        check_issued_secret(client, &cluster.namespace, name).await?;
     }
     let Some(wanted) = to_apply(child.clone(), found.as_ref()) else { return Ok(()) };
     if found.is_some() && !may_own(client, cluster).await.map_err(failure)? {
@@ -142,6 +147,24 @@ async fn apply_child(
     }
     let params = PatchParams::apply(MANAGER).force();
     api.patch(name, &params, &Patch::Apply(&wanted)).await.map(drop).map_err(failure)
+}
+
+/// Refuses a new Certificate whose Secret holds other data, which cert-manager would overwrite.
+///
+/// cert-manager names the Certificate in each Secret that it writes. That Secret outlives a deleted cluster.
+async fn check_issued_secret(client: &Client, namespace: &str, name: &str) -> Result<(), String> {
+    const ISSUED_FOR: &str = "cert-manager.io/certificate-name";
+    let secrets: Api<Secret> = Api::namespaced(client.clone(), namespace);
+    let found = secrets.find_metadata(name).await;
+    match found.map_err(|error| format!("Secret {name}: {}", reason(&error)))? {
+        Some(secret) if secret.annotations().get(ISSUED_FOR).is_none_or(|it| it != name) => {
+            Err(format!(
+                "cert-manager would overwrite the Secret {name}, which it did not issue for this cluster; give the \
+                 cluster another name, or delete the Secret if nothing needs it"
+            ))
+        }
+        _ => Ok(()),
+    }
 }
 
 /// Returns the changes that a claim needs: its new owner, or its annotations.

@@ -328,6 +328,7 @@ fn args(cluster: &Cluster) -> Vec<String> {
 #[cfg(test)]
 pub(super) mod tests {
     use super::*;
+    use crate::cluster::security::ports::Schemes;
     use crate::cluster::validate::{Limits, validate};
 
     /// Returns a cluster with the least spec that is complete.
@@ -349,6 +350,41 @@ pub(super) mod tests {
         {
             let selected = &selector["matchLabels"][CLUSTER_LABEL];
             assert_eq!(selected, &template["metadata"]["labels"][CLUSTER_LABEL]);
+        }
+    }
+
+    #[test]
+    fn kubelet_expands_only_the_users_own_variables() {
+        let text = "$(password)";
+        let own = json!({"name": "URL", "value": text});
+        let compaction = |mode| json!({"autoCompaction": {"mode": mode, "retention": text}});
+        for config in [
+            json!({}),
+            compaction("periodic"),
+            compaction("revision"),
+            json!({"autoCompaction": {"retention": format!("1h{text}")}}),
+            json!({"quotaBytes": text}),
+            json!({"heartbeatInterval": text}),
+            json!({"electionTimeout": text}),
+        ] {
+            let spec = json!({
+                "storage": {"size": text, "storageClassName": text},
+                "image": {"repository": text, "tag": text},
+                "config": config,
+                "tls": {"extraNames": [text], "secrets": {"server": text, "peer": text, "clientCA": text}},
+                "auth": {"rootSecretRef": {"name": text}},
+                "podTemplate": {"env": [own], "labels": {"a": text}, "serviceAccountName": text},
+            });
+            let object = QuorateCluster::new("demo", serde_json::from_value(spec).unwrap());
+            let ports = Ports { client: Schemes::Tls, peer: Schemes::Tls, is_cert_optional: true };
+            let template =
+                pod_template(&validate(&object, Limits::default()).with_ports(ports, true));
+            let container = &template["spec"]["containers"][0];
+            let mut variables = container["env"].as_array().unwrap().clone();
+            assert!(variables.contains(&own));
+            variables.retain(|variable| *variable != own);
+            let composed = json!([container["command"], container["args"], variables]).to_string();
+            assert!(!composed.replace("$(POD_NAME)", "").contains('$'), "{composed}");
         }
     }
 

@@ -4,6 +4,7 @@
 //! StatefulSet has a copy, because `kubectl replace` drops annotations, and so does creating the cluster again.
 
 use std::collections::BTreeMap;
+use std::sync::LazyLock;
 
 use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::core::v1::ResourceRequirements;
@@ -13,12 +14,21 @@ use kube::{Api, ResourceExt as _};
 use serde_json::json;
 
 use super::observe::{CONTAINER, Objects};
+use super::security::names::subject_name;
 use crate::api::cluster::{Image, QuorateCluster};
-use crate::api::keys::{COPY, DEFAULTS, IMAGE, RESTART};
+use crate::api::keys::{CLUSTER_DOMAIN, COPY, DEFAULTS, IMAGE, RESTART};
 use crate::api::pods::Defaults;
+use crate::api::times::AnyTime;
 use crate::context::{Context, MANAGER};
 
 const REQUESTS: [(&str, &str); 2] = [("cpu", "100m"), ("memory", "128Mi")];
+
+/// Every server certificate covers this domain.
+const USUAL_DOMAIN: &str = "cluster.local";
+
+/// The DNS domain of the operator's pod, unless it is the usual one.
+static OWN_DOMAIN: LazyLock<Option<String>> =
+    LazyLock::new(|| unusual_domain(&std::fs::read_to_string("/etc/resolv.conf").ok()?));
 
 type Annotations = BTreeMap<String, String>;
 
@@ -33,13 +43,21 @@ pub(super) async fn keep(
     let params = PatchParams { field_manager: Some(MANAGER.to_owned()), ..PatchParams::default() };
     let may_return = objects.orphaned_set.is_none()
         && objects.awaits_adoption(&object.uid().unwrap_or_default());
-    if !object.annotations().contains_key(IMAGE) && !may_return {
+    let mut missing = if object.annotations().contains_key(IMAGE) || may_return {
+        last_restart(objects.set.as_ref())
+    } else {
         let earlier = objects.set.as_ref().or(objects.orphaned_set.as_ref()).and_then(earlier);
-        let mut missing = earlier.unwrap_or_else(|| new(&context.member_image, has_fixed_user));
-        missing.retain(|key, _| !object.annotations().contains_key(key));
+        earlier.unwrap_or_else(|| {
+            let mut chosen = new(&context.member_image, has_fixed_user);
+            chosen.extend(OWN_DOMAIN.clone().map(|domain| (CLUSTER_DOMAIN.to_owned(), domain)));
+            chosen
+        })
+    };
+    missing.retain(|key, _| !object.annotations().contains_key(key));
+    if !missing.is_empty() {
         let metadata = json!({"uid": object.uid(), "resourceVersion": object.resource_version(), "annotations": missing});
-        let api: Api<QuorateCluster> = Api::namespaced(context.client.clone(), &namespace);
-        object = api.patch(&name, &params, &Patch::Merge(json!({"metadata": metadata}))).await?;
+        let api: Api<AnyTime<QuorateCluster>> = Api::namespaced(context.client.clone(), &namespace);
+        object = api.patch(&name, &params, &Patch::Merge(json!({"metadata": metadata}))).await?.0;
     }
     let copy = json!(shaping(object.annotations().clone())).to_string();
     if let Some(set) = objects.set.as_mut().filter(|set| set.annotations().get(COPY) != Some(&copy))
@@ -56,8 +74,38 @@ pub(super) async fn keep(
     Ok(object)
 }
 
+/// Returns the request to restart with which the pods were built.
+///
+/// The request is part of the template's hash. Flux removes it again, which must not restart the members a second time.
+fn last_restart(set: Option<&StatefulSet>) -> Annotations {
+    let mut copy = set.and_then(earlier).unwrap_or_default();
+    copy.retain(|key, _| key == RESTART);
+    copy
+}
+
+/// Reads the search list that the kubelet gives a pod: `NAMESPACE.svc.DOMAIN svc.DOMAIN DOMAIN`.
+fn unusual_domain(resolv_conf: &str) -> Option<String> {
+    let search = resolv_conf.lines().find_map(|line| line.strip_prefix("search"))?;
+    // The first entry also begins with `svc.` in a namespace of that name.
+    let domain = search.split_whitespace().skip(1).find_map(|name| name.strip_prefix("svc."))?;
+    subject_name(domain).filter(|domain| domain != USUAL_DOMAIN)
+}
+
+/// Adds the names in the cluster's DNS domain to `tls.extraNames`. `desired` is `tls.clusterDomain`.
+pub(super) fn add_domain(object: &mut QuorateCluster, desired: Option<&String>) {
+    let domain = desired.or(object.annotations().get(CLUSTER_DOMAIN)).cloned();
+    let Some(domain) = domain.filter(|domain| domain != USUAL_DOMAIN) else { return };
+    let name = object.name_any();
+    let namespace = object.namespace().unwrap_or_default();
+    let extra = &mut object.spec.tls.extra_names;
+    for host in [name.clone(), format!("{name}-peers"), format!("*.{name}-peers")] {
+        let host = subject_name(&format!("{host}.{namespace}.svc.{domain}"));
+        extra.extend(host.filter(|host| !extra.contains(host)));
+    }
+}
+
 fn shaping(mut annotations: Annotations) -> Annotations {
-    annotations.retain(|key, _| [IMAGE, DEFAULTS, RESTART].contains(&key.as_str()));
+    annotations.retain(|key, _| [IMAGE, DEFAULTS, RESTART, CLUSTER_DOMAIN].contains(&key.as_str()));
     annotations
 }
 
@@ -110,6 +158,46 @@ mod tests {
         });
         object.spec.pods = serde_json::from_value(own).unwrap();
         assert_eq!(object.pod_settings(), object.spec.pods);
+    }
+
+    #[test]
+    fn removed_restart_request_is_restored() {
+        let set = build::stateful_set(&validate(&object(), Limits::default()), 3);
+        let mut set: StatefulSet = serde_json::from_value(set).unwrap();
+        assert!(last_restart(Some(&set)).is_empty());
+        let copy = json!({IMAGE: "{}", RESTART: "noon"}).to_string();
+        set.annotations_mut().insert(COPY.to_owned(), copy);
+        assert_eq!(json!(last_restart(Some(&set))), json!({RESTART: "noon"}));
+    }
+
+    #[test]
+    fn domain_comes_from_the_search_list() {
+        for (search, expected) in [
+            ("ops.svc.corp.example svc.corp.example corp.example lan", Some("corp.example")),
+            ("svc.svc.corp. svc.corp. corp.", Some("corp")),
+            ("ops.svc.cluster.local svc.cluster.local cluster.local", None),
+            ("lan", None),
+        ] {
+            let text = format!("nameserver 10.96.0.10\nsearch {search}\noptions ndots:5\n");
+            assert_eq!(unusual_domain(&text).as_deref(), expected);
+        }
+    }
+
+    #[test]
+    fn only_a_chosen_domain_adds_names() {
+        let names = |chosen: Option<&str>, desired: Option<&str>| {
+            let mut object = object();
+            object.metadata.namespace = Some("shop".to_owned());
+            object.annotations_mut().extend(chosen.map(|it| (CLUSTER_DOMAIN.into(), it.into())));
+            add_domain(&mut object, desired.map(str::to_owned).as_ref());
+            object.spec.tls.extra_names
+        };
+        assert_eq!(names(None, None), [""; 0]);
+        assert_eq!(names(Some("corp"), Some("cluster.local")), [""; 0]);
+        let expected =
+            ["demo", "demo-peers", "*.demo-peers"].map(|it| format!("{it}.shop.svc.corp"));
+        assert_eq!(names(Some("corp"), None), expected);
+        assert_eq!(names(None, Some("corp")), expected);
     }
 
     #[test]

@@ -26,7 +26,7 @@ use crate::api::cluster::{QuorateCluster, Snapshot};
 use crate::api::keys::{RECOVER_QUORUM, SEPARATE_COPY, SETTLED_TEMPLATE};
 use crate::backup::volume::join_archiver;
 use crate::member_client::{MemberClient, Members, leading};
-use crate::objects::{belongs_to, delete_params, reason};
+use crate::objects::{Find as _, belongs_to, delete_params, reason};
 
 pub(super) const STEP_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -155,7 +155,8 @@ impl Executor<'_> {
     /// step times out, which hides the cause.
     async fn closed_budget(&self, pod: &str) -> Option<String> {
         let labels = self.objects.pods.iter().find(|found| found.name_any() == pod)?.labels();
-        let budgets = self.api::<PodDisruptionBudget>().list(&ListParams::default()).await.ok()?;
+        let budgets =
+            self.api::<PodDisruptionBudget>().find_all(&ListParams::default()).await.ok()?;
         let selects = |budget: &PodDisruptionBudget| {
             let selector = budget
                 .spec
@@ -213,13 +214,13 @@ impl Executor<'_> {
         let Snapshot { name, target } = snapshot;
         let claims = self.api::<PersistentVolumeClaim>();
         // An earlier attempt may have ended after it made the claim.
-        if claims.get_opt(&self.cluster.claim_name(0)).await?.is_none() {
+        if claims.find(&self.cluster.claim_name(0)).await?.is_none() {
             self.create::<PersistentVolumeClaim>(build::first_claim(self.cluster)).await?;
         }
         // An earlier Job may wait for an image that does not exist, or have refused a time.
         let (jobs, job_name) = (self.api::<Job>(), self.cluster.restore_name());
         if let Some(job) =
-            jobs.get_opt(&job_name).await?.filter(|job| belongs_to(job, &self.cluster.uid))
+            jobs.find(&job_name).await?.filter(|job| belongs_to(job, &self.cluster.uid))
         {
             // The Job stays until its pod is gone, so two pods never write to the volume.
             let preconditions = Some(Preconditions { uid: job.uid(), resource_version: None });

@@ -20,6 +20,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use super::observed::{LAG_ENTRIES_MAX, Ordinal};
 use crate::api::cluster::QuorateCluster;
 use crate::member_client::{MemberClient, Members};
+use crate::objects::Find as _;
 
 const POLL: Duration = Duration::from_secs(10);
 /// The longest time between two reconciles, which also renew certificates.
@@ -48,7 +49,7 @@ impl Idle {
         loop {
             tokio::time::sleep(POLL).await;
             if let Some((name, version)) = secrets.next() {
-                let found = tokio::time::timeout(POLL, self.api.get_metadata_opt(name)).await;
+                let found = tokio::time::timeout(POLL, self.api.find_metadata(name)).await;
                 let Ok(Ok(found)) = found else { return };
                 if found.and_then(|found| found.resource_version()) != *version {
                     return;

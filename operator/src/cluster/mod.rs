@@ -106,7 +106,8 @@ pub(crate) async fn reconcile_until_idle(
     let result = async {
         let mut objects = observe::objects(client, &object).await?;
         let Extended { released, added } = object.clone();
-        let released = defaults::keep(&context, released, &mut objects, has_fixed_user).await?;
+        let mut released = defaults::keep(&context, released, &mut objects, has_fixed_user).await?;
+        defaults::add_domain(&mut released, added.spec.tls.cluster_domain.as_ref());
         let object = Extended { released: adopt::with_request_of_copy(released, &objects), added };
         let cluster =
             validate::validate(&object, objects.limits(&object.uid().unwrap_or_default()));
@@ -145,8 +146,9 @@ async fn advance(
     let mut obstacle = objects.obstacle.clone();
     observed.restore = observe::restore(context, cluster, &observed, &mut obstacle).await?;
     let observed = &observed;
+    let key = object.added.spec.tls.private_key();
     let mut failures =
-        apply::apply(client, cluster, objects, observed, security.admits_clients()).await;
+        apply::apply(client, cluster, objects, observed, security.admits_clients(), key).await;
     let unexpanded = apply::expand(client, cluster, objects, &mut failures).await;
     let recreates = recreate::is_due(client, cluster, objects, observed).await;
     let job_error = cluster.spec.jobs.as_ref().and_then(|jobs| pods::pod_error("jobs.", jobs));
@@ -159,10 +161,13 @@ async fn advance(
     let facts =
         Facts { cluster, observed, plan: &plan, failures: &failures, generation, operator, now };
     let old = object.extended_status();
-    let mut new = status::status_with(&facts, &old, &Remarks { obstacle, hint });
+    let remarks = Remarks { obstacle, hint, out_of_memory: objects.out_of_memory() };
+    let mut new = status::status_with(&facts, &old, &remarks);
     new.security = security.status.clone();
-    let secure = progress.condition();
-    new.conditions.push(status::condition(&old.conditions, generation, "Secure", secure, now));
+    let rotating = status::rotating(new.security.rotation.as_ref());
+    for (type_, found) in [("Secure", progress.condition()), ("RotatingCA", rotating)] {
+        new.conditions.push(status::condition(&old.conditions, generation, type_, found, now));
+    }
     let new = Extended { released: new, added: AddedClusterStatus::default() };
     set_metrics(cluster, &new);
     let written = write_status(api, object, &old, &new);
@@ -290,6 +295,12 @@ async fn tell(
         if find(old, type_).is_none_or(|(was, before, _)| !was || before != reason) {
             context.publish(object, severity, &reason, message).await;
         }
+    }
+    // The message has the time of the kill, so each kill gets one Event.
+    let kill =
+        find(new, "OutOfMemory").filter(|kill| Some(kill) != find(old, "OutOfMemory").as_ref());
+    if let Some((_, reason, message)) = kill {
+        context.publish(object, EventType::Warning, &reason, message).await;
     }
 }
 

@@ -9,6 +9,7 @@ use kube::{Api, Client, ResourceExt as _};
 
 use super::evidence::{NodeState, node_lost_since};
 use crate::api::keys::LOST_NODE_ANNOTATION;
+use crate::objects::Find as _;
 
 /// The scheduler sets this annotation on a PVC before its volume is provisioned.
 const SELECTED_NODE: &str = "volume.kubernetes.io/selected-node";
@@ -43,7 +44,7 @@ pub(super) async fn lost(
     now: Timestamp,
 ) -> kube::Result<Option<LostNode>> {
     let volume = match claim.and_then(|claim| claim.spec.as_ref()?.volume_name.as_ref()) {
-        Some(name) => Api::<PersistentVolume>::all(client.clone()).get_opt(name).await?,
+        Some(name) => Api::<PersistentVolume>::all(client.clone()).find(name).await?,
         None => None,
     };
     let has_volume =
@@ -67,7 +68,7 @@ pub(super) async fn lost(
     let nodes = Api::<Node>::all(client.clone());
     let mut name = runs_on.or(local).or(required("metadata.name"));
     let mut node = match name {
-        Some(name) => nodes.get_opt(name).await?,
+        Some(name) => nodes.find(name).await?,
         None => None,
     };
     // The label often differs from the name of its Node. So only an empty list proves that the host is gone.
@@ -75,7 +76,7 @@ pub(super) async fn lost(
         && let Some(host) = required(HOSTNAME)
     {
         let hosts =
-            nodes.list(&ListParams::default().labels(&format!("{HOSTNAME}={host}"))).await?;
+            nodes.find_all(&ListParams::default().labels(&format!("{HOSTNAME}={host}"))).await?;
         let latest_loss = |node: &Node| unready_since(node).unwrap_or(Timestamp::MAX);
         (name, node) = (Some(host), hosts.into_iter().max_by_key(latest_loss));
     }

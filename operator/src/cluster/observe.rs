@@ -29,7 +29,7 @@ use crate::backup::archiver::{archive_name, knows_archives};
 use crate::backup::{self, Outcome, end_of};
 use crate::context::Context;
 use crate::member_client::Members;
-use crate::objects::{belongs_to, is_left_by};
+use crate::objects::{Find as _, belongs_to, is_left_by};
 use crate::obstacles;
 use crate::values::{bytes, is_object_name, tag_of};
 
@@ -68,11 +68,11 @@ pub(super) async fn objects(client: &Client, object: &QuorateCluster) -> kube::R
     let maps: Api<ConfigMap> = Api::namespaced(client.clone(), &namespace);
     let (seed, recovery) = (format!("{name}-seed"), format!("{name}-recover"));
     let (set, pods, claims, seed, recovery) = tokio::try_join!(
-        sets.get_opt(&name),
-        pods.list(&of_cluster),
-        claims.list(&of_cluster),
-        maps.get_opt(&seed),
-        maps.get_opt(&recovery),
+        sets.find(&name),
+        pods.find_all(&of_cluster),
+        claims.find_all(&of_cluster),
+        maps.find(&seed),
+        maps.find(&recovery),
     )?;
     let mut objects = Objects {
         set,
@@ -98,9 +98,15 @@ fn last_exit(pod: &KubePod) -> Option<String> {
     let container = containers.find(|it| {
         it.name == CONTAINER && it.state.as_ref().is_some_and(|it| it.waiting.is_some())
     })?;
+    if let Some((_, kill)) = obstacles::out_of_memory(pod, CONTAINER) {
+        return Some(kill);
+    }
     let code = container.last_state.as_ref()?.terminated.as_ref()?.exit_code;
+    // The container runtime can miss the cause of a SIGKILL.
+    let limit = obstacles::memory_limit(pod, CONTAINER).filter(|_| code == 137);
+    let guess = limit.map(|it| format!(", maybe at its memory limit of {it}")).unwrap_or_default();
     Some(format!(
-        "it exits with code {code}; see `kubectl -n {} logs {}`",
+        "it exits with code {code}{guess}; see `kubectl -n {} logs {}`",
         pod.namespace()?,
         pod.name_any()
     ))
@@ -176,6 +182,12 @@ impl Objects {
         self.pods.retain(|pod| {
             set_uid.as_ref().is_some_and(|uid| belongs_to(pod, uid) || is_adoptable(pod))
         });
+    }
+
+    /// Describes the latest kill of a member for lack of memory.
+    pub(super) fn out_of_memory(&self) -> Option<String> {
+        let kills = self.pods.iter().filter_map(|pod| obstacles::out_of_memory(pod, CONTAINER));
+        kills.max().map(|(_, text)| text)
     }
 
     /// Returns the template from which Kubernetes creates the next PVC.
@@ -382,7 +394,7 @@ pub(super) async fn restore(
     }
     let jobs: Api<Job> = Api::namespaced(context.client.clone(), &cluster.namespace);
     let name = cluster.restore_name();
-    let job = jobs.get_opt(&name).await?.filter(|job| belongs_to(job, &cluster.uid));
+    let job = jobs.find(&name).await?.filter(|job| belongs_to(job, &cluster.uid));
     let job = job.filter(|job| !waits_with_old_settings(job, cluster));
     // The disk may be left from an attempt that ended before it made the Job.
     let Some(job) = job else { return new_restore(&context.client, cluster).await };
@@ -412,7 +424,7 @@ async fn new_restore(client: &Client, cluster: &Cluster) -> kube::Result<Option<
     }
     let name = source.backup_ref.unwrap_or_default().name;
     let backups: Api<QuorateBackup> = Api::namespaced(client.clone(), &cluster.namespace);
-    let snapshot = backups.get_opt(&name).await?.and_then(backup::snapshot);
+    let snapshot = backups.find(&name).await?.and_then(backup::snapshot);
     Ok(Some(match snapshot {
         Some(snapshot) => Restore::NotStarted(Box::new(snapshot)),
         None => Restore::NoBackup(name),
@@ -432,7 +444,7 @@ async fn archive_restore(
     }
     let name = archive.schedule_ref.unwrap_or_default().name;
     let schedules: Api<QuorateBackupSchedule> = Api::namespaced(client.clone(), &cluster.namespace);
-    let schedule = if is_object_name(&name) { schedules.get_opt(&name).await? } else { None };
+    let schedule = if is_object_name(&name) { schedules.find(&name).await? } else { None };
     Ok(schedule.map_or(Restore::NoBackup(name), |schedule| {
         Restore::NotStarted(Box::new(Snapshot {
             name: archive_name(&schedule),
@@ -495,6 +507,23 @@ mod tests {
         let objects = objects(&containers, &statuses);
         let (_, pod) = objects.pod(&objects.pods[0]).unwrap();
         assert_eq!((pod.disk, pod.tag.as_deref()), (Disk::Lost, Some("1.2")));
+    }
+
+    #[test]
+    fn killed_member_names_its_memory_limit() {
+        let containers = json!([{"name": "quorate", "resources": {"limits": {"memory": "64Mi"}}}]);
+        let after = |state: &str, reason: &str| {
+            let last = json!({"terminated": {"exitCode": 137, "reason": reason}});
+            let status = json!({"name": "quorate", "state": {state: {}}, "lastState": last});
+            let mut objects = objects(&containers, &json!([status]));
+            objects.pods[0].metadata.namespace = Some("shop".to_owned());
+            objects
+        };
+        assert!(after("running", "OOMKilled").out_of_memory().unwrap().contains("limit is 64Mi"));
+        assert_eq!(after("running", "Error").out_of_memory(), None);
+        for reason in ["OOMKilled", "Error"] {
+            assert!(last_exit(&after("waiting", reason).pods[0]).unwrap().contains("64Mi"));
+        }
     }
 
     #[test]

@@ -1,18 +1,21 @@
 //! Describes a cluster for people and tools.
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
-use k8s_openapi::jiff::Timestamp;
+use k8s_openapi::jiff::{SignedDuration, Timestamp};
 
 use super::desired::Cluster;
-use super::observed::{Id, Member, Observed, quorum};
+use super::observed::{Disk, Id, Member, Observed, quorum};
 use super::step::{Plan, Step, Wait};
 use crate::api::cluster::{ClusterStatus, MemberStatus, Operation};
 use crate::api::keys::CLUSTER_LABEL;
 
 /// The phase until all members serve for the first time.
 const CREATING: &str = "Creating";
+const ASLEEP: &str = "all members are stopped; their disks are kept";
 /// The role of a member that does not answer.
 const UNREACHABLE: &str = "Unreachable";
+/// The time that a pod may take to end, or to start, before a planned restart counts as a problem.
+const RESTART_TIME_MAX: SignedDuration = SignedDuration::from_mins(5);
 
 /// Everything that the status describes.
 pub struct Facts<'a> {
@@ -34,6 +37,8 @@ pub(super) struct Remarks {
     pub(super) obstacle: Option<String>,
     /// A hint for a ready cluster.
     pub(super) hint: Option<String>,
+    /// The latest kill of a member for lack of memory.
+    pub(super) out_of_memory: Option<String>,
 }
 
 /// Returns the new status. `old` has the times at which conditions changed.
@@ -43,15 +48,26 @@ pub fn status(facts: &Facts, old: &ClusterStatus) -> ClusterStatus {
 
 pub(super) fn status_with(facts: &Facts, old: &ClusterStatus, remarks: &Remarks) -> ClusterStatus {
     let operation = operation(facts, old);
-    let progressing = progress(facts, remarks, operation.as_ref());
+    let is_restarting = is_restarting(facts, old, remarks);
+    let progressing = match facts.plan {
+        Plan::Wait(wait) if is_restarting => restart_progress(facts.cluster, wait),
+        _ => progress(facts, remarks, operation.as_ref()),
+    };
     let observed = facts.observed;
     let members = members(facts, old);
     let leader = members.iter().find(|member| member.role == "Leader");
     let ready = members.iter().filter(|member| member.healthy && member.role != "Learner").count();
     let is_new = old.phase.as_ref().is_none_or(|phase| phase == CREATING);
     let voters = members.len() - usize::from(observed.learner().is_some());
-    let [mut is_ready, available, progressing, degraded] =
-        conditions(facts, progressing, (ready, voters), is_new);
+    let is_stopping = facts.cluster.wanted.hibernated && *facts.plan == Plan::Settled;
+    let [mut is_ready, available, progressing, mut degraded] =
+        conditions(facts, progressing, (ready, voters), is_new || is_restarting || is_stopping);
+    if let Some(kill) = &remarks.out_of_memory {
+        let messages = [Some(&mut is_ready.2), degraded.0.then_some(&mut degraded.2)];
+        for message in messages.into_iter().flatten().filter(|it| !it.contains(kill)) {
+            *message += &format!("; {kill}");
+        }
+    }
     if let Some(hint) = remarks.hint.as_ref().filter(|_| is_ready.0) {
         is_ready.2 += &format!("; {hint}");
     }
@@ -64,9 +80,13 @@ pub(super) fn status_with(facts: &Facts, old: &ClusterStatus, remarks: &Remarks)
     let mut phase = phase(facts, is_ready.0, available.0);
     if is_new && !["Ready", "Refused", "Paused", "Hibernated"].contains(&phase) {
         phase = CREATING;
+    } else if is_restarting && phase == "Degraded" && !degraded.0 {
+        phase = "Updating";
     }
+    let stalled = stalled(&is_ready);
+    let out_of_memory = remarks.out_of_memory.clone().map(|kill| (true, "OOMKilled", kill));
     let conditions = [
-        ("Ready", is_ready),
+        hibernated(facts).unwrap_or(("Ready", is_ready)),
         ("Available", available),
         ("Progressing", progressing),
         ("Degraded", degraded),
@@ -86,11 +106,80 @@ pub(super) fn status_with(facts: &Facts, old: &ClusterStatus, remarks: &Remarks)
         conditions: conditions
             .into_iter()
             .chain(copied(facts, old))
+            .chain(stalled)
+            .chain(out_of_memory.map(|found| ("OutOfMemory", found)))
             .map(|(type_, found)| {
                 condition(&old.conditions, facts.generation, type_, found, facts.now)
             })
             .collect(),
         members,
+    }
+}
+
+/// Returns whether members restart as planned: pods get a new template, and only the restarted member is missing.
+///
+/// This shapes only the status. The planner has its own gate for the next restart.
+fn is_restarting(facts: &Facts, old: &ClusterStatus, remarks: &Remarks) -> bool {
+    let Facts { cluster, observed, plan, now, .. } = facts;
+    let desired = &cluster.wanted.template;
+    let is_rolling = observed.set.as_ref().is_some_and(|set| set.settled_template.is_some())
+        || observed.pods.values().any(|pod| pod.template != *desired)
+        || matches!(plan, Plan::Wait(Wait::Updated { .. }));
+    let is_held = **plan == Plan::Wait(Wait::Paused) || problem(facts).is_some();
+    if !is_rolling || is_held || !observed.has_quorum {
+        return false;
+    }
+    let mut missing = observed.voters().filter(|voter| !member_status(facts, voter).healthy);
+    let Some(member) = missing.next() else { return true };
+    // A member that has failed once stays a problem until it serves, also between two crashes.
+    if missing.next().is_some() || old.is("Degraded") {
+        return false;
+    }
+    let is_recent = |time: Timestamp| now.duration_since(time) < RESTART_TIME_MAX;
+    let is_step_recent = old.operation.as_ref().is_none_or(|step| is_recent(step.since.0));
+    match member.ordinal.and_then(|ordinal| observed.pods.get(&ordinal)) {
+        None => is_step_recent && remarks.obstacle.is_none(),
+        Some(pod) if pod.is_terminating => is_step_recent && pod.node_lost_since.is_none(),
+        Some(pod) => {
+            let has_failed = pod.obstacle.is_some() || pod.disk != Disk::Fine;
+            pod.template == *desired && !has_failed && is_recent(pod.created_at)
+        }
+    }
+}
+
+/// Describes a wait during a planned restart, which needs no advice.
+fn restart_progress(cluster: &Cluster, wait: &Wait) -> Found {
+    match wait {
+        Wait::Updated { ordinal } | Wait::Pod { ordinal } => {
+            (true, "RestartingMember", format!("member {} restarts", cluster.pod_name(*ordinal)))
+        }
+        _ => (true, wait.reason(), wait.message(cluster)),
+    }
+}
+
+/// Returns the condition that replaces `Ready` once a hibernated cluster has no pods.
+///
+/// Helm and Flux wait while `Ready` is false or unknown, and a true `Ready` promises members that serve.
+fn hibernated(facts: &Facts) -> Option<(&'static str, Found)> {
+    let is_stopped = facts.observed.pods.is_empty()
+        && facts.observed.set.as_ref().is_none_or(|set| set.replicas == 0);
+    let is_done = matches!(facts.plan, Plan::Settled | Plan::Wait(Wait::Paused));
+    let is_asleep = facts.cluster.wanted.hibernated && is_stopped && is_done;
+    (is_asleep && problem(facts).is_none())
+        .then(|| ("Hibernated", (true, "Hibernated", ASLEEP.to_owned())))
+}
+
+/// Returns the condition at which Helm and Flux stop waiting, because only a user can change the result.
+fn stalled((_, reason, message): &Found) -> Option<(&'static str, Found)> {
+    let is_final = ["SpecRefused", "RestoreFailed"].contains(reason);
+    is_final.then(|| ("Stalled", (true, *reason, message.clone())))
+}
+
+/// Returns the condition `RotatingCA` for `status.security.rotation`.
+pub(super) fn rotating(stage: Option<&String>) -> Found {
+    match stage {
+        Some(stage) => (true, "RotationRuns", stage.clone()),
+        None => (false, "NoRotation", String::new()),
     }
 }
 
@@ -212,7 +301,7 @@ fn conditions(
     facts: &Facts,
     progressing: Found,
     (ready, voters): (usize, usize),
-    is_new: bool,
+    may_lack_members: bool,
 ) -> [Found; 4] {
     let wanted = facts.cluster.wanted.replicas as usize;
     let is_available = facts.observed.has_quorum && ready >= quorum(voters);
@@ -229,7 +318,7 @@ fn conditions(
     };
     let degraded = match problem {
         Some((reason, message)) => (true, reason, message),
-        None if !is_new && ready < voters => {
+        None if !may_lack_members && ready < voters => {
             (true, if is_available { "MembersMissing" } else { "NoQuorum" }, serving)
         }
         None => (false, "NoProblem", String::new()),
@@ -295,7 +384,7 @@ fn progress(facts: &Facts, remarks: &Remarks, operation: Option<&Operation>) -> 
             (!is_stopped, wait.reason(), explained(wait.message(facts.cluster), facts))
         }
         Plan::Settled if facts.cluster.wanted.hibernated => {
-            (false, "Hibernated", "all members are stopped; their disks are kept".to_owned())
+            (false, "Hibernated", ASLEEP.to_owned())
         }
         Plan::Settled
             if facts.observed.members.iter().any(|member| !facts.observed.is_healthy(member)) =>
@@ -397,7 +486,7 @@ mod tests {
 
     use super::*;
     use crate::cluster::build::tests::object;
-    use crate::cluster::observed::Set;
+    use crate::cluster::observed::{Pod, Report, Set};
     use crate::cluster::step::Wait;
     use crate::cluster::validate::{Limits, validate};
 
@@ -418,6 +507,101 @@ mod tests {
             now: Timestamp::UNIX_EPOCH,
         };
         status(&facts, &serde_json::from_value(old).unwrap())
+    }
+
+    /// Three members that serve with an outdated template.
+    fn outdated() -> Observed {
+        let mut observed =
+            Observed { cluster_id: Some(Id(9)), has_quorum: true, ..Observed::default() };
+        for ordinal in 0..3 {
+            let id = Id(ordinal.into());
+            observed.members.push(Member { id, ordinal: Some(ordinal), is_learner: false });
+            let pod = Pod {
+                uid: String::new(),
+                template: "old".to_owned(),
+                created_at: Timestamp::UNIX_EPOCH,
+                is_running: true,
+                is_ready: true,
+                is_terminating: false,
+                disk: Disk::Fine,
+                node_lost_since: None,
+                node: None,
+                tag: None,
+                obstacle: None,
+            };
+            observed.pods.insert(ordinal, pod);
+            let report = Report {
+                cluster: Id(9),
+                member: id,
+                leader: Some(Id(0)),
+                is_learner: false,
+                term: 1,
+                last_log: (0, 0),
+                applied: 1,
+                db_size: 1,
+                is_full: false,
+            };
+            observed.reports.insert(ordinal, report);
+        }
+        observed
+    }
+
+    fn after_ready(
+        cluster: &Cluster,
+        observed: &Observed,
+        plan: &Plan,
+        minute: i64,
+    ) -> ClusterStatus {
+        let now = Timestamp::UNIX_EPOCH + SignedDuration::from_mins(minute);
+        let facts =
+            Facts { cluster, observed, plan, failures: &[], generation: None, operator: "", now };
+        status(&facts, &serde_json::from_value(json!({"phase": "Ready"})).unwrap())
+    }
+
+    #[test]
+    fn only_a_failing_restart_is_degraded() {
+        let cluster = validate(&object(), Limits::default());
+        let alarms = |wait: Wait, minute, change: &dyn Fn(&mut Observed)| {
+            let mut observed = outdated();
+            observed.reports.remove(&2);
+            change(&mut observed);
+            let status = after_ready(&cluster, &observed, &Plan::Wait(wait), minute);
+            let is_calm = status.phase.as_deref() == Some("Updating")
+                && !status.conditions[0].message.contains("kubectl");
+            assert_ne!(is_calm, status.is("Degraded"), "{status:?}");
+            !is_calm
+        };
+        fn pod(observed: &mut Observed) -> &mut Pod {
+            observed.pods.get_mut(&2).unwrap()
+        }
+        let renew = |it: &mut Observed| pod(it).template.clone_from(&cluster.wanted.template);
+        let updated = || Wait::Updated { ordinal: 2 };
+        assert!(!alarms(Wait::Pod { ordinal: 2 }, 0, &|it| pod(it).is_terminating = true));
+        assert!(!alarms(Wait::Controller, 0, &|it| drop(it.pods.remove(&2))));
+        assert!(!alarms(updated(), 4, &renew));
+        assert!(!alarms(Wait::Connection { from: 0, to: 2 }, 0, &|it| *it = outdated()));
+
+        assert!(alarms(updated(), 5, &renew), "the pod starts for too long");
+        assert!(alarms(Wait::Quorum { ordinal: 1 }, 0, &|_| ()), "the member was not restarted");
+        assert!(alarms(updated(), 0, &|it| {
+            renew(it);
+            pod(it).obstacle = Some("no such image".to_owned());
+        }));
+    }
+
+    #[test]
+    fn hibernated_replaces_ready_once_pods_are_gone() {
+        let mut cluster = validate(&object(), Limits::default());
+        cluster.wanted.hibernated = true;
+        let ready = |status: &ClusterStatus| status.conditions.iter().any(|it| it.type_ == "Ready");
+        let stopping = Observed { reports: Default::default(), ..outdated() };
+        let stopping = after_ready(&cluster, &stopping, &Plan::Settled, 0);
+        assert!(ready(&stopping) && !stopping.is("Hibernated") && !stopping.is("Degraded"));
+        let asleep = after_ready(&cluster, &Observed::default(), &Plan::Settled, 0);
+        assert!(!ready(&asleep) && asleep.is("Hibernated") && !asleep.is("Stalled"));
+        cluster.mistakes.push("a validation error".to_owned());
+        let refused = after_ready(&cluster, &Observed::default(), &Plan::Settled, 0);
+        assert!(ready(&refused) && refused.is("Stalled"));
     }
 
     #[test]

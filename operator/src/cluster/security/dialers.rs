@@ -13,6 +13,7 @@ use crate::backup::{end_of, job};
 use crate::cluster::desired::Cluster;
 use crate::cluster::observed::Observed;
 use crate::member_client::Members;
+use crate::objects::Find as _;
 
 /// Names the first dialer that has not moved.
 pub(super) async fn unmoved(
@@ -59,21 +60,21 @@ async fn backup_dialing(
         |job: &Option<JobSpec>| job.as_ref().is_some_and(|job| pod_dials(&job.template.spec));
     let schedules: Api<QuorateBackupSchedule> = Api::namespaced(client.clone(), namespace);
     let cron_jobs: Api<CronJob> = Api::namespaced(client.clone(), namespace);
-    for schedule in schedules.list_metadata(&ListParams::default()).await? {
-        let found = cron_jobs.get_opt(&schedule.name_any()).await?;
+    for schedule in schedules.find_all_metadata(&ListParams::default()).await? {
+        let found = cron_jobs.find(&schedule.name_any()).await?;
         if found.is_some_and(|found| dials(&found.spec.job_template.spec)) {
             return Ok(Some(format!("the CronJob {}", schedule.name_any())));
         }
     }
     let pods: Api<Pod> = Api::namespaced(client.clone(), namespace);
     let archivers = ListParams::default().labels(ARCHIVER_LABEL).fields("status.phase=Running");
-    for pod in pods.list(&archivers).await? {
+    for pod in pods.find_all(&archivers).await? {
         if pod.metadata.deletion_timestamp.is_none() && pod_dials(&pod.spec) {
             return Ok(Some(format!("the archiver {}", pod.name_any())));
         }
     }
     let jobs: Api<Job> = Api::namespaced(client.clone(), namespace);
-    let mut jobs = jobs.list(&ListParams::default()).await?.into_iter();
+    let mut jobs = jobs.find_all(&ListParams::default()).await?.into_iter();
     let running = jobs.find(|job| end_of(job).is_none() && dials(&job.spec));
     Ok(running.map(|job| format!("the Job {}", job.name_any())))
 }

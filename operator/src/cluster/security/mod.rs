@@ -47,6 +47,7 @@ use crate::api::added::ExtendedUser;
 use crate::api::cluster::QuorateCluster;
 use crate::api::keys::ROTATE_CA;
 use crate::api::security::SecurityStatus;
+use crate::api::times::AnyTime;
 use crate::context::Context;
 use crate::member_client::{MemberClient, Members, leading};
 use crate::values::version;
@@ -311,7 +312,7 @@ impl<'a> Security<'a> {
             }
         }
         if self.status.auth.as_ref() != Some(&status) {
-            let api: Api<QuorateCluster> =
+            let api: Api<AnyTime<QuorateCluster>> =
                 Api::namespaced(self.context.client.clone(), &cluster.namespace);
             let patch =
                 json!({"metadata": {"uid": cluster.uid}, "status": {"security": {"auth": status}}});

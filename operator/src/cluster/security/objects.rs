@@ -7,6 +7,7 @@ use serde_json::{Value, json};
 
 use super::names::Names;
 use super::ports::Schemes;
+use crate::api::added::{KeyAlgorithm, PrivateKey};
 use crate::api::keys::{CLIENT_PORT, CLUSTER_LABEL, METRICS_PORT, PEER_PORT};
 use crate::api::security::TlsMode;
 use crate::cluster::desired::Cluster;
@@ -89,6 +90,16 @@ pub fn issued_name(cluster: &Cluster) -> String {
 
 /// Returns cert-manager's Certificate. Without a `spec`, the object is not desired.
 pub fn certificate(cluster: &Cluster) -> Value {
+    certificate_with(cluster, PrivateKey::default())
+}
+
+/// As [`certificate`], with the key that the spec asks for.
+pub(crate) fn certificate_with(cluster: &Cluster, key: PrivateKey) -> Value {
+    let (size, usages) = match key.algorithm {
+        KeyAlgorithm::Ecdsa => (256, &["digital signature", "server auth"][..]),
+        KeyAlgorithm::Rsa => (2048, &["digital signature", "key encipherment", "server auth"][..]),
+    };
+    let size = key.size.unwrap_or(size);
     let (tls, names) = (&cluster.spec.tls, Names::of(cluster).of_server().into_iter());
     let (addresses, hosts): (Vec<_>, Vec<_>) =
         names.partition(|name| name.parse::<IpAddr>().is_ok());
@@ -100,8 +111,8 @@ pub fn certificate(cluster: &Cluster) -> Value {
             "commonName": cluster.name,
             "dnsNames": hosts,
             "ipAddresses": addresses,
-            "usages": ["digital signature", "server auth"],
-            "privateKey": {"algorithm": "ECDSA", "size": 256, "encoding": "PKCS8", "rotationPolicy": "Always"},
+            "usages": usages,
+            "privateKey": {"algorithm": key.algorithm, "size": size, "encoding": "PKCS8", "rotationPolicy": "Always"},
         })
     });
     json!({
@@ -110,4 +121,28 @@ pub fn certificate(cluster: &Cluster) -> Value {
         "metadata": cluster.metadata(&issued_name(cluster)),
         "spec": spec,
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cluster::build::tests::object;
+    use crate::cluster::validate::{Limits, validate};
+
+    #[test]
+    fn key_stays_ecdsa_unless_rsa_is_desired() {
+        let mut object = object();
+        let tls = json!({"mode": "CertManager", "certManager": {"issuerRef": {"name": "vault"}}});
+        object.spec.tls = serde_json::from_value(tls).unwrap();
+        let cluster = validate(&object, Limits::default());
+        for (desired, expected) in [
+            (json!({}), json!(["ECDSA", 256])),
+            (json!({"algorithm": "RSA"}), json!(["RSA", 2048])),
+            (json!({"algorithm": "RSA", "size": 4096}), json!(["RSA", 4096])),
+        ] {
+            let certificate = certificate_with(&cluster, serde_json::from_value(desired).unwrap());
+            let key = &certificate["spec"]["privateKey"];
+            assert_eq!(json!([key["algorithm"], key["size"]]), expected);
+        }
+    }
 }

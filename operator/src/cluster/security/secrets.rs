@@ -21,7 +21,7 @@ use crate::api::keys::CLUSTER_LABEL;
 use crate::api::security::TlsMode;
 use crate::cluster::adopt::own;
 use crate::cluster::desired::Cluster;
-use crate::objects::{belongs_to, is_left_by, reason};
+use crate::objects::{Find as _, belongs_to, is_left_by, reason};
 
 /// The Secrets of one reconcile.
 pub(super) struct Secrets {
@@ -53,7 +53,7 @@ fn data(secret: Secret) -> Data {
 pub(super) async fn are_names_free(client: &Client, cluster: &Cluster) -> kube::Result<bool> {
     let api: Api<Secret> = Api::namespaced(client.clone(), &cluster.namespace);
     for suffix in ["ca", "members"] {
-        let found = api.get_metadata_opt(&format!("{}-{suffix}", cluster.name)).await?;
+        let found = api.find_metadata(&format!("{}-{suffix}", cluster.name)).await?;
         if found.is_some_and(|found| found.labels().get(CLUSTER_LABEL) != Some(&cluster.name)) {
             return Ok(false);
         }
@@ -206,7 +206,7 @@ impl Secrets {
     ) -> kube::Result<Option<T>> {
         let checked = match self.get(name).await? {
             Some(secret) => check(&data(secret)),
-            None => Err("it does not exist; create it, or with cert-manager check the Certificate of this name".to_owned()),
+            None => Err("it does not exist; create it, or with cert-manager check the Certificate of this name; Vault may need tls.certManager.privateKey".to_owned()),
         };
         Ok(checked.map_err(|problem| self.problems.push(format!("Secret {name}: {problem}"))).ok())
     }
@@ -216,7 +216,7 @@ impl Secrets {
         if !is_object_name(name) {
             return Ok(None);
         }
-        let found = self.api.get_opt(name).await?;
+        let found = self.api.find(name).await?;
         self.versions.insert(name.to_owned(), found.as_ref().and_then(Secret::resource_version));
         Ok(found)
     }

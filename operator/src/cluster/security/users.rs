@@ -10,12 +10,14 @@ use kube::{Api, Client, ResourceExt as _};
 use serde_json::json;
 
 use super::names::is_object_name;
-use crate::api::added::ExtendedUser;
+use crate::api::added::{AddedUserStatus, ExtendedUser};
 use crate::api::cluster::QuorateCluster;
+use crate::api::extended::{Added, Extended};
 use crate::api::user::{QuorateUser, UserStatus};
 use crate::cluster::desired::Cluster;
 use crate::cluster::status::condition;
 use crate::context::Context;
+use crate::objects::Find as _;
 
 const INTERVAL: Duration = Duration::from_secs(600);
 
@@ -30,7 +32,7 @@ pub(super) enum State {
 /// Returns the users of a cluster, without any cache: a missing user loses its access.
 pub(super) async fn list(client: &Client, cluster: &Cluster) -> kube::Result<Vec<ExtendedUser>> {
     let api: Api<ExtendedUser> = Api::namespaced(client.clone(), &cluster.namespace);
-    let mut users = match api.list(&ListParams::default()).await {
+    let mut users = match api.find_all(&ListParams::default()).await {
         // The installed CRDs are those of version 0.1.
         Err(kube::Error::Api(status)) if status.code == 404 => Vec::new(),
         result => result?.items,
@@ -49,7 +51,7 @@ pub(super) fn is_ready(user: &QuorateUser) -> bool {
 }
 
 /// Writes the status of a user if it has changed. Returns false if the next reconcile must repeat the write.
-pub(super) async fn report(client: &Client, user: &QuorateUser, state: State) -> bool {
+pub(super) async fn report(client: &Client, user: &ExtendedUser, state: State) -> bool {
     let (is_ready, is_enforced, reason, message) = match state {
         State::Unusable(reason, message) => (false, false, reason, message),
         State::Unlimited => (
@@ -65,16 +67,19 @@ pub(super) async fn report(client: &Client, user: &QuorateUser, state: State) ->
             "the certificate has the declared permissions".to_owned(),
         ),
     };
-    let old = user.status.clone().unwrap_or_default();
+    let old = user.extended_status();
     let conditions = [("Ready", is_ready), ("Enforced", is_enforced)].map(|(type_, is_true)| {
         let found = (is_true, reason, message.clone());
         condition(&old.conditions, user.metadata.generation, type_, found, Timestamp::now())
     });
-    let new = UserStatus { username: user.username(), conditions: conditions.into() };
+    let new = Extended {
+        released: UserStatus { username: user.username(), conditions: conditions.into() },
+        added: AddedUserStatus { observed_generation: user.metadata.generation },
+    };
     if new == old {
         return true;
     }
-    let api: Api<QuorateUser> =
+    let api: Api<ExtendedUser> =
         Api::namespaced(client.clone(), &user.namespace().unwrap_or_default());
     let patch = Patch::Merge(
         json!({"metadata": {"resourceVersion": user.resource_version()}, "status": new}),
@@ -94,8 +99,11 @@ pub async fn reconcile_user(user: Arc<QuorateUser>, context: Arc<Context>) -> ku
     let api: Api<QuorateCluster> =
         Api::namespaced(context.client.clone(), &user.namespace().unwrap_or_default());
     let name = &user.spec.cluster_ref.name;
-    if !is_object_name(name) || api.get_metadata_opt(name).await?.is_none() {
+    if !is_object_name(name) || api.find_metadata(name).await?.is_none() {
         let message = format!("there is no QuorateCluster {name:?} in this namespace");
+        // The released type lacks the stored generation. The API server ignores a write that changes nothing.
+        let added = Added { spec: Default::default(), status: None };
+        let user = Extended { released: QuorateUser::clone(&user), added };
         report(&context.client, &user, State::Unusable("NoCluster", message)).await;
     }
     Ok(Action::requeue(INTERVAL))

@@ -1,0 +1,68 @@
+//! Adds to the status of a backup the conditions for which Helm and Flux wait. Pure.
+//!
+//! These tools know neither `Complete` nor `Failed`. They wait while `Ready` is false, and give up at `Stalled`.
+
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
+use k8s_openapi::jiff::Timestamp;
+
+use crate::api::added::AddedBackupStatus;
+use crate::api::backup::BackupStatus;
+use crate::api::extended::Extended;
+
+type Status = Extended<BackupStatus, AddedBackupStatus>;
+
+/// Release 0.2 takes any true condition for the end of a backup, so a running backup has none.
+pub(super) fn describe(
+    mut new: BackupStatus,
+    old: &Status,
+    generation: Option<i64>,
+    now: Timestamp,
+) -> Status {
+    let like = |model: &Condition, type_: &str, status: &str| Condition {
+        type_: type_.to_owned(),
+        status: status.to_owned(),
+        ..model.clone()
+    };
+    new.conditions.retain(|it| it.type_ != "Ready" && it.type_ != "Stalled");
+    let added = match new.conditions.first() {
+        Some(end) if end.type_ == "Complete" => vec![like(end, "Ready", "True")],
+        Some(end) => vec![like(end, "Ready", "False"), like(end, "Stalled", "True")],
+        None => {
+            let since = old.conditions.first().map(|it| it.last_transition_time.clone());
+            vec![Condition {
+                type_: "Ready".to_owned(),
+                status: "False".to_owned(),
+                reason: "Running".to_owned(),
+                message: new.message.clone().unwrap_or_default(),
+                last_transition_time: since.unwrap_or(Time(now)),
+                observed_generation: None,
+            }]
+        }
+    };
+    new.conditions.extend(added);
+    let mut status = Extended { released: new, added: old.added.clone() };
+    status.added.observed_generation = generation;
+    status
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn only_a_complete_backup_is_ready() {
+        for (conditions, expected) in [
+            (json!([]), "Ready=False"),
+            (json!([{"type": "Complete", "status": "True"}]), "Complete=True Ready=True"),
+            (json!([{"type": "Failed", "status": "True"}]), "Failed=True Ready=False Stalled=True"),
+        ] {
+            let old: Status = serde_json::from_value(json!({"conditions": conditions})).unwrap();
+            let new = describe(old.released.clone(), &old, Some(1), Timestamp::UNIX_EPOCH);
+            let found = new.conditions.iter().map(|it| format!("{}={}", it.type_, it.status));
+            assert_eq!(found.collect::<Vec<_>>().join(" "), expected);
+            assert_eq!(describe(new.released.clone(), &new, Some(1), Timestamp::MAX), new);
+        }
+    }
+}
