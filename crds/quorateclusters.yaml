@@ -2,7 +2,9 @@ apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
 metadata:
   annotations:
+    argocd.argoproj.io/sync-options: Prune=false,Delete=false
     helm.sh/resource-policy: keep
+    kustomize.toolkit.fluxcd.io/prune: disabled
   name: quorateclusters.quorate.io
 spec:
   group: quorate.io
@@ -3998,6 +4000,24 @@ spec:
                         required:
                         - name
                         type: object
+                      privateKey:
+                        description: "The key of the server certificate. Default: ECDSA with 256 bits. A default Vault role needs RSA."
+                        properties:
+                          algorithm:
+                            default: ECDSA
+                            description: Type of the key.
+                            enum:
+                            - ECDSA
+                            - RSA
+                            type: string
+                          size:
+                            description: "Bits of the key. Default: 256 for ECDSA, 2048 for RSA."
+                            format: int64
+                            type: integer
+                        type: object
+                        x-kubernetes-validations:
+                        - message: size is 2048, 3072 or 4096 for RSA, and 256 or 384 for ECDSA
+                          rule: "!has(self.size) || self.size in (self.algorithm == 'RSA' ? [2048, 3072, 4096] : [256, 384])"
                     required:
                     - issuerRef
                     type: object
@@ -4009,6 +4029,11 @@ spec:
                     enum:
                     - Required
                     - Optional
+                    type: string
+                  clusterDomain:
+                    description: "A DNS domain of the Kubernetes cluster that the server certificate covers besides `cluster.local`. Default for a new cluster: the operator's domain."
+                    maxLength: 120
+                    pattern: ^([a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?\.)*[a-z]([-a-z0-9]{0,61}[a-z0-9])?$
                     type: string
                   extraNames:
                     default: []
@@ -4061,13 +4086,15 @@ spec:
             - storage
             type: object
           status:
+            default:
+              observedGeneration: -1
             properties:
               clusterID:
                 description: ID of the cluster, as `etcdctl` prints it.
                 type: string
               conditions:
                 default: []
-                description: "`Ready`, `Available`, `Progressing`, `Degraded` and `Secure`. A copy has `Copied` until it is independent."
+                description: "`Ready`, `Available`, `Progressing`, `Degraded`, `Secure` and `RotatingCA`. `Copied`, `OutOfMemory` and `Stalled` appear while they are true. `Hibernated` replaces `Ready` once all pods are gone."
                 items:
                   description: >-
                     Condition contains details for one aspect of the current state of this API

@@ -2,7 +2,9 @@ apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
 metadata:
   annotations:
+    argocd.argoproj.io/sync-options: Prune=false,Delete=false
     helm.sh/resource-policy: keep
+    kustomize.toolkit.fluxcd.io/prune: disabled
   name: quoratebackups.quorate.io
 spec:
   group: quorate.io
@@ -157,10 +159,12 @@ spec:
             - message: a backup cannot change; make another one
               rule: self == oldSelf
           status:
+            default:
+              observedGeneration: -1
             properties:
               conditions:
                 default: []
-                description: "`Complete` or `Failed`, as a Job has them."
+                description: "`Complete` or `Failed`, as a Job has them. `Ready` and `Stalled` repeat them for Helm and Flux."
                 items:
                   description: >-
                     Condition contains details for one aspect of the current state of this API
@@ -218,6 +222,10 @@ spec:
               message:
                 description: The reason of a failure.
                 type: string
+              observedGeneration:
+                description: The `metadata.generation` that this status describes.
+                format: int64
+                type: integer
               phase:
                 description: "`Running`, `Complete` or `Failed`. Automation should use the conditions."
                 type: string

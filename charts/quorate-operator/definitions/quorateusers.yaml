@@ -2,7 +2,9 @@ apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
 metadata:
   annotations:
+    argocd.argoproj.io/sync-options: Prune=false,Delete=false
     helm.sh/resource-policy: keep
+    kustomize.toolkit.fluxcd.io/prune: disabled
   name: quorateusers.quorate.io
 spec:
   group: quorate.io
@@ -90,6 +92,8 @@ spec:
             - secretName
             type: object
           status:
+            default:
+              observedGeneration: -1
             properties:
               conditions:
                 default: []
@@ -140,6 +144,10 @@ spec:
                   - type
                   type: object
                 type: array
+              observedGeneration:
+                description: The `metadata.generation` that this status describes.
+                format: int64
+                type: integer
               username:
                 default: ""
                 description: >-
