@@ -437,7 +437,8 @@ class SecurityScenarios:
             apply(cluster("managed", replicas=1, tls=tls))
             undo.callback(kubectl, "delete", "qc/managed", "secret/managed-server", "--ignore-not-found")
             if not kubectl("get", "crd", crd, "--ignore-not-found"):
-                check("install it" in reported("managed", "ApplyFailed"), "the status lacks the remedy")
+                message = reported("managed", "ApplyFailed")
+                check("install it" in message, f"the status lacks the remedy: {message}")
                 play_cert_manager(undo)
             asked = until(60, "a Certificate exists", lambda: get(crd, "managed-server")["spec"])
             check(not pods("managed"), "a pod started without its certificate")

@@ -76,8 +76,11 @@ def exhaust_memory(pod):
 
 def set_late_times(kind, name):
     """Stores a time that Kubernetes accepts and k8s-openapi does not, in the status and in the metadata."""
-    for path, more in [("/status/conditions/0/lastTransitionTime", ["--subresource=status"]), ("/metadata/managedFields/0/time", [])]:
-        kubectl("patch", kind, name, *more, "--type=json", "-p", json.dumps([{"op": "add", "path": path, "value": LATE}]))
+    places = {"/status/conditions/0/lastTransitionTime": ["--subresource=status"], "/metadata/managedFields/0/time": []}
+    for path, options in places.items():
+        change = json.dumps([{"op": "add", "path": path, "value": LATE}])
+        kubectl("patch", kind, name, *options, "--type=json", "-p", change)
+    check(LATE in str(get(kind, name, "--show-managed-fields")["metadata"]), "the time was not stored")
 
 
 class StatusScenarios:
