@@ -53,10 +53,11 @@ mod tests {
 
     #[test]
     fn only_a_complete_backup_is_ready() {
+        let ended = |type_| json!([{"type": type_, "status": "True", "lastTransitionTime": "2026-01-01T00:00:00Z"}]);
         for (conditions, expected) in [
             (json!([]), "Ready=False"),
-            (json!([{"type": "Complete", "status": "True"}]), "Complete=True Ready=True"),
-            (json!([{"type": "Failed", "status": "True"}]), "Failed=True Ready=False Stalled=True"),
+            (ended("Complete"), "Complete=True Ready=True"),
+            (ended("Failed"), "Failed=True Ready=False Stalled=True"),
         ] {
             let old: Status = serde_json::from_value(json!({"conditions": conditions})).unwrap();
             let new = describe(old.released.clone(), &old, Some(1), Timestamp::UNIX_EPOCH);

@@ -25,6 +25,15 @@ use crate::api::keys::{
 use crate::context::MANAGER;
 use crate::objects::{Find as _, belongs_to, delete_params, is_left_by, reason, to_apply};
 
+/// The choices of TLS and auth that shape the objects for clients.
+#[derive(Clone, Copy, Default)]
+pub(super) struct ClientAccess {
+    /// Whether the client Service may be created.
+    pub(super) admits_clients: bool,
+    /// The key that cert-manager generates.
+    pub(super) key: PrivateKey,
+}
+
 /// Applies all objects and returns what failed, in words.
 #[instrument(name = "apply objects", skip_all)]
 pub(super) async fn apply(
@@ -32,8 +41,7 @@ pub(super) async fn apply(
     cluster: &Cluster,
     objects: &Objects,
     observed: &Observed,
-    admits_clients: bool,
-    key: PrivateKey,
+    ClientAccess { admits_clients, key }: ClientAccess,
 ) -> Vec<String> {
     let mut failures = Vec::new();
     let pods = observed.set.as_ref().map_or(cluster.wanted.replicas, |set| set.replicas);
@@ -260,12 +268,38 @@ mod tests {
         let cluster = validate(&object(), Limits::default());
         let observed = Observed::default();
         let client = Client::new(server, "default");
-        let failures = apply(&client, &cluster, &Objects::default(), &observed, true).await;
+        let failures =
+            apply(&client, &cluster, &Objects::default(), &observed, ClientAccess::default()).await;
         assert!(
             matches!(&failures[..], [failure] if failure.ends_with("not allowed")),
             "{failures:?}"
         );
         assert_eq!(patches.load(Ordering::Relaxed), children_for(&cluster, false, 3, &[]).len());
+    }
+
+    #[tokio::test]
+    async fn foreign_secret_gets_no_certificate() {
+        let cluster = validate(&object(), Limits::default());
+        let mut child = certificate_with(&cluster, PrivateKey::default());
+        child["spec"] = json!({});
+        for (issued_for, is_applied) in [("", false), ("other", false), ("demo-server", true)] {
+            let server = tower::service_fn(move |request: Request<Body>| async move {
+                let key =
+                    if issued_for.is_empty() { "a" } else { "cert-manager.io/certificate-name" };
+                let (code, reply) = match request.method() {
+                    _ if request.uri().path().contains("/secrets/") => {
+                        (200, json!({"metadata": {"annotations": {key: issued_for}}}))
+                    }
+                    &Method::GET => (404, json!({"status": "Failure", "code": 404})),
+                    _ if is_applied => (200, json!({"metadata": {}})),
+                    _ => panic!("the Certificate was applied"),
+                };
+                Response::builder().status(code).body(Body::from(reply.to_string().into_bytes()))
+            });
+            let result =
+                apply_child(&Client::new(server, "default"), &cluster, &child, false).await;
+            assert_eq!(result.is_ok(), is_applied, "{result:?}");
+        }
     }
 
     #[tokio::test]

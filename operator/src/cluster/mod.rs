@@ -152,8 +152,8 @@ async fn advance(
 
     // Apply: keep the objects that cannot affect the quorum.
     let key = object.added.spec.tls.private_key();
-    let mut failures =
-        apply::apply(client, cluster, objects, observed, security.admits_clients(), key).await;
+    let access = apply::ClientAccess { admits_clients: security.admits_clients(), key };
+    let mut failures = apply::apply(client, cluster, objects, observed, access).await;
     let unexpanded = apply::expand(client, cluster, objects, &mut failures).await;
 
     // Decide: choose at most one step that can affect the quorum.

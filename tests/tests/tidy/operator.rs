@@ -210,6 +210,17 @@ fn only_decide_asks_the_rules() {
 }
 
 #[test]
+fn lists_accept_any_time() {
+    let modules = modules(Tree::of_the_project());
+    let reconciling = modules.iter().filter(|(module, _)| {
+        ["backup", "cluster", "obstacles"].iter().any(|name| module.starts_with(name))
+    });
+    let found: Vec<_> =
+        reconciling.flat_map(|(_, file)| file.lines_with(&[".list(", ".list_metadata("])).collect();
+    assert_none(&found, "use `find_all` of `objects::Find`, so that one object fails no list");
+}
+
+#[test]
 fn only_one_file_spells_keys() {
     let mut modules = modules(Tree::of_the_project());
     // This file is compiled only for tests.
