@@ -13,7 +13,7 @@ type Status = Extended<BackupStatus, AddedBackupStatus>;
 
 /// Release 0.2 takes any true condition for the end of a backup, so a running backup has none.
 pub(super) fn describe(
-    mut new: BackupStatus,
+    mut status: Status,
     old: &Status,
     generation: Option<i64>,
     now: Timestamp,
@@ -23,6 +23,7 @@ pub(super) fn describe(
         status: status.to_owned(),
         ..model.clone()
     };
+    let new = &mut status.released;
     new.conditions.retain(|it| it.type_ != "Ready" && it.type_ != "Stalled");
     let added = match new.conditions.first() {
         Some(end) if end.type_ == "Complete" => vec![like(end, "Ready", "True")],
@@ -40,7 +41,6 @@ pub(super) fn describe(
         }
     };
     new.conditions.extend(added);
-    let mut status = Extended { released: new, added: old.added.clone() };
     status.added.observed_generation = generation;
     status
 }
@@ -60,10 +60,10 @@ mod tests {
             (ended("Failed"), "Failed=True Ready=False Stalled=True"),
         ] {
             let old: Status = serde_json::from_value(json!({"conditions": conditions})).unwrap();
-            let new = describe(old.released.clone(), &old, Some(1), Timestamp::UNIX_EPOCH);
+            let new = describe(old.clone(), &old, Some(1), Timestamp::UNIX_EPOCH);
             let found = new.conditions.iter().map(|it| format!("{}={}", it.type_, it.status));
             assert_eq!(found.collect::<Vec<_>>().join(" "), expected);
-            assert_eq!(describe(new.released.clone(), &new, Some(1), Timestamp::MAX), new);
+            assert_eq!(describe(new.clone(), &new, Some(1), Timestamp::MAX), new);
         }
     }
 }
