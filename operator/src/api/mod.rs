@@ -12,6 +12,7 @@ pub mod keys;
 pub mod pods;
 pub mod restore;
 pub mod security;
+pub(crate) mod times;
 pub mod user;
 
 pub use crds::crds;

@@ -16,7 +16,7 @@ use crate::api::added::{ExtendedBackup, ExtendedSchedule, TargetCheck};
 use crate::api::backup::Target;
 use crate::api::cluster::QuorateCluster;
 use crate::api::keys::CHECKS_LABEL;
-use crate::objects::{belongs_to, create, delete_exactly, owned_by, refusal};
+use crate::objects::{Find as _, belongs_to, create, delete_exactly, owned_by, refusal};
 use crate::values::hash;
 
 const SECONDS_MAX: i64 = 600;
@@ -74,7 +74,7 @@ async fn delete_other_jobs(
 ) -> kube::Result<Option<Job>> {
     let checks = ListParams::default().labels(&format!("{CHECKS_LABEL}={}", schedule.name_any()));
     let mut current = None;
-    for job in apis.jobs.list(&checks).await? {
+    for job in apis.jobs.find_all(&checks).await? {
         if job.metadata.name.as_deref() == name {
             current = Some(job);
         } else if belongs_to(&job, &schedule.uid().unwrap_or_default()) {

@@ -18,7 +18,9 @@ use crate::api::backup::{ScheduleSpec, Target};
 use crate::api::cluster::QuorateCluster;
 use crate::api::keys::{SETTINGS, TARGET, VERIFIES_ARCHIVE_LABEL};
 use crate::context::MANAGER;
-use crate::objects::{belongs_to, delete_exactly, is_orphan, owned_by, refusal, to_apply};
+use crate::objects::{
+    Find as _, belongs_to, delete_exactly, is_orphan, owned_by, refusal, to_apply,
+};
 use crate::{obstacles, pods};
 
 /// The time after which a late or running Job is reported. With the interval of a schedule's reconcile, that takes less than two minutes.
@@ -181,7 +183,7 @@ async fn delete_stuck_jobs(apis: &Apis<'_>, cron_job: &CronJob) -> kube::Result<
         .into_iter()
         .find(|label| labels.as_ref().is_some_and(|it| it.contains_key(*label)))
         .unwrap_or(VERIFIES_LABEL);
-    for job in apis.jobs.list(&ListParams::default().labels(label)).await? {
+    for job in apis.jobs.find_all(&ListParams::default().labels(label)).await? {
         if end_of(&job).is_none()
             && belongs_to(&job, &cron_job.uid().unwrap_or_default())
             && job.annotations().get(SETTINGS).is_some_and(|settings| Some(settings) != current)

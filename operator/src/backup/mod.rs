@@ -20,6 +20,7 @@ pub(crate) mod encryption;
 mod health;
 pub mod job;
 mod outcome;
+mod readiness;
 mod retention;
 mod schedule;
 mod settings;
@@ -54,8 +55,9 @@ use crate::api::backup::{BackupStatus, QuorateBackup};
 use crate::api::cluster::{LastBackup, QuorateCluster};
 use crate::api::extended::Extended;
 use crate::api::keys::{ORIGIN, RESULT};
+use crate::api::times::AnyTime;
 use crate::context::Context;
-use crate::objects::{belongs_to, create, delete_exactly, owned_by, refusal};
+use crate::objects::{Find as _, belongs_to, create, delete_exactly, owned_by, refusal};
 
 pub(crate) use outcome::{Outcome, end_of};
 pub use schedule::reconcile as reconcile_schedule;
@@ -100,6 +102,7 @@ pub async fn reconcile(
         }
     };
     let new = Extended { released: new, added };
+    let new = readiness::describe(new, &old, object.metadata.generation, Timestamp::now());
     let is_news = new.phase != old.phase && new.inherited.is_none();
     if is_news && is_complete(&new) {
         record(&object, &context).await?;
@@ -165,7 +168,8 @@ fn is_job_of(job: &Job, backup: &QuorateBackup) -> bool {
 /// Shows a complete backup in the status of its cluster.
 async fn record(object: &QuorateBackup, context: &Context) -> kube::Result<()> {
     let namespace = object.namespace().unwrap_or_default();
-    let clusters: Api<QuorateCluster> = Api::namespaced(context.client.clone(), &namespace);
+    let clusters: Api<AnyTime<QuorateCluster>> =
+        Api::namespaced(context.client.clone(), &namespace);
     let last = LastBackup { name: object.name_any(), time: Time(Timestamp::now()) };
     let patch = Patch::Merge(json!({"status": {"lastBackup": last}}));
     let cluster = &object.spec.cluster_ref.name;
@@ -209,7 +213,7 @@ async fn cluster_of(
     context: &Context,
 ) -> kube::Result<Option<QuorateCluster>> {
     let namespace = backup.namespace().unwrap_or_default();
-    Api::namespaced(context.client.clone(), &namespace).get_opt(&backup.spec.cluster_ref.name).await
+    Api::namespaced(context.client.clone(), &namespace).find(&backup.spec.cluster_ref.name).await
 }
 
 /// Returns an error if a cluster has no member of this name.

@@ -24,7 +24,7 @@ use crate::api::backup::QuorateBackup;
 use crate::api::cluster::QuorateCluster;
 use crate::api::encryption::Store;
 use crate::api::keys::{ARCHIVE, SETTINGS};
-use crate::objects::{belongs_to, create, delete_exactly, owned_by, refusal};
+use crate::objects::{Find as _, belongs_to, create, delete_exactly, owned_by, refusal};
 use crate::values::hash;
 
 /// The finished Jobs of a schedule that stay for their logs.
@@ -121,7 +121,7 @@ impl Pruner<'_> {
         let (due, spared) = (due(backups, kept), spared(backups, kept));
         let jobs = match due.is_empty() {
             true => Vec::new(),
-            false => self.apis.jobs.list(&ListParams::default()).await?.items,
+            false => self.apis.jobs.find_all(&ListParams::default()).await?.items,
         };
         let job_of = |backup: &QuorateBackup| {
             let name = job_name(backup);

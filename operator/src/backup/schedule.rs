@@ -36,7 +36,7 @@ use crate::api::extended::{Added, Extended};
 use crate::api::keys::ORIGIN;
 use crate::context::Context;
 use crate::metrics::ScheduleGauges;
-use crate::objects::{create, refusal};
+use crate::objects::{Find as _, create, refusal};
 
 const INTERVAL: Duration = Duration::from_secs(45);
 /// Every second reconcile refreshes the recovery window.
@@ -163,7 +163,7 @@ impl Pass<'_> {
         self.health.is_suspended = object.spec.suspend;
         self.verifies = apis.cron_jobs.get_opt(&verification::backup_name(object)).await?;
         let clusters = Api::namespaced(client.clone(), &object.namespace().unwrap_or_default());
-        let cluster = clusters.get_opt(&object.spec.cluster_ref.name).await?;
+        let cluster = clusters.find(&object.spec.cluster_ref.name).await?;
         let cluster: Option<&QuorateCluster> = cluster.as_ref();
         self.health.is_suspended |= cluster.is_some_and(is_asleep);
         self.is_changing = cluster.is_some_and(|it| it.spec.hibernated == has(it, "Available"));
@@ -366,8 +366,8 @@ async fn records(
 ) -> kube::Result<(Vec<Job>, Vec<ExtendedBackup>, Option<String>)> {
     let of_schedule =
         ListParams::default().labels(&format!("{SCHEDULE_LABEL}={}", object.name_any()));
-    let mut backups = apis.backups.list(&of_schedule).await?.items;
-    let (jobs, mut problem) = (apis.jobs.list(&of_schedule).await?.items, None);
+    let mut backups = apis.backups.find_all(&of_schedule).await?.items;
+    let (jobs, mut problem) = (apis.jobs.find_all(&of_schedule).await?.items, None);
     for job in &jobs {
         let name = job.name_any();
         let known = backups.iter().find(|backup| backup.name_any() == name);

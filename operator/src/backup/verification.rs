@@ -18,7 +18,7 @@ use super::state::{is_complete, location};
 use crate::api::added::{ArchiveVerification, ExtendedBackup, ExtendedSchedule};
 use crate::api::cluster::QuorateCluster;
 use crate::api::keys::{VERIFIES_ARCHIVE_LABEL, VERIFIES_LABEL};
-use crate::objects::delete_exactly;
+use crate::objects::{Find as _, delete_exactly};
 
 /// Returns the name of the CronJob that verifies the newest backup.
 pub(super) fn backup_name(schedule: &ExtendedSchedule) -> String {
@@ -76,7 +76,7 @@ pub(super) async fn record_of_archive(
     apis: &Apis<'_>,
 ) -> kube::Result<Option<String>> {
     let label = format!("{VERIFIES_ARCHIVE_LABEL}={}", object.name_any());
-    let mut jobs = apis.jobs.list(&ListParams::default().labels(&label)).await?.items;
+    let mut jobs = apis.jobs.find_all(&ListParams::default().labels(&label)).await?.items;
     jobs.retain(|job| {
         let pod = job.spec.as_ref().and_then(|spec| spec.template.spec.as_ref());
         pod.and_then(|pod| job::operand(pod, "verify")).as_deref() == Some(archive)
@@ -126,7 +126,7 @@ pub(super) async fn record_of_backups(
     backups: &mut [ExtendedBackup],
     apis: &Apis<'_>,
 ) -> kube::Result<Option<String>> {
-    let mut jobs = apis.jobs.list(&ListParams::default().labels(VERIFIES_LABEL)).await?.items;
+    let mut jobs = apis.jobs.find_all(&ListParams::default().labels(VERIFIES_LABEL)).await?.items;
     jobs.sort_by_key(Job::creation_timestamp);
     let mut obstacle = None;
     for backup in backups {

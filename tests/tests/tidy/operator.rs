@@ -39,7 +39,7 @@ const WITHOUT_IO: &[&[&str]] = &[
         "cluster/security/trust",
     ],
     // The restore Job is an object of the cluster.
-    &["backup/job", "backup/settings", "backup/state", "pods"],
+    &["backup/job", "backup/readiness", "backup/settings", "backup/state", "pods"],
     &["cluster/desired", "cluster/observed", "cluster/inventory", "cluster/replies"],
     &["values"],
     &["api", "api/"],
@@ -210,6 +210,17 @@ fn lower_layers_do_no_io() {
 fn only_decide_asks_the_rules() {
     let found = other_choices(&modules(Tree::of_the_project()));
     assert_none(&found, "choose the step in `cluster/decide`, which the model test drives");
+}
+
+#[test]
+fn lists_accept_any_time() {
+    let modules = modules(Tree::of_the_project());
+    let reconciling = modules.iter().filter(|(module, _)| {
+        ["backup", "cluster", "obstacles"].iter().any(|name| module.starts_with(name))
+    });
+    let found: Vec<_> =
+        reconciling.flat_map(|(_, file)| file.lines_with(&[".list(", ".list_metadata("])).collect();
+    assert_none(&found, "use `find_all` of `objects::Find`, so that one object fails no list");
 }
 
 #[test]
