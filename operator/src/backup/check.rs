@@ -9,6 +9,7 @@ use kube::api::ListParams;
 use serde_json::json;
 
 use super::apis::Apis;
+use super::archiver::Archiver;
 use super::outcome::{Outcome, end_of};
 use super::state::{is_complete, is_finished};
 use super::{job, volume};
@@ -28,6 +29,7 @@ pub(super) async fn keep(
     schedule: &ExtendedSchedule,
     cluster: &QuorateCluster,
     backups: &[ExtendedBackup],
+    archiver: &Archiver,
     apis: &Apis<'_>,
 ) -> kube::Result<TargetCheck> {
     let store = schedule.store();
@@ -54,7 +56,7 @@ pub(super) async fn keep(
         if is_proven {
             return Ok(TargetCheck { passed: true, problem: None, ..old });
         }
-        let refused = start(schedule, cluster, &name, apis).await?;
+        let refused = start(schedule, cluster, &name, archiver, apis).await?;
         return Ok(TargetCheck { problem: refused.or(old.problem), ..old });
     };
     let Outcome { end, message, .. } = Outcome::of(&apis.context.client, &job).await?;
@@ -89,6 +91,7 @@ async fn start(
     schedule: &ExtendedSchedule,
     cluster: &QuorateCluster,
     name: &str,
+    archiver: &Archiver,
     apis: &Apis<'_>,
 ) -> kube::Result<Option<String>> {
     let store = schedule.store();
@@ -97,6 +100,10 @@ async fn start(
     spec.backoff_limit = Some(0);
     spec.active_deadline_seconds = Some(SECONDS_MAX);
     spec.ttl_seconds_after_finished = Some(RETRY_S);
+    // The archiver may have no pod yet, and could take the volume to another node first.
+    if archiver.holds_volume {
+        volume::share(&mut spec, store.target);
+    }
     let namespace = schedule.namespace().unwrap_or_default();
     volume::join_archiver(&apis.context.client, &namespace, store.target, &mut spec).await?;
     let mut metadata = owned_by(schedule, name);

@@ -191,7 +191,7 @@ impl Pass<'_> {
         self.health.fail("CronJobFails", apply(apis, object, desired, saves.as_ref()).await?);
         self.health.warn(unrecorded);
         self.health.warn(failed_save(&backups));
-        self.check_target(cluster, &backups).await?;
+        self.check_target(cluster, &backups, &archiver).await?;
         self.health.warn(verification::failure_of_backups(&backups).or(unverified));
         let newest = complete(&backups).next();
         let checks = verification::of_backup(object, cluster, newest, &archiver, apis).await?;
@@ -263,11 +263,12 @@ impl Pass<'_> {
         &mut self,
         cluster: &QuorateCluster,
         backups: &[ExtendedBackup],
+        archiver: &Archiver,
     ) -> kube::Result<()> {
         if self.object.spec.suspend {
             return Ok(());
         }
-        let check = check::keep(self.object, cluster, backups, self.apis).await?;
+        let check = check::keep(self.object, cluster, backups, archiver, self.apis).await?;
         let problem = check.problem.as_ref().map(|it| format!("the target cannot be used: {it}"));
         self.health.fail("TargetFails", problem);
         if !check.passed {

@@ -228,6 +228,8 @@ async fn archiver_leaves_a_dead_node_unless_bound() {
     site.change(SCHEDULES, json!({"target": {"s3": null, "volumeClaim": {"name": "disk"}}})).await;
     assert_eq!(patience(), [99]);
     assert_eq!(site.archiver()["strategy"], json!({"type": "Recreate"}));
+    let check = &site.kube.list("jobs")[0]["spec"]["template"]["spec"];
+    assert!(check["affinity"]["podAffinity"].is_object(), "the check shares the archiver's node");
 }
 
 #[tokio::test]
