@@ -81,6 +81,15 @@ fn each_way_to_save_encrypts_and_restores() -> Outcome {
 }
 
 #[test]
+fn plain_job_refuses_a_stray_key() -> Outcome {
+    let mut status = command(&std::env::temp_dir(), "snapshot status absent.db", Some(KEY));
+    status.env("SNAPSHOT_REFUSES_KEY", "true");
+    let refusal = run(status, 1)?;
+    ensure!(refusal.contains("encryption.secretRef"), "{refusal}");
+    Ok(())
+}
+
+#[test]
 fn etcdutl_commands_decrypt() -> Outcome {
     let (server, endpoints) = server_with_value()?;
     let directory = server.folder();

@@ -15,6 +15,8 @@ use crate::backup::encryption::Keyring;
 /// `--key-file` is the TLS key of a member, which a restore takes too.
 const FILE_FLAG: &str = "backup-key-file";
 const VARIABLE: &str = "QUORATE_BACKUP_KEY";
+/// The operator sets this variable to `true` for a plain backup, whose environment is the Secret of its target.
+const REFUSES_KEY: &str = "SNAPSHOT_REFUSES_KEY";
 /// Enough for 500 post-quantum keys with their comments.
 const FILE_BYTES_MAX: u64 = 1 << 20;
 
@@ -42,6 +44,10 @@ pub(in crate::cli) fn given(args: &ArgMatches) -> Result<Keyring, SnapshotError>
 /// Returns an empty keyring only if the variable is not set. An empty Secret must not lead to a plain backup.
 pub(super) fn of_variable() -> Result<Keyring, SnapshotError> {
     let Some(text) = std::env::var_os(VARIABLE) else { return Ok(Keyring::default()) };
+    if std::env::var_os(REFUSES_KEY).is_some_and(|value| value == "true") {
+        let reason = "this backup is plain; move the key to a Secret of its own, and name that in encryption.secretRef";
+        return Err(unusable(VARIABLE, reason.to_owned()));
+    }
     if text.is_empty() {
         let reason = "it is set but empty; set it to a secret age key, or unset it";
         return Err(unusable(VARIABLE, reason.to_owned()));
