@@ -74,8 +74,8 @@ impl<'a> Store<'a> {
         Self { target, encryption: None }
     }
 
-    /// Returns whether a snapshot passes through a temporary file on its way to or from this store.
-    pub(crate) fn needs_scratch(self) -> bool {
-        self.target.volume_claim.is_none() || self.encryption.is_some()
+    /// Returns the temporary files of a snapshot on its way to or from this store. A bucket and a key each need one.
+    pub(crate) fn staged_copies(self) -> u64 {
+        u64::from(self.target.volume_claim.is_none()) + u64::from(self.encryption.is_some())
     }
 }

@@ -229,7 +229,8 @@ fn deployment(
     let mut args = vec!["follow".to_owned(), location(schedule)];
     let interval = schedule.spec.continuous.as_ref().and_then(|it| it.interval.as_ref());
     args.extend(interval.map(|interval| format!("--interval={interval}")));
-    let mut job = job::following(cluster, schedule.store(), args, scratch_mib(cluster, found));
+    let mut job =
+        job::following(cluster, schedule.store(), args, scratch_mib(schedule, cluster, found));
     job::args_of(&mut job).insert(3, format!("--listen=$({ADDRESS}):{ARCHIVER_PORT}"));
     if holds_volume {
         volume::share(&mut job, target);
@@ -343,9 +344,14 @@ fn needs_read_only_root(schedule: &ExtendedSchedule, found: Option<&Deployment>)
 }
 
 /// Returns the space for staging a base. Each change restarts the archiver, so the space doubles and never shrinks.
-fn scratch_mib(cluster: &QuorateCluster, found: Option<&Deployment>) -> u64 {
+fn scratch_mib(
+    schedule: &ExtendedSchedule,
+    cluster: &QuorateCluster,
+    found: Option<&Deployment>,
+) -> u64 {
     let annotated = || pod_annotation(found?, SCRATCH)?.parse().ok();
-    settings::snapshot_mib(cluster).next_power_of_two().max(annotated().unwrap_or(0))
+    let needed_mib = schedule.store().staged_copies() * settings::snapshot_mib(cluster);
+    needed_mib.next_power_of_two().max(annotated().unwrap_or(0))
 }
 
 /// Asks the archiver for its status, or finds out why it does not answer.

@@ -131,7 +131,7 @@ pub(super) fn following(
 ) -> JobSpec {
     let (name, tls) = (cluster.name_any(), tls_endpoint(cluster));
     args.push(format!("--endpoints={}", tls.cloned().unwrap_or_else(|| plain_endpoint(&name))));
-    let scratch_mib = store.needs_scratch().then_some(scratch_mib);
+    let scratch_mib = (store.staged_copies() > 0).then_some(scratch_mib);
     let mut settings = settings::of_job(cluster, scratch_mib);
     if let Some(mib) = scratch_mib.filter(|_| settings != settings::of_job(cluster, None)) {
         settings.pod_template.annotations.insert(SCRATCH.to_owned(), mib.to_string());
@@ -229,8 +229,8 @@ pub(crate) fn running(
     args: Vec<String>,
     snapshots: u64,
 ) -> JobSpec {
-    let stages = store.needs_scratch() && snapshots > 0;
-    let scratch_mib = stages.then(|| snapshots * settings::snapshot_mib(cluster));
+    let copies = snapshots * store.staged_copies();
+    let scratch_mib = (copies > 0).then(|| copies * settings::snapshot_mib(cluster));
     build(settings::of_job(cluster, scratch_mib), store, args)
 }
 
@@ -245,9 +245,12 @@ pub(crate) fn restoring(
 ) -> JobSpec {
     let [claim_mib, quota_mib] =
         [&cluster.spec.storage.size, &cluster.spec.config.quota_bytes].map(settings::mib);
-    let (downloads, is_ample) = (store.needs_scratch(), claim_mib >= 3 * quota_mib);
-    let mut settings =
-        settings::of_restore(cluster, (downloads && !is_ample).then_some(claim_mib.min(quota_mib)));
+    let copies = store.staged_copies();
+    let (downloads, is_ample) = (copies > 0, claim_mib >= (2 + copies) * quota_mib);
+    let mut settings = settings::of_restore(
+        cluster,
+        (downloads && !is_ample).then_some(copies * claim_mib.min(quota_mib)),
+    );
     if downloads && is_ample && !settings::has_scratch_volume(&settings.pod_template) {
         settings.pod_template.env.insert(0, pods::variable("TMPDIR", volume));
     }

@@ -342,6 +342,7 @@ async fn each_backup_keeps_its_key_and_archive() {
     assert_ne!(plain, encrypted);
     for pod in [site.cron_pod("nightly"), site.archiver()["template"].clone()] {
         assert!(has_arg(&pod, "--encrypt") && key_secret(&pod) == "age", "{pod}");
+        assert_eq!(container(&pod)["resources"]["requests"]["ephemeral-storage"], "128Mi");
     }
     // This Job gets its record after the schedule has lost its key.
     site.start("nightly", "secret");
