@@ -265,6 +265,9 @@ class ContinuousScenarios:
                 for number in (2, 3):
                     start(name, f"{name}-{number}")
                     complete(f"{name}-{number}")
+                    # Retention spares the newest verified backup.
+                    until(60, "it is due for verification", lambda new=f'"{name}-{number}"': new in json.dumps(get("cronjob", f"{name}-verify")))
+                    start(f"{name}-verify", f"{name}-verify-{number}")
                     until(120, "retention runs", lambda old=f"{name}-{number - 1} ": old not in kubectl("get", "qb"))
                 check(not chunk.exists(), "the former archive has not shrunk")
                 (snapshot,) = volumes.directory(name).glob("*.db")
