@@ -228,6 +228,8 @@ async fn archiver_leaves_a_dead_node_unless_bound() {
     site.change(SCHEDULES, json!({"target": {"s3": null, "volumeClaim": {"name": "disk"}}})).await;
     assert_eq!(patience(), [99]);
     assert_eq!(site.archiver()["strategy"], json!({"type": "Recreate"}));
+    let check = &site.kube.list("jobs")[0]["spec"]["template"]["spec"];
+    assert!(check["affinity"]["podAffinity"].is_object(), "the check shares the archiver's node");
 }
 
 #[tokio::test]
@@ -340,6 +342,7 @@ async fn each_backup_keeps_its_key_and_archive() {
     assert_ne!(plain, encrypted);
     for pod in [site.cron_pod("nightly"), site.archiver()["template"].clone()] {
         assert!(has_arg(&pod, "--encrypt") && key_secret(&pod) == "age", "{pod}");
+        assert_eq!(container(&pod)["resources"]["requests"]["ephemeral-storage"], "128Mi");
     }
     // This Job gets its record after the schedule has lost its key.
     site.start("nightly", "secret");
