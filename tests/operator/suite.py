@@ -14,6 +14,7 @@ Use a disposable Kubernetes cluster. The suite changes more than its namespace q
 - With --lab it also stops nodes and the API server, deletes a Node, changes firewall rules of a node, and creates
   PersistentVolumes and the namespaces quorate-tests-copy and quorate-tests-rewind.
 
+The scenarios of the plugin need `kubectl-quorate` on the PATH, and `plugin_import` needs `etcd` in the image.
 Needs `kubectl`, `helm`, `openssl`, and Prometheus 3 for `scrape`. The nodes must have the image, made by `operator/build-image ... --add LOAD`, where LOAD is
 the example `load` of the operator's crate. Its tag should start with a version. `.ci/operator` does all this in the lab.
 
@@ -53,10 +54,11 @@ from kube import (  # noqa: E402
     inside, kubectl, patch, pods, ready, reported, rolled, run, uids, until,
 )
 from platforms import PlatformScenarios  # noqa: E402
+from plugin import PluginScenarios  # noqa: E402
 from security import SecurityScenarios  # noqa: E402
 
 
-class Suite(BackupScenarios, ContinuousScenarios, GitOpsScenarios, PlatformScenarios, SecurityScenarios):
+class Suite(BackupScenarios, ContinuousScenarios, GitOpsScenarios, PlatformScenarios, PluginScenarios, SecurityScenarios):
     def __init__(self, args):
         self.image, self.lab, self.s3, self.values = args.image, args.lab, args.s3, args.values
         self.old_image, self.last_image = args.old_image, args.last_image
@@ -627,6 +629,7 @@ GROUPS = [
         "schedule", "scale", "repair", "roll", "broken_image", "backup", "lose_quorum", "hibernate", "adopt", "pause",
         "fill", "refuse", "copy", "mistyped_tag", "two_members", "unreadable_data",
         "loud", "sidecar", "fitted", "grow", "budget", "templated", "scrape", "rewind",
+        "plugin", "plugin_restore", "plugin_import",
     ],
     # These end the operator or nodes, so nothing else runs meanwhile.
     ["upgrade_operator"], ["kill_operator"], ["drain"], ["cut_followers"], ["lose_node"], ["delete_node"],
@@ -634,6 +637,7 @@ GROUPS = [
 ]
 SCENARIOS = [name for group in GROUPS for name in group]
 NEED_LAB = [
+    "plugin_restore", "plugin_import",
     "copy", "unreadable_data", "cut_followers", "lose_node", "delete_node", "lose_power", "grow", "static_volume", "away",
     "scrape", "rewind",
 ]

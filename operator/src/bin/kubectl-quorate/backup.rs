@@ -1,0 +1,117 @@
+//! `backup`: creates a `QuorateBackup` with the target of a schedule, and waits for its result.
+
+use k8s_openapi::jiff::Timestamp;
+use serde_json::{Value, json};
+
+use crate::kubectl::{API_VERSION, BACKUPS, CLUSTERS, Kubectl, SCHEDULES};
+use crate::text::{ValueExt as _, progress, say};
+use crate::wait::{self, BRIEF, OPERATOR, Poll};
+use crate::{Named, Result, cluster, fail, parse_name};
+
+#[derive(clap::Args)]
+pub(crate) struct Options {
+    #[command(flatten)]
+    cluster: Named,
+    /// The schedule with the target, if the cluster has several.
+    #[arg(long, value_parser = parse_name)]
+    schedule: Option<String>,
+    /// Name of the QuorateBackup. Default: the cluster's name and the time.
+    #[arg(long, value_name = "NAME", value_parser = parse_name)]
+    backup_name: Option<String>,
+}
+
+pub(crate) fn run(kubectl: &Kubectl, options: &Options) -> Result<()> {
+    let cluster = kubectl.get(CLUSTERS, &options.cluster.name)?;
+    cluster::refuse_if(kubectl, &cluster, &["hibernated"])?;
+    let schedules = kubectl.list_of(SCHEDULES, cluster.name())?;
+    let schedule = choose(&schedules, options.schedule.as_deref(), "QuorateBackupSchedule")?;
+    let time = Timestamp::now().strftime("%Y%m%d-%H%M%S");
+    let name = options.backup_name.clone().unwrap_or_else(|| format!("{}-{time}", cluster.name()));
+    kubectl.create(&manifest(&name, schedule))?;
+    progress(&format!("created the backup {name} with the target of {}", schedule.name()));
+    let backup = wait::until(kubectl, || {
+        let backup = kubectl.get(BACKUPS, &name)?;
+        let pods = kubectl.list("pods", &format!("batch.kubernetes.io/job-name={name}"));
+        // Pods only add detail, so the caller needs no right to list them.
+        saving(backup, &pods.unwrap_or_default())
+    })
+    .or_else(|error| fail(format!("the backup {name} is not complete: {error}")))?;
+    say(&format!(
+        "The backup {name} has revision {} ({}) in {}",
+        backup.number("/status/revision"),
+        backup.text("/status/size"),
+        backup.text("/status/location"),
+    ));
+    Ok(())
+}
+
+/// Returns the named schedule, or the only one. `what` describes the schedules in errors.
+pub(crate) fn choose<'a>(
+    schedules: &'a [Value],
+    name: Option<&str>,
+    what: &str,
+) -> Result<&'a Value> {
+    let names = schedules.iter().map(Value::name).collect::<Vec<_>>().join(", ");
+    match (schedules, name) {
+        ([], _) => fail(format!("the cluster has no {what}; see docs/kubernetes/backups.md")),
+        ([only], None) => Ok(only),
+        _ => match schedules.iter().find(|schedule| Some(schedule.name()) == name) {
+            Some(schedule) => Ok(schedule),
+            None => fail(format!("choose the cluster's {what} with --schedule, from: {names}")),
+        },
+    }
+}
+
+/// The backup lacks the schedule's label, so retention never deletes it.
+fn manifest(name: &str, schedule: &Value) -> Value {
+    let mut spec = schedule["spec"].as_object().cloned().unwrap_or_default();
+    spec.retain(|field, _| ["clusterRef", "target", "encryption"].contains(&field.as_str()));
+    json!({"apiVersion": API_VERSION, "kind": "QuorateBackup", "metadata": {"name": name}, "spec": spec})
+}
+
+fn saving(backup: Value, pods: &[Value]) -> Result<Poll<Value>> {
+    let problem = backup.text("/status/message").to_owned();
+    if backup.is("Complete") {
+        return Ok(Poll::Done(backup));
+    } else if backup.is("Failed") {
+        return fail(problem);
+    } else if backup.text("/status/phase").is_empty() {
+        return Ok(cluster::silent_operator());
+    }
+    let has_running_pod = pods.iter().any(|pod| pod.text("/status/phase") == "Running");
+    Ok(match pods.iter().find_map(cluster::obstacle) {
+        Some((text, patience)) => Poll::Blocked(text, patience),
+        None if problem.is_empty() => Poll::Working("saving the snapshot".to_owned()),
+        None if has_running_pod => Poll::Working(format!("trying again after: {problem}")),
+        None if pods.is_empty() => Poll::Blocked(problem, BRIEF),
+        // The Job pauses between its attempts.
+        None => Poll::Blocked(problem, OPERATOR),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn backup_copies_target_and_encryption() {
+        let copied = json!({
+            "clusterRef": {"name": "demo"},
+            "target": {"s3": {"bucket": "$(b) \"\n"}},
+            "encryption": {"secretRef": {"name": "age", "key": "k"}},
+        });
+        let mut schedule = json!({"metadata": {"labels": {"a": "b"}}, "spec": copied});
+        schedule["spec"]["retention"] = json!({"keepLast": 1});
+        let backup = manifest("now", &schedule);
+        assert_eq!((&backup["spec"], &backup["metadata"]), (&copied, &json!({"name": "now"})));
+    }
+
+    #[test]
+    fn several_schedules_need_a_choice() {
+        let schedules = ["a", "b"].map(|name| json!({"metadata": {"name": name}}));
+        let chosen = |count, name| choose(&schedules[..count], name, "schedule").map(Value::name);
+        assert_eq!((chosen(1, None).unwrap(), chosen(2, Some("b")).unwrap()), ("a", "b"));
+        assert!(chosen(2, None).unwrap_err().to_string().ends_with("--schedule, from: a, b"));
+        assert!(chosen(1, Some("b")).is_err() && chosen(0, None).is_err());
+    }
+}

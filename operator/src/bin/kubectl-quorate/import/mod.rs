@@ -1,0 +1,412 @@
+//! `import`: creates a cluster from a snapshot of a running etcd, and proves that both are equal.
+//!
+//! 1. The cluster is created paused, as a placeholder. The operator only chooses its image.
+//! 2. Pods with that image ask the source, and save its snapshot to a PVC.
+//! 3. One patch records the snapshot in an annotation and ends the pause. The operator restores without a bump.
+//! 4. The command compares both clusters, and deletes the PVC with the snapshot.
+//!
+//! A repeated command continues at step 3 if the annotation has a snapshot. Otherwise it replaces the placeholder.
+//! It never deletes a cluster that has started, or a member's PVC.
+
+mod source;
+mod spec;
+
+use std::path::PathBuf;
+
+use k8s_openapi::jiff::Timestamp;
+use quorate_operator::api::IMAGE;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+use self::source::{Current, Hash, Source};
+use crate::kubectl::{self, API_VERSION, CLUSTERS, Kubectl};
+use crate::text::{ValueExt as _, progress, say, size};
+use crate::wait::{self, LONG, Poll};
+use crate::{Named, Result, cluster, fail, members, parse_name};
+
+const IMPORT: &str = "quorate.io/import";
+/// The value of [`IMPORT`] on a placeholder.
+const PREPARING: &str = "preparing";
+const SNAPSHOT: &str = "etcd";
+const CLAIM: &str = "/spec/bootstrap/fromBackup/snapshot/target/volumeClaim/name";
+const CLAIMS: &str = "persistentvolumeclaims";
+
+#[derive(clap::Args)]
+pub(crate) struct Options {
+    #[command(flatten)]
+    cluster: Named,
+    /// Client URLs of the etcd, as a pod in this namespace reaches them, separated by commas.
+    #[arg(long, value_name = "ENDPOINTS", value_parser = parse_endpoints)]
+    from: String,
+    /// The Secret with the password of the source's root.
+    #[arg(long, value_name = "NAME", value_parser = parse_name)]
+    password_secret: Option<String>,
+    /// The key in that Secret. Default: password, or etcd-root-password.
+    #[arg(long, value_name = "KEY", requires = "password_secret")]
+    password_key: Option<String>,
+    /// The Secret with the source's ca.crt, and with tls.crt and tls.key if it needs a client certificate.
+    #[arg(long, value_name = "NAME", value_parser = parse_name)]
+    tls_secret: Option<String>,
+    /// A QuorateCluster with the settings of the new cluster. Default: three members with 8Gi each.
+    #[arg(short, long, value_name = "FILE")]
+    filename: Option<PathBuf>,
+}
+
+fn parse_endpoints(text: &str) -> std::result::Result<String, &'static str> {
+    let endpoints: Vec<&str> = text.split(',').map(str::trim).collect();
+    match endpoints.iter().all(|it| !it.is_empty() && !it.contains(['@', ' '])) {
+        true => Ok(endpoints.join(",")),
+        false => Err("expected URLs like https://etcd:2379, without a user or a password"),
+    }
+}
+
+/// The source at the time of its snapshot. The annotation [`IMPORT`] holds this as JSON.
+#[derive(Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Record {
+    cluster_id: u64,
+    revision: i64,
+    auth_revision: Option<i64>,
+    /// These stay comparable if the source compacts during the import.
+    hashes: Vec<Hash>,
+    /// The new cluster compacts too, so only the first comparison can rely on its hash.
+    is_verified: bool,
+}
+
+pub(crate) fn run(kubectl: &Kubectl, options: &Options) -> Result<()> {
+    let name = &options.cluster.name;
+    let manifest = match &options.filename {
+        Some(path) => match std::fs::read_to_string(path) {
+            Ok(text) => spec::parse_manifest(&text, name)?,
+            Err(error) => return fail(format!("cannot read {}: {error}", path.display())),
+        },
+        None => json!({}),
+    };
+    let source = Source::new(kubectl, options)?;
+    let existing = kubectl.find(CLUSTERS, name)?;
+    let recorded =
+        existing.as_ref().and_then(|it| serde_json::from_str(it.annotation(IMPORT)?).ok());
+    let (cluster, record) = match (existing, recorded) {
+        (Some(cluster), Some(record)) => {
+            progress(&format!(
+                "{name} has its snapshot from an earlier import, and keeps its data and settings"
+            ));
+            (cluster, record)
+        }
+        (existing, _) => {
+            if let Some(cluster) = existing {
+                delete_placeholder(kubectl, &cluster)?;
+            }
+            let placeholder = create_placeholder(kubectl, name, &manifest)?;
+            start(kubectl, &source, &placeholder, &manifest["spec"]).inspect_err(|_| {
+                if let Err(error) = delete_placeholder(kubectl, &placeholder) {
+                    progress(&format!(
+                        "warning: the cluster {name} stays; repeat the import: {error}"
+                    ));
+                }
+            })?
+        }
+    };
+    finish(kubectl, &source, &cluster, record)
+}
+
+fn owned_by(cluster: &Value) -> Value {
+    let owner = json!({"apiVersion": API_VERSION, "kind": "QuorateCluster", "name": cluster.name(), "uid": cluster.uid()});
+    json!({"ownerReferences": [owner]})
+}
+
+fn create_placeholder(kubectl: &Kubectl, name: &str, manifest: &Value) -> Result<Value> {
+    // The source itself may have these names.
+    let claim = format!("data-{name}-0");
+    for (kind, taken) in [("statefulsets.apps", name), ("services", name), (CLAIMS, &claim)] {
+        if kubectl.find(kind, taken)?.is_some() {
+            return fail(format!(
+                "the new cluster needs the name of {kind}/{taken}; choose another name"
+            ));
+        }
+    }
+    let mut cluster = manifest.clone();
+    cluster["apiVersion"] = json!(API_VERSION);
+    cluster["kind"] = json!("QuorateCluster");
+    cluster["metadata"]["name"] = json!(name);
+    cluster["metadata"]["annotations"][IMPORT] = json!(PREPARING);
+    let spec = &mut cluster["spec"];
+    if spec["storage"]["size"].is_null() {
+        spec["storage"]["size"] = json!(spec::SIZE_DEFAULT);
+    }
+    // Each attempt has its own PVC, so the snapshot of an earlier attempt is never restored.
+    let claim = format!("{name}-import-{:x}", Timestamp::now().as_millisecond());
+    let snapshot = json!({"name": SNAPSHOT, "target": {"volumeClaim": {"name": claim}}});
+    spec["bootstrap"] = json!({"fromBackup": {"snapshot": snapshot, "keepRevision": true}});
+    spec["paused"] = json!(true);
+    let created = kubectl.create(&cluster)?;
+    progress(&format!("created the cluster {name}, paused until its snapshot exists"));
+    Ok(created)
+}
+
+/// Deletes a cluster only if an import has created it, and it has never had data.
+fn delete_placeholder(kubectl: &Kubectl, cluster: &Value) -> Result<()> {
+    let (name, namespace) = (cluster.name(), cluster.text("/metadata/namespace"));
+    wait::until(kubectl, || {
+        let found = kubectl.find(CLUSTERS, name)?.filter(|it| it.uid() == cluster.uid());
+        let Some(found) = found else { return Ok(Poll::Done(())) };
+        let is_placeholder = found.annotation(IMPORT) == Some(PREPARING)
+            && found.is_set("/spec/paused")
+            && found.text("/status/clusterID").is_empty();
+        if !is_placeholder || !kubectl.list(CLAIMS, &cluster::selector(name))?.is_empty() {
+            return fail(format!(
+                "the cluster {name} exists, and an import creates a new one; choose another name"
+            ));
+        }
+        if found.at("/metadata/deletionTimestamp").is_null() {
+            // With these conditions, the cluster is still the placeholder that was just read.
+            let version = found.text("/metadata/resourceVersion");
+            let conditions = json!({"uid": found.uid(), "resourceVersion": version});
+            let options = json!({"preconditions": conditions, "propagationPolicy": "Foreground"});
+            let url =
+                format!("--raw=/apis/{API_VERSION}/namespaces/{namespace}/quorateclusters/{name}");
+            let args = ["delete", &url, "--filename=-", "--interactive=false"];
+            kubectl.run_with(&args, options.to_string().into_bytes())?;
+        }
+        Ok(Poll::Blocked(format!("deleting the empty cluster {name}"), LONG))
+    })
+}
+
+/// Saves the snapshot, and lets the operator restore it. `chosen` is the spec from the user's file.
+fn start(
+    kubectl: &Kubectl,
+    source: &Source,
+    placeholder: &Value,
+    chosen: &Value,
+) -> Result<(Value, Record)> {
+    let cluster = wait::until(kubectl, || {
+        let cluster = cluster::refresh(kubectl, placeholder)?;
+        let ready = cluster.condition("Ready");
+        if ready["reason"] == "SpecRefused" {
+            return fail(ready.text("/message"));
+        }
+        Ok(if cluster.annotation(IMAGE).is_some() {
+            Poll::Done(cluster)
+        } else {
+            cluster::silent_operator()
+        })
+    })?;
+    let survey = source.survey(&cluster)?;
+    progress(&format!("the source has {}", size(survey.size_bytes)));
+    let secret = format!("{}-root-password", cluster.name());
+    let mut spec = spec::additions(chosen, &survey, source.password.as_ref().map(|_| &*secret))?;
+
+    // Save the snapshot.
+    let claim = cluster.text(CLAIM);
+    let mut metadata = owned_by(&cluster);
+    metadata["name"] = json!(claim);
+    let claim_spec = json!({
+        "accessModes": ["ReadWriteOnce"],
+        "storageClassName": cluster.at("/spec/storage/storageClassName"),
+        "resources": {"requests": {"storage": format!("{}Gi", spec::doubled_gib(&survey))}},
+    });
+    kubectl.create(&json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": metadata, "spec": claim_spec}))?;
+    let (revision, hashes) = source.save(&cluster, claim)?;
+    progress(&format!("saved revision {revision}"));
+
+    // Without a Secret, the operator would replace the password of `root` by an unknown one.
+    match &source.password {
+        Some(password) if spec.at("/auth/rootSecretRef").is_object() => {
+            copy_password(kubectl, &secret, &password.base64)?;
+        }
+        None if survey.has_auth && chosen.at("/auth/rootSecretRef").is_null() => {
+            progress(
+                "warning: root will log in by certificate only, until you set auth.rootSecretRef",
+            );
+        }
+        _ => {}
+    }
+
+    // End the pause.
+    if spec != json!({}) {
+        progress(&format!("adding to the spec: {spec}"));
+    }
+    spec["paused"] = json!(false);
+    let (cluster_id, auth_revision) = (survey.cluster_id, survey.auth_revision);
+    let record = Record { cluster_id, revision, auth_revision, hashes, is_verified: false };
+    let patch = json!({"metadata": annotations(&record), "spec": spec});
+    Ok((kubectl.patch_cluster(&cluster, patch)?, record))
+}
+
+fn annotations(record: &Record) -> Value {
+    json!({"annotations": {IMPORT: json!(record).to_string()}})
+}
+
+/// The source's Secret may have another key, and disappears with its Helm release.
+fn copy_password(kubectl: &Kubectl, name: &str, base64: &str) -> Result<()> {
+    match kubectl.find("secrets", name)? {
+        Some(secret) if secret.text("/data/password") == base64 => Ok(()),
+        Some(_) => fail(format!(
+            "the Secret {name} has another password; delete it, or set auth.rootSecretRef with --filename"
+        )),
+        None => {
+            let data = json!({"password": base64});
+            let secret = json!({"apiVersion": "v1", "kind": "Secret", "metadata": {"name": name}, "data": data});
+            kubectl.create(&secret).map(drop)
+        }
+    }
+}
+
+/// Waits for the cluster, and compares it with the source.
+fn finish(kubectl: &Kubectl, source: &Source, cluster: &Value, mut record: Record) -> Result<()> {
+    let (name, revision) = (cluster.name(), record.revision);
+    let selector = cluster::selector(name);
+    let start_over = format!(
+        "To start over, delete {name} and its data, and repeat the import:\n  {}\n  {}",
+        kubectl.shown(&format!("delete qc {name} --cascade=foreground")),
+        kubectl.shown(&format!("delete pvc -l {selector}")),
+    );
+    let own = wait::until(kubectl, || {
+        let pods = kubectl.list("pods", &selector)?;
+        let restorers =
+            kubectl.list("pods", &format!("batch.kubernetes.io/job-name={name}-restore"))?;
+        let cluster = cluster::refresh(kubectl, cluster)?;
+        Ok(
+            match (cluster::settling(&cluster, &pods), restorers.iter().find_map(cluster::obstacle))
+            {
+                (Poll::Done(()), _) if record.is_verified => Poll::Done(None),
+                (Poll::Done(()), _) => Poll::Done(Some(own_hash(kubectl, &cluster, revision)?)),
+                (_, Some((text, patience))) | (Poll::Blocked(text, patience), _) => {
+                    Poll::Blocked(text, patience)
+                }
+                (Poll::Working(text), _) => Poll::Working(text),
+            },
+        )
+    })
+    .or_else(|error| fail(format!("{error}\nRepeat this command to continue. {start_over}")))?;
+    let current = source
+        .current(cluster)
+        .or_else(|error| fail(format!("{name} runs, but is not compared yet: {error}")))?;
+    if current.cluster_id != record.cluster_id {
+        return fail(format!(
+            "{name} was imported from another etcd; check --from, or choose another name"
+        ));
+    }
+    compare(&record, &current, own).or_else(|error| fail(format!("{error}\n{start_over}")))?;
+
+    record.is_verified = true;
+    kubectl.patch_cluster(cluster, json!({"metadata": annotations(&record)}))?;
+    if kubectl
+        .find(CLAIMS, cluster.text(CLAIM))?
+        .is_some_and(|claim| claim.at("/metadata/ownerReferences/0/uid") == cluster.uid())
+    {
+        kubectl.delete(CLAIMS, cluster.text(CLAIM))?;
+    }
+    say(&match own {
+        Some(Hash { hash, .. }) => {
+            format!("{name} equals the source: revision {revision}, HashKV {hash}.")
+        }
+        None => format!(
+            "{name} was already imported and compared. The source is still at revision {revision}."
+        ),
+    });
+    let scheme = if cluster.text("/spec/tls/mode") == "Disabled" { "http" } else { "https" };
+    say(&format!(
+        "Point the clients to {scheme}://{name}.{}.svc:2379.",
+        cluster.text("/metadata/namespace")
+    ));
+    Ok(())
+}
+
+/// Hashes at the snapshot's revision, because leases may have expired in the new cluster since.
+fn own_hash(kubectl: &Kubectl, cluster: &Value, revision: i64) -> Result<Hash> {
+    let pod = members::member_pod(kubectl, cluster)?;
+    let command = format!(
+        "exec {pod} {} -- quorate ctl {} --rev={revision}",
+        members::CONTAINER,
+        source::HASH
+    );
+    let output = kubectl.run(&command.split(' ').collect::<Vec<_>>())?;
+    match source::hashes(&kubectl::parse(&output)?).first() {
+        Some(hash) => Ok(*hash),
+        None => fail(format!("{pod} printed no hash: {output}")),
+    }
+}
+
+/// `own` is the hash of the new cluster, unless an earlier command has compared it.
+fn compare(record: &Record, source: &Current, own: Option<Hash>) -> Result<()> {
+    let saved = record.revision;
+    let newest = source.hashes.iter().map(|hash| hash.revision).fold(source.revision, i64::max);
+    if newest != saved {
+        return fail(format!(
+            "THE SOURCE HAS CHANGED: it is at revision {newest}, but the import has revision {saved}, and lacks the later \
+             writes. Stop the clients that write, and let their leases expire."
+        ));
+    } else if source.auth_revision != record.auth_revision {
+        return fail(
+            "THE SOURCE HAS CHANGED: the import lacks its newest changes of users or roles.",
+        );
+    }
+    let Some(own) = own else { return Ok(()) };
+    // A hash covers the history since the last compaction.
+    let is_comparable =
+        |it: &&Hash| it.revision == saved && it.compact_revision == own.compact_revision;
+    let comparable: Vec<&Hash> =
+        source.hashes.iter().chain(&record.hashes).filter(is_comparable).collect();
+    match comparable.iter().find(|it| it.hash != own.hash) {
+        Some(other) => fail(format!(
+            "THE IMPORT DIFFERS: at revision {saved} its HashKV is {}, but the source's is {}. Check that all members of \
+             the source print the same `etcdctl endpoint hashkv`.",
+            own.hash, other.hash
+        )),
+        None if comparable.is_empty() => fail(
+            "the hashes cannot be compared, because one of the clusters has compacted meanwhile.",
+        ),
+        None => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const OWN: Hash = Hash { revision: 9, compact_revision: 2, hash: 7 };
+
+    fn compared(earlier: &[Hash], revision: i64, auth_revision: i64, hash: Hash) -> String {
+        let hashes = earlier.to_vec();
+        let record = Record {
+            cluster_id: 1,
+            revision: 9,
+            auth_revision: Some(4),
+            hashes,
+            is_verified: false,
+        };
+        let source = Current {
+            cluster_id: 1,
+            revision,
+            auth_revision: Some(auth_revision),
+            hashes: vec![hash],
+        };
+        compare(&record, &source, Some(OWN))
+            .err()
+            .map(|error| error.to_string())
+            .unwrap_or_default()
+    }
+
+    #[test]
+    fn every_change_of_the_source_fails() {
+        assert_eq!(compared(&[], 9, 4, OWN), "");
+        assert!(compared(&[OWN], 10, 4, OWN).contains("revision 10"));
+        assert!(compared(&[OWN], 9, 4, Hash { revision: 10, ..OWN }).contains("revision 10"));
+        assert!(compared(&[OWN], 9, 5, OWN).contains("users"));
+        assert!(compared(&[OWN], 9, 4, Hash { hash: 8, ..OWN }).contains("DIFFERS"));
+    }
+
+    #[test]
+    fn compacted_source_needs_an_earlier_hash() {
+        let compacted = Hash { compact_revision: 9, hash: 8, ..OWN };
+        assert_eq!(compared(&[OWN], 9, 4, compacted), "");
+        assert!(compared(&[], 9, 4, compacted).contains("cannot be compared"));
+    }
+
+    #[test]
+    fn endpoints_carry_no_password() {
+        assert!(parse_endpoints("https://root:secret@etcd:2379").is_err());
+        assert_eq!(parse_endpoints("a:2379, b:2379").unwrap(), "a:2379,b:2379");
+    }
+}

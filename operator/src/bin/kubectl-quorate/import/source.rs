@@ -1,0 +1,342 @@
+//! Reads the etcd that is imported, from short-lived pods with the image and the Job settings of the new cluster.
+//!
+//! Only `Status`, `AuthStatus`, `Range`, `HashKV` and `Snapshot` are requested, so the source never changes.
+//! The pods take the password and the certificates from their Secrets, so neither appears in a manifest or an argument.
+
+use quorate_operator::api::backup::{Target, VolumeClaim};
+use quorate_operator::api::cluster::QuorateCluster;
+use quorate_operator::backup::job;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+use super::{Options, SNAPSHOT, owned_by};
+use crate::kubectl::Kubectl;
+use crate::text::{ValueExt as _, progress};
+use crate::wait::{self, Poll};
+use crate::{Result, cluster, fail};
+
+const TLS_DIRECTORY: &str = "/etc/quorate/source";
+/// Each flag with the keys that may hold its file: that of a TLS Secret, and that of the Bitnami chart.
+const TLS_FILES: [(&str, [&str; 2]); 3] = [
+    ("cacert", ["ca.crt", "ca.pem"]),
+    ("cert", ["tls.crt", "cert.pem"]),
+    ("key", ["tls.key", "key.pem"]),
+];
+const PASSWORD_KEYS: [&str; 2] = ["password", "etcd-root-password"];
+/// `HashKV` reads all keys.
+pub(super) const HASH: &str = "endpoint hashkv --command-timeout=10m --write-out=json";
+const AUTH: &str = "auth status --command-timeout=15s --write-out=json";
+const STATUS: &str = "endpoint status --command-timeout=15s --write-out=json";
+/// The read is linearizable, so its header has the newest revision even from a lagging member.
+const REVISION: &str = "get quorate-import --keys-only --command-timeout=15s --write-out=json";
+
+/// The way to the source.
+pub(super) struct Source<'a> {
+    kubectl: &'a Kubectl,
+    /// The endpoints and the paths of the TLS files.
+    flags: Vec<String>,
+    tls_secret: Option<&'a str>,
+    pub(super) password: Option<Password>,
+}
+
+/// The password of `root`. This type lacks `Debug`.
+pub(super) struct Password {
+    secret: String,
+    key: String,
+    pub(super) base64: String,
+}
+
+/// The facts that shape the new cluster.
+#[derive(Default)]
+pub(super) struct Survey {
+    pub(super) cluster_id: u64,
+    pub(super) size_bytes: i64,
+    pub(super) has_tls: bool,
+    pub(super) has_client_cert: bool,
+    pub(super) has_auth: bool,
+    /// `None` for etcd 3.4, which lacks `AuthStatus`.
+    pub(super) auth_revision: Option<i64>,
+}
+
+/// One member's answer to `HashKV`.
+#[derive(Serialize, Deserialize, Clone, Copy, Debug, PartialEq)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct Hash {
+    pub(super) revision: i64,
+    pub(super) compact_revision: i64,
+    pub(super) hash: i64,
+}
+
+/// The source at the end of an import.
+pub(super) struct Current {
+    pub(super) cluster_id: u64,
+    pub(super) revision: i64,
+    pub(super) auth_revision: Option<i64>,
+    pub(super) hashes: Vec<Hash>,
+}
+
+impl<'a> Source<'a> {
+    /// Finds the keys of the Secrets, so that no pod waits for a missing one.
+    pub(super) fn new(kubectl: &'a Kubectl, options: &'a Options) -> Result<Self> {
+        let mut flags = vec![format!("--endpoints={}", options.from)];
+        if let Some(name) = &options.tls_secret {
+            let data = &kubectl.get("secrets", name)?["data"];
+            let found = TLS_FILES.iter().filter_map(|(flag, keys)| {
+                let key =
+                    keys.iter().find(|key| data[key].as_str().is_some_and(|it| !it.is_empty()))?;
+                Some(format!("--{flag}={TLS_DIRECTORY}/{key}"))
+            });
+            flags.extend(found);
+            if flags.len() == 1 {
+                return fail(format!(
+                    "the Secret {name} needs ca.crt, or tls.crt and tls.key, or all three"
+                ));
+            }
+        }
+        let password = options.password_secret.as_ref();
+        let password =
+            password.map(|name| Password::read(kubectl, name, options.password_key.as_deref()));
+        Ok(Self {
+            kubectl,
+            flags,
+            tls_secret: options.tls_secret.as_deref(),
+            password: password.transpose()?,
+        })
+    }
+
+    pub(super) fn survey(&self, cluster: &Value) -> Result<Survey> {
+        let [status, auth] =
+            self.ask(cluster, None, [ctl(STATUS), ctl(AUTH)], "asking the source")?;
+        let members: Vec<&Value> =
+            status.items("").iter().map(|member| &member["Status"]).collect();
+        let Some(first) =
+            members.first().filter(|first| members.iter().all(|it| id(it) == id(first)))
+        else {
+            return fail("the endpoints of --from must belong to one cluster");
+        };
+        let has_flag = |flag: &str| self.flags.iter().any(|it| it.starts_with(flag));
+        Ok(Survey {
+            cluster_id: id(first),
+            size_bytes: members.iter().map(|member| member.number("/dbSize")).max().unwrap_or(0),
+            has_tls: self.tls_secret.is_some() || self.flags[0].contains("https://"),
+            has_client_cert: has_flag("--cert="),
+            has_auth: if auth.is_null() {
+                self.password.is_some()
+            } else {
+                auth.is_set("/enabled")
+            },
+            auth_revision: auth["authRevision"].as_i64(),
+        })
+    }
+
+    /// Saves a snapshot to the PVC. Returns its revision, and the hashes from about the same time.
+    pub(super) fn save(&self, cluster: &Value, claim: &str) -> Result<(i64, Vec<Hash>)> {
+        let volume_claim = Some(VolumeClaim { name: claim.to_owned(), path: String::new() });
+        let target = Target { volume_claim, ..Target::default() };
+        let file = job::location(&target, SNAPSHOT);
+        let save = format!("snapshot save {file} --result=/dev/termination-log");
+        let [saved, hash] =
+            self.ask(cluster, Some(target), [save, ctl(HASH)], "saving a snapshot of the source")?;
+        Ok((saved.number("/revision"), hashes(&hash)))
+    }
+
+    pub(super) fn current(&self, cluster: &Value) -> Result<Current> {
+        let commands = [REVISION, AUTH, HASH].map(ctl);
+        let [read, auth, hash] = self.ask(cluster, None, commands, "comparing with the source")?;
+        Ok(Current {
+            cluster_id: id(&read),
+            revision: read.number("/header/revision"),
+            auth_revision: auth["authRevision"].as_i64(),
+            hashes: hashes(&hash),
+        })
+    }
+
+    /// Runs the commands side by side in one pod, because the image has no shell. Returns their JSON results.
+    fn ask<const N: usize>(
+        &self,
+        cluster: &Value,
+        target: Option<Target>,
+        commands: [String; N],
+        doing: &str,
+    ) -> Result<[Value; N]> {
+        let kubectl = self.kubectl;
+        let pod = kubectl.create(&self.pod(cluster, target, &commands)?)?;
+        let mut results = [const { None }; N];
+        let waited = wait::until(kubectl, || {
+            let pod = kubectl.get("pods", pod.name())?;
+            for (at, result) in results.iter_mut().enumerate().filter(|(_, it)| it.is_none()) {
+                *result = self.result(&pod, &container_name(at))?;
+            }
+            Ok(match cluster::obstacle(&pod) {
+                _ if results.iter().all(Option::is_some) => Poll::Done(()),
+                _ if pod.text("/status/phase") == "Failed" => {
+                    return fail(format!(
+                        "pod {} failed: {}",
+                        pod.name(),
+                        pod.text("/status/message")
+                    ));
+                }
+                Some((text, patience)) => Poll::Blocked(text, patience),
+                None => Poll::Working(doing.to_owned()),
+            })
+        });
+        if let Err(error) = kubectl.delete("pods", pod.name()) {
+            progress(&format!("warning: pod {} stays: {error}", pod.name()));
+        }
+        waited.map(|()| results.map(Option::unwrap_or_default))
+    }
+
+    /// Returns the result of a container that has exited. The result is null if the source lacks `AuthStatus`.
+    fn result(&self, pod: &Value, container: &str) -> Result<Option<Value>> {
+        let status =
+            pod.items("/status/containerStatuses").iter().find(|it| it["name"] == container);
+        let Some(end) = status.map(|it| it.at("/state/terminated")).filter(|it| it.is_object())
+        else {
+            return Ok(None);
+        };
+        let logs = self.kubectl.run(&["logs", pod.name(), "--container", container, "--tail=20"]);
+        if end["exitCode"] != 0 {
+            let logs = logs.unwrap_or_else(|_| end.text("/message").to_owned());
+            if logs.contains("unknown method AuthStatus") {
+                return Ok(Some(Value::Null));
+            }
+            let lines = logs.lines().filter(|line| serde_json::from_str::<Value>(line).is_err());
+            let cause = lines.chain([end.text("/reason")].into_iter().filter(|it| *it != "Error"));
+            return fail(format!(
+                "cannot read the source: {}\nCheck --from, --password-secret and --tls-secret, and the source's NetworkPolicy.",
+                cause.collect::<Vec<_>>().join("\n")
+            ));
+        }
+        let logs = logs?;
+        let mut lines = end.text("/message").lines().chain(logs.lines());
+        match lines.find_map(|line| serde_json::from_str(line).ok()) {
+            Some(result) => Ok(Some(result)),
+            None => fail(format!("pod {} printed no result: {logs}", pod.name())),
+        }
+    }
+
+    fn pod(&self, cluster: &Value, target: Option<Target>, commands: &[String]) -> Result<Value> {
+        let mut settings = cluster.clone();
+        settings["status"].take();
+        let settings: QuorateCluster = serde_json::from_value(settings).or_else(|error| {
+            fail(format!("cannot read the cluster {}: {error}", cluster.name()))
+        })?;
+        // A Job that saves makes its file readable for the restore Job.
+        let args = target.iter().map(|_| "save".to_owned()).collect();
+        let mut template =
+            job::spec(&settings, &target.unwrap_or_default(), args)["template"].take();
+        let mut container = template["spec"]["containers"][0].take();
+        if let Some(Password { secret, key, .. }) = &self.password {
+            let password = json!({"secretKeyRef": {"name": secret, "key": key}});
+            push(&mut container["env"], json!({"name": "ETCDCTL_USER", "value": "root"}));
+            push(&mut container["env"], json!({"name": "ETCDCTL_PASSWORD", "valueFrom": password}));
+        }
+        if let Some(secret) = self.tls_secret {
+            let mount =
+                json!({"name": "quorate-source", "mountPath": TLS_DIRECTORY, "readOnly": true});
+            push(&mut container["volumeMounts"], mount);
+            let volume = json!({"name": "quorate-source", "secret": {"secretName": secret}});
+            push(&mut template["spec"]["volumes"], volume);
+        }
+        let containers = commands.iter().enumerate().map(|(at, command)| {
+            // The kubelet would replace `$(ETCDCTL_PASSWORD)` in an argument, but reads `$$` as `$`.
+            let flags = self.flags.iter().map(|flag| flag.replace('$', "$$"));
+            let mut container = container.clone();
+            container["name"] = json!(container_name(at));
+            container["args"] = command.split(' ').map(str::to_owned).chain(flags).collect();
+            container
+        });
+        template["spec"]["containers"] = containers.collect();
+        let mut metadata = owned_by(cluster);
+        metadata["generateName"] = json!(format!("{}-import-", cluster.name()));
+        for field in ["labels", "annotations"] {
+            metadata[field] = template["metadata"][field].take();
+        }
+        Ok(
+            json!({"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": template["spec"]}),
+        )
+    }
+}
+
+impl Password {
+    fn read(kubectl: &Kubectl, name: &str, key: Option<&str>) -> Result<Self> {
+        let data = &kubectl.get("secrets", name)?["data"];
+        let keys = key.map_or(PASSWORD_KEYS.to_vec(), |key| vec![key]);
+        match keys.iter().find_map(|key| Some((*key, data[key].as_str()?))) {
+            Some((key, base64)) if !base64.is_empty() => {
+                Ok(Self { secret: name.to_owned(), key: key.to_owned(), base64: base64.to_owned() })
+            }
+            _ => fail(format!(
+                "the Secret {name} has no password in {}; name its key with --password-key",
+                keys.join(" or ")
+            )),
+        }
+    }
+}
+
+fn ctl(command: &str) -> String {
+    format!("ctl {command}")
+}
+
+fn container_name(at: usize) -> String {
+    format!("import-{at}")
+}
+
+fn id(reply: &Value) -> u64 {
+    reply.at("/header/cluster_id").as_u64().unwrap_or_default()
+}
+
+fn push(list: &mut Value, item: Value) {
+    *list = list.items("").iter().cloned().chain([item]).collect();
+}
+
+/// Reads the output of [`HASH`].
+pub(super) fn hashes(output: &Value) -> Vec<Hash> {
+    let read = |member: &Value| Hash {
+        // Before version 3.6, etcd names only its current revision.
+        revision: match member.number("/HashKV/hash_revision") {
+            0 => member.number("/HashKV/header/revision"),
+            revision => revision,
+        },
+        // Both -1 and 0 stand for no compaction.
+        compact_revision: member.number("/HashKV/compact_revision").max(0),
+        hash: member.number("/HashKV/hash"),
+    };
+    output.items("").iter().map(read).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+
+    #[test]
+    fn pod_has_no_password_and_expands_nothing() {
+        let password = Password { secret: "s".into(), key: "k".into(), base64: "hidden".into() };
+        let source = Source {
+            kubectl: &Kubectl::new(Default::default(), Duration::ZERO),
+            flags: vec!["--endpoints=$(ETCDCTL_PASSWORD) $$".to_owned()],
+            tls_secret: Some("tls"),
+            password: Some(password),
+        };
+        let cluster = json!({
+            "apiVersion": "quorate.io/v1alpha1",
+            "kind": "QuorateCluster",
+            "metadata": {"name": "demo", "uid": "u"},
+            "spec": {"storage": {"size": "1Gi"}, "image": {"repository": "r", "tag": "t"}},
+        });
+        let pod = source.pod(&cluster, None, &[ctl("a"), ctl("b")]).unwrap();
+        let container = pod.at("/spec/containers/1");
+        assert_eq!(container["args"], json!(["ctl", "b", "--endpoints=$$(ETCDCTL_PASSWORD) $$$$"]));
+        assert_eq!(container["image"], "r:t");
+        assert_eq!(
+            container.at("/env/1/valueFrom/secretKeyRef"),
+            &json!({"name": "s", "key": "k"})
+        );
+        assert!(
+            !pod.to_string().contains("hidden") && !pod.to_string().contains("claimName"),
+            "{pod}"
+        );
+    }
+}

@@ -1,0 +1,122 @@
+//! Derives the spec of an imported cluster from the user's settings and from the source. Pure.
+
+use serde_json::{Value, json};
+
+use super::source::Survey;
+use crate::text::ValueExt as _;
+use crate::{Result, fail};
+
+const GIB: u64 = 1 << 30;
+const QUOTA_GIB_DEFAULT: u64 = 2;
+/// A volume holds two state stores, the WAL and a reserve.
+const VOLUME_PER_QUOTA: u64 = 4;
+pub(super) const SIZE_DEFAULT: &str = "8Gi";
+
+/// Returns the spec of a manifest's only object, with its labels and annotations.
+pub(super) fn parse_manifest(text: &str, name: &str) -> Result<Value> {
+    let manifest: Value = serde_saphyr::from_str(text.trim_start_matches('\u{feff}'))
+        .or_else(|error| fail(format!("--filename needs one QuorateCluster: {error}")))?;
+    let is_map =
+        |pointer: &&str| manifest.at(pointer).is_object() || manifest.at(pointer).is_null();
+    let maps = ["/metadata", "/metadata/annotations", "/spec", "/spec/storage"];
+    if manifest.text("/kind") != "QuorateCluster" || !maps.iter().all(is_map) {
+        fail("--filename needs one QuorateCluster; see docs/kubernetes/api.md")
+    } else if !["", name].contains(&manifest.name()) {
+        fail(format!("--filename names the cluster {}, not {name}", manifest.name()))
+    } else if !manifest.at("/spec/bootstrap").is_null() {
+        fail("the import sets spec.bootstrap; remove that field from the file")
+    } else if manifest.is_set("/spec/paused") || manifest.is_set("/spec/hibernated") {
+        fail(
+            "the imported cluster must start; remove spec.paused and spec.hibernated from the file",
+        )
+    } else {
+        Ok(manifest)
+    }
+}
+
+/// Returns twice the source's size in whole GiB.
+pub(super) fn doubled_gib(source: &Survey) -> u64 {
+    (2 * source.size_bytes.unsigned_abs()).div_ceil(GIB).max(1)
+}
+
+/// Returns a patch with the settings that the source needs, where the user has chosen none.
+///
+/// `password_secret` is the Secret that keeps the password of `root`.
+pub(super) fn additions(
+    chosen: &Value,
+    source: &Survey,
+    password_secret: Option<&str>,
+) -> Result<Value> {
+    let lacks_auth = chosen.at("/auth/enabled") == false || chosen.at("/tls/mode") == "Disabled";
+    if source.has_auth && lacks_auth {
+        return fail(
+            "the source has auth on, so the cluster needs tls.mode and auth.enabled; correct the file",
+        );
+    }
+    let mut patch = json!({});
+    let mut default = |group: &str, field: &str, value: Value| {
+        if chosen[group][field].is_null() {
+            patch[group][field] = value;
+        }
+    };
+    if source.has_auth || source.has_tls {
+        default("tls", "mode", json!("Operator"));
+    }
+    // Clients that need no certificate now must still get in.
+    let has_passwords = source.has_auth && password_secret.is_some();
+    if has_passwords || source.has_tls && !source.has_client_cert {
+        default("tls", "clientAuth", json!("Optional"));
+    }
+    if source.has_auth {
+        default("auth", "enabled", json!(true));
+    }
+    if let Some(name) = password_secret.filter(|_| source.has_auth) {
+        default("auth", "rootSecretRef", json!({"name": name}));
+    }
+    let quota_gib = doubled_gib(source);
+    if quota_gib > QUOTA_GIB_DEFAULT {
+        default("config", "quotaBytes", json!(format!("{quota_gib}Gi")));
+        default("storage", "size", json!(format!("{}Gi", VOLUME_PER_QUOTA * quota_gib)));
+    }
+    Ok(patch)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn source_with_auth_keeps_its_logins() {
+        let source = Survey { has_auth: true, ..Survey::default() };
+        let expected = json!({
+            "tls": {"mode": "Operator", "clientAuth": "Optional"},
+            "auth": {"enabled": true, "rootSecretRef": {"name": "s"}},
+        });
+        assert_eq!(additions(&json!({}), &source, Some("s")).unwrap(), expected);
+        assert!(additions(&json!({"auth": {"enabled": false}}), &source, None).is_err());
+        assert_eq!(additions(&json!({}), &Survey::default(), Some("s")).unwrap(), json!({}));
+    }
+
+    #[test]
+    fn large_source_raises_only_unchosen_sizes() {
+        let source = Survey { size_bytes: 3 << 30, ..Survey::default() };
+        let patch = additions(&json!({"storage": {"size": "99Gi"}}), &source, None).unwrap();
+        assert_eq!(patch, json!({"config": {"quotaBytes": "6Gi"}}));
+    }
+
+    #[test]
+    fn unsuitable_manifest_is_refused() {
+        let parsed =
+            |rest: &str| parse_manifest(&format!("\u{feff}kind: QuorateCluster\r\n{rest}"), "demo");
+        assert!(parsed("spec: {replicas: 1}").is_ok());
+        for rest in [
+            "spec: 1",
+            "spec: {storage: []}",
+            "metadata: {name: other}",
+            "spec: {bootstrap: {}}",
+            "---\na: 1",
+        ] {
+            assert!(parsed(rest).is_err(), "{rest}");
+        }
+    }
+}

@@ -1,0 +1,153 @@
+//! Runs `kubectl` with the caller's flags. No shell is involved, and objects travel as JSON on standard input.
+
+use std::cell::Cell;
+use std::io::{self, Read, Write as _};
+use std::process::{Child, Command, Stdio};
+use std::sync::mpsc::{Receiver, channel};
+use std::time::{Duration, Instant};
+
+use serde_json::{Value, json};
+
+use crate::flags::Flags;
+use crate::text::ValueExt as _;
+use crate::{Error, Result, fail};
+
+pub(crate) const CLUSTERS: &str = "quorateclusters.quorate.io";
+pub(crate) const BACKUPS: &str = "quoratebackups.quorate.io";
+pub(crate) const SCHEDULES: &str = "quoratebackupschedules.quorate.io";
+pub(crate) const USERS: &str = "quorateusers.quorate.io";
+pub(crate) const API_VERSION: &str = "quorate.io/v1alpha1";
+/// A call may exceed the deadline by this time, so that a command can still clean up and name its last state.
+const GRACE: Duration = Duration::from_secs(5);
+
+pub(crate) struct Kubectl {
+    flags: Flags,
+    timeout: Duration,
+    started: Cell<Instant>,
+}
+
+impl Kubectl {
+    pub(crate) fn new(flags: Flags, timeout: Duration) -> Self {
+        Self { flags, timeout, started: Instant::now().into() }
+    }
+
+    /// Returns the rest of `--timeout`.
+    pub(crate) fn time_left(&self) -> Duration {
+        self.timeout.saturating_sub(self.started.get().elapsed())
+    }
+
+    /// Starts `--timeout` again, as after a prompt.
+    pub(crate) fn reset_timeout(&self) {
+        self.started.set(Instant::now());
+    }
+
+    /// Returns a command for the user to paste. The flags come last, because `kubectl` refuses them before a plugin.
+    pub(crate) fn shown(&self, args: &str) -> String {
+        format!("kubectl {args}{}", self.flags.shown)
+    }
+
+    pub(crate) fn command(&self) -> Command {
+        let mut command = Command::new("kubectl");
+        command.args(&self.flags.all);
+        command
+    }
+
+    /// Returns the standard output of a call.
+    pub(crate) fn run(&self, args: &[&str]) -> Result<String> {
+        self.run_with(args, Vec::new())
+    }
+
+    pub(crate) fn run_with(&self, args: &[&str], input: Vec<u8>) -> Result<String> {
+        let mut command = self.command();
+        command.args(args).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+        let mut child = command.spawn().map_err(|error| not_started(&error))?;
+        let mut stdin = child.stdin.take().expect("stdin is piped");
+        // If `kubectl` exits without reading, its own error explains more than the broken pipe.
+        std::thread::spawn(move || stdin.write_all(&input));
+        let stdout = collect(child.stdout.take().expect("stdout is piped"));
+        let stderr = collect(child.stderr.take().expect("stderr is piped"));
+        let output = stdout.recv_timeout(self.time_left() + GRACE);
+        let (Ok(output), Ok(errors)) = (output, stderr.recv_timeout(GRACE)) else {
+            return Err(abandon(child));
+        };
+        match child.wait().map_err(|error| not_started(&error))? {
+            status if status.success() => Ok(output),
+            status if errors.trim().is_empty() => Err(Error::Kubectl(format!("kubectl: {status}"))),
+            _ => Err(Error::Kubectl(errors.trim().trim_start_matches("error: ").to_owned())),
+        }
+    }
+
+    /// Returns an object, or `None` if it does not exist.
+    pub(crate) fn find(&self, kind: &str, name: &str) -> Result<Option<Value>> {
+        let output = self.run(&["get", kind, name, "--ignore-not-found", "--output=json"])?;
+        if output.trim().is_empty() { Ok(None) } else { parse(&output).map(Some) }
+    }
+
+    pub(crate) fn get(&self, kind: &str, name: &str) -> Result<Value> {
+        parse(&self.run(&["get", kind, name, "--output=json"])?)
+    }
+
+    /// Returns the objects with these labels. An empty selector matches all objects.
+    pub(crate) fn list(&self, kind: &str, selector: &str) -> Result<Vec<Value>> {
+        let output =
+            self.run(&["get", kind, &format!("--selector={selector}"), "--output=json"])?;
+        Ok(parse(&output)?.items("/items").to_vec())
+    }
+
+    /// Returns the backups, schedules or users of a cluster.
+    pub(crate) fn list_of(&self, kind: &str, cluster: &str) -> Result<Vec<Value>> {
+        let mut objects = self.list(kind, "")?;
+        objects.retain(|object| object.text("/spec/clusterRef/name") == cluster);
+        Ok(objects)
+    }
+
+    pub(crate) fn create(&self, object: &Value) -> Result<Value> {
+        let args = ["create", "--filename=-", "--output=json"];
+        parse(&self.run_with(&args, object.to_string().into_bytes())?)
+    }
+
+    /// Sends a merge patch. The API server refuses it if another cluster has taken the name.
+    pub(crate) fn patch_cluster(&self, cluster: &Value, mut patch: Value) -> Result<Value> {
+        patch["metadata"]["uid"] = json!(cluster.uid());
+        let patch = format!("--patch={patch}");
+        parse(&self.run(&[
+            "patch",
+            CLUSTERS,
+            cluster.name(),
+            "--type=merge",
+            &patch,
+            "--output=json",
+        ])?)
+    }
+
+    /// Starts the deletion of an object.
+    pub(crate) fn delete(&self, kind: &str, name: &str) -> Result<()> {
+        let options = ["--ignore-not-found", "--wait=false", "--interactive=false"];
+        self.run(&[&["delete", kind, name], &options[..]].concat()).map(drop)
+    }
+}
+
+pub(crate) fn parse(output: &str) -> Result<Value> {
+    serde_json::from_str(output).or_else(|error| fail(format!("kubectl printed no JSON: {error}")))
+}
+
+pub(crate) fn not_started(error: &io::Error) -> Error {
+    Error::Failed(format!("cannot run kubectl: {error}; it must be on the PATH"))
+}
+
+/// Reads a pipe to its end on a thread of its own, so that a full pipe never blocks the child.
+fn collect(mut pipe: impl Read + Send + 'static) -> Receiver<String> {
+    let (sender, receiver) = channel();
+    std::thread::spawn(move || {
+        let mut bytes = Vec::new();
+        pipe.read_to_end(&mut bytes).ok()?;
+        sender.send(String::from_utf8_lossy(&bytes).into_owned()).ok()
+    });
+    receiver
+}
+
+fn abandon(mut child: Child) -> Error {
+    // The child may have exited meanwhile.
+    let _ = child.kill().and_then(|()| child.wait());
+    Error::Failed("kubectl did not finish within --timeout; check the API server".to_owned())
+}

@@ -1,0 +1,156 @@
+//! `kubectl quorate`: the everyday tasks on a cluster, one command each.
+//!
+//! The plugin has no Kubernetes client. It runs `kubectl` with the caller's flags, so it has exactly the caller's
+//! configuration and rights. A command writes only ordinary objects and annotations, and then watches their status.
+//! Progress goes to standard error, and results go to standard output.
+
+mod backup;
+mod cluster;
+mod flags;
+mod import;
+mod kubectl;
+mod members;
+mod report;
+mod restore;
+mod status;
+mod text;
+mod wait;
+
+use std::ffi::OsString;
+use std::process::ExitCode;
+use std::time::Duration;
+
+use clap::{Parser, Subcommand};
+use k8s_openapi::jiff::SignedDuration;
+
+use self::kubectl::Kubectl;
+
+/// Operates Quorate clusters on Kubernetes.
+#[derive(Parser)]
+#[command(name = "kubectl-quorate", bin_name = "kubectl quorate", version)]
+#[command(
+    after_help = "Every command takes the flags of `kubectl options`, such as -n and --context."
+)]
+struct Args {
+    /// Time after which the command stops waiting. The operator continues its work.
+    #[arg(long, global = true, default_value = "30m", value_parser = parse_timeout)]
+    timeout: Duration,
+    #[command(subcommand)]
+    command: Command,
+}
+
+#[derive(Subcommand)]
+enum Command {
+    /// Shows members, space, certificates, users and backups.
+    Status(Named),
+    /// Restarts the members one at a time, and waits until all pods are new.
+    Restart(Named),
+    /// Saves a backup to the target of the cluster's schedule.
+    Backup(backup::Options),
+    /// Runs `quorate ctl` in a member's pod, as root.
+    Ctl {
+        #[command(flatten)]
+        cluster: Named,
+        /// The command and its flags, as for etcdctl.
+        #[arg(last = true, required = true)]
+        args: Vec<OsString>,
+    },
+    /// Restores a backup or a point in time under the same name.
+    Restore(restore::Options),
+    /// Creates a cluster from a running etcd, with its revisions, leases and users.
+    Import(import::Options),
+    /// Saves objects, Events, logs and metrics in one archive, without Secrets, keys or values.
+    Report(report::Options),
+}
+
+#[derive(clap::Args)]
+struct Named {
+    /// Name of the QuorateCluster.
+    #[arg(value_parser = parse_name)]
+    name: String,
+}
+
+#[derive(Debug, thiserror::Error)]
+enum Error {
+    /// The error output of `kubectl`.
+    #[error("{0}")]
+    Kubectl(String),
+    /// A cause and its remedy.
+    #[error("{0}")]
+    Failed(String),
+}
+
+type Result<T> = std::result::Result<T, Error>;
+
+fn fail<T>(message: impl Into<String>) -> Result<T> {
+    Err(Error::Failed(message.into()))
+}
+
+fn main() -> ExitCode {
+    match run() {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(error) => {
+            text::progress(&format!("error: {error}"));
+            ExitCode::FAILURE
+        }
+    }
+}
+
+fn run() -> Result<()> {
+    let (flags, own) = flags::split(std::env::args_os())?;
+    let Args { timeout, command } = Args::parse_from(own);
+    let kubectl = Kubectl::new(flags, timeout);
+    match command {
+        Command::Status(cluster) => status::run(&kubectl, &cluster.name),
+        Command::Restart(cluster) => members::restart(&kubectl, &cluster.name),
+        Command::Backup(options) => backup::run(&kubectl, &options),
+        Command::Ctl { cluster, args } => members::ctl(&kubectl, &cluster.name, &args),
+        Command::Restore(options) => restore::run(&kubectl, &options),
+        Command::Import(options) => import::run(&kubectl, &options),
+        Command::Report(options) => report::run(&kubectl, &options),
+    }
+}
+
+/// Accepts only names of objects, so that `kubectl` never reads a name as a flag, a selector or a path.
+fn parse_name(text: &str) -> std::result::Result<String, &'static str> {
+    let is_allowed = |byte: u8| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-' | b'.');
+    let is_name = !text.is_empty() && text.trim_matches(['-', '.']) == text;
+    match is_name && text.bytes().all(is_allowed) {
+        true => Ok(text.to_owned()),
+        false => Err("expected the name of an object: lowercase letters, digits, '-' and '.'"),
+    }
+}
+
+fn parse_timeout(text: &str) -> std::result::Result<Duration, &'static str> {
+    let allowed = SignedDuration::from_millis(1)..=SignedDuration::from_hours(24 * 365);
+    let timeout = text.parse().ok().filter(|timeout| allowed.contains(timeout));
+    timeout.map(SignedDuration::unsigned_abs).ok_or("expected a time like 90s, 10m or 2h")
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::CommandFactory as _;
+
+    use super::*;
+
+    #[test]
+    fn commands_are_consistent() {
+        Args::command().debug_assert();
+    }
+
+    #[test]
+    fn name_is_never_a_flag_or_selector() {
+        for text in ["", "--all", "a,b", "a/b", "a b", "A", "a=b", ".."] {
+            assert!(parse_name(text).is_err(), "{text}");
+        }
+        assert!(parse_name("demo-1.a").is_ok());
+    }
+
+    #[test]
+    fn timeout_needs_a_unit_and_is_bounded() {
+        assert_eq!(parse_timeout("1h30m"), Ok(Duration::from_secs(5400)));
+        for text in ["10", "0s", "-1s", "9999999999h"] {
+            assert!(parse_timeout(text).is_err(), "{text}");
+        }
+    }
+}

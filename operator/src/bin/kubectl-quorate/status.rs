@@ -1,0 +1,178 @@
+//! `status`: one screen about a cluster. It reads only `quorate.io` objects, so the role `view` suffices.
+
+use serde_json::Value;
+
+use crate::Result;
+use crate::kubectl::{BACKUPS, CLUSTERS, Kubectl, SCHEDULES, USERS};
+use crate::text::{ValueExt as _, say, size, table};
+
+/// More users than this would fill the screen.
+const NAMES_MAX: usize = 8;
+
+type Row = [String; 2];
+
+pub(crate) fn run(kubectl: &Kubectl, name: &str) -> Result<()> {
+    let cluster = kubectl.get(CLUSTERS, name)?;
+    let mut rows = overview(&cluster);
+    let mut add =
+        |title, kind, describe: fn(&[Value]) -> Vec<Row>| match kubectl.list_of(kind, name) {
+            Ok(objects) => rows.extend(describe(&objects)),
+            Err(error) => rows.push(row(title, format!("unknown: {error}"))),
+        };
+    add("Users", USERS, users);
+    add("Last backup", BACKUPS, last_backup);
+    add("Schedule", SCHEDULES, schedules);
+    say(&format!("{}\n\n{}", table(&rows), members(&cluster)));
+    Ok(())
+}
+
+fn row(title: &str, text: impl Into<String>) -> Row {
+    [format!("{title}:"), text.into()]
+}
+
+fn or<'a>(text: &'a str, default: &'a str) -> &'a str {
+    if text.is_empty() { default } else { text }
+}
+
+/// Prints a quantity, which may be a string or a number.
+fn plain(value: &Value) -> String {
+    match value {
+        Value::Null => "-".to_owned(),
+        Value::String(text) => text.clone(),
+        other => other.to_string(),
+    }
+}
+
+fn overview(cluster: &Value) -> Vec<Row> {
+    let status = &cluster["status"];
+    let name = format!("{}/{}", cluster.text("/metadata/namespace"), cluster.name());
+    let message =
+        or(cluster.condition("Ready").text("/message"), "the operator has not reported yet");
+    let mut state = format!("{}: {message}", or(status.text("/phase"), "Unknown"));
+    if status.number("/observedGeneration") != cluster.number("/metadata/generation") {
+        state += " (the operator has not seen the newest spec)";
+    }
+    let sizes = status.items("/members").iter().filter_map(|member| member["dbSize"].as_i64());
+    let space = format!(
+        "{} of a quota of {}, on volumes of {}",
+        sizes.max().map_or("an unknown part".to_owned(), size),
+        plain(cluster.at("/spec/config/quotaBytes")),
+        plain(cluster.at("/spec/storage/size")),
+    );
+    let security = &status["security"];
+    let mut certificates = match security.text("/notAfter") {
+        "" => "none".to_owned(),
+        time => format!("the first expires at {time}"),
+    };
+    if let Some(rotation) = security["rotation"].as_str() {
+        certificates += &format!("; CA rotation: {rotation}");
+    }
+    let auth = if security.is_set("/auth/enabled") { "on" } else { "off" };
+    let tls = or(security.text("/endpoint"), "off");
+    vec![
+        row("Cluster", format!("{name}, ID {}", or(status.text("/clusterID"), "unknown"))),
+        row("Status", state),
+        row("Leader", or(status.text("/leader"), "none")),
+        row("Space", space),
+        row("Client TLS", format!("{tls}; auth is {auth}")),
+        row("Certificates", certificates),
+    ]
+}
+
+fn members(cluster: &Value) -> String {
+    let titles = ["MEMBER", "ID", "ROLE", "HEALTHY", "VERSION", "LAG", "SIZE", "NODE"];
+    let mut rows = vec![titles.map(str::to_owned)];
+    for member in cluster.items("/status/members") {
+        let fields = ["name", "id", "role", "healthy", "version", "lag", "dbSize", "node"];
+        rows.push(fields.map(|field| match member[field].as_i64() {
+            Some(bytes) if field == "dbSize" => size(bytes),
+            _ => plain(&member[field]),
+        }));
+    }
+    table(&rows)
+}
+
+fn users(users: &[Value]) -> Vec<Row> {
+    let mut users: Vec<&Value> = users.iter().collect();
+    users.sort_by_key(|user| (user.is("Ready"), user.is("Enforced")));
+    let describe = |user: &&Value| match (user.is("Ready"), user.is("Enforced")) {
+        (false, _) => format!("{} (not ready)", user.name()),
+        (true, false) => format!("{} (not enforced)", user.name()),
+        (true, true) => user.name().to_owned(),
+    };
+    let mut names: Vec<String> = users.iter().take(NAMES_MAX).map(describe).collect();
+    if users.len() > NAMES_MAX {
+        names.push(format!("and {} more", users.len() - NAMES_MAX));
+    }
+    vec![row("Users", or(&names.join(", "), "no QuorateUser"))]
+}
+
+/// Describes the newest complete backup, and a failure after it.
+fn last_backup(backups: &[Value]) -> Vec<Row> {
+    let newest = |end: &str| {
+        let ended = backups.iter().filter(|backup| backup.is(end));
+        let timed = ended.map(|it| (it.condition(end).text("/lastTransitionTime"), it));
+        timed.max_by_key(|(time, _)| *time)
+    };
+    let complete = newest("Complete");
+    let text = complete.map_or("none".to_owned(), |(time, backup)| {
+        let (revision, size) = (backup.number("/status/revision"), backup.text("/status/size"));
+        format!("{} at {time}, revision {revision}, {size}", backup.name())
+    });
+    let mut rows = vec![row("Last backup", text)];
+    if let Some((time, failed)) = newest("Failed")
+        && complete.is_none_or(|(success, _)| success < time)
+    {
+        let why = failed.text("/status/message");
+        rows.push(row("Failed backup", format!("{} at {time}: {why}", failed.name())));
+    }
+    rows
+}
+
+fn schedules(schedules: &[Value]) -> Vec<Row> {
+    let (mut rows, mut windows) = (Vec::new(), Vec::new());
+    for schedule in schedules {
+        let (name, archive) = (schedule.name(), schedule.at("/status/continuous"));
+        let mut text = format!("{name} at \"{}\"", schedule.text("/spec/schedule"));
+        let suspended = schedule.is_set("/spec/suspend").then_some("suspended");
+        let problem = schedule.at("/status/message").as_str().or(archive["problem"].as_str());
+        text.extend(suspended.into_iter().chain(problem).map(|remark| format!("; {remark}")));
+        rows.push(row("Schedule", text));
+        if let (Some(from), Some(to)) = (archive["from"].as_str(), archive["to"].as_str()) {
+            let gaps = archive.number("/gaps");
+            windows.push(row("Restorable", format!("{from} to {to} by {name}; gaps: {gaps}")));
+        }
+    }
+    if rows.is_empty() {
+        rows.push(row("Schedule", "none"));
+    }
+    if windows.is_empty() {
+        windows.push(row("Restorable", "only backups; no schedule reports a continuous archive"));
+    }
+    [rows, windows].concat()
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn cluster_without_status_claims_nothing() {
+        let screen = table(&overview(&json!({"metadata": {"name": "demo", "generation": 1}})));
+        assert!(screen.contains("Unknown: the operator has not reported yet"), "{screen}");
+        assert!(screen.contains("an unknown part of a quota"), "{screen}");
+    }
+
+    #[test]
+    fn failure_shows_until_a_backup_succeeds() {
+        let backup = |end: &str, time: &str| {
+            let conditions = json!([{"type": end, "status": "True", "lastTransitionTime": time}]);
+            json!({"metadata": {"name": time}, "status": {"conditions": conditions, "message": "full"}})
+        };
+        let backups = [backup("Complete", "1"), backup("Failed", "2"), backup("Complete", "3")];
+        assert_eq!(last_backup(&backups[..2])[1], row("Failed backup", "2 at 2: full"));
+        assert_eq!(last_backup(&backups), [row("Last backup", "3 at 3, revision 0, ")]);
+    }
+}

@@ -1,0 +1,86 @@
+//! Reads fields of Kubernetes objects, and writes text for people.
+
+use std::io::{self, Write as _};
+
+use serde_json::Value;
+
+/// Reads fields by JSON pointer. A missing field is empty, zero or false, as in the Kubernetes API.
+pub(crate) trait ValueExt {
+    fn at(&self, pointer: &str) -> &Value;
+
+    fn text(&self, pointer: &str) -> &str {
+        self.at(pointer).as_str().unwrap_or_default()
+    }
+
+    fn number(&self, pointer: &str) -> i64 {
+        self.at(pointer).as_i64().unwrap_or_default()
+    }
+
+    fn is_set(&self, pointer: &str) -> bool {
+        self.at(pointer) == true
+    }
+
+    fn items(&self, pointer: &str) -> &[Value] {
+        self.at(pointer).as_array().map_or(&[], Vec::as_slice)
+    }
+
+    fn name(&self) -> &str {
+        self.text("/metadata/name")
+    }
+
+    fn uid(&self) -> &str {
+        self.text("/metadata/uid")
+    }
+
+    fn annotation(&self, key: &str) -> Option<&str> {
+        self.at("/metadata/annotations")[key].as_str()
+    }
+
+    fn condition(&self, type_: &str) -> &Value {
+        let found = self.items("/status/conditions").iter().find(|it| it["type"] == type_);
+        found.unwrap_or(&Value::Null)
+    }
+
+    /// Returns whether a condition is true.
+    fn is(&self, type_: &str) -> bool {
+        self.condition(type_)["status"] == "True"
+    }
+}
+
+impl ValueExt for Value {
+    fn at(&self, pointer: &str) -> &Value {
+        self.pointer(pointer).unwrap_or(&Value::Null)
+    }
+}
+
+/// Prints a result. A closed pipe, as after `| head`, does not stop the command.
+pub(crate) fn say(text: &str) {
+    let _ = writeln!(io::stdout(), "{}", printable(text));
+}
+
+pub(crate) fn progress(text: &str) {
+    let _ = writeln!(io::stderr(), "{}", printable(text));
+}
+
+/// Keeps text from objects and logs from controlling the terminal.
+fn printable(text: &str) -> String {
+    text.replace(|it: char| it.is_control() && it != '\n', " ")
+}
+
+pub(crate) fn size(bytes: i64) -> String {
+    let units = [("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10)];
+    match units.into_iter().find(|(_, unit)| bytes >= *unit) {
+        Some((name, unit)) => format!("{:.1} {name}", bytes as f64 / unit as f64),
+        None => format!("{bytes} B"),
+    }
+}
+
+/// Aligns the cells of the rows in columns.
+pub(crate) fn table<const N: usize>(rows: &[[String; N]]) -> String {
+    let width = |column: usize| rows.iter().map(|row| row[column].len()).max().unwrap_or(0);
+    let line = |row: &[String; N]| {
+        let cells = row.iter().enumerate().map(|(at, cell)| format!("{cell:0$}", width(at)));
+        cells.collect::<Vec<_>>().join("  ").trim_end().to_owned()
+    };
+    rows.iter().map(line).collect::<Vec<_>>().join("\n")
+}
