@@ -12,7 +12,21 @@ import tempfile
 
 import pki
 from continuous import keys, now
-from kube import CONTEXT, NAMESPACE, Failure, apply, check, claims, cluster, get, kubectl, patch, run, uids, until
+from kube import (
+    CONTEXT,
+    NAMESPACE,
+    Failure,
+    apply,
+    check,
+    claims,
+    cluster,
+    get,
+    kubectl,
+    patch,
+    run,
+    uids,
+    until,
+)
 from security import AUTH, DENIED, TLS, ctl, declare, manifest, refused
 
 NEVER = "0 0 29 2 *"

@@ -55,6 +55,8 @@ pub const VOLUME_LABEL: &str = "quorate.io/backup-volume";
 pub const IMAGE: &str = "quorate.io/image";
 /// On a cluster: further settings that the operator chose when the cluster was new.
 pub const DEFAULTS: &str = "quorate.io/defaults";
+/// On a cluster: the revision and the hashes of the etcd that `kubectl quorate import` has saved, or `preparing`.
+pub const IMPORT: &str = "quorate.io/import";
 /// On the StatefulSet: the annotations of the cluster that shape its pods, as JSON.
 pub(crate) const COPY: &str = "quorate.io/cluster-annotations";
 /// On the StatefulSet: the template that worked, while the set carries a new one for one pod.

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quorate_operator::cluster::build::CLUSTER_LABEL;
+use quorate_operator::api::keys::CLUSTER_LABEL;
 use serde_json::Value;
 
 use crate::kubectl::{CLUSTERS, Kubectl};
@@ -127,10 +127,7 @@ pub(crate) fn obstacle(pod: &Value) -> Option<(String, Duration)> {
             "" | "CrashLoopBackOff" => return None,
             // A volume that cannot be mounted shows only in the pod's Events.
             "ContainerCreating" | "PodInitializing" => {
-                return Some((
-                    format!("pod {name} is starting; its Events explain a delay"),
-                    2 * LONG,
-                ));
+                return Some((format!("pod {name} is starting"), 2 * LONG));
             }
             "ErrImagePull" | "ImagePullBackOff" => OPERATOR,
             _ => BRIEF,

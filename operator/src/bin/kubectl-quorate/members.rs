@@ -5,7 +5,7 @@ use std::io::{self, IsTerminal as _};
 use std::os::unix::process::CommandExt as _;
 
 use k8s_openapi::jiff::Timestamp;
-use quorate_operator::api::RESTART;
+use quorate_operator::api::keys::RESTART;
 use serde_json::{Value, json};
 
 use crate::cluster::{self, is_serving};

@@ -32,6 +32,9 @@ pub(crate) struct Options {
     /// The timeline of the archive. Default: the newest that has the time or the revision.
     #[arg(long, value_name = "ID", conflicts_with_all = ["backup", "former_cluster"])]
     timeline: Option<String>,
+    /// A lost PVC of the former cluster to go without, although it may have the last writes.
+    #[arg(long, value_name = "PVC", value_parser = parse_name, conflicts_with_all = ["backup", "to_time", "to_revision"])]
+    skip_claim: Vec<String>,
     /// Does not ask.
     #[arg(short, long)]
     yes: bool,
@@ -105,7 +108,10 @@ fn source(kubectl: &Kubectl, options: &Options) -> Result<Value> {
     if let Some(name) = &point.backup {
         return Ok(json!({"backupRef": {"name": name}}));
     } else if let Some(id) = &point.former_cluster {
-        return Ok(json!({"formerCluster": id}));
+        return Ok(match options.skip_claim.is_empty() {
+            true => json!({"formerCluster": id}),
+            false => json!({"formerCluster": id, "skipClaims": options.skip_claim}),
+        });
     }
     let mut schedules = kubectl.list_of(SCHEDULES, &options.cluster.name)?;
     let has_archive = |it: &Value| {
@@ -244,7 +250,7 @@ fn restoring(cluster: Value, pods: &[Value], request: &str) -> Result<Poll<Value
         }
         ("", _) => cluster::silent_operator(),
         ("Pending", _) => Poll::Blocked(state, BRIEF),
-        (_, Some((text, patience))) => Poll::Blocked(format!("{phase}: {text}"), patience),
+        (_, Some((text, patience))) => Poll::Blocked(format!("{state} ({text})"), patience),
         (_, None) => Poll::Working(state),
     })
 }
@@ -252,9 +258,8 @@ fn restoring(cluster: Value, pods: &[Value], request: &str) -> Result<Poll<Value
 /// Cancels a blocked request, which would otherwise start by surprise once its obstacle is gone.
 fn give_up(kubectl: &Kubectl, cluster: &Value, request: &str, cause: &Error) -> Error {
     let name = cluster.name();
-    let untouched = ["", "Pending", "Restoring", "Failed", "Ignored"];
     let may_cancel = !kubectl.time_left().is_zero();
-    let state = match may_cancel.then(|| withdraw(kubectl, cluster, request, &untouched)) {
+    let state = match may_cancel.then(|| cancel(kubectl, cluster, request)) {
         Some(Ok(true)) => format!("The request is withdrawn, and {name} keeps its data."),
         _ => format!(
             "The restore may still go on. Repeat this command to follow it. Until the members stop, this cancels it: {}",
@@ -262,6 +267,22 @@ fn give_up(kubectl: &Kubectl, cluster: &Value, request: &str, cause: &Error) -> 
         ),
     };
     Error::Failed(format!("{cause}\n{state}"))
+}
+
+/// Returns whether the request has ended without a change of the cluster.
+fn cancel(kubectl: &Kubectl, cluster: &Value, request: &str) -> Result<bool> {
+    if !withdraw(kubectl, cluster, request, &["", "Pending", "Restoring", "Failed", "Ignored"])? {
+        return Ok(false);
+    }
+    // The operator may have passed the point of no return just before the withdrawal.
+    wait::until(kubectl, || {
+        let now = cluster::refresh(kubectl, cluster)?;
+        Ok(match phase(&now, request) {
+            "Pending" | "Restoring" => Poll::Blocked("withdrawing the request".to_owned(), BRIEF),
+            "Stopping" | "Starting" => Poll::Done(false),
+            _ => Poll::Done(now.at("/status/clusterID") == cluster.at("/status/clusterID")),
+        })
+    })
 }
 
 /// Removes the request while it is in one of these phases. Returns whether it did.
@@ -273,7 +294,7 @@ fn withdraw(kubectl: &Kubectl, cluster: &Value, request: &str, phases: &[&str]) 
         {
             break;
         }
-        // The operator records a phase before it acts. So with this version, the phase still holds.
+        // With this version, the patch never removes the request of another user.
         let version = cluster.text("/metadata/resourceVersion");
         let patch =
             json!({"metadata": {"resourceVersion": version, "annotations": {RESTORE: null}}});

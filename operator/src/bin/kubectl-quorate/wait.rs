@@ -36,7 +36,11 @@ pub(crate) fn until<T>(kubectl: &Kubectl, mut poll: impl FnMut() -> Result<Poll<
             Err(error) => return Err(error),
         };
         if blocked.is_exhausted(patience, Instant::now()) {
-            return fail(state);
+            let seconds = patience.unwrap_or_default().as_secs();
+            return fail(format!(
+                "{state}\nThis has lasted {seconds} s. `{}` may show more.",
+                kubectl.shown("events")
+            ));
         }
         if kubectl.time_left().is_zero() {
             return fail(format!("not done within --timeout; the last state was: {state}"));

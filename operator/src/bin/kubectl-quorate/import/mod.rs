@@ -14,7 +14,7 @@ mod spec;
 use std::path::PathBuf;
 
 use k8s_openapi::jiff::Timestamp;
-use quorate_operator::api::IMAGE;
+use quorate_operator::api::keys::{CLIENT_CERT_LABEL, CLIENT_PORT, IMAGE, IMPORT};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -24,7 +24,6 @@ use crate::text::{ValueExt as _, progress, say, size};
 use crate::wait::{self, LONG, Poll};
 use crate::{Named, Result, cluster, fail, members, parse_name};
 
-const IMPORT: &str = "quorate.io/import";
 /// The value of [`IMPORT`] on a placeholder.
 const PREPARING: &str = "preparing";
 const SNAPSHOT: &str = "etcd";
@@ -56,7 +55,7 @@ fn parse_endpoints(text: &str) -> std::result::Result<String, &'static str> {
     let endpoints: Vec<&str> = text.split(',').map(str::trim).collect();
     match endpoints.iter().all(|it| !it.is_empty() && !it.contains(['@', ' '])) {
         true => Ok(endpoints.join(",")),
-        false => Err("expected URLs like https://etcd:2379, without a user or a password"),
+        false => Err("expected URLs like https://HOST:PORT, without a user or a password"),
     }
 }
 
@@ -257,7 +256,7 @@ fn finish(kubectl: &Kubectl, source: &Source, cluster: &Value, mut record: Recor
     let (name, revision) = (cluster.name(), record.revision);
     let selector = cluster::selector(name);
     let start_over = format!(
-        "To start over, delete {name} and its data, and repeat the import:\n  {}\n  {}",
+        "To start over, delete {name} with all its data, even writes since the import, and repeat the import:\n  {}\n  {}",
         kubectl.shown(&format!("delete qc {name} --cascade=foreground")),
         kubectl.shown(&format!("delete pvc -l {selector}")),
     );
@@ -269,6 +268,9 @@ fn finish(kubectl: &Kubectl, source: &Source, cluster: &Value, mut record: Recor
         Ok(
             match (cluster::settling(&cluster, &pods), restorers.iter().find_map(cluster::obstacle))
             {
+                (Poll::Done(()), _) if awaits_passwords(&cluster, &pods) => {
+                    Poll::Blocked("the members do not accept passwords yet".to_owned(), LONG)
+                }
                 (Poll::Done(()), _) if record.is_verified => Poll::Done(None),
                 (Poll::Done(()), _) => Poll::Done(Some(own_hash(kubectl, &cluster, revision)?)),
                 (_, Some((text, patience))) | (Poll::Blocked(text, patience), _) => {
@@ -307,10 +309,18 @@ fn finish(kubectl: &Kubectl, source: &Source, cluster: &Value, mut record: Recor
     });
     let scheme = if cluster.text("/spec/tls/mode") == "Disabled" { "http" } else { "https" };
     say(&format!(
-        "Point the clients to {scheme}://{name}.{}.svc:2379.",
+        "Point the clients to {scheme}://{name}.{}.svc:{CLIENT_PORT}.",
         cluster.text("/metadata/namespace")
     ));
     Ok(())
+}
+
+/// The members restart once more to admit clients without a certificate, and the cluster may be ready before that.
+fn awaits_passwords(cluster: &Value, pods: &[Value]) -> bool {
+    let is_optional = cluster.text("/spec/tls/mode") != "Disabled"
+        && cluster.text("/spec/tls/clientAuth") == "Optional";
+    is_optional
+        && pods.iter().any(|pod| pod.at("/metadata/labels")[CLIENT_CERT_LABEL] != "Optional")
 }
 
 /// Hashes at the snapshot's revision, because leases may have expired in the new cluster since.

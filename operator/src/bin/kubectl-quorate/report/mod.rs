@@ -14,7 +14,7 @@ use std::path::PathBuf;
 use flate2::Compression;
 use flate2::write::GzEncoder;
 use k8s_openapi::jiff::Timestamp;
-use quorate_operator::cluster::build::CLUSTER_LABEL;
+use quorate_operator::api::keys::CLUSTER_LABEL;
 use serde_json::{Value, json};
 
 use self::redact::Redactor;

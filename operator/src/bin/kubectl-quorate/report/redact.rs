@@ -3,6 +3,7 @@
 //! Members never log a value. They log keys in the field `subject`, and the operator logs prefixes in the field `change`.
 //! Such lines can also reach a status or an Event, so every string of an object is treated like a log.
 
+use quorate_operator::api::keys::DOMAIN;
 use serde_json::{Value, json};
 
 use crate::text::ValueExt as _;
@@ -63,7 +64,8 @@ impl Redactor {
                 // Other tools, and the operator too, keep whole manifests in annotations.
                 for (key, value) in annotations {
                     let is_simple = value.as_str().is_some_and(|text| !text.contains('{'));
-                    if !(key.starts_with("quorate.io/") && is_simple) {
+                    let is_own = key.split_once('/').is_some_and(|(domain, _)| domain == DOMAIN);
+                    if !(is_own && is_simple) {
                         *value = json!(REDACTED);
                     }
                 }
