@@ -6,9 +6,11 @@ pub(crate) mod added;
 pub mod backup;
 pub mod cluster;
 mod crds;
+pub(crate) mod encryption;
 pub(crate) mod extended;
 pub mod keys;
 pub mod pods;
+pub mod restore;
 pub mod security;
 pub mod user;
 
