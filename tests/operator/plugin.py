@@ -11,6 +11,7 @@ import tarfile
 import tempfile
 
 import pki
+from backups import OLD_KEY
 from continuous import keys, now
 from kube import (
     CONTEXT,
@@ -79,15 +80,17 @@ def read_report(name):
 class PluginScenarios:
     @contextlib.contextmanager
     def saved_cluster(self, name, **spec):
-        """Makes a cluster with TLS, auth, a user and continuous backups."""
+        """Makes a cluster with TLS, auth, a user and encrypted continuous backups."""
         with self.cluster(name, tls=TLS, auth=AUTH, **spec):
             refused("has no QuorateBackupSchedule", quorate, "backup", name)
-            apply(manifest("QuorateBackupSchedule", name, name, schedule=NEVER, continuous={}, target=self.target(name)))
+            pki.write(f"{name}-key", {"key": OLD_KEY})
+            settings = {"continuous": {}, "encryption": {"secretRef": {"name": f"{name}-key"}}, "target": self.target(name)}
+            apply(manifest("QuorateBackupSchedule", name, name, schedule=NEVER, **settings))
             declare(f"{name}-app", name, {"hidden-prefix/": "ReadWrite"})
             try:
                 yield
             finally:
-                kubectl("delete", f"qbs/{name}", f"qu/{name}-app")
+                kubectl("delete", f"qbs/{name}", f"qu/{name}-app", f"secret/{name}-key")
 
     def plugin(self):
         """status, ctl, backup, restart and report work with TLS and users, and with the caller's rights."""
@@ -101,6 +104,7 @@ class PluginScenarios:
                 refused("Forbidden", quorate, task, name, "--as", "stranger")
 
             show(quorate("backup", name, "--backup-name", "daily-now"))
+            check("encryption" in get("qb", "daily-now")["spec"], "the backup is not encrypted")
             screen = show(quorate("status", name))
             for words in ("daily-2 ", "Leader", "daily-app", "daily-now", "expires at", "auth is on"):
                 check(words in screen, f"the status lacks {words}")
@@ -109,7 +113,7 @@ class PluginScenarios:
             files = read_report(name)
             show(" ".join(files) + "\n" + files.get("missing.txt", ""))
             for file, text in files.items():
-                check("hidden-" not in text and "PRIVATE KEY" not in text, f"{file} reveals {re.findall('.*hidden-.*', text)}")
+                check("hidden-" not in text and not re.search("PRIVATE KEY|AGE-SECRET", text), f"{file} reveals {re.findall('.*hidden-.*', text)}")
             check("etcd_server_has_leader 1" in files["metrics/daily-1.txt"], "the report lacks metrics")
             check("daily-0" in files["events.yaml"] and files["logs/daily-2.log"], "the report lacks Events or logs")
 

@@ -18,6 +18,9 @@ pub(crate) struct Options {
     /// Name of the QuorateBackup. Default: the cluster's name and the time.
     #[arg(long, value_name = "NAME", value_parser = parse_name)]
     backup_name: Option<String>,
+    /// Saves from this pod, which works without a quorum. That member may lack the last writes.
+    #[arg(long, value_name = "POD", value_parser = parse_name)]
+    member: Option<String>,
 }
 
 pub(crate) fn run(kubectl: &Kubectl, options: &Options) -> Result<()> {
@@ -27,11 +30,15 @@ pub(crate) fn run(kubectl: &Kubectl, options: &Options) -> Result<()> {
     let schedule = choose(&schedules, options.schedule.as_deref(), "QuorateBackupSchedule")?;
     let time = Timestamp::now().strftime("%Y%m%d-%H%M%S");
     let name = options.backup_name.clone().unwrap_or_else(|| format!("{}-{time}", cluster.name()));
-    kubectl.create(&manifest(&name, schedule))?;
+    let mut backup = manifest(&name, schedule);
+    if let Some(member) = &options.member {
+        backup["spec"]["member"] = json!(member);
+    }
+    kubectl.create(&backup)?;
     progress(&format!("created the backup {name} with the target of {}", schedule.name()));
     let backup = wait::until(kubectl, || {
         let backup = kubectl.get(BACKUPS, &name)?;
-        let pods = kubectl.list("pods", &format!("batch.kubernetes.io/job-name={name}"));
+        let pods = kubectl.list("pods", &cluster::job_selector(&name));
         // Pods only add detail, so the caller needs no right to list them.
         saving(backup, &pods.unwrap_or_default())
     })

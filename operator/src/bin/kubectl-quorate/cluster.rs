@@ -45,6 +45,10 @@ pub(crate) fn selector(name: &str) -> String {
     format!("{CLUSTER_LABEL}={name}")
 }
 
+pub(crate) fn job_selector(job: &str) -> String {
+    format!("batch.kubernetes.io/job-name={job}")
+}
+
 /// Returns the current state of a cluster that the command has seen before.
 pub(crate) fn refresh(kubectl: &Kubectl, earlier: &Value) -> Result<Value> {
     match kubectl.find(CLUSTERS, earlier.name())? {

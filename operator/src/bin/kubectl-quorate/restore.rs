@@ -7,16 +7,15 @@
 use std::io::{self, Write as _};
 
 use k8s_openapi::jiff::Timestamp;
+use quorate_operator::api::keys::{FORMER_CLUSTER, RESTORE};
 use serde_json::{Value, json};
 
 use crate::flags::quote;
 use crate::kubectl::{BACKUPS, CLUSTERS, Kubectl, SCHEDULES};
 use crate::text::{ValueExt as _, progress, say};
-use crate::wait::{self, BRIEF, Poll};
+use crate::wait::{self, BRIEF, OPERATOR, Poll};
 use crate::{Error, Named, Result, backup, cluster, fail, parse_name};
 
-const RESTORE: &str = "quorate.io/restore";
-const FORMER_CLUSTER: &str = "quorate.io/former-cluster";
 /// The status changes often, and each change makes a conditional patch fail.
 const WITHDRAWALS_MAX: usize = 5;
 
@@ -78,7 +77,15 @@ pub(crate) fn run(kubectl: &Kubectl, options: &Options) -> Result<()> {
     // Follow the operator until the restored cluster has a quorum.
     let selector = cluster::selector(name);
     let restored = wait::until(kubectl, || {
-        restoring(cluster::refresh(kubectl, &cluster)?, &kubectl.list("pods", "")?, &request)
+        let now = cluster::refresh(kubectl, &cluster)?;
+        let pods = match phase(&now, &request) {
+            "Restoring" => {
+                kubectl.list("pods", &cluster::job_selector(&format!("{name}-restore")))?
+            }
+            "Starting" => kubectl.find("pods", &format!("{name}-0"))?.into_iter().collect(),
+            _ => Vec::new(),
+        };
+        restoring(now, &pods, &request)
     });
     let restored = restored.map_err(|error| give_up(kubectl, &cluster, &request, &error))?;
     let former = serde_json::from_str::<Value>(&request).unwrap_or_default();
@@ -232,16 +239,12 @@ fn confirm() -> Result<()> {
     }
 }
 
+/// `pods` are those for which the current phase waits.
 fn restoring(cluster: Value, pods: &[Value], request: &str) -> Result<Poll<Value>> {
     let phase = phase(&cluster, request);
     let message = cluster.text("/status/restore/message");
-    let (name, state) = (cluster.name(), format!("{phase}: {message}"));
-    let is_concerned = |pod: &&Value| match phase {
-        "Restoring" => pod.name().starts_with(&format!("{name}-restore")),
-        "Starting" => pod.name() == format!("{name}-0"),
-        _ => false,
-    };
-    let obstacle = pods.iter().filter(is_concerned).find_map(cluster::obstacle);
+    let state = format!("{phase}: {message}");
+    let obstacle = pods.iter().find_map(cluster::obstacle);
     Ok(match (phase, obstacle) {
         ("Complete", _) => Poll::Done(cluster),
         ("Failed" | "Ignored", _) => return fail(message),
@@ -249,7 +252,7 @@ fn restoring(cluster: Value, pods: &[Value], request: &str) -> Result<Poll<Value
             return fail(format!("the annotation {RESTORE} was changed or removed meanwhile"));
         }
         ("", _) => cluster::silent_operator(),
-        ("Pending", _) => Poll::Blocked(state, BRIEF),
+        ("Pending", _) => Poll::Blocked(state, OPERATOR),
         (_, Some((text, patience))) => Poll::Blocked(format!("{state} ({text})"), patience),
         (_, None) => Poll::Working(state),
     })

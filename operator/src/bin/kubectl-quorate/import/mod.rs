@@ -124,6 +124,9 @@ fn create_placeholder(kubectl: &Kubectl, name: &str, manifest: &Value) -> Result
             ));
         }
     }
+    if !kubectl.list(CLAIMS, &cluster::selector(name))?.is_empty() {
+        return fail(format!("a deleted cluster {name} has left its PVCs; choose another name"));
+    }
     let mut cluster = manifest.clone();
     cluster["apiVersion"] = json!(API_VERSION);
     cluster["kind"] = json!("QuorateCluster");
@@ -262,8 +265,7 @@ fn finish(kubectl: &Kubectl, source: &Source, cluster: &Value, mut record: Recor
     );
     let own = wait::until(kubectl, || {
         let pods = kubectl.list("pods", &selector)?;
-        let restorers =
-            kubectl.list("pods", &format!("batch.kubernetes.io/job-name={name}-restore"))?;
+        let restorers = kubectl.list("pods", &cluster::job_selector(&format!("{name}-restore")))?;
         let cluster = cluster::refresh(kubectl, cluster)?;
         Ok(
             match (cluster::settling(&cluster, &pods), restorers.iter().find_map(cluster::obstacle))
