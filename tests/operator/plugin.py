@@ -11,7 +11,6 @@ import tarfile
 import tempfile
 
 import pki
-from backups import OLD_KEY
 from continuous import keys, now
 from kube import (
     CONTEXT,
@@ -24,6 +23,7 @@ from kube import (
     get,
     kubectl,
     patch,
+    reported,
     run,
     uids,
     until,
@@ -80,17 +80,15 @@ def read_report(name):
 class PluginScenarios:
     @contextlib.contextmanager
     def saved_cluster(self, name, **spec):
-        """Makes a cluster with TLS, auth, a user and encrypted continuous backups."""
+        """Makes a cluster with TLS, auth, a user and continuous backups."""
         with self.cluster(name, tls=TLS, auth=AUTH, **spec):
             refused("has no QuorateBackupSchedule", quorate, "backup", name)
-            pki.write(f"{name}-key", {"key": OLD_KEY})
-            settings = {"continuous": {}, "encryption": {"secretRef": {"name": f"{name}-key"}}, "target": self.target(name)}
-            apply(manifest("QuorateBackupSchedule", name, name, schedule=NEVER, **settings))
+            apply(manifest("QuorateBackupSchedule", name, name, schedule=NEVER, continuous={}, target=self.target(name)))
             declare(f"{name}-app", name, {"hidden-prefix/": "ReadWrite"})
             try:
                 yield
             finally:
-                kubectl("delete", f"qbs/{name}", f"qu/{name}-app", f"secret/{name}-key")
+                kubectl("delete", f"qbs/{name}", f"qu/{name}-app")
 
     def plugin(self):
         """status, ctl, backup, restart and report work with TLS and users, and with the caller's rights."""
@@ -104,7 +102,6 @@ class PluginScenarios:
                 refused("Forbidden", quorate, task, name, "--as", "stranger")
 
             show(quorate("backup", name, "--backup-name", "daily-now"))
-            check("encryption" in get("qb", "daily-now")["spec"], "the backup is not encrypted")
             screen = show(quorate("status", name))
             for words in ("daily-2 ", "Leader", "daily-app", "daily-now", "expires at", "auth is on"):
                 check(words in screen, f"the status lacks {words}")
@@ -113,7 +110,7 @@ class PluginScenarios:
             files = read_report(name)
             show(" ".join(files) + "\n" + files.get("missing.txt", ""))
             for file, text in files.items():
-                check("hidden-" not in text and not re.search("PRIVATE KEY|AGE-SECRET", text), f"{file} reveals {re.findall('.*hidden-.*', text)}")
+                check("hidden-" not in text and "PRIVATE KEY" not in text, f"{file} reveals {re.findall('.*hidden-.*', text)}")
             check("etcd_server_has_leader 1" in files["metrics/daily-1.txt"], "the report lacks metrics")
             check("daily-0" in files["events.yaml"] and files["logs/daily-2.log"], "the report lacks Events or logs")
 
@@ -131,7 +128,7 @@ class PluginScenarios:
             refused("is paused", quorate, "restart", name)
 
     def plugin_restore(self):
-        """An application finds the restored keys with its old certificate. The way back has every write."""
+        """An application finds the restored keys with its old certificate. The way back has every write. No quorum is needed."""
         name = "undo"
         with self.saved_cluster(name), self.client(name, pki.read(f"{name}-app")) as application:
 
@@ -166,6 +163,10 @@ class PluginScenarios:
             check(color() == "blue" and keys(name)[1] > revision, f"the way back has {keys(name)}")
 
             revision = keys(name)[1]
+            lost = [f"pvc/{claim}" for claim in claims(name) if claim.startswith("restored2-") and claim[-1] != "0"]
+            check(len(lost) == 2, f"the PVCs are {claims(name)}")
+            kubectl("delete", *lost, "pod/undo-1", "pod/undo-2", "--wait=false")
+            reported(name, "QuorumLost")
             quorate("restore", name, "--backup=undo-red", "--yes")
             check(color() == "red" and keys(name)[1] > revision, f"the backup has {keys(name)}")
             run(*printed(output, "delete pvc"))

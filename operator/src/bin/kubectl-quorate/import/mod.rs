@@ -18,15 +18,14 @@ use quorate_operator::api::keys::{CLIENT_CERT_LABEL, CLIENT_PORT, IMAGE, IMPORT}
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use self::source::{Current, Hash, Source};
+use self::source::{Current, Hash, SNAPSHOT, Source, owned_by};
 use crate::kubectl::{self, API_VERSION, CLUSTERS, Kubectl};
 use crate::text::{ValueExt as _, progress, say, size};
 use crate::wait::{self, LONG, Poll};
-use crate::{Named, Result, cluster, fail, members, parse_name};
+use crate::{Named, Result, cluster, fail, members};
 
 /// The value of [`IMPORT`] on a placeholder.
 const PREPARING: &str = "preparing";
-const SNAPSHOT: &str = "etcd";
 const CLAIM: &str = "/spec/bootstrap/fromBackup/snapshot/target/volumeClaim/name";
 const CLAIMS: &str = "persistentvolumeclaims";
 
@@ -34,29 +33,11 @@ const CLAIMS: &str = "persistentvolumeclaims";
 pub(crate) struct Options {
     #[command(flatten)]
     cluster: Named,
-    /// Client URLs of the etcd, as a pod in this namespace reaches them, separated by commas.
-    #[arg(long, value_name = "ENDPOINTS", value_parser = parse_endpoints)]
-    from: String,
-    /// The Secret with the password of the source's root.
-    #[arg(long, value_name = "NAME", value_parser = parse_name)]
-    password_secret: Option<String>,
-    /// The key in that Secret. Default: password, or etcd-root-password.
-    #[arg(long, value_name = "KEY", requires = "password_secret")]
-    password_key: Option<String>,
-    /// The Secret with the source's ca.crt, and with tls.crt and tls.key if it needs a client certificate.
-    #[arg(long, value_name = "NAME", value_parser = parse_name)]
-    tls_secret: Option<String>,
+    #[command(flatten)]
+    source: source::Access,
     /// A QuorateCluster with the settings of the new cluster. Default: three members with 8Gi each.
     #[arg(short, long, value_name = "FILE")]
     filename: Option<PathBuf>,
-}
-
-fn parse_endpoints(text: &str) -> std::result::Result<String, &'static str> {
-    let endpoints: Vec<&str> = text.split(',').map(str::trim).collect();
-    match endpoints.iter().all(|it| !it.is_empty() && !it.contains(['@', ' '])) {
-        true => Ok(endpoints.join(",")),
-        false => Err("expected URLs like https://HOST:PORT, without a user or a password"),
-    }
 }
 
 /// The source at the time of its snapshot. The annotation [`IMPORT`] holds this as JSON.
@@ -81,7 +62,7 @@ pub(crate) fn run(kubectl: &Kubectl, options: &Options) -> Result<()> {
         },
         None => json!({}),
     };
-    let source = Source::new(kubectl, options)?;
+    let source = Source::new(kubectl, &options.source)?;
     let existing = kubectl.find(CLUSTERS, name)?;
     let recorded =
         existing.as_ref().and_then(|it| serde_json::from_str(it.annotation(IMPORT)?).ok());
@@ -107,11 +88,6 @@ pub(crate) fn run(kubectl: &Kubectl, options: &Options) -> Result<()> {
         }
     };
     finish(kubectl, &source, &cluster, record)
-}
-
-fn owned_by(cluster: &Value) -> Value {
-    let owner = json!({"apiVersion": API_VERSION, "kind": "QuorateCluster", "name": cluster.name(), "uid": cluster.uid()});
-    json!({"ownerReferences": [owner]})
 }
 
 fn create_placeholder(kubectl: &Kubectl, name: &str, manifest: &Value) -> Result<Value> {
@@ -414,11 +390,5 @@ mod tests {
         let compacted = Hash { compact_revision: 9, hash: 8, ..OWN };
         assert_eq!(compared(&[OWN], 9, 4, compacted), "");
         assert!(compared(&[], 9, 4, compacted).contains("cannot be compared"));
-    }
-
-    #[test]
-    fn endpoints_carry_no_password() {
-        assert!(parse_endpoints("https://root:secret@etcd:2379").is_err());
-        assert_eq!(parse_endpoints("a:2379, b:2379").unwrap(), "a:2379,b:2379");
     }
 }

@@ -9,12 +9,13 @@ use quorate_operator::backup::job;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use super::{Options, SNAPSHOT, owned_by};
-use crate::kubectl::Kubectl;
+use crate::kubectl::{API_VERSION, Kubectl};
 use crate::text::{ValueExt as _, progress};
 use crate::wait::{self, Poll};
-use crate::{Result, cluster, fail};
+use crate::{Result, cluster, fail, parse_name};
 
+/// The name of the snapshot's file, without `.db`.
+pub(super) const SNAPSHOT: &str = "etcd";
 const TLS_DIRECTORY: &str = "/etc/quorate/source";
 /// Each flag with the keys that may hold its file: that of a TLS Secret, and that of the Bitnami chart.
 const TLS_FILES: [(&str, [&str; 2]); 3] = [
@@ -29,6 +30,30 @@ const AUTH: &str = "auth status --command-timeout=15s --write-out=json";
 const STATUS: &str = "endpoint status --command-timeout=15s --write-out=json";
 /// The read is linearizable, so its header has the newest revision even from a lagging member.
 const REVISION: &str = "get quorate-import --keys-only --command-timeout=15s --write-out=json";
+
+#[derive(clap::Args)]
+pub(super) struct Access {
+    /// Client URLs of the etcd, as a pod in this namespace reaches them, separated by commas.
+    #[arg(long, value_name = "ENDPOINTS", value_parser = parse_endpoints)]
+    from: String,
+    /// The Secret with the password of the source's root.
+    #[arg(long, value_name = "NAME", value_parser = parse_name)]
+    password_secret: Option<String>,
+    /// The key in that Secret. Default: password, or etcd-root-password.
+    #[arg(long, value_name = "KEY", requires = "password_secret")]
+    password_key: Option<String>,
+    /// The Secret with the source's ca.crt, and with tls.crt and tls.key if it needs a client certificate.
+    #[arg(long, value_name = "NAME", value_parser = parse_name)]
+    tls_secret: Option<String>,
+}
+
+fn parse_endpoints(text: &str) -> std::result::Result<String, &'static str> {
+    let endpoints: Vec<&str> = text.split(',').map(str::trim).collect();
+    match endpoints.iter().all(|it| !it.is_empty() && !it.contains(['@', ' '])) {
+        true => Ok(endpoints.join(",")),
+        false => Err("expected URLs like https://HOST:PORT, without a user or a password"),
+    }
+}
 
 /// The way to the source.
 pub(super) struct Source<'a> {
@@ -77,7 +102,7 @@ pub(super) struct Current {
 
 impl<'a> Source<'a> {
     /// Finds the keys of the Secrets, so that no pod waits for a missing one.
-    pub(super) fn new(kubectl: &'a Kubectl, options: &'a Options) -> Result<Self> {
+    pub(super) fn new(kubectl: &'a Kubectl, options: &'a Access) -> Result<Self> {
         let mut flags = vec![format!("--endpoints={}", options.from)];
         if let Some(name) = &options.tls_secret {
             let data = &kubectl.get("secrets", name)?["data"];
@@ -274,6 +299,12 @@ impl Password {
     }
 }
 
+/// Returns the metadata of an object that is deleted with the cluster.
+pub(super) fn owned_by(cluster: &Value) -> Value {
+    let owner = json!({"apiVersion": API_VERSION, "kind": "QuorateCluster", "name": cluster.name(), "uid": cluster.uid()});
+    json!({"ownerReferences": [owner]})
+}
+
 fn ctl(command: &str) -> String {
     format!("ctl {command}")
 }
@@ -310,6 +341,12 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
+
+    #[test]
+    fn endpoints_carry_no_password() {
+        assert!(parse_endpoints("https://root:secret@etcd:2379").is_err());
+        assert_eq!(parse_endpoints("a:2379, b:2379").unwrap(), "a:2379,b:2379");
+    }
 
     #[test]
     fn pod_has_no_password_and_expands_nothing() {

@@ -17,7 +17,7 @@ use k8s_openapi::jiff::Timestamp;
 use quorate_operator::api::keys::CLUSTER_LABEL;
 use serde_json::{Value, json};
 
-use self::redact::Redactor;
+use self::redact::{CONTAINERS, Redactor};
 use crate::kubectl::{self, BACKUPS, CLUSTERS, Kubectl, SCHEDULES, USERS};
 use crate::text::{ValueExt as _, progress, say};
 use crate::{Named, Result, fail};
@@ -38,8 +38,6 @@ const KINDS: [&str; 13] = [
     "poddisruptionbudgets.policy",
     "networkpolicies.networking.k8s.io",
 ];
-/// The containers that run Quorate. The redactor does not know the logs of sidecars.
-const CONTAINERS: [&str; 2] = ["quorate", "snapshot"];
 const LOG_LINES: &str = "--tail=20000";
 const OPERATOR: &str = "--selector=app.kubernetes.io/name=quorate-operator";
 

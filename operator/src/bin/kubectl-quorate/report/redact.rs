@@ -8,6 +8,8 @@ use serde_json::{Value, json};
 
 use crate::text::ValueExt as _;
 
+/// The containers that run Quorate. The redactor does not know the logs of sidecars.
+pub(super) const CONTAINERS: [&str; 2] = ["quorate", "snapshot"];
 const REDACTED: &str = "REDACTED";
 const LOG_FIELDS: [&str; 2] = ["subject", "change"];
 /// Shorter texts, such as `true`, would match all over the report.
@@ -56,7 +58,7 @@ impl Redactor {
             ("env" | "httpHeaders", Value::Array(items)) => hide_in(items, &["value"]),
             ("permissions", Value::Array(items)) => hide_in(items, &["prefix"]),
             ("containers" | "initContainers" | "ephemeralContainers", Value::Array(items)) => {
-                let is_foreign = |it: &&mut Value| !super::CONTAINERS.contains(&it.text("/name"));
+                let is_foreign = |it: &&mut Value| !CONTAINERS.contains(&it.text("/name"));
                 hide_in(items.iter_mut().filter(is_foreign), &["args"]);
             }
             ("command" | "volumeAttributes" | "options", value) => *value = json!(REDACTED),
