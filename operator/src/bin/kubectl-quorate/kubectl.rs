@@ -58,6 +58,16 @@ impl Kubectl {
     }
 
     pub(crate) fn run_with(&self, args: &[&str], input: Vec<u8>) -> Result<String> {
+        self.run_within(self.time_left(), args, input)
+    }
+
+    /// Ends the call after `limit`, or at `--timeout`.
+    pub(crate) fn run_within(
+        &self,
+        limit: Duration,
+        args: &[&str],
+        input: Vec<u8>,
+    ) -> Result<String> {
         let mut command = self.command();
         command.args(args).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
         let mut child = command.spawn().map_err(|error| not_started(&error))?;
@@ -66,10 +76,10 @@ impl Kubectl {
         std::thread::spawn(move || stdin.write_all(&input));
         let stdout = collect(child.stdout.take().expect("stdout is piped"));
         let stderr = collect(child.stderr.take().expect("stderr is piped"));
-        let output = stdout.recv_timeout(self.time_left() + GRACE);
-        let (Ok(output), Ok(errors)) = (output, stderr.recv_timeout(GRACE)) else {
-            return Err(abandon(child));
-        };
+        let limit = limit.min(self.time_left()) + GRACE;
+        let Ok(output) = stdout.recv_timeout(limit) else { return Err(abandon(child, limit)) };
+        // A credential helper of `kubectl` may keep this pipe open.
+        let errors = stderr.recv_timeout(GRACE).unwrap_or_default();
         match child.wait().map_err(|error| not_started(&error))? {
             status if status.success() => Ok(output),
             status if errors.trim().is_empty() => Err(Error::Kubectl(format!("kubectl: {status}"))),
@@ -146,8 +156,8 @@ fn collect(mut pipe: impl Read + Send + 'static) -> Receiver<String> {
     receiver
 }
 
-fn abandon(mut child: Child) -> Error {
+fn abandon(mut child: Child, limit: Duration) -> Error {
     // The child may have exited meanwhile.
     let _ = child.kill().and_then(|()| child.wait());
-    Error::Failed("kubectl did not finish within --timeout; check the API server".to_owned())
+    Error::Failed(format!("kubectl got no response within {} s", limit.as_secs()))
 }

@@ -117,9 +117,23 @@ fn create_placeholder(kubectl: &Kubectl, name: &str, manifest: &Value) -> Result
     let snapshot = json!({"name": SNAPSHOT, "target": {"volumeClaim": {"name": claim}}});
     spec["bootstrap"] = json!({"fromBackup": {"snapshot": snapshot, "keepRevision": true}});
     spec["paused"] = json!(true);
+    check_namespace(kubectl, &cluster)?;
     let created = kubectl.create(&cluster)?;
     progress(&format!("created the cluster {name}, paused until its snapshot exists"));
     Ok(created)
+}
+
+/// Without `-n`, `kubectl` would create the cluster in the file's namespace, and look for it in another one.
+fn check_namespace(kubectl: &Kubectl, cluster: &Value) -> Result<()> {
+    let Some(named) = cluster.at("/metadata/namespace").as_str() else { return Ok(()) };
+    let mut unplaced = cluster.clone();
+    unplaced["metadata"] = json!({"name": cluster.name()});
+    let args = ["create", "--filename=-", "--dry-run=client", "--output=json"];
+    let placed = kubectl::parse(&kubectl.run_with(&args, unplaced.to_string().into_bytes())?)?;
+    match placed.text("/metadata/namespace") == named {
+        true => Ok(()),
+        false => fail(format!("--filename names the namespace {named}; pass it with -n too")),
+    }
 }
 
 /// Deletes a cluster only if an import has created it, and it has never had data.

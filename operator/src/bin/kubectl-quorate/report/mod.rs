@@ -10,6 +10,7 @@ use std::fs::File;
 use std::io;
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use flate2::Compression;
 use flate2::write::GzEncoder;
@@ -38,6 +39,8 @@ const KINDS: [&str; 13] = [
     "poddisruptionbudgets.policy",
     "networkpolicies.networking.k8s.io",
 ];
+/// A frozen member or a lost node must not use up the time of the whole report.
+const PART_TIME_MAX: Duration = Duration::from_secs(25);
 const LOG_LINES: &str = "--tail=20000";
 const OPERATOR: &str = "--selector=app.kubernetes.io/name=quorate-operator";
 
@@ -138,7 +141,9 @@ impl Report<'_> {
     }
 
     fn add_call(&mut self, path: String, args: &[&str], redact: impl Fn(&str) -> String) {
-        if let Some(text) = self.note(&path, self.kubectl.run(args)) {
+        if let Some(text) =
+            self.note(&path, self.kubectl.run_within(PART_TIME_MAX, args, Vec::new()))
+        {
             self.files.push((path, redact(&text)));
         }
     }
@@ -166,8 +171,7 @@ impl Report<'_> {
         {
             let namespace = pod.text("/metadata/namespace");
             let url = format!("/api/v1/namespaces/{namespace}/pods/{name}:{port}/proxy/metrics");
-            // A frozen member must not use up the time of the whole report.
-            let url = format!("--raw={url}?timeout=10s");
+            let url = format!("--raw={url}");
             self.add_call(format!("metrics/{name}.txt"), &["get", &url], str::to_owned);
         }
     }
