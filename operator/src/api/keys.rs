@@ -67,6 +67,8 @@ pub const IMAGE: &str = "quorate.io/image";
 pub const DEFAULTS: &str = "quorate.io/defaults";
 /// On a cluster: the operator's DNS domain when the cluster was new, unless that is `cluster.local`.
 pub(crate) const CLUSTER_DOMAIN: &str = "quorate.io/cluster-domain";
+/// On a cluster: the revision and the hashes of the etcd that `kubectl quorate import` has saved, or `preparing`.
+pub const IMPORT: &str = "quorate.io/import";
 /// On the StatefulSet: the annotations of the cluster that shape its pods, as JSON.
 pub(crate) const COPY: &str = "quorate.io/cluster-annotations";
 /// On the StatefulSet: the template that worked, while the set carries a new one for one pod.
