@@ -143,6 +143,21 @@ impl Archive {
         })
     }
 
+    /// Whether a link leads to the snapshot that lies at this location.
+    pub(crate) async fn has_snapshot(&self, snapshot: &Location) -> Result<bool, ArchiveError> {
+        let relative = self.relative(snapshot)?;
+        if self.folder.size(&relative).await?.is_none() {
+            return Ok(false);
+        }
+        for base in self.listing().await?.bases.iter().rev().filter(|base| base.is_saved) {
+            if matches!(usable(self.snapshot_of(base).await)?, Ok(Found::Snapshot(name)) if name == relative)
+            {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
     /// Records a saved snapshot. Creates the archive if necessary.
     pub(crate) async fn add_link(&self, name: &BaseName, link: &Link) -> Result<(), ArchiveError> {
         self.create().await?;

@@ -3,8 +3,8 @@
 //! A connection reaches one process of one member, whose history never changes. So the proof from the session's
 //! [`Opening`] holds until its end.
 //!
-//! If the keys continue a timeline, but the users or the clock have changed, the session first *drains*: it adds the
-//! revisions up to its snapshot to the old timeline, without times. They stay restorable by number.
+//! The keys may continue a timeline although the users or the clock have changed. Then the session first *drains*. It
+//! adds the revisions up to its snapshot to the old timeline, without times. They stay restorable by number.
 
 use std::sync::Arc;
 

@@ -288,7 +288,7 @@ async fn read(name: &str, place: &Location, args: &ArgMatches) -> Result<(), Sna
         }
         ("status", None) => status(place, &keyring).await,
         ("verify", Some(archive)) => archive::verify(&archive).await,
-        ("verify", None) => verify(place, &keyring).await,
+        ("verify", None) => verify(place, &keyring).await.map(drop),
         (_, Some(archive)) => archive::restore(&archive, args).await,
         (_, None) => restore_member(place, args).await,
     }
@@ -336,12 +336,13 @@ async fn status(place: &Location, keyring: &Keyring) -> Result<(), SnapshotError
     say(&format!("{hash:x}, {revision}, {keys}, {size}"))
 }
 
-async fn verify(place: &Location, keyring: &Keyring) -> Result<(), SnapshotError> {
+async fn verify(place: &Location, keyring: &Keyring) -> Result<Summary, SnapshotError> {
     let file = fetch(place, keyring).await?;
     let image = open(file.path(), place)?;
     image.check_digest()?;
     let summary = summarize(&image, place)?;
-    say(&format!("{place} is complete: revision {}, {} keys", summary.revision, summary.keys))
+    say(&format!("{place} is complete: revision {}, {} keys", summary.revision, summary.keys))?;
+    Ok(summary)
 }
 
 async fn restore_member(place: &Location, args: &ArgMatches) -> Result<(), SnapshotError> {

@@ -25,6 +25,8 @@ const PRIVATE_MODE: u32 = 0o600;
 const SHARED_MODE: u32 = 0o644;
 /// The operator sets this variable to `true` in backup Jobs with a PVC.
 const SHARED_VARIABLE: &str = "SNAPSHOT_READABLE_BY_ALL";
+/// The operator sets this variable to `true` in backup Jobs with an archive, whose attempts share one file name.
+const RETRY_VARIABLE: &str = "SNAPSHOT_ACCEPT_LINKED";
 /// The operator of release 0.2 sets no such variable, but only its Jobs have this `--result`.
 const JOB_RESULT: &str = "/dev/termination-log";
 
@@ -56,15 +58,31 @@ pub(super) async fn run(place: &Location, args: &ArgMatches) -> Result<(), Snaps
         None => result.is_some_and(|file| file == JOB_RESULT),
     };
     let mode = if is_shared { SHARED_MODE } else { PRIVATE_MODE };
-    let summary = save(place, source, archive.as_ref(), &keyring(args)?, mode).await?;
-    // The snapshot is safe now, so a failed merge must not fail the backup.
-    let warnings = match &archive {
-        Some(archive) => archive::merge_after_save(archive).await,
-        None => Vec::new(),
+    let keyring = keyring(args)?;
+    let mut warnings = Vec::new();
+    let summary = if is_saved_already(place, archive.as_ref()).await {
+        // The merge may be what killed the last attempt.
+        warnings
+            .push("an earlier attempt has saved the snapshot, and ended while merging".to_owned());
+        super::verify(place, &keyring).await?
+    } else {
+        let summary = save(place, source, archive.as_ref(), &keyring, mode).await?;
+        // The snapshot is safe now, so a failed merge must not fail the backup.
+        if let Some(archive) = &archive {
+            warnings = archive::merge_after_save(archive).await;
+        }
+        summary
     };
     let Summary { revision, keys, size_bytes, .. } = summary;
     let result = serde_json::json!({"revision": revision, "keys": keys, "size": size(size_bytes)});
     write_result(args, result, &warnings)
+}
+
+/// Whether this is the retry of a Job whose snapshot is stored and linked. A failed reading leaves that to the save.
+async fn is_saved_already(place: &Location, archive: Option<&Archive>) -> bool {
+    let is_job = std::env::var_os(RETRY_VARIABLE).is_some_and(|value| value == "true");
+    let Some(archive) = archive.filter(|_| is_job) else { return false };
+    archive.has_snapshot(place).await.unwrap_or(false)
 }
 
 async fn save(
