@@ -6,7 +6,19 @@ import shlex
 
 import pki
 from continuous import keys
-from kube import annotate, apply, check, claims, cluster, get, kubectl, ready, reported, uids, until
+from kube import (
+    annotate,
+    apply,
+    check,
+    claims,
+    cluster,
+    get,
+    kubectl,
+    ready,
+    reported,
+    uids,
+    until,
+)
 from security import AUTH, DENIED, TLS, ctl, declare, kill_operator, manifest, refused
 
 NAME = "again"
