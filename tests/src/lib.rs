@@ -2,6 +2,8 @@
 
 /// Blocking requests and commands.
 pub mod blocking;
+/// A mock of an S3 bucket.
+pub mod bucket;
 /// A collector of traces.
 pub mod collector;
 /// Benchmarks against etcd.

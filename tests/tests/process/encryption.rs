@@ -15,9 +15,12 @@ use super::{Outcome, quorate, runtime};
 pub(super) const VARIABLE: &str = "QUORATE_BACKUP_KEY";
 pub(super) const KEY: &str =
     "AGE-SECRET-KEY-170J9FZKQ3D5PLLHASMFJGUW0EVFX8L900AGNM3M9JPAVVKNU33CSC2Y7YW";
-const PUBLIC_KEY: &str = "age1x32tepcdjshjljr0fzuj893ssjax5ewy3wgtyw62vut9wxhzxgqsvevdax";
-const NEW_KEY: &str = "AGE-SECRET-KEY-1WRXUGDDG3TU83E5D0ST5VTFWUYP5VR4EYFXY2EYX37L4X8QDLHHQ3VLP44";
-const NEW_PUBLIC_KEY: &str = "age17njhp997llp8cr5vj7jzlnyvqyctltxzgq0ws3hg83g208hejfssq43g30";
+pub(super) const PUBLIC_KEY: &str =
+    "age1x32tepcdjshjljr0fzuj893ssjax5ewy3wgtyw62vut9wxhzxgqsvevdax";
+pub(super) const NEW_KEY: &str =
+    "AGE-SECRET-KEY-1WRXUGDDG3TU83E5D0ST5VTFWUYP5VR4EYFXY2EYX37L4X8QDLHHQ3VLP44";
+pub(super) const NEW_PUBLIC_KEY: &str =
+    "age17njhp997llp8cr5vj7jzlnyvqyctltxzgq0ws3hg83g208hejfssq43g30";
 const VALUE: &str = "a value that no backup may show";
 
 /// Returns `quorate` with the words of `line`, and with `key` in its environment.

@@ -69,6 +69,8 @@ pub(crate) struct Fixture {
     pub(crate) server: Server,
     pub(crate) client: Client,
     pub(crate) archive: String,
+    /// The binary of each `snapshot` command.
+    pub(crate) binary: PathBuf,
     /// The whole environment of each command.
     pub(crate) variables: Vec<(&'static str, String)>,
     folder: TempDir,
@@ -82,6 +84,7 @@ impl Fixture {
             client: Client::open(&server.url())?,
             server,
             archive,
+            binary: quorate().path,
             variables: Vec::new(),
             folder,
         })
@@ -93,7 +96,7 @@ impl Fixture {
 
     /// Returns `quorate snapshot` with these words.
     pub(crate) fn command(&self, words: &[&str]) -> Command {
-        let mut command = Command::new(quorate().path);
+        let mut command = Command::new(&self.binary);
         command.arg("snapshot").args(words).current_dir(self.folder.path());
         command.env_clear().envs(self.variables.clone());
         command

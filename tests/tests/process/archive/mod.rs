@@ -1,7 +1,11 @@
 //! Continuous backups: the refusals, gaps, timelines and retention of an archive.
 
-mod bucket;
+mod defects;
+mod encryption;
 mod fixture;
+mod history;
+mod merge;
+mod timelines;
 
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
@@ -12,10 +16,10 @@ use std::sync::atomic::Ordering;
 
 use anyhow::{Context as _, Result, ensure};
 use quorate_tests::blocking::{Client, succeed};
-use quorate_tests::process::{Ports, Server, tls};
+use quorate_tests::bucket::Bucket;
+use quorate_tests::process::{Ports, tls};
 use serde_json::Value;
 
-use self::bucket::Bucket;
 use self::fixture::{Fixture, assert_fails, ctl, eventually};
 use crate::{Outcome, quorate};
 
@@ -47,6 +51,21 @@ impl Fixture {
         succeed(&mut self.command(&["delete", snapshot, "--archive", &self.archive]))
     }
 
+    fn status(&self) -> Result<Value> {
+        let status = succeed(&mut self.command(&["status", &self.archive, "-w", "json"]))?;
+        Ok(serde_json::from_str(&status)?)
+    }
+
+    /// Returns the revisions that `history` lists with these flags.
+    fn history(&self, flags: &[&str]) -> Result<Vec<Value>> {
+        let listed = succeed(self.command(&["history", &self.archive, "-w", "json"]).args(flags))?;
+        Ok(serde_json::from_value(serde_json::from_str::<Value>(&listed)?["revisions"].take())?)
+    }
+
+    fn merge(&self) -> Command {
+        self.command(&["merge", &self.archive, "--older-than=0s"])
+    }
+
     fn verify(&self) -> Outcome {
         succeed(&mut self.command(&["verify", &self.archive])).map(drop)
     }
@@ -70,8 +89,8 @@ fn corrupt(path: &Path) -> Outcome {
 }
 
 /// Returns the text by which restored members recognize each other.
-fn description(server: &Server) -> Result<String> {
-    let identity = std::fs::read_to_string(server.data_dir().join("member/identity.json"))?;
+fn description(data_dir: &Path) -> Result<String> {
+    let identity = std::fs::read_to_string(data_dir.join("member/identity.json"))?;
     let (_, rest) = identity.split_once("restored from ").context("not restored")?;
     Ok(rest.split('"').next().unwrap_or_default().to_owned())
 }
@@ -181,7 +200,7 @@ fn any_base_and_archiver_give_one_state() -> Outcome {
         corrupt(&chunk)?;
         let (from_own, output) = it.assert_restores(&[], last)?;
         assert!(output.contains("does not match the digest"), "{output}");
-        assert_eq!(description(&from_own)?, description(&from_saved)?);
+        assert_eq!(description(from_own.data_dir())?, description(from_saved.data_dir())?);
         assert!(ctl(&from_own, &format!("lease timetolive {lease}"), &[])?.contains("TTL(7000s)"));
         std::fs::copy(&kept, chunk)?;
     }

@@ -1,0 +1,97 @@
+//! Corrupt objects are reported, and cost no intact base.
+
+use anyhow::{Context as _, ensure};
+use quorate_tests::process::Ports;
+use serde_json::Value;
+
+use super::fixture::{Fixture, assert_fails, eventually};
+use super::{corrupt, get, to_revision};
+use crate::{Outcome, quorate};
+
+#[test]
+fn corrupt_newer_snapshot_keeps_an_intact_base() -> Outcome {
+    for has_own_base in [true, false] {
+        let it = Fixture::start(&quorate())?;
+        let archiver = it.followed()?;
+        it.put_archived("a")?;
+        it.save("oldest.db")?;
+        it.put_archived("b")?;
+        it.save("older.db")?;
+        it.put_archived("c")?;
+        it.save("newer.db")?;
+        let last = it.put_archived("d")?;
+        archiver.stop()?;
+        // Without `--archive`, no history expires.
+        if has_own_base {
+            std::fs::remove_file(it.path("oldest.db"))?;
+        } else {
+            assert!(it.delete("oldest.db")?.contains("Deleted 1 bases"));
+        }
+
+        corrupt(&it.path("newer.db"))?;
+        let output = it.delete("older.db")?;
+        assert!(output.contains("warning:") && output.contains("newer.db"), "{output}");
+        assert!(has_own_base || output.contains("keeps a copy"), "{output}");
+        assert!(!it.path("older.db").exists());
+        it.assert_restores(&[], last)?;
+        assert_eq!(it.status()?["corrupt"].as_array().map(Vec::len), Some(1));
+    }
+    Ok(())
+}
+
+#[test]
+fn last_intact_snapshot_stays_without_archiver() -> Outcome {
+    let it = Fixture::start(&quorate())?;
+    let older = it.put("a", "older")?;
+    it.save("older.db")?;
+    it.put("a", "newer")?;
+    it.save("newer.db")?;
+    corrupt(&it.path("newer.db"))?;
+    let mut delete = it.command(&["delete", "older.db", "--archive", &it.archive]);
+    assert_fails(&mut delete, &["nothing was deleted", "newer.db"])?;
+    it.assert_restores(&[&to_revision(older)], older)?;
+    // The older state must not pass for the newest.
+    it.assert_refuses(&[], &[&format!("--to-revision {older} ")])
+}
+
+#[test]
+fn verify_makes_the_archiver_report_and_repair() -> Outcome {
+    let it = Fixture::start(&quorate())?;
+    let port = Ports::free()?.client;
+    let _archiver = it.follow(&[&format!("--listen=127.0.0.1:{port}")])?;
+    it.wait(|_| true)?;
+    let intact = it.put_archived("a")?;
+    let lost = it.put_archived("b")?;
+    it.put_archived("c")?;
+    assert!(get(port, "/metrics")?.contains("\nquorate_archive_defects 0\n"));
+    let chunk = it.chunks_with(lost)?.pop().context("no chunk")?;
+    corrupt(&chunk)?;
+    assert_fails(&mut it.command(&["verify", &it.archive]), &["is corrupt"])?;
+
+    let offers = |status: &Value, revision: i64| {
+        let has = |range: &Value| {
+            (range["from_revision"].as_i64()..=range["to_revision"].as_i64())
+                .contains(&Some(revision))
+        };
+        status["ranges"].as_array().is_some_and(|ranges| ranges.iter().any(has))
+    };
+    let status = it.status()?;
+    assert!(chunk.ends_with(status["corrupt"][0].as_str().context("no defect")?), "{status}");
+    assert!(offers(&status, intact) && !offers(&status, lost), "{status}");
+
+    // Only a new base makes this revision restorable.
+    let last = it.put_archived("d")?;
+    assert_eq!(it.files("bases")?.len(), 2);
+    let page = eventually(|| {
+        let page: Value = serde_json::from_str(&get(port, "/status")?)?;
+        let is_reported = page["problem"].as_str().is_some_and(|text| text.contains("is corrupt"));
+        ensure!(is_reported && offers(&page, last), "{page}");
+        Ok(page)
+    })?;
+    assert!(page["defects"].as_u64() > Some(0) && !offers(&page, lost), "{page}");
+    let metric = format!("\nquorate_archive_defects {}\n", page["defects"]);
+    assert!(get(port, "/metrics")?.contains(&metric));
+    it.assert_restores(&[], last)?;
+    it.assert_restores(&[&to_revision(intact)], intact)?;
+    it.assert_refuses(&[&to_revision(lost)], &["is corrupt"])
+}
