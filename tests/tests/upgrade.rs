@@ -7,6 +7,9 @@
 //!
 //! A test that needs release 0.1 has `0_1` in its name, so that `.ci/run` can leave it to `.ci/full`.
 
+#[path = "upgrade/archive.rs"]
+mod archive;
+
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -28,6 +31,10 @@ const POLL: Duration = Duration::from_millis(10);
 
 fn current() -> PathBuf {
     env!("CARGO_BIN_EXE_tested-quorate").into()
+}
+
+fn quorate() -> Program {
+    Program::quorate(current())
 }
 
 fn released() -> anyhow::Result<PathBuf> {

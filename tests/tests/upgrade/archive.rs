@@ -1,0 +1,89 @@
+//! Archives that this version shares with the last release.
+
+#[allow(dead_code, reason = "the process tests use the rest")]
+#[path = "../process/archive/fixture.rs"]
+mod fixture;
+
+use anyhow::Context as _;
+use quorate_tests::blocking::succeed;
+use serde_json::Value;
+
+use self::fixture::{Fixture, assert_fails};
+use crate::{Outcome, current, quorate, released};
+
+/// This key protects nothing else.
+const KEY: &str = "AGE-SECRET-KEY-170J9FZKQ3D5PLLHASMFJGUW0EVFX8L900AGNM3M9JPAVVKNU33CSC2Y7YW";
+
+#[test]
+fn archivers_continue_and_restore_each_other() -> Outcome {
+    for binaries in [[released()?, current()], [current(), released()?]] {
+        let mut it = Fixture::start(&quorate())?;
+        let mut revisions = Vec::new();
+        for binary in binaries.iter().cycle().take(3) {
+            it.binary.clone_from(binary);
+            let archiver = it.follow(&[])?;
+            it.wait(|_| true)?;
+            revisions.push(it.put_archived("followed")?);
+            archiver.stop()?;
+            revisions.push(it.put("missed", "value")?);
+        }
+        revisions.pop();
+        assert_eq!(std::fs::read_dir(it.path("archive/timelines"))?.count(), 1);
+        assert_eq!(std::fs::read_dir(it.path("archive/bases"))?.count(), 1);
+        for binary in binaries {
+            it.binary = binary;
+            succeed(&mut it.command(&["verify", &it.archive]))?;
+            it.assert_restores(&[&format!("--to-revision={}", revisions[1])], revisions[1])?;
+            it.assert_restores(&[], revisions[4])?;
+        }
+    }
+    Ok(())
+}
+
+#[test]
+fn release_restores_a_merged_archive() -> Outcome {
+    for writer in [released()?, current()] {
+        let mut it = Fixture::start(&quorate())?;
+        it.binary = writer;
+        let archiver = it.follow(&[])?;
+        it.wait(|_| true)?;
+        let mut last = 0;
+        for key in ["a", "b", "a", "c", "d"] {
+            last = it.put_archived(key)?;
+        }
+        archiver.stop()?;
+        it.binary = current();
+        let merged = succeed(&mut it.command(&["merge", &it.archive, "--older-than=0s"]))?;
+        assert!(!merged.contains("Replaced 0"), "{merged}");
+        let history = succeed(&mut it.command(&["history", &it.archive, "-w", "json"]))?;
+        let second = serde_json::from_str::<Value>(&history)?["revisions"][1].take();
+        let revision = second["revision"].as_i64().context("no revision")?;
+
+        it.binary = released()?;
+        succeed(&mut it.command(&["verify", &it.archive]))?;
+        it.assert_restores(&["--to-time", second["time"].as_str().context("no time")?], revision)?;
+        it.assert_restores(&[&format!("--to-revision={}", revision + 1)], revision + 1)?;
+        it.assert_restores(&[], last)?;
+    }
+    Ok(())
+}
+
+#[test]
+fn release_refuses_an_encrypted_archive() -> Outcome {
+    let mut it = Fixture::start(&quorate())?;
+    it.variables = vec![("QUORATE_BACKUP_KEY", KEY.to_owned())];
+    let url = it.server.url();
+    succeed(&mut it.command(&["save", "saved.db", "--archive=archive", "--endpoints", &url]))?;
+    it.binary = released()?;
+    let refusal = ["format 1, encrypted", "use a newer binary"];
+    it.assert_refuses(&[], &refusal)?;
+    for words in [
+        &["follow", "archive", "--endpoints", &url][..],
+        &["verify", "archive"],
+        &["delete", "saved.db", "--archive=archive"],
+    ] {
+        assert_fails(&mut it.command(words), &refusal)?;
+    }
+    assert!(it.path("saved.db").exists());
+    Ok(())
+}
