@@ -190,11 +190,12 @@ impl Archiver {
 
     pub(crate) fn step(&mut self, now: Moment, event: Event) -> Vec<Action> {
         let mut actions = Vec::new();
-        // No time may be confirmed across a jump, so the session ends before it sees the event.
+        // No time may be confirmed across a jump, so the session ends before it sees the event. A snapshot that
+        // was taken meanwhile has a time from before the jump.
         if now.has_jumped_since(self.steady) {
             tracing::warn!("the wall clock has jumped");
             self.has_jumped = true;
-            if matches!(self.stage, Stage::Following(_)) {
+            if !matches!(self.stage, Stage::Waiting { .. }) {
                 self.close(now, End::Reopen(None), &mut actions);
             }
         }
