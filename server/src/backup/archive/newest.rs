@@ -72,13 +72,14 @@ impl Archive {
                 (Some(false), true) | (None, false) => Newer::Unknown,
             });
         }
-        if !is_later_by_clock {
+        if !is_later_by_clock || catalog.has_break(lower, higher) {
             return Ok(Newer::Higher);
         }
 
         // Only the clock favours the lower timeline.
         let is_not_ahead = has_earlier_users && lower.end() <= higher.end();
-        if is_not_ahead && !higher.is_saved() {
+        let is_saved_later = higher.saved_rank > higher.name.id.rank();
+        if is_saved_later || is_not_ahead && !higher.is_saved() {
             return Ok(Newer::Higher);
         }
         // Release 0.2 could not prove a snapshot of a bumped revision, although an archiver followed that cluster.
@@ -118,7 +119,7 @@ impl Archive {
 
 impl Catalog {
     /// Whether an archiver found another cluster or history after `lower` had begun, and not after `higher` had.
-    fn has_break(&self, lower: &Timeline, higher: &Timeline) -> bool {
+    pub(super) fn has_break(&self, lower: &Timeline, higher: &Timeline) -> bool {
         let ranks = lower.name.id.rank() + 1..=higher.name.id.rank();
         let mut between = self.timelines.iter().filter(|it| ranks.contains(&it.name.id.rank()));
         between.any(|timeline| timeline.name.reason.is_break())

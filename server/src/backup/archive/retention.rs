@@ -268,8 +268,12 @@ impl Review<'_> {
         }
         let mut bases = Vec::new();
         for base in candidates {
-            let is_corrupt = self.health.get(&base) == Some(&Health::Corrupt);
-            if is_corrupt || self.archive.belongs(&base, timeline).await? {
+            // A corrupt link or snapshot proves nothing, so it counts for each timeline that its name fits.
+            let is_in_reach =
+                timeline.extent().is_some_and(|it| it.contains(&base.identity.revision));
+            if self.archive.belongs(&base, timeline).await?
+                || is_in_reach && self.health(&base, None).await? == Health::Corrupt
+            {
                 bases.push(base);
             }
         }
@@ -446,7 +450,8 @@ fn current(catalog: &Catalog) -> Vec<TimelineId> {
     current.extend(followed().map(|it| it.name.id).filter(|id| ranks.contains(&Some(id.rank()))));
     // A timeline of a lower rank may have outlived them, unless its clock was wrong.
     let is_trusted = |timeline: &&Timeline| {
-        catalog.setbacks().all(|(later, _)| later.rank() <= timeline.name.id.rank())
+        let is_past = followed().next_back().is_some_and(|last| catalog.has_break(timeline, last));
+        !is_past && catalog.setbacks().all(|(later, _)| later.rank() <= timeline.name.id.rank())
     };
     let by_clock = [
         followed().filter(is_trusted).max_by_key(|timeline| timeline.recency()),

@@ -192,10 +192,8 @@ impl World<'_> {
     pub(super) fn check_offers(&mut self) -> Result<(), Violation> {
         let Ok(findings) = at_once(self.reader.verify(&mut |_, _| {})) else { return Ok(()) };
         (self.trace)(format_args!("verify finds {:?}", findings.defects));
-        // A timeline may lack its base for a while. Any other defect needs a cause.
-        if !self.is_damaged
-            && findings.defects.iter().any(|defect| !defect.contains("lacks a base"))
-        {
+        // A timeline may lack its base for a while, and retention may delete it meanwhile. Any other defect needs a cause.
+        if !self.is_damaged && findings.defects.iter().any(|defect| !defect.contains(" lacks ")) {
             return violation(
                 OFFERED,
                 format!("no object was damaged, but: {:?}", findings.defects),
@@ -212,6 +210,11 @@ impl World<'_> {
             ] {
                 match self.restore(target, Some(timeline.id)) {
                     Ok(restored) => self.check_state(&restored)?,
+                    // One archiver's chunks may fill a hole in the revisions of another, but not in its times.
+                    Err(error)
+                        if error.to_string().contains("a chunk with that time is missing")
+                            && self.is_damaged
+                            && self.machines.len() > 1 => {}
                     // `status` does not compare the clocks of two archivers.
                     Err(error)
                         if error.to_string().contains("clocks of two archivers")
