@@ -122,7 +122,16 @@ impl Catalog {
     /// Returns the defects that show without reading any object.
     pub(crate) fn defects(&self) -> Vec<String> {
         let corrupt = self.corrupt.iter().map(|name| format!("{name} is corrupt"));
-        let missing = self.missing().into_iter().map(|(id, revisions)| {
+        // A corrupt chunk is one defect, although it also leaves a hole.
+        let is_lost = |(id, revisions): &(TimelineId, RangeInclusive<i64>)| {
+            !self.listing.notes.iter().any(|note| match note {
+                Note::Chunk(of, chunk) if of == id && revisions.contains(&chunk.last) => {
+                    self.corrupt.contains(&chunk.path(*id))
+                }
+                _ => false,
+            })
+        };
+        let missing = self.missing().into_iter().filter(is_lost).map(|(id, revisions)| {
             let (from, to) = revisions.into_inner();
             format!("the chunks of revisions {from} to {to} are missing in timeline {id}")
         });
@@ -333,7 +342,7 @@ impl Archive {
         &self,
         known: Option<&Catalog>,
         own: Option<TimelineName>,
-    ) -> Result<Option<Catalog>, ArchiveError> {
+    ) -> Result<Option<Box<Catalog>>, ArchiveError> {
         self.mark().await?;
         if let Some(own) = own
             && self.folder.size(&own.path()).await?.is_none()
@@ -342,7 +351,7 @@ impl Archive {
         }
         match known {
             Some(known) if self.is_current(known).await? => Ok(None),
-            _ => self.intact_catalog().await.map(Some),
+            _ => self.intact_catalog().await.map(|catalog| Some(Box::new(catalog))),
         }
     }
 }

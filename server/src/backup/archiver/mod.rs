@@ -89,7 +89,7 @@ pub(crate) enum Event {
     /// The size of the stored object in bytes.
     Stored(Result<u64, String>),
     BaseStored(Result<(), String>),
-    Surveyed(Result<Option<Catalog>, String>),
+    Surveyed(Result<Option<Box<Catalog>>, String>),
     /// The time of [`Archiver::deadline_ms`] has come.
     Tick,
     Stop,
@@ -308,7 +308,7 @@ impl Archiver {
     fn surveyed(
         &mut self,
         now: Moment,
-        surveyed: Result<Option<Catalog>, String>,
+        surveyed: Result<Option<Box<Catalog>>, String>,
     ) -> Result<(), End> {
         let next =
             Survey::Due { at_ms: now.monotonic_ms + self.interval_ms * INTERVALS_PER_SURVEY };
@@ -316,7 +316,7 @@ impl Archiver {
             unreachable!("only a running survey ends")
         };
         match surveyed {
-            Ok(catalog) => self.status.surveyed(now, catalog),
+            Ok(catalog) => self.status.surveyed(now, catalog.map(|catalog| *catalog)),
             Err(problem) => {
                 self.status.fail(Part::Survey, problem);
                 return Ok(());

@@ -66,9 +66,12 @@ impl Directory {
         subfolder: &str,
         found: &mut dyn FnMut(&str),
     ) -> Result<(), LocationError> {
-        let is_folder = |name: &str| self.0.join(subfolder).join(name).is_dir();
-        self.list(subfolder, "", &mut |name| is_folder(name).then(|| found(name)).unwrap_or(()))
-            .await
+        let mut found_folder = |name: &str| {
+            if self.0.join(subfolder).join(name).is_dir() {
+                found(name);
+            }
+        };
+        self.list(subfolder, "", &mut found_folder).await
     }
 
     pub(super) async fn size(&self, name: &str) -> Result<Option<u64>, LocationError> {

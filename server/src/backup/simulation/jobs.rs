@@ -25,6 +25,9 @@ pub(super) struct Saved {
     pub(super) users: Users,
 }
 
+/// Times, each after the point that it restores.
+type Times = Vec<(Point, i64)>;
+
 enum Done {
     Saved(Saved),
     Deleted(String),
@@ -41,7 +44,7 @@ pub(super) struct Jobs {
     doomed: Vec<String>,
     saves: u64,
     /// The points and the times that the running jobs must keep.
-    kept: Option<(Vec<Point>, Vec<(Point, i64)>)>,
+    kept: Option<(Vec<Point>, Times)>,
 }
 
 impl Jobs {

@@ -55,6 +55,35 @@ fn last_intact_snapshot_stays_without_archiver() -> Outcome {
 }
 
 #[test]
+fn truncated_snapshot_is_corrupt_not_deleted() -> Outcome {
+    let it = Fixture::start(&quorate())?;
+    it.put("a", "older")?;
+    it.save("older.db")?;
+    it.put("a", "newer")?;
+    it.save("newer.db")?;
+    std::fs::File::options().write(true).open(it.path("newer.db"))?.set_len(5000)?;
+    it.assert_refuses(&[], &["newest snapshot", "corrupt"])?;
+    assert_fails(&mut it.command(&["verify", &it.archive]), &["newer.db"])?;
+    let delete = || it.command(&["delete", "older.db", "--archive", &it.archive]);
+    assert_fails(&mut delete(), &["nothing was deleted", "newer.db"])?;
+    std::fs::remove_file(it.path("archive/quorate-archive"))?;
+    assert_fails(&mut delete(), &["nothing was deleted", "quorate-archive"])
+}
+
+#[test]
+fn retried_job_accepts_its_linked_snapshot() -> Outcome {
+    let mut it = Fixture::start(&quorate())?;
+    let saved = it.put("a", "saved")?;
+    it.save("job.db")?;
+    it.put("a", "later")?;
+    assert!(it.save("job.db").is_err());
+    it.variables = vec![("SNAPSHOT_ACCEPT_LINKED", "true".to_owned())];
+    it.save("job.db")?;
+    assert_eq!(it.files("bases")?.len(), 1);
+    it.assert_restores(&[], saved).map(drop)
+}
+
+#[test]
 fn verify_makes_the_archiver_report_and_repair() -> Outcome {
     let it = Fixture::start(&quorate())?;
     let port = Ports::free()?.client;
@@ -88,7 +117,7 @@ fn verify_makes_the_archiver_report_and_repair() -> Outcome {
         ensure!(is_reported && offers(&page, last), "{page}");
         Ok(page)
     })?;
-    assert!(page["defects"].as_u64() > Some(0) && !offers(&page, lost), "{page}");
+    assert!(page["defects"] == 1 && !offers(&page, lost), "{page}");
     let metric = format!("\nquorate_archive_defects {}\n", page["defects"]);
     assert!(get(port, "/metrics")?.contains(&metric));
     it.assert_restores(&[], last)?;
