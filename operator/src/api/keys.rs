@@ -89,6 +89,8 @@ pub(crate) const ADOPTED_FROM: &str = "quorate.io/adopted-from";
 pub(crate) const MIN_REVISION: &str = "quorate.io/min-revision";
 /// On a former PVC: the request that has replaced its data.
 pub(crate) const REPLACED_BY: &str = "quorate.io/replaced-by";
+/// On a PVC: hashes of the restore requests that have failed. None of them is tried again.
+pub(crate) const FAILED_RESTORES: &str = "quorate.io/failed-restores";
 /// On a former PVC: the cluster ID, the term and the index of its last Raft entry.
 pub(crate) const LAST_ENTRY: &str = "quorate.io/last-entry";
 /// On the Job of a restore under the same name: the UID of the PVC that it fills or reads.
@@ -102,7 +104,7 @@ pub(crate) const RESULT: &str = "quorate.io/result";
 /// On a backup: the archive in its target of which it is a base. The schedule may have another archive, or none, when
 /// the backup is deleted.
 pub(crate) const ARCHIVE: &str = "quorate.io/archive";
-/// On a schedule's Job: a hash of the user's settings that shaped it.
+/// On a schedule's Job and its backup: a hash of the user's settings that shaped the Job.
 pub(crate) const SETTINGS: &str = "quorate.io/settings";
 /// On a schedule's Job: the target as JSON. The schedule may have another one when the Job gets its record.
 pub(crate) const TARGET: &str = "quorate.io/target";
@@ -110,7 +112,7 @@ pub(crate) const TARGET: &str = "quorate.io/target";
 pub(crate) const SCRATCH: &str = "quorate.io/scratch-mib";
 /// On an archiver's pod: the resource version of the Secret with its key. A change restarts the archiver.
 pub(crate) const KEY_VERSION: &str = "quorate.io/key-version";
-/// On an archiver: a policy has demanded a read-only root file system, so the pod has an `emptyDir`.
+/// On an archiver: its pod was refused with a writable root file system, so the pod has an `emptyDir`.
 pub(crate) const READ_ONLY_ROOT: &str = "quorate.io/read-only-root";
 
 // --- Ports ---

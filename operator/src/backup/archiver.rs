@@ -73,7 +73,7 @@ pub(crate) fn archive_name(schedule: &ExtendedSchedule) -> String {
     }
 }
 
-fn location(schedule: &ExtendedSchedule) -> String {
+pub(super) fn location(schedule: &ExtendedSchedule) -> String {
     job::path(&schedule.spec.target, &archive_name(schedule))
 }
 
@@ -152,6 +152,10 @@ async fn run(
             "the Deployment {name} belongs to something else; give the schedule another name"
         ))));
     }
+    // The update that adds the key may be refused. With the key a new archive begins anyway.
+    if let Some(plain) = found.take_if(|it| job::ignores_key(&it.spec.template, schedule.store())) {
+        delete_exactly(&api, &plain).await?;
+    }
     let is_desired = schedule.spec.continuous.is_some() && !schedule.spec.suspend;
     let (mut cluster, mut problem) = (cluster.filter(|_| is_desired), None);
     if let Some(saved) = cluster {
@@ -166,16 +170,32 @@ async fn run(
         }
         return Ok(Observation::Stopped(problem));
     };
-    let mut desired = deployment(schedule, cluster, found.as_ref(), *holds_volume);
-    let missing_key = follow_key(client, schedule, &mut desired, found.as_ref()).await?;
+    let (found, is_read_only) = (found.as_ref(), needs_read_only_root(schedule, found.as_ref()));
+    let form = |is_read_only| deployment(schedule, cluster, found, *holds_volume, is_read_only);
+    let (mut desired, mut fallback) = (form(is_read_only), form(true));
+    let missing_key = follow_key(client, schedule, &mut desired, found).await?;
     // Invalid settings must not replace a pod that works.
     let mut refused = settings_error(cluster);
-    if let Some(manifest) = to_apply(json!(desired), found.as_ref()).filter(|_| refused.is_none()) {
-        let params = PatchParams::apply(MANAGER).force();
-        refused = refusal(api.patch(&name, &params, &Patch::Apply(manifest)).await)?;
+    if refused.is_none() {
+        refused = apply(&api, &desired, found).await?;
+        if refused.is_some() && !is_read_only {
+            follow_key(client, schedule, &mut fallback, found).await?;
+            refused = apply(&api, &fallback, found).await?;
+        }
     }
     let problem = refused.map(|it| format!("its Deployment is refused: {it}")).or(missing_key);
-    observe(client, schedule, &settings::image(cluster), found.as_ref(), problem).await
+    observe(client, schedule, &settings::image(cluster), found, problem).await
+}
+
+/// Returns the refusal of a policy, if there is one.
+async fn apply(
+    api: &Api<Deployment>,
+    desired: &Deployment,
+    found: Option<&Deployment>,
+) -> kube::Result<Option<String>> {
+    let Some(manifest) = to_apply(json!(desired), found) else { return Ok(None) };
+    let params = PatchParams::apply(MANAGER).force();
+    refusal(api.patch(&desired.name_any(), &params, &Patch::Apply(manifest)).await)
 }
 
 /// Lets the archiver restart when the Secret with its key changes. Returns a problem if that Secret is missing.
@@ -226,6 +246,7 @@ fn deployment(
     cluster: &QuorateCluster,
     found: Option<&Deployment>,
     holds_volume: bool,
+    is_read_only: bool,
 ) -> Deployment {
     let target = &schedule.spec.target;
     let mut args = vec!["follow".to_owned(), location(schedule)];
@@ -239,7 +260,6 @@ fn deployment(
     } else {
         leave_failed_node(job::pod_of(&mut job));
     }
-    let is_read_only = needs_read_only_root(schedule, found);
     make_evictable(&mut job, cluster, is_read_only);
     let pod = job::pod_of(&mut job);
     pod.restart_policy = Some("Always".to_owned());
@@ -337,12 +357,15 @@ fn make_evictable(job: &mut JobSpec, cluster: &QuorateCluster, is_read_only: boo
     container.security_context.get_or_insert_default().read_only_root_filesystem = Some(false);
 }
 
-/// Returns whether a policy has refused a writable root file system, or has made it read-only.
+/// Returns whether a policy may have refused a writable root file system, or has made it read-only.
+///
+/// The author of a policy chooses its message, so every refusal of the pod counts.
 fn needs_read_only_root(schedule: &ExtendedSchedule, found: Option<&Deployment>) -> bool {
     let reported = schedule.status.as_ref().and_then(|it| it.continuous.as_ref()?.problem.clone());
-    let mut problems = reported.into_iter().chain(found.and_then(replica_failure));
     found.is_some_and(|found| found.annotations().contains_key(READ_ONLY_ROOT))
-        || problems.any(|text| text.to_lowercase().replace([' ', '-'], "").contains("readonly"))
+        || found.and_then(replica_failure).is_some()
+        || reported
+            .is_some_and(|text| text.to_lowercase().replace([' ', '-'], "").contains("readonly"))
 }
 
 /// Returns the space for staging a base. Each change restarts the archiver, so the space doubles and never shrinks.
@@ -352,7 +375,9 @@ fn scratch_mib(
     found: Option<&Deployment>,
 ) -> u64 {
     let annotated = || pod_annotation(found?, SCRATCH)?.parse().ok();
-    let needed_mib = schedule.store().staged_copies() * settings::snapshot_mib(cluster);
+    // Unlike a Job, the archiver also stages a snapshot for a PVC.
+    let copies = 1 + u64::from(schedule.store().encryption.is_some());
+    let needed_mib = copies * settings::snapshot_mib(cluster);
     needed_mib.next_power_of_two().max(annotated().unwrap_or(0))
 }
 
@@ -484,7 +509,8 @@ mod tests {
             serde_json::from_value(json!({"interval": "1s"})).unwrap();
         let read_only = json!({"containerSecurityContext": {"readOnlyRootFilesystem": true}, "serviceAccountName": "backups"});
         cluster.spec.jobs = serde_json::from_value(json!({"podTemplate": read_only})).unwrap();
-        let template = &json!(deployment(&schedule, &cluster, None, false))["spec"]["template"];
+        let template =
+            &json!(deployment(&schedule, &cluster, None, false, false))["spec"]["template"];
         let job = &json!(job::saving(&cluster, schedule.store(), "file", None))["template"]["spec"];
         assert_eq!(template["metadata"]["labels"], json!({"team": "a", ARCHIVER_LABEL: "nightly"}));
         let pod = &template["spec"];
@@ -511,7 +537,7 @@ mod tests {
     fn changing_data_size_rarely_restarts_the_archiver() {
         let mut found = None;
         let requests = [300, 400, 20, 500].map(|db_mib| -> Value {
-            found = Some(deployment(&schedule("uid"), &cluster("0.2.0", db_mib), found.as_ref(), false));
+            found = Some(deployment(&schedule("uid"), &cluster("0.2.0", db_mib), found.as_ref(), false, false));
             json!(found)["spec"]["template"]["spec"]["containers"][0]["resources"]["requests"]["ephemeral-storage"].clone()
         });
         assert_eq!(requests, ["512Mi", "512Mi", "512Mi", "1024Mi"]);

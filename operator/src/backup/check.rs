@@ -16,7 +16,7 @@ use super::{job, volume};
 use crate::api::added::{ExtendedBackup, ExtendedSchedule, TargetCheck};
 use crate::api::backup::Target;
 use crate::api::cluster::QuorateCluster;
-use crate::api::keys::CHECKS_LABEL;
+use crate::api::keys::{CHECKS_LABEL, SETTINGS};
 use crate::objects::{Find as _, belongs_to, create, delete_exactly, owned_by, refusal};
 use crate::values::hash;
 
@@ -47,7 +47,7 @@ pub(super) async fn keep(
     }
     let is_proven = latest.is_some_and(|backup| {
         backup.status.as_ref().is_some_and(is_complete)
-            && backup.store() == store
+            && backup.annotations().get(SETTINGS) == Some(&job::settings_hash(cluster, store))
             && backup.creation_timestamp() >= schedule.creation_timestamp()
     });
     let name = format!("{}-check-{}", schedule.name_any(), old.settings);

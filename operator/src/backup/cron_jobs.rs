@@ -39,6 +39,12 @@ pub(super) fn saving(
     job::args_of(&mut job)[2] = format!("{}{file}.db", pods::literal(&job::path(target, "")));
     job::add_archive(&mut job, archive);
     let env = job::pod_of(&mut job).containers[0].env.get_or_insert_default();
+    if archive.is_some() {
+        // A pod may be killed while it merges, after its snapshot has become a base. The next pod has the same file name.
+        let accepts = pods::variable("SNAPSHOT_ACCEPT_LINKED", "true");
+        env.retain(|found| found.name != accepts.name);
+        env.push(accepts);
+    }
     for (variable, label) in [("JOB_NAME", "job-name"), ("JOB_UID", "controller-uid")] {
         let field_path = format!("metadata.labels['batch.kubernetes.io/{label}']");
         env.retain(|found| found.name != variable);
@@ -97,6 +103,20 @@ pub(super) fn is_own(cron_job: &CronJob, object: &ExtendedSchedule) -> bool {
             || it.contains_key(VERIFIES_LABEL)
     });
     belongs_to(cron_job, &object.uid().unwrap_or_default()) || is_orphan(cron_job) && is_made_here
+}
+
+/// Suspends a CronJob of a schedule. The next apply resumes it.
+pub(super) async fn suspend(
+    cron_job: &CronJob,
+    object: &ExtendedSchedule,
+    apis: &Apis<'_>,
+) -> kube::Result<()> {
+    if is_own(cron_job, object) && cron_job.spec.suspend != Some(true) {
+        let patch = json!({"metadata": {"uid": cron_job.uid()}, "spec": {"suspend": true}});
+        let params = PatchParams::default();
+        apis.cron_jobs.patch(&cron_job.name_any(), &params, &Patch::Merge(patch)).await?;
+    }
+    Ok(())
 }
 
 /// Sends the Jobs of a CronJob to the node of an archiver that holds their target.

@@ -39,6 +39,7 @@ pub(super) const KEY_VARIABLE: &str = "QUORATE_BACKUP_KEY";
 pub(super) const SCRATCH_VOLUME: &str = "quorate-tmp";
 /// Names the archive of which a snapshot is a base.
 pub(super) const ARCHIVE_FLAG: &str = "--archive=";
+const ENCRYPT_FLAG: &str = "--encrypt";
 
 /// In the arguments of a container, Kubernetes replaces it with the name of the Job.
 pub const JOB_NAME: &str = "$(JOB_NAME)";
@@ -131,10 +132,9 @@ pub(super) fn following(
 ) -> JobSpec {
     let (name, tls) = (cluster.name_any(), tls_endpoint(cluster));
     args.push(format!("--endpoints={}", tls.cloned().unwrap_or_else(|| plain_endpoint(&name))));
-    let scratch_mib = (store.staged_copies() > 0).then_some(scratch_mib);
-    let mut settings = settings::of_job(cluster, scratch_mib);
-    if let Some(mib) = scratch_mib.filter(|_| settings != settings::of_job(cluster, None)) {
-        settings.pod_template.annotations.insert(SCRATCH.to_owned(), mib.to_string());
+    let mut settings = settings::of_job(cluster, Some(scratch_mib));
+    if settings != settings::of_job(cluster, None) {
+        settings.pod_template.annotations.insert(SCRATCH.to_owned(), scratch_mib.to_string());
     }
     let mut job = build(settings, store, args);
     if tls.is_some() {
@@ -169,6 +169,12 @@ pub(super) fn container(pod: &PodSpec) -> Option<&Container> {
 pub(super) fn flag(pod: &PodSpec, name: &str) -> Option<String> {
     let value = container(pod)?.args.as_ref()?.iter().find_map(|arg| arg.strip_prefix(name))?;
     Some(pods::expanded(value, &[]))
+}
+
+/// Returns whether the pods of a template would write plaintext, although the store has a key.
+pub(super) fn ignores_key(template: &PodTemplateSpec, store: Store) -> bool {
+    let encrypts = template.spec.as_ref().is_some_and(|pod| flag(pod, ENCRYPT_FLAG).is_some());
+    store.encryption.is_some() && !encrypts
 }
 
 /// Returns the argument after a subcommand.
@@ -269,7 +275,7 @@ fn build(mut settings: PodSettings, store: Store, mut args: Vec<String>) -> JobS
     if let Some(key) = store.encryption {
         env.push(key_variable(key));
         // An image that would ignore the variable exits at this flag.
-        args.push("--encrypt".to_owned());
+        args.push(ENCRYPT_FLAG.to_owned());
     } else if writes && secret.is_some() {
         // A key in the target's Secret would encrypt backups whose records name no key, so the command refuses it.
         env.push(pods::variable("SNAPSHOT_REFUSES_KEY", "true"));

@@ -21,6 +21,8 @@ pub(crate) struct Outcome {
     pub(crate) end: Option<&'static str>,
     /// The last words of the newest pod, or why no pod starts.
     pub(crate) message: Option<String>,
+    /// The uncut text of `message`.
+    pub(crate) full_message: Option<String>,
     /// Whether Kubernetes reports that it cannot create or start the pod.
     pub(crate) is_stuck: bool,
     /// The uncut content of the `--result` file of a command that has succeeded.
@@ -56,7 +58,13 @@ impl Outcome {
         let message = obstacle.or_else(|| pods.iter().rev().find_map(last_words)).or_else(of_job);
         let success = pods.iter().filter_map(exit).rfind(|exit| exit.exit_code == 0);
         let result = success.and_then(|exit| exit.message.clone());
-        Ok(Self { end, is_stuck, result, message: message.as_deref().map(one_line) })
+        Ok(Self {
+            end,
+            is_stuck,
+            result,
+            message: message.as_deref().map(one_line),
+            full_message: message,
+        })
     }
 }
 

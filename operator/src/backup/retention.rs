@@ -14,7 +14,7 @@ use kube::runtime::events::EventType;
 use serde_json::{Value, json};
 
 use super::apis::Apis;
-use super::archiver::knows_archives;
+use super::archiver::{self, knows_archives};
 use super::encryption::knows_keys;
 use super::outcome::{Outcome, end_of, one_line};
 use super::state::{is_complete, is_finished, location};
@@ -191,7 +191,7 @@ impl Pruner<'_> {
             let problem = format!("the Job {name} belongs to something else; delete that Job");
             return Ok(Deletion::Pending(Some(problem)));
         }
-        let Outcome { end, message, is_stuck, result } =
+        let Outcome { end, message, is_stuck, result, .. } =
             Outcome::of(&self.apis.context.client, job).await?;
         let message = message.filter(|_| result.is_none());
         let is_missing = message
@@ -293,6 +293,18 @@ pub(super) fn note_archive(record: &mut QuorateBackup, job: &Job) {
     let archive = || job::flag(job.spec.as_ref()?.template.spec.as_ref()?, job::ARCHIVE_FLAG);
     if let Some(archive) = archive() {
         record.annotations_mut().insert(ARCHIVE.to_owned(), archive);
+    }
+}
+
+/// Gives the schedule's key to the bases of its archive. The CRDs of release 0.2 drop the key from their records.
+///
+/// The name of an archive derives from the Secret of its key, so these bases had no other Secret.
+pub(super) fn recover_keys(backups: &mut [ExtendedBackup], schedule: &ExtendedSchedule) {
+    let current = archiver::location(schedule);
+    for backup in backups {
+        if backup.store().encryption.is_none() && archive(backup) == Some(&current) {
+            backup.added.spec.encryption = schedule.store().encryption.cloned();
+        }
     }
 }
 

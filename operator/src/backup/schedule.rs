@@ -16,7 +16,7 @@ use serde_json::json;
 use super::apis::Apis;
 use super::archiver::{self, Archiver};
 use super::cron::longest_gap_s;
-use super::cron_jobs::{self, PATIENCE_S, apply, is_own, place, saving, target_of};
+use super::cron_jobs::{self, PATIENCE_S, apply, place, saving, target_of};
 use super::health::Health;
 use super::job::{self, SCHEDULE_LABEL};
 use super::outcome::end_of;
@@ -33,7 +33,7 @@ use crate::api::backup::{
 };
 use crate::api::cluster::QuorateCluster;
 use crate::api::extended::{Added, Extended};
-use crate::api::keys::ORIGIN;
+use crate::api::keys::{ORIGIN, SETTINGS};
 use crate::context::Context;
 use crate::metrics::ScheduleGauges;
 use crate::objects::{Find as _, create, refusal};
@@ -168,12 +168,14 @@ impl Pass<'_> {
         self.health.is_suspended |= cluster.is_some_and(is_asleep);
         self.is_changing = cluster.is_some_and(|it| it.spec.hibernated == has(it, "Available"));
         let saves = apis.cron_jobs.get_opt(&object.name_any()).await?;
+        self.stop_plaintext(saves.as_ref()).await?;
 
         // Record the results of Jobs.
         let (jobs, mut backups, unrecorded) = records(object, apis).await?;
         retention::delete_jobs(&jobs, &backups, apis).await?;
         // An inherited backup is neither deleted, nor a success of this cluster.
         backups.retain(|backup| !is_inherited(backup));
+        retention::recover_keys(&mut backups, object);
         let unverified = verification::record_of_backups(&mut backups, apis).await?;
         self.count(&backups);
 
@@ -201,6 +203,20 @@ impl Pass<'_> {
         self.report_archiver();
         self.verify_archive(cluster, &archiver).await?;
         self.health.remark = slow_save(&jobs, cluster);
+        Ok(())
+    }
+
+    /// Suspends a CronJob from before the schedule got its key, because the update of that CronJob may be refused.
+    async fn stop_plaintext(&mut self, saves: Option<&CronJob>) -> kube::Result<()> {
+        let is_plain = |saves: &&CronJob| {
+            let job = saves.spec.job_template.spec.as_ref();
+            job.is_some_and(|job| job::ignores_key(&job.template, self.object.store()))
+        };
+        if let Some(saves) = saves.filter(is_plain) {
+            let refused = refusal(cron_jobs::suspend(saves, self.object, self.apis).await)?;
+            self.health
+                .warn(refused.map(|it| format!("the CronJob may still write plaintext: {it}")));
+        }
         Ok(())
     }
 
@@ -237,11 +253,7 @@ impl Pass<'_> {
         let api = &self.apis.cron_jobs;
         let of_archive = api.get_opt(&verification::archive_name(self.object)).await?;
         for cron_job in [saves, self.verifies.clone(), of_archive].into_iter().flatten() {
-            if is_own(&cron_job, self.object) && cron_job.spec.suspend != Some(true) {
-                let patch = json!({"metadata": {"uid": cron_job.uid()}, "spec": {"suspend": true}});
-                api.patch(&cron_job.name_any(), &PatchParams::default(), &Patch::Merge(patch))
-                    .await?;
-            }
+            cron_jobs::suspend(&cron_job, self.object, self.apis).await?;
         }
         let is_intended = cluster.is_some_and(|it| is_asleep(it) || !has(it, "Degraded"));
         match cause {
@@ -385,6 +397,9 @@ async fn records(
         let mut record = record(object, &name);
         record.spec.target = target_of(job).unwrap_or(record.spec.target);
         retention::note_archive(&mut record, job);
+        if let Some(settings) = job.annotations().get(SETTINGS) {
+            record.annotations_mut().insert(SETTINGS.to_owned(), settings.clone());
+        }
         // The file of a copied Job or CronJob has the suffix of the original schedule.
         let own_file = job::file_name("", object) + ".db";
         if job::saved_to(job).is_none_or(|location| !location.ends_with(&own_file)) {
@@ -446,6 +461,7 @@ pub(super) mod tests {
     use super::*;
     use crate::api::cluster::{Image, Snapshot};
     use crate::api::keys::VERIFIES_LABEL;
+    use crate::backup::cron_jobs::is_own;
     use crate::backup::snapshot;
 
     const TIME: &str = "2026-01-01T00:00:00Z";

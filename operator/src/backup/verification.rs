@@ -13,7 +13,7 @@ use super::apis::Apis;
 use super::archiver::Archiver;
 use super::cron_jobs::{self, cron_job, place};
 use super::job;
-use super::outcome::{Outcome, end_of};
+use super::outcome::{Outcome, end_of, one_line};
 use super::state::{is_complete, location};
 use crate::api::added::{ArchiveVerification, ExtendedBackup, ExtendedSchedule};
 use crate::api::cluster::QuorateCluster;
@@ -88,14 +88,15 @@ pub(super) async fn record_of_archive(
         if started <= recorded && end_of(job).is_some() {
             continue;
         }
-        let Outcome { end, message, .. } = Outcome::of(&apis.context.client, job).await?;
+        let Outcome { end, message, full_message, .. } =
+            Outcome::of(&apis.context.client, job).await?;
         let Some(end) = end else {
             obstacle =
                 obstacle.or(message.map(|it| format!("the archive is not verified yet: {it}")));
             continue;
         };
         if started > recorded {
-            let problem = (end == "Failed").then(|| failure(job, message));
+            let problem = (end == "Failed").then(|| failure(job, full_message.as_deref()));
             *known = Some(ArchiveVerification { started, problem });
         } else {
             // A sidecar keeps this Job running, and the CronJob would start no other.
@@ -108,11 +109,14 @@ pub(super) async fn record_of_archive(
 /// Starts the problem of a verification that has found defects.
 const DEFECTS: &str = "the archive has defects";
 
-fn failure(job: &Job, message: Option<String>) -> String {
+/// Only the last line of `message` tells defects from other errors, so the text must be uncut.
+fn failure(job: &Job, message: Option<&str>) -> String {
     let logs = format!("see `kubectl logs job/{}`", job.name_any());
     match message {
-        Some(message) if job::names_defects(&message) => format!("{DEFECTS}; {logs}: {message}"),
-        message => format!("the archive was not verified: {}", message.unwrap_or(logs)),
+        Some(message) if job::names_defects(message) => {
+            format!("{DEFECTS}; {logs}: {}", one_line(message))
+        }
+        message => format!("the archive was not verified: {}", message.map_or(logs, one_line)),
     }
 }
 

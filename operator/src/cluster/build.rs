@@ -278,6 +278,11 @@ pub(super) fn template(cluster: &Cluster, generation: Generation) -> PodTemplate
         .get_or_insert_default()
         .pod_anti_affinity
         .get_or_insert_with(|| anti_affinity(cluster));
+    // A user may mount the member's volume a second time, by the name that it has before any restore.
+    let mounts = spec.containers[0].volume_mounts.iter_mut().flatten();
+    for mount in mounts.filter(|mount| mount.name == template_name(0)) {
+        mount.name = template_name(generation);
+    }
     spec.volumes.get_or_insert_default().push(start_volume(cluster));
     secure(&mut spec, cluster);
     PodTemplateSpec { metadata: Some(metadata), spec: Some(spec) }
@@ -474,5 +479,15 @@ pub(super) mod tests {
         );
         let kept = restoring(&cluster, &object(), Store::plain(&Target::default()), "backup", true);
         assert!(!json!(kept).to_string().contains("-revision"));
+    }
+
+    #[test]
+    fn own_mount_follows_the_restored_volume() {
+        let mut object = object();
+        object.spec.pods.pod_template.volume_mounts.push(pods::mount("data", "/tmp"));
+        let pod = template(&validate(&object, Limits::default()), 2).spec.unwrap();
+        let mounts = pod.containers[0].volume_mounts.iter().flatten();
+        let names: Vec<_> = mounts.map(|mount| mount.name.as_str()).collect();
+        assert_eq!(names, ["restored2", "start", "restored2"]);
     }
 }

@@ -15,6 +15,7 @@ use std::fmt;
 
 use super::observed::{Id, Ordinal};
 use crate::api::restore::RestoreStatus;
+use crate::values::hash;
 
 /// Counts the restores under the same name.
 pub type Generation = u32;
@@ -66,6 +67,14 @@ pub struct Volume {
     pub replaced_by: Option<String>,
     /// Set on a former PVC once a Job has read it.
     pub last_entry: Option<LastEntry>,
+    /// The hashes of the requests that have failed while this PVC was live, the oldest first.
+    pub failed_requests: Vec<String>,
+}
+
+impl Volume {
+    pub(super) fn knows_failure_of(&self, request: &str) -> bool {
+        self.failed_requests.contains(&hash(&request.into()))
+    }
 }
 
 /// The restore that fills a PVC.

@@ -15,7 +15,7 @@
 //! - **Two clusters never serve at once.** One StatefulSet has the cluster's name. The next one is created only after
 //!   all former pods are gone. [`Rules::end_pod`] has the evidence for pods on lost nodes.
 //! - **A request acts once.** It names the ID that it replaces, and each restore derives a new ID from its PVC's UID.
-//!   The way back is a restore too.
+//!   The way back is a restore too. The live PVCs record a request that has failed, so it never acts later.
 //! - **The revision rises.** The Job raises it far above the highest revision seen. If the cluster has used half of
 //!   that distance when its pods are about to stop, the restore begins again.
 
@@ -30,6 +30,9 @@ use super::step::{RestoreStep, Step};
 use crate::api::restore::{Phase, RestoreStatus};
 
 const EARLIER_ATTEMPT: &str = "the PVC and the Job of an earlier attempt are deleted";
+/// Stands for the highest revision if no member has reported one. The cluster may have begun as a restore of a restore.
+/// A higher value would leave an image of version 0.2 no way back, because its bump has 32 bits.
+const UNKNOWN_REVISION: i64 = 2_000_000_000;
 
 /// The next action of a restore.
 pub(super) enum Next {
@@ -98,9 +101,12 @@ impl<'a> Rules<'a> {
             return (self.clean_up(), Phase::Pending, EARLIER_ATTEMPT.to_owned());
         }
         // A request that has failed must not replace newer writes once its cause is gone.
+        let has_failed =
+            self.inventory().volumes.iter().any(|it| it.knows_failure_of(&request.text));
         match (reported.filter(|_| was(Phase::Failed)), &request.source) {
             (Some(failed), _) => (Next::Members, Phase::Failed, failed.message.clone()),
             (None, Source::Invalid(reason)) => failure(reason),
+            (None, _) if has_failed => failure("this request has failed before"),
             (None, _) => self.prepare(request),
         }
     }
@@ -167,8 +173,28 @@ impl<'a> Rules<'a> {
         working(Next::Prepare(job.map_or(start, delete_job)), "the restore Job starts")
     }
 
-    /// Returns why the restored cluster could not start.
+    /// Returns a running member whose PVC a person has deleted. Kubernetes keeps that PVC only until the pod ends.
+    fn deleted_disk(&self) -> Option<Ordinal> {
+        let Observed { claims, pods, .. } = self.observed;
+        let runs = |ordinal| {
+            pods.get(ordinal).is_some_and(|pod| {
+                pod.is_running && !pod.is_terminating && pod.node_lost_since.is_none()
+            })
+        };
+        let mut deleted = claims.iter().filter(|(_, it)| it.is_terminating && it.member.is_some());
+        deleted.find(|(ordinal, _)| runs(*ordinal)).map(|(ordinal, _)| *ordinal)
+    }
+
+    /// Returns why the former data would be lost, or why the restored cluster could not start.
     fn obstacle(&self) -> Option<Verdict> {
+        if let Some(ordinal) = self.deleted_disk() {
+            let message = format!(
+                "the claim of {} was deleted, so its data is lost when the pod ends; raise `replicas`, so that other \
+                 members copy the data first, or delete the pod to give up its data",
+                self.cluster.pod_name(ordinal)
+            );
+            return Some((Next::Members, Phase::Pending, message));
+        }
         let reason = if self.cluster.wanted.is_refused {
             "the spec has a validation error"
         } else if !self.has_certificates {
@@ -184,7 +210,8 @@ impl<'a> Rules<'a> {
         let newest = volumes().map(|volume| volume.generation).max().unwrap_or(0);
         // The status may have been lost since an earlier restore.
         let restored = volumes().filter_map(|volume| Some(volume.origin.as_ref()?.min_revision));
-        let highest = restored.fold(self.state.highest_revision, i64::max);
+        let seen = Some(self.state.highest_revision).filter(|revision| *revision > 0);
+        let highest = restored.fold(seen.unwrap_or(UNKNOWN_REVISION), i64::max);
         RestoreStep::Stage {
             generation: newest.max(self.inventory().current()) + 1,
             min_revision: highest.saturating_add(RESTORED_REVISIONS.into()),
@@ -241,7 +268,7 @@ impl<'a> Rules<'a> {
 
     // --- After the commit ------------------------------------------------------------------------------------------
 
-    /// Moves the cluster to the current generation. The request no longer matters.
+    /// Moves the cluster to the current generation. Once the members are told to stop, the request no longer matters.
     fn switch(&self) -> Option<Verdict> {
         let inventory = self.inventory();
         if inventory.running() != inventory.current() {
@@ -266,16 +293,34 @@ impl<'a> Rules<'a> {
             self.clean_up()
         };
         let message = match self.cluster.wanted.hibernated {
-            true => "the restored cluster starts once `hibernated` is false",
-            false => "the first member starts on the restored data",
+            true => "the restored cluster starts once `hibernated` is false".to_owned(),
+            false => format!("the first member starts on the restored data{}", self.exit()),
         };
-        Some((next, Phase::Starting, message.to_owned()))
+        Some((next, Phase::Starting, message))
+    }
+
+    /// Describes how a user leaves a restore whose first member cannot start. Without its PVC, the restore has ended.
+    fn exit(&self) -> String {
+        let inventory = self.inventory();
+        let former = inventory.former_clusters().pop();
+        let Some(((volume, _), id)) = inventory.restored().zip(former) else {
+            return String::new();
+        };
+        format!(
+            "; if it cannot, delete the PVC {} and the pod {}, and then request a restore with `formerCluster: '{id}'`",
+            volume.name,
+            self.cluster.pod_name(volume.ordinal)
+        )
     }
 
     fn stop(&self) -> Verdict {
         let set = self.observed.set.as_ref();
         if set.is_some_and(|set| set.replicas > 0) {
-            let step = self.revoke().or_else(|| self.end_outvoted_pod());
+            if let Some(step) = self.revoke() {
+                let message = step.to_string();
+                return (Next::Switch(step), Phase::Restoring, message);
+            }
+            let step = self.end_outvoted_pod();
             let stop = Next::Do(Step::SetReplicas { replicas: 0 });
             return step.map_or((stop, Phase::Stopping, "the members stop".to_owned()), stopping);
         }
@@ -299,7 +344,8 @@ impl<'a> Rules<'a> {
         (Next::Wait, Phase::Stopping, message)
     }
 
-    /// Takes a commit back if the former cluster has gone on for too long since, as while no operator ran.
+    /// Takes a commit back if the former cluster still runs, and the reasons for the commit no longer hold. Much can
+    /// happen while no operator runs, or while one of release 0.2 runs the former members again.
     ///
     /// The former cluster runs on a live generation, so no StatefulSet has mounted the restored PVC yet.
     fn revoke(&self) -> Option<RestoreStep> {
@@ -307,7 +353,8 @@ impl<'a> Rules<'a> {
         let (volume, origin) = inventory.restored()?;
         let is_unused = !volume.has_served
             && inventory.live().any(|it| it.generation == inventory.running() && it.has_served);
-        (is_unused && self.is_outrun(origin))
+        let is_withdrawn = self.state.request.as_ref().is_none_or(|it| it.text != origin.request);
+        (is_unused && (is_withdrawn || self.is_outrun(origin) || self.deleted_disk().is_some()))
             .then(|| RestoreStep::Revoke { volume: volume.clone() })
     }
 
@@ -373,4 +420,129 @@ fn failure(reason: &str) -> Verdict {
 fn stopping(step: RestoreStep) -> Verdict {
     let message = step.to_string();
     (Next::Switch(step), Phase::Stopping, message)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cluster::build::tests::object;
+    use crate::cluster::observed::{Claim, Disk, Pod, Set};
+    use crate::cluster::validate::{Limits, validate};
+    use crate::values::hash;
+
+    const ID: Option<Id> = Some(Id(0xa));
+
+    /// Returns a cluster with one member and a request. A Job has filled a PVC that has the given role.
+    fn filled(role: Role) -> (Observed, Replacement) {
+        let text = String::new;
+        let pod = Pod {
+            uid: text(),
+            template: text(),
+            created_at: Timestamp::UNIX_EPOCH,
+            is_running: true,
+            is_ready: true,
+            is_terminating: false,
+            disk: Disk::Fine,
+            node_lost_since: None,
+            node: None,
+            tag: None,
+            obstacle: None,
+        };
+        let claim =
+            Claim { uid: text(), foreign: None, member: ID, tag: None, is_terminating: false };
+        let observed = Observed {
+            cluster_id: ID,
+            set: Some(Set {
+                replicas: 1,
+                template: text(),
+                settled_template: None,
+                is_current: true,
+            }),
+            pods: [(0, pod)].into(),
+            claims: [(0, claim)].into(),
+            ..Observed::default()
+        };
+        let origin = Some(Origin { request: "r".to_owned(), replaces: ID, min_revision: 1 << 30 });
+        let own = Volume { is_own: true, ..Volume::default() };
+        let name = "restored1-demo-0".to_owned();
+        let restored = Volume { name, generation: 1, role, origin, ..own.clone() };
+        let volumes = vec![Volume { has_served: true, ..own }, restored];
+        let state = Replacement {
+            inventory: Inventory { volumes, of_set: Some(0), of_pods: Some(0), recorded_id: ID },
+            request: Some(Request { text: "r".to_owned(), replaces: ID, source: Source::Backup }),
+            job: Some(Job { has_succeeded: Some(true), ..Job::running(text(), text()) }),
+            reported: None,
+            highest_revision: 1,
+        };
+        (observed, state)
+    }
+
+    fn verdict(observed: &Observed, state: &Replacement) -> Verdict {
+        let (cluster, now) = (&validate(&object(), Limits::default()), Timestamp::UNIX_EPOCH);
+        let (next, status) = Rules { cluster, observed, state, has_certificates: true, now }.next();
+        let RestoreStatus { phase, message, .. } = status.unwrap();
+        (next, phase, message)
+    }
+
+    #[test]
+    fn deleted_claim_keeps_its_member_running() {
+        let (mut observed, staged) = filled(Role::Staged);
+        observed.claims.get_mut(&0).unwrap().is_terminating = true;
+        assert!(matches!(verdict(&observed, &staged), (Next::Members, Phase::Pending, _)));
+        let committed = verdict(&observed, &filled(Role::Live).1);
+        assert!(matches!(committed.0, Next::Switch(RestoreStep::Revoke { .. })));
+        observed.pods.clear();
+        assert!(matches!(verdict(&observed, &staged).0, Next::Switch(RestoreStep::Commit { .. })));
+    }
+
+    #[test]
+    fn failure_outlasts_the_status() {
+        let (observed, mut state) = filled(Role::Staged);
+        state.inventory.volumes[0].failed_requests.push(hash(&"r".into()));
+        assert!(matches!(verdict(&observed, &state), (Next::Members, Phase::Failed, _)));
+    }
+
+    #[test]
+    fn withdrawn_request_stops_no_member() {
+        let (mut observed, mut state) = filled(Role::Live);
+        assert!(matches!(
+            verdict(&observed, &state).0,
+            Next::Do(Step::SetReplicas { replicas: 0 })
+        ));
+        state.request = None;
+        assert!(matches!(verdict(&observed, &state).0, Next::Switch(RestoreStep::Revoke { .. })));
+        observed.set.as_mut().unwrap().replicas = 0;
+        assert!(matches!(verdict(&observed, &state), (Next::Wait, Phase::Stopping, _)));
+    }
+
+    #[test]
+    fn unknown_revision_gets_a_larger_bump() {
+        let (observed, mut state) = filled(Role::Staged);
+        state.inventory.volumes.pop();
+        state.job = None;
+        for (seen, expected) in [(7, 1_000_000_007), (0, 3_000_000_000)] {
+            state.highest_revision = seen;
+            let stage = RestoreStep::Stage { generation: 1, min_revision: expected };
+            assert!(matches!(verdict(&observed, &state).0, Next::Prepare(step) if step == stage));
+        }
+    }
+
+    #[test]
+    fn named_exit_leads_back_from_starting() {
+        let (observed, mut state) = filled(Role::Live);
+        state.job = None;
+        state.inventory.volumes[0].role = Role::Former(Id(0xa));
+        (state.inventory.of_set, state.inventory.of_pods) = (Some(1), Some(1));
+        let (_, phase, message) = verdict(&observed, &state);
+        assert_eq!(phase, Phase::Starting);
+        assert!(message.contains("PVC restored1-demo-0") && message.contains("formerCluster: 'a'"));
+
+        // The StatefulSet creates an empty PVC in place of the deleted one.
+        state.inventory.volumes[1].origin = None;
+        let source = Source::Former(Id(0xa), Vec::new());
+        state.request = Some(Request { text: "back".to_owned(), replaces: ID, source });
+        assert_eq!(state.inventory.cluster_id(), ID);
+        let (next, ..) = verdict(&observed, &state);
+        assert!(matches!(next, Next::Prepare(RestoreStep::Stage { generation: 2, .. })));
+    }
 }

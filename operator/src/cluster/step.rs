@@ -156,8 +156,8 @@ impl fmt::Display for RestoreStep {
             Self::DeleteJob { .. } => f.write_str("delete the restore Job"),
             Self::Discard { volume } => write!(f, "delete the unused PVC {}", volume.name),
             Self::Commit { volume } => write!(f, "replace the cluster's data by {}", volume.name),
-            Self::Revoke { .. } => {
-                f.write_str("restore again, because the cluster has had too many writes since")
+            Self::Revoke { volume } => {
+                write!(f, "keep the members running, and take back the move to {}", volume.name)
             }
             Self::EndPod { ordinal, .. } => write!(f, "end the pod of the former member {ordinal}"),
             Self::DeleteSet => f.write_str("delete the StatefulSet of the former members"),
@@ -457,7 +457,7 @@ impl Wait {
     }
 }
 
-const ALL_DISKS_LOST: &str = "all disks are lost; restore a backup into a cluster with another name; deleting this \
+const ALL_DISKS_LOST: &str = "all disks are lost; restore a backup with `kubectl quorate restore`; deleting this \
                               cluster can delete its PVCs, so first salvage any data that they still have";
 
 fn missing_backup(cluster: &Cluster, name: &str) -> String {

@@ -15,6 +15,8 @@ struct State {
     /// By plural and name.
     objects: BTreeMap<(String, String), Value>,
     created: i64,
+    /// A policy refuses each apply that has this text.
+    forbidden: Option<&'static str>,
 }
 
 #[derive(Clone, Default)]
@@ -29,7 +31,13 @@ impl Kubernetes {
                 let (head, body) = request.into_parts();
                 let body = serde_json::from_slice(&body.collect_bytes().await.unwrap());
                 let reply = server.answer(&head, body.unwrap_or_default());
-                let code = if reply.is_null() { 404 } else { 200 };
+                let code = if reply.is_null() {
+                    404
+                } else if reply["code"] == 403 {
+                    403
+                } else {
+                    200
+                };
                 let reply = if reply.is_null() {
                     json!({"code": 404, "reason": "NotFound"})
                 } else {
@@ -51,6 +59,10 @@ impl Kubernetes {
             let wants_table = request.headers["accept"].to_str().unwrap().contains("as=Table");
             assert!(wants_table && query == "includeObject=None", "the operator reads a Secret");
         }
+        let forbidden = self.0.lock().unwrap().forbidden.filter(|_| query.contains("fieldManager"));
+        if forbidden.is_some_and(|text| body.to_string().contains(text)) {
+            return json!({"code": 403, "message": "denied by rule 7"});
+        }
         match (&request.method, name) {
             _ if plural == "events" && request.method != Method::GET => body,
             (&Method::GET, Some(_)) => found,
@@ -65,6 +77,10 @@ impl Kubernetes {
                 self.patch(plural, name.unwrap(), body)
             }
         }
+    }
+
+    pub(super) fn forbid(&self, text: Option<&'static str>) {
+        self.0.lock().unwrap().forbidden = text;
     }
 
     /// Returns null for a missing object.

@@ -196,7 +196,8 @@ async fn defective_archive_leaves_the_snapshot_verified() {
     site.start("nightly-verify", "snapshot");
     site.start("nightly-verify-all", "archive");
     site.end("snapshot", 0, "").await;
-    site.end("archive", 1, "chunks/7 is corrupt\nerror: the lines above name its defects").await;
+    let defects = "chunks/7 is corrupt\n".repeat(40);
+    site.end("archive", 1, &format!("{defects}error: the lines above name its defects")).await;
     site.kube.delete("jobs", "archive");
     site.settle().await;
     let status = site.status();
@@ -236,7 +237,8 @@ async fn archiver_leaves_a_dead_node_unless_bound() {
 async fn only_a_policy_brings_back_the_empty_dir() {
     let site = Site::new(json!({})).await;
     assert!(!site.archiver().to_string().contains("emptyDir"));
-    let refusal = json!({"type": "ReplicaFailure", "status": "True", "message": "Root filesystem must be read-only"});
+    let refusal =
+        json!({"type": "ReplicaFailure", "status": "True", "message": "denied by rule 7"});
     for conditions in [json!([refusal]), json!([])] {
         site.kube.patch(
             "deployments",
@@ -470,4 +472,61 @@ async fn text_of_users_is_never_expanded() {
     let escaped =
         crate::pods::literal(&format!("--archive=s3://{text}/{text}/nightly-00000003-archive"));
     assert!(has_arg(&site.job_pod("old-delete"), &escaped), "the text is escaped only once");
+}
+
+#[tokio::test]
+async fn refused_key_stops_all_writers_of_plaintext() {
+    let site = Site::new(json!({})).await;
+    let is_suspended = || site.kube.get("cronjobs", "nightly")["spec"]["suspend"] == true;
+    site.kube.forbid(Some("--encrypt"));
+    site.change(SCHEDULES, key("age")).await;
+    assert!(site.archiver().is_null() && is_suspended());
+    assert_says(&site.status()["message"], "denied by rule 7");
+    site.kube.forbid(None);
+    site.settle().await;
+    assert!(has_arg(&site.archiver()["template"], "--encrypt") && !is_suspended());
+}
+
+#[tokio::test]
+async fn refused_deployment_gets_the_empty_dir() {
+    let site = Site::new(json!({"continuous": null})).await;
+    site.kube.forbid(Some(r#""readOnlyRootFilesystem":false"#));
+    site.change(SCHEDULES, json!({"continuous": {}})).await;
+    assert!(site.archiver().to_string().contains("emptyDir"));
+}
+
+#[tokio::test]
+async fn record_without_its_key_is_still_deleted() {
+    let site = Site::new(key("age")).await;
+    site.save("old").await;
+    site.kube.patch(BACKUPS, "old", json!({"spec": {"encryption": null}}));
+    site.save("new").await;
+    assert_eq!(key_secret(&site.job_pod("old-delete")), "age");
+}
+
+#[tokio::test]
+async fn backup_proves_only_its_own_settings() {
+    let site = Site::new(json!({"continuous": null})).await;
+    site.save("good").await;
+    assert_eq!(site.ready(), json!(["True", "Scheduled"]));
+    site.change(CLUSTERS, json!({"jobs": {"podTemplate": {"serviceAccountName": "typo"}}})).await;
+    assert_eq!(site.ready(), json!(["False", "CheckingTarget"]));
+}
+
+#[tokio::test]
+async fn archiver_requests_space_also_for_a_pvc() {
+    let site = Site::new(json!({"target": {"s3": null, "volumeClaim": {"name": "disk"}}})).await;
+    let requests = || container(&site.archiver()["template"])["resources"]["requests"].clone();
+    assert_eq!(requests()["ephemeral-storage"], "64Mi");
+    site.change(SCHEDULES, key("age")).await;
+    assert_eq!(requests()["ephemeral-storage"], "128Mi");
+}
+
+#[tokio::test]
+async fn only_a_base_may_be_saved_again() {
+    let site = Site::new(json!({})).await;
+    let accepts = || variable(&site.cron_pod("nightly"), "SNAPSHOT_ACCEPT_LINKED");
+    assert_eq!(accepts()["value"], "true");
+    site.change(SCHEDULES, json!({"continuous": null})).await;
+    assert!(accepts().is_null());
 }

@@ -115,6 +115,9 @@ pub(crate) fn obstacle(pod: &Value) -> Option<(String, Duration)> {
     if scheduled["status"] == "False" {
         return Some((format!("pod {name} has no node yet: {}", scheduled.text("/message")), LONG));
     }
+    // A sidecar among the init containers runs too, but it is ready.
+    let is_working = |it: &Value| it.at("/state/running").is_object() && it["ready"] != true;
+    let is_initializing = pod.items("/status/initContainerStatuses").iter().any(is_working);
     let lists = ["/status/initContainerStatuses", "/status/containerStatuses"];
     lists.into_iter().flat_map(|list| pod.items(list)).find_map(|container| {
         let waiting = container.at("/state/waiting");
@@ -129,6 +132,7 @@ pub(crate) fn obstacle(pod: &Value) -> Option<(String, Duration)> {
         }
         let patience = match reason {
             "" | "CrashLoopBackOff" => return None,
+            "PodInitializing" if is_initializing => return None,
             // A volume that cannot be mounted shows only in the pod's Events.
             "ContainerCreating" | "PodInitializing" => {
                 return Some((format!("pod {name} is starting"), 2 * LONG));
@@ -177,5 +181,15 @@ mod tests {
             json!({"metadata": {"name": "a"}, "status": {"containerStatuses": [{"state": state}]}});
         let text = "pod a cannot start: ImagePullBackOff: no such tag".to_owned();
         assert_eq!(settling(&rolling, &[pod]), Poll::Blocked(text, OPERATOR));
+    }
+
+    #[test]
+    fn running_init_container_is_no_obstacle() {
+        let waiting = json!({"waiting": {"reason": "PodInitializing"}});
+        for (state, is_blocked) in [(&json!({"running": {}}), false), (&waiting, true)] {
+            let (init, main) = (json!([{"state": state}]), json!([{"state": waiting}]));
+            let pod = json!({"status": {"initContainerStatuses": init, "containerStatuses": main}});
+            assert_eq!(obstacle(&pod).is_some(), is_blocked);
+        }
     }
 }

@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use crate::flags::quote;
 use crate::kubectl::{BACKUPS, CLUSTERS, Kubectl, SCHEDULES};
 use crate::text::{ValueExt as _, progress, say};
-use crate::wait::{self, BRIEF, OPERATOR, Poll};
+use crate::wait::{self, BRIEF, LONG, OPERATOR, Poll};
 use crate::{Error, Named, Result, backup, cluster, fail, parse_name};
 
 /// The status changes often, and each change makes a conditional patch fail.
@@ -76,8 +76,10 @@ pub(crate) fn run(kubectl: &Kubectl, options: &Options) -> Result<()> {
 
     // Follow the operator until the restored cluster has a quorum.
     let selector = cluster::selector(name);
+    let mut is_starting = false;
     let restored = wait::until(kubectl, || {
         let now = cluster::refresh(kubectl, &cluster)?;
+        is_starting = phase(&now, &request) == "Starting";
         let pods = match phase(&now, &request) {
             "Restoring" => {
                 kubectl.list("pods", &cluster::job_selector(&format!("{name}-restore")))?
@@ -87,8 +89,11 @@ pub(crate) fn run(kubectl: &Kubectl, options: &Options) -> Result<()> {
         };
         restoring(now, &pods, &request)
     });
-    let restored = restored.map_err(|error| give_up(kubectl, &cluster, &request, &error))?;
     let former = serde_json::from_str::<Value>(&request).unwrap_or_default();
+    let restored = restored.map_err(|error| match is_starting {
+        true => give_up_starting(kubectl, name, former.text("/replaces"), &error),
+        false => give_up(kubectl, &cluster, &request, &error),
+    })?;
     say(&way_back(kubectl, &restored, former.text("/replaces")));
 
     // Wait for the other members, and for the users.
@@ -254,6 +259,8 @@ fn restoring(cluster: Value, pods: &[Value], request: &str) -> Result<Poll<Value
         ("", _) => cluster::silent_operator(),
         ("Pending", _) => Poll::Blocked(state, OPERATOR),
         (_, Some((text, patience))) => Poll::Blocked(format!("{state} ({text})"), patience),
+        // A quota or a policy refuses the pod of the Job.
+        ("Restoring", None) if pods.is_empty() => Poll::Blocked(state, LONG),
         (_, None) => Poll::Working(state),
     })
 }
@@ -270,6 +277,15 @@ fn give_up(kubectl: &Kubectl, cluster: &Value, request: &str, cause: &Error) -> 
         ),
     };
     Error::Failed(format!("{cause}\n{state}"))
+}
+
+/// Names the way back from a restore that can no longer be cancelled.
+fn give_up_starting(kubectl: &Kubectl, name: &str, former: &str, cause: &Error) -> Error {
+    Error::Failed(format!(
+        "{cause}\nThe restore goes on once {name}-0 can start. Repeat this command to follow it.\n\
+         To go back instead, delete the restored PVC of {name}-0, and then that pod. Then run: {}",
+        kubectl.shown(&format!("quorate restore {name} --former-cluster {}", quote(former)))
+    ))
 }
 
 /// Returns whether the request has ended without a change of the cluster.
@@ -350,6 +366,7 @@ mod tests {
         assert_eq!(poll("earlier", "Failed").unwrap(), cluster::silent_operator());
         assert!(matches!(poll(REQUEST, "Complete"), Ok(Poll::Done(_))));
         assert_eq!(poll(REQUEST, "Failed").unwrap_err().to_string(), "why");
+        assert!(matches!(poll(REQUEST, "Restoring"), Ok(Poll::Blocked(_, LONG))), "no pod exists");
     }
 
     #[test]

@@ -6,8 +6,8 @@ use kube::ResourceExt as _;
 use serde_json::{Value, json};
 
 use crate::api::keys::{
-    CLUSTER_UID_LABEL, FORMER_CLUSTER, LAST_ENTRY, MEMBER_ANNOTATION, MIN_REVISION, REPLACED_BY,
-    RESTORE, STAGED,
+    CLUSTER_UID_LABEL, FAILED_RESTORES, FORMER_CLUSTER, LAST_ENTRY, MEMBER_ANNOTATION,
+    MIN_REVISION, REPLACED_BY, RESTORE, STAGED,
 };
 use crate::api::restore::RestoreRequest;
 use crate::cluster::build;
@@ -16,9 +16,12 @@ use crate::cluster::inventory::{
     Generation, LastEntry, Origin, Role, Volume, generation_of, template_name,
 };
 use crate::cluster::observed::{Id, Ordinal};
+use crate::values::hash;
 
 /// Begins the UID label of a former PVC. No cluster object has such a UID.
 const FORMER_UID: &str = "former-";
+/// The failed requests that a PVC records.
+const FAILURES_MAX: usize = 100;
 
 pub(in crate::cluster) fn name(generation: Generation, pod: &str) -> String {
     format!("{}-{pod}", template_name(generation))
@@ -66,6 +69,7 @@ pub(in crate::cluster) fn volume(
         replaces: RestoreRequest::parse(text).ok().and_then(|it| it.replaces.parse().ok()),
         min_revision: annotation(MIN_REVISION).and_then(|it| it.parse().ok()).unwrap_or(0),
     });
+    let failed = annotation(FAILED_RESTORES).into_iter().flat_map(|it| it.split_whitespace());
     Some(Volume {
         name: claim.name_any(),
         uid: claim.uid()?,
@@ -79,6 +83,7 @@ pub(in crate::cluster) fn volume(
         origin,
         replaced_by: annotation(REPLACED_BY).cloned(),
         last_entry: annotation(LAST_ENTRY).and_then(|text| LastEntry::parse(text)),
+        failed_requests: failed.map(str::to_owned).collect(),
     })
 }
 
@@ -110,6 +115,14 @@ pub(super) fn revoked(cluster: &Cluster) -> Value {
     json!({"labels": {STAGED: "true"}, "ownerReferences": [cluster.owner()]})
 }
 
+/// Returns the metadata of a live PVC after a request has failed.
+pub(super) fn with_failure(volume: &Volume, request: &str) -> Value {
+    let mut failed = volume.failed_requests.clone();
+    failed.push(hash(&request.into()));
+    let latest = &failed[failed.len().saturating_sub(FAILURES_MAX)..];
+    json!({"annotations": {FAILED_RESTORES: latest.join(" ")}})
+}
+
 /// Returns the metadata of a former PVC. Without an owner, it also outlives a cluster with `onDelete: Delete`.
 pub(super) fn set_aside(cluster: Id, request: Option<&String>) -> Value {
     json!({
@@ -137,5 +150,18 @@ mod tests {
         ] {
             assert_eq!(place("demo", claim), None, "{claim}");
         }
+    }
+
+    #[test]
+    fn claim_records_each_failed_request() {
+        let mut read = Volume::default();
+        for request in ["first", "second"] {
+            let mut metadata = with_failure(&read, request);
+            (metadata["name"], metadata["uid"]) = (json!("data-demo-0"), json!("u"));
+            let claim = serde_json::from_value(json!({"metadata": metadata})).unwrap();
+            read = volume(&claim, "demo", "").unwrap();
+        }
+        let known = ["first", "second", "third"].map(|request| read.knows_failure_of(request));
+        assert_eq!(known, [true, true, false]);
     }
 }

@@ -10,7 +10,7 @@ use crate::api::keys::JOB_CLAIM;
 use crate::backup::job;
 use crate::cluster::build::{self, Destination};
 use crate::cluster::desired::{Cluster, RESTORED_REVISIONS, map};
-use crate::cluster::inventory::Volume;
+use crate::cluster::inventory::{Volume, template_name};
 use crate::pods;
 use crate::values::{Version, bytes, version};
 
@@ -71,6 +71,8 @@ pub(super) fn reading(object: &QuorateCluster, own_image: &Image, volume: &Volum
     if version_of(&object.spec.pods.image).is_some_and(|version| version < FULL_SUPPORT) {
         object.spec.pods.image = own_image.clone();
     }
+    // This pod lacks the member's volume, which a user may mount a second time.
+    object.spec.pods.pod_template.volume_mounts.retain(|mount| mount.name != template_name(0));
     let claim = VolumeClaim { name: volume.name.clone(), path: String::new() };
     let target = Target { volume_claim: Some(claim), ..Target::default() };
     let data_dir = format!("--data-dir={}", job::path(&target, "data"));

@@ -31,7 +31,7 @@ use crate::api::added::{ExtendedCluster, ExtendedClusterStatus};
 use crate::api::cluster::{Operation, Snapshot};
 use crate::api::encryption::Store;
 use crate::api::keys::{JOB_CLAIM, LAST_ENTRY, RESTORE};
-use crate::api::restore::{Phase, RestoreRequest};
+use crate::api::restore::{Phase, RestoreRequest, RestoreStatus};
 use crate::backup::volume::join_archiver;
 use crate::backup::{Outcome, encryption};
 use crate::context::Context;
@@ -147,8 +147,25 @@ impl<'a> Restorer<'a> {
         let Ok(Err(error)) = result else { return };
         tracing::warn!(name = self.cluster.name, %step, %error, "restore step failed");
         if let Some(status) = decision.restore.as_mut().filter(|it| !it.phase.is_final()) {
-            status.message = format!("cannot {step}: {error}");
+            report_refusal(status, step, &error, &self.cluster.restore_name());
         }
+    }
+
+    /// Records a failed request on the live PVCs, which outlast the status. Returns whether a PVC still lacks the record.
+    pub(super) async fn note_failure(&self, decision: &Decision) -> bool {
+        let failed = decision.restore.as_ref().filter(|it| it.phase == Phase::Failed);
+        let Some(RestoreStatus { request, .. }) = failed else { return false };
+        let mut is_unfinished = false;
+        for volume in self.state.inventory.live() {
+            if volume.is_own
+                && !volume.knows_failure_of(request)
+                && let Err(error) = self.patch(volume, claims::with_failure(volume, request)).await
+            {
+                tracing::warn!(claim = volume.name, %error, "a failed restore was not recorded");
+                is_unfinished = true;
+            }
+        }
+        is_unfinished
     }
 
     /// Adds the restore to the status. That records a step of the switch, as any step that can affect the quorum.
@@ -285,6 +302,21 @@ impl<'a> Restorer<'a> {
     }
 }
 
+/// Shows a restore that cannot go on as `Pending`, so that its user can withdraw it. `job` is the name of its Job.
+fn report_refusal(status: &mut RestoreStatus, step: &RestoreStep, error: &StepError, job: &str) {
+    let starts_job =
+        matches!(step, RestoreStep::StartJob { .. } | RestoreStep::StartReading { .. });
+    status.message = match error {
+        StepError::Kubernetes(kube::Error::Api(it)) if starts_job && it.code == 409 => {
+            format!("the Job {job} belongs to something else; delete that Job")
+        }
+        _ => format!("cannot {step}: {error}"),
+    };
+    if status.phase == Phase::Restoring {
+        status.phase = Phase::Pending;
+    }
+}
+
 /// Deletes an object only in this version.
 fn exactly(uid: Option<String>, resource_version: Option<String>) -> DeleteParams {
     DeleteParams::background().preconditions(Preconditions { uid, resource_version })
@@ -389,6 +421,25 @@ mod tests {
         let commit = written(json!({}), &RestoreStep::Commit { volume: volume() }).await;
         for guard in [&discard["preconditions"], &commit["metadata"]] {
             assert_eq!([&guard["uid"], &guard["resourceVersion"]], ["u", "7"]);
+        }
+    }
+
+    #[test]
+    fn refused_preparation_is_pending() {
+        let stage = RestoreStep::Stage { generation: 1, min_revision: 1 };
+        let start = RestoreStep::StartJob { volume: volume(), source: None };
+        let delete = RestoreStep::DeleteJob { uid: String::new() };
+        for (step, code, before, after, words) in [
+            (stage, 403, Phase::Restoring, Phase::Pending, "exceeded quota"),
+            (start, 409, Phase::Restoring, Phase::Pending, "the Job demo-restore belongs"),
+            (delete, 403, Phase::Starting, Phase::Starting, "cannot delete"),
+        ] {
+            let reply = json!({"code": code, "message": "exceeded quota"});
+            let error = kube::Error::Api(serde_json::from_value(reply).unwrap()).into();
+            let mut status =
+                RestoreStatus { request: String::new(), phase: before, message: String::new() };
+            report_refusal(&mut status, &step, &error, "demo-restore");
+            assert!(status.phase == after && status.message.contains(words), "{status:?}");
         }
     }
 }
