@@ -209,8 +209,7 @@ async fn advance(
         Plan::Settled => WHILE_SETTLED,
     };
     tell(context, object, &old, &new).await;
-    security.is_busy |= restorer.note_failure(&decision).await;
-    security.is_busy |= restorer.tell(&decision).await;
+    security.is_busy |= restorer.note_failure(&decision).await | restorer.tell(&decision).await;
     if plan != Plan::Wait(Wait::OtherOperator) {
         security.sync_users(cluster, observed).await?;
     }
