@@ -174,8 +174,7 @@ async fn advance(
     let plan = decision.plan.clone();
 
     // Report: record the step before it is taken, so that only one operator process goes on.
-    let job_error = cluster.spec.jobs.as_ref().and_then(|jobs| pods::pod_error("jobs.", jobs));
-    let hint = recreates.err().or(unexpanded).or(job_error);
+    let hint = recreates.err().or(unexpanded).or_else(|| job_error(cluster));
     let generation = object.metadata.generation;
     let (operator, now) = (&context.identity, Timestamp::now());
     let facts =
@@ -184,10 +183,7 @@ async fn advance(
     let remarks = Remarks { obstacle, hint, out_of_memory: objects.out_of_memory() };
     let mut new = status::status_with(&facts, &old, &remarks);
     new.security = security.status.clone();
-    let rotating = status::rotating(new.security.rotation.as_ref());
-    for (type_, found) in [("Secure", progress.condition()), ("RotatingCA", rotating)] {
-        new.conditions.push(status::condition(&old.conditions, generation, type_, found, now));
-    }
+    status::add_security_conditions(&mut new, &old, progress.condition(), &facts);
     let mut new = Extended { released: new, added: AddedClusterStatus::default() };
     restorer.report(&decision, &mut new);
     set_metrics(cluster, &new);
@@ -216,6 +212,10 @@ async fn advance(
     let pause = if security.is_busy { pause.min(WHILE_WAITING) } else { pause };
     let is_asleep = cluster.wanted.hibernated && plan == Plan::Settled && !new.is("Degraded");
     Ok((pause, security.into_idle().filter(|_| new.is("Ready") || is_asleep)))
+}
+
+fn job_error(cluster: &Cluster) -> Option<String> {
+    pods::pod_error("jobs.", cluster.spec.jobs.as_ref()?)
 }
 
 /// Collects the facts of a decision that the objects have.

@@ -439,6 +439,19 @@ fn phase(facts: &Facts, is_ready: bool, is_available: bool) -> &'static str {
     }
 }
 
+/// Adds the conditions `Secure` and `RotatingCA`.
+pub(super) fn add_security_conditions(
+    new: &mut ClusterStatus,
+    old: &ClusterStatus,
+    secure: Found,
+    facts: &Facts,
+) {
+    let rotating = rotating(new.security.rotation.as_ref());
+    for (type_, found) in [("Secure", secure), ("RotatingCA", rotating)] {
+        new.conditions.push(condition(&old.conditions, facts.generation, type_, found, facts.now));
+    }
+}
+
 pub(super) fn condition(
     old: &[Condition],
     generation: Option<i64>,
