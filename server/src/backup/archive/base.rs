@@ -104,6 +104,9 @@ pub(crate) struct Link {
     pub(super) keys_digest: u64,
     #[serde(default)]
     users_digest: u64,
+    /// See [`Link::checksum`]. Without it, a corrupt link would pass for a deleted snapshot.
+    #[serde(default)]
+    crc32c: Option<u32>,
 }
 
 /// The object at the location of a base's snapshot.
@@ -123,13 +126,22 @@ impl Link {
             file.read_exact_at(&mut digest, size_bytes.saturating_sub(DIGEST_BYTES as u64))?;
             Ok(size_bytes)
         });
-        Ok(Self {
+        let link = Self {
             location,
             size_bytes: size_bytes.map_err(|error| ImageError::Io { path: file.into(), error })?,
             sha256: hex(&digest),
             keys_digest: LiveKeys::of_image(image, i64::MAX)?.digest(),
             users_digest: users_digest(&read_users(image)?),
-        })
+            crc32c: None,
+        };
+        Ok(Self { crc32c: Some(link.checksum()), ..link })
+    }
+
+    fn checksum(&self) -> u32 {
+        let Self { location, size_bytes, sha256, keys_digest, users_digest, .. } = self;
+        crc32c::crc32c(
+            format!("{location} {size_bytes} {sha256} {keys_digest} {users_digest}").as_bytes(),
+        )
     }
 }
 
@@ -202,6 +214,7 @@ impl Archive {
         // A link is only ever read through, and a restore checks the content that it finds.
         link.ok()
             .filter(|link: &Link| link.location.starts_with("../"))
+            .filter(|link| link.crc32c.is_none_or(|found| found == link.checksum()))
             .ok_or_else(|| unusable(base.path(), "is corrupt"))
     }
 

@@ -257,6 +257,14 @@ impl Archive {
         for timeline in &mut catalog.timelines {
             let covered = self.find_roots(timeline, &saved, newest).await?;
             alone.retain(|base| !covered.contains(base));
+            // A base within a chunk may be retention's copy of a saved snapshot, with the time of another clock.
+            for base in timeline.bases.clone().into_iter().filter(|base| !base.is_saved) {
+                let revision = base.identity.revision;
+                if timeline.chunks.iter().any(|it| it.after < revision && revision <= it.last) {
+                    let time_ms = self.time_in(&base, timeline).await?;
+                    timeline.root_times_ms.insert(base, time_ms);
+                }
+            }
         }
 
         // Each remaining snapshot is a timeline of one revision.

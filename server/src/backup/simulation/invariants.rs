@@ -193,7 +193,12 @@ impl World<'_> {
         let Ok(findings) = at_once(self.reader.verify(&mut |_, _| {})) else { return Ok(()) };
         (self.trace)(format_args!("verify finds {:?}", findings.defects));
         // A timeline may lack its base for a while, and retention may delete it meanwhile. Any other defect needs a cause.
-        if !self.is_damaged && findings.defects.iter().any(|defect| !defect.contains(" lacks ")) {
+        let has_cause = |defect: &String| {
+            // A late upload of one archiver may contradict the chunks with which the other has continued.
+            let is_fork = self.machines.len() > 1 && defect.contains("another history");
+            self.is_damaged || is_fork || defect.contains(" lacks ")
+        };
+        if !findings.defects.iter().all(has_cause) {
             return violation(
                 OFFERED,
                 format!("no object was damaged, but: {:?}", findings.defects),

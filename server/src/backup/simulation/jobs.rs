@@ -9,7 +9,7 @@ use super::cluster::Users;
 use super::invariants::{Point, Restored, at_once, restore};
 use super::process::{Shared, poll};
 use super::store::{Memory, file_of, pause};
-use super::{SAVER, Violation, World};
+use super::{Fault, SAVER, Violation, World};
 use crate::backup::archive::{ArchiveError, BaseName, Link, Snapshot, Target, TimelineId};
 
 const MERGE_AGE_MS: i64 = 20_000;
@@ -77,7 +77,7 @@ impl World<'_> {
 
     pub(super) fn start_save(&mut self) {
         self.jobs.saves += 1;
-        let location = format!("../{}.db", self.jobs.saves);
+        let location = format!("../{:03}.db", self.jobs.saves);
         self.jobs.running.push(Box::pin(save(
             self.shared.clone(),
             self.memory(),
@@ -93,6 +93,10 @@ impl World<'_> {
     /// Deletes the oldest snapshots at once, and sometimes one out of order. Repeats unfinished deletions.
     fn start_retention(&mut self) {
         let Some(count) = self.jobs.saved.len().checked_sub(self.rng.usize(1..=2)) else { return };
+        // The worst moment for a fault is just before retention relies on a snapshot.
+        if self.rots && self.rng.u32(..4) == 0 {
+            self.damage(Fault::Corruption, &self.jobs.saved[count].location.clone());
+        }
         let start = if self.rng.u32(..6) == 0 { self.rng.usize(..=count) } else { 0 };
         self.jobs.doomed.extend(self.jobs.saved.drain(start..count).map(|saved| saved.location));
         // A snapshot that has lost its file or its link is no base any more.

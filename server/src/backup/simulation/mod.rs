@@ -114,6 +114,10 @@ enum Fault {
     Loss,
 }
 
+const MARKER: &str = "quorate-archive";
+/// The prefixes of the objects that faults hit, the likelier ones twice.
+const DAMAGED: [&str; 7] = ["chunks/", "chunks/", "bases/", "../", "../", "timelines/", MARKER];
+
 const FAULTS: [Fault; 11] = [
     Fault::Kill,
     Fault::Stop,
@@ -148,6 +152,8 @@ struct World<'a> {
     logged: BTreeSet<String>,
     /// Whether any object was corrupted or lost.
     is_damaged: bool,
+    /// Whether this seed corrupts objects.
+    rots: bool,
     restores: u64,
     starts: u64,
 }
@@ -189,6 +195,7 @@ impl<'a> World<'a> {
             jobs: Jobs::default(),
             logged: BTreeSet::new(),
             is_damaged: false,
+            rots: false,
             restores: 0,
             starts: 0,
         }
@@ -197,6 +204,7 @@ impl<'a> World<'a> {
     fn run(&mut self) -> Result<(), Violation> {
         // Each seed has only some kinds of faults, so that no kind hides the others in all seeds.
         let faults: Vec<Fault> = FAULTS.into_iter().filter(|_| self.rng.bool()).collect();
+        self.rots = faults.contains(&Fault::Corruption);
         let write_percent = [1, 5, 20][self.rng.usize(..3)];
         (self.trace)(format_args!("{} archivers, faults: {faults:?}", self.machines.len()));
         for _ in 0..TURNS {
@@ -314,7 +322,10 @@ impl<'a> World<'a> {
                 self.store.failure_percent.set([10, 100][self.rng.usize(..2)]);
                 self.store.refuses_deletes.set(self.rng.u32(..4) == 0);
             }
-            Fault::Corruption | Fault::Loss => self.damage(fault),
+            Fault::Corruption | Fault::Loss => {
+                let prefix = DAMAGED[self.rng.usize(..DAMAGED.len())];
+                self.damage(fault, prefix);
+            }
         }
     }
 
@@ -334,22 +345,20 @@ impl<'a> World<'a> {
         ));
     }
 
-    fn damage(&mut self, fault: Fault) {
+    /// Corrupts or removes an object whose name has this prefix.
+    fn damage(&mut self, fault: Fault, prefix: &str) {
         // The invariant of retention compares the archive before and after a job.
         if self.jobs.is_comparing() {
             return;
         }
-        let folder =
-            ["chunks/", "chunks/", "bases/", "../", "../", "timelines/", "quorate-archive"]
-                [self.rng.usize(..7)];
         let mut objects = self.store.objects.borrow_mut();
         let names: Vec<String> =
-            objects.keys().filter(|name| name.starts_with(folder)).cloned().collect();
+            objects.keys().filter(|name| name.starts_with(prefix)).cloned().collect();
         let Some(name) = self.rng.choice(&names) else { return };
         self.is_damaged = true;
         let mut bytes = objects.remove(name).expect("it was listed").to_vec();
         // Every command refuses a corrupt marker, and nothing repairs it.
-        if fault == Fault::Corruption && name != folder && !bytes.is_empty() {
+        if fault == Fault::Corruption && name != MARKER && !bytes.is_empty() {
             let position = self.rng.usize(..bytes.len());
             bytes[position] ^= 0x55;
             if self.rng.u32(..4) == 0 {
