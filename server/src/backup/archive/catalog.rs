@@ -10,8 +10,8 @@ use super::names::{BASES, CHUNKS, TIMELINES};
 use super::notes::NOTES;
 use super::timeline::Timeline;
 use super::{
-    Archive, ArchiveError, BaseName, ChunkName, Note, READS_IN_FLIGHT, Range, Span, TimelineId,
-    TimelineName, usable,
+    Archive, ArchiveError, BaseName, ChunkName, Note, READS_IN_FLIGHT, Range, Reason, Span,
+    TimelineId, TimelineName, usable,
 };
 
 /// The names of all objects except chunks, each list ascending.
@@ -135,14 +135,34 @@ impl Catalog {
             let (from, to) = revisions.into_inner();
             format!("the chunks of revisions {from} to {to} are missing in timeline {id}")
         });
-        let orphans = (self.orphans.iter().filter(|orphan| orphan.has_base))
-            .map(|orphan| format!("the timeline {} lacks its object in timelines/", orphan.id));
+        let orphans = self.orphans.iter().filter(|it| it.has_base).map(|it| self.lack_of(it));
         corrupt.chain(missing).chain(orphans).collect()
+    }
+
+    fn lack_of(&self, orphan: &Orphan) -> String {
+        let id = orphan.id;
+        let mut later = self.listing.bases.iter().filter(|base| base.timeline >= id);
+        let own = later.clone().find(|base| base.timeline == id);
+        let remedy = own.or_else(|| later.next()).map(|base| {
+            let (cluster, users) = (base.cluster, base.identity.users);
+            let name = TimelineName { id, cluster, users, reason: Reason::Unproven };
+            format!("; create the empty object {}", name.path())
+        });
+        format!("the timeline {id} lacks its object in timelines/{}", remedy.unwrap_or_default())
+    }
+
+    /// Names the timelines that have chunks, but no range. The first base of a timeline may still be on its way.
+    pub(crate) fn unrestorable(&self) -> Vec<String> {
+        let baseless = self.timelines.iter().filter(|it| it.bases.is_empty() && !it.is_empty());
+        let baseless = baseless.map(|it| format!("the timeline {} has no intact base", it.name.id));
+        baseless.chain(self.orphans.iter().map(|orphan| self.lack_of(orphan))).collect()
     }
 
     /// Explains why the archive has no range.
     pub(crate) fn lack_of_bases(&self) -> &'static str {
-        if self.listing.bases.iter().any(|base| base.is_saved) {
+        if self.orphans.iter().any(|orphan| orphan.has_base) {
+            "its objects in timelines/ are missing; `quorate snapshot status` says how to create them again"
+        } else if self.listing.bases.iter().any(|base| base.is_saved) {
             "the snapshots that its files bases/*.link name are missing; copy them together with the archive"
         } else {
             "it has no base yet; run `quorate snapshot follow`"

@@ -38,6 +38,13 @@ pub(crate) struct Expiry {
     pub(crate) warnings: Vec<String>,
 }
 
+impl Expiry {
+    /// Whether the archive knows the snapshot.
+    pub(crate) fn has_link(&self) -> bool {
+        !self.links.is_empty()
+    }
+}
+
 /// The objects that were deleted besides the snapshot.
 #[derive(Debug, Default)]
 pub(crate) struct Deleted {
@@ -141,7 +148,7 @@ impl Archive {
 
     /// Deletes the expired objects, once the snapshot is gone.
     pub(crate) async fn delete(&self, expiry: &Expiry) -> Result<Deleted, ArchiveError> {
-        if expiry.links.is_empty() {
+        if !expiry.has_link() {
             return Ok(Deleted::default());
         }
         self.folder.delete(expiry.bases.iter().map(BaseName::path).collect()).await?;

@@ -20,8 +20,6 @@ use crate::backup::archive::{ChunkName, DELAY_MS_MAX, Span};
 
 /// A lagging archiver forgets its oldest checks.
 const WAITING_MAX: usize = 64;
-/// A new process cannot tell a pause from a clock that has jumped ahead. So a longer pause ends the span.
-const PAUSE_MS_MAX: i64 = 10 * 60 * 1000;
 
 /// A reading of both clocks. The wall clock can be set, and the monotonic clock halts while a machine sleeps.
 #[derive(Clone, Copy, Debug)]
@@ -67,10 +65,10 @@ impl Clock {
     }
 
     /// Continues after a chunk of an earlier session.
-    pub(super) fn after(chunk: &ChunkName, now: Moment) -> Self {
+    pub(super) fn after(chunk: &ChunkName) -> Self {
         let ChunkName { span, seen_ms, .. } = *chunk;
         // The name does not tell whether revisions after the span were late.
-        let is_late = seen_ms > span.to_ms || now.time_ms - span.to_ms > PAUSE_MS_MAX;
+        let is_late = seen_ms > span.to_ms;
         Self { span, is_late, ..Self::new(seen_ms.max(span.to_ms + 1)) }
     }
 

@@ -90,14 +90,7 @@ impl Session {
         // A timeline's times never go back. So a clock that is behind the archive needs a new timeline.
         let is_set_back = opening.latest_ms - now.time_ms > DELAY_MS_MAX;
         if is_set_back {
-            let (from_ms, to_ms) = (now.time_ms.min(opening.time_ms), opening.latest_ms);
-            let (clock, archive) = (time_text(from_ms), time_text(to_ms));
-            tracing::warn!(
-                clock,
-                archive,
-                "the clock is behind the archive; the times between are in dispute"
-            );
-            uploads.push(Upload::Note(Note::Clock(id, Span { from_ms, to_ms })));
+            uploads.push(Upload::Note(dispute(id, now, &opening)));
         }
         let users = opening.snapshot.identity.users;
         let reason = match opening.continued {
@@ -124,7 +117,7 @@ impl Session {
                     uploads.push_base(base_in(tip.timeline));
                 }
                 let draft = Draft::after(tip.chunk.last, tip.signature, tip.chunk.seen_ms);
-                let clock = Clock::after(&tip.chunk, now);
+                let clock = Clock::after(&tip.chunk);
                 Recorder {
                     timeline: tip.timeline,
                     draft,
@@ -343,6 +336,19 @@ impl Session {
         self.sealed_ms = now.monotonic_ms;
         uploads.push(Upload::Chunk(recorder.timeline, name, Arc::new(content)));
     }
+}
+
+/// Returns the note for a clock that is behind the archive.
+fn dispute(id: TimelineId, now: Moment, opening: &Opening) -> Note {
+    let span = Span { from_ms: now.time_ms.min(opening.time_ms), to_ms: opening.latest_ms };
+    let clock = time_text(span.from_ms);
+    let archive = time_text(span.to_ms);
+    tracing::warn!(
+        clock,
+        archive,
+        "the clock is behind the archive; the times between are in dispute"
+    );
+    Note::Clock(id, span)
 }
 
 impl Recorder {

@@ -6,10 +6,11 @@ use bytes::Bytes;
 
 use super::cluster::{Period, Users};
 use super::process::poll;
-use super::{SMALL_JUMP_MS, Violation, World};
+use super::{Violation, World};
 use crate::backup::archive::{
     Archive, ArchiveError, Catalog, Range, Reason, Target, TimelineId, time_text,
 };
+use crate::backup::archiver::PAUSE_MS_MAX;
 use crate::mvcc::stored;
 use crate::storage::etcd::read_users;
 
@@ -122,8 +123,7 @@ impl World<'_> {
         self.check_state(restored)?;
         let clocks = self.shared.clocks.borrow();
         // A new process takes a small jump for a pause.
-        let small = clocks.jumps.iter().map(|jump| jump.2.abs()).filter(|ms| *ms <= SMALL_JUMP_MS);
-        let error_ms = TIME_ERROR_MS + 2 * small.max().unwrap_or(0);
+        let error_ms = TIME_ERROR_MS + if self.has_jumped() { PAUSE_MS_MAX } else { 0 };
         let is_right = self
             .times_of(|period| restored.has_keys_of(period))
             .iter()

@@ -42,7 +42,6 @@ const CALM_TURNS: u32 = 1000;
 /// The machines of two archivers, and the machine that saves snapshots.
 const MACHINES: usize = 3;
 const SAVER: usize = 2;
-const SMALL_JUMP_MS: i64 = 90_000;
 
 /// Takes a line of the event log.
 pub type Trace<'a> = dyn FnMut(fmt::Arguments<'_>) + 'a;
@@ -307,7 +306,7 @@ impl<'a> World<'a> {
             Fault::ClockJump => {
                 let machine = if self.rng.u32(..4) == 0 { SAVER } else { number };
                 let is_right = self.shared.clocks.borrow().offsets_ms[machine] == 0;
-                let size_ms = [2000, SMALL_JUMP_MS, 3_600_000, 86_400_000][self.rng.usize(..4)];
+                let size_ms = [2000, 90_000, 3_600_000, 86_400_000][self.rng.usize(..4)];
                 let offset_ms = if self.rng.bool() { size_ms } else { -size_ms };
                 self.set_clock(machine, if is_right { offset_ms } else { 0 });
             }

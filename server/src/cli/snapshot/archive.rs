@@ -95,6 +95,7 @@ fn status_json(catalog: &Catalog) -> Value {
         "gaps": gaps(&ranges).into_iter().map(gap).collect::<Value>(),
         "missing": missing.collect::<Value>(),
         "corrupt": catalog.corrupt(),
+        "unrestorable": catalog.unrestorable(),
         "disputed": catalog.disputed().iter().map(Range::json).collect::<Value>(),
     })
 }
@@ -121,6 +122,7 @@ fn status_text(catalog: &Catalog) -> String {
         format!("Missing in timeline {id}: revisions {} to {}", revisions.start(), revisions.end())
     }));
     lines.extend(catalog.corrupt().iter().map(|name| format!("Corrupt: {name}")));
+    lines.extend(catalog.unrestorable().iter().map(|reason| format!("Not restorable: {reason}")));
     lines.extend(catalog.disputed().iter().map(|range| {
         let Range { timeline, from_revision, to_revision, span } = range;
         format!(
@@ -166,7 +168,10 @@ pub(super) async fn verify(archive: &Archive) -> Result<(), SnapshotError> {
             let (bases, chunks) = (findings.bases, findings.chunks);
             return say(&format!("{archive} is complete: {bases} bases, {chunks} chunks"));
         }
-        _ => "the lines above name its defects; `quorate snapshot save --archive` adds a new base",
+        _ => {
+            "the lines above name its defects, which stay until retention deletes their place; \
+              `quorate snapshot save --archive` adds a new base"
+        }
     };
     Err(failed("rely on", archive)(ArchiveError::Refused(reason.to_owned())))
 }
@@ -208,6 +213,10 @@ pub(super) async fn delete(
     let relative = archive.relative(snapshot).map_err(failed())?;
     let expiry = archive.expire(&relative).await.map_err(failed())?;
     expiry.warnings.iter().for_each(|warning| warn(warning));
+    // A repeated deletion also ends here, so this is no warning for `--result`.
+    if !expiry.has_link() && expiry.warnings.is_empty() {
+        warn(&format!("no history expires, because {snapshot} does not exist; check its name"));
+    }
     match snapshot.delete().await {
         Err(LocationError::File { error, .. }) if error.kind() == ErrorKind::NotFound => {}
         deleted => deleted?,
