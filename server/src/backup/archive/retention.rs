@@ -153,7 +153,7 @@ impl Archive {
         }
         self.folder.delete(expiry.bases.iter().map(BaseName::path).collect()).await?;
         // Saved snapshots become roots now.
-        let catalog = self.catalog().await?;
+        let catalog = self.catalog_with_copies().await?;
         let mut gone: BTreeSet<Note> =
             expiry.bases.iter().chain(&expiry.links).copied().map(Note::Base).collect();
         let chunks = self.delete_chunks(&catalog, &mut gone).await?;
@@ -162,6 +162,22 @@ impl Archive {
         self.folder.delete(notes.map(Note::path).collect()).await?;
         self.folder.remove_leftovers();
         Ok(Deleted { bases: expiry.bases.len(), chunks })
+    }
+
+    /// Returns a catalog in which no base is missing.
+    ///
+    /// Another command may copy its snapshot after the bases were listed, and delete it before it is looked for. Then
+    /// the catalog has neither. The copy comes first, so a listing after the catalog shows it.
+    async fn catalog_with_copies(&self) -> Result<Catalog, ArchiveError> {
+        const ATTEMPTS_MAX: usize = 5;
+        for _ in 0..ATTEMPTS_MAX {
+            let catalog = self.catalog().await?;
+            let is_known = |base: &BaseName| catalog.listing.bases.binary_search(base).is_ok();
+            if self.listing().await?.bases.iter().all(is_known) {
+                return Ok(catalog);
+            }
+        }
+        Err(ArchiveError::Refused("new bases keep appearing; repeat the command".to_owned()))
     }
 
     /// Whether intact chunks lead from one revision to another.
