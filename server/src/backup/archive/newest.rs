@@ -60,8 +60,11 @@ impl Archive {
         // The lower timeline may have outlived the higher one in the same history.
         let goes_further = lower.extent().is_some_and(|it| it.contains(&higher.end()))
             && lower.end() > higher.end();
+        // Two archivers may record one break under two ranks, if a snapshot was saved between their listings.
+        let may_be_twin = lower.name.reason.is_break() && is_later_by_clock;
+        let is_past = catalog.has_break(lower, higher) && !may_be_twin;
         let has_earlier_users = is_same_cluster && lower.name.users <= higher.name.users;
-        if has_earlier_users && goes_further && !catalog.has_break(lower, higher) {
+        if has_earlier_users && goes_further && !is_past {
             return Ok(match (self.passes_end_of(lower, higher).await?, is_later_by_clock) {
                 // One timeline has the later keys, and the other has the later users.
                 (Some(true), _) | (None, true) if !is_same_users => Newer::Unknown,

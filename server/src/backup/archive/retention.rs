@@ -15,6 +15,7 @@
 //! A running archiver is safe, too. Only listed objects are deleted, and a new base needs no chunk that is older than
 //! an existing base. Any failure to read the archive ends the command before its next deletion.
 
+use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 
 use futures_util::{StreamExt as _, stream};
@@ -188,7 +189,7 @@ impl Archive {
         to: i64,
     ) -> Result<bool, ArchiveError> {
         let names = chain(&timeline.chunks, &BTreeSet::new(), from, to);
-        if names.last().is_none_or(|chunk| chunk.last < to) {
+        if names.last().map_or(from, |chunk| chunk.last) < to {
             return Ok(false);
         }
         let read = |name| self.chunk(timeline.name.id, name, false);
@@ -324,8 +325,12 @@ impl Review<'_> {
         is_current: bool,
     ) -> Result<bool, ArchiveError> {
         let revision = base.identity.revision;
-        let (older, newer) =
-            staying.split_at(staying.partition_point(|it| it.identity.revision < revision));
+        // Two deletions must not rely on each other's base. So at one revision, only a higher rank counts as newer.
+        let is_older = |other: &&BaseName| match other.identity.revision.cmp(&revision) {
+            Ordering::Equal => base.is_saved && other.timeline < base.timeline,
+            order => order.is_lt(),
+        };
+        let (older, newer): (Vec<BaseName>, Vec<BaseName>) = staying.iter().partition(is_older);
         let next = self.first_existing(newer.iter(), timeline).await?;
         match next {
             Some((_, Health::Corrupt)) => return Ok(true),
