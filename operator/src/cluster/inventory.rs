@@ -1,4 +1,4 @@
-//! All PVCs of a cluster, and the state of a restore under the same name: plain data for [`decide`](super::decide).
+//! All PVCs of a cluster, and the state of a restore under the same name: plain data for [`decide`](mod@super::decide).
 //!
 //! A StatefulSet derives the names of its PVCs from a template. Each restore has another template, and so begins a new
 //! *generation* of PVCs beside the former generation:

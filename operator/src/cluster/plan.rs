@@ -1,4 +1,4 @@
-//! The rules for members, which [`decide`](super::decide) asks: the next step, or the reason to wait.
+//! The rules for members, which [`decide`](mod@super::decide) asks: the next step, or the reason to wait.
 //!
 //! Each call looks at one observation and forgets the previous ones. So the operator may stop between any two steps,
 //! and the next call goes on from what it finds. For example, growing from one member to two:

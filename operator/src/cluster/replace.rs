@@ -1,4 +1,4 @@
-//! The rules for a restore under the same name, which [`decide`](super::decide) asks.
+//! The rules for a restore under the same name, which [`decide`](mod@super::decide) asks.
 //!
 //! ```text
 //! Restoring   Stage a PVC of the next generation, and let a Job fill it     the cluster serves, and is repaired as usual
