@@ -92,6 +92,12 @@ spec:
             type: object
           status:
             default:
+              conditions:
+              - lastTransitionTime: "1970-01-01T00:00:00Z"
+                message: the operator has not reported yet
+                reason: Pending
+                status: Unknown
+                type: Ready
               observedGeneration: -1
             properties:
               conditions:

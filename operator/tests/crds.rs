@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
 use kube::Resource;
 use quorate_operator::api::backup::{QuorateBackup, QuorateBackupSchedule};
 use quorate_operator::api::cluster::QuorateCluster;
@@ -44,7 +45,14 @@ fn new_objects_have_an_unobserved_generation() {
     for (file, definition) in crds() {
         let crd: Value = serde_saphyr::from_str(&definition).unwrap();
         let fields = &crd["spec"]["versions"][0]["schema"]["openAPIV3Schema"]["properties"];
-        assert_eq!(fields["status"]["default"], json!({"observedGeneration": -1}), "{file}");
+        let mut status = fields["status"]["default"].clone();
+        // Scripts wait for `conditions[0]` of these kinds.
+        if ["quorateclusters.yaml", "quorateusers.yaml"].contains(&file) {
+            let conditions = status.as_object_mut().unwrap().remove("conditions").unwrap();
+            let [first]: [Condition; 1] = serde_json::from_value(conditions).unwrap();
+            assert_eq!([first.type_, first.status], ["Ready", "Unknown"], "{file}");
+        }
+        assert_eq!(status, json!({"observedGeneration": -1}), "{file}");
     }
 }
 

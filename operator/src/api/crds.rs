@@ -38,11 +38,22 @@ fn definition(crd: CustomResourceDefinition) -> String {
     for (key, text) in KEPT {
         value["metadata"]["annotations"][key] = json!(text);
     }
+    let kind = value["spec"]["names"]["kind"].clone();
     let schema = &mut value["spec"]["versions"][0]["schema"]["openAPIV3Schema"];
     let status = &mut schema["properties"]["status"];
     // Helm and Flux take an object without a status for ready. With this default they wait for the operator.
     if status["properties"].get("observedGeneration").is_some() {
         status["default"] = json!({"observedGeneration": -1});
+    }
+    // `Ready` is the first condition of these kinds. On an empty list, `kubectl wait` for `conditions[0]` fails at once.
+    if kind == "QuorateCluster" || kind == "QuorateUser" {
+        status["default"]["conditions"] = json!([{
+            "type": "Ready",
+            "status": "Unknown",
+            "reason": "Pending",
+            "message": "the operator has not reported yet",
+            "lastTransitionTime": "1970-01-01T00:00:00Z",
+        }]);
     }
     serde_saphyr::to_string(&value).expect("a definition has string keys")
 }
