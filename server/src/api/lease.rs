@@ -236,6 +236,7 @@ async fn renew(
     _count: RenewalCount,
 ) -> KeepAliveReply {
     let id = request.id;
+    context.note_token_use(&caller);
     context
         .authorize_leases(&caller, Access::Write, &[id])
         .await

@@ -78,8 +78,7 @@ impl<T> Need<T> {
 /// Checks a caller before its request runs.
 async fn admit(context: &Context, caller: &Caller, need: &Need<()>) -> Result<(), Refusal> {
     match need {
-        Anyone => return Ok(()),
-        Keys => {
+        Anyone | Keys => {
             context.verify_token(caller);
             return Ok(());
         }

@@ -258,6 +258,7 @@ impl WatchStream {
         let handle = self.context.handle();
         match request.request_union {
             Some(RequestUnion::CreateRequest(create)) => {
+                self.context.note_token_use(&self.caller);
                 let (context, caller) = (self.context.clone(), self.caller.clone());
                 self.admission = Some(Box::pin(async move {
                     let refusal =

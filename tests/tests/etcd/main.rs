@@ -17,6 +17,7 @@ mod migration_files;
 mod model;
 mod snapshots;
 mod startup;
+mod tokens;
 mod tools;
 
 use quorate_tests::process::{Program, Server, locate};

@@ -87,6 +87,13 @@ impl Context {
         }
     }
 
+    /// Counts a request on an open stream as a use of the stream's token, which restarts the token's TTL.
+    pub(super) fn note_token_use(&self, caller: &Caller) {
+        if let Some(token) = caller.token.as_ref().filter(|token| token.author.get().is_some()) {
+            self.verifiers().tokens.note_use(&token.text);
+        }
+    }
+
     /// Checks a caller against the users that this member has applied.
     pub(super) fn judge(&self, caller: &Caller, check: impl Check) -> Result<Author, Refusal> {
         let store = self.handle().auth();

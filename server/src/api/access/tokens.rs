@@ -37,6 +37,21 @@ struct Uses {
     pruned_ms: u64,
 }
 
+/// The parts of a simple token, not yet verified.
+struct SimpleToken<'a> {
+    mac: &'a Mac,
+    issued: [u8; 8],
+    name: &'a str,
+}
+
+impl<'a> SimpleToken<'a> {
+    fn parse(bytes: &'a [u8]) -> Option<Self> {
+        let (mac, rest) = bytes.split_first_chunk()?;
+        let (issued, name) = rest.split_first_chunk()?;
+        Some(Self { mac, issued: *issued, name: str::from_utf8(name).ok()? })
+    }
+}
+
 impl Tokens {
     pub(super) fn new(config: &AuthConfig, cluster_id: u64) -> Self {
         let ttl_ms = u64::try_from(config.token_ttl.as_millis()).unwrap_or(u64::MAX);
@@ -78,17 +93,25 @@ impl Tokens {
             // No password change would revoke a future revision, or 0, which stands for a certificate.
             return (1..=store.revision()).contains(&revision).then_some(Author { name, revision });
         }
-        let token = BASE64.decode(&token.0).ok()?;
-        let (mac, rest): (&Mac, _) = token.split_first_chunk()?;
-        let (issued, name) = rest.split_first_chunk()?;
-        let name = str::from_utf8(name).ok()?;
+        let bytes = BASE64.decode(&token.0).ok()?;
+        let SimpleToken { mac, issued, name } = SimpleToken::parse(&bytes)?;
         constant_time::verify_slices_are_equal(
-            sign(name, *issued, store, self.cluster_id)?.as_ref(),
+            sign(name, issued, store, self.cluster_id)?.as_ref(),
             mac,
         )
         .ok()?;
         let author = Author { name: name.to_owned(), revision: store.revision() };
-        self.renew(mac, u64::from_be_bytes(*issued), now_ms).then_some(author)
+        self.renew(mac, u64::from_be_bytes(issued), now_ms).then_some(author)
+    }
+
+    /// Notes another use of a token that [`Tokens::verify`] has accepted. An expired token stays expired.
+    pub(super) fn note_use(&self, token: &Secret) {
+        if self.are_simple()
+            && let Ok(bytes) = BASE64.decode(&token.0)
+            && let Some(token) = SimpleToken::parse(&bytes)
+        {
+            self.renew(token.mac, u64::from_be_bytes(token.issued), now_ms());
+        }
     }
 
     /// Notes the use of a genuine token. Returns false if the token has expired.
@@ -159,6 +182,17 @@ mod tests {
             [400, 200, 400, 600, 1000, 1001].map(is_valid),
             [false, true, true, true, false, false]
         );
+    }
+
+    #[test]
+    fn stream_does_not_revive_an_expired_token() {
+        let (tokens, store, _) = login();
+        let issued = (now_ms() - 2 * tokens.ttl_ms).to_be_bytes();
+        let mac = sign(ROOT, issued, &store, 1).unwrap();
+        let token = Secret(BASE64.encode([mac.as_ref(), &issued, ROOT.as_bytes()].concat()).into());
+        tokens.note_use(&token);
+        assert_eq!(tokens.verify(&token, &store), None);
+        assert!(tokens.verify_at(u64::from_be_bytes(issued), &token, &store).is_some());
     }
 
     #[test]

@@ -1,0 +1,118 @@
+//! Each request on an open stream counts as a use of its simple token.
+
+use std::time::{Duration, Instant};
+
+use quorate_proto::etcdserverpb::auth_client::AuthClient;
+use quorate_proto::etcdserverpb::kv_client::KvClient;
+use quorate_proto::etcdserverpb::lease_client::LeaseClient;
+use quorate_proto::etcdserverpb::watch_client::WatchClient;
+use quorate_proto::etcdserverpb::watch_request::RequestUnion;
+use quorate_proto::etcdserverpb::{
+    AuthenticateRequest, LeaseKeepAliveRequest, PutRequest, WatchCreateRequest, WatchRequest,
+};
+use quorate_tests::load::connect;
+use quorate_tests::process::Server;
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::transport::Channel;
+use tonic::{Code, Request, Streaming};
+
+use super::ctl::tools;
+use super::{Outcome, on_both, runtime};
+
+const TTL: Duration = Duration::from_secs(2);
+/// etcd looks for expired tokens once a second.
+const BEYOND_TTL: Duration = Duration::from_secs(4);
+const PACE: Duration = Duration::from_millis(100);
+
+struct Session {
+    channel: Channel,
+    token: String,
+    began: Instant,
+}
+
+impl Session {
+    async fn log_in(server: &Server) -> anyhow::Result<Self> {
+        let channel = connect(&server.url()).await?;
+        let began = Instant::now();
+        let login = AuthenticateRequest { name: "root".into(), password: "pw".into() };
+        let token = AuthClient::new(channel.clone()).authenticate(login).await?.into_inner().token;
+        Ok(Self { channel, token, began })
+    }
+
+    fn request<T>(&self, message: T) -> Request<T> {
+        let mut request = Request::new(message);
+        request.metadata_mut().insert("token", self.token.parse().expect("a token is ASCII"));
+        request
+    }
+
+    async fn put(&self) -> Code {
+        let put = self.request(PutRequest { key: "a".into(), ..Default::default() });
+        let reply = KvClient::new(self.channel.clone()).put(put).await;
+        reply.map_or_else(|status| status.code(), |_| Code::Ok)
+    }
+
+    /// Repeats a request on a stream for longer than the TTL, and then expects the token to be valid.
+    async fn outlive_ttl<T: Clone, R>(
+        &self,
+        request: T,
+        requests: mpsc::Sender<T>,
+        mut responses: Streaming<R>,
+    ) -> Outcome {
+        let mut sent = vec![self.began];
+        let mut pace = tokio::time::interval(PACE);
+        while self.began.elapsed() < BEYOND_TTL {
+            pace.tick().await;
+            sent.push(Instant::now());
+            let is_sent = requests.send(request.clone()).await.is_ok();
+            if !is_sent || responses.message().await.is_err() {
+                break;
+            }
+        }
+        sent.push(Instant::now());
+        let code = self.put().await;
+        sent.push(Instant::now());
+        // Two successive uses lie within two successive intervals. A stalled machine lets the token expire rightly.
+        let has_stalled = sent.windows(3).any(|times| times[2] - times[0] >= TTL);
+        assert!(code == Code::Ok || has_stalled, "{code:?}");
+        Ok(())
+    }
+
+    async fn renew_leases(&self) -> Outcome {
+        let renewal = LeaseKeepAliveRequest { id: 1 };
+        let (requests, queue) = mpsc::channel(1);
+        // etcd sends its headers with the first response.
+        requests.send(renewal).await?;
+        let mut client = LeaseClient::new(self.channel.clone());
+        let responses = client.lease_keep_alive(self.request(ReceiverStream::new(queue))).await?;
+        self.outlive_ttl(renewal, requests, responses.into_inner()).await
+    }
+
+    async fn create_watchers(&self) -> Outcome {
+        let create = WatchCreateRequest { key: "quiet".into(), ..Default::default() };
+        let create = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
+        let (requests, queue) = mpsc::channel(1);
+        requests.send(create.clone()).await?;
+        let mut client = WatchClient::new(self.channel.clone());
+        let responses = client.watch(self.request(ReceiverStream::new(queue))).await?;
+        self.outlive_ttl(create, requests, responses.into_inner()).await
+    }
+}
+
+#[test]
+fn only_an_unused_token_expires() -> Outcome {
+    on_both(&["--bcrypt-cost=4", "--auth-token-ttl=2"], |server| {
+        let [etcdctl, _] = tools(server)?;
+        for words in [&["user", "add", "root:pw"][..], &["auth", "enable"]] {
+            assert_eq!(etcdctl.run(words, "")?.code, Some(0), "{words:?}");
+        }
+        runtime()?.block_on(async {
+            let idle = Session::log_in(server).await?;
+            let renewing = async { Session::log_in(server).await?.renew_leases().await };
+            let watching = async { Session::log_in(server).await?.create_watchers().await };
+            tokio::try_join!(renewing, watching)?;
+            assert_eq!(idle.put().await, Code::Unauthenticated);
+            Ok(())
+        })
+    })
+}
