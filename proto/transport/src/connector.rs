@@ -58,7 +58,7 @@ impl Connector {
         })
     }
 
-    /// Reads an entry of `--endpoints`, which may lack its scheme.
+    /// Reads an entry of `--endpoints`, which may lack its scheme. A missing host means this machine, as in Go.
     ///
     /// # Errors
     /// As [`Connector::new`].
@@ -66,7 +66,13 @@ impl Connector {
         let has_scheme = endpoint.contains("://")
             || endpoint.starts_with("unix:")
             || endpoint.starts_with("unixs:");
-        Self::new(if has_scheme { endpoint.to_owned() } else { format!("http://{endpoint}") })
+        let url = if has_scheme { endpoint.to_owned() } else { format!("http://{endpoint}") };
+        match url.split_once("://:") {
+            Some((scheme, port)) if !scheme.starts_with("unix") => {
+                Self::new(format!("{scheme}://localhost:{port}"))
+            }
+            _ => Self::new(url),
+        }
     }
 
     /// Dials TLS, whatever the scheme of the URL.

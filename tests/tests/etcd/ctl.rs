@@ -60,6 +60,20 @@ fn assert_ended_same(command: &str, theirs: &Ended, ours: &Ended, is_exact: bool
 }
 
 #[test]
+fn endpoint_without_a_host_is_local() -> Outcome {
+    let server = Server::start(&quorate())?;
+    let mut tools = tools(&server)?;
+    for scheme in ["", "http://"] {
+        for tool in &mut tools {
+            tool.endpoints = server.url().replace("http://127.0.0.1", scheme);
+        }
+        assert_same(&tools, "= put a 1")?;
+        assert_eq!(tools[1].run(&["get", "a"], "")?.out, "a\n1\n");
+    }
+    Ok(())
+}
+
+#[test]
 fn ctl_reads_and_writes_as_etcdctl() -> Outcome {
     with_tools(|tools| {
         let odd = "x<y>&\"\u{e9}\n\u{200b}\u{1}";
@@ -81,6 +95,7 @@ fn ctl_reads_and_writes_as_etcdctl() -> Outcome {
              = put a 5 -w table
              ~ put b -- -dash
              = get odd
+             = get odd --dial-timeout=0
              = get odd --hex
              = get odd -w json
              = get odd -w fields

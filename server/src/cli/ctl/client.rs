@@ -223,7 +223,8 @@ async fn open(
         let connection = connection.with_limits(options.request_bytes_max, options.reply_bytes_max);
         connection.probe().await.map(|()| connection)
     };
-    let limit = options.dial_timeout.min(left);
+    // As in etcdctl, a dial timeout of zero sets no limit of its own.
+    let limit = if options.dial_timeout.is_zero() { left } else { options.dial_timeout.min(left) };
     match timeout(limit, connecting).await {
         Ok(Ok(connection)) => Ok(Ok(connection)),
         Ok(Err(ConnectError::Invalid(reason))) => Err(Failure::arguments(reason)),
