@@ -4,10 +4,12 @@
 //!   the member serves.
 //! - `router` passes a request to [`crate::grpc`], to its JSON gateway or to a status page.
 //! - `link` applies CORS and the host allow list, and hands a connection over to a WebSocket.
+//! - `path` cleans and decodes the path of a request.
 //! - [`status_pages`] answers `/health`, `/metrics` and `/version`.
 
 mod connections;
 mod link;
+mod path;
 mod router;
 pub mod status_pages;
 

@@ -3,11 +3,12 @@
 use std::convert::Infallible;
 use std::sync::Arc;
 
-use http::header::{CONTENT_TYPE, ORIGIN};
+use http::header::{CONTENT_TYPE, LOCATION, ORIGIN};
 use http::{Method, Request, Response, StatusCode, Version};
 use tokio::sync::watch;
 
 use super::link::{Link, PageTrust};
+use super::path;
 use crate::grpc::{Api, ReplyBody, gateway};
 use crate::http::status_pages::{PageSet, StatusPages, page_while_loading};
 use crate::net::{Account, CountedBody};
@@ -63,7 +64,11 @@ impl Router {
     }
 
     /// Answers a request that is no gRPC call.
-    async fn answer_http(self, request: Request<CountedBody>, link: &Link) -> Response<ReplyBody> {
+    async fn answer_http(
+        self,
+        mut request: Request<CountedBody>,
+        link: &Link,
+    ) -> Response<ReplyBody> {
         let Some(set) = self.pages else {
             return plain(StatusCode::NOT_FOUND, "404 page not found\n");
         };
@@ -75,9 +80,17 @@ impl Router {
             return plain(StatusCode::MISDIRECTED_REQUEST, text);
         }
         let origin = request.headers().get(ORIGIN).cloned();
+        let redirect = path::redirect(request.uri(), is_for_clients && link.has_gateway());
+        if let Some(decoded) = path::decoded(request.uri()) {
+            *request.uri_mut() = decoded;
+        }
         let is_json = link.has_gateway() && gateway::is_gateway_path(request.uri().path());
         let mut response = if is_for_clients && request.method() == Method::OPTIONS {
             plain(StatusCode::OK, "")
+        } else if let Some(location) = redirect {
+            let mut response = plain(StatusCode::TEMPORARY_REDIRECT, "");
+            response.headers_mut().insert(LOCATION, location);
+            response
         } else if is_for_clients && is_json {
             self.answer_json(request, link).await
         } else {
@@ -137,9 +150,13 @@ impl Router {
 fn is_call<B>(request: &Request<B>) -> bool {
     let content_type = request.headers().get(CONTENT_TYPE).map(|value| value.as_bytes());
     let is_grpc = content_type.is_some_and(|value| value.starts_with(b"application/grpc"));
-    let is_post = || request.method() == Method::POST;
-    request.version() == Version::HTTP_2
-        && (is_grpc || (is_post() && !gateway::is_gateway_path(request.uri().path())))
+    // A gRPC path is `/package.Service/Method`, which needs neither cleaning nor decoding.
+    let is_post_to_method = || {
+        let path = request.uri().path();
+        let is_plain = !path.contains('%') && path::redirect(request.uri(), true).is_none();
+        request.method() == Method::POST && is_plain && !gateway::is_gateway_path(path)
+    };
+    request.version() == Version::HTTP_2 && (is_grpc || is_post_to_method())
 }
 
 /// Returns the response on a connection that its budget has closed.

@@ -2,7 +2,7 @@
 
 use prometheus::{Histogram, HistogramVec, IntCounter, IntCounterVec, Registry};
 
-use super::register::{Buckets, Metric};
+use super::register::Metric;
 
 /// The number of messages that a method's calls have in each direction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -43,6 +43,12 @@ const CODES: [&str; 17] = [
     "Unauthenticated",
 ];
 const CODE_UNKNOWN: usize = 2;
+
+/// The doublings of 1 ms, and etcd's bounds, which its dashboards and alerts select by the label `le`.
+const HANDLING_BOUNDS_S: &[f64] = &[
+    0.001, 0.002, 0.004, 0.005, 0.008, 0.01, 0.016, 0.025, 0.032, 0.05, 0.064, 0.1, 0.128, 0.25,
+    0.256, 0.5, 0.512, 1.0, 1.024, 2.048, 2.5, 4.096, 5.0, 8.192, 10.0,
+];
 
 /// Returns the name of a gRPC status code, for labels and logs.
 pub fn code_name(code: usize) -> &'static str {
@@ -88,7 +94,7 @@ impl GrpcMetrics {
         );
         let seconds = extensive.then(|| -> HistogramVec {
             let name = "grpc_server_handling_seconds";
-            Metric::register(registry, name, "Duration of calls.", (LABELS, Buckets(0.001, 14)))
+            Metric::register(registry, name, "Duration of calls.", (LABELS, HANDLING_BOUNDS_S))
         });
         let method = |(service, method, kind): &(&str, &str, MethodKind)| {
             let labels = [*method, *service, kind.label()];

@@ -67,3 +67,13 @@ impl<const N: usize> Metric<([&str; N], Buckets)> for HistogramVec {
         HistogramVec::new(buckets.opts(name, help)?, &labels)
     }
 }
+
+impl<const N: usize> Metric<([&str; N], &[f64])> for HistogramVec {
+    fn new(
+        name: &str,
+        help: &str,
+        (labels, bounds): ([&str; N], &[f64]),
+    ) -> prometheus::Result<Self> {
+        HistogramVec::new(HistogramOpts::new(name, help).buckets(bounds.to_vec()), &labels)
+    }
+}

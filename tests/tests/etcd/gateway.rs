@@ -9,7 +9,7 @@ use anyhow::{Context as _, ensure};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use quorate_tests::blocking::succeed;
 use quorate_tests::process::tls::{self, CA, TlsFiles};
-use quorate_tests::process::{START_DEADLINE, Server, locate};
+use quorate_tests::process::{Program, START_DEADLINE, Server, locate};
 use serde_json::{Value, json};
 
 use super::{Outcome, etcd, on_both, quorate};
@@ -17,7 +17,8 @@ use super::{Outcome, etcd, on_both, quorate};
 /// Fields whose values depend on ports, time or storage. The comparison sees only their JSON types.
 const VARYING: &str = "cluster_id member_id memberID raft_term token hash peerURLs clientURLs dbSize dbSizeInUse \
                        raftIndex raftTerm raftAppliedIndex";
-const COMPARED_HEADERS: [&str; 3] = ["content-type:", "www-authenticate:", "access-control-"];
+const COMPARED_HEADERS: [&str; 4] =
+    ["content-type:", "location:", "www-authenticate:", "access-control-"];
 
 /// An HTTP response, with the headers that are compared.
 #[derive(Debug, PartialEq)]
@@ -172,6 +173,63 @@ fn responses_are_equal_over_tls_and_http2() -> Outcome {
     let files = TlsFiles::new()?;
     files.write_pair("", &tls::leaf(&CA, "", &["127.0.0.1"]))?;
     compare_script("--http2", Some(&files))
+}
+
+#[test]
+fn paths_are_cleaned_as_by_etcd() -> Outcome {
+    let files = TlsFiles::new()?;
+    for (protocol, files) in [("--http1.1", None), ("--http2", Some(&files))] {
+        let start = |program: Program| match files {
+            Some(files) => Server::start(&program.with_tls(files)),
+            None => Server::start(&program),
+        };
+        let servers = [start(etcd()?)?, start(quorate())?];
+        let [of_etcd, ours] = servers.each_ref().map(|server| Curl::new(server, protocol, files));
+        for path in [
+            "//v3/kv/range",
+            "/v3//kv/range?a=//b",
+            "/v3/./lease/leases",
+            "/other/../v3/kv/range/.",
+            "/v3/kv/range//",
+            "/v3",
+            "//v3beta/kv/range",
+            "//health",
+            "/..",
+            "//other.test/",
+        ] {
+            let [expected, found] = [&of_etcd, &ours].map(|curl| {
+                let mut reply = curl.send(path, &["--path-as-is", "-X", "POST"], 0)?;
+                reply.headers.retain(|line| line.starts_with("location:"));
+                anyhow::Ok(reply)
+            });
+            assert_eq!(found?, expected?, "{protocol} {path}");
+        }
+        let version = |curl: &Curl<'_>| curl.send("/%76ersion", &[], 1).map(|it| it.lines.concat());
+        assert!(version(&ours)?.starts_with(version(&of_etcd)?.trim_end_matches('}')));
+    }
+    Ok(())
+}
+
+#[test]
+fn histograms_have_the_bounds_of_etcd() -> Outcome {
+    let mut bounds = Vec::new();
+    for program in [etcd()?, quorate()] {
+        let server = Server::start(&program.with(&["--metrics=extensive"]))?;
+        let curl = Curl::new(&server, "--http1.1", None);
+        curl.post("/v3/kv/put", r#"{"key":"YQ=="}"#)?;
+        let bound = |line: &String| {
+            let (name, labels) = line.split_once("_bucket{")?;
+            let (_, bound) = labels.rsplit_once("le=\"")?;
+            Some((name.to_owned(), bound.split('"').next()?.parse::<f64>().ok()?))
+        };
+        let lines = curl.send("/metrics", &[], usize::MAX)?.lines;
+        bounds.push(lines.iter().filter_map(bound).collect::<Vec<_>>());
+    }
+    let is_ours = |name: &str| bounds[1].iter().any(|(ours, _)| ours == name);
+    assert!(is_ours("grpc_server_handling_seconds"));
+    let missing = bounds[0].iter().filter(|it| is_ours(&it.0) && !bounds[1].contains(it));
+    assert_eq!(missing.collect::<Vec<_>>(), Vec::<&(String, f64)>::new());
+    Ok(())
 }
 
 #[test]

@@ -93,14 +93,18 @@ impl StatusPages {
     }
 
     fn version_page(&self) -> Page {
-        let versions = serde_json::json!({
-            "etcdserver": ETCD_VERSION,
-            "etcdcluster": ETCD_CLUSTER_VERSION,
-            "storage": ETCD_CLUSTER_VERSION,
-            "quorate": env!("CARGO_PKG_VERSION"),
-            "level": self.apply_level,
-        });
-        page(StatusCode::OK, "application/json", versions.to_string())
+        // Scripts cut the first field from this line, so the fields have etcd's order.
+        let versions = format!(
+            concat!(
+                r#"{{"etcdserver":"{server}","etcdcluster":"{cluster}","storage":"{cluster}","#,
+                r#""quorate":"{own}","level":{level}}}"#
+            ),
+            server = ETCD_VERSION,
+            cluster = ETCD_CLUSTER_VERSION,
+            own = env!("CARGO_PKG_VERSION"),
+            level = self.apply_level,
+        );
+        page(StatusCode::OK, "application/json", versions)
     }
 
     /// Returns how long a write or sync of the log has been pending, if that is too long.
