@@ -475,8 +475,8 @@ spec:
                   snapshotCount:
                     default: 10000
                     description: >-
-                      Accepted as in etcd, without effect. Members keep 64 MiB of the Raft log for
-                      lagging followers.
+                      Accepted as in etcd, without effect. A lagging member catches up from the
+                      leader's WAL, or else gets a state snapshot.
                     format: int64
                     minimum: 1.0
                     type: integer
@@ -3985,9 +3985,7 @@ spec:
                     description: Annotations of the Service, for example for a load balancer.
                     type: object
                   ipFamilyPolicy:
-                    description: >-
-                      Gives the Service both an IPv4 and an IPv6 address. Members of version 0.1
-                      serve only IPv4.
+                    description: Gives the Service both an IPv4 and an IPv6 address.
                     enum:
                     - SingleStack
                     - PreferDualStack
@@ -4374,7 +4372,7 @@ spec:
                   level:
                     description: >-
                       The highest level that a member has reported. The first user or role raises it
-                      to 2, which rules out version 0.1.
+                      to 2, which limits rollbacks.
                     format: int64
                     type: integer
                   notAfter:

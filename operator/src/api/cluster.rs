@@ -151,7 +151,7 @@ pub struct Config {
     /// Size of the data after which writes are refused.
     pub quota_bytes: Quantity,
     pub auto_compaction: AutoCompaction,
-    /// Accepted as in etcd, without effect. Members keep 64 MiB of the Raft log for lagging followers.
+    /// Accepted as in etcd, without effect. A lagging member catches up from the leader's WAL, or else gets a state snapshot.
     #[schemars(range(min = 1))]
     pub snapshot_count: i64,
     /// Time between the leader's heartbeats.
@@ -233,7 +233,7 @@ pub struct ClientService {
     pub type_: ServiceType,
     /// Annotations of the Service, for example for a load balancer.
     pub annotations: BTreeMap<String, String>,
-    /// Gives the Service both an IPv4 and an IPv6 address. Members of version 0.1 serve only IPv4.
+    /// Gives the Service both an IPv4 and an IPv6 address.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ip_family_policy: Option<IpFamilyPolicy>,
 }

@@ -15,7 +15,7 @@ pub(crate) fn is_own(key: &str) -> bool {
 
 /// Restarts all members, one at a time. The value is a time, as `kubectl rollout restart` has it.
 pub const RESTART: &str = "quorate.io/restart";
-/// Replaces the member with this ID by one with an empty disk.
+/// Replaces the member with this ID by one with an empty PVC.
 pub const REPLACE_MEMBER: &str = "quorate.io/replace-member";
 /// Starts the cluster with this ID again from one survivor.
 pub const RECOVER_QUORUM: &str = "quorate.io/recover-quorum";

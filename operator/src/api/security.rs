@@ -107,7 +107,7 @@ pub struct NetworkPolicy {
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, Default, PartialEq)]
 #[serde(rename_all = "camelCase", default)]
 pub struct SecurityStatus {
-    /// The highest level that a member has reported. The first user or role raises it to 2, which rules out version 0.1.
+    /// The highest level that a member has reported. The first user or role raises it to 2, which limits rollbacks.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub level: Option<i64>,
     /// The URL for clients with TLS. Absent until all members accept TLS.
