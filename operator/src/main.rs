@@ -60,7 +60,7 @@ struct RunArgs {
     /// Address for /healthz and /metrics.
     #[arg(long, env = "HTTP_ADDRESS", default_value = "0.0.0.0:8080")]
     http_address: SocketAddr,
-    /// Collector of OpenTelemetry for traces, like http://collector:4317. It takes OTLP by gRPC. Default: none.
+    /// OpenTelemetry collector for traces, such as http://collector:4317. It takes OTLP over gRPC. Default: none.
     #[arg(long, env = "OTEL_EXPORTER_OTLP_ENDPOINT")]
     traces_endpoint: Option<String>,
 }

@@ -70,7 +70,9 @@ pub enum DemoError {
 pub(super) fn command() -> clap::Command {
     let tls = clap::Arg::new(TLS).long(TLS).action(clap::ArgAction::SetTrue);
     clap::Command::new(super::DEMO)
-        .about("Starts a cluster of three members on this machine, with data in a temporary folder")
+        .about(
+            "Starts a cluster of three members on this machine, with data in a temporary directory",
+        )
         .arg(tls.help("Make certificates, and require them of clients and peers"))
 }
 

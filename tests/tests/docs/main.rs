@@ -1,26 +1,18 @@
 //! Checks the manual against the repository. With `UPDATE_DOCS=1`, the test rewrites the generated pages.
 
 mod chart;
+mod commands;
+mod generated;
 mod links;
 mod reference;
 
-use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use serde_json::Value;
 
+use commands::Reference;
+use generated::{assert_content, assert_generated, read, top};
 use links::Page;
-
-const UPDATE: &str = "UPDATE_DOCS=1 cargo test -p quorate-tests --test docs";
-
-fn top() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
-}
-
-fn read(path: impl AsRef<Path>) -> String {
-    let path = top().join(path);
-    std::fs::read_to_string(&path).unwrap_or_else(|error| panic!("{}: {error}", path.display()))
-}
 
 fn yaml(path: &str) -> Value {
     serde_saphyr::from_str(&read(path)).unwrap_or_else(|error| panic!("{path}: {error}"))
@@ -43,42 +35,29 @@ fn files(pathspec: &str) -> Vec<String> {
     paths
 }
 
-/// Compares the end of a page with `generated`. The introduction before the marker is edited by hand.
-fn assert_generated(path: &str, generated: &str) {
-    let marker = format!("<!-- Generated from here on: {UPDATE} -->\n");
-    let page = read(path);
-    let (introduction, _) = page.split_once(&marker).expect("a generated page has the marker");
-    assert_content(path, &[introduction, &marker, generated].concat());
-}
-
-fn assert_content(path: &str, content: &str) {
-    if read(path) == content {
-        return;
-    }
-    assert!(std::env::var_os("UPDATE_DOCS").is_some(), "{path} is outdated; run `{UPDATE}`");
-    // The other tests read the page meanwhile, so it is replaced atomically.
-    let (part, path) = (top().join(format!("{path}.part")), top().join(path));
-    std::fs::write(&part, content)
-        .and_then(|()| std::fs::rename(part, path))
-        .expect("the manual is writable");
-}
-
 #[test]
 fn configuration_matches_the_flag_table() {
     let generated = reference::flags(&read("server/src/config/flags.txt"));
-    assert_generated("docs/configuration.md", &generated);
+    assert_generated("docs/configuration.md", 1, &generated);
+}
+
+/// The operator's test of the same name checks the second part, because only that package builds its binaries.
+#[test]
+fn command_reference_matches_the_help() {
+    let generated = Reference::render(env!("CARGO_BIN_EXE_tested-quorate"), "quorate");
+    assert_generated("docs/commands.md", 1, &generated);
 }
 
 #[test]
 fn api_reference_matches_the_crds() {
     let crds: Vec<Value> = files("crds/*.yaml").iter().map(|path| yaml(path)).collect();
-    assert_generated("docs/kubernetes/api.md", &reference::crds(&crds));
+    assert_generated("docs/kubernetes/api.md", 1, &reference::crds(&crds));
 }
 
 #[test]
 fn labels_page_matches_the_keys() {
     let generated = reference::keys(&read("operator/src/api/keys.rs"));
-    assert_generated("docs/kubernetes/labels.md", &generated);
+    assert_generated("docs/kubernetes/labels.md", 1, &generated);
 }
 
 #[test]

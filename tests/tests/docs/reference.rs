@@ -2,6 +2,7 @@
 
 use serde_json::Value;
 
+use super::generated::{code, row};
 use super::items;
 
 /// Headings of the flag table that carry a reason, with the title and introduction of their section.
@@ -193,13 +194,4 @@ fn text(value: &Value) -> String {
         Value::String(text) => text.clone(),
         other => other.to_string(),
     }
-}
-
-fn code(text: &str) -> String {
-    if text.is_empty() { String::new() } else { format!("`{text}`") }
-}
-
-fn row(cells: &[&str]) -> String {
-    let cells: Vec<String> = cells.iter().map(|cell| cell.replace('|', "\\|")).collect();
-    format!("| {} |\n", cells.join(" | "))
 }

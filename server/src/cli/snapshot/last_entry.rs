@@ -21,7 +21,7 @@ pub(super) fn command() -> Command {
             "Prints the cluster ID of a stopped member, and term and index of its last Raft entry",
         )
         .arg(path("data-dir", "DIR").required(true).help("The directory of the member"))
-        .arg(path("wal-dir", "DIR").help("The directory of its log"))
+        .arg(path("wal-dir", "DIR").help("The directory of its WAL"))
         .arg(path("result", "FILE").help("Also write the line to this file"))
 }
 

@@ -76,7 +76,7 @@ pub enum SnapshotError {
 
 /// Returns the subcommand. `member_args` are the flags of a member, which a restore takes as well.
 pub fn command(member_args: impl Iterator<Item = Arg>) -> Command {
-    let source = || place("A file, or an URL like s3://bucket/name; or an archive");
+    let source = || place("A file, or a URL like s3://bucket/name; or an archive");
     Command::new(NAME)
         .about("Saves the keys of a cluster, and makes a new cluster from them")
         .subcommand_required(true)
@@ -94,7 +94,7 @@ pub fn command(member_args: impl Iterator<Item = Arg>) -> Command {
         .subcommand(
             Command::new("delete")
                 .about("Deletes a snapshot in an object store, or a file")
-                .arg(place("A file, or an URL like s3://bucket/name"))
+                .arg(place("A file, or a URL like s3://bucket/name"))
                 .arg(archive::flag("Also delete the history that expires with the snapshot"))
                 .arg(result_flag("Also write any warning to this file, as JSON")),
         )
@@ -140,7 +140,7 @@ fn save_command() -> Command {
     };
     Command::new("save")
         .about("Saves the keys and leases of a running cluster")
-        .arg(place("A new file, or an URL like s3://bucket/name (also gs:// and az://)"))
+        .arg(place("A new file, or a URL like s3://bucket/name (also gs:// and az://)"))
         .arg(result_flag("Also write revision, keys and size to this file, as JSON"))
         .arg(
             archive::flag(
@@ -151,9 +151,9 @@ fn save_command() -> Command {
         .args(connection_args())
         .arg(
             folder("data-dir")
-                .help("Save the readable keys of a stopped member, whose files may be damaged"),
+                .help("Save the readable keys of a stopped member, whose files may be corrupt"),
         )
-        .arg(folder("wal-dir").requires("data-dir").help("The directory of its log"))
+        .arg(folder("wal-dir").requires("data-dir").help("The directory of its WAL"))
 }
 
 fn place(help: &'static str) -> Arg {
@@ -161,7 +161,7 @@ fn place(help: &'static str) -> Arg {
 }
 
 fn archive_place() -> Arg {
-    place("A directory, or an URL like s3://bucket/prefix").value_name("ARCHIVE")
+    place("A directory, or a URL like s3://bucket/prefix").value_name("ARCHIVE")
 }
 
 fn result_flag(help: &'static str) -> Arg {
