@@ -1,4 +1,4 @@
-"""Patroni with two PostgreSQL servers. Patroni keeps its leader lock through the JSON gateway."""
+"""Patroni with two PostgreSQL servers. Patroni logs in by password, and keeps its leader lock through the JSON gateway."""
 
 import glob
 import json
@@ -15,6 +15,7 @@ from cluster import eventually, fetch, kill, ok
 
 # The shortest lease that Patroni allows.
 TTL_SECONDS = 20
+LOGIN = {"username": "patroni", "password": "secret"}
 
 
 class Database:
@@ -28,7 +29,7 @@ class Database:
         settings = {
             "scope": "shop",
             "name": name,
-            "etcd3": {"hosts": cluster.endpoints},
+            "etcd3": {"hosts": cluster.endpoints} | LOGIN,
             "restapi": {"listen": api, "connect_address": api},
             "watchdog": {"mode": "off"},
             "bootstrap": {"dcs": {"ttl": TTL_SECONDS, "loop_wait": 2, "retry_timeout": 9}, "initdb": ["no-sync"]},
@@ -74,6 +75,7 @@ class Database:
 
 
 def test(cluster):
+    cluster.require_password(LOGIN["username"], LOGIN["password"], "/service/")
     # The user `postgres` may be unable to read the cache.
     cluster.folder.chmod(0o755)
     packages = shutil.copytree(pathlib.Path(patroni.__file__).parents[1], cluster.folder / "packages")

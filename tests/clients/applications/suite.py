@@ -3,22 +3,16 @@
 usage: suite.py SERVER NAME...
 """
 
-import contextlib
 import http.server
 import json
-import pathlib
-import signal
 import sys
-import tempfile
 import threading
 import time
-import traceback
 
 import dns.message
 import dns.query
 import failover
-from cluster import Cluster, eventually, fetch, ok
-from driver import show_tail
+from cluster import Cluster, eventually, fetch, ok, run_tests
 from tooz import coordination
 
 LOCK_SECONDS = 10
@@ -107,29 +101,6 @@ def follow_changes(cluster, claim, change):
         cluster.restart(at)
 
 
-def passes(name, server):
-    print(f"== {name}", flush=True)
-    test = {"patroni": failover.test, "tooz": tooz, "traefik": traefik, "coredns": coredns}[name]
-    with tempfile.TemporaryDirectory(prefix=f"clients-{name}-") as folder:
-        try:
-            with contextlib.ExitStack() as undo:
-                test(Cluster(server, folder, undo))
-        except Exception:  # noqa: BLE001 - the other applications still run
-            traceback.print_exc()
-            for log in sorted(pathlib.Path(folder).glob("*.log")):
-                show_tail(log)
-            return False
-    return True
-
-
-def main():
-    # On SIGTERM the exit stack ends all processes of the test.
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
-    server, *names = sys.argv[1:]
-    failed = [name for name in names if not passes(name, server)]
-    print(f"applications: {len(names) - len(failed)} passed, {len(failed)} failed {' '.join(failed)}")
-    return 1 if failed else 0
-
-
 if __name__ == "__main__":
-    sys.exit(main())
+    tests = {"patroni": failover.test, "tooz": tooz, "traefik": traefik, "coredns": coredns}
+    sys.exit(run_tests("applications", tests, Cluster))

@@ -1,0 +1,118 @@
+"""Stands in for the operator: runs a QuorateCluster as three processes, and writes its Secrets."""
+
+import json
+import shutil
+
+from cluster import eventually, fetch, kill
+
+from .network import ADDRESSES, attempt, output
+
+CLIENT_USAGE = ["extendedKeyUsage=clientAuth"]
+
+
+def tls_flags(secret):
+    """Returns the flags with which `etcdctl` uses a Secret."""
+    return [f"--cacert={secret}/ca.crt", f"--cert={secret}/tls.crt", f"--key={secret}/tls.key"]
+
+
+class Store:
+    """A cluster with the client port that its manifest asks for. The members talk to each other in plaintext."""
+
+    def __init__(self, network, manifest, namespace, issuer=None):
+        self.network = network
+        self.name = manifest["metadata"]["name"]
+        spec = manifest["spec"]
+        names = [self.name, f"{self.name}.{namespace}.svc"]
+        network.add_service(names)
+
+        self.scheme = "https" if "tls" in spec else "http"
+        self.urls = [f"{self.scheme}://{address}:2379" for address in ADDRESSES]
+        self.root = []  # the flags with which `etcdctl` has full access
+        self.flags = []
+        if "tls" in spec:
+            self.add_tls(spec["tls"], names, issuer)
+        self.members = [self.spawn_member(at) for at in range(3)]
+        self.wait_ready()
+        if spec.get("auth", {}).get("enabled"):
+            self.enable_auth(spec["auth"])
+
+    def add_tls(self, tls, names, issuer):
+        network = self.network
+        own_ca = network.issue(f"{self.name}-ca", f"/CN={self.name}-ca")
+        hosts = [f"DNS:{name}" for name in names] + [f"IP:{address}" for address in ADDRESSES]
+        usage = ["extendedKeyUsage=serverAuth", f"subjectAltName={','.join(hosts)}"]
+        server = network.issue(f"{self.name}-server", f"/CN={self.name}", issuer or own_ca, usage)
+        for user in ("root", "client"):
+            secret = network.issue(f"{self.name}-{user}", f"/CN={user}", own_ca, CLIENT_USAGE)
+            shutil.copy(server / "ca.crt", secret)
+        self.root = tls_flags(network.secret(f"{self.name}-root"))
+
+        client_cas = [own_ca, *([network.secret(tls["secrets"]["clientCA"])] if "secrets" in tls else [])]
+        bundle = server / "client-ca.crt"
+        bundle.write_text("".join((ca / "ca.crt").read_text() for ca in client_cas))
+        self.flags = [f"--cert-file={server}/tls.crt", f"--key-file={server}/tls.key"]
+        verify = [f"--trusted-ca-file={bundle}", "--client-cert-auth"]
+        if tls.get("clientAuth") != "Optional":
+            self.flags += verify
+        elif not network.is_etcd:  # etcd cannot make client certificates optional.
+            self.flags += [*verify, "--quorate-client-cert-optional"]
+
+    def enable_auth(self, auth):
+        if "rootSecretRef" in auth:
+            password = (self.network.secret(auth["rootSecretRef"]["name"]) / "password").read_text()
+            self.ctl("user", "add", f"root:{password}")
+            self.root.append(f"--user=root:{password}")
+        else:
+            self.ctl("user", "add", "root", "--no-password")
+        self.ctl("user", "grant-role", "root", "root")
+        self.ctl("auth", "enable")
+
+    def spawn_member(self, at):
+        peers = [f"http://{address}:2380" for address in ADDRESSES]
+        flags = {
+            "name": f"{self.name}-{at}",
+            "listen-client-urls": self.urls[at],
+            "advertise-client-urls": self.urls[at],
+            "listen-metrics-urls": f"http://{ADDRESSES[at]}:2381",
+            "listen-peer-urls": peers[at],
+            "initial-advertise-peer-urls": peers[at],
+            "initial-cluster": ",".join(f"{self.name}-{other}={url}" for other, url in enumerate(peers)),
+        }
+        command = [self.network.program, *(f"--{name}={value}" for name, value in flags.items()), *self.flags]
+        return self.network.spawn(flags["name"], command)
+
+    def running(self):
+        return [at for at, member in enumerate(self.members) if member.poll() is None]
+
+    def wait_ready(self):
+        pages = [f"http://{ADDRESSES[at]}:2381/readyz" for at in self.running()]
+        eventually("the members are ready", lambda: all(fetch(page) for page in pages))
+
+    def ctl(self, *arguments):
+        """Runs `etcdctl` with full access on the running members."""
+        endpoints = ",".join(self.urls[at] for at in self.running())
+        return output(attempt("etcdctl", f"--endpoints={endpoints}", "--command-timeout=60s", *self.root, *arguments))
+
+    def get(self, *arguments):
+        return json.loads(self.ctl("get", "--write-out=json", *arguments))
+
+    def compact(self):
+        self.ctl("compact", "--physical", str(self.get("any")["header"]["revision"]))
+
+    def lose_each_leader(self):
+        """Yields three times, each time after another member was killed as the leader and the others have a new leader."""
+        for at in range(3):
+            eventually(f"member {at} leads", lambda at=at: self.make_leader(at))
+            kill(self.members[at])
+            self.wait_ready()
+            yield at
+            self.members[at] = self.spawn_member(at)
+            self.wait_ready()
+
+    def make_leader(self, at):
+        statuses = json.loads(self.ctl("endpoint", "status", "--write-out=json"))
+        (status,) = (each["Status"] for each in statuses if each["Endpoint"] == self.urls[at])
+        member = status["header"]["member_id"]
+        if status["leader"] != member:
+            self.ctl("move-leader", f"{member:x}")
+        return status["leader"] == member
