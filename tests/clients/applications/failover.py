@@ -1,4 +1,4 @@
-"""Patroni with two PostgreSQL servers. Patroni logs in by password, and keeps its leader lock through the JSON gateway."""
+"""Patroni with two PostgreSQL servers. Patroni keeps its leader lock through the JSON gateway, with a password."""
 
 import glob
 import json

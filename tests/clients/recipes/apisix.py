@@ -37,9 +37,13 @@ class Gateway:
         self.address = urllib.parse.urlsplit(store["host"][0]).netloc
         self.tls = ssl.create_default_context(cafile=network.secret(tls["existingCASecret"]) / tls["certCAFilename"])
         password = (network.secret(store["existingSecret"]) / store["secretPasswordKey"]).read_text()
+        self.login = {"name": store["user"], "password": password}
+        self.log_in()
+
+    def log_in(self):
+        """APISIX keeps a token for at least three minutes, and does not log in again after a refusal."""
         self.headers = {}
-        # APISIX keeps a token for at least three minutes, and does not log in again after a refusal.
-        self.headers = {"Authorization": self.post("auth/authenticate", name=store["user"], password=password)["token"]}
+        self.headers["Authorization"] = self.post("auth/authenticate", **self.login)["token"]
 
     @contextlib.contextmanager
     def request(self, method, path, body=None):
@@ -95,7 +99,9 @@ class Worker:
         # APISIX resumes from the revision in the header, not from those of the events.
         revision = int(result["header"]["revision"])
         if revision < self.next_revision:
-            raise Failure(f"APISIX would assume a reset and reload all: revision {revision} after {self.next_revision - 1}")
+            raise Failure(
+                f"APISIX would assume a reset and reload all: revision {revision} after {self.next_revision - 1}"
+            )
         if revision > self.next_revision:
             self.next_revision = revision + 1
         for event in result["events"]:
@@ -156,14 +162,17 @@ def test(network):
         worker.catch_up(results)
     ok("an open watch delivers every change")
 
-    for at in store.lose_each_leader():
-        put_burst(gateway, f"without{at}")
-        with worker.watch() as results:
-            worker.catch_up(results)
-        ok(f"the token works and the watch resumes after leader {at} is killed")
-
     put_burst(gateway, "compacted")
     store.compact()
     with worker.watch() as results:
         result = next(results)
     ok("a compacted watch names the revision to reload", result["canceled"] and int(result["compact_revision"]) > 0)
+    worker = Worker(gateway)
+
+    for at in store.lose_each_leader():
+        if network.is_etcd:  # A restarted etcd has lost its tokens.
+            gateway.log_in()
+        put_burst(gateway, f"without{at}")
+        with worker.watch() as results:
+            worker.catch_up(results)
+        ok(f"the token works and the watch resumes after leader {at} is killed")

@@ -10,6 +10,7 @@ import uuid
 
 import yaml
 from cluster import eventually, kill, ok
+from driver import Failure
 
 from . import manual
 from .api_server import ApiServer
@@ -122,8 +123,11 @@ class Tenant:
     def owner(self):
         return base64.b64decode(self.api.call(f"{OBJECTS}/secrets/owner")["data"]["name"]).decode()
 
+    def attempt(self, *arguments):
+        return self.kamaji.attempt(tls_flags(self.secret), *arguments)
+
     def is_denied(self, *arguments):
-        done = self.kamaji.attempt(tls_flags(self.secret), *arguments)
+        done = self.attempt(*arguments)
         return done.returncode != 0 and "permission denied" in done.stdout + done.stderr
 
     def watch(self):
@@ -138,8 +142,10 @@ class Tenant:
 def check_isolation(store, tenant, other):
     key = f"{other.prefix}secrets/kube-system/owner"
     (event,) = store.get(f"{other.prefix}events/kube-system/created")["kvs"]
-    ok("each API server keeps its objects under its prefix", tenant.owner() == tenant.name and store.get(key)["count"] == 1)
-    ok("a tenant may read its own keys", not tenant.is_denied("get", tenant.prefix, "--prefix", "--keys-only"))
+    ok("an API server reads its own object of a shared name", tenant.owner() == tenant.name)
+    ok("the other's object is under the other's prefix", store.get(key)["count"] == 1)
+    own_keys = output(tenant.attempt("get", tenant.prefix, "--prefix", "--keys-only"))
+    ok("a tenant may read its own keys", f"{tenant.prefix}secrets/kube-system/owner" in own_keys)
     requests = {
         "read the other's key": ["get", key],
         "list all keys": ["get", "/", "--prefix", "--keys-only"],
@@ -156,7 +162,7 @@ def check_isolation(store, tenant, other):
 
 def check_manifests(api):
     """Validates the QuorateCluster of every recipe, since this test has an API server."""
-    crd = next(file for file in (manual.CHECKOUT / "crds").glob("*.yaml") if "kind: QuorateCluster\n" in file.read_text())
+    crd = manual.CHECKOUT / "crds" / "quorateclusters.yaml"
     api.call("/apis/apiextensions.k8s.io/v1/customresourcedefinitions", yaml.safe_load(crd.read_text()))
     clusters = "/apis/quorate.io/v1alpha1/namespaces/default/quorateclusters"
     eventually("the CRD is served", lambda: api.call(clusters))
@@ -165,7 +171,7 @@ def check_manifests(api):
         try:
             api.call(f"{clusters}?fieldValidation=Strict", manifest)
         except urllib.error.HTTPError as error:
-            ok(f"the CRD accepts the cluster for {page}: {error.read()}", holds=False)
+            raise Failure(f"the CRD refuses the cluster for {page}: {error.read()}") from error
     ok("the CRD accepts the cluster of every recipe")
 
 
@@ -182,8 +188,8 @@ def test(network):
 
     with first.watch() as first_watch, second.watch() as second_watch:
         for at in store.lose_each_leader():
-            ok(f"one watch continues after leader {at} is killed", first.sees_new_secret(first_watch))
-            ok("so does the other tenant's watch", second.sees_new_secret(second_watch))
+            seen = [first.sees_new_secret(first_watch), second.sees_new_secret(second_watch)]
+            ok(f"both tenants' watches continue after leader {at} is killed", all(seen))
         kill(first.api.process)
         kamaji.delete_tenant(first.name)
         store.compact()

@@ -20,10 +20,14 @@ DISCOVERY = "/discovery.conf"
 NO_RUNTIME = "unix:///unused"
 PKI = "etc/kubernetes/pki"
 SHARED_KEYS = ["ca.*", "sa.*", "front-proxy-ca.*", "etcd/ca.*"]  # what `--certificate-key` would download
-NEED_A_KUBELET = "preflight,kubelet-start,kubelet-wait-bootstrap,control-plane-join/mark-control-plane,wait-control-plane"
+NEED_A_KUBELET = (
+    "preflight,kubelet-start,kubelet-wait-bootstrap,control-plane-join/mark-control-plane,wait-control-plane"
+)
 
 
 class Node:
+    """A control plane node with the patch of the manual."""
+
     def __init__(self, network, at):
         self.network = network
         self.name = f"node{at}"
@@ -57,7 +61,9 @@ class Node:
 
     def start_member(self):
         program, *flags = self.command("etcd")
-        self.member = self.network.spawn(self.name, [{"quorate": self.network.program, "etcd": "etcd"}[program], *flags])
+        self.member = self.network.spawn(
+            self.name, [{"quorate": self.network.program, "etcd": "etcd"}[program], *flags]
+        )
 
     def wait_ready(self):
         eventually(f"{self.name} is ready", lambda: fetch(f"http://{self.loopback}:2381/readyz"))
@@ -83,8 +89,9 @@ class Node:
         tls.load_cert_chain(self.pki / "etcd/peer.crt", self.pki / "etcd/peer.key")
 
         def served(port):
-            with socket.create_connection((self.address, port), WAIT_SECONDS_MAX) as plain:
-                return tls.wrap_socket(plain, server_hostname=self.address).getpeercert(binary_form=True)
+            plain = socket.create_connection((self.address, port), WAIT_SECONDS_MAX)
+            with tls.wrap_socket(plain, server_hostname=self.address) as connection:
+                return connection.getpeercert(binary_form=True)
 
         return [served(2379), served(2380)]
 
@@ -125,7 +132,9 @@ def join(node, first, flags):
     for file in (file for pattern in SHARED_KEYS for file in first.pki.glob(pattern)):
         node.write(f"{PKI}/{file.relative_to(first.pki)}", file.read_text())
     node.write(DISCOVERY, (first.root / "etc/kubernetes/admin.conf").read_text())
-    kubeadm = node.network.spawn(f"{node.name}-join", [*node.kubeadm, "join", f"--skip-phases={NEED_A_KUBELET}", *flags])
+    kubeadm = node.network.spawn(
+        f"{node.name}-join", [*node.kubeadm, "join", f"--skip-phases={NEED_A_KUBELET}", *flags]
+    )
     eventually("kubeadm writes the manifest", lambda: node.pod("etcd"))
     node.start_member()
     return kubeadm.wait(COMMAND_SECONDS_MAX)
@@ -171,7 +180,8 @@ def test(network):
     first = Node(network, 0)
     api = init(first)
     container = first.pod("etcd")["spec"]["containers"][0]
-    ok("the patch sets image and user", "quorate" in container["image"] and container["securityContext"] == {"runAsUser": 0})
+    ok("the patch sets the image", "quorate" in container["image"])
+    ok("the patch sets the user", container["securityContext"] == {"runAsUser": 0})
     if not network.is_etcd:
         join_without_patch(Node(network, 1), first)
 

@@ -13,6 +13,7 @@ from . import manual
 from .network import ADDRESSES
 from .store import Store
 
+API = "http://127.0.0.1:19530/v1/vector"
 PACKAGE = importlib.resources.files("milvus") / "data"
 COMPONENTS = ["rootCoord", "proxy", "queryCoord", "queryNode", "indexNode", "dataCoord", "dataNode"]
 DIMENSION = 32
@@ -27,8 +28,17 @@ def unpack(directory):
         file.chmod(0o755)
 
 
+def etcd_settings(network, values):
+    """Returns the section `etcd` that the chart's values lead to, with the paths of the mounted Secrets."""
+    user = values.get("extraConfigFiles", {}).get("user.yaml", "etcd: {}")
+    secrets = {volume["name"]: volume["secret"]["secretName"] for volume in values.get("volumes", [])}
+    for mount in values.get("volumeMounts", []):
+        user = user.replace(mount["mountPath"], str(network.secret(secrets[mount["name"]])))
+    return {"endpoints": values["externalEtcd"]["endpoints"]} | yaml.safe_load(user)["etcd"]
+
+
 class Milvus:
-    """Gets the endpoints, the file `user.yaml` and the Secrets that the chart's `values` name."""
+    """A Milvus with the chart's `values`."""
 
     def __init__(self, network, values):
         self.network = network
@@ -38,14 +48,9 @@ class Milvus:
         self.binaries = self.home / "bin"
         unpack(self.binaries)
         (configs / "glog.conf").write_text("--logtostderr=true\n")
+        # The chart adds `default.yaml` and `user.yaml`. This build reads only `milvus.yaml`.
         config = self.base_config()
-        config["etcd"]["endpoints"] = values["externalEtcd"]["endpoints"]
-        user = values.get("extraConfigFiles", {}).get("user.yaml", "")
-        secrets = {volume["name"]: volume["secret"]["secretName"] for volume in values.get("volumes", [])}
-        for mount in values.get("volumeMounts", []):
-            user = user.replace(mount["mountPath"], str(network.secret(secrets[mount["name"]])))
-        # This build reads only one file.
-        config["etcd"] |= yaml.safe_load(user)["etcd"] if user else {}
+        config["etcd"] |= etcd_settings(network, values)
         (configs / "milvus.yaml").write_text(yaml.safe_dump(config))
         self.start()
 
@@ -71,14 +76,15 @@ class Milvus:
 
     def call(self, route, **request):
         body = json.dumps(request).encode()
-        response = json.loads(fetch(f"http://127.0.0.1:19530/v1/vector/{route}", body, {"Content-Type": "application/json"}))
+        response = json.loads(fetch(f"{API}/{route}", body, {"Content-Type": "application/json"}))
         if response["code"] != 200:
             raise Failure(f"{route}: {response}")
         return response["data"]
 
     def fill(self, collection):
         """Creates a collection with its index, and inserts a row. Milvus records both in the store."""
-        eventually("Milvus creates a collection", lambda: self.call("collections/create", collectionName=collection, dimension=DIMENSION) == {})
+        request = {"collectionName": collection, "dimension": DIMENSION}
+        eventually("Milvus creates a collection", lambda: self.call("collections/create", **request) == {})
         self.call("insert", collectionName=collection, data=[{"vector": [1.0] * DIMENSION, "label": collection}])
 
     def find(self, collection):

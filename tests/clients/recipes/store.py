@@ -100,7 +100,7 @@ class Store:
         self.ctl("compact", "--physical", str(self.get("any")["header"]["revision"]))
 
     def lose_each_leader(self):
-        """Yields three times, each time after another member was killed as the leader and the others have a new leader."""
+        """Kills each member in turn as the leader. Yields its index once the others are ready, then restarts it."""
         for at in range(3):
             eventually(f"member {at} leads", lambda at=at: self.make_leader(at))
             kill(self.members[at])
