@@ -61,9 +61,10 @@ class Node:
 
     def start_member(self):
         program, *flags = self.command("etcd")
-        self.member = self.network.spawn(
-            self.name, [{"quorate": self.network.program, "etcd": "etcd"}[program], *flags]
-        )
+        if self.network.is_etcd:  # In one shared network, etcd does not see a caller's own address.
+            flags.append("--peer-skip-client-san-verification")
+        binaries = {"quorate": self.network.program, "etcd": "etcd"}
+        self.member = self.network.spawn(self.name, [binaries[program], *flags])
 
     def wait_ready(self):
         eventually(f"{self.name} is ready", lambda: fetch(f"http://{self.loopback}:2381/readyz"))
