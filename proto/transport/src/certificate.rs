@@ -1,13 +1,13 @@
 //! An X.509 certificate, with the fields that Quorate reads.
 
+use std::fmt;
 use std::net::IpAddr;
 
 use aws_lc_rs::digest::{SHA256, digest};
 use base64::Engine as _;
 use rustls::pki_types::{CertificateDer, ServerName, SignatureVerificationAlgorithm, UnixTime};
-use rustls::server::ParsedCertificate;
 use x509_parser::asn1_rs::{Any, FromDer as _};
-use x509_parser::prelude::{GeneralName, X509Certificate, X509Version};
+use x509_parser::prelude::{GeneralName, SubjectPublicKeyInfo, X509Certificate, X509Version};
 use x509_parser::public_key::PublicKey;
 
 use crate::TlsError;
@@ -40,6 +40,12 @@ pub struct Certificate {
 pub(crate) enum Side {
     Server,
     Client,
+}
+
+impl fmt::Display for Side {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(if *self == Self::Server { "server" } else { "client" })
+    }
 }
 
 impl Certificate {
@@ -106,12 +112,7 @@ impl Certificate {
 
     /// Returns whether a subject alternative name covers `host`, which is a DNS name or an IP address.
     pub fn is_valid_for(&self, host: &str) -> bool {
-        server_name(host).is_ok_and(|name| self.has_name(&name))
-    }
-
-    pub(crate) fn has_name(&self, name: &ServerName<'_>) -> bool {
-        ParsedCertificate::try_from(&self.der)
-            .is_ok_and(|parsed| rustls::client::verify_server_name(&parsed, name).is_ok())
+        crate::names::covers(&self.parsed(), host)
     }
 
     /// Returns the algorithms of rustls that could verify the issuer's signature.
@@ -129,16 +130,14 @@ impl Certificate {
         message: &[u8],
         signature: &[u8],
     ) -> bool {
-        let parsed = self.parsed();
-        let key = parsed.public_key();
-        field(key.raw, 0) == Some(&*algorithm.public_key_alg_id())
-            && algorithm.verify_signature(&key.subject_public_key.data, message, signature).is_ok()
+        verifies(algorithm, self.parsed().public_key(), message, signature)
     }
 
-    /// Returns whether the extended key usage is absent or names `side`.
+    /// Returns whether the extended key usage is absent, allows any use or names `side`.
     pub(crate) fn is_usable_by(&self, side: Side) -> bool {
         self.parsed().extended_key_usage().is_ok_and(|usage| {
             usage.is_none_or(|usage| match side {
+                _ if usage.value.any => true,
                 Side::Server => usage.value.server_auth,
                 Side::Client => usage.value.client_auth,
             })
@@ -161,11 +160,9 @@ impl Certificate {
     /// Returns whether this CA's own limits allow a leaf for `side` below so many intermediate CAs.
     pub(crate) fn permits(&self, side: Side, intermediates: usize) -> bool {
         let parsed = self.parsed();
-        let has_any_usage =
-            matches!(parsed.extended_key_usage(), Ok(Some(usage)) if usage.value.any);
         let depth_max =
             parsed.basic_constraints().ok().flatten().and_then(|it| it.value.path_len_constraint);
-        (has_any_usage || self.is_usable_by(side))
+        self.is_usable_by(side)
             && depth_max.is_none_or(|max| intermediates <= max as usize)
             && !parsed
                 .extensions()
@@ -186,6 +183,17 @@ impl Certificate {
     pub(crate) fn parsed(&self) -> X509Certificate<'_> {
         X509Certificate::from_der(&self.der).expect("`from_der` has parsed these bytes").1
     }
+}
+
+/// Returns whether `key` has signed `message`.
+pub(crate) fn verifies(
+    algorithm: &dyn SignatureVerificationAlgorithm,
+    key: &SubjectPublicKeyInfo<'_>,
+    message: &[u8],
+    signature: &[u8],
+) -> bool {
+    field(key.raw, 0) == Some(&*algorithm.public_key_alg_id())
+        && algorithm.verify_signature(&key.subject_public_key.data, message, signature).is_ok()
 }
 
 /// Returns the contents of a field of a DER sequence. rustls identifies algorithms by such bytes.

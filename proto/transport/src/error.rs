@@ -15,13 +15,28 @@ impl TlsError {
     pub(crate) fn new(subject: impl fmt::Display, problem: impl fmt::Display) -> Self {
         Self(format!("{subject}: {problem}"))
     }
+
+    /// Joins errors into one with a line for each distinct error.
+    pub(crate) fn join(errors: impl IntoIterator<Item = Self>) -> Option<Self> {
+        let mut lines: Vec<String> = errors.into_iter().map(|error| error.0).collect();
+        lines.dedup();
+        (!lines.is_empty()).then(|| Self(lines.join("\n")))
+    }
 }
 
-pub(crate) const NO_NAMES: &str = "has no subject alternative name (SAN), and the common name does not count; \
-                                   reissue it with the DNS names and IP addresses of the member";
 pub(crate) const LEFT: &str = "left during the TLS handshake";
-pub(crate) const WEAK: &str =
-    "has an unsupported signature, such as SHA-1; reissue it with SHA-256";
+/// Makes a key and a certificate for both sides of a connection. Without the first extension it would be a CA.
+pub(crate) const REISSUE: &str = "reissue it: `openssl req -x509 -newkey rsa:2048 -noenc -keyout NEW.key -out NEW.crt \
+                                  -CA CA.crt -CAkey CA.key -days 365 -subj /CN=NAME -addext basicConstraints=CA:FALSE \
+                                  -addext subjectAltName=DNS:HOST,IP:ADDRESS`";
+
+pub(crate) fn no_names() -> String {
+    format!("has no subject alternative name (SAN), and the common name does not count; {REISSUE}")
+}
+
+pub(crate) fn weak_signature() -> String {
+    format!("has an unsupported signature, such as SHA-1; {REISSUE}")
+}
 
 /// Returns the error of rustls that `error` carries.
 pub(crate) fn tls_cause(error: &io::Error) -> Option<&Error> {
@@ -61,29 +76,30 @@ fn invalid(why: &Invalid, other: &str) -> String {
         Invalid::ExpiredContext { not_after, .. } => expired(not_after.as_secs().cast_signed()),
         Invalid::NotValidYetContext { not_before, .. } => early(not_before.as_secs().cast_signed()),
         Invalid::UnknownIssuer => {
-            "is not signed by a trusted, unexpired CA; add its CA to the CA file (--cacert in a client), and any \
-                                   intermediate certificates to the certificate file, or for X.509 v1 to the CA file"
+            "is not signed by a trusted CA; add its CA to the CA file (--cacert in a client), and any \
+                                   intermediate certificates to the certificate file"
                 .into()
         }
         Invalid::BadSignature => {
-            "has a bad signature; check that the CA file has its current CA, and that RSA \
-                                  keys have at least 2048 bits"
+            "has a bad signature; check that the CA file has its current CA, not another one of the same \
+             name, and that RSA keys have at least 2048 bits"
                 .into()
         }
         Invalid::Revoked => "is revoked by the CRL; issue a new one".into(),
-        Invalid::NotValidForName => NO_NAMES.into(),
+        Invalid::NotValidForName => no_names(),
         Invalid::NotValidForNameContext { expected, presented } => format!(
-            "is not valid for {}, only for {}; use one of these names, or reissue it",
+            "is not valid for {}, only for {}; use one of these names, or {REISSUE}",
             expected.to_str(),
             presented.join(", ").escape_debug()
         ),
         Invalid::InvalidPurpose | Invalid::InvalidPurposeContext { .. } => lacks_usage(other),
         Invalid::UnsupportedSignatureAlgorithmContext { .. }
-        | Invalid::UnsupportedSignatureAlgorithmForPublicKeyContext { .. } => WEAK.into(),
+        | Invalid::UnsupportedSignatureAlgorithmForPublicKeyContext { .. } => weak_signature(),
         Invalid::ApplicationVerificationFailure => {
             "has no allowed name; reissue it, or extend the list of allowed names".into()
         }
-        why => format!("is invalid ({why}); reissue it as an X.509 v3 certificate that is no CA"),
+        Invalid::Other(cause) if cause.0.is::<TlsError>() => cause.0.to_string(),
+        why => format!("is invalid ({why}); {REISSUE}"),
     }
 }
 
@@ -96,7 +112,7 @@ pub(crate) fn early(not_before: i64) -> String {
 }
 
 pub(crate) fn lacks_usage(side: &str) -> String {
-    format!("lacks the extended key usage {side}Auth; reissue it with that usage")
+    format!("lacks the extended key usage {side}Auth; {REISSUE}")
 }
 
 fn alerted(alert: Alert) -> String {

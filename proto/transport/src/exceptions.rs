@@ -1,4 +1,4 @@
-//! The two kinds of certificates that etcd accepts and rustls refuses.
+//! Two kinds of certificates that etcd accepts, rustls refuses, and that need no search for a path.
 //!
 //! 1. **A pinned certificate** is itself in the CA bundle. etcd's self-signed certificates say `CA:TRUE`, which rustls
 //!    forbids for a leaf.
@@ -11,11 +11,14 @@ use rustls::client::danger::HandshakeSignatureValid;
 use rustls::{CertificateError, DigitallySignedStruct, Error};
 
 use crate::certificate::{Certificate, Side};
+use crate::fallback;
 use crate::protocols::{ALGORITHMS, Version};
 
 /// Returns whether the bundle has the very bytes of `leaf`, and `leaf` is meant for `side`.
 pub(crate) fn is_pinned(leaf: &Certificate, side: Side, bundle: &[Certificate]) -> bool {
-    bundle.iter().any(|trusted| trusted.der == leaf.der) && leaf.is_usable_by(side)
+    bundle.iter().any(|trusted| trusted.der == leaf.der)
+        && leaf.is_usable_by(side)
+        && fallback::unknown_extension(&leaf.parsed()).is_none()
 }
 
 /// Returns whether `leaf` has version 1 and the trusted `ca` has signed it directly.
@@ -26,19 +29,8 @@ pub(crate) fn is_v1_client_of(leaf: &Certificate, ca: &Certificate) -> bool {
     leaf.is_v1() && matches!(ca.parsed().name_constraints(), Ok(None)) && leaf.is_signed_by(ca)
 }
 
-/// Returns why no CA has passed [`is_v1_client_of`].
-pub(crate) fn v1_refusal(leaf: &Certificate) -> CertificateError {
-    if leaf.signature_algorithms().next().is_some() {
-        return CertificateError::UnknownIssuer;
-    }
-    CertificateError::UnsupportedSignatureAlgorithmContext {
-        signature_algorithm_id: Vec::new(),
-        supported_algorithms: Vec::new(),
-    }
-}
-
-/// Checks that the other side has the private key of a version 1 certificate, which rustls cannot parse.
-pub(crate) fn verify_v1_handshake(
+/// Checks that the other side has the private key of a certificate that rustls cannot parse.
+pub(crate) fn verify_handshake_by_key(
     version: Version,
     message: &[u8],
     leaf: &Certificate,

@@ -2,17 +2,21 @@
 //!
 //! - [`Connector`] opens gRPC connections, with the TLS settings of a [`ClientTls`].
 //! - [`PortTls`] accepts TLS connections. A [`Reloader`] makes a new one when the files change.
-//! - `trust` verifies the other side in both directions. `exceptions` has the two cases that rustls would refuse.
+//! - `trust` verifies the other side in both directions. `exceptions` and `fallback` accept what only Go would,
+//!   `names` compares hosts, and `diagnosis` explains a refusal.
 //! - [`issue`] makes certificates, and [`Certificate`] reads them.
 //! - [`serve_pages`] serves the status pages of the operator and the archiver.
 
 mod certificate;
 mod client;
 mod connector;
+mod diagnosis;
 mod dialed;
 mod error;
 mod exceptions;
+mod fallback;
 pub mod issue;
+mod names;
 mod pem;
 mod port;
 mod protocols;

@@ -78,8 +78,20 @@ impl Source {
             return Err(self
                 .error("the key has a passphrase; remove it by `openssl pkey -in OLD -out NEW`"));
         }
-        self.blocks()?.into_iter().next().ok_or_else(|| {
+        // As in Go, the contents give the format. Some tools write labels that differ from it, like `ECDSA PRIVATE KEY`.
+        let relabel = |line: &str| match line.split_once(' ') {
+            Some((mark, label)) if label.ends_with("PRIVATE KEY-----") => {
+                format!("{mark} PRIVATE KEY-----\n")
+            }
+            _ => format!("{line}\n"),
+        };
+        let relabeled =
+            Self::new(&self.name, text.lines().map(relabel).collect::<String>().as_bytes());
+        let key = relabeled.blocks::<PrivateKeyDer>()?.into_iter().next().ok_or_else(|| {
             self.error("no `PRIVATE KEY` block; give a key in PEM, or convert it by `openssl pkey -inform der`")
+        })?;
+        PrivateKeyDer::try_from(key.secret_der().to_vec()).map_err(|_| {
+            self.error("the key is corrupt, or not in PKCS#1, SEC1 or PKCS#8; copy the file again")
         })
     }
 
@@ -121,9 +133,14 @@ pub(crate) struct Identity {
 impl Identity {
     pub(crate) fn new(cert: &Source, key: &Source) -> Result<Self, TlsError> {
         let mut chain = cert.certificates()?;
-        let signer = rustls::crypto::aws_lc_rs::sign::any_supported_type(&key.key()?).map_err(|_| {
-            key.error("unsupported key; use RSA with at least 2048 bits, P-256, P-384, P-521 or Ed25519")
-        })?;
+        let signer =
+            rustls::crypto::aws_lc_rs::sign::any_supported_type(&key.key()?).map_err(|_| {
+                key.error(format!(
+                    "unsupported key; use RSA with two primes and at least 2048 bits, P-256, \
+                 P-384, P-521 or Ed25519. To get such a key with its certificate, {}",
+                    error::REISSUE
+                ))
+            })?;
         // The check of rustls cannot read a version 1 certificate.
         let public_key = signer.public_key();
         let has_key =
@@ -151,11 +168,11 @@ impl Identity {
         } else if now < leaf.not_before {
             error::early(leaf.not_before)
         } else if !leaf.is_usable_by(side) {
-            error::lacks_usage(if side == Side::Server { "server" } else { "client" })
+            error::lacks_usage(&side.to_string())
         } else if side == Side::Server && leaf.names.is_empty() {
-            error::NO_NAMES.to_owned()
+            error::no_names()
         } else if leaf.signature_algorithms().next().is_none() && !leaf.is_self_issued() {
-            error::WEAK.to_owned()
+            error::weak_signature()
         } else {
             return None;
         };

@@ -68,6 +68,27 @@ impl Contents {
     }
 }
 
+/// Checks each file of a port by itself, so that one start reports all unusable files.
+fn file_errors(settings: &PortSettings) -> Vec<TlsError> {
+    let mut errors = Vec::new();
+    let dialing = settings.dialing.as_ref().and_then(|dialing| dialing.files.as_ref());
+    for files in std::iter::once(&settings.files).chain(dialing) {
+        let cert = Source::read(&files.cert).and_then(|cert| cert.certificates().map(|_| cert));
+        let key = Source::read(&files.key).and_then(|key| key.key().map(|_| key));
+        match (cert, key) {
+            (Ok(cert), Ok(key)) => errors.extend(Identity::new(&cert, &key).err()),
+            (cert, key) => errors.extend(cert.err().into_iter().chain(key.err())),
+        }
+    }
+    if let Some(path) = &settings.ca {
+        errors.extend(Source::read(path).and_then(|ca| ca.certificates()).err());
+    }
+    if let Some(path) = &settings.crl {
+        errors.extend(Source::read(path).and_then(|crl| crl.revoked_serials()).err());
+    }
+    errors
+}
+
 /// One consistent set of a port's certificate, key, CA bundle and CRL.
 pub struct PortTls {
     config: Arc<ServerConfig>,
@@ -203,8 +224,9 @@ impl Reloader {
     /// # Errors
     /// If a file is unusable.
     pub fn new(settings: PortSettings) -> Result<Self, TlsError> {
-        let loaded = Contents::read(&settings)?;
-        let current = Arc::new(PortTls::new(&settings, &loaded)?);
+        let with_others = |first| TlsError::join(file_errors(&settings)).unwrap_or(first);
+        let loaded = Contents::read(&settings).map_err(with_others)?;
+        let current = Arc::new(PortTls::new(&settings, &loaded).map_err(with_others)?);
         Ok(Self { settings, current, last_read: (Ok(loaded.clone()), loaded.crl.clone()), loaded })
     }
 

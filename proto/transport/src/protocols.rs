@@ -32,7 +32,7 @@ impl Default for Protocols {
 impl Protocols {
     /// Selects the suites with Go's `names`, or all if there are none. Also returns the weak suites that are left out.
     ///
-    /// TLS 1.3 keeps all its suites unless one of them is named.
+    /// TLS 1.3 keeps all its suites unless one of them is named. If only weak suites are named, all others replace them.
     ///
     /// # Errors
     /// If a name is unknown, or no suite remains.
@@ -62,7 +62,7 @@ impl Protocols {
                 None => return Err(error(&format!("{name:?} is unknown"))),
             }
         }
-        if !names.is_empty() {
+        if !named.is_empty() {
             if !named.iter().any(|suite| suites.contains(suite)) {
                 return Err(error("none of the suites is supported with the allowed TLS versions"));
             }

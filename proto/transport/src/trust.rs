@@ -20,7 +20,7 @@ use rustls::{
 
 use crate::certificate::{Certificate, Side};
 use crate::protocols::{ALGORITHMS, Version};
-use crate::{TlsError, exceptions};
+use crate::{TlsError, diagnosis, exceptions, fallback};
 
 /// The certificates that the other side presented in a handshake.
 #[derive(Clone, Debug)]
@@ -58,7 +58,7 @@ pub(crate) type Revoked = BTreeSet<(String, Vec<u8>)>;
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Trust {
     pub(crate) bundle: Vec<Certificate>,
-    signers: Vec<Certificate>,
+    pub(crate) signers: Vec<Certificate>,
     revoked: BTreeSet<String>,
 }
 
@@ -92,18 +92,38 @@ impl Trust {
         if exceptions::is_pinned(leaf, side, &self.bundle) {
             return Ok(());
         }
-        // rustls ignores the key usage of intermediate CAs.
+        // A file that was joined from several may repeat a certificate.
+        let mut seen = BTreeSet::from([leaf.fingerprint.clone()]);
         let presented = intermediates.iter().filter_map(Certificate::from_der);
-        let between = presented.filter(|ca| ca.may_sign() && !self.bundle.contains(ca));
-        let depth = between.clone().filter(|ca| !ca.is_self_issued()).count(); // As in RFC 5280.
-        let intermediates = &between.map(|ca| ca.der).collect::<Vec<_>>();
+        let presented: Vec<_> =
+            presented.filter(|ca| seen.insert(ca.fingerprint.clone())).collect();
+        // Both verifiers ignore the key usage of intermediate CAs.
+        let between = presented.iter().filter(|ca| ca.may_sign() && !self.bundle.contains(ca));
+        let between: Vec<_> = between.cloned().collect();
+
+        let Err(error) = self.verify_by_rustls(chain, &between, side) else { return Ok(()) };
+        if fallback::accepts(leaf, &between, &self.signers, side, *at) {
+            return Ok(());
+        }
+        Err(diagnosis::find_cause(leaf, &presented, self, side, *at).map_or(error, Error::from))
+    }
+
+    fn verify_by_rustls(
+        &self,
+        chain: &Chain,
+        between: &[Certificate],
+        side: Side,
+    ) -> Result<(), Error> {
+        let Chain { leaf, at, .. } = chain;
+        let depth = between.iter().filter(|ca| !ca.is_self_issued()).count(); // As in RFC 5280.
+        let intermediates = &between.iter().map(|ca| ca.der.clone()).collect::<Vec<_>>();
         let mut signers = self.signers.iter().filter(|ca| {
             let is_direct = || ca.permits(side, 0) && leaf.is_signed_by(ca);
             check_dates(ca, *at).is_ok() && (ca.permits(side, depth) || is_direct())
         });
         if side == Side::Client && leaf.is_v1() {
             let is_signed = signers.any(|ca| exceptions::is_v1_client_of(leaf, ca));
-            return if is_signed { Ok(()) } else { Err(exceptions::v1_refusal(leaf).into()) };
+            return if is_signed { Ok(()) } else { Err(CertificateError::UnknownIssuer.into()) };
         }
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(signers.map(|ca| CertificateDer::from(&*ca.der)));
@@ -140,7 +160,10 @@ impl Trust {
     }
 }
 
-fn check_dates(certificate: &Certificate, time: UnixTime) -> Result<(), CertificateError> {
+pub(crate) fn check_dates(
+    certificate: &Certificate,
+    time: UnixTime,
+) -> Result<(), CertificateError> {
     let [not_before, not_after] = [certificate.not_before, certificate.not_after]
         .map(|at| UnixTime::since_unix_epoch(Duration::from_secs(at.max(0).cast_unsigned())));
     if time < not_before {
@@ -159,9 +182,10 @@ fn verify_handshake(
     der: &CertificateDer<'_>,
     signed: &DigitallySignedStruct,
 ) -> Result<HandshakeSignatureValid, Error> {
-    let leaf = parse(der)?;
+    if ParsedCertificate::try_from(der).is_err() {
+        return exceptions::verify_handshake_by_key(version, message, &parse(der)?, signed);
+    }
     match version {
-        _ if leaf.is_v1() => exceptions::verify_v1_handshake(version, message, &leaf, signed),
         Version::Tls12 => rustls::crypto::verify_tls12_signature(message, der, signed, &ALGORITHMS),
         Version::Tls13 => rustls::crypto::verify_tls13_signature(message, der, signed, &ALGORITHMS),
     }
@@ -208,7 +232,7 @@ impl ServerCertVerifier for ServerVerifier {
             return Err(CertificateError::NotValidForName.into());
         }
         trust.verify(&chain, Side::Server)?;
-        if !chain.leaf.has_name(name) {
+        if !chain.leaf.is_valid_for(&name.to_str()) {
             let (expected, presented) = (name.to_owned(), chain.leaf.names.clone());
             return Err(CertificateError::NotValidForNameContext { expected, presented }.into());
         }

@@ -2,6 +2,8 @@
 
 #![allow(clippy::unwrap_used)]
 
+mod chains;
+
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -94,22 +96,26 @@ async fn bad_certificates_are_refused_with_their_cause() {
         ["cfssl-member", "ca", UNTRUSTED, UNTRUSTED],
         ["wrong-usage", "ca", "clientAuth", "serverAuth"],
         ["sha1", "ca", "SHA-1", "SHA-1"],
-        ["by-expired", "pinned-expired", UNTRUSTED, UNTRUSTED],
+        ["by-expired", "pinned-expired", "which expired on", "which expired on"],
+        ["ca-leaf-sha1", "ca", "SHA-1", "SHA-1"],
+        ["by-v1", "ca", "lacks CA:TRUE", "lacks CA:TRUE"],
+        ["by-weak", "weak", "unsupported key", "unsupported key"],
     ])
     .await;
 }
 
 #[tokio::test]
-async fn version_1_needs_direct_signature_of_ca() {
+async fn version_1_needs_a_path_of_real_cas() {
     let rows = [
         ["v1", "ca", OK],
         ["v1-rsa", "ca", OK],
         ["v1-expired", "ca", "expired on"],
         ["v1-sha1", "ca", "SHA-1"],
-        ["v1-foreign", "ca", UNTRUSTED],
-        ["v1-by-v1", "ca", UNTRUSTED],
-        ["v1-by-v1", "v1", UNTRUSTED],
-        ["v1-constrained", "constrained", UNTRUSTED],
+        ["v1-foreign", "ca", "bad signature"],
+        ["v1-by-v1", "ca", "lacks CA:TRUE"],
+        ["v1-by-v1", "v1", "lacks CA:TRUE"],
+        ["v1-constrained", "constrained", OK],
+        ["v1-chain", "ca", OK],
     ];
     check(&rows.map(|[name, ca, as_client]| [name, ca, as_client, "SAN"])).await;
 }
@@ -119,10 +125,10 @@ async fn pinning_needs_same_bytes_date_usage_and_name() {
     check(&[
         ["pinned", "pinned", OK, OK],
         ["sec1", "sec1", OK, OK],
-        ["by-leaf", "sec1", UNTRUSTED, UNTRUSTED],
-        ["pinned-twin", "pinned", "is invalid", "is invalid"],
+        ["by-leaf", "sec1", "lacks CA:TRUE", "lacks CA:TRUE"],
+        ["pinned-twin", "pinned", "bad signature", "bad signature"],
         ["pinned-expired", "pinned-expired", "expired on", "expired on"],
-        ["pinned-usage", "pinned-usage", UNTRUSTED, "is invalid"],
+        ["pinned-usage", "pinned-usage", "clientAuth", "serverAuth"],
     ])
     .await;
     let client = client("sec1", "pinned").with_server_name("other").unwrap();
@@ -169,7 +175,7 @@ async fn limits_of_a_ca_are_enforced() {
         let client = ClientTls::from_pem(&read("ca"), Some((&pem, &pem))).unwrap();
         assert_outcome(
             handshake(&port, &client).await,
-            if case == "none" { OK } else { UNTRUSTED },
+            if case == "none" { OK } else { "depends on the CA" },
             case,
         );
     }
@@ -222,6 +228,7 @@ async fn certificate_without_its_key_is_refused() {
             ["v1", "ca", "sec1"],
             ["v1-rsa", "ca", "ca"],
             [pinned, pinned, "sec1"],
+            ["policies", "ca", "sec1"],
         ] {
             let config = rustls::ClientConfig::builder_with_provider(default_provider().into())
                 .with_protocol_versions(&[of_rustls])
@@ -256,6 +263,8 @@ async fn expired_crl_revokes_in_pem_and_der() {
             ["revoked", "ca", "revoked"],
             ["v1-revoked", "ca", "revoked"],
             ["chain", "ca", "revoked"],
+            ["v1-chain", "ca", "revoked"],
+            ["policies", "ca", "revoked"],
             ["pinned", "pinned", "revoked"],
         ] {
             let (without, client) = (settings("sec1", ca, version), client(name, "ca"));
@@ -352,6 +361,8 @@ fn pem_is_read_as_editors_save_it() {
         format!("Bag Attributes\n  friendlyName: Zürich\n{text}").into_bytes(),
         text.replace('\n', " \n\t").into_bytes(),
         text.replace("-\n-", "--").into_bytes(),
+        text.replace("EC PRIVATE", "ECDSA PRIVATE").into_bytes(),
+        text.replace("EC PRIVATE", "PRIVATE").into_bytes(),
         format!("\u{feff}{text}").encode_utf16().flat_map(u16::to_le_bytes).collect(),
     ] {
         assert_eq!(Certificate::parse_pem(&bytes).unwrap(), expected);
@@ -402,7 +413,7 @@ async fn cipher_suites_have_the_names_of_go() {
     }
     assert_outcome(select(Version::Tls13, &["TLS_AES_128_GCM_SHA256"]), OK, "1.3");
     assert_outcome(select(Version::Tls13, &[alias]), "none of the suites", "other version");
-    assert_outcome(select(Version::Tls12, &[weak]), "none of the suites", "weak");
+    assert_eq!(select(Version::Tls12, &[weak]).unwrap().0, select(Version::Tls12, &[]).unwrap().0);
     assert_outcome(select(Version::Tls12, &[alias, "AES"]), "\"AES\" is unknown", "typo");
 }
 
