@@ -1,7 +1,9 @@
 //! How a member with an empty data directory finds its place in a cluster.
 //!
 //! **Joining.** The member asks some members for their list, and looks for its own peer URL in it. The entry gives the
-//! member its ID. Until there is such an entry, the member waits.
+//! member its ID. Until there is such an entry, the member waits. As in etcd, the entry may have another spelling of the
+//! URL, such as a host name for its address. The entry only supplies the ID: `identity` still decides which process is
+//! the member.
 //!
 //! **A new cluster.** One of the initial members forms it, and the others join. It first waits until all others say that
 //! they are new as well. Otherwise a member that has lost its disk could form a second cluster beside the first.
@@ -26,7 +28,7 @@ use tonic::transport::Channel;
 
 use super::service::starting_state;
 use super::{PeerSecurity, SILENCE_MAX, convert};
-use crate::config::{InitialCluster, ListenAddr, Url, is_same_address};
+use crate::config::{Config, InitialCluster, ListenAddr, Url, is_same_address};
 use crate::net::Connector;
 use crate::replica::{PeerData, PeerState};
 use crate::state_machine::Member;
@@ -63,6 +65,8 @@ struct List {
     has_leader: bool,
     process_id: u64,
     member_id: u64,
+    /// The only member whose URL has an address of the asking member, if no member has that URL itself.
+    resolved_id: Option<u64>,
 }
 
 impl List {
@@ -82,7 +86,43 @@ impl List {
         let is_own_url = |url: &String| own_urls.iter().any(|own| is_same_address(own, url));
         let is_own = |member: &&Member| member.peer_urls.iter().any(is_own_url);
         // If the address is listed with both schemes, a started member counts: this process may have lost its data.
-        self.members.iter().filter(is_own).min_by_key(|member| member.name.is_empty())
+        let listed = self.members.iter().filter(is_own).min_by_key(|member| member.name.is_empty());
+        listed.or_else(|| self.members.iter().find(|member| Some(member.id) == self.resolved_id))
+    }
+
+    /// Sets `resolved_id` for a member with `own_urls`. If the addresses fit several members, none counts.
+    async fn resolve_own(&mut self, own_urls: &[String]) {
+        if own_urls.is_empty() || self.own(own_urls).is_some() {
+            return;
+        }
+        let own = addresses(own_urls).await;
+        let mut ids = Vec::new();
+        for member in &self.members {
+            if !own.is_disjoint(&addresses(&member.peer_urls).await) {
+                ids.push(member.id);
+            }
+        }
+        self.resolved_id = ids.first().copied().filter(|_| ids.len() == 1);
+    }
+
+    /// Returns the reason for waiting if the list has no entry for `own_urls`.
+    fn advice(&self, own_urls: &[String]) -> String {
+        let urls = own_urls.join(",");
+        // A second `member add` would leave the first entry in the list.
+        let update = |Member { id, peer_urls, .. }: &Member| {
+            format!(
+                "if it is the unstarted member {id:x} at {}, correct the DNS record or the flags, or run `etcdctl \
+                 member update {id:x} --peer-urls={urls}`; otherwise, ",
+                peer_urls.join(",")
+            )
+        };
+        let updates: String =
+            self.members.iter().filter(|it| it.name.is_empty()).map(update).collect();
+        format!(
+            "cluster {:x} does not list this member yet; {updates}unless the cluster began with this member, run \
+             `etcdctl member add NAME --peer-urls={urls}`",
+            self.cluster_id
+        )
     }
 
     /// Returns whether a member with one of `own_urls` was added, and has never started.
@@ -142,6 +182,8 @@ pub(crate) struct Search {
     channels: BTreeMap<(ListenAddr, Url), (Connector, Channel)>,
     /// The cluster of the flags, if this member may start it.
     initial: Option<InitialCluster>,
+    /// The peer URLs of this member, if an entry with the same address counts as its entry.
+    resolved_urls: Vec<String>,
     /// The last reason for waiting.
     logged: String,
 }
@@ -151,9 +193,15 @@ impl Search {
         Self { security, ..Self::default() }
     }
 
-    /// Makes the search wait for the end of unrelated clusters, if this member may start the cluster `initial`.
-    pub(crate) fn for_initial(self, initial: &InitialCluster) -> Self {
-        Self { initial: initial.is_new.then(|| initial.clone()), ..self }
+    /// Makes the search compare addresses, and wait for the end of unrelated clusters if this member may start one.
+    pub(crate) fn for_member(self, config: &Config) -> Self {
+        let initial = &config.cluster;
+        // Pods reuse addresses, so a stale DNS record could lead to another member's entry. The operator, which sets
+        // `--start-dir`, lists each member by its exact URL.
+        let resolves = config.join.start_dir.is_none();
+        let own = initial.members.iter().find(|member| resolves && member.id == initial.member_id);
+        let resolved_urls = own.map(|member| member.peer_urls.clone()).unwrap_or_default();
+        Self { initial: initial.is_new.then(|| initial.clone()), resolved_urls, ..self }
     }
 
     /// Removes the lists of unrelated clusters. Returns the reason for waiting if there were any.
@@ -276,7 +324,8 @@ impl Search {
         let (mut lists, mut states) = (Vec::new(), BTreeMap::new());
         for (answer, target, open) in asked.join_all().await {
             let state = match answer {
-                Answer::Given(list) => {
+                Answer::Given(mut list) => {
+                    list.resolve_own(&self.resolved_urls).await;
                     let state = list.state();
                     lists.push(list);
                     state
@@ -342,14 +391,14 @@ fn find(lists: &[List], own_urls: &[String]) -> Result<Result<Listed, JoinError>
     };
     let cluster_id = list.cluster_id;
     let Some(member) = list.own(own_urls).cloned() else {
-        let urls = own_urls.join(",");
-        return Err(format!(
-            "cluster {cluster_id:x} does not list this member yet; unless it began with this member, run \
-             `etcdctl member add NAME --peer-urls={urls}`"
-        ));
+        return Err(list.advice(own_urls));
     };
     if !member.name.is_empty() {
-        let (id, name, url) = (member.id, member.name, own_urls.join(","));
+        // The peers know how to reach and verify the listed host, which may differ from that of the flags.
+        let urls =
+            if list.resolved_id == Some(member.id) { &member.peer_urls[..] } else { own_urls };
+        let url = urls.join(",");
+        let Member { id, name, .. } = member;
         return Ok(Err(JoinError::DataLost { cluster_id, id, name, url }));
     }
     Ok(Ok(Listed { cluster_id, member }))
@@ -384,6 +433,18 @@ async fn resolve(urls: &[Url]) -> BTreeSet<(ListenAddr, Url)> {
     addresses
 }
 
+/// Returns the addresses of `urls`. An IPv4 address in the form of IPv6 counts as IPv4.
+async fn addresses(urls: &[String]) -> BTreeSet<ListenAddr> {
+    let urls: Vec<Url> = urls.iter().filter_map(|url| Url::parse(url).ok()).collect();
+    let canonical = |(mut address, _): (ListenAddr, Url)| {
+        if let ListenAddr::Tcp(tcp) = &mut address {
+            tcp.set_ip(tcp.ip().to_canonical());
+        }
+        address
+    };
+    resolve(&urls).await.into_iter().map(canonical).collect()
+}
+
 async fn ask((connector, channel): &(Connector, Channel)) -> Answer {
     let mut client = PeerClient::new(channel.clone());
     let reply = match tokio::time::timeout(SILENCE_MAX, client.list_members(ListMembersRequest {}))
@@ -416,6 +477,7 @@ async fn ask((connector, channel): &(Connector, Channel)) -> Answer {
         has_leader: reply.has_leader,
         process_id: reply.process_id,
         member_id: reply.member_id,
+        resolved_id: None,
     })
 }
 
@@ -447,6 +509,41 @@ mod tests {
         assert_eq!(find(&[lost.clone(), list(7, "")], &own).unwrap().unwrap().cluster_id, 9);
         let unrelated = List { members: Vec::new(), ..list(7, "") };
         assert!(waits(&[lost, unrelated], &own).contains("two clusters, 8 and 9"));
+    }
+
+    /// Returns the result for a member at `own`, in a list of unstarted members at `listed` with IDs from 1.
+    async fn find_resolved(own: &str, listed: &[&str]) -> Result<u64, String> {
+        let member = |(id, url): (u64, &&str)| Member {
+            id,
+            peer_urls: vec![format!("http://{url}")],
+            ..Member::default()
+        };
+        let mut list = List { members: (1..).zip(listed).map(member).collect(), ..List::default() };
+        let own = [format!("http://{own}")];
+        list.resolve_own(&own).await;
+        find(&[list], &own).map(|found| found.unwrap().member.id)
+    }
+
+    #[tokio::test]
+    async fn member_finds_itself_by_address() {
+        for (own, listed) in [
+            ("127.0.0.1:2", "localhost:2"),
+            ("localhost:2", "127.0.0.1:2"),
+            ("localhost:2", "LocalHost:2"),
+            ("[::1]:2", "[0:0:0:0:0:0:0:0001]:2"),
+            ("127.0.0.1:2", "[::ffff:127.0.0.1]:02"),
+        ] {
+            assert_eq!(find_resolved(own, &["localhost:1", listed]).await, Ok(2), "{listed}");
+        }
+        assert_eq!(find_resolved("127.0.0.1:2", &["localhost:2", "127.0.0.1:2"]).await, Ok(2));
+    }
+
+    #[tokio::test]
+    async fn other_or_ambiguous_address_is_no_match() {
+        for listed in [&["localhost:1"][..], &["127.0.0.2:2"], &["localhost:2", "LOCALHOST:2"]] {
+            let reason = find_resolved("127.0.0.1:2", listed).await.unwrap_err();
+            assert!(reason.contains("member update 1 --peer-urls=http://127.0.0.1:2"), "{reason}");
+        }
     }
 
     #[test]

@@ -4,7 +4,8 @@
 //! a known peer host or the caller's address. This check only opens the port. The rules of `identity` still decide
 //! which process is a member.
 
-use std::net::{IpAddr, Ipv4Addr};
+use std::ffi::CStr;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -23,6 +24,8 @@ use crate::state_machine::Member;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// The most DNS names of one certificate that are resolved.
 const RESOLVED_NAMES_MAX: usize = 16;
+/// The space for a DNS name and its final zero.
+const NAME_BYTES_MAX: usize = 256;
 
 /// The TLS of the peer port. The default has none.
 #[derive(Default)]
@@ -150,24 +153,70 @@ async fn names_address(certificate: &Certificate, address: IpAddr) -> bool {
     if certificate.is_valid_for(&address.to_string()) {
         return true;
     }
+    let (wildcards, names): (Vec<_>, Vec<_>) =
+        certificate.names.iter().cloned().partition(|name| name.starts_with('*'));
     let mut lookups = JoinSet::new();
-    for name in
-        certificate.names.iter().filter(|name| !name.starts_with('*')).take(RESOLVED_NAMES_MAX)
-    {
-        // The refusal must arrive before the caller gives up, or the caller would take this member for absent.
-        lookups.spawn(tokio::time::timeout(
-            SILENCE_MAX / 2,
-            tokio::net::lookup_host((name.clone(), 0)),
-        ));
+    for name in names.into_iter().take(RESOLVED_NAMES_MAX) {
+        lookups.spawn(resolves_to(name, address));
     }
-    while let Some(ended) = lookups.join_next().await {
-        if let Ok(Ok(Ok(mut found))) = ended
-            && found.any(|found| found.ip().to_canonical() == address)
-        {
-            return true;
+    if !wildcards.is_empty() {
+        lookups.spawn(async move {
+            let name = tokio::task::spawn_blocking(move || name_of(address)).await;
+            // The owner of an address chooses its reverse record. So, unlike in etcd, the name must resolve back.
+            match name {
+                Ok(Some(name)) if is_under_wildcard(&name, &wildcards) => {
+                    resolves_to(name, address).await
+                }
+                _ => false,
+            }
+        });
+    }
+    let any_matches = async {
+        while let Some(ended) = lookups.join_next().await {
+            if matches!(ended, Ok(true)) {
+                return true;
+            }
         }
-    }
-    false
+        false
+    };
+    // The refusal must arrive before the caller gives up, or the caller would take this member for absent.
+    tokio::time::timeout(SILENCE_MAX / 2, any_matches).await == Ok(true)
+}
+
+async fn resolves_to(name: String, address: IpAddr) -> bool {
+    let found = tokio::net::lookup_host((name, 0)).await;
+    found.is_ok_and(|mut found| found.any(|found| found.ip().to_canonical() == address))
+}
+
+/// Returns whether `name` lies in the domain of a wildcard. As in etcd, any depth counts.
+fn is_under_wildcard(name: &str, wildcards: &[String]) -> bool {
+    let name = name.trim_end_matches('.').to_ascii_lowercase();
+    let mut domains = wildcards.iter().filter_map(|wildcard| wildcard.strip_prefix("*."));
+    // A name that spells an address would resolve to that address without any DNS record.
+    name.parse::<IpAddr>().is_err()
+        && domains.any(|domain| name.ends_with(&format!(".{}", domain.to_ascii_lowercase())))
+}
+
+/// Looks up the name of an address, in `/etc/hosts` too. Blocks.
+fn name_of(address: IpAddr) -> Option<String> {
+    let socket = socket2::SockAddr::from(SocketAddr::new(address, 0));
+    let mut name = [0_u8; NAME_BYTES_MAX];
+    let capacity = libc::socklen_t::try_from(name.len()).ok()?;
+    // SAFETY: `socket` and `name` outlive the call, and each is passed with its own length. No service is requested.
+    #[expect(unsafe_code, reason = "the standard library has no reverse lookup")]
+    let code = unsafe {
+        libc::getnameinfo(
+            socket.as_ptr().cast(),
+            socket.len(),
+            name.as_mut_ptr().cast(),
+            capacity,
+            std::ptr::null_mut(),
+            0,
+            libc::NI_NAMEREQD,
+        )
+    };
+    let name = CStr::from_bytes_until_nul(&name).ok().filter(|_| code == 0)?;
+    name.to_str().ok().map(str::to_owned)
 }
 
 #[cfg(test)]
@@ -175,6 +224,25 @@ mod tests {
     use quorate_transport::issue::{self, Leaf, Usage, Validity};
 
     use super::*;
+
+    #[test]
+    fn wildcard_covers_only_names_in_its_domain() {
+        let wildcards = ["*.Peers.test", "*", "*x.test", "*.0.2.1"].map(str::to_owned);
+        for name in ["a.peers.test", "A.b.PEERS.test."] {
+            assert!(is_under_wildcard(name, &wildcards), "{name}");
+        }
+        for name in ["peers.test", "apeers.test", "a.peers.test.org", "ax.test", "192.0.2.1", ""] {
+            assert!(!is_under_wildcard(name, &wildcards), "{name}");
+        }
+    }
+
+    #[tokio::test]
+    async fn name_of_loopback_resolves_only_to_it() {
+        let address = IpAddr::from(Ipv4Addr::LOCALHOST);
+        let name = name_of(address).expect("/etc/hosts names the loopback address");
+        assert!(resolves_to(name.clone(), address).await);
+        assert!(!resolves_to(name, [192, 0, 2, 1].into()).await);
+    }
 
     #[test]
     fn client_cannot_claim_a_peer_host() {

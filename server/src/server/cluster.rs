@@ -70,7 +70,7 @@ pub(super) async fn find(
     if config.join.urls.is_empty() {
         return Err(ServerError::NothingToJoin { data_dir: setup.data_dir.clone() });
     }
-    let search = peer_server.search().for_initial(&config.cluster);
+    let search = peer_server.search().for_member(config);
     let listed = search.join(&config.join.urls, &setup.member.peer_urls).await?;
     setup.cluster_id = listed.cluster_id;
     setup.member = Member { id: listed.member.id, ..setup.member.clone() };
@@ -91,7 +91,7 @@ async fn forms_cluster(setup: &Setup, config: &Config, peer_server: &PeerServer)
     others.iter().all(|other| other.id > setup.member.id)
         && peer_server
             .search()
-            .for_initial(&config.cluster)
+            .for_member(config)
             .are_all_new(setup.cluster_id, &others.iter().map(urls).collect::<Vec<_>>())
             .await
 }

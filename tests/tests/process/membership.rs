@@ -166,6 +166,26 @@ fn member_joins_once_listed() -> Outcome {
     runtime()?.block_on(put(&first, "k"))
 }
 
+#[test]
+fn member_listed_by_name_joins_by_address() -> Outcome {
+    let first = Server::start(&quorate())?;
+    let ports = Ports::free()?;
+    let listed = ports.peer_url().replace("127.0.0.1", "localhost");
+    add(&first, listed.clone(), false)?;
+    let join = quorate().with(&["--name=second", &format!("--join={}", first.peer_url())]);
+    let mut second = Server::spawn(&join, ports)?;
+    second.wait_healthy(DEADLINE)?;
+    runtime()?.block_on(put(&second, "k"))?;
+
+    // The other spelling does not hide a lost disk.
+    second.kill()?;
+    std::fs::remove_dir_all(second.data_dir())?;
+    second.respawn()?;
+    ensure!(second.wait_ended(DEADLINE)? == Some(DATA_LOST), "{}", second.log());
+    ensure!(second.log().contains(&format!("--peer-urls={listed}")), "{}", second.log());
+    Ok(())
+}
+
 /// etcd's way to add a voter. The cluster writes on until the new member has caught up.
 #[test]
 fn existing_cluster_grows_without_pause() -> Outcome {
