@@ -31,7 +31,9 @@ fn main() -> ExitCode {
     if let Some((program, args)) = ctl::args_of(std::env::args_os()) {
         return ctl::run(program, args);
     }
-    let args = cli::parse_args(std::env::args_os()).unwrap_or_else(|error| error.exit());
+    let args = cli::parse_args(std::env::args_os()).unwrap_or_else(|error| {
+        cli::with_other_faults(error, std::env::args_os(), variables()).exit()
+    });
     // Without a subcommand, the binary runs a member, as etcd does.
     if let Some((certs::NAME, args)) = args.subcommand() {
         return certs::run(args).map_or_else(|error| refuse_start(&error), |()| ExitCode::SUCCESS);
@@ -49,13 +51,16 @@ fn main() -> ExitCode {
         refuse_start(&error);
         return ExitCode::from(error.exit_code());
     }
-    let text = |(name, value): (std::ffi::OsString, std::ffi::OsString)| {
-        Some((name.into_string().ok()?, value.into_string().ok()?))
-    };
-    match config::load(&args, std::env::vars_os().filter_map(text)) {
+    match config::load(&args, variables()) {
         Ok(config) => run_member(config),
         Err(error) => refuse_start(&error),
     }
+}
+
+/// Returns the environment variables that are valid UTF-8.
+fn variables() -> impl Iterator<Item = (String, String)> {
+    std::env::vars_os()
+        .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
 }
 
 /// Ends the process if any thread or task panics: the member must not go on with a broken invariant.

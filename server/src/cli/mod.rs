@@ -11,6 +11,7 @@ pub mod certs;
 pub mod ctl;
 pub mod demo;
 pub mod discovery;
+mod faults;
 pub mod migrate;
 pub mod snapshot;
 
@@ -20,6 +21,8 @@ use clap::error::{ContextKind, ContextValue};
 use clap::{ArgMatches, Command};
 
 use crate::config::{self, Config, ConfigError, ETCD_VERSION};
+
+pub use faults::with_other_faults;
 
 /// The subcommand that starts a cluster on this machine.
 pub const DEMO: &str = "demo";

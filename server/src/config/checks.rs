@@ -28,15 +28,30 @@ const WARNING_UNARY_REQUEST_DEFAULT: Duration = Duration::from_millis(300);
 const WATCH_PROGRESS_INTERVAL_DEFAULT: Duration = Duration::from_secs(600);
 const WATCH_PROGRESS_INTERVAL_MIN: Duration = Duration::from_millis(100);
 
-pub(super) fn config(mut settings: Settings) -> Result<Config, ConfigError> {
-    let mut notices = std::mem::take(&mut settings.notices);
-    let features = features::read(&settings, &mut notices)?;
-    warn_of_large_limits(&settings, &mut notices);
-    let (cluster, join) = first_start::read(&settings, &mut notices)?;
-    let mut listen = listen(&settings)?;
-    let member = member(&settings, &mut notices)?;
-    listen.tls = tls::read(&settings, &member.data_dir, &cluster, &mut notices)?;
-    Ok(Config {
+/// Returns the configuration, or all its faults.
+///
+/// A check records its fault in `settings`, and goes on with any value. No such value leaves this function.
+pub(super) fn config(mut settings: Settings) -> Result<Config, Vec<String>> {
+    if settings.lacks_file {
+        return Err(settings.into_faults());
+    }
+    let notices = std::mem::take(&mut settings.notices);
+    let config = read(&settings, notices);
+    if !settings.has_faults() {
+        return Ok(config);
+    }
+    tls::check_files_exist(&settings);
+    Err(settings.into_faults())
+}
+
+fn read(settings: &Settings, mut notices: Vec<String>) -> Config {
+    let features = features::read(settings, &mut notices);
+    warn_of_large_limits(settings, &mut notices);
+    let (cluster, join) = first_start::read(settings, &mut notices);
+    let mut listen = listen(settings);
+    let member = member(settings, &mut notices);
+    listen.tls = tls::read(settings, &member.data_dir, &cluster, &mut notices);
+    Config {
         member,
         join,
         cluster,
@@ -44,26 +59,35 @@ pub(super) fn config(mut settings: Settings) -> Result<Config, ConfigError> {
             strict_check: settings.flag("strict-reconfig-check"),
             learners_max: usize::try_from(settings.number("max-learners")).unwrap_or(usize::MAX),
         },
-        raft: raft(&settings, features::is_on(&features, "LeaseCheckpoint"))?,
+        raft: raft(settings, features::is_on(&features, "LeaseCheckpoint")),
         listen,
-        limits: limits(&settings)?,
-        storage: storage(&settings)?,
-        auto_compaction: auto_compaction(&settings)?,
-        log: log(&settings, &mut notices)?,
-        traces: traces(&settings)?,
+        limits: limits(settings),
+        storage: storage(settings),
+        auto_compaction: settings.keep(auto_compaction(settings)).unwrap_or(AutoCompaction::Off),
+        log: log(settings, &mut notices),
+        traces: settings.keep(traces(settings)).flatten(),
         monitor: MonitorConfig {
-            extensive_metrics: settings.text("metrics") == "extensive",
+            extensive_metrics: has_extensive_metrics(settings, &mut notices),
             warning_unary_request: match settings.duration("warning-unary-request-duration") {
                 Duration::ZERO => WARNING_UNARY_REQUEST_DEFAULT,
                 time => time,
             },
-            watch_progress_interval: watch_progress_interval(&settings, &mut notices),
+            watch_progress_interval: watch_progress_interval(settings, &mut notices),
             warning_apply: settings.duration("warning-apply-duration"),
-            corruption: corruption_checks(&settings, &features),
+            corruption: corruption_checks(settings, &features),
             features,
         },
         notices,
-    })
+    }
+}
+
+fn has_extensive_metrics(settings: &Settings, notices: &mut Vec<String>) -> bool {
+    let detail = settings.text("metrics");
+    if !matches!(detail, "basic" | "extensive") {
+        notices
+            .push(format!("{} must be basic or extensive; using basic", settings.label("metrics")));
+    }
+    detail == "extensive"
 }
 
 fn warn_of_large_limits(settings: &Settings, notices: &mut Vec<String>) {
@@ -99,11 +123,11 @@ fn watch_progress_interval(settings: &Settings, notices: &mut Vec<String>) -> Du
     }
 }
 
-fn member(settings: &Settings, notices: &mut Vec<String>) -> Result<MemberConfig, ConfigError> {
+fn member(settings: &Settings, notices: &mut Vec<String>) -> MemberConfig {
     let name = settings.text("name").to_owned();
     if name.is_empty() || name.contains([',', '=']) {
         let rule = "must not be empty, and must not contain a comma or an equals sign";
-        return Err(settings.error("name", rule));
+        settings.refuse("name", rule);
     }
     let data_dir = match settings.text("data-dir") {
         text if settings.is_default("data-dir") || text.is_empty() => format!("{name}.etcd"),
@@ -113,14 +137,14 @@ fn member(settings: &Settings, notices: &mut Vec<String>) -> Result<MemberConfig
     let wal_dir = Some(settings.text("wal-dir")).filter(|t| !t.is_empty()).map(PathBuf::from);
     if wal_dir.as_ref() == Some(&data_dir) {
         let rule = format!("must not be the same as {}", settings.label("data-dir"));
-        return Err(settings.error("wal-dir", &rule));
+        settings.refuse("wal-dir", &rule);
     }
     if !settings.is_default("listen-client-urls") && settings.is_default("advertise-client-urls") {
         let advice = "give the URLs at which clients reach this member";
         if !settings.has_file {
             let listen = settings.label("listen-client-urls");
             let rule = format!("is required when {listen} is set: {advice}");
-            return Err(settings.error("advertise-client-urls", &rule));
+            settings.refuse("advertise-client-urls", &rule);
         }
         // etcd checks only its command line.
         notices.push(format!("advertise-client-urls defaults to http://localhost:2379; {advice}"));
@@ -128,8 +152,8 @@ fn member(settings: &Settings, notices: &mut Vec<String>) -> Result<MemberConfig
     let advertise_client_urls = settings.urls("advertise-client-urls").to_vec();
     let force_new_cluster = settings.flag("force-new-cluster");
     let migrate = settings.flag("quorate-migrate");
-    let auth = super::auth::read(settings, notices)?;
-    Ok(MemberConfig {
+    let auth = settings.keep(super::auth::read(settings, notices)).unwrap_or_default();
+    MemberConfig {
         name,
         data_dir,
         wal_dir,
@@ -137,47 +161,46 @@ fn member(settings: &Settings, notices: &mut Vec<String>) -> Result<MemberConfig
         force_new_cluster,
         migrate,
         auth,
-    })
+    }
 }
 
-fn raft(settings: &Settings, lease_checkpoint: bool) -> Result<RaftConfig, ConfigError> {
+fn raft(settings: &Settings, lease_checkpoint: bool) -> RaftConfig {
     let heartbeat_ms = settings.number("heartbeat-interval");
     let election_ms = settings.number("election-timeout");
     if heartbeat_ms == 0 {
-        return Err(settings.error("heartbeat-interval", "must be at least 1 (millisecond)"));
+        settings.refuse("heartbeat-interval", "must be at least 1 (millisecond)");
     }
     if election_ms > ELECTION_MS_MAX {
         let rule = format!("must be at most {ELECTION_MS_MAX} (milliseconds)");
-        return Err(settings.error("election-timeout", &rule));
+        settings.refuse("election-timeout", &rule);
     }
     if election_ms < heartbeat_ms.saturating_mul(HEARTBEATS_PER_ELECTION_MIN) {
         let rule = format!(
             "must be at least {HEARTBEATS_PER_ELECTION_MIN} times {}, which is {heartbeat_ms}",
             settings.label("heartbeat-interval")
         );
-        return Err(settings.error("election-timeout", &rule));
+        settings.refuse("election-timeout", &rule);
     }
-    Ok(RaftConfig {
+    RaftConfig {
         heartbeat: Duration::from_millis(heartbeat_ms),
-        election_ticks: u32::try_from(election_ms / heartbeat_ms).unwrap_or(u32::MAX),
+        election_ticks: u32::try_from(election_ms / heartbeat_ms.max(1)).unwrap_or(u32::MAX),
         pre_vote: settings.flag("pre-vote"),
         lease_checkpoint,
-    })
+    }
 }
 
-fn listen(settings: &Settings) -> Result<ListenConfig, ConfigError> {
+fn listen(settings: &Settings) -> ListenConfig {
     for name in ["listen-client-urls", "listen-peer-urls"] {
         if settings.urls(name).is_empty() {
-            return Err(settings.error(name, "must have at least one URL"));
+            settings.refuse(name, "must have at least one URL");
         }
     }
     let mut known: Vec<(&str, ListenAddr, bool)> = Vec::new();
     let mut addrs = |name| {
         let mut addrs = Vec::new();
         for url in settings.urls(name) {
-            let addr = url
-                .listen_addr()
-                .map_err(|why| settings.error(name, &format!("cannot be listened on: {why}")))?;
+            let invalid = |why| settings.error(name, &format!("cannot be listened on: {why}"));
+            let Some(addr) = settings.keep(url.listen_addr().map_err(invalid)) else { continue };
             // One listener serves both schemes.
             if known.contains(&(name, addr.clone(), !url.is_tls())) {
                 continue;
@@ -187,21 +210,22 @@ fn listen(settings: &Settings) -> Result<ListenConfig, ConfigError> {
             if let Some((other, ..)) = known.iter().find(|(_, known, _)| is_same(known)) {
                 let rule =
                     format!("has the address {addr}, which {} has too", settings.label(other));
-                return Err(settings.error(name, &rule));
+                settings.refuse(name, &rule);
             }
             known.push((name, addr.clone(), url.is_tls()));
             addrs.push(addr);
         }
-        Ok(addrs)
+        addrs
     };
-    let client = addrs("listen-client-urls")?;
-    let client_http = addrs("listen-client-http-urls")?;
-    let metrics = addrs("listen-metrics-urls")?;
-    let peer = addrs("listen-peer-urls")?;
+    let client = addrs("listen-client-urls");
+    let client_http = addrs("listen-client-http-urls");
+    let metrics = addrs("listen-metrics-urls");
+    let peer = addrs("listen-peer-urls");
     let streams_max = u32::try_from(settings.number("max-concurrent-streams"))
-        .map_err(|_| settings.error("max-concurrent-streams", "must be below 2^32"))?;
+        .map_err(|_| settings.error("max-concurrent-streams", "must be below 2^32"));
+    let streams_max = settings.keep(streams_max).unwrap_or_default();
     let interval = settings.duration("grpc-keepalive-interval");
-    Ok(ListenConfig {
+    ListenConfig {
         client,
         client_http,
         metrics,
@@ -209,15 +233,15 @@ fn listen(settings: &Settings) -> Result<ListenConfig, ConfigError> {
         tls: TlsConfig::default(),
         reuse_port: settings.flag("socket-reuse-port"),
         client_bytes_max: usize::try_from(settings.number("quorate-client-bytes")).unwrap_or(0),
-        client_threads: client_threads(settings)?,
-        http: super::http::read(settings)?,
+        client_threads: settings.keep(client_threads(settings)).unwrap_or_default(),
+        http: super::http::read(settings),
         http2: Http2Config {
             // With a limit of 0 no call would ever be answered. As in etcd, 0 means no limit.
             concurrent_streams_max: if streams_max == 0 { u32::MAX } else { streams_max },
             keepalive_interval: Some(interval).filter(|interval| !interval.is_zero()),
             keepalive_timeout: settings.duration("grpc-keepalive-timeout"),
         },
-    })
+    }
 }
 
 fn client_threads(settings: &Settings) -> Result<usize, ConfigError> {
@@ -233,26 +257,28 @@ fn client_threads(settings: &Settings) -> Result<usize, ConfigError> {
     }
 }
 
-fn limits(settings: &Settings) -> Result<LimitConfig, ConfigError> {
+fn limits(settings: &Settings) -> LimitConfig {
     let limit = |name, max: usize| {
         usize::try_from(settings.number(name))
             .ok()
             .filter(|number| (1..=max).contains(number))
             .ok_or_else(|| settings.error(name, &format!("must be from 1 to {max}")))
     };
-    Ok(LimitConfig {
-        txn_ops_max: limit("max-txn-ops", i32::MAX as usize)?,
-        request_bytes_max: limit("max-request-bytes", REQUEST_BYTES_MAX)?,
-    })
+    LimitConfig {
+        txn_ops_max: settings.keep(limit("max-txn-ops", i32::MAX as usize)).unwrap_or_default(),
+        request_bytes_max: settings
+            .keep(limit("max-request-bytes", REQUEST_BYTES_MAX))
+            .unwrap_or_default(),
+    }
 }
 
-fn storage(settings: &Settings) -> Result<StorageConfig, ConfigError> {
+fn storage(settings: &Settings) -> StorageConfig {
     let cache_bytes = settings.number("quorate-cache-bytes");
     if cache_bytes < CACHE_BYTES_MIN {
         let rule = format!("must be at least {CACHE_BYTES_MIN} (1 MiB)");
-        return Err(settings.error("quorate-cache-bytes", &rule));
+        settings.refuse("quorate-cache-bytes", &rule);
     }
-    Ok(StorageConfig {
+    StorageConfig {
         wals_max: Some(settings.number("max-wals")).filter(|count| *count > 0),
         quota_bytes: match settings.integer("quota-backend-bytes") {
             0 => Some(QUOTA_BYTES_DEFAULT),
@@ -261,7 +287,7 @@ fn storage(settings: &Settings) -> Result<StorageConfig, ConfigError> {
         quota_auto_disarm: settings.flag("quota-auto-disarm"),
         window_bytes: settings.number("quorate-window-bytes"),
         cache_bytes,
-    })
+    }
 }
 
 fn auto_compaction(settings: &Settings) -> Result<AutoCompaction, ConfigError> {
@@ -290,7 +316,7 @@ fn auto_compaction(settings: &Settings) -> Result<AutoCompaction, ConfigError> {
     }
 }
 
-fn log(settings: &Settings, notices: &mut Vec<String>) -> Result<LogConfig, ConfigError> {
+fn log(settings: &Settings, notices: &mut Vec<String>) -> LogConfig {
     let mut outputs = Vec::new();
     for name in settings.text("log-outputs").split(',').map(str::trim) {
         let output = match name {
@@ -307,8 +333,8 @@ fn log(settings: &Settings, notices: &mut Vec<String>) -> Result<LogConfig, Conf
     if outputs.is_empty() {
         outputs.push(LogOutput::Stderr);
     }
-    rotate(settings, &mut outputs, notices)?;
-    Ok(LogConfig {
+    settings.keep(rotate(settings, &mut outputs, notices));
+    LogConfig {
         // etcd's levels panic and fatal are not used here: they log what `error` logs.
         level: settings.text("log-level").parse().unwrap_or(LevelFilter::ERROR),
         format: match settings.text("log-format") {
@@ -317,7 +343,7 @@ fn log(settings: &Settings, notices: &mut Vec<String>) -> Result<LogConfig, Conf
             _ => LogFormat::Auto,
         },
         outputs,
-    })
+    }
 }
 
 /// Makes the file among `outputs` a rotated file, if the settings ask for it.
@@ -357,6 +383,9 @@ fn rotate(
 
 fn traces(settings: &Settings) -> Result<Option<TraceConfig>, ConfigError> {
     const RATE: &str = "distributed-tracing-sampling-rate";
+    if !settings.flag("enable-distributed-tracing") {
+        return Ok(None);
+    }
     let rate = u32::try_from(settings.number(RATE)).ok().filter(|rate| *rate <= SAMPLING_RATE_MAX);
     let rate = rate.ok_or_else(|| {
         settings
@@ -368,5 +397,5 @@ fn traces(settings: &Settings) -> Result<Option<TraceConfig>, ConfigError> {
         instance_id: settings.text("distributed-tracing-instance-id").to_owned(),
         sampled_per_million: rate,
     };
-    Ok(settings.flag("enable-distributed-tracing").then_some(config))
+    Ok(Some(config))
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use super::flags::FEATURE_GATES as NAME;
 use super::settings::Settings;
-use super::{ConfigError, FeatureGate, value};
+use super::{FeatureGate, value};
 
 /// The result of switching a gate away from its default.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -35,10 +35,7 @@ const fn gate(name: &'static str, stage: &'static str, is_on: bool) -> FeatureGa
 }
 
 /// Returns all gates as the settings switch them.
-pub(super) fn read(
-    settings: &Settings,
-    notices: &mut Vec<String>,
-) -> Result<Vec<FeatureGate>, ConfigError> {
+pub(super) fn read(settings: &Settings, notices: &mut Vec<String>) -> Vec<FeatureGate> {
     let mut given = BTreeMap::new();
     for item in settings.text(NAME).split(',').map(str::trim).filter(|item| !item.is_empty()) {
         let switch = item.split_once('=').and_then(|(name, is_on)| {
@@ -49,7 +46,8 @@ pub(super) fn read(
             let names = GATES.map(|(gate, _)| gate.name).join(", ");
             let rule =
                 format!("has {item:?}, which is not NAME=true or NAME=false with one of {names}");
-            return Err(settings.error(NAME, &rule));
+            settings.refuse(NAME, &rule);
+            continue;
         };
         given.insert(name, is_on);
     }
@@ -63,7 +61,7 @@ pub(super) fn read(
         }
         FeatureGate { is_on, ..gate }
     };
-    Ok(GATES.map(switch).into())
+    GATES.map(switch).into()
 }
 
 /// Returns whether the gate is on.

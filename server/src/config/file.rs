@@ -3,8 +3,8 @@
 //! Most keys are named after their flags. TLS, socket and discovery settings are in sections, such as
 //! `peer-transport-security.cert-file` for `--peer-cert-file`. An empty value leaves the default.
 //!
-//! etcd ignores unknown keys, so a file of another version starts. Quorate ignores them with a warning, but refuses an
-//! unknown key that may be meant to protect the member.
+//! etcd ignores unknown keys, so a file of another version starts. This module lists them, and `ignored` decides on
+//! each.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -14,8 +14,10 @@ use serde::de::{Deserialize, Deserializer, MapAccess, SeqAccess, Visitor};
 use serde_saphyr::{DuplicateKeyPolicy, Spanned};
 
 use super::ConfigError;
-use super::flags::Flag;
+use super::flags::{Flag, Support};
+use super::ignored::{Ignored, Request};
 use super::settings::Setting;
+use super::value::Value;
 
 const FILE_BYTES_MAX: u64 = 1 << 20;
 
@@ -60,36 +62,8 @@ const NESTED: [(&str, &str); 34] = [
     ("discovery-config.client.auth.password", "discovery-password"),
 ];
 
-/// Keys without effect in etcd 3.7. Ignoring them keeps a check, so they are not refused.
-const HARMLESS: [&str; 2] = [
-    "client-transport-security.skip-client-san-verification",
-    "experimental-peer-skip-client-san-verification",
-];
-
-/// An unknown key is refused if one of its words begins like one of these.
-const SECURITY_WORDS: [&str; 21] = [
-    "allow",
-    "auth",
-    "bcrypt",
-    "cacert",
-    "cafile",
-    "cert",
-    "cipher",
-    "cors",
-    "crl",
-    "crt",
-    "encrypt",
-    "jwt",
-    "key",
-    "passw",
-    "secur",
-    "ssl",
-    "suite",
-    "tls",
-    "transport",
-    "trust",
-    "white",
-];
+/// These flags set nothing in a file. etcd 3.7 keeps the check that the second one would switch off.
+const NO_KEYS: [&str; 2] = ["config-file", "experimental-peer-skip-client-san-verification"];
 
 /// A YAML value.
 enum Node {
@@ -101,18 +75,32 @@ enum Node {
     Section(Vec<(Spanned<String>, Node)>),
 }
 
-/// The settings that were found so far in one file.
-struct Reader<'a> {
-    path: &'a str,
-    settings: HashMap<&'static str, Setting>,
-    notices: &'a mut Vec<String>,
+/// The keys of a file.
+#[derive(Default)]
+pub(super) struct Contents {
+    /// By the names of their flags.
+    pub(super) settings: HashMap<&'static str, Setting>,
+    pub(super) invalid: Vec<Invalid>,
+    pub(super) ignored: Vec<Ignored>,
+    pub(super) notices: Vec<String>,
 }
 
-/// Returns the settings of the file by the names of their flags.
-pub(super) fn read(
-    path: &str,
-    notices: &mut Vec<String>,
-) -> Result<HashMap<&'static str, Setting>, ConfigError> {
+/// A key with an invalid value.
+pub(super) struct Invalid {
+    pub(super) flag: &'static Flag,
+    pub(super) label: String,
+    pub(super) why: String,
+}
+
+struct Reader<'a> {
+    path: &'a str,
+    /// etcd reads only the first YAML document.
+    is_first_document: bool,
+    contents: Contents,
+}
+
+/// Reads the file. An error means that no key could be read.
+pub(super) fn read(path: &str) -> Result<Contents, ConfigError> {
     let invalid = |why: String| ConfigError(format!("cannot read --config-file {path}: {why}"));
     let text = text_of(path).map_err(invalid)?;
     let options = serde_saphyr::options! {
@@ -123,23 +111,21 @@ pub(super) fn read(
     };
     let documents: Vec<Spanned<Node>> = serde_saphyr::from_multiple_with_options(&text, options)
         .map_err(|error| invalid(format!("invalid YAML: {error}")))?;
-    let mut reader = Reader { path, settings: HashMap::new(), notices };
-    for (index, document) in documents.into_iter().enumerate() {
+    let mut reader = Reader { path, is_first_document: true, contents: Contents::default() };
+    for document in documents {
         let line = document.referenced.line();
         match document.value {
             Node::Empty => {}
-            Node::Section(entries) if index == 0 => reader.section("", entries)?,
-            Node::Section(_) => {
-                let why = "etcd would ignore it; remove the `---` before it";
-                return Err(invalid(format!("line {line} begins a second document, and {why}")));
-            }
+            Node::Section(entries) => reader.section("", entries),
             _ => return Err(invalid(format!("line {line} does not have the form `key: value`"))),
         }
+        reader.is_first_document = false;
     }
-    if reader.settings.is_empty() {
-        reader.notices.push(format!("{path} has no settings; using the defaults"));
+    let mut contents = reader.contents;
+    if contents.settings.is_empty() {
+        contents.notices.push(format!("{path} has no settings; using the defaults"));
     }
-    Ok(reader.settings)
+    Ok(contents)
 }
 
 /// Returns the key of a flag in the file.
@@ -174,78 +160,98 @@ fn text_of(path: &str) -> Result<String, String> {
 }
 
 impl Reader<'_> {
-    fn section(
-        &mut self,
-        prefix: &str,
-        entries: Vec<(Spanned<String>, Node)>,
-    ) -> Result<(), ConfigError> {
+    fn section(&mut self, prefix: &str, entries: Vec<(Spanned<String>, Node)>) {
         for (name, node) in entries {
             // etcd compares keys without regard to case.
             let key = format!("{prefix}{}", name.value.to_lowercase());
             let label = format!("{key} ({} line {})", self.path, name.referenced.line());
             let nested = NESTED.iter().find(|(known, _)| *known == key);
             let flag = Flag::named(nested.map_or(&key, |(_, flag)| flag));
-            let flag = flag.filter(|flag| flag.name != "config-file" && !HARMLESS.contains(&&*key));
+            let flag = flag.filter(|flag| key_of(flag) == key && !NO_KEYS.contains(&flag.name));
             match (flag, node) {
-                (Some(flag), node) if key_of(flag) == key => self.set(flag, &node, label)?,
-                (_, Node::Section(entries)) => self.section(&format!("{key}."), entries)?,
+                (Some(flag), node) if self.is_first_document => self.set(flag, &node, label),
+                (_, Node::Section(entries)) => self.section(&format!("{key}."), entries),
                 (_, Node::Empty) => {}
-                (Some(flag), Node::Literal(text)) if flag.parse(&text) == Ok(flag.default()) => {}
-                (Some(flag), _) => self.ignore(&key, &label, Some(flag))?,
-                (None, _) => self.ignore(&key, &label, None)?,
+                (Some(flag), node) => self.contents.ignored.push(Ignored {
+                    text: format!(
+                        "{label} is in a second YAML document; remove the `---` before it"
+                    ),
+                    request: Request::Flag(flag, node.value(flag).ok().flatten()),
+                }),
+                (None, node) => self.ignore(&key, &label, &node),
             }
         }
-        Ok(())
     }
 
-    fn set(&mut self, flag: &'static Flag, node: &Node, label: String) -> Result<(), ConfigError> {
-        let invalid = |why: &str| ConfigError(format!("{label} is invalid: {why}"));
-        let value = match node.text(flag).map_err(invalid)? {
-            None => None,
-            // etcd reads a duration as a number of nanoseconds.
-            Some(text) if flag.kind == "duration" && text.parse::<i64>().is_ok() => {
-                Some(flag.parse(&format!("{text}ns")))
+    fn set(&mut self, flag: &'static Flag, node: &Node, label: String) {
+        let contents = &mut self.contents;
+        let value = match (node.value(flag), flag.support) {
+            (Ok(value), _) => value,
+            // etcd 3.7 does not know many of these keys, so their values never stop it.
+            (Err(why), Support::NoEffect(_) | Support::Renamed(_)) => {
+                return contents.notices.push(format!("{label} is invalid, and ignored: {why}"));
             }
-            Some(text) => Some(flag.parse(&text)),
+            (Err(why), _) => return contents.invalid.push(Invalid { flag, label, why }),
         };
-        let value = value.transpose().map_err(|why| invalid(&why))?;
-        if let Some(earlier) = self.settings.remove(flag.name)
+        if let Some(earlier) = contents.settings.remove(flag.name)
             && value.as_ref() != Some(&earlier.value)
         {
-            let text = format!("{label} overrides {}; remove one of them", earlier.label);
-            if flag.is_for_security() {
-                return Err(ConfigError(text));
-            }
-            self.notices.push(text);
+            contents.ignored.push(Ignored {
+                text: format!("{label} overrides {}; remove one of them", earlier.label),
+                request: Request::Flag(flag, Some(earlier.value)),
+            });
         }
         if let Some(value) = value {
-            self.settings.insert(flag.name, Setting { value, is_default: false, label });
+            contents.settings.insert(flag.name, Setting { value, is_default: false, label });
         }
-        Ok(())
     }
 
-    /// Reports a key that sets nothing. `flag` is the flag of the same name, whose key belongs in a section.
-    fn ignore(&mut self, key: &str, label: &str, flag: Option<&Flag>) -> Result<(), ConfigError> {
-        let is_section = NESTED.iter().any(|(known, _)| known.starts_with(&format!("{key}.")));
+    /// Lists a key that sets nothing.
+    fn ignore(&mut self, key: &str, label: &str, node: &Node) {
+        let is_for_peers = key.contains("peer");
+        let (section, name) = key.rsplit_once('.').unwrap_or(("", key));
+        let flag = meant_flag(name, is_for_peers);
+        let value = flag.and_then(|flag| node.value(flag).ok().flatten());
         let text = match flag {
+            Some(flag) if value == Some(flag.default()) => return,
             Some(flag) => format!("{label} is misplaced; move it to {}", key_of(flag)),
-            None if is_section => format!("{label} needs indented lines like `key: value`"),
+            None if is_section(key) => format!("{label} needs indented lines like `key: value`"),
             None => format!("{label} is no setting; correct or remove it"),
         };
-        let is_protective =
-            |word: &str| word == "ca" || SECURITY_WORDS.iter().any(|start| word.starts_with(start));
-        if key.split(|c: char| !c.is_alphanumeric()).any(is_protective) && !HARMLESS.contains(&key)
-        {
-            return Err(ConfigError(format!(
-                "{text}, because a security setting must not be ignored"
-            )));
-        }
-        self.notices.push(text);
-        Ok(())
+        let request = match flag.filter(|flag| flag.is_for_security()) {
+            Some(flag) => Request::Flag(flag, value),
+            None if matches!(node, Node::Literal(text) if text == "false") => {
+                return self.contents.notices.push(text);
+            }
+            None if is_section(section) => Request::Key { key: name.to_owned(), is_for_peers },
+            None => Request::Key { key: key.to_owned(), is_for_peers },
+        };
+        self.contents.ignored.push(Ignored { text, request });
     }
 }
 
+fn is_section(key: &str) -> bool {
+    NESTED.iter().any(|(known, _)| known.starts_with(&format!("{key}.")))
+}
+
+/// Returns the flag for which a key stands that is in the wrong section, or is spelled like a variable.
+fn meant_flag(name: &str, is_for_peers: bool) -> Option<&'static Flag> {
+    let name = name.trim_start_matches("etcd_").replace('_', "-");
+    let of_peers = Flag::named(&format!("peer-{name}")).filter(|_| is_for_peers);
+    of_peers.or_else(|| Flag::named(&name)).filter(|flag| !NO_KEYS.contains(&flag.name))
+}
+
 impl Node {
+    /// Returns the value for `flag`, or `None` if the value is empty.
+    fn value(&self, flag: &Flag) -> Result<Option<Value>, String> {
+        let parse = |text: String| match flag.kind {
+            // etcd reads a duration as a number of nanoseconds.
+            "duration" if text.parse::<i64>().is_ok() => flag.parse(&format!("{text}ns")),
+            _ => flag.parse(&text),
+        };
+        self.text(flag)?.map(parse).transpose()
+    }
+
     /// Returns the value as `flag` takes it on the command line, or `None` if the value is empty.
     fn text(&self, flag: &Flag) -> Result<Option<String>, &'static str> {
         let is_text =

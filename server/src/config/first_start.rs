@@ -76,11 +76,8 @@ impl Config {
     }
 }
 
-pub(super) fn read(
-    settings: &Settings,
-    notices: &mut Vec<String>,
-) -> Result<(InitialCluster, JoinConfig), ConfigError> {
-    check_combinations(settings, notices)?;
+pub(super) fn read(settings: &Settings, notices: &mut Vec<String>) -> (InitialCluster, JoinConfig) {
+    check_combinations(settings, notices);
     let name = settings.text("name");
     let advertised = settings.urls(ADVERTISE).to_vec();
     let join_urls = settings.urls("join");
@@ -92,7 +89,7 @@ pub(super) fn read(
         (alone(), Some(MemberSource::Registry(registry(settings))))
     } else if has_list(settings) {
         match listed(settings) {
-            Ok(members) => (members.clone(), mismatch(settings, members, is_new)),
+            Ok(members) => (members.clone(), mismatch(settings, members, is_new, notices)),
             Err(error) => (alone(), Some(MemberSource::Invalid(error))),
         }
     } else {
@@ -110,7 +107,7 @@ pub(super) fn read(
     let start_dir = settings.is_set("start-dir").then(|| settings.text("start-dir").into());
     let first_start = source.map(|source| FirstStart { source, advertised, is_new });
     let drops_v2 = settings.flag("quorate-drop-v2");
-    Ok((cluster, JoinConfig { urls, start_dir, first_start, drops_v2 }))
+    (cluster, JoinConfig { urls, start_dir, first_start, drops_v2 })
 }
 
 /// Returns whether `--initial-cluster` is given. As in etcd, its default follows the name even if it is written out.
@@ -122,20 +119,20 @@ fn has_list(settings: &Settings) -> bool {
     settings.is_set(LIST) || (!settings.is_default(LIST) && !settings.is_set("name"))
 }
 
-fn check_combinations(settings: &Settings, notices: &mut Vec<String>) -> Result<(), ConfigError> {
+fn check_combinations(settings: &Settings, notices: &mut Vec<String>) {
     if settings.urls(ADVERTISE).is_empty() {
-        return Err(settings.error(ADVERTISE, "must have at least one URL"));
+        settings.refuse(ADVERTISE, "must have at least one URL");
     }
     let is_given =
         |name: &&str| if *name == LIST { has_list(settings) } else { settings.is_set(name) };
     let mut given = ["join", SRV, ENDPOINTS, LIST].into_iter().filter(is_given);
     if let (Some(one), Some(other)) = (given.next(), given.next()) {
         let rule = format!("cannot be used together with {}", settings.label(other));
-        return Err(settings.error(one, &rule));
+        settings.refuse(one, &rule);
     }
     for (name, needed) in [("start-dir", "join"), (TOKEN, ENDPOINTS), (ENDPOINTS, TOKEN)] {
         if settings.is_set(name) && !settings.is_set(needed) {
-            return Err(settings.error(name, &format!("needs {}", settings.label(needed))));
+            settings.refuse(name, &format!("needs {}", settings.label(needed)));
         }
     }
     let credentials = ["discovery-cert", "discovery-key", "discovery-cacert", "discovery-user"];
@@ -151,9 +148,8 @@ fn check_combinations(settings: &Settings, notices: &mut Vec<String>) -> Result<
         && settings.text(ENDPOINTS).to_lowercase().contains("http://")
     {
         let rule = format!("needs https:// URLs in {}", settings.label(ENDPOINTS));
-        return Err(settings.error(name, &rule));
+        settings.refuse(name, &rule);
     }
-    Ok(())
 }
 
 fn listed(settings: &Settings) -> Result<Members, ConfigError> {
@@ -167,11 +163,22 @@ fn listed(settings: &Settings) -> Result<Members, ConfigError> {
 }
 
 /// Returns the check that remains if the listed URLs of this member are not its advertised URLs.
-fn mismatch(settings: &Settings, members: Members, is_new: bool) -> Option<MemberSource> {
+fn mismatch(
+    settings: &Settings,
+    members: Members,
+    is_new: bool,
+    notices: &mut Vec<String>,
+) -> Option<MemberSource> {
     let name = settings.text("name");
-    // etcd joins a running cluster by the list alone.
-    let needs_no_advertised = !is_new && settings.is_default(ADVERTISE);
-    if needs_no_advertised || members[name] == settings.urls(ADVERTISE) {
+    if members[name] == settings.urls(ADVERTISE) {
+        return None;
+    }
+    // etcd joins a running cluster by the list alone. Peers still accept only the process at the listed URL.
+    if !is_new {
+        if !settings.is_default(ADVERTISE) {
+            let reason = format!("the member joins with its URLs in {}", settings.label(LIST));
+            notices.push(format!("{} has no effect: {reason}", settings.label(ADVERTISE)));
+        }
         return None;
     }
     let rule = format!("must give {name:?} the same URLs as {}", settings.label(ADVERTISE));

@@ -87,7 +87,7 @@ impl Flag {
             ("log-level", "warning") => "warn",
             ("log-level", "dpanic") => "panic",
             ("log-level" | "log-format" | "metrics" | "tls-min-version", "") => self.default,
-            ("auto-compaction-retention", "") => self.default,
+            ("auto-compaction-retention" | "auth-token", "") => self.default,
             ("log-level", level) => return Value::parse(self.kind, level),
             _ => text,
         };

@@ -1,6 +1,5 @@
 //! The settings for HTTP requests other than gRPC: the JSON gateway, CORS and the host allow list.
 
-use super::ConfigError;
 use super::settings::Settings;
 
 /// The default serves the gateway, and allows every origin and host.
@@ -35,18 +34,18 @@ impl AllowList {
     }
 }
 
-pub(super) fn read(settings: &Settings) -> Result<HttpConfig, ConfigError> {
+pub(super) fn read(settings: &Settings) -> HttpConfig {
     let items = |name| settings.text(name).split(',').map(str::trim).filter(|it| !it.is_empty());
-    let origins = items("cors").map(|item| {
+    let origins = items("cors").filter_map(|item| {
         let rule = format!("has {item:?}; give `*` or origins like https://example.com:8443");
-        origin(item).ok_or_else(|| settings.error("cors", &rule))
+        settings.keep(origin(item).ok_or_else(|| settings.error("cors", &rule)))
     });
     let hosts = items("host-whitelist").map(|host| host.trim_matches(['[', ']']).to_owned());
-    Ok(HttpConfig {
+    HttpConfig {
         has_gateway: settings.flag("enable-grpc-gateway"),
-        origins: AllowList(origins.collect::<Result<_, _>>()?),
+        origins: AllowList(origins.collect()),
         hosts: AllowList(hosts.collect()),
-    })
+    }
 }
 
 /// Returns an origin as browsers send it: without the default port, which etcd's flag demands.

@@ -4,6 +4,7 @@
 //! flags.txt -> flags     the command line, by clap
 //!              file      the keys of `--config-file`, as flags
 //!              settings  one value per flag, from the command line, the environment, the file or the default
+//!              ignored   whether a setting without effect is a warning or a fault
 //!              checks    the typed Config; settings that contradict each other are refused
 //! ```
 //!
@@ -29,6 +30,7 @@ mod file;
 mod first_start;
 mod flags;
 mod http;
+mod ignored;
 mod jwt;
 mod settings;
 mod tls;
@@ -246,10 +248,28 @@ pub struct FeatureGate {
 /// Merges the command line, the environment and the configuration file, and checks the result.
 ///
 /// # Errors
-/// Returns the first setting that is invalid, not supported or in contradiction to another one.
+/// Lists all settings that are invalid, not supported or in contradiction to another one.
 pub fn load(
     args: &clap::ArgMatches,
     env: impl IntoIterator<Item = (String, String)>,
 ) -> Result<Config, ConfigError> {
-    checks::config(settings::Settings::merge(args, env)?)
+    checks::config(settings::Settings::merge(args, env, &[]))
+        .map_err(|faults| ConfigError(list_faults(&faults)))
+}
+
+/// Returns the faults that remain beside the flags `invalid_names`, which the command line had with invalid values.
+pub(crate) fn faults_beside(
+    args: &clap::ArgMatches,
+    env: impl IntoIterator<Item = (String, String)>,
+    invalid_names: &[&str],
+) -> Vec<String> {
+    checks::config(settings::Settings::merge(args, env, invalid_names)).err().unwrap_or_default()
+}
+
+/// Returns the text of one fault, or a list with a line for each.
+pub(crate) fn list_faults(faults: &[String]) -> String {
+    match faults {
+        [fault] => fault.clone(),
+        _ => format!("the configuration has {} faults:\n- {}", faults.len(), faults.join("\n- ")),
+    }
 }

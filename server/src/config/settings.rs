@@ -1,5 +1,6 @@
 //! Merges command line, environment, configuration file and defaults into one value for each flag.
 
+use std::cell::RefCell;
 use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
 
@@ -7,6 +8,7 @@ use clap::ArgMatches;
 use clap::parser::ValueSource;
 
 use super::flags::{FEATURE_GATES, FLAGS, Flag, Support};
+use super::ignored::{Ignored, Request};
 use super::value::Value;
 use super::{ConfigError, Url, file};
 
@@ -24,6 +26,12 @@ pub(super) struct Settings {
     pub(super) has_file: bool,
     /// Sentences to log at the start.
     pub(super) notices: Vec<String>,
+    /// The reasons to refuse the start. The checks go on after a fault, so that one start reports all.
+    faults: RefCell<Vec<String>>,
+    /// The labels of the settings whose default replaces an invalid value.
+    invalid_labels: Vec<String>,
+    /// Whether the file could not be read, so that its settings are unknown.
+    pub(super) lacks_file: bool,
 }
 
 #[derive(Clone)]
@@ -34,10 +42,19 @@ pub(super) struct Setting {
     pub(super) label: String,
 }
 
+impl Setting {
+    /// Returns the stand-in for an invalid value.
+    fn invalid(flag: &Flag, label: String) -> Self {
+        Self { value: flag.default(), is_default: false, label }
+    }
+}
+
 /// The command line, and the variables that no flag has claimed yet.
 struct Sources<'a> {
     args: &'a ArgMatches,
     env: BTreeMap<String, String>,
+    /// The flags that were taken from the command line for their invalid values.
+    invalid_names: &'a [&'a str],
 }
 
 impl Sources<'_> {
@@ -54,21 +71,17 @@ impl Sources<'_> {
         Some(Setting { value, is_default: false, label: format!("--{}", flag.name) })
     }
 
-    /// Returns the flag's argument or variable, if one of them is set.
-    fn take(&mut self, flag: &Flag) -> Result<Option<Setting>, ConfigError> {
-        let variable = flag.variable();
-        match (self.argument(flag), self.env.remove(&variable)) {
-            (argument, None) => Ok(argument),
-            (Some(Setting { label, .. }), Some(_)) => Err(ConfigError(format!(
-                "{label} and the environment variable {variable} are both set: remove one of them"
-            ))),
-            (None, Some(text)) => match flag.parse(&text) {
-                Ok(value) => Ok(Some(Setting { value, is_default: false, label: variable })),
-                Err(why) => {
-                    Err(ConfigError(format!("invalid value {text:?} for {variable}: {why}")))
-                }
-            },
-        }
+    /// Returns the argument and the variable of `flag` if they differ from `used`, which comes from the file at `path`.
+    fn overridden(&mut self, flag: &'static Flag, used: &Setting, path: &str) -> Vec<Ignored> {
+        let name = flag.variable();
+        let variable = self.env.remove(&name).map(|text| (name, flag.parse(&text).ok()));
+        let argument = self.argument(flag).map(|given| (given.label, Some(given.value)));
+        let given = argument.into_iter().chain(variable);
+        let ignore = |(label, value)| Ignored {
+            text: format!("{label} {BESIDE_FILE}; set {} in {path}", file::key_of(flag)),
+            request: Request::Flag(flag, value),
+        };
+        given.filter(|(_, value)| value.as_ref() != Some(&used.value)).map(ignore).collect()
     }
 
     /// Returns the path of the configuration file. As in etcd, this one flag overrides its variable.
@@ -85,60 +98,96 @@ impl Settings {
     pub(super) fn merge(
         args: &ArgMatches,
         env: impl IntoIterator<Item = (String, String)>,
-    ) -> Result<Self, ConfigError> {
+        invalid_names: &[&str],
+    ) -> Self {
         // An empty variable counts as not set, as in etcd.
         let env = env.into_iter().filter(|(_, text)| !text.is_empty()).collect();
-        let mut sources = Sources { args, env };
+        let mut sources = Sources { args, env, invalid_names };
         let path = sources.take_file();
         let mut merged = Self { has_file: path.is_some(), ..Self::default() };
-        if let Some(path) = &path {
-            merged.settings = file::read(path, &mut merged.notices)?;
-        }
+        let mut ignored = path.as_ref().map(|path| merged.read_file(path)).unwrap_or_default();
+
+        // Give each flag its value.
         for flag in FLAGS.iter().filter(|flag| flag.name != CONFIG_FILE) {
             let in_file = merged.settings.remove(flag.name);
             let default = |label| Setting { value: flag.default(), is_default: true, label };
             let setting = match &path {
                 Some(path) if in_file.is_some() || !flag.is_own() => {
                     let setting = in_file.unwrap_or_else(|| default(file::key_of(flag).to_owned()));
-                    merged.ignore(flag, &setting, &mut sources, path)?;
+                    ignored.extend(sources.overridden(flag, &setting, path));
                     setting
                 }
-                _ => sources.take(flag)?.unwrap_or_else(|| default(format!("--{}", flag.name))),
+                _ => merged
+                    .take(flag, &mut sources)
+                    .unwrap_or_else(|| default(format!("--{}", flag.name))),
             };
-            merged.check_support(flag, &setting)?;
+            merged.check_support(flag, &setting);
             merged.settings.insert(flag.name, setting);
+        }
+
+        // Only the values in effect show whether an ignored setting is missed.
+        for setting in ignored {
+            match setting.refusal(&merged).filter(|_| !merged.lacks_file) {
+                Some(fault) => merged.faults.get_mut().push(fault),
+                None => merged.notices.push(setting.text),
+            }
         }
         for variable in sources.env.keys().filter(|name| is_misspelled(name)) {
             merged
                 .notices
                 .push(format!("there is no setting for the environment variable {variable}"));
         }
-        Ok(merged)
+        merged
     }
 
-    /// Reports an argument or a variable that differs from `used`, which comes from the file at `path`.
-    fn ignore(
-        &mut self,
-        flag: &Flag,
-        used: &Setting,
-        sources: &mut Sources<'_>,
-        path: &str,
-    ) -> Result<(), ConfigError> {
-        let name = flag.variable();
-        let variable = sources.env.remove(&name).map(|text| (name, flag.parse(&text).ok()));
-        let argument = sources.argument(flag).map(|given| (given.label, Some(given.value)));
-        for (label, value) in argument.into_iter().chain(variable) {
-            if value.as_ref() == Some(&used.value) {
-                continue;
-            }
-            let key = file::key_of(flag);
-            let text = format!("{label} {BESIDE_FILE}; set {key} in {path}");
-            if flag.is_for_security() && value != Some(flag.default()) {
-                return Err(ConfigError(text));
-            }
-            self.notices.push(text);
+    /// Takes the settings of the file, and returns its keys without effect.
+    fn read_file(&mut self, path: &str) -> Vec<Ignored> {
+        let contents = file::read(path);
+        self.lacks_file = contents.is_err();
+        let Some(contents) = self.keep(contents) else { return Vec::new() };
+        self.settings = contents.settings;
+        self.notices.extend(contents.notices);
+        for file::Invalid { flag, label, why } in contents.invalid {
+            let fault = format!("{label} is invalid: {why}");
+            let setting = self.replace_invalid(flag, label, fault);
+            self.settings.insert(flag.name, setting);
         }
-        Ok(())
+        contents.ignored
+    }
+
+    /// Returns the flag's argument or variable, if one of them is set.
+    fn take(&mut self, flag: &Flag, sources: &mut Sources<'_>) -> Option<Setting> {
+        let variable = flag.variable();
+        let text = sources.env.remove(&variable);
+        if sources.invalid_names.contains(&flag.name) {
+            let label = format!("--{}", flag.name);
+            self.invalid_labels.push(label.clone());
+            return Some(Setting::invalid(flag, label));
+        }
+        match (sources.argument(flag), text) {
+            (argument, None) => argument,
+            (Some(argument), Some(_)) => {
+                let rule = "are both set: remove one of them";
+                let fault =
+                    format!("{} and the environment variable {variable} {rule}", argument.label);
+                self.faults.get_mut().push(fault);
+                Some(argument)
+            }
+            (None, Some(text)) => Some(match flag.parse(&text) {
+                Ok(value) => Setting { value, is_default: false, label: variable },
+                Err(why) => {
+                    let fault = format!("invalid value {text:?} for {variable}: {why}");
+                    self.replace_invalid(flag, variable, fault)
+                }
+            }),
+        }
+    }
+
+    /// Records the fault of an invalid value, and returns a stand-in with which the checks can go on.
+    fn replace_invalid(&mut self, flag: &Flag, label: String, fault: String) -> Setting {
+        self.faults.get_mut().push(fault);
+        self.invalid_labels.push(label.clone());
+        Setting::invalid(flag, label)
     }
 
     /// Passes the value of a former flag to its successor, unless the successor is set too.
@@ -163,23 +212,60 @@ impl Settings {
         self.notices.push(format!("{label} is deprecated; use {advice}"));
     }
 
-    fn check_support(&mut self, flag: &Flag, setting: &Setting) -> Result<(), ConfigError> {
+    fn check_support(&mut self, flag: &Flag, setting: &Setting) {
         if let (Support::Renamed(successor), false) = (flag.support, setting.is_default) {
             self.rename(setting, successor);
-            return Flag::named(successor).map_or(Ok(()), |flag| self.check_support(flag, setting));
+            if let Some(successor) = Flag::named(successor) {
+                self.check_support(successor, setting);
+            }
+            return;
         }
         if setting.value == flag.default() {
-            return Ok(());
+            return;
         }
         let label = &setting.label;
         match flag.support {
             Support::Used(_) | Support::Renamed(_) => {}
             Support::NoEffect(why) => self.notices.push(format!("{label} has no effect: {why}")),
             Support::Refused(why) => {
-                return Err(ConfigError(format!("{label} is not supported: {why}")));
+                self.faults.get_mut().push(format!("{label} is not supported: {why}"));
             }
         }
-        Ok(())
+    }
+
+    /// Records a fault that begins with the name of the setting.
+    pub(super) fn refuse(&self, name: &str, rule: &str) {
+        self.record(self.error(name, rule));
+    }
+
+    /// Returns the value of `result`, or records its fault.
+    pub(super) fn keep<T>(&self, result: Result<T, ConfigError>) -> Option<T> {
+        result.map_err(|fault| self.record(fault)).ok()
+    }
+
+    /// Drops a fault that names an invalid setting, because the stand-in for the value may have caused that fault.
+    fn record(&self, ConfigError(fault): ConfigError) {
+        let continues_name = |c: char| c.is_alphanumeric() || c == '-' || c == '_';
+        let is_named = |label: &String| {
+            fault.split(label.as_str()).skip(1).any(|rest| !rest.starts_with(continues_name))
+        };
+        let mut faults = self.faults.borrow_mut();
+        if !self.invalid_labels.iter().any(is_named) && !faults.contains(&fault) {
+            faults.push(fault);
+        }
+    }
+
+    /// Returns whether a fault was recorded, or an invalid value was replaced.
+    pub(super) fn has_faults(&self) -> bool {
+        !self.faults.borrow().is_empty() || !self.invalid_labels.is_empty()
+    }
+
+    pub(super) fn into_faults(self) -> Vec<String> {
+        self.faults.into_inner()
+    }
+
+    pub(super) fn value(&self, name: &str) -> &Value {
+        &self.setting(name).value
     }
 
     fn setting(&self, name: &str) -> &Setting {

@@ -121,7 +121,10 @@ fn contradicting_settings_are_refused() {
             "maxage must be a whole number",
         ),
         ("--feature-gates Nope=true", "--feature-gates has \"Nope=true\", which is not"),
-        ("--distributed-tracing-sampling-rate 1000001", "must be at most 1000000"),
+        (
+            "--enable-distributed-tracing --distributed-tracing-sampling-rate 1000001",
+            "must be at most 1000000",
+        ),
     ] {
         let error = load_with(line, &[]).expect_err(line).to_string();
         assert!(error.contains(expected), "{line}: {error}");
@@ -158,7 +161,11 @@ fn errors_name_the_variable_that_was_set() {
             ("ETCD_PRE_VOTE", "x"),
             "invalid value \"x\" for ETCD_PRE_VOTE: expected true or false",
         ),
-        ("", ("ETCD_CERT_FILE", "x"), "ETCD_CERT_FILE needs --key-file"),
+        (
+            "--listen-metrics-urls https://127.0.0.1:1",
+            ("ETCD_CERT_FILE", "x"),
+            "ETCD_CERT_FILE needs --key-file",
+        ),
         ("", ("ETCD_HEARTBEAT_INTERVAL", "900"), "5 times ETCD_HEARTBEAT_INTERVAL"),
     ] {
         let error = load_with(line, &[variable]).unwrap_err().to_string();
@@ -258,11 +265,11 @@ fn errors_in_a_file_name_the_line() {
         (b"name: a\ndata-dir: b: c\n", "line 2"),
         (b"name: a\ndata-dir: \xe9\n", "line 2 is not UTF-8"),
         (b"ETCD_NAME=a\n", "line 1 does not have the form `key: value`"),
-        (b"name: a\n---\nname: b\n", "line 3 begins a second document"),
+        (b"name: a\n---\ncors: http://a:1\n", "(F line 3) is in a second YAML document"),
         (b"name: 1.10", "name (F line 1) is invalid: put the value in quotes"),
         (b"name: {a: b}", "name (F line 1) is invalid: expected a value"),
         (
-            b"peer-transport-security:\n  cert-file: c\n",
+            b"peer-transport-security:\n  cert-file: c\nlisten-peer-urls: https://127.0.0.1:1",
             "peer-transport-security.cert-file (F line 2) needs peer-transport-security.key-file",
         ),
         (nested.as_bytes(), "line 2"),
@@ -273,23 +280,155 @@ fn errors_in_a_file_name_the_line() {
     }
 }
 
+/// Both ports demand certificates. `CLIENT` and `PEER` stand for more keys of their sections.
+const SECURED: &str = "listen-client-urls: https://127.0.0.1:1\nadvertise-client-urls: https://a:1\n\
+                       listen-peer-urls: https://127.0.0.1:2\n\
+                       client-transport-security: {cert-file: c, key-file: k, trusted-ca-file: a, CLIENT}\n\
+                       peer-transport-security: {cert-file: c, key-file: k, trusted-ca-file: a, PEER}\n";
+
+/// Returns [`SECURED`] with one more key: in the section `CLIENT` or `PEER`, or else at the top.
+fn secured(place: &str, key: &str) -> String {
+    let text = match place {
+        "CLIENT" | "PEER" => SECURED.replace(place, key),
+        _ => format!("{SECURED}{key}"),
+    };
+    text.replace(", CLIENT", "").replace(", PEER", "")
+}
+
 #[test]
-fn file_never_ignores_a_security_setting() {
+fn redundant_security_settings_only_warn() {
+    let expected = format!("{:?}", load_file(secured("", ""), "", &[]).unwrap().listen.tls);
+    for (place, key, line) in [
+        ("CLIENT", "auto-tls: true", ""),
+        ("PEER", "auto-tls: true", ""),
+        ("PEER", "peer-client-cert-auth: true", ""),
+        ("PEER", "peer-auto-tls: true", ""),
+        ("PEER", "peer-ca-file: other", ""),
+        ("CLIENT", "ca-file: a", ""),
+        ("CLIENT", "server-name: a", ""),
+        ("CLIENT", "insecure-skip-verify: true", ""),
+        ("", "peer-trusted-ca-file: a", ""),
+        ("", "ETCD_CERT_FILE: other", ""),
+        ("", "auth-enabled: false", ""),
+        ("", "self-signed-cert-validity: 0", ""),
+        ("", "experimental-peer-skip-client-san-verification: true", ""),
+        ("", "discovery-cacert: a", ""),
+        ("", "---\nmax-wals: 1", ""),
+        ("", "experimental-max-learners: many", ""),
+        ("", "metrics: full", ""),
+        ("", "cipher-suites: [TLS_RSA_WITH_AES_128_CBC_SHA]", ""),
+        ("", "", "--peer-auto-tls"),
+        ("", "", "--client-cert-auth"),
+        ("", "", "--bcrypt-cost=4"),
+    ] {
+        let config = load_file(secured(place, key), line, &[]).unwrap();
+        assert_eq!(format!("{:?}", config.listen.tls), expected, "{key}{line}");
+        assert_eq!(config.notices.len(), 1, "{key}{line}: {:?}", config.notices);
+    }
+}
+
+#[test]
+fn ignored_setting_that_adds_protection_is_refused() {
+    for (place, key, line) in [
+        ("CLIENT", "crl-file: r", ""),
+        ("PEER", "crl-file: r", ""),
+        ("PEER", "allowed-cns: [a]", ""),
+        ("PEER", "peer-cert-allowed-cn: a", ""),
+        ("CLIENT", "tls-min-version: TLS1.3", ""),
+        ("CLIENT", "ciphers: a", ""),
+        ("", "trusted-ca-file: other", ""),
+        ("", "auth: {enabled: true}", ""),
+        ("", "tls-min-version: TLS1.3\ntls-min-version:", ""),
+        ("", "", "--peer-crl-file=r"),
+        ("", "", "--bcrypt-cost=12"),
+        ("", "", "--auth-token-ttl=5"),
+    ] {
+        let error = load_file(secured(place, key), line, &[]).expect_err(key).to_string();
+        assert!(error.contains("less protected"), "{key}{line}: {error}");
+    }
+}
+
+#[test]
+fn file_never_ignores_the_only_protection() {
     for (text, line, expected) in [
         ("trusted-ca-file: a", "", "move it to client-transport-security.trusted-ca-file"),
-        ("peer-transport-security:\n  ca-flie: a", "", "ca-flie (F line 2) is no setting"),
-        ("client-transport:\n  auto-tls: true", "", "auto-tls (F line 2) is no setting"),
-        ("etcd:\n  client_cert_auth: true", "", "(F line 2) is no setting"),
+        (
+            "peer-transport-security:\n  ca-file: a",
+            "",
+            "need peer-transport-security.trusted-ca-file",
+        ),
+        ("peer-transport-security: {peer-client-cert-auth: true}", "", "is misplaced"),
+        ("client-transport:\n  auto-tls: true", "", "auto-tls (F line 2) is misplaced"),
+        ("etcd:\n  client_cert_auth: true", "", "(F line 2) is misplaced"),
         ("client-transport-security: true", "", "needs indented lines"),
         ("peer-transport-security: {allowed-cn: ['']}", "", "not empty"),
         ("peer-transport-security: {allowed-cn: ['a,b']}", "", "must not contain a comma"),
-        ("tls-min-version: TLS1.3\ntls-min-version:", "", "(F line 2) overrides tls-min-version"),
         ("name: a", "--peer-auto-tls", "--peer-auto-tls has no effect beside --config-file"),
     ] {
         let error = load_file(text, line, &[]).expect_err(text).to_string();
         assert!(error.contains(expected), "{text}: {error}");
     }
     assert!(load_file("", "", &[("ETCD_TRUSTED_CA_FILE", "a")]).is_err());
+}
+
+#[test]
+fn unused_tls_flags_warn_unless_they_protect() {
+    for line in [
+        "--cert-file c --key-file k",
+        "--peer-auto-tls",
+        "--tls-min-version TLS1.3",
+        "--self-signed-cert-validity 5",
+        "--peer-skip-client-san-verification",
+        "--peer-client-cert-file c",
+    ] {
+        let Config { listen, notices, .. } = config(line);
+        assert!(listen.tls.client.is_none() && listen.tls.peer.is_none(), "{line}");
+        assert!(notices[0].contains("has no effect"), "{line}: {notices:?}");
+    }
+    for line in [
+        "--peer-auto-tls --listen-peer-urls http://0.0.0.0:2",
+        "--cert-file c --key-file k --listen-client-http-urls http://10.0.0.1:1",
+        "--cert-file c --key-file k --trusted-ca-file a",
+        "--peer-client-cert-auth",
+        "--client-crl-file r",
+    ] {
+        let error = load_with(line, &[]).expect_err(line).to_string();
+        assert!(error.contains("needs an https:// URL"), "{line}: {error}");
+    }
+}
+
+#[test]
+fn all_faults_are_reported_at_once() {
+    let text = "max-wals: many\nheartbeat-interval: 0\nmax-txn-ops: 0\nmax-request-bytes: 0\nca-file: a\n\
+                listen-peer-urls: https://127.0.0.1:2\npeer-transport-security: {cert-file: /missing}\n\
+                listen-client-urls: nowhere\nclient-transport-security: {client-cert-auth: true}";
+    let env = [("QUORATE_CACHE_BYTES", "x")];
+    let error = load_file(text, "--quorate-client-threads 99", &env).unwrap_err().to_string();
+    let expected = [
+        "the configuration has 10 faults:",
+        "max-wals (F line 1) is invalid",
+        // The invalid URL may be meant for TLS, so line 9 is no fault yet.
+        "listen-client-urls (F line 8) is invalid",
+        "for QUORATE_CACHE_BYTES",
+        "ca-file (F line 5) is no setting",
+        "--quorate-client-threads must be",
+        "needs peer-transport-security.key-file",
+        "heartbeat-interval (F line 2) must be",
+        "max-txn-ops (F line 3) must be",
+        "max-request-bytes (F line 4) must be",
+        "names /missing",
+    ];
+    assert!(error.lines().zip(expected).all(|(line, part)| line.contains(part)), "{error}");
+}
+
+#[test]
+fn existing_cluster_is_joined_by_the_list() {
+    let config = config(
+        "--initial-cluster-state existing --initial-cluster default=http://a:1,b=http://b:1 \
+         --initial-advertise-peer-urls http://10.0.0.1:1",
+    );
+    assert!(config.join.first_start.is_none() && !config.cluster.is_new);
+    assert!(config.notices[0].contains("joins with its URLs in --initial-cluster"));
 }
 
 #[test]

@@ -1,4 +1,6 @@
-//! The TLS settings. A flag that would have no effect is refused, so that no port seems safer than it is.
+//! The TLS settings.
+//!
+//! A flag without effect is a fault if the port would be less protected than the flag asks. Otherwise it is a warning.
 
 use std::path::{Path, PathBuf};
 
@@ -62,19 +64,39 @@ impl PortConfig {
 }
 
 /// The flags of one port.
-struct Flags {
+pub(super) struct Flags {
     port: &'static str,
     /// The first flag is that for gRPC.
     listen: &'static [&'static str],
     advertise: &'static str,
-    cert: &'static str,
-    key: &'static str,
-    auto: &'static str,
-    ca: &'static str,
-    crl: &'static str,
+    pub(super) cert: &'static str,
+    pub(super) key: &'static str,
+    pub(super) auto: &'static str,
+    pub(super) ca: &'static str,
+    pub(super) crl: &'static str,
+    pub(super) cert_auth: &'static str,
+    allowed_names: &'static str,
+    allowed_hosts: &'static str,
 }
 
-const CLIENT: Flags = Flags {
+impl Flags {
+    pub(super) fn serves_tls(&self, settings: &Settings) -> bool {
+        self.listen.iter().flat_map(|name| settings.urls(name)).any(Url::is_tls)
+    }
+
+    /// Returns whether the member makes the certificate. As in etcd, given files take precedence.
+    fn is_self_signed(&self, settings: &Settings) -> bool {
+        let has_files = settings.is_set(self.cert) || settings.is_set(self.key);
+        settings.flag(self.auto) && !has_files && self.serves_tls(settings)
+    }
+
+    /// Returns the flags that limit the callers, apart from the CA file.
+    fn caller_checks(&self) -> [&'static str; 4] {
+        [self.cert_auth, self.crl, self.allowed_names, self.allowed_hosts]
+    }
+}
+
+pub(super) const CLIENT: Flags = Flags {
     port: "client",
     listen: &["listen-client-urls", "listen-client-http-urls", "listen-metrics-urls"],
     advertise: "advertise-client-urls",
@@ -83,8 +105,11 @@ const CLIENT: Flags = Flags {
     auto: "auto-tls",
     ca: "trusted-ca-file",
     crl: "client-crl-file",
+    cert_auth: "client-cert-auth",
+    allowed_names: CLIENT_NAMES,
+    allowed_hosts: CLIENT_HOSTS,
 };
-const PEER: Flags = Flags {
+pub(super) const PEER: Flags = Flags {
     port: "peer",
     listen: &["listen-peer-urls"],
     advertise: "initial-advertise-peer-urls",
@@ -93,6 +118,9 @@ const PEER: Flags = Flags {
     auto: "peer-auto-tls",
     ca: "peer-trusted-ca-file",
     crl: "peer-crl-file",
+    cert_auth: "peer-client-cert-auth",
+    allowed_names: PEER_NAMES,
+    allowed_hosts: PEER_HOSTS,
 };
 const OPTIONAL: &str = "quorate-client-cert-optional";
 const CLIENT_HOSTS: &str = "client-cert-allowed-hostname";
@@ -103,52 +131,32 @@ const SKIP_SAN: &str = "peer-skip-client-san-verification";
 const DIAL_CERT: &str = "peer-client-cert-file";
 const DIAL_KEY: &str = "peer-client-key-file";
 const VALIDITY: &str = "self-signed-cert-validity";
-const PROTOCOL_FLAGS: &[&str] = &["cipher-suites", "tls-min-version", "tls-max-version"];
 
-/// Each flag on the left needs one of the flags on the right.
-const NEEDS: &[(&[&str], &[&str])] = &[
-    (&[CLIENT.cert], &[CLIENT.key]),
-    (&[CLIENT.key], &[CLIENT.cert]),
-    (&[CLIENT.ca], &[CLIENT.cert, CLIENT.auto]),
-    // etcd would trust the clients of every public CA.
-    (&["client-cert-auth", CLIENT.crl, CLIENT_HOSTS, CLIENT_NAMES, OPTIONAL], &[CLIENT.ca]),
-    (&[PEER.cert], &[PEER.key]),
-    (&[PEER.key, PEER.ca, DIAL_CERT], &[PEER.cert]),
-    (&[DIAL_CERT], &[DIAL_KEY]),
-    (&[DIAL_KEY], &[DIAL_CERT]),
-    (&["peer-client-cert-auth", PEER.crl, PEER_HOSTS, PEER_NAMES, SKIP_SAN], &[PEER.ca]),
-    (&[VALIDITY], &[CLIENT.auto, PEER.auto]),
-    (PROTOCOL_FLAGS, &[CLIENT.cert, CLIENT.auto, PEER.cert, PEER.auto]),
-];
-const CONFLICTS: [(&str, &str); 6] = [
-    (CLIENT.auto, CLIENT.cert),
-    (PEER.auto, PEER.cert),
+const CONFLICTS: [(&str, &str); 4] = [
     (PEER_NAMES, PEER_HOSTS),
     (CLIENT_NAMES, CLIENT_HOSTS),
     (OPTIONAL, CLIENT_HOSTS),
     (OPTIONAL, CLIENT_NAMES),
 ];
 
+/// Returns the TLS of both ports, and records the faults in `settings`.
 pub(super) fn read(
     settings: &Settings,
     data_dir: &Path,
     cluster: &InitialCluster,
     notices: &mut Vec<String>,
-) -> Result<TlsConfig, ConfigError> {
-    check_combinations(settings, notices)?;
-    let protocols = protocols(settings, notices)?;
-    let mut client = port(settings, &CLIENT, data_dir, &protocols)?;
+) -> TlsConfig {
+    check_combinations(settings, notices);
+    let protocols = protocols(settings, notices);
+    let mut client = port(settings, &CLIENT, data_dir, &protocols);
     if let Some(PortConfig { settings: port, .. }) = &mut client {
         port.callers.is_certificate_optional = settings.flag(OPTIONAL);
-        port.callers.hosts = list(settings, CLIENT_HOSTS)?;
-        port.callers.common_names = list(settings, CLIENT_NAMES)?;
     }
-    let mut peer = port(settings, &PEER, data_dir, &protocols)?;
-    if let Some(PortConfig { settings: port, .. }) = &mut peer {
-        port.callers.common_names = list(settings, PEER_NAMES)?;
-        port.callers.hosts = list(settings, PEER_HOSTS)?;
-        let files = key_files(settings, DIAL_CERT, DIAL_KEY);
-        port.dialing = Some(Dialing { files, skip_verify: settings.flag(PEER.auto) });
+    let mut peer = port(settings, &PEER, data_dir, &protocols);
+    if let Some(PortConfig { settings: port, self_signed, .. }) = &mut peer {
+        let skip_verify = self_signed.is_some();
+        let files = key_files(settings, DIAL_CERT, DIAL_KEY).filter(|_| !skip_verify);
+        port.dialing = Some(Dialing { files, skip_verify });
     }
     warn_of_open_ports(settings, notices);
     let is_waived = [PEER_NAMES, PEER_HOSTS, SKIP_SAN].iter().any(|name| settings.is_set(name));
@@ -159,46 +167,149 @@ pub(super) fn read(
         let urls = urls.chain(settings.urls("join").iter().map(Url::as_str));
         urls.filter_map(host_of).map(str::to_owned).collect()
     });
-    Ok(TlsConfig { client, peer, peer_hosts })
+    TlsConfig { client, peer, peer_hosts }
 }
 
-fn check_combinations(settings: &Settings, notices: &mut Vec<String>) -> Result<(), ConfigError> {
-    let first_set =
-        |names: &[&'static str]| names.iter().copied().find(|name| settings.is_set(name));
+fn check_combinations(settings: &Settings, notices: &mut Vec<String>) {
     for (name, other) in CONFLICTS {
         if settings.is_set(name) && settings.is_set(other) {
             let rule =
                 format!("cannot be used together with {}; remove one", settings.label(other));
-            return Err(settings.error(name, &rule));
+            settings.refuse(name, &rule);
         }
     }
-    for (names, needed) in NEEDS {
-        if let (Some(name), None) = (first_set(names), first_set(needed)) {
-            // etcd's sample file lists cipher suites without any certificate.
-            if settings.has_file && *names == PROTOCOL_FLAGS {
-                notices.push(format!("{} has no effect: no port uses TLS", settings.label(name)));
-                continue;
-            }
-            let needed: Vec<&str> = needed.iter().map(|name| settings.label(name)).collect();
-            return Err(settings.error(name, &format!("needs {}", needed.join(" or "))));
+    for flags in [CLIENT, PEER] {
+        match flags.serves_tls(settings) {
+            true => check_tls_port(settings, &flags, notices),
+            false => check_plaintext_port(settings, &flags, notices),
         }
     }
-    Ok(())
+    let has_peer_files = PEER.serves_tls(settings) && !PEER.is_self_signed(settings);
+    if has_peer_files {
+        check_pair(settings, DIAL_CERT, DIAL_KEY);
+    }
+    // Such a member would verify no peer that it dials, and no peer could verify this member.
+    if PEER.is_self_signed(settings) {
+        require(settings, PEER.ca, PEER.cert);
+    }
+
+    // Each of these flags only relaxes or tunes a protection that is off.
+    let has_tls = CLIENT.serves_tls(settings) || PEER.serves_tls(settings);
+    let is_self_signed = CLIENT.is_self_signed(settings) || PEER.is_self_signed(settings);
+    let unused: [(&[&str], bool, &str); 5] = [
+        (&["cipher-suites", "tls-min-version", "tls-max-version"], has_tls, "no port uses TLS"),
+        (&[VALIDITY], is_self_signed, "no certificate is self-signed"),
+        (&[DIAL_CERT, DIAL_KEY], has_peer_files, "the peer port uses no certificate files"),
+        (&[SKIP_SAN], settings.is_set(PEER.ca), "the peer port has no CA file"),
+        (&[OPTIONAL], settings.is_set(CLIENT.ca), "the client port has no CA file"),
+    ];
+    for (names, _, reason) in unused.into_iter().filter(|(_, is_used, _)| !is_used) {
+        warn_of_no_effect(settings, names, reason, notices);
+    }
 }
 
-fn protocols(settings: &Settings, notices: &mut Vec<String>) -> Result<Protocols, ConfigError> {
+fn check_tls_port(settings: &Settings, flags: &Flags, notices: &mut Vec<String>) {
+    if settings.is_set(flags.cert) || settings.is_set(flags.key) {
+        check_pair(settings, flags.cert, flags.key);
+        let reason = format!("{} is set", settings.label(flags.cert));
+        warn_of_no_effect(settings, &[flags.auto], &reason, notices);
+    } else if !settings.flag(flags.auto)
+        && let Some((name, url)) = listen_urls(settings, flags).iter().find(|(_, url)| url.is_tls())
+    {
+        let pair = format!("{} and {}", settings.label(flags.cert), settings.label(flags.key));
+        settings
+            .refuse(name, &format!("has {url}, which needs {pair}; `quorate certs` makes them"));
+    }
+    // Without a CA file, etcd would accept the callers of every public CA, or all callers.
+    for name in flags.caller_checks() {
+        require(settings, name, flags.ca);
+    }
+}
+
+/// Refuses the flags that would keep callers out, and certificates if the plaintext could leave this machine.
+fn check_plaintext_port(settings: &Settings, flags: &Flags, notices: &mut Vec<String>) {
+    let listen = settings.label(flags.listen[0]);
+    let is_exposed =
+        api_urls(settings, flags).filter_map(|url| url.listen_addr().ok()).any(|it| is_remote(&it));
+    let encryption = [flags.cert, flags.key, flags.auto];
+    let mut refused = if is_exposed { encryption.to_vec() } else { Vec::new() };
+    refused.push(flags.ca);
+    refused.extend(flags.caller_checks());
+    for name in refused.into_iter().filter(|name| settings.is_set(name)) {
+        settings.refuse(
+            name,
+            &format!("needs an https:// URL in {listen}; add one, or remove this setting"),
+        );
+    }
+    warn_of_no_effect(settings, &encryption, &format!("{listen} has no https:// URL"), notices);
+}
+
+fn check_pair(settings: &Settings, cert: &str, key: &str) {
+    require(settings, cert, key);
+    require(settings, key, cert);
+}
+
+fn require(settings: &Settings, name: &str, needed: &str) {
+    if settings.is_set(name) && !settings.is_set(needed) {
+        settings.refuse(name, &format!("needs {}", settings.label(needed)));
+    }
+}
+
+fn warn_of_no_effect(settings: &Settings, names: &[&str], reason: &str, notices: &mut Vec<String>) {
+    let set = names.iter().filter(|name| settings.is_set(name));
+    notices.extend(set.map(|name| format!("{} has no effect: {reason}", settings.label(name))));
+}
+
+/// Adds the files that the next start could not open to the faults of a configuration.
+pub(super) fn check_files_exist(settings: &Settings) {
+    for flags in [CLIENT, PEER].iter().filter(|flags| flags.serves_tls(settings)) {
+        for name in [flags.cert, flags.key, flags.ca, flags.crl] {
+            if let Some(path) = path(settings, name)
+                && let Err(error) = path.metadata()
+            {
+                settings
+                    .refuse(name, &format!("names {}: {error}; check the path", path.display()));
+            }
+        }
+    }
+}
+
+fn protocols(settings: &Settings, notices: &mut Vec<String>) -> Protocols {
     let version = |name| match settings.text(name) {
-        "TLS1.2" => Ok(Version::Tls12),
-        "TLS1.3" | "" => Ok(Version::Tls13),
-        _ => Err(settings.error(name, "must be TLS1.2 or TLS1.3")),
+        "TLS1.2" => Version::Tls12,
+        "TLS1.3" | "" => Version::Tls13,
+        _ => {
+            settings.refuse(name, "must be TLS1.2 or TLS1.3");
+            Version::Tls13
+        }
     };
-    let (min, max) = (version("tls-min-version")?, version("tls-max-version")?);
-    let (protocols, weak) = Protocols::new(min, max, &list(settings, "cipher-suites")?)
-        .map_err(|error| ConfigError(error.to_string()))?;
+    let (min, max) = (version("tls-min-version"), version("tls-max-version"));
+    let selected = Protocols::new(min, max, &list(settings, "cipher-suites"));
+    let selected = settings.keep(selected.map_err(|error| ConfigError(error.to_string())));
+    let (protocols, weak) = selected.unwrap_or_default();
     if !weak.is_empty() {
         notices.push(format!("ignoring cipher suites without ECDHE and AEAD: {}", weak.join(", ")));
     }
-    Ok(protocols)
+    protocols
+}
+
+/// Returns the listen URLs of a port, each with its flag.
+fn listen_urls(settings: &Settings, flags: &Flags) -> Vec<(&'static str, Url)> {
+    let listed = |name: &&'static str| std::iter::repeat(*name).zip(settings.urls(name).to_vec());
+    flags.listen.iter().flat_map(listed).collect()
+}
+
+fn self_signed_days(settings: &Settings) -> u32 {
+    match u32::try_from(settings.number(VALIDITY)) {
+        // etcd reads 0 in a file as the default.
+        Ok(0) if settings.has_file => 365,
+        Ok(years @ 1..=SELF_SIGNED_YEARS_MAX) => years * 365,
+        _ => {
+            settings
+                .refuse(VALIDITY, &format!("must be from 1 to {SELF_SIGNED_YEARS_MAX} (years)"));
+            0
+        }
+    }
 }
 
 fn port(
@@ -206,50 +317,34 @@ fn port(
     flags: &Flags,
     data_dir: &Path,
     protocols: &Protocols,
-) -> Result<Option<PortConfig>, ConfigError> {
-    let Flags { cert, key, auto, listen, .. } = *flags;
-    let listed = |name: &&'static str| std::iter::repeat(*name).zip(settings.urls(name).to_vec());
-    let urls: Vec<_> = listen.iter().flat_map(listed).collect();
-    let source = [cert, auto].into_iter().find(|name| settings.is_set(name));
-    match (urls.iter().find(|(_, url)| url.is_tls()), source) {
-        (None, None) => return Ok(None),
-        (Some(_), Some(_)) => {}
-        (None, Some(name)) => {
-            let rule = format!("needs an https:// URL in {}", settings.label(listen[0]));
-            return Err(settings.error(name, &rule));
-        }
-        (Some((name, url)), None) => {
-            let (cert, key) = (settings.label(cert), settings.label(key));
-            let rule =
-                format!("has {url}, which needs {cert} and {key}; `quorate certs` makes them");
-            return Err(settings.error(name, &rule));
-        }
+) -> Option<PortConfig> {
+    if !flags.serves_tls(settings) {
+        return None;
     }
-    let years = u32::try_from(settings.number(VALIDITY)).unwrap_or(u32::MAX);
-    if !(1..=SELF_SIGNED_YEARS_MAX).contains(&years) {
-        return Err(
-            settings.error(VALIDITY, &format!("must be from 1 to {SELF_SIGNED_YEARS_MAX} (years)"))
-        );
-    }
-    let self_signed = settings.flag(auto).then(|| {
+    let urls = listen_urls(settings, flags);
+    let self_signed = flags.is_self_signed(settings).then(|| {
         let all = urls.iter().map(|(_, url)| url).chain(settings.urls(flags.advertise));
         let hosts = all.filter_map(|url| host_of(url.as_str())).chain(["localhost"]);
         let hosts: std::collections::BTreeSet<_> = hosts.map(str::to_owned).collect();
-        SelfSigned { hosts: hosts.into_iter().collect(), days: years * 365 }
+        SelfSigned { hosts: hosts.into_iter().collect(), days: self_signed_days(settings) }
     });
     // etcd keeps its self-signed certificates at the same paths.
     let generated = |name| data_dir.join("fixtures").join(flags.port).join(name);
     let generated = KeyFiles { cert: generated("cert.pem"), key: generated("key.pem") };
     let port = PortSettings {
-        files: key_files(settings, cert, key).unwrap_or(generated),
+        files: key_files(settings, flags.cert, flags.key).unwrap_or(generated),
         ca: path(settings, flags.ca),
         crl: path(settings, flags.crl),
-        callers: Callers::default(),
+        callers: Callers {
+            is_certificate_optional: false,
+            common_names: list(settings, flags.allowed_names),
+            hosts: list(settings, flags.allowed_hosts),
+        },
         protocols: protocols.clone(),
         dialing: None,
     };
     let accepts_plaintext = !api_urls(settings, flags).all(Url::is_tls);
-    Ok(Some(PortConfig { settings: port, self_signed, accepts_plaintext, urls }))
+    Some(PortConfig { settings: port, self_signed, accepts_plaintext, urls })
 }
 
 /// Returns the URLs of a port that serve more than status pages.
@@ -260,6 +355,10 @@ fn api_urls<'a>(settings: &'a Settings, flags: &Flags) -> impl Iterator<Item = &
     settings.urls(flags.listen[0]).iter().chain(of_gateway)
 }
 
+fn is_remote(addr: &ListenAddr) -> bool {
+    matches!(addr, ListenAddr::Tcp(ip) if !ip.ip().is_loopback())
+}
+
 fn warn_of_open_ports(settings: &Settings, notices: &mut Vec<String>) {
     for (flags, danger) in [
         (CLIENT, "read and change all keys, unless authentication is on"),
@@ -267,8 +366,6 @@ fn warn_of_open_ports(settings: &Settings, notices: &mut Vec<String>) {
     ] {
         let has_ca = settings.is_set(flags.ca);
         let unchecked = api_urls(settings, &flags).filter(|url| !(has_ca && url.is_tls()));
-        let is_remote =
-            |addr: &ListenAddr| matches!(addr, ListenAddr::Tcp(ip) if !ip.ip().is_loopback());
         if let Some(addr) =
             unchecked.filter_map(|url| url.listen_addr().ok()).find(|it| has_ca || is_remote(it))
         {
@@ -276,13 +373,13 @@ fn warn_of_open_ports(settings: &Settings, notices: &mut Vec<String>) {
             notices.push(format!("every machine that reaches {addr} can {danger}; {remedy}"));
         }
     }
-    if settings.flag(OPTIONAL) {
+    if settings.flag(OPTIONAL) && settings.is_set(CLIENT.ca) {
         notices.push(format!(
             "with {}, any client has full access unless authentication is on",
             settings.label(OPTIONAL)
         ));
     }
-    if settings.flag(PEER.auto) {
+    if PEER.is_self_signed(settings) {
         notices.push(format!("{} encrypts, but authenticates no peer", settings.label(PEER.auto)));
     }
 }
@@ -296,11 +393,11 @@ fn key_files(settings: &Settings, cert: &str, key: &str) -> Option<KeyFiles> {
 }
 
 /// Reads names separated by commas. A list of blanks is refused, because an empty list allows everything.
-fn list(settings: &Settings, name: &str) -> Result<Vec<String>, ConfigError> {
+fn list(settings: &Settings, name: &str) -> Vec<String> {
     let items = settings.text(name).split(',').map(str::trim).filter(|item| !item.is_empty());
     let items: Vec<String> = items.map(str::to_owned).collect();
     if items.is_empty() && settings.is_set(name) {
-        return Err(settings.error(name, "must have at least one name"));
+        settings.refuse(name, "must have at least one name");
     }
-    Ok(items)
+    items
 }

@@ -28,7 +28,12 @@ pub(super) fn start(config: &Config, metrics: &Arc<Metrics>) -> Result<TlsPorts,
         Ok(Some(Tls::start(name, port.clone(), reloader, Arc::clone(metrics))?))
     };
     let tls = &config.listen.tls;
-    Ok(TlsPorts { client: start("client", &tls.client)?, peer: start("peer", &tls.peer)? })
+    match (start("client", &tls.client), start("peer", &tls.peer)) {
+        (Err(ServerError::Tls(client)), Err(ServerError::Tls(peer))) if client != peer => {
+            Err(io::Error::other(format!("{client}\n{peer}")).into())
+        }
+        (client, peer) => Ok(TlsPorts { client: client?, peer: peer? }),
+    }
 }
 
 /// Returns whether [`start`] has to write a certificate into the data directory.

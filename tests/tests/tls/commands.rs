@@ -41,20 +41,32 @@ fn certs_renews_under_the_same_cas() -> Outcome {
 }
 
 #[test]
-fn flags_without_effect_are_refused() -> Outcome {
+fn flags_that_cannot_protect_are_refused() -> Outcome {
     let directory = tempfile::tempdir()?;
     let peer = "--listen-peer-urls=https://127.0.0.1:0 --peer-cert-file=c --peer-key-file=k";
     for (line, expected) in [
-        ("--cert-file=c --key-file=k", "needs an https:// URL in --listen-client-urls"),
+        (
+            "--cert-file=c --key-file=k --trusted-ca-file=ca",
+            "needs an https:// URL in --listen-client-urls",
+        ),
         ("--listen-metrics-urls=https://127.0.0.1:0", "needs --cert-file and --key-file"),
-        ("--auto-tls --client-cert-auth", "--client-cert-auth needs --trusted-ca-file"),
-        ("--auto-tls --cert-file=c", "cannot be used together with --cert-file"),
-        ("--peer-auto-tls --peer-trusted-ca-file=ca", "needs --peer-cert-file"),
-        ("--tls-min-version=TLS1.3", "needs --cert-file or"),
+        (
+            "--listen-metrics-urls=https://127.0.0.1:0 --auto-tls --client-cert-auth",
+            "--client-cert-auth needs --trusted-ca-file",
+        ),
+        ("PEER --peer-auto-tls", "cannot read c: No such file"),
+        (
+            "--listen-peer-urls=https://127.0.0.1:0 --peer-auto-tls --peer-trusted-ca-file=ca",
+            "needs --peer-cert-file",
+        ),
         ("PEER --peer-crl-file=crl", "needs --peer-trusted-ca-file"),
         ("PEER --peer-trusted-ca-file=ca --peer-cert-allowed-cn=,", "at least one name"),
         ("PEER --tls-min-version=TLS1.3 --tls-max-version=TLS1.2", "is above"),
-        ("PEER", "cannot read c: No such file"),
+        ("PEER --peer-trusted-ca-file=ca", "cannot read ca: No such file"),
+        (
+            "PEER --listen-metrics-urls=https://127.0.0.1:0 --cert-file=x --key-file=y",
+            "cannot read k",
+        ),
     ] {
         let Ended { code, text } = run(directory.path(), &line.replace("PEER", peer))?;
         assert!(code == Some(1) && text.contains(expected), "{line}: {code:?} {text}");
