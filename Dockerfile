@@ -1,12 +1,12 @@
 # The image of Quorate: the server, which is the entry point, and the operator.
 #
 # `operator/build-image` chooses the files. It also makes the whole image, without a container engine.
-FROM rust:1.95-slim-bookworm AS build
-RUN apt-get update && apt-get install -y --no-install-recommends ca-certificates cmake make python3
+FROM docker.io/library/rust:1.95-slim-bookworm AS build
+RUN apt-get update && apt-get install -y --no-install-recommends ca-certificates make python3
 WORKDIR /quorate
 COPY . .
-RUN cargo build --release --locked --workspace --bin quorate --bin quorate-operator
-RUN operator/build-image quorate:files /image.tar \
+RUN cargo build --profile small --locked --package quorate-server --package quorate-operator --bin quorate --bin quorate-operator
+RUN operator/build-image quorate:files /image.tar --server target/small/quorate --operator target/small/quorate-operator \
     && mkdir /image \
     && tar -xOf /image.tar --wildcards '*/layer.tar' | tar -xC /image
 
