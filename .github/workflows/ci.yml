@@ -9,7 +9,13 @@ permissions:
 jobs:
   run:
     runs-on: ubuntu-24.04
-    timeout-minutes: 90
+    timeout-minutes: 150 # Enough for two cores and an empty cache.
+    env:
+      # The lab needs cgroup v1.
+      QUORATE_KUBERNETES: kind
+      # A runner has 14 GB of disk, and compiles each crate once.
+      CARGO_INCREMENTAL: 0
+      CARGO_PROFILE_DEV_DEBUG: 0
     steps:
       - uses: actions/checkout@v5
         with:
@@ -18,8 +24,24 @@ jobs:
         with:
           go-version-file: tests/lab/etcd/go.mod
           cache-dependency-path: tests/lab/etcd/go.sum
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          init-shell: none
+      - run: rustup toolchain install
+      - name: Cache the tools
+        uses: actions/cache@v4
+        with:
+          path: ~/.cache/kube-lab
+          key: tools-ubuntu-24.04-${{ hashFiles('tests/lab/install', 'tests/lab/etcd/go.sum') }}
+      - name: Cache the compiled dependencies and the last release
+        uses: actions/cache@v4
+        with:
+          path: |
+            ~/.cargo/registry/index
+            ~/.cargo/registry/cache
+            ~/.cache/quorate-ci/target
+          # Without `restore-keys`, old builds cannot fill the disk.
+          key: target-ubuntu-24.04-${{ hashFiles('Cargo.*', 'rust-toolchain.toml', 'tests/releases/list.txt', '.github/workflows/ci.yml') }}
       - name: Let the tests mount small disks
         run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
       - run: .ci/run
-        env:
-          QUORATE_KUBERNETES: kind
