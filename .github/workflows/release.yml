@@ -1,4 +1,4 @@
-# Needs the variable IMAGE_REPOSITORY (HOST/PATH) and the secrets REGISTRY_USER and REGISTRY_PASSWORD.
+# Needs the variable IMAGE_REPOSITORY (HOST/NAMESPACE/quorate) and the secrets REGISTRY_USER and REGISTRY_PASSWORD.
 name: Release
 on:
   push:
@@ -13,21 +13,29 @@ jobs:
   build:
     strategy:
       matrix:
-        # The binaries need the glibc of their build machine, or a newer one.
         include:
-          - {architecture: amd64, runner: ubuntu-22.04}
-          - {architecture: arm64, runner: ubuntu-22.04-arm}
+          - {architecture: amd64, runner: ubuntu-24.04}
+          - {architecture: arm64, runner: ubuntu-24.04-arm}
     runs-on: ${{ matrix.runner }}
+    timeout-minutes: 60
+    # A release is built from its sources alone, without a cache.
     steps:
       - uses: actions/checkout@v5
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          init-shell: none
+      - run: rustup toolchain install
       - run: .ci/release "${IMAGE_REPOSITORY:?set this variable in the settings of the repository}"
       - uses: actions/upload-artifact@v4
         with:
           name: ${{ matrix.architecture }}
           path: target/dist
+          overwrite: true # For "Re-run all jobs".
   publish:
     needs: [test, build]
     runs-on: ubuntu-24.04
+    timeout-minutes: 20
+    concurrency: publish-${{ github.ref }}
     permissions:
       contents: write
     steps:
