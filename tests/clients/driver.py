@@ -4,8 +4,8 @@
     driver.py --server PATH [--first-port N] NAME=COMMAND...
 
 PATH is a `quorate` or an `etcd`, because both have the same flags. The driver runs COMMAND with the address of the
-server (HOST:PORT) as its last argument. docs/client-tests.md describes the lines that a program prints. The exit code is 0 if
-all programs passed.
+server (HOST:PORT) as its last argument. docs/contributing/client-tests.md describes the lines that a program prints.
+The exit code is 0 if all programs passed.
 """
 
 import argparse
