@@ -176,7 +176,7 @@ impl Reader<'_> {
                     text: format!(
                         "{label} is in a second YAML document; remove the `---` before it"
                     ),
-                    request: Request::Flag(flag, node.value(flag).ok().flatten()),
+                    requests: vec![Request::Flag(flag, node.value(flag).ok().flatten())],
                 }),
                 (None, node) => self.ignore(&key, &label, &node),
             }
@@ -198,7 +198,7 @@ impl Reader<'_> {
         {
             contents.ignored.push(Ignored {
                 text: format!("{label} overrides {}; remove one of them", earlier.label),
-                request: Request::Flag(flag, Some(earlier.value)),
+                requests: vec![Request::Flag(flag, Some(earlier.value))],
             });
         }
         if let Some(value) = value {
@@ -208,26 +208,43 @@ impl Reader<'_> {
 
     /// Lists a key that sets nothing.
     fn ignore(&mut self, key: &str, label: &str, node: &Node) {
-        let is_for_peers = key.contains("peer");
         let (section, name) = key.rsplit_once('.').unwrap_or(("", key));
+        let is_for_peers = key.contains("peer");
         let flag = meant_flag(name, is_for_peers);
-        let value = flag.and_then(|flag| node.value(flag).ok().flatten());
         let text = match flag {
-            Some(flag) if value == Some(flag.default()) => return,
+            Some(flag) if node.value(flag) == Ok(Some(flag.default())) => return,
             Some(flag) => format!("{label} is misplaced; move it to {}", key_of(flag)),
             None if is_section(key) => format!("{label} needs indented lines like `key: value`"),
             None => format!("{label} is no setting; correct or remove it"),
         };
-        let request = match flag.filter(|flag| flag.is_for_security()) {
-            Some(flag) => Request::Flag(flag, value),
-            None if matches!(node, Node::Literal(text) if text == "false") => {
-                return self.contents.notices.push(text);
+        let is_unknown = !flag.is_some_and(Flag::is_for_security);
+        if is_unknown && is_switched_off(name, node) {
+            return self.contents.notices.push(text);
+        }
+
+        // A section that names neither port may be a misspelling of either.
+        let names_a_port = section.is_empty() || is_for_peers || section.contains("client");
+        let ports = if names_a_port { &[is_for_peers][..] } else { &[false, true] };
+        let request = |&is_for_peers: &bool| match meant_flag(name, is_for_peers) {
+            Some(flag) if flag.is_for_security() => {
+                Request::Flag(flag, node.value(flag).ok().flatten())
             }
-            None if is_section(section) => Request::Key { key: name.to_owned(), is_for_peers },
-            None => Request::Key { key: key.to_owned(), is_for_peers },
+            _ => Request::Key { key: key.to_owned(), is_for_peers },
         };
-        self.contents.ignored.push(Ignored { text, request });
+        let text = match meant_flag(name, true) {
+            Some(of_peers) if !names_a_port && of_peers.name.starts_with("peer-") => {
+                format!("{text} or {}", key_of(of_peers))
+            }
+            _ => text,
+        };
+        self.contents.ignored.push(Ignored { text, requests: ports.iter().map(request).collect() });
     }
+}
+
+/// Returns whether an unknown key declines a protection. `allow-anonymous: false` asks for one.
+fn is_switched_off(name: &str, node: &Node) -> bool {
+    let is_negated = ["allow", "anonymous", "disable"].iter().any(|word| name.contains(word));
+    !is_negated && matches!(node, Node::Literal(text) if text == "false")
 }
 
 fn is_section(key: &str) -> bool {

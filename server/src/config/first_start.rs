@@ -89,7 +89,7 @@ pub(super) fn read(settings: &Settings, notices: &mut Vec<String>) -> (InitialCl
         (alone(), Some(MemberSource::Registry(registry(settings))))
     } else if has_list(settings) {
         match listed(settings) {
-            Ok(members) => (members.clone(), mismatch(settings, members, is_new, notices)),
+            Ok(members) => (members.clone(), mismatch(settings, members, is_new)),
             Err(error) => (alone(), Some(MemberSource::Invalid(error))),
         }
     } else {
@@ -163,22 +163,11 @@ fn listed(settings: &Settings) -> Result<Members, ConfigError> {
 }
 
 /// Returns the check that remains if the listed URLs of this member are not its advertised URLs.
-fn mismatch(
-    settings: &Settings,
-    members: Members,
-    is_new: bool,
-    notices: &mut Vec<String>,
-) -> Option<MemberSource> {
+fn mismatch(settings: &Settings, members: Members, is_new: bool) -> Option<MemberSource> {
     let name = settings.text("name");
-    if members[name] == settings.urls(ADVERTISE) {
-        return None;
-    }
-    // etcd joins a running cluster by the list alone. Peers still accept only the process at the listed URL.
-    if !is_new {
-        if !settings.is_default(ADVERTISE) {
-            let reason = format!("the member joins with its URLs in {}", settings.label(LIST));
-            notices.push(format!("{} has no effect: {reason}", settings.label(ADVERTISE)));
-        }
+    // etcd joins a running cluster by the list alone.
+    let needs_no_advertised = !is_new && settings.is_default(ADVERTISE);
+    if needs_no_advertised || members[name] == settings.urls(ADVERTISE) {
         return None;
     }
     let rule = format!("must give {name:?} the same URLs as {}", settings.label(ADVERTISE));

@@ -13,14 +13,15 @@ use super::value::Value;
 pub(super) struct Ignored {
     /// The warning, with its remedy.
     pub(super) text: String,
-    pub(super) request: Request,
+    /// Has one meaning for each port if the setting does not say which port it means.
+    pub(super) requests: Vec<Request>,
 }
 
 /// The meaning of an ignored setting.
 pub(super) enum Request {
     /// A flag with its value, if the value is valid.
     Flag(&'static Flag, Option<Value>),
-    /// An unknown key, without its section if the section is known.
+    /// An unknown key, with its sections.
     Key { key: String, is_for_peers: bool },
 }
 
@@ -37,31 +38,57 @@ enum Protection {
     Other,
 }
 
-/// The first row that has the beginning of a word of the key gives its meaning.
-const WORDS: [(&[&str], Protection); 7] = [
+/// An unknown key concerns security if one of its words is `ca`, or begins like one of these.
+const SECURITY_WORDS: [&str; 21] = [
+    "allow",
+    "auth",
+    "bcrypt",
+    "cacert",
+    "cafile",
+    "cert",
+    "cipher",
+    "cors",
+    "crl",
+    "crt",
+    "encrypt",
+    "jwt",
+    "key",
+    "passw",
+    "secur",
+    "ssl",
+    "suite",
+    "tls",
+    "transport",
+    "trust",
+    "white",
+];
+
+/// The first row that has a part of such a key gives the key's meaning.
+const MEANINGS: [(&[&str], Protection); 6] = [
     (&["skip", "insecure"], Protection::Nothing),
     (&["crl", "revo"], Protection::Revocation),
-    (&["allow", "white", "cn-", "hostname"], Protection::Other),
+    (&["allow", "white", "-cn-", "hostname"], Protection::Other),
     (
         &["cipher", "suite", "tls-min", "min-tls", "min-version", "tls-version"],
         Protection::Protocols,
     ),
     (
         &[
-            "ca-",
+            "-ca-",
             "cacert",
             "cafile",
             "trust",
             "cert-auth",
             "certauth",
             "client-auth",
+            "clientauth",
             "mtls",
+            "require",
             "verify",
         ],
         Protection::CallerCertificates,
     ),
     (&["auth", "bcrypt", "cors", "encrypt", "jwt", "passw"], Protection::Other),
-    (&["cert", "crt", "key", "secur", "ssl", "tls", "transport"], Protection::Encryption),
 ];
 
 /// Ignoring one of these security flags removes no check.
@@ -78,7 +105,13 @@ impl Ignored {
     /// Returns the error if the member would be less protected than this setting asks.
     pub(super) fn refusal(&self, settings: &Settings) -> Option<String> {
         let refusal = format!("{}. Ignoring it would leave the member less protected", self.text);
-        match &self.request {
+        self.requests.iter().find_map(|request| request.refusal(refusal.clone(), settings))
+    }
+}
+
+impl Request {
+    fn refusal(&self, refusal: String, settings: &Settings) -> Option<String> {
+        match self {
             Request::Flag(flag, value) => {
                 is_missed(flag, value.as_ref(), settings).then_some(refusal)
             }
@@ -122,10 +155,19 @@ fn is_missed(flag: &Flag, asked: Option<&Value>, settings: &Settings) -> bool {
 }
 
 fn protection_of(key: &str) -> Protection {
+    let is_for_security =
+        |word: &str| word == "ca" || SECURITY_WORDS.iter().any(|start| word.starts_with(start));
+    if !key.split(|c: char| !c.is_alphanumeric()).any(is_for_security) {
+        return Protection::Nothing;
+    }
     let words = format!("-{}-", key.replace(|c: char| !c.is_alphanumeric(), "-"));
-    let has = |start: &&str| words.contains(&format!("-{start}"));
-    let row = WORDS.iter().find(|(starts, _)| starts.iter().any(has));
-    row.map_or(Protection::Nothing, |(_, protection)| *protection)
+    let row = MEANINGS.iter().find(|(parts, _)| parts.iter().any(|part| words.contains(part)));
+    match row {
+        Some((_, protection)) => *protection,
+        // Any key of a TLS section may be a misspelled demand for certificates.
+        None if key.contains("transport-security.") => Protection::CallerCertificates,
+        None => Protection::Encryption,
+    }
 }
 
 fn has_certificate(settings: &Settings, port: &Flags) -> bool {

@@ -79,7 +79,7 @@ impl Sources<'_> {
         let given = argument.into_iter().chain(variable);
         let ignore = |(label, value)| Ignored {
             text: format!("{label} {BESIDE_FILE}; set {} in {path}", file::key_of(flag)),
-            request: Request::Flag(flag, value),
+            requests: vec![Request::Flag(flag, value)],
         };
         given.filter(|(_, value)| value.as_ref() != Some(&used.value)).map(ignore).collect()
     }

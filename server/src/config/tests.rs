@@ -338,6 +338,8 @@ fn ignored_setting_that_adds_protection_is_refused() {
         ("CLIENT", "ciphers: a", ""),
         ("", "trusted-ca-file: other", ""),
         ("", "auth: {enabled: true}", ""),
+        ("", "allow-none-authentication: false", ""),
+        ("CLIENT", "clientCrlFile: r", ""),
         ("", "tls-min-version: TLS1.3\ntls-min-version:", ""),
         ("", "", "--peer-crl-file=r"),
         ("", "", "--bcrypt-cost=12"),
@@ -360,6 +362,8 @@ fn file_never_ignores_the_only_protection() {
         ("peer-transport-security: {peer-client-cert-auth: true}", "", "is misplaced"),
         ("client-transport:\n  auto-tls: true", "", "auto-tls (F line 2) is misplaced"),
         ("etcd:\n  client_cert_auth: true", "", "(F line 2) is misplaced"),
+        ("client-transport-security: {clientCAFile: a}", "", "may need client-transport-security"),
+        ("client-transport-security: {client-cert-aut: true}", "", "less protected"),
         ("client-transport-security: true", "", "needs indented lines"),
         ("peer-transport-security: {allowed-cn: ['']}", "", "not empty"),
         ("peer-transport-security: {allowed-cn: ['a,b']}", "", "must not contain a comma"),
@@ -369,6 +373,21 @@ fn file_never_ignores_the_only_protection() {
         assert!(error.contains(expected), "{text}: {error}");
     }
     assert!(load_file("", "", &[("ETCD_TRUSTED_CA_FILE", "a")]).is_err());
+}
+
+#[test]
+fn misspelled_section_counts_for_both_ports() {
+    let text = secured("", "").replace("peer-transport", "per-transport");
+    let text = text.replace("https://127.0.0.1:2", "http://127.0.0.1:2");
+    let error = load_file(text, "", &[]).unwrap_err().to_string();
+    assert!(error.contains("or peer-transport-security.trusted-ca-file"), "{error}");
+}
+
+#[test]
+fn unknown_key_without_security_words_only_warns() {
+    for text in ["hostname: a", "verify-snapshot: true", "min-version: 3", "mtls: true"] {
+        assert!(load_file(text, "", &[]).unwrap().notices[0].contains("is no setting"), "{text}");
+    }
 }
 
 #[test]
@@ -390,6 +409,7 @@ fn unused_tls_flags_warn_unless_they_protect() {
         "--cert-file c --key-file k --listen-client-http-urls http://10.0.0.1:1",
         "--cert-file c --key-file k --trusted-ca-file a",
         "--peer-client-cert-auth",
+        "--peer-cert-file c --peer-key-file k --join https://a:1",
         "--client-crl-file r",
     ] {
         let error = load_with(line, &[]).expect_err(line).to_string();
@@ -422,13 +442,12 @@ fn all_faults_are_reported_at_once() {
 }
 
 #[test]
-fn existing_cluster_is_joined_by_the_list() {
+fn copied_name_does_not_join_by_the_list() {
     let config = config(
         "--initial-cluster-state existing --initial-cluster default=http://a:1,b=http://b:1 \
          --initial-advertise-peer-urls http://10.0.0.1:1",
     );
-    assert!(config.join.first_start.is_none() && !config.cluster.is_new);
-    assert!(config.notices[0].contains("joins with its URLs in --initial-cluster"));
+    assert!(config.join.first_start.is_some(), "the addresses are compared");
 }
 
 #[test]

@@ -232,7 +232,8 @@ fn check_plaintext_port(settings: &Settings, flags: &Flags, notices: &mut Vec<St
     let is_exposed =
         api_urls(settings, flags).filter_map(|url| url.listen_addr().ok()).any(|it| is_remote(&it));
     let encryption = [flags.cert, flags.key, flags.auto];
-    let mut refused = if is_exposed { encryption.to_vec() } else { Vec::new() };
+    let is_needed = is_exposed || (flags.cert == PEER.cert && dials_tls(settings));
+    let mut refused = if is_needed { encryption.to_vec() } else { Vec::new() };
     refused.push(flags.ca);
     refused.extend(flags.caller_checks());
     for name in refused.into_iter().filter(|name| settings.is_set(name)) {
@@ -242,6 +243,12 @@ fn check_plaintext_port(settings: &Settings, flags: &Flags, notices: &mut Vec<St
         );
     }
     warn_of_no_effect(settings, &encryption, &format!("{listen} has no https:// URL"), notices);
+}
+
+/// Returns whether the flags name a peer URL with TLS, such as that of a proxy.
+fn dials_tls(settings: &Settings) -> bool {
+    let mut urls = ["join", PEER.advertise].into_iter().flat_map(|name| settings.urls(name));
+    urls.any(Url::is_tls) || settings.text("initial-cluster").contains("https://")
 }
 
 fn check_pair(settings: &Settings, cert: &str, key: &str) {

@@ -28,7 +28,7 @@ use tonic::transport::Channel;
 
 use super::service::starting_state;
 use super::{PeerSecurity, SILENCE_MAX, convert};
-use crate::config::{Config, InitialCluster, ListenAddr, Url, is_same_address};
+use crate::config::{Config, InitialCluster, InitialMember, ListenAddr, Url, is_same_address};
 use crate::net::Connector;
 use crate::replica::{PeerData, PeerState};
 use crate::state_machine::Member;
@@ -90,15 +90,21 @@ impl List {
         listed.or_else(|| self.members.iter().find(|member| Some(member.id) == self.resolved_id))
     }
 
-    /// Sets `resolved_id` for a member with `own_urls`. If the addresses fit several members, none counts.
-    async fn resolve_own(&mut self, own_urls: &[String]) {
-        if own_urls.is_empty() || self.own(own_urls).is_some() {
+    /// Sets `resolved_id` for the member `own`. If the addresses fit several members, none counts.
+    ///
+    /// A started member of another name is no candidate, and neither is the member that has sent this list. A proxy or
+    /// a stale DNS record may give such a member the same address, and the advice to remove it would be wrong.
+    async fn resolve_own(&mut self, own: &InitialMember) {
+        if self.own(&own.peer_urls).is_some() {
             return;
         }
-        let own = addresses(own_urls).await;
+        let is_candidate = |member: &&Member| {
+            member.name.is_empty() || (member.name == own.name && member.id != self.member_id)
+        };
+        let own_addresses = addresses(&own.peer_urls).await;
         let mut ids = Vec::new();
-        for member in &self.members {
-            if !own.is_disjoint(&addresses(&member.peer_urls).await) {
+        for member in self.members.iter().filter(is_candidate) {
+            if !own_addresses.is_disjoint(&addresses(&member.peer_urls).await) {
                 ids.push(member.id);
             }
         }
@@ -182,8 +188,8 @@ pub(crate) struct Search {
     channels: BTreeMap<(ListenAddr, Url), (Connector, Channel)>,
     /// The cluster of the flags, if this member may start it.
     initial: Option<InitialCluster>,
-    /// The peer URLs of this member, if an entry with the same address counts as its entry.
-    resolved_urls: Vec<String>,
+    /// This member, if an entry with the same address counts as its entry.
+    resolving: Option<InitialMember>,
     /// The last reason for waiting.
     logged: String,
 }
@@ -200,8 +206,7 @@ impl Search {
         // `--start-dir`, lists each member by its exact URL.
         let resolves = config.join.start_dir.is_none();
         let own = initial.members.iter().find(|member| resolves && member.id == initial.member_id);
-        let resolved_urls = own.map(|member| member.peer_urls.clone()).unwrap_or_default();
-        Self { initial: initial.is_new.then(|| initial.clone()), resolved_urls, ..self }
+        Self { initial: initial.is_new.then(|| initial.clone()), resolving: own.cloned(), ..self }
     }
 
     /// Removes the lists of unrelated clusters. Returns the reason for waiting if there were any.
@@ -325,7 +330,9 @@ impl Search {
         for (answer, target, open) in asked.join_all().await {
             let state = match answer {
                 Answer::Given(mut list) => {
-                    list.resolve_own(&self.resolved_urls).await;
+                    if let Some(own) = &self.resolving {
+                        list.resolve_own(own).await;
+                    }
                     let state = list.state();
                     lists.push(list);
                     state
@@ -511,6 +518,10 @@ mod tests {
         assert!(waits(&[lost, unrelated], &own).contains("two clusters, 8 and 9"));
     }
 
+    fn initial(name: &str, url: &str) -> InitialMember {
+        InitialMember { id: 0, name: name.into(), peer_urls: vec![url.into()] }
+    }
+
     /// Returns the result for a member at `own`, in a list of unstarted members at `listed` with IDs from 1.
     async fn find_resolved(own: &str, listed: &[&str]) -> Result<u64, String> {
         let member = |(id, url): (u64, &&str)| Member {
@@ -519,9 +530,9 @@ mod tests {
             ..Member::default()
         };
         let mut list = List { members: (1..).zip(listed).map(member).collect(), ..List::default() };
-        let own = [format!("http://{own}")];
+        let own = initial("", &format!("http://{own}"));
         list.resolve_own(&own).await;
-        find(&[list], &own).map(|found| found.unwrap().member.id)
+        find(&[list], &own.peer_urls).map(|found| found.unwrap().member.id)
     }
 
     #[tokio::test]
@@ -536,6 +547,18 @@ mod tests {
             assert_eq!(find_resolved(own, &["localhost:1", listed]).await, Ok(2), "{listed}");
         }
         assert_eq!(find_resolved("127.0.0.1:2", &["localhost:2", "127.0.0.1:2"]).await, Ok(2));
+    }
+
+    #[tokio::test]
+    async fn started_member_matches_only_by_its_name() {
+        let peer_urls = vec!["http://127.0.0.1:2".to_owned()];
+        let started = Member { id: 1, name: "a".into(), peer_urls, ..Member::default() };
+        for (name, sender_id, expected) in [("a", 2, Some(1)), ("b", 2, None), ("a", 1, None)] {
+            let members = vec![started.clone()];
+            let mut list = List { members, member_id: sender_id, ..List::default() };
+            list.resolve_own(&initial(name, "http://localhost:2")).await;
+            assert_eq!(list.resolved_id, expected, "{name} asks {sender_id}");
+        }
     }
 
     #[tokio::test]
