@@ -21,11 +21,15 @@ jobs:
     # A release is built from its sources alone, without a cache.
     steps:
       - uses: actions/checkout@v5
+      - name: Check the tag and the repository before the long builds
+        run: |
+          grep -qxF "version = \"${GITHUB_REF_NAME#v}\"" Cargo.toml || { echo "the tag is not the version in Cargo.toml"; exit 1; }
+          [[ $IMAGE_REPOSITORY == *.*/*/* ]] || { echo "set the variable IMAGE_REPOSITORY to HOST/NAMESPACE/quorate"; exit 1; }
       - uses: mamba-org/setup-micromamba@v2
         with:
           init-shell: none
       - run: rustup toolchain install
-      - run: .ci/release "${IMAGE_REPOSITORY:?set this variable in the settings of the repository}"
+      - run: .ci/release "$IMAGE_REPOSITORY"
       - uses: actions/upload-artifact@v4
         with:
           name: ${{ matrix.architecture }}
