@@ -2,6 +2,9 @@
 //!
 //! A verifier tries many paths and reports one error, often "unknown issuer" for a fault of a known CA. This module
 //! follows the most likely path, and names the certificate at fault and the command that mends it.
+//!
+//! The other side chooses the presented certificates, and with them the advice. So no advice adds a presented
+//! certificate to the CA file: that would trust a forged CA, or free a real one from the limits of its issuer.
 
 use std::sync::Arc;
 
@@ -10,7 +13,7 @@ use rustls::{CertificateError, OtherError};
 use x509_parser::prelude::GeneralName;
 
 use crate::certificate::{Certificate, Side, date};
-use crate::error::{REISSUE, TlsError, weak_signature};
+use crate::error::{REISSUE, TlsError, excerpt, weak_signature};
 use crate::fallback::{self, INTERMEDIATES_MAX};
 use crate::trust::{Trust, check_dates};
 
@@ -19,11 +22,21 @@ const PATH_LEN_MAX: usize = 8;
 /// The most CAs of one name whose signature is tried.
 const NAMESAKES_MAX: usize = 4;
 
-/// The new certificate has the name and the key of the old one, so it verifies all that the CA has signed.
-const REISSUE_CA: &str = "reissue that CA with its key, and append the result to the CA file: `echo \
-                          basicConstraints=critical,CA:TRUE | openssl x509 -in CA.crt -key CA.key -clrext \
-                          -extfile /dev/stdin -days 3650 >> CA_FILE`";
-const TRUST_CA: &str = "trust that CA directly: `cat CA.crt >> CA_FILE`";
+/// For a CA of the bundle. The new certificate has the old name and key, so it verifies all that the CA has signed.
+const RENEW_CA: &str = "renew that CA with its key and its extensions: `openssl x509 -in CA.crt -key CA.key \
+                        -days 3650 >> CA_FILE`";
+/// For a CA of the bundle.
+const REISSUE_CA: &str = "if that is a mistake, reissue that CA with its key. This drops all its limits, so add a \
+                          line for each one that must stay: `echo basicConstraints=critical,CA:TRUE | openssl x509 \
+                          -in CA.crt -key CA.key -clrext -extfile /dev/stdin -days 3650 >> CA_FILE`";
+/// For a presented CA. The command needs the key of that CA, so it cannot sign the CA of a stranger.
+const ASK_ISSUER: &str = "if that CA is yours, its issuer must reissue it for the certificate file: `openssl x509 \
+                          -x509toreq -in CA.crt -key CA.key -copy_extensions copy | openssl x509 -req -CA ISSUER.crt \
+                          -CAkey ISSUER.key -copy_extensions copy -days 365 -out NEW.crt`. This keeps all extensions, \
+                          unless `-ext NAMES` in the first command selects some, or `-extfile FILE` in the second \
+                          replaces some";
+const MALFORMED: &str = "has an invalid version, two different signature algorithms or an unreadable critical extension";
+const REQUIRES_POLICY: &str = "has requireExplicitPolicy, which is unsupported";
 
 /// Returns the reason why `trust` has refused `leaf`, or `None` if the verifier's own error has to do.
 pub(crate) fn find_cause(
@@ -36,15 +49,13 @@ pub(crate) fn find_cause(
     if !leaf.is_usable_by(side) {
         return Some(CertificateError::InvalidPurpose);
     }
-    if let Some(oid) = fallback::unknown_extension(&leaf.parsed()) {
-        return Some(described(format!("has the unknown critical extension {oid}; {REISSUE}")));
-    }
     let Some(path) = likely_path(leaf, presented, &trust.bundle, at) else {
-        return Some(CertificateError::UnknownIssuer);
+        let fault = trust.bundle.contains(leaf).then(|| leaf_fault(leaf)).flatten();
+        return Some(fault.map_or(CertificateError::UnknownIssuer, described));
     };
 
-    // The contents of a CA matter only if it has signed.
-    for (index, pair) in path.windows(2).enumerate() {
+    // The contents of a certificate matter only if the CAs above it are sound. So both loops begin at the trusted CA.
+    for (index, pair) in path.windows(2).enumerate().rev() {
         if let Some(text) = algorithm_fault(pair[0], pair[1], index == 0) {
             return Some(described(text));
         }
@@ -52,28 +63,20 @@ pub(crate) fn find_cause(
             return Some(CertificateError::BadSignature);
         }
     }
-    for (below, ca) in path[1..].iter().enumerate() {
-        let is_trusted = below + 2 == path.len();
-        if !is_trusted && ca.is_v1() {
-            return Some(described(about(ca, &format!("lacks CA:TRUE; {REISSUE_CA}"))));
-        }
-        if is_trusted && ca.may_sign() && !trust.signers.contains(ca) {
-            return Some(CertificateError::Revoked);
-        }
-        let depth = path[1..=below].iter().filter(|it| !it.is_self_issued()).count();
-        let fault = ca_fault(ca, side, depth, at).map(|fault| format!("{fault}; {REISSUE_CA}"));
-        let needs_policy = !is_trusted && fallback::requires_policy(&ca.parsed());
-        let unsupported = || format!("has requireExplicitPolicy, which is unsupported; {TRUST_CA}");
-        if let Some(fault) = fault.or_else(|| needs_policy.then(unsupported)) {
-            return Some(described(about(ca, &fault)));
-        }
+    let (trusted, signed) = path.split_last()?;
+    if trusted.may_sign() && !trust.signers.contains(trusted) {
+        return Some(CertificateError::Revoked);
     }
-    if fallback::requires_policy(&leaf.parsed()) {
-        return Some(described(format!(
-            "has requireExplicitPolicy, which is unsupported; {REISSUE}"
-        )));
-    }
-    constraint_fault(&path).map(described)
+    let needs_fallback =
+        fallback::is_needed(&signed.iter().map(|it| it.parsed()).collect::<Vec<_>>());
+    let between = &signed[1..];
+    let depth = between.iter().filter(|it| needs_fallback || !it.is_self_issued()).count();
+    let mut intermediates = between.iter().enumerate().rev();
+    trusted_fault(trusted, side, depth, at)
+        .or_else(|| intermediates.find_map(|(depth, ca)| presented_fault(ca, side, depth, at)))
+        .or_else(|| leaf_fault(leaf))
+        .or_else(|| constraint_fault(&path, needs_fallback))
+        .map(described)
 }
 
 /// Wraps the rest of a sentence that begins with "the certificate".
@@ -82,7 +85,7 @@ fn described(text: String) -> CertificateError {
 }
 
 fn about(ca: &Certificate, fault: &str) -> String {
-    format!("depends on the CA {:?}, which {fault}", ca.parsed().subject().to_string())
+    format!("depends on the CA {:?}, which {fault}", excerpt(&ca.parsed().subject().to_string()))
 }
 
 /// Follows the issuers' names from `leaf` to a certificate of `bundle`.
@@ -118,9 +121,42 @@ fn algorithm_fault(signed: &Certificate, issuer: &Certificate, is_leaf: bool) ->
         Some(_) => None,
         None if is_leaf => Some(weak_signature()),
         None => {
-            Some(about(signed, &format!("has an unsupported signature, such as SHA-1; {TRUST_CA}")))
+            let fault = "has an unsupported signature, such as SHA-1, and may be forged";
+            Some(about(signed, &format!("{fault}; {ASK_ISSUER}")))
         }
     }
+}
+
+fn trusted_fault(ca: &Certificate, side: Side, depth: usize, at: UnixTime) -> Option<String> {
+    let fault = ca_fault(ca, side, depth, at)?;
+    let remedy = if check_dates(ca, at).is_err() { RENEW_CA } else { REISSUE_CA };
+    Some(about(ca, &format!("{fault}; {remedy}")))
+}
+
+fn presented_fault(ca: &Certificate, side: Side, depth: usize, at: UnixTime) -> Option<String> {
+    // Any client can sign a certificate with its own key. The remedy must not make that client a CA.
+    if !ca.parsed().is_ca() {
+        let fault =
+            format!("lacks CA:TRUE, and may sign no certificate. With a real CA, {REISSUE}");
+        return Some(about(ca, &fault));
+    }
+    let fault = ca_fault(ca, side, depth, at).or_else(|| form_fault(ca).map(str::to_owned))?;
+    Some(about(ca, &format!("{fault}; {ASK_ISSUER}")))
+}
+
+fn leaf_fault(leaf: &Certificate) -> Option<String> {
+    let fault = match fallback::unknown_extension(&leaf.parsed()) {
+        Some(oid) => format!("has the unknown critical extension {oid}"),
+        None => form_fault(leaf)?.to_owned(),
+    };
+    Some(format!("{fault}; {REISSUE}"))
+}
+
+fn form_fault(signed: &Certificate) -> Option<&'static str> {
+    if !fallback::is_well_formed(signed) {
+        return Some(MALFORMED);
+    }
+    fallback::requires_policy(&signed.parsed()).then_some(REQUIRES_POLICY)
 }
 
 /// Returns why `ca` may not have `depth` intermediate CAs and a leaf for `side` below it.
@@ -143,24 +179,25 @@ fn ca_fault(ca: &Certificate, side: Side, depth: usize, at: UnixTime) -> Option<
 }
 
 /// Blames the name constraints of a path that has no other fault.
-fn constraint_fault(path: &[&Certificate]) -> Option<String> {
-    let parsed: Vec<_> = path.iter().map(|it| it.parsed()).collect();
-    let needs_fallback = fallback::is_needed(&parsed[..parsed.len() - 1]);
+fn constraint_fault(path: &[&Certificate], needs_fallback: bool) -> Option<String> {
     let mut forbidding = None;
-    for (ca, parsed) in path.iter().zip(&parsed).skip(1) {
+    for ca in &path[1..] {
+        let parsed = ca.parsed();
+        if needs_fallback && fallback::has_unsupported_constraints(&parsed) {
+            let fault = format!(
+                "has name constraints that exclude names, cannot be read, or cover more than DNS names, IP addresses \
+                 and URIs. That is unsupported in a chain with a CA:TRUE or X.509 v1 leaf, anyExtendedKeyUsage or \
+                 critical policies. If an intermediate CA has one of these, its issuer must reissue it without. \
+                 Otherwise {REISSUE}"
+            );
+            return Some(about(ca, &fault));
+        }
         let Ok(Some(constraints)) = parsed.name_constraints() else { continue };
         let lists = [&constraints.value.permitted_subtrees, &constraints.value.excluded_subtrees];
         let mut subtrees = lists.into_iter().flatten().flatten();
         if subtrees.any(|it| matches!(it.base, GeneralName::DirectoryName(_))) {
-            let fault = format!("constrains directory names, which is unsupported; {REISSUE_CA}");
-            return Some(about(ca, &fault));
-        }
-        if needs_fallback && fallback::has_unsupported_constraints(parsed) {
-            let fault = format!(
-                "excludes names or constrains email addresses. That is unsupported in a chain with a CA:TRUE or \
-                 X.509 v1 leaf, anyExtendedKeyUsage or critical policies. If an intermediate CA has one of these, \
-                 {TRUST_CA}. Otherwise {REISSUE}"
-            );
+            let remedy = if path.last() == Some(ca) { REISSUE_CA } else { ASK_ISSUER };
+            let fault = format!("constrains directory names, which is unsupported; {remedy}");
             return Some(about(ca, &fault));
         }
         forbidding.get_or_insert(*ca);

@@ -24,11 +24,21 @@ impl TlsError {
     }
 }
 
+const EXCERPT_CHARS_MAX: usize = 128;
+
 pub(crate) const LEFT: &str = "left during the TLS handshake";
 /// Makes a key and a certificate for both sides of a connection. Without the first extension it would be a CA.
 pub(crate) const REISSUE: &str = "reissue it: `openssl req -x509 -newkey rsa:2048 -noenc -keyout NEW.key -out NEW.crt \
                                   -CA CA.crt -CAkey CA.key -days 365 -subj /CN=NAME -addext basicConstraints=CA:FALSE \
                                   -addext subjectAltName=DNS:HOST,IP:ADDRESS`";
+
+/// Cuts a text from a presented certificate, so that a stranger cannot fill the log.
+pub(crate) fn excerpt(text: &str) -> String {
+    match text.char_indices().nth(EXCERPT_CHARS_MAX) {
+        Some((end, _)) => format!("{}...", &text[..end]),
+        None => text.to_owned(),
+    }
+}
 
 pub(crate) fn no_names() -> String {
     format!("has no subject alternative name (SAN), and the common name does not count; {REISSUE}")
@@ -90,7 +100,7 @@ fn invalid(why: &Invalid, other: &str) -> String {
         Invalid::NotValidForNameContext { expected, presented } => format!(
             "is not valid for {}, only for {}; use one of these names, or {REISSUE}",
             expected.to_str(),
-            presented.join(", ").escape_debug()
+            excerpt(&presented.join(", ")).escape_debug()
         ),
         Invalid::InvalidPurpose | Invalid::InvalidPurposeContext { .. } => lacks_usage(other),
         Invalid::UnsupportedSignatureAlgorithmContext { .. }
@@ -99,7 +109,7 @@ fn invalid(why: &Invalid, other: &str) -> String {
             "has no allowed name; reissue it, or extend the list of allowed names".into()
         }
         Invalid::Other(cause) if cause.0.is::<TlsError>() => cause.0.to_string(),
-        why => format!("is invalid ({why}); {REISSUE}"),
+        why => format!("is invalid ({}); {REISSUE}", excerpt(&why.to_string())),
     }
 }
 

@@ -12,13 +12,15 @@
 //!
 //! - A path without one of these forms is refused. rustls alone decides on ordinary certificates.
 //! - Signatures use the algorithms of rustls, and their number bounds the search.
-//! - An intermediate CA needs version 3. The crate would take every version 1 certificate for a CA.
-//! - A path with excluded DNS names is refused. The crate would let a wildcard or a malformed name pass an exclusion.
+//! - A signed certificate must be well formed. The crate would take every version 1 certificate for a CA.
+//! - Name constraints may only permit names. The crate would let a wildcard or a malformed name pass an exclusion, and
+//!   would ignore an exclusion that it cannot read.
+//! - Every intermediate CA counts for a path length, as in Go. The crate would skip self-issued ones.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use rustls::pki_types::{SignatureVerificationAlgorithm, UnixTime};
-use x509_parser::asn1_rs::{FromDer as _, Oid};
+use x509_parser::asn1_rs::{Any, FromDer as _, Oid};
 use x509_parser::oid_registry as oids;
 use x509_parser::prelude::{
     AlgorithmIdentifier, GeneralName, SubjectPublicKeyInfo, X509Certificate, X509Version,
@@ -31,12 +33,17 @@ use x509_validator::{
 };
 
 use crate::certificate::{Certificate, Side, verifies};
+use crate::error::excerpt;
 use crate::protocols::ALGORITHMS;
 
 /// The most presented CAs that a search considers.
 pub(crate) const INTERMEDIATES_MAX: usize = 16;
 /// The most signatures that a search verifies. Each step of the search needs a valid signature.
 const SIGNATURES_MAX: usize = 32;
+/// The first byte of a DER sequence.
+const SEQUENCE: u8 = 0x30;
+/// The first byte of the permitted subtrees in name constraints.
+const PERMITTED_SUBTREES: u8 = 0xa0;
 
 const POLICY_EXTENSIONS: [Oid<'static>; 4] = [
     oids::OID_X509_EXT_CERTIFICATE_POLICIES,
@@ -64,8 +71,11 @@ pub(crate) fn accepts(
     side: Side,
     at: UnixTime,
 ) -> bool {
-    let presented = intermediates.iter().take(INTERMEDIATES_MAX).map(Certificate::parsed);
-    let between = presented.filter(|ca| ca.is_ca()).collect();
+    if !is_well_formed(leaf) {
+        return false;
+    }
+    let presented = intermediates.iter().take(INTERMEDIATES_MAX).filter(|ca| is_well_formed(ca));
+    let between = presented.map(Certificate::parsed).filter(|ca| ca.is_ca()).collect();
     let purpose = match side {
         Side::Server => eku_oids::server_auth(),
         Side::Client => eku_oids::client_auth(),
@@ -92,11 +102,25 @@ pub(crate) fn is_needed(path: &[X509Certificate<'_>]) -> bool {
         || path.iter().any(has_odd_extension)
 }
 
+/// Returns whether the version, the signature algorithm and the critical extensions are valid. The crate checks none.
+///
+/// Version 1 passes only without extensions, so it is never an intermediate CA.
+pub(crate) fn is_well_formed(certificate: &Certificate) -> bool {
+    let parsed = certificate.parsed();
+    let has_valid_version = parsed.version() == X509Version::V3 || certificate.is_v1();
+    let has_one_algorithm = parsed.tbs_certificate.signature == parsed.signature_algorithm
+        && certificate.signature_algorithms().next().is_some();
+    let mut critical = parsed.extensions().iter().filter(|it| it.critical);
+    has_valid_version
+        && has_one_algorithm
+        && critical.all(|it| it.parsed_extension().error().is_none())
+}
+
 /// Returns the OID of a critical extension that neither verifier knows. RFC 5280 forbids using such a certificate.
 pub(crate) fn unknown_extension(certificate: &X509Certificate<'_>) -> Option<String> {
     let is_known = |oid| COMMON_EXTENSIONS.contains(oid) || POLICY_EXTENSIONS.contains(oid);
     let mut critical = certificate.extensions().iter().filter(|it| it.critical);
-    critical.find(|it| !is_known(&it.oid)).map(|it| it.oid.to_id_string())
+    critical.find(|it| !is_known(&it.oid)).map(|it| excerpt(&it.oid.to_id_string()))
 }
 
 /// Returns whether the certificate has `requireExplicitPolicy`, or policy constraints that cannot be read.
@@ -108,14 +132,34 @@ pub(crate) fn requires_policy(certificate: &X509Certificate<'_>) -> bool {
 
 /// Returns whether the CA has name constraints other than permitted DNS names, IP ranges and URIs.
 pub(crate) fn has_unsupported_constraints(ca: &X509Certificate<'_>) -> bool {
-    let Ok(constraints) = ca.name_constraints() else { return true };
-    let Some(constraints) = constraints.map(|it| it.value) else { return false };
-    let mut permitted = constraints.permitted_subtrees.iter().flatten().map(|it| &it.base);
-    let mut excluded = constraints.excluded_subtrees.iter().flatten().map(|it| &it.base);
+    let Ok(extension) = ca.get_extension_unique(&oids::OID_X509_EXT_NAME_CONSTRAINTS) else {
+        return true;
+    };
+    let Some(extension) = extension else { return false };
+    // The parser reports a list that it cannot read as absent. So only the raw value shows that nothing is overlooked.
+    let lists = sole_element(extension.value, SEQUENCE);
+    let only_permits = lists.and_then(|it| sole_element(it, PERMITTED_SUBTREES)).is_some();
+    let constraints = ca.name_constraints().ok().flatten();
+    let permitted = constraints.and_then(|it| it.value.permitted_subtrees.as_deref());
+    let permitted = permitted.unwrap_or_default();
     let is_supported = |name: &GeneralName<'_>| {
         matches!(name, GeneralName::DNSName(_) | GeneralName::IPAddress(_) | GeneralName::URI(_))
     };
-    !permitted.all(is_supported) || !excluded.all(|it| matches!(it, GeneralName::IPAddress(_)))
+    !only_permits || permitted.is_empty() || !permitted.iter().all(|it| is_supported(&it.base))
+}
+
+/// Returns the contents of `der` if it is exactly one element that begins with `tag`.
+fn sole_element(der: &[u8], tag: u8) -> Option<&[u8]> {
+    let (rest, element) = Any::from_der(der).ok()?;
+    (rest.is_empty() && der.first() == Some(&tag)).then_some(element.data)
+}
+
+/// Returns whether the path length of `ca` allows so many intermediate CAs below it.
+fn allows_depth(ca: &X509Certificate<'_>, depth: usize) -> bool {
+    ca.basic_constraints().is_ok_and(|constraints| {
+        let depth_max = constraints.and_then(|it| it.value.path_len_constraint);
+        depth_max.is_none_or(|max| depth <= max as usize)
+    })
 }
 
 struct PathRules {
@@ -138,6 +182,9 @@ impl ValidationPolicy for PathRules {
             !signed.iter().any(requires_policy) && !path.iter().any(has_unsupported_constraints);
         if !is_needed(&signed) || !is_supported {
             return Err(PolicyFailureReason::new("not a path for this verifier"));
+        }
+        if !path.iter().skip(1).enumerate().all(|(depth, ca)| allows_depth(ca, depth)) {
+            return Err(PolicyFailureReason::new("too many intermediate CAs"));
         }
         self.standard.chain_meets_policy_requirements(path)?;
         self.usage.chain_meets_policy_requirements(path)

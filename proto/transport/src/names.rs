@@ -10,12 +10,20 @@ use x509_parser::prelude::{GeneralName, X509Certificate};
 /// Returns whether a subject alternative name covers `host`. An IP address matches only an IP address.
 pub(crate) fn covers(certificate: &X509Certificate<'_>, host: &str) -> bool {
     let Ok(Some(names)) = certificate.subject_alternative_name() else { return false };
-    let address = host.trim_matches(['[', ']']).parse::<IpAddr>().map(|it| it.to_canonical());
+    let address = host.trim_matches(['[', ']']).parse::<IpAddr>();
     names.value.general_names.iter().any(|name| match (name, &address) {
-        (GeneralName::IPAddress(bytes), Ok(IpAddr::V4(address))) => *bytes == address.octets(),
-        (GeneralName::IPAddress(bytes), Ok(IpAddr::V6(address))) => *bytes == address.octets(),
+        (GeneralName::IPAddress(bytes), Ok(address)) => matches_ip(bytes, *address),
         (GeneralName::DNSName(pattern), Err(_)) => matches_dns(pattern, host),
         _ => false,
+    })
+}
+
+/// A host that is a mapped IPv4 address also matches that IPv4 address. A mapped name does not, because it would evade
+/// the IPv4 ranges that a CA excludes.
+fn matches_ip(name: &[u8], host: IpAddr) -> bool {
+    [host, host.to_canonical()].iter().any(|address| match address {
+        IpAddr::V4(address) => name == address.octets(),
+        IpAddr::V6(address) => name == address.octets(),
     })
 }
 

@@ -8,6 +8,29 @@ use rustls::{ConfigBuilder, ConfigSide, SupportedCipherSuite, WantsVerifier, Wan
 
 use crate::TlsError;
 
+/// The suites of Go's `crypto/tls` that lack forward secrecy or AEAD.
+const WEAK_SUITES: [&str; 16] = [
+    "TLS_RSA_WITH_RC4_128_SHA",
+    "TLS_RSA_WITH_3DES_EDE_CBC_SHA",
+    "TLS_RSA_WITH_AES_128_CBC_SHA",
+    "TLS_RSA_WITH_AES_256_CBC_SHA",
+    "TLS_RSA_WITH_AES_128_CBC_SHA256",
+    "TLS_RSA_WITH_AES_128_GCM_SHA256",
+    "TLS_RSA_WITH_AES_256_GCM_SHA384",
+    "TLS_ECDHE_ECDSA_WITH_RC4_128_SHA",
+    "TLS_ECDHE_ECDSA_WITH_AES_128_CBC_SHA",
+    "TLS_ECDHE_ECDSA_WITH_AES_256_CBC_SHA",
+    "TLS_ECDHE_ECDSA_WITH_AES_128_CBC_SHA256",
+    "TLS_ECDHE_RSA_WITH_RC4_128_SHA",
+    "TLS_ECDHE_RSA_WITH_3DES_EDE_CBC_SHA",
+    "TLS_ECDHE_RSA_WITH_AES_128_CBC_SHA",
+    "TLS_ECDHE_RSA_WITH_AES_256_CBC_SHA",
+    "TLS_ECDHE_RSA_WITH_AES_128_CBC_SHA256",
+];
+/// etcd also knows these suites without their hash.
+const LEGACY_NAMES: [&str; 2] =
+    ["TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305", "TLS_ECDHE_ECDSA_WITH_CHACHA20_POLY1305"];
+
 pub(crate) static ALGORITHMS: LazyLock<WebPkiSupportedAlgorithms> =
     LazyLock::new(|| default_provider().signature_verification_algorithms);
 
@@ -53,12 +76,11 @@ impl Protocols {
             |why: &str| TlsError::new("--cipher-suites", format!("{why}; choose among {choices}"));
         let (mut named, mut left_out) = (Vec::new(), Vec::new());
         for name in names {
-            // Go also knows the ChaCha20 suites without their hash.
-            let full =
-                if name.ends_with("POLY1305") { format!("{name}_SHA256") } else { name.clone() };
+            let is_legacy = LEGACY_NAMES.contains(&name.as_str());
+            let full = if is_legacy { format!("{name}_SHA256") } else { name.clone() };
             match ALL_CIPHER_SUITES.iter().find(|suite| go_name(suite) == full) {
                 Some(suite) => named.push(*suite),
-                None if is_weak(name) => left_out.push(name.clone()),
+                None if WEAK_SUITES.contains(&name.as_str()) => left_out.push(name.clone()),
                 None => return Err(error(&format!("{name:?} is unknown"))),
             }
         }
@@ -90,10 +112,4 @@ fn version(suite: &SupportedCipherSuite) -> Version {
 
 fn go_name(suite: &SupportedCipherSuite) -> String {
     suite.suite().as_str().unwrap_or("").replace("TLS13_", "TLS_")
-}
-
-/// Returns whether `name` is that of a suite without forward secrecy or AEAD.
-fn is_weak(name: &str) -> bool {
-    name.starts_with("TLS_")
-        && ["TLS_RSA_WITH_", "_CBC_", "_RC4_"].iter().any(|part| name.contains(part))
 }

@@ -415,6 +415,9 @@ async fn cipher_suites_have_the_names_of_go() {
     assert_outcome(select(Version::Tls13, &[alias]), "none of the suites", "other version");
     assert_eq!(select(Version::Tls12, &[weak]).unwrap().0, select(Version::Tls12, &[]).unwrap().0);
     assert_outcome(select(Version::Tls12, &[alias, "AES"]), "\"AES\" is unknown", "typo");
+    for name in ["TLS_NONSENSE_CBC_X", "TLS_RSA_WITH_X", "TLS_CHACHA20_POLY1305"] {
+        assert_outcome(select(Version::Tls12, &[name]), "is unknown", name);
+    }
 }
 
 #[test]

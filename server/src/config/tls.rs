@@ -284,11 +284,15 @@ fn protocols(settings: &Settings, notices: &mut Vec<String>) -> Protocols {
         }
     };
     let (min, max) = (version("tls-min-version"), version("tls-max-version"));
-    let selected = Protocols::new(min, max, &list(settings, "cipher-suites"));
+    let names = list(settings, "cipher-suites");
+    let selected = Protocols::new(min, max, &names);
     let selected = settings.keep(selected.map_err(|error| ConfigError(error.to_string())));
     let (protocols, weak) = selected.unwrap_or_default();
     if !weak.is_empty() {
-        notices.push(format!("ignoring cipher suites without ECDHE and AEAD: {}", weak.join(", ")));
+        let effect =
+            if weak.len() == names.len() { "; all strong suites replace the list" } else { "" };
+        let weak = weak.join(", ");
+        notices.push(format!("ignoring cipher suites without ECDHE and AEAD: {weak}{effect}"));
     }
     protocols
 }

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use parking_lot::RwLock;
 use quorate_transport::Certificate;
+use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tonic::Status;
 
@@ -26,6 +27,11 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 const RESOLVED_NAMES_MAX: usize = 16;
 /// The space for a DNS name and its final zero.
 const NAME_BYTES_MAX: usize = 256;
+/// The most characters that a refusal quotes from one field of a certificate.
+const QUOTED_CHARS_MAX: usize = 128;
+
+/// Bounds the reverse lookups. Each holds a thread until the resolver answers, even after its caller has timed out.
+static REVERSE_LOOKUPS: Semaphore = Semaphore::const_new(8);
 
 /// The TLS of the peer port. The default has none.
 #[derive(Default)]
@@ -122,9 +128,11 @@ impl PeerSecurity {
         {
             return Ok(());
         }
-        let Certificate { common_name, names, .. } = certificate;
+        let common_name = format!("{:.QUOTED_CHARS_MAX$}", certificate.common_name);
+        let names = format!("{:?}", certificate.names);
+        let names = format!("{names:.QUOTED_CHARS_MAX$}");
         let reason = format!(
-            "the certificate {common_name:?} is not that of a peer: its names {names:?} need the caller's address \
+            "the certificate {common_name:?} is not that of a peer: its names {names} need the caller's address \
              {address}, or a peer host and the usage serverAuth; reissue it, or use \
              --peer-cert-allowed-cn or --peer-cert-allowed-hostname"
         );
@@ -159,9 +167,15 @@ async fn names_address(certificate: &Certificate, address: IpAddr) -> bool {
     for name in names.into_iter().take(RESOLVED_NAMES_MAX) {
         lookups.spawn(resolves_to(name, address));
     }
-    if !wildcards.is_empty() {
+    if !wildcards.is_empty()
+        && let Ok(permit) = REVERSE_LOOKUPS.try_acquire()
+    {
         lookups.spawn(async move {
-            let name = tokio::task::spawn_blocking(move || name_of(address)).await;
+            let name = tokio::task::spawn_blocking(move || {
+                let _permit = permit;
+                name_of(address)
+            })
+            .await;
             // The owner of an address chooses its reverse record. So, unlike in etcd, the name must resolve back.
             match name {
                 Ok(Some(name)) if is_under_wildcard(&name, &wildcards) => {
