@@ -123,7 +123,7 @@ fn build_with(change: impl Fn(&mut Parts)) -> (Pair, String) {
     };
     change(&mut parts);
 
-    let key = || KeyPair::generate().unwrap();
+    let key = || KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     let impostor = |name| CertifiedIssuer::self_signed(ca(name), key()).unwrap();
     let root = CertifiedIssuer::self_signed(parts.root, key()).unwrap();
     let signer = if parts.forged == "root" { &impostor("root") } else { &root };
