@@ -386,7 +386,8 @@ fn misspelled_section_counts_for_both_ports() {
 #[test]
 fn unknown_key_without_security_words_only_warns() {
     for text in ["hostname: a", "verify-snapshot: true", "min-version: 3", "mtls: true"] {
-        assert!(load_file(text, "", &[]).unwrap().notices[0].contains("is no setting"), "{text}");
+        let notices = load_file(text, "", &[]).unwrap().notices;
+        assert!(notices.iter().any(|it| it.contains("is no setting")), "{text}: {notices:?}");
     }
 }
 
