@@ -30,7 +30,7 @@ pub(crate) const LEFT: &str = "left during the TLS handshake";
 /// Makes a key and a certificate for both sides of a connection. Without the first extension it would be a CA.
 pub(crate) const REISSUE: &str = "reissue it: `openssl req -x509 -newkey rsa:2048 -noenc -keyout NEW.key -out NEW.crt \
                                   -CA CA.crt -CAkey CA.key -days 365 -subj /CN=NAME -addext basicConstraints=CA:FALSE \
-                                  -addext subjectAltName=DNS:HOST,IP:ADDRESS`";
+                                  -addext subjectAltName=DNS:HOST,IP:ADDRESS` (needs OpenSSL 3)";
 
 /// Cuts a text from a presented certificate, so that a stranger cannot fill the log.
 pub(crate) fn excerpt(text: &str) -> String {
@@ -91,9 +91,10 @@ fn invalid(why: &Invalid, other: &str) -> String {
                 .into()
         }
         Invalid::BadSignature => {
-            "has a bad signature; check that the CA file has its current CA, not another one of the same \
-             name, and that RSA keys have at least 2048 bits"
-                .into()
+            format!(
+                "has a bad signature, or an RSA key below 2048 bits; check that the CA file has its current CA, not \
+                 another one of the same name, or {REISSUE}"
+            )
         }
         Invalid::Revoked => "is revoked by the CRL; issue a new one".into(),
         Invalid::NotValidForName => no_names(),

@@ -135,7 +135,7 @@ impl Request {
 /// Returns whether `asked` protects more than the settings in effect.
 fn is_missed(flag: &Flag, asked: Option<&Value>, settings: &Settings) -> bool {
     let name = flag.name;
-    let is_in_effect = asked == Some(settings.value(name));
+    let is_in_effect = asked.is_some_and(|asked| is_same(flag, asked, settings.value(name)));
     let asks_for_nothing = asked == Some(&flag.default()) || HARMLESS_FLAGS.contains(&name);
     if !flag.is_for_security() || is_in_effect || asks_for_nothing {
         return false;
@@ -152,6 +152,15 @@ fn is_missed(flag: &Flag, asked: Option<&Value>, settings: &Settings) -> bool {
         ("auth-token-ttl", Some(Value::Number(seconds))) => *seconds < settings.number(name),
         _ => true,
     }
+}
+
+/// Compares two values of `flag`. Two paths are the same if they lead to one file.
+fn is_same(flag: &Flag, one: &Value, other: &Value) -> bool {
+    let file = |value: &Value| match value {
+        Value::Text(path) if flag.kind == "path" => std::fs::canonicalize(path).ok(),
+        _ => None,
+    };
+    one == other || file(one).is_some_and(|one| Some(one) == file(other))
 }
 
 fn protection_of(key: &str) -> Protection {

@@ -376,6 +376,14 @@ fn file_never_ignores_the_only_protection() {
 }
 
 #[test]
+fn other_path_of_the_same_file_only_warns() {
+    let text = secured("PEER", "peer-trusted-ca-file: ./Cargo.toml");
+    let text = text.replace("trusted-ca-file: a", "trusted-ca-file: Cargo.toml");
+    let notices = load_file(text, "", &[]).unwrap().notices;
+    assert!(notices.iter().any(|it| it.contains("is misplaced")), "{notices:?}");
+}
+
+#[test]
 fn misspelled_section_counts_for_both_ports() {
     let text = secured("", "").replace("peer-transport", "per-transport");
     let text = text.replace("https://127.0.0.1:2", "http://127.0.0.1:2");
