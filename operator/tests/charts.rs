@@ -374,7 +374,7 @@ fn isolated_namespaces_get_their_own_monitoring() {
         assert_eq!(monitor["namespaceSelector"]["matchNames"], json!([namespace]));
         assert_eq!(monitor["endpoints"][0]["relabelings"][3]["targetLabel"], "quoratecluster");
         let text = spec("PrometheusRule", namespace).to_string();
-        run("promtool", &["check", "rules"], &text).unwrap();
+        run("promtool", &["check", "rules", "/dev/stdin"], &text).unwrap();
         assert!(!text.contains("quorate_operator_"), "this namespace lacks the operator's metrics");
     }
     let relabeling = &spec("ServiceMonitor", "ops")["endpoints"][0]["metricRelabelings"][0];
