@@ -55,6 +55,7 @@
 //! - [`api`]: the services. Must not change the state except by a request to the owner thread.
 //! - [`backup`]: restores, salvages and stores backups, and converts etcd's data. Must not change a running member.
 //! - `client`: connects and logs in to a cluster, for the commands. Must not read flags or store anything.
+//! - `fair`: queues that share work between users and connections by its cost. Must not use any other folder.
 //! - [`telemetry`]: logs and metrics. Must not use any other folder.
 //! - [`config`]: the settings, from flags and environment variables. Must not start anything.
 //! - [`server`]: starts and stops all parts in the right order. Must not contain any other logic.
@@ -64,7 +65,7 @@
 //!
 //! # A write
 //!
-//! 1. The [`api`] checks the request, encodes it as a command, and queues it for the owner thread.
+//! 1. The [`api`] checks the request, encodes it as a command, and queues it for the owner thread in its turn.
 //! 2. The owner thread takes all waiting requests at once. The replica proposes them as one batch. A follower
 //!    forwards the batch to the leader.
 //! 3. The leader sends the new entries to its followers, and at the same time appends them to its own log. One
@@ -129,6 +130,7 @@ pub mod cli;
 mod client;
 pub mod config;
 pub mod consensus;
+mod fair;
 pub mod grpc;
 pub mod http;
 pub mod lease;

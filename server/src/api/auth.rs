@@ -13,6 +13,7 @@ use super::context::Context;
 use super::errors::Refusal;
 use super::request::Command;
 use crate::auth::{AuthStore, Change, ROOT, Rights};
+use crate::fair::{Client, user_id};
 use crate::state_machine::encode;
 
 const TOKEN_KEY_BYTES: usize = 32;
@@ -132,7 +133,9 @@ impl AuthService {
         let user = checked.user(&request.name);
         let hash =
             user.map(|user| user.password.clone().ok_or(Refusal::NO_PASSWORD_USER)).transpose()?;
-        if !verifiers.passwords.verify(&request.password, hash).await? {
+        // The name is not verified. It only keeps a flood of logins from delaying the logins of other users.
+        let client = Client { user: user_id(&request.name), ..caller.account.client() };
+        if !verifiers.passwords.verify(client, &request.password, hash).await? {
             return Err(Refusal::AUTH_FAILED.into());
         }
         if verifiers.tokens.are_simple()

@@ -6,19 +6,20 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use quorate_proto::etcdserverpb::ResponseHeader;
-use tokio::sync::Semaphore;
 use tonic::Status;
 
 use super::access::Verifiers;
 use super::caller::Caller;
+use super::cost;
 use super::errors::Refusal;
 use super::request::Command;
 use super::timers::Timers;
 use crate::config::{AuthConfig, LimitConfig};
+use crate::fair::FairSemaphore;
 use crate::mvcc::read::{Pin, RangeRead, RangeSummary, ReadError};
 use crate::mvcc::{self, CachedRows, Compare, CompareRead, RangeQuery, Revision};
 use crate::net::CallMemory;
-use crate::runtime::handle::{Committed, Handle, RequestError};
+use crate::runtime::handle::{Claim, Committed, Handle, Lane, PROPOSAL_BYTES_MIN, RequestError};
 use crate::state_machine::with_author;
 use crate::telemetry::Metrics;
 
@@ -37,9 +38,7 @@ struct Shared {
     /// Whether reads may wait for the disk on threads of their own. The simulator has no threads.
     has_threads: bool,
     /// Bounds the steps on these threads, because no account counts the rows that a step has just read.
-    reading: Semaphore,
-    /// Does the same for steps that copy cached rows.
-    copying: Semaphore,
+    reading: FairSemaphore,
 }
 
 /// The encoded rows of a range, and its summary.
@@ -50,9 +49,6 @@ pub(crate) struct Rows {
 
 /// The most steps of reads that wait for the disk at the same time.
 const READING_STEPS_MAX: usize = 8;
-
-/// A step that copies more bytes lets the other tasks of its thread run.
-const SMALL_STEP_BYTES_MAX: usize = 32 << 10;
 
 /// Rows that [`Context::stored`] reads before other requests get their turn.
 const STORED_PER_STEP: usize = if cfg!(test) { 7 } else { 1000 };
@@ -85,10 +81,9 @@ impl Context {
         has_threads: bool,
     ) -> Self {
         let timers = Timers::new(&metrics);
-        let [reading, copying] = [READING_STEPS_MAX; 2].map(Semaphore::new);
+        let reading = FairSemaphore::new(READING_STEPS_MAX);
         let verifiers = Verifiers::new(auth, handle.status().cluster_id.load(Relaxed), has_threads);
-        let shared =
-            Shared { handle, metrics, limits, timers, verifiers, has_threads, reading, copying };
+        let shared = Shared { handle, metrics, limits, timers, verifiers, has_threads, reading };
         Self { shared: Arc::new(shared) }
     }
 
@@ -162,6 +157,16 @@ impl Context {
         Err(error.into())
     }
 
+    /// Linearizes a client's read in its turn. A member that leads alone asks nothing, so the read needs no turn.
+    pub(crate) async fn linearize_in_turn(&self, caller: &Caller) -> Result<(), Refusal> {
+        let handle = self.handle();
+        let _turn = match handle.status().raft.leads_alone.load(Relaxed) {
+            true => None,
+            false => Some(handle.read_turn(caller.account.client()).await?),
+        };
+        self.linearize().await
+    }
+
     /// Proposes a command and waits until this member has applied it.
     pub(crate) async fn propose(
         &self,
@@ -176,10 +181,21 @@ impl Context {
         let bytes = command.encode(self.shared.limits.request_bytes_max, member_id)?;
         let bytes = with_author(bytes, author);
         let timer = self.shared.timers.of(&command);
+        let client = caller.account.client();
+        let apply_cost = cost::of_apply(&command, self.handle().view());
+        let counted_bytes = bytes.len().max(PROPOSAL_BYTES_MIN);
+        let cost = counted_bytes + apply_cost;
+        let is_reserved = command.maintains_cluster();
         // Frees the memory of the request, which may be large, before the wait.
         drop(command);
-        let _turn = caller.account.turn(bytes.len()).await;
-        let proposed = self.shared.handle.propose(bytes).await;
+
+        let _turn = caller.account.turn(counted_bytes).await;
+        let lane = if is_reserved {
+            Lane::Reserved
+        } else {
+            Lane::for_load(caller.account.proposal_bytes() + apply_cost)
+        };
+        let proposed = self.handle().propose_in_turn(Claim { client, lane, cost }, bytes).await;
         timer.observe(started, proposed.is_ok());
         proposed.map_err(Refusal::from)
     }
@@ -215,8 +231,8 @@ impl Context {
             return Ok((read, result));
         }
         // The caller counts the new rows before the next step may begin.
-        let _permit = self.shared.reading.acquire().await.map_err(|_| Refusal::STOPPED)?;
         let (rows, memory) = (Arc::clone(rows), CallMemory::current());
+        let _permit = self.shared.reading.acquire(memory.account().client(), 1).await;
         let waiting = tokio::task::spawn_blocking(move || {
             let result = step(&mut read, rows.as_ref());
             // The call may have been cancelled, but its rows count until they are dropped.
@@ -235,18 +251,15 @@ impl Context {
         mut read: R,
         mut step: impl FnMut(&mut R, &dyn mvcc::Rows) -> T + Send + 'static,
     ) -> Result<(R, T), Status> {
-        let permit = self.shared.copying.acquire().await.map_err(|_| Refusal::STOPPED)?;
+        // Otherwise all waiting calls would read their rows before the thread could close their connection.
+        if CallMemory::current().account().is_evicted() {
+            return Err(Refusal::TOO_MANY_REQUESTS.into());
+        }
         let cached = CachedRows::new(self.shared.handle.rows().as_ref());
         let result = step(&mut read, &cached);
         if cached.has_missed() {
-            drop(permit);
             // Without the box, each call would carry the memory of the rare case.
             return Box::pin(self.step(read, true, step)).await;
-        }
-        if cached.read_bytes() > SMALL_STEP_BYTES_MAX {
-            // The permit stays meanwhile. Otherwise all waiting calls would read their rows before the thread could
-            // close a connection that exceeds the budget, and free its memory.
-            tokio::task::yield_now().await;
         }
         Ok((read, result))
     }

@@ -14,6 +14,7 @@ use tonic::Status;
 use super::access::Check;
 use super::caller::Caller;
 use super::context::Context;
+use super::cost::PlannedRead;
 use super::errors::Refusal;
 use super::judged::Judged;
 use super::range_stream::{self, RangeStream};
@@ -22,6 +23,7 @@ use super::{reply, request, validate};
 use crate::auth::Rights;
 use crate::mvcc::read::Pin;
 use crate::mvcc::{Outcome, Revision};
+use crate::net::ReadTurn;
 use crate::runtime::handle::{Committed, Response as ApplyResponse};
 use crate::state_machine::compare_of;
 
@@ -45,7 +47,7 @@ impl KvService {
         if serializable {
             self.context.authorize(caller, &check).await?;
         } else {
-            self.context.linearize().await?;
+            self.context.linearize_in_turn(caller).await?;
         }
         self.context.check_ready()?;
         // In this order, the read sees no write that followed a revocation.
@@ -77,7 +79,11 @@ impl KvService {
     ) -> Result<RangeResponse, Status> {
         let revision = header_revision(&self.context, request.revision, &pin);
         let at = Revision::end_of(pin.revision());
-        let rows = self.context.read(request::query(&request), at, Arc::new(pin)).await?;
+        let query = request::query(&request);
+        let turn =
+            self.context.read_turn(&[PlannedRead { query: &query, at, pin: &pin }], 1).await?;
+        let rows = self.context.read(query, at, Arc::new(pin)).await?;
+        turn.into_iter().for_each(ReadTurn::keep_until_sent);
         Ok(reply::range(self.context.header(revision), rows))
     }
 
@@ -120,16 +126,23 @@ impl KvService {
         });
         // Checks all revisions before it reads the first key.
         let pinned = ranges
-            .map(|range| Ok((self.pin_within(&range, &pin)?, range)))
+            .map(|range| Ok((self.pin_within(&range, &pin)?, request::query(&range))))
             .collect::<Result<Vec<_>, Status>>()?;
         self.context.count_reads(ranges_read + pinned.len() as u64);
+        let planned = Vec::from_iter(pinned.iter().map(|(pin, query)| PlannedRead {
+            query,
+            at: Revision::end_of(pin.revision()),
+            pin,
+        }));
+        let turn = self.context.read_turn(&planned, reply::TXN_COPIES).await?;
         let mut responses = Vec::with_capacity(pinned.len());
-        for (pin, range) in pinned {
+        for (pin, query) in pinned {
             let at = Revision::end_of(pin.revision());
-            let rows = self.context.read(request::query(&range), at, pin).await?;
+            let rows = self.context.read(query, at, pin).await?;
             let range = reply::range(Context::inner_header(revision), rows);
             responses.push(ResponseOp { response: Some(OpResponse::ResponseRange(range)) });
         }
+        turn.into_iter().for_each(ReadTurn::keep_until_sent);
         let header = Some(self.context.header(revision));
         Ok(TxnResponse { header, succeeded, responses })
     }

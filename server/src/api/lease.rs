@@ -21,6 +21,7 @@ use super::context::Context;
 use super::errors::Refusal;
 use super::request::Command;
 use crate::auth::Access;
+use crate::net::use_reserve;
 use crate::runtime::handle::Response as ApplyResponse;
 
 /// The most renewals of one stream that wait for the owner thread.
@@ -89,6 +90,7 @@ impl LeaseService {
         caller: &Caller,
         request: Streaming<LeaseKeepAliveRequest>,
     ) -> Result<KeepAlive, Status> {
+        use_reserve();
         Ok(KeepAlive {
             context: self.context.clone(),
             caller: caller.clone(),
@@ -104,6 +106,8 @@ impl LeaseService {
         request: LeaseTimeToLiveRequest,
     ) -> Result<LeaseTimeToLiveResponse, Status> {
         let LeaseTimeToLiveRequest { id, keys } = request;
+        let turn = self.context.handle().read_turn(caller.account.client()).await;
+        let _turn = turn.map_err(Refusal::from)?;
         let found = self.context.handle().time_to_live(id, keys).await.map_err(Refusal::from)?;
         if let Some(lease) = found.as_ref().filter(|_| keys) {
             // The keys come from the leader, so the users must be as new.
@@ -132,6 +136,8 @@ impl LeaseService {
         caller: &Caller,
         _: LeaseLeasesRequest,
     ) -> Result<LeaseLeasesResponse, Status> {
+        let turn = self.context.handle().read_turn(caller.account.client()).await;
+        let _turn = turn.map_err(Refusal::from)?;
         let leases = self.context.handle().leases().await.map_err(Refusal::from)?;
         self.context.authorize_leases(caller, Access::Read, &leases).await?;
         let leases = leases.into_iter().map(|id| LeaseStatus { id }).collect();

@@ -5,7 +5,7 @@
 //! 1. [`crate::grpc`] decodes the request. The table in `methods` checks its policy and finds its `Caller`.
 //! 2. `KvService::put` (`kv`) checks the request (`validate`).
 //! 3. `Context::propose` (`context`) encodes it as a command for the log (`request`) and gives it to
-//!    `runtime::handle::Handle::propose`, which queues it for the owner thread and waits.
+//!    `runtime::handle::Handle`, which queues it for the owner thread by its `cost`, and waits.
 //! 4. The owner thread commits and applies the command, and sends the outcome back through the handle.
 //! 5. `reply::put` turns the outcome into a response. It reads the previous value if the client asked for it.
 //!
@@ -15,7 +15,7 @@
 //! 2. `Context::linearize` waits until this member has applied everything that is committed. A member that
 //!    leads alone need not wait.
 //! 3. `Context::read` reads the rows from the view on the thread of the call, past the owner thread. It
-//!    yields to other calls after each step.
+//!    yields to other calls after each step. A large range first waits for its turn (`cost`).
 //! 4. [`crate::grpc`] encodes the response.
 //!
 //! # The rest
@@ -31,6 +31,7 @@ pub(crate) mod auth;
 pub(crate) mod caller;
 pub(crate) mod cluster;
 pub(crate) mod context;
+mod cost;
 pub(crate) mod errors;
 pub(crate) mod health;
 mod judged;

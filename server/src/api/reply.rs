@@ -20,8 +20,13 @@ use quorate_proto::etcdserverpb::{
 use tonic::Status;
 
 use super::context::{Context, Rows};
+use super::cost::PlannedRead;
 use crate::mvcc::Outcome;
 use crate::mvcc::read::Pin;
+use crate::net::ReadTurn;
+
+/// tonic encodes the reply to a transaction as a whole, beside its rows.
+pub(super) const TXN_COPIES: usize = 2;
 
 const SAME_KIND: &str = "apply answers a request with an outcome of its kind";
 const PINNED: &str = "a reply that still reads rows comes with a pin";
@@ -63,6 +68,33 @@ pub(crate) async fn txn(
     outcome: Outcome,
     pin: Option<Arc<Pin>>,
 ) -> Result<TxnResponse, Status> {
+    let mut planned = Vec::new();
+    if let Some(pin) = &pin {
+        plan_reads(&outcome, pin, &mut planned);
+    }
+    let turn = context.read_turn(&planned, TXN_COPIES).await?;
+    let reply = txn_in_turn(context, header, outcome, pin).await?;
+    turn.into_iter().for_each(ReadTurn::keep_until_sent);
+    Ok(reply)
+}
+
+/// Appends the ranges of an outcome, at every depth.
+fn plan_reads<'a>(outcome: &'a Outcome, pin: &'a Pin, planned: &mut Vec<PlannedRead<'a>>) {
+    match outcome {
+        Outcome::Range { at, query, .. } => planned.push(PlannedRead { query, at: *at, pin }),
+        Outcome::Txn { outcomes, .. } => {
+            outcomes.iter().for_each(|outcome| plan_reads(outcome, pin, planned));
+        }
+        Outcome::Put { .. } | Outcome::DeleteRange { .. } => {}
+    }
+}
+
+async fn txn_in_turn(
+    context: &Context,
+    header: ResponseHeader,
+    outcome: Outcome,
+    pin: Option<Arc<Pin>>,
+) -> Result<TxnResponse, Status> {
     let Outcome::Txn { succeeded, outcomes, .. } = outcome else { panic!("{SAME_KIND}") };
     let mut responses = Vec::with_capacity(outcomes.len());
     for outcome in outcomes {
@@ -92,7 +124,7 @@ async fn operation(
             Ok(WireResponse::ResponseRange(range(header, rows)))
         }
         Outcome::Txn { .. } => {
-            let txn = txn(context, ResponseHeader::default(), outcome, pin);
+            let txn = txn_in_turn(context, ResponseHeader::default(), outcome, pin);
             Box::pin(txn).await.map(WireResponse::ResponseTxn)
         }
     }

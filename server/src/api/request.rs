@@ -74,6 +74,11 @@ pub(crate) enum Command {
 }
 
 impl Command {
+    /// Returns whether the command is a task of administrators, which no flood of writes may delay.
+    pub(super) fn maintains_cluster(&self) -> bool {
+        matches!(self, Self::Compaction(_) | Self::Alarm(_) | Self::Auth(_))
+    }
+
     /// Encodes the command without the header of `InternalRaftRequest`.
     ///
     /// # Errors

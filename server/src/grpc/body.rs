@@ -294,8 +294,7 @@ impl Body for ReplyBody {
             if is_held {
                 return data;
             }
-            call.memory.replace(data.len(), 0);
-            call.account.hold_piece(data, is_unary(call.method), false)
+            call.memory.hold_piece(data, is_unary(call.method))
         };
         Poll::Ready(frame.map(|frame| frame.map(|frame| frame.map_data(hold))))
     }

@@ -7,7 +7,7 @@ use futures_util::FutureExt as _;
 use http::Request;
 use hyper::body::Incoming;
 use hyper::service::service_fn;
-use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use hyper_util::server::graceful::{GracefulShutdown, Watcher};
 use tokio::sync::watch;
@@ -18,7 +18,7 @@ use super::router::{self, Router};
 use crate::config::{Http2Config, HttpConfig};
 use crate::net::{
     Acceptor, ClientMemory, ClientStream, ClientThreads, ConnectionLimit, Decrypted,
-    FRAME_BYTES_MAX, Intake, Listener, Metered, Slot, Stream,
+    FRAME_BYTES_MAX, Intake, Listener, Metered, Share, Slot, Stream,
 };
 use crate::telemetry::{IntGauge, Metrics};
 
@@ -66,7 +66,7 @@ pub(crate) struct Serving {
 /// The parts that all connections of a listener share.
 struct Port {
     acceptor: Acceptor,
-    http: auto::Builder<TokioExecutor>,
+    http2: Http2Config,
     memory: ClientMemory,
     config: Arc<HttpConfig>,
 }
@@ -101,7 +101,7 @@ impl Listener {
     ) {
         let acceptor = acceptor.beside(&options.memory);
         let port =
-            Arc::new(Port { acceptor, http: http(options.http2), memory: options.memory, config });
+            Arc::new(Port { acceptor, http2: options.http2, memory: options.memory, config });
         let graceful = GracefulShutdown::new();
         let accepting = self.accept_each("connection", &options.limit, &threads, |stream, slot| {
             let connection =
@@ -125,9 +125,9 @@ impl Listener {
     }
 }
 
-/// Returns a server for clients of HTTP/1 and HTTP/2.
-fn http(config: Http2Config) -> auto::Builder<TokioExecutor> {
-    let mut builder = auto::Builder::new(TokioExecutor::new());
+/// Returns a server for a client of HTTP/1 or HTTP/2, whose streams run in the turns of `share`.
+fn http(config: Http2Config, share: Share) -> auto::Builder<Share> {
+    let mut builder = auto::Builder::new(share);
     builder.http1().timer(TokioTimer::new()).header_read_timeout(FIRST_REQUEST_TIMEOUT);
     // A timeout of zero disables pings, as in etcd.
     let keepalive = config.keepalive_interval.filter(|_| !config.keepalive_timeout.is_zero());
@@ -178,7 +178,8 @@ async fn serve(
     let mut stream = ClientStream::new(intake.meter(stream), account.reading());
     // Over TLS, probes use HTTP/2 as well. They need `/livez` while the member starts.
     let waits = router.grpc && !session.offers_http1;
-    let served = async {
+    let share = Share::new(&account);
+    let served = std::pin::pin!(async {
         if !may_begin(&mut stream, waits.then_some(&mut router), FIRST_REQUEST_TIMEOUT).await {
             return;
         }
@@ -194,12 +195,13 @@ async fn serve(
             answer.inspect(move |_| drop(head)).boxed()
         });
         let sender = stream.sender();
-        let connection = port.http.serve_connection_with_upgrades(TokioIo::new(stream), service);
+        let http = http(port.http2, share.clone());
+        let connection = http.serve_connection_with_upgrades(TokioIo::new(stream), service);
         // Without the box, a silent client would take the memory of hyper's state.
         let connection = Box::pin(sender.serve(graceful.watch(connection)));
         let end = intake.serve(link.serve(connection)).await;
         tracing::debug!(?end, "connection ended");
-    };
+    });
     tokio::select! {
         // An evicted connection must not run again: its calls have ended early, which a debug build of h2 can take for a bug.
         biased;
@@ -211,7 +213,7 @@ async fn serve(
              --quorate-client-bytes if clients need more"
         ),
         () = session.rejected() => {}
-        () = served => {}
+        () = share.clone().run(served) => {}
     }
 }
 

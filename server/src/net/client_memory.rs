@@ -13,9 +13,11 @@
 //! The accounts are estimates. Streams share the large values of new events, so a shared piece of a watch response
 //! counts at most [`SHARED_BYTES_MAX`].
 
+use std::convert::Infallible;
 use std::fmt;
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 
 use bytes::Bytes;
@@ -25,6 +27,8 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit, oneshot};
 use tokio_util::sync::PollSemaphore;
 
 use super::budget::{Amount, Budget, Flags};
+use super::large_reads::{ConnectionReads, ListenerReads};
+use crate::fair::{Client, user_id};
 
 /// The memory of a call beside its messages, in bytes.
 const CALL_BYTES: usize = 6 << 10;
@@ -42,6 +46,9 @@ pub(crate) const STRANGER_BYTES_MAX: usize = 16 << 20;
 /// The memory of a connection that reads `/metrics`, with all optional histograms.
 const SCRAPE_BYTES_MAX: usize = 1 << 20;
 
+/// Numbers the connections of all listeners. 0 stands for a caller without a connection.
+static NEXT_CONNECTION: AtomicU64 = AtomicU64::new(1);
+
 tokio::task_local! {
     /// The call that the task answers.
     static CALL: CallMemory;
@@ -51,6 +58,7 @@ tokio::task_local! {
 #[derive(Clone, Default)]
 pub struct ClientMemory {
     budget: Arc<Mutex<Budget>>,
+    large_reads: ListenerReads,
 }
 
 /// The account of a connection. Cheap to clone. After the end of the connection it does nothing.
@@ -68,12 +76,17 @@ struct Owner {
     address: String,
     flags: Arc<Flags>,
     turns: Turns,
+    connection: u64,
+    /// The user that the connection has last proved to be.
+    user: AtomicU64,
+    sent_bytes: AtomicU64,
 }
 
 /// Gives turns to the requests of one connection, in the order of their arrival.
 struct Turns {
     proposals: Arc<Semaphore>,
     logins: Semaphore,
+    large_reads: ConnectionReads,
 }
 
 /// An open connection, whose account is removed when this is dropped.
@@ -90,6 +103,8 @@ struct Call {
     kept_bytes: usize,
     /// The bytes of [`CallMemory::replace`].
     passing_bytes: usize,
+    /// The sender of [`CallMemory::until_sent`], which the pieces of the reply share.
+    unsent: Option<Arc<oneshot::Sender<Infallible>>>,
 }
 
 /// Memory on an account, until this is dropped.
@@ -99,17 +114,30 @@ pub(crate) struct Held {
     amount: Amount,
 }
 
+/// A piece of a reply, with a value that lives until the piece is sent.
+struct Unsent<T>(Bytes, T);
+
+impl<T> AsRef<[u8]> for Unsent<T> {
+    fn as_ref(&self) -> &[u8] {
+        &self.0
+    }
+}
+
 impl ClientMemory {
     /// Returns accounts that may have `bytes_max` together. 0 stands for a quarter of the memory that the process may use.
     pub fn new(bytes_max: usize) -> Self {
         let bytes_max = if bytes_max == 0 { memory_bytes() / 4 } else { bytes_max };
-        Self { budget: Arc::new(Mutex::new(Budget::new(bytes_max))) }
+        let large_reads = ListenerReads::within(bytes_max);
+        Self { budget: Arc::new(Mutex::new(Budget::new(bytes_max))), large_reads }
     }
 
     /// Returns the accounts of a metrics listener, on which many small requests cannot displace a scrape.
     pub(crate) fn for_probes(clients: &Self) -> Self {
         let budget = Budget::new(clients.bytes_max().min(STRANGER_BYTES_MAX));
-        Self { budget: Arc::new(Mutex::new(budget.with_usual(SCRAPE_BYTES_MAX))) }
+        Self {
+            budget: Arc::new(Mutex::new(budget.with_usual(SCRAPE_BYTES_MAX))),
+            ..Self::default()
+        }
     }
 
     pub(crate) fn bytes_max(&self) -> usize {
@@ -126,6 +154,9 @@ impl ClientMemory {
             address: address.to_owned(),
             flags,
             turns: Turns::default(),
+            connection: NEXT_CONNECTION.fetch_add(1, Relaxed),
+            user: AtomicU64::default(),
+            sent_bytes: AtomicU64::default(),
         };
         (OpenAccount(Account { owner: Arc::new(owner), certificate: None }), closed)
     }
@@ -148,6 +179,7 @@ impl Default for Turns {
         Self {
             proposals: Arc::new(Semaphore::new(PROPOSAL_BYTES_MAX)),
             logins: Semaphore::new(LOGINS_MAX),
+            large_reads: ConnectionReads::default(),
         }
     }
 }
@@ -165,15 +197,34 @@ impl Account {
     }
 
     pub(crate) fn with_certificate(self, certificate: Option<Arc<Certificate>>) -> Self {
-        if certificate.is_some() {
-            self.note_credential();
+        if let Some(certificate) = &certificate {
+            self.note_user(&certificate.common_name);
         }
         Self { certificate, ..self }
     }
 
-    /// Notes that the client has shown a valid credential, so that anonymous callers cannot displace it.
-    pub(crate) fn note_credential(&self) {
+    /// Notes that the client has shown a valid credential. So anonymous callers cannot displace it, and its work counts
+    /// for the share of that user.
+    pub(crate) fn note_user(&self, name: &str) {
         self.owner.flags.has_credential.store(true, Relaxed);
+        self.owner.user.store(user_id(name), Relaxed);
+    }
+
+    pub(crate) fn client(&self) -> Client {
+        Client { user: self.owner.user.load(Relaxed), connection: self.owner.connection }
+    }
+
+    pub(super) fn large_reads(&self) -> (&ListenerReads, &ConnectionReads) {
+        (&self.owner.memory.large_reads, &self.owner.turns.large_reads)
+    }
+
+    pub(super) fn note_sent(&self, bytes: usize) {
+        self.owner.sent_bytes.fetch_add(bytes as u64, Relaxed);
+    }
+
+    /// Returns the bytes that the socket has taken.
+    pub(super) fn sent_bytes(&self) -> u64 {
+        self.owner.sent_bytes.load(Relaxed)
     }
 
     /// Returns whether the budget has closed the connection. Its requests must then take no more memory.
@@ -212,6 +263,11 @@ impl Account {
         turn.await.expect("the semaphore is never closed")
     }
 
+    /// Returns the bytes of the proposals that have their [`Account::turn`], or the limit if others wait for it.
+    pub(crate) fn proposal_bytes(&self) -> usize {
+        PROPOSAL_BYTES_MAX - self.owner.turns.proposals.available_permits()
+    }
+
     /// Waits for the turn of a login. So one connection cannot fill the queue for passwords.
     pub(crate) async fn login_turn(&self) -> SemaphorePermit<'_> {
         self.owner.turns.logins.acquire().await.expect("the semaphore is never closed")
@@ -234,17 +290,16 @@ impl Account {
 
     pub(crate) fn hold_call(&self) -> CallMemory {
         let held = self.hold_request(CALL_BYTES, false);
-        CallMemory(Arc::new(Mutex::new(Call { held, kept_bytes: 0, passing_bytes: 0 })))
+        CallMemory(Arc::new(Mutex::new(Call {
+            held,
+            kept_bytes: 0,
+            passing_bytes: 0,
+            unsent: None,
+        })))
     }
 
     /// Returns a piece of a reply that is on the account until it is sent.
     pub(crate) fn hold_piece(&self, piece: Bytes, is_unary: bool, may_be_shared: bool) -> Bytes {
-        struct Unsent(Bytes, #[expect(dead_code, reason = "held until the piece is sent")] Held);
-        impl AsRef<[u8]> for Unsent {
-            fn as_ref(&self) -> &[u8] {
-                &self.0
-            }
-        }
         let is_shared = may_be_shared && !piece.is_unique();
         let bytes = if is_shared { piece.len().min(SHARED_BYTES_MAX) } else { piece.len() };
         // A unary call has ended with its piece, but hyper keeps its memory.
@@ -258,6 +313,27 @@ impl CallMemory {
     /// Returns the memory of the call that this task answers.
     pub(crate) fn current() -> Self {
         CALL.try_with(Self::clone).unwrap_or_default()
+    }
+
+    pub(crate) fn account(&self) -> Account {
+        self.0.lock().held.account.clone()
+    }
+
+    /// Returns a channel that closes once the call has ended, and all pieces of [`CallMemory::hold_piece`] are sent.
+    pub(super) fn until_sent(&self) -> oneshot::Receiver<Infallible> {
+        let (unsent, sent) = oneshot::channel();
+        self.0.lock().unsent = Some(Arc::new(unsent));
+        sent
+    }
+
+    /// Moves a piece of the reply from the memory of the call to the account, until the piece is sent.
+    pub(crate) fn hold_piece(&self, mut piece: Bytes, is_unary: bool) -> Bytes {
+        self.replace(piece.len(), 0);
+        let call = self.0.lock();
+        if let Some(unsent) = &call.unsent {
+            piece = Bytes::from_owner(Unsent(piece, Arc::clone(unsent)));
+        }
+        call.held.account.hold_piece(piece, is_unary, false)
     }
 
     /// Runs `answer` as a part of this call.

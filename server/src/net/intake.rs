@@ -211,8 +211,11 @@ impl<S: AsyncRead + Unpin> AsyncRead for Metered<S> {
 }
 
 impl<S> Metered<S> {
-    fn note_write<T>(&self, written: Poll<T>) -> Poll<T> {
+    fn note_write(&self, written: Poll<io::Result<usize>>) -> Poll<io::Result<usize>> {
         let mut state = self.intake.0.lock();
+        if let Poll::Ready(Ok(bytes)) = written {
+            state.account.note_sent(bytes);
+        }
         state.meter.responded();
         state.is_write_blocked = written.is_pending();
         written

@@ -1,10 +1,10 @@
 //! Sockets and their limits, for clients and peers alike.
 //!
 //! - `listener` binds addresses and accepts connections.
-//! - `threads` spreads the connections of clients over threads.
+//! - `threads` spreads the connections of clients over threads, and `scheduler` shares the time of each thread.
 //! - `acceptor` runs the TLS handshake, with the files that `tls` keeps current.
 //! - `connection_limit` keeps file descriptors free for the data.
-//! - `client_memory` counts the memory that callers take, and `budget` bounds it.
+//! - `client_memory` counts the memory that callers take, and `budget` bounds it. `large_reads` lets lists wait for it.
 //! - `intake` adds the memory of hyper, which `meter` estimates.
 //! - `client_stream` lets requests wait whose client does not read.
 //! - `frames` and `authority` repair what h2 would refuse. `outbox` merges small writes.
@@ -17,9 +17,11 @@ mod client_stream;
 mod connection_limit;
 mod frames;
 mod intake;
+mod large_reads;
 mod listener;
 mod meter;
 mod outbox;
+mod scheduler;
 mod threads;
 mod tls;
 
@@ -31,8 +33,10 @@ pub(crate) use connection_limit::Slot;
 pub use connection_limit::{ConnectionLimit, TooFewFiles};
 pub(crate) use frames::FRAME_BYTES_MAX;
 pub(crate) use intake::{CountedBody, Intake, Metered};
+pub(crate) use large_reads::ReadTurn;
 pub(crate) use listener::Stream;
 pub use listener::{ListenError, Listener};
 pub(crate) use quorate_transport::Connector;
+pub(crate) use scheduler::{Share, use_reserve};
 pub(crate) use threads::{ClientThreads, runtime};
 pub(crate) use tls::{DialedWith, Tls, TlsPorts};

@@ -16,6 +16,8 @@ use crate::state_machine::{Application, FatalError, Request, Response};
 const APPLY_BYTES_PER_TURN: usize = 8 << 20;
 /// A turn also ends after this many entries, which take as long at two microseconds each.
 const APPLY_ENTRIES_PER_TURN: usize = 10_000;
+/// A longer command of another member is taken for a part of a flood.
+const SMALL_COMMAND_BYTES_MAX: usize = 16 << 10;
 
 /// The queue of committed entries, and the position up to which they have been applied.
 pub(super) struct Progress {
@@ -26,12 +28,21 @@ pub(super) struct Progress {
     queue: VecDeque<Entry>,
     queue_bytes: usize,
     unflushed_bytes: usize,
+    has_remote_client: bool,
 }
 
 impl Progress {
     pub(super) fn new(applied_index: u64, applied_term: u64, conf_state: ConfState) -> Self {
         let (queue, queue_bytes, unflushed_bytes) = (VecDeque::new(), 0, 0);
-        Self { applied_index, applied_term, conf_state, queue, queue_bytes, unflushed_bytes }
+        Self {
+            applied_index,
+            applied_term,
+            conf_state,
+            queue,
+            queue_bytes,
+            unflushed_bytes,
+            has_remote_client: false,
+        }
     }
 
     pub(super) fn add_committed(&mut self, entries: Vec<Entry>) {
@@ -112,14 +123,24 @@ impl Replica {
 
     /// Applies one command, and returns the bytes of rows that no flush has taken yet.
     fn apply_command(&mut self, entry: Entry, effects: &mut Vec<Effect>) -> Result<u64, Fatal> {
+        let is_small = entry.data.len() <= SMALL_COMMAND_BYTES_MAX;
         let request = Request::decode(entry.data)
             .map_err(|source| FatalError::Command { index: entry.index, source })?;
         let mut keys = self.view.write();
         let applied = self.machine.apply(request, &mut keys, self.rows.as_ref());
         let unflushed_bytes = keys.unflushed_bytes();
         drop(keys);
-        self.answer(applied.map_err(FatalError::Rows)?, effects);
+        let application = applied.map_err(FatalError::Rows)?;
+        let is_remote =
+            application.id != 0 && !self.pending.proposals.is_waiting(RequestId(application.id));
+        self.progress.has_remote_client |= is_small && is_remote;
+        self.answer(application, effects);
         Ok(unflushed_bytes)
+    }
+
+    /// Returns whether a small write of another member's client was applied since the last call.
+    pub(crate) fn take_remote_client(&mut self) -> bool {
+        std::mem::take(&mut self.progress.has_remote_client)
     }
 
     /// Answers the proposer of an applied entry, if it waits on this member.

@@ -156,6 +156,12 @@ impl Replica {
         self.flushing.is_under_way()
     }
 
+    /// Returns whether floods should wait for the current flush, so that applying need not pause.
+    pub(crate) fn is_flusher_lagging(&self) -> bool {
+        let lag_bytes = self.flushing.unflushed_bytes_max() / 2;
+        self.is_flushing() && self.view.unflushed_bytes() >= lag_bytes
+    }
+
     pub(super) fn flush_if_due(&mut self, effects: &mut Vec<Effect>) {
         if self.machine.lessor().dirty_count() >= DIRTY_LEASES_MAX {
             self.flushing.request();

@@ -260,6 +260,7 @@ impl<B: BackgroundWork> Owner<B> {
     /// As [`Owner::round`].
     pub fn tick(&mut self, elapsed: Duration) -> Result<(), RunError> {
         let elapsed_ms = self.tick_clock.count_ms(elapsed);
+        self.handle.tick_admission(elapsed_ms, self.replica.take_remote_client());
         Ok(self.replica.handle(Event::Tick { elapsed_ms }, &mut self.effects)?)
     }
 
@@ -333,6 +334,7 @@ impl<B: BackgroundWork> Owner<B> {
             let turn = began.elapsed();
             self.timings.traced.answered(&self.effects, turn);
             self.publish(turn);
+            self.handle.report_flusher_lag(self.replica.is_flusher_lagging());
             if self.effects.is_empty() {
                 return Ok(());
             }

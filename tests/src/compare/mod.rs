@@ -18,6 +18,7 @@ pub mod archive;
 mod cache;
 pub mod disk;
 pub mod failover;
+pub mod greedy;
 pub mod large;
 pub mod leasing;
 pub mod million;
@@ -75,7 +76,7 @@ const FAST: [(Group, TakeSample); 6] = [
 ];
 
 /// Returns the scenarios whose samples take minutes, each with its groups and its number of pairs.
-fn slow(scale: &Scale) -> [(&'static [Group], usize, TakeSamples); 10] {
+fn slow(scale: &Scale) -> [(&'static [Group], usize, TakeSamples); 11] {
     let Scale { pairs, slow_pairs, .. } = *scale;
     [
         (&[Group::Get], pairs, |programs, scale| {
@@ -86,6 +87,9 @@ fn slow(scale: &Scale) -> [(&'static [Group], usize, TakeSamples); 10] {
         }),
         (&[Group::Reconnects], pairs, |programs, scale| {
             programs.iter().map(|program| reconnects::storms(program, scale)).collect()
+        }),
+        (&[Group::Greedy], pairs, |programs, scale| {
+            programs.iter().map(|program| greedy::floods(program, scale)).collect()
         }),
         (&[Group::Failover], pairs, |programs, scale| {
             programs.iter().map(|program| failover::pauses(program, scale)).collect()

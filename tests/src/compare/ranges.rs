@@ -13,7 +13,7 @@ use crate::load::{Keys, Session};
 use crate::process::usage::Usage;
 use crate::process::{Program, Server};
 
-const MIB: f64 = 1024.0 * 1024.0;
+pub(super) const MIB: f64 = 1024.0 * 1024.0;
 const KEYS: u64 = 100_000;
 const VALUE_BYTES: usize = 1024;
 const RANGES: u32 = 5;
@@ -63,14 +63,14 @@ fn ranges(
 }
 
 /// Polls the anonymous memory of a process for its peak.
-struct PeakMemory {
+pub(super) struct PeakMemory {
     stop: Arc<AtomicBool>,
     bytes_max: Arc<AtomicU64>,
     thread: std::thread::JoinHandle<()>,
 }
 
 impl PeakMemory {
-    fn begin(pid: u32) -> Self {
+    pub(super) fn begin(pid: u32) -> Self {
         let (stop, bytes_max) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
         let (stopped, seen) = (Arc::clone(&stop), Arc::clone(&bytes_max));
         let thread = std::thread::spawn(move || {
@@ -83,7 +83,7 @@ impl PeakMemory {
         Self { stop, bytes_max, thread }
     }
 
-    fn stop(self) -> u64 {
+    pub(super) fn stop(self) -> u64 {
         self.stop.store(true, Ordering::Relaxed);
         // The thread has no reason to panic.
         let _ = self.thread.join();

@@ -75,16 +75,18 @@ pub enum Group {
     Reconnects,
     /// Number of syncs
     Syncs,
+    /// Latency of a quiet client during floods of lists and of large puts
+    Greedy,
 }
 
 impl Group {
     /// Returns the groups that can be measured on a cluster of this size.
     pub fn of(members: usize) -> Vec<Group> {
-        use Group::{Failover, Get, Put, PutLatency, PutRate, Reconnects, Update};
+        use Group::{Failover, Get, Greedy, Put, PutLatency, PutRate, Reconnects, Update};
         let of_one = |group: &Group| !matches!(group, PutRate | Failover | Reconnects);
         match members {
             1 => Group::value_variants().iter().copied().filter(of_one).collect(),
-            _ => vec![Put, Get, Update, PutRate, PutLatency, Failover, Reconnects],
+            _ => vec![Put, Get, Update, PutRate, PutLatency, Failover, Reconnects, Greedy],
         }
     }
 }
@@ -115,7 +117,7 @@ const fn row(
 const EQUAL: [f64; 3] = [1.0, 0.0, 0.0];
 
 /// All rows in the order of the table. A text that begins with dots continues the row above.
-pub const ROWS: [Row; 45] = [
+pub const ROWS: [Row; 54] = [
     row(
         Group::Put,
         ("put_cpu", "s/10k"),
@@ -277,6 +279,35 @@ pub const ROWS: [Row; 45] = [
         [1.0, 0.0, 0.0],
     ),
     row(Group::Reconnects, ("reconnect_cpu", "s"), "... CPU", [1.0, 0.0, 0.0]),
+    row(
+        Group::Greedy,
+        ("calm_put", "ms"),
+        "p99 of a quiet client's puts; 10,000 values of 4 KB",
+        EQUAL,
+    ),
+    row(Group::Greedy, ("calm_get", "ms"), "... of its gets", EQUAL),
+    row(
+        Group::Greedy,
+        ("listed_put", "ms"),
+        "p99 of its puts while 32 clients on 2 connections list all keys",
+        EQUAL,
+    ),
+    row(Group::Greedy, ("listed_get", "ms"), "... of its gets", EQUAL),
+    row(
+        Group::Greedy,
+        ("listed_memory", "MiB"),
+        "... peak of the leader's anonymous memory",
+        EQUAL,
+    ),
+    row(Group::Greedy, ("list_flood_time", "s"), "... time of 160 lists", EQUAL),
+    row(
+        Group::Greedy,
+        ("written_put", "ms"),
+        "p99 of its puts while 500 clients on 2 connections put 100 KB",
+        EQUAL,
+    ),
+    row(Group::Greedy, ("written_get", "ms"), "... of its gets", EQUAL),
+    row(Group::Greedy, ("write_flood_time", "s"), "... time of 10,000 such puts", EQUAL),
     row(
         Group::LargeStore,
         ("large_memory", "MiB"),

@@ -94,7 +94,7 @@ pub fn run(plan: &Plan) -> anyhow::Result<Outcome> {
     })
 }
 
-fn latencies() -> Histogram<u64> {
+pub(crate) fn latencies() -> Histogram<u64> {
     Histogram::new_with_bounds(1, LATENCY_NS_MAX, 3).expect("constant bounds are in order")
 }
 

@@ -105,7 +105,8 @@ fn put(key: Bytes, value: &Bytes, lease: i64) -> RequestOp {
 
 impl Client {
     pub(super) fn new(channel: Channel) -> Self {
-        Self { kv: KvClient::new(channel.clone()), leases: LeaseClient::new(channel) }
+        let kv = KvClient::new(channel.clone()).max_decoding_message_size(usize::MAX);
+        Self { kv, leases: LeaseClient::new(channel) }
     }
 
     async fn put(&mut self, key: Bytes, value: &Bytes) -> anyhow::Result<()> {

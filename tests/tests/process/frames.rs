@@ -7,7 +7,8 @@ use std::time::Duration;
 use anyhow::{Context as _, ensure};
 use quorate_proto::etcdserverpb::RangeRequest;
 use quorate_proto::etcdserverpb::kv_client::KvClient;
-use quorate_tests::load::{Session, connect};
+use quorate_tests::compare::sample::load;
+use quorate_tests::load::{Keys, Plan, Session, Work, connect, run};
 use quorate_tests::process::Server;
 use tonic::Request;
 
@@ -27,6 +28,8 @@ const END_HEADERS: u8 = 4;
 
 /// A `RangeRequest` for the key `a`, behind the five bytes that begin each message.
 const KEY_A: &[u8] = b"\0\0\0\0\x03\x0a\x01a";
+/// A `RangeRequest` for all keys that begin with `a`.
+const RANGE: &[u8] = b"\0\0\0\0\x06\x0a\x01a\x12\x01b";
 /// The field of HPACK's table that was added last.
 const LAST_FIELD: &[u8] = b"\xbe";
 
@@ -148,13 +151,59 @@ fn refused_puts_leave_connection_open() -> Outcome {
     })
 }
 
+fn peak_kib(server: &Server) -> anyhow::Result<u64> {
+    let status = std::fs::read_to_string(format!("/proc/{}/status", server.pid()))?;
+    let peak = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).context("no peak")?;
+    Ok(peak.trim().trim_end_matches(" kB").parse()?)
+}
+
+/// Starts a member whose keys, which begin with `a`, have 10 MB in the state store.
+fn with_large_range(flag: &str) -> anyhow::Result<(Server, Keys)> {
+    let mut server = Server::start(&quorate().patient().with(&[flag]))?;
+    let keys = Keys::below("a", 11, 32);
+    load(&mut server, &keys, 1_000_000)?;
+    server.terminate()?;
+    server.restart()?;
+    Ok((server, keys))
+}
+
+/// Two connections ask for 1.7 GB, as ranges and as transactions, and read nothing.
+#[test]
+fn unread_lists_delay_only_their_connection() -> Outcome {
+    const TXN: &[u8] = b"\0\0\0\0\x0a\x12\x08\x0a\x06\x0a\x01a\x12\x01b";
+    let (server, keys) = with_large_range("--quorate-client-bytes=4000000000")?;
+    let mut connections = Vec::new();
+    for (path, request) in [("/etcdserverpb.KV/Range", RANGE), ("/etcdserverpb.KV/Txn", TXN)] {
+        let mut connection = Connection::open(&server)?;
+        for stream in (1..=80).map(|call| 2 * call - 1) {
+            connection.begin(stream, path, b"\x01\x01x")?;
+            connection.send(DATA, END_STREAM, stream, request)?;
+        }
+        while connection.receive()?.kind != DATA {}
+        connections.push(connection);
+    }
+    let work = Work::Get { keys, count: 10, token: None };
+    run(&Plan { urls: &[server.url()], clients: 1, connections: 1, operations: 10, work })?;
+    ensure!(peak_kib(&server)? < 350 << 10, "{} KiB", peak_kib(&server)?);
+    ensure!(!server.log().contains("closed a connection"), "{}", server.log());
+    Ok(())
+}
+
+/// The lists have 320 MB together, which is more than the budget.
+#[test]
+fn flood_of_lists_waits_and_is_served() -> Outcome {
+    let (server, keys) = with_large_range("--quorate-client-bytes=200000000")?;
+    let work = Work::Get { keys, count: 10, token: None };
+    run(&Plan { urls: &[server.url()], clients: 32, connections: 2, operations: 32, work })?;
+    Ok(())
+}
+
 /// Each range has 10 MB, each watch begins with as many old events, and their clients read nothing.
 #[test]
 fn unread_replies_take_little_memory() -> Outcome {
     const CONNECTIONS: u32 = 20;
     const CALLS: u32 = 80;
     const PEAK_KIB_MAX: u64 = 350 << 10;
-    const RANGE: &[u8] = b"\0\0\0\0\x06\x0a\x01a\x12\x01b";
     const WATCH_FROM_2: &[u8] = b"\0\0\0\0\x0a\x0a\x08\x0a\x01a\x12\x01b\x18\x02";
     let flags = ["--quorate-client-bytes=64000000", "--quorate-window-bytes=1000000"];
     let server = Server::start(&quorate().with(&flags))?;
@@ -187,10 +236,7 @@ fn unread_replies_take_little_memory() -> Outcome {
             while connection.receive().is_ok() {}
         }
         session.put("b".into(), "served".into())?;
-        let status = std::fs::read_to_string(format!("/proc/{}/status", server.pid()))?;
-        let peak =
-            status.lines().find_map(|line| line.strip_prefix("VmHWM:")).context("no peak")?;
-        let peak_kib: u64 = peak.trim().trim_end_matches(" kB").parse()?;
+        let peak_kib = peak_kib(&server)?;
         println!("{path}: {peak_kib} KiB");
         ensure!(peak_kib < PEAK_KIB_MAX, "{path}: {peak_kib} KiB");
     }

@@ -65,7 +65,7 @@ impl Context {
                     token.author.get().cloned().or_else(|| tokens.verify(&token.text, store));
                 let author = author.ok_or(AuthError::InvalidToken)?;
                 token.author.get_or_init(|| author.clone());
-                caller.account.note_credential();
+                caller.account.note_user(&author.name);
                 Ok(author)
             }
             None => {

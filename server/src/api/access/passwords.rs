@@ -17,11 +17,14 @@ use tonic::Status;
 
 use crate::api::errors::Refusal;
 use crate::auth::Secret;
+use crate::fair::{Client, FairSemaphore};
 
 /// The bytes of a password that bcrypt uses.
 const PASSWORD_BYTES_MAX: usize = 72;
 /// The most passwords that wait for the thread.
 const WAITING_MAX: usize = 10_000;
+/// The most logins that wait for the thread. Further ones wait before, in fair order.
+const LOGINS_MAX: usize = 2;
 /// The most verified passwords that the thread remembers.
 const VERIFIED_MAX: usize = 10_000;
 
@@ -55,6 +58,7 @@ pub(crate) struct Passwords {
     cost: u32,
     /// `None` in the simulator, which has no threads.
     jobs: Option<SyncSender<Job>>,
+    logins: FairSemaphore,
 }
 
 impl Passwords {
@@ -71,7 +75,7 @@ impl Passwords {
             }
             jobs
         });
-        Self { cost, jobs }
+        Self { cost, jobs, logins: FairSemaphore::new(LOGINS_MAX) }
     }
 
     /// Returns the hash in Base64, as commands carry it.
@@ -89,11 +93,13 @@ impl Passwords {
     /// Returns whether `password` has this hash. A missing hash takes as long, so the time reveals no user name.
     pub(crate) async fn verify(
         &self,
+        client: Client,
         password: &str,
         hash: Option<Secret>,
     ) -> Result<bool, Refusal> {
         let password: Vec<u8> = password.bytes().take(PASSWORD_BYTES_MAX).collect();
         let cost = self.cost;
+        let _turn = self.logins.acquire(client, 1).await;
         self.run(move |known| {
             let verified = hash.and_then(|hash| known.check(&password, &hash.0));
             if verified.is_none() {
@@ -123,7 +129,29 @@ impl Passwords {
 
 #[cfg(test)]
 mod tests {
+    use futures_util::stream::FuturesUnordered;
+    use futures_util::{FutureExt as _, StreamExt as _};
+
     use super::*;
+
+    #[tokio::test]
+    async fn login_passes_flood_of_another_user() {
+        let passwords = Passwords::new(4, true);
+        let login = |user, connection| {
+            passwords.verify(Client { user, connection }, "wrong", None).map(move |_| user)
+        };
+        // The held turns let all logins queue before the first hash.
+        let mut held = Vec::new();
+        for _ in 0..LOGINS_MAX {
+            held.push(passwords.logins.acquire(Client::default(), 1).await);
+        }
+        let mut logins = FuturesUnordered::new();
+        logins.extend((0..50).map(|connection| login(1, connection)).chain([login(2, 50)]));
+        assert!(logins.next().now_or_never().is_none());
+        drop(held);
+        let first: Vec<_> = logins.take(4).collect().await;
+        assert!(first.contains(&2), "{first:?}");
+    }
 
     #[tokio::test]
     async fn remembered_password_fits_only_its_hash() {
@@ -131,9 +159,12 @@ mod tests {
         let hashes = ["a", "b"].map(|own| (own, Secret(bcrypt::hash(own, 4).unwrap().into())));
         for (own, hash) in hashes.iter().cycle().take(4) {
             for given in ["a", "b", ""] {
-                assert_eq!(passwords.verify(given, Some(hash.clone())).await, Ok(given == *own));
+                assert_eq!(
+                    passwords.verify(Client::default(), given, Some(hash.clone())).await,
+                    Ok(given == *own)
+                );
             }
         }
-        assert_eq!(passwords.verify("a", None).await, Ok(false));
+        assert_eq!(passwords.verify(Client::default(), "a", None).await, Ok(false));
     }
 }

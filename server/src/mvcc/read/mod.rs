@@ -23,7 +23,7 @@ mod lock_times;
 mod pins;
 mod point;
 mod range;
-
+mod size;
 mod sorted;
 
 use std::sync::Arc;
@@ -41,6 +41,7 @@ pub use lock_times::{LockTimes, WriteGuard};
 pub use pins::{PIN_MS_MAX, Pin};
 pub use point::LatestRow;
 pub use range::{RangeRead, RangeSummary};
+pub(crate) use size::RangeSize;
 
 /// The keys or rows that one step examines under the lock. Unit tests have few, so that a few dozen keys make
 /// a read of many steps.
@@ -49,7 +50,7 @@ pub const STEP_KEYS_MAX: usize = if cfg!(test) { 7 } else { 1000 };
 /// The bytes of rows at which one step ends. One row may be larger.
 ///
 /// The step copies these rows from the state store in one call, on a thread that serves other clients too.
-pub const STEP_BYTES_MAX: usize = if cfg!(test) { 100 } else { 1 << 20 };
+pub const STEP_BYTES_MAX: usize = if cfg!(test) { 100 } else { 256 << 10 };
 
 /// The key space, shared by the owner thread and all readers.
 pub struct View {

@@ -1,10 +1,11 @@
 //! The handle to the owner thread, which every other part of the process uses.
 //!
 //! ```text
-//! request -> Handle::propose ... -> OwnerQueue -> owner thread -> Replies -> request
+//! request -> admission -> Handle::propose ... -> OwnerQueue -> owner thread -> Replies -> request
 //! read    -> Handle::linearize, then Handle::view: past the owner thread
 //! ```
 
+mod admission;
 mod leases;
 mod members;
 mod peers;
@@ -33,6 +34,7 @@ use crate::telemetry::{TRACES, Trace};
 pub use crate::consensus::TransferError;
 pub use crate::replica::{Capture, Committed, RequestError, TimeToLive};
 pub use crate::state_machine::{ApplyError, Response};
+pub(crate) use admission::{Claim, Lane};
 pub use members::ChangeError;
 pub use peers::{Answer, Asked, AskedLevel, Hash, PeerNetwork, Question};
 pub use queue::{Batch, OwnerQueue, QueueError, Request, Stop, Waiter};
@@ -42,10 +44,10 @@ pub use wakeups::{Replies, Watches};
 /// The most bytes of proposals of this member that have no reply yet. Further ones wait for their turn, as in etcd.
 ///
 /// Seven members together stay below raft's limit for uncommitted entries.
-const PROPOSAL_BYTES_MAX: usize = 8 << 20;
+const PROPOSAL_BYTES_MAX: usize = 9 << 20;
 
 /// The least bytes that a proposal counts as, so that small ones cannot fill the queue of the owner.
-const PROPOSAL_BYTES_MIN: usize = 1 << 10;
+pub(crate) const PROPOSAL_BYTES_MIN: usize = 1 << 10;
 
 /// The handle to the owner thread. Cheap to clone.
 #[derive(Clone)]
@@ -81,7 +83,8 @@ pub struct Parts {
 struct Shared {
     parts: Parts,
     queue: OwnerQueue,
-    /// Gives permits to proposals in the order of their arrival.
+    admission: admission::Admission,
+    /// Bounds all proposals, also those whose clients have left and have returned their turns.
     proposal_bytes: Arc<Semaphore>,
     replies: Replies,
     status: Status,
@@ -109,6 +112,7 @@ impl Handle {
             next_id: AtomicU64::new(parts.first_id),
             parts,
             queue: OwnerQueue::default(),
+            admission: admission::Admission::default(),
             proposal_bytes: Arc::new(Semaphore::new(PROPOSAL_BYTES_MAX)),
             replies: Replies::default(),
             status: Status::default(),

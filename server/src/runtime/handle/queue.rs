@@ -11,12 +11,19 @@ use std::time::Instant;
 use parking_lot::{Condvar, Mutex};
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
+use super::admission::READS_MAX;
+use super::{PROPOSAL_BYTES_MAX, PROPOSAL_BYTES_MIN};
 use crate::consensus::{Message, MessageKind};
 use crate::replica::{Event, Reply, RequestId};
 use crate::telemetry::Trace;
 
 /// The most client requests that wait for the owner. Further ones are refused at once.
-const REQUESTS_MAX: usize = 10_000;
+///
+/// Admission lets in at most [`ADMITTED_MAX`] writes and reads of clients. The rest is the reserve for lease renewals,
+/// probes and changes of the cluster.
+const REQUESTS_MAX: usize = ADMITTED_MAX + RESERVE;
+const ADMITTED_MAX: usize = PROPOSAL_BYTES_MAX / PROPOSAL_BYTES_MIN + READS_MAX;
+const RESERVE: usize = 100_000;
 
 /// The most bytes of messages of peers that wait for the owner. Beyond this, messages with entries are dropped:
 /// raft sends them again once this member follows.

@@ -1,0 +1,35 @@
+//! Fair queues: waiting work is served by its cost, between users first and then between a user's connections.
+//!
+//! `queue` decides the order, and `semaphore` shares a capacity in that order. Other folders apply them:
+//!
+//! | shared | cost | in |
+//! |---|---|---|
+//! | a client thread | time | `net::scheduler` |
+//! | memory for large reads | bytes of the rows | `net::large_reads` |
+//! | the proposal queue, and so each batch of the WAL | bytes and keys of the command | `runtime::handle::admission` |
+//! | requests to the owner thread, reads from the disk, password hashes | one each | `runtime::handle`, `api` |
+//!
+//! All waiting happens before Raft assigns an index, so the order of the log and of apply is never changed.
+
+mod queue;
+mod semaphore;
+
+use std::hash::{DefaultHasher, Hasher as _};
+
+pub(crate) use queue::{FairQueue, Ticket};
+pub(crate) use semaphore::{FairSemaphore, Permit};
+
+/// The sender of some work. The default is anonymous, and has no connection.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Client {
+    /// 0 for anonymous callers, and otherwise the result of [`user_id`].
+    pub(crate) user: u64,
+    pub(crate) connection: u64,
+}
+
+/// Returns the ID of a user. If two names have the same ID, their users only have one share together.
+pub(crate) fn user_id(name: &str) -> u64 {
+    let mut hasher = DefaultHasher::new();
+    hasher.write(name.as_bytes());
+    hasher.finish()
+}
