@@ -2,7 +2,8 @@
 //!
 //! The end-to-end tests run this program in a pod while they change the cluster. It repeats a write until it is
 //! acknowledged. At the end it prints one line of JSON: acknowledged writes, repeated calls, writes that were not
-//! acknowledged in time, lost writes, and the longest time without an acknowledged write.
+//! acknowledged in time, lost writes, and the longest time without an acknowledged write. It also has the latencies of
+//! the last ten seconds: their 99th percentile, and the highest median of a writer.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -74,6 +75,22 @@ struct Written {
     failed: usize,
     /// When each write was acknowledged.
     times: Vec<Instant>,
+    /// How long each acknowledged write took.
+    latencies: Vec<Duration>,
+}
+
+impl Written {
+    /// Returns the latencies of the last ten seconds.
+    fn final_latencies(&self) -> Vec<Duration> {
+        let Some(last) = self.times.last() else { return Vec::new() };
+        let first = self.times.partition_point(|time| *last - *time > Duration::from_secs(10));
+        self.latencies[first..].to_vec()
+    }
+}
+
+fn percentile_ms(mut latencies: Vec<Duration>, percent: usize) -> u128 {
+    latencies.sort();
+    latencies.get(latencies.len() * percent / 100).map_or(0, Duration::as_millis)
 }
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
@@ -116,6 +133,7 @@ async fn write(args: Args, prefix: String, until: Instant) -> Result<Written, Er
         if is_acknowledged {
             written.acknowledged.push(key);
             written.times.push(Instant::now());
+            written.latencies.push(started.elapsed());
         } else {
             written.failed += 1;
         }
@@ -161,8 +179,10 @@ async fn main() -> Result<(), Error> {
         .collect();
     let (mut acknowledged, mut times) = (Vec::new(), Vec::new());
     let (mut repeated, mut failed) = (0, 0);
+    let mut finals = Vec::new();
     for writer in writers {
         let written = writer.await??;
+        finals.push(written.final_latencies());
         acknowledged.extend(written.acknowledged);
         times.extend(written.times);
         repeated += written.repeated;
@@ -185,6 +205,8 @@ async fn main() -> Result<(), Error> {
         "failed": failed,
         "lost": lost,
         "longest_gap_ms": gap.as_millis(),
+        "final_p99_ms": percentile_ms(finals.concat(), 99),
+        "final_median_ms_max": finals.iter().map(|it| percentile_ms(it.clone(), 50)).max(),
     });
     println!("{report}");
     if lost > 0 { Err("acknowledged writes are lost".into()) } else { Ok(()) }

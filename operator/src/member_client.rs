@@ -23,12 +23,12 @@ use tonic::{Code, Status};
 
 use crate::api::keys::CLIENT_PORT;
 use crate::cluster::observed::{Id, Observed, Ordinal};
-use crate::cluster::replies::Refusal;
+use crate::cluster::replies::{DiskRating, Refusal};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// A change of the member list waits for a sync of each disk.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
-const METRICS_BYTES_MAX: usize = 8 << 20;
+const PAGE_BYTES_MAX: usize = 8 << 20;
 
 /// A connection to one member.
 #[derive(Clone)]
@@ -147,15 +147,29 @@ impl MemberClient {
     }
 
     /// Returns this member with each peer to which it has no connection. Only the metrics have this fact.
-    pub(crate) async fn disconnected(mut self) -> Option<Vec<(Id, Id)>> {
+    pub(crate) async fn disconnected(self) -> Option<Vec<(Id, Id)>> {
+        Some(self.page("/metrics").await?.lines().filter_map(inactive_peer).collect())
+    }
+
+    /// Returns the rating of a slow disk. A member of release 0.2 has none, nor has a member that does not respond.
+    pub(crate) async fn slow_disk(self) -> Option<DiskRating> {
+        match self.page("/diskz").await?.trim_end() {
+            "slow" => Some(DiskRating::Slow),
+            "shedding" => Some(DiskRating::Shedding),
+            _ => None,
+        }
+    }
+
+    /// Returns the text of a status page, whatever its status code.
+    async fn page(mut self, path: &str) -> Option<String> {
         let page = async {
             std::future::poll_fn(|context| self.channel.poll_ready(context)).await.ok()?;
-            let request = http::Request::get("/metrics").body(Body::empty()).ok()?;
+            let request = http::Request::get(path).body(Body::empty()).ok()?;
             let body = self.channel.call(request).await.ok()?.into_body();
-            Limited::new(body, METRICS_BYTES_MAX).collect().await.ok()
+            Limited::new(body, PAGE_BYTES_MAX).collect().await.ok()
         };
         let page = tokio::time::timeout(CALL_TIMEOUT, page).await.ok()??.to_bytes();
-        Some(String::from_utf8_lossy(&page).lines().filter_map(inactive_peer).collect())
+        Some(String::from_utf8_lossy(&page).into_owned())
     }
 }
 

@@ -90,6 +90,22 @@ tests:
               summary: The disk of member shop/demo-0 takes 1.024s for a sync.
               action: Use a storage class with faster disks.
 
+  - name: a slow member fires once, although each member reports it
+    interval: 1m
+    input_series:
+      - {series: 'quorate_member_disk_slow{namespace="shop",cluster="demo",pod="demo-0",member="demo-0"}', values: 0 1 0x10}
+      - {series: 'quorate_member_disk_slow{namespace="shop",cluster="demo",pod="demo-0",member="demo-1"}', values: 0 1x10}
+      - {series: 'quorate_member_disk_slow{namespace="shop",cluster="demo",pod="demo-1",member="demo-1"}', values: 0 1x10}
+    alert_rule_test:
+      - {alertname: QuorateMemberSlow, eval_time: 2m, exp_alerts: []}
+      - alertname: QuorateMemberSlow
+        eval_time: 3m
+        exp_alerts:
+          - exp_labels: {severity: warning, namespace: shop, cluster: demo, member: demo-1}
+            exp_annotations:
+              summary: The disk of member shop/demo-1 is much slower than the others.
+              action: Check the volume and its node, or replace the member.
+
   - name: only repeated errors of a step fire
     interval: 1m
     input_series:

@@ -31,7 +31,7 @@ use crate::backup;
 use crate::config::{Config, ETCD_CLUSTER_VERSION, ETCD_VERSION};
 use crate::grpc::{Api, CallTimes};
 use crate::http::status_pages::{PageSet, StatusPages};
-use crate::http::{ConnectionOptions, Router, Services, Serving};
+use crate::http::{ConnectionOptions, Router, Services, Serving, Shedding};
 use crate::net::{
     self, Acceptor, ClientMemory, ClientThreads, ConnectionLimit, ListenError, Listener, TlsPorts,
     TooFewFiles,
@@ -166,6 +166,7 @@ async fn serve(config: &Config) -> Result<(), ServerError> {
     let received_states = StateStorage::new(&setup.fs, &recovered.data_dir);
     let member = runtime::start(&setup, recovered, options, metrics.clone(), network)?;
     let handle = member.handle.clone();
+    avoid_slow_disks(config, &handle, &listeners);
     peer_server.start(peers, handle.clone(), received_states);
     spawn_deliveries(&member, &listeners.threads);
     let services = services_of(config, &handle, &metrics, tls);
@@ -176,8 +177,7 @@ async fn serve(config: &Config) -> Result<(), ServerError> {
     let gate = ReadyGate { services_sender, services, checks_keys: corruption.at_start };
     tokio::spawn(gate.open_once_led(handle.clone(), client_addresses(config)));
 
-    let ended = rollback::mark_if_found(&setup, member.ended());
-    tokio::pin!(ended);
+    let mut ended = std::pin::pin!(rollback::mark_if_found(&setup, member.ended()));
     tokio::select! {
         result = &mut ended => {
             if matches!(result, Err(RunError::Removed)) {
@@ -207,6 +207,15 @@ async fn serve(config: &Config) -> Result<(), ServerError> {
     }
     tracing::info!("stopped");
     Ok(())
+}
+
+/// Starts to compare this member's disk with the others, unless the flag forbids it.
+fn avoid_slow_disks(config: &Config, handle: &Handle, listeners: &Listeners) {
+    if config.join.avoids_slow_disks {
+        let began = Instant::now();
+        handle.disks().start(move || began.elapsed());
+        tokio::spawn(Arc::clone(&listeners.shedding).run(handle.clone()));
+    }
 }
 
 /// Hands leadership over, so that the other members need no election timeout to notice the end of this one.
@@ -323,6 +332,7 @@ struct Listeners {
     tasks: Vec<JoinHandle<()>>,
     stop: watch::Sender<bool>,
     threads: ClientThreads,
+    shedding: Arc<Shedding>,
 }
 
 impl Listeners {
@@ -364,6 +374,7 @@ impl Listeners {
             ),
         ];
         let (stop, stopping) = watch::channel(false);
+        let shedding = Arc::new(Shedding::new(&config.member.advertise_client_urls));
         let mut tasks = Vec::new();
         for (flag, addrs, grpc, pages, connections) in groups {
             for addr in addrs {
@@ -377,13 +388,14 @@ impl Listeners {
                 let router = Router { grpc, pages, ..router.clone() };
                 let acceptor = Acceptor::new(tls.client.as_ref(), flag, addr);
                 let config = Arc::new(listen.http.clone());
-                let serving = Serving { acceptor, config, threads: threads.clone() };
+                let shedding = Arc::clone(&shedding);
+                let serving = Serving { acceptor, config, threads: threads.clone(), shedding };
                 let serving =
                     listener.serve_with(serving, router, connections.clone(), stopping.clone());
                 tasks.push(tokio::spawn(serving));
             }
         }
-        Ok(Self { tasks, stop, threads })
+        Ok(Self { tasks, stop, threads, shedding })
     }
 
     /// Stops accepting connections and gives open calls a moment to end.

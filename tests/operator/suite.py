@@ -15,7 +15,7 @@ Use a disposable Kubernetes cluster. The suite changes more than its namespace q
   PersistentVolumes and the namespaces quorate-tests-copy and quorate-tests-rewind.
 
 The scenarios of the plugin need `kubectl-quorate` on the PATH, and `plugin_import` needs `etcd` in the image.
-Needs `kubectl`, `helm`, `openssl`, and Prometheus 3 for `scrape`. The nodes must have the image, made by `operator/build-image ... --add LOAD`, where LOAD is
+Needs `kubectl`, `helm`, `openssl`, `strace` for `slow_disk`, and Prometheus 3 for `scrape`. The nodes must have the image, made by `operator/build-image ... --add LOAD`, where LOAD is
 the example `load` of the operator's crate. Its tag should start with a version. `.ci/operator` does all this in the lab.
 
 --context  names the kubeconfig context. The current context is never the default
@@ -57,12 +57,13 @@ from platforms import PlatformScenarios  # noqa: E402
 from plugin import PluginScenarios  # noqa: E402
 from restores import RestoreScenarios  # noqa: E402
 from security import SecurityScenarios  # noqa: E402
+from slow_disks import SlowDiskScenarios  # noqa: E402
 from status import StatusScenarios  # noqa: E402
 
 
 class Suite(
     BackupScenarios, ContinuousScenarios, GitOpsScenarios, PlatformScenarios, PluginScenarios, RestoreScenarios, SecurityScenarios,
-    StatusScenarios,
+    SlowDiskScenarios, StatusScenarios,
 ):
     def __init__(self, args):
         self.image, self.lab, self.s3, self.values = args.image, args.lab, args.s3, args.values
@@ -640,7 +641,7 @@ GROUPS = [
     ["helm_wait", "quiet_restart", "memory_limit", "late_time", "vault"],
     # These end the operator or nodes, so nothing else runs meanwhile.
     ["upgrade_operator"], ["kill_operator"], ["drain"], ["cut_followers"], ["lose_node"], ["delete_node"],
-    ["lose_archiver"],
+    ["lose_archiver"], ["slow_disk"],
     ["static_volume"], ["away"], ["idle"], ["switch"], ["interrupt_rotation"], ["expire"], ["restore_in_place"],
     ["lose_power"], ["uninstall"],
 ]
@@ -649,7 +650,7 @@ NEED_LAB = [
     "memory_limit",
     "plugin_restore", "plugin_import",
     "copy", "unreadable_data", "cut_followers", "lose_node", "delete_node", "lose_power", "grow", "static_volume", "away",
-    "scrape", "rewind", "wrong_target", "corrupt_chunk", "lose_archiver",
+    "scrape", "rewind", "wrong_target", "corrupt_chunk", "lose_archiver", "slow_disk",
 ]
 SHORT = ["install", "create", "refuse", "scale", "roll", "broken_image", "repair", "backup", "users", "rotate"]
 

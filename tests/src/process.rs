@@ -323,11 +323,15 @@ impl Server {
 
     /// Stops the thread that writes the log, as a disk does that hangs. The other threads go on until it is dropped.
     pub fn hang_disk(&self) -> anyhow::Result<HungDisk> {
+        HungDisk::stop(nix::unistd::Pid::from_raw(self.owner_thread()?))
+    }
+
+    /// Returns the ID of the thread that writes the log.
+    pub fn owner_thread(&self) -> anyhow::Result<i32> {
         for task in std::fs::read_dir(format!("/proc/{}/task", self.child.id()))? {
             let task = task?;
             if std::fs::read_to_string(task.path().join("comm"))? == "owner\n" {
-                let id = task.file_name().to_string_lossy().parse()?;
-                return HungDisk::stop(nix::unistd::Pid::from_raw(id));
+                return Ok(task.file_name().to_string_lossy().parse()?);
             }
         }
         bail!("the server has no thread that writes the log")

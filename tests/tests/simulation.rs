@@ -47,6 +47,15 @@ fn survivor_leaves_only_a_lost_cluster() {
 }
 
 #[test]
+fn slow_disk_does_not_slow_other_members() {
+    let options = Options { members: 3, ..Options::default() };
+    // Two seeds in a row play the same situation.
+    let run = |number| (cluster::slow_disks::SCENARIO.run_seed)(2 * number, &options);
+    let summary = run_all(0, 4, &run, &|_| {});
+    assert!(summary.failures.is_empty(), "{:#?}", summary.failures);
+}
+
+#[test]
 fn archive_restores_the_model_or_refuses() {
     let run = |seed| (archive::SCENARIO.run_seed)(seed, &Options::default());
     let summary = run_all(1, 12, &run, &|_| {});

@@ -4162,7 +4162,7 @@ spec:
                 type: string
               conditions:
                 default: []
-                description: "`Ready`, `Available`, `Progressing`, `Degraded`, `Secure` and `RotatingCA`. `Copied`, `OutOfMemory` and `Stalled` appear while they are true. `Hibernated` replaces `Ready` once all pods are gone."
+                description: "`Ready`, `Available`, `Progressing`, `Degraded`, `Secure` and `RotatingCA`. `Copied`, `OutOfMemory`, `SlowDisk` and `Stalled` appear while they are true. `Hibernated` replaces `Ready` once all pods are gone."
                 items:
                   description: >-
                     Condition contains details for one aspect of the current state of this API

@@ -51,6 +51,14 @@ groups:
         annotations:
           summary: The disk of member {{ $labels.namespace }}/{{ $labels.pod }} takes {{ $value | humanizeDuration }} for a sync.
           action: Use a storage class with faster disks.
+      # Each member reports all members.
+      - alert: QuorateMemberSlow
+        expr: max by (namespace, cluster, quoratecluster, member) (quorate_member_disk_slow) == 1
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: The disk of member {{ $labels.namespace }}/{{ $labels.member }} is much slower than the others.
+          action: Check the volume and its node, or replace the member.
       - alert: QuorateStepsFail
         expr: sum by (reason) (increase(quorate_operator_steps_total{result="error"}[15m])) > 5
         for: 5m

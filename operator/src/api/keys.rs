@@ -46,6 +46,8 @@ pub const CLIENT_TLS_LABEL: &str = "quorate.io/client-tls";
 pub const PEER_TLS_LABEL: &str = "quorate.io/peer-tls";
 /// On a member's pod: `Optional` if clients need no certificate. Its PVC has this key as an annotation.
 pub const CLIENT_CERT_LABEL: &str = "quorate.io/client-cert";
+/// On a member's pod: `false` while the client Service leaves out the member because of its slow disk, otherwise `true`.
+pub(crate) const SERVING_LABEL: &str = "quorate.io/serving";
 /// On Jobs and backups: the schedule that made them.
 pub const SCHEDULE_LABEL: &str = "quorate.io/schedule";
 /// On Jobs: the backup that they verify.

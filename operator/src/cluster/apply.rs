@@ -2,7 +2,7 @@
 //!
 //! Each change stands alone: if one fails, the others are made, and the failure becomes part of the status.
 
-use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Secret};
+use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod, Secret};
 use kube::api::{DynamicObject, Patch, PatchParams};
 use kube::core::{ApiResource, GroupVersionKind};
 use kube::{Api, Client, ResourceExt as _};
@@ -10,28 +10,31 @@ use serde_json::{Value, json};
 use tracing::instrument;
 
 use super::adopt::may_own;
-use super::build::children_for;
+use super::build::{children_for, narrowed_client_service};
 use super::desired::Cluster;
 use super::nodes::LostNode;
 use super::observe::{Objects, ordinal_of, requested_bytes};
 use super::observed::{Observed, Ordinal};
 use super::security::objects::{certificate_with, network_policy};
+use super::slow_disks::SlowDisks;
 use crate::api::added::PrivateKey;
 use crate::api::cluster::{OnDelete, TlsMode};
 use crate::api::keys::{
     ADOPTED_FROM, CLUSTER_UID_LABEL, FORMER_CLUSTER, LOST_NODE_ANNOTATION, MEMBER_ANNOTATION,
-    NAMESPACE_ANNOTATION, REPLACE_MEMBER, TAG_ANNOTATION,
+    NAMESPACE_ANNOTATION, REPLACE_MEMBER, SERVING_LABEL, TAG_ANNOTATION,
 };
 use crate::context::MANAGER;
 use crate::objects::{Find as _, belongs_to, delete_params, is_left_by, reason, to_apply};
 
-/// The choices of TLS and auth that shape the objects for clients.
+/// The choices that shape the objects for clients.
 #[derive(Clone, Copy, Default)]
-pub(super) struct ClientAccess {
+pub(super) struct ClientAccess<'a> {
     /// Whether the client Service may be created.
     pub(super) admits_clients: bool,
     /// The key that cert-manager generates.
     pub(super) key: PrivateKey,
+    /// The members that the client Service leaves out.
+    pub(super) slow_disks: Option<&'a SlowDisks>,
 }
 
 /// Applies all objects and returns what failed, in words.
@@ -41,12 +44,15 @@ pub(super) async fn apply(
     cluster: &Cluster,
     objects: &Objects,
     observed: &Observed,
-    ClientAccess { admits_clients, key }: ClientAccess,
+    ClientAccess { admits_clients, key, slow_disks }: ClientAccess<'_>,
 ) -> Vec<String> {
     let mut failures = Vec::new();
     let pods = observed.set.as_ref().map_or(cluster.wanted.replicas, |set| set.replicas);
     let has_service = observed.cluster_id.is_some() && admits_clients;
-    let mut children = children_for(cluster, has_service, pods, &objects.ports_in_play());
+    let narrows_service = slow_disks.is_some_and(|slow| slow.narrows_service);
+    let has_full_service = has_service && !narrows_service;
+    let mut children = children_for(cluster, has_full_service, pods, &objects.ports_in_play());
+    children.extend((has_service && narrows_service).then(|| narrowed_client_service(cluster)));
     children.push(network_policy(cluster));
     let has_tls = cluster.spec.tls.mode != TlsMode::Disabled || cluster.ports.client.has_tls();
     if has_tls && !cluster.wanted.is_refused {
@@ -55,6 +61,9 @@ pub(super) async fn apply(
     let adopts = objects.set.is_some() || observed.disks() > 0;
     for child in children {
         failures.extend(apply_child(client, cluster, &child, adopts).await.err());
+    }
+    if let Some(slow_disks) = slow_disks {
+        failures.extend(label_pods(client, cluster, objects, slow_disks).await.err());
     }
     for claim in &objects.claims {
         if let Some(patch) = claim_patch(cluster, claim, objects, observed) {
@@ -74,6 +83,27 @@ pub(super) async fn apply(
         }
     }
     failures
+}
+
+/// Lets pods leave the client Service and return to it. Stops at a failure, so that no pod leaves before all have returned.
+async fn label_pods(
+    client: &Client,
+    cluster: &Cluster,
+    objects: &Objects,
+    slow_disks: &SlowDisks,
+) -> Result<(), String> {
+    let pods: Api<Pod> = Api::namespaced(client.clone(), &cluster.namespace);
+    for (pod, serves) in slow_disks.relabelled(&objects.pods) {
+        let labels = json!({SERVING_LABEL: serves.to_string()});
+        let patch = Patch::Merge(json!({"metadata": {"uid": pod.uid(), "labels": labels}}));
+        match pods.patch(&pod.name_any(), &PatchParams::default(), &patch).await {
+            Ok(_) => {}
+            // The pod is gone, and its successor starts in the Service.
+            Err(kube::Error::Api(status)) if [404, 409].contains(&status.code) => {}
+            Err(error) => return Err(format!("Pod {}: {}", pod.name_any(), reason(&error))),
+        }
+    }
+    Ok(())
 }
 
 /// Raises the PVCs below `storage.size`. Returns a refusal, which leaves the cluster as healthy as before.

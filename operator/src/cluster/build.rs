@@ -28,7 +28,7 @@ pub use crate::api::keys::{
     CLIENT_PORT, CLUSTER_LABEL, CLUSTER_UID_LABEL, LOST_NODE_ANNOTATION, MEMBER_ANNOTATION,
     NAMESPACE_ANNOTATION, SETTLED_TEMPLATE, TAG_ANNOTATION, TEMPLATE_LABEL,
 };
-use crate::api::keys::{METRICS_PORT, PEER_PORT};
+use crate::api::keys::{METRICS_PORT, PEER_PORT, SERVING_LABEL};
 use crate::backup::job;
 use crate::pods;
 
@@ -55,6 +55,13 @@ pub(super) fn children_for(
         children.push(json!(client_service(cluster)));
     }
     children
+}
+
+/// Returns the client Service without the members that have left it.
+pub(super) fn narrowed_client_service(cluster: &Cluster) -> Value {
+    let mut service = json!(client_service(cluster));
+    service["spec"]["selector"][SERVING_LABEL] = json!("true");
+    service
 }
 
 fn service_port(name: &str, port: u16) -> ServicePort {
@@ -254,6 +261,7 @@ pub(super) fn template(cluster: &Cluster, generation: Generation) -> PodTemplate
     let mut labels = cluster.labels();
     labels.extend(pods::labels(&settings.pod_template));
     labels.insert(TEMPLATE_LABEL.to_owned(), cluster.wanted.template.clone());
+    labels.insert(SERVING_LABEL.to_owned(), "true".to_owned());
     let tls = cluster.ports.labels().into_iter();
     labels.extend(tls.filter_map(|(key, value)| Some((key.to_owned(), value?.to_owned()))));
     let annotations = Some(settings.pod_template.annotations.clone());

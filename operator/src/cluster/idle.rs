@@ -18,6 +18,7 @@ use tokio::task::AbortHandle;
 use tokio_stream::wrappers::ReceiverStream;
 
 use super::observed::{LAG_ENTRIES_MAX, Ordinal};
+use super::replies::DiskRating;
 use crate::api::cluster::QuorateCluster;
 use crate::member_client::{MemberClient, Members};
 use crate::objects::Find as _;
@@ -35,6 +36,7 @@ pub(crate) struct Idle {
     pub(super) clients: Members,
     pub(super) statuses: BTreeMap<Ordinal, StatusResponse>,
     pub(super) members: Vec<Member>,
+    pub(super) slow_disks: BTreeMap<Ordinal, DiskRating>,
     /// The auth revision before the operator compared the users, if it keeps them.
     pub(super) auth_revision: Option<u64>,
     pub(super) api: Api<Secret>,
@@ -67,7 +69,8 @@ impl Idle {
             let client = last.insert(self.clients.get(ordinal)?.as_ref().ok()?);
             let status = client.status().await.ok()?;
             applied.push(status.raft_applied_index);
-            if !is_similar(before, &status) {
+            let rating = client.clone().slow_disk().await;
+            if !is_similar(before, &status) || rating.as_ref() != self.slow_disks.get(ordinal) {
                 return Some(false);
             }
         }

@@ -9,7 +9,7 @@ use tokio::time::{Instant, timeout_at};
 
 use super::desired::Cluster;
 use super::observed::{Id, Member, Observed, Ordinal, Report};
-use super::replies::{Refusal, Replies};
+use super::replies::{DiskRating, Refusal, Replies};
 use crate::member_client::{MemberClient, MemberList, Members};
 
 /// The time for the response of a pod that probably waits to join.
@@ -92,6 +92,21 @@ pub(super) async fn disconnected(clients: &Members, observed: &Observed) -> BTre
     let mut calls = JoinSet::new();
     for member in observed.reports.keys().filter_map(|at| clients.get(at)?.clone().ok()) {
         calls.spawn(async move { member.disconnected().await.unwrap_or_default() });
+    }
+    calls.join_all().await.into_iter().flatten().collect()
+}
+
+/// Asks the members that have responded whether their disks are slow.
+pub(super) async fn slow_disks(
+    clients: &Members,
+    observed: &Observed,
+) -> BTreeMap<Ordinal, DiskRating> {
+    let mut calls = JoinSet::new();
+    let responding = observed.members.iter().filter(|member| observed.report(member).is_some());
+    for ordinal in responding.filter_map(|member| member.ordinal) {
+        if let Some(Ok(member)) = clients.get(&ordinal).cloned() {
+            calls.spawn(async move { Some((ordinal, member.slow_disk().await?)) });
+        }
     }
     calls.join_all().await.into_iter().flatten().collect()
 }

@@ -4,7 +4,7 @@
 //! |---|---|---|
 //! | observe | reads objects, nodes and members | `observe`, `nodes`, `members`, `defaults`, `adopt`, `validate` |
 //! | secure | renews certificates, and chooses the TLS settings of the next pod | `security` |
-//! | apply | keeps the objects that cannot affect the quorum | `apply`, `build` |
+//! | apply | keeps the objects that cannot affect the quorum | `apply`, `build`, `slow_disks` |
 //! | decide | chooses at most one step that can affect the quorum | `decide`, `plan`, `replace`, `evidence` |
 //! | report | writes the status, which records that step | `status` |
 //! | execute | takes the step, and then updates the users | `execute`, `recreate`, `restore` |
@@ -32,6 +32,7 @@ mod replace;
 pub(crate) mod replies;
 mod restore;
 pub mod security;
+mod slow_disks;
 pub mod status;
 pub mod step;
 pub mod validate;
@@ -56,6 +57,7 @@ use self::observe::Objects;
 use self::observed::Observed;
 use self::restore::Restorer;
 use self::security::Security;
+use self::slow_disks::SlowDisks;
 use self::status::{Facts, Remarks};
 use self::step::{Plan, RestoreStep, Step, Wait};
 
@@ -157,8 +159,8 @@ async fn advance(
     let observed = &observed;
 
     // Apply: keep the objects that cannot affect the quorum.
-    let key = object.added.spec.tls.private_key();
-    let access = apply::ClientAccess { admits_clients: security.admits_clients(), key };
+    let slow_disks = observe_disks(cluster, objects, &security, observed).await;
+    let access = client_access(object, &security, &slow_disks);
     let mut failures = apply::apply(client, cluster, objects, observed, access).await;
     let unexpanded = apply::expand(client, cluster, objects, &mut failures).await;
 
@@ -180,7 +182,8 @@ async fn advance(
     let facts =
         Facts { cluster, observed, plan: &plan, failures: &failures, generation, operator, now };
     let old = object.extended_status();
-    let remarks = Remarks { obstacle, hint, out_of_memory: objects.out_of_memory() };
+    let slow_disk = slow_disks.condition(cluster);
+    let remarks = Remarks { obstacle, hint, out_of_memory: objects.out_of_memory(), slow_disk };
     let mut new = status::status_with(&facts, &old, &remarks);
     new.security = security.status.clone();
     status::add_security_conditions(&mut new, &old, progress.condition(), &facts);
@@ -211,7 +214,7 @@ async fn advance(
     }
     let pause = if security.is_busy { pause.min(WHILE_WAITING) } else { pause };
     let is_asleep = cluster.wanted.hibernated && plan == Plan::Settled && !new.is("Degraded");
-    Ok((pause, security.into_idle().filter(|_| new.is("Ready") || is_asleep)))
+    Ok((pause, security.into_idle(slow_disks).filter(|_| new.is("Ready") || is_asleep)))
 }
 
 fn job_error(cluster: &Cluster) -> Option<String> {
@@ -240,6 +243,28 @@ async fn observe_connections(cluster: &Cluster, security: &Security<'_>, observe
     let is_rolling = observed.pods.values().any(|pod| pod.template != cluster.wanted.template);
     if observed.has_quorum && (is_rolling || security.switches.peer.waits_for_dialers()) {
         observed.disconnected = members::disconnected(&security.members, observed).await;
+    }
+}
+
+async fn observe_disks(
+    cluster: &Cluster,
+    objects: &Objects,
+    security: &Security<'_>,
+    observed: &Observed,
+) -> SlowDisks {
+    let ratings = members::slow_disks(&security.members, observed).await;
+    SlowDisks::new(cluster, observed, ratings, &objects.pods, objects.set.as_ref())
+}
+
+fn client_access<'a>(
+    object: &ExtendedCluster,
+    security: &Security<'_>,
+    slow_disks: &'a SlowDisks,
+) -> apply::ClientAccess<'a> {
+    apply::ClientAccess {
+        admits_clients: security.admits_clients(),
+        key: object.added.spec.tls.private_key(),
+        slow_disks: Some(slow_disks),
     }
 }
 
@@ -291,7 +316,11 @@ async fn tell(
         let found = status.conditions.iter().find(|condition| condition.type_ == type_);
         found.map(|found| (found.status == "True", found.reason.clone(), found.message.clone()))
     };
-    for (type_, severity) in [("Ready", EventType::Normal), ("Degraded", EventType::Warning)] {
+    for (type_, severity) in [
+        ("Ready", EventType::Normal),
+        ("Degraded", EventType::Warning),
+        ("SlowDisk", EventType::Warning),
+    ] {
         let Some((true, reason, message)) = find(new, type_) else { continue };
         if find(old, type_).is_none_or(|(was, before, _)| !was || before != reason) {
             context.publish(object, severity, &reason, message).await;

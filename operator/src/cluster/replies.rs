@@ -1,4 +1,4 @@
-//! The members' responses and refusals, as far as only TLS and auth need them.
+//! The members' responses and refusals, as far as only TLS, auth and the client Service need them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,6 +11,14 @@ use super::observed::{Disk, Id, Observed, Ordinal};
 pub enum Refusal {
     Handshake(String),
     Denied(String),
+}
+
+/// The rating of a disk that is much slower than the others, by its own member.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum DiskRating {
+    Slow,
+    /// The member also asks clients to use other members.
+    Shedding,
 }
 
 /// The parts of the members' responses that only TLS and auth need.

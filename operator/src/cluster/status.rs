@@ -39,6 +39,8 @@ pub(super) struct Remarks {
     pub(super) hint: Option<String>,
     /// The latest kill of a member for lack of memory.
     pub(super) out_of_memory: Option<String>,
+    /// The reason and the message of the condition `SlowDisk`.
+    pub(super) slow_disk: Option<(&'static str, String)>,
 }
 
 /// Returns the new status. `old` has the times at which conditions changed.
@@ -84,7 +86,6 @@ pub(super) fn status_with(facts: &Facts, old: &ClusterStatus, remarks: &Remarks)
         phase = "Updating";
     }
     let stalled = stalled(&is_ready);
-    let out_of_memory = remarks.out_of_memory.clone().map(|kill| (true, "OOMKilled", kill));
     let conditions = [
         hibernated(facts).unwrap_or(("Ready", is_ready)),
         ("Available", available),
@@ -107,13 +108,22 @@ pub(super) fn status_with(facts: &Facts, old: &ClusterStatus, remarks: &Remarks)
             .into_iter()
             .chain(copied(facts, old))
             .chain(stalled)
-            .chain(out_of_memory.map(|found| ("OutOfMemory", found)))
+            .chain(remarked(remarks))
             .map(|(type_, found)| {
                 condition(&old.conditions, facts.generation, type_, found, facts.now)
             })
             .collect(),
         members,
     }
+}
+
+/// Returns the conditions that exist only while they are true, and leave the cluster ready.
+fn remarked(remarks: &Remarks) -> impl Iterator<Item = (&'static str, Found)> + use<> {
+    let out_of_memory = remarks.out_of_memory.clone().map(|kill| ("OOMKilled", kill));
+    let remarks = [("OutOfMemory", out_of_memory), ("SlowDisk", remarks.slow_disk.clone())];
+    remarks.into_iter().filter_map(|(type_, remark)| {
+        remark.map(|(reason, message)| (type_, (true, reason, message)))
+    })
 }
 
 /// Returns whether members restart as planned: pods get a new template, and only the restarted member is missing.
@@ -494,7 +504,7 @@ fn operation(facts: &Facts, old: &ClusterStatus) -> Option<Operation> {
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use serde_json::json;
 
     use super::*;
@@ -523,7 +533,7 @@ mod tests {
     }
 
     /// Three members that serve with an outdated template.
-    fn outdated() -> Observed {
+    pub(in crate::cluster) fn outdated() -> Observed {
         let mut observed =
             Observed { cluster_id: Some(Id(9)), has_quorum: true, ..Observed::default() };
         for ordinal in 0..3 {

@@ -165,6 +165,7 @@
           app.kubernetes.io/managed-by: quorate-operator
           app.kubernetes.io/name: store
           quorate.io/cluster: demo
+          quorate.io/serving: "true"
           quorate.io/template: f403d2e5b2
       spec:
         affinity:

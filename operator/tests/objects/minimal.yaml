@@ -162,6 +162,7 @@
           app.kubernetes.io/managed-by: quorate-operator
           app.kubernetes.io/name: quorate
           quorate.io/cluster: demo
+          quorate.io/serving: "true"
           quorate.io/template: 6f198f3a38
       spec:
         affinity:

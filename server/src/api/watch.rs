@@ -126,6 +126,11 @@ impl WatchStream {
         Poll::Ready(Ok(self.unsent.pop_front().unwrap_or_default()))
     }
 
+    /// Returns whether the pieces so far end with a whole response.
+    pub(crate) fn is_between_responses(&self) -> bool {
+        self.unsent.is_empty()
+    }
+
     /// Returns the next encoded responses.
     ///
     /// # Errors

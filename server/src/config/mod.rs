@@ -152,6 +152,8 @@ pub struct JoinConfig {
     pub(crate) first_start: Option<FirstStart>,
     /// Whether the migration of a member from etcd may drop data of the v2 API.
     pub(crate) drops_v2: bool,
+    /// Whether the member compares its disk with the others. The other released structs cannot gain a field.
+    pub(crate) avoids_slow_disks: bool,
 }
 
 /// The checks before a change of the member list.

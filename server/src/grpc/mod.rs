@@ -20,3 +20,4 @@ mod watch;
 
 pub use body::ReplyBody;
 pub use dispatch::{Api, CallTimes};
+pub(crate) use watch::EndOfWatch;

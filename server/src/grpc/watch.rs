@@ -11,13 +11,23 @@ use http_body::{Body, Frame};
 use prost::Message as _;
 use quorate_proto::etcdserverpb::WatchRequest;
 use tokio_stream::Stream;
+use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 use tonic::Status;
 
 use super::body::trailers;
 use super::request_body::RequestBody;
 use crate::api::caller::Caller;
 use crate::api::context::Context;
+use crate::api::errors::Refusal;
 use crate::api::watch::{WatchStream, split_message};
+
+/// An extension of a request. Once it is cancelled, the watch stream ends, so that its client resumes at another member.
+#[derive(Clone)]
+pub(crate) struct EndOfWatch(pub(crate) CancellationToken);
+
+impl EndOfWatch {
+    pub(crate) const PATH: &str = "/etcdserverpb.Watch/Watch";
+}
 
 /// Opens the watch stream of a client.
 pub(super) fn answer(
@@ -29,13 +39,16 @@ pub(super) fn answer(
     let caller = Caller::take(&mut head.extensions, &head.headers);
     let requests = Box::pin(Requests { body, buffer: BytesMut::new() });
     let stream = WatchStream::open(context, caller, requests, progress_interval);
-    let mut response = Response::new(tonic::body::Body::new(Replies { stream, has_ended: false }));
+    let end = head.extensions.remove().map(|EndOfWatch(end)| Box::pin(end.cancelled_owned()));
+    let replies = Replies { stream, end, has_ended: false };
+    let mut response = Response::new(tonic::body::Body::new(replies));
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
     response
 }
 
 struct Replies {
     stream: WatchStream,
+    end: Option<Pin<Box<WaitForCancellationFutureOwned>>>,
     has_ended: bool,
 }
 
@@ -50,7 +63,11 @@ impl Body for Replies {
         if self.has_ended {
             return Poll::Ready(None);
         }
-        let piece = ready!(self.stream.poll_piece(cx));
+        let must_end = self.end.as_mut().is_some_and(|end| end.as_mut().poll(cx).is_ready());
+        let piece = match must_end && self.stream.is_between_responses() {
+            true => Err(Refusal::SLOW_DISK.into()),
+            false => ready!(self.stream.poll_piece(cx)),
+        };
         self.has_ended = piece.is_err();
         Poll::Ready(Some(Ok(piece.map_or_else(|status| trailers(&status), Frame::data))))
     }

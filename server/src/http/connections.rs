@@ -15,6 +15,7 @@ use tokio_util::either::Either;
 
 use super::link::Link;
 use super::router::{self, Router};
+use super::shedding::{Client, Shedding};
 use crate::config::{Http2Config, HttpConfig};
 use crate::net::{
     Acceptor, ClientMemory, ClientStream, ClientThreads, ConnectionLimit, Decrypted,
@@ -61,6 +62,7 @@ pub(crate) struct Serving {
     pub(crate) acceptor: Acceptor,
     pub(crate) config: Arc<HttpConfig>,
     pub(crate) threads: ClientThreads,
+    pub(crate) shedding: Arc<Shedding>,
 }
 
 /// The parts that all connections of a listener share.
@@ -69,6 +71,8 @@ struct Port {
     http2: Http2Config,
     memory: ClientMemory,
     config: Arc<HttpConfig>,
+    shedding: Arc<Shedding>,
+    stop: watch::Receiver<bool>,
 }
 
 /// Counts an open connection until it ends or is evicted.
@@ -94,14 +98,20 @@ impl Listener {
     /// As [`Listener::serve`], with TLS, rules for HTTP and threads.
     pub(crate) async fn serve_with(
         self,
-        Serving { acceptor, config, threads }: Serving,
+        Serving { acceptor, config, threads, shedding }: Serving,
         router: Router,
         options: ConnectionOptions,
         mut stop: watch::Receiver<bool>,
     ) {
         let acceptor = acceptor.beside(&options.memory);
-        let port =
-            Arc::new(Port { acceptor, http2: options.http2, memory: options.memory, config });
+        let port = Arc::new(Port {
+            acceptor,
+            http2: options.http2,
+            memory: options.memory,
+            config,
+            shedding,
+            stop: stop.clone(),
+        });
         let graceful = GracefulShutdown::new();
         let accepting = self.accept_each("connection", &options.limit, &threads, |stream, slot| {
             let connection =
@@ -151,12 +161,14 @@ fn http(config: Http2Config, share: Share) -> auto::Builder<Share> {
 }
 
 /// Serves one connection to its end. Closes the connection of a client that never sends anything.
+///
+/// A stop waits until each connection has dropped its [`Watcher`].
 async fn serve(
     stream: Stream,
     slot: Arc<Slot>,
     port: Arc<Port>,
     mut router: Router,
-    graceful: Watcher,
+    _open: Watcher,
 ) {
     let address = match &stream {
         Either::Left(tcp) => tcp.peer_addr().map_or_else(
@@ -165,6 +177,7 @@ async fn serve(
         ),
         Either::Right(_) => "a Unix socket".to_owned(),
     };
+    let client = Client::new(Arc::clone(&port.shedding), &stream);
     let Some((stream, mut session)) = port.acceptor.accept(stream).await else { return };
     let (open, over_budget) = port.memory.open(&address);
     let account = open.account().with_certificate(session.certificate());
@@ -189,7 +202,8 @@ async fn serve(
                 // hyper still passes on the requests that it has decoded, and makes a task for each.
                 return async { Ok(router::evicted()) }.boxed();
             }
-            let (request, head) = intake.admit(request);
+            let (mut request, head) = intake.admit(request);
+            client.observe(&mut request);
             let answer = router.clone().answer(request, account.clone(), Arc::clone(&link));
             // hyper keeps the memory of the future until the client has read the reply.
             answer.inspect(move |_| drop(head)).boxed()
@@ -198,7 +212,8 @@ async fn serve(
         let http = http(port.http2, share.clone());
         let connection = http.serve_connection_with_upgrades(TokioIo::new(stream), service);
         // Without the box, a silent client would take the memory of hyper's state.
-        let connection = Box::pin(sender.serve(graceful.watch(connection)));
+        let connection = client.serve(Box::pin(connection), port.stop.clone());
+        let connection = Box::pin(sender.serve(connection));
         let end = intake.serve(link.serve(connection)).await;
         tracing::debug!(?end, "connection ended");
     });

@@ -105,7 +105,7 @@ impl Link {
     }
 }
 
-fn authority<B>(request: &Request<B>) -> Option<Authority> {
+pub(super) fn authority<B>(request: &Request<B>) -> Option<Authority> {
     let of_header = || Authority::try_from(request.headers().get(HOST)?.as_bytes()).ok();
     request.uri().authority().cloned().or_else(of_header)
 }

@@ -11,11 +11,13 @@ mod connections;
 mod link;
 mod path;
 mod router;
+mod shedding;
 pub mod status_pages;
 
 pub use connections::ConnectionOptions;
 pub(crate) use connections::Serving;
 pub use router::{Router, Services};
+pub(crate) use shedding::Shedding;
 
 // The paths of release 0.1.
 #[doc(hidden)]

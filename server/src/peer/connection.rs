@@ -22,7 +22,7 @@ use tonic::{Status, Streaming};
 use super::admission::{COPY, DATA_LOST, REMOVED, refuse_unverified};
 use super::identity::{UNKNOWN_PROCESS, listed_in};
 use super::security::Dial;
-use super::{ANSWER_BYTES_MAX, Connected, Peer, Peers, SILENCE_MAX, level};
+use super::{ANSWER_BYTES_MAX, Connected, Peer, Peers, SILENCE_MAX, disks, level};
 use crate::config::is_same_address;
 use crate::replica::Event;
 use crate::runtime::handle::{Handle, Stop};
@@ -184,6 +184,7 @@ impl Sender<'_> {
                 }
                 next = self.successor(&link) => next?,
                 never = measure_round_trips(PeerClient::new(link.channel.clone()), peer) => match never {},
+                never = disks::fetch(PeerClient::new(link.channel.clone()), peer.id, handle.disks()) => match never {},
                 result = self.forward(&link) => return result,
             };
             // Other RPCs on the old connection keep it open until they end.

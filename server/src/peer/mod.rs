@@ -19,6 +19,7 @@ mod admission;
 mod connection;
 mod convert;
 mod counts;
+mod disks;
 mod identity;
 mod join;
 mod level;

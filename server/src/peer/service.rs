@@ -17,7 +17,7 @@ use tonic::{Request, Response, Status, Streaming};
 use super::counts::PeerCounts;
 use super::join::Search;
 use super::state::{self, Receiver, StateStorage};
-use super::{PeerSecurity, Peers, Shared, connection, convert, level, port};
+use super::{PeerSecurity, Peers, Shared, connection, convert, disks, level, port};
 use crate::config::ListenAddr;
 use crate::consensus::Message;
 use crate::net::{Acceptor, ConnectionLimit, ListenError, Listener};
@@ -261,7 +261,11 @@ impl PeerRpc for Service {
     }
 
     async fn ping(&self, _: Request<PingRequest>) -> Result<Response<PingReply>, Status> {
-        Ok(Response::new(PingReply {}))
+        let mut reply = Response::new(PingReply {});
+        if let Some(report) = self.member.get().and_then(|member| member.handle.disks().own()) {
+            disks::write(report, reply.metadata_mut());
+        }
+        Ok(reply)
     }
 
     async fn list_members(

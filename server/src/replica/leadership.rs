@@ -3,9 +3,11 @@
 
 use std::collections::BTreeMap;
 
+use super::disks::{DiskReport, Disks, Syncs, Tick};
 use super::lagging::Lagging;
+use super::membership::has_caught_up;
 use super::{CLUSTER_VERSION, Effect, Replica, Reply, RequestError, RequestId};
-use crate::consensus::{SoftState, TransferError};
+use crate::consensus::{Progress, SoftState, TransferError};
 use crate::state_machine::{Member, internal};
 
 /// A member that did not take over is asked again after this many election timeouts.
@@ -26,6 +28,17 @@ pub(super) struct Leadership {
     asked: BTreeMap<u64, u64>,
     /// Requests that wait for another leader.
     transfers: Vec<Transfer>,
+    disks: Disks,
+}
+
+/// The result of [`Replica::compare_disks`].
+pub(crate) struct ComparedDisks {
+    pub(crate) own: DiskReport,
+    pub(crate) peers: BTreeMap<u64, DiskReport>,
+    /// The member to which this slow leader has just begun a transfer.
+    pub(crate) successor: Option<u64>,
+    /// Whether the WAL should be synced even without entries, to measure the disk.
+    pub(crate) wants_probe: bool,
 }
 
 struct Transfer {
@@ -96,6 +109,7 @@ impl Replica {
             self.leadership.connected.entry(id).or_insert(self.now_tick);
         } else {
             self.leadership.connected.remove(&id);
+            self.leadership.disks.forget(id);
             self.consensus.report_unreachable(id);
         }
     }
@@ -137,26 +151,86 @@ impl Replica {
     /// Chooses the successor. The next call chooses another one: a member refuses if its disk is almost full.
     fn ask_successor(&mut self) -> Option<u64> {
         let successor = self.successor()?;
-        let again =
-            self.now_tick + ASK_AGAIN_TIMEOUTS * self.config.consensus.election_ticks as u64;
-        self.leadership.asked.insert(successor, again);
+        self.note_asked(successor);
         Some(successor)
     }
 
-    /// Returns the connected voter with the most entries of the log, among those that were not asked lately.
+    fn note_asked(&mut self, successor: u64) {
+        let again =
+            self.now_tick + ASK_AGAIN_TIMEOUTS * self.config.consensus.election_ticks as u64;
+        self.leadership.asked.insert(successor, again);
+    }
+
+    /// Returns the candidate with the most entries of the log. A slow disk is chosen only if no other candidate has
+    /// caught up, because a slow leader is better than an election timeout without any.
     pub(super) fn successor(&self) -> Option<u64> {
+        let is_good = |peer: &Progress| {
+            self.has_committed_entries(peer) && !self.leadership.disks.is_poor_successor(peer.id)
+        };
+        let best = self.candidates().max_by_key(|peer| (is_good(peer), peer.matched_index));
+        best.map(|peer| peer.id)
+    }
+
+    /// Returns whether a peer lacks so few committed entries that a transfer can finish in time.
+    fn has_committed_entries(&self, peer: &Progress) -> bool {
+        has_caught_up(peer.matched_index, self.consensus.commit_index())
+    }
+
+    /// Takes the syncs and the peers' reports since the last tick. Begins a transfer if this leader's disk is slow.
+    pub(crate) fn compare_disks(
+        &mut self,
+        elapsed_ms: u64,
+        syncs: Syncs,
+        reports: BTreeMap<u64, DiskReport>,
+    ) -> ComparedDisks {
+        let Leadership { disks, connected, leader_id, .. } = &mut self.leadership;
+        for (id, report) in reports.into_iter().filter(|(id, _)| connected.contains_key(id)) {
+            disks.receive(id, report);
+        }
+        disks.tick(Tick {
+            elapsed_ms,
+            syncs,
+            voters: &self.progress.conf_state.voters,
+            is_leader: self.consensus.is_leader(),
+            has_leader: *leader_id != 0,
+            is_low: self.no_space.disk_is_low,
+        });
+        let successor = self.yield_to_faster_disk();
+        let disks = &self.leadership.disks;
+        ComparedDisks {
+            own: disks.own(),
+            peers: disks.peers().collect(),
+            successor,
+            wants_probe: disks.wants_probe(),
+        }
+    }
+
+    /// Begins a transfer if one is due, and returns the successor. This never replaces a transfer that a caller awaits.
+    fn yield_to_faster_disk(&mut self) -> Option<u64> {
+        let disks = &self.leadership.disks;
+        if !disks.is_transfer_due() || !self.consensus.can_propose() {
+            return None;
+        }
+        let helps =
+            |peer: &Progress| self.has_committed_entries(peer) && disks.is_better_leader(peer.id);
+        let successor = self.candidates().filter(helps).max_by_key(|peer| peer.matched_index)?.id;
+        self.consensus.transfer_leader(successor).ok()?;
+        self.note_asked(successor);
+        self.leadership.disks.transfer_began();
+        Some(successor)
+    }
+
+    /// Returns the connected voters that were not asked lately to take over.
+    fn candidates(&self) -> impl Iterator<Item = Progress> {
         let voters = &self.progress.conf_state.voters;
-        let can_follow = |id: &u64| {
+        let can_follow = move |id: &u64| {
             let asked = self.leadership.asked.get(id);
             voters.contains(id)
                 && self.leadership.is_connected(*id)
                 && asked.is_none_or(|again| *again <= self.now_tick)
         };
         let progress = self.consensus.status().progress.into_iter();
-        progress
-            .filter(|peer| can_follow(&peer.id))
-            .max_by_key(|peer| peer.matched_index)
-            .map(|peer| peer.id)
+        progress.filter(move |peer| can_follow(&peer.id))
     }
 
     /// Makes an only voter the leader without waiting for an election timeout.

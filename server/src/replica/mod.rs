@@ -22,6 +22,7 @@
 
 mod apply;
 mod compaction;
+mod disks;
 mod event;
 mod flushing;
 mod lagging;
@@ -55,6 +56,8 @@ use proposals::Proposals;
 use reads::Reads;
 
 pub use compaction::AutoCompaction;
+pub use disks::DiskReport;
+pub(crate) use disks::{Rating, Syncs};
 pub use event::{
     Capture, Committed, Effect, Event, Persist, Published, RaftState, Reply, RequestError,
     RequestId, TimeToLive,

@@ -7,10 +7,11 @@ use std::time::Instant;
 use parking_lot::Mutex;
 
 use super::RunError;
+use super::disks::SyncMeter;
 use super::thread::Thread;
 use crate::consensus::{ConfState, HardState};
-use crate::replica::Persist;
-use crate::runtime::handle::LogSync;
+use crate::replica::{Persist, Replica};
+use crate::runtime::handle::{Handle, LogSync};
 use crate::storage::data_dir::DataDir;
 use crate::storage::wal::{Position, Preparation, Spare, Wal, WalError};
 use crate::telemetry::Metrics;
@@ -24,6 +25,9 @@ pub(super) struct LogWriter {
     prepared: PreparedSegment,
     /// The last preparation has failed, and this was logged.
     has_failed: bool,
+    meter: SyncMeter,
+    /// The comparison of disks needs a sync, even if no entry does.
+    wants_probe: bool,
 }
 
 /// The result of a [`SegmentJob`], once there is one.
@@ -45,7 +49,24 @@ impl LogWriter {
             needs_sync: false,
             prepared: PreparedSegment::default(),
             has_failed: false,
+            meter: SyncMeter::default(),
+            wants_probe: false,
         }
+    }
+
+    /// Times the syncs for the comparison of disks.
+    pub(super) fn reporting_to(self, handle: &Handle) -> Self {
+        Self { meter: SyncMeter::new(Arc::clone(handle.disks())), ..self }
+    }
+
+    /// Passes the syncs since the last tick to the replica. A probe waits for the next effects, so that heartbeats leave first.
+    pub(super) fn compare_disks(
+        &mut self,
+        replica: &mut Replica,
+        handle: &Handle,
+        elapsed_ms: u64,
+    ) {
+        self.wants_probe = self.meter.compare(replica, handle, elapsed_ms);
     }
 
     pub(super) fn wal(&self) -> &Wal {
@@ -62,8 +83,10 @@ impl LogWriter {
             return Ok(());
         }
         let from = Instant::now();
+        let began = self.meter.now();
         let append = || self.wal.append(&persist.entries, self.hard_state.as_ref());
         let written = status.during(from, append)?;
+        self.meter.wrote(began, written);
         self.hard_state = None;
         self.needs_sync |= persist.sync.is_some();
         self.metrics.disk.wal_write_seconds.observe(from.elapsed().as_secs_f64());
@@ -110,9 +133,15 @@ impl LogWriter {
 
     /// Syncs the log if any appended data must be durable.
     pub(super) fn sync_if_needed(&mut self, status: &LogSync) -> Result<(), RunError> {
+        if std::mem::take(&mut self.wants_probe) && !self.needs_sync {
+            status.during(Instant::now(), || self.wal.touch())?;
+            self.needs_sync = true;
+        }
         if self.needs_sync {
             let from = Instant::now();
+            let began = self.meter.now();
             status.during(from, || self.wal.sync())?;
+            self.meter.synced(began);
             self.needs_sync = false;
             self.metrics.disk.wal_fsync_seconds.observe(from.elapsed().as_secs_f64());
         }

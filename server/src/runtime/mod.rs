@@ -4,8 +4,10 @@
 //! - [`Owner`] is the only code that changes the state of a running member. It writes the log.
 //! - [`Worker`] writes applied changes to the state store in the background.
 //! - A [`ReadJob`] reads old entries for a lagging member in the background.
+//! - [`DiskReports`] carries the comparison of the members' disks between the threads.
 //! - [`handle`] connects the API, the peers and the status pages to the owner.
 
+mod disks;
 mod flusher_thread;
 pub mod handle;
 mod leader_log;
@@ -43,6 +45,7 @@ use leader_log::LeaderLog;
 use owner::Threads;
 use timings::Timings;
 
+pub use disks::DiskReports;
 pub use flusher_thread::{Work, Worker};
 pub use log::SegmentJob;
 pub use log_reader::ReadJob;
@@ -272,7 +275,7 @@ pub fn assemble(
     Ok(Assembled {
         core: Core {
             replica: Replica::new(options.replica, recovered_replica, view, rows)?,
-            log: log::LogWriter::new(wal, metrics.clone()),
+            log: log::LogWriter::new(wal, metrics.clone()).reporting_to(&handle),
             log_reader: log_reader::LogReader::new(&data_dir),
             timings: Timings::new(&metrics, options.slow_apply),
             leader_log: LeaderLog::new(&metrics),

@@ -261,7 +261,9 @@ impl<B: BackgroundWork> Owner<B> {
     pub fn tick(&mut self, elapsed: Duration) -> Result<(), RunError> {
         let elapsed_ms = self.tick_clock.count_ms(elapsed);
         self.handle.tick_admission(elapsed_ms, self.replica.take_remote_client());
-        Ok(self.replica.handle(Event::Tick { elapsed_ms }, &mut self.effects)?)
+        self.replica.handle(Event::Tick { elapsed_ms }, &mut self.effects)?;
+        self.log.compare_disks(&mut self.replica, &self.handle, elapsed_ms);
+        Ok(())
     }
 
     /// Stops to serve clients. `served` is the result of serving them; if it is an error, this returns it.

@@ -223,6 +223,15 @@ metrics! {
         index_lock_hold_seconds_max: Gauge =
             "quorate_index_lock_hold_seconds_max", "Longest hold of the write lock of the key index since the start.";
     }
+    slow_disks: SlowDiskMetrics {
+        is_slow: IntGaugeVec =
+            "quorate_member_disk_slow", "1 for each member whose disk is much slower than the others.",
+            ["member", "member_id"];
+        is_shedding: IntGauge =
+            "quorate_shedding_clients", "1 while this member asks clients to use other members.";
+        transfers: IntCounter =
+            "quorate_slow_disk_transfers_total", "Leadership transfers that this member began because of its slow disk.";
+    }
     process: ProcessMetrics {
         received_bytes: IntCounter =
             "process_network_receive_bytes_total", "Bytes received in the network namespace of the process.";

@@ -22,6 +22,8 @@ Examples:
   simulate --members 3,5          runs clusters, half of the seeds with three members and half with five
   simulate --members 3 --users    revokes permissions while their users write, read and watch
   simulate --members 3 --recover  asks a member to leave its cluster, with and without a lost majority
+  simulate --members 3 --slow-disks
+                                  slows disks down, and checks who leads and who sheds clients
   simulate --archive              archives a model cluster, and restores it through faults
   simulate --mutants              checks that the simulator finds known mistakes
 
@@ -49,6 +51,9 @@ struct Arguments {
     /// Run the scenario of a continuous backup, with archivers, retention and a faulty store
     #[arg(long, conflicts_with_all = ["users", "recover"])]
     archive: bool,
+    /// Run the scenario of slow disks. It needs at least three members
+    #[arg(long, conflicts_with_all = ["users", "recover", "archive"])]
+    slow_disks: bool,
     /// How many seeds to run
     #[arg(long, value_name = "NUMBER", default_value_t = 1000)]
     seeds: u64,
@@ -84,6 +89,7 @@ impl Simulation {
             _ if arguments.users => (users::SCENARIO, " --users"),
             _ if arguments.recover => (survivor::SCENARIO, " --recover"),
             _ if arguments.archive => (archive::SCENARIO, " --archive"),
+            _ if arguments.slow_disks => (cluster::slow_disks::SCENARIO, " --slow-disks"),
             [1] => (single_member::SCENARIO, ""),
             _ => (cluster::SCENARIO, ""),
         };
@@ -106,6 +112,10 @@ fn main() -> anyhow::Result<ExitCode> {
     anyhow::ensure!(
         !arguments.recover || has_majority_to_lose,
         "--recover needs --members 3 or more"
+    );
+    anyhow::ensure!(
+        !arguments.slow_disks || has_majority_to_lose,
+        "--slow-disks needs --members 3 or more"
     );
     let simulation = Simulation::new(&arguments);
     let has_passed = match arguments.seed {

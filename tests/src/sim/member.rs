@@ -194,7 +194,7 @@ impl Member {
         vote_is_kept(self.id, self.terms, (hard_state.term, hard_state.vote))?;
         let report = recovered.report.clone();
         let (work, flusher_queue) = channel();
-        let peers = self.network.port(self.caller());
+        let peers = self.network.port(self.caller(), self.disk.latency());
         let (metrics, rewrites) = (self.metrics.clone(), work.clone());
         let connections = Connections { metrics, peers, rewrites };
         let assembled = match assemble(&setup, recovered, self.options(), connections) {
@@ -202,6 +202,10 @@ impl Member {
             Err(error) => return Ok(Err(Exit::from(&error))),
         };
         let Assembled { handle, worker: flusher, data_dir, core } = assembled;
+        if self.plan.compares_disks {
+            let latency = self.disk.latency();
+            handle.disks().start(move || latency.total());
+        }
         let queued = QueuedWork {
             flusher: work,
             segments: Vec::new(),

@@ -21,6 +21,7 @@ use quorate_server::state_machine::Member;
 use quorate_server::storage::data_dir::APPLY_LEVEL;
 use tokio::sync::oneshot;
 
+use super::fs::Latency;
 use super::rng::{MILLION, Rng};
 
 const SLOW_US_MAX: u64 = 3_000_000;
@@ -137,9 +138,9 @@ impl Network {
         Self::new(Quality { delay_us_max: 0, slow: 0, loss: MILLION }, Rng::new(0))
     }
 
-    /// Returns the network as one process sees it.
-    pub(crate) fn port(&self, from: Caller) -> Arc<dyn PeerNetwork> {
-        Arc::new(Port { from, network: self.clone() })
+    /// Returns the network as one process sees it. Raft messages leave once the syncs before them have ended.
+    pub(crate) fn port(&self, from: Caller, disk: Arc<Latency>) -> Arc<dyn PeerNetwork> {
+        Arc::new(Port { from, network: self.clone(), disk })
     }
 
     pub(crate) fn set_quality(&self, quality: Quality) {
@@ -212,21 +213,25 @@ impl Network {
 
     /// Sends a packet. Returns whether it will arrive.
     pub(crate) fn send(&self, packet: Packet) -> bool {
+        self.send_after(packet, 0)
+    }
+
+    fn send_after(&self, packet: Packet, wait_us: u64) -> bool {
         let mut state = self.state.lock();
         let loss = state.quality.loss;
         if state.cut.contains(&(packet.from.id, packet.to)) || state.rng.per_million(loss) {
             return false;
         }
         drop(state);
-        self.insert(packet);
+        self.insert(packet, wait_us);
         true
     }
 
-    fn insert(&self, packet: Packet) {
+    fn insert(&self, packet: Packet, wait_us: u64) {
         let mut state = self.state.lock();
         let Quality { delay_us_max, slow, .. } = state.quality;
         let delay_us_max = if state.rng.per_million(slow) { SLOW_US_MAX } else { delay_us_max };
-        let arrival_us = state.now_us + state.rng.below(delay_us_max);
+        let arrival_us = state.now_us + wait_us + state.rng.below(delay_us_max);
         state.packets_total += 1;
         let number = state.packets_total;
         state.packets.insert((arrival_us, number), packet);
@@ -246,6 +251,7 @@ fn burst_pause_us(rng: &mut Rng) -> u64 {
 struct Port {
     from: Caller,
     network: Network,
+    disk: Arc<Latency>,
 }
 
 impl Port {
@@ -264,7 +270,7 @@ impl PeerNetwork for Port {
             // The receiver checks messages, which come from another process.
             let message = Message::decode(message.encode()).expect("members understand each other");
             let content = Content::Raft(Box::new(message));
-            if !self.network.send(self.packet(to, content)) {
+            if !self.network.send_after(self.packet(to, content), self.disk.owed_us()) {
                 lost.insert(to);
             }
         }
@@ -281,7 +287,7 @@ impl PeerNetwork for Port {
 
     fn send_state(&self, to: u64, capture: Capture) {
         let content = Content::State(Box::new(capture));
-        self.network.insert(self.packet(to, content));
+        self.network.insert(self.packet(to, content), 0);
     }
 
     fn set_members(&self, _: &[Member]) {}
@@ -330,8 +336,9 @@ mod tests {
 
     #[test]
     fn asker_learns_that_question_was_lost() {
-        let mut asked =
-            Network::none().port(question(1, 2).from).ask(2, Question::Renew { lease: 1 });
+        let mut asked = Network::none()
+            .port(question(1, 2).from, Arc::default())
+            .ask(2, Question::Renew { lease: 1 });
         let context = &mut std::task::Context::from_waker(std::task::Waker::noop());
         let lost = std::task::Poll::Ready(Err(RequestError::Timeout));
         assert_eq!(asked.as_mut().poll(context), lost);

@@ -33,6 +33,7 @@ mod releases;
 mod revert;
 mod runbooks;
 mod services;
+mod slow_disk;
 mod snapshots;
 mod start_and_stop;
 mod strangers;

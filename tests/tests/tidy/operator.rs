@@ -26,6 +26,7 @@ const WITHOUT_IO: &[&[&str]] = &[
         "cluster/restore/jobs",
         "cluster/evidence",
         "cluster/step",
+        "cluster/slow_disks",
         "cluster/status",
         "cluster/build",
         "cluster/validate",

@@ -52,6 +52,9 @@ fn overview(cluster: &Value) -> Vec<Row> {
     if status.number("/observedGeneration") != cluster.number("/metadata/generation") {
         state += " (the operator has not seen the newest spec)";
     }
+    if let Some(slow_disk) = cluster.condition("SlowDisk")["message"].as_str() {
+        state += &format!("; {slow_disk}");
+    }
     let sizes = status.items("/members").iter().filter_map(|member| member["dbSize"].as_i64());
     let space = format!(
         "{} of a quota of {}, on volumes of {}",

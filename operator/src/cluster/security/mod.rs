@@ -42,6 +42,7 @@ use super::desired::Cluster;
 use super::idle::Idle;
 use super::observe::Objects;
 use super::observed::{Observed, Ordinal, Pod};
+use super::slow_disks::SlowDisks;
 use super::validate::validate;
 use crate::api::added::ExtendedUser;
 use crate::api::cluster::QuorateCluster;
@@ -325,7 +326,7 @@ impl<'a> Security<'a> {
     }
 
     /// Returns the state to monitor, unless a rotation or a failed write needs further reconciles.
-    pub(super) fn into_idle(self) -> Option<Idle> {
+    pub(super) fn into_idle(self, slow_disks: SlowDisks) -> Option<Idle> {
         let is_done = !self.is_busy
             && self.status.rotation.is_none()
             && self.secrets.user_problems.is_empty();
@@ -333,6 +334,7 @@ impl<'a> Security<'a> {
             clients: self.members,
             statuses: self.replies.statuses,
             members: self.replies.members,
+            slow_disks: slow_disks.ratings,
             auth_revision: self.auth_revision,
             api: self.secrets.api,
             secrets: self.secrets.versions,

@@ -27,6 +27,7 @@ pub(super) fn refresh(metrics: &Metrics, handle: &Handle) {
         let ids = [member_id, member.id].map(|id| format!("{id:x}"));
         known_peers.with_label_values(&[ids[0].as_str(), ids[1].as_str()]).set(1);
     }
+    refresh_disks(metrics, handle, member_id);
     let (lease, counts) = (&metrics.lease, &status.leases);
     raise(&lease.granted, counts.granted.load(Relaxed));
     raise(&lease.revoked, counts.revoked.load(Relaxed));
@@ -68,6 +69,20 @@ pub(super) fn refresh(metrics: &Metrics, handle: &Handle) {
         mvcc.current_revision.set(handle.view().current_revision());
         mvcc.compact_revision.set(handle.view().compact_revision());
     }
+}
+
+fn refresh_disks(metrics: &Metrics, handle: &Handle, own_id: u64) {
+    let reports = handle.disks();
+    let gauges = &metrics.slow_disks;
+    gauges.is_slow.reset();
+    for member in handle.members().iter() {
+        let report = if member.id == own_id { reports.own() } else { reports.of_peer(member.id) };
+        let is_slow = report.is_some_and(|report| report.is_slow());
+        let member_id = format!("{:x}", member.id);
+        gauges.is_slow.with_label_values(&[member.label(), &member_id]).set(is_slow.into());
+    }
+    gauges.is_shedding.set(reports.is_shedding().into());
+    raise(&gauges.transfers, reports.transfers());
 }
 
 fn gauge(value: u64) -> i64 {

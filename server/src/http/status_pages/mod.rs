@@ -45,6 +45,7 @@ enum Route<'a> {
     /// All checks of a probe, or the named one.
     Probe(Probe, Option<&'a str>),
     Version,
+    Disk,
 }
 
 impl StatusPages {
@@ -68,6 +69,7 @@ impl StatusPages {
             Route::Health => self.health(&query).await,
             Route::Probe(probe, check) => self.probe(probe, check, &query).await,
             Route::Version => self.version_page(),
+            Route::Disk => self.disk_page(),
         }
     }
 
@@ -107,6 +109,15 @@ impl StatusPages {
         page(StatusCode::OK, "application/json", versions)
     }
 
+    /// Tells load balancers and the operator whether clients should avoid this member. Only a minority ever fails here.
+    fn disk_page(&self) -> Page {
+        match self.handle.disks().own() {
+            Some(own) if own.is_shedding() => text(StatusCode::SERVICE_UNAVAILABLE, "shedding\n"),
+            Some(own) if own.is_slow() => text(StatusCode::OK, "slow\n"),
+            _ => text(StatusCode::OK, "ok\n"),
+        }
+    }
+
     /// Returns how long a write or sync of the log has been pending, if that is too long.
     fn stalled(&self) -> Option<Duration> {
         let pending = self.handle.status().log_sync.pending(Instant::now());
@@ -130,6 +141,7 @@ fn route(path: &str, set: PageSet) -> Option<Route<'_>> {
     match path {
         "/metrics" => Some(Route::Metrics),
         "/health" => Some(Route::Health),
+        "/diskz" => Some(Route::Disk),
         "/version" if set == PageSet::All => Some(Route::Version),
         _ => Probe::find(path).map(|(probe, check)| Route::Probe(probe, check)),
     }

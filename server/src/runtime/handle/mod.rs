@@ -27,6 +27,7 @@ use crate::consensus::ConfState;
 use crate::mvcc::read::{HashResult, ReadError, View};
 use crate::mvcc::{Rows, RowsError};
 use crate::replica::{Event, Reply, RequestId};
+use crate::runtime::DiskReports;
 use crate::state_machine::{Alarm, AlarmKind, Member, quota_cost_bytes, with_id};
 use crate::storage::data_dir::Level;
 use crate::telemetry::{TRACES, Trace};
@@ -98,6 +99,7 @@ struct Shared {
     alarms: RwLock<Arc<Vec<Alarm>>>,
     auth: SharedAuth,
     level: Level,
+    disks: Arc<DiskReports>,
 }
 
 impl Handle {
@@ -120,6 +122,7 @@ impl Handle {
             members: RwLock::default(),
             removed: RwLock::default(),
             alarms: RwLock::default(),
+            disks: Arc::default(),
         };
         Self { shared: Arc::new(shared) }
     }
@@ -279,6 +282,10 @@ impl Handle {
 
     pub fn level(&self) -> &Level {
         &self.shared.level
+    }
+
+    pub fn disks(&self) -> &Arc<DiskReports> {
+        &self.shared.disks
     }
 
     /// Returns the members in the order of their IDs.

@@ -421,6 +421,14 @@ impl Wal {
         self.guarded(|wal| wal.tail.sync())
     }
 
+    /// Gives the next [`Wal::sync`] a page to write, without changing the log.
+    ///
+    /// # Errors
+    /// The process must end, as after a failed append.
+    pub(crate) fn touch(&mut self) -> Result<(), WalError> {
+        self.guarded(|wal| wal.tail.touch())
+    }
+
     /// Returns the work that prepares the next segment, or `None` if the segment is ready or in preparation.
     /// The work may run on another thread. Its result goes to [`Wal::adopt`].
     ///

@@ -100,6 +100,16 @@ impl Tail {
         Ok(())
     }
 
+    /// Writes a zero over the first of the zeros that follow the last record. So a crash leaves the same bytes, whether
+    /// the write has reached the disk or not. A full segment has no such zero, and is only synced.
+    pub(super) fn touch(&mut self) -> Result<(), WalError> {
+        self.is_synced = false;
+        if self.offset < self.capacity_bytes {
+            self.file.write_at(self.offset, &[0]).map_err(WalError::io("write", &self.path))?;
+        }
+        Ok(())
+    }
+
     pub(super) fn sync(&mut self) -> Result<(), WalError> {
         if !self.is_synced {
             self.file.sync_data().map_err(WalError::io("sync", &self.path))?;

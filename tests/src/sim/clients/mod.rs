@@ -4,6 +4,7 @@
 //! [`traffic`] decides what clients ask and checks the answers, [`leases`] decides what they do with leases, and
 //! [`watches`] simulates watch streams.
 
+pub(crate) mod latencies;
 pub(crate) mod leases;
 pub(crate) mod tasks;
 pub(crate) mod traffic;

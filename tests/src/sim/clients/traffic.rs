@@ -1,10 +1,13 @@
 //! The requests of all clients, and the checks of the answers.
 
+use std::sync::atomic::Ordering;
+
 use quorate_proto::etcdserverpb::{
     CompactionRequest, HashKvRequest, LeaseRevokeRequest, RangeRequest,
 };
 use tonic::Status;
 
+use super::latencies::Latencies;
 use super::leases::{LeaseAction, LeaseClients};
 use super::watches::{WatchClients, WatchError};
 use super::{Answer, Call, ErrorKind, PendingCalls, ReadPath, Success, error_kind};
@@ -56,6 +59,7 @@ pub(crate) struct Traffic {
     urgent: Vec<Request>,
     last_id: RequestId,
     pub(crate) leases: LeaseClients,
+    pub(crate) latencies: Latencies,
     pub(crate) checker: Checker,
     pub(crate) record: Record,
 }
@@ -69,6 +73,7 @@ impl Traffic {
             urgent: Vec::new(),
             last_id: 0,
             leases: LeaseClients::default(),
+            latencies: Latencies::default(),
             checker: Checker::default(),
             record,
         }
@@ -99,6 +104,7 @@ impl Traffic {
         let Some(request) = self.next_request(member, calls) else { return Ok(()) };
         let id = self.sent(member, &request)?;
         self.leases.request_sent(id, &request);
+        self.latencies.sent(id, &request, member.handle.status().member_id.load(Ordering::Relaxed));
         let path = *self.rng.pick(&[ReadPath::Unary, ReadPath::ReadIndex, ReadPath::Stream]);
         let path = if path.supports(&request) { path } else { ReadPath::Unary };
         call(member, calls, Call::Request(id, request), path);
@@ -193,6 +199,7 @@ impl Traffic {
         success: &Success,
     ) -> Result<(), Violation> {
         let Success::Reply(reply) = success else { return Ok(()) };
+        self.latencies.succeeded(id);
         self.leases.request_ended(id, request, None)?;
         if let Request::LeaseRevoke(revoke) = request {
             self.leases.revocation_acknowledged(revoke.id);

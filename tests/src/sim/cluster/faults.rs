@@ -2,6 +2,7 @@
 
 use super::machine::Machine;
 use super::run::Run;
+use super::slow_disks::SLOW_SYNCS_US;
 use crate::sim::coverage::{Activity, Fault};
 use crate::sim::invariants::Violation;
 use crate::sim::network::{Quality, STALL_US_MAX};
@@ -9,15 +10,16 @@ use crate::sim::node::faults::ProcessEnd;
 use crate::sim::rng::Rng;
 
 /// The network after all faults have ended.
-const GOOD: Quality = Quality { delay_us_max: 1000, slow: 0, loss: 0 };
+pub(super) const GOOD: Quality = Quality { delay_us_max: 1000, slow: 0, loss: 0 };
 
-/// The kinds of faults that a run has.
-#[derive(Clone, Copy, Debug)]
+/// The kinds of faults that a run has. The default has none.
+#[derive(Clone, Copy, Debug, Default)]
 pub(super) struct FaultPlan {
     /// One in so many turns brings a fault; `None` for no faults.
     pub(super) one_in: Option<u64>,
     crashes: bool,
     pub(super) disks: bool,
+    pub(super) slow_disks: bool,
     pauses: bool,
     links: bool,
     stalls: bool,
@@ -36,6 +38,7 @@ impl FaultPlan {
             one_in: *rng.pick(&[None, Some(150), Some(500), Some(500)]),
             crashes: rng.percent(60),
             disks: rng.percent(40),
+            slow_disks: false,
             pauses: rng.percent(50),
             links: rng.percent(60),
             stalls: rng.percent(50),
@@ -45,12 +48,22 @@ impl FaultPlan {
             freeze_one_in: *rng.pick(&[None, None, Some(2), Some(6)]),
         }
     }
+
+    /// Adds disks that become slow and fast. Faults are rarer then, so that members have the time to react.
+    pub(super) fn with_slow_disks(self) -> Self {
+        Self { slow_disks: true, one_in: Some(2 * self.one_in.unwrap_or(1000)), ..self }
+    }
 }
 
 impl Run {
     pub(super) fn inject(&mut self) -> Result<(), Violation> {
         let at = self.rng.index(self.machines.len());
         let role = self.machines[at].role(self.agreement.applied_index());
+        if self.faults.slow_disks && self.rng.one_in(6) {
+            let sync_us = if self.rng.percent(50) { *self.rng.pick(&SLOW_SYNCS_US) } else { 0 };
+            self.set_sync_us(at, sync_us);
+            return Ok(());
+        }
         if self.faults.lost_disks && self.rng.one_in(8) && self.can_lose_disk(at) {
             self.traffic.record.coverage.hit(Fault::LostDisk, role);
             self.lose_disk(at);
@@ -136,6 +149,7 @@ impl Run {
         self.network.repair();
         self.network.set_quality(GOOD);
         self.machines.iter_mut().for_each(|machine| machine.node.repair());
+        self.machines.iter().for_each(|machine| machine.node.disk().latency().set_sync_us(0));
         self.traffic.leases.leader_changed();
     }
 }

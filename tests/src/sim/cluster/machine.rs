@@ -52,6 +52,10 @@ struct Clock {
     speed_percent: u64,
     /// The time of the last tick, on this clock.
     ticked_us: u64,
+    /// The owner thread waits for its disk until this time.
+    synced_us: u64,
+    /// The time at which the member fetches the reports on its peers' disks again.
+    next_fetch_us: u64,
 }
 
 impl Machine {
@@ -67,7 +71,7 @@ impl Machine {
             frozen_until_us: None,
             has_lost_disk: false,
             is_off: false,
-            clock: Clock { speed_percent, ticked_us: 0 },
+            clock: Clock { speed_percent, ticked_us: 0, synced_us: 0, next_fetch_us: 0 },
             start_us: 0,
             compared_index: 0,
             is_inspected: false,
@@ -182,8 +186,20 @@ impl Machine {
             }
             return Ok(None);
         }
-        let tick_weight = if self.clock.is_due(now_us) { 500 } else { 0 };
-        Ok(Some(self.node.draw_turn(process, may_send, tick_weight)))
+        let is_syncing = now_us < self.clock.synced_us;
+        let tick_weight = if self.clock.is_due(now_us) && !is_syncing { 500 } else { 0 };
+        let turn = self.node.draw_turn(process, may_send, tick_weight);
+        let waits_for_sync = is_syncing && matches!(turn, Turn::Owner | Turn::DeliverReplies);
+        Ok((!waits_for_sync).then_some(turn))
+    }
+
+    /// Returns `true` twice a second, as often as a server fetches the reports on its peers' disks.
+    pub(super) fn is_fetch_due(&mut self, now_us: u64) -> bool {
+        let is_due = self.clock.next_fetch_us <= now_us;
+        if is_due {
+            self.clock.next_fetch_us = now_us + 500_000;
+        }
+        is_due
     }
 
     /// Takes a turn. Returns how the process ended, if it did.
@@ -197,7 +213,13 @@ impl Machine {
         if turn == Turn::Tick {
             self.node.since_tick_ms = self.clock.tick(now_us);
         }
+        // Only the owner thread waits for a slow disk. The scenario delays the other threads at random anyway.
+        let latency = self.node.member.disk().latency();
+        latency.take_owed_us();
         let end = self.node.take_turn(process, turn, traffic)?;
+        if matches!(turn, Turn::Owner | Turn::Tick) {
+            self.clock.synced_us = now_us + latency.take_owed_us();
+        }
         if end.is_none() && self.is_ready {
             self.node.watch_turn(process, traffic)?;
         }

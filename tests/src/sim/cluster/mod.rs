@@ -11,6 +11,7 @@ mod copies;
 mod faults;
 mod machine;
 mod run;
+pub mod slow_disks;
 mod transfer;
 
 use self::faults::FaultPlan;

@@ -83,6 +83,8 @@ impl Run {
         clock_percent: u64,
     ) -> u64 {
         let id = self.machines.len() as u64 + 1;
+        let plan =
+            MemberPlan { compares_disks: plan.compares_disks || self.faults.slow_disks, ..plan };
         let disk = SimFs::new(self.rng.next_u64());
         let member = Member::new((id, initial), disk, plan, self.network.clone());
         let keys = self.traffic.plan().shape.keys;
@@ -119,7 +121,7 @@ impl Run {
     }
 
     /// Lets a packet arrive, or gives a member a turn.
-    fn turn(&mut self, may_send: bool) -> Result<(), Violation> {
+    pub(super) fn turn(&mut self, may_send: bool) -> Result<(), Violation> {
         let used: Vec<usize> =
             (0..self.machines.len()).filter(|at| !self.machines[*at].is_off).collect();
         let elapsed_us = self.rng.below(2 * TURN_US / used.len() as u64);
@@ -289,6 +291,8 @@ impl Run {
     fn take_turn(&mut self, at: usize, turn: Turn) -> Result<(), Violation> {
         if turn == Turn::Tick {
             self.connect(at);
+            self.fetch_reports(at);
+            self.check_minority_sheds()?;
         }
         let end = self.machines[at].turn(turn, self.now_us, &mut self.traffic)?;
         match end {
@@ -306,6 +310,7 @@ impl Run {
         let before_ms = self.now_us / 1000;
         self.now_us += elapsed_us;
         self.network.pass(elapsed_us);
+        self.traffic.latencies.now_us = self.now_us;
         self.copies.tick(self.now_us);
         self.traffic.leases.pass(self.now_us / 1000 - before_ms);
     }

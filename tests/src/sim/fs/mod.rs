@@ -41,6 +41,8 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use quorate_server::storage::free_space::FreeSpace;
@@ -57,6 +59,41 @@ pub(in crate::sim) use faults::{eio, emfile, enospc, gone};
 pub struct SimFs {
     /// Each call takes the lock once and releases it before it returns.
     disk: Arc<Mutex<Disk>>,
+    latency: Arc<Latency>,
+}
+
+/// The time that syncs take. A sync returns at once, and the scenario lets its thread wait afterwards.
+#[derive(Default)]
+pub(crate) struct Latency {
+    sync_us: AtomicU64,
+    total_us: AtomicU64,
+    /// The time of the syncs in the current turn.
+    owed_us: AtomicU64,
+}
+
+impl Latency {
+    pub(crate) fn set_sync_us(&self, sync_us: u64) {
+        self.sync_us.store(sync_us, Ordering::Relaxed);
+    }
+
+    /// Returns the time of all syncs so far.
+    pub(crate) fn total(&self) -> Duration {
+        Duration::from_micros(self.total_us.load(Ordering::Relaxed))
+    }
+
+    pub(crate) fn owed_us(&self) -> u64 {
+        self.owed_us.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn take_owed_us(&self) -> u64 {
+        self.owed_us.swap(0, Ordering::Relaxed)
+    }
+
+    fn count_sync(&self) {
+        let sync_us = self.sync_us.load(Ordering::Relaxed);
+        self.total_us.fetch_add(sync_us, Ordering::Relaxed);
+        self.owed_us.fetch_add(sync_us, Ordering::Relaxed);
+    }
 }
 
 /// The effect of a power failure.
@@ -76,7 +113,11 @@ impl SimFs {
     /// Returns an empty disk without faults and without a limit on its space. `seed` decides which operations
     /// fail later.
     pub fn new(seed: u64) -> Self {
-        Self { disk: Arc::new(Mutex::new(Disk::new(seed))) }
+        Self { disk: Arc::new(Mutex::new(Disk::new(seed))), latency: Arc::default() }
+    }
+
+    pub(crate) fn latency(&self) -> Arc<Latency> {
+        Arc::clone(&self.latency)
     }
 
     pub fn shared(&self) -> SharedFs {
@@ -86,7 +127,7 @@ impl SimFs {
     /// Returns a copy of the disk without open files. The copy has its own `seed`.
     #[must_use]
     pub fn fork(&self, seed: u64) -> Self {
-        Self { disk: Arc::new(Mutex::new(self.disk.lock().fork(seed))) }
+        Self { disk: Arc::new(Mutex::new(self.disk.lock().fork(seed))), latency: Arc::default() }
     }
 
     /// Cuts the power. `seed` decides which unsynced data survives. All open files and locks become invalid.
@@ -205,6 +246,7 @@ impl File for SimFile {
     }
 
     fn sync_data(&self) -> io::Result<()> {
+        self.fs.latency.count_sync();
         self.fs.disk.lock().sync_data(self.handle)
     }
 

@@ -19,6 +19,7 @@ pub(crate) struct MemberPlan {
     pub(crate) auto_compaction: AutoCompaction,
     /// The interval of lease checkpoints.
     pub(crate) lease_checkpoint_ms: Option<u64>,
+    pub(crate) compares_disks: bool,
 }
 
 #[derive(Clone, Debug)]
@@ -54,6 +55,7 @@ impl MemberPlan {
                 _ => AutoCompaction::Off,
             },
             lease_checkpoint_ms: *rng.pick(&[None, Some(2000), Some(5000)]),
+            compares_disks: false,
         }
     }
 
