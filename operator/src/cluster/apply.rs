@@ -98,8 +98,8 @@ async fn label_pods(
         let patch = Patch::Merge(json!({"metadata": {"uid": pod.uid(), "labels": labels}}));
         match pods.patch(&pod.name_any(), &PatchParams::default(), &patch).await {
             Ok(_) => {}
-            // The pod is gone, and its successor starts in the Service.
-            Err(kube::Error::Api(status)) if [404, 409].contains(&status.code) => {}
+            // The pod is gone or has another UID, and its successor starts in the Service.
+            Err(kube::Error::Api(status)) if [404, 409, 422].contains(&status.code) => {}
             Err(error) => return Err(format!("Pod {}: {}", pod.name_any(), reason(&error))),
         }
     }

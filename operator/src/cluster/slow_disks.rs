@@ -33,6 +33,8 @@ pub(super) struct SlowDisks {
     lacks_label: bool,
     /// Whether the Service selects by the label.
     pub(super) narrows_service: bool,
+    /// Whether a pod that leaves still has the label `true`.
+    awaits_label: bool,
 }
 
 impl SlowDisks {
@@ -50,7 +52,9 @@ impl SlowDisks {
         // A pod that has yet to return would be missing from the Service together with the pods that leave now.
         let mut staying = pods.iter().filter(|pod| !out.contains(&pod.name_any()));
         let narrows_service = !out.is_empty() && staying.all(|pod| serves(pod.labels()));
-        Self { ratings, out, lacks_label, narrows_service }
+        let awaits_label =
+            pods.iter().any(|pod| out.contains(&pod.name_any()) && serves(pod.labels()));
+        Self { ratings, out, lacks_label, narrows_service, awaits_label }
     }
 
     /// Returns the pods whose label has to change, each with its new value. The pods that return come first.
@@ -70,6 +74,10 @@ impl SlowDisks {
         let out = Vec::from_iter(self.out.iter().cloned()).join(" and ");
         let (reason, consequence) = match self.narrows_service {
             _ if slow.is_empty() => return None,
+            true if self.awaits_label => (
+                "LeavingService",
+                format!("the operator labels {out}, so that it leaves the Service {name}"),
+            ),
             true => ("LeftService", format!("the Service {name} leaves out {out}")),
             false if self.lacks_label => (
                 "LabelMissing",
@@ -169,8 +177,11 @@ mod tests {
 
     #[test]
     fn shedding_member_leaves_and_returns() {
-        let left = (true, vec!["demo-1=false".to_owned()], Some("LeftService"));
-        assert_eq!(Case::new().decide(), left);
+        let leaving = (true, vec!["demo-1=false".to_owned()], Some("LeavingService"));
+        assert_eq!(Case::new().decide(), leaving);
+        let mut labelled = Case::new();
+        labelled.take_out(1);
+        assert_eq!(labelled.decide(), (true, Vec::new(), Some("LeftService")));
         let mut recovered = Case { ratings: BTreeMap::new(), ..Case::new() };
         recovered.take_out(1);
         assert_eq!(recovered.decide(), (false, vec!["demo-1=true".to_owned()], None));
@@ -194,7 +205,7 @@ mod tests {
             template
         }
         let cases: [(&str, Change); 9] = [
-            ("StillNeeded", |it| drop(it.observed.reports.remove(&2))),
+            ("StillNeeded", |it| it.observed.reports.retain(|at, _| *at != 2)),
             ("StillNeeded", |it| it.observed.pods.get_mut(&2).unwrap().is_ready = false),
             ("StillNeeded", |it| it.observed.pods.get_mut(&2).unwrap().is_terminating = true),
             ("StillNeeded", |it| it.ratings.extend([(2, DiskRating::Shedding)])),

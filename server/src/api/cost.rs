@@ -10,9 +10,10 @@ use quorate_proto::etcdserverpb::{DeleteRangeRequest, TxnRequest};
 use tonic::Status;
 
 use super::context::Context;
+use super::errors::Refusal;
 use super::request::Command;
 use crate::mvcc::read::{Pin, RangeSize, View};
-use crate::mvcc::{KeyRange, RangeQuery, Revision};
+use crate::mvcc::{KeyRange, RangeEnd, RangeQuery, Revision};
 use crate::net::{CallMemory, ReadTurn};
 
 /// Costs of apply, as the number of bytes that the owner thread writes and syncs in the same time.
@@ -22,6 +23,8 @@ const COMPARED_VALUE_COST: usize = 2 << 10;
 
 /// A smaller read takes no turn.
 const LARGE_READ_BYTES: usize = 256 << 10;
+/// A call that reads at most so many single rows takes no turn, which saves a lookup in the index.
+const FEW_ROWS: usize = 2;
 /// The time between two renewals of the pins of a waiting read.
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -71,29 +74,49 @@ pub(super) struct PlannedRead<'a> {
     pub(super) pin: &'a Pin,
 }
 
+impl PlannedRead<'_> {
+    fn is_single_row(&self) -> bool {
+        self.query.limit == 1 || self.query.keys.end == RangeEnd::Single
+    }
+}
+
+/// The kind of call that reads.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Reader {
+    Range,
+    ReadOnlyTxn,
+    /// A transaction that has been committed, and so must not fail.
+    CommittedTxn,
+}
+
 impl Context {
-    /// Waits for the turn of a call that reads `ranges`, if they are large. The reply holds each row `copies` times.
+    /// Waits for the turn of a call that reads `ranges`, if they are large.
     ///
     /// The revisions are pinned before, so the wait does not change what the call reads.
     pub(super) async fn read_turn(
         &self,
         ranges: &[PlannedRead<'_>],
-        copies: usize,
+        reader: Reader,
     ) -> Result<Option<ReadTurn>, Status> {
+        if ranges.len() <= FEW_ROWS && ranges.iter().all(PlannedRead::is_single_row) {
+            return Ok(None);
+        }
         let mut bytes = 0;
-        for range in ranges {
+        for range in ranges.iter().filter(|range| !range.query.count_only) {
             bytes += self.size_of(range).await?;
         }
         // A turn needs timers, which the simulator lacks.
         if bytes < LARGE_READ_BYTES || !self.has_threads() {
             return Ok(None);
         }
+        // tonic encodes the reply to a transaction as a whole, beside its rows.
+        let copies = if reader == Reader::Range { 1 } else { 2 };
         // Without the box, each call would carry the memory of the rare case.
-        Ok(Some(Box::pin(wait_pinned(ranges, bytes * copies)).await))
+        Box::pin(self.wait_pinned(ranges, bytes * copies, reader)).await
     }
 
     async fn size_of(&self, range: &PlannedRead<'_>) -> Result<usize, Status> {
-        let Some(mut size) = RangeSize::new(range.query, range.at) else { return Ok(0) };
+        let mut size = RangeSize::new(range.query, range.at);
         loop {
             range.pin.renew();
             let stepped = size.step(self.handle().view(), range.pin);
@@ -103,129 +126,37 @@ impl Context {
             }
         }
     }
-}
 
-/// Waits for a turn, and keeps the revisions of `ranges` from compaction meanwhile.
-async fn wait_pinned(ranges: &[PlannedRead<'_>], bytes: usize) -> ReadTurn {
-    let mut waiting = pin!(ReadTurn::wait(CallMemory::current(), bytes));
-    loop {
-        if let Ok(turn) = tokio::time::timeout(RENEWAL_INTERVAL, &mut waiting).await {
-            return turn;
-        }
-        for range in ranges {
-            range.pin.renew();
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use std::sync::atomic::Ordering::Relaxed;
-    use std::time::Instant;
-
-    use futures_util::FutureExt as _;
-    use quorate_proto::etcdserverpb::{AlarmRequest, Compare, PutRequest};
-
-    use super::*;
-    use crate::api::caller::Caller;
-    use crate::api::context::tests::{context, put};
-    use crate::net::ClientMemory;
-    use crate::runtime::handle::Request;
-
-    type Call = futures_util::future::BoxFuture<'static, ()>;
-
-    /// Calls to a member whose owner thread never answers.
-    struct Calls {
-        context: Context,
-        open: Vec<Call>,
-        /// The requests that the owner thread has taken.
-        taken: Vec<Request>,
-    }
-
-    impl Calls {
-        fn new() -> Self {
-            let context = context();
-            context.handle().status().ready.store(true, Relaxed);
-            Self { context, open: Vec::new(), taken: Vec::new() }
-        }
-
-        /// Starts calls on a new connection. Returns how many reach the owner thread at once.
-        fn start(&mut self, count: usize, call: impl Fn(Context, Caller) -> Call) -> usize {
-            let account = ClientMemory::new(usize::MAX).open("").0.account();
-            let caller = Caller { account, ..Caller::default() };
-            for _ in 0..count {
-                let mut call = call(self.context.clone(), caller.clone());
-                assert!((&mut call).now_or_never().is_none(), "a call was refused");
-                self.open.push(call);
+    /// Waits for a turn, and keeps the revisions of `ranges` from compaction meanwhile.
+    ///
+    /// The wait may be as long as a client takes to read its earlier replies, which must not fill the store. So a read
+    /// fails once writes need its space, as a `RangeStream` does. A committed transaction goes on without a turn instead.
+    async fn wait_pinned(
+        &self,
+        ranges: &[PlannedRead<'_>],
+        bytes: usize,
+        reader: Reader,
+    ) -> Result<Option<ReadTurn>, Status> {
+        let memory = CallMemory::current();
+        let client = format!("a large read for {}", memory.account());
+        let mut waiting = pin!(ReadTurn::wait(memory, bytes));
+        let mut pause = Duration::ZERO;
+        loop {
+            if let Ok(turn) = tokio::time::timeout(pause, &mut waiting).await {
+                return Ok(Some(turn));
             }
-            let requests = self.context.handle().queue().next_batch(Instant::now()).requests;
-            let count = requests.len();
-            self.taken.extend(requests);
-            count
+            pause = RENEWAL_INTERVAL;
+            let compacted = self.handle().view().compact_revision();
+            for PlannedRead { pin, .. } in ranges {
+                if !pin.renew() {
+                    return Err(Refusal::COMPACTED.into());
+                }
+                if reader != Reader::CommittedTxn {
+                    pin.name_client(client.clone());
+                } else if pin.revision() < compacted {
+                    return Ok(None);
+                }
+            }
         }
-
-        fn propose(&mut self, count: usize, command: fn() -> Command) -> usize {
-            self.start(count, |context, caller| {
-                async move { drop(context.propose(&caller, command()).await) }.boxed()
-            })
-        }
-    }
-
-    fn put_of(bytes: usize) -> Command {
-        Command::Put(PutRequest { value: vec![0; bytes].into(), ..Default::default() })
-    }
-
-    #[test]
-    fn quiet_write_joins_first_batch_of_flood() {
-        let mut calls = Calls::new();
-        assert_eq!(calls.propose(1, || put_of(100)), 1);
-        assert_eq!(calls.propose(250, || put_of(100_000)), 5);
-        assert_eq!(calls.propose(250, || put_of(100_000)), 0);
-        assert_eq!(calls.propose(1, || put_of(100)), 1);
-    }
-
-    #[test]
-    fn flood_alone_fills_wide_window() {
-        assert_eq!(Calls::new().propose(250, || put_of(100_000)), 78);
-    }
-
-    #[test]
-    fn lagging_flusher_stops_only_floods() {
-        let mut calls = Calls::new();
-        calls.context.handle().report_flusher_lag(true);
-        assert_eq!(calls.propose(3, || put_of(100_000)), 0);
-        assert_eq!(calls.propose(3, || put_of(100)), 3);
-        calls.context.handle().report_flusher_lag(false);
-        assert!(calls.open[..3].iter_mut().all(|call| call.now_or_never().is_none()));
-        assert_eq!(calls.propose(0, || put_of(0)), 3);
-    }
-
-    #[test]
-    fn short_commands_cost_their_keys() {
-        let mut calls = Calls::new();
-        (0..1000).for_each(|key| put(&calls.context, &format!("k{key}"), "v"));
-        let compare_all = || {
-            let compare = Compare { key: "k".into(), range_end: "l".into(), ..Default::default() };
-            Command::Txn(TxnRequest { compare: vec![compare; 128], ..Default::default() })
-        };
-        assert_eq!(calls.propose(100, compare_all), 3);
-    }
-
-    #[test]
-    fn floods_leave_reserve_for_renewals_and_administrators() {
-        let mut calls = Calls::new();
-        let read = |context: Context, caller: Caller| {
-            async move { context.linearize_in_turn(&caller).await.unwrap() }.boxed()
-        };
-        assert!(calls.start(12_000, read) < 5000);
-        (0..20).for_each(|_| _ = calls.propose(200, || put_of(100)));
-        assert_eq!(calls.propose(1, || put_of(100)), 0, "both lanes are full");
-
-        let renew =
-            |context: Context, _| async move { _ = context.handle().renew(1).await }.boxed();
-        let probe = |context: Context, _| async move { _ = context.linearize().await }.boxed();
-        assert_eq!(calls.start(12_000, renew), 12_000);
-        assert_eq!(calls.start(1, probe), 1);
-        assert_eq!(calls.propose(1, || Command::Alarm(AlarmRequest::default())), 1);
     }
 }

@@ -14,7 +14,7 @@ use tonic::Status;
 use super::access::Check;
 use super::caller::Caller;
 use super::context::Context;
-use super::cost::PlannedRead;
+use super::cost::{PlannedRead, Reader};
 use super::errors::Refusal;
 use super::judged::Judged;
 use super::range_stream::{self, RangeStream};
@@ -80,8 +80,8 @@ impl KvService {
         let revision = header_revision(&self.context, request.revision, &pin);
         let at = Revision::end_of(pin.revision());
         let query = request::query(&request);
-        let turn =
-            self.context.read_turn(&[PlannedRead { query: &query, at, pin: &pin }], 1).await?;
+        let planned = [PlannedRead { query: &query, at, pin: &pin }];
+        let turn = self.context.read_turn(&planned, Reader::Range).await?;
         let rows = self.context.read(query, at, Arc::new(pin)).await?;
         turn.into_iter().for_each(ReadTurn::keep_until_sent);
         Ok(reply::range(self.context.header(revision), rows))
@@ -134,7 +134,7 @@ impl KvService {
             at: Revision::end_of(pin.revision()),
             pin,
         }));
-        let turn = self.context.read_turn(&planned, reply::TXN_COPIES).await?;
+        let turn = self.context.read_turn(&planned, Reader::ReadOnlyTxn).await?;
         let mut responses = Vec::with_capacity(pinned.len());
         for (pin, query) in pinned {
             let at = Revision::end_of(pin.revision());

@@ -20,13 +20,10 @@ use quorate_proto::etcdserverpb::{
 use tonic::Status;
 
 use super::context::{Context, Rows};
-use super::cost::PlannedRead;
+use super::cost::{PlannedRead, Reader};
 use crate::mvcc::Outcome;
 use crate::mvcc::read::Pin;
 use crate::net::ReadTurn;
-
-/// tonic encodes the reply to a transaction as a whole, beside its rows.
-pub(super) const TXN_COPIES: usize = 2;
 
 const SAME_KIND: &str = "apply answers a request with an outcome of its kind";
 const PINNED: &str = "a reply that still reads rows comes with a pin";
@@ -72,7 +69,7 @@ pub(crate) async fn txn(
     if let Some(pin) = &pin {
         plan_reads(&outcome, pin, &mut planned);
     }
-    let turn = context.read_turn(&planned, TXN_COPIES).await?;
+    let turn = context.read_turn(&planned, Reader::CommittedTxn).await?;
     let reply = txn_in_turn(context, header, outcome, pin).await?;
     turn.into_iter().for_each(ReadTurn::keep_until_sent);
     Ok(reply)

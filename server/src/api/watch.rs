@@ -126,9 +126,10 @@ impl WatchStream {
         Poll::Ready(Ok(self.unsent.pop_front().unwrap_or_default()))
     }
 
-    /// Returns whether the pieces so far end with a whole response.
-    pub(crate) fn is_between_responses(&self) -> bool {
-        self.unsent.is_empty()
+    /// Returns whether the client would lose nothing if the stream ended now.
+    pub(crate) fn is_resumable(&self) -> bool {
+        let handle = self.context.handle();
+        self.unsent.is_empty() && hub(handle).is_resumable(self.id, handle.view())
     }
 
     /// Returns the next encoded responses.

@@ -22,6 +22,8 @@ use crate::api::errors::Refusal;
 use crate::api::watch::{WatchStream, split_message};
 
 /// An extension of a request. Once it is cancelled, the watch stream ends, so that its client resumes at another member.
+///
+/// A watcher whose last response is older than a compaction could not be resumed. Its stream stays until the next response.
 #[derive(Clone)]
 pub(crate) struct EndOfWatch(pub(crate) CancellationToken);
 
@@ -64,7 +66,7 @@ impl Body for Replies {
             return Poll::Ready(None);
         }
         let must_end = self.end.as_mut().is_some_and(|end| end.as_mut().poll(cx).is_ready());
-        let piece = match must_end && self.stream.is_between_responses() {
+        let piece = match must_end && self.stream.is_resumable() {
             true => Err(Refusal::SLOW_DISK.into()),
             false => ready!(self.stream.poll_piece(cx)),
         };

@@ -228,7 +228,7 @@ async fn serve(
              --quorate-client-bytes if clients need more"
         ),
         () = session.rejected() => {}
-        () = share.clone().run(served) => {}
+        () = share.clone().run_connection(served) => {}
     }
 }
 

@@ -30,7 +30,7 @@ use crate::runtime::handle::Handle;
 const POLL: Duration = Duration::from_millis(500);
 /// The pause after a round is half the time since the first round, within these bounds.
 const PAUSE_MIN: Duration = Duration::from_secs(10);
-const PAUSE_MAX: Duration = Duration::from_secs(300);
+const PAUSE_MAX: Duration = Duration::from_secs(30);
 /// The time for a GOAWAY to arrive. A watch that ended earlier would resume on the same connection.
 const GOAWAY_ARRIVAL: Duration = Duration::from_secs(1);
 

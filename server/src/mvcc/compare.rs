@@ -15,7 +15,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::index::Version;
-use super::read::{Pin, ReadError, STEP_BYTES_MAX, STEP_KEYS_MAX, View};
+use super::read::{CLIENT_STEP_BYTES_MAX, Pin, ReadError, STEP_KEYS_MAX, View};
 use super::{Compare, CompareResult, CompareTarget, KeySpace, Revision, Rows, RowsError, stored};
 
 impl Compare {
@@ -92,7 +92,7 @@ impl Evaluation {
                 None => self.unread.push(version.revision),
             }
             bytes += version.stored_bytes as usize;
-            !self.failed && damage.is_none() && bytes < STEP_BYTES_MAX
+            !self.failed && damage.is_none() && bytes < CLIENT_STEP_BYTES_MAX
         };
         self.after = key_space.index().walk(&compare.keys, after.as_deref(), at, keys_max, visit);
         damage.map_or(Ok(()), Err)

@@ -33,6 +33,9 @@ const CREDIT_NS: i64 = 1_000_000;
 const RESERVE_CREDIT_NS: i64 = 100_000;
 /// The most that one poll costs. The clock also counts the time in which the kernel ran another thread.
 const POLL_COST_MAX: Duration = Duration::from_millis(2);
+/// The task of a connection waits behind at most so many of its calls. It reads and answers renewals too, but batches
+/// its writes to the socket only if some calls run between its turns.
+const CALLS_BEFORE_CONNECTION_MAX: usize = 32;
 /// The user of all tasks that have called [`use_reserve`].
 const RESERVE_USER: u64 = u64::MAX;
 
@@ -43,7 +46,7 @@ thread_local! {
 }
 
 /// Moves the current task to the reserve, which has the share of a whole user. So the task no longer waits for the other
-/// calls of its connection or user.
+/// calls of its connection or user. A connection of HTTP/1 has no other calls, and keeps its share.
 pub(crate) fn use_reserve() {
     WANTS_RESERVE.set(true);
 }
@@ -88,6 +91,8 @@ struct Task {
     share: Share,
     /// Set while the task waits or is released.
     number: Option<u64>,
+    /// Whether the task serves the socket, and not one stream of HTTP/2.
+    is_connection: bool,
 }
 
 impl Scheduler {
@@ -135,18 +140,28 @@ impl Share {
         Self(Arc::new(Shared { account: account.clone(), is_reserve, scheduler, state }))
     }
 
-    /// Runs `work` in the turns of this share.
-    ///
+    /// Runs the task of the connection itself in the turns of this share.
+    pub(crate) fn run_connection<F: Future + Unpin>(
+        self,
+        work: F,
+    ) -> impl Future<Output = F::Output> {
+        Self::run_task(Task { share: self, number: None, is_connection: true }, work)
+    }
+
+    /// Runs one call in the turns of this share.
+    fn run<F: Future + Unpin>(self, work: F) -> impl Future<Output = F::Output> {
+        Self::run_task(Task { share: self, number: None, is_connection: false }, work)
+    }
+
     /// `work` is pinned by the caller. An `async fn` that pins its argument would hold the memory of each stream twice.
-    pub(crate) fn run<F: Future + Unpin>(self, mut work: F) -> impl Future<Output = F::Output> {
-        let mut task = Task { share: self, number: None };
+    fn run_task<F: Future + Unpin>(mut task: Task, mut work: F) -> impl Future<Output = F::Output> {
         poll_fn(move |cx| {
             ready!(task.poll_turn(cx));
             WANTS_RESERVE.set(false);
             let began = Instant::now();
             let polled = work.poll_unpin(cx);
             task.share.charge(began.elapsed());
-            if WANTS_RESERVE.get() && !task.share.0.is_reserve {
+            if WANTS_RESERVE.get() && !task.is_connection && !task.share.0.is_reserve {
                 task.share = Self::of(&task.share.0.account, true);
             }
             polled
@@ -161,7 +176,9 @@ impl Share {
         let mut state = self.0.state.lock();
         state.credit_ns += ns;
         self.release_next(&mut state);
-        if state.credit_ns < CREDIT_NS && state.ticket.is_none() {
+        // Thousands of idle streams in the reserve must not queue before one that has work.
+        let low_ns = if self.0.is_reserve { 1 } else { CREDIT_NS };
+        if state.credit_ns < low_ns && state.ticket.is_none() {
             state.ticket = Some(self.0.scheduler.push(self.client(), self));
         }
     }
@@ -203,8 +220,11 @@ impl Task {
             None => {
                 state.last_number += 1;
                 let number = state.last_number;
+                let before_max =
+                    if self.is_connection { CALLS_BEFORE_CONNECTION_MAX } else { usize::MAX };
+                let place = state.waiting.len().min(before_max);
                 // A task of tokio keeps its waker for its whole life.
-                state.waiting.push_back((number, cx.waker().clone()));
+                state.waiting.insert(place, (number, cx.waker().clone()));
                 self.number = Some(number);
                 Poll::Pending
             }
@@ -309,6 +329,30 @@ mod tests {
         tasks.running.spawn(async move { wake.send(()).unwrap() });
         let others = tasks.others_before("renewal").await;
         assert!(others < 5, "{others}");
+    }
+
+    #[tokio::test]
+    async fn connection_passes_most_of_its_calls() {
+        let mut tasks = Tasks::default();
+        let share = connect("a");
+        tasks.flood(&share, "flood", 2 * CALLS_BEFORE_CONNECTION_MAX);
+        let order = Arc::clone(&tasks.order);
+        tasks
+            .running
+            .spawn(share.run_connection(Box::pin(async move { order.lock().push("socket") })));
+        let others = tasks.others_before("socket").await;
+        assert!(others < CALLS_BEFORE_CONNECTION_MAX + 10, "{others}");
+    }
+
+    #[tokio::test]
+    async fn connection_never_moves_to_the_reserve() {
+        let share = connect("a");
+        let renewal = async {
+            use_reserve();
+            tokio::task::yield_now().await;
+            Arc::strong_count(&share.0)
+        };
+        assert_eq!(share.clone().run_connection(Box::pin(renewal)).await, 2);
     }
 
     #[tokio::test]

@@ -18,6 +18,8 @@ const APPLY_BYTES_PER_TURN: usize = 8 << 20;
 const APPLY_ENTRIES_PER_TURN: usize = 10_000;
 /// A longer command of another member is taken for a part of a flood.
 const SMALL_COMMAND_BYTES_MAX: usize = 16 << 10;
+/// So are small commands of other members that have more bytes in one tick.
+const QUIET_BYTES_PER_TICK_MAX: usize = 256 << 10;
 
 /// The queue of committed entries, and the position up to which they have been applied.
 pub(super) struct Progress {
@@ -28,7 +30,8 @@ pub(super) struct Progress {
     queue: VecDeque<Entry>,
     queue_bytes: usize,
     unflushed_bytes: usize,
-    has_remote_client: bool,
+    /// The bytes of the small commands of other members since the last tick.
+    small_remote_bytes: usize,
 }
 
 impl Progress {
@@ -41,7 +44,7 @@ impl Progress {
             queue,
             queue_bytes,
             unflushed_bytes,
-            has_remote_client: false,
+            small_remote_bytes: 0,
         }
     }
 
@@ -123,7 +126,7 @@ impl Replica {
 
     /// Applies one command, and returns the bytes of rows that no flush has taken yet.
     fn apply_command(&mut self, entry: Entry, effects: &mut Vec<Effect>) -> Result<u64, Fatal> {
-        let is_small = entry.data.len() <= SMALL_COMMAND_BYTES_MAX;
+        let command_bytes = entry.data.len();
         let request = Request::decode(entry.data)
             .map_err(|source| FatalError::Command { index: entry.index, source })?;
         let mut keys = self.view.write();
@@ -133,14 +136,17 @@ impl Replica {
         let application = applied.map_err(FatalError::Rows)?;
         let is_remote =
             application.id != 0 && !self.pending.proposals.is_waiting(RequestId(application.id));
-        self.progress.has_remote_client |= is_small && is_remote;
+        if is_remote && command_bytes <= SMALL_COMMAND_BYTES_MAX {
+            self.progress.small_remote_bytes += command_bytes;
+        }
         self.answer(application, effects);
         Ok(unflushed_bytes)
     }
 
-    /// Returns whether a small write of another member's client was applied since the last call.
+    /// Returns whether a few small writes of other members' clients were applied since the last call.
     pub(crate) fn take_remote_client(&mut self) -> bool {
-        std::mem::take(&mut self.progress.has_remote_client)
+        let bytes = std::mem::take(&mut self.progress.small_remote_bytes);
+        (1..=QUIET_BYTES_PER_TICK_MAX).contains(&bytes)
     }
 
     /// Answers the proposer of an applied entry, if it waits on this member.

@@ -7,7 +7,7 @@
 //!         a quorum is much faster            for 8 windows           a quorum is healthy
 //! Normal ------------------------> Suspect ---------------> Slow <---------------------> Shedding
 //!   ^------------ otherwise ----------'                       |                             |
-//!   '----------------- no voter is much faster, for 10 windows -----------------------------'
+//!   '----------------- no quorum can be much faster, for 10 windows ------------------------'
 //! ```
 //!
 //! A shedding member transfers the leadership, and asks clients to use other members.
@@ -64,11 +64,15 @@ impl Syncs {
     /// Under heavy load, equal disks sync batches of different sizes. So the time of `other` is scaled up to the size of
     /// these batches, as if it were all bandwidth. That overrates it, which errs towards doing nothing.
     fn are_much_slower_than(self, other: Self) -> bool {
-        let Some((own_us, other_us)) = self.mean_us().zip(other.mean_us()) else { return false };
-        let batch_bytes = |syncs: Self| (syncs.bytes / syncs.count).max(SMALL_SYNC_BYTES);
+        let batch_bytes = |syncs: Self| (syncs.bytes / syncs.count.max(1)).max(SMALL_SYNC_BYTES);
         let scale = batch_bytes(self).div_ceil(batch_bytes(other));
-        let expected_us = other_us.saturating_mul(scale);
-        own_us >= SLOW_SYNC_US_MIN && own_us / SLOW_FACTOR >= expected_us
+        self.take_much_longer_than(Self { time_us: other.time_us.saturating_mul(scale), ..other })
+    }
+
+    /// Compares the mean times, whatever the sizes of the batches.
+    fn take_much_longer_than(self, other: Self) -> bool {
+        let Some((own_us, other_us)) = self.mean_us().zip(other.mean_us()) else { return false };
+        own_us >= SLOW_SYNC_US_MIN && own_us / SLOW_FACTOR >= other_us
     }
 }
 
@@ -121,6 +125,8 @@ pub(super) struct Disks {
     peers: BTreeMap<u64, Peer>,
     window: Syncs,
     window_ms: u64,
+    /// The length of the last tick.
+    tick_ms: u64,
     /// The windows in a row that speak for the next rating: slow ones, or normal ones once the disk is slow.
     streak: u32,
     /// The windows for which this member has led since its election or its last attempt to transfer.
@@ -136,6 +142,7 @@ pub(super) struct Tick<'a> {
     /// The syncs since the last tick.
     pub(super) syncs: Syncs,
     pub(super) voters: &'a [u64],
+    pub(super) is_voter: bool,
     pub(super) is_leader: bool,
     pub(super) has_leader: bool,
     pub(super) is_low: bool,
@@ -170,6 +177,7 @@ impl Disks {
         self.window.time_us += tick.syncs.time_us;
         self.window.bytes += tick.syncs.bytes;
         self.window_ms += tick.elapsed_ms;
+        self.tick_ms = tick.elapsed_ms;
         if self.own.syncs.count == 0 {
             // During a roll, the leader may need to know a restarted member before its first window ends.
             self.own.syncs = self.window;
@@ -192,7 +200,7 @@ impl Disks {
         // A window without syncs is no evidence.
         if syncs.count > 0 {
             self.own.syncs = syncs;
-            self.rate(tick.voters);
+            self.rate(tick);
         }
         for peer in self.peers.values_mut() {
             peer.age_windows = peer.age_windows.saturating_add(1);
@@ -205,16 +213,15 @@ impl Disks {
     }
 
     /// Rates the window that has just ended.
-    fn rate(&mut self, voters: &[u64]) {
+    fn rate(&mut self, tick: Tick<'_>) {
         let is_faster = |peer: &DiskReport| self.own.syncs.are_much_slower_than(peer.syncs);
-        let faster = self.fresh(voters).filter(is_faster).count();
+        let faster = self.fresh(tick.voters).filter(is_faster).count();
         if self.own.is_slow() {
-            // One faster voter is enough, so that the restart of another member does not clear the rating.
-            self.streak = if faster == 0 { self.streak + 1 } else { 0 };
+            self.streak = if self.stays_slow(tick) { 0 } else { self.streak + 1 };
             if self.streak == RECOVERY_WINDOWS {
                 self.begin(Rating::Normal);
             }
-        } else if is_quorum(faster, voters) {
+        } else if is_quorum(faster, tick.voters) {
             self.own.rating = Rating::Suspect;
             self.streak += 1;
             if self.streak == SLOW_WINDOWS {
@@ -223,6 +230,18 @@ impl Disks {
         } else {
             self.begin(Rating::Normal);
         }
+    }
+
+    /// Returns whether a quorum may still be much faster than this slow disk.
+    ///
+    /// A silent voter counts as faster, so that the restart of another member does not clear the rating. Large batches
+    /// are no excuse, because the slow syncs themselves make the batches large.
+    fn stays_slow(&self, tick: Tick<'_>) -> bool {
+        let is_faster = |peer: &DiskReport| self.own.syncs.take_much_longer_than(peer.syncs);
+        let faster = self.fresh(tick.voters).filter(is_faster).count();
+        let known = self.fresh(tick.voters).count() + usize::from(tick.is_voter);
+        let silent = tick.voters.len().saturating_sub(known);
+        faster > 0 && is_quorum(faster + silent, tick.voters)
     }
 
     fn begin(&mut self, rating: Rating) {
@@ -246,22 +265,31 @@ impl Disks {
     ///
     /// Without that, an idle cluster would neither confirm a slow disk nor see it recover. The peers sync too, or an
     /// old figure of theirs would blame one member for storage that all members share. A healthy cluster stays idle.
+    ///
+    /// A slow member that the cluster needs causes no probes. They would delay reads and heartbeats, which need no sync.
     pub(super) fn wants_probe(&self) -> bool {
         // An overwrite needs free space on a file system that copies on write.
         if self.peers.is_empty() || self.own.is_low {
             return false;
         }
         let mut reports = self.peers().map(|(_, report)| report).chain([self.own]);
-        let is_in_doubt = reports.any(|report| report.rating != Rating::Normal);
-        let is_idle = self.window.count == 0 && self.window_ms >= WINDOW_MS / 2;
-        self.own.syncs.count == 0 || (is_in_doubt && is_idle)
+        let is_in_doubt = reports.any(|it| matches!(it.rating, Rating::Suspect | Rating::Shedding));
+        let is_idle = self.window.count == 0 && self.window_ms + self.tick_ms > WINDOW_MS / 2;
+        let is_needed = self.own.rating == Rating::Slow;
+        self.own.syncs.count == 0 || (is_in_doubt && is_idle && !is_needed)
     }
 
-    /// Returns whether another successor is better than this peer. One slow window is enough, because that choice is free.
-    pub(super) fn is_poor_successor(&self, id: u64) -> bool {
-        let Some(Peer { report, .. }) = self.peers.get(&id) else { return false };
+    /// Rates a peer as a successor. One slow window makes it suspect, because that choice is free.
+    pub(super) fn rate_successor(&self, id: u64) -> Rating {
+        let Some(Peer { report, .. }) = self.peers.get(&id) else { return Rating::Normal };
         let mut others = self.peers().map(|(_, other)| other).chain([self.own]);
-        report.is_slow() || others.any(|other| report.syncs.are_much_slower_than(other.syncs))
+        if report.is_slow() {
+            Rating::Slow
+        } else if others.any(|other| report.syncs.are_much_slower_than(other.syncs)) {
+            Rating::Suspect
+        } else {
+            Rating::Normal
+        }
     }
 
     /// Returns whether a transfer from this slow leader to a peer is known to help.
@@ -297,6 +325,8 @@ mod tests {
     const FAST_US: u64 = 1000;
     const SLOW_US: u64 = 200_000;
 
+    type Disk<'a> = &'a dyn Fn(usize, u64) -> Syncs;
+
     /// Members that exchange their reports after each tick. Member 0 leads.
     struct Cluster {
         members: Vec<Disks>,
@@ -329,6 +359,7 @@ mod tests {
                         elapsed_ms: 100,
                         syncs: syncs(at, self.now_ms),
                         voters: &voters,
+                        is_voter: true,
                         is_leader: at == 0,
                         has_leader: true,
                         is_low: false,
@@ -369,7 +400,7 @@ mod tests {
             Syncs { count, time_us: 80_000 + count * 500, bytes: 4 << 20 }
         };
         let quick = |at, _| Syncs { time_us: if at == 0 { 20_000 } else { 100 }, ..sync(false) };
-        let cases: [(&str, &dyn Fn(usize, u64) -> Syncs); 6] = [
+        let cases: [(&str, Disk); 6] = [
             ("three in turn", &in_turn(4900, 3)),
             ("two in turn", &in_turn(4900, 2)),
             ("all slow", &|_, now_ms| sync(now_ms > 3000)),
@@ -406,6 +437,32 @@ mod tests {
         assert_eq!(cluster.run(60, |at, _| sync(at == 0))[0], Rating::Slow);
         assert_eq!(cluster.ratings()[0], Rating::Slow);
         assert!(!cluster.members[0].is_transfer_due());
+        cluster.members.iter_mut().for_each(|member| member.window_ms = WINDOW_MS / 2);
+        cluster.run(1, |_, _| Syncs::default());
+        assert!(!cluster.members[..2].iter().any(Disks::wants_probe), "reads need the slow member");
+    }
+
+    #[test]
+    fn disk_recovers_beside_one_faster_disk() {
+        let mut cluster = with_slow_leader();
+        cluster.run(11, |at, _| Syncs { time_us: [30_000, 30_000, FAST_US][at], ..sync(false) });
+        assert_eq!(cluster.ratings(), [Rating::Normal; 3]);
+    }
+
+    #[test]
+    fn large_batches_do_not_clear_the_rating() {
+        let mut cluster = with_slow_leader();
+        let bytes = |at| if at == 0 { 20 << 20 } else { 100_000 };
+        cluster.run(30, |at, _| Syncs { bytes: bytes(at), ..sync(at == 0) });
+        assert_eq!(cluster.ratings()[0], Rating::Shedding);
+    }
+
+    #[test]
+    fn slow_successor_is_worse_than_suspect_one() {
+        let mut cluster = with_slow_leader();
+        cluster.run(2, |at, _| Syncs { time_us: [SLOW_US, 30_000, FAST_US][at], ..sync(false) });
+        let ratings = [0, 1].map(|id| cluster.members[2].rate_successor(id));
+        assert_eq!(ratings, [Rating::Slow, Rating::Suspect]);
     }
 
     #[test]
@@ -439,10 +496,10 @@ mod tests {
     #[test]
     fn successor_without_report_is_neither_poor_nor_better() {
         let mut cluster = with_slow_leader();
-        assert!(cluster.members[1].is_poor_successor(0) && cluster.members[0].is_better_leader(1));
+        assert!(cluster.members[0].is_better_leader(1));
         cluster.members[1].forget(0);
         cluster.members[0].forget(1);
-        assert!(!cluster.members[1].is_poor_successor(0));
+        assert_eq!(cluster.members[1].rate_successor(0), Rating::Normal);
         assert!(!cluster.members[0].is_better_leader(1));
     }
 }

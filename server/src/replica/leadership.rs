@@ -1,6 +1,7 @@
 //! Leadership of this member: when it campaigns, since when it leads, what it publishes as the leader, and to which
 //! member it hands over.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use super::disks::{DiskReport, Disks, Syncs, Tick};
@@ -164,10 +165,10 @@ impl Replica {
     /// Returns the candidate with the most entries of the log. A slow disk is chosen only if no other candidate has
     /// caught up, because a slow leader is better than an election timeout without any.
     pub(super) fn successor(&self) -> Option<u64> {
-        let is_good = |peer: &Progress| {
-            self.has_committed_entries(peer) && !self.leadership.disks.is_poor_successor(peer.id)
-        };
-        let best = self.candidates().max_by_key(|peer| (is_good(peer), peer.matched_index));
+        let best = self.candidates().max_by_key(|peer| {
+            let disk = self.leadership.disks.rate_successor(peer.id);
+            (self.has_committed_entries(peer).then_some(Reverse(disk)), peer.matched_index)
+        });
         best.map(|peer| peer.id)
     }
 
@@ -191,6 +192,7 @@ impl Replica {
             elapsed_ms,
             syncs,
             voters: &self.progress.conf_state.voters,
+            is_voter: self.progress.conf_state.voters.contains(&self.config.consensus.id),
             is_leader: self.consensus.is_leader(),
             has_leader: *leader_id != 0,
             is_low: self.no_space.disk_is_low,

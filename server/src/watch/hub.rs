@@ -128,6 +128,12 @@ impl Hub {
         self.lock().takes_requests(stream)
     }
 
+    /// Returns whether a stream may end now: a compaction would cancel none of the watchers that its client resumes.
+    pub(crate) fn is_resumable(&self, stream: StreamId, view: &View) -> bool {
+        let compacted = view.compact_revision();
+        self.lock().streams.get(&stream).is_none_or(|stream| stream.is_resumable(compacted))
+    }
+
     /// Returns an estimate of the memory that the watchers of a stream take.
     pub(crate) fn watcher_bytes(&self, stream: StreamId) -> usize {
         self.lock().streams.get(&stream).map_or(0, |stream| stream.watcher_bytes)

@@ -89,6 +89,7 @@ impl State {
         while stream.progress_requests.pop_front_if(|needed| *needed <= revision).is_some() {
             let notice = Notice { watch_id: ALL_WATCHERS, ..Notice::default() };
             responses.push_notice(revision, &notice);
+            stream.watchers.values_mut().for_each(|watcher| watcher.resume_revision = revision);
         }
         if !stream.progress_requests.is_empty() {
             self.progress_waiting.insert(id);
@@ -197,6 +198,7 @@ impl RevisionEvents<'_> {
                 send_events(watcher, *watch_id, events, self.fragment_bytes, self.responses);
             } else if !bytes.is_empty() {
                 watcher.had_events = true;
+                watcher.resume_revision = self.main;
                 self.responses.push_events(self.main, *watch_id, bytes, false);
                 self.responses.events += admitted().count() as u64;
             }
@@ -233,6 +235,7 @@ pub(super) fn send_events(
         return;
     }
     watcher.had_events = true;
+    watcher.resume_revision = header;
     responses.events += events.len() as u64;
     let mut fragment = Encoded::default();
     for event in events {

@@ -111,6 +111,7 @@ impl State {
             fragment,
             progress_notify,
             had_events: false,
+            resume_revision: if start_revision == 0 { current } else { start_revision },
         };
         if let Some(stream) = self.streams.get_mut(&id) {
             stream.watchers.insert(watch_id, watcher);
@@ -271,6 +272,7 @@ impl State {
             let has_all_events = !lagging.contains(&watch_id) && ready.get(watcher.group).is_none();
             let has_begun = watcher.start <= revision && watcher.next <= revision + 1;
             if !had_events && has_all_events && has_begun {
+                watcher.resume_revision = revision;
                 let notice = Notice { watch_id, ..Notice::default() };
                 notices.push_back(QueuedNotice { revision, notice });
             }

@@ -64,6 +64,8 @@ pub(super) struct Watcher {
     pub(super) progress_notify: bool,
     /// Whether events were sent since the last call of [`Hub::notify_progress`](super::Hub::notify_progress).
     pub(super) had_events: bool,
+    /// The client would resume this watcher at this revision or a later one, by the responses that it has got.
+    pub(super) resume_revision: i64,
 }
 
 /// A response without events that waits for the next pull.
@@ -108,6 +110,12 @@ impl Stream {
 
     pub(super) fn is_taken(&self, watch_id: i64) -> bool {
         self.watchers.contains_key(&watch_id) || self.compacted.contains(&watch_id)
+    }
+
+    /// Returns whether the client could resume each watcher on another stream, after a compaction at `compacted`.
+    pub(super) fn is_resumable(&self, compacted: i64) -> bool {
+        let has_history = |watcher: &Watcher| watcher.resume_revision >= compacted;
+        self.notices.is_empty() && self.watchers.values().all(has_history)
     }
 
     /// Marks every watcher as lagging that may need an event up to `revision`.

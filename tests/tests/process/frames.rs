@@ -189,6 +189,26 @@ fn unread_lists_delay_only_their_connection() -> Outcome {
     Ok(())
 }
 
+/// The store holds the keys less than five times.
+#[test]
+fn waiting_lists_do_not_fill_the_store() -> Outcome {
+    let (server, keys) = with_large_range("--quota-backend-bytes=50000000")?;
+    let mut connection = Connection::open(&server)?;
+    for stream in (1..=80).map(|call| 2 * call - 1) {
+        connection.begin(stream, "/etcdserverpb.KV/Range", b"\x01\x01x")?;
+        connection.send(DATA, END_STREAM, stream, RANGE)?;
+    }
+    while connection.receive()?.kind != DATA {}
+    let mut session = Session::open(&server.url())?;
+    for round in 0..8 {
+        for index in 0..keys.count() {
+            session.put(keys.at(index), vec![round; 1_000_000].into())?;
+        }
+        session.compact(false)?;
+    }
+    Ok(())
+}
+
 /// The lists have 320 MB together, which is more than the budget.
 #[test]
 fn flood_of_lists_waits_and_is_served() -> Outcome {

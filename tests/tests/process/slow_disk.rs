@@ -117,7 +117,7 @@ fn watch(client: &Login, key: &'static str) -> anyhow::Result<Streaming<pb::Watc
 
 #[test]
 fn slow_leader_gives_up_leadership_and_clients() -> Outcome {
-    let cluster = Cluster::start_direct(&quorate(), 3)?;
+    let cluster = Cluster::start_direct(&quorate().patient(), 3)?;
     let slow = cluster.leader()?;
     let healthy = cluster.others(slow)[0];
     let balancer = Balancer::to(&cluster[slow])?;
@@ -136,6 +136,7 @@ fn slow_leader_gives_up_leadership_and_clients() -> Outcome {
     ensure!(ended.code() == Code::Unavailable && ended.message().contains("slow"), "{ended}");
     until("the client moves", || Ok(put(&balanced)? != slow_id))?;
     until("another member leads", || Ok(cluster.leader()? != slow))?;
+    ensure!(cluster[slow].metric("quorate_slow_disk_transfers_total")? >= 1.0);
 
     // The client that knows only the slow member keeps its watch.
     direct.put("later", "v")?;

@@ -50,7 +50,10 @@ pub const STEP_KEYS_MAX: usize = if cfg!(test) { 7 } else { 1000 };
 /// The bytes of rows at which one step ends. One row may be larger.
 ///
 /// The step copies these rows from the state store in one call, on a thread that serves other clients too.
-pub const STEP_BYTES_MAX: usize = if cfg!(test) { 100 } else { 256 << 10 };
+pub const STEP_BYTES_MAX: usize = if cfg!(test) { 100 } else { 1 << 20 };
+
+/// Ranges and compares end their steps earlier, because other clients wait for the end of a step.
+pub(super) const CLIENT_STEP_BYTES_MAX: usize = if cfg!(test) { STEP_BYTES_MAX } else { 256 << 10 };
 
 /// The key space, shared by the owner thread and all readers.
 pub struct View {

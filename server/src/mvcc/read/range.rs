@@ -16,7 +16,7 @@ use bytes::Bytes;
 
 use super::point::UnreadRows;
 use super::sorted::Sorted;
-use super::{Pin, ReadError, STEP_BYTES_MAX, STEP_KEYS_MAX, View};
+use super::{CLIENT_STEP_BYTES_MAX, Pin, ReadError, STEP_KEYS_MAX, View};
 use crate::mvcc::index::Version;
 use crate::mvcc::stored::{self, KeyValue, Numbers};
 use crate::mvcc::{
@@ -131,7 +131,7 @@ impl RangeRead {
             return Err(ReadError::Compacted);
         }
         let (mut found, mut bytes) = (Vec::new(), 0);
-        while bytes < STEP_BYTES_MAX
+        while bytes < CLIENT_STEP_BYTES_MAX
             && found.len() < self.view.step_keys()
             && let Some(next) = rest.take_first()
         {
@@ -169,7 +169,7 @@ impl RangeRead {
                 bytes += if reads_rows { next.unread_bytes() } else { 0 };
                 found.push(next);
             }
-            bytes < STEP_BYTES_MAX
+            bytes < CLIENT_STEP_BYTES_MAX
         };
         let keys_max = self.view.step_keys();
         *after = key_space.index().walk(&query.keys, after.as_deref(), *at, keys_max, visit);

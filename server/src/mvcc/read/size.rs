@@ -4,7 +4,7 @@ use bytes::Bytes;
 
 use super::{Pin, ReadError, View};
 use crate::mvcc::index::Version;
-use crate::mvcc::{KeyRange, RangeEnd, RangeQuery, Revision, SortTarget};
+use crate::mvcc::{KeyRange, RangeQuery, Revision, SortTarget};
 
 /// The memory of a row in a reply beside its stored bytes, and of a row without a value beside its key.
 const ROW_BYTES: usize = size_of::<Bytes>();
@@ -22,11 +22,9 @@ pub(crate) struct RangeSize<'a> {
 }
 
 impl<'a> RangeSize<'a> {
-    /// Returns `None` for a query that reads at most one row.
-    pub(crate) fn new(query: &'a RangeQuery, at: Revision) -> Option<Self> {
-        let is_small = query.count_only || query.limit == 1 || query.keys.end == RangeEnd::Single;
+    pub(crate) fn new(query: &'a RangeQuery, at: Revision) -> Self {
         let keys_left = if query.limit > 0 { query.limit.unsigned_abs() } else { u64::MAX };
-        (!is_small).then_some(Self { query, at, after: None, keys_left, bytes: 0 })
+        Self { query, at, after: None, keys_left, bytes: 0 }
     }
 
     /// Examines the next keys. Returns the bytes of all rows with the last step.

@@ -5,7 +5,7 @@
 //!
 //! | [`Lane`] | takes | in flight |
 //! |---|---|---|
-//! | light | writes of connections that have few in progress | 1 MiB |
+//! | light | writes of connections that have few in progress, or write little beside a flood | 1 MiB |
 //! | heavy | writes of the other connections | the *window*, and nothing new while the flusher lags |
 //! | reserved | commands that maintain the cluster | 512 KiB |
 //!
@@ -16,10 +16,12 @@
 
 use std::collections::BTreeMap;
 use std::pin::pin;
+use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
+use tokio::sync::Semaphore;
 
 use super::{Committed, Handle, RequestError};
 use crate::fair::{Client, FairSemaphore, Permit};
@@ -28,6 +30,10 @@ use crate::fair::{Client, FairSemaphore, Permit};
 const LIGHT_LOAD_MAX: usize = 64 << 10;
 /// The most that a light connection writes while the flusher lags. Many light connections can be a flood too.
 const LAG_BYTES_MAX: usize = 128 << 10;
+/// A connection is light, whatever its bursts, while another connection has recently written this many times as much.
+const FLOOD_FACTOR: usize = 32;
+/// The time after which recent writes count half.
+const HALF_LIFE_MS: u64 = 1000;
 const LIGHT_BYTES_MAX: usize = 1 << 20;
 const RESERVED_BYTES_MAX: usize = 512 << 10;
 const NARROW_WINDOW_BYTES: usize = 512 << 10;
@@ -65,6 +71,8 @@ pub(crate) struct Claim {
 }
 
 pub(super) struct Admission {
+    /// Bounds all proposals, also those whose clients have left and have returned their turns.
+    pub(super) all_bytes: Arc<Semaphore>,
     light: FairSemaphore,
     heavy: FairSemaphore,
     reserved: FairSemaphore,
@@ -81,6 +89,37 @@ struct Window {
     is_flusher_lagging: bool,
     /// The bytes of each connection's light writes since the flusher began to lag.
     lag_bytes: BTreeMap<u64, usize>,
+    recent: RecentCosts,
+}
+
+/// The cost of each connection's recent writes.
+#[derive(Default)]
+struct RecentCosts {
+    costs: BTreeMap<u64, usize>,
+    largest: usize,
+    age_ms: u64,
+}
+
+impl RecentCosts {
+    /// Counts a write, and returns whether its connection writes little beside a flood.
+    fn add(&mut self, connection: u64, cost: usize) -> bool {
+        let recent = self.costs.entry(connection).or_default();
+        *recent = recent.saturating_add(cost);
+        self.largest = self.largest.max(*recent);
+        *recent < self.largest / FLOOD_FACTOR
+    }
+
+    fn tick(&mut self, elapsed_ms: u64) {
+        self.age_ms += elapsed_ms;
+        if self.age_ms >= HALF_LIFE_MS {
+            self.age_ms = 0;
+            self.largest /= 2;
+            self.costs.retain(|_, cost| {
+                *cost /= 2;
+                *cost >= super::PROPOSAL_BYTES_MIN
+            });
+        }
+    }
 }
 
 struct Activity {
@@ -90,8 +129,10 @@ struct Activity {
 
 impl Window {
     /// Notes a write, and returns the lane that it takes.
-    fn note_write(&mut self, Claim { client, mut lane, .. }: Claim, bytes: usize) -> Lane {
-        if lane == Lane::Light && self.is_flusher_lagging {
+    fn note_write(&mut self, Claim { client, mut lane, cost }: Claim, bytes: usize) -> Lane {
+        if lane != Lane::Reserved && self.recent.add(client.connection, cost) {
+            lane = Lane::Light;
+        } else if lane == Lane::Light && self.is_flusher_lagging {
             let lag_bytes = self.lag_bytes.entry(client.connection).or_default();
             *lag_bytes += bytes;
             if *lag_bytes > LAG_BYTES_MAX {
@@ -113,6 +154,7 @@ impl Window {
     }
 
     fn tick(&mut self, elapsed_ms: u64) {
+        self.recent.tick(elapsed_ms);
         self.connections.retain(|_, activity| {
             activity.idle_ms += elapsed_ms;
             activity.idle_ms < ACTIVE_MS
@@ -132,6 +174,7 @@ impl Window {
 impl Default for Admission {
     fn default() -> Self {
         Self {
+            all_bytes: Arc::new(Semaphore::new(super::PROPOSAL_BYTES_MAX)),
             light: FairSemaphore::new(LIGHT_BYTES_MAX),
             heavy: FairSemaphore::new(WIDE_WINDOW_BYTES),
             reserved: FairSemaphore::new(RESERVED_BYTES_MAX),
@@ -238,6 +281,21 @@ mod tests {
             window.note_write(claim, 50_000)
         });
         assert_eq!(lanes, [Lane::Light, Lane::Light, Lane::Heavy, Lane::Light]);
+    }
+
+    #[test]
+    fn bursts_stay_light_beside_much_larger_flood() {
+        let mut window = Window { is_flusher_lagging: true, ..Window::default() };
+        let write = |window: &mut Window, connection, cost| {
+            let claim = Claim { client: Client { user: 0, connection }, lane: Lane::Heavy, cost };
+            window.note_write(claim, cost)
+        };
+        assert_eq!(write(&mut window, 1, 64 << 20), Lane::Heavy);
+        assert_eq!(write(&mut window, 2, 1 << 20), Lane::Light);
+        assert_eq!(write(&mut window, 2, 1 << 20), Lane::Heavy, "a second flood begins");
+        (0..20).for_each(|_| window.tick(HALF_LIFE_MS));
+        assert!(window.recent.costs.is_empty());
+        assert_eq!(write(&mut window, 2, 1 << 20), Lane::Heavy, "the flood has ended");
     }
 
     #[test]

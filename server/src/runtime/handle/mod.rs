@@ -19,7 +19,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::RwLock;
-use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, oneshot};
+use tokio::sync::{Notify, OwnedSemaphorePermit, oneshot};
 use tracing::{Instrument as _, info_span};
 
 use crate::auth::{AuthStore, SharedAuth};
@@ -85,8 +85,6 @@ struct Shared {
     parts: Parts,
     queue: OwnerQueue,
     admission: admission::Admission,
-    /// Bounds all proposals, also those whose clients have left and have returned their turns.
-    proposal_bytes: Arc<Semaphore>,
     replies: Replies,
     status: Status,
     /// Signals that `status` names another leader, or none.
@@ -115,7 +113,6 @@ impl Handle {
             parts,
             queue: OwnerQueue::default(),
             admission: admission::Admission::default(),
-            proposal_bytes: Arc::new(Semaphore::new(PROPOSAL_BYTES_MAX)),
             replies: Replies::default(),
             status: Status::default(),
             leader_changed: Notify::new(),
@@ -377,7 +374,7 @@ impl Handle {
     /// Waits until a proposal of `bytes` may enter the queue.
     async fn admit(&self, bytes: usize) -> Result<OwnedSemaphorePermit, RequestError> {
         let bytes = bytes.clamp(PROPOSAL_BYTES_MIN, PROPOSAL_BYTES_MAX) as u32;
-        let permit = Arc::clone(&self.shared.proposal_bytes).acquire_many_owned(bytes);
+        let permit = Arc::clone(&self.shared.admission.all_bytes).acquire_many_owned(bytes);
         self.in_time(async { permit.await.map_err(|_| RequestError::Stopped) }).await
     }
 

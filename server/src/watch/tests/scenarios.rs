@@ -55,6 +55,25 @@ impl WatchTest {
 }
 
 #[test]
+fn quiet_stream_is_not_resumable_after_compaction() {
+    let mut test = WatchTest::with_stream();
+    let is_resumable = |test: &WatchTest| test.hub.is_resumable(test.clients[0].stream, &test.view);
+    test.watch(KeyRange::single(key(7)), 0);
+    assert!(!is_resumable(&test), "the client lacks the revision of its watcher");
+    test.pull_all();
+    assert!(is_resumable(&test));
+    for response in [Step::Write(vec![(7, false)]), Step::RequestProgress(0)] {
+        test.replace_event_log();
+        test.compact(test.current);
+        assert!(!is_resumable(&test));
+        test.step(response);
+        test.advance();
+        test.pull_all();
+        assert!(is_resumable(&test));
+    }
+}
+
+#[test]
 fn watcher_wakes_when_revision_is_complete() {
     let mut test = WatchTest::with_stream();
     test.watch(KeyRange::single("big/0".into()), 0);
