@@ -33,9 +33,6 @@ const CREDIT_NS: i64 = 1_000_000;
 const RESERVE_CREDIT_NS: i64 = 100_000;
 /// The most that one poll costs. The clock also counts the time in which the kernel ran another thread.
 const POLL_COST_MAX: Duration = Duration::from_millis(2);
-/// The task of a connection waits behind at most so many of its calls. It reads and answers renewals too, but batches
-/// its writes to the socket only if some calls run between its turns.
-const CALLS_BEFORE_CONNECTION_MAX: usize = 32;
 /// The user of all tasks that have called [`use_reserve`].
 const RESERVE_USER: u64 = u64::MAX;
 
@@ -220,11 +217,9 @@ impl Task {
             None => {
                 state.last_number += 1;
                 let number = state.last_number;
-                let before_max =
-                    if self.is_connection { CALLS_BEFORE_CONNECTION_MAX } else { usize::MAX };
-                let place = state.waiting.len().min(before_max);
+                // The task of a connection passes none of its calls, or it would pile up requests that have not begun.
                 // A task of tokio keeps its waker for its whole life.
-                state.waiting.insert(place, (number, cx.waker().clone()));
+                state.waiting.push_back((number, cx.waker().clone()));
                 self.number = Some(number);
                 Poll::Pending
             }
@@ -329,19 +324,6 @@ mod tests {
         tasks.running.spawn(async move { wake.send(()).unwrap() });
         let others = tasks.others_before("renewal").await;
         assert!(others < 5, "{others}");
-    }
-
-    #[tokio::test]
-    async fn connection_passes_most_of_its_calls() {
-        let mut tasks = Tasks::default();
-        let share = connect("a");
-        tasks.flood(&share, "flood", 2 * CALLS_BEFORE_CONNECTION_MAX);
-        let order = Arc::clone(&tasks.order);
-        tasks
-            .running
-            .spawn(share.run_connection(Box::pin(async move { order.lock().push("socket") })));
-        let others = tasks.others_before("socket").await;
-        assert!(others < CALLS_BEFORE_CONNECTION_MAX + 10, "{others}");
     }
 
     #[tokio::test]
