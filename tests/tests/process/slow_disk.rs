@@ -107,6 +107,14 @@ fn put(client: &Login) -> anyhow::Result<u64> {
     Ok(reply.header.context("a reply has a header")?.member_id)
 }
 
+/// One window without evidence clears a suspect disk, and an idle cluster then waits for its next write.
+fn write_until_shedding(client: &Login, slow: &Server) -> Outcome {
+    until("the member sheds", || {
+        put(client)?;
+        Ok(slow.get("/diskz")?.0 == 503)
+    })
+}
+
 fn watch(client: &Login, key: &'static str) -> anyhow::Result<Streaming<pb::WatchResponse>> {
     let create = pb::WatchCreateRequest { key: key.into(), ..Default::default() };
     let create = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
@@ -128,9 +136,8 @@ fn slow_leader_gives_up_leadership_and_clients() -> Outcome {
     let slow_id = put(&balanced)?;
     *balancer.target.lock() = cluster[healthy].address();
 
-    // One write is enough. The members then measure by themselves.
     let Some(disk) = SlowDisk::of(&cluster[slow])? else { return Ok(()) };
-    put(&direct)?;
+    write_until_shedding(&direct, &cluster[slow])?;
     let ended = balanced.next(&mut balanced_watch).err().context("the watch got an event")?;
     let ended = ended.downcast::<Status>()?;
     ensure!(ended.code() == Code::Unavailable && ended.message().contains("slow"), "{ended}");
@@ -167,8 +174,7 @@ fn slow_follower_is_no_successor_but_fills_in() -> Outcome {
     followers.sort_by_key(|member| id(*member));
     let [healthy, slow] = followers[..] else { unreachable!("there are two followers") };
     let Some(_disk) = SlowDisk::of(&cluster[slow])? else { return Ok(()) };
-    put(&Login::anonymous(&cluster[leader].url())?)?;
-    wait_rating(&cluster[slow], 503, "shedding")?;
+    write_until_shedding(&Login::anonymous(&cluster[leader].url())?, &cluster[slow])?;
 
     cluster.terminate(leader)?;
     ensure!(cluster.leader_among(&followers)? == healthy);
