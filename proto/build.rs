@@ -6,7 +6,7 @@ use prost::Message as _;
 use prost_types::FileDescriptorSet;
 use prost_types::field_descriptor_proto::Type;
 
-const FILES: [&str; 10] = [
+const FILES: [&str; 11] = [
     "kv.proto",
     "lease.proto",
     "auth.proto",
@@ -17,6 +17,7 @@ const FILES: [&str; 10] = [
     "election.proto",
     "wal.proto",
     "health.proto",
+    "insight.proto",
 ];
 
 /// Fields of replies that hold `mvccpb.KeyValue` messages.
@@ -30,7 +31,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     println!("cargo::rerun-if-changed=etcd");
     println!("cargo::rerun-if-changed=quorate");
     let out = PathBuf::from(std::env::var("OUT_DIR")?);
-    let mut set = protox::compile(FILES, ["etcd"])?;
+    let mut set = protox::compile(FILES, ["etcd", "quorate"])?;
     std::fs::write(out.join("descriptors.bin"), set.encode_to_vec())?;
     use_stored_form(&mut set);
     tonic_prost_build::configure().bytes(".").codec_path("crate::Codec").compile_fds(set)?;

@@ -96,5 +96,18 @@ pub mod quoratepb {
     tonic::include_proto!("quoratepb");
 }
 
+/// The generated code finds `etcdserverpb` by the depth of its own package.
+mod quorate {
+    pub mod insight {
+        pub mod v1 {
+            tonic::include_proto!("quorate.insight.v1");
+        }
+    }
+}
+
+/// Quorate's own service for clients. Its wire format is stable. These Rust types are not, because messages gain fields.
+#[doc(hidden)]
+pub use quorate::insight::v1 as insightpb;
+
 /// All descriptors as an encoded `google.protobuf.FileDescriptorSet`, for server reflection.
 pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));

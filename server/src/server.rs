@@ -25,8 +25,8 @@ use tokio::sync::{oneshot, watch};
 use tokio::task::JoinHandle;
 
 use self::ready_gate::ReadyGate;
-use crate::api::METHODS;
 use crate::api::context::Context;
+use crate::api::methods::METHODS;
 use crate::backup;
 use crate::config::{Config, ETCD_CLUSTER_VERSION, ETCD_VERSION};
 use crate::grpc::{Api, CallTimes};
@@ -261,7 +261,7 @@ impl StopSignals {
 }
 
 fn metrics(config: &Config) -> Arc<Metrics> {
-    let metrics = Metrics::new(&METHODS, config.monitor.extensive_metrics);
+    let metrics = Metrics::new(METHODS, config.monitor.extensive_metrics);
     let gates = config.monitor.features.iter();
     metrics.set_features(gates.map(|gate| (gate.name, gate.stage, gate.is_on)));
     metrics.set_versions(ETCD_VERSION, ETCD_CLUSTER_VERSION, env!("CARGO_PKG_VERSION"));

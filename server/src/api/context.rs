@@ -361,7 +361,7 @@ pub(crate) mod tests {
         let limits = LimitConfig { txn_ops_max: 128, request_bytes_max: 1 << 20 };
         Context::new(
             handle(None),
-            Arc::new(Metrics::new(&METHODS, false)),
+            Arc::new(Metrics::new(METHODS, false)),
             limits,
             AuthConfig::default(),
         )

@@ -6,6 +6,7 @@
 use std::sync::atomic::Ordering::Relaxed;
 
 use quorate_proto::etcdserverpb::*;
+use quorate_proto::insightpb::*;
 use quorate_proto::v3electionpb::*;
 use quorate_proto::v3lockpb::*;
 use tonic::{Request, Response, Status, Streaming};
@@ -16,6 +17,7 @@ use super::caller::Caller;
 use super::cluster::ClusterService;
 use super::context::Context;
 use super::errors::Refusal;
+use super::insight::InsightService;
 use super::judged::Judged;
 use super::kv::KvService;
 use super::lease::{KeepAlive, LeaseService};
@@ -102,14 +104,13 @@ macro_rules! methods {
     (
         $($service:literal: $rpcs:path => $handler:ty $(, $stream:ident = $stream_type:ty)? {
             $($method:ident, $kind:ident, $policy:expr, $need:expr, $function:ident($request:ty) -> $reply:ty;)*
-        })*
-        unrestricted { $($other_service:literal, $other_method:ident, $other_kind:ident;)* }
+        } $(unrestricted { $($other_service:literal, $other_method:ident, $other_kind:ident;)* })?)*
     ) => {
-        /// All methods that etcd 3.7 serves to clients, and reflection, as `(service, method, kind)`.
-        pub const METHODS: [(&str, &str, MethodKind); 54] = [
-            $($(($service, stringify!($method), MethodKind::$kind),)*)*
-            $(($other_service, stringify!($other_method), MethodKind::$other_kind),)*
-        ];
+        /// All methods of the client port, as `(service, method, kind)`.
+        pub(crate) const METHODS: &[(&str, &str, MethodKind)] = &[$(
+            $(($service, stringify!($method), MethodKind::$kind),)*
+            $($(($other_service, stringify!($other_method), MethodKind::$other_kind),)*)?
+        )*];
 
         $(#[tonic::async_trait]
         impl $rpcs for $handler {
@@ -212,6 +213,10 @@ methods! {
         "grpc.health.v1.Health", List, Unary;
         "grpc.reflection.v1.ServerReflection", ServerReflectionInfo, BidiStream;
         "grpc.reflection.v1alpha.ServerReflection", ServerReflectionInfo, BidiStream;
+    }
+    // Quorate's own methods come last, because the released `api::METHODS` is the start of this table.
+    "quorate.insight.v1.Insight": insight_server::Insight => InsightService {
+        Usage, Unary, VoterUnless(|usage| usage.serializable), Keys, usage(UsageRequest) -> UsageResponse;
     }
 }
 

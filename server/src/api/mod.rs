@@ -34,6 +34,7 @@ pub(crate) mod context;
 mod cost;
 pub(crate) mod errors;
 pub(crate) mod health;
+pub(crate) mod insight;
 mod judged;
 pub(crate) mod kv;
 pub(crate) mod lease;
@@ -46,12 +47,12 @@ mod reply;
 mod request;
 mod snapshot;
 mod timers;
+mod usage;
 pub(crate) mod validate;
 pub(crate) mod watch;
 
 pub(crate) use access::audit::CallDetails;
 pub use local_client::KeyWatch;
-pub use methods::METHODS;
 
 // The paths of release 0.1.
 #[doc(hidden)]
@@ -67,7 +68,11 @@ use tonic::Status;
 
 use crate::config::LimitConfig;
 use crate::runtime::handle::Handle;
-use crate::telemetry::Metrics;
+use crate::telemetry::{MethodKind, Metrics};
+
+/// All methods that etcd 3.7 serves to clients, and reflection, as `(service, method, kind)`.
+pub const METHODS: [(&str, &str, MethodKind); 54] =
+    *methods::METHODS.first_chunk().expect("the table begins with etcd's methods");
 
 /// Returns services without HTTP, for the simulator.
 pub fn services(

@@ -12,6 +12,7 @@ use quorate_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use quorate_proto::etcdserverpb::watch_client::WatchClient;
 use quorate_proto::grpc_health::HealthCheckRequest;
 use quorate_proto::grpc_health::health_client::HealthClient;
+use quorate_proto::insightpb::insight_client::InsightClient;
 use quorate_proto::v3electionpb::election_client::ElectionClient;
 use quorate_transport::Connector;
 use tonic::service::interceptor::InterceptedService;
@@ -65,7 +66,8 @@ services!(
     lease: LeaseClient,
     cluster: ClusterClient,
     maintenance: MaintenanceClient,
-    election: ElectionClient
+    election: ElectionClient,
+    insight: InsightClient
 );
 
 impl Connection {

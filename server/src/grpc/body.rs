@@ -404,7 +404,7 @@ mod tests {
 
     #[test]
     fn unary_calls_count_one_message_each_way() {
-        let metrics = Arc::new(Metrics::new(&METHODS, false));
+        let metrics = Arc::new(Metrics::new(METHODS, false));
         let start = |name| start(&metrics, name, &Arc::default());
         start("Range").end(Code::Ok);
         start("Range").end(Code::InvalidArgument);
@@ -421,7 +421,7 @@ mod tests {
 
     #[test]
     fn only_calls_with_an_end_are_open() {
-        let metrics = Arc::new(Metrics::new(&METHODS, false));
+        let metrics = Arc::new(Metrics::new(METHODS, false));
         let open_calls = Arc::new(());
         for (name, expected) in [("Put", true), ("RangeStream", true), ("Watch", false)] {
             let call = start(&metrics, name, &open_calls);

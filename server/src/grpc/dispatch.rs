@@ -14,6 +14,7 @@ use quorate_proto::etcdserverpb::kv_server::KvServer;
 use quorate_proto::etcdserverpb::lease_server::LeaseServer;
 use quorate_proto::etcdserverpb::maintenance_server::MaintenanceServer;
 use quorate_proto::grpc_health::health_server::HealthServer;
+use quorate_proto::insightpb::insight_server::InsightServer;
 use quorate_proto::v3electionpb::election_server::ElectionServer;
 use quorate_proto::v3lockpb::lock_server::LockServer;
 use tokio::sync::Notify;
@@ -32,6 +33,7 @@ use crate::api::cluster::ClusterService;
 use crate::api::context::Context;
 use crate::api::errors::Refusal;
 use crate::api::health::HealthService;
+use crate::api::insight::InsightService;
 use crate::api::kv::KvService;
 use crate::api::lease::LeaseService;
 use crate::api::locks::{ElectionService, LockService};
@@ -74,7 +76,8 @@ pub struct Api {
 }
 
 impl Api {
-    /// Returns the services of the member behind `handle`. `metrics` must have been created with [`METHODS`].
+    /// Returns the services of the member behind `handle`. `metrics` must have been created with
+    /// [`METHODS`](crate::api::METHODS), and only those methods are served.
     pub fn new(
         handle: Handle,
         metrics: Arc<Metrics>,
@@ -159,7 +162,10 @@ impl Api {
         // For gRPC a query is part of the name of the method.
         let path = request.uri().path_and_query().map_or("", PathAndQuery::as_str);
         let method = match methods::find(path) {
-            Ok(method) => method,
+            Ok(method) if self.metrics.grpc.has_method(method) => method,
+            Ok(_) => {
+                return ReplyBody::refusal(Status::unimplemented(format!("unknown method {path}")));
+            }
             Err(status) => return ReplyBody::refusal(status),
         };
         let account = request.extensions().get::<Account>().cloned().unwrap_or_default();
@@ -246,6 +252,9 @@ impl Api {
             "etcdserverpb.Auth" => self.auth.clone().call(request).await,
             "v3lockpb.Lock" => self.lock.clone().call(request).await,
             "v3electionpb.Election" => self.election.clone().call(request).await,
+            "quorate.insight.v1.Insight" => {
+                InsightServer::new(InsightService::new(self.context.clone())).call(request).await
+            }
             "grpc.health.v1.Health" => HealthServer::new(HealthService).call(request).await,
             "grpc.reflection.v1.ServerReflection" => REFLECTION_V1.clone().call(request).await,
             "grpc.reflection.v1alpha.ServerReflection" => {

@@ -122,6 +122,11 @@ impl GrpcMetrics {
         }
     }
 
+    /// Returns whether the list given to [`GrpcMetrics::new`] has a method at `index`.
+    pub(crate) fn has_method(&self, index: usize) -> bool {
+        index < self.methods.len()
+    }
+
     /// Returns the counters of the method at `index` in the list given to [`GrpcMetrics::new`].
     pub fn method(&self, index: usize) -> &MethodMetrics {
         &self.methods[index]

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use quorate_proto::etcdserverpb::request_op::Request as Op;
 use quorate_proto::etcdserverpb::*;
+use quorate_proto::insightpb;
 use quorate_proto::v3electionpb::{CampaignRequest, LeaderRequest, ProclaimRequest, ResignRequest};
 use quorate_proto::v3lockpb::{LockRequest, UnlockRequest};
 use tonic::{Status, Streaming};
@@ -170,6 +171,7 @@ audited! { |it, subject|
     UnlockRequest => IfDenied, subject.word(&it.key);
     ProclaimRequest | ResignRequest => IfDenied,
         it.leader.iter().fold(subject, |subject, leader| subject.word(&leader.key));
+    insightpb::UsageRequest => IfDenied, subject.word(&it.prefix);
 }
 
 /// A running request. The line is written even if the client cancels, because the request may still take effect.

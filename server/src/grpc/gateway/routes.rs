@@ -122,7 +122,8 @@ mod tests {
         let routed: Vec<usize> =
             DESCRIPTORS.iter().map(|method| methods::find(path(method).path()).unwrap()).collect();
         for (at, (service, method, _)) in METHODS.iter().enumerate() {
-            let is_exempt = service.starts_with("grpc.") || *method == "RangeStream";
+            let is_of_etcd = !service.starts_with("grpc.") && !service.starts_with("quorate.");
+            let is_exempt = !is_of_etcd || *method == "RangeStream";
             assert_eq!(routed.contains(&at), !is_exempt, "{service}/{method}");
         }
     }
