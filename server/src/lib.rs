@@ -42,6 +42,7 @@
 //!   same state.
 //! - [`replica`]: connects the five folders above to one member. Must not wait for anything.
 //! - [`watch`]: finds and encodes the events of each watcher. Must not delay the owner thread.
+//! - `usage`: adds up keys by prefix, for members and commands. Must not need memory for each key.
 //!
 //! These folders connect a member to its disk and to the network:
 //!
@@ -143,6 +144,7 @@ pub mod server;
 pub mod state_machine;
 pub mod storage;
 pub mod telemetry;
+mod usage;
 pub mod watch;
 
 // The paths of release 0.1.

@@ -21,7 +21,18 @@ const IMPORTS: &[(&str, &[&str])] = &[
     ("lib", &[]),
     (
         "cli",
-        &["server", "backup", "client", "runtime", "net", "config", "telemetry", "storage", "mvcc"],
+        &[
+            "server",
+            "backup",
+            "client",
+            "runtime",
+            "net",
+            "config",
+            "telemetry",
+            "storage",
+            "usage",
+            "mvcc",
+        ],
     ),
     ("client", &["telemetry"]),
     (
@@ -61,6 +72,7 @@ const IMPORTS: &[(&str, &[&str])] = &[
             "lease",
             "watch",
             "auth",
+            "usage",
             "mvcc",
             "fair",
         ],
@@ -122,12 +134,14 @@ const IMPORTS: &[(&str, &[&str])] = &[
     ("consensus", &[]),
     ("lease", &["mvcc"]),
     ("watch", &["mvcc"]),
+    ("usage", &["mvcc"]),
     ("mvcc", &[]),
 ];
 
 /// Folders without I/O, clock, randomness and environment. The same input gives the same bytes on every member, and
 /// the simulator can replay a whole member from a seed.
-const PURE: &[&str] = &["mvcc", "watch", "lease", "auth", "consensus", "state_machine", "replica"];
+const PURE: &[&str] =
+    &["mvcc", "watch", "lease", "auth", "consensus", "state_machine", "replica", "usage"];
 /// Names that no pure folder contains. The order of a `HashMap` is random.
 const IMPURE: &[&str] = &[
     "tokio",
@@ -155,7 +169,18 @@ const CONFINED: &[(&str, &[&str])] = &[
     // `consensus` reads changes of the configuration from entries.
     (
         "quorate_proto",
-        &["cli", "client", "grpc", "api", "peer", "storage", "state_machine", "auth", "consensus"],
+        &[
+            "cli",
+            "client",
+            "grpc",
+            "api",
+            "peer",
+            "storage",
+            "state_machine",
+            "auth",
+            "consensus",
+            "usage",
+        ],
     ),
 ];
 

@@ -39,6 +39,8 @@ struct Shared {
     has_threads: bool,
     /// Bounds the steps on these threads, because no account counts the rows that a step has just read.
     reading: FairSemaphore,
+    /// Bounds the scans of `Usage`, because no account counts their memory.
+    scans: FairSemaphore,
 }
 
 /// The encoded rows of a range, and its summary.
@@ -82,8 +84,10 @@ impl Context {
     ) -> Self {
         let timers = Timers::new(&metrics);
         let reading = FairSemaphore::new(READING_STEPS_MAX);
+        let scans = FairSemaphore::new(super::usage::SCANS_MAX);
         let verifiers = Verifiers::new(auth, handle.status().cluster_id.load(Relaxed), has_threads);
-        let shared = Shared { handle, metrics, limits, timers, verifiers, has_threads, reading };
+        let shared =
+            Shared { handle, metrics, limits, timers, verifiers, has_threads, reading, scans };
         Self { shared: Arc::new(shared) }
     }
 
@@ -105,6 +109,10 @@ impl Context {
 
     pub(super) fn has_threads(&self) -> bool {
         self.shared.has_threads
+    }
+
+    pub(super) fn scans(&self) -> &FairSemaphore {
+        &self.shared.scans
     }
 
     pub(super) fn timers(&self) -> &Timers {

@@ -37,7 +37,7 @@ impl KvService {
     }
 
     /// Waits until a read may begin, and returns the result of `pin` if the caller may read.
-    async fn begin_read<T>(
+    pub(super) async fn begin_read<T>(
         &self,
         caller: &Caller,
         serializable: bool,

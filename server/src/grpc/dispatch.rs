@@ -297,3 +297,23 @@ fn reflection() -> tonic_reflection::server::Builder<'static> {
     tonic_reflection::server::Builder::configure()
         .register_encoded_file_descriptor_set(quorate_proto::DESCRIPTORS)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::runtime::handle::tests::handle;
+
+    #[tokio::test]
+    async fn method_without_metrics_is_not_served() {
+        let metrics = Arc::new(Metrics::new(&crate::api::METHODS, false));
+        let limits = LimitConfig { txn_ops_max: 1, request_bytes_max: 1 };
+        let times = CallTimes { slow: Duration::MAX, progress_interval: Duration::MAX };
+        let request = Request::post("/quorate.insight.v1.Insight/Usage")
+            .header("content-type", "application/grpc")
+            .body(Source::Translated(Body::empty()));
+        let api = Api::new(handle(None), metrics, limits, times);
+        let reply = api.call_from(request.unwrap()).await;
+        let status = Status::from_header_map(reply.headers()).unwrap();
+        assert_eq!(status.code(), tonic::Code::Unimplemented);
+    }
+}

@@ -66,8 +66,10 @@ mod write;
 
 pub use compare::CompareRead;
 pub use index::IndexChunkError;
+pub(crate) use index::KeyRows;
 pub use index_file::{CompactionHold, DamagedRow, IndexFileRead, Restorer, StoredRevisions};
 pub use key_space::{Bounds, Counts, KeySpace, LeaseChange, Limits, Sizes, Unflushed};
+pub(crate) use request::prefix_range;
 pub use request::{
     Applied, Compare, CompareResult, CompareTarget, DeleteRange, KeyRange, MvccError, Op, Outcome,
     Put, RangeEnd, RangeQuery, RevisionBounds, Sort, SortTarget, Txn,

@@ -50,6 +50,18 @@ impl KeyRange {
     }
 }
 
+/// Returns `key` and `range_end` of the API for all keys that begin with `prefix`.
+pub(crate) fn prefix_range(prefix: Bytes) -> (Bytes, Bytes) {
+    const NO_END: Bytes = Bytes::from_static(b"\0");
+    let last = prefix.iter().rposition(|&byte| byte < u8::MAX);
+    let end = last.map_or(NO_END, |last| {
+        let mut end = prefix[..=last].to_vec();
+        end[last] += 1;
+        end.into()
+    });
+    (if prefix.is_empty() { NO_END } else { prefix }, end)
+}
+
 /// A range request, without the revision to read at.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RangeQuery {
@@ -242,4 +254,23 @@ pub enum MvccError {
     Compacted,
     #[error("required revision is a future revision")]
     FutureRevision,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn prefix_ends_before_next_sibling() {
+        type Case = (&'static [u8], (&'static [u8], &'static [u8]));
+        let cases: [Case; 4] = [
+            (b"/a/", (b"/a/", b"/a0")),
+            (b"a\xff", (b"a\xff", b"b")),
+            (b"\xff\xff", (b"\xff\xff", b"\0")),
+            (b"", (b"\0", b"\0")),
+        ];
+        for (prefix, (key, end)) in cases {
+            assert_eq!(prefix_range(prefix.into()), (key.into(), end.into()), "{prefix:?}");
+        }
+    }
 }

@@ -19,6 +19,7 @@ mod snapshots;
 mod startup;
 mod tokens;
 mod tools;
+mod usage;
 
 use quorate_tests::process::{Program, Server, locate};
 use tokio::runtime::Runtime;

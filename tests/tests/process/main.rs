@@ -38,6 +38,7 @@ mod snapshots;
 mod start_and_stop;
 mod strangers;
 mod traces;
+mod usage;
 
 use anyhow::Context as _;
 use quorate_tests::process::{Program, Server, locate};

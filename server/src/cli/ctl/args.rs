@@ -255,7 +255,7 @@ fn cluster() -> Arg {
     flag("cluster", "Ask all members of the cluster, not only the given endpoints").global(true)
 }
 
-fn consistency() -> Arg {
+pub(super) fn consistency() -> Arg {
     string("consistency", "l", "l for linearizable, s for serializable")
 }
 
@@ -361,7 +361,8 @@ fn user() -> Command {
         flag("interactive", "If false, read the password once, without a prompt")
             .default_value("true")
     };
-    group("user", "Lists and changes users").subcommands([
+    // `etcdctl` has no `usage`, so scripts may shorten `user` to one or two letters.
+    group("user", "Lists and changes users").aliases(["u", "us"]).subcommands([
         with_words("add", "USER[:PASSWORD]", "Adds a user").args([
             interactive(),
             string("new-user-password", "", "Password of the new user"),
@@ -502,6 +503,7 @@ pub fn command(name: &'static str) -> Command {
             check(),
             make_mirror(),
             revert(),
+            super::usage::command(),
             with_words("completion", "SHELL", "Prints a completion script for bash, elvish, fish, powershell or zsh"),
             with_words("version", "", "Prints the version"),
         ])

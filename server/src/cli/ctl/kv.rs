@@ -17,6 +17,7 @@ use super::encode::quote;
 use super::output::{self, Format, Output};
 use super::replies::{Deleted, Keys, Put};
 use super::{Failure, hex_id};
+pub(super) use crate::mvcc::prefix_range;
 
 /// The end of a range that has no end.
 pub(super) const NO_END: Bytes = Bytes::from_static(b"\0");
@@ -231,35 +232,5 @@ pub(super) fn range_of(
         (true, _, None) => Ok(prefix_range(key)),
         (_, true, None) => Ok((if key.is_empty() { NO_END } else { key }, NO_END)),
         (_, _, end) => Ok((key, end.unwrap_or_default())),
-    }
-}
-
-/// Returns the range of all keys that begin with `prefix`.
-pub(super) fn prefix_range(prefix: Bytes) -> (Bytes, Bytes) {
-    let last = prefix.iter().rposition(|&byte| byte < u8::MAX);
-    let end = last.map_or(NO_END, |last| {
-        let mut end = prefix[..=last].to_vec();
-        end[last] += 1;
-        end.into()
-    });
-    (if prefix.is_empty() { NO_END } else { prefix }, end)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn prefix_ends_before_next_sibling() {
-        type Case = (&'static [u8], (&'static [u8], &'static [u8]));
-        let cases: [Case; 4] = [
-            (b"/a/", (b"/a/", b"/a0")),
-            (b"a\xff", (b"a\xff", b"b")),
-            (b"\xff\xff", (b"\xff\xff", b"\0")),
-            (b"", (b"\0", b"\0")),
-        ];
-        for (prefix, (key, end)) in cases {
-            assert_eq!(prefix_range(prefix.into()), (key.into(), end.into()), "{prefix:?}");
-        }
     }
 }

@@ -29,6 +29,7 @@ mod replies;
 mod revert;
 mod session;
 mod txn;
+pub(super) mod usage;
 mod watch;
 
 use std::ffi::OsString;
@@ -192,6 +193,7 @@ async fn dispatch(program: &str, matches: &ArgMatches, options: Options) -> Resu
         "check" => perf::run(&client, args).await,
         "make-mirror" => mirror::run(&client, args).await,
         "revert" => revert::run(&client, args).await,
+        "usage" => usage::run(&client, args).await,
         "completion" => complete(program, args),
         _ => print_version(ETCDCTL),
     }

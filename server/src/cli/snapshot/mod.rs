@@ -11,6 +11,7 @@ pub(super) mod keys;
 mod last_entry;
 mod progress;
 mod save;
+mod usage;
 
 use std::collections::HashSet;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
@@ -114,6 +115,7 @@ pub fn command(member_args: impl Iterator<Item = Arg>) -> Command {
                 .about("Shows revision, keys and size of a snapshot, or the ranges of an archive")
                 .args([source(), etcdutl::write_out()]),
         )
+        .subcommand(usage::command())
         .subcommand(
             Command::new("verify")
                 .about("Reads a whole snapshot or archive, and checks every row")
@@ -255,6 +257,7 @@ pub fn run(args: &ArgMatches) -> Result<(), SnapshotError> {
         }
         "delete" => runtime.block_on(delete(&place, args)),
         "history" => runtime.block_on(history::run(&archive::at(&place, args)?, args)),
+        "usage" => runtime.block_on(usage::run(&place, args)),
         "merge" => runtime.block_on(archive::merge(&archive::at(&place, args)?, args)),
         _ => runtime.block_on(read(name, &place, args)),
     }

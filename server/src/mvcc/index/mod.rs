@@ -19,7 +19,7 @@
 //!
 //! In reading order: [`entry`] has one key with its rows, [`older_rows`] the rows before its newest. [`tree`]
 //! orders the keys, in nodes of type [`inner`] and [`leaf`], which [`search`] searches. [`codec`] encodes
-//! index files.
+//! index files. [`usage`] adds up the rows of each key.
 
 mod codec;
 mod entry;
@@ -28,6 +28,7 @@ mod leaf;
 mod older_rows;
 mod search;
 mod tree;
+mod usage;
 
 #[cfg(test)]
 mod tests;
@@ -41,6 +42,7 @@ pub use self::codec::IndexChunkError;
 use self::entry::{Compacted, Entry, RowMeta};
 use self::leaf::Retain;
 use self::tree::{PushError, Target, Tree};
+pub(crate) use self::usage::{KeyRows, UnfinishedKey};
 use super::{KeyRange, RangeEnd, Revision, RowKey};
 
 /// One version of a key: what the index knows of a put.

@@ -25,6 +25,7 @@ mod point;
 mod range;
 mod size;
 mod sorted;
+mod usage;
 
 use std::sync::Arc;
 
@@ -42,6 +43,7 @@ pub use pins::{PIN_MS_MAX, Pin};
 pub use point::LatestRow;
 pub use range::{RangeRead, RangeSummary};
 pub(crate) use size::RangeSize;
+pub(crate) use usage::UsageRead;
 
 /// The keys or rows that one step examines under the lock. Unit tests have few, so that a few dozen keys make
 /// a read of many steps.

@@ -1,0 +1,134 @@
+//! Gets the usage from a cluster: by `Insight.Usage`, or from etcd and release 0.2 by reading all keys in pages.
+
+use bytes::Bytes;
+use quorate_proto::etcdserverpb::{RangeRequest, RangeResponse, StatusRequest};
+use quorate_proto::insightpb::{UsageRequest, UsageResponse};
+use tonic::{Code, Response};
+
+use super::{Source, Usage};
+use crate::cli::ctl::Failure;
+use crate::cli::ctl::client::{Client, Connection};
+use crate::mvcc::{KeyRows, Revision, Row, RowKey, prefix_range, stored};
+use crate::usage::Tally;
+
+const ACTION: &str = "usage request";
+
+/// A range has no limit in bytes. So pages start small, and follow the size of the last page.
+const PAGE_KEYS_FIRST: usize = 16;
+const PAGE_GROWTH_MAX: usize = 4;
+const PAGE_BYTES: usize = 4 << 20;
+/// etcd counts the rest of the range for each page, so small pages would take quadratic time.
+const PAGE_KEYS_MAX: usize = 5000;
+
+const COMPACTED: &str = "required revision has been compacted";
+/// The texts of tonic and of Go's gRPC for a response that exceeds their limit.
+const TOO_LARGE: [&str; 2] = ["message length too large", "message larger than max"];
+
+/// Returns the usage of a prefix. `request` must have passed [`crate::usage::check`].
+///
+/// If the server has no `Insight`, `on_paging` gets the number of keys to read.
+pub(in crate::cli::ctl) async fn usage(
+    client: &Client,
+    request: &UsageRequest,
+    on_paging: impl FnOnce(u64),
+) -> Result<Usage, Failure> {
+    let call = async |member: Connection| match member.insight().usage(request.clone()).await {
+        Err(status) if status.code() == Code::Unimplemented => Ok(Response::new(None)),
+        response => Ok(response?.map(Some)),
+    };
+    match client.call(ACTION, call).await? {
+        Some(response) => Ok(Usage { response, source: Source::Index }),
+        None => read_all_keys(client, request, on_paging).await,
+    }
+}
+
+async fn read_all_keys(
+    client: &Client,
+    request: &UsageRequest,
+    on_paging: impl FnOnce(u64),
+) -> Result<Usage, Failure> {
+    let (key, range_end) = prefix_range(request.prefix.clone());
+    let next = RangeRequest {
+        key,
+        range_end,
+        limit: PAGE_KEYS_FIRST as i64,
+        serializable: request.serializable,
+        ..RangeRequest::default()
+    };
+    let mut pages = Pages { client, next, spans_revisions: false };
+    let mut page = pages.read().await?;
+    let header = page.header;
+    on_paging(page.count.unsigned_abs());
+
+    let mut tally = Tally::new(request);
+    while let Some(last_key) = add_page(&page, &mut tally)?.filter(|_| page.more) {
+        pages.continue_after(&last_key, &page);
+        page = pages.read().await?;
+    }
+
+    // The sums are useful without a quota. etcd 3.5 reports none, and some versions demand `root` for the status.
+    let status = async |member: Connection| member.maintenance().status(StatusRequest {}).await;
+    let quota_bytes = client.call("status", status).await.map_or(0, |status| status.db_size_quota);
+    let response = UsageResponse {
+        header,
+        quota_bytes: quota_bytes.try_into().unwrap_or(0),
+        ..tally.finish()
+    };
+    Ok(Usage { response, source: Source::Pages { spans_revisions: pages.spans_revisions } })
+}
+
+/// Adds the keys of a page, and returns the last key.
+fn add_page(page: &RangeResponse, tally: &mut Tally) -> Result<Option<Bytes>, Failure> {
+    let corrupt = || Failure::new(Failure::ERROR, "the response has a key that cannot be decoded");
+    let mut last_key = None;
+    for encoded in &page.kvs {
+        let kv = stored::decode(encoded).ok_or_else(corrupt)?;
+        let key = RowKey::new(Revision::new(kv.numbers.mod_revision, 0), false);
+        let mut rows = KeyRows::default();
+        rows.push(&Row { key, stored: encoded.clone() }, kv.numbers);
+        tally.add(&kv.key, rows);
+        last_key = Some(kv.key);
+    }
+    Ok(last_key)
+}
+
+/// Reads a range page by page, at the revision of the first page.
+struct Pages<'a> {
+    client: &'a Client,
+    next: RangeRequest,
+    spans_revisions: bool,
+}
+
+impl Pages<'_> {
+    /// Each repetition halves the page or drops the revision, so the loop ends.
+    async fn read(&mut self) -> Result<RangeResponse, Failure> {
+        loop {
+            let call = async |member: Connection| member.kv().range(self.next.clone()).await;
+            let failure = match self.client.call(ACTION, call).await {
+                Ok(page) => return Ok(page),
+                Err(failure) => failure,
+            };
+            let is_too_large = TOO_LARGE.iter().any(|text| failure.is_caused_by(text));
+            if is_too_large && self.next.limit > 1 {
+                self.next.limit /= 2;
+            } else if failure.is_caused_by(COMPACTED) && self.next.revision > 0 {
+                // To start again might never end in a store that is compacted often.
+                self.next.revision = 0;
+                self.spans_revisions = true;
+            } else {
+                return Err(failure);
+            }
+        }
+    }
+
+    fn continue_after(&mut self, last_key: &[u8], page: &RangeResponse) {
+        self.next.key = [last_key, b"\0"].concat().into();
+        if self.next.revision == 0 {
+            self.next.revision = page.header.unwrap_or_default().revision;
+        }
+        let keys = page.kvs.len();
+        let bytes: usize = page.kvs.iter().map(Bytes::len).sum();
+        let fitting = keys * PAGE_BYTES / bytes.max(1);
+        self.next.limit = fitting.min(keys * PAGE_GROWTH_MAX).clamp(1, PAGE_KEYS_MAX) as i64;
+    }
+}

@@ -1,0 +1,309 @@
+//! Prints a [`Usage`]. Names come last in each line, so no key can shift a column. They are always escaped.
+
+use quorate_proto::insightpb::{KeyUsage, PrefixUsage, UsageTotals};
+
+use super::{Source, Usage};
+use crate::cli::ctl::encode::{Json, quote};
+use crate::cli::ctl::output::{self, Format, Reply, Text};
+use crate::cli::snapshot::size;
+use crate::usage::size_bytes;
+
+/// The text leaves out the rest of a longer name.
+const NAME_BYTES_MAX: usize = 120;
+const BAR_CELLS: u64 = 10;
+const LIVE_CELL: &str = "█";
+const HISTORY_CELL: &str = "░";
+
+/// A line of a table: numbers, and then any text.
+struct Line {
+    numbers: Vec<String>,
+    name: String,
+}
+
+/// A line of the tree: a prefix, or the part of a prefix that no listed child has.
+struct Branch {
+    name: String,
+    totals: UsageTotals,
+    children: Vec<Branch>,
+}
+
+impl Reply for Usage {
+    const FORMATS: &'static [Format] = &[Format::Simple, Format::Json];
+
+    fn simple(&self, text: &mut Text) {
+        let total = self.total();
+        text.line(self.summary());
+        if size_bytes(&total) > 0 {
+            write_table(text, &self.tree_lines(text.hex));
+        }
+        self.write_largest_keys(text);
+        self.write_rewritten_keys(text);
+        if let Source::Pages { spans_revisions } = self.source {
+            text.line("\nThe history is missing: this server (etcd, or Quorate before 0.3) reports only live keys.");
+            text.line("To see the history, save a snapshot and run `quorate snapshot usage FILE`.");
+            if spans_revisions {
+                text.line(
+                    "A compaction ran meanwhile, so some keys were counted at a later revision.",
+                );
+            }
+        }
+    }
+
+    fn json(&self, _: bool) -> Json {
+        let response = &self.response;
+        let source = match self.source {
+            Source::Index => "index",
+            Source::Snapshot => "snapshot",
+            Source::Pages { .. } => "range",
+        };
+        let quota_bytes =
+            if response.quota_bytes > 0 { response.quota_bytes.into() } else { Json::Null };
+        Json::object([
+            ("header", output::header(response.header.as_ref())),
+            ("source", source.to_owned().into()),
+            ("history_missing", (!self.has_history()).into()),
+            ("spans_revisions", (self.source == Source::Pages { spans_revisions: true }).into()),
+            ("quota_bytes", quota_bytes),
+            ("prefixes", Json::list(&response.prefixes, |prefix| self.prefix_json(prefix))),
+            ("largest_keys", Json::list(&response.largest_keys, |key| self.key_json(key))),
+            ("rewritten_keys", Json::list(&response.rewritten_keys, |key| self.key_json(key))),
+        ])
+    }
+}
+
+impl Usage {
+    fn has_history(&self) -> bool {
+        !matches!(self.source, Source::Pages { .. })
+    }
+
+    fn total(&self) -> UsageTotals {
+        self.response.prefixes.first().and_then(|root| root.totals).unwrap_or_default()
+    }
+
+    fn summary(&self) -> String {
+        let total = self.total();
+        let revision = self.response.header.unwrap_or_default().revision;
+        let keys = counted(total.keys, "key", "keys");
+        let mut summary = format!("{keys} at revision {revision}: {} live", size(total.live_bytes));
+        if self.has_history() {
+            summary += &format!(", {} of history", size(total.history_bytes));
+        }
+        let quota_bytes = self.response.quota_bytes;
+        if quota_bytes > 0 {
+            let share = percent(size_bytes(&total), quota_bytes);
+            summary += &format!(", {share} of the {} quota", size(quota_bytes));
+        }
+        summary
+    }
+
+    /// Returns a number of the history, or a question mark if that is missing.
+    fn of_history(&self, number: String) -> String {
+        if self.has_history() { number } else { "?".to_owned() }
+    }
+
+    fn tree_lines(&self, hex: bool) -> Vec<Line> {
+        let share = if self.response.quota_bytes > 0 { "QUOTA" } else { "SHARE" };
+        let mut lines = vec![titles(&["KEYS", "LEASED", "LIVE", "HISTORY", share, ""], "PREFIX")];
+        if let [root, below @ ..] = &self.response.prefixes[..] {
+            self.draw(&Branch::of(root, below, hex), "", "", &mut lines);
+        }
+        lines
+    }
+
+    /// Appends the lines of a branch. `lead` precedes its name, and `indent` the lines of its children.
+    fn draw(&self, branch: &Branch, lead: &str, indent: &str, lines: &mut Vec<Line>) {
+        let totals = &branch.totals;
+        let total_bytes = size_bytes(&self.total());
+        let quota_bytes = self.response.quota_bytes;
+        let numbers = vec![
+            grouped(totals.keys),
+            grouped(totals.leased_keys),
+            size(totals.live_bytes),
+            self.of_history(size(totals.history_bytes)),
+            percent(size_bytes(totals), if quota_bytes > 0 { quota_bytes } else { total_bytes }),
+            bar(totals, total_bytes),
+        ];
+        lines.push(Line { numbers, name: format!("{lead}{}", branch.name) });
+        for (at, child) in branch.children.iter().enumerate() {
+            let is_last = at + 1 == branch.children.len();
+            let (fork, stem) = if is_last { ("└─ ", "   ") } else { ("├─ ", "│  ") };
+            self.draw(child, &format!("{indent}{fork}"), &format!("{indent}{stem}"), lines);
+        }
+    }
+
+    fn write_largest_keys(&self, text: &mut Text) {
+        let mut lines = vec![titles(&["LIVE", "HISTORY"], "LARGEST KEYS")];
+        for key in &self.response.largest_keys {
+            let totals = key.totals.unwrap_or_default();
+            let numbers =
+                vec![size(totals.live_bytes), self.of_history(size(totals.history_bytes))];
+            lines.push(Line { numbers, name: name(&key.key, text.hex) });
+        }
+        write_table(text, &lines);
+    }
+
+    fn write_rewritten_keys(&self, text: &mut Text) {
+        let mut lines = vec![titles(&["REWRITES", "HISTORY", "VERSION"], "MOST REWRITTEN KEYS")];
+        for key in &self.response.rewritten_keys {
+            let totals = key.totals.unwrap_or_default();
+            let version = match key.version {
+                0 => "deleted".to_owned(),
+                version => grouped(version.unsigned_abs()),
+            };
+            let rewrites = self.of_history(grouped(totals.history_rows));
+            let numbers = vec![rewrites, self.of_history(size(totals.history_bytes)), version];
+            lines.push(Line { numbers, name: name(&key.key, text.hex) });
+        }
+        write_table(text, &lines);
+    }
+
+    fn prefix_json(&self, prefix: &PrefixUsage) -> Json {
+        let totals = prefix.totals.unwrap_or_default();
+        let mut fields = vec![
+            ("prefix", escaped(&prefix.prefix).into()),
+            ("prefix_base64", Json::bytes(&prefix.prefix)),
+            ("depth", prefix.depth.into()),
+            ("child_count", prefix.child_count.into()),
+            ("keys", totals.keys.into()),
+            ("leased_keys", totals.leased_keys.into()),
+        ];
+        fields.extend(self.size_fields(&totals));
+        Json::Object(fields)
+    }
+
+    fn key_json(&self, key: &KeyUsage) -> Json {
+        let totals = key.totals.unwrap_or_default();
+        let mut fields = vec![
+            ("key", escaped(&key.key).into()),
+            ("key_base64", Json::bytes(&key.key)),
+            ("key_bytes", key.key_bytes.into()),
+            ("version", key.version.into()),
+            ("leased", (totals.leased_keys > 0).into()),
+        ];
+        fields.extend(self.size_fields(&totals));
+        Json::Object(fields)
+    }
+
+    fn size_fields(&self, totals: &UsageTotals) -> [(&'static str, Json); 3] {
+        let of_history = |number: u64| if self.has_history() { number.into() } else { Json::Null };
+        [
+            ("live_bytes", totals.live_bytes.into()),
+            ("history_rows", of_history(totals.history_rows)),
+            ("history_bytes", of_history(totals.history_bytes)),
+        ]
+    }
+}
+
+impl Branch {
+    /// Builds the tree of a prefix from the listed prefixes below it. The children of each branch add up to the branch.
+    fn of(prefix: &PrefixUsage, below: &[PrefixUsage], hex: bool) -> Self {
+        let totals = prefix.totals.unwrap_or_default();
+        let mut children = Vec::new();
+        let mut rest = below;
+        while let [child, later @ ..] = rest {
+            let descendants = later.iter().take_while(|it| it.depth > child.depth).count();
+            children.push(Self::of(child, &later[..descendants], hex));
+            rest = &later[descendants..];
+        }
+
+        // A prefix without listed children needs no further lines.
+        if !children.is_empty() {
+            let unlisted = prefix.child_count.saturating_sub(children.len() as u64);
+            let direct = prefix.direct.unwrap_or_default();
+            if size_bytes(&direct) > 0 {
+                let at =
+                    children.partition_point(|it| size_bytes(&it.totals) >= size_bytes(&direct));
+                children.insert(at, Self::leaf("(keys at this level)".to_owned(), direct));
+            }
+            if unlisted > 0 {
+                let others =
+                    children.iter().fold(totals, |rest, child| without(rest, child.totals));
+                let name = format!("({})", counted(unlisted, "more prefix", "more prefixes"));
+                children.push(Self::leaf(name, others));
+            }
+        }
+        let is_all = prefix.prefix.is_empty();
+        let name = if is_all { "(all keys)".to_owned() } else { name(&prefix.prefix, hex) };
+        Self { name, totals, children }
+    }
+
+    fn leaf(name: String, totals: UsageTotals) -> Self {
+        Self { name, totals, children: Vec::new() }
+    }
+}
+
+fn without(whole: UsageTotals, part: UsageTotals) -> UsageTotals {
+    UsageTotals {
+        keys: whole.keys.saturating_sub(part.keys),
+        leased_keys: whole.leased_keys.saturating_sub(part.leased_keys),
+        live_bytes: whole.live_bytes.saturating_sub(part.live_bytes),
+        history_rows: whole.history_rows.saturating_sub(part.history_rows),
+        history_bytes: whole.history_bytes.saturating_sub(part.history_bytes),
+    }
+}
+
+fn titles(numbers: &[&str], name: &str) -> Line {
+    Line { numbers: numbers.iter().map(|&title| title.to_owned()).collect(), name: name.to_owned() }
+}
+
+/// Writes a blank line and a table, unless the table has only its titles.
+fn write_table(text: &mut Text, lines: &[Line]) {
+    let [titles, _, ..] = lines else { return };
+    let width = |column: usize| lines.iter().map(|line| line.numbers[column].chars().count()).max();
+    let widths = Vec::from_iter((0..titles.numbers.len()).filter_map(width));
+    text.line("");
+    for line in lines {
+        let cells =
+            line.numbers.iter().zip(&widths).map(|(cell, &width)| format!("{cell:>width$}  "));
+        text.line(cells.collect::<String>() + &line.name);
+    }
+}
+
+/// Returns a key or prefix for a terminal. Quotes mark a name with spaces or escapes, so none looks like our own text.
+fn name(bytes: &[u8], hex: bool) -> String {
+    let shown = &bytes[..bytes.len().min(NAME_BYTES_MAX)];
+    let cut = if shown.len() < bytes.len() { " …" } else { "" };
+    let text = escaped(shown);
+    if hex {
+        shown.iter().map(|byte| format!("\\x{byte:02x}")).collect::<String>() + cut
+    } else if text.contains([' ', '\\']) {
+        format!("\"{text}\"{cut}")
+    } else {
+        text + cut
+    }
+}
+
+/// Returns the bytes with Go's escapes for all that is not printable.
+fn escaped(bytes: &[u8]) -> String {
+    let quoted = quote(bytes);
+    quoted[1..quoted.len() - 1].to_owned()
+}
+
+/// Draws the share that live bytes and history have of `whole_bytes`.
+fn bar(totals: &UsageTotals, whole_bytes: u64) -> String {
+    let cells = |bytes: u64| {
+        let share = (bytes as f64 / whole_bytes.max(1) as f64).min(1.0);
+        (share * BAR_CELLS as f64).round() as usize
+    };
+    let live = cells(totals.live_bytes);
+    let history = cells(size_bytes(totals)) - live;
+    let bar = LIVE_CELL.repeat(live) + &HISTORY_CELL.repeat(history);
+    format!("{bar:0$}", BAR_CELLS as usize)
+}
+
+fn percent(part: u64, whole: u64) -> String {
+    let percent = 100.0 * part as f64 / whole.max(1) as f64;
+    if part > 0 && percent < 0.1 { "<0.1%".to_owned() } else { format!("{percent:.1}%") }
+}
+
+/// Returns a number like `1,234,567`.
+pub(super) fn grouped(number: u64) -> String {
+    match number {
+        0..1000 => number.to_string(),
+        _ => format!("{},{:03}", grouped(number / 1000), number % 1000),
+    }
+}
+
+fn counted(number: u64, singular: &str, plural: &str) -> String {
+    format!("{} {}", grouped(number), if number == 1 { singular } else { plural })
+}

@@ -1,0 +1,76 @@
+//! `snapshot usage`: the report of `ctl usage` for a snapshot of Quorate or etcd.
+//!
+//! A snapshot has its rows in revision order, so the sums of all keys with the prefix are held in memory.
+
+use std::collections::BTreeMap;
+use std::io;
+
+use clap::{ArgMatches, Command};
+use quorate_proto::etcdserverpb::ResponseHeader;
+use quorate_proto::insightpb::{UsageRequest, UsageResponse};
+
+use super::{SnapshotError, failed, fetch, keyring, open, place};
+use crate::backup::archive::Archive;
+use crate::backup::location::Location;
+use crate::cli::ctl::usage::{self, Source, Usage};
+use crate::cli::ctl::{Failure, etcdutl};
+use crate::mvcc::{KeyRows, Row, RowKey, stored};
+use crate::storage::backup::{Image, ImageError};
+use crate::usage::Tally;
+
+pub(super) fn command() -> Command {
+    Command::new("usage")
+        .about("Shows which prefixes and keys take the space in a snapshot, also one of etcd")
+        .arg(place("A file, or a URL like s3://bucket/name"))
+        .args(usage::shared_args())
+        .arg(etcdutl::write_out().help("Output format: simple or json"))
+}
+
+pub(super) async fn run(place: &Location, args: &ArgMatches) -> Result<(), SnapshotError> {
+    let refused = |reason: String| failed("show the usage")(io::Error::other(reason));
+    let explain = |failure: Failure| refused(failure.to_string());
+    let request = usage::request(args).map_err(explain)?;
+    let format: &String = args.get_one("write-out").expect("it has a default");
+    let print = usage::printer(format).map_err(explain)?;
+
+    let keyring = keyring(args)?;
+    if Archive::find(place, keyring.clone()).await.is_some() {
+        return Err(refused(format!("{place} is a directory or an archive; name a snapshot file")));
+    }
+    let file = fetch(place, &keyring).await?;
+    let image = open(file.path(), place)?;
+    match image.check_digest() {
+        // A copy of etcd's `member/snap/db` has no digest.
+        Ok(()) | Err(ImageError::NoDigest { .. }) => {}
+        Err(error) => return Err(error.into()),
+    }
+    let response = add_up(&image, place, &request)?;
+    print(&Usage { response, source: Source::Snapshot }).map_err(explain)
+}
+
+fn add_up(
+    image: &Image,
+    place: &Location,
+    request: &UsageRequest,
+) -> Result<UsageResponse, SnapshotError> {
+    let mut keys = BTreeMap::<Vec<u8>, KeyRows>::new();
+    let mut header = ResponseHeader::default();
+    let mut records = image.records("key");
+    while let Some((key, stored)) = records.next_record()? {
+        let corrupt = || SnapshotError::Row { path: place.to_string(), key: format!("{key:?}") };
+        let row = Row { key: RowKey::decode(&key).ok_or_else(corrupt)?, stored };
+        header.revision = row.key.revision().main;
+        let kv = stored::decode(&row.stored).ok_or_else(corrupt)?;
+        // An empty row marks only a revision.
+        if !row.stored.is_empty() && kv.key.starts_with(&request.prefix) {
+            // The key is copied, because it would keep its whole page in memory.
+            keys.entry(kv.key.to_vec()).or_default().push(&row, kv.numbers);
+        }
+    }
+
+    let mut tally = Tally::new(request);
+    for (key, rows) in keys {
+        tally.add(&key, rows);
+    }
+    Ok(UsageResponse { header: Some(header), ..tally.finish() })
+}
