@@ -21,7 +21,18 @@ const IMPORTS: &[(&str, &[&str])] = &[
     ("lib", &[]),
     (
         "cli",
-        &["server", "backup", "client", "runtime", "net", "config", "telemetry", "storage", "mvcc"],
+        &[
+            "server",
+            "backup",
+            "client",
+            "runtime",
+            "net",
+            "config",
+            "telemetry",
+            "storage",
+            "mvcc",
+            "load",
+        ],
     ),
     ("client", &["telemetry"]),
     (
@@ -47,7 +58,7 @@ const IMPORTS: &[(&str, &[&str])] = &[
     ),
     // `/health` names alarms.
     ("http", &["grpc", "runtime", "net", "config", "telemetry", "state_machine", "mvcc"]),
-    ("grpc", &["api", "runtime", "net", "config", "telemetry", "watch"]),
+    ("grpc", &["api", "runtime", "net", "config", "telemetry", "watch", "load"]),
     // `Maintenance.Snapshot` builds a file of etcd while it sends the file.
     (
         "api",
@@ -63,6 +74,7 @@ const IMPORTS: &[(&str, &[&str])] = &[
             "auth",
             "mvcc",
             "fair",
+            "load",
         ],
     ),
     // A state snapshot goes from the state store of one member to that of another.
@@ -112,6 +124,7 @@ const IMPORTS: &[(&str, &[&str])] = &[
     ),
     ("net", &["config", "telemetry", "fair"]),
     ("fair", &[]),
+    ("load", &[]),
     ("config", &["telemetry"]),
     ("telemetry", &[]),
     ("storage", &["state_machine", "consensus", "auth", "mvcc"]),

@@ -59,6 +59,15 @@ impl Caller {
         self.account.certificate().map(|leaf| (&*leaf.common_name, &*leaf.serial))
     }
 
+    /// Returns the name that the caller has proved by its token or its certificate, or else an empty name.
+    pub(super) fn user(&self) -> &str {
+        match &self.token {
+            Some(token) => token.author.get().map_or("", |author| &author.name),
+            None if self.is_proxied => "",
+            None => self.certificate().map_or("", |(name, _)| name),
+        }
+    }
+
     /// Returns a request that a service sends on behalf of this caller.
     pub(super) fn request<T>(&self, message: T) -> Request<T> {
         let mut request = Request::new(message);

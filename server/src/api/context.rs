@@ -12,6 +12,7 @@ use super::access::Verifiers;
 use super::caller::Caller;
 use super::cost;
 use super::errors::Refusal;
+use super::load::Load;
 use super::request::Command;
 use super::timers::Timers;
 use crate::config::{AuthConfig, LimitConfig};
@@ -34,6 +35,7 @@ struct Shared {
     metrics: Arc<Metrics>,
     limits: LimitConfig,
     timers: Timers,
+    load: Load,
     verifiers: Verifiers,
     /// Whether reads may wait for the disk on threads of their own. The simulator has no threads.
     has_threads: bool,
@@ -83,7 +85,9 @@ impl Context {
         let timers = Timers::new(&metrics);
         let reading = FairSemaphore::new(READING_STEPS_MAX);
         let verifiers = Verifiers::new(auth, handle.status().cluster_id.load(Relaxed), has_threads);
-        let shared = Shared { handle, metrics, limits, timers, verifiers, has_threads, reading };
+        let load = Load::new();
+        let shared =
+            Shared { handle, metrics, limits, timers, load, verifiers, has_threads, reading };
         Self { shared: Arc::new(shared) }
     }
 
@@ -109,6 +113,10 @@ impl Context {
 
     pub(super) fn timers(&self) -> &Timers {
         &self.shared.timers
+    }
+
+    pub(super) fn load(&self) -> &Load {
+        &self.shared.load
     }
 
     /// Returns a header with the current term.

@@ -17,6 +17,7 @@ use super::context::Context;
 use super::cost::PlannedRead;
 use super::errors::Refusal;
 use super::judged::Judged;
+use super::operations::{Operations, TxnOperations};
 use super::range_stream::{self, RangeStream};
 use super::request::Command;
 use super::{reply, request, validate};
@@ -178,9 +179,10 @@ impl KvService {
         request: RangeRequest,
     ) -> Result<RangeResponse, Status> {
         let started = Instant::now();
+        let operations = Operations::of_range(&request);
         let reply = self.read_range(caller, request).await;
         self.context.timers().range.observe(started, reply.is_ok());
-        reply
+        reply.inspect(|reply| operations.complete(reply))
     }
 
     pub(super) async fn range_stream(
@@ -188,6 +190,7 @@ impl KvService {
         caller: &Caller,
         request: RangeRequest,
     ) -> Result<Judged<RangeStream>, Status> {
+        let _operations = Operations::of_range(&request);
         validate::range_stream(&request)?;
         let RangeRequest { key, range_end, .. } = request.clone();
         let check = move |rights: Rights<'_>| request::may_read(rights, &key, &range_end);
@@ -201,9 +204,10 @@ impl KvService {
         caller: &Caller,
         request: PutRequest,
     ) -> Result<PutResponse, Status> {
+        let operations = Operations::of_put(&request);
         validate::put(&request)?;
         let (header, outcome, pin) = self.write(caller, Command::Put(request)).await?;
-        reply::put(&self.context, header, outcome, pin).await
+        reply::put(&self.context, header, outcome, pin).await.inspect(|it| operations.complete(it))
     }
 
     pub(super) async fn delete_range(
@@ -211,9 +215,11 @@ impl KvService {
         caller: &Caller,
         request: DeleteRangeRequest,
     ) -> Result<DeleteRangeResponse, Status> {
+        let operations = Operations::of_delete(&request);
         validate::delete_range(&request)?;
         let (header, outcome, pin) = self.write(caller, Command::DeleteRange(request)).await?;
-        reply::delete_range(&self.context, header, outcome, pin).await
+        let reply = reply::delete_range(&self.context, header, outcome, pin).await;
+        reply.inspect(|reply| operations.complete(reply))
     }
 
     pub(super) async fn txn(
@@ -222,14 +228,16 @@ impl KvService {
         request: TxnRequest,
     ) -> Result<TxnResponse, Status> {
         validate::txn(&request, self.context.limits().txn_ops_max)?;
+        let operations = TxnOperations::of(&request);
         if !request::is_read_only(&request) {
             let (header, outcome, pin) = self.write(caller, Command::Txn(request)).await?;
-            return reply::txn(&self.context, header, outcome, pin).await;
+            let reply = reply::txn(&self.context, header, outcome, pin).await;
+            return reply.inspect(|reply| operations.complete(reply));
         }
         let started = Instant::now();
         let reply = self.read_txn(caller, request).await;
         self.context.timers().read_only_txn.observe(started, reply.is_ok());
-        reply
+        reply.inspect(|reply| operations.complete(reply))
     }
 
     pub(super) async fn compact(

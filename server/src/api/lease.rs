@@ -243,6 +243,8 @@ async fn renew(
 ) -> KeepAliveReply {
     let id = request.id;
     context.note_token_use(&caller);
+    // A refusal ends the stream, and counts as its error.
+    context.load().count_message(&caller, None, false);
     context
         .authorize_leases(&caller, Access::Write, &[id])
         .await

@@ -216,6 +216,7 @@ methods! {
     }
     // Quorate's own methods come last, because the released `api::METHODS` is the start of this table.
     "quorate.insight.v1.Insight": insight_server::Insight => InsightService {
+        Top, Unary, AnyMember, Root, top(TopRequest) -> TopResponse;
         Usage, Unary, VoterUnless(|usage| usage.serializable), Keys, usage(UsageRequest) -> UsageResponse;
     }
 }

@@ -19,11 +19,13 @@ use tokio::time::{Instant, Interval};
 use tokio_stream::Stream;
 use tonic::Status;
 
+use super::CallDetails;
 use super::access::{Check, audit};
 use super::caller::Caller;
 use super::context::Context;
 use super::errors::{Refusal, reply_too_large};
 use crate::auth::{Access, AuthStore, Rights};
+use crate::load::Name;
 use crate::mvcc::{KeyRange, RangeEnd, Rows, RowsError};
 use crate::net::{Account, Held};
 use crate::runtime::handle::Handle;
@@ -81,6 +83,8 @@ impl WatchStream {
     fn new(context: Context, caller: Caller) -> Self {
         let id = hub(context.handle()).open();
         context.verify_token(&caller);
+        context.load().open_watch_stream(id, &caller);
+        CallDetails::note_user(&caller);
         Self {
             judged_by: context.handle().auth(),
             admission: None,
@@ -160,6 +164,7 @@ impl WatchStream {
                 Pulled::Idle | Pulled::More => {}
             }
             if !responses.is_empty() {
+                self.context.load().count_events(&self.caller, &responses.deliveries);
                 return Poll::Ready(Ok(responses));
             }
         }
@@ -238,6 +243,8 @@ impl WatchStream {
                     return Ok(());
                 };
                 self.admission = None;
+                let keys = Name::of_keys(&create.key, &create.range_end);
+                self.context.load().count_message(&self.caller, Some(&keys), refusal.is_some());
                 // Clients reopen a failed stream, but give up a cancelled watcher.
                 if refusal == Some(Refusal::NO_LEADER) {
                     return Err(Refusal::NO_LEADER.into());
@@ -337,6 +344,7 @@ impl WatchStream {
 impl Drop for WatchStream {
     fn drop(&mut self) {
         hub(self.context.handle()).close(self.id);
+        self.context.load().close_watch_stream(self.id);
     }
 }
 

@@ -13,8 +13,10 @@ use tonic::{Code, Status};
 use tracing::Span;
 
 use crate::api::CallDetails;
+use crate::api::context::Context as ApiContext;
 use crate::api::errors::Refusal;
 use crate::api::methods::METHODS;
+use crate::load::{Counts, Measure};
 use crate::net::{Account, CallMemory};
 use crate::telemetry::{MethodKind, MethodMetrics, Metrics, code_name};
 use crate::watch::PREFIX_LEN;
@@ -92,7 +94,7 @@ pub(super) fn cut_short() -> Status {
     Status::unknown("the request ended within a message")
 }
 
-/// Records one call in the metrics: at its start, and when it ends or is dropped.
+/// Records one call in the metrics and in the load: at its start, and when it ends or is dropped.
 ///
 /// As in etcd, a unary call counts as one message received and one sent, even if it fails. The messages of a
 /// stream are counted when they pass.
@@ -108,6 +110,8 @@ pub(super) struct CallRecord {
     pub(super) account: Account,
     pub(super) memory: CallMemory,
     pub(super) details: CallDetails,
+    /// The member whose load includes the call.
+    pub(super) context: Option<ApiContext>,
     /// Shared by all open calls whose reply needs nothing more from the client.
     _open: Option<Arc<()>>,
 }
@@ -136,6 +140,7 @@ impl CallRecord {
             sent: Framing::default(),
             span: Span::none(),
             details: CallDetails::default(),
+            context: None,
             memory,
             account,
             _open: has_end.then(|| Arc::clone(open_calls)),
@@ -152,6 +157,28 @@ impl CallRecord {
         if !is_unary(self.method) {
             self.counters().sent.inc_by(counted.messages);
         }
+        // The other methods count their rows and events themselves.
+        if matches!(METHODS[self.method].1, "RangeStream" | "Snapshot") {
+            self.count_load(Instant::now(), Counts::of(Measure::ReadBytes, counted.bytes));
+        }
+    }
+
+    fn count_load(&self, at: Instant, counts: Counts) {
+        if let Some(context) = self.context.as_ref().filter(|_| !counts.is_zero()) {
+            self.details.count_load(context, &self.account, at, counts);
+        }
+    }
+
+    /// Returns the load of a call that has ended, without its bytes.
+    fn outcome(&self, code: Code, elapsed: Duration) -> Counts {
+        let kind = METHODS[self.method].2;
+        let is_unary = kind == MethodKind::Unary;
+        // A client ends a stream by cancelling it. It cancels a unary call because it has waited too long.
+        let is_error = code != Code::Ok && (is_unary || code != Code::Cancelled);
+        // A stream of requests counts each of them itself.
+        Counts::of(Measure::Requests, (kind != MethodKind::BidiStream).into())
+            .with(Measure::Errors, is_error.into())
+            .with(Measure::SlowRequests, (is_unary && elapsed > self.slow).into())
     }
 
     fn end(&mut self, code: Code) {
@@ -160,6 +187,7 @@ impl CallRecord {
         }
         self.span.record("rpc.grpc.status_code", code as u64);
         let elapsed = self.started.elapsed();
+        self.count_load(self.started + elapsed, self.outcome(code, elapsed));
         let counters = self.counters();
         counters.ended(code as usize, elapsed.as_secs_f64());
         if !is_unary(self.method) {

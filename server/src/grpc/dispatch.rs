@@ -178,6 +178,7 @@ impl Api {
         let mut call =
             CallRecord::start(&self.metrics, method, slow, open_calls, (account, memory));
         call.span = call_span(path, request.headers());
+        call.context = Some(self.context.clone());
         if has_many_calls && METHODS[method].2 == MethodKind::Unary {
             return ReplyBody::of_call(Status::from(Refusal::TOO_MANY_REQUESTS).into_http(), call);
         }

@@ -196,6 +196,10 @@ impl Account {
         self.certificate.as_deref()
     }
 
+    pub(crate) fn address(&self) -> &str {
+        &self.owner.address
+    }
+
     pub(crate) fn with_certificate(self, certificate: Option<Arc<Certificate>>) -> Self {
         if let Some(certificate) = &certificate {
             self.note_user(&certificate.common_name);

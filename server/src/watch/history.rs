@@ -231,6 +231,9 @@ impl State {
         #[cfg(test)]
         self.visits.set(self.visits.get() + events.len() as u64 + 1);
         send_events(watcher, watch_id, (upto, &events), fragment_bytes, responses);
+        if let Some(group) = self.groups.get(&watcher.group) {
+            responses.note_delivery(&group.range);
+        }
         // History may be ahead of the hub. A client resumes at its last progress, and would get these events twice.
         stream.progress_requests.iter_mut().for_each(|needed| *needed = upto.max(*needed));
         if upto < batch.upto {

@@ -58,8 +58,10 @@
 //! scan, history   the same for lagging watchers
 //! event           one change of one key, in wire form
 //! responses       encodes `WatchResponse`
+//! census          lists all watchers, for a count of the load
 //! ```
 
+mod census;
 mod event;
 mod event_log;
 mod group;
@@ -80,6 +82,7 @@ pub use event::Filter;
 pub use event_log::LOG_BYTES_MAX;
 pub use hub::{Counts, CreateError, Hub, Watchers};
 pub use pull::Pulled;
+pub(crate) use responses::Delivery;
 pub use responses::{Head, MESSAGE_BYTES_MAX, Notice, PREFIX_LEN, Responses};
 pub use scan::Scan;
 pub use stream::{Interest, StreamId};

@@ -123,6 +123,7 @@ impl State {
             let mut revision =
                 RevisionEvents { main, events: &events, fragment_bytes, bounds, responses };
             let stopped_at = revision.send(stream, watch_ids.range(next_watch_id..));
+            responses.note_delivery(&group.range);
             #[cfg(test)]
             {
                 let served = next_watch_id..stopped_at.unwrap_or(i64::MAX);

@@ -12,6 +12,8 @@ use std::collections::VecDeque;
 use bytes::{BufMut, Bytes};
 use prost::encoding::{WireType, encode_key, encode_varint};
 
+use crate::mvcc::KeyRange;
+
 /// The bytes before each gRPC message: one for the compression, four for the length.
 pub const PREFIX_LEN: usize = 5;
 /// The longest message that the gRPC library of Go sends and receives.
@@ -103,6 +105,14 @@ impl Encoded {
     }
 }
 
+/// The events that one pull has sent to the watchers of a range.
+#[derive(Debug)]
+pub(crate) struct Delivery {
+    pub(crate) range: KeyRange,
+    pub(crate) events: u64,
+    pub(crate) bytes: u64,
+}
+
 /// Encoded responses, each with its gRPC prefix.
 #[derive(Debug, Default)]
 pub struct Responses {
@@ -115,6 +125,11 @@ pub struct Responses {
     /// The length of a response that is missing here because it is longer than [`MESSAGE_BYTES_MAX`]. The stream must
     /// end, because the client would miss events.
     pub too_large_bytes: Option<usize>,
+    pub(crate) deliveries: Vec<Delivery>,
+    /// The events in `deliveries`.
+    delivered_events: u64,
+    /// The length of the events that are not in `deliveries` yet.
+    new_event_bytes: u64,
 }
 
 impl Responses {
@@ -165,6 +180,21 @@ impl Responses {
         put_number(FRAGMENT, u64::from(has_more), out);
         self.encoded.append(events);
         self.finish_message(start);
+        self.new_event_bytes += events.len() as u64;
+    }
+
+    /// Notes that the events since the last call went to watchers of `range`.
+    pub(super) fn note_delivery(&mut self, range: &KeyRange) {
+        let events = self.events - std::mem::replace(&mut self.delivered_events, self.events);
+        let bytes = std::mem::take(&mut self.new_event_bytes);
+        match self.deliveries.last_mut() {
+            _ if events == 0 => {}
+            Some(last) if last.range == *range => {
+                last.events += events;
+                last.bytes += bytes;
+            }
+            _ => self.deliveries.push(Delivery { range: range.clone(), events, bytes }),
+        }
     }
 
     /// Appends a response without events.

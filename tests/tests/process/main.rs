@@ -37,6 +37,7 @@ mod slow_disk;
 mod snapshots;
 mod start_and_stop;
 mod strangers;
+mod top;
 mod traces;
 
 use anyhow::Context as _;

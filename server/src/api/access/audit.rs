@@ -1,8 +1,9 @@
 //! The audit log: which user did what, and with which result. It never has a value, a password or a token.
 //!
-//! The log of slow requests names the same user and subject: see [`CallDetails`].
+//! The log of slow requests names the same user and subject, and the load counts for that user: see [`CallDetails`].
 
 use std::sync::Arc;
+use std::time::Instant;
 
 use parking_lot::Mutex;
 use quorate_proto::etcdserverpb::request_op::Request as Op;
@@ -15,8 +16,11 @@ use tonic::{Status, Streaming};
 use crate::api::caller::Caller;
 use crate::api::context::Context;
 use crate::api::errors::Refusal;
+use crate::api::operations::Operation;
 use crate::api::request::is_read_only;
+use crate::load::{Counts, Name};
 use crate::mvcc::{KeyRange, RangeEnd};
+use crate::net::Account;
 use crate::telemetry::AUDIT;
 
 use Logged::{Always, IfDenied, WithWrites};
@@ -54,9 +58,17 @@ tokio::task_local! {
     static DETAILS: CallDetails;
 }
 
-/// The user and the subject of a call. They outlive its request, because sending the reply can make a call slow too.
+/// The user, the subject and the operations of a call. They outlive its request, because sending the reply can make a call slow too.
 #[derive(Clone, Default)]
-pub(crate) struct CallDetails(Arc<Mutex<(String, Subject)>>);
+pub(crate) struct CallDetails(Arc<Mutex<Details>>);
+
+#[derive(Default)]
+struct Details {
+    /// `None` if no service got the request.
+    user: Option<String>,
+    subject: Subject,
+    operations: Vec<Operation>,
+}
 
 impl CallDetails {
     /// Runs `answer` as a part of this call.
@@ -66,8 +78,38 @@ impl CallDetails {
 
     /// Returns the user and the escaped subject. Both are empty if no service got the request.
     pub(crate) fn user_and_subject(&self) -> (String, String) {
-        let (user, subject) = &*self.0.lock();
-        (user.clone(), subject.escaped())
+        let details = self.0.lock();
+        (details.user.clone().unwrap_or_default(), details.subject.escaped())
+    }
+
+    /// Names the user of the task's call, for a service that writes no [`Entry`].
+    pub(in crate::api) fn note_user(caller: &Caller) {
+        let _ = DETAILS.try_with(|call| call.0.lock().user = Some(caller.user().to_owned()));
+    }
+
+    /// Keeps the operations of the task's call. A lock sends any number of requests, and only its first request counts.
+    pub(in crate::api) fn note_operations(operations: Vec<Operation>) {
+        let _ = DETAILS.try_with(|call| {
+            let kept = &mut call.0.lock().operations;
+            if kept.is_empty() {
+                *kept = operations;
+            }
+        });
+    }
+
+    /// Adds `counts` to the load of the call's client and of its keys.
+    pub(crate) fn count_load(
+        &self,
+        context: &Context,
+        account: &Account,
+        at: Instant,
+        counts: Counts,
+    ) {
+        let details = self.0.lock();
+        let certified = || account.certificate().map(|leaf| &*leaf.common_name);
+        let user = details.user.as_deref().or_else(certified).unwrap_or_default();
+        let client = Name::of_client(user, account.address());
+        context.load().count_call(at, &client, &details.operations, counts);
     }
 }
 
@@ -168,6 +210,7 @@ audited! { |it, subject|
     Streaming<LeaseKeepAliveRequest> | LeaseLeasesRequest | MemberListRequest | StatusRequest | DefragmentRequest
         | HashRequest | HashKvRequest | DowngradeRequest | AuthStatusRequest | AuthUserListRequest
         | AuthRoleListRequest => IfDenied, subject;
+    insightpb::TopRequest => IfDenied, subject;
     UnlockRequest => IfDenied, subject.word(&it.key);
     ProclaimRequest | ResignRequest => IfDenied,
         it.leader.iter().fold(subject, |subject, leader| subject.word(&leader.key));
@@ -210,11 +253,7 @@ impl<'a> Entry<'a> {
     }
 
     fn user(&self) -> &str {
-        match &self.caller.token {
-            Some(token) => token.author.get().map_or("", |author| &author.name),
-            None if self.caller.is_proxied => "",
-            None => self.caller.certificate().map_or("", |(name, _)| name),
-        }
+        self.caller.user()
     }
 
     fn write(&self, result: &str, line: Line) {
@@ -243,7 +282,10 @@ impl Drop for Entry<'_> {
             self.write("cancelled; the outcome is unknown", line);
         }
         // A lock sends requests of its own. The client's request ends last, so its details stay.
-        let details = (self.user().to_owned(), std::mem::take(&mut self.subject));
-        let _ = DETAILS.try_with(|call| *call.0.lock() = details);
+        let _ = DETAILS.try_with(|call| {
+            let mut details = call.0.lock();
+            details.user = Some(self.user().to_owned());
+            details.subject = std::mem::take(&mut self.subject);
+        });
     }
 }

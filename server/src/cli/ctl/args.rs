@@ -477,13 +477,16 @@ pub fn command(name: &'static str) -> Command {
             put(),
             del(),
             with_words("txn", "", "Reads comparisons and requests, and runs them as one transaction")
-                .arg(flag("interactive", "Ask for each part").short('i')),
+                .arg(flag("interactive", "Ask for each part").short('i'))
+                // etcdctl takes this abbreviation, which `top` would make ambiguous.
+                .alias("t"),
             watch(),
             lease(),
             with_words("compaction", "REVISION", "Removes the history before a revision")
                 .arg(flag("physical", "Wait until the history is removed from the disk")),
             member(),
             endpoint(),
+            super::top::command(),
             with_words("move-leader", "MEMBER", "Makes another member the leader"),
             group("alarm", "Lists and disarms alarms").subcommands([
                 with_words("list", "", "Lists the alarms"),

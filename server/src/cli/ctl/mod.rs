@@ -28,6 +28,7 @@ mod perf;
 mod replies;
 mod revert;
 mod session;
+mod top;
 mod txn;
 mod watch;
 
@@ -179,6 +180,7 @@ async fn dispatch(program: &str, matches: &ArgMatches, options: Options) -> Resu
         "watch" => watch::run(&client, args).await,
         "lease" => lease::run(&client, args).await,
         "member" => member::run(&client, args).await,
+        "top" => top::run(&client, args).await,
         "move-leader" => member::move_leader(&client, args).await,
         "endpoint" => maintenance::endpoint(&client, args).await,
         "alarm" => maintenance::alarm(&client, args).await,

@@ -1,0 +1,218 @@
+//! Reads the load of a whole cluster: asks all members at once, and merges their summaries. Prints nothing.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use quorate_proto::etcdserverpb::{MemberListResponse, ResponseHeader};
+use quorate_proto::insightpb::{LoadCounts, LoadRow, LoadTree, TopRequest, TopResponse};
+use tonic::{Code, Response};
+
+use crate::cli::ctl::args::Options;
+use crate::cli::ctl::client::{Client, Connection};
+use crate::cli::ctl::{Failure, member};
+use crate::load::{Counts, LEVELS_MAX, Measure, Row, Summary, Tree};
+
+const DENIED: &str = "permission denied";
+const LEARNER: &str = "not supported for learner";
+const UNSUPPORTED: &str = "runs etcd, or Quorate 0.2 or older, and counts no load";
+
+/// The load of the members that have answered.
+pub(in crate::cli) struct ClusterLoad {
+    pub(in crate::cli) members: Vec<MemberLoad>,
+    /// False if only the given endpoints are known, because a learner does not list the members.
+    pub(in crate::cli) has_member_list: bool,
+    pub(in crate::cli) windows: Vec<WindowLoad>,
+}
+
+/// A member, and whether the windows include its load.
+pub(in crate::cli) struct MemberLoad {
+    pub(in crate::cli) id: u64,
+    pub(in crate::cli) name: String,
+    pub(in crate::cli) absence: Option<Absence>,
+}
+
+/// The reason why the load of a member is missing.
+#[derive(Clone, Debug, thiserror::Error)]
+pub(in crate::cli) enum Absence {
+    #[error("{UNSUPPORTED}")]
+    Unsupported,
+    #[error("did not answer: {0}")]
+    Failed(String),
+}
+
+#[derive(Default)]
+pub(in crate::cli) struct WindowLoad {
+    pub(in crate::cli) requested_seconds: u32,
+    /// The longest time that a member has covered.
+    pub(in crate::cli) length: Duration,
+    pub(in crate::cli) prefixes: Tree,
+    pub(in crate::cli) clients: Tree,
+}
+
+type Answer = Result<TopResponse, Absence>;
+
+/// Keeps its connections from one read to the next.
+pub(in crate::cli::ctl) struct LoadReader<'a> {
+    client: &'a Client,
+    /// The latest member list.
+    list: Option<MemberListResponse>,
+    /// A client for the URLs of each member, and for each given endpoint.
+    clients: BTreeMap<Vec<String>, Client>,
+}
+
+impl<'a> LoadReader<'a> {
+    pub(in crate::cli::ctl) fn new(client: &'a Client) -> Self {
+        Self { client, list: None, clients: BTreeMap::new() }
+    }
+
+    /// Returns the load of the last seconds. Needs no quorum.
+    ///
+    /// # Errors
+    /// No member has reported its load.
+    pub(in crate::cli::ctl) async fn read(
+        &mut self,
+        window_seconds: &[u32],
+    ) -> Result<ClusterLoad, Failure> {
+        match member::list(self.client, false).await {
+            Ok(list) => self.list = Some(list),
+            Err(failure) if self.list.is_some() || failure.is_caused_by(LEARNER) => {}
+            Err(failure) => return Err(failure),
+        }
+        self.update_clients()?;
+
+        let request = TopRequest { window_seconds: window_seconds.to_vec() };
+        let answers = join_all(self.clients.values().map(|client| ask(client, &request))).await;
+        let answers = BTreeMap::from_iter(self.clients.keys().zip(answers));
+
+        // Two endpoints may lead to one member. A listed URL may lead to another cluster, as seen from this machine.
+        let cluster_id = self.list.as_ref().map(|list| list.header.unwrap_or_default().cluster_id);
+        let responses = answers.values().flatten();
+        let responses =
+            responses.filter(|it| cluster_id.is_none_or(|id| id == header(it).cluster_id));
+        let responses = BTreeMap::from_iter(responses.map(|it| (header(it).member_id, it)));
+        if responses.is_empty() {
+            return Err(without_answers(answers.into_values()));
+        }
+
+        Ok(ClusterLoad {
+            members: self.members(&responses, &answers),
+            has_member_list: self.list.is_some(),
+            windows: merge(window_seconds, responses.into_values()),
+        })
+    }
+
+    /// Keeps a client for each member and each given endpoint. A tunnel may be the only way to a member.
+    fn update_clients(&mut self) -> Result<(), Failure> {
+        let members = self.list.iter().flat_map(|list| &list.members);
+        let mut targets = Vec::from_iter(members.map(|member| member.client_ur_ls.clone()));
+        for endpoint in &self.client.options.endpoints {
+            if !targets.iter().any(|urls| urls.contains(endpoint)) {
+                targets.push(vec![endpoint.clone()]);
+            }
+        }
+        self.clients.retain(|urls, _| targets.contains(urls));
+        for urls in targets {
+            if !urls.is_empty() && !self.clients.contains_key(&urls) {
+                let options = Options { endpoints: urls.clone(), ..self.client.options.clone() };
+                self.clients.insert(urls, Client::new(options)?);
+            }
+        }
+        Ok(())
+    }
+
+    fn members(
+        &self,
+        responses: &BTreeMap<u64, &TopResponse>,
+        answers: &BTreeMap<&Vec<String>, Answer>,
+    ) -> Vec<MemberLoad> {
+        let Some(list) = &self.list else {
+            let unnamed = |&id| MemberLoad { id, name: String::new(), absence: None };
+            return responses.keys().map(unnamed).collect();
+        };
+        let absence = |urls: &Vec<String>| match answers.get(urls) {
+            Some(Err(absence)) => absence.clone(),
+            Some(Ok(_)) => Absence::Failed(format!("{} leads to another member", urls.join(","))),
+            None => Absence::Failed("the member has not started".to_owned()),
+        };
+        let members = list.members.iter().map(|member| MemberLoad {
+            id: member.id,
+            name: member.name.clone(),
+            absence: (!responses.contains_key(&member.id)).then(|| absence(&member.client_ur_ls)),
+        });
+        members.collect()
+    }
+}
+
+async fn ask(client: &Client, request: &TopRequest) -> Answer {
+    let call = async |member: Connection| match member.insight().top(request.clone()).await {
+        Err(status) if status.code() == Code::Unimplemented => Ok(Response::new(None)),
+        response => response.map(|response| response.map(Some)),
+    };
+    let response = client.call("request for its load", call).await;
+    response.map_err(|failure| Absence::Failed(failure.to_string()))?.ok_or(Absence::Unsupported)
+}
+
+fn header(response: &TopResponse) -> ResponseHeader {
+    response.header.unwrap_or_default()
+}
+
+fn without_answers(answers: impl Iterator<Item = Answer>) -> Failure {
+    let mut reasons = Vec::new();
+    for absence in answers.filter_map(Result::err) {
+        let reason = match absence {
+            Absence::Unsupported => format!("the cluster {UNSUPPORTED}; `top` needs Quorate 0.3"),
+            Absence::Failed(reason) if reason.contains(DENIED) => {
+                format!("{reason}; `top` needs a user with the role root")
+            }
+            Absence::Failed(reason) => {
+                reasons.push(reason);
+                continue;
+            }
+        };
+        return Failure::new(Failure::ERROR, reason);
+    }
+    Failure::new(Failure::ERROR, format!("no member reported its load: {}", reasons.join("; ")))
+}
+
+fn merge<'r>(
+    window_seconds: &[u32],
+    responses: impl Iterator<Item = &'r TopResponse>,
+) -> Vec<WindowLoad> {
+    let empty = |&requested_seconds| WindowLoad { requested_seconds, ..WindowLoad::default() };
+    let mut windows = Vec::from_iter(window_seconds.iter().map(empty));
+    for response in responses {
+        for (sum, window) in windows.iter_mut().zip(&response.windows) {
+            sum.length = sum.length.max(Duration::from_millis(window.length_ms));
+            sum.prefixes = sum.prefixes.merged(&decode_tree(window.prefixes.as_ref()));
+            sum.clients = sum.clients.merged(&decode_tree(window.clients.as_ref()));
+        }
+    }
+    windows
+}
+
+fn decode_tree(encoded: Option<&LoadTree>) -> Tree {
+    let mut tree = Tree::default();
+    let Some(encoded) = encoded else { return tree };
+    tree.total = decode_counts(encoded.total);
+    for (at, level) in encoded.levels.iter().enumerate().take(LEVELS_MAX) {
+        let rows = level.rows.iter().map(decode_row).collect();
+        tree.levels[at] = Summary::new(rows, decode_counts(level.floor));
+    }
+    tree
+}
+
+fn decode_row(row: &LoadRow) -> Row<&[u8]> {
+    Row { name: &row.name, counts: decode_counts(row.counts), missed: decode_counts(row.missed) }
+}
+
+fn decode_counts(counts: Option<LoadCounts>) -> Counts {
+    let counts = counts.unwrap_or_default();
+    Counts::of(Measure::Requests, counts.requests)
+        .with(Measure::ReadBytes, counts.read_bytes)
+        .with(Measure::WrittenBytes, counts.written_bytes)
+        .with(Measure::Watchers, counts.watchers)
+        .with(Measure::Events, counts.events)
+        .with(Measure::Errors, counts.errors)
+        .with(Measure::SlowRequests, counts.slow_requests)
+}

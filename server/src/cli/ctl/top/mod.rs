@@ -1,0 +1,124 @@
+//! `top`: the prefixes and clients with the most load, on all members together.
+//!
+//! ```text
+//! cluster   asks each member for its summaries, and merges them
+//! report    chooses and sorts the rows; prints them as JSON
+//! screen    prints them as tables, for a pipe or a terminal
+//! ```
+
+mod cluster;
+mod report;
+mod screen;
+
+use std::io::{IsTerminal as _, stdout};
+use std::time::Duration;
+
+use clap::{ArgMatches, Command};
+use tokio::time::{Instant, sleep_until};
+
+use self::cluster::LoadReader;
+use self::report::Report;
+use self::screen::Terminal;
+use super::Failure;
+use super::args::{flag, is_set, string, text, time};
+use super::client::Client;
+use super::output::{self, Format};
+use crate::config::{self, duration};
+use crate::load::{Measure, WINDOW_SECONDS_MAX};
+
+/// A shorter interval would make `top` itself a source of load.
+const INTERVAL_MIN: Duration = Duration::from_millis(100);
+/// The values of `--sort`.
+const ORDERS: [(&str, Measure); 7] = [
+    ("requests", Measure::Requests),
+    ("read", Measure::ReadBytes),
+    ("written", Measure::WrittenBytes),
+    ("watchers", Measure::Watchers),
+    ("events", Measure::Events),
+    ("errors", Measure::Errors),
+    ("slow", Measure::SlowRequests),
+];
+/// The windows without `--window`.
+const WINDOW_SECONDS: [u32; 2] = [10, 300];
+
+pub(super) fn command() -> Command {
+    Command::new("top")
+        .about("Shows the prefixes and clients with the most load, on all members")
+        .args([
+            string("window", "", "Show only this time, from 1s to 5m, instead of both 10s and 5m")
+                .value_name("DURATION"),
+            string(
+                "sort",
+                "requests",
+                "Sort by requests, read, written, watchers, events, errors or slow",
+            )
+            .value_name("COLUMN"),
+            string(
+                "limit",
+                "10",
+                "Rows of each table. Sources with 5 % of any column are always listed",
+            )
+            .value_name("NUMBER"),
+            time("interval", "2s", "Time between two refreshes on a terminal"),
+            flag("once", "Print once, also on a terminal"),
+        ])
+}
+
+/// The values of the flags.
+struct View {
+    window_seconds: Vec<u32>,
+    order: Measure,
+    limit: usize,
+    interval: Duration,
+}
+
+impl View {
+    fn read(args: &ArgMatches) -> Result<Self, Failure> {
+        let invalid = |reason: &str| Failure::new(Failure::FEATURE, reason);
+        let window_seconds = match text(args, "window") {
+            "" => Some(WINDOW_SECONDS.to_vec()),
+            window => whole_seconds(window).map(|seconds| vec![seconds]),
+        };
+        let order = ORDERS.iter().find(|(name, _)| text(args, "sort").eq_ignore_ascii_case(name));
+        let interval = args.get_one("interval").copied().filter(|it| *it >= INTERVAL_MIN);
+        Ok(Self {
+            window_seconds: window_seconds
+                .ok_or_else(|| invalid("--window takes a duration from 1s to 5m, like 30s"))?,
+            order: order.map(|(_, measure)| *measure).ok_or_else(|| {
+                invalid("--sort takes requests, read, written, watchers, events, errors or slow")
+            })?,
+            limit: config::integer(text(args, "limit"))
+                .ok_or_else(|| invalid("--limit takes a number of rows, like 20"))?,
+            interval: interval.ok_or_else(|| invalid("--interval must be at least 100ms"))?,
+        })
+    }
+}
+
+fn whole_seconds(window: &str) -> Option<u32> {
+    let allowed = Duration::from_secs(1)..=Duration::from_secs(WINDOW_SECONDS_MAX);
+    let window = duration(window).filter(|window| allowed.contains(window))?;
+    u32::try_from(window.as_secs()).ok()
+}
+
+pub(super) async fn run(client: &Client, args: &ArgMatches) -> Result<(), Failure> {
+    let output = client.options.output.check::<Report<'_>>()?;
+    let view = View::read(args)?;
+    let mut reader = LoadReader::new(client);
+    let mut load = reader.read(&view.window_seconds).await?;
+    let has_cursor =
+        stdout().is_terminal() && std::env::var_os("TERM").is_none_or(|it| it != "dumb");
+    if output.format == Format::Json || is_set(args, "once") || !has_cursor {
+        return output.print(&Report::new(&load, view.order, view.limit));
+    }
+
+    // The terminal keeps its modes between two frames, so Ctrl-C needs no cleanup.
+    let mut failure = None;
+    loop {
+        let next_frame = Instant::now() + view.interval;
+        let report = Report::new(&load, view.order, view.limit);
+        output::write(screen::frame(&report, failure.as_ref(), Terminal::current()).as_bytes())?;
+        sleep_until(next_frame).await;
+        // An outage leaves the last numbers on the screen, below its reason.
+        failure = reader.read(&view.window_seconds).await.map(|newer| load = newer).err();
+    }
+}

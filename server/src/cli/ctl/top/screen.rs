@@ -1,0 +1,336 @@
+//! The report of `top` as tables: whole for a pipe, or as a frame that fits a terminal.
+//!
+//! Names come last in a line. So a long name or a wide character moves no column.
+
+use std::time::Duration;
+
+use super::cluster::ClusterLoad;
+use super::report::{RankedTree, Report, printable};
+use crate::cli::ctl::Failure;
+use crate::cli::snapshot::size;
+use crate::load::{ClientName, Counts, Dimension, Measure};
+
+/// The width of each column of numbers, in the order of [`Measure::ALL`].
+const WIDTHS: [usize; 7] = [6, 7, 7, 5, 7, 6, 5];
+const SHARE_WIDTH: usize = 5;
+const BAR_WIDTH: usize = 10;
+/// A narrower terminal needs the space for the names.
+const COLUMNS_WITH_BAR_MIN: usize = 110;
+/// The lines of a table beside its rows: an empty line or a title, the header and the total.
+const TABLE_LINES: usize = 3;
+const ESTIMATE: &str = "~";
+const LEGEND: &str =
+    "~ marks an estimate: the true number is higher by at most 2.5 % of the total.";
+
+#[derive(Clone, Copy)]
+pub(super) struct Terminal {
+    columns: usize,
+    lines: usize,
+    has_styles: bool,
+}
+
+impl Terminal {
+    pub(super) fn current() -> Self {
+        let size = rustix::termios::tcgetwinsize(std::io::stdout()).ok();
+        let size = size.filter(|size| size.ws_col > 0 && size.ws_row > 0);
+        Self {
+            columns: size.map_or(80, |size| size.ws_col.into()),
+            lines: size.map_or(24, |size| size.ws_row.into()),
+            has_styles: std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty()),
+        }
+    }
+}
+
+/// A parameter of the terminal's SGR sequence.
+#[derive(Clone, Copy)]
+enum Style {
+    Plain = 0,
+    Bold = 1,
+    Dim = 2,
+    Inverse = 7,
+    Yellow = 33,
+}
+
+struct Line(Style, String);
+
+/// The space for one table.
+#[derive(Clone, Copy)]
+struct Layout {
+    order: Measure,
+    columns: usize,
+    rows: usize,
+    has_bar: bool,
+}
+
+/// Returns all lines of the report, without control characters.
+pub(super) fn page(report: &Report<'_>) -> Vec<String> {
+    let layout =
+        Layout { order: report.order, columns: usize::MAX, rows: usize::MAX, has_bar: false };
+    let lines = [member_lines(report.load), window_lines(report, layout), legend(report)];
+    lines.into_iter().flatten().map(|Line(_, text)| text).collect()
+}
+
+/// Returns the text that replaces the content of the terminal. `failure` is the reason why the report is old.
+pub(super) fn frame(report: &Report<'_>, failure: Option<&Failure>, terminal: Terminal) -> String {
+    let mut lines = member_lines(report.load);
+    if let Some(failure) = failure {
+        let reason = printable(failure.to_string().as_bytes());
+        lines[0] = Line(Style::Yellow, format!("These numbers are old: {reason}"));
+    }
+
+    // The tables share the free lines. The last line of the terminal stays empty, for the cursor.
+    let legend = legend(report);
+    let beside_tables = lines.len() + report.windows.len() + legend.len() + 1;
+    let table_lines =
+        terminal.lines.saturating_sub(beside_tables) / (2 * report.windows.len()).max(1);
+    let layout = Layout {
+        order: report.order,
+        columns: terminal.columns,
+        rows: table_lines.saturating_sub(TABLE_LINES).max(1),
+        has_bar: terminal.columns >= COLUMNS_WITH_BAR_MIN,
+    };
+    lines.extend(window_lines(report, layout));
+    lines.extend(legend);
+
+    // Moves the cursor home, and turns off wrapping while it draws. Erasing line by line does not flicker.
+    let mut frame = String::from("\x1b[H\x1b[?7l");
+    for Line(style, text) in lines.iter().take(terminal.lines - 1) {
+        let style = if terminal.has_styles { *style } else { Style::Plain };
+        let width = if matches!(style, Style::Inverse) { terminal.columns } else { 0 };
+        let text = shortened(text, terminal.columns);
+        frame += &format!("\x1b[2K\x1b[{}m{text:width$}\x1b[0m\n", style as u8);
+    }
+    frame + "\x1b[J\x1b[?7h"
+}
+
+fn member_lines(load: &ClusterLoad) -> Vec<Line> {
+    let all = load.members.len();
+    let counted = load.members.iter().filter(|member| member.absence.is_none()).count();
+    let mut lines = vec![match (load.has_member_list, all) {
+        (true, 1) => Line(Style::Bold, "Load of 1 member".to_owned()),
+        (true, _) => Line(Style::Bold, format!("Load of {counted} of {all} members")),
+        (false, _) => Line(
+            Style::Yellow,
+            "Load of the given endpoints only: a learner lists no members, so name a voter"
+                .to_owned(),
+        ),
+    }];
+    for member in &load.members {
+        let Some(absence) = &member.absence else { continue };
+        let name = match member.name.as_str() {
+            "" => format!("{:x}", member.id),
+            name => printable(name.as_bytes()),
+        };
+        let reason = printable(absence.to_string().as_bytes());
+        lines.push(Line(Style::Yellow, format!("Member {name} {reason}")));
+    }
+    lines
+}
+
+fn legend(report: &Report<'_>) -> Vec<Line> {
+    let trees = report.windows.iter().flat_map(|window| [&window.prefixes, &window.clients]);
+    let has_estimate = trees.flat_map(|tree| &tree.rows).any(|row| !row.missed.is_zero());
+    Vec::from_iter(has_estimate.then(|| Line(Style::Dim, LEGEND.to_owned())))
+}
+
+fn window_lines(report: &Report<'_>, layout: Layout) -> Vec<Line> {
+    let empty = || Line(Style::Plain, String::new());
+    let mut lines = Vec::new();
+    for window in &report.windows {
+        let length = window.load.length;
+        lines.extend([empty(), Line(Style::Bold, title(window.load.requested_seconds, length))]);
+        lines.extend(table(&window.prefixes, length, layout));
+        lines.push(empty());
+        lines.extend(table(&window.clients, length, layout));
+    }
+    lines
+}
+
+fn title(seconds: u32, length: Duration) -> String {
+    let requested = match seconds {
+        1 => "Last second".to_owned(),
+        60 => "Last minute".to_owned(),
+        _ if seconds.is_multiple_of(60) => format!("Last {} minutes", seconds / 60),
+        _ => format!("Last {seconds} seconds"),
+    };
+    match length.as_secs() {
+        counted if counted < seconds.into() => format!("{requested} ({counted} s since the start)"),
+        _ => requested,
+    }
+}
+
+fn table(tree: &RankedTree<'_>, length: Duration, layout: Layout) -> Vec<Line> {
+    let heading = match tree.dimension {
+        Dimension::Prefixes => "PREFIX",
+        Dimension::Clients => "CLIENT",
+    };
+    let header = line(Measure::ALL.map(column_title), "SHARE", "", heading, layout);
+    let mut lines = vec![Line(Style::Inverse, header)];
+
+    let cells = |counts: Counts, missed: Counts| {
+        Measure::ALL.map(|measure| cell(measure, counts[measure], missed[measure] > 0, length))
+    };
+    for row in tree.rows.iter().take(layout.rows) {
+        let share = row.counts[layout.order] as f64 / tree.total[layout.order].max(1) as f64;
+        let mark = if row.missed[layout.order] > 0 { ESTIMATE } else { "" };
+        let percent = format!("{mark}{:.0}%", share * 100.0);
+        let name = row_name(tree.dimension, &row.name);
+        let text = line(cells(row.counts, row.missed), &percent, &bar(share), &name, layout);
+        lines.push(Line(Style::Plain, text));
+    }
+
+    let label = match tree.rows.len().saturating_sub(layout.rows) {
+        0 => "total".to_owned(),
+        hidden => format!("total; {hidden} more: --once"),
+    };
+    lines
+        .push(Line(Style::Dim, line(cells(tree.total, Counts::default()), "", "", &label, layout)));
+    lines
+}
+
+fn line(cells: [String; 7], share: &str, bar: &str, name: &str, layout: Layout) -> String {
+    let cells = cells.iter().zip(WIDTHS).map(|(cell, width)| format!("{cell:>width$} "));
+    let mut line = cells.collect::<String>() + &format!("{share:>SHARE_WIDTH$} ");
+    if layout.has_bar {
+        line += &format!("{bar:BAR_WIDTH$}");
+    }
+    line.push(' ');
+    let name = shortened(name, layout.columns.saturating_sub(line.chars().count()));
+    line + &name
+}
+
+fn column_title(measure: Measure) -> String {
+    let title = match measure {
+        Measure::Requests => "REQ/s",
+        Measure::ReadBytes => "READ/s",
+        Measure::WrittenBytes => "WRITE/s",
+        Measure::Watchers => "WATCH",
+        Measure::Events => "EVENT/s",
+        Measure::Errors => "ERRORS",
+        Measure::SlowRequests => "SLOW",
+    };
+    title.to_owned()
+}
+
+/// Returns a rate, or a count for watchers and for the measures that should be rare.
+fn cell(measure: Measure, count: u64, is_estimate: bool, length: Duration) -> String {
+    let rate = count as f64 / length.as_secs_f64().max(1.0);
+    let number = match measure {
+        _ if count == 0 && !is_estimate => "-".to_owned(),
+        Measure::Requests | Measure::Events if count > 0 && rate < 9.95 => {
+            format!("{:.1}", rate.max(0.1))
+        }
+        Measure::Requests | Measure::Events => compact(rate),
+        Measure::ReadBytes | Measure::WrittenBytes => size(rate.ceil() as u64),
+        Measure::Watchers | Measure::Errors | Measure::SlowRequests => compact(count as f64),
+    };
+    if is_estimate { format!("{ESTIMATE}{number}") } else { number }
+}
+
+/// Returns a number in at most four characters, up to a trillion.
+fn compact(number: f64) -> String {
+    match number {
+        ..9_999.5 => format!("{number:.0}"),
+        ..999_500.0 => format!("{:.0}k", number / 1e3),
+        ..9_950_000.0 => format!("{:.1}M", number / 1e6),
+        ..999_500_000.0 => format!("{:.0}M", number / 1e6),
+        _ => format!("{:.0}G", number / 1e9),
+    }
+}
+
+fn bar(share: f64) -> String {
+    const EIGHTHS: [&str; 8] =
+        ["", "\u{258f}", "\u{258e}", "\u{258d}", "\u{258c}", "\u{258b}", "\u{258a}", "\u{2589}"];
+    let eighths = (share.min(1.0) * (BAR_WIDTH * 8) as f64).round() as usize;
+    "\u{2588}".repeat(eighths / 8) + EIGHTHS[eighths % 8]
+}
+
+fn row_name(dimension: Dimension, name: &[u8]) -> String {
+    if dimension == Dimension::Prefixes {
+        return if name.is_empty() { "(ranges over all keys)".to_owned() } else { printable(name) };
+    }
+    let ClientName { user, host, port } = ClientName::parse(name);
+    let address = match (host, port) {
+        (None, _) => "(all addresses)".to_owned(),
+        (Some(host), None) => printable(host.as_bytes()),
+        (Some(host), Some(port)) => format!("{}:{port}", printable(host.as_bytes())),
+    };
+    if user.is_empty() { address } else { format!("{} @ {address}", printable(user.as_bytes())) }
+}
+
+/// Cuts the middle out of a long text, because both ends of a key matter.
+fn shortened(text: &str, width: usize) -> String {
+    let len = text.chars().count();
+    if len <= width {
+        return text.to_owned();
+    }
+    let kept = width.saturating_sub(1);
+    let start = text.chars().take(kept / 2);
+    start.chain(['\u{2026}']).chain(text.chars().skip(len - kept.div_ceil(2))).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::cluster::{Absence, MemberLoad, WindowLoad};
+    use super::*;
+    use crate::cli::ctl::output::Reply as _;
+    use crate::load::{Batch, Name};
+
+    /// Returns a load in which the key `rare` has lost its row once.
+    fn load(text: &str) -> ClusterLoad {
+        let requests = |count| Counts::of(Measure::Requests, count);
+        let mut batch = Batch::default();
+        for at in 0..300 {
+            batch.push(&Name::of_keys(format!("k{at}").as_bytes(), b""), requests(1));
+        }
+        batch.push(&Name::of_keys(b"rare", b""), requests(1));
+        let crowd = batch.take(Dimension::Prefixes);
+        batch.push(&Name::of_keys(b"rare", b""), requests(699));
+        batch.push(&Name::of_keys(text.as_bytes(), b""), requests(1000));
+        let prefixes = batch.take(Dimension::Prefixes).merged(&crowd);
+        batch.push(&Name::of_client(text, "10.0.0.1:80"), requests(2000));
+        let clients = batch.take(Dimension::Clients);
+        let length = Duration::from_secs(10);
+        let member = |absence| MemberLoad { id: 1, name: text.to_owned(), absence };
+        ClusterLoad {
+            members: vec![member(None), member(Some(Absence::Failed(text.to_owned())))],
+            has_member_list: true,
+            windows: vec![WindowLoad { requested_seconds: 10, length, prefixes, clients }],
+        }
+    }
+
+    #[test]
+    fn estimates_are_marked() {
+        let load = load("shop");
+        let report = Report::new(&load, Measure::Requests, 10);
+        let page = page(&report);
+        assert_eq!(page[6], "   ~70       -       -     -       -      -     -  ~35%  rare");
+        assert_eq!(page[7], "   200       -       -     -       -      -     -        total");
+        assert_eq!(
+            page[10],
+            "   200       -       -     -       -      -     -  100%  shop @ 10.0.0.1:80"
+        );
+        assert_eq!(page.last().unwrap(), LEGEND);
+        let json: serde_json::Value =
+            serde_json::from_str(&report.json(false).to_string()).unwrap();
+        let rare = &json["windows"][0]["prefixes"][1];
+        assert_eq!([&rare["requests"], &rare["at_most"]["requests"]], [699, 700]);
+        assert_eq!(json["windows"][0]["clients"][0]["estimated"], false);
+    }
+
+    #[test]
+    fn hostile_names_stay_text_and_fit() {
+        let load = load(&"\x1b]0;title\x07\n\u{9b}\u{202e}".repeat(9));
+        let report = Report::new(&load, Measure::Requests, 10);
+        let is_text = |text: &str| !text.contains(|c: char| c.is_control() || c == '\u{202e}');
+        assert!(page(&report).iter().all(|line| is_text(line)));
+        for (columns, lines) in [(1, 1), (40, 5), (80, 24), (200, 60)] {
+            let mut frame = frame(&report, None, Terminal { columns, lines, has_styles: false });
+            for own in ["[H", "[?7l", "[2K", "[0m", "[J", "[?7h"] {
+                frame = frame.replace(&format!("\x1b{own}"), "");
+            }
+            assert!(frame.lines().count() < lines);
+            assert!(frame.lines().all(|line| is_text(line) && line.chars().count() <= columns));
+        }
+    }
+}
