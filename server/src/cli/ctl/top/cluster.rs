@@ -140,7 +140,9 @@ impl<'a> LoadReader<'a> {
             name: member.name.clone(),
             absence: (!responses.contains_key(&member.id)).then(|| absence(&member.client_ur_ls)),
         });
-        members.collect()
+        let mut members = Vec::from_iter(members);
+        members.sort_by(|first, second| first.name.cmp(&second.name));
+        members
     }
 }
 

@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use super::cluster::ClusterLoad;
-use super::report::{RankedTree, Report, printable};
+use super::report::{RankedTree, RankedWindow, Report, printable};
 use crate::cli::ctl::Failure;
 use crate::cli::snapshot::size;
 use crate::load::{ClientName, Counts, Dimension, Measure};
@@ -16,8 +16,10 @@ const SHARE_WIDTH: usize = 5;
 const BAR_WIDTH: usize = 10;
 /// A narrower terminal needs the space for the names.
 const COLUMNS_WITH_BAR_MIN: usize = 110;
-/// The lines of a table beside its rows: an empty line or a title, the header and the total.
-const TABLE_LINES: usize = 3;
+/// A window has a title, and each of its two tables an empty line, a header and a total.
+const LINES_BESIDE_ROWS: usize = 7;
+/// The terminal shows a further window only if each table still gets four rows.
+const WINDOW_LINES_MIN: usize = LINES_BESIDE_ROWS + 2 * 4;
 const ESTIMATE: &str = "~";
 const LEGEND: &str =
     "~ marks an estimate: the true number is higher by at most 2.5 % of the total.";
@@ -66,7 +68,7 @@ struct Layout {
 pub(super) fn page(report: &Report<'_>) -> Vec<String> {
     let layout =
         Layout { order: report.order, columns: usize::MAX, rows: usize::MAX, has_bar: false };
-    let lines = [member_lines(report.load), window_lines(report, layout), legend(report)];
+    let lines = [member_lines(report.load), tables(&report.windows, layout), legend(report)];
     lines.into_iter().flatten().map(|Line(_, text)| text).collect()
 }
 
@@ -80,16 +82,20 @@ pub(super) fn frame(report: &Report<'_>, failure: Option<&Failure>, terminal: Te
 
     // The tables share the free lines. The last line of the terminal stays empty, for the cursor.
     let legend = legend(report);
-    let beside_tables = lines.len() + report.windows.len() + legend.len() + 1;
-    let table_lines =
-        terminal.lines.saturating_sub(beside_tables) / (2 * report.windows.len()).max(1);
+    let free_lines = terminal.lines.saturating_sub(lines.len() + legend.len() + 1);
+    let shown = (free_lines / WINDOW_LINES_MIN).max(1).min(report.windows.len());
+    let (windows, hidden) = report.windows.split_at(shown);
+    let window_lines = free_lines / shown.max(1);
     let layout = Layout {
         order: report.order,
         columns: terminal.columns,
-        rows: table_lines.saturating_sub(TABLE_LINES).max(1),
+        rows: (window_lines.saturating_sub(LINES_BESIDE_ROWS) / 2).max(1),
         has_bar: terminal.columns >= COLUMNS_WITH_BAR_MIN,
     };
-    lines.extend(window_lines(report, layout));
+    if !hidden.is_empty() && failure.is_none() {
+        lines[0].1 += "; for minutes, use --window=5m or a taller terminal";
+    }
+    lines.extend(tables(windows, layout));
     lines.extend(legend);
 
     // Moves the cursor home, and turns off wrapping while it draws. Erasing line by line does not flicker.
@@ -133,10 +139,10 @@ fn legend(report: &Report<'_>) -> Vec<Line> {
     Vec::from_iter(has_estimate.then(|| Line(Style::Dim, LEGEND.to_owned())))
 }
 
-fn window_lines(report: &Report<'_>, layout: Layout) -> Vec<Line> {
+fn tables(windows: &[RankedWindow<'_>], layout: Layout) -> Vec<Line> {
     let empty = || Line(Style::Plain, String::new());
     let mut lines = Vec::new();
-    for window in &report.windows {
+    for window in windows {
         let length = window.load.length;
         lines.extend([empty(), Line(Style::Bold, title(window.load.requested_seconds, length))]);
         lines.extend(table(&window.prefixes, length, layout));
@@ -251,6 +257,7 @@ fn row_name(dimension: Dimension, name: &[u8]) -> String {
     }
     let ClientName { user, host, port } = ClientName::parse(name);
     let address = match (host, port) {
+        (None, _) if user.is_empty() => "(all anonymous)".to_owned(),
         (None, _) => "(all addresses)".to_owned(),
         (Some(host), None) => printable(host.as_bytes()),
         (Some(host), Some(port)) => format!("{}:{port}", printable(host.as_bytes())),
@@ -258,15 +265,15 @@ fn row_name(dimension: Dimension, name: &[u8]) -> String {
     if user.is_empty() { address } else { format!("{} @ {address}", printable(user.as_bytes())) }
 }
 
-/// Cuts the middle out of a long text, because both ends of a key matter.
+/// Cuts the middle out of a long text, because the end of a prefix says most.
 fn shortened(text: &str, width: usize) -> String {
     let len = text.chars().count();
     if len <= width {
         return text.to_owned();
     }
     let kept = width.saturating_sub(1);
-    let start = text.chars().take(kept / 2);
-    start.chain(['\u{2026}']).chain(text.chars().skip(len - kept.div_ceil(2))).collect()
+    let start = text.chars().take(kept / 4);
+    start.chain(['\u{2026}']).chain(text.chars().skip(len - (kept - kept / 4))).collect()
 }
 
 #[cfg(test)]
