@@ -153,3 +153,35 @@ fn range_name(range: &KeyRange) -> Name {
     };
     Name::of_keys(&range.start, range_end)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::api::context::tests::context;
+    use crate::watch::{Filter, Interest};
+
+    #[test]
+    fn each_watcher_counts_once_across_steps() {
+        let context = context();
+        let hub = context.handle().watches().hub();
+        for watchers in [WATCHERS_PER_STEP + 7, 0, WATCHERS_PER_STEP - 7, 3] {
+            let stream = hub.open();
+            context.load().open_watch_stream(stream, &Caller::default());
+            for at in 0..watchers {
+                let interest = Interest {
+                    range: KeyRange::single(format!("w/{at}").into()),
+                    start_revision: 0,
+                    watch_id: 0,
+                    filter: Filter { no_put: false, no_delete: false, prev_kv: false },
+                    progress_notify: false,
+                    fragment: false,
+                };
+                hub.create(stream, interest, context.handle().view()).unwrap();
+            }
+        }
+        let LoadTrees { prefixes, clients, .. } = context.load().watchers(hub);
+        let expected = Counts::of(Measure::Watchers, 2 * WATCHERS_PER_STEP as u64 + 3);
+        assert_eq!(prefixes.levels[0].rows()[0].counts, expected);
+        assert_eq!(clients.total, expected);
+    }
+}

@@ -16,9 +16,12 @@ use serde_json::Value;
 
 use super::{Outcome, etcd, quorate};
 
+fn ctl(url: &str) -> Tool {
+    Tool { path: env!("CARGO_BIN_EXE_tested-quorate").into(), endpoints: url.into() }
+}
+
 fn top(url: &str, flags: &[&str]) -> anyhow::Result<Ended> {
-    let tool = Tool { path: env!("CARGO_BIN_EXE_tested-quorate").into(), endpoints: url.into() };
-    tool.run(&[&["ctl", "top"], flags].concat(), "")
+    ctl(url).run(&[&["ctl", "top"], flags].concat(), "")
 }
 
 /// Returns the report of a window that is longer than any test.
@@ -133,11 +136,12 @@ fn top_needs_root_and_names_users() -> Outcome {
         shop.at(&server.url())?.put("shop/a", "1")?;
     }
     ensure!(shop.put("other", "1").is_err());
+    shop.send("Lease/LeaseKeepAlive", pb::LeaseKeepAliveRequest { id: 1 })?;
     let user = |name| format!("--user={name}:{}", password(name));
 
     let report = report(&server.url(), &[&user("root")])?;
     let client = row(&report, "clients", "user", "shop")?;
-    assert_eq!(numbers(&client, ["requests", "written_bytes", "errors"]), [31, 210, 1]);
+    assert_eq!(numbers(&client, ["requests", "written_bytes", "errors"]), [32, 210, 1]);
     ensure!(client["address"] == "127.0.0.1" && client["port"].is_null(), "{client}");
 
     let denied = top(&server.url(), &[&user("shop")])?;
@@ -167,6 +171,13 @@ fn top_adds_members_and_names_missing_ones() -> Outcome {
     ensure!(code == Some(0), "{errors}");
     ensure!(out.starts_with("Load of 1 of 3 members\n") && !out.contains('\x1b'), "{out}");
     ensure!(out.matches("did not answer").count() == 2 && out.contains("  key\n"), "{out}");
+    Ok(())
+}
+
+#[test]
+fn abbreviation_of_txn_still_works() -> Outcome {
+    let ended = ctl("127.0.0.1:1").run(&["ctl", "t", "--help"], "")?;
+    ensure!(ended.code == Some(0) && ended.out.contains("one transaction"), "{ended:?}");
     Ok(())
 }
 
