@@ -20,6 +20,7 @@ enum Field {
     /// A list of compares or operations, with the size and the shape of an element.
     Operations(usize, &'static Shape),
     Strings,
+    /// Also any other list of 32-bit numbers.
     Enums,
 }
 
@@ -33,6 +34,7 @@ static OPERATION: Shape = Shape(&[(4, Field::Message(&TXN))]);
 static WATCH: Shape = Shape(&[(1, Field::Message(&Shape(&[(5, Field::Enums)])))]);
 static MEMBER_ADD: Shape = Shape(&[(1, Field::Strings)]);
 static MEMBER_UPDATE: Shape = Shape(&[(2, Field::Strings)]);
+static TOP: Shape = Shape(&[(1, Field::Enums)]);
 
 /// The size of all lists in a request.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -49,6 +51,7 @@ pub(super) fn shape(service: &str, method: &str) -> Option<&'static Shape> {
         ("etcdserverpb.Watch", _) => Some(&WATCH),
         ("etcdserverpb.Cluster", "MemberAdd") => Some(&MEMBER_ADD),
         ("etcdserverpb.Cluster", "MemberUpdate") => Some(&MEMBER_UPDATE),
+        ("quorate.insight.v1.Insight", "Top") => Some(&TOP),
         _ => None,
     }
 }
