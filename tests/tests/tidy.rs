@@ -32,6 +32,7 @@ const IMPORTS: &[(&str, &[&str])] = &[
             "storage",
             "usage",
             "mvcc",
+            "load",
         ],
     ),
     ("client", &["telemetry"]),
@@ -58,7 +59,7 @@ const IMPORTS: &[(&str, &[&str])] = &[
     ),
     // `/health` names alarms.
     ("http", &["grpc", "runtime", "net", "config", "telemetry", "state_machine", "mvcc"]),
-    ("grpc", &["api", "runtime", "net", "config", "telemetry", "watch"]),
+    ("grpc", &["api", "runtime", "net", "config", "telemetry", "watch", "load"]),
     // `Maintenance.Snapshot` builds a file of etcd while it sends the file.
     (
         "api",
@@ -75,6 +76,7 @@ const IMPORTS: &[(&str, &[&str])] = &[
             "usage",
             "mvcc",
             "fair",
+            "load",
         ],
     ),
     // A state snapshot goes from the state store of one member to that of another.
@@ -124,6 +126,7 @@ const IMPORTS: &[(&str, &[&str])] = &[
     ),
     ("net", &["config", "telemetry", "fair"]),
     ("fair", &[]),
+    ("load", &[]),
     ("config", &["telemetry"]),
     ("telemetry", &[]),
     ("storage", &["state_machine", "consensus", "auth", "mvcc"]),
