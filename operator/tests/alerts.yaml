@@ -363,6 +363,45 @@ tests:
               action: Check Prometheus' targets, and the NetworkPolicies of namespace shop.
       - {alertname: QuorateMemberMetricsAbsent, eval_time: 21m, exp_alerts: []}
 
+  - name: each limit of a prefix fires at 80 %, and so does an invalid file
+    interval: 1m
+    input_series:
+      - {series: 'quorate_prefix_quota_keys{namespace="shop",cluster="demo",pod="demo-0",prefix="a/"}', values: 80x30}
+      - {series: 'quorate_prefix_quota_keys_limit{namespace="shop",cluster="demo",pod="demo-0",prefix="a/"}', values: 100x30}
+      - {series: 'quorate_prefix_quota_bytes{namespace="shop",cluster="demo",pod="demo-0",prefix="a/"}', values: 79x30}
+      - {series: 'quorate_prefix_quota_bytes_limit{namespace="shop",cluster="demo",pod="demo-0",prefix="a/"}', values: 100x30}
+      - {series: 'quorate_prefix_quota_keys{namespace="shop",cluster="demo",pod="demo-0"}', values: 999x30}
+      - {series: 'quorate_prefix_quota_bytes{namespace="shop",cluster="demo",pod="demo-0"}', values: 110x30}
+      - {series: 'quorate_prefix_quota_bytes_limit{namespace="shop",cluster="demo",pod="demo-0"}', values: 100x30}
+      - {series: 'quorate_prefix_quota_written_bytes_total{namespace="shop",cluster="demo",pod="demo-0",prefix="b/"}', values: 0+5400x30}
+      - {series: 'quorate_prefix_quota_written_bytes_per_second_limit{namespace="shop",cluster="demo",pod="demo-0",prefix="b/"}', values: 100x30}
+      - {series: 'quorate_prefix_quota_file_invalid{namespace="shop",cluster="demo",pod="demo-0"}', values: 0x9 1x20}
+    alert_rule_test:
+      - {alertname: QuoratePrefixQuotaAlmostUsed, eval_time: 4m, exp_alerts: []}
+      - alertname: QuoratePrefixQuotaAlmostUsed
+        eval_time: 15m
+        exp_alerts:
+          - exp_labels: {severity: warning, namespace: shop, cluster: demo, prefix: a/, limit: keys}
+            exp_annotations:
+              summary: Prefix "a/" of cluster shop/demo uses 80% of its limit `keys`.
+              action: Run `quorate ctl quotas`. Stop the writer and delete its keys, or raise the limit.
+          - exp_labels: {severity: warning, namespace: shop, cluster: demo, limit: bytes}
+            exp_annotations:
+              summary: Prefix "" of cluster shop/demo uses 110% of its limit `bytes`.
+              action: Run `quorate ctl quotas`. Stop the writer and delete its keys, or raise the limit.
+          - exp_labels: {severity: warning, namespace: shop, cluster: demo, prefix: b/, limit: writtenBytesPerSecond}
+            exp_annotations:
+              summary: Prefix "b/" of cluster shop/demo uses 90% of its limit `writtenBytesPerSecond`.
+              action: Run `quorate ctl quotas`. Stop the writer and delete its keys, or raise the limit.
+      - {alertname: QuoratePrefixQuotaFileInvalid, eval_time: 14m, exp_alerts: []}
+      - alertname: QuoratePrefixQuotaFileInvalid
+        eval_time: 15m
+        exp_alerts:
+          - exp_labels: {severity: warning, namespace: shop, cluster: demo, pod: demo-0}
+            exp_annotations:
+              summary: Member shop/demo-0 ignores its quota file.
+              action: Run `quorate ctl quotas --cluster`, and correct the line that it names.
+
   - name: clusters stay apart if the platform overwrites namespace and cluster
     interval: 1m
     input_series:

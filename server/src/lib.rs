@@ -56,6 +56,7 @@
 //! - [`backup`]: restores, salvages and stores backups, and converts etcd's data. Must not change a running member.
 //! - `client`: connects and logs in to a cluster, for the commands. Must not read flags or store anything.
 //! - `fair`: queues that share work between users and connections by its cost. Must not use any other folder.
+//! - `quota`: judges writes by the quotas of their prefixes, before they are proposed. Must not affect apply.
 //! - [`telemetry`]: logs and metrics. Must not use any other folder.
 //! - [`config`]: the settings, from flags and environment variables. Must not start anything.
 //! - [`server`]: starts and stops all parts in the right order. Must not contain any other logic.
@@ -137,6 +138,7 @@ pub mod lease;
 pub mod mvcc;
 pub mod net;
 pub mod peer;
+mod quota;
 pub mod replica;
 pub mod runtime;
 pub mod server;

@@ -5,6 +5,7 @@ mod corruption;
 mod migration;
 mod options;
 pub(crate) mod preflight;
+mod quotas;
 mod ready_gate;
 mod recover_file;
 mod rollback;
@@ -169,7 +170,7 @@ async fn serve(config: &Config) -> Result<(), ServerError> {
     avoid_slow_disks(config, &handle, &listeners);
     peer_server.start(peers, handle.clone(), received_states);
     spawn_deliveries(&member, &listeners.threads);
-    let services = services_of(config, &handle, &metrics, tls);
+    let services = services_of(config, &handle, &metrics, tls).await?;
     tokio::spawn(services.api.clone().watch_streams(election_timeout));
     let corruption = config.monitor.corruption;
     tokio::spawn(corruption::run(handle.clone(), corruption));
@@ -303,12 +304,13 @@ fn spawn_deliveries(member: &Running, threads: &ClientThreads) {
     });
 }
 
-fn services_of(
+/// Returns the services, once they know the usage of each quota.
+async fn services_of(
     config: &Config,
     handle: &Handle,
     metrics: &Arc<Metrics>,
     tls: TlsPorts,
-) -> Services {
+) -> std::io::Result<Services> {
     let times = CallTimes {
         slow: config.monitor.warning_unary_request,
         progress_interval: config.monitor.watch_progress_interval,
@@ -316,11 +318,14 @@ fn services_of(
     let election = options::election_timeout(config);
     let context =
         Context::new(handle.clone(), metrics.clone(), config.limits, config.member.auth.clone());
-    Services {
+    if let Some(source) = &config.join.quotas {
+        quotas::start(source.clone(), context.clone()).await?;
+    }
+    Ok(Services {
         api: Api::of(context, times, tls),
         admits_calls: false,
         pages: Arc::new(StatusPages::new(handle.clone(), metrics.clone(), APPLY_LEVEL, election)),
-    }
+    })
 }
 
 fn client_addresses(config: &Config) -> Vec<String> {

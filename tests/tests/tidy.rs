@@ -43,6 +43,7 @@ const IMPORTS: &[(&str, &[&str])] = &[
             "watch",
             "auth",
             "mvcc",
+            "quota",
         ],
     ),
     // `/health` names alarms.
@@ -63,6 +64,7 @@ const IMPORTS: &[(&str, &[&str])] = &[
             "auth",
             "mvcc",
             "fair",
+            "quota",
         ],
     ),
     // A state snapshot goes from the state store of one member to that of another.
@@ -111,6 +113,7 @@ const IMPORTS: &[(&str, &[&str])] = &[
         ],
     ),
     ("net", &["config", "telemetry", "fair"]),
+    ("quota", &["config", "mvcc", "fair"]),
     ("fair", &[]),
     ("config", &["telemetry"]),
     ("telemetry", &[]),

@@ -33,6 +33,25 @@ groups:
         annotations:
           summary: Cluster {{ $labels.namespace }}/{{ or $labels.quoratecluster $labels.cluster }} uses {{ $value | humanizePercentage }} of its quota.
           action: Delete keys, compact the history, or raise `config.quotaBytes`. The cluster refuses writes at 100 %.
+      - alert: QuoratePrefixQuotaAlmostUsed
+        expr: >-
+          max by (namespace, cluster, quoratecluster, prefix, limit) (
+          label_replace(quorate_prefix_quota_keys / quorate_prefix_quota_keys_limit, "limit", "keys", "", "")
+          or label_replace(quorate_prefix_quota_bytes / quorate_prefix_quota_bytes_limit, "limit", "bytes", "", "")
+          or label_replace(rate(quorate_prefix_quota_written_bytes_total[5m])
+          / quorate_prefix_quota_written_bytes_per_second_limit, "limit", "writtenBytesPerSecond", "", "")) >= 0.8
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: Prefix "{{ $labels.prefix }}" of cluster {{ $labels.namespace }}/{{ or $labels.quoratecluster $labels.cluster }} uses {{ $value | humanizePercentage }} of its limit `{{ $labels.limit }}`.
+          action: Run `quorate ctl quotas`. Stop the writer and delete its keys, or raise the limit.
+      - alert: QuoratePrefixQuotaFileInvalid
+        expr: max by (namespace, cluster, quoratecluster, pod) (quorate_prefix_quota_file_invalid) == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: Member {{ $labels.namespace }}/{{ $labels.pod }} ignores its quota file.
+          action: Run `quorate ctl quotas --cluster`, and correct the line that it names.
       - alert: QuorateDiskAlmostFull
         expr: >-
           min by (namespace, cluster, quoratecluster, pod)

@@ -12,6 +12,7 @@ use super::access::Verifiers;
 use super::caller::Caller;
 use super::cost;
 use super::errors::Refusal;
+use super::quotas::ReservedProposal;
 use super::request::Command;
 use super::timers::Timers;
 use crate::config::{AuthConfig, LimitConfig};
@@ -19,6 +20,7 @@ use crate::fair::FairSemaphore;
 use crate::mvcc::read::{Pin, RangeRead, RangeSummary, ReadError};
 use crate::mvcc::{self, CachedRows, Compare, CompareRead, RangeQuery, Revision};
 use crate::net::CallMemory;
+use crate::quota::{Quotas, Reservation};
 use crate::runtime::handle::{Claim, Committed, Handle, Lane, PROPOSAL_BYTES_MIN, RequestError};
 use crate::state_machine::with_author;
 use crate::telemetry::Metrics;
@@ -39,6 +41,7 @@ struct Shared {
     has_threads: bool,
     /// Bounds the steps on these threads, because no account counts the rows that a step has just read.
     reading: FairSemaphore,
+    quotas: Arc<Quotas>,
 }
 
 /// The encoded rows of a range, and its summary.
@@ -83,7 +86,9 @@ impl Context {
         let timers = Timers::new(&metrics);
         let reading = FairSemaphore::new(READING_STEPS_MAX);
         let verifiers = Verifiers::new(auth, handle.status().cluster_id.load(Relaxed), has_threads);
-        let shared = Shared { handle, metrics, limits, timers, verifiers, has_threads, reading };
+        let quotas = Arc::default();
+        let shared =
+            Shared { handle, metrics, limits, timers, verifiers, has_threads, reading, quotas };
         Self { shared: Arc::new(shared) }
     }
 
@@ -97,6 +102,10 @@ impl Context {
 
     pub(crate) fn limits(&self) -> &LimitConfig {
         &self.shared.limits
+    }
+
+    pub(crate) fn quotas(&self) -> &Arc<Quotas> {
+        &self.shared.quotas
     }
 
     pub(super) fn verifiers(&self) -> &Verifiers {
@@ -168,10 +177,20 @@ impl Context {
     }
 
     /// Proposes a command and waits until this member has applied it.
-    pub(crate) async fn propose(
+    pub(crate) fn propose(
         &self,
         caller: &Caller,
         command: Command,
+    ) -> impl Future<Output = Result<Committed, Refusal>> {
+        self.propose_reserved(caller, command, None)
+    }
+
+    /// Proposes as [`Context::propose`], and keeps the reservation of the command's quotas while it is in flight.
+    pub(super) async fn propose_reserved(
+        &self,
+        caller: &Caller,
+        command: Command,
+        reservation: Option<Reservation>,
     ) -> Result<Committed, Refusal> {
         self.check_ready()?;
         // Apply decides. This check keeps the requests of strangers out of the WAL.
@@ -195,7 +214,11 @@ impl Context {
         } else {
             Lane::for_load(caller.account.proposal_bytes() + apply_cost)
         };
-        let proposed = self.handle().propose_in_turn(Claim { client, lane, cost }, bytes).await;
+        let claim = Claim { client, lane, cost };
+        let proposed = match reservation {
+            None => self.handle().propose_in_turn(claim, bytes).await,
+            Some(held) => ReservedProposal::new(self.handle().clone(), claim, bytes, held).await,
+        };
         timer.observe(started, proposed.is_ok());
         proposed.map_err(Refusal::from)
     }

@@ -24,6 +24,7 @@ use crate::auth::Rights;
 use crate::mvcc::read::Pin;
 use crate::mvcc::{Outcome, Revision};
 use crate::net::ReadTurn;
+use crate::quota::Reservation;
 use crate::runtime::handle::{Committed, Response as ApplyResponse};
 use crate::state_machine::compare_of;
 
@@ -93,8 +94,10 @@ impl KvService {
         &self,
         caller: &Caller,
         command: Command,
+        reservation: Option<Reservation>,
     ) -> Result<(ResponseHeader, Outcome, Option<Arc<Pin>>), Refusal> {
-        let Committed { term, result, pin } = self.context.propose(caller, command).await?;
+        let Committed { term, result, pin } =
+            self.context.propose_reserved(caller, command, reservation).await?;
         match result? {
             ApplyResponse::Kv(applied) => {
                 Ok((self.context.header_at(applied.revision, term), applied.outcome, pin))
@@ -202,7 +205,8 @@ impl KvService {
         request: PutRequest,
     ) -> Result<PutResponse, Status> {
         validate::put(&request)?;
-        let (header, outcome, pin) = self.write(caller, Command::Put(request)).await?;
+        let reservation = self.context.clear_put(caller, &request).await?;
+        let (header, outcome, pin) = self.write(caller, Command::Put(request), reservation).await?;
         reply::put(&self.context, header, outcome, pin).await
     }
 
@@ -212,18 +216,32 @@ impl KvService {
         request: DeleteRangeRequest,
     ) -> Result<DeleteRangeResponse, Status> {
         validate::delete_range(&request)?;
-        let (header, outcome, pin) = self.write(caller, Command::DeleteRange(request)).await?;
+        let (header, outcome, pin) =
+            self.write(caller, Command::DeleteRange(request), None).await?;
         reply::delete_range(&self.context, header, outcome, pin).await
     }
 
     pub(super) async fn txn(
         &self,
         caller: &Caller,
-        request: TxnRequest,
+        mut request: TxnRequest,
     ) -> Result<TxnResponse, Status> {
         validate::txn(&request, self.context.limits().txn_ops_max)?;
+        let mut clearance = self.context.clear_txn(caller, &mut request).await?;
+        let reply = self.run_txn(caller, request, clearance.reservation.take()).await?;
+        self.context.check_branch(&clearance, reply.succeeded)?;
+        Ok(reply)
+    }
+
+    async fn run_txn(
+        &self,
+        caller: &Caller,
+        request: TxnRequest,
+        reservation: Option<Reservation>,
+    ) -> Result<TxnResponse, Status> {
         if !request::is_read_only(&request) {
-            let (header, outcome, pin) = self.write(caller, Command::Txn(request)).await?;
+            let (header, outcome, pin) =
+                self.write(caller, Command::Txn(request), reservation).await?;
             return reply::txn(&self.context, header, outcome, pin).await;
         }
         let started = Instant::now();

@@ -31,6 +31,7 @@ use super::caller::Caller;
 use super::context::Context;
 use super::errors::Refusal;
 use super::local_client::LocalClient;
+use crate::quota::QuotaExceeded;
 
 /// The TTL of a lease that the server grants to a client without one, in seconds.
 const LEASE_TTL_S: i64 = 60;
@@ -153,8 +154,11 @@ impl Drop for EntryGuard {
 }
 
 /// Converts an error as etcd does, whose lock and election services are clients of its KV service: the text
-/// stays, and the code is lost.
+/// stays, and the code is lost. Only the refusal of a quota, which etcd does not have, keeps its code.
 fn without_code(status: Status) -> Status {
+    if status.message().starts_with(QuotaExceeded::TEXT) {
+        return status;
+    }
     Status::unknown(status.message())
 }
 

@@ -217,6 +217,7 @@ methods! {
     // Quorate's own methods come last, because the released `api::METHODS` is the start of this table.
     "quorate.insight.v1.Insight": insight_server::Insight => InsightService {
         Usage, Unary, VoterUnless(|usage| usage.serializable), Keys, usage(UsageRequest) -> UsageResponse;
+        Quotas, Unary, AnyMember, User, quotas(QuotasRequest) -> QuotasResponse;
     }
 }
 

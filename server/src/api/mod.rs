@@ -3,7 +3,7 @@
 //! # A put, from the socket to the owner thread and back
 //!
 //! 1. [`crate::grpc`] decodes the request. The table in `methods` checks its policy and finds its `Caller`.
-//! 2. `KvService::put` (`kv`) checks the request (`validate`).
+//! 2. `KvService::put` (`kv`) checks the request (`validate`), and the quotas of its key (`quotas`).
 //! 3. `Context::propose` (`context`) encodes it as a command for the log (`request`) and gives it to
 //!    `runtime::handle::Handle`, which queues it for the owner thread by its `cost`, and waits.
 //! 4. The owner thread commits and applies the command, and sends the outcome back through the handle.
@@ -42,6 +42,7 @@ mod local_client;
 pub(crate) mod locks;
 pub(crate) mod maintenance;
 pub(crate) mod methods;
+mod quotas;
 mod range_stream;
 mod reply;
 mod request;

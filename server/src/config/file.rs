@@ -133,12 +133,19 @@ pub(super) fn key_of(flag: &Flag) -> &'static str {
     NESTED.iter().find(|(_, name)| *name == flag.name).map_or(flag.name, |(key, _)| key)
 }
 
-/// Reads UTF-8, or UTF-16 with a byte order mark, as Windows PowerShell writes it.
 fn text_of(path: &str) -> Result<String, String> {
+    decode(&bytes_of(path.as_ref()).map_err(|error| error.to_string())?)
+}
+
+/// Reads at most one byte more than [`decode`] accepts.
+pub(super) fn bytes_of(path: &std::path::Path) -> std::io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
-    std::fs::File::open(path)
-        .and_then(|file| file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes))
-        .map_err(|error| error.to_string())?;
+    std::fs::File::open(path)?.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes)?;
+    Ok(bytes)
+}
+
+/// Reads UTF-8, or UTF-16 with a byte order mark, as Windows PowerShell writes it.
+pub(super) fn decode(bytes: &[u8]) -> Result<String, String> {
     if bytes.len() as u64 > FILE_BYTES_MAX {
         return Err("the file is larger than 1 MiB; name the YAML file with the settings".into());
     }
@@ -146,7 +153,7 @@ fn text_of(path: &str) -> Result<String, String> {
         let units: Vec<u16> = bytes.as_chunks().0.iter().copied().map(unit).collect();
         String::from_utf16(&units).map_err(|_| "invalid UTF-16; save the file as UTF-8".to_owned())
     };
-    match &bytes[..] {
+    match bytes {
         [0xff, 0xfe, rest @ ..] => utf16(rest, u16::from_le_bytes),
         [0xfe, 0xff, rest @ ..] => utf16(rest, u16::from_be_bytes),
         [0xef, 0xbb, 0xbf, rest @ ..] | rest => match std::str::from_utf8(rest) {

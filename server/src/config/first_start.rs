@@ -108,7 +108,8 @@ pub(super) fn read(settings: &Settings, notices: &mut Vec<String>) -> (InitialCl
     let first_start = source.map(|source| FirstStart { source, advertised, is_new });
     let drops_v2 = settings.flag("quorate-drop-v2");
     let avoids_slow_disks = settings.flag("quorate-avoid-slow-disks");
-    (cluster, JoinConfig { urls, start_dir, first_start, drops_v2, avoids_slow_disks })
+    let quotas = super::quotas::source(settings);
+    (cluster, JoinConfig { urls, start_dir, first_start, drops_v2, avoids_slow_disks, quotas })
 }
 
 /// Returns whether `--initial-cluster` is given. As in etcd, its default follows the name even if it is written out.

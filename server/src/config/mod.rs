@@ -32,6 +32,7 @@ mod flags;
 mod http;
 mod ignored;
 mod jwt;
+mod quotas;
 mod settings;
 mod tls;
 mod urls;
@@ -53,6 +54,7 @@ pub(crate) use first_start::{FirstStart, MemberSource, RegistryConfig, SrvConfig
 pub(crate) use flags::{member_args, takes_value, unsupported_flags_help};
 pub use http::{AllowList, HttpConfig};
 pub use jwt::{Claims, Jwt};
+pub(crate) use quotas::{Quota, QuotaFile, QuotaSource};
 pub(crate) use settings::BESIDE_FILE;
 pub use tls::{PortConfig, Schemes, SelfSigned, TlsConfig};
 pub use urls::{ListenAddr, Url};
@@ -154,6 +156,8 @@ pub struct JoinConfig {
     pub(crate) drops_v2: bool,
     /// Whether the member compares its disk with the others. The other released structs cannot gain a field.
     pub(crate) avoids_slow_disks: bool,
+    /// The file with the quotas per prefix, which may be in `start_dir`.
+    pub(crate) quotas: Option<QuotaSource>,
 }
 
 /// The checks before a change of the member list.

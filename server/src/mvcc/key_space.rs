@@ -3,12 +3,14 @@
 //! The owner thread alone changes it. [`write`](super::write) has puts, deletions and transactions; this file
 //! has everything else that the owner does: compaction, flushes and eviction.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 
 use super::compaction::Compaction;
 use super::index::Index;
 use super::window::{Evicted, Window};
-use super::{KeyRange, MvccError, Revision, Row, RowKey};
+use super::{KeyRange, MvccError, Revision, Row, RowKey, Tally};
 
 /// Limits the work of a single step, so that no step holds a lock or a thread for long.
 ///
@@ -109,6 +111,8 @@ pub struct KeySpace {
     pub(super) counts: Counts,
     /// In the order of the changes. The state machine takes them after each entry.
     pub(super) lease_changes: Vec<LeaseChange>,
+    /// Empty without quotas. A reload has two for a moment.
+    pub(super) tallies: Vec<Arc<Tally>>,
     compaction: Compaction,
     bounds: Bounds,
 }
@@ -127,7 +131,17 @@ impl KeySpace {
     ) -> Self {
         let window = Window::new(limits.window_bytes_max, current);
         let (counts, lease_changes) = (Counts::default(), Vec::new());
-        Self { index, window, current, counts, lease_changes, compaction, bounds: limits.bounds }
+        let bounds = limits.bounds;
+        Self {
+            index,
+            window,
+            current,
+            counts,
+            lease_changes,
+            tallies: Vec::new(),
+            compaction,
+            bounds,
+        }
     }
 
     pub fn bounds(&self) -> Bounds {

@@ -47,6 +47,7 @@
 //! read/          a range from top to bottom (read/mod.rs, read/range.rs); pins, hashes and whole histories
 //! compare        the compares of transactions
 //! compaction     the steps of a compaction
+//! tally          running sums of some prefixes, for quotas
 //! index_file     the index file, which makes the next start fast
 //! ```
 
@@ -59,6 +60,7 @@ pub mod read;
 mod request;
 mod rows;
 pub(crate) mod stored;
+mod tally;
 #[cfg(test)]
 pub(crate) mod tests;
 mod window;
@@ -74,4 +76,5 @@ pub use request::{
 };
 pub use rows::{CachedRows, Revision, Row, RowKey, Rows, RowsError, ScanBounds};
 pub use stored::key_of_row;
+pub(crate) use tally::{PrefixSums, PutSize, Tally, keys_under};
 pub use window::Evicted;

@@ -138,6 +138,17 @@ pub struct Txn {
     pub failure: Vec<Op>,
 }
 
+impl Txn {
+    /// Calls `visit` for the puts of both branches, at every depth, until it returns true.
+    pub(crate) fn any_put(&self, visit: &mut dyn FnMut(&Put) -> bool) -> bool {
+        self.success.iter().chain(&self.failure).any(|op| match op {
+            Op::Put(put) => visit(put),
+            Op::Txn(nested) => nested.any_put(visit),
+            Op::Range { .. } | Op::DeleteRange(_) => false,
+        })
+    }
+}
+
 /// One operation of a transaction.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Op {

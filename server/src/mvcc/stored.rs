@@ -38,10 +38,7 @@ pub(crate) struct KeyValue {
 /// Encodes a put.
 pub(crate) fn encode(key: &[u8], value: &[u8], numbers: Numbers) -> Bytes {
     // The buffer gets its exact size, because the row stays in memory for long.
-    let before_value = number_len(numbers.create_revision)
-        + number_len(numbers.mod_revision)
-        + number_len(numbers.version);
-    let len = bytes_len(key) + before_value + bytes_len(value) + number_len(numbers.lease);
+    let len = encoded_len(key, value, numbers);
     let mut out = Vec::with_capacity(len);
     put_bytes(KEY, key, &mut out);
     put_number(CREATE_REVISION, numbers.create_revision, &mut out);
@@ -51,6 +48,14 @@ pub(crate) fn encode(key: &[u8], value: &[u8], numbers: Numbers) -> Bytes {
     put_number(LEASE, numbers.lease, &mut out);
     debug_assert_eq!(out.len(), len, "the length was computed field by field");
     Bytes::from(out)
+}
+
+/// Returns the length of the result of [`encode`].
+pub(super) fn encoded_len(key: &[u8], value: &[u8], numbers: Numbers) -> usize {
+    let before_value = number_len(numbers.create_revision)
+        + number_len(numbers.mod_revision)
+        + number_len(numbers.version);
+    bytes_len(key) + before_value + bytes_len(value) + number_len(numbers.lease)
 }
 
 /// Encodes a tombstone.

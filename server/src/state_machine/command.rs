@@ -204,7 +204,7 @@ fn attributes_of(set: membershippb::ClusterMemberAttrSetRequest) -> Command {
     })
 }
 
-fn put_of(put: pb::PutRequest) -> Put {
+pub(crate) fn put_of(put: pb::PutRequest) -> Put {
     Put {
         key: put.key,
         value: (!put.ignore_value).then_some(put.value),
@@ -254,7 +254,7 @@ pub fn range_query(range: &pb::RangeRequest) -> Option<RangeQuery> {
     })
 }
 
-fn txn_of(txn: pb::TxnRequest) -> Result<Txn, CommandError> {
+pub(crate) fn txn_of(txn: pb::TxnRequest) -> Result<Txn, CommandError> {
     Ok(Txn {
         compares: txn.compare.into_iter().map(compare_of).collect(),
         success: txn.success.into_iter().map(op_of).collect::<Result<_, _>>()?,

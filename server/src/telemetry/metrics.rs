@@ -232,6 +232,23 @@ metrics! {
         transfers: IntCounter =
             "quorate_slow_disk_transfers_total", "Leadership transfers that this member began because of its slow disk.";
     }
+    prefix_quotas: PrefixQuotaMetrics {
+        keys: IntGaugeVec = "quorate_prefix_quota_keys", "Keys of a prefix with a quota.", ["prefix"];
+        keys_limit: IntGaugeVec = "quorate_prefix_quota_keys_limit", "Limit of the keys.", ["prefix"];
+        bytes: IntGaugeVec = "quorate_prefix_quota_bytes", "Live bytes of a prefix with a quota.", ["prefix"];
+        bytes_limit: IntGaugeVec = "quorate_prefix_quota_bytes_limit", "Limit of the live bytes.", ["prefix"];
+        written_bytes: IntCounterVec =
+            "quorate_prefix_quota_written_bytes_total", "Bytes put into a prefix with a quota, through any member.", ["prefix"];
+        rate_limit: IntGaugeVec =
+            "quorate_prefix_quota_written_bytes_per_second_limit", "Limit of the written bytes per second.", ["prefix"];
+        warns_only: IntGaugeVec =
+            "quorate_prefix_quota_warn_only", "1 for a quota that only counts the writes that it would refuse or delay.", ["prefix"];
+        refused_writes: IntCounterVec =
+            "quorate_prefix_quota_refused_writes_total", "Writes that this member refused for a quota.", ["prefix"];
+        delayed_writes: IntCounterVec =
+            "quorate_prefix_quota_delayed_writes_total", "Writes that this member delayed for a rate limit.", ["prefix"];
+        file_invalid: IntGauge = "quorate_prefix_quota_file_invalid", "1 while the member cannot use the present quota file.";
+    }
     process: ProcessMetrics {
         received_bytes: IntCounter =
             "process_network_receive_bytes_total", "Bytes received in the network namespace of the process.";

@@ -27,6 +27,7 @@ mod migration;
 mod newer_version;
 mod object_storage;
 mod point_in_time;
+mod quotas;
 mod recover_file;
 mod recovery;
 mod releases;

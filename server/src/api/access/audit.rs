@@ -168,6 +168,7 @@ audited! { |it, subject|
     Streaming<LeaseKeepAliveRequest> | LeaseLeasesRequest | MemberListRequest | StatusRequest | DefragmentRequest
         | HashRequest | HashKvRequest | DowngradeRequest | AuthStatusRequest | AuthUserListRequest
         | AuthRoleListRequest => IfDenied, subject;
+    insightpb::QuotasRequest => IfDenied, subject;
     UnlockRequest => IfDenied, subject.word(&it.key);
     ProclaimRequest | ResignRequest => IfDenied,
         it.leader.iter().fold(subject, |subject, leader| subject.word(&leader.key));

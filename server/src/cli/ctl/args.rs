@@ -489,6 +489,8 @@ pub fn command(name: &'static str) -> Command {
                 with_words("list", "", "Lists the alarms"),
                 with_words("disarm", "", "Disarms all alarms"),
             ]),
+            with_words("quotas", "", "Lists the quotas per prefix that each endpoint enforces, with their usage")
+                .arg(cluster()),
             with_words("defrag", "", "Gives unused space back to the disk").arg(cluster()),
             group("snapshot", "Makes backups")
                 .subcommand(with_words("save", "FILE", "Saves all keys and leases to a file")),

@@ -54,10 +54,10 @@ pub(super) async fn endpoint(client: &Client, args: &ArgMatches) -> Result<(), F
 }
 
 /// The replies of the endpoints that answered.
-struct Answers<T>(Vec<(String, T)>);
+pub(super) struct Answers<T>(pub(super) Vec<(String, T)>);
 
 /// Asks each endpoint. Returns the answers, and a failure if there are fewer than endpoints.
-async fn ask_each<T>(
+pub(super) async fn ask_each<T>(
     client: &Client,
     args: &ArgMatches,
     action: &str,

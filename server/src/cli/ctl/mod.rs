@@ -25,6 +25,7 @@ mod mirror;
 mod output;
 mod password;
 mod perf;
+mod quotas;
 mod replies;
 mod revert;
 mod session;
@@ -182,6 +183,7 @@ async fn dispatch(program: &str, matches: &ArgMatches, options: Options) -> Resu
         "move-leader" => member::move_leader(&client, args).await,
         "endpoint" => maintenance::endpoint(&client, args).await,
         "alarm" => maintenance::alarm(&client, args).await,
+        "quotas" => quotas::run(&client, args).await,
         "defrag" => maintenance::defrag(&client, args).await,
         "snapshot" => maintenance::snapshot(&client, args).await,
         "lock" => session::lock(&client, args).await,

@@ -232,7 +232,7 @@ impl Table {
         lines.join("\n")
     }
 
-    fn aligned(&self, columns: &[usize]) -> String {
+    pub(super) fn aligned(&self, columns: &[usize]) -> String {
         let widths = self.widths();
         let row = |cells: &[String]| {
             let cells =

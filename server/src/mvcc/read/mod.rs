@@ -1,6 +1,6 @@
 //! Reads: any thread reads the key space at a fixed revision, in short steps, past the owner thread.
 //!
-//! The owner and all readers share a [`View`]: the key space behind a lock. Only the owner writes. A read
+//! The owner and all readers share a [`View`]: the key space behind a lock. Only the owner changes keys. A read
 //! pins its revision, so that compaction leaves the rows that it needs. Then it repeats one step:
 //!
 //! 1. Take the read lock. Find at most [`STEP_KEYS_MAX`] keys in the index, and their rows in the recent

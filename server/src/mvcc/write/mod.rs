@@ -157,6 +157,7 @@ impl Change<'_> {
             lease,
             stored_bytes: len_u32(&stored),
         };
+        self.keys.tally_put(key, present.as_ref(), &version);
         self.keys.index.put(key, version);
         self.record_lease(key, present.map_or(0, |present| present.lease), lease);
         let created = present.is_none().then(|| (true, stored::shared_key(&stored, key.len())));
@@ -167,6 +168,7 @@ impl Change<'_> {
     fn delete(&mut self, key: &[u8], lease: i64) {
         let revision = self.next_revision();
         let stored = stored::encode_tombstone(key);
+        self.keys.tally_deletion(key);
         let was_live = self.keys.index.tombstone(key, revision, len_u32(&stored));
         assert!(was_live, "only live keys are deleted");
         self.record_lease(key, lease, 0);

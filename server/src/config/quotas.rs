@@ -1,0 +1,244 @@
+//! Reads the YAML file with the quotas per prefix.
+
+use std::path::PathBuf;
+
+use serde::Deserialize;
+use serde_saphyr::Spanned;
+use sha2::{Digest as _, Sha256};
+
+use super::settings::Settings;
+use super::{ConfigError, file};
+
+const FLAG: &str = "quorate-quota-file";
+/// The file in `--start-dir` that a member without the flag reads.
+const FILE_IN_START_DIR: &str = "quotas.yaml";
+/// A prefix is a label of metrics, and part of each refusal.
+const PREFIX_BYTES_MAX: usize = 1024;
+/// Metrics and Kubernetes hold numbers with a sign.
+const LIMIT_MAX: u64 = i64::MAX as u64;
+
+/// The limits of one prefix.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Quota {
+    pub(crate) prefix: String,
+    pub(crate) keys: Option<u64>,
+    pub(crate) live_bytes: Option<u64>,
+    pub(crate) written_bytes_per_second: Option<u64>,
+    pub(crate) warns_only: bool,
+}
+
+/// The contents of a valid file.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct QuotaFile {
+    /// The start of the file's SHA-256, or empty without a file.
+    pub(crate) version: String,
+    /// In ascending order of their prefixes, which are distinct.
+    pub(crate) quotas: Vec<Quota>,
+}
+
+/// The place of the file.
+#[derive(Clone, Debug)]
+pub(crate) struct QuotaSource {
+    pub(crate) path: PathBuf,
+    /// Whether a missing file means that there are no quotas.
+    is_optional: bool,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Document {
+    quotas: Option<Vec<Spanned<Entry>>>,
+}
+
+/// The values stay text, because YAML would read `010` as 8 and `1.000` as 1.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields, rename_all = "camelCase")]
+struct Entry {
+    prefix: Option<String>,
+    keys: Option<Spanned<String>>,
+    bytes: Option<Spanned<String>>,
+    #[serde(alias = "written-bytes-per-second")]
+    written_bytes_per_second: Option<Spanned<String>>,
+    #[serde(alias = "warn-only")]
+    warn_only: Option<bool>,
+}
+
+/// Returns the file that the settings name. A file that the flag names must be valid at the start.
+pub(super) fn source(settings: &Settings) -> Option<QuotaSource> {
+    if !settings.is_set(FLAG) {
+        let path = PathBuf::from(settings.text("start-dir")).join(FILE_IN_START_DIR);
+        return settings.is_set("start-dir").then_some(QuotaSource { path, is_optional: true });
+    }
+    let source = QuotaSource { path: settings.text(FLAG).into(), is_optional: false };
+    settings.keep(source.read().and_then(|bytes| source.parse(bytes.as_deref())));
+    Some(source)
+}
+
+impl QuotaSource {
+    /// Returns the bytes of the file, or `None` if an optional file is missing.
+    pub(crate) fn read(&self) -> Result<Option<Vec<u8>>, ConfigError> {
+        match file::bytes_of(&self.path) {
+            Err(error) if self.is_optional && error.kind() == std::io::ErrorKind::NotFound => {
+                Ok(None)
+            }
+            read => read.map(Some).map_err(|error| self.error(&error.to_string())),
+        }
+    }
+
+    /// Parses the result of [`QuotaSource::read`].
+    pub(crate) fn parse(&self, bytes: Option<&[u8]>) -> Result<QuotaFile, ConfigError> {
+        let Some(bytes) = bytes else { return Ok(QuotaFile::default()) };
+        let quotas = file::decode(bytes).and_then(|text| quotas(&text));
+        let version = Sha256::digest(bytes)[..6].iter().map(|byte| format!("{byte:02x}")).collect();
+        Ok(QuotaFile { version, quotas: quotas.map_err(|why| self.error(&why))? })
+    }
+
+    fn error(&self, why: &str) -> ConfigError {
+        ConfigError(format!("cannot read the quota file {}: {why}", self.path.display()))
+    }
+}
+
+fn quotas(text: &str) -> Result<Vec<Quota>, String> {
+    let options = serde_saphyr::options! { with_snippet: false };
+    let documents: Vec<Option<Document>> = serde_saphyr::from_multiple_with_options(text, options)
+        .map_err(|error| {
+            format!("{error}; expected `quotas:` with a list of entries like `- prefix: /a/`")
+        })?;
+    let mut quotas = Vec::new();
+    for entry in documents.into_iter().flatten().filter_map(|document| document.quotas).flatten() {
+        let line = entry.referenced.line();
+        quotas.push((entry.value.into_quota(line)?, line));
+    }
+    quotas.sort_by(|(a, _), (b, _)| a.prefix.cmp(&b.prefix));
+    for ((first, first_line), (second, line)) in quotas.iter().zip(quotas.iter().skip(1)) {
+        if first.prefix == second.prefix {
+            return Err(format!("line {line} repeats the prefix of line {first_line}; merge both"));
+        }
+    }
+    Ok(quotas.into_iter().map(|(quota, _)| quota).collect())
+}
+
+impl Entry {
+    fn into_quota(self, line: u64) -> Result<Quota, String> {
+        let prefix = self.prefix.ok_or_else(|| {
+            format!("the quota in line {line} has no prefix; write `prefix: \"\"` for all keys")
+        })?;
+        if prefix.len() > PREFIX_BYTES_MAX {
+            return Err(format!("the prefix in line {line} exceeds {PREFIX_BYTES_MAX} bytes"));
+        }
+        let rate = |text: &str| size(text.strip_suffix("/s").unwrap_or(text)).filter(|it| *it > 0);
+        let quota = Quota {
+            prefix,
+            keys: limit(self.keys, count, "a whole number like 5000 or 5k")?,
+            live_bytes: limit(self.bytes, size, "a size like 500Mi, 1.5GiB or 2GB")?,
+            written_bytes_per_second: limit(
+                self.written_bytes_per_second,
+                rate,
+                "a size above 0, like 100Ki or 1MB",
+            )?,
+            warns_only: self.warn_only.unwrap_or(false),
+        };
+        if quota.keys.or(quota.live_bytes).or(quota.written_bytes_per_second).is_none() {
+            return Err(format!(
+                "the quota in line {line} has no limit; add `keys`, `bytes` or `writtenBytesPerSecond`"
+            ));
+        }
+        Ok(quota)
+    }
+}
+
+fn limit(
+    given: Option<Spanned<String>>,
+    parse: fn(&str) -> Option<u64>,
+    expected: &str,
+) -> Result<Option<u64>, String> {
+    let Some(Spanned { value, referenced, .. }) = given else { return Ok(None) };
+    let invalid = || format!("line {} has {value:?}; expected {expected}", referenced.line());
+    parse(value.to_lowercase().trim()).map(Some).ok_or_else(invalid)
+}
+
+/// Reads `1gb` or `1gib`, and all forms of [`count`].
+fn size(text: &str) -> Option<u64> {
+    count(text.strip_suffix('b').unwrap_or(text).trim_end())
+}
+
+/// Reads `5000`, `5_000`, `5k` or `1.5 gi`, and rounds down.
+fn count(text: &str) -> Option<u64> {
+    let (number, unit) = text.split_at(text.find(char::is_alphabetic).unwrap_or(text.len()));
+    let (letter, base) = unit.strip_suffix('i').map_or((unit, 1000_u128), |letter| (letter, 1024));
+    let power = ["k", "m", "g", "t", "p"].iter().position(|known| *known == letter);
+    let factor = if unit.is_empty() { 1 } else { base.pow(power? as u32 + 1) };
+
+    let number = number.trim_end().replace('_', "");
+    let (whole, fraction) = number.split_once('.').unwrap_or((&number, ""));
+    // In many countries, `1.000` is a thousand.
+    let is_ambiguous = unit.is_empty() && number.contains('.');
+    let digits = [whole, fraction].concat();
+    if is_ambiguous || !digits.bytes().all(|byte| byte.is_ascii_digit()) {
+        return None;
+    }
+    let divisor = 10_u128.checked_pow(u32::try_from(fraction.len()).ok()?)?;
+    let total = digits.parse::<u128>().ok()?.checked_mul(factor)? / divisor;
+    u64::try_from(total).ok().filter(|total| *total <= LIMIT_MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn parse(text: &str) -> Result<Vec<Quota>, String> {
+        let source = QuotaSource { path: "q.yaml".into(), is_optional: false };
+        source.parse(Some(text.as_bytes())).map(|file| file.quotas).map_err(|error| error.0)
+    }
+
+    fn parse_bytes(size: &str) -> Result<Option<u64>, String> {
+        Ok(parse(&format!("quotas:\n- prefix: a\n  bytes: {size}"))?[0].live_bytes)
+    }
+
+    #[test]
+    fn file_from_windows_is_read() {
+        let text = "\u{feff}quotas:\r\n- prefix: b/ # shop\r\n  keys: 010\r\n  warn-only: yes\r\n\
+                    - {prefix: 1.10, writtenBytesPerSecond: 2 MB/s}\r\n";
+        let rate = Some(2_000_000);
+        let expected = [
+            Quota { prefix: "1.10".into(), written_bytes_per_second: rate, ..Quota::default() },
+            Quota { prefix: "b/".into(), keys: Some(10), warns_only: true, ..Quota::default() },
+        ];
+        assert_eq!(parse(text).unwrap(), expected);
+        for empty in ["", "# none\n", "quotas:\n", "---\nquotas: []\n"] {
+            assert_eq!(parse(empty), Ok(Vec::new()), "{empty:?}");
+        }
+    }
+
+    #[test]
+    fn sizes_have_decimal_and_binary_units() {
+        for size in ["1Gi", "1GiB", "1 gib", "1024Mi", "1073741824", "1_073_741_824 B"] {
+            assert_eq!(parse_bytes(size), Ok(Some(1 << 30)), "{size}");
+        }
+        for size in ["8.3G", "8.3GB", "8300 mb", "'8300000k'"] {
+            assert_eq!(parse_bytes(size), Ok(Some(8_300_000_000)), "{size}");
+        }
+        for size in ["1.000", "1,000", "1,5Gi", "-1", "Gi", "1i", "1Xi", "1e3", "99999Pi", "''"] {
+            assert!(parse_bytes(size).unwrap_err().contains("line 3 has"), "{size}");
+        }
+    }
+
+    #[test]
+    fn errors_name_their_line() {
+        for bad in [
+            "- {prefix: a, keys: 2}",
+            "- {prefix: b}",
+            "- {keys: 1}",
+            "- {prefix: , keys: 1}",
+            "- {prefix: b, key: 1}",
+            "- {prefix: b, keys: 1GB}",
+            "- {prefix: b, keys: 1, keys: 2}",
+            "- {prefix: b, keys: 1, warnOnly: maybe}",
+            "- {prefix: b, writtenBytesPerSecond: 0}",
+            "quota: []",
+        ] {
+            let error = parse(&format!("quotas:\n- {{prefix: a, keys: 1}}\n{bad}")).unwrap_err();
+            assert!(error.contains("q.yaml") && error.contains("line 3"), "{bad}: {error}");
+        }
+    }
+}
