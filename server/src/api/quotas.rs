@@ -118,7 +118,7 @@ impl Context {
             return Ok(Clearance { reservation, refusals: None });
         }
         // Apply will not see the emptied branch, and the permission may have been revoked meanwhile.
-        self.judge(caller, &may_write)?;
+        self.judge(caller, may_write)?;
         Ok(Clearance { reservation, refusals: Some(Box::new(applicant.refusals)) })
     }
 

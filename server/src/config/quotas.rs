@@ -59,8 +59,8 @@ struct Entry {
     bytes: Option<Spanned<String>>,
     #[serde(alias = "written-bytes-per-second")]
     written_bytes_per_second: Option<Spanned<String>>,
-    #[serde(alias = "warn-only")]
-    warn_only: Option<bool>,
+    #[serde(default, alias = "warn-only")]
+    warn_only: bool,
 }
 
 /// Returns the file that the settings name. A file that the flag names must be valid at the start.
@@ -93,7 +93,7 @@ impl QuotaSource {
         Ok(QuotaFile { version, quotas: quotas.map_err(|why| self.error(&why))? })
     }
 
-    fn error(&self, why: &str) -> ConfigError {
+    pub(crate) fn error(&self, why: &str) -> ConfigError {
         ConfigError(format!("cannot read the quota file {}: {why}", self.path.display()))
     }
 }
@@ -136,7 +136,7 @@ impl Entry {
                 rate,
                 "a size above 0, like 100Ki or 1MB",
             )?,
-            warns_only: self.warn_only.unwrap_or(false),
+            warns_only: self.warn_only,
         };
         if quota.keys.or(quota.live_bytes).or(quota.written_bytes_per_second).is_none() {
             return Err(format!(
@@ -234,6 +234,7 @@ mod tests {
             "- {prefix: b, keys: 1GB}",
             "- {prefix: b, keys: 1, keys: 2}",
             "- {prefix: b, keys: 1, warnOnly: maybe}",
+            "- {prefix: b, keys: 1, warnOnly: }",
             "- {prefix: b, writtenBytesPerSecond: 0}",
             "quota: []",
         ] {

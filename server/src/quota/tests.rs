@@ -131,7 +131,9 @@ fn full_prefix_can_always_be_cleaned_up() {
         member.write(vec![put("b", 50_000)]).expect("each key has a margin of its own");
         member.write(vec![put("a", 60_000)]).expect("the key does not grow");
     }
-    let largest = (200..5000).take_while(|len| member.write(vec![put("c", *len)]).is_ok()).last();
+    // With more than 127 puts, the revision and the version of the key would take a further byte each.
+    let lengths = (200..5000).step_by(32);
+    let largest = lengths.take_while(|len| member.write(vec![put("c", *len)]).is_ok()).last();
     assert_eq!(largest, Some(200 + KEY_MARGIN_BYTES as usize));
     member.write(vec![put("c", 1), delete("a")]).unwrap();
 }

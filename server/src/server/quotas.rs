@@ -64,7 +64,14 @@ impl QuotaReloader {
 
     fn load(&self, contents: &Contents) {
         let quotas = self.context.quotas();
-        let parsed = contents.clone().and_then(|bytes| self.source.parse(bytes.as_deref()));
+        let parsed = match contents {
+            // A failed copy leaves such a file.
+            Ok(Some(bytes)) if bytes.trim_ascii().is_empty() && !quotas.is_empty() => {
+                Err(self.source.error("the file is empty; write `quotas: []` to end all quotas"))
+            }
+            Ok(bytes) => self.source.parse(bytes.as_deref()),
+            Err(error) => Err(error.clone()),
+        };
         self.context.metrics().prefix_quotas.file_invalid.set(parsed.is_err().into());
         match parsed {
             Ok(file) => {

@@ -132,6 +132,8 @@ fn bad_file_leaves_last_good_quotas() -> Outcome {
     let client = Login::anonymous(&server.url())?;
     client.put("shop/a", "")?;
     client.put("blog/a", "")?;
+    std::fs::write(&file, "")?;
+    server.wait_log("the file is empty", START_DEADLINE)?;
     rewrite(&file, "- {prefix: shop/, keys: many}")?;
     server.wait_log("line 2 has", START_DEADLINE)?;
     assert_refused(client.put("shop/b", ""));
