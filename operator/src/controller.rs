@@ -1,7 +1,7 @@
 //! Watches clusters and their objects, and reconciles each cluster that changed.
 //!
 //! The watches of `quorate.io` read metadata only. A spec that the operator cannot read then stops the reconcile of its
-//! own object, not the watch of all objects. Users are the exception: their schema admits no unreadable spec.
+//! own object, not the watch of all objects. Users and quotas are the exception: their schemas admit no unreadable spec.
 //! Every watch goes through `watch`, which accepts any time in an object.
 
 use std::pin::pin;
@@ -23,13 +23,14 @@ use tokio_stream::{Stream, StreamExt as _};
 use crate::api::backup::{QuorateBackup, QuorateBackupSchedule};
 use crate::api::cluster::QuorateCluster;
 use crate::api::keys::CLUSTER_LABEL;
+use crate::api::quota::QuorateQuota;
 use crate::api::times::AnyTime;
 use crate::api::user::QuorateUser;
 use crate::backup;
 use crate::backup::job::SCHEDULE_LABEL;
 use crate::cluster::idle::Monitors;
-use crate::cluster::reconcile_until_idle;
 use crate::cluster::security::reconcile_user;
+use crate::cluster::{quotas, reconcile_until_idle};
 use crate::context::Context;
 use crate::metrics;
 
@@ -48,6 +49,7 @@ pub async fn run_with(context: Arc<Context>, has_fixed_user: bool) {
         clusters(context.clone(), has_fixed_user),
         backups(context.clone()),
         users(context.clone()),
+        quotas(context.clone()),
         schedules(context)
     );
 }
@@ -66,6 +68,44 @@ async fn users(context: Arc<Context>) {
             |_, _, _| Action::requeue(AFTER_ERROR),
             context,
         );
+    log_failures(results).await;
+}
+
+/// Reconciles the quotas of each cluster together, because they share one file.
+async fn quotas(context: Arc<Context>) {
+    let (reader, writer) = reflector::store();
+    let clusters = watch::<PartialObjectMeta<QuorateCluster>>(&context, None)
+        .reflect(writer)
+        .applied_objects()
+        .predicate_filter(predicates::generation, Default::default());
+    // Errors are dropped, because the CRD may be missing. A new usage in the status needs no reconcile.
+    let changed = watch::<QuorateQuota>(&context, None).filter(|event| match event {
+        Ok(watcher::Event::Apply(quota)) => {
+            quota.status.as_ref().and_then(|it| it.observed_generation) != quota.metadata.generation
+        }
+        event => event.is_ok(),
+    });
+    let results = Controller::for_stream(clusters, reader)
+        .watches_stream(changed.touched_objects(), |quota| {
+            Some(ObjectRef::new(&quota.spec.cluster_ref.name).within(&quota.namespace()?))
+        })
+        .shutdown_on_signal()
+        .run(
+            |one, context| within(RECONCILE_TIMEOUT, quotas::reconcile(one, context)),
+            |_, _, _| Action::requeue(AFTER_ERROR),
+            context.clone(),
+        );
+    let results = results.then(async |result| match result {
+        Err(controller::Error::ObjectNotFound(cluster)) => {
+            let namespace = cluster.namespace.as_deref().unwrap_or_default();
+            let report = async {
+                quotas::report_missing(&context.client, namespace, &cluster.name).await?;
+                Ok(Action::await_change())
+            };
+            within(RECONCILE_TIMEOUT, report).await.map(drop).map_err(|error| error.to_string())
+        }
+        result => result.map(drop).map_err(|error| error.to_string()),
+    });
     log_failures(results).await;
 }
 

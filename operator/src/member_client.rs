@@ -15,6 +15,8 @@ use quorate_proto::etcdserverpb::{
     Member, MemberAddRequest, MemberListRequest, MemberPromoteRequest, MemberRemoveRequest,
     MemberUpdateRequest, StatusRequest, StatusResponse,
 };
+use quorate_proto::insightpb::insight_client::InsightClient;
+use quorate_proto::insightpb::{QuotasRequest, QuotasResponse};
 use quorate_transport::{ClientTls, Connector};
 use tonic::body::Body;
 use tonic::client::GrpcService as _;
@@ -106,6 +108,14 @@ impl MemberClient {
         let mut client = self.maintenance();
         let reply =
             tokio::time::timeout(CALL_TIMEOUT, client.status(StatusRequest::default())).await;
+        Ok(reply.map_err(|_| Status::deadline_exceeded("no response"))??.into_inner())
+    }
+
+    /// # Errors
+    /// The member did not answer. A member of release 0.2 answers `Unimplemented`.
+    pub(crate) async fn quotas(&self) -> Result<QuotasResponse, Status> {
+        let mut client = InsightClient::new(self.channel.clone());
+        let reply = tokio::time::timeout(CALL_TIMEOUT, client.quotas(QuotasRequest {})).await;
         Ok(reply.map_err(|_| Status::deadline_exceeded("no response"))??.into_inner())
     }
 

@@ -55,6 +55,7 @@ from kube import (  # noqa: E402
 )
 from platforms import PlatformScenarios  # noqa: E402
 from plugin import PluginScenarios  # noqa: E402
+from quotas import QuotaScenarios  # noqa: E402
 from restores import RestoreScenarios  # noqa: E402
 from security import SecurityScenarios  # noqa: E402
 from slow_disks import SlowDiskScenarios  # noqa: E402
@@ -63,7 +64,7 @@ from status import StatusScenarios  # noqa: E402
 
 class Suite(
     BackupScenarios, ContinuousScenarios, GitOpsScenarios, PlatformScenarios, PluginScenarios, RestoreScenarios, SecurityScenarios,
-    SlowDiskScenarios, StatusScenarios,
+    QuotaScenarios, SlowDiskScenarios, StatusScenarios,
 ):
     def __init__(self, args):
         self.image, self.lab, self.s3, self.values = args.image, args.lab, args.s3, args.values
@@ -641,7 +642,7 @@ GROUPS = [
     ["helm_wait", "quiet_restart", "memory_limit", "late_time", "vault"],
     # These end the operator or nodes, so nothing else runs meanwhile.
     ["upgrade_operator"], ["kill_operator"], ["drain"], ["cut_followers"], ["lose_node"], ["delete_node"],
-    ["lose_archiver"], ["slow_disk"],
+    ["lose_archiver"], ["slow_disk"], ["quotas"],
     ["static_volume"], ["away"], ["idle"], ["switch"], ["interrupt_rotation"], ["expire"], ["restore_in_place"],
     ["lose_power"], ["uninstall"],
 ]

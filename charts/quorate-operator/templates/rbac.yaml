@@ -31,10 +31,10 @@ rules:
     resources: [quoratebackupschedules]
     verbs: [get, list, watch]
   - apiGroups: [quorate.io]
-    resources: [quorateusers]
+    resources: [quorateusers, quoratequotas]
     verbs: [list, watch]
   - apiGroups: [quorate.io]
-    resources: [quorateclusters/status, quoratebackups/status, quoratebackupschedules/status, quorateusers/status]
+    resources: [quorateclusters/status, quoratebackups/status, quoratebackupschedules/status, quorateusers/status, quoratequotas/status]
     verbs: [patch]
   # OpenShift requires the second for owner references that block the deletion of the owner.
   - apiGroups: [quorate.io]

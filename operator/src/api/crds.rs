@@ -1,9 +1,11 @@
 //! The CustomResourceDefinitions, as `crds/` and the operator's chart have them.
 
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
+use kube::CustomResourceExt as _;
 use serde_json::{Value, json};
 
 use super::added::{ExtendedBackup, ExtendedCluster, ExtendedSchedule, ExtendedUser};
+use super::quota::QuorateQuota;
 
 /// Fields whose parts are described elsewhere: by Kubernetes, or as the settings of the members.
 const LARGE_FIELDS: [&str; 7] = [
@@ -29,6 +31,7 @@ pub fn crds() -> Vec<(&'static str, String)> {
         ("quoratebackups.yaml", definition(ExtendedBackup::crd())),
         ("quoratebackupschedules.yaml", definition(ExtendedSchedule::crd())),
         ("quorateusers.yaml", definition(ExtendedUser::crd())),
+        ("quoratequotas.yaml", definition(QuorateQuota::crd())),
     ]
 }
 

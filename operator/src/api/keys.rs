@@ -77,6 +77,8 @@ pub(crate) const COPY: &str = "quorate.io/cluster-annotations";
 pub const SETTLED_TEMPLATE: &str = "quorate.io/settled-template";
 /// On the StatefulSet: the size and owner for which it was recreated. A webhook that rounds sizes then causes no loop.
 pub(crate) const PURPOSE: &str = "quorate.io/recreated-for";
+/// On a member's pod: the version of the quota file. The change makes the kubelet update that file at once.
+pub(crate) const QUOTA_VERSION: &str = "quorate.io/quota-version";
 /// On a PVC: the member that stored its data there.
 pub const MEMBER_ANNOTATION: &str = "quorate.io/member-id";
 /// On a PVC: the image tag with which its member last answered.

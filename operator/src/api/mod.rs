@@ -10,6 +10,7 @@ pub(crate) mod encryption;
 pub(crate) mod extended;
 pub mod keys;
 pub mod pods;
+pub(crate) mod quota;
 pub mod restore;
 pub mod security;
 pub(crate) mod times;

@@ -140,8 +140,8 @@ pub(super) async fn expand(
     refusal
 }
 
-/// Applies an object, or deletes it if it has no `spec`. A cluster with its own PVCs `adopts` its orphans.
-async fn apply_child(
+/// Applies an object, or deletes it if it has neither `spec` nor `data`. A cluster with its own PVCs `adopts` its orphans.
+pub(super) async fn apply_child(
     client: &Client,
     cluster: &Cluster,
     child: &Value,
@@ -164,7 +164,7 @@ async fn apply_child(
     let is_own = |found: &DynamicObject| {
         belongs_to(found, &cluster.uid) || adopts && is_left_by(&cluster.name, found)
     };
-    if child["spec"].is_null() {
+    if child["spec"].is_null() && child["data"].is_null() {
         // An unused kind may be unknown to the API server, or forbidden to the operator.
         let own = api.get(name).await.ok().filter(is_own);
         let Some(uid) = own.and_then(|own| own.uid()) else { return Ok(()) };

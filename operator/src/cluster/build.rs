@@ -5,11 +5,11 @@ use std::collections::BTreeMap;
 use k8s_openapi::api::apps::v1::{StatefulSet, StatefulSetSpec, StatefulSetUpdateStrategy};
 use k8s_openapi::api::batch::v1::{Job, JobSpec};
 use k8s_openapi::api::core::v1::{
-    ConfigMap, ConfigMapProjection, Container, ContainerPort, HTTPGetAction, ObjectFieldSelector,
-    PersistentVolumeClaim, PersistentVolumeClaimSpec, PodAffinityTerm, PodAntiAffinity, PodSpec,
-    PodTemplateSpec, Probe, ProjectedVolumeSource, Service, ServicePort, ServiceSpec,
-    TopologySpreadConstraint, Volume, VolumeMount, VolumeProjection, VolumeResourceRequirements,
-    WeightedPodAffinityTerm,
+    ConfigMap, ConfigMapProjection, Container, ContainerPort, HTTPGetAction, KeyToPath,
+    ObjectFieldSelector, PersistentVolumeClaim, PersistentVolumeClaimSpec, PodAffinityTerm,
+    PodAntiAffinity, PodSpec, PodTemplateSpec, Probe, ProjectedVolumeSource, Service, ServicePort,
+    ServiceSpec, TopologySpreadConstraint, Volume, VolumeMount, VolumeProjection,
+    VolumeResourceRequirements, WeightedPodAffinityTerm,
 };
 use k8s_openapi::api::policy::v1::{PodDisruptionBudget, PodDisruptionBudgetSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
@@ -31,10 +31,14 @@ pub use crate::api::keys::{
 use crate::api::keys::{METRICS_PORT, PEER_PORT, SERVING_LABEL};
 use crate::backup::job;
 use crate::pods;
+use crate::values::{Version, version};
 
 const DATA: &str = "/var/lib/quorate";
 /// The server looks here for permission to form or recover a cluster.
 const START: &str = "/etc/quorate/start";
+/// The server reloads this file in [`START`].
+const QUOTA_FILE: &str = "quotas.yaml";
+const FIRST_WITH_QUOTAS: Version = (0, 3);
 
 /// Returns the objects that are kept as they are here. The client Service exists once the cluster has formed.
 pub fn children(cluster: &Cluster, has_formed: bool) -> Vec<Value> {
@@ -120,6 +124,14 @@ pub fn seed(cluster: &Cluster) -> Value {
 pub fn recovery(cluster: &Cluster, lost: Id, survivor: Ordinal) -> Value {
     let text = format!("{lost} {}", cluster.pod_name(survivor));
     json!(config_map(cluster, &cluster.recovery_name(), ("recover", &text)))
+}
+
+pub(super) fn quotas_name(cluster_name: &str) -> String {
+    format!("{cluster_name}-quotas")
+}
+
+pub(super) fn quota_file(cluster: &Cluster, text: &str) -> Value {
+    json!(config_map(cluster, &quotas_name(&cluster.name), (QUOTA_FILE, text)))
 }
 
 fn config_map(cluster: &Cluster, name: &str, file: (&str, &str)) -> ConfigMap {
@@ -315,7 +327,21 @@ fn start_volume(cluster: &Cluster) -> Volume {
         config_map: Some(ConfigMapProjection { name, optional: Some(true), items: None }),
         ..Default::default()
     });
-    let projected = ProjectedVolumeSource { sources: Some(sources.into()), ..Default::default() };
+    let mut sources = Vec::from(sources);
+    // The hash of the template does not cover this source. So a running cluster gets it with its next roll.
+    let release = cluster.spec.pods.image.tag.as_deref().and_then(version);
+    if release.is_none_or(|release| release >= FIRST_WITH_QUOTAS) {
+        // An unrelated ConfigMap may have this name, and must not add a file `seed` or `recover`.
+        let only = KeyToPath {
+            key: QUOTA_FILE.to_owned(),
+            path: QUOTA_FILE.to_owned(),
+            ..Default::default()
+        };
+        let name = quotas_name(&cluster.name);
+        let map = ConfigMapProjection { name, optional: Some(true), items: Some(vec![only]) };
+        sources.push(VolumeProjection { config_map: Some(map), ..Default::default() });
+    }
+    let projected = ProjectedVolumeSource { sources: Some(sources), ..Default::default() };
     Volume { name: "start".to_owned(), projected: Some(projected), ..Default::default() }
 }
 
@@ -439,6 +465,16 @@ pub(super) mod tests {
             let composed = json!([container["command"], container["args"], variables]).to_string();
             assert!(!composed.replace("$(POD_NAME)", "").contains('$'), "{composed}");
         }
+    }
+
+    #[test]
+    fn older_releases_mount_no_quota_file() {
+        let mounts = ["0.2.1", "v0.3.0", "latest"].map(|tag| {
+            let mut object = object();
+            object.spec.pods.image.tag = Some(tag.to_owned());
+            pod_template(&validate(&object, Limits::default())).to_string().contains("demo-quotas")
+        });
+        assert_eq!(mounts, [false, true, true]);
     }
 
     #[test]

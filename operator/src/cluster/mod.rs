@@ -10,7 +10,7 @@
 //! | execute | takes the step, and then updates the users | `execute`, `recreate`, `restore` |
 //!
 //! `desired`, `observed`, `inventory`, `replies` and `step` hold the types between the phases. `idle` polls a settled cluster until
-//! it needs the next reconcile.
+//! it needs the next reconcile. `quotas` is a reconcile of its own.
 
 mod adopt;
 mod apply;
@@ -27,6 +27,7 @@ mod nodes;
 mod observe;
 pub mod observed;
 pub mod plan;
+pub(crate) mod quotas;
 mod recreate;
 mod replace;
 pub(crate) mod replies;

@@ -21,6 +21,7 @@ const WITHOUT_IO: &[&[&str]] = &[
     &["cluster/decide"],
     &[
         "cluster/plan",
+        "cluster/quotas/rules",
         "cluster/replace",
         "cluster/restore/claims",
         "cluster/restore/jobs",
