@@ -58,6 +58,7 @@
 //! - `client`: connects and logs in to a cluster, for the commands. Must not read flags or store anything.
 //! - `fair`: queues that share work between users and connections by its cost. Must not use any other folder.
 //! - `load`: finds the prefixes and clients with the most load, in bounded memory. Must not use any other folder.
+//! - `quota`: judges writes by the quotas of their prefixes, before they are proposed. Must not affect apply.
 //! - [`telemetry`]: logs and metrics. Must not use any other folder.
 //! - [`config`]: the settings, from flags and environment variables. Must not start anything.
 //! - [`server`]: starts and stops all parts in the right order. Must not contain any other logic.
@@ -140,6 +141,7 @@ mod load;
 pub mod mvcc;
 pub mod net;
 pub mod peer;
+mod quota;
 pub mod replica;
 pub mod runtime;
 pub mod server;

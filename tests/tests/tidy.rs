@@ -55,6 +55,7 @@ const IMPORTS: &[(&str, &[&str])] = &[
             "watch",
             "auth",
             "mvcc",
+            "quota",
         ],
     ),
     // `/health` names alarms.
@@ -77,6 +78,7 @@ const IMPORTS: &[(&str, &[&str])] = &[
             "mvcc",
             "fair",
             "load",
+            "quota",
         ],
     ),
     // A state snapshot goes from the state store of one member to that of another.
@@ -125,6 +127,7 @@ const IMPORTS: &[(&str, &[&str])] = &[
         ],
     ),
     ("net", &["config", "telemetry", "fair"]),
+    ("quota", &["config", "mvcc", "fair"]),
     ("fair", &[]),
     ("load", &[]),
     ("config", &["telemetry"]),

@@ -25,6 +25,7 @@ use crate::auth::Rights;
 use crate::mvcc::read::Pin;
 use crate::mvcc::{Outcome, Revision};
 use crate::net::ReadTurn;
+use crate::quota::Reservation;
 use crate::runtime::handle::{Committed, Response as ApplyResponse};
 use crate::state_machine::compare_of;
 
@@ -94,8 +95,10 @@ impl KvService {
         &self,
         caller: &Caller,
         command: Command,
+        reservation: Option<Reservation>,
     ) -> Result<(ResponseHeader, Outcome, Option<Arc<Pin>>), Refusal> {
-        let Committed { term, result, pin } = self.context.propose(caller, command).await?;
+        let Committed { term, result, pin } =
+            self.context.propose_reserved(caller, command, reservation).await?;
         match result? {
             ApplyResponse::Kv(applied) => {
                 Ok((self.context.header_at(applied.revision, term), applied.outcome, pin))
@@ -206,7 +209,8 @@ impl KvService {
     ) -> Result<PutResponse, Status> {
         let operations = Operations::of_put(&request);
         validate::put(&request)?;
-        let (header, outcome, pin) = self.write(caller, Command::Put(request)).await?;
+        let reservation = self.context.clear_put(caller, &request).await?;
+        let (header, outcome, pin) = self.write(caller, Command::Put(request), reservation).await?;
         reply::put(&self.context, header, outcome, pin).await.inspect(|it| operations.complete(it))
     }
 
@@ -217,7 +221,8 @@ impl KvService {
     ) -> Result<DeleteRangeResponse, Status> {
         let operations = Operations::of_delete(&request);
         validate::delete_range(&request)?;
-        let (header, outcome, pin) = self.write(caller, Command::DeleteRange(request)).await?;
+        let (header, outcome, pin) =
+            self.write(caller, Command::DeleteRange(request), None).await?;
         let reply = reply::delete_range(&self.context, header, outcome, pin).await;
         reply.inspect(|reply| operations.complete(reply))
     }
@@ -225,19 +230,32 @@ impl KvService {
     pub(super) async fn txn(
         &self,
         caller: &Caller,
-        request: TxnRequest,
+        mut request: TxnRequest,
     ) -> Result<TxnResponse, Status> {
         validate::txn(&request, self.context.limits().txn_ops_max)?;
         let operations = TxnOperations::of(&request);
+        let mut clearance = self.context.clear_txn(caller, &mut request).await?;
+        let reply = self.run_txn(caller, request, clearance.reservation.take()).await?;
+        self.context.check_branch(&clearance, reply.succeeded)?;
+        operations.complete(&reply);
+        Ok(reply)
+    }
+
+    async fn run_txn(
+        &self,
+        caller: &Caller,
+        request: TxnRequest,
+        reservation: Option<Reservation>,
+    ) -> Result<TxnResponse, Status> {
         if !request::is_read_only(&request) {
-            let (header, outcome, pin) = self.write(caller, Command::Txn(request)).await?;
-            let reply = reply::txn(&self.context, header, outcome, pin).await;
-            return reply.inspect(|reply| operations.complete(reply));
+            let (header, outcome, pin) =
+                self.write(caller, Command::Txn(request), reservation).await?;
+            return reply::txn(&self.context, header, outcome, pin).await;
         }
         let started = Instant::now();
         let reply = self.read_txn(caller, request).await;
         self.context.timers().read_only_txn.observe(started, reply.is_ok());
-        reply.inspect(|reply| operations.complete(reply))
+        reply
     }
 
     pub(super) async fn compact(

@@ -218,6 +218,7 @@ methods! {
     "quorate.insight.v1.Insight": insight_server::Insight => InsightService {
         Top, Unary, AnyMember, Root, top(TopRequest) -> TopResponse;
         Usage, Unary, VoterUnless(|usage| usage.serializable), Keys, usage(UsageRequest) -> UsageResponse;
+        Quotas, Unary, AnyMember, User, quotas(QuotasRequest) -> QuotasResponse;
     }
 }
 
