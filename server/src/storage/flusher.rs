@@ -373,6 +373,8 @@ impl Flusher {
         let Some((read, writer)) = self.index_file.under_way.take() else { return Ok(Step::Busy) };
         let report = writer.finish()?;
         (self.index_file.revision, self.index_file.failures) = (read.revision(), 0);
+        // A file that was requested before a failure may succeed during the pause. The next compaction needs a new one.
+        self.index_file.pause_flushes = 0;
         self.index_file.file_bytes = report.bytes;
         Ok(Step::IndexFileWritten(report))
     }
@@ -632,6 +634,20 @@ mod tests {
             member.flusher.begin_stop();
             assert_eq!(member.index_file(0), Some(Ok(())));
         }
+    }
+
+    #[test]
+    fn written_index_file_ends_the_wait() {
+        let mut member = Member::new();
+        member.put(0);
+        member.flush();
+        assert!(matches!(member.index_file(PIN_MS_MAX * 12), Some(Err(_))));
+        member.flusher.request_index_file();
+        assert_eq!(member.index_file(0), Some(Ok(())));
+
+        member.put(1);
+        member.flush();
+        assert_eq!(member.index_file(0), Some(Ok(())));
     }
 
     #[test]
