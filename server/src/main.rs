@@ -143,7 +143,9 @@ fn restart() -> ExitCode {
     let mut args = std::env::args_os();
     let name = args.next().unwrap_or_default();
     telemetry::flush_logs();
-    let error = Command::new("/proc/self/exe").arg0(name).args(args).exec();
+    // The variable keeps an invalid quota file from stopping this start.
+    let error =
+        Command::new("/proc/self/exe").arg0(name).args(args).env("QUORATE_OWN_RESTART", "1").exec();
     tracing::error!(%error, "cannot start again with the received state; start this member by hand");
     ExitCode::FAILURE
 }

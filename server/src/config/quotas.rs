@@ -63,14 +63,18 @@ struct Entry {
     warn_only: bool,
 }
 
-/// Returns the file that the settings name. A file that the flag names must be valid at the start.
+/// Returns the file that the settings name.
+///
+/// A file that the flag names must be valid at the start. A member that restarts itself must stay up, so it only reports the fault.
 pub(super) fn source(settings: &Settings) -> Option<QuotaSource> {
     if !settings.is_set(FLAG) {
         let path = PathBuf::from(settings.text("start-dir")).join(FILE_IN_START_DIR);
         return settings.is_set("start-dir").then_some(QuotaSource { path, is_optional: true });
     }
     let source = QuotaSource { path: settings.text(FLAG).into(), is_optional: false };
-    settings.keep(source.read().and_then(|bytes| source.parse(bytes.as_deref())));
+    if !settings.is_own_restart {
+        settings.keep(source.read().and_then(|bytes| source.parse(bytes.as_deref())));
+    }
     Some(source)
 }
 
@@ -93,12 +97,16 @@ impl QuotaSource {
         Ok(QuotaFile { version, quotas: quotas.map_err(|why| self.error(&why))? })
     }
 
-    pub(crate) fn error(&self, why: &str) -> ConfigError {
+    fn error(&self, why: &str) -> ConfigError {
         ConfigError(format!("cannot read the quota file {}: {why}", self.path.display()))
     }
 }
 
 fn quotas(text: &str) -> Result<Vec<Quota>, String> {
+    // A failed copy leaves such a file.
+    if text.trim().is_empty() {
+        return Err("the file is empty; write `quotas: []` to have no quotas".into());
+    }
     let options = serde_saphyr::options! { with_snippet: false };
     let documents: Vec<Option<Document>> = serde_saphyr::from_multiple_with_options(text, options)
         .map_err(|error| {
@@ -205,7 +213,10 @@ mod tests {
             Quota { prefix: "b/".into(), keys: Some(10), warns_only: true, ..Quota::default() },
         ];
         assert_eq!(parse(text).unwrap(), expected);
-        for empty in ["", "# none\n", "quotas:\n", "---\nquotas: []\n"] {
+        for emptied in ["", "\u{feff}\r\n"] {
+            assert!(parse(emptied).unwrap_err().contains("the file is empty"), "{emptied:?}");
+        }
+        for empty in ["# none\n", "quotas:\n", "---\nquotas: []\n"] {
             assert_eq!(parse(empty), Ok(Vec::new()), "{empty:?}");
         }
     }

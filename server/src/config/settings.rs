@@ -16,6 +16,9 @@ const CONFIG_FILE: &str = "config-file";
 /// Part of the notice about a flag or a variable that the configuration file overrides.
 pub(crate) const BESIDE_FILE: &str = "has no effect beside --config-file";
 
+/// The variable that `main` sets when the member restarts itself.
+const OWN_RESTART: &str = "QUORATE_OWN_RESTART";
+
 /// The value of each flag, by the flag's name.
 ///
 /// The getters panic if `flags.txt` gives the flag another kind.
@@ -32,6 +35,8 @@ pub(super) struct Settings {
     invalid_labels: Vec<String>,
     /// Whether the file could not be read, so that its settings are unknown.
     pub(super) lacks_file: bool,
+    /// Whether the member has restarted itself, as after a state snapshot.
+    pub(super) is_own_restart: bool,
 }
 
 #[derive(Clone)]
@@ -104,7 +109,8 @@ impl Settings {
         let env = env.into_iter().filter(|(_, text)| !text.is_empty()).collect();
         let mut sources = Sources { args, env, invalid_names };
         let path = sources.take_file();
-        let mut merged = Self { has_file: path.is_some(), ..Self::default() };
+        let is_own_restart = sources.env.remove(OWN_RESTART).is_some();
+        let mut merged = Self { has_file: path.is_some(), is_own_restart, ..Self::default() };
         let mut ignored = path.as_ref().map(|path| merged.read_file(path)).unwrap_or_default();
 
         // Give each flag its value.

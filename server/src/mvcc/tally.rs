@@ -19,7 +19,7 @@ use super::index::Version;
 use super::read::{STEP_KEYS_MAX, View};
 use super::rows::ROW_OVERHEAD_BYTES;
 use super::stored::{self, Numbers};
-use super::{KeyRange, KeySpace, Put, RangeEnd, Revision, RowKey};
+use super::{KeyRange, KeySpace, Put, Revision, RowKey};
 
 /// The sums of one prefix. All bytes are [`Row::cost_bytes`](super::Row::cost_bytes).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -146,11 +146,8 @@ impl Tally {
 
 /// Returns the range of all keys that begin with `prefix`.
 pub(crate) fn keys_under(prefix: &Bytes) -> KeyRange {
-    let end = match prefix.iter().rposition(|byte| *byte != u8::MAX) {
-        Some(last) => RangeEnd::Before([&prefix[..last], &[prefix[last] + 1]].concat().into()),
-        None => RangeEnd::Unbounded,
-    };
-    KeyRange { start: prefix.clone(), end }
+    let (key, range_end) = super::prefix_range(prefix.clone());
+    KeyRange::from_wire(key, range_end)
 }
 
 fn live_bytes(version: &Version) -> u64 {

@@ -78,14 +78,37 @@ pub(super) struct QuotaAccount {
     in_flight: Growth,
     /// Whether a write waits for the end of a reservation.
     is_awaited: bool,
-    /// The size from which the own margin of a key counts, by the key's hash. Empty unless the prefix is full.
-    margin_starts: HashMap<u64, u64>,
+    /// By the hash of the key. Empty unless the prefix is full.
+    key_margins: HashMap<u64, KeyMargin>,
     /// Turns the written bytes of the present tally into those since the quota was first loaded. It may wrap.
     written_offset: u64,
     /// `None` before the first write, so the entries that a start replays cost nothing.
     bucket: Option<Bucket>,
     /// The largest write since the prefix last had no debt and nothing in flight.
     large_write_bytes: u64,
+}
+
+/// The own margin of a key. It holds sizes instead of a sum, so a repeated put after a failed compare spends nothing.
+struct KeyMargin {
+    /// The size up to which the key may grow.
+    bytes_max: u64,
+    /// The largest size that the key had, or that this margin has allowed.
+    known_bytes: u64,
+}
+
+impl KeyMargin {
+    fn new(key_bytes: u64) -> Self {
+        Self { bytes_max: key_bytes + KEY_MARGIN_BYTES, known_bytes: key_bytes }
+    }
+
+    fn admits(&mut self, grown: &GrownKey) -> bool {
+        // Growth within the shared margin, or through another member, spends none of this margin.
+        self.bytes_max += grown.bytes_before.saturating_sub(self.known_bytes);
+        let fits = grown.bytes_after <= self.bytes_max;
+        let allowed_bytes = if fits { grown.bytes_after } else { grown.bytes_before };
+        self.known_bytes = self.known_bytes.max(allowed_bytes);
+        fits
+    }
 }
 
 /// A token bucket that pays for applied puts. So it covers the writes of all members, and no write that fails.
@@ -106,7 +129,7 @@ impl QuotaAccount {
             delayed_writes: 0,
             in_flight: Growth::default(),
             is_awaited: false,
-            margin_starts: HashMap::new(),
+            key_margins: HashMap::new(),
             written_offset: 0,
             bucket: None,
             large_write_bytes: 0,
@@ -140,7 +163,7 @@ impl QuotaAccount {
         sums.written_bytes.wrapping_add(self.written_offset)
     }
 
-    /// Returns the refusal of a branch that adds `growth`, and makes `grown_keys` larger.
+    /// Returns the refusal of a branch that adds `growth`, and makes `grown_keys` larger. Spends their margins if needed.
     pub(super) fn refusal(
         &mut self,
         sums: PrefixSums,
@@ -148,8 +171,8 @@ impl QuotaAccount {
         grown_keys: &[GrownKey],
     ) -> Option<QuotaExceeded> {
         let is_within_limit = self.quota.live_bytes.is_none_or(|limit| sums.live_bytes <= limit);
-        if is_within_limit && !self.margin_starts.is_empty() {
-            self.margin_starts = HashMap::new();
+        if is_within_limit && !self.key_margins.is_empty() {
+            self.key_margins = HashMap::new();
         }
         if self.quota.warns_only || self.fits(sums, growth) {
             return None;
@@ -197,9 +220,9 @@ impl QuotaAccount {
     fn fits_key_margins(&mut self, grown_keys: &[GrownKey]) -> bool {
         let prefix = self.quota.prefix.as_bytes();
         grown_keys.iter().filter(|grown| grown.key.starts_with(prefix)).all(|grown| {
-            let hash = self.margin_starts.hasher().hash_one(&grown.key);
-            let start = *self.margin_starts.entry(hash).or_insert(grown.bytes_before);
-            grown.bytes_after <= start + KEY_MARGIN_BYTES
+            let hash = self.key_margins.hasher().hash_one(&grown.key);
+            let margin = self.key_margins.entry(hash).or_insert(KeyMargin::new(grown.bytes_before));
+            margin.admits(grown)
         })
     }
 

@@ -139,6 +139,20 @@ fn full_prefix_can_always_be_cleaned_up() {
 }
 
 #[test]
+fn growth_by_other_means_spends_no_margin() {
+    let member = Member::new(&[bytes("", 100)]);
+    member.apply(&one(put("a", 1000)));
+    member.write(vec![put("a", 6000)]).unwrap_err();
+    // Another member still had space in the shared margin.
+    member.apply(&one(put("a", 6000)));
+    for _failed_compare in 0..20 {
+        member.reserve(&one(put("a", 6100))).unwrap();
+    }
+    member.write(vec![put("a", 7000)]).unwrap();
+    member.write(vec![put("a", 7100)]).unwrap_err();
+}
+
+#[test]
 fn warning_quota_counts_and_lets_pass() {
     let quota = Quota { keys: Some(1), warns_only: true, ..rate("", 1000) };
     let member = Member::new(&[quota]);

@@ -65,10 +65,6 @@ impl QuotaReloader {
     fn load(&self, contents: &Contents) {
         let quotas = self.context.quotas();
         let parsed = match contents {
-            // A failed copy leaves such a file.
-            Ok(Some(bytes)) if bytes.trim_ascii().is_empty() && !quotas.is_empty() => {
-                Err(self.source.error("the file is empty; write `quotas: []` to end all quotas"))
-            }
             Ok(bytes) => self.source.parse(bytes.as_deref()),
             Err(error) => Err(error.clone()),
         };

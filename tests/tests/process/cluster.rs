@@ -185,7 +185,7 @@ fn member_that_lags_far_gets_state_snapshot() -> Outcome {
 }
 
 /// Writes more than a leader usually keeps of its log.
-fn put_more_than_log(url: &str) -> Outcome {
+pub(super) fn put_more_than_log(url: &str) -> Outcome {
     let deadline = Instant::now() + DEADLINE;
     runtime()?.block_on(async {
         let mut kv = KvClient::new(connect(url).await?);

@@ -18,6 +18,7 @@ use quorate_tests::tool::Tool;
 use tempfile::NamedTempFile;
 use tonic::{Code, Status};
 
+use super::cluster::put_more_than_log;
 use super::{Outcome, quorate};
 
 /// The bytes that a row counts beside its `KeyValue`.
@@ -153,6 +154,23 @@ fn bad_file_leaves_last_good_quotas() -> Outcome {
     let reply = quotas(&client)?;
     let quota = &reply.quotas[0];
     assert_eq!((reply.file_error.as_str(), quota.keys, quota.refused_writes), ("", 2, 1));
+    Ok(())
+}
+
+#[test]
+fn bad_file_survives_restart_after_state_snapshot() -> Outcome {
+    let (file, program) = limited("- {prefix: shop/, keys: 1}")?;
+    let mut cluster = Cluster::start(&program.patient().with(&["--max-wals=1"]), 3)?;
+    let leader = cluster.leader()?;
+    let follower = cluster.others(leader)[0];
+    cluster.links().isolate(follower);
+    rewrite(&file, "- {prefix: shop/, keys: many}")?;
+    put_more_than_log(&cluster[leader].url())?;
+    cluster.wait_wal_released(follower)?;
+    cluster.links().heal();
+    cluster.wait_log(follower, "receiving a state snapshot")?;
+    cluster.wait_healthy(follower)?;
+    assert_eq!(cluster[follower].metric("quorate_prefix_quota_file_invalid")?, 1.0);
     Ok(())
 }
 
