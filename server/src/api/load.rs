@@ -9,13 +9,14 @@
 //! | watchers | only when `Insight.Top` asks |
 
 use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
+use std::sync::Arc;
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use parking_lot::Mutex;
 
 use super::caller::Caller;
 use super::operations::Operation;
-use crate::load::{Batch, Counts, Dimension, Measure, Name, Recorder, Tree};
+use crate::load::{Batch, Counts, Dimension, LONG_SLOT_SECONDS, Measure, Name, Recorder, Tree};
 use crate::mvcc::{KeyRange, RangeEnd};
 use crate::watch::{Delivery, Hub, StreamId};
 
@@ -25,6 +26,10 @@ const WATCHERS_PER_STEP: usize = 512;
 /// The load of this member.
 pub(crate) struct Load {
     started: Instant,
+    /// The time of the recorders at the start. It aligns their slots with those of the other members.
+    offset: Duration,
+    /// Lets one `Insight.Top` at a time merge the slots.
+    pub(super) merging: Arc<tokio::sync::Mutex<()>>,
     prefixes: Recorder,
     clients: Recorder,
     /// The caller of each open watch stream.
@@ -43,10 +48,16 @@ impl Load {
     pub(super) fn new() -> Self {
         Self {
             started: Instant::now(),
+            offset: offset_in_slot(SystemTime::now()),
+            merging: Arc::default(),
             prefixes: Recorder::new(Dimension::Prefixes),
             clients: Recorder::new(Dimension::Clients),
             watch_streams: Mutex::default(),
         }
+    }
+
+    fn clock(&self, at: Instant) -> Duration {
+        self.offset + at.saturating_duration_since(self.started)
     }
 
     /// Counts a call that ended `at` some time. Its `outcome` counts once for the client, and once for each operation.
@@ -57,7 +68,7 @@ impl Load {
         operations: &[Operation],
         outcome: Counts,
     ) {
-        let now = at.saturating_duration_since(self.started);
+        let now = self.clock(at);
         let mut of_client = outcome;
         for operation in operations {
             let mut counts = outcome;
@@ -70,7 +81,7 @@ impl Load {
 
     /// Counts a request that arrived on an open stream.
     pub(super) fn count_message(&self, caller: &Caller, keys: Option<&Name>, is_refused: bool) {
-        let now = self.started.elapsed();
+        let now = self.clock(Instant::now());
         let counts = Counts::of(Measure::Requests, 1).with(Measure::Errors, is_refused.into());
         if let Some(keys) = keys {
             self.prefixes.count(now, keys, counts);
@@ -82,7 +93,7 @@ impl Load {
         if deliveries.is_empty() {
             return;
         }
-        let now = self.started.elapsed();
+        let now = self.clock(Instant::now());
         let mut of_client = Counts::default();
         for Delivery { range, events, bytes } in deliveries {
             let counts = Counts::of(Measure::Events, *events).with(Measure::ReadBytes, *bytes);
@@ -104,14 +115,14 @@ impl Load {
     /// Returns the load of each window. Each also has the watchers that exist now.
     pub(super) fn windows(&self, hub: &Hub, window_seconds: &[u32]) -> Vec<LoadTrees> {
         let watchers = self.watchers(hub);
-        let now = self.started.elapsed();
+        let now = self.clock(Instant::now());
         let window = |&seconds: &u32| {
             let prefixes = self.prefixes.window(now, seconds.into());
             let clients = self.clients.window(now, seconds.into());
             LoadTrees {
                 prefixes: prefixes.tree.merged(&watchers.prefixes),
                 clients: clients.tree.merged(&watchers.clients),
-                length: clients.length,
+                length: clients.length.min(self.started.elapsed()),
             }
         };
         window_seconds.iter().map(window).collect()
@@ -139,6 +150,14 @@ impl Load {
         }
         trees
     }
+}
+
+/// Returns the time since the last multiple of a long slot in Unix time.
+///
+/// The client divides the sum of all members by one length, so their windows have to begin together.
+fn offset_in_slot(now: SystemTime) -> Duration {
+    let unix = now.duration_since(UNIX_EPOCH).unwrap_or_default();
+    Duration::new(unix.as_secs() % LONG_SLOT_SECONDS, unix.subsec_nanos())
 }
 
 fn client_name(caller: &Caller) -> Name {
@@ -183,5 +202,15 @@ mod tests {
         let expected = Counts::of(Measure::Watchers, 2 * WATCHERS_PER_STEP as u64 + 3);
         assert_eq!(prefixes.levels[0].rows()[0].counts, expected);
         assert_eq!(clients.total, expected);
+    }
+
+    #[test]
+    fn members_of_any_age_begin_slots_together() {
+        let now = UNIX_EPOCH + Duration::from_millis(1_800_000_004_250);
+        for age_ms in [0, 700, 14_999, 15_000, 86_412_345] {
+            let age = Duration::from_millis(age_ms);
+            let clock = offset_in_slot(now - age) + age;
+            assert_eq!(clock.as_millis() % 15_000, 4250, "{age_ms}");
+        }
     }
 }

@@ -1,5 +1,7 @@
 //! `Insight.Top`: returns this member's summaries of its load. The client merges those of all members.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use quorate_proto::insightpb::{
     LoadCounts, LoadLevel, LoadRow, LoadTree, LoadWindow, TopRequest, TopResponse,
@@ -7,7 +9,7 @@ use quorate_proto::insightpb::{
 use tonic::Status;
 
 use super::caller::Caller;
-use super::context::Context;
+use super::errors::Refusal;
 use super::insight::InsightService;
 use super::load::LoadTrees;
 use crate::load::{Counts, Measure, Row, Summary, Tree, WINDOW_SECONDS_MAX};
@@ -28,14 +30,18 @@ impl InsightService {
             )));
         }
         // Merging five minutes or counting many watchers would delay the other clients of this thread.
-        let merge = move |context: &mut Context, _: &dyn crate::mvcc::Rows| {
+        // The permits for reads are no option, because a stalled disk keeps them.
+        let turn = Arc::clone(&self.context.load().merging).lock_owned().await;
+        let context = self.context.clone();
+        let merge = move || {
+            let _turn = turn;
             let windows = context.load().windows(context.handle().watches().hub(), &window_seconds);
             windows.iter().map(encode_window).collect()
         };
-        let (context, windows) = self.context.step(self.context.clone(), true, merge).await?;
+        let windows = tokio::task::spawn_blocking(merge).await.map_err(|_| Refusal::STOPPED)?;
         // The caller may have lost the role meanwhile.
-        context.judge(caller, |rights| rights.root())?;
-        Ok(TopResponse { header: Some(context.current_header()), windows })
+        self.context.judge(caller, |rights| rights.root())?;
+        Ok(TopResponse { header: Some(self.context.current_header()), windows })
     }
 }
 

@@ -43,7 +43,7 @@ use std::ops::{AddAssign, Index, IndexMut};
 
 pub(crate) use name::{ClientName, Dimension, LEVELS_MAX, Name};
 pub(crate) use ranking::rank;
-pub(crate) use recorder::{Recorder, WINDOW_SECONDS_MAX};
+pub(crate) use recorder::{LONG_SLOT_SECONDS, Recorder, WINDOW_SECONDS_MAX};
 pub(crate) use summary::{Row, Summary};
 pub(crate) use tree::{Batch, Tree};
 

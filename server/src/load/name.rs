@@ -17,23 +17,21 @@ pub(crate) enum Dimension {
 }
 
 impl Dimension {
-    fn separator(self) -> u8 {
-        match self {
-            Self::Prefixes => b'/',
-            Self::Clients => CLIENT_SEPARATOR,
-        }
-    }
-
-    /// Returns the start of `name` at each level. A separator ends a level, unless it is the first byte of the name.
+    /// Returns the start of `name` at each level.
     pub(super) fn levels(self, name: &[u8]) -> impl Iterator<Item = &[u8]> {
-        let separator = self.separator();
-        let inner_ends = (2..name.len()).filter(move |end| name[end - 1] == separator);
+        let inner_ends = (2..name.len()).filter(move |end| self.is_parent(&name[..*end]));
         inner_ends.chain([name.len()]).take(LEVELS_MAX).map(|end| &name[..end])
     }
 
-    /// Returns whether longer names can count for this name.
+    /// Returns whether longer names can count for this name: it ends with a separator that is not its first byte.
+    ///
+    /// A colon separates only before the first slash. So `user:42:name` has levels, and Kubernetes' `system:node` has none.
     pub(super) fn is_parent(self, name: &[u8]) -> bool {
-        name.len() > 1 && name.ends_with(&[self.separator()])
+        match (self, name) {
+            (Self::Prefixes, [_, .., b'/']) | (Self::Clients, [_, .., CLIENT_SEPARATOR]) => true,
+            (Self::Prefixes, [_, .., b':']) => !name.contains(&b'/'),
+            _ => false,
+        }
     }
 }
 

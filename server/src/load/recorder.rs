@@ -20,7 +20,7 @@ use super::{Batch, Counts, Dimension, Name, Tree};
 
 /// A window up to this length begins at a whole second. A longer window begins with a long slot.
 const SHORT_WINDOW_SECONDS_MAX: u64 = 10;
-const LONG_SLOT_SECONDS: u64 = 15;
+pub(crate) const LONG_SLOT_SECONDS: u64 = 15;
 pub(crate) const WINDOW_SECONDS_MAX: u64 = 300;
 /// Further threads share the batches.
 const SHARDS: usize = 32;
@@ -31,7 +31,7 @@ thread_local! {
     static SHARD: usize = NEXT_SHARD.fetch_add(1, Relaxed) % SHARDS;
 }
 
-/// Counts the load in one dimension. All times are durations since the start of the member.
+/// Counts the load in one dimension. All times are durations since a moment before the start of the member.
 pub(crate) struct Recorder {
     dimension: Dimension,
     shards: Box<[Shard]>,
@@ -94,7 +94,7 @@ impl Recorder {
         history.advance(now);
     }
 
-    /// Returns the load of the last `seconds`. The window begins with a slot, so it is a little longer, unless the member is younger.
+    /// Returns the load of the last `seconds`. The window begins with a slot, so it is a little longer, unless the clock is younger.
     pub(crate) fn window(&self, now: Duration, seconds: u64) -> Window {
         for shard in &self.shards {
             self.flush(&mut shard.0.lock(), now);

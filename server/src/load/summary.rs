@@ -68,7 +68,7 @@ pub(crate) struct Summary {
 impl Summary {
     /// Returns a summary of at most [`ROWS_MAX`] rows. No name without a row may have more than `floor`.
     pub(crate) fn new(mut rows: Vec<Row<&[u8]>>, floor: Counts) -> Self {
-        rows.sort_by_key(|row| row.name);
+        rows.sort_unstable_by_key(|row| row.name);
         Self::of_sorted(rows, floor)
     }
 

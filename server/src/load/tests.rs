@@ -200,6 +200,14 @@ fn range_counts_for_its_common_prefix() {
 }
 
 #[test]
+fn colon_ends_a_level_before_the_first_slash() {
+    let levels = |name: &str| Vec::from_iter(Prefixes.levels(name.as_bytes()).map(text));
+    assert_eq!(levels("user:42:name"), ["user:", "user:42:", "user:42:name"]);
+    assert_eq!(levels("a:b/c:d"), ["a:", "a:b/", "a:b/c:d"]);
+    assert_eq!(levels(":a"), [":a"]);
+}
+
+#[test]
 fn user_name_cannot_hide_the_address() {
     let user = format!("a/{}", "\u{20ac}".repeat(100));
     let host = "[1111:2222:3333:4444:5555:6666:7777:8888]";
