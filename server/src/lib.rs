@@ -56,10 +56,12 @@
 //! - [`api`]: the services. Must not change the state except by a request to the owner thread.
 //! - [`backup`]: restores, salvages and stores backups, and converts etcd's data. Must not change a running member.
 //! - `client`: connects and logs in to a cluster, for the commands. Must not read flags or store anything.
+//! - `console`: serves the pages of `quorate console`, as a client. Must not send any request that writes.
 //! - `fair`: queues that share work between users and connections by its cost. Must not use any other folder.
 //! - `load`: finds the prefixes and clients with the most load, in bounded memory. Must not use any other folder.
 //! - `quota`: judges writes by the quotas of their prefixes, before they are proposed. Must not affect apply.
 //! - [`telemetry`]: logs and metrics. Must not use any other folder.
+//! - `text`: writes bytes, sizes and numbers for people. Must not use any other folder.
 //! - [`config`]: the settings, from flags and environment variables. Must not start anything.
 //! - [`server`]: starts and stops all parts in the right order. Must not contain any other logic.
 //! - [`cli`]: the command tree, with `ctl`, `snapshot` and `demo`. Must not share memory with a member.
@@ -133,6 +135,7 @@ pub mod cli;
 mod client;
 pub mod config;
 pub mod consensus;
+mod console;
 mod fair;
 pub mod grpc;
 pub mod http;
@@ -148,6 +151,7 @@ pub mod server;
 pub mod state_machine;
 pub mod storage;
 pub mod telemetry;
+mod text;
 mod usage;
 pub mod watch;
 

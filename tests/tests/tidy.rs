@@ -33,9 +33,12 @@ const IMPORTS: &[(&str, &[&str])] = &[
             "usage",
             "mvcc",
             "load",
+            "console",
+            "text",
         ],
     ),
-    ("client", &["telemetry"]),
+    ("console", &["client", "usage", "mvcc", "load", "text"]),
+    ("client", &["telemetry", "usage", "mvcc", "load", "text"]),
     (
         "server",
         &[
@@ -129,6 +132,7 @@ const IMPORTS: &[(&str, &[&str])] = &[
     ("net", &["config", "telemetry", "fair"]),
     ("quota", &["config", "mvcc", "fair"]),
     ("fair", &[]),
+    ("text", &[]),
     ("load", &[]),
     ("config", &["telemetry"]),
     ("telemetry", &[]),
@@ -177,6 +181,7 @@ const CONFINED: &[(&str, &[&str])] = &[
         "quorate_proto",
         &[
             "cli",
+            "console",
             "client",
             "grpc",
             "api",

@@ -168,8 +168,9 @@ fn command() -> Command {
         .subcommand(certs::command())
         .subcommand(snapshot::command(config::member_args()))
         .subcommand(migrate::command(config::member_args()))
-        // For help and completion only: `ctl::args_of` takes its command line before this one is read.
+        // For help and completion only: `ctl::args_of` takes these command lines before this one is read.
         .subcommand(ctl::command(ctl::NAME))
+        .subcommand(ctl::console::command(ctl::console::NAME))
         .max_term_width(100)
         .args(config::member_args())
         .after_help(config::unsupported_flags_help())

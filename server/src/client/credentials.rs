@@ -63,6 +63,11 @@ impl Credentials {
         }))
     }
 
+    /// Returns the name of the user who logs in with a password.
+    pub(crate) fn user(&self) -> Option<&str> {
+        self.0.user.as_deref()
+    }
+
     /// Calls `ask` if the user came without a password.
     pub(crate) fn complete_password(
         &self,

@@ -1,17 +1,24 @@
-//! The client side of the etcd API, for `ctl`, `snapshot` and discovery.
+//! The client side of the etcd API, for `ctl`, `snapshot`, the console and discovery.
 //!
 //! - [`Credentials`] are the certificates, password or token for one cluster.
 //! - A [`Connection`] leads to one member. It logs in, and adds the token to each request.
 //! - A [`Member`] has the requests that backups need. It never reconnects.
+//! - A [`FailoverClient`] finds a member that answers. [`usage`] and [`load`] read through it.
 //!
-//! Each caller chooses among the endpoints, and decides which requests are safe to repeat.
+//! Each caller decides which requests are safe to repeat.
 
 mod connection;
 mod credentials;
+mod failover;
+pub(crate) mod load;
 mod member;
+pub(crate) mod usage;
 
 pub(crate) use connection::{ConnectError, Connection, Service, is_lost};
 pub(crate) use credentials::{Credentials, Login, NO_USER, token_header};
+pub(crate) use failover::{
+    CallError, CallFault, DialOptions, FailoverClient, RETRY_INTERVAL, UNLIMITED,
+};
 pub(crate) use member::{CALL_TIMEOUT, Member, Watch};
 
 /// Returns the entries of a list like that of `--endpoints`.

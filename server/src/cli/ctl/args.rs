@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt as _;
-use std::time::Duration;
 
 use bytes::Bytes;
 use clap::builder::ValueParser;
@@ -12,7 +11,7 @@ use clap::{Arg, ArgAction, ArgMatches, Command, value_parser};
 
 use super::output::{Format, Output};
 use super::{Failure, login, say};
-use crate::client::Credentials;
+use crate::client::DialOptions;
 use crate::config::{self, boolean, duration};
 
 /// The arguments of a command that are no flags.
@@ -32,22 +31,14 @@ pub(super) const MISSING: &[(&str, &str)] =
 /// The values of the flags that every command takes.
 #[derive(Clone, Debug)]
 pub(super) struct Options {
-    pub(super) endpoints: Vec<String>,
-    pub(super) credentials: Credentials,
+    pub(super) dial: DialOptions,
     pub(super) output: Output,
-    pub(super) dial_timeout: Duration,
-    pub(super) command_timeout: Duration,
-    pub(super) keepalive_time: Duration,
-    pub(super) keepalive_timeout: Duration,
-    pub(super) request_bytes_max: usize,
-    pub(super) reply_bytes_max: usize,
-    /// Whether to report each connection.
-    pub(super) is_verbose: bool,
 }
 
 /// Reads the command line. `ETCDCTL_*` variables stand for the flags that every command takes.
 pub(super) fn parse(
     program: &'static str,
+    command: fn(&'static str) -> Command,
     args: Vec<OsString>,
     variables: &BTreeMap<String, String>,
 ) -> Result<(ArgMatches, Options), Failure> {
@@ -124,14 +115,9 @@ impl Options {
             0 => default,
             bytes => bytes,
         };
-        Ok(Self {
+        let dial = DialOptions {
             endpoints: endpoints.filter(|endpoint| !endpoint.is_empty()).collect(),
             credentials: login::read(args).map_err(Failure::arguments)?,
-            output: Output {
-                format: Format::named(text(args, "write-out"))?,
-                hex: is_set(args, "hex"),
-                is_value_only: false,
-            },
             dial_timeout: *get(args, "dial-timeout"),
             command_timeout: *get(args, "command-timeout"),
             keepalive_time: *get(args, "keepalive-time"),
@@ -139,7 +125,14 @@ impl Options {
             request_bytes_max: size("max-request-bytes", 2 << 20),
             reply_bytes_max: size("max-recv-bytes", i32::MAX as usize),
             is_verbose: is_set(args, "debug"),
-        })
+            is_patient: true,
+        };
+        let output = Output {
+            format: Format::named(text(args, "write-out"))?,
+            hex: is_set(args, "hex"),
+            is_value_only: false,
+        };
+        Ok(Self { dial, output })
     }
 }
 
@@ -211,7 +204,7 @@ pub(super) fn time(name: &'static str, default: &'static str, help: &'static str
 }
 
 /// The flags that every command takes.
-fn globals() -> Vec<Arg> {
+pub(super) fn globals() -> Vec<Arg> {
     let mut globals = vec![
         string("endpoints", "127.0.0.1:2379", "Members to ask, separated by commas")
             .action(ArgAction::Append)

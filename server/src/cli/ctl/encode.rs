@@ -1,11 +1,13 @@
 //! Texts in the form in which Go writes and reads them: JSON, quoted strings and durations. Scripts rely on it.
 
 use std::fmt::{self, Write as _};
-use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use serde::{Serialize, Serializer};
+
+use crate::text::ESCAPES;
+pub(super) use crate::text::{duration, quote};
 
 /// A JSON value whose objects keep the order of their fields.
 #[derive(Clone, Debug, PartialEq, Serialize)]
@@ -103,49 +105,6 @@ impl fmt::Display for Json {
     }
 }
 
-/// Characters with an escape of one letter.
-const ESCAPES: [(char, char); 7] = [
-    ('a', '\u{7}'),
-    ('b', '\u{8}'),
-    ('f', '\u{c}'),
-    ('n', '\n'),
-    ('r', '\r'),
-    ('t', '\t'),
-    ('v', '\u{b}'),
-];
-
-/// Quotes like Go's `%q`.
-pub(super) fn quote(bytes: &[u8]) -> String {
-    let mut quoted = String::from('"');
-    for chunk in bytes.utf8_chunks() {
-        for c in chunk.valid().chars() {
-            quote_char(c, &mut quoted);
-        }
-        for byte in chunk.invalid() {
-            let _ = write!(quoted, "\\x{byte:02x}");
-        }
-    }
-    quoted.push('"');
-    quoted
-}
-
-fn quote_char(c: char, quoted: &mut String) {
-    let code = u32::from(c);
-    let letter = ESCAPES.iter().find(|(_, escaped)| *escaped == c);
-    // `escape_debug` writes a printable character as it is, and a combining mark only behind another character.
-    let is_printable = || ["a", c.encode_utf8(&mut [0; 4])].concat().escape_debug().count() == 2;
-    // Writing to a string cannot fail.
-    let _ = match (c, letter) {
-        ('"' | '\\', _) => write!(quoted, "\\{c}"),
-        (_, Some((letter, _))) => write!(quoted, "\\{letter}"),
-        ('\'', _) => write!(quoted, "'"),
-        _ if is_printable() => write!(quoted, "{c}"),
-        _ if code < 0x80 => write!(quoted, "\\x{code:02x}"),
-        _ if code < 0x1_0000 => write!(quoted, "\\u{code:04x}"),
-        _ => write!(quoted, "\\U{code:08x}"),
-    };
-}
-
 /// Reads a quoted string at the start of `text`. Returns its bytes and the text behind it.
 pub(super) fn unquote(text: &str) -> Option<(Vec<u8>, &str)> {
     let mut rest = text.strip_prefix('"')?.chars();
@@ -203,34 +162,10 @@ pub(super) fn split_words(line: &str) -> Option<Vec<Vec<u8>>> {
     Some(words)
 }
 
-/// Writes a duration like `24.902823ms` or `1m30s`.
-pub(super) fn duration(duration: Duration) -> String {
-    let nanos = duration.as_nanos();
-    // The unit with the digits of its fraction.
-    let (unit, digits) = match nanos {
-        0 => return "0s".to_owned(),
-        1..1_000 => ("ns", 0),
-        1_000..1_000_000 => ("\u{b5}s", 3),
-        1_000_000..1_000_000_000 => ("ms", 6),
-        _ => ("s", 9),
-    };
-    let minutes = duration.as_secs() / 60;
-    let scale = 10_u128.pow(digits);
-    let whole = nanos / scale - u128::from(minutes) * 60;
-    let mut text = match minutes {
-        0 => String::new(),
-        1..60 => format!("{minutes}m"),
-        _ => format!("{}h{}m", minutes / 60, minutes % 60),
-    };
-    let fraction = format!("{:0width$}", nanos % scale, width = digits as usize);
-    let fraction = fraction.trim_end_matches('0');
-    let point = if fraction.is_empty() { "" } else { "." };
-    let _ = write!(text, "{whole}{point}{fraction}{unit}");
-    text
-}
-
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
 
     /// The expected texts were printed by Go.

@@ -23,7 +23,7 @@ use crate::cli::snapshot;
 /// Returns the given endpoints, or with `--cluster` those of all members.
 async fn endpoints(client: &Client, args: &ArgMatches) -> Result<Vec<String>, Failure> {
     if !is_set(args, "cluster") {
-        return Ok(client.options.endpoints.clone());
+        return Ok(client.options.dial.endpoints.clone());
     }
     let members = member::list(client, true).await?.members;
     Ok(members.into_iter().flat_map(|member| member.client_ur_ls).collect())
@@ -185,9 +185,9 @@ pub(super) async fn snapshot(client: &Client, args: &ArgMatches) -> Result<(), F
         return Err(Failure::arguments("snapshot save needs the name of a file"));
     };
     let file: OsString = std::os::unix::ffi::OsStringExt::from_vec(file.to_vec());
-    let endpoints = client.options.endpoints.join(",");
+    let endpoints = client.options.dial.endpoints.join(",");
     let saved =
-        snapshot::save_file(Path::new(&file), &endpoints, &client.options.credentials).await;
+        snapshot::save_file(Path::new(&file), &endpoints, &client.options.dial.credentials).await;
     let version = saved.map_err(|error| Failure::new(Failure::INTERRUPTED, error.to_string()))?;
     let file = file.display();
     output::write(format!("Snapshot saved at {file}\nServer version {version}\n").as_bytes())

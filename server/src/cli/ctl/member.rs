@@ -141,7 +141,7 @@ fn checked_url(url: &str) -> Result<String, Failure> {
 pub(super) async fn move_leader(client: &Client, args: &ArgMatches) -> Result<(), Failure> {
     let output = client.options.output.check::<Moved>()?;
     let target_id = member_id(args, "move-leader")?;
-    for endpoint in &client.options.endpoints {
+    for endpoint in &client.options.dial.endpoints {
         let member = client.of_endpoint(endpoint);
         let call = async |member: Connection| member.maintenance().status(StatusRequest {}).await;
         let status = member.call("status", call).await?;
@@ -153,7 +153,7 @@ pub(super) async fn move_leader(client: &Client, args: &ArgMatches) -> Result<()
         let reply = member.call_once("move-leader", call).await?;
         return output.print(&Moved { from: status.leader, to: target_id, header: reply.header });
     }
-    let endpoints = client.options.endpoints.join(", ");
+    let endpoints = client.options.dial.endpoints.join(", ");
     Err(Failure::arguments(format!(
         "the leader is not among the endpoints {endpoints}; add it to --endpoints"
     )))

@@ -23,7 +23,7 @@ use super::kv::{self, prefix_range};
 use super::password;
 use super::watch::{self, Watch};
 use super::{Failure, member, output};
-use crate::client::{Credentials, Login};
+use crate::client::{Credentials, DialOptions, Login};
 
 const PAGE_KEYS: i64 = 1000;
 /// The first copy sends a transaction before its keys and values would exceed this size.
@@ -55,17 +55,18 @@ pub(super) async fn run(client: &Client, args: &ArgMatches) -> Result<(), Failur
             ));
         }
     };
-    let destination = Client::new(Options {
+    let dial = DialOptions {
         endpoints: vec![String::from_utf8_lossy(endpoint).into_owned()],
         credentials: destination_credentials(args),
-        ..client.options.clone()
-    })?;
+        ..client.options.dial.clone()
+    };
+    let destination = Client::new(Options { dial, ..client.options.clone() })?;
     let ask = || password::ask("Destination Password: ");
-    let asked = destination.options.credentials.complete_password(ask);
+    let asked = destination.options.dial.credentials.complete_password(ask);
     asked.map_err(|reason| Failure::new(Failure::ERROR, reason))?;
     // A wrong endpoint or password is reported at once. Later, the mirror waits for a cluster that restarts.
-    client.connect(client.deadline()).await?;
-    destination.connect(destination.deadline()).await?;
+    client.connect(client.failover.deadline()).await?;
+    destination.connect(destination.failover.deadline()).await?;
     let operations_max = usize::try_from(integer(args, "max-txn-ops")).ok();
     let mirror = Mirror {
         source: client.without_time_limit(),

@@ -3,7 +3,7 @@
 //! ```text
 //! args         the commands and their flags, by clap
 //! login        the flags for certificates, user and token; `password` has the prompts
-//! client       finds a member that answers, and repeats what is safe to repeat
+//! client       calls the cluster, and gives each error its exit code
 //! output       prints a reply as text, JSON, fields, table or protobuf
 //! ```
 //!
@@ -14,6 +14,7 @@
 mod args;
 mod auth;
 mod client;
+pub(super) mod console;
 mod encode;
 pub(super) mod etcdutl;
 mod kv;
@@ -126,7 +127,7 @@ impl From<prost::DecodeError> for Failure {
     }
 }
 
-/// Returns the program and its arguments if `args` call this client: as `quorate ctl`, as `etcdctl` or as `etcdutl`.
+/// Returns the program and its arguments if `args` call this client: `quorate ctl`, `quorate console`, `etcdctl` or `etcdutl`.
 pub fn args_of(args: impl Iterator<Item = OsString>) -> Option<(&'static str, Vec<OsString>)> {
     let mut args: Vec<OsString> = args.collect();
     let called = Path::new(args.first()?).file_name()?;
@@ -136,6 +137,10 @@ pub fn args_of(args: impl Iterator<Item = OsString>) -> Option<(&'static str, Ve
     if args.get(1)? == NAME {
         args.remove(0);
         return Some(("quorate ctl", args));
+    }
+    if args.get(1)? == console::NAME {
+        args.remove(0);
+        return Some((console::PROGRAM, args));
     }
     None
 }
@@ -150,7 +155,10 @@ pub fn run(program: &'static str, args: Vec<OsString>) -> ExitCode {
         if program == etcdutl::NAME {
             return etcdutl::run(args).await;
         }
-        let (matches, options) = args::parse(program, args, &variables)?;
+        if program == console::PROGRAM {
+            return console::run(args, &variables).await;
+        }
+        let (matches, options) = args::parse(program, args::command, args, &variables)?;
         dispatch(program, &matches, options).await
     };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();

@@ -20,6 +20,14 @@ pub(super) fn ask(prompt: &str) -> Result<String, String> {
     })
 }
 
+/// Is [`ask`] for a command that keeps its standard output free of prompts.
+pub(super) fn ask_on_stderr(prompt: &str) -> Result<String, String> {
+    text(match tcgetattr(io::stdin()) {
+        Ok(terminal) => ask_terminal(prompt, &terminal),
+        Err(_) => writeln!(io::stderr(), "{prompt}").and_then(|()| read_line(b'\n')),
+    })
+}
+
 /// Reads the new password of a user: twice after prompts, or once without a prompt.
 pub(super) fn ask_new(user: &str, is_interactive: bool) -> Result<String, String> {
     if !is_interactive {

@@ -85,7 +85,7 @@ pub(super) async fn run(client: &Client, args: &ArgMatches) -> Result<(), Failur
         output::write(format!("Compacted with revision {revision}\n").as_bytes())?;
     }
     if is_set(args, "auto-defrag") {
-        for endpoint in &client.options.endpoints {
+        for endpoint in &client.options.dial.endpoints {
             let call = async |member: Connection| {
                 member.maintenance().defragment(DefragmentRequest {}).await
             };
@@ -103,7 +103,7 @@ async fn write(client: &Client, prefix: &str, load: &Load) -> Result<Results, Fa
     let mut members = Vec::new();
     for _ in 0..load.clients {
         let member = Client::new(client.options.clone())?;
-        member.connect(member.deadline()).await?;
+        member.connect(member.failover.deadline()).await?;
         members.push(member);
     }
     let start = Instant::now();

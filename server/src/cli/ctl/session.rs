@@ -247,7 +247,7 @@ async fn observe(
         if !is_lost(&status) {
             return Err(refusal("the member", "election", &status));
         }
-        client.leave(&status);
+        client.failover.leave(&status);
         sleep(RETRY_INTERVAL).await;
     }
 }

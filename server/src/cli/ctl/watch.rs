@@ -63,7 +63,9 @@ impl<'a> Watch<'a> {
                     logins = 0;
                     continue;
                 }
-                Ok(Some(reply)) if self.client.renews_login(&reply.cancel_reason, &mut logins) => {
+                Ok(Some(reply))
+                    if self.client.failover.renews_login(&reply.cancel_reason, &mut logins) =>
+                {
                     self.stream = None;
                     continue;
                 }
@@ -92,7 +94,7 @@ impl<'a> Watch<'a> {
 
     /// Opens the watch at the connected member. Returns `None` if another member has to be tried.
     async fn open(&self) -> Result<Option<Stream>, Failure> {
-        let member = self.client.connect(self.client.deadline()).await?;
+        let member = self.client.connect(self.client.failover.deadline()).await?;
         let (requests, queue) = mpsc::channel(REQUESTS_MAX);
         let create = RequestUnion::CreateRequest(self.create.clone());
         let create = WatchRequest { request_union: Some(create) };
@@ -114,7 +116,7 @@ impl<'a> Watch<'a> {
         if !is_lost(&status) {
             return Err(refusal(endpoint, "watch", &status));
         }
-        self.client.leave(&status);
+        self.client.failover.leave(&status);
         sleep(RETRY_INTERVAL).await;
         Ok(())
     }

@@ -25,7 +25,6 @@ use clap::{Arg, ArgMatches, Command};
 use serde_json::{Value, json};
 
 use self::progress::Progress;
-pub(crate) use self::progress::size;
 pub(crate) use self::save::save_file;
 use super::ctl::{etcdutl, flag, login};
 use super::discovery::find_members;
@@ -41,6 +40,7 @@ use crate::server::setup;
 use crate::storage::backup::{Image, ImageError};
 use crate::storage::bulk_fs::BulkFs;
 use crate::storage::os_fs::open_read_only;
+pub(crate) use crate::text::size;
 
 /// The name of the subcommand.
 pub const NAME: &str = "snapshot";

@@ -1,7 +1,9 @@
-//! Shows sizes, and the progress of long commands.
+//! Shows the progress of long commands.
 
 use std::io::{self, IsTerminal as _, Write as _};
 use std::time::{Duration, Instant};
+
+use crate::text::size;
 
 /// Time between two reports of progress on a terminal.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
@@ -48,25 +50,5 @@ impl Drop for Progress {
         if self.is_shown {
             let _ = write!(io::stderr(), "\r{:48}\r", "");
         }
-    }
-}
-
-/// Returns a size like `1.2 GB`, as etcd's tools print it.
-pub(crate) fn size(bytes: u64) -> String {
-    let units = ["kB", "MB", "GB", "TB"];
-    let mut size = bytes as f64;
-    let mut unit = "B";
-    for larger in units {
-        if size < 1000.0 {
-            break;
-        }
-        (size, unit) = (size / 1000.0, larger);
-    }
-    // First to a tenth, and then to a whole number.
-    let size = (size * 10.0 + 0.5).floor() / 10.0;
-    if size < 10.0 && unit != "B" {
-        format!("{size:.1} {unit}")
-    } else {
-        format!("{size:.0} {unit}")
     }
 }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use clap::ArgMatches;
 
-use super::progress::{Progress, size};
+use super::progress::Progress;
 use super::{
     SnapshotError, archive, credentials, failed, keyring, keys, open, say, summarize, write_result,
 };
@@ -18,6 +18,7 @@ use crate::backup::salvage;
 use crate::client::{Credentials, Member, split_endpoints};
 use crate::storage::fs::SharedFs;
 use crate::storage::os_fs::OsFs;
+use crate::text::size;
 
 /// A snapshot has all values and password hashes, so only its owner may read it, as in etcd.
 const PRIVATE_MODE: u32 = 0o600;

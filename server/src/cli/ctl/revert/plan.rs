@@ -117,7 +117,7 @@ impl<'a> Pages<'a> {
     /// Reads a page, and returns the next request.
     async fn fetch(&mut self, request: RangeRequest) -> Result<Option<RangeRequest>, Failure> {
         let bytes_max = if request.limit == 1 { usize::MAX } else { PAGE_BYTES_MAX };
-        let bytes_max = bytes_max.min(self.client.options.reply_bytes_max);
+        let bytes_max = bytes_max.min(self.client.options.dial.reply_bytes_max);
         let call = async |member: Connection| {
             member.kv().max_decoding_message_size(bytes_max).range(request.clone()).await
         };

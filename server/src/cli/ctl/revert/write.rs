@@ -77,7 +77,7 @@ impl Writer<'_> {
         let (compare, success) = changes.iter().map(guarded).unzip();
         let request = TxnRequest { compare, success, failure: Vec::new() };
         // gRPC would report this limit as a broken stream.
-        if request.encoded_len() > self.client.options.request_bytes_max {
+        if request.encoded_len() > self.client.options.dial.request_bytes_max {
             return Ok(Some(Obstacle::TooLarge));
         }
         let call = async |member: Connection| member.kv().txn(request.clone()).await;

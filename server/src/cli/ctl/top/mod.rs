@@ -1,12 +1,10 @@
-//! `top`: the prefixes and clients with the most load, on all members together.
+//! `top`: the prefixes and clients with the most load, on all members together. `client::load` reads the load.
 //!
 //! ```text
-//! cluster   asks each member for its summaries, and merges them
 //! report    chooses and sorts the rows; prints them as JSON
 //! screen    prints them as tables, for a pipe or a terminal
 //! ```
 
-mod cluster;
 mod report;
 mod screen;
 
@@ -16,13 +14,13 @@ use std::time::Duration;
 use clap::{ArgMatches, Command};
 use tokio::time::{Instant, sleep_until};
 
-use self::cluster::LoadReader;
 use self::report::Report;
 use self::screen::Terminal;
 use super::Failure;
 use super::args::{flag, is_set, string, text, time};
 use super::client::Client;
 use super::output::{self, Format};
+use crate::client::load::LoadReader;
 use crate::config::{self, duration};
 use crate::load::{Measure, WINDOW_SECONDS_MAX};
 
@@ -103,7 +101,7 @@ fn whole_seconds(window: &str) -> Option<u32> {
 pub(super) async fn run(client: &Client, args: &ArgMatches) -> Result<(), Failure> {
     let output = client.options.output.check::<Report<'_>>()?;
     let view = View::read(args)?;
-    let mut reader = LoadReader::new(client);
+    let mut reader = LoadReader::new(&client.failover);
     let mut load = reader.read(&view.window_seconds).await?;
     let has_cursor =
         stdout().is_terminal() && std::env::var_os("TERM").is_none_or(|it| it != "dumb");

@@ -1,9 +1,9 @@
 //! The rows of `top` in their order, and their form as JSON.
 
-use super::cluster::{Absence, ClusterLoad, MemberLoad, WindowLoad};
 use super::screen;
 use crate::cli::ctl::encode::{Json, quote};
 use crate::cli::ctl::output::{Format, Reply, Text};
+use crate::client::load::{Absence, ClusterLoad, MemberLoad, WindowLoad};
 use crate::load::{ClientName, Counts, Dimension, Measure, Row, Tree, rank};
 
 pub(in crate::cli) struct Report<'a> {

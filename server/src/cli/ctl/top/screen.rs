@@ -4,11 +4,11 @@
 
 use std::time::Duration;
 
-use super::cluster::ClusterLoad;
 use super::report::{RankedTree, RankedWindow, Report, printable};
-use crate::cli::ctl::Failure;
-use crate::cli::snapshot::size;
+use crate::client::CallError;
+use crate::client::load::ClusterLoad;
 use crate::load::{ClientName, Counts, Dimension, Measure};
+use crate::text::{compact, size};
 
 /// The width of each column of numbers, in the order of [`Measure::ALL`].
 const WIDTHS: [usize; 7] = [6, 7, 7, 5, 7, 6, 5];
@@ -73,7 +73,11 @@ pub(super) fn page(report: &Report<'_>) -> Vec<String> {
 }
 
 /// Returns the text that replaces the content of the terminal. `failure` is the reason why the report is old.
-pub(super) fn frame(report: &Report<'_>, failure: Option<&Failure>, terminal: Terminal) -> String {
+pub(super) fn frame(
+    report: &Report<'_>,
+    failure: Option<&CallError>,
+    terminal: Terminal,
+) -> String {
     let mut lines = member_lines(report.load);
     if let Some(failure) = failure {
         let reason = printable(failure.to_string().as_bytes());
@@ -233,17 +237,6 @@ fn cell(measure: Measure, count: u64, is_estimate: bool, length: Duration) -> St
     if is_estimate { format!("{ESTIMATE}{number}") } else { number }
 }
 
-/// Returns a number in at most four characters, up to a trillion.
-fn compact(number: f64) -> String {
-    match number {
-        ..9_999.5 => format!("{number:.0}"),
-        ..999_500.0 => format!("{:.0}k", number / 1e3),
-        ..9_950_000.0 => format!("{:.1}M", number / 1e6),
-        ..999_500_000.0 => format!("{:.0}M", number / 1e6),
-        _ => format!("{:.0}G", number / 1e9),
-    }
-}
-
 fn bar(share: f64) -> String {
     const EIGHTHS: [&str; 8] =
         ["", "\u{258f}", "\u{258e}", "\u{258d}", "\u{258c}", "\u{258b}", "\u{258a}", "\u{2589}"];
@@ -278,9 +271,9 @@ fn shortened(text: &str, width: usize) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::super::cluster::{Absence, MemberLoad, WindowLoad};
     use super::*;
     use crate::cli::ctl::output::Reply as _;
+    use crate::client::load::{Absence, MemberLoad, WindowLoad};
     use crate::load::{Batch, Name};
 
     /// Returns a load in which the key `rare` has lost its row once.

@@ -1,11 +1,7 @@
 //! `usage`: shows which prefixes and keys take the space, in a cluster or in a snapshot.
 //!
-//! ```text
-//! fetch    asks a cluster, and prints nothing
-//! report   the result as a tree, or as JSON
-//! ```
+//! `client::usage` asks a cluster, and `report` prints the result.
 
-pub(super) mod fetch;
 mod report;
 
 use std::ffi::OsString;
@@ -13,34 +9,16 @@ use std::os::unix::ffi::OsStringExt as _;
 
 use bytes::Bytes;
 use clap::{Arg, ArgMatches, Command, value_parser};
-use quorate_proto::insightpb::{UsageRequest, UsageResponse};
+use quorate_proto::insightpb::UsageRequest;
 
-use self::report::grouped;
 use super::client::Client;
 use super::output::{Format, Output};
 use super::{Failure, args, kv, say};
+pub(in crate::cli) use crate::client::usage::{Source, Usage};
+use crate::text::grouped;
 
 /// Paging through more keys takes long enough to announce it.
 const QUIET_KEYS_MAX: u64 = 100_000;
-
-/// The space that a prefix takes.
-#[derive(Debug)]
-pub(in crate::cli) struct Usage {
-    pub(in crate::cli) response: UsageResponse,
-    pub(in crate::cli) source: Source,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::cli) enum Source {
-    /// The key index of a member.
-    Index,
-    Snapshot,
-    /// The live keys of a server without `Insight`. All numbers of history are 0.
-    Pages {
-        /// A compaction removed the first revision, so later pages are from a newer one.
-        spans_revisions: bool,
-    },
-}
 
 pub(super) fn command() -> Command {
     Command::new("usage")
@@ -106,7 +84,7 @@ pub(super) async fn run(client: &Client, args: &ArgMatches) -> Result<(), Failur
             say(&format!("Reading {} keys with their values...", grouped(keys)));
         }
     };
-    match fetch::usage(client, &request, announce).await {
+    match crate::client::usage::read(&client.failover, &request, announce).await {
         Err(failure) if failure.is_caused_by("permission denied") => {
             let reason = format!("{failure}; name a prefix of which the user may read all keys");
             Err(Failure::new(Failure::ERROR, reason))

@@ -3,9 +3,9 @@
 use quorate_proto::insightpb::{KeyUsage, PrefixUsage, UsageTotals};
 
 use super::{Source, Usage};
-use crate::cli::ctl::encode::{Json, quote};
+use crate::cli::ctl::encode::Json;
 use crate::cli::ctl::output::{self, Format, Reply, Text};
-use crate::cli::snapshot::size;
+use crate::text::{counted, escaped, grouped, percent, size};
 use crate::usage::size_bytes;
 
 /// The text leaves out the rest of a longer name.
@@ -72,14 +72,6 @@ impl Reply for Usage {
 }
 
 impl Usage {
-    fn has_history(&self) -> bool {
-        !matches!(self.source, Source::Pages { .. })
-    }
-
-    fn total(&self) -> UsageTotals {
-        self.response.prefixes.first().and_then(|root| root.totals).unwrap_or_default()
-    }
-
     fn summary(&self) -> String {
         let total = self.total();
         let revision = self.response.header.unwrap_or_default().revision;
@@ -273,12 +265,6 @@ fn name(bytes: &[u8], hex: bool) -> String {
     }
 }
 
-/// Returns the bytes with Go's escapes for all that is not printable.
-fn escaped(bytes: &[u8]) -> String {
-    let quoted = quote(bytes);
-    quoted[1..quoted.len() - 1].to_owned()
-}
-
 /// Draws the share that live bytes and history have of `whole_bytes`.
 fn bar(totals: &UsageTotals, whole_bytes: u64) -> String {
     let cells = |bytes: u64| {
@@ -289,21 +275,4 @@ fn bar(totals: &UsageTotals, whole_bytes: u64) -> String {
     let history = cells(size_bytes(totals)) - live;
     let bar = LIVE_CELL.repeat(live) + &HISTORY_CELL.repeat(history);
     format!("{bar:0$}", BAR_CELLS as usize)
-}
-
-fn percent(part: u64, whole: u64) -> String {
-    let percent = 100.0 * part as f64 / whole.max(1) as f64;
-    if part > 0 && percent < 0.1 { "<0.1%".to_owned() } else { format!("{percent:.1}%") }
-}
-
-/// Returns a number like `1,234,567`.
-pub(super) fn grouped(number: u64) -> String {
-    match number {
-        0..1000 => number.to_string(),
-        _ => format!("{},{:03}", grouped(number / 1000), number % 1000),
-    }
-}
-
-fn counted(number: u64, singular: &str, plural: &str) -> String {
-    format!("{} {}", grouped(number), if number == 1 { singular } else { plural })
 }

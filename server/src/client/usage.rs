@@ -2,12 +2,10 @@
 
 use bytes::Bytes;
 use quorate_proto::etcdserverpb::{RangeRequest, RangeResponse, StatusRequest};
-use quorate_proto::insightpb::{UsageRequest, UsageResponse};
+use quorate_proto::insightpb::{UsageRequest, UsageResponse, UsageTotals};
 use tonic::{Code, Response};
 
-use super::{Source, Usage};
-use crate::cli::ctl::Failure;
-use crate::cli::ctl::client::{Client, Connection};
+use super::{CallError, CallFault, Connection, FailoverClient};
 use crate::mvcc::{KeyRows, Revision, Row, RowKey, prefix_range, stored};
 use crate::usage::Tally;
 
@@ -24,14 +22,43 @@ const COMPACTED: &str = "required revision has been compacted";
 /// The texts of tonic and of Go's gRPC for a response that exceeds their limit.
 const TOO_LARGE: [&str; 2] = ["message length too large", "message larger than max"];
 
+/// The space that a prefix takes.
+#[derive(Debug)]
+pub(crate) struct Usage {
+    pub(crate) response: UsageResponse,
+    pub(crate) source: Source,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Source {
+    /// The key index of a member.
+    Index,
+    Snapshot,
+    /// The live keys of a server without `Insight`. All numbers of history are 0.
+    Pages {
+        /// A compaction removed the first revision, so later pages are from a newer one.
+        spans_revisions: bool,
+    },
+}
+
+impl Usage {
+    pub(crate) fn has_history(&self) -> bool {
+        !matches!(self.source, Source::Pages { .. })
+    }
+
+    pub(crate) fn total(&self) -> UsageTotals {
+        self.response.prefixes.first().and_then(|root| root.totals).unwrap_or_default()
+    }
+}
+
 /// Returns the usage of a prefix. `request` must have passed [`crate::usage::check`].
 ///
 /// If the server has no `Insight`, `on_paging` gets the number of keys to read.
-pub(in crate::cli::ctl) async fn usage(
-    client: &Client,
+pub(crate) async fn read(
+    client: &FailoverClient,
     request: &UsageRequest,
     on_paging: impl FnOnce(u64),
-) -> Result<Usage, Failure> {
+) -> Result<Usage, CallError> {
     let call = async |member: Connection| match member.insight().usage(request.clone()).await {
         Err(status) if status.code() == Code::Unimplemented => Ok(Response::new(None)),
         response => Ok(response?.map(Some)),
@@ -43,10 +70,10 @@ pub(in crate::cli::ctl) async fn usage(
 }
 
 async fn read_all_keys(
-    client: &Client,
+    client: &FailoverClient,
     request: &UsageRequest,
     on_paging: impl FnOnce(u64),
-) -> Result<Usage, Failure> {
+) -> Result<Usage, CallError> {
     let (key, range_end) = prefix_range(request.prefix.clone());
     let next = RangeRequest {
         key,
@@ -78,8 +105,11 @@ async fn read_all_keys(
 }
 
 /// Adds the keys of a page, and returns the last key.
-fn add_page(page: &RangeResponse, tally: &mut Tally) -> Result<Option<Bytes>, Failure> {
-    let corrupt = || Failure::new(Failure::ERROR, "the response has a key that cannot be decoded");
+fn add_page(page: &RangeResponse, tally: &mut Tally) -> Result<Option<Bytes>, CallError> {
+    let corrupt = || {
+        let reason = "the response has a key that cannot be decoded".to_owned();
+        CallError::new(CallFault::Refused(Code::DataLoss), reason)
+    };
     let mut last_key = None;
     for encoded in &page.kvs {
         let kv = stored::decode(encoded).ok_or_else(corrupt)?;
@@ -94,14 +124,14 @@ fn add_page(page: &RangeResponse, tally: &mut Tally) -> Result<Option<Bytes>, Fa
 
 /// Reads a range page by page, at the revision of the first page.
 struct Pages<'a> {
-    client: &'a Client,
+    client: &'a FailoverClient,
     next: RangeRequest,
     spans_revisions: bool,
 }
 
 impl Pages<'_> {
     /// Each repetition halves the page or drops the revision, so the loop ends.
-    async fn read(&mut self) -> Result<RangeResponse, Failure> {
+    async fn read(&mut self) -> Result<RangeResponse, CallError> {
         loop {
             let call = async |member: Connection| member.kv().range(self.next.clone()).await;
             let failure = match self.client.call(ACTION, call).await {

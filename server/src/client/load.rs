@@ -8,9 +8,7 @@ use quorate_proto::etcdserverpb::{MemberListResponse, ResponseHeader};
 use quorate_proto::insightpb::{LoadCounts, LoadRow, LoadTree, TopRequest, TopResponse};
 use tonic::{Code, Response};
 
-use crate::cli::ctl::args::Options;
-use crate::cli::ctl::client::{Client, Connection};
-use crate::cli::ctl::{Failure, member};
+use super::{CallError, CallFault, Connection, DialOptions, FailoverClient};
 use crate::load::{Counts, LEVELS_MAX, Measure, Row, Summary, Tree};
 
 const DENIED: &str = "permission denied";
@@ -18,23 +16,23 @@ const LEARNER: &str = "not supported for learner";
 const UNSUPPORTED: &str = "runs etcd, or Quorate 0.2 or older, and counts no load";
 
 /// The load of the members that have answered.
-pub(in crate::cli) struct ClusterLoad {
-    pub(in crate::cli) members: Vec<MemberLoad>,
+pub(crate) struct ClusterLoad {
+    pub(crate) members: Vec<MemberLoad>,
     /// False if only the given endpoints are known, because a learner does not list the members.
-    pub(in crate::cli) has_member_list: bool,
-    pub(in crate::cli) windows: Vec<WindowLoad>,
+    pub(crate) has_member_list: bool,
+    pub(crate) windows: Vec<WindowLoad>,
 }
 
 /// A member, and whether the windows include its load.
-pub(in crate::cli) struct MemberLoad {
-    pub(in crate::cli) id: u64,
-    pub(in crate::cli) name: String,
-    pub(in crate::cli) absence: Option<Absence>,
+pub(crate) struct MemberLoad {
+    pub(crate) id: u64,
+    pub(crate) name: String,
+    pub(crate) absence: Option<Absence>,
 }
 
 /// The reason why the load of a member is missing.
 #[derive(Clone, Debug, thiserror::Error)]
-pub(in crate::cli) enum Absence {
+pub(crate) enum Absence {
     #[error("{UNSUPPORTED}")]
     Unsupported,
     #[error("did not answer: {0}")]
@@ -42,27 +40,27 @@ pub(in crate::cli) enum Absence {
 }
 
 #[derive(Default)]
-pub(in crate::cli) struct WindowLoad {
-    pub(in crate::cli) requested_seconds: u32,
+pub(crate) struct WindowLoad {
+    pub(crate) requested_seconds: u32,
     /// The longest time that a member has covered.
-    pub(in crate::cli) length: Duration,
-    pub(in crate::cli) prefixes: Tree,
-    pub(in crate::cli) clients: Tree,
+    pub(crate) length: Duration,
+    pub(crate) prefixes: Tree,
+    pub(crate) clients: Tree,
 }
 
 type Answer = Result<TopResponse, Absence>;
 
 /// Keeps its connections from one read to the next.
-pub(in crate::cli::ctl) struct LoadReader<'a> {
-    client: &'a Client,
+pub(crate) struct LoadReader<'a> {
+    client: &'a FailoverClient,
     /// The latest member list.
     list: Option<MemberListResponse>,
     /// A client for the URLs of each member, and for each given endpoint.
-    clients: BTreeMap<Vec<String>, Client>,
+    clients: BTreeMap<Vec<String>, FailoverClient>,
 }
 
 impl<'a> LoadReader<'a> {
-    pub(in crate::cli::ctl) fn new(client: &'a Client) -> Self {
+    pub(crate) fn new(client: &'a FailoverClient) -> Self {
         Self { client, list: None, clients: BTreeMap::new() }
     }
 
@@ -70,16 +68,13 @@ impl<'a> LoadReader<'a> {
     ///
     /// # Errors
     /// No member has reported its load.
-    pub(in crate::cli::ctl) async fn read(
-        &mut self,
-        window_seconds: &[u32],
-    ) -> Result<ClusterLoad, Failure> {
-        match member::list(self.client, false).await {
+    pub(crate) async fn read(&mut self, window_seconds: &[u32]) -> Result<ClusterLoad, CallError> {
+        match self.client.members().await {
             Ok(list) => self.list = Some(list),
             Err(failure) if self.list.is_some() || failure.is_caused_by(LEARNER) => {}
             Err(failure) => return Err(failure),
         }
-        self.update_clients()?;
+        self.update_clients();
 
         let request = TopRequest { window_seconds: window_seconds.to_vec() };
         let answers = join_all(self.clients.values().map(|client| ask(client, &request))).await;
@@ -103,7 +98,7 @@ impl<'a> LoadReader<'a> {
     }
 
     /// Keeps a client for each member and each given endpoint. A tunnel may be the only way to a member.
-    fn update_clients(&mut self) -> Result<(), Failure> {
+    fn update_clients(&mut self) {
         let members = self.list.iter().flat_map(|list| &list.members);
         let mut targets = Vec::from_iter(members.map(|member| member.client_ur_ls.clone()));
         for endpoint in &self.client.options.endpoints {
@@ -114,11 +109,11 @@ impl<'a> LoadReader<'a> {
         self.clients.retain(|urls, _| targets.contains(urls));
         for urls in targets {
             if !urls.is_empty() && !self.clients.contains_key(&urls) {
-                let options = Options { endpoints: urls.clone(), ..self.client.options.clone() };
-                self.clients.insert(urls, Client::new(options)?);
+                let options =
+                    DialOptions { endpoints: urls.clone(), ..self.client.options.clone() };
+                self.clients.insert(urls, FailoverClient::new(options));
             }
         }
-        Ok(())
     }
 
     fn members(
@@ -146,7 +141,7 @@ impl<'a> LoadReader<'a> {
     }
 }
 
-async fn ask(client: &Client, request: &TopRequest) -> Answer {
+async fn ask(client: &FailoverClient, request: &TopRequest) -> Answer {
     let call = async |member: Connection| match member.insight().top(request.clone()).await {
         Err(status) if status.code() == Code::Unimplemented => Ok(Response::new(None)),
         response => response.map(|response| response.map(Some)),
@@ -159,7 +154,7 @@ fn header(response: &TopResponse) -> ResponseHeader {
     response.header.unwrap_or_default()
 }
 
-fn without_answers(answers: impl Iterator<Item = Answer>) -> Failure {
+fn without_answers(answers: impl Iterator<Item = Answer>) -> CallError {
     let mut reasons = Vec::new();
     for absence in answers.filter_map(Result::err) {
         let reason = match absence {
@@ -172,12 +167,16 @@ fn without_answers(answers: impl Iterator<Item = Answer>) -> Failure {
                 continue;
             }
         };
-        return Failure::new(Failure::ERROR, reason);
+        return CallError::new(CallFault::Refused(Code::Unknown), reason);
     }
-    Failure::new(Failure::ERROR, format!("no member reported its load: {}", reasons.join("; ")))
+    CallError::new(
+        CallFault::Refused(Code::Unknown),
+        format!("no member reported its load: {}", reasons.join("; ")),
+    )
 }
 
-fn merge<'r>(
+/// Adds up the responses of different members.
+pub(crate) fn merge<'r>(
     window_seconds: &[u32],
     responses: impl Iterator<Item = &'r TopResponse>,
 ) -> Vec<WindowLoad> {

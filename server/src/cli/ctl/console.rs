@@ -1,0 +1,113 @@
+//! `quorate console`: reads the flags of `ctl`, starts the [`Console`], and prints its address.
+
+use std::collections::BTreeMap;
+use std::ffi::OsString;
+use std::io::{self, Write as _};
+use std::net::{Ipv4Addr, SocketAddr};
+use std::process::{Command as Program, Stdio};
+
+use clap::Command;
+use tempfile::NamedTempFile;
+
+use super::args::{self, flag, is_set, string, text, warn};
+use super::client::Client;
+use super::{Failure, output, password, say};
+use crate::console::Console;
+use crate::server::StopSignals;
+
+pub(in crate::cli) const NAME: &str = "console";
+pub(super) const PROGRAM: &str = "quorate console";
+/// The console accepts these flags without effect, because their variables may be set for `ctl`.
+const OUTPUT_FLAGS: [&str; 2] = ["write-out", "hex"];
+
+pub(in crate::cli) fn command(name: &'static str) -> Command {
+    let shared = args::globals().into_iter().map(|arg| {
+        let is_hidden = arg.is_hide_set() || OUTPUT_FLAGS.contains(&arg.get_id().as_str());
+        arg.global(false).hide(is_hidden).help_heading("Options of the connection, as for ctl")
+    });
+    Command::new(name)
+        .about("Shows a cluster in the browser: members, space, load and keys")
+        .after_help("The ETCDCTL_* variables and QUORATE_CLIENT_DIR work as for `quorate ctl`.")
+        .args_override_self(true)
+        .max_term_width(100)
+        .args([
+            string(
+                "listen",
+                "127.0.0.1:0",
+                "Loopback address of the page; port 0 is any free port",
+            )
+            .value_name("HOST:PORT"),
+            flag("open", "Open the page in the browser"),
+        ])
+        .args(shared)
+}
+
+pub(super) async fn run(
+    args: Vec<OsString>,
+    variables: &BTreeMap<String, String>,
+) -> Result<(), Failure> {
+    let failure = |reason: String| Failure::new(Failure::ERROR, reason);
+    let (args, options) = args::parse(PROGRAM, command, args, variables)?;
+    let address = loopback_address(text(&args, "listen"))?;
+
+    // A mistake in the flags ends the command. A cluster that is down does not.
+    let dial = Client::new(options)?.options.dial;
+    for endpoint in &dial.endpoints {
+        dial.credentials.connector(endpoint).map_err(Failure::arguments)?;
+    }
+    dial.credentials
+        .complete_password(|| password::ask_on_stderr("Password: "))
+        .map_err(failure)?;
+
+    let mut stop =
+        StopSignals::new().map_err(|error| failure(format!("cannot wait for signals: {error}")))?;
+    let console = Console::bind(address, dial).await.map_err(|error| {
+        failure(format!("cannot listen on {address}: {error}; choose another port with --listen"))
+    })?;
+    output::write(format!("{}\n", console.url()).as_bytes())?;
+    say("The console runs until Ctrl-C. Its address works like a password, so keep it private.");
+
+    let opened = is_set(&args, "open").then(|| open_browser(&console.url()));
+    if let Some(Err(error)) = &opened {
+        warn(&format!("cannot start xdg-open: {error}; open the address yourself"));
+    }
+    tokio::select! {
+        () = stop.received() => Ok(()),
+        never = console.serve() => match never {},
+    }
+}
+
+/// Reads `--listen`. Without a host, the address is on 127.0.0.1.
+fn loopback_address(text: &str) -> Result<SocketAddr, Failure> {
+    let port = text.strip_prefix("localhost:").or(text.strip_prefix(':')).unwrap_or(text);
+    let address = port.parse().map(|port| SocketAddr::from((Ipv4Addr::LOCALHOST, port)));
+    match address.or_else(|_| text.parse::<SocketAddr>()) {
+        Ok(address) if address.ip().is_loopback() => Ok(address),
+        Ok(_) => Err(Failure::arguments(format!(
+            "--listen={text} is no loopback address; the console has no TLS, \
+             so use 127.0.0.1 and reach it from elsewhere by `ssh -L`"
+        ))),
+        Err(_) => Err(Failure::arguments(format!(
+            "--listen={text} is no address like 127.0.0.1:8080 or [::1]:8080"
+        ))),
+    }
+}
+
+/// Opens a file that leads to `url`. All users can read the arguments of a process, but only the owner this file.
+fn open_browser(url: &str) -> io::Result<NamedTempFile> {
+    let mut file =
+        tempfile::Builder::new().prefix("quorate-console-").suffix(".html").tempfile()?;
+    writeln!(
+        file,
+        "<!doctype html><meta http-equiv=\"refresh\" content=\"0;url={url}\">\
+         <title>Quorate</title><a href=\"{url}\">Open the console</a>"
+    )?;
+    let mut opener = Program::new("xdg-open");
+    let mut child = opener.arg(file.path()).stdin(Stdio::null()).stdout(io::stderr()).spawn()?;
+    std::thread::spawn(move || {
+        if !child.wait().is_ok_and(|status| status.success()) {
+            warn("xdg-open has found no browser; open the address yourself");
+        }
+    });
+    Ok(file)
+}

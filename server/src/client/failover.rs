@@ -1,0 +1,286 @@
+//! The connection to a cluster: finds a member that answers, and repeats what is safe to repeat.
+
+use std::cell::{Cell, RefCell};
+use std::io::Write as _;
+use std::time::Duration;
+
+use quorate_proto::etcdserverpb::{MemberListRequest, MemberListResponse};
+use quorate_transport::Connector;
+use tokio::time::{Instant, sleep, timeout, timeout_at};
+use tonic::{Code, Response, Status};
+
+use super::{ConnectError, Connection, Credentials, NO_USER, is_lost};
+use crate::telemetry::status_reason as reason;
+use crate::text::duration;
+
+/// Time between two attempts to reach a cluster.
+pub(crate) const RETRY_INTERVAL: Duration = Duration::from_millis(200);
+/// New logins for one request. In etcd, each change of any user outdates all JSON Web Tokens.
+const LOGINS_MAX: usize = 3;
+/// Servers end a connection that sends keepalive pings more often than every 5 s.
+const KEEPALIVE_TIME_MIN: Duration = Duration::from_secs(10);
+/// Stands for no time limit. [`Duration::MAX`] would be too long for an [`Instant`].
+pub(crate) const UNLIMITED: Duration = Duration::from_secs(100 * 365 * 24 * 60 * 60);
+
+/// The way to one cluster.
+#[derive(Clone, Debug)]
+pub(crate) struct DialOptions {
+    /// Must not be empty.
+    pub(crate) endpoints: Vec<String>,
+    pub(crate) credentials: Credentials,
+    pub(crate) dial_timeout: Duration,
+    pub(crate) command_timeout: Duration,
+    pub(crate) keepalive_time: Duration,
+    pub(crate) keepalive_timeout: Duration,
+    pub(crate) request_bytes_max: usize,
+    pub(crate) reply_bytes_max: usize,
+    /// Whether to report each connection.
+    pub(crate) is_verbose: bool,
+    /// Whether a call tries again until its time limit. If not, the first lost connection ends the call.
+    pub(crate) is_patient: bool,
+}
+
+/// A failed call. The reason names the endpoint.
+#[derive(Clone, Debug, thiserror::Error)]
+#[error("{reason}")]
+pub(crate) struct CallError {
+    pub(crate) cause: CallFault,
+    /// Whether the login has failed, and so the request was not sent.
+    pub(crate) is_login: bool,
+    pub(crate) reason: String,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum CallFault {
+    /// An endpoint or a TLS file is invalid.
+    Invalid,
+    Unreachable,
+    TimedOut,
+    Refused(Code),
+}
+
+impl CallError {
+    pub(crate) fn new(cause: CallFault, reason: String) -> Self {
+        Self { cause, is_login: false, reason }
+    }
+
+    pub(crate) fn refused(endpoint: &str, action: &str, status: &Status) -> Self {
+        let reason = reason(status);
+        let remedy = if reason == NO_USER {
+            "; name a user with --user, or with --cert if the member has --client-cert-auth"
+        } else {
+            ""
+        };
+        let cause = match std::error::Error::source(status) {
+            Some(_) => CallFault::Unreachable,
+            None => CallFault::Refused(status.code()),
+        };
+        Self::new(cause, format!("{endpoint} refused the {action}: {reason}{remedy}"))
+    }
+
+    /// Whether a member refused the request with this text.
+    pub(crate) fn is_caused_by(&self, text: &str) -> bool {
+        self.reason.contains(text)
+    }
+}
+
+/// A client of one cluster. It stays with the first endpoint that answers, until that one fails.
+#[derive(Debug)]
+pub(crate) struct FailoverClient {
+    pub(crate) options: DialOptions,
+    connection: RefCell<Option<Connection>>,
+    /// The position of the endpoint to try next.
+    next: Cell<usize>,
+}
+
+impl FailoverClient {
+    pub(crate) fn new(options: DialOptions) -> Self {
+        Self { options, connection: RefCell::default(), next: Cell::default() }
+    }
+
+    /// Returns the end of the time limit for a command that begins now.
+    pub(crate) fn deadline(&self) -> Instant {
+        Instant::now() + self.options.command_timeout
+    }
+
+    /// Makes a call, and repeats it if the connection is lost. `action` names it in errors: "get", "member list".
+    pub(crate) async fn call<T>(
+        &self,
+        action: &str,
+        call: impl AsyncFn(Connection) -> Result<Response<T>, Status>,
+    ) -> Result<T, CallError> {
+        self.call_member(true, action, call).await
+    }
+
+    /// Makes a call that would do harm if it were repeated: it may have had an effect although the reply is lost.
+    pub(crate) async fn call_once<T>(
+        &self,
+        action: &str,
+        call: impl AsyncFn(Connection) -> Result<Response<T>, Status>,
+    ) -> Result<T, CallError> {
+        self.call_member(false, action, call).await
+    }
+
+    /// Lists the members as one of them knows them. Needs no quorum.
+    pub(crate) async fn members(&self) -> Result<MemberListResponse, CallError> {
+        let request = MemberListRequest { linearizable: false };
+        self.call("member list", async |member| member.cluster().member_list(request).await).await
+    }
+
+    async fn call_member<T>(
+        &self,
+        is_repeatable: bool,
+        action: &str,
+        call: impl AsyncFn(Connection) -> Result<Response<T>, Status>,
+    ) -> Result<T, CallError> {
+        let deadline = self.deadline();
+        let mut logins = 0;
+        loop {
+            let connection = self.connect(deadline).await?;
+            let endpoint = connection.endpoint.clone();
+            let reply = timeout_at(deadline, call(connection)).await;
+            match reply.map_err(|_| self.timed_out(&endpoint, action))? {
+                Ok(reply) => return Ok(reply.into_inner()),
+                Err(status) if self.renews_login(status.message(), &mut logins) => {}
+                Err(status) if is_repeatable && self.retries(&status, deadline) => {
+                    self.leave(&status);
+                    sleep(RETRY_INTERVAL).await;
+                }
+                Err(status) => return Err(CallError::refused(&endpoint, action, &status)),
+            }
+        }
+    }
+
+    fn retries(&self, status: &Status, deadline: Instant) -> bool {
+        self.options.is_patient && is_lost(status) && Instant::now() < deadline
+    }
+
+    fn timed_out(&self, endpoint: &str, action: &str) -> CallError {
+        let limit = duration(self.options.command_timeout);
+        CallError::new(
+            CallFault::TimedOut,
+            format!("{endpoint} did not answer the {action} within {limit}"),
+        )
+    }
+
+    /// Whether to repeat a refused request. If so, [`Self::connect`] logs in again. `logins` counts the attempts.
+    pub(crate) fn renews_login(&self, reason: &str, logins: &mut usize) -> bool {
+        let renews = *logins < LOGINS_MAX && self.options.credentials.is_outdated(reason);
+        if renews {
+            *logins += 1;
+            self.say(&format!("logging in again: {reason}"));
+            self.options.credentials.expire();
+        }
+        renews
+    }
+
+    /// Returns a connection on which the user is logged in.
+    ///
+    /// # Errors
+    /// If no endpoint answers before the deadline, or the login is refused.
+    pub(crate) async fn connect(&self, deadline: Instant) -> Result<Connection, CallError> {
+        let failure = loop {
+            let member = self.dial(deadline).await?;
+            match timeout_at(deadline, member.log_in()).await {
+                Ok(Ok(())) => return Ok(member),
+                Ok(Err(status)) if self.retries(&status, deadline) => {
+                    self.leave(&status);
+                    sleep(RETRY_INTERVAL).await;
+                }
+                Ok(Err(status)) => break CallError::refused(&member.endpoint, "login", &status),
+                Err(_) => break self.timed_out(&member.endpoint, "login"),
+            }
+        };
+        Err(CallError { is_login: true, ..failure })
+    }
+
+    /// Returns the connection in use, or connects to the next endpoint that answers.
+    async fn dial(&self, deadline: Instant) -> Result<Connection, CallError> {
+        if let Some(connection) = &*self.connection.borrow() {
+            return Ok(connection.clone());
+        }
+        let endpoints = &self.options.endpoints;
+        let (mut is_waiting, mut earlier) = (false, None);
+        loop {
+            let mut reasons = Vec::new();
+            for _ in endpoints {
+                let endpoint = &endpoints[self.next.get() % endpoints.len()];
+                match open(endpoint, &self.options, deadline - Instant::now()).await? {
+                    Ok(connection) => {
+                        self.say(&format!("connected to {endpoint}"));
+                        return Ok(self.connection.borrow_mut().insert(connection).clone());
+                    }
+                    Err(reason) => {
+                        self.say(&format!("cannot connect to {endpoint}: {reason}"));
+                        reasons.push(format!("{endpoint}: {reason}"));
+                        self.next.set(self.next.get() + 1);
+                    }
+                }
+            }
+            let reasons = reasons.join("; ");
+            if !self.options.is_patient {
+                return Err(CallError::new(CallFault::Unreachable, reasons));
+            }
+            if Instant::now() + RETRY_INTERVAL >= deadline {
+                // The deadline may have cut this round short, which would hide the real reasons.
+                let reasons = earlier.unwrap_or(reasons);
+                let limit = duration(self.options.command_timeout);
+                let reason = format!("no endpoint answered within {limit} ({reasons})");
+                return Err(CallError::new(CallFault::Unreachable, reason));
+            }
+            if self.options.command_timeout == UNLIMITED && !is_waiting {
+                say(&format!("Warning: waiting until an endpoint answers ({reasons})"));
+                is_waiting = true;
+            }
+            earlier = Some(reasons);
+            sleep(RETRY_INTERVAL).await;
+        }
+    }
+
+    /// Closes the connection after a failure, so that the next call goes to the next endpoint.
+    pub(crate) fn leave(&self, status: &Status) {
+        if let Some(connection) = self.connection.take() {
+            self.say(&format!("leaving {}: {}", connection.endpoint, reason(status)));
+            self.next.set(self.next.get() + 1);
+        }
+    }
+
+    fn say(&self, text: &str) {
+        if self.options.is_verbose {
+            say(text);
+        }
+    }
+}
+
+fn say(line: &str) {
+    // A line that cannot be written is no reason to fail.
+    let _ = writeln!(std::io::stderr(), "{line}");
+}
+
+/// Connects to one endpoint. The inner error is a reason to try another endpoint.
+async fn open(
+    endpoint: &str,
+    options: &DialOptions,
+    left: Duration,
+) -> Result<Result<Connection, String>, CallError> {
+    let tune = |connector: Connector| {
+        connector.with(|target| {
+            target
+                .http2_keep_alive_interval(options.keepalive_time.max(KEEPALIVE_TIME_MIN))
+                .keep_alive_timeout(options.keepalive_timeout)
+        })
+    };
+    let connecting = async {
+        let connection = Connection::open(endpoint, &options.credentials, tune).await?;
+        let connection = connection.with_limits(options.request_bytes_max, options.reply_bytes_max);
+        connection.probe().await.map(|()| connection)
+    };
+    // As in etcdctl, a dial timeout of zero sets no limit of its own.
+    let limit = if options.dial_timeout.is_zero() { left } else { options.dial_timeout.min(left) };
+    match timeout(limit, connecting).await {
+        Ok(Ok(connection)) => Ok(Ok(connection)),
+        Ok(Err(ConnectError::Invalid(reason))) => Err(CallError::new(CallFault::Invalid, reason)),
+        Ok(Err(ConnectError::Unreachable(reason))) => Ok(Err(reason)),
+        Err(_) => Ok(Err(format!("no answer within {}", duration(limit)))),
+    }
+}

@@ -1,0 +1,320 @@
+//! Samples each member in the background, and sends the calls of views to a healthy member.
+//!
+//! A *target* is a way to one member: a given endpoint, or the advertised URLs of a member that no given endpoint leads
+//! to. So behind port forwards, the console dials only the forwards. Each target is sampled on its own, and pages read
+//! the last samples. A member that hangs delays neither the other members nor a page.
+
+use std::cell::{Cell, RefCell};
+use std::convert::Infallible;
+use std::rc::Rc;
+use std::time::Duration;
+
+use quorate_proto::etcdserverpb::{Member, StatusRequest, StatusResponse};
+use tokio::sync::Notify;
+use tokio::task::spawn_local;
+use tokio::time::{Instant, sleep, timeout};
+use tonic::{Code, Response, Status};
+
+use super::problem::{Problem, ProblemKind};
+use crate::client::{CallError, CallFault, Connection, DialOptions, FailoverClient};
+
+/// Time between two samples of a member.
+pub(super) const SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
+/// A refused request leaves a line in the audit log, and a refused login costs a password hash.
+const REFUSED_INTERVAL: Duration = Duration::from_secs(30);
+/// Sampling pauses after this time without a page.
+const IDLE_TIME: Duration = Duration::from_secs(10 * 60);
+/// Once one member has answered, the first page waits at most this long for the others.
+const STRAGGLER_WAIT: Duration = Duration::from_millis(500);
+/// Bounds the connections that a member list can cause.
+const MEMBERS_MAX: usize = 64;
+
+pub(super) struct Cluster {
+    options: DialOptions,
+    /// The given endpoints come first.
+    targets: RefCell<Vec<Rc<Target>>>,
+    /// The last known member list.
+    members: RefCell<Vec<Member>>,
+    last_page: Cell<Instant>,
+    sampled: Notify,
+}
+
+pub(super) struct Target {
+    pub(super) client: FailoverClient,
+    is_given: bool,
+    /// The member that answered last. For advertised URLs, the member that must answer.
+    member_id: Cell<Option<u64>>,
+    /// The result of the last sample. It is `None` before the first one, and after a pause.
+    status: RefCell<Option<Result<StatusResponse, CallError>>>,
+    /// The time of the next sample. It is `None` while a sample is under way.
+    due: Cell<Option<Instant>>,
+}
+
+/// A listed member, with its last status or the reason why that is missing.
+pub(super) struct MemberState {
+    pub(super) member: Member,
+    pub(super) status: Result<StatusResponse, String>,
+    /// The way to the member, if the member has answered.
+    pub(super) target: Option<Rc<Target>>,
+}
+
+/// The state of the cluster in a few words, for the frame of each page.
+pub(super) struct Health {
+    /// `good`, `warn`, `bad` or `plain`.
+    pub(super) tone: &'static str,
+    pub(super) label: String,
+    pub(super) lacks_quorum: bool,
+}
+
+impl Cluster {
+    pub(super) fn new(options: DialOptions) -> Self {
+        let options = DialOptions { is_patient: false, ..options };
+        let given = |endpoint: &String| Target::new(&options, vec![endpoint.clone()], None);
+        Self {
+            targets: RefCell::new(options.endpoints.iter().map(given).collect()),
+            options,
+            members: RefCell::default(),
+            last_page: Cell::new(Instant::now()),
+            sampled: Notify::new(),
+        }
+    }
+
+    pub(super) fn options(&self) -> &DialOptions {
+        &self.options
+    }
+
+    /// Makes a call that only reads. `action` names it in errors. An expired token is renewed.
+    ///
+    /// A linearizable read waits for its time limit while [`Self::lacks_quorum`]; a serializable read does not.
+    pub(super) async fn call<T>(
+        &self,
+        action: &str,
+        call: impl AsyncFn(Connection) -> Result<Response<T>, Status>,
+    ) -> Result<T, Problem> {
+        self.with_client(async |client| client.call(action, &call).await).await
+    }
+
+    /// Runs `read` with the healthiest member, and with the next one if the connection fails.
+    pub(super) async fn with_client<T>(
+        &self,
+        read: impl AsyncFn(&FailoverClient) -> Result<T, CallError>,
+    ) -> Result<T, Problem> {
+        let mut problem = None;
+        for target in self.reachable() {
+            match read(&target.client).await {
+                Ok(result) => return Ok(result),
+                Err(error) if error.cause == CallFault::Unreachable => {
+                    problem = Some(self.explain(&error));
+                }
+                Err(error) => return Err(self.explain(&error)),
+            }
+        }
+        Err(problem.unwrap_or_else(|| self.problem()))
+    }
+
+    pub(super) fn explain(&self, error: &CallError) -> Problem {
+        Problem::of_call(error, self.lacks_quorum())
+    }
+
+    /// Whether members answer, but none of them has a leader.
+    pub(super) fn lacks_quorum(&self) -> bool {
+        let targets = self.targets.borrow();
+        let statuses = Vec::from_iter(targets.iter().filter_map(|target| target.last_status()));
+        !statuses.is_empty() && statuses.iter().all(|status| status.leader == 0)
+    }
+
+    /// Returns the reason why no member has reported its status.
+    pub(super) fn problem(&self) -> Problem {
+        let targets = self.targets.borrow();
+        let given = targets.iter().filter(|target| target.is_given);
+        let errors = Vec::from_iter(given.filter_map(|target| target.last_error()));
+        if let Some(refusal) = errors.iter().find(|error| is_refusal(error)) {
+            return self.explain(refusal);
+        }
+        let reasons = Vec::from_iter(errors.into_iter().map(|error| error.reason));
+        Problem::new(ProblemKind::Unreachable, reasons.join("; "))
+    }
+
+    /// Returns the members by name.
+    pub(super) fn members(&self) -> Vec<MemberState> {
+        let targets = self.targets.borrow();
+        let state = |member: &Member| {
+            let own = || targets.iter().filter(|it| it.member_id.get() == Some(member.id));
+            let target = own().find(|target| target.last_status().is_some()).cloned();
+            let status = target.as_ref().and_then(|target| target.last_status()).ok_or_else(|| {
+                match own().find_map(|target| target.last_error()) {
+                    Some(error) => error.reason,
+                    None if member.client_ur_ls.is_empty() => "the member has not started".into(),
+                    None => "the member has not answered yet".into(),
+                }
+            });
+            MemberState { member: member.clone(), status, target }
+        };
+        self.members.borrow().iter().map(state).collect()
+    }
+
+    pub(super) fn health(&self) -> Health {
+        let members = self.members();
+        let statuses = Vec::from_iter(members.iter().filter_map(|it| it.status.as_ref().ok()));
+        let serving = statuses.iter().filter(|status| status.leader != 0).count();
+        let lacks_quorum = self.lacks_quorum();
+        let (tone, label) = if statuses.is_empty() {
+            match self.problem().kind {
+                ProblemKind::NoLogin => ("warn", "Not logged in".into()),
+                ProblemKind::NoPermission => ("plain", "Connected".into()),
+                _ => ("bad", "Unreachable".into()),
+            }
+        } else if lacks_quorum {
+            ("bad", "No quorum".into())
+        } else if statuses.iter().any(|status| status.errors.iter().any(|it| it.contains("alarm:")))
+        {
+            ("bad", "Alarm".into())
+        } else if serving < members.len() {
+            ("warn", format!("{serving} of {} members", members.len()))
+        } else {
+            ("good", "Healthy".into())
+        };
+        Health { tone, label, lacks_quorum }
+    }
+
+    /// Samples the members as long as pages are in use.
+    pub(super) async fn monitor(self: &Rc<Self>) -> Infallible {
+        loop {
+            if self.last_page.get().elapsed() < IDLE_TIME {
+                self.sample_due_targets();
+            }
+            sleep(SAMPLE_INTERVAL / 8).await;
+        }
+    }
+
+    /// Notes that a page is in use. After the start or a pause, waits for new samples.
+    pub(super) async fn wake(self: &Rc<Self>) {
+        if self.last_page.replace(Instant::now()).elapsed() >= IDLE_TIME {
+            self.targets.borrow().iter().for_each(|target| drop(target.status.take()));
+        }
+        // Each sample has a time limit, so this loop ends.
+        let is_pending = || self.targets.borrow().iter().any(|it| it.status.borrow().is_none());
+        while is_pending() {
+            self.sample_due_targets();
+            let has_answer = !self.reachable().is_empty();
+            if timeout(STRAGGLER_WAIT, self.sampled.notified()).await.is_err() && has_answer {
+                return;
+            }
+        }
+    }
+
+    /// Returns the targets that have answered: first the voters with a leader.
+    fn reachable(&self) -> Vec<Rc<Target>> {
+        let mut targets = self.targets.borrow().clone();
+        targets.retain(|target| match &*target.status.borrow() {
+            Some(Ok(_)) => true,
+            // A user who may not read the status may still read keys.
+            Some(Err(error)) => target.is_given && is_refusal(error),
+            None => false,
+        });
+        targets.sort_by_key(|target| {
+            target
+                .last_status()
+                .map_or((true, true), |status| (status.is_learner, status.leader == 0))
+        });
+        targets
+    }
+
+    fn sample_due_targets(self: &Rc<Self>) {
+        for target in self.targets.borrow().iter() {
+            if target.due.get().is_some_and(|due| due <= Instant::now()) {
+                target.due.set(None);
+                spawn_local(Rc::clone(self).sample(Rc::clone(target)));
+            }
+        }
+    }
+
+    async fn sample(self: Rc<Self>, target: Rc<Target>) {
+        let start = Instant::now();
+        let status = target.read_status().await;
+        if let Ok(status) = &status {
+            target.member_id.set(Some(status.header.unwrap_or_default().member_id));
+            // A member without a leader may have an old list.
+            let is_current = status.leader != 0 || self.members.borrow().is_empty();
+            if is_current
+                && !status.is_learner
+                && let Ok(list) = target.client.members().await
+            {
+                self.set_members(list.members);
+            }
+        }
+
+        let is_refused = status.as_ref().is_err_and(is_refusal);
+        target.due.set(Some(start + if is_refused { REFUSED_INTERVAL } else { SAMPLE_INTERVAL }));
+        target.status.replace(Some(status));
+        self.update_advertised_targets();
+        self.sampled.notify_waiters();
+    }
+
+    fn set_members(&self, mut members: Vec<Member>) {
+        members.truncate(MEMBERS_MAX);
+        members.sort_by(|first, second| first.name.cmp(&second.name));
+        self.members.replace(members);
+    }
+
+    /// Keeps a target for each member that no given endpoint has led to.
+    fn update_advertised_targets(&self) {
+        let mut targets = self.targets.borrow_mut();
+        let (given, advertised) = targets.split_at(self.options.endpoints.len());
+        if given.iter().any(|target| target.status.borrow().is_none()) {
+            return;
+        }
+        let mut updated = given.to_vec();
+        for member in self.members.borrow().iter() {
+            let leads_to_member = |target: &&Rc<Target>| target.member_id.get() == Some(member.id);
+            let urls = &member.client_ur_ls;
+            if urls.is_empty() || given.iter().any(|target| leads_to_member(&target)) {
+                continue;
+            }
+            let known = advertised.iter().find(leads_to_member);
+            let known = known.filter(|target| target.client.options.endpoints == *urls).cloned();
+            updated.push(
+                known.unwrap_or_else(|| Target::new(&self.options, urls.clone(), Some(member.id))),
+            );
+        }
+        *targets = updated;
+    }
+}
+
+impl Target {
+    fn new(options: &DialOptions, endpoints: Vec<String>, member_id: Option<u64>) -> Rc<Self> {
+        Rc::new(Self {
+            client: FailoverClient::new(DialOptions { endpoints, ..options.clone() }),
+            is_given: member_id.is_none(),
+            member_id: Cell::new(member_id),
+            status: RefCell::default(),
+            due: Cell::new(Some(Instant::now())),
+        })
+    }
+
+    async fn read_status(&self) -> Result<StatusResponse, CallError> {
+        let call = async |member: Connection| member.maintenance().status(StatusRequest {}).await;
+        let status = self.client.call("status request", call).await?;
+        // As seen from this machine, an advertised URL may lead to another member or cluster.
+        let member_id = status.header.unwrap_or_default().member_id;
+        if !self.is_given && self.member_id.get() != Some(member_id) {
+            let urls = self.client.options.endpoints.join(",");
+            let reason = format!("{urls} leads to another member; add this one to --endpoints");
+            return Err(CallError::new(CallFault::Unreachable, reason));
+        }
+        Ok(status)
+    }
+
+    fn last_status(&self) -> Option<StatusResponse> {
+        self.status.borrow().clone()?.ok()
+    }
+
+    fn last_error(&self) -> Option<CallError> {
+        self.status.borrow().clone()?.err()
+    }
+}
+
+/// Whether a running member has refused the caller, and would do so again.
+fn is_refusal(error: &CallError) -> bool {
+    matches!(error.cause, CallFault::Refused(code) if code != Code::Unavailable)
+}
