@@ -1,7 +1,7 @@
 //! `quorate demo`: a cluster of three members on this machine, for a first look.
 //!
 //! Each member is a process of this program, with its data and its log in a temporary folder. The demo reports
-//! members that end and changes of the leader. At Ctrl-C it ends the members and removes the folder.
+//! members that end and changes of the leader, and serves a console. At Ctrl-C it ends the members and removes the folder.
 
 use std::fs::{DirBuilder, File};
 use std::io::{self, Write as _};
@@ -20,6 +20,8 @@ use tokio::signal::unix::{SignalKind, signal};
 use tonic::transport::Channel;
 
 use super::certs::{self, CertsError};
+use crate::client::{Credentials, DialOptions, Login};
+use crate::console::Console;
 use crate::net::Connector;
 use crate::server::StopSignals;
 
@@ -39,6 +41,7 @@ const INTERVAL: Duration = Duration::from_millis(200);
 /// The longest time until the cluster serves, and the longest wait for the status of one member.
 const START_DEADLINE: Duration = Duration::from_secs(60);
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
+const CONSOLE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Lines at the end of a member's log that explain why the member ended.
 const LOG_LINES: usize = 10;
 
@@ -88,7 +91,7 @@ pub fn run() -> Result<(), DemoError> {
 /// Returns the reason why the cluster cannot run. The members have ended, and their data is removed.
 pub fn run_with(has_tls: bool) -> Result<(), DemoError> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    runtime.map_err(failed("start"))?.block_on(async {
+    tokio::task::LocalSet::new().block_on(&runtime.map_err(failed("start"))?, async {
         let mut stop = StopSignals::new().map_err(failed("wait for signals"))?;
         let mut hangup = signal(SignalKind::hangup()).map_err(failed("wait for signals"))?;
         let mut demo = Demo::start(has_tls)?;
@@ -172,8 +175,34 @@ impl Demo {
     async fn watch(&mut self) -> Result<(), DemoError> {
         say("Starting three members.\n")?;
         let statuses = self.wait_until_ready().await?;
+        let console = Console::bind((Ipv4Addr::LOCALHOST, 0).into(), self.dial_options()).await;
+        let console = console.map_err(failed("start the console"))?;
         self.introduce(&statuses)?;
-        let mut leader = leader(&statuses);
+        say(&format!("\nTo see the cluster in a browser, open {}", console.url()))?;
+        tokio::select! {
+            never = console.serve() => match never {},
+            ended = self.report_changes(leader(&statuses)) => ended,
+        }
+    }
+
+    fn dial_options(&self) -> DialOptions {
+        let files = self.certs.as_deref().map(client_files).unwrap_or_default();
+        let login = Login { files, demands_tls: false, user: None, password: None, token: None };
+        DialOptions {
+            endpoints: self.members.iter().map(|member| member.client_url.clone()).collect(),
+            credentials: Credentials::new(login),
+            dial_timeout: CONSOLE_TIMEOUT,
+            command_timeout: CONSOLE_TIMEOUT,
+            keepalive_time: CONSOLE_TIMEOUT,
+            keepalive_timeout: CONSOLE_TIMEOUT,
+            request_bytes_max: usize::MAX,
+            reply_bytes_max: i32::MAX as usize,
+            is_verbose: false,
+            is_patient: false,
+        }
+    }
+
+    async fn report_changes(&mut self, mut leader: Option<u64>) -> Result<(), DemoError> {
         loop {
             tokio::time::sleep(INTERVAL).await;
             self.report_ends()?;
@@ -283,8 +312,12 @@ fn make_certificates(dir: &Path) -> Result<ClientTls, DemoError> {
     let members = NAMES.map(|name| (name.to_owned(), vec![Ipv4Addr::LOCALHOST.to_string()])).into();
     certs::Options { dir: dir.to_owned(), members, clients: vec![USER.to_owned()], days: 365 }
         .write()?;
+    Ok(ClientTls::from_files(&client_files(dir))?)
+}
+
+fn client_files(dir: &Path) -> ClientFiles {
     let [ca, cert, key] = certs::client_files(dir, USER).map(Some);
-    Ok(ClientTls::from_files(&ClientFiles { ca, cert, key, skip_verify: false })?)
+    ClientFiles { ca, cert, key, skip_verify: false }
 }
 
 /// Returns the ID of the newest leader that a member knows.

@@ -3,6 +3,8 @@
 use std::fmt;
 use std::rc::Rc;
 
+use bytes::Bytes;
+use http_body_util::{BodyExt as _, Limited};
 use quorate_proto::etcdserverpb::StatusRequest;
 use quorate_proto::etcdserverpb::auth_client::AuthClient;
 use quorate_proto::etcdserverpb::cluster_client::ClusterClient;
@@ -15,14 +17,20 @@ use quorate_proto::grpc_health::health_client::HealthClient;
 use quorate_proto::insightpb::insight_client::InsightClient;
 use quorate_proto::v3electionpb::election_client::ElectionClient;
 use quorate_transport::Connector;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::TcpStream;
 use tonic::service::interceptor::InterceptedService;
 use tonic::transport::Channel;
-use tonic::{Code, Status};
+use tonic::{Code, Response, Status};
+use tower::ServiceExt as _;
 
 use super::Credentials;
 
 /// The default of gRPC.
 const REPLY_BYTES_MAX: usize = 4 << 20;
+
+/// The metrics of a member take about 200 kB.
+const METRICS_BYTES_MAX: usize = 16 << 20;
 
 /// A channel that adds the token to each request.
 pub(crate) type Service = InterceptedService<Channel, Credentials>;
@@ -110,6 +118,32 @@ impl Connection {
         }
     }
 
+    /// Returns the page `/metrics`, which needs no login. A proxy or a port for gRPC alone does not serve the page.
+    pub(crate) async fn metrics(&self) -> Option<Bytes> {
+        let request = http::Request::get("/metrics").body(tonic::body::Body::empty()).ok()?;
+        match self.channel.clone().oneshot(request).await {
+            Ok(response) if response.status().is_success() => {
+                let body = Limited::new(response.into_body(), METRICS_BYTES_MAX);
+                Some(body.collect().await.ok()?.to_bytes())
+            }
+            _ if self.credentials.uses_tls(&self.endpoint) => None,
+            _ => self.metrics_by_http1().await,
+        }
+    }
+
+    /// Without TLS, etcd takes all of HTTP/2 for gRPC. A response to HTTP/1.0 has no chunks, and ends with the connection.
+    async fn metrics_by_http1(&self) -> Option<Bytes> {
+        let uri: http::Uri = self.endpoint.parse().ok()?;
+        let host = uri.authority().filter(|_| matches!(uri.scheme_str(), None | Some("http")))?;
+        let mut socket = TcpStream::connect(host.as_str()).await.ok()?;
+        let request = format!("GET /metrics HTTP/1.0\r\nHost: {host}\r\n\r\n");
+        socket.write_all(request.as_bytes()).await.ok()?;
+        let mut response = Vec::new();
+        socket.take(METRICS_BYTES_MAX as u64).read_to_end(&mut response).await.ok()?;
+        let head_len = response.windows(4).position(|bytes| bytes == b"\r\n\r\n")?;
+        response.starts_with(b"HTTP/1.0 200").then(|| Bytes::from(response).slice(head_len..))
+    }
+
     /// Fetches a token, unless the last login still counts.
     pub(crate) async fn log_in(&self) -> Result<(), Status> {
         self.credentials.log_in(&self.channel).await
@@ -135,6 +169,16 @@ impl Connection {
 impl fmt::Debug for Connection {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Connection").field("endpoint", &self.endpoint).finish_non_exhaustive()
+    }
+}
+
+/// Turns the refusal of a server that lacks the RPC into `None`.
+pub(crate) fn or_unsupported<T>(
+    response: Result<Response<T>, Status>,
+) -> Result<Response<Option<T>>, Status> {
+    match response {
+        Err(status) if status.code() == Code::Unimplemented => Ok(Response::new(None)),
+        response => Ok(response?.map(Some)),
     }
 }
 

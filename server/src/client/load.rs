@@ -6,11 +6,23 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use quorate_proto::etcdserverpb::{MemberListResponse, ResponseHeader};
 use quorate_proto::insightpb::{LoadCounts, LoadRow, LoadTree, TopRequest, TopResponse};
-use tonic::{Code, Response};
+use tonic::Code;
 
-use super::{CallError, CallFault, Connection, DialOptions, FailoverClient};
+use super::{CallError, CallFault, Connection, DialOptions, FailoverClient, or_unsupported};
 use crate::load::{Counts, LEVELS_MAX, Measure, Row, Summary, Tree};
+use crate::text::{compact, size};
 
+/// The names of the columns by which a person can sort.
+pub(crate) const ORDERS: [(&str, Measure); 7] = [
+    ("requests", Measure::Requests),
+    ("read", Measure::ReadBytes),
+    ("written", Measure::WrittenBytes),
+    ("watchers", Measure::Watchers),
+    ("events", Measure::Events),
+    ("errors", Measure::Errors),
+    ("slow", Measure::SlowRequests),
+];
+pub(crate) const ESTIMATE: &str = "~";
 const DENIED: &str = "permission denied";
 const LEARNER: &str = "not supported for learner";
 const UNSUPPORTED: &str = "runs etcd, or Quorate 0.2 or older, and counts no load";
@@ -141,13 +153,34 @@ impl<'a> LoadReader<'a> {
     }
 }
 
+/// Returns the load of one member, or `None` if the member counts no load.
+pub(crate) async fn top(
+    client: &FailoverClient,
+    request: &TopRequest,
+) -> Result<Option<TopResponse>, CallError> {
+    let call =
+        async |member: Connection| or_unsupported(member.insight().top(request.clone()).await);
+    client.call("request for its load", call).await
+}
+
 async fn ask(client: &FailoverClient, request: &TopRequest) -> Answer {
-    let call = async |member: Connection| match member.insight().top(request.clone()).await {
-        Err(status) if status.code() == Code::Unimplemented => Ok(Response::new(None)),
-        response => response.map(|response| response.map(Some)),
-    };
-    let response = client.call("request for its load", call).await;
+    let response = top(client, request).await;
     response.map_err(|failure| Absence::Failed(failure.to_string()))?.ok_or(Absence::Unsupported)
+}
+
+/// Returns a rate, or a count for watchers and for the measures that should be rare.
+pub(crate) fn cell(measure: Measure, count: u64, is_estimate: bool, length: Duration) -> String {
+    let rate = count as f64 / length.as_secs_f64().max(1.0);
+    let number = match measure {
+        _ if count == 0 && !is_estimate => "-".to_owned(),
+        Measure::Requests | Measure::Events if count > 0 && rate < 9.95 => {
+            format!("{:.1}", rate.max(0.1))
+        }
+        Measure::Requests | Measure::Events => compact(rate),
+        Measure::ReadBytes | Measure::WrittenBytes => size(rate.ceil() as u64),
+        Measure::Watchers | Measure::Errors | Measure::SlowRequests => compact(count as f64),
+    };
+    if is_estimate { format!("{ESTIMATE}{number}") } else { number }
 }
 
 fn header(response: &TopResponse) -> ResponseHeader {

@@ -3,9 +3,9 @@
 use bytes::Bytes;
 use quorate_proto::etcdserverpb::{RangeRequest, RangeResponse, StatusRequest};
 use quorate_proto::insightpb::{UsageRequest, UsageResponse, UsageTotals};
-use tonic::{Code, Response};
+use tonic::Code;
 
-use super::{CallError, CallFault, Connection, FailoverClient};
+use super::{CallError, CallFault, Connection, FailoverClient, or_unsupported};
 use crate::mvcc::{KeyRows, Revision, Row, RowKey, prefix_range, stored};
 use crate::usage::Tally;
 
@@ -59,10 +59,8 @@ pub(crate) async fn read(
     request: &UsageRequest,
     on_paging: impl FnOnce(u64),
 ) -> Result<Usage, CallError> {
-    let call = async |member: Connection| match member.insight().usage(request.clone()).await {
-        Err(status) if status.code() == Code::Unimplemented => Ok(Response::new(None)),
-        response => Ok(response?.map(Some)),
-    };
+    let call =
+        async |member: Connection| or_unsupported(member.insight().usage(request.clone()).await);
     match client.call(ACTION, call).await? {
         Some(response) => Ok(Usage { response, source: Source::Index }),
         None => read_all_keys(client, request, on_paging).await,

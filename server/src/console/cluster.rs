@@ -4,17 +4,20 @@
 //! to. So behind port forwards, the console dials only the forwards. Each target is sampled on its own, and pages read
 //! the last samples. A member that hangs delays neither the other members nor a page.
 
-use std::cell::{Cell, RefCell};
+use std::cell::{Cell, Ref, RefCell};
 use std::convert::Infallible;
 use std::rc::Rc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use quorate_proto::etcdserverpb::{Member, StatusRequest, StatusResponse};
 use tokio::sync::Notify;
 use tokio::task::spawn_local;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tonic::{Code, Response, Status};
 
+use super::activity::{Activity, MemberPoint, Meter, Timeline};
+use super::name::Name;
 use super::problem::{Problem, ProblemKind};
 use crate::client::{CallError, CallFault, Connection, DialOptions, FailoverClient};
 
@@ -28,6 +31,7 @@ const IDLE_TIME: Duration = Duration::from_secs(10 * 60);
 const STRAGGLER_WAIT: Duration = Duration::from_millis(500);
 /// Bounds the connections that a member list can cause.
 const MEMBERS_MAX: usize = 64;
+const MEMBER_NAME_BYTES_MAX: usize = 64;
 
 pub(super) struct Cluster {
     options: DialOptions,
@@ -35,18 +39,20 @@ pub(super) struct Cluster {
     targets: RefCell<Vec<Rc<Target>>>,
     /// The last known member list.
     members: RefCell<Vec<Member>>,
+    timeline: RefCell<Timeline>,
     last_page: Cell<Instant>,
     sampled: Notify,
 }
 
 pub(super) struct Target {
     pub(super) client: FailoverClient,
+    pub(super) meter: RefCell<Meter>,
     is_given: bool,
     /// The member that answered last. For advertised URLs, the member that must answer.
     member_id: Cell<Option<u64>>,
     /// The result of the last sample. It is `None` before the first one, and after a pause.
     status: RefCell<Option<Result<StatusResponse, CallError>>>,
-    /// The time of the next sample. It is `None` while a sample is under way.
+    /// The earliest time of the next sample. It is `None` while a sample is under way.
     due: Cell<Option<Instant>>,
 }
 
@@ -74,6 +80,7 @@ impl Cluster {
             targets: RefCell::new(options.endpoints.iter().map(given).collect()),
             options,
             members: RefCell::default(),
+            timeline: RefCell::default(),
             last_page: Cell::new(Instant::now()),
             sampled: Notify::new(),
         }
@@ -81,6 +88,10 @@ impl Cluster {
 
     pub(super) fn options(&self) -> &DialOptions {
         &self.options
+    }
+
+    pub(super) fn timeline(&self) -> Ref<'_, Timeline> {
+        self.timeline.borrow()
     }
 
     /// Makes a call that only reads. `action` names it in errors. An expired token is renewed.
@@ -166,8 +177,7 @@ impl Cluster {
             }
         } else if lacks_quorum {
             ("bad", "No quorum".into())
-        } else if statuses.iter().any(|status| status.errors.iter().any(|it| it.contains("alarm:")))
-        {
+        } else if members.iter().any(|member| member.alarms().next().is_some()) {
             ("bad", "Alarm".into())
         } else if serving < members.len() {
             ("warn", format!("{serving} of {} members", members.len()))
@@ -181,16 +191,17 @@ impl Cluster {
     pub(super) async fn monitor(self: &Rc<Self>) -> Infallible {
         loop {
             if self.last_page.get().elapsed() < IDLE_TIME {
+                self.extend_timeline();
                 self.sample_due_targets();
             }
-            sleep(SAMPLE_INTERVAL / 8).await;
+            sleep(SAMPLE_INTERVAL).await;
         }
     }
 
     /// Notes that a page is in use. After the start or a pause, waits for new samples.
     pub(super) async fn wake(self: &Rc<Self>) {
         if self.last_page.replace(Instant::now()).elapsed() >= IDLE_TIME {
-            self.targets.borrow().iter().for_each(|target| drop(target.status.take()));
+            self.targets.borrow().iter().for_each(|target| target.forget());
         }
         // Each sample has a time limit, so this loop ends.
         let is_pending = || self.targets.borrow().iter().any(|it| it.status.borrow().is_none());
@@ -220,6 +231,18 @@ impl Cluster {
         targets
     }
 
+    fn extend_timeline(&self) {
+        let point = |state: &MemberState| {
+            Some(MemberPoint {
+                id: state.member.id,
+                used_bytes: used_bytes(state.status.as_ref().ok()?),
+                activity: state.activity(),
+            })
+        };
+        let members = self.members().iter().filter_map(point).collect();
+        self.timeline.borrow_mut().push(members);
+    }
+
     fn sample_due_targets(self: &Rc<Self>) {
         for target in self.targets.borrow().iter() {
             if target.due.get().is_some_and(|due| due <= Instant::now()) {
@@ -244,10 +267,16 @@ impl Cluster {
             }
         }
 
+        // A sample begins at the first tick of the monitor after this pause.
         let is_refused = status.as_ref().is_err_and(is_refusal);
-        target.due.set(Some(start + if is_refused { REFUSED_INTERVAL } else { SAMPLE_INTERVAL }));
+        let pause = if is_refused { REFUSED_INTERVAL } else { SAMPLE_INTERVAL / 2 };
+        let has_answered = status.is_ok();
         target.status.replace(Some(status));
         self.update_advertised_targets();
+
+        let page = if has_answered { target.read_metrics().await } else { None };
+        target.meter.borrow_mut().record(page.as_deref());
+        target.due.set(Some(start + pause));
         self.sampled.notify_waiters();
     }
 
@@ -281,10 +310,43 @@ impl Cluster {
     }
 }
 
+impl MemberState {
+    /// A member that has not started has only an ID.
+    pub(super) fn name(&self) -> Name {
+        match self.member.name.as_str() {
+            "" => Name::new(format!("{:x}", self.member.id).as_bytes()),
+            name => Name::with_limit(name.as_bytes(), MEMBER_NAME_BYTES_MAX),
+        }
+    }
+
+    pub(super) fn client(&self) -> Result<&FailoverClient, Problem> {
+        let reason = self.status.as_ref().err().map_or("", String::as_str);
+        let client = self.target.as_ref().map(|target| &target.client);
+        client.ok_or_else(|| Problem::new(ProblemKind::Unreachable, reason))
+    }
+
+    pub(super) fn activity(&self) -> Option<Activity> {
+        self.target.as_ref()?.meter.borrow().rates.clone()
+    }
+
+    /// Returns the names of the cluster's alarms, like `NOSPACE`. The status has them even without a quorum.
+    pub(super) fn alarms(&self) -> impl Iterator<Item = &str> {
+        let errors = self.status.iter().flat_map(|status| &status.errors);
+        errors.filter_map(|error| Some(error.split_once("alarm:")?.1.trim()))
+    }
+}
+
+/// Returns the bytes that count against the quota. In etcd, which has no level, free pages count too.
+pub(super) fn used_bytes(status: &StatusResponse) -> u64 {
+    let bytes = if status.apply_level > 0 { status.db_size_in_use } else { status.db_size };
+    bytes.try_into().unwrap_or(0)
+}
+
 impl Target {
     fn new(options: &DialOptions, endpoints: Vec<String>, member_id: Option<u64>) -> Rc<Self> {
         Rc::new(Self {
             client: FailoverClient::new(DialOptions { endpoints, ..options.clone() }),
+            meter: RefCell::default(),
             is_given: member_id.is_none(),
             member_id: Cell::new(member_id),
             status: RefCell::default(),
@@ -303,6 +365,18 @@ impl Target {
             return Err(CallError::new(CallFault::Unreachable, reason));
         }
         Ok(status)
+    }
+
+    async fn read_metrics(&self) -> Option<Bytes> {
+        let deadline = self.client.deadline();
+        let connection = self.client.connect(deadline).await.ok()?;
+        timeout_at(deadline, connection.metrics()).await.ok()?
+    }
+
+    fn forget(&self) {
+        self.status.take();
+        self.meter.take();
+        self.due.update(|due| due.map(|_| Instant::now()));
     }
 
     fn last_status(&self) -> Option<StatusResponse> {

@@ -4,21 +4,30 @@
 //! guard      admits only requests that have the token and come from the console's own pages
 //! request    the route and the query of an admitted request
 //! cluster    samples each member in the background, and sends the calls of views to a healthy member
+//! activity   the rates and latencies in the members' metrics, and their last minutes
 //! problem    the reason why a view has no data, with the remedy
 //! reply      pages, fragments and assets
 //! name       shows bytes from the cluster as text
 //! ```
 //!
-//! The other files are the views. They fill the templates in `server/templates`, which escape all values. The files in
+//! The views are `overview` with `chart`, `space` with `treemap` and `quotas`, `load` and `keys`.
+//! They fill the templates in `server/templates`, which escape all values. The files in
 //! `assets` refresh and style the pages. All of it runs on one thread, inside a `LocalSet`.
 
+mod activity;
+mod chart;
 mod cluster;
 mod guard;
 mod keys;
+mod load;
 mod name;
+mod overview;
 mod problem;
+mod quotas;
 mod reply;
 mod request;
+mod space;
+mod treemap;
 
 use std::convert::Infallible;
 use std::io;
@@ -130,12 +139,16 @@ async fn route(cluster: &Rc<Cluster>, request: &Request) -> Result<Reply, Proble
     match request.route() {
         "console.css" => return Ok(Reply::css(include_str!("assets/console.css"))),
         "console.js" => return Ok(Reply::script(include_str!("assets/console.js"))),
+        "views.css" => return Ok(Reply::css(include_str!("assets/views.css"))),
         "icon.svg" => return Ok(Reply::asset("image/svg+xml", include_str!("assets/icon.svg"))),
         _ => cluster.wake().await,
     }
     match request.route() {
+        "" => overview::serve(cluster),
+        "space" => space::serve(cluster, request).await,
+        "load" => load::serve(cluster, request).await,
         // The frame alone, for pages that do not refresh as a whole.
-        "" | "health" => Ok(Reply::page("Health", String::new())),
+        "health" => Ok(Reply::page("Health", String::new())),
         route if route.starts_with("keys") => keys::serve(cluster, request).await,
         _ => Err(Problem::not_found("The console has no such page.")),
     }

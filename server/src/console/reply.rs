@@ -89,6 +89,12 @@ impl Reply {
         Self { refresh: Refresh::Page, ..self }
     }
 
+    /// Gives the page the status of a problem that it shows in place of its data.
+    pub(super) fn with_problem(self, problem: &Problem) -> Self {
+        let refresh = if problem.is_transient() { Refresh::Retry } else { Refresh::Frame };
+        Self { refresh, ..self }.with_status(problem.status())
+    }
+
     pub(super) fn with_status(self, status: StatusCode) -> Self {
         Self { status, ..self }
     }
@@ -121,8 +127,6 @@ impl Reply {
 /// The page has an error status, and the problem as its element `.state`.
 impl From<Problem> for Reply {
     fn from(problem: Problem) -> Self {
-        let refresh = if problem.is_transient() { Refresh::Retry } else { Refresh::Frame };
-        let page = Self::page(problem.title(), render(&problem)).with_status(problem.status());
-        Self { refresh, ..page }
+        Self::page(problem.title(), render(&problem)).with_problem(&problem)
     }
 }

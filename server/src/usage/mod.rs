@@ -62,6 +62,16 @@ pub(crate) fn size_bytes(totals: &UsageTotals) -> u64 {
     totals.live_bytes.saturating_add(totals.history_bytes)
 }
 
+pub(crate) fn without(whole: UsageTotals, part: UsageTotals) -> UsageTotals {
+    UsageTotals {
+        keys: whole.keys.saturating_sub(part.keys),
+        leased_keys: whole.leased_keys.saturating_sub(part.leased_keys),
+        live_bytes: whole.live_bytes.saturating_sub(part.live_bytes),
+        history_rows: whole.history_rows.saturating_sub(part.history_rows),
+        history_bytes: whole.history_bytes.saturating_sub(part.history_bytes),
+    }
+}
+
 /// The sums over the keys so far.
 pub(crate) struct Tally {
     separator: Bytes,
@@ -223,7 +233,7 @@ impl Level {
 /// Returns the end of the level that begins at `start`, with its separator.
 ///
 /// A separator at the very start ends nothing. So the first level of `/a/b/c` is `/a/`, and below `/a` it is `/a/b/`.
-fn level_end(name: &[u8], start: usize, separator: &[u8]) -> Option<usize> {
+pub(crate) fn level_end(name: &[u8], start: usize, separator: &[u8]) -> Option<usize> {
     let rest = name.get(start + 1..)?;
     // Most bytes fail the first comparison, which needs no call.
     let is_separator = |window: &[u8]| window[0] == separator[0] && window == separator;

@@ -13,6 +13,7 @@ use quorate_tests::load::Session;
 use quorate_tests::process::wait_until;
 use rustix::process::{Pid, Signal, kill_process};
 
+use super::console::Address;
 use super::{Outcome, quorate};
 
 const DEADLINE: Duration = Duration::from_secs(60);
@@ -73,6 +74,9 @@ fn members_end_with_killed_tls_demo() -> Outcome {
     let export = line_with("export ETCDCTL_ENDPOINTS=https://", &mut output)?;
     line_with("export ETCDCTL_KEY=", &mut output)?;
     let folder = line_with("Data and logs are in ", &mut output)?;
+    let console = line_with("in a browser, open ", &mut output)?;
+    let url = console.rsplit(' ').next().unwrap_or_default();
+    Address::parse(url)?.wait_for("", &["3 <small>of 3 up", "Quorate 0."])?;
     demo.kill()?;
     demo.wait()?;
     let deadline = Instant::now() + DEADLINE;

@@ -8,6 +8,7 @@ mod archive;
 mod cluster;
 mod conformance;
 mod connections;
+mod console;
 mod copies;
 mod ctl;
 mod demo;

@@ -5,6 +5,7 @@
 //
 //   data-shortcut="KEY"   the key clicks this element, or focuses it if it is an input
 //   data-swap             this link replaces the content of the page without loading it anew
+//   data-part="ID"        pointing at this element marks all elements with the same ID
 
 const REFRESH_MS = 2000;
 
@@ -173,8 +174,19 @@ function onKey(event) {
   else element.click();
 }
 
+/** @param {Event} event */
+function markPart(event) {
+  const pointed = event.target instanceof Element ? event.target.closest("[data-part]") : null;
+  const id = pointed?.getAttribute("data-part");
+  for (const element of document.querySelectorAll("[data-part]")) {
+    element.classList.toggle("is-marked", element.getAttribute("data-part") === id);
+  }
+}
+
 const chosenTheme = sessionStorage.getItem("theme");
 if (chosenTheme) document.documentElement.dataset.theme = chosenTheme;
 document.addEventListener("click", onClick);
 document.addEventListener("keydown", onKey);
+document.addEventListener("pointerover", markPart);
+document.addEventListener("focusin", markPart);
 void keepFresh();

@@ -20,22 +20,12 @@ use super::Failure;
 use super::args::{flag, is_set, string, text, time};
 use super::client::Client;
 use super::output::{self, Format};
-use crate::client::load::LoadReader;
+use crate::client::load::{LoadReader, ORDERS};
 use crate::config::{self, duration};
 use crate::load::{Measure, WINDOW_SECONDS_MAX};
 
 /// A shorter interval would make `top` itself a source of load.
 const INTERVAL_MIN: Duration = Duration::from_millis(100);
-/// The values of `--sort`.
-const ORDERS: [(&str, Measure); 7] = [
-    ("requests", Measure::Requests),
-    ("read", Measure::ReadBytes),
-    ("written", Measure::WrittenBytes),
-    ("watchers", Measure::Watchers),
-    ("events", Measure::Events),
-    ("errors", Measure::Errors),
-    ("slow", Measure::SlowRequests),
-];
 /// The windows without `--window`.
 const WINDOW_SECONDS: [u32; 2] = [10, 300];
 

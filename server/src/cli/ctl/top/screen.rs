@@ -6,9 +6,8 @@ use std::time::Duration;
 
 use super::report::{RankedTree, RankedWindow, Report, printable};
 use crate::client::CallError;
-use crate::client::load::ClusterLoad;
+use crate::client::load::{ClusterLoad, ESTIMATE, cell};
 use crate::load::{ClientName, Counts, Dimension, Measure};
-use crate::text::{compact, size};
 
 /// The width of each column of numbers, in the order of [`Measure::ALL`].
 const WIDTHS: [usize; 7] = [6, 7, 7, 5, 7, 6, 5];
@@ -20,7 +19,6 @@ const COLUMNS_WITH_BAR_MIN: usize = 110;
 const LINES_BESIDE_ROWS: usize = 7;
 /// The terminal shows a further window only if each table still gets four rows.
 const WINDOW_LINES_MIN: usize = LINES_BESIDE_ROWS + 2 * 4;
-const ESTIMATE: &str = "~";
 const LEGEND: &str =
     "~ marks an estimate: the true number is higher by at most 2.5 % of the total.";
 
@@ -220,21 +218,6 @@ fn column_title(measure: Measure) -> String {
         Measure::SlowRequests => "SLOW",
     };
     title.to_owned()
-}
-
-/// Returns a rate, or a count for watchers and for the measures that should be rare.
-fn cell(measure: Measure, count: u64, is_estimate: bool, length: Duration) -> String {
-    let rate = count as f64 / length.as_secs_f64().max(1.0);
-    let number = match measure {
-        _ if count == 0 && !is_estimate => "-".to_owned(),
-        Measure::Requests | Measure::Events if count > 0 && rate < 9.95 => {
-            format!("{:.1}", rate.max(0.1))
-        }
-        Measure::Requests | Measure::Events => compact(rate),
-        Measure::ReadBytes | Measure::WrittenBytes => size(rate.ceil() as u64),
-        Measure::Watchers | Measure::Errors | Measure::SlowRequests => compact(count as f64),
-    };
-    if is_estimate { format!("{ESTIMATE}{number}") } else { number }
 }
 
 fn bar(share: f64) -> String {

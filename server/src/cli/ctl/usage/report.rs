@@ -6,7 +6,7 @@ use super::{Source, Usage};
 use crate::cli::ctl::encode::Json;
 use crate::cli::ctl::output::{self, Format, Reply, Text};
 use crate::text::{counted, escaped, grouped, percent, size};
-use crate::usage::size_bytes;
+use crate::usage::{size_bytes, without};
 
 /// The text leaves out the rest of a longer name.
 const NAME_BYTES_MAX: usize = 120;
@@ -221,16 +221,6 @@ impl Branch {
 
     fn leaf(name: String, totals: UsageTotals) -> Self {
         Self { name, totals, children: Vec::new() }
-    }
-}
-
-fn without(whole: UsageTotals, part: UsageTotals) -> UsageTotals {
-    UsageTotals {
-        keys: whole.keys.saturating_sub(part.keys),
-        leased_keys: whole.leased_keys.saturating_sub(part.leased_keys),
-        live_bytes: whole.live_bytes.saturating_sub(part.live_bytes),
-        history_rows: whole.history_rows.saturating_sub(part.history_rows),
-        history_bytes: whole.history_bytes.saturating_sub(part.history_bytes),
     }
 }
 
