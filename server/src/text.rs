@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 use std::time::Duration;
 
 /// Characters with an escape of one letter.
-pub(crate) const ESCAPES: [(char, char); 7] = [
+const ESCAPES: [(char, char); 7] = [
     ('a', '\u{7}'),
     ('b', '\u{8}'),
     ('f', '\u{c}'),
@@ -50,6 +50,38 @@ fn quote_char(c: char, quoted: &mut String) {
 pub(crate) fn escaped(bytes: &[u8]) -> String {
     let quoted = quote(bytes);
     quoted[1..quoted.len() - 1].to_owned()
+}
+
+/// Reads a quoted string at the start of `text`. Returns its bytes and the text behind it.
+pub(crate) fn unquote(text: &str) -> Option<(Vec<u8>, &str)> {
+    let mut rest = text.strip_prefix('"')?.chars();
+    let mut bytes = Vec::new();
+    loop {
+        let c = match rest.next()? {
+            '"' => return Some((bytes, rest.as_str())),
+            '\\' => match rest.next()? {
+                c @ ('"' | '\\') => c,
+                'x' => {
+                    bytes.push(u8::try_from(number(&mut rest, 2, 16)?).ok()?);
+                    continue;
+                }
+                'u' => char::from_u32(number(&mut rest, 4, 16)?)?,
+                'U' => char::from_u32(number(&mut rest, 8, 16)?)?,
+                digit @ '0'..='3' => {
+                    let high = digit.to_digit(8)? * 64;
+                    bytes.push(u8::try_from(high + number(&mut rest, 2, 8)?).ok()?);
+                    continue;
+                }
+                letter => ESCAPES.iter().find(|(name, _)| *name == letter)?.1,
+            },
+            c => c,
+        };
+        bytes.extend_from_slice(c.encode_utf8(&mut [0; 4]).as_bytes());
+    }
+}
+
+fn number(rest: &mut std::str::Chars<'_>, digits: usize, radix: u32) -> Option<u32> {
+    (0..digits).try_fold(0, |number, _| Some(number * radix + rest.next()?.to_digit(radix)?))
 }
 
 /// Writes a duration like `24.902823ms` or `1m30s`.

@@ -6,7 +6,7 @@ use std::rc::Rc;
 
 use quorate_proto::etcdserverpb::AuthenticateRequest;
 use quorate_proto::etcdserverpb::auth_client::AuthClient;
-use quorate_transport::{ClientFiles, ClientTls, Connector};
+use quorate_transport::{Certificate, ClientFiles, ClientTls, Connector};
 use tonic::metadata::AsciiMetadataValue;
 use tonic::service::Interceptor;
 use tonic::transport::Channel;
@@ -66,6 +66,14 @@ impl Credentials {
     /// Returns the name of the user who logs in with a password.
     pub(crate) fn user(&self) -> Option<&str> {
         self.0.user.as_deref()
+    }
+
+    /// Returns the user of the password, or else the common name of the certificate. A token alone names no user.
+    pub(crate) fn user_name(&self) -> Option<String> {
+        self.0.user.clone().or_else(|| {
+            let pem = std::fs::read(self.0.files.cert.as_ref()?).ok()?;
+            Some(Certificate::parse_pem(&pem).ok()?.into_iter().next()?.common_name)
+        })
     }
 
     /// Calls `ask` if the user came without a password.

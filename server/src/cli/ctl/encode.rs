@@ -6,8 +6,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use serde::{Serialize, Serializer};
 
-use crate::text::ESCAPES;
-pub(super) use crate::text::{duration, quote};
+pub(super) use crate::text::{duration, quote, unquote};
 
 /// A JSON value whose objects keep the order of their fields.
 #[derive(Clone, Debug, PartialEq, Serialize)]
@@ -103,38 +102,6 @@ impl fmt::Display for Json {
             _ => f.write_char(c),
         })
     }
-}
-
-/// Reads a quoted string at the start of `text`. Returns its bytes and the text behind it.
-pub(super) fn unquote(text: &str) -> Option<(Vec<u8>, &str)> {
-    let mut rest = text.strip_prefix('"')?.chars();
-    let mut bytes = Vec::new();
-    loop {
-        let c = match rest.next()? {
-            '"' => return Some((bytes, rest.as_str())),
-            '\\' => match rest.next()? {
-                c @ ('"' | '\\') => c,
-                'x' => {
-                    bytes.push(u8::try_from(number(&mut rest, 2, 16)?).ok()?);
-                    continue;
-                }
-                'u' => char::from_u32(number(&mut rest, 4, 16)?)?,
-                'U' => char::from_u32(number(&mut rest, 8, 16)?)?,
-                digit @ '0'..='3' => {
-                    let high = digit.to_digit(8)? * 64;
-                    bytes.push(u8::try_from(high + number(&mut rest, 2, 8)?).ok()?);
-                    continue;
-                }
-                letter => ESCAPES.iter().find(|(name, _)| *name == letter)?.1,
-            },
-            c => c,
-        };
-        bytes.extend_from_slice(c.encode_utf8(&mut [0; 4]).as_bytes());
-    }
-}
-
-fn number(rest: &mut std::str::Chars<'_>, digits: usize, radix: u32) -> Option<u32> {
-    (0..digits).try_fold(0, |number, _| Some(number * radix + rest.next()?.to_digit(radix)?))
 }
 
 /// Splits a line into words. Quotes keep spaces, and a word in double quotes has Go's escapes.

@@ -1,13 +1,227 @@
-//! The view `keys`. It serves all routes that begin with `keys`, also `keys.css` and `keys.js`.
+//! The view `keys`: a tree of keys, the value, history and lease of one key, and the changes of a prefix.
+//!
+//! ```text
+//! reader     the reads of one request, with or without a quorum
+//! tree       lists the children of a prefix
+//! history    finds the versions of a key
+//! value      lays out a value, or the differences between two
+//! changes    finds the changes of a prefix
+//! html       the data of the templates
+//! ```
+//!
+//! The route `keys` is the page. `keys.js` fetches the other routes, which are fragments. Only `keys-value` sends
+//! a value to the page. The view uses only the etcd API, so it works with etcd and with all releases.
+
+mod changes;
+mod history;
+mod html;
+mod reader;
+mod tree;
+mod value;
 
 use std::rc::Rc;
 
-use super::{Cluster, Problem, Reply, Request};
+use bytes::Bytes;
 
-pub(super) async fn serve(_cluster: &Rc<Cluster>, request: &Request) -> Result<Reply, Problem> {
-    match request.route() {
-        "keys.css" => Ok(Reply::css("")),
-        "keys.js" => Ok(Reply::script("")),
-        _ => Err(Problem::not_found("The console has no such page.")),
+use self::reader::{COMPACTED, DENIED, Reader, TOO_LARGE};
+use self::tree::{Children, KEY_BYTES_MAX, SEPARATOR};
+use self::value::Format;
+use super::name::Name;
+use super::problem::ProblemKind;
+use super::reply::render;
+use super::{Cluster, Problem, Reply, Request};
+use crate::client::CallError;
+use crate::text::unquote;
+
+/// The parameters of all routes. A missing parameter is empty or 0.
+struct Query {
+    prefix: Bytes,
+    has_prefix: bool,
+    key: Bytes,
+    /// The start of a page of children, behind the prefix.
+    from: Bytes,
+    /// The prefix or key that the user has typed.
+    find: Bytes,
+    revision: i64,
+    lease: i64,
+    format: Option<Format>,
+    is_diff: bool,
+    /// The start of a page of a value.
+    line: usize,
+}
+
+impl Query {
+    fn of(request: &Request) -> Result<Self, Problem> {
+        let bytes = |name| request.bytes(name).unwrap_or_default();
+        let query = Self {
+            prefix: bytes("prefix"),
+            has_prefix: request.bytes("prefix").is_some(),
+            key: bytes("key"),
+            from: bytes("from"),
+            find: unescape(bytes("find")),
+            revision: request.parsed("rev")?.unwrap_or(0).max(0),
+            lease: request.parsed("lease")?.unwrap_or(0),
+            format: Format::ALL.into_iter().find(|format| bytes("format") == format.name()),
+            is_diff: request.bytes("diff").is_some(),
+            line: request.parsed("line")?.unwrap_or(0),
+        };
+        if [&query.prefix, &query.key, &query.find].iter().any(|it| it.len() > KEY_BYTES_MAX) {
+            return Err(Problem::bad_request("Read keys above 16 KiB with `quorate ctl get`."));
+        }
+        Ok(query)
     }
+}
+
+/// Reads the escapes that the page shows in names. Any other text stands for its own bytes.
+fn unescape(typed: Bytes) -> Bytes {
+    let quoted = str::from_utf8(&typed).map(|text| format!("\"{text}\"")).unwrap_or_default();
+    match unquote(&quoted) {
+        Some((bytes, "")) => bytes.into(),
+        _ => typed,
+    }
+}
+
+pub(super) async fn serve(cluster: &Rc<Cluster>, request: &Request) -> Result<Reply, Problem> {
+    match request.route() {
+        "keys.css" => return Ok(Reply::css(include_str!("../assets/keys.css"))),
+        "keys.js" => return Ok(Reply::script(include_str!("../assets/keys.js"))),
+        _ => {}
+    }
+    let query = Query::of(request)?;
+    let read = async |client: &_| {
+        let reader = Reader::new(client);
+        let html = match request.route() {
+            "keys" => return Ok(Reply::page("Keys", page(cluster, &reader, &query).await?)),
+            "keys-children" => children(&reader, &query).await?,
+            "keys-key" => details(&reader, &query.key, query.revision).await?,
+            "keys-history" => versions(&reader, &query).await?,
+            "keys-value" => value(&reader, &query).await?,
+            "keys-lease" => lease_keys(&reader, &query).await?,
+            "keys-changes" => changes(&reader, &query).await?,
+            _ => return Ok(Problem::not_found("The console has no such page.").into()),
+        };
+        Ok(Reply::fragment(format!("<div data-stale=\"{}\">{html}</div>", reader.is_stale())))
+    };
+    cluster.with_client(read).await
+}
+
+async fn page(cluster: &Cluster, reader: &Reader<'_>, query: &Query) -> Result<String, CallError> {
+    // A user may be allowed to read only one of the two cards, so each card shows its own denial.
+    let denial = |error: CallError| {
+        let problem = cluster.explain(&error);
+        if problem.kind == ProblemKind::NoPermission { Ok(problem) } else { Err(error) }
+    };
+
+    // Choose the key and the prefix.
+    let mut key = query.key.clone();
+    let mut prefix = query.prefix.clone();
+    if !query.find.is_empty() {
+        let is_key = !query.find.ends_with(&[SEPARATOR])
+            && history::version(reader, &query.find, 0).await.is_ok_and(|found| found.is_some());
+        *(if is_key { &mut key } else { &mut prefix }) = query.find.clone();
+    }
+    let begins_at_key = !key.is_empty() && !query.has_prefix;
+    if begins_at_key {
+        prefix = key.slice(..tree::parent_len(&key));
+    }
+
+    // List the prefix. Among many siblings, the list begins at the key.
+    let mut listed = tree::children(reader, &prefix, &prefix).await;
+    let lacks_key = |page: &Children| page.next.as_ref().is_some_and(|next| *next <= key);
+    let has_earlier = begins_at_key && listed.as_ref().is_ok_and(lacks_key);
+    if has_earlier {
+        listed = tree::children(reader, &prefix, &key).await;
+    }
+    let rows = match listed {
+        Ok(children) => Ok(html::Rows::new(&prefix, &children)),
+        Err(error) => Err(denial(error)?.if_denied("Type a prefix that this user may read.")),
+    };
+
+    let details = match key.is_empty() {
+        true => None,
+        false => Some(match details(reader, &key, query.revision).await {
+            Ok(html) => html,
+            Err(error) => render(&denial(error)?),
+        }),
+    };
+    Ok(render(&html::Page {
+        crumbs: html::crumbs(&prefix),
+        prefix: &prefix,
+        key: &key,
+        has_earlier,
+        rows,
+        details,
+        is_stale: reader.is_stale(),
+    }))
+}
+
+async fn children(reader: &Reader<'_>, query: &Query) -> Result<String, CallError> {
+    let from = [&query.prefix[..], &query.from].concat().into();
+    let children = tree::children(reader, &query.prefix, &from).await?;
+    Ok(render(&html::Rows::new(&query.prefix, &children)))
+}
+
+/// Describes a key. If the key does not exist, its history begins at `seen_at`.
+async fn details(reader: &Reader<'_>, key: &Bytes, seen_at: i64) -> Result<String, CallError> {
+    let mut history = history::page(reader, key, 0).await?;
+    let current = history.versions.first().copied();
+    if current.is_none() && seen_at > 0 {
+        history = history::page(reader, key, seen_at).await?;
+    }
+    let lease = match current.map(|version| version.numbers.lease) {
+        // The other facts are useful without the time to live, which only a leader knows.
+        Some(id) if id != 0 && !reader.is_stale() => reader.lease(id, false).await.ok(),
+        _ => None,
+    };
+    let versions = html::Versions::new(key, history);
+    let name = Name::with_limit(key, html::TITLE_BYTES_MAX);
+    Ok(render(&html::Details { name, current, seen_at, lease, versions }))
+}
+
+async fn versions(reader: &Reader<'_>, query: &Query) -> Result<String, CallError> {
+    let history = history::page(reader, &query.key, query.revision).await?;
+    Ok(render(&html::Versions::new(&query.key, history)))
+}
+
+async fn value(reader: &Reader<'_>, query: &Query) -> Result<String, CallError> {
+    let read = async |revision| match history::with_value(reader, &query.key, revision).await {
+        Err(error) if error.is_caused_by(COMPACTED) => Ok(None),
+        result => result,
+    };
+    let Some(new) = read(query.revision).await? else {
+        return Ok(html::note("This version is gone: the store has been compacted."));
+    };
+    let old = if query.is_diff { read(new.numbers.mod_revision - 1).await? } else { None };
+    if query.is_diff && old.is_none() {
+        return Ok(html::note("The version before is gone: the store has been compacted."));
+    }
+    let old = old.as_ref().map(|old| &old.value[..]);
+    Ok(render(&html::Value {
+        key: &query.key,
+        revision: query.revision,
+        bytes: new.value.len() as u64,
+        is_diff: query.is_diff,
+        is_equal: old == Some(&new.value[..]),
+        is_continued: query.line > 0,
+        listing: value::listing(&new.value, old, query.format, query.line),
+    }))
+}
+
+async fn lease_keys(reader: &Reader<'_>, query: &Query) -> Result<String, CallError> {
+    Ok(match reader.lease(query.lease, true).await {
+        Ok(lease) if lease.ttl < 0 => html::note("The lease has expired or was revoked."),
+        Ok(lease) => render(&html::LeaseKeys::new(lease.keys, &query.key)),
+        Err(error) if error.is_caused_by(TOO_LARGE) => {
+            html::note("The lease has too many keys to list here.")
+        }
+        Err(error) if error.is_caused_by(DENIED) => {
+            html::note("The lease has keys that this user may not read.")
+        }
+        Err(error) => return Err(error),
+    })
+}
+
+async fn changes(reader: &Reader<'_>, query: &Query) -> Result<String, CallError> {
+    let changes = changes::since(reader, &query.prefix, query.revision).await?;
+    Ok(render(&html::ChangeList { changes }))
 }

@@ -1,0 +1,224 @@
+//! Lays out a value as text, JSON or hex, compares two values, and cuts the result into pages.
+
+use std::io::Write as _;
+use std::time::{Duration, Instant};
+
+use serde::de::IgnoredAny;
+use similar::DiffTag;
+use similar::algorithms::{Capture, Replace, myers};
+
+use crate::text::escaped;
+
+/// A longer line continues in the next [`Line`].
+const LINE_BYTES_MAX: usize = 2048;
+const PAGE_LINES_MAX: usize = 500;
+const PAGE_BYTES_MAX: usize = 32 << 10;
+/// Indentation grows with the square of the depth. JSON that exceeds this size when indented is shown as text.
+const JSON_BYTES_MAX: usize = 16 << 20;
+const HEX_LINE_BYTES: usize = 16;
+/// After this time, the comparison reports the remaining lines as replaced: correct, but not minimal.
+const DIFF_TIME_MAX: Duration = Duration::from_millis(200);
+const CONTEXT_LINES: usize = 3;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Format {
+    Text,
+    Json,
+    Hex,
+}
+
+impl Format {
+    pub(super) const ALL: [Self; 3] = [Self::Text, Self::Json, Self::Hex];
+
+    pub(super) fn name(self) -> &'static str {
+        match self {
+            Self::Text => "Text",
+            Self::Json => "JSON",
+            Self::Hex => "Hex",
+        }
+    }
+}
+
+/// A part of a line, which has no control character except for line feeds and tabs.
+pub(super) struct Piece {
+    /// `escape`, `member` for the name of a JSON member, or empty.
+    pub(super) class: &'static str,
+    pub(super) text: String,
+}
+
+pub(super) struct Line {
+    /// `added`, `removed`, `gap` for omitted equal lines, or empty.
+    pub(super) class: &'static str,
+    pub(super) pieces: Vec<Piece>,
+}
+
+/// One page of a value, or of the differences between two values.
+pub(super) struct Listing {
+    pub(super) format: Format,
+    pub(super) is_json: bool,
+    pub(super) lines: Vec<Line>,
+    /// The first line of the next page.
+    pub(super) next: Option<usize>,
+}
+
+/// Returns the page that begins at the line `from`. With `old`, the page has the differences to that value.
+pub(super) fn listing(
+    value: &[u8],
+    old: Option<&[u8]>,
+    wanted: Option<Format>,
+    from: usize,
+) -> Listing {
+    // Choose the format.
+    let values: Vec<&[u8]> = old.into_iter().chain([value]).collect();
+    let indented: Option<Vec<_>> = values.iter().map(|value| indent_json(value)).collect();
+    let is_json = indented.is_some();
+    let is_text = |value: &&[u8]| str::from_utf8(value).is_ok() && !value.contains(&0);
+    let format = match wanted {
+        None | Some(Format::Json) if is_json => Format::Json,
+        None if !values.iter().all(is_text) => Format::Hex,
+        Some(Format::Hex) => Format::Hex,
+        _ => Format::Text,
+    };
+
+    // Lay out all lines.
+    let texts = match format {
+        Format::Text => values.iter().map(|value| value.to_vec()).collect(),
+        Format::Json => indented.unwrap_or_default(),
+        Format::Hex => values.iter().map(|value| hex_dump(value)).collect(),
+    };
+    let all = match &texts[..] {
+        [old, new] => differences(&split_lines(old), &split_lines(new)),
+        _ => split_lines(&texts[0]).into_iter().map(|line| ("", line)).collect(),
+    };
+
+    // Cut out the page.
+    let mut lines = Vec::new();
+    let mut bytes = 0;
+    for &(class, line) in all.iter().skip(from).take(PAGE_LINES_MAX) {
+        if bytes >= PAGE_BYTES_MAX {
+            break;
+        }
+        bytes += line.len();
+        lines.push(Line { class, pieces: pieces(line, format) });
+    }
+    let next = Some(from.saturating_add(lines.len())).filter(|next| *next < all.len());
+    Listing { format, is_json, lines, next }
+}
+
+/// Changes only the white space between tokens, so members keep their order and numbers keep their digits.
+fn indent_json(value: &[u8]) -> Option<Vec<u8>> {
+    serde_json::from_str::<IgnoredAny>(str::from_utf8(value).ok()?).ok()?;
+    let mut out = Vec::with_capacity(value.len());
+    let mut rest = value.trim_ascii();
+    let mut depth = 0;
+    while let Some(&first) = rest.first() {
+        let is_closing = matches!(first, b'}' | b']');
+        let follows_opening = matches!(out.last(), Some(b'{' | b'['));
+        depth -= usize::from(is_closing);
+        // An empty object or array stays on its line.
+        if is_closing != follows_opening || out.ends_with(b",") {
+            out.push(b'\n');
+            out.resize(out.len() + 2 * depth, b' ');
+        }
+        depth += usize::from(matches!(first, b'{' | b'['));
+        let (token, after) = rest.split_at(string_len(rest).unwrap_or(1));
+        out.extend_from_slice(if first == b':' { b": " } else { token });
+        rest = after.trim_ascii_start();
+        if out.len() > JSON_BYTES_MAX {
+            return None;
+        }
+    }
+    Some(out)
+}
+
+/// Returns the length of the JSON string at the start of `text`, with its quotes.
+fn string_len(text: &[u8]) -> Option<usize> {
+    let inside = text.strip_prefix(b"\"")?;
+    let mut at = 0;
+    while *inside.get(at)? != b'"' {
+        at += if inside[at] == b'\\' { 2 } else { 1 };
+    }
+    Some(at + 2)
+}
+
+fn hex_dump(value: &[u8]) -> Vec<u8> {
+    const DIGITS: &[u8; 16] = b"0123456789abcdef";
+    let mut out = Vec::new();
+    for (line, bytes) in value.chunks(HEX_LINE_BYTES).enumerate() {
+        // Writing to a vector cannot fail.
+        let _ = write!(out, "{:06x} ", line * HEX_LINE_BYTES);
+        for byte in bytes.iter().map(|&byte| usize::from(byte)) {
+            out.extend_from_slice(&[b' ', DIGITS[byte >> 4], DIGITS[byte & 15]]);
+        }
+        out.resize(out.len() + 3 * (HEX_LINE_BYTES - bytes.len()) + 2, b' ');
+        out.extend(bytes.iter().map(|&byte| if matches!(byte, b' '..=b'~') { byte } else { b'.' }));
+        out.push(b'\n');
+    }
+    out
+}
+
+/// Splits a text behind each line feed, and between the characters of a long line.
+fn split_lines(text: &[u8]) -> Vec<&[u8]> {
+    let mut lines = Vec::new();
+    for mut line in text.split_inclusive(|&byte| byte == b'\n') {
+        while line.len() > LINE_BYTES_MAX {
+            let is_boundary = |&at: &usize| line[at] & 0xc0 != 0x80;
+            let at = (LINE_BYTES_MAX - 3..=LINE_BYTES_MAX).rfind(is_boundary);
+            let (head, rest) = line.split_at(at.unwrap_or(LINE_BYTES_MAX));
+            lines.push(head);
+            line = rest;
+        }
+        lines.push(line);
+    }
+    lines
+}
+
+/// Returns the changed lines and some lines around them, each with its [`Line::class`].
+fn differences<'a>(old: &[&'a [u8]], new: &[&'a [u8]]) -> Vec<(&'static str, &'a [u8])> {
+    let mut capture = Replace::new(Capture::new());
+    let deadline = Some(Instant::now() + DIFF_TIME_MAX);
+    let Ok(()) = myers::diff_deadline(&mut capture, old, 0..old.len(), new, 0..new.len(), deadline);
+    let mut lines: Vec<(&str, &[u8])> = Vec::new();
+    for group in capture.into_inner().into_grouped_ops(CONTEXT_LINES) {
+        if !lines.is_empty() {
+            lines.push(("gap", b""));
+        }
+        for (tag, in_old, in_new) in group.iter().map(|op| op.as_tag_tuple()) {
+            if tag == DiffTag::Equal {
+                lines.extend(new[in_new].iter().map(|line| ("", *line)));
+            } else {
+                lines.extend(old[in_old].iter().map(|line| ("removed", *line)));
+                lines.extend(new[in_new].iter().map(|line| ("added", *line)));
+            }
+        }
+    }
+    lines
+}
+
+/// Escapes all that is not printable. A class sets escapes apart, so that a backslash of the value stays single.
+fn pieces(line: &[u8], format: Format) -> Vec<Piece> {
+    let indentation = line.len() - line.trim_ascii_start().len();
+    let string_end = string_len(&line[indentation..]).map(|len| indentation + len);
+    let is_member = |end: &usize| format == Format::Json && line.get(*end) == Some(&b':');
+    let (member, rest) = line.split_at(string_end.filter(is_member).unwrap_or(0));
+
+    let mut pieces: Vec<Piece> = Vec::new();
+    let mut push = |class, text: &str| match pieces.last_mut() {
+        Some(last) if last.class == class => last.text.push_str(text),
+        _ if text.is_empty() => {}
+        _ => pieces.push(Piece { class, text: text.to_owned() }),
+    };
+    for (class, part) in [("member", member), ("", rest)] {
+        for chunk in part.utf8_chunks() {
+            for c in chunk.valid().split_inclusive(|_| true) {
+                let is_plain = matches!(c.as_bytes(), [b' '..=b'~' | b'\n' | b'\t']);
+                match (!is_plain).then(|| escaped(c.as_bytes())) {
+                    Some(escape) if escape != c => push("escape", &escape),
+                    _ => push(class, c),
+                }
+            }
+            push("escape", &escaped(chunk.invalid()));
+        }
+    }
+    pieces
+}
