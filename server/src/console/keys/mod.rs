@@ -128,9 +128,13 @@ async fn page(cluster: &Cluster, reader: &Reader<'_>, query: &Query) -> Result<S
     // List the prefix. Among many siblings, the list begins at the key.
     let mut listed = tree::children(reader, &prefix, &prefix).await;
     let lacks_key = |page: &Children| page.next.as_ref().is_some_and(|next| *next <= key);
-    let has_earlier = begins_at_key && listed.as_ref().is_ok_and(lacks_key);
-    if has_earlier {
-        listed = tree::children(reader, &prefix, &key).await;
+    let mut has_earlier = false;
+    if begins_at_key && listed.as_ref().is_ok_and(lacks_key) {
+        let from_key = tree::children(reader, &prefix, &key).await?;
+        has_earlier = !from_key.rows.is_empty();
+        if has_earlier {
+            listed = Ok(from_key);
+        }
     }
     let rows = match listed {
         Ok(children) => Ok(html::Rows::new(&prefix, &children)),

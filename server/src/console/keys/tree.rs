@@ -1,7 +1,7 @@
 //! Lists the children of a prefix in pages, by a skip-scan.
 //!
 //! The scan reads a batch of keys without values. If the batch ends inside a child, the scan counts the rest of that
-//! child and continues behind it. So a page costs at most two requests a row, however many keys the store has.
+//! child and continues behind it. So a page costs about two requests a row, however many keys the store has.
 //!
 //! ```text
 //! batch 1   a   b/1  b/2 .. b/99     count b/100 .. b/999999     rows: a, b/
@@ -9,7 +9,8 @@
 //! ```
 //!
 //! Each range also counts the keys up to its end. Quorate takes that number from the inner nodes of its index, but only
-//! near the current revision. So the scan pins no revision. etcd walks all those keys, so a page also has a time limit.
+//! near the current revision. So the scan pins no revision. etcd walks all those keys, so later batches get a nearer
+//! end (a [`Window`]), and a page has a time limit.
 
 use std::time::Duration;
 
@@ -25,7 +26,9 @@ use crate::mvcc::prefix_range;
 
 pub(super) const SEPARATOR: u8 = b'/';
 const PAGE_ROWS_MAX: usize = 100;
-/// A page ends with the first row that is complete after this time.
+/// A window narrows if it holds more children of the size of the last child.
+const WINDOW_ROWS_MAX: u64 = 16;
+/// Counts from the first batch. A page ends with the first row that is complete after this time.
 const PAGE_TIME: Duration = Duration::from_millis(300);
 /// With every byte percent-encoded, a key of this length still fits the 64 KiB of a URL.
 pub(super) const KEY_BYTES_MAX: usize = 16 << 10;
@@ -153,54 +156,107 @@ pub(super) async fn children(
     Ok(Children { is_partial: true, ..scan(reader, prefix.len(), &spans).await? })
 }
 
-/// Each batch adds a row or ends a span, so the loops end.
+/// Each batch moves the start of a span forward, and the time limit ends a page.
 async fn scan(
     reader: &Reader<'_>,
     prefix_len: usize,
     spans: &[Span],
 ) -> Result<Children, CallError> {
-    let deadline = Instant::now() + PAGE_TIME;
     let mut page = Children::default();
+    let mut window = Window { prefix_len, depth: 0, widening: 1 };
+    let mut deadline = None;
     for mut rest in spans.iter().cloned() {
         while !rest.is_empty() {
-            let is_between_rows = |last: &Child| last.span().end <= End::Before(rest.start.clone());
-            if page.rows.last().is_some_and(is_between_rows) && Instant::now() > deadline {
+            let is_late = deadline.is_some_and(|deadline| Instant::now() > deadline);
+            let is_complete = |last: &Child| last.span().end <= End::Before(rest.start.clone());
+            if is_late && page.rows.last().is_some_and(is_complete) {
                 page.next = Some(rest.start);
                 return Ok(page);
             }
 
             // Group the keys of a batch.
-            let batch = read_batch(reader, &rest).await?;
-            page.keys_left = page.keys_left.max(batch.count);
-            for kv in &batch.kvs {
-                let child = Child::of(&kv.key, prefix_len, kv.numbers.mod_revision);
-                let is_full = page.rows.len() == PAGE_ROWS_MAX;
-                match page.rows.last_mut() {
-                    Some(last) if last.path == child.path && last.kind == child.kind => {
-                        last.keys += 1;
-                    }
-                    _ if is_full => {
-                        page.next = Some(child.span().start);
-                        return Ok(page);
-                    }
-                    _ => page.rows.push(child),
-                }
+            let span = window.cut(&rest);
+            let batch = read_batch(reader, &span).await?;
+            deadline.get_or_insert_with(|| Instant::now() + PAGE_TIME);
+            page.add(&batch, prefix_len);
+            if page.next.is_some() {
+                return Ok(page);
             }
-            let last_key = batch.kvs.last().filter(|_| batch.more);
-            let Some((last_key, last)) = last_key.zip(page.rows.last_mut()) else { break };
 
             // Skip the other keys of the last child.
-            let end = last.span().end.min(rest.end.clone());
-            let skipped = Span { start: successor(&last_key.key), end };
-            if !skipped.is_empty() {
-                let count = RangeRequest { count_only: true, ..skipped.request() };
-                last.keys += reader.range(count).await?.count;
+            let mut end = span.end;
+            let last_key = batch.kvs.last().filter(|_| batch.more);
+            if let Some((last_key, last)) = last_key.zip(page.rows.last_mut()) {
+                end = end.min(last.span().end);
+                let skipped = Span { start: successor(&last_key.key), end: end.clone() };
+                if !skipped.is_empty() {
+                    let count = RangeRequest { count_only: true, ..skipped.request() };
+                    last.keys += reader.range(count).await?.count;
+                }
             }
-            let End::Before(next) = skipped.end else { break };
+            window.adapt(&batch, &page.rows);
+            let End::Before(next) = end else { break };
             rest.start = next;
         }
     }
     Ok(page)
+}
+
+impl Children {
+    /// Adds keys to the rows. Sets [`Self::next`] if the page is full.
+    fn add(&mut self, batch: &Found, prefix_len: usize) {
+        self.keys_left = self.keys_left.max(batch.count);
+        for kv in &batch.kvs {
+            let child = Child::of(&kv.key, prefix_len, kv.numbers.mod_revision);
+            let is_full = self.rows.len() == PAGE_ROWS_MAX;
+            match self.rows.last_mut() {
+                Some(last) if last.path == child.path && last.kind == child.kind => last.keys += 1,
+                _ if is_full => {
+                    self.next = Some(child.span().start);
+                    return;
+                }
+                _ => self.rows.push(child),
+            }
+        }
+    }
+}
+
+/// Limits a batch to the keys that share some bytes with its start, so that the server counts fewer keys.
+///
+/// The scan continues at the end of each window. So any depth gives the same rows, and only the cost differs.
+struct Window {
+    prefix_len: usize,
+    /// The shared bytes behind the prefix.
+    depth: usize,
+    /// The bytes that the window gives up at its end. They double with each empty window.
+    widening: usize,
+}
+
+impl Window {
+    fn cut(&self, rest: &Span) -> Span {
+        let shared = rest.start.slice(..rest.start.len().min(self.prefix_len + self.depth));
+        let end = Span::from_wire(prefix_range(shared)).end.min(rest.end.clone());
+        Span { start: rest.start.clone(), end }
+    }
+
+    fn adapt(&mut self, batch: &Found, rows: &[Child]) {
+        if !batch.kvs.is_empty() {
+            self.widening = 1;
+        }
+        if !batch.more {
+            self.depth = self.depth.saturating_sub(self.widening);
+            self.widening = self.widening.saturating_mul(2);
+            return;
+        }
+        let row_keys = rows.last().map_or(0, |last| last.keys).max(batch.kvs.len() as u64);
+        if batch.count / WINDOW_ROWS_MAX > row_keys {
+            // The next children probably share as many bytes as the last two.
+            let shared = rows.last_chunk().map_or(0, |[first, second]| {
+                first.path.iter().zip(&second.path).take_while(|(a, b)| a == b).count()
+            });
+            self.depth = shared.saturating_sub(self.prefix_len).max(self.depth + 1);
+        }
+    }
 }
 
 /// Reads one key more than a page has rows, or fewer if the keys are very long.

@@ -1,0 +1,114 @@
+"""The frame, and the views overview, space and load."""
+
+import re
+import signal
+
+from playwright.sync_api import expect
+from store import HOSTILE, encode
+
+BRIGHTNESS = "() => Number(getComputedStyle(document.body).backgroundColor.match(/\\d+/)[0])"
+
+
+def heading(page):
+    return page.get_by_role("heading", level=1)
+
+
+def test_pages_follow_the_loss_of_quorum(page, start_store):
+    name = "<img src onerror>"
+    store = start_store(names=(name, "b", "c"))
+    store.put("key", "kept")
+    address = store.console()
+    page.goto(address)
+    members = page.get_by_role("region", name="Members")
+    expect(members.get_by_text("Healthy")).to_have_count(3)
+    expect(members.get_by_text("Leader", exact=True)).to_have_count(1)
+    expect(members).to_contain_text(name)
+    expect(page.locator(".chart .line").first).to_be_attached()
+
+    for member in store.members[1:]:
+        member.kill()
+    expect(members.get_by_text("Unreachable")).to_have_count(2)
+    expect(page.get_by_role("alert")).to_contain_text("No quorum")
+
+    page.get_by_role("link", name="Keys", exact=True).click()
+    expect(page.get_by_text("Possibly stale")).to_be_visible()
+    page.get_by_role("treeitem", name="key").click()
+    page.get_by_role("button", name="Show value").click()
+    expect(page.locator(".lines")).to_have_text("kept")
+
+    store.members[0].kill()
+    page.reload()
+    expect(page.get_by_role("heading", name="The cluster is unreachable")).to_be_visible()
+    store.processes[-1].send_signal(signal.SIGTERM)
+    expect(page.get_by_text("The console has stopped.")).to_be_visible()
+
+
+def test_treemap_leads_to_a_key(page, start_store, tmp_path):
+    quotas = tmp_path / "quotas.yaml"
+    quotas.write_text("quotas:\n  - prefix: app/\n    keys: 100\n")
+    store = start_store(flags=[f"--quorate-quota-file={quotas}"])
+    address = store.console()
+    page.goto(address + "space")
+    expect(page.get_by_text("The store is empty.")).to_be_visible()
+
+    markup = HOSTILE[1]
+    store.put_all([f"app/{markup}/{number}" for number in range(8)], "x" * 5000)
+    store.put_all(["app/small/1", "app/small/2", *(f"{text}/key" for text in HOSTILE)], "x" * 1000)
+    store.put(f"app/{markup}/3", "x" * 20_000)
+    page.reload()
+    expect(page.get_by_role("region", name="Quotas")).to_contain_text(re.compile(r"app/.*10 of 100", re.DOTALL))
+    treemap = page.locator(".treemap")
+    treemap.get_by_role("link", name="app/").click()
+    parts = page.get_by_role("region", name="Table of the parts").locator("tbody th")
+    expect(parts).to_have_text([f"{markup}/", "small/"])
+    treemap.get_by_role("link", name=markup).click()
+    page.locator("#keys").get_by_role("link").first.click()
+    expect(page.locator("#details h2")).to_have_text(f"app/{markup}/3")
+    expect(page.get_by_text("Possibly stale")).to_be_hidden()
+
+
+def test_load_sorts_and_names_users(page, store):
+    user = HOSTILE[0]
+    store.enable_users({user: ["often/"]})
+    store.put(f"{HOSTILE[1]}/key", "x" * 100_000)
+    store.log_in(user)
+    for _ in range(30):
+        store.call("kv/range", key=encode("often/key"))
+    page.goto(store.console("--user=root:secret") + "load?window=60")
+    prefixes = page.locator("#prefixes tbody th")
+    expect(prefixes.first).to_contain_text("often/")
+    expect(page.locator("#clients")).to_contain_text(user)
+
+    page.locator("#prefixes").get_by_role("link", name="Written").press("Enter")
+    expect(prefixes.first).to_contain_text(HOSTILE[1])
+    expect(page.locator("#prefixes [aria-sort]")).to_contain_text("Written")
+    expect(page.locator("#prefixes").get_by_role("link", name="Written")).to_be_focused()
+
+    # The page shows new load by itself.
+    store.log_in("root")
+    store.put("later/key", "x" * 500_000)
+    expect(prefixes.first).to_contain_text("later/")
+
+    page.goto(store.console(f"--user={user}", "--password=secret") + "load")
+    expect(page.get_by_role("heading", name="No permission")).to_be_visible()
+    page.keyboard.press("2")
+    expect(heading(page)).to_have_text("Space")
+    expect(page.get_by_role("heading", name="No permission")).to_be_visible()
+
+
+def test_shortcuts_switch_views_and_theme(page, store):
+    page.emulate_media(color_scheme="dark")
+    page.goto(store.console())
+    for key, title in [("2", "Space"), ("3", "Load"), ("4", "Keys"), ("1", "Overview")]:
+        with page.expect_navigation():
+            page.keyboard.press(key)
+        expect(heading(page)).to_have_text(title)
+        assert page.evaluate(BRIGHTNESS) < 50
+
+    page.keyboard.press("t")
+    page.reload()
+    assert page.evaluate(BRIGHTNESS) > 200
+    page.keyboard.press("?")
+    expect(page.get_by_role("dialog")).to_contain_text("Keyboard shortcuts")
+    page.keyboard.press("Escape")
+    expect(page.get_by_role("dialog")).to_be_hidden()
