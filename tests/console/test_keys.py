@@ -56,8 +56,9 @@ def test_keyboard_reaches_a_value(page, store):
     store.put_all(["a/1", "a/2", "b/1", "b/2"], "content")
     page.goto(store.console() + "keys")
     page.keyboard.press("/")
-    for key in ("Tab", "Tab"):
-        page.keyboard.press(key)
+    # A button and a link lie between the field and the tree.
+    for _ in range(3):
+        page.keyboard.press("Tab")
     expect(row(page, "a/")).to_be_focused()
     page.keyboard.press("ArrowRight")
     expect(names(page)).to_have_text(["a/", "1", "2", "b/"])

@@ -185,16 +185,18 @@ fn history_ends_at_creation_or_compaction() -> Outcome {
             between_versions.push(client.put("other", "")?);
         }
         let console = Console::start(&mut command(&server.url()))?;
-        let check = |oldest: usize, end: &str| {
+        let check = |oldest: usize, end: &str| -> Outcome {
             let history = pages(&console, "keys-key?key=key", "data-more")?.concat();
             ensure!(history.contains(end) && !history.contains("text-"), "{history}");
             let mut shown = Vec::new();
             for route in between(&history, "data-show=\"", "\"").iter().skip(1) {
                 shown.push(between(&console.address.get(route)?, "text-", ";").join(" to "));
             }
-            let differences =
-                |version| (version > oldest).then(|| format!("{} to {version}", version - 1));
-            let buttons = |version| differences(version).into_iter().chain([version.to_string()]);
+            let differences = |version: usize| {
+                (version > oldest).then(|| format!("{} to {version}", version - 1))
+            };
+            let buttons =
+                |version: usize| differences(version).into_iter().chain([version.to_string()]);
             assert_eq!(shown, Vec::from_iter((oldest..=25).rev().flat_map(buttons)));
             Ok(())
         };
