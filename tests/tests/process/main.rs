@@ -8,6 +8,8 @@ mod archive;
 mod cluster;
 mod conformance;
 mod connections;
+mod console;
+mod console_keys;
 mod copies;
 mod ctl;
 mod demo;

@@ -4,10 +4,9 @@
 
 use std::time::Duration;
 
-use super::cluster::ClusterLoad;
 use super::report::{RankedTree, RankedWindow, Report, printable};
-use crate::cli::ctl::Failure;
-use crate::cli::snapshot::size;
+use crate::client::CallError;
+use crate::client::load::{ClusterLoad, ESTIMATE, cell};
 use crate::load::{ClientName, Counts, Dimension, Measure};
 
 /// The width of each column of numbers, in the order of [`Measure::ALL`].
@@ -20,7 +19,6 @@ const COLUMNS_WITH_BAR_MIN: usize = 110;
 const LINES_BESIDE_ROWS: usize = 7;
 /// The terminal shows a further window only if each table still gets four rows.
 const WINDOW_LINES_MIN: usize = LINES_BESIDE_ROWS + 2 * 4;
-const ESTIMATE: &str = "~";
 const LEGEND: &str =
     "~ marks an estimate: the true number is higher by at most 2.5 % of the total.";
 
@@ -73,7 +71,11 @@ pub(super) fn page(report: &Report<'_>) -> Vec<String> {
 }
 
 /// Returns the text that replaces the content of the terminal. `failure` is the reason why the report is old.
-pub(super) fn frame(report: &Report<'_>, failure: Option<&Failure>, terminal: Terminal) -> String {
+pub(super) fn frame(
+    report: &Report<'_>,
+    failure: Option<&CallError>,
+    terminal: Terminal,
+) -> String {
     let mut lines = member_lines(report.load);
     if let Some(failure) = failure {
         let reason = printable(failure.to_string().as_bytes());
@@ -218,32 +220,6 @@ fn column_title(measure: Measure) -> String {
     title.to_owned()
 }
 
-/// Returns a rate, or a count for watchers and for the measures that should be rare.
-fn cell(measure: Measure, count: u64, is_estimate: bool, length: Duration) -> String {
-    let rate = count as f64 / length.as_secs_f64().max(1.0);
-    let number = match measure {
-        _ if count == 0 && !is_estimate => "-".to_owned(),
-        Measure::Requests | Measure::Events if count > 0 && rate < 9.95 => {
-            format!("{:.1}", rate.max(0.1))
-        }
-        Measure::Requests | Measure::Events => compact(rate),
-        Measure::ReadBytes | Measure::WrittenBytes => size(rate.ceil() as u64),
-        Measure::Watchers | Measure::Errors | Measure::SlowRequests => compact(count as f64),
-    };
-    if is_estimate { format!("{ESTIMATE}{number}") } else { number }
-}
-
-/// Returns a number in at most four characters, up to a trillion.
-fn compact(number: f64) -> String {
-    match number {
-        ..9_999.5 => format!("{number:.0}"),
-        ..999_500.0 => format!("{:.0}k", number / 1e3),
-        ..9_950_000.0 => format!("{:.1}M", number / 1e6),
-        ..999_500_000.0 => format!("{:.0}M", number / 1e6),
-        _ => format!("{:.0}G", number / 1e9),
-    }
-}
-
 fn bar(share: f64) -> String {
     const EIGHTHS: [&str; 8] =
         ["", "\u{258f}", "\u{258e}", "\u{258d}", "\u{258c}", "\u{258b}", "\u{258a}", "\u{2589}"];
@@ -278,9 +254,9 @@ fn shortened(text: &str, width: usize) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::super::cluster::{Absence, MemberLoad, WindowLoad};
     use super::*;
     use crate::cli::ctl::output::Reply as _;
+    use crate::client::load::{Absence, MemberLoad, WindowLoad};
     use crate::load::{Batch, Name};
 
     /// Returns a load in which the key `rare` has lost its row once.
