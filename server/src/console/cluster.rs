@@ -14,7 +14,7 @@ use quorate_proto::etcdserverpb::{Member, StatusRequest, StatusResponse};
 use tokio::sync::Notify;
 use tokio::task::spawn_local;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
-use tonic::{Code, Response, Status};
+use tonic::Code;
 
 use super::activity::{Activity, MemberPoint, Meter, Timeline};
 use super::name::Name;
@@ -94,18 +94,9 @@ impl Cluster {
         self.timeline.borrow()
     }
 
-    /// Makes a call that only reads. `action` names it in errors. An expired token is renewed.
+    /// Runs `read` with the healthiest member, and with the next one if the connection fails.
     ///
     /// A linearizable read waits for its time limit while [`Self::lacks_quorum`]; a serializable read does not.
-    pub(super) async fn call<T>(
-        &self,
-        action: &str,
-        call: impl AsyncFn(Connection) -> Result<Response<T>, Status>,
-    ) -> Result<T, Problem> {
-        self.with_client(async |client| client.call(action, &call).await).await
-    }
-
-    /// Runs `read` with the healthiest member, and with the next one if the connection fails.
     pub(super) async fn with_client<T>(
         &self,
         read: impl AsyncFn(&FailoverClient) -> Result<T, CallError>,
@@ -142,6 +133,12 @@ impl Cluster {
         if let Some(refusal) = errors.iter().find(|error| is_refusal(error)) {
             return self.explain(refusal);
         }
+        // A member that takes connections but completes no login waits for a leader.
+        if let Some(error) =
+            errors.iter().find(|it| it.is_login && it.cause != CallFault::Unreachable)
+        {
+            return Problem::new(ProblemKind::NoQuorum, &error.reason);
+        }
         let reasons = Vec::from_iter(errors.into_iter().map(|error| error.reason));
         Problem::new(ProblemKind::Unreachable, reasons.join("; "))
     }
@@ -161,7 +158,12 @@ impl Cluster {
             });
             MemberState { member: member.clone(), status, target }
         };
-        self.members.borrow().iter().map(state).collect()
+        let listed = self.members.borrow();
+        if listed.is_empty() {
+            // A learner lists no members.
+            return targets.iter().filter_map(|it| it.as_member()).map(|it| state(&it)).collect();
+        }
+        listed.iter().map(state).collect()
     }
 
     pub(super) fn health(&self) -> Health {
@@ -172,6 +174,7 @@ impl Cluster {
         let (tone, label) = if statuses.is_empty() {
             match self.problem().kind {
                 ProblemKind::NoLogin => ("warn", "Not logged in".into()),
+                ProblemKind::NoQuorum => ("bad", "No quorum".into()),
                 ProblemKind::NoPermission => ("plain", "Connected".into()),
                 _ => ("bad", "Unreachable".into()),
             }
@@ -254,7 +257,8 @@ impl Cluster {
 
     async fn sample(self: Rc<Self>, target: Rc<Target>) {
         let start = Instant::now();
-        let status = target.read_status().await;
+        let status =
+            target.read_status().await.and_then(|status| self.check_cluster(&target, status));
         if let Ok(status) = &status {
             target.member_id.set(Some(status.header.unwrap_or_default().member_id));
             // A member without a leader may have an old list.
@@ -278,6 +282,23 @@ impl Cluster {
         target.meter.borrow_mut().record(page.as_deref());
         target.due.set(Some(start + pause));
         self.sampled.notify_waiters();
+    }
+
+    /// The first endpoint that answers decides which cluster the console shows.
+    fn check_cluster(
+        &self,
+        target: &Rc<Target>,
+        status: StatusResponse,
+    ) -> Result<StatusResponse, CallError> {
+        let cluster_id = |status: &StatusResponse| status.header.unwrap_or_default().cluster_id;
+        let targets = self.targets.borrow();
+        let mut earlier = targets.iter().take_while(|other| !Rc::ptr_eq(other, target));
+        match earlier.find_map(|other| other.last_status()) {
+            Some(first) if cluster_id(&first) != cluster_id(&status) => {
+                Err(target.misleads("cluster"))
+            }
+            _ => Ok(status),
+        }
     }
 
     fn set_members(&self, mut members: Vec<Member>) {
@@ -360,9 +381,7 @@ impl Target {
         // As seen from this machine, an advertised URL may lead to another member or cluster.
         let member_id = status.header.unwrap_or_default().member_id;
         if !self.is_given && self.member_id.get() != Some(member_id) {
-            let urls = self.client.options.endpoints.join(",");
-            let reason = format!("{urls} leads to another member; add this one to --endpoints");
-            return Err(CallError::new(CallFault::Unreachable, reason));
+            return Err(self.misleads("member"));
         }
         Ok(status)
     }
@@ -371,6 +390,21 @@ impl Target {
         let deadline = self.client.deadline();
         let connection = self.client.connect(deadline).await.ok()?;
         timeout_at(deadline, connection.metrics()).await.ok()?
+    }
+
+    fn misleads(&self, to: &str) -> CallError {
+        let urls = self.client.options.endpoints.join(",");
+        let reason = format!("{urls} leads to another {to}; name each member in --endpoints");
+        CallError::new(CallFault::Unreachable, reason)
+    }
+
+    fn as_member(&self) -> Option<Member> {
+        Some(Member {
+            id: self.member_id.get()?,
+            is_learner: self.last_status()?.is_learner,
+            client_ur_ls: self.client.options.endpoints.clone(),
+            ..Member::default()
+        })
     }
 
     fn forget(&self) {

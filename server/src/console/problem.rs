@@ -66,7 +66,10 @@ impl Problem {
             CallFault::TimedOut | CallFault::Refused(Code::Unavailable) if lacks_quorum => {
                 ProblemKind::NoQuorum
             }
-            CallFault::TimedOut => ProblemKind::Unreachable,
+            CallFault::TimedOut => {
+                let remedy = "A large store or a slow network needs a longer --command-timeout.";
+                return Self { remedy, ..Self::new(ProblemKind::Failed, &error.reason) };
+            }
             _ if error.is_caused_by("etcdserver: no leader") => ProblemKind::NoQuorum,
             CallFault::Refused(Code::Unavailable) => ProblemKind::Failed,
             CallFault::Refused(Code::Unauthenticated) => ProblemKind::NoLogin,

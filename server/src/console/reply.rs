@@ -31,6 +31,7 @@ pub(super) struct Reply {
     body: String,
     /// With a title, the body is the content of a page, and gets the frame.
     title: Option<String>,
+    has_heading: bool,
     refresh: Refresh,
 }
 
@@ -48,6 +49,8 @@ enum Refresh {
 struct Frame<'a> {
     title: &'a str,
     route: &'a str,
+    /// The title of the view, if the content has no heading of its own.
+    heading: Option<&'a str>,
     content: &'a str,
     refresh: Refresh,
     health: Health,
@@ -81,7 +84,14 @@ impl Reply {
 
     pub(super) fn asset(content_type: &'static str, body: impl Into<String>) -> Self {
         let body = body.into();
-        Self { status: StatusCode::OK, content_type, body, title: None, refresh: Refresh::Frame }
+        Self {
+            status: StatusCode::OK,
+            content_type,
+            body,
+            title: None,
+            has_heading: true,
+            refresh: Refresh::Frame,
+        }
     }
 
     /// Makes the script fetch the whole page again every few seconds.
@@ -106,11 +116,13 @@ impl Reply {
     ) -> Response<Full<Bytes>> {
         let options = cluster.options();
         let name = |text: &str| Name::new(text.as_bytes());
+        let view = VIEWS.into_iter().find(|view| view.route == request.route());
         let body = match &self.title {
             None => self.body,
             Some(title) => render(&Frame {
                 title,
                 route: request.route(),
+                heading: view.filter(|_| !self.has_heading).map(|view| view.title),
                 content: &self.body,
                 refresh: self.refresh,
                 health: cluster.health(),
@@ -127,6 +139,7 @@ impl Reply {
 /// The page has an error status, and the problem as its element `.state`.
 impl From<Problem> for Reply {
     fn from(problem: Problem) -> Self {
-        Self::page(problem.title(), render(&problem)).with_problem(&problem)
+        let page = Self::page(problem.title(), render(&problem));
+        Self { has_heading: false, ..page }.with_problem(&problem)
     }
 }

@@ -24,10 +24,10 @@ pub(super) struct Address {
     token: String,
 }
 
-struct Console {
+pub(super) struct Console {
     process: Child,
     output: BufReader<ChildStdout>,
-    address: Address,
+    pub(super) address: Address,
 }
 
 impl Address {
@@ -48,7 +48,7 @@ impl Address {
         Ok(response)
     }
 
-    fn get(&self, route: &str) -> anyhow::Result<String> {
+    pub(super) fn get(&self, route: &str) -> anyhow::Result<String> {
         self.send(&format!("GET /$TOKEN/{route} HTTP/1.1\r\nHost: $HOST"))
     }
 
@@ -66,14 +66,14 @@ impl Address {
     }
 }
 
-fn command(endpoints: &str) -> Command {
+pub(super) fn command(endpoints: &str) -> Command {
     let mut command = Command::new(quorate().path);
     command.arg("console").env("ETCDCTL_ENDPOINTS", endpoints).stdin(Stdio::null());
     command
 }
 
 impl Console {
-    fn start(command: &mut Command) -> anyhow::Result<Self> {
+    pub(super) fn start(command: &mut Command) -> anyhow::Result<Self> {
         let mut process = command.stdout(Stdio::piped()).spawn()?;
         let mut output = BufReader::new(process.stdout.take().context("the output is a pipe")?);
         let mut url = String::new();

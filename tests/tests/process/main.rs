@@ -9,6 +9,7 @@ mod cluster;
 mod conformance;
 mod connections;
 mod console;
+mod console_keys;
 mod copies;
 mod ctl;
 mod demo;
