@@ -70,10 +70,10 @@ spec:
                 properties:
                   bytes:
                     description: >-
-                      The live bytes at which new keys are refused, like `500Mi`. Existing keys have
-                      a margin.
+                      The live bytes at which new keys are refused, like `500Mi` or `1GB`. Existing
+                      keys have a margin.
                     minimum: 0.0
-                    pattern: ^[0-9]+(\.[0-9]+)?([kMGT]|[KMGT]i)?$
+                    pattern: ^[0-9]+((\.[0-9]+)? ?[kKmMgGtT][iI]?[bB]?| ?[bB])?$
                     x-kubernetes-int-or-string: true
                   keys:
                     description: The number of keys at which new keys are refused.
@@ -85,7 +85,7 @@ spec:
                       The rate above which puts are delayed, like `1Mi`. It covers all members
                       together.
                     minimum: 1.0
-                    pattern: ^[0-9]+(\.[0-9]+)?([kMGT]|[KMGT]i)?$
+                    pattern: ^[0-9]+((\.[0-9]+)? ?[kKmMgGtT][iI]?[bB]?| ?[bB])?$
                     x-kubernetes-int-or-string: true
                 type: object
               prefix:

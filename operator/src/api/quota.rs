@@ -9,8 +9,9 @@ use kube::{CustomResource, KubeSchema};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-/// The API server refuses a mistyped size, so the former limit stays in force.
-const SIZE_PATTERN: &str = r"^[0-9]+(\.[0-9]+)?([kMGT]|[KMGT]i)?$";
+/// The API server refuses a mistyped size, so the former limit stays in force. The units are those of the quota file.
+/// A fraction needs a unit, because `1.000` is a thousand in many countries.
+const SIZE_PATTERN: &str = r"^[0-9]+((\.[0-9]+)? ?[kKmMgGtT][iI]?[bB]?| ?[bB])?$";
 
 /// Limits the keys, the bytes and the write rate of one prefix of a cluster.
 #[derive(CustomResource, KubeSchema, Serialize, Deserialize, Clone, Debug, PartialEq)]
@@ -64,7 +65,7 @@ pub struct QuotaLimits {
     /// The number of keys at which new keys are refused.
     #[schemars(range(min = 0))]
     pub keys: Option<i64>,
-    /// The live bytes at which new keys are refused, like `500Mi`. Existing keys have a margin.
+    /// The live bytes at which new keys are refused, like `500Mi` or `1GB`. Existing keys have a margin.
     #[schemars(extend("pattern" = SIZE_PATTERN, "minimum" = 0))]
     pub bytes: Option<Quantity>,
     /// The rate above which puts are delayed, like `1Mi`. It covers all members together.

@@ -57,7 +57,7 @@ fn entry_of(QuotaSpec { prefix, limits, warn_only, .. }: &QuotaSpec) -> Entry {
     let size = |field: &str, given: &Option<Quantity>, min: u64| {
         let Some(given) = given else { return Ok(None) };
         let message = format!("limits.{field} is out of range; set a size like 1Mi");
-        bytes(given).filter(|size| *size >= min).map(Some).ok_or(invalid(message))
+        typed_bytes(given).filter(|size| *size >= min).map(Some).ok_or(invalid(message))
     };
     let entry = PrefixQuota {
         prefix: prefix.clone(),
@@ -80,6 +80,15 @@ fn entry_of(QuotaSpec { prefix, limits, warn_only, .. }: &QuotaSpec) -> Entry {
         ));
     }
     Ok(entry)
+}
+
+/// Reads a size as the quota file does: `1GB` is `1G`, and `500m` is `500M`. No limit is meant in thousandths of a byte.
+fn typed_bytes(Quantity(text): &Quantity) -> Option<u64> {
+    let upper = text.replace(' ', "").to_uppercase();
+    let quantity = upper.trim_end_matches('B').replace('I', "i");
+    // Kubernetes writes only the decimal kilo in lowercase.
+    let decimal_kilo = quantity.strip_suffix('K').map(|number| format!("{number}k"));
+    bytes(&Quantity(decimal_kilo.unwrap_or(quantity)))
 }
 
 /// Returns the limits with their names in the file.
@@ -234,6 +243,17 @@ mod tests {
             serde_saphyr::from_str::<Value>(&file(&entries)).unwrap(),
             json!({"quotas": [only]})
         );
+    }
+
+    #[test]
+    fn sizes_are_read_as_people_type_them() {
+        let read = |size: &str| typed_bytes(&Quantity(size.to_owned()));
+        for size in ["2Mi", "2MiB", "2 mib", "2048Ki", "2097152", "2097152 B"] {
+            assert_eq!(read(size), Some(2 << 20), "{size}");
+        }
+        for size in ["1.5G", "1.5GB", "1500m", "1500000k", "1500000 KB"] {
+            assert_eq!(read(size), Some(1_500_000_000), "{size}");
+        }
     }
 
     #[test]
