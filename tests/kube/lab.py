@@ -46,6 +46,15 @@ def page(member, path):
     return run("exec", member, sys.executable, "-c", read)
 
 
+def ask(binary, *arguments):
+    """Runs a client command of `quorate` against the first member, with the API server's certificate."""
+    first, address = next(iter(MEMBERS.items()))
+    pki = STATE / first / "etc/kubernetes/pki"
+    client = pki / "apiserver-etcd-client"
+    credentials = [f"--cacert={pki}/etcd/ca.crt", f"--cert={client}.crt", f"--key={client}.key"]
+    return run("exec", first, binary, *arguments, f"--endpoints=https://{address}:2379", *credentials)
+
+
 def pid(member):
     return int((STATE / "run" / f"{member}.member.pid").read_text())
 
@@ -53,8 +62,9 @@ def pid(member):
 class Server:
     """The store of the API server. Its members are killed and restarted, and measured over all their processes."""
 
-    def __init__(self, name, binary):
+    def __init__(self, name, binary, *more_flags):
         self.name, self.binary, self.flags = name, str(binary), {}
+        self.more_flags = more_flags
         self.cost = collections.Counter()
         self.calls = collections.Counter()
 
@@ -91,7 +101,7 @@ class Server:
 
     def start(self, members):
         for member in members:
-            run("start", member, "member", self.binary, *self.flags[member])
+            run("start", member, "member", self.binary, *self.flags[member], *self.more_flags)
 
     def data_mib(self):
         files = (file for file in STATE.glob("store*/var/lib/etcd/**/*") if file.is_file())

@@ -70,16 +70,6 @@ class Migration(Run):
         require(now == self.before, f"{self.before} became {now}")
         return f"{len(now)} pods, with the same containers"
 
-    def schedule(self, name):
-        """Needs the watches of controller manager, scheduler and kubelet."""
-        container = {"name": "c", "image": "localhost/pause:1", "imagePullPolicy": "Never"}
-        template = {"metadata": {"labels": {"app": name}}, "spec": {"containers": [container]}}
-        spec = {"selector": {"matchLabels": {"app": name}}, "template": template}
-        many = "/apis/apps/v1/namespaces/default/deployments"
-        self.api.do("POST", many, {"metadata": {"name": name}, "spec": spec})
-        until(120, "a new pod runs", lambda: self.api.get(f"{many}/{name}")["status"].get("availableReplicas"))
-        return "a new deployment is available"
-
     def start(self, binary, *flags):
         self.server.binary = binary
         for member in lab.MEMBERS:
@@ -103,18 +93,14 @@ class Migration(Run):
         return f"ready after {took:.1f} s"
 
     def to_etcd(self):
-        first, address = next(iter(lab.MEMBERS.items()))
-        pki, file = lab.STATE / first / "etc/kubernetes/pki", lab.STATE / "quorate.db"
-        client = pki / "apiserver-etcd-client"
-        credentials = [f"--cacert={pki}/etcd/ca.crt", f"--cert={client}.crt", f"--key={client}.key"]
+        file = lab.STATE / "quorate.db"
         from_ = time.monotonic()
         # A write after the snapshot would be lost.
         pid = int((lab.STATE / "run" / "cp.kube-apiserver.pid").read_text())
         api_server = pathlib.Path(f"/proc/{pid}/cmdline").read_text().rstrip("\0").split("\0")
         os.kill(pid, signal.SIGKILL)
         until(20, "the API server is gone", lambda: not lab.alive(pid))
-        save = ["snapshot", "save", file, f"--endpoints=https://{address}:2379", *credentials]
-        lab.run("exec", first, self.quorate, *save)
+        lab.ask(self.quorate, "snapshot", "save", file)
         self.server.kill(lab.MEMBERS)
         for member, flags in self.server.flags.items():
             data_dir = lab.STATE / member / "var/lib/etcd"

@@ -127,6 +127,16 @@ class Run:
         require(len(sets) == 4, f"{len(sets)} replica sets, expected 4")
         return "4 replica sets, 3 to 8 to 2 pods"
 
+    def schedule(self, name):
+        """Needs the watches of controller manager, scheduler and kubelet."""
+        container = {"name": "c", "image": "localhost/pause:1", "imagePullPolicy": "Never"}
+        template = {"metadata": {"labels": {"app": name}}, "spec": {"containers": [container]}}
+        spec = {"selector": {"matchLabels": {"app": name}}, "template": template}
+        many = "/apis/apps/v1/namespaces/default/deployments"
+        self.api.do("POST", many, {"metadata": {"name": name}, "spec": spec})
+        until(120, "a new pod runs", lambda: self.api.get(f"{many}/{name}")["status"].get("availableReplicas"))
+        return "a new deployment is available"
+
     def create(self):
         self.api.do("POST", "/api/v1/namespaces", {"metadata": {"name": "bulk"}})
         for path, seconds in WATCH_SECONDS.items():
