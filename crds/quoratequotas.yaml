@@ -85,7 +85,7 @@ spec:
                       The rate above which puts are delayed, like `1Mi`. It covers all members
                       together.
                     minimum: 1.0
-                    pattern: ^[0-9]+((\.[0-9]+)? ?[kKmMgGtT][iI]?[bB]?| ?[bB])?$
+                    pattern: ^[0-9]+((\.[0-9]+)? ?[kKmMgGtT][iI]?[bB]?| ?[bB])?(/s)?$
                     x-kubernetes-int-or-string: true
                 type: object
               prefix:

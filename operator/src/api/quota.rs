@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 /// The API server refuses a mistyped size, so the former limit stays in force. The units are those of the quota file.
 /// A fraction needs a unit, because `1.000` is a thousand in many countries.
 const SIZE_PATTERN: &str = r"^[0-9]+((\.[0-9]+)? ?[kKmMgGtT][iI]?[bB]?| ?[bB])?$";
+const RATE_PATTERN: &str = r"^[0-9]+((\.[0-9]+)? ?[kKmMgGtT][iI]?[bB]?| ?[bB])?(/s)?$";
 
 /// Limits the keys, the bytes and the write rate of one prefix of a cluster.
 #[derive(CustomResource, KubeSchema, Serialize, Deserialize, Clone, Debug, PartialEq)]
@@ -69,7 +70,7 @@ pub struct QuotaLimits {
     #[schemars(extend("pattern" = SIZE_PATTERN, "minimum" = 0))]
     pub bytes: Option<Quantity>,
     /// The rate above which puts are delayed, like `1Mi`. It covers all members together.
-    #[schemars(extend("pattern" = SIZE_PATTERN, "minimum" = 1))]
+    #[schemars(extend("pattern" = RATE_PATTERN, "minimum" = 1))]
     pub written_bytes_per_second: Option<Quantity>,
 }
 

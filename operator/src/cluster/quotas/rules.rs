@@ -84,7 +84,7 @@ fn entry_of(QuotaSpec { prefix, limits, warn_only, .. }: &QuotaSpec) -> Entry {
 
 /// Reads a size as the quota file does: `1GB` is `1G`, and `500m` is `500M`. No limit is meant in thousandths of a byte.
 fn typed_bytes(Quantity(text): &Quantity) -> Option<u64> {
-    let upper = text.replace(' ', "").to_uppercase();
+    let upper = text.trim_end_matches("/s").replace(' ', "").to_uppercase();
     let quantity = upper.trim_end_matches('B').replace('I', "i");
     // Kubernetes writes only the decimal kilo in lowercase.
     let decimal_kilo = quantity.strip_suffix('K').map(|number| format!("{number}k"));
@@ -248,7 +248,7 @@ mod tests {
     #[test]
     fn sizes_are_read_as_people_type_them() {
         let read = |size: &str| typed_bytes(&Quantity(size.to_owned()));
-        for size in ["2Mi", "2MiB", "2 mib", "2048Ki", "2097152", "2097152 B"] {
+        for size in ["2Mi", "2MiB/s", "2 mib", "2048Ki", "2097152", "2097152 B"] {
             assert_eq!(read(size), Some(2 << 20), "{size}");
         }
         for size in ["1.5G", "1.5GB", "1500m", "1500000k", "1500000 KB"] {
