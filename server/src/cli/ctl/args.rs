@@ -137,7 +137,7 @@ impl Options {
 }
 
 /// Returns the value of a flag that has a default.
-fn get<'a, T: Clone + Send + Sync + 'static>(args: &'a ArgMatches, flag: &str) -> &'a T {
+pub(super) fn get<'a, T: Clone + Send + Sync + 'static>(args: &'a ArgMatches, flag: &str) -> &'a T {
     args.get_one(flag).expect("each flag has a default")
 }
 

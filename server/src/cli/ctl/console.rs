@@ -2,14 +2,15 @@
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
-use std::io::{self, Write as _};
+use std::io::{self, Read as _, Write as _};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::process::{Command as Program, Stdio};
+use std::time::Duration;
 
 use clap::Command;
 use tempfile::NamedTempFile;
 
-use super::args::{self, flag, is_set, string, text, warn};
+use super::args::{self, flag, is_set, string, text, time, warn};
 use super::client::Client;
 use super::{Failure, output, password, say};
 use crate::console::Console;
@@ -38,6 +39,11 @@ pub(in crate::cli) fn command(name: &'static str) -> Command {
             )
             .value_name("HOST:PORT"),
             flag("open", "Open the page in the browser"),
+            time(
+                "exit-without-input",
+                "0",
+                "Exit once standard input ends or is silent for this time; for a remote start",
+            ),
         ])
         .args(shared)
 }
@@ -73,8 +79,23 @@ pub(super) async fn run(
     }
     tokio::select! {
         () = stop.received() => Ok(()),
+        () = input_ends(*args::get(&args, "exit-without-input")) => Ok(()),
         never = console.serve() => match never {},
     }
+}
+
+/// Returns once standard input has ended, or has been silent for `limit`. A limit of zero waits forever.
+async fn input_ends(limit: Duration) {
+    if limit.is_zero() {
+        return std::future::pending().await;
+    }
+    let (sender, mut received) = tokio::sync::mpsc::channel(1);
+    // The runtime would wait for a blocked read of its own threads before it exits.
+    std::thread::spawn(move || {
+        let mut bytes = io::stdin().lock().bytes().map_while(Result::ok);
+        bytes.try_for_each(|byte| sender.blocking_send(byte))
+    });
+    while let Ok(Some(_)) = tokio::time::timeout(limit, received.recv()).await {}
 }
 
 /// Reads `--listen`. Without a host, the address is on 127.0.0.1.
