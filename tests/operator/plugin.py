@@ -1,14 +1,17 @@
 """The scenarios of suite.py for `kubectl quorate`."""
 
 import contextlib
+import http.client
 import json
 import os
 import pathlib
 import re
 import shlex
+import signal
 import subprocess
 import tarfile
 import tempfile
+import urllib.parse
 
 import pki
 from continuous import keys, now
@@ -77,6 +80,51 @@ def read_report(name):
             return {file.split("/", 1)[1]: pathlib.Path(directory, file).read_text() for file in archive.getnames()}
 
 
+@contextlib.contextmanager
+def console(*arguments, **variables):
+    """Yields the process of `kubectl quorate console` and its URL. Checks that nothing of it outlives the process."""
+    options = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE, "text": True, "env": os.environ | variables}
+    with subprocess.Popen(command("console", *arguments), start_new_session=True, **options) as process:
+        try:
+            url = urllib.parse.urlsplit(process.stdout.readline().strip())
+            if not url.port:
+                raise Failure(f"the console has not started: {process.stderr.read()}")
+            check(len(console_processes(url)) == 5, f"the console has the processes {console_processes(url)}")
+            yield process, url
+            process.wait(timeout=60)
+        finally:
+            process.kill()
+    # The console in the pod must not need its own time limit of a minute.
+    until(10, "no process of the console is left", lambda: not console_processes(url))
+
+
+def console_processes(url):
+    """Returns the arguments of the two calls of kubectl, their supervisors and the console, by process ID."""
+    found = {}
+    for process in pathlib.Path("/proc").glob("[0-9]*"):
+        with contextlib.suppress(OSError):
+            words = (process / "cmdline").read_text(errors="replace").split("\0")
+            check(url.path.strip("/") not in " ".join(words), f"the token is an argument of {words[0]}")
+            if f"--listen={url.netloc}" in words or {"port-forward", str(url.port)} <= set(words):
+                found[int(process.name)] = words
+    return found
+
+
+def page(url, route="", **headers):
+    """Returns the status and the text of a page of the console."""
+    with contextlib.closing(http.client.HTTPConnection(url.netloc, timeout=30)) as connection:
+        try:
+            connection.request("GET", url.path + route, headers=headers)
+            reply = connection.getresponse()
+            return reply.status, reply.read().decode()
+        except (OSError, http.client.HTTPException) as error:
+            raise Failure(f"the console does not respond: {error!r}") from error
+
+
+def wait_healthy(url):
+    until(30, "the console shows a healthy cluster", lambda: "Healthy" in page(url, "health")[1])
+
+
 class PluginScenarios:
     @contextlib.contextmanager
     def saved_cluster(self, name, **spec):
@@ -101,9 +149,13 @@ class PluginScenarios:
             for task in ("status", "restart", "backup", "report"):
                 refused("Forbidden", quorate, task, name, "--as", "stranger")
 
+            apply(manifest("QuorateQuota", "daily-limit", name, prefix="hidden-prefix/", limits={"keys": 1}))
+            kubectl("wait", "--for=condition=Enforced", "--timeout=110s", "qq/daily-limit")
+            refused("prefix quota exceeded", quorate, "ctl", name, "--", "put", "hidden-prefix/more", "v")
+
             show(quorate("backup", name, "--backup-name", "daily-now"))
             screen = show(quorate("status", name))
-            for words in ("daily-2 ", "Leader", "daily-app", "daily-now", "expires at", "auth is on"):
+            for words in ("daily-2 ", "Leader", "daily-app", "daily-now", "expires at", "auth is on", "daily-limit on", "100% used"):
                 check(words in screen, f"the status lacks {words}")
 
             check("hidden-prefix" in kubectl("logs", "-l", f"quorate.io/cluster={name}", "--tail=-1"), "no log has a key")
@@ -113,6 +165,7 @@ class PluginScenarios:
                 check("hidden-" not in text and "PRIVATE KEY" not in text, f"{file} reveals {re.findall('.*hidden-.*', text)}")
             check("etcd_server_has_leader 1" in files["metrics/daily-1.txt"], "the report lacks metrics")
             check("daily-0" in files["events.yaml"] and files["logs/daily-2.log"], "the report lacks Events or logs")
+            check("daily-limit" in files["quoratequotas.yaml"], "the report lacks the quota")
 
             before = uids(name)
             quorate("restart", name)
@@ -123,9 +176,50 @@ class PluginScenarios:
             apply(manifest("QuorateBackupSchedule", "daily-broken", name, schedule=NEVER, target=target))
             refused("--schedule", quorate, "backup", name)
             refused('"absent" not found', quorate, "backup", name, "--schedule=daily-broken", "--backup-name=daily-failed")
-            kubectl("delete", "qbs/daily-broken", "qb/daily-failed", "qb/daily-now")
+            kubectl("delete", "qbs/daily-broken", "qb/daily-failed", "qb/daily-now", "qq/daily-limit")
             patch(name, {"paused": True})
             refused("is paused", quorate, "restart", name)
+
+    def plugin_console(self):
+        """The console works with TLS and users, keeps its token private, and leaves no process behind."""
+        name = "shown"
+        with self.cluster(name, tls=TLS, auth=AUTH), tempfile.TemporaryDirectory() as directory:
+            refused("Forbidden", quorate, "console", name, "--as", "stranger")
+            opener = pathlib.Path(directory, "xdg-open")
+            opener.write_text('#!/bin/sh\ncp -p "$1" "$0.new" && mv "$0.new" "$0.html"\n')
+            opener.chmod(0o755)
+            opened = opener.with_suffix(".html")
+            desktop = {"DISPLAY": ":9", "PATH": f"{directory}:{os.environ['PATH']}", "TMPDIR": directory}
+
+            with console(name, "--no-open", **desktop) as (process, url):
+                wait_healthy(url)
+                check(page(url._replace(path="/wrong/"))[0] == 403, "the console needs no token")
+                check(page(url, Host=f"example.com:{url.port}")[0] == 403, "the console takes any host")
+                refused("choose another --port", quorate, "console", name, f"--port={url.port}")
+                processes = console_processes(url).items()
+                os.kill(next(pid for pid, words in processes if words[0] == "kubectl" and "port-forward" in words), signal.SIGKILL)
+                wait_healthy(url)
+                check(not opened.exists(), "--no-open has opened a browser")
+                process.kill()
+
+            with console(name, "--no-open") as (process, url):
+                os.killpg(process.pid, signal.SIGINT)
+
+            # After a lost connection, the input stays open and silent.
+            silent = ["exec", "--stdin", f"{name}-0", "--", "quorate", "console", "--exit-without-input=1s"]
+            place = ["--context", os.environ[CONTEXT], f"-n{NAMESPACE}"]
+            with subprocess.Popen(["kubectl", *place, *silent], stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.PIPE) as process:
+                check(process.wait(timeout=60) == 0, "a console without heartbeats has failed")
+
+            with console(name, **desktop) as (process, url):
+                until(10, "the browser gets a page", opened.exists)
+                check(url.geturl() in opened.read_text() and opened.stat().st_mode & 0o077 == 0, "the page is wrong or public")
+                pod = re.search(rf"{name}-\d", process.stderr.readline())[0]
+                check(pod != get("qc", name)["status"]["leader"], "the console runs in the leader's pod")
+                kubectl("delete", "pod", pod, "--wait=false")
+                check(process.wait(timeout=90) == 1, "the plugin hides the end of its console")
+                show(process.stderr.read())
+            check(not list(pathlib.Path(directory).glob("quorate-console-*")), "the page for the browser is left")
 
     def plugin_restore(self):
         """An application finds the restored keys with its old certificate. The way back has every write. No quorum is needed."""

@@ -1,6 +1,7 @@
 //! Runs `kubectl` with the caller's flags. No shell is involved, and objects travel as JSON on standard input.
 
 use std::cell::Cell;
+use std::ffi::OsStr;
 use std::io::{self, Read, Write as _};
 use std::process::{Child, Command, Stdio};
 use std::sync::mpsc::{Receiver, channel};
@@ -16,6 +17,7 @@ pub(crate) const CLUSTERS: &str = "quorateclusters.quorate.io";
 pub(crate) const BACKUPS: &str = "quoratebackups.quorate.io";
 pub(crate) const SCHEDULES: &str = "quoratebackupschedules.quorate.io";
 pub(crate) const USERS: &str = "quorateusers.quorate.io";
+pub(crate) const QUOTAS: &str = "quoratequotas.quorate.io";
 pub(crate) const API_VERSION: &str = "quorate.io/v1alpha1";
 /// A call may exceed the deadline by this time, so that a command can still clean up and name its last state.
 const GRACE: Duration = Duration::from_secs(5);
@@ -47,7 +49,12 @@ impl Kubectl {
     }
 
     pub(crate) fn command(&self) -> Command {
-        let mut command = Command::new("kubectl");
+        self.command_of("kubectl")
+    }
+
+    /// Returns a command of another binary that takes the flags of `kubectl`.
+    pub(crate) fn command_of(&self, binary: impl AsRef<OsStr>) -> Command {
+        let mut command = Command::new(binary);
         command.args(&self.flags.all);
         command
     }
@@ -99,12 +106,14 @@ impl Kubectl {
 
     /// Returns the objects with these labels. An empty selector matches all objects.
     pub(crate) fn list(&self, kind: &str, selector: &str) -> Result<Vec<Value>> {
-        let output =
-            self.run(&["get", kind, &format!("--selector={selector}"), "--output=json"])?;
-        Ok(parse(&output)?.items("/items").to_vec())
+        match self.run(&["get", kind, &format!("--selector={selector}"), "--output=json"]) {
+            // The operator of release 0.2 has no CRD for quotas.
+            Err(Error::Kubectl(error)) if kind == QUOTAS && is_unknown_kind(&error) => Ok(vec![]),
+            output => Ok(parse(&output?)?.items("/items").to_vec()),
+        }
     }
 
-    /// Returns the backups, schedules or users of a cluster.
+    /// Returns the backups, schedules, users or quotas of a cluster.
     pub(crate) fn list_of(&self, kind: &str, cluster: &str) -> Result<Vec<Value>> {
         let mut objects = self.list(kind, "")?;
         objects.retain(|object| object.text("/spec/clusterRef/name") == cluster);
@@ -139,6 +148,11 @@ impl Kubectl {
 
 pub(crate) fn parse(output: &str) -> Result<Value> {
     serde_json::from_str(output).or_else(|error| fail(format!("kubectl printed no JSON: {error}")))
+}
+
+/// The second text appears while the cache of `kubectl` still has a deleted CRD.
+fn is_unknown_kind(error: &str) -> bool {
+    error.contains("doesn't have a resource type") || error.contains("(NotFound)")
 }
 
 pub(crate) fn not_started(error: &io::Error) -> Error {

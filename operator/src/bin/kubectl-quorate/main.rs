@@ -6,6 +6,7 @@
 
 mod backup;
 mod cluster;
+mod console;
 mod flags;
 mod import;
 mod kubectl;
@@ -41,7 +42,7 @@ struct Args {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Shows members, space, certificates, users and backups.
+    /// Shows members, space, certificates, users, backups and quotas.
     Status(Named),
     /// Restarts the members one at a time, and waits until all pods are new.
     Restart(Named),
@@ -55,12 +56,19 @@ enum Command {
         #[arg(last = true, required = true)]
         args: Vec<OsString>,
     },
+    /// Opens the read-only console in a browser. The console runs in a member's pod, as root.
+    Console(console::Options),
     /// Restores a backup or a point in time under the same name.
     Restore(restore::Options),
     /// Creates a cluster from a running etcd, with its revisions, leases and users.
     Import(import::Options),
     /// Saves objects, Events, logs and metrics in one archive, without Secrets, keys or values.
     Report(report::Options),
+    #[command(name = console::session::SUPERVISE, hide = true)]
+    Supervise {
+        #[arg(last = true, required = true)]
+        args: Vec<OsString>,
+    },
 }
 
 #[derive(clap::Args)]
@@ -105,6 +113,8 @@ fn run() -> Result<()> {
         Command::Restart(cluster) => members::restart(&kubectl, &cluster.name),
         Command::Backup(options) => backup::run(&kubectl, &options),
         Command::Ctl { cluster, args } => members::ctl(&kubectl, &cluster.name, &args),
+        Command::Console(options) => console::run(&kubectl, &options),
+        Command::Supervise { args } => console::session::supervise(&kubectl, &args),
         Command::Restore(options) => restore::run(&kubectl, &options),
         Command::Import(options) => import::run(&kubectl, &options),
         Command::Report(options) => report::run(&kubectl, &options),

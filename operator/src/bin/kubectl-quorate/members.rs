@@ -62,6 +62,10 @@ pub(crate) fn member_pod(kubectl: &Kubectl, cluster: &Value) -> Result<String> {
     if let Some(pod) = choose(cluster, &pods) {
         return Ok(pod.name().to_owned());
     }
+    none_runs(kubectl, cluster)
+}
+
+pub(crate) fn none_runs<T>(kubectl: &Kubectl, cluster: &Value) -> Result<T> {
     cluster::refuse_if(kubectl, cluster, &["hibernated"])?;
     let why = cluster.condition("Ready").text("/message");
     fail(format!("no member of {} runs; the cluster reports: {why}", cluster.name()))
@@ -69,11 +73,15 @@ pub(crate) fn member_pod(kubectl: &Kubectl, cluster: &Value) -> Result<String> {
 
 /// Prefers the leader, which `move-leader` needs. Without a quorum, a running member still answers some commands.
 fn choose<'a>(cluster: &Value, pods: &'a [Value]) -> Option<&'a Value> {
+    let running = pods.iter().filter(|pod| is_running(pod));
+    running.max_by_key(|pod| (is_serving(pod), pod.name() == cluster.text("/status/leader")))
+}
+
+pub(crate) fn is_running(pod: &Value) -> bool {
     let runs = |container: &Value| {
         container["name"] == "quorate" && container.at("/state/running").is_object()
     };
-    let running = pods.iter().filter(|pod| pod.items("/status/containerStatuses").iter().any(runs));
-    running.max_by_key(|pod| (is_serving(pod), pod.name() == cluster.text("/status/leader")))
+    pod.items("/status/containerStatuses").iter().any(runs)
 }
 
 #[cfg(test)]

@@ -1,12 +1,14 @@
 //! `status`: one screen about a cluster. It reads only `quorate.io` objects, so the role `view` suffices.
 
+use std::cmp::Reverse;
+
 use serde_json::Value;
 
 use crate::Result;
-use crate::kubectl::{BACKUPS, CLUSTERS, Kubectl, SCHEDULES, USERS};
+use crate::kubectl::{BACKUPS, CLUSTERS, Kubectl, QUOTAS, SCHEDULES, USERS};
 use crate::text::{ValueExt as _, say, size, table};
 
-/// More users than this would fill the screen.
+/// More users or quotas than this would fill the screen.
 const NAMES_MAX: usize = 8;
 
 type Row = [String; 2];
@@ -22,6 +24,7 @@ pub(crate) fn run(kubectl: &Kubectl, name: &str) -> Result<()> {
     add("Users", USERS, users);
     add("Last backup", BACKUPS, last_backup);
     add("Schedule", SCHEDULES, schedules);
+    add("Quota", QUOTAS, quotas);
     say(&format!("{}\n\n{}", table(&rows), members(&cluster)));
     Ok(())
 }
@@ -110,6 +113,42 @@ fn users(users: &[Value]) -> Vec<Row> {
     vec![row("Users", or(&names.join(", "), "no QuorateUser"))]
 }
 
+/// Lists the quotas that need attention first: those that are not enforced, then the fullest.
+fn quotas(quotas: &[Value]) -> Vec<Row> {
+    let percent = |quota: &Value| quota.text("/status/used").trim_end_matches('%').parse().ok();
+    let mut quotas: Vec<&Value> = quotas.iter().collect();
+    quotas.sort_by_key(|quota| (is_enforced(quota), Reverse::<Option<u64>>(percent(quota))));
+    let listed = quotas.iter().take(NAMES_MAX);
+    let mut rows: Vec<Row> = listed.map(|quota| row("Quota", describe_quota(quota))).collect();
+    if quotas.len() > NAMES_MAX {
+        rows.push(row("Quota", format!("and {} more", quotas.len() - NAMES_MAX)));
+    }
+    rows
+}
+
+fn is_enforced(quota: &Value) -> bool {
+    let is_reported = quota.at("/status/observedGeneration") == quota.at("/metadata/generation");
+    is_reported && quota.is("Enforced")
+}
+
+fn describe_quota(quota: &Value) -> String {
+    let status = &quota["status"];
+    let mut text = format!("{} on {}", quota.name(), quota.at("/spec/prefix"));
+    if let Some(keys) = status["keys"].as_i64() {
+        let noun = if keys == 1 { "key" } else { "keys" };
+        text += &format!(": {keys} {noun}, {}", size(status.number("/bytes")));
+    }
+    text.extend(status["used"].as_str().map(|used| format!(", {used} used")));
+    let enforced = quota.condition("Enforced");
+    if !is_enforced(quota) {
+        let why = enforced["message"].as_str().filter(|_| !quota.is("Enforced"));
+        text += &format!("; not enforced: {}", why.unwrap_or("the operator has not reported yet"));
+    } else if quota.is_set("/spec/warnOnly") {
+        text += "; only warns";
+    }
+    text
+}
+
 /// Describes the newest complete backup, and a failure after it.
 fn last_backup(backups: &[Value]) -> Vec<Row> {
     let newest = |end: &str| {
@@ -166,6 +205,26 @@ mod tests {
         let screen = table(&overview(&json!({"metadata": {"name": "demo", "generation": 1}})));
         assert!(screen.contains("Unknown: the operator has not reported yet"), "{screen}");
         assert!(screen.contains("an unknown part of a quota"), "{screen}");
+    }
+
+    #[test]
+    fn unenforced_and_full_quotas_come_first() {
+        let quota = |name: &str, used: &str, generation: i64| {
+            let conditions = json!([{"type": "Enforced", "status": "True"}]);
+            json!({
+                "metadata": {"name": name, "generation": generation},
+                "spec": {"prefix": "a/"},
+                "status": {"observedGeneration": 1, "keys": 2, "bytes": 90, "used": used, "conditions": conditions},
+            })
+        };
+        let rows =
+            quotas(&[quota("low", "9%", 1), quota("full", "100%", 1), quota("new", "1%", 2)]);
+        let expected = [
+            r#"new on "a/": 2 keys, 90 B, 1% used; not enforced: the operator has not reported yet"#,
+            r#"full on "a/": 2 keys, 90 B, 100% used"#,
+            r#"low on "a/": 2 keys, 90 B, 9% used"#,
+        ];
+        assert_eq!(rows, expected.map(|text| row("Quota", text)));
     }
 
     #[test]

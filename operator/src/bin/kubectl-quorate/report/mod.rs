@@ -19,15 +19,16 @@ use quorate_operator::api::keys::CLUSTER_LABEL;
 use serde_json::{Value, json};
 
 use self::redact::{CONTAINERS, Redactor};
-use crate::kubectl::{self, BACKUPS, CLUSTERS, Kubectl, SCHEDULES, USERS};
+use crate::kubectl::{self, BACKUPS, CLUSTERS, Kubectl, QUOTAS, SCHEDULES, USERS};
 use crate::text::{ValueExt as _, progress, say};
 use crate::{Named, Result, fail};
 
 /// Owners precede the objects that they own.
-const KINDS: [&str; 13] = [
+const KINDS: [&str; 14] = [
     SCHEDULES,
     BACKUPS,
     USERS,
+    QUOTAS,
     "statefulsets.apps",
     "deployments.apps",
     "replicasets.apps",
@@ -172,7 +173,7 @@ impl Report<'_> {
             let namespace = pod.text("/metadata/namespace");
             let url = format!("/api/v1/namespaces/{namespace}/pods/{name}:{port}/proxy/metrics");
             let url = format!("--raw={url}");
-            self.add_call(format!("metrics/{name}.txt"), &["get", &url], str::to_owned);
+            self.add_call(format!("metrics/{name}.txt"), &["get", &url], redact::metrics);
         }
     }
 

@@ -1,7 +1,9 @@
 //! Removes credentials and the names of keys from objects and logs. Pure.
 //!
-//! Members never log a value. They log keys in the field `subject`, and the operator logs prefixes in the field `change`.
+//! Members never log a value. They log keys in the fields `subject` and `prefix`, and the operator in the field `change`.
 //! Such lines can also reach a status or an Event, so every string of an object is treated like a log.
+
+use std::collections::BTreeMap;
 
 use quorate_operator::api::keys::DOMAIN;
 use serde_json::{Value, json};
@@ -11,7 +13,7 @@ use crate::text::ValueExt as _;
 /// The containers that run Quorate. The redactor does not know the logs of sidecars.
 pub(super) const CONTAINERS: [&str; 2] = ["quorate", "snapshot"];
 const REDACTED: &str = "REDACTED";
-const LOG_FIELDS: [&str; 2] = ["subject", "change"];
+const LOG_FIELDS: [&str; 3] = ["subject", "prefix", "change"];
 /// Shorter texts, such as `true`, would match all over the report.
 const LITERAL_BYTES_MIN: usize = 6;
 
@@ -32,6 +34,7 @@ impl Redactor {
             for (list, field) in sources {
                 literals.extend(object.items(list).iter().map(|item| item.text(field).to_owned()));
             }
+            literals.push(object.text("/spec/prefix").to_owned());
         }
         literals.retain(|literal| literal.len() >= LITERAL_BYTES_MIN);
         literals.sort_by_key(|literal| std::cmp::Reverse(literal.len()));
@@ -57,6 +60,7 @@ impl Redactor {
         match (name, value) {
             ("env" | "httpHeaders", Value::Array(items)) => hide_in(items, &["value"]),
             ("permissions", Value::Array(items)) => hide_in(items, &["prefix"]),
+            ("spec", spec) => hide_in([spec], &["prefix"]),
             ("containers" | "initContainers" | "ephemeralContainers", Value::Array(items)) => {
                 let is_foreign = |it: &&mut Value| !CONTAINERS.contains(&it.text("/name"));
                 hide_in(items.iter_mut().filter(is_foreign), &["args"]);
@@ -88,6 +92,20 @@ impl Redactor {
         }
         text
     }
+}
+
+/// Hides the prefixes of quotas. A number keeps the series of each prefix apart.
+pub(super) fn metrics(text: &str) -> String {
+    let mut numbers = BTreeMap::new();
+    let redact = |line| {
+        // The prefix is the only label of its metrics, and a value has no brace.
+        let Some((name, rest)) = str::split_once(line, "{prefix=") else { return line.to_owned() };
+        let (prefix, value) = rest.rsplit_once('}').unwrap_or((rest, ""));
+        let next = numbers.len() + 1;
+        let number = numbers.entry(prefix).or_insert(next);
+        format!("{name}{{prefix=\"{REDACTED}-{number}\"}}{value}")
+    };
+    text.split('\n').map(redact).collect::<Vec<_>>().join("\n")
 }
 
 fn hide_in<'a>(items: impl IntoIterator<Item = &'a mut Value>, fields: &[&str]) {
@@ -169,7 +187,7 @@ mod tests {
         ]);
         let mut object = json!({
             "metadata": {"annotations": annotations, "managedFields": ["hidden"]},
-            "spec": {"podTemplate": {"env": env}, "containers": containers, "permissions": [{"prefix": "hidden"}]},
+            "spec": {"podTemplate": {"env": env}, "containers": containers, "permissions": [{"prefix": "hidden"}], "prefix": "hidden"},
             "status": {"message": "kept-5 is hidden-1\nlog: {\"subject\":\"hid\\\"den hidden\"}"},
         });
         Redactor::new([object.clone()].iter()).object(&mut object);
@@ -179,10 +197,18 @@ mod tests {
     }
 
     #[test]
+    fn metrics_lose_prefixes_and_keep_values() {
+        let text = "up 1\na{prefix=\"x} y\"} 2\na{prefix=\"z\"} 3\nb{prefix=\"x} y\"} 4\n";
+        let expected = "up 1\na{prefix=\"REDACTED-1\"} 2\na{prefix=\"REDACTED-2\"} 3\nb{prefix=\"REDACTED-1\"} 4\n";
+        assert_eq!(metrics(text), expected);
+    }
+
+    #[test]
     fn logs_lose_keys_in_every_format() {
         let redactor = Redactor::new([].iter());
         for line in [
             r#"{"fields":{"message":"kept","subject":"a\",\"hidden","user":"u"}}"#,
+            r#"{"message":"kept","prefix":"hidden"}"#,
             r#"{"message":"kept","change":"Grant(([hidden]))"}"#,
             r#"{"message":"kept: {\"subject\":\"hidden\"}"}"#,
             r#"INFO kept subject="a\" user=hidden" result="ok""#,
