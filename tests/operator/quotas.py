@@ -1,20 +1,37 @@
-"""The scenario of suite.py for QuorateQuota."""
+"""The scenarios of suite.py for QuorateQuota."""
 
 import contextlib
 import json
 import tempfile
 import time
 
-from kube import TOP, Failure, apply, check, get, kubectl, ready, uids, until
-from security import helm, released_chart
+import pki
+from kube import TOP, Failure, annotate, apply, check, get, kubectl, rolled, uids, until
+from plugin import quorate
+from security import (
+    AUTH,
+    TLS,
+    changes_operator,
+    ctl,
+    declare,
+    helm,
+    image_spec,
+    manifest,
+    refused,
+    released_chart,
+    roll,
+)
 
 NAME = "limited"
 OLD = "limited-old"
+EXCEEDED = "prefix quota exceeded"
+# Each could break the YAML of the quota file, a shell, a metric or a terminal.
+HOSTILE_PREFIXES = ["", " ", "null", '"\\', "a\n  - prefix: b", "$(POD_NAME)", "#é😀\u0085\ufeff", "\x00\x1b[2J", "{{a}}", "x" * 1024]
+TYPED_SIZES = {"500Mi": 500 << 20, "1GB": 10**9, "1.5 GiB": 3 << 29, "20kb": 20_000, "4096": 4096, 5_000_000_000: 5 * 10**9}
 
 
-def quota(name, cluster, **limits):
-    spec = {"clusterRef": {"name": cluster}, "prefix": "shop/", "limits": limits}
-    apply({"apiVersion": "quorate.io/v1alpha1", "kind": "QuorateQuota", "metadata": {"name": name}, "spec": spec})
+def quota(name, cluster, prefix="shop/", **limits):
+    apply(manifest("QuorateQuota", name, cluster, prefix=prefix, limits=limits))
 
 
 def reports(name, reason, **fields):
@@ -31,70 +48,104 @@ def reports(name, reason, **fields):
     until(60, f"{name} reports {reason} and {fields}", holds)
 
 
-def error_of(action):
-    """Returns the text of an action's failure, or an empty text."""
-    try:
-        action()
-    except Failure as error:
-        return str(error)
-    return ""
-
-
 def put(pod, key):
-    return error_of(lambda: kubectl("exec", pod, "--", "etcdctl", "put", key, "v"))
+    return kubectl("exec", pod, "--", "etcdctl", "put", key, "v")
+
+
+def loaded(name):
+    """Returns the quotas that the first member enforces, by prefix."""
+    return {one["prefix"]: one for one in json.loads(ctl(name, "quotas", "-w", "json"))[0]["quotas"]}
 
 
 class QuotaScenarios:
+    def quota(self):
+        """A QuorateQuota limits every member, changes and ends, without a restart."""
+        before = uids("demo")
+        put("demo-0", "shop/a")
+        quota("shop", "demo", keys=1, bytes="1MB", writtenBytesPerSecond="1MB/s")
+        reports("shop", "AllMembers", members="3/3", keys=1, used="100%")
+        for pod in before:
+            refused(EXCEEDED, put, pod, "shop/b")
+            put(pod, "other")
+        refused("should match", lambda: quota("shop", "demo", bytes="1 gig"))
+        refused("at least 1", quota, "empty", "demo")
+
+        began = time.monotonic()
+        kubectl("patch", "qq", "shop", "--type=merge", "-p", json.dumps({"spec": {"limits": {"keys": 2}}}))
+        reports("shop", "AllMembers", used="50%")
+        print(f"    all members enforce a change after {time.monotonic() - began:.0f} s")
+        put("demo-1", "shop/b")
+        quota("twin", "demo", keys=9)
+        quota("stray", "missing", keys=9)
+        reports("twin", "DuplicatePrefix")
+        reports("stray", "NoCluster")
+        print("    " + kubectl("get", "qq").replace("\n", "\n    ").rstrip())
+
+        kubectl("delete", "qq", "twin", "stray", "shop")
+        for pod in before:
+            until(60, f"{pod} has no quota", lambda pod=pod: put(pod, f"shop/{pod}"))
+        check(uids("demo") == before, "a quota restarted a pod")
+
     def quotas(self):
-        """A QuorateQuota limits every member without a restart. Members of the last release stay as they are."""
-        with contextlib.ExitStack() as clusters:
-            clusters.callback(kubectl, "delete", "qq", "--all")
+        """Quotas work with TLS and users, with any prefix, and after a late CRD. Members of the last release stay as they are."""
+        with contextlib.ExitStack() as undo:
             if self.last_image:
                 commit = (TOP / "tests/releases/list.txt").read_text().split()[-1]
                 with tempfile.TemporaryDirectory() as folder:
-                    helm("upgrade", *released_chart(commit, self.last_image, folder))
-                clusters.enter_context(self.cluster(OLD, 1))
-                old = uids(OLD), get("statefulset", OLD)["spec"]["template"]
+                    helm("upgrade", "--install", *released_chart(commit, self.last_image, folder))
+                undo.enter_context(self.cluster(OLD, 1))
+                old_template = get("statefulset", OLD)["spec"]["template"]
+                changes_operator(OLD, self.install)
+            else:
                 self.install()
 
             # The operator starts, and makes a cluster, without the CRD.
             kubectl("delete", "crd", "quoratequotas.quorate.io")
             kubectl("rollout", "restart", "deployment/quorate-operator")
             kubectl("rollout", "status", "deployment/quorate-operator")
-            clusters.enter_context(self.cluster(NAME, tls={"mode": "Operator"}))
+            undo.enter_context(self.cluster(NAME, tls=TLS, auth=AUTH))
+            check("Quota" not in quorate("status", NAME), "the plugin minds the missing CRD")
             self.install()
             kubectl("wait", "--for=condition=Established", "crd/quoratequotas.quorate.io")
-            self.check_limits()
-
+            undo.callback(kubectl, "delete", "qq", "--all")
+            self.check_user_is_limited()
+            self.check_any_spec_is_loaded()
             if self.last_image:
-                quota("old", OLD, keys=1)
-                reports("old", "OldRelease", members="0/1")
-                ready(OLD)
-                check((uids(OLD), get("statefulset", OLD)["spec"]["template"]) == old, "the old cluster has changed")
+                self.check_old_members(old_template)
 
-    def check_limits(self):
-        before = uids(NAME)
-        check(not put(f"{NAME}-0", "shop/a"), "the first put failed")
-        quota("shop", NAME, keys=1, bytes="1Mi", writtenBytesPerSecond=100000)
-        reports("shop", "AllMembers", members="3/3", keys=1, used="100%")
-        for pod in before:
-            check("prefix quota exceeded" in put(pod, "shop/b"), f"{pod} enforces no quota")
-            check(not put(pod, "other"), f"{pod} refuses another prefix")
-        check("should match" in error_of(lambda: quota("shop", NAME, bytes="1 gig")), "a mistyped size was stored")
-        check("at least 1" in error_of(lambda: quota("empty", NAME)), "a quota without limits was stored")
+    def check_user_is_limited(self):
+        declare("shopper", NAME, {"shop/": "ReadWrite"})
+        quota("shop", NAME, keys=1)
+        reports("shop", "AllMembers", members="3/3")
+        with self.client(NAME, pki.read("shopper")) as application:
+            application("put", "shop/a", "v")
+            refused(EXCEEDED, application, "put", "shop/b", "v")
+            application("del", "shop/a")
+            application("put", "shop/b", "v")
+        kubectl("delete", "qu/shopper")
 
-        began = time.monotonic()
-        kubectl("patch", "qq", "shop", "--type=merge", "-p", json.dumps({"spec": {"limits": {"keys": 2}}}))
-        reports("shop", "AllMembers", used="50%")
-        print(f"    all members enforce a change after {time.monotonic() - began:.0f} s")
-        check(not put(f"{NAME}-1", "shop/b"), "the raised limit does not apply")
-        quota("twin", NAME, keys=9)
-        quota("stray", "missing", keys=9)
-        reports("twin", "DuplicatePrefix")
-        reports("stray", "NoCluster")
-        print(kubectl("get", "qq"))
+    def check_any_spec_is_loaded(self):
+        expected = {prefix: 10**9 for prefix in HOSTILE_PREFIXES} | {f"size/{size}": size for size in TYPED_SIZES}
+        for number, (prefix, size) in enumerate(expected.items()):
+            quota(f"odd-{number}", NAME, prefix, bytes=size)
+        quota("long", NAME, "é" * 1024, keys=1)
+        reports("long", "InvalidSpec")
+        for number in range(len(expected)):
+            reports(f"odd-{number}", "AllMembers")
+        limits = {prefix: one["live_bytes_limit"] for prefix, one in loaded(NAME).items() if prefix != "shop/"}
+        check(limits == {prefix: TYPED_SIZES.get(size, size) for prefix, size in expected.items()}, f"the member has {limits}")
 
-        kubectl("delete", "qq", "--all")
-        for pod in before:
-            until(60, f"{pod} has no quota", lambda pod=pod: not put(pod, f"shop/{pod}"))
-        check(uids(NAME) == before, "a quota restarted a pod")
+    def check_old_members(self, template):
+        """Members of the last release get no new flag or volume, even with a restart. An upgrade brings the quota."""
+        quota("old", OLD, keys=0)
+        reports("old", "OldRelease", members="0/1")
+        check(get("statefulset", OLD)["spec"]["template"] == template, "the template of the old cluster has changed")
+        before = uids(OLD)
+        annotate(OLD, "restart", "now")
+        rolled(OLD, before)
+        check(get("statefulset", OLD)["spec"]["template"]["spec"] == template["spec"], "a restart has changed the old pods")
+        refused("set spec.image.tag to 0.3", quorate, "console", OLD, "--no-open")
+
+        roll(OLD, {"image": image_spec(self.image)})
+        reports("old", "AllMembers", members="1/1")
+        refused(EXCEEDED, put, f"{OLD}-0", "shop/a")

@@ -109,6 +109,8 @@ class SlowDiskScenarios:
                 self.check_clients_move(slow, healthy)
                 check(uids(NAME) == before, "shedding restarted a pod")
                 check(kubectl("exec", slow, "--", "etcdctl", "put", "k", "v").strip() == "OK", "the member is not served")
+                self.check_drains(slow, healthy)
+                before = uids(NAME)
 
                 # A pod that Kubernetes recreates by itself must join the narrowed Service.
                 with without_operator():
@@ -153,6 +155,20 @@ class SlowDiskScenarios:
         print(f"    {report}")
         check(report["failed"] == report["lost"] == 0, f"the load failed: {report}")
         check(report["final_median_ms_max"] < SYNC_MS / 2, f"a writer still waits for the slow disk: {report}")
+
+    def check_drains(self, slow, healthy):
+        """Evicts a healthy member and the slow member while that sheds. The slow member stands in for the healthy one."""
+        for drained in (min(healthy), slow):
+            node = pods(NAME)[drained]["spec"]["nodeName"]
+            began = time.monotonic()
+            try:
+                kubectl("drain", node, f"--pod-selector=statefulset.kubernetes.io/pod-name={drained}", "--timeout=100s")
+                print(f"    the drain of {drained} took {time.monotonic() - began:.0f} s")
+                wait_serving((healthy | {slow}) - {drained})
+            finally:
+                kubectl("uncordon", node)
+            kubectl("wait", "--for=condition=Ready", "--timeout=90s", f"pod/{drained}")
+            wait_left(healthy)
 
     def check_rollback(self, everyone, healthy):
         """Lets the operator of the last release take over a narrowed Service, and hand it back."""
