@@ -76,6 +76,11 @@ impl Credentials {
         })
     }
 
+    /// Whether a server gets something with which it could act as the user.
+    pub(super) fn has_secret(&self) -> bool {
+        self.0.user.is_some() || self.0.token.borrow().is_some()
+    }
+
     /// Calls `ask` if the user came without a password.
     pub(crate) fn complete_password(
         &self,

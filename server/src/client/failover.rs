@@ -4,11 +4,12 @@ use std::cell::{Cell, RefCell};
 use std::io::Write as _;
 use std::time::Duration;
 
-use quorate_proto::etcdserverpb::{MemberListRequest, MemberListResponse};
+use quorate_proto::etcdserverpb::{Member, MemberListRequest, MemberListResponse};
 use quorate_transport::Connector;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tonic::{Code, Response, Status};
 
+use super::advertised::untrusted_urls;
 use super::{ConnectError, Connection, Credentials, NO_USER, is_lost};
 use crate::telemetry::status_reason as reason;
 use crate::text::duration;
@@ -19,6 +20,8 @@ pub(crate) const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 const LOGINS_MAX: usize = 3;
 /// Servers end a connection that sends keepalive pings more often than every 5 s.
 const KEEPALIVE_TIME_MIN: Duration = Duration::from_secs(10);
+const UNTRUSTED: &str = "an advertised URL gets no password or token if it lacks the TLS of the endpoints, or \
+    names this machine; add the member to --endpoints";
 /// Stands for no time limit. [`Duration::MAX`] would be too long for an [`Instant`].
 pub(crate) const UNLIMITED: Duration = Duration::from_secs(100 * 365 * 24 * 60 * 60);
 
@@ -91,11 +94,24 @@ pub(crate) struct FailoverClient {
     connection: RefCell<Option<Connection>>,
     /// The position of the endpoint to try next.
     next: Cell<usize>,
+    /// Endpoints that are never dialed.
+    untrusted: Vec<String>,
 }
 
 impl FailoverClient {
     pub(crate) fn new(options: DialOptions) -> Self {
-        Self { options, connection: RefCell::default(), next: Cell::default() }
+        Self {
+            options,
+            connection: RefCell::default(),
+            next: Cell::default(),
+            untrusted: Vec::new(),
+        }
+    }
+
+    /// Returns an impatient client of one member. `urls` are endpoints of `options`, or advertised by one of `members`.
+    pub(crate) fn of_member(options: &DialOptions, urls: Vec<String>, members: &[Member]) -> Self {
+        let own = DialOptions { endpoints: urls, is_patient: false, ..options.clone() };
+        Self { untrusted: untrusted_urls(options, members), ..Self::new(own) }
     }
 
     /// Returns the end of the time limit for a command that begins now.
@@ -205,7 +221,12 @@ impl FailoverClient {
             let mut reasons = Vec::new();
             for _ in endpoints {
                 let endpoint = &endpoints[self.next.get() % endpoints.len()];
-                match open(endpoint, &self.options, deadline - Instant::now()).await? {
+                let opened = if self.untrusted.contains(endpoint) {
+                    Err(UNTRUSTED.to_owned())
+                } else {
+                    open(endpoint, &self.options, deadline - Instant::now()).await?
+                };
+                match opened {
                     Ok(connection) => {
                         self.say(&format!("connected to {endpoint}"));
                         return Ok(self.connection.borrow_mut().insert(connection).clone());

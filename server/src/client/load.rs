@@ -8,7 +8,7 @@ use quorate_proto::etcdserverpb::{MemberListResponse, ResponseHeader};
 use quorate_proto::insightpb::{LoadCounts, LoadRow, LoadTree, TopRequest, TopResponse};
 use tonic::Code;
 
-use super::{CallError, CallFault, Connection, DialOptions, FailoverClient, or_unsupported};
+use super::{CallError, CallFault, Connection, FailoverClient, or_unsupported};
 use crate::load::{Counts, LEVELS_MAX, Measure, Row, Summary, Tree};
 use crate::text::{compact, size};
 
@@ -111,8 +111,8 @@ impl<'a> LoadReader<'a> {
 
     /// Keeps a client for each member and each given endpoint. A tunnel may be the only way to a member.
     fn update_clients(&mut self) {
-        let members = self.list.iter().flat_map(|list| &list.members);
-        let mut targets = Vec::from_iter(members.map(|member| member.client_ur_ls.clone()));
+        let members = self.list.as_ref().map_or(&[][..], |list| &list.members);
+        let mut targets = Vec::from_iter(members.iter().map(|member| member.client_ur_ls.clone()));
         for endpoint in &self.client.options.endpoints {
             if !targets.iter().any(|urls| urls.contains(endpoint)) {
                 targets.push(vec![endpoint.clone()]);
@@ -121,9 +121,8 @@ impl<'a> LoadReader<'a> {
         self.clients.retain(|urls, _| targets.contains(urls));
         for urls in targets {
             if !urls.is_empty() && !self.clients.contains_key(&urls) {
-                let options =
-                    DialOptions { endpoints: urls.clone(), ..self.client.options.clone() };
-                self.clients.insert(urls, FailoverClient::new(options));
+                let client = FailoverClient::of_member(&self.client.options, urls.clone(), members);
+                self.clients.insert(urls, client);
             }
         }
     }

@@ -7,6 +7,7 @@
 //!
 //! Each caller decides which requests are safe to repeat.
 
+mod advertised;
 mod connection;
 mod credentials;
 mod failover;

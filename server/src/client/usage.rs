@@ -7,7 +7,7 @@ use tonic::Code;
 
 use super::{CallError, CallFault, Connection, FailoverClient, or_unsupported};
 use crate::mvcc::{KeyRows, Revision, Row, RowKey, prefix_range, stored};
-use crate::usage::Tally;
+use crate::usage::{Tally, is_within_limits};
 
 const ACTION: &str = "usage request";
 
@@ -15,8 +15,9 @@ const ACTION: &str = "usage request";
 const PAGE_KEYS_FIRST: usize = 16;
 const PAGE_GROWTH_MAX: usize = 4;
 const PAGE_BYTES: usize = 4 << 20;
-/// etcd counts the rest of the range for each page, so small pages would take quadratic time.
-const PAGE_KEYS_MAX: usize = 5000;
+/// Large values may follow small ones, and the server holds a whole page in memory. But etcd counts the rest of the
+/// range for each page, so smaller pages would take much longer.
+const PAGE_KEYS_MAX: usize = 1000;
 
 const COMPACTED: &str = "required revision has been compacted";
 /// The texts of tonic and of Go's gRPC for a response that exceeds their limit.
@@ -62,7 +63,13 @@ pub(crate) async fn read(
     let call =
         async |member: Connection| or_unsupported(member.insight().usage(request.clone()).await);
     match client.call(ACTION, call).await? {
-        Some(response) => Ok(Usage { response, source: Source::Index }),
+        Some(response) if is_within_limits(&response) => {
+            Ok(Usage { response, source: Source::Index })
+        }
+        Some(_) => {
+            let reason = "the usage response has too many prefixes or levels".to_owned();
+            Err(CallError::new(CallFault::Refused(Code::DataLoss), reason))
+        }
         None => read_all_keys(client, request, on_paging).await,
     }
 }
@@ -137,7 +144,9 @@ impl Pages<'_> {
                 Err(failure) => failure,
             };
             let is_too_large = TOO_LARGE.iter().any(|text| failure.is_caused_by(text));
-            if is_too_large && self.next.limit > 1 {
+            let is_too_slow =
+                failure.cause == CallFault::TimedOut && self.next.limit > PAGE_KEYS_FIRST as i64;
+            if (is_too_large || is_too_slow) && self.next.limit > 1 {
                 self.next.limit /= 2;
             } else if failure.is_caused_by(COMPACTED) && self.next.revision > 0 {
                 // To start again might never end in a store that is compacted often.

@@ -75,7 +75,9 @@ pub(super) struct Health {
 impl Cluster {
     pub(super) fn new(options: DialOptions) -> Self {
         let options = DialOptions { is_patient: false, ..options };
-        let given = |endpoint: &String| Target::new(&options, vec![endpoint.clone()], None);
+        let given = |endpoint: &String| {
+            Target::new(FailoverClient::of_member(&options, vec![endpoint.clone()], &[]), None)
+        };
         Self {
             targets: RefCell::new(options.endpoints.iter().map(given).collect()),
             options,
@@ -315,7 +317,8 @@ impl Cluster {
             return;
         }
         let mut updated = given.to_vec();
-        for member in self.members.borrow().iter() {
+        let members = self.members.borrow();
+        for member in members.iter() {
             let leads_to_member = |target: &&Rc<Target>| target.member_id.get() == Some(member.id);
             let urls = &member.client_ur_ls;
             if urls.is_empty() || given.iter().any(|target| leads_to_member(&target)) {
@@ -323,9 +326,10 @@ impl Cluster {
             }
             let known = advertised.iter().find(leads_to_member);
             let known = known.filter(|target| target.client.options.endpoints == *urls).cloned();
-            updated.push(
-                known.unwrap_or_else(|| Target::new(&self.options, urls.clone(), Some(member.id))),
-            );
+            updated.push(known.unwrap_or_else(|| {
+                let client = FailoverClient::of_member(&self.options, urls.clone(), &members);
+                Target::new(client, Some(member.id))
+            }));
         }
         *targets = updated;
     }
@@ -364,9 +368,9 @@ pub(super) fn used_bytes(status: &StatusResponse) -> u64 {
 }
 
 impl Target {
-    fn new(options: &DialOptions, endpoints: Vec<String>, member_id: Option<u64>) -> Rc<Self> {
+    fn new(client: FailoverClient, member_id: Option<u64>) -> Rc<Self> {
         Rc::new(Self {
-            client: FailoverClient::new(DialOptions { endpoints, ..options.clone() }),
+            client,
             meter: RefCell::default(),
             is_given: member_id.is_none(),
             member_id: Cell::new(member_id),

@@ -57,6 +57,12 @@ pub(crate) fn check(request: &UsageRequest) -> Result<(), OverLimit> {
     }
 }
 
+/// Whether a response could answer a valid request. Clients walk its tree by recursion.
+pub(crate) fn is_within_limits(response: &UsageResponse) -> bool {
+    let below_root = response.prefixes.len().saturating_sub(1);
+    below_root <= PREFIXES_MAX as usize && response.prefixes.iter().all(|it| it.depth <= DEPTH_MAX)
+}
+
 /// Returns the bytes that keys take of the quota. Prefixes are ordered by this size.
 pub(crate) fn size_bytes(totals: &UsageTotals) -> u64 {
     totals.live_bytes.saturating_add(totals.history_bytes)

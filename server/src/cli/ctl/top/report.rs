@@ -5,6 +5,7 @@ use crate::cli::ctl::encode::{Json, quote};
 use crate::cli::ctl::output::{Format, Reply, Text};
 use crate::client::load::{Absence, ClusterLoad, MemberLoad, WindowLoad};
 use crate::load::{ClientName, Counts, Dimension, Measure, Row, Tree, rank};
+use crate::text::escaped;
 
 pub(in crate::cli) struct Report<'a> {
     pub(super) load: &'a ClusterLoad,
@@ -72,7 +73,7 @@ fn member_json(member: &MemberLoad) -> Json {
     };
     Json::object([
         ("id", format!("{:x}", member.id).into()),
-        ("name", printable(member.name.as_bytes()).into()),
+        ("name", escaped(member.name.as_bytes()).into()),
         ("status", status.to_owned().into()),
         ("error", member.absence.as_ref().map_or(Json::Null, |it| it.to_string().into())),
     ])
@@ -93,15 +94,15 @@ fn window_json(window: &RankedWindow<'_>) -> Json {
 fn prefix_json(row: &Row) -> Json {
     row_json(
         row,
-        vec![("prefix", printable(&row.name).into()), ("prefix_base64", Json::bytes(&row.name))],
+        vec![("prefix", escaped(&row.name).into()), ("prefix_base64", Json::bytes(&row.name))],
     )
 }
 
 fn client_json(row: &Row) -> Json {
     let ClientName { user, host, port } = ClientName::parse(&row.name);
     let name = vec![
-        ("user", printable(user.as_bytes()).into()),
-        ("address", host.map_or(Json::Null, |host| printable(host.as_bytes()).into())),
+        ("user", escaped(user.as_bytes()).into()),
+        ("address", host.map_or(Json::Null, |host| escaped(host.as_bytes()).into())),
         ("port", port.map_or(Json::Null, |port| u32::from(port).into())),
     ];
     row_json(row, name)
