@@ -198,8 +198,10 @@ class PluginScenarios:
                 refused("choose another --port", quorate, "console", name, f"--port={url.port}")
                 processes = console_processes(url).items()
                 os.kill(next(pid for pid, words in processes if words[0] == "kubectl" and "port-forward" in words), signal.SIGKILL)
-                wait_healthy(url)
+                check(process.wait(timeout=30) == 1, "the token has outlived the forward")
                 check(not opened.exists(), "--no-open has opened a browser")
+
+            with console(name, "--no-open") as (process, url):
                 process.kill()
 
             with console(name, "--no-open") as (process, url):

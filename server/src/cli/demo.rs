@@ -177,8 +177,7 @@ impl Demo {
         let statuses = self.wait_until_ready().await?;
         let console = Console::bind((Ipv4Addr::LOCALHOST, 0).into(), self.dial_options()).await;
         let console = console.map_err(failed("start the console"))?;
-        self.introduce(&statuses)?;
-        say(&format!("\nTo see the cluster in a browser, open {}", console.url()))?;
+        self.introduce(&statuses, &console.url())?;
         tokio::select! {
             never = console.serve() => match never {},
             ended = self.report_changes(leader(&statuses)) => ended,
@@ -248,7 +247,11 @@ impl Demo {
         statuses
     }
 
-    fn introduce(&self, statuses: &[Option<StatusResponse>]) -> Result<(), DemoError> {
+    fn introduce(
+        &self,
+        statuses: &[Option<StatusResponse>],
+        console: &str,
+    ) -> Result<(), DemoError> {
         let leader = leader(statuses);
         let mut text = format!("{:6}{:25}{:11}PROCESS\n", "NAME", "CLIENT URL", "ROLE");
         for (member, status) in self.members.iter().zip(statuses) {
@@ -265,7 +268,8 @@ impl Demo {
         say(&format!(
             "{text}\nTo use the cluster, run this in another terminal:\n\n\
              export ETCDCTL_ENDPOINTS={}\n{tls}\n\
-             Data and logs are in {} until you press Ctrl-C.",
+             Data and logs are in {} until you press Ctrl-C.\n\n\
+             To see the cluster in a browser, open {console}",
             urls.join(","),
             self.folder.display()
         ))

@@ -162,9 +162,18 @@ impl FailoverClient {
                     self.leave(&status);
                     sleep(RETRY_INTERVAL).await;
                 }
-                Err(status) => return Err(CallError::refused(&endpoint, action, &status)),
+                Err(status) => return Err(self.give_up(&endpoint, action, &status)),
             }
         }
+    }
+
+    /// After a lost connection, the next call of an impatient client dials anew. That reads renewed certificates.
+    fn give_up(&self, endpoint: &str, action: &str, status: &Status) -> CallError {
+        let error = CallError::refused(endpoint, action, status);
+        if !self.options.is_patient && error.cause == CallFault::Unreachable {
+            self.leave(status);
+        }
+        error
     }
 
     fn retries(&self, status: &Status, deadline: Instant) -> bool {
@@ -203,7 +212,7 @@ impl FailoverClient {
                     self.leave(&status);
                     sleep(RETRY_INTERVAL).await;
                 }
-                Ok(Err(status)) => break CallError::refused(&member.endpoint, "login", &status),
+                Ok(Err(status)) => break self.give_up(&member.endpoint, "login", &status),
                 Err(_) => break self.timed_out(&member.endpoint, "login"),
             }
         };

@@ -32,6 +32,8 @@ const STRAGGLER_WAIT: Duration = Duration::from_millis(500);
 /// Bounds the connections that a member list can cause.
 const MEMBERS_MAX: usize = 64;
 const MEMBER_NAME_BYTES_MAX: usize = 64;
+/// Members are not sampled at the same instant, so a smaller lag means nothing under load.
+pub(super) const LAGGING_ENTRIES_MIN: u64 = 1000;
 
 pub(super) struct Cluster {
     options: DialOptions,
@@ -219,7 +221,7 @@ impl Cluster {
         }
     }
 
-    /// Returns the targets that have answered: first the voters with a leader.
+    /// Returns the targets that have answered: first the voters that have a leader and do not lag.
     fn reachable(&self) -> Vec<Rc<Target>> {
         let mut targets = self.targets.borrow().clone();
         targets.retain(|target| match &*target.status.borrow() {
@@ -228,11 +230,13 @@ impl Cluster {
             Some(Err(error)) => target.is_given && is_refusal(error),
             None => false,
         });
-        targets.sort_by_key(|target| {
-            target
-                .last_status()
-                .map_or((true, true), |status| (status.is_learner, status.leader == 0))
-        });
+        let statuses = targets.iter().filter_map(|target| target.last_status());
+        let newest_index = statuses.map(|status| status.raft_index).max().unwrap_or(0);
+        let rank = |status: StatusResponse| {
+            let lag = newest_index.saturating_sub(status.raft_applied_index);
+            (status.is_learner, status.leader == 0, lag >= LAGGING_ENTRIES_MIN)
+        };
+        targets.sort_by_key(|target| target.last_status().map_or((true, true, true), rank));
         targets
     }
 
@@ -262,7 +266,11 @@ impl Cluster {
         let status =
             target.read_status().await.and_then(|status| self.check_cluster(&target, status));
         if let Ok(status) = &status {
-            target.member_id.set(Some(status.header.unwrap_or_default().member_id));
+            let member_id = Some(status.header.unwrap_or_default().member_id);
+            // Behind a load balancer, the next counters may be those of another member.
+            if target.member_id.replace(member_id) != member_id {
+                target.meter.take();
+            }
             // A member without a leader may have an old list.
             let is_current = status.leader != 0 || self.members.borrow().is_empty();
             if is_current

@@ -7,15 +7,13 @@ use quorate_proto::etcdserverpb::StatusResponse;
 
 use super::activity::{Activity, MemberPoint, Point, Timeline};
 use super::chart::{Chart, Line, Unit};
-use super::cluster::{MemberState, used_bytes};
+use super::cluster::{LAGGING_ENTRIES_MIN, MemberState, used_bytes};
 use super::name::{Name, message};
 use super::quotas::Gauge;
 use super::reply::render;
 use super::{Cluster, Problem, Reply};
 use crate::text::{grouped, size};
 
-/// Members are not sampled at the same instant, so a smaller lag means nothing under load.
-const LAGGING_ENTRIES_MIN: u64 = 1000;
 const MISSING: &str = "–";
 
 #[derive(Template)]

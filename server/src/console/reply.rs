@@ -94,6 +94,11 @@ impl Reply {
         }
     }
 
+    /// Keeps the script from fetching the page again.
+    pub(super) fn still(self) -> Self {
+        Self { refresh: Refresh::Frame, ..self }
+    }
+
     /// Makes the script fetch the whole page again every few seconds.
     pub(super) fn live(self) -> Self {
         Self { refresh: Refresh::Page, ..self }

@@ -9,6 +9,7 @@ use bytes::Bytes;
 use quorate_proto::insightpb::{KeyUsage, PrefixUsage, UsageRequest, UsageTotals};
 
 use super::name::Name;
+use super::problem::ProblemKind;
 use super::quotas::Quotas;
 use super::reply::render;
 use super::request::encode;
@@ -92,6 +93,8 @@ pub(super) async fn serve(cluster: &Cluster, request: &Request) -> Result<Reply,
     let page = Reply::page("Space", render(&space));
     Ok(match &space.report {
         Ok(_) => page,
+        // Another scan would burden a store that is already too slow for one.
+        Err(problem) if problem.kind == ProblemKind::Failed => page.with_problem(problem).still(),
         Err(problem) => page.with_problem(problem),
     })
 }

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::io::{self, Read as _, Write as _};
 use std::net::{Ipv4Addr, SocketAddr};
+use std::os::unix::process::CommandExt as _;
 use std::process::{Command as Program, Stdio};
 use std::time::Duration;
 
@@ -124,6 +125,8 @@ fn open_browser(url: &str) -> io::Result<NamedTempFile> {
          <title>Quorate</title><a href=\"{url}\">Open the console</a>"
     )?;
     let mut opener = Program::new("xdg-open");
+    // Ctrl-C must not close a browser that has just started.
+    opener.process_group(0);
     let mut child = opener.arg(file.path()).stdin(Stdio::null()).stdout(io::stderr()).spawn()?;
     std::thread::spawn(move || {
         if !child.wait().is_ok_and(|status| status.success()) {

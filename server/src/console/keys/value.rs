@@ -15,6 +15,8 @@ const PAGE_LINES_MAX: usize = 500;
 const PAGE_BYTES_MAX: usize = 32 << 10;
 /// Indentation grows with the square of the depth. JSON that exceeds this size when indented is shown as text.
 const JSON_BYTES_MAX: usize = 16 << 20;
+/// Each line takes memory, perhaps in the pod of a member. A text with more lines is shown in hexadecimal.
+const LINES_MAX: usize = 200_000;
 const HEX_LINE_BYTES: usize = 16;
 /// After this time, the comparison reports the remaining lines as replaced: correct, but not minimal.
 const DIFF_TIME_MAX: Duration = Duration::from_millis(200);
@@ -77,6 +79,7 @@ pub(super) fn listing(
         None | Some(Format::Json) if is_json => Format::Json,
         None if !values.iter().all(is_text) => Format::Hex,
         Some(Format::Hex) => Format::Hex,
+        _ if values.iter().any(|value| has_too_many_lines(value)) => Format::Hex,
         _ => Format::Text,
     };
 
@@ -128,7 +131,11 @@ fn indent_json(value: &[u8]) -> Option<Vec<u8>> {
             return None;
         }
     }
-    Some(out)
+    (!has_too_many_lines(&out)).then_some(out)
+}
+
+fn has_too_many_lines(text: &[u8]) -> bool {
+    text.split(|&byte| byte == b'\n').nth(LINES_MAX).is_some()
 }
 
 /// Returns the length of the JSON string at the start of `text`, with its quotes.

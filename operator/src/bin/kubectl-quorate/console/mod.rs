@@ -27,7 +27,8 @@ use crate::{Error, Named, Result, fail};
 const LOOPBACK: &str = "127.0.0.1";
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(10);
 /// A lost network closes no stream, so the console also exits after six missing heartbeats.
-const EXIT_FLAG: &str = "--exit-without-input=60s";
+/// The usage of a large store takes longer than the usual time limit.
+const FLAGS: [&str; 2] = ["--exit-without-input=60s", "--command-timeout=15s"];
 
 #[derive(clap::Args)]
 pub(crate) struct Options {
@@ -73,15 +74,12 @@ pub(crate) fn run(kubectl: &Kubectl, options: &Options) -> Result<()> {
     // Keep it running.
     let opened = Instant::now();
     let mut last_heartbeat = opened;
-    while !remote.session.has_ended() {
+    // Once the port is free, another local user can listen there and get the token from an open page. So the console
+    // must end with the forward.
+    while !remote.session.has_ended() && !forwarding.has_ended() {
         if last_heartbeat.elapsed() >= HEARTBEAT_INTERVAL {
             remote.session.send_heartbeat();
             last_heartbeat = Instant::now();
-        }
-        // `kubectl port-forward` can exit because of a single broken connection.
-        if forwarding.has_ended() {
-            kubectl.reset_timeout();
-            forwarding = forward(kubectl, &remote)?;
         }
         page.take_if(|_| opened.elapsed() >= browser::PAGE_LIFETIME);
         thread::sleep(POLL_INTERVAL);
@@ -103,9 +101,8 @@ fn start_remote(kubectl: &Kubectl, cluster: &Value, port: u16) -> Result<Remote>
     let listen = format!("--listen={LOOPBACK}:{port}");
     let mut obstacle = None;
     for pod in by_preference(cluster, &pods) {
-        let args =
-            ["exec", pod, CONTAINER, "--stdin", "--", "quorate", "console", &listen, EXIT_FLAG];
-        let session = Session::start(kubectl, &args)?;
+        let args = ["exec", pod, CONTAINER, "--stdin", "--", "quorate", "console", &listen];
+        let session = Session::start(kubectl, &[&args[..], &FLAGS].concat())?;
         match session.first_line(kubectl.time_left()) {
             Ok(url) if is_console_url(&url, port) => {
                 return Ok(Remote { pod: pod.to_owned(), port, url, session });
