@@ -60,6 +60,7 @@ mod message;
 mod node;
 mod ready;
 mod recovery;
+mod repeats;
 #[cfg(test)]
 mod tests;
 mod types;

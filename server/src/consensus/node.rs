@@ -18,6 +18,7 @@ use super::log_view::LogView;
 use super::message::{Message, MessageKind};
 use super::ready::{ReadState, Ready, SoftState};
 use super::recovery::{Config, Recovered};
+use super::repeats::{Before, Repeats};
 use super::types::{ConfState, Entry, HardState};
 use super::{checks, types};
 
@@ -30,6 +31,7 @@ pub struct Consensus {
     jitter: Jitter,
     gate: Gate,
     catch_ups: CatchUps,
+    repeats: Repeats,
     /// The index of the last committed entry that the caller got.
     handed_out: u64,
     /// On the leader: questions for a read index that wait for the current round of heartbeats to end.
@@ -91,6 +93,7 @@ impl Consensus {
             jitter: Jitter::new(config.seed, config.id),
             gate: Gate::default(),
             catch_ups: CatchUps::default(),
+            repeats: Repeats::default(),
             handed_out: applied,
             questions: Vec::new(),
             read_rounds: 0,
@@ -228,7 +231,11 @@ impl Consensus {
         }
         let (from, mut message) = (message.from(), message.into_raft());
         self.catch_ups.observe(&mut self.node.raft, &mut message);
+        let before = Before::append(&self.node.raft, &message);
         let result = self.node.step(message);
+        if let Some(before) = before {
+            self.repeats.filter(&mut self.node.raft, &before);
+        }
         self.redraw_timeout();
         result.map_err(|error| match error {
             raft::Error::StepPeerNotFound => StepError::UnknownSender { from },
@@ -480,6 +487,12 @@ impl Consensus {
     /// Returns the last entry that `id` has on disk, as far as this leader knows.
     pub fn matched_index(&self, id: u64) -> Option<u64> {
         self.node.raft.prs().get(id).map(|progress| progress.matched)
+    }
+
+    /// Returns the last entry that all members have on disk. Only a leader knows that.
+    pub(crate) fn replicated_index(&self) -> Option<u64> {
+        let matched = self.node.raft.prs().iter().map(|(_, progress)| progress.matched);
+        matched.min().filter(|_| self.is_leader())
     }
 
     /// Returns the term and the vote, with the current commit index.

@@ -6,8 +6,9 @@
 //!  Handle::renew   ->  Peers::ask                 == Peer.Ask  ==>  service -> its Handle
 //! ```
 //!
-//! Each member calls every other one, so two streams join each pair, one in each direction. Everything here runs on
-//! a thread of its own: heartbeats never wait for a client, for the disk, or for a reader of the log.
+//! Each member calls every other one, so two streams join each pair, one in each direction. Everything here has
+//! a runtime of its own, so heartbeats never wait for a client or for a reader of the log. The owner thread borrows that
+//! runtime while it has time for it.
 //!
 //! A message may be lost and is never sent again, because raft repeats what matters. The queue of each peer is
 //! bounded. When it is full, messages are dropped, and raft learns once that the peer is unreachable.

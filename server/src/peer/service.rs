@@ -22,7 +22,7 @@ use crate::config::ListenAddr;
 use crate::consensus::Message;
 use crate::net::{Acceptor, ConnectionLimit, ListenError, Listener};
 use crate::replica::{PeerData, PeerState};
-use crate::runtime::handle::Handle;
+use crate::runtime::handle::{Handle, PeerRuntime};
 use crate::storage::data_dir::APPLY_LEVEL;
 
 /// The answer of a member that has not recovered yet. Callers compare the text.
@@ -62,11 +62,14 @@ impl PeerServer {
         let process_id = RandomState::new().hash_one(FLAG);
         let service = Service { process_id, security: Arc::new(security), ..Service::default() };
         let served = service.clone();
-        let serve = async move {
+        let open = async move {
             let bind = |addr: &ListenAddr| Listener::bind_among(addr, addrs.iter(), FLAG, false);
             let listeners = match addrs.iter().map(bind).collect::<Result<Vec<_>, _>>() {
                 Ok(listeners) => listeners,
-                Err(error) => return bound_sender.send(Err(error)).unwrap_or(()),
+                Err(error) => {
+                    let _ = bound_sender.send(Err(error));
+                    return None;
+                }
             };
             let _ = bound_sender.send(Ok(()));
             let limit = ConnectionLimit::for_peers();
@@ -75,15 +78,23 @@ impl PeerServer {
                 tokio::spawn(port::serve(listener, acceptor, limit.clone(), served.clone()));
             }
             // The sender is dropped if the member does not start.
-            if let Ok(member) = started.await {
-                run(served.member.get_or_init(|| member)).await;
-            }
+            let member: Member = started.await.ok()?;
+            let handle = member.handle.clone();
+            tokio::spawn(async move { run(served.member.get_or_init(|| member)).await });
+            Some(handle)
         };
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         let runtime = runtime.expect("the system has an event queue for another thread");
+        let runtime = Arc::new(PeerRuntime::new(runtime));
+        let serve = move || {
+            if let Some(handle) = runtime.tokio().block_on(open) {
+                handle.offer_peer_runtime(Arc::clone(&runtime));
+                runtime.run();
+            }
+        };
         thread::Builder::new()
             .name("peers".into())
-            .spawn(move || runtime.block_on(serve))
+            .spawn(serve)
             .expect("the system starts a thread for the peers");
         bound.recv().expect("the thread answers before it ends").map(|()| Self { start, service })
     }
@@ -256,7 +267,13 @@ impl PeerRpc for Service {
         let mut requests = request.into_inner();
         let first = requests.message().await?.unwrap_or_default();
         member.check(first.greeting.clone()).await?;
-        member.receiver.receive(first, requests, &member.handle).await?;
+        // A cancelled call must not drop the open file on this thread, so the work has a task of its own.
+        let service = self.clone();
+        let receiving = tokio::spawn(async move {
+            let member = service.member()?;
+            member.receiver.receive(first, requests, &member.handle).await
+        });
+        receiving.await.map_err(|error| Status::internal(error.to_string()))??;
         Ok(Response::new(StateReply {}))
     }
 

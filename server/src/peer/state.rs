@@ -155,7 +155,7 @@ impl Receiver {
         &self,
         head: &StateHead,
         first: pb::StateRequest,
-        mut requests: Streaming<pb::StateRequest>,
+        requests: Streaming<pb::StateRequest>,
     ) -> Result<(), Status> {
         let (storage, described) = (self.storage.clone(), head.clone());
         let create = move || {
@@ -163,25 +163,45 @@ impl Receiver {
             StateReceiver::create(fs.clone(), dir, *identity, &described)
         };
         let mut receiver = blocking(create).await?;
-        let (mut request, mut digested) = (first, (0, 0));
+        let mut parts = Parts { first: Some(first), requests, digested: (0, 0) };
         loop {
-            digested = digest(&request.records, &request.rows, digested);
-            if request.checksum != digested.0 {
-                return Err(Status::data_loss(
-                    "a part of the state snapshot was damaged on its way",
-                ));
-            }
-            let is_last = request.is_last;
-            let part = part_from_wire(request)?;
+            let (part, is_last) = match parts.next().await {
+                Ok(next) => next,
+                Err(status) => {
+                    // Closing and removing the file waits for the disk.
+                    let _ = tokio::task::spawn_blocking(move || drop(receiver)).await;
+                    return Err(status);
+                }
+            };
             receiver = blocking(move || receiver.append(&part).map(|()| receiver)).await?;
             if is_last {
                 return blocking(move || receiver.finish()).await;
             }
-            request = requests
-                .message()
-                .await?
-                .ok_or_else(|| Status::aborted("the state snapshot was cut off"))?;
         }
+    }
+}
+
+/// The requests of one state snapshot.
+struct Parts {
+    first: Option<pb::StateRequest>,
+    requests: Streaming<pb::StateRequest>,
+    digested: (u32, u64),
+}
+
+impl Parts {
+    /// Returns the next verified part, and whether it is the last one.
+    async fn next(&mut self) -> Result<(StatePart, bool), Status> {
+        let request = match self.first.take() {
+            Some(first) => Some(first),
+            None => self.requests.message().await?,
+        };
+        let request = request.ok_or_else(|| Status::aborted("the state snapshot was cut off"))?;
+        self.digested = digest(&request.records, &request.rows, self.digested);
+        if request.checksum != self.digested.0 {
+            return Err(Status::data_loss("a part of the state snapshot was damaged on its way"));
+        }
+        let is_last = request.is_last;
+        Ok((part_from_wire(request)?, is_last))
     }
 }
 

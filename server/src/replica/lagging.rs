@@ -23,11 +23,17 @@ use crate::consensus::{ConfState, Gap, GapEntries, HardState};
 const RESTART_TICKS: u64 = 600;
 /// Meanwhile the leader keeps this share of the state's size as entries of the log.
 const KEPT_SHARE: u64 = 8;
+/// A follower expects a healthy voter to lag by fewer ticks than this.
+const MARK_TICKS: u64 = 20;
 
 /// Members that were sent a state, and have not caught up with it.
 #[derive(Default)]
 pub(super) struct Lagging {
     members: BTreeMap<u64, Sent>,
+    /// The applied index at the last multiple of [`MARK_TICKS`].
+    mark_index: u64,
+    /// The last entry that no peer needs, as far as a follower can tell.
+    guessed_index: u64,
 }
 
 struct Sent {
@@ -95,6 +101,25 @@ impl Replica {
         effects.push(Effect::InstallState { index, term, conf_state, hard_state });
     }
 
+    /// Guesses which entries this member would need as the next leader. Call it at each tick.
+    ///
+    /// A wrong guess is safe, because a leader reads older entries from its WAL. But that is slower, and the next commit
+    /// may wait for it. With a low disk, the WAL may lack the entries too.
+    pub(super) fn guess_unneeded_entries(&mut self) {
+        if !self.now_tick.is_multiple_of(MARK_TICKS) {
+            return;
+        }
+        let may_be_needed = self.healthy_voters() < self.voters().count()
+            || self.leadership.has_slow_peer()
+            || self.no_space.disk_is_low;
+        let applied_index = self.applied_index();
+        let Lagging { mark_index, guessed_index, .. } = &mut self.leadership.lagging;
+        if !may_be_needed {
+            *guessed_index = *mark_index;
+        }
+        *mark_index = applied_index;
+    }
+
     /// Removes entries from memory that no other member is likely to need.
     pub(super) fn trim_log(&mut self) {
         let LogLimits { lone_bytes, cluster_bytes, sending_bytes } = self.config.log;
@@ -104,7 +129,12 @@ impl Replica {
         }
         let applied_index = self.applied_index();
         match self.leadership.lagging.members.values().map(|sent| sent.index).min() {
-            None => self.consensus.trim(applied_index, kept_bytes),
+            None => {
+                let guessed_index = self.leadership.lagging.guessed_index;
+                let unneeded_index = self.consensus.replicated_index().unwrap_or(guessed_index);
+                self.consensus.trim(unneeded_index, lone_bytes);
+                self.consensus.trim(applied_index, kept_bytes);
+            }
             Some(needed_index) => {
                 let share = usize::try_from(self.sizes().total_bytes / KEPT_SHARE);
                 self.consensus.trim(needed_index, kept_bytes);

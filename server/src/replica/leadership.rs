@@ -53,6 +53,10 @@ impl Leadership {
         self.connected.get(&id).copied()
     }
 
+    pub(super) fn has_slow_peer(&self) -> bool {
+        self.disks.peers().any(|(_, report)| report.is_slow())
+    }
+
     pub(super) fn is_connected(&self, id: u64) -> bool {
         self.connected.contains_key(&id)
     }

@@ -189,12 +189,12 @@ impl Replica {
     }
 
     /// Returns the members that vote, or will vote once they have caught up.
-    fn voters(&self) -> impl Iterator<Item = &Member> {
+    pub(super) fn voters(&self) -> impl Iterator<Item = &Member> {
         self.machine.members().filter(|member| !member.is_learner)
     }
 
     /// Counts the voters that have been connected for a while, and this member.
-    fn healthy_voters(&self) -> usize {
+    pub(super) fn healthy_voters(&self) -> usize {
         let since = self.now_tick.checked_sub(self.config.membership.connected_ticks_min);
         let is_healthy = |member: &&Member| {
             let connected = self.leadership.connected_since(member.id);

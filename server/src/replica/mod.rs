@@ -95,9 +95,9 @@ pub struct Config {
 /// Limits of the log entries in memory, in bytes. Entries that are not applied do not count.
 #[derive(Clone, Copy, Debug)]
 pub struct LogLimits {
-    /// For a member without peers.
+    /// For entries that no peer needs, as far as this member knows.
     pub lone_bytes: usize,
-    /// For a member with peers, which may lag by this much before the leader reads its WAL.
+    /// For a leader. A peer may lag by this much before the leader reads its WAL.
     pub cluster_bytes: usize,
     /// While a peer receives a state snapshot. A large state raises this limit.
     pub sending_bytes: usize,
@@ -376,6 +376,7 @@ impl Replica {
         self.no_space.expire(self.now_tick, effects);
         self.leadership.expire(self.now_tick, effects);
         self.promote_added_voter();
+        self.guess_unneeded_entries();
         if self.no_space.has_waiting() {
             self.raise_no_space();
         }

@@ -7,6 +7,7 @@
 //! - [`DiskReports`] carries the comparison of the members' disks between the threads.
 //! - [`handle`] connects the API, the peers and the status pages to the owner.
 
+mod borrower;
 mod disks;
 mod flusher_thread;
 pub mod handle;

@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
+use super::borrower::Borrower;
 use super::flusher_thread::{ABANDON_TIMEOUT, FlusherThread};
 use super::leader_log::LeaderLog;
 use super::log::{LogWriter, SegmentJob};
@@ -53,12 +54,11 @@ pub struct Owner<B> {
     leader_log: LeaderLog,
     tick_clock: TickClock,
     background: B,
+    borrower: Borrower,
     /// The client requests that wait for a reply.
     waiting: HashMap<RequestId, Waiter>,
     /// The effects that are not performed yet.
     effects: Vec<Effect>,
-    /// The replies that leave after the next sync.
-    replies: Vec<(Waiter, Reply)>,
     published: Published,
     is_stopping: bool,
 }
@@ -102,6 +102,7 @@ impl Owner<Threads> {
 
     fn run_to_end(&mut self, tick: Duration) -> Result<(), RunError> {
         let result = self.serve(tick);
+        self.borrower.resign();
         self.begin_stop(result)?;
         while !self.flush_rest()? {
             let batch = self.handle.queue().next_batch(Instant::now() + tick);
@@ -118,7 +119,7 @@ impl Owner<Threads> {
         loop {
             self.round()?;
             let deadline = if self.has_work() { Instant::now() } else { next_tick };
-            let batch = self.handle.queue().next_batch(deadline);
+            let batch = self.borrower.next_batch(&self.handle, deadline);
             batches += 1;
             if self.take(batch)? {
                 return Ok(());
@@ -126,6 +127,9 @@ impl Owner<Threads> {
             let now = Instant::now();
             if now >= next_tick {
                 time_slice.adapt(std::mem::take(&mut batches), now - last_tick);
+                self.borrower.drain_sockets(&self.handle);
+                let has_peers = !self.published.raft.leads_alone;
+                self.borrower.adapt(&self.handle, now - last_tick, has_peers);
                 self.leader_log.ticked(now - last_tick, tick, &self.published.raft);
                 // After a pause, one tick counts for all missed ones.
                 if self.take_then_tick(now, now - last_tick)? {
@@ -205,9 +209,9 @@ impl<B: BackgroundWork> Owner<B> {
             leader_log,
             tick_clock,
             background,
+            borrower: Borrower::default(),
             waiting: HashMap::new(),
             effects: Vec::new(),
-            replies: Vec::new(),
             published: Published::default(),
             is_stopping: false,
         }
@@ -349,10 +353,11 @@ impl<B: BackgroundWork> Owner<B> {
     fn perform(&mut self) -> Result<(), RunError> {
         let mut effects = std::mem::take(&mut self.effects);
         let mut persisted = None;
+        let mut replies: Vec<(Waiter, Reply)> = Vec::new();
         for effect in effects.drain(..) {
             match effect {
                 Effect::Send(messages) => {
-                    for id in self.handle.peers().send(messages) {
+                    for id in self.borrower.send(&self.handle, messages) {
                         self.handle.queue().push_event(Event::PeerUnreachable { id });
                     }
                 }
@@ -382,7 +387,7 @@ impl<B: BackgroundWork> Owner<B> {
                 }
                 Effect::Reply { id, reply } => {
                     if let Some(waiter) = self.waiting.remove(&id) {
-                        self.replies.push((waiter, reply));
+                        replies.push((waiter, reply));
                     }
                 }
                 Effect::AutoCompact { revision, mode } => log_auto_compaction(revision, mode),
@@ -393,7 +398,7 @@ impl<B: BackgroundWork> Owner<B> {
             }
         }
         self.effects = effects;
-        self.handle.replies().send(&mut self.replies);
+        self.handle.replies().send(&mut replies);
         self.log.sync_if_needed(&self.handle.status().log_sync)?;
         self.timings.traced.synced();
         if let Some(sync) = persisted {

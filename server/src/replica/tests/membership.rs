@@ -304,3 +304,23 @@ fn unreadable_forwarded_command_spares_its_batch() {
     assert_eq!(cluster.replies.keys().collect::<Vec<_>>(), [&1, &3]);
     assert_eq!(cluster.replicas[&follower].view.current_revision(), 3);
 }
+
+#[test]
+fn entries_stay_in_memory_only_while_a_member_may_need_them() {
+    let mut cluster = Cluster::healthy(3);
+    let leader = cluster.leader();
+    let (follower, absent) = (leader % 3 + 1, (leader + 1) % 3 + 1);
+    let kept_mib = |cluster: &Cluster| {
+        [leader, follower].map(|id| cluster.replicas[&id].consensus.log_bytes() >> 20)
+    };
+    cluster.connect(absent, false);
+    for id in 1..=6 {
+        cluster.handle(leader, put_of_a_mib(id));
+    }
+    cluster.tick(100);
+    assert_eq!(kept_mib(&cluster), [6, 6]);
+
+    cluster.connect(absent, true);
+    cluster.tick(100);
+    assert_eq!(kept_mib(&cluster), [3, 3]);
+}

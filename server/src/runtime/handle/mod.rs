@@ -8,13 +8,14 @@
 mod admission;
 mod leases;
 mod members;
+mod peer_runtime;
 mod peers;
 mod queue;
 mod status;
 mod wakeups;
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -37,6 +38,7 @@ pub use crate::replica::{Capture, Committed, RequestError, TimeToLive};
 pub use crate::state_machine::{ApplyError, Response};
 pub(crate) use admission::{Claim, Lane};
 pub use members::ChangeError;
+pub(crate) use peer_runtime::PeerRuntime;
 pub use peers::{Answer, Asked, AskedLevel, Hash, PeerNetwork, Question};
 pub use queue::{Batch, OwnerQueue, QueueError, Request, Stop, Waiter};
 pub use status::{LogSync, Status};
@@ -98,6 +100,7 @@ struct Shared {
     auth: SharedAuth,
     level: Level,
     disks: Arc<DiskReports>,
+    peer_runtime: OnceLock<Arc<PeerRuntime>>,
 }
 
 impl Handle {
@@ -120,6 +123,7 @@ impl Handle {
             removed: RwLock::default(),
             alarms: RwLock::default(),
             disks: Arc::default(),
+            peer_runtime: OnceLock::new(),
         };
         Self { shared: Arc::new(shared) }
     }

@@ -6,6 +6,8 @@
 //! limits the bytes of proposals.
 
 use std::collections::VecDeque;
+use std::future::poll_fn;
+use std::task::{Poll, Waker};
 use std::time::Instant;
 
 use parking_lot::{Condvar, Mutex};
@@ -90,6 +92,8 @@ struct State {
     message_bytes: usize,
     /// The owner sleeps: the next push must wake it.
     is_owner_asleep: bool,
+    /// The owner waits in [`OwnerQueue::arrival`].
+    waker: Option<Waker>,
     is_closed: bool,
 }
 
@@ -158,6 +162,29 @@ impl OwnerQueue {
         state.take()
     }
 
+    /// Waits until something has arrived, without blocking the thread.
+    pub(crate) fn arrival(&self) -> impl Future<Output = ()> {
+        poll_fn(|context| {
+            let mut state = self.state.lock();
+            if !state.batch.is_empty() {
+                return Poll::Ready(());
+            }
+            state.waker = Some(context.waker().clone());
+            Poll::Pending
+        })
+    }
+
+    /// Returns the number of things that wait.
+    pub(crate) fn waiting_count(&self) -> usize {
+        let Batch { events, messages, requests, stop } = &self.state.lock().batch;
+        events.len() + messages.len() + requests.len() + usize::from(stop.is_some())
+    }
+
+    /// Takes everything that waits, which may be nothing.
+    pub(crate) fn take_batch(&self) -> Batch {
+        self.state.lock().take()
+    }
+
     /// Refuses requests from now on, and returns everything that still waits.
     pub fn close(&self) -> Batch {
         let mut state = self.state.lock();
@@ -169,9 +196,13 @@ impl OwnerQueue {
         let mut state = self.state.lock();
         let pushed = push(&mut state);
         let must_wake = state.is_owner_asleep;
+        let waker = state.waker.take();
         drop(state);
         if must_wake {
             self.arrived.notify_one();
+        }
+        if let Some(waker) = waker {
+            waker.wake();
         }
         pushed
     }
@@ -180,6 +211,7 @@ impl OwnerQueue {
 impl State {
     fn take(&mut self) -> Batch {
         self.message_bytes = 0;
+        self.waker = None;
         std::mem::take(&mut self.batch)
     }
 }

@@ -86,7 +86,7 @@ impl MemberPlan {
 }
 
 fn log_limits(bytes: usize) -> LogLimits {
-    LogLimits { lone_bytes: bytes, cluster_bytes: bytes, sending_bytes: 4 * bytes }
+    LogLimits { lone_bytes: bytes / 4, cluster_bytes: bytes, sending_bytes: 4 * bytes }
 }
 
 impl StorePlan {
