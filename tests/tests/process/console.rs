@@ -242,7 +242,7 @@ fn forwards_replace_advertised_urls() -> Outcome {
     let server = Server::start(&quorate().with(&[&flag]))?;
     let console = Console::start(&mut command(&server.url()))?;
     console.address.wait_for("load", &["1 of 1 members together", "Healthy"])?;
-    console.address.wait_for("space", &["No quota covers"])?;
+    console.address.wait_for("space", &["No quota that you may read"])?;
     ensure!(advertised.accept().is_err(), "the console has dialed the advertised URL");
     Ok(())
 }
