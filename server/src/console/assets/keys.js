@@ -182,8 +182,8 @@ function onTreeKey(event) {
       if (row.ariaExpanded === "false") void unfold(row);
       else if (levelOf(row.nextElementSibling) > levelOf(row)) moveTo(row.nextElementSibling);
     },
-    // With this anchor, the next page gives the focus to its tree.
-    Enter: () => (row.ariaExpanded ? location.assign(`${row.href}#tree`) : row.click()),
+    // The next page gives the focus to its tree. An anchor that names an element would take the focus away again.
+    Enter: () => (row.ariaExpanded ? location.assign(`${row.href}#in-tree`) : row.click()),
     " ": () => row.click(),
   };
   const action = actions[event.key];
@@ -208,7 +208,7 @@ function startTree(tree) {
   const rows = [...tree.children];
   indent(rows, 1);
   const selected = select(find("#browser").dataset.key ?? "");
-  moveTo(selected ?? rows[0], location.hash === "#tree");
+  moveTo(selected ?? rows[0], location.hash === "#in-tree");
   if (selected instanceof HTMLElement) tree.scrollTop = selected.offsetTop - tree.clientHeight / 2;
   tree.addEventListener("keydown", onTreeKey);
   unfoldOnlyChild(rows);
