@@ -2,13 +2,16 @@
 
 use std::path::PathBuf;
 
-use anyhow::{Context as _, bail};
+use anyhow::{Context as _, bail, ensure};
 use clap::{Parser, ValueEnum};
 use quorate_tests::compare::rows::Group;
 use quorate_tests::compare::sample::Scale;
 use quorate_tests::compare::{Setup, compare, sample_alone};
 use quorate_tests::process::tls::TlsFiles;
 use quorate_tests::process::{Program, locate};
+
+const NO_KUBE_APISERVER: &str = "there is no kube-apiserver on the PATH; pass --kube-apiserver, \
+    or run `PATH=$(tests/lab/install kubernetes):$PATH`";
 
 /// Compares the performance of Quorate and etcd on this machine, and prints a table of ratios.
 ///
@@ -22,6 +25,9 @@ struct Options {
     /// Path of the quorate binary [default: the one built with the same cargo profile]
     #[arg(long)]
     quorate: Option<PathBuf>,
+    /// Path of the kube-apiserver binary, for the Kubernetes rows [default: the one on the PATH]
+    #[arg(long, value_name = "PATH")]
+    kube_apiserver: Option<PathBuf>,
     /// The server that is compared with etcd. `etcd` shows how much the ratios vary by chance
     #[arg(long, value_enum, default_value = "quorate")]
     against: Against,
@@ -72,6 +78,16 @@ fn main() -> anyhow::Result<()> {
         let tls = if options.tls { " --tls" } else { "" };
         bail!("{group:?} cannot be measured with --members {}{tls}", options.members);
     }
+    let kube_apiserver = options.kube_apiserver.or_else(|| locate::on_path("kube-apiserver"));
+    if let Some(path) = &kube_apiserver {
+        ensure!(path.is_file(), "there is no file {}", path.display());
+    } else if possible.contains(&Group::Kubernetes) {
+        ensure!(!options.rows.contains(&Group::Kubernetes), NO_KUBE_APISERVER);
+        if options.rows.is_empty() {
+            eprintln!("skipping the Kubernetes rows: {NO_KUBE_APISERVER}");
+        }
+        possible.retain(|group| *group != Group::Kubernetes);
+    }
     let groups = if options.rows.is_empty() { possible } else { options.rows };
     let scale = if options.quick { Scale::QUICK } else { Scale::WHOLE };
     let (keys, has_transfers) =
@@ -82,7 +98,7 @@ fn main() -> anyhow::Result<()> {
         slow_pairs: pairs,
         ..scale
     });
-    let setup = Setup { etcd, ours, groups: groups.into_iter().collect(), scale };
+    let setup = Setup { etcd, ours, groups: groups.into_iter().collect(), scale, kube_apiserver };
     if options.alone {
         return sample_alone(&setup, &mut |line| println!("{line}"));
     }

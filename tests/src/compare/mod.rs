@@ -11,14 +11,19 @@
 //! write everything to the disk. Absolute times depend on the machine, so the report shows them as notes only.
 
 use std::collections::BTreeSet;
+use std::path::PathBuf;
+
+use anyhow::Context as _;
 
 use crate::process::Program;
 
+mod api_server;
 pub mod archive;
 mod cache;
 pub mod disk;
 pub mod failover;
 pub mod greedy;
+pub mod kubernetes;
 pub mod large;
 pub mod leasing;
 pub mod million;
@@ -50,6 +55,8 @@ pub struct Setup {
     pub ours: Program,
     pub groups: BTreeSet<Group>,
     pub scale: Scale,
+    /// The binary that [`Group::Kubernetes`] needs.
+    pub kube_apiserver: Option<PathBuf>,
 }
 
 /// A sample of Quorate and one of etcd. In a null run both are of etcd.
@@ -123,6 +130,9 @@ pub fn sample_alone(setup: &Setup, say: &mut dyn FnMut(&str)) -> anyhow::Result<
             }
         }
     }
+    if setup.groups.contains(&Group::Kubernetes) {
+        say(&format!("Kubernetes: {}", text(&setup.kubernetes(&setup.ours)?)));
+    }
     Ok(())
 }
 
@@ -140,6 +150,12 @@ pub fn compare(setup: &Setup, say: &mut dyn FnMut(&str)) -> anyhow::Result<Repor
         if !groups.is_empty() {
             measured.push(setup.slow(groups, pairs, run, say)?);
         }
+    }
+    if setup.groups.contains(&Group::Kubernetes) {
+        let run = |programs: &[Program], _: &Scale| {
+            programs.iter().map(|program| setup.kubernetes(program)).collect()
+        };
+        measured.push(setup.slow(vec![Group::Kubernetes], setup.scale.pairs, run, say)?);
     }
     let syncs = if setup.groups.contains(&Group::Syncs) { setup.syncs(say)? } else { Vec::new() };
     Ok(Report::new(setup, &measured, syncs))
@@ -170,7 +186,7 @@ impl Setup {
         &self,
         groups: Vec<Group>,
         pairs: usize,
-        run: TakeSamples,
+        run: impl Fn(&[Program], &Scale) -> anyhow::Result<Vec<Sample>>,
         say: &mut dyn FnMut(&str),
     ) -> anyhow::Result<Measured> {
         let programs = order(&self.ours, &self.etcd, pairs);
@@ -185,6 +201,11 @@ impl Setup {
         let pairs = paired(samples);
         let null = pairs.windows(2).map(|two| (two[0].1.clone(), two[1].1.clone())).collect();
         Ok(Measured { groups, null, pairs })
+    }
+
+    fn kubernetes(&self, program: &Program) -> anyhow::Result<Sample> {
+        let binary = self.kube_apiserver.as_deref().context("the setup has no kube-apiserver")?;
+        kubernetes::secrets(program, &self.scale, binary)
     }
 
     fn syncs(&self, say: &mut dyn FnMut(&str)) -> anyhow::Result<Vec<SyncRow>> {

@@ -77,16 +77,22 @@ pub enum Group {
     Syncs,
     /// Latency of a quiet client during floods of lists and of large puts
     Greedy,
+    /// CPU and memory of a cluster under a real kube-apiserver; needs --members 3
+    Kubernetes,
 }
 
 impl Group {
     /// Returns the groups that can be measured on a cluster of this size.
     pub fn of(members: usize) -> Vec<Group> {
-        use Group::{Failover, Get, Greedy, Put, PutLatency, PutRate, Reconnects, Update};
-        let of_one = |group: &Group| !matches!(group, PutRate | Failover | Reconnects);
+        use Group::{
+            Failover, Get, Greedy, Kubernetes, Put, PutLatency, PutRate, Reconnects, Update,
+        };
+        let of_one = |group: &Group| !matches!(group, PutRate | Failover | Reconnects | Kubernetes);
         match members {
             1 => Group::value_variants().iter().copied().filter(of_one).collect(),
-            _ => vec![Put, Get, Update, PutRate, PutLatency, Failover, Reconnects, Greedy],
+            _ => vec![
+                Put, Get, Update, PutRate, PutLatency, Failover, Reconnects, Greedy, Kubernetes,
+            ],
         }
     }
 }
@@ -117,7 +123,7 @@ const fn row(
 const EQUAL: [f64; 3] = [1.0, 0.0, 0.0];
 
 /// All rows in the order of the table. A text that begins with dots continues the row above.
-pub const ROWS: [Row; 54] = [
+pub const ROWS: [Row; 57] = [
     row(
         Group::Put,
         ("put_cpu", "s/10k"),
@@ -337,4 +343,17 @@ pub const ROWS: [Row; 54] = [
         "time to restore 1 M revisions of 1 KiB from an archive; etcd takes them as puts of 256 clients",
         [0.333, 0.0, 0.0],
     ),
+    row(
+        Group::Kubernetes,
+        ("api_server_cpu", "s"),
+        "CPU under kube-apiserver: 16 clients create 3,000 Secrets of 8 KB and update each twice; a list; a restart",
+        [0.5, 0.3, 0.0],
+    ),
+    row(
+        Group::Kubernetes,
+        ("api_server_anonymous", "MiB"),
+        "... anonymous memory per member, 10 s later",
+        [0.6, 0.3, 0.0],
+    ),
+    row(Group::Kubernetes, ("api_server_resident", "MiB"), "... resident memory per member", EQUAL),
 ];

@@ -19,6 +19,7 @@ pub const KEY_BYTES: usize = 64;
 /// The size of a value in rows that name no other size.
 pub const VALUE_BYTES: usize = 256;
 
+const MIB: f64 = 1024.0 * 1024.0;
 /// The client threads, and the pool for reads from the disk.
 const PARALLEL_THREADS: [&str; 2] = ["clients-", "tokio-"];
 const POLL: Duration = Duration::from_millis(250);
@@ -94,6 +95,22 @@ pub fn measure(
 /// Returns what all servers together have used until now.
 pub fn usage(servers: &mut impl AsMut<[Server]>) -> anyhow::Result<Usage> {
     servers.as_mut().iter().map(Server::usage).sum()
+}
+
+/// The mean memory of the members of a cluster.
+pub struct MemberMemory {
+    pub anonymous_mib: f64,
+    /// Includes the mapped pages of files, such as etcd's database.
+    pub resident_mib: f64,
+}
+
+pub fn memory_per_member(servers: &mut impl AsMut<[Server]>) -> anyhow::Result<MemberMemory> {
+    let all = usage(servers)?;
+    let members = servers.as_mut().len() as f64;
+    Ok(MemberMemory {
+        anonymous_mib: all.anonymous_bytes as f64 / MIB / members,
+        resident_mib: all.resident_bytes as f64 / MIB / members,
+    })
 }
 
 /// The CPU time of all threads of a server at one moment.

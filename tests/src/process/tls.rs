@@ -14,6 +14,7 @@ use quorate_transport::{ClientTls, Connector};
 use tempfile::TempDir;
 use tonic::body::Body;
 use tonic::codegen::Service as _;
+use tonic::transport::Channel;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -84,14 +85,8 @@ pub fn get(address: SocketAddr, path: &str, tls: &ClientTls) -> anyhow::Result<(
         let url = format!("https://{address}");
         let connector = Connector::new(url.clone())?.tls(tls.clone());
         let mut channel = connector.connect().await.map_err(anyhow::Error::msg)?;
-        poll_fn(|cx| channel.poll_ready(cx)).await?;
-        let reply = channel.call(http::Request::get(url + path).body(Body::empty())?).await;
-        let reply = reply.with_context(|| connector.handshake_failure().unwrap_or_default())?;
-        let ((head, mut body), mut text) = (reply.into_parts(), Vec::new());
-        while let Some(frame) = poll_fn(|cx| Pin::new(&mut body).poll_frame(cx)).await {
-            text.extend(frame?.into_data().unwrap_or_default());
-        }
-        anyhow::Ok((head.status.as_u16(), String::from_utf8(text)?))
+        let reply = send(&mut channel, http::Request::get(url + path).body(Body::empty())?).await;
+        reply.with_context(|| connector.handshake_failure().unwrap_or_default())
     };
     let run = move || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
@@ -99,4 +94,18 @@ pub fn get(address: SocketAddr, path: &str, tls: &ClientTls) -> anyhow::Result<(
     };
     // The caller may be a task of another runtime.
     std::thread::scope(|threads| threads.spawn(run).join()).expect("a request does not panic")
+}
+
+/// Sends a plain HTTP request on a channel, and returns status and body.
+pub(crate) async fn send(
+    channel: &mut Channel,
+    request: http::Request<Body>,
+) -> anyhow::Result<(u16, String)> {
+    poll_fn(|cx| channel.poll_ready(cx)).await?;
+    let (head, mut body) = channel.call(request).await?.into_parts();
+    let mut text = Vec::new();
+    while let Some(frame) = poll_fn(|cx| Pin::new(&mut body).poll_frame(cx)).await {
+        text.extend_from_slice(&frame?.into_data().unwrap_or_default());
+    }
+    Ok((head.status.as_u16(), String::from_utf8(text)?))
 }
