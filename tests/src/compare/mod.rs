@@ -23,6 +23,7 @@ mod cache;
 pub mod disk;
 pub mod failover;
 pub mod greedy;
+pub mod idle;
 pub mod kubernetes;
 pub mod large;
 pub mod leasing;
@@ -83,7 +84,7 @@ const FAST: [(Group, TakeSample); 6] = [
 ];
 
 /// Returns the scenarios whose samples take minutes, each with its groups and its number of pairs.
-fn slow(scale: &Scale) -> [(&'static [Group], usize, TakeSamples); 11] {
+fn slow(scale: &Scale) -> [(&'static [Group], usize, TakeSamples); 12] {
     let Scale { pairs, slow_pairs, .. } = *scale;
     [
         (&[Group::Get], pairs, |programs, scale| {
@@ -100,6 +101,9 @@ fn slow(scale: &Scale) -> [(&'static [Group], usize, TakeSamples); 11] {
         }),
         (&[Group::Failover], pairs, |programs, scale| {
             programs.iter().map(|program| failover::pauses(program, scale)).collect()
+        }),
+        (&[Group::Idle], pairs, |programs, scale| {
+            programs.iter().map(|program| idle::cluster(program, scale)).collect()
         }),
         (&[Group::Leases], slow_pairs, |programs, scale| {
             programs.iter().map(|program| leasing::leases(program, scale)).collect()

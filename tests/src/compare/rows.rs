@@ -79,19 +79,23 @@ pub enum Group {
     Greedy,
     /// CPU and memory of a cluster under a real kube-apiserver; needs --members 3
     Kubernetes,
+    /// CPU and memory of a cluster without clients; needs --members 3
+    Idle,
 }
 
 impl Group {
     /// Returns the groups that can be measured on a cluster of this size.
     pub fn of(members: usize) -> Vec<Group> {
         use Group::{
-            Failover, Get, Greedy, Kubernetes, Put, PutLatency, PutRate, Reconnects, Update,
+            Failover, Get, Greedy, Idle, Kubernetes, Put, PutLatency, PutRate, Reconnects, Update,
         };
-        let of_one = |group: &Group| !matches!(group, PutRate | Failover | Reconnects | Kubernetes);
+        let of_one =
+            |group: &Group| !matches!(group, PutRate | Failover | Reconnects | Kubernetes | Idle);
         match members {
             1 => Group::value_variants().iter().copied().filter(of_one).collect(),
             _ => vec![
                 Put, Get, Update, PutRate, PutLatency, Failover, Reconnects, Greedy, Kubernetes,
+                Idle,
             ],
         }
     }
@@ -123,7 +127,7 @@ const fn row(
 const EQUAL: [f64; 3] = [1.0, 0.0, 0.0];
 
 /// All rows in the order of the table. A text that begins with dots continues the row above.
-pub const ROWS: [Row; 57] = [
+pub const ROWS: [Row; 60] = [
     row(
         Group::Put,
         ("put_cpu", "s/10k"),
@@ -356,4 +360,17 @@ pub const ROWS: [Row; 57] = [
         [0.6, 0.3, 0.0],
     ),
     row(Group::Kubernetes, ("api_server_resident", "MiB"), "... resident memory per member", EQUAL),
+    row(
+        Group::Idle,
+        ("idle_cpu", "ms/min"),
+        "CPU of an idle cluster with 100 keys",
+        [0.5, 0.25, 0.0],
+    ),
+    row(
+        Group::Idle,
+        ("idle_anonymous", "MiB"),
+        "... anonymous memory per member",
+        [0.5, 0.25, 0.0],
+    ),
+    row(Group::Idle, ("idle_resident", "MiB"), "... resident memory per member", EQUAL),
 ];

@@ -6,7 +6,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use anyhow::Context as _;
+use anyhow::{Context as _, ensure};
 
 /// `/proc` counts CPU time in hundredths of a second on every architecture of Linux.
 const TICKS_PER_SECOND: u64 = 100;
@@ -38,6 +38,23 @@ impl Usage {
             resident_bytes: field(&memory, "Rss:")? * 1024,
         })
     }
+}
+
+/// Returns the CPU time of a process in nanoseconds, where [`Usage::cpu`] has steps of 10 ms.
+///
+/// Unlike the `schedstat` files in `/proc`, the CPU clock of a process includes threads that have exited.
+#[expect(unsafe_code, reason = "rustix cannot read the CPU clock of another process")]
+pub(crate) fn precise_cpu(pid: u32) -> anyhow::Result<Duration> {
+    let pid = libc::pid_t::try_from(pid)?;
+    let mut clock = 0;
+    let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
+    // SAFETY: each call writes only to the variable that it gets.
+    let is_read = unsafe {
+        libc::clock_getcpuclockid(pid, &raw mut clock) == 0
+            && libc::clock_gettime(clock, &raw mut time) == 0
+    };
+    ensure!(is_read, "cannot read the CPU clock of process {pid}");
+    Ok(Duration::new(time.tv_sec.try_into()?, time.tv_nsec.try_into()?))
 }
 
 /// Returns the most resident memory that a running process has had.
@@ -103,6 +120,18 @@ mod tests {
         assert_eq!(cpu(stat), Some(Duration::from_secs(2)));
         assert_eq!(cpu("7 (cut"), None);
         assert!(Usage::of(std::process::id()).unwrap().anonymous_bytes > 0);
+    }
+
+    #[test]
+    fn precise_cpu_includes_exited_threads() {
+        let now = || precise_cpu(std::process::id()).unwrap();
+        let spin = move || {
+            let target = now() + Duration::from_millis(20);
+            while now() < target {}
+            target
+        };
+        let reached = std::thread::spawn(spin).join().unwrap();
+        assert!(now() >= reached);
     }
 
     #[test]
