@@ -40,9 +40,13 @@ struct Options {
     /// Pairs of samples for each row [default: 5, and 2 for the slowest rows]
     #[arg(long, value_parser = clap::value_parser!(u8).range(1..))]
     pairs: Option<u8>,
-    /// Keys of the rows that name a million keys
+    /// Keys of the rows that name a million keys, and of the Restore rows
     #[arg(long, value_parser = clap::value_parser!(u64).range(10_000..))]
     keys: Option<u64>,
+    /// Size of the values of the Restore rows [default: 4000]
+    // A transaction of the load has 50 values, and both servers refuse requests above 1.5 MiB.
+    #[arg(long, value_parser = clap::value_parser!(u16).range(1..=30_000))]
+    value_bytes: Option<u16>,
     /// Take one sample of the server of --against, and print its figures without ratios
     #[arg(long, conflicts_with_all = ["pairs", "json"])]
     alone: bool,
@@ -73,7 +77,9 @@ fn main() -> anyhow::Result<()> {
     let files = options.tls.then(TlsFiles::new).transpose()?;
     let [etcd, ours] = [etcd, ours].map(|program| files.iter().fold(program, Program::with_tls));
     let mut possible = Group::of(options.members);
-    possible.retain(|group| !options.tls || !matches!(group, Group::Transfers | Group::Archive));
+    possible.retain(|group| {
+        !options.tls || !matches!(group, Group::Transfers | Group::Restore | Group::Archive)
+    });
     if let Some(group) = options.rows.iter().find(|group| !possible.contains(group)) {
         let tls = if options.tls { " --tls" } else { "" };
         bail!("{group:?} cannot be measured with --members {}{tls}", options.members);
@@ -93,6 +99,11 @@ fn main() -> anyhow::Result<()> {
     let (keys, has_transfers) =
         (options.keys.unwrap_or(scale.keys), groups.contains(&Group::Transfers));
     let scale = Scale { members: options.members, keys, has_transfers, ..scale };
+    let scale = Scale {
+        restore_keys: options.keys.unwrap_or(scale.restore_keys),
+        restore_value_bytes: options.value_bytes.map_or(scale.restore_value_bytes, usize::from),
+        ..scale
+    };
     let scale = options.pairs.map(usize::from).map_or(scale, |pairs| Scale {
         pairs,
         slow_pairs: pairs,

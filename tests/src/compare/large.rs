@@ -1,5 +1,5 @@
 //! A store with a million keys of 1.6 KB, or as many as `--keys` says: latency, memory, restart and compaction.
-//! The transfers add a backup, a restore and a new member.
+//! The transfers add a backup, a restore and a new member. The restore also has rows of its own, for any size of values.
 
 use std::path::Path;
 use std::process::Command;
@@ -7,10 +7,12 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
+use bytes::Bytes;
 use quorate_proto::etcdserverpb::cluster_client::ClusterClient;
 use quorate_proto::etcdserverpb::{MemberAddRequest, RangeRequest};
 
 use super::cache::CachedFile;
+use super::rewrites::state_mib;
 use super::sample::{KEY_BYTES, Sample, Scale, run_on, settle, value, wait_for_key};
 use crate::load::{Keys, Plan, Session, Work, connect};
 use crate::process::cluster::Cluster;
@@ -22,12 +24,20 @@ const VALUE_BYTES: usize = 1536;
 const LONE_REQUESTS: u64 = 2000;
 /// One of this many keys is written again before the compaction.
 const OVERWRITTEN: u64 = 10;
+const QUOTA_FLAG: &str = "--quota-backend-bytes=68719476736";
 const LAST_KEY: &str = "last";
 /// The longest time of one step.
 const DEADLINE: Duration = Duration::from_secs(1200);
 
+struct Restored {
+    backup_s: f64,
+    restore_s: f64,
+    /// The disk space of the restored state store.
+    state_mib: f64,
+}
+
 pub fn store(program: &Program, scale: &Scale) -> anyhow::Result<Sample> {
-    let program = program.clone().with(&["--quota-backend-bytes=68719476736"]);
+    let program = program.clone().with(&[QUOTA_FLAG]);
     let mut cluster = Cluster::start_direct(&program, 1)?;
     let (keys, value, urls) =
         (Keys::new(scale.keys, KEY_BYTES), value(VALUE_BYTES), cluster.urls());
@@ -38,12 +48,7 @@ pub fn store(program: &Program, scale: &Scale) -> anyhow::Result<Sample> {
         operations,
         work,
     };
-    // In parts, because each plan has a deadline.
-    for part in 0..keys.count().div_ceil(Scale::WHOLE.keys) {
-        let keys = keys.part(part * Scale::WHOLE.keys, Scale::WHOLE.keys);
-        let fills = Work::fills(&keys);
-        run_on(&mut cluster, &plan(8, fills, Work::Fill { sets: vec![(keys, value.clone())] }))?;
-    }
+    fill(&mut cluster, &keys, &value)?;
     std::thread::sleep(scale.idle);
     let mut sample = Sample::new();
     sample.insert("large_memory", cluster[0].usage()?.anonymous_bytes as f64 / MIB);
@@ -75,6 +80,35 @@ pub fn store(program: &Program, scale: &Scale) -> anyhow::Result<Sample> {
     Ok(sample)
 }
 
+/// Measures the restore of a store whose keys were written once, and the disk space of the result.
+pub fn restore(program: &Program, scale: &Scale) -> anyhow::Result<Sample> {
+    let program = program.clone().with(&[QUOTA_FLAG]);
+    let mut cluster = Cluster::start_direct(&program, 1)?;
+    let keys = Keys::new(scale.restore_keys, KEY_BYTES);
+    fill(&mut cluster, &keys, &value(scale.restore_value_bytes))?;
+    settle(&mut cluster)?;
+
+    let restored = save_and_restore(&program, cluster)?;
+    Ok(Sample::from([
+        ("restore_time", restored.restore_s),
+        ("restored_size", restored.state_mib),
+        ("restored_keys", keys.count() as f64),
+        ("restored_value_bytes", scale.restore_value_bytes as f64),
+    ]))
+}
+
+/// Puts every key once. Works in parts, because each plan has a deadline.
+fn fill(cluster: &mut Cluster, keys: &Keys, value: &Bytes) -> anyhow::Result<()> {
+    let urls = cluster.urls();
+    for part in 0..keys.count().div_ceil(Scale::WHOLE.keys) {
+        let keys = keys.part(part * Scale::WHOLE.keys, Scale::WHOLE.keys);
+        let operations = Work::fills(&keys);
+        let work = Work::Fill { sets: vec![(keys, value.clone())] };
+        run_on(cluster, &Plan { urls: &urls, clients: 8, connections: 8, operations, work })?;
+    }
+    Ok(())
+}
+
 /// Deletes each copy of the data before it makes the third one.
 fn transfer(program: &Program, mut cluster: Cluster, sample: &mut Sample) -> anyhow::Result<()> {
     settle(&mut cluster)?;
@@ -94,15 +128,24 @@ fn transfer(program: &Program, mut cluster: Cluster, sample: &mut Sample) -> any
     cluster.kill(1)?;
     std::fs::remove_dir_all(cluster[1].data_dir())?;
 
+    let restored = save_and_restore(program, cluster)?;
+    sample.extend([("backup", restored.backup_s), ("restore", restored.restore_s)]);
+    Ok(())
+}
+
+/// Saves a backup of the first member, deletes the cluster, and restores the backup with the server's own tool.
+fn save_and_restore(program: &Program, cluster: Cluster) -> anyhow::Result<Restored> {
     let dir = tempfile::tempdir()?;
     let file = dir.path().join("backup.db");
     let mut save = snapshot_command(program, "etcdctl", "save", &file);
-    sample.insert("backup", seconds_of(save.args(["--endpoints", &url]))?);
+    let backup_s = seconds_of(save.args(["--endpoints", &cluster[0].url()]))?;
     drop(cluster);
+
     let _cached = CachedFile::of(&file)?;
+    let data_dir = dir.path().join("data");
     let mut restore = snapshot_command(program, "etcdutl", "restore", &file);
-    sample.insert("restore", seconds_of(restore.arg("--data-dir").arg(dir.path().join("data")))?);
-    Ok(())
+    let restore_s = seconds_of(restore.arg("--data-dir").arg(&data_dir))?;
+    Ok(Restored { backup_s, restore_s, state_mib: state_mib(&data_dir)? })
 }
 
 /// Puts a key every second while `wait` runs. After a snapshot, a learner of etcd may not start until it gets a new entry.

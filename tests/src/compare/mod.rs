@@ -84,7 +84,7 @@ const FAST: [(Group, TakeSample); 6] = [
 ];
 
 /// Returns the scenarios whose samples take minutes, each with its groups and its number of pairs.
-fn slow(scale: &Scale) -> [(&'static [Group], usize, TakeSamples); 12] {
+fn slow(scale: &Scale) -> [(&'static [Group], usize, TakeSamples); 13] {
     let Scale { pairs, slow_pairs, .. } = *scale;
     [
         (&[Group::Get], pairs, |programs, scale| {
@@ -115,6 +115,9 @@ fn slow(scale: &Scale) -> [(&'static [Group], usize, TakeSamples); 12] {
         (&[Group::StoreSize], slow_pairs, rewrites::samples),
         (&[Group::LargeStore, Group::Transfers], slow_pairs, |programs, scale| {
             programs.iter().map(|program| large::store(program, scale)).collect()
+        }),
+        (&[Group::Restore], pairs, |programs, scale| {
+            programs.iter().map(|program| large::restore(program, scale)).collect()
         }),
         (&[Group::Archive], slow_pairs, |programs, scale| {
             programs.iter().map(|program| archive::follow_and_replay(program, scale)).collect()

@@ -52,7 +52,7 @@ fn rewritten(
     Ok((server, Instant::now()))
 }
 
-fn state_mib(folder: &Path) -> anyhow::Result<f64> {
+pub(super) fn state_mib(folder: &Path) -> anyhow::Result<f64> {
     Ok(state_bytes(folder)? as f64 / MIB)
 }
 

@@ -81,6 +81,8 @@ pub enum Group {
     Kubernetes,
     /// CPU and memory of a cluster without clients; needs --members 3
     Idle,
+    /// Time and disk space of a restore of 400,000 values of 4,000 B
+    Restore,
 }
 
 impl Group {
@@ -127,7 +129,7 @@ const fn row(
 const EQUAL: [f64; 3] = [1.0, 0.0, 0.0];
 
 /// All rows in the order of the table. A text that begins with dots continues the row above.
-pub const ROWS: [Row; 60] = [
+pub const ROWS: [Row; 62] = [
     row(
         Group::Put,
         ("put_cpu", "s/10k"),
@@ -341,6 +343,18 @@ pub const ROWS: [Row; 60] = [
     ),
     row(Group::Transfers, ("backup", "s"), "... time to save a backup", EQUAL),
     row(Group::Transfers, ("restore", "s"), "... time to restore the backup", [1.3, 0.8, 0.0]),
+    row(
+        Group::Restore,
+        ("restore_time", "s"),
+        "time to restore a backup, by default of 400,000 values of 4,000 B",
+        [1.2, 0.7, 0.0],
+    ),
+    row(
+        Group::Restore,
+        ("restored_size", "MiB"),
+        "... disk space of the state store",
+        [1.0, 0.7, 0.0],
+    ),
     row(
         Group::Archive,
         ("replay", "s"),

@@ -40,6 +40,8 @@ pub struct Scale {
     /// Keys of the rows that name a million keys.
     pub keys: u64,
     pub rewrite_keys: u64,
+    pub restore_keys: u64,
+    pub restore_value_bytes: usize,
     /// Idle time before memory and sizes are read.
     pub idle: Duration,
     /// Whether the large store is also saved, restored and sent to a new member.
@@ -54,6 +56,8 @@ impl Scale {
         divisor: 1,
         keys: 1_000_000,
         rewrite_keys: 100_000,
+        restore_keys: 400_000,
+        restore_value_bytes: 4000,
         idle: Duration::from_secs(60),
         has_transfers: true,
     };
@@ -66,6 +70,8 @@ impl Scale {
         divisor: 10,
         keys: 50_000,
         rewrite_keys: 10_000,
+        restore_keys: 10_000,
+        restore_value_bytes: 4000,
         idle: Duration::from_secs(5),
         has_transfers: true,
     };
