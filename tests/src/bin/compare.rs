@@ -2,13 +2,16 @@
 
 use std::path::PathBuf;
 
-use anyhow::{Context as _, bail};
+use anyhow::{Context as _, bail, ensure};
 use clap::{Parser, ValueEnum};
 use quorate_tests::compare::rows::Group;
 use quorate_tests::compare::sample::Scale;
 use quorate_tests::compare::{Setup, compare, sample_alone};
 use quorate_tests::process::tls::TlsFiles;
 use quorate_tests::process::{Program, locate};
+
+const NO_KUBE_APISERVER: &str = "there is no kube-apiserver on the PATH; pass --kube-apiserver, \
+    or run `PATH=$(tests/lab/install kubernetes):$PATH`";
 
 /// Compares the performance of Quorate and etcd on this machine, and prints a table of ratios.
 ///
@@ -22,6 +25,9 @@ struct Options {
     /// Path of the quorate binary [default: the one built with the same cargo profile]
     #[arg(long)]
     quorate: Option<PathBuf>,
+    /// Path of the kube-apiserver binary, for the Kubernetes rows [default: the one on the PATH]
+    #[arg(long, value_name = "PATH")]
+    kube_apiserver: Option<PathBuf>,
     /// The server that is compared with etcd. `etcd` shows how much the ratios vary by chance
     #[arg(long, value_enum, default_value = "quorate")]
     against: Against,
@@ -34,9 +40,13 @@ struct Options {
     /// Pairs of samples for each row [default: 5, and 2 for the slowest rows]
     #[arg(long, value_parser = clap::value_parser!(u8).range(1..))]
     pairs: Option<u8>,
-    /// Keys of the rows that name a million keys
+    /// Keys of the rows that name a million keys, and of the Restore rows
     #[arg(long, value_parser = clap::value_parser!(u64).range(10_000..))]
     keys: Option<u64>,
+    /// Size of the values of the Restore rows [default: 4000]
+    // A transaction of the load has 50 values, and both servers refuse requests above 1.5 MiB.
+    #[arg(long, value_parser = clap::value_parser!(u16).range(1..=30_000))]
+    value_bytes: Option<u16>,
     /// Take one sample of the server of --against, and print its figures without ratios
     #[arg(long, conflicts_with_all = ["pairs", "json"])]
     alone: bool,
@@ -67,22 +77,39 @@ fn main() -> anyhow::Result<()> {
     let files = options.tls.then(TlsFiles::new).transpose()?;
     let [etcd, ours] = [etcd, ours].map(|program| files.iter().fold(program, Program::with_tls));
     let mut possible = Group::of(options.members);
-    possible.retain(|group| !options.tls || !matches!(group, Group::Transfers | Group::Archive));
+    possible.retain(|group| {
+        !options.tls || !matches!(group, Group::Transfers | Group::Restore | Group::Archive)
+    });
     if let Some(group) = options.rows.iter().find(|group| !possible.contains(group)) {
         let tls = if options.tls { " --tls" } else { "" };
         bail!("{group:?} cannot be measured with --members {}{tls}", options.members);
+    }
+    let kube_apiserver = options.kube_apiserver.or_else(|| locate::on_path("kube-apiserver"));
+    if let Some(path) = &kube_apiserver {
+        ensure!(path.is_file(), "there is no file {}", path.display());
+    } else if possible.contains(&Group::Kubernetes) {
+        ensure!(!options.rows.contains(&Group::Kubernetes), NO_KUBE_APISERVER);
+        if options.rows.is_empty() {
+            eprintln!("skipping the Kubernetes rows: {NO_KUBE_APISERVER}");
+        }
+        possible.retain(|group| *group != Group::Kubernetes);
     }
     let groups = if options.rows.is_empty() { possible } else { options.rows };
     let scale = if options.quick { Scale::QUICK } else { Scale::WHOLE };
     let (keys, has_transfers) =
         (options.keys.unwrap_or(scale.keys), groups.contains(&Group::Transfers));
     let scale = Scale { members: options.members, keys, has_transfers, ..scale };
+    let scale = Scale {
+        restore_keys: options.keys.unwrap_or(scale.restore_keys),
+        restore_value_bytes: options.value_bytes.map_or(scale.restore_value_bytes, usize::from),
+        ..scale
+    };
     let scale = options.pairs.map(usize::from).map_or(scale, |pairs| Scale {
         pairs,
         slow_pairs: pairs,
         ..scale
     });
-    let setup = Setup { etcd, ours, groups: groups.into_iter().collect(), scale };
+    let setup = Setup { etcd, ours, groups: groups.into_iter().collect(), scale, kube_apiserver };
     if options.alone {
         return sample_alone(&setup, &mut |line| println!("{line}"));
     }

@@ -11,14 +11,20 @@
 //! write everything to the disk. Absolute times depend on the machine, so the report shows them as notes only.
 
 use std::collections::BTreeSet;
+use std::path::PathBuf;
+
+use anyhow::Context as _;
 
 use crate::process::Program;
 
+mod api_server;
 pub mod archive;
 mod cache;
 pub mod disk;
 pub mod failover;
 pub mod greedy;
+pub mod idle;
+pub mod kubernetes;
 pub mod large;
 pub mod leasing;
 pub mod million;
@@ -50,6 +56,8 @@ pub struct Setup {
     pub ours: Program,
     pub groups: BTreeSet<Group>,
     pub scale: Scale,
+    /// The binary that [`Group::Kubernetes`] needs.
+    pub kube_apiserver: Option<PathBuf>,
 }
 
 /// A sample of Quorate and one of etcd. In a null run both are of etcd.
@@ -76,7 +84,7 @@ const FAST: [(Group, TakeSample); 6] = [
 ];
 
 /// Returns the scenarios whose samples take minutes, each with its groups and its number of pairs.
-fn slow(scale: &Scale) -> [(&'static [Group], usize, TakeSamples); 11] {
+fn slow(scale: &Scale) -> [(&'static [Group], usize, TakeSamples); 13] {
     let Scale { pairs, slow_pairs, .. } = *scale;
     [
         (&[Group::Get], pairs, |programs, scale| {
@@ -94,6 +102,9 @@ fn slow(scale: &Scale) -> [(&'static [Group], usize, TakeSamples); 11] {
         (&[Group::Failover], pairs, |programs, scale| {
             programs.iter().map(|program| failover::pauses(program, scale)).collect()
         }),
+        (&[Group::Idle], pairs, |programs, scale| {
+            programs.iter().map(|program| idle::cluster(program, scale)).collect()
+        }),
         (&[Group::Leases], slow_pairs, |programs, scale| {
             programs.iter().map(|program| leasing::leases(program, scale)).collect()
         }),
@@ -104,6 +115,9 @@ fn slow(scale: &Scale) -> [(&'static [Group], usize, TakeSamples); 11] {
         (&[Group::StoreSize], slow_pairs, rewrites::samples),
         (&[Group::LargeStore, Group::Transfers], slow_pairs, |programs, scale| {
             programs.iter().map(|program| large::store(program, scale)).collect()
+        }),
+        (&[Group::Restore], pairs, |programs, scale| {
+            programs.iter().map(|program| large::restore(program, scale)).collect()
         }),
         (&[Group::Archive], slow_pairs, |programs, scale| {
             programs.iter().map(|program| archive::follow_and_replay(program, scale)).collect()
@@ -123,6 +137,9 @@ pub fn sample_alone(setup: &Setup, say: &mut dyn FnMut(&str)) -> anyhow::Result<
             }
         }
     }
+    if setup.groups.contains(&Group::Kubernetes) {
+        say(&format!("Kubernetes: {}", text(&setup.kubernetes(&setup.ours)?)));
+    }
     Ok(())
 }
 
@@ -140,6 +157,12 @@ pub fn compare(setup: &Setup, say: &mut dyn FnMut(&str)) -> anyhow::Result<Repor
         if !groups.is_empty() {
             measured.push(setup.slow(groups, pairs, run, say)?);
         }
+    }
+    if setup.groups.contains(&Group::Kubernetes) {
+        let run = |programs: &[Program], _: &Scale| {
+            programs.iter().map(|program| setup.kubernetes(program)).collect()
+        };
+        measured.push(setup.slow(vec![Group::Kubernetes], setup.scale.pairs, run, say)?);
     }
     let syncs = if setup.groups.contains(&Group::Syncs) { setup.syncs(say)? } else { Vec::new() };
     Ok(Report::new(setup, &measured, syncs))
@@ -170,7 +193,7 @@ impl Setup {
         &self,
         groups: Vec<Group>,
         pairs: usize,
-        run: TakeSamples,
+        run: impl Fn(&[Program], &Scale) -> anyhow::Result<Vec<Sample>>,
         say: &mut dyn FnMut(&str),
     ) -> anyhow::Result<Measured> {
         let programs = order(&self.ours, &self.etcd, pairs);
@@ -185,6 +208,11 @@ impl Setup {
         let pairs = paired(samples);
         let null = pairs.windows(2).map(|two| (two[0].1.clone(), two[1].1.clone())).collect();
         Ok(Measured { groups, null, pairs })
+    }
+
+    fn kubernetes(&self, program: &Program) -> anyhow::Result<Sample> {
+        let binary = self.kube_apiserver.as_deref().context("the setup has no kube-apiserver")?;
+        kubernetes::secrets(program, &self.scale, binary)
     }
 
     fn syncs(&self, say: &mut dyn FnMut(&str)) -> anyhow::Result<Vec<SyncRow>> {

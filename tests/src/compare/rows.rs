@@ -77,16 +77,28 @@ pub enum Group {
     Syncs,
     /// Latency of a quiet client during floods of lists and of large puts
     Greedy,
+    /// CPU and memory of a cluster under a real kube-apiserver; needs --members 3
+    Kubernetes,
+    /// CPU and memory of a cluster without clients; needs --members 3
+    Idle,
+    /// Time and disk space of a restore of 400,000 values of 4,000 B
+    Restore,
 }
 
 impl Group {
     /// Returns the groups that can be measured on a cluster of this size.
     pub fn of(members: usize) -> Vec<Group> {
-        use Group::{Failover, Get, Greedy, Put, PutLatency, PutRate, Reconnects, Update};
-        let of_one = |group: &Group| !matches!(group, PutRate | Failover | Reconnects);
+        use Group::{
+            Failover, Get, Greedy, Idle, Kubernetes, Put, PutLatency, PutRate, Reconnects, Update,
+        };
+        let of_one =
+            |group: &Group| !matches!(group, PutRate | Failover | Reconnects | Kubernetes | Idle);
         match members {
             1 => Group::value_variants().iter().copied().filter(of_one).collect(),
-            _ => vec![Put, Get, Update, PutRate, PutLatency, Failover, Reconnects, Greedy],
+            _ => vec![
+                Put, Get, Update, PutRate, PutLatency, Failover, Reconnects, Greedy, Kubernetes,
+                Idle,
+            ],
         }
     }
 }
@@ -117,7 +129,7 @@ const fn row(
 const EQUAL: [f64; 3] = [1.0, 0.0, 0.0];
 
 /// All rows in the order of the table. A text that begins with dots continues the row above.
-pub const ROWS: [Row; 54] = [
+pub const ROWS: [Row; 62] = [
     row(
         Group::Put,
         ("put_cpu", "s/10k"),
@@ -332,9 +344,47 @@ pub const ROWS: [Row; 54] = [
     row(Group::Transfers, ("backup", "s"), "... time to save a backup", EQUAL),
     row(Group::Transfers, ("restore", "s"), "... time to restore the backup", [1.3, 0.8, 0.0]),
     row(
+        Group::Restore,
+        ("restore_time", "s"),
+        "time to restore a backup, by default of 400,000 values of 4,000 B",
+        [1.2, 0.7, 0.0],
+    ),
+    row(
+        Group::Restore,
+        ("restored_size", "MiB"),
+        "... disk space of the state store",
+        [1.0, 0.7, 0.0],
+    ),
+    row(
         Group::Archive,
         ("replay", "s"),
         "time to restore 1 M revisions of 1 KiB from an archive; etcd takes them as puts of 256 clients",
         [0.333, 0.0, 0.0],
     ),
+    row(
+        Group::Kubernetes,
+        ("api_server_cpu", "s"),
+        "CPU under kube-apiserver: 16 clients create 3,000 Secrets of 8 KB and update each twice; a list; a restart",
+        [0.5, 0.3, 0.0],
+    ),
+    row(
+        Group::Kubernetes,
+        ("api_server_anonymous", "MiB"),
+        "... anonymous memory per member, 10 s later",
+        [0.6, 0.3, 0.0],
+    ),
+    row(Group::Kubernetes, ("api_server_resident", "MiB"), "... resident memory per member", EQUAL),
+    row(
+        Group::Idle,
+        ("idle_cpu", "ms/min"),
+        "CPU of an idle cluster with 100 keys",
+        [0.5, 0.25, 0.0],
+    ),
+    row(
+        Group::Idle,
+        ("idle_anonymous", "MiB"),
+        "... anonymous memory per member",
+        [0.5, 0.25, 0.0],
+    ),
+    row(Group::Idle, ("idle_resident", "MiB"), "... resident memory per member", EQUAL),
 ];
