@@ -128,7 +128,8 @@ fn check_bounds(tree: &Tree, exact: &BTreeMap<Vec<u8>, Counts>) {
 
 #[test]
 fn flooded_resource_is_first_and_exact() {
-    let floods: [(fn(u64) -> String, &str); 3] = [
+    type Name = fn(u64) -> String;
+    let floods: [(Name, &str); 3] = [
         (|at| format!("{at}/w"), ""),
         (|at| format!("{}/{at}", at % 10), ""),
         (|at| format!("shop/{at}"), "shop/"),
