@@ -13,6 +13,10 @@
 //! A hash is the same before and after a compaction at its revision. The flusher hashes the keys before it lets the
 //! compaction begin, and the view keeps the last ten of these hashes until the member stops.
 //!
+//! The hash of a compaction takes over the checksums of unchanged [spans](super::spans) from the previous one. A row never
+//! changes, and a row that is not visible never becomes visible again. So the rows that count now, up to the previous
+//! revision, have all counted then. A span with as many of them as before has the same rows.
+//!
 //! etcd's hash does change if that revision has deleted the last key. Its compaction keeps the new tombstones, so it
 //! skips the second rule above. This module must not follow it: the corruption check compares members before and after
 //! their compaction, and of different releases.
@@ -23,14 +27,29 @@ use std::sync::Arc;
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-use super::{Pin, ReadError, View};
-use crate::mvcc::{Revision, Row, Rows};
+use super::spans::{Span, Spans};
+use super::{Pin, ReadError, STEP_BYTES_MAX, View};
+use crate::mvcc::{Revision, Row, RowKey, Rows};
 
 /// The compactions whose hashes are kept, as in etcd.
 pub(in crate::mvcc) const HASHES_MAX: usize = 10;
 
 /// The hashes of the last compactions.
 pub(super) type KeptHashes = Mutex<VecDeque<HashResult>>;
+
+/// The hash of every sixteenth compaction reads all rows, and so finds damage in rows that no client reads.
+const REUSES_MAX: u32 = 15;
+
+pub(super) type KeptSpans = Mutex<Option<Earlier>>;
+
+/// The spans of the previous compaction's hash.
+#[derive(Default)]
+pub(super) struct Earlier {
+    revision: i64,
+    spans: VecDeque<Span>,
+    /// The hashes in a row that took over spans.
+    reuses: u32,
+}
 
 /// A finished hash.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -53,6 +72,9 @@ pub struct HashRead {
     /// The rows at or below the compact revision that count.
     visible: BTreeSet<Revision>,
     phase: Phase,
+    spans: Spans,
+    /// Set if this is the hash of a compaction. Has the spans that are still to be examined.
+    earlier: Option<Earlier>,
 }
 
 enum Phase {
@@ -60,6 +82,8 @@ enum Phase {
     Done,
     /// Collects the rows that are visible at `at`.
     CollectVisible { at: i64, after: Option<Bytes>, found_key: bool },
+    /// Hashes the rows that the spans of the previous compaction cover.
+    HashSpans,
     /// Hashes the rows from `next` on.
     HashRows { next: Revision },
 }
@@ -95,7 +119,15 @@ impl View {
             }
         };
         let pin = Pin::new(self.clone(), result.compact_revision);
-        Ok(HashRead { view: self.clone(), pin, result, visible: BTreeSet::new(), phase })
+        Ok(HashRead {
+            view: self.clone(),
+            pin,
+            result,
+            visible: BTreeSet::new(),
+            phase,
+            spans: Spans::default(),
+            earlier: None,
+        })
     }
 }
 
@@ -108,7 +140,13 @@ impl View {
             let compactions = key_space.compactions_not_begun().map(|(revision, _)| revision);
             compactions.filter(|revision| *revision <= last && !is_kept(*revision)).last()?
         };
-        self.hash_kv(next).ok()
+        let read = self.hash_kv(next).ok()?;
+        let is_usable = |earlier: &Earlier| {
+            earlier.revision <= read.result.compact_revision && earlier.reuses < REUSES_MAX
+        };
+        let earlier = self.last_spans.lock().take().filter(is_usable);
+        let earlier = earlier.map(|earlier| Earlier { reuses: earlier.reuses + 1, ..earlier });
+        Some(HashRead { earlier: Some(earlier.unwrap_or_default()), ..read })
     }
 
     /// Keeps the hash of a compaction that begins after this call.
@@ -132,6 +170,7 @@ impl HashRead {
         match self.phase {
             Phase::Done => Ok(Some(self.result)),
             Phase::CollectVisible { .. } => self.collect_visible().map(|()| None),
+            Phase::HashSpans => self.hash_spans(rows).map(|()| None),
             Phase::HashRows { next } => self.hash_rows(next, rows),
         }
     }
@@ -150,10 +189,38 @@ impl HashRead {
         self.visible.extend(visible.into_iter().filter(|revision| revision.main <= compacted));
         if after.is_none() {
             self.phase = if *found_key || *at <= compacted {
-                Phase::HashRows { next: Revision::default() }
+                Phase::HashSpans
             } else {
                 Phase::CollectVisible { at: compacted, after: None, found_key: false }
             };
+        }
+        Ok(())
+    }
+
+    fn hash_spans(&mut self, rows: &dyn Rows) -> Result<(), ReadError> {
+        let Some(earlier) = self.earlier.as_mut().filter(|earlier| earlier.reuses > 0) else {
+            self.phase = Phase::HashRows { next: Revision::default() };
+            return Ok(());
+        };
+        let (mut examined, mut read_bytes) = (0, 0);
+        while examined < self.view.step_keys() && read_bytes < STEP_BYTES_MAX {
+            let Some(span) = earlier.spans.pop_front() else {
+                self.phase = Phase::HashRows { next: Revision::new(earlier.revision + 1, 0) };
+                break;
+            };
+            let counted = Vec::from_iter(self.visible.range(span.first..=span.last).copied());
+            examined += counted.len().max(1);
+            if counted.len() == span.rows as usize {
+                self.spans.add_span(span);
+                continue;
+            }
+            let mut stored = Vec::new();
+            self.view.stored(&counted, &self.pin, rows, &mut stored)?;
+            for (revision, stored) in counted.into_iter().zip(stored) {
+                read_bytes += stored.len();
+                // A tombstone is never visible.
+                self.spans.add_row(&Row { key: RowKey::new(revision, false), stored });
+            }
         }
         Ok(())
     }
@@ -170,8 +237,20 @@ impl HashRead {
                 self.phase = Phase::HashRows { next };
                 Ok(None)
             }
-            _ => Ok(Some(self.result)),
+            _ => Ok(Some(self.finish())),
         }
+    }
+
+    fn finish(&mut self) -> HashResult {
+        let spans = std::mem::take(&mut self.spans);
+        self.result.hash = spans.continuing(self.result.hash);
+        self.phase = Phase::Done;
+        if let Some(Earlier { reuses, .. }) = self.earlier.take() {
+            let revision = self.result.hash_revision;
+            let earlier = Earlier { revision, spans: spans.into_vec().into(), reuses };
+            *self.view.last_spans.lock() = Some(earlier);
+        }
+        self.result
     }
 
     fn add(&mut self, row: &Row) {
@@ -182,8 +261,7 @@ impl HashRead {
             revision.main <= self.result.hash_revision
         };
         if counts {
-            let hash = crc32c::crc32c_append(self.result.hash, row.key.as_bytes());
-            self.result.hash = crc32c::crc32c_append(hash, &row.stored);
+            self.spans.add_row(row);
         }
     }
 }

@@ -25,6 +25,7 @@ mod point;
 mod range;
 mod size;
 mod sorted;
+mod spans;
 mod usage;
 
 use std::sync::Arc;
@@ -63,6 +64,7 @@ pub struct View {
     lock_times: LockTimes,
     pins: pins::Pins,
     hashes: hash::KeptHashes,
+    last_spans: hash::KeptSpans,
     bounds: Bounds,
 }
 
@@ -97,6 +99,7 @@ impl View {
             lock_times: LockTimes::default(),
             pins: pins::Pins::default(),
             hashes: hash::KeptHashes::default(),
+            last_spans: hash::KeptSpans::default(),
         })
     }
 

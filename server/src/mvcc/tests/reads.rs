@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::plain;
 use super::store::Store;
-use crate::mvcc::read::{PIN_MS_MAX, ReadError, STEP_BYTES_MAX, STEP_KEYS_MAX, View};
+use crate::mvcc::read::{HashRead, PIN_MS_MAX, ReadError, STEP_BYTES_MAX, STEP_KEYS_MAX, View};
 use crate::mvcc::{
     CachedRows, DeleteRange, KeyRange, KeySpace, Limits, Put, RangeQuery, Revision, RevisionBounds,
     RowsError, Sort, SortTarget,
@@ -199,6 +199,60 @@ fn hashes_equal_those_of_etcd() {
         }
         compact(&view, &store, 3);
     }
+}
+
+fn finish_hash(mut read: HashRead, store: &Store) -> u32 {
+    std::iter::repeat_with(|| read.step(store).unwrap()).find_map(|result| result).unwrap().hash
+}
+
+#[test]
+fn hash_of_a_compaction_equals_a_full_hash() {
+    for seed in 0..50 {
+        let mut rng = fastrand::Rng::with_seed(seed);
+        let (view, store) = (View::new(KeySpace::new(Limits::window(0))), Store::default());
+        for _ in 0..20 {
+            for _ in 0..rng.usize(1..20) {
+                let key = format!("k{:02}", rng.usize(..40));
+                view.write()
+                    .put(&put(key.clone(), &"v".repeat(rng.usize(..60))), &store)
+                    .unwrap()
+                    .unwrap();
+                let keys = match rng.u8(..100) {
+                    0..2 => KeyRange::all(),
+                    2..20 => KeyRange::single(key.into()),
+                    _ => continue,
+                };
+                view.write().delete_range(&DeleteRange { keys, prev_kv: false });
+            }
+            let revision = rng.i64(view.compact_revision().max(0) + 1..=view.current_revision());
+            let full = finish_hash(view.hash_kv(revision).unwrap(), &store);
+            view.write().compact(revision).unwrap();
+            // Some compactions get no hash.
+            if rng.u8(..10) > 0 {
+                let read = view.hash_compaction(revision).unwrap();
+                assert_eq!(finish_hash(read, &store), full, "seed {seed}");
+            }
+            compact(&view, &store, revision);
+            evict_all(&view);
+        }
+    }
+}
+
+#[test]
+fn unchanged_rows_are_read_by_every_sixteenth_compaction() {
+    let (view, store) = flushed_view(&"v".repeat(100));
+    let mut reads_old_rows = Vec::new();
+    for _ in 0..18 {
+        view.write().put(&put("hot".to_owned(), "v"), &store).unwrap().unwrap();
+        let revision = view.current_revision();
+        view.write().compact(revision).unwrap();
+        *store.largest_read_bytes.lock() = 0;
+        finish_hash(view.hash_compaction(revision).unwrap(), &store);
+        reads_old_rows.push(*store.largest_read_bytes.lock() > 100);
+        compact(&view, &store, revision);
+        evict_all(&view);
+    }
+    assert_eq!(reads_old_rows, Vec::from_iter((0..18).map(|round| round % 16 == 0)));
 }
 
 #[test]
