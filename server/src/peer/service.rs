@@ -88,7 +88,7 @@ impl PeerServer {
         let runtime = Arc::new(PeerRuntime::new(runtime));
         let serve = move || {
             if let Some(handle) = runtime.tokio().block_on(open) {
-                handle.offer_peer_runtime(Arc::clone(&runtime));
+                handle.queue().offer_peer_runtime(Arc::clone(&runtime));
                 runtime.run();
             }
         };

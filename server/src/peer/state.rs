@@ -8,6 +8,7 @@ use bytes::Bytes;
 use quorate_proto::quoratepb as pb;
 use quorate_proto::quoratepb::peer_client::PeerClient;
 use tokio::sync::{Mutex, mpsc};
+use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
@@ -25,6 +26,8 @@ use crate::storage::state::{
 
 /// Parts that wait for the socket.
 const PARTS_AHEAD: usize = 2;
+/// The longest wait for the next part. A former leader with a hanging disk must not keep out the state of the next one.
+const PART_TIMEOUT: Duration = Duration::from_secs(30);
 /// The pause after a failed attempt, which doubles with each one. Then raft finds out whether the member still needs a
 /// state.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
@@ -193,7 +196,9 @@ impl Parts {
     async fn next(&mut self) -> Result<(StatePart, bool), Status> {
         let request = match self.first.take() {
             Some(first) => Some(first),
-            None => self.requests.message().await?,
+            None => timeout(PART_TIMEOUT, self.requests.message())
+                .await
+                .map_err(|_| Status::aborted("the state snapshot has stalled"))??,
         };
         let request = request.ok_or_else(|| Status::aborted("the state snapshot was cut off"))?;
         self.digested = digest(&request.records, &request.rows, self.digested);

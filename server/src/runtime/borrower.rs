@@ -42,7 +42,7 @@ pub(super) struct Borrower {
     waited: Duration,
 }
 
-/// What the owner thread did between two ticks.
+/// The work of the owner thread between two ticks.
 #[derive(Clone, Copy)]
 struct Usage {
     elapsed: Duration,
@@ -94,7 +94,7 @@ impl Borrower {
         batch
     }
 
-    /// Moves the requests in the sockets to the queue. A lease renewal that arrived during a sync must precede the tick.
+    /// Moves the requests in the sockets to the queue, so that a lease renewal from the last sync precedes the tick.
     pub(super) fn drain_sockets(&self, handle: &Handle) {
         let Some(runtime) = self.borrowed() else { return };
         runtime.visit(async {
@@ -122,7 +122,7 @@ impl Borrower {
     pub(super) fn adapt(&mut self, handle: &Handle, elapsed: Duration, has_peers: bool) {
         let usage = self.take_usage(elapsed);
         if self.runtime.is_none() {
-            self.runtime = handle.peer_runtime().cloned();
+            self.runtime = handle.queue().peer_runtime().cloned();
         }
         let Some(runtime) = &self.runtime else { return };
         let pause_ticks = usage.pause_ticks(runtime.is_lent());

@@ -109,7 +109,11 @@ async fn page(cluster: &Cluster, reader: &Reader<'_>, query: &Query) -> Result<S
     // A user may be allowed to read only one of the two cards, so each card shows its own denial.
     let denial = |error: CallError| {
         let problem = cluster.explain(&error);
-        if problem.kind == ProblemKind::NoPermission { Ok(problem) } else { Err(error) }
+        if problem.kind != ProblemKind::NoPermission {
+            return Err(error);
+        }
+        let remedy = "The user's roles cannot be read without a quorum. Type a prefix that the user may read.";
+        Ok(if reader.is_stale() { problem.if_denied(remedy) } else { problem })
     };
 
     // Choose the key and the prefix.

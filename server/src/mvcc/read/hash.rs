@@ -204,7 +204,7 @@ impl HashRead {
         };
         let (mut examined, mut read_bytes) = (0, 0);
         while examined < self.view.step_keys() && read_bytes < STEP_BYTES_MAX {
-            let Some(span) = earlier.spans.pop_front() else {
+            let Some(&span) = earlier.spans.front() else {
                 self.phase = Phase::HashRows { next: Revision::new(earlier.revision + 1, 0) };
                 break;
             };
@@ -212,15 +212,16 @@ impl HashRead {
             examined += counted.len().max(1);
             if counted.len() == span.rows as usize {
                 self.spans.add_span(span);
-                continue;
+            } else {
+                let mut stored = Vec::new();
+                self.view.stored(&counted, &self.pin, rows, &mut stored)?;
+                for (revision, stored) in counted.into_iter().zip(stored) {
+                    read_bytes += stored.len();
+                    // A tombstone is never visible.
+                    self.spans.add_row(&Row { key: RowKey::new(revision, false), stored });
+                }
             }
-            let mut stored = Vec::new();
-            self.view.stored(&counted, &self.pin, rows, &mut stored)?;
-            for (revision, stored) in counted.into_iter().zip(stored) {
-                read_bytes += stored.len();
-                // A tombstone is never visible.
-                self.spans.add_row(&Row { key: RowKey::new(revision, false), stored });
-            }
+            earlier.spans.pop_front();
         }
         Ok(())
     }

@@ -14,8 +14,8 @@ mod queue;
 mod status;
 mod wakeups;
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -100,7 +100,6 @@ struct Shared {
     auth: SharedAuth,
     level: Level,
     disks: Arc<DiskReports>,
-    peer_runtime: OnceLock<Arc<PeerRuntime>>,
 }
 
 impl Handle {
@@ -123,7 +122,6 @@ impl Handle {
             removed: RwLock::default(),
             alarms: RwLock::default(),
             disks: Arc::default(),
-            peer_runtime: OnceLock::new(),
         };
         Self { shared: Arc::new(shared) }
     }

@@ -9,8 +9,8 @@
 //! thread "peers"  stands by ..........................................................................| runs the tasks
 //! ```
 //!
-//! This changes only which thread runs a task, never what a message says or when it may leave. tokio lets one thread at
-//! a time run the tasks, and polls the future of another `block_on` meanwhile. So any interleaving is correct.
+//! This changes only which thread runs a task, never what a message says or when it may leave. One thread at a time
+//! runs the tasks, and tokio polls the future of another `block_on` meanwhile. So any interleaving is correct.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;

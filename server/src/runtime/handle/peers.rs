@@ -3,11 +3,10 @@
 //! `peer` implements [`PeerNetwork`] over gRPC. The simulator implements it over a simulated network.
 
 use std::pin::Pin;
-use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::{Handle, PeerRuntime, RequestError, TimeToLive};
+use super::{RequestError, TimeToLive};
 use crate::consensus::Message;
 use crate::replica::Capture;
 use crate::state_machine::{ConfChange, Member, MembershipError};
@@ -37,17 +36,6 @@ pub trait PeerNetwork: Send + Sync {
     /// Asks another member for the highest level that its binary supports.
     fn apply_level(&self, _member_id: u64) -> AskedLevel {
         Box::pin(async { None })
-    }
-}
-
-impl Handle {
-    /// Lets the owner thread borrow the runtime of the peer connections.
-    pub(crate) fn offer_peer_runtime(&self, runtime: Arc<PeerRuntime>) {
-        self.shared.peer_runtime.get_or_init(|| runtime);
-    }
-
-    pub(crate) fn peer_runtime(&self) -> Option<&Arc<PeerRuntime>> {
-        self.shared.peer_runtime.get()
     }
 }
 

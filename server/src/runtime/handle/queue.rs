@@ -7,6 +7,7 @@
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
+use std::sync::{Arc, OnceLock};
 use std::task::{Poll, Waker};
 use std::time::Instant;
 
@@ -14,7 +15,7 @@ use parking_lot::{Condvar, Mutex};
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
 use super::admission::READS_MAX;
-use super::{PROPOSAL_BYTES_MAX, PROPOSAL_BYTES_MIN};
+use super::{PROPOSAL_BYTES_MAX, PROPOSAL_BYTES_MIN, PeerRuntime};
 use crate::consensus::{Message, MessageKind};
 use crate::replica::{Event, Reply, RequestId};
 use crate::telemetry::Trace;
@@ -83,6 +84,7 @@ pub struct Batch {
 pub struct OwnerQueue {
     state: Mutex<State>,
     arrived: Condvar,
+    peer_runtime: OnceLock<Arc<PeerRuntime>>,
 }
 
 #[derive(Default)]
@@ -160,6 +162,15 @@ impl OwnerQueue {
             }
         }
         state.take()
+    }
+
+    /// Lets the owner wait on the runtime of the peer connections.
+    pub(crate) fn offer_peer_runtime(&self, runtime: Arc<PeerRuntime>) {
+        self.peer_runtime.get_or_init(|| runtime);
+    }
+
+    pub(crate) fn peer_runtime(&self) -> Option<&Arc<PeerRuntime>> {
+        self.peer_runtime.get()
     }
 
     /// Waits until something has arrived, without blocking the thread.

@@ -15,6 +15,7 @@ use super::client::Client;
 use super::output::{Format, Output};
 use super::{Failure, args, kv, say};
 pub(in crate::cli) use crate::client::usage::{Source, Usage};
+use crate::client::{CallError, CallFault};
 use crate::text::grouped;
 
 /// Paging through more keys takes long enough to announce it.
@@ -88,6 +89,10 @@ pub(super) async fn run(client: &Client, args: &ArgMatches) -> Result<(), Failur
         Err(failure) if failure.is_caused_by("permission denied") => {
             let reason = format!("{failure}; name a prefix of which the user may read all keys");
             Err(Failure::new(Failure::ERROR, reason))
+        }
+        Err(failure) if failure.cause == CallFault::TimedOut && !request.serializable => {
+            let reason = format!("{failure}; without a quorum, use --consistency=s");
+            Err(CallError { reason, ..failure }.into())
         }
         usage => output.print(&usage?),
     }
