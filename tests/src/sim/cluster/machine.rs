@@ -54,6 +54,8 @@ struct Clock {
     ticked_us: u64,
     /// The owner thread waits for its disk until this time.
     synced_us: u64,
+    /// The replies of the last turn wait for that time.
+    holds_replies: bool,
     /// The time at which the member fetches the reports on its peers' disks again.
     next_fetch_us: u64,
 }
@@ -71,7 +73,13 @@ impl Machine {
             frozen_until_us: None,
             has_lost_disk: false,
             is_off: false,
-            clock: Clock { speed_percent, ticked_us: 0, synced_us: 0, next_fetch_us: 0 },
+            clock: Clock {
+                speed_percent,
+                ticked_us: 0,
+                synced_us: 0,
+                holds_replies: false,
+                next_fetch_us: 0,
+            },
             start_us: 0,
             compared_index: 0,
             is_inspected: false,
@@ -187,6 +195,10 @@ impl Machine {
             return Ok(None);
         }
         let is_syncing = now_us < self.clock.synced_us;
+        // A server hands over its replies before the next sync begins.
+        if !is_syncing && std::mem::take(&mut self.clock.holds_replies) {
+            return Ok(Some(Turn::DeliverReplies));
+        }
         let tick_weight = if self.clock.is_due(now_us) && !is_syncing { 500 } else { 0 };
         let turn = self.node.draw_turn(process, may_send, tick_weight);
         let waits_for_sync = is_syncing && matches!(turn, Turn::Owner | Turn::DeliverReplies);
@@ -219,6 +231,7 @@ impl Machine {
         let end = self.node.take_turn(process, turn, traffic)?;
         if matches!(turn, Turn::Owner | Turn::Tick) {
             self.clock.synced_us = now_us + latency.take_owed_us();
+            self.clock.holds_replies = self.clock.synced_us > now_us;
         }
         if end.is_none() && self.is_ready {
             self.node.watch_turn(process, traffic)?;

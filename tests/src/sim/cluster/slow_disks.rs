@@ -5,13 +5,13 @@
 
 use quorate_server::replica::{DiskReport, LogLimits};
 
-use super::faults::GOOD;
 use super::machine::Machine;
 use super::run::{Run, position};
 use super::{Plan, REQUESTS_PER_SEED};
 use crate::sim::clients::latencies::Kind;
 use crate::sim::clients::tasks::Tasks;
 use crate::sim::invariants::Violation;
+use crate::sim::network::Quality;
 use crate::sim::node::faults::ProcessEnd;
 use crate::sim::rng::Rng;
 use crate::sim::runner::{Options, Scenario, SeedReport};
@@ -23,6 +23,9 @@ type Situation = fn(&mut Play) -> Result<(), Violation>;
 /// The seeds take turns.
 const SITUATIONS: [Situation; 4] =
     [Play::slow_leader, Play::slow_follower, Play::noise, Play::failure_and_recovery];
+
+/// Packets stay in order, as on a healthy connection. Each overtaken append would cost a slow member several syncs.
+const IN_ORDER: Quality = Quality { delay_us_max: 0, slow: 0, loss: 0 };
 
 const SECOND_US: u64 = 1_000_000;
 /// The time within which the cluster has to react to a slow disk, or to its recovery.
@@ -37,7 +40,7 @@ fn run_seed(seed: u64, options: &Options) -> SeedReport {
     let mut rng = Rng::new(seed);
     let mut plan = Plan::draw(&mut rng, options.members);
     let later_faults = std::mem::take(&mut plan.faults).with_slow_disks();
-    let later_quality = std::mem::replace(&mut plan.quality, GOOD);
+    let later_quality = std::mem::replace(&mut plan.quality, IN_ORDER);
     plan.traffic.clients = 4;
     plan.traffic.shape.weights = [40, 40, 5, 10, 2, 0];
     for member in &mut plan.members {
