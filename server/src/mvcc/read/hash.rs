@@ -202,7 +202,8 @@ impl HashRead {
             self.phase = Phase::HashRows { next: Revision::default() };
             return Ok(());
         };
-        let (mut examined, mut read_bytes) = (0, 0);
+        let mut examined = 0;
+        let mut read_bytes = 0;
         while examined < self.view.step_keys() && read_bytes < STEP_BYTES_MAX {
             let Some(&span) = earlier.spans.front() else {
                 self.phase = Phase::HashRows { next: Revision::new(earlier.revision + 1, 0) };
