@@ -5,6 +5,7 @@
 //! and injects errors.
 
 use std::io;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -73,6 +74,9 @@ pub trait File: Send + Sync {
 
     /// Makes everything written so far durable, including the metadata that is needed to read it.
     fn sync_data(&self) -> io::Result<()>;
+
+    /// Lets the page cache drop the synced bytes in `range`. Only a hint: the content stays the same.
+    fn release_cache(&self, _range: Range<u64>) {}
 
     /// Truncates or extends the file. New bytes are zero.
     fn set_len(&self, len: u64) -> io::Result<()>;

@@ -5,12 +5,14 @@
 
 use std::fs::{self, DirBuilder, OpenOptions};
 use std::io;
+use std::num::NonZeroU64;
+use std::ops::Range;
 use std::os::unix::fs::{
     DirBuilderExt as _, FileExt as _, OpenOptionsExt as _, PermissionsExt as _,
 };
 use std::path::{Path, PathBuf};
 
-use rustix::fs::FlockOperation;
+use rustix::fs::{Advice, FlockOperation, fadvise};
 use rustix::io::{ReadWriteFlags, preadv2};
 
 use super::data_dir::parent;
@@ -140,6 +142,13 @@ impl File for OsFile {
 
     fn sync_data(&self) -> io::Result<()> {
         self.0.sync_data()
+    }
+
+    fn release_cache(&self, range: Range<u64>) {
+        if let Some(len) = NonZeroU64::new(range.end.saturating_sub(range.start)) {
+            // After a failure, the pages only stay in the cache.
+            let _ = fadvise(&self.0, range.start, Some(len), Advice::DontNeed);
+        }
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {

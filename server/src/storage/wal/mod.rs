@@ -533,16 +533,16 @@ impl Wal {
             }
             let marker_bytes = wal.encoder.bytes().len();
             encode(wal);
-            let bytes = wal.encoder.bytes();
-            debug_assert!(bytes.len() as u64 <= bytes_max, "{} > {bytes_max}", bytes.len());
-            if bytes.len() == marker_bytes {
+            let bytes = wal.encoder.bytes().len();
+            debug_assert!(bytes as u64 <= bytes_max, "{bytes} > {bytes_max}");
+            if bytes == marker_bytes {
                 return Ok(0);
             }
-            wal.tail.append(bytes)?;
+            wal.tail.append(&mut wal.encoder)?;
             if let Some(last) = wal.segments.back_mut() {
                 last.bytes = last.bytes.max(wal.tail.offset());
             }
-            Ok(bytes.len() as u64)
+            Ok(bytes as u64)
         })
     }
 

@@ -108,6 +108,15 @@ impl Encoder {
         &self.bytes
     }
 
+    /// Calls `write` with the records and `zeros` further bytes.
+    pub(super) fn with_zeros<T>(&mut self, zeros: usize, write: impl FnOnce(&[u8]) -> T) -> T {
+        let len = self.bytes.len();
+        self.bytes.resize(len + zeros, 0);
+        let result = write(&self.bytes);
+        self.bytes.truncate(len);
+        result
+    }
+
     pub(super) fn clear(&mut self) {
         self.bytes.clear();
         self.bytes.shrink_to(KEPT_BYTES_MAX);

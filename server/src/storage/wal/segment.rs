@@ -141,6 +141,8 @@ impl Preparation {
 }
 
 /// Fills the bytes `from..to` with zeros, and syncs the file.
+///
+/// The zeros leave the page cache, where they would count as memory of the container. An append does not read them.
 pub(super) fn write_zeros(file: &dyn File, from: u64, to: u64) -> io::Result<()> {
     let mut offset = from;
     let mut synced = from;
@@ -151,10 +153,13 @@ pub(super) fn write_zeros(file: &dyn File, from: u64, to: u64) -> io::Result<()>
         offset += step;
         if offset - synced >= ZEROS_PER_SYNC {
             file.sync_data()?;
+            file.release_cache(synced..offset);
             synced = offset;
         }
     }
-    file.sync_data()
+    file.sync_data()?;
+    file.release_cache(synced..offset);
+    Ok(())
 }
 
 /// A file of zeros that can become the next segment.

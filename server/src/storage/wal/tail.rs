@@ -4,12 +4,15 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use super::WalError;
+use super::record::Encoder;
 use super::segment::{self, Segment, Spare};
 use crate::storage::data_dir::parent;
 use crate::storage::fs::{File, OpenMode, SharedFs};
 
 /// The number of bytes that are written again at once.
 const REWRITE_BYTES: u64 = 1 << 20;
+/// The length of a block of common file systems, in bytes.
+const BLOCK_BYTES: u64 = 4096;
 
 /// The open segment, and the offset after its last record.
 pub(super) struct Tail {
@@ -90,13 +93,20 @@ impl Tail {
         self.offset + bytes > self.capacity_bytes && self.offset > self.head_bytes
     }
 
-    pub(super) fn append(&mut self, bytes: &[u8]) -> Result<(), WalError> {
-        if bytes.is_empty() {
-            return Ok(());
-        }
+    /// Appends the records of `encoder`.
+    ///
+    /// Before it changes a part of a block, the kernel reads that block from the disk, unless it is cached. So a write that
+    /// reaches a new block fills it up with zeros. Only zeros follow the last record, so the file gets the same content.
+    pub(super) fn append(&mut self, encoder: &mut Encoder) -> Result<(), WalError> {
+        let end = self.offset + encoder.bytes().len() as u64;
+        let is_new_block = end > self.offset.next_multiple_of(BLOCK_BYTES);
+        let block_end = end.next_multiple_of(BLOCK_BYTES).min(self.capacity_bytes);
+        let zeros = if is_new_block { block_end.saturating_sub(end) } else { 0 };
         self.is_synced = false;
-        self.file.write_at(self.offset, bytes).map_err(WalError::io("write", &self.path))?;
-        self.offset += bytes.len() as u64;
+        let written =
+            encoder.with_zeros(zeros as usize, |bytes| self.file.write_at(self.offset, bytes));
+        written.map_err(WalError::io("write", &self.path))?;
+        self.offset = end;
         Ok(())
     }
 
@@ -132,4 +142,34 @@ fn rename_durably(fs: &SharedFs, from: &Path, to: &Path) -> Result<(), WalError>
     fs.rename(from, to).map_err(WalError::io("rename", from))?;
     let dir = parent(to);
     fs.sync_dir(dir).map_err(WalError::io("sync", dir))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::consensus::{Entry, EntryKind};
+    use crate::storage::tests::test_fs::TestFs;
+
+    /// The file begins empty, so its length shows where the writes have ended.
+    #[test]
+    fn write_fills_its_block_within_the_segment() {
+        let fs = TestFs::recording("wal");
+        let path = PathBuf::from("wal/segment");
+        let file = fs.shared().open(&path, OpenMode::CreateNew).unwrap();
+        let mut tail =
+            Tail { file, path, head_bytes: 0, offset: 0, capacity_bytes: 10_000, is_synced: true };
+        let mut encoder = Encoder::new(0, None);
+        let mut records = Vec::new();
+        for (data_bytes, file_bytes) in [(100, 4096), (100, 4096), (5000, 8192), (3000, 10_000)] {
+            let data = vec![1; data_bytes].into();
+            encoder.clear();
+            encoder.entry(&Entry { index: 1, term: 1, kind: EntryKind::Normal, data });
+            tail.append(&mut encoder).unwrap();
+            records.extend_from_slice(encoder.bytes());
+            assert_eq!(tail.offset(), records.len() as u64);
+            let mut expected = records.clone();
+            expected.resize(file_bytes, 0);
+            assert_eq!(fs.bytes(&tail.path), expected);
+        }
+    }
 }
