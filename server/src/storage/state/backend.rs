@@ -16,8 +16,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use parking_lot::Mutex;
 use redb::{Builder, Database, StorageBackend};
 
-use super::cached;
 use super::error::Fault;
+use super::{cached, leaf};
 use crate::storage::fs::{File, FileSystem, OpenMode};
 
 /// The length of the parts that the meter tracks, in bytes.
@@ -26,8 +26,8 @@ const PART_BYTES: u64 = 64 << 10;
 /// The length of a page, in bytes. The first page contains the header. All others are B-tree pages, and begin
 /// with their kind (see redb's design document). If a page has an unknown kind, redb panics. So [`Backend`]
 /// checks the kind first, and reports a lost or overwritten page as an error.
-const PAGE_BYTES: u64 = 4096;
-const PAGE_LEAF: u8 = 1;
+pub(super) const PAGE_BYTES: u64 = 4096;
+pub(super) const PAGE_LEAF: u8 = 1;
 const PAGE_BRANCH: u8 = 2;
 
 /// Measures how a file was used since it was opened, in bytes.
@@ -105,7 +105,7 @@ impl StorageBackend for Backend {
     }
 
     fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
-        cached::read_page(self.file.as_ref(), offset, out)?;
+        leaf::read_used(offset, out, |at, part| cached::read_page(self.file.as_ref(), at, part))?;
         if offset >= PAGE_BYTES && !matches!(out.first(), Some(&(PAGE_LEAF | PAGE_BRANCH))) {
             let reason = format!("the page at byte {offset} is neither leaf nor branch");
             return Err(io::Error::new(io::ErrorKind::InvalidData, reason));

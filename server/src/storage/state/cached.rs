@@ -39,7 +39,7 @@ pub(super) fn without_waiting<T>(lookup: impl FnOnce() -> T) -> Option<T> {
     }
 }
 
-/// Reads a page for redb.
+/// Reads a page for redb, or a part of it.
 pub(super) fn read_page(file: &dyn File, offset: u64, page: &mut [u8]) -> io::Result<()> {
     if !IS_CACHED_ONLY.get() {
         return file.read_at(offset, page);

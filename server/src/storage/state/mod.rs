@@ -24,6 +24,7 @@ mod cached;
 mod checksum;
 mod error;
 mod flush;
+mod leaf;
 mod new_store;
 mod open;
 pub mod panics;

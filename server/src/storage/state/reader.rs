@@ -20,6 +20,7 @@ use redb::{Database, ReadableTable};
 use super::cached::without_waiting;
 use super::checksum::verify_checksum;
 use super::error::Fault;
+use super::leaf::reading_rows;
 use super::panics::{self, FileScope};
 use super::tables::{RowTable, open_rows, runs, worth_a_walk};
 use crate::mvcc::{Revision, Row, RowKey, Rows, RowsError, ScanBounds, stored};
@@ -131,7 +132,8 @@ impl StoreReader {
         revisions: &[Revision],
         out: &mut Vec<Bytes>,
     ) -> Result<(), RowsError> {
-        let missing = get_many(table, revisions, out).map_err(|fault| self.error(&fault))?;
+        let found = reading_rows(|| get_many(table, revisions, out));
+        let missing = found.map_err(|fault| self.error(&fault))?;
         self.shared.point_reads.fetch_add(revisions.len() as u64, Ordering::Relaxed);
         missing.map_or(Ok(()), |missing| Err(RowsError::Missing(missing)))
     }
@@ -219,12 +221,22 @@ pub(super) fn scan(
     from: &[u8],
     bounds: ScanBounds,
     out: &mut Vec<Row>,
+    on_damage: impl OnDamage,
+) -> Result<bool, Fault> {
+    let table = open_rows(database)?;
+    reading_rows(|| scan_table(&table, from, bounds, out, on_damage))
+}
+
+fn scan_table(
+    table: &RowTable,
+    from: &[u8],
+    bounds: ScanBounds,
+    out: &mut Vec<Row>,
     mut on_damage: impl OnDamage,
 ) -> Result<bool, Fault> {
     let (mut rows, mut bytes) = (0, 0);
     let mut last: Option<RowKey> = None;
-    let table = open_rows(database)?;
-    for pair in ReadableTable::range(&table, from..)? {
+    for pair in ReadableTable::range(table, from..)? {
         if rows >= bounds.rows_max || bytes >= bounds.bytes_max {
             return Ok(true);
         }

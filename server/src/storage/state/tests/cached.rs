@@ -115,3 +115,33 @@ fn reads_skip_the_other_rows_of_transactions() {
     let result = store.reader().get_many(&revisions, &mut out);
     assert!(matches!(result, Err(RowsError::Missing(revision)) if revision == missing));
 }
+
+/// A shortened leaf stays in redb's cache, where the next flush finds it.
+#[test]
+fn large_rows_survive_reads_and_later_flushes() {
+    let fs = TestFs::recording("member");
+    let options = StoreOptions { cache_bytes: 16 << 20, ..options() };
+    let reopen = || StateStore::open(fs.shared(), Path::new(PATH), &options).unwrap().store;
+    let lengths = (4040..4100).chain(4550..4600).chain(8140..8200).chain([10, 9000, 70_000, 20]);
+    let mains = (2..).filter(|main| main % 7 != 0);
+    let rows = Vec::from_iter(mains.zip(lengths).map(|(main, length)| row(main, length)));
+    let check = |store: &StateStore, expected: &[Row]| {
+        let revisions = Vec::from_iter(expected.iter().map(|row| row.key.revision()));
+        let mut stored = Vec::new();
+        store.reader().get_many(&revisions, &mut stored).unwrap();
+        assert!(stored.iter().eq(expected.iter().map(|row| &row.stored)));
+    };
+    let mut store = reopen();
+    store.flush(FlushBatch { rows: rows.clone(), revision: 999, ..batch(1) }).unwrap();
+    store.close().unwrap();
+
+    let mut store = reopen();
+    check(&store, &rows);
+    let deletions = rows.iter().step_by(2).map(|row| row.key).collect();
+    let new = vec![row(1000, 30)];
+    store.flush(FlushBatch { rows: new.clone(), deletions, revision: 1000, ..batch(2) }).unwrap();
+    store.close().unwrap();
+
+    let kept = Vec::from_iter(rows.into_iter().skip(1).step_by(2).chain(new));
+    check(&reopen(), &kept);
+}
