@@ -1,7 +1,7 @@
 //! A file system for commands that write one large file, such as a restore.
 //!
 //! redb writes single pages in no order, and each write costs a system call. Here a file collects its writes in a batch.
-//! Another thread sorts the batch, writes adjacent pages together and syncs them, while the caller fills the next batch.
+//! Another thread sorts the batch and writes adjacent pages together, while the caller fills the next batch.
 //!
 //! Every other call on the file first waits for all writes. So the caller sees only one difference: a later call reports
 //! the error of a write. After an error all calls fail, so no sync succeeds after a lost write.
@@ -94,7 +94,19 @@ impl Batch {
         last.is_some_and(|(start, part)| start + part.len() as u64 > offset)
     }
 
+    /// Writes this batch while the disk stores the previous one. Without these syncs, the caller's next sync would wait for
+    /// all batches at once.
     fn write(mut self, file: &dyn File) -> io::Result<Self> {
+        std::thread::scope(|scope| {
+            let syncing = std::thread::Builder::new().spawn_scoped(scope, || file.sync_data())?;
+            let written = self.write_runs(file);
+            syncing.join().expect("syncing does not panic").and(written)
+        })?;
+        self.bytes.clear();
+        Ok(self)
+    }
+
+    fn write_runs(&mut self, file: &dyn File) -> io::Result<()> {
         let (mut run, mut start) = (Vec::new(), 0);
         for (offset, part) in std::mem::take(&mut self.parts) {
             if run.len() >= RUN_BYTES || offset != start + run.len() as u64 {
@@ -104,11 +116,7 @@ impl Batch {
             }
             run.extend_from_slice(&self.bytes[part]);
         }
-        file.write_at(start, &run)?;
-        // Otherwise the caller's next sync would wait for all batches at once.
-        file.sync_data()?;
-        self.bytes.clear();
-        Ok(self)
+        file.write_at(start, &run)
     }
 }
 
