@@ -258,6 +258,7 @@ impl Flusher {
             return self.flush_step();
         }
         if let Some(batch) = self.next.take() {
+            self.view.hash_flushed(self.store.revision() + 1..=batch.revision, &batch.rows);
             self.store.begin_flush(batch)?;
             self.is_flushing = true;
             return Ok(Step::Busy);

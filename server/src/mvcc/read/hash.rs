@@ -17,11 +17,15 @@
 //! changes, and a row that is not visible never becomes visible again. So the rows that count now, up to the previous
 //! revision, have all counted then. A span with as many of them as before has the same rows.
 //!
+//! The flusher also computes spans of the rows that it writes. These spans follow each other without a gap, and all rows
+//! above the compact revision count. So the hash takes over those between the compact revision and its own revision.
+//!
 //! etcd's hash does change if that revision has deleted the last key. Its compaction keeps the new tombstones, so it
 //! skips the second rule above. This module must not follow it: the corruption check compares members before and after
 //! their compaction, and of different releases.
 
 use std::collections::{BTreeSet, VecDeque};
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -51,6 +55,14 @@ pub(super) struct Earlier {
     reuses: u32,
 }
 
+/// The spans of the rows that were flushed after those of the previous compaction's hash.
+#[derive(Default)]
+pub(super) struct FlushedSpans {
+    /// The revision of the state store after these rows.
+    revision: i64,
+    spans: Spans,
+}
+
 /// A finished hash.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct HashResult {
@@ -75,6 +87,8 @@ pub struct HashRead {
     spans: Spans,
     /// Set if this is the hash of a compaction. Has the spans that are still to be examined.
     earlier: Option<Earlier>,
+    /// Spans that replace all rows from the first to the last of them.
+    flushed: Vec<Span>,
 }
 
 enum Phase {
@@ -127,6 +141,7 @@ impl View {
             phase,
             spans: Spans::default(),
             earlier: None,
+            flushed: Vec::new(),
         })
     }
 }
@@ -141,12 +156,27 @@ impl View {
             compactions.filter(|revision| *revision <= last && !is_kept(*revision)).last()?
         };
         let read = self.hash_kv(next).ok()?;
-        let is_usable = |earlier: &Earlier| {
-            earlier.revision <= read.result.compact_revision && earlier.reuses < REUSES_MAX
-        };
-        let earlier = self.last_spans.lock().take().filter(is_usable);
+        let HashResult { compact_revision, hash_revision, .. } = read.result;
+        let earlier = self.last_spans.lock().take();
+        let mut flushed = self.flushed_spans.lock().spans.take_upto(hash_revision);
+        if earlier.as_ref().is_some_and(|earlier| earlier.reuses == REUSES_MAX) {
+            return Some(HashRead { earlier: Some(Earlier::default()), ..read });
+        }
+
+        flushed.retain(|span| span.first.main > compact_revision);
+        let earlier = earlier.filter(|earlier| earlier.revision <= compact_revision);
         let earlier = earlier.map(|earlier| Earlier { reuses: earlier.reuses + 1, ..earlier });
-        Some(HashRead { earlier: Some(earlier.unwrap_or_default()), ..read })
+        Some(HashRead { earlier: Some(earlier.unwrap_or_default()), flushed, ..read })
+    }
+
+    /// Adds the rows of a flush to the hash of a later compaction. They must be all rows with a main revision in `revisions`.
+    pub(crate) fn hash_flushed(&self, revisions: RangeInclusive<i64>, rows: &[Row]) {
+        let mut flushed = self.flushed_spans.lock();
+        if flushed.revision + 1 != *revisions.start() {
+            flushed.spans = Spans::default();
+        }
+        flushed.revision = *revisions.end();
+        rows.iter().for_each(|row| flushed.spans.add_row(row));
     }
 
     /// Keeps the hash of a compaction that begins after this call.
@@ -233,8 +263,19 @@ impl HashRead {
         rows: &dyn Rows,
     ) -> Result<Option<HashResult>, ReadError> {
         let batch = self.view.next_rows(next, &self.pin, rows)?;
-        batch.rows.iter().for_each(|row| self.add(row));
-        match batch.next {
+        let flushed_from = self.flushed.first().map(|span| span.first);
+        let is_before_flushed = |at: Revision| flushed_from.is_none_or(|from| at < from);
+        let unknown = batch.rows.iter().take_while(|row| is_before_flushed(row.key.revision()));
+        unknown.for_each(|row| self.add(row));
+
+        let mut next = batch.next;
+        if !next.is_some_and(is_before_flushed) {
+            for span in std::mem::take(&mut self.flushed) {
+                next = Some(span.last.next());
+                self.spans.add_span(span);
+            }
+        }
+        match next {
             Some(next) if next.main <= self.result.hash_revision => {
                 self.phase = Phase::HashRows { next };
                 Ok(None)

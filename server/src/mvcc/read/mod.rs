@@ -30,7 +30,7 @@ mod usage;
 
 use std::sync::Arc;
 
-use parking_lot::{RwLock, RwLockReadGuard};
+use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 
 use crate::mvcc::{
     Bounds, Counts, KeySpace, MvccError, Revision, RowKey, RowsError, Sizes, Unflushed,
@@ -65,6 +65,7 @@ pub struct View {
     pins: pins::Pins,
     hashes: hash::KeptHashes,
     last_spans: hash::KeptSpans,
+    flushed_spans: Mutex<hash::FlushedSpans>,
     bounds: Bounds,
 }
 
@@ -100,6 +101,7 @@ impl View {
             pins: pins::Pins::default(),
             hashes: hash::KeptHashes::default(),
             last_spans: hash::KeptSpans::default(),
+            flushed_spans: Mutex::default(),
         })
     }
 

@@ -3,7 +3,7 @@
 use crate::mvcc::{Revision, Row};
 
 /// A span ends after this many bytes. One rewritten key makes the next hash read its whole span.
-const SPAN_BYTES: u64 = if cfg!(test) { 100 } else { 32 << 10 };
+const SPAN_BYTES: u64 = if cfg!(test) { 100 } else { 16 << 10 };
 /// The polynomial of CRC-32C, with x⁰ as the highest bit.
 const POLYNOMIAL: u32 = 0x82f6_3b78;
 /// x⁸, x¹⁶, x³² and so on: the factors that append 1, 2, 4 and more zero bytes.
@@ -54,6 +54,12 @@ impl Spans {
     /// Returns the checksum that `crc` becomes if all rows are appended to it.
     pub(super) fn continuing(&self, crc: u32) -> u32 {
         self.spans.iter().fold(crc, |crc, span| span.continuing(crc))
+    }
+
+    /// Removes and returns the spans that end at or before the main revision `upto`.
+    pub(super) fn take_upto(&mut self, upto: i64) -> Vec<Span> {
+        let later = self.spans.split_off(self.spans.partition_point(|span| span.last.main <= upto));
+        std::mem::replace(&mut self.spans, later)
     }
 
     pub(super) fn into_vec(self) -> Vec<Span> {

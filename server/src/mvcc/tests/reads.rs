@@ -205,13 +205,42 @@ fn finish_hash(mut read: HashRead, store: &Store) -> u32 {
     std::iter::repeat_with(|| read.step(store).unwrap()).find_map(|result| result).unwrap().hash
 }
 
+/// Flushes as the flusher does, which hashes the rows after the store's revision.
+fn flush_and_hash(view: &View, store: &Store, stored_revision: i64) {
+    flush(view, store);
+    let all = store.rows.lock();
+    let new = all.range(Revision::new(stored_revision + 1, 0)..).map(|(_, row)| row.clone());
+    view.hash_flushed(stored_revision + 1..=view.current_revision(), &Vec::from_iter(new));
+}
+
+#[test]
+fn compaction_reads_no_rows_that_the_flusher_hashed() {
+    let (view, store) = flushed_view(&"v".repeat(100));
+    flush_and_hash(&view, &store, 1);
+    let revision = view.current_revision();
+    let full = finish_hash(view.hash_kv(revision).unwrap(), &store);
+    store.rows.lock().clear();
+    view.write().compact(revision).unwrap();
+    assert_eq!(finish_hash(view.hash_compaction(revision).unwrap(), &store), full);
+}
+
 #[test]
 fn hash_of_a_compaction_equals_a_full_hash() {
     for seed in 0..50 {
         let mut rng = fastrand::Rng::with_seed(seed);
         let (view, store) = (View::new(KeySpace::new(Limits::window(0))), Store::default());
         for _ in 0..20 {
+            let mut stored_revision = view.current_revision();
             for _ in 0..rng.usize(1..20) {
+                if rng.u8(..4) == 0 {
+                    // Some flushes get no spans.
+                    match rng.u8(..10) {
+                        0 => flush(&view, &store),
+                        _ => flush_and_hash(&view, &store, stored_revision),
+                    }
+                    stored_revision = view.current_revision();
+                    evict_all(&view);
+                }
                 let key = format!("k{:02}", rng.usize(..40));
                 view.write()
                     .put(&put(key.clone(), &"v".repeat(rng.usize(..60))), &store)
@@ -232,6 +261,7 @@ fn hash_of_a_compaction_equals_a_full_hash() {
                 let read = view.hash_compaction(revision).unwrap();
                 assert_eq!(finish_hash(read, &store), full, "seed {seed}");
             }
+            flush_and_hash(&view, &store, stored_revision);
             compact(&view, &store, revision);
             evict_all(&view);
         }
