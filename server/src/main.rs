@@ -17,10 +17,11 @@ static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 /// The options of jemalloc, as a C string. An arena keeps freed memory for ten seconds. With one arena per thread, the
 /// process would need the budget for clients once for each thread. Each thread still has its own cache.
+/// `cache_oblivious` would add a page to each buffer of 16 KiB or more.
 #[expect(unsafe_code, reason = "jemalloc reads this symbol, and nothing else defines it")]
 #[unsafe(export_name = "_rjem_malloc_conf")]
 #[used]
-static ALLOCATOR_OPTIONS: &[u8; 10] = b"narenas:1\0";
+static ALLOCATOR_OPTIONS: &[u8; 32] = b"narenas:1,cache_oblivious:false\0";
 
 /// The longest time in which a panic is reported before the process ends.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(5);

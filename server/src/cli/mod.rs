@@ -43,7 +43,11 @@ pub fn parse_args(args: impl IntoIterator<Item = OsString>) -> Result<ArgMatches
         Some("version" | "-v") if args.len() == 2 => args[1] = "--version".into(),
         _ => {}
     }
-    command().try_get_matches_from(args).map_err(with_better_hint)
+    // A member needs no subcommands. Building them would leave it a megabyte of fragmented memory.
+    member_command()
+        .try_get_matches_from(&args)
+        .or_else(|_| command().try_get_matches_from(&args))
+        .map_err(with_better_hint)
 }
 
 /// The names of flags in other programs, and the flags of this one.
@@ -139,6 +143,18 @@ fn config_of_stopped_member(args: &ArgMatches) -> Result<Config, ConfigError> {
 
 /// Returns the command line of the whole program.
 fn command() -> Command {
+    member_command()
+        .subcommand(demo::command())
+        .subcommand(certs::command())
+        .subcommand(snapshot::command(config::member_args()))
+        .subcommand(migrate::command(config::member_args()))
+        // For help and completion only: `ctl::args_of` takes these command lines before this one is read.
+        .subcommand(ctl::command(ctl::NAME))
+        .subcommand(ctl::console::command(ctl::console::NAME))
+}
+
+/// Returns the command line of a member.
+fn member_command() -> Command {
     let arch = match std::env::consts::ARCH {
         "x86_64" => "amd64",
         "aarch64" => "arm64",
@@ -164,13 +180,6 @@ fn command() -> Command {
         .args_override_self(true)
         .args_conflicts_with_subcommands(true)
         .disable_help_subcommand(true)
-        .subcommand(demo::command())
-        .subcommand(certs::command())
-        .subcommand(snapshot::command(config::member_args()))
-        .subcommand(migrate::command(config::member_args()))
-        // For help and completion only: `ctl::args_of` takes these command lines before this one is read.
-        .subcommand(ctl::command(ctl::NAME))
-        .subcommand(ctl::console::command(ctl::console::NAME))
         .max_term_width(100)
         .args(config::member_args())
         .after_help(config::unsupported_flags_help())

@@ -1,7 +1,7 @@
 //! A file system for commands that write one large file, such as a restore.
 //!
 //! redb writes single pages in no order, and each write costs a system call. Here a file collects its writes in a batch.
-//! Another thread sorts the batch and writes adjacent pages together, while the caller fills the next batch.
+//! Another thread sorts the batch, writes adjacent pages together and syncs earlier ones, while the caller fills the next batch.
 //!
 //! Every other call on the file first waits for all writes. So the caller sees only one difference: a later call reports
 //! the error of a write. After an error all calls fail, so no sync succeeds after a lost write.
@@ -94,8 +94,8 @@ impl Batch {
         last.is_some_and(|(start, part)| start + part.len() as u64 > offset)
     }
 
-    /// Writes this batch while the disk stores the previous one. Without these syncs, the caller's next sync would wait for
-    /// all batches at once.
+    /// Writes this batch while the disk stores the previous one. Without a sync for each batch, the caller's next sync
+    /// would wait for all batches at once.
     fn write(mut self, file: &dyn File) -> io::Result<Self> {
         std::thread::scope(|scope| {
             let syncing = std::thread::Builder::new().spawn_scoped(scope, || file.sync_data())?;
@@ -181,7 +181,8 @@ impl File for BulkFile {
     }
 
     fn sync_data(&self) -> io::Result<()> {
-        self.written()?.sync_data()
+        // Linux reports a lost write only to the first sync.
+        self.written()?.sync_data().inspect_err(|error| self.writes.lock().fail(error))
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {

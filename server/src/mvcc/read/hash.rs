@@ -160,6 +160,7 @@ impl View {
         let earlier = self.last_spans.lock().take();
         let mut flushed = self.flushed_spans.lock().spans.take_upto(hash_revision);
         if earlier.as_ref().is_some_and(|earlier| earlier.reuses == REUSES_MAX) {
+            // This hash verifies the state store, so it uses neither kind of spans.
             return Some(HashRead { earlier: Some(Earlier::default()), ..read });
         }
 
@@ -173,6 +174,7 @@ impl View {
     pub(crate) fn hash_flushed(&self, revisions: RangeInclusive<i64>, rows: &[Row]) {
         let mut flushed = self.flushed_spans.lock();
         if flushed.revision + 1 != *revisions.start() {
+            // A hash would skip the rows in the gap.
             flushed.spans = Spans::default();
         }
         flushed.revision = *revisions.end();
@@ -265,11 +267,13 @@ impl HashRead {
         let batch = self.view.next_rows(next, &self.pin, rows)?;
         let flushed_from = self.flushed.first().map(|span| span.first);
         let is_before_flushed = |at: Revision| flushed_from.is_none_or(|from| at < from);
-        let unknown = batch.rows.iter().take_while(|row| is_before_flushed(row.key.revision()));
-        unknown.for_each(|row| self.add(row));
+        let before_flushed =
+            batch.rows.iter().take_while(|row| is_before_flushed(row.key.revision()));
+        before_flushed.for_each(|row| self.add(row));
 
         let mut next = batch.next;
-        if !next.is_some_and(is_before_flushed) {
+        let has_reached_flushed = next.is_none_or(|next| !is_before_flushed(next));
+        if has_reached_flushed {
             for span in std::mem::take(&mut self.flushed) {
                 next = Some(span.last.next());
                 self.spans.add_span(span);

@@ -533,16 +533,16 @@ impl Wal {
             }
             let marker_bytes = wal.encoder.bytes().len();
             encode(wal);
-            let bytes = wal.encoder.bytes().len();
-            debug_assert!(bytes as u64 <= bytes_max, "{bytes} > {bytes_max}");
-            if bytes == marker_bytes {
+            let batch_bytes = wal.encoder.bytes().len();
+            debug_assert!(batch_bytes as u64 <= bytes_max, "{batch_bytes} > {bytes_max}");
+            if batch_bytes == marker_bytes {
                 return Ok(0);
             }
             wal.tail.append(&mut wal.encoder)?;
             if let Some(last) = wal.segments.back_mut() {
                 last.bytes = last.bytes.max(wal.tail.offset());
             }
-            Ok(bytes as u64)
+            Ok(batch_bytes as u64)
         })
     }
 
