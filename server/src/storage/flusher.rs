@@ -603,6 +603,25 @@ mod tests {
     }
 
     #[test]
+    fn flushes_shorten_the_hash_of_a_compaction() {
+        let mut member = Member::new();
+        for _ in 0..10 {
+            (0..20).for_each(|put| member.put(put % 3));
+            member.flush();
+        }
+        let finish = |mut read: HashRead| {
+            let reader = member.flusher.store().reader();
+            (1..).find_map(|steps| Some((steps, read.step(&reader).unwrap()?))).unwrap()
+        };
+        let revision = member.view.current_revision();
+        let (full_steps, full) = finish(member.view.hash_kv(revision).unwrap());
+        member.view.write().compact(revision).unwrap();
+        let (steps, result) = finish(member.view.hash_compaction(revision).unwrap());
+        assert_eq!(result, full);
+        assert!(steps * 4 < full_steps, "{steps} of {full_steps} steps");
+    }
+
+    #[test]
     fn new_compactions_do_not_keep_others_waiting() {
         let mut member = Member::new();
         (0..200).for_each(|put| member.put(put % 3));
