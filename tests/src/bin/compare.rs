@@ -40,10 +40,10 @@ struct Options {
     /// Pairs of samples for each row [default: 5, and 2 for the slowest rows]
     #[arg(long, value_parser = clap::value_parser!(u8).range(1..))]
     pairs: Option<u8>,
-    /// Keys of the rows that name a million keys, and of the Restore rows
+    /// Keys of the rows that name a million keys, and of the Restore rows; at least 10000
     #[arg(long, value_parser = clap::value_parser!(u64).range(10_000..))]
     keys: Option<u64>,
-    /// Size of the values of the Restore rows [default: 4000]
+    /// Size of the values of the Restore rows, at most 30000 [default: 4000]
     // A transaction of the load has 50 values, and both servers refuse requests above 1.5 MiB.
     #[arg(long, value_parser = clap::value_parser!(u16).range(1..=30_000))]
     value_bytes: Option<u16>,
@@ -69,6 +69,7 @@ enum Against {
 
 fn main() -> anyhow::Result<()> {
     let options = Options::parse();
+    ensure!(options.members > 0, "--members must be at least 1");
     let etcd = Program::etcd(options.etcd);
     let ours = match options.against {
         Against::Etcd => etcd.clone(),
@@ -82,7 +83,12 @@ fn main() -> anyhow::Result<()> {
     });
     if let Some(group) = options.rows.iter().find(|group| !possible.contains(group)) {
         let tls = if options.tls { " --tls" } else { "" };
-        bail!("{group:?} cannot be measured with --members {}{tls}", options.members);
+        let members = options.members;
+        let other = if members == 1 { 3 } else { 1 };
+        let fits_size = Group::of(members).contains(group);
+        let remedy =
+            if fits_size { "omit --tls".to_owned() } else { format!("use --members {other}") };
+        bail!("{group:?} cannot be measured with --members {members}{tls}; {remedy}");
     }
     let kube_apiserver = options.kube_apiserver.or_else(|| locate::on_path("kube-apiserver"));
     if let Some(path) = &kube_apiserver {
