@@ -7,7 +7,7 @@
 //! kind, 1 byte | 1 unused | pairs, 2 bytes | end of key, 4 bytes | end of value, 4 bytes | key | value | unused
 //! ```
 //!
-//! It is safe to leave out the unused bytes, although redb caches the page and may later copy it for a write. redb finds
+//! Leaving out the unused bytes is safe, although redb caches the page and may later copy it for a write. The library finds
 //! key and value by the same two offsets, and its checksum of the page ends with the value.
 //!
 //! Tables with keys or values of a fixed width have another layout, and a page does not name its table. So only the reads
