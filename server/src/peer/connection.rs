@@ -22,7 +22,7 @@ use tonic::{Status, Streaming};
 use super::admission::{COPY, DATA_LOST, REMOVED, refuse_unverified};
 use super::identity::{UNKNOWN_PROCESS, listed_in};
 use super::security::Dial;
-use super::{ANSWER_BYTES_MAX, Connected, Peer, Peers, SILENCE_MAX, disks, level};
+use super::{ANSWER_BYTES_MAX, Connected, Peer, Peers, SILENCE_MAX, beat, disks, level};
 use crate::config::is_same_address;
 use crate::replica::Event;
 use crate::runtime::handle::{Handle, Stop};
@@ -36,8 +36,6 @@ const REQUESTS_AHEAD: usize = 2;
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// Time between two attempts of a copy. Each attempt costs the original cluster a connection.
 const COPY_RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// Time between two checks whether a stream must be replaced.
-const RENEWAL_INTERVAL: Duration = Duration::from_millis(250);
 /// The most reasons for failed attempts that are remembered, so that none is logged twice.
 const LOGGED_REASONS_MAX: usize = 16;
 /// Time between two measurements of the round trip, as in etcd.
@@ -268,7 +266,7 @@ impl Sender<'_> {
     async fn successor(&self, link: &Link) -> Result<(Link, Replies), Failure> {
         let (security, mut is_logged) = (self.peers.security(), false);
         loop {
-            tokio::time::sleep(RENEWAL_INTERVAL).await;
+            beat::next().await;
             let listed = self.peer.listed_urls(self.handle);
             let same = listed.iter().filter(|url| is_same_address(url, &link.url));
             let url =

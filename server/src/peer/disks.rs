@@ -4,13 +4,13 @@
 //! own connection to the listed URL, so a copy of a peer cannot report in that peer's name.
 
 use std::convert::Infallible;
-use std::time::Duration;
 
 use quorate_proto::quoratepb::PingRequest;
 use quorate_proto::quoratepb::peer_client::PeerClient;
 use tonic::metadata::MetadataMap;
 use tonic::transport::Channel;
 
+use super::beat;
 use crate::replica::{DiskReport, Rating, Syncs};
 use crate::runtime::DiskReports;
 
@@ -18,7 +18,6 @@ use crate::runtime::DiskReports;
 const REPORT_KEY: &str = "quorate-disk";
 /// The position of a rating is its number.
 const RATINGS: [Rating; 4] = [Rating::Normal, Rating::Suspect, Rating::Slow, Rating::Shedding];
-const POLL: Duration = Duration::from_millis(500);
 
 /// Asks a peer for its reports, for as long as the connection lasts.
 pub(super) async fn fetch(
@@ -33,7 +32,7 @@ pub(super) async fn fetch(
         {
             reports.receive(peer_id, report);
         }
-        tokio::time::sleep(POLL).await;
+        beat::next().await;
     }
 }
 

@@ -17,6 +17,7 @@
 //! With TLS, `security` first checks that a caller has the certificate of a peer.
 
 mod admission;
+mod beat;
 mod connection;
 mod convert;
 mod counts;

@@ -88,7 +88,12 @@ impl Worker {
                 return;
             }
         };
-        self.handle.queue().push_event(Event::FreeSpace { is_low: space.is_low() });
+        let event = Event::FreeSpace { is_low: space.is_low() };
+        if space.is_low() {
+            self.handle.queue().push_event(event);
+        } else {
+            self.handle.queue().leave_event(event);
+        }
         let size = |bytes| i64::try_from(bytes).unwrap_or(i64::MAX);
         let metrics = &self.metrics.space;
         for (holds, space) in [("data", space.data), ("log", space.log)] {

@@ -1,7 +1,10 @@
 //! Counts the calls and messages of each gRPC method. Every counter exists at zero from the start.
 
+use std::sync::atomic::Ordering;
+
 use prometheus::{Histogram, HistogramVec, IntCounter, IntCounterVec, Registry};
 
+use super::handled::{Counts, Handled};
 use super::register::Metric;
 
 /// The number of messages that a method's calls have in each direction.
@@ -23,7 +26,7 @@ impl MethodKind {
 }
 
 /// The names that Go gives to the status codes of gRPC, by number.
-const CODES: [&str; 17] = [
+pub(super) const CODES: [&str; 17] = [
     "OK",
     "Canceled",
     "Unknown",
@@ -71,8 +74,7 @@ pub struct MethodMetrics {
     pub received: IntCounter,
     /// Messages to clients.
     pub sent: IntCounter,
-    /// Ended calls, by status code.
-    handled: Vec<IntCounter>,
+    handled: Counts,
     seconds: Option<Histogram>,
 }
 
@@ -86,31 +88,26 @@ impl GrpcMetrics {
         let started = counters("grpc_server_started_total", "Calls that clients began.");
         let received = counters("grpc_server_msg_received_total", "Messages from clients.");
         let sent = counters("grpc_server_msg_sent_total", "Messages to clients.");
-        let handled: IntCounterVec = Metric::register(
-            registry,
-            "grpc_server_handled_total",
-            "Ended calls, by status code.",
-            ["grpc_code", "grpc_method", "grpc_service", "grpc_type"],
-        );
+        let mut handled = Handled::new();
         let seconds = extensive.then(|| -> HistogramVec {
             let name = "grpc_server_handling_seconds";
             Metric::register(registry, name, "Duration of calls.", (LABELS, HANDLING_BOUNDS_S))
         });
         let method = |(service, method, kind): &(&str, &str, MethodKind)| {
             let labels = [*method, *service, kind.label()];
-            let with_code =
-                |code: &&str| handled.with_label_values(&[*code, labels[0], labels[1], labels[2]]);
             MethodMetrics {
                 started: started.with_label_values(&labels),
                 received: received.with_label_values(&labels),
                 sent: sent.with_label_values(&labels),
-                handled: CODES.iter().map(with_code).collect(),
+                handled: handled.add_method(labels),
                 seconds: seconds.as_ref().map(|seconds| seconds.with_label_values(&labels)),
             }
         };
+        let methods = methods.iter().map(method).collect();
+        handled.register(registry);
         let bytes = |name, help| Metric::register(registry, name, help, ());
         Self {
-            methods: methods.iter().map(method).collect(),
+            methods,
             received_bytes: bytes(
                 "etcd_network_client_grpc_received_bytes_total",
                 "Bytes of all messages from clients.",
@@ -136,7 +133,8 @@ impl GrpcMetrics {
 impl MethodMetrics {
     /// Counts a call that ended with the status `code` after `seconds`.
     pub fn ended(&self, code: usize, seconds: f64) {
-        self.handled[if code < CODES.len() { code } else { CODE_UNKNOWN }].inc();
+        let code = if code < CODES.len() { code } else { CODE_UNKNOWN };
+        self.handled[code].fetch_add(1, Ordering::Relaxed);
         if let Some(histogram) = &self.seconds {
             histogram.observe(seconds);
         }
@@ -144,6 +142,6 @@ impl MethodMetrics {
 
     /// Returns the number of calls that ended with the status `code`.
     pub fn handled(&self, code: usize) -> u64 {
-        self.handled.get(code).map_or(0, IntCounter::get)
+        self.handled.get(code).map_or(0, |count| count.load(Ordering::Relaxed))
     }
 }

@@ -4,6 +4,7 @@
 //! [`Metrics`]. Each module keeps a reference to its numbers, so serving a request looks up no metric by name.
 
 mod grpc;
+mod handled;
 mod log;
 mod log_output;
 mod log_rotation;

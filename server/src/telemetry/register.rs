@@ -6,7 +6,7 @@ use prometheus::{
     IntGaugeVec, Opts, Registry,
 };
 
-const FIXED: &str = "names, labels and buckets are constants, which the tests register";
+pub(super) const FIXED: &str = "names, labels and buckets are constants, which the tests register";
 
 /// A metric that registers itself at zero. `Shape` is its labels or buckets, if it has any.
 pub(super) trait Metric<Shape = ()>: Collector + Clone + 'static {

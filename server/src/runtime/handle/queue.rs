@@ -112,6 +112,11 @@ impl OwnerQueue {
         self.push(|state| state.batch.events.push_back(event));
     }
 
+    /// Queues an event that can wait for the next tick, and does not wake the owner.
+    pub(crate) fn leave_event(&self, event: Event) {
+        self.state.lock().batch.events.push_back(event);
+    }
+
     /// Queues a message of a peer, or drops it if too many wait.
     pub fn push_message(&self, message: Message) {
         let bytes = message.encoded_len();
