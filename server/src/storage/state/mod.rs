@@ -31,6 +31,7 @@ pub mod panics;
 mod peek;
 mod reader;
 mod rewrite;
+mod runs;
 mod tables;
 #[cfg(test)]
 mod tests;

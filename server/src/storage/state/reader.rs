@@ -22,12 +22,9 @@ use super::checksum::verify_checksum;
 use super::error::Fault;
 use super::leaf::reading_rows;
 use super::panics::{self, FileScope};
-use super::tables::{RowTable, open_rows, runs, worth_a_walk};
+use super::runs::{Skipped, runs, worth_a_walk};
+use super::tables::{RowTable, open_rows};
 use crate::mvcc::{Revision, Row, RowKey, Rows, RowsError, ScanBounds, stored};
-
-/// A search for one row costs about as much as a walk over this many bytes. A shorter row counts as the minimum.
-const SEARCH_COST_BYTES: usize = 3 << 10;
-const SKIPPED_ROW_BYTES_MIN: usize = 1 << 10;
 
 /// The state that the store shares with its readers.
 pub(super) struct Shared {
@@ -320,7 +317,7 @@ fn search(
     Ok(None)
 }
 
-/// Searches for the rest of `run` once that is cheaper, because one revision may have any number of unwanted rows.
+/// Searches for the rest of `run` once that is cheaper.
 fn walk(
     table: &RowTable,
     run: &[Revision],
@@ -328,7 +325,7 @@ fn walk(
 ) -> Result<Option<Revision>, Fault> {
     let (Some(&first), Some(&last)) = (run.first(), run.last()) else { return Ok(None) };
     let (first, last) = (RowKey::new(first, false), RowKey::new(last, false));
-    let (mut found, mut skipped_bytes) = (0, 0);
+    let (mut found, skipped) = (0, Skipped::default());
     for pair in ReadableTable::range(table, first.as_bytes()..=last.as_bytes())? {
         let (key, raw) = pair?;
         let found_before = found;
@@ -345,8 +342,8 @@ fn walk(
             found += 1;
         }
         if found == found_before {
-            skipped_bytes += raw.value().len().max(SKIPPED_ROW_BYTES_MIN);
-            if skipped_bytes > (found + 1) * SEARCH_COST_BYTES {
+            skipped.add(raw.value());
+            if skipped.exceeds_searches(found) {
                 return search(table, &run[found..], out);
             }
         }

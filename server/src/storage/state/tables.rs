@@ -18,19 +18,13 @@ use redb::{
 
 use super::checksum::{CHECKSUM_BYTES, add_checksum, verify_checksum};
 use super::error::{Fault, Refusal};
+use super::runs::{Skipped, runs, worth_a_walk};
 use crate::mvcc::{Row, RowKey};
 use crate::state_machine::{Table, TableRow};
 
 /// The only format that this version reads and writes. Format 1 had no checksums of values, and no release used
 /// it.
 pub(super) const FORMAT: u64 = 2;
-
-/// The maximum distance of two revisions for which a walk over the leaves is faster than another search. In a
-/// benchmark, a walk took a fifth of the time, with a dozen rows of 300 bytes in each leaf.
-const GAP_MAX: i64 = 3;
-
-/// The minimum number of keys for a walk.
-const RUN_MIN: usize = 8;
 
 /// The minimum size of the live rows from which their density can be estimated, in bytes.
 const DENSE_BYTES_MIN: u64 = 16 << 20;
@@ -244,25 +238,48 @@ pub(super) fn delete_rows(transaction: &WriteTransaction, keys: &[RowKey]) -> Re
     let mut table = transaction.open_table(REVISIONS)?;
     let mut cost_bytes = 0;
     for run in runs(keys, |key| key.revision().main) {
-        let (Some(first), Some(last)) = (run.first(), run.last()) else { continue };
-        if !worth_a_walk(run) {
-            for key in run {
-                if let Some(raw) = table.remove(key.as_bytes())? {
-                    cost_bytes += pair_cost_bytes(key.as_bytes().len() + raw.value().len());
-                }
-            }
-            continue;
+        let mut rest = run;
+        if worth_a_walk(run) {
+            cost_bytes += delete_in_a_walk(&mut table, &mut rest)?;
         }
-        let mut wanted = run.iter().peekable();
-        let extracted = table.extract_from_if(first.as_bytes()..=last.as_bytes(), |found, _| {
-            while wanted.next_if(|key| key.as_bytes() < found).is_some() {}
-            wanted.next_if(|key| key.as_bytes() == found).is_some()
-        })?;
-        for pair in extracted {
-            let (key, raw) = pair?;
-            cost_bytes += pair_cost_bytes(key.value().len() + raw.value().len());
+        for key in rest {
+            if let Some(raw) = table.remove(key.as_bytes())? {
+                cost_bytes += pair_cost_bytes(key.as_bytes().len() + raw.value().len());
+            }
         }
     }
+    Ok(cost_bytes)
+}
+
+/// Deletes rows of `run` until searches are cheaper, and leaves the later keys in `run`. Returns the freed disk space.
+///
+/// redb deletes exactly the rows that its iterator has returned, in ascending order. So no key is forgotten.
+fn delete_in_a_walk(
+    table: &mut redb::Table<'_, &'static [u8], &'static [u8]>,
+    run: &mut &[RowKey],
+) -> Result<u64, Fault> {
+    let keys = std::mem::take(run);
+    let (Some(first), Some(last)) = (keys.first(), keys.last()) else { return Ok(0) };
+    let (mut wanted, skipped) = (keys.iter().peekable(), Skipped::default());
+    let mut extracted =
+        table.extract_from_if(first.as_bytes()..=last.as_bytes(), |found, raw| {
+            while wanted.next_if(|key| key.as_bytes() < found).is_some() {}
+            let is_wanted = wanted.next_if(|key| key.as_bytes() == found).is_some();
+            if !is_wanted {
+                skipped.add(raw);
+            }
+            is_wanted
+        })?;
+    let mut cost_bytes = 0;
+    for (pair, deleted) in extracted.by_ref().zip(1..) {
+        let (key, raw) = pair?;
+        cost_bytes += pair_cost_bytes(key.value().len() + raw.value().len());
+        if skipped.exceeds_searches(deleted) {
+            *run = &keys[keys.partition_point(|done| done.as_bytes() <= key.value())..];
+            break;
+        }
+    }
+    extracted.close()?;
     Ok(cost_bytes)
 }
 
@@ -357,15 +374,4 @@ fn pair_cost_bytes(pair_bytes: usize) -> u64 {
         }
         per_leaf => (PAGE_BYTES + BRANCH_BYTES).div_ceil(per_leaf),
     }
-}
-
-/// Splits ascending `items` into runs. Within a run, `main` grows by at most [`GAP_MAX`] from one item to the
-/// next.
-pub(super) fn runs<T>(items: &[T], main: impl Fn(&T) -> i64) -> impl Iterator<Item = &[T]> {
-    items.chunk_by(move |a, b| main(b).saturating_sub(main(a)) <= GAP_MAX)
-}
-
-/// Returns whether a run is long enough for a walk.
-pub(super) fn worth_a_walk<T>(run: &[T]) -> bool {
-    run.len() >= RUN_MIN
 }

@@ -116,6 +116,31 @@ fn reads_skip_the_other_rows_of_transactions() {
     assert!(matches!(result, Err(RowsError::Missing(revision)) if revision == missing));
 }
 
+#[test]
+fn deletions_skip_the_other_rows_of_transactions() {
+    let fs = TestFs::recording("member");
+    let mut store = open(&fs).store;
+    let revisions = (2..22).flat_map(|main| (0..500).map(move |sub| Revision::new(main, sub)));
+    let row_at = |at| Row { key: RowKey::new(at, false), stored: vec![7; 900].into() };
+    let rows = Vec::from_iter(revisions.map(row_at));
+    let written = FlushBatch { rows: rows.clone(), revision: 21, ..batch(1) };
+    // Some neighbours, the first row of each later transaction, and a row that is missing.
+    let deleted = rows[..10].iter().chain(rows[500..].iter().step_by(500));
+    let missing = RowKey::new(Revision::new(21, 500), false);
+    let deletions = deleted.map(|row| row.key).chain([missing]).collect();
+    let deleting = FlushBatch { rows: Vec::new(), deletions, revision: 21, ..batch(2) };
+    let mut model = Model::default();
+    model.flush(&written);
+    model.flush(&deleting);
+
+    store.flush(written).unwrap();
+    let calls = fs.calls();
+    store.flush(deleting).unwrap();
+    assert!(fs.calls() - calls < 500, "{} calls for 2,500 pages", fs.calls() - calls);
+    store.close().unwrap();
+    assert!(Model::read(&open(&fs)) == model);
+}
+
 /// A shortened leaf stays in redb's cache, where the next flush finds it.
 #[test]
 fn large_rows_survive_reads_and_later_flushes() {
