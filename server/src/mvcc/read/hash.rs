@@ -24,13 +24,14 @@
 //! skips the second rule above. This module must not follow it: the corruption check compares members before and after
 //! their compaction, and of different releases.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::VecDeque;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
 
+use super::revision_set::RevisionSet;
 use super::spans::{Span, Spans};
 use super::{Pin, ReadError, STEP_BYTES_MAX, View};
 use crate::mvcc::{Revision, Row, RowKey, Rows};
@@ -82,7 +83,7 @@ pub struct HashRead {
     pin: Pin,
     result: HashResult,
     /// The rows at or below the compact revision that count.
-    visible: BTreeSet<Revision>,
+    visible: RevisionSet,
     phase: Phase,
     spans: Spans,
     /// Set if this is the hash of a compaction. Has the spans that are still to be examined.
@@ -137,7 +138,7 @@ impl View {
             view: self.clone(),
             pin,
             result,
-            visible: BTreeSet::new(),
+            visible: RevisionSet::default(),
             phase,
             spans: Spans::default(),
             earlier: None,
@@ -218,7 +219,9 @@ impl HashRead {
             &mut visible,
         );
         *found_key |= !visible.is_empty();
-        self.visible.extend(visible.into_iter().filter(|revision| revision.main <= compacted));
+        for revision in visible.into_iter().filter(|revision| revision.main <= compacted) {
+            self.visible.insert(revision);
+        }
         if after.is_none() {
             self.phase = if *found_key || *at <= compacted {
                 Phase::HashSpans
@@ -241,7 +244,7 @@ impl HashRead {
                 self.phase = Phase::HashRows { next: Revision::new(earlier.revision + 1, 0) };
                 break;
             };
-            let counted = Vec::from_iter(self.visible.range(span.first..=span.last).copied());
+            let counted = Vec::from_iter(self.visible.range(span.first..=span.last));
             examined += counted.len().max(1);
             if counted.len() == span.rows as usize {
                 self.spans.add_span(span);
@@ -303,7 +306,7 @@ impl HashRead {
     fn add(&mut self, row: &Row) {
         let revision = row.key.revision();
         let counts = if revision.main <= self.result.compact_revision {
-            self.visible.contains(&revision)
+            self.visible.contains(revision)
         } else {
             revision.main <= self.result.hash_revision
         };

@@ -23,6 +23,7 @@ mod lock_times;
 mod pins;
 mod point;
 mod range;
+mod revision_set;
 mod size;
 mod sorted;
 mod spans;
