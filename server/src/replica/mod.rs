@@ -301,6 +301,11 @@ impl Replica {
         can_apply || self.leases.has_work() || can_free_memory
     }
 
+    /// Returns whether a new linearizable read would only wait, because earlier reads wait for the leader's answer.
+    pub(crate) fn has_read_round(&self) -> bool {
+        self.pending.reads.has_round()
+    }
+
     /// Returns the state that other threads may see.
     pub fn published(&self) -> Published {
         let SoftState { term, leader_id, is_leader } = self.consensus.soft_state();

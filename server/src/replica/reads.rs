@@ -53,6 +53,10 @@ impl Reads {
         self.waiting.push(Waiting { id, deadline_tick });
     }
 
+    pub(super) fn has_round(&self) -> bool {
+        self.round.is_some()
+    }
+
     /// Starts a round if reads wait and no round is under way. Repeats the question of a round without an answer.
     pub(super) fn start_round(&mut self, now_tick: u64, consensus: &mut Consensus) {
         if let Some(round) = &mut self.round {

@@ -118,6 +118,7 @@ impl Owner<Threads> {
         let (mut time_slice, mut batches) = (TimeSlice::default(), 0);
         loop {
             self.round()?;
+            self.handle.queue().set_read_round(self.replica.has_read_round());
             let deadline = if self.has_work() { Instant::now() } else { next_tick };
             let batch = self.borrower.next_batch(&self.handle, deadline);
             batches += 1;

@@ -11,7 +11,7 @@ use std::sync::{Arc, OnceLock};
 use std::task::{Poll, Waker};
 use std::time::Instant;
 
-use parking_lot::{Condvar, Mutex};
+use parking_lot::{Condvar, Mutex, MutexGuard};
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
 use super::admission::READS_MAX;
@@ -96,6 +96,8 @@ struct State {
     is_owner_asleep: bool,
     /// The owner waits in [`OwnerQueue::arrival`].
     waker: Option<Waker>,
+    /// See [`OwnerQueue::set_read_round`].
+    has_read_round: bool,
     is_closed: bool,
 }
 
@@ -136,16 +138,28 @@ impl OwnerQueue {
     /// # Errors
     /// If too many requests wait, or if the owner has stopped.
     pub fn push_request(&self, request: Request) -> Result<(), QueueError> {
-        self.push(|state| {
-            if state.is_closed {
-                return Err(QueueError::Closed);
-            }
-            if state.batch.requests.len() >= REQUESTS_MAX {
-                return Err(QueueError::Full);
-            }
-            state.batch.requests.push_back(request);
-            Ok(())
-        })
+        let mut state = self.state.lock();
+        if state.is_closed {
+            return Err(QueueError::Closed);
+        }
+        if state.batch.requests.len() >= REQUESTS_MAX {
+            return Err(QueueError::Full);
+        }
+        let can_wait = state.has_read_round && matches!(request.event, Event::ReadIndex { .. });
+        state.batch.requests.push_back(request);
+        if !can_wait {
+            self.wake(state);
+        }
+        Ok(())
+    }
+
+    /// Says whether a round of linearizable reads is under way. The owner calls this before it waits.
+    ///
+    /// Meanwhile, new reads do not wake the owner: they can only join the next round. Whatever ends the round is a tick or
+    /// comes through this queue, so the owner has taken these reads by then. A read that reaches the owner later is still
+    /// confirmed by a round that began after it arrived.
+    pub(crate) fn set_read_round(&self, has_read_round: bool) {
+        self.state.lock().has_read_round = has_read_round;
     }
 
     /// Asks the owner to stop. The first reason stays.
@@ -208,9 +222,13 @@ impl OwnerQueue {
         state.take()
     }
 
-    fn push<T>(&self, push: impl FnOnce(&mut State) -> T) -> T {
+    fn push(&self, push: impl FnOnce(&mut State)) {
         let mut state = self.state.lock();
-        let pushed = push(&mut state);
+        push(&mut state);
+        self.wake(state);
+    }
+
+    fn wake(&self, mut state: MutexGuard<'_, State>) {
         let must_wake = state.is_owner_asleep;
         let waker = state.waker.take();
         drop(state);
@@ -220,7 +238,6 @@ impl OwnerQueue {
         if let Some(waker) = waker {
             waker.wake();
         }
-        pushed
     }
 }
 
@@ -266,6 +283,25 @@ mod tests {
         assert_eq!((batch.requests.len(), batch.events.len()), (REQUESTS_MAX, 1));
         queue.close();
         assert_eq!(push(&queue, read()), Err(QueueError::Closed));
+    }
+
+    #[test]
+    fn only_what_cannot_wait_wakes_the_owner() {
+        let wakes = |has_read_round, arrive: fn(&OwnerQueue)| {
+            let queue = OwnerQueue::default();
+            queue.set_read_round(has_read_round);
+            queue.state.lock().waker = Some(Waker::noop().clone());
+            arrive(&queue);
+            assert_eq!(queue.waiting_count(), 1);
+            queue.state.lock().waker.is_none()
+        };
+        assert!(wakes(false, |queue| push(queue, read()).unwrap()));
+        assert!(!wakes(true, |queue| push(queue, read()).unwrap()));
+        let other = |queue: &OwnerQueue| {
+            push(queue, Event::AwaitCompaction { id: RequestId(1), revision: 1 }).unwrap();
+        };
+        assert!(wakes(true, other));
+        assert!(!wakes(false, |queue| queue.leave_event(Event::FreeSpace { is_low: false })));
     }
 
     #[test]
