@@ -155,8 +155,8 @@ impl OwnerQueue {
 
     /// Says whether a round of linearizable reads is under way. The owner calls this before it waits.
     ///
-    /// Meanwhile, new reads do not wake the owner: they can only join the next round. Whatever ends the round is a tick or
-    /// comes through this queue, so the owner has taken these reads by then. A read that reaches the owner later is still
+    /// Meanwhile, new reads do not wake the owner: they can only join the next round. The round ends with a tick or a
+    /// message, and the owner takes this whole queue with either. A read that reaches the owner later is still
     /// confirmed by a round that began after it arrived.
     pub(crate) fn set_read_round(&self, has_read_round: bool) {
         self.state.lock().has_read_round = has_read_round;
