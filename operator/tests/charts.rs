@@ -388,10 +388,11 @@ fn isolated_namespaces_get_their_own_monitoring() {
 }
 
 /// The files that define metrics.
-const SOURCES: [&str; 4] = [
+const SOURCES: [&str; 5] = [
     include_str!("../src/metrics.rs"),
     include_str!("../../server/src/telemetry/metrics.rs"),
     include_str!("../../server/src/telemetry/grpc.rs"),
+    include_str!("../../server/src/telemetry/handled.rs"),
     // A library defines the metrics of the process.
     "\"process_resident_memory_bytes\"",
 ];
