@@ -629,17 +629,21 @@ GROUPS = [
     ["last_release"],
     ["install"],
     ["create"],
-    # These allow no request to time out. The loads of the next group can starve a member of CPU time for seconds.
+    # These allow no request to time out, so few pods start beside them.
     ["rotate", "orphans"],
+    # `Suite.load` writes without a pause. On two cores that leaves a member of another cluster 2 to 5 % of a core, and
+    # an etcdctl there times out. So a scenario with such a load runs alone, or in this group, which runs no etcdctl.
+    ["scale", "repair", "roll"],
     [
         "users", "passwords", "own_secrets", "cert_manager", "locked_out", "adopt_secured",
-        "schedule", "scale", "repair", "roll", "broken_image", "backup", "lose_quorum", "hibernate", "adopt", "pause",
-        "fill", "refuse", "copy", "mistyped_tag", "two_members", "unreadable_data",
+        "schedule", "broken_image", "backup", "lose_quorum", "hibernate", "adopt", "pause",
+        "fill", "refuse", "mistyped_tag", "two_members", "unreadable_data",
         "loud", "sidecar", "fitted", "grow", "budget", "templated", "scrape", "rewind",
         "plugin", "plugin_restore", "plugin_import", "plugin_console", "quota",
         "wrong_target", "minority", "corrupt_chunk",
     ],
     ["helm_wait", "quiet_restart", "memory_limit", "late_time", "vault"],
+    ["copy"],
     # These end the operator or nodes, so nothing else runs meanwhile.
     ["upgrade_operator"], ["kill_operator"], ["drain"], ["cut_followers"], ["lose_node"], ["delete_node"],
     ["lose_archiver"], ["slow_disk"], ["quotas"],
