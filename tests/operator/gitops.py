@@ -21,6 +21,7 @@ from kube import (
     pods,
     ready,
     run,
+    temporary,
     until,
 )
 from security import OPERATOR
@@ -140,5 +141,8 @@ class GitOpsScenarios:
             {"job_name": "operator", "honor_labels": True, "static_configs": operators},
             {"job_name": "members", "static_configs": members},
         ]
-        with prometheus(jobs) as api:
+        # The metrics of a limit exist only while a quota has that limit.
+        limits = {"keys": 100, "bytes": "1MB", "writtenBytesPerSecond": "1MB/s"}
+        spec = {"clusterRef": {"name": "demo"}, "prefix": "scraped/", "limits": limits}
+        with temporary("quorate.io/v1alpha1", "QuorateQuota", "scraped", spec=spec), prometheus(jobs) as api:
             until(60, "Prometheus monitors demo", lambda: is_monitored(api, len(operators) + len(members)))
