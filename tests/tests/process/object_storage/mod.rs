@@ -17,11 +17,13 @@ use quorate_transport::issue::{self, Leaf, Usage, Validity};
 use rustix::process::{Pid, Signal, kill_process};
 use sha2::{Digest as _, Sha256};
 
-use self::store::{Behavior, Store};
+use self::store::{Behavior, SLOW_TIME, Store};
 use crate::encryption::{KEY, VARIABLE};
 use crate::{Outcome, quorate};
 
 const DEADLINE: Duration = Duration::from_secs(60);
+/// The stall limit for a store that stalls. The healthy requests of the same command must beat this limit.
+const STALL_LIMIT: &str = "4s";
 
 struct Provider {
     url: &'static str,
@@ -200,7 +202,8 @@ fn private_ca_works_as_file_or_text() -> Outcome {
 #[test]
 fn steady_transfer_outlasts_the_timeout() -> Outcome {
     let (server, (store, ca)) = (server_with(3)?, private_store(Behavior::Slow)?);
-    let variables = [("AWS_TIMEOUT", "2s"), ("AWS_CA_BUNDLE", &ca)];
+    let limit = format!("{}s", SLOW_TIME.as_secs() - 1);
+    let variables = [("AWS_TIMEOUT", &limit), ("AWS_CA_BUNDLE", &ca)];
     succeeds(S3.save(&server, &store).envs(variables))?;
     succeeds(S3.command("verify", &store).envs(variables))
 }
@@ -209,7 +212,7 @@ fn steady_transfer_outlasts_the_timeout() -> Outcome {
 fn stalled_download_of_several_parts_resumes() -> Outcome {
     let (server, store) = (server_with(9)?, Store::start(Behavior::StallsDownload, None)?);
     succeeds(&mut S3.save(&server, &store))?;
-    succeeds(S3.command("verify", &store).env("AWS_TIMEOUT", "1s"))?;
+    succeeds(S3.command("verify", &store).env("AWS_TIMEOUT", STALL_LIMIT))?;
     ensure!(store.saw("partnumber=2") && store.saw("range: bytes="));
     Ok(())
 }
@@ -225,7 +228,11 @@ fn failed_upload_is_aborted() -> Outcome {
         (GCS, Behavior::NeverAnswersParts, "raise GOOGLE_TIMEOUT"),
     ] {
         let store = Store::start(behavior, None)?;
-        fails(provider.save(&server, &store).env("GOOGLE_TIMEOUT", "2s"), reason)?;
+        let mut save = provider.save(&server, &store);
+        if behavior == Behavior::NeverAnswersParts {
+            save.env("GOOGLE_TIMEOUT", STALL_LIMIT);
+        }
+        fails(&mut save, reason)?;
         ensure!(store.saw("delete /bucket/name?uploadid=1"), "{behavior:?}");
     }
     Ok(())

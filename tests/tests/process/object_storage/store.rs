@@ -5,7 +5,7 @@ use std::io::{self, BufRead as _, BufReader, Read, Write};
 use std::net::{Ipv4Addr, TcpListener};
 use std::sync::Arc;
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use parking_lot::Mutex;
@@ -14,10 +14,10 @@ use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::{ServerConfig, ServerConnection, StreamOwned};
 
-/// A slow transfer pauses after each of its first `SLOW_STEPS` steps, for 3 s in all.
 const STEP_BYTES: usize = 32 << 10;
-const SLOW_STEPS: usize = 60;
-const PAUSE: Duration = Duration::from_millis(50);
+/// A slow transfer spreads its first `SLOW_STEPS` steps evenly over `SLOW_TIME`.
+const SLOW_STEPS: u32 = 60;
+pub(super) const SLOW_TIME: Duration = Duration::from_secs(9);
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) enum Behavior {
@@ -81,24 +81,30 @@ impl Store {
         while stream.read_line(&mut head)? > "\r\n".len() {}
         head.make_ascii_lowercase();
         self.requests.lock().push(head.clone());
-        let slow_steps = if self.behavior == Behavior::Slow { SLOW_STEPS } else { 0 };
         let mut body = vec![0; number_after(&head, "content-length: ").unwrap_or(0)];
-        for (step, chunk) in body.chunks_mut(STEP_BYTES).enumerate() {
+        let began = Instant::now();
+        for (step, chunk) in (1..).zip(body.chunks_mut(STEP_BYTES)) {
             stream.read_exact(chunk)?;
-            if step < slow_steps {
-                thread::sleep(PAUSE);
-            }
+            thread::sleep(self.pause_after(step, began));
         }
-        for (step, chunk) in self.respond(&head, body).chunks(STEP_BYTES).enumerate() {
+        let response = self.respond(&head, body);
+        let began = Instant::now();
+        for (step, chunk) in (1..).zip(response.chunks(STEP_BYTES)) {
             stream.get_mut().write_all(chunk)?;
-            if step < slow_steps {
-                thread::sleep(PAUSE);
-            }
+            thread::sleep(self.pause_after(step, began));
         }
         stream.get_mut().flush()?;
         // The connection stays open, so an incomplete response is a stall.
         io::copy(&mut stream, &mut io::sink())?;
         Ok(())
+    }
+
+    /// Returns the time until the next step of a transfer is due. A late transfer catches up without pauses.
+    fn pause_after(&self, step: u32, began: Instant) -> Duration {
+        if self.behavior != Behavior::Slow || step > SLOW_STEPS {
+            return Duration::ZERO;
+        }
+        (SLOW_TIME * step / SLOW_STEPS).saturating_sub(began.elapsed())
     }
 
     fn respond(&self, head: &str, body: Vec<u8>) -> Vec<u8> {
