@@ -1,6 +1,6 @@
 //! Users on real members: the need of each method, tokens, levels and the audit log.
 
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use anyhow::ensure;
 use prost::Message as _;
@@ -210,37 +210,47 @@ fn member_compacts_without_being_a_user() -> Outcome {
     Ok(())
 }
 
+/// Measures delays in password hashes instead of seconds, because a busy machine slows the hashes down too.
 #[test]
 fn logins_cost_no_election_and_no_lease() -> Outcome {
     const CLIENTS: usize = 64;
-    let cluster = Cluster::start_direct(&quorate(), 3)?;
+    /// These hashes take about one default election timeout on an idle machine.
+    const LOGINS_PER_ROUND_MAX: usize = 16;
+    /// On a slow CPU, the end of the queue outlasts the clients' deadline.
+    const TIMED_OUT: &str = "Timeout expired";
+    const TTL_S: i64 = 600;
+    let cluster = Cluster::start_direct(&quorate().patient(), 3)?;
     let url = cluster[cluster.leader()?].url();
-    let (root, has_ended) = (Login::secure(&url)?, AtomicBool::new(false));
+    let root = Login::secure(&url)?;
     let granted: pb::LeaseGrantResponse =
-        root.call("Lease/LeaseGrant", pb::LeaseGrantRequest { id: 1, ttl: 3 })?;
+        root.call("Lease/LeaseGrant", pb::LeaseGrantRequest { id: 1, ttl: TTL_S })?;
+    let answered = AtomicUsize::new(0);
+    let log_in = || {
+        let verdict = verdict(Login::of("stranger", &url));
+        answered.fetch_add(usize::from(verdict != TIMED_OUT), Ordering::Relaxed);
+        verdict
+    };
     std::thread::scope(|scope| {
-        let logins = scope.spawn(|| {
-            let clients: Vec<_> = (0..CLIENTS)
-                .map(|_| scope.spawn(|| verdict(Login::of("stranger", &url))))
-                .collect();
-            let verdicts: Vec<_> =
-                clients.into_iter().filter_map(|client| client.join().ok()).collect();
-            has_ended.store(true, Ordering::Relaxed);
-            verdicts
-        });
-        while !has_ended.load(Ordering::Relaxed) {
+        let clients: Vec<_> = (0..CLIENTS).map(|_| scope.spawn(log_in)).collect();
+        let mut has_ended = false;
+        while !has_ended {
+            has_ended = clients.iter().all(std::thread::ScopedJoinHandle::is_finished);
             let renewed: pb::LeaseKeepAliveResponse =
                 root.call("Lease/LeaseKeepAlive", pb::LeaseKeepAliveRequest { id: 1 })?;
             ensure!(
-                (renewed.ttl, renewed.header) == (3, granted.header),
+                (renewed.ttl, renewed.header) == (TTL_S, granted.header),
                 "{renewed:?} after {granted:?}"
             );
-            std::thread::sleep(std::time::Duration::from_millis(100));
+            // A linearizable read needs a round of heartbeats.
+            root.send("KV/Range", pb::RangeRequest { key: "k".into(), ..Default::default() })?;
+            let logins = answered.swap(0, Ordering::Relaxed);
+            ensure!(logins <= LOGINS_PER_ROUND_MAX, "{logins} logins overtook a renewal or a read");
+            std::thread::sleep(std::time::Duration::from_millis(20));
         }
-        let mut verdicts = logins.join().unwrap_or_default();
+        let mut verdicts: Vec<_> =
+            clients.into_iter().filter_map(|client| client.join().ok()).collect();
         assert_eq!(verdicts.len(), CLIENTS);
-        // On a slow CPU, the end of the queue outlasts the clients' deadline.
-        verdicts.retain(|verdict| verdict != "Timeout expired");
+        verdicts.retain(|verdict| verdict != TIMED_OUT);
         verdicts.dedup();
         assert_eq!(verdicts, ["authentication failed, invalid user ID or password"]);
         Ok(())
