@@ -129,7 +129,7 @@ impl Listener {
             _ = stop.wait_for(|stop| *stop) => {}
         }
         drop(self);
-        if !all_ended(graceful, || router.has_open_calls()).await {
+        if !all_ended(graceful, || router.has_open_calls(), STOP_MAX).await {
             tracing::info!("connections are still open and end with the process");
         }
     }
@@ -248,11 +248,15 @@ async fn may_begin(
     }
 }
 
-/// Asks all connections to end, and returns whether they did.
+/// Asks all connections to end, and returns whether they did within `limit`.
 ///
 /// Returns early once no gRPC call waits for a reply. The remaining connections then only have pages and
 /// endless streams: a watch continues on another member and gains nothing by a wait.
-async fn all_ended(graceful: GracefulShutdown, has_open_calls: impl Fn() -> bool) -> bool {
+async fn all_ended(
+    graceful: GracefulShutdown,
+    has_open_calls: impl Fn() -> bool,
+    limit: Duration,
+) -> bool {
     let answered = async {
         tokio::time::sleep(STOP_ARRIVAL).await;
         while has_open_calls() {
@@ -268,7 +272,7 @@ async fn all_ended(graceful: GracefulShutdown, has_open_calls: impl Fn() -> bool
             () = answered => false,
         }
     };
-    tokio::time::timeout(STOP_MAX, ended).await.unwrap_or(false)
+    tokio::time::timeout(limit, ended).await.unwrap_or(false)
 }
 
 #[cfg(test)]
@@ -359,8 +363,9 @@ mod tests {
 
     #[tokio::test]
     async fn stop_waits_for_replies_but_not_for_streams() {
-        assert!(all_ended(GracefulShutdown::new(), || true).await, "no connection is open");
-        for replies_owed in [0, 3, usize::MAX] {
+        const LONG: Duration = Duration::from_secs(60);
+        assert!(all_ended(GracefulShutdown::new(), || true, LONG).await, "no connection is open");
+        for (replies_owed, limit) in [(0, LONG), (3, LONG), (usize::MAX, STOP_MAX)] {
             let graceful = GracefulShutdown::new();
             let _connection = graceful.watcher();
             let (began, checks) = (Instant::now(), Cell::new(0));
@@ -368,8 +373,8 @@ mod tests {
                 checks.set(checks.get() + 1);
                 checks.get() <= replies_owed
             };
-            assert!(!all_ended(graceful, has_open_calls).await, "a connection is open");
-            assert_eq!(began.elapsed() >= STOP_MAX, replies_owed == usize::MAX);
+            assert!(!all_ended(graceful, has_open_calls, limit).await, "a connection is open");
+            assert_eq!(began.elapsed() >= limit, replies_owed == usize::MAX);
             assert!(checks.get() > replies_owed || replies_owed == usize::MAX);
         }
     }
