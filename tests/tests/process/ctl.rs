@@ -26,7 +26,7 @@ fn ctl_names_endpoint_that_failed() -> Outcome {
     ensure!(refused.errors.contains(&reason), "{refused:?}");
     let peer = tool(server.peer_url()).run(&["ctl", "put", "a", "1"], "")?;
     ensure!(peer.errors.contains("this port is for other members"), "{peer:?}");
-    let down = tool(dead.into()).run(&["ctl", "get", "a", "--command-timeout=300ms"], "")?;
+    let down = tool(dead.into()).run(&["ctl", "get", "a", "--command-timeout=3s"], "")?;
     ensure!(down.code == Some(1), "{down:?}");
     ensure!(down.errors.contains("127.0.0.1:1: Connection refused"), "{down:?}");
     Ok(())
@@ -82,7 +82,9 @@ fn silent_endpoint_is_left_for_next() -> Outcome {
     let silent = std::net::TcpListener::bind("127.0.0.1:0")?;
     let endpoints = format!("{},{}", silent.local_addr()?, server.url());
     let ctl = Tool { path: quorate_path(), endpoints };
-    let ended = ctl.run(&["ctl", "put", "k", "v", "--dial-timeout=100ms"], "")?;
+    // The dial timeout applies to the healthy endpoint too, so a busy machine needs several rounds.
+    let words = ["ctl", "put", "k", "v", "--dial-timeout=500ms", "--command-timeout=60s"];
+    let ended = ctl.run(&words, "")?;
     ensure!(ended.code == Some(0), "{ended:?}");
     Ok(())
 }
@@ -150,6 +152,10 @@ fn expect(server: &Server, line: &str, code: i32, text: &str) -> Outcome {
     let variables: Vec<_> = words.iter().map_while(|word| word.split_once('=')).collect();
     let mut command = Command::new(quorate_path());
     command.current_dir(server.folder()).args(&words[variables.len()..]).envs(variables);
+    // Other commands may have to reach their time limit.
+    if code == 0 {
+        command.envs([("ETCDCTL_COMMAND_TIMEOUT", "50s"), ("ETCDCTL_DIAL_TIMEOUT", "50s")]);
+    }
     let ended = run_to_end(&mut command, COMMAND_DEADLINE)?;
     ensure!(ended.code == Some(code) && ended.text.contains(text), "{line}: {ended:?}");
     Ok(())

@@ -20,8 +20,10 @@ fn ctl(url: &str) -> Tool {
     Tool { path: env!("CARGO_BIN_EXE_tested-quorate").into(), endpoints: url.into() }
 }
 
+/// `top` dials each member only once, so a busy machine needs long timeouts.
 fn top(url: &str, flags: &[&str]) -> anyhow::Result<Ended> {
-    ctl(url).run(&[&["ctl", "top"], flags].concat(), "")
+    ctl(url)
+        .run(&[&["ctl", "top", "--dial-timeout=60s", "--command-timeout=60s"], flags].concat(), "")
 }
 
 /// Returns the report of a window that is longer than any test.
@@ -167,7 +169,7 @@ fn top_adds_members_and_names_missing_ones() -> Outcome {
     // The last member has no quorum.
     cluster.kill(1)?;
     cluster.kill(2)?;
-    let Ended { code, out, errors } = top(&endpoint, &["--command-timeout=3s"])?;
+    let Ended { code, out, errors } = top(&endpoint, &[])?;
     ensure!(code == Some(0), "{errors}");
     ensure!(out.starts_with("Load of 1 of 3 members\n") && !out.contains('\x1b'), "{out}");
     ensure!(out.matches("did not answer").count() == 2 && out.contains("  key\n"), "{out}");
