@@ -226,7 +226,7 @@ fn survivor_finds_a_leader_beyond_its_join_urls() -> Outcome {
     trio.c.kill()?;
     trio.ask()?;
     let join = format!("--join={}", trio.c.peer_url());
-    trio.c.respawn_with(&[HASTY[0], HASTY[1], &join])?;
+    trio.c.respawn_with(&[&join])?;
     wait_until(&mut trio.c, |c| c.log().contains(SPENT) || has_left(c))?;
     trio.ensure_rejoined(1)
 }

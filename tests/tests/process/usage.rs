@@ -144,7 +144,7 @@ fn user_sees_only_a_readable_prefix() -> Outcome {
 
 #[test]
 fn usage_works_on_followers_and_without_quorum() -> Outcome {
-    let mut cluster = Cluster::start(&quorate(), 3)?;
+    let mut cluster = Cluster::start(&quorate().patient(), 3)?;
     let leader = cluster.leader()?;
     let follower = tool(cluster[(leader + 1) % 3].url());
     Client::open(&cluster[leader].url())?.put("a/1", "1")?;
