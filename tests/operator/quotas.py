@@ -6,7 +6,7 @@ import tempfile
 import time
 
 import pki
-from kube import TOP, Failure, annotate, apply, check, get, kubectl, rolled, uids, until
+from kube import Failure, annotate, apply, check, get, kubectl, rolled, uids, until
 from plugin import quorate
 from security import (
     AUTH,
@@ -87,12 +87,12 @@ class QuotaScenarios:
         check(uids("demo") == before, "a quota restarted a pod")
 
     def quotas(self):
-        """Quotas work with TLS and users, with any prefix, and after a late CRD. Members of the last release stay as they are."""
+        """Quotas work with TLS and users, with any prefix, and after a late CRD. Members of release 0.2 stay as they are."""
+        has_releases = self.image_0_2 and self.last_image
         with contextlib.ExitStack() as undo:
-            if self.last_image:
-                commit = (TOP / "tests/releases/list.txt").read_text().split()[-1]
+            if has_releases:
                 with tempfile.TemporaryDirectory() as folder:
-                    helm("upgrade", "--install", *released_chart(commit, self.last_image, folder))
+                    helm("upgrade", "--install", *released_chart("7b5244c", self.image_0_2, folder))
                 undo.enter_context(self.cluster(OLD, 1))
                 old_template = get("statefulset", OLD)["spec"]["template"]
                 changes_operator(OLD, self.install)
@@ -110,7 +110,7 @@ class QuotaScenarios:
             undo.callback(kubectl, "delete", "qq", "--all")
             self.check_user_is_limited()
             self.check_any_spec_is_loaded()
-            if self.last_image:
+            if has_releases:
                 self.check_old_members(old_template)
 
     def check_user_is_limited(self):
@@ -136,7 +136,7 @@ class QuotaScenarios:
         check(limits == {prefix: TYPED_SIZES.get(size, size) for prefix, size in expected.items()}, f"the member has {limits}")
 
     def check_old_members(self, template):
-        """Members of the last release get no new flag or volume, even with a restart. An upgrade brings the quota."""
+        """Members of release 0.2 get no new flag or volume, even with a restart. An upgrade brings the quota."""
         quota("old", OLD, keys=0)
         reports("old", "OldRelease", members="0/1")
         check(get("statefulset", OLD)["spec"]["template"] == template, "the template of the old cluster has changed")
@@ -146,6 +146,8 @@ class QuotaScenarios:
         check(get("statefulset", OLD)["spec"]["template"]["spec"] == template["spec"], "a restart has changed the old pods")
         refused("set spec.image.tag to 0.3", quorate, "console", OLD, "--no-open")
 
-        roll(OLD, {"image": image_spec(self.image)})
-        reports("old", "AllMembers", members="1/1")
-        refused(EXCEEDED, put, f"{OLD}-0", "shop/a")
+        # Members skip no minor version.
+        for image in (self.last_image, self.image):
+            roll(OLD, {"image": image_spec(image)})
+            reports("old", "AllMembers", members="1/1")
+            refused(EXCEEDED, put, f"{OLD}-0", "shop/a")

@@ -474,7 +474,7 @@ class SecurityScenarios:
     def released(self):
         """This operator takes over a cluster of release 164a0e3 without a restart, upgrades it, and takes it back."""
         # Members skip no minor version, so they get the image of release 0.2.
-        old_image, new_image = image_spec(self.old_image), image_spec(self.last_image)
+        old_image, new_image = image_spec(self.old_image), image_spec(self.image_0_2)
         with tempfile.TemporaryDirectory() as old, contextlib.ExitStack() as undo:
             chart = released_chart("164a0e3", self.old_image, old)
             helm("upgrade", "--install", *chart)

@@ -10,7 +10,6 @@ import threading
 import time
 
 from kube import (
-    TOP,
     annotate,
     check,
     conditions,
@@ -171,13 +170,12 @@ class SlowDiskScenarios:
             wait_left(healthy)
 
     def check_rollback(self, everyone, healthy):
-        """Lets the operator of the last release take over a narrowed Service, and hand it back."""
-        if not self.last_image:
+        """Lets the operator of release 0.2 take over a narrowed Service, and hand it back."""
+        if not self.image_0_2:
             return
-        commit = (TOP / "tests/releases/list.txt").read_text().split()[-1]
         before = uids(NAME)
         with tempfile.TemporaryDirectory() as old:
-            helm("upgrade", *released_chart(commit, self.last_image, old))
+            helm("upgrade", *released_chart("7b5244c", self.image_0_2, old))
             try:
                 wait_serving(everyone)
             finally:

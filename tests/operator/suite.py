@@ -2,7 +2,7 @@
 """End-to-end tests of the operator on a real Kubernetes.
 
 usage: tests/operator/suite.py --context NAME --image REPOSITORY:TAG [--short] [--at-once N] [--lab PATH] [--s3 URL]
-                               [--old-image REPOSITORY:0.1.0] [--last-image REPOSITORY:0.2.0]
+                               [--old-image REPOSITORY:0.1.0] [--image-0-2 REPOSITORY:0.2.0] [--last-image REPOSITORY:TAG]
                                [--set VALUE] [SCENARIO ...]
 
 Use a disposable Kubernetes cluster. The suite changes more than its namespace quorate-tests:
@@ -25,7 +25,8 @@ the example `load` of the operator's crate. Its tag should start with a version.
            commands on them (`PATH exec N ...`); the volumes must be directories of this machine
 --s3       is a server with the bucket `backups` and the keys `test` and `testtest`; without it backups go to a volume
 --old-image  has the binaries of release 164a0e3, for the scenario `released`, which first installs the old CRDs
---last-image  has the binaries of the last release, for the scenarios `last_release` and `released`
+--image-0-2  has the binaries of release 7b5244c, for `released`, and for the old members and operator in `quotas` and `slow_disk`
+--last-image  has the binaries of the last release, for the scenarios `last_release` and `quotas`
 --set      passes a value to the operator's chart, like `crds.install=false` where the definitions exist
 """
 
@@ -69,6 +70,7 @@ class Suite(
     def __init__(self, args):
         self.image, self.lab, self.s3, self.values = args.image, args.lab, args.s3, args.values
         self.old_image, self.last_image = args.old_image, args.last_image
+        self.image_0_2 = args.image_0_2
 
     # --- Helpers ---------------------------------------------------------------------------------------------------
 
@@ -683,6 +685,7 @@ def main():
     args.add_argument("--lab")
     args.add_argument("--s3")
     args.add_argument("--old-image")
+    args.add_argument("--image-0-2")
     args.add_argument("--last-image")
     args.add_argument("--set", action="append", default=[], dest="values")
     args.add_argument("scenarios", nargs="*", choices=[*SCENARIOS, []])
@@ -695,8 +698,8 @@ def main():
     if not args.lab:
         print(f"left out, because they need --lab: {', '.join(NEED_LAB)}")
         chosen = [name for name in chosen if name not in NEED_LAB]
-    if "released" in chosen and not (args.old_image and args.last_image):
-        print("left out, because it needs --old-image and --last-image: released")
+    if "released" in chosen and not (args.old_image and args.image_0_2):
+        print("left out, because it needs --old-image and --image-0-2: released")
         chosen = [name for name in chosen if name != "released"]
     if "last_release" in chosen and not args.last_image:
         print("left out, because it needs --last-image: last_release")

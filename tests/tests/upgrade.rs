@@ -1,11 +1,13 @@
-//! Runs this version together with the binary of the last release, and with that of release 0.1, which has only level 1.
+//! Runs this version together with the binary of the last release, and with those of releases 0.1 and 0.2.
 //!
 //! ```sh
-//! export QUORATE_RELEASED=$(tests/releases/build) QUORATE_RELEASED_0_1=$(tests/releases/build 164a0e3)
+//! export QUORATE_RELEASED=$(tests/releases/build)
+//! export QUORATE_RELEASED_0_1=$(tests/releases/build 164a0e3) QUORATE_RELEASED_0_2=$(tests/releases/build 7b5244c)
 //! cargo test --workspace --test upgrade
 //! ```
 //!
-//! A test that needs release 0.1 has `0_1` in its name, so that `.ci/run` can leave it to `.ci/full`.
+//! A test that needs an older release has `0_1` or `0_2` in its name, so that `.ci/run` can leave it to `.ci/full`.
+//! That script also repeats the other tests with 0.2 as the last release.
 
 #[path = "upgrade/archive.rs"]
 mod archive;
@@ -37,15 +39,24 @@ fn quorate() -> Program {
     Program::quorate(current())
 }
 
-fn released() -> anyhow::Result<PathBuf> {
-    let path = std::env::var_os("QUORATE_RELEASED");
-    Ok(path.context("set QUORATE_RELEASED to the path that tests/releases/build prints")?.into())
+/// Returns the binary that a variable names. `build` is the command that prints its path.
+fn binary_in(variable: &str, build: &str) -> anyhow::Result<PathBuf> {
+    let path = std::env::var_os(variable);
+    Ok(path.with_context(|| format!("set {variable} to the path that `{build}` prints"))?.into())
 }
 
+fn released() -> anyhow::Result<PathBuf> {
+    binary_in("QUORATE_RELEASED", "tests/releases/build")
+}
+
+/// Release 0.1 has only level 1.
 fn release_0_1() -> anyhow::Result<PathBuf> {
-    let path = std::env::var_os("QUORATE_RELEASED_0_1");
-    let advice = "set QUORATE_RELEASED_0_1 to the path that `tests/releases/build 164a0e3` prints";
-    Ok(path.context(advice)?.into())
+    binary_in("QUORATE_RELEASED_0_1", "tests/releases/build 164a0e3")
+}
+
+/// Release 0.2 has no encrypted backups.
+fn release_0_2() -> anyhow::Result<PathBuf> {
+    binary_in("QUORATE_RELEASED_0_2", "tests/releases/build 7b5244c")
 }
 
 /// Restarts a member with another binary.
@@ -215,7 +226,7 @@ fn upgraded_data_opens_back_to_0_1() -> Outcome {
     for release in Release::all()? {
         // Data that began before release 0.2 also goes back to 0.1.
         let mut older = if release.has_users() { Vec::new() } else { vec![release_0_1()?] };
-        older.push(released()?);
+        older.extend([release_0_2()?, released()?]);
         let unpacked = release.unpack()?;
         for case in release.cases() {
             println!("checking {} {case}", release.name);

@@ -172,7 +172,7 @@ fn reversed_switches_keep_members_connected() {
         (json!({"peers": "Required"}), Ports { client: Schemes::Plain, ..SECURE }),
         (json!({"peers": "Disabled"}), Ports::default()),
     ];
-    for seed in 0..200 {
+    for seed in crate::seeds::seeds(200) {
         let (mut world, mut rng) = (World::new(), fastrand::Rng::with_seed(seed));
         let mut expected = Ports::default();
         for _ in 0..6 {
@@ -300,8 +300,11 @@ fn rollback_goes_one_version_at_a_time() {
             ("0.2.0", (0, 3), false),
             ("0.1.0", (0, 3), true),
             ("0.4.0", (0, 3), false),
+            ("0.4.0", (0, 2), true),
+            ("0.3.0", (0, 4), false),
+            ("0.2.0", (0, 4), true),
             // This operator cannot know what a later version writes.
-            ("0.3.0", (0, 4), true),
+            ("0.4.0", (0, 5), true),
         ] {
             let version = data_version(&spec(tag, &json!({})).spec, ran, level);
             assert_eq!(

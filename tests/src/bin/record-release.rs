@@ -1,16 +1,20 @@
 //! Records the data and the interfaces of a release. `tests/releases/add` runs this binary.
 
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command};
+use std::process::Child;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
 use clap::Parser;
+use quorate_tests::blocking::succeed;
 use quorate_tests::login::{Login, password};
 use quorate_tests::process::archiver::Status;
 use quorate_tests::process::disk::Disk;
 use quorate_tests::process::{START_DEADLINE, Server, locate};
 use quorate_tests::release::{Client, Fixture, Release, copy, run, surface};
+
+/// This key protects nothing else.
+const KEY: &str = "AGE-SECRET-KEY-170J9FZKQ3D5PLLHASMFJGUW0EVFX8L900AGNM3M9JPAVVKNU33CSC2Y7YW";
 
 /// Records the data and the interfaces of a release in tests/releases.
 #[derive(Parser)]
@@ -34,7 +38,7 @@ fn main() -> anyhow::Result<()> {
         let root = disk.as_ref().map_or(scratch.path(), |disk| &disk.root);
         let fixture = Fixture::new(root, case)?;
         let recorded = match *case {
-            "users" => record_users(&fixture, &binary),
+            "users" | "encrypted" => record_users(&release, &fixture, &binary),
             "migrated" | "migrated-unstarted" => record_migration(&fixture, &binary),
             _ => record(&fixture, &binary),
         };
@@ -86,7 +90,7 @@ fn record(fixture: &Fixture, binary: &Path) -> anyhow::Result<()> {
 }
 
 /// Records a member that is killed with users in both its state store and its WAL, and the archive of that member.
-fn record_users(fixture: &Fixture, binary: &Path) -> anyhow::Result<()> {
+fn record_users(release: &Release, fixture: &Fixture, binary: &Path) -> anyhow::Result<()> {
     let mut member = fixture.start(binary, &[])?.remove(0);
     Login::secure(&member.url())?;
     fixture.connect(&member)?.write_history(1)?;
@@ -96,14 +100,20 @@ fn record_users(fixture: &Fixture, binary: &Path) -> anyhow::Result<()> {
     let archive = fixture.archive_dir();
     let client_flags =
         [format!("--endpoints={}", member.url()), format!("--user=root:{}", password("root"))];
-    let mut follow = Command::new(binary);
-    follow.args(["snapshot", "follow", "--interval=100ms"]).arg(&archive).args(&client_flags);
+    if let Some(path) = fixture.key_path() {
+        std::fs::write(path, format!("{KEY}\n"))?;
+    }
+    let mut follow = fixture.snapshot_command(binary, "follow");
+    follow.arg("--interval=100ms").arg(&archive).args(&client_flags);
     let _archiver = KilledOnDrop(follow.spawn()?);
     std::fs::create_dir(fixture.states_dir())?;
     record_state(fixture, binary, &member)?;
     let root = Login::of("root", &member.url())?;
     root.put("shop/a", "from a chunk")?;
     record_state(fixture, binary, &member)?;
+    if release.has_encryption() {
+        record_merge(fixture, binary, &member)?;
+    }
 
     // A change of users starts a second timeline. A saved snapshot is its second base.
     root.add_user("bank")?;
@@ -113,16 +123,26 @@ fn record_users(fixture: &Fixture, binary: &Path) -> anyhow::Result<()> {
     })?;
     root.put("bank/a", "in the saved snapshot")?;
     record_state(fixture, binary, &member)?;
-    let [endpoints, user] = &client_flags;
-    run(
-        binary,
-        &[&"snapshot", &"save", &fixture.snapshot_path(), &"--archive", &archive, endpoints, user],
-    )?;
+    let mut save = fixture.snapshot_command(binary, "save");
+    succeed(save.arg(fixture.snapshot_path()).arg("--archive").arg(&archive).args(&client_flags))?;
     let client = fixture.connect(&member)?;
     client.write_history(2)?;
     record_state(fixture, binary, &member)?;
     std::fs::write(fixture.contents_path(), client.contents()?)?;
     member.kill()
+}
+
+/// Records some states in chunks of their own, and lets the release merge these chunks.
+fn record_merge(fixture: &Fixture, binary: &Path, member: &Server) -> anyhow::Result<()> {
+    let root = Login::of("root", &member.url())?;
+    for key in ["shop/b", "shop/c", "shop/b"] {
+        root.put(key, "from a merged chunk")?;
+        record_state(fixture, binary, member)?;
+    }
+    let mut merge = fixture.snapshot_command(binary, "merge");
+    let report = succeed(merge.arg(fixture.archive_dir()).arg("--older-than=0s"))?;
+    ensure!(!report.contains("Replaced 0"), "{report}");
+    Ok(())
 }
 
 /// Records the current state, and waits until the archive has it.
@@ -139,8 +159,8 @@ fn wait_archived(
 ) -> anyhow::Result<()> {
     let deadline = Instant::now() + START_DEADLINE;
     loop {
-        let json =
-            run(binary, &[&"snapshot", &"status", &fixture.archive_dir(), &"--write-out=json"]);
+        let mut status = fixture.snapshot_command(binary, "status");
+        let json = succeed(status.arg(fixture.archive_dir()).arg("--write-out=json"));
         match json.and_then(|json| Ok(serde_json::from_str(&json)?)) {
             Ok(status) if holds(&status) => return Ok(()),
             status => ensure!(Instant::now() < deadline, "the archive lags: {status:?}"),

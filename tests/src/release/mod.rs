@@ -7,6 +7,7 @@
 //!                        CASE/contents     the keys, history, leases and users that the released binary served from it
 //!                        users/archive     the archive of that case, with a second base in `users/snapshot.db`
 //!                        users/states/N    the keys, leases and users at the archive's revision N
+//!                        encrypted/        like `users`, but the archive and the snapshot are encrypted with `backup.key`
 //! ```
 
 mod client;
@@ -31,8 +32,10 @@ const DIR: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/releases");
 const FIRST: &str = "d3d9c7d";
 /// Release 0.1 added clusters. It is the last release without users, TLS, migration and archives.
 const SECOND: &str = "164a0e3";
+/// Release 0.2 is the last release without encrypted backups and merged chunks.
+const THIRD: &str = "7b5244c";
 /// The histories of the recorded data directories. A release has the cases up to the first that it does not support.
-const CASES: [&str; 11] = [
+const CASES: [&str; 12] = [
     "stopped",
     "killed",
     "never-stopped",
@@ -44,7 +47,10 @@ const CASES: [&str; 11] = [
     "users",
     "migrated",
     "migrated-unstarted",
+    "encrypted",
 ];
+/// The cases that have an archive.
+pub const ARCHIVED_CASES: [&str; 2] = ["users", "encrypted"];
 
 pub struct Release {
     /// The short name of the commit.
@@ -62,6 +68,7 @@ impl Release {
         let unsupported = match self.name.as_str() {
             FIRST => "cluster",
             SECOND => "users",
+            THIRD => "encrypted",
             _ => return &CASES,
         };
         CASES.split(|case| *case == unsupported).next().unwrap_or_default()
@@ -70,6 +77,11 @@ impl Release {
     /// Returns whether the release has users, and with them migration and archives.
     pub fn has_users(&self) -> bool {
         self.cases().contains(&"users")
+    }
+
+    /// Returns whether the release encrypts backups, and merges the chunks of an archive.
+    pub fn has_encryption(&self) -> bool {
+        self.cases().contains(&"encrypted")
     }
 
     /// Returns the smallest disk that the release supported.
@@ -130,7 +142,7 @@ impl Fixture {
 
     /// Returns whether auth is enabled, which raises the data to level 2.
     pub fn has_users(&self) -> bool {
-        matches!(self.case, "users" | "migrated-unstarted")
+        matches!(self.case, "users" | "migrated-unstarted" | "encrypted")
     }
 
     /// Returns a client that may read everything.
@@ -138,7 +150,7 @@ impl Fixture {
         if self.has_users() { Client::open_as_root(member) } else { Client::open(member) }
     }
 
-    /// Only the case `users` has an archive.
+    /// Only the [`ARCHIVED_CASES`] have an archive.
     pub fn archive_dir(&self) -> PathBuf {
         self.dir.join("archive")
     }
@@ -151,7 +163,22 @@ impl Fixture {
         self.dir.join("contents")
     }
 
-    /// Only the cases `stopped` and `users` have a snapshot.
+    /// Returns the file with the key of the backups, if they are encrypted.
+    pub fn key_path(&self) -> Option<PathBuf> {
+        (self.case == "encrypted").then(|| self.dir.join("backup.key"))
+    }
+
+    /// Returns a `quorate snapshot` command that has the key of this case.
+    pub fn snapshot_command(&self, binary: &Path, subcommand: &str) -> Command {
+        let mut command = Command::new(binary);
+        command.args(["snapshot", subcommand]).env_remove("QUORATE_BACKUP_KEY");
+        if let Some(path) = self.key_path() {
+            command.arg("--backup-key-file").arg(path);
+        }
+        command
+    }
+
+    /// Only the case `stopped` and the [`ARCHIVED_CASES`] have a snapshot.
     pub fn snapshot_path(&self) -> PathBuf {
         self.dir.join("snapshot.db")
     }

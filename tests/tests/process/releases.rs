@@ -1,12 +1,12 @@
 //! This version opens the data of every release, and keeps its interfaces. `tests/releases/add` records a release.
 
-use std::ffi::OsStr;
 use std::path::Path;
 
 use anyhow::{Context as _, ensure};
+use quorate_tests::blocking::succeed;
 use quorate_tests::process::disk::Disk;
 use quorate_tests::process::{START_DEADLINE, Server};
-use quorate_tests::release::{Client, Fixture, Release, copy, list, run, surface};
+use quorate_tests::release::{ARCHIVED_CASES, Client, Fixture, Release, copy, list, run, surface};
 
 use super::{Outcome, quorate};
 
@@ -77,7 +77,7 @@ fn released_snapshots_and_stopped_members_restore() -> Outcome {
                     &[&"snapshot", &"save", &snapshot, &"--data-dir", &data, &"--wal-dir", &wal],
                 )?;
             }
-            let restored = restore(&snapshot, None)?;
+            let restored = restore(&fixture, &snapshot, None)?;
             fixture.check(&[restored]).with_context(|| format!("{} {case}", release.name))?;
         }
     }
@@ -85,14 +85,13 @@ fn released_snapshots_and_stopped_members_restore() -> Outcome {
 }
 
 /// Starts a single member on a snapshot, or on a point of an archive.
-fn restore(source: &Path, flag: Option<String>) -> anyhow::Result<Server> {
+fn restore(fixture: &Fixture, source: &Path, flag: Option<String>) -> anyhow::Result<Server> {
     Server::start_on(&quorate(), |dir, ports| {
-        let cluster = format!("--initial-cluster=default={}", ports.peer_url());
-        let url = format!("--initial-advertise-peer-urls={}", ports.peer_url());
-        let mut args: Vec<&dyn AsRef<OsStr>> =
-            vec![&"snapshot", &"restore", &source, &"--data-dir", &dir, &cluster, &url];
-        args.extend(flag.iter().map(|flag| flag as &dyn AsRef<OsStr>));
-        run(quorate().path, &args).map(drop)
+        let mut restore = fixture.snapshot_command(&quorate().path, "restore");
+        restore.arg(source).arg("--data-dir").arg(dir).args(&flag);
+        restore.arg(format!("--initial-cluster=default={}", ports.peer_url()));
+        restore.arg(format!("--initial-advertise-peer-urls={}", ports.peer_url()));
+        succeed(&mut restore).map(drop)
     })
 }
 
@@ -100,26 +99,41 @@ fn restore(source: &Path, flag: Option<String>) -> anyhow::Result<Server> {
 fn released_archives_verify_and_restore() -> Outcome {
     for release in Release::all()?.into_iter().filter(Release::has_users) {
         let unpacked = release.unpack()?;
-        let fixture = Fixture::new(unpacked.path(), "users")?;
-        let archive = fixture.archive_dir();
-        run(quorate().path, &[&"snapshot", &"verify", &archive])?;
-        let mut states = Vec::new();
-        for path in list(&fixture.states_dir())? {
-            let revision: i64 = path.file_name().context("no name")?.to_string_lossy().parse()?;
-            states.push((revision, std::fs::read_to_string(path)?));
+        for case in release.cases().iter().filter(|case| ARCHIVED_CASES.contains(case)) {
+            verify_and_restore(&Fixture::new(unpacked.path(), case)?)
+                .with_context(|| format!("{} {case}", release.name))?;
         }
-        states.sort();
-        let newest = states.last().context("no state")?;
-        let points = states.iter().map(|state| (Some(format!("--to-revision={}", state.0)), state));
-        for (flag, expected) in points.chain([(None, newest)]) {
-            let restored = restore(&archive, flag)?;
-            assert_eq!(&fixture.connect(&restored)?.state()?, expected, "{}", release.name);
-        }
-        // The archive names this snapshot as a base. It also restores alone.
-        let restored = restore(&fixture.snapshot_path(), None)?;
-        let found = fixture.connect(&restored)?.state()?;
-        ensure!(states.contains(&found), "{} has no state {found:?}", release.name);
     }
+    Ok(())
+}
+
+fn verify_and_restore(fixture: &Fixture) -> Outcome {
+    let archive = fixture.archive_dir();
+    succeed(fixture.snapshot_command(&quorate().path, "verify").arg(&archive))?;
+    if fixture.key_path().is_some() {
+        for backup in [&archive, &fixture.snapshot_path()] {
+            let refusal = run(quorate().path, &[&"snapshot", &"verify", backup]);
+            let refusal = refusal.err().context("the backup opens without its key")?;
+            ensure!(refusal.to_string().contains("--backup-key-file"), refusal);
+        }
+    }
+    let mut states = Vec::new();
+    for path in list(&fixture.states_dir())? {
+        let revision: i64 = path.file_name().context("no name")?.to_string_lossy().parse()?;
+        states.push((revision, std::fs::read_to_string(path)?));
+    }
+    states.sort();
+    let newest = states.last().context("no state")?;
+    let points = states.iter().map(|state| (Some(format!("--to-revision={}", state.0)), state));
+    for (flag, expected) in points.chain([(None, newest)]) {
+        let restored = restore(fixture, &archive, flag)?;
+        let found = fixture.connect(&restored)?.state()?;
+        ensure!(found == *expected, "expected {expected:?}, found {found:?}");
+    }
+    // The archive names this snapshot as a base. It also restores alone.
+    let restored = restore(fixture, &fixture.snapshot_path(), None)?;
+    let found = fixture.connect(&restored)?.state()?;
+    ensure!(states.contains(&found), "no recorded state is {found:?}");
     Ok(())
 }
 

@@ -9,15 +9,25 @@ use quorate_tests::blocking::succeed;
 use serde_json::Value;
 
 use self::fixture::{Fixture, assert_fails};
-use crate::{Outcome, current, quorate, released};
+use crate::{Outcome, current, quorate, release_0_2, released};
 
 /// This key protects nothing else.
 const KEY: &str = "AGE-SECRET-KEY-170J9FZKQ3D5PLLHASMFJGUW0EVFX8L900AGNM3M9JPAVVKNU33CSC2Y7YW";
 
 #[test]
 fn archivers_continue_and_restore_each_other() -> Outcome {
+    continue_and_restore_each_other(&[])
+}
+
+#[test]
+fn archivers_share_an_encrypted_archive() -> Outcome {
+    continue_and_restore_each_other(&[("QUORATE_BACKUP_KEY", KEY.to_owned())])
+}
+
+fn continue_and_restore_each_other(variables: &[(&'static str, String)]) -> Outcome {
     for binaries in [[released()?, current()], [current(), released()?]] {
         let mut it = Fixture::start(&quorate())?;
+        it.variables = variables.to_vec();
         let mut revisions = Vec::new();
         for binary in binaries.iter().cycle().take(3) {
             it.binary.clone_from(binary);
@@ -69,12 +79,12 @@ fn release_restores_a_merged_archive() -> Outcome {
 }
 
 #[test]
-fn release_refuses_an_encrypted_archive() -> Outcome {
+fn release_0_2_refuses_an_encrypted_archive() -> Outcome {
     let mut it = Fixture::start(&quorate())?;
     it.variables = vec![("QUORATE_BACKUP_KEY", KEY.to_owned())];
     let url = it.server.url();
     succeed(&mut it.command(&["save", "saved.db", "--archive=archive", "--endpoints", &url]))?;
-    it.binary = released()?;
+    it.binary = release_0_2()?;
     let refusal = ["format 1, encrypted", "use a newer binary"];
     it.assert_refuses(&[], &refusal)?;
     for words in [
