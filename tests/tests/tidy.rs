@@ -3,6 +3,8 @@
 //! Each rule is a table at the top of this file, with its reason. A finding names file and line, and what to do.
 //! Except for the rule for prose, comments and strings do not count.
 
+#[path = "tidy/features.rs"]
+mod features;
 #[path = "tidy/operator.rs"]
 mod operator;
 #[path = "tidy/prose.rs"]

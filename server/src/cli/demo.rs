@@ -44,6 +44,8 @@ const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 const CONSOLE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Lines at the end of a member's log that explain why the member ended.
 const LOG_LINES: usize = 10;
+const UNOPTIMIZED: &str = "This build is not optimized, so do not measure it. \
+                           For measurements, run `cargo run --release -- demo`.";
 
 /// The reason why the demo ended.
 #[derive(Debug, thiserror::Error)]
@@ -94,6 +96,9 @@ pub fn run_with(has_tls: bool) -> Result<(), DemoError> {
     tokio::task::LocalSet::new().block_on(&runtime.map_err(failed("start"))?, async {
         let mut stop = StopSignals::new().map_err(failed("wait for signals"))?;
         let mut hangup = signal(SignalKind::hangup()).map_err(failed("wait for signals"))?;
+        if cfg!(debug_assertions) {
+            say(UNOPTIMIZED)?;
+        }
         let mut demo = Demo::start(has_tls)?;
         tokio::select! {
             // Ctrl-C also ends the members. This must not look like a failure.

@@ -41,6 +41,9 @@ fn demo_serves_until_interrupt() -> Outcome {
     let _default_port = TcpListener::bind((Ipv4Addr::LOCALHOST, 2379));
     let mut demo = Command::new(quorate().path).arg("demo").stdout(Stdio::piped()).spawn()?;
     let mut output = BufReader::new(demo.stdout.take().context("the output is a pipe")?);
+    if cfg!(debug_assertions) {
+        line_with("For measurements, run `cargo run --release -- demo`", &mut output)?;
+    }
     line_with("2379 or 2380 is in use", &mut output)?;
     let leader = line_with(" leader ", &mut output)?;
     let export = line_with("export ETCDCTL_ENDPOINTS=", &mut output)?;
