@@ -18,6 +18,7 @@ use std::path::{Path, PathBuf};
 
 use super::WalError;
 use super::record::{self, Chain, Fault, Record, WORD_BYTES};
+use super::segment::is_zero;
 use crate::storage::fs::{File, OpenMode, SharedFs};
 
 /// The number of bytes that a disk writes atomically.
@@ -198,7 +199,9 @@ impl SegmentReader {
         while end > self.offset {
             let begin = end.saturating_sub(READ_BYTES).max(self.offset);
             let bytes = self.bytes(begin, end - begin)?;
-            if let Some(position) = bytes.iter().rposition(|byte| *byte != 0) {
+            if !is_zero(bytes)
+                && let Some(position) = bytes.iter().rposition(|byte| *byte != 0)
+            {
                 return Ok(Some(begin + position as u64));
             }
             end = begin;
@@ -212,7 +215,7 @@ impl SegmentReader {
         if offset < buffered.start || offset + length > buffered.end {
             let ahead = length.max(READ_BYTES).min(self.len - offset);
             let ahead = usize::try_from(ahead).expect("bounded by RECORD_BYTES_MAX");
-            self.buffer.clear();
+            // The read replaces every byte, or else fails. So no byte of the former block is returned.
             self.buffer.resize(ahead, 0);
             self.buffer_offset = offset;
             if let Err(error) = self.file.read_at(offset, &mut self.buffer) {

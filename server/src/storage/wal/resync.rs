@@ -19,6 +19,7 @@
 use super::WalError;
 use super::reader::{READ_BYTES, SegmentReader};
 use super::record::{self, Chain, Record, Stamp, WORD_BYTES};
+use super::segment::is_zero;
 
 impl SegmentReader {
     /// Returns the offset of the first sync marker with this stamp after the unreadable record at the reader's
@@ -58,6 +59,10 @@ impl SegmentReader {
 
 /// Returns the offsets in `block` at which a sync marker can begin.
 fn candidates(block: &[u8]) -> Vec<u64> {
+    // The length word of a marker is never zero, so a block of zeros has no candidate.
+    if is_zero(block) {
+        return Vec::new();
+    }
     let may_begin = |word: &[u8; 8]| {
         let word = u64::from_le_bytes(*word);
         record::record_length(word).is_some_and(|length| record::MARKER_LENGTHS.contains(&length))

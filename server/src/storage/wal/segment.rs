@@ -238,9 +238,28 @@ impl Spares {
     }
 }
 
+/// Returns whether all bytes are zero.
+///
+/// Each start reads the unused rest of the last segment, up to 64 MiB. A comparison of slices is a `memcmp`, which is
+/// fast in an unoptimized build too.
+pub(super) fn is_zero(bytes: &[u8]) -> bool {
+    bytes.chunks(ZEROS.len()).all(|chunk| *chunk == ZEROS[..chunk.len()])
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn one_set_byte_is_found_anywhere() {
+        let mut bytes = vec![0; 2 * ZEROS.len() + 3];
+        assert!(is_zero(&bytes) && is_zero(&[]));
+        for at in [0, ZEROS.len() - 1, ZEROS.len(), bytes.len() - 1] {
+            bytes[at] = 1;
+            assert!(!is_zero(&bytes), "{at}");
+            bytes[at] = 0;
+        }
+    }
 
     #[test]
     fn segment_names_match_etcd() {
