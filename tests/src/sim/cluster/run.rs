@@ -6,7 +6,7 @@ use super::administrator::Administrator;
 use super::copies::Copies;
 use super::machine::Machine;
 use super::transfer::Transfer;
-use super::{FASTEST_CLOCK_PERCENT, FaultPlan, Plan};
+use super::{FASTEST_CLOCK_PERCENT, FaultPlan, Plan, slow_disks};
 use crate::sim::clients::leases::EXPIRE_ALL_MS;
 use crate::sim::clients::traffic::Traffic;
 use crate::sim::clients::watches::WatchClients;
@@ -83,8 +83,8 @@ impl Run {
         clock_percent: u64,
     ) -> u64 {
         let id = self.machines.len() as u64 + 1;
-        let plan =
-            MemberPlan { compares_disks: plan.compares_disks || self.faults.slow_disks, ..plan };
+        let has_slow_disks = plan.compares_disks || self.faults.slow_disks;
+        let plan = if has_slow_disks { slow_disks::adapt(plan) } else { plan };
         let disk = SimFs::new(self.rng.next_u64());
         let member = Member::new((id, initial), disk, plan, self.network.clone());
         let keys = self.traffic.plan().shape.keys;

@@ -11,6 +11,7 @@ use super::{Plan, REQUESTS_PER_SEED};
 use crate::sim::clients::latencies::Kind;
 use crate::sim::clients::tasks::Tasks;
 use crate::sim::invariants::Violation;
+use crate::sim::member::plan::MemberPlan;
 use crate::sim::network::Quality;
 use crate::sim::node::faults::ProcessEnd;
 use crate::sim::rng::Rng;
@@ -35,6 +36,22 @@ const MEASUREMENT_US: u64 = 8 * SECOND_US;
 const FAST_SYNC_US: u64 = 1000;
 /// A simulated put takes about 100 ms on fast disks, so only such syncs stand out.
 pub(super) const SLOW_SYNCS_US: [u64; 3] = [200_000, 300_000, 450_000];
+/// Each new segment costs several syncs. With smaller segments, a slow member would rotate many times in each turn. Its
+/// next batch would be larger still, and its turns would grow to minutes. A real segment holds 64 MiB.
+const SEGMENT_BYTES: u64 = 64 << 10;
+/// A situation writes several times as many rows as the cluster scenario. With smaller steps, their compaction would
+/// outlast the turns in which a healthy cluster has to settle.
+const STEP: usize = 20;
+/// The requests after which a slow follower has to lead.
+const TRANSFERS_MAX: usize = 4;
+
+/// Returns the settings of a member in this scenario, also of one that joins later.
+pub(super) fn adapt(mut plan: MemberPlan) -> MemberPlan {
+    plan.compares_disks = true;
+    plan.store.segment_bytes = SEGMENT_BYTES;
+    plan.step = STEP;
+    plan
+}
 
 fn run_seed(seed: u64, options: &Options) -> SeedReport {
     let mut rng = Rng::new(seed);
@@ -106,8 +123,7 @@ impl Play {
         }
 
         // A requested leader is as one that has won an election.
-        self.transfer(Some(slow))?;
-        require(self.leader()? == slow, "a slow follower leads on request")?;
+        self.transfer_to_slow(slow)?;
         self.pass(REACTION_US)?;
         require(self.leader()? != slow, "a slow leader transfers the leadership")
     }
@@ -259,6 +275,30 @@ impl Play {
         request.push((), Box::pin(async move { handle.transfer_leader(to).await }));
         request.poll_one(&mut self.run.rng);
         self.pass(3 * SECOND_US)
+    }
+
+    /// Asks for a slow leader.
+    ///
+    /// A candidate syncs its vote before it asks for other votes. If its syncs outlast its election timeout, it gives up
+    /// that term, as Raft allows. Only such a term without a leader excuses a request that had no effect.
+    fn transfer_to_slow(&mut self, slow: usize) -> Result<(), Violation> {
+        const INVARIANT: &str = "a slow follower leads on request";
+        for _ in 0..TRANSFERS_MAX {
+            let next_term = self.newest_term() + 1;
+            self.transfer(Some(slow))?;
+            if self.leader().is_ok_and(|leader| leader == slow) {
+                return Ok(());
+            }
+            let has_campaigned = self.newest_term() >= next_term;
+            require(has_campaigned && !self.run.agreement.had_leader(next_term), INVARIANT)?;
+            self.pass(3 * SECOND_US)?;
+        }
+        require(false, INVARIANT)
+    }
+
+    fn newest_term(&self) -> u64 {
+        let processes = self.run.machines.iter().filter_map(|machine| machine.process.as_ref());
+        processes.map(|process| process.published().raft.term).max().unwrap_or(0)
     }
 
     fn leader(&self) -> Result<usize, Violation> {

@@ -45,6 +45,11 @@ impl Agreement {
         }
     }
 
+    /// Returns whether any member has led this term.
+    pub(crate) fn had_leader(&self, term: u64) -> bool {
+        self.leaders.contains_key(&term)
+    }
+
     /// Records the state of a member that has applied the log up to the entry `index`. Returns whether no member has
     /// applied more.
     ///
