@@ -147,6 +147,9 @@ pub mod peer;
 mod quota;
 pub mod replica;
 pub mod runtime;
+#[cfg(test)]
+#[path = "../../tests/src/seeds.rs"]
+mod seeds;
 pub mod server;
 pub mod state_machine;
 pub mod storage;

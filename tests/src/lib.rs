@@ -21,6 +21,7 @@ pub mod model;
 pub mod process;
 /// Data and interfaces of released versions.
 pub mod release;
+pub mod seeds;
 /// Whole members on a simulated disk with a simulated clock.
 pub mod sim;
 /// The command-line clients.

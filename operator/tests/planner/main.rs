@@ -6,6 +6,8 @@
 mod evidence;
 mod known_failures;
 mod restore;
+#[path = "../../../tests/src/seeds.rs"]
+mod seeds;
 mod world;
 
 use std::fmt::Write as _;
@@ -314,7 +316,7 @@ fn run_seeds(share: u64, disturb: fn(&mut World)) {
     // CI sets PLANNER_SEEDS to 10,000, which takes a minute.
     let seeds = match number("PLANNER_SEED") {
         Some(seed) => seed..seed + 1,
-        None => 0..number("PLANNER_SEEDS").unwrap_or(2_000) / share,
+        None => seeds::seeds(number("PLANNER_SEEDS").unwrap_or(2_000) / share),
     };
     let threads = std::thread::available_parallelism().map_or(1, usize::from);
     std::thread::scope(|scope| {

@@ -2,6 +2,8 @@
 
 mod access;
 mod certificates;
+#[path = "../../../tests/src/seeds.rs"]
+mod seeds;
 mod switch;
 
 use quorate_operator::api::cluster::QuorateCluster;

@@ -51,7 +51,7 @@ impl Clients {
 #[test]
 fn model_answers_as_etcd() -> Outcome {
     let etcd = etcd()?.with(&["--unsafe-no-fsync"]);
-    for seed in SEEDS {
+    for seed in SEEDS.map(quorate_tests::seeds::seed) {
         let server = Server::start(&etcd)?;
         let compared = runtime()?.block_on(async {
             let channel = connect(&server.url()).await?;

@@ -101,7 +101,7 @@ fn tree_equals_a_plain_scan() -> Outcome {
     on_both(&[], |server| {
         let login = Login::anonymous(&server.url())?;
         let console = Console::start(&mut command(&server.url()))?;
-        for seed in 0..4 {
+        for seed in quorate_tests::seeds::seeds(4) {
             let mut random = fastrand::Rng::with_seed(seed);
             let keys = random_keys(&mut random);
             put_all(&login, &keys, 128)?;
@@ -124,7 +124,7 @@ fn tree_equals_a_plain_scan() -> Outcome {
 #[test]
 fn tree_has_exactly_the_readable_keys() -> Outcome {
     on_both(&["--bcrypt-cost=4"], |server| {
-        let mut random = fastrand::Rng::with_seed(1);
+        let mut random = fastrand::Rng::with_seed(quorate_tests::seeds::seed(1));
         let keys = random_keys(&mut random);
         put_all(&Login::anonymous(&server.url())?, &keys, 128)?;
         let root = Login::secure(&server.url())?;

@@ -173,7 +173,7 @@ fn unrelated_names_survive_independently() {
 fn failed_sync_loses_data_for_good() {
     let mut lost = 0;
     let mut stale = 0;
-    for seed in 0..100 {
+    for seed in crate::seeds::seeds(100) {
         let disk = disk_with("a", &[1; SECTOR]).fork(seed);
         let file = create(&disk, "a");
         file.write_at(0, &[2; SECTOR]).unwrap();
@@ -270,7 +270,7 @@ fn kill_invalidates_handles_and_keeps_data() {
 #[test]
 fn planned_kill_stops_disk_until_restart() {
     let mut done = BTreeSet::new();
-    for seed in 0..50 {
+    for seed in crate::seeds::seeds(50) {
         let disk = disk_with("a", &[1; SECTOR]).fork(seed);
         let file = create(&disk, "a");
         disk.fail_at(disk.changes_total() + 2, DiskFault::Kill);
@@ -422,7 +422,7 @@ mod redb_on_disk {
 
     #[test]
     fn keeps_committed_batches() {
-        for seed in 0..300 {
+        for seed in crate::seeds::seeds(300) {
             run(seed, true).unwrap_or_else(|wrong| panic!("seed {seed}: {wrong}"));
         }
     }

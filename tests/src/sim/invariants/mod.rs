@@ -180,7 +180,7 @@ mod tests {
 
     #[test]
     fn correct_members_pass() {
-        for seed in 0..20 {
+        for seed in crate::seeds::seeds(20) {
             let mut rng = Rng::new(seed);
             let mut workload = Workload::new(Shape::default(), rng.fork());
             let (mut checker, mut member) = (Checker::default(), Model::new());
