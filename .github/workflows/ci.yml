@@ -13,8 +13,7 @@ jobs:
     env:
       # The lab needs cgroup v1.
       QUORATE_KUBERNETES: kind
-      # A runner has 14 GB of disk, and compiles each crate once.
-      CARGO_INCREMENTAL: 0
+      # A runner has 14 GB of disk.
       CARGO_PROFILE_DEV_DEBUG: 0
     steps:
       - uses: actions/checkout@v5
@@ -24,17 +23,17 @@ jobs:
         with:
           go-version-file: tests/lab/etcd/go.mod
           cache-dependency-path: tests/lab/etcd/go.sum
-      - uses: mamba-org/setup-micromamba@v2
+      - uses: mamba-org/setup-micromamba@v3
         with:
           init-shell: none
       - run: rustup toolchain install
       - name: Cache the tools
-        uses: actions/cache@v4
+        uses: actions/cache@v5
         with:
           path: ~/.cache/kube-lab
           key: tools-ubuntu-24.04-${{ hashFiles('tests/lab/install', 'tests/lab/etcd/go.sum') }}
       - name: Cache the compiled dependencies and the last release
-        uses: actions/cache@v4
+        uses: actions/cache@v5
         with:
           path: |
             ~/.cargo/registry/index

@@ -25,12 +25,12 @@ jobs:
         run: |
           grep -qxF "version = \"${GITHUB_REF_NAME#v}\"" Cargo.toml || { echo "the tag is not the version in Cargo.toml"; exit 1; }
           [[ $IMAGE_REPOSITORY == *.*/*/* ]] || { echo "set the variable IMAGE_REPOSITORY to HOST/NAMESPACE/quorate"; exit 1; }
-      - uses: mamba-org/setup-micromamba@v2
+      - uses: mamba-org/setup-micromamba@v3
         with:
           init-shell: none
       - run: rustup toolchain install
       - run: .ci/release "$IMAGE_REPOSITORY"
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v6
         with:
           name: ${{ matrix.architecture }}
           path: target/dist
@@ -44,7 +44,7 @@ jobs:
       contents: write
     steps:
       - uses: actions/checkout@v5
-      - uses: actions/download-artifact@v5
+      - uses: actions/download-artifact@v7
         with:
           path: dist
       - run: .ci/publish "$GITHUB_REF_NAME" "$IMAGE_REPOSITORY" dist

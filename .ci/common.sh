@@ -1,0 +1,134 @@
+# shellcheck shell=bash disable=SC2034 # The including scripts use the variables.
+# Shared by `.ci/run`, `.ci/full` and `.ci/fresh`, which include this file at the top of the repository.
+
+cache=${QUORATE_CI_CACHE:-$HOME/.cache/quorate-ci}
+# A contributor's checks share `target` with `cargo run` and `cargo test`. CI has a new checkout each time, so it keeps
+# the compiled dependencies in the cache, and has no use for incremental builds.
+if [ -n "${CI:-}" ]; then
+  export CARGO_TARGET_DIR=${CARGO_TARGET_DIR:-$cache/target} CARGO_INCREMENTAL=0
+fi
+target=$(realpath -m "${CARGO_TARGET_DIR:-target}")
+export CARGO_TERM_COLOR=never
+
+# Each mode of the simulator, after the number of seeds that `.ci/full` runs.
+simulations=(
+  "1000 --members 1"
+  "300 --members 3,5"
+  "100 --members 3,5 --users"
+  "100 --members 3,5 --recover"
+  "80 --members 3,5 --slow-disks"
+  "300 --archive"
+)
+
+# Runs each mode, with its number of seeds divided by DIVISOR.
+simulate() { # BINARY DIVISOR [FIRST-SEED]
+  local simulation words status=0
+  for simulation in "${simulations[@]}"; do
+    read -ra words <<< "$simulation"
+    show "$1" "${words[@]:1}" --seeds $((words[0] / $2)) --from "${3:-1}" || status=1
+  done
+  return $status
+}
+
+# Compares Quorate with etcd. Only the first run keeps its data on the disk.
+diff_random() { # BINARY
+  use etcd
+  show "$1" --etcd "$(command -v etcd)" --seed 1 --ops 20000
+  in_memory
+  show "$1" --etcd "$(command -v etcd)" --seed 2 --users --ops 5000
+  show "$1" --etcd "$(command -v etcd)" --seed 3 --members 3 --ops 10000
+}
+
+# Runs the conformance cases through the leader and through a follower. Both mostly wait, so they run at once.
+conformance() { # BINARY
+  local status=0
+  in_memory
+  show "$1" --members 3 &
+  show "$1" --members 3 --follower || status=1
+  wait $! || status=1
+  return $status
+}
+
+# Prints a command and runs it.
+show() {
+  echo "+ $*"
+  "$@"
+}
+
+# Installs the Debian packages of those commands that are missing. Only then does it need root.
+need() { # COMMAND=PACKAGE[,PACKAGE]...
+  local tool packages missing=()
+  for tool in "$@"; do
+    IFS=, read -ra packages <<< "${tool#*=}"
+    command -v "${tool%%=*}" > /dev/null || missing+=("${packages[@]}")
+  done
+  .ci/packages "${missing[@]}"
+}
+
+# The allocator and the TLS library are written in C.
+need_compiler() {
+  need cc=gcc,libc6-dev make=make
+}
+
+# Puts programs of `tests/lab/install` on the PATH.
+use() { # PART...
+  local bin
+  bin=$(tests/lab/install "$@")
+  PATH=$bin:$PATH
+}
+
+# Moves temporary files to memory. Under load, a sync to a shared disk can outlast the timeouts of requests and leases.
+in_memory() {
+  if [ "$(df --output=avail -BG /dev/shm | tr -dc 0-9)" -ge 8 ] && ! findmnt -no OPTIONS /dev/shm | grep -q noexec; then
+    export TMPDIR=/dev/shm
+  fi
+}
+
+# Runs the function `step_NAME` in a subshell. A failure ends only that step, and is added to `failed`.
+failed=()
+run_step() { # NAME [ARGUMENT...]
+  local from=$SECONDS status
+  echo "== $1"
+  # Bash would ignore `set -e` in the condition of an `if`.
+  set +e
+  (set -e; "step_${1//-/_}" "${@:2}")
+  status=$?
+  set -e
+  if [ $status = 0 ]; then
+    echo "== $1: passed in $((SECONDS - from)) s"
+  else
+    echo "== $1: FAILED in $((SECONDS - from)) s"
+    failed+=("$1")
+  fi
+}
+
+# Exits with the result of all steps.
+finish() {
+  if [ ${#failed[@]} -gt 0 ]; then
+    echo "== failed: ${failed[*]}; \`$0 ${failed[*]}\` repeats them" >&2
+    exit 1
+  fi
+  echo "== all steps passed in $((SECONDS / 60)) min $((SECONDS % 60)) s"
+  exit 0
+}
+
+# Answers `--list` and `--help`, and refuses an unknown step. Each line of LIST begins with the name of a step.
+check_arguments() { # LIST ARGUMENT...
+  local name names
+  names=$(cut -d ' ' -f 1 <<< "$1")
+  for name in "${@:2}"; do
+    case $name in
+      --list) echo "$1"; exit 0 ;;
+      --help | -h) sed -n '2,/^[^#]/s/^# \?//p' ".ci/${0##*/}"; exit 0 ;;
+    esac
+    if ! grep -qxF -- "$name" <<< "$names"; then
+      echo "unknown step '$name'; choose from: ${names//$'\n'/ }" >&2
+      exit 2
+    fi
+  done
+}
+
+# With `--workspace`, all release builds share their compiled dependencies.
+build_release() { # BINARY...
+  cargo build --release --workspace "${@/#/--bin=}"
+}

@@ -1,0 +1,36 @@
+name: Full checks
+on:
+  schedule:
+    - cron: "17 2 * * 6"
+  workflow_dispatch:
+permissions:
+  contents: read
+jobs:
+  full:
+    strategy:
+      fail-fast: false
+      matrix:
+        # Each step of `.ci/full` but `kube`, whose lab needs cgroup v1. One runner lacks the time and the disk for all.
+        step: [variants, threads, optimized, fresh, clients, mutants, upgrade, operator, release, publish, install, fuzz]
+    runs-on: ubuntu-24.04
+    timeout-minutes: 180
+    env:
+      QUORATE_KUBERNETES: kind
+      CARGO_PROFILE_DEV_DEBUG: 0
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          fetch-depth: 0 # The upgrade tests build the releases.
+      - uses: actions/setup-go@v6
+        with:
+          go-version-file: tests/lab/etcd/go.mod
+          cache-dependency-path: tests/lab/etcd/go.sum
+      - uses: mamba-org/setup-micromamba@v3
+        with:
+          init-shell: none
+      - run: rustup toolchain install
+      - name: Let the tests mount small disks
+        run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
+      - run: .ci/full "$STEP"
+        env:
+          STEP: ${{ matrix.step }}
