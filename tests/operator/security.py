@@ -456,8 +456,16 @@ class SecurityScenarios:
     def last_release(self):
         """This operator takes over the last release's cluster with TLS and users, upgrades it, and takes it back."""
         commit = (TOP / "tests/releases/list.txt").read_text().split()[-1]
+        self.upgrade_and_go_back(commit, [self.image, self.last_image])
+
+    def release_0_2(self):
+        """The same works from release 0.2, one minor version at a time."""
+        self.upgrade_and_go_back("7b5244c", [self.last_image, self.image, self.last_image, self.image_0_2])
+
+    def upgrade_and_go_back(self, commit, images):
+        """Rolls a cluster of a release through the images. The last image is that of the release."""
         with tempfile.TemporaryDirectory() as old, contextlib.ExitStack() as undo:
-            chart = released_chart(commit, self.last_image, old)
+            chart = released_chart(commit, images[-1], old)
             helm("upgrade", "--install", *chart)
             undo.enter_context(self.cluster("last", tls=TLS, auth=AUTH))
             declare("stayer", "last", {"load/": "ReadWrite"})
@@ -465,7 +473,7 @@ class SecurityScenarios:
             undo.enter_context(self.writes("last", "stayer"))
             before = claims("last")
             changes_operator("last", self.install)
-            for image in (self.image, self.last_image):
+            for image in images:
                 roll("last", {"image": image_spec(image)})
                 kubectl("wait", "--for=condition=Enforced", "qu/stayer")
             changes_operator("last", lambda: helm("upgrade", *chart))

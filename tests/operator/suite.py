@@ -25,8 +25,8 @@ the example `load` of the operator's crate. Its tag should start with a version.
            commands on them (`PATH exec N ...`); the volumes must be directories of this machine
 --s3       is a server with the bucket `backups` and the keys `test` and `testtest`; without it backups go to a volume
 --old-image  has the binaries of release 164a0e3, for the scenario `released`, which first installs the old CRDs
---image-0-2  has the binaries of release 7b5244c, for `released`, and for the old members and operator in `quotas` and `slow_disk`
---last-image  has the binaries of the last release, for the scenarios `last_release` and `quotas`
+--image-0-2  has the binaries of release 7b5244c, for the scenarios `released`, `release_0_2`, `quotas` and `slow_disk`
+--last-image  has the binaries of the last release, for the scenarios `last_release`, `release_0_2` and `quotas`
 --set      passes a value to the operator's chart, like `crds.install=false` where the definitions exist
 """
 
@@ -628,6 +628,7 @@ class Suite(
 # Each group begins when the previous one has ended.
 GROUPS = [
     ["released"],
+    ["release_0_2"],
     ["last_release"],
     ["install"],
     ["create"],
@@ -701,6 +702,9 @@ def main():
     if "released" in chosen and not (args.old_image and args.image_0_2):
         print("left out, because it needs --old-image and --image-0-2: released")
         chosen = [name for name in chosen if name != "released"]
+    if "release_0_2" in chosen and not (args.image_0_2 and args.last_image):
+        print("left out, because it needs --image-0-2 and --last-image: release_0_2")
+        chosen = [name for name in chosen if name != "release_0_2"]
     if "last_release" in chosen and not args.last_image:
         print("left out, because it needs --last-image: last_release")
         chosen = [name for name in chosen if name != "last_release"]

@@ -241,6 +241,8 @@ fn upgraded_data_opens_back_to_0_1() -> Outcome {
             drop(members);
             for binary in &older {
                 fixture.check(&fixture.start(binary, &[])?)?;
+                // The next release has to open files that this version wrote last.
+                fixture.check(&fixture.start(&current(), &[])?)?;
             }
         }
     }
