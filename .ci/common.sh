@@ -55,6 +55,19 @@ show() {
   "$@"
 }
 
+# Runs tests, and fails if one of them lacks a tool or a permission.
+skipping_nothing() { # COMMAND...
+  local log status=0
+  log=$(mktemp)
+  show "$@" 2>&1 | tee "$log" || status=1
+  if grep 'skipped: ' "$log"; then
+    echo "a test was skipped; docs/contributing/testing.md names its needs" >&2
+    status=1
+  fi
+  rm "$log"
+  return $status
+}
+
 # Installs the Debian packages of those commands that are missing. Only then does it need root.
 need() { # COMMAND=PACKAGE[,PACKAGE]...
   local tool packages missing=()
@@ -102,14 +115,13 @@ run_step() { # NAME [ARGUMENT...]
   fi
 }
 
-# Exits with the result of all steps.
+# Reports the result of all steps.
 finish() {
   if [ ${#failed[@]} -gt 0 ]; then
-    echo "== failed: ${failed[*]}; \`$0 ${failed[*]}\` repeats them" >&2
-    exit 1
+    echo "== failed: ${failed[*]}" >&2
+    return 1
   fi
   echo "== all steps passed in $((SECONDS / 60)) min $((SECONDS % 60)) s"
-  exit 0
 }
 
 # Answers `--list` and `--help`, and refuses an unknown step. Each line of LIST begins with the name of a step.
