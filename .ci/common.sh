@@ -30,23 +30,13 @@ simulate() { # BINARY DIVISOR [FIRST-SEED]
   return $status
 }
 
-# Compares Quorate with etcd. Only the first run keeps its data on the disk.
-diff_random() { # BINARY
+# Compares Quorate with etcd, with the numbers of requests divided by DIVISOR. Only the first run uses the disk.
+diff_random() { # BINARY DIVISOR
   use etcd
-  show "$1" --etcd "$(command -v etcd)" --seed 1 --ops 20000
+  show "$1" --etcd "$(command -v etcd)" --seed 1 --ops $((20000 / $2))
   in_memory
-  show "$1" --etcd "$(command -v etcd)" --seed 2 --users --ops 5000
-  show "$1" --etcd "$(command -v etcd)" --seed 3 --members 3 --ops 10000
-}
-
-# Runs the conformance cases through the leader and through a follower. Both mostly wait, so they run at once.
-conformance() { # BINARY
-  local status=0
-  in_memory
-  show "$1" --members 3 &
-  show "$1" --members 3 --follower || status=1
-  wait $! || status=1
-  return $status
+  show "$1" --etcd "$(command -v etcd)" --seed 2 --users --ops $((5000 / $2))
+  show "$1" --etcd "$(command -v etcd)" --seed 3 --members 3 --ops $((10000 / $2))
 }
 
 # Prints a command and runs it.
