@@ -89,12 +89,12 @@ in_memory() {
 
 # Runs the function `step_NAME` in a subshell. A failure ends only that step, and is added to `failed`.
 failed=()
-run_step() { # NAME [ARGUMENT...]
+run_step() { # NAME
   local from=$SECONDS status
   echo "== $1"
   # Bash would ignore `set -e` in the condition of an `if`.
   set +e
-  (set -e; "step_${1//-/_}" "${@:2}")
+  (set -e; "step_${1//-/_}")
   status=$?
   set -e
   if [ $status = 0 ]; then
