@@ -161,7 +161,7 @@ impl Archive {
         if self.folder.size(&relative).await?.is_none() {
             return Ok(false);
         }
-        for base in self.listing().await?.bases.iter().rev().filter(|base| base.is_saved) {
+        for base in self.listing().await?.links().rev() {
             if matches!(usable(self.snapshot_of(base).await)?, Ok(Found::Snapshot(name)) if name == relative)
             {
                 return Ok(true);

@@ -20,6 +20,8 @@ pub(super) struct Listing {
     pub(super) timelines: Vec<TimelineName>,
     /// A saved snapshot may no longer exist.
     pub(super) bases: Vec<BaseName>,
+    /// The snapshots that were saved without a quorum. They are no bases, so no other object depends on them.
+    pub(super) stale: Vec<BaseName>,
     pub(super) notes: Vec<Note>,
     /// Timelines that have chunks or bases, but have lost their object in `timelines/`.
     pub(super) orphans: BTreeSet<TimelineId>,
@@ -29,7 +31,7 @@ impl Listing {
     /// Returns the highest ID that any object names.
     pub(super) fn highest(&self) -> Option<TimelineId> {
         let timelines = self.timelines.iter().map(|timeline| timeline.id);
-        let bases = self.bases.iter().map(|base| base.timeline);
+        let bases = self.bases.iter().chain(&self.stale).map(|base| base.timeline);
         timelines.chain(bases).chain(self.orphans.iter().copied()).max()
     }
 
@@ -37,6 +39,11 @@ impl Listing {
     pub(super) fn own_bases(&self, timeline: &TimelineName) -> Vec<BaseName> {
         let is_own = |base: &&BaseName| !base.is_saved && base.may_belong_to(timeline);
         self.bases.iter().filter(is_own).copied().collect()
+    }
+
+    /// Returns the links to all saved snapshots, with or without a quorum.
+    pub(super) fn links(&self) -> impl DoubleEndedIterator<Item = &BaseName> {
+        self.bases.iter().filter(|base| base.is_saved).chain(&self.stale)
     }
 
     pub(super) fn has(&self, note: Note) -> bool {
@@ -214,12 +221,13 @@ impl Archive {
         let mut orphans = BTreeSet::new();
         let mut found = |name: &str| orphans.extend(name.parse::<TimelineId>().ok());
         self.folder.subfolders(CHUNKS, &mut found).await?;
-        let bases = self.list(BASES, "", BaseName::parse).await?;
+        let mut bases = self.list(BASES, "", BaseName::parse).await?;
+        let stale = bases.extract_if(.., |base| base.may_be_stale).collect();
         let timelines = self.list(TIMELINES, "", TimelineName::parse).await?;
         let notes = self.list(NOTES, "", Note::parse).await?;
         orphans.extend(bases.iter().filter(|base| !base.is_saved).map(|base| base.timeline));
         orphans.retain(|id| timelines.binary_search_by_key(id, |timeline| timeline.id).is_err());
-        Ok(Listing { timelines, bases, notes, orphans })
+        Ok(Listing { timelines, bases, stale, notes, orphans })
     }
 
     /// Lists the archive for a reader that judges each object itself.

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! timelines/TIMELINE-CLUSTER-USERS-REASON
-//! bases/TIME-REVISION-FINGERPRINT-CLUSTER-USERS-TIMELINE.db       or .link
+//! bases/TIME-REVISION-FINGERPRINT-CLUSTER-USERS-TIMELINE.db       or .link, or .stale
 //! chunks/TIMELINE/LAST-AFTER-SEEN-FROM-TO-WRITER
 //! ```
 //!
@@ -160,6 +160,8 @@ pub(crate) struct BaseName {
     pub(crate) timeline: TimelineId,
     /// Whether the object is a link to a snapshot of `save --archive`.
     pub(crate) is_saved: bool,
+    /// Whether a saved snapshot came from a member that no quorum had confirmed. Releases 0.2 and 0.3 ignore its link.
+    pub(crate) may_be_stale: bool,
 }
 
 impl BaseName {
@@ -168,9 +170,13 @@ impl BaseName {
     }
 
     pub(super) fn file_name(&self) -> String {
-        let Self { time_ms, identity, cluster, timeline, is_saved } = self;
+        let Self { time_ms, identity, cluster, timeline, is_saved, may_be_stale } = self;
         let Identity { revision, fingerprint, users } = identity;
-        let extension = if *is_saved { "link" } else { "db" };
+        let extension = match (is_saved, may_be_stale) {
+            (false, _) => "db",
+            (true, false) => "link",
+            (true, true) => "stale",
+        };
         format!(
             "{time_ms}-{revision}-{fingerprint:08x}-{cluster:016x}-{users}-{timeline}.{extension}"
         )
@@ -185,7 +191,9 @@ impl BaseName {
             users: users.parse().ok()?,
         };
         let (time_ms, cluster, timeline) = (time(time_ms)?, hex(cluster)?, timeline.parse().ok()?);
-        Some(Self { time_ms, identity, cluster, timeline, is_saved: extension == "link" })
+        let is_saved = extension != "db";
+        let may_be_stale = extension == "stale";
+        Some(Self { time_ms, identity, cluster, timeline, is_saved, may_be_stale })
             .filter(|name| is_named(&name.path(), text))
     }
 
@@ -317,6 +325,7 @@ mod tests {
         }
         let base = "1700-10-0000beef-00000000000000c1-2-000000000000001f.link";
         assert!(BaseName::parse(base).unwrap().is_saved);
+        assert!(BaseName::parse(&base.replace("link", "stale")).unwrap().may_be_stale);
         assert_eq!(BaseName::parse(&base.replace("link", "db.json")), None);
         for (reason, word, _) in REASONS {
             let timeline = format!("000000000000001f-00000000000000c1-2-{word}");

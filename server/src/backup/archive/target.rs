@@ -390,7 +390,14 @@ mod tests {
             Archive::at(&Location::File(folder.path().into()), Default::default()).unwrap();
         let id = TimelineId::above(None, 1, 1);
         let identity = Identity { revision: 1, fingerprint: NO_ROWS, users: 2 };
-        let base = BaseName { time_ms: 10, identity, cluster: 1, timeline: id, is_saved: false };
+        let base = BaseName {
+            time_ms: 10,
+            identity,
+            cluster: 1,
+            timeline: id,
+            is_saved: false,
+            may_be_stale: false,
+        };
         archive.create().await.unwrap();
         archive
             .add_timeline(&TimelineName { id, cluster: 1, users: 2, reason: Reason::First })

@@ -212,7 +212,14 @@ mod tests {
         };
         let base = |&(revision, time_ms)| {
             let identity = Identity { revision, fingerprint: 1, users: 2 };
-            BaseName { time_ms, identity, cluster: 1, timeline: id, is_saved: false }
+            BaseName {
+                time_ms,
+                identity,
+                cluster: 1,
+                timeline: id,
+                is_saved: false,
+                may_be_stale: false,
+            }
         };
         let name = TimelineName { id, cluster: 1, users: 2, reason: Reason::First };
         Timeline::new(name, chunks.iter().map(chunk).collect(), bases.iter().map(base).collect())

@@ -101,8 +101,14 @@ impl Session {
         let base_in = |timeline: TimelineName| {
             let Opening { time_ms, cluster, .. } = opening;
             let identity = opening.snapshot.identity;
-            let name =
-                BaseName { time_ms, identity, cluster, timeline: timeline.id, is_saved: false };
+            let name = BaseName {
+                time_ms,
+                identity,
+                cluster,
+                timeline: timeline.id,
+                is_saved: false,
+                may_be_stale: false,
+            };
             Base { timeline, name, snapshot: Arc::clone(&opening.snapshot) }
         };
         let mut next = reason.map(|reason| Beginning {

@@ -202,7 +202,14 @@ async fn save(
     let snapshot = Snapshot::open(file_of(&bytes), &location).await?;
     let link = Link::new(location.clone(), &snapshot.image, file_of(&bytes).path())?;
     let timeline = TimelineId::above(highest, time_ms, random);
-    let name = BaseName { time_ms, identity: snapshot.identity, cluster, timeline, is_saved: true };
+    let name = BaseName {
+        time_ms,
+        identity: snapshot.identity,
+        cluster,
+        timeline,
+        is_saved: true,
+        may_be_stale: false,
+    };
     memory.put(&location, bytes.into()).await?;
     shared.archive.add_link(&name, &link).await?;
     let (revision, keys) = (state.revision, state.keys.clone());

@@ -132,7 +132,7 @@ async fn save(
         let identity = Identity::of(&image)?;
         let name = highest.map(|highest| {
             let timeline = TimelineId::above(highest, time_ms, random());
-            BaseName { time_ms, identity, cluster, timeline, is_saved: true }
+            BaseName { time_ms, identity, cluster, timeline, is_saved: true, may_be_stale: false }
         });
         let relative = archive.relative(place).map_err(archive::failed("use", archive))?;
         base = Some((archive, name, Link::new(relative, &image, part.path())?));
