@@ -6,6 +6,8 @@
 #![allow(unreachable_pub)] // Generated code.
 #![allow(clippy::all)]
 
+pub mod jobs;
+
 use std::marker::PhantomData;
 
 use tonic::codec::BufferSettings;
