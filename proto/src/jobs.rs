@@ -41,6 +41,7 @@ const VERSION: u32 = 1;
 /// The length of `warning` in a `--result`.
 const WARNING_CHARS_MAX: usize = 600;
 const WARNINGS_MAX: usize = 8;
+const CANDIDATES_MAX: usize = 8;
 
 /// The outcome of one command. Begin with `Report::default()` or [`Report::failure`], and set the fields that apply.
 #[derive(Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
@@ -60,6 +61,13 @@ pub struct Report {
     /// named the ID, with or without `--archive`. Retention counts the backups of each cluster separately.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cluster: Option<String>,
+    /// The [ID](crate::targets::ListedBackup::id) of the backup that `resume` has restored. An empty start has none.
+    /// `resume` also sets `revision`, to the first revision of the new cluster.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub source: Option<String>,
+    /// The IDs of the backups among which a person may choose after [`Fault::Doubt`]. A long list loses its end.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub candidates: Vec<String>,
     /// The warnings of `--result`, one entry each.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<Warning>,
@@ -95,6 +103,8 @@ pub enum Fault {
     UnreachableMember,
     /// The temporary directory is on a read-only file system (`EROFS`). The operator then mounts a volume there.
     ReadOnlyScratch,
+    /// `resume` has read the target, but cannot prove which state is the newest. It has restored nothing.
+    Doubt,
     /// Any other failure, and any fault of a later version.
     #[serde(other)]
     Other,
@@ -121,6 +131,8 @@ pub enum WarningKind {
     ///
     /// A retry that accepts the snapshot of an earlier attempt reports this too, unless it knows that snapshot to be current.
     PossiblyStale,
+    /// `restore`: the target has a backup of the same owner that may be newer. [`Warning::snapshot`] is its ID.
+    NewerBackup,
     /// `delete --archive`: the history stays for the older snapshot in [`Warning::snapshot`].
     HistoryStays,
     /// Any other warning, and any warning of a later version.
@@ -194,7 +206,9 @@ impl Report {
             // A part of a name could be taken for another name.
             warning.snapshot.take_if(|snapshot| snapshot.len() > chars_max);
         }
-        for name in [&mut content.size, &mut content.cluster] {
+        content.candidates.retain(|id| id.len() <= chars_max);
+        content.candidates.truncate(CANDIDATES_MAX);
+        for name in [&mut content.size, &mut content.cluster, &mut content.source] {
             name.take_if(|name| name.len() > chars_max);
         }
         content.message = content.message.map(|message| cut(&message, chars_max));

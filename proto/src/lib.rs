@@ -7,6 +7,7 @@
 #![allow(clippy::all)]
 
 pub mod jobs;
+pub mod targets;
 
 use std::marker::PhantomData;
 

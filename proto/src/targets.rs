@@ -1,0 +1,63 @@
+//! The contents of a backup target, as `quorate snapshot list --write-out=json` prints them. The kubectl plugin reads them.
+//!
+//! A *target* is a directory, or a prefix in a bucket. The *owner* of a backup is `NAMESPACE/NAME` of its cluster.
+//! An owner has several cluster IDs over time, because each restore gives it a new one.
+
+use serde::{Deserialize, Serialize};
+
+/// The variable with the ID of the cluster whose data a restore replaces, in hexadecimal.
+pub const REPLACES_VARIABLE: &str = "SNAPSHOT_REPLACES";
+/// The value of `quorate snapshot resume --choose` that starts without keys.
+pub const EMPTY_CHOICE: &str = "empty";
+
+#[derive(Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct Listing {
+    /// Ordered by owner, and then by time.
+    pub backups: Vec<ListedBackup>,
+    /// One entry for each owner.
+    pub newest: Vec<Newest>,
+    /// The objects that could not be understood, each with the reason.
+    pub defects: Vec<String>,
+}
+
+/// A snapshot, or the part of an archive that belongs to one cluster ID. Times are in RFC 3339.
+#[derive(Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct ListedBackup {
+    /// The name of a snapshot, or `NAME@CLUSTER` for an archive.
+    pub id: String,
+    /// The file or the directory in the target. The name of a snapshot includes any `.db`.
+    pub name: String,
+    pub is_archive: bool,
+    /// Absent in backups of releases up to 0.3, and in backups that no operator has made.
+    pub owner: Option<String>,
+    /// The cluster ID in hexadecimal.
+    pub cluster: Option<String>,
+    /// An archive may have gaps between its ends; `quorate snapshot status` shows them.
+    pub from_revision: Option<i64>,
+    pub to_revision: Option<i64>,
+    pub from_time: String,
+    pub to_time: String,
+    /// The timeline of an archive that has `to_revision`.
+    pub timeline: Option<String>,
+    pub is_encrypted: bool,
+    /// The snapshot was saved without a quorum, so it may lack acknowledged writes.
+    pub may_be_stale: bool,
+}
+
+/// The newest state of one owner. Exactly one of `backup` and `doubt` is present.
+#[derive(Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct Newest {
+    pub owner: String,
+    /// The ID of the backup that ends with the newest state.
+    pub backup: Option<String>,
+    /// The reason why a person has to choose.
+    pub doubt: Option<String>,
+    /// The IDs of the backups that may have the newest state.
+    pub candidates: Vec<String>,
+}
