@@ -23,6 +23,6 @@ pub mod simulation;
 pub(crate) use migrate::Goal;
 pub use migrate::{MigrateError, Migration};
 pub use restore::{BackupRestoreError, RestoreOptions, Restored, restore, restored_from};
-pub(crate) use restore::{RestoreTerms, restore_on};
+pub(crate) use restore::{RestoreTerms, restore_on, saved_revision};
 pub(crate) use salvage::last_entry;
 pub use salvage::{Salvaged, salvage};

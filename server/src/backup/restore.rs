@@ -135,10 +135,16 @@ pub(crate) fn restore_on(
     mut progress: impl FnMut(u64),
 ) -> Result<Restored, BackupRestoreError> {
     check_empty(setup)?;
+    image.check_buckets()?;
     let contents = Contents::read(image, terms)?;
     create_member(setup, terms.admit(read_users(image)?)?, contents.extent, |receiver, checksum| {
         contents.fill(receiver, checksum, &mut progress)
     })
+}
+
+/// Returns the revision that a backup was saved at. After a compaction, that may be above its last row.
+pub(crate) fn saved_revision(image: &Image) -> Result<i64, ImageError> {
+    Ok(Contents::read(image, RestoreOptions::default())?.extent.revision)
 }
 
 /// Refuses a data directory that has a member.

@@ -118,6 +118,13 @@ impl Connection {
         }
     }
 
+    /// Waits for a response to a request that needs neither a user nor the disk. Returns false if the connection is lost.
+    pub(super) async fn check_health(&self) -> bool {
+        let mut health = HealthClient::new(self.channel.clone());
+        let response = health.check(HealthCheckRequest::default()).await;
+        !response.is_err_and(|status| std::error::Error::source(&status).is_some())
+    }
+
     /// Returns the page `/metrics`, which needs no login. A proxy or a port for gRPC alone does not serve the page.
     pub(crate) async fn metrics(&self) -> Option<Bytes> {
         let request = http::Request::get("/metrics").body(tonic::body::Body::empty()).ok()?;

@@ -93,7 +93,11 @@ impl Credentials {
         Ok(())
     }
 
-    pub(super) fn uses_tls(&self, endpoint: &str) -> bool {
+    pub(crate) fn files(&self) -> &ClientFiles {
+        &self.0.files
+    }
+
+    pub(crate) fn uses_tls(&self, endpoint: &str) -> bool {
         let endpoint = endpoint.to_ascii_lowercase();
         let demands_tls = endpoint.starts_with("https://") || endpoint.starts_with("unixs:");
         demands_tls || (self.0.prefers_tls && !endpoint.starts_with("http://"))

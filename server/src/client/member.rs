@@ -7,7 +7,7 @@
 
 use std::cell::Cell;
 use std::fs::File;
-use std::io::{BufWriter, Write as _};
+use std::io::{self, BufWriter, Write as _};
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -22,9 +22,10 @@ use quorate_transport::Connector;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Code, Response, Status, Streaming};
+use tonic::metadata::MetadataValue;
+use tonic::{Code, Request, Response, Status, Streaming};
 
-use super::{Connection, Credentials};
+use super::{Connection, Credentials, is_lost};
 use crate::telemetry::status_reason;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -38,6 +39,22 @@ pub(crate) struct Member {
     connection: Connection,
     /// Once the member has responded, the TLS settings are not the cause of an error.
     has_responded: Rc<Cell<bool>>,
+}
+
+/// Why no quorum has confirmed that a member is current.
+pub(crate) struct Unconfirmed {
+    pub(crate) reason: String,
+    /// Whether an election could help. It does not if the member refuses reads, as under a CORRUPT alarm.
+    pub(crate) may_pass: bool,
+}
+
+/// Why a snapshot did not reach its file.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum TransferFault {
+    #[error("{0}")]
+    Member(String),
+    #[error(transparent)]
+    Write(#[from] io::Error),
 }
 
 /// The events of all keys.
@@ -65,12 +82,13 @@ impl Member {
         Ok(member)
     }
 
-    /// Returns the ID of the cluster, also if the member has no leader.
-    pub(crate) async fn cluster_id(&self) -> Result<u64, String> {
-        Ok(self.status().await?.header.ok_or("the response has no header")?.cluster_id)
+    /// Returns whether the member sends any response in time. The request needs no token.
+    pub(crate) async fn responds(&self) -> bool {
+        timeout(CALL_TIMEOUT, self.connection.check_health()).await.unwrap_or(false)
     }
 
-    async fn status(&self) -> Result<StatusResponse, String> {
+    /// Succeeds also if the member has no leader.
+    pub(crate) async fn status(&self) -> Result<StatusResponse, String> {
         self.call(async || self.connection.maintenance().status(StatusRequest {}).await).await
     }
 
@@ -80,6 +98,28 @@ impl Member {
         let response = self.call(async || self.connection.kv().range(request()).await);
         let header = response.await?.header.filter(|header| header.revision > 0);
         header.ok_or_else(|| "the response has no revision".to_owned())
+    }
+
+    /// Returns a revision that was current during the call, and that the member has applied.
+    ///
+    /// Unlike [`Member::current`], fails at once if the member has no leader.
+    pub(crate) async fn confirm(&self) -> Result<i64, Unconfirmed> {
+        let read = async || {
+            let range = RangeRequest { key: ZERO, count_only: true, ..RangeRequest::default() };
+            let mut request = Request::new(range);
+            request.metadata_mut().insert("hasleader", MetadataValue::from_static("true"));
+            self.connection.kv().range(request).await
+        };
+        match self.try_call(read).await {
+            Ok(Ok(response)) => Ok(response.header.unwrap_or_default().revision),
+            Ok(Err(status)) => {
+                let is_busy =
+                    matches!(status.code(), Code::DeadlineExceeded | Code::ResourceExhausted);
+                let may_pass = is_lost(&status) || is_busy;
+                Err(Unconfirmed { reason: self.explain(&status), may_pass })
+            }
+            Err(reason) => Err(Unconfirmed { reason, may_pass: true }),
+        }
     }
 
     /// Returns the auth revision, and whether authentication is enabled.
@@ -131,22 +171,22 @@ impl Member {
         &self,
         file: &File,
         progress: &mut dyn FnMut(u64, u64),
-    ) -> Result<(String, i64), String> {
+    ) -> Result<(String, i64), TransferFault> {
         let response = self.connection.maintenance().snapshot(SnapshotRequest {}).await;
-        let mut messages = response.map_err(|status| self.explain(&status))?.into_inner();
+        let response = response.map_err(|status| TransferFault::Member(self.explain(&status)))?;
+        let mut messages = response.into_inner();
+        let lost = |status: Status| TransferFault::Member(status.message().to_owned());
         self.has_responded.set(true);
         let (mut file, mut bytes, mut first) = (BufWriter::new(file), 0, None);
         let mut version = String::new();
-        while let Some(message) =
-            messages.message().await.map_err(|status| status.message().to_owned())?
-        {
+        while let Some(message) = messages.message().await.map_err(lost)? {
             first.get_or_insert_with(|| now_ms() + 1);
-            file.write_all(&message.blob).map_err(|error| error.to_string())?;
+            file.write_all(&message.blob)?;
             bytes += message.blob.len() as u64;
             version = message.version;
             progress(bytes, bytes.saturating_add(message.remaining_bytes));
         }
-        file.flush().map_err(|error| error.to_string())?;
+        file.flush()?;
         Ok((version, first.unwrap_or_else(now_ms)))
     }
 
@@ -251,12 +291,12 @@ mod tests {
     #[tokio::test]
     async fn member_never_reconnects() {
         let (listener, member) = connect().await;
-        assert_eq!(with_server(&listener, member.cluster_id()).await, Ok(7));
+        assert_eq!(with_server(&listener, member.status()).await.unwrap().version, "3.4.23");
         // A server is ready for a second connection. The first call may still fail on the old one.
         let calls = async {
-            member.cluster_id().await.unwrap_err();
-            member.cluster_id().await.unwrap_err();
-            member.clone().cluster_id().await
+            member.status().await.unwrap_err();
+            member.status().await.unwrap_err();
+            member.clone().status().await
         };
         assert_eq!(with_server(&listener, calls).await.unwrap_err(), "the connection was lost");
     }

@@ -155,19 +155,22 @@ impl Archive {
         })
     }
 
-    /// Whether a link leads to the snapshot that lies at this location.
-    pub(crate) async fn has_snapshot(&self, snapshot: &Location) -> Result<bool, ArchiveError> {
+    /// Returns the link that leads to the snapshot at this location.
+    pub(crate) async fn link_to(
+        &self,
+        snapshot: &Location,
+    ) -> Result<Option<BaseName>, ArchiveError> {
         let relative = self.relative(snapshot)?;
         if self.folder.size(&relative).await?.is_none() {
-            return Ok(false);
+            return Ok(None);
         }
         for base in self.listing().await?.links().rev() {
             if matches!(usable(self.snapshot_of(base).await)?, Ok(Found::Snapshot(name)) if name == relative)
             {
-                return Ok(true);
+                return Ok(Some(*base));
             }
         }
-        Ok(false)
+        Ok(None)
     }
 
     /// Records a saved snapshot. Creates the archive if necessary.

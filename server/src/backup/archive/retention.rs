@@ -37,6 +37,8 @@ pub(crate) struct Expiry {
     bases: Vec<BaseName>,
     /// The reasons why history stays, and the defects that were found.
     pub(crate) warnings: Vec<String>,
+    /// The older snapshots for which the history stays, each under the position of its warning.
+    pub(crate) older: BTreeMap<usize, String>,
 }
 
 impl Expiry {
@@ -106,9 +108,12 @@ impl Archive {
             return Ok(expiry);
         };
         match self.older_snapshot(&catalog, &deleted, &expiry.links).await? {
-            Some(older) => expiry.warnings.push(format!(
-                "the history stays for the older snapshot {older}; delete that snapshot with --archive"
-            )),
+            Some(older) => {
+                expiry.older.insert(expiry.warnings.len(), older.clone());
+                expiry.warnings.push(format!(
+                    "the history stays for the older snapshot {older}; delete that snapshot with --archive"
+                ));
+            }
             None => expiry.bases = expired(&catalog, &deleted, is_ranked),
         }
         // A corrupt link counts as a corrupt base, until it is older than a deleted snapshot.

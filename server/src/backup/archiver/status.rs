@@ -68,6 +68,11 @@ impl Status {
         self.problems.values().next()
     }
 
+    /// Returns the part that has [`Status::problem`].
+    pub(crate) fn failing_part(&self) -> Option<Part> {
+        self.problems.keys().next().copied()
+    }
+
     /// Returns the ranges in the order of their ends. Leaves out snapshots from the future, which would hide any lag.
     pub(crate) fn ranges(&self, now: Moment) -> Vec<Range> {
         let mut ranges = self.catalog.ranges();

@@ -6,9 +6,9 @@ use std::path::Path;
 use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use object_store::path::Path as ObjectPath;
-use object_store::{GetOptions, GetRange, ObjectStoreExt as _, ObjectStoreScheme};
+use object_store::{GetOptions, GetRange, MultipartUpload, ObjectStoreExt as _, ObjectStoreScheme};
 
-use super::object::{Object, error};
+use super::object::{Failure, Object, existing};
 use super::{LocalFile, LocationError, Progress};
 
 pub(super) struct Bucket {
@@ -104,8 +104,11 @@ impl Bucket {
     }
 
     pub(super) async fn put_file(&self, name: &str, file: &Path) -> Result<(), LocationError> {
+        let finish = async |upload: &mut dyn MultipartUpload, _: &[u8]| {
+            upload.complete().await.map_err(Failure::from)
+        };
         // One part at a time keeps the archiver small.
-        let done = self.prefix.send_file(&self.path(name)?, file, 1, &mut |_, _| {}).await;
+        let done = self.prefix.send_file(&self.path(name)?, file, 1, &mut |_, _| {}, finish).await;
         done.map(drop).map_err(|cause| self.failed("upload to", name, &*cause))
     }
 
@@ -131,7 +134,7 @@ impl Bucket {
     }
 
     fn failed(&self, action: &'static str, name: &str, cause: &dyn Error) -> LocationError {
-        error(action, &format!("{}/{name}", self.url), self.prefix.explain(cause, ""))
+        self.prefix.error(action, &format!("{}/{name}", self.url), cause, "")
     }
 }
 
@@ -144,11 +147,4 @@ fn split(url: &str) -> Option<(String, Vec<String>)> {
     let all: Vec<&str> = url.path_segments()?.filter(|segment| !segment.is_empty()).collect();
     let bucket = all[..all.len().checked_sub(segments.len())?].join("/");
     Some((format!("{}/{bucket}", &url[..url::Position::BeforePath]), segments))
-}
-
-fn existing<T>(result: object_store::Result<T>) -> object_store::Result<Option<T>> {
-    match result {
-        Err(object_store::Error::NotFound { .. }) => Ok(None),
-        result => result.map(Some),
-    }
 }

@@ -8,6 +8,8 @@ use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use http::header::IF_NONE_MATCH;
+use http::{HeaderValue, Method, StatusCode};
 use http_body::{Body, Frame};
 use object_store::client::{
     HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpRequestBody,
@@ -29,6 +31,8 @@ pub(super) struct Connector {
     pub(super) stall_limit: Duration,
     /// CAs that are trusted besides those of the system.
     pub(super) roots: Vec<Certificate>,
+    /// Whether S3 must refuse to complete an upload whose name is taken. `object_store` has no such option.
+    pub(super) never_replaces: bool,
 }
 
 impl HttpConnector for Connector {
@@ -39,6 +43,7 @@ impl HttpConnector for Connector {
         Ok(HttpClient::new(Client {
             inner: ReqwestConnector::default().connect(&options)?,
             stall_limit: self.stall_limit,
+            never_replaces: self.never_replaces,
             first_timeout: Mutex::new(None),
         }))
     }
@@ -48,6 +53,7 @@ impl HttpConnector for Connector {
 struct Client {
     inner: HttpClient,
     stall_limit: Duration,
+    never_replaces: bool,
     /// The time of the first timeout since the last response.
     first_timeout: Mutex<Option<Instant>>,
 }
@@ -55,7 +61,10 @@ struct Client {
 #[tonic::async_trait]
 impl HttpService for Client {
     async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
-        let result = self.send(request).await;
+        let result = match self.never_replaces && completes_upload(&request) {
+            true => self.send_if_absent(request).await,
+            false => self.send(request).await,
+        };
         let (mut first_timeout, limit) = (self.first_timeout.lock(), self.stall_limit);
         match result {
             Ok(response) => {
@@ -78,6 +87,18 @@ impl HttpService for Client {
 }
 
 impl Client {
+    /// Sends a request on the condition that its object does not exist. The signature of S3 need not cover that header.
+    async fn send_if_absent(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
+        let mut conditional = request.clone();
+        conditional.headers_mut().insert(IF_NONE_MATCH, HeaderValue::from_static("*"));
+        let response = self.send(conditional).await?;
+        match response.status() {
+            // Some compatible servers know no conditions.
+            StatusCode::NOT_IMPLEMENTED | StatusCode::BAD_REQUEST => self.send(request).await,
+            _ => Ok(response),
+        }
+    }
+
     /// Sends a request and waits for the head of the response.
     async fn send(&self, mut request: HttpRequest) -> Result<HttpResponse, HttpError> {
         let chunks = split(request.body_mut()).await?;
@@ -95,6 +116,11 @@ impl Client {
         }
         Err(stalled(self.stall_limit))
     }
+}
+
+fn completes_upload(request: &HttpRequest) -> bool {
+    let has_upload = request.uri().query().is_some_and(|query| query.starts_with("uploadId="));
+    request.method() == Method::POST && has_upload
 }
 
 /// Splits the body of an upload into chunks with separate reference counts, and returns the chunks.

@@ -1,14 +1,16 @@
 //! Where snapshots are kept: files, and objects in S3, Google Cloud Storage and Azure.
 //!
 //! A snapshot is written to a file first and checked there. So a connection that breaks never leaves half a snapshot
-//! under its final name. Next to each object lies a manifest, `NAME.json`.
+//! under its final name. Of two saves to one name, the first to finish succeeds, and the other fails.
 
 #[cfg(feature = "object-storage")]
 mod bucket;
 #[cfg(feature = "object-storage")]
 mod client;
 mod directory;
+mod file;
 mod folder;
+mod manifest;
 #[cfg(feature = "object-storage")]
 mod object;
 #[cfg(feature = "object-storage")]
@@ -17,11 +19,12 @@ mod variables;
 use std::fmt;
 use std::fs;
 use std::io;
-use std::os::fd::AsRawFd as _;
-use std::os::unix::fs::OpenOptionsExt as _;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
+pub(crate) use file::LocalFile;
+use file::sync_folder;
 pub(crate) use folder::Folder;
+pub(crate) use manifest::Manifest;
 
 /// Takes the bytes transferred so far, and the size of the snapshot.
 pub(crate) type Progress = dyn FnMut(u64, u64);
@@ -52,6 +55,8 @@ pub enum LocationError {
     File { action: &'static str, path: PathBuf, error: io::Error },
     #[error("cannot {action} {url}: {reason}")]
     Object { action: &'static str, url: String, reason: String },
+    #[error("cannot {action} {url}: {reason}")]
+    Refused { action: &'static str, url: String, reason: String, refusal: StoreRefusal },
     #[error("{0} exists already; snapshots are never overwritten, so give another name")]
     Exists(String),
     #[error(
@@ -61,68 +66,15 @@ pub enum LocationError {
     Unsupported(String),
 }
 
-/// A file with a snapshot on this machine.
-pub(crate) struct LocalFile {
-    path: PathBuf,
-    /// Whether the file is removed when this is dropped.
-    is_temporary: bool,
-    /// Keeps a file without a name, to which `path` leads.
-    _unnamed: Option<fs::File>,
-}
-
-impl LocalFile {
-    /// Returns the file in which a snapshot is kept until it is complete.
-    pub(crate) fn part_of(path: &Path) -> Self {
-        let mut name = path.to_owned().into_os_string();
-        name.push(".part");
-        Self { path: name.into(), is_temporary: true, _unnamed: None }
-    }
-
-    /// Returns an empty file without a name. So it vanishes with this process, even if that is killed.
-    pub(crate) fn unnamed() -> Result<Self, LocationError> {
-        let failed =
-            |error| LocationError::File { action: "create", path: std::env::temp_dir(), error };
-        let file = tempfile::tempfile().map_err(failed)?;
-        let path = format!("/proc/self/fd/{}", file.as_raw_fd()).into();
-        Ok(Self { path, is_temporary: false, _unnamed: Some(file) })
-    }
-
-    pub(crate) fn path(&self) -> &Path {
-        &self.path
-    }
-
-    /// Returns this file, empty and open for writing. Others get at most the access of `mode`, at any moment.
-    pub(crate) fn create(&self, mode: u32) -> io::Result<fs::File> {
-        if !self.is_temporary {
-            return fs::File::create(&self.path);
-        }
-        // A leftover would keep its mode, and its open readers.
-        match fs::remove_file(&self.path) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-            _ => fs::File::options().write(true).create_new(true).mode(mode).open(&self.path),
-        }
-    }
-
-    /// Gives this file another name, even if there is a file with that name.
-    pub(crate) fn replace(self, path: &Path) -> Result<(), LocationError> {
-        let failed = |error| LocationError::File { action: "create", path: path.to_owned(), error };
-        fs::rename(&self.path, path).and_then(|()| sync_folder(path)).map_err(failed)
-    }
-}
-
-/// Makes the name of a file durable.
-fn sync_folder(path: &Path) -> io::Result<()> {
-    let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty());
-    fs::File::open(folder.unwrap_or(Path::new(".")))?.sync_all()
-}
-
-impl Drop for LocalFile {
-    fn drop(&mut self) {
-        if self.is_temporary {
-            // It may have been renamed to its final name.
-            let _ = fs::remove_file(&self.path);
-        }
-    }
+/// The reason that an object store has given for a failure.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[cfg_attr(not(feature = "object-storage"), allow(dead_code))]
+#[non_exhaustive]
+pub enum StoreRefusal {
+    NoObject,
+    NoBucket,
+    /// The credentials are invalid, or lack a permission.
+    Denied,
 }
 
 impl fmt::Display for Location {
@@ -136,7 +88,7 @@ impl fmt::Display for Location {
 
 impl Location {
     /// # Errors
-    /// `Unsupported` if this program has no support for object stores.
+    /// `Unsupported` if this program has no support for object stores. `Object` if a part of the URL would be ignored.
     pub(crate) fn parse(text: &str) -> Result<Self, LocationError> {
         if !text.contains("://") {
             return Ok(Self::File(text.into()));
@@ -144,49 +96,50 @@ impl Location {
         if let Some(path) = text.strip_prefix("file://") {
             return Ok(Self::File(path.into()));
         }
+        if let Some((kept, _)) = text.split_once(['#', '?']) {
+            // The ignored part may be a token.
+            let url = text[..=kept.len()].to_owned() + "...";
+            let reason = format!(
+                "a name in a URL cannot have # or ?; write them as %23 and %3F (releases up to 0.3 took this URL for {kept})"
+            );
+            return Err(LocationError::Object { action: "use", url, reason });
+        }
         match cfg!(feature = "object-storage") {
             true => Ok(Self::Object(text.to_owned())),
             false => Err(LocationError::Unsupported(text.to_owned())),
         }
     }
 
-    /// Returns a new file for a snapshot that is not complete.
-    pub(crate) fn part(&self) -> Result<LocalFile, LocationError> {
+    /// Returns a new file for a snapshot that is not complete. A file of the target gets `mode`.
+    pub(crate) fn part(&self, mode: u32) -> Result<LocalFile, LocationError> {
         match self {
             Self::File(path) if path.exists() => Err(LocationError::Exists(self.to_string())),
             Self::File(path) => {
                 // An object store needs no folders either.
                 let folder = path.parent().unwrap_or(path);
-                fs::create_dir_all(folder).map_err(|error| LocationError::File {
-                    action: "create",
-                    path: folder.to_owned(),
-                    error,
-                })?;
-                Ok(LocalFile::part_of(path))
+                fs::create_dir_all(folder).map_err(file::cannot_create(folder))?;
+                LocalFile::part_of(path, mode)
+            }
+            Self::Object(url) if is_rewritten(url) => {
+                let reason = "the object would get another name; remove empty, `.` and `..` segments, control \
+                              characters, and a slash or space at the end";
+                let url = url.escape_debug().to_string();
+                Err(LocationError::Object { action: "save to", url, reason: reason.to_owned() })
             }
             Self::Object(_) => LocalFile::unnamed(),
         }
     }
 
-    /// Gives a complete snapshot its final name.
+    /// Gives a complete snapshot its final name. Only an object gets the manifest; see [`Manifest::put_beside`].
     pub(crate) async fn store(
         &self,
         part: LocalFile,
-        summary: &Summary,
+        manifest: &Manifest,
         progress: &mut Progress,
     ) -> Result<(), LocationError> {
         match self {
-            Self::File(path) => {
-                let failed =
-                    |error| LocationError::File { action: "create", path: path.clone(), error };
-                // Unlike a renaming, a link fails if the name is taken.
-                fs::hard_link(part.path(), path).or_else(|error| match error.kind() {
-                    io::ErrorKind::AlreadyExists => Err(LocationError::Exists(self.to_string())),
-                    _ => fs::rename(part.path(), path).map_err(failed),
-                })?;
-                sync_folder(path).map_err(failed)
-            }
-            Self::Object(url) => object::put(url, part.path(), summary, progress).await,
+            Self::File(path) => part.publish(path),
+            Self::Object(url) => object::put(url, part.path(), manifest, progress).await,
         }
     }
 
@@ -194,8 +147,13 @@ impl Location {
         match self {
             Self::File(path) => {
                 // A killed save leaves its part behind.
-                drop(LocalFile::part_of(path));
-                fs::remove_file(path).map_err(|error| LocationError::File {
+                let _ = fs::remove_file(file::with_suffix(path, ".part"));
+                let removed = fs::remove_file(path);
+                // A snapshot that stays keeps its mark.
+                if !path.exists() {
+                    manifest::remove_beside(path)?;
+                }
+                removed.map_err(|error| LocationError::File {
                     action: "delete",
                     path: path.clone(),
                     error,
@@ -208,9 +166,7 @@ impl Location {
     /// Returns the snapshot as a file on this machine.
     pub(crate) async fn fetch(&self, progress: &mut Progress) -> Result<LocalFile, LocationError> {
         match self {
-            Self::File(path) => {
-                Ok(LocalFile { path: path.clone(), is_temporary: false, _unnamed: None })
-            }
+            Self::File(path) => Ok(LocalFile::existing(path)),
             Self::Object(url) => {
                 let file = LocalFile::unnamed()?;
                 object::get(url, file.path(), progress).await?;
@@ -220,15 +176,26 @@ impl Location {
     }
 }
 
+/// Whether the parser of URLs would drop or resolve a part of the object's name.
+fn is_rewritten(url: &str) -> bool {
+    let name = url.splitn(4, '/').nth(3).filter(|name| !name.is_empty());
+    let Some(name) = name else { return false };
+    let decoded = percent_encoding::percent_decode_str(name).decode_utf8_lossy();
+    let has_void_segment = decoded.split('/').any(|segment| ["", ".", ".."].contains(&segment));
+    has_void_segment || name.ends_with(' ') || name.contains(char::is_control)
+}
+
 #[cfg(not(feature = "object-storage"))]
 mod object {
-    use super::{LocationError, Path, Progress, Summary};
+    use std::path::Path;
+
+    use super::{LocationError, Manifest, Progress};
 
     #[allow(clippy::unused_async)] // The signature of the other implementation.
     pub(super) async fn put(
         url: &str,
         _: &Path,
-        _: &Summary,
+        _: &Manifest,
         _: &mut Progress,
     ) -> Result<(), LocationError> {
         Err(LocationError::Unsupported(url.to_owned()))

@@ -1,4 +1,16 @@
 //! Uploads, downloads and deletes snapshots in S3, Google Cloud Storage and Azure.
+//!
+//! A save checks that its name is free, before and after it sends the parts. That leaves a moment in which two saves
+//! could both complete their uploads. Each store needs its own guard for that moment:
+//!
+//! | store | guard |
+//! |---|---|
+//! | S3 | The completion has the condition `If-None-Match: *`. Some compatible servers ignore it. |
+//! | Azure | A completion discards the parts of all other uploads, which then fail. |
+//! | Google | A completion takes no condition. So the save first claims the name, by a conditional write of its manifest. |
+//!
+//! A claim fails if the manifest has changed since the save began. So only a save that begins and ends within the
+//! completion of another save could replace that snapshot.
 
 use std::error::Error;
 use std::fs::{self, File};
@@ -13,7 +25,8 @@ use object_store::azure::MicrosoftAzureBuilder;
 use object_store::gcp::GoogleCloudStorageBuilder;
 use object_store::path::Path as ObjectPath;
 use object_store::{
-    Certificate, MultipartUpload, ObjectStore, ObjectStoreExt as _, ObjectStoreScheme, RetryConfig,
+    Certificate, MultipartUpload, ObjectMeta, ObjectStore, ObjectStoreExt as _, ObjectStoreScheme,
+    PutMode, RetryConfig, UpdateVersion,
 };
 use sha2::{Digest as _, Sha256};
 use tokio::signal::unix::{SignalKind, signal};
@@ -22,8 +35,7 @@ use tokio_stream::StreamExt as _;
 
 use super::client::Connector;
 use super::variables::{self, AZURE, GCS, Provider, S3};
-use super::{LocationError, Progress, Summary};
-use crate::backup::encryption::is_encrypted_file;
+use super::{LocationError, Manifest, Progress, StoreRefusal, manifest};
 use crate::telemetry::root_cause;
 
 const PART_BYTES_MIN: u64 = 8 << 20;
@@ -38,22 +50,19 @@ pub(super) type Failure = Box<dyn Error>;
 pub(super) async fn put(
     url: &str,
     file: &Path,
-    summary: &Summary,
+    manifest: &Manifest,
     progress: &mut Progress,
 ) -> Result<(), LocationError> {
-    let object = Object::open(url)?;
-    let failed = |reason| error("upload to", url, reason);
-    match object.store.head(&object.path).await {
-        Err(object_store::Error::NotFound { .. }) => {}
-        Ok(_) => return Err(LocationError::Exists(url.to_owned())),
-        // The credentials may forbid reading the object. The response has a status, but never a reason.
-        Err(cause) => {
-            let remedy = "; check endpoint, bucket, region and credentials";
-            return Err(failed(object.explain(&cause, remedy)));
-        }
-    }
-    let result = object.upload(file, summary, progress).await;
-    result.map_err(|cause| failed(object.explain(&*cause, "")))
+    let object = Object::open_with(url, true)?;
+    let failed = |cause: Failure, remedy| match cause.is::<NameTaken>() {
+        true => LocationError::Exists(url.to_owned()),
+        false => object.error("upload to", url, &*cause, remedy),
+    };
+    // The credentials may forbid reading the object. The response has a status, but never a reason.
+    let claim = object.prepare().await;
+    let claim =
+        claim.map_err(|cause| failed(cause, "; check endpoint, bucket, region and credentials"))?;
+    object.upload(file, manifest, claim, progress).await.map_err(|cause| failed(cause, ""))
 }
 
 pub(super) async fn get(
@@ -63,23 +72,63 @@ pub(super) async fn get(
 ) -> Result<(), LocationError> {
     let object = Object::open(url)?;
     let result = object.download(&object.path, file, progress).await;
-    result.map_err(|cause| error("download", url, object.explain(&*cause, "")))
+    result.map_err(|cause| object.error("download", url, &*cause, ""))
 }
 
-/// Deletes a snapshot and its manifest. A snapshot that does not exist counts as deleted.
+/// Deletes a snapshot and its manifest. A snapshot that does not exist counts as deleted, unless its bucket is missing.
 pub(super) async fn delete(url: &str) -> Result<(), LocationError> {
     let object = Object::open(url)?;
-    for path in [&object.manifest_path(), &object.path] {
-        match object.store.delete(path).await {
-            Ok(()) | Err(object_store::Error::NotFound { .. }) => {}
-            Err(cause) => return Err(error("delete", url, object.explain(&cause, ""))),
-        }
+    // Releases up to 0.3 have escaped some characters in the name of the manifest.
+    let escaped = ObjectPath::from(object.manifest_path().as_ref());
+    let mut paths = vec![escaped, object.manifest_path(), object.path.clone()];
+    paths.dedup();
+    for path in &paths {
+        let deleted = existing(object.store.delete(path).await);
+        deleted.map_err(|cause| object.error("delete", url, &cause, ""))?;
     }
     Ok(())
 }
 
-pub(super) fn error(action: &'static str, url: &str, reason: String) -> LocationError {
-    LocationError::Object { action, url: url.to_owned(), reason }
+/// Returns `None` for a missing object. A missing bucket stays an error.
+pub(super) fn existing<T>(result: object_store::Result<T>) -> object_store::Result<Option<T>> {
+    match result {
+        Err(cause @ object_store::Error::NotFound { .. })
+            if refusal(&cause) != Some(StoreRefusal::NoBucket) =>
+        {
+            Ok(None)
+        }
+        result => result.map(Some),
+    }
+}
+
+/// Reads the HTTP status and the error code of a response. The error type that holds them is private to `object_store`.
+fn refusal(cause: &dyn Error) -> Option<StoreRefusal> {
+    let text = root_cause(cause);
+    let word_after = |start| text.split_once(start)?.1.split(['<', ')', ' ']).next();
+    // A deletion of several objects has a code for each object.
+    let code = word_after("<Code>").or_else(|| word_after("(code: "));
+    match (word_after("status code: "), code) {
+        (_, Some("NoSuchKey" | "BlobNotFound")) => Some(StoreRefusal::NoObject),
+        (_, Some("NoSuchBucket" | "ContainerNotFound")) => Some(StoreRefusal::NoBucket),
+        (Some("401" | "403"), _) | (_, Some("AccessDenied" | "401" | "403")) => {
+            Some(StoreRefusal::Denied)
+        }
+        _ => None,
+    }
+}
+
+#[derive(Debug, thiserror::Error)]
+#[error("the name is taken")]
+struct NameTaken;
+
+/// Turns the failed condition of a write into [`NameTaken`].
+fn name_taken(cause: object_store::Error) -> Failure {
+    match cause {
+        object_store::Error::Precondition { .. } | object_store::Error::AlreadyExists { .. } => {
+            NameTaken.into()
+        }
+        cause => cause.into(),
+    }
 }
 
 /// A snapshot in a store, or the prefix of an archive.
@@ -92,10 +141,18 @@ pub(super) struct Object {
 
 impl Object {
     pub(super) fn open(url: &str) -> Result<Self, LocationError> {
-        Self::build(url).map_err(|cause| error("open", url, root_cause(&*cause)))
+        Self::open_with(url, false)
     }
 
-    fn build(url: &str) -> Result<Self, Failure> {
+    fn open_with(url: &str, never_replaces: bool) -> Result<Self, LocationError> {
+        Self::build(url, never_replaces).map_err(|cause| LocationError::Object {
+            action: "open",
+            url: url.to_owned(),
+            reason: root_cause(&*cause),
+        })
+    }
+
+    fn build(url: &str, never_replaces: bool) -> Result<Self, Failure> {
         const FORMS: &str = "use s3://BUCKET/NAME, gs://BUCKET/NAME or az://CONTAINER/NAME";
         let parsed = url::Url::parse(url).map_err(|cause| format!("{cause}; {FORMS}"))?;
         let (scheme, path) =
@@ -108,7 +165,8 @@ impl Object {
         // The builders have the same methods, but no common trait.
         macro_rules! build {
             ($builder:ty, $provider:expr) => {{
-                let (options, connector) = configure(&$provider)?;
+                let (options, mut connector) = configure(&$provider)?;
+                connector.never_replaces = never_replaces && $provider.prefix == S3.prefix;
                 let mut builder = <$builder>::new().with_url(url).with_retry(retry);
                 for (key, value) in options {
                     builder = builder.with_config(key, value);
@@ -126,60 +184,82 @@ impl Object {
     }
 
     fn manifest_path(&self) -> ObjectPath {
-        ObjectPath::from(format!("{}.json", self.path))
+        let path = ObjectPath::parse(format!("{}{}", self.path, manifest::SUFFIX));
+        path.expect("a suffix keeps a path valid")
     }
 
-    /// Uploads a file, with `parts_max` parts in memory. Returns its size and its SHA-256 in hex.
-    pub(super) async fn send_file(
+    /// Uploads a file, with `parts_max` parts in memory.
+    ///
+    /// `finish` takes the upload and the file's SHA-256, and completes the upload.
+    pub(super) async fn send_file<T>(
         &self,
         path: &ObjectPath,
         file: &Path,
         parts_max: usize,
         progress: &mut Progress,
-    ) -> Result<(u64, String), Failure> {
+        finish: impl AsyncFnOnce(&mut dyn MultipartUpload, &[u8]) -> Result<T, Failure>,
+    ) -> Result<T, Failure> {
         let source = File::open(file)?;
         let total = source.metadata()?.len();
         let mut upload = self.store.put_multipart(path).await?;
-        match until_signal(send_parts(&mut *upload, &source, total, parts_max, progress)).await {
-            Ok(sha256) => Ok((total, sha256)),
-            Err(cause) => {
-                // A store keeps and bills the parts of an unfinished upload, but does not list them as objects.
-                if !matches!(tokio::time::timeout(ABORT_TIMEOUT, upload.abort()).await, Ok(Ok(())))
-                {
-                    warn("the upload could not be aborted; its parts may remain in the bucket");
-                }
-                Err(cause)
-            }
+        let sent = until_signal(async {
+            let digest = send_parts(&mut *upload, &source, total, parts_max, progress).await?;
+            finish(&mut *upload, &digest).await
+        });
+        let sent = sent.await;
+        // A store keeps and bills the parts of an unfinished upload, but does not list them as objects.
+        if sent.is_err()
+            && !matches!(tokio::time::timeout(ABORT_TIMEOUT, upload.abort()).await, Ok(Ok(())))
+        {
+            warn("the upload could not be aborted; its parts may remain in the bucket");
         }
+        sent
     }
 
+    /// Checks that the name is free. Returns the condition for the manifest, if the manifest must claim the name.
+    async fn prepare(&self) -> Result<Option<PutMode>, Failure> {
+        let mut claim = None;
+        if self.prefix == GCS.prefix {
+            // A manifest without its snapshot is a leftover, and must not block the name for good.
+            claim = Some(match existing(self.store.head(&self.manifest_path()).await)? {
+                Some(ObjectMeta { e_tag, version, .. }) => {
+                    PutMode::Update(UpdateVersion { e_tag, version })
+                }
+                None => PutMode::Create,
+            });
+        }
+        self.check_free().await.map(|()| claim)
+    }
+
+    async fn check_free(&self) -> Result<(), Failure> {
+        existing(self.store.head(&self.path).await)?.map_or(Ok(()), |_| Err(NameTaken.into()))
+    }
+
+    /// Stores a snapshot and its manifest. The top of this file tells why no other snapshot is replaced.
     async fn upload(
         &self,
         file: &Path,
-        summary: &Summary,
+        manifest: &Manifest,
+        claim: Option<PutMode>,
         progress: &mut Progress,
     ) -> Result<(), Failure> {
-        let is_encrypted = is_encrypted_file(file)?;
-        let (total, sha256) = self.send_file(&self.path, file, PARTS_IN_FLIGHT, progress).await?;
-        let mut manifest = serde_json::json!({
-            "format": 1,
-            "revision": summary.revision,
-            "keys": summary.keys,
-            "size_bytes": total,
-            "sha256": sha256,
-            "created_by": format!("quorate {}", env!("CARGO_PKG_VERSION")),
-        });
-        if is_encrypted {
-            // A hash of the plaintext would let a reader of the bucket test guesses about the content.
-            manifest["encryption"] = "age".into();
-        } else {
-            manifest["hash"] = format!("{:x}", summary.hash).into();
-        }
-        until_signal(async {
-            self.store.put(&self.manifest_path(), manifest.to_string().into()).await?;
-            Ok(())
-        })
-        .await
+        let manifest_path = self.manifest_path();
+        let finish = async |upload: &mut dyn MultipartUpload, digest: &[u8]| {
+            let text = manifest.encode(file, digest)?;
+            self.check_free().await?;
+            let Some(claim) = claim else {
+                upload.complete().await.map_err(name_taken)?;
+                return Ok(Some(text));
+            };
+            let claimed = self.store.put_opts(&manifest_path, text.into(), claim.into()).await;
+            claimed.map_err(name_taken)?;
+            upload.complete().await?;
+            Ok(None)
+        };
+        let unwritten = self.send_file(&self.path, file, PARTS_IN_FLIGHT, progress, finish).await?;
+        let Some(text) = unwritten else { return Ok(()) };
+        until_signal(async { Ok(self.store.put(&manifest_path, text.into()).await.map(drop)?) })
+            .await
     }
 
     pub(super) async fn download(
@@ -203,8 +283,24 @@ impl Object {
         }
     }
 
+    /// Returns the error of a request. `fallback` is that of [`Object::explain`].
+    pub(super) fn error(
+        &self,
+        action: &'static str,
+        url: &str,
+        cause: &dyn Error,
+        fallback: &str,
+    ) -> LocationError {
+        let url = url.to_owned();
+        let reason = self.explain(cause, fallback);
+        match refusal(cause) {
+            Some(refusal) => LocationError::Refused { action, url, reason, refusal },
+            None => LocationError::Object { action, url, reason },
+        }
+    }
+
     /// Returns the cause of a failure, followed by its remedy if that is known, or else by `fallback`.
-    pub(super) fn explain(&self, cause: &dyn Error, fallback: &str) -> String {
+    fn explain(&self, cause: &dyn Error, fallback: &str) -> String {
         let (cause, prefix) = (without_details(root_cause(cause)), self.prefix);
         let cause = cause.trim_end_matches([':', ' ']);
         if cause.contains("UnknownIssuer") {
@@ -245,8 +341,11 @@ fn configure<K: FromStr + PartialEq>(
         let cause = root_cause(&*cause);
         format!("{prefix}CA_BUNDLE is invalid: {cause}; set it to a PEM file or to its content")
     })?;
-    let connector =
-        Connector { stall_limit: settings.stall_limit, roots: roots.unwrap_or_default() };
+    let connector = Connector {
+        stall_limit: settings.stall_limit,
+        roots: roots.unwrap_or_default(),
+        never_replaces: false,
+    };
     Ok((settings.options, connector))
 }
 
@@ -259,14 +358,14 @@ fn read_roots(bundle: String) -> Result<Vec<Certificate>, Failure> {
     Ok(roots)
 }
 
-/// Sends a file of `total` bytes and completes the upload. Returns the file's SHA-256 in hex.
+/// Sends a file of `total` bytes as the parts of an upload. Returns the file's SHA-256.
 async fn send_parts(
     upload: &mut dyn MultipartUpload,
     mut source: &File,
     total: u64,
     parts_max: usize,
     progress: &mut Progress,
-) -> Result<String, Failure> {
+) -> Result<Vec<u8>, Failure> {
     let part_bytes = PART_BYTES_MIN.max(total.div_ceil(PARTS_MAX));
     let (mut digest, mut in_flight) = (Sha256::new(), JoinSet::new());
     let (mut read, mut sent) = (0, 0);
@@ -284,8 +383,7 @@ async fn send_parts(
         sent += result??;
         progress(sent, total);
     }
-    upload.complete().await?;
-    Ok(digest.finalize().iter().map(|byte| format!("{byte:02x}")).collect())
+    Ok(digest.finalize().to_vec())
 }
 
 /// Fails on SIGTERM or SIGINT. From the first call on, these signals no longer kill the process.

@@ -11,7 +11,6 @@ use super::args::{self, text, with_words};
 use super::encode::Json;
 use super::output::{Format, Output, REPORT_FORMATS, Reply, Table, Text};
 use super::{Failure, print_version};
-use crate::backup::encryption::Keyring;
 use crate::backup::location::{Location, Summary};
 use crate::cli::{parse_args, snapshot};
 use crate::config;
@@ -75,21 +74,20 @@ pub(super) async fn run(args: Vec<OsString>) -> Result<(), Failure> {
     match name {
         "status" => {
             let keyring = snapshot::keys::given(args).map_err(failure)?;
-            status(&place, &keyring, text(args, "write-out")).await
+            let print = status_printer(text(args, "write-out"))?;
+            print(snapshot::inspect(&place, &keyring).await.map_err(failure)?)
         }
         _ => restore(&place, args).await,
     }
 }
 
-pub(in crate::cli) async fn status(
-    place: &Location,
-    keyring: &Keyring,
+/// Returns the function that prints the summary and the storage version of a snapshot.
+pub(in crate::cli) fn status_printer(
     format: &str,
-) -> Result<(), Failure> {
+) -> Result<impl FnOnce((Summary, String)) -> Result<(), Failure> + use<>, Failure> {
     let output = Output { format: Format::named(format)?, hex: false, is_value_only: false };
     let output = output.check::<Status>()?;
-    let (summary, version) = snapshot::inspect(place, keyring).await.map_err(failure)?;
-    output.print(&Status { summary, version })
+    Ok(move |(summary, version)| output.print(&Status { summary, version }))
 }
 
 async fn restore(place: &Location, args: &ArgMatches) -> Result<(), Failure> {
@@ -111,8 +109,8 @@ async fn restore(place: &Location, args: &ArgMatches) -> Result<(), Failure> {
     snapshot::restore_with(place, config, args).await.map(drop).map_err(failure)
 }
 
-fn failure(error: impl std::error::Error) -> Failure {
-    Failure::new(Failure::ERROR, error.to_string())
+fn failure(error: impl Into<snapshot::SnapshotError>) -> Failure {
+    Failure::new(Failure::ERROR, error.into().to_string())
 }
 
 struct Status {

@@ -5,6 +5,7 @@ use std::path::Path;
 use std::time::Instant;
 
 use clap::ArgMatches;
+use clap::parser::ValueSource;
 use prost::Message as _;
 use quorate_proto::etcdserverpb::alarm_request::AlarmAction;
 use quorate_proto::etcdserverpb::{
@@ -185,9 +186,16 @@ pub(super) async fn snapshot(client: &Client, args: &ArgMatches) -> Result<(), F
         return Err(Failure::arguments("snapshot save needs the name of a file"));
     };
     let file: OsString = std::os::unix::ffi::OsStringExt::from_vec(file.to_vec());
-    let endpoints = client.options.dial.endpoints.join(",");
-    let saved =
-        snapshot::save_file(Path::new(&file), &endpoints, &client.options.dial.credentials).await;
+    let dial = &client.options.dial;
+    // As in `etcdctl`, the default is only for short commands.
+    let is_limited = args.value_source("command-timeout") == Some(ValueSource::CommandLine);
+    let endpoints = snapshot::Endpoints {
+        urls: &dial.endpoints.join(","),
+        credentials: &dial.credentials,
+        time_limit: Some(dial.command_timeout).filter(|limit| is_limited && !limit.is_zero()),
+    };
+    let saved = snapshot::save_file(Path::new(&file), &endpoints).await;
+    let saved = saved.map_err(snapshot::SnapshotError::from);
     let version = saved.map_err(|error| Failure::new(Failure::INTERRUPTED, error.to_string()))?;
     let file = file.display();
     output::write(format!("Snapshot saved at {file}\nServer version {version}\n").as_bytes())

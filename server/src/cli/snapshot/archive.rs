@@ -1,13 +1,15 @@
 //! The commands `status`, `verify`, `restore`, `merge` and `delete` on an archive.
 
-use std::io::{self, ErrorKind};
+use std::io::ErrorKind;
 use std::sync::Arc;
 
 use clap::{Arg, ArgMatches};
+use quorate_proto::jobs::{self, Warning, WarningKind};
 use serde_json::{Value, json};
 
 use super::progress::Progress;
-use super::{SnapshotError, keyring, say, say_restored, warn};
+use super::report::add_warning;
+use super::{CommandError, keyring, say, say_restored, warn};
 use crate::backup::archive::{
     Archive, ArchiveError, Catalog, MERGE_AGE_MS, Range, Report, Span, Target, TimelineId,
     time_text,
@@ -54,7 +56,7 @@ pub(super) fn has_target(args: &ArgMatches) -> bool {
     [TO_TIME, TO_REVISION, TIMELINE].iter().any(|flag| args.contains_id(flag))
 }
 
-pub(super) fn at(location: &Location, args: &ArgMatches) -> Result<Archive, SnapshotError> {
+pub(super) fn at(location: &Location, args: &ArgMatches) -> Result<Archive, CommandError> {
     let is_wrong =
         matches!(location, Location::File(path) if path.is_file() || path.as_os_str().is_empty());
     let archive = match is_wrong {
@@ -68,14 +70,14 @@ pub(super) fn at(location: &Location, args: &ArgMatches) -> Result<Archive, Snap
 pub(super) fn of_flag(
     args: &ArgMatches,
     snapshot: &Location,
-) -> Result<Option<Archive>, SnapshotError> {
+) -> Result<Option<Archive>, CommandError> {
     let Some(text) = args.get_one::<String>("archive") else { return Ok(None) };
     let archive = at(&Location::parse(text)?, args)?;
     archive.relative(snapshot).map_err(failed("use", &archive))?;
     Ok(Some(archive))
 }
 
-pub(super) async fn status(archive: &Archive, format: &str) -> Result<(), SnapshotError> {
+pub(super) async fn status(archive: &Archive, format: &str) -> Result<(), CommandError> {
     if !["simple", "table", "json"].contains(&format) {
         let reason = ArchiveError::Refused("--write-out must be simple, table or json".to_owned());
         return Err(failed("show", archive)(reason));
@@ -155,7 +157,7 @@ fn gaps(ranges: &[Range]) -> Vec<(Span, &'static str)> {
     gaps
 }
 
-pub(super) async fn verify(archive: &Archive) -> Result<(), SnapshotError> {
+pub(super) async fn verify(archive: &Archive) -> Result<(), CommandError> {
     let findings = archive.verify(&mut Progress::counter("Checked")).await;
     let findings = findings.map_err(failed("read", archive))?;
     findings.defects.iter().try_for_each(|defect| say(defect))?;
@@ -173,10 +175,14 @@ pub(super) async fn verify(archive: &Archive) -> Result<(), SnapshotError> {
               `quorate snapshot save --archive` adds a new base"
         }
     };
-    Err(failed("rely on", archive)(ArchiveError::Refused(reason.to_owned())))
+    let error = failed("rely on", archive)(ArchiveError::Refused(reason.to_owned()));
+    match findings.defects.is_empty() {
+        true => Err(error),
+        false => Err(CommandError::Defects { findings: findings.defects, error: error.into() }),
+    }
 }
 
-pub(super) async fn restore(archive: &Archive, args: &ArgMatches) -> Result<(), SnapshotError> {
+pub(super) async fn restore(archive: &Archive, args: &ArgMatches) -> Result<(), CommandError> {
     let mut config = config_of_stopped_member(args)?;
     let target = match (args.get_one::<String>(TO_TIME), args.get_one(TO_REVISION)) {
         (Some(time), _) => Target::Time(time),
@@ -204,15 +210,21 @@ pub(super) async fn restore(archive: &Archive, args: &ArgMatches) -> Result<(), 
     say(&format!("Restore any other member with --to-revision {revision} --timeline {timeline}"))
 }
 
-/// Returns the warnings, which it has also printed.
 pub(super) async fn delete(
     archive: &Archive,
     snapshot: &Location,
-) -> Result<Vec<String>, SnapshotError> {
+    report: &mut jobs::Report,
+) -> Result<(), CommandError> {
     let failed = || failed("delete from", archive);
     let relative = archive.relative(snapshot).map_err(failed())?;
     let expiry = archive.expire(&relative).await.map_err(failed())?;
-    expiry.warnings.iter().for_each(|warning| warn(warning));
+    for (position, text) in expiry.warnings.iter().enumerate() {
+        warn(text);
+        report.warnings.push(match expiry.older.get(&position) {
+            Some(older) => Warning::history_stays(older, text),
+            None => Warning::new(WarningKind::Other, text),
+        });
+    }
     // A repeated deletion also ends here, so this is no warning for `--result`.
     if !expiry.has_link() && expiry.warnings.is_empty() {
         warn(&format!("no history expires, because {snapshot} does not exist; check its name"));
@@ -223,31 +235,28 @@ pub(super) async fn delete(
     }
     let deleted = archive.delete(&expiry).await.map_err(failed())?;
     let (bases, chunks) = (deleted.bases, deleted.chunks);
-    say(&format!("Deleted {snapshot}\nDeleted {bases} bases and {chunks} chunks in {archive}"))?;
-    Ok(expiry.warnings)
+    say(&format!("Deleted {snapshot}\nDeleted {bases} bases and {chunks} chunks in {archive}"))
 }
 
-pub(super) async fn merge(archive: &Archive, args: &ArgMatches) -> Result<(), SnapshotError> {
+pub(super) async fn merge(archive: &Archive, args: &ArgMatches) -> Result<(), CommandError> {
     let age_ms = args.get_one("older-than").copied().unwrap_or(MERGE_AGE_MS);
     let merged = archive.merge(age_ms).await.map_err(failed("merge", archive))?;
     merged.defects.iter().for_each(|defect| warn(defect));
     say(&format!("Replaced {} chunks by {} in {archive}", merged.deleted, merged.added))
 }
 
-/// Returns the warnings, which it has also printed.
-pub(super) async fn merge_after_save(archive: &Archive) -> Vec<String> {
+pub(super) async fn merge_after_save(archive: &Archive, report: &mut jobs::Report) {
     let warnings = match archive.merge(MERGE_AGE_MS).await {
         Ok(merged) => merged.defects,
         Err(error) => vec![format!("cannot merge the old chunks of {archive}: {error}")],
     };
-    warnings.iter().for_each(|warning| warn(warning));
-    warnings
+    warnings.into_iter().for_each(|text| add_warning(report, WarningKind::Other, text));
 }
 
 pub(super) fn failed<T: std::fmt::Display>(
     action: &str,
     archive: &T,
-) -> impl FnOnce(ArchiveError) -> SnapshotError + use<T> {
+) -> impl FnOnce(ArchiveError) -> CommandError + use<T> {
     let action = format!("{action} the archive {archive}");
-    move |error| SnapshotError::Io { action, error: io::Error::other(error.to_string()) }
+    move |error| CommandError::Archive { action, error }
 }

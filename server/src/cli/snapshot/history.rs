@@ -10,7 +10,7 @@ use chrono::DateTime;
 use clap::{Arg, ArgMatches, value_parser};
 use serde_json::{Value, json};
 
-use super::{SnapshotError, archive, failed, flag, warn};
+use super::{CommandError, archive, failed, flag, warn};
 use crate::backup::archive::{Archive, ArchiveError, Filter, Listed, Span, TimelineId, time_text};
 
 /// The part of a key that one line shows.
@@ -48,7 +48,7 @@ pub(super) fn args() -> [Arg; 8] {
     ]
 }
 
-pub(super) async fn run(archive: &Archive, args: &ArgMatches) -> Result<(), SnapshotError> {
+pub(super) async fn run(archive: &Archive, args: &ArgMatches) -> Result<(), CommandError> {
     let detail = match (args.get_flag("values"), args.get_flag("keys")) {
         (true, _) => Detail::Values,
         (false, true) => Detail::Keys,

@@ -3,20 +3,22 @@
 //! No error repeats a value, because a value in the wrong place may be a secret key.
 
 use std::fs::File;
-use std::io::{self, Read as _};
+use std::io::Read as _;
 use std::path::{Path, PathBuf};
 
 use clap::builder::{PathBufValueParser, TypedValueParser as _};
 use clap::{Arg, ArgMatches};
 
-use super::{SnapshotError, failed};
-use crate::backup::encryption::Keyring;
+use super::{CommandError, warn};
+use crate::backup::encryption::{KeyError, Keyring};
+use crate::client::{Credentials, split_endpoints};
 
 /// `--key-file` is the TLS key of a member, which a restore takes too.
 const FILE_FLAG: &str = "backup-key-file";
 const VARIABLE: &str = "QUORATE_BACKUP_KEY";
 /// The operator sets this variable to `true` for a plain backup, whose environment is the Secret of its target.
 const REFUSES_KEY: &str = "SNAPSHOT_REFUSES_KEY";
+const SECRET_PREFIX: &str = "AGE-SECRET-KEY-";
 /// Enough for 500 post-quantum keys with their comments.
 const FILE_BYTES_MAX: u64 = 1 << 20;
 
@@ -34,7 +36,7 @@ pub(in crate::cli) fn file_arg() -> Arg {
 }
 
 /// Returns the keys of the flag, or else those of the variable.
-pub(in crate::cli) fn given(args: &ArgMatches) -> Result<Keyring, SnapshotError> {
+pub(in crate::cli) fn given(args: &ArgMatches) -> Result<Keyring, CommandError> {
     match args.get_one::<KeyFile>(FILE_FLAG) {
         Some(file) => file.clone().map_err(|reason| unusable(&format!("--{FILE_FLAG}"), reason)),
         None => of_variable(),
@@ -42,7 +44,7 @@ pub(in crate::cli) fn given(args: &ArgMatches) -> Result<Keyring, SnapshotError>
 }
 
 /// Returns an empty keyring only if the variable is not set. An empty Secret must not lead to a plain backup.
-pub(super) fn of_variable() -> Result<Keyring, SnapshotError> {
+pub(super) fn of_variable() -> Result<Keyring, CommandError> {
     let Some(text) = std::env::var_os(VARIABLE) else { return Ok(Keyring::default()) };
     if std::env::var_os(REFUSES_KEY).is_some_and(|value| value == "true") {
         let reason = "this backup is plain; move the key to a Secret of its own, and name that in encryption.secretRef";
@@ -56,14 +58,62 @@ pub(super) fn of_variable() -> Result<Keyring, SnapshotError> {
 }
 
 /// Returns the error for `--encrypt` without a key.
-pub(super) fn missing() -> SnapshotError {
+pub(super) fn missing() -> CommandError {
     let reason = format!("no key is given; give one with --{FILE_FLAG} or in {VARIABLE}");
     unusable("--encrypt", reason)
 }
 
+/// Warns of variables that look as if they gave a key. Call it if the command has no key.
+pub(super) fn warn_of_unread_variables() {
+    for (name, _) in std::env::vars_os() {
+        let name = name.to_string_lossy();
+        let is_ours = ["QUORATE_", "ETCD", "SNAPSHOT_"].iter().any(|it| name.starts_with(it));
+        if is_ours && name.contains("BACKUP_KEY") {
+            warn(&format!(
+                "{name} has no effect, so this command neither encrypts nor decrypts; give the file with \
+                 `quorate snapshot --{FILE_FLAG}`, or its content in {VARIABLE}"
+            ));
+        }
+    }
+}
+
+/// Refuses an age key in a flag for TLS. A connection without TLS never reads these files, so the backup would be plain.
+pub(super) fn refuse_in_tls_flags(
+    credentials: &Credentials,
+    endpoints: &str,
+) -> Result<(), CommandError> {
+    let uses_tls = split_endpoints(endpoints).any(|endpoint| credentials.uses_tls(endpoint));
+    let files = credentials.files();
+    for (flag, path) in [("--key", &files.key), ("--cert", &files.cert), ("--cacert", &files.ca)] {
+        // A pipe can be read only once, and TLS needs its content.
+        let is_left_to_tls = |path: &Path| uses_tls && path.exists() && !path.is_file();
+        if path.as_deref().is_some_and(|path| !is_left_to_tls(path) && has_age_key(path)) {
+            let reason = format!(
+                "it is for TLS, but has an age key; to encrypt, give the secret key's file with \
+                 `quorate snapshot --{FILE_FLAG}`, or its content in {VARIABLE}"
+            );
+            return Err(unusable(flag, reason));
+        }
+    }
+    Ok(())
+}
+
+/// Whether a file has a secret or public age key, or its name is such a key.
+fn has_age_key(path: &Path) -> bool {
+    let mut bytes = Vec::new();
+    let read = File::open(path).and_then(|file| file.take(FILE_BYTES_MAX).read_to_end(&mut bytes));
+    // UTF-16 has a zero beside each letter.
+    bytes.retain(|byte| *byte != 0);
+    let text = if read.is_ok() { String::from_utf8_lossy(&bytes) } else { path.to_string_lossy() };
+    let is_public = matches!(Keyring::parse(&text), Err(KeyError::Public { .. }));
+    let upper = text.to_ascii_uppercase();
+    let markers = [SECRET_PREFIX, "AGE-PLUGIN-", "AGE-ENCRYPTION.ORG/", "BEGIN AGE ENCRYPTED FILE"];
+    is_public || markers.iter().any(|marker| upper.contains(marker))
+}
+
 fn read_file(path: &Path) -> KeyFile {
     let name = path.display().to_string();
-    if name.to_ascii_uppercase().contains("AGE-SECRET-KEY-") && !path.exists() {
+    if name.to_ascii_uppercase().contains(SECRET_PREFIX) && !path.exists() {
         return Err(format!("it takes the name of a file; only {VARIABLE} takes the key itself"));
     }
     let mut bytes = Vec::new();
@@ -78,6 +128,6 @@ fn read_file(path: &Path) -> KeyFile {
     Keyring::parse(&String::from_utf8_lossy(&bytes)).map_err(|error| format!("{name}: {error}"))
 }
 
-fn unusable(source: &str, reason: String) -> SnapshotError {
-    failed(&format!("use {source}"))(io::Error::other(reason))
+fn unusable(source: &str, reason: String) -> CommandError {
+    CommandError::Key { source: source.to_owned(), reason }
 }

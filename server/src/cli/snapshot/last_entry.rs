@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use clap::{Arg, ArgMatches, Command};
 
-use super::{SnapshotError, failed, say};
+use super::{CommandError, report, say};
 use crate::backup::last_entry;
 use crate::storage::fs::SharedFs;
 use crate::storage::os_fs::OsFs;
@@ -25,13 +25,13 @@ pub(super) fn command() -> Command {
         .arg(path("result", "FILE").help("Also write the line to this file"))
 }
 
-pub(super) fn run(args: &ArgMatches) -> Result<(), SnapshotError> {
+pub(super) fn run(args: &ArgMatches) -> Result<(), CommandError> {
     let path = |name| args.get_one::<PathBuf>(name).map(PathBuf::as_path);
     let data_dir = path("data-dir").expect("clap requires it");
     let (cluster, position) = last_entry(&(Arc::new(OsFs) as SharedFs), data_dir, path("wal-dir"))?;
     let line = format!("{cluster:x} {} {}", position.term, position.index);
     if let Some(file) = path("result") {
-        std::fs::write(file, &line).map_err(failed(&format!("write {}", file.display())))?;
+        report::write_unless_reported(file, &line)?;
     }
     say(&line)
 }

@@ -5,13 +5,17 @@
 //! continuous backup, which `follow` writes. With a key, the stored file is that snapshot in the format of age.
 
 mod archive;
+mod download;
+mod error;
 mod follow;
 mod history;
 pub(super) mod keys;
 mod last_entry;
 mod progress;
+mod report;
 mod save;
 mod usage;
+mod wrapping;
 
 use std::collections::HashSet;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
@@ -22,22 +26,27 @@ use std::sync::Arc;
 use bytes::Bytes;
 use clap::parser::ValueSource;
 use clap::{Arg, ArgMatches, Command};
-use serde_json::{Value, json};
+use quorate_proto::jobs::Report;
 
+pub(super) use self::download::Endpoints;
+pub(super) use self::error::CommandError;
+pub use self::error::SnapshotError;
+use self::error::failed;
 use self::progress::Progress;
-pub(crate) use self::save::save_file;
-use super::ctl::{etcdutl, flag, login};
+use self::report::warn;
+pub(super) use self::save::save_file;
+use self::wrapping::Wrapping;
+use super::ctl::{Failure, etcdutl, flag, login};
 use super::discovery::find_members;
 use crate::backup::archive::Archive;
 use crate::backup::encryption::{DecryptError, Keyring, is_encrypted_file};
-use crate::backup::location::{LocalFile, Location, LocationError, Summary};
-use crate::backup::{BackupRestoreError, RestoreTerms, Restored, restore_on};
+use crate::backup::location::{LocalFile, Location, Summary};
+use crate::backup::{RestoreTerms, Restored, restore_on};
 use crate::client::Credentials;
-use crate::config::{self, Config, ConfigError};
+use crate::config::{self, Config};
 use crate::mvcc::{self, RowKey};
-use crate::runtime::RecoverError;
 use crate::server::setup;
-use crate::storage::backup::{Image, ImageError};
+use crate::storage::backup::Image;
 use crate::storage::bulk_fs::BulkFs;
 use crate::storage::os_fs::open_read_only;
 pub(crate) use crate::text::size;
@@ -47,33 +56,6 @@ pub const NAME: &str = "snapshot";
 
 /// The argument that names the snapshot. No flag of a member has this name.
 const LOCATION: &str = "place";
-
-/// Why a command failed.
-#[derive(Debug, thiserror::Error)]
-pub enum SnapshotError {
-    #[error(transparent)]
-    Config(#[from] ConfigError),
-    #[error(transparent)]
-    Image(#[from] ImageError),
-    #[error(transparent)]
-    Restore(#[from] BackupRestoreError),
-    #[error(transparent)]
-    Location(#[from] LocationError),
-    #[error("cannot {action}: {error}")]
-    Io { action: String, error: io::Error },
-    #[error("{endpoint} did not send a snapshot: {reason}")]
-    Endpoint { endpoint: String, reason: String },
-    #[error(transparent)]
-    Stopped(#[from] RecoverError),
-    #[error("cannot read the keys in {path}: {reason}")]
-    DataDir { path: String, reason: String },
-    #[error("none of the keys in {path} can be read, so nothing was saved")]
-    NoKeys { path: String },
-    #[error("{place} lacks what cannot be read in {path}; the lines above name it")]
-    Incomplete { place: String, path: String },
-    #[error("{path}: row {key} cannot be read, so the snapshot is damaged; use another one")]
-    Row { path: String, key: String },
-}
 
 /// Returns the subcommand. `member_args` are the flags of a member, which a restore takes as well.
 pub fn command(member_args: impl Iterator<Item = Arg>) -> Command {
@@ -170,26 +152,6 @@ fn result_flag(help: &'static str) -> Arg {
     Arg::new("result").long("result").value_name("FILE").help(help)
 }
 
-/// Writes the file of `--result`. A container's termination message has at most 4,096 bytes.
-fn write_result(
-    args: &ArgMatches,
-    mut result: Value,
-    warnings: &[String],
-) -> Result<(), SnapshotError> {
-    const WARNING_CHARS_MAX: usize = 600;
-    let Some(file) = args.get_one::<String>("result") else { return Ok(()) };
-    if !warnings.is_empty() {
-        result["warning"] =
-            warnings.join("; ").chars().take(WARNING_CHARS_MAX).collect::<String>().into();
-    }
-    std::fs::write(file, result.to_string()).map_err(failed(&format!("write {file}")))
-}
-
-fn warn(text: &str) {
-    // A closed stderr must not fail a backup or a restore.
-    let _ = writeln!(io::stderr(), "warning: {text}");
-}
-
 fn connection_args() -> impl Iterator<Item = Arg> {
     let endpoints = std::env::var("ETCDCTL_ENDPOINTS");
     let endpoints = Arg::new("endpoints")
@@ -232,11 +194,17 @@ fn terms(args: &ArgMatches) -> RestoreTerms {
     }
 }
 
-/// Runs `quorate snapshot ...`.
+/// Runs `quorate snapshot ...`. If `SNAPSHOT_REPORT` names a file, also writes a [`Report`] to that file.
 ///
 /// # Errors
 /// [`SnapshotError`], with a text for people.
 pub fn run(args: &ArgMatches) -> Result<(), SnapshotError> {
+    let mut report = Report::default();
+    let result = dispatch(args, &mut report);
+    report::finish(report, result)
+}
+
+fn dispatch(args: &ArgMatches, report: &mut Report) -> Result<(), CommandError> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(failed("start"))?;
     let (name, args) = args.subcommand().expect("clap requires a subcommand");
@@ -246,16 +214,18 @@ pub fn run(args: &ArgMatches) -> Result<(), SnapshotError> {
     let place: &String = args.get_one(LOCATION).expect("clap requires the place");
     let place = Location::parse(place)?;
     // Every command refuses an invalid key before it does anything.
-    keyring(args)?;
+    if keyring(args)?.is_empty() {
+        keys::warn_of_unread_variables();
+    }
     match name {
-        "save" => runtime.block_on(save::run(&place, args)),
+        "save" => runtime.block_on(save::run(&place, args, report)),
         "follow" => {
             let result = runtime.block_on(follow::run(&place, args));
             // A write to a stalled disk must not delay the exit.
             runtime.shutdown_background();
             result
         }
-        "delete" => runtime.block_on(delete(&place, args)),
+        "delete" => runtime.block_on(delete(&place, args, report)),
         "history" => runtime.block_on(history::run(&archive::at(&place, args)?, args)),
         "usage" => runtime.block_on(usage::run(&place, args)),
         "merge" => runtime.block_on(archive::merge(&archive::at(&place, args)?, args)),
@@ -263,19 +233,22 @@ pub fn run(args: &ArgMatches) -> Result<(), SnapshotError> {
     }
 }
 
-async fn delete(place: &Location, args: &ArgMatches) -> Result<(), SnapshotError> {
-    let mut warnings = Vec::new();
+async fn delete(
+    place: &Location,
+    args: &ArgMatches,
+    report: &mut Report,
+) -> Result<(), CommandError> {
     if let Some(archive) = archive::of_flag(args, place)? {
-        warnings = archive::delete(&archive, place).await?;
+        archive::delete(&archive, place, report).await?;
     } else {
-        place.delete().await?;
+        place.delete().await.map_err(CommandError::Snapshot)?;
         say(&format!("Deleted {place}"))?;
     }
-    write_result(args, json!({}), &warnings)
+    report::write_result(args, report)
 }
 
 /// Runs a command that takes either a snapshot or an archive.
-async fn read(name: &str, place: &Location, args: &ArgMatches) -> Result<(), SnapshotError> {
+async fn read(name: &str, place: &Location, args: &ArgMatches) -> Result<(), CommandError> {
     let keyring = keyring(args)?;
     let archive = match name {
         "restore" if archive::has_target(args) => Some(archive::at(place, args)?),
@@ -285,36 +258,38 @@ async fn read(name: &str, place: &Location, args: &ArgMatches) -> Result<(), Sna
     match (name, archive) {
         ("status", Some(archive)) => archive::status(&archive, format()).await,
         ("status", None) if args.value_source("write-out") == Some(ValueSource::CommandLine) => {
-            let printed = etcdutl::status(place, &keyring, format()).await;
-            printed
-                .map_err(|failure| failed("show the status")(io::Error::other(failure.to_string())))
+            status_as(format(), place, &keyring).await
         }
         ("status", None) => status(place, &keyring).await,
         ("verify", Some(archive)) => archive::verify(&archive).await,
-        ("verify", None) => verify(place, &keyring).await.map(drop),
+        ("verify", None) => {
+            verify(place, &keyring).await.map(drop).map_err(CommandError::or_defects)
+        }
         (_, Some(archive)) => archive::restore(&archive, args).await,
         (_, None) => restore_member(place, args).await,
     }
 }
 
 /// Returns the keys of the command. Without any key, the keyring is empty and backups are plain.
-fn keyring(args: &ArgMatches) -> Result<Keyring, SnapshotError> {
+fn keyring(args: &ArgMatches) -> Result<Keyring, CommandError> {
     let keyring = keys::given(args)?;
     if keyring.is_empty() && args.get_flag("encrypt") { Err(keys::missing()) } else { Ok(keyring) }
 }
 
-fn credentials(args: &ArgMatches) -> Result<Credentials, SnapshotError> {
-    login::read(args)
-        .and_then(|credentials| login::ask_password(&credentials).map(|()| credentials))
-        .map_err(io::Error::other)
-        .map_err(failed("connect"))
+fn credentials(args: &ArgMatches) -> Result<Credentials, CommandError> {
+    let unusable = |reason| failed("connect")(io::Error::other(reason));
+    let credentials = login::read(args).map_err(unusable)?;
+    let endpoints: &String = args.get_one("endpoints").expect("it has a default");
+    keys::refuse_in_tls_flags(&credentials, endpoints)?;
+    login::ask_password(&credentials).map_err(unusable)?;
+    Ok(credentials)
 }
 
 /// Returns the summary of a snapshot, and the storage version that it names.
 pub(super) async fn inspect(
     place: &Location,
     keyring: &Keyring,
-) -> Result<(Summary, String), SnapshotError> {
+) -> Result<(Summary, String), CommandError> {
     let file = fetch(place, keyring).await?;
     let image = open(file.path(), place)?;
     let (mut records, mut version) = (image.records("meta"), String::new());
@@ -326,7 +301,7 @@ pub(super) async fn inspect(
     Ok((summarize(&image, place)?, version))
 }
 
-async fn status(place: &Location, keyring: &Keyring) -> Result<(), SnapshotError> {
+async fn status(place: &Location, keyring: &Keyring) -> Result<(), CommandError> {
     let (Summary { hash, revision, keys, size_bytes }, _) = inspect(place, keyring).await?;
     let size = size(size_bytes);
     if io::stdout().is_terminal() {
@@ -339,7 +314,18 @@ async fn status(place: &Location, keyring: &Keyring) -> Result<(), SnapshotError
     say(&format!("{hash:x}, {revision}, {keys}, {size}"))
 }
 
-async fn verify(place: &Location, keyring: &Keyring) -> Result<Summary, SnapshotError> {
+/// Prints the status in a format of `etcdutl`.
+async fn status_as(format: &str, place: &Location, keyring: &Keyring) -> Result<(), CommandError> {
+    const ACTION: &str = "show the status";
+    let unprinted = |failure: Failure| failed(ACTION)(io::Error::other(failure.to_string()));
+    let print = etcdutl::status_printer(format).map_err(unprinted)?;
+    let status = inspect(place, keyring).await;
+    let status =
+        status.map_err(|error| CommandError::During { action: ACTION, error: error.into() });
+    print(status?).map_err(unprinted)
+}
+
+async fn verify(place: &Location, keyring: &Keyring) -> Result<Summary, CommandError> {
     let file = fetch(place, keyring).await?;
     let image = open(file.path(), place)?;
     image.check_digest()?;
@@ -348,13 +334,13 @@ async fn verify(place: &Location, keyring: &Keyring) -> Result<Summary, Snapshot
     Ok(summary)
 }
 
-async fn restore_member(place: &Location, args: &ArgMatches) -> Result<(), SnapshotError> {
+async fn restore_member(place: &Location, args: &ArgMatches) -> Result<(), CommandError> {
     let config = super::config_of_stopped_member(args)?;
     let data_dir = config.member.data_dir.clone();
     say_restored(restore_with(place, config, args).await?, &data_dir)
 }
 
-fn say_restored(restored: Restored, data_dir: &Path) -> Result<(), SnapshotError> {
+fn say_restored(restored: Restored, data_dir: &Path) -> Result<(), CommandError> {
     say(&format!(
         "Restored revision {} ({} rows) to {}.\nStart the member with the same flags.",
         restored.revision,
@@ -368,7 +354,7 @@ pub(super) async fn restore_with(
     place: &Location,
     mut config: Config,
     args: &ArgMatches,
-) -> Result<Restored, SnapshotError> {
+) -> Result<Restored, CommandError> {
     let keyring = keys::given(args)?;
     find_members(&mut config).await?;
     let file = fetch(place, &keyring).await?;
@@ -385,30 +371,50 @@ pub(super) async fn restore_with(
 }
 
 /// Returns the plaintext of a snapshot as a file on this machine.
-async fn fetch(place: &Location, keyring: &Keyring) -> Result<LocalFile, SnapshotError> {
-    let stored = place.fetch(&mut Progress::callback("Downloaded")).await?;
-    if !is_encrypted_file(stored.path()).map_err(failed(&format!("open {place}")))? {
-        return Ok(stored);
+async fn fetch(place: &Location, keyring: &Keyring) -> Result<LocalFile, CommandError> {
+    let stored = place.fetch(&mut Progress::callback("Downloaded")).await;
+    let mut file = stored.map_err(CommandError::Snapshot)?;
+    let is_encrypted = is_encrypted_file(file.path()).map_err(cannot_open(place))?;
+    if is_encrypted {
+        let plain = LocalFile::unnamed()?;
+        let target = std::fs::File::create(plain.path()).map_err(DecryptError::Io);
+        let decrypted = target.and_then(|target| keyring.decrypt_file(file.path(), &target));
+        decrypted.map_err(|error| CommandError::Decrypt { place: place.to_string(), error })?;
+        file = plain;
     }
-    let plain = LocalFile::unnamed()?;
-    let decrypted = std::fs::File::create(plain.path()).map_err(DecryptError::Io);
-    match decrypted.and_then(|file| keyring.decrypt_file(stored.path(), &file)) {
-        Ok(()) => Ok(plain),
-        Err(DecryptError::Io(error)) => {
-            let directory = std::env::temp_dir();
-            Err(failed(&format!("decrypt {place} into TMPDIR ({})", directory.display()))(error))
+    let Some(wrapping) = Wrapping::of_file(file.path()).map_err(cannot_open(place))? else {
+        return Ok(file);
+    };
+    let (steps, name) = match (place, is_encrypted) {
+        (Location::File(_), false) => ("", place.to_string()),
+        (Location::File(_), true) => ("decrypt it to FILE with `age -d`, ", "FILE".to_owned()),
+        (Location::Object(_), false) => ("download it to FILE, ", "FILE".to_owned()),
+        (Location::Object(_), true) => {
+            ("download it, decrypt it to FILE with `age -d`, ", "FILE".to_owned())
         }
-        Err(error) => Err(failed(&format!("decrypt {place}"))(io::Error::other(error))),
-    }
+    };
+    let reason = format!(
+        "it is wrapped in {}; {steps}run `{}` and use the result",
+        wrapping.name,
+        wrapping.command(&name)
+    );
+    Err(failed(&format!("read {place}"))(io::Error::other(reason)))
 }
 
-fn open(path: &Path, place: &Location) -> Result<Image, SnapshotError> {
-    let file = open_read_only(path).map_err(failed(&format!("open {place}")))?;
-    Ok(Image::open(file, &PathBuf::from(place.to_string()))?)
+fn open(path: &Path, place: &Location) -> Result<Image, CommandError> {
+    let file = open_read_only(path).map_err(cannot_open(place))?;
+    let image = Image::open(file, &PathBuf::from(place.to_string()))?;
+    image.check_buckets()?;
+    Ok(image)
+}
+
+fn cannot_open(place: &Location) -> impl FnOnce(io::Error) -> CommandError + use<> {
+    let place = place.to_string();
+    move |error| CommandError::Open { place, error }
 }
 
 /// Reads all records, and decodes each row.
-fn summarize(image: &Image, place: &Location) -> Result<Summary, SnapshotError> {
+fn summarize(image: &Image, place: &Location) -> Result<Summary, CommandError> {
     let mut summary = Summary { size_bytes: image.bytes(), ..Summary::default() };
     let damaged =
         |key: &Bytes| SnapshotError::Row { path: place.to_string(), key: format!("{key:?}") };
@@ -446,11 +452,6 @@ fn hash(key: &[u8]) -> u64 {
     hasher.finish()
 }
 
-fn say(text: &str) -> Result<(), SnapshotError> {
+fn say(text: &str) -> Result<(), CommandError> {
     writeln!(io::stdout(), "{text}").map_err(failed("write to standard output"))
-}
-
-fn failed(action: &str) -> impl FnOnce(io::Error) -> SnapshotError + use<> {
-    let action = action.to_owned();
-    move |error| SnapshotError::Io { action, error }
 }

@@ -6,16 +6,21 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use clap::ArgMatches;
+use quorate_proto::jobs::{Report, Warning, WarningKind};
 
+use super::download::{Endpoints, Origin};
 use super::progress::Progress;
+use super::report::{add_warning, write_result};
 use super::{
-    SnapshotError, archive, credentials, failed, keyring, keys, open, say, summarize, write_result,
+    CommandError, SnapshotError, archive, credentials, failed, keyring, keys, open, say, summarize,
+    warn,
 };
 use crate::backup::archive::{Archive, ArchiveError, BaseName, Identity, Link, TimelineId, random};
 use crate::backup::encryption::Keyring;
-use crate::backup::location::{LocalFile, Location, Summary};
+use crate::backup::location::{LocalFile, Location, Manifest, Summary};
 use crate::backup::salvage;
-use crate::client::{Credentials, Member, split_endpoints};
+use crate::cli::ctl::login;
+use crate::storage::backup::Image;
 use crate::storage::fs::SharedFs;
 use crate::storage::os_fs::OsFs;
 use crate::text::size;
@@ -30,69 +35,87 @@ const SHARED_VARIABLE: &str = "SNAPSHOT_READABLE_BY_ALL";
 const RETRY_VARIABLE: &str = "SNAPSHOT_ACCEPT_LINKED";
 /// The operator of release 0.2 sets no such variable, but only its Jobs have this `--result`.
 const JOB_RESULT: &str = "/dev/termination-log";
-
-/// Facts about a downloaded snapshot that its file lacks.
-struct Origin {
-    version: String,
-    time_ms: i64,
-    /// The ID of the cluster, or 0 if the caller did not need it.
-    cluster: u64,
-}
+/// Ends the name of a snapshot that `ctl` keeps, instead of replacing it by a snapshot without a quorum.
+const KEPT_SUFFIX: &str = ".previous";
+const KEPT_MAX: usize = 1000;
 
 /// The member of which a snapshot is saved.
 enum Source<'a> {
-    Endpoints(&'a str, Credentials),
+    Running(Endpoints<'a>),
     Stopped { data_dir: &'a Path, wal_dir: Option<&'a Path> },
 }
 
-pub(super) async fn run(place: &Location, args: &ArgMatches) -> Result<(), SnapshotError> {
-    let endpoints: &String = args.get_one("endpoints").expect("it has a default");
+/// Where and how a snapshot is stored.
+struct Destination<'a> {
+    place: &'a Location,
+    archive: Option<&'a Archive>,
+    keyring: &'a Keyring,
+    mode: u32,
+}
+
+pub(super) async fn run(
+    place: &Location,
+    args: &ArgMatches,
+    report: &mut Report,
+) -> Result<(), CommandError> {
     let folder = |name| args.get_one::<PathBuf>(name).map(PathBuf::as_path);
-    let source = match folder("data-dir") {
-        Some(data_dir) => Source::Stopped { data_dir, wal_dir: folder("wal-dir") },
-        None => Source::Endpoints(endpoints, credentials(args)?),
+    let login;
+    let source = if let Some(data_dir) = folder("data-dir") {
+        // The flags for a connection have no effect, but one of them may be meant to encrypt.
+        login::read(args).map_or(Ok(()), |unused| keys::refuse_in_tls_flags(&unused, ""))?;
+        Source::Stopped { data_dir, wal_dir: folder("wal-dir") }
+    } else {
+        login = credentials(args)?;
+        let urls: &String = args.get_one("endpoints").expect("it has a default");
+        Source::Running(Endpoints { urls, credentials: &login, time_limit: None })
     };
     let archive = archive::of_flag(args, place)?;
-    let result = args.get_one::<String>("result");
     let is_shared = match std::env::var_os(SHARED_VARIABLE) {
         Some(value) => value == "true",
-        None => result.is_some_and(|file| file == JOB_RESULT),
+        None => args.get_one::<String>("result").is_some_and(|file| file == JOB_RESULT),
     };
     let mode = if is_shared { SHARED_MODE } else { PRIVATE_MODE };
     let keyring = keyring(args)?;
-    let mut warnings = Vec::new();
-    let summary = if is_saved_already(place, archive.as_ref()).await {
+
+    if let Some(link) = link_of_earlier_attempt(place, archive.as_ref()).await {
+        describe(report, &super::verify(place, &keyring).await?, Some(link.cluster));
         // The merge may be what killed the last attempt.
-        warnings
-            .push("an earlier attempt has saved the snapshot, and ended while merging".to_owned());
-        super::verify(place, &keyring).await?
+        let text = "an earlier attempt has saved the snapshot, and ended while merging";
+        report.warnings.push(Warning::new(WarningKind::Other, text));
+        if link.may_be_stale {
+            let text =
+                "the earlier attempt had no quorum, so the snapshot may lack acknowledged writes";
+            add_warning(report, WarningKind::PossiblyStale, text.to_owned());
+        }
     } else {
-        let summary = save(place, source, archive.as_ref(), &keyring, mode).await?;
+        let destination = Destination { place, archive: archive.as_ref(), keyring: &keyring, mode };
+        save(&source, &destination, report).await?;
         // The snapshot is safe now, so a failed merge must not fail the backup.
         if let Some(archive) = &archive {
-            warnings = archive::merge_after_save(archive).await;
+            archive::merge_after_save(archive, report).await;
         }
-        summary
-    };
-    let Summary { revision, keys, size_bytes, .. } = summary;
-    let result = serde_json::json!({"revision": revision, "keys": keys, "size": size(size_bytes)});
-    write_result(args, result, &warnings)
+    }
+    write_result(args, report)
 }
 
-/// Whether this is the retry of a Job whose snapshot is stored and linked. A failed reading leaves that to the save.
-async fn is_saved_already(place: &Location, archive: Option<&Archive>) -> bool {
+/// Returns the link if this is the retry of a Job whose snapshot is stored and linked. A failed reading leaves that to the save.
+async fn link_of_earlier_attempt(place: &Location, archive: Option<&Archive>) -> Option<BaseName> {
     let is_job = std::env::var_os(RETRY_VARIABLE).is_some_and(|value| value == "true");
-    let Some(archive) = archive.filter(|_| is_job) else { return false };
-    archive.has_snapshot(place).await.unwrap_or(false)
+    archive.filter(|_| is_job)?.link_to(place).await.ok()?
+}
+
+fn describe(report: &mut Report, summary: &Summary, cluster: Option<u64>) {
+    report.revision = Some(summary.revision);
+    report.keys = Some(summary.keys);
+    report.size = Some(size(summary.size_bytes));
+    report.cluster = cluster.filter(|id| *id != 0).map(|id| format!("{id:x}"));
 }
 
 async fn save(
-    place: &Location,
-    source: Source<'_>,
-    archive: Option<&Archive>,
-    keyring: &Keyring,
-    mode: u32,
-) -> Result<Summary, SnapshotError> {
+    source: &Source<'_>,
+    &Destination { place, archive, keyring, mode }: &Destination<'_>,
+    report: &mut Report,
+) -> Result<(), CommandError> {
     // The snapshot ranks above all that the archive has before the snapshot begins.
     let highest = match archive {
         Some(archive) => match archive.highest().await {
@@ -104,56 +127,85 @@ async fn save(
         },
         None => Ok(None),
     };
+
     // A snapshot becomes visible only when it is complete and was checked.
-    let draft = Draft::create(place.part()?, keyring, mode)?;
+    let draft = Draft::new(place.part(mode)?, keyring)?;
     let (origin, damaged) = match source {
-        Source::Endpoints(endpoints, credentials) => {
-            let origin = download_any(endpoints, &credentials, draft.path(), archive.is_some());
-            (Some(origin.await?), None)
-        }
+        Source::Running(endpoints) => (Some(endpoints.download(draft.plaintext()).await?), None),
         Source::Stopped { data_dir, wal_dir } => {
-            let is_complete = save_stopped(data_dir, wal_dir, draft.path())?;
-            (None, Some(data_dir).filter(|_| !is_complete))
+            let is_complete = save_stopped(data_dir, *wal_dir, draft.plaintext())?;
+            (None, (!is_complete).then(|| data_dir.display().to_string()))
         }
     };
-    let image = open(draft.path(), place)?;
-    // Both read the whole file. Side by side, they share the pages of a file that exceeds the page cache.
-    let summary = std::thread::scope(|scope| {
-        let summary = scope.spawn(|| summarize(&image, place));
-        image.check_digest()?;
-        summary.join().expect("a summary does not panic")
-    })?;
-    if let Some(data_dir) = damaged.filter(|_| summary.keys == 0) {
-        return Err(SnapshotError::NoKeys { path: data_dir.display().to_string() });
+    let image = open(draft.plaintext().path(), place)?;
+    let summary = check(&image, place)?;
+    if let Some(path) = damaged.clone().filter(|_| summary.keys == 0) {
+        return Err(SnapshotError::NoKeys { path }.into());
     }
     let part = draft.finish()?;
+
+    // No quorum vouches for the files of a stopped member either.
+    let may_be_stale = origin.as_ref().is_none_or(|origin| origin.staleness.is_some());
     let mut base = None;
-    if let Some((archive, Origin { time_ms, cluster, .. })) = archive.zip(origin) {
+    if let Some((archive, &Origin { time_ms, cluster, .. })) = archive.zip(origin.as_ref()) {
         let identity = Identity::of(&image)?;
         let name = highest.map(|highest| {
             let timeline = TimelineId::above(highest, time_ms, random());
-            BaseName { time_ms, identity, cluster, timeline, is_saved: true, may_be_stale: false }
+            BaseName { time_ms, identity, cluster, timeline, is_saved: true, may_be_stale }
         });
         let relative = archive.relative(place).map_err(archive::failed("use", archive))?;
         base = Some((archive, name, Link::new(relative, &image, part.path())?));
     }
-    place.store(part, &summary, &mut Progress::callback("Uploaded")).await?;
-    say(&format!(
-        "Saved revision {} (keys: {}, size: {}) to {place}",
-        summary.revision,
-        summary.keys,
-        size(summary.size_bytes)
-    ))?;
+    let manifest = Manifest { summary, may_be_stale };
+    place.store(part, &manifest, &mut Progress::callback("Uploaded")).await?;
+    announce(place, &manifest, origin, report)?;
     if let Some((archive, name, link)) = base {
         let recorded = async { archive.add_link(&name?, &link).await };
         recorded.await.map_err(archive::failed("record the saved snapshot in", archive))?;
     }
     match damaged {
-        Some(data_dir) => {
-            let (place, path) = (place.to_string(), data_dir.display().to_string());
-            Err(SnapshotError::Incomplete { place, path })
+        Some(path) => Err(SnapshotError::Incomplete { place: place.to_string(), path }.into()),
+        None => Ok(()),
+    }
+}
+
+/// Checks the digest and all rows.
+fn check(image: &Image, place: &Location) -> Result<Summary, CommandError> {
+    // Both read the whole file. Side by side, they share the pages of a file that exceeds the page cache.
+    std::thread::scope(|scope| {
+        let summary = scope.spawn(|| summarize(image, place));
+        image.check_digest()?;
+        summary.join().expect("a summary does not panic")
+    })
+}
+
+/// Tells the user, the report and the readers of a directory about a stored snapshot.
+fn announce(
+    place: &Location,
+    manifest: &Manifest,
+    origin: Option<Origin>,
+    report: &mut Report,
+) -> Result<(), CommandError> {
+    let Summary { revision, keys, size_bytes, .. } = manifest.summary;
+    describe(report, &manifest.summary, origin.as_ref().map(|origin| origin.cluster));
+    match origin.map(|origin| origin.staleness) {
+        Some(None) => {}
+        Some(Some(text)) => add_warning(report, WarningKind::PossiblyStale, text),
+        None => {
+            let text = "no quorum has confirmed the files of a stopped member, so other members may have later writes";
+            add_warning(report, WarningKind::PossiblyStale, text.to_owned());
         }
-        None => Ok(summary),
+    }
+    if let Location::File(path) = place {
+        mark(path, manifest);
+    }
+    say(&format!("Saved revision {revision} (keys: {keys}, size: {}) to {place}", size(size_bytes)))
+}
+
+/// The snapshot may be the last copy, so a failed mark does not fail the save.
+fn mark(path: &Path, manifest: &Manifest) {
+    if let Err(error) = manifest.put_beside(path) {
+        warn(&format!("no manifest tells whether {} had a quorum: {error}", path.display()));
     }
 }
 
@@ -167,46 +219,43 @@ struct Draft<'a> {
 }
 
 impl<'a> Draft<'a> {
-    /// Creates `part` with its mode, which later writers keep.
-    fn create(part: LocalFile, keyring: &'a Keyring, mode: u32) -> Result<Self, SnapshotError> {
-        part.create(mode).map_err(failed(&format!("create {}", part.path().display())))?;
+    fn new(part: LocalFile, keyring: &'a Keyring) -> Result<Self, CommandError> {
         let plain = if keyring.is_empty() { None } else { Some(LocalFile::unnamed()?) };
         Ok(Self { part, plain, keyring })
     }
 
-    /// Returns the file for the plaintext.
-    fn path(&self) -> &Path {
-        self.plain.as_ref().unwrap_or(&self.part).path()
+    fn plaintext(&self) -> &LocalFile {
+        self.plain.as_ref().unwrap_or(&self.part)
     }
 
     /// Returns the file to store.
-    fn finish(self) -> Result<LocalFile, SnapshotError> {
+    fn finish(self) -> Result<LocalFile, CommandError> {
         if let Some(plain) = &self.plain {
             let encrypted = File::create(self.part.path()).and_then(|file| {
                 self.keyring.encrypt_file(plain.path(), &file)?;
                 file.sync_all()
             });
-            encrypted.map_err(failed(&format!("write {}", self.part.path().display())))?;
+            encrypted.map_err(failed(&format!("write {}", self.part.place())))?;
         }
         Ok(self.part)
     }
 }
 
-/// Writes the keys of a stopped member to `path`, and prints what is missing. Returns whether nothing is.
+/// Writes the keys of a stopped member to `target`, and prints what is missing. Returns whether nothing is.
 fn save_stopped(
     data_dir: &Path,
     wal_dir: Option<&Path>,
-    path: &Path,
-) -> Result<bool, SnapshotError> {
+    target: &LocalFile,
+) -> Result<bool, CommandError> {
     let mut salvaged = salvage(&(Arc::new(OsFs) as SharedFs), data_dir, wal_dir)?;
     let failed_read = |error: &dyn std::error::Error| SnapshotError::DataDir {
         path: data_dir.display().to_string(),
         reason: error.to_string(),
     };
     while salvaged.backup.measure().map_err(|error| failed_read(&error))?.is_none() {}
-    let file = File::create(path).map_err(failed(&format!("create {}", path.display())))?;
+    let written = || failed(&format!("write {}", target.place()));
+    let file = File::create(target.path()).map_err(written())?;
     let (mut file, mut part) = (io::BufWriter::new(file), Vec::new());
-    let written = || failed(&format!("write {}", path.display()));
     loop {
         let has_more = salvaged.backup.write(&mut part).map_err(|error| failed_read(&error))?;
         file.write_all(&part).map_err(written())?;
@@ -240,51 +289,53 @@ fn save_stopped(
 
 /// Saves a snapshot to a file, and replaces the file if there is one. Returns the version of the server.
 ///
-/// A key in the environment encrypts the file.
-///
-/// # Errors
-/// [`SnapshotError`], with a text for people. Then the old file is unchanged.
-pub(crate) async fn save_file(
+/// A key in the environment encrypts the file. After an error, the old file is unchanged.
+pub(in crate::cli) async fn save_file(
     path: &Path,
-    endpoints: &str,
-    credentials: &Credentials,
-) -> Result<String, SnapshotError> {
+    endpoints: &Endpoints<'_>,
+) -> Result<String, CommandError> {
     let keyring = keys::of_variable()?;
-    let draft = Draft::create(LocalFile::part_of(path), &keyring, PRIVATE_MODE)?;
-    let Origin { version, .. } = download_any(endpoints, credentials, draft.path(), false).await?;
-    open(draft.path(), &Location::File(path.to_owned()))?.check_digest()?;
-    draft.finish()?.replace(path)?;
+    keys::refuse_in_tls_flags(endpoints.credentials, endpoints.urls)?;
+    if keyring.is_empty() {
+        keys::warn_of_unread_variables();
+    }
+    let draft = Draft::new(LocalFile::part_of(path, PRIVATE_MODE)?, &keyring)?;
+    let Origin { version, staleness, .. } = endpoints.download(draft.plaintext()).await?;
+    let place = Location::File(path.to_owned());
+    let image = open(draft.plaintext().path(), &place)?;
+    let mut manifest = Manifest { summary: Summary::default(), may_be_stale: staleness.is_some() };
+    // Only a mark needs the summary.
+    match staleness {
+        Some(_) => manifest.summary = check(&image, &place)?,
+        None => image.check_digest()?,
+    }
+    let part = draft.finish()?;
+    if let Some(text) = &staleness {
+        warn(text);
+        keep_former(path)?;
+    }
+    part.replace(path)?;
+    mark(path, &manifest);
     Ok(version)
 }
 
-/// Writes the snapshot of the first member that sends one to `path`.
-async fn download_any(
-    endpoints: &str,
-    credentials: &Credentials,
-    path: &Path,
-    needs_cluster: bool,
-) -> Result<Origin, SnapshotError> {
-    let mut failure = (String::new(), "no endpoint is given".to_owned());
-    for endpoint in split_endpoints(endpoints) {
-        let file = File::create(path).map_err(failed(&format!("create {}", path.display())))?;
-        match download(endpoint, credentials, &file, needs_cluster).await {
-            Ok(origin) => return Ok(origin),
-            Err(reason) => failure = (endpoint.to_owned(), reason),
-        }
+/// Moves the snapshot at `path` to a free name, unless it had no quorum either. It may have later writes.
+fn keep_former(path: &Path) -> Result<(), CommandError> {
+    let has_content = path.metadata().is_ok_and(|file| file.is_file() && file.len() > 0);
+    if !has_content || Manifest::is_marked(path) {
+        return Ok(());
     }
-    let (endpoint, reason) = failure;
-    Err(SnapshotError::Endpoint { endpoint, reason })
-}
-
-async fn download(
-    endpoint: &str,
-    credentials: &Credentials,
-    file: &File,
-    needs_cluster: bool,
-) -> Result<Origin, String> {
-    let member = Member::connect(endpoint, credentials, |connector| connector).await?;
-    let cluster = if needs_cluster { member.cluster_id().await? } else { 0 };
-    let (version, time_ms) = member.snapshot(file, &mut Progress::callback("Received")).await?;
-    file.sync_all().map_err(|error| error.to_string())?;
-    Ok(Origin { version, time_ms, cluster })
+    let names = (1..=KEPT_MAX).map(|number| {
+        let mut name = path.to_owned().into_os_string();
+        name.push(format!("{KEPT_SUFFIX}-{number}"));
+        PathBuf::from(name)
+    });
+    let free = names.into_iter().find(|name| name.symlink_metadata().is_err());
+    let kept = free.ok_or_else(|| io::Error::other("delete its older copies")).and_then(|name| {
+        // With a link, `path` exists at all times.
+        std::fs::hard_link(path, &name).or_else(|_| std::fs::rename(path, &name)).map(|()| name)
+    });
+    let kept = kept.map_err(failed(&format!("keep {}", path.display())))?;
+    warn(&format!("the former {} may be newer, and stays as {}", path.display(), kept.display()));
+    Ok(())
 }

@@ -9,7 +9,7 @@ use clap::{ArgMatches, Command};
 use quorate_proto::etcdserverpb::ResponseHeader;
 use quorate_proto::insightpb::{UsageRequest, UsageResponse};
 
-use super::{SnapshotError, failed, fetch, keyring, open, place};
+use super::{CommandError, SnapshotError, failed, fetch, keyring, open, place};
 use crate::backup::archive::Archive;
 use crate::backup::location::Location;
 use crate::cli::ctl::usage::{self, Source, Usage};
@@ -26,7 +26,7 @@ pub(super) fn command() -> Command {
         .arg(etcdutl::write_out().help("Output format: simple or json"))
 }
 
-pub(super) async fn run(place: &Location, args: &ArgMatches) -> Result<(), SnapshotError> {
+pub(super) async fn run(place: &Location, args: &ArgMatches) -> Result<(), CommandError> {
     let refused = |reason: String| failed("show the usage")(io::Error::other(reason));
     let explain = |failure: Failure| refused(failure.to_string());
     let request = usage::request(args).map_err(explain)?;
@@ -52,7 +52,7 @@ fn add_up(
     image: &Image,
     place: &Location,
     request: &UsageRequest,
-) -> Result<UsageResponse, SnapshotError> {
+) -> Result<UsageResponse, CommandError> {
     let mut keys = BTreeMap::<Vec<u8>, KeyRows>::new();
     let mut header = ResponseHeader::default();
     let mut records = image.records("key");

@@ -120,6 +120,19 @@ impl Image {
         }
     }
 
+    /// Refuses a bbolt file that no member has written. Such a file would pass for a cluster without keys.
+    pub(crate) fn check_buckets(&self) -> Result<(), ImageError> {
+        // etcd creates both buckets at its first start, also if they stay empty.
+        let lacks = |name: &&str| !self.buckets().any(|bucket| bucket == name.as_bytes());
+        match ["key", "meta"].into_iter().find(lacks) {
+            None => Ok(()),
+            Some(name) => Err(self.damaged(format!(
+                "it is a bbolt database without etcd's bucket `{name}`; give a snapshot, or the file \
+                 member/snap/db of an etcd that has served"
+            ))),
+        }
+    }
+
     /// Returns the length of the database in bytes, without the digest.
     pub fn bytes(&self) -> u64 {
         self.bytes

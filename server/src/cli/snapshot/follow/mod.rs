@@ -20,9 +20,10 @@ use tokio::time::{Instant, sleep_until};
 use tracing::level_filters::LevelFilter;
 
 use self::source::{Reader, Source};
-use super::{SnapshotError, archive, credentials, failed};
+use self::status::Faults;
+use super::{CommandError, archive, credentials, failed};
 use crate::backup::archive::{Archive, ArchiveError, now_ms, random};
-use crate::backup::archiver::{Action, Archiver, Event, Moment};
+use crate::backup::archiver::{Action, Archiver, Event, Moment, Part};
 use crate::backup::location::Location;
 use crate::client::{Credentials, split_endpoints};
 use crate::config;
@@ -51,7 +52,7 @@ pub(super) fn args() -> [Arg; 2] {
     ]
 }
 
-pub(super) async fn run(location: &Location, args: &ArgMatches) -> Result<(), SnapshotError> {
+pub(super) async fn run(location: &Location, args: &ArgMatches) -> Result<(), CommandError> {
     let credentials = credentials(args)?;
     let endpoints =
         endpoints(args, &credentials).map_err(io::Error::other).map_err(failed("connect"))?;
@@ -74,7 +75,9 @@ pub(super) async fn run(location: &Location, args: &ArgMatches) -> Result<(), Sn
     let interval: &Duration = args.get_one("interval").expect("it has a default");
     let archiver = Archiver::new(clocks.now(), interval.as_millis() as i64, Box::new(random));
     let archiver = RefCell::new(archiver);
+    let faults = Faults::default();
     let mut driver = Driver {
+        faults: &faults,
         archive: &archive,
         credentials: &credentials,
         endpoints: &endpoints,
@@ -86,7 +89,7 @@ pub(super) async fn run(location: &Location, args: &ArgMatches) -> Result<(), Sn
     };
     let result = tokio::select! {
         () = driver.run(&archiver, clocks, &mut signals) => Ok(()),
-        () = status::serve(listener, &archiver, clocks) => Ok(()),
+        () = status::serve(listener, &archiver, &faults, clocks) => Ok(()),
         error = refusal(&archive) => Err(archive::failed("use", location)(error)),
     };
     telemetry::flush_logs();
@@ -113,15 +116,6 @@ fn endpoints(args: &ArgMatches, credentials: &Credentials) -> Result<Vec<String>
     let endpoints: Vec<String> = split_endpoints(endpoints).map(str::to_owned).collect();
     endpoints.iter().try_for_each(|endpoint| credentials.connector(endpoint).map(drop))?;
     if endpoints.is_empty() { Err("no endpoint is given".to_owned()) } else { Ok(endpoints) }
-}
-
-fn archive_problem(error: &ArchiveError) -> String {
-    match error {
-        ArchiveError::Location(_) => {
-            format!("{error}; check the archive's address, permissions and free space")
-        }
-        _ => error.to_string(),
-    }
 }
 
 /// The start of the monotonic clock.
@@ -162,6 +156,7 @@ enum Response {
 struct Driver<'a> {
     archive: &'a Archive,
     credentials: &'a Credentials,
+    faults: &'a Faults,
     /// Never empty.
     endpoints: &'a [String],
     /// Each failure of a member moves on to the next endpoint.
@@ -214,11 +209,12 @@ impl Driver<'_> {
 
     fn start(&mut self, action: Action) {
         let archive = self.archive;
-        let problem = |error: ArchiveError| archive_problem(&error);
+        let faults = self.faults;
+        let problem = move |part| move |error: ArchiveError| faults.of_archive(part, &error);
         match action {
             Action::Open(forced) => {
                 let endpoint = &self.endpoints[self.failures % self.endpoints.len()];
-                let opening = Source::open(archive, endpoint, self.credentials, forced);
+                let opening = Source::open(archive, endpoint, self.credentials, forced, faults);
                 self.requests.push(Box::pin(opening.map(|opened| match opened {
                     Ok((source, opening)) => {
                         Response::Opened(source, Event::Opened(Ok(opening.into())))
@@ -239,15 +235,17 @@ impl Driver<'_> {
                 self.reader = None;
             }
             Action::Store(upload) => self.writes.push(Box::pin(async move {
-                Event::Stored(upload.store(archive).await.map_err(problem))
+                Event::Stored(upload.store(archive).await.map_err(problem(Part::Upload)))
             })),
             Action::StoreBase(base) => self.writes.push(Box::pin(async move {
                 Event::BaseStored(
-                    archive.add_base(&base.name, &base.snapshot).await.map_err(problem),
+                    archive.add_base(&base.name, &base.snapshot).await.map_err(problem(Part::Base)),
                 )
             })),
             Action::Survey { known, own } => self.writes.push(Box::pin(async move {
-                Event::Surveyed(archive.survey(known.as_deref(), own).await.map_err(problem))
+                Event::Surveyed(
+                    archive.survey(known.as_deref(), own).await.map_err(problem(Part::Survey)),
+                )
             })),
         }
     }

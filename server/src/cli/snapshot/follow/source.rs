@@ -4,16 +4,19 @@ use std::fs::File;
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_proto::jobs::Fault;
 use quorate_proto::mvccpb::event::EventType;
 use quorate_transport::Connector;
 use tokio::time::{sleep, timeout};
 
 use super::leases::Leases;
+use super::status::Faults;
 use crate::backup::archive::{
     Archive, ArchiveError, Changes, Opening, Reason, Snapshot, users_version,
 };
 use crate::backup::archiver::{Check, Event, Failure, Part};
 use crate::backup::location::LocalFile;
+use crate::cli::snapshot::error::{archive_fault, location_fault};
 use crate::client::{CALL_TIMEOUT, Credentials, Member, Watch};
 use crate::mvcc::stored::Numbers;
 
@@ -44,9 +47,11 @@ impl Source {
         endpoint: &str,
         credentials: &Credentials,
         forced: Option<Reason>,
+        faults: &Faults,
     ) -> Result<(Self, Opening), Failure> {
         let lost = |reason: String| (Part::Cluster, cannot_follow(endpoint, &reason));
-        let unreadable = |error: ArchiveError| (Part::Upload, super::archive_problem(&error));
+        let unreadable =
+            |error: ArchiveError| (Part::Upload, faults.of_archive(Part::Upload, &error));
         archive.create().await.map_err(unreadable)?;
         let member = timeout(CALL_TIMEOUT, Member::connect(endpoint, credentials, tune)).await;
         let member = member.map_err(|_| lost(format!("no response within {CALL_TIMEOUT:?}")))?;
@@ -55,22 +60,33 @@ impl Source {
         source.ask().await.map_err(lost)?;
         let ends = archive.ends().await.map_err(unreadable)?;
         let check = source.ask().await.map_err(lost)?;
-        let snapshot = source.snapshot(check).await.map_err(|reason| {
+        let untaken = |fault, reason: String| {
+            faults.record(Part::Base, fault);
             let remedy =
                 "check the free space in TMPDIR, and that the archiver's user has the role root";
             (Part::Base, format!("cannot take a snapshot of {endpoint}: {reason}; {remedy}"))
-        })?;
-        let opening = ends.compare(check.cluster, snapshot, forced).await;
-        Ok((source, opening.map_err(|error| (Part::Base, error.to_string()))?))
+        };
+        let local = LocalFile::unnamed();
+        let local = local.map_err(|error| untaken(location_fault(&error), error.to_string()))?;
+        let snapshot = source.snapshot(local, check).await;
+        let snapshot = snapshot.map_err(|reason| untaken(Fault::Other, reason))?;
+        let opening = ends.compare(check.cluster, snapshot, forced).await.map_err(|error| {
+            faults.record(Part::Base, archive_fault(&error));
+            (Part::Base, error.to_string())
+        });
+        Ok((source, opening?))
     }
 
     /// Returns a checked snapshot that is not older than `check`, and a time at which it had begun.
-    async fn snapshot(&self, check: Check) -> Result<(Arc<Snapshot>, i64), String> {
-        let local = LocalFile::unnamed().map_err(|error| error.to_string())?;
+    async fn snapshot(
+        &self,
+        local: LocalFile,
+        check: Check,
+    ) -> Result<(Arc<Snapshot>, i64), String> {
         let file = File::create(local.path()).map_err(|error| error.to_string())?;
         let mut progress = |_, _| {};
         let (_, time_ms) = tokio::select! {
-            snapshot = self.member.snapshot(&file, &mut progress) => snapshot?,
+            snapshot = self.member.snapshot(&file, &mut progress) => snapshot.map_err(|error| error.to_string())?,
             () = stalled(&file) => return Err(format!("the member sent nothing for {SILENCE_MAX:?}")),
         };
         let snapshot =

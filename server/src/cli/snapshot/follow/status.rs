@@ -1,43 +1,81 @@
 //! Serves the archiver's `/status` and `/metrics`.
 
 use std::cell::RefCell;
+use std::collections::BTreeMap;
 
 use http::header::CONTENT_TYPE;
 use http::{Response, StatusCode, Uri};
 use prometheus::{Gauge, IntCounter, Registry, TextEncoder};
+use quorate_proto::jobs::Fault;
 use serde_json::{Value, json};
 use tokio::net::TcpListener;
 
 use super::Clocks;
-use crate::backup::archive::Range;
-use crate::backup::archiver::{Archiver, Counters, Moment, Status};
+use crate::backup::archive::{ArchiveError, Range};
+use crate::backup::archiver::{Archiver, Counters, Moment, Part, Status};
+use crate::cli::snapshot::error::archive_fault;
+use crate::cli::snapshot::report;
 use crate::telemetry::TEXT_FORMAT;
 
 const RANGES_MAX: usize = 20;
+
+/// The kind of the last failure of each part. The archiver itself keeps only the text of a problem.
+#[derive(Default)]
+pub(super) struct Faults(RefCell<BTreeMap<Part, Fault>>);
+
+impl Faults {
+    pub(super) fn record(&self, part: Part, fault: Fault) {
+        self.0.borrow_mut().insert(part, fault);
+    }
+
+    /// Records a failure to use the archive, and returns the problem with its remedy.
+    pub(super) fn of_archive(&self, part: Part, error: &ArchiveError) -> String {
+        self.record(part, archive_fault(error));
+        match error {
+            ArchiveError::Location(_) => {
+                format!("{error}; check the archive's address, permissions and free space")
+            }
+            _ => error.to_string(),
+        }
+    }
+
+    /// Returns the kind of the problem that the status shows.
+    fn current(&self, status: &Status) -> Option<Fault> {
+        Some(match status.failing_part()? {
+            Part::Cluster => Fault::UnreachableMember,
+            Part::Defects => Fault::Defects,
+            part => self.0.borrow().get(&part).copied().unwrap_or(Fault::Other),
+        })
+    }
+}
 
 /// Never ends.
 pub(super) async fn serve(
     listener: Option<TcpListener>,
     archiver: &RefCell<Archiver>,
+    faults: &Faults,
     clocks: Clocks,
 ) {
     let Some(listener) = listener else { return std::future::pending().await };
-    let page = |uri: &Uri| respond(uri.path(), archiver.borrow().status(), clocks.now());
+    let page = |uri: &Uri| respond(uri.path(), archiver.borrow().status(), faults, clocks.now());
     match quorate_transport::serve_pages(listener, page).await {}
 }
 
-fn respond(path: &str, status: &Status, now: Moment) -> Response<String> {
+fn respond(path: &str, status: &Status, faults: &Faults, now: Moment) -> Response<String> {
     let ranges = status.ranges(now);
     let lag_seconds = status.lag_ms(&ranges, now) as f64 / 1000.0;
     let (code, kind, body) = match path {
         "/status" => {
             let newest = &ranges[ranges.len().saturating_sub(RANGES_MAX)..];
-            let page = json!({
+            let mut page = json!({
                 "ranges": newest.iter().map(Range::json).collect::<Value>(),
                 "lag_seconds": lag_seconds,
                 "problem": status.problem(),
                 "defects": status.counters().defects,
             });
+            if let Some(fault) = faults.current(status).filter(|_| report::file().is_some()) {
+                page["fault"] = json!(fault);
+            }
             (StatusCode::OK, "application/json", page.to_string())
         }
         "/metrics" => {

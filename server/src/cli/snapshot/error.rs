@@ -1,0 +1,197 @@
+//! The errors of `quorate snapshot`.
+//!
+//! A command fails with a [`CommandError`], which keeps its cause as a type. The cause gives the [`Fault`] of the
+//! report. Only then the error becomes the released [`SnapshotError`], which has the text for people.
+
+use std::io::{self, ErrorKind};
+
+use quorate_proto::jobs::Fault;
+
+use crate::backup::BackupRestoreError;
+use crate::backup::archive::ArchiveError;
+use crate::backup::encryption::DecryptError;
+use crate::backup::location::{LocationError, StoreRefusal};
+use crate::config::ConfigError;
+use crate::runtime::RecoverError;
+use crate::storage::backup::ImageError;
+
+/// Why a command failed.
+#[derive(Debug, thiserror::Error)]
+pub enum SnapshotError {
+    #[error(transparent)]
+    Config(#[from] ConfigError),
+    #[error(transparent)]
+    Image(#[from] ImageError),
+    #[error(transparent)]
+    Restore(#[from] BackupRestoreError),
+    #[error(transparent)]
+    Location(#[from] LocationError),
+    #[error("cannot {action}: {error}")]
+    Io { action: String, error: io::Error },
+    #[error("{endpoint} did not send a snapshot: {reason}")]
+    Endpoint { endpoint: String, reason: String },
+    #[error(transparent)]
+    Stopped(#[from] RecoverError),
+    #[error("cannot read the keys in {path}: {reason}")]
+    DataDir { path: String, reason: String },
+    #[error("none of the keys in {path} can be read, so nothing was saved")]
+    NoKeys { path: String },
+    #[error("{place} lacks what cannot be read in {path}; the lines above name it")]
+    Incomplete { place: String, path: String },
+    #[error("{path}: row {key} cannot be read, so the snapshot is damaged; use another one")]
+    Row { path: String, key: String },
+}
+
+/// Why a command failed, with the causes that [`SnapshotError`] has only as text.
+#[derive(Debug)]
+pub(in crate::cli) enum CommandError {
+    /// The released variant keeps the cause.
+    Released(SnapshotError),
+    /// The file of the snapshot that the command names cannot be opened.
+    Open {
+        place: String,
+        error: io::Error,
+    },
+    /// The snapshot that the command names cannot be downloaded or deleted.
+    Snapshot(LocationError),
+    /// `source` is the flag or the variable that should have a key.
+    Key {
+        source: String,
+        reason: String,
+    },
+    Decrypt {
+        place: String,
+        error: DecryptError,
+    },
+    Archive {
+        action: String,
+        error: ArchiveError,
+    },
+    /// `verify` has found corruption. It has printed `findings` before the error.
+    Defects {
+        findings: Vec<String>,
+        error: Box<Self>,
+    },
+    /// The message names the action before the cause.
+    During {
+        action: &'static str,
+        error: Box<Self>,
+    },
+}
+
+macro_rules! released_causes {
+    ($($cause:ty),*) => {
+        $(impl From<$cause> for CommandError {
+            fn from(cause: $cause) -> Self {
+                Self::Released(cause.into())
+            }
+        })*
+    };
+}
+released_causes!(
+    SnapshotError,
+    ConfigError,
+    ImageError,
+    BackupRestoreError,
+    LocationError,
+    RecoverError
+);
+
+impl From<CommandError> for SnapshotError {
+    fn from(error: CommandError) -> Self {
+        let cannot = |action, reason: String| Self::Io { action, error: io::Error::other(reason) };
+        match error {
+            CommandError::Released(error) => error,
+            CommandError::Open { place, error } => {
+                Self::Io { action: format!("open {place}"), error }
+            }
+            CommandError::Snapshot(error) => Self::Location(error),
+            CommandError::Key { source, reason } => cannot(format!("use {source}"), reason),
+            CommandError::Decrypt { place, error: DecryptError::Io(error) } => {
+                let directory = std::env::temp_dir();
+                let action = format!("decrypt {place} into TMPDIR ({})", directory.display());
+                Self::Io { action, error }
+            }
+            CommandError::Decrypt { place, error } => {
+                cannot(format!("decrypt {place}"), error.to_string())
+            }
+            CommandError::Archive { action, error } => cannot(action, error.to_string()),
+            CommandError::Defects { error, .. } => Self::from(*error),
+            CommandError::During { action, error } => {
+                cannot(action.to_owned(), Self::from(*error).to_string())
+            }
+        }
+    }
+}
+
+impl CommandError {
+    pub(super) fn fault(&self) -> Fault {
+        match self {
+            Self::Released(SnapshotError::Endpoint { .. }) => Fault::UnreachableMember,
+            Self::Open { error, .. }
+            | Self::Snapshot(LocationError::File { action: "delete", error, .. })
+                if error.kind() == ErrorKind::NotFound =>
+            {
+                Fault::MissingSnapshot
+            }
+            Self::Open { error, .. } if error.kind() == ErrorKind::PermissionDenied => {
+                Fault::Denied
+            }
+            Self::Snapshot(LocationError::Refused { refusal: StoreRefusal::NoObject, .. }) => {
+                Fault::MissingSnapshot
+            }
+            Self::Snapshot(error) | Self::Released(SnapshotError::Location(error)) => {
+                location_fault(error)
+            }
+            Self::Key { .. } | Self::Decrypt { error: DecryptError::Key(_), .. } => Fault::WrongKey,
+            Self::Archive { error, .. } => archive_fault(error),
+            Self::Defects { .. } => Fault::Defects,
+            Self::During { error, .. } => error.fault(),
+            Self::Released(_) | Self::Open { .. } | Self::Decrypt { .. } => Fault::Other,
+        }
+    }
+
+    /// Turns an error of `verify` into [`CommandError::Defects`], if it proves that the snapshot is corrupt.
+    pub(super) fn or_defects(self) -> Self {
+        match self {
+            Self::Released(
+                SnapshotError::Image(ImageError::Damaged { .. } | ImageError::OtherDigest { .. })
+                | SnapshotError::Row { .. },
+            )
+            | Self::Decrypt { error: DecryptError::Corrupt(_), .. } => {
+                Self::Defects { findings: Vec::new(), error: Box::new(self) }
+            }
+            other => other,
+        }
+    }
+}
+
+pub(super) fn archive_fault(error: &ArchiveError) -> Fault {
+    match error {
+        ArchiveError::Location(error) => location_fault(error),
+        ArchiveError::Encryption(_) | ArchiveError::Key { .. } => Fault::WrongKey,
+        _ => Fault::Other,
+    }
+}
+
+pub(super) fn location_fault(error: &LocationError) -> Fault {
+    match error {
+        LocationError::Refused { refusal: StoreRefusal::NoBucket, .. } => Fault::MissingTarget,
+        LocationError::Refused { refusal: StoreRefusal::Denied, .. } => Fault::Denied,
+        LocationError::File { path, error, .. } => {
+            let is_scratch = *path == std::env::temp_dir();
+            match error.kind() {
+                ErrorKind::ReadOnlyFilesystem if is_scratch => Fault::ReadOnlyScratch,
+                ErrorKind::PermissionDenied if !is_scratch => Fault::Denied,
+                _ => Fault::Other,
+            }
+        }
+        _ => Fault::Other,
+    }
+}
+
+/// Returns the error for a failed step that needs no type of its own.
+pub(super) fn failed(action: &str) -> impl FnOnce(io::Error) -> CommandError + use<> {
+    let action = action.to_owned();
+    move |error| SnapshotError::Io { action, error }.into()
+}
