@@ -11,8 +11,8 @@ use super::chunk::{Chunk, extend_fingerprint};
 use super::signature::users_digest;
 use super::timeline::Timeline;
 use super::{
-    Archive, ArchiveError, BaseName, DELAY_MS_MAX, LiveKeys, MISSING, NO_ROWS, Signature, blocking,
-    undecrypted, unusable, usable, users_version,
+    Archive, ArchiveError, BaseName, DELAY_MS_MAX, LiveKeys, MISSING, NO_ROWS, Signature, Span,
+    blocking, undecrypted, unusable, usable, users_version,
 };
 use crate::backup::RestoreOptions;
 use crate::backup::encryption::{Keyring, is_encrypted_file};
@@ -302,18 +302,18 @@ impl Archive {
         /// The time by which the chunks may lag behind a new snapshot.
         const LAG_MS_MAX: i64 = 6 * DELAY_MS_MAX;
         let revision = base.identity.revision;
-        let mut earliest_ms = None;
-        let mut latest_ms = None;
+        let mut own = Vec::new();
+        let mut next = Vec::new();
         for name in timeline.chunks.iter().filter(|it| (it.after..=it.last).contains(&revision)) {
             if name.last == revision {
-                earliest_ms = earliest_ms.max(Some(name.seen_ms));
+                own.push((name.seen_ms, name.span));
             } else if let Ok(chunk) = usable(self.chunk(timeline.name.id, *name, false).await)? {
-                earliest_ms = earliest_ms.max(chunk.time_ms(revision));
-                latest_ms = latest_ms.max(chunk.time_ms(revision + 1));
+                own.extend(chunk.time_ms(revision).map(|time_ms| (time_ms, name.span)));
+                next.extend(chunk.time_ms(revision + 1).map(|time_ms| (time_ms, name.span)));
             }
         }
-        let earliest_ms = earliest_ms.unwrap_or_else(|| timeline.seen_by_ms(revision));
-        let latest_ms = latest_ms.unwrap_or_else(|| timeline.recency().0 + LAG_MS_MAX);
+        let earliest_ms = commit_ms(&own).unwrap_or_else(|| timeline.seen_by_ms(revision));
+        let latest_ms = commit_ms(&next).unwrap_or_else(|| timeline.recency().0 + LAG_MS_MAX);
         let is_plausible = (earliest_ms - DELAY_MS_MAX..=latest_ms).contains(&base.time_ms);
         Ok(if is_plausible { base.time_ms } else { earliest_ms })
     }
@@ -399,10 +399,40 @@ impl Archive {
     }
 }
 
+/// Returns the time of a revision, from the times that chunks give it and the spans of these chunks.
+///
+/// An archiver that catches up after an outage sees a revision late. That time counts only if no archiver was timely.
+fn commit_ms(sightings: &[(i64, Span)]) -> Option<i64> {
+    let is_timely = |(time_ms, span): &(i64, Span)| {
+        span.from_ms < *time_ms && *time_ms <= span.to_ms + DELAY_MS_MAX
+    };
+    if !sightings.iter().any(is_timely) {
+        return sightings.iter().map(|(time_ms, _)| *time_ms).max();
+    }
+    // A late archiver still shows that the revision came after the times that it had confirmed before.
+    let within_span = sightings.iter().filter(|(time_ms, span)| span.from_ms < *time_ms);
+    within_span.map(|(time_ms, span)| (span.to_ms + DELAY_MS_MAX).min(*time_ms)).max()
+}
+
 fn temporary(action: &'static str) -> impl FnOnce(std::io::Error) -> LocationError {
     move |error| LocationError::File { action, path: std::env::temp_dir(), error }
 }
 
 fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The cause of the seed 7300517.
+    #[test]
+    fn late_archiver_does_not_move_a_root() {
+        let timely = (20_000, Span { from_ms: 10_000, to_ms: 21_000 });
+        let before_new_span = (60_000, Span { from_ms: 60_100, to_ms: 64_000 });
+        let after_old_span = (60_000, Span { from_ms: 1000, to_ms: 9000 });
+        assert_eq!(commit_ms(&[timely, before_new_span, after_old_span]), Some(20_000));
+        assert_eq!(commit_ms(&[before_new_span]), Some(60_000));
+    }
 }

@@ -67,6 +67,8 @@ pub(crate) struct Catalog {
     pub(super) timelines: Vec<Timeline>,
     /// A timeline for each saved snapshot. A user may name it, although another timeline covers it by now.
     pub(super) snapshots: Vec<Timeline>,
+    /// A timeline for each snapshot that was saved without a quorum and not deleted, ascending by rank.
+    pub(super) stale: Vec<Timeline>,
     pub(super) orphans: Vec<Orphan>,
     /// A saved snapshot that cannot be used, although no later one can.
     pub(super) lost_snapshot: Option<BaseName>,
@@ -102,6 +104,11 @@ impl Catalog {
             parts.extend(spans.map(|span| Range { span, ..range }));
         }
         parts
+    }
+
+    /// Returns the snapshots that were saved without a quorum. They have no range, because their state may have any age.
+    pub(crate) fn stale(&self) -> Vec<Range> {
+        self.stale.iter().flat_map(Timeline::ranges).collect()
     }
 
     /// Returns the timelines that began with a clock behind the archive, each with the times in dispute.
@@ -169,7 +176,7 @@ impl Catalog {
     pub(crate) fn lack_of_bases(&self) -> &'static str {
         if self.orphans.iter().any(|orphan| orphan.has_base) {
             "its objects in timelines/ are missing; `quorate snapshot status` says how to create them again"
-        } else if self.listing.bases.iter().any(|base| base.is_saved) {
+        } else if self.listing.links().next().is_some() {
             "the snapshots that its files bases/*.link name are missing; copy them together with the archive"
         } else {
             "it has no base yet; run `quorate snapshot follow`"
@@ -300,6 +307,14 @@ impl Archive {
         for (exists, base) in checks.buffered(READS_IN_FLIGHT).collect::<Vec<_>>().await {
             catalog.timelines.extend(exists?.then(|| Timeline::of_saved(base)));
         }
+        for base in &listing.stale {
+            if is_corrupt(&listing, Note::Base(*base)) {
+                catalog.corrupt.push(base.path());
+            } else if !matches!(usable(self.snapshot_of(base).await)?, Ok(Found::Nothing)) {
+                catalog.stale.push(Timeline::of_saved(*base));
+            }
+        }
+        catalog.stale.sort_by_key(|timeline| timeline.name.id);
         Ok(Catalog { listing, ..catalog })
     }
 

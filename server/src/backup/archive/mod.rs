@@ -197,7 +197,7 @@ impl Archive {
     }
 
     /// Reads the marker, and refuses an unknown format.
-    async fn is_encrypted(&self) -> Result<bool, ArchiveError> {
+    pub(crate) async fn is_encrypted(&self) -> Result<bool, ArchiveError> {
         match self.folder.get(MARKER, 0, 64).await? {
             None => Err(ArchiveError::Absent(self.to_string())),
             Some(found) if found == PLAIN => Ok(false),

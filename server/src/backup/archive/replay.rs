@@ -220,7 +220,10 @@ impl Archive {
         let Point { catalog, timeline, revision: target, .. } = *point;
         let run = timeline.runs().into_iter().find(|run| run.contains(&target));
         let usable_revisions = *run.expect("a point lies in a run").start()..=target;
-        let mut bases = catalog.listing.bases.clone();
+        let mut bases = match timeline.may_be_stale() {
+            true => timeline.bases.clone(),
+            false => catalog.listing.bases.clone(),
+        };
         bases.retain(|base| usable_revisions.contains(&base.identity.revision));
         bases.sort_by_key(|base| base.identity.revision);
         let mut missing_key = None;

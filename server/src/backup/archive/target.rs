@@ -11,6 +11,9 @@ use super::{
     Archive, ArchiveError, Catalog, ChunkName, DELAY_MS_MAX, Range, TimelineId, time_text, usable,
 };
 
+const STALE_NOTE: &str =
+    "This snapshot was saved without a quorum, so it may lack acknowledged writes.";
+
 /// The state to restore.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Target<'a> {
@@ -56,7 +59,8 @@ impl Archive {
         let Order { timelines, rival } = match chosen {
             None => self.order(catalog).await?,
             Some(id) => {
-                let saved = || catalog.snapshots.iter().find(|it| it.name.id == id);
+                let saved =
+                    || catalog.snapshots.iter().chain(&catalog.stale).find(|it| it.name.id == id);
                 let timeline =
                     catalog.timeline(id).filter(|it| !it.bases.is_empty()).or_else(saved);
                 Order { timelines: timeline.into_iter().collect(), rival: None }
@@ -82,7 +86,13 @@ impl Archive {
             }
             Target::Newest if let Some(rival) = rival => {
                 let ends = [timelines[0], rival].map(|it| revision_flags(it.end(), it.name.id));
-                return Err(choice("ranks and clocks disagree on its newest timeline", &ends));
+                let reason = match rival.may_be_stale() {
+                    true => {
+                        "a snapshot that was saved without a quorum goes beyond the other backups"
+                    }
+                    false => "ranks and clocks disagree on its newest timeline",
+                };
+                return Err(choice(reason, &ends));
             }
             Target::Newest => at_revision(catalog, &timelines[..1], end)?,
             Target::Revision(revision) => at_revision(catalog, &timelines, revision)?,
@@ -95,7 +105,9 @@ impl Archive {
             ));
         }
         point.notes.extend(lost_end.map(|defect| format!("Using an older timeline: {defect}.")));
-        if matches!(target, Target::Newest) {
+        if point.timeline.may_be_stale() {
+            point.notes.push(STALE_NOTE.to_owned());
+        } else if matches!(target, Target::Newest) {
             let ranges = point.timeline.ranges();
             let time = time_text(ranges.iter().map(|range| range.span.to_ms).max().unwrap_or(0));
             point

@@ -64,6 +64,11 @@ impl Timeline {
         self.name.reason == Reason::Saved
     }
 
+    /// Whether the timeline is only a snapshot that was saved without a quorum.
+    pub(super) fn may_be_stale(&self) -> bool {
+        self.bases.iter().any(|base| base.may_be_stale)
+    }
+
     pub(super) fn is_empty(&self) -> bool {
         self.chunks.is_empty() && self.bases.is_empty()
     }

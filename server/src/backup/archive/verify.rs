@@ -30,10 +30,11 @@ impl Archive {
         let catalog = self.catalog().await?;
         let mut findings = Findings::default();
         let chunks: usize = catalog.timelines.iter().map(|timeline| timeline.chunks.len()).sum();
-        let total = (catalog.listing.bases.len() + chunks) as u64;
+        let bases = [&catalog.listing.bases[..], &catalog.listing.stale].concat();
+        let total = (bases.len() + chunks) as u64;
 
         // Read each object. Retention may delete some of them meanwhile, which is no defect.
-        for base in &catalog.listing.bases {
+        for base in &bases {
             let timeline = catalog.timelines.iter().find(|timeline| timeline.bases.contains(base));
             match usable(self.check_base(base, timeline).await)? {
                 Ok(exists) => findings.bases += u64::from(exists),

@@ -79,7 +79,7 @@ impl Clocks {
         }
     }
 
-    /// Whether some clock showed a time between two true times.
+    /// Whether some clock showed a time between two true times. Writers round a time up by 1 ms.
     fn showed(&self, time_ms: i64, from_ms: i64, to_ms: i64) -> bool {
         (0..MACHINES).any(|machine| {
             let own = self.jumps.iter().filter(|jump| jump.1 == machine);
@@ -87,13 +87,13 @@ impl Clocks {
             let mut last = from_ms + before;
             let mut offset_ms = before;
             for &(at_ms, _, new_ms) in own.filter(|jump| (from_ms..=to_ms).contains(&jump.0)) {
-                if (last..=at_ms + offset_ms).contains(&time_ms) {
+                if (last..=at_ms + offset_ms + 1).contains(&time_ms) {
                     return true;
                 }
                 last = at_ms + new_ms;
                 offset_ms = new_ms;
             }
-            (last..=to_ms + offset_ms).contains(&time_ms)
+            (last..=to_ms + offset_ms + 1).contains(&time_ms)
         })
     }
 }
@@ -366,5 +366,19 @@ impl<'a> World<'a> {
             objects.insert(name.clone(), bytes.into());
             (self.trace)(format_args!("byte {position} of {name} is corrupt"));
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The cause of the seed 7300196: a save has read its clock in the last millisecond before a jump.
+    #[test]
+    fn rounded_time_before_a_jump_was_shown() {
+        let jumps = vec![(0, SAVER, 90_000), (500, SAVER, 0)];
+        let clocks = Clocks { now_ms: 1000, offsets_ms: [0; MACHINES], jumps };
+        assert!(clocks.showed(90_501, 400, 600));
+        assert!(!clocks.showed(90_502, 400, 600));
     }
 }

@@ -96,6 +96,7 @@ fn status_json(catalog: &Catalog) -> Value {
         "missing": missing.collect::<Value>(),
         "corrupt": catalog.corrupt(),
         "unrestorable": catalog.unrestorable(),
+        "without_quorum": catalog.stale().iter().map(Range::json).collect::<Value>(),
         "disputed": catalog.disputed().iter().map(Range::json).collect::<Value>(),
     })
 }
@@ -120,6 +121,10 @@ fn status_text(catalog: &Catalog) -> String {
     }));
     lines.extend(catalog.missing().into_iter().map(|(id, revisions)| {
         format!("Missing in timeline {id}: revisions {} to {}", revisions.start(), revisions.end())
+    }));
+    lines.extend(catalog.stale().iter().map(|Range { timeline, to_revision, span, .. }| {
+        let (id, time) = (timeline.id, time_text(span.to_ms));
+        format!("Saved without a quorum at {time}: revision {to_revision} in timeline {id}")
     }));
     lines.extend(catalog.corrupt().iter().map(|name| format!("Corrupt: {name}")));
     lines.extend(catalog.unrestorable().iter().map(|reason| format!("Not restorable: {reason}")));
