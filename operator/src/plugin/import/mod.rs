@@ -13,21 +13,26 @@ mod spec;
 
 use std::path::PathBuf;
 
+use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
 use k8s_openapi::jiff::Timestamp;
-use quorate_operator::api::keys::{CLIENT_CERT_LABEL, CLIENT_PORT, IMAGE, IMPORT};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use self::source::{Current, Hash, SNAPSHOT, Source, owned_by};
-use crate::kubectl::{self, API_VERSION, CLUSTERS, Kubectl};
-use crate::text::{ValueExt as _, progress, say, size};
-use crate::wait::{self, LONG, Poll};
-use crate::{Named, Result, cluster, fail, members};
+use crate::api::added::ExtendedCluster;
+use crate::api::keys::{CLIENT_CERT_LABEL, CLIENT_PORT, IMAGE, IMPORT};
+use crate::api::security::{ClientAuth, TlsMode};
+use crate::plugin::error::{Result, fail};
+use crate::plugin::flags::Named;
+use crate::plugin::kinds::{API_VERSION, Kind, WithConditions as _};
+use crate::plugin::kubectl::{self, Kubectl};
+use crate::plugin::text::{ValueExt as _, progress, say, size};
+use crate::plugin::wait::{self, LONG, Poll};
+use crate::plugin::{cluster, members};
 
 /// The value of [`IMPORT`] on a placeholder.
 const PREPARING: &str = "preparing";
-const CLAIM: &str = "/spec/bootstrap/fromBackup/snapshot/target/volumeClaim/name";
-const CLAIMS: &str = "persistentvolumeclaims";
+const CLAIMS: &str = PersistentVolumeClaim::RESOURCE;
 
 #[derive(clap::Args)]
 pub(crate) struct Options {
@@ -63,7 +68,7 @@ pub(crate) fn run(kubectl: &Kubectl, options: &Options) -> Result<()> {
         None => json!({}),
     };
     let source = Source::new(kubectl, &options.source)?;
-    let existing = kubectl.find(CLUSTERS, name)?;
+    let existing = kubectl.find::<ExtendedCluster>(name)?;
     let recorded =
         existing.as_ref().and_then(|it| serde_json::from_str(it.annotation(IMPORT)?).ok());
     let (cluster, record) = match (existing, recorded) {
@@ -90,17 +95,17 @@ pub(crate) fn run(kubectl: &Kubectl, options: &Options) -> Result<()> {
     finish(kubectl, &source, &cluster, record)
 }
 
-fn create_placeholder(kubectl: &Kubectl, name: &str, manifest: &Value) -> Result<Value> {
+fn create_placeholder(kubectl: &Kubectl, name: &str, manifest: &Value) -> Result<ExtendedCluster> {
     // The source itself may have these names.
     let claim = format!("data-{name}-0");
     for (kind, taken) in [("statefulsets.apps", name), ("services", name), (CLAIMS, &claim)] {
-        if kubectl.find(kind, taken)?.is_some() {
+        if kubectl.find_json(kind, taken)?.is_some() {
             return fail(format!(
                 "the new cluster needs the name of {kind}/{taken}; choose another name"
             ));
         }
     }
-    if !kubectl.list(CLAIMS, &cluster::selector(name))?.is_empty() {
+    if !kubectl.list_json(CLAIMS, &cluster::selector(name))?.is_empty() {
         return fail(format!("a deleted cluster {name} has left its PVCs; choose another name"));
     }
     let mut cluster = manifest.clone();
@@ -120,7 +125,13 @@ fn create_placeholder(kubectl: &Kubectl, name: &str, manifest: &Value) -> Result
     check_namespace(kubectl, &cluster)?;
     let created = kubectl.create(&cluster)?;
     progress(&format!("created the cluster {name}, paused until its snapshot exists"));
-    Ok(created)
+    kubectl::typed(created)
+}
+
+/// Returns the PVC with the snapshot.
+fn snapshot_claim(cluster: &ExtendedCluster) -> &str {
+    let snapshot = cluster.spec.bootstrap.from_backup.as_ref().and_then(|it| it.snapshot.as_ref());
+    snapshot.and_then(|it| it.target.volume_claim.as_ref()).map_or("", |claim| &claim.name)
 }
 
 /// Without `-n`, `kubectl` would create the cluster in the file's namespace, and look for it in another one.
@@ -137,22 +148,22 @@ fn check_namespace(kubectl: &Kubectl, cluster: &Value) -> Result<()> {
 }
 
 /// Deletes a cluster only if an import has created it, and it has never had data.
-fn delete_placeholder(kubectl: &Kubectl, cluster: &Value) -> Result<()> {
-    let (name, namespace) = (cluster.name(), cluster.text("/metadata/namespace"));
+fn delete_placeholder(kubectl: &Kubectl, cluster: &ExtendedCluster) -> Result<()> {
+    let (name, namespace) = (cluster.name(), cluster.namespace());
     wait::until(kubectl, || {
-        let found = kubectl.find(CLUSTERS, name)?.filter(|it| it.uid() == cluster.uid());
+        let found = kubectl.find::<ExtendedCluster>(name)?.filter(|it| it.uid() == cluster.uid());
         let Some(found) = found else { return Ok(Poll::Done(())) };
         let is_placeholder = found.annotation(IMPORT) == Some(PREPARING)
-            && found.is_set("/spec/paused")
-            && found.text("/status/clusterID").is_empty();
-        if !is_placeholder || !kubectl.list(CLAIMS, &cluster::selector(name))?.is_empty() {
+            && found.spec.paused
+            && cluster::id(&found).is_empty();
+        if !is_placeholder || !kubectl.list_json(CLAIMS, &cluster::selector(name))?.is_empty() {
             return fail(format!(
                 "the cluster {name} exists, and an import creates a new one; choose another name"
             ));
         }
-        if found.at("/metadata/deletionTimestamp").is_null() {
+        if !found.is_terminating() {
             // With these conditions, the cluster is still the placeholder that was just read.
-            let version = found.text("/metadata/resourceVersion");
+            let version = &found.metadata.resource_version;
             let conditions = json!({"uid": found.uid(), "resourceVersion": version});
             let options = json!({"preconditions": conditions, "propagationPolicy": "Foreground"});
             let url =
@@ -168,14 +179,13 @@ fn delete_placeholder(kubectl: &Kubectl, cluster: &Value) -> Result<()> {
 fn start(
     kubectl: &Kubectl,
     source: &Source,
-    placeholder: &Value,
+    placeholder: &ExtendedCluster,
     chosen: &Value,
-) -> Result<(Value, Record)> {
+) -> Result<(ExtendedCluster, Record)> {
     let cluster = wait::until(kubectl, || {
         let cluster = cluster::refresh(kubectl, placeholder)?;
-        let ready = cluster.condition("Ready");
-        if ready["reason"] == "SpecRefused" {
-            return fail(ready.text("/message"));
+        if cluster.reason("Ready") == "SpecRefused" {
+            return fail(cluster.message("Ready"));
         }
         Ok(if cluster.annotation(IMAGE).is_some() {
             Poll::Done(cluster)
@@ -189,12 +199,12 @@ fn start(
     let mut spec = spec::additions(chosen, &survey, source.password.as_ref().map(|_| &*secret))?;
 
     // Save the snapshot.
-    let claim = cluster.text(CLAIM);
+    let claim = snapshot_claim(&cluster);
     let mut metadata = owned_by(&cluster);
     metadata["name"] = json!(claim);
     let claim_spec = json!({
         "accessModes": ["ReadWriteOnce"],
-        "storageClassName": cluster.at("/spec/storage/storageClassName"),
+        "storageClassName": cluster.spec.storage.storage_class_name,
         "resources": {"requests": {"storage": format!("{}Gi", spec::doubled_gib(&survey))}},
     });
     kubectl.create(&json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": metadata, "spec": claim_spec}))?;
@@ -231,7 +241,7 @@ fn annotations(record: &Record) -> Value {
 
 /// The source's Secret may have another key, and disappears with its Helm release.
 fn copy_password(kubectl: &Kubectl, name: &str, base64: &str) -> Result<()> {
-    match kubectl.find("secrets", name)? {
+    match kubectl.find_json("secrets", name)? {
         Some(secret) if secret.text("/data/password") == base64 => Ok(()),
         Some(_) => fail(format!(
             "the Secret {name} has another password; delete it, or set auth.rootSecretRef with --filename"
@@ -245,7 +255,12 @@ fn copy_password(kubectl: &Kubectl, name: &str, base64: &str) -> Result<()> {
 }
 
 /// Waits for the cluster, and compares it with the source.
-fn finish(kubectl: &Kubectl, source: &Source, cluster: &Value, mut record: Record) -> Result<()> {
+fn finish(
+    kubectl: &Kubectl,
+    source: &Source,
+    cluster: &ExtendedCluster,
+    mut record: Record,
+) -> Result<()> {
     let (name, revision) = (cluster.name(), record.revision);
     let selector = cluster::selector(name);
     let start_over = format!(
@@ -254,8 +269,9 @@ fn finish(kubectl: &Kubectl, source: &Source, cluster: &Value, mut record: Recor
         kubectl.shown(&format!("delete pvc -l {selector}")),
     );
     let own = wait::until(kubectl, || {
-        let pods = kubectl.list("pods", &selector)?;
-        let restorers = kubectl.list("pods", &cluster::job_selector(&format!("{name}-restore")))?;
+        let pods = cluster::pods(kubectl, name)?;
+        let restorers: Vec<Pod> =
+            kubectl.list(&cluster::job_selector(&format!("{name}-restore")))?;
         let cluster = cluster::refresh(kubectl, cluster)?;
         Ok(
             match (cluster::settling(&cluster, &pods), restorers.iter().find_map(cluster::obstacle))
@@ -285,11 +301,10 @@ fn finish(kubectl: &Kubectl, source: &Source, cluster: &Value, mut record: Recor
 
     record.is_verified = true;
     kubectl.patch_cluster(cluster, json!({"metadata": annotations(&record)}))?;
-    if kubectl
-        .find(CLAIMS, cluster.text(CLAIM))?
-        .is_some_and(|claim| claim.at("/metadata/ownerReferences/0/uid") == cluster.uid())
+    if let Some(claim) = kubectl.find::<PersistentVolumeClaim>(snapshot_claim(cluster))?
+        && claim.metadata.owner_references.iter().flatten().any(|it| it.uid == cluster.uid())
     {
-        kubectl.delete(CLAIMS, cluster.text(CLAIM))?;
+        kubectl.delete(CLAIMS, claim.name())?;
     }
     say(&match own {
         Some(Hash { hash, .. }) => {
@@ -299,24 +314,27 @@ fn finish(kubectl: &Kubectl, source: &Source, cluster: &Value, mut record: Recor
             "{name} was already imported and compared. The source is still at revision {revision}."
         ),
     });
-    let scheme = if cluster.text("/spec/tls/mode") == "Disabled" { "http" } else { "https" };
+    let scheme = if cluster.spec.tls.mode == TlsMode::Disabled { "http" } else { "https" };
     say(&format!(
         "Point the clients to {scheme}://{name}.{}.svc:{CLIENT_PORT}.",
-        cluster.text("/metadata/namespace")
+        cluster.namespace()
     ));
     Ok(())
 }
 
 /// The members restart once more to admit clients without a certificate, and the cluster may be ready before that.
-fn awaits_passwords(cluster: &Value, pods: &[Value]) -> bool {
-    let is_optional = cluster.text("/spec/tls/mode") != "Disabled"
-        && cluster.text("/spec/tls/clientAuth") == "Optional";
-    is_optional
-        && pods.iter().any(|pod| pod.at("/metadata/labels")[CLIENT_CERT_LABEL] != "Optional")
+fn awaits_passwords(cluster: &ExtendedCluster, pods: &[Pod]) -> bool {
+    let tls = &cluster.spec.tls;
+    let is_optional = tls.mode != TlsMode::Disabled && tls.client_auth == ClientAuth::Optional;
+    let admits_passwords = |pod: &Pod| {
+        let label = pod.metadata.labels.as_ref().and_then(|labels| labels.get(CLIENT_CERT_LABEL));
+        label.is_some_and(|label| label == "Optional")
+    };
+    is_optional && !pods.iter().all(admits_passwords)
 }
 
 /// Hashes at the snapshot's revision, because leases may have expired in the new cluster since.
-fn own_hash(kubectl: &Kubectl, cluster: &Value, revision: i64) -> Result<Hash> {
+fn own_hash(kubectl: &Kubectl, cluster: &ExtendedCluster, revision: i64) -> Result<Hash> {
     let pod = members::member_pod(kubectl, cluster)?;
     let command = format!(
         "exec {pod} {} -- quorate ctl {} --rev={revision}",

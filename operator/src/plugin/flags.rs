@@ -2,7 +2,7 @@
 
 use std::ffi::OsString;
 
-use crate::{Result, fail};
+use crate::plugin::error::{Result, fail};
 
 /// These flags select the cluster and the identity. They have no credentials, so printed commands repeat them.
 const SELECTING: &[&str] = &[
@@ -83,6 +83,23 @@ pub(crate) fn split(mut args: impl Iterator<Item = OsString>) -> Result<(Flags, 
     Ok((flags, own))
 }
 
+#[derive(clap::Args)]
+pub(crate) struct Named {
+    /// Name of the QuorateCluster.
+    #[arg(value_parser = parse_name)]
+    pub(crate) name: String,
+}
+
+/// Accepts only names of objects, so that `kubectl` never reads a name as a flag, a selector or a path.
+pub(crate) fn parse_name(text: &str) -> std::result::Result<String, &'static str> {
+    let is_allowed = |byte: u8| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-' | b'.');
+    let is_name = !text.is_empty() && text.trim_matches(['-', '.']) == text;
+    match is_name && text.bytes().all(is_allowed) {
+        true => Ok(text.to_owned()),
+        false => Err("expected the name of an object: lowercase letters, digits, '-' and '.'"),
+    }
+}
+
 /// Returns the text as one word of a shell.
 pub(crate) fn quote(text: &str) -> String {
     let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_=./:@,+".contains(&byte);
@@ -108,6 +125,14 @@ mod tests {
         assert_eq!(flags.all, words(expected));
         assert_eq!(own, words("p ctl demo -- get -n --user x"));
         assert!(split(words("p ctl demo -n -- get").into_iter()).is_err());
+    }
+
+    #[test]
+    fn name_is_never_a_flag_or_selector() {
+        for text in ["", "--all", "a,b", "a/b", "a b", "A", "a=b", ".."] {
+            assert!(parse_name(text).is_err(), "{text}");
+        }
+        assert!(parse_name("demo-1.a").is_ok());
     }
 
     #[test]

@@ -6,15 +6,23 @@
 
 use std::io::{self, Write as _};
 
+use k8s_openapi::api::core::v1::{LocalObjectReference, Pod};
 use k8s_openapi::jiff::Timestamp;
-use quorate_operator::api::keys::{FORMER_CLUSTER, RESTORE};
+use serde::Serialize;
 use serde_json::{Value, json};
 
-use crate::flags::quote;
-use crate::kubectl::{BACKUPS, CLUSTERS, Kubectl, SCHEDULES};
-use crate::text::{ValueExt as _, progress, say};
-use crate::wait::{self, BRIEF, LONG, OPERATOR, Poll};
-use crate::{Error, Named, Result, backup, cluster, fail, parse_name};
+use crate::api::added::{ExtendedBackup, ExtendedCluster, ExtendedSchedule};
+use crate::api::cluster::Archive;
+use crate::api::keys::{FORMER_CLUSTER, RESTORE};
+use crate::api::restore::{Phase, RestoreRequest, RestoreStatus};
+use crate::plugin::error::{Error, Result, fail};
+use crate::plugin::flags::quote;
+use crate::plugin::flags::{Named, parse_name};
+use crate::plugin::kinds::{Kind as _, WithConditions as _, WithStatus as _};
+use crate::plugin::kubectl::Kubectl;
+use crate::plugin::text::{progress, say};
+use crate::plugin::wait::{self, BRIEF, LONG, OPERATOR, Poll};
+use crate::plugin::{backup, cluster};
 
 /// The status changes often, and each change makes a conditional patch fail.
 const WITHDRAWALS_MAX: usize = 5;
@@ -56,49 +64,66 @@ struct Point {
     former_cluster: Option<String>,
 }
 
+/// The part of a request that names the data.
+#[derive(Serialize)]
+#[serde(untagged, rename_all_fields = "camelCase")]
+enum Source {
+    Backup {
+        backup_ref: LocalObjectReference,
+    },
+    Former {
+        former_cluster: String,
+        #[serde(skip_serializing_if = "Vec::is_empty")]
+        skip_claims: Vec<String>,
+    },
+    Archive {
+        archive: Box<Archive>,
+    },
+}
+
 fn parse_time(text: &str) -> std::result::Result<Timestamp, &'static str> {
     text.parse().map_err(|_| "expected a time with its zone, like 2026-03-01T14:29:59Z")
 }
 
 pub(crate) fn run(kubectl: &Kubectl, options: &Options) -> Result<()> {
     let name = &options.cluster.name;
-    let cluster = kubectl.get(CLUSTERS, name)?;
+    let cluster = kubectl.get(name)?;
     let source = source(kubectl, options)?;
     let earlier = unreported(&cluster, &source);
-    let had_finished = earlier.is_some_and(|request| phase(&cluster, request) == "Complete");
+    let had_finished =
+        earlier.is_some_and(|request| phase(&cluster, request) == Some(Phase::Complete));
     let request = match earlier {
         Some(request) => {
             progress("following the same restore, which an earlier command has requested");
             request.to_owned()
         }
-        None => request(kubectl, &cluster, source, options)?,
+        None => request(kubectl, &cluster, &source, options)?,
     };
 
     // Follow the operator until the restored cluster has a quorum.
-    let selector = cluster::selector(name);
     let mut is_starting = false;
     let restored = wait::until(kubectl, || {
         let now = cluster::refresh(kubectl, &cluster)?;
-        is_starting = phase(&now, &request) == "Starting";
+        is_starting = phase(&now, &request) == Some(Phase::Starting);
         let pods = match phase(&now, &request) {
-            "Restoring" => {
-                kubectl.list("pods", &cluster::job_selector(&format!("{name}-restore")))?
+            Some(Phase::Restoring) => {
+                kubectl.list(&cluster::job_selector(&format!("{name}-restore")))?
             }
-            "Starting" => kubectl.find("pods", &format!("{name}-0"))?.into_iter().collect(),
+            Some(Phase::Starting) => kubectl.find(&format!("{name}-0"))?.into_iter().collect(),
             _ => Vec::new(),
         };
         restoring(now, &pods, &request)
     });
-    let former = serde_json::from_str::<Value>(&request).unwrap_or_default();
+    let former = RestoreRequest::parse(&request).map(|it| it.replaces).unwrap_or_default();
     let restored = restored.map_err(|error| match is_starting {
-        true => give_up_starting(kubectl, name, former.text("/replaces"), &error),
+        true => give_up_starting(kubectl, name, &former, &error),
         false => give_up(kubectl, &cluster, &request, &error),
     })?;
-    say(&way_back(kubectl, &restored, former.text("/replaces")));
+    say(&way_back(kubectl, &restored, &former));
 
     // Wait for the other members, and for the users.
     wait::until(kubectl, || {
-        let pods = kubectl.list("pods", &selector)?;
+        let pods = cluster::pods(kubectl, name)?;
         Ok(cluster::settling(&cluster::refresh(kubectl, &cluster)?, &pods))
     })
     .or_else(|error| fail(format!("{name} is restored, but not ready: {error}")))?;
@@ -108,68 +133,65 @@ pub(crate) fn run(kubectl: &Kubectl, options: &Options) -> Result<()> {
         ),
         false => format!("{name} is restored and ready."),
     });
-    if let Err(error) = withdraw(kubectl, &cluster, &request, &["Complete"]) {
+    if let Err(error) = withdraw(kubectl, &cluster, &request, |it| it == Some(Phase::Complete)) {
         progress(&format!("warning: the annotation {RESTORE} stays, without effect: {error}"));
     }
     Ok(())
 }
 
-/// Returns the part of the request that names the data.
-fn source(kubectl: &Kubectl, options: &Options) -> Result<Value> {
+fn source(kubectl: &Kubectl, options: &Options) -> Result<Source> {
     let point = &options.point;
-    if let Some(name) = &point.backup {
-        return Ok(json!({"backupRef": {"name": name}}));
-    } else if let Some(id) = &point.former_cluster {
-        return Ok(match options.skip_claim.is_empty() {
-            true => json!({"formerCluster": id}),
-            false => json!({"formerCluster": id, "skipClaims": options.skip_claim}),
-        });
+    if let Some(name) = point.backup.clone() {
+        return Ok(Source::Backup { backup_ref: LocalObjectReference { name } });
+    } else if let Some(former_cluster) = point.former_cluster.clone() {
+        return Ok(Source::Former { former_cluster, skip_claims: options.skip_claim.clone() });
     }
-    let mut schedules = kubectl.list_of(SCHEDULES, &options.cluster.name)?;
-    let has_archive = |it: &Value| {
-        it.at("/spec/continuous").is_object() || it.at("/status/continuous").is_object()
-    };
+    let mut schedules = kubectl.list_of(&options.cluster.name)?;
+    let has_archive =
+        |it: &ExtendedSchedule| it.spec.continuous.is_some() || it.status().continuous.is_some();
     schedules.retain(|schedule| options.schedule.is_some() || has_archive(schedule));
     let what = "schedule with continuous backups";
     let schedule = backup::choose(&schedules, options.schedule.as_deref(), what)?;
-    let mut archive = json!({"scheduleRef": {"name": schedule.name()}});
-    match point.to_time {
-        Some(time) => archive["toTime"] = json!(time.to_string()),
-        None => archive["toRevision"] = json!(point.to_revision),
-    }
-    if let Some(timeline) = &options.timeline {
-        archive["timeline"] = json!(timeline);
-    }
-    Ok(json!({"archive": archive}))
+    let archive = Archive {
+        schedule_ref: Some(LocalObjectReference { name: schedule.name().to_owned() }),
+        name: None,
+        target: None,
+        to_time: point.to_time.map(|time| time.to_string()),
+        to_revision: point.to_revision,
+        timeline: options.timeline.clone(),
+    };
+    Ok(Source::Archive { archive: Box::new(archive) })
 }
 
-/// Returns the phase of a request, or an empty text until the operator has seen it.
-fn phase<'a>(cluster: &'a Value, request: &str) -> &'a str {
-    let status = cluster.at("/status/restore");
-    if status["request"] == request { status.text("/phase") } else { "" }
+fn reported(cluster: &ExtendedCluster) -> Option<&RestoreStatus> {
+    cluster.added.status.as_ref()?.restore.as_ref()
+}
+
+/// Returns the phase of a request, or `None` until the operator has seen it.
+fn phase(cluster: &ExtendedCluster, request: &str) -> Option<Phase> {
+    reported(cluster).filter(|it| it.request == request).map(|it| it.phase)
 }
 
 /// Returns the cluster's request if it has this source, and has not failed.
-fn unreported<'a>(cluster: &'a Value, source: &Value) -> Option<&'a str> {
+fn unreported<'a>(cluster: &'a ExtendedCluster, source: &Source) -> Option<&'a str> {
     let request = cluster.annotation(RESTORE)?;
     let mut fields: serde_json::Map<String, Value> = serde_json::from_str(request).ok()?;
     fields.retain(|field, _| !["replaces", "attempt"].contains(&field.as_str()));
-    let has_failed = ["Failed", "Ignored"].contains(&phase(cluster, request));
-    (Value::Object(fields) == *source && !has_failed).then_some(request)
+    let has_failed = matches!(phase(cluster, request), Some(Phase::Failed | Phase::Ignored));
+    (Value::Object(fields) == json!(source) && !has_failed).then_some(request)
 }
 
 /// Checks the source, asks the user, and writes the annotation. Returns its value.
 fn request(
     kubectl: &Kubectl,
-    cluster: &Value,
-    mut source: Value,
+    cluster: &ExtendedCluster,
+    source: &Source,
     options: &Options,
 ) -> Result<String> {
-    let (name, id) = (cluster.name(), cluster.text("/status/clusterID"));
-    cluster::refuse_if(kubectl, cluster, &["paused", "hibernated"])?;
-    let running = cluster.text("/status/restore/phase");
-    if ["Stopping", "Starting"].contains(&running) {
-        let request = cluster.text("/status/restore/request");
+    let (name, id) = (cluster.name(), cluster::id(cluster));
+    cluster::refuse_if_halted(kubectl, cluster)?;
+    let running = reported(cluster).filter(|it| !it.phase.is_final());
+    if let Some(RestoreStatus { request, phase: Phase::Stopping | Phase::Starting, .. }) = running {
         return fail(format!(
             "another restore of {name} is replacing the members; wait for its end: {request}"
         ));
@@ -178,60 +200,64 @@ fn request(
             "the cluster {name} has never started; create it with bootstrap.fromBackup instead"
         ));
     }
-    let point = describe(kubectl, cluster, &source)?;
+    let point = describe(kubectl, cluster, source)?;
     progress(&format!(
         "This replaces all keys and users of {}/{name} (ID {id}) with {point}.\n\
          Once that data is restored, the members restart, and clients see an outage. The current data stays on its PVCs.",
-        cluster.text("/metadata/namespace"),
+        cluster.namespace(),
     ));
-    if ["Pending", "Restoring"].contains(&running) {
-        progress(&format!(
-            "This also cancels the request {}",
-            cluster.text("/status/restore/request")
-        ));
+    if let Some(RestoreStatus { request, .. }) = running {
+        progress(&format!("This also cancels the request {request}"));
     }
     if !options.yes {
         confirm()?;
         kubectl.reset_timeout();
     }
     // With the ID from before the question, the answer never applies to a cluster that was restored meanwhile.
-    source["replaces"] = json!(id);
-    source["attempt"] = json!(Timestamp::now().to_string());
-    let request = source.to_string();
+    let mut request = json!(source);
+    request["replaces"] = json!(id);
+    request["attempt"] = json!(Timestamp::now().to_string());
+    let request = request.to_string();
     kubectl.patch_cluster(cluster, json!({"metadata": {"annotations": {RESTORE: request}}}))?;
     Ok(request)
 }
 
 /// Returns the source in words, or why it cannot be restored.
-fn describe(kubectl: &Kubectl, cluster: &Value, source: &Value) -> Result<String> {
-    if let Some(name) = source.at("/backupRef/name").as_str() {
-        let backup = kubectl.get(BACKUPS, name)?;
-        if !backup.is("Complete") {
-            return fail(format!(
-                "the backup {name} is not complete; see `{}`",
-                kubectl.shown("get qb")
-            ));
+fn describe(kubectl: &Kubectl, cluster: &ExtendedCluster, source: &Source) -> Result<String> {
+    match source {
+        Source::Backup { backup_ref: LocalObjectReference { name } } => {
+            let backup: ExtendedBackup = kubectl.get(name)?;
+            let Some(time) = backup.since("Complete") else {
+                let list = kubectl.shown("get qb");
+                return fail(format!("the backup {name} is not complete; see `{list}`"));
+            };
+            let of = &backup.spec.cluster_ref.name;
+            let revision = backup.status().revision.unwrap_or_default();
+            Ok(format!("the backup {name} of {of} (revision {revision}, {})", time.0))
         }
-        let (of, revision) =
-            (backup.text("/spec/clusterRef/name"), backup.number("/status/revision"));
-        let time = backup.condition("Complete").text("/lastTransitionTime");
-        return Ok(format!("the backup {name} of {of} (revision {revision}, {time})"));
-    } else if let Some(id) = source["formerCluster"].as_str() {
-        let known = cluster.at("/status/formerClusters");
-        return match cluster.items("/status/formerClusters").iter().any(|known| known == id) {
-            true => Ok(format!("the data of the former cluster {id}")),
-            false if known.is_null() => {
+        Source::Former { former_cluster: id, .. } => {
+            let known = cluster.extended_status().added.former_clusters;
+            if known.is_empty() {
                 fail(format!("{} has no PVCs of a former cluster", cluster.name()))
+            } else if !known.contains(id) {
+                fail(format!(
+                    "no PVCs of the former cluster {id} exist; choose from {}",
+                    json!(known)
+                ))
+            } else {
+                Ok(format!("the data of the former cluster {id}"))
             }
-            false => fail(format!("no PVCs of the former cluster {id} exist; choose from {known}")),
-        };
+        }
+        Source::Archive { archive } => {
+            let state = match (&archive.to_time, archive.to_revision) {
+                (Some(time), _) => format!("the state at {time}"),
+                (None, Some(revision)) => format!("the state at revision {revision}"),
+                (None, None) => "the newest state".to_owned(),
+            };
+            let schedule = archive.schedule_ref.clone().unwrap_or_default().name;
+            Ok(format!("{state} from the archive of {schedule}"))
+        }
     }
-    let archive = &source["archive"];
-    let point = match archive["toTime"].as_str() {
-        Some(time) => time.to_owned(),
-        None => format!("revision {}", archive["toRevision"]),
-    };
-    Ok(format!("the state at {point} from the archive of {}", archive.text("/scheduleRef/name")))
 }
 
 fn confirm() -> Result<()> {
@@ -245,28 +271,32 @@ fn confirm() -> Result<()> {
 }
 
 /// `pods` are those for which the current phase waits.
-fn restoring(cluster: Value, pods: &[Value], request: &str) -> Result<Poll<Value>> {
-    let phase = phase(&cluster, request);
-    let message = cluster.text("/status/restore/message");
-    let state = format!("{phase}: {message}");
+fn restoring(
+    cluster: ExtendedCluster,
+    pods: &[Pod],
+    request: &str,
+) -> Result<Poll<ExtendedCluster>> {
+    let Some(status) = reported(&cluster).filter(|it| it.request == request) else {
+        return match cluster.annotation(RESTORE) == Some(request) {
+            true => Ok(cluster::silent_operator()),
+            false => fail(format!("the annotation {RESTORE} was changed or removed meanwhile")),
+        };
+    };
+    let state = format!("{:?}: {}", status.phase, status.message);
     let obstacle = pods.iter().find_map(cluster::obstacle);
-    Ok(match (phase, obstacle) {
-        ("Complete", _) => Poll::Done(cluster),
-        ("Failed" | "Ignored", _) => return fail(message),
-        ("", _) if cluster.annotation(RESTORE) != Some(request) => {
-            return fail(format!("the annotation {RESTORE} was changed or removed meanwhile"));
-        }
-        ("", _) => cluster::silent_operator(),
-        ("Pending", _) => Poll::Blocked(state, OPERATOR),
+    Ok(match (status.phase, obstacle) {
+        (Phase::Complete, _) => Poll::Done(cluster),
+        (Phase::Failed | Phase::Ignored, _) => return fail(&status.message),
+        (Phase::Pending, _) => Poll::Blocked(state, OPERATOR),
         (_, Some((text, patience))) => Poll::Blocked(format!("{state} ({text})"), patience),
         // A quota or a policy refuses the pod of the Job.
-        ("Restoring", None) if pods.is_empty() => Poll::Blocked(state, LONG),
+        (Phase::Restoring, None) if pods.is_empty() => Poll::Blocked(state, LONG),
         (_, None) => Poll::Working(state),
     })
 }
 
 /// Cancels a blocked request, which would otherwise start by surprise once its obstacle is gone.
-fn give_up(kubectl: &Kubectl, cluster: &Value, request: &str, cause: &Error) -> Error {
+fn give_up(kubectl: &Kubectl, cluster: &ExtendedCluster, request: &str, cause: &Error) -> Error {
     let name = cluster.name();
     let may_cancel = !kubectl.time_left().is_zero();
     let state = match may_cancel.then(|| cancel(kubectl, cluster, request)) {
@@ -289,32 +319,39 @@ fn give_up_starting(kubectl: &Kubectl, name: &str, former: &str, cause: &Error) 
 }
 
 /// Returns whether the request has ended without a change of the cluster.
-fn cancel(kubectl: &Kubectl, cluster: &Value, request: &str) -> Result<bool> {
-    if !withdraw(kubectl, cluster, request, &["", "Pending", "Restoring", "Failed", "Ignored"])? {
+fn cancel(kubectl: &Kubectl, cluster: &ExtendedCluster, request: &str) -> Result<bool> {
+    let is_harmless =
+        |phase| !matches!(phase, Some(Phase::Stopping | Phase::Starting | Phase::Complete));
+    if !withdraw(kubectl, cluster, request, is_harmless)? {
         return Ok(false);
     }
     // The operator may have passed the point of no return just before the withdrawal.
     wait::until(kubectl, || {
         let now = cluster::refresh(kubectl, cluster)?;
         Ok(match phase(&now, request) {
-            "Pending" | "Restoring" => Poll::Blocked("withdrawing the request".to_owned(), BRIEF),
-            "Stopping" | "Starting" => Poll::Done(false),
-            _ => Poll::Done(now.at("/status/clusterID") == cluster.at("/status/clusterID")),
+            Some(Phase::Pending | Phase::Restoring) => {
+                Poll::Blocked("withdrawing the request".to_owned(), BRIEF)
+            }
+            Some(Phase::Stopping | Phase::Starting) => Poll::Done(false),
+            _ => Poll::Done(cluster::id(&now) == cluster::id(cluster)),
         })
     })
 }
 
-/// Removes the request while it is in one of these phases. Returns whether it did.
-fn withdraw(kubectl: &Kubectl, cluster: &Value, request: &str, phases: &[&str]) -> Result<bool> {
+/// Removes the request while its phase allows that. Returns whether it did.
+fn withdraw(
+    kubectl: &Kubectl,
+    cluster: &ExtendedCluster,
+    request: &str,
+    allows: fn(Option<Phase>) -> bool,
+) -> Result<bool> {
     for _ in 0..WITHDRAWALS_MAX {
         let cluster = cluster::refresh(kubectl, cluster)?;
-        if cluster.annotation(RESTORE) != Some(request)
-            || !phases.contains(&phase(&cluster, request))
-        {
+        if cluster.annotation(RESTORE) != Some(request) || !allows(phase(&cluster, request)) {
             break;
         }
         // With this version, the patch never removes the request of another user.
-        let version = cluster.text("/metadata/resourceVersion");
+        let version = &cluster.metadata.resource_version;
         let patch =
             json!({"metadata": {"resourceVersion": version, "annotations": {RESTORE: null}}});
         match kubectl.patch_cluster(&cluster, patch) {
@@ -325,8 +362,8 @@ fn withdraw(kubectl: &Kubectl, cluster: &Value, request: &str, phases: &[&str]) 
     Ok(false)
 }
 
-fn way_back(kubectl: &Kubectl, cluster: &Value, former: &str) -> String {
-    let (name, id) = (cluster.name(), cluster.text("/status/clusterID"));
+fn way_back(kubectl: &Kubectl, cluster: &ExtendedCluster, former: &str) -> String {
+    let (name, id) = (cluster.name(), cluster::id(cluster));
     format!(
         "{name} has the restored data, and the new ID {id}. Its former data stays until you delete it.\n\
          To go back:    {}\n\
@@ -339,18 +376,21 @@ fn way_back(kubectl: &Kubectl, cluster: &Value, former: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::plugin::kinds::tests::object;
 
     const REQUEST: &str = r#"{"attempt":"1","backupRef":{"name":"b"},"replaces":"old"}"#;
 
-    fn cluster(seen: &str, phase: &str) -> Value {
+    fn cluster(seen: &str, phase: &str) -> ExtendedCluster {
         let restore = json!({"request": seen, "phase": phase, "message": "why"});
-        json!({"metadata": {"annotations": {RESTORE: REQUEST}}, "status": {"restore": restore}})
+        let metadata = json!({"annotations": {RESTORE: REQUEST}});
+        object(json!({"metadata": metadata, "status": {"restore": restore}}))
     }
 
     #[test]
     fn repeated_command_follows_the_same_request() {
-        let (same, other) =
-            (json!({"backupRef": {"name": "b"}}), json!({"backupRef": {"name": "c"}}));
+        let [same, other] = ["b", "c"].map(|name| Source::Backup {
+            backup_ref: LocalObjectReference { name: name.to_owned() },
+        });
         for phase in ["Pending", "Restoring", "Stopping", "Starting", "Complete"] {
             assert_eq!(unreported(&cluster(REQUEST, phase), &same), Some(REQUEST));
             assert_eq!(unreported(&cluster(REQUEST, phase), &other), None);

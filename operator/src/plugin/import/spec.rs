@@ -3,8 +3,8 @@
 use serde_json::{Value, json};
 
 use super::source::Survey;
-use crate::text::ValueExt as _;
-use crate::{Result, fail};
+use crate::plugin::error::{Result, fail};
+use crate::plugin::text::ValueExt as _;
 
 const GIB: u64 = 1 << 30;
 const QUOTA_GIB_DEFAULT: u64 = 2;

@@ -15,14 +15,17 @@ use std::net::TcpListener;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use serde_json::Value;
+use k8s_openapi::api::core::v1::Pod;
 
 use self::session::{POLL_INTERVAL, Session};
-use crate::cluster::{self, is_serving};
-use crate::kubectl::{CLUSTERS, Kubectl};
-use crate::members::{CONTAINER, is_running, none_runs};
-use crate::text::{ValueExt as _, progress, say};
-use crate::{Error, Named, Result, fail};
+use crate::api::added::ExtendedCluster;
+use crate::plugin::cluster::{self, is_serving};
+use crate::plugin::error::{Error, Result, fail};
+use crate::plugin::flags::Named;
+use crate::plugin::kinds::Kind as _;
+use crate::plugin::kubectl::Kubectl;
+use crate::plugin::members::{CONTAINER, is_running, none_runs};
+use crate::plugin::text::{progress, say};
 
 const LOOPBACK: &str = "127.0.0.1";
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(10);
@@ -53,7 +56,7 @@ struct Remote {
 
 pub(crate) fn run(kubectl: &Kubectl, options: &Options) -> Result<()> {
     // Start the console, and connect to it.
-    let cluster = kubectl.get(CLUSTERS, &options.cluster.name)?;
+    let cluster = kubectl.get(&options.cluster.name)?;
     let port = options.port.unwrap_or(0);
     let port = free_port(port).or_else(|error| {
         fail(format!("cannot listen on {LOOPBACK}:{port}: {error}; choose another --port"))
@@ -96,8 +99,8 @@ fn free_port(port: u16) -> io::Result<u16> {
 }
 
 /// Starts the console in the first pod that can run it.
-fn start_remote(kubectl: &Kubectl, cluster: &Value, port: u16) -> Result<Remote> {
-    let pods = kubectl.list("pods", &cluster::selector(cluster.name()))?;
+fn start_remote(kubectl: &Kubectl, cluster: &ExtendedCluster, port: u16) -> Result<Remote> {
+    let pods = cluster::pods(kubectl, cluster.name())?;
     let listen = format!("--listen={LOOPBACK}:{port}");
     let mut obstacle = None;
     for pod in by_preference(cluster, &pods) {
@@ -126,10 +129,10 @@ fn start_remote(kubectl: &Kubectl, cluster: &Value, port: u16) -> Result<Remote>
 }
 
 /// Returns the running pods. The console uses a member's memory and CPU time, so ready followers come first.
-fn by_preference<'a>(cluster: &Value, pods: &'a [Value]) -> Vec<&'a str> {
-    let mut running: Vec<&Value> = pods.iter().filter(|pod| is_running(pod)).collect();
-    running.sort_by_key(|pod| (!is_serving(pod), pod.name() == cluster.text("/status/leader")));
-    running.into_iter().map(Value::name).collect()
+fn by_preference<'a>(cluster: &ExtendedCluster, pods: &'a [Pod]) -> Vec<&'a str> {
+    let mut running: Vec<&Pod> = pods.iter().filter(|pod| is_running(pod)).collect();
+    running.sort_by_key(|pod| (!is_serving(pod), cluster::is_leader(cluster, pod)));
+    running.into_iter().map(Pod::name).collect()
 }
 
 /// The URL comes from a pod, and goes into a page for the browser. So it may have only harmless characters.

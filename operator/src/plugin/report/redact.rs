@@ -5,10 +5,10 @@
 
 use std::collections::BTreeMap;
 
-use quorate_operator::api::keys::DOMAIN;
 use serde_json::{Value, json};
 
-use crate::text::ValueExt as _;
+use crate::api::keys::DOMAIN;
+use crate::plugin::text::ValueExt as _;
 
 /// The containers that run Quorate. The redactor does not know the logs of sidecars.
 pub(super) const CONTAINERS: [&str; 2] = ["quorate", "snapshot"];

@@ -3,16 +3,20 @@
 //! Only `Status`, `AuthStatus`, `Range`, `HashKV` and `Snapshot` are requested, so the source never changes.
 //! The pods take the password and the certificates from their Secrets, so neither appears in a manifest or an argument.
 
-use quorate_operator::api::backup::{Target, VolumeClaim};
-use quorate_operator::api::cluster::QuorateCluster;
-use quorate_operator::backup::job;
+use k8s_openapi::api::core::v1::Pod;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use crate::kubectl::{API_VERSION, Kubectl};
-use crate::text::{ValueExt as _, progress};
-use crate::wait::{self, Poll};
-use crate::{Result, cluster, fail, parse_name};
+use crate::api::added::ExtendedCluster;
+use crate::api::backup::{Target, VolumeClaim};
+use crate::backup::job;
+use crate::plugin::cluster;
+use crate::plugin::error::{Result, fail};
+use crate::plugin::flags::parse_name;
+use crate::plugin::kinds::{API_VERSION, Kind as _, WithStatus as _};
+use crate::plugin::kubectl::Kubectl;
+use crate::plugin::text::{ValueExt as _, progress};
+use crate::plugin::wait::{self, Poll};
 
 /// The name of the snapshot's file, without `.db`.
 pub(super) const SNAPSHOT: &str = "etcd";
@@ -105,7 +109,7 @@ impl<'a> Source<'a> {
     pub(super) fn new(kubectl: &'a Kubectl, options: &'a Access) -> Result<Self> {
         let mut flags = vec![format!("--endpoints={}", options.from)];
         if let Some(name) = &options.tls_secret {
-            let data = &kubectl.get("secrets", name)?["data"];
+            let data = &kubectl.get_json("secrets", name)?["data"];
             let found = TLS_FILES.iter().filter_map(|(flag, keys)| {
                 let key =
                     keys.iter().find(|key| data[key].as_str().is_some_and(|it| !it.is_empty()))?;
@@ -129,7 +133,7 @@ impl<'a> Source<'a> {
         })
     }
 
-    pub(super) fn survey(&self, cluster: &Value) -> Result<Survey> {
+    pub(super) fn survey(&self, cluster: &ExtendedCluster) -> Result<Survey> {
         let [status, auth] =
             self.ask(cluster, None, [ctl(STATUS), ctl(AUTH)], "asking the source")?;
         let members: Vec<&Value> =
@@ -155,7 +159,7 @@ impl<'a> Source<'a> {
     }
 
     /// Saves a snapshot to the PVC. Returns its revision, and the hashes from about the same time.
-    pub(super) fn save(&self, cluster: &Value, claim: &str) -> Result<(i64, Vec<Hash>)> {
+    pub(super) fn save(&self, cluster: &ExtendedCluster, claim: &str) -> Result<(i64, Vec<Hash>)> {
         let volume_claim = Some(VolumeClaim { name: claim.to_owned(), path: String::new() });
         let target = Target { volume_claim, ..Target::default() };
         let file = job::location(&target, SNAPSHOT);
@@ -165,7 +169,7 @@ impl<'a> Source<'a> {
         Ok((saved.number("/revision"), hashes(&hash)))
     }
 
-    pub(super) fn current(&self, cluster: &Value) -> Result<Current> {
+    pub(super) fn current(&self, cluster: &ExtendedCluster) -> Result<Current> {
         let commands = [REVISION, AUTH, HASH].map(ctl);
         let [read, auth, hash] = self.ask(cluster, None, commands, "comparing with the source")?;
         Ok(Current {
@@ -179,26 +183,26 @@ impl<'a> Source<'a> {
     /// Runs the commands side by side in one pod, because the image has no shell. Returns their JSON results.
     fn ask<const N: usize>(
         &self,
-        cluster: &Value,
+        cluster: &ExtendedCluster,
         target: Option<Target>,
         commands: [String; N],
         doing: &str,
     ) -> Result<[Value; N]> {
         let kubectl = self.kubectl;
-        let pod = kubectl.create(&self.pod(cluster, target, &commands)?)?;
+        let pod = kubectl.create(&self.pod(cluster, target, &commands))?;
         let mut results = [const { None }; N];
         let waited = wait::until(kubectl, || {
-            let pod = kubectl.get("pods", pod.name())?;
+            let pod: Pod = kubectl.get(pod.name())?;
             for (at, result) in results.iter_mut().enumerate().filter(|(_, it)| it.is_none()) {
                 *result = self.result(&pod, &container_name(at))?;
             }
             Ok(match cluster::obstacle(&pod) {
                 _ if results.iter().all(Option::is_some) => Poll::Done(()),
-                _ if pod.text("/status/phase") == "Failed" => {
+                _ if cluster::has_phase(&pod, "Failed") => {
                     return fail(format!(
                         "pod {} failed: {}",
                         pod.name(),
-                        pod.text("/status/message")
+                        pod.status().message.as_deref().unwrap_or_default()
                     ));
                 }
                 Some((text, patience)) => Poll::Blocked(text, patience),
@@ -212,40 +216,36 @@ impl<'a> Source<'a> {
     }
 
     /// Returns the result of a container that has exited. The result is null if the source lacks `AuthStatus`.
-    fn result(&self, pod: &Value, container: &str) -> Result<Option<Value>> {
-        let status =
-            pod.items("/status/containerStatuses").iter().find(|it| it["name"] == container);
-        let Some(end) = status.map(|it| it.at("/state/terminated")).filter(|it| it.is_object())
-        else {
+    fn result(&self, pod: &Pod, container: &str) -> Result<Option<Value>> {
+        let state = cluster::container(pod, container).and_then(|it| it.state.as_ref());
+        let Some(end) = state.and_then(|it| it.terminated.as_ref()) else {
             return Ok(None);
         };
         let logs = self.kubectl.run(&["logs", pod.name(), "--container", container, "--tail=20"]);
-        if end["exitCode"] != 0 {
-            let logs = logs.unwrap_or_else(|_| end.text("/message").to_owned());
+        let message = end.message.as_deref().unwrap_or_default();
+        if end.exit_code != 0 {
+            let logs = logs.unwrap_or_else(|_| message.to_owned());
             if logs.contains("unknown method AuthStatus") {
                 return Ok(Some(Value::Null));
             }
             let lines = logs.lines().filter(|line| serde_json::from_str::<Value>(line).is_err());
-            let cause = lines.chain([end.text("/reason")].into_iter().filter(|it| *it != "Error"));
+            let cause = lines.chain(end.reason.as_deref().filter(|it| *it != "Error"));
             return fail(format!(
                 "cannot read the source: {}\nCheck --from, --password-secret and --tls-secret, and the source's NetworkPolicy.",
                 cause.collect::<Vec<_>>().join("\n")
             ));
         }
         let logs = logs?;
-        let mut lines = end.text("/message").lines().chain(logs.lines());
+        let mut lines = message.lines().chain(logs.lines());
         match lines.find_map(|line| serde_json::from_str(line).ok()) {
             Some(result) => Ok(Some(result)),
             None => fail(format!("pod {} printed no result: {logs}", pod.name())),
         }
     }
 
-    fn pod(&self, cluster: &Value, target: Option<Target>, commands: &[String]) -> Result<Value> {
-        let mut settings = cluster.clone();
-        settings["status"].take();
-        let settings: QuorateCluster = serde_json::from_value(settings).or_else(|error| {
-            fail(format!("cannot read the cluster {}: {error}", cluster.name()))
-        })?;
+    fn pod(&self, cluster: &ExtendedCluster, target: Option<Target>, commands: &[String]) -> Value {
+        let mut settings = cluster.released.clone();
+        settings.status = None;
         // A Job that saves makes its file readable for the restore Job.
         let args = target.iter().map(|_| "save".to_owned()).collect();
         let mut template =
@@ -277,15 +277,13 @@ impl<'a> Source<'a> {
         for field in ["labels", "annotations"] {
             metadata[field] = template["metadata"][field].take();
         }
-        Ok(
-            json!({"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": template["spec"]}),
-        )
+        json!({"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": template["spec"]})
     }
 }
 
 impl Password {
     fn read(kubectl: &Kubectl, name: &str, key: Option<&str>) -> Result<Self> {
-        let data = &kubectl.get("secrets", name)?["data"];
+        let data = &kubectl.get_json("secrets", name)?["data"];
         let keys = key.map_or(PASSWORD_KEYS.to_vec(), |key| vec![key]);
         match keys.iter().find_map(|key| Some((*key, data[key].as_str()?))) {
             Some((key, base64)) if !base64.is_empty() => {
@@ -300,7 +298,7 @@ impl Password {
 }
 
 /// Returns the metadata of an object that is deleted with the cluster.
-pub(super) fn owned_by(cluster: &Value) -> Value {
+pub(super) fn owned_by(cluster: &ExtendedCluster) -> Value {
     let owner = json!({"apiVersion": API_VERSION, "kind": "QuorateCluster", "name": cluster.name(), "uid": cluster.uid()});
     json!({"ownerReferences": [owner]})
 }
@@ -363,7 +361,8 @@ mod tests {
             "metadata": {"name": "demo", "uid": "u"},
             "spec": {"storage": {"size": "1Gi"}, "image": {"repository": "r", "tag": "t"}},
         });
-        let pod = source.pod(&cluster, None, &[ctl("a"), ctl("b")]).unwrap();
+        let pod =
+            source.pod(&serde_json::from_value(cluster).unwrap(), None, &[ctl("a"), ctl("b")]);
         let container = pod.at("/spec/containers/1");
         assert_eq!(container["args"], json!(["ctl", "b", "--endpoints=$$(ETCDCTL_PASSWORD) $$$$"]));
         assert_eq!(container["image"], "r:t");

@@ -11,8 +11,8 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, channel, sync_channel};
 use std::thread;
 use std::time::Duration;
 
-use crate::kubectl::{Kubectl, not_started};
-use crate::{Error, Result, fail};
+use crate::plugin::error::{Error, Result, fail};
+use crate::plugin::kubectl::{Kubectl, not_started};
 
 /// The hidden command that runs [`supervise`].
 pub(crate) const SUPERVISE: &str = "supervise";

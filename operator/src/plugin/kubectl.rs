@@ -7,18 +7,17 @@ use std::process::{Child, Command, Stdio};
 use std::sync::mpsc::{Receiver, channel};
 use std::time::{Duration, Instant};
 
+use serde::Serialize;
 use serde_json::{Value, json};
 
-use crate::flags::Flags;
-use crate::text::ValueExt as _;
-use crate::{Error, Result, fail};
+use crate::api::added::ExtendedCluster;
+use crate::api::quota::QuorateQuota;
+use crate::api::times;
+use crate::plugin::error::{Error, Result, fail};
+use crate::plugin::flags::Flags;
+use crate::plugin::kinds::{Kind, OfCluster};
+use crate::plugin::text::ValueExt as _;
 
-pub(crate) const CLUSTERS: &str = "quorateclusters.quorate.io";
-pub(crate) const BACKUPS: &str = "quoratebackups.quorate.io";
-pub(crate) const SCHEDULES: &str = "quoratebackupschedules.quorate.io";
-pub(crate) const USERS: &str = "quorateusers.quorate.io";
-pub(crate) const QUOTAS: &str = "quoratequotas.quorate.io";
-pub(crate) const API_VERSION: &str = "quorate.io/v1alpha1";
 /// A call may exceed the deadline by this time, so that a command can still clean up and name its last state.
 const GRACE: Duration = Duration::from_secs(5);
 
@@ -95,48 +94,62 @@ impl Kubectl {
     }
 
     /// Returns an object, or `None` if it does not exist.
-    pub(crate) fn find(&self, kind: &str, name: &str) -> Result<Option<Value>> {
+    pub(crate) fn find<K: Kind>(&self, name: &str) -> Result<Option<K>> {
+        self.find_json(K::RESOURCE, name)?.map(typed).transpose()
+    }
+
+    pub(crate) fn get<K: Kind>(&self, name: &str) -> Result<K> {
+        typed(self.get_json(K::RESOURCE, name)?)
+    }
+
+    /// Returns the objects with these labels. An empty selector matches all objects.
+    pub(crate) fn list<K: Kind>(&self, selector: &str) -> Result<Vec<K>> {
+        self.list_json(K::RESOURCE, selector)?.into_iter().map(typed).collect()
+    }
+
+    /// Returns the backups, schedules, users or quotas of a cluster.
+    pub(crate) fn list_of<K: OfCluster>(&self, cluster: &str) -> Result<Vec<K>> {
+        let mut objects = self.list::<K>("")?;
+        objects.retain(|object| object.cluster_name() == cluster);
+        Ok(objects)
+    }
+
+    /// As [`Self::find`], for a caller that needs no type or must keep unknown fields.
+    pub(crate) fn find_json(&self, kind: &str, name: &str) -> Result<Option<Value>> {
         let output = self.run(&["get", kind, name, "--ignore-not-found", "--output=json"])?;
         if output.trim().is_empty() { Ok(None) } else { parse(&output).map(Some) }
     }
 
-    pub(crate) fn get(&self, kind: &str, name: &str) -> Result<Value> {
+    pub(crate) fn get_json(&self, kind: &str, name: &str) -> Result<Value> {
         parse(&self.run(&["get", kind, name, "--output=json"])?)
     }
 
-    /// Returns the objects with these labels. An empty selector matches all objects.
-    pub(crate) fn list(&self, kind: &str, selector: &str) -> Result<Vec<Value>> {
+    pub(crate) fn list_json(&self, kind: &str, selector: &str) -> Result<Vec<Value>> {
+        // The operator of release 0.2 has no CRD for quotas.
+        let may_be_unknown = kind == QuorateQuota::RESOURCE;
         match self.run(&["get", kind, &format!("--selector={selector}"), "--output=json"]) {
-            // The operator of release 0.2 has no CRD for quotas.
-            Err(Error::Kubectl(error)) if kind == QUOTAS && is_unknown_kind(&error) => Ok(vec![]),
+            Err(Error::Kubectl(error)) if may_be_unknown && is_unknown_kind(&error) => Ok(vec![]),
             output => Ok(parse(&output?)?.items("/items").to_vec()),
         }
     }
 
-    /// Returns the backups, schedules, users or quotas of a cluster.
-    pub(crate) fn list_of(&self, kind: &str, cluster: &str) -> Result<Vec<Value>> {
-        let mut objects = self.list(kind, "")?;
-        objects.retain(|object| object.text("/spec/clusterRef/name") == cluster);
-        Ok(objects)
-    }
-
-    pub(crate) fn create(&self, object: &Value) -> Result<Value> {
+    /// Returns the object as the API server has stored it.
+    pub(crate) fn create(&self, object: &impl Serialize) -> Result<Value> {
         let args = ["create", "--filename=-", "--output=json"];
-        parse(&self.run_with(&args, object.to_string().into_bytes())?)
+        parse(&self.run_with(&args, json!(object).to_string().into_bytes())?)
     }
 
     /// Sends a merge patch. The API server refuses it if another cluster has taken the name.
-    pub(crate) fn patch_cluster(&self, cluster: &Value, mut patch: Value) -> Result<Value> {
+    pub(crate) fn patch_cluster(
+        &self,
+        cluster: &ExtendedCluster,
+        mut patch: Value,
+    ) -> Result<ExtendedCluster> {
         patch["metadata"]["uid"] = json!(cluster.uid());
         let patch = format!("--patch={patch}");
-        parse(&self.run(&[
-            "patch",
-            CLUSTERS,
-            cluster.name(),
-            "--type=merge",
-            &patch,
-            "--output=json",
-        ])?)
+        let kind = ExtendedCluster::RESOURCE;
+        let args = ["patch", kind, cluster.name(), "--type=merge", &patch, "--output=json"];
+        typed(parse(&self.run(&args)?)?)
     }
 
     /// Starts the deletion of an object.
@@ -148,6 +161,16 @@ impl Kubectl {
 
 pub(crate) fn parse(output: &str) -> Result<Value> {
     serde_json::from_str(output).or_else(|error| fail(format!("kubectl printed no JSON: {error}")))
+}
+
+pub(crate) fn typed<K: Kind>(object: Value) -> Result<K> {
+    let name = object.name().to_owned();
+    times::from_value(object).or_else(|error| {
+        fail(format!(
+            "cannot read {}/{name}: {error}; use the plugin of the operator's release",
+            K::RESOURCE
+        ))
+    })
 }
 
 /// The second text appears while the cache of `kubectl` still has a deleted CRD.

@@ -1,12 +1,18 @@
 //! `backup`: creates a `QuorateBackup` with the target of a schedule, and waits for its result.
 
+use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::jiff::Timestamp;
-use serde_json::{Value, json};
 
-use crate::kubectl::{API_VERSION, BACKUPS, CLUSTERS, Kubectl, SCHEDULES};
-use crate::text::{ValueExt as _, progress, say};
-use crate::wait::{self, BRIEF, OPERATOR, Poll};
-use crate::{Named, Result, cluster, fail, parse_name};
+use crate::api::added::{AddedBackupSpec, ExtendedBackup, ExtendedCluster, ExtendedSchedule};
+use crate::api::backup::{BackupSpec, QuorateBackup};
+use crate::api::extended::{Added, Extended};
+use crate::plugin::cluster;
+use crate::plugin::error::{Result, fail};
+use crate::plugin::flags::{Named, parse_name};
+use crate::plugin::kinds::{Kind as _, WithConditions as _, WithStatus as _};
+use crate::plugin::kubectl::Kubectl;
+use crate::plugin::text::{progress, say};
+use crate::plugin::wait::{self, BRIEF, OPERATOR, Poll};
 
 #[derive(clap::Args)]
 pub(crate) struct Options {
@@ -24,41 +30,37 @@ pub(crate) struct Options {
 }
 
 pub(crate) fn run(kubectl: &Kubectl, options: &Options) -> Result<()> {
-    let cluster = kubectl.get(CLUSTERS, &options.cluster.name)?;
-    cluster::refuse_if(kubectl, &cluster, &["hibernated"])?;
-    let schedules = kubectl.list_of(SCHEDULES, cluster.name())?;
+    let cluster: ExtendedCluster = kubectl.get(&options.cluster.name)?;
+    cluster::refuse_if_hibernated(kubectl, &cluster)?;
+    let schedules = kubectl.list_of(cluster.name())?;
     let schedule = choose(&schedules, options.schedule.as_deref(), "QuorateBackupSchedule")?;
     let time = Timestamp::now().strftime("%Y%m%d-%H%M%S");
     let name = options.backup_name.clone().unwrap_or_else(|| format!("{}-{time}", cluster.name()));
-    let mut backup = manifest(&name, schedule);
-    if let Some(member) = &options.member {
-        backup["spec"]["member"] = json!(member);
-    }
-    kubectl.create(&backup)?;
+    kubectl.create(&manifest(&name, schedule, options.member.clone()))?;
     progress(&format!("created the backup {name} with the target of {}", schedule.name()));
     let backup = wait::until(kubectl, || {
-        let backup = kubectl.get(BACKUPS, &name)?;
-        let pods = kubectl.list("pods", &cluster::job_selector(&name));
+        let backup = kubectl.get(&name)?;
+        let pods = kubectl.list(&cluster::job_selector(&name));
         // Pods only add detail, so the caller needs no right to list them.
         saving(backup, &pods.unwrap_or_default())
     })
     .or_else(|error| fail(format!("the backup {name} is not complete: {error}")))?;
     say(&format!(
         "The backup {name} has revision {} ({}) in {}",
-        backup.number("/status/revision"),
-        backup.text("/status/size"),
-        backup.text("/status/location"),
+        backup.status().revision.unwrap_or_default(),
+        backup.status().size.as_deref().unwrap_or_default(),
+        backup.status().location.as_deref().unwrap_or_default(),
     ));
     Ok(())
 }
 
 /// Returns the named schedule, or the only one. `what` describes the schedules in errors.
 pub(crate) fn choose<'a>(
-    schedules: &'a [Value],
+    schedules: &'a [ExtendedSchedule],
     name: Option<&str>,
     what: &str,
-) -> Result<&'a Value> {
-    let names = schedules.iter().map(Value::name).collect::<Vec<_>>().join(", ");
+) -> Result<&'a ExtendedSchedule> {
+    let names = schedules.iter().map(ExtendedSchedule::name).collect::<Vec<_>>().join(", ");
     match (schedules, name) {
         ([], _) => fail(format!("the cluster has no {what}; see docs/kubernetes/backups.md")),
         ([only], None) => Ok(only),
@@ -70,22 +72,26 @@ pub(crate) fn choose<'a>(
 }
 
 /// The backup lacks the schedule's label, so retention never deletes it.
-fn manifest(name: &str, schedule: &Value) -> Value {
-    let mut spec = schedule["spec"].as_object().cloned().unwrap_or_default();
-    spec.retain(|field, _| ["clusterRef", "target", "encryption"].contains(&field.as_str()));
-    json!({"apiVersion": API_VERSION, "kind": "QuorateBackup", "metadata": {"name": name}, "spec": spec})
+fn manifest(name: &str, schedule: &ExtendedSchedule, member: Option<String>) -> ExtendedBackup {
+    let cluster_ref = schedule.spec.cluster_ref.clone();
+    let spec = BackupSpec { cluster_ref, target: schedule.spec.target.clone() };
+    let added = AddedBackupSpec { encryption: schedule.added.spec.encryption.clone(), member };
+    Extended {
+        released: QuorateBackup::new(name, spec),
+        added: Added { spec: added, status: None },
+    }
 }
 
-fn saving(backup: Value, pods: &[Value]) -> Result<Poll<Value>> {
-    let problem = backup.text("/status/message").to_owned();
+fn saving(backup: ExtendedBackup, pods: &[Pod]) -> Result<Poll<ExtendedBackup>> {
+    let problem = backup.status().message.clone().unwrap_or_default();
     if backup.is("Complete") {
         return Ok(Poll::Done(backup));
     } else if backup.is("Failed") {
         return fail(problem);
-    } else if backup.text("/status/phase").is_empty() {
+    } else if backup.status().phase.is_none() {
         return Ok(cluster::silent_operator());
     }
-    let has_running_pod = pods.iter().any(|pod| pod.text("/status/phase") == "Running");
+    let has_running_pod = pods.iter().any(|pod| cluster::has_phase(pod, "Running"));
     Ok(match pods.iter().find_map(cluster::obstacle) {
         Some((text, patience)) => Poll::Blocked(text, patience),
         None if problem.is_empty() => Poll::Working("saving the snapshot".to_owned()),
@@ -98,25 +104,29 @@ fn saving(backup: Value, pods: &[Value]) -> Result<Poll<Value>> {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
+    use crate::plugin::kinds::tests::object;
 
     #[test]
     fn backup_copies_target_and_encryption() {
         let copied = json!({
             "clusterRef": {"name": "demo"},
-            "target": {"s3": {"bucket": "$(b) \"\n"}},
+            "target": {"s3": {"bucket": "$(b) \"\n", "prefix": ""}},
             "encryption": {"secretRef": {"name": "age", "key": "k"}},
         });
         let mut schedule = json!({"metadata": {"labels": {"a": "b"}}, "spec": copied});
         schedule["spec"]["retention"] = json!({"keepLast": 1});
-        let backup = manifest("now", &schedule);
+        let backup = json!(manifest("now", &object(schedule), None));
         assert_eq!((&backup["spec"], &backup["metadata"]), (&copied, &json!({"name": "now"})));
     }
 
     #[test]
     fn several_schedules_need_a_choice() {
-        let schedules = ["a", "b"].map(|name| json!({"metadata": {"name": name}}));
-        let chosen = |count, name| choose(&schedules[..count], name, "schedule").map(Value::name);
+        let schedules = ["a", "b"].map(|name| object(json!({"metadata": {"name": name}})));
+        let chosen =
+            |count, name| choose(&schedules[..count], name, "schedule").map(ExtendedSchedule::name);
         assert_eq!((chosen(1, None).unwrap(), chosen(2, Some("b")).unwrap()), ("a", "b"));
         assert!(chosen(2, None).unwrap_err().to_string().ends_with("--schedule, from: a, b"));
         assert!(chosen(1, Some("b")).is_err() && chosen(0, None).is_err());

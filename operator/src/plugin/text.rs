@@ -1,4 +1,4 @@
-//! Reads fields of Kubernetes objects, and writes text for people.
+//! Reads fields of untyped JSON, and writes text for people.
 
 use std::io::{self, Write as _};
 
@@ -30,20 +30,6 @@ pub(crate) trait ValueExt {
 
     fn uid(&self) -> &str {
         self.text("/metadata/uid")
-    }
-
-    fn annotation(&self, key: &str) -> Option<&str> {
-        self.at("/metadata/annotations")[key].as_str()
-    }
-
-    fn condition(&self, type_: &str) -> &Value {
-        let found = self.items("/status/conditions").iter().find(|it| it["type"] == type_);
-        found.unwrap_or(&Value::Null)
-    }
-
-    /// Returns whether a condition is true.
-    fn is(&self, type_: &str) -> bool {
-        self.condition(type_)["status"] == "True"
     }
 }
 

@@ -1,7 +1,8 @@
 //! `report`: collects the objects, Events, logs and metrics of a cluster in one archive.
 //!
 //! The command never requests a Secret, and all text passes the [`Redactor`]. A part that the caller may not read is
-//! listed in `missing.txt`, because a partial report still helps.
+//! listed in `missing.txt`, because a partial report still helps. The objects stay untyped, so that the report keeps
+//! fields that this release does not know.
 
 mod redact;
 
@@ -15,20 +16,24 @@ use std::time::Duration;
 use flate2::Compression;
 use flate2::write::GzEncoder;
 use k8s_openapi::jiff::Timestamp;
-use quorate_operator::api::keys::CLUSTER_LABEL;
 use serde_json::{Value, json};
 
 use self::redact::{CONTAINERS, Redactor};
-use crate::kubectl::{self, BACKUPS, CLUSTERS, Kubectl, QUOTAS, SCHEDULES, USERS};
-use crate::text::{ValueExt as _, progress, say};
-use crate::{Named, Result, fail};
+use crate::api::added::{ExtendedBackup, ExtendedCluster, ExtendedSchedule, ExtendedUser};
+use crate::api::keys::CLUSTER_LABEL;
+use crate::api::quota::QuorateQuota;
+use crate::plugin::error::{Result, fail};
+use crate::plugin::flags::Named;
+use crate::plugin::kinds::Kind;
+use crate::plugin::kubectl::{self, Kubectl};
+use crate::plugin::text::{ValueExt as _, progress, say};
 
 /// Owners precede the objects that they own.
 const KINDS: [&str; 14] = [
-    SCHEDULES,
-    BACKUPS,
-    USERS,
-    QUOTAS,
+    ExtendedSchedule::RESOURCE,
+    ExtendedBackup::RESOURCE,
+    ExtendedUser::RESOURCE,
+    QuorateQuota::RESOURCE,
     "statefulsets.apps",
     "deployments.apps",
     "replicasets.apps",
@@ -62,7 +67,7 @@ struct Report<'a> {
 }
 
 pub(crate) fn run(kubectl: &Kubectl, options: &Options) -> Result<()> {
-    let cluster = kubectl.get(CLUSTERS, &options.cluster.name)?;
+    let cluster = kubectl.get_json(ExtendedCluster::RESOURCE, &options.cluster.name)?;
     let time = Timestamp::now().strftime("%Y%m%d-%H%M%S");
     let directory = format!("{}-report-{time}", cluster.name());
     let path = options.output.clone().unwrap_or_else(|| format!("{directory}.tar.gz").into());
@@ -107,14 +112,15 @@ impl Report<'_> {
     /// Returns the cluster, the objects that belong to it, and their Events, by kind.
     fn objects(&mut self, cluster: &Value) -> Vec<(&'static str, Vec<Value>)> {
         let mut uids = BTreeSet::from([cluster.uid().to_owned()]);
-        let mut found = vec![(CLUSTERS, vec![cluster.clone()])];
+        let mut found = vec![(ExtendedCluster::RESOURCE, vec![cluster.clone()])];
         for kind in KINDS {
-            let mut objects = self.note(kind, self.kubectl.list(kind, "")).unwrap_or_default();
+            let mut objects = self.note(kind, self.kubectl.list_json(kind, "")).unwrap_or_default();
             objects.retain(|object| belongs(object, cluster.name(), &uids));
             uids.extend(objects.iter().map(|object| object.uid().to_owned()));
             found.push((kind, objects));
         }
-        let mut events = self.note("events", self.kubectl.list("events", "")).unwrap_or_default();
+        let mut events =
+            self.note("events", self.kubectl.list_json("events", "")).unwrap_or_default();
         // The Events of a member's earlier pods have other UIDs.
         let is_member = |name: &str| {
             name.rsplit_once('-').is_some_and(|(set, ordinal)| {

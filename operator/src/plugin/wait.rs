@@ -2,9 +2,9 @@
 
 use std::time::{Duration, Instant};
 
-use crate::kubectl::Kubectl;
-use crate::text::progress;
-use crate::{Error, Result, fail};
+use crate::plugin::error::{Error, Result, fail};
+use crate::plugin::kubectl::Kubectl;
+use crate::plugin::text::progress;
 
 const PAUSE: Duration = Duration::from_secs(1);
 /// The patience with an obstacle that only a person removes. It covers a status that is not yet up to date.

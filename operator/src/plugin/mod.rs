@@ -7,8 +7,10 @@
 mod backup;
 mod cluster;
 mod console;
+mod error;
 mod flags;
 mod import;
+mod kinds;
 mod kubectl;
 mod members;
 mod report;
@@ -24,6 +26,8 @@ use std::time::Duration;
 use clap::{Parser, Subcommand};
 use k8s_openapi::jiff::SignedDuration;
 
+use self::error::Result;
+use self::flags::Named;
 use self::kubectl::Kubectl;
 
 /// Operates Quorate clusters on Kubernetes.
@@ -71,30 +75,8 @@ enum Command {
     },
 }
 
-#[derive(clap::Args)]
-struct Named {
-    /// Name of the QuorateCluster.
-    #[arg(value_parser = parse_name)]
-    name: String,
-}
-
-#[derive(Debug, thiserror::Error)]
-enum Error {
-    /// The error output of `kubectl`.
-    #[error("{0}")]
-    Kubectl(String),
-    /// A cause and its remedy.
-    #[error("{0}")]
-    Failed(String),
-}
-
-type Result<T> = std::result::Result<T, Error>;
-
-fn fail<T>(message: impl Into<String>) -> Result<T> {
-    Err(Error::Failed(message.into()))
-}
-
-fn main() -> ExitCode {
+/// Runs `kubectl quorate` with the arguments of this process, and returns its exit code.
+pub fn run_plugin() -> ExitCode {
     match run() {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
@@ -121,16 +103,6 @@ fn run() -> Result<()> {
     }
 }
 
-/// Accepts only names of objects, so that `kubectl` never reads a name as a flag, a selector or a path.
-fn parse_name(text: &str) -> std::result::Result<String, &'static str> {
-    let is_allowed = |byte: u8| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-' | b'.');
-    let is_name = !text.is_empty() && text.trim_matches(['-', '.']) == text;
-    match is_name && text.bytes().all(is_allowed) {
-        true => Ok(text.to_owned()),
-        false => Err("expected the name of an object: lowercase letters, digits, '-' and '.'"),
-    }
-}
-
 fn parse_timeout(text: &str) -> std::result::Result<Duration, &'static str> {
     let allowed = SignedDuration::from_millis(1)..=SignedDuration::from_hours(24 * 365);
     let timeout = text.parse().ok().filter(|timeout| allowed.contains(timeout));
@@ -146,14 +118,6 @@ mod tests {
     #[test]
     fn commands_are_consistent() {
         Args::command().debug_assert();
-    }
-
-    #[test]
-    fn name_is_never_a_flag_or_selector() {
-        for text in ["", "--all", "a,b", "a/b", "a b", "A", "a=b", ".."] {
-            assert!(parse_name(text).is_err(), "{text}");
-        }
-        assert!(parse_name("demo-1.a").is_ok());
     }
 
     #[test]

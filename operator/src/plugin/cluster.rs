@@ -2,13 +2,14 @@
 
 use std::time::Duration;
 
-use quorate_operator::api::keys::CLUSTER_LABEL;
-use serde_json::Value;
+use k8s_openapi::api::core::v1::{ContainerStatus, Pod, PodCondition};
 
-use crate::kubectl::{CLUSTERS, Kubectl};
-use crate::text::ValueExt as _;
-use crate::wait::{BRIEF, LONG, OPERATOR, Poll};
-use crate::{Result, fail};
+use crate::api::added::ExtendedCluster;
+use crate::api::keys::CLUSTER_LABEL;
+use crate::plugin::error::{Result, fail};
+use crate::plugin::kinds::{Kind as _, WithConditions as _, WithStatus as _};
+use crate::plugin::kubectl::Kubectl;
+use crate::plugin::wait::{BRIEF, LONG, OPERATOR, Poll};
 
 /// With these reasons, the operator takes no step until a person acts.
 const NEED_A_PERSON: &[&str] = &[
@@ -39,7 +40,7 @@ const MAY_PASS: &[&str] = &[
     "WaitingForPeers",
 ];
 /// A container that has restarted this often without getting ready will not get ready.
-const RESTARTS_MAX: i64 = 3;
+const RESTARTS_MAX: i32 = 3;
 
 pub(crate) fn selector(name: &str) -> String {
     format!("{CLUSTER_LABEL}={name}")
@@ -49,26 +50,68 @@ pub(crate) fn job_selector(job: &str) -> String {
     format!("batch.kubernetes.io/job-name={job}")
 }
 
+/// Returns the pods of the members.
+pub(crate) fn pods(kubectl: &Kubectl, name: &str) -> Result<Vec<Pod>> {
+    kubectl.list(&selector(name))
+}
+
+/// Returns the ID in the status, or an empty text.
+pub(crate) fn id(cluster: &ExtendedCluster) -> &str {
+    cluster.status().cluster_id.as_deref().unwrap_or_default()
+}
+
+pub(crate) fn is_leader(cluster: &ExtendedCluster, pod: &Pod) -> bool {
+    cluster.status().leader.as_deref() == Some(pod.name())
+}
+
+/// Returns whether the status describes the newest spec.
+pub(crate) fn is_observed(cluster: &ExtendedCluster) -> bool {
+    cluster.status().observed_generation == cluster.metadata.generation
+}
+
 /// Returns the current state of a cluster that the command has seen before.
-pub(crate) fn refresh(kubectl: &Kubectl, earlier: &Value) -> Result<Value> {
-    match kubectl.find(CLUSTERS, earlier.name())? {
+pub(crate) fn refresh(kubectl: &Kubectl, earlier: &ExtendedCluster) -> Result<ExtendedCluster> {
+    match kubectl.find::<ExtendedCluster>(earlier.name())? {
         Some(cluster) if cluster.uid() == earlier.uid() => Ok(cluster),
         _ => fail(format!("the cluster {} was deleted meanwhile", earlier.name())),
     }
 }
 
-/// Fails if one of these fields of the spec is true.
-pub(crate) fn refuse_if(kubectl: &Kubectl, cluster: &Value, fields: &[&str]) -> Result<()> {
-    let Some(field) = fields.iter().find(|field| cluster["spec"][field] == true) else {
-        return Ok(());
-    };
-    let name = cluster.name();
+/// Fails if the operator takes no step that restarts a member.
+pub(crate) fn refuse_if_halted(kubectl: &Kubectl, cluster: &ExtendedCluster) -> Result<()> {
+    if cluster.spec.paused {
+        return refuse(kubectl, cluster.name(), "paused");
+    }
+    refuse_if_hibernated(kubectl, cluster)
+}
+
+pub(crate) fn refuse_if_hibernated(kubectl: &Kubectl, cluster: &ExtendedCluster) -> Result<()> {
+    if cluster.spec.hibernated { refuse(kubectl, cluster.name(), "hibernated") } else { Ok(()) }
+}
+
+fn refuse(kubectl: &Kubectl, name: &str, field: &str) -> Result<()> {
     let resume = format!(r#"patch qc {name} --type=merge -p '{{"spec":{{"{field}":false}}}}'"#);
     fail(format!("the cluster {name} is {field}; first run `{}`", kubectl.shown(&resume)))
 }
 
-pub(crate) fn is_serving(pod: &Value) -> bool {
-    pod.is("Ready") && pod.at("/metadata/deletionTimestamp").is_null()
+fn pod_condition<'a>(pod: &'a Pod, type_: &str) -> Option<&'a PodCondition> {
+    pod.status().conditions.iter().flatten().find(|it| it.type_ == type_)
+}
+
+pub(crate) fn is_serving(pod: &Pod) -> bool {
+    pod_condition(pod, "Ready").is_some_and(|it| it.status == "True") && !pod.is_terminating()
+}
+
+pub(crate) fn has_phase(pod: &Pod, phase: &str) -> bool {
+    pod.status().phase.as_deref() == Some(phase)
+}
+
+pub(crate) fn container<'a>(pod: &'a Pod, name: &str) -> Option<&'a ContainerStatus> {
+    pod.status().container_statuses.iter().flatten().find(|it| it.name == name)
+}
+
+pub(crate) fn runs(container: &ContainerStatus) -> bool {
+    container.state.as_ref().is_some_and(|state| state.running.is_some())
 }
 
 pub(crate) fn silent_operator<T>() -> Poll<T> {
@@ -77,54 +120,52 @@ pub(crate) fn silent_operator<T>() -> Poll<T> {
 }
 
 /// Returns `Done` once all desired members serve and no step is pending.
-pub(crate) fn settling(cluster: &Value, pods: &[Value]) -> Poll<()> {
-    if cluster.number("/status/observedGeneration") != cluster.number("/metadata/generation") {
+pub(crate) fn settling(cluster: &ExtendedCluster, pods: &[Pod]) -> Poll<()> {
+    if !is_observed(cluster) {
         return silent_operator();
     }
-    let replicas = cluster.number("/spec/replicas");
+    let replicas = cluster.spec.replicas;
     let serving = pods.iter().filter(|pod| is_serving(pod)).count();
-    let has_all = cluster.number("/status/readyMembers") == replicas
-        && i64::try_from(serving) == Ok(replicas);
+    let has_all =
+        cluster.status().ready_members == replicas && i32::try_from(serving) == Ok(replicas);
     // An alarm keeps a cluster from being ready, but not from being restarted.
-    let is_only_full =
-        cluster.condition("Ready")["reason"] == "OutOfSpace" && !cluster.is("Progressing");
+    let is_only_full = cluster.reason("Ready") == "OutOfSpace" && !cluster.is("Progressing");
     if has_all && (cluster.is("Ready") || is_only_full) {
         return Poll::Done(());
     }
     for (reasons, patience) in [(NEED_A_PERSON, BRIEF), (MAY_PASS, LONG)] {
-        let conditions = ["Ready", "Progressing"].map(|type_| cluster.condition(type_));
-        if let Some(found) = conditions.iter().find(|it| reasons.contains(&it.text("/reason"))) {
-            let text = format!("{}: {}", found.text("/reason"), found.text("/message"));
-            return Poll::Blocked(text, patience);
+        let mut conditions = ["Ready", "Progressing"].iter().filter_map(|it| cluster.condition(it));
+        if let Some(found) = conditions.find(|it| reasons.contains(&it.reason.as_str())) {
+            return Poll::Blocked(format!("{}: {}", found.reason, found.message), patience);
         }
     }
-    let failure = cluster.text("/status/operation/error");
-    let message = cluster.condition("Progressing").text("/message").to_owned();
+    let has_failed = cluster.status().operation.as_ref().is_some_and(|it| it.error.is_some());
+    let message = cluster.message("Progressing").to_owned();
     match pods.iter().filter_map(obstacle).min_by_key(|(_, patience)| *patience) {
         Some((text, patience)) => Poll::Blocked(text, patience),
-        None if !failure.is_empty() => Poll::Blocked(message, LONG),
+        None if has_failed => Poll::Blocked(message, LONG),
         None if cluster.is("Ready") => silent_operator(),
         None => Poll::Working(message),
     }
 }
 
 /// Returns why a pod does not start, and the patience with that cause.
-pub(crate) fn obstacle(pod: &Value) -> Option<(String, Duration)> {
+pub(crate) fn obstacle(pod: &Pod) -> Option<(String, Duration)> {
     let name = pod.name();
-    let scheduled = pod.condition("PodScheduled");
-    if scheduled["status"] == "False" {
-        return Some((format!("pod {name} has no node yet: {}", scheduled.text("/message")), LONG));
+    if let Some(scheduled) = pod_condition(pod, "PodScheduled").filter(|it| it.status == "False") {
+        let message = scheduled.message.as_deref().unwrap_or_default();
+        return Some((format!("pod {name} has no node yet: {message}"), LONG));
     }
+    let initializers = || pod.status().init_container_statuses.iter().flatten();
     // A sidecar among the init containers runs too, but it is ready.
-    let is_working = |it: &Value| it.at("/state/running").is_object() && it["ready"] != true;
-    let is_initializing = pod.items("/status/initContainerStatuses").iter().any(is_working);
-    let lists = ["/status/initContainerStatuses", "/status/containerStatuses"];
-    lists.into_iter().flat_map(|list| pod.items(list)).find_map(|container| {
-        let waiting = container.at("/state/waiting");
-        let (reason, message) = (waiting.text("/reason"), waiting.text("/message"));
-        if container.number("/restartCount") >= RESTARTS_MAX && reason == "CrashLoopBackOff" {
-            let end = container.at("/lastState/terminated");
-            let (code, why) = (end.number("/exitCode"), end.text("/reason"));
+    let is_initializing = initializers().any(|it| runs(it) && !it.ready);
+    initializers().chain(pod.status().container_statuses.iter().flatten()).find_map(|container| {
+        let waiting = container.state.as_ref()?.waiting.as_ref()?;
+        let reason = waiting.reason.as_deref().unwrap_or_default();
+        let message = waiting.message.as_deref().unwrap_or_default();
+        if container.restart_count >= RESTARTS_MAX && reason == "CrashLoopBackOff" {
+            let end = container.last_state.clone().and_then(|it| it.terminated).unwrap_or_default();
+            let (code, why) = (end.exit_code, end.reason.unwrap_or_default());
             return Some((
                 format!("pod {name} keeps exiting with code {code} ({why}); see its logs"),
                 BRIEF,
@@ -149,24 +190,26 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+    use crate::plugin::kinds::tests::object;
 
-    fn cluster(ready: &str, reason: &str) -> Value {
+    fn cluster(ready: &str, reason: &str) -> ExtendedCluster {
         let conditions = json!([
             {"type": "Ready", "status": ready, "reason": reason, "message": "why"},
             {"type": "Progressing", "status": "False", "message": "step"},
         ]);
         let status = json!({"observedGeneration": 2, "readyMembers": 1, "conditions": conditions});
-        json!({"metadata": {"generation": 2}, "spec": {"replicas": 1}, "status": status})
+        object(json!({"metadata": {"generation": 2}, "spec": {"replicas": 1}, "status": status}))
     }
 
     #[test]
     fn outdated_status_is_never_done() {
-        let pods = [json!({"status": {"conditions": [{"type": "Ready", "status": "True"}]}})];
+        let pods =
+            [object(json!({"status": {"conditions": [{"type": "Ready", "status": "True"}]}}))];
         let mut ready = cluster("True", "AllMembersServe");
         assert_eq!(settling(&ready, &pods), Poll::Done(()));
         assert_eq!(settling(&cluster("False", "OutOfSpace"), &pods), Poll::Done(()));
         assert_eq!(settling(&ready, &[]), silent_operator());
-        ready["metadata"]["generation"] = json!(3);
+        ready.released.metadata.generation = Some(3);
         assert_eq!(settling(&ready, &pods), silent_operator());
     }
 
@@ -180,7 +223,7 @@ mod tests {
         let pod =
             json!({"metadata": {"name": "a"}, "status": {"containerStatuses": [{"state": state}]}});
         let text = "pod a cannot start: ImagePullBackOff: no such tag".to_owned();
-        assert_eq!(settling(&rolling, &[pod]), Poll::Blocked(text, OPERATOR));
+        assert_eq!(settling(&rolling, &[object(pod)]), Poll::Blocked(text, OPERATOR));
     }
 
     #[test]
@@ -189,7 +232,7 @@ mod tests {
         for (state, is_blocked) in [(&json!({"running": {}}), false), (&waiting, true)] {
             let (init, main) = (json!([{"state": state}]), json!([{"state": waiting}]));
             let pod = json!({"status": {"initContainerStatuses": init, "containerStatuses": main}});
-            assert_eq!(obstacle(&pod).is_some(), is_blocked);
+            assert_eq!(obstacle(&object(pod)).is_some(), is_blocked);
         }
     }
 }

@@ -1,0 +1,254 @@
+//! `status`: one screen about a cluster. It reads only `quorate.io` objects, so the role `view` suffices.
+
+use std::cmp::Reverse;
+
+use crate::api::added::{ExtendedBackup, ExtendedCluster, ExtendedSchedule, ExtendedUser};
+use crate::api::quota::QuorateQuota;
+use crate::plugin::cluster;
+use crate::plugin::error::Result;
+use crate::plugin::kinds::{Kind as _, OfCluster, WithConditions as _, WithStatus as _};
+use crate::plugin::kubectl::Kubectl;
+use crate::plugin::text::{say, size, table};
+
+/// More users or quotas than this would fill the screen.
+const NAMES_MAX: usize = 8;
+
+type Row = [String; 2];
+
+pub(crate) fn run(kubectl: &Kubectl, name: &str) -> Result<()> {
+    let cluster = kubectl.get(name)?;
+    let mut rows = overview(&cluster);
+    rows.extend(section(kubectl, name, "Users", users));
+    rows.extend(section(kubectl, name, "Last backup", last_backup));
+    rows.extend(section(kubectl, name, "Schedule", schedules));
+    rows.extend(section(kubectl, name, "Quota", quotas));
+    say(&format!("{}\n\n{}", table(&rows), members(&cluster)));
+    Ok(())
+}
+
+fn section<K: OfCluster>(
+    kubectl: &Kubectl,
+    cluster: &str,
+    title: &str,
+    describe: fn(&[K]) -> Vec<Row>,
+) -> Vec<Row> {
+    match kubectl.list_of(cluster) {
+        Ok(objects) => describe(&objects),
+        Err(error) => vec![row(title, format!("unknown: {error}"))],
+    }
+}
+
+fn row(title: &str, text: impl Into<String>) -> Row {
+    [format!("{title}:"), text.into()]
+}
+
+fn or<'a>(text: &'a str, default: &'a str) -> &'a str {
+    if text.is_empty() { default } else { text }
+}
+
+fn cell(value: Option<impl ToString>) -> String {
+    value.map_or("-".to_owned(), |value| value.to_string())
+}
+
+fn overview(cluster: &ExtendedCluster) -> Vec<Row> {
+    let status = cluster.status();
+    let name = format!("{}/{}", cluster.namespace(), cluster.name());
+    let message = or(cluster.message("Ready"), "the operator has not reported yet");
+    let mut state = format!("{}: {message}", status.phase.as_deref().unwrap_or("Unknown"));
+    if !cluster::is_observed(cluster) {
+        state += " (the operator has not seen the newest spec)";
+    }
+    if let Some(slow_disk) = cluster.condition("SlowDisk") {
+        state += &format!("; {}", slow_disk.message);
+    }
+    let sizes = status.members.iter().filter_map(|member| member.db_size);
+    let space = format!(
+        "{} of a quota of {}, on volumes of {}",
+        sizes.max().map_or("an unknown part".to_owned(), size),
+        cluster.spec.config.quota_bytes.0,
+        cluster.spec.storage.size.0,
+    );
+    let security = &status.security;
+    let mut certificates = match &security.not_after {
+        None => "none".to_owned(),
+        Some(time) => format!("the first expires at {}", time.0),
+    };
+    if let Some(rotation) = &security.rotation {
+        certificates += &format!("; CA rotation: {rotation}");
+    }
+    let auth = if security.auth.as_ref().is_some_and(|it| it.enabled) { "on" } else { "off" };
+    let tls = security.endpoint.as_deref().unwrap_or("off");
+    vec![
+        row("Cluster", format!("{name}, ID {}", or(cluster::id(cluster), "unknown"))),
+        row("Status", state),
+        row("Leader", status.leader.as_deref().unwrap_or("none")),
+        row("Space", space),
+        row("Client TLS", format!("{tls}; auth is {auth}")),
+        row("Certificates", certificates),
+    ]
+}
+
+fn members(cluster: &ExtendedCluster) -> String {
+    let titles = ["MEMBER", "ID", "ROLE", "HEALTHY", "VERSION", "LAG", "SIZE", "NODE"];
+    let mut rows = vec![titles.map(str::to_owned)];
+    for member in &cluster.status().members {
+        rows.push([
+            member.name.clone(),
+            member.id.clone(),
+            member.role.clone(),
+            member.healthy.to_string(),
+            cell(member.version.as_ref()),
+            cell(member.lag),
+            cell(member.db_size.map(size)),
+            cell(member.node.as_ref()),
+        ]);
+    }
+    table(&rows)
+}
+
+fn users(users: &[ExtendedUser]) -> Vec<Row> {
+    let mut users: Vec<&ExtendedUser> = users.iter().collect();
+    users.sort_by_key(|user| (user.is("Ready"), user.is("Enforced")));
+    let describe = |user: &&ExtendedUser| match (user.is("Ready"), user.is("Enforced")) {
+        (false, _) => format!("{} (not ready)", user.name()),
+        (true, false) => format!("{} (not enforced)", user.name()),
+        (true, true) => user.name().to_owned(),
+    };
+    let mut names: Vec<String> = users.iter().take(NAMES_MAX).map(describe).collect();
+    if users.len() > NAMES_MAX {
+        names.push(format!("and {} more", users.len() - NAMES_MAX));
+    }
+    vec![row("Users", or(&names.join(", "), "no QuorateUser"))]
+}
+
+/// Lists the quotas that need attention first: those that are not enforced, then the fullest.
+fn quotas(quotas: &[QuorateQuota]) -> Vec<Row> {
+    let percent =
+        |quota: &QuorateQuota| quota.status().used.as_ref()?.trim_end_matches('%').parse().ok();
+    let mut quotas: Vec<&QuorateQuota> = quotas.iter().collect();
+    quotas.sort_by_key(|quota| (is_enforced(quota), Reverse::<Option<u64>>(percent(quota))));
+    let listed = quotas.iter().take(NAMES_MAX);
+    let mut rows: Vec<Row> = listed.map(|quota| row("Quota", describe_quota(quota))).collect();
+    if quotas.len() > NAMES_MAX {
+        rows.push(row("Quota", format!("and {} more", quotas.len() - NAMES_MAX)));
+    }
+    rows
+}
+
+fn is_enforced(quota: &QuorateQuota) -> bool {
+    quota.status().observed_generation == quota.metadata.generation && quota.is("Enforced")
+}
+
+fn describe_quota(quota: &QuorateQuota) -> String {
+    let status = quota.status();
+    let mut text = format!("{} on {}", quota.name(), serde_json::json!(quota.spec.prefix));
+    if let Some(keys) = status.keys {
+        let noun = if keys == 1 { "key" } else { "keys" };
+        text += &format!(": {keys} {noun}, {}", size(status.bytes.unwrap_or_default()));
+    }
+    text.extend(status.used.as_ref().map(|used| format!(", {used} used")));
+    if !is_enforced(quota) {
+        let why = if quota.is("Enforced") { "" } else { quota.message("Enforced") };
+        text += &format!("; not enforced: {}", or(why, "the operator has not reported yet"));
+    } else if quota.spec.warn_only {
+        text += "; only warns";
+    }
+    text
+}
+
+/// Describes the newest complete backup, and a failure after it.
+fn last_backup(backups: &[ExtendedBackup]) -> Vec<Row> {
+    let newest = |end: &str| {
+        let timed = backups.iter().filter_map(|it| Some((it.since(end)?.0, it)));
+        timed.max_by_key(|(time, _)| *time)
+    };
+    let complete = newest("Complete");
+    let text = complete.map_or("none".to_owned(), |(time, backup)| {
+        let revision = backup.status().revision.unwrap_or_default();
+        let size = backup.status().size.as_deref().unwrap_or_default();
+        format!("{} at {time}, revision {revision}, {size}", backup.name())
+    });
+    let mut rows = vec![row("Last backup", text)];
+    if let Some((time, failed)) = newest("Failed")
+        && complete.is_none_or(|(success, _)| success < time)
+    {
+        let why = failed.status().message.as_deref().unwrap_or_default();
+        rows.push(row("Failed backup", format!("{} at {time}: {why}", failed.name())));
+    }
+    rows
+}
+
+fn schedules(schedules: &[ExtendedSchedule]) -> Vec<Row> {
+    let (mut rows, mut windows) = (Vec::new(), Vec::new());
+    for schedule in schedules {
+        let (name, status) = (schedule.name(), schedule.status());
+        let archive = status.continuous.clone().unwrap_or_default();
+        let mut text = format!("{name} at \"{}\"", schedule.spec.schedule);
+        let suspended = schedule.spec.suspend.then_some("suspended");
+        let problem = status.message.as_deref().or(archive.problem.as_deref());
+        text.extend(suspended.into_iter().chain(problem).map(|remark| format!("; {remark}")));
+        rows.push(row("Schedule", text));
+        if let (Some(from), Some(to)) = (archive.from, archive.to) {
+            let gaps = archive.gaps.unwrap_or_default();
+            let window = format!("{} to {} by {name}; gaps: {gaps}", from.0, to.0);
+            windows.push(row("Restorable", window));
+        }
+    }
+    if rows.is_empty() {
+        rows.push(row("Schedule", "none"));
+    }
+    if windows.is_empty() {
+        windows.push(row("Restorable", "only backups; no schedule reports a continuous archive"));
+    }
+    [rows, windows].concat()
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::plugin::kinds::tests::object;
+
+    #[test]
+    fn cluster_without_status_claims_nothing() {
+        let screen = table(&overview(&object(json!({"metadata": {"generation": 1}}))));
+        assert!(screen.contains("Unknown: the operator has not reported yet"), "{screen}");
+        assert!(screen.contains("an unknown part of a quota"), "{screen}");
+    }
+
+    #[test]
+    fn unenforced_and_full_quotas_come_first() {
+        let quota = |name: &str, used: &str, generation: i64| {
+            let conditions = json!([{"type": "Enforced", "status": "True"}]);
+            object(json!({
+                "metadata": {"name": name, "generation": generation},
+                "spec": {"prefix": "a/"},
+                "status": {"observedGeneration": 1, "keys": 2, "bytes": 90, "used": used, "conditions": conditions},
+            }))
+        };
+        let rows =
+            quotas(&[quota("low", "9%", 1), quota("full", "100%", 1), quota("new", "1%", 2)]);
+        let expected = [
+            r#"new on "a/": 2 keys, 90 B, 1% used; not enforced: the operator has not reported yet"#,
+            r#"full on "a/": 2 keys, 90 B, 100% used"#,
+            r#"low on "a/": 2 keys, 90 B, 9% used"#,
+        ];
+        assert_eq!(rows, expected.map(|text| row("Quota", text)));
+    }
+
+    #[test]
+    fn failure_shows_until_a_backup_succeeds() {
+        let backup = |end: &str, day: &str| {
+            let time = format!("2026-01-0{day}T00:00:00Z");
+            let conditions = json!([{"type": end, "status": "True", "lastTransitionTime": time}]);
+            let status = json!({"conditions": conditions, "message": "full"});
+            object(json!({"metadata": {"name": day}, "status": status}))
+        };
+        let backups = [backup("Complete", "1"), backup("Failed", "2"), backup("Complete", "3")];
+        let failure = row("Failed backup", "2 at 2026-01-02T00:00:00Z: full");
+        assert_eq!(last_backup(&backups[..2])[1], failure);
+        let success = row("Last backup", "3 at 2026-01-03T00:00:00Z, revision 0, ");
+        assert_eq!(last_backup(&backups), [success]);
+    }
+}
