@@ -203,11 +203,22 @@ impl Observed {
     ///
     /// A server gives no report while it decides. It stays if the cluster has had a leader since the request, or if
     /// enough voters run for a quorum. Both refute the loss of a majority, and ending the request deletes no data.
+    ///
+    /// A [stalled voter](Self::stalled_voters) refutes nothing, so the request stays while that voter responds. That is
+    /// safe: the survivor does not leave beside such a voter, and itself spends the request once a quorum works.
     pub fn is_recovery_declined(&self) -> bool {
         self.recovery.as_ref().is_some_and(|Recovery { cluster, survivor, created_at }| {
             self.pods.get(survivor).is_some_and(|pod| pod.created_at > *created_at)
+                && self.stalled_voters().all(|ordinal| ordinal == *survivor)
                 && self.reports.get(survivor).is_some_and(|report| report.cluster == *cluster)
         })
+    }
+
+    /// Returns the voters that name a leader which no quorum confirms. A member whose disk hangs does so for ever.
+    pub(super) fn stalled_voters(&self) -> impl Iterator<Item = Ordinal> {
+        let names_leader =
+            |voter: &&Member| self.report(voter).is_some_and(|it| it.leader.is_some());
+        self.voters().filter(|_| !self.has_quorum).filter(names_leader).filter_map(|it| it.ordinal)
     }
 
     /// Returns the replies from members of this cluster. A survivor may have formed another one.

@@ -23,10 +23,11 @@ use std::time::Duration;
 use quorate_proto::quoratepb::ListMembersRequest;
 use quorate_proto::quoratepb::peer_client::PeerClient;
 use tokio::task::JoinSet;
-use tonic::Code;
+use tonic::metadata::MetadataValue;
 use tonic::transport::Channel;
+use tonic::{Code, Request};
 
-use super::service::starting_state;
+use super::service::{CONFIRM_KEY, STALLED_KEY, starting_state};
 use super::{PeerSecurity, SILENCE_MAX, convert};
 use crate::config::{Config, InitialCluster, InitialMember, ListenAddr, Url, is_same_address};
 use crate::net::Connector;
@@ -63,6 +64,8 @@ struct List {
     /// The member waits for a new cluster, and has no list.
     is_new: bool,
     has_leader: bool,
+    /// The disk of the member hangs.
+    is_stalled: bool,
     process_id: u64,
     member_id: u64,
     /// The only member whose URL has an address of the asking member, if no member has that URL itself.
@@ -73,9 +76,12 @@ impl List {
     fn state(&self) -> PeerState {
         let Self { process_id, cluster_id, member_id, has_leader, .. } = *self;
         let voters = self.members.iter().filter(|member| !member.is_learner);
-        let voters = voters.map(|member| member.id).collect();
+        let voters: Vec<u64> = voters.map(|member| member.id).collect();
         match self.is_new {
             true => PeerState::Starting { process_id: None, data: PeerData::Empty },
+            false if self.is_stalled && voters.contains(&member_id) => {
+                PeerState::Stalled { cluster_id }
+            }
             false => PeerState::Running { process_id, cluster_id, member_id, has_leader, voters },
         }
     }
@@ -284,9 +290,37 @@ impl Search {
 
     /// Asks once for a survivor of the cluster `cluster_id`.
     pub(crate) async fn survey(&mut self, urls: &[Url], cluster_id: u64) -> Survey {
-        let Answers { lists, states, targets, .. } = self.ask_all(urls).await;
+        let Answers { lists, mut states, targets, .. } = self.ask_all(urls).await;
+        for address in self.unconfirmed(&states, cluster_id).await {
+            states.insert(address, PeerState::Stalled { cluster_id });
+        }
         let own = lists.into_iter().filter(|list| list.cluster_id == cluster_id);
         Survey { states, targets, members: own.flat_map(|list| list.members).collect() }
+    }
+
+    /// Returns the addresses of the voters that name a leader which no quorum confirms.
+    ///
+    /// This is a second request, so that a slow confirmation never makes a member look silent.
+    async fn unconfirmed(
+        &self,
+        states: &BTreeMap<String, PeerState>,
+        own_cluster: u64,
+    ) -> Vec<String> {
+        let names_leader = |state: &PeerState| match state {
+            PeerState::Running { cluster_id, member_id, has_leader, voters, .. } => {
+                *cluster_id == own_cluster && *has_leader && voters.contains(member_id)
+            }
+            _ => false,
+        };
+        let open = self.channels.iter().map(|((address, _), (_, it))| (address.to_string(), it));
+        let mut asked = JoinSet::new();
+        for (address, channel) in BTreeMap::from_iter(open) {
+            if states.get(&address).is_some_and(names_leader) {
+                let confirming = confirm_leader(channel.clone(), own_cluster);
+                asked.spawn(async move { (!confirming.await).then_some(address) });
+            }
+        }
+        asked.join_all().await.into_iter().flatten().collect()
     }
 
     /// Returns whether an answer `matches`. Waits while a failed handshake may hide such an answer.
@@ -452,12 +486,23 @@ async fn addresses(urls: &[String]) -> BTreeSet<ListenAddr> {
     resolve(&urls).await.into_iter().map(canonical).collect()
 }
 
+/// Returns whether a quorum confirms the leader of a member. Release 0.3 and older respond from memory.
+async fn confirm_leader(channel: Channel, cluster_id: u64) -> bool {
+    let mut request = Request::new(ListMembersRequest {});
+    request.metadata_mut().insert(CONFIRM_KEY, MetadataValue::from_static("true"));
+    let mut client = PeerClient::new(channel);
+    match tokio::time::timeout(SILENCE_MAX, client.list_members(request)).await {
+        Ok(Ok(reply)) => reply.get_ref().cluster_id == cluster_id && reply.get_ref().has_leader,
+        _ => false,
+    }
+}
+
 async fn ask((connector, channel): &(Connector, Channel)) -> Answer {
     let mut client = PeerClient::new(channel.clone());
     let reply = match tokio::time::timeout(SILENCE_MAX, client.list_members(ListMembersRequest {}))
         .await
     {
-        Ok(Ok(reply)) => reply.into_inner(),
+        Ok(Ok(reply)) => reply,
         Ok(Err(status)) if status.code() == Code::PermissionDenied => {
             return Answer::Refused(status.message().to_owned());
         }
@@ -476,12 +521,15 @@ async fn ask((connector, channel): &(Connector, Channel)) -> Answer {
             };
         }
     };
+    let is_stalled = reply.metadata().contains_key(STALLED_KEY);
+    let reply = reply.into_inner();
     Answer::Given(List {
         cluster_id: reply.cluster_id,
         applied_index: reply.applied_index,
         members: convert::members_from(&reply.members.unwrap_or_default()),
         is_new: reply.is_new,
         has_leader: reply.has_leader,
+        is_stalled,
         process_id: reply.process_id,
         member_id: reply.member_id,
         resolved_id: None,

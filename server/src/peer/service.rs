@@ -4,6 +4,7 @@ use std::hash::{BuildHasher as _, RandomState};
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 use std::thread;
+use std::time::Instant;
 
 use quorate_proto::quoratepb::peer_server::Peer as PeerRpc;
 use quorate_proto::quoratepb::{
@@ -12,13 +13,14 @@ use quorate_proto::quoratepb::{
 };
 use tokio::sync::{mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
+use tonic::metadata::MetadataValue;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::counts::PeerCounts;
 use super::join::Search;
 use super::progress::{self, Arrivals};
 use super::state::{self, Receiver, StateStorage};
-use super::{PeerSecurity, Peers, Shared, connection, convert, disks, level, port};
+use super::{PeerSecurity, Peers, SILENCE_MAX, Shared, connection, convert, disks, level, port};
 use crate::config::ListenAddr;
 use crate::consensus::Message;
 use crate::net::{Acceptor, ConnectionLimit, ListenError, Listener};
@@ -33,6 +35,10 @@ const STARTING: &str = "this member is starting";
 const PROCESS_KEY: &str = "quorate-process";
 const CLUSTER_KEY: &str = "quorate-cluster";
 const NO_CLUSTER: &str = "none";
+/// With this key in the metadata of `ListMembers`, a member responds only after a quorum has confirmed its leader.
+pub(super) const CONFIRM_KEY: &str = "quorate-confirm";
+/// A response to `ListMembers` has this key while a write to the WAL has been pending for [`SILENCE_MAX`].
+pub(super) const STALLED_KEY: &str = "quorate-stalled";
 
 /// The thread that connects this member with its peers. It ends with the process.
 pub struct PeerServer {
@@ -318,7 +324,7 @@ impl PeerRpc for Service {
 
     async fn list_members(
         &self,
-        _: Request<ListMembersRequest>,
+        request: Request<ListMembersRequest>,
     ) -> Result<Response<ListMembersReply>, Status> {
         if self.member.get().is_none()
             && let Some(&cluster_id) = self.new_cluster.get()
@@ -328,8 +334,11 @@ impl PeerRpc for Service {
         }
         let Member { peers, handle, .. } =
             self.member().map_err(|status| self.describe_start(status))?;
+        if request.metadata().contains_key(CONFIRM_KEY) {
+            handle.linearize().await.map_err(|error| Status::unavailable(error.to_string()))?;
+        }
         let raft = &handle.status().raft;
-        Ok(Response::new(ListMembersReply {
+        let mut reply = Response::new(ListMembersReply {
             is_new: false,
             apply_level: APPLY_LEVEL,
             cluster_id: peers.shared.cluster_id,
@@ -338,7 +347,11 @@ impl PeerRpc for Service {
             members: Some(convert::members_to(&handle.members())),
             applied_index: raft.applied_index.load(Ordering::Relaxed),
             has_leader: raft.leader_id.load(Ordering::Relaxed) != 0,
-        }))
+        });
+        if handle.status().log_sync.pending(Instant::now()) > SILENCE_MAX {
+            reply.metadata_mut().insert(STALLED_KEY, MetadataValue::from_static("true"));
+        }
+        Ok(reply)
     }
 
     async fn ask(&self, request: Request<AskRequest>) -> Result<Response<AskReply>, Status> {

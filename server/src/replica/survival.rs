@@ -6,12 +6,19 @@
 //!
 //! | a peer | the survivor |
 //! |---|---|
-//! | votes, and has a leader of this cluster | stays, and the request is spent |
+//! | votes, and a quorum has just confirmed its leader | stays, and the request is spent |
+//! | votes, but its disk hangs, or no quorum confirms its leader | waits, and begins the ten election timeouts again |
 //! | runs without a leader, and could form a quorum with the survivor and other such peers | rejoins |
 //! | is starting, and may have data of this cluster | waits as long as that process is starting |
 //! | has just started, and has no leader | begins the ten election timeouts again |
 //! | fails the TLS handshake | waits, and begins the ten election timeouts again: the failure may hide a leader |
 //! | is silent, has an empty disk, or belongs to another cluster | does not wait |
+//!
+//! **Hanging disks.** A peer whose disk hangs still responds, and names its last leader for ever. That memory refutes no
+//! request. But the peer may have the last writes, and may vote again at any moment. So the survivor neither spends the
+//! request nor leaves. Waiting is safe, because the survivor changes no data and serves no client meanwhile. The wait ends
+//! with a confirmed leader, a rejoin, or the silence of the stopped peer. Release 0.3 and older cannot confirm a leader.
+//! Their memory still spends the request, which at worst costs a second request.
 //!
 //! **Crash loops.** A peer that never completes its start must not prevent a recovery. So only the first
 //! [`STARTS_MAX`] processes at an address begin the ten election timeouts again. A later process does so once it has
@@ -118,10 +125,13 @@ pub enum PeerState {
         process_id: u64,
         cluster_id: u64,
         member_id: u64,
+        /// A quorum has confirmed the leader of a voter, unless the voter runs release 0.3 or older.
         has_leader: bool,
         /// The voters in the peer's own member list.
         voters: Vec<u64>,
     },
+    /// A voter responds, but its disk hangs, or no quorum has confirmed the leader that it names.
+    Stalled { cluster_id: u64 },
     /// TLS failed for this reason.
     Refused(String),
 }
@@ -254,7 +264,9 @@ impl SurvivorWait {
                 continue;
             }
             match *state {
-                PeerState::Running { cluster_id, .. } if cluster_id != self.own.cluster_id => {}
+                PeerState::Running { cluster_id, .. } | PeerState::Stalled { cluster_id }
+                    if cluster_id != self.own.cluster_id => {}
+                PeerState::Stalled { .. } => reasons.push(self.see_stall(address, now)),
                 PeerState::Running { process_id, member_id, has_leader, ref voters, .. } => {
                     // Release 0.1 sends no member ID.
                     let member_id = Some(member_id).filter(|id| *id != 0);
@@ -333,7 +345,7 @@ impl SurvivorWait {
                 PeerState::Running { cluster_id, member_id, .. } => {
                     self.has_original |= (cluster_id, member_id) == (own.cluster_id, own.member_id);
                 }
-                PeerState::Refused(_) => {}
+                PeerState::Stalled { .. } | PeerState::Refused(_) => {}
             }
         }
         !self.is_listed && (self.has_original || round.has_other_url)
@@ -374,6 +386,14 @@ impl SurvivorWait {
         if !refusals.is_crash_loop(self.election_timeout) {
             self.delayed_at = now;
         }
+    }
+
+    /// Returns the reason to wait for a stalled voter. If that voter then misses a round, it must stay silent for the patience.
+    fn see_stall(&mut self, address: &str, now: Duration) -> String {
+        self.delayed_at = now;
+        format!(
+            "the member at {address} responds without a working quorum; if its disk hangs for good, stop that member"
+        )
     }
 
     fn deadline(&self) -> Duration {
@@ -581,6 +601,22 @@ mod tests {
         assert_eq!(decide(Some(member(3, 3, true)), false, &copies), leaves);
         assert_eq!(decide(None, true, &copies), leaves);
         assert_eq!(decide(None, true, &[member(1, 1, true)]), stays, "--join always counts");
+    }
+
+    #[test]
+    fn stalled_voters_keep_the_request_open() {
+        let stalled = || PeerState::Stalled { cluster_id: CLUSTER };
+        let hanging = round(&[stalled(), stalled()], &[]);
+        for own in [OWN, SurvivorProcess { may_rejoin: false, ..OWN }] {
+            assert_eq!(outcome(own, |_| hanging.clone()), None);
+        }
+        let then = |peers: &[PeerState]| {
+            outcome(OWN, |second| if second < 100 { hanging.clone() } else { round(peers, &[]) })
+        };
+        assert_eq!(then(&[]), Some((109, Verdict::Leave)));
+        assert_eq!(then(&[stalled(), member(2, 2, true)]), Some((100, Verdict::Stay)));
+        assert!(matches!(then(&[stalled(), member(2, 2, false)]), Some((110, Verdict::Rejoin(_)))));
+        assert_eq!(leaves_at(&[&|_| Some(PeerState::Stalled { cluster_id: 8 })]), Some(10));
     }
 
     #[test]

@@ -7,7 +7,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::ensure;
-use quorate_tests::process::{Ports, Server};
+use quorate_tests::process::{HungDisk, Ports, Server};
 use tempfile::TempDir;
 
 use super::lost_majority::{list, read};
@@ -179,6 +179,39 @@ fn survivor_waits_for_slow_starts() -> Outcome {
     wait_until(&mut trio.c, |c| is_overdue(c) || has_left(c))?;
     ["a", "b"].into_iter().try_for_each(|name| trio.unblock_starts(name))?;
     trio.ensure_rejoined(2)
+}
+
+/// Starts c with a request while the disks of the other members hang. Returns once c waits for them.
+fn ask_beside_hanging_disks(trio: &mut Trio) -> anyhow::Result<[HungDisk; 2]> {
+    // Both members have a leader now, which they will name for ever.
+    trio.others.iter_mut().try_for_each(|member| member.wait_healthy(DEADLINE).map(drop))?;
+    let hanging = [trio.others[0].hang_disk()?, trio.others[1].hang_disk()?];
+    trio.c.kill()?;
+    trio.ask()?;
+    trio.c.respawn_with(HASTY)?;
+    let has_decided = |c: &Server| c.log().contains(SPENT) || has_left(c);
+    wait_until(&mut trio.c, |c| c.log().contains("without a working quorum") || has_decided(c))?;
+    ensure!(!has_decided(&trio.c) && !is_marked(&trio.c), "{}", trio.c.log());
+    Ok(hanging)
+}
+
+#[test]
+fn request_outlasts_hanging_disks() -> Outcome {
+    let mut trio = Trio::start()?;
+    let hanging = ask_beside_hanging_disks(&mut trio)?;
+    // Paused processes are silent, and their disks cannot come back before the kill.
+    trio.others.iter().try_for_each(Server::pause)?;
+    drop(hanging);
+    trio.others.iter_mut().try_for_each(Server::kill)?;
+    trio.ensure_recovered()
+}
+
+#[test]
+fn returning_disks_spend_the_request() -> Outcome {
+    let mut trio = Trio::start()?;
+    drop(ask_beside_hanging_disks(&mut trio)?);
+    trio.c.wait_log(SPENT, DEADLINE)?;
+    trio.ensure_rejoined(1)
 }
 
 #[test]
