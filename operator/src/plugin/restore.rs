@@ -40,7 +40,7 @@ pub(crate) struct Options {
     #[arg(long, value_name = "ID", conflicts_with_all = ["backup", "former_cluster"])]
     timeline: Option<String>,
     /// A lost PVC of the former cluster to go without, although it may have the last writes.
-    #[arg(long, value_name = "PVC", value_parser = parse_name, conflicts_with_all = ["backup", "to_time", "to_revision"])]
+    #[arg(long, value_name = "PVC", value_parser = parse_name, conflicts_with_all = ["backup", "newest", "to_time", "to_revision"])]
     skip_claim: Vec<String>,
     /// Does not ask.
     #[arg(short, long)]
@@ -50,6 +50,9 @@ pub(crate) struct Options {
 #[derive(clap::Args)]
 #[group(required = true, multiple = false)]
 struct Point {
+    /// Restores the newest state of the continuous backup, with every archived write.
+    #[arg(long)]
+    newest: bool,
     /// Restores this time from the continuous backup, such as 2026-03-01T14:29:59Z.
     #[arg(long, value_name = "TIME", value_parser = parse_time)]
     to_time: Option<Timestamp>,
@@ -79,6 +82,14 @@ enum Source {
     Archive {
         archive: Box<Archive>,
     },
+}
+
+/// The newest state that a backup or an archive has reported.
+struct End {
+    time: Timestamp,
+    revision: i64,
+    /// The flags that restore this state.
+    flags: String,
 }
 
 fn parse_time(text: &str) -> std::result::Result<Timestamp, &'static str> {
@@ -152,15 +163,21 @@ fn source(kubectl: &Kubectl, options: &Options) -> Result<Source> {
     schedules.retain(|schedule| options.schedule.is_some() || has_archive(schedule));
     let what = "schedule with continuous backups";
     let schedule = backup::choose(&schedules, options.schedule.as_deref(), what)?;
+    Ok(archive_source(schedule.name(), options))
+}
+
+/// Without a time and a revision, the Job finds the end of the archive. The status of the schedule lags behind that end.
+fn archive_source(schedule: &str, options: &Options) -> Source {
+    let point = &options.point;
     let archive = Archive {
-        schedule_ref: Some(LocalObjectReference { name: schedule.name().to_owned() }),
+        schedule_ref: Some(LocalObjectReference { name: schedule.to_owned() }),
         name: None,
         target: None,
         to_time: point.to_time.map(|time| time.to_string()),
         to_revision: point.to_revision,
         timeline: options.timeline.clone(),
     };
-    Ok(Source::Archive { archive: Box::new(archive) })
+    Source::Archive { archive: Box::new(archive) }
 }
 
 fn reported(cluster: &ExtendedCluster) -> Option<&RestoreStatus> {
@@ -206,6 +223,12 @@ fn request(
          Once that data is restored, the members restart, and clients see an outage. The current data stays on its PVCs.",
         cluster.namespace(),
     ));
+    // The caller needs no right to list these objects, because they only add a warning.
+    let backups = kubectl.list_of(name).unwrap_or_default();
+    let schedules = kubectl.list_of(name).unwrap_or_default();
+    if let Some(newer) = newer_data(source, &backups, &schedules) {
+        progress(&format!("warning: {newer}"));
+    }
     if let Some(RestoreStatus { request, .. }) = running {
         progress(&format!("This also cancels the request {request}"));
     }
@@ -258,6 +281,44 @@ fn describe(kubectl: &Kubectl, cluster: &ExtendedCluster, source: &Source) -> Re
             Ok(format!("{state} from the archive of {schedule}"))
         }
     }
+}
+
+/// Names data of the cluster that is newer than a backup, or than the end of an archive.
+///
+/// The result only warns, so times may order the data. A user who names a time or a revision wants older data.
+fn newer_data(
+    source: &Source,
+    backups: &[ExtendedBackup],
+    schedules: &[ExtendedSchedule],
+) -> Option<String> {
+    let saved = backups.iter().filter_map(|backup| {
+        let (name, revision) = (backup.name(), backup.status().revision?);
+        let end = backup.since("Complete")?;
+        let time = backup.status().started.as_ref().unwrap_or(end).0;
+        Some(End { time, revision, flags: format!("--backup {name}") })
+    });
+    let archived = schedules.iter().filter_map(|schedule| {
+        let archive = schedule.status().continuous.as_ref()?;
+        let flags = format!("--newest --schedule {}", schedule.name());
+        Some(End { time: archive.to.as_ref()?.0, revision: archive.to_revision?, flags })
+    });
+    let ends: Vec<End> = saved.chain(archived).collect();
+    let flags = match source {
+        Source::Backup { backup_ref } => format!("--backup {}", backup_ref.name),
+        Source::Archive { archive }
+            if archive.to_time.is_none() && archive.to_revision.is_none() =>
+        {
+            format!("--newest --schedule {}", archive.schedule_ref.as_ref()?.name)
+        }
+        _ => return None,
+    };
+    let chosen = ends.iter().find(|end| end.flags == flags)?;
+    let later = ends.iter().filter(|end| end.time > chosen.time && end.revision != chosen.revision);
+    let End { time, revision, flags } = later.max_by_key(|end| end.time)?;
+    Some(format!(
+        "this source has last reported revision {}, but `{flags}` has revision {revision}, from {time}",
+        chosen.revision
+    ))
 }
 
 fn confirm() -> Result<()> {
@@ -407,6 +468,54 @@ mod tests {
         assert!(matches!(poll(REQUEST, "Complete"), Ok(Poll::Done(_))));
         assert_eq!(poll(REQUEST, "Failed").unwrap_err().to_string(), "why");
         assert!(matches!(poll(REQUEST, "Restoring"), Ok(Poll::Blocked(_, LONG))), "no pod exists");
+    }
+
+    fn options(flags: &str) -> std::result::Result<Options, clap::Error> {
+        use clap::{Args as _, FromArgMatches as _};
+
+        let command = Options::augment_args(clap::Command::new("restore"));
+        Options::from_arg_matches(
+            &command.try_get_matches_from(format!("restore demo {flags}").split_whitespace())?,
+        )
+    }
+
+    #[test]
+    fn newest_state_needs_no_time() {
+        let source = archive_source("nightly", &options("--newest").unwrap());
+        assert_eq!(json!(source), json!({"archive": {"scheduleRef": {"name": "nightly"}}}));
+        let mut request = json!(source);
+        request["replaces"] = json!("a");
+        RestoreRequest::parse(&request.to_string()).unwrap();
+        for flags in
+            ["", "--newest --to-revision 1", "--newest --backup b", "--newest --skip-claim c"]
+        {
+            assert!(options(flags).is_err(), "{flags}");
+        }
+    }
+
+    #[test]
+    fn older_source_names_the_newer_one() {
+        let time = |hour: u8| format!("2026-01-01T0{hour}:00:00Z");
+        let warning = |source: &Source, archived_hour: u8, archived_revision: i64| {
+            let complete =
+                json!({"type": "Complete", "status": "True", "lastTransitionTime": time(2)});
+            let status = json!({"revision": 20, "conditions": [complete]});
+            let backup = object(json!({"metadata": {"name": "b"}, "status": status}));
+            let archive = json!({"to": time(archived_hour), "toRevision": archived_revision});
+            let schedule =
+                object(json!({"metadata": {"name": "n"}, "status": {"continuous": archive}}));
+            newer_data(source, &[backup], &[schedule]).unwrap_or_default()
+        };
+        let backup = Source::Backup { backup_ref: LocalObjectReference { name: "b".to_owned() } };
+        let [newest, earlier] = ["--newest", "--to-revision 5"]
+            .map(|flags| archive_source("n", &options(flags).unwrap()));
+        assert!(warning(&backup, 3, 30).contains("`--newest --schedule n` has revision 30"));
+        assert!(warning(&newest, 1, 10).contains("`--backup b` has revision 20"));
+        for (source, hour, revision) in
+            [(&backup, 3, 20), (&backup, 1, 10), (&newest, 3, 30), (&earlier, 1, 10)]
+        {
+            assert_eq!(warning(source, hour, revision), "");
+        }
     }
 
     #[test]

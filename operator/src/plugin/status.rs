@@ -1,6 +1,10 @@
-//! `status`: one screen about a cluster. It reads only `quorate.io` objects, so the role `view` suffices.
+//! `status`: one screen about a cluster. It reads only `quorate.io` objects and pods, so the role `view` suffices.
+//!
+//! The status stays as it is while the operator is down. So the command checks the status against the pods.
 
 use std::cmp::Reverse;
+
+use k8s_openapi::api::core::v1::Pod;
 
 use crate::api::added::{ExtendedBackup, ExtendedCluster, ExtendedSchedule, ExtendedUser};
 use crate::api::quota::QuorateQuota;
@@ -8,7 +12,7 @@ use crate::plugin::cluster;
 use crate::plugin::error::Result;
 use crate::plugin::kinds::{Kind as _, OfCluster, WithConditions as _, WithStatus as _};
 use crate::plugin::kubectl::Kubectl;
-use crate::plugin::text::{say, size, table};
+use crate::plugin::text::{progress, say, size, table};
 
 /// More users or quotas than this would fill the screen.
 const NAMES_MAX: usize = 8;
@@ -16,7 +20,14 @@ const NAMES_MAX: usize = 8;
 type Row = [String; 2];
 
 pub(crate) fn run(kubectl: &Kubectl, name: &str) -> Result<()> {
-    let cluster = kubectl.get(name)?;
+    let mut cluster = kubectl.get(name)?;
+    // The pods are read last, so that they are not older than the status.
+    match cluster::pods(kubectl, name) {
+        Ok(pods) => correct(&mut cluster, &pods),
+        Err(error) => {
+            progress(&format!("warning: the status is not checked against the pods: {error}"))
+        }
+    }
     let mut rows = overview(&cluster);
     rows.extend(section(kubectl, name, "Users", users));
     rows.extend(section(kubectl, name, "Last backup", last_backup));
@@ -24,6 +35,34 @@ pub(crate) fn run(kubectl: &Kubectl, name: &str) -> Result<()> {
     rows.extend(section(kubectl, name, "Quota", quotas));
     say(&format!("{}\n\n{}", table(&rows), members(&cluster)));
     Ok(())
+}
+
+/// Replaces the claims of the status that the pods refute by a warning.
+fn correct(cluster: &mut ExtendedCluster, pods: &[Pod]) {
+    let Some(status) = &mut cluster.released.status else { return };
+    let mut refuted = Vec::new();
+    for member in status.members.iter_mut().filter(|member| member.healthy) {
+        let state = match pods.iter().find(|pod| pod.name() == member.name) {
+            None => "is missing",
+            // The pod of a learner is never ready.
+            Some(pod) if cluster::is_serving(pod) || member.role == "Learner" => continue,
+            Some(_) => "is not ready",
+        };
+        refuted.push(format!("pod {} {state}", member.name));
+        member.healthy = false;
+        "Unknown".clone_into(&mut member.role);
+        status.leader.take_if(|leader| *leader == member.name);
+    }
+    if refuted.is_empty() {
+        return;
+    }
+    status.phase = None;
+    for ready in status.conditions.iter_mut().filter(|it| it.type_ == "Ready") {
+        ready.message = format!(
+            "warning: the status is outdated: {}; if it stays so, check that the operator runs",
+            refuted.join(", ")
+        );
+    }
 }
 
 fn section<K: OfCluster>(
@@ -215,6 +254,33 @@ mod tests {
         let screen = table(&overview(&object(json!({"metadata": {"generation": 1}}))));
         assert!(screen.contains("Unknown: the operator has not reported yet"), "{screen}");
         assert!(screen.contains("an unknown part of a quota"), "{screen}");
+    }
+
+    #[test]
+    fn pods_refute_an_outdated_status() {
+        let pod = |name: &str, ready: &str| -> Pod {
+            let status = json!({"conditions": [{"type": "Ready", "status": ready}]});
+            object(json!({"metadata": {"name": name}, "status": status}))
+        };
+        let screen = |pods: &[Pod]| {
+            let member =
+                |name| json!({"name": name, "id": "1", "role": "Follower", "healthy": true});
+            let ready =
+                json!({"type": "Ready", "status": "True", "message": "all 3 members serve"});
+            let listed = ["a", "b", "c"].map(member);
+            let status =
+                json!({"phase": "Ready", "leader": "b", "members": listed, "conditions": [ready]});
+            let mut cluster = object(json!({"status": status}));
+            correct(&mut cluster, pods);
+            table(&overview(&cluster)) + &members(&cluster)
+        };
+        let healthy = screen(&["a", "b", "c"].map(|name| pod(name, "True")));
+        assert!(healthy.contains("Ready: all 3 members serve\n"), "{healthy}");
+        let broken = screen(&[pod("a", "True"), pod("c", "False")]);
+        let warning =
+            "Unknown: warning: the status is outdated: pod b is missing, pod c is not ready;";
+        assert!(broken.contains(warning) && !broken.contains("members serve"), "{broken}");
+        assert_eq!(broken.matches("true").count(), 1, "{broken}");
     }
 
     #[test]

@@ -50,12 +50,23 @@ pub(crate) struct Options {
 #[serde(rename_all = "camelCase")]
 struct Record {
     cluster_id: u64,
+    /// The revision of the last row, or 0.
     revision: i64,
     auth_revision: Option<i64>,
     /// These stay comparable if the source compacts during the import.
     hashes: Vec<Hash>,
     /// The new cluster compacts too, so only the first comparison can rely on its hash.
     is_verified: bool,
+}
+
+impl Record {
+    /// Returns the revision of the snapshot, which may be above that of its last row.
+    ///
+    /// An etcd without keys has revision 1. A compaction of etcd 3.4 also removes a deletion at its own revision. If the
+    /// source has compacted beyond the snapshot, the new cluster has another compact revision, so the comparison fails.
+    fn snapshot_revision(&self) -> i64 {
+        self.hashes.iter().map(|hash| hash.compact_revision).fold(self.revision.max(1), i64::max)
+    }
 }
 
 pub(crate) fn run(kubectl: &Kubectl, options: &Options) -> Result<()> {
@@ -209,7 +220,9 @@ fn start(
     });
     kubectl.create(&json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": metadata, "spec": claim_spec}))?;
     let (revision, hashes) = source.save(&cluster, claim)?;
-    progress(&format!("saved revision {revision}"));
+    let (cluster_id, auth_revision) = (survey.cluster_id, survey.auth_revision);
+    let record = Record { cluster_id, revision, auth_revision, hashes, is_verified: false };
+    progress(&format!("saved revision {}", record.snapshot_revision()));
 
     // Without a Secret, the operator would replace the password of `root` by an unknown one.
     match &source.password {
@@ -229,8 +242,6 @@ fn start(
         progress(&format!("adding to the spec: {spec}"));
     }
     spec["paused"] = json!(false);
-    let (cluster_id, auth_revision) = (survey.cluster_id, survey.auth_revision);
-    let record = Record { cluster_id, revision, auth_revision, hashes, is_verified: false };
     let patch = json!({"metadata": annotations(&record), "spec": spec});
     Ok((kubectl.patch_cluster(&cluster, patch)?, record))
 }
@@ -261,7 +272,7 @@ fn finish(
     cluster: &ExtendedCluster,
     mut record: Record,
 ) -> Result<()> {
-    let (name, revision) = (cluster.name(), record.revision);
+    let (name, revision) = (cluster.name(), record.snapshot_revision());
     let selector = cluster::selector(name);
     let start_over = format!(
         "To start over, delete {name} with all its data, even writes since the import, and repeat the import:\n  {}\n  {}",
@@ -350,7 +361,7 @@ fn own_hash(kubectl: &Kubectl, cluster: &ExtendedCluster, revision: i64) -> Resu
 
 /// `own` is the hash of the new cluster, unless an earlier command has compared it.
 fn compare(record: &Record, source: &Current, own: Option<Hash>) -> Result<()> {
-    let saved = record.revision;
+    let saved = record.snapshot_revision();
     let newest = source.hashes.iter().map(|hash| hash.revision).fold(source.revision, i64::max);
     if newest != saved {
         return fail(format!(
@@ -415,6 +426,30 @@ mod tests {
         assert!(compared(&[OWN], 9, 4, Hash { revision: 10, ..OWN }).contains("revision 10"));
         assert!(compared(&[OWN], 9, 5, OWN).contains("users"));
         assert!(compared(&[OWN], 9, 4, Hash { hash: 8, ..OWN }).contains("DIFFERS"));
+    }
+
+    /// The figures are those of etcd 3.4.16.
+    #[test]
+    fn revision_without_a_row_is_no_change() {
+        for (last_row, revision, compact_revision) in [(0, 1, 0), (0, 1, 1), (0, 3, 3), (2, 4, 4)] {
+            let hash = Hash { revision, compact_revision, hash: 7 };
+            let hashes = vec![hash];
+            let mut source =
+                Current { cluster_id: 1, revision, auth_revision: None, hashes: hashes.clone() };
+            let record = Record {
+                cluster_id: 1,
+                revision: last_row,
+                auth_revision: None,
+                hashes,
+                is_verified: false,
+            };
+            assert_eq!(record.snapshot_revision(), revision);
+            compare(&record, &source, Some(hash)).unwrap();
+            let before_compaction = Hash { compact_revision: 2, ..hash };
+            assert!(compare(&record, &source, Some(before_compaction)).is_err());
+            source.revision += 1;
+            assert!(compare(&record, &source, Some(hash)).is_err());
+        }
     }
 
     #[test]

@@ -158,7 +158,7 @@ impl<'a> Source<'a> {
         })
     }
 
-    /// Saves a snapshot to the PVC. Returns its revision, and the hashes from about the same time.
+    /// Saves a snapshot to the PVC. Returns the revision of its last row, and the hashes from about the same time.
     pub(super) fn save(&self, cluster: &ExtendedCluster, claim: &str) -> Result<(i64, Vec<Hash>)> {
         let volume_claim = Some(VolumeClaim { name: claim.to_owned(), path: String::new() });
         let target = Target { volume_claim, ..Target::default() };
