@@ -60,6 +60,9 @@ pub struct Report {
     /// named the ID, with or without `--archive`. Retention counts the backups of each cluster separately.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cluster: Option<String>,
+    /// Whether auth is on in the restored data. `restore` sets it. Only `true` lets clients without a certificate in.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub auth: Option<bool>,
     /// The warnings of `--result`, one entry each.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<Warning>,

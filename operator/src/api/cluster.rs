@@ -42,7 +42,7 @@ use super::security::{NetworkPolicy, SecurityStatus};
         !has(self.spec.bootstrap.fromBackup.archive) || self.spec.bootstrap == oldSelf.spec.bootstrap || \
         has(oldSelf.status) && has(oldSelf.status.conditions) && oldSelf.status.conditions.exists(c, \
         c.type == 'Ready' && (c.reason == 'RestoreFailed' || c.reason == 'WaitingForBackup'))")
-        .message("bootstrap.fromBackup.archive can change only while the cluster reports RestoreFailed or WaitingForBackup; to go back in time, restore into a cluster with another name"),
+        .message("bootstrap.fromBackup.archive can change only while the cluster reports RestoreFailed or WaitingForBackup; to go back in time, run `kubectl quorate restore`"),
     printcolumn(name = "Status", type_ = "string", json_path = ".status.phase"),
     printcolumn(name = "Ready", type_ = "integer", json_path = ".status.readyMembers"),
     printcolumn(name = "Wanted", type_ = "integer", json_path = ".spec.replicas"),
@@ -86,7 +86,7 @@ pub struct ClusterSpec {
     #[serde(default)]
     #[x_kube(validation = Rule::new("self == oldSelf || !has(self.fromBackup) || \
         has(self.fromBackup.archive) && has(oldSelf.fromBackup) && has(oldSelf.fromBackup.archive)")
-        .message("bootstrap applies to a new cluster only; restore into a cluster with another name, because deleting this one can delete its PVCs"))]
+        .message("bootstrap applies to a new cluster only; to restore this cluster, run `kubectl quorate restore`; do not delete it, because that can delete its PVCs"))]
     pub bootstrap: Bootstrap,
     /// Stops all steps that restart, add or remove members.
     #[serde(default)]

@@ -221,11 +221,13 @@ pub struct Job {
     pub has_succeeded: Option<bool>,
     /// The result, the last words, or the reason why its pod does not start.
     pub message: Option<String>,
+    /// Whether the Job has reported that auth is on in the data that it has restored.
+    pub has_auth: bool,
 }
 
 impl Job {
     pub fn running(uid: String, volume: String) -> Self {
-        Self { uid, volume, has_succeeded: None, message: None }
+        Self { uid, volume, has_succeeded: None, message: None, has_auth: false }
     }
 }
 

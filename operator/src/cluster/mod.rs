@@ -54,7 +54,7 @@ use self::decide::{Circumstances, STEP_TIME_MAX, decide};
 use self::desired::Cluster;
 use self::execute::{Executor, STEP_TIMEOUT, StepError};
 use self::idle::Idle;
-use self::observe::Objects;
+use self::observe::{Objects, RestoreDetails};
 use self::observed::Observed;
 use self::restore::Restorer;
 use self::security::Security;
@@ -150,13 +150,9 @@ async fn advance(
 
     // Secure: renew certificates, choose the ports of the next pod, and read the facts that depend on those ports.
     security.renew(cluster, &observed, replies).await;
-    let cluster = &security.settle(cluster, &observed).await?;
+    let (cluster, obstacle) =
+        &settle(context, object, cluster, &mut security, &mut observed).await?;
     observe_connections(cluster, &security, &mut observed).await;
-    let mut obstacle = objects.obstacle.clone();
-    if objects.generation() == 0 {
-        observed.restore =
-            observe::restore(context, object, cluster, &observed, &mut obstacle).await?;
-    }
     let observed = &observed;
 
     // Apply: keep the objects that cannot affect the quorum.
@@ -184,6 +180,7 @@ async fn advance(
         Facts { cluster, observed, plan: &plan, failures: &failures, generation, operator, now };
     let old = object.extended_status();
     let slow_disk = slow_disks.condition(cluster);
+    let obstacle = obstacle.clone().or_else(|| objects.obstacle.clone());
     let remarks = Remarks { obstacle, hint, out_of_memory: objects.out_of_memory(), slow_disk };
     let mut new = status::status_with(&facts, &old, &remarks);
     new.security = security.status.clone();
@@ -216,6 +213,28 @@ async fn advance(
     let pause = if security.is_busy { pause.min(WHILE_WAITING) } else { pause };
     let is_asleep = cluster.wanted.hibernated && plan == Plan::Settled && !new.is("Degraded");
     Ok((pause, security.into_idle(slow_disks).filter(|_| new.is("Ready") || is_asleep)))
+}
+
+/// Returns the cluster with the ports of its next pod. For a new cluster, this also observes the restore Job, and
+/// returns its obstacle.
+async fn settle(
+    context: &Context,
+    object: &ExtendedCluster,
+    cluster: &Cluster,
+    security: &mut Security<'_>,
+    observed: &mut Observed,
+) -> kube::Result<(Cluster, Option<String>)> {
+    let mut settled = security.settle(cluster, observed).await?;
+    let mut details = RestoreDetails::default();
+    if security.objects.generation() == 0 {
+        observed.restore =
+            observe::restore(context, object, &settled, observed, &mut details).await?;
+    }
+    if details.has_auth {
+        security.switches.admit_passwords(&cluster.spec);
+        settled = security.settle(cluster, observed).await?;
+    }
+    Ok((settled, details.obstacle))
 }
 
 fn job_error(cluster: &Cluster) -> Option<String> {

@@ -18,7 +18,7 @@ use super::inventory::{Generation, Inventory, Role, Volume};
 use super::nodes::{self, LostNode, condition};
 use super::observed::{Claim, Observed, Ordinal, Pod, Recovery, Restore, Set};
 use super::replies::Replies;
-use super::restore::claims;
+use super::restore::{claims, jobs};
 use super::validate::Limits;
 use super::{evidence, members};
 use crate::api::added::{ExtendedCluster, ExtendedSchedule};
@@ -411,13 +411,22 @@ pub(super) async fn observe(
     (observed, replies)
 }
 
+/// The facts about the restore Job of a new cluster that [`Restore`] lacks.
+#[derive(Default)]
+pub(super) struct RestoreDetails {
+    /// The reason why the Job does not start.
+    pub(super) obstacle: Option<String>,
+    /// Whether the Job has reported that auth is on in the restored data.
+    pub(super) has_auth: bool,
+}
+
 /// Looks at the Job that restores a backup. Only a new cluster without a pod has one.
 pub(super) async fn restore(
     context: &Context,
     object: &ExtendedCluster,
     cluster: &Cluster,
     observed: &Observed,
-    obstacle: &mut Option<String>,
+    details: &mut RestoreDetails,
 ) -> kube::Result<Option<Restore>> {
     let is_new = observed.set.is_none() && observed.cluster_id.is_none();
     // Disks that a deleted cluster left have newer data than its backup.
@@ -431,7 +440,7 @@ pub(super) async fn restore(
     let job = job.filter(|job| !waits_with_old_settings(job, cluster));
     // The disk may be left from an attempt that ended before it made the Job.
     let Some(job) = job else { return usable_restore(&context.client, object, cluster).await };
-    let Outcome { end, message, .. } = Outcome::of(&context.client, &job).await?;
+    let Outcome { end, message, result, .. } = Outcome::of(&context.client, &job).await?;
     let key = object.added.spec.bootstrap.from_backup.as_ref().and_then(AddedSource::encryption);
     let is_corrected = cluster.restored_archive().is_some_and(|archive| {
         let has_other_key =
@@ -440,10 +449,13 @@ pub(super) async fn restore(
     });
     Ok(Some(match end {
         None => {
-            *obstacle = message;
+            details.obstacle = message;
             Restore::Running
         }
-        Some("Complete") => Restore::Done,
+        Some("Complete") => {
+            details.has_auth = jobs::proves_auth(result.as_deref());
+            Restore::Done
+        }
         // A restore never writes to a directory with data, so another attempt can overwrite nothing.
         Some(_) if is_corrected => return usable_restore(&context.client, object, cluster).await,
         Some(_) => Restore::Failed(message.unwrap_or_else(|| format!("see the Job {name}"))),

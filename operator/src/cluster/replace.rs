@@ -246,8 +246,10 @@ impl<'a> Rules<'a> {
     /// Lets a Job read the last entry of a former PVC. Only a user may go without a PVC: it may have the last writes.
     fn read(&self, volume: &Volume) -> Verdict {
         let work = format!("a Job reads {}", volume.name);
-        let advice =
-            format!("if {0} is lost, add \"skipClaims\": [\"{0}\"] to the request", volume.name);
+        let advice = format!(
+            "if {0} is lost, add \"skipClaims\": [\"{0}\"] to the request; the writes that only this PVC has are then missing",
+            volume.name
+        );
         let step = match &self.state.job {
             None => RestoreStep::StartReading { volume: volume.clone() },
             Some(job) if job.volume != volume.uid => delete_job(job),

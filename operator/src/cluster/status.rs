@@ -4,7 +4,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 use k8s_openapi::jiff::{SignedDuration, Timestamp};
 
 use super::desired::Cluster;
-use super::observed::{Disk, Id, Member, Observed, quorum};
+use super::observed::{Disk, Id, Member, Observed, Pod, quorum};
 use super::step::{Plan, Step, Wait};
 use crate::api::cluster::{ClusterStatus, MemberStatus, Operation};
 use crate::api::keys::CLUSTER_LABEL;
@@ -16,6 +16,8 @@ const ASLEEP: &str = "all members are stopped; their disks are kept";
 const UNREACHABLE: &str = "Unreachable";
 /// The time that a pod may take to end, or to start, before a planned restart counts as a problem.
 const RESTART_TIME_MAX: SignedDuration = SignedDuration::from_mins(5);
+/// The time in which a new pod usually gets its node and its volume. Until then, an obstacle is named but raises no alarm.
+const SCHEDULING_TIME_MAX: SignedDuration = SignedDuration::from_secs(30);
 
 /// Everything that the status describes.
 pub struct Facts<'a> {
@@ -52,7 +54,7 @@ pub(super) fn status_with(facts: &Facts, old: &ClusterStatus, remarks: &Remarks)
     let operation = operation(facts, old);
     let is_restarting = is_restarting(facts, old, remarks);
     let progressing = match facts.plan {
-        Plan::Wait(wait) if is_restarting => restart_progress(facts.cluster, wait),
+        Plan::Wait(wait) if is_restarting => restart_progress(facts, wait, remarks),
         _ => progress(facts, remarks, operation.as_ref()),
     };
     let observed = facts.observed;
@@ -64,6 +66,9 @@ pub(super) fn status_with(facts: &Facts, old: &ClusterStatus, remarks: &Remarks)
     let is_stopping = facts.cluster.wanted.hibernated && *facts.plan == Plan::Settled;
     let [mut is_ready, available, progressing, mut degraded] =
         conditions(facts, progressing, (ready, voters), is_new || is_restarting || is_stopping);
+    if !degraded.0 && available.0 && is_stuck(facts, remarks, is_new) {
+        degraded = (true, "WaitingForPod", explained(available.2.clone(), facts, remarks));
+    }
     if let Some(kill) = &remarks.out_of_memory {
         let messages = [Some(&mut is_ready.2), degraded.0.then_some(&mut degraded.2)];
         for message in messages.into_iter().flatten().filter(|it| !it.contains(kill)) {
@@ -136,7 +141,8 @@ fn is_restarting(facts: &Facts, old: &ClusterStatus, remarks: &Remarks) -> bool 
         || observed.pods.values().any(|pod| pod.template != *desired)
         || matches!(plan, Plan::Wait(Wait::Updated { .. }));
     let is_held = **plan == Plan::Wait(Wait::Paused) || problem(facts).is_some();
-    if !is_rolling || is_held || !observed.has_quorum {
+    // A roll waits for every pod, also for a pod that has no voter yet.
+    if !is_rolling || is_held || !observed.has_quorum || absent_joiners(facts).next().is_some() {
         return false;
     }
     let mut missing = observed.voters().filter(|voter| !member_status(facts, voter).healthy);
@@ -157,14 +163,41 @@ fn is_restarting(facts: &Facts, old: &ClusterStatus, remarks: &Remarks) -> bool 
     }
 }
 
-/// Describes a wait during a planned restart, which needs no advice.
-fn restart_progress(cluster: &Cluster, wait: &Wait) -> Found {
-    match wait {
-        Wait::Updated { ordinal } | Wait::Pod { ordinal } => {
-            (true, "RestartingMember", format!("member {} restarts", cluster.pod_name(*ordinal)))
+/// Returns the desired pods that have no voter yet, and do not run. The counts of serving members miss these pods.
+fn absent_joiners<'a>(facts: &Facts<'a>) -> impl Iterator<Item = Option<&'a Pod>> + use<'a> {
+    let observed = facts.observed;
+    let desired =
+        observed.set.as_ref().map_or(0, |set| set.replicas.min(facts.cluster.wanted.replicas));
+    let joiners = (0..desired).filter(|at| observed.member(*at).is_none_or(|it| it.is_learner));
+    joiners.map(|at| observed.pods.get(&at)).filter(|pod| pod.is_none_or(|pod| !pod.is_running))
+}
+
+/// Returns whether a lasting obstacle keeps a member from joining. A new cluster may still wait for new nodes.
+fn is_stuck(facts: &Facts, remarks: &Remarks, is_new: bool) -> bool {
+    let patience = if is_new { RESTART_TIME_MAX } else { SCHEDULING_TIME_MAX };
+    absent_joiners(facts).any(|pod| match pod {
+        Some(pod) => {
+            let has_obstacle = pod.obstacle.is_some() || remarks.obstacle.is_some();
+            has_obstacle
+                && !pod.is_terminating
+                && facts.now.duration_since(pod.created_at) >= patience
         }
-        _ => (true, wait.reason(), wait.message(cluster)),
-    }
+        // Kubernetes has tried to create the pod, and a quota or a policy has refused it.
+        None => {
+            remarks.obstacle.is_some() && facts.observed.pods.values().all(|pod| pod.is_running)
+        }
+    })
+}
+
+/// Describes a wait during a planned restart, which needs no advice.
+fn restart_progress(facts: &Facts, wait: &Wait, remarks: &Remarks) -> Found {
+    let (reason, message) = match wait {
+        Wait::Updated { ordinal } | Wait::Pod { ordinal } => {
+            ("RestartingMember", format!("member {} restarts", facts.cluster.pod_name(*ordinal)))
+        }
+        _ => (wait.reason(), wait.message(facts.cluster)),
+    };
+    (true, reason, extended(message, known_obstacle(facts, remarks)))
 }
 
 /// Returns the condition that replaces `Ready` once a hibernated cluster has no pods.
@@ -364,12 +397,29 @@ fn problem(facts: &Facts) -> Option<(&'static str, String)> {
         Plan::Wait(Wait::Security { .. }) if !facts.failures.is_empty() => {
             Some(("ApplyFailed", facts.failures[0].clone()))
         }
+        Plan::Wait(wait @ Wait::NoQuorum { .. }) if let Some(text) = held_recovery(facts) => {
+            Some((wait.reason(), text))
+        }
         Plan::Wait(wait) if needs_help(wait) => Some((wait.reason(), wait.message(facts.cluster))),
         _ if facts.observed.reports.values().any(|report| report.is_full) => {
             Some(("OutOfSpace", out_of_space(facts.cluster)))
         }
         _ => facts.failures.first().map(|failure| ("ApplyFailed", failure.clone())),
     }
+}
+
+/// Explains why a requested recovery waits. The usual message would only advise the request again.
+fn held_recovery(Facts { cluster, observed, .. }: &Facts) -> Option<String> {
+    let is_asked = cluster.wanted.recover.is_some_and(|id| Some(id) == observed.cluster_id);
+    let survivor = observed.recovery.as_ref().map(|recovery| recovery.survivor);
+    let stalled = observed.stalled_voters().filter(|at| Some(*at) != survivor);
+    let pods = Vec::from_iter(stalled.map(|at| cluster.pod_name(at))).join(", ");
+    (is_asked && !pods.is_empty()).then(|| {
+        format!(
+            "the recovery waits for members that respond without a working quorum, as when disks hang: {pods}; they may \
+             have the last writes; if their disks are gone for good, power their nodes off"
+        )
+    })
 }
 
 fn out_of_space(Cluster { name, namespace, .. }: &Cluster) -> String {
@@ -380,18 +430,17 @@ fn out_of_space(Cluster { name, namespace, .. }: &Cluster) -> String {
 }
 
 fn progress(facts: &Facts, remarks: &Remarks, operation: Option<&Operation>) -> Found {
-    let explained = |message, facts| match &remarks.obstacle {
-        Some(obstacle) => format!("{message}; {obstacle}"),
-        None => explained(message, facts),
-    };
     match facts.plan {
-        Plan::Do(step) => match operation.and_then(|operation| operation.error.as_ref()) {
-            Some(error) => (true, step.reason(), format!("cannot {step}: {error}")),
-            None => (true, step.reason(), step.to_string()),
-        },
+        Plan::Do(step) => {
+            let message = match operation.and_then(|operation| operation.error.as_ref()) {
+                Some(error) => format!("cannot {step}: {error}"),
+                None => step.to_string(),
+            };
+            (true, step.reason(), extended(message, known_obstacle(facts, remarks)))
+        }
         Plan::Wait(wait) => {
             let is_stopped = matches!(wait, Wait::Paused | Wait::SpecRefused);
-            (!is_stopped, wait.reason(), explained(wait.message(facts.cluster), facts))
+            (!is_stopped, wait.reason(), explained(wait.message(facts.cluster), facts, remarks))
         }
         Plan::Settled if facts.cluster.wanted.hibernated => {
             (false, "Hibernated", ASLEEP.to_owned())
@@ -400,28 +449,36 @@ fn progress(facts: &Facts, remarks: &Remarks, operation: Option<&Operation>) -> 
             if facts.observed.members.iter().any(|member| !facts.observed.is_healthy(member)) =>
         {
             let message = "waiting for a member to answer".to_owned();
-            (true, "WaitingForMember", explained(message, facts))
+            (true, "WaitingForMember", explained(message, facts, remarks))
         }
         Plan::Settled => (false, "Settled", "nothing is left to do".to_owned()),
     }
 }
 
-/// Adds to a message why a pod does not run.
-fn explained(message: String, facts: &Facts) -> String {
+/// Returns the cause for which Kubernetes does not run a pod.
+fn known_obstacle(Facts { cluster, observed, .. }: &Facts, remarks: &Remarks) -> Option<String> {
+    let replicas = observed.set.as_ref().map_or(0, |set| set.replicas);
+    let of_pod = |(ordinal, pod): (&u32, &Pod)| {
+        Some(format!("{} cannot run: {}", cluster.pod_name(*ordinal), pod.obstacle.as_ref()?))
+    };
+    remarks.obstacle.clone().or_else(|| observed.pods.range(..replicas).find_map(of_pod))
+}
+
+/// Adds to a message why a pod does not run, or where to look for the cause.
+fn explained(message: String, facts: &Facts, remarks: &Remarks) -> String {
     let Facts { cluster, observed, .. } = facts;
-    let Some(set) = &observed.set else { return message };
-    let obstacle = (0..set.replicas).find_map(|ordinal| {
-        let pod_name = cluster.pod_name(ordinal);
-        match observed.pods.get(&ordinal) {
-            Some(pod) => Some(format!("{pod_name} cannot run: {}", pod.obstacle.as_ref()?)),
-            None => Some(format!(
-                "if {pod_name} is not created, see `kubectl -n {} describe sts {}`",
-                cluster.namespace, cluster.name
-            )),
-        }
-    });
-    match obstacle {
-        Some(obstacle) => format!("{message}; {obstacle}"),
+    let missing = || {
+        let ordinal =
+            (0..observed.set.as_ref()?.replicas).find(|at| !observed.pods.contains_key(at))?;
+        let (pod, Cluster { name, namespace, .. }) = (cluster.pod_name(ordinal), cluster);
+        Some(format!("if {pod} is not created, see `kubectl -n {namespace} describe sts {name}`"))
+    };
+    extended(message, known_obstacle(facts, remarks).or_else(missing))
+}
+
+fn extended(message: String, remark: Option<String>) -> String {
+    match remark {
+        Some(remark) => format!("{message}; {remark}"),
         None => message,
     }
 }
@@ -509,7 +566,7 @@ pub(super) mod tests {
 
     use super::*;
     use crate::cluster::build::tests::object;
-    use crate::cluster::observed::{Pod, Report, Set};
+    use crate::cluster::observed::{Recovery, Report, Set};
     use crate::cluster::step::Wait;
     use crate::cluster::validate::{Limits, validate};
 
@@ -610,6 +667,67 @@ pub(super) mod tests {
             renew(it);
             pod(it).obstacle = Some("no such image".to_owned());
         }));
+    }
+
+    /// Returns two voters that await a roll, and a third pod that has no node.
+    fn without_third_node() -> Observed {
+        let mut observed = outdated();
+        let template = String::new();
+        observed.set =
+            Some(Set { replicas: 3, template, settled_template: None, is_current: true });
+        observed.members.pop();
+        observed.reports.remove(&2);
+        let pod = observed.pods.get_mut(&2).unwrap();
+        (pod.is_running, pod.is_ready) = (false, false);
+        pod.obstacle = Some("0/2 nodes are available".to_owned());
+        observed
+    }
+
+    #[test]
+    fn planned_step_hides_no_obstacle() {
+        let cluster = validate(&object(), Limits::default());
+        let mut joining = without_third_node();
+        joining.members.push(Member { id: Id(2), ordinal: Some(2), is_learner: true });
+        let waits = [
+            Wait::Pod { ordinal: 2 },
+            Wait::Updated { ordinal: 1 },
+            Wait::Controller,
+            Wait::Learner { ordinal: 2 },
+        ];
+        for plan in waits.map(Plan::Wait).into_iter().chain([Plan::Do(Step::OfferTemplate)]) {
+            for (observed, minute) in
+                [(&without_third_node(), 0), (&without_third_node(), 1), (&joining, 1)]
+            {
+                let status = after_ready(&cluster, observed, &plan, minute);
+                let [ready, _, _, degraded] = &status.conditions[..] else { panic!("{status:?}") };
+                let names_it = |text: &str| text.contains("demo-2 cannot run: 0/2 nodes");
+                assert!(
+                    names_it(&ready.message) && !ready.message.contains("restarts"),
+                    "{ready:?}"
+                );
+                assert_eq!(
+                    status.is("Degraded") && names_it(&degraded.message),
+                    minute == 1,
+                    "{plan:?}"
+                );
+            }
+        }
+    }
+
+    #[test]
+    fn hanging_disks_hold_a_recovery_open() {
+        let mut cluster = validate(&object(), Limits::default());
+        cluster.wanted.recover = Some(Id(9));
+        let created_at = Timestamp::UNIX_EPOCH - SignedDuration::from_secs(1);
+        let recovery = Some(Recovery { cluster: Id(9), survivor: 2, created_at });
+        let mut observed = Observed { has_quorum: false, recovery, ..outdated() };
+        observed.reports.get_mut(&2).unwrap().leader = None;
+        assert!(!observed.is_recovery_declined());
+        let wait = Plan::Wait(Wait::NoQuorum { lost_cluster: Some(Id(9)) });
+        let ready = &after_ready(&cluster, &observed, &wait, 0).conditions[0];
+        assert!(ready.message.contains("disks hang: demo-0, demo-1;"), "{ready:?}");
+        observed.reports.values_mut().for_each(|report| report.leader = None);
+        assert!(observed.is_recovery_declined(), "enough voters run for a quorum");
     }
 
     #[test]

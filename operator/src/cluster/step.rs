@@ -444,7 +444,7 @@ impl Wait {
             Self::PeerUrl { ordinal } => format!(
                 "the member on the disk of {cluster}-{ordinal} has another peer URL; set it back with `etcdctl member update`"
             ),
-            Self::AllDisksLost => ALL_DISKS_LOST.to_owned(),
+            Self::AllDisksLost => all_disks_lost(cluster, namespace),
             Self::Security { message, .. } => message.clone(),
             Self::NoQuorum { lost_cluster: None } => {
                 "fewer than a majority of the members answer; waiting for them".to_owned()
@@ -457,8 +457,13 @@ impl Wait {
     }
 }
 
-const ALL_DISKS_LOST: &str = "all disks are lost; restore a backup with `kubectl quorate restore`; deleting this \
-                              cluster can delete its PVCs, so first salvage any data that they still have";
+fn all_disks_lost(cluster: &str, namespace: &str) -> String {
+    format!(
+        "all disks are lost; restore every archived write with `kubectl quorate restore {cluster} --newest -n {namespace}`; \
+         without a continuous backup, name a backup with `--backup`, which lacks the later writes; deleting this cluster \
+         can delete its PVCs, so first salvage any data that they still have"
+    )
+}
 
 fn missing_backup(cluster: &Cluster, name: &str) -> String {
     match cluster.restored_archive() {
@@ -499,7 +504,7 @@ fn copied(cluster: &str, namespace: &str, from: &str, annotation: &str) -> Strin
     format!(
         "the PVCs are copies: their member list names the pods in the namespace {from}; to start an independent cluster \
          from the newest PVC and replace the other PVCs, run `kubectl -n {namespace} annotate qc {cluster} --overwrite \
-         {annotation}`; or restore a backup into a new cluster"
+         {annotation}`; or restore a backup into a new cluster, which then lacks the writes since that backup"
     )
 }
 
@@ -524,6 +529,12 @@ mod tests {
     use super::*;
     use crate::cluster::build::tests::object;
     use crate::cluster::validate::{Limits, validate};
+
+    #[test]
+    fn total_loss_advises_the_newest_state() {
+        let message = Wait::AllDisksLost.message(&validate(&object(), Limits::default()));
+        assert!(message.contains("`kubectl quorate restore demo --newest -n "), "{message}");
+    }
 
     #[test]
     fn lost_quorum_asks_for_patience_first() {

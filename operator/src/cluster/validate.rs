@@ -106,7 +106,7 @@ pub fn refuse_version(tag: &str, cluster: Version) -> Option<String> {
     if wanted < cluster {
         return Some(format!(
             "image.tag {tag} is older than the version {major}.{minor} of the cluster; set a tag of {major}.{minor}, \
-             or restore a backup into a new cluster"
+             or restore a backup into a new cluster, which then lacks the writes since that backup"
         ));
     }
     let next = minor.saturating_add(1);

@@ -10,10 +10,11 @@ use crate::api::keys::{
     MIN_REVISION, REPLACED_BY, RESTORE, STAGED,
 };
 use crate::api::restore::RestoreRequest;
+use crate::api::security::ClientAuth;
 use crate::cluster::build;
-use crate::cluster::desired::{Cluster, Ports};
+use crate::cluster::desired::{Cluster, Ports, Schemes};
 use crate::cluster::inventory::{
-    Generation, LastEntry, Origin, Role, Volume, generation_of, template_name,
+    Generation, Job, LastEntry, Origin, Role, Volume, generation_of, template_name,
 };
 use crate::cluster::observed::{Id, Ordinal};
 use crate::values::hash;
@@ -103,9 +104,19 @@ pub(super) fn staged(
 }
 
 /// Returns the metadata of a committed PVC. Without a StatefulSet, only the PVC records the TLS settings.
-pub(super) fn committed(cluster: &Cluster) -> Value {
-    // The backup may have auth off. Until auth is on again, a client without a certificate would have full access.
-    let is_cert_optional = cluster.ports.is_cert_optional && !cluster.spec.auth.enabled;
+///
+/// Without auth, a client without a certificate would have full access. So such clients wait until the operator has
+/// turned auth on, unless the Job that filled this very PVC has found auth on. No member has run on the PVC since.
+pub(super) fn committed(cluster: &Cluster, volume: &Volume, job: Option<&Job>) -> Value {
+    let has_auth = job.is_some_and(|job| job.volume == volume.uid && job.has_auth);
+    let is_cert_optional = match cluster.spec.auth.enabled {
+        true => {
+            has_auth
+                && cluster.spec.tls.client_auth == ClientAuth::Optional
+                && cluster.ports.client == Schemes::Tls
+        }
+        false => cluster.ports.is_cert_optional,
+    };
     let ports = Ports { is_cert_optional, ..cluster.ports }.labels();
     let annotations: Value = ports.into_iter().collect();
     json!({"labels": {STAGED: null}, "annotations": annotations, "ownerReferences": null})
@@ -135,6 +146,26 @@ pub(super) fn set_aside(cluster: Id, request: Option<&String>) -> Value {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::api::keys::CLIENT_CERT_LABEL;
+    use crate::cluster::build::tests::object;
+    use crate::cluster::validate::{Limits, validate};
+
+    #[test]
+    fn passwords_need_proof_of_auth() {
+        let is_optional = |client_auth, filled: &str, has_auth| {
+            let mut object = object();
+            (object.spec.auth.enabled, object.spec.tls.client_auth) = (true, client_auth);
+            let ports = Ports { client: Schemes::Tls, peer: Schemes::Tls, is_cert_optional: true };
+            let cluster = validate(&object, Limits::default()).with_ports(ports, true);
+            let volume = Volume { uid: "staged".to_owned(), ..Volume::default() };
+            let job = Job { has_auth, ..Job::running(String::new(), filled.to_owned()) };
+            committed(&cluster, &volume, Some(&job))["annotations"][CLIENT_CERT_LABEL] == "Optional"
+        };
+        assert!(is_optional(ClientAuth::Optional, "staged", true));
+        assert!(!is_optional(ClientAuth::Optional, "staged", false));
+        assert!(!is_optional(ClientAuth::Optional, "another PVC", true));
+        assert!(!is_optional(ClientAuth::Required, "staged", true));
+    }
 
     #[test]
     fn cloned_claims_belong_to_no_member() {

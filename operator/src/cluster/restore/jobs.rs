@@ -2,6 +2,7 @@
 
 use k8s_openapi::api::batch::v1::{Job, JobSpec};
 use k8s_openapi::api::core::v1::Container;
+use quorate_proto::jobs::Report;
 
 use crate::api::backup::{Target, VolumeClaim};
 use crate::api::cluster::{Archive, Image, QuorateCluster};
@@ -95,6 +96,11 @@ pub(super) fn job(cluster: &Cluster, volume: &Volume, mut spec: JobSpec) -> Job 
     Job { metadata, spec: Some(spec), status: None }
 }
 
+/// Returns whether the report of a successful Job proves that auth is on in the restored data. Older images report nothing.
+pub(in crate::cluster) fn proves_auth(result: Option<&str>) -> bool {
+    result.and_then(Report::decode).is_some_and(|it| it.fault.is_none() && it.auth == Some(true))
+}
+
 /// Replaces the usage text with which an older image refuses `--min-revision`.
 pub(super) fn explained(last_words: String) -> String {
     match last_words.contains("unexpected argument '--min-revision'") {
@@ -109,6 +115,21 @@ mod tests {
     use crate::cluster::build::tests::object;
     use crate::cluster::inventory::Origin;
     use crate::cluster::validate::{Limits, validate};
+
+    #[test]
+    fn only_a_report_with_auth_proves_it() {
+        assert!(proves_auth(Some(r#"{"report":1,"auth":true}"#)));
+        assert!(!proves_auth(None));
+        for result in [
+            "",
+            "auth: true",
+            r#"{"report":1}"#,
+            r#"{"report":1,"auth":false}"#,
+            r#"{"report":1,"auth":true,"fault":"Other"}"#,
+        ] {
+            assert!(!proves_auth(Some(result)), "{result}");
+        }
+    }
 
     #[test]
     fn old_images_get_only_flags_that_they_know() {

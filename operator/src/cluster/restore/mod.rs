@@ -3,7 +3,7 @@
 //! [`replace`](super::replace) has the rules, and the reasons why they are safe.
 
 pub(super) mod claims;
-mod jobs;
+pub(super) mod jobs;
 
 use std::time::Duration;
 
@@ -128,7 +128,7 @@ impl<'a> Restorer<'a> {
         else {
             return Ok(None);
         };
-        let Outcome { end, message, .. } = Outcome::of(&self.context.client, &job).await?;
+        let Outcome { end, message, result, .. } = Outcome::of(&self.context.client, &job).await?;
         let mut message = message.map(jobs::explained);
         let pod = job.spec.as_ref().and_then(|spec| spec.template.spec.as_ref());
         if end == Some("Failed") && pod.is_some_and(|pod| pod.init_containers.is_some()) {
@@ -137,7 +137,14 @@ impl<'a> Restorer<'a> {
             message = Some(message.map_or(logs.clone(), |words| format!("{words}; {logs}")));
         }
         let has_succeeded = end.map(|end| end == "Complete");
-        Ok(Some(Job { uid: job.uid().unwrap_or_default(), volume, has_succeeded, message }))
+        let has_auth = has_succeeded == Some(true) && jobs::proves_auth(result.as_deref());
+        Ok(Some(Job {
+            uid: job.uid().unwrap_or_default(),
+            volume,
+            has_succeeded,
+            message,
+            has_auth,
+        }))
     }
 
     /// Takes the step that cannot affect the members, and adds a refusal to the status.
@@ -249,7 +256,8 @@ impl<'a> Restorer<'a> {
                 self.api::<PersistentVolumeClaim>().delete_opt(&volume.name, &params).await?;
             }
             RestoreStep::Commit { volume } => {
-                self.patch(volume, claims::committed(cluster)).await?
+                self.patch(volume, claims::committed(cluster, volume, self.state.job.as_ref()))
+                    .await?
             }
             RestoreStep::Revoke { volume } => self.patch(volume, claims::revoked(cluster)).await?,
             RestoreStep::EndPod { ordinal, uid, is_forced } => {

@@ -60,7 +60,7 @@ const SYNC_TIMEOUT: Duration = Duration::from_secs(15);
 pub(super) struct Security<'a> {
     context: &'a Context,
     object: &'a QuorateCluster,
-    objects: &'a Objects,
+    pub(super) objects: &'a Objects,
     pub(super) switches: Switches,
     secrets: Secrets,
     users: Vec<ExtendedUser>,

@@ -72,6 +72,11 @@ impl Switches {
         }
     }
 
+    /// Follows `tls.clientAuth` from the first pod on. The caller has proof that auth is on in the data of that pod.
+    pub(in crate::cluster) fn admit_passwords(&mut self, spec: &ClusterSpec) {
+        self.is_cert_optional = spec.tls.client_auth == ClientAuth::Optional;
+    }
+
     /// Returns whether auth may be switched now. It stays on until the pods ask for certificates as the spec does.
     pub fn may_switch_auth(&self, is_enabled: bool) -> bool {
         match is_enabled {
