@@ -24,7 +24,7 @@ use crate::storage::fs::SharedFs;
 use crate::storage::state;
 use crate::storage::wal::{Wal, WalContents, WalError};
 
-/// The facts about a stopped member that its survivor's wait needs.
+/// The facts about a stopped member that its survivor's wait, and the report of a restore, need.
 #[derive(Default)]
 pub(crate) struct Stored {
     pub(crate) members: Vec<Member>,
@@ -32,6 +32,8 @@ pub(crate) struct Stored {
     pub(crate) last_index: u64,
     /// The term of that entry, or 0 if the state store has it.
     pub(crate) last_term: u64,
+    /// Whether auth is on in the state store.
+    pub(crate) has_auth: bool,
 }
 
 /// Reads the state store and the WAL of a stopped member. Changes no file.
@@ -69,6 +71,7 @@ pub(crate) fn stored(data_dir: &DataDir, fs: &SharedFs) -> Result<Stored, Recove
         members: members.into_values().collect(),
         last_index: last.map_or(applied_index, |entry| entry.index),
         last_term: last.map_or(0, |entry| entry.term),
+        has_auth: stored.machine.shared_auth().get().is_enabled(),
     })
 }
 

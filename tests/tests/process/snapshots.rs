@@ -101,6 +101,34 @@ fn job_without_tls_refuses_a_backup_with_auth() -> Outcome {
 }
 
 #[test]
+fn restore_reports_whether_auth_is_on() -> Outcome {
+    let program = quorate();
+    let server = Server::start(&program)?;
+    let report = server.folder().join("report");
+    for (line, auth) in [
+        ("ctl user add root:secret", None),
+        ("snapshot save open", None),
+        ("ctl auth enable", None),
+        ("snapshot save locked --user=root:secret", None),
+        ("snapshot restore open --data-dir=from-open", Some(false)),
+        ("snapshot restore locked --data-dir=from-locked", Some(true)),
+    ] {
+        let mut command = Command::new(&program.path);
+        command.args(line.split(' ')).current_dir(server.folder());
+        command.env("SNAPSHOT_REPORT", &report).env("ETCDCTL_ENDPOINTS", server.url());
+        let ended = run_to_end(&mut command, COMMAND_DEADLINE)?;
+        ensure!(ended.code == Some(0), "{line}: {}", ended.text);
+        let text = std::fs::read_to_string(&report).unwrap_or_default();
+        assert_eq!(
+            quorate_proto::jobs::Report::decode(&text).and_then(|it| it.auth),
+            auth,
+            "{line}"
+        );
+    }
+    Ok(())
+}
+
+#[test]
 fn last_entry_is_read_from_log_or_store() -> Outcome {
     let program = quorate();
     let mut server = Server::start(&program)?;

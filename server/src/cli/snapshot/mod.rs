@@ -229,6 +229,11 @@ fn dispatch(args: &ArgMatches, report: &mut Report) -> Result<(), CommandError> 
         "history" => runtime.block_on(history::run(&archive::at(&place, args)?, args)),
         "usage" => runtime.block_on(usage::run(&place, args)),
         "merge" => runtime.block_on(archive::merge(&archive::at(&place, args)?, args)),
+        "restore" => {
+            runtime.block_on(read(name, &place, args))?;
+            report.auth = report::restored_auth(args);
+            Ok(())
+        }
         _ => runtime.block_on(read(name, &place, args)),
     }
 }

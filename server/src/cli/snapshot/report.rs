@@ -2,12 +2,18 @@
 
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use clap::ArgMatches;
 use quorate_proto::jobs::{REPORT_VARIABLE, Report, Warning, WarningKind};
 use serde_json::json;
 
 use super::{CommandError, SnapshotError, failed};
+use crate::cli::config_of_stopped_member;
+use crate::runtime::survivor;
+use crate::storage::data_dir::DataDir;
+use crate::storage::fs::SharedFs;
+use crate::storage::os_fs::OsFs;
 
 /// A container's termination message has at most 4,096 bytes.
 const WARNING_CHARS_MAX: usize = 600;
@@ -39,6 +45,19 @@ pub(super) fn finish(
         warn(&format!("cannot write {}: {error}; check {REPORT_VARIABLE}", file.display()));
     }
     result
+}
+
+/// Returns whether auth is on in the data directory that a restore has written, if the caller wants a report.
+///
+/// The operator admits clients without a certificate by this fact. So it is read from the disk, and any doubt is `None`.
+pub(super) fn restored_auth(args: &ArgMatches) -> Option<bool> {
+    file()?;
+    let member = config_of_stopped_member(args).ok()?.member;
+    let (path, wal_dir) = (&member.data_dir, member.wal_dir.as_deref());
+    let fs: SharedFs = Arc::new(OsFs);
+    let identity = DataDir::identity_at(&fs, path, wal_dir).ok()??;
+    let data_dir = DataDir::open_unchanged(fs.clone(), path, wal_dir, identity).ok()?;
+    Some(survivor::stored(&data_dir, &fs).ok()?.has_auth)
 }
 
 /// Writes the JSON of `--result`.
