@@ -68,6 +68,9 @@ pub struct Report {
     /// The IDs of the backups among which a person may choose after [`Fault::Doubt`]. A long list loses its end.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub candidates: Vec<String>,
+    /// Whether auth is on in the restored data. `restore` sets it. Only `true` lets clients without a certificate in.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub auth: Option<bool>,
     /// The warnings of `--result`, one entry each.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<Warning>,

@@ -1,0 +1,529 @@
+//! `restore`: asks the operator to restore under the same name, and follows its work.
+//!
+//! The request is one annotation. It names the cluster ID that it replaces, so it acts at most once. The command
+//! removes the annotation only after it has reported the result. So a repeated command finds the request of an
+//! interrupted one, even if that restore has finished meanwhile, and follows it instead of restoring again.
+
+use std::io::{self, Write as _};
+
+use k8s_openapi::api::core::v1::{LocalObjectReference, Pod};
+use k8s_openapi::jiff::Timestamp;
+use serde::Serialize;
+use serde_json::{Value, json};
+
+use crate::api::added::{ExtendedBackup, ExtendedCluster, ExtendedSchedule};
+use crate::api::cluster::Archive;
+use crate::api::keys::{FORMER_CLUSTER, RESTORE};
+use crate::api::restore::{Phase, RestoreRequest, RestoreStatus};
+use crate::plugin::error::{Error, Result, fail};
+use crate::plugin::flags::quote;
+use crate::plugin::flags::{Named, parse_name};
+use crate::plugin::kinds::{Kind as _, WithConditions as _, WithStatus as _};
+use crate::plugin::kubectl::Kubectl;
+use crate::plugin::text::{progress, say};
+use crate::plugin::wait::{self, BRIEF, LONG, OPERATOR, Poll};
+use crate::plugin::{backup, cluster};
+
+/// The status changes often, and each change makes a conditional patch fail.
+const WITHDRAWALS_MAX: usize = 5;
+
+#[derive(clap::Args)]
+pub(crate) struct Options {
+    #[command(flatten)]
+    cluster: Named,
+    #[command(flatten)]
+    point: Point,
+    /// The schedule with the archive, if the cluster has several.
+    #[arg(long, value_parser = parse_name, conflicts_with_all = ["backup", "former_cluster"])]
+    schedule: Option<String>,
+    /// The timeline of the archive. Default: the newest that has the time or the revision.
+    #[arg(long, value_name = "ID", conflicts_with_all = ["backup", "former_cluster"])]
+    timeline: Option<String>,
+    /// A lost PVC of the former cluster to go without, although it may have the last writes.
+    #[arg(long, value_name = "PVC", value_parser = parse_name, conflicts_with_all = ["backup", "newest", "to_time", "to_revision"])]
+    skip_claim: Vec<String>,
+    /// Does not ask.
+    #[arg(short, long)]
+    yes: bool,
+}
+
+#[derive(clap::Args)]
+#[group(required = true, multiple = false)]
+struct Point {
+    /// Restores the newest state of the continuous backup, with every archived write.
+    #[arg(long)]
+    newest: bool,
+    /// Restores this time from the continuous backup, such as 2026-03-01T14:29:59Z.
+    #[arg(long, value_name = "TIME", value_parser = parse_time)]
+    to_time: Option<Timestamp>,
+    /// Restores this revision from the continuous backup.
+    #[arg(long, value_name = "NUMBER", value_parser = clap::value_parser!(i64).range(1..))]
+    to_revision: Option<i64>,
+    /// Restores this QuorateBackup.
+    #[arg(long, value_name = "NAME", value_parser = parse_name)]
+    backup: Option<String>,
+    /// Goes back to the data that an earlier restore has replaced.
+    #[arg(long, value_name = "ID")]
+    former_cluster: Option<String>,
+}
+
+/// The part of a request that names the data.
+#[derive(Serialize)]
+#[serde(untagged, rename_all_fields = "camelCase")]
+enum Source {
+    Backup {
+        backup_ref: LocalObjectReference,
+    },
+    Former {
+        former_cluster: String,
+        #[serde(skip_serializing_if = "Vec::is_empty")]
+        skip_claims: Vec<String>,
+    },
+    Archive {
+        archive: Box<Archive>,
+    },
+}
+
+/// The newest state that a backup or an archive has reported.
+struct End {
+    time: Timestamp,
+    revision: i64,
+    /// The flags that restore this state.
+    flags: String,
+}
+
+fn parse_time(text: &str) -> std::result::Result<Timestamp, &'static str> {
+    text.parse().map_err(|_| "expected a time with its zone, like 2026-03-01T14:29:59Z")
+}
+
+pub(crate) fn run(kubectl: &Kubectl, options: &Options) -> Result<()> {
+    let name = &options.cluster.name;
+    let cluster = kubectl.get(name)?;
+    let source = source(kubectl, options)?;
+    let earlier = unreported(&cluster, &source);
+    let had_finished =
+        earlier.is_some_and(|request| phase(&cluster, request) == Some(Phase::Complete));
+    let request = match earlier {
+        Some(request) => {
+            progress("following the same restore, which an earlier command has requested");
+            request.to_owned()
+        }
+        None => request(kubectl, &cluster, &source, options)?,
+    };
+
+    // Follow the operator until the restored cluster has a quorum.
+    let mut is_starting = false;
+    let restored = wait::until(kubectl, || {
+        let now = cluster::refresh(kubectl, &cluster)?;
+        is_starting = phase(&now, &request) == Some(Phase::Starting);
+        let pods = match phase(&now, &request) {
+            Some(Phase::Restoring) => {
+                kubectl.list(&cluster::job_selector(&format!("{name}-restore")))?
+            }
+            Some(Phase::Starting) => kubectl.find(&format!("{name}-0"))?.into_iter().collect(),
+            _ => Vec::new(),
+        };
+        restoring(now, &pods, &request)
+    });
+    let former = RestoreRequest::parse(&request).map(|it| it.replaces).unwrap_or_default();
+    let restored = restored.map_err(|error| match is_starting {
+        true => give_up_starting(kubectl, name, &former, &error),
+        false => give_up(kubectl, &cluster, &request, &error),
+    })?;
+    say(&way_back(kubectl, &restored, &former));
+
+    // Wait for the other members, and for the users.
+    wait::until(kubectl, || {
+        let pods = cluster::pods(kubectl, name)?;
+        Ok(cluster::settling(&cluster::refresh(kubectl, &cluster)?, &pods))
+    })
+    .or_else(|error| fail(format!("{name} is restored, but not ready: {error}")))?;
+    say(&match had_finished {
+        true => format!(
+            "{name} is ready. That restore had already finished; to restore once more, repeat this command."
+        ),
+        false => format!("{name} is restored and ready."),
+    });
+    if let Err(error) = withdraw(kubectl, &cluster, &request, |it| it == Some(Phase::Complete)) {
+        progress(&format!("warning: the annotation {RESTORE} stays, without effect: {error}"));
+    }
+    Ok(())
+}
+
+fn source(kubectl: &Kubectl, options: &Options) -> Result<Source> {
+    let point = &options.point;
+    if let Some(name) = point.backup.clone() {
+        return Ok(Source::Backup { backup_ref: LocalObjectReference { name } });
+    } else if let Some(former_cluster) = point.former_cluster.clone() {
+        return Ok(Source::Former { former_cluster, skip_claims: options.skip_claim.clone() });
+    }
+    let mut schedules = kubectl.list_of(&options.cluster.name)?;
+    let has_archive =
+        |it: &ExtendedSchedule| it.spec.continuous.is_some() || it.status().continuous.is_some();
+    schedules.retain(|schedule| options.schedule.is_some() || has_archive(schedule));
+    let what = "schedule with continuous backups";
+    let schedule = backup::choose(&schedules, options.schedule.as_deref(), what)?;
+    Ok(archive_source(schedule.name(), options))
+}
+
+/// Without a time and a revision, the Job finds the end of the archive. The status of the schedule lags behind that end.
+fn archive_source(schedule: &str, options: &Options) -> Source {
+    let point = &options.point;
+    let archive = Archive {
+        schedule_ref: Some(LocalObjectReference { name: schedule.to_owned() }),
+        name: None,
+        target: None,
+        to_time: point.to_time.map(|time| time.to_string()),
+        to_revision: point.to_revision,
+        timeline: options.timeline.clone(),
+    };
+    Source::Archive { archive: Box::new(archive) }
+}
+
+fn reported(cluster: &ExtendedCluster) -> Option<&RestoreStatus> {
+    cluster.added.status.as_ref()?.restore.as_ref()
+}
+
+/// Returns the phase of a request, or `None` until the operator has seen it.
+fn phase(cluster: &ExtendedCluster, request: &str) -> Option<Phase> {
+    reported(cluster).filter(|it| it.request == request).map(|it| it.phase)
+}
+
+/// Returns the cluster's request if it has this source, and has not failed.
+fn unreported<'a>(cluster: &'a ExtendedCluster, source: &Source) -> Option<&'a str> {
+    let request = cluster.annotation(RESTORE)?;
+    let mut fields: serde_json::Map<String, Value> = serde_json::from_str(request).ok()?;
+    fields.retain(|field, _| !["replaces", "attempt"].contains(&field.as_str()));
+    let has_failed = matches!(phase(cluster, request), Some(Phase::Failed | Phase::Ignored));
+    (Value::Object(fields) == json!(source) && !has_failed).then_some(request)
+}
+
+/// Checks the source, asks the user, and writes the annotation. Returns its value.
+fn request(
+    kubectl: &Kubectl,
+    cluster: &ExtendedCluster,
+    source: &Source,
+    options: &Options,
+) -> Result<String> {
+    let (name, id) = (cluster.name(), cluster::id(cluster));
+    cluster::refuse_if_halted(kubectl, cluster)?;
+    let running = reported(cluster).filter(|it| !it.phase.is_final());
+    if let Some(RestoreStatus { request, phase: Phase::Stopping | Phase::Starting, .. }) = running {
+        return fail(format!(
+            "another restore of {name} is replacing the members; wait for its end: {request}"
+        ));
+    } else if id.is_empty() {
+        return fail(format!(
+            "the cluster {name} has never started; create it with bootstrap.fromBackup instead"
+        ));
+    }
+    let point = describe(kubectl, cluster, source)?;
+    progress(&format!(
+        "This replaces all keys and users of {}/{name} (ID {id}) with {point}.\n\
+         Once that data is restored, the members restart, and clients see an outage. The current data stays on its PVCs.",
+        cluster.namespace(),
+    ));
+    // The caller needs no right to list these objects, because they only add a warning.
+    let backups = kubectl.list_of(name).unwrap_or_default();
+    let schedules = kubectl.list_of(name).unwrap_or_default();
+    if let Some(newer) = newer_data(source, &backups, &schedules) {
+        progress(&format!("warning: {newer}"));
+    }
+    if let Some(RestoreStatus { request, .. }) = running {
+        progress(&format!("This also cancels the request {request}"));
+    }
+    if !options.yes {
+        confirm()?;
+        kubectl.reset_timeout();
+    }
+    // With the ID from before the question, the answer never applies to a cluster that was restored meanwhile.
+    let mut request = json!(source);
+    request["replaces"] = json!(id);
+    request["attempt"] = json!(Timestamp::now().to_string());
+    let request = request.to_string();
+    kubectl.patch_cluster(cluster, json!({"metadata": {"annotations": {RESTORE: request}}}))?;
+    Ok(request)
+}
+
+/// Returns the source in words, or why it cannot be restored.
+fn describe(kubectl: &Kubectl, cluster: &ExtendedCluster, source: &Source) -> Result<String> {
+    match source {
+        Source::Backup { backup_ref: LocalObjectReference { name } } => {
+            let backup: ExtendedBackup = kubectl.get(name)?;
+            let Some(time) = backup.since("Complete") else {
+                let list = kubectl.shown("get qb");
+                return fail(format!("the backup {name} is not complete; see `{list}`"));
+            };
+            let of = &backup.spec.cluster_ref.name;
+            let revision = backup.status().revision.unwrap_or_default();
+            Ok(format!("the backup {name} of {of} (revision {revision}, {})", time.0))
+        }
+        Source::Former { former_cluster: id, .. } => {
+            let known = cluster.extended_status().added.former_clusters;
+            if known.is_empty() {
+                fail(format!("{} has no PVCs of a former cluster", cluster.name()))
+            } else if !known.contains(id) {
+                fail(format!(
+                    "no PVCs of the former cluster {id} exist; choose from {}",
+                    json!(known)
+                ))
+            } else {
+                Ok(format!("the data of the former cluster {id}"))
+            }
+        }
+        Source::Archive { archive } => {
+            let state = match (&archive.to_time, archive.to_revision) {
+                (Some(time), _) => format!("the state at {time}"),
+                (None, Some(revision)) => format!("the state at revision {revision}"),
+                (None, None) => "the newest state".to_owned(),
+            };
+            let schedule = archive.schedule_ref.clone().unwrap_or_default().name;
+            Ok(format!("{state} from the archive of {schedule}"))
+        }
+    }
+}
+
+/// Names data of the cluster that is newer than a backup, or than the end of an archive.
+///
+/// The result only warns, so times may order the data. A user who names a time or a revision wants older data.
+fn newer_data(
+    source: &Source,
+    backups: &[ExtendedBackup],
+    schedules: &[ExtendedSchedule],
+) -> Option<String> {
+    let saved = backups.iter().filter_map(|backup| {
+        let (name, revision) = (backup.name(), backup.status().revision?);
+        let end = backup.since("Complete")?;
+        let time = backup.status().started.as_ref().unwrap_or(end).0;
+        Some(End { time, revision, flags: format!("--backup {name}") })
+    });
+    let archived = schedules.iter().filter_map(|schedule| {
+        let archive = schedule.status().continuous.as_ref()?;
+        let flags = format!("--newest --schedule {}", schedule.name());
+        Some(End { time: archive.to.as_ref()?.0, revision: archive.to_revision?, flags })
+    });
+    let ends: Vec<End> = saved.chain(archived).collect();
+    let flags = match source {
+        Source::Backup { backup_ref } => format!("--backup {}", backup_ref.name),
+        Source::Archive { archive }
+            if archive.to_time.is_none() && archive.to_revision.is_none() =>
+        {
+            format!("--newest --schedule {}", archive.schedule_ref.as_ref()?.name)
+        }
+        _ => return None,
+    };
+    let chosen = ends.iter().find(|end| end.flags == flags)?;
+    let later = ends.iter().filter(|end| end.time > chosen.time && end.revision != chosen.revision);
+    let End { time, revision, flags } = later.max_by_key(|end| end.time)?;
+    Some(format!(
+        "this source has last reported revision {}, but `{flags}` has revision {revision}, from {time}",
+        chosen.revision
+    ))
+}
+
+fn confirm() -> Result<()> {
+    let mut answer = String::new();
+    let asked =
+        write!(io::stderr(), "Restore? [y/N] ").and_then(|()| io::stdin().read_line(&mut answer));
+    match asked.is_ok() && ["y", "yes"].contains(&answer.trim().to_lowercase().as_str()) {
+        true => Ok(()),
+        false => fail("not confirmed, so nothing was changed; in a script, pass --yes"),
+    }
+}
+
+/// `pods` are those for which the current phase waits.
+fn restoring(
+    cluster: ExtendedCluster,
+    pods: &[Pod],
+    request: &str,
+) -> Result<Poll<ExtendedCluster>> {
+    let Some(status) = reported(&cluster).filter(|it| it.request == request) else {
+        return match cluster.annotation(RESTORE) == Some(request) {
+            true => Ok(cluster::silent_operator()),
+            false => fail(format!("the annotation {RESTORE} was changed or removed meanwhile")),
+        };
+    };
+    let state = format!("{:?}: {}", status.phase, status.message);
+    let obstacle = pods.iter().find_map(cluster::obstacle);
+    Ok(match (status.phase, obstacle) {
+        (Phase::Complete, _) => Poll::Done(cluster),
+        (Phase::Failed | Phase::Ignored, _) => return fail(&status.message),
+        (Phase::Pending, _) => Poll::Blocked(state, OPERATOR),
+        (_, Some((text, patience))) => Poll::Blocked(format!("{state} ({text})"), patience),
+        // A quota or a policy refuses the pod of the Job.
+        (Phase::Restoring, None) if pods.is_empty() => Poll::Blocked(state, LONG),
+        (_, None) => Poll::Working(state),
+    })
+}
+
+/// Cancels a blocked request, which would otherwise start by surprise once its obstacle is gone.
+fn give_up(kubectl: &Kubectl, cluster: &ExtendedCluster, request: &str, cause: &Error) -> Error {
+    let name = cluster.name();
+    let may_cancel = !kubectl.time_left().is_zero();
+    let state = match may_cancel.then(|| cancel(kubectl, cluster, request)) {
+        Some(Ok(true)) => format!("The request is withdrawn, and {name} keeps its data."),
+        _ => format!(
+            "The restore may still go on. Repeat this command to follow it. Until the members stop, this cancels it: {}",
+            kubectl.shown(&format!("annotate qc {name} {RESTORE}-"))
+        ),
+    };
+    Error::Failed(format!("{cause}\n{state}"))
+}
+
+/// Names the way back from a restore that can no longer be cancelled.
+fn give_up_starting(kubectl: &Kubectl, name: &str, former: &str, cause: &Error) -> Error {
+    Error::Failed(format!(
+        "{cause}\nThe restore goes on once {name}-0 can start. Repeat this command to follow it.\n\
+         To go back instead, delete the restored PVC of {name}-0, and then that pod. Then run: {}",
+        kubectl.shown(&format!("quorate restore {name} --former-cluster {}", quote(former)))
+    ))
+}
+
+/// Returns whether the request has ended without a change of the cluster.
+fn cancel(kubectl: &Kubectl, cluster: &ExtendedCluster, request: &str) -> Result<bool> {
+    let is_harmless =
+        |phase| !matches!(phase, Some(Phase::Stopping | Phase::Starting | Phase::Complete));
+    if !withdraw(kubectl, cluster, request, is_harmless)? {
+        return Ok(false);
+    }
+    // The operator may have passed the point of no return just before the withdrawal.
+    wait::until(kubectl, || {
+        let now = cluster::refresh(kubectl, cluster)?;
+        Ok(match phase(&now, request) {
+            Some(Phase::Pending | Phase::Restoring) => {
+                Poll::Blocked("withdrawing the request".to_owned(), BRIEF)
+            }
+            Some(Phase::Stopping | Phase::Starting) => Poll::Done(false),
+            _ => Poll::Done(cluster::id(&now) == cluster::id(cluster)),
+        })
+    })
+}
+
+/// Removes the request while its phase allows that. Returns whether it did.
+fn withdraw(
+    kubectl: &Kubectl,
+    cluster: &ExtendedCluster,
+    request: &str,
+    allows: fn(Option<Phase>) -> bool,
+) -> Result<bool> {
+    for _ in 0..WITHDRAWALS_MAX {
+        let cluster = cluster::refresh(kubectl, cluster)?;
+        if cluster.annotation(RESTORE) != Some(request) || !allows(phase(&cluster, request)) {
+            break;
+        }
+        // With this version, the patch never removes the request of another user.
+        let version = &cluster.metadata.resource_version;
+        let patch =
+            json!({"metadata": {"resourceVersion": version, "annotations": {RESTORE: null}}});
+        match kubectl.patch_cluster(&cluster, patch) {
+            Err(Error::Kubectl(error)) if error.contains("(Conflict)") => {}
+            result => return result.map(|_| true),
+        }
+    }
+    Ok(false)
+}
+
+fn way_back(kubectl: &Kubectl, cluster: &ExtendedCluster, former: &str) -> String {
+    let (name, id) = (cluster.name(), cluster::id(cluster));
+    format!(
+        "{name} has the restored data, and the new ID {id}. Its former data stays until you delete it.\n\
+         To go back:    {}\n\
+         To delete it:  {}",
+        kubectl.shown(&format!("quorate restore {name} --former-cluster {}", quote(former))),
+        kubectl.shown(&format!("delete pvc -l {}", quote(&format!("{FORMER_CLUSTER}={former}")))),
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::plugin::kinds::tests::object;
+
+    const REQUEST: &str = r#"{"attempt":"1","backupRef":{"name":"b"},"replaces":"old"}"#;
+
+    fn cluster(seen: &str, phase: &str) -> ExtendedCluster {
+        let restore = json!({"request": seen, "phase": phase, "message": "why"});
+        let metadata = json!({"annotations": {RESTORE: REQUEST}});
+        object(json!({"metadata": metadata, "status": {"restore": restore}}))
+    }
+
+    #[test]
+    fn repeated_command_follows_the_same_request() {
+        let [same, other] = ["b", "c"].map(|name| Source::Backup {
+            backup_ref: LocalObjectReference { name: name.to_owned() },
+        });
+        for phase in ["Pending", "Restoring", "Stopping", "Starting", "Complete"] {
+            assert_eq!(unreported(&cluster(REQUEST, phase), &same), Some(REQUEST));
+            assert_eq!(unreported(&cluster(REQUEST, phase), &other), None);
+        }
+        assert_eq!(unreported(&cluster("earlier", "Failed"), &same), Some(REQUEST));
+        assert_eq!(unreported(&cluster(REQUEST, "Failed"), &same), None);
+    }
+
+    #[test]
+    fn result_of_another_request_does_not_count() {
+        let poll = |seen, phase| restoring(cluster(seen, phase), &[], REQUEST);
+        assert_eq!(poll("earlier", "Complete").unwrap(), cluster::silent_operator());
+        assert_eq!(poll("earlier", "Failed").unwrap(), cluster::silent_operator());
+        assert!(matches!(poll(REQUEST, "Complete"), Ok(Poll::Done(_))));
+        assert_eq!(poll(REQUEST, "Failed").unwrap_err().to_string(), "why");
+        assert!(matches!(poll(REQUEST, "Restoring"), Ok(Poll::Blocked(_, LONG))), "no pod exists");
+    }
+
+    fn options(flags: &str) -> std::result::Result<Options, clap::Error> {
+        use clap::{Args as _, FromArgMatches as _};
+
+        let command = Options::augment_args(clap::Command::new("restore"));
+        Options::from_arg_matches(
+            &command.try_get_matches_from(format!("restore demo {flags}").split_whitespace())?,
+        )
+    }
+
+    #[test]
+    fn newest_state_needs_no_time() {
+        let source = archive_source("nightly", &options("--newest").unwrap());
+        assert_eq!(json!(source), json!({"archive": {"scheduleRef": {"name": "nightly"}}}));
+        let mut request = json!(source);
+        request["replaces"] = json!("a");
+        RestoreRequest::parse(&request.to_string()).unwrap();
+        for flags in
+            ["", "--newest --to-revision 1", "--newest --backup b", "--newest --skip-claim c"]
+        {
+            assert!(options(flags).is_err(), "{flags}");
+        }
+    }
+
+    #[test]
+    fn older_source_names_the_newer_one() {
+        let time = |hour: u8| format!("2026-01-01T0{hour}:00:00Z");
+        let warning = |source: &Source, archived_hour: u8, archived_revision: i64| {
+            let complete =
+                json!({"type": "Complete", "status": "True", "lastTransitionTime": time(2)});
+            let status = json!({"revision": 20, "conditions": [complete]});
+            let backup = object(json!({"metadata": {"name": "b"}, "status": status}));
+            let archive = json!({"to": time(archived_hour), "toRevision": archived_revision});
+            let schedule =
+                object(json!({"metadata": {"name": "n"}, "status": {"continuous": archive}}));
+            newer_data(source, &[backup], &[schedule]).unwrap_or_default()
+        };
+        let backup = Source::Backup { backup_ref: LocalObjectReference { name: "b".to_owned() } };
+        let [newest, earlier] = ["--newest", "--to-revision 5"]
+            .map(|flags| archive_source("n", &options(flags).unwrap()));
+        assert!(warning(&backup, 3, 30).contains("`--newest --schedule n` has revision 30"));
+        assert!(warning(&newest, 1, 10).contains("`--backup b` has revision 20"));
+        for (source, hour, revision) in
+            [(&backup, 3, 20), (&backup, 1, 10), (&newest, 3, 30), (&earlier, 1, 10)]
+        {
+            assert_eq!(warning(source, hour, revision), "");
+        }
+    }
+
+    #[test]
+    fn time_needs_its_zone() {
+        assert!(parse_time("2026-03-01T14:29:59").is_err());
+        assert_eq!(
+            parse_time("2026-03-01T15:29:59+01:00").unwrap().to_string(),
+            "2026-03-01T14:29:59Z"
+        );
+    }
+}
