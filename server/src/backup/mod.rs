@@ -7,6 +7,7 @@
 //! - `archiver` decides what to add to an archive.
 //! - `encryption` encrypts snapshots and the objects of an archive.
 //! - `location` keeps backups in files and in object storage.
+//! - `survey` lists the backups in a target, and finds the newest state among them.
 //! - `simulation` tests the archive and the archiver from a seed. Only the feature of that name builds it.
 
 pub(crate) mod archive;
@@ -19,10 +20,11 @@ mod salvage;
 #[cfg(feature = "simulation")]
 #[doc(hidden)]
 pub mod simulation;
+pub(crate) mod survey;
 
 pub(crate) use migrate::Goal;
 pub use migrate::{MigrateError, Migration};
 pub use restore::{BackupRestoreError, RestoreOptions, Restored, restore, restored_from};
-pub(crate) use restore::{RestoreTerms, restore_on, saved_revision};
+pub(crate) use restore::{RestoreTerms, check_empty, restore_nothing, restore_on, saved_revision};
 pub(crate) use salvage::last_entry;
 pub use salvage::{Salvaged, salvage};

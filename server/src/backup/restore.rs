@@ -147,8 +147,18 @@ pub(crate) fn saved_revision(image: &Image) -> Result<i64, ImageError> {
     Ok(Contents::read(image, RestoreOptions::default())?.extent.revision)
 }
 
+/// Creates the member of `setup` without keys, leases and users.
+pub(crate) fn restore_nothing(
+    setup: &Setup,
+    terms: RestoreTerms,
+) -> Result<Restored, BackupRestoreError> {
+    check_empty(setup)?;
+    let extent = Extent { revision: 1, compact_scheduled: -1, compact_finished: -1, size_bytes: 0 };
+    create_member(setup, AuthStore::default(), extent.bumped(terms), |_, _| Ok(0))
+}
+
 /// Refuses a data directory that has a member.
-pub(super) fn check_empty(setup: &Setup) -> Result<(), BackupRestoreError> {
+pub(crate) fn check_empty(setup: &Setup) -> Result<(), BackupRestoreError> {
     let existing = DataDir::identity_at(&setup.fs, &setup.data_dir, setup.wal_dir.as_deref());
     match existing.map_err(RecoverError::from)? {
         Some(_) => Err(BackupRestoreError::NotEmpty { path: setup.data_dir.clone() }),

@@ -28,6 +28,7 @@
 //! base        snapshots as bases, and the proof that a snapshot belongs to a timeline
 //! timeline    the ranges of one timeline
 //! catalog     lists an archive
+//! owners      the owner of an archive, and the extent of each of its clusters
 //! tip         decides whether a cluster continues the archive
 //! newest      finds the timeline with the newest state
 //! target      finds the revision that a user asks for
@@ -47,6 +48,7 @@ mod merge;
 mod names;
 mod newest;
 mod notes;
+mod owners;
 mod replay;
 mod restore;
 mod retention;
@@ -75,7 +77,7 @@ pub(crate) use self::names::{
 pub(crate) use self::notes::Note;
 pub(crate) use self::replay::Report;
 pub(crate) use self::signature::{LiveKeys, Signature};
-pub(crate) use self::target::Target;
+pub(crate) use self::target::{Point, Target};
 pub(crate) use self::timeline::Range;
 pub(crate) use self::tip::Opening;
 use super::BackupRestoreError;

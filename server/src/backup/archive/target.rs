@@ -36,6 +36,10 @@ impl Point<'_> {
     pub(crate) fn timeline(&self) -> TimelineId {
         self.timeline.name.id
     }
+
+    pub(crate) fn cluster(&self) -> u64 {
+        self.timeline.name.cluster
+    }
 }
 
 impl Archive {

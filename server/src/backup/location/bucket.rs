@@ -9,7 +9,7 @@ use object_store::path::Path as ObjectPath;
 use object_store::{GetOptions, GetRange, MultipartUpload, ObjectStoreExt as _, ObjectStoreScheme};
 
 use super::object::{Failure, Object, existing};
-use super::{LocalFile, LocationError, Progress};
+use super::{Entries, FileEntry, LocalFile, LocationError, Progress};
 
 pub(super) struct Bucket {
     url: String,
@@ -19,6 +19,24 @@ pub(super) struct Bucket {
 impl Bucket {
     pub(super) fn open(url: &str) -> Result<Self, LocationError> {
         Ok(Self { url: url.trim_end_matches('/').to_owned(), prefix: Object::open(url)? })
+    }
+
+    pub(super) fn open_target(url: &str) -> Result<Self, LocationError> {
+        Ok(Self { url: url.trim_end_matches('/').to_owned(), prefix: Object::open_target(url)? })
+    }
+
+    pub(super) async fn entries(&self) -> Result<Entries, LocationError> {
+        let listed = self.prefix.store.list_with_delimiter(Some(&self.prefix.path)).await;
+        let listed = listed.map_err(|cause| self.failed("list", "", &cause))?;
+        let files = listed.objects.iter().filter_map(|object| {
+            Some(FileEntry {
+                name: object.location.filename()?.to_owned(),
+                size_bytes: object.size,
+                modified_ms: object.last_modified.timestamp_millis(),
+            })
+        });
+        let folders = listed.common_prefixes.iter().filter_map(ObjectPath::filename);
+        Ok(Entries { files: files.collect(), folders: folders.map(str::to_owned).collect() })
     }
 
     /// Returns the segments of this prefix and of an object in the same bucket.

@@ -2,18 +2,20 @@
 
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, Read, Seek as _, SeekFrom};
-use std::os::unix::fs::DirBuilderExt as _;
+use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::{LocalFile, LocationError, Progress, sync_folder};
+use super::{Entries, FileEntry, LocalFile, LocationError, Progress, sync_folder};
 
 /// Begins the name of a file that is being written.
 const TEMPORARY: &str = ".quorate-part-";
 /// A writer that has not touched its temporary file for this long was killed.
 const LEFTOVER_AGE: Duration = Duration::from_secs(24 * 60 * 60);
+/// The root of an ext4 volume has this directory, which only root can read.
+const LOST_AND_FOUND: &str = "lost+found";
 
 pub(super) struct Directory(pub(super) PathBuf);
 
@@ -59,6 +61,25 @@ impl Directory {
             tokio::task::coop::consume_budget().await;
         }
         Ok(())
+    }
+
+    pub(super) fn entries(&self) -> Result<Entries, LocationError> {
+        let mut entries = Entries::default();
+        for entry in fs::read_dir(&self.0).map_err(failed("list", &self.0))? {
+            let entry = entry.map_err(failed("list", &self.0))?;
+            let path = entry.path();
+            let found = existing(fs::metadata(&path)).map_err(failed("read", &path))?;
+            let Some((name, found)) = entry.file_name().into_string().ok().zip(found) else {
+                continue;
+            };
+            if found.is_file() {
+                let modified_ms = found.mtime().saturating_mul(1000);
+                entries.files.push(FileEntry { name, size_bytes: found.len(), modified_ms });
+            } else if found.is_dir() && name != LOST_AND_FOUND {
+                entries.folders.push(name);
+            }
+        }
+        Ok(entries)
     }
 
     pub(super) async fn subfolders(

@@ -28,6 +28,19 @@ enum Kind {
     Memory(Memory),
 }
 
+/// The files and the folders directly in a folder.
+#[derive(Default)]
+pub(crate) struct Entries {
+    pub(crate) files: Vec<FileEntry>,
+    pub(crate) folders: Vec<String>,
+}
+
+pub(crate) struct FileEntry {
+    pub(crate) name: String,
+    pub(crate) size_bytes: u64,
+    pub(crate) modified_ms: i64,
+}
+
 /// Calls the method of either kind.
 macro_rules! either {
     ($folder:ident.$method:ident($($argument:expr),*)) => {
@@ -52,6 +65,18 @@ impl Folder {
             Location::Object(url) => return Err(LocationError::Unsupported(url.clone())),
         };
         Ok(Self { location: location.clone(), kind })
+    }
+
+    /// As [`Folder::open`], but also takes a whole bucket.
+    pub(crate) fn open_target(location: &Location) -> Result<Self, LocationError> {
+        match location {
+            #[cfg(feature = "object-storage")]
+            Location::Object(url) => Ok(Self {
+                location: location.clone(),
+                kind: Kind::Bucket(Bucket::open_target(url)?),
+            }),
+            _ => Self::open(location),
+        }
     }
 
     #[cfg(feature = "simulation")]
@@ -104,6 +129,18 @@ impl Folder {
         found: &mut dyn FnMut(&str),
     ) -> Result<(), LocationError> {
         either!(self.list(subfolder, after, found))
+    }
+
+    /// Lists the top level. A missing directory or bucket is an error, and a missing prefix is empty.
+    #[cfg_attr(not(feature = "object-storage"), allow(clippy::unused_async))]
+    pub(crate) async fn entries(&self) -> Result<Entries, LocationError> {
+        match &self.kind {
+            Kind::Directory(directory) => directory.entries(),
+            #[cfg(feature = "object-storage")]
+            Kind::Bucket(bucket) => bucket.entries().await,
+            #[cfg(feature = "simulation")]
+            Kind::Memory(_) => unreachable!("the simulation lists no target"),
+        }
     }
 
     /// Calls `found` with the name of each folder in a subfolder. A directory may also report empty ones.

@@ -1,18 +1,20 @@
 //! The manifest `NAME.json`, which describes the snapshot `NAME`. No release reads it for a restore.
 //!
-//! Each object has a manifest. A file has one only if it was saved without a quorum.
+//! Each object has a manifest. A file has one only if it has an owner, or was saved without a quorum.
 
 use std::fs::{self, File};
 use std::io::{self, Read as _, Write as _};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
+use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
 
 use super::file::{cannot_create, create_new, sync_folder, with_suffix};
 use super::{LocationError, Summary};
 use crate::backup::encryption::is_encrypted_file;
+use crate::backup::survey::Position;
 
 pub(super) const SUFFIX: &str = ".json";
 const WITHOUT_QUORUM: &str = "without_quorum";
@@ -20,11 +22,30 @@ const CREATOR: &str = "quorate ";
 const MANIFEST_BYTES_MAX: u64 = 64 << 10;
 
 /// The facts of a manifest that the stored bytes do not show.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Manifest {
     pub(crate) summary: Summary,
     /// Whether no quorum has confirmed that the saved member was current.
     pub(crate) may_be_stale: bool,
+    pub(crate) provenance: Provenance,
+}
+
+/// The keys of a manifest that tell where and when its snapshot was saved. Releases up to 0.3 write none of them.
+#[derive(Serialize, Deserialize, Clone, Debug, Default)]
+#[serde(default)]
+pub(crate) struct Provenance {
+    /// `NAMESPACE/NAME` of the cluster.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) owner: Option<String>,
+    /// The cluster ID in hexadecimal.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) cluster: Option<String>,
+    /// The time at which the snapshot began, in RFC 3339.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) time: Option<String>,
+    /// The revision of the cluster, which a bump or a compaction may have left above the last row.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) position: Option<Position>,
 }
 
 impl Manifest {
@@ -47,13 +68,17 @@ impl Manifest {
         if self.may_be_stale {
             manifest[WITHOUT_QUORUM] = true.into();
         }
+        if let (Value::Object(all), Value::Object(added)) = (&mut manifest, json!(self.provenance))
+        {
+            all.extend(added);
+        }
         Ok(manifest.to_string())
     }
 
-    /// Marks the snapshot that has just got the name `snapshot`, if it may be stale. Removes the mark of a former file.
+    /// Describes the file that has just got the name `snapshot`, if it needs that. Removes the manifest of a former file.
     pub(crate) fn put_beside(&self, snapshot: &Path) -> Result<(), LocationError> {
         remove_beside(snapshot)?;
-        if !self.may_be_stale {
+        if !self.may_be_stale && self.provenance.owner.is_none() {
             return Ok(());
         }
         let path = with_suffix(snapshot, SUFFIX);
@@ -75,7 +100,7 @@ impl Manifest {
 
 /// Removes the manifest of a file. Leaves any other file of that name, such as a `--result`.
 pub(super) fn remove_beside(snapshot: &Path) -> Result<(), LocationError> {
-    if !Manifest::is_marked(snapshot) {
+    if read_beside(snapshot).is_none() {
         return Ok(());
     }
     let path = with_suffix(snapshot, SUFFIX);

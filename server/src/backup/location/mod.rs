@@ -21,10 +21,12 @@ use std::fs;
 use std::io;
 use std::path::PathBuf;
 
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
+
 pub(crate) use file::LocalFile;
 use file::sync_folder;
-pub(crate) use folder::Folder;
-pub(crate) use manifest::Manifest;
+pub(crate) use folder::{Entries, FileEntry, Folder};
+pub(crate) use manifest::{Manifest, Provenance};
 
 /// Takes the bytes transferred so far, and the size of the snapshot.
 pub(crate) type Progress = dyn FnMut(u64, u64);
@@ -110,6 +112,37 @@ impl Location {
         }
     }
 
+    /// Returns the entry with this name in a folder. The name `.` is the folder itself.
+    pub(crate) fn join(&self, name: &str) -> Self {
+        const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.');
+        match self {
+            _ if name == "." => self.clone(),
+            Self::File(path) => Self::File(path.join(name)),
+            Self::Object(url) => {
+                let name = utf8_percent_encode(name, ESCAPED);
+                Self::Object(format!("{}/{name}", url.trim_end_matches('/')))
+            }
+        }
+    }
+
+    /// Returns the folder of a snapshot or an archive, and its name in there.
+    pub(crate) fn split(&self) -> Option<(Self, String)> {
+        match self {
+            Self::File(path) => {
+                let path = std::path::absolute(path).ok()?;
+                Some((
+                    Self::File(path.parent()?.to_owned()),
+                    path.file_name()?.to_str()?.to_owned(),
+                ))
+            }
+            Self::Object(url) => {
+                let (folder, name) = url.trim_end_matches('/').rsplit_once('/')?;
+                let name = percent_decode_str(name).decode_utf8().ok()?;
+                Some((Self::Object(folder.to_owned()), name.into_owned()))
+            }
+        }
+    }
+
     /// Returns a new file for a snapshot that is not complete. A file of the target gets `mode`.
     pub(crate) fn part(&self, mode: u32) -> Result<LocalFile, LocationError> {
         match self {
@@ -180,7 +213,7 @@ impl Location {
 fn is_rewritten(url: &str) -> bool {
     let name = url.splitn(4, '/').nth(3).filter(|name| !name.is_empty());
     let Some(name) = name else { return false };
-    let decoded = percent_encoding::percent_decode_str(name).decode_utf8_lossy();
+    let decoded = percent_decode_str(name).decode_utf8_lossy();
     let has_void_segment = decoded.split('/').any(|segment| ["", ".", ".."].contains(&segment));
     has_void_segment || name.ends_with(' ') || name.contains(char::is_control)
 }

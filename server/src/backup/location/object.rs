@@ -45,6 +45,8 @@ const PARTS_IN_FLIGHT: usize = 4;
 /// Shorter than the 30 s between SIGTERM and SIGKILL in Kubernetes.
 const ABORT_TIMEOUT: Duration = Duration::from_secs(20);
 
+const FORMS: &str = "use s3://BUCKET/NAME, gs://BUCKET/NAME or az://CONTAINER/NAME";
+
 pub(super) type Failure = Box<dyn Error>;
 
 pub(super) async fn put(
@@ -87,6 +89,10 @@ pub(super) async fn delete(url: &str) -> Result<(), LocationError> {
         deleted.map_err(|cause| object.error("delete", url, &cause, ""))?;
     }
     Ok(())
+}
+
+fn cannot_open(url: &str, reason: String) -> LocationError {
+    LocationError::Object { action: "open", url: url.to_owned(), reason }
 }
 
 /// Returns `None` for a missing object. A missing bucket stays an error.
@@ -144,20 +150,25 @@ impl Object {
         Self::open_with(url, false)
     }
 
+    /// Opens a prefix, which may be a whole bucket.
+    pub(super) fn open_target(url: &str) -> Result<Self, LocationError> {
+        Self::build(url, false).map_err(|cause| cannot_open(url, root_cause(&*cause)))
+    }
+
     fn open_with(url: &str, never_replaces: bool) -> Result<Self, LocationError> {
-        Self::build(url, never_replaces).map_err(|cause| LocationError::Object {
-            action: "open",
-            url: url.to_owned(),
-            reason: root_cause(&*cause),
-        })
+        let object = Self::build(url, never_replaces);
+        let object = object.map_err(|cause| cannot_open(url, root_cause(&*cause)))?;
+        if object.path.as_ref().is_empty() {
+            return Err(cannot_open(url, format!("the bucket or the name is invalid; {FORMS}")));
+        }
+        Ok(object)
     }
 
     fn build(url: &str, never_replaces: bool) -> Result<Self, Failure> {
-        const FORMS: &str = "use s3://BUCKET/NAME, gs://BUCKET/NAME or az://CONTAINER/NAME";
         let parsed = url::Url::parse(url).map_err(|cause| format!("{cause}; {FORMS}"))?;
         let (scheme, path) =
             ObjectStoreScheme::parse(&parsed).map_err(|cause| format!("{cause}; {FORMS}"))?;
-        if !parsed.host_str().is_some_and(variables::is_name) || path.as_ref().is_empty() {
+        if !parsed.host_str().is_some_and(variables::is_name) {
             return Err(format!("the bucket or the name is invalid; {FORMS}").into());
         }
         // Only their number limits the retries. The time limit counts from the start of a transfer.

@@ -105,8 +105,8 @@ async fn restore(place: &Location, args: &ArgMatches) -> Result<(), Failure> {
     let given = given.map(|(name, _)| format!("--{name}={}", text(args, name)).into());
     let member = parse_args(std::iter::once(NAME.into()).chain(given))?;
     // Runbooks load the member's `ETCD_*` variables and pass them as flags, so the variables must not count.
-    let config = config::load(&member, []).map_err(failure)?;
-    snapshot::restore_with(place, config, args).await.map(drop).map_err(failure)
+    let mut config = config::load(&member, []).map_err(failure)?;
+    snapshot::restore_with(place, &mut config, args).await.map(drop).map_err(failure)
 }
 
 fn failure(error: impl Into<snapshot::SnapshotError>) -> Failure {

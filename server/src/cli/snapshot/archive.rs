@@ -9,15 +9,16 @@ use serde_json::{Value, json};
 
 use super::progress::Progress;
 use super::report::add_warning;
+use super::resume::SourcePoint;
 use super::{CommandError, keyring, say, say_restored, warn};
 use crate::backup::archive::{
-    Archive, ArchiveError, Catalog, MERGE_AGE_MS, Range, Report, Span, Target, TimelineId,
+    Archive, ArchiveError, Catalog, MERGE_AGE_MS, Point, Range, Report, Span, Target, TimelineId,
     time_text,
 };
 use crate::backup::location::{Location, LocationError};
-use crate::cli::config_of_stopped_member;
+use crate::backup::{RestoreTerms, Restored};
 use crate::cli::discovery::find_members;
-use crate::config;
+use crate::config::{self, Config};
 use crate::server::setup;
 use crate::storage::bulk_fs::BulkFs;
 
@@ -187,8 +188,11 @@ pub(super) async fn verify(archive: &Archive) -> Result<(), CommandError> {
     }
 }
 
-pub(super) async fn restore(archive: &Archive, args: &ArgMatches) -> Result<(), CommandError> {
-    let mut config = config_of_stopped_member(args)?;
+pub(super) async fn restore(
+    archive: &Archive,
+    config: &mut Config,
+    args: &ArgMatches,
+) -> Result<(Restored, SourcePoint), CommandError> {
     let target = match (args.get_one::<String>(TO_TIME), args.get_one(TO_REVISION)) {
         (Some(time), _) => Target::Time(time),
         (None, Some(revision)) => Target::Revision(*revision),
@@ -198,9 +202,23 @@ pub(super) async fn restore(archive: &Archive, args: &ArgMatches) -> Result<(), 
     let catalog = archive.catalog_for(target).await.map_err(failed())?;
     let point = archive.locate(&catalog, target, args.get_one(TIMELINE).copied()).await;
     let point = point.map_err(failed())?;
+    find_members(config).await?;
+    let restored = restore_point(archive, &point, config, super::terms(args)).await?;
+    say_restored(restored, &config.member.data_dir)?;
+    let revision = point.revision;
+    let timeline = point.timeline();
+    say(&format!("Restore any other member with --to-revision {revision} --timeline {timeline}"))?;
+    Ok((restored, SourcePoint { cluster: point.cluster(), revision }))
+}
+
+pub(super) async fn restore_point(
+    archive: &Archive,
+    point: &Point<'_>,
+    config: &Config,
+    terms: RestoreTerms,
+) -> Result<Restored, CommandError> {
     point.notes.iter().try_for_each(|note| say(note))?;
-    find_members(&mut config).await?;
-    let setup = setup(&config, Arc::new(BulkFs)).map_err(super::failed("start"))?;
+    let setup = setup(config, Arc::new(BulkFs)).map_err(super::failed("start"))?;
     let report = Report {
         downloaded: Box::new(Progress::callback("Downloaded")),
         replayed: Box::new(Progress::counter("Read revision")),
@@ -209,10 +227,7 @@ pub(super) async fn restore(archive: &Archive, args: &ArgMatches) -> Result<(), 
         // A closed stdout fails the last lines anyway.
         noted: |note| drop(say(note)),
     };
-    let restored = archive.restore(&point, setup, super::terms(args), report).await;
-    say_restored(restored.map_err(failed())?, &config.member.data_dir)?;
-    let (revision, timeline) = (point.revision, point.timeline());
-    say(&format!("Restore any other member with --to-revision {revision} --timeline {timeline}"))
+    archive.restore(point, setup, terms, report).await.map_err(failed("restore from", archive))
 }
 
 pub(super) async fn delete(

@@ -72,6 +72,11 @@ pub(in crate::cli) enum CommandError {
         findings: Vec<String>,
         error: Box<Self>,
     },
+    /// `resume` needs a person's choice.
+    Doubt {
+        target: String,
+        reason: String,
+    },
     /// The message names the action before the cause.
     During {
         action: &'static str,
@@ -116,6 +121,9 @@ impl From<CommandError> for SnapshotError {
                 cannot(format!("decrypt {place}"), error.to_string())
             }
             CommandError::Archive { action, error } => cannot(action, error.to_string()),
+            CommandError::Doubt { target, reason } => {
+                cannot(format!("tell the newest state in {target}"), reason)
+            }
             CommandError::Defects { error, .. } => Self::from(*error),
             CommandError::During { action, error } => {
                 cannot(action.to_owned(), Self::from(*error).to_string())
@@ -146,6 +154,7 @@ impl CommandError {
             Self::Key { .. } | Self::Decrypt { error: DecryptError::Key(_), .. } => Fault::WrongKey,
             Self::Archive { error, .. } => archive_fault(error),
             Self::Defects { .. } => Fault::Defects,
+            Self::Doubt { .. } => Fault::Doubt,
             Self::During { error, .. } => error.fault(),
             Self::Released(_) | Self::Open { .. } | Self::Decrypt { .. } => Fault::Other,
         }

@@ -11,8 +11,10 @@ mod follow;
 mod history;
 pub(super) mod keys;
 mod last_entry;
+mod list;
 mod progress;
 mod report;
+mod resume;
 mod save;
 mod usage;
 mod wrapping;
@@ -41,6 +43,7 @@ use super::discovery::find_members;
 use crate::backup::archive::Archive;
 use crate::backup::encryption::{DecryptError, Keyring, is_encrypted_file};
 use crate::backup::location::{LocalFile, Location, Summary};
+use crate::backup::survey::given_owner;
 use crate::backup::{RestoreTerms, Restored, restore_on};
 use crate::client::Credentials;
 use crate::config::{self, Config};
@@ -59,6 +62,7 @@ const LOCATION: &str = "place";
 
 /// Returns the subcommand. `member_args` are the flags of a member, which a restore takes as well.
 pub fn command(member_args: impl Iterator<Item = Arg>) -> Command {
+    let member_args: Vec<Arg> = member_args.collect();
     let source = || place("A file, or a URL like s3://bucket/name; or an archive");
     Command::new(NAME)
         .about("Saves the keys of a cluster, and makes a new cluster from them")
@@ -113,8 +117,10 @@ pub fn command(member_args: impl Iterator<Item = Arg>) -> Command {
                 .arg(source())
                 .args(archive::target_args())
                 .args(restore_args())
-                .args(member_args),
+                .args(&member_args),
         )
+        .subcommand(list::command())
+        .subcommand(resume::command().args(member_args))
         .subcommand(last_entry::command())
 }
 
@@ -189,9 +195,13 @@ fn terms(args: &ArgMatches) -> RestoreTerms {
     RestoreTerms {
         bump_revision: *args.get_one("bump-revision").expect("it has a default"),
         min_revision: *args.get_one("min-revision").expect("it has a default"),
-        // The operator sets this variable, because an older image would refuse a flag.
-        refuses_auth: std::env::var_os("SNAPSHOT_REFUSE_AUTH").is_some_and(|value| value == "true"),
+        refuses_auth: refuses_auth(),
     }
+}
+
+/// The operator sets this variable, because an older image would refuse a flag.
+fn refuses_auth() -> bool {
+    std::env::var_os("SNAPSHOT_REFUSE_AUTH").is_some_and(|value| value == "true")
 }
 
 /// Runs `quorate snapshot ...`. If `SNAPSHOT_REPORT` names a file, also writes a [`Report`] to that file.
@@ -229,8 +239,12 @@ fn dispatch(args: &ArgMatches, report: &mut Report) -> Result<(), CommandError> 
         "history" => runtime.block_on(history::run(&archive::at(&place, args)?, args)),
         "usage" => runtime.block_on(usage::run(&place, args)),
         "merge" => runtime.block_on(archive::merge(&archive::at(&place, args)?, args)),
-        "restore" => {
-            runtime.block_on(read(name, &place, args))?;
+        "list" => runtime.block_on(list::run(&place, args)),
+        "restore" | "resume" => {
+            match name {
+                "restore" => runtime.block_on(restore(&place, args, report))?,
+                _ => runtime.block_on(resume::run(&place, args, report))?,
+            }
             report.auth = report::restored_auth(args);
             Ok(())
         }
@@ -252,13 +266,10 @@ async fn delete(
     report::write_result(args, report)
 }
 
-/// Runs a command that takes either a snapshot or an archive.
+/// Runs `status` or `verify`, which take either a snapshot or an archive.
 async fn read(name: &str, place: &Location, args: &ArgMatches) -> Result<(), CommandError> {
     let keyring = keyring(args)?;
-    let archive = match name {
-        "restore" if archive::has_target(args) => Some(archive::at(place, args)?),
-        _ => Archive::find(place, keyring.clone()).await,
-    };
+    let archive = Archive::find(place, keyring.clone()).await;
     let format = || -> &String { args.get_one("write-out").expect("it has a default") };
     match (name, archive) {
         ("status", Some(archive)) => archive::status(&archive, format()).await,
@@ -266,12 +277,8 @@ async fn read(name: &str, place: &Location, args: &ArgMatches) -> Result<(), Com
             status_as(format(), place, &keyring).await
         }
         ("status", None) => status(place, &keyring).await,
-        ("verify", Some(archive)) => archive::verify(&archive).await,
-        ("verify", None) => {
-            verify(place, &keyring).await.map(drop).map_err(CommandError::or_defects)
-        }
-        (_, Some(archive)) => archive::restore(&archive, args).await,
-        (_, None) => restore_member(place, args).await,
+        (_, Some(archive)) => archive::verify(&archive).await,
+        (_, None) => verify(place, &keyring).await.map(drop).map_err(CommandError::or_defects),
     }
 }
 
@@ -279,6 +286,11 @@ async fn read(name: &str, place: &Location, args: &ArgMatches) -> Result<(), Com
 fn keyring(args: &ArgMatches) -> Result<Keyring, CommandError> {
     let keyring = keys::given(args)?;
     if keyring.is_empty() && args.get_flag("encrypt") { Err(keys::missing()) } else { Ok(keyring) }
+}
+
+/// Returns `NAMESPACE/NAME` of the cluster, if the operator has named it.
+fn owner() -> Result<Option<String>, CommandError> {
+    given_owner().map_err(io::Error::other).map_err(failed("record the owner"))
 }
 
 fn credentials(args: &ArgMatches) -> Result<Credentials, CommandError> {
@@ -339,10 +351,34 @@ async fn verify(place: &Location, keyring: &Keyring) -> Result<Summary, CommandE
     Ok(summary)
 }
 
-async fn restore_member(place: &Location, args: &ArgMatches) -> Result<(), CommandError> {
-    let config = super::config_of_stopped_member(args)?;
-    let data_dir = config.member.data_dir.clone();
-    say_restored(restore_with(place, config, args).await?, &data_dir)
+async fn restore(
+    place: &Location,
+    args: &ArgMatches,
+    report: &mut Report,
+) -> Result<(), CommandError> {
+    let archive = match archive::has_target(args) {
+        true => Some(archive::at(place, args)?),
+        false => Archive::find(place, keyring(args)?).await,
+    };
+    let mut config = super::config_of_stopped_member(args)?;
+    let successor = resume::Successor::given()?;
+    let (restored, point) = match archive {
+        Some(archive) => {
+            let (restored, point) = archive::restore(&archive, &mut config, args).await?;
+            (restored, Some(point))
+        }
+        None => {
+            let restored = restore_with(place, &mut config, args).await?;
+            say_restored(restored, &config.member.data_dir)?;
+            (restored, None)
+        }
+    };
+    if let Some(successor) = successor {
+        let cluster = config.cluster.cluster_id;
+        let done = resume::Restore { place, point, cluster, start_revision: restored.revision };
+        successor.record(&done, report).await;
+    }
+    Ok(())
 }
 
 fn say_restored(restored: Restored, data_dir: &Path) -> Result<(), CommandError> {
@@ -357,19 +393,29 @@ fn say_restored(restored: Restored, data_dir: &Path) -> Result<(), CommandError>
 /// Creates the data directory of the member in `config`. `args` has the flags of [`restore_args`] and [`keys::file_arg`].
 pub(super) async fn restore_with(
     place: &Location,
-    mut config: Config,
+    config: &mut Config,
     args: &ArgMatches,
 ) -> Result<Restored, CommandError> {
     let keyring = keys::given(args)?;
-    find_members(&mut config).await?;
-    let file = fetch(place, &keyring).await?;
+    find_members(config).await?;
+    restore_snapshot(place, &keyring, config, terms(args), !args.get_flag("skip-hash-check")).await
+}
+
+async fn restore_snapshot(
+    place: &Location,
+    keyring: &Keyring,
+    config: &Config,
+    terms: RestoreTerms,
+    checks_digest: bool,
+) -> Result<Restored, CommandError> {
+    let file = fetch(place, keyring).await?;
     let image = open(file.path(), place)?;
-    if !args.get_flag("skip-hash-check") {
+    if checks_digest {
         image.check_digest()?;
     }
-    let setup = setup(&config, Arc::new(BulkFs)).map_err(failed("start"))?;
+    let setup = setup(config, Arc::new(BulkFs)).map_err(failed("start"))?;
     let (mut progress, total) = (Progress::new("Restored"), image.bytes());
-    let restored = restore_on(&setup, &image, terms(args), |bytes| {
+    let restored = restore_on(&setup, &image, terms, |bytes| {
         progress.report(bytes, total);
     })?;
     Ok(restored)

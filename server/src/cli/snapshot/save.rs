@@ -12,13 +12,16 @@ use super::download::{Endpoints, Origin};
 use super::progress::Progress;
 use super::report::{add_warning, write_result};
 use super::{
-    CommandError, SnapshotError, archive, credentials, failed, keyring, keys, open, say, summarize,
-    warn,
+    CommandError, SnapshotError, archive, credentials, failed, keyring, keys, open, owner, say,
+    summarize, warn,
 };
-use crate::backup::archive::{Archive, ArchiveError, BaseName, Identity, Link, TimelineId, random};
+use crate::backup::archive::{
+    Archive, ArchiveError, BaseName, Identity, Link, TimelineId, random, time_text,
+};
 use crate::backup::encryption::Keyring;
-use crate::backup::location::{LocalFile, Location, Manifest, Summary};
+use crate::backup::location::{LocalFile, Location, Manifest, Provenance, Summary};
 use crate::backup::salvage;
+use crate::backup::survey::Position;
 use crate::cli::ctl::login;
 use crate::storage::backup::Image;
 use crate::storage::fs::SharedFs;
@@ -51,6 +54,7 @@ struct Destination<'a> {
     archive: Option<&'a Archive>,
     keyring: &'a Keyring,
     mode: u32,
+    owner: Option<&'a str>,
 }
 
 pub(super) async fn run(
@@ -76,6 +80,7 @@ pub(super) async fn run(
     };
     let mode = if is_shared { SHARED_MODE } else { PRIVATE_MODE };
     let keyring = keyring(args)?;
+    let owner = owner()?;
 
     if let Some(link) = link_of_earlier_attempt(place, archive.as_ref()).await {
         describe(report, &super::verify(place, &keyring).await?, Some(link.cluster));
@@ -88,7 +93,13 @@ pub(super) async fn run(
             add_warning(report, WarningKind::PossiblyStale, text.to_owned());
         }
     } else {
-        let destination = Destination { place, archive: archive.as_ref(), keyring: &keyring, mode };
+        let destination = Destination {
+            place,
+            archive: archive.as_ref(),
+            keyring: &keyring,
+            mode,
+            owner: owner.as_deref(),
+        };
         save(&source, &destination, report).await?;
         // The snapshot is safe now, so a failed merge must not fail the backup.
         if let Some(archive) = &archive {
@@ -113,7 +124,7 @@ fn describe(report: &mut Report, summary: &Summary, cluster: Option<u64>) {
 
 async fn save(
     source: &Source<'_>,
-    &Destination { place, archive, keyring, mode }: &Destination<'_>,
+    &Destination { place, archive, keyring, mode, owner }: &Destination<'_>,
     report: &mut Report,
 ) -> Result<(), CommandError> {
     // The snapshot ranks above all that the archive has before the snapshot begins.
@@ -146,9 +157,12 @@ async fn save(
 
     // No quorum vouches for the files of a stopped member either.
     let may_be_stale = origin.as_ref().is_none_or(|origin| origin.staleness.is_some());
+    let needs_identity = archive.is_some() || owner.is_some();
+    let identity = needs_identity.then(|| Identity::of(&image)).transpose()?;
     let mut base = None;
-    if let Some((archive, &Origin { time_ms, cluster, .. })) = archive.zip(origin.as_ref()) {
-        let identity = Identity::of(&image)?;
+    if let (Some(archive), Some(identity), Some(&Origin { time_ms, cluster, .. })) =
+        (archive, identity, origin.as_ref())
+    {
         let name = highest.map(|highest| {
             let timeline = TimelineId::above(highest, time_ms, random());
             BaseName { time_ms, identity, cluster, timeline, is_saved: true, may_be_stale }
@@ -156,7 +170,8 @@ async fn save(
         let relative = archive.relative(place).map_err(archive::failed("use", archive))?;
         base = Some((archive, name, Link::new(relative, &image, part.path())?));
     }
-    let manifest = Manifest { summary, may_be_stale };
+    let provenance = origin.as_ref().map(|it| provenance(it, owner, identity)).unwrap_or_default();
+    let manifest = Manifest { summary, may_be_stale, provenance };
     place.store(part, &manifest, &mut Progress::callback("Uploaded")).await?;
     announce(place, &manifest, origin, report)?;
     if let Some((archive, name, link)) = base {
@@ -166,6 +181,15 @@ async fn save(
     match damaged {
         Some(path) => Err(SnapshotError::Incomplete { place: place.to_string(), path }.into()),
         None => Ok(()),
+    }
+}
+
+fn provenance(origin: &Origin, owner: Option<&str>, identity: Option<Identity>) -> Provenance {
+    Provenance {
+        owner: owner.map(str::to_owned),
+        cluster: (origin.cluster != 0).then(|| format!("{:x}", origin.cluster)),
+        time: Some(time_text(origin.time_ms)),
+        position: identity.map(|Identity { revision, users, .. }| Position { revision, users }),
     }
 }
 
@@ -205,7 +229,10 @@ fn announce(
 /// The snapshot may be the last copy, so a failed mark does not fail the save.
 fn mark(path: &Path, manifest: &Manifest) {
     if let Err(error) = manifest.put_beside(path) {
-        warn(&format!("no manifest tells whether {} had a quorum: {error}", path.display()));
+        warn(&format!(
+            "no manifest tells whose {} is, or whether it had a quorum: {error}",
+            path.display()
+        ));
     }
 }
 
@@ -303,7 +330,11 @@ pub(in crate::cli) async fn save_file(
     let Origin { version, staleness, .. } = endpoints.download(draft.plaintext()).await?;
     let place = Location::File(path.to_owned());
     let image = open(draft.plaintext().path(), &place)?;
-    let mut manifest = Manifest { summary: Summary::default(), may_be_stale: staleness.is_some() };
+    let mut manifest = Manifest {
+        summary: Summary::default(),
+        may_be_stale: staleness.is_some(),
+        provenance: Provenance::default(),
+    };
     // Only a mark needs the summary.
     match staleness {
         Some(_) => manifest.summary = check(&image, &place)?,

@@ -5,6 +5,7 @@ mod encryption;
 mod fixture;
 mod history;
 mod merge;
+mod targets;
 mod timelines;
 
 use std::io::{Read as _, Write as _};

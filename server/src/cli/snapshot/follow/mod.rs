@@ -57,6 +57,7 @@ pub(super) async fn run(location: &Location, args: &ArgMatches) -> Result<(), Co
     let endpoints =
         endpoints(args, &credentials).map_err(io::Error::other).map_err(failed("connect"))?;
     let archive = archive::at(location, args)?;
+    let owner = super::owner()?;
     let mut signals = Signals {
         terminate: signal(SignalKind::terminate()).map_err(failed("start"))?,
         interrupt: signal(SignalKind::interrupt()).map_err(failed("start"))?,
@@ -90,17 +91,21 @@ pub(super) async fn run(location: &Location, args: &ArgMatches) -> Result<(), Co
     let result = tokio::select! {
         () = driver.run(&archiver, clocks, &mut signals) => Ok(()),
         () = status::serve(listener, &archiver, &faults, clocks) => Ok(()),
-        error = refusal(&archive) => Err(archive::failed("use", location)(error)),
+        error = refusal(&archive, owner.as_deref()) => Err(archive::failed("use", location)(error)),
     };
     telemetry::flush_logs();
     result
 }
 
-/// Returns only if no retry would make the archive usable.
-async fn refusal(archive: &Archive) -> ArchiveError {
-    const RETRY: Duration = Duration::from_secs(5);
+/// Records the owner once the archive exists. Returns only if no retry would make the archive usable.
+async fn refusal(archive: &Archive, owner: Option<&str>) -> ArchiveError {
+    const RETRY: Duration = Duration::from_secs(1);
     loop {
-        match archive.check_writer().await {
+        let mut result = archive.check_writer().await;
+        if let (Ok(()), Some(owner)) = (&result, owner) {
+            result = archive.add_owner(owner).await;
+        }
+        match result {
             Err(error @ (ArchiveError::Format { .. } | ArchiveError::Encryption(_))) => {
                 return error;
             }

@@ -1,0 +1,176 @@
+//! Named cases, and histories of losses and restores from a seed.
+
+use super::*;
+use crate::backup::survey::Defect;
+
+const OWNER: &str = "shop/demo";
+const HOUR_MS: i64 = 3_600_000;
+const BUMP: i64 = 1_000_000_000;
+
+fn at(revision: i64) -> Position {
+    Position { revision, users: 0 }
+}
+
+fn snapshot(cluster: u64, revision: i64, hour: i64) -> Backup {
+    Backup {
+        name: format!("{cluster}-{revision}"),
+        owner: Some(OWNER.to_owned()),
+        cluster: Some(cluster),
+        end: Some(at(revision)),
+        from_ms: hour * HOUR_MS,
+        to_ms: hour * HOUR_MS,
+        ..Backup::default()
+    }
+}
+
+fn intent(cluster: u64, leaves: &[(u64, i64)]) -> Intent {
+    let leaves = leaves.iter().map(|(cluster, revision)| (*cluster, at(*revision))).collect();
+    Intent { owner: OWNER.to_owned(), cluster, leaves, ..Intent::default() }
+}
+
+fn outcome_in(survey: &Survey) -> String {
+    match Lineage::of(survey, OWNER).choose() {
+        Choice::Nothing => "nothing".to_owned(),
+        Choice::Newest(backup) => backup.id(),
+        Choice::Doubt(doubt, candidates) => {
+            format!("{doubt:?} {}", Vec::from_iter(candidates.iter().map(|it| it.id())).join(" "))
+        }
+    }
+}
+
+fn outcome(backups: &[Backup], intents: &[Intent]) -> String {
+    outcome_in(&Survey { backups: backups.into(), intents: intents.into(), ..Survey::default() })
+}
+
+#[test]
+fn only_a_target_without_candidates_starts_empty() {
+    let foreign = Backup { owner: Some("other/demo".to_owned()), ..snapshot(1, 9, 1) };
+    let unowned = Backup { owner: None, cluster: None, ..snapshot(1, 9, 1) };
+    assert_eq!(outcome(&[foreign], &[intent(2, &[])]), "nothing");
+    assert_eq!(outcome(&[unowned], &[]), "UnknownOwner 1-9");
+    for (owner, expected) in
+        [(None, "Defects "), (Some(OWNER), "Defects "), (Some("a/b"), "nothing")]
+    {
+        let defects = vec![Defect { owner: owner.map(str::to_owned), text: String::new() }];
+        assert_eq!(outcome_in(&Survey { defects, ..Survey::default() }), expected);
+    }
+}
+
+#[test]
+fn revisions_order_the_backups_of_one_cluster() {
+    let skewed = Backup { to_ms: HOUR_MS + 90_000, ..snapshot(1, 5, 1) };
+    assert_eq!(outcome(&[snapshot(1, 9, 1), skewed], &[]), "1-9");
+    assert_eq!(outcome(&[snapshot(1, 9, 1), snapshot(1, 5, 2)], &[]), "Diverged 1-9 1-5");
+    let with_user = Backup { end: Some(Position { revision: 9, users: 2 }), ..snapshot(1, 0, 1) };
+    assert_eq!(outcome(&[with_user, snapshot(1, 9, 1)], &[]), "1-0");
+}
+
+#[test]
+fn save_without_quorum_is_never_chosen() {
+    let stale = |revision| Backup { may_be_stale: true, ..snapshot(1, revision, 2) };
+    assert_eq!(outcome(&[snapshot(1, 9, 1), stale(5), stale(9)], &[]), "1-9");
+    assert_eq!(outcome(&[snapshot(1, 9, 1), stale(12)], &[]), "Stale 1-12 1-9");
+}
+
+#[test]
+fn later_backup_without_owner_is_a_doubt() {
+    let unowned = |hour| Backup { owner: None, cluster: None, ..snapshot(7, 20, hour) };
+    assert_eq!(outcome(&[snapshot(1, 9, 2), unowned(1)], &[]), "1-9");
+    assert_eq!(outcome(&[snapshot(1, 9, 2), unowned(3)], &[]), "UnknownOwner 1-9 7-20");
+}
+
+#[test]
+fn only_confirmed_intents_order_clusters() {
+    let both = [snapshot(1, 90, 1), snapshot(2, 61, 2)];
+    assert_eq!(outcome(&both, &[]), "Unordered 1-90 2-61");
+    assert_eq!(outcome(&both, &[intent(2, &[(1, 90)])]), "2-61");
+    assert_eq!(outcome(&both[..1], &[intent(2, &[(1, 90)])]), "1-90");
+    assert_eq!(outcome(&both, &[intent(2, &[(1, 80)])]), "Fork 1-90 2-61");
+    let circle = [intent(2, &[(1, 90)]), intent(1, &[(2, 61)])];
+    assert_eq!(outcome(&both, &circle), "Unordered 1-90 2-61");
+}
+
+#[test]
+fn replaced_cluster_may_grow_until_its_successor_serves() {
+    let in_place = [Intent { replaces: Some(1), ..intent(2, &[(1, 80)]) }];
+    assert_eq!(outcome(&[snapshot(1, 90, 1), snapshot(2, 61, 2)], &in_place), "2-61");
+    assert_eq!(outcome(&[snapshot(1, 90, 3), snapshot(2, 61, 2)], &in_place), "Fork 1-90 2-61");
+}
+
+#[test]
+fn restore_in_place_spares_unrelated_clusters() {
+    let backups = vec![snapshot(1, 90, 1), snapshot(2, 95, 2), snapshot(3, 5, 3)];
+    let survey = Survey { backups, intents: vec![intent(2, &[(1, 90)])], ..Survey::default() };
+    let left = |cluster| {
+        Vec::from_iter(Lineage::of(&survey, OWNER).ends_behind(&[cluster].into()).into_keys())
+    };
+    assert_eq!(left(2), [1, 2]);
+    assert_eq!(left(3), [3]);
+}
+
+/// A cluster that runs. `writes` has the IDs of all writes in its data.
+struct Running {
+    id: u64,
+    revision: i64,
+    writes: BTreeSet<u64>,
+}
+
+/// Losses, drills, cancelled restores and stale manifests, in which no person gives up a write.
+#[test]
+fn chosen_backup_has_every_saved_write() {
+    let mut choices = 0;
+    for seed in 0..2000 {
+        let mut random = fastrand::Rng::with_seed(seed);
+        let mut survey = Survey::default();
+        let mut contents: BTreeMap<String, BTreeSet<u64>> = BTreeMap::new();
+        let mut running: Vec<Running> = Vec::new();
+        for step in 1..40 {
+            let lineage = Lineage::of(&survey, OWNER);
+            let choice = lineage.choose();
+            if let Choice::Newest(newest) = choice {
+                let has_all = contents.values().all(|it| it.is_subset(&contents[&newest.name]));
+                assert!(has_all, "seed {seed}, step {step}: {newest:?} in {survey:#?}");
+                choices += 1;
+            }
+            let start = |source: Option<&Backup>, revision| Running {
+                id: step,
+                revision,
+                writes: source.map(|it| contents[&it.name].clone()).unwrap_or_default(),
+            };
+            let highest = lineage.highest_revision().unwrap_or(0);
+            let mut recorded = Intent { start_revision: highest + BUMP, ..intent(step, &[]) };
+            match (random.u8(..10), choice) {
+                // A loss, or a restore that is cancelled after its intent.
+                (0 | 1, _) => drop(running.pop()),
+                // An automatic start, also as a drill beside a cluster that runs.
+                (2, Choice::Newest(_) | Choice::Nothing) => {
+                    let source =
+                        if let Choice::Newest(it) = lineage.choose() { Some(it) } else { None };
+                    running.push(start(source, highest + BUMP));
+                    recorded.leaves = lineage.ends();
+                    survey.intents.push(recorded);
+                }
+                // A `bootstrap` that names any backup.
+                (3, _) if let Some(source) = random.choice(&survey.backups) => {
+                    let revision = source.end.unwrap().revision;
+                    running.push(start(Some(source), revision + BUMP));
+                    if lineage.passed_over(source.cluster, revision).is_empty() {
+                        recorded.leaves = lineage.ends();
+                    }
+                    survey.intents.push(Intent { start_revision: revision + BUMP, ..recorded });
+                }
+                // A manifest without any `bootstrap`.
+                (4, _) if random.u8(..8) == 0 => running.push(start(None, 1)),
+                (5.., _) if let Some(cluster) = random.choice(&mut running) => {
+                    cluster.revision += 1;
+                    cluster.writes.insert(step);
+                    let backup = snapshot(cluster.id, cluster.revision, 0);
+                    contents.insert(backup.name.clone(), cluster.writes.clone());
+                    survey.backups.push(backup);
+                }
+                _ => {}
+            }
+        }
+    }
+    assert!(choices > 10_000, "{choices}");
+}

@@ -1,0 +1,67 @@
+//! The records by which a target alone tells whose backups it has, and what follows what.
+//!
+//! ```text
+//! NAME.db.json                      the manifest of a snapshot, with `owner`, `cluster`, `time` and `position`
+//! ARCHIVE/owners/NAMESPACE_NAME     an empty object that names the owner of an archive
+//! quorate-restores/CLUSTER.json     the intent of the restore that has created this cluster ID
+//! ```
+//!
+//! Releases 0.2 and 0.3 ignore all three. No record is encrypted, so that a listing needs no key.
+
+use std::collections::BTreeMap;
+
+use quorate_proto::jobs::OWNER_VARIABLE;
+use serde::{Deserialize, Serialize};
+
+pub(super) const INTENTS: &str = "quorate-restores";
+
+/// A point in the history of one cluster. A change of users keeps the revision.
+#[derive(Serialize, Deserialize, Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Position {
+    pub(crate) revision: i64,
+    /// See [`users_version`](crate::backup::archive::users_version).
+    pub(crate) users: u64,
+}
+
+/// A restore that has begun. The first backup of its cluster confirms it.
+#[derive(Serialize, Deserialize, Clone, Debug, Default, PartialEq)]
+pub(crate) struct Intent {
+    pub(crate) owner: String,
+    /// The ID of the restored cluster.
+    pub(crate) cluster: u64,
+    /// The ID of the restored backup. An empty start has none.
+    pub(crate) source: Option<String>,
+    pub(crate) source_revision: Option<i64>,
+    pub(crate) start_revision: i64,
+    /// The cluster whose data a restore in place replaces.
+    pub(crate) replaces: Option<u64>,
+    /// The clusters that the restored one succeeds, each as far as the target held it.
+    pub(crate) leaves: BTreeMap<u64, Position>,
+}
+
+impl Intent {
+    pub(super) fn path(&self) -> String {
+        format!("{INTENTS}/{:016x}.json", self.cluster)
+    }
+}
+
+/// Returns the owner that the operator has named, as `NAMESPACE/NAME`.
+///
+/// # Errors
+/// A text for people, if the variable has another form.
+pub(crate) fn given_owner() -> Result<Option<String>, String> {
+    let Some(value) = std::env::var_os(OWNER_VARIABLE).filter(|it| !it.is_empty()) else {
+        return Ok(None);
+    };
+    let owner = value.to_str().filter(|text| is_owner(text)).map(str::to_owned);
+    owner.map(Some).ok_or_else(|| {
+        format!("{OWNER_VARIABLE} is {value:?}; give NAMESPACE/NAME in lower-case letters, digits, `-` and `.`")
+    })
+}
+
+/// Returns whether a text has two names of Kubernetes objects. So it is safe in paths, tables and commands.
+pub(crate) fn is_owner(text: &str) -> bool {
+    let is_allowed = |byte: u8| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-' | b'.');
+    let is_name = |name: &str| (1..=100).contains(&name.len()) && name.bytes().all(is_allowed);
+    text.split_once('/').is_some_and(|(namespace, name)| is_name(namespace) && is_name(name))
+}

@@ -1,0 +1,120 @@
+//! `quorate snapshot list`: shows the snapshots and archives in a target.
+
+use clap::{Arg, ArgMatches, Command};
+use quorate_proto::targets::{ListedBackup, Listing, Newest};
+
+use super::{CommandError, place, say, warn};
+use crate::backup::archive::time_text;
+use crate::backup::location::Location;
+use crate::backup::survey::{Backup, Choice, Lineage, Survey};
+use crate::text::escaped;
+
+const COLUMNS: [&str; 6] = ["BACKUP", "OWNER", "CLUSTER", "REVISIONS", "TIMES", "NOTES"];
+
+pub(super) fn command() -> Command {
+    let format = Arg::new("write-out").long("write-out").short('w').value_name("FORMAT");
+    let format = format.default_value("simple").value_parser(["simple", "table", "json"]);
+    Command::new("list")
+        .about("Lists the snapshots and archives in a directory or a bucket; needs no key")
+        .arg(target_arg())
+        .arg(format.help("Output format"))
+}
+
+pub(super) fn target_arg() -> Arg {
+    place("A directory, or a URL like s3://bucket/prefix").value_name("TARGET")
+}
+
+pub(super) async fn survey(target: &Location) -> Result<Survey, CommandError> {
+    let action = format!("list the backups in {target}");
+    Survey::of(target).await.map_err(|error| CommandError::Archive { action, error })
+}
+
+pub(super) async fn run(target: &Location, args: &ArgMatches) -> Result<(), CommandError> {
+    let survey = survey(target).await?;
+    let listing = listing(&survey);
+    if args.get_one::<String>("write-out").is_some_and(|format| format == "json") {
+        return say(&serde_json::json!(listing).to_string());
+    }
+    listing.defects.iter().for_each(|defect| warn(&escaped(defect.as_bytes())));
+    if !listing.backups.is_empty() {
+        return say(&table(&listing));
+    }
+    say(&format!("{target} has no backup."))?;
+    let mut folders = survey.other_folders.iter().map(|name| target.join(name).to_string());
+    folders.try_for_each(|folder| say(&format!("Not searched: {}", escaped(folder.as_bytes()))))
+}
+
+fn listing(survey: &Survey) -> Listing {
+    let mut listing = Listing::default();
+    listing.backups = survey.backups.iter().map(listed).collect();
+    listing.defects = survey.defects.iter().map(|defect| defect.text.clone()).collect();
+    for owner in survey.owners() {
+        let mut newest = Newest::default();
+        owner.clone_into(&mut newest.owner);
+        match Lineage::of(survey, owner).choose() {
+            Choice::Nothing => continue,
+            Choice::Newest(backup) => newest.backup = Some(backup.id()),
+            Choice::Doubt(doubt, candidates) => {
+                newest.doubt = Some(doubt.to_string());
+                newest.candidates = candidates.into_iter().map(Backup::id).collect();
+            }
+        }
+        listing.newest.push(newest);
+    }
+    listing
+}
+
+fn listed(backup: &Backup) -> ListedBackup {
+    let mut listed = ListedBackup::default();
+    listed.id = backup.id();
+    listed.name.clone_from(&backup.name);
+    listed.is_archive = backup.timeline.is_some();
+    listed.owner.clone_from(&backup.owner);
+    listed.cluster = backup.cluster.map(|id| format!("{id:x}"));
+    listed.from_revision = backup.from_revision;
+    listed.to_revision = backup.end.map(|end| end.revision);
+    listed.from_time = time_text(backup.from_ms);
+    listed.to_time = time_text(backup.to_ms);
+    listed.timeline = backup.timeline.map(|id| id.to_string());
+    listed.is_encrypted = backup.is_encrypted;
+    listed.may_be_stale = backup.may_be_stale;
+    listed
+}
+
+fn table(listing: &Listing) -> String {
+    let mut rows = vec![COLUMNS.map(str::to_owned)];
+    rows.extend(listing.backups.iter().map(|backup| row(backup, &listing.newest)));
+    let width = |column: usize| rows.iter().map(|row| row[column].chars().count()).max();
+    let widths: Vec<usize> = (0..COLUMNS.len()).filter_map(width).collect();
+    let line = |row: &[String; 6]| {
+        let cells = row.iter().zip(&widths).map(|(cell, width)| format!("{cell:width$}  "));
+        cells.collect::<String>().trim_end().to_owned()
+    };
+    let doubts = listing.newest.iter().filter_map(|Newest { owner, doubt, .. }| {
+        Some(format!("The newest state of {owner} is in doubt: {}.", doubt.as_ref()?))
+    });
+    rows.iter().map(line).chain(doubts).collect::<Vec<_>>().join("\n")
+}
+
+fn row(backup: &ListedBackup, newest: &[Newest]) -> [String; 6] {
+    let or_dash = |text: &Option<String>| text.clone().unwrap_or_else(|| "-".to_owned());
+    let span = |from: String, to: String| if from == to { to } else { format!("{from} to {to}") };
+    let revision = |revision: Option<i64>| or_dash(&revision.map(|it| it.to_string()));
+    let notes = [
+        (backup.is_archive, "archive"),
+        (backup.is_encrypted, "encrypted"),
+        (backup.may_be_stale, "saved without a quorum"),
+        (newest.iter().any(|it| it.backup.as_ref() == Some(&backup.id)), "newest"),
+        (newest.iter().any(|it| it.candidates.contains(&backup.id)), "candidate"),
+    ];
+    let notes: Vec<&str> =
+        notes.into_iter().filter_map(|(has, note)| has.then_some(note)).collect();
+    [
+        escaped(backup.name.as_bytes()),
+        or_dash(&backup.owner),
+        or_dash(&backup.cluster),
+        span(revision(backup.from_revision), revision(backup.to_revision)),
+        span(backup.from_time.clone(), backup.to_time.clone()),
+        notes.join(", "),
+    ]
+}

@@ -1,0 +1,178 @@
+//! `list` and `resume`: a target alone tells which state is the newest.
+
+use std::path::Path;
+use std::process::Command;
+use std::sync::atomic::Ordering;
+
+use anyhow::{Context as _, Result};
+use quorate_proto::jobs::{Fault, OWNER_VARIABLE, REPORT_VARIABLE, Report, WarningKind};
+use quorate_proto::targets::{Listing, REPLACES_VARIABLE};
+use quorate_tests::blocking::{Client, succeed};
+use quorate_tests::bucket::Bucket;
+use quorate_tests::process::Server;
+
+use super::corrupt;
+use super::fixture::{Fixture, assert_fails, eventually};
+use crate::encryption::{KEY, VARIABLE};
+use crate::{Outcome, quorate};
+
+const BILLION: i64 = 1_000_000_000;
+
+fn owned() -> Result<Fixture> {
+    let mut it = Fixture::start(&quorate())?;
+    it.variables.push((OWNER_VARIABLE, "shop/demo".to_owned()));
+    it.variables.push((REPORT_VARIABLE, it.path("report").display().to_string()));
+    Ok(it)
+}
+
+impl Fixture {
+    fn report(&self) -> Result<Report> {
+        Report::decode(&std::fs::read_to_string(self.path("report"))?).context("no report")
+    }
+
+    fn listing(&self, target: &str) -> Result<Listing> {
+        let mut command = self.command(&["list", target, "-w", "json"]);
+        Ok(serde_json::from_str(&succeed(command.env_remove(VARIABLE))?)?)
+    }
+
+    fn creating(&self, words: &[&str], data_dir: &Path, peer: &str) -> Command {
+        let mut command = self.command(words);
+        command.arg("--data-dir").arg(data_dir).args(["--initial-advertise-peer-urls", peer]);
+        command.args(["--name=default", &format!("--initial-cluster=default={peer}")]);
+        command
+    }
+
+    /// Loses the member, and goes on with the member that the command creates.
+    fn replace(&mut self, words: &[&str]) -> Result<Report> {
+        self.server = Server::start_on(&quorate(), |data_dir, ports| {
+            succeed(&mut self.creating(words, data_dir, &ports.peer_url())).map(drop)
+        })?;
+        self.client = Client::open(&self.server.url())?;
+        self.report()
+    }
+
+    fn refused(&self, words: &[&str], text: &str) -> Result<Report> {
+        let data_dir = self.path("refused");
+        assert_fails(&mut self.creating(words, &data_dir, "http://127.0.0.1:1"), &[text])?;
+        assert!(!data_dir.join("member/identity.json").exists());
+        self.report()
+    }
+
+    fn put_saved(&self, key: &str, snapshot: &str) -> Result<Report> {
+        self.put(key, "v")?;
+        succeed(&mut self.command(&["save", snapshot, "--endpoints", &self.server.url()]))?;
+        self.report()
+    }
+
+    fn keys(&self) -> Result<String> {
+        let keys = self.ctl("get --from-key --keys-only a")?;
+        Ok(keys.split_whitespace().collect::<Vec<_>>().join(" "))
+    }
+}
+
+#[test]
+fn each_loss_resumes_with_all_archived_writes() -> Outcome {
+    let (mut it, bucket) = (owned()?, Bucket::start()?);
+    it.variables.extend(bucket.variables());
+    it.variables.push((VARIABLE, KEY.to_owned()));
+    let report = it.replace(&["resume", "s3://bucket"])?;
+    assert_eq!((report.source, report.revision), (None, Some(1)));
+    for (round, keys) in [(1, "k1 s1"), (2, "k1 k2 s1 s2")] {
+        it.archive = format!("s3://bucket/archive{round}");
+        let archiver = it.followed()?;
+        it.put_saved(&format!("s{round}"), &format!("s3://bucket/{round}.db"))?;
+        let last = it.put_archived(&format!("k{round}"))?;
+        eventually(|| {
+            let is_owned = it.listing("s3://bucket")?.backups.iter().all(|it| it.owner.is_some());
+            is_owned.then_some(()).context("an archive has no owner")
+        })?;
+        drop(archiver);
+        let report = it.replace(&["resume", "s3://bucket"])?;
+        assert!(report.source.is_some_and(|id| id.starts_with(&format!("archive{round}@"))));
+        assert_eq!(report.revision, Some(last + BILLION));
+        assert_eq!(it.keys()?, keys);
+    }
+    let listing = it.listing("s3://bucket")?;
+    assert_eq!(listing.backups.len(), 4);
+    assert!(listing.backups.iter().all(|it| it.is_encrypted && it.cluster.is_some()));
+
+    bucket.is_down.store(true, Ordering::SeqCst);
+    assert_eq!(it.refused(&["resume", "s3://bucket"], "403")?.fault, Some(Fault::Denied));
+    Ok(())
+}
+
+#[test]
+fn growing_archive_waits_for_a_choice() -> Outcome {
+    let mut it = owned()?;
+    let archiver = it.followed()?;
+    it.put_archived("a")?;
+    eventually(|| it.listing(".")?.newest.pop().context("no owner"))?;
+    let report = it.refused(&["resume", "."], "still grows")?;
+    assert_eq!((report.fault, report.candidates.len()), (Some(Fault::Doubt), 1));
+    archiver.stop()?;
+    it.refused(&["resume", ".", "--choose=other"], "has no backup")?;
+    it.replace(&["resume", ".", "--choose", &report.candidates[0]])?;
+    assert_eq!(it.keys()?, "a");
+    Ok(())
+}
+
+#[test]
+fn start_without_a_backup_raises_the_next_start() -> Outcome {
+    let mut it = owned()?;
+    it.put_saved("a", "t/1.db")?;
+    let starts = [it.replace(&["resume", "t"])?.revision, it.replace(&["resume", "t"])?.revision];
+    assert_eq!(starts, [Some(BILLION + 2), Some(2 * BILLION + 2)]);
+    let report = it.replace(&["resume", "t", "--choose=empty"])?;
+    assert_eq!((report.revision, it.keys()?), (Some(3 * BILLION + 2), String::new()));
+    assert_eq!(it.put("b", "v")?, 3 * BILLION + 3);
+    Ok(())
+}
+
+#[test]
+fn old_bootstrap_warns_and_orders_nothing() -> Outcome {
+    let mut it = owned()?;
+    it.put_saved("a", "t/1.db")?;
+    assert_eq!(it.replace(&["restore", "t/1.db"])?.warnings, []);
+    it.put_saved("b", "t/2.db")?;
+    let warning = it.replace(&["restore", "t/1.db"])?.warnings.pop().context("no warning")?;
+    assert_eq!(
+        (warning.kind, warning.snapshot.as_deref()),
+        (WarningKind::NewerBackup, Some("2.db"))
+    );
+    it.put_saved("c", "t/3.db")?;
+    assert_eq!(it.refused(&["resume", "t"], "2.db (revision 3, ")?.candidates, ["3.db", "2.db"]);
+    Ok(())
+}
+
+#[test]
+fn restore_in_place_outranks_higher_revisions() -> Outcome {
+    let mut it = owned()?;
+    it.put_saved("a", "t/1.db")?;
+    it.put("b", "v")?;
+    let replaced = it.put_saved("b", "t/2.db")?.cluster.context("no ID")?;
+    it.variables.push((REPLACES_VARIABLE, replaced));
+    assert_eq!(it.replace(&["restore", "t/1.db"])?.warnings, []);
+    assert_eq!(it.listing("t")?.newest[0].backup.as_deref(), Some("2.db"));
+    it.put_saved("c", "t/3.db")?;
+    it.replace(&["resume", "t"])?;
+    assert_eq!(it.keys()?, "a c");
+    Ok(())
+}
+
+#[test]
+fn unknown_or_corrupt_backup_stops_the_start() -> Outcome {
+    let it = owned()?;
+    it.put_saved("a", "t/1.db")?;
+    it.put_saved("b", "t/2.db")?;
+    corrupt(&it.path("t/2.db"))?;
+    assert_eq!(it.refused(&["resume", "t"], "t/2.db")?.candidates, ["2.db", "1.db"]);
+
+    // A release leaves no manifest beside a file.
+    succeed(&mut it.command(&["delete", "t/2.db"]))?;
+    std::fs::remove_file(it.path("t/1.db.json"))?;
+    assert_eq!(it.refused(&["resume", "t"], "names no owner")?.candidates, ["1.db"]);
+    let table = succeed(&mut it.command(&["list", "t"]))?;
+    let row: Vec<&str> = table.lines().nth(1).context("no row")?.split_whitespace().collect();
+    assert_eq!((table.lines().count(), &row[..4]), (2, &["1.db", "-", "-", "2"][..]));
+    assert_fails(&mut it.command(&["list", "missing"]), &["No such file"])
+}
