@@ -98,6 +98,9 @@ impl Bucket {
             return (403, "the bucket is down".into());
         }
         let (path, query) = target.split_once('?').unwrap_or((target, ""));
+        if !path.starts_with("/bucket") {
+            return (404, "<Error><Code>NoSuchBucket</Code></Error>".into());
+        }
         let name = path.trim_start_matches("/bucket").trim_start_matches('/').to_owned();
         let query: BTreeMap<_, _> =
             query.split('&').map(|it| it.split_once('=').unwrap_or((it, ""))).collect();
@@ -107,7 +110,8 @@ impl Bucket {
         match (method, query.get("partNumber").and_then(|number| number.parse().ok())) {
             ("GET", _) if name.is_empty() => response = self.list(&objects, &query),
             ("GET" | "HEAD", _) => {
-                return objects.get(&name).map_or((404, Bytes::new()), |it| (200, it.clone()));
+                let missing = (404, "<Error><Code>NoSuchKey</Code></Error>".into());
+                return objects.get(&name).map_or(missing, |it| (200, it.clone()));
             }
             ("PUT" | "POST", _) if is_write_once && objects.contains_key(&name) => {
                 self.refused_overwrites.fetch_add(1, Ordering::SeqCst);

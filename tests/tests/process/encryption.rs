@@ -9,6 +9,7 @@ use std::process::{Command, Stdio};
 use anyhow::{Result, ensure};
 use quorate_tests::blocking::{COMMAND_DEADLINE, Client};
 use quorate_tests::process::{Server, run_to_end};
+use quorate_transport::issue::{self, Validity};
 
 use super::{Outcome, quorate, runtime};
 
@@ -222,5 +223,53 @@ fn killed_save_leaves_no_plaintext() -> Outcome {
     assert_eq!(fs::read(target.path().join("saved.db.part"))?, b"");
     assert_eq!(fs::read_dir(target.path())?.count(), 1);
     assert_eq!(fs::read_dir(temporary.path())?.count(), 0);
+    Ok(())
+}
+
+#[test]
+fn age_key_in_a_tls_flag_is_refused() -> Outcome {
+    let (server, endpoints) = server_with_value()?;
+    let directory = server.folder();
+    fs::write(directory.join("secret"), format!("# public key: {PUBLIC_KEY}\n{KEY}\n"))?;
+    fs::write(directory.join("public"), PUBLIC_KEY)?;
+    for line in [
+        format!("snapshot save 1.db {endpoints} --key=secret"),
+        format!("snapshot save 1.db {endpoints} --key={KEY}"),
+        format!("snapshot save 1.db {endpoints} --cert=public"),
+        format!("snapshot save 1.db --endpoints=https://{} --key=secret", server.address()),
+        format!("snapshot follow archive {endpoints} --key=secret"),
+        format!("snapshot save 1.db --data-dir={} --key=secret", server.data_dir().display()),
+    ] {
+        let text = run(command(directory, &line, None), 1)?;
+        ensure!(text.contains("--backup-key-file"), "{line}: {text}");
+    }
+    let mut ctl = command(directory, &format!("ctl snapshot save 1.db {endpoints}"), None);
+    ctl.env("ETCDCTL_KEY", "secret");
+    ensure!(run(ctl, 5)?.contains(VARIABLE));
+    ensure!(!directory.join("1.db").exists() && !directory.join("archive").exists());
+
+    // Scripts pass the same TLS flags to clusters with and without TLS.
+    fs::write(directory.join("tls"), issue::ca("any", Validity::days(1))?.key_pem)?;
+    let line = format!("snapshot save 1.db {endpoints} --key=tls --cert=absent");
+    run(command(directory, &line, None), 0).map(drop)
+}
+
+#[test]
+fn unread_key_variable_is_warned_of() -> Outcome {
+    let (server, endpoints) = server_with_value()?;
+    for (line, name, key) in [
+        ("snapshot save 1.db", "QUORATE_BACKUP_KEY_FILE", None),
+        ("ctl snapshot save 2.db", "QUORATE_BACKUP_KEYS", None),
+        ("snapshot save 3.db", "QUORATE_BACKUP_KEY_FILE", Some(KEY)),
+    ] {
+        let mut save = command(server.folder(), &format!("{line} {endpoints}"), key);
+        save.env(name, KEY);
+        let text = run(save, 0)?;
+        assert_eq!(
+            text.contains(&format!("warning: {name} has no effect")),
+            key.is_none(),
+            "{text}"
+        );
+    }
     Ok(())
 }

@@ -55,6 +55,70 @@ fn damaged_snapshot_is_refused() -> Outcome {
 }
 
 #[test]
+fn wrapped_snapshot_names_its_unpacking_command() -> Outcome {
+    let server = Server::start(&quorate())?;
+    Client::open(&server.url())?.put("key", "value")?;
+    let saved = std::fs::read(save(&server)?)?;
+    let directory = tempfile::tempdir()?;
+    let shell = |script: &str| {
+        let mut command = Command::new("sh");
+        command.args(["-c", script]).arg(quorate().path).current_dir(directory.path());
+        run_to_end(&mut command, COMMAND_DEADLINE)
+    };
+    let refusal = || -> anyhow::Result<String> {
+        let ended =
+            shell(r#""$0" snapshot restore "it's wrapped" --skip-hash-check --data-dir=new"#)?;
+        ensure!(ended.code == Some(1) && !ended.text.contains("damaged"), "{}", ended.text);
+        Ok(ended.text.split('`').nth(1).context(ended.text.clone())?.to_owned())
+    };
+    let unpacked = directory.path().join("unpacked.db");
+    for packer in ["gzip -c", "xz -c", "xz -c --format=lzma", "tar -cf -", "tar -czf -", "base64"] {
+        std::fs::write(&unpacked, &saved)?;
+        shell(&format!(r#"{packer} unpacked.db > "it's wrapped" && rm unpacked.db"#))?;
+        shell(&refusal()?)?;
+        ensure!(std::fs::read(&unpacked)? == saved, "{packer}");
+    }
+    // The tests do not need these tools.
+    for (head, tool) in [
+        (&b"PK\x03\x04"[..], "unzip"),
+        (b"\x28\xb5\x2f\xfd", "zstd"),
+        (b"BZh9", "bzip2"),
+        (b"\x04\x22\x4d\x18", "lz4"),
+        (b"-----BEGIN AGE ENCRYPTED FILE-----\n", "age"),
+    ] {
+        std::fs::write(directory.path().join("it's wrapped"), [head, &saved].concat())?;
+        ensure!(refusal()?.starts_with(tool), "{tool}");
+    }
+    Ok(())
+}
+
+#[test]
+fn database_without_etcds_buckets_is_refused() -> Outcome {
+    let server = Server::start(&quorate())?;
+    let mut saved = std::fs::read(save(&server)?)?;
+    saved.truncate(saved.len() - 32);
+    // The last page lists the buckets, and has their number in its header.
+    let root = saved.len() - 4096;
+    let mut empty = saved.clone();
+    empty[root + 10..root + 12].fill(0);
+    let mut foreign = saved.clone();
+    let name = foreign[root..].windows(3).position(|it| it == b"key").context("no bucket")?;
+    foreign[root + name + 2] = b'g';
+    for (file, code) in [(empty, 1), (foreign, 1), (saved, 0)] {
+        std::fs::write(server.folder().join("copy.db"), file)?;
+        for line in ["status copy.db", "restore copy.db --skip-hash-check --data-dir=new"] {
+            let mut command = Command::new(quorate().path);
+            command.arg("snapshot").args(line.split(' ')).current_dir(server.folder());
+            let ended = run_to_end(&mut command, COMMAND_DEADLINE)?;
+            let is_refused = ended.text.contains("without etcd's bucket `key`");
+            ensure!(ended.code == Some(code) && is_refused == (code == 1), "{}", ended.text);
+        }
+        assert_eq!(server.folder().join("new").exists(), code == 0);
+    }
+    Ok(())
+}
+
+#[test]
 fn restore_reaches_the_minimum_revision() -> Outcome {
     let program = quorate();
     let server = Server::start(&program)?;

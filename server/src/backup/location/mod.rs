@@ -1,7 +1,7 @@
 //! Where snapshots are kept: files, and objects in S3, Google Cloud Storage and Azure.
 //!
 //! A snapshot is written to a file first and checked there. So a connection that breaks never leaves half a snapshot
-//! under its final name. Of two saves to one name, the first to finish succeeds, and the other fails.
+//! under its final name. If two saves use one name, only the first to finish succeeds.
 
 #[cfg(feature = "object-storage")]
 mod bucket;

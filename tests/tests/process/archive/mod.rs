@@ -2,7 +2,7 @@
 
 mod defects;
 mod encryption;
-mod fixture;
+pub(super) mod fixture;
 mod history;
 mod merge;
 mod timelines;
@@ -41,7 +41,7 @@ impl Fixture {
         Ok(chunks)
     }
 
-    fn save(&self, snapshot: &str) -> Outcome {
+    pub(super) fn save(&self, snapshot: &str) -> Outcome {
         let (archive, url) = (&self.archive, self.server.url());
         succeed(&mut self.command(&["save", snapshot, "--archive", archive, "--endpoints", &url]))
             .map(drop)
@@ -81,7 +81,7 @@ fn one_ms_later(time: &str) -> Result<String> {
     Ok(succeed(Command::new("date").args(["--utc", &later, "+%FT%T.%3NZ"]))?.trim().to_owned())
 }
 
-fn corrupt(path: &Path) -> Outcome {
+pub(super) fn corrupt(path: &Path) -> Outcome {
     let mut bytes = std::fs::read(path)?;
     let middle = bytes.len() / 2;
     bytes[middle] ^= 1;
@@ -95,7 +95,7 @@ fn description(data_dir: &Path) -> Result<String> {
     Ok(rest.split('"').next().unwrap_or_default().to_owned())
 }
 
-fn get(port: u16, path: &str) -> Result<String> {
+pub(super) fn get(port: u16, path: &str) -> Result<String> {
     let (mut stream, mut response) = (TcpStream::connect(("127.0.0.1", port))?, String::new());
     write!(stream, "GET {path} HTTP/1.1\r\nHost: test\r\n\r\n")?;
     stream.read_to_string(&mut response)?;

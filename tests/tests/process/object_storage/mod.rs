@@ -271,3 +271,52 @@ fn manifest_describes_the_encrypted_object() -> Outcome {
     succeeds(S3.command("verify", &store).env(VARIABLE, KEY))?;
     fails(&mut S3.command("verify", &store), "no key is given")
 }
+
+/// Azure needs no condition, because a completion discards the parts of other uploads.
+#[test]
+fn second_upload_to_one_name_fails() -> Outcome {
+    let server = server_with(0)?;
+    for provider in [S3, GCS] {
+        let store = Store::start(Behavior::Healthy, None)?;
+        succeeds(&mut provider.save(&server, &store))?;
+        let manifest = store.manifest.lock().clone();
+        Client::open(&server.url())?.put("key", "later")?;
+        fails(&mut provider.save(&server, &store), "exists already")?;
+        ensure!(store.saw("delete /bucket/name?uploadid=1") && *store.manifest.lock() == manifest);
+    }
+    Ok(())
+}
+
+#[test]
+fn store_without_conditions_takes_a_snapshot() -> Outcome {
+    let (server, store) = (server_with(0)?, Store::start(Behavior::KnowsNoConditions, None)?);
+    succeeds(&mut S3.save(&server, &store))?;
+    succeeds(&mut S3.command("verify", &store))
+}
+
+#[test]
+fn name_is_kept_or_refused() -> Outcome {
+    let (server, store) = (server_with(0)?, Store::start(Behavior::Healthy, None)?);
+    for url in ["s3://bucket/build#12.db", "s3://bucket/build?token=hidden"] {
+        for action in ["save", "restore", "delete", "follow"] {
+            fails(&mut Provider { url, ..S3 }.command(action, &store), "%23 and %3F")?;
+        }
+    }
+    for url in [
+        "s3://bucket/a/../b",
+        "s3://bucket/a/%2e%2E/b",
+        "s3://bucket/./b",
+        "s3://bucket//b",
+        "s3://bucket/b/",
+        "s3://bucket/b ",
+        "s3://bucket/a\tb",
+        "s3://bucket/b\r",
+    ] {
+        fails(&mut Provider { url, ..S3 }.save(&server, &store), "would get another name")?;
+    }
+    ensure!(!store.saw("http/1.1"));
+    succeeds(&mut Provider { url: "s3://bucket/build%2312 ~ü.db", ..S3 }.save(&server, &store))?;
+    let stored = "put /bucket/build%2312%20~%c3%bc.db";
+    ensure!(store.saw(&format!("{stored}?")) && store.saw(&format!("{stored}.json ")));
+    Ok(())
+}

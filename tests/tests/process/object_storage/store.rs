@@ -29,6 +29,7 @@ pub(super) enum Behavior {
     /// Stops in the middle of a download, unless the request has a range.
     StallsDownload,
     NeedsChecksum,
+    KnowsNoConditions,
 }
 
 pub(super) struct Store {
@@ -111,8 +112,14 @@ impl Store {
         let (method, target) =
             head.lines().next().and_then(|line| line.split_once(' ')).unwrap_or_default();
         let is_part = target.contains("partnumber=") || target.contains("blockid=");
+        let is_conditional = ["if-none-match: *", "x-goog-if-generation-match: 0"]
+            .iter()
+            .any(|it| head.contains(it));
         match (method, self.behavior) {
+            // So a second save passes its checks, as if both saves ran at once.
             ("head", _) => response(404, "", b""),
+            (_, Behavior::KnowsNoConditions) if is_conditional => response(501, "", b""),
+            _ if is_conditional && !self.manifest.lock().is_empty() => response(412, "", b""),
             ("get", _) => self.download(number_after(head, "range: bytes=")),
             ("put", Behavior::NeverAnswersParts) => Vec::new(),
             ("put", Behavior::RefusesParts) => response(403, "", b"over quota"),

@@ -1,0 +1,368 @@
+//! The member that a save chooses, the time that it takes, and saves that run at once.
+
+use std::io::{Read as _, Write as _};
+use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
+use std::path::Path;
+use std::process::Command;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread;
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use prost::Message as _;
+use quorate_proto::etcdserverpb::{
+    RangeResponse, ResponseHeader, SnapshotResponse, StatusResponse,
+};
+use quorate_proto::jobs::{REPORT_VARIABLE, Report, WarningKind};
+use quorate_tests::blocking::Client;
+use quorate_tests::bucket::Bucket;
+use quorate_tests::process::cluster::Cluster;
+use quorate_tests::process::different;
+use quorate_tests::process::{Server, run_to_end};
+use serde_json::Value;
+
+use super::archive::fixture::eventually;
+use super::{Outcome, quorate, runtime};
+
+/// Longer than all time limits of a save together.
+const DEADLINE: Duration = Duration::from_secs(180);
+const CHUNK_BYTES: usize = 8 << 10;
+const NO_QUORUM: &str = "warning: no quorum has confirmed";
+
+fn command(directory: &Path, line: &str) -> Command {
+    let mut command = Command::new(quorate().path);
+    command.args(line.split(' ')).current_dir(directory).env_clear();
+    command
+}
+
+/// Runs a command that must end with `code`. Returns its output.
+fn run(command: &mut Command, code: i32) -> Result<String> {
+    let ended = run_to_end(command, DEADLINE)?;
+    ensure!(ended.code == Some(code), "{command:?}: {}", ended.text);
+    Ok(ended.text)
+}
+
+fn assert_saved(directory: &Path, name: &str, revision: i64) -> Outcome {
+    let text = run(&mut command(directory, &format!("snapshot verify {name}")), 0)?;
+    ensure!(text.contains(&format!("revision {revision},")), "expected {revision}: {text}");
+    Ok(())
+}
+
+/// Returns a cluster whose last member is cut off, and a revision that only the others have.
+fn cluster_with_stale_member() -> Result<(Cluster, i64)> {
+    let cluster = Cluster::start(&quorate(), 3)?;
+    cluster.links().isolate(2);
+    let client = Client::open(&cluster[cluster.leader_among(&[0, 1])?].url())?;
+    let revision = eventually(|| client.put("config", "new"))?;
+    Ok((cluster, revision))
+}
+
+/// A server with a snapshot of about a megabyte, and its revision.
+fn large_server() -> Result<(Server, i64)> {
+    let server = Server::start(&quorate())?;
+    let revision = Client::open(&server.url())?.put("key", vec![7; 1_000_000])?;
+    Ok((server, revision))
+}
+
+/// Forwards one connection to a member.
+#[derive(Default)]
+struct Relay {
+    /// The pause after each chunk of the responses.
+    pause: Duration,
+    /// Holds back the second half of a snapshot of [`large_server`].
+    is_blocked: AtomicBool,
+    has_reached_half: AtomicBool,
+}
+
+impl Relay {
+    fn start(self, member: SocketAddr) -> Result<(Arc<Self>, SocketAddr)> {
+        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
+        let address = listener.local_addr()?;
+        let relay = Arc::new(self);
+        let shared = Arc::clone(&relay);
+        thread::spawn(move || shared.forward(listener.accept()?.0, TcpStream::connect(member)?));
+        Ok((relay, address))
+    }
+
+    fn blocked() -> Self {
+        Self { is_blocked: true.into(), ..Self::default() }
+    }
+
+    fn forward(self: Arc<Self>, mut client: TcpStream, mut member: TcpStream) -> Outcome {
+        let (mut requests, mut to_member) = (client.try_clone()?, member.try_clone()?);
+        thread::spawn(move || std::io::copy(&mut requests, &mut to_member));
+        let mut chunk = [0; CHUNK_BYTES];
+        let mut sent_bytes = 0;
+        // The test holds the other reference.
+        while Arc::strong_count(&self) > 1 {
+            if sent_bytes > 500_000 && self.is_blocked.load(Ordering::SeqCst) {
+                self.has_reached_half.store(true, Ordering::SeqCst);
+                thread::sleep(Duration::from_millis(10));
+                continue;
+            }
+            let bytes = member.read(&mut chunk)?;
+            ensure!(bytes > 0, "the member has closed the connection");
+            client.write_all(&chunk[..bytes])?;
+            sent_bytes += bytes;
+            thread::sleep(self.pause);
+        }
+        Ok(())
+    }
+}
+
+/// A member that responds to all requests, but is late with its snapshot.
+struct LateMember {
+    revision: i64,
+    store_bytes: i64,
+    snapshot: Vec<u8>,
+    /// The health checks that arrive before the snapshot is sent. The client makes one every 5 s.
+    checks: usize,
+}
+
+impl LateMember {
+    fn start(self) -> Result<SocketAddr> {
+        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
+        let address = listener.local_addr()?;
+        thread::spawn(move || runtime()?.block_on(self.serve(listener.accept()?.0)));
+        Ok(address)
+    }
+
+    async fn serve(mut self, socket: TcpStream) -> Outcome {
+        socket.set_nonblocking(true)?;
+        let mut connection =
+            h2::server::handshake(tokio::net::TcpStream::from_std(socket)?).await?;
+        let header = Some(ResponseHeader { revision: self.revision, ..Default::default() });
+        let mut waiting = None;
+        while let Some((request, respond)) = connection.accept().await.transpose()? {
+            match request.uri().path().rsplit('/').next() {
+                Some("Snapshot") => waiting = Some((request, respond)),
+                Some("Status") => {
+                    let db_size = self.store_bytes;
+                    let status = StatusResponse { header, db_size, ..Default::default() };
+                    Self::reply(respond, &status.encode_to_vec())?;
+                }
+                Some("Range") => {
+                    let range = RangeResponse { header, ..Default::default() };
+                    Self::reply(respond, &range.encode_to_vec())?;
+                }
+                _ => {
+                    self.checks = self.checks.saturating_sub(1);
+                    Self::reply(respond, &[])?;
+                }
+            }
+            if let Some((_, respond)) = waiting.take_if(|_| self.checks == 0) {
+                let blob = self.snapshot.clone().into();
+                Self::reply(
+                    respond,
+                    &SnapshotResponse { blob, ..Default::default() }.encode_to_vec(),
+                )?;
+            }
+        }
+        Ok(())
+    }
+
+    fn reply(mut respond: h2::server::SendResponse<bytes::Bytes>, message: &[u8]) -> Outcome {
+        let head = http::Response::builder().header("content-type", "application/grpc");
+        let mut body = respond.send_response(head.body(())?, false)?;
+        let length = u32::try_from(message.len())?.to_be_bytes();
+        body.send_data([&[0], &length[..], message].concat().into(), false)?;
+        let mut trailers = http::HeaderMap::new();
+        trailers.insert("grpc-status", http::HeaderValue::from(0));
+        Ok(body.send_trailers(trailers)?)
+    }
+}
+
+/// Saves from a member whose snapshot of revision 1 comes after `checks`, and which claims `revision`.
+fn save_late(revision: i64, store_bytes: i64, checks: usize, code: i32) -> Result<String> {
+    let server = Server::start(&quorate())?;
+    let snapshot = std::fs::read(different::save(&server)?)?;
+    let address = LateMember { revision, store_bytes, snapshot, checks }.start()?;
+    run(&mut command(server.folder(), &format!("snapshot save 1.db --endpoints={address}")), code)
+}
+
+#[test]
+fn member_that_never_sends_is_left() -> Outcome {
+    let text = save_late(1, 0, usize::MAX, 1)?;
+    ensure!(text.contains("it responds, but sends nothing"), "{text}");
+    Ok(())
+}
+
+#[test]
+fn large_store_may_begin_late() -> Outcome {
+    let text = save_late(1, 1 << 30, 13, 0)?;
+    ensure!(text.starts_with("Saved revision 1 "), "{text}");
+    Ok(())
+}
+
+#[test]
+fn snapshot_below_the_confirmed_revision_is_refused() -> Outcome {
+    let text = save_late(9, 0, 0, 1)?;
+    ensure!(text.contains("ends at revision 1, but the cluster has reached 9"), "{text}");
+    Ok(())
+}
+
+#[test]
+fn save_passes_over_a_stale_member() -> Outcome {
+    let (cluster, revision) = cluster_with_stale_member()?;
+    let directory = cluster[0].folder();
+    let endpoints = [2, 0, 1].map(|member| cluster[member].url()).join(",");
+    for (program, name) in [("snapshot", "own.db"), ("ctl snapshot", "ctl.db")] {
+        let line = format!("{program} save {name} --endpoints={endpoints}");
+        let text = run(&mut command(directory, &line), 0)?;
+        ensure!(!text.contains("warning"), "{text}");
+        ensure!(!directory.join(format!("{name}.json")).exists());
+        assert_saved(directory, name, revision)?;
+    }
+    Ok(())
+}
+
+#[test]
+fn save_without_quorum_warns_and_is_marked() -> Outcome {
+    let (mut cluster, revision) = cluster_with_stale_member()?;
+    let leader = cluster.leader_among(&[0, 1])?;
+    cluster.kill(1 - leader)?;
+    let directory = cluster[leader].folder();
+    let endpoints = [2, 1 - leader, leader].map(|member| cluster[member].url()).join(",");
+    let bucket = Bucket::start()?;
+    let line =
+        format!("snapshot save s3://bucket/1.db --archive=s3://bucket/a --endpoints={endpoints}");
+
+    // The second command is the retry of a Job.
+    for warning in [NO_QUORUM, "warning: the earlier attempt had no quorum"] {
+        let mut save = command(directory, &line);
+        save.envs(bucket.variables()).env("SNAPSHOT_ACCEPT_LINKED", "true");
+        let text = run(save.env(REPORT_VARIABLE, "report"), 0)?;
+        ensure!(text.contains(warning), "{text}");
+        let report = Report::decode(&std::fs::read_to_string(directory.join("report"))?);
+        let report = report.expect("a report");
+        ensure!(
+            report.warns_of(WarningKind::PossiblyStale) && report.cluster.is_some(),
+            "{report:?}"
+        );
+        assert_eq!(report.revision, Some(revision), "the most advanced member is saved");
+    }
+    let objects = bucket.objects.lock();
+    assert_eq!(serde_json::from_slice::<Value>(&objects["1.db.json"])?["without_quorum"], true);
+    let links: Vec<_> = objects.keys().filter(|name| name.starts_with("a/bases/")).collect();
+    ensure!(matches!(links[..], [link] if link.contains(".stale")), "{links:?}");
+    Ok(())
+}
+
+#[test]
+fn stale_file_never_displaces_a_current_one() -> Outcome {
+    let (cluster, revision) = cluster_with_stale_member()?;
+    let directory = cluster[0].folder();
+    let save = |member: usize, flag: &str| {
+        let line = format!("ctl snapshot save 1.db --endpoints={}{flag}", cluster[member].url());
+        run(&mut command(directory, &line), 0)
+    };
+    save(0, "")?;
+    // A time limit also shortens the wait for a quorum.
+    for flag in ["", " --command-timeout=9s"] {
+        ensure!(save(2, flag)?.contains(NO_QUORUM));
+    }
+    assert_saved(directory, "1.db", 1)?;
+    assert_saved(directory, "1.db.previous-1", revision)?;
+    ensure!(!directory.join("1.db.previous-2").exists());
+    let manifest: Value = serde_json::from_slice(&std::fs::read(directory.join("1.db.json"))?)?;
+    ensure!(manifest["without_quorum"] == true && manifest["revision"] == 1, "{manifest}");
+    save(0, "")?;
+    ensure!(!directory.join("1.db.json").exists(), "a current snapshot has no mark");
+    Ok(())
+}
+
+#[test]
+fn delete_removes_only_its_own_manifest() -> Outcome {
+    let (mut server, _) = large_server()?;
+    server.terminate()?;
+    let directory = server.folder();
+    std::fs::write(directory.join("2.db.json"), "{}")?;
+    for name in ["1.db", "2.db"] {
+        let line = format!("snapshot save {name} --data-dir={}", server.data_dir().display());
+        ensure!(run(&mut command(directory, &line), 0)?.contains(NO_QUORUM));
+        ensure!(directory.join(format!("{name}.json")).exists());
+        run(&mut command(directory, &format!("snapshot delete {name}")), 0)?;
+    }
+    ensure!(!directory.join("1.db.json").exists());
+    assert_eq!(std::fs::read(directory.join("2.db.json"))?, b"{}");
+    Ok(())
+}
+
+#[test]
+fn frozen_endpoint_leads_to_the_next() -> Outcome {
+    let (frozen, (healthy, revision)) = (Server::start(&quorate())?, large_server()?);
+    frozen.pause()?;
+    let line = format!("snapshot save 1.db --endpoints={},{}", frozen.url(), healthy.url());
+    run(&mut command(healthy.folder(), &line), 0)?;
+    assert_saved(healthy.folder(), "1.db", revision)
+}
+
+#[test]
+fn stalled_download_leads_to_the_next_endpoint() -> Outcome {
+    let (server, revision) = large_server()?;
+    let (relay, address) = Relay::blocked().start(server.address())?;
+    let line = format!("snapshot save 1.db --endpoints={address},{}", server.url());
+    run(&mut command(server.folder(), &line), 0)?;
+    ensure!(relay.has_reached_half.load(Ordering::SeqCst));
+    assert_saved(server.folder(), "1.db", revision)
+}
+
+/// The download takes longer than the limit for a stall, and than the default of `--command-timeout`.
+#[test]
+fn slow_download_is_not_cut() -> Outcome {
+    let (server, revision) = large_server()?;
+    let slow = Relay { pause: Duration::from_millis(280), ..Relay::default() };
+    let (_relay, address) = slow.start(server.address())?;
+    run(
+        &mut command(server.folder(), &format!("ctl snapshot save 1.db --endpoints={address}")),
+        0,
+    )?;
+    assert_saved(server.folder(), "1.db", revision)
+}
+
+#[test]
+fn ctl_obeys_a_given_command_timeout() -> Outcome {
+    let (server, _) = large_server()?;
+    std::fs::write(server.folder().join("1.db"), "former")?;
+    for (flag, variable) in [(" --command-timeout=6s", ""), ("", "6s")] {
+        let (_relay, address) = Relay::blocked().start(server.address())?;
+        let line = format!("ctl snapshot save 1.db --endpoints={address}{flag}");
+        let text =
+            run(command(server.folder(), &line).env("ETCDCTL_COMMAND_TIMEOUT", variable), 5)?;
+        ensure!(text.contains("deadline exceeded after 6s"), "{text}");
+    }
+    assert_eq!(std::fs::read(server.folder().join("1.db"))?, b"former");
+    ensure!(!server.folder().join("1.db.part").exists());
+    Ok(())
+}
+
+#[test]
+fn first_of_two_saves_to_finish_wins() -> Outcome {
+    let (server, first_revision) = large_server()?;
+    let other = Server::start(&quorate())?;
+    for (second_endpoint, codes, revision) in
+        [(other.url(), [1, 0], 1), ("in^valid".to_owned(), [0, 1], first_revision)]
+    {
+        let directory = tempfile::tempdir()?;
+        let save = |endpoint: &str, code| {
+            let line = format!("snapshot save 1.db --endpoints={endpoint}");
+            run(&mut command(directory.path(), &line), code)
+        };
+        let (relay, address) = Relay::blocked().start(server.address())?;
+        let text = thread::scope(|scope| {
+            let first = scope.spawn(|| save(&address.to_string(), codes[0]));
+            eventually(|| {
+                ensure!(relay.has_reached_half.load(Ordering::SeqCst));
+                Ok(())
+            })?;
+            save(&second_endpoint, codes[1])?;
+            relay.is_blocked.store(false, Ordering::SeqCst);
+            first.join().expect("a save does not panic")
+        })?;
+        ensure!(codes[0] == 0 || text.contains("exists already"), "{text}");
+        assert_saved(directory.path(), "1.db", revision)?;
+        assert_eq!(std::fs::read_dir(directory.path())?.count(), 1);
+    }
+    Ok(())
+}
