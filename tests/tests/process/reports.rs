@@ -54,7 +54,8 @@ fn report_has_the_keys_of_a_result() -> Outcome {
     let result: Value = serde_json::from_slice(&std::fs::read(it.path("result"))?)?;
     assert_eq!(result, serde_json::json!({"revision": revision, "keys": 1, "size": report.size}));
     assert_eq!((report.revision, report.keys), (Some(revision), Some(1)));
-    let cluster = it.client.hash(0)?.header.context("no header")?.cluster_id;
+    let status: Value = serde_json::from_str(&it.ctl("endpoint status -w json")?)?;
+    let cluster = status[0]["Status"]["header"]["cluster_id"].as_u64().context("no cluster")?;
     assert_eq!(report.cluster, Some(format!("{cluster:x}")));
 
     // A Job has one file for both.

@@ -130,7 +130,7 @@ impl Store {
                 self.parts.lock().insert(target.to_owned(), body);
                 response(200, "", b"")
             }
-            ("put", _) if target.contains(".json") => {
+            ("put", _) if target.contains("json") => {
                 *self.manifest.lock() = body;
                 response(200, "", b"")
             }
