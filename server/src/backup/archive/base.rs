@@ -401,17 +401,13 @@ impl Archive {
 
 /// Returns the time of a revision, from the times that chunks give it and the spans of these chunks.
 ///
-/// An archiver that catches up after an outage sees a revision late. That time counts only if no archiver was timely.
+/// An archiver that catches up sees a revision late, so the earliest time counts. But clocks may differ, and the
+/// revision came after each time that any archiver has confirmed without it.
 fn commit_ms(sightings: &[(i64, Span)]) -> Option<i64> {
-    let is_timely = |(time_ms, span): &(i64, Span)| {
-        span.from_ms < *time_ms && *time_ms <= span.to_ms + DELAY_MS_MAX
-    };
-    if !sightings.iter().any(is_timely) {
-        return sightings.iter().map(|(time_ms, _)| *time_ms).max();
-    }
-    // A late archiver still shows that the revision came after the times that it had confirmed before.
-    let within_span = sightings.iter().filter(|(time_ms, span)| span.from_ms < *time_ms);
-    within_span.map(|(time_ms, span)| (span.to_ms + DELAY_MS_MAX).min(*time_ms)).max()
+    let earliest_ms = sightings.iter().map(|(time_ms, _)| *time_ms).min();
+    let after_start = sightings.iter().filter(|(time_ms, span)| span.from_ms < *time_ms);
+    let confirmed_ms = after_start.map(|(time_ms, span)| (span.to_ms + DELAY_MS_MAX).min(*time_ms));
+    earliest_ms.max(confirmed_ms.max())
 }
 
 fn temporary(action: &'static str) -> impl FnOnce(std::io::Error) -> LocationError {
@@ -433,6 +429,9 @@ mod tests {
         let before_new_span = (60_000, Span { from_ms: 60_100, to_ms: 64_000 });
         let after_old_span = (60_000, Span { from_ms: 1000, to_ms: 9000 });
         assert_eq!(commit_ms(&[timely, before_new_span, after_old_span]), Some(20_000));
-        assert_eq!(commit_ms(&[before_new_span]), Some(60_000));
+        let at_opening = (20_000, Span { from_ms: 20_100, to_ms: 24_000 });
+        assert_eq!(commit_ms(&[at_opening, before_new_span]), Some(20_000));
+        let clock_ahead = (110_000, Span { from_ms: 100_000, to_ms: 111_000 });
+        assert_eq!(commit_ms(&[timely, clock_ahead]), Some(110_000));
     }
 }

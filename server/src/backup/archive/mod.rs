@@ -36,6 +36,7 @@
 //! history     lists revisions
 //! verify      reads everything
 //! merge       replaces many small chunks
+//! lineage     finds the former clusters, whose history stays
 //! retention   deletes
 //! ```
 
@@ -43,6 +44,7 @@ mod base;
 mod catalog;
 mod chunk;
 mod history;
+mod lineage;
 mod merge;
 mod names;
 mod newest;

@@ -265,7 +265,8 @@ impl Archive {
         others: &[&Timeline],
     ) -> Result<bool, ArchiveError> {
         for (position, other) in others.iter().enumerate() {
-            if stale.end() > other.end() || stale.name.users > other.name.users {
+            let restorable = other.ranges().iter().map(|range| range.to_revision).max();
+            if Some(stale.end()) > restorable || stale.name.users > other.name.users {
                 continue;
             }
             // An older timeline may have another history with the same numbers, so it needs a proof.

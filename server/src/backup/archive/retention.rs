@@ -9,6 +9,9 @@
 //! and a saved snapshot stays as a copy in the archive. Several commands may run at once: each relies on the next
 //! newer base, and so does the command that deletes that base.
 //!
+//! Only a related backup takes the place of a base: neither a backup of another lineage, nor a snapshot that was saved
+//! without a quorum. No history of a former lineage expires.
+//!
 //! The order is: copies, the snapshot, the archiver's older bases, chunks, and last the link to the snapshot. So a
 //! killed command leaves no base without its chunks, and a repeated command still finds the rank of the snapshot.
 //!
@@ -22,6 +25,7 @@ use futures_util::{StreamExt as _, stream};
 
 use super::base::Found;
 use super::catalog::Orphan;
+use super::lineage::{Descent, Lineages};
 use super::replay::chain;
 use super::signature::UNKNOWN;
 use super::timeline::Timeline;
@@ -33,6 +37,8 @@ use super::{
 /// The objects that may go with a snapshot.
 #[derive(Debug, Default)]
 pub(crate) struct Expiry {
+    /// The timelines and saved snapshots of former lineages.
+    former: BTreeSet<TimelineId>,
     links: Vec<BaseName>,
     bases: Vec<BaseName>,
     /// The reasons why history stays, and the defects that were found.
@@ -43,6 +49,16 @@ impl Expiry {
     /// Whether the archive knows the snapshot.
     pub(crate) fn has_link(&self) -> bool {
         !self.links.is_empty()
+    }
+
+    /// Whether a timeline is former, and may still have a base. A user may repair a link, or put its snapshot back.
+    fn spares(&self, timeline: &Timeline, catalog: &Catalog) -> bool {
+        let may_fit = |base: &BaseName| {
+            let is_staying = self.former.contains(&base.timeline) && !self.links.contains(base);
+            is_staying && base.may_belong_to(&timeline.name)
+        };
+        let may_have_base = !timeline.bases.is_empty() || catalog.listing.bases.iter().any(may_fit);
+        self.former.contains(&timeline.name.id) && may_have_base
     }
 }
 
@@ -65,6 +81,7 @@ enum Health {
 struct Review<'a> {
     archive: &'a Archive,
     catalog: &'a Catalog,
+    lineages: Lineages<'a>,
     expiry: Expiry,
     health: BTreeMap<BaseName, Health>,
 }
@@ -79,7 +96,7 @@ impl Archive {
         let mut expiry = Expiry::default();
         let mut is_ranked = true;
         let mut corrupt_links = Vec::new();
-        let saved = catalog.listing.bases.iter().filter(|base| base.is_saved).copied();
+        let saved = catalog.listing.links().copied();
         let read = async |base| (self.link(&base).await, base);
         let mut links = stream::iter(saved).map(read).buffered(READS_IN_FLIGHT);
         while let Some((link, base)) = links.next().await {
@@ -105,18 +122,44 @@ impl Archive {
             }
             return Ok(expiry);
         };
-        match self.older_snapshot(&catalog, &deleted, &expiry.links).await? {
+        let lineages = self.lineages(&catalog).await?;
+        expiry.former = lineages.former();
+        if expiry.former.contains(&deleted.timeline) {
+            expiry.warnings.push(format!(
+                "the history of the former cluster {:x} stays, because the later backups do not continue it",
+                deleted.cluster
+            ));
+        } else if !deleted.may_be_stale {
+            self.expire_history(&catalog, &deleted, is_ranked, &mut expiry).await?;
+        }
+        // A corrupt link counts as a corrupt base, until it is older than a deleted snapshot.
+        let is_expired = |link: &&BaseName| {
+            let is_related = lineages.are_related(&deleted, link.cluster, link.timeline);
+            link.timeline < deleted.timeline && is_related && !deleted.may_be_stale
+        };
+        expiry.links.extend(corrupt_links.iter().filter(is_expired));
+        let health = corrupt_links.into_iter().map(|link| (link, Health::Corrupt)).collect();
+        let mut review = Review { archive: self, catalog: &catalog, lineages, expiry, health };
+        review.run(&deleted).await?;
+        Ok(review.expiry)
+    }
+
+    /// Adds the archiver's bases from before a snapshot of a live lineage to `expiry`.
+    async fn expire_history(
+        &self,
+        catalog: &Catalog,
+        deleted: &BaseName,
+        is_ranked: bool,
+        expiry: &mut Expiry,
+    ) -> Result<(), ArchiveError> {
+        match self.older_snapshot(catalog, deleted, expiry).await? {
             Some(older) => expiry.warnings.push(format!(
                 "the history stays for the older snapshot {older}; delete that snapshot with --archive"
             )),
-            None => expiry.bases = expired(&catalog, &deleted, is_ranked),
+            None => expiry.bases = expired(catalog, deleted, is_ranked),
         }
-        // A corrupt link counts as a corrupt base, until it is older than a deleted snapshot.
-        expiry.links.extend(corrupt_links.iter().filter(|link| link.timeline < deleted.timeline));
-        let health = corrupt_links.into_iter().map(|link| (link, Health::Corrupt)).collect();
-        let mut review = Review { archive: self, catalog: &catalog, expiry, health };
-        review.run().await?;
-        Ok(review.expiry)
+        expiry.bases.retain(|base| !expiry.former.contains(&base.timeline));
+        Ok(())
     }
 
     async fn expire_without_marker(&self) -> Result<Expiry, ArchiveError> {
@@ -136,9 +179,11 @@ impl Archive {
         &self,
         catalog: &Catalog,
         deleted: &BaseName,
-        links: &[BaseName],
+        expiry: &Expiry,
     ) -> Result<Option<String>, ArchiveError> {
-        let others = catalog.listing.bases.iter().filter(|it| it.is_saved && !links.contains(it));
+        let others = catalog.listing.bases.iter().filter(|base| {
+            base.is_saved && !expiry.links.contains(base) && !expiry.former.contains(&base.timeline)
+        });
         for base in others.filter(|base| base.timeline.rank() <= deleted.timeline.rank()) {
             if let Ok(Found::Snapshot(location)) = usable(self.snapshot_of(base).await)? {
                 return Ok(Some(location));
@@ -157,7 +202,7 @@ impl Archive {
         let catalog = self.catalog_with_copies().await?;
         let mut gone: BTreeSet<Note> =
             expiry.bases.iter().chain(&expiry.links).copied().map(Note::Base).collect();
-        let chunks = self.delete_chunks(&catalog, &mut gone).await?;
+        let chunks = self.delete_chunks(&catalog, expiry, &mut gone).await?;
         self.folder.delete(expiry.links.iter().map(BaseName::path).collect()).await?;
         let notes = catalog.listing.notes.iter().filter(|note| gone.contains(note));
         self.folder.delete(notes.map(Note::path).collect()).await?;
@@ -226,6 +271,7 @@ impl Archive {
     async fn delete_chunks(
         &self,
         catalog: &Catalog,
+        expiry: &Expiry,
         gone: &mut BTreeSet<Note>,
     ) -> Result<usize, ArchiveError> {
         let current = current(catalog);
@@ -234,6 +280,10 @@ impl Archive {
         let mut remaining: BTreeMap<TimelineId, i64> = BTreeMap::new();
         for timeline in &catalog.timelines {
             let id = timeline.name.id;
+            if expiry.spares(timeline, catalog) {
+                remaining.insert(id, 0);
+                continue;
+            }
             let first = match timeline.extent() {
                 Some(extent) => *extent.start(),
                 // An archiver may be taking the first base.
@@ -247,10 +297,13 @@ impl Archive {
                 unneeded.chain(&repeated).map(|chunk| chunk.path(id)).collect();
             count += unneeded.len();
             self.folder.delete(unneeded).await?;
-            if first == i64::MAX {
-                self.folder.delete(vec![timeline.name.path()]).await?;
-            } else {
+            // The object of a break is the only record that an earlier timeline has another lineage.
+            let follows_remaining = (catalog.listing.timelines.iter())
+                .any(|it| it.cluster == timeline.name.cluster && remaining.contains_key(&it.id));
+            if first < i64::MAX {
                 remaining.insert(id, first);
+            } else if !(timeline.name.reason.is_break() && follows_remaining) {
+                self.folder.delete(vec![timeline.name.path()]).await?;
             }
         }
         for Orphan { id, chunks, has_base } in &catalog.orphans {
@@ -271,12 +324,100 @@ impl Archive {
 }
 
 impl Review<'_> {
-    async fn run(&mut self) -> Result<(), ArchiveError> {
+    async fn run(&mut self, deleted: &BaseName) -> Result<(), ArchiveError> {
         let current = current(self.catalog);
         for timeline in self.catalog.timelines.iter().filter(|timeline| !timeline.is_saved()) {
             self.secure(timeline, current.contains(&timeline.name.id)).await?;
         }
-        self.refuse_to_leave_only_corrupt_bases().await
+        self.refuse_to_leave_only_corrupt_bases().await?;
+        let reason = match deleted.may_be_stale {
+            true if self.is_only_copy(deleted).await? => {
+                "was saved without a quorum, and goes beyond its cluster's other backups"
+            }
+            false if self.lacks_successor(deleted).await? => {
+                "is the last current backup of its history, which the later backups do not continue"
+            }
+            _ => return Ok(()),
+        };
+        // A corrupt snapshot is not worth keeping.
+        if self.health(deleted, None).await? != Health::Intact {
+            return Ok(());
+        }
+        Err(ArchiveError::Refused(format!(
+            "nothing was deleted, because the snapshot {reason}; to give up its data, delete it without --archive"
+        )))
+    }
+
+    /// Whether no other backup has the state of a snapshot that was saved without a quorum.
+    async fn is_only_copy(&mut self, stale: &BaseName) -> Result<bool, ArchiveError> {
+        let (archive, catalog) = (self.archive, self.catalog);
+        let mut related = archive.order(catalog).await?.timelines;
+        related.retain(|it| {
+            !it.may_be_stale() && self.lineages.are_related(stale, it.name.cluster, it.name.id)
+        });
+        if !archive.goes_beyond(&Timeline::of_saved(*stale), &related).await? {
+            return Ok(false);
+        }
+        // Each save during one loss of the quorum has the same state, so only the last stays.
+        let signature = usable(archive.claimed_signature(stale).await)?;
+        for later in catalog.listing.stale.iter().filter(|it| it.timeline > stale.timeline) {
+            if (later.cluster, later.identity) == (stale.cluster, stale.identity)
+                && !self.is_going(later)
+                && usable(archive.claimed_signature(later).await)? == signature
+                && self.health(later, None).await? == Health::Intact
+            {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
+    /// Whether a snapshot lies in no timeline, and has later backups of which none may take its place.
+    async fn lacks_successor(&self, deleted: &BaseName) -> Result<bool, ArchiveError> {
+        let (archive, catalog) = (self.archive, self.catalog);
+        let is_former = self.expiry.former.contains(&deleted.timeline);
+        if !is_former && !self.has_later_snapshot(deleted).await? {
+            return Ok(false);
+        }
+        for timeline in catalog.timelines.iter().filter(|timeline| !timeline.is_saved()) {
+            if !timeline.bases.is_empty() && archive.belongs(deleted, timeline).await? {
+                return Ok(false);
+            }
+        }
+        let revision = deleted.identity.revision;
+        let Ok(signature) = usable(archive.claimed_signature(deleted).await)? else {
+            return Ok(false);
+        };
+        // Two deletions must not rely on each other's snapshot, so only a higher ID counts.
+        let mut successors = catalog.listing.bases.clone();
+        successors.retain(|base| {
+            let is_later = !base.is_saved || base.timeline > deleted.timeline;
+            let is_related = self.lineages.are_related(deleted, base.cluster, base.timeline);
+            is_later && is_related && base.identity.revision >= revision && !self.is_going(base)
+        });
+        successors.sort_by_key(|base| base.identity.revision);
+        let mut has_other_history = false;
+        for base in &successors {
+            match archive.descent(base, revision, signature.keys).await? {
+                Descent::Proven => return Ok(false),
+                Descent::Unknown if !has_other_history => return Ok(false),
+                Descent::Disproven => has_other_history = true,
+                Descent::Unknown | Descent::Unreadable => {}
+            }
+        }
+        Ok(true)
+    }
+
+    /// Whether a snapshot was saved after this one, with or without a quorum, and was not deleted.
+    async fn has_later_snapshot(&self, saved: &BaseName) -> Result<bool, ArchiveError> {
+        for link in self.catalog.listing.links().filter(|link| !self.is_going(link)) {
+            if link.timeline.rank() >= saved.timeline.rank()
+                && !matches!(usable(self.archive.snapshot_of(link).await)?, Ok(Found::Nothing))
+            {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     fn is_going(&self, base: &BaseName) -> bool {
@@ -332,9 +473,18 @@ impl Review<'_> {
         };
         let (older, newer): (Vec<BaseName>, Vec<BaseName>) = staying.iter().partition(is_older);
         let next = self.first_existing(newer.iter(), timeline).await?;
+        let is_former = self.expiry.former.contains(&timeline.name.id);
+        // No archiver takes a new base if the cluster is gone, has no quorum, or is saved outside this timeline.
+        if next.is_none()
+            && base.is_saved
+            && (is_former || is_current && self.has_later_snapshot(base).await?)
+        {
+            return Ok(true);
+        }
         match next {
             Some((_, Health::Corrupt)) => return Ok(true),
-            Some((next, _)) if next == revision => return Ok(false),
+            // A former timeline relies on older bases instead, because it keeps its oldest revision.
+            Some((next, _)) if next == revision && !is_former => return Ok(false),
             _ => {}
         }
         Ok(match self.first_existing(older.iter().rev(), timeline).await? {
@@ -344,7 +494,7 @@ impl Review<'_> {
                     || !self.archive.has_chain(timeline, previous, revision).await?
             }
             // The archiver's last base stays. After the last saved snapshot, a running archiver takes a new base.
-            None => next.is_none() && is_current && !base.is_saved,
+            None => is_former || next.is_none() && is_current && !base.is_saved,
         })
     }
 

@@ -46,6 +46,10 @@ pub(super) struct Cluster {
     pub(super) compacted: i64,
     /// Counts the restarts. A connection reaches only one process.
     pub(super) process: u64,
+    /// The last period that a member has seen before it was cut off, and the compaction at that time.
+    pub(super) stale_member: Option<(usize, i64)>,
+    /// The clusters with lower IDs are lost. The present cluster does not descend from them.
+    pub(super) first_id: u64,
 }
 
 impl State {
@@ -73,7 +77,7 @@ impl Cluster {
             State { revision: 1, keys: BTreeMap::new(), changed: Vec::new(), previous: None };
         let users = Users { revision: 2, role: 0 };
         let periods = vec![Period { from_ms: now_ms, state: Rc::new(state), users, id: 1 }];
-        Self { periods, compacted: 0, process: 0 }
+        Self { periods, compacted: 0, process: 0, stale_member: None, first_id: 1 }
     }
 
     pub(super) fn now(&self) -> &Period {
@@ -136,25 +140,50 @@ impl Cluster {
         self.periods.push(Period { from_ms: now_ms, state, users, id });
     }
 
+    /// Loses all data, and starts empty under a new ID.
+    pub(super) fn create_again(&mut self, now_ms: i64) {
+        let id = self.now().id + 1;
+        self.periods.extend(Self::new(now_ms).periods.into_iter().map(|it| Period { id, ..it }));
+        self.first_id = id;
+        self.compacted = 0;
+        self.process += 1;
+    }
+
+    /// Cuts a member off, or lets the member that was cut off return.
+    pub(super) fn toggle_stale_member(&mut self) {
+        self.stale_member = match self.stale_member {
+            None => Some((self.periods.len() - 1, self.compacted)),
+            Some(_) => None,
+        };
+    }
+
+    /// Returns the period and the compaction of a member. Even without a quorum, a member may be up to date.
+    pub(super) fn member(&self, has_quorum: bool) -> (&Period, i64) {
+        match self.stale_member.filter(|_| !has_quorum) {
+            Some((position, compacted)) => (&self.periods[position], compacted),
+            None => (self.now(), self.compacted),
+        }
+    }
+
     /// Returns the file that `Maintenance.Snapshot` would send.
-    pub(super) fn snapshot(&self) -> Vec<u8> {
-        let Period { state, users, .. } = self.now();
-        let kept = state.history().find(|state| state.revision == self.compacted);
+    pub(super) fn snapshot(&self, has_quorum: bool) -> Vec<u8> {
+        let (Period { state, users, .. }, compacted) = self.member(has_quorum);
+        let kept = state.history().find(|state| state.revision == compacted);
         let mut rows = Vec::new();
         for state in state.history() {
             for (sub, key) in (0..).zip(&state.changed) {
                 let row = state.keys.get(key);
                 let is_live = row.is_some() && kept.is_some_and(|kept| kept.keys.get(key) == row);
-                if state.revision >= self.compacted || is_live {
+                if state.revision >= compacted || is_live {
                     let row_key = RowKey::new(Revision::new(state.revision, sub), row.is_none());
                     let row = row.cloned().unwrap_or_else(|| stored::encode_tombstone(key));
                     rows.push((Bytes::copy_from_slice(row_key.as_bytes()), row));
                 }
             }
         }
-        let compacted = RowKey::new(Revision::new(self.compacted, 0), false);
+        let marker = RowKey::new(Revision::new(compacted, 0), false);
         let meta = ["finishedCompactRev", "scheduledCompactRev"]
-            .map(|name| (Bytes::from(name), Bytes::copy_from_slice(compacted.as_bytes())));
+            .map(|name| (Bytes::from(name), Bytes::copy_from_slice(marker.as_bytes())));
         let auth_revision = Bytes::copy_from_slice(&users.revision.to_be_bytes());
         // An `authpb.Role` with only a name of one letter.
         let name = b'a' + users.role;
@@ -163,7 +192,7 @@ impl Cluster {
             ("auth", vec![("authRevision".into(), auth_revision)]),
             ("authRoles", vec![role]),
             ("key", rows),
-            ("meta", meta.into_iter().filter(|_| self.compacted > 0).collect()),
+            ("meta", meta.into_iter().filter(|_| compacted > 0).collect()),
         ])
     }
 }

@@ -18,6 +18,7 @@ const RIGHT: &str = "a restore equals the model or is refused";
 const NEWEST: &str = "the newest state has all that was archived";
 const OFFERED: &str = "an offered point can be restored";
 const KEPT: &str = "retention and merges keep restorable points";
+const UNDISPLACED: &str = "retention keeps a current backup, and a stale one that goes beyond it";
 const RECOVERS: &str = "the archive recovers after the last fault";
 
 /// A restore to a time may lack the changes of 5 s. Clocks may also differ by that much unnoticed.
@@ -30,6 +31,16 @@ pub(super) struct Restored {
     keys: BTreeMap<Bytes, Bytes>,
     users: Users,
     is_users_noted: bool,
+}
+
+/// From this revision on, a new cluster does not repeat the keys of a lost cluster by chance.
+const UNIQUE_REVISION_MIN: i64 = 20;
+
+/// The highest revisions of the backups with and without a quorum.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Reach {
+    current: Option<i64>,
+    stale: Option<i64>,
 }
 
 /// A revision of a timeline.
@@ -164,7 +175,10 @@ impl World<'_> {
         let newest_ms =
             self.times_of(|period| newest.has_keys_of(period)).last().map(|times| times.1);
         let catalog = at_once(self.reader.catalog()).expect("a restore has listed it");
-        let ranges = [catalog.ranges(), catalog.disputed()].concat();
+        // Without a quorum, only a higher revision shows that a snapshot is newer.
+        let mut stale = catalog.stale();
+        stale.retain(|range| range.to_revision > newest.revision);
+        let ranges = [catalog.ranges(), catalog.disputed(), stale].concat();
         let ends: BTreeMap<TimelineId, i64> =
             ranges.iter().fold(BTreeMap::new(), |mut ends, range| {
                 let end = ends.entry(range.timeline.id).or_insert(0);
@@ -205,7 +219,9 @@ impl World<'_> {
             );
         }
         let offered = at_once(self.reader.intact_catalog()).expect("verify has listed it");
-        for Range { timeline, from_revision, to_revision, span } in offered.ranges() {
+        for Range { timeline, from_revision, to_revision, span } in
+            [offered.ranges(), offered.stale()].concat()
+        {
             let time_ms = self.rng.i64(span.from_ms..=span.to_ms);
             let time = time_text(time_ms);
             for target in [
@@ -272,6 +288,49 @@ impl World<'_> {
             at_once(restore(&self.reader, &catalog, Target::Revision(*revision), Some(*id))).is_ok()
         });
         points
+    }
+
+    /// Returns the restorable ends of the ranges of lost clusters, once an archiver has found their successor.
+    pub(super) fn points_of_lost_clusters(&self) -> Vec<Point> {
+        let Ok(catalog) = at_once(self.reader.catalog()) else { return Vec::new() };
+        let first_id = self.shared.cluster.borrow().first_id;
+        let (mut lost, present): (Vec<Range>, Vec<Range>) = [catalog.ranges(), catalog.disputed()]
+            .concat()
+            .into_iter()
+            .partition(|range| range.timeline.cluster < first_id);
+        let rank = |range: &Range| range.timeline.id.rank();
+        if present.iter().filter(|it| is_followed(it)).map(rank).max()
+            <= lost.iter().map(rank).max()
+        {
+            return Vec::new();
+        }
+        lost.retain(|range| is_followed(range) && range.to_revision >= UNIQUE_REVISION_MIN);
+        let ends = |it: &Range| [it.from_revision, it.to_revision].map(|end| (it.timeline.id, end));
+        let mut points: Vec<Point> = lost.iter().flat_map(ends).collect();
+        points.retain(|(id, revision)| {
+            at_once(restore(&self.reader, &catalog, Target::Revision(*revision), Some(*id))).is_ok()
+        });
+        points
+    }
+
+    pub(super) fn reach(&self) -> Reach {
+        let catalog = at_once(self.reader.catalog()).unwrap_or_default();
+        let end = |ranges: &[Range]| ranges.iter().map(|range| range.to_revision).max();
+        let current = end(&[catalog.ranges(), catalog.disputed()].concat());
+        Reach { current, stale: end(&catalog.stale()) }
+    }
+
+    /// Retention has left a current backup, and the revision of a stale snapshot that went beyond all others.
+    pub(super) fn check_reach(&self, before: Reach) -> Result<(), Violation> {
+        let after = self.reach();
+        let has_lost_current = before.current.is_some() && after.current.is_none();
+        let has_lost_stale =
+            before.stale > before.current && before.stale > after.current.max(after.stale);
+        // Retention may delete a corrupt snapshot, which the catalog still lists.
+        if (has_lost_current || has_lost_stale) && !self.is_damaged {
+            return violation(UNDISPLACED, format!("{before:?} has become {after:?}"));
+        }
+        Ok(())
     }
 
     /// Returns a random time of each range, with the revision that it restores.

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use futures_util::future::LocalBoxFuture;
 
 use super::cluster::Users;
-use super::invariants::{Point, Restored, at_once, restore};
+use super::invariants::{Point, Reach, Restored, at_once, restore};
 use super::process::{Shared, poll};
 use super::store::{Memory, file_of, pause};
 use super::{Fault, SAVER, Violation, World};
@@ -45,6 +45,8 @@ pub(super) struct Jobs {
     saves: u64,
     /// The points and the times that the running jobs must keep.
     kept: Option<(Vec<Point>, Times)>,
+    /// The reach of the backups before the running deletions.
+    reach: Option<Reach>,
 }
 
 impl Jobs {
@@ -64,7 +66,10 @@ impl World<'_> {
             return;
         }
         match self.rng.u32(..10) {
-            0..4 => self.start_save(),
+            0..4 => {
+                let lacks_quorum = self.has_stale_members && self.rng.bool();
+                self.start_save(!lacks_quorum);
+            }
             4..7 => self.start_retention(),
             _ => self.start_merges(),
         }
@@ -75,13 +80,14 @@ impl World<'_> {
         self.advance_jobs()
     }
 
-    pub(super) fn start_save(&mut self) {
+    pub(super) fn start_save(&mut self, has_quorum: bool) {
         self.jobs.saves += 1;
         let location = format!("../{:03}.db", self.jobs.saves);
         self.jobs.running.push(Box::pin(save(
             self.shared.clone(),
             self.memory(),
             location,
+            has_quorum,
             self.rng.u32(..),
         )));
     }
@@ -105,7 +111,10 @@ impl World<'_> {
         kept.retain(|it| {
             objects.contains_key(&it.location) && objects.contains_key(&it.name.path())
         });
-        self.jobs.kept = Some((self.points_from(&kept), Vec::new()));
+        kept.retain(|it| !it.name.may_be_stale);
+        let points = [self.points_from(&kept), self.points_of_lost_clusters()].concat();
+        self.jobs.kept = Some((points, Vec::new()));
+        self.jobs.reach = Some(self.reach());
         (self.trace)(format_args!("deleting {:?}, keeping {:?}", self.jobs.doomed, self.jobs.kept));
         for location in self.jobs.doomed.clone() {
             let archive = self.shared.archive.clone();
@@ -159,6 +168,9 @@ impl World<'_> {
         match self.jobs.kept.take_if(|_| self.jobs.running.is_empty()) {
             Some((points, times)) => {
                 self.log_objects();
+                if let Some(before) = self.jobs.reach.take() {
+                    self.check_reach(before)?;
+                }
                 self.check_kept(&points, &times)
             }
             None => Ok(()),
@@ -190,14 +202,15 @@ async fn save(
     shared: Shared,
     memory: Memory,
     location: String,
+    has_quorum: bool,
     random: u32,
 ) -> Result<Done, ArchiveError> {
     let highest = shared.archive.highest().await?;
     let time_ms = shared.clocks.borrow().moment(SAVER).time_ms + 1;
     let (bytes, cluster, users, state) = {
         let cluster = shared.cluster.borrow();
-        let now = cluster.now();
-        (cluster.snapshot(), now.id, now.users, now.state.clone())
+        let (seen, _) = cluster.member(has_quorum);
+        (cluster.snapshot(has_quorum), seen.id, seen.users, seen.state.clone())
     };
     let snapshot = Snapshot::open(file_of(&bytes), &location).await?;
     let link = Link::new(location.clone(), &snapshot.image, file_of(&bytes).path())?;
@@ -208,7 +221,7 @@ async fn save(
         cluster,
         timeline,
         is_saved: true,
-        may_be_stale: false,
+        may_be_stale: !has_quorum,
     };
     memory.put(&location, bytes.into()).await?;
     shared.archive.add_link(&name, &link).await?;

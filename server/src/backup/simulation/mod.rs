@@ -4,7 +4,7 @@
 //! which of them takes the next step. `simulate --archive` runs many seeds.
 //!
 //! ```text
-//! cluster      the model, with rollbacks, compactions and changes of users
+//! cluster      the model, with rollbacks, losses, stale members, compactions and changes of users
 //! store        the objects, with failing requests and a write-once mode
 //! process      performs the actions of one archiver
 //! jobs         saves, deletions, merges and restores, which run beside the archivers
@@ -111,13 +111,15 @@ enum Fault {
     Outage,
     Corruption,
     Loss,
+    StaleMember,
+    LostCluster,
 }
 
 const MARKER: &str = "quorate-archive";
 /// The prefixes of the objects that faults hit, the likelier ones twice.
 const DAMAGED: [&str; 7] = ["chunks/", "chunks/", "bases/", "../", "../", "timelines/", MARKER];
 
-const FAULTS: [Fault; 11] = [
+const FAULTS: [Fault; 13] = [
     Fault::Kill,
     Fault::Stop,
     Fault::Freeze,
@@ -129,6 +131,8 @@ const FAULTS: [Fault; 11] = [
     Fault::Outage,
     Fault::Corruption,
     Fault::Loss,
+    Fault::StaleMember,
+    Fault::LostCluster,
 ];
 
 #[derive(Default)]
@@ -153,6 +157,8 @@ struct World<'a> {
     is_damaged: bool,
     /// Whether this seed corrupts objects.
     rots: bool,
+    /// Whether this seed saves snapshots without a quorum.
+    has_stale_members: bool,
     restores: u64,
     starts: u64,
 }
@@ -195,6 +201,7 @@ impl<'a> World<'a> {
             logged: BTreeSet::new(),
             is_damaged: false,
             rots: false,
+            has_stale_members: false,
             restores: 0,
             starts: 0,
         }
@@ -204,6 +211,7 @@ impl<'a> World<'a> {
         // Each seed has only some kinds of faults, so that no kind hides the others in all seeds.
         let faults: Vec<Fault> = FAULTS.into_iter().filter(|_| self.rng.bool()).collect();
         self.rots = faults.contains(&Fault::Corruption);
+        self.has_stale_members = faults.contains(&Fault::StaleMember);
         let write_percent = [1, 5, 20][self.rng.usize(..3)];
         (self.trace)(format_args!("{} archivers, faults: {faults:?}", self.machines.len()));
         for _ in 0..TURNS {
@@ -227,7 +235,7 @@ impl<'a> World<'a> {
         for turn in 0..CALM_TURNS {
             self.turn(if turn < CALM_TURNS / 2 { write_percent } else { 0 })?;
             if turn == CALM_TURNS / 4 {
-                self.start_save();
+                self.start_save(true);
             }
         }
         self.check_restores()?;
@@ -312,6 +320,8 @@ impl<'a> World<'a> {
             }
             Fault::Failover => self.shared.cluster.borrow_mut().process += 1,
             Fault::Rollback => self.roll_back(),
+            Fault::StaleMember => self.shared.cluster.borrow_mut().toggle_stale_member(),
+            Fault::LostCluster => self.shared.cluster.borrow_mut().create_again(now_ms),
             Fault::Compaction => {
                 let mut cluster = self.shared.cluster.borrow_mut();
                 cluster.compacted = cluster.compacted.max(revision - self.rng.i64(0..4));

@@ -162,7 +162,7 @@ async fn open(
         if cluster.process != connected {
             return Err((Part::Cluster, "the member has restarted".to_owned()));
         }
-        (cluster.now().id, cluster.snapshot())
+        (cluster.now().id, cluster.snapshot(true))
     };
     let time_ms = shared.clocks.borrow().moment(machine).time_ms + 1;
     pause().await;

@@ -4,6 +4,7 @@ mod defects;
 mod encryption;
 mod fixture;
 mod history;
+mod lineages;
 mod merge;
 mod timelines;
 
