@@ -79,6 +79,25 @@ fn release_restores_a_merged_archive() -> Outcome {
 }
 
 #[test]
+fn release_ignores_a_snapshot_without_quorum() -> Outcome {
+    let mut it = Fixture::start(&quorate())?;
+    let url = it.server.url();
+    let mut revisions = Vec::new();
+    for snapshot in ["current.db", "stale.db"] {
+        revisions.push(it.put("config", snapshot)?);
+        succeed(&mut it.command(&["save", snapshot, "--archive=archive", "--endpoints", &url]))?;
+    }
+    let links = std::fs::read_dir(it.path("archive/bases"))?.flatten().map(|link| link.path());
+    let last = links.max().context("no link")?;
+    std::fs::rename(&last, last.with_extension("stale"))?;
+
+    it.binary = released()?;
+    assert_eq!(it.ranges()?.len(), 1);
+    succeed(&mut it.command(&["verify", &it.archive]))?;
+    it.assert_restores(&[], revisions[0]).map(drop)
+}
+
+#[test]
 fn release_0_2_refuses_an_encrypted_archive() -> Outcome {
     let mut it = Fixture::start(&quorate())?;
     it.variables = vec![("QUORATE_BACKUP_KEY", KEY.to_owned())];
