@@ -78,7 +78,7 @@ def correct_time(moment, expected):
     patch("drill", source(moment))
     ready("drill", 180)
     check(keys("drill")[0] == expected, f"the drill has {keys('drill')}")
-    refused("another name", patch, "drill", source("2020-01-01T00:00:00Z"))
+    refused("kubectl quorate restore", patch, "drill", source("2020-01-01T00:00:00Z"))
 
 
 def archivers(name):

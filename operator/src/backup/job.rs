@@ -26,7 +26,7 @@ use crate::values::hash;
 /// Where a volume claim is mounted.
 const VOLUME: &str = "/backups";
 /// Kubernetes keeps the content of this file in the status of the pod.
-const RESULT_FILE: &str = "/dev/termination-log";
+pub(crate) const RESULT_FILE: &str = "/dev/termination-log";
 /// A Job that takes longer is ended.
 const SECONDS_MAX: i64 = 6 * 3600;
 pub(super) const FINISHED_SECONDS: i32 = 24 * 3600;

@@ -5,6 +5,7 @@ use k8s_openapi::api::core::v1::{ContainerStateTerminated, ContainerStatus, Pod}
 use k8s_openapi::jiff::{SignedDuration, Timestamp};
 use kube::api::ListParams;
 use kube::{Api, Client, ResourceExt as _};
+use quorate_proto::jobs::Report;
 
 use super::encryption::explained;
 use super::job::CONTAINER;
@@ -27,6 +28,8 @@ pub(crate) struct Outcome {
     pub(crate) is_stuck: bool,
     /// The uncut content of the `--result` file of a command that has succeeded.
     pub(crate) result: Option<String>,
+    /// The report of an attempt that has succeeded.
+    pub(crate) success: Option<Report>,
 }
 
 impl Outcome {
@@ -61,6 +64,7 @@ impl Outcome {
         Ok(Self {
             end,
             is_stuck,
+            success: result.as_deref().and_then(Report::decode),
             result,
             message: message.as_deref().map(one_line),
             full_message: message,
@@ -116,6 +120,9 @@ fn last_words(pod: &Pod) -> Option<String> {
         ContainerStateTerminated { message: None, exit_code: code @ 1.., .. } => {
             Some(format!("exit code {code}"))
         }
-        exit => Some(explained(exit.message.as_ref()?).to_owned()),
+        exit => match Report::decode(exit.message.as_ref()?) {
+            Some(report) => Some(explained(&report.message?).to_owned()),
+            None => Some(explained(exit.message.as_ref()?).to_owned()),
+        },
     }
 }

@@ -14,6 +14,7 @@ use k8s_openapi::api::core::v1::{
 use k8s_openapi::api::policy::v1::{PodDisruptionBudget, PodDisruptionBudgetSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
+use quorate_proto::jobs::REPORT_VARIABLE;
 use serde_json::{Value, json};
 
 use super::desired::{Cluster, Ports, RESTORED_REVISIONS, map};
@@ -29,6 +30,7 @@ pub use crate::api::keys::{
     NAMESPACE_ANNOTATION, SETTLED_TEMPLATE, TAG_ANNOTATION, TEMPLATE_LABEL,
 };
 use crate::api::keys::{METRICS_PORT, PEER_PORT, SERVING_LABEL};
+use crate::api::security::ClientAuth;
 use crate::backup::job;
 use crate::pods;
 use crate::values::{Version, version};
@@ -237,6 +239,11 @@ pub(super) fn filling(
     }
     let mut spec = job::restoring(object, store, args, DATA);
     pods::mount_claim(job::pod_of(&mut spec), into.claim.clone(), pods::mount("data", DATA));
+    if cluster.spec.auth.enabled && cluster.spec.tls.client_auth == ClientAuth::Optional {
+        // The report tells whether the restored data has auth on, so that passwords can work from the start.
+        let env = job::pod_of(&mut spec).containers[0].env.get_or_insert_default();
+        env.push(pods::variable(REPORT_VARIABLE, job::RESULT_FILE));
+    }
     spec
 }
 

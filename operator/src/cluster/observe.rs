@@ -440,7 +440,7 @@ pub(super) async fn restore(
     let job = job.filter(|job| !waits_with_old_settings(job, cluster));
     // The disk may be left from an attempt that ended before it made the Job.
     let Some(job) = job else { return usable_restore(&context.client, object, cluster).await };
-    let Outcome { end, message, result, .. } = Outcome::of(&context.client, &job).await?;
+    let Outcome { end, message, success, .. } = Outcome::of(&context.client, &job).await?;
     let key = object.added.spec.bootstrap.from_backup.as_ref().and_then(AddedSource::encryption);
     let is_corrected = cluster.restored_archive().is_some_and(|archive| {
         let has_other_key =
@@ -453,7 +453,7 @@ pub(super) async fn restore(
             Restore::Running
         }
         Some("Complete") => {
-            details.has_auth = jobs::proves_auth(result.as_deref());
+            details.has_auth = jobs::proves_auth(success.as_ref());
             Restore::Done
         }
         // A restore never writes to a directory with data, so another attempt can overwrite nothing.

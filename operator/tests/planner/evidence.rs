@@ -1,6 +1,7 @@
 //! Cases in which the operator could destroy or block on weak evidence. The world panics at an unjustified step.
 
-use quorate_operator::cluster::observed::{Disk, Id};
+use k8s_openapi::jiff::Timestamp;
+use quorate_operator::cluster::observed::{Disk, Id, Recovery};
 use quorate_operator::cluster::step::{Plan, Step, Wait};
 
 use super::world::{Volume, World};
@@ -140,6 +141,21 @@ fn member_that_left_blocks_no_recovery() {
     seen.observed.has_quorum = false;
     seen.observed.reports.get_mut(&0).unwrap().cluster = Id(1000);
     assert_eq!(world.plan(&seen), Plan::Wait(Wait::NoQuorum { lost_cluster: world.cluster_id }));
+}
+
+#[test]
+fn remembered_leader_ends_no_request_to_recover() {
+    let mut world = running(3);
+    world.wanted.recover = world.cluster_id;
+    let mut seen = world.observe();
+    // The disks of members 0 and 1 hang, and the survivor has rejoined.
+    let cluster = world.cluster_id.unwrap();
+    seen.observed.recovery = Some(Recovery { cluster, survivor: 2, created_at: Timestamp::MIN });
+    seen.observed.has_quorum = false;
+    seen.observed.reports.get_mut(&2).unwrap().leader = None;
+    assert!(matches!(world.plan(&seen), Plan::Wait(Wait::NoQuorum { .. })));
+    seen.observed.has_quorum = true;
+    assert_eq!(world.plan(&seen), Plan::Do(Step::EndRecovery));
 }
 
 #[test]

@@ -97,8 +97,8 @@ pub(super) fn job(cluster: &Cluster, volume: &Volume, mut spec: JobSpec) -> Job 
 }
 
 /// Returns whether the report of a successful Job proves that auth is on in the restored data. Older images report nothing.
-pub(in crate::cluster) fn proves_auth(result: Option<&str>) -> bool {
-    result.and_then(Report::decode).is_some_and(|it| it.fault.is_none() && it.auth == Some(true))
+pub(in crate::cluster) fn proves_auth(success: Option<&Report>) -> bool {
+    success.is_some_and(|report| report.auth == Some(true))
 }
 
 /// Replaces the usage text with which an older image refuses `--min-revision`.
@@ -112,23 +112,31 @@ pub(super) fn explained(last_words: String) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::api::security::ClientAuth;
     use crate::cluster::build::tests::object;
     use crate::cluster::inventory::Origin;
     use crate::cluster::validate::{Limits, validate};
 
     #[test]
     fn only_a_report_with_auth_proves_it() {
-        assert!(proves_auth(Some(r#"{"report":1,"auth":true}"#)));
-        assert!(!proves_auth(None));
-        for result in [
-            "",
-            "auth: true",
-            r#"{"report":1}"#,
-            r#"{"report":1,"auth":false}"#,
-            r#"{"report":1,"auth":true,"fault":"Other"}"#,
-        ] {
-            assert!(!proves_auth(Some(result)), "{result}");
+        let proves = |text| proves_auth(Report::decode(text).as_ref());
+        assert!(proves(r#"{"report":1,"auth":true}"#));
+        for text in ["", "auth: true", r#"{"report":1}"#, r#"{"report":1,"auth":false}"#] {
+            assert!(!proves(text), "{text}");
         }
+    }
+
+    #[test]
+    fn job_reports_if_passwords_await_auth() {
+        let mut object = object();
+        (object.spec.auth.enabled, object.spec.tls.client_auth) = (true, ClientAuth::Optional);
+        let cluster = validate(&object, Limits::default());
+        let mut spec = returning(&cluster, &object, &Volume::default(), &Volume::default());
+        let env = job::pod_of(&mut spec).containers[0].env.take().unwrap();
+        assert!(
+            env.contains(&pods::variable("SNAPSHOT_REPORT", "/dev/termination-log")),
+            "{env:?}"
+        );
     }
 
     #[test]

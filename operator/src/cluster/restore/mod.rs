@@ -128,7 +128,7 @@ impl<'a> Restorer<'a> {
         else {
             return Ok(None);
         };
-        let Outcome { end, message, result, .. } = Outcome::of(&self.context.client, &job).await?;
+        let Outcome { end, message, success, .. } = Outcome::of(&self.context.client, &job).await?;
         let mut message = message.map(jobs::explained);
         let pod = job.spec.as_ref().and_then(|spec| spec.template.spec.as_ref());
         if end == Some("Failed") && pod.is_some_and(|pod| pod.init_containers.is_some()) {
@@ -137,7 +137,7 @@ impl<'a> Restorer<'a> {
             message = Some(message.map_or(logs.clone(), |words| format!("{words}; {logs}")));
         }
         let has_succeeded = end.map(|end| end == "Complete");
-        let has_auth = has_succeeded == Some(true) && jobs::proves_auth(result.as_deref());
+        let has_auth = has_succeeded == Some(true) && jobs::proves_auth(success.as_ref());
         Ok(Some(Job {
             uid: job.uid().unwrap_or_default(),
             volume,
