@@ -98,6 +98,7 @@ impl Catalog {
         let is_kept = |timeline: &Timeline| timeline.name.cluster == cluster;
         self.timelines.retain(is_kept);
         self.snapshots.retain(is_kept);
+        self.stale.retain(is_kept);
         self.lost_snapshot.take_if(|base| base.cluster != cluster);
     }
 }
