@@ -1,7 +1,7 @@
 //! The failure of a command.
 
 #[derive(Debug, thiserror::Error)]
-pub(super) enum Error {
+pub(crate) enum Error {
     /// The error output of `kubectl`.
     #[error("{0}")]
     Kubectl(String),
@@ -10,8 +10,8 @@ pub(super) enum Error {
     Failed(String),
 }
 
-pub(super) type Result<T> = std::result::Result<T, Error>;
+pub(crate) type Result<T> = std::result::Result<T, Error>;
 
-pub(super) fn fail<T>(message: impl Into<String>) -> Result<T> {
+pub(crate) fn fail<T>(message: impl Into<String>) -> Result<T> {
     Err(Error::Failed(message.into()))
 }

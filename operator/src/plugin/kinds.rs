@@ -15,9 +15,9 @@ use crate::api::cluster::ClusterStatus;
 use crate::api::quota::{QuorateQuota, QuotaStatus};
 use crate::api::user::UserStatus;
 
-pub(super) const API_VERSION: &str = "quorate.io/v1alpha1";
+pub(crate) const API_VERSION: &str = "quorate.io/v1alpha1";
 
-pub(super) trait Kind: Resource + DeserializeOwned {
+pub(crate) trait Kind: Resource + DeserializeOwned {
     /// The name of the kind for `kubectl`.
     const RESOURCE: &str;
 
@@ -46,7 +46,7 @@ impl Kind for PersistentVolumeClaim {
     const RESOURCE: &str = "persistentvolumeclaims";
 }
 
-pub(super) trait WithStatus {
+pub(crate) trait WithStatus {
     type Status;
 
     /// Returns the default status for an object that has none yet.
@@ -80,7 +80,7 @@ kinds_with_status! {
 }
 
 /// A kind whose objects belong to a cluster.
-pub(super) trait OfCluster: Kind {
+pub(crate) trait OfCluster: Kind {
     fn cluster_name(&self) -> &str;
 }
 
@@ -96,7 +96,7 @@ macro_rules! kinds_of_a_cluster {
 
 kinds_of_a_cluster!(ExtendedBackup, ExtendedSchedule, ExtendedUser, QuorateQuota);
 
-pub(super) trait WithConditions {
+pub(crate) trait WithConditions {
     fn condition(&self, type_: &str) -> Option<&Condition>;
 
     /// Returns whether a condition is true.
