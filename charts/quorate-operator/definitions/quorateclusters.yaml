@@ -409,8 +409,8 @@ spec:
                 type: object
                 x-kubernetes-validations:
                 - message: >-
-                    bootstrap applies to a new cluster only; restore into a cluster with another
-                    name, because deleting this one can delete its PVCs
+                    bootstrap applies to a new cluster only; to restore this cluster, run `kubectl
+                    quorate restore`; do not delete it, because that can delete its PVCs
                   rule: >-
                     self == oldSelf || !has(self.fromBackup) || has(self.fromBackup.archive) &&
                     has(oldSelf.fromBackup) && has(oldSelf.fromBackup.archive)
@@ -4412,8 +4412,7 @@ spec:
             self.metadata.name.matches('^[a-z]([-a-z0-9]*[a-z0-9])?$')
         - message: >-
             bootstrap.fromBackup.archive can change only while the cluster reports
-            RestoreFailed or WaitingForBackup; to go back in time, restore into a cluster with
-            another name
+            RestoreFailed or WaitingForBackup; to go back in time, run `kubectl quorate restore`
           rule: "!has(self.spec.bootstrap) || !has(self.spec.bootstrap.fromBackup) || !has(self.spec.bootstrap.fromBackup.archive) || self.spec.bootstrap == oldSelf.spec.bootstrap || has(oldSelf.status) && has(oldSelf.status.conditions) && oldSelf.status.conditions.exists(c, c.type == 'Ready' && (c.reason == 'RestoreFailed' || c.reason == 'WaitingForBackup'))"
     served: true
     storage: true
