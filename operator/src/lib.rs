@@ -13,6 +13,7 @@ mod member_client;
 pub mod metrics;
 mod objects;
 mod obstacles;
+mod owners;
 #[cfg(test)]
 mod pinned;
 mod pods;

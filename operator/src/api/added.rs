@@ -127,6 +127,19 @@ pub(crate) struct AddedBackupStatus {
     pub(crate) warning: Option<String>,
     /// The reason why retention has not deleted this backup. The operator tries again.
     pub(crate) deletion_problem: Option<String>,
+    // A schedule writes some of the following fields, so a merge patch of the whole status must not remove them.
+    /// True if the snapshot may lack acknowledged writes: no quorum has confirmed it, or the Job's report was lost.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) possibly_stale: Option<bool>,
+    /// The ID of the cluster that was saved.
+    #[serde(rename = "clusterID", skip_serializing_if = "Option::is_none")]
+    pub(crate) cluster_id: Option<String>,
+    /// The UID of the QuorateCluster that a schedule has saved.
+    #[serde(rename = "clusterUID", skip_serializing_if = "Option::is_none")]
+    pub(crate) cluster_uid: Option<String>,
+    /// True once a schedule has begun to delete the snapshot, which may be gone since.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) deleting: Option<bool>,
 }
 
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, Default, PartialEq)]
@@ -134,6 +147,20 @@ pub(crate) struct AddedBackupStatus {
 pub(crate) struct AddedScheduleSpec {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) encryption: Option<Encryption>,
+    pub(crate) retention: AddedRetention,
+    /// Saves the first backup of each cluster at once, without waiting for `schedule`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) immediate: Option<bool>,
+}
+
+#[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, Default, PartialEq)]
+#[serde(rename_all = "camelCase", default)]
+pub(crate) struct AddedRetention {
+    /// Also deletes backups that are older than this, such as `30d` or `12h`. The newest backup and the newest
+    /// verified backup stay.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(length(max = 7), regex(pattern = "^[1-9][0-9]*[smhd]$"))]
+    pub(crate) max_age: Option<String>,
 }
 
 impl ExtendedSchedule {
@@ -154,6 +181,39 @@ pub(crate) struct AddedScheduleStatus {
     /// The warning of the latest deletion of an old backup, such as the reason why history stays.
     pub(crate) retention_warning: Option<String>,
     pub(crate) continuous: Option<AddedArchiveStatus>,
+    /// The cluster that the schedule saves, or has saved last.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) cluster: Option<SavedCluster>,
+    /// The backups that are not from that cluster, the newest first. Retention deletes none of them.
+    pub(crate) former_clusters: Vec<FormerCluster>,
+}
+
+#[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, Default, PartialEq)]
+#[serde(rename_all = "camelCase", default)]
+pub(crate) struct SavedCluster {
+    /// The UID of the QuorateCluster.
+    pub(crate) uid: String,
+    /// The cluster ID.
+    pub(crate) id: String,
+    /// A part of the archive's name. Absent for the first cluster of a schedule.
+    pub(crate) archive_suffix: Option<String>,
+}
+
+#[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, Default, PartialEq)]
+#[serde(rename_all = "camelCase", default)]
+pub(crate) struct FormerCluster {
+    /// The cluster ID in the newest backup, if it is known.
+    #[serde(rename = "clusterID", skip_serializing_if = "Option::is_none")]
+    pub(crate) cluster_id: Option<String>,
+    /// Number of successful backups.
+    pub(crate) backups: i32,
+    /// Name of the newest successful backup.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) newest: Option<String>,
+    /// The archives of these backups. Delete their directories yourself.
+    pub(crate) archives: Vec<String>,
+    /// The command that deletes these backups with their files.
+    pub(crate) delete_command: String,
 }
 
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, Default, PartialEq)]

@@ -28,11 +28,16 @@ pub const SEPARATE_COPY: &str = "quorate.io/separate-copy";
 /// Restores a backup under the same name, if the cluster has the ID that the value names. The restored PVC has a copy.
 pub const RESTORE: &str = "quorate.io/restore";
 
+// --- Requests: annotations that you set on a QuorateBackup ---
+
+/// With the value `true`, the schedule of this backup deletes its file and then its record. Inherited backups stay.
+pub(crate) const DELETE: &str = "quorate.io/delete";
+
 // --- Labels ---
 
 /// On the pods, PVCs and other objects of a cluster: the cluster's name.
 pub const CLUSTER_LABEL: &str = "quorate.io/cluster";
-/// On a PVC: the UID of the cluster object that made or adopted it.
+/// On a PVC: the UID of the cluster object that made or adopted it. A schedule's Job and its backup have this key as an annotation.
 pub const CLUSTER_UID_LABEL: &str = "quorate.io/cluster-uid";
 /// On a PVC: the ID of the cluster whose data a restore has replaced. The operator never deletes such a PVC.
 pub const FORMER_CLUSTER: &str = "quorate.io/former-cluster";

@@ -6,6 +6,15 @@
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 use k8s_openapi::jiff::Timestamp;
 
+use crate::api::added::{AddedScheduleStatus, ExtendedSchedule};
+use crate::api::backup::ScheduleStatus;
+use crate::api::extended::Extended;
+
+pub(super) type Status = Extended<ScheduleStatus, AddedScheduleStatus>;
+
+/// Joins several findings.
+const ALSO: &str = ". Also, ";
+
 /// The findings of one reconcile, from the most urgent.
 #[derive(Default)]
 pub(super) struct Health {
@@ -13,7 +22,7 @@ pub(super) struct Health {
     unready: Option<(&'static str, String)>,
     problems: Vec<String>,
     /// The message of a schedule without a problem.
-    pub(super) remark: Option<String>,
+    pub(super) remarks: Vec<String>,
     /// Whether a user has suspended the schedule, or hibernated its cluster.
     pub(super) is_suspended: bool,
 }
@@ -25,6 +34,13 @@ impl Health {
             self.wait(reason, &problem);
             self.problems.push(problem);
         }
+    }
+
+    /// Notes a failed request, which has ended the reconcile. The other findings may assume writes that did not happen.
+    pub(super) fn give_up(&mut self, error: &str) {
+        let problem = format!("the operator cannot keep this schedule: {error}");
+        self.unready = Some(("OperatorFails", problem.clone()));
+        self.problems.insert(0, problem);
     }
 
     /// Notes a problem beside which the schedule works.
@@ -45,7 +61,22 @@ impl Health {
         self.is_suspended || self.unready.is_none()
     }
 
-    pub(super) fn conditions(
+    /// Writes the findings into a status that still has its old conditions.
+    pub(super) fn describe(
+        &self,
+        mut status: Status,
+        schedule: &ExtendedSchedule,
+        now: Timestamp,
+    ) -> Status {
+        let generation = schedule.metadata.generation;
+        let remarks = (!self.remarks.is_empty()).then(|| self.remarks.join(ALSO));
+        status.released.message = self.problem().cloned().or(remarks);
+        status.added.observed_generation = generation;
+        status.added.conditions = self.conditions(&status.added.conditions, generation, now);
+        status
+    }
+
+    fn conditions(
         &self,
         old: &[Condition],
         generation: Option<i64>,
@@ -72,7 +103,7 @@ impl Health {
         let summary = if is_degraded { "ScheduleFails" } else { "NoProblem" };
         vec![
             condition("Ready", self.is_ready(), reason, message),
-            condition("Degraded", is_degraded, summary, &self.problems.join(". Also, ")),
+            condition("Degraded", is_degraded, summary, &self.problems.join(ALSO)),
         ]
     }
 }

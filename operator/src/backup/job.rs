@@ -7,18 +7,20 @@
 
 use k8s_openapi::api::batch::v1::{Job, JobSpec};
 use k8s_openapi::api::core::v1::{
-    Container, EnvFromSource, EnvVar, EnvVarSource, PodSpec, PodTemplateSpec, SecretEnvSource,
-    SecretKeySelector, Volume,
+    Container, EnvFromSource, EnvVar, EnvVarSource, PodAffinityTerm, PodSpec, PodTemplateSpec,
+    SecretEnvSource, SecretKeySelector, Volume,
 };
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use kube::ResourceExt;
 use kube::api::ObjectMeta;
+use quorate_proto::jobs::{OWNER_VARIABLE, REPORT_VARIABLE};
 use serde_json::{Value, json};
 
 use super::settings;
 use crate::api::backup::Target;
 use crate::api::cluster::{PodSettings, QuorateCluster};
 use crate::api::encryption::{Encryption, SecretEntry, Store};
-use crate::api::keys::{CLIENT_PORT, SCRATCH};
+use crate::api::keys::{CLIENT_PORT, SCRATCH, VOLUME_LABEL};
 pub use crate::api::keys::{SCHEDULE_LABEL, VERIFIES_LABEL};
 use crate::pods;
 use crate::values::hash;
@@ -113,10 +115,24 @@ pub(crate) fn saving(
         None => tls.cloned().unwrap_or_else(|| plain_endpoint(&name)),
     };
     let mut job = running(cluster, store, save_from(&endpoint, location), 1);
+    name_owner(&mut job, cluster);
     if tls.is_some() {
         pods::mount_root(pod_of(&mut job), &name);
     }
     job
+}
+
+/// Lets the target tell to which cluster a backup belongs, also after all objects are lost.
+fn name_owner(job: &mut JobSpec, cluster: &QuorateCluster) {
+    let owner = format!("{}/{}", cluster.namespace().unwrap_or_default(), cluster.name_any());
+    set_variable(job, OWNER_VARIABLE, &owner);
+}
+
+/// An older image ignores a variable, but would refuse a flag.
+pub(super) fn set_variable(job: &mut JobSpec, name: &str, value: &str) {
+    let env = pod_of(job).containers[0].env.get_or_insert_default();
+    env.retain(|found| found.name != name);
+    env.push(pods::variable(name, value));
 }
 
 fn tls_endpoint(cluster: &QuorateCluster) -> Option<&String> {
@@ -137,6 +153,8 @@ pub(super) fn following(
         settings.pod_template.annotations.insert(SCRATCH.to_owned(), scratch_mib.to_string());
     }
     let mut job = build(settings, store, args);
+    set_variable(&mut job, REPORT_VARIABLE, RESULT_FILE);
+    name_owner(&mut job, cluster);
     if tls.is_some() {
         pods::mount_root(pod_of(&mut job), &name);
     }
@@ -177,9 +195,13 @@ pub(super) fn ignores_key(template: &PodTemplateSpec, store: Store) -> bool {
     store.encryption.is_some() && !encrypts
 }
 
-/// Returns the argument after a subcommand.
-pub(super) fn operand(pod: &PodSpec, subcommand: &str) -> Option<String> {
-    Some(pods::expanded(escaped_operand(pod, subcommand)?, &[]))
+pub(super) fn pod(job: &Job) -> Option<&PodSpec> {
+    job.spec.as_ref()?.template.spec.as_ref()
+}
+
+/// Returns the snapshot or the archive on which a pod works, which is the argument after the subcommand.
+pub(super) fn subject(pod: &PodSpec) -> Option<String> {
+    Some(pods::expanded(container(pod)?.args.as_ref()?.get(2)?, &[]))
 }
 
 fn escaped_operand<'a>(pod: &'a PodSpec, subcommand: &str) -> Option<&'a String> {
@@ -193,22 +215,17 @@ pub(crate) fn endpoint(pod: &PodSpec) -> Option<String> {
 
 /// Returns the location to which a Job saves.
 pub fn saved_to(job: &Job) -> Option<String> {
-    let location = escaped_operand(job.spec.as_ref()?.template.spec.as_ref()?, "save")?;
+    let location = escaped_operand(pod(job)?, "save")?;
     let (name, uid) = (job.name_any(), job.uid().unwrap_or_default());
     Some(pods::expanded(location, &[(JOB_NAME, &name), (JOB_UID, &uid)]))
 }
 
 /// Returns the key with which a Job encrypts.
 pub(crate) fn encryption_of(job: &Job) -> Option<Encryption> {
-    let variables = container(job.spec.as_ref()?.template.spec.as_ref()?)?.env.as_ref()?;
+    let variables = container(pod(job)?)?.env.as_ref()?;
     let variable = variables.iter().find(|variable| variable.name == KEY_VARIABLE)?;
     let SecretKeySelector { name, key, .. } = variable.value_from.clone()?.secret_key_ref?;
     Some(Encryption { secret_ref: SecretEntry { name, key } })
-}
-
-/// Returns whether the last words of `verify` say that it has read an archive and found defects.
-pub(super) fn names_defects(last_words: &str) -> bool {
-    last_words.contains("its defects")
 }
 
 /// Returns the arguments that read the whole snapshot at `location`.
@@ -223,18 +240,24 @@ pub fn delete(location: &str) -> Vec<String> {
 /// Returns the spec of a Job that runs `quorate snapshot` with these arguments. The kubelet expands their variables.
 pub fn spec(cluster: &QuorateCluster, target: &Target, args: Vec<String>) -> Value {
     let snapshots = args.first().is_some_and(|command| command != "delete").into();
-    let mut job = running(cluster, Store::plain(target), args.clone(), snapshots);
+    let mut job = staging(cluster, Store::plain(target), args.clone(), snapshots);
     args_of(&mut job).splice(1.., args);
     json!(job)
 }
 
-/// Returns a Job that runs `quorate snapshot`, and that can stage this number of snapshots at once.
+/// Returns a Job that runs `quorate snapshot`, can stage this number of snapshots at once, and writes a report.
 pub(crate) fn running(
     cluster: &QuorateCluster,
     store: Store,
     args: Vec<String>,
     snapshots: u64,
 ) -> JobSpec {
+    let mut job = staging(cluster, store, args, snapshots);
+    set_variable(&mut job, REPORT_VARIABLE, RESULT_FILE);
+    job
+}
+
+fn staging(cluster: &QuorateCluster, store: Store, args: Vec<String>, snapshots: u64) -> JobSpec {
     let copies = snapshots * store.staged_copies();
     let scratch_mib = (copies > 0).then(|| copies * settings::snapshot_mib(cluster));
     build(settings::of_job(cluster, scratch_mib), store, args)
@@ -265,6 +288,32 @@ pub(crate) fn restoring(
 
 pub(crate) fn pod_of(job: &mut JobSpec) -> &mut PodSpec {
     job.template.spec.get_or_insert_default()
+}
+
+/// Returns the label of the pods that share the target's PVC.
+pub(super) fn volume_label(target: &Target) -> Option<String> {
+    Some(hash(&json!(target.volume_claim.as_ref()?.name)))
+}
+
+/// Keeps a pod on the node of the other pods that share the target's PVC. A second call changes nothing.
+///
+/// An archiver keeps a ReadWriteOnce volume attached to its node, so a Job on another node would never start. All pods
+/// on that volume therefore get one label, and an affinity to that label. Kubernetes places the first of them freely.
+pub(super) fn share_volume(job: &mut JobSpec, target: &Target) {
+    let Some(label) = volume_label(target) else { return };
+    let labels = job.template.metadata.get_or_insert_default().labels.get_or_insert_default();
+    if labels.insert(VOLUME_LABEL.to_owned(), label.clone()).is_some() {
+        return;
+    }
+    let match_labels = Some([(VOLUME_LABEL.to_owned(), label)].into());
+    let term = PodAffinityTerm {
+        label_selector: Some(LabelSelector { match_labels, match_expressions: None }),
+        topology_key: "kubernetes.io/hostname".to_owned(),
+        ..Default::default()
+    };
+    let affinity =
+        pod_of(job).affinity.get_or_insert_default().pod_affinity.get_or_insert_default();
+    affinity.required_during_scheduling_ignored_during_execution.get_or_insert_default().push(term);
 }
 
 fn build(mut settings: PodSettings, store: Store, mut args: Vec<String>) -> JobSpec {
@@ -386,6 +435,23 @@ mod tests {
         let claim = VolumeClaim { name: "c".into(), path: "p".into() };
         let target = Target { volume_claim: Some(claim), ..Target::default() };
         assert_eq!(location(&target, "n"), "/backups/p/n.db");
+    }
+
+    #[test]
+    fn sharing_pod_satisfies_its_own_affinity() {
+        let shared = |target| {
+            let (mut job, target) = (JobSpec::default(), serde_json::from_value(target).unwrap());
+            share_volume(&mut job, &target);
+            share_volume(&mut job, &target);
+            job
+        };
+        assert_eq!(shared(json!({"s3": {"bucket": "b"}})), JobSpec::default());
+        let pod = json!(shared(json!({"volumeClaim": {"name": "backups"}})).template);
+        let term = json!({"labelSelector": {"matchLabels": pod["metadata"]["labels"]}, "topologyKey": "kubernetes.io/hostname"});
+        assert_eq!(
+            pod["spec"]["affinity"]["podAffinity"]["requiredDuringSchedulingIgnoredDuringExecution"],
+            json!([term])
+        );
     }
 
     #[test]

@@ -7,7 +7,7 @@ use k8s_openapi::api::core::v1::{Affinity, EnvVar, VolumeMount};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 
 use crate::api::cluster::{Image, PodAdditions, PodSettings, QuorateCluster, Scheduling};
-use crate::values::bytes;
+use crate::values::{bytes, version};
 
 const EPHEMERAL_STORAGE: &str = "ephemeral-storage";
 const REQUESTS: [(&str, &str); 2] = [("cpu", "10m"), ("memory", "64Mi")];
@@ -58,6 +58,16 @@ pub(super) fn of_job(cluster: &QuorateCluster, scratch_mib: Option<u64>) -> PodS
 /// Returns the image of all Jobs except the restore.
 pub(super) fn image(cluster: &QuorateCluster) -> Image {
     of_job(cluster, None).image
+}
+
+/// Returns whether an image knows archives, or `None` if its tag names no version.
+pub(crate) fn knows_archives(image: &Image) -> Option<bool> {
+    Some(version(image.tag.as_deref()?)? >= (0, 2))
+}
+
+/// Returns whether an image has version 0.3 or newer, or `None` if its tag names no version.
+pub(crate) fn knows_keys(image: &Image) -> Option<bool> {
+    Some(version(image.tag.as_deref()?)? >= (0, 3))
 }
 
 /// Returns the settings of a restore Job. It chooses the node, the format and the owner of the first member's files.

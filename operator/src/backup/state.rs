@@ -3,10 +3,17 @@
 use k8s_openapi::jiff::SignedDuration;
 use kube::ResourceExt as _;
 
+use super::job::KEY_VARIABLE;
+use super::settings::{self, knows_keys};
+use crate::api::added::ExtendedBackup;
 use crate::api::backup::{BackupStatus, QuorateBackup};
 use crate::api::cluster::{QuorateCluster, Snapshot};
-use crate::api::keys::{IMAGE, ORIGIN};
+use crate::api::encryption::Encryption;
+use crate::api::keys::{ARCHIVE, DELETE, IMAGE, ORIGIN};
 use crate::pods::pod_error;
+
+/// The clocks of the operator and the API servers differ by less.
+pub(super) const SKEW: SignedDuration = SignedDuration::from_secs(60);
 
 /// Returns whether a backup has ended, well or not.
 pub(super) fn is_finished(status: &BackupStatus) -> bool {
@@ -15,6 +22,37 @@ pub(super) fn is_finished(status: &BackupStatus) -> bool {
 
 pub(super) fn is_complete(status: &BackupStatus) -> bool {
     status.conditions.iter().any(|found| found.type_ == "Complete" && found.status == "True")
+}
+
+pub(super) fn has_ended(backup: &QuorateBackup) -> bool {
+    backup.status.as_ref().is_some_and(is_finished)
+}
+
+pub(super) fn is_saved(backup: &QuorateBackup) -> bool {
+    backup.status.as_ref().is_some_and(is_complete)
+}
+
+pub(super) fn is_verified(backup: &QuorateBackup) -> bool {
+    backup.status.as_ref().is_some_and(|status| status.verified.is_some())
+}
+
+/// Returns whether a backup may lack writes that were acknowledged before its start.
+pub(super) fn is_stale(backup: &ExtendedBackup) -> bool {
+    backup.added.status.as_ref().is_some_and(|status| status.possibly_stale == Some(true))
+}
+
+pub(super) fn is_deleting(backup: &ExtendedBackup) -> bool {
+    backup.added.status.as_ref().is_some_and(|status| status.deleting == Some(true))
+}
+
+/// Returns whether a user has asked for the deletion of a backup.
+pub(super) fn is_unwanted(backup: &QuorateBackup) -> bool {
+    backup.annotations().get(DELETE).is_some_and(|value| value == "true")
+}
+
+/// Returns the archive of which a backup is a base.
+pub(super) fn archive(backup: &QuorateBackup) -> Option<&String> {
+    backup.annotations().get(ARCHIVE)
 }
 
 /// Returns the location of a finished backup.
@@ -32,9 +70,7 @@ pub(crate) fn snapshot(backup: QuorateBackup) -> Option<Snapshot> {
 
 /// Returns whether a record was restored or copied. Another cluster may rely on its snapshot.
 pub(super) fn is_inherited(backup: &QuorateBackup) -> bool {
-    /// The clocks of the operator and the API server differ by less.
-    const SKEW: SignedDuration = SignedDuration::from_secs(60);
-    let status = backup.status.clone().unwrap_or_default();
+    let status = backup.status.as_ref();
     let is_restored =
         match backup.annotations().get(ORIGIN).and_then(|origin| origin.split_once('/')) {
             // Under another name, a user has taken the record as the template of a new backup.
@@ -43,14 +79,15 @@ pub(super) fn is_inherited(backup: &QuorateBackup) -> bool {
             }
             // Version 0.1 wrote no annotation.
             None => {
-                let times = status.conditions.first().zip(backup.creation_timestamp());
+                let times =
+                    status.and_then(|it| it.conditions.first()).zip(backup.creation_timestamp());
                 backup.labels().contains_key("velero.io/restore-name")
                     || times.is_some_and(|(end, created)| {
                         created.0.duration_since(end.last_transition_time.0) > SKEW
                     })
             }
         };
-    is_restored || status.inherited == Some(true)
+    is_restored || status.is_some_and(|it| it.inherited == Some(true))
 }
 
 /// Returns why no Job can save a cluster now.
@@ -67,6 +104,25 @@ pub(super) fn obstacle(cluster: &QuorateCluster) -> Option<String> {
         Some(format!("the cluster {name} is hibernated"))
     } else {
         None
+    }
+}
+
+/// Returns why the Jobs of a cluster must not write with this key, or without a key.
+///
+/// Each command that gets a key also gets `--encrypt`, at which an older image exits. So this only gives an earlier message.
+pub(super) fn key_obstacle(cluster: &QuorateCluster, key: Option<&Encryption>) -> Option<String> {
+    let (name, image) = (cluster.name_any(), settings::image(cluster));
+    let mut variables = cluster.spec.jobs.iter().flat_map(|jobs| &jobs.pod_template.env);
+    match key {
+        Some(_) if knows_keys(&image) == Some(false) => Some(format!(
+            "encryption needs version 0.3; raise the tag {} in image or jobs.image of the cluster {name}",
+            image.tag.unwrap_or_default()
+        )),
+        None if variables.any(|variable| variable.name == KEY_VARIABLE) => Some(format!(
+            "the cluster {name} has {KEY_VARIABLE} in jobs.podTemplate.env; remove it, and name the key in \
+             encryption.secretRef"
+        )),
+        _ => None,
     }
 }
 

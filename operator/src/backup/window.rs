@@ -5,7 +5,7 @@
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use k8s_openapi::jiff::Timestamp;
-use serde::Deserialize;
+use quorate_proto::jobs::{ArchivedRange, ArchiverStatus};
 
 use super::outcome::one_line;
 use crate::api::backup::ArchiveStatus;
@@ -15,22 +15,19 @@ const REFRESH_S: i64 = 55;
 /// An archiver may be silent this long without a known cause, as during a restart. This exceeds [`REFRESH_S`].
 const SILENCE_S_MAX: i64 = 90;
 
-/// The response to `GET /status`.
-#[derive(Deserialize)]
-pub(super) struct Report {
-    pub(super) ranges: Vec<Range>,
-    pub(super) lag_seconds: f64,
-    pub(super) problem: Option<String>,
-    /// Version 0.2 lacks this field.
-    pub(super) defects: Option<i64>,
-}
-
 /// An unbroken period in which each moment is restorable.
-#[derive(Deserialize)]
-pub(super) struct Range {
+struct Range {
     from_time: Time,
     to_time: Time,
     to_revision: i64,
+}
+
+impl Range {
+    fn read(range: &ArchivedRange) -> Option<Self> {
+        let time = |text: &str| text.parse().ok().map(Time);
+        let (from_time, to_time) = time(&range.from_time).zip(time(&range.to_time))?;
+        Some(Self { from_time, to_time, to_revision: range.to_revision })
+    }
 }
 
 /// The state of an archiver. `since` is the creation of its Deployment.
@@ -44,7 +41,7 @@ pub(super) enum Observation {
         port: u16,
     },
     Answered {
-        report: Report,
+        report: ArchiverStatus,
         since: Timestamp,
     },
 }
@@ -76,13 +73,14 @@ pub(super) fn status(
             };
             (known, age_s(newest), problem)
         }
-        Observation::Answered { report: Report { ranges, lag_seconds, problem, .. }, since } => {
+        Observation::Answered { report, since } => {
+            let ArchiverStatus { ranges, lag_seconds, problem, .. } = report;
             // Without a base the archiver counts from its start, so each crash would reset the lag.
             let lag_s =
                 (lag_seconds.round() as i64).max(if ranges.is_empty() { age_s(since) } else { 0 });
             let problem =
                 problem.map(|text| format!("the archiver has a problem: {}", one_line(&text)));
-            (with_window(known, ranges), lag_s, problem)
+            (with_window(known, ranges.iter().filter_map(Range::read).collect()), lag_s, problem)
         }
     };
     let new =

@@ -14,6 +14,7 @@
     jobTemplate:
       metadata:
         annotations:
+          quorate.io/cluster-uid: cluster
           quorate.io/settings: 1c03d74629
           quorate.io/target: "{\"s3\":{\"bucket\":\"b\",\"prefix\":\"\"}}"
         labels:
@@ -35,6 +36,10 @@
               - --endpoints=http://demo:2379
               - --result=/dev/termination-log
               env:
+              - name: SNAPSHOT_REPORT
+                value: /dev/termination-log
+              - name: SNAPSHOT_OWNER
+                value: shop/demo
               - name: JOB_NAME
                 valueFrom:
                   fieldRef:
@@ -84,6 +89,9 @@
 - apiVersion: quorate.io/v1alpha1
   kind: QuorateBackup
   metadata:
+    annotations:
+      quorate.io/cluster-uid: cluster
+      quorate.io/settings: 1c03d74629
     labels:
       quorate.io/schedule: nightly
     name: nightly-7

@@ -19,6 +19,9 @@ const WITH_IO: &[&[&str]] = &[
 /// The layers below those. Their results depend only on their arguments, except for new private keys.
 const WITHOUT_IO: &[&[&str]] = &[
     &["cluster/decide"],
+    &["backup/rules", "backup/rules/"],
+    &["backup/archiver", "backup/health", "backup/observed", "backup/plan", "backup/window"],
+    &["backup/cron", "backup/legacy", "backup/names", "backup/outcome"],
     &[
         "cluster/plan",
         "cluster/quotas/rules",
@@ -41,7 +44,7 @@ const WITHOUT_IO: &[&[&str]] = &[
         "cluster/security/trust",
     ],
     // The restore Job is an object of the cluster.
-    &["backup/job", "backup/readiness", "backup/settings", "backup/state", "pods"],
+    &["backup/job", "backup/readiness", "backup/settings", "backup/state", "owners", "pods"],
     &["cluster/desired", "cluster/observed", "cluster/inventory", "cluster/replies"],
     &["values"],
     &["api", "api/"],
@@ -67,6 +70,11 @@ const IO: &[&str] = &[
 ];
 /// The file that chooses a step, and then the rules that only this file may ask.
 const DECIDING: &[&str] = &["cluster/decide", "cluster/plan", "cluster/replace"];
+/// Searches in a text. A search for a reference is one in a set, and passes.
+const SEARCHES: &[&str] =
+    &[".contains(", ".starts_with(", ".matches(", ".split_once(\"", ".find(\""];
+/// The lines in `backup/` that search a set or a text of the operator itself, and not the words of a pod.
+const OWN_TEXTS: &[&str] = &["ids.contains(", "problem.starts_with(DEFECTS)", "let is_tag_refused"];
 const KEYS: &str = "api/keys";
 
 /// The files by their module, such as `cluster` and `cluster/plan`.
@@ -173,6 +181,23 @@ fn other_choices(modules: &Modules) -> Vec<String> {
     found
 }
 
+fn searches_in_backups(modules: &Modules) -> Vec<String> {
+    let is_search = |line: &str| {
+        let line = line.replace(".contains(&", "");
+        SEARCHES.iter().any(|it| line.contains(it)) && !OWN_TEXTS.iter().any(|it| line.contains(it))
+    };
+    let mut found = Vec::new();
+    for (module, file) in modules {
+        if module.starts_with("backup") && *module != "backup/legacy" {
+            let lines = file.shipped().filter(|(_, line)| is_search(line));
+            found.extend(
+                lines.map(|(number, line)| format!("{}:{number}: {}", file.path, line.trim())),
+            );
+        }
+    }
+    found
+}
+
 /// Returns the shipped lines that spell a label, an annotation or a port. Comments may name them.
 fn spelled_keys(modules: &Modules) -> Vec<String> {
     let mut found = Vec::new();
@@ -215,6 +240,12 @@ fn only_decide_asks_the_rules() {
 }
 
 #[test]
+fn backups_search_no_messages() {
+    let found = searches_in_backups(&modules(Tree::of_the_project()));
+    assert_none(&found, "add a fault or a warning to `quorate_proto::jobs`");
+}
+
+#[test]
 fn lists_accept_any_time() {
     let modules = modules(Tree::of_the_project());
     let reconciling = modules.iter().filter(|(module, _)| {
@@ -237,6 +268,7 @@ fn only_one_file_spells_keys() {
 fn rules_find_their_faults() {
     let files = [
         ("cluster/mod", "use self::{\n    plan::plan,\n    status::{self, Facts},\n};\n"),
+        ("backup/check", "fn f() { a.contains(&b) && error.contains(\"NoSuchKey\") }\n"),
         ("cluster/plan", "fn f() { super::status::g(Timestamp::now()) }\n"),
         ("cluster/status", "use crate::{cluster::plan, objects};\n// quorate.io/a\n"),
         (
@@ -251,5 +283,6 @@ fn rules_find_their_faults() {
     assert_eq!(cycles(&modules).len(), 2);
     assert_eq!(io_below_the_line(&modules).len(), 1);
     assert_eq!(other_choices(&modules).len(), 2);
+    assert_eq!(searches_in_backups(&modules).len(), 1);
     assert_eq!(spelled_keys(&modules), ["operator/src/objects.rs:2: quorate.io/b\";"]);
 }

@@ -161,7 +161,7 @@ impl Kubernetes {
 }
 
 /// Applies a JSON merge patch.
-fn merge(target: &mut Value, patch: Value) {
+pub(super) fn merge(target: &mut Value, patch: Value) {
     let Value::Object(fields) = patch else { return *target = patch };
     if !target.is_object() {
         *target = json!({});

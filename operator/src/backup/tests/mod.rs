@@ -1,6 +1,10 @@
 //! Runs whole reconciles of a schedule and its backups against an API server in memory.
 
+mod binary;
+mod clusters;
 mod kubernetes;
+mod model;
+pub(super) mod objects;
 
 use std::sync::Arc;
 
@@ -125,11 +129,13 @@ impl Site {
         self.end(name, 0, SAVED).await;
     }
 
-    /// Ends the check of the target with this error.
-    async fn check(&self, error: &str) -> Value {
+    /// Ends the check of the target with this answer of the store, in the words of version 0.3.
+    async fn check(&self, answer: &str) -> Value {
         let is_check = |job: &Value| job["metadata"]["labels"][CHECKS_LABEL] == "nightly";
         let job = self.kube.list("jobs").into_iter().find(is_check).unwrap();
-        self.end(job["metadata"]["name"].as_str().unwrap(), 1, error).await;
+        let file = container(&job["spec"]["template"])["args"][2].as_str().unwrap();
+        let error = format!("error: cannot download {file}: {answer}");
+        self.end(job["metadata"]["name"].as_str().unwrap(), 1, &error).await;
         job
     }
 
@@ -160,14 +166,14 @@ impl Site {
 async fn missing_bucket_denies_ready_until_it_exists() {
     let site = Site::new(json!({"continuous": null})).await;
     assert_eq!(site.ready(), json!(["False", "CheckingTarget"]));
-    let job = site.check("error: cannot download s3://b/x.db: 404 Not Found: NoSuchBucket").await;
+    let job = site.check("404 Not Found: NoSuchBucket").await;
     // Kubernetes deletes the failed Job, and the cause stays during the next check.
     site.kube.delete("jobs", job["metadata"]["name"].as_str().unwrap());
     site.settle().await;
     assert_eq!(site.ready(), json!(["False", "TargetFails"]));
     assert_says(&site.status()["conditions"][0]["message"], "NoSuchBucket");
 
-    site.check("error: cannot download s3://b/x.db: 404 Not Found: NoSuchKey").await;
+    site.check("404 Not Found: NoSuchKey").await;
     assert_eq!(site.ready(), json!(["True", "Scheduled"]));
     assert!(site.kube.list("jobs").is_empty() && site.status()["message"].is_null());
     site.change(SCHEDULES, json!({"target": {"s3": {"bucket": "other"}}})).await;
@@ -204,7 +210,7 @@ async fn defective_archive_leaves_the_snapshot_verified() {
     assert!(status["lastVerified"].is_string());
     assert_says(&status["message"], "the archive has defects");
     let added = serde_json::from_value(status["continuous"].clone()).unwrap();
-    assert_eq!(super::schedule::defects(&added), 1);
+    assert_eq!(super::rules::defects(&added), 1);
 
     site.start("nightly-verify-all", "again");
     site.end("again", 0, "").await;

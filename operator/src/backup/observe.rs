@@ -1,0 +1,282 @@
+//! Reads the state of a schedule or of a backup: from the API server, and from the archiver's `/status`.
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use http::header::ACCEPT;
+use http_body_util::{BodyExt as _, Limited};
+use hyper_util::rt::TokioIo;
+use k8s_openapi::NamespaceResourceScope;
+use k8s_openapi::api::apps::v1::Deployment;
+use k8s_openapi::api::batch::v1::{CronJob, Job};
+use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
+use k8s_openapi::jiff::Timestamp;
+use kube::api::ListParams;
+use kube::{Api, Client, Resource, ResourceExt as _};
+use quorate_proto::jobs::ArchiverStatus;
+use serde_json::Value;
+use tokio::net::TcpStream;
+
+use super::cron::longest_gap_s;
+use super::observed::{
+    Access, ArchiverPod, CronJobs, HeldVolumes, Jobs, Observed, ObservedArchiver, ObservedBackup,
+    ObservedCronJob, Run, Surroundings,
+};
+use super::outcome::{self, Outcome, end_of};
+use super::state::{has_ended, is_inherited};
+use super::{legacy, names};
+use crate::api::added::{ExtendedBackup, ExtendedSchedule};
+use crate::api::backup::Target;
+use crate::api::cluster::QuorateCluster;
+use crate::api::encryption::Encryption;
+use crate::api::keys::{
+    ARCHIVER_LABEL, ARCHIVER_PORT, CHECKS_LABEL, SCHEDULE_LABEL, VERIFIES_ARCHIVE_LABEL,
+    VERIFIES_LABEL, VOLUME_LABEL,
+};
+use crate::objects::Find as _;
+use crate::obstacles;
+use crate::values::is_object_name;
+
+const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
+const STATUS_BYTES_MAX: usize = 1 << 20;
+
+impl Outcome {
+    /// # Errors
+    /// The API server did not answer.
+    pub(crate) async fn of(client: &Client, job: &Job) -> kube::Result<Self> {
+        let api: Api<Pod> = Api::namespaced(client.clone(), &job.namespace().unwrap_or_default());
+        // The pods of an earlier Job of this name may still exist.
+        let of_job =
+            format!("batch.kubernetes.io/controller-uid={}", job.uid().unwrap_or_default());
+        let mut pods = api.find_all(&ListParams::default().labels(&of_job)).await?.items;
+        pods.sort_by_key(Pod::creation_timestamp);
+        let obstacle = match pods.last() {
+            Some(pod) => obstacles::of_pod(client, pod).await,
+            None => obstacles::warning(client, job).await.map(|(_, warning)| warning),
+        };
+        Ok(Self::read(job, &pods, obstacle, Timestamp::now()))
+    }
+}
+
+/// Reads in one namespace.
+pub(super) struct Observer<'a> {
+    pub(super) client: &'a Client,
+    pub(super) namespace: &'a str,
+}
+
+impl Observer<'_> {
+    pub(super) fn api<K>(&self) -> Api<K>
+    where
+        K: Resource<Scope = NamespaceResourceScope, DynamicType = ()>,
+    {
+        Api::namespaced(self.client.clone(), self.namespace)
+    }
+
+    pub(super) async fn backup(&self, backup: ExtendedBackup) -> kube::Result<ObservedBackup> {
+        let (mut run, mut cluster, mut held_volumes) = (None, None, HeldVolumes::default());
+        let is_running = !has_ended(&backup);
+        if !is_inherited(&backup) {
+            if let Some(job) = self.api::<Job>().get_opt(&backup.name_any()).await? {
+                run = Some(self.run(job, |job| is_running || end_of(job).is_none()).await?);
+            }
+            if is_running {
+                cluster = self.api::<QuorateCluster>().find(&backup.spec.cluster_ref.name).await?;
+                held_volumes = self.held_volumes([&backup.spec.target]).await?;
+            }
+        }
+        Ok(ObservedBackup { backup, run, cluster, held_volumes })
+    }
+
+    /// `saves` is the CronJob with the name of the schedule, which the caller has read first.
+    pub(super) async fn schedule(
+        &self,
+        schedule: &ExtendedSchedule,
+        saves: Option<CronJob>,
+    ) -> kube::Result<Observed> {
+        let own =
+            ListParams::default().labels(&format!("{SCHEDULE_LABEL}={}", schedule.name_any()));
+        let backups = self.api::<ExtendedBackup>().find_all(&own).await?.items;
+        let cluster = self.api::<QuorateCluster>().find(&schedule.spec.cluster_ref.name).await?;
+        let verifies = self.api().get_opt(&names::backup_verification(schedule)).await?;
+        let verifies_archive = self.api().get_opt(&names::archive_verification(schedule)).await?;
+        let cron_jobs = CronJobs {
+            saves: self.cron_job(saves).await,
+            verifies: self.cron_job(verifies).await,
+            verifies_archive: self.cron_job(verifies_archive).await,
+        };
+        let jobs = self.jobs(schedule, &backups).await?;
+        let targets = backups.iter().map(|backup| &backup.spec.target);
+        let held_volumes = self.held_volumes(targets.chain([&schedule.spec.target])).await?;
+        let deployment = self.api::<Deployment>().get_opt(&names::archiver(schedule)).await;
+        let archiver = ObservedArchiver {
+            deployment: deployment.map_err(|error| error.to_string()),
+            surroundings: self.surroundings(schedule).await.map_err(|error| error.to_string()),
+        };
+        let schedule = schedule.clone();
+        Ok(Observed { schedule, backups, cluster, jobs, cron_jobs, archiver, held_volumes })
+    }
+
+    async fn cron_job(&self, found: Option<CronJob>) -> Option<ObservedCronJob> {
+        let object = found?;
+        let warning = obstacles::warning(self.client, &object).await;
+        Some(ObservedCronJob { gap_s: longest_gap_s(&object.spec.schedule), warning, object })
+    }
+
+    async fn jobs(
+        &self,
+        schedule: &ExtendedSchedule,
+        backups: &[ExtendedBackup],
+    ) -> kube::Result<Jobs> {
+        let own = |label: &str| format!("{label}={}", schedule.name_any());
+        let is_running = |job: &Job| end_of(job).is_none();
+        let may_have_failed = |job: &Job| end_of(job) != Some("Complete");
+        Ok(Jobs {
+            saves: self.runs(&own(SCHEDULE_LABEL), is_running).await?,
+            checks: self.runs(&own(CHECKS_LABEL), |_| true).await?,
+            verifications: self.runs(VERIFIES_LABEL, may_have_failed).await?,
+            archive_verifications: self.runs(&own(VERIFIES_ARCHIVE_LABEL), may_have_failed).await?,
+            deletions: self.deletions(backups).await?,
+        })
+    }
+
+    async fn runs(&self, labels: &str, needs_pods: fn(&Job) -> bool) -> kube::Result<Vec<Run>> {
+        let mut jobs =
+            self.api::<Job>().find_all(&ListParams::default().labels(labels)).await?.items;
+        jobs.sort_by_key(Job::creation_timestamp);
+        let mut runs = Vec::new();
+        for job in jobs {
+            runs.push(self.run(job, needs_pods).await?);
+        }
+        Ok(runs)
+    }
+
+    async fn run(&self, job: Job, needs_pods: impl Fn(&Job) -> bool) -> kube::Result<Run> {
+        let outcome = match needs_pods(&job) {
+            true => Outcome::of(self.client, &job).await?,
+            false => Outcome::without_pods(&job),
+        };
+        Ok(Run { job, outcome })
+    }
+
+    /// These Jobs have no label, so only their names find them.
+    async fn deletions(&self, backups: &[ExtendedBackup]) -> kube::Result<Vec<Run>> {
+        let ended = backups.iter().filter(|backup| has_ended(backup));
+        let names: BTreeSet<String> = ended.map(|backup| names::deletion(backup)).collect();
+        let (api, mut runs) = (self.api::<Job>(), Vec::new());
+        if names.is_empty() {
+            return Ok(runs);
+        }
+        for found in api.find_all_metadata(&ListParams::default()).await? {
+            let name = found.name_any();
+            if names.contains(&name)
+                && let Some(job) = api.find(&name).await?
+            {
+                runs.push(self.run(job, |_| true).await?);
+            }
+        }
+        Ok(runs)
+    }
+
+    /// Makes no request unless one of the targets is a PVC.
+    pub(super) async fn held_volumes(
+        &self,
+        targets: impl IntoIterator<Item = &Target>,
+    ) -> kube::Result<HeldVolumes> {
+        if targets.into_iter().all(|target| target.volume_claim.is_none()) {
+            return Ok(HeldVolumes::default());
+        }
+        let holders = ListParams::default().labels(&format!("{ARCHIVER_LABEL},{VOLUME_LABEL}"));
+        let pods = self.api::<Pod>().find_all_metadata(&holders).await?;
+        Ok(HeldVolumes(
+            pods.iter().filter_map(|it| it.labels().get(VOLUME_LABEL)).cloned().collect(),
+        ))
+    }
+
+    async fn surroundings(&self, schedule: &ExtendedSchedule) -> kube::Result<Surroundings> {
+        if schedule.spec.continuous.is_none() || schedule.spec.suspend {
+            return Ok(Surroundings::default());
+        }
+        let access = self.access(&schedule.spec.target).await?;
+        let key_version = match schedule.store().encryption {
+            Some(key) => self.secret_version(key).await?,
+            None => None,
+        };
+        let own =
+            ListParams::default().labels(&format!("{ARCHIVER_LABEL}={}", schedule.name_any()));
+        let pods = self.api::<Pod>().find_all(&own).await?.into_iter();
+        let staying = pods.filter(|pod| pod.metadata.deletion_timestamp.is_none());
+        let pod = match staying.max_by_key(Pod::creation_timestamp) {
+            Some(pod) => Some(self.archiver_pod(pod).await),
+            None => None,
+        };
+        Ok(Surroundings { access, key_version, pod })
+    }
+
+    async fn access(&self, target: &Target) -> kube::Result<Access> {
+        let Some(claim) = target.volume_claim.as_ref().filter(|it| is_object_name(&it.name)) else {
+            return Ok(Access::Any);
+        };
+        let claim = self.api::<PersistentVolumeClaim>().get_opt(&claim.name).await?;
+        let modes = claim.and_then(|claim| claim.spec?.access_modes);
+        let has = |mode: &str| modes.iter().flatten().any(|found| found == mode);
+        Ok(match (has("ReadWriteMany"), has("ReadWriteOncePod")) {
+            (true, _) => Access::Any,
+            (_, true) => Access::OnePod,
+            _ => Access::OneNode,
+        })
+    }
+
+    /// Returns the resource version of the key's Secret, or `None` if the Secret does not exist.
+    ///
+    /// The request asks for a table without the object. Even the metadata could hold the key, because `kubectl apply`
+    /// copies a manifest into an annotation.
+    async fn secret_version(&self, key: &Encryption) -> kube::Result<Option<String>> {
+        let (namespace, name) = (self.namespace, &key.secret_ref.name);
+        let path = format!("/api/v1/namespaces/{namespace}/secrets/{name}?includeObject=None");
+        let request = http::Request::get(path)
+            .header(ACCEPT, "application/json;as=Table;v=v1;g=meta.k8s.io")
+            .body(Vec::new())
+            .map_err(kube::Error::HttpError)?;
+        match self.client.request::<Value>(request).await {
+            Ok(table) => Ok(Some(
+                table["metadata"]["resourceVersion"].as_str().unwrap_or_default().to_owned(),
+            )),
+            Err(kube::Error::Api(status)) if status.code == 404 => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Asks an archiver for its status, or finds out why it does not answer.
+    async fn archiver_pod(&self, pod: Pod) -> ArchiverPod {
+        let status = status_of(&pod).await;
+        let (cause, fault) = match &status {
+            Some(status) => {
+                (None, status.fault.or_else(|| status.problem.as_deref().map(legacy::problem)))
+            }
+            None => {
+                let exit = outcome::last_exit(&pod).unwrap_or_default();
+                (obstacles::of_pod(self.client, &pod).await.or(exit.message), exit.fault)
+            }
+        };
+        ArchiverPod { spec: pod.spec.unwrap_or_default(), status, cause, fault }
+    }
+}
+
+async fn status_of(pod: &Pod) -> Option<ArchiverStatus> {
+    let status = pod.status.as_ref().filter(|status| status.phase.as_deref() == Some("Running"))?;
+    let address = SocketAddr::new(status.pod_ip.as_ref()?.parse().ok()?, ARCHIVER_PORT);
+    tokio::time::timeout(STATUS_TIMEOUT, fetch(address)).await.ok()?
+}
+
+async fn fetch(address: SocketAddr) -> Option<ArchiverStatus> {
+    let stream = TokioIo::new(TcpStream::connect(address).await.ok()?);
+    let (mut sender, connection) = hyper::client::conn::http1::handshake(stream).await.ok()?;
+    let request = http::Request::get("/status").header(http::header::HOST, address.to_string());
+    // The connection ends when this block drops the sender.
+    let page = async move {
+        let response = sender.send_request(request.body(String::new()).ok()?).await.ok()?;
+        Limited::new(response.into_body(), STATUS_BYTES_MAX).collect().await.ok()
+    };
+    serde_json::from_slice(&tokio::join!(page, connection).0?.to_bytes()).ok()
+}

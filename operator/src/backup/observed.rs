@@ -1,0 +1,116 @@
+//! The state from which the rules decide: everything that one reconcile has read.
+
+use std::collections::BTreeSet;
+
+use k8s_openapi::api::apps::v1::Deployment;
+use k8s_openapi::api::batch::v1::{CronJob, Job};
+use k8s_openapi::api::core::v1::PodSpec;
+use k8s_openapi::jiff::Timestamp;
+use quorate_proto::jobs::{ArchiverStatus, Fault};
+
+use super::job;
+use super::outcome::Outcome;
+use crate::api::added::{ExtendedBackup, ExtendedSchedule};
+use crate::api::backup::Target;
+use crate::api::cluster::QuorateCluster;
+
+/// A schedule with its objects.
+pub(super) struct Observed {
+    pub(super) schedule: ExtendedSchedule,
+    /// The records with the label of the schedule.
+    pub(super) backups: Vec<ExtendedBackup>,
+    /// Read after `backups`. So the cluster existed after the end of each backup that is finished there.
+    pub(super) cluster: Option<QuorateCluster>,
+    pub(super) jobs: Jobs,
+    pub(super) cron_jobs: CronJobs,
+    pub(super) archiver: ObservedArchiver,
+    pub(super) held_volumes: HeldVolumes,
+}
+
+/// A single backup, or one record of a schedule.
+pub(super) struct ObservedBackup {
+    pub(super) backup: ExtendedBackup,
+    /// The Job with the name of the backup.
+    pub(super) run: Option<Run>,
+    /// Only read while the backup is unfinished.
+    pub(super) cluster: Option<QuorateCluster>,
+    pub(super) held_volumes: HeldVolumes,
+}
+
+/// A Job with the state of its pods. If no rule needs those, the outcome has only the end of the Job.
+#[derive(Clone)]
+pub(super) struct Run {
+    pub(super) job: Job,
+    pub(super) outcome: Outcome,
+}
+
+/// The Jobs of a schedule. Each list begins with the oldest Job.
+#[derive(Default)]
+pub(super) struct Jobs {
+    pub(super) saves: Vec<Run>,
+    pub(super) checks: Vec<Run>,
+    pub(super) verifications: Vec<Run>,
+    pub(super) archive_verifications: Vec<Run>,
+    /// The Jobs that have the name for the deletion of a record, whatever their owner is.
+    pub(super) deletions: Vec<Run>,
+}
+
+/// The CronJobs that have the names of those of a schedule, whatever their owner is.
+pub(super) struct CronJobs {
+    pub(super) saves: Option<ObservedCronJob>,
+    pub(super) verifies: Option<ObservedCronJob>,
+    pub(super) verifies_archive: Option<ObservedCronJob>,
+}
+
+pub(super) struct ObservedCronJob {
+    pub(super) object: CronJob,
+    /// The latest Event about a Job that was not created.
+    pub(super) warning: Option<(Timestamp, String)>,
+    /// The longest time between two runs, or `None` if there is no next run.
+    pub(super) gap_s: Option<i64>,
+}
+
+/// An error here only becomes a problem in the status, so that the schedule's snapshots go on.
+pub(super) struct ObservedArchiver {
+    pub(super) deployment: Result<Option<Deployment>, String>,
+    /// Only read while the spec asks for an archiver.
+    pub(super) surroundings: Result<Surroundings, String>,
+}
+
+#[derive(Default)]
+pub(super) struct Surroundings {
+    pub(super) access: Access,
+    /// The resource version of the Secret with the key, if that Secret exists.
+    pub(super) key_version: Option<String>,
+    /// The newest pod that is not terminating.
+    pub(super) pod: Option<ArchiverPod>,
+}
+
+pub(super) struct ArchiverPod {
+    pub(super) spec: PodSpec,
+    /// The response to `GET /status`.
+    pub(super) status: Option<ArchiverStatus>,
+    /// The reason why there is no response.
+    pub(super) cause: Option<String>,
+    /// The fault in the response, or that of the last exit.
+    pub(super) fault: Option<Fault>,
+}
+
+/// The pods that can use a target at the same time.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+pub(super) enum Access {
+    #[default]
+    Any,
+    OneNode,
+    OnePod,
+}
+
+/// The [labels](job::volume_label) of the PVCs that an archiver keeps attached to its node.
+#[derive(Default)]
+pub(super) struct HeldVolumes(pub(super) BTreeSet<String>);
+
+impl HeldVolumes {
+    pub(super) fn has(&self, target: &Target) -> bool {
+        job::volume_label(target).is_some_and(|label| self.0.contains(&label))
+    }
+}

@@ -1,0 +1,247 @@
+//! Starts, updates and stops the archiver of a schedule, and reports its state.
+//!
+//! A failure here only becomes a problem in the status, so that the schedule's snapshots go on.
+
+use k8s_openapi::api::apps::v1::Deployment;
+use k8s_openapi::api::batch::v1::CronJob;
+use k8s_openapi::api::core::v1::PodSpec;
+use kube::ResourceExt as _;
+use quorate_proto::jobs::Fault;
+use serde_json::json;
+
+use super::draft::{Draft, PATIENCE_S};
+use crate::api::cluster::{Image, QuorateCluster};
+use crate::api::extended::Extended;
+use crate::api::keys::{ARCHIVER_LABEL, ARCHIVER_PORT, READ_ONLY_ROOT};
+use crate::backup::archiver::{Form, deployment};
+use crate::backup::observed::{Access, ArchiverPod, Surroundings};
+use crate::backup::plan::{Action, Answer};
+use crate::backup::settings::{self, knows_archives};
+use crate::backup::state::settings_error;
+use crate::backup::window::{self, Observation};
+use crate::backup::{job, names};
+use crate::owners::{belongs_to, is_orphan, to_apply};
+
+/// The text of a request that has failed.
+type Failure = String;
+
+/// Deletes an archiver that must not go on. Returns the Deployment that stays.
+pub(super) fn stop_strays<'a>(draft: &mut Draft<'a>) -> Result<Option<&'a Deployment>, Failure> {
+    let Some(found) = draft.observed.archiver.deployment.as_ref()? else { return Ok(None) };
+    // A restored archiver would write to the archive of the original schedule.
+    let is_restored = is_orphan(found) && found.labels().contains_key(ARCHIVER_LABEL);
+    // The update that adds the key may be refused. With the key a new archive begins anyway.
+    let is_plain =
+        is_own(draft, found) && job::ignores_key(&found.spec.template, draft.schedule.store());
+    if is_restored || is_plain {
+        return delete(draft, found).map(|()| None);
+    }
+    Ok(Some(found))
+}
+
+fn is_own(draft: &Draft, deployment: &Deployment) -> bool {
+    belongs_to(deployment, &draft.schedule.uid().unwrap_or_default())
+}
+
+fn delete(draft: &mut Draft, deployment: &Deployment) -> Result<(), Failure> {
+    match draft.plan.tolerate(Action::delete(deployment)) {
+        Answer::Refused(error) | Answer::Failed(error) => Err(error),
+        Answer::Done | Answer::Unchanged => Ok(()),
+    }
+}
+
+/// Returns the archive in which the save Jobs record their snapshots.
+///
+/// `found` is the result of [`stop_strays`]. `cluster` is `None` while the operator suspends the schedule.
+pub(super) fn keep(
+    draft: &mut Draft,
+    found: Result<Option<&Deployment>, Failure>,
+    cluster: Option<&QuorateCluster>,
+) -> Option<String> {
+    let schedule = draft.schedule;
+    let observation = found.and_then(|found| run(draft, found, cluster));
+    let Extended { released, added } = &mut draft.status;
+    let (old, known) = (released.continuous.take(), added.continuous.take());
+    schedule.spec.continuous.as_ref()?;
+    let observation = observation.unwrap_or_else(|error| {
+        Observation::Stopped(Some(format!("the operator cannot keep the archiver: {error}")))
+    });
+
+    // Take over the archiver's figures. Another archive begins without defects.
+    let location = names::archive_location(schedule);
+    let is_same = old.as_ref().is_some_and(|old| old.location == location);
+    let known = added.continuous.insert(known.filter(|_| is_same).unwrap_or_default());
+    known.verification.take_if(|_| schedule.spec.verify.is_none());
+    let mut has_answered = false;
+    if let Observation::Answered { report, .. } = &observation {
+        has_answered = true;
+        known.defects = report.defects;
+    }
+    let names = (names::archive_name(schedule), location.clone());
+    released.continuous = Some(window::status(names, old.as_ref(), observation, draft.now));
+
+    // Version 0.1 refuses `--archive`. If the tag names no version, the image first has to run an archiver.
+    let image = cluster.map(settings::image).unwrap_or_default();
+    let saves = draft.observed.cron_jobs.saves.as_ref();
+    let has_proof = has_answered || saves.is_some_and(|it| saves_bases_with(&it.object, &image));
+    knows_archives(&image).unwrap_or(has_proof).then_some(location)
+}
+
+/// Adds the problem of the archiver to the findings.
+pub(super) fn report(draft: &mut Draft) {
+    let Some(archive) = &draft.status.released.continuous else { return };
+    // The archiver goes on after a defect, and reports it until retention deletes the object.
+    let has_defects = draft.status.added.continuous.as_ref().is_some_and(|it| it.defects > Some(0));
+    let is_current = archive.lag_seconds.is_some_and(|lag_s| lag_s <= PATIENCE_S);
+    if has_defects && is_current {
+        draft.health.warn(archive.problem.clone());
+    } else {
+        draft.health.fail("ArchiverFails", archive.problem.clone());
+    }
+    if archive.to.is_none() {
+        draft.health.wait("ArchiverStarting", "the archive has no restorable second yet");
+    }
+}
+
+fn saves_bases_with(saves: &CronJob, image: &Image) -> bool {
+    let pod = saves.spec.job_template.spec.as_ref().and_then(|job| job.template.spec.as_ref());
+    pod.is_some_and(|pod| job::flag(pod, job::ARCHIVE_FLAG).is_some() && runs(pod, image))
+}
+
+/// Compares tags only, because a webhook may redirect a pod to another registry.
+fn runs(pod: &PodSpec, image: &Image) -> bool {
+    let found = job::container(pod).and_then(|container| Image::parse(container.image.as_ref()?));
+    let tag = |image: &Image| Some(image.tag.as_ref()?.split('@').next()?.to_owned());
+    found.is_some_and(|found| tag(&found) == tag(image))
+}
+
+fn run(
+    draft: &mut Draft,
+    found: Option<&Deployment>,
+    cluster: Option<&QuorateCluster>,
+) -> Result<Observation, Failure> {
+    let schedule = draft.schedule;
+    if found.is_some_and(|found| !is_own(draft, found)) {
+        return Ok(Observation::Stopped(Some(format!(
+            "the Deployment {} belongs to something else; give the schedule another name",
+            names::archiver(schedule)
+        ))));
+    }
+    let stop = |draft: &mut Draft, problem| {
+        found.map_or(Ok(()), |own| delete(draft, own)).map(|()| Observation::Stopped(problem))
+    };
+    let is_desired = schedule.spec.continuous.is_some() && !schedule.spec.suspend;
+    let Some(cluster) = cluster.filter(|_| is_desired) else { return stop(draft, None) };
+    let Surroundings { access, key_version, pod } =
+        draft.observed.archiver.surroundings.as_ref()?;
+    if let Some(problem) = obstacle(cluster, *access) {
+        return stop(draft, Some(problem));
+    }
+    draft.holds_volume = *access == Access::OneNode;
+
+    // The pod of an earlier archive or image may still run.
+    let (location, image) = (names::archive_location(schedule), settings::image(cluster));
+    let is_current =
+        |pod: &PodSpec| job::subject(pod).as_ref() == Some(&location) && runs(pod, &image);
+    let pod = pod.as_ref().filter(|pod| is_current(&pod.spec));
+    let form = Form {
+        holds_volume: draft.holds_volume,
+        is_read_only: needs_read_only_root(found, pod),
+        key_version: key_version.as_deref(),
+    };
+    // Invalid settings must not replace a pod that works.
+    let mut refused = settings_error(cluster);
+    if refused.is_none() {
+        refused = apply(draft, &deployment(schedule, cluster, found, form), found)?;
+        if refused.is_some() && !form.is_read_only {
+            let form = Form { is_read_only: true, ..form };
+            refused = apply(draft, &deployment(schedule, cluster, found, form), found)?;
+        }
+    }
+    let missing_key = schedule.store().encryption.filter(|_| key_version.is_none()).map(|key| {
+        format!("the Secret {} of encryption.secretRef does not exist", key.secret_ref.name)
+    });
+    let problem = refused.map(|it| format!("its Deployment is refused: {it}")).or(missing_key);
+    Ok(observation(draft, found, pod, problem))
+}
+
+/// Returns the refusal of a policy, if there is one.
+fn apply(
+    draft: &mut Draft,
+    desired: &Deployment,
+    found: Option<&Deployment>,
+) -> Result<Option<String>, Failure> {
+    let Some(manifest) = to_apply(json!(desired), found) else { return Ok(None) };
+    match draft.plan.tolerate(Action::apply(desired, manifest, found)) {
+        Answer::Failed(error) => Err(error),
+        Answer::Refused(message) => Ok(Some(message)),
+        Answer::Done | Answer::Unchanged => Ok(None),
+    }
+}
+
+/// Returns why a cluster can have no archiver.
+fn obstacle(cluster: &QuorateCluster, access: Access) -> Option<String> {
+    let image = settings::image(cluster);
+    if knows_archives(&image) == Some(false) {
+        return Some(format!(
+            "continuous backups need version 0.2, so only snapshots are saved; raise the tag {} in image or \
+             jobs.image of the cluster {}",
+            image.tag.unwrap_or_default(),
+            cluster.name_any()
+        ));
+    }
+    (access == Access::OnePod).then(|| {
+        "an archiver would lock the Jobs out of a ReadWriteOncePod volume, so only snapshots are saved; use another \
+         PVC or a bucket"
+            .to_owned()
+    })
+}
+
+/// Returns whether a policy may have refused a writable root file system, or has made it read-only.
+///
+/// The author of a policy chooses its message, so every refusal of the pod counts.
+fn needs_read_only_root(found: Option<&Deployment>, pod: Option<&ArchiverPod>) -> bool {
+    found.is_some_and(|found| found.annotations().contains_key(READ_ONLY_ROOT))
+        || found.and_then(replica_failure).is_some()
+        || pod.is_some_and(|pod| pod.fault == Some(Fault::ReadOnlyScratch))
+}
+
+/// Returns the message of a quota or a policy that refuses the pod.
+fn replica_failure(deployment: &Deployment) -> Option<String> {
+    let conditions = deployment.status.as_ref()?.conditions.as_ref()?;
+    conditions.iter().find(|it| it.type_.as_deref() == Some("ReplicaFailure"))?.message.clone()
+}
+
+fn observation(
+    draft: &Draft,
+    deployment: Option<&Deployment>,
+    pod: Option<&ArchiverPod>,
+    known_problem: Option<String>,
+) -> Observation {
+    let name = names::archiver(draft.schedule);
+    let since =
+        deployment.and_then(Deployment::creation_timestamp).map_or(draft.now, |time| time.0);
+    let cause = match pod {
+        Some(ArchiverPod { status: Some(status), fault, .. }) => {
+            let mut report = status.clone();
+            // A pod reads its Secret only at its start, and the operator does not read the Secret at all.
+            if let (Some(problem), Some(Fault::Denied)) = (&mut report.problem, fault) {
+                *problem = format!(
+                    "the target refuses its credentials; after a change of their Secret, run `kubectl -n {} rollout \
+                     restart deployment/{name}`: {problem}",
+                    draft.schedule.namespace().unwrap_or_default()
+                );
+            }
+            report.problem = report.problem.or(known_problem);
+            return Observation::Answered { report, since };
+        }
+        Some(pod) => pod.cause.clone(),
+        None => deployment.and_then(replica_failure),
+    };
+    Observation::Silent {
+        cause: known_problem.or(cause),
+        since,
+        deployment: name,
+        port: ARCHIVER_PORT,
+    }
+}

@@ -1,0 +1,93 @@
+//! Finds out whether a schedule can reach its target, long before its first run.
+//!
+//! Only a pod has the credentials. So a Job asks for a snapshot that does not exist, which every image can do and which
+//! writes nothing. That Job always fails, and its fault tells a missing snapshot from a missing bucket.
+
+use k8s_openapi::api::batch::v1::Job;
+use kube::ResourceExt as _;
+use quorate_proto::jobs::Fault;
+use serde_json::json;
+
+use super::draft::Draft;
+use crate::api::added::{ExtendedBackup, TargetCheck};
+use crate::api::cluster::QuorateCluster;
+use crate::api::keys::{CHECKS_LABEL, SETTINGS};
+use crate::backup::job;
+use crate::backup::observed::Run;
+use crate::backup::outcome::end_of;
+use crate::backup::plan::Action;
+use crate::backup::state::{has_ended, is_saved};
+use crate::owners::{belongs_to, owned_by};
+use crate::values::hash;
+
+const SECONDS_MAX: i64 = 600;
+/// Kubernetes deletes a failed check after this time, and the operator then starts the next check.
+const RETRY_S: i32 = 60;
+
+/// Starts the check, or reports its result. `backups` begins with the newest.
+pub(super) fn keep(draft: &mut Draft, cluster: &QuorateCluster, backups: &[&ExtendedBackup]) {
+    let check = advance(draft, cluster, backups.iter().copied().find(|it| has_ended(it)));
+    let problem = check.problem.as_ref().map(|it| format!("the target cannot be used: {it}"));
+    draft.health.fail("TargetFails", problem);
+    if !check.passed {
+        draft.health.wait("CheckingTarget", "a Job checks the target");
+    }
+    draft.status.added.target_check = Some(check);
+}
+
+fn advance(
+    draft: &mut Draft,
+    cluster: &QuorateCluster,
+    latest: Option<&ExtendedBackup>,
+) -> TargetCheck {
+    let schedule = draft.schedule;
+    let of_user = job::settings_hash(cluster, schedule.store());
+    // A failed backup changes the hash, so the target is checked again.
+    let settings = hash(&json!([of_user, latest.map(ExtendedBackup::name_any), schedule.uid()]));
+    let old = draft.status.added.target_check.take().filter(|old| old.settings == settings);
+    let old = old.unwrap_or(TargetCheck { settings, passed: false, problem: None });
+    if old.passed {
+        return old;
+    }
+    let is_proven = latest.is_some_and(|backup| {
+        is_saved(backup)
+            && backup.annotations().get(SETTINGS) == Some(&of_user)
+            && backup.creation_timestamp() >= schedule.creation_timestamp()
+    });
+    let name = format!("{}-check-{}", schedule.name_any(), old.settings);
+    let mut current = None;
+    for run in &draft.observed.jobs.checks {
+        if run.job.name_any() == name && !is_proven {
+            current = Some(run);
+        } else if belongs_to(&run.job, &schedule.uid().unwrap_or_default()) {
+            draft.plan.require(Action::delete(&run.job));
+        }
+    }
+    if is_proven {
+        return TargetCheck { passed: true, problem: None, ..old };
+    }
+    let Some(Run { job, outcome }) = current else {
+        return TargetCheck { problem: start(draft, cluster, &name).or(old.problem), ..old };
+    };
+    let passed = outcome.fault == Some(Fault::MissingSnapshot);
+    // A sidecar keeps the Job running, so Kubernetes would not delete it.
+    if passed || outcome.end != end_of(job) {
+        draft.plan.require(Action::delete(job));
+    }
+    let problem = outcome.message.clone().or(old.problem).filter(|_| !passed);
+    TargetCheck { passed, problem, ..old }
+}
+
+/// Creates the Job. Returns the refusal of a quota or a policy.
+fn start(draft: &mut Draft, cluster: &QuorateCluster, name: &str) -> Option<String> {
+    let store = draft.schedule.store();
+    let args = vec!["status".to_owned(), job::location(store.target, name)];
+    let mut spec = job::running(cluster, store, args, 0);
+    spec.backoff_limit = Some(0);
+    spec.active_deadline_seconds = Some(SECONDS_MAX);
+    spec.ttl_seconds_after_finished = Some(RETRY_S);
+    draft.place(&mut spec, store.target);
+    let mut metadata = owned_by(draft.schedule, name);
+    metadata.labels = Some([(CHECKS_LABEL.to_owned(), draft.schedule.name_any())].into());
+    draft.plan.attempt(Action::create(&Job { metadata, spec: Some(spec), status: None }))
+}

@@ -1,0 +1,44 @@
+//! The decision for a schedule while the rules add to it.
+
+use k8s_openapi::api::batch::v1::JobSpec;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use k8s_openapi::jiff::Timestamp;
+
+use crate::api::added::ExtendedSchedule;
+use crate::api::backup::Target;
+use crate::backup::health::{Health, Status};
+use crate::backup::job;
+use crate::backup::observed::Observed;
+use crate::backup::plan::Plan;
+
+/// The time after which a late or running Job is reported. With the interval of a schedule's reconcile, that takes less than two minutes.
+pub(super) const PATIENCE_S: i64 = 60;
+
+pub(super) struct Draft<'a> {
+    pub(super) observed: &'a Observed,
+    /// The observed schedule, with the cluster that its status names from now on. That cluster selects the archive.
+    pub(super) schedule: &'a ExtendedSchedule,
+    pub(super) now: Timestamp,
+    pub(super) plan: Plan<'a>,
+    /// Begins as the old status.
+    pub(super) status: Status,
+    pub(super) health: Health,
+    /// Whether the schedule's archiver keeps the target's PVC attached to one node.
+    pub(super) holds_volume: bool,
+}
+
+impl Draft<'_> {
+    /// Returns the seconds since a time, or 0 without one.
+    pub(super) fn age_s(&self, time: Option<Time>) -> i64 {
+        time.map_or(0, |time| self.now.duration_since(time.0).as_secs())
+    }
+
+    /// Sends a Job to the node of an archiver that holds its target.
+    pub(super) fn place(&self, job: &mut JobSpec, target: &Target) {
+        // The schedule's own archiver may have no pod yet, and could take the volume to another node first.
+        let is_own = self.holds_volume && *target == self.schedule.spec.target;
+        if is_own || self.observed.held_volumes.has(target) {
+            job::share_volume(job, target);
+        }
+    }
+}

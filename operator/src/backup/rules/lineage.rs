@@ -1,0 +1,213 @@
+//! Tells the backups of a schedule's cluster from those of other clusters, such as a lost one of the same name.
+//!
+//! A restore in place and a recovery of the quorum change the cluster ID, but keep the QuorateCluster. An adoption of
+//! PVCs changes the QuorateCluster, but keeps the ID. A cluster that is created again has neither in common:
+//!
+//! ```text
+//! UID 1, ID a  -restore->  UID 1, ID b  -adoption->  UID 2, ID b      one lineage
+//! UID 3, ID c                                                         another lineage
+//! ```
+//!
+//! A backup joins the lineage only with a proof. In doubt it counts as that of a former cluster, and stays.
+
+use std::collections::BTreeSet;
+
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use kube::ResourceExt as _;
+use serde_json::json;
+
+use super::draft::Draft;
+use super::records::started;
+use crate::api::added::{ExtendedBackup, ExtendedSchedule, FormerCluster, SavedCluster};
+use crate::api::cluster::QuorateCluster;
+use crate::api::keys::{CLUSTER_UID_LABEL, DELETE};
+use crate::backup::names;
+use crate::backup::plan::{Action, Kind};
+use crate::backup::state::{SKEW, archive, is_saved, is_unwanted, location};
+
+/// Bounds on the status. It lists the rest after a user has deleted these.
+const FORMER_CLUSTERS_MAX: usize = 10;
+const NAMES_MAX: usize = 100;
+
+/// The current cluster of a schedule, and the clusters that it continues.
+pub(super) struct Lineage {
+    /// The current cluster, as the status of the schedule names it.
+    pub(super) saved: SavedCluster,
+    name: String,
+    uids: BTreeSet<String>,
+    ids: BTreeSet<String>,
+    /// A Job of an older operator that was created since then can only have reached the current cluster.
+    since: Option<Time>,
+}
+
+impl Lineage {
+    /// Returns `None` while a cluster has no ID of its own. `backups` has no inherited backup.
+    pub(super) fn of(
+        cluster: &QuorateCluster,
+        schedule: &ExtendedSchedule,
+        backups: &[ExtendedBackup],
+    ) -> Option<Self> {
+        let id = cluster.status.as_ref().filter(|it| !it.is("Copied"))?.cluster_id.clone()?;
+        let uid = cluster.uid().unwrap_or_default();
+        let old = schedule.added.status.as_ref().and_then(|status| status.cluster.as_ref());
+        // The members of a predecessor may serve for some seconds after their object is gone.
+        let created = cluster.creation_timestamp();
+        let since = match backups.iter().any(|backup| started(backup) < created) {
+            true => created.as_ref().and_then(|time| time.0.checked_add(SKEW).ok()).map(Time),
+            false => created.clone(),
+        };
+        let mut lineage = Self {
+            name: cluster.name_any(),
+            uids: [uid.clone()].into(),
+            ids: [id.clone()].into(),
+            saved: SavedCluster { uid, id, archive_suffix: None },
+            since,
+        };
+        let of_backups = backups.iter().filter_map(|it| saved_uid(it).zip(saved_id(it)));
+        lineage.extend(of_backups.chain(old.map(|old| (&old.uid, &old.id))).collect());
+
+        let own_suffix = Some(format!("{:.8}", lineage.saved.uid));
+        lineage.saved.archive_suffix = match old {
+            Some(old) if lineage.uids.contains(&old.uid) => old.archive_suffix.clone(),
+            Some(_) => own_suffix,
+            // An older operator has noted no cluster, and its archive goes on unless it has the data of another one.
+            None => {
+                let archive_status = schedule.status.as_ref().and_then(|it| it.continuous.as_ref());
+                let is_older =
+                    archive_status.is_some_and(|it| it.from.is_some() && it.from < created);
+                let is_other_base = |it: &ExtendedBackup| {
+                    let is_base =
+                        archive(it).is_some() && names::is_file_of(schedule, location(it));
+                    is_base && is_saved(it) && !lineage.has(it)
+                };
+                own_suffix.filter(|_| is_older || backups.iter().any(is_other_base))
+            }
+        };
+        Some(lineage)
+    }
+
+    /// Adds each pair of a UID and an ID that shares one of them with the lineage.
+    fn extend(&mut self, mut pairs: Vec<(&String, &String)>) {
+        while let Some(at) =
+            pairs.iter().position(|&(uid, id)| self.uids.contains(uid) || self.ids.contains(id))
+        {
+            let (uid, id) = pairs.swap_remove(at);
+            self.uids.insert(uid.clone());
+            self.ids.insert(id.clone());
+        }
+    }
+
+    pub(super) fn has(&self, backup: &ExtendedBackup) -> bool {
+        if let Some(uid) = saved_uid(backup) {
+            return self.uids.contains(uid);
+        }
+        if saved_id(backup).is_some_and(|id| self.ids.contains(id)) {
+            return true;
+        }
+        match intended_uid(backup) {
+            // The cluster existed before the Job, and was read after its end. A Job for any other cluster may have
+            // reached a successor under the same name.
+            Some(uid) if is_saved(backup) => *uid == self.saved.uid,
+            Some(uid) => self.uids.contains(uid),
+            None => {
+                let is_later = self.since.is_some() && started(backup) >= self.since;
+                is_later && backup.spec.cluster_ref.name == self.name
+            }
+        }
+    }
+
+    /// Returns whether the deletion of a backup may also prune its archive. Released images prune across clusters.
+    pub(super) fn may_prune(
+        &self,
+        backup: &ExtendedBackup,
+        schedule: &ExtendedSchedule,
+        former: &[&ExtendedBackup],
+    ) -> bool {
+        // A Job gets the archive of the cluster for which it is made. An older operator has one archive for all,
+        // and only the suffix of that same schedule tells whether it has seen another cluster.
+        let is_own_archive = match intended_uid(backup) {
+            Some(uid) => self.uids.contains(uid),
+            None => {
+                self.saved.archive_suffix.is_none() && names::is_file_of(schedule, location(backup))
+            }
+        };
+        let is_shared = former.iter().any(|it| is_saved(it) && archive(it) == archive(backup));
+        self.has(backup) && is_own_archive && !is_shared
+    }
+
+    /// Persists what only the living cluster proves, and lists the other clusters. `backups` begins with the newest.
+    pub(super) fn record(&self, draft: &mut Draft, backups: &[ExtendedBackup]) {
+        // No pod gets an archive before the status has its cluster. Otherwise a successor could take that archive.
+        let old = draft.observed.schedule.extended_status();
+        if old.added.cluster.as_ref() != Some(&self.saved) {
+            let (name, uid) = (draft.schedule.name_any(), draft.schedule.uid());
+            let patch = json!({"metadata": {"uid": uid}, "status": {"cluster": self.saved}});
+            draft.plan.require(Action::PatchStatus { kind: Kind::Schedule, name, patch });
+            let suffix = old.added.cluster.and_then(|old| old.archive_suffix);
+            if let Some(former) =
+                old.released.continuous.filter(|_| suffix != self.saved.archive_suffix)
+            {
+                let note = format!(
+                    "the cluster {} does not continue the archive {}, which stays as it is",
+                    self.name, former.location
+                );
+                draft.plan.require(Action::Publish {
+                    is_warning: true,
+                    reason: "NewArchive",
+                    note,
+                });
+            }
+        }
+        for backup in backups.iter().filter(|it| is_saved(it) && saved_uid(it).is_none()) {
+            if self.has(backup) {
+                let id = saved_id(backup).unwrap_or(&self.saved.id);
+                let cluster = json!({"clusterUID": self.saved.uid, "clusterID": id});
+                draft.plan.tolerate(Action::note(backup, cluster));
+            }
+        }
+        let former = backups.iter().filter(|backup| !self.has(backup) && !is_unwanted(backup));
+        draft.status.added.former_clusters = former_clusters(former.collect());
+    }
+}
+
+/// Returns the UID of the cluster that a backup is proven to be from.
+fn saved_uid(backup: &ExtendedBackup) -> Option<&String> {
+    backup.added.status.as_ref()?.cluster_uid.as_ref()
+}
+
+pub(super) fn saved_id(backup: &ExtendedBackup) -> Option<&String> {
+    backup.added.status.as_ref()?.cluster_id.as_ref()
+}
+
+/// Returns the UID of the cluster for which the Job of a backup was made.
+fn intended_uid(backup: &ExtendedBackup) -> Option<&String> {
+    backup.annotations().get(CLUSTER_UID_LABEL)
+}
+
+/// Groups backups by their cluster. `rest` begins with the newest.
+fn former_clusters(mut rest: Vec<&ExtendedBackup>) -> Vec<FormerCluster> {
+    fn uid(backup: &ExtendedBackup) -> Option<&String> {
+        saved_uid(backup).or(intended_uid(backup))
+    }
+    let mut clusters = Vec::new();
+    while let Some(&first) = rest.first().filter(|_| clusters.len() < FORMER_CLUSTERS_MAX) {
+        let group: Vec<_> = rest.extract_if(.., |other| uid(other) == uid(first)).collect();
+        let saved: Vec<_> = group.iter().filter(|backup| is_saved(backup)).collect();
+        let archives: BTreeSet<_> = group.iter().filter_map(|backup| archive(backup)).collect();
+        clusters.push(FormerCluster {
+            cluster_id: saved.iter().find_map(|backup| saved_id(backup)).cloned(),
+            backups: i32::try_from(saved.len()).unwrap_or(i32::MAX),
+            newest: saved.first().map(|backup| backup.name_any()),
+            archives: archives.into_iter().cloned().collect(),
+            delete_command: delete_command(&group),
+        });
+    }
+    clusters
+}
+
+/// Returns the command that deletes backups with their files. It names the oldest ones, if there are too many.
+pub(super) fn delete_command(backups: &[&ExtendedBackup]) -> String {
+    let namespace = backups.first().and_then(|backup| backup.namespace()).unwrap_or_default();
+    let names: Vec<_> = backups.iter().rev().take(NAMES_MAX).map(|it| it.name_any()).collect();
+    format!("kubectl -n {namespace} annotate qb {} {DELETE}=true", names.join(" "))
+}

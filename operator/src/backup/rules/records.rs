@@ -1,0 +1,154 @@
+//! Gives each Job of a schedule a `QuorateBackup` as its record, and sums up these records for the status.
+
+use std::cmp::Reverse;
+
+use k8s_openapi::api::batch::v1::Job;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
+use kube::ResourceExt as _;
+
+use super::draft::{Draft, PATIENCE_S};
+use crate::api::added::{AddedBackupSpec, ExtendedBackup, ExtendedSchedule};
+use crate::api::backup::{BackupSpec, QuorateBackup, ScheduleSpec};
+use crate::api::cluster::QuorateCluster;
+use crate::api::extended::{Added, Extended};
+use crate::api::keys::{ARCHIVE, CLUSTER_UID_LABEL, ORIGIN, SCHEDULE_LABEL, SETTINGS, TARGET};
+use crate::backup::outcome::end_of;
+use crate::backup::plan::Action;
+use crate::backup::state::{
+    archive, has_ended, is_complete, is_finished, is_inherited, is_saved, lack_of_quorum,
+};
+use crate::backup::{job, names};
+
+/// The finished Jobs of a schedule that stay for their logs.
+const FINISHED_JOBS_MAX: usize = 3;
+
+/// Returns the start of a backup. Its record is younger if the operator was away.
+pub(super) fn started(backup: &QuorateBackup) -> Option<Time> {
+    backup.status.as_ref().and_then(|status| status.started.clone()).or(backup.creation_timestamp())
+}
+
+/// Sorts backups from the newest to the oldest.
+pub(super) fn sort(backups: &mut [ExtendedBackup]) {
+    // Names end with the scheduled time.
+    backups.sort_by_cached_key(|backup| Reverse((started(backup), backup.name_any())));
+}
+
+/// Creates the missing records. Returns the first problem.
+pub(super) fn create(draft: &mut Draft) -> Option<String> {
+    let mut problem = None;
+    for job in draft.observed.jobs.saves.iter().map(|run| &run.job) {
+        let found = match draft
+            .observed
+            .backups
+            .iter()
+            .find(|it| it.metadata.name == job.metadata.name)
+        {
+            Some(known) => {
+                let is_earlier = known.creation_timestamp() < job.creation_timestamp();
+                (is_earlier && !is_inherited(known)).then(|| {
+                    let name = job.name_any();
+                    format!("the Job {name} has the name of an earlier backup; delete it, and choose another name")
+                })
+            }
+            None if job.metadata.deletion_timestamp.is_some() => None,
+            None => draft.plan.attempt(Action::create(&record(draft.schedule, job))),
+        };
+        problem = problem.or(found);
+    }
+    problem
+}
+
+/// Returns the record of a Job, which outlives the schedule. The schedule may have other settings than the Job by now.
+pub(in crate::backup) fn record(schedule: &ExtendedSchedule, job: &Job) -> ExtendedBackup {
+    let (name, of_job) = (job.name_any(), job.annotations());
+    let ScheduleSpec { cluster_ref, target, .. } = schedule.spec.clone();
+    let target = of_job.get(TARGET).and_then(|it| serde_json::from_str(it).ok()).unwrap_or(target);
+    // The file of a copied Job or CronJob has the suffix of the original schedule.
+    let is_own = job::saved_to(job).is_some_and(|location| names::is_file_of(schedule, &location));
+    let annotations = [
+        (ARCHIVE, job::pod(job).and_then(|pod| job::flag(pod, job::ARCHIVE_FLAG))),
+        (SETTINGS, of_job.get(SETTINGS).cloned()),
+        (CLUSTER_UID_LABEL, of_job.get(CLUSTER_UID_LABEL).cloned()),
+        (ORIGIN, (!is_own).then(|| format!("{name}/unknown"))),
+    ];
+    let annotations = annotations.into_iter().filter_map(|(key, it)| Some((key.to_owned(), it?)));
+    let metadata = ObjectMeta {
+        name: Some(name),
+        labels: Some([(SCHEDULE_LABEL.to_owned(), schedule.name_any())].into()),
+        annotations: Some(annotations.collect()),
+        ..Default::default()
+    };
+    let released =
+        QuorateBackup { metadata, spec: BackupSpec { cluster_ref, target }, status: None };
+    let spec = AddedBackupSpec { encryption: job::encryption_of(job), member: None };
+    Extended { released, added: Added { spec, status: None } }
+}
+
+/// Deletes old Jobs. Kubernetes keeps them all, because a Job is the only trace of its file until it has a record.
+pub(super) fn delete_jobs(draft: &mut Draft, backups: &[ExtendedBackup]) {
+    let jobs = draft.observed.jobs.saves.iter().map(|run| &run.job);
+    let job_of = |backup: &ExtendedBackup| {
+        jobs.clone().find(|job| job.metadata.name == backup.metadata.name && end_of(job).is_some())
+    };
+    for (at, job) in backups.iter().filter(|it| has_ended(it)).filter_map(job_of).enumerate() {
+        let is_old = draft.age_s(job.creation_timestamp()) > job::FINISHED_SECONDS.into();
+        if at >= FINISHED_JOBS_MAX || is_old {
+            draft.plan.require(Action::delete(job));
+        }
+    }
+}
+
+/// Gives the schedule's key to the bases of its archive. The CRDs of release 0.2 drop the key from their records.
+///
+/// The name of an archive derives from the Secret of its key, so these bases had no other Secret.
+pub(super) fn recover_keys(backups: &mut [ExtendedBackup], schedule: &ExtendedSchedule) {
+    let current = names::archive_location(schedule);
+    for backup in backups {
+        if backup.store().encryption.is_none() && archive(backup) == Some(&current) {
+            backup.added.spec.encryption = schedule.store().encryption.cloned();
+        }
+    }
+}
+
+/// `backups` begins with the newest.
+pub(super) fn count(draft: &mut Draft, backups: &[&ExtendedBackup]) {
+    let complete = || backups.iter().filter(|backup| is_saved(backup));
+    let kept = complete().count().min(draft.schedule.spec.retention.keep_last as usize);
+    let verified = backups.iter().filter_map(|backup| backup.status.as_ref()?.verified.clone());
+    let status = &mut draft.status.released;
+    status.last_success = complete().next().and_then(|backup| started(backup));
+    status.last_verified = verified.max();
+    status.kept = i32::try_from(kept).unwrap_or(i32::MAX);
+}
+
+/// Returns why a running backup is held up, or why the latest backup failed. `backups` begins with the newest.
+pub(super) fn failed_save(backups: &[&ExtendedBackup]) -> Option<String> {
+    let statuses =
+        || backups.iter().filter_map(|backup| Some((backup.name_any(), backup.status.as_ref()?)));
+    let mut running = statuses().filter(|(_, status)| !is_finished(status));
+    running
+        .find_map(|(name, status)| {
+            Some(format!("the backup {name} is held up: {}", status.message.as_ref()?))
+        })
+        .or_else(|| {
+            let (name, latest) = statuses().find(|(_, status)| is_finished(status))?;
+            let reason = latest.message.as_deref().unwrap_or_default();
+            (!is_complete(latest)).then(|| format!("the backup {name} failed: {reason}"))
+        })
+}
+
+pub(super) fn warning_of_save(backup: &ExtendedBackup) -> Option<String> {
+    let warning = backup.added.status.as_ref()?.warning.as_ref()?;
+    Some(format!("the backup {} is complete, but warns: {warning}", backup.name_any()))
+}
+
+/// Names a Job that runs for long without a known cause. A large backup may do so.
+pub(super) fn slow_save(draft: &Draft, cluster: &QuorateCluster) -> Option<String> {
+    let jobs = draft.observed.jobs.saves.iter().map(|run| &run.job);
+    let mut running = jobs.filter(|job| end_of(job).is_none());
+    let (job, since) =
+        running.find_map(|job| Some((job.name_any(), job.creation_timestamp()?.0)))?;
+    let cause = lack_of_quorum(cluster).unwrap_or_else(|| format!("see `kubectl logs job/{job}`"));
+    (draft.now.duration_since(since).as_secs() > PATIENCE_S)
+        .then(|| format!("the backup {job} has been running since {since}, and the next one waits for it; {cause}"))
+}

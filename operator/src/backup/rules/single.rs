@@ -1,0 +1,235 @@
+//! Decides what to write for one backup: its Job, and the status that tells how the Job ended.
+
+use k8s_openapi::api::batch::v1::Job;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
+use k8s_openapi::jiff::Timestamp;
+use kube::ResourceExt as _;
+use quorate_proto::jobs::{Fault, WarningKind};
+use serde_json::json;
+
+use crate::api::added::AddedBackupStatus;
+use crate::api::backup::{BackupStatus, QuorateBackup};
+use crate::api::cluster::{LastBackup, QuorateCluster};
+use crate::api::extended::Extended;
+use crate::api::keys::{ORIGIN, RESULT, SCHEDULE_LABEL};
+use crate::backup::observed::{ObservedBackup, Run};
+use crate::backup::outcome::{Outcome, end_of, one_line};
+use crate::backup::plan::{Action, Answers, Decision, Kind, Plan};
+use crate::backup::state::{
+    is_complete, is_finished, is_inherited, key_obstacle, lack_of_quorum, obstacle, settings_error,
+};
+use crate::backup::{job, readiness};
+use crate::owners::{belongs_to, owned_by};
+
+type Status = Extended<BackupStatus, AddedBackupStatus>;
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(in crate::backup) enum Stage {
+    Running,
+    Finished,
+    /// A write has failed.
+    Interrupted,
+}
+
+pub(in crate::backup) fn decide(
+    observed: &ObservedBackup,
+    answers: &Answers,
+    now: Timestamp,
+) -> Decision<Stage> {
+    let (backup, mut plan) = (&observed.backup, Plan::new(answers));
+    let (name, old) = (backup.name_any(), backup.extended_status());
+
+    // Find the next status.
+    let mut new = old.clone();
+    if is_inherited(backup) {
+        new.released = inherited_status(backup, now);
+    } else {
+        annotate(&mut plan, backup, ORIGIN, format!("{name}/{}", backup.uid().unwrap_or_default()));
+        if !is_finished(&old) {
+            new = advance(observed, &mut plan, now);
+        }
+    }
+    let new = readiness::describe(new, &old, backup.metadata.generation, now);
+
+    // Report it.
+    let is_news = new.phase != old.phase && new.inherited.is_none();
+    if is_news && is_complete(&new) {
+        let patch = json!({"status": {"lastBackup": LastBackup { name, time: Time(now) }}});
+        let name = backup.spec.cluster_ref.name.clone();
+        plan.require(Action::PatchStatus { kind: Kind::Cluster, name, patch });
+    }
+    if new != old {
+        plan.require(Action::note(backup, json!(new)));
+    }
+    if is_news {
+        plan.require(event(&new));
+    }
+
+    // Finish.
+    if is_finished(&new) {
+        annotate(&mut plan, backup, RESULT, json!(new).to_string());
+        // A sidecar keeps this Job running, and a CronJob would start no other.
+        if let Some(Run { job, outcome }) =
+            observed.run.as_ref().filter(|it| is_job_of(&it.job, backup))
+            && outcome.end != end_of(job)
+        {
+            plan.require(Action::delete(job));
+        }
+    }
+    let stage = match plan.failure() {
+        Some(_) => Stage::Interrupted,
+        None if is_finished(&new) => Stage::Finished,
+        None => Stage::Running,
+    };
+    plan.into_decision(stage)
+}
+
+/// Records a fact for a later restore. A policy that forbids this must not stop backups.
+fn annotate(plan: &mut Plan, backup: &QuorateBackup, key: &str, value: String) {
+    if backup.annotations().get(key) != Some(&value) {
+        let mut annotations = json!({RESULT: null});
+        annotations[key] = json!(value);
+        let patch = json!({"metadata": {"uid": backup.uid(), "annotations": annotations}});
+        plan.attempt(Action::Patch { kind: Kind::Backup, name: backup.name_any(), patch });
+    }
+}
+
+/// An inherited backup never runs: its name stands for the data of an earlier time.
+fn inherited_status(backup: &QuorateBackup, now: Timestamp) -> BackupStatus {
+    let noted = || serde_json::from_str(backup.annotations().get(RESULT)?).ok().filter(is_finished);
+    let status = backup.status.clone().filter(is_finished).or_else(noted).unwrap_or_else(|| {
+        let message = "this record was restored without its result, and does not run again; restore its file by \
+                       bootstrap.fromBackup.snapshot";
+        let status = BackupStatus { message: Some(message.to_owned()), ..BackupStatus::default() };
+        finished(status, "Failed", now)
+    });
+    BackupStatus { inherited: Some(true), ..status }
+}
+
+fn is_job_of(job: &Job, backup: &QuorateBackup) -> bool {
+    let schedule = backup.labels().get(SCHEDULE_LABEL);
+    belongs_to(job, &backup.uid().unwrap_or_default())
+        || schedule.is_some() && job.labels().get(SCHEDULE_LABEL) == schedule
+}
+
+/// Returns the next status of an unfinished backup.
+fn advance(observed: &ObservedBackup, plan: &mut Plan, now: Timestamp) -> Status {
+    let ObservedBackup { backup, run, .. } = observed;
+    let (name, job) = (backup.name_any(), run.as_ref().map(|run| &run.job));
+    let Extended { released: old, mut added } = backup.extended_status();
+    // The Job of a schedule exists before this object.
+    let location =
+        job.filter(|job| is_job_of(job, backup)).and_then(job::saved_to).or(old.location);
+    let location = location
+        .unwrap_or_else(|| job::location(&backup.spec.target, &job::file_name(&name, backup)));
+    let mut status = BackupStatus {
+        phase: Some("Running".to_owned()),
+        started: job.and_then(Job::creation_timestamp),
+        location: Some(location.clone()),
+        ..BackupStatus::default()
+    };
+    let (end, message) = match run {
+        None if backup.labels().contains_key(SCHEDULE_LABEL) => {
+            let text = match old.message {
+                Some(cause) => format!("the Job was deleted while it was held up: {cause}"),
+                None => "the Job was deleted before its result was recorded".to_owned(),
+            };
+            (Some("Failed"), Some(text))
+        }
+        None => (None, start(observed, &location, plan)),
+        Some(run) if !is_job_of(&run.job, backup) => {
+            let text =
+                format!("the Job {name} belongs to something else; give the backup another name");
+            (Some("Failed"), Some(text))
+        }
+        Some(Run { outcome: Outcome { end: end @ Some("Complete"), success, .. }, .. }) => {
+            let report = success.clone().unwrap_or_default();
+            // Without its report, a backup is not known to be current.
+            let is_stale = report.warns_of(WarningKind::PossiblyStale) || report.revision.is_none();
+            added.possibly_stale = is_stale.then_some(true);
+            added.warning = report.warning_text().as_deref().map(one_line);
+            added.cluster_id = report.cluster;
+            status.revision = report.revision;
+            status.size = report.size;
+            (*end, None)
+        }
+        Some(Run { outcome, .. }) => {
+            let unknown = outcome.end.map(|_| "the Job failed; see its Events".to_owned());
+            (outcome.end, problem(outcome, observed).or(unknown))
+        }
+    };
+    status.message = message;
+    let released = match end {
+        Some(end) => finished(status, end, now),
+        None => status,
+    };
+    Extended { released, added }
+}
+
+/// Creates the Job of a backup, or returns why that has to wait.
+fn start(observed: &ObservedBackup, location: &str, plan: &mut Plan) -> Option<String> {
+    let backup = &observed.backup;
+    let Some(cluster) = &observed.cluster else {
+        return Some(format!("waiting for the QuorateCluster {}", backup.spec.cluster_ref.name));
+    };
+    let (store, member) = (backup.store(), backup.added.spec.member.as_deref());
+    let obstacle = obstacle(cluster)
+        .or_else(|| settings_error(cluster))
+        .or_else(|| key_obstacle(cluster, store.encryption))
+        .or_else(|| member.map_or_else(|| lack_of_quorum(cluster), |it| unknown(it, cluster)));
+    if obstacle.is_some() {
+        return obstacle;
+    }
+    let mut spec = job::saving(cluster, store, location, member);
+    if observed.held_volumes.has(store.target) {
+        job::share_volume(&mut spec, store.target);
+    }
+    let job =
+        Job { metadata: owned_by(backup, &backup.name_any()), spec: Some(spec), status: None };
+    plan.attempt(Action::create(&job))
+}
+
+/// Returns an error if a cluster has no member of this name.
+fn unknown(member: &str, cluster: &QuorateCluster) -> Option<String> {
+    let members = cluster.status.iter().flat_map(|status| &status.members);
+    let names: Vec<_> = members.map(|member| member.name.as_str()).collect();
+    (!names.contains(&member)).then(|| {
+        format!(
+            "there is no member {member}; create another backup with one of {}",
+            names.join(", ")
+        )
+    })
+}
+
+/// Puts the cause before the error of a Job that has found no member behind the client Service.
+fn problem(outcome: &Outcome, observed: &ObservedBackup) -> Option<String> {
+    let error = outcome.problem()?;
+    let found_none = outcome.fault == Some(Fault::UnreachableMember)
+        && observed.backup.added.spec.member.is_none();
+    Some(match observed.cluster.as_ref().filter(|_| found_none).and_then(lack_of_quorum) {
+        Some(cause) => one_line(&format!("{cause}: {error}")),
+        None => error,
+    })
+}
+
+fn finished(status: BackupStatus, end: &str, now: Timestamp) -> BackupStatus {
+    let condition = Condition {
+        type_: end.to_owned(),
+        status: "True".to_owned(),
+        reason: if end == "Complete" { "Saved" } else { "NotSaved" }.to_owned(),
+        message: status.message.clone().unwrap_or_default(),
+        last_transition_time: Time(now),
+        observed_generation: None,
+    };
+    BackupStatus { phase: Some(end.to_owned()), conditions: vec![condition], ..status }
+}
+
+fn event(status: &BackupStatus) -> Action {
+    let location = status.location.as_deref().unwrap_or_default();
+    let (reason, note) = match status.phase.as_deref() {
+        Some("Complete") => ("BackupComplete", format!("saved to {location}")),
+        Some("Failed") => ("BackupFailed", status.message.clone().unwrap_or_default()),
+        _ => ("BackupStarted", format!("saving to {location}")),
+    };
+    Action::Publish { is_warning: reason == "BackupFailed", reason, note }
+}

@@ -1,0 +1,171 @@
+//! Keeps the CronJobs that verify the newest backup and the archive, and records their results.
+//!
+//! Each has a CronJob of its own. So a defect in the archive never lets a good snapshot count as unverified.
+
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use kube::ResourceExt as _;
+use quorate_proto::jobs::Fault;
+use serde_json::json;
+
+use super::cron_jobs::{self, cron_job, placed};
+use super::draft::Draft;
+use crate::api::added::{AddedArchiveStatus, ArchiveVerification, ExtendedBackup};
+use crate::api::cluster::QuorateCluster;
+use crate::api::keys::{VERIFIES_ARCHIVE_LABEL, VERIFIES_LABEL};
+use crate::backup::observed::Run;
+use crate::backup::outcome::end_of;
+use crate::backup::plan::Action;
+use crate::backup::state::{is_complete, location};
+use crate::backup::{job, names};
+
+/// Starts the problem of a verification that has found defects.
+const DEFECTS: &str = "the archive has defects";
+
+/// Keeps the CronJob that verifies the newest backup, if there is something to verify.
+pub(super) fn keep_for_backup(
+    draft: &mut Draft,
+    cluster: &QuorateCluster,
+    newest: Option<&ExtendedBackup>,
+) {
+    let schedule = draft.schedule;
+    let desired = schedule.spec.verify.as_ref().zip(newest).map(|(verify, newest)| {
+        let job = job::running(cluster, newest.store(), job::verify(location(newest)), 1);
+        let name = names::backup_verification(schedule);
+        let label = (VERIFIES_LABEL, newest.name_any());
+        let desired = cron_job(schedule, cluster, (&name, &verify.schedule), label, job);
+        placed(draft, desired, &newest.spec.target)
+    });
+    cron_jobs::keep(draft, desired, draft.observed.cron_jobs.verifies.as_ref());
+}
+
+/// Keeps the CronJob that verifies the archive, and reports the latest result.
+pub(super) fn keep_for_archive(draft: &mut Draft, cluster: &QuorateCluster, archive: Option<&str>) {
+    let schedule = draft.schedule;
+    let found = draft.observed.cron_jobs.verifies_archive.as_ref();
+    let wanted = schedule.spec.verify.as_ref().zip(archive);
+    // An archive without its first base would fail. Later, defects can empty the window.
+    let has_begun =
+        found.is_some() || draft.status.continuous.as_ref().is_some_and(|it| it.to.is_some());
+    let desired = wanted.filter(|_| has_begun).map(|(verify, archive)| {
+        let job = job::running(cluster, schedule.store(), job::verify(archive), 1);
+        let name = names::archive_verification(schedule);
+        let label = (VERIFIES_ARCHIVE_LABEL, schedule.name_any());
+        let desired = cron_job(schedule, cluster, (&name, &verify.schedule), label, job);
+        placed(draft, desired, &schedule.spec.target)
+    });
+    cron_jobs::keep(draft, desired, found);
+    if let Some((_, archive)) = wanted {
+        record_of_archive(draft, archive);
+    }
+}
+
+/// Notes a verification of the archive that is later than the known one, and has ended.
+fn record_of_archive(draft: &mut Draft, archive: &str) {
+    let Some(AddedArchiveStatus { verification: known, .. }) = &mut draft.status.added.continuous
+    else {
+        return;
+    };
+    let (recorded, mut obstacle) = (known.as_ref().and_then(|it| it.started.clone()), None);
+    for run @ Run { job, outcome } in &draft.observed.jobs.archive_verifications {
+        if job::pod(job).and_then(job::subject).as_deref() != Some(archive) {
+            continue;
+        }
+        let started = job.creation_timestamp();
+        match outcome.end {
+            None => {
+                let problem = outcome.problem();
+                obstacle =
+                    obstacle.or(problem.map(|it| format!("the archive is not verified yet: {it}")));
+            }
+            Some(end) if started > recorded => {
+                let problem = (end == "Failed").then(|| failure(run));
+                *known = Some(ArchiveVerification { started, problem });
+            }
+            // A sidecar keeps this Job running, and the CronJob would start no other.
+            Some(_) if end_of(job).is_none() => draft.plan.require(Action::delete(job)),
+            Some(_) => {}
+        }
+    }
+    draft.health.warn(known.as_ref().and_then(|it| it.problem.clone()).or(obstacle));
+}
+
+fn failure(Run { job, outcome }: &Run) -> String {
+    let logs = format!("see `kubectl logs job/{}`", job.name_any());
+    match (outcome.fault, &outcome.message) {
+        (Some(Fault::Defects), Some(message)) => format!("{DEFECTS}; {logs}: {message}"),
+        (_, message) => {
+            format!("the archive was not verified: {}", message.as_ref().unwrap_or(&logs))
+        }
+    }
+}
+
+/// An archiver of version 0.2 counts no defects, and a stopped one counts no new ones. So a verification counts too.
+pub(in crate::backup) fn defects(archive: &AddedArchiveStatus) -> i64 {
+    let problem = archive.verification.as_ref().and_then(|it| it.problem.as_ref());
+    let is_defective = problem.is_some_and(|problem| problem.starts_with(DEFECTS));
+    archive.defects.unwrap_or(0).max(is_defective.into())
+}
+
+/// Writes into each backup how its latest verification ended. Returns what holds up a running verification.
+pub(super) fn record_of_backups(
+    draft: &mut Draft,
+    backups: &mut [ExtendedBackup],
+) -> Option<String> {
+    let (runs, mut obstacle) = (&draft.observed.jobs.verifications, None);
+    for backup in backups {
+        let name = backup.name_any();
+        let of_backup =
+            || runs.iter().filter(|run| run.job.labels().get(VERIFIES_LABEL) == Some(&name));
+        let Some(old) = &backup.status else { continue };
+        let (mut verified, mut message) = (old.verified.clone(), old.message.clone());
+        let mut is_held = false;
+        let ended = of_backup().rfind(|run| end_of(&run.job).is_some());
+        let running = of_backup().filter(|run| end_of(&run.job).is_none());
+        for Run { job, outcome } in ended.into_iter().chain(running) {
+            match outcome.end {
+                None => {
+                    let problem = outcome.problem();
+                    obstacle = obstacle
+                        .or(problem
+                            .map(|it| format!("the backup {name} is not verified yet: {it}")));
+                }
+                Some("Complete") => {
+                    let time =
+                        job.status.as_ref().and_then(|status| status.completion_time.clone());
+                    verified = Some(time.unwrap_or(Time(draft.now)));
+                    message = None;
+                }
+                Some(_) => {
+                    let reason = outcome.message.clone();
+                    let reason =
+                        reason.unwrap_or_else(|| format!("see the Job {}", job.name_any()));
+                    message = Some(format!("the backup {name} was not verified: {reason}"));
+                }
+            }
+            is_held |= outcome.end != end_of(job);
+        }
+        if verified != old.verified || message != old.message {
+            draft
+                .plan
+                .require(Action::note(backup, json!({"verified": verified, "message": message})));
+            let status = backup.released.status.get_or_insert_default();
+            status.verified = verified;
+            status.message = message;
+        }
+        // A sidecar keeps the Job running. The older Jobs go too, or their results would count again.
+        for run in of_backup().filter(|_| is_held) {
+            draft.plan.require(Action::delete(&run.job));
+        }
+    }
+    obstacle
+}
+
+/// Returns why the latest verification failed, if it did. `backups` begins with the newest.
+pub(super) fn failure_of_backups(backups: &[&ExtendedBackup]) -> Option<String> {
+    let complete = backups
+        .iter()
+        .filter_map(|backup| backup.status.as_ref())
+        .filter(|status| is_complete(status));
+    let mut tried = complete.filter(|status| status.verified.is_some() || status.message.is_some());
+    tried.next()?.message.clone()
+}

@@ -1,0 +1,121 @@
+//! Feeds the termination messages of the real `quorate` to the real reader.
+//!
+//! This package cannot build that binary. `cargo test --workspace` builds it before any test runs.
+
+use std::net::TcpListener;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+use std::time::{Duration, Instant};
+
+use k8s_openapi::api::core::v1::ContainerStateTerminated;
+use quorate_proto::jobs::{Fault, REPORT_VARIABLE, Report, WarningKind};
+
+use crate::backup::outcome;
+
+struct Pod {
+    binary: PathBuf,
+    directory: tempfile::TempDir,
+}
+
+struct Member(Child);
+
+impl Drop for Member {
+    fn drop(&mut self) {
+        drop(self.0.kill());
+        drop(self.0.wait());
+    }
+}
+
+fn free_url() -> String {
+    format!("http://{}", TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap())
+}
+
+impl Pod {
+    fn command(&self) -> Command {
+        let mut command = Command::new(&self.binary);
+        command
+            .env_clear()
+            .current_dir(&self.directory)
+            .stdout(Stdio::null())
+            .stderr(Stdio::null());
+        command
+    }
+
+    /// Returns a member once it serves, and its URL.
+    fn start_member(&self) -> (Member, String) {
+        let (client, peer) = (free_url(), free_url());
+        let args = format!(
+            "--name=a --data-dir=data --listen-client-urls={client} --advertise-client-urls={client} \
+             --listen-peer-urls={peer} --initial-advertise-peer-urls={peer} --initial-cluster=a={peer}"
+        );
+        let member = Member(self.command().args(args.split(' ')).spawn().unwrap());
+        let deadline = Instant::now() + Duration::from_secs(60);
+        let put = ["ctl", "--endpoints", &client, "put", "key", "value"];
+        while !self.command().args(put).status().unwrap().success() {
+            assert!(Instant::now() < deadline, "the member does not serve");
+            std::thread::sleep(Duration::from_millis(50));
+        }
+        (member, client)
+    }
+
+    /// Runs `quorate snapshot`. The reader gets no location, so only a report can tell it about a missing snapshot.
+    fn run(&self, args: &str) -> Report {
+        let file = self.directory.path().join("log");
+        std::fs::write(&file, "").unwrap();
+        let mut command = self.command();
+        let status =
+            command.env(REPORT_VARIABLE, &file).arg("snapshot").args(args.split(' ')).status();
+        let message = std::fs::read_to_string(file).unwrap();
+        assert!(Report::decode(&message).is_some(), "`{args}` wrote {message:?}");
+        let exit_code = status.unwrap().code().unwrap();
+        outcome::report(
+            &ContainerStateTerminated { exit_code, message: Some(message), ..Default::default() },
+            "",
+        )
+    }
+}
+
+fn corrupt(file: &Path) {
+    let mut bytes = std::fs::read(file).unwrap();
+    *bytes.last_mut().unwrap() ^= 1;
+    std::fs::write(file, bytes).unwrap();
+}
+
+#[test]
+fn reader_understands_the_real_reports() {
+    let test = std::env::current_exe().unwrap();
+    let binary = test.ancestors().nth(2).unwrap().join("tested-quorate");
+    if !binary.exists() {
+        assert!(std::env::var_os("CI").is_none(), "{} is missing", binary.display());
+        return println!("skipped: `cargo test --workspace` builds {}", binary.display());
+    }
+    let pod = Pod { binary, directory: tempfile::tempdir().unwrap() };
+    let (member, url) = pod.start_member();
+
+    let save =
+        |file| pod.run(&format!("save {file} --endpoints={url} --archive=archive --result=log"));
+    for saved in ["a.db", "b.db", "c.db"].map(save) {
+        assert!(
+            saved.revision >= Some(2) && saved.size.is_some() && saved.cluster.is_some(),
+            "{saved:?}"
+        );
+        assert_eq!((saved.fault, saved.warnings), (None, Vec::new()));
+    }
+    let [warning] = pod.run("delete b.db --archive=archive").warnings.try_into().unwrap();
+    assert_eq!(warning.kind, WarningKind::HistoryStays);
+    assert!(warning.snapshot.unwrap().ends_with("a.db"));
+
+    drop(member);
+    corrupt(&pod.directory.path().join("c.db"));
+    for (args, fault) in [
+        ("verify a.db", None),
+        ("status b.db", Some(Fault::MissingSnapshot)),
+        ("delete b.db", Some(Fault::MissingSnapshot)),
+        ("verify archive", Some(Fault::Defects)),
+        ("status b.db --encrypt", Some(Fault::WrongKey)),
+        ("delete a.db --backup-key-file=missing", Some(Fault::WrongKey)),
+        (&format!("save d.db --endpoints={url}"), Some(Fault::UnreachableMember)),
+    ] {
+        assert_eq!(pod.run(args).fault, fault, "{args}");
+    }
+}

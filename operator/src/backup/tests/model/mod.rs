@@ -1,0 +1,85 @@
+//! Runs the rules against a simulated Kubernetes and target, with random failures from a seed.
+//!
+//! The world knows which cluster each file is from, and the rules only see objects and termination messages.
+//! `BACKUP_SEEDS` sets the number of runs, and `BACKUP_SEED` repeats one.
+
+mod checks;
+mod events;
+mod operator;
+#[path = "../../../../../tests/src/seeds.rs"]
+mod seeds;
+mod world;
+
+use self::checks::Invariant;
+use self::operator::Mutant;
+use self::world::World;
+
+const ROUNDS: usize = 16;
+/// Each mutant must break its invariant within these seeds.
+const MUTANT_SEEDS_MAX: u64 = 300;
+
+/// Returns the first broken invariant, with the history of the run.
+fn run(seed: u64, mutant: Option<Mutant>) -> Option<(Invariant, String)> {
+    let mut world = World::new(seed, mutant);
+    for _ in 0..ROUNDS {
+        if world.broken.is_none() {
+            world.disturb();
+            world.round();
+        }
+    }
+    if world.broken.is_none() {
+        world.heal();
+        match seed % 2 {
+            0 => world.check_settling(),
+            _ => world.check_lasting_failure(),
+        }
+    }
+    world.broken.map(|invariant| (invariant, world.history.join("\n")))
+}
+
+#[test]
+fn random_runs_keep_all_invariants() {
+    let number = |name: &str| std::env::var(name).ok().and_then(|text| text.parse::<u64>().ok());
+    let seeds = match number("BACKUP_SEED") {
+        Some(seed) => seed..seed + 1,
+        None => seeds::seeds(number("BACKUP_SEEDS").unwrap_or(100)),
+    };
+    let threads = std::thread::available_parallelism().map_or(1, usize::from);
+    std::thread::scope(|scope| {
+        for offset in 0..threads {
+            let seeds = seeds.clone().skip(offset).step_by(threads);
+            scope.spawn(|| {
+                let mut has_failed = false;
+                for (seed, (invariant, history)) in
+                    seeds.filter_map(|it| Some((it, run(it, None)?)))
+                {
+                    println!("{history}\nBACKUP_SEED={seed} breaks {invariant:?}\n");
+                    has_failed = true;
+                }
+                assert!(!has_failed, "the lines above name the seeds");
+            });
+        }
+    });
+}
+
+#[test]
+fn each_invariant_finds_its_mutant() {
+    for (mutant, invariant) in [
+        (Mutant::KeepsOneLess, Invariant::NewestStay),
+        (Mutant::TrustsStaleBackups, Invariant::NewestStay),
+        (Mutant::IgnoresVerification, Invariant::VerifiedStays),
+        (Mutant::IgnoresStaleRevision, Invariant::UniqueWritesStay),
+        (Mutant::TrustsFailedDeletion, Invariant::RecordOutlivesFile),
+        (Mutant::OwnsInherited, Invariant::InheritedStay),
+        (Mutant::ConfusesClusters, Invariant::FormerClustersStay),
+        (Mutant::ReusesArchive, Invariant::ArchivesAreSeparate),
+        (Mutant::NeverSuspends, Invariant::NoPlaintext),
+        (Mutant::HidesProblems, Invariant::FailureIsReported),
+        (Mutant::AlwaysApplies, Invariant::Settles),
+    ] {
+        let breaks = |seed| run(seed, Some(mutant)).is_some_and(|(found, _)| found == invariant);
+        let seed = (0..MUTANT_SEEDS_MAX).find(|seed| breaks(*seed));
+        println!("{mutant:?} breaks {invariant:?} with the seed {seed:?}");
+        assert!(seed.is_some(), "{mutant:?} is not found");
+    }
+}
