@@ -36,6 +36,7 @@
 //! history     lists revisions
 //! verify      reads everything
 //! merge       replaces many small chunks
+//! lineage     finds the former clusters, whose history stays
 //! retention   deletes
 //! ```
 
@@ -43,6 +44,7 @@ mod base;
 mod catalog;
 mod chunk;
 mod history;
+mod lineage;
 mod merge;
 mod names;
 mod newest;
@@ -197,7 +199,7 @@ impl Archive {
     }
 
     /// Reads the marker, and refuses an unknown format.
-    async fn is_encrypted(&self) -> Result<bool, ArchiveError> {
+    pub(crate) async fn is_encrypted(&self) -> Result<bool, ArchiveError> {
         match self.folder.get(MARKER, 0, 64).await? {
             None => Err(ArchiveError::Absent(self.to_string())),
             Some(found) if found == PLAIN => Ok(false),
