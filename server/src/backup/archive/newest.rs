@@ -12,7 +12,7 @@
 use std::cmp::{Ordering, Reverse};
 
 use super::timeline::Timeline;
-use super::{Archive, ArchiveError, Catalog, NO_ROWS, Signature, usable};
+use super::{Archive, ArchiveError, Catalog, NO_ROWS, Signature, TimelineId, usable};
 
 /// The timelines that have a base.
 pub(super) struct Order<'a> {
@@ -341,6 +341,20 @@ impl Catalog {
         self.setbacks().any(|(id, _)| ranks.contains(&id.rank()))
     }
 
+    /// Whether a break before `newest` has ended a timeline that cannot be restored, whatever its clock says.
+    fn has_ended(&self, id: TimelineId, newest: &Timeline) -> bool {
+        let ranks = id.rank() + 1..=newest.name.id.rank();
+        let name = self.timeline(id).map(|timeline| timeline.name);
+        let base = self.listing.bases.iter().find(|base| base.timeline == id);
+        let cluster = name.map(|name| name.cluster).or(base.map(|base| base.cluster));
+        // See `Facts::is_past`.
+        let may_be_twin = name.is_none_or(|name| name.reason.is_break())
+            && cluster.is_none_or(|cluster| cluster == newest.name.cluster)
+            && !self.setbacks().any(|(later, _)| ranks.contains(&later.rank()));
+        let mut between = self.timelines.iter().filter(|it| ranks.contains(&it.name.id.rank()));
+        between.any(|timeline| timeline.name.reason.is_break()) && !may_be_twin
+    }
+
     /// Returns the defect, if a timeline that cannot be restored at all may be newer than `newest`.
     pub(super) fn lost_end(&self, newest: &Timeline) -> Option<String> {
         if let Some(lost) = self.lost_snapshot.filter(|it| it.timeline > newest.name.id) {
@@ -361,7 +375,8 @@ impl Catalog {
         let mut lost = baseless.chain(orphans).filter(|(id, chunks, _)| {
             let goes_further = chunks.iter().any(|chunk| chunk.last > newest.end());
             let is_later_by_clock = chunks.iter().any(|it| it.span.to_ms > newest.freshness().0);
-            let may_have_outlived = id.rank() >= followed_rank || is_later_by_clock;
+            let may_have_outlived =
+                id.rank() >= followed_rank || is_later_by_clock && !self.has_ended(*id, newest);
             id.rank() > newest.name.id.rank() || goes_further && may_have_outlived
         });
         let (id, _, lack) = lost.next_back()?;

@@ -38,7 +38,7 @@ use super::archive::{Catalog, Changes, Opening, Reason, TimelineId, TimelineName
 
 /// The time after a stop in which the archiver still reads revisions.
 const CATCH_UP_MS_MAX: i64 = 5000;
-/// The longest pause after another process's chunk that leaves no gap, if no revision lies between.
+/// The longest pause between two connections that leaves no gap, if no revision lies between.
 pub(crate) const PAUSE_MS_MAX: i64 = 15_000;
 const RETRY_MS_MAX: i64 = 2000;
 /// The limit after a failed snapshot, which may have cost the cluster much.
@@ -130,8 +130,6 @@ pub(crate) struct Archiver {
     steady: Moment,
     /// Whether the wall clock has jumped since the last session began.
     has_jumped: bool,
-    /// The number in the chunk names of the last session.
-    writer: Option<u32>,
     /// The monotonic time before which the archiver joins no higher timeline, because its last attempt failed.
     join_after_ms: i64,
     uploads: Uploads,
@@ -152,7 +150,6 @@ impl Archiver {
             forced: None,
             steady: now,
             has_jumped: false,
-            writer: None,
             join_after_ms: 0,
             uploads: Uploads::default(),
             survey: Survey::Due { at_ms: now.monotonic_ms },
@@ -283,12 +280,10 @@ impl Archiver {
         }
         // Sessions that fail at once must leave the member some time between their snapshots.
         self.backoff.raise_after_failure(took_ms.min(SNAPSHOT_RETRY_MS_MAX));
-        // Only this process's monotonic clock can tell a long pause from a wall clock that has jumped ahead.
-        let is_pause = opening.continued.is_ok_and(|tip| {
-            Some(tip.chunk.writer) == self.writer
-                || now.time_ms - tip.chunk.span.to_ms <= PAUSE_MS_MAX
-        });
-        let writer = *self.writer.insert((self.random)());
+        // Between two connections, the clock may jump ahead, or a restore may undo revisions that no archiver saw.
+        let is_pause =
+            opening.continued.is_ok_and(|tip| now.time_ms - tip.chunk.span.to_ms <= PAUSE_MS_MAX);
+        let writer = (self.random)();
         let mut session = Session::new(now, *opening, self.interval_ms, writer, &mut self.uploads);
         if std::mem::take(&mut self.has_jumped) || !is_pause {
             session.end_span();
