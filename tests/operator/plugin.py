@@ -224,7 +224,7 @@ class PluginScenarios:
             check(not list(pathlib.Path(directory).glob("quorate-console-*")), "the page for the browser is left")
 
     def plugin_restore(self):
-        """An application finds the restored keys with its old certificate. The way back has every write. No quorum is needed."""
+        """An application finds the restored keys with its old certificate. The way back has every write. No quorum and no object is needed."""
         name = "undo"
         with self.saved_cluster(name), self.client(name, pki.read(f"{name}-app")) as application:
 
@@ -266,9 +266,21 @@ class PluginScenarios:
             quorate("restore", name, "--backup=undo-red", "--yes")
             check(color() == "red" and keys(name)[1] > revision, f"the backup has {keys(name)}")
             run(*printed(output, "delete pvc"))
+            application("put", "hidden-prefix/color", "last")
             archived()
+            check("NEWEST" in show(quorate("backups", name)), "the listing names no newest state")
+            saved, manifests = keys(name), kubectl("get", f"qc/{name}", f"qbs/{name}", "-o", "yaml")
             kubectl("delete", "qb/undo-red")
         kubectl("delete", "pvc", "-l", "quorate.io/former-cluster", "--wait=false")
+
+        # No object of the cluster is left.
+        until(120, "the PVCs are gone", lambda: not claims(name))
+        refused("--target", quorate, "restore", name, "--newest", "--yes")
+        refused('"absent" not found', quorate, "backups", "--target=s3://b", "--endpoint=http://127.0.0.1:1", "--credentials-secret=absent")
+        show(quorate("restore", name, "--newest", "-f", "-", "--yes", text=manifests))
+        check(keys(name)[0] == saved[0] and keys(name)[1] > saved[1], f"the new cluster has {keys(name)}")
+        check("quorate-list" not in kubectl("get", "jobs,qc"), "a listing has left objects")
+        kubectl("delete", "qc", name)
 
     @contextlib.contextmanager
     def etcd(self, name):

@@ -76,6 +76,8 @@ pub const DEFAULTS: &str = "quorate.io/defaults";
 pub(crate) const CLUSTER_DOMAIN: &str = "quorate.io/cluster-domain";
 /// On a cluster: the revision and the hashes of the etcd that `kubectl quorate import` has saved, or `preparing`.
 pub const IMPORT: &str = "quorate.io/import";
+/// On a cluster: the flags of the `kubectl quorate restore` that has created it, until that command has ended.
+pub(crate) const CREATED_BY_RESTORE: &str = "quorate.io/created-by-restore";
 /// On the StatefulSet: the annotations of the cluster that shape its pods, as JSON.
 pub(crate) const COPY: &str = "quorate.io/cluster-annotations";
 /// On the StatefulSet: the template that worked, while the set carries a new one for one pod.

@@ -299,7 +299,7 @@ pub(super) fn volume_label(target: &Target) -> Option<String> {
 ///
 /// An archiver keeps a ReadWriteOnce volume attached to its node, so a Job on another node would never start. All pods
 /// on that volume therefore get one label, and an affinity to that label. Kubernetes places the first of them freely.
-pub(super) fn share_volume(job: &mut JobSpec, target: &Target) {
+pub(crate) fn share_volume(job: &mut JobSpec, target: &Target) {
     let Some(label) = volume_label(target) else { return };
     let labels = job.template.metadata.get_or_insert_default().labels.get_or_insert_default();
     if labels.insert(VOLUME_LABEL.to_owned(), label.clone()).is_some() {

@@ -8,6 +8,23 @@ pub(super) enum Error {
     /// A cause and its remedy.
     #[error("{0}")]
     Failed(String),
+    /// The image of a Job lacks a command.
+    #[error("{0}")]
+    OldImage(String),
+}
+
+impl Error {
+    /// Returns whether the API server has refused a request for lack of a right, or by a policy.
+    pub(super) fn is_forbidden(&self) -> bool {
+        matches!(self, Self::Kubectl(text) if text.contains("(Forbidden)"))
+    }
+
+    /// Puts the failed action before the cause.
+    pub(super) fn within(mut self, action: &str) -> Self {
+        let (Self::Kubectl(text) | Self::Failed(text) | Self::OldImage(text)) = &mut self;
+        *text = format!("{action}: {text}");
+        self
+    }
 }
 
 pub(super) type Result<T> = std::result::Result<T, Error>;

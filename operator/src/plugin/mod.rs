@@ -16,6 +16,8 @@ mod members;
 mod report;
 mod restore;
 mod status;
+mod targets;
+mod temporary;
 mod text;
 mod wait;
 
@@ -52,6 +54,8 @@ enum Command {
     Restart(Named),
     /// Saves a backup to the target of the cluster's schedule.
     Backup(backup::Options),
+    /// Lists the snapshots and archives in the targets of a cluster, also after the loss of its objects.
+    Backups(targets::Options),
     /// Runs `quorate ctl` in a member's pod, as root.
     Ctl {
         #[command(flatten)]
@@ -62,7 +66,7 @@ enum Command {
     },
     /// Opens the read-only console in a browser. The console runs in a member's pod, as root.
     Console(console::Options),
-    /// Restores a backup or a point in time under the same name.
+    /// Restores a backup or a point in time under the same name. Creates the cluster if it does not exist.
     Restore(restore::Options),
     /// Creates a cluster from a running etcd, with its revisions, leases and users.
     Import(import::Options),
@@ -73,6 +77,8 @@ enum Command {
         #[arg(last = true, required = true)]
         args: Vec<OsString>,
     },
+    #[command(name = temporary::DELETE_AT_EXIT, hide = true)]
+    DeleteAtExit { kind: String, name: String },
 }
 
 /// Runs `kubectl quorate` with the arguments of this process, and returns its exit code.
@@ -94,6 +100,8 @@ fn run() -> Result<()> {
         Command::Status(cluster) => status::run(&kubectl, &cluster.name),
         Command::Restart(cluster) => members::restart(&kubectl, &cluster.name),
         Command::Backup(options) => backup::run(&kubectl, &options),
+        Command::Backups(options) => targets::run(&kubectl, &options),
+        Command::DeleteAtExit { kind, name } => temporary::delete_at_exit(&kubectl, &kind, &name),
         Command::Ctl { cluster, args } => members::ctl(&kubectl, &cluster.name, &args),
         Command::Console(options) => console::run(&kubectl, &options),
         Command::Supervise { args } => console::session::supervise(&kubectl, &args),

@@ -19,6 +19,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use self::source::{Current, Hash, SNAPSHOT, Source, owned_by};
+pub(super) use self::spec::SIZE_DEFAULT;
 use crate::api::added::ExtendedCluster;
 use crate::api::keys::{CLIENT_CERT_LABEL, CLIENT_PORT, IMAGE, IMPORT};
 use crate::api::security::{ClientAuth, TlsMode};
@@ -126,7 +127,7 @@ fn create_placeholder(kubectl: &Kubectl, name: &str, manifest: &Value) -> Result
     cluster["metadata"]["annotations"][IMPORT] = json!(PREPARING);
     let spec = &mut cluster["spec"];
     if spec["storage"]["size"].is_null() {
-        spec["storage"]["size"] = json!(spec::SIZE_DEFAULT);
+        spec["storage"]["size"] = json!(SIZE_DEFAULT);
     }
     // Each attempt has its own PVC, so the snapshot of an earlier attempt is never restored.
     let claim = format!("{name}-import-{:x}", Timestamp::now().as_millisecond());
@@ -146,7 +147,7 @@ fn snapshot_claim(cluster: &ExtendedCluster) -> &str {
 }
 
 /// Without `-n`, `kubectl` would create the cluster in the file's namespace, and look for it in another one.
-fn check_namespace(kubectl: &Kubectl, cluster: &Value) -> Result<()> {
+pub(super) fn check_namespace(kubectl: &Kubectl, cluster: &Value) -> Result<()> {
     let Some(named) = cluster.at("/metadata/namespace").as_str() else { return Ok(()) };
     let mut unplaced = cluster.clone();
     unplaced["metadata"] = json!({"name": cluster.name()});

@@ -10,7 +10,7 @@ const GIB: u64 = 1 << 30;
 const QUOTA_GIB_DEFAULT: u64 = 2;
 /// A volume holds two state stores, the WAL and a reserve.
 const VOLUME_PER_QUOTA: u64 = 4;
-pub(super) const SIZE_DEFAULT: &str = "8Gi";
+pub(crate) const SIZE_DEFAULT: &str = "8Gi";
 
 /// Returns the spec of a manifest's only object, with its labels and annotations.
 pub(super) fn parse_manifest(text: &str, name: &str) -> Result<Value> {

@@ -3,36 +3,51 @@
 //! The request is one annotation. It names the cluster ID that it replaces, so it acts at most once. The command
 //! removes the annotation only after it has reported the result. So a repeated command finds the request of an
 //! interrupted one, even if that restore has finished meanwhile, and follows it instead of restoring again.
+//!
+//! `source` finds the data, `choice` chooses among the backups of a target, and `new_cluster` serves a lost cluster.
+
+mod choice;
+mod new_cluster;
+mod source;
 
 use std::io::{self, Write as _};
 
 use k8s_openapi::api::core::v1::{LocalObjectReference, Pod};
 use k8s_openapi::jiff::Timestamp;
-use serde::Serialize;
 use serde_json::{Value, json};
 
+use self::choice::Moment;
+use self::source::Source;
 use crate::api::added::{ExtendedBackup, ExtendedCluster, ExtendedSchedule};
-use crate::api::cluster::Archive;
 use crate::api::keys::{FORMER_CLUSTER, RESTORE};
 use crate::api::restore::{Phase, RestoreRequest, RestoreStatus};
+use crate::plugin::cluster;
 use crate::plugin::error::{Error, Result, fail};
 use crate::plugin::flags::quote;
 use crate::plugin::flags::{Named, parse_name};
 use crate::plugin::kinds::{Kind as _, WithConditions as _, WithStatus as _};
 use crate::plugin::kubectl::Kubectl;
+use crate::plugin::targets::{TargetFlags, shown_flag};
 use crate::plugin::text::{progress, say};
 use crate::plugin::wait::{self, BRIEF, LONG, OPERATOR, Poll};
-use crate::plugin::{backup, cluster};
 
 /// The status changes often, and each change makes a conditional patch fail.
 const WITHDRAWALS_MAX: usize = 5;
+const FOLLOWING: &str = "following the same restore, which an earlier command has requested";
 
 #[derive(clap::Args)]
+#[command(group = clap::ArgGroup::new("data").required(true).multiple(true)
+    .args(["newest", "to_time", "to_revision", "backup", "former_cluster", "id"]))]
+#[command(group = clap::ArgGroup::new("search").multiple(true)
+    .args(["id", "filename", "target", "key_secret", "image"]).conflicts_with_all(["backup", "former_cluster", "skip_claim"]))]
 pub(crate) struct Options {
     #[command(flatten)]
     cluster: Named,
     #[command(flatten)]
     point: Point,
+    /// Restores this entry of `kubectl quorate backups`. An archive also takes --to-time or --to-revision.
+    #[arg(long, conflicts_with = "newest")]
+    id: Option<String>,
     /// The schedule with the archive, if the cluster has several.
     #[arg(long, value_parser = parse_name, conflicts_with_all = ["backup", "former_cluster"])]
     schedule: Option<String>,
@@ -42,15 +57,17 @@ pub(crate) struct Options {
     /// A lost PVC of the former cluster to go without, although it may have the last writes.
     #[arg(long, value_name = "PVC", value_parser = parse_name, conflicts_with_all = ["backup", "newest", "to_time", "to_revision"])]
     skip_claim: Vec<String>,
+    #[command(flatten)]
+    target: TargetFlags,
     /// Does not ask.
     #[arg(short, long)]
     yes: bool,
 }
 
 #[derive(clap::Args)]
-#[group(required = true, multiple = false)]
+#[group(multiple = false)]
 struct Point {
-    /// Restores the newest state of the continuous backup, with every archived write.
+    /// Restores the newest state in the cluster's targets, with every archived write.
     #[arg(long)]
     newest: bool,
     /// Restores this time from the continuous backup, such as 2026-03-01T14:29:59Z.
@@ -67,21 +84,31 @@ struct Point {
     former_cluster: Option<String>,
 }
 
-/// The part of a request that names the data.
-#[derive(Serialize)]
-#[serde(untagged, rename_all_fields = "camelCase")]
-enum Source {
-    Backup {
-        backup_ref: LocalObjectReference,
-    },
-    Former {
-        former_cluster: String,
-        #[serde(skip_serializing_if = "Vec::is_empty")]
-        skip_claims: Vec<String>,
-    },
-    Archive {
-        archive: Box<Archive>,
-    },
+impl Options {
+    fn moment(&self) -> Option<Moment> {
+        self.point.to_time.map(Moment::Time).or(self.point.to_revision.map(Moment::Revision))
+    }
+
+    fn moment_flags(&self) -> String {
+        shown_flag("to-time", self.point.to_time)
+            + &shown_flag("to-revision", self.point.to_revision)
+    }
+
+    fn target_flags(&self) -> String {
+        shown_flag("schedule", self.schedule.as_ref()) + &self.target.shown()
+    }
+
+    /// Returns the flags that choose from a target, each after a space. `--backup` and `--former-cluster` have none.
+    fn flags(&self) -> String {
+        [
+            if self.point.newest { " --newest" } else { "" }.to_owned(),
+            shown_flag("id", self.id.as_ref()),
+            self.moment_flags(),
+            shown_flag("timeline", self.timeline.as_ref()),
+            self.target_flags(),
+        ]
+        .concat()
+    }
 }
 
 /// The newest state that a backup or an archive has reported.
@@ -98,18 +125,15 @@ fn parse_time(text: &str) -> std::result::Result<Timestamp, &'static str> {
 
 pub(crate) fn run(kubectl: &Kubectl, options: &Options) -> Result<()> {
     let name = &options.cluster.name;
-    let cluster = kubectl.get(name)?;
-    let source = source(kubectl, options)?;
-    let earlier = unreported(&cluster, &source);
-    let had_finished =
-        earlier.is_some_and(|request| phase(&cluster, request) == Some(Phase::Complete));
-    let request = match earlier {
-        Some(request) => {
-            progress("following the same restore, which an earlier command has requested");
-            request.to_owned()
-        }
-        None => request(kubectl, &cluster, &source, options)?,
-    };
+    let needs_cluster = options.point.backup.is_some() || options.point.former_cluster.is_some();
+    let found = if needs_cluster { Some(kubectl.get(name)?) } else { kubectl.find(name)? };
+    let Some(cluster) = found else { return new_cluster::create(kubectl, options) };
+    if new_cluster::is_unreported(&cluster, &options.flags()) {
+        progress(FOLLOWING);
+        return new_cluster::follow(kubectl, &cluster, options);
+    }
+    let request = follow_or_request(kubectl, &cluster, options)?;
+    let had_finished = phase(&cluster, &request) == Some(Phase::Complete);
 
     // Follow the operator until the restored cluster has a quorum.
     let mut is_starting = false;
@@ -138,46 +162,41 @@ pub(crate) fn run(kubectl: &Kubectl, options: &Options) -> Result<()> {
         Ok(cluster::settling(&cluster::refresh(kubectl, &cluster)?, &pods))
     })
     .or_else(|error| fail(format!("{name} is restored, but not ready: {error}")))?;
-    say(&match had_finished {
-        true => format!(
-            "{name} is ready. That restore had already finished; to restore once more, repeat this command."
-        ),
-        false => format!("{name} is restored and ready."),
-    });
+    say(&ready(name, had_finished));
     if let Err(error) = withdraw(kubectl, &cluster, &request, |it| it == Some(Phase::Complete)) {
         progress(&format!("warning: the annotation {RESTORE} stays, without effect: {error}"));
     }
     Ok(())
 }
 
-fn source(kubectl: &Kubectl, options: &Options) -> Result<Source> {
-    let point = &options.point;
-    if let Some(name) = point.backup.clone() {
-        return Ok(Source::Backup { backup_ref: LocalObjectReference { name } });
-    } else if let Some(former_cluster) = point.former_cluster.clone() {
-        return Ok(Source::Former { former_cluster, skip_claims: options.skip_claim.clone() });
+fn ready(name: &str, had_finished: bool) -> String {
+    match had_finished {
+        true => format!(
+            "{name} is ready. That restore had already finished; to restore once more, repeat this command."
+        ),
+        false => format!("{name} is restored and ready."),
     }
-    let mut schedules = kubectl.list_of(&options.cluster.name)?;
-    let has_archive =
-        |it: &ExtendedSchedule| it.spec.continuous.is_some() || it.status().continuous.is_some();
-    schedules.retain(|schedule| options.schedule.is_some() || has_archive(schedule));
-    let what = "schedule with continuous backups";
-    let schedule = backup::choose(&schedules, options.schedule.as_deref(), what)?;
-    Ok(archive_source(schedule.name(), options))
 }
 
-/// Without a time and a revision, the Job finds the end of the archive. The status of the schedule lags behind that end.
-fn archive_source(schedule: &str, options: &Options) -> Source {
-    let point = &options.point;
-    let archive = Archive {
-        schedule_ref: Some(LocalObjectReference { name: schedule.to_owned() }),
-        name: None,
-        target: None,
-        to_time: point.to_time.map(|time| time.to_string()),
-        to_revision: point.to_revision,
-        timeline: options.timeline.clone(),
+/// Returns the request of an interrupted command, or else makes a new one.
+fn follow_or_request(
+    kubectl: &Kubectl,
+    cluster: &ExtendedCluster,
+    options: &Options,
+) -> Result<String> {
+    // The target changes during a restore, so the same flags may find another source now.
+    let earlier = match unreported_flags(cluster, &options.flags()) {
+        Some(earlier) => earlier,
+        None => {
+            let source = source::in_place(kubectl, options, cluster)?;
+            match unreported(cluster, &source) {
+                Some(earlier) => earlier,
+                None => return request(kubectl, cluster, &source, options),
+            }
+        }
     };
-    Source::Archive { archive: Box::new(archive) }
+    progress(FOLLOWING);
+    Ok(earlier.to_owned())
 }
 
 fn reported(cluster: &ExtendedCluster) -> Option<&RestoreStatus> {
@@ -194,8 +213,20 @@ fn unreported<'a>(cluster: &'a ExtendedCluster, source: &Source) -> Option<&'a s
     let request = cluster.annotation(RESTORE)?;
     let mut fields: serde_json::Map<String, Value> = serde_json::from_str(request).ok()?;
     fields.retain(|field, _| !["replaces", "attempt"].contains(&field.as_str()));
-    let has_failed = matches!(phase(cluster, request), Some(Phase::Failed | Phase::Ignored));
-    (Value::Object(fields) == json!(source) && !has_failed).then_some(request)
+    (Value::Object(fields) == json!(source) && !has_failed(cluster, request)).then_some(request)
+}
+
+/// Returns the cluster's request if a command with these flags has made it, and it has not failed.
+fn unreported_flags<'a>(cluster: &'a ExtendedCluster, flags: &str) -> Option<&'a str> {
+    let request = cluster.annotation(RESTORE)?;
+    let fields: Value = serde_json::from_str(request).ok()?;
+    // The attempt is a time, and then the flags.
+    let attempt = fields["attempt"].as_str()?;
+    (attempt[attempt.find(' ')?..] == *flags && !has_failed(cluster, request)).then_some(request)
+}
+
+fn has_failed(cluster: &ExtendedCluster, request: &str) -> bool {
+    matches!(phase(cluster, request), Some(Phase::Failed | Phase::Ignored))
 }
 
 /// Checks the source, asks the user, and writes the annotation. Returns its value.
@@ -213,9 +244,12 @@ fn request(
             "another restore of {name} is replacing the members; wait for its end: {request}"
         ));
     } else if id.is_empty() {
-        return fail(format!(
-            "the cluster {name} has never started; create it with bootstrap.fromBackup instead"
-        ));
+        // A cluster that waits for a choice among backups names the command for that.
+        let status = cluster.message("Ready");
+        let error = format!(
+            "the cluster {name} has never started; create it with bootstrap.fromBackup instead\n{status}"
+        );
+        return fail(error.trim_end());
     }
     let point = describe(kubectl, cluster, source)?;
     progress(&format!(
@@ -226,8 +260,9 @@ fn request(
     // The caller needs no right to list these objects, because they only add a warning.
     let backups = kubectl.list_of(name).unwrap_or_default();
     let schedules = kubectl.list_of(name).unwrap_or_default();
-    if let Some(newer) = newer_data(source, &backups, &schedules) {
-        progress(&format!("warning: {newer}"));
+    let listed = if let Source::Listed(found) = source { &found.warnings[..] } else { &[] };
+    for warning in listed.iter().chain(&newer_data(source, &backups, &schedules)) {
+        progress(&format!("warning: {warning}"));
     }
     if let Some(RestoreStatus { request, .. }) = running {
         progress(&format!("This also cancels the request {request}"));
@@ -239,7 +274,7 @@ fn request(
     // With the ID from before the question, the answer never applies to a cluster that was restored meanwhile.
     let mut request = json!(source);
     request["replaces"] = json!(id);
-    request["attempt"] = json!(Timestamp::now().to_string());
+    request["attempt"] = json!(format!("{}{}", Timestamp::now(), options.flags()));
     let request = request.to_string();
     kubectl.patch_cluster(cluster, json!({"metadata": {"annotations": {RESTORE: request}}}))?;
     Ok(request)
@@ -271,6 +306,7 @@ fn describe(kubectl: &Kubectl, cluster: &ExtendedCluster, source: &Source) -> Re
                 Ok(format!("the data of the former cluster {id}"))
             }
         }
+        Source::Listed(found) => Ok(found.description.clone()),
         Source::Archive { archive } => {
             let state = match (&archive.to_time, archive.to_revision) {
                 (Some(time), _) => format!("the state at {time}"),
@@ -436,6 +472,7 @@ fn way_back(kubectl: &Kubectl, cluster: &ExtendedCluster, former: &str) -> Strin
 
 #[cfg(test)]
 mod tests {
+    use super::source::archive_source;
     use super::*;
     use crate::plugin::kinds::tests::object;
 
@@ -461,6 +498,35 @@ mod tests {
     }
 
     #[test]
+    fn same_flags_follow_without_a_new_listing() {
+        let flags = |line| options(line).unwrap().flags();
+        let request = json!({"attempt": format!("T{}", flags("--newest --yes"))}).to_string();
+        let follows = |phase: &str, line| {
+            let restore = json!({"request": request, "phase": phase, "message": ""});
+            let metadata = json!({"annotations": {RESTORE: request}});
+            let cluster = object(json!({"metadata": metadata, "status": {"restore": restore}}));
+            unreported_flags(&cluster, &flags(line)).is_some()
+        };
+        assert!(follows("Restoring", "--newest") && follows("Complete", "--newest"));
+        assert!(!follows("Failed", "--newest"));
+        for line in ["--id s.db", "--newest --target gs://b", "--backup b"] {
+            assert!(!follows("Restoring", line), "{line}");
+        }
+        assert_eq!(unreported_flags(&cluster(REQUEST, "Restoring"), ""), None);
+    }
+
+    #[test]
+    fn listing_flags_exclude_the_other_sources() {
+        for flags in ["--id a", "--id a --to-revision 1 -f x", "--newest --target gs://b"] {
+            assert!(options(flags).is_ok(), "{flags}");
+        }
+        for flags in ["-f x", "--id a --newest", "--id a --backup b", "--backup b --target gs://b"]
+        {
+            assert!(options(flags).is_err(), "{flags}");
+        }
+    }
+
+    #[test]
     fn result_of_another_request_does_not_count() {
         let poll = |seen, phase| restoring(cluster(seen, phase), &[], REQUEST);
         assert_eq!(poll("earlier", "Complete").unwrap(), cluster::silent_operator());
@@ -470,7 +536,7 @@ mod tests {
         assert!(matches!(poll(REQUEST, "Restoring"), Ok(Poll::Blocked(_, LONG))), "no pod exists");
     }
 
-    fn options(flags: &str) -> std::result::Result<Options, clap::Error> {
+    pub(super) fn options(flags: &str) -> std::result::Result<Options, clap::Error> {
         use clap::{Args as _, FromArgMatches as _};
 
         let command = Options::augment_args(clap::Command::new("restore"));
