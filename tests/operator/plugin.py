@@ -224,7 +224,7 @@ class PluginScenarios:
             check(not list(pathlib.Path(directory).glob("quorate-console-*")), "the page for the browser is left")
 
     def plugin_restore(self):
-        """An application finds the restored keys with its old certificate. The way back has every write. No quorum and no object is needed."""
+        """An application finds the restored keys with its old certificate. The way back has every write. No quorum is needed."""
         name = "undo"
         with self.saved_cluster(name), self.client(name, pki.read(f"{name}-app")) as application:
 
@@ -266,21 +266,45 @@ class PluginScenarios:
             quorate("restore", name, "--backup=undo-red", "--yes")
             check(color() == "red" and keys(name)[1] > revision, f"the backup has {keys(name)}")
             run(*printed(output, "delete pvc"))
-            application("put", "hidden-prefix/color", "last")
             archived()
-            check("NEWEST" in show(quorate("backups", name)), "the listing names no newest state")
-            saved, manifests = keys(name), kubectl("get", f"qc/{name}", f"qbs/{name}", "-o", "yaml")
             kubectl("delete", "qb/undo-red")
         kubectl("delete", "pvc", "-l", "quorate.io/former-cluster", "--wait=false")
 
-        # No object of the cluster is left.
-        until(120, "the PVCs are gone", lambda: not claims(name))
+    def plugin_loss(self):
+        """Without any object, the target gives back the newest state. A new schedule finds a second of the former archive."""
+        name = "gone"
+        schedule = manifest("QuorateBackupSchedule", name, name, schedule=NEVER, continuous={}, target=self.target(name))
+
+        def put(color):
+            ctl(name, "put", "color", color)
+            revision = keys(name)[1]
+            newest = lambda: (get("qbs", name).get("status", {}).get("continuous") or {}).get("toRevision") or 0
+            until(180, f"revision {revision} is archived", lambda: newest() >= revision)
+            return keys(name)
+
+        with self.cluster(name, 1, tls=TLS, auth=AUTH):
+            apply(schedule)
+            early, moment = put("red"), now().isoformat()
+            last = put("green")
+            manifests = kubectl("get", f"qc/{name}", f"qbs/{name}", "-o", "yaml")
+            kubectl("delete", "qbs", name)
+        until(120, "the PVCs are gone", lambda: not kubectl("get", "pvc", "-l", f"quorate.io/cluster={name}", "-o", "name"))
+
         refused("--target", quorate, "restore", name, "--newest", "--yes")
-        refused('"absent" not found', quorate, "backups", "--target=s3://b", "--endpoint=http://127.0.0.1:1", "--credentials-secret=absent")
-        show(quorate("restore", name, "--newest", "-f", "-", "--yes", text=manifests))
-        check(keys(name)[0] == saved[0] and keys(name)[1] > saved[1], f"the new cluster has {keys(name)}")
-        check("quorate-list" not in kubectl("get", "jobs,qc"), "a listing has left objects")
-        kubectl("delete", "qc", name)
+        unreadable = ["--target=s3://b", "--endpoint=http://127.0.0.1:1", "--credentials-secret=absent"]
+        refused('"absent" not found', quorate, "backups", *unreadable)
+        check("NEWEST" in show(quorate("backups", name, "-f", "-", text=manifests)), "the listing names no newest state")
+        quorate("restore", name, "--newest", "-f", "-", "--yes", text=manifests)
+        check(keys(name)[0] == last[0] and keys(name)[1] > last[1], f"the new cluster has {keys(name)}")
+
+        apply(schedule)
+        quorate("restore", name, "--to-time", moment, "--yes")
+        check(keys(name)[0] == early[0], f"the earlier second has {keys(name)}")
+        kubectl("delete", f"qbs/{name}", f"qc/{name}")
+        kubectl("delete", "pvc", "-l", f"quorate.io/cluster={name}", "--wait=false")
+
+        interrupt("cannot start", "backups", *unreadable)
+        until(60, "no object of a listing is left", lambda: "quorate-list" not in kubectl("get", "jobs,qc"))
 
     @contextlib.contextmanager
     def etcd(self, name):

@@ -642,7 +642,7 @@ GROUPS = [
         "schedule", "broken_image", "backup", "lose_quorum", "hibernate", "adopt", "pause",
         "fill", "refuse", "mistyped_tag", "two_members", "unreadable_data",
         "loud", "sidecar", "fitted", "grow", "budget", "templated", "scrape", "rewind",
-        "plugin", "plugin_restore", "plugin_import", "plugin_console", "quota",
+        "plugin", "plugin_restore", "plugin_loss", "plugin_import", "plugin_console", "quota",
         "wrong_target", "minority", "corrupt_chunk",
     ],
     ["helm_wait", "quiet_restart", "memory_limit", "late_time", "vault"],
@@ -656,7 +656,7 @@ GROUPS = [
 SCENARIOS = [name for group in GROUPS for name in group]
 NEED_LAB = [
     "memory_limit",
-    "plugin_restore", "plugin_import", "plugin_console",
+    "plugin_restore", "plugin_loss", "plugin_import", "plugin_console",
     "copy", "unreadable_data", "cut_followers", "lose_node", "delete_node", "lose_power", "grow", "static_volume", "away",
     "scrape", "rewind", "wrong_target", "corrupt_chunk", "lose_archiver", "slow_disk",
 ]

@@ -88,6 +88,10 @@ pub(super) fn in_place(
     let own = match own {
         _ if is_explicit => None,
         Err(error) if moment.is_some() && !schedules.is_empty() => return Err(error),
+        Err(error) if moment.is_some() => {
+            progress(&format!("warning: {error}"));
+            None
+        }
         own => own.ok(),
     };
     if let Some(own) = own.filter(|own| moment.is_some_and(|moment| reports(own, moment))) {
