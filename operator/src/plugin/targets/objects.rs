@@ -87,7 +87,7 @@ impl Objects {
         self.clusters.iter().find(|cluster| cluster.name() == name)
     }
 
-    /// Returns each target of one cluster, or of all clusters, once. Those of schedules come first.
+    /// Returns each target of one cluster, or of all clusters, once. The targets of schedules come first.
     pub(crate) fn targets(&self, name: Option<&str>) -> Vec<KnownTarget> {
         let mut found: Vec<KnownTarget> = Vec::new();
         let mut add = |cluster: &str, maker: &str, store: Store, is_current: bool| {
