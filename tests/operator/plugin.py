@@ -270,6 +270,42 @@ class PluginScenarios:
             kubectl("delete", "qb/undo-red")
         kubectl("delete", "pvc", "-l", "quorate.io/former-cluster", "--wait=false")
 
+    def plugin_loss(self):
+        """Without any object, the target gives back the newest state. A new schedule finds a second of the former archive."""
+        name = "gone"
+        schedule = manifest("QuorateBackupSchedule", name, name, schedule=NEVER, continuous={}, target=self.target(name))
+
+        def put(color):
+            ctl(name, "put", "color", color)
+            revision = keys(name)[1]
+            newest = lambda: (get("qbs", name).get("status", {}).get("continuous") or {}).get("toRevision") or 0
+            until(180, f"revision {revision} is archived", lambda: newest() >= revision)
+            return keys(name)
+
+        with self.cluster(name, 1, tls=TLS, auth=AUTH):
+            apply(schedule)
+            early, moment = put("red"), now().isoformat()
+            last = put("green")
+            manifests = kubectl("get", f"qc/{name}", f"qbs/{name}", "-o", "yaml")
+            kubectl("delete", "qbs", name)
+        until(120, "the PVCs are gone", lambda: not kubectl("get", "pvc", "-l", f"quorate.io/cluster={name}", "-o", "name"))
+
+        refused("--target", quorate, "restore", name, "--newest", "--yes")
+        unreadable = ["--target=s3://b", "--endpoint=http://127.0.0.1:1", "--credentials-secret=absent"]
+        refused('"absent" not found', quorate, "backups", *unreadable)
+        check("NEWEST" in show(quorate("backups", name, "-f", "-", text=manifests)), "the listing names no newest state")
+        quorate("restore", name, "--newest", "-f", "-", "--yes", text=manifests)
+        check(keys(name)[0] == last[0] and keys(name)[1] > last[1], f"the new cluster has {keys(name)}")
+
+        apply(schedule)
+        quorate("restore", name, "--to-time", moment, "--yes")
+        check(keys(name)[0] == early[0], f"the earlier second has {keys(name)}")
+        kubectl("delete", f"qbs/{name}", f"qc/{name}")
+        kubectl("delete", "pvc", "-l", f"quorate.io/cluster={name}", "--wait=false")
+
+        interrupt("cannot start", "backups", *unreadable)
+        until(60, "no object of a listing is left", lambda: "quorate-list" not in kubectl("get", "jobs,qc"))
+
     @contextlib.contextmanager
     def etcd(self, name):
         """Runs a real etcd with mutual TLS, users, a lease and a compaction. Yields its etcdctl."""
