@@ -9,7 +9,8 @@ use super::settings::Settings;
 use super::{
     AutoCompaction, CLIENT_THREADS_MAX, Config, ConfigError, CorruptionChecks, FeatureGate,
     Http2Config, LimitConfig, ListenAddr, ListenConfig, MemberConfig, MembershipConfig,
-    MonitorConfig, RaftConfig, StorageConfig, TlsConfig, features, first_start, tls, value,
+    MonitorConfig, RaftConfig, StorageConfig, TlsConfig, features, first_start, process_memory,
+    tls, value,
 };
 use crate::telemetry::{LogConfig, LogFormat, LogOutput, Rotation, TraceConfig};
 
@@ -20,6 +21,8 @@ const REQUEST_BYTES_USUAL_MAX: usize = 10 << 20;
 /// The largest value of `--max-request-bytes`. One record of the log holds a whole request.
 pub const REQUEST_BYTES_MAX: usize = 128 << 20;
 const CACHE_BYTES_MIN: u64 = 1 << 20;
+/// Below this memory limit, the default buffers of the store shrink in proportion.
+const FULL_BUFFERS_MEMORY_BYTES: u64 = 512 << 20;
 const CLIENT_THREADS_DEFAULT_MAX: usize = 8;
 const SAMPLING_RATE_MAX: u32 = 1_000_000;
 const ELECTION_MS_MAX: u64 = 50_000;
@@ -272,8 +275,19 @@ fn limits(settings: &Settings) -> LimitConfig {
     }
 }
 
+/// Returns the part of a default buffer that a process with `memory_bytes` can afford.
+pub(super) fn affordable_bytes(default_bytes: u64, memory_bytes: u64) -> u64 {
+    let memory_bytes = memory_bytes.min(FULL_BUFFERS_MEMORY_BYTES);
+    (default_bytes * memory_bytes / FULL_BUFFERS_MEMORY_BYTES).max(CACHE_BYTES_MIN)
+}
+
 fn storage(settings: &Settings) -> StorageConfig {
-    let cache_bytes = settings.number("quorate-cache-bytes");
+    let memory_bytes = process_memory::limit_bytes() as u64;
+    let buffer_bytes = |name| match settings.is_default(name) {
+        true => affordable_bytes(settings.number(name), memory_bytes),
+        false => settings.number(name),
+    };
+    let cache_bytes = buffer_bytes("quorate-cache-bytes");
     if cache_bytes < CACHE_BYTES_MIN {
         let rule = format!("must be at least {CACHE_BYTES_MIN} (1 MiB)");
         settings.refuse("quorate-cache-bytes", &rule);
@@ -285,7 +299,7 @@ fn storage(settings: &Settings) -> StorageConfig {
             bytes => u64::try_from(bytes).ok(),
         },
         quota_auto_disarm: settings.flag("quota-auto-disarm"),
-        window_bytes: settings.number("quorate-window-bytes"),
+        window_bytes: buffer_bytes("quorate-window-bytes"),
         cache_bytes,
     }
 }

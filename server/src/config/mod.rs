@@ -32,6 +32,7 @@ mod flags;
 mod http;
 mod ignored;
 mod jwt;
+pub(crate) mod process_memory;
 mod quotas;
 mod settings;
 mod tls;

@@ -37,6 +37,12 @@ fn client_threads_are_bounded() {
 }
 
 #[test]
+fn default_buffers_shrink_in_small_containers() {
+    let cache_mib = |memory_mib: u64| checks::affordable_bytes(16 << 20, memory_mib << 20) >> 20;
+    assert_eq!([16, 128, 256, 512, 1 << 30].map(cache_mib), [1, 4, 8, 16, 16]);
+}
+
+#[test]
 fn defaults_are_those_of_etcd() {
     let config = config("");
     assert_eq!(config.member.name, "default");

@@ -28,7 +28,7 @@ use tokio_util::sync::PollSemaphore;
 
 use super::budget::{Amount, Budget, Flags};
 use super::large_reads::{ConnectionReads, ListenerReads};
-use super::process_memory;
+use crate::config::process_memory;
 use crate::fair::{Client, user_id};
 
 /// The memory of a call beside its messages, in bytes.

@@ -5,7 +5,7 @@
 //! - `acceptor` runs the TLS handshake, with the files that `tls` keeps current.
 //! - `connection_limit` keeps file descriptors free for the data.
 //! - `client_memory` counts the memory that callers take, and `budget` bounds it, by default within the free
-//!   `process_memory`. `large_reads` lets large replies wait for it.
+//!   memory. `large_reads` lets large replies wait for it.
 //! - `intake` adds the memory of hyper, which `meter` estimates.
 //! - `client_stream` lets requests wait whose client does not read.
 //! - `frames` and `authority` repair what h2 would refuse. `outbox` merges small writes.
@@ -22,7 +22,6 @@ mod large_reads;
 mod listener;
 mod meter;
 mod outbox;
-mod process_memory;
 mod scheduler;
 mod threads;
 mod tls;
@@ -38,7 +37,6 @@ pub(crate) use intake::{CountedBody, Intake, Metered};
 pub(crate) use large_reads::wait_for_read_turn;
 pub(crate) use listener::Stream;
 pub use listener::{ListenError, Listener};
-pub(crate) use process_memory::limit_bytes as memory_limit_bytes;
 pub(crate) use quorate_transport::Connector;
 pub(crate) use scheduler::{Share, use_reserve};
 pub(crate) use threads::{ClientThreads, runtime};

@@ -3,7 +3,7 @@
 use std::io;
 use std::time::Duration;
 
-use crate::config::{AutoCompaction, Config, REQUEST_BYTES_MAX};
+use crate::config::{AutoCompaction, Config, REQUEST_BYTES_MAX, process_memory};
 use crate::consensus;
 use crate::mvcc::Limits;
 use crate::replica::{self, FlushLimits, LeaseConfig, LogLimits, MembershipConfig};
@@ -132,7 +132,7 @@ fn replica_config(
             seed: random()?,
             uncommitted_bytes_max: UNCOMMITTED_BYTES_MAX,
         },
-        log: log_limits(crate::net::memory_limit_bytes()),
+        log: log_limits(process_memory::limit_bytes()),
         request_ticks: ticks(REQUEST_TIMEOUT + 2 * election),
         flush: FlushLimits {
             batch_bytes,

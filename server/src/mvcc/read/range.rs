@@ -1,7 +1,7 @@
 //! Range reads, in steps.
 //!
 //! A range in key order replies with the keys of each step at once, and ends when the limit is reached. A
-//! range with another order or with revision bounds must examine every key first. It sorts the keys as they
+//! range with another order must examine every key first. It sorts the keys as they
 //! come, and then reads the rows of those that sort and limit leave. Only an order by value needs the rows
 //! before.
 //!
@@ -43,6 +43,10 @@ pub struct RangeRead {
     count: Count,
     /// Keys examined so far that exist at `at`.
     seen: i64,
+    /// Keys among those that a range in key order has taken for its reply.
+    taken: usize,
+    /// Whether the limit has left out a key.
+    is_cut: bool,
     /// The last key examined.
     after: Option<Bytes>,
     /// The result of [`RangeRead::next_keys`] for a step that could not read their rows.
@@ -77,7 +81,7 @@ impl View {
     pub fn range(self: &Arc<Self>, query: RangeQuery, at: Revision, pin: Arc<Pin>) -> RangeRead {
         let by_key = Sort { target: SortTarget::Key, descending: false, limit_first: false };
         let is_by_key = query.sort.is_none_or(|sort| sort == by_key);
-        let phase = match is_by_key && !query.bounds.is_set() {
+        let phase = match is_by_key {
             true => Phase::InOrder,
             false => Phase::Sort(Sorted::new(&query, limit(&query))),
         };
@@ -89,6 +93,8 @@ impl View {
             at,
             count,
             seen: 0,
+            taken: 0,
+            is_cut: false,
             after: None,
             unread: None,
             is_measuring: false,
@@ -188,6 +194,7 @@ impl RangeRead {
     /// Frees the keys that [`RangeRead::measure`] has kept. The next step finds them again.
     pub(crate) fn rewind(&mut self) {
         self.seen = 0;
+        self.taken = 0;
         self.after = None;
         self.unread = None;
     }
@@ -221,7 +228,7 @@ impl RangeRead {
         let keys_wanted = self.keys_wanted();
         let reads_values = matches!(&self.phase, Phase::Sort(sorted) if sorted.is_by_value());
         let replies = !self.is_sorting() && !self.is_measuring;
-        let Self { query, at, count, seen, after, .. } = self;
+        let Self { query, at, count, seen, is_cut, after, .. } = self;
         let key_space = self.view.read_pinned(&self.pin)?;
         if !count.step(&key_space, &query.keys, *at) {
             return Ok((Vec::new(), false));
@@ -234,9 +241,10 @@ impl RangeRead {
         let visit = &mut |key: &[u8], version: &Version| {
             *seen += 1;
             if found.len() >= keys_wanted {
-                // The scan goes on only to count the other keys.
-                is_complete = is_counted;
-                return !is_counted;
+                // The scan goes on only to count the other keys, and to find one that the limit leaves out.
+                *is_cut |= is_wanted(query, version);
+                is_complete = is_counted && *is_cut;
+                return !is_complete;
             }
             if is_wanted(query, version) {
                 let next = FoundKey::new(&key_space, query, key, version);
@@ -247,7 +255,9 @@ impl RangeRead {
         };
         let keys_max = self.view.step_keys();
         *after = key_space.index().walk(&query.keys, after.as_deref(), *at, keys_max, visit);
-        Ok((found, is_complete || after.is_none()))
+        let is_last = is_complete || after.is_none();
+        self.taken += found.len();
+        Ok((found, is_last))
     }
 
     fn find_single(&mut self) -> Result<Vec<FoundKey>, ReadError> {
@@ -264,8 +274,7 @@ impl RangeRead {
     fn keys_wanted(&self) -> usize {
         match &self.phase {
             Phase::InOrder => {
-                let replied = usize::try_from(self.seen).unwrap_or(usize::MAX);
-                limit(&self.query).map_or(usize::MAX, |limit| limit.saturating_sub(replied))
+                limit(&self.query).map_or(usize::MAX, |limit| limit.saturating_sub(self.taken))
             }
             Phase::Sort(sorted) => sorted.keys_wanted(),
             Phase::Reply { .. } => 0,
@@ -273,9 +282,7 @@ impl RangeRead {
     }
 
     fn summary(&self) -> RangeSummary {
-        let seen = usize::try_from(self.seen).unwrap_or(usize::MAX);
-        let is_cut = limit(&self.query).is_some_and(|limit| seen > limit);
-        RangeSummary { count: self.count(), more: is_cut && !self.query.count_only }
+        RangeSummary { count: self.count(), more: self.is_cut }
     }
 
     fn count(&self) -> i64 {

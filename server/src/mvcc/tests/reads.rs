@@ -70,6 +70,22 @@ fn expire_and_compact(view: &View, store: &Store) {
 }
 
 #[test]
+fn filtered_range_keeps_no_keys_in_memory() {
+    let (view, store) = flushed_view("");
+    // The last versions have the revisions 42 to 61, so the filter admits k05 to k14.
+    let bounds = RevisionBounds { min_mod: 47, max_mod: 56, ..RevisionBounds::default() };
+    for (limit, rows, more) in [(0, 10, false), (9, 9, true), (10, 10, false)] {
+        let pin = Arc::new(view.pin(61).unwrap());
+        let mut read = view.range(RangeQuery { bounds, limit, ..all() }, Revision::end_of(61), pin);
+        assert!(!read.is_sorting());
+        let mut out = Vec::new();
+        let summary = std::iter::repeat_with(|| read.step(&store, &mut out).unwrap());
+        let summary = summary.flatten().next().unwrap();
+        assert_eq!((out.len(), summary.count, summary.more), (rows, 20, more));
+    }
+}
+
+#[test]
 fn read_ends_as_compacted_if_pin_expires() {
     let bounds = RevisionBounds { min_mod: 1, ..RevisionBounds::default() };
     let by_value = sorted_by(SortTarget::Value, true);

@@ -22,7 +22,7 @@ pub(crate) fn limit_bytes() -> usize {
 /// Returns the memory that the process may still take: below `limit_bytes`, and from the other processes of the machine.
 ///
 /// The page cache counts as free. Without `/proc`, nothing does.
-pub(super) fn free_bytes(limit_bytes: usize) -> usize {
+pub(crate) fn free_bytes(limit_bytes: usize) -> usize {
     let own = kib_in("/proc/self/status", "RssAnon:");
     let available = kib_in("/proc/meminfo", "MemAvailable:");
     own.zip(available)
