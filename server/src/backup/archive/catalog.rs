@@ -295,7 +295,10 @@ impl Archive {
             // A base within a chunk may be retention's copy of a saved snapshot, with the time of another clock.
             for base in timeline.bases.clone().into_iter().filter(|base| !base.is_saved) {
                 let revision = base.identity.revision;
-                if timeline.chunks.iter().any(|it| it.after < revision && revision <= it.last) {
+                let has_revision = |it: &ChunkName| it.after < revision && revision <= it.last;
+                // If that chunk is corrupt, a heartbeat still shows that the revision came within its span.
+                let repeats = |it: &ChunkName| it.last == revision && it.span.from_ms < it.seen_ms;
+                if timeline.chunks.iter().any(|it| has_revision(it) || repeats(it)) {
                     let time_ms = self.time_in(&base, timeline).await?;
                     timeline.root_times_ms.insert(base, time_ms);
                 }

@@ -446,7 +446,11 @@ impl Review<'_> {
         bases.sort_by_key(|base| (base.identity.revision, !base.is_saved));
         let (going, mut staying): (Vec<BaseName>, Vec<BaseName>) =
             bases.iter().partition(|base| self.is_going(base));
-        for base in going.into_iter().rev() {
+        // An empty snapshot belongs to each history, but is a base only where the timeline has its revision.
+        let runs = timeline.runs();
+        let is_base =
+            |base: &BaseName| runs.iter().any(|run| run.contains(&base.identity.revision));
+        for base in going.into_iter().rev().filter(is_base) {
             let is_needed = self.is_needed(&base, &staying, timeline, is_current).await?;
             if is_needed && self.health(&base, Some(timeline)).await? == Health::Intact {
                 let kept = self.keep(base, timeline).await?;
