@@ -264,13 +264,15 @@ impl Archive {
         stale: &Timeline,
         others: &[&Timeline],
     ) -> Result<bool, ArchiveError> {
+        let newest_own = others.iter().position(|it| it.name.cluster == stale.name.cluster);
         for (position, other) in others.iter().enumerate() {
             let restorable = other.ranges().iter().map(|range| range.to_revision).max();
             if Some(stale.end()) > restorable || stale.name.users > other.name.users {
                 continue;
             }
-            // An older timeline may have another history with the same numbers, so it needs a proof.
-            if self.passes_end_of(other, stale).await?.unwrap_or(position == 0) {
+            // An older timeline may have another history with the same numbers, and a restored cluster may have
+            // skipped these numbers. So both need a proof.
+            if self.passes_end_of(other, stale).await?.unwrap_or(Some(position) == newest_own) {
                 return Ok(false);
             }
         }

@@ -4,14 +4,13 @@
 
 use std::fs::{self, File};
 use std::io::{self, Read as _, Write as _};
-use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
 
-use super::file::{cannot_create, create_new, sync_folder, with_suffix};
+use super::file::{cannot_create, sync_folder, with_suffix};
 use super::{LocationError, Summary};
 use crate::backup::encryption::is_encrypted_file;
 use crate::backup::survey::Position;
@@ -56,7 +55,7 @@ impl Manifest {
             "revision": self.summary.revision,
             "keys": self.summary.keys,
             "size_bytes": fs::metadata(file)?.len(),
-            "sha256": digest.iter().map(|byte| format!("{byte:02x}")).collect::<String>(),
+            "sha256": hex(digest),
             "created_by": format!("{CREATOR}{}", env!("CARGO_PKG_VERSION")),
         });
         if is_encrypted_file(file)? {
@@ -83,19 +82,30 @@ impl Manifest {
         }
         let path = with_suffix(snapshot, SUFFIX);
         let write = || {
-            let text = self.encode(snapshot, &digest_of(snapshot)?)?;
-            let mut file = create_new(&path, fs::metadata(snapshot)?.mode() & 0o777)?;
-            file.write_all(text.as_bytes())?;
-            file.sync_all()?;
+            // A torn manifest would make the whole target doubtful, so it gets its name last.
+            let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty());
+            let mut part = tempfile::NamedTempFile::new_in(folder.unwrap_or(Path::new(".")))?;
+            part.write_all(self.encode(snapshot, &digest_of(snapshot)?)?.as_bytes())?;
+            part.as_file().set_permissions(fs::metadata(snapshot)?.permissions())?;
+            part.as_file().sync_all()?;
+            part.persist_noclobber(&path)?;
             sync_folder(&path)
         };
         write().map_err(cannot_create(&path))
     }
 
-    /// Whether the file `snapshot` is marked as saved without a quorum.
-    pub(crate) fn is_marked(snapshot: &Path) -> bool {
-        read_beside(snapshot).is_some_and(|manifest| manifest[WITHOUT_QUORUM] == true)
+    /// Whether the file `snapshot` was saved without a quorum too, and has no higher revision than this snapshot.
+    pub(crate) fn supersedes(&self, snapshot: &Path) -> bool {
+        let Some(former) = read_beside(snapshot) else { return false };
+        let is_older = former["revision"].as_i64().is_some_and(|it| it <= self.summary.revision);
+        // Another program may have replaced the file, and left the manifest.
+        let describes_file = || digest_of(snapshot).is_ok_and(|it| former["sha256"] == hex(&it));
+        former[WITHOUT_QUORUM] == true && is_older && describes_file()
     }
+}
+
+fn hex(digest: &[u8]) -> String {
+    digest.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 /// Removes the manifest of a file. Leaves any other file of that name, such as a `--result`.

@@ -123,10 +123,12 @@ impl<'a> Lineage<'a> {
         if let Some(later) = current.filter(contradicts).max_by_key(|it| it.to_ms) {
             return Choice::Doubt(Doubt::Diverged, vec![newest, later]);
         }
-        // After a rollback to an older image, the backups of this cluster name no owner.
-        let may_be_newer = |it: &&Backup| match it.cluster {
-            Some(_) if it.cluster == newest.cluster => it.end > newest.end,
-            _ => it.to_ms > newest.to_ms && it.end.is_none_or(|end| Some(end) > newest.end),
+        // A release names no owner: after a rollback of the image, or in a lost cluster that an empty one has followed.
+        // Each `resume` begins above all these revisions, so one choice ends this doubt.
+        let was_restored = self.intents.iter().any(|it| Some(it.cluster) == newest.cluster);
+        let may_be_newer = |it: &&Backup| match it.end {
+            Some(end) => Some(end) > newest.end,
+            None => it.to_ms > newest.to_ms || !was_restored,
         };
         match self.unowned().filter(may_be_newer).max_by_key(|it| it.to_ms) {
             Some(unowned) => Choice::Doubt(Doubt::UnknownOwner, vec![newest, unowned]),
@@ -169,17 +171,22 @@ impl<'a> Lineage<'a> {
         ends
     }
 
-    /// Returns the owner's backups that may be newer than a restored state.
-    pub(crate) fn passed_over(&self, cluster: Option<u64>, revision: i64) -> Vec<&'a Backup> {
+    /// Returns the backups that are, or may be, of the owner, and that may be newer than `revision` of `source`.
+    pub(crate) fn passed_over(&self, source: &Backup, revision: i64) -> Vec<&'a Backup> {
         let mut candidates = match self.choose() {
             Choice::Nothing => Vec::new(),
             Choice::Newest(newest) => vec![newest],
             Choice::Doubt(_, candidates) => candidates,
         };
-        let is_reached = |it: &Backup| {
-            it.cluster == cluster && it.end.is_some_and(|end| end.revision <= revision)
-        };
-        candidates.retain(|it| it.owner.is_some() && !is_reached(it));
+        let is_higher = |it: &Backup| it.end.is_none_or(|end| end.revision > revision);
+        candidates
+            .retain(|it| it.owner.is_some() && (it.cluster != source.cluster || is_higher(it)));
+
+        // The backups of a release name no owner. They matter unless the source belongs to another name.
+        if self.eligible().any(|backup| backup == source) {
+            let is_later = |it: &&Backup| *it != source && it.to_ms > source.to_ms && is_higher(it);
+            candidates.extend(self.unowned().filter(is_later).max_by_key(|it| it.to_ms));
+        }
         candidates
     }
 

@@ -177,7 +177,7 @@ fn alternatives(lineage: &Lineage, failed: &Backup) -> Vec<String> {
 struct Source<'a> {
     target: &'a Location,
     backup: &'a Backup,
-    /// Whether a person has chosen the backup, and so vouches for the timeline with its highest revision.
+    /// Whether a person has chosen the backup, and so accepts its highest restorable revision.
     is_chosen: bool,
 }
 
@@ -189,22 +189,34 @@ impl Source<'_> {
         args: &ArgMatches,
     ) -> Result<Restored, CommandError> {
         let place = self.target.join(&self.backup.name);
-        let Some((timeline, cluster)) = self.backup.timeline.zip(self.backup.cluster) else {
+        let Some(cluster) = self.backup.timeline.and(self.backup.cluster) else {
             return restore_snapshot(&place, &keyring(args)?, config, terms, true).await;
         };
         let archive = archive::at(&place, args)?;
         let failed = || archive::failed("restore from", &archive);
         let mut catalog = archive.catalog().await.map_err(failed())?;
         catalog.retain_cluster(cluster);
-        let chosen = self.is_chosen.then_some(timeline);
-        let point = archive.locate(&catalog, Target::Newest, chosen).await.map_err(failed())?;
         let end = self.backup.end.unwrap_or_default().revision;
+        // The last timeline may lack its base. Only a person may accept the older state before it.
+        let ranges = catalog.ranges();
+        let furthest =
+            ranges.iter().max_by_key(|it| (it.to_revision, it.timeline.users, it.timeline.id));
+        let point = match furthest.filter(|_| self.is_chosen) {
+            Some(range) => {
+                archive
+                    .locate(&catalog, Target::Revision(range.to_revision), Some(range.timeline.id))
+                    .await
+            }
+            None => archive.locate(&catalog, Target::Newest, None).await,
+        };
+        let point = point.map_err(failed())?;
         if point.revision < end {
-            let reason = format!(
-                "its newest timeline ends at revision {}, but another at {end}",
-                point.revision
-            );
-            return Err(failed()(ArchiveError::Refused(reason)));
+            let reason =
+                format!("its revisions after {}, up to {end}, cannot be restored", point.revision);
+            if !self.is_chosen {
+                return Err(failed()(ArchiveError::Refused(reason)));
+            }
+            warn(&format!("{archive}: {reason}"));
         }
         archive::restore_point(&archive, &point, config, terms).await
     }
@@ -272,7 +284,8 @@ impl Successor {
         let revision = restore.point.map(|it| it.revision).or_else(|| Some(source?.end?.revision));
 
         // A restore in place is a person's decision about its cluster. A `bootstrap` may be an old line in Git.
-        let newer = lineage.passed_over(cluster, revision.unwrap_or(0));
+        let newer =
+            lineage.passed_over(source.unwrap_or(&Backup::default()), revision.unwrap_or(0));
         let leaves = match (self.replaces, newer.first()) {
             (Some(replaced), _) => {
                 lineage.ends_behind(&[replaced].into_iter().chain(cluster).collect::<BTreeSet<_>>())

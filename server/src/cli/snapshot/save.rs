@@ -221,18 +221,19 @@ fn announce(
         }
     }
     if let Location::File(path) = place {
-        mark(path, manifest);
+        mark(path, manifest, report);
     }
     say(&format!("Saved revision {revision} (keys: {keys}, size: {}) to {place}", size(size_bytes)))
 }
 
 /// The snapshot may be the last copy, so a failed mark does not fail the save.
-fn mark(path: &Path, manifest: &Manifest) {
+fn mark(path: &Path, manifest: &Manifest, report: &mut Report) {
     if let Err(error) = manifest.put_beside(path) {
-        warn(&format!(
+        let text = format!(
             "no manifest tells whose {} is, or whether it had a quorum: {error}",
             path.display()
-        ));
+        );
+        add_warning(report, WarningKind::Other, text);
     }
 }
 
@@ -343,17 +344,17 @@ pub(in crate::cli) async fn save_file(
     let part = draft.finish()?;
     if let Some(text) = &staleness {
         warn(text);
-        keep_former(path)?;
+        keep_former(path, &manifest)?;
     }
     part.replace(path)?;
-    mark(path, &manifest);
+    mark(path, &manifest, &mut Report::default());
     Ok(version)
 }
 
-/// Moves the snapshot at `path` to a free name, unless it had no quorum either. It may have later writes.
-fn keep_former(path: &Path) -> Result<(), CommandError> {
+/// Moves the snapshot at `path` to a free name, because it may have later writes than the one with `manifest`.
+fn keep_former(path: &Path, manifest: &Manifest) -> Result<(), CommandError> {
     let has_content = path.metadata().is_ok_and(|file| file.is_file() && file.len() > 0);
-    if !has_content || Manifest::is_marked(path) {
+    if !has_content || manifest.supersedes(path) {
         return Ok(());
     }
     let names = (1..=KEPT_MAX).map(|number| {

@@ -73,10 +73,26 @@ fn save_without_quorum_is_never_chosen() {
 }
 
 #[test]
-fn later_backup_without_owner_is_a_doubt() {
-    let unowned = |hour| Backup { owner: None, cluster: None, ..snapshot(7, 20, hour) };
-    assert_eq!(outcome(&[snapshot(1, 9, 2), unowned(1)], &[]), "1-9");
-    assert_eq!(outcome(&[snapshot(1, 9, 2), unowned(3)], &[]), "UnknownOwner 1-9 7-20");
+fn higher_revision_without_owner_is_a_doubt() {
+    let unowned = |revision| Backup { owner: None, cluster: None, ..snapshot(7, revision, 1) };
+    assert_eq!(outcome(&[snapshot(1, 9, 2), unowned(5)], &[]), "1-9");
+    assert_eq!(outcome(&[snapshot(1, 9, 2), unowned(20)], &[]), "UnknownOwner 1-9 7-20");
+    let with_encrypted = [snapshot(1, 9, 2), Backup { end: None, ..unowned(20) }];
+    assert_eq!(outcome(&with_encrypted, &[]), "UnknownOwner 1-9 7-20");
+    assert_eq!(outcome(&with_encrypted, &[intent(1, &[])]), "1-9");
+}
+
+#[test]
+fn old_bootstrap_passes_over_backups_of_releases() {
+    let unowned = |revision, hour| Backup { owner: None, ..snapshot(1, revision, hour) };
+    let foreign = Backup { owner: Some("other/demo".to_owned()), ..snapshot(2, 3, 0) };
+    let survey =
+        Survey { backups: vec![unowned(5, 1), unowned(9, 2), foreign], ..Survey::default() };
+    let passed = |at: usize, revision| {
+        Lineage::of(&survey, OWNER).passed_over(&survey.backups[at], revision)
+    };
+    assert_eq!(passed(0, 5), [&survey.backups[1]]);
+    assert_eq!((passed(1, 9).len(), passed(2, 3).len()), (0, 0));
 }
 
 #[test]
@@ -154,7 +170,7 @@ fn chosen_backup_has_every_saved_write() {
                 (3, _) if let Some(source) = random.choice(&survey.backups) => {
                     let revision = source.end.unwrap().revision;
                     running.push(start(Some(source), revision + BUMP));
-                    if lineage.passed_over(source.cluster, revision).is_empty() {
+                    if lineage.passed_over(source, revision).is_empty() {
                         recorded.leaves = lineage.ends();
                     }
                     survey.intents.push(Intent { start_revision: revision + BUMP, ..recorded });
