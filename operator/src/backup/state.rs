@@ -32,6 +32,10 @@ pub(super) fn is_saved(backup: &QuorateBackup) -> bool {
     backup.status.as_ref().is_some_and(is_complete)
 }
 
+pub(super) fn revision(backup: &QuorateBackup) -> Option<i64> {
+    backup.status.as_ref()?.revision
+}
+
 pub(super) fn is_verified(backup: &QuorateBackup) -> bool {
     backup.status.as_ref().is_some_and(|status| status.verified.is_some())
 }

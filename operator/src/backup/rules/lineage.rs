@@ -23,7 +23,9 @@ use crate::api::cluster::QuorateCluster;
 use crate::api::keys::{CLUSTER_UID_LABEL, DELETE};
 use crate::backup::names;
 use crate::backup::plan::{Action, Kind};
-use crate::backup::state::{SKEW, archive, is_saved, is_unwanted, location};
+use crate::backup::state::{
+    SKEW, archive, has_ended, is_saved, is_stale, is_unwanted, location, revision,
+};
 
 /// Bounds on the status. It lists the rest after a user has deleted these.
 const FORMER_CLUSTERS_MAX: usize = 10;
@@ -160,12 +162,15 @@ impl Lineage {
         }
         for backup in backups.iter().filter(|it| is_saved(it) && saved_uid(it).is_none()) {
             if self.has(backup) {
-                let id = saved_id(backup).unwrap_or(&self.saved.id);
+                // A recovery often follows a save without a quorum. Under the new ID, its writes would seem covered.
+                let is_reported_stale = is_stale(backup) && revision(backup).is_some();
+                let id = saved_id(backup).or(Some(&self.saved.id).filter(|_| !is_reported_stale));
                 let cluster = json!({"clusterUID": self.saved.uid, "clusterID": id});
                 draft.plan.tolerate(Action::note(backup, cluster));
             }
         }
-        let former = backups.iter().filter(|backup| !self.has(backup) && !is_unwanted(backup));
+        let ended = backups.iter().filter(|backup| has_ended(backup) && !is_unwanted(backup));
+        let former = ended.filter(|backup| !self.has(backup));
         draft.status.added.former_clusters = former_clusters(former.collect());
     }
 }

@@ -14,9 +14,7 @@ use crate::api::extended::{Added, Extended};
 use crate::api::keys::{ARCHIVE, CLUSTER_UID_LABEL, ORIGIN, SCHEDULE_LABEL, SETTINGS, TARGET};
 use crate::backup::outcome::end_of;
 use crate::backup::plan::Action;
-use crate::backup::state::{
-    archive, has_ended, is_complete, is_finished, is_inherited, is_saved, lack_of_quorum,
-};
+use crate::backup::state::{archive, has_ended, is_inherited, is_saved, lack_of_quorum};
 use crate::backup::{job, names};
 
 /// The finished Jobs of a schedule that stay for their logs.
@@ -121,20 +119,19 @@ pub(super) fn count(draft: &mut Draft, backups: &[&ExtendedBackup]) {
     status.kept = i32::try_from(kept).unwrap_or(i32::MAX);
 }
 
-/// Returns why a running backup is held up, or why the latest backup failed. `backups` begins with the newest.
+/// Returns why a running backup is held up. Even the Job of a former cluster holds up the CronJob.
+pub(super) fn held_save(backups: &[ExtendedBackup]) -> Option<String> {
+    backups.iter().filter(|backup| !has_ended(backup)).find_map(|backup| {
+        let reason = backup.status.as_ref()?.message.as_ref()?;
+        Some(format!("the backup {} is held up: {reason}", backup.name_any()))
+    })
+}
+
+/// Returns why the latest backup failed, if it did. `backups` begins with the newest.
 pub(super) fn failed_save(backups: &[&ExtendedBackup]) -> Option<String> {
-    let statuses =
-        || backups.iter().filter_map(|backup| Some((backup.name_any(), backup.status.as_ref()?)));
-    let mut running = statuses().filter(|(_, status)| !is_finished(status));
-    running
-        .find_map(|(name, status)| {
-            Some(format!("the backup {name} is held up: {}", status.message.as_ref()?))
-        })
-        .or_else(|| {
-            let (name, latest) = statuses().find(|(_, status)| is_finished(status))?;
-            let reason = latest.message.as_deref().unwrap_or_default();
-            (!is_complete(latest)).then(|| format!("the backup {name} failed: {reason}"))
-        })
+    let latest = backups.iter().find(|it| has_ended(it)).filter(|it| !is_saved(it))?;
+    let reason = latest.status.as_ref()?.message.as_deref().unwrap_or_default();
+    Some(format!("the backup {} failed: {reason}", latest.name_any()))
 }
 
 pub(super) fn warning_of_save(backup: &ExtendedBackup) -> Option<String> {

@@ -10,7 +10,7 @@ use k8s_openapi::jiff::{SignedDuration, Timestamp};
 use super::lineage::saved_id;
 use super::records::started;
 use crate::api::added::ExtendedBackup;
-use crate::backup::state::{has_ended, is_saved, is_stale, is_unwanted, is_verified};
+use crate::backup::state::{has_ended, is_saved, is_stale, is_unwanted, is_verified, revision};
 
 pub(super) struct Limits {
     pub(super) keep_last: usize,
@@ -103,7 +103,6 @@ pub(super) fn select<'a>(
 /// One cluster ID has one history. After a recovery or a restore, the same revision can stand for other writes.
 /// Only a newer backup counts: with an older image, a backup gets its ID later, and that may be a successor's ID.
 fn covers(other: &ExtendedBackup, stale: &ExtendedBackup) -> bool {
-    let revision = |backup: &ExtendedBackup| backup.status.as_ref()?.revision;
     let is_ahead = match revision(other).zip(revision(stale)) {
         Some((other, stale)) => other >= stale,
         // The report of a Job was lost.

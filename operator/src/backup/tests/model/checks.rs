@@ -8,7 +8,7 @@ use super::world::{File, World, command};
 use crate::api::added::ExtendedBackup;
 use crate::backup::job;
 use crate::backup::plan::Kind;
-use crate::backup::state::{is_saved, is_unwanted, is_verified, location};
+use crate::backup::state::{is_deleting, is_saved, is_unwanted, is_verified, location};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Invariant {
@@ -150,7 +150,8 @@ impl World {
         let mut unlisted: Vec<_> = self.restorable().collect();
         unlisted.retain(|(backup, file)| !file.is_inherited && !is_listed(backup));
         let hides_former = unlisted.iter().any(|(_, file)| file.data.family != self.data.family);
-        let current = unlisted.iter().filter(|(_, file)| !file.is_doubtful).count();
+        let current =
+            unlisted.iter().filter(|(it, file)| !file.is_doubtful && !is_deleting(it)).count();
         // The newest verified backup may be an older one.
         let is_pruned = current <= self.objects.schedule.spec.retention.keep_last as usize + 1;
         self.expect(Invariant::FormerClustersStay, !hides_former);

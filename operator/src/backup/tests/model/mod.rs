@@ -42,7 +42,7 @@ fn random_runs_keep_all_invariants() {
     let number = |name: &str| std::env::var(name).ok().and_then(|text| text.parse::<u64>().ok());
     let seeds = match number("BACKUP_SEED") {
         Some(seed) => seed..seed + 1,
-        None => seeds::seeds(number("BACKUP_SEEDS").unwrap_or(100)),
+        None => seeds::seeds(number("BACKUP_SEEDS").unwrap_or(200)),
     };
     let threads = std::thread::available_parallelism().map_or(1, usize::from);
     std::thread::scope(|scope| {
