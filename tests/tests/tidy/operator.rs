@@ -88,10 +88,10 @@ fn modules(tree: &Tree) -> Modules<'_> {
     named.collect()
 }
 
-/// Returns the position of a module's layer, from the top.
+/// Returns the position of a module's layer, from the top. An inner folder stands lower than its parent, and wins.
 fn layer(module: &str) -> Option<usize> {
     let find = |is_meant: &dyn Fn(&&str) -> bool| {
-        WITH_IO.iter().chain(WITHOUT_IO).position(|names| names.iter().any(is_meant))
+        [WITH_IO, WITHOUT_IO].concat().iter().rposition(|names| names.iter().any(is_meant))
     };
     find(&|name| *name == module)
         .or_else(|| find(&|name| name.ends_with('/') && module.starts_with(name)))
