@@ -95,9 +95,9 @@ impl Action {
         Self::Delete { kind: K::KIND, name: object.name_any(), uid: object.uid() }
     }
 
-    /// Sets fields in the status of this backup, but never of another one that has its name by now.
+    /// Sets fields in the status of a backup.
     pub(super) fn note(backup: &ExtendedBackup, status: Value) -> Self {
-        let patch = json!({"metadata": {"uid": backup.uid()}, "status": status});
+        let patch = json!({"status": status});
         Self::PatchStatus { kind: Kind::Backup, name: backup.name_any(), patch }
     }
 }

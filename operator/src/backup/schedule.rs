@@ -51,8 +51,7 @@ pub async fn reconcile(
     let Verdict { status, health, is_changing } = verdict;
     let (old, problem) = (schedule.extended_status(), health.problem());
     if status != old {
-        // A successor of this name must not get the status, which selects the archive.
-        let patch = json!({"metadata": {"uid": schedule.uid()}, "status": status});
+        let patch = json!({"status": status});
         schedules.patch_status(&name, &PatchParams::default(), &Patch::Merge(&patch)).await?;
         if let Some(message) = problem.filter(|_| problem != old.message.as_ref()) {
             context.publish(&schedule, EventType::Warning, "ScheduleFails", message.clone()).await;

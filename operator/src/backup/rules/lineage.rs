@@ -142,8 +142,8 @@ impl Lineage {
         // No pod gets an archive before the status has its cluster. Otherwise a successor could take that archive.
         let old = draft.observed.schedule.extended_status();
         if old.added.cluster.as_ref() != Some(&self.saved) {
-            let (name, uid) = (draft.schedule.name_any(), draft.schedule.uid());
-            let patch = json!({"metadata": {"uid": uid}, "status": {"cluster": self.saved}});
+            let name = draft.schedule.name_any();
+            let patch = json!({"status": {"cluster": self.saved}});
             draft.plan.require(Action::PatchStatus { kind: Kind::Schedule, name, patch });
             let suffix = old.added.cluster.and_then(|old| old.archive_suffix);
             if let Some(former) =
