@@ -76,10 +76,10 @@ fn manifest(name: &str, schedule: &ExtendedSchedule, member: Option<String>) -> 
     let cluster_ref = schedule.spec.cluster_ref.clone();
     let spec = BackupSpec { cluster_ref, target: schedule.spec.target.clone() };
     let added = AddedBackupSpec { encryption: schedule.added.spec.encryption.clone(), member };
-    Extended {
-        released: QuorateBackup::new(name, spec),
-        added: Added { spec: added, status: None },
-    }
+    let mut released = QuorateBackup::new(name, spec);
+    // `new` copies the annotations of the CRD.
+    released.metadata.annotations = None;
+    Extended { released, added: Added { spec: added, status: None } }
 }
 
 fn saving(backup: ExtendedBackup, pods: &[Pod]) -> Result<Poll<ExtendedBackup>> {
