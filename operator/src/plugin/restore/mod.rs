@@ -8,15 +8,15 @@
 
 mod choice;
 mod new_cluster;
+mod options;
 mod source;
-
-use std::io::{self, Write as _};
 
 use k8s_openapi::api::core::v1::{LocalObjectReference, Pod};
 use k8s_openapi::jiff::Timestamp;
 use serde_json::{Value, json};
 
-use self::choice::Moment;
+pub(super) use self::options::Options;
+use self::options::{confirm, ready};
 use self::source::Source;
 use crate::api::added::{ExtendedBackup, ExtendedCluster, ExtendedSchedule};
 use crate::api::keys::{FORMER_CLUSTER, RESTORE};
@@ -24,10 +24,8 @@ use crate::api::restore::{Phase, RestoreRequest, RestoreStatus};
 use crate::plugin::cluster;
 use crate::plugin::error::{Error, Result, fail};
 use crate::plugin::flags::quote;
-use crate::plugin::flags::{Named, parse_name};
 use crate::plugin::kinds::{Kind as _, WithConditions as _, WithStatus as _};
 use crate::plugin::kubectl::Kubectl;
-use crate::plugin::targets::{TargetFlags, shown_flag};
 use crate::plugin::text::{progress, say};
 use crate::plugin::wait::{self, BRIEF, LONG, OPERATOR, Poll};
 
@@ -35,92 +33,12 @@ use crate::plugin::wait::{self, BRIEF, LONG, OPERATOR, Poll};
 const WITHDRAWALS_MAX: usize = 5;
 const FOLLOWING: &str = "following the same restore, which an earlier command has requested";
 
-#[derive(clap::Args)]
-#[command(group = clap::ArgGroup::new("data").required(true).multiple(true)
-    .args(["newest", "to_time", "to_revision", "backup", "former_cluster", "id"]))]
-#[command(group = clap::ArgGroup::new("search").multiple(true)
-    .args(["id", "filename", "target", "key_secret", "image"]).conflicts_with_all(["backup", "former_cluster", "skip_claim"]))]
-pub(crate) struct Options {
-    #[command(flatten)]
-    cluster: Named,
-    #[command(flatten)]
-    point: Point,
-    /// Restores this entry of `kubectl quorate backups`. An archive also takes --to-time or --to-revision.
-    #[arg(long, conflicts_with = "newest")]
-    id: Option<String>,
-    /// The schedule with the archive, if the cluster has several.
-    #[arg(long, value_parser = parse_name, conflicts_with_all = ["backup", "former_cluster"])]
-    schedule: Option<String>,
-    /// The timeline of the archive. Default: the newest that has the time or the revision.
-    #[arg(long, value_name = "ID", conflicts_with_all = ["backup", "former_cluster"])]
-    timeline: Option<String>,
-    /// A lost PVC of the former cluster to go without, although it may have the last writes.
-    #[arg(long, value_name = "PVC", value_parser = parse_name, conflicts_with_all = ["backup", "newest", "to_time", "to_revision"])]
-    skip_claim: Vec<String>,
-    #[command(flatten)]
-    target: TargetFlags,
-    /// Does not ask.
-    #[arg(short, long)]
-    yes: bool,
-}
-
-#[derive(clap::Args)]
-#[group(multiple = false)]
-struct Point {
-    /// Restores the newest state in the cluster's targets, with every archived write.
-    #[arg(long)]
-    newest: bool,
-    /// Restores this time from the continuous backup, such as 2026-03-01T14:29:59Z.
-    #[arg(long, value_name = "TIME", value_parser = parse_time)]
-    to_time: Option<Timestamp>,
-    /// Restores this revision from the continuous backup.
-    #[arg(long, value_name = "NUMBER", value_parser = clap::value_parser!(i64).range(1..))]
-    to_revision: Option<i64>,
-    /// Restores this QuorateBackup.
-    #[arg(long, value_name = "NAME", value_parser = parse_name)]
-    backup: Option<String>,
-    /// Goes back to the data that an earlier restore has replaced.
-    #[arg(long, value_name = "ID")]
-    former_cluster: Option<String>,
-}
-
-impl Options {
-    fn moment(&self) -> Option<Moment> {
-        self.point.to_time.map(Moment::Time).or(self.point.to_revision.map(Moment::Revision))
-    }
-
-    fn moment_flags(&self) -> String {
-        shown_flag("to-time", self.point.to_time)
-            + &shown_flag("to-revision", self.point.to_revision)
-    }
-
-    fn target_flags(&self) -> String {
-        shown_flag("schedule", self.schedule.as_ref()) + &self.target.shown()
-    }
-
-    /// Returns the flags that choose from a target, each after a space. `--backup` and `--former-cluster` have none.
-    fn flags(&self) -> String {
-        [
-            if self.point.newest { " --newest" } else { "" }.to_owned(),
-            shown_flag("id", self.id.as_ref()),
-            self.moment_flags(),
-            shown_flag("timeline", self.timeline.as_ref()),
-            self.target_flags(),
-        ]
-        .concat()
-    }
-}
-
 /// The newest state that a backup or an archive has reported.
 struct End {
     time: Timestamp,
     revision: i64,
     /// The flags that restore this state.
     flags: String,
-}
-
-fn parse_time(text: &str) -> std::result::Result<Timestamp, &'static str> {
-    text.parse().map_err(|_| "expected a time with its zone, like 2026-03-01T14:29:59Z")
 }
 
 pub(crate) fn run(kubectl: &Kubectl, options: &Options) -> Result<()> {
@@ -167,15 +85,6 @@ pub(crate) fn run(kubectl: &Kubectl, options: &Options) -> Result<()> {
         progress(&format!("warning: the annotation {RESTORE} stays, without effect: {error}"));
     }
     Ok(())
-}
-
-fn ready(name: &str, had_finished: bool) -> String {
-    match had_finished {
-        true => format!(
-            "{name} is ready. That restore had already finished; to restore once more, repeat this command."
-        ),
-        false => format!("{name} is restored and ready."),
-    }
 }
 
 /// Returns the request of an interrupted command, or else makes a new one.
@@ -357,16 +266,6 @@ fn newer_data(
     ))
 }
 
-fn confirm() -> Result<()> {
-    let mut answer = String::new();
-    let asked =
-        write!(io::stderr(), "Restore? [y/N] ").and_then(|()| io::stdin().read_line(&mut answer));
-    match asked.is_ok() && ["y", "yes"].contains(&answer.trim().to_lowercase().as_str()) {
-        true => Ok(()),
-        false => fail("not confirmed, so nothing was changed; in a script, pass --yes"),
-    }
-}
-
 /// `pods` are those for which the current phase waits.
 fn restoring(
     cluster: ExtendedCluster,
@@ -472,6 +371,7 @@ fn way_back(kubectl: &Kubectl, cluster: &ExtendedCluster, former: &str) -> Strin
 
 #[cfg(test)]
 mod tests {
+    use super::options::tests::options;
     use super::source::archive_source;
     use super::*;
     use crate::plugin::kinds::tests::object;
@@ -536,15 +436,6 @@ mod tests {
         assert!(matches!(poll(REQUEST, "Restoring"), Ok(Poll::Blocked(_, LONG))), "no pod exists");
     }
 
-    pub(super) fn options(flags: &str) -> std::result::Result<Options, clap::Error> {
-        use clap::{Args as _, FromArgMatches as _};
-
-        let command = Options::augment_args(clap::Command::new("restore"));
-        Options::from_arg_matches(
-            &command.try_get_matches_from(format!("restore demo {flags}").split_whitespace())?,
-        )
-    }
-
     #[test]
     fn newest_state_needs_no_time() {
         let source = archive_source("nightly", &options("--newest").unwrap());
@@ -582,14 +473,5 @@ mod tests {
         {
             assert_eq!(warning(source, hour, revision), "");
         }
-    }
-
-    #[test]
-    fn time_needs_its_zone() {
-        assert!(parse_time("2026-03-01T14:29:59").is_err());
-        assert_eq!(
-            parse_time("2026-03-01T15:29:59+01:00").unwrap().to_string(),
-            "2026-03-01T14:29:59Z"
-        );
     }
 }

@@ -6,7 +6,8 @@
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
 use serde_json::{Value, json};
 
-use super::{Options, confirm, ready, source};
+use super::options::{Options, confirm, ready};
+use super::source;
 use crate::api::added::ExtendedCluster;
 use crate::api::keys::CREATED_BY_RESTORE;
 use crate::plugin::cluster;

@@ -7,8 +7,8 @@ use k8s_openapi::jiff::{SignedDuration, Timestamp};
 use serde::Serialize;
 use serde_json::Value;
 
-use super::Options;
 use super::choice::{Catalog, Entry, Moment, Refusal};
+use super::options::Options;
 use crate::api::added::{ExtendedCluster, ExtendedSchedule};
 use crate::api::cluster::Archive;
 use crate::plugin::error::{Error, Result, fail};
@@ -296,7 +296,7 @@ mod tests {
     use serde_json::json;
 
     use super::super::choice::tests::{OWNER, backup, catalog, listed, time};
-    use super::super::tests::options;
+    use super::super::options::tests::options;
     use super::*;
     use crate::plugin::kinds::tests::object;
 
