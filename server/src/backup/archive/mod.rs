@@ -37,6 +37,7 @@
 //! history     lists revisions
 //! verify      reads everything
 //! merge       replaces many small chunks
+//! lineage     finds the former clusters, whose history stays
 //! retention   deletes
 //! ```
 
@@ -44,6 +45,7 @@ mod base;
 mod catalog;
 mod chunk;
 mod history;
+mod lineage;
 mod merge;
 mod names;
 mod newest;

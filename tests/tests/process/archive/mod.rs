@@ -4,6 +4,7 @@ mod defects;
 mod encryption;
 pub(super) mod fixture;
 mod history;
+mod lineages;
 mod merge;
 mod targets;
 mod timelines;
