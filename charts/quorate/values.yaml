@@ -20,6 +20,9 @@ backup: {}
 #  target:
 #    s3: {bucket: backups, prefix: demo, region: eu-central-1, credentialsSecretRef: {name: backup-s3}}
 
+# A new cluster starts from the newest state in the target of `backup`, with its key, and empty only if there is none.
+# bootstrap: {fromNewest: true}
+
 # Default: the image of the operator when the cluster is made.
 image: {}
 #  repository: quorate

@@ -33,12 +33,18 @@ impl Context {
     }
 
     /// Publishes an Event about an object. A failure is only logged.
-    pub async fn publish<K>(&self, object: &K, type_: EventType, reason: &str, note: String)
+    pub async fn publish<K>(&self, object: &K, type_: EventType, reason: &str, mut note: String)
     where
         K: Resource<DynamicType = ()>,
     {
         /// The API server refuses longer actions.
         const ACTION_CHARS_MAX: usize = 128;
+        /// The API server refuses longer notes.
+        const NOTE_BYTES_MAX: usize = 1024;
+        if note.len() > NOTE_BYTES_MAX {
+            note.truncate(note.floor_char_boundary(NOTE_BYTES_MAX - '…'.len_utf8()));
+            note.push('…');
+        }
         let event = Event {
             type_,
             reason: reason.to_owned(),

@@ -48,6 +48,12 @@ pub static CERTIFICATE_EXPIRY: LazyLock<IntGaugeVec> = LazyLock::new(|| {
     register_int_gauge_vec!("quorate_cluster_certificate_expiry_timestamp_seconds", help, labels)
         .expect("the name is unique")
 });
+pub(crate) static NEWER_BACKUP: LazyLock<IntGaugeVec> = LazyLock::new(|| {
+    let help = "Whether the cluster began with a backup although its target had a newer one";
+    let labels = &["namespace", "cluster"];
+    register_int_gauge_vec!("quorate_cluster_newer_backup", help, labels)
+        .expect("the name is unique")
+});
 pub static ACTIVE: LazyLock<IntGauge> = LazyLock::new(|| {
     let help =
         "Whether this process holds the Lease, and exports the metrics of clusters and backups";
@@ -129,7 +135,7 @@ impl ScheduleGauges {
 
 /// Removes the numbers of a cluster that does not exist any more.
 pub fn forget_cluster(namespace: &str, name: &str) {
-    for numbers in [&*READY_MEMBERS, &*WANTED_MEMBERS, &*AVAILABLE, &*CERTIFICATE_EXPIRY] {
+    for numbers in [&READY_MEMBERS, &WANTED_MEMBERS, &AVAILABLE, &CERTIFICATE_EXPIRY, &NEWER_BACKUP] {
         // Fails if the cluster has no numbers.
         let _ = numbers.remove_label_values(&[namespace, name]);
     }

@@ -436,3 +436,18 @@ tests:
             exp_annotations:
               summary: Backup schedule shop/nightly reports a problem.
               action: Run `kubectl -n shop get qbs nightly`.
+
+  - name: a cluster has older data than its target, until a user accepts that
+    interval: 1m
+    input_series:
+      - {series: 'quorate_cluster_newer_backup{namespace="shop",cluster="demo"}', values: 1x5 0x5}
+      - {series: 'quorate_cluster_newer_backup{namespace="shop",cluster="other"}', values: 0x11}
+    alert_rule_test:
+      - alertname: QuorateNewerBackup
+        eval_time: 1m
+        exp_alerts:
+          - exp_labels: {severity: critical, namespace: shop, cluster: demo}
+            exp_annotations:
+              summary: Cluster shop/demo was restored from a backup that is not its newest.
+              action: Run `kubectl -n shop describe qc demo`.
+      - {alertname: QuorateNewerBackup, eval_time: 8m}

@@ -122,6 +122,24 @@ fn cluster_chart_makes_cluster_and_backup_schedule() {
 }
 
 #[test]
+fn one_value_starts_from_the_schedules_target() {
+    let store = json!({"target": {"s3": {"bucket": "b"}}, "encryption": {"secretRef": {"name": "k"}}});
+    let mut backup = store.clone();
+    backup["schedule"] = json!("0 3 * * *");
+    let bootstrap = |value: Value, backup: &Value| {
+        let values = json!({"bootstrap": {"fromNewest": value}, "backup": backup});
+        let objects = template(&["demo", CLUSTER], &values)?;
+        Ok::<_, String>(find(&objects, "QuorateCluster")["spec"]["bootstrap"].clone())
+    };
+    assert_eq!(bootstrap(json!(true), &backup).unwrap(), json!({"fromNewest": store}));
+    assert_eq!(bootstrap(json!(false), &backup).unwrap(), json!({}));
+    let other = json!({"target": {"gcs": {"bucket": "other"}}});
+    assert_eq!(bootstrap(other.clone(), &backup).unwrap(), json!({"fromNewest": other}));
+    assert!(bootstrap(json!(true), &json!({})).unwrap_err().contains("set backup.target"));
+    assert!(bootstrap(json!({}), &backup).unwrap_err().contains("target"));
+}
+
+#[test]
 fn unknown_tls_mode_is_refused() {
     let error = template(&["demo", CLUSTER], &json!({"tls": {"mode": "operator"}})).unwrap_err();
     assert!(error.contains("CertManager"), "{error}");

@@ -12,7 +12,7 @@ Use a disposable Kubernetes cluster. The suite changes more than its namespace q
 - It creates StorageClasses, FlowSchemas, an admission policy and a second namespace, and deletes them afterwards.
 - It cordons nodes, and uncordons them afterwards.
 - With --lab it also stops nodes and the API server, deletes a Node, changes firewall rules of a node, and creates
-  PersistentVolumes and the namespaces quorate-tests-copy and quorate-tests-rewind.
+  PersistentVolumes and the namespaces quorate-tests-copy, quorate-tests-lost and quorate-tests-rewind.
 
 The scenarios of the plugin need `kubectl-quorate` on the PATH, and `plugin_import` needs `etcd` in the image.
 Needs `kubectl`, `helm`, `openssl`, `strace` for `slow_disk`, and Prometheus 3 for `scrape`. The nodes must have the image, made by `operator/build-image ... --add LOAD`, where LOAD is
@@ -61,11 +61,12 @@ from restores import RestoreScenarios  # noqa: E402
 from security import SecurityScenarios  # noqa: E402
 from slow_disks import SlowDiskScenarios  # noqa: E402
 from status import StatusScenarios  # noqa: E402
+from total_loss import TotalLossScenarios  # noqa: E402
 
 
 class Suite(
     BackupScenarios, ContinuousScenarios, GitOpsScenarios, PlatformScenarios, PluginScenarios, RestoreScenarios, SecurityScenarios,
-    QuotaScenarios, SlowDiskScenarios, StatusScenarios,
+    QuotaScenarios, SlowDiskScenarios, StatusScenarios, TotalLossScenarios,
 ):
     def __init__(self, args):
         self.image, self.lab, self.s3, self.values = args.image, args.lab, args.s3, args.values
@@ -647,6 +648,7 @@ GROUPS = [
     ],
     ["helm_wait", "quiet_restart", "memory_limit", "late_time", "vault"],
     ["copy"],
+    ["lose_everything"],
     # These end the operator or nodes, so nothing else runs meanwhile.
     ["upgrade_operator"], ["kill_operator"], ["drain"], ["cut_followers"], ["lose_node"], ["delete_node"],
     ["lose_archiver"], ["slow_disk"], ["quotas"],
@@ -658,7 +660,7 @@ NEED_LAB = [
     "memory_limit",
     "plugin_restore", "plugin_import", "plugin_console",
     "copy", "unreadable_data", "cut_followers", "lose_node", "delete_node", "lose_power", "grow", "static_volume", "away",
-    "scrape", "rewind", "wrong_target", "corrupt_chunk", "lose_archiver", "slow_disk",
+    "scrape", "rewind", "wrong_target", "corrupt_chunk", "lose_archiver", "slow_disk", "lose_everything",
 ]
 SHORT = ["install", "create", "refuse", "scale", "roll", "broken_image", "repair", "backup", "users", "rotate", "quota"]
 

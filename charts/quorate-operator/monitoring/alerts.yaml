@@ -165,3 +165,9 @@ groups:
         annotations:
           summary: The archive of backup schedule {{ or $labels.exported_namespace $labels.namespace }}/{{ $labels.schedule }} has corrupt or missing objects.
           action: Run `kubectl -n {{ or $labels.exported_namespace $labels.namespace }} describe qbs {{ $labels.schedule }}`.
+      - alert: QuorateNewerBackup
+        expr: max by (namespace, exported_namespace, cluster, quoratecluster) (quorate_cluster_newer_backup) == 1
+        labels: {severity: critical}
+        annotations:
+          summary: Cluster {{ or $labels.exported_namespace $labels.namespace }}/{{ or $labels.quoratecluster $labels.cluster }} was restored from a backup that is not its newest.
+          action: Run `kubectl -n {{ or $labels.exported_namespace $labels.namespace }} describe qc {{ or $labels.quoratecluster $labels.cluster }}`.

@@ -16,8 +16,9 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::backup::{QuorateBackup, QuorateBackupSchedule};
+use super::bootstrap::{AddedBootstrap, BootstrapStatus};
 use super::cluster::{ClusterStatus, QuorateCluster};
-use super::encryption::{AddedBootstrap, Encryption, Store};
+use super::encryption::{Encryption, Store};
 use super::extended::{Added, Extended};
 use super::restore::RestoreStatus;
 use super::user::QuorateUser;
@@ -93,6 +94,8 @@ pub(crate) enum KeyAlgorithm {
 pub(crate) struct AddedClusterStatus {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) restore: Option<RestoreStatus>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) bootstrap: Option<BootstrapStatus>,
     /// The IDs of the clusters that restores have replaced, and whose PVCs still exist. The oldest comes first.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) former_clusters: Vec<String>,

@@ -374,8 +374,8 @@ pub struct ClusterStatus {
     pub last_backup: Option<LastBackup>,
     /// The state of TLS and auth.
     pub security: SecurityStatus,
-    /// `Ready`, `Available`, `Progressing`, `Degraded`, `Secure` and `RotatingCA`. `Copied`, `OutOfMemory`, `SlowDisk` and
-    /// `Stalled` appear while they are true. `Hibernated` replaces `Ready` once all pods are gone.
+    /// `Ready`, `Available`, `Progressing`, `Degraded`, `Secure` and `RotatingCA`. `Copied`, `NewerBackup`, `OutOfMemory`,
+    /// `SlowDisk` and `Stalled` appear while they are true. `Hibernated` replaces `Ready` once all pods are gone.
     pub conditions: Vec<Condition>,
 }
 

@@ -30,13 +30,6 @@ fn default_entry() -> String {
     "key".to_owned()
 }
 
-#[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, Default, PartialEq)]
-#[serde(rename_all = "camelCase", default)]
-pub(crate) struct AddedBootstrap {
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) from_backup: Option<AddedSource>,
-}
-
 /// The fields that a restore's source has gained since release 0.2.
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, Default, PartialEq)]
 pub(crate) struct AddedSource {

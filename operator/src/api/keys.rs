@@ -27,6 +27,10 @@ pub const ADOPT_CLAIMS: &str = "quorate.io/adopt-claims";
 pub const SEPARATE_COPY: &str = "quorate.io/separate-copy";
 /// Restores a backup under the same name, if the cluster has the ID that the value names. The restored PVC has a copy.
 pub const RESTORE: &str = "quorate.io/restore";
+/// Chooses the backup for `bootstrap.fromNewest`. The value is `UID/ID` or `UID/empty`, with the UID of this cluster.
+pub(crate) const START_FROM: &str = "quorate.io/start-from";
+/// Ends the condition `NewerBackup` of the cluster with this UID, which keeps its data.
+pub(crate) const ACCEPT_BOOTSTRAP: &str = "quorate.io/accept-bootstrap";
 
 // --- Labels ---
 
@@ -99,6 +103,8 @@ pub(crate) const FAILED_RESTORES: &str = "quorate.io/failed-restores";
 pub(crate) const LAST_ENTRY: &str = "quorate.io/last-entry";
 /// On the Job of a restore under the same name: the UID of the PVC that it fills or reads.
 pub(crate) const JOB_CLAIM: &str = "quorate.io/claim-uid";
+/// On the Job of `bootstrap.fromNewest`: the place that it searches.
+pub(crate) const SEARCHED: &str = "quorate.io/searched";
 /// On applied objects: a hash of the last manifest. It reveals fields that a new manifest drops.
 pub(crate) const APPLIED: &str = "quorate.io/applied";
 /// On a backup: `NAME/UID`, from before its Job starts. Another UID reveals a restored or copied record.

@@ -4,6 +4,7 @@
 
 pub(crate) mod added;
 pub mod backup;
+pub mod bootstrap;
 pub mod cluster;
 mod crds;
 pub(crate) mod encryption;

@@ -14,7 +14,7 @@ use k8s_openapi::api::core::v1::{
 use k8s_openapi::api::policy::v1::{PodDisruptionBudget, PodDisruptionBudgetSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
-use quorate_proto::jobs::REPORT_VARIABLE;
+use quorate_proto::jobs::{OWNER_VARIABLE, REPORT_VARIABLE};
 use serde_json::{Value, json};
 
 use super::desired::{Cluster, Ports, RESTORED_REVISIONS, map};
@@ -30,7 +30,6 @@ pub use crate::api::keys::{
     NAMESPACE_ANNOTATION, SETTLED_TEMPLATE, TAG_ANNOTATION, TEMPLATE_LABEL,
 };
 use crate::api::keys::{METRICS_PORT, PEER_PORT, SERVING_LABEL};
-use crate::api::security::ClientAuth;
 use crate::backup::job;
 use crate::pods;
 use crate::values::{Version, version};
@@ -205,7 +204,8 @@ pub(super) fn restoring(
         revision_flags: bump.into_iter().collect(),
         archive: cluster.restored_archive(),
     };
-    let spec = filling(cluster, object, store, into.location(store.target, backup), &into);
+    let mut spec = filling(cluster, object, store, into.location(store.target, backup), &into);
+    name_owner(&mut spec, cluster);
     let mut metadata = cluster.metadata(&cluster.restore_name());
     // The pods of the cluster are selected by their labels.
     metadata.labels = Some(BTreeMap::new());
@@ -221,16 +221,25 @@ pub(super) fn filling(
     location: String,
     into: &Destination,
 ) -> JobSpec {
+    filling_by(cluster, object, store, vec!["restore".to_owned(), location], into)
+}
+
+/// Returns a Job that creates the only member of a cluster. `args` has a subcommand with its own arguments.
+pub(super) fn filling_by(
+    cluster: &Cluster,
+    object: &QuorateCluster,
+    store: Store,
+    mut args: Vec<String>,
+    into: &Destination,
+) -> JobSpec {
     let (name, peer_url) = (cluster.pod_name(0), cluster.peer_url(0));
-    let mut args = vec![
-        "restore".to_owned(),
-        location,
+    args.extend([
         format!("--data-dir={DATA}/data"),
         format!("--name={name}"),
         format!("--initial-cluster={name}={peer_url}"),
         format!("--initial-advertise-peer-urls={peer_url}"),
         format!("--initial-cluster-token={}", into.token),
-    ];
+    ]);
     args.extend(into.revision_flags.iter().cloned());
     if let Some(Archive { to_time, to_revision, timeline, .. }) = into.archive {
         args.extend(to_time.as_ref().map(|time| format!("--to-time={time}")));
@@ -239,12 +248,20 @@ pub(super) fn filling(
     }
     let mut spec = job::restoring(object, store, args, DATA);
     pods::mount_claim(job::pod_of(&mut spec), into.claim.clone(), pods::mount("data", DATA));
-    if cluster.spec.auth.enabled && cluster.spec.tls.client_auth == ClientAuth::Optional {
-        // The report tells whether the restored data has auth on, so that passwords can work from the start.
-        let env = job::pod_of(&mut spec).containers[0].env.get_or_insert_default();
-        env.push(pods::variable(REPORT_VARIABLE, job::RESULT_FILE));
-    }
+    add_variable(&mut spec, REPORT_VARIABLE, job::RESULT_FILE);
     spec
+}
+
+/// Lets a Job record its restore in a user's target, and look there for newer backups of this cluster.
+pub(super) fn name_owner(spec: &mut JobSpec, cluster: &Cluster) {
+    add_variable(spec, OWNER_VARIABLE, &format!("{}/{}", cluster.namespace, cluster.name));
+}
+
+/// An older image ignores a variable, but would refuse a flag.
+pub(super) fn add_variable(spec: &mut JobSpec, name: &str, value: &str) {
+    let env = job::pod_of(spec).containers[0].env.get_or_insert_default();
+    env.retain(|variable| variable.name != name);
+    env.push(pods::variable(name, value));
 }
 
 pub fn stateful_set(cluster: &Cluster, replicas: u32) -> Value {

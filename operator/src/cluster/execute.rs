@@ -21,11 +21,12 @@ use super::build;
 use super::desired::Cluster;
 use super::observe::{Objects, restore_key};
 use super::observed::{Observed, Restore};
+use super::restore::{jobs, new_cluster};
 use super::step::Step;
 use crate::api::added::ExtendedCluster;
 use crate::api::cluster::{QuorateCluster, Snapshot};
 use crate::api::encryption::Store;
-use crate::api::keys::{RECOVER_QUORUM, SEPARATE_COPY, SETTLED_TEMPLATE};
+use crate::api::keys::{CLUSTER_LABEL, RECOVER_QUORUM, SEPARATE_COPY, SETTLED_TEMPLATE};
 use crate::backup::volume::join_archiver;
 use crate::member_client::{MemberClient, Members, leading};
 use crate::objects::{Find as _, belongs_to, delete_params, reason};
@@ -216,12 +217,50 @@ impl Executor<'_> {
 
     async fn start_restore(&self, snapshot: &Snapshot) -> Result<(), StepError> {
         let Snapshot { name, target } = snapshot;
-        let claims = self.api::<PersistentVolumeClaim>();
-        // An earlier attempt may have ended after it made the claim.
-        if claims.find(&self.cluster.claim_name(0)).await?.is_none() {
-            self.create::<PersistentVolumeClaim>(build::first_claim(self.cluster)).await?;
+        let from_newest = new_cluster::from_newest(self.object);
+        // The Job goes first, so that its success is never taken for that of another PVC.
+        self.delete_earlier_job().await?;
+        self.ensure_first_claim(from_newest.is_some()).await?;
+        let mut job = match from_newest {
+            Some(from) => {
+                let choice = Some(name.as_str()).filter(|id| !id.is_empty());
+                jobs::resuming(self.cluster, self.object, from, choice)
+            }
+            None => {
+                let key = restore_key(self.client, self.object).await?;
+                let store = Store { target, encryption: key.as_ref() };
+                let source = self.object.added.spec.bootstrap.from_backup.as_ref();
+                let keeps_revision = source.is_some_and(|it| it.keep_revision == Some(true));
+                build::restoring(self.cluster, self.object, store, name, keeps_revision)
+            }
+        };
+        let spec = job.spec.get_or_insert_default();
+        join_archiver(self.client, &self.cluster.namespace, target, spec).await?;
+        self.create::<Job>(json!(job)).await
+    }
+
+    /// Creates the PVC that the Job fills, unless an earlier attempt did.
+    async fn ensure_first_claim(&self, is_automatic: bool) -> Result<(), StepError> {
+        let name = self.cluster.claim_name(0);
+        let Some(claim) = self.api::<PersistentVolumeClaim>().find(&name).await? else {
+            return self.create::<PersistentVolumeClaim>(build::first_claim(self.cluster)).await;
+        };
+        if claim.metadata.deletion_timestamp.is_some() {
+            return Err(StepError::TooEarly(format!("the PVC {name} is being deleted")));
         }
-        // An earlier Job may wait for an image that does not exist, or have refused a time.
+        // The observation lacks such a PVC, whose data may be newer than any backup.
+        if is_automatic && !claim.labels().contains_key(CLUSTER_LABEL) {
+            return Err(StepError::TooEarly(format!(
+                "the PVC {name} was not made by the operator, and may have newer data; if it is empty, give it the \
+                 label {CLUSTER_LABEL}={}",
+                self.cluster.name
+            )));
+        }
+        Ok(())
+    }
+
+    /// Fails until an earlier Job is gone. It may have failed, or wait for an image that does not exist.
+    async fn delete_earlier_job(&self) -> Result<(), StepError> {
         let (jobs, job_name) = (self.api::<Job>(), self.cluster.restore_name());
         if let Some(job) =
             jobs.find(&job_name).await?.filter(|job| belongs_to(job, &self.cluster.uid))
@@ -235,19 +274,7 @@ impl Executor<'_> {
             .await?;
             return Err(StepError::TooEarly("the previous restore Job still exists".to_owned()));
         }
-        let key = restore_key(self.client, self.object).await?;
-        let store = Store { target, encryption: key.as_ref() };
-        let source = self.object.added.spec.bootstrap.from_backup.as_ref();
-        let keeps_revision = source.is_some_and(|source| source.keep_revision == Some(true));
-        let mut job = build::restoring(self.cluster, self.object, store, name, keeps_revision);
-        join_archiver(
-            self.client,
-            &self.cluster.namespace,
-            target,
-            job.spec.get_or_insert_default(),
-        )
-        .await?;
-        self.create::<Job>(json!(job)).await
+        Ok(())
     }
 
     /// Deletes the finished Job that restored a backup. As long as its pod exists, Kubernetes keeps the claim of the first

@@ -2,7 +2,7 @@
 //!
 //! | phase | does | files |
 //! |---|---|---|
-//! | observe | reads objects, nodes and members | `observe`, `nodes`, `members`, `defaults`, `adopt`, `validate` |
+//! | observe | reads objects, nodes and members | `observe`, `nodes`, `members`, `defaults`, `adopt`, `validate`, `bootstrap` |
 //! | secure | renews certificates, and chooses the TLS settings of the next pod | `security` |
 //! | apply | keeps the objects that cannot affect the quorum | `apply`, `build`, `slow_disks` |
 //! | decide | chooses at most one step that can affect the quorum | `decide`, `plan`, `replace`, `evidence` |
@@ -14,6 +14,7 @@
 
 mod adopt;
 mod apply;
+pub mod bootstrap;
 pub mod build;
 pub mod decide;
 mod defaults;
@@ -54,15 +55,16 @@ use self::decide::{Circumstances, STEP_TIME_MAX, decide};
 use self::desired::Cluster;
 use self::execute::{Executor, STEP_TIMEOUT, StepError};
 use self::idle::Idle;
-use self::observe::{Objects, RestoreDetails};
+use self::observe::Objects;
 use self::observed::Observed;
 use self::restore::Restorer;
+use self::restore::new_cluster::{NEWER_BACKUP, Start};
 use self::security::Security;
 use self::slow_disks::SlowDisks;
 use self::status::{Facts, Remarks};
 use self::step::{Plan, RestoreStep, Step, Wait};
 
-use crate::api::added::{AddedClusterStatus, ExtendedCluster, ExtendedClusterStatus};
+use crate::api::added::{ExtendedCluster, ExtendedClusterStatus};
 use crate::api::cluster::{ClusterStatus, QuorateCluster};
 use crate::api::extended::Extended;
 use crate::context::Context;
@@ -150,7 +152,7 @@ async fn advance(
 
     // Secure: renew certificates, choose the ports of the next pod, and read the facts that depend on those ports.
     security.renew(cluster, &observed, replies).await;
-    let (cluster, obstacle) =
+    let (cluster, start) =
         &settle(context, object, cluster, &mut security, &mut observed).await?;
     observe_connections(cluster, &security, &mut observed).await;
     let observed = &observed;
@@ -180,12 +182,11 @@ async fn advance(
         Facts { cluster, observed, plan: &plan, failures: &failures, generation, operator, now };
     let old = object.extended_status();
     let slow_disk = slow_disks.condition(cluster);
-    let obstacle = obstacle.clone().or_else(|| objects.obstacle.clone());
+    let obstacle = start.details.obstacle.clone().or_else(|| objects.obstacle.clone());
     let remarks = Remarks { obstacle, hint, out_of_memory: objects.out_of_memory(), slow_disk };
-    let mut new = status::status_with(&facts, &old, &remarks);
-    new.security = security.status.clone();
-    status::add_security_conditions(&mut new, &old, progress.condition(), &facts);
-    let mut new = Extended { released: new, added: AddedClusterStatus::default() };
+    let mut new = start.status(&facts, &old, &remarks);
+    new.released.security = security.status.clone();
+    status::add_security_conditions(&mut new.released, &old, progress.condition(), &facts);
     restorer.report(&decision, &mut new);
     set_metrics(cluster, &new);
     let written = write_status(api, object, &old, &new);
@@ -205,6 +206,7 @@ async fn advance(
         Plan::Wait(_) => WHILE_WAITING,
         Plan::Settled => WHILE_SETTLED,
     };
+    start.tell(context, object, &new).await;
     tell(context, object, &old, &new).await;
     security.is_busy |= restorer.note_failure(&decision).await | restorer.tell(&decision).await;
     if plan != Plan::Wait(Wait::OtherOperator) {
@@ -215,26 +217,21 @@ async fn advance(
     Ok((pause, security.into_idle(slow_disks).filter(|_| new.is("Ready") || is_asleep)))
 }
 
-/// Returns the cluster with the ports of its next pod. For a new cluster, this also observes the restore Job, and
-/// returns its obstacle.
+/// Returns the cluster with the ports of its next pod. For a new cluster, this also observes the restore Job.
 async fn settle(
     context: &Context,
     object: &ExtendedCluster,
     cluster: &Cluster,
     security: &mut Security<'_>,
     observed: &mut Observed,
-) -> kube::Result<(Cluster, Option<String>)> {
+) -> kube::Result<(Cluster, Start)> {
     let mut settled = security.settle(cluster, observed).await?;
-    let mut details = RestoreDetails::default();
-    if security.objects.generation() == 0 {
-        observed.restore =
-            observe::restore(context, object, &settled, observed, &mut details).await?;
-    }
-    if details.has_auth {
+    let start = Start::read(context, object, &settled, security.objects, observed).await?;
+    if start.details.has_auth {
         security.switches.admit_passwords(&cluster.spec);
         settled = security.settle(cluster, observed).await?;
     }
-    Ok((settled, details.obstacle))
+    Ok((settled, start))
 }
 
 fn job_error(cluster: &Cluster) -> Option<String> {
@@ -294,6 +291,7 @@ fn set_metrics(cluster: &Cluster, status: &ClusterStatus) {
     let wanted = if cluster.wanted.hibernated { 0 } else { cluster.wanted.replicas };
     metrics::WANTED_MEMBERS.with_label_values(&labels).set(wanted.into());
     metrics::AVAILABLE.with_label_values(&labels).set(status.is("Available").into());
+    metrics::NEWER_BACKUP.with_label_values(&labels).set(status.is(NEWER_BACKUP).into());
     match &status.security.not_after {
         Some(time) => {
             metrics::CERTIFICATE_EXPIRY.with_label_values(&labels).set(time.0.as_second())
@@ -340,6 +338,7 @@ async fn tell(
         ("Ready", EventType::Normal),
         ("Degraded", EventType::Warning),
         ("SlowDisk", EventType::Warning),
+        (NEWER_BACKUP, EventType::Warning),
     ] {
         let Some((true, reason, message)) = find(new, type_) else { continue };
         if find(old, type_).is_none_or(|(was, before, _)| !was || before != reason) {
@@ -379,7 +378,11 @@ async fn take(context: &Context, executor: &Executor<'_>, step: &Step) -> Durati
         Ok(()) => {
             tracing::info!(name, namespace, %step, "step taken");
             // These two alternate during an update and would hide the other Events.
-            if !matches!(step, Step::OfferTemplate | Step::RestoreTemplate) {
+            let alternates = matches!(step, Step::OfferTemplate | Step::RestoreTemplate);
+            // So would `bootstrap.fromNewest`, which tries again every minute.
+            let is_retry = matches!(step, Step::StartRestore { .. })
+                && object.extended_status().added.bootstrap.is_some();
+            if !alternates && !is_retry {
                 context.publish(object, EventType::Normal, step.reason(), step.to_string()).await;
             }
         }

@@ -18,7 +18,7 @@ use super::inventory::{Generation, Inventory, Role, Volume};
 use super::nodes::{self, LostNode, condition};
 use super::observed::{Claim, Observed, Ordinal, Pod, Recovery, Restore, Set};
 use super::replies::Replies;
-use super::restore::{claims, jobs};
+use super::restore::{claims, jobs, new_cluster};
 use super::validate::Limits;
 use super::{evidence, members};
 use crate::api::added::{ExtendedCluster, ExtendedSchedule};
@@ -418,22 +418,17 @@ pub(super) struct RestoreDetails {
     pub(super) obstacle: Option<String>,
     /// Whether the Job has reported that auth is on in the restored data.
     pub(super) has_auth: bool,
+    /// The Job's warning that the target has a newer backup.
+    pub(super) newer_backup: Option<String>,
 }
 
-/// Looks at the Job that restores a backup. Only a new cluster without a pod has one.
+/// Looks at the Job of `bootstrap.fromBackup`. The cluster must be new: used PVCs have newer data than its backup.
 pub(super) async fn restore(
     context: &Context,
     object: &ExtendedCluster,
     cluster: &Cluster,
-    observed: &Observed,
     details: &mut RestoreDetails,
 ) -> kube::Result<Option<Restore>> {
-    let is_new = observed.set.is_none() && observed.cluster_id.is_none();
-    // Disks that a deleted cluster left have newer data than its backup.
-    let has_data = observed.claims.values().any(|claim| claim.member.is_some());
-    if !is_new || has_data {
-        return Ok(None);
-    }
     let jobs: Api<Job> = Api::namespaced(context.client.clone(), &cluster.namespace);
     let name = cluster.restore_name();
     let job = jobs.find(&name).await?.filter(|job| belongs_to(job, &cluster.uid));
@@ -449,11 +444,12 @@ pub(super) async fn restore(
     });
     Ok(Some(match end {
         None => {
-            details.obstacle = message;
+            details.obstacle = message.filter(|_| success.is_none());
             Restore::Running
         }
         Some("Complete") => {
             details.has_auth = jobs::proves_auth(success.as_ref());
+            details.newer_backup = new_cluster::newer_backup(success.as_ref());
             Restore::Done
         }
         // A restore never writes to a directory with data, so another attempt can overwrite nothing.

@@ -542,7 +542,7 @@ pub(super) fn condition(
 }
 
 /// Returns the step that is about to be taken, or the latest one while it has effects to wait for.
-fn operation(facts: &Facts, old: &ClusterStatus) -> Option<Operation> {
+pub(super) fn operation(facts: &Facts, old: &ClusterStatus) -> Option<Operation> {
     match facts.plan {
         Plan::Do(step) => Some(Operation {
             what: step.to_string(),

@@ -27,7 +27,7 @@ pub enum Step {
     CreateSeed,
     /// Makes sure that no member can form a second cluster.
     DeleteSeed,
-    /// Writes a backup to the disk of the first member.
+    /// Writes a backup to the disk of the first member. For `bootstrap.fromNewest`, an empty name leaves the choice to the Job.
     StartRestore {
         snapshot: Box<Snapshot>,
     },

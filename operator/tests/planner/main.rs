@@ -3,6 +3,7 @@
 //! `plans/*.txt` show which steps the planner takes from one state to another. The model test makes random changes and
 //! faults, stops the operator at any step, and checks after each turn that no rule was broken.
 
+mod bootstrap;
 mod evidence;
 mod known_failures;
 mod restore;
@@ -23,6 +24,7 @@ fn act(world: &mut World) -> Decision {
     let decision = world.decide(&observed);
     decision.preparation.iter().for_each(|step| world.take_restore_step(step, &observed));
     world.restores.reported.clone_from(&decision.restore);
+    world.report_start(&observed, &decision.plan);
     execute(world, &decision, &observed);
     world.advance();
     decision
@@ -289,11 +291,14 @@ fn run(seed: u64, disturb: fn(&mut World)) {
             world.take_restore_step(step, &observed);
         }
         let has_step = matches!(decision.plan, Plan::Do(_)) || decision.switch.is_some();
-        if has_step || decision.restore != world.restores.reported {
+        let has_news = decision.restore != world.restores.reported
+            || observed.start_status(&decision.plan) != world.starts.reported;
+        if has_step || has_news {
             let is_killed = world.rng.f32() < 0.1;
             world.drain();
             if world.claim(&observed) {
                 world.restores.reported.clone_from(&decision.restore);
+                world.report_start(&observed, &decision.plan);
                 if !is_killed {
                     execute(&mut world, &decision, &observed);
                 }

@@ -1,5 +1,6 @@
 //! A simulated Kubernetes with a simulated cluster. Both do what the real ones do, one small action at a time.
 
+mod bootstrap;
 mod cluster;
 mod faults;
 mod kubernetes;
@@ -13,12 +14,15 @@ use std::sync::LazyLock;
 
 use k8s_openapi::jiff::Timestamp;
 use quorate_operator::api::cluster::QuorateCluster;
+use quorate_operator::cluster::bootstrap::Bootstrap;
 use quorate_operator::cluster::decide::Circumstances;
 use quorate_operator::cluster::inventory::{self, Request};
 use quorate_operator::cluster::observed::{Id, Observed, Ordinal, Recovery, Set, quorum};
 use quorate_operator::cluster::plan::Wanted;
 use quorate_operator::cluster::validate::{Cluster, Limits, validate};
 use serde_json::json;
+
+pub(crate) use self::bootstrap::Problem;
 
 /// The parts of the cluster object that the model does not change.
 static CLUSTER: LazyLock<Cluster> = LazyLock::new(|| {
@@ -35,6 +39,10 @@ pub(crate) struct Requests {
     /// Whether the cluster has the annotation `separate-copy`.
     pub(crate) separates: bool,
     pub(crate) restore: Option<Request>,
+    /// The prefix in `bootstrap.fromNewest`.
+    pub(crate) from_newest: Option<String>,
+    /// The ID in the annotation `start-from`.
+    pub(crate) choice: Option<String>,
 }
 
 /// The content of a disk.
@@ -109,6 +117,7 @@ pub(crate) struct World {
     pub(crate) wanted: Wanted,
     pub(crate) requests: Requests,
     pub(crate) restores: restore::Restores,
+    pub(crate) starts: bootstrap::Starts,
     pub(crate) cluster_id: Option<Id>,
     /// The member that has entries which the others lack.
     pub(crate) newest_log: Option<Ordinal>,
@@ -136,6 +145,7 @@ pub(crate) struct World {
 pub(crate) struct Seen {
     pub(crate) observed: Observed,
     pub(crate) circumstances: Circumstances,
+    bootstrap: Bootstrap,
     wanted: Wanted,
     requests: Requests,
     version: u64,
@@ -170,6 +180,7 @@ impl World {
             wanted,
             requests: Requests::default(),
             restores: restore::Restores::default(),
+            starts: bootstrap::Starts::default(),
             cluster_id: None,
             newest_log: None,
             now: Timestamp::UNIX_EPOCH,

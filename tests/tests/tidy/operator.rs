@@ -20,6 +20,7 @@ const WITH_IO: &[&[&str]] = &[
 const WITHOUT_IO: &[&[&str]] = &[
     &["cluster/decide"],
     &[
+        "cluster/bootstrap",
         "cluster/plan",
         "cluster/quotas/rules",
         "cluster/replace",

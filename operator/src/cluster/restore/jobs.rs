@@ -1,22 +1,27 @@
-//! The Jobs of a restore under the same name. They are built as the Job that restores into a new cluster. Pure.
+//! The Jobs of a restore under the same name, and of `bootstrap.fromNewest`. All derive from the Job of `fromBackup`. Pure.
 
 use k8s_openapi::api::batch::v1::{Job, JobSpec};
 use k8s_openapi::api::core::v1::Container;
 use quorate_proto::jobs::Report;
+use serde_json::json;
 
 use crate::api::backup::{Target, VolumeClaim};
+use crate::api::bootstrap::FromNewest;
 use crate::api::cluster::{Archive, Image, QuorateCluster};
 use crate::api::encryption::Store;
-use crate::api::keys::JOB_CLAIM;
+use crate::api::keys::{JOB_CLAIM, SEARCHED, TEMPLATE_LABEL};
 use crate::backup::job;
+use crate::cluster::bootstrap;
 use crate::cluster::build::{self, Destination};
 use crate::cluster::desired::{Cluster, RESTORED_REVISIONS, map};
 use crate::cluster::inventory::{Volume, template_name};
 use crate::pods;
-use crate::values::{Version, bytes, version};
+use crate::values::{Version, bytes, hash, version};
 
 /// The first version with `--min-revision` and `last-entry`.
 const FULL_SUPPORT: Version = (0, 3);
+const FIRST_WITH_RESUME: Version = (0, 4);
+const CHOICE_FLAG: &str = "--choose=";
 
 fn version_of(image: &Image) -> Option<Version> {
     version(image.tag.as_deref()?)
@@ -86,14 +91,60 @@ pub(super) fn job(cluster: &Cluster, volume: &Volume, mut spec: JobSpec) -> Job 
     spec.ttl_seconds_after_finished = None;
     if !cluster.ports.client.has_tls() {
         // Without TLS the operator could not log in, so the Job must fail while the members still serve.
-        let env = job::pod_of(&mut spec).containers[0].env.get_or_insert_default();
-        env.push(pods::variable("SNAPSHOT_REFUSE_AUTH", "true"));
+        build::add_variable(&mut spec, "SNAPSHOT_REFUSE_AUTH", "true");
     }
     let mut metadata = cluster.metadata(&cluster.restore_name());
     // The pods of the cluster are selected by their labels.
     metadata.labels = None;
     metadata.annotations = Some(map(&[(JOB_CLAIM, &volume.uid)]));
     Job { metadata, spec: Some(spec), status: None }
+}
+
+/// Returns whether the tag of an image names a version without `resume`. With any other old image, the Job fails.
+pub(super) fn lacks_resume(image: &Image) -> bool {
+    version_of(image).is_some_and(|version| version < FIRST_WITH_RESUME)
+}
+
+/// Returns a hash of everything that a user can correct in the Job of [`resuming`].
+pub(super) fn resume_settings(cluster: &Cluster, from: &FromNewest, choice: Option<&str>) -> String {
+    hash(&json!([cluster.restore_settings(), from, choice]))
+}
+
+/// Returns the Job that fills the first PVC from the newest state in a target, or from the chosen backup.
+pub(in crate::cluster) fn resuming(
+    cluster: &Cluster,
+    object: &QuorateCluster,
+    from: &FromNewest,
+    choice: Option<&str>,
+) -> Job {
+    let mut args = vec!["resume".to_owned(), bootstrap::location(&from.target)];
+    args.extend(choice.map(|id| format!("{CHOICE_FLAG}{id}")));
+    let into = Destination {
+        claim: cluster.claim_name(0),
+        token: cluster.uid.clone(),
+        revision_flags: Vec::new(),
+        archive: None,
+    };
+    let mut spec = build::filling_by(cluster, object, from.store(), args, &into);
+    build::name_owner(&mut spec, cluster);
+    // The operator repeats a failed Job itself, and must not miss a success.
+    spec.backoff_limit = Some(0);
+    spec.ttl_seconds_after_finished = None;
+    let mut metadata = cluster.metadata(&cluster.restore_name());
+    // The pods of the cluster are selected by their labels.
+    metadata.labels = None;
+    metadata.annotations = Some(map(&[
+        (TEMPLATE_LABEL, &resume_settings(cluster, from, choice)),
+        (SEARCHED, &bootstrap::place(&from.target)),
+    ]));
+    Job { metadata, spec: Some(spec), status: None }
+}
+
+/// Returns whether a Job of [`resuming`] has the choice of a user.
+pub(super) fn obeys_choice(job: &Job) -> bool {
+    let pod = job.spec.as_ref().and_then(|spec| spec.template.spec.as_ref());
+    let containers = pod.into_iter().flat_map(|pod| &pod.containers);
+    containers.flat_map(|it| it.args.iter().flatten()).any(|arg| arg.starts_with(CHOICE_FLAG))
 }
 
 /// Returns whether the report of a successful Job proves that auth is on in the restored data. Older images report nothing.
@@ -112,7 +163,6 @@ pub(super) fn explained(last_words: String) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::security::ClientAuth;
     use crate::cluster::build::tests::object;
     use crate::cluster::inventory::Origin;
     use crate::cluster::validate::{Limits, validate};
@@ -127,9 +177,19 @@ mod tests {
     }
 
     #[test]
-    fn job_reports_if_passwords_await_auth() {
-        let mut object = object();
-        (object.spec.auth.enabled, object.spec.tls.client_auth) = (true, ClientAuth::Optional);
+    fn kubelet_expands_nothing_in_a_choice() {
+        let from = json!({"target": {"s3": {"bucket": "b"}}, "encryption": {"secretRef": {"name": "k"}}});
+        let (from, object) = (serde_json::from_value(from).unwrap(), object());
+        let job = resuming(&validate(&object, Limits::default()), &object, &from, Some("$(KEY)"));
+        assert!(obeys_choice(&job));
+        let args = job::pod_of(&mut job.spec.unwrap()).containers[0].args.take().unwrap();
+        assert_eq!(args[..4], ["snapshot", "resume", "s3://b", "--choose=$$(KEY)"]);
+        assert_eq!(args.last().unwrap(), "--encrypt");
+    }
+
+    #[test]
+    fn way_back_reports_but_names_no_owner() {
+        let object = object();
         let cluster = validate(&object, Limits::default());
         let mut spec = returning(&cluster, &object, &Volume::default(), &Volume::default());
         let env = job::pod_of(&mut spec).containers[0].env.take().unwrap();
@@ -137,6 +197,7 @@ mod tests {
             env.contains(&pods::variable("SNAPSHOT_REPORT", "/dev/termination-log")),
             "{env:?}"
         );
+        assert!(env.iter().all(|variable| variable.name != "SNAPSHOT_OWNER"), "{env:?}");
     }
 
     #[test]

@@ -4,6 +4,7 @@
 
 pub(super) mod claims;
 pub(super) mod jobs;
+pub(super) mod new_cluster;
 
 use std::time::Duration;
 
@@ -16,6 +17,7 @@ use kube::api::{DeleteParams, Patch, PatchParams, PostParams, Preconditions};
 use kube::core::NamespaceResourceScope;
 use kube::runtime::events::EventType;
 use kube::{Api, Resource, ResourceExt as _};
+use quorate_proto::targets::REPLACES_VARIABLE;
 use serde_json::{Value, json};
 
 use super::build;
@@ -129,7 +131,7 @@ impl<'a> Restorer<'a> {
             return Ok(None);
         };
         let Outcome { end, message, success, .. } = Outcome::of(&self.context.client, &job).await?;
-        let mut message = message.map(jobs::explained);
+        let mut message = message.filter(|_| end.is_some() || success.is_none()).map(jobs::explained);
         let pod = job.spec.as_ref().and_then(|spec| spec.template.spec.as_ref());
         if end == Some("Failed") && pod.is_some_and(|pod| pod.init_containers.is_some()) {
             let Cluster { namespace, .. } = self.cluster;
@@ -305,6 +307,10 @@ impl<'a> Restorer<'a> {
         let into = jobs::destination(self.cluster, staged, source.archive.as_ref());
         let location = into.location(store.target, &snapshot.name);
         let mut spec = build::filling(self.cluster, self.object, store, location, &into);
+        build::name_owner(&mut spec, self.cluster);
+        if let Some(replaced) = self.state.request.as_ref().and_then(|request| request.replaces) {
+            build::add_variable(&mut spec, REPLACES_VARIABLE, &replaced.to_string());
+        }
         join_archiver(client, namespace, store.target, &mut spec).await?;
         self.start(staged, spec).await
     }
@@ -415,6 +421,9 @@ mod tests {
                 (container["args"].as_array().unwrap(), container["env"].as_array().unwrap());
             for flag in [flag, "--encrypt", "--initial-cluster-token=u"] {
                 assert!(args.contains(&json!(flag)), "{args:?}");
+            }
+            for (name, value) in [("SNAPSHOT_OWNER", "shop/demo"), ("SNAPSHOT_REPLACES", "a")] {
+                assert!(env.contains(&json!({"name": name, "value": value})), "{env:?}");
             }
             assert!(
                 env.iter().any(|it| it["valueFrom"]["secretKeyRef"]["name"] == secret),

@@ -109,7 +109,7 @@ impl World {
     }
 
     /// Starts a cluster with one member.
-    fn form(&mut self, ordinal: Ordinal, id: Id) {
+    pub(super) fn form(&mut self, ordinal: Ordinal, id: Id) {
         let cluster = Id(self.uid());
         let is_copy = self.is_copy();
         let member =

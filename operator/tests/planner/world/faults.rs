@@ -145,6 +145,7 @@ impl World {
     /// Ends all faults, and leaves a spec that can be reached.
     pub(crate) fn heal(&mut self) {
         self.return_nodes();
+        self.heal_start();
         self.wanted.hibernated = false;
         self.requests.is_paused = false;
         self.wanted.template = "last:0.2.0".to_owned();

@@ -14,6 +14,7 @@ impl World {
     pub(crate) fn advance(&mut self) {
         self.now += SignedDuration::from_secs(2);
         self.control();
+        self.advance_attempt();
         for ordinal in self.pods.keys().copied().collect::<Vec<_>>() {
             let pod = &self.pods[&ordinal];
             let is_starting = pod.created_at == self.now;

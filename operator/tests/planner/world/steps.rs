@@ -21,10 +21,13 @@ impl World {
     pub(crate) fn take(&mut self, step: &Step, seen: &Seen) {
         self.check_evidence(step, seen);
         match step {
-            Step::StartRestore { .. } => unreachable!("no cluster here has a backup"),
+            Step::StartRestore { snapshot } => self.start_attempt(snapshot),
             Step::RecreateSet => self.recreate_set(seen),
             Step::SetPeerScheme { .. } => unreachable!("no cluster here has TLS"),
-            Step::CreateSeed => self.seed_exists = true,
+            Step::CreateSeed => {
+                self.check_seed(seen);
+                self.seed_exists = true;
+            }
             Step::DeleteSeed => self.seed_exists = false,
             Step::CreateSet { replicas } => {
                 let set = Set {
@@ -34,6 +37,7 @@ impl World {
                     is_current: false,
                 };
                 self.set.get_or_insert(set);
+                self.end_attempt(seen);
             }
             Step::RestartPod { ordinal, uid, is_ready } => {
                 self.restart_pod(*ordinal, uid, *is_ready);

@@ -73,7 +73,7 @@ impl World {
         // The operator sees pods only through their StatefulSet, unless a restore must stop them.
         let is_visible = self.set.is_some() || self.is_switching();
         let owned = self.pods.iter().filter(|_| is_visible);
-        let observed = Observed {
+        let mut observed = Observed {
             restore: None,
             cluster_id: self.cluster_id,
             is_name_taken: false,
@@ -88,10 +88,16 @@ impl World {
             copied_from: self.is_copy().then(|| "original".to_owned()),
             disconnected: BTreeSet::new(),
         };
+        let bootstrap = self.bootstrap();
+        // The operator looks at the Job only before any restore under the same name.
+        if self.inventory().running() == 0 {
+            observed.restore = bootstrap.restore(&observed, self.now);
+        }
         let wanted = Wanted { is_refused: self.is_refused(&observed), ..self.wanted.clone() };
         Seen {
             observed,
             circumstances: self.circumstances(),
+            bootstrap,
             wanted,
             requests: self.requests.clone(),
             version: self.version,

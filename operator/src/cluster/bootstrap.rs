@@ -1,0 +1,337 @@
+//! The rules for `bootstrap.fromNewest`: whether a new cluster needs a Job, and what its status says. Pure.
+//!
+//! The Job runs `quorate snapshot resume`, which fills the first PVC from the newest state in the target. Only the Job
+//! reads the target, so only the Job can start empty.
+//!
+//! ```text
+//! new cluster -> Running -> Complete                    the StatefulSet starts on the first PVC
+//!                   |  ^
+//!                   v  |  after a minute, or at once after a change of the settings or a choice
+//!             InDoubt, Failed
+//! ```
+//!
+//! # Why this is safe
+//!
+//! - **No empty start without a successful Job.** Only the seed lets a member form a cluster. A cluster with the
+//!   setting gets no seed, and neither does a cluster that has lost the setting after its first attempt.
+//! - **No second bootstrap.** A StatefulSet, a cluster ID or a used PVC ends these rules. The Job refuses a PVC with data.
+//! - **A success belongs to its PVC.** The status forgets a success before the next attempt. That attempt deletes the
+//!   former Job before it creates a PVC.
+
+use k8s_openapi::jiff::{SignedDuration, Timestamp};
+use quorate_proto::jobs::{Fault, Report};
+use quorate_proto::targets::EMPTY_CHOICE;
+
+use super::desired::Cluster;
+use super::observed::{Observed, Restore};
+use super::step::{Plan, Step, Wait};
+use crate::api::backup::Target;
+use crate::api::bootstrap::{BootstrapPhase as Phase, BootstrapStatus};
+use crate::api::cluster::Snapshot;
+use crate::api::keys::{ACCEPT_BOOTSTRAP, START_FROM};
+use crate::backup::job;
+
+const RETRY_PAUSE: SignedDuration = SignedDuration::from_secs(60);
+const OLD_IMAGE: &str = "bootstrap.fromNewest needs version 0.4 or newer in image.tag";
+
+/// Everything that `bootstrap.fromNewest` depends on, besides [`Observed`].
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+pub struct Bootstrap {
+    pub setting: Setting,
+    pub attempt: Option<Attempt>,
+    /// The previous result of [`Bootstrap::status`].
+    pub reported: Option<BootstrapStatus>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq)]
+#[non_exhaustive]
+pub enum Setting {
+    #[default]
+    Absent,
+    /// The tag of the image names a version without `resume`.
+    OldImage,
+    /// With the target. The name is the choice of a user, or an empty text.
+    Usable(Box<Snapshot>),
+}
+
+/// A Job that runs `resume`.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct Attempt {
+    /// The place that the Job searches.
+    pub target: String,
+    /// Whether the settings or the choice have changed since the Job was created.
+    pub is_outdated: bool,
+    /// Whether the Job obeys the choice of a user.
+    pub is_chosen: bool,
+    pub state: AttemptState,
+}
+
+impl Attempt {
+    pub fn new(target: String, state: AttemptState) -> Self {
+        Self { target, is_outdated: false, is_chosen: false, state }
+    }
+}
+
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub enum AttemptState {
+    Running,
+    /// With the reason why the pod does not start.
+    Stuck(String),
+    /// With the time of the failure.
+    Failed(Timestamp, Report),
+    /// The report is empty if the pod is gone.
+    Succeeded(Report),
+}
+
+/// Returns whether no member has run for this cluster object, or on its PVCs.
+pub(super) fn is_new(observed: &Observed) -> bool {
+    observed.set.is_none() && observed.cluster_id.is_none() && !observed.has_data()
+}
+
+impl Bootstrap {
+    fn applies(&self, observed: &Observed) -> bool {
+        let has_begun = self.attempt.is_some() || self.reported.is_some();
+        // An attempt creates only the first PVC. A seed or another PVC belongs to a cluster that began without one.
+        let began_otherwise = observed.seed_exists || observed.disks() > 1;
+        is_new(observed) && (has_begun || self.setting != Setting::Absent && !began_otherwise)
+    }
+
+    fn completed(&self) -> Option<&BootstrapStatus> {
+        self.reported.as_ref().filter(|status| status.phase == Phase::Complete)
+    }
+
+    /// Returns the value of [`Observed::restore`], or `None` if these rules do not apply to the cluster.
+    pub fn restore(&self, observed: &Observed, now: Timestamp) -> Option<Restore> {
+        if !self.applies(observed) {
+            return None;
+        }
+        let has_disk = observed.claims.get(&0).is_some_and(|claim| !claim.is_terminating);
+        let is_current = has_disk && self.attempt.as_ref().is_some_and(|it| !it.is_outdated);
+        // The clocks of two machines differ a little.
+        let is_recent = |time: &Timestamp| now.duration_since(*time).abs() < RETRY_PAUSE;
+        Some(match (self.attempt.as_ref().map(|attempt| &attempt.state), &self.setting) {
+            (Some(AttemptState::Succeeded(_)), _) if has_disk => Restore::Done,
+            (None, _) if has_disk && self.completed().is_some() => Restore::Done,
+            (Some(AttemptState::Running), _) => Restore::Running,
+            (Some(AttemptState::Stuck(_)), _) if is_current => Restore::Running,
+            (Some(AttemptState::Failed(time, _)), Setting::Usable(_))
+                if is_current && is_recent(time) =>
+            {
+                Restore::Running
+            }
+            (_, Setting::Usable(source)) => Restore::NotStarted(source.clone()),
+            (_, Setting::OldImage) => Restore::Failed(OLD_IMAGE.to_owned()),
+            (_, Setting::Absent) => {
+                Restore::Failed("bootstrap.fromNewest was removed before the start".to_owned())
+            }
+        })
+    }
+
+    /// Returns `status.bootstrap`. A failure stays there during a repeated attempt, so that the status does not flap.
+    pub fn status(
+        &self,
+        cluster: &Cluster,
+        observed: &Observed,
+        plan: &Plan,
+    ) -> Option<BootstrapStatus> {
+        if !self.applies(observed) {
+            return self.completed().cloned();
+        }
+        let next = match plan {
+            Plan::Do(Step::StartRestore { snapshot }) => Some(place(&snapshot.target)),
+            _ => None,
+        };
+        let unfinished = self.reported.clone().filter(|status| status.phase != Phase::Complete);
+        let Some(attempt) = &self.attempt else {
+            return match next {
+                Some(target) => unfinished.or_else(|| Some(running(target))),
+                None => self.reported.clone(),
+            };
+        };
+        Some(match (&attempt.state, next) {
+            (_, Some(target)) if attempt.is_outdated => running(target),
+            (AttemptState::Failed(_, report), _) => failed(cluster, attempt, report),
+            (AttemptState::Succeeded(report), None) => {
+                self.completed().cloned().unwrap_or_else(|| complete(cluster, attempt, report))
+            }
+            _ => unfinished.unwrap_or_else(|| running(attempt.target.clone())),
+        })
+    }
+
+    /// Returns the plan that the conditions describe. `status` is the result of [`Bootstrap::status`].
+    pub fn described(
+        &self,
+        cluster: &Cluster,
+        observed: &Observed,
+        plan: &Plan,
+        status: Option<&BootstrapStatus>,
+    ) -> Plan {
+        // The released type has no other variant for a free text.
+        let wait =
+            |reason, message, needs_help| Plan::Wait(Wait::Security { reason, message, needs_help });
+        let failure = status.filter(|it| matches!(it.phase, Phase::InDoubt | Phase::Failed));
+        match (plan, failure) {
+            _ if !self.applies(observed) => plan.clone(),
+            (Plan::Wait(Wait::RestoreFailed { reason }), _) => {
+                wait("SpecRefused", self.with_remedy(cluster, reason), true)
+            }
+            (Plan::Wait(Wait::Restoring) | Plan::Do(Step::StartRestore { .. }), Some(failure)) => {
+                let is_doubt = failure.phase == Phase::InDoubt;
+                let reason = if is_doubt { "BootstrapInDoubt" } else { "BootstrapFailed" };
+                wait(reason, failure.message.clone(), true)
+            }
+            (Plan::Wait(Wait::Restoring), None) if let Some(status) = status => {
+                wait("Restoring", status.message.clone(), false)
+            }
+            _ => plan.clone(),
+        }
+    }
+
+    fn with_remedy(&self, Cluster { name, namespace, .. }: &Cluster, reason: &str) -> String {
+        match self.setting {
+            Setting::Absent => format!(
+                "{reason}; put it back; to start empty instead, and discard any data on the first PVC, run `kubectl \
+                 -n {namespace} delete qc/{name} pvc/data-{name}-0` and apply the cluster again"
+            ),
+            _ => reason.to_owned(),
+        }
+    }
+}
+
+/// Describes a target for people.
+pub(super) fn place(target: &Target) -> String {
+    match &target.volume_claim {
+        Some(claim) => format!("the PVC {}:/{}", claim.name, claim.path.trim_matches('/')),
+        None => location(target),
+    }
+}
+
+/// Returns the URL or the path by which a Job reads a target.
+pub(super) fn location(target: &Target) -> String {
+    job::path(target, "").trim_end_matches('/').to_owned()
+}
+
+/// Returns the ID in the annotation `start-from`, unless that annotation is left from another cluster object.
+pub(super) fn choice<'a>(annotation: Option<&'a String>, uid: &str) -> Option<&'a str> {
+    let (meant, id) = annotation?.split_once('/')?;
+    (meant == uid && !id.is_empty()).then_some(id)
+}
+
+fn running(target: String) -> BootstrapStatus {
+    let message = format!("a Job fills the first disk from {target}");
+    BootstrapStatus { target, message, ..BootstrapStatus::default() }
+}
+
+fn complete(cluster: &Cluster, attempt: &Attempt, report: &Report) -> BootstrapStatus {
+    let (Cluster { name, namespace, .. }, target) = (cluster, attempt.target.clone());
+    let message = match (&report.source, report.revision) {
+        (Some(source), _) => format!("restored {source} from {target}"),
+        (None, None) => format!("the Job has succeeded with {target}, but its report is lost"),
+        (None, Some(_)) if attempt.is_chosen => {
+            format!("started empty by a user's choice, whatever {target} has")
+        }
+        (None, Some(_)) => {
+            format!("started empty, because {target} has no backup of {namespace}/{name}")
+        }
+    };
+    BootstrapStatus {
+        phase: Phase::Complete,
+        target,
+        source: report.source.clone(),
+        revision: report.revision,
+        candidates: Vec::new(),
+        message,
+    }
+}
+
+fn failed(cluster: &Cluster, attempt: &Attempt, report: &Report) -> BootstrapStatus {
+    let is_doubt = report.fault == Some(Fault::Doubt);
+    let words = report.message.as_deref().unwrap_or("the Job has failed");
+    let is_old = words.contains("unrecognized subcommand 'resume'");
+    let reason = if is_old { OLD_IMAGE } else { words.trim_start_matches("error: ") };
+    let mut message = format!("{reason}; the operator tries again every minute");
+
+    // After another fault than a doubt, the first candidate is the backup that has failed.
+    let others = report.candidates.iter().skip(usize::from(!is_doubt));
+    let ids: Vec<&str> = others.map(String::as_str).filter(|id| is_printable(id)).collect();
+    if let Some(first) = ids.first() {
+        let (ids, command) = (ids.join(", "), choosing(cluster, first));
+        message += &format!(
+            "; to go without any writes that only other backups have, choose one of {ids}, as by `{command}`"
+        );
+    } else if is_doubt {
+        let command = choosing(cluster, EMPTY_CHOICE);
+        message += &format!("; to start without any keys, run `{command}`");
+    }
+    BootstrapStatus {
+        phase: if is_doubt { Phase::InDoubt } else { Phase::Failed },
+        target: attempt.target.clone(),
+        candidates: report.candidates.clone(),
+        message,
+        ..BootstrapStatus::default()
+    }
+}
+
+/// Returns whether an ID can stand in a message. Any writer of the bucket chooses IDs, and backticks delimit commands.
+fn is_printable(id: &str) -> bool {
+    !id.contains(|c: char| c.is_control() || c == '`')
+}
+
+/// Returns the command that chooses a backup. A shell expands nothing in it.
+fn choosing(Cluster { name, namespace, uid, .. }: &Cluster, id: &str) -> String {
+    let id = id.replace('\'', r"'\''");
+    format!("kubectl -n {namespace} annotate qc {name} --overwrite '{START_FROM}={uid}/{id}'")
+}
+
+/// Returns the message of the condition `NewerBackup`. `warning` is that of the Job, and names the backup.
+pub(super) fn newer_backup(Cluster { name, namespace, uid, .. }: &Cluster, warning: &str) -> String {
+    let warning = warning.replace('`', "'");
+    format!(
+        "bootstrap.fromBackup has restored older data: {warning}; `kubectl quorate backups {name} -n {namespace}` \
+         lists the backups for `kubectl quorate restore`; to keep the present data, run `kubectl -n {namespace} \
+         annotate qc {name} --overwrite {ACCEPT_BOOTSTRAP}={uid}`"
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cluster::build::tests::object;
+    use crate::cluster::validate::{Limits, validate};
+
+    fn message(fault: Fault, words: &str, candidates: &[&str]) -> String {
+        let mut cluster = validate(&object(), Limits::default());
+        (cluster.namespace, cluster.uid) = ("shop".to_owned(), "u1".to_owned());
+        let mut report = Report::failure(fault, words);
+        report.candidates = candidates.iter().map(|id| (*id).to_owned()).collect();
+        failed(&cluster, &Attempt::new(String::new(), AttemptState::Running), &report).message
+    }
+
+    #[test]
+    fn shell_gets_the_chosen_id_unchanged() {
+        let id = "it's $(echo a) \"b\" *;.db";
+        let message = message(Fault::Doubt, "", &["`echo c`.db", "line\nbreak.db", id]);
+        let [_, command, ""] = message.split('`').collect::<Vec<_>>()[..] else {
+            panic!("{message}")
+        };
+        let word = command.strip_prefix("kubectl -n shop annotate qc demo --overwrite ").unwrap();
+        let mut shell = std::process::Command::new("sh");
+        let output = shell.arg("-c").arg(format!("printf %s {word}")).output().unwrap();
+        let annotation = String::from_utf8(output.stdout).unwrap();
+        let value = annotation.strip_prefix(&format!("{START_FROM}=")).map(str::to_owned);
+        assert_eq!(choice(value.as_ref(), "u1"), Some(id));
+        assert_eq!(choice(value.as_ref(), "u2"), None, "a later cluster ignores the choice");
+    }
+
+    #[test]
+    fn advice_fits_the_fault() {
+        assert!(message(Fault::WrongKey, "", &["new.db", "old.db"]).contains("=u1/old.db'"));
+        assert!(message(Fault::Doubt, "", &[]).contains("=u1/empty'"));
+        assert!(!message(Fault::Denied, "", &[]).contains("kubectl"));
+        let usage = "error: unrecognized subcommand 'resume' tip: a similar subcommand exists";
+        assert!(message(Fault::Other, usage, &[]).starts_with(OLD_IMAGE));
+    }
+}
