@@ -32,11 +32,16 @@ pub(crate) const START_FROM: &str = "quorate.io/start-from";
 /// Ends the condition `NewerBackup` of the cluster with this UID, which keeps its data.
 pub(crate) const ACCEPT_BOOTSTRAP: &str = "quorate.io/accept-bootstrap";
 
+// --- Requests: annotations that you set on a QuorateBackup ---
+
+/// With the value `true`, the schedule of this backup deletes its file and then its record. Inherited backups stay.
+pub(crate) const DELETE: &str = "quorate.io/delete";
+
 // --- Labels ---
 
 /// On the pods, PVCs and other objects of a cluster: the cluster's name.
 pub const CLUSTER_LABEL: &str = "quorate.io/cluster";
-/// On a PVC: the UID of the cluster object that made or adopted it.
+/// On a PVC: the UID of the cluster object that made or adopted it. A schedule's Job and its backup have this key as an annotation.
 pub const CLUSTER_UID_LABEL: &str = "quorate.io/cluster-uid";
 /// On a PVC: the ID of the cluster whose data a restore has replaced. The operator never deletes such a PVC.
 pub const FORMER_CLUSTER: &str = "quorate.io/former-cluster";
@@ -75,6 +80,8 @@ pub const DEFAULTS: &str = "quorate.io/defaults";
 pub(crate) const CLUSTER_DOMAIN: &str = "quorate.io/cluster-domain";
 /// On a cluster: the revision and the hashes of the etcd that `kubectl quorate import` has saved, or `preparing`.
 pub const IMPORT: &str = "quorate.io/import";
+/// On a cluster: the flags of the `kubectl quorate restore` that has created it, until that command has ended.
+pub(crate) const CREATED_BY_RESTORE: &str = "quorate.io/created-by-restore";
 /// On the StatefulSet: the annotations of the cluster that shape its pods, as JSON.
 pub(crate) const COPY: &str = "quorate.io/cluster-annotations";
 /// On the StatefulSet: the template that worked, while the set carries a new one for one pod.
