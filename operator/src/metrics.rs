@@ -135,7 +135,8 @@ impl ScheduleGauges {
 
 /// Removes the numbers of a cluster that does not exist any more.
 pub fn forget_cluster(namespace: &str, name: &str) {
-    for numbers in [&READY_MEMBERS, &WANTED_MEMBERS, &AVAILABLE, &CERTIFICATE_EXPIRY, &NEWER_BACKUP] {
+    for numbers in [&READY_MEMBERS, &WANTED_MEMBERS, &AVAILABLE, &CERTIFICATE_EXPIRY, &NEWER_BACKUP]
+    {
         // Fails if the cluster has no numbers.
         let _ = numbers.remove_label_values(&[namespace, name]);
     }

@@ -123,7 +123,8 @@ fn cluster_chart_makes_cluster_and_backup_schedule() {
 
 #[test]
 fn one_value_starts_from_the_schedules_target() {
-    let store = json!({"target": {"s3": {"bucket": "b"}}, "encryption": {"secretRef": {"name": "k"}}});
+    let store =
+        json!({"target": {"s3": {"bucket": "b"}}, "encryption": {"secretRef": {"name": "k"}}});
     let mut backup = store.clone();
     backup["schedule"] = json!("0 3 * * *");
     let bootstrap = |value: Value, backup: &Value| {

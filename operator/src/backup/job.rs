@@ -129,7 +129,7 @@ fn name_owner(job: &mut JobSpec, cluster: &QuorateCluster) {
 }
 
 /// An older image ignores a variable, but would refuse a flag.
-pub(super) fn set_variable(job: &mut JobSpec, name: &str, value: &str) {
+pub(crate) fn set_variable(job: &mut JobSpec, name: &str, value: &str) {
     let env = pod_of(job).containers[0].env.get_or_insert_default();
     env.retain(|found| found.name != name);
     env.push(pods::variable(name, value));

@@ -23,6 +23,8 @@ pub(crate) struct Outcome {
     pub(crate) is_stuck: bool,
     /// The fault of the latest attempt that has ended, if that attempt has failed.
     pub(crate) fault: Option<Fault>,
+    /// The backups that this failed attempt has offered for a choice.
+    pub(crate) candidates: Vec<String>,
     /// The report of an attempt that has succeeded.
     pub(crate) success: Option<Report>,
 }
@@ -49,6 +51,7 @@ impl Outcome {
             end,
             is_stuck,
             fault: last.fault,
+            candidates: last.candidates,
             success: success.map(|exit| report(exit, &location)),
             message: obstacle.or(last.message).or_else(of_job).as_deref().map(one_line),
         }

@@ -19,7 +19,7 @@
 //!   former Job before it creates a PVC.
 
 use k8s_openapi::jiff::{SignedDuration, Timestamp};
-use quorate_proto::jobs::{Fault, Report};
+use quorate_proto::jobs::{Fault, Report, Warning};
 use quorate_proto::targets::EMPTY_CHOICE;
 
 use super::desired::Cluster;
@@ -170,8 +170,9 @@ impl Bootstrap {
         status: Option<&BootstrapStatus>,
     ) -> Plan {
         // The released type has no other variant for a free text.
-        let wait =
-            |reason, message, needs_help| Plan::Wait(Wait::Security { reason, message, needs_help });
+        let wait = |reason, message, needs_help| {
+            Plan::Wait(Wait::Security { reason, message, needs_help })
+        };
         let failure = status.filter(|it| matches!(it.phase, Phase::InDoubt | Phase::Failed));
         match (plan, failure) {
             _ if !self.applies(observed) => plan.clone(),
@@ -252,7 +253,7 @@ fn failed(cluster: &Cluster, attempt: &Attempt, report: &Report) -> BootstrapSta
     let words = report.message.as_deref().unwrap_or("the Job has failed");
     let is_old = words.contains("unrecognized subcommand 'resume'");
     let reason = if is_old { OLD_IMAGE } else { words.trim_start_matches("error: ") };
-    let mut message = format!("{reason}; the operator tries again every minute");
+    let mut message = format!("{}; the operator tries again every minute", inert(reason));
 
     // After another fault than a doubt, the first candidate is the backup that has failed.
     let others = report.candidates.iter().skip(usize::from(!is_doubt));
@@ -280,20 +281,33 @@ fn is_printable(id: &str) -> bool {
     !id.contains(|c: char| c.is_control() || c == '`')
 }
 
-/// Returns the command that chooses a backup. A shell expands nothing in it.
-fn choosing(Cluster { name, namespace, uid, .. }: &Cluster, id: &str) -> String {
-    let id = id.replace('\'', r"'\''");
-    format!("kubectl -n {namespace} annotate qc {name} --overwrite '{START_FROM}={uid}/{id}'")
+/// Returns one word in which a shell expands nothing.
+fn quoted(text: &str) -> String {
+    format!("'{}'", text.replace('\'', r"'\''"))
 }
 
-/// Returns the message of the condition `NewerBackup`. `warning` is that of the Job, and names the backup.
-pub(super) fn newer_backup(Cluster { name, namespace, uid, .. }: &Cluster, warning: &str) -> String {
-    let warning = warning.replace('`', "'");
+fn choosing(Cluster { name, namespace, uid, .. }: &Cluster, id: &str) -> String {
+    let annotation = quoted(&format!("{START_FROM}={uid}/{id}"));
+    format!("kubectl -n {namespace} annotate qc {name} --overwrite {annotation}")
+}
+
+/// Returns the message of the condition `NewerBackup`, for the warning of a Job of `bootstrap.fromBackup`.
+pub(super) fn newer_backup(cluster: &Cluster, warning: &Warning) -> String {
+    let Cluster { name, namespace, uid, .. } = cluster;
+    let way = match warning.snapshot.as_deref().filter(|id| is_printable(id)) {
+        Some(id) => format!("restore {name} -n {namespace} --id={}", quoted(id)),
+        None => format!("restore {name} -n {namespace} --newest"),
+    };
     format!(
-        "bootstrap.fromBackup has restored older data: {warning}; `kubectl quorate backups {name} -n {namespace}` \
-         lists the backups for `kubectl quorate restore`; to keep the present data, run `kubectl -n {namespace} \
-         annotate qc {name} --overwrite {ACCEPT_BOOTSTRAP}={uid}`"
+        "the cluster began with bootstrap.fromBackup, but {}; to replace its data, run `kubectl quorate {way}`; to keep \
+         its data, run `kubectl -n {namespace} annotate qc {name} --overwrite {ACCEPT_BOOTSTRAP}={uid}`",
+        inert(&warning.message)
     )
+}
+
+/// Returns the text of a Job without backticks, so that no ID in that text can pose as a command.
+fn inert(text: &str) -> String {
+    text.replace('`', "'")
 }
 
 #[cfg(test)]

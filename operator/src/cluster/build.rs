@@ -248,20 +248,13 @@ pub(super) fn filling_by(
     }
     let mut spec = job::restoring(object, store, args, DATA);
     pods::mount_claim(job::pod_of(&mut spec), into.claim.clone(), pods::mount("data", DATA));
-    add_variable(&mut spec, REPORT_VARIABLE, job::RESULT_FILE);
+    job::set_variable(&mut spec, REPORT_VARIABLE, job::RESULT_FILE);
     spec
 }
 
 /// Lets a Job record its restore in a user's target, and look there for newer backups of this cluster.
 pub(super) fn name_owner(spec: &mut JobSpec, cluster: &Cluster) {
-    add_variable(spec, OWNER_VARIABLE, &format!("{}/{}", cluster.namespace, cluster.name));
-}
-
-/// An older image ignores a variable, but would refuse a flag.
-pub(super) fn add_variable(spec: &mut JobSpec, name: &str, value: &str) {
-    let env = job::pod_of(spec).containers[0].env.get_or_insert_default();
-    env.retain(|variable| variable.name != name);
-    env.push(pods::variable(name, value));
+    job::set_variable(spec, OWNER_VARIABLE, &format!("{}/{}", cluster.namespace, cluster.name));
 }
 
 pub fn stateful_set(cluster: &Cluster, replicas: u32) -> Value {

@@ -152,8 +152,7 @@ async fn advance(
 
     // Secure: renew certificates, choose the ports of the next pod, and read the facts that depend on those ports.
     security.renew(cluster, &observed, replies).await;
-    let (cluster, start) =
-        &settle(context, object, cluster, &mut security, &mut observed).await?;
+    let (cluster, start) = &settle(context, object, cluster, &mut security, &mut observed).await?;
     observe_connections(cluster, &security, &mut observed).await;
     let observed = &observed;
 

@@ -11,6 +11,7 @@ use k8s_openapi::api::core::v1::{
 use k8s_openapi::jiff::Timestamp;
 use kube::api::ListParams;
 use kube::{Api, Client, ResourceExt as _};
+use quorate_proto::jobs::Warning;
 use tracing::instrument;
 
 use super::desired::{Cluster, Ports};
@@ -419,7 +420,7 @@ pub(super) struct RestoreDetails {
     /// Whether the Job has reported that auth is on in the restored data.
     pub(super) has_auth: bool,
     /// The Job's warning that the target has a newer backup.
-    pub(super) newer_backup: Option<String>,
+    pub(super) newer_backup: Option<Warning>,
 }
 
 /// Looks at the Job of `bootstrap.fromBackup`. The cluster must be new: used PVCs have newer data than its backup.

@@ -91,7 +91,7 @@ pub(super) fn job(cluster: &Cluster, volume: &Volume, mut spec: JobSpec) -> Job 
     spec.ttl_seconds_after_finished = None;
     if !cluster.ports.client.has_tls() {
         // Without TLS the operator could not log in, so the Job must fail while the members still serve.
-        build::add_variable(&mut spec, "SNAPSHOT_REFUSE_AUTH", "true");
+        job::set_variable(&mut spec, "SNAPSHOT_REFUSE_AUTH", "true");
     }
     let mut metadata = cluster.metadata(&cluster.restore_name());
     // The pods of the cluster are selected by their labels.
@@ -106,7 +106,11 @@ pub(super) fn lacks_resume(image: &Image) -> bool {
 }
 
 /// Returns a hash of everything that a user can correct in the Job of [`resuming`].
-pub(super) fn resume_settings(cluster: &Cluster, from: &FromNewest, choice: Option<&str>) -> String {
+pub(super) fn resume_settings(
+    cluster: &Cluster,
+    from: &FromNewest,
+    choice: Option<&str>,
+) -> String {
     hash(&json!([cluster.restore_settings(), from, choice]))
 }
 
@@ -178,7 +182,8 @@ mod tests {
 
     #[test]
     fn kubelet_expands_nothing_in_a_choice() {
-        let from = json!({"target": {"s3": {"bucket": "b"}}, "encryption": {"secretRef": {"name": "k"}}});
+        let from =
+            json!({"target": {"s3": {"bucket": "b"}}, "encryption": {"secretRef": {"name": "k"}}});
         let (from, object) = (serde_json::from_value(from).unwrap(), object());
         let job = resuming(&validate(&object, Limits::default()), &object, &from, Some("$(KEY)"));
         assert!(obeys_choice(&job));

@@ -35,7 +35,7 @@ use crate::api::encryption::Store;
 use crate::api::keys::{JOB_CLAIM, LAST_ENTRY, RESTORE};
 use crate::api::restore::{Phase, RestoreRequest, RestoreStatus};
 use crate::backup::volume::join_archiver;
-use crate::backup::{Outcome, encryption};
+use crate::backup::{Outcome, encryption, job};
 use crate::context::Context;
 use crate::objects::{belongs_to, delete_params};
 
@@ -131,7 +131,8 @@ impl<'a> Restorer<'a> {
             return Ok(None);
         };
         let Outcome { end, message, success, .. } = Outcome::of(&self.context.client, &job).await?;
-        let mut message = message.filter(|_| end.is_some() || success.is_none()).map(jobs::explained);
+        let mut message =
+            message.filter(|_| end.is_some() || success.is_none()).map(jobs::explained);
         let pod = job.spec.as_ref().and_then(|spec| spec.template.spec.as_ref());
         if end == Some("Failed") && pod.is_some_and(|pod| pod.init_containers.is_some()) {
             let Cluster { namespace, .. } = self.cluster;
@@ -309,7 +310,7 @@ impl<'a> Restorer<'a> {
         let mut spec = build::filling(self.cluster, self.object, store, location, &into);
         build::name_owner(&mut spec, self.cluster);
         if let Some(replaced) = self.state.request.as_ref().and_then(|request| request.replaces) {
-            build::add_variable(&mut spec, REPLACES_VARIABLE, &replaced.to_string());
+            job::set_variable(&mut spec, REPLACES_VARIABLE, &replaced.to_string());
         }
         join_archiver(client, namespace, store.target, &mut spec).await?;
         self.start(staged, spec).await

@@ -6,7 +6,7 @@ use k8s_openapi::api::batch::v1::Job;
 use k8s_openapi::jiff::Timestamp;
 use kube::runtime::events::EventType;
 use kube::{Api, Client, ResourceExt as _};
-use quorate_proto::jobs::{Fault, Report, WarningKind};
+use quorate_proto::jobs::{Fault, Report, Warning, WarningKind};
 
 use super::jobs;
 use crate::api::added::{AddedClusterStatus, ExtendedCluster, ExtendedClusterStatus};
@@ -75,8 +75,9 @@ impl Start {
         let api: Api<Job> = Api::namespaced(client.clone(), &cluster.namespace);
         let job = api.find(&cluster.restore_name()).await?;
         // The pods of a terminating Job vanish, and their reports with them.
-        let job = job
-            .filter(|job| belongs_to(job, &cluster.uid) && job.metadata.deletion_timestamp.is_none());
+        let job = job.filter(|job| {
+            belongs_to(job, &cluster.uid) && job.metadata.deletion_timestamp.is_none()
+        });
         let choice = bootstrap::choice(object.annotations().get(START_FROM), &cluster.uid);
         if let Some(job) = job {
             let state = state_of(&job, Outcome::of(client, &job).await?);
@@ -123,7 +124,8 @@ impl Start {
         let message = kept.map(|condition| condition.message.clone()).or(found);
         if let Some(message) = message.filter(|_| !self.is_data_settled) {
             let found = (true, NEWER_BACKUP, message);
-            let condition = status::condition(&old.conditions, generation, NEWER_BACKUP, found, now);
+            let condition =
+                status::condition(&old.conditions, generation, NEWER_BACKUP, found, now);
             new.conditions.push(condition);
         }
         Extended { released: new, added: AddedClusterStatus { bootstrap, ..Default::default() } }
@@ -149,10 +151,9 @@ pub(in crate::cluster) fn from_newest(object: &ExtendedCluster) -> Option<&FromN
     object.added.spec.bootstrap.from_newest.as_ref()
 }
 
-/// Returns the text of the warning that the target has a newer backup than the restored one.
-pub(in crate::cluster) fn newer_backup(success: Option<&Report>) -> Option<String> {
-    let warning = success?.warnings.iter().find(|it| it.kind == WarningKind::NewerBackup)?;
-    Some(warning.message.clone())
+/// Returns the warning that the target has a newer backup than the restored one.
+pub(in crate::cluster) fn newer_backup(success: Option<&Report>) -> Option<Warning> {
+    success?.warnings.iter().find(|it| it.kind == WarningKind::NewerBackup).cloned()
 }
 
 fn setting(object: &ExtendedCluster, cluster: &Cluster, choice: Option<&str>) -> Setting {
@@ -192,7 +193,6 @@ mod tests {
     use http::{Request, Response};
     use kube::client::Body;
     use kube::runtime::events::Recorder;
-    use quorate_proto::jobs::Warning;
     use serde_json::{Value, json};
 
     use super::*;
@@ -215,7 +215,8 @@ mod tests {
     fn context(job: Job, report: &Report) -> Context {
         let (end, code) = if report.fault.is_some() { ("Failed", 1) } else { ("Complete", 0) };
         let mut job = json!(job);
-        let condition = json!({"type": end, "status": "True", "lastTransitionTime": Timestamp::now()});
+        let condition =
+            json!({"type": end, "status": "True", "lastTransitionTime": Timestamp::now()});
         job["status"] = json!({"conditions": [condition]});
         let state = json!({"terminated": {"exitCode": code, "message": report.encode()}});
         let pod = json!({"metadata": {}, "status": {"containerStatuses": [{"name": "snapshot", "state": state}]}});
@@ -272,7 +273,9 @@ mod tests {
 
         object.annotations_mut().insert(START_FROM.to_owned(), "u1/b.db".to_owned());
         let plan = reconcile(&context, &mut object, None).await;
-        assert!(matches!(plan, Plan::Do(Step::StartRestore { snapshot }) if snapshot.name == "b.db"));
+        assert!(
+            matches!(plan, Plan::Do(Step::StartRestore { snapshot }) if snapshot.name == "b.db")
+        );
     }
 
     #[tokio::test]
@@ -304,7 +307,8 @@ mod tests {
     #[tokio::test]
     async fn newer_backup_shows_until_it_is_accepted() {
         let mut report = Report::default();
-        report.warnings.push(Warning::new(WarningKind::NewerBackup, "late.db may be newer"));
+        report.warnings.push(Warning::new(WarningKind::NewerBackup, "a backup may be newer"));
+        report.warnings[0].snapshot = Some("late.db".to_owned());
         let mut object = object(json!({"fromBackup": {"backupRef": {"name": "early"}}}));
         let metadata = validate(&object, Limits::default()).metadata("demo-restore");
         let context = context(Job { metadata, ..Job::default() }, &report);
@@ -315,7 +319,7 @@ mod tests {
             reconcile(&context, &mut object, id).await;
             let status = object.extended_status();
             assert_eq!(status.is(NEWER_BACKUP), is_shown);
-            assert_eq!(json!(status).to_string().contains("late.db"), is_shown);
+            assert_eq!(json!(status).to_string().contains("--id='late.db'"), is_shown);
         }
     }
 }
