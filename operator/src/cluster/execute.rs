@@ -21,7 +21,7 @@ use super::build;
 use super::desired::Cluster;
 use super::observe::{Objects, restore_key};
 use super::observed::{Observed, Restore};
-use super::restore::{jobs, new_cluster};
+use super::restore::jobs;
 use super::step::Step;
 use crate::api::added::ExtendedCluster;
 use crate::api::cluster::{QuorateCluster, Snapshot};
@@ -217,7 +217,7 @@ impl Executor<'_> {
 
     async fn start_restore(&self, snapshot: &Snapshot) -> Result<(), StepError> {
         let Snapshot { name, target } = snapshot;
-        let from_newest = new_cluster::from_newest(self.object);
+        let from_newest = self.object.added.spec.bootstrap.from_newest.as_ref();
         // The Job goes first, so that its success is never taken for that of another PVC.
         self.delete_earlier_job().await?;
         self.ensure_first_claim(from_newest.is_some()).await?;

@@ -19,7 +19,7 @@ use super::inventory::{Generation, Inventory, Role, Volume};
 use super::nodes::{self, LostNode, condition};
 use super::observed::{Claim, Observed, Ordinal, Pod, Recovery, Restore, Set};
 use super::replies::Replies;
-use super::restore::{claims, jobs, new_cluster};
+use super::restore::{claims, jobs};
 use super::validate::Limits;
 use super::{evidence, members};
 use crate::api::added::{ExtendedCluster, ExtendedSchedule};
@@ -450,7 +450,7 @@ pub(super) async fn restore(
         }
         Some("Complete") => {
             details.has_auth = jobs::proves_auth(success.as_ref());
-            details.newer_backup = new_cluster::newer_backup(success.as_ref());
+            details.newer_backup = jobs::newer_backup(success.as_ref());
             Restore::Done
         }
         // A restore never writes to a directory with data, so another attempt can overwrite nothing.

@@ -2,7 +2,7 @@
 
 use k8s_openapi::api::batch::v1::{Job, JobSpec};
 use k8s_openapi::api::core::v1::Container;
-use quorate_proto::jobs::Report;
+use quorate_proto::jobs::{Report, Warning, WarningKind};
 use serde_json::json;
 
 use crate::api::backup::{Target, VolumeClaim};
@@ -154,6 +154,11 @@ pub(super) fn obeys_choice(job: &Job) -> bool {
 /// Returns whether the report of a successful Job proves that auth is on in the restored data. Older images report nothing.
 pub(in crate::cluster) fn proves_auth(success: Option<&Report>) -> bool {
     success.is_some_and(|report| report.auth == Some(true))
+}
+
+/// Returns the warning that the target has a newer backup than the restored one.
+pub(in crate::cluster) fn newer_backup(success: Option<&Report>) -> Option<Warning> {
+    success?.warnings.iter().find(|it| it.kind == WarningKind::NewerBackup).cloned()
 }
 
 /// Replaces the usage text with which an older image refuses `--min-revision`.

@@ -6,7 +6,7 @@ use k8s_openapi::api::batch::v1::Job;
 use k8s_openapi::jiff::Timestamp;
 use kube::runtime::events::EventType;
 use kube::{Api, Client, ResourceExt as _};
-use quorate_proto::jobs::{Fault, Report, Warning, WarningKind};
+use quorate_proto::jobs::{Fault, Report};
 
 use super::jobs;
 use crate::api::added::{AddedClusterStatus, ExtendedCluster, ExtendedClusterStatus};
@@ -147,13 +147,8 @@ impl Start {
     }
 }
 
-pub(in crate::cluster) fn from_newest(object: &ExtendedCluster) -> Option<&FromNewest> {
+fn from_newest(object: &ExtendedCluster) -> Option<&FromNewest> {
     object.added.spec.bootstrap.from_newest.as_ref()
-}
-
-/// Returns the warning that the target has a newer backup than the restored one.
-pub(in crate::cluster) fn newer_backup(success: Option<&Report>) -> Option<Warning> {
-    success?.warnings.iter().find(|it| it.kind == WarningKind::NewerBackup).cloned()
 }
 
 fn setting(object: &ExtendedCluster, cluster: &Cluster, choice: Option<&str>) -> Setting {
@@ -193,6 +188,7 @@ mod tests {
     use http::{Request, Response};
     use kube::client::Body;
     use kube::runtime::events::Recorder;
+    use quorate_proto::jobs::{Warning, WarningKind};
     use serde_json::{Value, json};
 
     use super::*;
