@@ -348,6 +348,10 @@
             value: r
           - name: SNAPSHOT_UNPREFIXED_VARIABLES
             value: "true"
+          - name: SNAPSHOT_REPORT
+            value: /dev/termination-log
+          - name: SNAPSHOT_OWNER
+            value: shop/demo
           envFrom:
           - secretRef:
               name: keys

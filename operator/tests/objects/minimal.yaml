@@ -322,7 +322,11 @@
           - --initial-advertise-peer-urls=http://demo-0.demo-peers.shop.svc:2380
           - --initial-cluster-token=uid
           - --bump-revision=1000000000
-          env: []
+          env:
+          - name: SNAPSHOT_REPORT
+            value: /dev/termination-log
+          - name: SNAPSHOT_OWNER
+            value: shop/demo
           envFrom: []
           image: quorate:0.1.0
           name: snapshot
