@@ -23,6 +23,7 @@ const WITHOUT_IO: &[&[&str]] = &[
     &["backup/archiver", "backup/health", "backup/observed", "backup/plan", "backup/window"],
     &["backup/cron", "backup/legacy", "backup/names", "backup/outcome"],
     &[
+        "cluster/bootstrap",
         "cluster/plan",
         "cluster/quotas/rules",
         "cluster/replace",
