@@ -32,6 +32,8 @@ use crate::api::keys::{ACCEPT_BOOTSTRAP, START_FROM};
 use crate::backup::job;
 
 const RETRY_PAUSE: SignedDuration = SignedDuration::from_secs(60);
+const OTHER_SOURCE: &str =
+    "the Job has filled the first PVC, but the target or the choice has changed meanwhile";
 const OLD_IMAGE: &str = "bootstrap.fromNewest needs version 0.4 or newer in image.tag";
 
 /// Everything that `bootstrap.fromNewest` depends on, besides [`Observed`].
@@ -103,6 +105,15 @@ impl Bootstrap {
         self.reported.as_ref().filter(|status| status.phase == Phase::Complete)
     }
 
+    /// Returns whether a user has corrected the target or the choice since the Job was created.
+    fn has_other_source(&self) -> bool {
+        let (Some(attempt), Setting::Usable(source)) = (&self.attempt, &self.setting) else {
+            return false;
+        };
+        let has_choice = attempt.is_chosen || !source.name.is_empty();
+        attempt.is_outdated && (has_choice || attempt.target != place(&source.target))
+    }
+
     /// Returns the value of [`Observed::restore`], or `None` if these rules do not apply to the cluster.
     pub fn restore(&self, observed: &Observed, now: Timestamp) -> Option<Restore> {
         if !self.applies(observed) {
@@ -113,6 +124,9 @@ impl Bootstrap {
         // The clocks of two machines differ a little.
         let is_recent = |time: &Timestamp| now.duration_since(*time).abs() < RETRY_PAUSE;
         Some(match (self.attempt.as_ref().map(|attempt| &attempt.state), &self.setting) {
+            (Some(AttemptState::Succeeded(_)), _) if has_disk && self.has_other_source() => {
+                Restore::Failed(OTHER_SOURCE.to_owned())
+            }
             (Some(AttemptState::Succeeded(_)), _) if has_disk => Restore::Done,
             (None, _) if has_disk && self.completed().is_some() => Restore::Done,
             (Some(AttemptState::Running), _) => Restore::Running,
@@ -197,6 +211,9 @@ impl Bootstrap {
                 "{reason}; put it back; to start empty instead, and discard any data on the first PVC, run `kubectl \
                  -n {namespace} delete qc/{name} pvc/data-{name}-0` and apply the cluster again"
             ),
+            _ if reason == OTHER_SOURCE => format!(
+                "{reason}; to fill it again, run `kubectl -n {namespace} delete pvc/data-{name}-0 job/{name}-restore`"
+            ),
             _ => reason.to_owned(),
         }
     }
@@ -229,7 +246,7 @@ fn running(target: String) -> BootstrapStatus {
 fn complete(cluster: &Cluster, attempt: &Attempt, report: &Report) -> BootstrapStatus {
     let (Cluster { name, namespace, .. }, target) = (cluster, attempt.target.clone());
     let message = match (&report.source, report.revision) {
-        (Some(source), _) => format!("restored {source} from {target}"),
+        (Some(source), _) => format!("restored {} from {target}", inert(source)),
         (None, None) => format!("the Job has succeeded with {target}, but its report is lost"),
         (None, Some(_)) if attempt.is_chosen => {
             format!("started empty by a user's choice, whatever {target} has")
@@ -263,7 +280,9 @@ fn failed(cluster: &Cluster, attempt: &Attempt, report: &Report) -> BootstrapSta
         message += &format!(
             "; to go without any writes that only other backups have, choose one of {ids}, as by `{command}`"
         );
-    } else if is_doubt {
+    }
+    // The candidates may belong to other clusters that share the target.
+    if is_doubt {
         let command = choosing(cluster, EMPTY_CHOICE);
         message += &format!("; to start without any keys, run `{command}`");
     }
@@ -328,7 +347,7 @@ mod tests {
     fn shell_gets_the_chosen_id_unchanged() {
         let id = "it's $(echo a) \"b\" *;.db";
         let message = message(Fault::Doubt, "", &["`echo c`.db", "line\nbreak.db", id]);
-        let [_, command, ""] = message.split('`').collect::<Vec<_>>()[..] else {
+        let [_, command, _, _, ""] = message.split('`').collect::<Vec<_>>()[..] else {
             panic!("{message}")
         };
         let word = command.strip_prefix("kubectl -n shop annotate qc demo --overwrite ").unwrap();
@@ -343,7 +362,7 @@ mod tests {
     #[test]
     fn advice_fits_the_fault() {
         assert!(message(Fault::WrongKey, "", &["new.db", "old.db"]).contains("=u1/old.db'"));
-        assert!(message(Fault::Doubt, "", &[]).contains("=u1/empty'"));
+        assert!(message(Fault::Doubt, "", &["other.db"]).contains("=u1/empty'"));
         assert!(!message(Fault::Denied, "", &[]).contains("kubectl"));
         let usage = "error: unrecognized subcommand 'resume' tip: a similar subcommand exists";
         assert!(message(Fault::Other, usage, &[]).starts_with(OLD_IMAGE));

@@ -11,9 +11,17 @@ use crate::plugin::kinds::{Kind as _, WithConditions as _, WithStatus as _};
 use crate::plugin::kubectl::Kubectl;
 use crate::plugin::wait::{BRIEF, LONG, OPERATOR, Poll};
 
+/// Returns whether a cluster has run, and has no quorum now.
+pub(super) fn is_lost(cluster: &ExtendedCluster) -> bool {
+    let has_no_quorum = cluster.condition("Available").is_some() && !cluster.is("Available");
+    has_no_quorum && !id(cluster).is_empty()
+}
+
 /// With these reasons, the operator takes no step until a person acts.
 const NEED_A_PERSON: &[&str] = &[
     "AccessDenied",
+    "BootstrapFailed",
+    "BootstrapInDoubt",
     "CopiedVolumes",
     "DiskDeleted",
     "DisksOfAnotherCluster",

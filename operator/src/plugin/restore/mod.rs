@@ -46,7 +46,7 @@ pub(crate) fn run(kubectl: &Kubectl, options: &Options) -> Result<()> {
     let needs_cluster = options.point.backup.is_some() || options.point.former_cluster.is_some();
     let found = if needs_cluster { Some(kubectl.get(name)?) } else { kubectl.find(name)? };
     let Some(cluster) = found else { return new_cluster::create(kubectl, options) };
-    if new_cluster::is_unreported(&cluster, &options.flags()) {
+    if new_cluster::is_unreported(&cluster, &options.flags()) && !cluster::is_lost(&cluster) {
         progress(FOLLOWING);
         return new_cluster::follow(kubectl, &cluster, options);
     }
@@ -117,25 +117,30 @@ fn phase(cluster: &ExtendedCluster, request: &str) -> Option<Phase> {
     reported(cluster).filter(|it| it.request == request).map(|it| it.phase)
 }
 
-/// Returns the cluster's request if it has this source, and has not failed.
+/// Returns the cluster's request if it has this source, and is not over.
 fn unreported<'a>(cluster: &'a ExtendedCluster, source: &Source) -> Option<&'a str> {
     let request = cluster.annotation(RESTORE)?;
     let mut fields: serde_json::Map<String, Value> = serde_json::from_str(request).ok()?;
     fields.retain(|field, _| !["replaces", "attempt"].contains(&field.as_str()));
-    (Value::Object(fields) == json!(source) && !has_failed(cluster, request)).then_some(request)
+    (Value::Object(fields) == json!(source) && !is_over(cluster, request)).then_some(request)
 }
 
-/// Returns the cluster's request if a command with these flags has made it, and it has not failed.
+/// Returns the cluster's request if a command with these flags has made it, and it is not over.
 fn unreported_flags<'a>(cluster: &'a ExtendedCluster, flags: &str) -> Option<&'a str> {
     let request = cluster.annotation(RESTORE)?;
     let fields: Value = serde_json::from_str(request).ok()?;
     // The attempt is a time, and then the flags.
     let attempt = fields["attempt"].as_str()?;
-    (attempt[attempt.find(' ')?..] == *flags && !has_failed(cluster, request)).then_some(request)
+    (attempt[attempt.find(' ')?..] == *flags && !is_over(cluster, request)).then_some(request)
 }
 
-fn has_failed(cluster: &ExtendedCluster, request: &str) -> bool {
-    matches!(phase(cluster, request), Some(Phase::Failed | Phase::Ignored))
+/// An interrupted command may have left its request long before the cluster was lost again.
+fn is_over(cluster: &ExtendedCluster, request: &str) -> bool {
+    match phase(cluster, request) {
+        Some(Phase::Failed | Phase::Ignored) => true,
+        Some(Phase::Complete) => cluster::is_lost(cluster),
+        _ => false,
+    }
 }
 
 /// Checks the source, asks the user, and writes the annotation. Returns its value.

@@ -272,6 +272,8 @@ impl<'a> Chooser<'a> {
         candidates.sort_by(|a, b| b.backup.to_time.cmp(&a.backup.to_time));
         let point = self.options.moment_flags();
         let mut lines = vec![reason];
+        // Any writer of the bucket chooses IDs, and a line break could forge a command.
+        candidates.retain(|it| !it.backup.id.contains(char::is_control));
         for Entry { backup, .. } in candidates.iter().take(CANDIDATES_MAX) {
             let command = self.command("restore", &(shown_flag("id", Some(&backup.id)) + &point));
             let stale = if backup.may_be_stale { ", saved without a quorum" } else { "" };

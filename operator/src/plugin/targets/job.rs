@@ -58,6 +58,14 @@ pub(super) fn list(
     Ok((listing, job.object.text("/metadata/namespace").to_owned()))
 }
 
+/// Returns a cluster whose Jobs get the image of the operator.
+pub(super) fn without_image(mut cluster: QuorateCluster) -> QuorateCluster {
+    cluster.spec.pods.image = Image::default();
+    cluster.spec.jobs.iter_mut().for_each(|jobs| jobs.image = Image::default());
+    cluster.metadata.annotations = None;
+    cluster
+}
+
 /// Adds the annotations that the operator gives a new cluster.
 fn add_defaults(kubectl: &Kubectl, cluster: &mut QuorateCluster, target: &Target) -> Result<()> {
     let mut manifest = default_cluster("");

@@ -16,7 +16,7 @@ pub(super) use self::flags::{TargetFlags, shown_flag, url};
 use self::objects::Objects;
 pub(super) use self::objects::{FROM_NEWEST, KnownTarget, default_cluster};
 use crate::api::added::ExtendedCluster;
-use crate::plugin::error::{Result, fail};
+use crate::plugin::error::{Error, Result, fail};
 use crate::plugin::flags::parse_name;
 use crate::plugin::kinds::{Kind as _, OfCluster as _};
 use crate::plugin::kubectl::Kubectl;
@@ -104,9 +104,15 @@ impl<'a> Search<'a> {
         let manifest = self.live.cluster(&known.cluster).or(self.file.cluster(&known.cluster));
         let cluster: ExtendedCluster =
             objects::typed(manifest.unwrap_or(&default_cluster(&known.cluster)))?;
+        let image = self.flags.image.as_ref();
+        let mut listed = job::list(self.kubectl, cluster.released.clone(), &known.target, image);
+        if image.is_none() && matches!(listed, Err(Error::OldImage(_))) {
+            // The members may keep their image long after an upgrade of the operator.
+            let cluster = job::without_image(cluster.released);
+            listed = job::list(self.kubectl, cluster, &known.target, None).or(listed);
+        }
         let (listing, namespace) =
-            job::list(self.kubectl, cluster.released, &known.target, self.flags.image.as_ref())
-                .map_err(|error| error.within(&format!("cannot list {}", url(&known.target))))?;
+            listed.map_err(|error| error.within(&format!("cannot list {}", url(&known.target))))?;
         Ok(Listed { known: known.clone(), listing, namespace })
     }
 }
@@ -237,7 +243,7 @@ pub(super) fn describe(backup: &ListedBackup) -> String {
     format!(
         "the {} {} of {} (revision {}, {})",
         if backup.is_archive { "archive" } else { "snapshot" },
-        backup.id,
+        backup.id.replace('\n', " "),
         backup.owner.as_deref().unwrap_or("an unknown owner"),
         revisions(backup),
         span(&backup.from_time, &backup.to_time),
