@@ -194,6 +194,12 @@ spec:
             default:
               observedGeneration: -1
             properties:
+              clusterID:
+                description: The ID of the cluster that was saved.
+                type: string
+              clusterUID:
+                description: The UID of the QuorateCluster that a schedule has saved.
+                type: string
               conditions:
                 default: []
                 description: "`Complete` or `Failed`, as a Job has them. `Ready` and `Stalled` repeat them for Helm and Flux."
@@ -243,6 +249,9 @@ spec:
                   - type
                   type: object
                 type: array
+              deleting:
+                description: True once a schedule has begun to delete the snapshot, which may be gone since.
+                type: boolean
               deletionProblem:
                 description: The reason why retention has not deleted this backup. The operator tries again.
                 type: string
@@ -264,6 +273,9 @@ spec:
               phase:
                 description: "`Running`, `Complete` or `Failed`. Automation should use the conditions."
                 type: string
+              possiblyStale:
+                description: "True if the snapshot may lack acknowledged writes: no quorum has confirmed it, or the Job's report was lost."
+                type: boolean
               revision:
                 description: Revision of the keys in the snapshot.
                 format: int64

@@ -102,6 +102,9 @@ spec:
                 required:
                 - secretRef
                 type: object
+              immediate:
+                description: Saves the first backup of each cluster at once, without waiting for `schedule`.
+                type: boolean
               retention:
                 default:
                   keepLast: 7
@@ -115,6 +118,13 @@ spec:
                     format: uint32
                     minimum: 1.0
                     type: integer
+                  maxAge:
+                    description: >-
+                      Also deletes backups that are older than this, such as `30d` or `12h`. The
+                      newest backup and the newest verified backup stay.
+                    maxLength: 7
+                    pattern: ^[1-9][0-9]*[smhd]$
+                    type: string
                 type: object
               schedule:
                 description: "Cron expression for the backups: `0 3 * * *` is every night at three."
@@ -240,6 +250,21 @@ spec:
             default:
               observedGeneration: -1
             properties:
+              cluster:
+                description: The cluster that the schedule saves, or has saved last.
+                properties:
+                  archiveSuffix:
+                    description: A part of the archive's name. Absent for the first cluster of a schedule.
+                    type: string
+                  id:
+                    default: ""
+                    description: The cluster ID.
+                    type: string
+                  uid:
+                    default: ""
+                    description: The UID of the QuorateCluster.
+                    type: string
+                type: object
               conditions:
                 default: []
                 description: "`Ready` if the schedule can work with its settings. `Degraded` names all its problems."
@@ -351,6 +376,36 @@ spec:
                         type: string
                     type: object
                 type: object
+              formerClusters:
+                default: []
+                description: >-
+                  The backups that are not from that cluster, the newest first. Retention deletes
+                  none of them.
+                items:
+                  properties:
+                    archives:
+                      default: []
+                      description: The archives of these backups. Delete their directories yourself.
+                      items:
+                        type: string
+                      type: array
+                    backups:
+                      default: 0
+                      description: Number of successful backups.
+                      format: int32
+                      type: integer
+                    clusterID:
+                      description: The cluster ID in the newest backup, if it is known.
+                      type: string
+                    deleteCommand:
+                      default: ""
+                      description: The command that deletes these backups with their files.
+                      type: string
+                    newest:
+                      description: Name of the newest successful backup.
+                      type: string
+                  type: object
+                type: array
               kept:
                 default: 0
                 description: Number of successful backups that are kept.

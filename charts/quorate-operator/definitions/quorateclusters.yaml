@@ -406,6 +406,136 @@ spec:
                     x-kubernetes-validations:
                     - message: name exactly one of backupRef, snapshot and archive
                       rule: "[has(self.backupRef), has(self.snapshot), has(self.archive)].filter(x, x).size() == 1"
+                  fromNewest:
+                    description: >-
+                      Starts a new cluster from the newest backup of its namespace and name, and
+                      empty only if there is none. It has no effect on a cluster that has started. Needs
+                      version 0.4 in `image`.
+                    properties:
+                      encryption:
+                        description: The key, if the backups are encrypted.
+                        properties:
+                          secretRef:
+                            description: >-
+                              A Secret with one `AGE-SECRET-KEY-1...` per line. The first key encrypts, and
+                              all keys decrypt.
+                            properties:
+                              key:
+                                default: key
+                                description: The entry of the Secret that has the keys.
+                                maxLength: 253
+                                pattern: ^[-._a-zA-Z0-9]+$
+                                type: string
+                              name:
+                                description: Name of the Secret, in the same namespace.
+                                maxLength: 253
+                                pattern: ^[a-z0-9]([-.a-z0-9]*[a-z0-9])?$
+                                type: string
+                            required:
+                            - name
+                            type: object
+                        required:
+                        - secretRef
+                        type: object
+                      target:
+                        description: The target of the cluster's backups. The credentials must also allow writing.
+                        properties:
+                          azure:
+                            description: A container in Azure Blob Storage.
+                            properties:
+                              account:
+                                description: Name of the storage account.
+                                type: string
+                              container:
+                                description: Name of the container.
+                                type: string
+                              credentialsSecretRef:
+                                description: "Secret with `AZURE_STORAGE_ACCOUNT_KEY`. Default: the identity of the pod."
+                                properties:
+                                  name:
+                                    description: "Name of the referent. This field is effectively required, but due to backwards compatibility is allowed to be empty. Instances of this type with an empty value here are almost certainly wrong. More info: https://kubernetes.io/docs/concepts/overview/working-with-objects/names/#names"
+                                    type: string
+                                required:
+                                - name
+                                type: object
+                              prefix:
+                                default: ""
+                                description: Prefix of the blob names.
+                                type: string
+                            required:
+                            - account
+                            - container
+                            type: object
+                          gcs:
+                            description: A bucket in Google Cloud Storage.
+                            properties:
+                              bucket:
+                                description: Name of the bucket.
+                                type: string
+                              credentialsSecretRef:
+                                description: "Secret with `GOOGLE_SERVICE_ACCOUNT_KEY`. Default: the identity of the pod."
+                                properties:
+                                  name:
+                                    description: "Name of the referent. This field is effectively required, but due to backwards compatibility is allowed to be empty. Instances of this type with an empty value here are almost certainly wrong. More info: https://kubernetes.io/docs/concepts/overview/working-with-objects/names/#names"
+                                    type: string
+                                required:
+                                - name
+                                type: object
+                              prefix:
+                                default: ""
+                                description: Prefix of the object names.
+                                type: string
+                            required:
+                            - bucket
+                            type: object
+                          s3:
+                            description: A bucket in S3, or in a server that speaks its API.
+                            properties:
+                              bucket:
+                                description: Name of the bucket.
+                                type: string
+                              credentialsSecretRef:
+                                description: "Secret with `AWS_ACCESS_KEY_ID` and `AWS_SECRET_ACCESS_KEY`. Default: the identity of the pod."
+                                properties:
+                                  name:
+                                    description: "Name of the referent. This field is effectively required, but due to backwards compatibility is allowed to be empty. Instances of this type with an empty value here are almost certainly wrong. More info: https://kubernetes.io/docs/concepts/overview/working-with-objects/names/#names"
+                                    type: string
+                                required:
+                                - name
+                                type: object
+                              endpoint:
+                                description: "URL of the server. Default: AWS."
+                                type: string
+                              prefix:
+                                default: ""
+                                description: Prefix of the object names.
+                                type: string
+                              region:
+                                description: Region of the bucket, such as `eu-central-1`.
+                                type: string
+                            required:
+                            - bucket
+                            type: object
+                          volumeClaim:
+                            description: An existing PersistentVolumeClaim.
+                            properties:
+                              name:
+                                description: Name of the PVC, in the same namespace.
+                                type: string
+                              path:
+                                default: ""
+                                description: Directory on the volume.
+                                type: string
+                            required:
+                            - name
+                            type: object
+                        type: object
+                        x-kubernetes-validations:
+                        - message: name exactly one of s3, gcs, azure and volumeClaim
+                          rule: "[has(self.s3), has(self.gcs), has(self.azure), has(self.volumeClaim)].filter(x, x).size() == 1"
+                    required:
+                    - target
+                    type: object
                 type: object
                 x-kubernetes-validations:
                 - message: >-
@@ -414,6 +544,8 @@ spec:
                   rule: >-
                     self == oldSelf || !has(self.fromBackup) || has(self.fromBackup.archive) &&
                     has(oldSelf.fromBackup) && has(oldSelf.fromBackup.archive)
+                - message: name at most one of fromBackup and fromNewest
+                  rule: "!has(self.fromBackup) || !has(self.fromNewest)"
               config:
                 default:
                   autoCompaction:
@@ -4157,12 +4289,45 @@ spec:
                 type: Ready
               observedGeneration: -1
             properties:
+              bootstrap:
+                description: The progress of `bootstrap.fromNewest`. Its result stays as long as the cluster.
+                properties:
+                  candidates:
+                    description: The IDs of backups that the annotation `quorate.io/start-from` can choose.
+                    items:
+                      type: string
+                    type: array
+                  message:
+                    default: ""
+                    description: The result in words, or the reason to wait.
+                    type: string
+                  phase:
+                    default: Running
+                    description: "`Running`, `InDoubt`, `Failed`, and finally `Complete`. The operator repeats an attempt that has not succeeded."
+                    enum:
+                    - Running
+                    - InDoubt
+                    - Failed
+                    - Complete
+                    type: string
+                  revision:
+                    description: The first revision of the cluster.
+                    format: int64
+                    type: integer
+                  source:
+                    description: The ID of the restored backup. Absent after an empty start.
+                    type: string
+                  target:
+                    default: ""
+                    description: The place that was searched.
+                    type: string
+                type: object
               clusterID:
                 description: ID of the cluster, as `etcdctl` prints it.
                 type: string
               conditions:
                 default: []
-                description: "`Ready`, `Available`, `Progressing`, `Degraded`, `Secure` and `RotatingCA`. `Copied`, `OutOfMemory`, `SlowDisk` and `Stalled` appear while they are true. `Hibernated` replaces `Ready` once all pods are gone."
+                description: "`Ready`, `Available`, `Progressing`, `Degraded`, `Secure` and `RotatingCA`. `Copied`, `NewerBackup`, `OutOfMemory`, `SlowDisk` and `Stalled` appear while they are true. `Hibernated` replaces `Ready` once all pods are gone."
                 items:
                   description: >-
                     Condition contains details for one aspect of the current state of this API
