@@ -16,7 +16,7 @@ use serde_json::Value;
 
 pub(crate) use self::choice::{Choice, Doubt, Lineage};
 use self::records::INTENTS;
-pub(crate) use self::records::{Intent, Position, given_owner, is_owner};
+pub(crate) use self::records::{Intent, Position, is_owner};
 use super::archive::{Archive, ArchiveError, TimelineId};
 use super::encryption::{Keyring, is_encrypted};
 use super::location::{Entries, FileEntry, Folder, Location, LocationError, Provenance};

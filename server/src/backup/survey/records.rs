@@ -10,7 +10,6 @@
 
 use std::collections::BTreeMap;
 
-use quorate_proto::jobs::OWNER_VARIABLE;
 use serde::{Deserialize, Serialize};
 
 pub(super) const INTENTS: &str = "quorate-restores";
@@ -43,20 +42,6 @@ impl Intent {
     pub(super) fn path(&self) -> String {
         format!("{INTENTS}/{:016x}.json", self.cluster)
     }
-}
-
-/// Returns the owner that the operator has named, as `NAMESPACE/NAME`.
-///
-/// # Errors
-/// A text for people, if the variable has another form.
-pub(crate) fn given_owner() -> Result<Option<String>, String> {
-    let Some(value) = std::env::var_os(OWNER_VARIABLE).filter(|it| !it.is_empty()) else {
-        return Ok(None);
-    };
-    let owner = value.to_str().filter(|text| is_owner(text)).map(str::to_owned);
-    owner.map(Some).ok_or_else(|| {
-        format!("{OWNER_VARIABLE} is {value:?}; give NAMESPACE/NAME in lower-case letters, digits, `-` and `.`")
-    })
 }
 
 /// Returns whether a text has two names of Kubernetes objects. So it is safe in paths, tables and commands.

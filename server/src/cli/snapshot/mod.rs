@@ -28,7 +28,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use clap::parser::ValueSource;
 use clap::{Arg, ArgMatches, Command};
-use quorate_proto::jobs::Report;
+use quorate_proto::jobs::{OWNER_VARIABLE, Report};
 
 pub(super) use self::download::Endpoints;
 pub(super) use self::error::CommandError;
@@ -43,7 +43,7 @@ use super::discovery::find_members;
 use crate::backup::archive::Archive;
 use crate::backup::encryption::{DecryptError, Keyring, is_encrypted_file};
 use crate::backup::location::{LocalFile, Location, Summary};
-use crate::backup::survey::given_owner;
+use crate::backup::survey::is_owner;
 use crate::backup::{RestoreTerms, Restored, restore_on};
 use crate::client::Credentials;
 use crate::config::{self, Config};
@@ -290,7 +290,15 @@ fn keyring(args: &ArgMatches) -> Result<Keyring, CommandError> {
 
 /// Returns `NAMESPACE/NAME` of the cluster, if the operator has named it.
 fn owner() -> Result<Option<String>, CommandError> {
-    given_owner().map_err(io::Error::other).map_err(failed("record the owner"))
+    let Some(value) = std::env::var_os(OWNER_VARIABLE).filter(|it| !it.is_empty()) else {
+        return Ok(None);
+    };
+    let owner = value.to_str().filter(|text| is_owner(text)).ok_or_else(|| {
+        let reason =
+            format!("{value:?} is not NAMESPACE/NAME in lower-case letters, digits, `-` and `.`");
+        failed(&format!("use {OWNER_VARIABLE}"))(io::Error::other(reason))
+    })?;
+    Ok(Some(owner.to_owned()))
 }
 
 fn credentials(args: &ArgMatches) -> Result<Credentials, CommandError> {

@@ -68,20 +68,9 @@ pub(super) async fn run(
         None => quiet_survey(target, &owner, report).await?,
     };
     let lineage = Lineage::of(&survey, &owner);
-    let source = match (chosen, lineage.choose()) {
-        (Some(id), _) => find(&lineage, id, target)?,
-        (None, Choice::Nothing) => None,
-        (None, Choice::Newest(backup)) => Some(backup),
-        (None, Choice::Doubt(doubt, candidates)) => {
-            let defects = survey.defects.iter().filter(|_| doubt == Doubt::Defects);
-            let reasons = [doubt.to_string()].into_iter().chain(defects.map(|it| it.text.clone()));
-            return Err(in_doubt(
-                target,
-                &reasons.collect::<Vec<_>>().join(": "),
-                &candidates,
-                report,
-            ));
-        }
+    let source = match chosen {
+        Some(id) => find(&lineage, id, target)?,
+        None => newest(&survey, &lineage, target, report)?,
     };
 
     // The intent is stored before a member can serve. So the next start is above this one, also without any backup.
@@ -147,6 +136,25 @@ async fn quiet_survey(
         return Ok(second);
     }
     Err(in_doubt(target, &Doubt::Growing.to_string(), &grown, report))
+}
+
+/// Returns the backup with the newest state, or `None` for an empty start.
+fn newest<'a>(
+    survey: &Survey,
+    lineage: &Lineage<'a>,
+    target: &Location,
+    report: &mut Report,
+) -> Result<Option<&'a Backup>, CommandError> {
+    match lineage.choose() {
+        Choice::Nothing => Ok(None),
+        Choice::Newest(backup) => Ok(Some(backup)),
+        Choice::Doubt(doubt, candidates) => {
+            let defects = survey.defects.iter().filter(|_| doubt == Doubt::Defects);
+            let mut reasons = vec![doubt.to_string()];
+            reasons.extend(defects.map(|defect| defect.text.clone()));
+            Err(in_doubt(target, &reasons.join(": "), &candidates, report))
+        }
+    }
 }
 
 /// Returns the backup that a person has chosen, or `None` for an empty start.
