@@ -59,7 +59,6 @@ pub(super) fn status_with(facts: &Facts, old: &ClusterStatus, remarks: &Remarks)
     };
     let observed = facts.observed;
     let members = members(facts, old);
-    let leader = members.iter().find(|member| member.role == "Leader");
     let ready = members.iter().filter(|member| member.healthy && member.role != "Learner").count();
     let is_new = old.phase.as_ref().is_none_or(|phase| phase == CREATING);
     let voters = members.len() - usize::from(observed.learner().is_some());
@@ -101,7 +100,7 @@ pub(super) fn status_with(facts: &Facts, old: &ClusterStatus, remarks: &Remarks)
         observed_generation: facts.generation,
         phase: Some(phase.to_owned()),
         cluster_id: cluster_id(observed).map(|id| id.to_string()),
-        leader: leader.map(|member| member.name.clone()),
+        leader: members.iter().find(|it| it.role == "Leader").map(|it| it.name.clone()),
         version: lowest_version(&members),
         ready_members: count(ready),
         replicas: count(members.len()),
