@@ -426,7 +426,7 @@ mod tests {
 
     #[test]
     fn only_other_entries_change_the_log() {
-        let stored = |last_index, last_term| Stored { last_index, last_term, members: Vec::new() };
+        let stored = |last_index, last_term| Stored { last_index, last_term, ..Stored::default() };
         for (now, expected) in [((9, 2), false), ((9, 0), false), ((9, 3), true), ((10, 0), true)] {
             assert_eq!(has_log_changed("9-2", &stored(now.0, now.1)), expected, "{now:?}");
         }
