@@ -67,6 +67,19 @@ impl HungDisk {
         waitpid(thread, Some(WaitPidFlag::__WALL))?;
         Ok(HungDisk { thread, _not_send: PhantomData })
     }
+
+    /// Lets the thread go on until its next sync. Stopped elsewhere, it may also hold up the connections to its peers.
+    pub fn run_to_sync(&self) -> anyhow::Result<()> {
+        let sync = format!("{} ", nix::libc::SYS_fdatasync);
+        let deadline = Instant::now() + START_DEADLINE;
+        while !std::fs::read_to_string(format!("/proc/{}/syscall", self.thread))?.starts_with(&sync)
+        {
+            anyhow::ensure!(Instant::now() < deadline, "the server does not sync its WAL");
+            ptrace::syscall(self.thread, None)?;
+            waitpid(self.thread, Some(WaitPidFlag::__WALL))?;
+        }
+        Ok(())
+    }
 }
 
 impl Drop for HungDisk {

@@ -68,6 +68,19 @@ fn doubt_waits_calmly_for_a_choice() {
 }
 
 #[test]
+fn corrected_target_stops_the_start() {
+    let mut world = World::new(1);
+    world.lose_namespace();
+    while world.starts.attempts.is_empty() {
+        turn(&mut world);
+    }
+    world.requests.from_newest = Some("corrected".to_owned());
+    (0..50).for_each(|_| drop(turn(&mut world)));
+    assert_eq!(reason(&world), "SpecRefused");
+    assert!(world.observe().observed.set.is_none());
+}
+
+#[test]
 fn mended_target_needs_no_user() {
     for problem in [Problem::Doubt, Problem::Unreadable, Problem::MissingSecret] {
         let mut world = waiting(problem);

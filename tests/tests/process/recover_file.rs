@@ -3,7 +3,7 @@
 use std::fs::{self, File};
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::ensure;
@@ -185,7 +185,17 @@ fn survivor_waits_for_slow_starts() -> Outcome {
 fn ask_beside_hanging_disks(trio: &mut Trio) -> anyhow::Result<[HungDisk; 2]> {
     // Both members have a leader now, which they will name for ever.
     trio.others.iter_mut().try_for_each(|member| member.wait_healthy(DEADLINE).map(drop))?;
-    let hanging = [trio.others[0].hang_disk()?, trio.others[1].hang_disk()?];
+    let hang = |member: &Server| {
+        let disk = member.hang_disk()?;
+        let mut put = Command::new(quorate().path);
+        put.args(["ctl", "--endpoints", &trio.c.url(), "--command-timeout=60s", "put", "k", "v"]);
+        let mut put = put.stdout(Stdio::null()).spawn()?;
+        let synced = disk.run_to_sync();
+        put.kill()?;
+        put.wait()?;
+        synced.map(|()| disk)
+    };
+    let hanging = [hang(&trio.others[1])?, hang(&trio.others[0])?];
     trio.c.kill()?;
     trio.ask()?;
     trio.c.respawn_with(HASTY)?;

@@ -57,7 +57,9 @@ impl World {
         });
         let mut bootstrap = Bootstrap::default();
         bootstrap.attempt = self.starts.job.as_ref().map(|job| {
-            let mut attempt = Attempt::new("s3://b".to_owned(), job.state.clone());
+            let prefix = job.source.target.s3.as_ref().map_or("", |s3| &s3.prefix);
+            let target = format!("s3://b/{prefix}").trim_end_matches('/').to_owned();
+            let mut attempt = Attempt::new(target, job.state.clone());
             attempt.is_outdated = Some(&job.source) != source.as_ref();
             attempt.is_chosen = !job.source.name.is_empty();
             attempt
@@ -203,7 +205,10 @@ impl World {
         if self.starts.reported.is_some() {
             self.requests.from_newest.get_or_insert_default();
         }
-        // If a success was lost with its Job, the next Jobs refuse the filled PVC until a user deletes it.
+        while self.starts.job.as_ref().is_some_and(|it| matches!(it.state, AttemptState::Running)) {
+            self.advance_attempt();
+        }
+        // A user deletes the filled PVC if its Job was lost, or if the source has changed during that Job.
         let restore = self.observe().observed.restore;
         if restore.is_some_and(|it| it != Restore::Done) && !self.members.is_empty() {
             self.delete_first_claim();
