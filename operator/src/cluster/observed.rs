@@ -204,7 +204,7 @@ impl Observed {
     /// A server gives no report while it decides. It stays if the cluster has had a leader since the request, or if
     /// enough voters run for a quorum. Both refute the loss of a majority, and ending the request deletes no data.
     ///
-    /// A [stalled voter](Self::stalled_voters) refutes nothing, so the request stays while that voter responds. That is
+    /// A stalled voter refutes nothing, so the request stays while that voter responds. That is
     /// safe: the survivor does not leave beside such a voter, and itself spends the request once a quorum works.
     pub fn is_recovery_declined(&self) -> bool {
         self.recovery.as_ref().is_some_and(|Recovery { cluster, survivor, created_at }| {
