@@ -1,4 +1,4 @@
-//! Tells whose data an archive has, and how far each cluster goes. Only names are read, so no key is needed.
+//! Tells whose data an archive has, and how far each cluster goes. Only names and links are read, so no key is needed.
 
 use std::collections::BTreeMap;
 
@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use super::names::{CHUNKS, TIMELINES};
 use super::timeline::Timeline;
-use super::{Archive, ArchiveError, Catalog, MARKER, TimelineId};
+use super::{Archive, ArchiveError, Catalog, Identity, MARKER, TimelineId};
 
 const OWNERS: &str = "owners";
 
@@ -62,8 +62,11 @@ impl Archive {
         self.list(OWNERS, "", |name| Some(name.replace('_', "/"))).await
     }
 
-    /// Returns the extent of each cluster that an archiver has followed. Saved snapshots do not count.
-    pub(crate) async fn extents(&self) -> Result<Vec<ClusterExtent>, ArchiveError> {
+    /// Returns the extent of each cluster. A saved snapshot extends it, unless `is_listed` knows its revision.
+    pub(crate) async fn extents(
+        &self,
+        is_listed: impl Fn(i64) -> bool,
+    ) -> Result<Vec<ClusterExtent>, ArchiveError> {
         let listing = self.listing().await?;
         let named = listing.timelines.iter().map(|name| (name.id, Some(name)));
         let mut extents: BTreeMap<Option<u64>, ClusterExtent> = BTreeMap::new();
@@ -86,6 +89,25 @@ impl Archive {
             });
             if let Some(extent) = points.reduce(ClusterExtent::join) {
                 extents.entry(cluster).and_modify(|it| *it = it.join(extent)).or_insert(extent);
+            }
+        }
+
+        // A snapshot may lie in another folder than its archive, and still be the newest state of that archive.
+        for base in listing.bases.iter().filter(|it| it.is_saved).rev() {
+            let Identity { revision, users, .. } = base.identity;
+            let cluster = Some(base.cluster);
+            let is_beyond = extents.get(&cluster).is_none_or(|it| it.to_revision < revision);
+            if is_beyond && !is_listed(revision) && self.exists(base).await? {
+                let point = ClusterExtent {
+                    cluster,
+                    from_revision: revision,
+                    from_ms: base.time_ms,
+                    to_revision: revision,
+                    to_ms: base.time_ms,
+                    timeline: base.timeline,
+                    users,
+                };
+                extents.entry(cluster).and_modify(|it| *it = it.join(point)).or_insert(point);
             }
         }
         Ok(extents.into_values().collect())

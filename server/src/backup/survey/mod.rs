@@ -150,8 +150,10 @@ impl Survey {
             }
             found => found?,
         };
+        let snapshots = self.backups.iter().filter(|it| it.timeline.is_none());
+        let is_listed = |revision| snapshots.clone().any(|it| it.from_revision == Some(revision));
         let (extents, unassigned): (Vec<_>, Vec<_>) =
-            archive.extents().await?.into_iter().partition(|it| it.cluster.is_some());
+            archive.extents(is_listed).await?.into_iter().partition(|it| it.cluster.is_some());
         let end = extents.iter().map(|extent| extent.to_revision).max();
         for lost in unassigned.iter().filter(|it| Some(it.to_revision) > end) {
             add_defect(format!(

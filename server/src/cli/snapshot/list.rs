@@ -36,10 +36,10 @@ pub(super) async fn run(target: &Location, args: &ArgMatches) -> Result<(), Comm
         return say(&serde_json::json!(listing).to_string());
     }
     listing.defects.iter().for_each(|defect| warn(&escaped(defect.as_bytes())));
-    if !listing.backups.is_empty() {
-        return say(&table(&listing));
+    match listing.backups.is_empty() {
+        true => say(&format!("The folder {target} has no backup."))?,
+        false => say(&table(&listing))?,
     }
-    say(&format!("{target} has no backup."))?;
     let mut folders = survey.other_folders.iter().map(|name| target.join(name).to_string());
     folders.try_for_each(|folder| say(&format!("Not searched: {}", escaped(folder.as_bytes()))))
 }

@@ -160,6 +160,21 @@ fn restore_in_place_outranks_higher_revisions() -> Outcome {
 }
 
 #[test]
+fn list_follows_links_into_other_folders() -> Outcome {
+    let it = Fixture::start(&quorate())?;
+    let archiver = it.followed()?;
+    let archived = it.put_archived("a")?;
+    archiver.stop()?;
+    let saved = it.put("b", "v")?;
+    it.save("saved/1.db")?;
+    assert_eq!(it.listing(".")?.backups[0].to_revision, Some(saved));
+    assert!(succeed(&mut it.command(&["list", "."]))?.ends_with("Not searched: ./saved\n"));
+    std::fs::remove_file(it.path("saved/1.db"))?;
+    assert_eq!(it.listing(".")?.backups[0].to_revision, Some(archived));
+    Ok(())
+}
+
+#[test]
 fn unknown_or_corrupt_backup_stops_the_start() -> Outcome {
     let it = owned()?;
     it.put_saved("a", "t/1.db")?;
