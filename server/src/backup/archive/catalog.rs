@@ -292,17 +292,7 @@ impl Archive {
         for timeline in &mut catalog.timelines {
             let covered = self.find_roots(timeline, &saved, newest).await?;
             alone.retain(|base| !covered.contains(base));
-            // A base within a chunk may be retention's copy of a saved snapshot, with the time of another clock.
-            for base in timeline.bases.clone().into_iter().filter(|base| !base.is_saved) {
-                let revision = base.identity.revision;
-                let has_revision = |it: &ChunkName| it.after < revision && revision <= it.last;
-                // If that chunk is corrupt, a heartbeat still shows that the revision came within its span.
-                let repeats = |it: &ChunkName| it.last == revision && it.span.from_ms < it.seen_ms;
-                if timeline.chunks.iter().any(|it| has_revision(it) || repeats(it)) {
-                    let time_ms = self.time_in(&base, timeline).await?;
-                    timeline.root_times_ms.insert(base, time_ms);
-                }
-            }
+            self.time_own_bases(timeline, &listing).await?;
         }
 
         // Each remaining snapshot is a timeline of one revision.
@@ -319,6 +309,31 @@ impl Archive {
         }
         catalog.stale.sort_by_key(|timeline| timeline.name.id);
         Ok(Catalog { listing, ..catalog })
+    }
+
+    /// Gives each base within a chunk a time by the timeline's clock. Retention's copy has the time of another clock.
+    async fn time_own_bases(
+        &self,
+        timeline: &mut Timeline,
+        listing: &Listing,
+    ) -> Result<(), ArchiveError> {
+        for base in timeline.bases.clone().into_iter().filter(|base| !base.is_saved) {
+            let revision = base.identity.revision;
+            let has_revision = |it: &ChunkName| it.after < revision && revision <= it.last;
+            // If that chunk is corrupt, a heartbeat still shows that the revision came within its span.
+            let repeats = |it: &ChunkName| it.last == revision && it.span.from_ms < it.seen_ms;
+            // Without a heartbeat, the note of that chunk shows it, and the next chunk has the revision's time.
+            let id = timeline.name.id;
+            let is_noted = (listing.notes.iter())
+                .any(|note| matches!(note, Note::Chunk(of, it) if *of == id && has_revision(it)));
+            let has_next = timeline.chunks.iter().any(|it| it.after == revision);
+            let is_within = timeline.chunks.iter().any(|it| has_revision(it) || repeats(it));
+            if is_within || is_noted && has_next {
+                let time_ms = self.time_in(&base, timeline).await?;
+                timeline.root_times_ms.insert(base, time_ms);
+            }
+        }
+        Ok(())
     }
 
     /// Returns the existing snapshot with the highest rank. Sets `lost` to a corrupt one above it.

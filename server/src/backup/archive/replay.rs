@@ -5,6 +5,9 @@
 //!
 //! 1. Find the last row of each key. This pass checks every object, and writes nothing.
 //! 2. Read the objects that have such rows again, and write those rows.
+//!
+//! A timeline *forks* if the cluster is rolled back, and one archiver continues before the last upload of another
+//! arrives. Then one revision has two states, and a restore to a time takes the branch that confirmed the time.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -61,6 +64,15 @@ struct Version {
     ttl_s: i64,
 }
 
+/// The part of a chunk that a restore uses.
+#[derive(Clone, Copy)]
+struct Step {
+    name: ChunkName,
+    /// The revision before the part, and the last revision of the part.
+    after: i64,
+    last: i64,
+}
+
 /// The keys during the first pass.
 struct Keys {
     target: i64,
@@ -107,12 +119,12 @@ impl Keys {
         }
     }
 
-    /// Applies the new revisions of a chunk, up to the target. Refuses a chunk of another history.
-    fn apply(&mut self, chunk: &Chunk) -> Result<(), String> {
+    /// Applies the new revisions of a chunk, up to `last`. Refuses a chunk of another history.
+    fn apply(&mut self, chunk: &Chunk, last: i64) -> Result<(), String> {
         if chunk.signature(self.revision).matches(self.signature) == Some(false) {
             return Err(format!("the archive has two histories at revision {}", self.revision));
         }
-        let new = self.revision + 1..=self.target;
+        let new = self.revision + 1..=last;
         for (main, entry) in chunk.revisions().filter(|(main, _)| new.contains(main)) {
             for (sub, change) in (0..).zip(&entry.changes) {
                 let (row_bytes, lease, ttl_s) = (change.row_bytes, change.lease, change.ttl_s);
@@ -140,12 +152,12 @@ pub(crate) struct Plan {
     /// Names the users of the restore, if the cluster may have had other users at the target.
     pub(crate) users_note: Option<String>,
     fingerprint: u32,
-    /// The chunks that have any of the rows, each with the revision after which it was used.
-    chunks: Vec<(i64, ChunkName)>,
+    /// The chunks that have any of the rows.
+    steps: Vec<Step>,
 }
 
 impl Plan {
-    fn new(base: Arc<Snapshot>, keys: Keys, mut chunks: Vec<(i64, ChunkName)>) -> Self {
+    fn new(base: Arc<Snapshot>, keys: Keys, mut steps: Vec<Step>) -> Self {
         let users_note = (keys.users_revision < keys.revision).then(|| {
             format!(
                 "Users and roles are those of revision {} (auth revision {}). They changed while no archiver \
@@ -166,11 +178,11 @@ impl Plan {
         }
         let size_bytes = versions.iter().map(|version| u64::from(version.row_bytes)).sum();
         let rows: Vec<Revision> = versions.into_iter().map(|version| version.revision).collect();
-        chunks.retain(|(after, name)| {
-            let next = rows.get(rows.partition_point(|row| row.main <= *after));
-            next.is_some_and(|row| row.main <= name.last)
+        steps.retain(|step| {
+            let next = rows.get(rows.partition_point(|row| row.main <= step.after));
+            next.is_some_and(|row| row.main <= step.last)
         });
-        Self { base, rows, size_bytes, leases, users_note, fingerprint, chunks }
+        Self { base, rows, size_bytes, leases, users_note, fingerprint, steps }
     }
 }
 
@@ -227,6 +239,7 @@ impl Archive {
         bases.retain(|base| usable_revisions.contains(&base.identity.revision));
         bases.sort_by_key(|base| base.identity.revision);
         let mut missing_key = None;
+        let mut fork = None;
         for name in bases.into_iter().rev() {
             if !self.belongs(&name, timeline).await? {
                 continue;
@@ -234,7 +247,7 @@ impl Archive {
             let opened = async {
                 let (base, signature) =
                     self.open_base(&name, Some(timeline), &mut *report.downloaded).await?;
-                Ok((Keys::of_base(&base, signature, target)?, base))
+                Ok((Keys::of_base(&base, signature, target)?, base, signature))
             };
             let opened = match opened.await {
                 // An older base may have a key that the user has.
@@ -242,26 +255,70 @@ impl Archive {
                 opened => usable(opened)?,
             };
             match opened {
-                Ok((mut keys, base)) => {
-                    let chunks = self.follow(point, &mut keys, report).await?;
-                    return Ok(Plan::new(base, keys, chunks));
+                Ok((mut keys, base, signature)) => {
+                    let steps = self.follow(point, &mut keys, report).await?;
+                    if keys.signature.matches(point.signature) != Some(false) {
+                        return Ok(Plan::new(base, keys, steps));
+                    }
+                    keys = Keys::of_base(&base, signature, target)?;
+                    if let Some(steps) = self.follow_branch(point, &mut keys).await? {
+                        return Ok(Plan::new(base, keys, steps));
+                    }
+                    fork = Some(ArchiveError::Refused(format!(
+                        "the archive has two histories at revision {target}, and no base leads to the history of \
+                         that time; choose an earlier time"
+                    )));
                 }
                 Err(reason) => (report.skipped)(&reason),
             }
         }
-        match missing_key {
+        match missing_key.or(fork) {
             Some(error) => Err(error),
             None => Err(self.baseless(point).await),
         }
     }
 
-    /// Advances `keys` to the target. Returns the chunks that it used, as in [`Plan::chunks`].
+    /// Advances `keys` to the signature of `point` in a timeline that forks. Returns `None` if no chunks lead there.
+    async fn follow_branch(
+        &self,
+        point: &Point<'_>,
+        keys: &mut Keys,
+    ) -> Result<Option<Vec<Step>>, ArchiveError> {
+        // Search backwards, because a state may have two futures.
+        let mut last = point.revision;
+        let mut signature = point.signature;
+        let mut steps = Vec::new();
+        for &name in point.timeline.chunks.iter().rev() {
+            let after = name.after.max(keys.revision);
+            if (after + 1..=name.last).contains(&last)
+                && let Ok(chunk) = usable(self.chunk(point.timeline(), name, false).await)?
+                && chunk.signature(last).matches(signature) != Some(false)
+            {
+                steps.push(Step { name, after, last });
+                last = after;
+                signature = chunk.signature(after);
+            }
+        }
+        if last > keys.revision || signature.matches(keys.signature) == Some(false) {
+            return Ok(None);
+        }
+
+        // A chunk may go on into the other branch, so only its part counts.
+        steps.reverse();
+        for step in &steps {
+            let chunk = self.chunk(point.timeline(), step.name, false).await?;
+            keys.apply(&chunk, step.last).map_err(ArchiveError::Refused)?;
+        }
+        Ok(Some(steps))
+    }
+
+    /// Advances `keys` to the target.
     async fn follow(
         &self,
         point: &Point<'_>,
         keys: &mut Keys,
         report: &mut Report,
-    ) -> Result<Vec<(i64, ChunkName)>, ArchiveError> {
+    ) -> Result<Vec<Step>, ArchiveError> {
         let Point { catalog, timeline, revision: target, .. } = *point;
         let (start, mut used, mut skipped) = (keys.revision, Vec::new(), BTreeSet::new());
         let mut defect: Option<String> = None;
@@ -276,12 +333,12 @@ impl Archive {
             let mut chunks = stream::iter(names).map(read).buffered(READS_IN_FLIGHT);
             while let Some((name, chunk)) = chunks.next().await {
                 let after = keys.revision;
-                if let Err(reason) = usable(chunk)?.and_then(|chunk| keys.apply(&chunk)) {
+                if let Err(reason) = usable(chunk)?.and_then(|chunk| keys.apply(&chunk, target)) {
                     defect = Some(reason);
                     skipped.insert(name);
                     break;
                 }
-                used.push((after, name));
+                used.push(Step { name, after, last: keys.revision });
                 (report.replayed)((keys.revision - start) as u64, (target - start) as u64);
             }
         }
@@ -310,10 +367,11 @@ impl Archive {
                 return Ok(());
             }
         }
-        let read = |(_, name): &(i64, ChunkName)| self.chunk(point.timeline(), *name, true);
-        let mut chunks = stream::iter(&plan.chunks).map(read).buffered(READS_IN_FLIGHT);
-        while let Some(chunk) = chunks.next().await {
-            for row in chunk?.rows(&mut is_wanted) {
+        let read = async |step: Step| (step, self.chunk(point.timeline(), step.name, true).await);
+        let steps = plan.steps.iter().copied();
+        let mut chunks = stream::iter(steps).map(read).buffered(READS_IN_FLIGHT);
+        while let Some((step, chunk)) = chunks.next().await {
+            for row in chunk?.rows(|revision| revision.main <= step.last && is_wanted(revision)) {
                 if !parts.push(row).await {
                     return Ok(());
                 }

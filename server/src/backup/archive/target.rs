@@ -8,7 +8,8 @@ use chrono::DateTime;
 use super::newest::Order;
 use super::timeline::Timeline;
 use super::{
-    Archive, ArchiveError, Catalog, ChunkName, DELAY_MS_MAX, Range, TimelineId, time_text, usable,
+    Archive, ArchiveError, Catalog, ChunkName, DELAY_MS_MAX, Range, Signature, TimelineId,
+    time_text, usable,
 };
 
 const STALE_NOTE: &str =
@@ -28,8 +29,18 @@ pub(crate) struct Point<'a> {
     pub(super) catalog: &'a Catalog,
     pub(super) timeline: &'a Timeline,
     pub(crate) revision: i64,
+    /// The state that the restore must reach, if a time has chosen it. Its digests are unknown otherwise.
+    pub(super) signature: Signature,
     /// Facts that the user should know before relying on the restore.
     pub(crate) notes: Vec<String>,
+}
+
+/// The last revision at some time.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Sighting {
+    revision: i64,
+    /// The writer that confirmed the time. The time of a root needs no writer.
+    writer: Option<u32>,
 }
 
 impl Point<'_> {
@@ -157,7 +168,8 @@ impl Archive {
             for &timeline in timelines {
                 if let Some(base) = timeline.bases.iter().find(|base| base.time_ms == time_ms) {
                     let revision = base.identity.revision;
-                    return Ok(Point { catalog, timeline, revision, notes: Vec::new() });
+                    let signature = Signature::default();
+                    return Ok(Point { catalog, timeline, revision, signature, notes: Vec::new() });
                 }
             }
             let before = ends().filter(|end| *end < time_ms).max();
@@ -169,7 +181,8 @@ impl Archive {
             };
             return Err(refusal(&format!("{text} {reason}"), [before.map(flag), after.map(flag)]));
         };
-        let revision = self.revision_at(catalog, timeline, range, time_ms).await?;
+        let sighting = self.revision_at(catalog, timeline, range, time_ms).await?;
+        let revision = sighting.revision;
         if let Some(older) = contradiction(timeline, revision, time_ms) {
             let points = [older, revision].map(|it| revision_flags(it, timeline.name.id));
             return Err(choice("the clocks of two archivers disagree on that time", &points));
@@ -179,7 +192,27 @@ impl Archive {
             let [from, to] = [disputed.to_ms, disputed.from_ms].map(time_text);
             format!("The archiver's clock went back from {from} to {to}. This time may be wrong.")
         });
-        Ok(Point { catalog, timeline, revision, notes: notes.collect() })
+        let signature = self.sighted_signature(timeline, sighting).await?;
+        Ok(Point { catalog, timeline, revision, signature, notes: notes.collect() })
+    }
+
+    /// Returns the state that a writer saw. Another writer may have another state under the same revision.
+    async fn sighted_signature(
+        &self,
+        timeline: &Timeline,
+        Sighting { revision, writer }: Sighting,
+    ) -> Result<Signature, ArchiveError> {
+        let own = timeline.chunks.iter().filter(|chunk| Some(chunk.writer) == writer);
+        for name in own.filter(|chunk| (chunk.after..=chunk.last).contains(&revision)) {
+            let chunk = self.chunk(timeline.name.id, *name, false).await;
+            // The restore itself may need neither this chunk nor its key.
+            if !matches!(chunk, Err(ArchiveError::Key { .. }))
+                && let Ok(chunk) = usable(chunk)?
+            {
+                return Ok(chunk.signature(revision));
+            }
+        }
+        Ok(Signature::default())
     }
 
     /// Returns the refusal for a time that a clock showed before it was set back.
@@ -192,8 +225,8 @@ impl Archive {
         let mut points = Vec::new();
         for range in claims {
             let timeline = catalog.timeline(range.timeline.id).expect("a range has a timeline");
-            if let Ok(revision) = self.revision_at(catalog, timeline, range, time_ms).await {
-                points.push(revision_flags(revision, timeline.name.id));
+            if let Ok(sighting) = self.revision_at(catalog, timeline, range, time_ms).await {
+                points.push(revision_flags(sighting.revision, timeline.name.id));
             }
         }
         points.dedup();
@@ -211,12 +244,13 @@ impl Archive {
         timeline: &Timeline,
         range: &Range,
         time_ms: i64,
-    ) -> Result<i64, ArchiveError> {
+    ) -> Result<Sighting, ArchiveError> {
         let run = timeline.runs().into_iter().find(|run| run.contains(&range.to_revision));
         let run = run.expect("a range lies in a run");
         // The range begins no earlier than its root, so the root's revision was committed by then.
         let root = timeline.root(&run).expect("a range has a root");
-        let mut revision = (time_ms == root.time_ms).then_some(root.identity.revision);
+        let at_root = Sighting { revision: root.identity.revision, writer: None };
+        let mut sighting = (time_ms == root.time_ms).then_some(at_root);
         let root = root.identity.revision;
         let chunks =
             || timeline.chunks.iter().filter(|chunk| (root..=*run.end()).contains(&chunk.last));
@@ -226,6 +260,7 @@ impl Archive {
             chunks().filter(|it| it.seen_ms <= time_ms).map(|it| it.last).fold(root, i64::max);
         let mut defect = "a chunk with that time is missing".to_owned();
         for writer in writers {
+            let sighted = |revision| Sighting { revision, writer: Some(writer) };
             // The time lies before the end of each of these chunks, so the first of them has the revision.
             let is_later =
                 |chunk: &&ChunkName| chunk.writer == writer && chunk.latest_ms() >= time_ms;
@@ -234,7 +269,7 @@ impl Archive {
             // A chunk and the merged chunk that replaces it may both exist.
             for name in later.iter().take_while(|chunk| chunk.after <= later[0].last) {
                 if name.seen_ms <= time_ms {
-                    revision = revision.max(Some(name.last));
+                    sighting = sighting.max(Some(sighted(name.last)));
                     break;
                 }
                 match usable(self.chunk(timeline.name.id, **name, false).await)? {
@@ -246,15 +281,15 @@ impl Archive {
                             None => *at <= known,
                         };
                         let seen = (name.after..=name.last).take_while(is_seen).last();
-                        revision = revision.max(seen.filter(|seen| *seen >= root));
+                        sighting = sighting.max(seen.filter(|seen| *seen >= root).map(sighted));
                         break;
                     }
                     Err(reason) => defect = reason,
                 }
             }
         }
-        match revision {
-            Some(revision) => Ok(revision),
+        match sighting {
+            Some(sighting) => Ok(sighting),
             None => Err(self.broken(catalog, timeline, known, &defect).await),
         }
     }
@@ -334,7 +369,7 @@ fn at_revision<'a>(
         others.join(" or ")
     );
     let notes = if others.is_empty() { Vec::new() } else { vec![note] };
-    Ok(Point { catalog, timeline, revision, notes })
+    Ok(Point { catalog, timeline, revision, signature: Signature::default(), notes })
 }
 
 fn nearest(ranges: &[Range], revision: i64) -> [Option<String>; 2] {

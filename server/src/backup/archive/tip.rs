@@ -4,14 +4,20 @@
 //! same ID, and even the same last revisions. So each connection begins with a snapshot, and the archiver continues
 //! only if that has the archived state at the last archived revision. Otherwise the snapshot is the base of a new
 //! timeline.
+//!
+//! A snapshot that was saved meanwhile may go beyond the timeline. The cluster must have had that state, too. Otherwise
+//! the timeline would go on below the rank of an abandoned state, and only clocks could order the two.
 
+use std::io::ErrorKind;
 use std::sync::Arc;
 
+use super::catalog::Listing;
 use super::signature::UNKNOWN;
 use super::{
     Archive, ArchiveError, ChunkName, LiveKeys, Note, Reason, Signature, Snapshot, Span,
     TimelineId, TimelineName, usable,
 };
+use crate::backup::location::LocationError;
 
 /// The end of the highest timeline that has any object.
 #[derive(Clone, Copy, Debug)]
@@ -23,10 +29,19 @@ pub(crate) struct Tip {
     pub(crate) signature: Signature,
 }
 
+/// The state of a saved snapshot.
+#[derive(Clone, Copy, Debug)]
+struct SavedState {
+    revision: i64,
+    keys_digest: u64,
+}
+
 /// The state of an archive before the archiver takes its snapshot.
 #[derive(Debug, Default)]
 pub(crate) struct Ends {
     tip: Option<Tip>,
+    /// The newest saved snapshot of the tip's cluster, if it goes beyond the tip.
+    saved: Option<SavedState>,
     highest: Option<TimelineId>,
     /// The last time in the tip's timeline.
     latest_ms: i64,
@@ -56,7 +71,7 @@ impl Archive {
     /// Returns the highest ID, above which `save --archive` ranks its snapshot. Refuses a wrong use of keys.
     pub(crate) async fn highest(&self) -> Result<Option<TimelineId>, ArchiveError> {
         match self.check_writer().await {
-            Err(ArchiveError::Absent(_)) => return Ok(None),
+            Err(ArchiveError::Absent(_)) => return self.highest_without_marker().await,
             checked => checked?,
         }
         if self.keyring.is_empty() {
@@ -64,6 +79,19 @@ impl Archive {
         }
         // Reading the end shows whether the writer has the archive's key.
         Ok(self.ends().await?.highest)
+    }
+
+    /// An archive that has lost its marker still has its ranks. A rank from the saver's clock could lie below them.
+    async fn highest_without_marker(&self) -> Result<Option<TimelineId>, ArchiveError> {
+        match self.listing().await {
+            // The first save creates the directory.
+            Err(ArchiveError::Location(LocationError::File { error, .. }))
+                if error.kind() == ErrorKind::NotFound =>
+            {
+                Ok(None)
+            }
+            listing => Ok(listing?.highest()),
+        }
     }
 
     /// Reads the end of the archive. The caller takes its snapshot afterwards, so the cluster has all archived revisions
@@ -99,6 +127,7 @@ impl Archive {
                 _ => self.signature_at_end(timeline.id, chunk, stored.is_some()).await?,
             };
             ends.tip = Some(Tip { timeline: *timeline, chunk, signature });
+            ends.saved = self.saved_beyond(&listing, timeline, chunk.last).await?;
             break;
         }
         let tip_id = ends.tip.map(|tip| tip.timeline.id);
@@ -107,6 +136,27 @@ impl Archive {
                 || !self.chunks(*id, 0).await?.is_empty();
         }
         Ok(ends)
+    }
+
+    /// Returns the newest snapshot that was saved with a quorum since a timeline began, if it lies after `end`.
+    async fn saved_beyond(
+        &self,
+        listing: &Listing,
+        timeline: &TimelineName,
+        end: i64,
+    ) -> Result<Option<SavedState>, ArchiveError> {
+        let later = listing.bases.iter().filter(|base| {
+            let is_later = base.timeline.rank() > timeline.id.rank();
+            base.is_saved && base.cluster == timeline.cluster && is_later
+        });
+        let newest = later.max_by_key(|base| base.timeline);
+        let Some(base) = newest.filter(|base| base.identity.revision > end) else {
+            return Ok(None);
+        };
+        // A corrupt link proves nothing, and neither does a link of release 0.2.
+        let keys_digest = usable(self.claimed_signature(base).await)?.unwrap_or_default().keys;
+        let state = SavedState { revision: base.identity.revision, keys_digest };
+        Ok((keys_digest != UNKNOWN).then_some(state))
     }
 
     async fn signature_at_end(
@@ -144,6 +194,9 @@ impl Ends {
         if let Some(reason) = forced {
             continued = continued.and(Err(reason));
         }
+        if continued.is_ok() && self.has_left_saved_state(&snapshot).await? {
+            continued = Err(Reason::Diverged);
+        }
         let mut proven = None;
         if let Ok(tip) = continued {
             let keys = snapshot.keys(tip.chunk.last).await?;
@@ -176,6 +229,13 @@ impl Ends {
             highest,
             latest_ms,
         })
+    }
+
+    /// Whether the cluster was rolled back behind the saved snapshot. `snapshot` has not compacted the tip's revision.
+    async fn has_left_saved_state(&self, snapshot: &Arc<Snapshot>) -> Result<bool, ArchiveError> {
+        let Some(saved) = self.saved else { return Ok(false) };
+        Ok(snapshot.identity.revision < saved.revision
+            || snapshot.keys(saved.revision).await?.digest() != saved.keys_digest)
     }
 
     /// Returns the tip, if only its keys remain to be compared.

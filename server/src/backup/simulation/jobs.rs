@@ -19,6 +19,8 @@ const MERGE_AGE_MS: i64 = 20_000;
 pub(super) struct Saved {
     location: String,
     name: BaseName,
+    /// The link as it was stored.
+    link: Vec<u8>,
     pub(super) cluster: u64,
     pub(super) revision: i64,
     pub(super) keys: BTreeMap<Bytes, Bytes>,
@@ -112,6 +114,11 @@ impl World<'_> {
             objects.contains_key(&it.location) && objects.contains_key(&it.name.path())
         });
         kept.retain(|it| !it.name.may_be_stale);
+        // A corrupt link cannot show whether its snapshot exists, so the link expires with any later snapshot.
+        kept.retain(|it| {
+            let is_outlived = self.jobs.doomed.iter().any(|doomed| *doomed > it.location);
+            objects[&it.name.path()][..] == it.link[..] || !is_outlived
+        });
         let points = [self.points_from(&kept), self.points_of_lost_clusters()].concat();
         self.jobs.kept = Some((points, Vec::new()));
         self.jobs.reach = Some(self.reach());
@@ -226,5 +233,6 @@ async fn save(
     memory.put(&location, bytes.into()).await?;
     shared.archive.add_link(&name, &link).await?;
     let (revision, keys) = (state.revision, state.keys.clone());
-    Ok(Done::Saved(Saved { location, name, cluster, revision, keys, users }))
+    let link = serde_json::to_vec(&link).expect("texts and numbers have a JSON form");
+    Ok(Done::Saved(Saved { location, name, link, cluster, revision, keys, users }))
 }

@@ -27,7 +27,7 @@ use self::jobs::{Jobs, Saved};
 use self::process::{Process, Shared};
 pub(crate) use self::store::Memory;
 use self::store::Store;
-use super::archive::Archive;
+use super::archive::{Archive, DELAY_MS_MAX};
 use super::archiver::{Event, Moment};
 use super::encryption::Keyring;
 use super::location::Folder;
@@ -80,6 +80,8 @@ impl Clocks {
     }
 
     /// Whether some clock showed a time between two true times. Writers round a time up by 1 ms.
+    ///
+    /// An archiver keeps its span across a small jump ahead. The skipped times belong to the moment of that jump.
     fn showed(&self, time_ms: i64, from_ms: i64, to_ms: i64) -> bool {
         (0..MACHINES).any(|machine| {
             let own = self.jumps.iter().filter(|jump| jump.1 == machine);
@@ -87,7 +89,9 @@ impl Clocks {
             let mut last = from_ms + before;
             let mut offset_ms = before;
             for &(at_ms, _, new_ms) in own.filter(|jump| (from_ms..=to_ms).contains(&jump.0)) {
-                if (last..=at_ms + offset_ms + 1).contains(&time_ms) {
+                let is_small = (0..=DELAY_MS_MAX).contains(&(new_ms - offset_ms));
+                let reached_ms = at_ms + if is_small { new_ms } else { offset_ms };
+                if (last..=reached_ms + 1).contains(&time_ms) {
                     return true;
                 }
                 last = at_ms + new_ms;
@@ -390,5 +394,16 @@ mod tests {
         let clocks = Clocks { now_ms: 1000, offsets_ms: [0; MACHINES], jumps };
         assert!(clocks.showed(90_501, 400, 600));
         assert!(!clocks.showed(90_502, 400, 600));
+    }
+
+    /// The cause of the seed 5503232.
+    #[test]
+    fn only_a_small_jump_shows_skipped_times() {
+        for (size_ms, is_shown) in [(2000, true), (90_000, false)] {
+            let jumps = vec![(500, 0, size_ms)];
+            let clocks = Clocks { now_ms: 1000, offsets_ms: [size_ms, 0, 0], jumps };
+            assert_eq!(clocks.showed(1500, 400, 600), is_shown);
+            assert!(!clocks.showed(1500, 501, 600));
+        }
     }
 }
