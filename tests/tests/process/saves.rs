@@ -269,6 +269,11 @@ fn stale_file_never_displaces_a_current_one() -> Outcome {
     ensure!(!directory.join("1.db.previous-2").exists());
     let manifest: Value = serde_json::from_slice(&std::fs::read(directory.join("1.db.json"))?)?;
     ensure!(manifest["without_quorum"] == true && manifest["revision"] == NO_ROWS, "{manifest}");
+    for (name, warns) in [("1.db", true), ("1.db.previous-1", false)] {
+        let line = format!("snapshot restore {name} --data-dir={name}.restored");
+        let text = run(&mut command(directory, &line), 0)?;
+        assert_eq!(text.contains("was saved without a quorum"), warns, "{text}");
+    }
     save(0, "")?;
     ensure!(!directory.join("1.db.json").exists(), "a current snapshot has no mark");
     Ok(())

@@ -1,4 +1,4 @@
-//! The manifest `NAME.json`, which describes the snapshot `NAME`. No release reads it for a restore.
+//! The manifest `NAME.json`, which describes the snapshot `NAME`. No restore depends on it.
 //!
 //! Each object has a manifest. A file has one only if it has an owner, or was saved without a quorum.
 
@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
 
 use super::file::{cannot_create, sync_folder, with_suffix};
-use super::{LocationError, Summary};
+use super::{Folder, Location, LocationError, Summary};
 use crate::backup::encryption::is_encrypted_file;
 use crate::backup::survey::Position;
 
@@ -101,6 +101,23 @@ impl Manifest {
         // Another program may have replaced the file, and left the manifest.
         let describes_file = || digest_of(snapshot).is_ok_and(|it| former["sha256"] == hex(&it));
         former[WITHOUT_QUORUM] == true && is_older && describes_file()
+    }
+}
+
+impl Location {
+    /// Whether the manifest of this snapshot says that no quorum has confirmed it.
+    ///
+    /// A restore needs no manifest, and its credentials may forbid the request. So any failure gives `false`.
+    pub(crate) async fn is_marked_stale(&self) -> bool {
+        let read = async {
+            let (parent, name) = self.split()?;
+            let folder = Folder::open(&parent).ok()?;
+            let bytes =
+                folder.get(&format!("{name}{SUFFIX}"), 0, MANIFEST_BYTES_MAX).await.ok()??;
+            let manifest: Value = serde_json::from_slice(&bytes).ok()?;
+            Some(manifest[WITHOUT_QUORUM] == true)
+        };
+        read.await.unwrap_or(false)
     }
 }
 

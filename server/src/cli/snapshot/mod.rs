@@ -406,6 +406,11 @@ pub(super) async fn restore_with(
 ) -> Result<Restored, CommandError> {
     let keyring = keys::given(args)?;
     find_members(config).await?;
+    if place.is_marked_stale().await {
+        report::warn(&format!(
+            "{place} was saved without a quorum, so it may lack acknowledged writes"
+        ));
+    }
     restore_snapshot(place, &keyring, config, terms(args), !args.get_flag("skip-hash-check")).await
 }
 
