@@ -290,9 +290,9 @@ impl Archive {
         let mut alone = saved.clone();
         catalog.snapshots = saved.iter().copied().map(Timeline::of_saved).collect();
         for timeline in &mut catalog.timelines {
+            self.time_own_bases(timeline, &listing).await?;
             let covered = self.find_roots(timeline, &saved, newest).await?;
             alone.retain(|base| !covered.contains(base));
-            self.time_own_bases(timeline, &listing).await?;
         }
 
         // Each remaining snapshot is a timeline of one revision.
@@ -368,8 +368,7 @@ impl Archive {
         for base in saved.iter().filter(|base| base.may_belong_to(&name)) {
             let revision = base.identity.revision;
             let Some(run) = runs.iter().find(|run| run.contains(&revision)) else { continue };
-            let has_root =
-                timeline.root(run).is_some_and(|root| root.identity.revision <= revision);
+            let has_root = timeline.has_root_before(run, base);
             if has_root && Some(*base) != newest {
                 covered.push(*base);
             } else if self.exists(base).await? && self.belongs(base, timeline).await? {

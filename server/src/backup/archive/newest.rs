@@ -41,6 +41,8 @@ struct Facts {
     is_later_by_clock: bool,
     /// See [`Catalog::has_break`].
     has_break: bool,
+    /// Whether the lower timeline shares its rank with a higher ID. An archiver compares the cluster only with that ID.
+    has_sibling: bool,
 }
 
 /// The facts about one of the two timelines.
@@ -53,6 +55,8 @@ struct Side {
     is_saved_later: bool,
     /// Whether all bases have a revision without rows, as after a bump.
     is_bumped: bool,
+    /// Whether any revision follows the first base.
+    has_writes: bool,
 }
 
 /// The reason for which one of two timelines is the newer, or for which that is unknown.
@@ -84,6 +88,8 @@ enum Case {
     UnexplainedLead,
     /// Only a clock favours the lower timeline, and that clock may be right.
     ClockAgainstRanks,
+    /// The lower timeline goes on after the end of the higher timeline, and the break between them may be false.
+    DoubtfulBreak,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -105,7 +111,8 @@ impl Case {
             Self::KeysAgainstUsers
             | Self::EarlierSnapshot
             | Self::UnexplainedLead
-            | Self::ClockAgainstRanks => Newer::Unknown,
+            | Self::ClockAgainstRanks
+            | Self::DoubtfulBreak => Newer::Unknown,
         }
     }
 }
@@ -116,7 +123,8 @@ impl Facts {
             return Case::SavedInLower;
         }
         if self.is_past() {
-            return Case::Break;
+            let may_go_on = self.may_have_false_break() && self.passes_end == Some(true);
+            return if may_go_on { Case::DoubtfulBreak } else { Case::Break };
         }
         if self.goes_further() && (self.is_overlapping || self.passes_end.is_some()) {
             return self.case_of_overlap();
@@ -135,6 +143,14 @@ impl Facts {
         // Two archivers may record one break under two ranks, if a snapshot was saved between their listings.
         let may_be_twin = self.lower.begins_with_break && self.is_later_by_clock;
         self.has_break && !may_be_twin
+    }
+
+    /// Whether a lower timeline that has the last keys of the higher may be more than an abandoned history.
+    ///
+    /// An archiver may have compared the cluster with a sibling, or with a late chunk from before a rollback. Another
+    /// archiver then goes on with the lower timeline, which gets later times and the writes of the higher timeline.
+    fn may_have_false_break(&self) -> bool {
+        self.has_sibling || self.is_later_by_clock || self.higher.has_writes
     }
 
     /// Whether the lower timeline may have outlived the higher one in the same history.
@@ -236,6 +252,7 @@ impl Archive {
             begins_with_break: timeline.name.reason.is_break(),
             is_saved_later: timeline.saved_rank > higher.name.id.rank(),
             is_bumped: timeline.bases.iter().all(|base| base.identity.fingerprint == NO_ROWS),
+            has_writes: timeline.extent().is_some_and(|it| it.start() < it.end()),
         };
         let mut facts = Facts {
             higher: side(higher),
@@ -249,10 +266,12 @@ impl Archive {
             is_later_by_clock: lower.freshness().0 > higher.freshness().0
                 && !catalog.has_setback(lower, higher),
             has_break: catalog.has_break(lower, higher),
+            has_sibling: catalog.has_sibling(lower),
         };
         // This fact may cost the download of a base, so it is read only where it can count.
         let has_chunk = lower.chunks.iter().any(|it| (it.after..=it.last).contains(&higher.end()));
-        if facts.goes_further() && !facts.is_past() && has_chunk {
+        let may_count = !facts.is_past() || facts.may_have_false_break();
+        if facts.goes_further() && may_count && has_chunk {
             facts.passes_end = self.passes_end_of(lower, higher).await?;
         }
         Ok(facts)
@@ -337,6 +356,12 @@ impl Catalog {
         between.any(|timeline| timeline.name.reason.is_break())
     }
 
+    fn has_sibling(&self, timeline: &Timeline) -> bool {
+        let id = timeline.name.id;
+        let mut followed = self.listing.timelines.iter();
+        !timeline.is_saved() && followed.any(|it| it.id.rank() == id.rank() && it.id > id)
+    }
+
     /// Whether a clock was set back between two timelines, so that their times cannot be compared.
     fn has_setback(&self, lower: &Timeline, higher: &Timeline) -> bool {
         let ranks = lower.name.id.rank() + 1..=higher.name.id.rank();
@@ -392,8 +417,13 @@ mod tests {
 
     use super::*;
 
-    const FOLLOWED: Side =
-        Side { is_saved: false, begins_with_break: false, is_saved_later: false, is_bumped: false };
+    const FOLLOWED: Side = Side {
+        is_saved: false,
+        begins_with_break: false,
+        is_saved_later: false,
+        is_bumped: false,
+        has_writes: false,
+    };
     const SAVED: Side = Side { is_saved: true, ..FOLLOWED };
     const SAVED_LATER: Side = Side { is_saved_later: true, ..FOLLOWED };
     const DIVERGED: Side = Side { begins_with_break: true, ..FOLLOWED };
@@ -409,6 +439,7 @@ mod tests {
         passes_end: None,
         is_later_by_clock: false,
         has_break: false,
+        has_sibling: false,
     };
     const AHEAD: Facts = Facts { end: Greater, ..PLAIN };
 
@@ -421,6 +452,8 @@ mod tests {
             (PLAIN, Case::Ranks),
             (Facts { lower: SAVED, ..AHEAD }, Case::Ranks),
             (Facts { has_break: true, ..passing }, Case::Break),
+            (Facts { has_break: true, has_sibling: true, ..passing }, Case::DoubtfulBreak),
+            (Facts { has_break: true, is_later_by_clock: true, ..passing }, Case::DoubtfulBreak),
             (Facts { passes_end: Some(false), ..passing }, Case::RolledBack),
             (Facts { higher: SAVED_LATER, ..late }, Case::SavedInHigher),
             (late, Case::OnlyClockAhead),

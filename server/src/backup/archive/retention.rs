@@ -490,12 +490,10 @@ impl Review<'_> {
         {
             return Ok(true);
         }
-        match next {
-            Some((_, Health::Corrupt)) => return Ok(true),
-            // A former timeline relies on older bases instead, because it keeps its oldest revision.
-            Some((next, _)) if next == revision && !is_former => return Ok(false),
-            _ => {}
+        if matches!(next, Some((_, Health::Corrupt))) {
+            return Ok(true);
         }
+        // A newer base of the same revision is no substitute for the older bases, because its deletion may rely on this one.
         Ok(match self.first_existing(older.iter().rev(), timeline).await? {
             // The history since an older base stays restorable.
             Some((previous, health)) => {

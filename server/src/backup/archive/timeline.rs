@@ -108,6 +108,12 @@ impl Timeline {
         bases.min_by_key(|base| (base.identity.revision, self.time_ms(base)))
     }
 
+    /// Whether a run has a root that restores each revision and time that `base` would restore.
+    pub(super) fn has_root_before(&self, run: &RangeInclusive<i64>, base: &BaseName) -> bool {
+        let start = (base.identity.revision, base.time_ms);
+        self.root(run).is_some_and(|root| (root.identity.revision, self.time_ms(root)) <= start)
+    }
+
     /// Returns the revisions from the first root to the end, with any missing ones.
     pub(super) fn extent(&self) -> Option<RangeInclusive<i64>> {
         let from = self.bases.iter().map(|base| base.identity.revision).min()?;

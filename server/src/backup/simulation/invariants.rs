@@ -260,9 +260,13 @@ impl World<'_> {
     /// Returns restorable points from the revisions of these saved snapshots on.
     pub(super) fn points_from(&mut self, kept: &[super::Saved]) -> Vec<Point> {
         let Ok(catalog) = at_once(self.reader.catalog()) else { return Vec::new() };
-        let mut points = Vec::new();
-        for range in [catalog.ranges(), catalog.disputed()].concat().into_iter().filter(is_followed)
-        {
+        let mut points: Vec<Point> = kept.iter().map(super::Saved::point).collect();
+        // A timeline without a chunk has nothing but the state of the snapshot, whose own point stands for it.
+        let has_chunks = |range: &Range| {
+            range.from_revision < range.to_revision || range.span.from_ms < range.span.to_ms
+        };
+        let ranges = [catalog.ranges(), catalog.disputed()].concat();
+        for range in ranges.into_iter().filter(is_followed).filter(has_chunks) {
             let id = range.timeline.id;
             for saved in kept {
                 let Ok(at_base) = at_once(restore(

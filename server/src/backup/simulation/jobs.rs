@@ -27,6 +27,12 @@ pub(super) struct Saved {
     pub(super) users: Users,
 }
 
+impl Saved {
+    pub(super) fn point(&self) -> Point {
+        (self.name.timeline, self.revision)
+    }
+}
+
 /// Times, each after the point that it restores.
 type Times = Vec<(Point, i64)>;
 
