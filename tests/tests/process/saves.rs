@@ -244,6 +244,9 @@ fn save_without_quorum_warns_and_is_marked() -> Outcome {
         );
         assert_eq!(report.revision, Some(revision), "the most advanced member is saved");
     }
+    let mut restore = command(directory, "snapshot restore s3://bucket/1.db --data-dir=restored");
+    let text = run(restore.envs(bucket.variables()), 0)?;
+    ensure!(text.contains("was saved without a quorum"), "{text}");
     let objects = bucket.objects.lock();
     assert_eq!(serde_json::from_slice::<Value>(&objects["1.db.json"])?["without_quorum"], true);
     let links: Vec<_> = objects.keys().filter(|name| name.starts_with("a/bases/")).collect();

@@ -12,7 +12,7 @@
 use std::cmp::{Ordering, Reverse};
 
 use super::timeline::Timeline;
-use super::{Archive, ArchiveError, Catalog, NO_ROWS, Signature, TimelineId, usable};
+use super::{Archive, ArchiveError, Catalog, NO_ROWS, Signature, TimelineId, TimelineName, usable};
 
 /// The timelines that have a base.
 pub(super) struct Order<'a> {
@@ -41,7 +41,7 @@ struct Facts {
     is_later_by_clock: bool,
     /// See [`Catalog::has_break`].
     has_break: bool,
-    /// Whether the lower timeline shares its rank with a higher ID. An archiver compares the cluster only with that ID.
+    /// See [`Catalog::has_sibling`].
     has_sibling: bool,
 }
 
@@ -150,7 +150,9 @@ impl Facts {
     /// An archiver may have compared the cluster with a sibling, or with a late chunk from before a rollback. Another
     /// archiver then goes on with the lower timeline, which gets later times and the writes of the higher timeline.
     fn may_have_false_break(&self) -> bool {
-        self.has_sibling || self.is_later_by_clock || self.higher.has_writes
+        let is_confirmed = self.higher.is_saved_later && !self.lower.is_saved_later;
+        let is_suspect = self.has_sibling || self.is_later_by_clock || self.higher.has_writes;
+        is_suspect && !is_confirmed
     }
 
     /// Whether the lower timeline may have outlived the higher one in the same history.
@@ -272,7 +274,11 @@ impl Archive {
         let has_chunk = lower.chunks.iter().any(|it| (it.after..=it.last).contains(&higher.end()));
         let may_count = !facts.is_past() || facts.may_have_false_break();
         if facts.goes_further() && may_count && has_chunk {
-            facts.passes_end = self.passes_end_of(lower, higher).await?;
+            facts.passes_end = match self.passes_end_of(lower, higher).await {
+                // A restore must not need the key of an abandoned history.
+                Err(ArchiveError::Key { .. }) if facts.is_past() => None,
+                passes_end => passes_end?,
+            };
         }
         Ok(facts)
     }
@@ -356,10 +362,14 @@ impl Catalog {
         between.any(|timeline| timeline.name.reason.is_break())
     }
 
+    /// Whether a timeline of the same rank has a higher ID, and lacks this timeline's end.
+    ///
+    /// An archiver compares the cluster only with the highest ID.
     fn has_sibling(&self, timeline: &Timeline) -> bool {
-        let id = timeline.name.id;
-        let mut followed = self.listing.timelines.iter();
-        !timeline.is_saved() && followed.any(|it| it.id.rank() == id.rank() && it.id > id)
+        let TimelineName { id, cluster, .. } = timeline.name;
+        let followed = self.timelines.iter().filter(|it| !it.is_saved() && !it.is_empty());
+        let mut siblings = followed.filter(|it| it.name.id.rank() == id.rank() && it.name.id > id);
+        siblings.any(|it| it.name.cluster != cluster || it.end() < timeline.end())
     }
 
     /// Whether a clock was set back between two timelines, so that their times cannot be compared.

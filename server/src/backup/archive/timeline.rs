@@ -111,7 +111,10 @@ impl Timeline {
     /// Whether a run has a root that restores each revision and time that `base` would restore.
     pub(super) fn has_root_before(&self, run: &RangeInclusive<i64>, base: &BaseName) -> bool {
         let start = (base.identity.revision, base.time_ms);
-        self.root(run).is_some_and(|root| (root.identity.revision, self.time_ms(root)) <= start)
+        // The correction of a saver's time keeps the order of two snapshots.
+        let time_ms = |it: &BaseName| if it.is_saved { it.time_ms } else { self.time_ms(it) };
+        let mut bases = self.bases.iter().filter(|it| run.contains(&it.identity.revision));
+        bases.any(|it| (it.identity.revision, time_ms(it)) <= start)
     }
 
     /// Returns the revisions from the first root to the end, with any missing ones.

@@ -5,10 +5,12 @@
 use std::fs::{self, File};
 use std::io::{self, Read as _, Write as _};
 use std::path::Path;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
+use tokio::time::timeout;
 
 use super::file::{cannot_create, sync_folder, with_suffix};
 use super::{Folder, Location, LocationError, Summary};
@@ -19,6 +21,8 @@ pub(super) const SUFFIX: &str = ".json";
 const WITHOUT_QUORUM: &str = "without_quorum";
 const CREATOR: &str = "quorate ";
 const MANIFEST_BYTES_MAX: u64 = 64 << 10;
+/// A restore waits this long for a manifest, which can only add a warning.
+const MARK_WAIT_MAX: Duration = Duration::from_secs(10);
 
 /// The facts of a manifest that the stored bytes do not show.
 #[derive(Clone, Debug)]
@@ -109,15 +113,18 @@ impl Location {
     ///
     /// A restore needs no manifest, and its credentials may forbid the request. So any failure gives `false`.
     pub(crate) async fn is_marked_stale(&self) -> bool {
-        let read = async {
-            let (parent, name) = self.split()?;
-            let folder = Folder::open(&parent).ok()?;
-            let bytes =
-                folder.get(&format!("{name}{SUFFIX}"), 0, MANIFEST_BYTES_MAX).await.ok()??;
-            let manifest: Value = serde_json::from_slice(&bytes).ok()?;
-            Some(manifest[WITHOUT_QUORUM] == true)
+        let manifest = match self {
+            Self::File(path) => read_beside(path),
+            Self::Object(_) => timeout(MARK_WAIT_MAX, self.read_manifest()).await.ok().flatten(),
         };
-        read.await.unwrap_or(false)
+        manifest.is_some_and(|manifest| manifest[WITHOUT_QUORUM] == true)
+    }
+
+    async fn read_manifest(&self) -> Option<Value> {
+        let (parent, name) = self.split()?;
+        let folder = Folder::open_target(&parent).ok()?;
+        let bytes = folder.get(&format!("{name}{SUFFIX}"), 0, MANIFEST_BYTES_MAX).await.ok()??;
+        serde_json::from_slice(&bytes).ok()
     }
 }
 

@@ -260,15 +260,22 @@ impl World<'_> {
     /// Returns restorable points from the revisions of these saved snapshots on.
     pub(super) fn points_from(&mut self, kept: &[super::Saved]) -> Vec<Point> {
         let Ok(catalog) = at_once(self.reader.catalog()) else { return Vec::new() };
-        let mut points: Vec<Point> = kept.iter().map(super::Saved::point).collect();
-        // A timeline without a chunk has nothing but the state of the snapshot, whose own point stands for it.
+        let is_restorable = |(id, revision): &Point| {
+            at_once(restore(&self.reader, &catalog, Target::Revision(*revision), Some(*id))).is_ok()
+        };
+        let intact: Vec<Point> =
+            kept.iter().map(super::Saved::point).filter(is_restorable).collect();
+        let mut points = Vec::new();
         let has_chunks = |range: &Range| {
             range.from_revision < range.to_revision || range.span.from_ms < range.span.to_ms
         };
         let ranges = [catalog.ranges(), catalog.disputed()].concat();
-        for range in ranges.into_iter().filter(is_followed).filter(has_chunks) {
+        for range in ranges.into_iter().filter(is_followed) {
             let id = range.timeline.id;
-            for saved in kept {
+            // A timeline without a chunk has only one state, for which an intact snapshot may stand.
+            for saved in
+                kept.iter().filter(|it| has_chunks(&range) || !intact.contains(&it.point()))
+            {
                 let Ok(at_base) = at_once(restore(
                     &self.reader,
                     &catalog,
@@ -288,10 +295,8 @@ impl World<'_> {
         }
         points.sort_unstable();
         points.dedup();
-        points.retain(|(id, revision)| {
-            at_once(restore(&self.reader, &catalog, Target::Revision(*revision), Some(*id))).is_ok()
-        });
-        points
+        points.retain(is_restorable);
+        [intact, points].concat()
     }
 
     /// Returns the restorable ends of the ranges of lost clusters, once an archiver has found their successor.
