@@ -4,7 +4,14 @@
     driver.py --server PATH [--first-port N] NAME=COMMAND...
 
 PATH is a `quorate` or an `etcd`, because both have the same flags. The driver runs COMMAND with the address of the
-server (HOST:PORT) as its last argument. docs/contributing/client-tests.md describes the lines that a program prints.
+server (HOST:PORT) as its last argument. The program prints and flushes these lines:
+
+    ok CLAIM    the test of a claim passed
+    RESTART     the driver kills the server, restarts it on the same data and ports, and answers RESTARTED on stdin
+    DONE        all claims passed, and the program exits with code 0
+
+The driver prints all other lines. A program fails without DONE, without a restart, after 150 seconds, or if the server
+exits by itself.
 The exit code is 0 if all programs passed.
 """
 

@@ -10,6 +10,18 @@
 //! | requests to the owner thread, reads from the disk, password hashes | one each | `runtime::handle`, `api` |
 //!
 //! All waiting happens before Raft assigns an index, so the order of the log and of apply is never changed.
+//!
+//! A connection belongs to the user of its last valid token, or else to the common name of its certificate.
+//!
+//! # Limits
+//!
+//! - Each member shares its own work. A user with connections to three members has a share at each.
+//! - A write is applied as a whole, so a transaction over millions of keys delays all other writes.
+//! - Light writes are not shared by user. A user with many light connections gets up to 1 MiB in Raft beside its share.
+//! - A login's user name is not verified before its turn. A flood with ever new names delays other logins by 8 hashes
+//!   for each of its connections.
+//! - A renewal on a flooding connection still waits for the bytes that its client has sent before it.
+//! - A defragmentation may wait until a flood of writes ends.
 
 mod queue;
 mod semaphore;

@@ -5,6 +5,10 @@
 //!
 //! No connection and no call is ever refused, so a client that returns to this member is served. A client that has dialed
 //! this member's own address would certainly return, and is left alone.
+//!
+//! gRPC watches end with `UNAVAILABLE` a second after the GOAWAY, and etcd's clients resume them. A stream stays while one of
+//! its watchers has had no response since the compacted revision, because that watcher could not resume. Lease renewals,
+//! locks, downloads and watches of the JSON gateway stay on their connections.
 
 use std::convert::Infallible;
 use std::net::{IpAddr, SocketAddr};

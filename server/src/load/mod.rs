@@ -30,6 +30,12 @@
 //! summary    the largest names of one level; merges over batches, slots and members
 //! ranking    chooses the rows that a person should see
 //! ```
+//!
+//! # Limits
+//!
+//! `/` ends a level, and so does `:` before the first `/`. A key counts with its first 8 levels and 128 bytes, and a user name
+//! with its first 64 bytes. Totals are exact, and so is each level with at most 273 active names. The summaries of a member
+//! cannot exceed about 30 MB.
 
 mod name;
 mod ranking;

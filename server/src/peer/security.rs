@@ -3,6 +3,17 @@
 //! The peer CA may sign other certificates too: kubeadm has one CA for members and clients. So a certificate must name
 //! a known peer host or the caller's address. This check only opens the port. The rules of `identity` still decide
 //! which process is a member.
+//!
+//! The first rule that applies decides:
+//!
+//! 1. With `--peer-cert-allowed-cn` or `--peer-cert-allowed-hostname`, it has a listed name.
+//! 2. With `--peer-skip-client-san-verification`, its names do not matter.
+//! 3. Otherwise a SAN resolves to the caller's address. A certificate with `serverAuth` may name the host of a peer URL instead.
+//!    A wildcard must cover the name from a reverse lookup of the address. Unlike in etcd, that name must resolve to the
+//!    address too, and a certificate without SANs fails.
+//!    A starting member knows only the hosts in its flags, so it may log a refusal until it has recovered.
+//!
+//! A member that dials checks the CA and the host of the URL, but no allow list.
 
 use std::ffi::CStr;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};

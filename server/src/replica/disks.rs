@@ -21,6 +21,13 @@
 //!   Such a voter needs more windows to become slow than a report stays fresh. So no member of that quorum sheds.
 //!   The operator counts again before it takes a pod out of a Service.
 //! - A member without reports, such as one of release 0.2, is neither slow nor evidence against another disk.
+//!
+//! # Limits
+//!
+//! - Larger batches get proportionally more time. So a follower's slow disk can stay unnoticed at tens of MB per second.
+//! - An idle cluster notices a slow disk only at its next write. Only the WAL's disk counts.
+//! - A hanging disk is not rated: it silences its member, and the others elect a leader as after a crash.
+//! - A slow leader keeps the leadership while each quorum needs its disk, because no other leader would be faster.
 
 use std::collections::BTreeMap;
 

@@ -1,5 +1,13 @@
 //! Leadership of this member: when it campaigns, since when it leads, what it publishes as the leader, and to which
 //! member it hands over.
+//!
+//! A member does not wait for its connection to a frozen leader to time out. Once it knows the next leader, it continues:
+//!
+//! | waiting request | after the election |
+//! |---|---|
+//! | linearizable read, lease renewal, time to live | is sent to the new leader at once |
+//! | write | is proposed again once an applied entry of the new term proves that the write was lost |
+//! | membership change | waits for the former leader until the request times out, because the change may be in its log |
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;

@@ -1,6 +1,6 @@
 // Tests with the Go client clientv3 and its packages.
 //
-// ../driver.py runs this program. docs/contributing/client-tests.md describes the lines that the program prints for it.
+// ../driver.py runs this program, and describes the lines that the program prints for it.
 package main
 
 import (

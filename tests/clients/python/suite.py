@@ -1,6 +1,6 @@
 """Tests with the Python client aetcd, which uses asyncio and grpcio.
 
-../driver.py runs this program. docs/contributing/client-tests.md describes the lines that the program prints for it.
+../driver.py runs this program, and describes the lines that the program prints for it.
 
 aetcd does not resume a watch after a lost connection: the iterator ends with an error. So its users watch again from
 the revision after the last event, as `resumed` does here.

@@ -18,6 +18,9 @@
 //! - After an I/O error, the store accepts no further call, and the process ends.
 //!
 //! redb accesses the disk through [`FileSystem`](crate::storage::fs::FileSystem).
+//!
+//! A row has about 50 bytes beside key and value. A row of more than 4 KiB has a page of its own, whose length is the next
+//! power of two. So a value of 4,000 B with a key of 64 B takes 8 KiB on disk.
 
 mod backend;
 mod cached;

@@ -1,6 +1,6 @@
 //! Tests with the Rust client etcd-client, which uses tonic.
 //!
-//! `../driver.py` runs this program. `docs/contributing/client-tests.md` describes the lines that the program prints for it.
+//! `../driver.py` runs this program, and describes the lines that the program prints for it.
 //!
 //! etcd-client does not resume a watch after a lost connection: the stream ends with an error. So its users watch again
 //! from the revision after the last event, as `watch::follow` does here.

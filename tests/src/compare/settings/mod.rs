@@ -8,6 +8,9 @@
 //!
 //! etcd often fails under a small memory limit, which would hide every loss of Quorate there. So etcd then runs again
 //! without the limit, and the report says so.
+//!
+//! A setting takes about two minutes. The search needs `strace`, a `TMPDIR` that is not a tmpfs, and memory cgroups below its
+//! own. So run it as root with cgroup v1, or under `systemd-run --user --scope -p Delegate=yes` with cgroup v2.
 
 use std::fmt;
 

@@ -15,7 +15,7 @@ import java.util.function.BooleanSupplier;
 /**
  * Tests with the Java client jetcd, which uses grpc-java and netty.
  *
- * <p>../driver.py runs this program. docs/contributing/client-tests.md describes the lines that the program prints for it.
+ * <p>../driver.py runs this program, and describes the lines that the program prints for it.
  */
 final class Suite {
     static final long WAIT_SECONDS_MAX = 30;
