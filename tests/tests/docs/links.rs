@@ -36,21 +36,23 @@ fn anchor(heading: &str) -> String {
     heading.to_lowercase().replace(is_dropped, "").replace(' ', "-")
 }
 
+/// Returns whether a link on `page` leads to an existing file and heading.
+pub(super) fn resolves(page: &Path, link: &str) -> bool {
+    let (file, anchor) = link.split_once('#').unwrap_or((link, ""));
+    let target = if file.is_empty() { page.to_owned() } else { page.with_file_name(file) };
+    match anchor {
+        "" => target.exists(),
+        _ => {
+            target.is_file()
+                && Page::parse(&read(target)).anchors.iter().any(|known| known == anchor)
+        }
+    }
+}
+
 /// Returns the broken links of a page. Links to other sites are not followed.
 pub(super) fn broken(page: &Path) -> Vec<String> {
-    let resolves = |link: &str| {
-        let (file, anchor) = link.split_once('#').unwrap_or((link, ""));
-        let target = if file.is_empty() { page.to_owned() } else { page.with_file_name(file) };
-        match anchor {
-            "" => target.exists(),
-            _ => {
-                target.is_file()
-                    && Page::parse(&read(target)).anchors.iter().any(|known| known == anchor)
-            }
-        }
-    };
     let links = Page::parse(&read(page)).links.into_iter();
-    links.filter(|link| !link.contains("://") && !resolves(link)).collect()
+    links.filter(|link| !link.contains("://") && !resolves(page, link)).collect()
 }
 
 #[test]

@@ -2,9 +2,11 @@
 
 mod chart;
 mod commands;
+mod concepts;
 mod generated;
 mod links;
 mod reference;
+mod released;
 
 use std::process::Command;
 
@@ -13,6 +15,9 @@ use serde_json::Value;
 use commands::Reference;
 use generated::{assert_content, assert_generated, read, top};
 use links::Page;
+
+/// The most words in the README and the pages that are not generated. To add more, shorten another page.
+const WORDS_MAX: usize = 30_000;
 
 fn yaml(path: &str) -> Value {
     serde_saphyr::from_str(&read(path)).unwrap_or_else(|error| panic!("{path}: {error}"))
@@ -75,10 +80,33 @@ fn links_and_anchors_resolve() {
 }
 
 #[test]
-fn readme_links_every_page() {
-    let readme = Page::parse(&read("README.md"));
-    for path in files("docs/*.md") {
-        assert!(readme.links.contains(&path), "add {path} to the table in README.md");
+fn index_links_every_page() {
+    let index = Page::parse(&read("docs/README.md"));
+    for path in files("docs/*.md").iter().filter(|path| *path != "docs/README.md") {
+        let is_linked = index.links.iter().any(|link| format!("docs/{link}") == *path);
+        assert!(is_linked, "add {path} to docs/README.md");
+    }
+}
+
+#[test]
+fn manual_stays_short() {
+    let pages = files("docs/*.md").into_iter().chain(["README.md".to_owned()]).map(read);
+    let written = pages.filter(|page| !page.contains("<!-- Generated from here on"));
+    let words: usize = written.map(|page| page.split_whitespace().count()).sum();
+    assert!(words <= WORDS_MAX, "the manual has {words} words; move mechanisms to module headers");
+}
+
+#[test]
+fn readme_quotes_the_benchmarks() {
+    let (readme, benchmarks) = (read("README.md"), read("docs/benchmarks.md"));
+    let quoted = chart::ratios(&readme, "## Compared with etcd");
+    assert!(!quoted.is_empty());
+    for (label, ratio) in quoted {
+        let start = format!("| {label} |");
+        let mut rows = benchmarks.lines().filter(|line| line.starts_with(&start));
+        let cell = format!("| {ratio:.2} |");
+        let is_measured = rows.any(|row| row.replace("**", "").contains(&cell));
+        assert!(is_measured, "docs/benchmarks.md has no row {label:?} with the ratio {ratio}");
     }
 }
 
