@@ -1,12 +1,13 @@
 //! `quorate-operator`: runs the operator, or writes its CustomResourceDefinitions.
 
+mod kubeconfig;
+
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use clap::{Parser, Subcommand};
 use k8s_openapi::api::core::v1::LocalObjectReference;
-use kube::Client;
 use kube::runtime::events::{Recorder, Reporter};
 use quorate_operator::api::cluster::{Image, PullPolicy};
 use quorate_operator::context::Context;
@@ -14,6 +15,9 @@ use quorate_operator::lease::WorkLease;
 use quorate_operator::{api, controller, metrics, rights, telemetry};
 use tokio::signal::unix::{SignalKind, signal};
 use tracing_subscriber::util::SubscriberInitExt as _;
+
+/// Without optimization, a reconcile that recreates a StatefulSet exceeds the default of 2 MiB. Unused pages cost nothing.
+const STACK_BYTES: usize = 8 << 20;
 
 /// Runs Quorate clusters on Kubernetes.
 #[derive(Parser)]
@@ -73,10 +77,12 @@ fn parse_policy(text: &str) -> Result<PullPolicy, serde_json::Error> {
     serde_json::from_value(text.into())
 }
 
-#[tokio::main]
-async fn main() -> Result<(), Box<dyn std::error::Error>> {
+fn main() -> Result<(), Box<dyn std::error::Error>> {
     match Args::parse().command {
-        Command::Run(args) => run(*args).await,
+        Command::Run(args) => {
+            let mut runtime = tokio::runtime::Builder::new_multi_thread();
+            runtime.thread_stack_size(STACK_BYTES).enable_all().build()?.block_on(run(*args))
+        }
         Command::Crds { directory } => write_crds(&directory),
     }
 }
@@ -94,7 +100,7 @@ async fn run(args: RunArgs) -> Result<(), Box<dyn std::error::Error>> {
         None => None,
     };
     telemetry::subscriber(traces.as_ref()).init();
-    let client = Client::try_default().await?;
+    let client = kubeconfig::connect().await?;
     let pull_secrets = args.member_pull_secrets.into_iter().filter(|name| !name.is_empty());
     let started = k8s_openapi::jiff::Timestamp::now().as_millisecond();
     let reporter = Reporter {

@@ -10,7 +10,7 @@ const ROOT: &str = "operator/src/";
 /// The layers that do I/O, from the top. A file imports only from its own layer and from lower layers.
 /// A name with `/` stands for the files of that folder which have no entry of their own.
 const WITH_IO: &[&[&str]] = &[
-    &["main", "lib", "controller", "lease", "pinned", "bin/", "plugin", "plugin/"],
+    &["main", "kubeconfig", "lib", "controller", "lease", "pinned", "bin/", "plugin", "plugin/"],
     &["cluster"],
     &["cluster/"],
     &["backup", "backup/", "member_client", "objects", "obstacles"],
