@@ -546,6 +546,46 @@ spec:
                     has(oldSelf.fromBackup) && has(oldSelf.fromBackup.archive)
                 - message: name at most one of fromBackup and fromNewest
                   rule: "!has(self.fromBackup) || !has(self.fromNewest)"
+              commonMetadata:
+                description: >-
+                  Labels and annotations for all objects of the cluster, PVCs and backup Jobs
+                  included. A change restarts no member. `podTemplate`, `jobs` and `service` override
+                  single entries.
+                properties:
+                  annotations:
+                    additionalProperties:
+                      maxLength: 4096
+                      type: string
+                    description: Additional annotations. The same keys are ignored.
+                    maxProperties: 64
+                    type: object
+                    x-kubernetes-validations:
+                    - message: >-
+                        a key is a name like team or example.com/team, with at most 63 letters, digits,
+                        '-', '_' and '.' after the slash
+                      rule: >-
+                        self.all(key,
+                        key.matches('^([a-z0-9]([-a-z0-9]*[a-z0-9])?([.][a-z0-9]([-a-z0-9]*[a-z0-9])?)*/)?[A-Za-z0-9]([-_.A-Za-z0-9]{0,61}[A-Za-z0-9])?$') &&
+                        !key.matches('^[^/]{254}'))
+                  labels:
+                    additionalProperties:
+                      maxLength: 63
+                      pattern: ^([A-Za-z0-9]([-_.A-Za-z0-9]*[A-Za-z0-9])?)?$
+                      type: string
+                    description: >-
+                      Additional labels. The keys of the operator and of Kubernetes' controllers are
+                      ignored, such as `quorate.io/*` and `app.kubernetes.io/instance`.
+                    maxProperties: 64
+                    type: object
+                    x-kubernetes-validations:
+                    - message: >-
+                        a key is a name like team or example.com/team, with at most 63 letters, digits,
+                        '-', '_' and '.' after the slash
+                      rule: >-
+                        self.all(key,
+                        key.matches('^([a-z0-9]([-a-z0-9]*[a-z0-9])?([.][a-z0-9]([-a-z0-9]*[a-z0-9])?)*/)?[A-Za-z0-9]([-_.A-Za-z0-9]{0,61}[A-Za-z0-9])?$') &&
+                        !key.matches('^[^/]{254}'))
+                type: object
               config:
                 default:
                   autoCompaction:
@@ -602,7 +642,9 @@ spec:
                     type: string
                   quotaBytes:
                     default: 2Gi
-                    description: Size of the data after which writes are refused.
+                    description: >-
+                      Size of the data after which writes are refused. From 1Gi on, `storage.size`
+                      should be five times as much.
                     x-kubernetes-int-or-string: true
                   snapshotCount:
                     default: 10000
@@ -4144,7 +4186,9 @@ spec:
                     - Delete
                     type: string
                   size:
-                    description: Size of each member's PVC. It may grow, never shrink.
+                    description: >-
+                      Size of each member's PVC. It may grow, never shrink. The default
+                      `config.quotaBytes` of 2Gi can need 10Gi.
                     x-kubernetes-int-or-string: true
                   storageClassName:
                     description: "StorageClass of the PVCs. Default: the default class of the Kubernetes cluster."

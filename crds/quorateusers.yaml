@@ -54,6 +54,44 @@ spec:
                 required:
                 - name
                 type: object
+              login:
+                description: "A name and a password with the same permissions as the certificate. The cluster needs `auth.enabled`, and for clients without a certificate `tls.clientAuth: Optional`."
+                properties:
+                  passwordSecretRef:
+                    description: >-
+                      The Secret with the password. Its annotation `quorate.io/password-for` must
+                      name this QuorateUser.
+                    properties:
+                      key:
+                        default: password
+                        description: The entry of the Secret that has the password.
+                        maxLength: 253
+                        pattern: ^[-._a-zA-Z0-9]+$
+                        type: string
+                      name:
+                        description: Name of the Secret, in the same namespace.
+                        maxLength: 253
+                        pattern: ^[a-z0-9]([-.a-z0-9]*[a-z0-9])?$
+                        type: string
+                    required:
+                    - name
+                    type: object
+                  username:
+                    description: >-
+                      The name with which clients log in. It must be free in the cluster. A change
+                      deletes the former login.
+                    maxLength: 64
+                    pattern: ^[A-Za-z0-9][-_.@A-Za-z0-9]*$
+                    type: string
+                    x-kubernetes-validations:
+                    - message: >-
+                        a QuorateUser cannot be root; for the password of root, set auth.rootSecretRef
+                        in the cluster
+                      rule: self != 'root'
+                required:
+                - passwordSecretRef
+                - username
+                type: object
               permissions:
                 default: []
                 description: The keys that the user may access. Overlapping permissions add up.
@@ -149,6 +187,11 @@ spec:
                   - type
                   type: object
                 type: array
+              loginVersion:
+                description: >-
+                  Identifies the versions of the Secret and of the cluster's users with which
+                  `spec.login` last worked.
+                type: string
               observedGeneration:
                 description: The `metadata.generation` that this status describes.
                 format: int64

@@ -4,7 +4,11 @@ fullnameOverride: ""
 # The other values, besides `backup`, are the fields of a QuorateCluster: `kubectl explain qc.spec` describes each.
 replicas: 3
 storage:
+  # The default `config.quotaBytes` of 2Gi can need 10Gi. Set that size in production, or a quota of 1536Mi.
   size: 8Gi
+
+# For all objects that the operator makes for this cluster, PVCs included.
+# commonMetadata: {labels: {team: shop}, annotations: {}}
 
 # Without these, clients use plaintext and have full access.
 # tls: {mode: Operator}

@@ -54,6 +54,8 @@ from kube import (  # noqa: E402
     CONTEXT, MANIFESTS, NAMESPACE, TOP, Failure, annotate, apply, check, claims, cluster, conditions, events, follow, get,
     inside, kubectl, patch, pods, ready, reported, rolled, run, uids, until,
 )
+from labels import LabelScenarios  # noqa: E402
+from logins import LoginScenarios  # noqa: E402
 from platforms import PlatformScenarios  # noqa: E402
 from plugin import PluginScenarios  # noqa: E402
 from quotas import QuotaScenarios  # noqa: E402
@@ -66,7 +68,7 @@ from total_loss import TotalLossScenarios  # noqa: E402
 
 class Suite(
     BackupScenarios, ContinuousScenarios, GitOpsScenarios, PlatformScenarios, PluginScenarios, RestoreScenarios, SecurityScenarios,
-    QuotaScenarios, SlowDiskScenarios, StatusScenarios, TotalLossScenarios,
+    LabelScenarios, LoginScenarios, QuotaScenarios, SlowDiskScenarios, StatusScenarios, TotalLossScenarios,
 ):
     def __init__(self, args):
         self.image, self.lab, self.s3, self.values = args.image, args.lab, args.s3, args.values
@@ -639,6 +641,7 @@ GROUPS = [
     # an etcdctl there times out. So a scenario with such a load runs alone, or in this group, which runs no etcdctl.
     ["scale", "repair", "roll"],
     [
+        "common_metadata", "password_users",
         "users", "passwords", "own_secrets", "cert_manager", "locked_out", "adopt_secured",
         "schedule", "broken_image", "backup", "lose_quorum", "hibernate", "adopt", "pause",
         "fill", "refuse", "mistyped_tag", "two_members", "unreadable_data",

@@ -20,6 +20,7 @@ use super::bootstrap::{AddedBootstrap, BootstrapStatus};
 use super::cluster::{ClusterStatus, QuorateCluster};
 use super::encryption::{Encryption, Store};
 use super::extended::{Added, Extended};
+use super::metadata::CommonMetadata;
 use super::restore::RestoreStatus;
 use super::user::QuorateUser;
 
@@ -36,6 +37,10 @@ pub(crate) type ExtendedUser = Extended<QuorateUser, Added<AddedUserSpec, AddedU
 pub(crate) struct AddedClusterSpec {
     pub(crate) bootstrap: AddedBootstrap,
     pub(crate) tls: AddedTls,
+    /// Labels and annotations for all objects of the cluster, PVCs and backup Jobs included. A change restarts no
+    /// member. `podTemplate`, `jobs` and `service` override single entries.
+    #[serde(skip_serializing_if = "CommonMetadata::is_empty")]
+    pub(crate) common_metadata: CommonMetadata,
 }
 
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, Default, PartialEq)]
@@ -250,11 +255,45 @@ pub(crate) struct ArchiveVerification {
 
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, Default, PartialEq)]
 #[serde(rename_all = "camelCase", default)]
-pub(crate) struct AddedUserSpec {}
+pub(crate) struct AddedUserSpec {
+    /// A name and a password with the same permissions as the certificate. The cluster needs `auth.enabled`, and for
+    /// clients without a certificate `tls.clientAuth: Optional`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) login: Option<Login>,
+}
+
+#[derive(Serialize, Deserialize, KubeSchema, Clone, Debug, PartialEq)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct Login {
+    /// The name with which clients log in. It must be free in the cluster. A change deletes the former login.
+    #[schemars(length(max = 64), regex(pattern = "^[A-Za-z0-9][-_.@A-Za-z0-9]*$"))]
+    #[x_kube(validation = Rule::new("self != 'root'")
+        .message("a QuorateUser cannot be root; for the password of root, set auth.rootSecretRef in the cluster"))]
+    pub(crate) username: String,
+    /// The Secret with the password. Its annotation `quorate.io/password-for` must name this QuorateUser.
+    pub(crate) password_secret_ref: PasswordSource,
+}
+
+#[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, PartialEq)]
+pub(crate) struct PasswordSource {
+    /// Name of the Secret, in the same namespace.
+    #[schemars(length(max = 253), regex(pattern = "^[a-z0-9]([-.a-z0-9]*[a-z0-9])?$"))]
+    pub(crate) name: String,
+    /// The entry of the Secret that has the password.
+    #[serde(default = "password_key")]
+    #[schemars(length(max = 253), regex(pattern = "^[-._a-zA-Z0-9]+$"))]
+    pub(crate) key: String,
+}
+
+fn password_key() -> String {
+    "password".to_owned()
+}
 
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, Default, PartialEq)]
 #[serde(rename_all = "camelCase", default)]
 pub(crate) struct AddedUserStatus {
     /// The `metadata.generation` that this status describes.
     pub(crate) observed_generation: Option<i64>,
+    /// Identifies the versions of the Secret and of the cluster's users with which `spec.login` last worked.
+    pub(crate) login_version: Option<String>,
 }

@@ -128,7 +128,7 @@ fn three() -> i32 {
     (!has(self.storageClassName) || self.storageClassName == oldSelf.storageClassName)")
     .message("the storage class of a cluster cannot change"))]
 pub struct Storage {
-    /// Size of each member's PVC. It may grow, never shrink.
+    /// Size of each member's PVC. It may grow, never shrink. The default `config.quotaBytes` of 2Gi can need 10Gi.
     pub size: Quantity,
     /// StorageClass of the PVCs. Default: the default class of the Kubernetes cluster.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -148,7 +148,7 @@ pub enum OnDelete {
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, PartialEq)]
 #[serde(rename_all = "camelCase", default)]
 pub struct Config {
-    /// Size of the data after which writes are refused.
+    /// Size of the data after which writes are refused. From 1Gi on, `storage.size` should be five times as much.
     pub quota_bytes: Quantity,
     pub auto_compaction: AutoCompaction,
     /// Accepted as in etcd, without effect. A lagging member catches up from the leader's WAL, or else gets a state snapshot.

@@ -37,6 +37,11 @@ pub(crate) const ACCEPT_BOOTSTRAP: &str = "quorate.io/accept-bootstrap";
 /// With the value `true`, the schedule of this backup deletes its file and then its record. Inherited backups stay.
 pub(crate) const DELETE: &str = "quorate.io/delete";
 
+// --- Requests: annotations that you set on a Secret ---
+
+/// Lets the QuorateUsers with these names, which commas separate, take their password from this Secret.
+pub(crate) const PASSWORD_FOR: &str = "quorate.io/password-for";
+
 // --- Labels ---
 
 /// On the pods, PVCs and other objects of a cluster: the cluster's name.
@@ -86,7 +91,7 @@ pub(crate) const CREATED_BY_RESTORE: &str = "quorate.io/created-by-restore";
 pub(crate) const COPY: &str = "quorate.io/cluster-annotations";
 /// On the StatefulSet: the template that worked, while the set carries a new one for one pod.
 pub const SETTLED_TEMPLATE: &str = "quorate.io/settled-template";
-/// On the StatefulSet: the size and owner for which it was recreated. A webhook that rounds sizes then causes no loop.
+/// On the StatefulSet: the size, owner and `commonMetadata` for which it was recreated. A webhook that rounds sizes then causes no loop.
 pub(crate) const PURPOSE: &str = "quorate.io/recreated-for";
 /// On a member's pod: the version of the quota file. The change makes the kubelet update that file at once.
 pub(crate) const QUOTA_VERSION: &str = "quorate.io/quota-version";
@@ -114,6 +119,10 @@ pub(crate) const JOB_CLAIM: &str = "quorate.io/claim-uid";
 pub(crate) const SEARCHED: &str = "quorate.io/searched";
 /// On applied objects: a hash of the last manifest. It reveals fields that a new manifest drops.
 pub(crate) const APPLIED: &str = "quorate.io/applied";
+/// On the objects of a cluster: the keys that they have from `commonMetadata`, as JSON. The operator removes no others.
+pub(crate) const COMMON_KEYS: &str = "quorate.io/common-keys";
+/// On the pods of backup Jobs and archivers: a hash of `commonMetadata`. A change updates the CronJobs and the archiver.
+pub(crate) const COMMON_VERSION: &str = "quorate.io/common-version";
 /// On a backup: `NAME/UID`, from before its Job starts. Another UID reveals a restored or copied record.
 pub(crate) const ORIGIN: &str = "quorate.io/origin";
 /// On a backup: its final status as JSON. A restore keeps annotations, but drops the status.

@@ -10,6 +10,7 @@ mod crds;
 pub(crate) mod encryption;
 pub(crate) mod extended;
 pub mod keys;
+pub(crate) mod metadata;
 pub mod pods;
 pub(crate) mod quota;
 pub mod restore;

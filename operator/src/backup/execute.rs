@@ -11,12 +11,15 @@ use serde_json::Value;
 use super::plan::{Action, Answer, Answers, Decision, Kind};
 use crate::api::backup::{QuorateBackup, QuorateBackupSchedule};
 use crate::api::cluster::QuorateCluster;
+use crate::api::metadata::CommonMetadata;
 use crate::context::{Context, MANAGER};
 
 /// Writes for one reconcile of a backup or a schedule.
 pub(super) struct Executor<'a, K> {
     context: &'a Context,
     object: &'a K,
+    /// The labels and annotations of the cluster, which each created or applied object gets.
+    pub(super) common: CommonMetadata,
     answers: Vec<(Action, Answer)>,
     /// The cause of the latest answer that was a refusal or a failure.
     pub(super) error: Option<kube::Error>,
@@ -24,7 +27,13 @@ pub(super) struct Executor<'a, K> {
 
 impl<'a, K: Resource<DynamicType = ()>> Executor<'a, K> {
     pub(super) fn new(context: &'a Context, object: &'a K) -> Self {
-        Self { context, object, answers: Vec::new(), error: None }
+        Self {
+            context,
+            object,
+            common: CommonMetadata::default(),
+            answers: Vec::new(),
+            error: None,
+        }
     }
 
     /// Executes decisions until all actions of one have succeeded. Returns the result of that decision.
@@ -77,9 +86,11 @@ impl<'a, K: Resource<DynamicType = ()>> Executor<'a, K> {
         let merges = PatchParams::default();
         let request = match action {
             Action::Create { kind, object } => {
+                let object = self.common.added_to(object);
                 url(kind).create(&PostParams::default(), object.to_string().into_bytes())
             }
             Action::Apply { kind, name, manifest, .. } => {
+                let manifest = &self.common.added_to(manifest);
                 url(kind).patch(name, &PatchParams::apply(MANAGER).force(), &Patch::Apply(manifest))
             }
             Action::Patch { kind, name, patch } => {

@@ -74,9 +74,10 @@ pub async fn reconcile(
     let Some(backup) = backup.filter(|it| it.metadata.deletion_timestamp.is_none()) else {
         return Ok(Action::await_change());
     };
-    let observed = observer.backup(backup).await?;
+    let (observed, common) = observer.backup(backup).await?;
     let now = Timestamp::now();
     let mut executor = Executor::new(&context, &observed.backup);
+    executor.common = common;
     let stage = executor.execute(|answers| single::decide(&observed, answers, now)).await;
     match (stage, executor.error) {
         (Stage::Finished, _) => Ok(Action::await_change()),

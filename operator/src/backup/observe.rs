@@ -15,7 +15,7 @@ use k8s_openapi::jiff::Timestamp;
 use kube::api::ListParams;
 use kube::{Api, Client, Resource, ResourceExt as _};
 use quorate_proto::jobs::ArchiverStatus;
-use serde_json::Value;
+use serde_json::{Value, json};
 use tokio::net::TcpStream;
 
 use super::cron::longest_gap_s;
@@ -26,17 +26,18 @@ use super::observed::{
 use super::outcome::{self, Outcome, end_of};
 use super::state::{has_ended, is_inherited};
 use super::{legacy, names};
-use crate::api::added::{ExtendedBackup, ExtendedSchedule};
+use crate::api::added::{ExtendedBackup, ExtendedCluster, ExtendedSchedule};
 use crate::api::backup::Target;
 use crate::api::cluster::QuorateCluster;
 use crate::api::encryption::Encryption;
 use crate::api::keys::{
-    ARCHIVER_LABEL, ARCHIVER_PORT, CHECKS_LABEL, SCHEDULE_LABEL, VERIFIES_ARCHIVE_LABEL,
-    VERIFIES_LABEL, VOLUME_LABEL,
+    ARCHIVER_LABEL, ARCHIVER_PORT, CHECKS_LABEL, COMMON_VERSION, SCHEDULE_LABEL,
+    VERIFIES_ARCHIVE_LABEL, VERIFIES_LABEL, VOLUME_LABEL,
 };
+use crate::api::metadata::CommonMetadata;
 use crate::objects::Find as _;
 use crate::obstacles;
-use crate::values::is_object_name;
+use crate::values::{hash, is_object_name};
 
 const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
 const STATUS_BYTES_MAX: usize = 1 << 20;
@@ -73,7 +74,27 @@ impl Observer<'_> {
         Api::namespaced(self.client.clone(), self.namespace)
     }
 
-    pub(super) async fn backup(&self, backup: ExtendedBackup) -> kube::Result<ObservedBackup> {
+    /// Returns a cluster, and the labels and annotations for the objects of its backups.
+    ///
+    /// The rules know only the released type. A hash in its pod settings lets each change reach their manifests.
+    async fn cluster(&self, name: &str) -> kube::Result<(Option<QuorateCluster>, CommonMetadata)> {
+        let Some(found) = self.api::<ExtendedCluster>().find(name).await? else {
+            return Ok((None, CommonMetadata::default()));
+        };
+        let mut cluster = found.released;
+        let common = found.added.spec.common_metadata;
+        if !common.is_empty() {
+            let annotations = &mut cluster.spec.pods.pod_template.annotations;
+            annotations.insert(COMMON_VERSION.to_owned(), hash(&json!(common)));
+        }
+        Ok((Some(cluster), common))
+    }
+
+    pub(super) async fn backup(
+        &self,
+        backup: ExtendedBackup,
+    ) -> kube::Result<(ObservedBackup, CommonMetadata)> {
+        let mut common = CommonMetadata::default();
         let (mut run, mut cluster, mut held_volumes) = (None, None, HeldVolumes::default());
         let is_running = !has_ended(&backup);
         if !is_inherited(&backup) {
@@ -81,11 +102,11 @@ impl Observer<'_> {
                 run = Some(self.run(job, |job| is_running || end_of(job).is_none()).await?);
             }
             if is_running {
-                cluster = self.api::<QuorateCluster>().find(&backup.spec.cluster_ref.name).await?;
+                (cluster, common) = self.cluster(&backup.spec.cluster_ref.name).await?;
                 held_volumes = self.held_volumes([&backup.spec.target]).await?;
             }
         }
-        Ok(ObservedBackup { backup, run, cluster, held_volumes })
+        Ok((ObservedBackup { backup, run, cluster, held_volumes }, common))
     }
 
     /// `saves` is the CronJob with the name of the schedule, which the caller has read first.
@@ -93,11 +114,11 @@ impl Observer<'_> {
         &self,
         schedule: &ExtendedSchedule,
         saves: Option<CronJob>,
-    ) -> kube::Result<Observed> {
+    ) -> kube::Result<(Observed, CommonMetadata)> {
         let own =
             ListParams::default().labels(&format!("{SCHEDULE_LABEL}={}", schedule.name_any()));
         let backups = self.api::<ExtendedBackup>().find_all(&own).await?.items;
-        let cluster = self.api::<QuorateCluster>().find(&schedule.spec.cluster_ref.name).await?;
+        let (cluster, common) = self.cluster(&schedule.spec.cluster_ref.name).await?;
         let verifies = self.api().get_opt(&names::backup_verification(schedule)).await?;
         let verifies_archive = self.api().get_opt(&names::archive_verification(schedule)).await?;
         let cron_jobs = CronJobs {
@@ -114,7 +135,10 @@ impl Observer<'_> {
             surroundings: self.surroundings(schedule).await.map_err(|error| error.to_string()),
         };
         let schedule = schedule.clone();
-        Ok(Observed { schedule, backups, cluster, jobs, cron_jobs, archiver, held_volumes })
+        Ok((
+            Observed { schedule, backups, cluster, jobs, cron_jobs, archiver, held_volumes },
+            common,
+        ))
     }
 
     async fn cron_job(&self, found: Option<CronJob>) -> Option<ObservedCronJob> {

@@ -82,10 +82,11 @@ async fn keep(
     let mut executor = Executor::new(context, schedule);
     let problem =
         executor.execute(|answers| rules::precaution(schedule, saves.as_ref(), answers)).await;
-    let observed = match observer.schedule(schedule, saves).await {
+    let (observed, common) = match observer.schedule(schedule, saves).await {
         Ok(observed) => observed,
         Err(error) => return unobserved(problem, error),
     };
+    executor.common = common;
     let now = Timestamp::now();
     let verdict = executor.execute(|answers| rules::decide(&observed, answers, now)).await;
     (verdict, observed.cron_jobs.verifies.and_then(|found| found.object.creation_timestamp()))

@@ -23,18 +23,20 @@ use crate::api::keys::{
     ADOPTED_FROM, CLUSTER_UID_LABEL, FORMER_CLUSTER, LOST_NODE_ANNOTATION, MEMBER_ANNOTATION,
     NAMESPACE_ANNOTATION, REPLACE_MEMBER, SERVING_LABEL, TAG_ANNOTATION,
 };
+use crate::api::metadata::CommonMetadata;
 use crate::context::MANAGER;
 use crate::objects::{Find as _, belongs_to, delete_params, is_left_by, reason, to_apply};
 
-/// The choices that shape the objects for clients.
+/// The choices beside the [`Cluster`] that shape its objects.
 #[derive(Clone, Copy, Default)]
-pub(super) struct ClientAccess<'a> {
+pub(super) struct Choices<'a> {
     /// Whether the client Service may be created.
     pub(super) admits_clients: bool,
     /// The key that cert-manager generates.
     pub(super) key: PrivateKey,
     /// The members that the client Service leaves out.
     pub(super) slow_disks: Option<&'a SlowDisks>,
+    pub(super) common: Option<&'a CommonMetadata>,
 }
 
 /// Applies all objects and returns what failed, in words.
@@ -44,7 +46,7 @@ pub(super) async fn apply(
     cluster: &Cluster,
     objects: &Objects,
     observed: &Observed,
-    ClientAccess { admits_clients, key, slow_disks }: ClientAccess<'_>,
+    Choices { admits_clients, key, slow_disks, common }: Choices<'_>,
 ) -> Vec<String> {
     let mut failures = Vec::new();
     let pods = observed.set.as_ref().map_or(cluster.wanted.replicas, |set| set.replicas);
@@ -59,7 +61,10 @@ pub(super) async fn apply(
         children.push(certificate_with(cluster, key));
     }
     let adopts = objects.set.is_some() || observed.disks() > 0;
-    for child in children {
+    for mut child in children {
+        if let Some(common) = common {
+            common.add_to(&mut child);
+        }
         failures.extend(apply_child(client, cluster, &child, adopts).await.err());
     }
     if let Some(slow_disks) = slow_disks {
@@ -299,7 +304,7 @@ mod tests {
         let observed = Observed::default();
         let client = Client::new(server, "default");
         let failures =
-            apply(&client, &cluster, &Objects::default(), &observed, ClientAccess::default()).await;
+            apply(&client, &cluster, &Objects::default(), &observed, Choices::default()).await;
         assert!(
             matches!(&failures[..], [failure] if failure.ends_with("not allowed")),
             "{failures:?}"

@@ -27,6 +27,7 @@ use crate::api::added::ExtendedCluster;
 use crate::api::cluster::{QuorateCluster, Snapshot};
 use crate::api::encryption::Store;
 use crate::api::keys::{CLUSTER_LABEL, RECOVER_QUORUM, SEPARATE_COPY, SETTLED_TEMPLATE};
+use crate::api::metadata::CommonMetadata;
 use crate::backup::volume::join_archiver;
 use crate::member_client::{MemberClient, Members, leading};
 use crate::objects::{Find as _, belongs_to, delete_params, reason};
@@ -79,14 +80,12 @@ impl Executor<'_> {
                 self.patch_set(json!({"spec": {"replicas": replicas}})).await
             }
             Step::RecreateSet => {
-                Ok(super::recreate::recreate(self.client, self.cluster, self.set()?).await?)
+                let Self { client, cluster, .. } = *self;
+                Ok(super::recreate::recreate(client, cluster, self.common(), self.set()?).await?)
             }
             Step::OfferTemplate => self.offer_template().await,
             Step::RestoreTemplate => self.restore_template().await,
-            Step::SettleTemplate => {
-                let template = json!(build::template(self.cluster, self.objects.generation()));
-                self.patch_template(template, Value::Null).await
-            }
+            Step::SettleTemplate => self.patch_template(self.template(), Value::Null).await,
             Step::RestartPod { ordinal, uid, is_ready: true } => {
                 self.evict(&self.cluster.pod_name(*ordinal), uid).await
             }
@@ -137,11 +136,16 @@ impl Executor<'_> {
         Api::namespaced(self.client.clone(), &self.cluster.namespace)
     }
 
-    async fn create<K>(&self, manifest: Value) -> Result<(), StepError>
+    fn common(&self) -> &CommonMetadata {
+        &self.object.added.spec.common_metadata
+    }
+
+    async fn create<K>(&self, mut manifest: Value) -> Result<(), StepError>
     where
         K: Resource<DynamicType = (), Scope = kube::core::NamespaceResourceScope>,
         K: Clone + serde::Serialize + DeserializeOwned + std::fmt::Debug,
     {
+        self.common().add_to(&mut manifest);
         let object: K = serde_json::from_value(manifest).expect("build makes valid manifests");
         self.api::<K>().create(&PostParams::default(), &object).await?;
         Ok(())
@@ -293,6 +297,10 @@ impl Executor<'_> {
         self.objects.set.as_ref().ok_or(StepError::NoSet)
     }
 
+    fn template(&self) -> Value {
+        json!(self.common().added_to(&build::template(self.cluster, self.objects.generation())))
+    }
+
     async fn patch_set(&self, mut patch: Value) -> Result<(), StepError> {
         let set = self.set()?;
         patch["metadata"]["uid"] = json!(set.uid());
@@ -323,8 +331,7 @@ impl Executor<'_> {
         let current =
             serde_json::to_string(&set.spec.template).expect("a template has string keys");
         let settled = set.annotations().get(SETTLED_TEMPLATE).cloned().unwrap_or(current);
-        let template = json!(build::template(self.cluster, self.objects.generation()));
-        self.patch_template(template, json!(settled)).await
+        self.patch_template(self.template(), json!(settled)).await
     }
 
     async fn restore_template(&self) -> Result<(), StepError> {

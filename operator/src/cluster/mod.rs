@@ -4,7 +4,7 @@
 //! |---|---|---|
 //! | observe | reads objects, nodes and members | `observe`, `nodes`, `members`, `defaults`, `adopt`, `validate`, `bootstrap` |
 //! | secure | renews certificates, and chooses the TLS settings of the next pod | `security` |
-//! | apply | keeps the objects that cannot affect the quorum | `apply`, `build`, `slow_disks` |
+//! | apply | keeps the objects that cannot affect the quorum | `apply`, `build`, `relabel`, `slow_disks` |
 //! | decide | chooses at most one step that can affect the quorum | `decide`, `plan`, `replace`, `evidence` |
 //! | report | writes the status, which records that step | `status` |
 //! | execute | takes the step, and then updates the users | `execute`, `recreate`, `restore` |
@@ -30,6 +30,7 @@ pub mod observed;
 pub mod plan;
 pub(crate) mod quotas;
 mod recreate;
+mod relabel;
 mod replace;
 pub(crate) mod replies;
 mod restore;
@@ -57,6 +58,7 @@ use self::execute::{Executor, STEP_TIMEOUT, StepError};
 use self::idle::Idle;
 use self::observe::Objects;
 use self::observed::Observed;
+use self::relabel::relabel;
 use self::restore::Restorer;
 use self::restore::new_cluster::{NEWER_BACKUP, Start};
 use self::security::Security;
@@ -158,12 +160,15 @@ async fn advance(
 
     // Apply: keep the objects that cannot affect the quorum.
     let slow_disks = observe_disks(cluster, objects, &security, observed).await;
-    let access = client_access(object, &security, &slow_disks);
-    let mut failures = apply::apply(client, cluster, objects, observed, access).await;
+    let common = &object.added.spec.common_metadata;
+    let unlabelled = relabel(client, cluster, common, objects, security.own_secrets()).await;
+    let choices = choices(object, &security, &slow_disks);
+    let mut failures = apply::apply(client, cluster, objects, observed, choices).await;
+    failures.extend(unlabelled.failures);
     let unexpanded = apply::expand(client, cluster, objects, &mut failures).await;
 
     // Decide: choose at most one step that can affect the quorum.
-    let recreates = recreate::is_due(client, cluster, objects, observed).await;
+    let recreates = recreate::is_due(client, cluster, common, objects, observed).await;
     let mut circumstances = circumstances(context, object, cluster, objects);
     circumstances.is_set_outdated = recreates == Ok(true);
     let progress = security.progress(cluster, observed);
@@ -175,6 +180,7 @@ async fn advance(
 
     // Report: record the step before it is taken, so that only one operator process goes on.
     let hint = recreates.err().or(unexpanded).or_else(|| job_error(cluster));
+    let hint = hint.or(unlabelled.refusal).or_else(|| common.hint());
     let generation = object.metadata.generation;
     let (operator, now) = (&context.identity, Timestamp::now());
     let facts =
@@ -272,15 +278,16 @@ async fn observe_disks(
     SlowDisks::new(cluster, observed, ratings, &objects.pods, objects.set.as_ref())
 }
 
-fn client_access<'a>(
-    object: &ExtendedCluster,
+fn choices<'a>(
+    object: &'a ExtendedCluster,
     security: &Security<'_>,
     slow_disks: &'a SlowDisks,
-) -> apply::ClientAccess<'a> {
-    apply::ClientAccess {
+) -> apply::Choices<'a> {
+    apply::Choices {
         admits_clients: security.admits_clients(),
         key: object.added.spec.tls.private_key(),
         slow_disks: Some(slow_disks),
+        common: Some(&object.added.spec.common_metadata),
     }
 }
 

@@ -9,7 +9,7 @@ use k8s_openapi::api::core::v1::{
     ConfigMap, ContainerState, PersistentVolumeClaim, Pod as KubePod, PodSpec, PodTemplateSpec,
 };
 use k8s_openapi::jiff::Timestamp;
-use kube::api::ListParams;
+use kube::api::{ListParams, ObjectMeta};
 use kube::{Api, Client, ResourceExt as _};
 use quorate_proto::jobs::Warning;
 use tracing::instrument;
@@ -54,8 +54,10 @@ pub(super) struct Objects {
     /// The PVCs of the running generation.
     pub(super) claims: Vec<PersistentVolumeClaim>,
     pub(super) inventory: Inventory,
-    seed: Option<ConfigMap>,
-    recovery: Option<ConfigMap>,
+    /// The PVCs of all generations, except those that await adoption.
+    pub(super) own_claims: Vec<ObjectMeta>,
+    pub(super) seed: Option<ConfigMap>,
+    pub(super) recovery: Option<ConfigMap>,
     /// The lost nodes, by the name of the pod that needs them.
     pub(super) lost_nodes: BTreeMap<String, LostNode>,
     /// The reason why a member's pod or the restore Job does not start.
@@ -185,6 +187,10 @@ impl Objects {
             of_pods: self.pods.iter().filter_map(claims::generation_of_pod).min(),
             recorded_id: recorded.and_then(|id| id.parse().ok()),
         };
+        let is_own = |it: &&Volume| it.is_own || matches!(it.role, Role::Former(_));
+        let own = || self.inventory.volumes.iter().filter(is_own);
+        let claims = self.claims.iter().filter(|claim| own().any(|it| it.name == claim.name_any()));
+        self.own_claims = claims.map(|claim| claim.metadata.clone()).collect();
         let running = self.generation();
         let is_running = |it: &&Volume| it.generation == running && it.role != Role::Staged;
         let volumes = || self.inventory.volumes.iter().filter(is_running);

@@ -7,6 +7,7 @@ use k8s_openapi::api::apps::v1::StatefulSet;
 use kube::api::{DeleteParams, ObjectMeta, PostParams, Preconditions};
 use kube::runtime::wait::{await_condition, conditions};
 use kube::{Api, Client, ResourceExt as _};
+use serde_json::json;
 
 use super::build;
 use super::decide::may_recreate_set;
@@ -16,28 +17,34 @@ use super::observe::{Objects, requested_bytes};
 use super::observed::Observed;
 use super::restore::claims::generation_of_set;
 use crate::api::keys::{CLUSTER_UID_LABEL, PURPOSE};
+use crate::api::metadata::CommonMetadata;
 use crate::objects::reason;
+use crate::values::hash;
 
-fn purpose(cluster: &Cluster) -> String {
-    format!("{} {}", cluster.storage_bytes, cluster.uid)
+fn purpose(cluster: &Cluster, common: &CommonMetadata) -> String {
+    let purpose = format!("{} {}", cluster.storage_bytes, cluster.uid);
+    if common.is_empty() { purpose } else { format!("{purpose} {}", hash(&json!(common))) }
 }
 
-/// Returns whether the next PVC would get an outdated size or owner, and the StatefulSet can be recreated now.
+/// Returns whether the next PVC would get an outdated size, owner or `commonMetadata`, and the StatefulSet can be recreated now.
 ///
 /// # Errors
 /// The API server would refuse the step, which therefore must not hold up other steps.
 pub(super) async fn is_due(
     client: &Client,
     cluster: &Cluster,
+    common: &CommonMetadata,
     objects: &Objects,
     observed: &Observed,
 ) -> Result<bool, String> {
     let Some((set, claim)) = objects.set.as_ref().zip(objects.claim_template()) else {
         return Ok(false);
     };
-    let is_current = set.annotations().get(PURPOSE) == Some(&purpose(cluster))
-        || requested_bytes(claim) == Some(cluster.storage_bytes)
-            && claim.labels().get(CLUSTER_UID_LABEL) == Some(&cluster.uid);
+    let is_matching = requested_bytes(claim) == Some(cluster.storage_bytes)
+        && claim.labels().get(CLUSTER_UID_LABEL) == Some(&cluster.uid)
+        && common.patch(&claim.metadata).is_none();
+    let is_current =
+        is_matching || set.annotations().get(PURPOSE) == Some(&purpose(cluster, common));
     // This only spares the dry runs. The decision checks it too.
     let is_safe = may_recreate_set(&cluster.wanted, observed);
     if is_current || !is_safe || set.metadata.deletion_timestamp.is_some() {
@@ -45,7 +52,10 @@ pub(super) async fn is_due(
     }
     let api: Api<StatefulSet> = Api::namespaced(client.clone(), &cluster.namespace);
     let tried = match api
-        .create(&PostParams { dry_run: true, field_manager: None }, &successor(cluster, set))
+        .create(
+            &PostParams { dry_run: true, field_manager: None },
+            &successor(cluster, common, set),
+        )
         .await
     {
         // Validation and admission come before the conflict with the existing name.
@@ -56,7 +66,7 @@ pub(super) async fn is_due(
     };
     tried.map(|()| true).map_err(|error| {
         format!(
-            "new PVCs keep their old size, because the StatefulSet cannot be recreated: {}",
+            "new PVCs keep their old size and labels, because the StatefulSet cannot be recreated: {}",
             reason(&error)
         )
     })
@@ -65,6 +75,7 @@ pub(super) async fn is_due(
 pub(super) async fn recreate(
     client: &Client,
     cluster: &Cluster,
+    common: &CommonMetadata,
     old: &StatefulSet,
 ) -> kube::Result<()> {
     let api: Api<StatefulSet> = Api::namespaced(client.clone(), &cluster.namespace);
@@ -77,15 +88,16 @@ pub(super) async fn recreate(
         conditions::is_deleted(&old.uid().unwrap_or_default()),
     )
     .await;
-    api.create(&PostParams::default(), &successor(cluster, old)).await.map(drop)
+    api.create(&PostParams::default(), &successor(cluster, common, old)).await.map(drop)
 }
 
-fn successor(cluster: &Cluster, old: &StatefulSet) -> StatefulSet {
+fn successor(cluster: &Cluster, common: &CommonMetadata, old: &StatefulSet) -> StatefulSet {
     let ObjectMeta { labels, annotations, .. } = old.metadata.clone();
     let metadata = ObjectMeta { labels, annotations, ..cluster.metadata(&cluster.name) };
     let mut new = StatefulSet { metadata, spec: old.spec.clone(), status: None };
     let template = template_name(generation_of_set(old));
-    new.spec.volume_claim_templates = Some(vec![build::claim(cluster, &template)]);
-    new.annotations_mut().insert(PURPOSE.to_owned(), purpose(cluster));
+    new.spec.volume_claim_templates =
+        Some(vec![common.added_to(&build::claim(cluster, &template))]);
+    new.annotations_mut().insert(PURPOSE.to_owned(), purpose(cluster, common));
     new
 }

@@ -20,7 +20,7 @@ const UNSUPPORTED: [(&str, &str, &str); 2] = [
 ];
 
 /// Endings of field paths whose types Kubernetes documents. A CRD has no type names.
-const STANDARD_TYPES: [(&str, &str); 17] = [
+const STANDARD_TYPES: [(&str, &str); 18] = [
     (".jobs", "`image`, `resources`, `scheduling` and `podTemplate`"),
     (".autoCompaction.retention", "string or integer"),
     (".affinity", "Affinity"),
@@ -32,7 +32,8 @@ const STANDARD_TYPES: [(&str, &str); 17] = [
     ("backupRef", "LocalObjectReference"),
     ("clusterRef", "LocalObjectReference"),
     ("scheduleRef", "LocalObjectReference"),
-    ("SecretRef", "LocalObjectReference"),
+    ("credentialsSecretRef", "LocalObjectReference"),
+    ("rootSecretRef", "LocalObjectReference"),
     (".pullSecrets", "list of LocalObjectReference"),
     (".resources", "ResourceRequirements"),
     (".tolerations", "list of Toleration"),

@@ -37,6 +37,7 @@ const WITHOUT_IO: &[&[&str]] = &[
         "cluster/validate",
         "cluster/security/access",
         "cluster/security/certificates",
+        "cluster/security/logins",
         "cluster/security/names",
         "cluster/security/objects",
         "cluster/security/ports",

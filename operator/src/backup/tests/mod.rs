@@ -163,6 +163,27 @@ impl Site {
 }
 
 #[tokio::test]
+async fn objects_of_backups_follow_common_labels() {
+    let site = Site::new(json!({})).await;
+    let before = site.archiver();
+    site.change(CLUSTERS, json!({"commonMetadata": {"labels": {"team": "a"}}})).await;
+    site.save("nightly-1").await;
+    for object in [
+        site.kube.get("cronjobs", "nightly"),
+        site.kube.get("deployments", "nightly-archiver"),
+        site.kube.get("jobs", "nightly-1"),
+        site.kube.get(BACKUPS, "nightly-1"),
+        site.job_pod("nightly-1"),
+        site.archiver()["template"].clone(),
+    ] {
+        assert_eq!(object["metadata"]["labels"]["team"], "a", "{object}");
+    }
+    site.change(CLUSTERS, json!({"commonMetadata": null})).await;
+    assert_eq!(site.archiver(), before);
+    assert!(site.cron_pod("nightly")["metadata"]["labels"]["team"].is_null());
+}
+
+#[tokio::test]
 async fn missing_bucket_denies_ready_until_it_exists() {
     let site = Site::new(json!({"continuous": null})).await;
     assert_eq!(site.ready(), json!(["False", "CheckingTarget"]));

@@ -75,9 +75,8 @@ pub(crate) async fn reconcile(
     // Apply: write the file, and have the kubelets deliver it.
     let entries = rules::entries(&quotas);
     let file = rules::file(&entries);
-    let written =
-        apply_child(client, &cluster, &build::quota_file(&cluster, &file), objects.set.is_some())
-            .await;
+    let map = object.added.spec.common_metadata.added_to(&build::quota_file(&cluster, &file));
+    let written = apply_child(client, &cluster, &map, objects.set.is_some()).await;
     let unwritten = written.err().map(|message| Unenforced { reason: "FileNotWritten", message });
     let members = Security::read(&context, &object, &objects, &cluster).await?.members;
     let replies = ask(&cluster, &objects, &members).await;

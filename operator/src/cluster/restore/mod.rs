@@ -236,6 +236,7 @@ impl<'a> Restorer<'a> {
             RestoreStep::Stage { generation, min_revision } => {
                 let request = self.state.request.as_ref().map_or("", |request| &request.text);
                 let claim = claims::staged(cluster, *generation, request, *min_revision);
+                let claim = object.added.spec.common_metadata.added_to(&claim);
                 self.api().create(&PostParams::default(), &claim).await?;
             }
             RestoreStep::StartReading { volume } => {
@@ -296,6 +297,7 @@ impl<'a> Restorer<'a> {
 
     async fn start(&self, volume: &Volume, spec: JobSpec) -> kube::Result<()> {
         let job = jobs::job(self.cluster, volume, spec);
+        let job = self.object.added.spec.common_metadata.added_to(&job);
         self.api().create(&PostParams::default(), &job).await.map(drop)
     }
 

@@ -12,35 +12,39 @@ use tonic::transport::Channel;
 use tonic::{Code, Status};
 
 use super::access::{Accounts, Change, Grants, ROOT, changes};
+use super::logins::Mark;
 use crate::api::security::AuthStatus;
 use crate::api::user::Access;
 
 /// bcrypt reads no more.
 const PASSWORD_BYTES_MAX: usize = 72;
 
-/// The desired password of `root`. This type lacks `Debug`.
-pub(super) struct RootPassword {
+/// The desired password of a user. This type lacks `Debug`.
+pub(super) struct Password {
     /// `None` leaves only the certificate.
-    text: Option<String>,
+    pub(super) text: Option<String>,
     /// Changes whenever the password may have changed.
-    version: String,
+    pub(super) version: String,
 }
 
-impl RootPassword {
+impl Password {
     pub(super) fn none() -> Self {
         Self { text: None, version: "none".to_owned() }
     }
 
-    pub(super) fn of(secret: Option<Secret>) -> Result<Self, &'static str> {
-        let secret = secret.ok_or("it does not exist; create it with the key password")?;
-        let bytes = secret.data.as_ref().and_then(|data| data.get("password"));
-        let text = String::from_utf8(bytes.ok_or("it lacks the key password")?.0.clone()).ok();
+    pub(super) fn of(secret: Option<Secret>, key: &str) -> Result<Self, String> {
+        let secret =
+            secret.ok_or_else(|| format!("it does not exist; create it with the key {key}"))?;
+        let bytes = secret.data.as_ref().and_then(|data| data.get(key));
+        let bytes = bytes.ok_or_else(|| format!("it lacks the key {key}"))?;
+        let text = String::from_utf8(bytes.0.clone()).ok();
         let text = text.filter(|text| (1..=PASSWORD_BYTES_MAX).contains(&text.len()));
         let text = text.ok_or("the password must have 1 to 72 bytes of UTF-8")?;
         // Some clients would send the line break and others would not.
         if text.ends_with(['\r', '\n']) {
             return Err(
-                "the password ends with a line break; write it with `printf` or --from-literal",
+                "the password ends with a line break; write it with `printf` or --from-literal"
+                    .to_owned(),
             );
         }
         let version =
@@ -50,7 +54,7 @@ impl RootPassword {
 }
 
 /// Returns a password that is stored nowhere. A user that was added without a password can never get one.
-fn unknown_password() -> Result<String, Status> {
+pub(super) fn unknown_password() -> Result<String, Status> {
     let mut bytes = [0; 32];
     getrandom::fill(&mut bytes).map_err(|error| Status::internal(error.to_string()))?;
     Ok(bytes.iter().map(|byte| format!("{byte:02x}")).collect())
@@ -69,7 +73,7 @@ pub(super) struct Desired {
     /// `None` leaves auth as it is.
     pub(super) is_enabled: Option<bool>,
     pub(super) users: BTreeMap<String, Grants>,
-    pub(super) password: Result<RootPassword, String>,
+    pub(super) password: Result<Password, String>,
 }
 
 pub(super) struct Session(pub(super) AuthClient<Channel>);
@@ -130,7 +134,7 @@ impl Session {
 
     async fn set_password(
         &mut self,
-        desired: RootPassword,
+        desired: Password,
         status: &mut AuthStatus,
     ) -> Result<(), Status> {
         // A change revokes the tokens of `root`, so it is not repeated.
@@ -160,7 +164,7 @@ impl Session {
         Ok(())
     }
 
-    /// Lists all users and roles. Only those that the operator keeps have their contents.
+    /// Lists all users and roles, except the marks of logins. Only those that the operator keeps have their contents.
     async fn accounts(&mut self, desired: &Desired) -> Result<Accounts, Status> {
         let mut found = Accounts::default();
         for name in self.0.user_list(pb::AuthUserListRequest {}).await?.into_inner().users {
@@ -172,6 +176,10 @@ impl Session {
             }
         }
         for role in self.0.role_list(pb::AuthRoleListRequest {}).await?.into_inner().roles {
+            // A mark must outlast its login.
+            if Mark::parse(&role).is_some() {
+                continue;
+            }
             let grants = found.roles.entry(role.clone()).or_default();
             if !desired.users.contains_key(&role) {
                 continue;

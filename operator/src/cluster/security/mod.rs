@@ -5,6 +5,7 @@
 //! | the switch between plaintext and TLS | `settings`, `ports`, `progress`, `objects` | `dialers` |
 //! | renewal and CA rotation | `certificates`, `trust`, `names` | `secrets` |
 //! | users and roles | `access` | `auth`, `users` |
+//! | users with a name and a password | `logins` | `passwords` |
 //!
 //! A reconcile calls the methods of `Security` from top to bottom.
 
@@ -12,8 +13,10 @@ pub mod access;
 mod auth;
 pub mod certificates;
 mod dialers;
+mod logins;
 pub mod names;
 pub mod objects;
+mod passwords;
 pub mod ports;
 pub mod progress;
 mod secrets;
@@ -21,16 +24,18 @@ pub mod settings;
 pub mod trust;
 mod users;
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use k8s_openapi::jiff::Timestamp;
-use kube::api::{Patch, PatchParams};
+use kube::api::{ObjectMeta, Patch, PatchParams};
 use kube::runtime::events::EventType;
 use kube::{Api, ResourceExt as _};
 use serde_json::json;
 
-use self::auth::{Desired, RootPassword, Session};
+use self::auth::{Desired, Password, Session};
+use self::passwords::{DesiredLogin, LoginOutcome};
 use self::ports::{Schemes, Switch};
 use self::progress::{Progress, Replies};
 use self::secrets::Secrets;
@@ -44,7 +49,7 @@ use super::observe::Objects;
 use super::observed::{Observed, Ordinal, Pod};
 use super::slow_disks::SlowDisks;
 use super::validate::validate;
-use crate::api::added::ExtendedUser;
+use crate::api::added::{ExtendedCluster, ExtendedUser};
 use crate::api::cluster::QuorateCluster;
 use crate::api::keys::ROTATE_CA;
 use crate::api::security::SecurityStatus;
@@ -59,7 +64,7 @@ const SYNC_TIMEOUT: Duration = Duration::from_secs(15);
 /// The state of TLS and auth during one reconcile.
 pub(super) struct Security<'a> {
     context: &'a Context,
-    object: &'a QuorateCluster,
+    object: &'a ExtendedCluster,
     pub(super) objects: &'a Objects,
     pub(super) switches: Switches,
     secrets: Secrets,
@@ -81,7 +86,7 @@ impl<'a> Security<'a> {
     /// Reads the Secrets and users, and prepares the connections to the members.
     pub(super) async fn read(
         context: &'a Context,
-        object: &'a QuorateCluster,
+        object: &'a ExtendedCluster,
         objects: &'a Objects,
         cluster: &Cluster,
     ) -> kube::Result<Self> {
@@ -132,9 +137,10 @@ impl<'a> Security<'a> {
         self.replies = replies;
         let lagging = observed.pods.iter().find(|(ordinal, pod)| !self.has_loaded(**ordinal, pod));
         let lagging = lagging.map(|(ordinal, _)| cluster.pod_name(*ordinal));
+        let common = &self.object.added.spec.common_metadata;
         let written = match self.objects.awaits_adoption(&cluster.uid) {
             true => Vec::new(),
-            false => self.secrets.renew(lagging.is_none()).await,
+            false => self.secrets.renew(lagging.is_none(), common).await,
         };
         if !written.is_empty() {
             self.is_busy = true;
@@ -222,6 +228,11 @@ impl<'a> Security<'a> {
             || self.has_auth()
     }
 
+    /// Returns the metadata of the Secrets that the operator owns.
+    pub(super) fn own_secrets(&self) -> &[ObjectMeta] {
+        &self.secrets.own
+    }
+
     fn has_auth(&self) -> bool {
         self.status.auth.as_ref().is_some_and(|auth| auth.enabled)
     }
@@ -252,18 +263,27 @@ impl<'a> Security<'a> {
         let is_reachable = observed.has_quorum
             && observed.copied_from.is_none()
             && self.switches.client.lowest.has_tls();
-        let is_synced = match leading(&self.members, observed).filter(|_| is_reachable) {
-            Some(member) => self.sync_auth(cluster, Session(member.auth())).await?,
+        let auth =
+            leading(&self.members, observed).filter(|_| is_reachable).map(MemberClient::auth);
+        let is_synced = match auth.clone() {
+            Some(auth) => self.sync_auth(cluster, Session(auth)).await?,
             None => false,
         };
+        let mut logins = self.sync_logins(cluster, auth.map(Session)).await?;
         for user in &self.users {
             let has_secret =
                 self.secrets.files.users.get(&user.username()).is_some_and(|it| !it.is_empty());
+            let login = logins.remove(&user.username());
+            let is_applied = is_synced && has_secret;
             let state = if !self.switches.client.target.has_tls() {
                 State::Unusable("NoTls", format!("the cluster {} needs tls.mode", cluster.name))
             } else if let Some(problem) = self.secrets.user_problems.get(&user.username()) {
                 State::Unusable("SecretProblem", problem.clone())
-            } else if is_synced && has_secret {
+            } else if let Some(LoginOutcome::Fails(reason, message)) = login {
+                State::Unusable(reason, message)
+            } else if let Some(LoginOutcome::Works(version)) = login.filter(|_| is_applied) {
+                State::LogsIn(version)
+            } else if is_applied && user.added.spec.login.is_none() {
                 if self.has_auth() { State::Enforced } else { State::Unlimited }
             } else if has_secret && users::is_ready(user) {
                 continue;
@@ -279,12 +299,52 @@ impl<'a> Security<'a> {
         Ok(())
     }
 
+    /// Updates the users with a password. Returns the known outcomes by the name of each object in the cluster.
+    async fn sync_logins(
+        &mut self,
+        cluster: &Cluster,
+        session: Option<Session>,
+    ) -> kube::Result<BTreeMap<String, LoginOutcome>> {
+        let mut desired = Vec::new();
+        for user in &self.users {
+            if let Some(login) = &user.added.spec.login {
+                let secret = self.secrets.get(&login.password_secret_ref.name).await?;
+                desired.push(DesiredLogin::new(user, login, secret));
+            }
+        }
+
+        // Without auth, a member accepts no password, so the operator could prove nothing about a user.
+        let mut outcomes = BTreeMap::new();
+        if let Some(mut session) = session.filter(|_| self.has_auth()) {
+            let work = session.sync_logins(&desired, &mut outcomes);
+            let result = tokio::time::timeout(SYNC_TIMEOUT, work).await;
+            let result =
+                result.unwrap_or_else(|_| Err(tonic::Status::deadline_exceeded("timeout")));
+            if let Err(error) = result {
+                tracing::warn!(error = error.message(), "logins were not updated");
+                self.is_busy = true;
+            }
+        }
+
+        // A problem that the user has to mend comes before any other outcome.
+        let lacks_auth = !cluster.spec.auth.enabled && !self.has_auth();
+        for DesiredLogin { role, password, .. } in desired {
+            if let Err(problem) = password {
+                outcomes.insert(role, LoginOutcome::Fails("PasswordProblem", problem));
+            } else if lacks_auth {
+                let message = format!("a login needs auth.enabled in the cluster {}", cluster.name);
+                outcomes.insert(role, LoginOutcome::Fails("AuthDisabled", message));
+            }
+        }
+        Ok(outcomes)
+    }
+
     /// Returns whether all users match their objects now.
     async fn sync_auth(&mut self, cluster: &Cluster, mut session: Session) -> kube::Result<bool> {
         let password = match &cluster.spec.auth.root_secret_ref {
-            Some(secret) => RootPassword::of(self.secrets.get(&secret.name).await?)
+            Some(secret) => Password::of(self.secrets.get(&secret.name).await?, "password")
                 .map_err(|problem| format!("Secret {}: {problem}", secret.name)),
-            None => Ok(RootPassword::none()),
+            None => Ok(Password::none()),
         };
         let is_enabled = cluster.spec.auth.enabled;
         let may_switch = !cluster.wanted.is_refused && self.switches.may_switch_auth(is_enabled);

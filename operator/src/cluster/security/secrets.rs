@@ -18,6 +18,7 @@ use super::ports::Switch;
 use super::settings::{self, Switches};
 use crate::api::added::ExtendedUser;
 use crate::api::keys::CLUSTER_LABEL;
+use crate::api::metadata::CommonMetadata;
 use crate::api::security::TlsMode;
 use crate::cluster::adopt::own;
 use crate::cluster::desired::Cluster;
@@ -33,6 +34,8 @@ pub(super) struct Secrets {
     pub(super) files: Files,
     /// The cluster's Secrets by their suffix, and the users' Secrets by the user's name in the cluster.
     slots: BTreeMap<String, Slot>,
+    /// The metadata of the Secrets that exist and have the expected owner.
+    pub(super) own: Vec<ObjectMeta>,
     pub(super) problems: Vec<String>,
     /// The problems of users, by their name in the cluster.
     pub(super) user_problems: BTreeMap<String, String>,
@@ -85,6 +88,7 @@ impl Secrets {
             renewal,
             files: Files::default(),
             slots: BTreeMap::new(),
+            own: Vec::new(),
             problems: Vec::new(),
             user_problems: BTreeMap::new(),
         };
@@ -182,6 +186,7 @@ impl Secrets {
             found.as_ref().is_some_and(|it| !owners.any(|owner| belongs_to(it, &owner.uid)));
         if let Some(found) = &found {
             (metadata.uid, metadata.resource_version) = (found.uid(), found.resource_version());
+            self.own.extend((!is_foreign).then(|| found.metadata.clone()));
         }
         self.slots.insert(key, Slot { metadata, is_foreign });
         Ok(found.filter(|_| !is_foreign).map(data).unwrap_or_default())
@@ -230,7 +235,7 @@ impl Secrets {
     }
 
     /// Writes the next contents, and returns the names of the changed Secrets.
-    pub(super) async fn renew(&mut self, are_loaded: bool) -> Vec<String> {
+    pub(super) async fn renew(&mut self, are_loaded: bool, common: &CommonMetadata) -> Vec<String> {
         let mut written = Vec::new();
         let next = match self.renewal.next(&self.files, are_loaded) {
             Ok(next) => next,
@@ -248,7 +253,7 @@ impl Secrets {
         for (key, (stored, desired)) in all {
             let Some(slot) = self.slots.get(&key).filter(|_| *stored != desired) else { continue };
             let name = slot.metadata.name.clone().unwrap_or_default();
-            let Err(error) = slot.write(&self.api, stored, &desired).await else {
+            let Err(error) = slot.write(&self.api, stored, &desired, common).await else {
                 *stored = desired;
                 written.push(name);
                 continue;
@@ -273,7 +278,13 @@ impl Secrets {
 }
 
 impl Slot {
-    async fn write(&self, api: &Api<Secret>, stored: &Data, desired: &Data) -> Result<(), String> {
+    async fn write(
+        &self,
+        api: &Api<Secret>,
+        stored: &Data,
+        desired: &Data,
+        common: &CommonMetadata,
+    ) -> Result<(), String> {
         if self.is_foreign {
             return Err(
                 "it belongs to something else; choose another name, or delete it if nothing needs it".to_owned()
@@ -299,7 +310,7 @@ impl Slot {
                     type_,
                     ..Secret::default()
                 };
-                api.create(&PostParams::default(), &secret).await
+                api.create(&PostParams::default(), &common.added_to(&secret)).await
             }
         };
         written.map(drop).map_err(|error| reason(&error))

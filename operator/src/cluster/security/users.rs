@@ -27,9 +27,11 @@ pub(super) enum State {
     Unusable(&'static str, String),
     Unlimited,
     Enforced,
+    /// As `Enforced`, with a login that works. Has the next `status.loginVersion`.
+    LogsIn(String),
 }
 
-/// Returns the users of a cluster, without any cache: a missing user loses its access.
+/// Returns the users of a cluster, the oldest first. It uses no cache, because a missing user loses its access.
 pub(super) async fn list(client: &Client, cluster: &Cluster) -> kube::Result<Vec<ExtendedUser>> {
     let api: Api<ExtendedUser> = Api::namespaced(client.clone(), &cluster.namespace);
     let mut users = match api.find_all(&ListParams::default()).await {
@@ -40,6 +42,7 @@ pub(super) async fn list(client: &Client, cluster: &Cluster) -> kube::Result<Vec
     users.retain(|user| {
         user.spec.cluster_ref.name == cluster.name && user.metadata.deletion_timestamp.is_none()
     });
+    users.sort_by_key(|user| (user.creation_timestamp(), user.name_any()));
     Ok(users)
 }
 
@@ -52,6 +55,8 @@ pub(super) fn is_ready(user: &QuorateUser) -> bool {
 
 /// Writes the status of a user if it has changed. Returns false if the next reconcile must repeat the write.
 pub(super) async fn report(client: &Client, user: &ExtendedUser, state: State) -> bool {
+    let login_version =
+        if let State::LogsIn(version) = &state { Some(version.clone()) } else { None };
     let (is_ready, is_enforced, reason, message) = match state {
         State::Unusable(reason, message) => (false, false, reason, message),
         State::Unlimited => (
@@ -66,6 +71,12 @@ pub(super) async fn report(client: &Client, user: &ExtendedUser, state: State) -
             "PermissionsApplied",
             "the certificate has the declared permissions".to_owned(),
         ),
+        State::LogsIn(_) => (
+            true,
+            true,
+            "PermissionsApplied",
+            "the certificate and the login have the declared permissions".to_owned(),
+        ),
     };
     let old = user.extended_status();
     let conditions = [("Ready", is_ready), ("Enforced", is_enforced)].map(|(type_, is_true)| {
@@ -74,7 +85,7 @@ pub(super) async fn report(client: &Client, user: &ExtendedUser, state: State) -
     });
     let new = Extended {
         released: UserStatus { username: user.username(), conditions: conditions.into() },
-        added: AddedUserStatus { observed_generation: user.metadata.generation },
+        added: AddedUserStatus { observed_generation: user.metadata.generation, login_version },
     };
     if new == old {
         return true;
