@@ -10,7 +10,7 @@ const ROOT: &str = "operator/src/";
 /// The layers that do I/O, from the top. A file imports only from its own layer and from lower layers.
 /// A name with `/` stands for the files of that folder which have no entry of their own.
 const WITH_IO: &[&[&str]] = &[
-    &["main", "lib", "controller", "lease", "pinned", "bin/", "plugin", "plugin/"],
+    &["main", "kubeconfig", "lib", "controller", "lease", "pinned", "bin/", "plugin", "plugin/"],
     &["cluster"],
     &["cluster/"],
     &["backup", "backup/", "member_client", "objects", "obstacles"],
@@ -37,6 +37,7 @@ const WITHOUT_IO: &[&[&str]] = &[
         "cluster/validate",
         "cluster/security/access",
         "cluster/security/certificates",
+        "cluster/security/logins",
         "cluster/security/names",
         "cluster/security/objects",
         "cluster/security/ports",
