@@ -59,6 +59,7 @@
 //! - `console`: serves the pages of `quorate console`, as a client. Must not send any request that writes.
 //! - `fair`: queues that share work between users and connections by its cost. Must not use any other folder.
 //! - `load`: finds the prefixes and clients with the most load, in bounded memory. Must not use any other folder.
+//! - `manifest`: shows stored Kubernetes objects as YAML. Must not trust a value, nor encode one.
 //! - `quota`: judges writes by the quotas of their prefixes, before they are proposed. Must not affect apply.
 //! - [`telemetry`]: logs and metrics. Must not use any other folder.
 //! - `text`: writes bytes, sizes and numbers for people. Must not use any other folder.
@@ -141,6 +142,7 @@ pub mod grpc;
 pub mod http;
 pub mod lease;
 mod load;
+mod manifest;
 pub mod mvcc;
 pub mod net;
 pub mod peer;
