@@ -1,7 +1,9 @@
 //! Gets the usage from a cluster: by `Insight.Usage`, or from etcd and release 0.2 by reading all keys in pages.
 
+use std::collections::BTreeSet;
+
 use bytes::Bytes;
-use quorate_proto::etcdserverpb::{RangeRequest, RangeResponse, StatusRequest};
+use quorate_proto::etcdserverpb::{RangeRequest, RangeResponse, StatusRequest, StatusResponse};
 use quorate_proto::insightpb::{UsageRequest, UsageResponse, UsageTotals};
 use tonic::Code;
 
@@ -28,6 +30,17 @@ const TOO_LARGE: [&str; 2] = ["message length too large", "message larger than m
 pub(crate) struct Usage {
     pub(crate) response: UsageResponse,
     pub(crate) source: Source,
+    /// `None` for a snapshot, and if the member has not reported its status.
+    pub(crate) store: Option<StoreStatus>,
+}
+
+/// The whole store of the member, whichever prefix was requested.
+#[derive(Debug)]
+pub(crate) struct StoreStatus {
+    /// With history and free pages. etcd compares this size with its quota.
+    pub(crate) file_bytes: u64,
+    pub(crate) in_use_bytes: u64,
+    pub(crate) alarms: Vec<String>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -47,6 +60,11 @@ impl Usage {
         !matches!(self.source, Source::Pages { .. })
     }
 
+    /// Returns the store if only the size of its file tells how full it is.
+    pub(crate) fn store_with_unlisted_history(&self) -> Option<&StoreStatus> {
+        self.store.as_ref().filter(|_| !self.has_history())
+    }
+
     pub(crate) fn total(&self) -> UsageTotals {
         self.response.prefixes.first().and_then(|root| root.totals).unwrap_or_default()
     }
@@ -62,16 +80,35 @@ pub(crate) async fn read(
 ) -> Result<Usage, CallError> {
     let call =
         async |member: Connection| or_unsupported(member.insight().usage(request.clone()).await);
-    match client.call(ACTION, call).await? {
+    let mut usage = match client.call(ACTION, call).await? {
         Some(response) if is_within_limits(&response) => {
-            Ok(Usage { response, source: Source::Index })
+            Usage { response, source: Source::Index, store: None }
         }
         Some(_) => {
             let reason = "the usage response has too many prefixes or levels".to_owned();
-            Err(CallError::new(CallFault::Refused(Code::DataLoss), reason))
+            return Err(CallError::new(CallFault::Refused(Code::DataLoss), reason));
         }
-        None => read_all_keys(client, request, on_paging).await,
+        None => read_all_keys(client, request, on_paging).await?,
+    };
+
+    // The sums are useful without the status. Some versions of etcd demand `root` for it, and 3.5 reports no quota.
+    let call = async |member: Connection| member.maintenance().status(StatusRequest {}).await;
+    if let Ok(status) = client.call("status", call).await {
+        if !usage.has_history() {
+            usage.response.quota_bytes = status.db_size_quota.try_into().unwrap_or(0);
+        }
+        usage.store = Some(StoreStatus {
+            file_bytes: status.db_size.try_into().unwrap_or(0),
+            in_use_bytes: status.db_size_in_use.try_into().unwrap_or(0),
+            alarms: BTreeSet::from_iter(alarms(&status)).into_iter().map(str::to_owned).collect(),
+        });
     }
+    Ok(usage)
+}
+
+/// Returns the names of the cluster's alarms, like `NOSPACE`. The status has them even without a quorum.
+pub(crate) fn alarms(status: &StatusResponse) -> impl Iterator<Item = &str> {
+    status.errors.iter().filter_map(|error| Some(error.split_once("alarm:")?.1.trim()))
 }
 
 async fn read_all_keys(
@@ -98,15 +135,9 @@ async fn read_all_keys(
         page = pages.read().await?;
     }
 
-    // The sums are useful without a quota. etcd 3.5 reports none, and some versions demand `root` for the status.
-    let status = async |member: Connection| member.maintenance().status(StatusRequest {}).await;
-    let quota_bytes = client.call("status", status).await.map_or(0, |status| status.db_size_quota);
-    let response = UsageResponse {
-        header,
-        quota_bytes: quota_bytes.try_into().unwrap_or(0),
-        ..tally.finish()
-    };
-    Ok(Usage { response, source: Source::Pages { spans_revisions: pages.spans_revisions } })
+    let response = UsageResponse { header, ..tally.finish() };
+    let source = Source::Pages { spans_revisions: pages.spans_revisions };
+    Ok(Usage { response, source, store: None })
 }
 
 /// Adds the keys of a page, and returns the last key.

@@ -221,3 +221,24 @@ fn commands_log_in_again_after_refusal() -> Outcome {
         run("root:pw", "snapshot save 1.db", 0, "Saved")
     })
 }
+
+#[test]
+fn get_prints_yaml_and_hides_secrets() -> Outcome {
+    let server = Server::start(&quorate())?;
+    let client = quorate_tests::blocking::Client::open(&server.url())?;
+    client.put("a b", include_bytes!("../../../server/src/manifest/samples/secret").to_vec())?;
+    client.put("plain", b"\x1b\n".to_vec())?;
+    let tool = Tool { path: quorate().path, endpoints: server.url() };
+    let get = |flags: &[&str]| tool.run(&[&["ctl", "get", "--prefix", ""], flags].concat(), "");
+
+    let hidden = get(&["--yaml"])?;
+    let start = "# \"a b\"\napiVersion: v1\ndata:\n  password: (hidden)\n";
+    let end = "type: Opaque\n---\n# plain\n\"\\x1b\\n\"\n";
+    ensure!(hidden.out.starts_with(start) && hidden.out.ends_with(end), "{hidden:?}");
+    ensure!(!hidden.out.contains("sample-password") && hidden.errors.contains("--show-secrets"));
+    ensure!(get(&["--yaml", "--show-secrets"])?.out.contains("password: c2FtcGxlLXBhc3N3b3Jk"));
+    for flags in [&["--yaml", "-wjson"][..], &["--show-secrets"]] {
+        ensure!(get(flags)?.code == Some(128), "{flags:?}");
+    }
+    Ok(())
+}

@@ -467,7 +467,7 @@ pub fn command(name: &'static str) -> Command {
         .max_term_width(100)
         .args(globals())
         .subcommands([
-            get_keys(),
+            get_keys().args(super::yaml::args()),
             put(),
             del(),
             with_words("txn", "", "Reads comparisons and requests, and runs them as one transaction")

@@ -16,7 +16,7 @@ use super::client::{Client, Connection};
 use super::encode::quote;
 use super::output::{self, Format, Output};
 use super::replies::{Deleted, Keys, Put};
-use super::{Failure, hex_id};
+use super::{Failure, hex_id, yaml};
 pub(super) use crate::mvcc::prefix_range;
 
 /// The end of a range that has no end.
@@ -34,6 +34,7 @@ pub(super) async fn get(client: &Client, args: &ArgMatches) -> Result<(), Failur
     if is_value_only && output.format != Format::Simple {
         return Err(Failure::arguments("--print-value-only is only for `--write-out=simple`"));
     }
+    let secrets = yaml::requested(args, output)?;
     let keys = match is_set(args, "stream") {
         true => client
             .call("get", async |member| stream(member, request.clone()).await)
@@ -41,7 +42,10 @@ pub(super) async fn get(client: &Client, args: &ArgMatches) -> Result<(), Failur
             .try_into()?,
         false => range(client, request).await?,
     };
-    Output { is_value_only, ..output }.print(&keys)
+    match secrets {
+        Some(secrets) => yaml::print(&keys, secrets, is_value_only),
+        None => Output { is_value_only, ..output }.print(&keys),
+    }
 }
 
 pub(super) async fn range(client: &Client, request: RangeRequest) -> Result<Keys, Failure> {

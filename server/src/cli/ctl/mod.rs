@@ -30,10 +30,12 @@ mod quotas;
 mod replies;
 mod revert;
 mod session;
+mod terminal;
 mod top;
 mod txn;
 pub(super) mod usage;
 mod watch;
+mod yaml;
 
 use std::ffi::OsString;
 use std::io::Write as _;

@@ -299,8 +299,7 @@ fn save_stopped(
         .map_err(written())?;
     let lost_rows = salvaged.lost_rows();
     for (revision, key) in &lost_rows {
-        let key =
-            key.as_ref().map_or("an unknown key".into(), |key| key.escape_ascii().to_string());
+        let key = key.as_ref().map_or("an unknown key".into(), |key| crate::text::key(key));
         say(&format!("Revision {revision} of {key} cannot be read and is missing"))?;
     }
     if let Some(reason) = &salvaged.log_failure {

@@ -45,7 +45,7 @@ pub(super) async fn run(place: &Location, args: &ArgMatches) -> Result<(), Comma
         Err(error) => return Err(error.into()),
     }
     let response = add_up(&image, place, &request)?;
-    print(&Usage { response, source: Source::Snapshot }).map_err(explain)
+    print(&Usage { response, source: Source::Snapshot, store: None }).map_err(explain)
 }
 
 fn add_up(

@@ -16,11 +16,11 @@ use tokio::time::{Instant, sleep_until};
 
 use self::report::Report;
 use self::screen::Terminal;
-use super::Failure;
 use super::args::{flag, is_set, string, text, time};
 use super::client::Client;
 use super::output::{self, Format};
-use crate::client::load::{LoadReader, ORDERS};
+use super::{Failure, terminal};
+use crate::client::load::{ClusterLoad, LoadReader, ORDERS};
 use crate::config::{self, duration};
 use crate::load::{Measure, WINDOW_SECONDS_MAX};
 
@@ -47,7 +47,7 @@ pub(super) fn command() -> Command {
                 "Rows of each table. Sources with 5 % of any column are always listed",
             )
             .value_name("NUMBER"),
-            time("interval", "2s", "Time between two refreshes on a terminal"),
+            time("interval", "2s", "Time between two refreshes on a terminal, where q quits"),
             flag("once", "Print once, also on a terminal"),
         ])
 }
@@ -92,14 +92,27 @@ pub(super) async fn run(client: &Client, args: &ArgMatches) -> Result<(), Failur
     let output = client.options.output.check::<Report<'_>>()?;
     let view = View::read(args)?;
     let mut reader = LoadReader::new(&client.failover);
-    let mut load = reader.read(&view.window_seconds).await?;
+    let load = reader.read(&view.window_seconds).await?;
     let has_cursor =
         stdout().is_terminal() && std::env::var_os("TERM").is_none_or(|it| it != "dumb");
     if output.format == Format::Json || is_set(args, "once") || !has_cursor {
         return output.print(&Report::new(&load, view.order, view.limit));
     }
 
-    // The terminal keeps its modes between two frames, so Ctrl-C needs no cleanup.
+    tokio::select! {
+        // A `q` that follows the first frame must find the terminal prepared.
+        biased;
+        ended = terminal::quit() => ended,
+        failed = refresh(&mut reader, load, &view) => failed,
+    }
+}
+
+/// Draws frames until the output fails.
+async fn refresh(
+    reader: &mut LoadReader<'_>,
+    mut load: ClusterLoad,
+    view: &View,
+) -> Result<(), Failure> {
     let mut failure = None;
     loop {
         let next_frame = Instant::now() + view.interval;

@@ -1,8 +1,9 @@
 //! The rows of `top` in their order, and their form as JSON.
 
 use super::screen;
-use crate::cli::ctl::encode::{Json, quote};
+use crate::cli::ctl::encode::Json;
 use crate::cli::ctl::output::{Format, Reply, Text};
+use crate::cli::ctl::terminal;
 use crate::client::load::{Absence, ClusterLoad, MemberLoad, WindowLoad};
 use crate::load::{ClientName, Counts, Dimension, Measure, Row, Tree, rank};
 use crate::text::escaped;
@@ -45,7 +46,7 @@ impl Reply for Report<'_> {
     const FORMATS: &'static [Format] = &[Format::Simple, Format::Json];
 
     fn simple(&self, text: &mut Text) {
-        screen::page(self).iter().for_each(|line| text.line(line));
+        screen::page(self, terminal::columns()).iter().for_each(|line| text.line(line));
     }
 
     fn json(&self, _hex: bool) -> Json {
@@ -55,14 +56,6 @@ impl Reply for Report<'_> {
             ("windows", Json::list(&self.windows, window_json)),
         ])
     }
-}
-
-/// Returns bytes as text without control characters. The text is quoted if it needs an escape.
-pub(super) fn printable(bytes: &[u8]) -> String {
-    let quoted = quote(bytes);
-    let inner = &quoted[1..quoted.len() - 1];
-    let is_plain = inner.as_bytes() == bytes && inner.trim() == inner;
-    if is_plain { inner.to_owned() } else { quoted }
 }
 
 fn member_json(member: &MemberLoad) -> Json {

@@ -4,10 +4,12 @@
 
 use std::time::Duration;
 
-use super::report::{RankedTree, RankedWindow, Report, printable};
+use super::report::{RankedTree, RankedWindow, Report};
+use crate::cli::ctl::terminal;
 use crate::client::CallError;
 use crate::client::load::{ClusterLoad, ESTIMATE, cell};
 use crate::load::{ClientName, Counts, Dimension, Measure};
+use crate::text::{escaped, key, quote};
 
 /// The width of each column of numbers, in the order of [`Measure::ALL`].
 const WIDTHS: [usize; 7] = [6, 7, 7, 5, 7, 6, 5];
@@ -31,11 +33,10 @@ pub(super) struct Terminal {
 
 impl Terminal {
     pub(super) fn current() -> Self {
-        let size = rustix::termios::tcgetwinsize(std::io::stdout()).ok();
-        let size = size.filter(|size| size.ws_col > 0 && size.ws_row > 0);
+        let (columns, lines) = terminal::size().unwrap_or((80, 24));
         Self {
-            columns: size.map_or(80, |size| size.ws_col.into()),
-            lines: size.map_or(24, |size| size.ws_row.into()),
+            columns,
+            lines,
             has_styles: std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty()),
         }
     }
@@ -58,14 +59,22 @@ struct Line(Style, String);
 struct Layout {
     order: Measure,
     columns: usize,
+    /// The lines for the rows.
     rows: usize,
     has_bar: bool,
+    /// For each column of numbers.
+    is_shown: [bool; 7],
 }
 
 /// Returns all lines of the report, without control characters.
-pub(super) fn page(report: &Report<'_>) -> Vec<String> {
-    let layout =
-        Layout { order: report.order, columns: usize::MAX, rows: usize::MAX, has_bar: false };
+pub(super) fn page(report: &Report<'_>, columns: usize) -> Vec<String> {
+    let layout = Layout {
+        order: report.order,
+        columns,
+        rows: usize::MAX,
+        has_bar: false,
+        is_shown: [true; 7],
+    };
     let lines = [member_lines(report.load), tables(&report.windows, layout), legend(report)];
     lines.into_iter().flatten().map(|Line(_, text)| text).collect()
 }
@@ -93,9 +102,13 @@ pub(super) fn frame(
         columns: terminal.columns,
         rows: (window_lines.saturating_sub(LINES_BESIDE_ROWS) / 2).max(1),
         has_bar: terminal.columns >= COLUMNS_WITH_BAR_MIN,
+        is_shown: [true; 7],
     };
+    if failure.is_none() {
+        lines[0].1 += "; q quits";
+    }
     if !hidden.is_empty() && failure.is_none() {
-        lines[0].1 += "; for minutes, use --window=5m or a taller terminal";
+        lines[0].1 += "; for minutes, use --window=5m";
     }
     lines.extend(tables(windows, layout));
     lines.extend(legend);
@@ -167,44 +180,57 @@ fn title(seconds: u32, length: Duration) -> String {
     }
 }
 
-fn table(tree: &RankedTree<'_>, length: Duration, layout: Layout) -> Vec<Line> {
+fn table(tree: &RankedTree<'_>, length: Duration, mut layout: Layout) -> Vec<Line> {
     let heading = match tree.dimension {
         Dimension::Prefixes => "PREFIX",
         Dimension::Clients => "CLIENT",
     };
-    let header = line(Measure::ALL.map(column_title), "SHARE", "", heading, layout);
-    let mut lines = vec![Line(Style::Inverse, header)];
+    let titles = Measure::ALL.map(column_title);
+
+    // If the names need the space, leave out the columns that have no numbers.
+    let names = Vec::from_iter(tree.rows.iter().map(|row| row_name(tree.dimension, &row.name)));
+    let longest = names.iter().take(layout.rows).map(|name| name.chars().count()).max();
+    if numbers(&titles, "", "", layout).len() + longest.unwrap_or(0) > layout.columns {
+        layout.is_shown = Measure::ALL.map(|it| it == layout.order || tree.total[it] > 0);
+    }
+    let mut lines = vec![Line(Style::Inverse, numbers(&titles, "SHARE", "", layout) + heading)];
 
     let cells = |counts: Counts, missed: Counts| {
         Measure::ALL.map(|measure| cell(measure, counts[measure], missed[measure] > 0, length))
     };
-    for row in tree.rows.iter().take(layout.rows) {
+    let mut hidden = tree.rows.len();
+    for (row, name) in tree.rows.iter().zip(&names) {
         let share = row.counts[layout.order] as f64 / tree.total[layout.order].max(1) as f64;
         let mark = if row.missed[layout.order] > 0 { ESTIMATE } else { "" };
         let percent = format!("{mark}{:.0}%", share * 100.0);
-        let name = row_name(tree.dimension, &row.name);
-        let text = line(cells(row.counts, row.missed), &percent, &bar(share), &name, layout);
-        lines.push(Line(Style::Plain, text));
+        let numbers = numbers(&cells(row.counts, row.missed), &percent, &bar(share), layout);
+        let texts = terminal::row(&numbers, name, layout.columns);
+        let used = lines.len() - 1;
+        if used > 0 && used + texts.len() > layout.rows {
+            break;
+        }
+        lines.extend(texts.into_iter().map(|text| Line(Style::Plain, text)));
+        hidden -= 1;
     }
 
-    let label = match tree.rows.len().saturating_sub(layout.rows) {
+    let label = match hidden {
         0 => "total".to_owned(),
         hidden => format!("total; {hidden} more: --once"),
     };
-    lines
-        .push(Line(Style::Dim, line(cells(tree.total, Counts::default()), "", "", &label, layout)));
+    let totals = numbers(&cells(tree.total, Counts::default()), "", "", layout);
+    lines.push(Line(Style::Dim, totals + &label));
     lines
 }
 
-fn line(cells: [String; 7], share: &str, bar: &str, name: &str, layout: Layout) -> String {
-    let cells = cells.iter().zip(WIDTHS).map(|(cell, width)| format!("{cell:>width$} "));
+/// Returns the part of a line that precedes the name.
+fn numbers(cells: &[String; 7], share: &str, bar: &str, layout: Layout) -> String {
+    let shown = cells.iter().zip(WIDTHS).zip(layout.is_shown).filter(|(_, is_shown)| *is_shown);
+    let cells = shown.map(|((cell, width), _)| format!("{cell:>width$} "));
     let mut line = cells.collect::<String>() + &format!("{share:>SHARE_WIDTH$} ");
     if layout.has_bar {
         line += &format!("{bar:BAR_WIDTH$}");
     }
-    line.push(' ');
-    let name = shortened(name, layout.columns.saturating_sub(line.chars().count()));
-    line + &name
+    line + " "
 }
 
 fn column_title(measure: Measure) -> String {
@@ -229,7 +255,7 @@ fn bar(share: f64) -> String {
 
 fn row_name(dimension: Dimension, name: &[u8]) -> String {
     if dimension == Dimension::Prefixes {
-        return if name.is_empty() { "(ranges over all keys)".to_owned() } else { printable(name) };
+        return if name.is_empty() { "(ranges over all keys)".to_owned() } else { key(name) };
     }
     let ClientName { user, host, port } = ClientName::parse(name);
     let address = match (host, port) {
@@ -239,6 +265,12 @@ fn row_name(dimension: Dimension, name: &[u8]) -> String {
         (Some(host), Some(port)) => format!("{}:{port}", printable(host.as_bytes())),
     };
     if user.is_empty() { address } else { format!("{} @ {address}", printable(user.as_bytes())) }
+}
+
+/// Returns a name or a message without control characters. The text is quoted if it needs an escape.
+fn printable(bytes: &[u8]) -> String {
+    let text = escaped(bytes);
+    if text.as_bytes() == bytes && text.trim() == text { text } else { quote(bytes) }
 }
 
 /// Cuts the middle out of a long text, because the end of a prefix says most.
@@ -286,7 +318,7 @@ mod tests {
     fn estimates_are_marked() {
         let load = load("shop");
         let report = Report::new(&load, Measure::Requests, 10);
-        let page = page(&report);
+        let page = page(&report, usize::MAX);
         assert_eq!(page[6], "   ~70       -       -     -       -      -     -  ~35%  rare");
         assert_eq!(page[7], "   200       -       -     -       -      -     -        total");
         assert_eq!(
@@ -306,7 +338,7 @@ mod tests {
         let load = load(&"\x1b]0;title\x07\n\u{9b}\u{202e}".repeat(9));
         let report = Report::new(&load, Measure::Requests, 10);
         let is_text = |text: &str| !text.contains(|c: char| c.is_control() || c == '\u{202e}');
-        assert!(page(&report).iter().all(|line| is_text(line)));
+        assert!(page(&report, 80).iter().all(|line| is_text(line)));
         for (columns, lines) in [(1, 1), (40, 5), (80, 24), (200, 60)] {
             let mut frame = frame(&report, None, Terminal { columns, lines, has_styles: false });
             for own in ["[H", "[?7l", "[2K", "[0m", "[J", "[?7h"] {

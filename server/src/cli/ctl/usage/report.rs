@@ -5,11 +5,15 @@ use quorate_proto::insightpb::{KeyUsage, PrefixUsage, UsageTotals};
 use super::{Source, Usage};
 use crate::cli::ctl::encode::Json;
 use crate::cli::ctl::output::{self, Format, Reply, Text};
+use crate::cli::ctl::terminal;
+use crate::client::usage::StoreStatus;
 use crate::text::{counted, escaped, grouped, percent, size};
 use crate::usage::{size_bytes, without};
 
 /// The text leaves out the rest of a longer name.
 const NAME_BYTES_MAX: usize = 120;
+const NOSPACE: &str = "Alarm NOSPACE: the cluster refuses puts. Delete keys if needed, and then run\n\
+                       `quorate ctl compaction REVISION`, `defrag --cluster` and `alarm disarm`.";
 const BAR_CELLS: u64 = 10;
 const LIVE_CELL: &str = "█";
 const HISTORY_CELL: &str = "░";
@@ -27,19 +31,33 @@ struct Branch {
     children: Vec<Branch>,
 }
 
+#[derive(Clone, Copy)]
+struct Style {
+    hex: bool,
+    /// For a terminal that is too narrow, the tree has no bars, and each name continues that of its parent.
+    is_narrow: bool,
+}
+
 impl Reply for Usage {
     const FORMATS: &'static [Format] = &[Format::Simple, Format::Json];
 
     fn simple(&self, text: &mut Text) {
         let total = self.total();
         text.line(self.summary());
+        self.write_store(text);
         if size_bytes(&total) > 0 {
-            write_table(text, &self.tree_lines(text.hex));
+            let mut lines = self.tree_lines(Style { hex: text.hex, is_narrow: false });
+            if table_width(&lines) > terminal::columns() {
+                lines = self.tree_lines(Style { hex: text.hex, is_narrow: true });
+            }
+            write_table(text, &lines);
         }
         self.write_largest_keys(text);
         self.write_rewritten_keys(text);
         if let Source::Pages { spans_revisions } = self.source {
-            text.line("\nThe history is missing: this server (etcd, or Quorate before 0.3) reports only live keys.");
+            text.line(
+                "\nThe history is missing: etcd and Quorate before 0.3 report only live keys.",
+            );
             text.line("To see the history, save a snapshot and run `quorate snapshot usage FILE`.");
             if spans_revisions {
                 text.line(
@@ -58,12 +76,17 @@ impl Reply for Usage {
         };
         let quota_bytes =
             if response.quota_bytes > 0 { response.quota_bytes.into() } else { Json::Null };
+        let of_store =
+            |part: fn(&StoreStatus) -> Json| self.store.as_ref().map_or(Json::Null, part);
         Json::object([
             ("header", output::header(response.header.as_ref())),
             ("source", source.to_owned().into()),
             ("history_missing", (!self.has_history()).into()),
             ("spans_revisions", (self.source == Source::Pages { spans_revisions: true }).into()),
             ("quota_bytes", quota_bytes),
+            ("file_bytes", of_store(|store| store.file_bytes.into())),
+            ("file_in_use_bytes", of_store(|store| store.in_use_bytes.into())),
+            ("alarms", of_store(|store| Json::list(&store.alarms, |alarm| alarm.into()))),
             ("prefixes", Json::list(&response.prefixes, |prefix| self.prefix_json(prefix))),
             ("largest_keys", Json::list(&response.largest_keys, |key| self.key_json(key))),
             ("rewritten_keys", Json::list(&response.rewritten_keys, |key| self.key_json(key))),
@@ -81,11 +104,37 @@ impl Usage {
             summary += &format!(", {} of history", size(total.history_bytes));
         }
         let quota_bytes = self.response.quota_bytes;
-        if quota_bytes > 0 {
-            let share = percent(size_bytes(&total), quota_bytes);
-            summary += &format!(", {share} of the {} quota", size(quota_bytes));
+        // Without the history, the share would make a full store look empty.
+        if quota_bytes > 0 && self.has_history() {
+            summary += &self.share_of_quota(size_bytes(&total));
         }
         summary
+    }
+
+    fn share_of_quota(&self, bytes: u64) -> String {
+        match self.response.quota_bytes {
+            0 => String::new(),
+            quota => format!(", {} of the {} quota", percent(bytes, quota), size(quota)),
+        }
+    }
+
+    fn write_store(&self, text: &mut Text) {
+        if let Some(store) = self.store_with_unlisted_history() {
+            let share = self.share_of_quota(store.file_bytes);
+            text.line(format!("The database file has {}{share}.", size(store.file_bytes)));
+            let in_use = size(store.in_use_bytes);
+            text.line(format!(
+                "Keys and history use {in_use} of it; `quorate ctl defrag` frees the rest."
+            ));
+        }
+        for alarm in self.store.iter().flat_map(|store| &store.alarms) {
+            text.line(match alarm.as_str() {
+                "NOSPACE" => NOSPACE.to_owned(),
+                other => {
+                    format!("Alarm {}: see `quorate ctl alarm list`.", escaped(other.as_bytes()))
+                }
+            });
+        }
     }
 
     /// Returns a number of the history, or a question mark if that is missing.
@@ -93,11 +142,14 @@ impl Usage {
         if self.has_history() { number } else { "?".to_owned() }
     }
 
-    fn tree_lines(&self, hex: bool) -> Vec<Line> {
+    fn tree_lines(&self, style: Style) -> Vec<Line> {
         let share = if self.response.quota_bytes > 0 { "QUOTA" } else { "SHARE" };
         let mut lines = vec![titles(&["KEYS", "LEASED", "LIVE", "HISTORY", share, ""], "PREFIX")];
         if let [root, below @ ..] = &self.response.prefixes[..] {
-            self.draw(&Branch::of(root, below, hex), "", "", &mut lines);
+            self.draw(&Branch::of(root, below, b"", style), "", "", &mut lines);
+        }
+        if style.is_narrow {
+            lines.iter_mut().for_each(|line| drop(line.numbers.pop()));
         }
         lines
     }
@@ -188,13 +240,13 @@ impl Usage {
 
 impl Branch {
     /// Builds the tree of a prefix from the listed prefixes below it. The children of each branch add up to the branch.
-    fn of(prefix: &PrefixUsage, below: &[PrefixUsage], hex: bool) -> Self {
+    fn of(prefix: &PrefixUsage, below: &[PrefixUsage], parent: &[u8], style: Style) -> Self {
         let totals = prefix.totals.unwrap_or_default();
         let mut children = Vec::new();
         let mut rest = below;
         while let [child, later @ ..] = rest {
             let descendants = later.iter().take_while(|it| it.depth > child.depth).count();
-            children.push(Self::of(child, &later[..descendants], hex));
+            children.push(Self::of(child, &later[..descendants], &prefix.prefix, style));
             rest = &later[descendants..];
         }
 
@@ -215,7 +267,9 @@ impl Branch {
             }
         }
         let is_all = prefix.prefix.is_empty();
-        let name = if is_all { "(all keys)".to_owned() } else { name(&prefix.prefix, hex) };
+        let own = prefix.prefix.strip_prefix(parent).filter(|_| style.is_narrow);
+        let shown = own.unwrap_or(&prefix.prefix);
+        let name = if is_all { "(all keys)".to_owned() } else { name(shown, style.hex) };
         Self { name, totals, children }
     }
 
@@ -228,30 +282,38 @@ fn titles(numbers: &[&str], name: &str) -> Line {
     Line { numbers: numbers.iter().map(|&title| title.to_owned()).collect(), name: name.to_owned() }
 }
 
+/// Returns the width of each column of numbers. The first line has the titles.
+fn widths(lines: &[Line]) -> Vec<usize> {
+    let width = |column: usize| lines.iter().map(|line| line.numbers[column].chars().count()).max();
+    (0..lines[0].numbers.len()).filter_map(width).collect()
+}
+
+fn table_width(lines: &[Line]) -> usize {
+    let longest_name = lines.iter().map(|line| line.name.chars().count()).max();
+    widths(lines).iter().map(|width| width + 2).sum::<usize>() + longest_name.unwrap_or(0)
+}
+
 /// Writes a blank line and a table, unless the table has only its titles.
 fn write_table(text: &mut Text, lines: &[Line]) {
-    let [titles, _, ..] = lines else { return };
-    let width = |column: usize| lines.iter().map(|line| line.numbers[column].chars().count()).max();
-    let widths = Vec::from_iter((0..titles.numbers.len()).filter_map(width));
+    let [_, _, ..] = lines else { return };
+    let widths = widths(lines);
+    let columns = terminal::columns();
     text.line("");
     for line in lines {
         let cells =
             line.numbers.iter().zip(&widths).map(|(cell, &width)| format!("{cell:>width$}  "));
-        text.line(cells.collect::<String>() + &line.name);
+        text.line(terminal::row(&cells.collect::<String>(), &line.name, columns).join("\n"));
     }
 }
 
-/// Returns a key or prefix for a terminal. Quotes mark a name with spaces or escapes, so none looks like our own text.
+/// Returns a key or prefix of bounded length.
 fn name(bytes: &[u8], hex: bool) -> String {
     let shown = &bytes[..bytes.len().min(NAME_BYTES_MAX)];
     let cut = if shown.len() < bytes.len() { " …" } else { "" };
-    let text = escaped(shown);
     if hex {
         shown.iter().map(|byte| format!("\\x{byte:02x}")).collect::<String>() + cut
-    } else if text.contains([' ', '\\']) {
-        format!("\"{text}\"{cut}")
     } else {
-        text + cut
+        crate::text::key(shown) + cut
     }
 }
 

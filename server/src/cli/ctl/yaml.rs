@@ -1,0 +1,56 @@
+//! `get --yaml`: prints each value as a YAML document, and Kubernetes objects with their fields.
+
+use clap::{Arg, ArgMatches};
+
+use super::args::{flag, is_set};
+use super::output::{self, Format, Output};
+use super::replies::Keys;
+use super::{Failure, say};
+use crate::manifest::{self, Secrets};
+use crate::text::{key, quote};
+
+/// Begins a value that the API server has encrypted.
+const ENCRYPTED: &[u8] = b"k8s:enc:";
+
+pub(super) fn args() -> [Arg; 2] {
+    [
+        flag("yaml", "Print Kubernetes objects as YAML, and other values as quoted strings"),
+        flag("show-secrets", "With --yaml, print the data of Secrets too"),
+    ]
+}
+
+/// Returns `None` without `--yaml`.
+pub(super) fn requested(args: &ArgMatches, output: Output) -> Result<Option<Secrets>, Failure> {
+    let has_other_form = output.format != Format::Simple || output.hex || is_set(args, "keys-only");
+    match (is_set(args, "yaml"), is_set(args, "show-secrets")) {
+        (false, false) => Ok(None),
+        (false, true) => Err(Failure::arguments("--show-secrets needs --yaml")),
+        _ if has_other_form => {
+            Err(Failure::arguments("--yaml excludes --write-out, --hex and --keys-only"))
+        }
+        (true, false) => Ok(Some(Secrets::Hidden)),
+        (true, true) => Ok(Some(Secrets::Shown)),
+    }
+}
+
+pub(super) fn print(keys: &Keys, secrets: Secrets, is_value_only: bool) -> Result<(), Failure> {
+    let mut has_secret = false;
+    for (at, kv) in keys.kvs.iter().enumerate() {
+        let manifest = manifest::read(&kv.value, secrets);
+        has_secret |= manifest.as_ref().is_some_and(|manifest| manifest.is_secret);
+        let yaml = match manifest {
+            Some(manifest) => manifest.yaml,
+            None if kv.value.starts_with(ENCRYPTED) => {
+                format!("# The API server has encrypted this value.\n{}\n", quote(&kv.value))
+            }
+            None => quote(&kv.value) + "\n",
+        };
+        let separator = if at > 0 { "---\n" } else { "" };
+        let heading = if is_value_only { String::new() } else { format!("# {}\n", key(&kv.key)) };
+        output::write(format!("{separator}{heading}{yaml}").as_bytes())?;
+    }
+    if has_secret && secrets == Secrets::Hidden {
+        say("The data of Secrets is hidden; add --show-secrets to print it.");
+    }
+    Ok(())
+}
