@@ -1,9 +1,14 @@
 """The view `keys`, by mouse and keyboard. The process tests compare its lists with a plain scan."""
 
+import json
 import re
+import subprocess
+from pathlib import Path
 
 from playwright.sync_api import expect
-from store import HOSTILE, eventually
+from store import HOSTILE, encode, eventually
+
+SAMPLES = Path(__file__).parents[2] / "server/src/manifest/samples"
 
 
 def row(page, name):
@@ -130,12 +135,80 @@ def test_deleted_key_keeps_its_history(page, store):
     row(page, "gone").click()
     expect(page.locator("#details .badge")).to_have_text("Deleted")
 
-    page.goto(address + "keys?key=gone")
-    expect(page.get_by_text("This key does not exist")).to_be_visible()
-    page.get_by_label("Revision").fill(str(revision))
-    page.keyboard.press("Enter")
+    # An earlier generation needs its revision.
+    store.put("gone", "new words")
+    store.delete("gone")
+    page.goto(f"{address}keys?key=gone&rev={revision}")
     button(page, "Value").click()
     expect(page.locator(".lines")).to_have_text("last words")
+
+
+def words_of(command):
+    """Returns the arguments that a shell passes to `quorate` for a command."""
+    script = "quorate() { printf '%s\\0' \"$@\"; }\n" + command.text_content()
+    return subprocess.run(["bash", "-c", script], capture_output=True, check=True).stdout.split(b"\0")[:-1]
+
+
+def test_typed_deleted_key_offers_its_undo(page, store):
+    typed = {b"/app/web": "/app/web", b"-it's $(echo x)": '"-it\'s $(echo x)"', b"/\xff'\n": r"/\xff'\n"}
+    store.put("/app/web-canary")
+    page.goto(store.console() + "keys")
+    for key, text in typed.items():
+        store.put(key, "first")
+        store.put(key, "last")
+        store.delete(key)
+        go_to(page, text)
+        expect(page.locator("#details .badge")).to_have_text("Deleted")
+        assert words_of(page.locator("#details .command")) == [b"ctl", b"undelete", b"--", key]
+        button(page.get_by_role("region", name="Last version"), "Show value").click()
+        expect(page.locator(".lines")).to_have_text("last")
+
+    store.delete("/app/web-canary")
+    go_to(page, "/app/")
+    assert words_of(page.get_by_label("Command")) == [b"ctl", b"undelete", b"--prefix", b"--", b"/app/"]
+    page.get_by_role("region", name="Latest deletions").get_by_role("link").first.click()
+    expect(page.locator("#details h2")).to_have_text("/app/web-canary")
+
+
+def test_kubernetes_object_and_differences_are_yaml(page, store):
+    deployment = (SAMPLES / "deployment").read_bytes()
+    store.put("web", deployment)
+    store.put("web", deployment.replace(b"\x0anginx:1.29", b"\x0anginx:1.30"))
+    page.goto(store.console() + "keys?key=web")
+    button(page, "Differences").click()
+    expect(page.locator(".removed")).to_have_text("image: nginx:1.29")
+    expect(page.locator(".added")).to_have_text("image: nginx:1.30")
+
+    value = page.get_by_role("region", name="Value")
+    button(value, "Show value").click()
+    expect(value.locator(".lines")).to_contain_text("kind: Deployment")
+    button(value, "Hex").click()
+    expect(value.locator(".lines")).to_contain_text("000000 6b 38 73 00")
+
+
+def test_secret_data_takes_a_second_request(page, store):
+    secret = (SAMPLES / "secret").read_bytes()
+    store.put("database", secret)
+    store.put("database", secret.replace(b"sample-password", b"second-password"))
+    address = store.console()
+    for query in ("", "&diff", "&format=Hex", "&format=Text", "&format=Text&diff"):
+        fragment = store.get(f"{address}keys-value?key=database{query}")
+        assert not re.search("-password|LXBhc3N3b3Jk|6b 38 73", fragment), query
+
+    page.goto(address + "keys?key=database")
+    value = page.get_by_role("region", name="Value")
+    button(value, "Show value").click()
+    expect(value.locator(".lines")).to_contain_text("password: (hidden)")
+    expect(button(value, "Hex")).to_be_disabled()
+    button(value, "Show the Secret's data").click()
+    expect(value.locator(".lines")).to_contain_text(f"password: {encode('second-password')}")
+    button(value, "Hide the Secret's data").click()
+    expect(page.locator("body")).not_to_contain_text("second-password")
+
+    button(page, "Differences").click()
+    expect(page.get_by_text("Only hidden data has changed.")).to_be_visible()
+    button(page.get_by_role("group", name="Version 2"), "Show the Secret's data").click()
+    expect(page.locator(".removed").first).to_contain_text(encode("sample-password"))
 
 
 def test_live_changes_stay_bounded(page, store):
@@ -161,13 +234,14 @@ def test_live_changes_stay_bounded(page, store):
 
 
 def test_hostile_keys_and_values_stay_text(page, store):
-    shown = {text.replace("/", "|").encode(): text.replace("/", "|").replace('"', '\\"') for text in HOSTILE}
+    texts = [text.replace("/", "|") for text in HOSTILE]
+    shown = {text.encode(): json.dumps(text) if " " in text else text for text in texts}
     shown |= {
         b"..": "..",
-        b"\xff\x00\n": r"\xff\x00\n",
-        "exe.\u202etxt".encode(): r"exe.\u202etxt",
-        b"a+b &key=%41#": "a+b &key=%41#",
-        b"\xfe" * 16000: r"\xfe" * 256 + "… (16 kB)",
+        b"\xff\x00\n": r'"\xff\x00\n"',
+        "exe.\u202etxt".encode(): r'"exe.\u202etxt"',
+        b"a+b &key=%41#": '"a+b &key=%41#"',
+        b"\xfe" * 16000: '"' + r"\xfe" * 256 + '"… (16 kB)',
     }
     markup = "".join(HOSTILE)
     page.goto(store.console() + "keys")
@@ -180,7 +254,7 @@ def test_hostile_keys_and_values_stay_text(page, store):
     page.reload()
     for key, name in shown.items():
         row(page, name).click()
-        expect(page.locator("#details h2")).to_contain_text(name.removesuffix("… (16 kB)"))
+        expect(page.locator("#details h2")).to_contain_text(name.removesuffix('"… (16 kB)'))
         button(page, "Show value").click()
         expect(page.locator(".lines"), repr(key[:40])).to_have_text(markup + r"\u202e\x1b")
     button(page, "Differences").click()

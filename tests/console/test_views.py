@@ -2,11 +2,15 @@
 
 import re
 import signal
+from urllib.error import HTTPError
 
+import pytest
 from playwright.sync_api import expect
-from store import HOSTILE, encode
+from store import HOSTILE, encode, eventually
 
 BRIGHTNESS = "() => Number(getComputedStyle(document.body).backgroundColor.match(/\\d+/)[0])"
+RATES = """() => [document.querySelectorAll("#stats .figure")[2], document.querySelectorAll("#members td.number")[1]]
+    .map((element) => element.textContent)"""
 
 
 def heading(page):
@@ -60,11 +64,59 @@ def test_treemap_leads_to_a_key(page, start_store, tmp_path):
     treemap = page.locator(".treemap")
     treemap.get_by_role("link", name="app/").click()
     parts = page.get_by_role("region", name="Table of the parts").locator("tbody th")
-    expect(parts).to_have_text([f"{markup}/", "small/"])
+    expect(parts).to_have_text([f'"{markup}/"', "small/"])
     treemap.get_by_role("link", name=markup).click()
     page.locator("#keys").get_by_role("link").first.click()
-    expect(page.locator("#details h2")).to_have_text(f"app/{markup}/3")
+    expect(page.locator("#details h2")).to_have_text(f'"app/{markup}/3"')
     expect(page.get_by_text("Possibly stale")).to_be_hidden()
+
+
+def test_full_prefix_raises_a_banner(page, start_store, tmp_path):
+    quotas = tmp_path / "quotas.yaml"
+    quotas.write_text("quotas: [{prefix: 'logs/<b>', bytes: 10000}, {prefix: soft/, keys: 1, warnOnly: true}]")
+    store = start_store(flags=[f"--quorate-quota-file={quotas}"])
+    store.put_all(["logs/<b>1", "soft/1", "soft/2"], "x" * 6000)
+    page.goto(store.console())
+    expect(page.locator("#health")).to_have_text("Healthy")
+
+    with pytest.raises(HTTPError, match="429"):
+        store.put("logs/<b>2", "x" * 6000)
+    banner = page.get_by_role("alert").locator("#banners")
+    expect(banner).to_contain_text("The quota of logs/<b> refuses writes. The prefix has 6.1 kB of 10 kB.")
+    expect(page.locator("#health")).to_have_text("Quota reached")
+
+    # A console that starts after the refusal has the banner on its first page.
+    page.goto(store.console())
+    assert "refuses writes" in banner.text_content()
+    banner.get_by_role("link", name="Find what fills it").click()
+    expect(page.get_by_role("region", name="Table of the parts")).to_contain_text("6.1 kB")
+    store.delete("logs/<b>1")
+    expect(banner).to_be_empty()
+    expect(page.locator("#health")).to_have_text("Healthy")
+
+
+def test_overview_shows_one_sample(page, store):
+    page.goto(store.console())
+    rates = set()
+
+    def has_seen_three_rates():
+        # The load grows with each new rate.
+        for _ in range(1 + 5 * len(rates)):
+            store.put("key")
+        page.reload()
+        top, row = page.evaluate(RATES)
+        assert top == f"{row} per second"
+        rates.add(row)
+        return len(rates - {"–"}) >= 3
+
+    eventually("the rate changes", has_seen_three_rates)
+
+
+def test_address_works_without_its_slash(page, store):
+    address = store.console()
+    page.goto(address.removesuffix("/"))
+    expect(page).to_have_url(address)
+    expect(heading(page)).to_have_text("Overview")
 
 
 def test_load_sorts_and_names_users(page, store):

@@ -41,9 +41,10 @@ pub(super) struct Meter {
 }
 
 /// The members that have answered, at each of the last samples.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(super) struct Timeline(pub(super) VecDeque<Point>);
 
+#[derive(Clone)]
 pub(super) struct Point {
     pub(super) at: Instant,
     pub(super) members: Vec<MemberPoint>,
@@ -51,6 +52,7 @@ pub(super) struct Point {
     pub(super) total: Option<Activity>,
 }
 
+#[derive(Clone)]
 pub(super) struct MemberPoint {
     pub(super) id: u64,
     pub(super) used_bytes: u64,

@@ -4,7 +4,8 @@
 //! to. So behind port forwards, the console dials only the forwards. Each target is sampled on its own, and pages read
 //! the last samples. A member that hangs delays neither the other members nor a page.
 
-use std::cell::{Cell, Ref, RefCell};
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::rc::Rc;
 use std::time::Duration;
@@ -19,6 +20,8 @@ use tonic::Code;
 use super::activity::{Activity, MemberPoint, Meter, Timeline};
 use super::name::Name;
 use super::problem::{Problem, ProblemKind};
+use super::quotas::{self, FullQuota, QuotaMeter};
+use crate::client::usage::alarms;
 use crate::client::{CallError, CallFault, Connection, DialOptions, FailoverClient};
 
 /// Time between two samples of a member.
@@ -49,6 +52,7 @@ pub(super) struct Cluster {
 pub(super) struct Target {
     pub(super) client: FailoverClient,
     pub(super) meter: RefCell<Meter>,
+    quotas: RefCell<QuotaMeter>,
     is_given: bool,
     /// The member that answered last. For advertised URLs, the member that must answer.
     member_id: Cell<Option<u64>>,
@@ -72,6 +76,8 @@ pub(super) struct Health {
     pub(super) tone: &'static str,
     pub(super) label: String,
     pub(super) lacks_quorum: bool,
+    pub(super) alarms: Vec<Name>,
+    pub(super) full_quotas: Vec<FullQuota>,
 }
 
 impl Cluster {
@@ -94,8 +100,11 @@ impl Cluster {
         &self.options
     }
 
-    pub(super) fn timeline(&self) -> Ref<'_, Timeline> {
-        self.timeline.borrow()
+    /// Returns the timeline with a last point for the samples that [`Self::members`] has now.
+    pub(super) fn timeline_until_now(&self) -> Timeline {
+        let mut timeline = self.timeline.borrow().clone();
+        timeline.push(self.points());
+        timeline
     }
 
     /// Runs `read` with the healthiest member, and with the next one if the connection fails.
@@ -175,6 +184,10 @@ impl Cluster {
         let statuses = Vec::from_iter(members.iter().filter_map(|it| it.status.as_ref().ok()));
         let serving = statuses.iter().filter(|status| status.leader != 0).count();
         let lacks_quorum = self.lacks_quorum();
+        let alarms = BTreeSet::from_iter(members.iter().flat_map(MemberState::alarms));
+        let targets = members.iter().filter_map(|member| member.target.as_ref());
+        let full_quotas = targets.flat_map(|target| target.quotas.borrow().full());
+        let full_quotas = BTreeMap::from_iter(full_quotas.map(|it| (it.prefix.clone(), it)));
         let (tone, label) = if statuses.is_empty() {
             match self.problem().kind {
                 ProblemKind::NoLogin => ("warn", "Not logged in".into()),
@@ -184,21 +197,30 @@ impl Cluster {
             }
         } else if lacks_quorum {
             ("bad", "No quorum".into())
-        } else if members.iter().any(|member| member.alarms().next().is_some()) {
+        } else if !alarms.is_empty() {
             ("bad", "Alarm".into())
         } else if serving < members.len() {
             ("warn", format!("{serving} of {} members", members.len()))
+        } else if !full_quotas.is_empty() {
+            ("warn", "Quota reached".into())
         } else {
             ("good", "Healthy".into())
         };
-        Health { tone, label, lacks_quorum }
+        let alarms = alarms.into_iter().map(|alarm| Name::new(alarm.as_bytes())).collect();
+        Health {
+            tone,
+            label,
+            lacks_quorum,
+            alarms,
+            full_quotas: full_quotas.into_values().collect(),
+        }
     }
 
     /// Samples the members as long as pages are in use.
     pub(super) async fn monitor(self: &Rc<Self>) -> Infallible {
         loop {
             if self.last_page.get().elapsed() < IDLE_TIME {
-                self.extend_timeline();
+                self.timeline.borrow_mut().push(self.points());
                 self.sample_due_targets();
             }
             sleep(SAMPLE_INTERVAL).await;
@@ -240,7 +262,7 @@ impl Cluster {
         targets
     }
 
-    fn extend_timeline(&self) {
+    fn points(&self) -> Vec<MemberPoint> {
         let point = |state: &MemberState| {
             Some(MemberPoint {
                 id: state.member.id,
@@ -248,8 +270,7 @@ impl Cluster {
                 activity: state.activity(),
             })
         };
-        let members = self.members().iter().filter_map(point).collect();
-        self.timeline.borrow_mut().push(members);
+        self.members().iter().filter_map(point).collect()
     }
 
     fn sample_due_targets(self: &Rc<Self>) {
@@ -278,6 +299,12 @@ impl Cluster {
                 && let Ok(list) = target.client.members().await
             {
                 self.set_members(list.members);
+            }
+            // etcd has no level, and no quotas.
+            if status.apply_level > 0
+                && let Ok(Some(response)) = quotas::read(&target.client).await
+            {
+                target.quotas.borrow_mut().record(response.quotas, Instant::now());
             }
         }
 
@@ -362,10 +389,8 @@ impl MemberState {
         self.target.as_ref()?.meter.borrow().rates.clone()
     }
 
-    /// Returns the names of the cluster's alarms, like `NOSPACE`. The status has them even without a quorum.
     pub(super) fn alarms(&self) -> impl Iterator<Item = &str> {
-        let errors = self.status.iter().flat_map(|status| &status.errors);
-        errors.filter_map(|error| Some(error.split_once("alarm:")?.1.trim()))
+        self.status.iter().flat_map(alarms)
     }
 }
 
@@ -380,6 +405,7 @@ impl Target {
         Rc::new(Self {
             client,
             meter: RefCell::default(),
+            quotas: RefCell::default(),
             is_given: member_id.is_none(),
             member_id: Cell::new(member_id),
             status: RefCell::default(),
@@ -422,6 +448,7 @@ impl Target {
     fn forget(&self) {
         self.status.take();
         self.meter.take();
+        self.quotas.take();
         self.due.update(|due| due.map(|_| Instant::now()));
     }
 

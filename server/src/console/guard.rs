@@ -14,7 +14,7 @@ use aws_lc_rs::constant_time::verify_slices_are_equal;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
-use http::header::{ALLOW, CONNECTION, CONTENT_TYPE, HOST, ORIGIN};
+use http::header::{ALLOW, CONNECTION, CONTENT_TYPE, HOST, LOCATION, ORIGIN};
 use http::request::Parts;
 use http::{HeaderMap, HeaderValue, Method, Response, StatusCode};
 use http_body_util::Full;
@@ -56,6 +56,9 @@ pub(super) enum Rejection {
     CrossSite,
     #[error("The console is read-only, and takes only GET.")]
     Method,
+    /// The request has the token. Relative links would miss it without the slash behind it.
+    #[error("The address of the console ends with a slash.")]
+    NoSlash { location: String },
 }
 
 impl Guard {
@@ -72,7 +75,7 @@ impl Guard {
     pub(super) fn admit(&self, head: &Parts) -> Result<Request, Rejection> {
         let host = self.own_host(head).ok_or(Rejection::Host)?;
         let path = head.uri.path().strip_prefix('/').unwrap_or_default();
-        let (token, route) = path.split_once('/').ok_or(Rejection::Token)?;
+        let (token, route) = path.split_once('/').unwrap_or((path, ""));
         verify_slices_are_equal(token.as_bytes(), self.token.as_bytes())
             .map_err(|_| Rejection::Token)?;
         if head.method != Method::GET {
@@ -80,6 +83,9 @@ impl Guard {
         }
         if is_cross_site(&head.headers, host, route) {
             return Err(Rejection::CrossSite);
+        }
+        if path == token {
+            return Err(Rejection::NoSlash { location: format!("/{}/", self.token) });
         }
         Ok(Request::new(route, head.uri.query().unwrap_or_default()))
     }
@@ -118,13 +124,16 @@ pub(super) fn protect(headers: &mut HeaderMap) {
 impl Rejection {
     /// The response closes the connection, so that a stranger cannot keep it.
     pub(super) fn into_response(self) -> Response<Full<Bytes>> {
-        let response = match self {
+        let response = match &self {
+            Self::NoSlash { location } => {
+                Response::builder().status(StatusCode::FOUND).header(LOCATION, location)
+            }
             Self::Method => {
                 Response::builder().status(StatusCode::METHOD_NOT_ALLOWED).header(ALLOW, "GET")
             }
             _ => Response::builder().status(StatusCode::FORBIDDEN),
         };
         let response = response.header(CONTENT_TYPE, "text/plain").header(CONNECTION, "close");
-        response.body(format!("{self}\n").into()).expect("the headers are constants")
+        response.body(format!("{self}\n").into()).expect("the headers are constants or base64")
     }
 }

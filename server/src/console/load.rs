@@ -156,7 +156,7 @@ impl Table {
 fn names(dimension: Dimension, name: &[u8]) -> (Option<Name>, Option<Name>) {
     let unless_empty = |bytes: &[u8]| (!bytes.is_empty()).then(|| Name::new(bytes));
     if dimension == Dimension::Prefixes {
-        return (unless_empty(name), None);
+        return ((!name.is_empty()).then(|| Name::of_key(name)), None);
     }
     let ClientName { user, host, port } = ClientName::parse(name);
     let port = port.map(|port| format!(":{port}")).unwrap_or_default();

@@ -7,7 +7,7 @@ use std::fmt;
 
 use askama::filters::{Escaper as _, Html, HtmlSafe};
 
-use crate::text::{escaped, size};
+use crate::text::{escaped, key, size};
 
 const NAME_BYTES_MAX: usize = 256;
 const MESSAGE_BYTES_MAX: usize = 1000;
@@ -26,15 +26,29 @@ impl Name {
         Self::with_limit(bytes, NAME_BYTES_MAX)
     }
 
-    /// Shows the start of a longer name, and its size.
+    /// Shows a key, a prefix or a part of them, as the commands do.
+    pub(super) fn of_key(bytes: &[u8]) -> Self {
+        Self::of_key_with_limit(bytes, NAME_BYTES_MAX)
+    }
+
     pub(super) fn with_limit(bytes: &[u8], bytes_max: usize) -> Self {
+        Self::shortened(bytes, bytes_max, escaped)
+    }
+
+    /// An empty part stays empty, so that a template can name it.
+    pub(super) fn of_key_with_limit(bytes: &[u8], bytes_max: usize) -> Self {
+        if bytes.is_empty() { Self::default() } else { Self::shortened(bytes, bytes_max, key) }
+    }
+
+    /// Shows the start of a longer name, and its size.
+    fn shortened(bytes: &[u8], bytes_max: usize, show: fn(&[u8]) -> String) -> Self {
         if bytes.len() <= bytes_max {
-            return Self { text: escaped(bytes) };
+            return Self { text: show(bytes) };
         }
         // A UTF-8 character has at most three continuation bytes.
         let mut ends = (bytes_max.saturating_sub(3)..=bytes_max).rev();
         let end = ends.find(|end| bytes[*end] & 0xc0 != 0x80).unwrap_or(bytes_max);
-        Self { text: format!("{}… ({})", escaped(&bytes[..end]), size(bytes.len() as u64)) }
+        Self { text: format!("{}… ({})", show(&bytes[..end]), size(bytes.len() as u64)) }
     }
 }
 

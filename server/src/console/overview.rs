@@ -1,7 +1,5 @@
 //! The view `overview`: members, alarms, space and charts. It reads only the last samples, so it never waits for a member.
 
-use std::collections::BTreeSet;
-
 use askama::Template;
 use quorate_proto::etcdserverpb::StatusResponse;
 
@@ -23,7 +21,7 @@ struct Overview {
     /// The status of the leader, or else of the member with the highest commit index.
     newest: StatusResponse,
     leader: Option<Name>,
-    alarms: Vec<Name>,
+    has_alarm: bool,
     /// The fullest member against its quota.
     space: Gauge,
     activity: Option<Activity>,
@@ -67,14 +65,14 @@ pub(super) fn serve(cluster: &Cluster) -> Result<Reply, Problem> {
         || members.iter().filter_map(|member| Some(member.target.as_ref()?.meter.borrow()));
     let slow_ids = Vec::from_iter(meters().flat_map(|meter| meter.slow_member_ids.clone()));
     let lacks_metrics = meters().any(|meter| meter.is_missing);
-    let alarms = BTreeSet::from_iter(members.iter().flat_map(MemberState::alarms));
-    let timeline = cluster.timeline();
+    // The totals, the rows and the ends of the charts come from the same samples.
+    let timeline = cluster.timeline_until_now();
 
     let overview = Overview {
         cluster_id: newest.header.unwrap_or_default().cluster_id,
         newest: newest.clone(),
         leader: members.iter().find(|it| it.member.id == newest.leader).map(MemberState::name),
-        alarms: alarms.into_iter().map(|alarm| Name::new(alarm.as_bytes())).collect(),
+        has_alarm: members.iter().any(|member| member.alarms().next().is_some()),
         space: Gauge { used: used_bytes(fullest), limit: quota_bytes, show: size },
         activity: timeline.0.back().and_then(|point| point.total.clone()),
         lacks_metrics,

@@ -1,18 +1,27 @@
 //! The quotas per prefix, as all members together enforce them.
 
+use std::collections::BTreeMap;
+use std::time::Duration;
+
 use askama::Template;
 use futures_util::future::join_all;
 use quorate_proto::insightpb::{PrefixQuota, QuotasRequest, QuotasResponse};
+use tokio::time::Instant;
 
 use super::cluster::MemberState;
 use super::name::{Name, message};
 use super::request::encode;
 use super::{Cluster, Problem};
-use crate::client::{Connection, or_unsupported};
+use crate::client::{CallError, Connection, FailoverClient, or_unsupported};
 use crate::text::{grouped, percent, size};
 
 /// The alerts warn at this share too.
 const WARNING_SHARE: f64 = 0.8;
+/// A prefix that is below its limit counts as full for at most this time after a refused write.
+const REFUSAL_TIME: Duration = Duration::from_secs(5 * 60);
+/// The first sample does not tell when its writes were refused. Writes of equal size fill at least this share before
+/// the first refusal, so the refusals of an emptier prefix are probably old.
+const REFUSING_SHARE_MIN: f64 = 0.5;
 
 /// A usage against its limit. The template draws a bar with the percentage.
 #[derive(Template)]
@@ -32,6 +41,58 @@ pub(super) struct Quotas {
     exceptions: Vec<(Name, String)>,
     has_answer: bool,
     problem: Option<Problem>,
+}
+
+/// The banner of a prefix that refuses writes.
+#[derive(Template)]
+#[template(path = "full-quota.html")]
+pub(super) struct FullQuota {
+    pub(super) prefix: String,
+    usage: String,
+}
+
+/// The last samples of one member's quotas, by prefix.
+///
+/// A limit of bytes refuses a write that would exceed it, so such a prefix is rarely at 100 %. Only the number of
+/// refused writes shows that it is full.
+#[derive(Default)]
+pub(super) struct QuotaMeter(BTreeMap<String, QuotaSample>);
+
+struct QuotaSample {
+    quota: PrefixQuota,
+    /// The time of the last refusal, unless the prefix has gained free space since.
+    refused_at: Option<Instant>,
+}
+
+impl QuotaMeter {
+    pub(super) fn record(&mut self, quotas: Vec<PrefixQuota>, now: Instant) {
+        let sample = |quota: PrefixQuota| {
+            let refused_at = match self.0.get(&quota.prefix) {
+                None if quota.refused_writes > 0 && fullness(&quota) >= REFUSING_SHARE_MIN => {
+                    Some(now)
+                }
+                Some(last) if quota.refused_writes > last.quota.refused_writes => Some(now),
+                Some(last) if fullness(&quota) >= fullness(&last.quota) => last.refused_at,
+                _ => None,
+            };
+            let refused_at = refused_at.filter(|at| now - *at < REFUSAL_TIME);
+            (quota.prefix.clone(), QuotaSample { quota, refused_at })
+        };
+        self.0 = quotas.into_iter().filter(|quota| !quota.warn_only).map(sample).collect();
+    }
+
+    pub(super) fn full(&self) -> Vec<FullQuota> {
+        let is_full = |it: &&QuotaSample| it.refused_at.is_some() || fullness(&it.quota) >= 1.0;
+        let banner = |QuotaSample { quota, .. }: &QuotaSample| {
+            let [keys, bytes] = gauges(quota);
+            let usage = match keys.share() >= bytes.share() && keys.limit.is_some() {
+                true => keys.text() + " keys",
+                false => bytes.text(),
+            };
+            FullQuota { prefix: quota.prefix.clone(), usage }
+        };
+        self.0.values().filter(is_full).map(banner).collect()
+    }
 }
 
 impl Gauge {
@@ -57,7 +118,7 @@ impl Gauge {
         }
     }
 
-    fn text(&self) -> String {
+    pub(super) fn text(&self) -> String {
         let limit = self.limit.map(|limit| format!(" of {}", (self.show)(limit)));
         (self.show)(self.used) + &limit.unwrap_or_default()
     }
@@ -89,8 +150,6 @@ impl Quotas {
             row.delayed_writes = twins().map(|it| it.delayed_writes).fold(0, u64::saturating_add);
             row.refused_writes = refused_writes;
         }
-        let fullness =
-            |quota: &PrefixQuota| gauges(quota).iter().map(Gauge::share).fold(0.0, f64::max);
         rows.sort_by(|first, second| fullness(second).total_cmp(&fullness(first)));
 
         let exception = |(member, answer): (&MemberState, &Answer)| {
@@ -115,10 +174,18 @@ impl Quotas {
 type Answer = Result<Option<QuotasResponse>, Problem>;
 
 async fn ask(cluster: &Cluster, state: &MemberState) -> Answer {
+    read(state.client()?).await.map_err(|error| cluster.explain(&error))
+}
+
+/// Returns `None` for a server without quotas.
+pub(super) async fn read(client: &FailoverClient) -> Result<Option<QuotasResponse>, CallError> {
     let call =
         async |member: Connection| or_unsupported(member.insight().quotas(QuotasRequest {}).await);
-    let response = state.client()?.call("request for its quotas", call).await;
-    response.map_err(|error| cluster.explain(&error))
+    client.call("request for its quotas", call).await
+}
+
+fn fullness(quota: &PrefixQuota) -> f64 {
+    gauges(quota).iter().map(Gauge::share).fold(0.0, f64::max)
 }
 
 fn gauges(quota: &PrefixQuota) -> [Gauge; 2] {
@@ -126,4 +193,27 @@ fn gauges(quota: &PrefixQuota) -> [Gauge; 2] {
         Gauge { used: quota.keys, limit: quota.keys_limit, show: grouped },
         Gauge { used: quota.live_bytes, limit: quota.live_bytes_limit, show: size },
     ]
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn refusals_mark_a_prefix_until_relieved() {
+        let start = Instant::now();
+        let mut meter = QuotaMeter::default();
+        let mut is_full = |seconds, live_bytes, refused_writes| {
+            let live_bytes_limit = Some(1000);
+            let quota =
+                PrefixQuota { live_bytes, live_bytes_limit, refused_writes, ..Default::default() };
+            meter.record(vec![quota], start + Duration::from_secs(seconds));
+            !meter.full().is_empty()
+        };
+        assert!(!is_full(0, 100, 7), "these refusals are old");
+        assert!(is_full(2, 700, 8) && is_full(4, 700, 8));
+        assert!(!is_full(6, 400, 8), "keys were deleted");
+        assert!(is_full(8, 400, 9) && !is_full(400, 400, 9));
+        assert!(is_full(900, 1000, 9), "the prefix is at its limit");
+    }
 }

@@ -11,6 +11,8 @@ use super::name::Name;
 use super::{Cluster, Problem, Request};
 
 const HTML: &str = "text/html; charset=utf-8";
+/// Further full prefixes share one banner.
+const QUOTA_BANNERS_MAX: usize = 3;
 
 /// An entry of the navigation.
 struct View {

@@ -10,7 +10,7 @@ use quorate_proto::insightpb::{KeyUsage, PrefixUsage, UsageRequest, UsageTotals}
 
 use super::name::Name;
 use super::problem::ProblemKind;
-use super::quotas::Quotas;
+use super::quotas::{Gauge, Quotas};
 use super::reply::render;
 use super::request::encode;
 use super::treemap::{self, Tile};
@@ -113,7 +113,7 @@ impl Scope {
         let mut start = 0;
         while start < self.prefix.len() {
             let end = level_end(&self.prefix, start, &self.separator).unwrap_or(self.prefix.len());
-            let name = Name::with_limit(&self.prefix[start..end], PART_NAME_BYTES_MAX);
+            let name = Name::of_key_with_limit(&self.prefix[start..end], PART_NAME_BYTES_MAX);
             crumbs.push(Link { name, href: self.href(&self.prefix[..end]) });
             start = end;
         }
@@ -123,7 +123,7 @@ impl Scope {
     /// Returns a name without the prefix, unless nothing would be left.
     fn relative(&self, name: &[u8]) -> Name {
         let rest = name.strip_prefix(&self.prefix[..]).filter(|rest| !rest.is_empty());
-        Name::with_limit(rest.unwrap_or(name), PART_NAME_BYTES_MAX)
+        Name::of_key_with_limit(rest.unwrap_or(name), PART_NAME_BYTES_MAX)
     }
 }
 
@@ -168,6 +168,13 @@ impl Report {
 
     fn quota_bytes(&self) -> u64 {
         self.usage.response.quota_bytes
+    }
+
+    /// Returns the size that counts against the quota of the whole store, if the parts lack the history.
+    fn file(&self) -> Option<Gauge> {
+        let used = self.usage.store_with_unlisted_history()?.file_bytes;
+        let limit = Some(self.quota_bytes()).filter(|bytes| *bytes > 0);
+        Some(Gauge { used, limit, show: size })
     }
 
     fn share(&self, totals: &UsageTotals) -> String {

@@ -8,9 +8,11 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
 use quorate_proto::etcdserverpb as pb;
+use quorate_tests::blocking::Client;
 use quorate_tests::login::{Login, password};
 use quorate_tests::process::cluster::Cluster;
 use quorate_tests::process::{Ports, Server, run_to_end, wait_until};
+use quorate_tests::tool::Tool;
 use rustix::process::{Pid, Signal, kill_process};
 
 use super::{Outcome, etcd, quorate};
@@ -111,6 +113,7 @@ fn guards_admit_only_own_pages() -> Outcome {
         (403, page.replace("$HOST", "$HOST.rebound.test")),
         (403, page.replace("$TOKEN/", "")),
         (403, page.replace("$TOKEN", "$TOKENx")),
+        (403, page.replace("$TOKEN/", "$TOKENx")),
         (403, asset.replace("$TOKEN", &"A".repeat(console.address.token.len()))),
         (405, page.replace("GET", "POST")),
         (404, page.replace("$TOKEN/", "$TOKEN/../../etc/passwd")),
@@ -286,5 +289,32 @@ fn views_name_the_gaps_of_etcd() -> Outcome {
         .wait_for("space", &["The history is missing", "keys?key=/app/a", "need Quorate 0.3"])?;
     address.wait_for("load", &["Not available on this server"])?;
     address.wait_for("", &["Leader", ">etcd 3."])?;
+    Ok(())
+}
+
+#[test]
+fn full_etcd_shows_its_file_and_alarm() -> Outcome {
+    let Some(etcd) = etcd() else {
+        println!("skipped: no etcd on the PATH");
+        return Ok(());
+    };
+    let server = Server::start(&etcd.with(&["--quota-backend-bytes=2000000"]))?;
+    let client = Client::open(&server.url())?;
+    let is_refused = |_| client.put("/app/a", vec![0; 50_000]).is_err();
+    ensure!((0..2000).any(is_refused), "the history has not filled the store");
+
+    let tool = Tool { path: quorate().path, endpoints: server.url() };
+    let printed = tool.run(&["ctl", "usage"], "")?.out;
+    let lines = Vec::from_iter(printed.lines());
+    ensure!(lines[0].ends_with(": 50 kB live"), "{printed}");
+    ensure!(lines[1].starts_with("The database file has "), "{printed}");
+    ensure!(lines[1].ends_with("of the 2.0 MB quota.") && printed.contains("Alarm NOSPACE"));
+    let json: serde_json::Value =
+        serde_json::from_str(&tool.run(&["ctl", "usage", "-wjson"], "")?.out)?;
+    ensure!(json["file_bytes"].as_u64() > Some(1_900_000) && json["alarms"][0] == "NOSPACE");
+
+    let console = Console::start(&mut command(&server.url()))?;
+    let page = console.address.wait_for("space", &["Database file", "of 2.0 MB", "NOSPACE"])?;
+    ensure!(!page.contains("Share of the quota"), "{page}");
     Ok(())
 }

@@ -263,3 +263,34 @@ fn values_stay_exact_across_pages() -> Outcome {
     }
     Ok(())
 }
+
+#[test]
+fn search_finds_deletions_until_their_compaction() -> Outcome {
+    on_both(&[], |server| {
+        let client = Client::open(&server.url())?;
+        let console = Console::start(&mut command(&server.url()))?;
+        let shows = |route: &str, texts: &[&str]| {
+            let page = console.address.get(route)?;
+            ensure!(texts.iter().all(|text| page.contains(text)), "{texts:?} in {page}");
+            Ok(())
+        };
+        let first = client.put("a/gone", "1")?;
+        client.delete("a/gone")?;
+        client.put("a/gone", "2")?;
+        client.put("a/gone", "3")?;
+        client.delete("a/gone")?;
+        client.put("nul\0key", "")?;
+        client.delete("nul\0key")?;
+        let last = client.put("other", "")?;
+
+        let found = ["quorate ctl undelete -- a/gone<", "deleted at revision 6", "version 2 of"];
+        shows("keys?find=a/gone", &found)?;
+        shows("keys?key=nul%00key", &["undelete --prefix -- nul<", "NUL byte"])?;
+        shows("keys?key=never", &["The history has no deletion"])?;
+        client.compact(first + 1, true)?;
+        shows("keys?find=a/gone", &found)?;
+        shows("keys?find=a/", &["quorate ctl undelete --prefix -- a/<"])?;
+        client.compact(last, true)?;
+        shows("keys?key=a/gone", &["after the compaction at revision 9", "needs an archive"])
+    })
+}

@@ -27,7 +27,7 @@ const CHANGES_MAX: usize = 50;
 /// A watch that has not reached the current revision by then skips the rest.
 const WATCH_TIME_MAX: Duration = Duration::from_secs(2);
 /// etcd drops a progress request while the watcher lags, so the request is repeated.
-const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
+pub(super) const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 
 pub(super) struct Change {
     /// At most one byte more than [`KEY_BYTES_MAX`].

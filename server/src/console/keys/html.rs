@@ -5,12 +5,14 @@ use bytes::Bytes;
 use quorate_proto::etcdserverpb::LeaseTimeToLiveResponse;
 
 use super::changes::Changes;
+use super::deleted::{Deletion, Search, Undo};
 use super::history::{Earlier, History, Version};
 use super::tree::{Child, Children, KEY_BYTES_MAX, Kind, SEPARATOR, parent_len};
 use super::value::{Format, Listing};
 use crate::console::Problem;
 use crate::console::name::Name;
 use crate::console::request::encode;
+use crate::manifest::Secrets;
 use crate::text::{counted, duration, grouped, size};
 
 /// The heading of a key shows this much of its name.
@@ -29,6 +31,8 @@ pub(super) struct Page<'a> {
     /// Whether the tree begins behind the first child.
     pub(super) has_earlier: bool,
     pub(super) rows: Result<Rows, Problem>,
+    /// The latest deleted keys of a prefix that has no keys any more.
+    pub(super) deletions: Vec<Deletion>,
     /// The HTML of the selected key.
     pub(super) details: Option<String>,
     pub(super) is_stale: bool,
@@ -48,7 +52,7 @@ impl Link {
             0 => format!("keys?key={}", encode(key)),
             _ => format!("keys?key={}&rev={seen_at}", encode(key)),
         };
-        Self { name: Name::new(name), href }
+        Self { name: Name::of_key(name), href }
     }
 
     fn to_prefix(prefix: &[u8], name: Name) -> Self {
@@ -62,7 +66,10 @@ pub(super) fn crumbs(mut prefix: &[u8]) -> Vec<Link> {
     while !prefix.is_empty() {
         let inner = prefix.strip_suffix(&[SEPARATOR]).unwrap_or(prefix);
         let start = if crumbs.len() + 1 < CRUMBS_MAX { parent_len(inner) } else { 0 };
-        crumbs.push(Link::to_prefix(prefix, Name::with_limit(&prefix[start..], CRUMB_BYTES_MAX)));
+        crumbs.push(Link::to_prefix(
+            prefix,
+            Name::of_key_with_limit(&prefix[start..], CRUMB_BYTES_MAX),
+        ));
         prefix = &prefix[..start];
     }
     crumbs.reverse();
@@ -92,8 +99,8 @@ impl Rows {
             let name = path.get(parent_len(prefix)..).unwrap_or_default();
             let link = match kind {
                 Kind::Key { mod_revision } => Link::to_key(path, name, mod_revision),
-                Kind::Prefix => Link::to_prefix(path, Name::new(name)),
-                Kind::LongKeys => Link { name: Name::new(name), href: String::new() },
+                Kind::Prefix => Link::to_prefix(path, Name::of_key(name)),
+                Kind::LongKeys => Link { name: Name::of_key(name), href: String::new() },
             };
             Row { link, kind, keys }
         };
@@ -112,9 +119,27 @@ pub(super) struct Details {
     pub(super) name: Name,
     /// `None` if the key does not exist.
     pub(super) current: Option<Version>,
+    /// The revision at which the history of a missing key begins, or 0.
     pub(super) seen_at: i64,
+    /// The search for the deletion of a missing key.
+    pub(super) search: Search,
+    pub(super) undo: Undo,
     pub(super) lease: Option<LeaseTimeToLiveResponse>,
     pub(super) versions: Versions,
+}
+
+impl Details {
+    /// Returns the version that the latest deletion has removed, unless it is compacted.
+    fn last_version(&self) -> Option<&Version> {
+        let is_last = self.search.latest()?.revision == self.seen_at + 1;
+        self.versions.history.versions.first().filter(|_| is_last)
+    }
+}
+
+impl Deletion {
+    fn link(&self) -> Link {
+        Link::to_key(&self.key, &self.key, self.revision - 1)
+    }
 }
 
 #[derive(Template)]
@@ -146,10 +171,28 @@ pub(super) struct Value<'a> {
 }
 
 impl Value<'_> {
+    fn hides_secret(&self) -> bool {
+        self.listing.secrets == Some(Secrets::Hidden)
+    }
+
     fn address(&self, format: &Format) -> String {
+        self.address_with(*format, self.listing.secrets == Some(Secrets::Shown))
+    }
+
+    /// Returns the address that shows the data of a hidden Secret, or hides it again.
+    fn address_of_other_secrets(&self) -> String {
+        self.address_with(Format::Yaml, self.hides_secret())
+    }
+
+    fn address_with(&self, format: Format, shows_secrets: bool) -> String {
         let diff = if self.is_diff { "&diff" } else { "" };
+        let secrets = if shows_secrets { "&secrets" } else { "" };
         let key = encode(self.key);
-        format!("keys-value?key={key}&rev={}&format={}{diff}", self.revision, format.name())
+        format!(
+            "keys-value?key={key}&rev={}&format={}{diff}{secrets}",
+            self.revision,
+            format.name()
+        )
     }
 }
 

@@ -4,6 +4,7 @@
 //! reader     the reads of one request, with or without a quorum
 //! tree       lists the children of a prefix
 //! history    finds the versions of a key
+//! deleted    finds the deletions of a key or a prefix
 //! value      lays out a value, or the differences between two
 //! changes    finds the changes of a prefix
 //! html       the data of the templates
@@ -13,6 +14,7 @@
 //! a value to the page. The view uses only the etcd API, so it works with etcd and with all releases.
 
 mod changes;
+mod deleted;
 mod history;
 mod html;
 mod reader;
@@ -23,6 +25,8 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 
+use self::deleted::{Search, Undo};
+use self::history::Version;
 use self::reader::{COMPACTED, DENIED, Reader, TOO_LARGE};
 use self::tree::{Children, KEY_BYTES_MAX, SEPARATOR};
 use self::value::Format;
@@ -31,6 +35,8 @@ use super::problem::ProblemKind;
 use super::reply::render;
 use super::{Cluster, Problem, Reply, Request};
 use crate::client::CallError;
+use crate::manifest::Secrets;
+use crate::mvcc::prefix_range;
 use crate::text::unquote;
 
 /// The parameters of all routes. A missing parameter is empty or 0.
@@ -46,6 +52,7 @@ struct Query {
     lease: i64,
     format: Option<Format>,
     is_diff: bool,
+    secrets: Secrets,
     /// The start of a page of a value.
     line: usize,
 }
@@ -63,6 +70,7 @@ impl Query {
             lease: request.parsed("lease")?.unwrap_or(0),
             format: Format::ALL.into_iter().find(|format| bytes("format") == format.name()),
             is_diff: request.bytes("diff").is_some(),
+            secrets: request.bytes("secrets").map_or(Secrets::Hidden, |_| Secrets::Shown),
             line: request.parsed("line")?.unwrap_or(0),
         };
         if [&query.prefix, &query.key, &query.find].iter().any(|it| it.len() > KEY_BYTES_MAX) {
@@ -72,13 +80,14 @@ impl Query {
     }
 }
 
-/// Reads the escapes that the page shows in names. Any other text stands for its own bytes.
+/// Reads a key as the page shows it, also without its quotes. Any other text stands for its own bytes.
 fn unescape(typed: Bytes) -> Bytes {
-    let quoted = str::from_utf8(&typed).map(|text| format!("\"{text}\"")).unwrap_or_default();
-    match unquote(&quoted) {
-        Some((bytes, "")) => bytes.into(),
-        _ => typed,
-    }
+    let whole = |quoted: &str| match unquote(quoted)? {
+        (bytes, "") => Some(Bytes::from(bytes)),
+        _ => None,
+    };
+    let text = str::from_utf8(&typed).ok();
+    text.and_then(|text| whole(text).or_else(|| whole(&format!("\"{text}\"")))).unwrap_or(typed)
 }
 
 pub(super) async fn serve(cluster: &Rc<Cluster>, request: &Request) -> Result<Reply, Problem> {
@@ -119,10 +128,15 @@ async fn page(cluster: &Cluster, reader: &Reader<'_>, query: &Query) -> Result<S
     // Choose the key and the prefix.
     let mut key = query.key.clone();
     let mut prefix = query.prefix.clone();
+    let mut revision = query.revision;
     if !query.find.is_empty() {
-        let is_key = !query.find.ends_with(&[SEPARATOR])
-            && history::version(reader, &query.find, 0).await.is_ok_and(|found| found.is_some());
-        *(if is_key { &mut key } else { &mut prefix }) = query.find.clone();
+        match typed_key(reader, &query.find).await {
+            Some(seen_at) => {
+                key = query.find.clone();
+                revision = seen_at;
+            }
+            None => prefix = query.find.clone(),
+        }
     }
     let begins_at_key = !key.is_empty() && !query.has_prefix;
     if begins_at_key {
@@ -140,6 +154,13 @@ async fn page(cluster: &Cluster, reader: &Reader<'_>, query: &Query) -> Result<S
             listed = Ok(from_key);
         }
     }
+    let mut deletions = Vec::new();
+    if listed.as_ref().is_ok_and(|children| children.rows.is_empty()) {
+        let (start, end) = prefix_range(prefix.clone());
+        if let Search::Found(found) = deleted::search(reader, start, end).await {
+            deletions = found;
+        }
+    }
     let rows = match listed {
         Ok(children) => Ok(html::Rows::new(&prefix, &children)),
         Err(error) => Err(denial(error)?.if_denied("Type a prefix that this user may read.")),
@@ -147,7 +168,7 @@ async fn page(cluster: &Cluster, reader: &Reader<'_>, query: &Query) -> Result<S
 
     let details = match key.is_empty() {
         true => None,
-        false => Some(match details(reader, &key, query.revision).await {
+        false => Some(match details(reader, &key, revision).await {
             Ok(html) => html,
             Err(error) => render(&denial(error)?),
         }),
@@ -158,9 +179,22 @@ async fn page(cluster: &Cluster, reader: &Reader<'_>, query: &Query) -> Result<S
         key: &key,
         has_earlier,
         rows,
+        deletions,
         details,
         is_stale: reader.is_stale(),
     }))
+}
+
+/// Returns `None` if a typed text is only a prefix. Returns 0 for a key, and its last revision for a deleted key.
+async fn typed_key(reader: &Reader<'_>, text: &Bytes) -> Option<i64> {
+    if text.ends_with(&[SEPARATOR]) {
+        return None;
+    }
+    if history::version(reader, text, 0).await.ok()?.is_some() {
+        return Some(0);
+    }
+    let search = deleted::search(reader, text.clone(), Bytes::new()).await;
+    Some(search.latest()?.revision - 1)
 }
 
 async fn children(reader: &Reader<'_>, query: &Query) -> Result<String, CallError> {
@@ -169,12 +203,26 @@ async fn children(reader: &Reader<'_>, query: &Query) -> Result<String, CallErro
     Ok(render(&html::Rows::new(&query.prefix, &children)))
 }
 
-/// Describes a key. If the key does not exist, its history begins at `seen_at`.
-async fn details(reader: &Reader<'_>, key: &Bytes, seen_at: i64) -> Result<String, CallError> {
+/// Describes a key. If the key does not exist, its history begins before its latest deletion.
+///
+/// If `seen_at` is a revision before that generation of the key, the history begins there instead.
+async fn details(reader: &Reader<'_>, key: &Bytes, mut seen_at: i64) -> Result<String, CallError> {
     let mut history = history::page(reader, key, 0).await?;
     let current = history.versions.first().copied();
-    if current.is_none() && seen_at > 0 {
-        history = history::page(reader, key, seen_at).await?;
+    let mut search = Search::Nothing { compacted_at: 0 };
+    if current.is_none() {
+        search = deleted::search(reader, key.clone(), Bytes::new()).await;
+        if let Some(deletion) = search.latest() {
+            history = history::page(reader, key, deletion.revision - 1).await?;
+            let is_earlier = |last: &Version| (1..last.numbers.create_revision).contains(&seen_at);
+            if !history.versions.first().is_some_and(is_earlier) {
+                seen_at = deletion.revision - 1;
+            }
+        }
+        let is_listed = search.latest().is_some_and(|deletion| deletion.revision - 1 == seen_at);
+        if seen_at > 0 && !is_listed {
+            history = history::page(reader, key, seen_at).await?;
+        }
     }
     let lease = match current.map(|version| version.numbers.lease) {
         // The other facts are useful without the time to live, which only a leader knows.
@@ -182,8 +230,9 @@ async fn details(reader: &Reader<'_>, key: &Bytes, seen_at: i64) -> Result<Strin
         _ => None,
     };
     let versions = html::Versions::new(key, history);
-    let name = Name::with_limit(key, html::TITLE_BYTES_MAX);
-    Ok(render(&html::Details { name, current, seen_at, lease, versions }))
+    let name = Name::of_key_with_limit(key, html::TITLE_BYTES_MAX);
+    let undo = Undo::new(key, false);
+    Ok(render(&html::Details { name, current, seen_at, search, undo, lease, versions }))
 }
 
 async fn versions(reader: &Reader<'_>, query: &Query) -> Result<String, CallError> {
@@ -211,7 +260,7 @@ async fn value(reader: &Reader<'_>, query: &Query) -> Result<String, CallError> 
         is_diff: query.is_diff,
         is_equal: old == Some(&new.value[..]),
         is_continued: query.line > 0,
-        listing: value::listing(&new.value, old, query.format, query.line),
+        listing: value::listing(&new.value, old, query.format, query.secrets, query.line),
     }))
 }
 

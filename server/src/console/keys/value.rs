@@ -1,4 +1,4 @@
-//! Lays out a value as text, JSON or hex, compares two values, and cuts the result into pages.
+//! Lays out a value as YAML, text, JSON or hex, compares two values, and cuts the result into pages.
 
 use std::io::Write as _;
 use std::time::{Duration, Instant};
@@ -7,6 +7,7 @@ use serde::de::IgnoredAny;
 use similar::DiffTag;
 use similar::algorithms::{Capture, Replace, myers};
 
+use crate::manifest::{self, Manifest, Secrets};
 use crate::text::escaped;
 
 /// A longer line continues in the next [`Line`].
@@ -21,19 +22,24 @@ const HEX_LINE_BYTES: usize = 16;
 /// After this time, the comparison reports the remaining lines as replaced: correct, but not minimal.
 const DIFF_TIME_MAX: Duration = Duration::from_millis(200);
 const CONTEXT_LINES: usize = 3;
+/// Stands for a value that is compared with a hidden Secret.
+const NO_OBJECT: &[u8] = b"# This value is no Kubernetes object.\n";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Format {
+    /// A Kubernetes object.
+    Yaml,
     Text,
     Json,
     Hex,
 }
 
 impl Format {
-    pub(super) const ALL: [Self; 3] = [Self::Text, Self::Json, Self::Hex];
+    pub(super) const ALL: [Self; 4] = [Self::Yaml, Self::Text, Self::Json, Self::Hex];
 
     pub(super) fn name(self) -> &'static str {
         match self {
+            Self::Yaml => "YAML",
             Self::Text => "Text",
             Self::Json => "JSON",
             Self::Hex => "Hex",
@@ -43,7 +49,7 @@ impl Format {
 
 /// A part of a line, which has no control character except for line feeds and tabs.
 pub(super) struct Piece {
-    /// `escape`, `member` for the name of a JSON member, or empty.
+    /// `escape`, `member` for the name of a JSON or YAML member, or empty.
     pub(super) class: &'static str,
     pub(super) text: String,
 }
@@ -57,10 +63,24 @@ pub(super) struct Line {
 /// One page of a value, or of the differences between two values.
 pub(super) struct Listing {
     pub(super) format: Format,
-    pub(super) is_json: bool,
+    is_json: bool,
+    pub(super) is_yaml: bool,
+    /// `None` unless one of the values is a Secret.
+    pub(super) secrets: Option<Secrets>,
     pub(super) lines: Vec<Line>,
     /// The first line of the next page.
     pub(super) next: Option<usize>,
+}
+
+impl Listing {
+    pub(super) fn offers(&self, format: &Format) -> bool {
+        match format {
+            Format::Yaml => self.is_yaml,
+            _ if self.secrets == Some(Secrets::Hidden) => false,
+            Format::Json => self.is_json,
+            Format::Text | Format::Hex => true,
+        }
+    }
 }
 
 /// Returns the page that begins at the line `from`. With `old`, the page has the differences to that value.
@@ -68,14 +88,24 @@ pub(super) fn listing(
     value: &[u8],
     old: Option<&[u8]>,
     wanted: Option<Format>,
+    secrets: Secrets,
     from: usize,
 ) -> Listing {
     // Choose the format.
     let values: Vec<&[u8]> = old.into_iter().chain([value]).collect();
     let indented: Option<Vec<_>> = values.iter().map(|value| indent_json(value)).collect();
     let is_json = indented.is_some();
+    let manifests = Vec::from_iter(values.iter().map(|value| manifest::read(value, secrets)));
+    let secrets = manifests.iter().flatten().any(|manifest| manifest.is_secret).then_some(secrets);
+    let fits = |manifest: &Manifest| !has_too_many_lines(manifest.yaml.as_bytes());
+    // Every other format would show the data of a Secret.
+    let needs_yaml = secrets == Some(Secrets::Hidden);
+    let is_yaml =
+        needs_yaml || manifests.iter().all(|manifest| manifest.as_ref().is_some_and(fits));
     let is_text = |value: &&[u8]| str::from_utf8(value).is_ok() && !value.contains(&0);
     let format = match wanted {
+        _ if needs_yaml => Format::Yaml,
+        None | Some(Format::Yaml) if is_yaml => Format::Yaml,
         None | Some(Format::Json) if is_json => Format::Json,
         None if !values.iter().all(is_text) => Format::Hex,
         Some(Format::Hex) => Format::Hex,
@@ -84,7 +114,9 @@ pub(super) fn listing(
     };
 
     // Lay out all lines.
-    let texts = match format {
+    let yaml = |manifest: Option<Manifest>| manifest.map_or(NO_OBJECT.into(), |it| it.yaml.into());
+    let texts: Vec<Vec<u8>> = match format {
+        Format::Yaml => manifests.into_iter().map(yaml).collect(),
         Format::Text => values.iter().map(|value| value.to_vec()).collect(),
         Format::Json => indented.unwrap_or_default(),
         Format::Hex => values.iter().map(|value| hex_dump(value)).collect(),
@@ -105,7 +137,7 @@ pub(super) fn listing(
         lines.push(Line { class, pieces: pieces(line, format) });
     }
     let next = Some(from.saturating_add(lines.len())).filter(|next| *next < all.len());
-    Listing { format, is_json, lines, next }
+    Listing { format, is_json, is_yaml, secrets, lines, next }
 }
 
 /// Changes only the white space between tokens, so members keep their order and numbers keep their digits.
@@ -202,12 +234,21 @@ fn differences<'a>(old: &[&'a [u8]], new: &[&'a [u8]]) -> Vec<(&'static str, &'a
     lines
 }
 
+/// Returns the length of a line up to the end of its member's name.
+fn member_len(line: &[u8], format: Format) -> Option<usize> {
+    let indentation = line.iter().position(|byte| !b" -".contains(byte))?;
+    let rest = &line[indentation..];
+    let name_len = match format {
+        Format::Json => string_len(rest)?,
+        Format::Yaml => string_len(rest).or(rest.iter().position(|byte| b": ".contains(byte)))?,
+        Format::Text | Format::Hex => return None,
+    };
+    matches!(rest[name_len..], [b':', b' ' | b'\n', ..]).then_some(indentation + name_len)
+}
+
 /// Escapes all that is not printable. A class sets escapes apart, so that a backslash of the value stays single.
 fn pieces(line: &[u8], format: Format) -> Vec<Piece> {
-    let indentation = line.len() - line.trim_ascii_start().len();
-    let string_end = string_len(&line[indentation..]).map(|len| indentation + len);
-    let is_member = |end: &usize| format == Format::Json && line.get(*end) == Some(&b':');
-    let (member, rest) = line.split_at(string_end.filter(is_member).unwrap_or(0));
+    let (member, rest) = line.split_at(member_len(line, format).unwrap_or(0));
 
     let mut pieces: Vec<Piece> = Vec::new();
     let mut push = |class, text: &str| match pieces.last_mut() {
