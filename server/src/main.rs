@@ -40,7 +40,7 @@ fn main() -> ExitCode {
         return certs::run(args).map_or_else(|error| refuse_start(&error), |()| ExitCode::SUCCESS);
     }
     if let Some((cli::DEMO, args)) = args.subcommand() {
-        return demo::run_with(args.get_flag(demo::TLS))
+        return demo::run_command(args)
             .map_or_else(|error| refuse_start(&error), |()| ExitCode::SUCCESS);
     }
     if let Some((snapshot::NAME, args)) = args.subcommand() {

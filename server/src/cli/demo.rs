@@ -2,6 +2,10 @@
 //!
 //! Each member is a process of this program, with its data and its log in a temporary folder. The demo reports
 //! members that end and changes of the leader, and serves a console. At Ctrl-C it ends the members and removes the folder.
+//!
+//! With `--sample`, the demo also writes the keys of `sample`, sends its load, and runs `snapshot follow` as a fourth process.
+
+mod sample;
 
 use std::fs::{DirBuilder, File};
 use std::io::{self, Write as _};
@@ -20,13 +24,18 @@ use tokio::signal::unix::{SignalKind, signal};
 use tonic::transport::Channel;
 
 use super::certs::{self, CertsError};
+use crate::backup::archive::Archive;
+use crate::backup::encryption::Keyring;
+use crate::backup::location::Location;
 use crate::client::{Credentials, DialOptions, Login};
 use crate::console::Console;
 use crate::net::Connector;
 use crate::server::StopSignals;
+use crate::text::shell_word;
 
 /// The flag that secures the cluster.
 pub const TLS: &str = "tls";
+const SAMPLE: &str = "sample";
 /// The common name of the client certificate.
 const USER: &str = "root";
 const NAMES: [&str; 3] = ["a", "b", "c"];
@@ -73,12 +82,28 @@ pub enum DemoError {
 }
 
 pub(super) fn command() -> clap::Command {
-    let tls = clap::Arg::new(TLS).long(TLS).action(clap::ArgAction::SetTrue);
+    let flag =
+        |name: &'static str| clap::Arg::new(name).long(name).action(clap::ArgAction::SetTrue);
     clap::Command::new(super::DEMO)
         .about(
             "Starts a cluster of three members on this machine, with data in a temporary directory",
         )
-        .arg(tls.help("Make certificates, and require them of clients and peers"))
+        .arg(flag(TLS).help("Make certificates, and require them of clients and peers"))
+        .arg(flag(SAMPLE).help("Add sample data, an hour of light load, quotas and an archive"))
+}
+
+#[derive(Clone, Copy)]
+struct DemoOptions {
+    has_tls: bool,
+    has_sample: bool,
+}
+
+/// Runs the demo with the flags of its command line.
+///
+/// # Errors
+/// As for [`run_with`].
+pub fn run_command(args: &clap::ArgMatches) -> Result<(), DemoError> {
+    run_until_signal(DemoOptions { has_tls: args.get_flag(TLS), has_sample: args.get_flag(SAMPLE) })
 }
 
 // The function of release 0.1.
@@ -92,6 +117,10 @@ pub fn run() -> Result<(), DemoError> {
 /// # Errors
 /// Returns the reason why the cluster cannot run. The members have ended, and their data is removed.
 pub fn run_with(has_tls: bool) -> Result<(), DemoError> {
+    run_until_signal(DemoOptions { has_tls, has_sample: false })
+}
+
+fn run_until_signal(options: DemoOptions) -> Result<(), DemoError> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     tokio::task::LocalSet::new().block_on(&runtime.map_err(failed("start"))?, async {
         let mut stop = StopSignals::new().map_err(failed("wait for signals"))?;
@@ -99,13 +128,13 @@ pub fn run_with(has_tls: bool) -> Result<(), DemoError> {
         if cfg!(debug_assertions) {
             say(UNOPTIMIZED)?;
         }
-        let mut demo = Demo::start(has_tls)?;
+        let mut demo = Demo::start(options)?;
         tokio::select! {
             // Ctrl-C also ends the members. This must not look like a failure.
             biased;
             () = stop.received() => {}
             _ = hangup.recv() => {}
-            ended = demo.watch() => ended?,
+            ended = demo.watch(options.has_sample) => ended?,
         }
         drop(demo);
         say("\nStopped the members and removed their data.")
@@ -126,6 +155,7 @@ struct Demo {
     /// The directory of the certificates, with `--tls`.
     certs: Option<PathBuf>,
     members: Vec<DemoMember>,
+    archiver: Option<Child>,
 }
 
 struct DemoMember {
@@ -138,7 +168,7 @@ struct DemoMember {
 }
 
 impl Demo {
-    fn start(has_tls: bool) -> Result<Self, DemoError> {
+    fn start(DemoOptions { has_tls, has_sample }: DemoOptions) -> Result<Self, DemoError> {
         let ports = free_ports()?;
         let program = std::env::current_exe().map_err(failed("find this program"))?;
         let folder = create_folder()?;
@@ -147,8 +177,12 @@ impl Demo {
         let peers =
             NAMES.iter().zip(&ports).map(|(name, port)| format!("{name}={}", urls(port + 1)));
         let cluster = peers.collect::<Vec<_>>().join(",");
-        let mut demo =
-            Self { certs: has_tls.then(|| folder.join("certs")), folder, members: Vec::new() };
+        let certs = has_tls.then(|| folder.join("certs"));
+        let mut demo = Self { certs, folder, members: Vec::new(), archiver: None };
+        let quota_file = has_sample.then(|| demo.folder.join("quotas.yaml"));
+        if let Some(path) = &quota_file {
+            std::fs::write(path, sample::QUOTA_FILE).map_err(failed("write the quota file"))?;
+        }
         let tls = demo.certs.as_deref().map(make_certificates).transpose()?;
         for (name, port) in NAMES.into_iter().zip(ports) {
             let (client_url, peer_url) = (urls(port), urls(port + 1));
@@ -164,6 +198,8 @@ impl Demo {
                 "--log-format=console".to_owned(),
             ];
             flags.extend(demo.certs.iter().flat_map(|dir| certs::member_flags(dir, name)));
+            let quota_flag = |path: &PathBuf| format!("--quorate-quota-file={}", path.display());
+            flags.extend(quota_file.iter().map(quota_flag));
             let process = spawn(&program, &flags, &log).map_err(failed("start a member"))?;
             let mut connector = Connector::new(client_url.clone()).expect("the URL is valid");
             if let Some(tls) = &tls {
@@ -177,16 +213,67 @@ impl Demo {
     }
 
     /// Prints the members once they serve, and then what happens to them.
-    async fn watch(&mut self) -> Result<(), DemoError> {
+    async fn watch(&mut self, has_sample: bool) -> Result<(), DemoError> {
         say("Starting three members.\n")?;
         let statuses = self.wait_until_ready().await?;
-        let console = Console::bind((Ipv4Addr::LOCALHOST, 0).into(), self.dial_options()).await;
+        let dial = self.dial_options();
+        if has_sample {
+            let written = sample::write(&dial).await.map_err(io::Error::other);
+            written.map_err(failed("write the sample data"))?;
+            self.start_archiver().await.map_err(failed("start the archive"))?;
+        }
+        let console = Console::bind((Ipv4Addr::LOCALHOST, 0).into(), dial.clone()).await;
         let console = console.map_err(failed("start the console"))?;
         self.introduce(&statuses, &console.url())?;
         tokio::select! {
             never = console.serve() => match never {},
+            never = sample::load(&dial), if has_sample => match never {},
             ended = self.report_changes(leader(&statuses)) => ended,
         }
+    }
+
+    fn archive(&self) -> PathBuf {
+        self.folder.join("archive")
+    }
+
+    /// Returns once the archive can restore the sample, so that the user may delete keys at once.
+    async fn start_archiver(&mut self) -> io::Result<()> {
+        let path = self.archive().display().to_string();
+        let mut args = ["snapshot", "follow", &path, "--interval=1s"].map(str::to_owned).to_vec();
+        args.push(format!("--endpoints={}", self.dial_options().endpoints.join(",")));
+        let files = self.certs.iter().flat_map(|dir| certs::client_files(dir, USER));
+        let flags = ["cacert", "cert", "key"].into_iter().zip(files);
+        args.extend(flags.map(|(name, path)| format!("--{name}={}", path.display())));
+        let log = self.folder.join("archiver.log");
+        let archiver = self.archiver.insert(spawn(&std::env::current_exe()?, &args, &log)?);
+
+        let deadline = Instant::now() + START_DEADLINE;
+        while !is_restorable(PathBuf::from(&path)).await {
+            if archiver.try_wait()?.is_some() || Instant::now() > deadline {
+                let log = end_of(&log);
+                return Err(io::Error::other(format!(
+                    "it has no snapshot. The end of its log:\n{log}"
+                )));
+            }
+            tokio::time::sleep(INTERVAL).await;
+        }
+        Ok(())
+    }
+
+    /// Returns the paragraph about `--sample`, or nothing.
+    fn describe_sample(&self) -> String {
+        if self.archiver.is_none() {
+            return String::new();
+        }
+        let prefix = sample::QUIET_PREFIX;
+        let archive = shell_word(self.archive().as_os_str().as_encoded_bytes()).unwrap_or_default();
+        format!(
+            "The sample has keys below /shop/ and /registry/, two quotas, and an hour of light load.\n\
+             Delete some keys, and bring them back:\n\n\
+             quorate ctl del --prefix {prefix}\n\
+             quorate ctl undelete --prefix {prefix} --yes\n\n\
+             Every revision goes to the archive {archive}\n\n"
+        )
     }
 
     fn dial_options(&self) -> DialOptions {
@@ -272,10 +359,11 @@ impl Demo {
         let tls: String = ["CACERT", "CERT", "KEY"].into_iter().zip(files).map(export).collect();
         say(&format!(
             "{text}\nTo use the cluster, run this in another terminal:\n\n\
-             export ETCDCTL_ENDPOINTS={}\n{tls}\n\
+             export ETCDCTL_ENDPOINTS={}\n{tls}\n{}\
              Data and logs are in {} until you press Ctrl-C.\n\n\
              To see the cluster in a browser, open {console}",
             urls.join(","),
+            self.describe_sample(),
             self.folder.display()
         ))
     }
@@ -308,12 +396,19 @@ impl Demo {
 impl Drop for Demo {
     fn drop(&mut self) {
         // Errors say that a process has ended already, or that its data cannot be removed. Both leave nothing to do.
-        for member in &mut self.members {
-            let _ = member.process.kill();
-            let _ = member.process.wait();
+        let members = self.members.iter_mut().map(|member| &mut member.process);
+        for process in self.archiver.iter_mut().chain(members) {
+            let _ = process.kill();
+            let _ = process.wait();
         }
         let _ = std::fs::remove_dir_all(&self.folder);
     }
+}
+
+async fn is_restorable(archive: PathBuf) -> bool {
+    let location = Location::File(archive);
+    let Some(archive) = Archive::find(&location, Keyring::default()).await else { return false };
+    archive.intact_catalog().await.is_ok_and(|catalog| !catalog.ranges().is_empty())
 }
 
 /// Writes the files of `quorate certs`, and returns the settings of their client.
@@ -366,13 +461,16 @@ fn create_folder() -> Result<PathBuf, DemoError> {
     Ok(folder)
 }
 
-/// Starts a member whose settings are `flags` alone, without the environment of the demo.
+/// Starts a member or an archiver whose settings are `flags` alone, without the environment of the demo.
 fn spawn(program: &Path, flags: &[String], log: &Path) -> io::Result<Child> {
     let log = File::create(log)?;
     let mut command = Command::new(program);
     command.arg0(MEMBER);
     for (name, _) in std::env::vars_os() {
-        if ["ETCD_", "QUORATE_"].iter().any(|prefix| name.to_string_lossy().starts_with(prefix)) {
+        if ["ETCD_", "ETCDCTL_", "QUORATE_"]
+            .iter()
+            .any(|prefix| name.to_string_lossy().starts_with(prefix))
+        {
             command.env_remove(name);
         }
     }

@@ -11,6 +11,7 @@ use parking_lot::Mutex;
 use quorate_proto::etcdserverpb::RangeRequest;
 use quorate_tests::load::Session;
 use quorate_tests::process::wait_until;
+use quorate_tests::tool::Tool;
 use rustix::process::{Pid, Signal, kill_process};
 
 use super::console::Address;
@@ -65,6 +66,33 @@ fn demo_serves_until_interrupt() -> Outcome {
     ensure!(status.code() == Some(0), "{status}");
     let folder = folder.split_whitespace().nth(5).context("the folder is named")?;
     ensure!(!Path::new(folder).exists(), "{folder} still exists");
+    Ok(())
+}
+
+#[test]
+fn sample_has_data_load_quota_and_archive() -> Outcome {
+    let _ports = PORTS.lock();
+    let mut demo = Command::new(quorate().path);
+    let mut demo = demo.args(["demo", "--sample", "--tls"]).stdout(Stdio::piped()).spawn()?;
+    let mut output = BufReader::new(demo.stdout.take().context("the output is a pipe")?);
+    let archive = line_with("to the archive ", &mut output)?;
+    let archive = archive.split_whitespace().last().context("the archive is named")?;
+    let console = line_with("in a browser, open ", &mut output)?;
+    let console = Address::parse(console.rsplit(' ').next().unwrap_or_default())?;
+
+    console.wait_for("space?prefix=/shop/", &["products/", "42 of 50", "Healthy"])?;
+    console.wait_for("keys-value?key=/registry/deployments/shop/web", &[": Deployment"])?;
+    console.wait_for("load", &["/shop/carts/"])?;
+    let tool = Tool { path: quorate().path, endpoints: String::new() };
+    let deadline = Instant::now() + DEADLINE;
+    while !tool.run(&["snapshot", "history", archive], "")?.out.contains("/shop/orders/") {
+        ensure!(Instant::now() < deadline, "the archive lacks the load");
+        std::thread::sleep(50 * POLL);
+    }
+
+    kill_process(Pid::from_child(&demo), Signal::INT)?;
+    let status = wait_until(&mut demo, DEADLINE)?.context("the demo ignores SIGINT")?;
+    ensure!(status.success() && !Path::new(archive).exists(), "{status}");
     Ok(())
 }
 
