@@ -6,6 +6,8 @@
 #![allow(unreachable_pub)] // Generated code.
 #![allow(clippy::all)]
 
+#[doc(hidden)]
+pub mod input;
 pub mod jobs;
 pub mod targets;
 

@@ -178,7 +178,7 @@ const CONFINED: &[(&str, &[&str])] = &[
     ("redb", &["storage"]),
     // This type of tonic dials.
     ("Endpoint", &["net"]),
-    // `consensus` reads changes of the configuration from entries.
+    // `consensus` reads changes of the configuration from entries. `config` shares its parsers with the plugin.
     (
         "quorate_proto",
         &[
@@ -193,6 +193,7 @@ const CONFINED: &[(&str, &[&str])] = &[
             "auth",
             "consensus",
             "usage",
+            "config",
         ],
     ),
 ];

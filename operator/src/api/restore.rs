@@ -81,6 +81,10 @@ fn archive_error(archive: &Archive) -> Option<&'static str> {
     if archive.schedule_ref.is_some() == is_named || archive.target.is_some() != is_named {
         return Some("name either archive.scheduleRef, or both archive.name and archive.target");
     }
+    // Each attempt of the Job would restore another time.
+    if archive.to_time.as_deref().is_some_and(quorate_proto::input::is_age) {
+        return Some("toTime cannot be an age; write a time like 2026-03-01T14:29:59Z");
+    }
     let has_two_points = archive.to_time.is_some() && archive.to_revision.is_some();
     has_two_points.then_some("name at most one of toTime and toRevision")
 }
@@ -158,6 +162,7 @@ mod tests {
             (format!("archive: {{{schedule}, totime: t}}"), "field archive.totime"),
             (format!("archive: {{{schedule}, toTime: null}}"), "field archive.toTime"),
             (format!("archive: {{{schedule}, toTime: t, toRevision: 2}}"), "at most one"),
+            (format!("archive: {{{schedule}, toTime: 10m}}"), "cannot be an age"),
         ] {
             let error = RestoreRequest::parse(&format!("{{replaces: a, {source}}}")).unwrap_err();
             assert!(error.contains(expected), "{source}: {error}");

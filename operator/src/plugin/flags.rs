@@ -2,6 +2,9 @@
 
 use std::ffi::OsString;
 
+use k8s_openapi::jiff::Timestamp;
+use quorate_proto::input::{self, InputError};
+
 use crate::plugin::error::{Result, fail};
 
 /// These flags select the cluster and the identity. They have no credentials, so printed commands repeat them.
@@ -97,6 +100,20 @@ pub(crate) fn parse_name(text: &str) -> std::result::Result<String, &'static str
     match is_name && text.bytes().all(is_allowed) {
         true => Ok(text.to_owned()),
         false => Err("expected the name of an object: lowercase letters, digits, '-' and '.'"),
+    }
+}
+
+/// Reads a time, and fixes an age at once. The result prints as RFC 3339, which the CRDs and all images accept.
+pub(crate) fn parse_time(text: &str) -> std::result::Result<Timestamp, InputError> {
+    // Releases have used this library alone, and it reads a leap second as the second before.
+    text.parse().or_else(|_| input::time(text)?.try_into().map_err(|_| InputError::NoSuchTime))
+}
+
+/// Reads a revision. The first revision of a cluster is 1.
+pub(crate) fn parse_revision(text: &str) -> std::result::Result<i64, String> {
+    match input::revision(text).map_err(|error| error.to_string())? {
+        ..1 => Err("expected a revision of 1 or more".to_owned()),
+        revision => Ok(revision),
     }
 }
 

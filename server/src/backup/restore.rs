@@ -29,6 +29,9 @@ pub(super) const BYTES_PER_PART: usize = 1 << 20;
 /// The parts that one thread reads while another thread still writes earlier parts.
 pub(super) const PARTS_AHEAD: usize = 8;
 
+/// Repeated bumps end here, so that the new cluster has 2^61 revisions before an overflow.
+const BUMPED_MAX: i64 = 3 << 61;
+
 /// Precedes the description of the backup in [`Identity::created_by`]. Release 0.1 reads and keeps that text, but would
 /// refuse another field.
 pub(super) const RESTORED_FROM: &str = ", restored from ";
@@ -61,7 +64,7 @@ pub struct RestoreOptions {
 /// All settings of a restore. [`RestoreOptions`] has those of release 0.2.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct RestoreTerms {
-    pub(crate) bump_revision: u32,
+    pub(crate) bump_revision: i64,
     /// Raises the revision at least to this one, as a bump does.
     pub(crate) min_revision: i64,
     pub(crate) refuses_auth: bool,
@@ -69,7 +72,7 @@ pub(crate) struct RestoreTerms {
 
 impl From<RestoreOptions> for RestoreTerms {
     fn from(RestoreOptions { bump_revision }: RestoreOptions) -> Self {
-        Self { bump_revision, ..Self::default() }
+        Self { bump_revision: bump_revision.into(), ..Self::default() }
     }
 }
 
@@ -271,7 +274,7 @@ pub(super) struct Extent {
 impl Extent {
     pub(super) fn bumped(mut self, options: impl Into<RestoreTerms>) -> Self {
         let RestoreTerms { bump_revision, min_revision, .. } = options.into();
-        let raised = (self.revision + i64::from(bump_revision)).max(min_revision);
+        let raised = self.revision.saturating_add(bump_revision).min(BUMPED_MAX).max(min_revision);
         if raised > self.revision {
             self.revision = raised;
             self.compact_scheduled = raised;

@@ -314,7 +314,8 @@ fn auto_compaction(settings: &Settings) -> Result<AutoCompaction, ConfigError> {
         let time = hours.or_else(|| value::duration(text));
         (time.map(AutoCompaction::Periodic), "must be a duration like 5m, or a number of hours")
     } else {
-        let revisions = text.parse().ok().filter(|revisions| *revisions >= 0);
+        let revisions =
+            quorate_proto::input::revision(text).ok().filter(|revisions| *revisions >= 0);
         (revisions.map(AutoCompaction::Revision), "must be a number of revisions")
     };
     match retention {

@@ -89,6 +89,7 @@ impl Flag {
             ("log-level" | "log-format" | "metrics" | "tls-min-version", "") => self.default,
             ("auto-compaction-retention" | "auth-token", "") => self.default,
             ("log-level", level) => return Value::parse(self.kind, level),
+            (name, _) if name.ends_with("-bytes") => return Value::parse_size(self.kind, text),
             _ => text,
         };
         Value::parse(self.kind, text)

@@ -60,7 +60,7 @@ pub(crate) use settings::BESIDE_FILE;
 pub use tls::{PortConfig, Schemes, SelfSigned, TlsConfig};
 pub use urls::{ListenAddr, Url};
 pub(crate) use urls::{host_of, is_same_address, is_tls};
-pub(crate) use value::{boolean, duration, integer};
+pub(crate) use value::{boolean, duration, integer, revision_flag, size_flag, time_ms};
 
 // The paths of release 0.1.
 #[doc(hidden)]

@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 
+use quorate_proto::input;
 use serde::Deserialize;
 use serde_saphyr::Spanned;
 use sha2::{Digest as _, Sha256};
@@ -165,29 +166,12 @@ fn limit(
     parse(value.to_lowercase().trim()).map(Some).ok_or_else(invalid)
 }
 
-/// Reads `1gb` or `1gib`, and all forms of [`count`].
 fn size(text: &str) -> Option<u64> {
-    count(text.strip_suffix('b').unwrap_or(text).trim_end())
+    input::size(text).ok().filter(|bytes| *bytes <= LIMIT_MAX)
 }
 
-/// Reads `5000`, `5_000`, `5k` or `1.5 gi`, and rounds down.
 fn count(text: &str) -> Option<u64> {
-    let (number, unit) = text.split_at(text.find(char::is_alphabetic).unwrap_or(text.len()));
-    let (letter, base) = unit.strip_suffix('i').map_or((unit, 1000_u128), |letter| (letter, 1024));
-    let power = ["k", "m", "g", "t", "p"].iter().position(|known| *known == letter);
-    let factor = if unit.is_empty() { 1 } else { base.pow(power? as u32 + 1) };
-
-    let number = number.trim_end().replace('_', "");
-    let (whole, fraction) = number.split_once('.').unwrap_or((&number, ""));
-    // In many countries, `1.000` is a thousand.
-    let is_ambiguous = unit.is_empty() && number.contains('.');
-    let digits = [whole, fraction].concat();
-    if is_ambiguous || !digits.bytes().all(|byte| byte.is_ascii_digit()) {
-        return None;
-    }
-    let divisor = 10_u128.checked_pow(u32::try_from(fraction.len()).ok()?)?;
-    let total = digits.parse::<u128>().ok()?.checked_mul(factor)? / divisor;
-    u64::try_from(total).ok().filter(|total| *total <= LIMIT_MAX)
+    input::count(text).ok().filter(|count| *count <= LIMIT_MAX)
 }
 
 #[cfg(test)]

@@ -87,7 +87,7 @@ fn command_line_mistakes_are_explained() {
         ("--port 6380", "a similar argument exists: '--listen-client-urls'"),
         ("--pre-vote false", "the subcommand 'false' cannot be used with '--pre-vote"),
         ("--pre-vote=maybe", "expected true or false"),
-        ("--quota-backend-bytes 8G", "expected a whole number"),
+        ("--quota-backend-bytes 8X", "expected a size like"),
         ("--max-wals=-1", "expected a whole number, 0 or more"),
         ("--grpc-keepalive-interval 5", "expected a duration like 500ms, 5s or 1m30s"),
         ("--initial-cluster-state foo", "expected new,existing"),

@@ -1,6 +1,9 @@
-//! Values of flags, read as Go's `flag` package reads them.
+//! Values of flags, read as Go's `flag` package reads them. Times, sizes and revisions also have the forms of [`input`].
 
 use std::time::Duration;
+
+use chrono::{DateTime, Utc};
+use quorate_proto::input::{self, InputError};
 
 use super::Url;
 
@@ -39,6 +42,31 @@ impl Value {
         };
         value.ok_or_else(|| format!("expected {expected}"))
     }
+
+    /// As [`Value::parse`] for a flag that counts bytes, whose kind is `number` or `integer`.
+    pub(super) fn parse_size(kind: &str, text: &str) -> Result<Self, String> {
+        let value = match kind {
+            "integer" => size_flag(text).map(Self::Integer),
+            _ => size_flag(text).map(Self::Number),
+        };
+        value.map_err(|error| error.to_string())
+    }
+}
+
+/// Reads a size for a flag of etcd. Go's syntax comes first, in which `010` is 8.
+pub(crate) fn size_flag<T: TryFrom<i128>>(text: &str) -> Result<T, InputError> {
+    let bytes = integer(text).map_or_else(|| input::size(text).map(i128::from), Ok)?;
+    T::try_from(bytes).map_err(|_| InputError::Size)
+}
+
+/// Reads a revision for a flag of etcd. Go's syntax comes first, in which `010` is 8.
+pub(crate) fn revision_flag(text: &str) -> Result<i64, InputError> {
+    integer(text).map_or_else(|| input::revision(text), Ok)
+}
+
+/// Reads a time as milliseconds since 1970. An age like `10m` counts from this call.
+pub(crate) fn time_ms(text: &str) -> Result<i64, InputError> {
+    Ok(DateTime::<Utc>::from(input::time(text)?).timestamp_millis())
 }
 
 pub(crate) fn boolean(text: &str) -> Option<bool> {
@@ -112,6 +140,13 @@ mod tests {
         for text in ["", "-", "0x", "_1", "1_", "1__5", "--1", "0x-0", "1e3", "1.0", "256", "-1"] {
             assert_eq!(integer::<u8>(text), None, "{text}");
         }
+    }
+
+    #[test]
+    fn flags_of_etcd_keep_octal_numbers() {
+        assert_eq!([revision_flag("010"), revision_flag("1,561")], [Ok(8), Ok(1561)]);
+        assert_eq!(["010", "-1", "8Gi"].map(size_flag), [Ok(8_i64), Ok(-1), Ok(8 << 30)]);
+        assert_eq!(size_flag::<u64>("-1"), Err(InputError::Size));
     }
 
     #[test]

@@ -6,7 +6,7 @@ use k8s_openapi::jiff::Timestamp;
 
 use super::choice::Moment;
 use crate::plugin::error::{Result, fail};
-use crate::plugin::flags::{Named, parse_name};
+use crate::plugin::flags::{Named, parse_name, parse_revision, parse_time};
 use crate::plugin::targets::{TargetFlags, shown_flag};
 
 #[derive(clap::Args)]
@@ -44,11 +44,11 @@ pub(super) struct Point {
     /// Restores the newest state in the cluster's targets, with every archived write.
     #[arg(long)]
     pub(super) newest: bool,
-    /// Restores this time from the continuous backup, such as 2026-03-01T14:29:59Z.
-    #[arg(long, value_name = "TIME", value_parser = parse_time)]
+    /// Restores this time from the continuous backup, such as 2026-03-01T14:29:59Z or '10m ago'.
+    #[arg(long, value_name = "TIME", value_parser = parse_time, allow_hyphen_values = true)]
     pub(super) to_time: Option<Timestamp>,
     /// Restores this revision from the continuous backup.
-    #[arg(long, value_name = "NUMBER", value_parser = clap::value_parser!(i64).range(1..))]
+    #[arg(long, value_name = "NUMBER", value_parser = parse_revision)]
     pub(super) to_revision: Option<i64>,
     /// Restores this QuorateBackup.
     #[arg(long, value_name = "NAME", value_parser = parse_name)]
@@ -85,10 +85,6 @@ impl Options {
     }
 }
 
-fn parse_time(text: &str) -> std::result::Result<Timestamp, &'static str> {
-    text.parse().map_err(|_| "expected a time with its zone, like 2026-03-01T14:29:59Z")
-}
-
 pub(super) fn confirm() -> Result<()> {
     let mut answer = String::new();
     let asked =
@@ -119,6 +115,22 @@ pub(super) mod tests {
         Options::from_arg_matches(
             &command.try_get_matches_from(format!("restore demo {flags}").split_whitespace())?,
         )
+    }
+
+    #[test]
+    fn pasted_points_become_those_of_the_crd() {
+        for (given, shown) in [
+            ("--to-time 2026-03-01t15:29UTC+1", " --to-time 2026-03-01T14:29:00Z"),
+            ("--to-time 2016-12-31T23:59:60Z", " --to-time 2016-12-31T23:59:59Z"),
+            ("--to-revision 1,561", " --to-revision 1561"),
+        ] {
+            assert_eq!(options(given).unwrap().moment_flags().replace('=', " "), shown);
+        }
+        let before = Timestamp::now();
+        let fixed = options("--to-time -10m").unwrap().point.to_time.unwrap();
+        let parsed_at = fixed + std::time::Duration::from_secs(600);
+        assert!((before..=Timestamp::now()).contains(&parsed_at), "{fixed}");
+        assert!(options("--to-revision 0").is_err());
     }
 
     #[test]

@@ -3,14 +3,13 @@
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
-use chrono::DateTime;
-
 use super::newest::Order;
 use super::timeline::Timeline;
 use super::{
     Archive, ArchiveError, Catalog, ChunkName, DELAY_MS_MAX, Range, Signature, TimelineId,
     time_text, usable,
 };
+use crate::config;
 
 const STALE_NOTE: &str =
     "This snapshot was saved without a quorum, so it may lack acknowledged writes.";
@@ -58,7 +57,7 @@ impl Archive {
     pub(crate) async fn catalog_for(&self, target: Target<'_>) -> Result<Catalog, ArchiveError> {
         let Target::Time(text) = target else { return self.catalog().await };
         let intact = self.intact_catalog().await?;
-        let time_ms = DateTime::parse_from_rfc3339(text).map_or(-1, |time| time.timestamp_millis());
+        let time_ms = config::time_ms(text).unwrap_or(-1);
         let ranges = [intact.ranges(), intact.disputed()].concat();
         let is_offered = ranges.iter().any(|range| range.span.contains(time_ms));
         if is_offered || intact.corrupt().is_empty() { Ok(intact) } else { self.catalog().await }
@@ -146,14 +145,12 @@ impl Archive {
         };
         let ends = || ranges.iter().flat_map(|range| [range.span.from_ms, range.span.to_ms]);
         let flag = |time_ms| format!("--to-time {}", time_text(time_ms));
-        let Ok(time_ms) = DateTime::parse_from_rfc3339(text).map(|time| time.timestamp_millis())
-        else {
+        let time_ms = config::time_ms(text).map_err(|error| {
             let [first, last] = [ends().min(), ends().max()].map(|end| time_text(end.unwrap_or(0)));
-            return Err(ArchiveError::Refused(format!(
-                "{text:?} is not an RFC 3339 time with a zone, such as Z or +01:00; the restorable times lie \
-                 between {first} and {last}"
-            )));
-        };
+            ArchiveError::Refused(format!(
+                "{text:?} is not a time with a zone: {error}; the restorable times lie between {first} and {last}"
+            ))
+        })?;
         let has_time = |range: &&Range| range.span.contains(time_ms);
         if disputed.iter().any(|range| has_time(&range)) {
             let claims = disputed.iter().chain(&ranges).filter(has_time);

@@ -183,8 +183,12 @@ fn number(name: &'static str, help: &'static str) -> Arg {
     option(name, "0", whole_number::<i64>).value_name("NUMBER").help(help)
 }
 
+pub(super) fn revision(name: &'static str, help: &'static str) -> Arg {
+    option(name, "0", config::revision_flag).value_name("NUMBER").help(help)
+}
+
 fn bytes(name: &'static str, help: &'static str) -> Arg {
-    option(name, "0", whole_number::<usize>).value_name("BYTES").help(help)
+    option(name, "0", config::size_flag::<usize>).value_name("BYTES").help(help)
 }
 
 /// A flag that is `--name` or `--name=false`, as Go reads it.
@@ -268,17 +272,17 @@ pub(super) fn get_keys() -> Command {
             flag("prefix", "Print all keys that begin with KEY"),
             flag("from-key", "Print all keys from KEY on"),
             number("limit", "Print at most this many keys"),
-            number("rev", "Print the keys as they were at this revision"),
+            revision("rev", "Print the keys as they were at this revision"),
             string("order", "", "ASCEND or DESCEND"),
             string("sort-by", "", "KEY, VERSION, CREATE, MODIFY or VALUE"),
             flag("keys-only", "Leave out the values"),
             flag("count-only", "Print only the number of keys, with --write-out=fields"),
             flag("print-value-only", "Leave out the keys"),
             consistency(),
-            number("min-create-rev", "Leave out keys that were created before this revision"),
-            number("max-create-rev", "Leave out keys that were created after this revision"),
-            number("min-mod-rev", "Leave out keys that were changed last before this revision"),
-            number("max-mod-rev", "Leave out keys that were changed last after this revision"),
+            revision("min-create-rev", "Leave out keys that were created before this revision"),
+            revision("max-create-rev", "Leave out keys that were created after this revision"),
+            revision("min-mod-rev", "Leave out keys that were changed last before this revision"),
+            revision("max-mod-rev", "Leave out keys that were changed last after this revision"),
             flag("stream", "Receive the keys in several messages"),
         ],
     )
@@ -300,7 +304,7 @@ pub(super) fn watch() -> Command {
         .arg(program.help("Program to run for each change"))
         .args([
             flag("prefix", "Watch all keys that begin with KEY"),
-            number("rev", "Begin with the changes of this revision"),
+            revision("rev", "Begin with the changes of this revision"),
             flag("prev-kv", "Print the previous value of each change"),
             flag("progress-notify", "Print from time to time which revision was reached"),
             flag("interactive", "Read commands from standard input: watch KEY, or progress")
@@ -337,7 +341,7 @@ fn endpoint() -> Command {
         with_words("health", "", "Tells whether each member serves requests"),
         with_words("status", "", "Prints version, size, leader and raft index of each member"),
         with_words("hashkv", "", "Prints a hash over all keys of each member")
-            .arg(number("rev", "Hash the keys up to this revision")),
+            .arg(revision("rev", "Hash the keys up to this revision")),
     ])
 }
 
@@ -414,7 +418,7 @@ fn make_mirror() -> Command {
     let file = |name, help| string(name, "", help).value_name("FILE");
     with_words("make-mirror", "DESTINATION", about).args([
         string("prefix", "", "Copy only the keys that begin with this prefix"),
-        number("rev", "Copy only the changes from this revision on"),
+        revision("rev", "Copy only the changes from this revision on"),
         number("max-txn-ops", "Most operations in a transaction").default_value("128"),
         string("dest-prefix", "", "Replace --prefix by this prefix"),
         flag("no-dest-prefix", "Remove --prefix from the keys"),
@@ -437,8 +441,8 @@ fn revert() -> Command {
                 .value_name("TEXT")
                 .help("Revert the keys that begin with this prefix"),
             flag("all-keys", "Revert all keys, instead of a prefix"),
-            number("to-revision", "Give the keys the values and leases of this revision"),
-            number("from-revision", "Leave keys alone that changed after this revision"),
+            revision("to-revision", "Give the keys the values and leases of this revision"),
+            revision("from-revision", "Leave keys alone that changed after this revision"),
             flag("yes", "Write the changes, after showing them"),
         ])
 }

@@ -100,9 +100,8 @@ pub(super) async fn compact(client: &Client, args: &ArgMatches) -> Result<(), Fa
     let [revision] = &words[..] else {
         return Err(Failure::arguments("compaction needs a revision"));
     };
-    let revision = std::str::from_utf8(revision).ok().and_then(|revision| revision.parse().ok());
-    let revision: i64 =
-        revision.ok_or_else(|| Failure::new(Failure::ERROR, "the revision is no number"))?;
+    let revision = quorate_proto::input::revision(&String::from_utf8_lossy(revision));
+    let revision = revision.map_err(|error| Failure::new(Failure::ERROR, error.to_string()))?;
     let request = CompactionRequest { revision, physical: is_set(args, "physical") };
     client.call_once("compaction", async |member| member.kv().compact(request).await).await?;
     output::write(format!("compacted revision {revision}\n").as_bytes())

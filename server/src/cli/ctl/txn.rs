@@ -88,8 +88,8 @@ fn comparison(line: &str) -> Result<Compare, Failure> {
         _ => return Err(malformed()),
     };
     let number = || -> Result<i64, Failure> {
-        let number = std::str::from_utf8(&value).ok().and_then(|number| number.parse().ok());
-        number.ok_or_else(|| invalid(format!("{line}: the value is no number")))
+        let number = quorate_proto::input::revision(&String::from_utf8_lossy(&value));
+        number.map_err(|_| invalid(format!("{line}: the value is no number")))
     };
     let (target, value) = match target.trim() {
         "ver" | "version" => (CompareTarget::Version, TargetUnion::Version(number()?)),

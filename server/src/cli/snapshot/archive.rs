@@ -44,9 +44,14 @@ pub(super) fn target_args() -> [Arg; 3] {
     let arg =
         |name: &'static str, value, help| Arg::new(name).long(name).value_name(value).help(help);
     [
-        arg(TO_TIME, "TIME", "Restore an archive to this time, such as 2026-12-26T01:00:00Z"),
+        arg(
+            TO_TIME,
+            "TIME",
+            "Restore an archive to this time, such as 2026-12-26T01:00:00Z or '10m ago'",
+        )
+        .allow_hyphen_values(true),
         arg(TO_REVISION, "NUMBER", "Restore an archive to this revision")
-            .value_parser(clap::value_parser!(i64))
+            .value_parser(quorate_proto::input::revision)
             .conflicts_with(TO_TIME),
         arg(TIMELINE, "ID", "Use this timeline of the archive, instead of the newest that fits")
             .value_parser(str::parse::<TimelineId>),
@@ -193,7 +198,10 @@ pub(super) async fn restore(
     config: &mut Config,
     args: &ArgMatches,
 ) -> Result<(Restored, SourcePoint), CommandError> {
-    let target = match (args.get_one::<String>(TO_TIME), args.get_one(TO_REVISION)) {
+    // An age must mean one time throughout. The archive refuses an invalid text, and names the times that it has.
+    let fixed = |text: &String| config::time_ms(text).map_or_else(|_| text.clone(), time_text);
+    let time = args.get_one(TO_TIME).map(fixed);
+    let target = match (&time, args.get_one(TO_REVISION)) {
         (Some(time), _) => Target::Time(time),
         (None, Some(revision)) => Target::Revision(*revision),
         (None, None) => Target::Newest,

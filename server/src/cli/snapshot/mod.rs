@@ -28,6 +28,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use clap::parser::ValueSource;
 use clap::{Arg, ArgMatches, Command};
+use quorate_proto::input::{self, InputError};
 use quorate_proto::jobs::{OWNER_VARIABLE, Report};
 
 pub(super) use self::download::Endpoints;
@@ -59,6 +60,9 @@ pub const NAME: &str = "snapshot";
 
 /// The argument that names the snapshot. No flag of a member has this name.
 const LOCATION: &str = "place";
+
+/// The first number that `--bump-revision` and `--min-revision` refuse.
+const RAISE_END: i64 = 1 << 62;
 
 /// Returns the subcommand. `member_args` are the flags of a member, which a restore takes as well.
 pub fn command(member_args: impl Iterator<Item = Arg>) -> Command {
@@ -170,24 +174,32 @@ fn connection_args() -> impl Iterator<Item = Arg> {
 
 /// Returns the flags of a restore that are no flags of a member.
 pub(super) fn restore_args() -> [Arg; 5] {
-    let revisions = |text: &str| config::integer::<u32>(text).ok_or("expected a number below 2^32");
-    let bytes = |text: &str| config::integer::<u64>(text).ok_or("expected a number of bytes");
+    let bump = |text: &str| raised(config::revision_flag(text));
+    let floor = |text: &str| raised(input::revision(text));
     let number = |name: &'static str| Arg::new(name).long(name).value_name("NUMBER");
     [
         flag("skip-hash-check", "Accept a copy of a database file, which has no digest at its end"),
         number("bump-revision")
             .default_value("0")
-            .value_parser(revisions)
+            .value_parser(bump)
             .help("Raise the revision, so that clients do not see it go back"),
         number("min-revision")
             .default_value("0")
-            .value_parser(clap::value_parser!(i64).range(0..1 << 62))
+            .value_parser(floor)
             .help("Raise the revision at least to this one"),
         // etcdutl demands it together with --bump-revision, which implies it here.
         flag("mark-compacted", "").hide(true),
         // It tunes etcd's database.
-        number("initial-memory-map-size").value_parser(bytes).hide(true),
+        number("initial-memory-map-size").value_parser(config::size_flag::<u64>).hide(true),
     ]
+}
+
+/// Checks the number of a flag that raises the revision. The new cluster needs revisions above it.
+fn raised(number: Result<i64, InputError>) -> Result<i64, String> {
+    match number.map_err(|error| error.to_string())? {
+        number @ 0..RAISE_END => Ok(number),
+        _ => Err("expected a number from 0 to 2^62 - 1".to_owned()),
+    }
 }
 
 /// Reads the flags of [`restore_args`].

@@ -29,7 +29,7 @@ use crate::storage::bulk_fs::BulkFs;
 use crate::text::escaped;
 
 /// The distance to all recorded revisions. It covers the writes that the lost cluster has not backed up.
-const BUMP: u32 = 1_000_000_000;
+const BUMP: i64 = 1_000_000_000;
 /// A living archiver stores a chunk at least every 10 s. Silence proves nothing: a fork shows at the next `resume`.
 const GROWTH_TIME: Duration = Duration::from_secs(15);
 /// An error names this many candidates.
@@ -74,7 +74,7 @@ pub(super) async fn run(
     };
 
     // The intent is stored before a member can serve. So the next start is above this one, also without any backup.
-    let min_revision = lineage.highest_revision().map_or(1, |it| it + i64::from(BUMP));
+    let min_revision = lineage.highest_revision().map_or(1, |it| it + BUMP);
     let mut intent = Intent {
         owner: owner.clone(),
         cluster: config.cluster.cluster_id,
