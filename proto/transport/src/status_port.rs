@@ -46,6 +46,8 @@ async fn serve<S: AsyncRead + AsyncWrite + Unpin>(
     let mut http = http1::Builder::new();
     // Without keep-alive, pipelined requests cannot take the thread, and a caller that reads nothing holds one page.
     http.keep_alive(false).max_buf_size(HEAD_BYTES_MAX);
+    // A client such as `nc -N` closes its sending side after the request.
+    http.half_close(true);
     http.timer(TokioTimer::new()).header_read_timeout(HEAD_TIMEOUT);
     let mut connections: VecDeque<(Instant, http1::Connection<_, _>)> = VecDeque::new();
     let mut pause = Box::pin(sleep(Duration::ZERO));
@@ -87,6 +89,7 @@ mod tests {
         let accept = |_: &mut Context<'_>| accepted.pop_front().map_or(Poll::Pending, Poll::Ready);
         let mut response = String::new();
         probe.write_all(b"GET /healthz HTTP/1.1\r\nHost: x\r\n\r\n").await.unwrap();
+        probe.shutdown().await.unwrap();
         tokio::select! {
             never = serve(accept, |uri| Response::new(uri.to_string())) => match never {},
             read = tokio::time::timeout(HEAD_TIMEOUT / 2, probe.read_to_string(&mut response)) => {

@@ -13,6 +13,7 @@ use hyper_util::server::graceful::{GracefulShutdown, Watcher};
 use tokio::sync::watch;
 use tokio_util::either::Either;
 
+use super::half_close::HalfClose;
 use super::link::Link;
 use super::router::{self, Router};
 use super::shedding::{Client, Shedding};
@@ -140,6 +141,8 @@ impl Listener {
 fn http(config: Http2Config, share: Share) -> auto::Builder<Share> {
     let mut builder = auto::Builder::new(share);
     builder.http1().timer(TokioTimer::new()).header_read_timeout(FIRST_REQUEST_TIMEOUT);
+    // `HalfClose` ends the connection of a client that has left.
+    builder.http1().half_close(true);
     // A timeout of zero disables pings, as in etcd.
     let keepalive = config.keepalive_interval.filter(|_| !config.keepalive_timeout.is_zero());
     builder
@@ -198,6 +201,7 @@ async fn serve(
             return;
         }
         let link = Link::new(Arc::clone(&port.config), is_tls, waits);
+        let half_close = HalfClose::default();
         let service = service_fn(|request: Request<Incoming>| {
             if account.is_evicted() {
                 // hyper still passes on the requests that it has decoded, and makes a task for each.
@@ -205,16 +209,18 @@ async fn serve(
             }
             let (mut request, head) = intake.admit(request);
             client.observe(&mut request);
+            half_close.observe(&request, &router);
             let answer = router.clone().answer(request, account.clone(), Arc::clone(&link));
             // hyper keeps the memory of the future until the client has read the reply.
             answer.inspect(move |_| drop(head)).boxed()
         });
         let sender = stream.sender();
+        let watched = stream.sender();
         let http = http(port.http2, share.clone());
         let connection = http.serve_connection_with_upgrades(TokioIo::new(stream), service);
         // Without the box, a silent client would take the memory of hyper's state.
         let connection = client.serve(Box::pin(connection), port.stop.clone());
-        let connection = Box::pin(sender.serve(connection));
+        let connection = Box::pin(sender.serve(half_close.serve(watched, connection)));
         let end = intake.serve(link.serve(connection)).await;
         tracing::debug!(?end, "connection ended");
     });

@@ -8,6 +8,7 @@
 //! - [`status_pages`] answers `/health`, `/metrics` and `/version`.
 
 mod connections;
+mod half_close;
 mod link;
 mod path;
 mod router;

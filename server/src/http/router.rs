@@ -37,6 +37,10 @@ pub struct Services {
     pub pages: Arc<StatusPages>,
 }
 
+fn admits_calls(services: Option<&Services>) -> bool {
+    services.is_some_and(|services| services.admits_calls)
+}
+
 impl Router {
     /// Answers a request. Unless the connection has waited until the member serves, each RPC waits for that.
     pub(super) async fn answer(
@@ -132,9 +136,11 @@ impl Router {
 
     /// Waits until the member takes gRPC calls. Returns false if it stops before.
     pub(super) async fn serves(&mut self) -> bool {
-        let admits =
-            |services: &Option<Services>| services.as_ref().is_some_and(|it| it.admits_calls);
-        self.services.wait_for(admits).await.is_ok()
+        self.services.wait_for(|services| admits_calls(services.as_ref())).await.is_ok()
+    }
+
+    pub(super) fn serves_now(&self) -> bool {
+        admits_calls(self.services.borrow().as_ref())
     }
 
     /// Returns whether a call is open whose reply needs nothing more from the client.

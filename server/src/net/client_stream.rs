@@ -29,6 +29,8 @@ struct State<S> {
     frames: Frames,
     /// The client takes no more bytes.
     is_write_blocked: bool,
+    /// The number of writes that the client has taken.
+    writes: u64,
     outbox: Outbox,
     /// Whether writes wait in the outbox for the [`Sender`].
     collects: bool,
@@ -42,6 +44,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> ClientStream<S> {
             stream,
             frames: Frames::default(),
             is_write_blocked: false,
+            writes: 0,
             outbox: Outbox::default(),
             collects: false,
             reading,
@@ -96,9 +99,38 @@ impl<S: AsyncWrite + Unpin> Sender<S> {
     }
 }
 
+impl<S: AsyncRead + AsyncWrite + Unpin> Sender<S> {
+    /// Returns the number of writes so far, once a client of HTTP/1 sends no more and has taken all written bytes.
+    ///
+    /// Poll it after the connection, in the same task. It reads ahead a few bytes at most, and keeps them for hyper.
+    ///
+    /// # Errors
+    /// If the connection is broken.
+    pub(crate) fn poll_half_close(&self, cx: &mut Context<'_>) -> Poll<io::Result<u64>> {
+        let state = &mut *self.0.lock();
+        if state.collects || state.is_write_blocked || state.frames.is_ready() {
+            return Poll::Pending;
+        }
+        let mut ahead = [0; 64];
+        let mut ahead = ReadBuf::new(&mut ahead);
+        match ready!(Pin::new(&mut state.stream).poll_read(cx, &mut ahead)) {
+            Ok(()) if !ahead.filled().is_empty() => {
+                state.frames.push(ahead.filled());
+                cx.waker().wake_by_ref();
+                Poll::Pending
+            }
+            // TLS reports that kind if the client closes its side without an alert.
+            Err(error) if error.kind() != io::ErrorKind::UnexpectedEof => Poll::Ready(Err(error)),
+            // TLS may still hold written bytes.
+            _ => Pin::new(&mut state.stream).poll_flush(cx).map_ok(|()| state.writes),
+        }
+    }
+}
+
 impl<S: AsyncWrite + Unpin> State<S> {
     fn write(&mut self, cx: &mut Context<'_>, data: &[IoSlice<'_>]) -> Poll<io::Result<usize>> {
         let written = self.outbox.write(&mut self.stream, cx, data);
+        self.writes += u64::from(written.is_ready());
         let was_blocked = std::mem::replace(&mut self.is_write_blocked, written.is_pending());
         if was_blocked && written.is_ready() {
             // hyper reads before it writes, so a read may have been refused.

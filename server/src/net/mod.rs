@@ -29,7 +29,7 @@ mod tls;
 pub(crate) use acceptor::{Acceptor, Decrypted, caller_ip};
 pub use client_memory::{Account, ClientMemory, OpenAccount};
 pub(crate) use client_memory::{CALLS_MAX, CallMemory, Held, STRANGER_BYTES_MAX};
-pub(crate) use client_stream::ClientStream;
+pub(crate) use client_stream::{ClientStream, Sender};
 pub(crate) use connection_limit::Slot;
 pub use connection_limit::{ConnectionLimit, TooFewFiles};
 pub(crate) use frames::FRAME_BYTES_MAX;

@@ -37,7 +37,7 @@ use crate::api::caller::Caller;
 use crate::api::errors::Refusal;
 use crate::net::{Account, CountedBody};
 
-pub(crate) use routes::is_gateway_path;
+pub(crate) use routes::{is_gateway_path, method_of};
 pub(crate) use websocket::{WebSocketSession, accept_websocket, is_websocket};
 
 /// Headers that a call takes over unchanged.

@@ -79,13 +79,22 @@ pub(crate) fn is_gateway_path(path: &str) -> bool {
     PREFIXES.iter().any(|prefix| path.starts_with(prefix))
 }
 
+/// Returns the name of the method behind a path, such as `Range`.
+pub(crate) fn method_of(path: &str) -> Option<&'static str> {
+    position(path).map(|at| ROUTES[at].1)
+}
+
+fn position(path: &str) -> Option<usize> {
+    let path = PREFIXES.iter().find_map(|prefix| path.strip_prefix(prefix))?;
+    ROUTES.iter().position(|(known, _)| *known == path)
+}
+
 /// The method behind a path.
 pub(super) struct Route(&'static MethodDescriptor);
 
 impl Route {
     pub(super) fn find(path: &str) -> Option<Self> {
-        let path = PREFIXES.iter().find_map(|prefix| path.strip_prefix(prefix))?;
-        ROUTES.iter().position(|(known, _)| *known == path).map(|at| Self(&DESCRIPTORS[at]))
+        position(path).map(|at| Self(&DESCRIPTORS[at]))
     }
 
     /// Returns a path like `/etcdserverpb.KV/Range`.
