@@ -3,10 +3,13 @@
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::{fmt, io};
 
-use rustls::ClientConfig;
+use rustls::client::ResolvesClientCert;
 use rustls::pki_types::ServerName;
+use rustls::sign::CertifiedKey;
+use rustls::{ClientConfig, SignatureScheme};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
@@ -34,6 +37,23 @@ pub struct ClientTls {
     config: Arc<ClientConfig>,
     trust: Option<Arc<Trust>>,
     server_name: Option<ServerName<'static>>,
+    /// Why a server that asks for a certificate would refuse this client's.
+    fault: Option<TlsError>,
+}
+
+/// Notes that the server has asked for a certificate, and presents none.
+#[derive(Debug, Default)]
+struct CertificateRequest(AtomicBool);
+
+impl ResolvesClientCert for CertificateRequest {
+    fn resolve(&self, _: &[&[u8]], _: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
+        self.0.store(true, Ordering::Relaxed);
+        None
+    }
+
+    fn has_certs(&self) -> bool {
+        true
+    }
 }
 
 impl ClientTls {
@@ -57,6 +77,15 @@ impl ClientTls {
     /// # Errors
     /// If a file is unusable, or if every server would refuse the certificate.
     pub fn from_files(files: &ClientFiles) -> Result<Self, TlsError> {
+        let mut tls = Self::from_files_on_demand(files)?;
+        tls.fault.take().map_or(Ok(tls), Err)
+    }
+
+    /// As [`ClientTls::from_files`], but an invalid certificate fails only with a server that asks for one, as in Go.
+    ///
+    /// # Errors
+    /// If a file is unusable.
+    pub fn from_files_on_demand(files: &ClientFiles) -> Result<Self, TlsError> {
         let identity = match (&files.cert, &files.key) {
             (Some(cert), Some(key)) => {
                 Some(Identity::new(&Source::read(cert)?, &Source::read(key)?)?)
@@ -69,15 +98,13 @@ impl ClientTls {
                 ));
             }
         };
-        if let Some(fault) = identity.as_ref().and_then(|own| own.fault(Side::Client)) {
-            return Err(fault);
-        }
+        let fault = identity.as_ref().and_then(|own| own.fault(Side::Client));
         let trust = match &files.ca {
             _ if files.skip_verify => None,
             Some(ca) => Some(Trust::new(Source::read(ca)?.certificates()?, BTreeSet::new())),
             None => Some(Trust::of_system()?),
         };
-        Ok(Self::new(trust, identity.as_ref(), &Protocols::default()))
+        Ok(Self { fault, ..Self::new(trust, identity.as_ref(), &Protocols::default()) })
     }
 
     pub(crate) fn new(
@@ -94,7 +121,7 @@ impl ClientTls {
         };
         config.alpn_protocols = vec![b"h2".to_vec()];
         config.resumption = rustls::client::Resumption::disabled();
-        Self { config: Arc::new(config), trust, server_name: None }
+        Self { config: Arc::new(config), trust, server_name: None, fault: None }
     }
 
     /// Expects `name` in the server's certificate, instead of the host of the URL.
@@ -123,9 +150,22 @@ impl ClientTls {
         S: AsyncRead + AsyncWrite + Unpin,
     {
         let name = self.server_name.clone().map_or_else(|| server_name(host), Ok);
-        let connecting = TlsConnector::from(self.config.clone())
-            .connect(name.map_err(io::Error::other)?, socket);
-        connecting.await.map_err(|error| io::Error::other(explain_io(&error, "server")))
+        let name = name.map_err(io::Error::other)?;
+        let explained = |error| io::Error::other(explain_io(&error, "server"));
+        let Some(fault) = &self.fault else {
+            let connecting = TlsConnector::from(self.config.clone()).connect(name, socket);
+            return connecting.await.map_err(explained);
+        };
+
+        // The server would only send an alert, which names neither the file nor the fault.
+        let request = Arc::new(CertificateRequest::default());
+        let mut config = ClientConfig::clone(&self.config);
+        config.client_auth_cert_resolver = request.clone();
+        let connected = TlsConnector::from(Arc::new(config)).connect(name, socket).await;
+        match request.0.load(Ordering::Relaxed) {
+            true => Err(io::Error::other(fault.clone())),
+            false => connected.map_err(explained),
+        }
     }
 }
 

@@ -110,7 +110,8 @@ impl Credentials {
         if !self.uses_tls(endpoint) {
             return Ok(connector);
         }
-        Ok(connector.tls(ClientTls::from_files(&self.0.files).map_err(|error| error.to_string())?))
+        let tls = ClientTls::from_files_on_demand(&self.0.files);
+        Ok(connector.tls(tls.map_err(|error| error.to_string())?))
     }
 
     /// Returns why the first request on a connection failed.

@@ -4,10 +4,11 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::process::Command;
 
-use quorate_tests::process::{Ended, run_to_end};
+use quorate_tests::process::{Ended, Ports, Server, run_to_end, tls};
 use quorate_transport::Certificate;
+use quorate_transport::issue::{self, Leaf, Usage, Validity};
 
-use super::{DEADLINE, Outcome, quorate};
+use super::{DEADLINE, Outcome, READY, quorate};
 
 fn run(directory: &Path, line: &str) -> anyhow::Result<Ended> {
     run_to_end(Command::new(quorate().path).current_dir(directory).args(line.split(' ')), DEADLINE)
@@ -37,6 +38,40 @@ fn certs_renews_under_the_same_cas() -> Outcome {
     std::fs::remove_file(path("ca.key"))?;
     assert!(certs(line)?.text.contains("ca.key is missing"));
     assert_eq!(read("ca.crt")?, ca);
+    Ok(())
+}
+
+#[test]
+fn server_certificate_fails_only_when_asked_for() -> Outcome {
+    let directory = tempfile::tempdir()?;
+    let ca = tls::new_ca();
+    let names = vec!["127.0.0.1".to_owned()];
+    let leaf =
+        Leaf { common_name: "m".into(), names, usage: Usage::Server, validity: Validity::days(1) };
+    let own = issue::leaf(&ca, &leaf)?;
+    for (name, text) in [("ca", &ca.cert_pem), ("cert", &own.cert_pem), ("key", &own.key_pem)] {
+        std::fs::write(directory.path().join(name), text)?;
+    }
+    let path = |name| directory.path().join(name).display().to_string();
+    let asks = format!("--trusted-ca-file={}", path("ca"));
+    for (flag, expected) in
+        [("--name=default", "OK"), (&asks, "cert: the certificate lacks the extended key usage")]
+    {
+        let ports = Ports::free()?;
+        let url = ports.client_url().replace("http:", "https:");
+        let flags = [
+            format!("--cert-file={}", path("cert")),
+            format!("--key-file={}", path("key")),
+            format!("--listen-client-urls={url}"),
+            format!("--advertise-client-urls={url}"),
+        ];
+        let program = quorate().with(&flags.each_ref().map(String::as_str)).with(&[flag]);
+        let mut server = Server::spawn(&program, ports)?;
+        server.wait_log(READY, DEADLINE)?;
+        let line = format!("ctl put a 1 --endpoints={url} --cacert=ca --cert=cert --key=key");
+        let Ended { text, .. } = run(directory.path(), &line)?;
+        assert!(text.contains(expected), "{flag}: {text}");
+    }
     Ok(())
 }
 
