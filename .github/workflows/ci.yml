@@ -31,7 +31,7 @@ jobs:
         uses: actions/cache@v5
         with:
           path: ~/.cache/kube-lab
-          key: tools-ubuntu-24.04-${{ hashFiles('tests/lab/install', 'tests/lab/etcd/go.sum') }}
+          key: tools-ubuntu-24.04-${{ hashFiles('tests/lab/install', 'tests/lab/etcd*/go.sum') }}
       - name: Cache the compiled dependencies and the last release
         uses: actions/cache@v5
         with:

@@ -100,7 +100,7 @@ class Migration(Run):
         api_server = pathlib.Path(f"/proc/{pid}/cmdline").read_text().rstrip("\0").split("\0")
         os.kill(pid, signal.SIGKILL)
         until(20, "the API server is gone", lambda: not lab.alive(pid))
-        lab.ask(self.quorate, "snapshot", "save", file)
+        lab.ask(self.quorate, "snapshot", "save", file, "--etcd-version=3.7")
         self.server.kill(lab.MEMBERS)
         for member, flags in self.server.flags.items():
             data_dir = lab.STATE / member / "var/lib/etcd"

@@ -36,7 +36,7 @@ pub fn on_path(name: &str) -> Option<PathBuf> {
 /// Returns one of etcd's binaries on the PATH, or an error that says how to install it.
 pub fn required(name: &str) -> anyhow::Result<PathBuf> {
     on_path(name).with_context(|| {
-        format!("there is no {name} on the PATH; run `PATH=$(tests/lab/install etcd):$PATH`")
+        format!("there is no {name} on the PATH; run `PATH=$(tests/lab/install etcd etcd-3.5 etcd-3.6):$PATH`")
     })
 }
 

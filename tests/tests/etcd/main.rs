@@ -1,4 +1,5 @@
 //! Tests that need a real `etcd`, `etcdctl` and `etcdutl` on the PATH, and fail without them.
+//! `way_back` also needs `etcd-3.5`, `etcdutl-3.5` and the same for 3.6. `tests/lab/install` builds them all.
 //!
 //! `cargo test` leaves this target out. Run it with `cargo test --workspace --test etcd`.
 
@@ -20,6 +21,7 @@ mod startup;
 mod tokens;
 mod tools;
 mod usage;
+mod way_back;
 
 use quorate_tests::process::{Program, Server, locate};
 use tokio::runtime::Runtime;

@@ -21,6 +21,11 @@ fn etcdutl_checks_and_restores_snapshots() -> Outcome {
     let source = Server::start(&etcd()?)?;
     Client::open(&source.url())?.put("a", "1")?;
     let file = save(&source)?.display().to_string();
+    // The database file is longer than its pages.
+    source.pause()?;
+    let copied = std::fs::copy(source.data_dir().join("member/snap/db"), format!("{file}.copy"));
+    source.resume()?;
+    copied?;
     let ours = source.folder().join("etcdutl");
     symlink(quorate().path, &ours)?;
     let tools =
@@ -37,6 +42,7 @@ fn etcdutl_checks_and_restores_snapshots() -> Outcome {
         "-w fields snapshot status FILE",
         "snapshot status FILE -w protobuf",
         "snapshot status FILE -w bad",
+        "snapshot status FILE.copy -w json",
         "snapshot status /nowhere",
         "snapshot status",
         "snapshot restore FILE --unknown",

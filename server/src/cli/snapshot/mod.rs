@@ -5,6 +5,7 @@
 //! continuous backup, which `follow` writes. With a key, the stored file is that snapshot in the format of age.
 
 mod archive;
+mod convert;
 mod download;
 mod error;
 mod follow;
@@ -75,6 +76,7 @@ pub fn command(member_args: impl Iterator<Item = Arg>) -> Command {
         .arg(keys::file_arg().global(true))
         .arg(flag("encrypt", "Fail unless there is a key, instead of writing plaintext").global(true))
         .subcommand(save_command())
+        .subcommand(convert::command())
         .subcommand(
             Command::new("follow")
                 .about("Archives every revision of a running cluster, until it is stopped")
@@ -142,6 +144,7 @@ fn save_command() -> Command {
             )
             .conflicts_with("data-dir"),
         )
+        .arg(convert::version_flag().conflicts_with("archive"))
         .args(connection_args())
         .arg(
             folder("data-dir")
@@ -241,6 +244,7 @@ fn dispatch(args: &ArgMatches, report: &mut Report) -> Result<(), CommandError> 
     }
     match name {
         "save" => runtime.block_on(save::run(&place, args, report)),
+        convert::NAME => runtime.block_on(convert::run(&place, args)),
         "follow" => {
             let result = runtime.block_on(follow::run(&place, args));
             // A write to a stalled disk must not delay the exit.
@@ -486,7 +490,7 @@ fn cannot_open(place: &Location) -> impl FnOnce(io::Error) -> CommandError + use
 
 /// Reads all records, and decodes each row.
 fn summarize(image: &Image, place: &Location) -> Result<Summary, CommandError> {
-    let mut summary = Summary { size_bytes: image.bytes(), ..Summary::default() };
+    let mut summary = Summary { size_bytes: image.used_bytes(), ..Summary::default() };
     let damaged =
         |key: &Bytes| SnapshotError::Row { path: place.to_string(), key: format!("{key:?}") };
     // Hashes take less memory than keys. A collision only makes the number of keys wrong by one.

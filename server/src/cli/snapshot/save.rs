@@ -12,8 +12,8 @@ use super::download::{Endpoints, Origin};
 use super::progress::Progress;
 use super::report::{add_warning, write_result};
 use super::{
-    CommandError, SnapshotError, archive, credentials, failed, keyring, keys, open, owner, say,
-    summarize, warn,
+    CommandError, SnapshotError, archive, convert, credentials, failed, keyring, keys, open, owner,
+    say, summarize, warn,
 };
 use crate::backup::archive::{
     Archive, ArchiveError, BaseName, Identity, Link, TimelineId, random, time_text,
@@ -23,13 +23,13 @@ use crate::backup::location::{LocalFile, Location, Manifest, Provenance, Summary
 use crate::backup::salvage;
 use crate::backup::survey::Position;
 use crate::cli::ctl::login;
-use crate::storage::backup::Image;
+use crate::storage::backup::{EtcdVersion, Image};
 use crate::storage::fs::SharedFs;
 use crate::storage::os_fs::OsFs;
 use crate::text::size;
 
 /// A snapshot has all values and password hashes, so only its owner may read it, as in etcd.
-const PRIVATE_MODE: u32 = 0o600;
+pub(super) const PRIVATE_MODE: u32 = 0o600;
 /// The mode in a backup Job, because a restore Job may have another UID. Access to the PVC protects the file.
 const SHARED_MODE: u32 = 0o644;
 /// The operator sets this variable to `true` in backup Jobs with a PVC.
@@ -48,6 +48,22 @@ enum Source<'a> {
     Stopped { data_dir: &'a Path, wal_dir: Option<&'a Path> },
 }
 
+impl Source<'_> {
+    /// Writes a snapshot. Returns the origin of a download, and the data directory if its files are corrupt.
+    async fn write(
+        &self,
+        file: &LocalFile,
+    ) -> Result<(Option<Origin>, Option<String>), CommandError> {
+        match self {
+            Self::Running(endpoints) => Ok((Some(endpoints.download(file).await?), None)),
+            Self::Stopped { data_dir, wal_dir } => {
+                let is_complete = save_stopped(data_dir, *wal_dir, file)?;
+                Ok((None, (!is_complete).then(|| data_dir.display().to_string())))
+            }
+        }
+    }
+}
+
 /// Where and how a snapshot is stored.
 struct Destination<'a> {
     place: &'a Location,
@@ -55,6 +71,7 @@ struct Destination<'a> {
     keyring: &'a Keyring,
     mode: u32,
     owner: Option<&'a str>,
+    etcd_version: Option<EtcdVersion>,
 }
 
 pub(super) async fn run(
@@ -99,6 +116,7 @@ pub(super) async fn run(
             keyring: &keyring,
             mode,
             owner: owner.as_deref(),
+            etcd_version: args.get_one(convert::VERSION).copied(),
         };
         save(&source, &destination, report).await?;
         // The snapshot is safe now, so a failed merge must not fail the backup.
@@ -124,7 +142,7 @@ fn describe(report: &mut Report, summary: &Summary, cluster: Option<u64>) {
 
 async fn save(
     source: &Source<'_>,
-    &Destination { place, archive, keyring, mode, owner }: &Destination<'_>,
+    &Destination { place, archive, keyring, mode, owner, etcd_version }: &Destination<'_>,
     report: &mut Report,
 ) -> Result<(), CommandError> {
     // The snapshot ranks above all that the archive has before the snapshot begins.
@@ -141,11 +159,16 @@ async fn save(
 
     // A snapshot becomes visible only when it is complete and was checked.
     let draft = Draft::new(place.part(mode)?, keyring)?;
-    let (origin, damaged) = match source {
-        Source::Running(endpoints) => (Some(endpoints.download(draft.plaintext()).await?), None),
-        Source::Stopped { data_dir, wal_dir } => {
-            let is_complete = save_stopped(data_dir, *wal_dir, draft.plaintext())?;
-            (None, (!is_complete).then(|| data_dir.display().to_string()))
+    let (origin, damaged) = match etcd_version {
+        None => source.write(draft.plaintext()).await?,
+        Some(version) => {
+            let scratch = convert::scratch(place, keyring)?;
+            let written = source.write(&scratch).await?;
+            let image = open(scratch.path(), place)?;
+            // The new digest must not vouch for corrupt bytes.
+            image.check_digest()?;
+            convert::write(&image, place, version, draft.plaintext())?;
+            written
         }
     };
     let image = open(draft.plaintext().path(), place)?;
@@ -174,6 +197,7 @@ async fn save(
     let manifest = Manifest { summary, may_be_stale, provenance };
     place.store(part, &manifest, &mut Progress::callback("Uploaded")).await?;
     announce(place, &manifest, origin, report)?;
+    etcd_version.map_or(Ok(()), |version| convert::say_next_step(version, keyring))?;
     if let Some((archive, name, link)) = base {
         let recorded = async { archive.add_link(&name?, &link).await };
         recorded.await.map_err(archive::failed("record the saved snapshot in", archive))?;
@@ -194,7 +218,7 @@ fn provenance(origin: &Origin, owner: Option<&str>, identity: Option<Identity>) 
 }
 
 /// Checks the digest and all rows.
-fn check(image: &Image, place: &Location) -> Result<Summary, CommandError> {
+pub(super) fn check(image: &Image, place: &Location) -> Result<Summary, CommandError> {
     // Both read the whole file. Side by side, they share the pages of a file that exceeds the page cache.
     std::thread::scope(|scope| {
         let summary = scope.spawn(|| summarize(image, place));
@@ -238,7 +262,7 @@ fn mark(path: &Path, manifest: &Manifest, report: &mut Report) {
 }
 
 /// A snapshot that is being written and checked. With a key, the target never gets any plaintext.
-struct Draft<'a> {
+pub(super) struct Draft<'a> {
     /// The file that will be stored.
     part: LocalFile,
     /// With a key, the plaintext. This file has no name, so not even a crash leaves it behind.
@@ -247,17 +271,17 @@ struct Draft<'a> {
 }
 
 impl<'a> Draft<'a> {
-    fn new(part: LocalFile, keyring: &'a Keyring) -> Result<Self, CommandError> {
+    pub(super) fn new(part: LocalFile, keyring: &'a Keyring) -> Result<Self, CommandError> {
         let plain = if keyring.is_empty() { None } else { Some(LocalFile::unnamed()?) };
         Ok(Self { part, plain, keyring })
     }
 
-    fn plaintext(&self) -> &LocalFile {
+    pub(super) fn plaintext(&self) -> &LocalFile {
         self.plain.as_ref().unwrap_or(&self.part)
     }
 
     /// Returns the file to store.
-    fn finish(self) -> Result<LocalFile, CommandError> {
+    pub(super) fn finish(self) -> Result<LocalFile, CommandError> {
         if let Some(plain) = &self.plain {
             let encrypted = File::create(self.part.path()).and_then(|file| {
                 self.keyring.encrypt_file(plain.path(), &file)?;

@@ -48,6 +48,8 @@ pub struct Image {
     page_bytes: u64,
     /// The length without the digest.
     bytes: u64,
+    /// The length of the pages in use. etcd lets its database file grow ahead of them.
+    used_bytes: u64,
     has_digest: bool,
     buckets: Vec<(Bytes, Root)>,
 }
@@ -87,6 +89,7 @@ impl Image {
             path: path.to_owned(),
             page_bytes: 0,
             bytes,
+            used_bytes: 0,
             has_digest,
             buckets: Vec::new(),
         };
@@ -136,6 +139,11 @@ impl Image {
     /// Returns the length of the database in bytes, without the digest.
     pub fn bytes(&self) -> u64 {
         self.bytes
+    }
+
+    /// Returns the size that etcd's tools report. A copied database file is longer.
+    pub(crate) fn used_bytes(&self) -> u64 {
+        self.used_bytes
     }
 
     /// Returns the names of all buckets in ascending order.
@@ -191,6 +199,8 @@ impl Image {
                     (word(meta, 8), long(meta, 16), long(meta, 48));
                 if newest.is_none_or(|(_, _, known)| transaction > known) {
                     newest = Some((u64::from(page_bytes), root, transaction));
+                    let pages = long(meta, 40);
+                    self.used_bytes = pages.saturating_mul(page_bytes.into()).min(self.bytes);
                 }
             }
             at = if at == 0 { *PAGE_BYTES.start() } else { at * 2 };
@@ -369,6 +379,7 @@ mod tests {
                 path: path.to_path_buf(),
                 page_bytes: 1024,
                 bytes: 1024,
+                used_bytes: 0,
                 has_digest: false,
                 buckets: vec![("key".into(), Root::Inline(branch.into()))],
             };

@@ -19,6 +19,7 @@
 //! holds one unfinished page per level of the tree, and the records of the small buckets.
 
 mod contents;
+mod convert;
 mod image;
 mod page;
 #[cfg(test)]
@@ -31,6 +32,7 @@ use bytes::Bytes;
 use sha2::{Digest as _, Sha256};
 
 use self::contents::{Bucket, Content};
+pub(crate) use self::convert::{ConvertError, EtcdVersion, convert};
 pub use self::image::{Image, ImageError, Records};
 use self::page::{Entry, Key, PAGE_BYTES, Pages};
 use self::tree::Tree;
@@ -168,8 +170,7 @@ pub(crate) fn file_of_buckets(mut buckets: Vec<(&'static str, Vec<(Bytes, Bytes)
             for (key, value) in records.iter().cloned() {
                 tree.push(Entry { key: Key::Bytes(key), value }, &mut pages);
             }
-            let value = [tree.finish(&mut pages).to_le_bytes(), [0; 8]].concat().into();
-            roots.push(Entry { key: Key::Bytes((*name).into()), value });
+            roots.push(Entry::bucket(name, tree.finish(&mut pages)));
         }
         pages.leaf_of_buckets(&roots);
         pages
@@ -205,9 +206,7 @@ impl Pass {
         };
         if !has_more {
             let root = std::mem::take(&mut self.tree).finish(&mut self.pages);
-            // bbolt stores a bucket as the page of its root and a sequence number, which etcd does not use.
-            let value = [root.to_le_bytes(), [0; 8]].concat().into();
-            self.roots.push(Entry { key: Key::Bytes(bucket.name.into()), value });
+            self.roots.push(Entry::bucket(bucket.name, root));
             self.records = 0;
         }
         Ok(true)

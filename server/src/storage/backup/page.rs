@@ -71,6 +71,11 @@ impl Key {
 }
 
 impl Entry {
+    /// bbolt stores a bucket as the page of its root and a sequence number, which etcd does not use.
+    pub(super) fn bucket(name: &'static str, root: u64) -> Self {
+        Self { key: Key::Bytes(name.into()), value: [root.to_le_bytes(), [0; 8]].concat().into() }
+    }
+
     pub(super) fn cost_bytes(&self) -> usize {
         ELEMENT_BYTES + self.key.as_bytes().len() + self.value.len()
     }
