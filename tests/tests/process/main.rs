@@ -21,6 +21,7 @@ mod frames;
 mod full_disk;
 mod gateway;
 mod gzip;
+mod habits;
 mod http2;
 mod lost_majority;
 mod membership;

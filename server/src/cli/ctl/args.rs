@@ -9,7 +9,7 @@ use clap::builder::ValueParser;
 use clap::parser::ValueSource;
 use clap::{Arg, ArgAction, ArgMatches, Command, value_parser};
 
-use super::output::{Format, Output};
+use super::output::Output;
 use super::{Failure, login, say};
 use crate::client::DialOptions;
 use crate::config::{self, boolean, duration};
@@ -25,8 +25,10 @@ const REFUSED: [&str; 2] = ["discovery-srv", "discovery-srv-name"];
 const OTHER_VARIABLES: &[&str] = &["ETCDCTL_API", "ETCDCTL_WATCH_KEY", "ETCDCTL_WATCH_RANGE_END"];
 
 /// The commands that another tool does.
-pub(super) const MISSING: &[(&str, &str)] =
-    &[("downgrade", "a Quorate cluster has no older version to go back to")];
+pub(super) const MISSING: &[(&str, &str)] = &[(
+    "downgrade",
+    "a Quorate cluster has no older version to go back to; for an older etcd, use `quorate snapshot save --etcd-version`",
+)];
 
 /// The values of the flags that every command takes.
 #[derive(Clone, Debug)]
@@ -64,7 +66,7 @@ pub(super) fn parse(
     }
     used.extend(args.into_iter().skip(1));
     let matches = command().try_get_matches_from(commands_first(&command(), used))?;
-    let options = Options::read(leaf(&matches))?;
+    let options = Options::read(program, leaf(&matches))?;
     Ok((matches, options))
 }
 
@@ -102,7 +104,7 @@ pub(super) fn warn(text: &str) {
 }
 
 impl Options {
-    fn read(args: &ArgMatches) -> Result<Self, Failure> {
+    fn read(program: &str, args: &ArgMatches) -> Result<Self, Failure> {
         if let Some(flag) = REFUSED.iter().find(|flag| !text(args, flag).is_empty()) {
             return Err(Failure::arguments(format!(
                 "--{flag}: finding members by DNS is not supported; name them with --endpoints"
@@ -127,10 +129,12 @@ impl Options {
             is_verbose: is_set(args, "debug"),
             is_patient: true,
         };
+        // A script may have a terminal, as under `kubectl exec -it`. It calls `etcdctl`, or names its format.
+        let has_format = args.value_source("write-out") == Some(ValueSource::CommandLine);
         let output = Output {
-            format: Format::named(text(args, "write-out"))?,
             hex: is_set(args, "hex"),
-            is_value_only: false,
+            may_align: program != super::ETCDCTL && !has_format,
+            ..Output::named(text(args, "write-out"))?
         };
         Ok(Self { dial, output })
     }
@@ -493,8 +497,10 @@ pub fn command(name: &'static str) -> Command {
             with_words("quotas", "", "Lists the quotas per prefix that each endpoint enforces, with their usage")
                 .arg(cluster()),
             with_words("defrag", "", "Gives unused space back to the disk").arg(cluster()),
-            group("snapshot", "Makes backups")
-                .subcommand(with_words("save", "FILE", "Saves all keys and leases to a file")),
+            group("snapshot", "Makes, checks and restores backups")
+                // etcdctl 3.7 takes this abbreviation, which `status` would make ambiguous.
+                .subcommand(with_words("save", "FILE", "Saves all keys and leases to a file").alias("s"))
+                .subcommands(super::etcdutl::snapshot_commands()),
             with_words("lock", "NAME [PROGRAM] [ARGS]", "Holds a lock until Ctrl-C, or while a program runs")
                 .arg(option("ttl", "10", whole_number::<i64>).help("Seconds after which a lost client loses the lock")),
             with_words("elect", "NAME [PROPOSAL]", "Takes part in an election, or observes it")

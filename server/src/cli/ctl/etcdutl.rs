@@ -1,6 +1,7 @@
 //! The binary under the name `etcdutl`: `snapshot status`, `snapshot restore` and `version`.
 //!
 //! Flags, standard output and exit codes are those of etcd's tool. A restore creates a data directory for Quorate.
+//! `etcdctl` has both snapshot commands too, as in etcd 3.5.
 
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStrExt as _;
@@ -21,7 +22,10 @@ pub(super) const NAME: &str = "etcdutl";
 const MISSING: [(&str, &str); 3] = [
     ("defrag", "start the member, and run `etcdctl defrag`"),
     ("hashkv", "start the member, and run `etcdctl endpoint hashkv`"),
-    ("migrate", "a Quorate data directory has no storage version of etcd"),
+    (
+        "migrate",
+        "a Quorate data directory has no storage version of etcd; for an older etcd, use `quorate snapshot save --etcd-version`",
+    ),
 ];
 
 /// The flags of a member that a restore takes.
@@ -34,13 +38,26 @@ const MEMBER_FLAGS: [(&str, &str); 6] = [
     ("initial-advertise-peer-urls", "URLs at which other members reach this member"),
 ];
 
-fn command() -> Command {
+/// The columns of `snapshot status`. Scripts read them by their position.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Columns {
+    OfEtcdutl,
+    /// Without the storage version.
+    OfEtcdctl,
+}
+
+/// Returns the commands of [`run_snapshot`].
+pub(super) fn snapshot_commands() -> [Command; 2] {
     let restore = with_words("restore", "FILE", "Creates the data directory of a member")
         .args(MEMBER_FLAGS.map(|(name, help)| args::string(name, "", help)))
         .args(snapshot::restore_args())
         .arg(snapshot::keys::file_arg());
     let status = with_words("status", "FILE", "Prints hash, revision, keys and size")
         .arg(snapshot::keys::file_arg());
+    [restore, status]
+}
+
+fn command() -> Command {
     Command::new(NAME)
         .about("Checks and restores snapshots, with the commands of etcdutl")
         .args_override_self(true)
@@ -50,7 +67,7 @@ fn command() -> Command {
         .arg(write_out().global(true))
         // No command waits for a lock.
         .arg(args::time("timeout", "10s", "").global(true).hide(true))
-        .subcommand(args::group("snapshot", "Reads snapshots").subcommands([restore, status]))
+        .subcommand(args::group("snapshot", "Reads snapshots").subcommands(snapshot_commands()))
         .subcommand(with_words("version", "", "Prints the version"))
         .subcommands(MISSING.map(|(name, _)| args::missing(name)))
 }
@@ -67,6 +84,14 @@ pub(super) async fn run(args: Vec<OsString>) -> Result<(), Failure> {
         return Err(Failure::new(Failure::FEATURE, format!("{name} is not supported: {remedy}")));
     }
     let Some((name, args)) = args.subcommand() else { return print_version(NAME) };
+    run_snapshot(name, args, Columns::OfEtcdutl).await
+}
+
+pub(super) async fn run_snapshot(
+    name: &str,
+    args: &ArgMatches,
+    columns: Columns,
+) -> Result<(), Failure> {
     let [file] = &args::words(args)[..] else {
         return Err(Failure::arguments(format!("snapshot {name} needs exactly one file")));
     };
@@ -74,8 +99,12 @@ pub(super) async fn run(args: Vec<OsString>) -> Result<(), Failure> {
     match name {
         "status" => {
             let keyring = snapshot::keys::given(args).map_err(failure)?;
-            let print = status_printer(text(args, "write-out"))?;
-            print(snapshot::inspect(&place, &keyring).await.map_err(failure)?)
+            let output = Output::named(text(args, "write-out"))?.check::<Status>()?;
+            let (summary, version) = snapshot::inspect(&place, &keyring).await.map_err(failure)?;
+            output.print(&Status {
+                summary,
+                version: (columns == Columns::OfEtcdutl).then_some(version),
+            })
         }
         _ => restore(&place, args).await,
     }
@@ -85,9 +114,8 @@ pub(super) async fn run(args: Vec<OsString>) -> Result<(), Failure> {
 pub(in crate::cli) fn status_printer(
     format: &str,
 ) -> Result<impl FnOnce((Summary, String)) -> Result<(), Failure> + use<>, Failure> {
-    let output = Output { format: Format::named(format)?, hex: false, is_value_only: false };
-    let output = output.check::<Status>()?;
-    Ok(move |(summary, version)| output.print(&Status { summary, version }))
+    let output = Output::named(format)?.check::<Status>()?;
+    Ok(move |(summary, version)| output.print(&Status { summary, version: Some(version) }))
 }
 
 async fn restore(place: &Location, args: &ArgMatches) -> Result<(), Failure> {
@@ -115,8 +143,8 @@ fn failure(error: impl Into<snapshot::SnapshotError>) -> Failure {
 
 struct Status {
     summary: Summary,
-    /// Empty in a snapshot of etcd 3.5.
-    version: String,
+    /// Empty in a snapshot of etcd 3.5. `None` leaves the column out.
+    version: Option<String>,
 }
 
 impl Reply for Status {
@@ -128,13 +156,14 @@ impl Reply for Status {
 
     fn json(&self, _: bool) -> Json {
         let Summary { hash, revision, keys, size_bytes } = self.summary;
-        Json::object([
+        let mut fields = vec![
             ("hash", u64::from(hash).into()),
             ("revision", revision.into()),
             ("totalKey", keys.into()),
             ("totalSize", size_bytes.into()),
-            ("version", (&self.version).into()),
-        ])
+        ];
+        fields.extend(self.version.as_ref().map(|version| ("version", version.into())));
+        Json::Object(fields)
     }
 
     fn fields(&self, text: &mut Text) {
@@ -142,19 +171,21 @@ impl Reply for Status {
         text.field("Revision", self.summary.revision);
         text.field("Keys", self.summary.keys);
         text.field("Size", self.summary.size_bytes);
-        text.field("Version", &self.version);
+        if let Some(version) = &self.version {
+            text.field("Version", version);
+        }
     }
 
     fn table(&self) -> Table {
         let Summary { hash, revision, keys, size_bytes } = self.summary;
-        let row = vec![
+        let mut row = vec![
             format!("{hash:x}"),
             revision.to_string(),
             keys.to_string(),
             snapshot::size(size_bytes),
-            self.version.clone(),
         ];
-        let header = &["hash", "revision", "total keys", "total size", "version"];
-        Table { header, rows: vec![row] }
+        row.extend(self.version.clone());
+        let header: &[&str] = &["hash", "revision", "total keys", "total size", "version"];
+        Table { header: &header[..row.len()], rows: vec![row] }
     }
 }

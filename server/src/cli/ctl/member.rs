@@ -132,7 +132,7 @@ fn peer_urls(args: &ArgMatches) -> Result<Vec<String>, Failure> {
 
 /// Returns a URL unless the other members could not use it. The server stores any text.
 fn checked_url(url: &str) -> Result<String, Failure> {
-    if url.starts_with("http://") || url.starts_with("https://") {
+    if ["http://", "https://", "unix://", "unixs://"].iter().any(|it| url.starts_with(it)) {
         return Ok(url.to_owned());
     }
     Err(Failure::new(1, format!("{url:?} is not a peer URL; it looks like http://HOST:2380")))

@@ -177,6 +177,10 @@ async fn dispatch(program: &str, matches: &ArgMatches, options: Options) -> Resu
     if let Some((_, reason)) = MISSING.iter().find(|(missing, _)| *missing == name) {
         return Err(Failure::new(Failure::FEATURE, format!("{name}: {reason}")));
     }
+    // These commands of etcdctl 3.5 read only a file, so they need neither an endpoint nor a password.
+    if let ("snapshot", Some((name @ ("restore" | "status"), args))) = (name, args.subcommand()) {
+        return etcdutl::run_snapshot(name, args, etcdutl::Columns::OfEtcdctl).await;
+    }
     let client = Client::new(options)?;
     if !matches!(name, "user" | "completion" | "version") {
         client.ask_password()?;

@@ -76,9 +76,21 @@ pub(super) struct Output {
     pub(super) format: Format,
     pub(super) hex: bool,
     pub(super) is_value_only: bool,
+    /// Whether a terminal gets aligned columns instead of the lines of `etcdctl`.
+    pub(super) may_align: bool,
 }
 
 impl Output {
+    /// Returns the output for the name of a format, without further options.
+    pub(super) fn named(format: &str) -> Result<Self, Failure> {
+        Ok(Self {
+            format: Format::named(format)?,
+            hex: false,
+            is_value_only: false,
+            may_align: false,
+        })
+    }
+
     /// Refuses a format that this kind of reply does not have. Commands call it before they change anything.
     pub(super) fn check<R: Reply>(self) -> Result<Self, Failure> {
         if R::FORMATS.contains(&self.format) {
@@ -90,8 +102,8 @@ impl Output {
 
     pub(super) fn print(self, reply: &impl Reply) -> Result<(), Failure> {
         let Self { hex, is_value_only, .. } = self;
-        let is_terminal = io::stdout().is_terminal();
-        let mut text = Text { bytes: Vec::new(), hex, is_value_only, is_terminal };
+        let is_aligned = self.may_align && io::stdout().is_terminal();
+        let mut text = Text { bytes: Vec::new(), hex, is_value_only, is_aligned };
         match self.format {
             Format::Simple => reply.simple(&mut text),
             Format::Json => text.line(reply.json(hex).to_string()),
@@ -117,7 +129,7 @@ pub(super) struct Text {
     bytes: Vec<u8>,
     pub(super) hex: bool,
     is_value_only: bool,
-    is_terminal: bool,
+    is_aligned: bool,
 }
 
 impl Text {
@@ -178,7 +190,7 @@ impl Text {
 
     /// Writes the rows of a table: separated by commas for scripts, and for people the `columns` below their titles.
     pub(super) fn rows(&mut self, table: &Table, columns: &[usize]) {
-        if self.is_terminal {
+        if self.is_aligned {
             self.line(table.aligned(columns));
             return;
         }
@@ -266,13 +278,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn table_is_aligned_on_terminal_only() {
+    fn rows_are_aligned_or_have_commas() {
         let row = |cells: [&str; 3]| cells.map(str::to_owned).to_vec();
         let rows = vec![row(["1", "long name", "x"]), row(["22", "", "y"])];
         let table = Table { header: &["ID", "name", "more"], rows };
-        let text = |is_terminal| {
-            let mut text =
-                Text { bytes: Vec::new(), hex: false, is_value_only: false, is_terminal };
+        let text = |is_aligned| {
+            let mut text = Text { bytes: Vec::new(), hex: false, is_value_only: false, is_aligned };
             text.rows(&table, &[0, 1]);
             String::from_utf8(text.bytes).expect("the cells are text")
         };

@@ -12,7 +12,7 @@ use clap::{Arg, ArgMatches, Command, value_parser};
 use quorate_proto::insightpb::UsageRequest;
 
 use super::client::Client;
-use super::output::{Format, Output};
+use super::output::Output;
 use super::{Failure, args, kv, say};
 pub(in crate::cli) use crate::client::usage::{Source, Usage};
 use crate::client::{CallError, CallFault};
@@ -102,7 +102,7 @@ pub(super) async fn run(client: &Client, args: &ArgMatches) -> Result<(), Failur
 pub(in crate::cli) fn printer(
     format: &str,
 ) -> Result<impl Fn(&Usage) -> Result<(), Failure> + use<>, Failure> {
-    let output = Output { format: Format::named(format)?, hex: false, is_value_only: false };
+    let output = Output::named(format)?;
     let output = output.check::<Usage>()?;
     Ok(move |usage: &Usage| output.print(usage))
 }
