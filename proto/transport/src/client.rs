@@ -38,7 +38,7 @@ pub struct ClientTls {
     trust: Option<Arc<Trust>>,
     server_name: Option<ServerName<'static>>,
     /// Why a server that asks for a certificate would refuse this client's.
-    fault: Option<TlsError>,
+    pub(crate) fault: Option<TlsError>,
 }
 
 /// Notes that the server has asked for a certificate, and presents none.

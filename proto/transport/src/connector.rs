@@ -124,6 +124,12 @@ impl Connector {
             .filter(|failure| failure != UNFINISHED && !failure.contains(crate::error::LEFT))
     }
 
+    /// Returns whether the last dial failed because the server asked for a certificate, and the own one is invalid.
+    pub fn failed_by_own_certificate(&self) -> bool {
+        let fault = self.tls.as_ref().and_then(|tls| tls.fault.as_ref());
+        fault.is_some_and(|fault| self.handshake_failure().as_ref() == Some(&fault.0))
+    }
+
     /// Returns the certificates of the server that the last dial reached.
     pub fn server_chain(&self) -> Option<Chain> {
         self.handshake.lock().server.clone()

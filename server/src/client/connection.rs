@@ -86,7 +86,12 @@ impl Connection {
         tune: impl FnOnce(Connector) -> Connector,
     ) -> Result<Self, ConnectError> {
         let connector = tune(credentials.connector(endpoint).map_err(ConnectError::Invalid)?);
-        let channel = connector.connect().await.map_err(ConnectError::Unreachable)?;
+        let channel = connector.connect().await.map_err(|reason| {
+            match connector.failed_by_own_certificate() {
+                true => ConnectError::Invalid(reason),
+                false => ConnectError::Unreachable(reason),
+            }
+        })?;
         Ok(Self {
             endpoint: endpoint.to_owned(),
             connector: Rc::new(connector),

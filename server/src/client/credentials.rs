@@ -114,6 +114,18 @@ impl Credentials {
         Ok(connector.tls(tls.map_err(|error| error.to_string())?))
     }
 
+    /// Refuses mistakes that no retry would fix. Dials only to learn whether the member asks for an invalid certificate.
+    pub(crate) async fn check(&self, endpoint: &str) -> Result<(), String> {
+        let connector = self.connector(endpoint)?;
+        if !self.uses_tls(endpoint) || ClientTls::from_files(&self.0.files).is_ok() {
+            return Ok(());
+        }
+        match tokio::time::timeout(super::CALL_TIMEOUT, connector.connect()).await {
+            Ok(Err(reason)) if connector.failed_by_own_certificate() => Err(reason),
+            _ => Ok(()),
+        }
+    }
+
     /// Returns why the first request on a connection failed.
     pub(super) fn explain(&self, endpoint: &str, connector: &Connector, status: &Status) -> String {
         let reason = status_reason(status);

@@ -54,9 +54,11 @@ fn server_certificate_fails_only_when_asked_for() -> Outcome {
     }
     let path = |name| directory.path().join(name).display().to_string();
     let asks = format!("--trusted-ca-file={}", path("ca"));
-    for (flag, expected) in
-        [("--name=default", "OK"), (&asks, "cert: the certificate lacks the extended key usage")]
-    {
+    let fault = "cert: the certificate lacks the extended key usage";
+    let served = [("ctl put a 1", 0, "OK"), ("snapshot save a.db", 0, "Saved")];
+    // Both commands would otherwise retry for ever.
+    let refused = [("ctl watch a", 128, fault), ("snapshot follow archive", 1, fault)];
+    for (flag, commands) in [("--name=default", served), (&asks, refused)] {
         let ports = Ports::free()?;
         let url = ports.client_url().replace("http:", "https:");
         let flags = [
@@ -68,9 +70,15 @@ fn server_certificate_fails_only_when_asked_for() -> Outcome {
         let program = quorate().with(&flags.each_ref().map(String::as_str)).with(&[flag]);
         let mut server = Server::spawn(&program, ports)?;
         server.wait_log(READY, DEADLINE)?;
-        let line = format!("ctl put a 1 --endpoints={url} --cacert=ca --cert=cert --key=key");
-        let Ended { text, .. } = run(directory.path(), &line)?;
-        assert!(text.contains(expected), "{flag}: {text}");
+        let login = format!("--endpoints={url} --cacert=ca --cert=cert --key=key");
+        for (command, code, expected) in commands {
+            let ended = run(directory.path(), &format!("{command} {login}"))?;
+            assert!(
+                ended.code == Some(code) && ended.text.contains(expected),
+                "{command}: {}",
+                ended.text
+            );
+        }
     }
     Ok(())
 }

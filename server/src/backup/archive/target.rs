@@ -148,7 +148,7 @@ impl Archive {
         let time_ms = config::time_ms(text).map_err(|error| {
             let [first, last] = [ends().min(), ends().max()].map(|end| time_text(end.unwrap_or(0)));
             ArchiveError::Refused(format!(
-                "{text:?} is not a time with a zone: {error}; the restorable times lie between {first} and {last}"
+                "{text:?} is not a time with a zone ({error}); the restorable times lie between {first} and {last}"
             ))
         })?;
         let has_time = |range: &&Range| range.span.contains(time_ms);

@@ -55,7 +55,7 @@ pub(super) fn args() -> [Arg; 2] {
 pub(super) async fn run(location: &Location, args: &ArgMatches) -> Result<(), CommandError> {
     let credentials = credentials(args)?;
     let endpoints =
-        endpoints(args, &credentials).map_err(io::Error::other).map_err(failed("connect"))?;
+        endpoints(args, &credentials).await.map_err(io::Error::other).map_err(failed("connect"))?;
     let archive = archive::at(location, args)?;
     let owner = super::owner()?;
     let mut signals = Signals {
@@ -116,10 +116,12 @@ async fn refusal(archive: &Archive, owner: Option<&str>) -> ArchiveError {
 }
 
 /// Refuses mistakes that no retry would fix.
-fn endpoints(args: &ArgMatches, credentials: &Credentials) -> Result<Vec<String>, String> {
+async fn endpoints(args: &ArgMatches, credentials: &Credentials) -> Result<Vec<String>, String> {
     let endpoints: &String = args.get_one("endpoints").expect("it has a default");
     let endpoints: Vec<String> = split_endpoints(endpoints).map(str::to_owned).collect();
-    endpoints.iter().try_for_each(|endpoint| credentials.connector(endpoint).map(drop))?;
+    for endpoint in &endpoints {
+        credentials.check(endpoint).await?;
+    }
     if endpoints.is_empty() { Err("no endpoint is given".to_owned()) } else { Ok(endpoints) }
 }
 
