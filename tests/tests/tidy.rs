@@ -180,7 +180,7 @@ const CONFINED: &[(&str, &[&str])] = &[
     ("redb", &["storage"]),
     // This type of tonic dials.
     ("Endpoint", &["net"]),
-    // `consensus` reads changes of the configuration from entries.
+    // `consensus` reads changes of the configuration from entries. `config` shares its parsers with the plugin.
     (
         "quorate_proto",
         &[
@@ -195,6 +195,7 @@ const CONFINED: &[(&str, &[&str])] = &[
             "auth",
             "consensus",
             "usage",
+            "config",
         ],
     ),
 ];

@@ -110,7 +110,20 @@ impl Credentials {
         if !self.uses_tls(endpoint) {
             return Ok(connector);
         }
-        Ok(connector.tls(ClientTls::from_files(&self.0.files).map_err(|error| error.to_string())?))
+        let tls = ClientTls::from_files_on_demand(&self.0.files);
+        Ok(connector.tls(tls.map_err(|error| error.to_string())?))
+    }
+
+    /// Refuses mistakes that no retry would fix. Dials only to learn whether the member asks for an invalid certificate.
+    pub(crate) async fn check(&self, endpoint: &str) -> Result<(), String> {
+        let connector = self.connector(endpoint)?;
+        if !self.uses_tls(endpoint) || ClientTls::from_files(&self.0.files).is_ok() {
+            return Ok(());
+        }
+        match tokio::time::timeout(super::CALL_TIMEOUT, connector.connect()).await {
+            Ok(Err(reason)) if connector.failed_by_own_certificate() => Err(reason),
+            _ => Ok(()),
+        }
     }
 
     /// Returns why the first request on a connection failed.

@@ -9,7 +9,7 @@ use clap::builder::ValueParser;
 use clap::parser::ValueSource;
 use clap::{Arg, ArgAction, ArgMatches, Command, value_parser};
 
-use super::output::{Format, Output};
+use super::output::Output;
 use super::{Failure, login, say};
 use crate::client::DialOptions;
 use crate::config::{self, boolean, duration};
@@ -25,8 +25,10 @@ const REFUSED: [&str; 2] = ["discovery-srv", "discovery-srv-name"];
 const OTHER_VARIABLES: &[&str] = &["ETCDCTL_API", "ETCDCTL_WATCH_KEY", "ETCDCTL_WATCH_RANGE_END"];
 
 /// The commands that another tool does.
-pub(super) const MISSING: &[(&str, &str)] =
-    &[("downgrade", "a Quorate cluster has no older version to go back to")];
+pub(super) const MISSING: &[(&str, &str)] = &[(
+    "downgrade",
+    "a Quorate cluster has no older version to go back to; for an older etcd, use `quorate snapshot save --etcd-version`",
+)];
 
 /// The values of the flags that every command takes.
 #[derive(Clone, Debug)]
@@ -64,7 +66,7 @@ pub(super) fn parse(
     }
     used.extend(args.into_iter().skip(1));
     let matches = command().try_get_matches_from(commands_first(&command(), used))?;
-    let options = Options::read(leaf(&matches))?;
+    let options = Options::read(program, leaf(&matches))?;
     Ok((matches, options))
 }
 
@@ -102,7 +104,7 @@ pub(super) fn warn(text: &str) {
 }
 
 impl Options {
-    fn read(args: &ArgMatches) -> Result<Self, Failure> {
+    fn read(program: &str, args: &ArgMatches) -> Result<Self, Failure> {
         if let Some(flag) = REFUSED.iter().find(|flag| !text(args, flag).is_empty()) {
             return Err(Failure::arguments(format!(
                 "--{flag}: finding members by DNS is not supported; name them with --endpoints"
@@ -127,10 +129,12 @@ impl Options {
             is_verbose: is_set(args, "debug"),
             is_patient: true,
         };
+        // A script may have a terminal, as under `kubectl exec -it`. It calls `etcdctl`, or names its format.
+        let has_format = args.value_source("write-out") == Some(ValueSource::CommandLine);
         let output = Output {
-            format: Format::named(text(args, "write-out"))?,
             hex: is_set(args, "hex"),
-            is_value_only: false,
+            may_align: program != super::ETCDCTL && !has_format,
+            ..Output::named(text(args, "write-out"))?
         };
         Ok(Self { dial, output })
     }
@@ -183,8 +187,12 @@ fn number(name: &'static str, help: &'static str) -> Arg {
     option(name, "0", whole_number::<i64>).value_name("NUMBER").help(help)
 }
 
+pub(super) fn revision(name: &'static str, help: &'static str) -> Arg {
+    option(name, "0", config::revision_flag).value_name("NUMBER").help(help)
+}
+
 fn bytes(name: &'static str, help: &'static str) -> Arg {
-    option(name, "0", whole_number::<usize>).value_name("BYTES").help(help)
+    option(name, "0", config::size_flag::<usize>).value_name("BYTES").help(help)
 }
 
 /// A flag that is `--name` or `--name=false`, as Go reads it.
@@ -268,17 +276,17 @@ pub(super) fn get_keys() -> Command {
             flag("prefix", "Print all keys that begin with KEY"),
             flag("from-key", "Print all keys from KEY on"),
             number("limit", "Print at most this many keys"),
-            number("rev", "Print the keys as they were at this revision"),
+            revision("rev", "Print the keys as they were at this revision"),
             string("order", "", "ASCEND or DESCEND"),
             string("sort-by", "", "KEY, VERSION, CREATE, MODIFY or VALUE"),
             flag("keys-only", "Leave out the values"),
             flag("count-only", "Print only the number of keys, with --write-out=fields"),
             flag("print-value-only", "Leave out the keys"),
             consistency(),
-            number("min-create-rev", "Leave out keys that were created before this revision"),
-            number("max-create-rev", "Leave out keys that were created after this revision"),
-            number("min-mod-rev", "Leave out keys that were changed last before this revision"),
-            number("max-mod-rev", "Leave out keys that were changed last after this revision"),
+            revision("min-create-rev", "Leave out keys that were created before this revision"),
+            revision("max-create-rev", "Leave out keys that were created after this revision"),
+            revision("min-mod-rev", "Leave out keys that were changed last before this revision"),
+            revision("max-mod-rev", "Leave out keys that were changed last after this revision"),
             flag("stream", "Receive the keys in several messages"),
         ],
     )
@@ -300,7 +308,7 @@ pub(super) fn watch() -> Command {
         .arg(program.help("Program to run for each change"))
         .args([
             flag("prefix", "Watch all keys that begin with KEY"),
-            number("rev", "Begin with the changes of this revision"),
+            revision("rev", "Begin with the changes of this revision"),
             flag("prev-kv", "Print the previous value of each change"),
             flag("progress-notify", "Print from time to time which revision was reached"),
             flag("interactive", "Read commands from standard input: watch KEY, or progress")
@@ -337,7 +345,7 @@ fn endpoint() -> Command {
         with_words("health", "", "Tells whether each member serves requests"),
         with_words("status", "", "Prints version, size, leader and raft index of each member"),
         with_words("hashkv", "", "Prints a hash over all keys of each member")
-            .arg(number("rev", "Hash the keys up to this revision")),
+            .arg(revision("rev", "Hash the keys up to this revision")),
     ])
 }
 
@@ -414,7 +422,7 @@ fn make_mirror() -> Command {
     let file = |name, help| string(name, "", help).value_name("FILE");
     with_words("make-mirror", "DESTINATION", about).args([
         string("prefix", "", "Copy only the keys that begin with this prefix"),
-        number("rev", "Copy only the changes from this revision on"),
+        revision("rev", "Copy only the changes from this revision on"),
         number("max-txn-ops", "Most operations in a transaction").default_value("128"),
         string("dest-prefix", "", "Replace --prefix by this prefix"),
         flag("no-dest-prefix", "Remove --prefix from the keys"),
@@ -437,8 +445,8 @@ fn revert() -> Command {
                 .value_name("TEXT")
                 .help("Revert the keys that begin with this prefix"),
             flag("all-keys", "Revert all keys, instead of a prefix"),
-            number("to-revision", "Give the keys the values and leases of this revision"),
-            number("from-revision", "Leave keys alone that changed after this revision"),
+            revision("to-revision", "Give the keys the values and leases of this revision"),
+            revision("from-revision", "Leave keys alone that changed after this revision"),
             flag("yes", "Write the changes, after showing them"),
         ])
 }
@@ -489,8 +497,10 @@ pub fn command(name: &'static str) -> Command {
             with_words("quotas", "", "Lists the quotas per prefix that each endpoint enforces, with their usage")
                 .arg(cluster()),
             with_words("defrag", "", "Gives unused space back to the disk").arg(cluster()),
-            group("snapshot", "Makes backups")
-                .subcommand(with_words("save", "FILE", "Saves all keys and leases to a file")),
+            group("snapshot", "Makes, checks and restores backups")
+                // etcdctl 3.7 takes this abbreviation, which `status` would make ambiguous.
+                .subcommand(with_words("save", "FILE", "Saves all keys and leases to a file").alias("s"))
+                .subcommands(super::etcdutl::snapshot_commands()),
             with_words("lock", "NAME [PROGRAM] [ARGS]", "Holds a lock until Ctrl-C, or while a program runs")
                 .arg(option("ttl", "10", whole_number::<i64>).help("Seconds after which a lost client loses the lock")),
             with_words("elect", "NAME [PROPOSAL]", "Takes part in an election, or observes it")

@@ -5,6 +5,7 @@
 //! continuous backup, which `follow` writes. With a key, the stored file is that snapshot in the format of age.
 
 mod archive;
+mod convert;
 mod download;
 mod error;
 mod follow;
@@ -28,6 +29,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use clap::parser::ValueSource;
 use clap::{Arg, ArgMatches, Command};
+use quorate_proto::input::{self, InputError};
 use quorate_proto::jobs::{OWNER_VARIABLE, Report};
 
 pub(super) use self::download::Endpoints;
@@ -60,6 +62,9 @@ pub const NAME: &str = "snapshot";
 /// The argument that names the snapshot. No flag of a member has this name.
 const LOCATION: &str = "place";
 
+/// The first number that `--bump-revision` and `--min-revision` refuse.
+const RAISE_END: i64 = 1 << 62;
+
 /// Returns the subcommand. `member_args` are the flags of a member, which a restore takes as well.
 pub fn command(member_args: impl Iterator<Item = Arg>) -> Command {
     let member_args: Vec<Arg> = member_args.collect();
@@ -71,6 +76,7 @@ pub fn command(member_args: impl Iterator<Item = Arg>) -> Command {
         .arg(keys::file_arg().global(true))
         .arg(flag("encrypt", "Fail unless there is a key, instead of writing plaintext").global(true))
         .subcommand(save_command())
+        .subcommand(convert::command())
         .subcommand(
             Command::new("follow")
                 .about("Archives every revision of a running cluster, until it is stopped")
@@ -138,6 +144,7 @@ fn save_command() -> Command {
             )
             .conflicts_with("data-dir"),
         )
+        .arg(convert::version_flag().conflicts_with("archive"))
         .args(connection_args())
         .arg(
             folder("data-dir")
@@ -170,24 +177,32 @@ fn connection_args() -> impl Iterator<Item = Arg> {
 
 /// Returns the flags of a restore that are no flags of a member.
 pub(super) fn restore_args() -> [Arg; 5] {
-    let revisions = |text: &str| config::integer::<u32>(text).ok_or("expected a number below 2^32");
-    let bytes = |text: &str| config::integer::<u64>(text).ok_or("expected a number of bytes");
+    let bump = |text: &str| raised(config::revision_flag(text));
+    let floor = |text: &str| raised(input::revision(text));
     let number = |name: &'static str| Arg::new(name).long(name).value_name("NUMBER");
     [
         flag("skip-hash-check", "Accept a copy of a database file, which has no digest at its end"),
         number("bump-revision")
             .default_value("0")
-            .value_parser(revisions)
+            .value_parser(bump)
             .help("Raise the revision, so that clients do not see it go back"),
         number("min-revision")
             .default_value("0")
-            .value_parser(clap::value_parser!(i64).range(0..1 << 62))
+            .value_parser(floor)
             .help("Raise the revision at least to this one"),
         // etcdutl demands it together with --bump-revision, which implies it here.
         flag("mark-compacted", "").hide(true),
         // It tunes etcd's database.
-        number("initial-memory-map-size").value_parser(bytes).hide(true),
+        number("initial-memory-map-size").value_parser(config::size_flag::<u64>).hide(true),
     ]
+}
+
+/// Checks the number of a flag that raises the revision. The new cluster needs revisions above it.
+fn raised(number: Result<i64, InputError>) -> Result<i64, String> {
+    match number.map_err(|error| error.to_string())? {
+        number @ 0..RAISE_END => Ok(number),
+        _ => Err("expected a number from 0 to 2^62 - 1".to_owned()),
+    }
 }
 
 /// Reads the flags of [`restore_args`].
@@ -229,6 +244,7 @@ fn dispatch(args: &ArgMatches, report: &mut Report) -> Result<(), CommandError> 
     }
     match name {
         "save" => runtime.block_on(save::run(&place, args, report)),
+        convert::NAME => runtime.block_on(convert::run(&place, args)),
         "follow" => {
             let result = runtime.block_on(follow::run(&place, args));
             // A write to a stalled disk must not delay the exit.
@@ -479,7 +495,7 @@ fn cannot_open(place: &Location) -> impl FnOnce(io::Error) -> CommandError + use
 
 /// Reads all records, and decodes each row.
 fn summarize(image: &Image, place: &Location) -> Result<Summary, CommandError> {
-    let mut summary = Summary { size_bytes: image.bytes(), ..Summary::default() };
+    let mut summary = Summary { size_bytes: image.used_bytes(), ..Summary::default() };
     let damaged =
         |key: &Bytes| SnapshotError::Row { path: place.to_string(), key: format!("{key:?}") };
     // Hashes take less memory than keys. A collision only makes the number of keys wrong by one.
