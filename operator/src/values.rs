@@ -48,6 +48,15 @@ pub(crate) fn quantity(bytes: u64) -> String {
     format!("{number}{}", units[unit])
 }
 
+/// Returns the text as one word of a shell.
+pub(crate) fn quote(text: &str) -> String {
+    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_=./:@,+".contains(&byte);
+    match !text.is_empty() && text.bytes().all(is_plain) {
+        true => text.to_owned(),
+        false => format!("'{}'", text.replace('\'', r"'\''")),
+    }
+}
+
 pub(crate) fn is_quantity(Quantity(text): &Quantity) -> bool {
     let number = text.trim().trim_end_matches(|letter: char| letter.is_ascii_alphabetic());
     let units =

@@ -9,6 +9,9 @@ use serde::{Deserialize, Serialize};
 pub const REPLACES_VARIABLE: &str = "SNAPSHOT_REPLACES";
 /// The value of `quorate snapshot resume --choose` that starts without keys.
 pub const EMPTY_CHOICE: &str = "empty";
+/// A restored cluster begins this many revisions after its backup, which covers the writes that no backup has. So
+/// clients that watched the former cluster do not see the revision go back.
+pub const RESTORED_REVISIONS: u32 = 1_000_000_000;
 
 #[derive(Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
 #[serde(default)]
@@ -48,6 +51,49 @@ pub struct ListedBackup {
     pub may_be_stale: bool,
 }
 
+impl ListedBackup {
+    /// Returns the titles for [`Self::row`], after the title of the first column.
+    pub fn titles(first: &str) -> [String; 6] {
+        [first, "OWNER", "CLUSTER", "REVISIONS", "TIMES", "NOTES"].map(str::to_owned)
+    }
+
+    /// Returns the cells of a table. `label` is the name or the ID, made printable.
+    pub fn row(&self, label: String, newest: &[Newest]) -> [String; 6] {
+        let notes = [
+            (self.is_archive, "archive"),
+            (self.is_encrypted, "encrypted"),
+            (self.may_be_stale, "saved without a quorum"),
+            (newest.iter().any(|it| it.backup.as_ref() == Some(&self.id)), "NEWEST"),
+            (newest.iter().any(|it| it.candidates.contains(&self.id)), "CANDIDATE"),
+        ];
+        let notes = Vec::from_iter(notes.into_iter().filter_map(|(has, note)| has.then_some(note)));
+        let or_dash = |text: &Option<String>| text.as_deref().unwrap_or("-").to_owned();
+        [
+            label,
+            or_dash(&self.owner),
+            or_dash(&self.cluster),
+            self.revisions(),
+            self.times(),
+            notes.join(", "),
+        ]
+    }
+
+    /// Returns a text like `7`, `1 to 9` or `unknown`.
+    pub fn revisions(&self) -> String {
+        let text =
+            |revision: Option<i64>| revision.map_or("unknown".to_owned(), |it| it.to_string());
+        span(&text(self.from_revision), &text(self.to_revision))
+    }
+
+    pub fn times(&self) -> String {
+        span(&self.from_time, &self.to_time)
+    }
+}
+
+fn span(from: &str, to: &str) -> String {
+    if from == to { to.to_owned() } else { format!("{from} to {to}") }
+}
+
 /// The newest state of one owner. Exactly one of `backup` and `doubt` is present.
 #[derive(Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
 #[serde(default)]
@@ -60,4 +106,11 @@ pub struct Newest {
     pub doubt: Option<String>,
     /// The IDs of the backups that may have the newest state.
     pub candidates: Vec<String>,
+}
+
+impl Newest {
+    /// Returns the line that follows a table, if the newest state is in doubt.
+    pub fn doubt_line(&self) -> Option<String> {
+        Some(format!("The newest state of {} is in doubt: {}.", self.owner, self.doubt.as_ref()?))
+    }
 }

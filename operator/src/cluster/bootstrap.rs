@@ -30,6 +30,7 @@ use crate::api::bootstrap::{BootstrapPhase as Phase, BootstrapStatus};
 use crate::api::cluster::Snapshot;
 use crate::api::keys::{ACCEPT_BOOTSTRAP, START_FROM};
 use crate::backup::job;
+use crate::values::quote;
 
 const RETRY_PAUSE: SignedDuration = SignedDuration::from_secs(60);
 const OTHER_SOURCE: &str =
@@ -300,13 +301,8 @@ fn is_printable(id: &str) -> bool {
     !id.contains(|c: char| c.is_control() || c == '`')
 }
 
-/// Returns one word in which a shell expands nothing.
-fn quoted(text: &str) -> String {
-    format!("'{}'", text.replace('\'', r"'\''"))
-}
-
 fn choosing(Cluster { name, namespace, uid, .. }: &Cluster, id: &str) -> String {
-    let annotation = quoted(&format!("{START_FROM}={uid}/{id}"));
+    let annotation = quote(&format!("{START_FROM}={uid}/{id}"));
     format!("kubectl -n {namespace} annotate qc {name} --overwrite {annotation}")
 }
 
@@ -314,7 +310,7 @@ fn choosing(Cluster { name, namespace, uid, .. }: &Cluster, id: &str) -> String 
 pub(super) fn newer_backup(cluster: &Cluster, warning: &Warning) -> String {
     let Cluster { name, namespace, uid, .. } = cluster;
     let way = match warning.snapshot.as_deref().filter(|id| is_printable(id)) {
-        Some(id) => format!("restore {name} -n {namespace} --id={}", quoted(id)),
+        Some(id) => format!("restore {name} -n {namespace} --id={}", quote(id)),
         None => format!("restore {name} -n {namespace} --newest"),
     };
     format!(
@@ -361,8 +357,8 @@ mod tests {
 
     #[test]
     fn advice_fits_the_fault() {
-        assert!(message(Fault::WrongKey, "", &["new.db", "old.db"]).contains("=u1/old.db'"));
-        assert!(message(Fault::Doubt, "", &["other.db"]).contains("=u1/empty'"));
+        assert!(message(Fault::WrongKey, "", &["new.db", "old.db"]).contains("=u1/old.db`"));
+        assert!(message(Fault::Doubt, "", &["other.db"]).contains("=u1/empty`"));
         assert!(!message(Fault::Denied, "", &[]).contains("kubectl"));
         let usage = "error: unrecognized subcommand 'resume' tip: a similar subcommand exists";
         assert!(message(Fault::Other, usage, &[]).starts_with(OLD_IMAGE));

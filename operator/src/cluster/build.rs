@@ -15,9 +15,10 @@ use k8s_openapi::api::policy::v1::{PodDisruptionBudget, PodDisruptionBudgetSpec}
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use quorate_proto::jobs::{OWNER_VARIABLE, REPORT_VARIABLE};
+use quorate_proto::targets::RESTORED_REVISIONS;
 use serde_json::{Value, json};
 
-use super::desired::{Cluster, Ports, RESTORED_REVISIONS, map};
+use super::desired::{Cluster, Ports, map};
 use super::evidence::evictions_max;
 use super::inventory::{Generation, template_name};
 use super::observed::{Id, Ordinal};

@@ -14,10 +14,6 @@ use crate::api::keys::{
 };
 use crate::values::hash;
 
-/// A restored cluster begins this many revisions after its backup. So clients that watched the old cluster do not see
-/// the revision go back.
-pub(super) const RESTORED_REVISIONS: u32 = 1_000_000_000;
-
 /// A cluster as its object describes it.
 #[derive(Clone, Debug)]
 pub struct Cluster {

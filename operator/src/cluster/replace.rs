@@ -20,8 +20,9 @@
 //!   that distance when its pods are about to stop, the restore begins again.
 
 use k8s_openapi::jiff::{SignedDuration, Timestamp};
+use quorate_proto::targets::RESTORED_REVISIONS;
 
-use super::desired::{Cluster, RESTORED_REVISIONS};
+use super::desired::Cluster;
 use super::inventory::{
     Inventory, Job, LastEntry, Origin, Replacement, Request, Role, Source, Volume,
 };

@@ -3,6 +3,7 @@
 use std::ffi::OsString;
 
 use crate::plugin::error::{Result, fail};
+pub(crate) use crate::values::quote;
 
 /// These flags select the cluster and the identity. They have no credentials, so printed commands repeat them.
 const SELECTING: &[&str] = &[
@@ -97,15 +98,6 @@ pub(crate) fn parse_name(text: &str) -> std::result::Result<String, &'static str
     match is_name && text.bytes().all(is_allowed) {
         true => Ok(text.to_owned()),
         false => Err("expected the name of an object: lowercase letters, digits, '-' and '.'"),
-    }
-}
-
-/// Returns the text as one word of a shell.
-pub(crate) fn quote(text: &str) -> String {
-    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_=./:@,+".contains(&byte);
-    match !text.is_empty() && text.bytes().all(is_plain) {
-        true => text.to_owned(),
-        false => format!("'{}'", text.replace('\'', r"'\''")),
     }
 }
 

@@ -3,6 +3,7 @@
 use k8s_openapi::api::batch::v1::{Job, JobSpec};
 use k8s_openapi::api::core::v1::Container;
 use quorate_proto::jobs::{Report, Warning, WarningKind};
+use quorate_proto::targets::RESTORED_REVISIONS;
 use serde_json::json;
 
 use crate::api::backup::{Target, VolumeClaim};
@@ -13,7 +14,7 @@ use crate::api::keys::{JOB_CLAIM, SEARCHED, TEMPLATE_LABEL};
 use crate::backup::job;
 use crate::cluster::bootstrap;
 use crate::cluster::build::{self, Destination};
-use crate::cluster::desired::{Cluster, RESTORED_REVISIONS, map};
+use crate::cluster::desired::{Cluster, map};
 use crate::cluster::inventory::{Volume, template_name};
 use crate::pods;
 use crate::values::{Version, bytes, hash, version};

@@ -23,8 +23,6 @@ use crate::plugin::kubectl::Kubectl;
 use crate::plugin::text::{ValueExt as _, progress, say, table};
 use crate::plugin::{backup, import};
 
-const COLUMNS: [&str; 6] = ["ID", "OWNER", "CLUSTER", "REVISIONS", "TIMES", "NOTES"];
-
 #[derive(clap::Args)]
 pub(crate) struct Options {
     /// Name of the QuorateCluster, which need not exist. Default: all clusters.
@@ -208,34 +206,14 @@ fn as_text(Listed { known, listing, .. }: &Listed) -> String {
     let url = url(&known.target);
     let mut lines = vec![format!("{url} has no backup.")];
     if !listing.backups.is_empty() {
-        let mut rows = vec![COLUMNS.map(str::to_owned)];
-        rows.extend(listing.backups.iter().map(|backup| row(backup, &listing.newest)));
+        let row = |it: &ListedBackup| it.row(it.id.replace('\n', " "), &listing.newest);
+        let mut rows = vec![ListedBackup::titles("ID")];
+        rows.extend(listing.backups.iter().map(row));
         lines = vec![url, table(&rows)];
     }
-    lines.extend(listing.newest.iter().filter_map(|Newest { owner, doubt, .. }| {
-        Some(format!("The newest state of {owner} is in doubt: {}.", doubt.as_ref()?))
-    }));
+    lines.extend(listing.newest.iter().filter_map(Newest::doubt_line));
     lines.extend(listing.defects.iter().map(|defect| format!("Defect: {defect}")));
     lines.join("\n")
-}
-
-fn row(backup: &ListedBackup, newest: &[Newest]) -> [String; 6] {
-    let notes = [
-        (backup.is_archive, "archive"),
-        (backup.is_encrypted, "encrypted"),
-        (backup.may_be_stale, "saved without a quorum"),
-        (newest.iter().any(|it| it.backup.as_ref() == Some(&backup.id)), "NEWEST"),
-        (newest.iter().any(|it| it.candidates.contains(&backup.id)), "CANDIDATE"),
-    ];
-    let notes: Vec<&str> = notes.iter().filter(|(has, _)| *has).map(|(_, note)| *note).collect();
-    [
-        backup.id.replace('\n', " "),
-        backup.owner.clone().unwrap_or_else(|| "-".to_owned()),
-        backup.cluster.clone().unwrap_or_else(|| "-".to_owned()),
-        revisions(backup),
-        span(&backup.from_time, &backup.to_time),
-        notes.join(", "),
-    ]
 }
 
 /// Returns a backup in words.
@@ -245,18 +223,9 @@ pub(super) fn describe(backup: &ListedBackup) -> String {
         if backup.is_archive { "archive" } else { "snapshot" },
         backup.id.replace('\n', " "),
         backup.owner.as_deref().unwrap_or("an unknown owner"),
-        revisions(backup),
-        span(&backup.from_time, &backup.to_time),
+        backup.revisions(),
+        backup.times(),
     )
-}
-
-fn revisions(backup: &ListedBackup) -> String {
-    let text = |revision: Option<i64>| revision.map_or("unknown".to_owned(), |it| it.to_string());
-    span(&text(backup.from_revision), &text(backup.to_revision))
-}
-
-fn span(from: &str, to: &str) -> String {
-    if from == to { to.to_owned() } else { format!("{from} to {to}") }
 }
 
 #[cfg(test)]

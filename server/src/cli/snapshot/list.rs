@@ -9,8 +9,6 @@ use crate::backup::location::Location;
 use crate::backup::survey::{Backup, Choice, Lineage, Survey};
 use crate::text::escaped;
 
-const COLUMNS: [&str; 6] = ["BACKUP", "OWNER", "CLUSTER", "REVISIONS", "TIMES", "NOTES"];
-
 pub(super) fn command() -> Command {
     let format = Arg::new("write-out").long("write-out").short('w').value_name("FORMAT");
     let format = format.default_value("simple").value_parser(["simple", "table", "json"]);
@@ -82,39 +80,15 @@ fn listed(backup: &Backup) -> ListedBackup {
 }
 
 fn table(listing: &Listing) -> String {
-    let mut rows = vec![COLUMNS.map(str::to_owned)];
-    rows.extend(listing.backups.iter().map(|backup| row(backup, &listing.newest)));
+    let row = |it: &ListedBackup| it.row(escaped(it.name.as_bytes()), &listing.newest);
+    let mut rows = vec![ListedBackup::titles("BACKUP")];
+    rows.extend(listing.backups.iter().map(row));
     let width = |column: usize| rows.iter().map(|row| row[column].chars().count()).max();
-    let widths: Vec<usize> = (0..COLUMNS.len()).filter_map(width).collect();
+    let widths: Vec<usize> = (0..rows[0].len()).filter_map(width).collect();
     let line = |row: &[String; 6]| {
         let cells = row.iter().zip(&widths).map(|(cell, width)| format!("{cell:width$}  "));
         cells.collect::<String>().trim_end().to_owned()
     };
-    let doubts = listing.newest.iter().filter_map(|Newest { owner, doubt, .. }| {
-        Some(format!("The newest state of {owner} is in doubt: {}.", doubt.as_ref()?))
-    });
+    let doubts = listing.newest.iter().filter_map(Newest::doubt_line);
     rows.iter().map(line).chain(doubts).collect::<Vec<_>>().join("\n")
-}
-
-fn row(backup: &ListedBackup, newest: &[Newest]) -> [String; 6] {
-    let or_dash = |text: &Option<String>| text.clone().unwrap_or_else(|| "-".to_owned());
-    let span = |from: String, to: String| if from == to { to } else { format!("{from} to {to}") };
-    let revision = |revision: Option<i64>| or_dash(&revision.map(|it| it.to_string()));
-    let notes = [
-        (backup.is_archive, "archive"),
-        (backup.is_encrypted, "encrypted"),
-        (backup.may_be_stale, "saved without a quorum"),
-        (newest.iter().any(|it| it.backup.as_ref() == Some(&backup.id)), "newest"),
-        (newest.iter().any(|it| it.candidates.contains(&backup.id)), "candidate"),
-    ];
-    let notes: Vec<&str> =
-        notes.into_iter().filter_map(|(has, note)| has.then_some(note)).collect();
-    [
-        escaped(backup.name.as_bytes()),
-        or_dash(&backup.owner),
-        or_dash(&backup.cluster),
-        span(revision(backup.from_revision), revision(backup.to_revision)),
-        span(backup.from_time.clone(), backup.to_time.clone()),
-        notes.join(", "),
-    ]
 }

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use clap::{Arg, ArgMatches, Command};
 use quorate_proto::jobs::{OWNER_VARIABLE, Report, Warning, WarningKind};
-use quorate_proto::targets::{EMPTY_CHOICE, REPLACES_VARIABLE};
+use quorate_proto::targets::{EMPTY_CHOICE, REPLACES_VARIABLE, RESTORED_REVISIONS};
 
 use super::list::{survey, target_arg};
 use super::{
@@ -28,8 +28,6 @@ use crate::server::setup;
 use crate::storage::bulk_fs::BulkFs;
 use crate::text::escaped;
 
-/// The distance to all recorded revisions. It covers the writes that the lost cluster has not backed up.
-const BUMP: u32 = 1_000_000_000;
 /// A living archiver stores a chunk at least every 10 s. Silence proves nothing: a fork shows at the next `resume`.
 const GROWTH_TIME: Duration = Duration::from_secs(15);
 /// An error names this many candidates.
@@ -74,7 +72,8 @@ pub(super) async fn run(
     };
 
     // The intent is stored before a member can serve. So the next start is above this one, also without any backup.
-    let min_revision = lineage.highest_revision().map_or(1, |it| it + i64::from(BUMP));
+    let min_revision =
+        lineage.highest_revision().map_or(1, |it| it + i64::from(RESTORED_REVISIONS));
     let mut intent = Intent {
         owner: owner.clone(),
         cluster: config.cluster.cluster_id,
@@ -99,8 +98,8 @@ pub(super) async fn run(
         Some(backup) => {
             say(&format!("Starting from {} in {target}", describe(backup)))?;
             let source = Source { target, backup, is_chosen: chosen.is_some() };
-            let restored =
-                source.restore(&config, RestoreTerms { bump_revision: BUMP, ..terms }, args).await;
+            let terms = RestoreTerms { bump_revision: RESTORED_REVISIONS, ..terms };
+            let restored = source.restore(&config, terms, args).await;
             restored.inspect_err(|_| report.candidates = alternatives(&lineage, backup))?
         }
     };
@@ -292,25 +291,23 @@ impl Successor {
         let revision = restore.point.map(|it| it.revision).or_else(|| Some(source?.end?.revision));
 
         // A restore in place is a person's decision about its cluster. A `bootstrap` may be an old line in Git.
-        let newer =
-            lineage.passed_over(source.unwrap_or(&Backup::default()), revision.unwrap_or(0));
-        let leaves = match (self.replaces, newer.first()) {
-            (Some(replaced), _) => {
-                lineage.ends_behind(&[replaced].into_iter().chain(cluster).collect::<BTreeSet<_>>())
-            }
-            (None, None) => lineage.ends(),
-            (None, Some(newer)) => {
-                let text = format!(
-                    "{target} has a backup of {} that may be newer: {}",
-                    self.owner,
-                    describe(newer)
-                );
-                warn(&text);
-                let mut warning = Warning::new(WarningKind::NewerBackup, text);
-                warning.snapshot = Some(newer.id());
-                report.warnings.push(warning);
-                Default::default()
-            }
+        let find_newer =
+            || lineage.passed_over(source.unwrap_or(&Backup::default()), revision.unwrap_or(0));
+        let leaves = if let Some(replaced) = self.replaces {
+            lineage.ends_behind(&[replaced].into_iter().chain(cluster).collect::<BTreeSet<_>>())
+        } else if let Some(newer) = find_newer().first() {
+            let text = format!(
+                "{target} has a backup of {} that may be newer: {}",
+                self.owner,
+                describe(newer)
+            );
+            warn(&text);
+            let mut warning = Warning::new(WarningKind::NewerBackup, text);
+            warning.snapshot = Some(newer.id());
+            report.warnings.push(warning);
+            Default::default()
+        } else {
+            lineage.ends()
         };
         let intent = Intent {
             owner: self.owner.clone(),
