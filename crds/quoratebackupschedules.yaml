@@ -260,6 +260,25 @@ spec:
                     default: ""
                     description: The cluster ID.
                     type: string
+                  replaced:
+                    default: []
+                    description: >-
+                      The latest IDs that a restore or a recovery has replaced, the oldest first.
+                      Backups record this order in the target.
+                    items:
+                      properties:
+                        id:
+                          description: The former cluster ID.
+                          type: string
+                        time:
+                          description: The time at which the operator first saw the next ID.
+                          format: date-time
+                          type: string
+                      required:
+                      - id
+                      - time
+                      type: object
+                    type: array
                   uid:
                     default: ""
                     description: The UID of the QuorateCluster.

@@ -200,6 +200,16 @@ pub(crate) struct SavedCluster {
     pub(crate) id: String,
     /// A part of the archive's name. Absent for the first cluster of a schedule.
     pub(crate) archive_suffix: Option<String>,
+    /// The latest IDs that a restore or a recovery has replaced, the oldest first. Backups record this order in the target.
+    pub(crate) replaced: Vec<ReplacedId>,
+}
+
+#[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, PartialEq)]
+pub(crate) struct ReplacedId {
+    /// The former cluster ID.
+    pub(crate) id: String,
+    /// The time at which the operator first saw the next ID.
+    pub(crate) time: Time,
 }
 
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, Default, PartialEq)]

@@ -58,6 +58,7 @@ pub(super) fn deployment(
     let mut job =
         job::following(cluster, schedule.store(), args, scratch_mib(schedule, cluster, found));
     job::args_of(&mut job).insert(3, format!("--listen=$({ADDRESS}):{ARCHIVER_PORT}"));
+    job::name_lineage(&mut job, schedule);
     if holds_volume {
         job::share_volume(&mut job, target);
     } else {

@@ -14,9 +14,11 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use kube::ResourceExt;
 use kube::api::ObjectMeta;
 use quorate_proto::jobs::{OWNER_VARIABLE, REPORT_VARIABLE};
+use quorate_proto::targets::LINEAGE_VARIABLE;
 use serde_json::{Value, json};
 
 use super::settings;
+use crate::api::added::{ExtendedSchedule, ReplacedId};
 use crate::api::backup::Target;
 use crate::api::cluster::{PodSettings, QuorateCluster};
 use crate::api::encryption::{Encryption, SecretEntry, Store};
@@ -126,6 +128,15 @@ pub(crate) fn saving(
 fn name_owner(job: &mut JobSpec, cluster: &QuorateCluster) {
     let owner = format!("{}/{}", cluster.namespace().unwrap_or_default(), cluster.name_any());
     set_variable(job, OWNER_VARIABLE, &owner);
+}
+
+/// Lets the target tell which cluster ID has replaced which. A cluster that still has its first ID needs no variable.
+pub(super) fn name_lineage(job: &mut JobSpec, schedule: &ExtendedSchedule) {
+    let saved = schedule.added.status.as_ref().and_then(|status| status.cluster.as_ref());
+    let Some(saved) = saved.filter(|saved| !saved.replaced.is_empty()) else { return };
+    let entry = |ReplacedId { id, time }: &ReplacedId| format!("{id}@{},", time.0.as_second());
+    let replaced: String = saved.replaced.iter().map(entry).collect();
+    set_variable(job, LINEAGE_VARIABLE, &(replaced + &saved.id));
 }
 
 /// An older image ignores a variable, but would refuse a flag.

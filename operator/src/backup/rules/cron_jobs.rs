@@ -34,6 +34,7 @@ pub(in crate::backup) fn saving(
     // The kubelet expands the name of the file, but not the user's text before it.
     job::args_of(&mut job)[2] = format!("{}{file}.db", pods::literal(&job::path(target, "")));
     job::add_archive(&mut job, archive);
+    job::name_lineage(&mut job, object);
     if archive.is_some() {
         // A pod may be killed while it merges, after its snapshot has become a base. The next pod has the same file name.
         job::set_variable(&mut job, "SNAPSHOT_ACCEPT_LINKED", "true");

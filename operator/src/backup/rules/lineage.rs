@@ -9,16 +9,21 @@
 //! ```
 //!
 //! A backup joins the lineage only with a proof. In doubt it counts as that of a former cluster, and stays.
+//!
+//! The status also keeps the order of the IDs. Save Jobs and the archiver record it in the target, for `bootstrap.fromNewest`.
 
 use std::collections::BTreeSet;
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use k8s_openapi::jiff::Timestamp;
 use kube::ResourceExt as _;
 use serde_json::json;
 
 use super::draft::Draft;
 use super::records::started;
-use crate::api::added::{ExtendedBackup, ExtendedSchedule, FormerCluster, SavedCluster};
+use crate::api::added::{
+    ExtendedBackup, ExtendedSchedule, FormerCluster, ReplacedId, SavedCluster,
+};
 use crate::api::cluster::QuorateCluster;
 use crate::api::keys::{CLUSTER_UID_LABEL, DELETE};
 use crate::backup::names;
@@ -30,6 +35,8 @@ use crate::backup::state::{
 /// Bounds on the status. It lists the rest after a user has deleted these.
 const FORMER_CLUSTERS_MAX: usize = 10;
 const NAMES_MAX: usize = 100;
+/// The record of an ID covers its ancestors, so the target needs the older IDs only once.
+const REPLACED_MAX: usize = 16;
 
 /// The current cluster of a schedule, and the clusters that it continues.
 pub(super) struct Lineage {
@@ -48,6 +55,7 @@ impl Lineage {
         cluster: &QuorateCluster,
         schedule: &ExtendedSchedule,
         backups: &[ExtendedBackup],
+        now: Timestamp,
     ) -> Option<Self> {
         let id = cluster.status.as_ref().filter(|it| !it.is("Copied"))?.cluster_id.clone()?;
         let uid = cluster.uid().unwrap_or_default();
@@ -58,11 +66,12 @@ impl Lineage {
             true => created.as_ref().and_then(|time| time.0.checked_add(SKEW).ok()).map(Time),
             false => created.clone(),
         };
+        let replaced = old.map(|old| replaced_ids(old, &uid, &id, now)).unwrap_or_default();
         let mut lineage = Self {
             name: cluster.name_any(),
             uids: [uid.clone()].into(),
             ids: [id.clone()].into(),
-            saved: SavedCluster { uid, id, archive_suffix: None },
+            saved: SavedCluster { uid, id, archive_suffix: None, replaced },
             since,
         };
         let of_backups = backups.iter().filter_map(|it| saved_uid(it).zip(saved_id(it)));
@@ -173,6 +182,21 @@ impl Lineage {
         let former = ended.filter(|backup| !self.has(backup));
         draft.status.added.former_clusters = former_clusters(former.collect());
     }
+}
+
+/// Returns the IDs that the cluster with this UID and ID has replaced, the oldest first.
+///
+/// Only a change of the ID under one UID proves an order: a person has asked for it, and the former members have stopped.
+/// The IDs in backups prove none, because an adoption may bring back the PVCs of an older ID.
+fn replaced_ids(old: &SavedCluster, uid: &str, id: &str, now: Timestamp) -> Vec<ReplacedId> {
+    if old.id == id {
+        return old.replaced.clone();
+    } else if old.uid != uid {
+        return Vec::new();
+    }
+    let mut replaced = old.replaced.clone();
+    replaced.push(ReplacedId { id: old.id.clone(), time: Time(now) });
+    replaced.split_off(replaced.len().saturating_sub(REPLACED_MAX))
 }
 
 /// Returns the UID of the cluster that a backup is proven to be from.

@@ -85,7 +85,8 @@ pub(super) fn decide(observed: &Observed, answers: &Answers, now: Timestamp) -> 
         observed.backups.iter().filter(|it| !is_inherited(it)).cloned().collect();
     records::sort(&mut backups);
     let cluster = observed.cluster.as_ref();
-    let lineage = cluster.and_then(|cluster| Lineage::of(cluster, &observed.schedule, &backups));
+    let lineage =
+        cluster.and_then(|cluster| Lineage::of(cluster, &observed.schedule, &backups, now));
     let mut schedule = observed.schedule.clone();
     if let Some(lineage) = &lineage {
         schedule.added.status.get_or_insert_default().cluster = Some(lineage.saved.clone());

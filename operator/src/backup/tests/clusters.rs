@@ -91,6 +91,28 @@ async fn restore_and_adoption_continue_the_backups() {
 }
 
 #[tokio::test]
+async fn writers_learn_only_proven_successions() {
+    let site = Site::new(json!({})).await;
+    let lineage = || {
+        let [saves, archives] = [site.cron_pod("nightly"), site.archiver()["template"].clone()]
+            .map(|pod| variable(&pod, "SNAPSHOT_LINEAGE")["value"].as_str().map(str::to_owned));
+        assert_eq!(saves, archives);
+        saves.unwrap_or_default()
+    };
+    assert_eq!(lineage(), "");
+    for id in ["2", "3"] {
+        site.kube.patch(CLUSTERS, "demo", json!({"status": {"clusterID": id}}));
+        site.settle().await;
+    }
+    let recovered = lineage();
+    assert_eq!(Vec::from_iter(recovered.split(',').map(|entry| &entry[..1])), ["1", "2", "3"]);
+    site.replace_cluster("3").await;
+    assert_eq!(lineage(), recovered, "an adoption keeps the order");
+    site.replace_cluster("1").await;
+    assert_eq!(lineage(), "", "older PVCs replace nothing");
+}
+
+#[tokio::test]
 async fn upgrade_keeps_archive_and_retention() {
     let site = Site::new(json!({})).await;
     site.save("old").await;

@@ -64,6 +64,9 @@ fn job_of(schedule: &ExtendedSchedule) -> Job {
 fn schedule_keeps_its_objects() {
     let mut schedule = schedule("uid");
     schedule.released.spec.time_zone = Some("Europe/Berlin".to_owned());
+    let cluster =
+        json!({"id": "c", "replaced": [{"id": "a", "time": TIME}, {"id": "b", "time": TIME}]});
+    schedule.added.status = serde_json::from_value(json!({"cluster": cluster})).unwrap();
     crate::pinned::check(
         "schedule",
         json!([cron(&schedule), record(&schedule, &job_of(&schedule))]),

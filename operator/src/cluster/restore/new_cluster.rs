@@ -263,7 +263,7 @@ mod tests {
         assert!(matches!(reconcile(&context, &mut object, None).await, Plan::Wait(_)));
         let status = object.extended_status();
         let ready = &status.conditions[0];
-        assert!(ready.reason == "BootstrapInDoubt" && ready.message.contains("=u1/a.db'"));
+        assert!(ready.reason == "BootstrapInDoubt" && ready.message.contains("=u1/a.db`"));
         assert!(status.is("Degraded") && !status.is("Stalled"));
         assert_eq!(status.added.bootstrap.unwrap().candidates, report.candidates);
 
@@ -315,7 +315,7 @@ mod tests {
             reconcile(&context, &mut object, id).await;
             let status = object.extended_status();
             assert_eq!(status.is(NEWER_BACKUP), is_shown);
-            assert_eq!(json!(status).to_string().contains("--id='late.db'"), is_shown);
+            assert_eq!(json!(status).to_string().contains("--id=late.db`"), is_shown);
         }
     }
 }

@@ -14,6 +14,7 @@
 //! A wrong choice would serve old data as if it were new. So each rule here can only add a [`Doubt`], except two: the
 //! order of revisions within a cluster, and a confirmed intent. An intent leaves only states that its restore has seen,
 //! and that were either older than its source or given up by a person. Clocks never choose; they only add doubts.
+//! A [succession](super::succession) is an intent that is recorded after the fact, and has stricter limits.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,6 +22,8 @@ use super::{Backup, Intent, Position, Survey};
 
 /// Two clocks that differ by more than this are no longer taken for the reason of a contradiction.
 const SKEW_MS_MAX: i64 = 10 * 60 * 1000;
+/// A backup that is later than the replacement of its cluster by more than this comes from a copy that still runs.
+const REPLACED_SKEW_MS_MAX: i64 = 60 * 1000;
 
 #[derive(Debug, PartialEq)]
 pub(crate) enum Choice<'a> {
@@ -125,7 +128,7 @@ impl<'a> Lineage<'a> {
         }
         // A release names no owner: after a rollback of the image, or in a lost cluster that an empty one has followed.
         // Each `resume` begins above all these revisions, so one choice ends this doubt.
-        let was_restored = self.intents.iter().any(|it| Some(it.cluster) == newest.cluster);
+        let was_restored = self.descends_from_restore(newest.cluster);
         let may_be_newer = |it: &&Backup| match it.end {
             Some(end) => Some(end) > newest.end,
             None => it.to_ms > newest.to_ms || !was_restored,
@@ -134,6 +137,19 @@ impl<'a> Lineage<'a> {
             Some(unowned) => Choice::Doubt(Doubt::UnknownOwner, vec![newest, unowned]),
             None => Choice::Newest(newest),
         }
+    }
+
+    /// Returns whether a restore from this target has created the cluster, or a cluster that it succeeds.
+    fn descends_from_restore(&self, mut cluster: Option<u64>) -> bool {
+        // The bound ends a circle of successions.
+        for _ in 0..self.intents.len() {
+            let mut own = self.intents.iter().filter(|it| Some(it.cluster) == cluster);
+            if own.clone().any(|it| !it.is_succession()) {
+                return true;
+            }
+            cluster = own.next().and_then(|succession| succession.replaces);
+        }
+        false
     }
 
     /// Returns the backups that a person may choose: those of the owner, and those of no known owner.
@@ -214,6 +230,12 @@ impl<'a> Lineage<'a> {
         let Some(held) = intent.leaves.get(&cluster).filter(|_| intent.cluster != cluster) else {
             return false;
         };
+        // The target may already have held a fork when the succession was recorded. Only the times show that.
+        if let Some(replaced_ms) = intent.replaced_ms {
+            let limit_ms = replaced_ms.saturating_add(REPLACED_SKEW_MS_MAX);
+            let has_gone_on = self.backups(cluster).any(|backup| backup.to_ms > limit_ms);
+            return self.end(cluster) <= *held && !has_gone_on;
+        }
         if self.end(cluster) <= *held {
             return true;
         }

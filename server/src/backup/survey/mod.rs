@@ -3,11 +3,13 @@
 //!
 //! - `records` has the formats that name owners and restores.
 //! - `choice` finds the newest state of an owner, or the reason to wait for a person.
+//! - `succession` records the changes of a cluster ID that no restore from this target has recorded.
 //!
 //! A survey that cannot list or read something fails as a whole. So an empty result proves an empty target.
 
 mod choice;
 mod records;
+mod succession;
 
 use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
@@ -17,6 +19,7 @@ use serde_json::Value;
 pub(crate) use self::choice::{Choice, Doubt, Lineage};
 use self::records::INTENTS;
 pub(crate) use self::records::{Intent, Position, is_owner};
+pub(crate) use self::succession::Successions;
 use super::archive::{Archive, ArchiveError, TimelineId};
 use super::encryption::{Keyring, is_encrypted};
 use super::location::{Entries, FileEntry, Folder, Location, LocationError, Provenance};

@@ -4,9 +4,10 @@
 //! NAME.db.json                      the manifest of a snapshot, with `owner`, `cluster`, `time` and `position`
 //! ARCHIVE/owners/NAMESPACE_NAME     an empty object that names the owner of an archive
 //! quorate-restores/CLUSTER.json     the intent of the restore that has created this cluster ID
+//! quorate-restores/NEW-OLD.json     a succession: the operator has seen one cluster ID replace another
 //! ```
 //!
-//! Releases 0.2 and 0.3 ignore all three. No record is encrypted, so that a listing needs no key.
+//! Releases 0.2 and 0.3 ignore all of them. No record is encrypted, so that a listing needs no key.
 
 use std::collections::BTreeMap;
 
@@ -22,7 +23,7 @@ pub(crate) struct Position {
     pub(crate) users: u64,
 }
 
-/// A restore that has begun. The first backup of its cluster confirms it.
+/// A restore that has begun, or a succession. The first backup of its cluster confirms it.
 #[derive(Serialize, Deserialize, Clone, Debug, Default, PartialEq)]
 pub(crate) struct Intent {
     pub(crate) owner: String,
@@ -34,13 +35,23 @@ pub(crate) struct Intent {
     pub(crate) start_revision: i64,
     /// The cluster whose data a restore in place replaces.
     pub(crate) replaces: Option<u64>,
+    /// Only a succession has this time, by which `replaces` had stopped serving.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) replaced_ms: Option<i64>,
     /// The clusters that the restored one succeeds, each as far as the target held it.
     pub(crate) leaves: BTreeMap<u64, Position>,
 }
 
 impl Intent {
     pub(super) fn path(&self) -> String {
-        format!("{INTENTS}/{:016x}.json", self.cluster)
+        match self.replaces.filter(|_| self.is_succession()) {
+            Some(replaced) => format!("{INTENTS}/{:016x}-{replaced:016x}.json", self.cluster),
+            None => format!("{INTENTS}/{:016x}.json", self.cluster),
+        }
+    }
+
+    pub(super) fn is_succession(&self) -> bool {
+        self.replaced_ms.is_some()
     }
 }
 

@@ -4,6 +4,7 @@
 //! After any doubt or failure it creates nothing, and never falls back to an older backup.
 //!
 //! An ordinary `restore` of the operator also leaves an intent here, so that a later `resume` can order the clusters.
+//! `save` and `follow` add the other changes of the cluster ID.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -12,7 +13,9 @@ use std::time::Duration;
 
 use clap::{Arg, ArgMatches, Command};
 use quorate_proto::jobs::{OWNER_VARIABLE, Report, Warning, WarningKind};
-use quorate_proto::targets::{EMPTY_CHOICE, REPLACES_VARIABLE, RESTORED_REVISIONS};
+use quorate_proto::targets::{
+    EMPTY_CHOICE, LINEAGE_VARIABLE, REPLACES_VARIABLE, RESTORED_REVISIONS,
+};
 
 use super::list::{survey, target_arg};
 use super::{
@@ -20,7 +23,7 @@ use super::{
 };
 use crate::backup::archive::{ArchiveError, Target, time_text};
 use crate::backup::location::{Folder, Location};
-use crate::backup::survey::{self, Backup, Choice, Doubt, Intent, Lineage, Survey};
+use crate::backup::survey::{self, Backup, Choice, Doubt, Intent, Lineage, Successions, Survey};
 use crate::backup::{RestoreTerms, Restored, check_empty, restore_nothing};
 use crate::cli::config_of_stopped_member;
 use crate::config::Config;
@@ -81,6 +84,7 @@ pub(super) async fn run(
         source_revision: source.and_then(|backup| Some(backup.end?.revision)),
         start_revision: min_revision,
         replaces: None,
+        replaced_ms: None,
         leaves: lineage.ends(),
     };
     survey::record(target, &intent).await?;
@@ -316,10 +320,29 @@ impl Successor {
             source_revision: revision,
             start_revision: restore.start_revision,
             replaces: self.replaces,
+            replaced_ms: None,
             leaves,
         };
         Ok(survey::record(&target, &intent).await?)
     }
+}
+
+/// Records the cluster IDs that the operator has named, beside the backup at `place`. Returns whether a retry may help.
+///
+/// A failure only warns, because a missing record makes a later `resume` wait, and never fails a backup.
+pub(super) async fn record_lineage(place: &Location, owner: Option<&str>) -> bool {
+    let text = std::env::var_os(LINEAGE_VARIABLE).unwrap_or_default();
+    let Some(owner) = owner.filter(|_| !text.is_empty()) else { return false };
+    let Some((target, _)) = place.split() else { return false };
+    let Some(successions) = Successions::parse(owner, &text.to_string_lossy()) else {
+        warn(&format!("ignoring {LINEAGE_VARIABLE}, which must be like ID@SECONDS,ID"));
+        return false;
+    };
+    let Err(error) = successions.record(&target).await else { return false };
+    warn(&format!(
+        "{target} has no record of the new cluster ID, so a later start may ask for a choice: {error}"
+    ));
+    true
 }
 
 fn in_doubt(

@@ -106,6 +106,7 @@ pub(super) async fn run(
             archive::merge_after_save(archive, report).await;
         }
     }
+    super::resume::record_lineage(place, owner.as_deref()).await;
     write_result(args, report)
 }
 

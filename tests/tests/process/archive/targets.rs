@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 
 use anyhow::{Context as _, Result};
 use quorate_proto::jobs::{Fault, OWNER_VARIABLE, REPORT_VARIABLE, Report, WarningKind};
-use quorate_proto::targets::{Listing, REPLACES_VARIABLE};
+use quorate_proto::targets::{LINEAGE_VARIABLE, Listing, REPLACES_VARIABLE};
 use quorate_tests::blocking::{Client, succeed};
 use quorate_tests::bucket::Bucket;
 use quorate_tests::process::Server;
@@ -62,6 +62,23 @@ impl Fixture {
         self.put(key, "v")?;
         succeed(&mut self.command(&["save", snapshot, "--endpoints", &self.server.url()]))?;
         self.report()
+    }
+
+    /// Goes on under a new ID with the keys of a snapshot, as after a recovery. Returns the former member and the new ID.
+    fn replace_unrecorded(&mut self, snapshot: &str) -> Result<(Server, String)> {
+        let successor = Server::start_on(&quorate(), |data_dir, ports| {
+            let mut command = self.creating(&["restore", snapshot], data_dir, &ports.peer_url());
+            succeed(command.env_remove(OWNER_VARIABLE)).map(drop)
+        })?;
+        self.client = Client::open(&successor.url())?;
+        let former = std::mem::replace(&mut self.server, successor);
+        Ok((former, self.put_saved("c", "elsewhere/id.db")?.cluster.context("no ID")?))
+    }
+
+    fn name_lineage(&mut self, replaced: &str, successor: &str) -> Result<()> {
+        let seconds = std::time::UNIX_EPOCH.elapsed()?.as_secs();
+        self.variables.push((LINEAGE_VARIABLE, format!("{replaced}@{seconds},{successor}")));
+        Ok(())
     }
 
     fn keys(&self) -> Result<String> {
@@ -156,6 +173,50 @@ fn restore_in_place_outranks_higher_revisions() -> Outcome {
     it.put_saved("c", "t/3.db")?;
     it.replace(&["resume", "t"])?;
     assert_eq!(it.keys()?, "a c");
+    Ok(())
+}
+
+#[test]
+fn save_records_a_succession_but_no_fork() -> Outcome {
+    let mut it = owned()?;
+    it.put_saved("a", "t/1.db")?;
+    it.put("b", "v")?;
+    let replaced = it.put_saved("b", "t/2.db")?.cluster.context("no ID")?;
+    let (former, successor) = it.replace_unrecorded("t/1.db")?;
+    it.variables.push((LINEAGE_VARIABLE, "nonsense".to_owned()));
+    it.put_saved("c", "t/3.db")?;
+    it.refused(&["resume", "t"], "no recorded restore orders")?;
+    it.name_lineage(&replaced, &successor)?;
+    it.put_saved("d", "t/4.db")?;
+    assert_eq!(it.listing("t")?.newest[0].backup.as_deref(), Some("4.db"));
+
+    // A later save of the successor must not cover the parent's new backup.
+    succeed(&mut it.command(&["delete", "t/3.db"]))?;
+    let client = std::mem::replace(&mut it.client, Client::open(&former.url())?);
+    it.put("e", "v")?;
+    it.client = client;
+    succeed(&mut it.command(&["save", "t/5.db", "--endpoints", &former.url()]))?;
+    it.put_saved("d", "t/6.db")?;
+    it.refused(&["resume", "t"], "went on making backups")?;
+    succeed(&mut it.command(&["delete", "t/5.db"]))?;
+    it.replace(&["resume", "t"])?;
+    assert_eq!(it.keys()?, "a c d");
+    Ok(())
+}
+
+#[test]
+fn archiver_records_a_succession() -> Outcome {
+    let mut it = owned()?;
+    let replaced = it.put_saved("a", "t/1.db")?.cluster.context("no ID")?;
+    let (_, successor) = it.replace_unrecorded("t/1.db")?;
+    it.name_lineage(&replaced, &successor)?;
+    "t/archive".clone_into(&mut it.archive);
+    let _archiver = it.followed()?;
+    let newest = eventually(|| {
+        let newest = it.listing("t")?.newest.pop().and_then(|newest| newest.backup);
+        newest.filter(|id| id != "1.db").context("the archive is not the newest state")
+    })?;
+    assert_eq!(newest, format!("archive@{successor}"));
     Ok(())
 }
 

@@ -1,11 +1,11 @@
 //! Named cases, and histories of losses and restores from a seed.
 
 use super::*;
-use crate::backup::survey::Defect;
+use crate::backup::survey::{Defect, succession};
 
 const OWNER: &str = "shop/demo";
 const HOUR_MS: i64 = 3_600_000;
-const BUMP: i64 = 1_000_000_000;
+const BUMP: i64 = 1000;
 
 fn at(revision: i64) -> Position {
     Position { revision, users: 0 }
@@ -124,14 +124,73 @@ fn restore_in_place_spares_unrelated_clusters() {
     assert_eq!(left(3), [3]);
 }
 
+/// Records that `cluster` had replaced another cluster by this hour.
+fn succeed(survey: &mut Survey, replaced: u64, cluster: u64, hour: i64) {
+    let named = Intent {
+        replaces: Some(replaced),
+        replaced_ms: Some(hour * HOUR_MS),
+        ..intent(cluster, &[])
+    };
+    survey.intents.push(succession::completed(&named, survey));
+}
+
+#[test]
+fn succession_orders_once_it_is_confirmed() {
+    let mut survey = Survey { backups: vec![snapshot(1, 90, 1)], ..Survey::default() };
+    succeed(&mut survey, 1, 2, 2);
+    assert_eq!(outcome_in(&survey), "1-90");
+    survey.backups.push(snapshot(2, 61, 3));
+    assert_eq!(outcome_in(&survey), "2-61");
+    survey.backups.push(snapshot(7, 5, 1));
+    assert_eq!(outcome_in(&survey), "Unordered 2-61 7-5");
+}
+
+#[test]
+fn succession_leaves_ancestors_without_their_heir() {
+    // The cluster 2 was restored from 1. Neither 2 nor 3 has a backup any more.
+    let backups = vec![snapshot(1, 90, 1), snapshot(4, 70, 5)];
+    let mut survey = Survey { backups, intents: vec![intent(2, &[(1, 90)])], ..Survey::default() };
+    succeed(&mut survey, 2, 3, 3);
+    succeed(&mut survey, 3, 4, 4);
+    assert_eq!(outcome_in(&survey), "4-70");
+}
+
+#[test]
+fn parent_that_goes_on_stays_a_fork() {
+    let outcome = |before_record: &[Backup], after_record: &[Backup]| {
+        let mut survey =
+            Survey { backups: vec![snapshot(1, 90, 1), snapshot(2, 61, 9)], ..Survey::default() };
+        survey.backups.extend_from_slice(before_record);
+        succeed(&mut survey, 1, 2, 2);
+        survey.backups.extend_from_slice(after_record);
+        outcome_in(&survey)
+    };
+    assert_eq!(outcome(&[snapshot(1, 95, 3)], &[]), "Fork 1-95 2-61");
+    assert_eq!(outcome(&[], &[snapshot(1, 95, 1)]), "Fork 1-95 2-61", "whatever its clock says");
+    let skewed = Backup { to_ms: 2 * HOUR_MS + 30_000, ..snapshot(1, 95, 2) };
+    assert_eq!(outcome(&[skewed], &[]), "2-61");
+}
+
+#[test]
+fn succession_hides_no_backup_without_owner() {
+    let encrypted = Backup { owner: None, cluster: None, end: None, ..snapshot(7, 20, 1) };
+    let mut survey = Survey { backups: vec![snapshot(2, 9, 3), encrypted], ..Survey::default() };
+    succeed(&mut survey, 1, 2, 2);
+    assert_eq!(outcome_in(&survey), "UnknownOwner 2-9 7-20");
+    survey.intents.push(intent(1, &[]));
+    assert_eq!(outcome_in(&survey), "2-9", "a person has chosen the start of the predecessor");
+}
+
 /// A cluster that runs. `writes` has the IDs of all writes in its data.
 struct Running {
     id: u64,
     revision: i64,
     writes: BTreeSet<u64>,
+    /// The replaced ID, the new ID and the step of each succession that the next backup records.
+    unrecorded: Vec<(u64, u64, i64)>,
 }
 
-/// Losses, drills, cancelled restores and stale manifests, in which no person gives up a write.
+/// Losses, drills, cancelled restores, recoveries and stale manifests, in which no person gives up a write.
 #[test]
 fn chosen_backup_has_every_saved_write() {
     let mut choices = 0;
@@ -152,6 +211,7 @@ fn chosen_backup_has_every_saved_write() {
                 id: step,
                 revision,
                 writes: source.map(|it| contents[&it.name].clone()).unwrap_or_default(),
+                unrecorded: Vec::new(),
             };
             let highest = lineage.highest_revision().unwrap_or(0);
             let mut recorded = Intent { start_revision: highest + BUMP, ..intent(step, &[]) };
@@ -177,10 +237,31 @@ fn chosen_backup_has_every_saved_write() {
                 }
                 // A manifest without any `bootstrap`.
                 (4, _) if random.u8(..8) == 0 => running.push(start(None, 1)),
-                (5.., _) if let Some(cluster) = random.choice(&mut running) => {
+                // A recovery, also as a drill on a copy of the PVCs.
+                (5, _) if let Some(cluster) = random.choice(&mut running) => {
+                    let mut unrecorded = cluster.unrecorded.clone();
+                    unrecorded.push((cluster.id, step, step as i64));
+                    let recovered = Running {
+                        id: step,
+                        writes: cluster.writes.clone(),
+                        unrecorded,
+                        ..*cluster
+                    };
+                    if random.bool() {
+                        *cluster = recovered;
+                    } else {
+                        running.push(recovered);
+                    }
+                }
+                (6.., _) if let Some(cluster) = random.choice(&mut running) => {
+                    for (replaced, successor, hour) in cluster.unrecorded.drain(..) {
+                        if !survey.intents.iter().any(|it| it.cluster == successor) {
+                            succeed(&mut survey, replaced, successor, hour);
+                        }
+                    }
                     cluster.revision += 1;
                     cluster.writes.insert(step);
-                    let backup = snapshot(cluster.id, cluster.revision, 0);
+                    let backup = snapshot(cluster.id, cluster.revision, step as i64);
                     contents.insert(backup.name.clone(), cluster.writes.clone());
                     survey.backups.push(backup);
                 }

@@ -91,15 +91,17 @@ pub(super) async fn run(location: &Location, args: &ArgMatches) -> Result<(), Co
     let result = tokio::select! {
         () = driver.run(&archiver, clocks, &mut signals) => Ok(()),
         () = status::serve(listener, &archiver, &faults, clocks) => Ok(()),
-        error = refusal(&archive, owner.as_deref()) => Err(archive::failed("use", location)(error)),
+        error = refusal(&archive, location, owner.as_deref()) => Err(archive::failed("use", location)(error)),
     };
     telemetry::flush_logs();
     result
 }
 
-/// Records the owner once the archive exists. Returns only if no retry would make the archive usable.
-async fn refusal(archive: &Archive, owner: Option<&str>) -> ArchiveError {
+/// Records the owner and its lineage once the archive exists. Returns only if no retry would make the archive usable.
+async fn refusal(archive: &Archive, location: &Location, owner: Option<&str>) -> ArchiveError {
     const RETRY: Duration = Duration::from_secs(1);
+    /// Each attempt lists the whole target.
+    const LINEAGE_RETRY: Duration = Duration::from_secs(60);
     loop {
         let mut result = archive.check_writer().await;
         if let (Ok(()), Some(owner)) = (&result, owner) {
@@ -110,9 +112,13 @@ async fn refusal(archive: &Archive, owner: Option<&str>) -> ArchiveError {
                 return error;
             }
             Err(_) => tokio::time::sleep(RETRY).await,
-            Ok(()) => std::future::pending().await,
+            Ok(()) => break,
         }
     }
+    while super::resume::record_lineage(location, owner).await {
+        tokio::time::sleep(LINEAGE_RETRY).await;
+    }
+    std::future::pending().await
 }
 
 /// Refuses mistakes that no retry would fix.
