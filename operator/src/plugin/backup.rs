@@ -11,6 +11,7 @@ use crate::plugin::error::{Result, fail};
 use crate::plugin::flags::{Named, parse_name};
 use crate::plugin::kinds::{Kind as _, WithConditions as _, WithStatus as _};
 use crate::plugin::kubectl::Kubectl;
+use crate::plugin::names;
 use crate::plugin::text::{progress, say};
 use crate::plugin::wait::{self, BRIEF, OPERATOR, Poll};
 
@@ -19,13 +20,13 @@ pub(crate) struct Options {
     #[command(flatten)]
     cluster: Named,
     /// The schedule with the target, if the cluster has several.
-    #[arg(long, value_parser = parse_name)]
+    #[arg(long, value_parser = names::SCHEDULE.parser())]
     schedule: Option<String>,
     /// Name of the QuorateBackup. Default: the cluster's name and the time.
     #[arg(long, value_name = "NAME", value_parser = parse_name)]
     backup_name: Option<String>,
     /// Saves from this pod, which works without a quorum. That member may lack the last writes.
-    #[arg(long, value_name = "POD", value_parser = parse_name)]
+    #[arg(long, value_name = "POD", value_parser = names::POD.parser())]
     member: Option<String>,
 }
 

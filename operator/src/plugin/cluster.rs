@@ -98,8 +98,12 @@ pub(crate) fn refuse_if_hibernated(kubectl: &Kubectl, cluster: &ExtendedCluster)
 }
 
 fn refuse(kubectl: &Kubectl, name: &str, field: &str) -> Result<()> {
-    let resume = format!(r#"patch qc {name} --type=merge -p '{{"spec":{{"{field}":false}}}}'"#);
-    fail(format!("the cluster {name} is {field}; first run `{}`", kubectl.shown(&resume)))
+    fail(format!("the cluster {name} is {field}; first run `{}`", resuming(kubectl, name, field)))
+}
+
+/// Returns the command that turns `paused` or `hibernated` off.
+pub(crate) fn resuming(kubectl: &Kubectl, name: &str, field: &str) -> String {
+    kubectl.shown(&format!(r#"patch qc {name} --type=merge -p '{{"spec":{{"{field}":false}}}}'"#))
 }
 
 fn pod_condition<'a>(pod: &'a Pod, type_: &str) -> Option<&'a PodCondition> {

@@ -3,6 +3,7 @@
 use std::ffi::OsString;
 
 use crate::plugin::error::{Result, fail};
+use crate::plugin::names;
 pub(crate) use crate::values::quote;
 
 /// These flags select the cluster and the identity. They have no credentials, so printed commands repeat them.
@@ -86,8 +87,8 @@ pub(crate) fn split(mut args: impl Iterator<Item = OsString>) -> Result<(Flags, 
 
 #[derive(clap::Args)]
 pub(crate) struct Named {
-    /// Name of the QuorateCluster.
-    #[arg(value_parser = parse_name)]
+    /// Name of the QuorateCluster, also as qc/NAME.
+    #[arg(value_parser = names::CLUSTER.parser())]
     pub(crate) name: String,
 }
 

@@ -1,8 +1,9 @@
-//! Runs `kubectl` with the caller's flags. No shell is involved, and objects travel as JSON on standard input.
+//! Runs `kubectl` with the caller's flags. No shell is involved, and objects travel as JSON through a pipe.
 
 use std::cell::Cell;
 use std::ffi::OsStr;
 use std::io::{self, Read, Write as _};
+use std::os::fd::AsRawFd as _;
 use std::process::{Child, Command, Stdio};
 use std::sync::mpsc::{Receiver, channel};
 use std::time::{Duration, Instant};
@@ -16,20 +17,29 @@ use crate::api::times;
 use crate::plugin::error::{Error, Result, fail};
 use crate::plugin::flags::Flags;
 use crate::plugin::kinds::{Kind, OfCluster};
+use crate::plugin::login::{self, ErrorOutput};
 use crate::plugin::text::ValueExt as _;
 
 /// A call may exceed the deadline by this time, so that a command can still clean up and name its last state.
 const GRACE: Duration = Duration::from_secs(5);
+const FROM_INPUT: &str = "--filename=-";
 
 pub(crate) struct Kubectl {
     flags: Flags,
     timeout: Duration,
     started: Cell<Instant>,
+    /// Whether a login helper may ask the user.
+    may_prompt: bool,
 }
 
 impl Kubectl {
     pub(crate) fn new(flags: Flags, timeout: Duration) -> Self {
-        Self { flags, timeout, started: Instant::now().into() }
+        Self { flags, timeout, started: Instant::now().into(), may_prompt: true }
+    }
+
+    /// Returns a `kubectl` that leaves the terminal alone, as a shell expects during a completion.
+    pub(crate) fn without_prompts(self) -> Self {
+        Self { may_prompt: false, ..self }
     }
 
     /// Returns the rest of `--timeout`.
@@ -74,23 +84,43 @@ impl Kubectl {
         args: &[&str],
         input: Vec<u8>,
     ) -> Result<String> {
-        let mut command = self.command();
-        command.args(args).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
-        let mut child = command.spawn().map_err(|error| not_started(&error))?;
-        let mut stdin = child.stdin.take().expect("stdin is piped");
-        // If `kubectl` exits without reading, its own error explains more than the broken pipe.
-        std::thread::spawn(move || stdin.write_all(&input));
+        let mut child = self.spawn(args, input).map_err(|error| not_started(&error))?;
         let stdout = collect(child.stdout.take().expect("stdout is piped"));
-        let stderr = collect(child.stderr.take().expect("stderr is piped"));
+        let stderr = ErrorOutput::read(child.stderr.take().expect("stderr is piped"));
         let limit = limit.min(self.time_left()) + GRACE;
-        let Ok(output) = stdout.recv_timeout(limit) else { return Err(abandon(child, limit)) };
-        // A credential helper of `kubectl` may keep this pipe open.
-        let errors = stderr.recv_timeout(GRACE).unwrap_or_default();
+        let output = match self.may_prompt {
+            true => stderr.relay_until(&stdout, limit),
+            false => stdout.recv_timeout(limit),
+        };
+        let Ok(output) = output else { return Err(abandon(child, limit)) };
         match child.wait().map_err(|error| not_started(&error))? {
             status if status.success() => Ok(output),
-            status if errors.trim().is_empty() => Err(Error::Kubectl(format!("kubectl: {status}"))),
-            _ => Err(Error::Kubectl(errors.trim().trim_start_matches("error: ").to_owned())),
+            status => Err(Error::Kubectl(stderr.error().unwrap_or(format!("kubectl: {status}")))),
         }
+    }
+
+    /// Starts a call. Its standard input is the terminal, for a login helper, unless only that input can carry `input`.
+    fn spawn(&self, args: &[&str], input: Vec<u8>) -> io::Result<Child> {
+        let (reader, mut writer) = io::pipe()?;
+        let is_file = args.contains(&FROM_INPUT);
+        let is_input_free = !args.contains(&"--stdin") && (is_file || input.is_empty());
+        let terminal = (self.may_prompt && is_input_free).then(login::terminal).flatten();
+        let mut command = self.command();
+        command.stdout(Stdio::piped()).stderr(Stdio::piped());
+        let child = match terminal {
+            Some(terminal) if is_file => {
+                // A child inherits this copy. A file would put Secrets on the disk.
+                let inherited = rustix::io::dup(&reader)?;
+                let file = format!("--filename=/dev/fd/{}", inherited.as_raw_fd());
+                let args = args.iter().map(|arg| if *arg == FROM_INPUT { &*file } else { arg });
+                command.args(args).stdin(terminal).spawn()
+            }
+            Some(terminal) => command.args(args).stdin(terminal).spawn(),
+            None => command.args(args).stdin(reader).spawn(),
+        };
+        // If `kubectl` exits without reading, its own error explains more than the broken pipe.
+        std::thread::spawn(move || writer.write_all(&input));
+        child
     }
 
     /// Returns an object, or `None` if it does not exist.
@@ -135,7 +165,7 @@ impl Kubectl {
 
     /// Returns the object as the API server has stored it.
     pub(crate) fn create(&self, object: &impl Serialize) -> Result<Value> {
-        let args = ["create", "--filename=-", "--output=json"];
+        let args = ["create", FROM_INPUT, "--output=json"];
         parse(&self.run_with(&args, json!(object).to_string().into_bytes())?)
     }
 

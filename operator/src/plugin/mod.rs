@@ -6,13 +6,17 @@
 
 mod backup;
 mod cluster;
+mod completion;
 mod console;
 mod error;
 mod flags;
 mod import;
 mod kinds;
 mod kubectl;
+mod login;
+mod logs;
 mod members;
+mod names;
 mod report;
 mod restore;
 mod status;
@@ -25,7 +29,7 @@ use std::ffi::OsString;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use clap::{Parser, Subcommand};
+use clap::{CommandFactory as _, Parser, Subcommand};
 use k8s_openapi::jiff::SignedDuration;
 
 use self::error::Result;
@@ -49,7 +53,9 @@ struct Args {
 #[derive(Subcommand)]
 enum Command {
     /// Shows members, space, certificates, users, backups and quotas.
-    Status(Named),
+    Status(status::Options),
+    /// Prints the logs of the members.
+    Logs(logs::Options),
     /// Restarts the members one at a time, and waits until all pods are new.
     Restart(Named),
     /// Saves a backup to the target of the cluster's schedule.
@@ -72,6 +78,14 @@ enum Command {
     Import(import::Options),
     /// Saves objects, Events, logs and metrics in one archive, without Secrets, keys or values.
     Report(report::Options),
+    /// Prints the version of the plugin.
+    Version,
+    /// Prints a script that completes `kubectl-quorate` in a shell.
+    #[command(after_help = completion::HELP)]
+    Completion {
+        /// The shell.
+        shell: clap_complete::Shell,
+    },
     #[command(name = console::session::SUPERVISE, hide = true)]
     Supervise {
         #[arg(last = true, required = true)]
@@ -92,12 +106,34 @@ pub fn run_plugin() -> ExitCode {
     }
 }
 
+/// Reads the plugin's own arguments. Every command also takes its cluster as the two words `qc NAME`.
+fn parse(args: &[OsString]) -> std::result::Result<Args, clap::Error> {
+    Args::try_parse_from(args).or_else(|error| match names::with_joined_kind(args) {
+        Some(joined) => Args::try_parse_from(joined),
+        None => Err(error),
+    })
+}
+
 fn run() -> Result<()> {
-    let (flags, own) = flags::split(std::env::args_os())?;
-    let Args { timeout, command } = Args::parse_from(own);
+    let args = Vec::from_iter(std::env::args_os());
+    if completion::is_requested(&args) {
+        completion::run(Args::command(), &args);
+        return Ok(());
+    }
+    let (flags, own) = flags::split(args.into_iter())?;
+    let Args { timeout, command } = parse(&own).unwrap_or_else(|error| error.exit());
     let kubectl = Kubectl::new(flags, timeout);
     match command {
-        Command::Status(cluster) => status::run(&kubectl, &cluster.name),
+        Command::Status(options) => status::run(&kubectl, &options),
+        Command::Logs(options) => logs::run(&kubectl, &options),
+        Command::Version => {
+            text::say(Args::command().render_version().trim_end());
+            Ok(())
+        }
+        Command::Completion { shell } => {
+            completion::print_script(shell, Args::command());
+            Ok(())
+        }
         Command::Restart(cluster) => members::restart(&kubectl, &cluster.name),
         Command::Backup(options) => backup::run(&kubectl, &options),
         Command::Backups(options) => targets::run(&kubectl, &options),
@@ -119,13 +155,30 @@ fn parse_timeout(text: &str) -> std::result::Result<Duration, &'static str> {
 
 #[cfg(test)]
 mod tests {
-    use clap::CommandFactory as _;
-
     use super::*;
 
     #[test]
     fn commands_are_consistent() {
         Args::command().debug_assert();
+    }
+
+    #[test]
+    fn every_command_takes_the_kind_before_a_name() {
+        for command in Args::command().get_subcommands().filter(|it| !it.is_hide_set()) {
+            for name in command.get_positionals().filter(|arg| arg.get_id() == "name") {
+                let alone = clap::Command::new("alone").arg(name.clone());
+                let matches = alone.try_get_matches_from(["alone", "qc/demo"]);
+                assert_eq!(
+                    matches.unwrap().get_one::<String>("name").unwrap(),
+                    "demo",
+                    "{command}"
+                );
+            }
+        }
+        for (line, name) in [("p restart qc demo", "demo"), ("p restart qc", "qc")] {
+            let parsed = parse(&Vec::from_iter(line.split(' ').map(OsString::from))).unwrap();
+            assert!(matches!(parsed.command, Command::Restart(named) if named.name == name));
+        }
     }
 
     #[test]

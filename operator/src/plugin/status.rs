@@ -5,11 +5,13 @@
 use std::cmp::Reverse;
 
 use k8s_openapi::api::core::v1::Pod;
+use serde::Serialize;
 
 use crate::api::added::{ExtendedBackup, ExtendedCluster, ExtendedSchedule, ExtendedUser};
 use crate::api::quota::QuorateQuota;
 use crate::plugin::cluster;
-use crate::plugin::error::Result;
+use crate::plugin::error::{Result, fail};
+use crate::plugin::flags::Named;
 use crate::plugin::kinds::{Kind as _, OfCluster, WithConditions as _, WithStatus as _};
 use crate::plugin::kubectl::Kubectl;
 use crate::plugin::text::{progress, say, size, table};
@@ -19,28 +21,92 @@ const NAMES_MAX: usize = 8;
 
 type Row = [String; 2];
 
-pub(crate) fn run(kubectl: &Kubectl, name: &str) -> Result<()> {
+#[derive(clap::Args)]
+pub(crate) struct Options {
+    #[command(flatten)]
+    cluster: Named,
+    /// The format. JSON and YAML have the cluster with its users, backups, schedules and quotas.
+    #[arg(short, long, default_value = "table", value_parser = ["table", "json", "yaml"])]
+    output: String,
+}
+
+/// The result of the command. A list is null if the caller may not read it.
+#[derive(Serialize)]
+struct Status {
+    /// The status is corrected by the pods.
+    cluster: ExtendedCluster,
+    users: Option<Vec<ExtendedUser>>,
+    backups: Option<Vec<ExtendedBackup>>,
+    schedules: Option<Vec<ExtendedSchedule>>,
+    quotas: Option<Vec<QuorateQuota>>,
+    warnings: Vec<String>,
+}
+
+pub(crate) fn run(kubectl: &Kubectl, options: &Options) -> Result<()> {
+    let name = &options.cluster.name;
     let mut cluster = kubectl.get(name)?;
+    let mut warnings = Vec::new();
     // The pods are read last, so that they are not older than the status.
     match cluster::pods(kubectl, name) {
-        Ok(pods) => correct(&mut cluster, &pods),
+        Ok(pods) => warnings.extend(correct(&mut cluster, &pods)),
         Err(error) => {
-            progress(&format!("warning: the status is not checked against the pods: {error}"))
+            let warning = format!("the status is not checked against the pods: {error}");
+            progress(&format!("warning: {warning}"));
+            warnings.push(warning);
         }
     }
-    let mut rows = overview(&cluster);
+    if options.output == "table" {
+        say(&screen(kubectl, &cluster));
+        return Ok(());
+    }
+
+    let status = serde_json::json!(Status {
+        cluster,
+        users: readable(kubectl, name, &mut warnings),
+        backups: readable(kubectl, name, &mut warnings),
+        schedules: readable(kubectl, name, &mut warnings),
+        quotas: readable(kubectl, name, &mut warnings),
+        warnings,
+    });
+    let text = match options.output.as_str() {
+        "yaml" => serde_saphyr::to_string(&status)
+            .or_else(|error| fail(format!("cannot write YAML: {error}")))?,
+        _ => format!("{status:#}"),
+    };
+    say(text.trim_end());
+    Ok(())
+}
+
+fn readable<K: OfCluster>(
+    kubectl: &Kubectl,
+    cluster: &str,
+    warnings: &mut Vec<String>,
+) -> Option<Vec<K>> {
+    let warn = |error| warnings.push(format!("cannot list {}: {error}", K::RESOURCE));
+    kubectl.list_of(cluster).map_err(warn).ok()
+}
+
+fn screen(kubectl: &Kubectl, cluster: &ExtendedCluster) -> String {
+    let name = cluster.name();
+    let mut rows = overview(cluster);
+    if cluster.spec.hibernated {
+        rows.insert(2, row("To wake it", cluster::resuming(kubectl, name, "hibernated")));
+    }
     rows.extend(section(kubectl, name, "Users", users));
     rows.extend(section(kubectl, name, "Last backup", last_backup));
     rows.extend(section(kubectl, name, "Schedule", schedules));
     rows.extend(section(kubectl, name, "Quota", quotas));
-    say(&format!("{}\n\n{}", table(&rows), members(&cluster)));
-    Ok(())
+    match cluster.is("Hibernated") {
+        true => table(&rows),
+        false => format!("{}\n\n{}", table(&rows), members(cluster)),
+    }
 }
 
-/// Replaces the claims of the status that the pods refute by a warning.
-fn correct(cluster: &mut ExtendedCluster, pods: &[Pod]) {
-    let Some(status) = &mut cluster.released.status else { return };
+/// Replaces the claims of the status that the pods refute by a warning, and returns that warning.
+fn correct(cluster: &mut ExtendedCluster, pods: &[Pod]) -> Option<String> {
+    let status = cluster.released.status.as_mut()?;
     let mut refuted = Vec::new();
+    let mut refuted_voters = 0;
     for member in status.members.iter_mut().filter(|member| member.healthy) {
         let state = match pods.iter().find(|pod| pod.name() == member.name) {
             None => "is missing",
@@ -49,20 +115,27 @@ fn correct(cluster: &mut ExtendedCluster, pods: &[Pod]) {
             Some(_) => "is not ready",
         };
         refuted.push(format!("pod {} {state}", member.name));
+        refuted_voters += i32::from(member.role != "Learner");
         member.healthy = false;
         "Unknown".clone_into(&mut member.role);
         status.leader.take_if(|leader| *leader == member.name);
     }
     if refuted.is_empty() {
-        return;
+        return None;
     }
+    let warning = format!(
+        "the status is outdated: {}; if it stays so, check that the operator runs",
+        refuted.join(", ")
+    );
     status.phase = None;
-    for ready in status.conditions.iter_mut().filter(|it| it.type_ == "Ready") {
-        ready.message = format!(
-            "warning: the status is outdated: {}; if it stays so, check that the operator runs",
-            refuted.join(", ")
-        );
+    status.ready_members = status.ready_members.saturating_sub(refuted_voters).max(0);
+    let is_refuted = |type_: &str| ["Ready", "Available"].contains(&type_);
+    for condition in status.conditions.iter_mut().filter(|it| is_refuted(&it.type_)) {
+        "Unknown".clone_into(&mut condition.status);
+        "StatusOutdated".clone_into(&mut condition.reason);
+        condition.message = format!("warning: {warning}");
     }
+    Some(warning)
 }
 
 fn section<K: OfCluster>(
@@ -92,7 +165,9 @@ fn cell(value: Option<impl ToString>) -> String {
 fn overview(cluster: &ExtendedCluster) -> Vec<Row> {
     let status = cluster.status();
     let name = format!("{}/{}", cluster.namespace(), cluster.name());
-    let message = or(cluster.message("Ready"), "the operator has not reported yet");
+    // `Hibernated` replaces `Ready`.
+    let message = or(cluster.message("Ready"), cluster.message("Hibernated"));
+    let message = or(message, "the operator has not reported yet");
     let mut state = format!("{}: {message}", status.phase.as_deref().unwrap_or("Unknown"));
     if !cluster::is_observed(cluster) {
         state += " (the operator has not seen the newest spec)";
@@ -254,6 +329,14 @@ mod tests {
         let screen = table(&overview(&object(json!({"metadata": {"generation": 1}}))));
         assert!(screen.contains("Unknown: the operator has not reported yet"), "{screen}");
         assert!(screen.contains("an unknown part of a quota"), "{screen}");
+    }
+
+    #[test]
+    fn hibernated_cluster_shows_its_condition() {
+        let asleep =
+            json!({"type": "Hibernated", "status": "True", "message": "all members are stopped"});
+        let cluster = object(json!({"status": {"phase": "Hibernated", "conditions": [asleep]}}));
+        assert_eq!(overview(&cluster)[1], row("Status", "Hibernated: all members are stopped"));
     }
 
     #[test]

@@ -10,22 +10,25 @@ use serde_json::{Value, json};
 
 use crate::plugin::error::{Error, Result, fail};
 use crate::plugin::kubectl::Kubectl;
+use crate::plugin::text::ValueExt as _;
 
 /// The hidden command that runs [`delete_at_exit`].
 pub(crate) const DELETE_AT_EXIT: &str = "delete-at-exit";
 
 /// An object that is deleted when this value is dropped.
-pub(super) struct Temporary {
+pub(super) struct Temporary<'a> {
     /// The object as the API server has stored it.
     pub(super) object: Value,
+    kubectl: &'a Kubectl,
+    kind: &'a str,
     deleter: Child,
 }
 
-impl Temporary {
+impl<'a> Temporary<'a> {
     /// Creates the object under a name that begins with `prefix`. `kind` is the name of its kind for `kubectl`.
     pub(super) fn create(
-        kubectl: &Kubectl,
-        kind: &str,
+        kubectl: &'a Kubectl,
+        kind: &'a str,
         prefix: &str,
         mut manifest: Value,
     ) -> Result<Self> {
@@ -39,7 +42,7 @@ impl Temporary {
         std::os::unix::process::CommandExt::process_group(&mut command, 0);
         let deleter =
             command.stdin(Stdio::piped()).stdout(Stdio::null()).spawn().map_err(failed)?;
-        let mut temporary = Self { object: Value::Null, deleter };
+        let mut temporary = Self { object: Value::Null, kubectl, kind, deleter };
 
         manifest["metadata"]["name"] = json!(name);
         temporary.object = kubectl.create(&manifest).inspect_err(|error| {
@@ -52,8 +55,13 @@ impl Temporary {
     }
 }
 
-impl Drop for Temporary {
+impl Drop for Temporary<'_> {
     fn drop(&mut self) {
+        // The deleter has no terminal for a login helper, so the plugin tries first.
+        let name = self.object.name();
+        if !name.is_empty() && self.kubectl.delete(self.kind, name).is_ok() {
+            let _ = self.deleter.kill();
+        }
         // `wait` first closes the input. The deleter prints its own failure.
         let _ = self.deleter.wait();
     }

@@ -49,7 +49,7 @@ pub(crate) fn progress(text: &str) {
 }
 
 /// Keeps text from objects and logs from controlling the terminal.
-fn printable(text: &str) -> String {
+pub(crate) fn printable(text: &str) -> String {
     text.replace(|it: char| it.is_control() && it != '\n', " ")
 }
 

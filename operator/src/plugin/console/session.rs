@@ -3,29 +3,26 @@
 //! `kubectl port-forward` never notices that its parent has gone. So a second process of the plugin stands between both.
 //! The kernel closes the standard input of that supervisor when the plugin ends, and the supervisor then kills `kubectl`.
 
-use std::collections::VecDeque;
 use std::ffi::OsString;
 use std::io::{self, BufRead as _, BufReader, Read, Write as _};
 use std::process::{Child, Stdio};
-use std::sync::mpsc::{Receiver, RecvTimeoutError, channel, sync_channel};
+use std::sync::mpsc::{Receiver, RecvTimeoutError, sync_channel};
 use std::thread;
 use std::time::Duration;
 
 use crate::plugin::error::{Error, Result, fail};
 use crate::plugin::kubectl::{Kubectl, not_started};
+use crate::plugin::login::ErrorOutput;
 
 /// The hidden command that runs [`supervise`].
 pub(crate) const SUPERVISE: &str = "supervise";
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(50);
-const ERROR_LINES_MAX: usize = 20;
-/// A credential helper of `kubectl` may keep the pipe for errors open.
-const ERRORS_WAIT_MAX: Duration = Duration::from_secs(5);
 
 /// A running call. Dropping it ends the call.
 pub(super) struct Session {
     supervisor: Child,
     first_line: Receiver<String>,
-    errors: Receiver<String>,
+    errors: ErrorOutput,
 }
 
 impl Session {
@@ -36,15 +33,17 @@ impl Session {
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
         let mut supervisor = command.spawn().map_err(failed)?;
         let first_line = first_line(supervisor.stdout.take().expect("stdout is piped"));
-        let errors = last_lines(supervisor.stderr.take().expect("stderr is piped"));
+        let errors = ErrorOutput::read(supervisor.stderr.take().expect("stderr is piped"));
         Ok(Self { supervisor, first_line, errors })
     }
 
     /// Returns the first line of the output, or the error of a call that ends without output.
     pub(super) fn first_line(&self, limit: Duration) -> Result<String> {
-        match self.first_line.recv_timeout(limit) {
+        match self.errors.relay_until(&self.first_line, limit) {
             Ok(line) => Ok(line),
-            Err(RecvTimeoutError::Disconnected) => Err(Error::Kubectl(self.errors())),
+            Err(RecvTimeoutError::Disconnected) => {
+                Err(Error::Kubectl(self.errors.error().unwrap_or("kubectl has exited".to_owned())))
+            }
             Err(RecvTimeoutError::Timeout) => fail("kubectl got no response within --timeout"),
         }
     }
@@ -57,15 +56,6 @@ impl Session {
 
     pub(super) fn has_ended(&mut self) -> bool {
         !matches!(self.supervisor.try_wait(), Ok(None))
-    }
-
-    /// Returns the end of the error output, once the call has ended.
-    fn errors(&self) -> String {
-        let errors = self.errors.recv_timeout(ERRORS_WAIT_MAX).unwrap_or_default();
-        match errors.trim().trim_start_matches("error: ") {
-            "" => "kubectl has exited".to_owned(),
-            text => text.to_owned(),
-        }
     }
 }
 
@@ -99,21 +89,6 @@ fn first_line(pipe: impl Read + Send + 'static) -> Receiver<String> {
         let line = reader.by_ref().lines().next()?.ok()?;
         sender.send(line).ok()?;
         io::copy(&mut reader, &mut io::sink()).ok()
-    });
-    receiver
-}
-
-fn last_lines(pipe: impl Read + Send + 'static) -> Receiver<String> {
-    let (sender, receiver) = channel();
-    thread::spawn(move || {
-        let mut lines = VecDeque::new();
-        for line in BufReader::new(pipe).split(b'\n').map_while(io::Result::ok) {
-            if lines.len() == ERROR_LINES_MAX {
-                lines.pop_front();
-            }
-            lines.push_back(String::from_utf8_lossy(&line).into_owned());
-        }
-        sender.send(Vec::from(lines).join("\n"))
     });
     receiver
 }

@@ -12,9 +12,9 @@ use crate::api::backup::{Target, VolumeClaim};
 use crate::backup::job;
 use crate::plugin::cluster;
 use crate::plugin::error::{Result, fail};
-use crate::plugin::flags::parse_name;
 use crate::plugin::kinds::{API_VERSION, Kind as _, WithStatus as _};
 use crate::plugin::kubectl::Kubectl;
+use crate::plugin::names;
 use crate::plugin::text::{ValueExt as _, progress};
 use crate::plugin::wait::{self, Poll};
 
@@ -41,13 +41,13 @@ pub(super) struct Access {
     #[arg(long, value_name = "ENDPOINTS", value_parser = parse_endpoints)]
     from: String,
     /// The Secret with the password of the source's root.
-    #[arg(long, value_name = "NAME", value_parser = parse_name)]
+    #[arg(long, value_name = "NAME", value_parser = names::SECRET.parser())]
     password_secret: Option<String>,
     /// The key in that Secret. Default: password, or etcd-root-password.
     #[arg(long, value_name = "KEY", requires = "password_secret")]
     password_key: Option<String>,
     /// The Secret with the source's ca.crt, and with tls.crt and tls.key if it needs a client certificate.
-    #[arg(long, value_name = "NAME", value_parser = parse_name)]
+    #[arg(long, value_name = "NAME", value_parser = names::SECRET.parser())]
     tls_secret: Option<String>,
 }
 

@@ -6,7 +6,8 @@ use k8s_openapi::jiff::Timestamp;
 
 use super::choice::Moment;
 use crate::plugin::error::{Result, fail};
-use crate::plugin::flags::{Named, parse_name};
+use crate::plugin::flags::Named;
+use crate::plugin::names;
 use crate::plugin::targets::{TargetFlags, shown_flag};
 
 #[derive(clap::Args)]
@@ -23,13 +24,13 @@ pub(crate) struct Options {
     #[arg(long, conflicts_with = "newest")]
     pub(super) id: Option<String>,
     /// The schedule with the archive, if the cluster has several.
-    #[arg(long, value_parser = parse_name, conflicts_with_all = ["backup", "former_cluster"])]
+    #[arg(long, value_parser = names::SCHEDULE.parser(), conflicts_with_all = ["backup", "former_cluster"])]
     pub(super) schedule: Option<String>,
     /// The timeline of the archive. Default: the newest that has the time or the revision.
     #[arg(long, value_name = "ID", conflicts_with_all = ["backup", "former_cluster"])]
     pub(super) timeline: Option<String>,
     /// A lost PVC of the former cluster to go without, although it may have the last writes.
-    #[arg(long, value_name = "PVC", value_parser = parse_name, conflicts_with_all = ["backup", "newest", "to_time", "to_revision"])]
+    #[arg(long, value_name = "PVC", value_parser = names::CLAIM.parser(), conflicts_with_all = ["backup", "newest", "to_time", "to_revision"])]
     pub(super) skip_claim: Vec<String>,
     #[command(flatten)]
     pub(super) target: TargetFlags,
@@ -51,7 +52,7 @@ pub(super) struct Point {
     #[arg(long, value_name = "NUMBER", value_parser = clap::value_parser!(i64).range(1..))]
     pub(super) to_revision: Option<i64>,
     /// Restores this QuorateBackup.
-    #[arg(long, value_name = "NAME", value_parser = parse_name)]
+    #[arg(long, value_name = "NAME", value_parser = names::BACKUP.parser())]
     pub(super) backup: Option<String>,
     /// Goes back to the data that an earlier restore has replaced.
     #[arg(long, value_name = "ID")]

@@ -10,6 +10,7 @@ use crate::api::encryption::{Encryption, SecretEntry};
 use crate::backup::job;
 use crate::plugin::error::{Result, fail};
 use crate::plugin::flags::{parse_name, quote};
+use crate::plugin::names;
 
 const URLS: &str =
     "expected s3://BUCKET/PREFIX, gs://BUCKET/PREFIX, az://CONTAINER/PREFIX or pvc://NAME/PATH";
@@ -32,7 +33,7 @@ pub(crate) struct TargetFlags {
     #[arg(long, value_name = "NAME", requires = "target")]
     account: Option<String>,
     /// The Secret with the credentials of the bucket. Default: the identity of the pod.
-    #[arg(long, value_name = "NAME", value_parser = parse_name, requires = "target")]
+    #[arg(long, value_name = "NAME", value_parser = names::SECRET.parser(), requires = "target")]
     credentials_secret: Option<String>,
     /// The Secret with the key of encrypted backups, and its entry unless that is `key`.
     #[arg(long, value_name = "NAME[/ENTRY]", value_parser = parse_key)]

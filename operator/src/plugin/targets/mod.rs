@@ -17,19 +17,19 @@ use self::objects::Objects;
 pub(super) use self::objects::{FROM_NEWEST, KnownTarget, default_cluster};
 use crate::api::added::ExtendedCluster;
 use crate::plugin::error::{Error, Result, fail};
-use crate::plugin::flags::parse_name;
 use crate::plugin::kinds::{Kind as _, OfCluster as _};
 use crate::plugin::kubectl::Kubectl;
+use crate::plugin::names;
 use crate::plugin::text::{ValueExt as _, progress, say, table};
 use crate::plugin::{backup, import};
 
 #[derive(clap::Args)]
 pub(crate) struct Options {
     /// Name of the QuorateCluster, which need not exist. Default: all clusters.
-    #[arg(value_parser = parse_name)]
+    #[arg(value_parser = names::CLUSTER.parser())]
     name: Option<String>,
     /// Lists only the target of this schedule.
-    #[arg(long, value_parser = parse_name)]
+    #[arg(long, value_parser = names::SCHEDULE.parser())]
     schedule: Option<String>,
     #[command(flatten)]
     target: TargetFlags,
