@@ -54,6 +54,7 @@ from kube import (  # noqa: E402
     CONTEXT, MANIFESTS, NAMESPACE, TOP, Failure, annotate, apply, check, claims, cluster, conditions, events, follow, get,
     inside, kubectl, patch, pods, ready, reported, rolled, run, uids, until,
 )
+from laptop import LaptopScenarios  # noqa: E402
 from platforms import PlatformScenarios  # noqa: E402
 from plugin import PluginScenarios  # noqa: E402
 from quotas import QuotaScenarios  # noqa: E402
@@ -61,12 +62,13 @@ from restores import RestoreScenarios  # noqa: E402
 from security import SecurityScenarios  # noqa: E402
 from slow_disks import SlowDiskScenarios  # noqa: E402
 from status import StatusScenarios  # noqa: E402
+from successors import SuccessorScenarios  # noqa: E402
 from total_loss import TotalLossScenarios  # noqa: E402
 
 
 class Suite(
     BackupScenarios, ContinuousScenarios, GitOpsScenarios, PlatformScenarios, PluginScenarios, RestoreScenarios, SecurityScenarios,
-    QuotaScenarios, SlowDiskScenarios, StatusScenarios, TotalLossScenarios,
+    QuotaScenarios, SlowDiskScenarios, StatusScenarios, TotalLossScenarios, LaptopScenarios, SuccessorScenarios,
 ):
     def __init__(self, args):
         self.image, self.lab, self.s3, self.values = args.image, args.lab, args.s3, args.values
@@ -647,17 +649,18 @@ GROUPS = [
         "wrong_target", "minority", "corrupt_chunk",
     ],
     ["helm_wait", "quiet_restart", "memory_limit", "late_time", "vault"],
+    ["empty_successor", "old_bootstrap", "resume_successor", "restore_unplaced", "plugin_laptop"],
     ["copy"],
     ["lose_everything"],
     # These end the operator or nodes, so nothing else runs meanwhile.
     ["upgrade_operator"], ["kill_operator"], ["drain"], ["cut_followers"], ["lose_node"], ["delete_node"],
     ["lose_archiver"], ["slow_disk"], ["quotas"],
     ["static_volume"], ["away"], ["idle"], ["switch"], ["interrupt_rotation"], ["expire"], ["restore_in_place"],
-    ["lose_power"], ["uninstall"],
+    ["outdated_status"], ["lose_power"], ["uninstall"],
 ]
 SCENARIOS = [name for group in GROUPS for name in group]
 NEED_LAB = [
-    "memory_limit",
+    "memory_limit", "old_bootstrap", "resume_successor",
     "plugin_restore", "plugin_loss", "plugin_import", "plugin_console",
     "copy", "unreadable_data", "cut_followers", "lose_node", "delete_node", "lose_power", "grow", "static_volume", "away",
     "scrape", "rewind", "wrong_target", "corrupt_chunk", "lose_archiver", "slow_disk", "lose_everything",
