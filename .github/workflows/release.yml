@@ -35,8 +35,20 @@ jobs:
           name: ${{ matrix.architecture }}
           path: target/dist
           overwrite: true # For "Re-run all jobs".
+  macos:
+    runs-on: macos-15
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v5
+      - run: rustup toolchain install
+      - run: .ci/release-macos
+      - uses: actions/upload-artifact@v6
+        with:
+          name: macos
+          path: target/dist
+          overwrite: true
   publish:
-    needs: [test, build]
+    needs: [test, build, macos]
     runs-on: ubuntu-24.04
     timeout-minutes: 20
     concurrency: publish-${{ github.ref }}
