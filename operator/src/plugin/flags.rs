@@ -4,6 +4,7 @@ use std::ffi::OsString;
 
 use crate::plugin::error::{Result, fail};
 use crate::plugin::names;
+pub(crate) use crate::plugin::names::parse_name;
 pub(crate) use crate::values::quote;
 
 /// These flags select the cluster and the identity. They have no credentials, so printed commands repeat them.
@@ -90,16 +91,6 @@ pub(crate) struct Named {
     /// Name of the QuorateCluster, also as qc/NAME.
     #[arg(value_parser = names::CLUSTER.parser())]
     pub(crate) name: String,
-}
-
-/// Accepts only names of objects, so that `kubectl` never reads a name as a flag, a selector or a path.
-pub(crate) fn parse_name(text: &str) -> std::result::Result<String, &'static str> {
-    let is_allowed = |byte: u8| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-' | b'.');
-    let is_name = !text.is_empty() && text.trim_matches(['-', '.']) == text;
-    match is_name && text.bytes().all(is_allowed) {
-        true => Ok(text.to_owned()),
-        false => Err("expected the name of an object: lowercase letters, digits, '-' and '.'"),
-    }
 }
 
 #[cfg(test)]

@@ -5,8 +5,6 @@
 
 use std::ffi::OsString;
 
-use crate::plugin::flags::parse_name;
-
 /// The names of a kind.
 #[derive(Clone, Copy)]
 pub(crate) struct KindNames {
@@ -50,6 +48,16 @@ impl KindNames {
             Some(_) => Err(format!("expected NAME or {}/NAME; -n sets the namespace", self.short)),
             None => Ok(parse_name(text)?),
         }
+    }
+}
+
+/// Accepts only names of objects, so that `kubectl` never reads a name as a flag, a selector or a path.
+pub(crate) fn parse_name(text: &str) -> Result<String, &'static str> {
+    let is_allowed = |byte: u8| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-' | b'.');
+    let is_name = !text.is_empty() && text.trim_matches(['-', '.']) == text;
+    match is_name && text.bytes().all(is_allowed) {
+        true => Ok(text.to_owned()),
+        false => Err("expected the name of an object: lowercase letters, digits, '-' and '.'"),
     }
 }
 
