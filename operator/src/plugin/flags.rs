@@ -6,6 +6,9 @@ use k8s_openapi::jiff::Timestamp;
 use quorate_proto::input::{self, InputError};
 
 use crate::plugin::error::{Result, fail};
+use crate::plugin::names;
+pub(crate) use crate::plugin::names::parse_name;
+pub(crate) use crate::values::quote;
 
 /// These flags select the cluster and the identity. They have no credentials, so printed commands repeat them.
 const SELECTING: &[&str] = &[
@@ -88,19 +91,9 @@ pub(crate) fn split(mut args: impl Iterator<Item = OsString>) -> Result<(Flags, 
 
 #[derive(clap::Args)]
 pub(crate) struct Named {
-    /// Name of the QuorateCluster.
-    #[arg(value_parser = parse_name)]
+    /// Name of the QuorateCluster, also as qc/NAME.
+    #[arg(value_parser = names::CLUSTER.parser())]
     pub(crate) name: String,
-}
-
-/// Accepts only names of objects, so that `kubectl` never reads a name as a flag, a selector or a path.
-pub(crate) fn parse_name(text: &str) -> std::result::Result<String, &'static str> {
-    let is_allowed = |byte: u8| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-' | b'.');
-    let is_name = !text.is_empty() && text.trim_matches(['-', '.']) == text;
-    match is_name && text.bytes().all(is_allowed) {
-        true => Ok(text.to_owned()),
-        false => Err("expected the name of an object: lowercase letters, digits, '-' and '.'"),
-    }
 }
 
 /// Reads a time, and fixes an age at once. The result prints as RFC 3339, which the CRDs and all images accept.
@@ -114,15 +107,6 @@ pub(crate) fn parse_revision(text: &str) -> std::result::Result<i64, String> {
     match input::revision(text).map_err(|error| error.to_string())? {
         ..1 => Err("expected a revision of 1 or more".to_owned()),
         revision => Ok(revision),
-    }
-}
-
-/// Returns the text as one word of a shell.
-pub(crate) fn quote(text: &str) -> String {
-    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_=./:@,+".contains(&byte);
-    match !text.is_empty() && text.bytes().all(is_plain) {
-        true => text.to_owned(),
-        false => format!("'{}'", text.replace('\'', r"'\''")),
     }
 }
 

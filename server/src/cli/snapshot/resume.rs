@@ -4,6 +4,7 @@
 //! After any doubt or failure it creates nothing, and never falls back to an older backup.
 //!
 //! An ordinary `restore` of the operator also leaves an intent here, so that a later `resume` can order the clusters.
+//! `save` and `follow` add the other changes of the cluster ID.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -12,7 +13,9 @@ use std::time::Duration;
 
 use clap::{Arg, ArgMatches, Command};
 use quorate_proto::jobs::{OWNER_VARIABLE, Report, Warning, WarningKind};
-use quorate_proto::targets::{EMPTY_CHOICE, REPLACES_VARIABLE};
+use quorate_proto::targets::{
+    EMPTY_CHOICE, LINEAGE_VARIABLE, REPLACES_VARIABLE, RESTORED_REVISIONS,
+};
 
 use super::list::{survey, target_arg};
 use super::{
@@ -20,7 +23,7 @@ use super::{
 };
 use crate::backup::archive::{ArchiveError, Target, time_text};
 use crate::backup::location::{Folder, Location};
-use crate::backup::survey::{self, Backup, Choice, Doubt, Intent, Lineage, Survey};
+use crate::backup::survey::{self, Backup, Choice, Doubt, Intent, Lineage, Successions, Survey};
 use crate::backup::{RestoreTerms, Restored, check_empty, restore_nothing};
 use crate::cli::config_of_stopped_member;
 use crate::config::Config;
@@ -28,8 +31,6 @@ use crate::server::setup;
 use crate::storage::bulk_fs::BulkFs;
 use crate::text::escaped;
 
-/// The distance to all recorded revisions. It covers the writes that the lost cluster has not backed up.
-const BUMP: i64 = 1_000_000_000;
 /// A living archiver stores a chunk at least every 10 s. Silence proves nothing: a fork shows at the next `resume`.
 const GROWTH_TIME: Duration = Duration::from_secs(15);
 /// An error names this many candidates.
@@ -74,7 +75,8 @@ pub(super) async fn run(
     };
 
     // The intent is stored before a member can serve. So the next start is above this one, also without any backup.
-    let min_revision = lineage.highest_revision().map_or(1, |it| it + BUMP);
+    let min_revision =
+        lineage.highest_revision().map_or(1, |it| it + i64::from(RESTORED_REVISIONS));
     let mut intent = Intent {
         owner: owner.clone(),
         cluster: config.cluster.cluster_id,
@@ -82,6 +84,7 @@ pub(super) async fn run(
         source_revision: source.and_then(|backup| Some(backup.end?.revision)),
         start_revision: min_revision,
         replaces: None,
+        replaced_ms: None,
         leaves: lineage.ends(),
     };
     survey::record(target, &intent).await?;
@@ -99,8 +102,8 @@ pub(super) async fn run(
         Some(backup) => {
             say(&format!("Starting from {} in {target}", describe(backup)))?;
             let source = Source { target, backup, is_chosen: chosen.is_some() };
-            let restored =
-                source.restore(&config, RestoreTerms { bump_revision: BUMP, ..terms }, args).await;
+            let terms = RestoreTerms { bump_revision: RESTORED_REVISIONS, ..terms };
+            let restored = source.restore(&config, terms, args).await;
             restored.inspect_err(|_| report.candidates = alternatives(&lineage, backup))?
         }
     };
@@ -292,25 +295,23 @@ impl Successor {
         let revision = restore.point.map(|it| it.revision).or_else(|| Some(source?.end?.revision));
 
         // A restore in place is a person's decision about its cluster. A `bootstrap` may be an old line in Git.
-        let newer =
-            lineage.passed_over(source.unwrap_or(&Backup::default()), revision.unwrap_or(0));
-        let leaves = match (self.replaces, newer.first()) {
-            (Some(replaced), _) => {
-                lineage.ends_behind(&[replaced].into_iter().chain(cluster).collect::<BTreeSet<_>>())
-            }
-            (None, None) => lineage.ends(),
-            (None, Some(newer)) => {
-                let text = format!(
-                    "{target} has a backup of {} that may be newer: {}",
-                    self.owner,
-                    describe(newer)
-                );
-                warn(&text);
-                let mut warning = Warning::new(WarningKind::NewerBackup, text);
-                warning.snapshot = Some(newer.id());
-                report.warnings.push(warning);
-                Default::default()
-            }
+        let find_newer =
+            || lineage.passed_over(source.unwrap_or(&Backup::default()), revision.unwrap_or(0));
+        let leaves = if let Some(replaced) = self.replaces {
+            lineage.ends_behind(&[replaced].into_iter().chain(cluster).collect::<BTreeSet<_>>())
+        } else if let Some(newer) = find_newer().first() {
+            let text = format!(
+                "{target} has a backup of {} that may be newer: {}",
+                self.owner,
+                describe(newer)
+            );
+            warn(&text);
+            let mut warning = Warning::new(WarningKind::NewerBackup, text);
+            warning.snapshot = Some(newer.id());
+            report.warnings.push(warning);
+            Default::default()
+        } else {
+            lineage.ends()
         };
         let intent = Intent {
             owner: self.owner.clone(),
@@ -319,10 +320,29 @@ impl Successor {
             source_revision: revision,
             start_revision: restore.start_revision,
             replaces: self.replaces,
+            replaced_ms: None,
             leaves,
         };
         Ok(survey::record(&target, &intent).await?)
     }
+}
+
+/// Records the cluster IDs that the operator has named, beside the backup at `place`. Returns whether a retry may help.
+///
+/// A failure only warns, because a missing record makes a later `resume` wait, and never fails a backup.
+pub(super) async fn record_lineage(place: &Location, owner: Option<&str>) -> bool {
+    let text = std::env::var_os(LINEAGE_VARIABLE).unwrap_or_default();
+    let Some(owner) = owner.filter(|_| !text.is_empty()) else { return false };
+    let Some((target, _)) = place.split() else { return false };
+    let Some(successions) = Successions::parse(owner, &text.to_string_lossy()) else {
+        warn(&format!("ignoring {LINEAGE_VARIABLE}, which must be like ID@SECONDS,ID"));
+        return false;
+    };
+    let Err(error) = successions.record(&target).await else { return false };
+    warn(&format!(
+        "{target} has no record of the new cluster ID, so a later start may ask for a choice: {error}"
+    ));
+    true
 }
 
 fn in_doubt(
