@@ -40,11 +40,14 @@ struct Options {
     /// Pairs of samples for each row [default: 5, and 2 for the slowest rows]
     #[arg(long, value_parser = clap::value_parser!(u8).range(1..))]
     pairs: Option<u8>,
-    /// Keys of the rows that name a million keys, and of the Restore rows; at least 10000
+    /// Keys of the rows that name a million keys; at least 10000
     #[arg(long, value_parser = clap::value_parser!(u64).range(10_000..))]
     keys: Option<u64>,
-    /// Size of the values of the Restore rows, at most 30000 [default: 4000]
-    // A transaction of the load has 50 values, and both servers refuse requests above 1.5 MiB.
+    /// Objects in the store of the rows Restore, Backup, CatchUp and List; at least 10000 [default: 300000, about 1 GB]
+    #[arg(long, value_parser = clap::value_parser!(u64).range(10_000..))]
+    objects: Option<u64>,
+    /// One size for all those objects, at most 30000 [default: mixed]
+    // A transaction has up to 40 values, and a request at most 1.5 MiB.
     #[arg(long, value_parser = clap::value_parser!(u16).range(1..=30_000))]
     value_bytes: Option<u16>,
     /// Take one sample of the server of --against, and print its figures without ratios
@@ -62,7 +65,7 @@ struct Options {
     /// Instead of the rows, run this many random settings on three members, and report the clients that are worse off
     /// than on etcd. Needs strace and permission to create memory cgroups
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u16).range(1..))]
-    #[arg(conflicts_with_all = ["quick", "members", "pairs", "keys", "value_bytes"])]
+    #[arg(conflicts_with_all = ["quick", "members", "pairs", "keys", "objects", "value_bytes"])]
     #[arg(conflicts_with_all = ["alone", "tls", "rows", "json", "kube_apiserver"])]
     settings: Option<u16>,
     /// Seed of the first setting. Each further setting takes the next seed [default: 1]
@@ -109,7 +112,8 @@ fn measure_rows(ours: Program, etcd: Program, options: Options) -> anyhow::Resul
     let [etcd, ours] = [etcd, ours].map(|program| files.iter().fold(program, Program::with_tls));
     let mut possible = Group::of(options.members);
     possible.retain(|group| {
-        !options.tls || !matches!(group, Group::Transfers | Group::Restore | Group::Archive)
+        use Group::{Archive, Backup, CatchUp, Restore, Transfers};
+        !options.tls || !matches!(group, Transfers | Restore | Backup | CatchUp | Archive)
     });
     if let Some(group) = options.rows.iter().find(|group| !possible.contains(group)) {
         let tls = if options.tls { " --tls" } else { "" };
@@ -136,8 +140,8 @@ fn measure_rows(ours: Program, etcd: Program, options: Options) -> anyhow::Resul
         (options.keys.unwrap_or(scale.keys), groups.contains(&Group::Transfers));
     let scale = Scale { members: options.members, keys, has_transfers, ..scale };
     let scale = Scale {
-        restore_keys: options.keys.unwrap_or(scale.restore_keys),
-        restore_value_bytes: options.value_bytes.map_or(scale.restore_value_bytes, usize::from),
+        objects: options.objects.unwrap_or(scale.objects),
+        object_bytes: options.value_bytes.map(usize::from),
         ..scale
     };
     let scale = options.pairs.map(usize::from).map_or(scale, |pairs| Scale {

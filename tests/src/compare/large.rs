@@ -1,5 +1,5 @@
 //! A store with a million keys of 1.6 KB, or as many as `--keys` says: latency, memory, restart and compaction.
-//! The transfers add a backup, a restore and a new member. The restore also has rows of its own, for any size of values.
+//! The transfers add a backup, a restore and a new member.
 
 use std::path::Path;
 use std::process::Command;
@@ -12,7 +12,6 @@ use quorate_proto::etcdserverpb::cluster_client::ClusterClient;
 use quorate_proto::etcdserverpb::{MemberAddRequest, RangeRequest};
 
 use super::cache::CachedFile;
-use super::rewrites::state_mib;
 use super::sample::{KEY_BYTES, Sample, Scale, run_on, settle, value, wait_for_key};
 use crate::load::{Keys, Plan, Session, Work, connect};
 use crate::process::cluster::Cluster;
@@ -24,16 +23,14 @@ const VALUE_BYTES: usize = 1536;
 const LONE_REQUESTS: u64 = 2000;
 /// One of this many keys is written again before the compaction.
 const OVERWRITTEN: u64 = 10;
-const QUOTA_FLAG: &str = "--quota-backend-bytes=68719476736";
-const LAST_KEY: &str = "last";
+pub(super) const QUOTA_FLAG: &str = "--quota-backend-bytes=68719476736";
+pub(super) const LAST_KEY: &str = "last";
 /// The longest time of one step.
-const DEADLINE: Duration = Duration::from_secs(1200);
+pub(super) const DEADLINE: Duration = Duration::from_secs(1200);
 
 struct Restored {
     backup_s: f64,
     restore_s: f64,
-    /// The disk space of the restored state store.
-    state_mib: f64,
 }
 
 pub fn store(program: &Program, scale: &Scale) -> anyhow::Result<Sample> {
@@ -78,23 +75,6 @@ pub fn store(program: &Program, scale: &Scale) -> anyhow::Result<Sample> {
         transfer(&program, cluster, &mut sample)?;
     }
     Ok(sample)
-}
-
-/// Measures the restore of a store whose keys were written once, and the disk space of the result.
-pub fn restore(program: &Program, scale: &Scale) -> anyhow::Result<Sample> {
-    let program = program.clone().with(&[QUOTA_FLAG]);
-    let mut cluster = Cluster::start_direct(&program, 1)?;
-    let keys = Keys::new(scale.restore_keys, KEY_BYTES);
-    fill(&mut cluster, &keys, &value(scale.restore_value_bytes))?;
-    settle(&mut cluster)?;
-
-    let restored = save_and_restore(&program, cluster)?;
-    Ok(Sample::from([
-        ("restore_time", restored.restore_s),
-        ("restored_size", restored.state_mib),
-        ("restored_keys", keys.count() as f64),
-        ("restored_value_bytes", scale.restore_value_bytes as f64),
-    ]))
 }
 
 /// Puts every key once. Works in parts, because each plan has a deadline.
@@ -145,11 +125,14 @@ fn save_and_restore(program: &Program, cluster: Cluster) -> anyhow::Result<Resto
     let data_dir = dir.path().join("data");
     let mut restore = snapshot_command(program, "etcdutl", "restore", &file);
     let restore_s = seconds_of(restore.arg("--data-dir").arg(&data_dir))?;
-    Ok(Restored { backup_s, restore_s, state_mib: state_mib(&data_dir)? })
+    Ok(Restored { backup_s, restore_s })
 }
 
 /// Puts a key every second while `wait` runs. After a snapshot, a learner of etcd may not start until it gets a new entry.
-fn with_writes(url: &str, wait: impl FnOnce() -> anyhow::Result<()>) -> anyhow::Result<()> {
+pub(super) fn with_writes(
+    url: &str,
+    wait: impl FnOnce() -> anyhow::Result<()>,
+) -> anyhow::Result<()> {
     let (waiting, ended) = mpsc::channel::<()>();
     std::thread::scope(|scope| {
         scope.spawn(move || {
@@ -164,7 +147,7 @@ fn with_writes(url: &str, wait: impl FnOnce() -> anyhow::Result<()>) -> anyhow::
 }
 
 /// etcd's `tool` is expected beside its server.
-fn snapshot_command(program: &Program, tool: &str, verb: &str, file: &Path) -> Command {
+pub(super) fn snapshot_command(program: &Program, tool: &str, verb: &str, file: &Path) -> Command {
     let mut command = Command::new(match program.kind {
         Kind::Etcd => program.path.with_file_name(tool),
         Kind::Quorate => program.path.clone(),
@@ -173,7 +156,7 @@ fn snapshot_command(program: &Program, tool: &str, verb: &str, file: &Path) -> C
     command
 }
 
-fn seconds_of(command: &mut Command) -> anyhow::Result<f64> {
+pub(super) fn seconds_of(command: &mut Command) -> anyhow::Result<f64> {
     let start = Instant::now();
     let ended = run_to_end(command, DEADLINE)?;
     ensure!(ended.code == Some(0), "{command:?} failed: {ended:?}");
@@ -181,7 +164,7 @@ fn seconds_of(command: &mut Command) -> anyhow::Result<f64> {
 }
 
 /// Waits for the key that was written last. The read is serializable, because etcd's learners refuse other reads.
-fn wait_for_last_key(server: &mut Server) -> anyhow::Result<()> {
+pub(super) fn wait_for_last_key(server: &mut Server) -> anyhow::Result<()> {
     let last = RangeRequest { key: LAST_KEY.into(), serializable: true, ..Default::default() };
     wait_for_key(server, &last, DEADLINE)
 }

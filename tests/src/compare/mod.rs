@@ -28,6 +28,7 @@ pub mod kubernetes;
 pub mod large;
 pub mod leasing;
 pub mod million;
+mod objects;
 pub mod ranges;
 pub mod reconnects;
 pub mod report;
@@ -41,6 +42,7 @@ pub mod stored;
 pub mod syncs;
 pub mod watching;
 
+use self::objects::Stores;
 use self::report::{Report, SyncRow};
 use self::rows::Group;
 use self::sample::{Sample, Scale};
@@ -85,7 +87,7 @@ const FAST: [(Group, TakeSample); 6] = [
 ];
 
 /// Returns the scenarios whose samples take minutes, each with its groups and its number of pairs.
-fn slow(scale: &Scale) -> [(&'static [Group], usize, TakeSamples); 13] {
+fn slow(scale: &Scale) -> [(&'static [Group], usize, TakeSamples); 12] {
     let Scale { pairs, slow_pairs, .. } = *scale;
     [
         (&[Group::Get], pairs, |programs, scale| {
@@ -117,9 +119,6 @@ fn slow(scale: &Scale) -> [(&'static [Group], usize, TakeSamples); 13] {
         (&[Group::LargeStore, Group::Transfers], slow_pairs, |programs, scale| {
             programs.iter().map(|program| large::store(program, scale)).collect()
         }),
-        (&[Group::Restore], pairs, |programs, scale| {
-            programs.iter().map(|program| large::restore(program, scale)).collect()
-        }),
         (&[Group::Archive], slow_pairs, |programs, scale| {
             programs.iter().map(|program| archive::follow_and_replay(program, scale)).collect()
         }),
@@ -137,6 +136,10 @@ pub fn sample_alone(setup: &Setup, say: &mut dyn FnMut(&str)) -> anyhow::Result<
                 say(&format!("{groups:?}: {}", text(&sample)));
             }
         }
+    }
+    if let groups @ [_, ..] = &setup.groups_of_objects()[..] {
+        let sample = Stores::default().sample(&setup.ours, &setup.scale, &setup.groups)?;
+        say(&format!("{groups:?}: {}", text(&sample)));
     }
     if setup.groups.contains(&Group::Kubernetes) {
         say(&format!("Kubernetes: {}", text(&setup.kubernetes(&setup.ours)?)));
@@ -158,6 +161,13 @@ pub fn compare(setup: &Setup, say: &mut dyn FnMut(&str)) -> anyhow::Result<Repor
         if !groups.is_empty() {
             measured.push(setup.slow(groups, pairs, run, say)?);
         }
+    }
+    if let groups @ [_, ..] = &setup.groups_of_objects()[..] {
+        let mut stores = Stores::default();
+        let run = |programs: &[Program], scale: &Scale| {
+            programs.iter().map(|program| stores.sample(program, scale, &setup.groups)).collect()
+        };
+        measured.push(setup.slow(groups.to_vec(), setup.scale.pairs, run, say)?);
     }
     if setup.groups.contains(&Group::Kubernetes) {
         let run = |programs: &[Program], _: &Scale| {
@@ -194,7 +204,7 @@ impl Setup {
         &self,
         groups: Vec<Group>,
         pairs: usize,
-        run: impl Fn(&[Program], &Scale) -> anyhow::Result<Vec<Sample>>,
+        mut run: impl FnMut(&[Program], &Scale) -> anyhow::Result<Vec<Sample>>,
         say: &mut dyn FnMut(&str),
     ) -> anyhow::Result<Measured> {
         let programs = order(&self.ours, &self.etcd, pairs);
@@ -209,6 +219,10 @@ impl Setup {
         let pairs = paired(samples);
         let null = pairs.windows(2).map(|two| (two[0].1.clone(), two[1].1.clone())).collect();
         Ok(Measured { groups, null, pairs })
+    }
+
+    fn groups_of_objects(&self) -> Vec<Group> {
+        objects::GROUPS.into_iter().filter(|group| self.groups.contains(group)).collect()
     }
 
     fn kubernetes(&self, program: &Program) -> anyhow::Result<Sample> {

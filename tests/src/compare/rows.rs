@@ -81,8 +81,14 @@ pub enum Group {
     Kubernetes,
     /// CPU and memory of a cluster without clients; needs --members 3
     Idle,
-    /// Time and disk space of a restore of 400,000 values of 4,000 B
+    /// Time, CPU and disk space of a restore of a store like a cluster's, and the time to the first read
     Restore,
+    /// Time of a backup of that store
+    Backup,
+    /// Time and CPU until a new member has that store
+    CatchUp,
+    /// CPU per range of 500 objects of that store
+    List,
 }
 
 impl Group {
@@ -129,7 +135,7 @@ const fn row(
 const EQUAL: [f64; 3] = [1.0, 0.0, 0.0];
 
 /// All rows in the order of the table. A text that begins with dots continues the row above.
-pub const ROWS: [Row; 62] = [
+pub const ROWS: [Row; 67] = [
     row(
         Group::Put,
         ("put_cpu", "s/10k"),
@@ -346,15 +352,30 @@ pub const ROWS: [Row; 62] = [
     row(
         Group::Restore,
         ("restore_time", "s"),
-        "time to restore a backup, by default of 400,000 values of 4,000 B",
-        [1.2, 0.7, 0.0],
+        "time to restore a store like a cluster's, by default of 300,000 objects",
+        [2.0, 1.0, 0.0],
     ),
+    row(Group::Restore, ("restore_cpu", "s"), "... CPU", [2.0, 1.0, 0.0]),
     row(
         Group::Restore,
-        ("restored_size", "MiB"),
-        "... disk space of the state store",
-        [1.0, 0.7, 0.0],
+        ("first_read", "s"),
+        "... time from the snapshot file to the first linearizable read",
+        [1.0, 0.5, 0.0],
     ),
+    row(
+        Group::Backup,
+        ("backup_time", "s"),
+        "time to save a backup of the objects",
+        [0.9, 0.5, 0.0],
+    ),
+    row(
+        Group::CatchUp,
+        ("join_time", "s"),
+        "time until a new member has the objects",
+        [1.1, 0.6, 0.0],
+    ),
+    row(Group::CatchUp, ("join_cpu", "s"), "... CPU of both members", [2.0, 1.0, 0.0]),
+    row(Group::List, ("list_cpu", "us"), "CPU per range of 500 objects", [1.0, 0.5, 0.0]),
     row(
         Group::Archive,
         ("replay", "s"),

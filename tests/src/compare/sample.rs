@@ -40,8 +40,9 @@ pub struct Scale {
     /// Keys of the rows that name a million keys.
     pub keys: u64,
     pub rewrite_keys: u64,
-    pub restore_keys: u64,
-    pub restore_value_bytes: usize,
+    /// The objects in the store like a cluster's, and one size that replaces their mixed sizes.
+    pub objects: u64,
+    pub object_bytes: Option<usize>,
     /// Idle time before memory and sizes are read.
     pub idle: Duration,
     /// Whether the large store is also saved, restored and sent to a new member.
@@ -56,8 +57,8 @@ impl Scale {
         divisor: 1,
         keys: 1_000_000,
         rewrite_keys: 100_000,
-        restore_keys: 400_000,
-        restore_value_bytes: 4000,
+        objects: 300_000,
+        object_bytes: None,
         idle: Duration::from_secs(60),
         has_transfers: true,
     };
@@ -70,8 +71,8 @@ impl Scale {
         divisor: 10,
         keys: 50_000,
         rewrite_keys: 10_000,
-        restore_keys: 10_000,
-        restore_value_bytes: 4000,
+        objects: 15_000,
+        object_bytes: None,
         idle: Duration::from_secs(5),
         has_transfers: true,
     };

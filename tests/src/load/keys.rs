@@ -58,7 +58,11 @@ impl Keys {
     /// Returns key number `index` in another such order, for filling a store. A store keeps rows in the order of their
     /// writes, so requests in that same order would read neighbouring pages.
     pub fn scattered(&self, index: u64) -> Bytes {
-        self.at(index % self.count * FILL_STRIDE)
+        self.at(self.scattered_number(index))
+    }
+
+    pub(super) fn scattered_number(&self, index: u64) -> u64 {
+        index % self.count * FILL_STRIDE % self.count
     }
 
     /// Returns `key` and `range_end` for `count` neighbouring keys, at a place that looks random.

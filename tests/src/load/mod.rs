@@ -29,6 +29,7 @@ use crate::process::tls;
 
 mod failover;
 mod keys;
+mod objects;
 mod open;
 mod paced;
 mod session;
@@ -37,6 +38,7 @@ mod work;
 
 pub use failover::{RetryingWriters, Written};
 pub use keys::Keys;
+pub use objects::Objects;
 pub use open::run_open;
 pub use paced::PacedWriters;
 pub use session::Session;

@@ -17,7 +17,7 @@ use quorate_proto::mvccpb::KeyValue;
 use tonic::metadata::AsciiMetadataValue;
 use tonic::transport::Channel;
 
-use super::Keys;
+use super::{Keys, Objects};
 
 /// The keys of each set that one operation of [`Work::Fill`] puts.
 const FILL_KEYS: u64 = 50;
@@ -38,6 +38,8 @@ pub enum Work {
     Load { keys: Keys, value: Bytes },
     /// Puts keys of all sets in one transaction, in an order that scatters each set over the whole store.
     Fill { sets: Vec<(Keys, Bytes)> },
+    /// Puts `batch` objects in one transaction, in an order that scatters them over the whole store.
+    Create { objects: Objects, batch: u64 },
     /// Reads `count` neighbouring keys from a place that looks random. The reads are linearizable.
     Get { keys: Keys, count: u64, token: Option<AsciiMetadataValue> },
     /// Reads a key, and replaces it if it is unchanged, as Kubernetes does.
@@ -70,6 +72,13 @@ impl Work {
                     sets.iter().map(move |(keys, value)| put(keys.scattered(at), value, 0))
                 });
                 let request = TxnRequest { success: puts.collect(), ..Default::default() };
+                client.kv.txn(request).await.context("a transaction failed").map(drop)
+            }
+            Work::Create { objects, batch } => {
+                let end = objects.keys().count().min((index + 1) * batch);
+                let pairs = (index * batch..end).map(|at| objects.scattered(at));
+                let success = pairs.map(|(key, value)| put(key, &value, 0)).collect();
+                let request = TxnRequest { success, ..Default::default() };
                 client.kv.txn(request).await.context("a transaction failed").map(drop)
             }
             Work::Get { keys, count, token } => {

@@ -57,6 +57,12 @@ pub(crate) fn precise_cpu(pid: u32) -> anyhow::Result<Duration> {
     Ok(Duration::new(time.tv_sec.try_into()?, time.tv_nsec.try_into()?))
 }
 
+/// Returns the CPU time of all children of this process that have ended and were waited for.
+pub(crate) fn cpu_of_ended_children() -> anyhow::Result<Duration> {
+    let stat = std::fs::read_to_string("/proc/self/stat")?;
+    cpu_from(&stat, 16).context("an unexpected form of /proc/self/stat")
+}
+
 /// Returns the most resident memory that a running process has had.
 pub fn peak_resident_bytes(pid: u32) -> anyhow::Result<u64> {
     Ok(field(&std::fs::read_to_string(format!("/proc/{pid}/status"))?, "VmHWM:")? * 1024)
@@ -83,11 +89,15 @@ impl Sum for Usage {
     }
 }
 
-/// Reads words 14 and 15. Word 2 is the name of the program in parentheses, which may itself hold spaces and
-/// parentheses.
 fn cpu(stat: &str) -> Option<Duration> {
+    cpu_from(stat, 14)
+}
+
+/// Reads word number `first` and the next word. Word 2 is the name of the program in parentheses, which may itself hold spaces
+/// and parentheses.
+fn cpu_from(stat: &str, first: usize) -> Option<Duration> {
     let after_name = stat.rsplit_once(')')?.1;
-    let mut words = after_name.split_ascii_whitespace().skip(11);
+    let mut words = after_name.split_ascii_whitespace().skip(first - 3);
     let user: u64 = words.next()?.parse().ok()?;
     let system: u64 = words.next()?.parse().ok()?;
     Some(Duration::from_millis((user + system) * 1000 / TICKS_PER_SECOND))
