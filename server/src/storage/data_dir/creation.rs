@@ -85,9 +85,7 @@ impl Layout {
         })?;
         self.remove_outer_identity(fs)?;
         write_whole(fs, &self.creating(), &text)?;
-        for folder in [&self.wal, &self.index(), &self.snap()] {
-            create_durably(fs, folder)?;
-        }
+        create_durably(fs, &[&self.wal, &self.index(), &self.snap()])?;
         for mark in self.marks() {
             fs.open(&mark, OpenMode::Create).map_err(DataDirError::io("create", &mark))?;
             fs.sync_dir(parent(&mark)).map_err(DataDirError::io("sync", parent(&mark)))?;
@@ -124,9 +122,7 @@ impl Layout {
         }
         // An earlier process may have been killed before it synced a new name. `create_durably` syncs `member`.
         fs.sync_dir(&self.root).map_err(DataDirError::io("sync", &self.root))?;
-        for folder in [self.index(), self.snap()] {
-            create_durably(fs, &folder)?;
-        }
+        create_durably(fs, &[&self.index(), &self.snap()])?;
         if exists(fs, &self.note())? {
             return Ok(());
         }

@@ -25,6 +25,7 @@ mod spent;
 #[cfg(test)]
 mod tests;
 
+use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 
@@ -407,7 +408,7 @@ impl Layout {
         let folders = [(&self.root, "--data-dir"), (&self.wal, "--wal-dir")];
         let mut locks = Vec::new();
         for (folder, flag) in folders {
-            create_durably(fs, folder)?;
+            create_durably(fs, &[folder])?;
             locks.push(lock_folder(fs, folder, flag)?);
         }
         Ok(locks)
@@ -445,22 +446,24 @@ fn above(path: &Path) -> PathBuf {
     }
 }
 
-/// Creates a folder with its missing parents, and makes their names durable.
-fn create_durably(fs: &SharedFs, path: &Path) -> Result<(), DataDirError> {
-    let folders = || path.ancestors().filter(|folder| !folder.as_os_str().is_empty());
-    let mut existed = 0;
-    for folder in folders() {
-        existed += usize::from(exists(fs, folder)?);
+/// Creates folders with their missing parents, and makes their names durable. One sync of a parent covers all names in it,
+/// because all folders exist before the first sync.
+fn create_durably(fs: &SharedFs, paths: &[&Path]) -> Result<(), DataDirError> {
+    // Each parent, and whether it gets a new name.
+    let mut parents = BTreeMap::new();
+    let folders = paths.iter().flat_map(|path| path.ancestors());
+    for folder in folders.filter(|folder| !folder.as_os_str().is_empty()) {
+        *parents.entry(parent(folder)).or_insert(false) |= !exists(fs, folder)?;
     }
-    fs.create_dir_all(path).map_err(DataDirError::io("create", path))?;
-    let missing = folders().count() - existed;
-    for (position, folder) in folders().enumerate() {
-        let above = parent(folder);
+    for path in paths {
+        fs.create_dir_all(path).map_err(DataDirError::io("create", path))?;
+    }
+    for (above, has_new_name) in parents.into_iter().rev() {
         match fs.sync_dir(above) {
             // A folder that already existed may be read-only, belong to another user, or not support syncs. But
             // its name may not be durable yet, if an earlier process was killed right after creating it. So the
             // sync is tried, and these errors are ignored.
-            Err(error) if position >= missing && is_sync_unsupported(&error) => {}
+            Err(error) if !has_new_name && is_sync_unsupported(&error) => {}
             result => result.map_err(DataDirError::io("sync", above))?,
         }
     }
