@@ -33,7 +33,9 @@ use crate::storage::wal::{Metadata, Wal, WalContents, WalOptions};
 /// The most rows in one read of the state store.
 const SCAN_ROWS: usize = 4096;
 /// One read of the state store ends after so many bytes. The last row may exceed the limit.
-const SCAN_BYTES: usize = 4 << 20;
+///
+/// The next read uses the same memory again, which is then still in the cache of the processor.
+const SCAN_BYTES: usize = 256 << 10;
 
 /// The generation of a state store that was not replaced by a snapshot.
 const FIRST_GENERATION: u64 = 1;
@@ -208,7 +210,7 @@ pub fn recover(setup: &Setup, progress: &Progress) -> Result<Recovered, RecoverE
 fn create(setup: &Setup, data_dir: &mut DataDir) -> Result<(), RecoverError> {
     let metadata = Metadata { cluster_id: setup.cluster_id, member_id: setup.member.id };
     let (fs, stamp) = (setup.fs.clone(), setup.incarnation);
-    let mut wal = Wal::create(fs, data_dir.wal_dir(), setup.wal, metadata, stamp)?;
+    let mut wal = Wal::create_for_later(fs, data_dir.wal_dir(), setup.wal, metadata, stamp)?;
     let members: Vec<_> =
         setup.initial_members.iter().map(|member| (member.id, member.encode())).collect();
     let (mut hard_state, mut entries) = bootstrap_entries(&members);

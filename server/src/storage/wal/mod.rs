@@ -166,6 +166,13 @@ pub struct Wal {
     failure: Option<String>,
 }
 
+/// The parts of a new log.
+struct Creation {
+    metadata: Metadata,
+    stamp: u64,
+    spares: Spares,
+}
+
 impl Wal {
     /// Creates the folder and an empty log. After a crash, the log is either complete or absent.
     ///
@@ -181,11 +188,37 @@ impl Wal {
         metadata: Metadata,
         stamp: u64,
     ) -> Result<Self, WalError> {
+        let spares = Spares::new(options.segment_bytes);
+        Self::create_from(fs, dir, options.segments_max, Creation { metadata, stamp, spares })
+    }
+
+    /// As [`Wal::create`], for a log that gets its first records and is then closed.
+    ///
+    /// The segment is only allocated. It reads as zeros all the same, and [`Wal::open`] writes the zeros that keep syncs short.
+    pub(crate) fn create_for_later(
+        fs: SharedFs,
+        dir: &Path,
+        options: WalOptions,
+        metadata: Metadata,
+        stamp: u64,
+    ) -> Result<Self, WalError> {
+        let mut spares = Spares::new(options.segment_bytes);
+        spares.has_large_batches = true;
+        Self::create_from(fs, dir, options.segments_max, Creation { metadata, stamp, spares })
+    }
+
+    fn create_from(
+        fs: SharedFs,
+        dir: &Path,
+        segments_max: usize,
+        Creation { metadata, stamp, mut spares }: Creation,
+    ) -> Result<Self, WalError> {
         fs.create_dir_all(dir).map_err(WalError::io("create", dir))?;
         if !Segment::list(&fs, dir)?.is_empty() {
             return Err(WalError::Present { dir: dir.to_owned() });
         }
-        let mut spares = Spares::new(options.segment_bytes);
+        // A file that is only allocated must be new. Without a segment, a prepared file belongs to no log.
+        segment::remove_prepared(&fs, dir)?;
         let mut encoder = Encoder::new(0, Some(stamp.into()));
         encoder.crc();
         encoder.metadata(metadata);
@@ -196,7 +229,7 @@ impl Wal {
         Ok(Self {
             fs,
             dir: dir.to_owned(),
-            segments_max: options.segments_max,
+            segments_max,
             metadata,
             hard_state: HardState::default(),
             conf_state: None,
