@@ -40,8 +40,10 @@ use crate::net::{
 use crate::peer::{JoinError, PeerSecurity, PeerServer, Peers, StateStorage};
 use crate::runtime::handle::{Handle, RequestError};
 use crate::runtime::{self, Progress, RecoverError, Recovered, Report, RunError, Running, Setup};
+use crate::storage::bulk_fs::BulkFs;
 use crate::storage::data_dir::{APPLY_LEVEL, exit};
 use crate::storage::free_space::log_full_disks;
+use crate::storage::fs::SharedFs;
 use crate::storage::os_fs::{OsFs, is_open_to_others};
 use crate::telemetry::Metrics;
 
@@ -164,7 +166,7 @@ async fn serve(config: &Config) -> Result<(), ServerError> {
         peers.require_snapshot(snapshot);
     }
     let network = Arc::new(peers.clone());
-    let received_states = StateStorage::new(&setup.fs, &recovered.data_dir);
+    let received_states = StateStorage::new(&(Arc::new(BulkFs) as SharedFs), &recovered.data_dir);
     let member = runtime::start(&setup, recovered, options, metrics.clone(), network)?;
     let handle = member.handle.clone();
     avoid_slow_disks(config, &handle, &listeners);

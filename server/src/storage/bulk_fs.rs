@@ -1,13 +1,13 @@
-//! A file system for commands that write one large file, such as a restore.
+//! A file system for writing one large file, as a restore and the receiver of a state snapshot do.
 //!
 //! redb writes single pages in no order, and each write costs a system call. Here a file collects its writes in a batch.
-//! Another thread sorts the batch, writes adjacent pages together and syncs earlier ones, while the caller fills the next batch.
+//! Another thread sorts the batch, writes adjacent pages together and starts their writeback, while the caller fills the next batch.
 //!
 //! Every other call on the file first waits for all writes. So the caller sees only one difference: a later call reports
 //! the error of a write. After an error all calls fail, so no sync succeeds after a lost write.
 
 use std::collections::BTreeMap;
-use std::io;
+use std::io::{self, IoSlice};
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -19,10 +19,10 @@ use super::free_space::FreeSpace;
 use super::fs::{File, FileSystem, OpenMode};
 use super::os_fs::OsFs;
 
-/// A batch with this many bytes is written. A file has at most two batches.
-const BATCH_BYTES: usize = if cfg!(test) { 1000 } else { 16 << 20 };
-/// Adjacent writes are merged until they have this many bytes.
-const RUN_BYTES: usize = if cfg!(test) { 200 } else { 256 << 10 };
+/// A batch with this many bytes is written, unless [`File::start_writeback`] comes first. A file has at most two batches.
+const BATCH_BYTES: usize = if cfg!(test) { 1000 } else { 8 << 20 };
+/// The most adjacent writes in one system call, which takes up to 1024.
+const RUN_PARTS_MAX: usize = if cfg!(test) { 4 } else { 256 };
 
 /// Each file must be open only once at a time, because two handles do not share their batches.
 #[derive(Clone, Copy, Debug, Default)]
@@ -89,34 +89,42 @@ struct Batch {
 }
 
 impl Batch {
-    fn overlaps(&self, offset: u64, len: usize) -> bool {
-        let last = self.parts.range(..offset + len as u64).next_back();
-        last.is_some_and(|(start, part)| start + part.len() as u64 > offset)
+    /// Adds a write. Returns false and changes nothing if the write overlaps an earlier write without lying inside it.
+    fn add(&mut self, offset: u64, data: &[u8]) -> bool {
+        let end = offset + data.len() as u64;
+        let last = self.parts.range(..end).next_back();
+        let Some((&start, part)) = last.filter(|(start, part)| *start + part.len() as u64 > offset)
+        else {
+            self.parts.insert(offset, self.bytes.len()..self.bytes.len() + data.len());
+            self.bytes.extend_from_slice(data);
+            return true;
+        };
+        // Each commit of redb writes the header again, and reuses some pages.
+        let is_inside = start <= offset && end <= start + part.len() as u64;
+        if is_inside {
+            let at = part.start + (offset - start) as usize;
+            self.bytes[at..at + data.len()].copy_from_slice(data);
+        }
+        is_inside
     }
 
-    /// Writes this batch while the disk stores the previous one. Without a sync for each batch, the caller's next sync
-    /// would wait for all batches at once.
+    /// Writes this batch, and returns it empty.
     fn write(mut self, file: &dyn File) -> io::Result<Self> {
-        std::thread::scope(|scope| {
-            let syncing = std::thread::Builder::new().spawn_scoped(scope, || file.sync_data())?;
-            let written = self.write_runs(file);
-            syncing.join().expect("syncing does not panic").and(written)
-        })?;
+        let mut run = Vec::new();
+        let mut span = 0..0;
+        for (offset, part) in std::mem::take(&mut self.parts) {
+            if run.len() == RUN_PARTS_MAX || offset != span.end {
+                file.write_parts_at(span.start, &mut run)?;
+                run.clear();
+                span = offset..offset;
+            }
+            span.end += part.len() as u64;
+            run.push(IoSlice::new(&self.bytes[part]));
+        }
+        file.write_parts_at(span.start, &mut run)?;
+        file.start_writeback();
         self.bytes.clear();
         Ok(self)
-    }
-
-    fn write_runs(&mut self, file: &dyn File) -> io::Result<()> {
-        let (mut run, mut start) = (Vec::new(), 0);
-        for (offset, part) in std::mem::take(&mut self.parts) {
-            if run.len() >= RUN_BYTES || offset != start + run.len() as u64 {
-                file.write_at(start, &run)?;
-                run.clear();
-                start = offset;
-            }
-            run.extend_from_slice(&self.bytes[part]);
-        }
-        file.write_at(start, &run)
     }
 }
 
@@ -170,19 +178,26 @@ impl File for BulkFile {
         if data.is_empty() {
             return writes.check();
         }
-        if writes.filling.bytes.len() >= BATCH_BYTES || writes.filling.overlaps(offset, data.len())
-        {
+        let is_added = writes.filling.bytes.len() < BATCH_BYTES && writes.filling.add(offset, data);
+        if !is_added {
             writes.submit(&self.file)?;
+            assert!(writes.filling.add(offset, data), "an empty batch takes any write");
         }
-        let Batch { bytes, parts } = &mut writes.filling;
-        parts.insert(offset, bytes.len()..bytes.len() + data.len());
-        bytes.extend_from_slice(data);
         writes.check()
+    }
+
+    fn start_writeback(&self) {
+        // The next call reports a failure.
+        let _ = self.writes.lock().submit(&self.file);
     }
 
     fn sync_data(&self) -> io::Result<()> {
         // Linux reports a lost write only to the first sync.
         self.written()?.sync_data().inspect_err(|error| self.writes.lock().fail(error))
+    }
+
+    fn allocate(&self, len: u64) -> bool {
+        self.written().is_ok_and(|file| file.allocate(len))
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
@@ -215,6 +230,9 @@ mod tests {
         for step in 1..=1030 {
             let (offset, len) =
                 (50 * rng.usize(..60), rng.choice([0, 1, 50, 50, 50, 120]).unwrap());
+            if step % 70 == 0 {
+                file.start_writeback();
+            }
             let data: Vec<u8> = std::iter::repeat_with(|| rng.u8(..)).take(len).collect();
             file.write_at(offset as u64, &data).unwrap();
             if len > 0 {

@@ -4,7 +4,7 @@
 //! operating system implements it. The simulator has an implementation that loses unsynced data, tears writes
 //! and injects errors.
 
-use std::io;
+use std::io::{self, IoSlice};
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -71,6 +71,19 @@ pub trait File: Send + Sync {
 
     /// Writes all of `data` at `offset`. The file grows if necessary.
     fn write_at(&self, offset: u64, data: &[u8]) -> io::Result<()>;
+
+    /// Writes `parts` one after the other, from `offset` on. May change the slices, but not their bytes.
+    fn write_parts_at(&self, mut offset: u64, parts: &mut [IoSlice<'_>]) -> io::Result<()> {
+        for part in parts {
+            self.write_at(offset, part)?;
+            offset += part.len() as u64;
+        }
+        Ok(())
+    }
+
+    /// Lets the disk begin to store everything written so far, so that the next sync is short. Only a hint: nothing is
+    /// durable afterwards, and the next sync reports any error.
+    fn start_writeback(&self) {}
 
     /// Makes everything written so far durable, including the metadata that is needed to read it.
     fn sync_data(&self) -> io::Result<()>;

@@ -4,16 +4,17 @@
 //! releases them when the process ends, even after a crash.
 
 use std::fs::{self, DirBuilder, OpenOptions};
-use std::io;
+use std::io::{self, IoSlice};
 use std::num::NonZeroU64;
 use std::ops::Range;
+use std::os::fd::AsRawFd as _;
 use std::os::unix::fs::{
     DirBuilderExt as _, FileExt as _, OpenOptionsExt as _, PermissionsExt as _,
 };
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{Advice, FlockOperation, fadvise};
-use rustix::io::{ReadWriteFlags, preadv2};
+use rustix::io::{ReadWriteFlags, preadv2, pwritev, retry_on_intr};
 
 use super::data_dir::parent;
 use super::free_space::FreeSpace;
@@ -123,6 +124,14 @@ pub fn open_read_only(path: &Path) -> io::Result<Box<dyn File>> {
     Ok(Box::new(OsFile(fs::File::open(path)?)))
 }
 
+/// Does [`File::start_writeback`] for any open file.
+#[expect(unsafe_code, reason = "rustix has no `sync_file_range`")]
+pub(crate) fn start_writeback(file: &fs::File) {
+    // Without a flag that waits, this call leaves the error of a lost write to the next sync.
+    // SAFETY: the call gets no pointer, and `file` keeps the descriptor open.
+    unsafe { libc::sync_file_range(file.as_raw_fd(), 0, 0, libc::SYNC_FILE_RANGE_WRITE) };
+}
+
 struct OsFile(fs::File);
 
 impl File for OsFile {
@@ -138,6 +147,24 @@ impl File for OsFile {
 
     fn write_at(&self, offset: u64, data: &[u8]) -> io::Result<()> {
         self.0.write_all_at(data, offset)
+    }
+
+    fn write_parts_at(&self, mut offset: u64, mut parts: &mut [IoSlice<'_>]) -> io::Result<()> {
+        // Skips empty parts, so that a write of no bytes is a failure.
+        IoSlice::advance_slices(&mut parts, 0);
+        while !parts.is_empty() {
+            let written = retry_on_intr(|| pwritev(&self.0, parts, offset))?;
+            if written == 0 {
+                return Err(io::ErrorKind::WriteZero.into());
+            }
+            offset += written as u64;
+            IoSlice::advance_slices(&mut parts, written);
+        }
+        Ok(())
+    }
+
+    fn start_writeback(&self) {
+        start_writeback(&self.0);
     }
 
     fn sync_data(&self) -> io::Result<()> {

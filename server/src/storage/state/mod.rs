@@ -28,6 +28,7 @@ mod leaf;
 mod new_store;
 mod open;
 pub mod panics;
+mod part_file;
 mod peek;
 mod reader;
 mod rewrite;

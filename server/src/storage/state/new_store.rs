@@ -1,70 +1,86 @@
 //! A new store file, before it is complete. Dropping it earlier removes the file.
+//!
+//! redb keeps the pages of a transaction in its write buffer, and computes their checksums at the commit. A page that has left
+//! the buffer earlier is read back and written again. So each transaction here fits into the buffer, and its commit empties the
+//! buffer. Such a commit may end at any row, and waits for no disk, because the file is a [`PartFile`].
 
 use std::path::Path;
 use std::sync::Arc;
 
-use redb::{Database, Durability};
+use redb::{Database, Durability, WriteTransaction};
 
-use super::backend::{FileOptions, Meter, OpenFile, open_file};
+use super::backend::{FileOptions, Meter, OpenFile, open_database};
 use super::error::Fault;
 use super::open::remove_if_exists;
 use super::panics;
+use super::part_file::PartFile;
 use super::tables::{self, Appended, Header};
 use crate::mvcc::{Row, RowKey};
 use crate::state_machine::TableRow;
 use crate::storage::fs::{OpenMode, SharedFs};
 
-/// Memory that redb may use for the new file, in bytes.
+/// Memory that redb may use for the new file, in bytes. Half of it is the write buffer.
 const CACHE_BYTES: usize = 8 << 20;
-/// The file is synced after this many bytes, because redb keeps a list of unsynced pages.
+/// The estimated pages of one commit, in bytes. Rows of mixed sizes take up to twice their estimate.
+const COMMIT_BYTES: u64 = CACHE_BYTES as u64 / 4;
+/// The file is synced after this many bytes. Otherwise a slow disk would leave the memory full of unwritten pages.
 const SYNC_BYTES: u64 = 64 << 20;
 
 pub(super) struct NewStore {
     fs: SharedFs,
     pub(super) path: Arc<Path>,
     /// `None` after the file is complete and closed.
-    database: Option<Database>,
+    open: Option<(Database, PartFile)>,
     pub(super) meter: Arc<Meter>,
     live_bytes: u64,
-    unsynced_bytes: u64,
+    /// The written bytes of the meter at the last sync.
+    synced_bytes: u64,
 }
 
 impl NewStore {
     /// Creates the file, in place of an earlier one that was not completed.
     pub(super) fn create(fs: &SharedFs, path: &Arc<Path>, header: &Header) -> Result<Self, Fault> {
         remove_if_exists(&**fs, path)?;
-        let options =
-            FileOptions { mode: OpenMode::CreateNew, cache_bytes: CACHE_BYTES, meter: None };
-        let opened = open_file(&**fs, path, options)
-            .and_then(|opened| tables::initialize(&opened.database, header).map(|()| opened));
-        let OpenFile { database, meter, .. } = opened.inspect_err(|_| {
+        let create = || -> Result<(OpenFile, PartFile), Fault> {
+            let mode = OpenMode::CreateNew;
+            let file = PartFile::new(fs.open(path, mode)?);
+            let options = FileOptions { mode, cache_bytes: CACHE_BYTES, meter: None };
+            let opened = open_database(Box::new(file.clone()), path, options)?;
+            tables::initialize(&opened.database, header)?;
+            Ok((opened, file))
+        };
+        let (OpenFile { database, meter, .. }, file) = create().inspect_err(|_| {
             // If this fails, the next start removes the file.
             let _ = remove_if_exists(&**fs, path);
         })?;
-        let (fs, path, database) = (fs.clone(), path.clone(), Some(database));
-        Ok(Self { fs, path, database, meter, live_bytes: 0, unsynced_bytes: 0 })
+        let open = Some((database, file));
+        Ok(Self { fs: fs.clone(), path: path.clone(), open, meter, live_bytes: 0, synced_bytes: 0 })
     }
 
     /// Adds records of the small tables, and rows that are newer than all rows before.
     pub(super) fn append(&mut self, records: &[TableRow], rows: &[Row]) -> Result<(), Appended> {
-        let sync = self.unsynced_bytes >= SYNC_BYTES;
-        let durability = if sync { Durability::Immediate } else { Durability::None };
-        let transaction = tables::begin(self.database(), durability)?;
-        tables::write_tables(&transaction, records)?;
-        let cost_bytes = tables::append_rows(&transaction, rows)?;
-        transaction.commit().map_err(Fault::from)?;
-        self.live_bytes += cost_bytes;
-        self.unsynced_bytes = if sync { 0 } else { self.unsynced_bytes + cost_bytes };
+        if !records.is_empty() {
+            let transaction = self.begin()?;
+            tables::write_tables(&transaction, records)?;
+            self.commit(transaction)?;
+        }
+        let mut rest = rows;
+        while !rest.is_empty() {
+            let rows;
+            (rows, rest) = rest.split_at(rows_of_one_commit(rest));
+            let transaction = self.begin()?;
+            self.live_bytes += tables::append_rows(&transaction, rows)?;
+            self.commit(transaction)?;
+        }
         Ok(())
     }
 
     /// Deletes rows. `keys` are in ascending order.
     pub(super) fn delete(&mut self, keys: &[RowKey]) -> Result<(), Fault> {
-        let transaction = tables::begin(self.database(), Durability::None)?;
+        let transaction = self.begin()?;
         let freed_bytes = tables::delete_rows(&transaction, keys)?;
-        transaction.commit()?;
         self.live_bytes = self.live_bytes.saturating_sub(freed_bytes);
-        Ok(())
+        self.commit(transaction)
     }
 
     /// Adds the last records and the header, and closes the file. Then the file is durable, but not its name.
@@ -74,25 +90,51 @@ impl NewStore {
         header: Header,
     ) -> Result<Header, Fault> {
         let header = Header { live_bytes: self.live_bytes, ..header };
-        let transaction = tables::begin(self.database(), Durability::Immediate)?;
+        let (database, file) = self.open.take().expect("the file is completed once");
+        let transaction = tables::begin(&database, Durability::Immediate)?;
         tables::write_tables(&transaction, records)?;
         header.write(&transaction)?;
         transaction.commit()?;
-        // This truncates the file.
-        self.database.take().expect("the file is completed once").close()?;
-        self.fs.open(&self.path, OpenMode::Existing)?.sync_data()?;
+        // This truncates the file, and is the last write.
+        database.close()?;
+        file.sync()?;
         Ok(header)
     }
 
-    fn database(&self) -> &Database {
-        self.database.as_ref().expect("the file is open until it is complete")
+    /// Begins a transaction without redb's quick repair, which this file never needs.
+    fn begin(&self) -> Result<WriteTransaction, Fault> {
+        Ok(self.open().0.try_begin_write()?)
     }
+
+    fn commit(&mut self, transaction: WriteTransaction) -> Result<(), Fault> {
+        transaction.commit()?;
+        let written_bytes = self.meter.written_bytes();
+        if written_bytes - self.synced_bytes >= SYNC_BYTES {
+            self.open().1.sync()?;
+            self.synced_bytes = written_bytes;
+        }
+        Ok(())
+    }
+
+    fn open(&self) -> &(Database, PartFile) {
+        self.open.as_ref().expect("the file is open until it is complete")
+    }
+}
+
+/// Returns how many of `rows` the next commit takes, at least one.
+fn rows_of_one_commit(rows: &[Row]) -> usize {
+    let mut bytes = 0;
+    let is_beyond = |row: &Row| {
+        bytes += tables::row_cost_bytes(&row.key, row.stored.len());
+        bytes > COMMIT_BYTES
+    };
+    rows.iter().position(is_beyond).map_or(rows.len(), |count| count.max(1))
 }
 
 impl Drop for NewStore {
     fn drop(&mut self) {
         let _inside = panics::enter(&self.path);
-        self.database = None;
+        self.open = None;
         // A complete file has another name by now. If the removal fails, the next start removes the file.
         let _ = remove_if_exists(&*self.fs, &self.path);
     }

@@ -15,6 +15,7 @@ use crate::storage::tests::test_fs::{Failure, Survivors, TestFs};
 
 mod cached;
 mod refusals;
+mod space;
 
 const PATH: &str = "member/state.redb";
 
@@ -560,4 +561,20 @@ fn received_state_replaces_store_at_next_start() {
     assert_eq!((opened.applied_index, opened.revision, opened.rows), (40, 30, 29));
     assert_eq!(opened.tables, [record]);
     assert_ne!(opened.generation, options().generation, "old index files do not fit");
+}
+
+#[test]
+fn new_store_writes_each_page_once() {
+    let fs = TestFs::default();
+    fs.shared().create_dir_all(Path::new("member")).unwrap();
+    let path = Arc::from(Path::new(PATH));
+    let mut rng = fastrand::Rng::with_seed(crate::seeds::seed(1));
+    let sizes = [600, 3000, 5000, 9000, 20_000];
+    let rows: Vec<_> = (2..1500).map(|main| row(main, rng.choice(sizes).unwrap())).collect();
+    let header = tables::Header { revision: 1500, ..tables::Header::default() };
+    let mut new = new_store::NewStore::create(&fs.shared(), &path, &header).unwrap();
+    assert!(new.append(&[], &rows).is_ok());
+    let pages_bytes = new.complete(&[], header).unwrap().live_bytes;
+    let written_bytes = new.meter.written_bytes();
+    assert!(written_bytes < pages_bytes * 11 / 10, "{written_bytes} for {pages_bytes}");
 }

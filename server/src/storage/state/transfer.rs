@@ -11,6 +11,9 @@
 //! The complete file changes nothing until the log has a snapshot record with the same index. Then the next start
 //! calls [`install`], which puts the file in the place of the state store. So a crash at any moment leaves a member
 //! with its old state or with the new one.
+//!
+//! The sender announces the size of its rows, but their pages take up to twice as much. So the receiver also measures free
+//! space before each part, and gives up while its member can still write its own files.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -28,6 +31,8 @@ use crate::storage::fs::SharedFs;
 
 /// Records of the small tables in one part.
 const RECORDS_PER_PART: usize = 10_000;
+/// The space that a state snapshot must leave free, in bytes: the length of a WAL segment. A small disk keeps less.
+const RESERVE_BYTES_MAX: u64 = 64 << 20;
 
 /// Describes a state snapshot.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -105,7 +110,10 @@ impl StateSource {
 /// Why a state snapshot could not be stored. The member keeps its old state.
 #[derive(Debug, thiserror::Error)]
 pub enum ReceiveError {
-    #[error("{} needs {needed_bytes} bytes, but {free_bytes} bytes are free", path.display())]
+    #[error(
+        "{} needs {needed_bytes} bytes, but {free_bytes} bytes are free; enlarge the disk, or free space on it",
+        path.display()
+    )]
     NoSpace { path: PathBuf, needed_bytes: u64, free_bytes: u64 },
     #[error("cannot write {}: {fault}", path.display())]
     Failed { path: PathBuf, fault: Fault },
@@ -119,6 +127,10 @@ pub struct StateReceiver {
     dir: PathBuf,
     new: NewStore,
     header: Header,
+    /// The announced bytes of all rows, and those that have arrived.
+    size_bytes: u64,
+    received_bytes: u64,
+    keeps_reserve: bool,
 }
 
 impl StateReceiver {
@@ -150,20 +162,58 @@ impl StateReceiver {
             ..Header::default()
         };
         let new = NewStore::create(&fs, &part, &header).map_err(failed)?;
-        Ok(Self { fs, dir: dir.to_owned(), new, header })
+        Ok(Self {
+            fs,
+            dir: dir.to_owned(),
+            new,
+            header,
+            size_bytes: head.size_bytes,
+            received_bytes: 0,
+            keeps_reserve: true,
+        })
+    }
+
+    /// Lets the file fill the disk. Use this only if no member runs on the data directory.
+    pub(crate) fn use_all_space(&mut self) {
+        self.keeps_reserve = false;
     }
 
     /// Adds the next part.
     ///
     /// # Errors
-    /// `Refused` if the rows do not ascend. `Failed` if the disk fails.
+    /// `NoSpace` if the disk is almost full. `Refused` if the rows do not ascend. `Failed` if the disk fails.
     pub fn append(&mut self, part: &StatePart) -> Result<(), ReceiveError> {
+        let part_bytes = part.rows.iter().map(Row::cost_bytes).sum();
+        if self.keeps_reserve {
+            self.check_free_space(part_bytes)?;
+        }
+        self.received_bytes += part_bytes;
         let _inside = panics::enter(&self.new.path);
         let path = self.new.path.to_path_buf();
         self.new.append(&part.records, &part.rows).map_err(|error| match error {
             Appended::Fault(fault) => ReceiveError::Failed { path, fault },
             Appended::Refused(refusal) => ReceiveError::Refused { path, refusal },
         })
+    }
+
+    /// Refuses a part that could reach into the reserve. Other programs may use the disk too.
+    fn check_free_space(&self, part_bytes: u64) -> Result<(), ReceiveError> {
+        let path = self.dir.clone();
+        let space = match self.fs.free_space(&path) {
+            Ok(space) => space,
+            Err(error) => return Err(ReceiveError::Failed { path, fault: error.into() }),
+        };
+        let least_bytes = 2 * part_bytes + RESERVE_BYTES_MAX.min(space.low_bytes() / 2);
+        if space.free_bytes >= least_bytes {
+            return Ok(());
+        }
+        // The failure removes the file, so its space counts as free. The missing rows will be as dense as the received ones.
+        let file_bytes = self.new.meter.disk_bytes();
+        let growth = self.size_bytes as f64 / self.received_bytes.max(1) as f64;
+        let whole_bytes =
+            ((file_bytes as f64 * growth) as u64).min(self.size_bytes.saturating_mul(2));
+        let needed_bytes = whole_bytes.max(file_bytes).saturating_add(least_bytes);
+        Err(ReceiveError::NoSpace { path, needed_bytes, free_bytes: space.free_bytes + file_bytes })
     }
 
     /// Makes the file durable, and gives it its final name.
