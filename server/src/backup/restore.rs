@@ -27,7 +27,7 @@ use crate::storage::wal::{Metadata, Position, Wal};
 pub(super) const ROWS_PER_PART: usize = 10_000;
 pub(super) const BYTES_PER_PART: usize = 1 << 20;
 /// The parts that one thread reads while another thread still writes earlier parts.
-pub(super) const PARTS_AHEAD: usize = 8;
+pub(super) const PARTS_AHEAD: usize = 4;
 
 /// Precedes the description of the backup in [`Identity::created_by`]. Release 0.1 reads and keeps that text, but would
 /// refuse another field.
@@ -124,21 +124,51 @@ pub fn restore(
     options: RestoreOptions,
     progress: impl FnMut(u64),
 ) -> Result<Restored, BackupRestoreError> {
-    restore_on(setup, image, options.into(), progress)
+    restore_if(setup, image, options.into(), || Ok(()), progress)
 }
 
-/// As [`restore`], with all settings.
+/// As [`restore`], with all settings. With `checks_digest`, another thread compares the file with its digest meanwhile.
+///
+/// Rows are written before the result is known, but a corrupt backup never becomes a member. The state store gets its name only
+/// after the digest has matched. The identity follows, and without it a start refuses the data directory.
 pub(crate) fn restore_on(
     setup: &Setup,
     image: &Image,
     terms: RestoreTerms,
+    checks_digest: bool,
+    progress: impl FnMut(u64),
+) -> Result<Restored, BackupRestoreError> {
+    if checks_digest {
+        image.require_digest()?;
+    }
+    std::thread::scope(|scope| {
+        let mut hashing = checks_digest.then(|| scope.spawn(|| image.check_digest()));
+        let mut await_digest = || match hashing.take() {
+            Some(thread) => thread.join().expect("hashing does not panic"),
+            None => Ok(()),
+        };
+        let restored = restore_if(setup, image, terms, &mut await_digest, progress);
+        // A wrong digest explains any earlier failure.
+        await_digest()?;
+        restored
+    })
+}
+
+/// Completes the member only if `confirm` succeeds, after the last row.
+fn restore_if(
+    setup: &Setup,
+    image: &Image,
+    terms: RestoreTerms,
+    confirm: impl FnOnce() -> Result<(), ImageError>,
     mut progress: impl FnMut(u64),
 ) -> Result<Restored, BackupRestoreError> {
     check_empty(setup)?;
     image.check_buckets()?;
     let contents = Contents::read(image, terms)?;
     create_member(setup, terms.admit(read_users(image)?)?, contents.extent, |receiver, checksum| {
-        contents.fill(receiver, checksum, &mut progress)
+        let rows = contents.fill(receiver, checksum, &mut progress)?;
+        confirm()?;
+        Ok(rows)
     })
 }
 
@@ -200,7 +230,7 @@ pub(super) fn create_member(
 fn write_log(setup: &Setup, data_dir: &DataDir, inventory: &Inventory) -> Result<(), RecoverError> {
     let metadata = Metadata { cluster_id: setup.cluster_id, member_id: setup.member.id };
     let (fs, stamp) = (Arc::clone(&setup.fs), setup.incarnation);
-    let mut wal = Wal::create(fs, data_dir.wal_dir(), setup.wal, metadata, stamp)?;
+    let mut wal = Wal::create_for_later(fs, data_dir.wal_dir(), setup.wal, metadata, stamp)?;
     let (index, term) = (inventory.applied_index, inventory.applied_term);
     wal.append_snapshot(Position { index, term }, &inventory.conf_state)?;
     wal.append(&[], Some(&HardState { term, vote: 0, commit: index }))?;
@@ -299,6 +329,7 @@ impl Extent {
         let (snap_dir, of_store) =
             (data_dir.snap_dir(), state::Identity { cluster_id, incarnation });
         let mut receiver = StateReceiver::create(fs.clone(), &snap_dir, of_store, &head)?;
+        receiver.use_all_space();
         let records = inventory.to_rows(compact_scheduled, compact_finished);
         receiver.append(&StatePart { records, rows: Vec::new() })?;
         let mut checksum = Checksum::default();
@@ -353,7 +384,7 @@ fn write_rows(
 ) -> Result<u64, BackupRestoreError> {
     let (sender, parts) = sync_channel(PARTS_AHEAD);
     std::thread::scope(|scope| {
-        let mut records = image.records("key");
+        let mut records = image.records("key").reading_ahead();
         // Ends with an error, after the last rows, or when the writer has failed.
         scope.spawn(move || {
             while let Some(part) = read_rows(image, &mut records, checksum).transpose() {

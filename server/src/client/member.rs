@@ -6,8 +6,7 @@
 //! by itself hides such a change.
 
 use std::cell::Cell;
-use std::fs::File;
-use std::io::{self, BufWriter, Write as _};
+use std::io::{self, BufWriter, Write};
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -169,7 +168,7 @@ impl Member {
     /// `progress` takes the bytes received so far, and the size of the snapshot.
     pub(crate) async fn snapshot(
         &self,
-        file: &File,
+        file: impl Write,
         progress: &mut dyn FnMut(u64, u64),
     ) -> Result<(String, i64), TransferFault> {
         let response = self.connection.maintenance().snapshot(SnapshotRequest {}).await;

@@ -10,8 +10,10 @@ use anyhow::{Context as _, ensure};
 use bytes::Bytes;
 use quorate_proto::etcdserverpb::RangeRequest;
 use quorate_tests::blocking::{COMMAND_DEADLINE, Client, succeed};
+use quorate_tests::compare::syncs;
+use quorate_tests::load::{self, Keys, Plan, Work};
 use quorate_tests::process::different::{restore, save};
-use quorate_tests::process::{Server, run_to_end};
+use quorate_tests::process::{Ports, Server, locate, run_to_end};
 
 use super::{Outcome, quorate};
 
@@ -49,8 +51,37 @@ fn damaged_snapshot_is_refused() -> Outcome {
         let ended = run("restore", name)?;
         ensure!(ended.code == Some(1) && ended.text.contains(reason), "{name}: {}", ended.text);
     }
+    // The rows of `flipped` were written before its digest was known.
+    let restored = path("restored");
+    ensure!(!restored.join("member/state.redb").exists(), "a corrupt snapshot left a state store");
+    let refused = run_to_end(&mut program.command(&restored, Ports::free()?), COMMAND_DEADLINE)?;
+    ensure!(refused.code != Some(0) && refused.text.contains("restore"), "{}", refused.text);
+    ensure!(run("restore", "good")?.code == Some(0));
+
     let ended = run("save", "good")?;
     ensure!(ended.text.contains("exists already"), "{}", ended.text);
+    Ok(())
+}
+
+#[test]
+fn restore_of_mixed_sizes_needs_few_syncs() -> Outcome {
+    const PUTS: u64 = 5250;
+    let program = quorate().patient();
+    let server = Server::start(&program)?;
+    let mut rng = fastrand::Rng::with_seed(1);
+    let sizes = [600, 3000, 5000, 9000, 20_000];
+    let values = (0..97).map(|_| vec![b'v'; sizes[rng.usize(..sizes.len())]].into()).collect();
+    let work = Work::PutEach { keys: Keys::new(PUTS, 64), values };
+    let urls = &[server.url()];
+    load::run(&Plan { urls, clients: 64, connections: 1, operations: PUTS, work })?;
+
+    let mut command = Command::new(&program.path);
+    command.args(["snapshot", "restore"]).arg(save(&server)?);
+    command.arg("--data-dir").arg(server.folder().join("restored"));
+    match syncs::of_command(&command)? {
+        Some(syncs) => ensure!((1..60).contains(&syncs), "{syncs} syncs"),
+        None => locate::say("skipped: syncs of a restore: there is no strace on the PATH"),
+    }
     Ok(())
 }
 

@@ -6,9 +6,9 @@ use std::fs::{self, File};
 use std::io::{self, Read as _, Write as _};
 use std::path::Path;
 
+use aws_lc_rs::digest::{Context, SHA256};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
-use sha2::{Digest as _, Sha256};
 
 use super::file::{cannot_create, sync_folder, with_suffix};
 use super::{LocationError, Summary};
@@ -126,11 +126,11 @@ fn read_beside(snapshot: &Path) -> Option<Value> {
 
 fn digest_of(path: &Path) -> io::Result<Vec<u8>> {
     let mut file = File::open(path)?;
-    let mut digest = Sha256::new();
+    let mut digest = Context::new(&SHA256);
     let mut buffer = vec![0; 256 << 10];
     loop {
         match file.read(&mut buffer)? {
-            0 => return Ok(digest.finalize().to_vec()),
+            0 => return Ok(digest.finish().as_ref().to_vec()),
             bytes => digest.update(&buffer[..bytes]),
         }
     }

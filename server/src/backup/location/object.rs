@@ -20,6 +20,7 @@ use std::str::FromStr;
 use std::sync::Once;
 use std::time::Duration;
 
+use aws_lc_rs::digest::{Context, SHA256};
 use object_store::aws::AmazonS3Builder;
 use object_store::azure::MicrosoftAzureBuilder;
 use object_store::gcp::GoogleCloudStorageBuilder;
@@ -28,7 +29,6 @@ use object_store::{
     Certificate, MultipartUpload, ObjectMeta, ObjectStore, ObjectStoreExt as _, ObjectStoreScheme,
     PutMode, RetryConfig, UpdateVersion,
 };
-use sha2::{Digest as _, Sha256};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::task::JoinSet;
 use tokio_stream::StreamExt as _;
@@ -378,7 +378,7 @@ async fn send_parts(
     progress: &mut Progress,
 ) -> Result<Vec<u8>, Failure> {
     let part_bytes = PART_BYTES_MIN.max(total.div_ceil(PARTS_MAX));
-    let (mut digest, mut in_flight) = (Sha256::new(), JoinSet::new());
+    let (mut digest, mut in_flight) = (Context::new(&SHA256), JoinSet::new());
     let (mut read, mut sent) = (0, 0);
     loop {
         while read < total && in_flight.len() < parts_max {
@@ -394,7 +394,7 @@ async fn send_parts(
         sent += result??;
         progress(sent, total);
     }
-    Ok(digest.finalize().to_vec())
+    Ok(digest.finish().as_ref().to_vec())
 }
 
 /// Fails on SIGTERM or SIGINT. From the first call on, these signals no longer kill the process.

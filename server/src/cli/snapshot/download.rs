@@ -20,6 +20,7 @@ use std::fs::File;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use quorate_transport::Connector;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::progress::Progress;
@@ -29,7 +30,7 @@ use crate::backup::saved_revision;
 use crate::client::{
     CALL_TIMEOUT, Credentials, Member, TransferFault, Unconfirmed, split_endpoints,
 };
-use crate::storage::backup::Image;
+use crate::storage::backup::{DIGEST_BYTES, Download, Image};
 use crate::storage::os_fs::open_read_only;
 
 const ROUND_INTERVAL: Duration = Duration::from_millis(500);
@@ -41,6 +42,8 @@ const MISSED_PROBES_MAX: u32 = 2;
 const SILENT_PROBES_MAX: u64 = 12;
 /// A member reads all rows before it sends the first byte. It gets one more probe for so many bytes of its store.
 const BYTES_PER_PROBE: u64 = 4 << 20;
+/// A message of the snapshot fits into one frame of HTTP/2.
+const FRAME_BYTES: u32 = 64 << 10;
 
 /// The members of which one sends the snapshot.
 pub(in crate::cli) struct Endpoints<'a> {
@@ -58,6 +61,8 @@ pub(super) struct Origin {
     pub(super) cluster: u64,
     /// The warning for a snapshot that no quorum has confirmed.
     pub(super) staleness: Option<String>,
+    /// For [`Image::downloaded_with`].
+    pub(super) matched_digest: Option<[u8; DIGEST_BYTES]>,
 }
 
 /// A member that has responded.
@@ -150,7 +155,8 @@ impl<'a> Search<'a> {
     /// Connects, logs in and asks for the member's state. Records a failure.
     async fn reach(&mut self, endpoint: &'a str) -> Option<Candidate<'a>> {
         let asking = async {
-            let member = Member::connect(endpoint, self.credentials, |connector| connector).await?;
+            let tune = |it: Connector| it.with(|options| options.max_frame_size(FRAME_BYTES));
+            let member = Member::connect(endpoint, self.credentials, tune).await?;
             let status = member.status().await?;
             let header = status.header.ok_or("the response has no header")?;
             Ok(Candidate {
@@ -183,14 +189,23 @@ impl<'a> Search<'a> {
     ) -> Result<Option<Origin>, CommandError> {
         let unwritable = || failed(&format!("write {}", self.file.place()));
         let file = File::create(self.file.path()).map_err(unwritable())?;
-        let reason = match candidate.transfer(&file).await {
+        let mut download = Download::new(&file);
+        let reason = match candidate.transfer(&mut download).await {
             Err(TransferFault::Write(error)) => return Err(unwritable()(error)),
             Err(TransferFault::Member(reason)) => reason,
             Ok((version, time_ms)) => {
                 file.sync_all().map_err(unwritable())?;
                 let Some(defect) = self.defect(revision) else {
                     let cluster = candidate.cluster;
-                    return Ok(Some(Origin { version, time_ms, cluster, staleness: None }));
+                    let matched_digest = download.matched_digest();
+                    let staleness = None;
+                    return Ok(Some(Origin {
+                        version,
+                        time_ms,
+                        cluster,
+                        staleness,
+                        matched_digest,
+                    }));
                 };
                 defect
             }
@@ -217,7 +232,7 @@ impl<'a> Search<'a> {
 }
 
 impl Candidate<'_> {
-    async fn transfer(&self, file: &File) -> Result<(String, i64), TransferFault> {
+    async fn transfer(&self, file: &mut Download<'_>) -> Result<(String, i64), TransferFault> {
         let received_bytes = Cell::new(0);
         let mut shown = Progress::new("Received");
         let mut progress = |bytes, total_bytes| {

@@ -418,12 +418,9 @@ async fn restore_snapshot(
 ) -> Result<Restored, CommandError> {
     let file = fetch(place, keyring).await?;
     let image = open(file.path(), place)?;
-    if checks_digest {
-        image.check_digest()?;
-    }
     let setup = setup(config, Arc::new(BulkFs)).map_err(failed("start"))?;
     let (mut progress, total) = (Progress::new("Restored"), image.bytes());
-    let restored = restore_on(&setup, &image, terms, |bytes| {
+    let restored = restore_on(&setup, &image, terms, checks_digest, |bytes| {
         progress.report(bytes, total);
     })?;
     Ok(restored)
@@ -482,7 +479,7 @@ fn summarize(image: &Image, place: &Location) -> Result<Summary, CommandError> {
     for bucket in image.buckets() {
         summary.hash = crc32c::crc32c_append(summary.hash, bucket);
         let name = String::from_utf8_lossy(bucket);
-        let mut records = image.records(&name);
+        let mut records = image.records(&name).reading_ahead();
         while let Some((key, value)) = records.next_record()? {
             summary.hash = crc32c::crc32c_append(crc32c::crc32c_append(summary.hash, &key), &value);
             if name != "key" {

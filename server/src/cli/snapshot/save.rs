@@ -149,6 +149,7 @@ async fn save(
         }
     };
     let image = open(draft.plaintext().path(), place)?;
+    let image = image.downloaded_with(origin.as_ref().and_then(|origin| origin.matched_digest));
     let summary = check(&image, place)?;
     if let Some(path) = damaged.clone().filter(|_| summary.keys == 0) {
         return Err(SnapshotError::NoKeys { path }.into());
@@ -328,9 +329,10 @@ pub(in crate::cli) async fn save_file(
         keys::warn_of_unread_variables();
     }
     let draft = Draft::new(LocalFile::part_of(path, PRIVATE_MODE)?, &keyring)?;
-    let Origin { version, staleness, .. } = endpoints.download(draft.plaintext()).await?;
+    let Origin { version, staleness, matched_digest, .. } =
+        endpoints.download(draft.plaintext()).await?;
     let place = Location::File(path.to_owned());
-    let image = open(draft.plaintext().path(), &place)?;
+    let image = open(draft.plaintext().path(), &place)?.downloaded_with(matched_digest);
     let mut manifest = Manifest {
         summary: Summary::default(),
         may_be_stale: staleness.is_some(),

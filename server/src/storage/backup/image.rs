@@ -5,8 +5,8 @@
 
 use std::path::{Path, PathBuf};
 
+use aws_lc_rs::digest::{Context, SHA256};
 use bytes::Bytes;
-use sha2::{Digest as _, Sha256};
 
 use super::DIGEST_BYTES;
 use super::page::{BRANCH, ELEMENT_BYTES, HEADER_BYTES, IS_BUCKET, LEAF, MAGIC, VERSION, fnv1a};
@@ -16,7 +16,7 @@ use crate::storage::fs::File;
 const SECTOR_BYTES: u64 = 512;
 /// Page sizes of all machines that run etcd.
 const PAGE_BYTES: std::ops::RangeInclusive<u64> = 1024..=(64 << 10);
-/// Bytes that are read at once to compute the digest.
+/// Bytes that are read at once to compute the digest, and the most that are read ahead.
 const READ_BYTES: usize = 256 << 10;
 /// Levels of a tree. Real ones have at most six.
 const DEPTH_MAX: usize = 32;
@@ -49,6 +49,8 @@ pub struct Image {
     /// The length without the digest.
     bytes: u64,
     has_digest: bool,
+    /// A digest that has matched the bytes before it, while this process wrote them.
+    matched_digest: Option<[u8; DIGEST_BYTES]>,
     buckets: Vec<(Bytes, Root)>,
 }
 
@@ -88,6 +90,7 @@ impl Image {
             page_bytes: 0,
             bytes,
             has_digest,
+            matched_digest: None,
             buckets: Vec::new(),
         };
         let root = image.find_root()?;
@@ -100,24 +103,39 @@ impl Image {
     /// # Errors
     /// `NoDigest` or `OtherDigest`. `Io` if the file cannot be read.
     pub fn check_digest(&self) -> Result<(), ImageError> {
-        let path = self.path.clone();
-        if !self.has_digest {
-            return Err(ImageError::NoDigest { path });
+        self.require_digest()?;
+        let expected = self.read(self.bytes, DIGEST_BYTES as u64)?;
+        if self.matched_digest.is_some_and(|matched| matched[..] == expected[..]) {
+            return Ok(());
         }
-        let (mut digest, mut offset) = (Sha256::new(), 0);
+        let path = self.path.clone();
+        let (mut digest, mut offset) = (Context::new(&SHA256), 0);
         let mut buffer = vec![0; READ_BYTES];
         while offset < self.bytes {
             let part = &mut buffer[..(self.bytes - offset).min(READ_BYTES as u64) as usize];
             let read = self.file.read_at(offset, part);
             read.map_err(|error| ImageError::Io { path: path.clone(), error })?;
-            digest.update(&*part);
+            digest.update(part);
             offset += part.len() as u64;
         }
-        let expected = self.read(self.bytes, DIGEST_BYTES as u64)?;
-        match digest.finalize()[..] == expected[..] {
+        match digest.finish().as_ref() == &expected[..] {
             true => Ok(()),
             false => Err(ImageError::OtherDigest { path }),
         }
+    }
+
+    /// Spares [`Image::check_digest`] its work, if the file ends with the result of [`Download::matched_digest`].
+    ///
+    /// The download has hashed exactly the bytes that it wrote. Reading them again would only hash the page cache.
+    ///
+    /// [`Download::matched_digest`]: super::Download::matched_digest
+    pub(crate) fn downloaded_with(self, matched_digest: Option<[u8; DIGEST_BYTES]>) -> Self {
+        Self { matched_digest, ..self }
+    }
+
+    /// Refuses a file without a digest at its end.
+    pub(crate) fn require_digest(&self) -> Result<(), ImageError> {
+        if self.has_digest { Ok(()) } else { Err(ImageError::NoDigest { path: self.path.clone() }) }
     }
 
     /// Refuses a bbolt file that no member has written. Such a file would pass for a cluster without keys.
@@ -146,12 +164,7 @@ impl Image {
     /// Returns the records of a bucket in ascending order. A bucket that does not exist has none.
     pub fn records(&self, bucket: &str) -> Records<'_> {
         let root = self.buckets.iter().find(|(name, _)| name == bucket.as_bytes());
-        Records {
-            image: self,
-            root: root.map(|(_, root)| root.clone()),
-            stack: Vec::new(),
-            last: None,
-        }
+        Records::new(self, root.map(|(_, root)| root.clone()))
     }
 
     /// Returns the last key of a bucket.
@@ -160,9 +173,10 @@ impl Image {
     /// As [`Image::open`].
     pub fn last_key(&self, bucket: &str) -> Result<Option<Bytes>, ImageError> {
         let root = self.buckets.iter().find(|(name, _)| name == bucket.as_bytes());
+        let mut last_read = LastRead::default();
         let mut page = match root {
             None => return Ok(None),
-            Some((_, Root::Page(id))) => self.page(*id)?,
+            Some((_, Root::Page(id))) => self.page(*id, &mut last_read)?,
             Some((_, Root::Inline(bytes))) => self.parse(bytes.clone())?,
         };
         for _ in 0..DEPTH_MAX {
@@ -172,7 +186,7 @@ impl Image {
                     page.element(last).ok_or_else(|| self.damaged("a page ends early"))?;
                 return Ok(Some(element.key));
             }
-            page = self.child(page.child(last))?;
+            page = self.child(page.child(last), &mut last_read)?;
         }
         Err(self.damaged("its pages are nested too deeply"))
     }
@@ -205,8 +219,7 @@ impl Image {
     }
 
     fn read_buckets(&self, root: u64) -> Result<Vec<(Bytes, Root)>, ImageError> {
-        let root = Some(Root::Page(root));
-        let mut names = Records { image: self, root, stack: Vec::new(), last: None };
+        let mut names = Records::new(self, Some(Root::Page(root)));
         let mut buckets = Vec::new();
         while let Some(Element { flags, key, value }) = names.next_element()? {
             if flags & IS_BUCKET == 0 || value.len() < 16 {
@@ -221,22 +234,22 @@ impl Image {
         Ok(buckets)
     }
 
-    fn page(&self, id: u64) -> Result<Page, ImageError> {
+    fn page(&self, id: u64, last_read: &mut LastRead) -> Result<Page, ImageError> {
         let offset = id
             .checked_mul(self.page_bytes)
             .filter(|offset| offset.saturating_add(self.page_bytes) <= self.bytes);
         let offset = offset.ok_or_else(|| self.damaged(format!("it ends before page {id}")))?;
-        let head = self.read(offset, HEADER_BYTES as u64)?;
+        let head = last_read.read(self, offset, self.page_bytes)?;
         let length = (u64::from(word(&head, 12)) + 1) * self.page_bytes;
         if long(&head, 0) != id || offset + length > self.bytes {
             return Err(self.damaged(format!("page {id} has an impossible head")));
         }
-        self.parse(self.read(offset, length)?)
+        self.parse(last_read.read(self, offset, length)?)
     }
 
     /// Reads a page below a branch. An empty one would hide the last key, and let a walk repeat pages unnoticed.
-    fn child(&self, id: u64) -> Result<Page, ImageError> {
-        let page = self.page(id)?;
+    fn child(&self, id: u64, last_read: &mut LastRead) -> Result<Page, ImageError> {
+        let page = self.page(id, last_read)?;
         if page.count == 0 { Err(self.damaged(format!("page {id} is empty"))) } else { Ok(page) }
     }
 
@@ -277,9 +290,45 @@ pub struct Records<'a> {
     /// The pages from the root to the present leaf, each with its next element.
     stack: Vec<(Page, usize)>,
     last: Option<Bytes>,
+    last_read: LastRead,
 }
 
-impl Records<'_> {
+/// The part of the file that was read last.
+#[derive(Default)]
+struct LastRead {
+    offset: u64,
+    bytes: Bytes,
+    reads_ahead: bool,
+}
+
+impl LastRead {
+    /// Returns a part of the database, which must exist.
+    ///
+    /// Reading ahead doubles each read that continues the previous one. The pages of etcd's files may lie in any order.
+    fn read(&mut self, image: &Image, offset: u64, length: u64) -> Result<Bytes, ImageError> {
+        let end = self.offset + self.bytes.len() as u64;
+        if offset < self.offset || offset + length > end {
+            let continues = self.reads_ahead && (self.offset..=end).contains(&offset);
+            let ahead = if continues { READ_BYTES.min(2 * self.bytes.len()) as u64 } else { 0 };
+            self.bytes = image.read(offset, length.max(ahead).min(image.bytes - offset))?;
+            self.offset = offset;
+        }
+        let start = (offset - self.offset) as usize;
+        Ok(self.bytes.slice(start..start + length as usize))
+    }
+}
+
+impl<'a> Records<'a> {
+    fn new(image: &'a Image, root: Option<Root>) -> Self {
+        Self { image, root, stack: Vec::new(), last: None, last_read: LastRead::default() }
+    }
+
+    /// Reads many pages at once. Each record then keeps all of them in memory, so the caller must drop its records soon.
+    pub(crate) fn reading_ahead(mut self) -> Self {
+        self.last_read.reads_ahead = true;
+        self
+    }
+
     /// Returns the next key and its value.
     ///
     /// # Errors
@@ -291,7 +340,7 @@ impl Records<'_> {
     fn next_element(&mut self) -> Result<Option<Element>, ImageError> {
         match self.root.take() {
             None => {}
-            Some(Root::Page(id)) => self.stack.push((self.image.page(id)?, 0)),
+            Some(Root::Page(id)) => self.stack.push((self.image.page(id, &mut self.last_read)?, 0)),
             Some(Root::Inline(bytes)) => self.stack.push((self.image.parse(bytes)?, 0)),
         }
         while let Some((page, next)) = self.stack.last_mut() {
@@ -306,7 +355,7 @@ impl Records<'_> {
                 if self.stack.len() == DEPTH_MAX {
                     return Err(self.image.damaged("its pages are nested too deeply"));
                 }
-                self.stack.push((self.image.child(child)?, 0));
+                self.stack.push((self.image.child(child, &mut self.last_read)?, 0));
                 continue;
             }
             let element =
@@ -370,6 +419,7 @@ mod tests {
                 page_bytes: 1024,
                 bytes: 1024,
                 has_digest: false,
+                matched_digest: None,
                 buckets: vec![("key".into(), Root::Inline(branch.into()))],
             };
             assert!(matches!(image.last_key("key"), Err(ImageError::Damaged { .. })));

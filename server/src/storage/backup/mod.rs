@@ -19,6 +19,7 @@
 //! holds one unfinished page per level of the tree, and the records of the small buckets.
 
 mod contents;
+mod download;
 mod image;
 mod page;
 #[cfg(test)]
@@ -27,10 +28,11 @@ mod tree;
 
 use std::sync::Arc;
 
+use aws_lc_rs::digest::{Context, SHA256};
 use bytes::Bytes;
-use sha2::{Digest as _, Sha256};
 
 use self::contents::{Bucket, Content};
+pub(crate) use self::download::Download;
 pub use self::image::{Image, ImageError, Records};
 use self::page::{Entry, Key, PAGE_BYTES, Pages};
 use self::tree::Tree;
@@ -48,7 +50,7 @@ pub const DIGEST_BYTES: usize = 32;
 pub struct Backup {
     source: Source,
     stage: Stage,
-    digest: Sha256,
+    digest: Context,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -98,7 +100,7 @@ impl Backup {
         let buckets = contents::buckets(inventory, history.compact_revision(), storage_version);
         let source = Source { history, rows, buckets };
         let stage = Stage::Measure(Pass::new(Pages::counted(), &source));
-        Self { source, stage, digest: Sha256::new() }
+        Self { source, stage, digest: Context::new(&SHA256) }
     }
 
     /// Measures the next pages. Returns the length of the file in bytes once all pages are measured.
@@ -133,9 +135,13 @@ impl Backup {
         let Stage::Write { pass, pages } = &mut self.stage else {
             panic!("a backup must be measured before it is written");
         };
-        let has_more = pass.step(&self.source)?;
         let start = out.len();
         pass.pages.drain(out);
+        // The step encodes its pages into `out` itself, which saves a copy.
+        pass.pages.swap_buffer(out);
+        let stepped = pass.step(&self.source);
+        pass.pages.swap_buffer(out);
+        let has_more = stepped?;
         self.digest.update(&out[start..]);
         let count = pass.pages.count();
         if count > *pages || !has_more && count != *pages {
@@ -146,7 +152,7 @@ impl Backup {
 
     /// Returns the SHA-256 of all bytes written so far.
     pub fn digest(&self) -> [u8; DIGEST_BYTES] {
-        self.digest.clone().finalize().into()
+        self.digest.clone().finish().as_ref().try_into().expect("SHA-256 has 32 bytes")
     }
 
     fn len(&self) -> Option<u64> {
@@ -176,7 +182,8 @@ pub(crate) fn file_of_buckets(mut buckets: Vec<(&'static str, Vec<(Bytes, Bytes)
     };
     let mut file = Vec::new();
     lay_out(Pages::written(lay_out(Pages::counted()).count())).drain(&mut file);
-    file.extend(Sha256::digest(&file));
+    let digest = aws_lc_rs::digest::digest(&SHA256, &file);
+    file.extend(digest.as_ref());
     file
 }
 

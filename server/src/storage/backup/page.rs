@@ -113,6 +113,13 @@ impl Pages {
         }
     }
 
+    /// Exchanges the buffer to which pages are appended.
+    pub(super) fn swap_buffer(&mut self, buffer: &mut Vec<u8>) {
+        if let Some(out) = &mut self.out {
+            std::mem::swap(out, buffer);
+        }
+    }
+
     /// Adds a leaf. Returns its page number.
     pub(super) fn leaf(&mut self, entries: &[Entry]) -> u64 {
         self.leaf_of(entries, 0)
