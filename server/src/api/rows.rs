@@ -23,6 +23,8 @@ use crate::net::{CallMemory, wait_for_read_turn};
 
 /// The most bytes of rows that a call reads before it replies.
 const EARLY_BYTES_MAX: usize = 64 << 10;
+/// A step of a measurement reads only the index. Eight such steps take about as long as one step that reads rows.
+const MEASURE_STEPS_PER_TURN: usize = if cfg!(test) { 2 } else { 8 };
 
 /// The late reads of one call, in the order of their operations. A request has this extension if its sender can take them.
 #[derive(Clone, Default)]
@@ -157,10 +159,14 @@ impl<'a> RowReader<'a> {
             read = Box::pin(self.sorted(read, &pin)).await?;
         }
         let mut size = RowsSize::default();
+        let mut steps = 0;
         let summary = loop {
             match read.measure(&mut size).map_err(|error| self.context.refuse_read(error))? {
                 Some(summary) => break summary,
-                None => tokio::task::yield_now().await,
+                None => steps += 1,
+            }
+            if steps % MEASURE_STEPS_PER_TURN == 0 {
+                tokio::task::yield_now().await;
             }
             pin.renew();
         };
@@ -360,6 +366,21 @@ mod tests {
         let at = Revision::end_of(pin.revision());
         let (kvs, _) = slowly(&context, reader.range(all_keys(), at, pin)).await.unwrap();
         assert_eq!(kvs.len(), 50);
+    }
+
+    #[tokio::test]
+    async fn measurement_takes_fewer_turns_than_steps() {
+        let context = context();
+        (0..140).for_each(|key| put(&context, &format!("k{key}"), &"v".repeat(1000)));
+        let caller = Caller { late_reads: Some(LateReads::default()), ..Caller::default() };
+        let pin = Arc::new(context.pin(0).unwrap());
+        let mut reader = RowReader::for_read(&context, &caller);
+        let mut range = std::pin::pin!(reader.range(all_keys(), Revision::end_of(141), pin));
+        let mut turns = 0;
+        while futures_util::FutureExt::now_or_never(&mut range).is_none() {
+            turns += 1;
+        }
+        assert_eq!(turns, 140 / STEP_KEYS_MAX / MEASURE_STEPS_PER_TURN);
     }
 
     #[tokio::test]

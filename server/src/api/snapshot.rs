@@ -22,6 +22,7 @@ use super::judged::Judged;
 use crate::auth::Rights;
 use crate::config::ETCD_CLUSTER_VERSION;
 use crate::mvcc::read::History;
+use crate::net::COPY_SKEW_BYTES;
 use crate::runtime::handle::Capture;
 use crate::storage::backup::{Backup, BackupError};
 
@@ -127,7 +128,7 @@ async fn send(context: &Context, capture: Capture, messages: &Messages) -> Resul
         }
     };
 
-    let mut part = Vec::new();
+    let mut part = part_after(&[]);
     loop {
         let written;
         (backup, part, written) = blocking(move || {
@@ -136,7 +137,7 @@ async fn send(context: &Context, capture: Capture, messages: &Messages) -> Resul
         })
         .await?;
         let has_more = written.map_err(refuse)?;
-        let mut unsent = Bytes::from(part);
+        let mut unsent = Bytes::from(part).slice(COPY_SKEW_BYTES..);
         while unsent.len() >= CHUNK_BYTES || (!has_more && !unsent.is_empty()) {
             let blob = unsent.split_to(unsent.len().min(CHUNK_BYTES));
             remaining_bytes -= blob.len() as u64;
@@ -149,8 +150,16 @@ async fn send(context: &Context, capture: Capture, messages: &Messages) -> Resul
             return message.map_err(|_| cancelled());
         }
         // Less than a message: the next part continues it.
-        part = unsent.to_vec();
+        part = part_after(&unsent);
     }
+}
+
+/// Returns the buffer for a part that begins with `rest`. Without the skew, each message would be copied at the slow distance.
+fn part_after(rest: &[u8]) -> Vec<u8> {
+    let mut part = Vec::with_capacity(2 * PART_BYTES);
+    part.resize(COPY_SKEW_BYTES, 0);
+    part.extend_from_slice(rest);
+    part
 }
 
 fn response(blob: Bytes, remaining_bytes: u64) -> SnapshotResponse {

@@ -189,6 +189,10 @@ impl Window {
 
     /// Returns the position of the row at `revision`, or the position that it would have.
     fn position(&self, revision: Revision) -> Result<usize, usize> {
+        // Most rows of a large store are older than the window.
+        if self.rows.front().is_some_and(|row| revision < row.key.revision()) {
+            return Err(0);
+        }
         // Most main revisions have one row, so the distance from the first row is usually right.
         let first = self.rows.front().map_or(0, |row| row.key.revision().main);
         let guess = usize::try_from(revision.main - first).unwrap_or(usize::MAX);

@@ -37,6 +37,7 @@ pub(crate) use intake::{CountedBody, Intake, Metered};
 pub(crate) use large_reads::wait_for_read_turn;
 pub(crate) use listener::Stream;
 pub use listener::{ListenError, Listener};
+pub(crate) use outbox::COPY_SKEW_BYTES;
 pub(crate) use quorate_transport::Connector;
 pub(crate) use scheduler::{Share, use_reserve};
 pub(crate) use threads::{ClientThreads, runtime};

@@ -10,12 +10,19 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use bytes::{Buf as _, BytesMut};
+use bytes::{Buf as _, BufMut as _, BytesMut};
 use tokio::io::AsyncWrite;
 use tokio::time::Sleep;
 
-/// The most bytes that wait.
-const UNSENT_BYTES_MAX: usize = 64 << 10;
+/// The most bytes that wait. With the skew, they fill a buffer of 64 KiB.
+const UNSENT_BYTES_MAX: usize = (64 << 10) - COPY_SKEW_BYTES;
+/// Only a larger buffer has the skew.
+const SKEWED_BYTES_MIN: usize = 8 << 10;
+/// The bytes begin so far into their buffer.
+///
+/// On AMD's Zen 3 and 4, glibc before 2.40 copies twenty times slower if the target is 1 to 31 bytes further into its page than the
+/// source. Large buffers begin at a page, so the 9 bytes of a frame's head would put each large reply at such a distance.
+pub(crate) const COPY_SKEW_BYTES: usize = 1024;
 /// The longest time that the reply to a ping waits for other bytes.
 const PONG_DELAY: Duration = Duration::from_millis(5);
 /// The first bytes of a reply to a ping. Eight bytes of the ping follow.
@@ -42,10 +49,20 @@ impl Outbox {
         }
         if total > self.unsent.capacity() {
             // Few steps of growth, because each step copies.
-            self.unsent.reserve((4 * total).min(UNSENT_BYTES_MAX) - self.unsent.len());
+            self.grow_to((4 * total).min(UNSENT_BYTES_MAX));
         }
         data.iter().for_each(|part| self.unsent.extend_from_slice(part));
         Some(len)
+    }
+
+    fn grow_to(&mut self, capacity: usize) {
+        // Short copies are never slow.
+        let skew = if capacity > SKEWED_BYTES_MIN { COPY_SKEW_BYTES } else { 0 };
+        let mut grown = BytesMut::with_capacity(skew + capacity);
+        grown.put_bytes(0, skew);
+        grown.advance(skew);
+        grown.extend_from_slice(&self.unsent);
+        self.unsent = grown;
     }
 
     /// Returns whether bytes must be sent now. Wakes the task once a waiting reply to a ping is due.

@@ -9,7 +9,7 @@ use super::lagging::Lagging;
 use super::membership::has_caught_up;
 use super::{CLUSTER_VERSION, Effect, Replica, Reply, RequestError, RequestId};
 use crate::consensus::{Progress, SoftState, TransferError};
-use crate::state_machine::{Member, internal};
+use crate::state_machine::internal;
 
 /// A member that did not take over is asked again after this many election timeouts.
 const ASK_AGAIN_TIMEOUTS: u64 = 10;
@@ -266,10 +266,9 @@ impl Replica {
         let own = &self.config.member;
         let is_current =
             self.machine.members().find(|member| member.id == own.id).is_none_or(|known| {
-                let attributes = |member: &Member| {
-                    (member.name.clone(), member.client_urls.clone(), member.incarnation)
-                };
-                attributes(known) == attributes(own)
+                known.name == own.name
+                    && known.client_urls == own.client_urls
+                    && known.incarnation == own.incarnation
             });
         let has_version = self.machine.cluster_version().is_some() || !self.consensus.is_leader();
         if is_current && has_version {
