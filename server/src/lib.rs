@@ -57,6 +57,7 @@
 //! - [`backup`]: restores, salvages and stores backups, and converts etcd's data. Must not change a running member.
 //! - `client`: connects and logs in to a cluster, for the commands. Must not read flags or store anything.
 //! - `console`: serves the pages of `quorate console`, as a client. Must not send any request that writes.
+//! - `undo`: plans and writes an undelete or a revert, as a client. Must not read flags or print.
 //! - `fair`: queues that share work between users and connections by its cost. Must not use any other folder.
 //! - `load`: finds the prefixes and clients with the most load, in bounded memory. Must not use any other folder.
 //! - `quota`: judges writes by the quotas of their prefixes, before they are proposed. Must not affect apply.
@@ -155,6 +156,7 @@ pub mod state_machine;
 pub mod storage;
 pub mod telemetry;
 mod text;
+mod undo;
 mod usage;
 pub mod watch;
 

@@ -46,13 +46,25 @@ def page(member, path):
     return run("exec", member, sys.executable, "-c", read)
 
 
-def ask(binary, *arguments):
-    """Runs a client command of `quorate` against the first member, with the API server's certificate."""
+def dialing():
+    """Returns the first member, and the flags that dial it with the API server's certificate."""
     first, address = next(iter(MEMBERS.items()))
     pki = STATE / first / "etc/kubernetes/pki"
     client = pki / "apiserver-etcd-client"
     credentials = [f"--cacert={pki}/etcd/ca.crt", f"--cert={client}.crt", f"--key={client}.key"]
-    return run("exec", first, binary, *arguments, f"--endpoints=https://{address}:2379", *credentials)
+    return first, [f"--endpoints=https://{address}:2379", *credentials]
+
+
+def ask(binary, *arguments):
+    """Runs a client command of `quorate` against the first member."""
+    first, flags = dialing()
+    return run("exec", first, binary, *arguments, *flags)
+
+
+def keep_asking(name, binary, *arguments):
+    """Runs such a command in the background, until the lab ends."""
+    first, flags = dialing()
+    run("start", first, name, binary, *arguments, *flags)
 
 
 def pid(member):

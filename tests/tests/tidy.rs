@@ -36,9 +36,11 @@ const IMPORTS: &[(&str, &[&str])] = &[
             "mvcc",
             "load",
             "console",
+            "undo",
             "text",
         ],
     ),
+    ("undo", &["backup", "client", "storage", "mvcc", "text"]),
     ("console", &["client", "usage", "mvcc", "load", "text"]),
     ("client", &["telemetry", "usage", "mvcc", "load", "text"]),
     (
@@ -184,6 +186,7 @@ const CONFINED: &[(&str, &[&str])] = &[
         &[
             "cli",
             "console",
+            "undo",
             "client",
             "grpc",
             "api",

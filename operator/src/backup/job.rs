@@ -200,7 +200,7 @@ pub(super) fn pod(job: &Job) -> Option<&PodSpec> {
 }
 
 /// Returns the snapshot or the archive on which a pod works, which is the argument after the subcommand.
-pub(super) fn subject(pod: &PodSpec) -> Option<String> {
+pub(crate) fn subject(pod: &PodSpec) -> Option<String> {
     Some(pods::expanded(container(pod)?.args.as_ref()?.get(2)?, &[]))
 }
 

@@ -19,6 +19,7 @@ mod status;
 mod targets;
 mod temporary;
 mod text;
+mod undo;
 mod wait;
 
 use std::ffi::OsString;
@@ -68,6 +69,12 @@ enum Command {
     Console(console::Options),
     /// Restores a backup or a point in time under the same name. Creates the cluster if it does not exist.
     Restore(restore::Options),
+    /// Lists the revisions in the cluster's archive, or its bursts of deletes.
+    History(undo::HistoryOptions),
+    /// Brings back a deleted key, prefix or Kubernetes namespace. Writes only with --yes.
+    Undelete(undo::UndeleteOptions),
+    /// Puts keys back to an earlier revision or time. Writes only with --yes.
+    Revert(undo::RevertOptions),
     /// Creates a cluster from a running etcd, with its revisions, leases and users.
     Import(import::Options),
     /// Saves objects, Events, logs and metrics in one archive, without Secrets, keys or values.
@@ -106,6 +113,9 @@ fn run() -> Result<()> {
         Command::Console(options) => console::run(&kubectl, &options),
         Command::Supervise { args } => console::session::supervise(&kubectl, &args),
         Command::Restore(options) => restore::run(&kubectl, &options),
+        Command::History(options) => undo::history(&kubectl, &options),
+        Command::Undelete(options) => options.run(&kubectl),
+        Command::Revert(options) => options.run(&kubectl),
         Command::Import(options) => import::run(&kubectl, &options),
         Command::Report(options) => report::run(&kubectl, &options),
     }

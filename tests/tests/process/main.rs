@@ -45,6 +45,7 @@ mod start_and_stop;
 mod strangers;
 mod top;
 mod traces;
+mod undelete;
 mod usage;
 
 use anyhow::Context as _;

@@ -33,7 +33,7 @@ const PATIENCE: [&str; 3] =
 /// Runs a check on Quorate and etcd. Begins again if a stalled disk times out one of the test's own requests.
 ///
 /// Repeating only that request could add a revision. A failure of the command is no gRPC status, so it is final.
-fn on_both(flags: &[&str], check: impl Fn(&mut Server) -> Outcome) -> Outcome {
+pub(super) fn on_both(flags: &[&str], check: impl Fn(&mut Server) -> Outcome) -> Outcome {
     let deadline = Instant::now() + 2 * DEADLINE;
     loop {
         let outcome = super::on_both(flags, &check);
@@ -45,7 +45,11 @@ fn on_both(flags: &[&str], check: impl Fn(&mut Server) -> Outcome) -> Outcome {
 }
 
 /// Runs `quorate ctl`, expects an exit code, and returns the output.
-fn ctl(endpoint: SocketAddr, line: impl AsRef<[u8]>, code: i32) -> anyhow::Result<String> {
+pub(super) fn ctl(
+    endpoint: SocketAddr,
+    line: impl AsRef<[u8]>,
+    code: i32,
+) -> anyhow::Result<String> {
     let mut command = Command::new(quorate().path);
     command.arg("ctl").args(line.as_ref().split(|byte| *byte == b' ').map(OsStr::from_bytes));
     command.arg(format!("--endpoints={endpoint}")).args(PATIENCE);
@@ -54,14 +58,14 @@ fn ctl(endpoint: SocketAddr, line: impl AsRef<[u8]>, code: i32) -> anyhow::Resul
     Ok(ended.text)
 }
 
-fn expect(server: &Server, line: &str, code: i32, texts: &[&str]) -> Outcome {
+pub(super) fn expect(server: &Server, line: &str, code: i32, texts: &[&str]) -> Outcome {
     let text = ctl(server.address(), line, code)?;
     ensure!(texts.iter().all(|part| text.contains(part)), "{line}: {text}");
     Ok(())
 }
 
 /// Returns the revision of the put.
-fn put(client: &Login, key: &[u8], value: &str, lease: i64) -> anyhow::Result<i64> {
+pub(super) fn put(client: &Login, key: &[u8], value: &str, lease: i64) -> anyhow::Result<i64> {
     let (key, value) = (key.to_vec().into(), value.to_owned().into());
     let request = pb::PutRequest { key, value, lease, ..Default::default() };
     Ok(client.call::<pb::PutResponse>("KV/Put", request)?.header.context("a header")?.revision)
@@ -78,17 +82,20 @@ fn put_many(client: &Login, prefix: &str, count: usize) -> Outcome {
     client.send("KV/Txn", pb::TxnRequest { success, ..Default::default() })
 }
 
-fn delete_prefix(client: &Login, prefix: &[u8]) -> Outcome {
+pub(super) fn delete_prefix(client: &Login, prefix: &[u8]) -> Outcome {
     let (key, range_end) = (prefix.to_vec().into(), [prefix, b"\xff\xff"].concat().into());
     client.send("KV/DeleteRange", pb::DeleteRangeRequest { key, range_end, prev_kv: false })
 }
 
-fn grant(client: &Login, id: i64) -> Outcome {
+pub(super) fn grant(client: &Login, id: i64) -> Outcome {
     client.send("Lease/LeaseGrant", pb::LeaseGrantRequest { id, ttl: 3600 })
 }
 
 /// Returns the value and the lease of each key.
-fn contents(server: &Server, revision: i64) -> anyhow::Result<BTreeMap<Bytes, (Bytes, i64)>> {
+pub(super) fn contents(
+    server: &Server,
+    revision: i64,
+) -> anyhow::Result<BTreeMap<Bytes, (Bytes, i64)>> {
     let kvs = Client::open(&server.url())?.all(revision)?.into_iter().map(KeyValue::decode);
     kvs.map(|kv| Ok(kv.map(|kv| (kv.key, (kv.value, kv.lease)))?)).collect()
 }

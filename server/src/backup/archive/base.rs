@@ -383,7 +383,7 @@ impl Archive {
         Ok((snapshot, signature))
     }
 
-    async fn fetch_snapshot(
+    pub(super) async fn fetch_snapshot(
         &self,
         name: &str,
         progress: &mut Progress,

@@ -16,7 +16,6 @@ pub(crate) struct Filter {
     /// Only the changes of these keys count.
     pub(crate) prefix: Vec<u8>,
     pub(crate) times: Span,
-    pub(crate) deletes_min: usize,
     pub(crate) timeline: Option<TimelineId>,
     pub(crate) with_values: bool,
 }
@@ -150,7 +149,6 @@ fn select<'a>(
             }
         }
         let has_changes = !listed.puts.is_empty() || !listed.deletes.is_empty();
-        let is_large = listed.deletes.len() >= filter.deletes_min;
-        (has_changes && is_large && filter.times.contains(time_ms)).then_some(listed)
+        (has_changes && filter.times.contains(time_ms)).then_some(listed)
     })
 }

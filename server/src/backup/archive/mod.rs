@@ -35,6 +35,7 @@
 //! replay      reads the state at that revision
 //! restore     creates a data directory
 //! history     lists revisions
+//! excerpt     reads the history of some keys
 //! verify      reads everything
 //! merge       replaces many small chunks
 //! lineage     finds the former clusters, whose history stays
@@ -44,6 +45,7 @@
 mod base;
 mod catalog;
 mod chunk;
+mod excerpt;
 mod history;
 mod lineage;
 mod merge;
@@ -70,6 +72,7 @@ pub(crate) use self::base::{Identity, Link, Snapshot};
 pub(crate) use self::catalog::Catalog;
 pub(crate) use self::chunk::{Changes, Draft, NO_ROWS};
 use self::chunk::{Chunk, OBJECT_BYTES_MAX};
+pub(crate) use self::excerpt::{Event, Excerpt, Stretch};
 pub(crate) use self::history::{Filter, Listed};
 pub(crate) use self::merge::MERGE_AGE_MS;
 pub(crate) use self::names::{

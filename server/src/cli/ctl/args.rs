@@ -430,17 +430,21 @@ fn make_mirror() -> Command {
 }
 
 fn revert() -> Command {
-    Command::new("revert")
-        .about("Puts the keys of a prefix back to an earlier revision. Writes only with --yes")
-        .args([
-            option("prefix", "", value_parser!(OsString))
-                .value_name("TEXT")
-                .help("Revert the keys that begin with this prefix"),
-            flag("all-keys", "Revert all keys, instead of a prefix"),
-            number("to-revision", "Give the keys the values and leases of this revision"),
-            number("from-revision", "Leave keys alone that changed after this revision"),
-            flag("yes", "Write the changes, after showing them"),
-        ])
+    with_words(
+        "revert",
+        "[KEY]...",
+        "Puts keys back to an earlier revision or time. Writes only with --yes",
+    )
+    .args([
+        option("prefix", "", value_parser!(OsString))
+            .value_name("TEXT")
+            .help("Revert the keys that begin with this prefix"),
+        flag("all-keys", "Revert all keys, instead of a prefix"),
+        number("to-revision", "Give the keys the values and leases of this revision"),
+        number("from-revision", "Leave keys alone that changed after this revision"),
+        flag("yes", "Write the changes, after showing them"),
+    ])
+    .args(super::revert::args())
 }
 
 /// Returns a hidden command that takes any arguments, so that its refusal can give a reason.
@@ -501,6 +505,7 @@ pub fn command(name: &'static str) -> Command {
             check(),
             make_mirror(),
             revert(),
+            super::undelete::command(),
             super::usage::command(),
             with_words("completion", "SHELL", "Prints a completion script for bash, elvish, fish, powershell or zsh"),
             with_words("version", "", "Prints the version"),

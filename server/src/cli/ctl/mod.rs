@@ -32,6 +32,7 @@ mod revert;
 mod session;
 mod top;
 mod txn;
+mod undelete;
 pub(super) mod usage;
 mod watch;
 
@@ -205,6 +206,7 @@ async fn dispatch(program: &str, matches: &ArgMatches, options: Options) -> Resu
         "check" => perf::run(&client, args).await,
         "make-mirror" => mirror::run(&client, args).await,
         "revert" => revert::run(&client, args).await,
+        "undelete" => undelete::run(&client, args).await,
         "usage" => usage::run(&client, args).await,
         "completion" => complete(program, args),
         _ => print_version(ETCDCTL),

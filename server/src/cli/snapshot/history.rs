@@ -10,6 +10,7 @@ use chrono::DateTime;
 use clap::{Arg, ArgMatches, value_parser};
 use serde_json::{Value, json};
 
+use super::bursts::{self, Collector};
 use super::{CommandError, archive, failed, flag, warn};
 use crate::backup::archive::{Archive, ArchiveError, Filter, Listed, Span, TimelineId, time_text};
 
@@ -24,7 +25,7 @@ enum Detail {
     Values,
 }
 
-pub(super) fn args() -> [Arg; 8] {
+pub(super) fn args() -> [Arg; 9] {
     let arg =
         |name: &'static str, value, help| Arg::new(name).long(name).value_name(value).help(help);
     let time_ms = |text: &str| {
@@ -39,6 +40,11 @@ pub(super) fn args() -> [Arg; 8] {
         arg("min-deletes", "NUMBER", "List only revisions that delete at least this many keys")
             .value_parser(value_parser!(usize)),
         arg("timeline", "ID", "List only this timeline").value_parser(str::parse::<TimelineId>),
+        flag(
+            "bursts",
+            "List bursts of at least --min-deletes deletes (default: 10) with their prefixes",
+        )
+        .conflicts_with_all(["keys", "values"]),
         flag("keys", "Print all changed keys"),
         flag("values", "Print all changed keys, and the values of puts"),
         arg("write-out", "FORMAT", "The format of the output")
@@ -58,14 +64,27 @@ pub(super) async fn run(archive: &Archive, args: &ArgMatches) -> Result<(), Comm
     let is_json = args.get_one::<String>("write-out").is_some_and(|format| format == "json");
     let mut output = Output { out: BufWriter::new(io::stdout().lock()), is_json, detail, count: 0 };
 
+    let lists_bursts = args.get_flag("bursts");
+    let deletes_min = args.get_one::<usize>("min-deletes").copied();
+    let burst_deletes_min = deletes_min.or(lists_bursts.then_some(bursts::DELETES_MIN));
+    let mut collector = Collector::new(burst_deletes_min.unwrap_or(usize::MAX));
+
     let mut written = Ok(());
     let mut take = |listed: Listed| {
-        written = output.revision(&listed);
+        collector.push(&listed);
+        if !lists_bursts && listed.deletes.len() >= deletes_min.unwrap_or(0) {
+            written = output.revision(&listed);
+        }
         written.is_ok()
     };
     let defects = archive.history(&filter, &mut take).await;
     let defects = defects.map_err(archive::failed("list", archive))?;
-    match written.and_then(|()| output.finish()) {
+    let found = collector.finish();
+    let finished = match lists_bursts {
+        true => bursts::list(&mut output.out, found, is_json),
+        false => written.and_then(|()| output.finish()).map(|()| bursts::name_missed(&found)),
+    };
+    match finished {
         // A reader such as `head` has seen enough.
         Err(error) if error.kind() == ErrorKind::BrokenPipe => return Ok(()),
         written => written.map_err(failed("write to standard output"))?,
@@ -88,7 +107,6 @@ fn filter(args: &ArgMatches, detail: Detail) -> Result<Filter, ArchiveError> {
     Ok(Filter {
         prefix: args.get_one::<OsString>("prefix").cloned().unwrap_or_default().into_vec(),
         times: Span { from_ms, to_ms },
-        deletes_min: args.get_one("min-deletes").copied().unwrap_or(0),
         timeline: args.get_one("timeline").copied(),
         with_values: detail == Detail::Values,
     })
@@ -138,7 +156,7 @@ impl<W: Write> Output<W> {
         for (key, value) in puts {
             match self.detail {
                 Detail::Values => {
-                    writeln!(self.out, "  put {} = {}", key.escape_ascii(), value.escape_ascii())?
+                    writeln!(self.out, "  put {} = {}", key.escape_ascii(), value_text(value))?
                 }
                 _ => writeln!(self.out, "  put {}", key.escape_ascii())?,
             }
@@ -191,6 +209,11 @@ impl<W: Write> Output<W> {
         }
         self.out.flush()
     }
+}
+
+/// Returns a value as `--values` prints it.
+fn value_text(value: &[u8]) -> String {
+    value.escape_ascii().to_string()
 }
 
 /// A delete comes first, because it is the more likely mistake.

@@ -5,6 +5,7 @@
 //! continuous backup, which `follow` writes. With a key, the stored file is that snapshot in the format of age.
 
 mod archive;
+mod bursts;
 mod download;
 mod error;
 mod follow;
@@ -430,7 +431,7 @@ async fn restore_snapshot(
 }
 
 /// Returns the plaintext of a snapshot as a file on this machine.
-async fn fetch(place: &Location, keyring: &Keyring) -> Result<LocalFile, CommandError> {
+pub(super) async fn fetch(place: &Location, keyring: &Keyring) -> Result<LocalFile, CommandError> {
     let stored = place.fetch(&mut Progress::callback("Downloaded")).await;
     let mut file = stored.map_err(CommandError::Snapshot)?;
     let is_encrypted = is_encrypted_file(file.path()).map_err(cannot_open(place))?;

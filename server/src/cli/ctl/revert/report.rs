@@ -1,51 +1,98 @@
-//! The output of `revert`: a line for each key, and a last line with the totals. Values are never printed.
+//! The output of `revert` and `undelete`: a line for each key, notes, and the totals. Values are never printed.
 
+use bytes::Bytes;
+
+use super::super::Failure;
 use super::super::encode::{Json, quote};
-use super::super::output::{Format, Reply, Text};
-use super::Scope;
-use super::plan::Change;
+use super::super::output::{Format, Output, Reply, Text};
+use crate::undo::{Change, Obstacle};
 
-const FORMATS: &[Format] = &[Format::Simple, Format::Json];
+pub(in crate::cli::ctl) const FORMATS: &[Format] = &[Format::Simple, Format::Json];
 
-/// The reason why a key is not reverted.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Obstacle {
-    Changed,
-    LeaseGone,
-    Denied,
-    TooLarge,
+fn name(obstacle: &Obstacle) -> &'static str {
+    match obstacle {
+        Obstacle::Changed => "changed",
+        Obstacle::LeaseGone => "lease_gone",
+        Obstacle::Denied => "permission_denied",
+        Obstacle::TooLarge => "too_large",
+        Obstacle::Exists => "exists",
+        Obstacle::Remade => "remade",
+        Obstacle::Terminating => "terminating",
+        Obstacle::NamespaceGone => "namespace_gone",
+        Obstacle::OwnerGone(_) => "owner_gone",
+        Obstacle::AddressInUse(_) => "address_in_use",
+        Obstacle::Prerequisite => "prerequisite",
+    }
 }
 
-impl Obstacle {
-    fn name(self) -> &'static str {
-        match self {
-            Self::Changed => "changed",
-            Self::LeaseGone => "lease_gone",
-            Self::Denied => "permission_denied",
-            Self::TooLarge => "too_large",
+fn explain(obstacle: &Obstacle, change: &Change) -> String {
+    match obstacle {
+        Obstacle::Changed => "it has changed meanwhile".to_owned(),
+        Obstacle::LeaseGone => format!("its lease {} is gone", lease_name(change.lease)),
+        Obstacle::Denied if change.lease != 0 => {
+            "the user needs write permission on it, and on all keys of its lease".to_owned()
+        }
+        Obstacle::Denied => "the user needs write permission on it".to_owned(),
+        Obstacle::TooLarge => {
+            "it is too large for a transaction; raise --max-request-bytes of the members and of this command"
+                .to_owned()
+        }
+        Obstacle::Exists => "it exists again with another value, which stays".to_owned(),
+        Obstacle::Remade => "Kubernetes makes such objects itself".to_owned(),
+        Obstacle::Terminating => "its own deletion had begun earlier".to_owned(),
+        Obstacle::NamespaceGone => "its namespace is gone; undelete the namespace first".to_owned(),
+        Obstacle::OwnerGone(owner) => format!(
+            "its owner {owner} is gone, so the garbage collector would delete it; undelete the owner instead"
+        ),
+        Obstacle::AddressInUse(user) => {
+            format!("{user}; delete that Service and repeat the command, or create this Service anew")
+        }
+        Obstacle::Prerequisite => "its namespace or its owner was skipped".to_owned(),
+    }
+}
+
+fn key_text(key: &[u8], hex: bool) -> String {
+    match hex {
+        true => key.iter().map(|byte| format!("\\x{byte:02x}")).collect(),
+        false => quote(key),
+    }
+}
+
+/// A warning about a key, or a sentence about the whole plan.
+pub(in crate::cli::ctl) struct Note<'a> {
+    pub(in crate::cli::ctl) key: Option<&'a Bytes>,
+    pub(in crate::cli::ctl) text: &'a str,
+}
+
+impl Note<'_> {
+    pub(super) fn line(&self, hex: bool) -> String {
+        match self.key {
+            Some(key) => format!("warning {}: {}", key_text(key, hex), self.text),
+            None => self.text.to_owned(),
         }
     }
+}
 
-    fn explain(self, change: &Change) -> String {
-        match self {
-            Self::Changed => "it has changed meanwhile".to_owned(),
-            Self::LeaseGone => format!("its lease {} is gone", lease_name(change.lease)),
-            Self::Denied if change.lease != 0 => {
-                "the user needs write permission on it, and on all keys of its lease".to_owned()
-            }
-            Self::Denied => "the user needs write permission on it".to_owned(),
-            Self::TooLarge => {
-                "it is too large for a transaction; raise --max-request-bytes of the members and of this command"
-                    .to_owned()
-            }
-        }
+impl Reply for Note<'_> {
+    const FORMATS: &'static [Format] = FORMATS;
+
+    fn simple(&self, text: &mut Text) {
+        text.line(self.line(text.hex));
+    }
+
+    fn json(&self, _hex: bool) -> Json {
+        Json::message([
+            ("action", self.key.map_or("note", |_| "warning").to_owned().into()),
+            ("key", self.key.map_or(Json::Null, |key| Json::bytes(key))),
+            ("text", self.text.to_owned().into()),
+        ])
     }
 }
 
 /// A planned change, or a skipped key.
-pub(super) struct Line<'a> {
-    pub(super) change: &'a Change,
-    pub(super) obstacle: Option<Obstacle>,
+pub(in crate::cli::ctl) struct Line<'a> {
+    pub(in crate::cli::ctl) change: &'a Change,
+    pub(in crate::cli::ctl) obstacle: Option<&'a Obstacle>,
 }
 
 impl Line<'_> {
@@ -64,12 +111,9 @@ impl Reply for Line<'_> {
 
     fn simple(&self, text: &mut Text) {
         let Change { key, lease, read_lease, .. } = self.change;
-        let key = match text.hex {
-            true => key.iter().map(|byte| format!("\\x{byte:02x}")).collect(),
-            false => quote(key),
-        };
+        let key = key_text(key, text.hex);
         let remark = match self.obstacle {
-            Some(obstacle) => format!(": {}", obstacle.explain(self.change)),
+            Some(obstacle) => format!(": {}", explain(obstacle, self.change)),
             None if (*lease, *read_lease) == (0, 0) => String::new(),
             None => format!(" (lease {} -> {})", lease_name(*read_lease), lease_name(*lease)),
         };
@@ -77,7 +121,7 @@ impl Reply for Line<'_> {
     }
 
     fn json(&self, _hex: bool) -> Json {
-        let reason = self.obstacle.map_or("", Obstacle::name);
+        let reason = self.obstacle.map_or("", name);
         Json::message([
             ("action", self.action().to_owned().into()),
             ("key", Json::bytes(&self.change.key)),
@@ -93,9 +137,10 @@ fn lease_name(id: i64) -> String {
 }
 
 /// The numbers of keys.
+#[derive(Default)]
 pub(super) struct Totals {
     pub(super) from_revision: i64,
-    to_revision: i64,
+    pub(super) to_revision: i64,
     pub(super) planned: u64,
     /// `None` without `--yes`.
     pub(super) reverted: Option<u64>,
@@ -103,13 +148,15 @@ pub(super) struct Totals {
 }
 
 impl Totals {
-    pub(super) fn new(scope: &Scope) -> Self {
-        let Scope { from_revision, to_revision, .. } = *scope;
-        Self { from_revision, to_revision, planned: 0, reverted: None, skipped: 0 }
-    }
-
-    pub(super) fn add_reverted(&mut self, keys: usize) {
-        *self.reverted.get_or_insert(0) += keys as u64;
+    /// Counts and prints a planned change or a skipped key.
+    pub(super) fn print(
+        &mut self,
+        output: Output,
+        change: &Change,
+        obstacle: Option<&Obstacle>,
+    ) -> Result<(), Failure> {
+        *(if obstacle.is_some() { &mut self.skipped } else { &mut self.planned }) += 1;
+        output.print(&Line { change, obstacle })
     }
 }
 

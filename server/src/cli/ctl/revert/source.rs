@@ -1,0 +1,73 @@
+//! The flags with which `revert` and `undelete` name a source of old versions.
+
+use chrono::DateTime;
+use clap::{Arg, ArgMatches};
+
+use super::super::Failure;
+use super::super::args::{string, text};
+use crate::backup::archive::{Archive, Snapshot, TimelineId};
+use crate::backup::location::Location;
+use crate::cli::snapshot::{self, CommandError, SnapshotError, keys};
+use crate::undo::{Backup, DEFAULT_ROOT, UndoError};
+
+pub(in crate::cli::ctl) fn args() -> [Arg; 4] {
+    [
+        Arg::new("source").long("source").value_name("BACKUP").help(
+            "Read an archive or a snapshot instead of the cluster's history: a path, or a URL like s3://bucket/name",
+        ),
+        Arg::new("timeline")
+            .long("timeline")
+            .value_name("ID")
+            .requires("source")
+            .value_parser(str::parse::<TimelineId>)
+            .help("Use this timeline of the archive, instead of the newest that fits"),
+        keys::file_arg().requires("source"),
+        string("etcd-prefix", DEFAULT_ROOT, "The --etcd-prefix of kube-apiserver").value_name("PREFIX"),
+    ]
+}
+
+/// Returns `--etcd-prefix` as the API server uses it: with a slash before each segment, and none at the end.
+pub(in crate::cli::ctl) fn root(args: &ArgMatches) -> String {
+    let segments = text(args, "etcd-prefix").split('/').filter(|segment| !segment.is_empty());
+    segments.flat_map(|segment| ["/", segment]).collect()
+}
+
+/// Parses the times of both commands.
+pub(in crate::cli::ctl) fn time_ms(text: &str) -> Result<i64, &'static str> {
+    let time = DateTime::parse_from_rfc3339(text).map(|time| time.timestamp_millis());
+    time.map_err(|_| "expected an RFC 3339 time with a zone, such as 2026-12-26T01:00:00Z")
+}
+
+/// Opens `--source`. Returns `None` for the cluster's history.
+pub(in crate::cli::ctl) async fn open(args: &ArgMatches) -> Result<Option<Backup>, Failure> {
+    let Some(place) = args.get_one::<String>("source") else { return Ok(None) };
+    if place.is_empty() {
+        return Err(Failure::arguments("--source is empty; give an archive or a snapshot"));
+    }
+    let timeline = args.get_one::<TimelineId>("timeline").copied();
+    let opened = async {
+        let location = Location::parse(place)?;
+        let keyring = keys::given(args)?;
+        if let Some(archive) = Archive::find(&location, keyring.clone()).await {
+            return Ok(Backup::Archive(archive, timeline));
+        }
+        let file = snapshot::fetch(&location, &keyring).await?;
+        Ok::<_, CommandError>(Backup::Snapshot(Snapshot::open(file, &location.to_string()).await?))
+    };
+    match opened.await {
+        Ok(Backup::Snapshot(_)) if timeline.is_some() => {
+            Err(Failure::arguments("a snapshot has no timelines; remove --timeline"))
+        }
+        Ok(backup) => Ok(Some(backup)),
+        Err(error) => Err(Failure::new(Failure::ERROR, SnapshotError::from(error).to_string())),
+    }
+}
+
+impl From<UndoError> for Failure {
+    fn from(error: UndoError) -> Self {
+        match error {
+            UndoError::Call(error) => error.into(),
+            other => Self::new(Self::ERROR, other.to_string()),
+        }
+    }
+}

@@ -1,0 +1,280 @@
+//! Reads the few fields of a stored object that an undo needs, from protobuf, JSON or CBOR.
+//!
+//! The field numbers are those of `generated.proto` in `k8s.io/api` and `k8s.io/apimachinery`.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use prost::Message;
+use serde::de::{DeserializeOwned, IgnoredAny};
+use serde::{Deserialize, Deserializer};
+use serde_json::Value;
+
+use super::{CLAIMS, Path, SERVICES, cbor};
+
+const PROTOBUF: &[u8] = b"k8s\0";
+const ENCRYPTED: &[u8] = b"k8s:enc:";
+
+/// A stored object. For an encrypted value, only the path is known.
+#[derive(Clone, Debug)]
+pub(in crate::undo) struct Object {
+    pub(in crate::undo) path: Path,
+    pub(in crate::undo) is_encrypted: bool,
+    pub(in crate::undo) uid: String,
+    pub(in crate::undo) is_terminating: bool,
+    pub(in crate::undo) owners: Vec<Owner>,
+    pub(in crate::undo) details: Details,
+}
+
+#[derive(Clone, Debug)]
+pub(in crate::undo) enum Details {
+    None,
+    /// `addresses` has texts such as `the address 10.0.0.1` and `the node port 30000`.
+    Service {
+        addresses: BTreeSet<String>,
+        has_selector: bool,
+    },
+    Claim {
+        volume: String,
+    },
+    Volume {
+        claim_uid: String,
+        is_retained: bool,
+    },
+    Deployment {
+        is_paused: bool,
+    },
+    Job {
+        is_finished: bool,
+    },
+}
+
+/// Declares messages that have the same fields in protobuf and in JSON.
+macro_rules! messages {
+    ($($visibility:vis struct $name:ident { $($fields:tt)* })*) => {$(
+        #[derive(Clone, Message, Deserialize)]
+        #[serde(default, rename_all = "camelCase")]
+        $visibility struct $name { $($fields)* }
+    )*};
+}
+
+messages! {
+    pub(in crate::undo) struct Owner {
+        #[prost(string, tag = "1")] pub(in crate::undo) kind: String,
+        #[prost(string, tag = "3")] pub(in crate::undo) name: String,
+        #[prost(string, tag = "4")] pub(in crate::undo) uid: String,
+        #[prost(string, tag = "5")] pub(in crate::undo) api_version: String,
+        #[prost(bool, tag = "6")] pub(in crate::undo) controller: bool,
+    }
+    struct Metadata {
+        #[prost(string, tag = "1")] name: String,
+        #[prost(string, tag = "3")] namespace: String,
+        #[prost(string, tag = "5")] uid: String,
+        #[serde(deserialize_with = "presence")]
+        #[prost(bytes = "vec", optional, tag = "9")] deletion_timestamp: Option<Vec<u8>>,
+        #[prost(message, repeated, tag = "13")] owner_references: Vec<Owner>,
+    }
+    struct TypeMeta {
+        #[prost(string, tag = "1")] api_version: String,
+    }
+    struct ServiceSpec {
+        #[prost(message, repeated, tag = "1")] ports: Vec<ServicePort>,
+        #[prost(btree_map = "string, string", tag = "2")] selector: BTreeMap<String, String>,
+        #[serde(rename = "clusterIP")]
+        #[prost(string, tag = "3")] cluster_ip: String,
+        #[prost(int32, tag = "12")] health_check_node_port: i32,
+        #[serde(rename = "clusterIPs")]
+        #[prost(string, repeated, tag = "18")] cluster_ips: Vec<String>,
+    }
+    struct ServicePort {
+        #[prost(int32, tag = "5")] node_port: i32,
+    }
+    struct ClaimSpec {
+        #[prost(string, tag = "3")] volume_name: String,
+    }
+    struct VolumeSpec {
+        #[prost(message, optional, tag = "4")] claim_ref: Option<Reference>,
+        #[prost(string, tag = "5")] persistent_volume_reclaim_policy: String,
+    }
+    struct Reference {
+        #[prost(string, tag = "4")] uid: String,
+    }
+    struct DeploymentSpec {
+        #[prost(bool, tag = "7")] paused: bool,
+    }
+    struct JobStatus {
+        #[prost(message, repeated, tag = "1")] conditions: Vec<Condition>,
+    }
+    struct Condition {
+        #[serde(rename = "type")]
+        #[prost(string, tag = "1")] name: String,
+        #[prost(string, tag = "2")] status: String,
+    }
+}
+
+fn presence<'de, D: Deserializer<'de>>(field: D) -> Result<Option<Vec<u8>>, D::Error> {
+    Ok(Option::<IgnoredAny>::deserialize(field)?.map(|_| Vec::new()))
+}
+
+/// The first three fields of a message, undecoded.
+#[derive(Message)]
+struct Fields {
+    #[prost(bytes = "vec", tag = "1")]
+    first: Vec<u8>,
+    #[prost(bytes = "vec", tag = "2")]
+    second: Vec<u8>,
+    #[prost(bytes = "vec", tag = "3")]
+    third: Vec<u8>,
+}
+
+/// Only the first field. The other fields of some kinds are numbers.
+#[derive(Message)]
+struct Head {
+    #[prost(message, optional, tag = "1")]
+    metadata: Option<Metadata>,
+}
+
+enum Body {
+    Protobuf(Vec<u8>),
+    Json(Value),
+}
+
+impl Body {
+    /// Also returns the `apiVersion`.
+    fn decode(value: &[u8]) -> Option<(Self, String)> {
+        if let Some(envelope) = value.strip_prefix(PROTOBUF) {
+            let Fields { first, second, .. } = Fields::decode(envelope).ok()?;
+            return Some((Self::Protobuf(second), TypeMeta::decode(&first[..]).ok()?.api_version));
+        }
+        let json: Value = match value {
+            [b'{', ..] => serde_json::from_slice(value).ok()?,
+            _ => cbor::decode(value.strip_prefix(cbor::MAGIC)?)?,
+        };
+        let version = json.get("apiVersion")?.as_str()?.to_owned();
+        Some((Self::Json(json), version))
+    }
+
+    fn metadata(&self) -> Option<Metadata> {
+        match self {
+            Self::Protobuf(bytes) => Head::decode(&bytes[..]).ok()?.metadata,
+            Self::Json(json) => Metadata::deserialize(json.get("metadata")?).ok(),
+        }
+    }
+
+    /// Returns `spec` or `status`.
+    fn part<T: Message + Default + DeserializeOwned>(&self, name: &str) -> T {
+        let part = match self {
+            Self::Protobuf(bytes) => Fields::decode(&bytes[..]).ok().and_then(|fields| {
+                T::decode(if name == "spec" { &fields.second[..] } else { &fields.third[..] }).ok()
+            }),
+            Self::Json(json) => json.get(name).and_then(|part| T::deserialize(part).ok()),
+        };
+        part.unwrap_or_default()
+    }
+
+    fn details(&self, resource: &str) -> Details {
+        match resource {
+            SERVICES => service(self.part("spec")),
+            CLAIMS => Details::Claim { volume: self.part::<ClaimSpec>("spec").volume_name },
+            "persistentvolumes" => {
+                let spec: VolumeSpec = self.part("spec");
+                let is_retained = spec.persistent_volume_reclaim_policy == "Retain";
+                Details::Volume { claim_uid: spec.claim_ref.unwrap_or_default().uid, is_retained }
+            }
+            "deployments" => {
+                Details::Deployment { is_paused: self.part::<DeploymentSpec>("spec").paused }
+            }
+            "jobs" => {
+                let JobStatus { conditions } = self.part("status");
+                let mut met = conditions.iter().filter(|it| it.status == "True");
+                Details::Job {
+                    is_finished: met.any(|it| it.name == "Complete" || it.name == "Failed"),
+                }
+            }
+            _ => Details::None,
+        }
+    }
+}
+
+fn service(spec: ServiceSpec) -> Details {
+    let ips = spec.cluster_ips.iter().chain([&spec.cluster_ip]);
+    let ips = ips.filter_map(|ip| ip.parse::<std::net::IpAddr>().ok());
+    let ports = spec.ports.iter().map(|port| port.node_port).chain([spec.health_check_node_port]);
+    let ports = ports.filter(|port| *port != 0).map(|port| format!("the node port {port}"));
+    let addresses = ips.map(|ip| format!("the address {ip}")).chain(ports).collect();
+    Details::Service { addresses, has_selector: !spec.selector.is_empty() }
+}
+
+impl Object {
+    /// Returns `None` for any other value. A readable object reveals its own root, if that is not `root`.
+    pub(in crate::undo) fn read(root: &str, key: &[u8], value: &[u8]) -> Option<Self> {
+        if value.starts_with(ENCRYPTED) {
+            return Some(Self {
+                path: Path::parse(root, key).or_else(|| secret_path(key))?,
+                is_encrypted: true,
+                uid: String::new(),
+                is_terminating: false,
+                owners: Vec::new(),
+                details: Details::None,
+            });
+        }
+        let (body, version) = Body::decode(value)?;
+        let metadata = body.metadata().filter(|metadata| !metadata.uid.is_empty())?;
+        let fits = |path: &Path| path.name == metadata.name && path.namespace == metadata.namespace;
+        let path = Path::parse(root, key).filter(fits).or_else(|| {
+            // Another application may store manifests as JSON, but hardly under the group of a custom resource.
+            let group = format!("{}/", group_of(&version));
+            let is_meant = |path: &Path| match path.resource.contains('.') {
+                true => path.resource.starts_with(&group),
+                false => matches!(body, Body::Protobuf(_)),
+            };
+            paths(key).find(|path| fits(path) && is_meant(path))
+        })?;
+        Some(Self {
+            details: body.details(&path.resource),
+            path,
+            is_encrypted: false,
+            uid: metadata.uid,
+            is_terminating: metadata.deletion_timestamp.is_some(),
+            owners: metadata.owner_references,
+        })
+    }
+}
+
+/// Returns the readings of a key under each possible root, the shortest root first.
+fn paths(key: &[u8]) -> impl Iterator<Item = Path> {
+    let text = std::str::from_utf8(key).unwrap_or_default();
+    // An object has at most four segments after its root.
+    let ends: Vec<usize> = text.rmatch_indices('/').map(|(end, _)| end).take(4).collect();
+    ends.into_iter().rev().filter_map(move |end| Path::parse(&text[..end], key))
+}
+
+/// Secrets are the usual encrypted resource, so their key reveals the root.
+fn secret_path(key: &[u8]) -> Option<Path> {
+    paths(key).find(|path| path.resource == "secrets" && !path.namespace.is_empty())
+}
+
+fn group_of(api_version: &str) -> &str {
+    api_version.split_once('/').map_or("", |(group, _)| group)
+}
+
+impl Owner {
+    /// Whether a controller of Kubernetes itself manages objects of this kind.
+    pub(super) fn is_built_in(&self) -> bool {
+        matches!(group_of(&self.api_version), "" | "apps" | "batch")
+    }
+
+    /// Whether the owner may be stored in this resource. A reference has only the kind, and plurals are irregular.
+    pub(in crate::undo) fn may_be_in(&self, resource: &str) -> bool {
+        let mut stem = self.kind.to_ascii_lowercase();
+        stem.pop();
+        match resource {
+            "minions" => self.kind == "Node",
+            "controllers" => self.kind == "ReplicationController",
+            super::ENDPOINTS => self.kind == "Endpoints",
+            _ if resource.contains('.') => {
+                resource.split('/').next() == Some(group_of(&self.api_version))
+            }
+            _ => resource.starts_with(&stem),
+        }
+    }
+}

@@ -1,0 +1,50 @@
+//! The keys that a command is about.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+
+use super::kubernetes::{Namespace, Path};
+use crate::mvcc::prefix_range;
+
+#[derive(Clone, Debug)]
+pub(crate) enum Selection {
+    /// Must not be empty.
+    Keys(BTreeSet<Bytes>),
+    Prefix(Bytes),
+    /// Kubernetes namespaces with their objects. `root` is the `--etcd-prefix`, without a slash at its end.
+    Namespaces {
+        root: String,
+        names: BTreeSet<String>,
+    },
+}
+
+impl Selection {
+    pub(super) fn contains(&self, key: &[u8]) -> bool {
+        match self {
+            Self::Keys(keys) => keys.contains(key),
+            Self::Prefix(prefix) => key.starts_with(prefix),
+            Self::Namespaces { root, names } => Path::parse(root, key)
+                .and_then(|path| path.scope())
+                .is_some_and(|Namespace { name, .. }| names.contains(&name)),
+        }
+    }
+
+    /// Returns the key and the end of one range that covers the selection.
+    pub(super) fn span(&self) -> (Bytes, Bytes) {
+        match self {
+            Self::Keys(keys) => {
+                let first = keys.first().expect("a selection has a key");
+                let last = keys.last().filter(|last| *last != first);
+                (first.clone(), last.map(|last| successor(last)).unwrap_or_default())
+            }
+            Self::Prefix(prefix) => prefix_range(prefix.clone()),
+            Self::Namespaces { root, .. } => prefix_range(format!("{root}/").into()),
+        }
+    }
+}
+
+/// Returns the first key after `key`.
+pub(super) fn successor(key: &[u8]) -> Bytes {
+    [key, b"\0"].concat().into()
+}

@@ -1,0 +1,283 @@
+//! `quorate ctl undelete` brings back one deletion from each source, and `revert` takes the same sources.
+
+use std::process::Command;
+
+use anyhow::{Context as _, Result, ensure};
+use quorate_tests::blocking::{COMMAND_DEADLINE, Client, succeed};
+use quorate_tests::login::{Login, password};
+use quorate_tests::process::{Server, run_to_end};
+use serde_json::{Value, json};
+
+use super::archive::fixture::Fixture;
+use super::revert::{contents, ctl, delete_prefix, expect, grant, on_both, put};
+use super::{Outcome, etcd, quorate};
+
+/// Returns all keys with their values, as `KEY=VALUE`.
+fn stored(server: &Server) -> Result<String> {
+    let all = contents(server, 0)?.into_iter();
+    let all =
+        all.map(|(key, (value, _))| format!("{}={}", key.escape_ascii(), value.escape_ascii()));
+    Ok(all.collect::<Vec<_>>().join(" "))
+}
+
+/// Puts a Kubernetes object as JSON. Its UID is its name.
+fn put_object(client: &Client, key: &str, mut metadata: Value) -> Result<i64> {
+    let segments: Vec<&str> = key.rsplit('/').collect();
+    metadata["name"] = json!(segments[0]);
+    metadata["uid"] = json!(segments[0]);
+    metadata["namespace"] = json!(if segments[1] == "namespaces" { "" } else { segments[1] });
+    client.put(key, json!({"apiVersion": "example.com/v1", "metadata": metadata}).to_string())
+}
+
+fn terminating() -> Value {
+    json!({"deletionTimestamp": "2026-01-01T00:00:00Z"})
+}
+
+fn owned() -> Value {
+    json!({"ownerReferences": [{"apiVersion": "example.com/v1", "kind": "Database", "name": "db", "uid": "db"}]})
+}
+
+#[test]
+fn undelete_needs_yes_and_replaces_nothing() -> Outcome {
+    on_both(&[], |server| {
+        let client = Login::anonymous(&server.url())?;
+        (1..=2).try_for_each(|id| grant(&client, id))?;
+        for (key, lease) in [("p/old", 0), ("p/a", 0), ("p/held", 1), ("p/lock", 2), ("p/taken", 0)]
+        {
+            put(&client, key.as_bytes(), "1", lease)?;
+        }
+        delete_prefix(&client, b"p/old")?;
+        delete_prefix(&client, b"p/")?;
+        ctl(server.address(), "lease revoke 2", 0)?;
+        put(&client, b"p/taken", "new", 0)?;
+
+        let plan = [
+            "skip \"p/lock\": its lease 0000000000000002 is gone\ncreate \"p/a\"\ncreate \"p/held\" (lease none",
+            "skip \"p/taken\": it exists",
+            "The deletion began at revision 8.",
+            "--revision 7 chooses it",
+            "2 to restore, 0 back already, 1 left out, 1 in conflict; nothing was written",
+        ];
+        expect(server, "undelete --prefix p/", 1, &plan)?;
+        ensure!(stored(server)? == "p/taken=new");
+        // The first command stands for an interrupted run.
+        expect(server, "undelete --yes p/a", 0, &["1 restored"])?;
+        expect(server, "undelete --yes --prefix=p/", 1, &["1 restored, 1 back already"])?;
+        ensure!(stored(server)? == "p/a=1 p/held=1 p/taken=new");
+        ensure!(contents(server, 0)?[&b"p/held"[..]].1 == 1);
+        expect(server, "undelete --yes p/lock", 1, &["no key of this deletion can come back"])?;
+        expect(server, "undelete --yes --prefix p/ --revision 7 -w json", 0, &["\"restored\":1"])?;
+        ensure!(stored(server)?.contains("p/old=1"));
+
+        for line in ["", " --prefix", " --prefix=", " a b", " a --namespace=n", " --namespace="] {
+            expect(server, &format!("undelete --yes{line}"), 128, &["needs either"])?;
+        }
+        expect(
+            server,
+            "undelete p/a --time=2026-01-01T00:00:00Z",
+            1,
+            &["only an archive records times"],
+        )?;
+        expect(server, "undelete p/never", 1, &["found no such deletion", "--source"])
+    })
+}
+
+#[test]
+fn undelete_writes_as_the_caller() -> Outcome {
+    on_both(&["--bcrypt-cost=4"], |server| {
+        let root = Login::secure(&server.url())?;
+        for key in [&b"shop/a"[..], b"other/a"] {
+            put(&root, key, "1", 0)?;
+            delete_prefix(&root, key)?;
+        }
+        let line = format!("undelete --yes --user=shop:{} --prefix", password("shop"));
+        expect(
+            server,
+            &format!("{line} other/"),
+            1,
+            &["needs read permission", "nothing was written"],
+        )?;
+        expect(server, &format!("{line} shop/"), 0, &["1 restored"])
+    })
+}
+
+#[test]
+fn namespace_comes_back_from_before_its_teardown() -> Outcome {
+    on_both(&["--max-txn-ops=2"], |server| {
+        let client = Client::open(&server.url())?;
+        let [namespace, owner, secret] =
+            ["/k/namespaces/n", "/k/example.com/databases/n/db", "/k/secrets/n/password"];
+        let config = "/k/configmaps/n/config";
+        put_object(&client, "/k/namespaces/default", json!({}))?;
+        put_object(&client, "/k/secrets/n/obsolete", json!({}))?;
+        [namespace, owner]
+            .iter()
+            .try_for_each(|key| put_object(&client, key, json!({})).map(drop))?;
+        [secret, config].iter().try_for_each(|key| put_object(&client, key, owned()).map(drop))?;
+        client.delete("/k/secrets/n/obsolete")?;
+        let before = stored(server)?;
+
+        let began = put_object(&client, namespace, terminating())?;
+        put_object(&client, owner, json!({"labels": {"changed": "by the teardown"}}))?;
+        [secret, config, owner].iter().try_for_each(|key| client.delete(key))?;
+        let line = "undelete --yes --namespace n --etcd-prefix k/";
+        expect(server, line, 1, &["\"/k/namespaces/n\" is still terminating"])?;
+        client.delete(namespace)?;
+        expect(server, line, 0, &["4 restored"])?;
+        ensure!(stored(server)? == before);
+        // The cluster allows two keys in a transaction. The owner shares its revision with the Secret.
+        let revision = |key| -> Result<Value> {
+            let got: Value =
+                serde_json::from_str(&ctl(server.address(), format!("get {key} -w json"), 0)?)?;
+            Ok(got["kvs"][0]["mod_revision"].clone())
+        };
+        ensure!(revision(owner)? == revision(secret)? && revision(owner)? != revision(config)?);
+
+        client.compact(began, false)?;
+        expect(server, line, 1, &["began before revision", "--source"])
+    })
+}
+
+#[test]
+fn owner_brings_its_dependents() -> Outcome {
+    on_both(&[], |server| {
+        let client = Client::open(&server.url())?;
+        let [owner, secret] =
+            ["/registry/example.com/databases/n/db", "/registry/secrets/n/password"];
+        put_object(&client, owner, json!({}))?;
+        put_object(&client, secret, owned())?;
+        let before = stored(server)?;
+        [owner, secret].iter().try_for_each(|key| client.delete(key))?;
+        expect(
+            server,
+            &format!("undelete --yes {secret}"),
+            1,
+            &["its owner \"Database/db\" is gone"],
+        )?;
+        expect(server, &format!("undelete --yes {owner}"), 0, &["2 restored"])?;
+        client.delete(secret)?;
+        expect(server, &format!("undelete --yes {secret}"), 0, &["1 restored"])?;
+        ensure!(stored(server)? == before);
+        Ok(())
+    })
+}
+
+#[test]
+fn reverted_pod_is_not_terminating() -> Outcome {
+    on_both(&[], |server| {
+        let client = Client::open(&server.url())?;
+        let pod = "/registry/pods/n/web";
+        put_object(&client, pod, json!({}))?;
+        let before = stored(server)?;
+        client.put("/registry/pods/n/web-canary", "1")?;
+        let late = put_object(&client, pod, terminating())?;
+        delete_prefix(&Login::anonymous(&server.url())?, pod.as_bytes())?;
+        expect(server, &format!("revert --yes --to-revision={late} {pod}"), 0, &["1 reverted"])?;
+        ensure!(stored(server)? == before);
+        Ok(())
+    })
+}
+
+#[test]
+fn archive_outlives_a_compaction() -> Outcome {
+    for program in [Some(quorate()), etcd()].into_iter().flatten() {
+        let it = Fixture::start(&program)?;
+        it.put("p/early", "1")?;
+        let archiver = it.followed()?;
+        let keys: Vec<String> = (0..30).map(|number| format!("p/{number:02}")).collect();
+        keys.iter().try_for_each(|key| it.put(key, "1").map(drop))?;
+        let good = it.put_archived("q")?;
+        let time = it.wait(|range| range.to_revision == good)?.to_time;
+        let before = stored(&it.server)?;
+        it.wait(|range| range.to_time > time)?;
+        keys.iter()
+            .map(String::as_str)
+            .chain(["p/early"])
+            .try_for_each(|key| it.client.delete(key))?;
+        it.client.compact(it.put_archived("q")?, false)?;
+        archiver.stop()?;
+
+        let history = |flags: &[&str]| {
+            run_to_end(it.command(&["history", &it.archive]).args(flags), COMMAND_DEADLINE)
+        };
+        let missed = history(&["--min-deletes=20"])?.text;
+        ensure!(
+            missed.contains("No archived revision matches.")
+                && missed.contains("burst of 31 deletes"),
+            "{missed}"
+        );
+        let listed: Value = serde_json::from_str(&history(&["--bursts", "-w", "json"])?.text)?;
+        let burst = listed["bursts"].get(0).context("no burst")?;
+        ensure!(
+            burst["from_revision"] == good + 1
+                && burst["prefixes"] == json!([{"prefix": "cC8=", "deletes": 31}])
+        );
+
+        let source = format!("--yes --source={}", it.archive);
+        expect(&it.server, "undelete --prefix p/", 1, &["found no such deletion"])?;
+        expect(
+            &it.server,
+            &format!("undelete {source} --prefix p/ --time={time}"),
+            1,
+            &["found no such deletion"],
+        )?;
+        expect(&it.server, &format!("revert {source} --to-time={time} p/00"), 0, &["1 reverted"])?;
+        let text = ctl(it.server.address(), format!("undelete {source} --prefix p/"), 0)?;
+        ensure!(
+            text.contains("30 restored, 1 back already") && !text.contains("cluster"),
+            "{text}"
+        );
+        ensure!(stored(&it.server)? == before);
+
+        // The stopped archiver has missed this deletion, but the cluster has it.
+        it.put("p/00", "2")?;
+        it.client.delete("p/00")?;
+        expect(&it.server, &format!("undelete {source} p/00"), 0, &["1 restored"])?;
+        ensure!(stored(&it.server)?.starts_with("p/00=2"));
+
+        let other = Server::start(&quorate())?;
+        expect(
+            &other,
+            &format!("undelete {source} --prefix p/"),
+            0,
+            &["of another cluster", "31 restored"],
+        )?;
+    }
+    Ok(())
+}
+
+#[test]
+fn snapshot_from_before_the_deletion_serves() -> Outcome {
+    on_both(&[], |server| {
+        let client = Client::open(&server.url())?;
+        ["p/a", "p/kept", "p/old"].iter().try_for_each(|key| client.put(key, "1").map(drop))?;
+        client.delete("p/old")?;
+        let folder = tempfile::tempdir()?;
+        let file = folder.path().join("backup.db");
+        let mut save = Command::new(quorate().path);
+        succeed(save.args(["snapshot", "save", "--endpoints", &server.url()]).arg(&file))?;
+        client.delete("p/a")?;
+        client.compact(client.put("p/kept", "2")?, false)?;
+
+        let source = format!("--yes --source={}", file.display());
+        let line = format!("undelete {source} --prefix p/");
+        expect(server, &line, 0, &["of an unknown cluster", "before the deletion", "1 restored"])?;
+        expect(server, &line, 0, &["0 restored, 1 back already"])?;
+        ensure!(stored(server)? == "p/a=1 p/kept=2");
+        expect(server, &format!("undelete {source} p/old"), 0, &["1 restored"])?;
+        expect(
+            server,
+            &format!("revert {source} --prefix=p/ --to-revision=9"),
+            1,
+            &["from 1 to 5"],
+        )?;
+        expect(
+            server,
+            &format!("revert {source} --prefix=p/"),
+            0,
+            &["of an unknown cluster", "2 reverted"],
+        )?;
+        ensure!(stored(server)? == "p/a=1 p/kept=1");
+        Ok(())
+    })
+}
