@@ -19,8 +19,6 @@ pub(crate) struct Burst {
     pub(crate) first_ms: i64,
     pub(crate) last_ms: i64,
     pub(crate) deletes: usize,
-    /// The deletes of the revision with the fewest deletes.
-    pub(crate) revision_deletes_min: usize,
     /// The deletes by the prefix up to a key's last slash.
     prefixes: BTreeMap<Vec<u8>, usize>,
 }
@@ -70,13 +68,11 @@ impl Bursts {
         let burst = self.open.get_or_insert_with(|| Burst {
             first_revision: revision,
             first_ms: time_ms,
-            revision_deletes_min: usize::MAX,
             ..Burst::default()
         });
         burst.last_revision = revision;
         burst.last_ms = time_ms;
         burst.deletes += deletes.len();
-        burst.revision_deletes_min = burst.revision_deletes_min.min(deletes.len());
         deletes.iter().for_each(|key| burst.count(key));
         let credit_ms = (self.open_until_ms - time_ms).max(0) + CREDIT_MS * deletes.len() as i64;
         self.open_until_ms = time_ms + credit_ms.min(CREDIT_MS_MAX);

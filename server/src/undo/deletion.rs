@@ -80,6 +80,8 @@ pub(super) struct Deletion {
     pub(super) leases: BTreeSet<i64>,
     /// Whether the deletion began before the history, which therefore lacks the versions to bring back.
     pub(super) is_cut_off: bool,
+    /// Whether all its deletes are routine.
+    pub(super) is_routine: bool,
     /// Whether no later delete can join.
     is_closed: bool,
     /// The UIDs of the deleted Kubernetes objects that are not back yet.
@@ -151,6 +153,7 @@ impl Track {
         }
         if let Some(open) = self.open(moment, choice) {
             open.last = moment;
+            open.is_routine &= deleted.iter().all(|(_, mark)| mark.is_routine);
             open.add(deleted);
         } else if choice.admits(moment) {
             let first = match choice.since_revision {
@@ -159,6 +162,7 @@ impl Track {
             };
             let mut new =
                 Deletion { first, last: moment, is_closed: stands_alone, ..Deletion::default() };
+            new.is_routine = deleted.iter().all(|(_, mark)| mark.is_routine);
             new.add(deleted);
             if let Some(former) = self.latest.replace(new).filter(|it| !it.is_cut_off) {
                 self.earlier.push_front((former.first, former.keys.len()));

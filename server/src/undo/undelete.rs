@@ -77,19 +77,9 @@ pub(crate) async fn plan_undelete(
     let mut reason = "the archive begins after that time".to_owned();
     for source in &mut sources {
         let mut found = search(cluster, source, request).await?;
-        let end = source.last_revision();
-        let lags =
-            matches!(&found, Search::Found { deletion, .. } if deletion.first.revision > end);
-        if lags
-            && source.cluster_id() == Some(cluster.id)
-            && cluster.oldest_revision().await? <= end
-        {
-            // The cluster still has the revisions that the archive lacks, and so the exact deletion.
-            let own = search(cluster, &Source::Cluster(cluster), request).await?;
-            if matches!(&own, Search::Found { deletion, .. } if deletion.last.revision > end) {
-                found = own;
-                *source = Source::Cluster(cluster);
-            }
+        if let Some(later) = search_beyond(cluster, source, request, &found).await? {
+            found = later;
+            *source = Source::Cluster(cluster);
         }
         match found {
             Search::Found { deletion, mut notes } => {
@@ -122,6 +112,25 @@ pub(crate) async fn plan_undelete(
     Err(UndoError::Refused(format!(
         "{reason}; {remedy}, or name an older archive or snapshot with --source"
     )))
+}
+
+/// Returns a deletion that an archive lacks in part or whole, if its own cluster still has the revisions since.
+async fn search_beyond(
+    cluster: Cluster<'_>,
+    source: &Source<'_>,
+    request: &UndeleteRequest,
+    archived: &Search,
+) -> Result<Option<Search>, UndoError> {
+    let end = source.last_revision();
+    let lags = source.cluster_id() == Some(cluster.id) && end < cluster.revision;
+    if !lags || request.choice.time_ms.is_some() || cluster.oldest_revision().await? > end {
+        return Ok(None);
+    }
+    let own = search(cluster, &Source::Cluster(cluster), request).await?;
+    let Search::Found { deletion, .. } = &own else { return Ok(None) };
+    let is_relevant = !deletion.is_routine || matches!(archived, Search::Nothing { .. });
+    let is_later = deletion.last.revision > end;
+    Ok((is_relevant && is_later).then_some(own))
 }
 
 async fn search(

@@ -1,6 +1,6 @@
 //! Writes changes in transactions that compare the `mod_revision` of each key.
 //!
-//! A transaction that fails is split in halves, until the keys at fault are alone. So one rule covers conflicts, lost
+//! A transaction that fails is split, until the keys at fault are alone. So one rule covers conflicts, lost
 //! leases, missing permissions and the limits of the cluster, which a client cannot ask for. Related objects first try
 //! to stay together: a conflict removes only its own key from their transaction.
 //!
@@ -111,8 +111,9 @@ impl<'a, E: From<UndoError>> Writer<'a, E> {
             } else if count == 1 {
                 self.skip(&part[0], obstacle, is_related)?;
             } else {
-                let middle =
-                    if count > TRANSACTION_KEYS_MAX { TRANSACTION_KEYS_MAX } else { count / 2 };
+                // Related objects shrink slowly, so that as many as possible stay with their owner.
+                let middle = if is_related { count - count.div_ceil(8) } else { count / 2 };
+                let middle = middle.min(TRANSACTION_KEYS_MAX);
                 let second = part.split_off(middle);
                 parts.extend([second, part]);
             }

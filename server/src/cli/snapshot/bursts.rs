@@ -19,6 +19,8 @@ pub(super) struct Collector {
     deletes_min: usize,
     timeline: Option<TimelineId>,
     bursts: Bursts,
+    /// The deletes of the open burst in revisions that `--min-deletes` hides.
+    hidden: usize,
     found: Vec<Found>,
 }
 
@@ -26,13 +28,19 @@ pub(super) struct Collector {
 pub(super) struct Found {
     line: String,
     json: Value,
-    /// Whether `--min-deletes` hides some of its revisions.
+    /// Whether `--min-deletes` hides revisions that together have enough deletes.
     is_missed: bool,
 }
 
 impl Collector {
     pub(super) fn new(deletes_min: usize) -> Self {
-        Self { deletes_min, timeline: None, bursts: Bursts::default(), found: Vec::new() }
+        Self {
+            deletes_min,
+            timeline: None,
+            bursts: Bursts::default(),
+            hidden: 0,
+            found: Vec::new(),
+        }
     }
 
     pub(super) fn push(&mut self, listed: &Listed) {
@@ -43,6 +51,9 @@ impl Collector {
         }
         let ended = self.bursts.push(listed.revision, listed.time_ms, &listed.deletes);
         self.keep(ended);
+        if listed.deletes.len() < self.deletes_min {
+            self.hidden += listed.deletes.len();
+        }
     }
 
     pub(super) fn finish(mut self) -> Vec<Found> {
@@ -53,6 +64,7 @@ impl Collector {
 
     fn keep(&mut self, burst: Option<Burst>) {
         let Some((burst, timeline)) = burst.zip(self.timeline) else { return };
+        let is_missed = std::mem::take(&mut self.hidden) >= self.deletes_min;
         if burst.deletes < self.deletes_min {
             return;
         }
@@ -83,11 +95,7 @@ impl Collector {
             "deletes": deletes,
             "prefixes": prefixes.collect::<Value>(),
         });
-        self.found.push(Found {
-            line,
-            json,
-            is_missed: burst.revision_deletes_min < self.deletes_min,
-        });
+        self.found.push(Found { line, json, is_missed });
     }
 }
 
