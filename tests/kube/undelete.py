@@ -270,14 +270,18 @@ class Undelete(Run):
         paths = [*OBJECTS, *(f"{NAMESPACE}/configmaps/setting-{number}" for number in range(SETTINGS))]
         self.before = {path: essence(self.api.get(path)) for path in paths}
         lab.run("exec", "cp", "kubectl", "delete", "namespace", "shop", "--wait=false")
-        try:
-            self.ctl("undelete", "--namespace", "shop", "--yes")
-        except Failed as refusal:
-            require("still terminating" in str(refusal), refusal)
-        else:
-            raise Failed("the command succeeded")
+        # The API server compacts often here, and a compaction during the command ends it with another error.
+        outcome = until(15, "a refusal", self.try_too_early)
+        require(outcome == "refused", "the command succeeded")
         self.api.do("PATCH", f"{NAMESPACE}/configmaps/setting-0", {"metadata": {"finalizers": None}}, kind=MERGE)
         return "still terminating"
+
+    def try_too_early(self):
+        try:
+            return self.ctl("undelete", "--namespace", "shop", "--yes")
+        except Failed as refusal:
+            require("still terminating" in str(refusal), refusal)
+            return "refused"
 
     def compact(self):
         until(180, "the namespace is gone", lambda: self.api.ask("GET", NAMESPACE)[0] == 404)

@@ -15,6 +15,8 @@ use crate::text::quote;
 pub(super) const TRANSACTION_KEYS_MAX: usize = 128;
 /// Most of the default of `--max-request-bytes` in a member.
 const TRANSACTION_BYTES_MAX: usize = 1_400_000;
+const SUSPECT: &str = "it has vanished too, but is encrypted, so its owner is unknown; `undelete --namespace` \
+    brings it back together with its owner";
 
 /// The write of one key.
 #[derive(Clone, PartialEq, Message)]
@@ -100,6 +102,8 @@ pub(super) struct Facts {
     pub(super) live_leases: BTreeSet<i64>,
     /// Keys that come back even if a controller would make them again.
     pub(super) demanded: BTreeSet<Bytes>,
+    /// Encrypted objects outside the selection that have vanished too. The wanted objects may have owned them.
+    pub(super) suspects: Vec<Bytes>,
 }
 
 impl Default for Facts {
@@ -110,6 +114,7 @@ impl Default for Facts {
             current: State::new(),
             live_leases: BTreeSet::new(),
             demanded: BTreeSet::new(),
+            suspects: Vec::new(),
         }
     }
 }
@@ -144,7 +149,7 @@ pub(super) fn objects_in(root: &str, state: &State) -> Objects {
 /// # Errors
 /// [`UndoError::Refused`] while an unfinished deletion would delete an object again.
 pub(super) fn plan(facts: &Facts) -> Result<Plan, UndoError> {
-    let Facts { root, wanted, current, live_leases, demanded } = facts;
+    let Facts { root, wanted, current, live_leases, demanded, suspects } = facts;
     let creation = |key: &Bytes| Change::between(key.clone(), None, wanted.get(key));
     let objects = objects_in(root, wanted);
     let existing = objects_in(root, current);
@@ -197,6 +202,7 @@ pub(super) fn plan(facts: &Facts) -> Result<Plan, UndoError> {
     }
 
     // Order the objects, and name the risks.
+    plan.warnings.extend(suspects.iter().map(|key| (key.clone(), SUSPECT.to_owned())));
     let before = order::prerequisites(&planned);
     for keys in order::transactions(&planned) {
         let warning =

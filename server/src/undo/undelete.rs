@@ -265,10 +265,13 @@ async fn gather(
     // The garbage collector has deleted the dependents of an owner, also outside the selection.
     if deletion.namespaces.is_empty() && !matches!(selection, Selection::Namespaces { .. }) {
         for (key, version) in dependents(source, root, &facts.wanted, revision).await? {
-            if let Some(current) = get(cluster.client, &key).await? {
-                remember(&mut facts.current, &current);
+            let current = get(cluster.client, &key).await?;
+            if Object::read(root, &key, &version.value).is_some_and(|it| it.is_encrypted) {
+                facts.suspects.extend(current.is_none().then_some(key));
+            } else {
+                current.iter().for_each(|current| remember(&mut facts.current, current));
+                facts.wanted.insert(key, version);
             }
-            facts.wanted.insert(key, version);
         }
     }
     if let Selection::Keys(keys) = selection {
@@ -279,6 +282,8 @@ async fn gather(
 }
 
 /// Returns the further objects that the wanted objects owned in their namespaces, directly or through others.
+///
+/// Also returns all encrypted objects there, because their owners are unknown.
 async fn dependents(
     source: &Source<'_>,
     root: &str,
@@ -294,7 +299,8 @@ async fn dependents(
     for (root, names) in namespaces {
         let is_owned = |kv: &KeyValue| {
             let object = Object::read(&root, &kv.key, &kv.value);
-            !wanted.contains_key(&kv.key) && object.is_some_and(|object| !object.owners.is_empty())
+            !wanted.contains_key(&kv.key)
+                && object.is_some_and(|it| it.is_encrypted || !it.owners.is_empty())
         };
         let selection = Selection::Namespaces { root: root.clone(), names };
         candidates.extend(source.state(&selection, revision, is_owned).await?);
@@ -311,6 +317,6 @@ async fn dependents(
         let children = rest.extract_if(.., is_child).collect();
         generation = children;
     }
-    candidates.retain(|key, _| !rest.contains_key(key));
+    candidates.retain(|key, _| rest.get(key).is_none_or(|object| object.is_encrypted));
     Ok(candidates)
 }

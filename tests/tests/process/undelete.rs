@@ -158,7 +158,9 @@ fn owner_brings_its_dependents() -> Outcome {
         client.delete(secret)?;
         expect(server, &format!("undelete --yes {secret}"), 0, &["1 restored"])?;
         ensure!(stored(server)? == before);
-        Ok(())
+        client.put(secret, "k8s:enc:aescbc:v1:key:")?;
+        [owner, secret].iter().try_for_each(|key| client.delete(key))?;
+        expect(server, &format!("undelete --yes {owner}"), 0, &["is encrypted", "1 restored"])
     })
 }
 
