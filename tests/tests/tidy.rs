@@ -37,10 +37,12 @@ const IMPORTS: &[(&str, &[&str])] = &[
             "load",
             "console",
             "manifest",
+            "undo",
             "text",
         ],
     ),
     ("console", &["client", "usage", "mvcc", "load", "manifest", "text"]),
+    ("undo", &["backup", "client", "storage", "mvcc", "text"]),
     ("client", &["telemetry", "usage", "mvcc", "load", "text"]),
     (
         "server",
@@ -186,6 +188,7 @@ const CONFINED: &[(&str, &[&str])] = &[
         &[
             "cli",
             "console",
+            "undo",
             "client",
             "grpc",
             "api",

@@ -33,6 +33,7 @@ mod session;
 mod terminal;
 mod top;
 mod txn;
+mod undelete;
 pub(super) mod usage;
 mod watch;
 mod yaml;
@@ -211,6 +212,7 @@ async fn dispatch(program: &str, matches: &ArgMatches, options: Options) -> Resu
         "check" => perf::run(&client, args).await,
         "make-mirror" => mirror::run(&client, args).await,
         "revert" => revert::run(&client, args).await,
+        "undelete" => undelete::run(&client, args).await,
         "usage" => usage::run(&client, args).await,
         "completion" => complete(program, args),
         _ => print_version(ETCDCTL),
