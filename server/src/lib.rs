@@ -145,6 +145,7 @@ pub mod mvcc;
 pub mod net;
 pub mod peer;
 mod quota;
+mod rehearsal;
 pub mod replica;
 pub mod runtime;
 #[cfg(test)]

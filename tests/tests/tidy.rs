@@ -37,6 +37,22 @@ const IMPORTS: &[(&str, &[&str])] = &[
             "load",
             "console",
             "text",
+            "rehearsal",
+        ],
+    ),
+    // A rehearsal converts a snapshot, and applies etcd's entries to the result.
+    (
+        "rehearsal",
+        &[
+            "backup",
+            "client",
+            "runtime",
+            "storage",
+            "state_machine",
+            "consensus",
+            "auth",
+            "mvcc",
+            "text",
         ],
     ),
     ("console", &["client", "usage", "mvcc", "load", "text"]),

@@ -22,7 +22,7 @@ mod salvage;
 pub mod simulation;
 pub(crate) mod survey;
 
-pub(crate) use migrate::Goal;
+pub(crate) use migrate::{Forecast, Goal, convert, used_bytes};
 pub use migrate::{MigrateError, Migration};
 pub use restore::{BackupRestoreError, RestoreOptions, Restored, restore, restored_from};
 pub(crate) use restore::{RestoreTerms, check_empty, restore_nothing, restore_on, saved_revision};

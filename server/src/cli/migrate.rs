@@ -6,9 +6,10 @@ use std::sync::Arc;
 use clap::{Arg, ArgMatches, Command};
 
 use super::ctl::flag;
+use super::rehearse;
 use crate::backup::{Goal, MigrateError, Migration};
 use crate::config::{Config, ConfigError};
-use crate::server::{preflight, setup};
+use crate::server::{ServerError, preflight, setup};
 use crate::storage::data_dir::{DataDir, exit};
 use crate::storage::etcd::EtcdMember;
 use crate::storage::os_fs::OsFs;
@@ -40,6 +41,8 @@ impl CommandError {
 pub fn command(member_args: impl Iterator<Item = Arg>) -> Command {
     let shown = ["data-dir", "wal-dir", "config-file", "quorate-drop-v2"];
     let is_shown = move |arg: &Arg| shown.contains(&arg.get_id().as_str());
+    let member_args: Vec<Arg> =
+        member_args.map(|arg| if is_shown(&arg) { arg } else { arg.hide(true) }).collect();
     Command::new(NAME)
         .about("Converts the data directory of a stopped etcd in place")
         .after_help(
@@ -47,7 +50,9 @@ pub fn command(member_args: impl Iterator<Item = Arg>) -> Command {
              member, so that it checks them too. etcd's files stay in DATA_DIR/etcd-backup.",
         )
         .arg(flag("check", "Only check that the directory can be converted"))
-        .args(member_args.map(|arg| if is_shown(&arg) { arg } else { arg.hide(true) }))
+        .args(&member_args)
+        .args_conflicts_with_subcommands(true)
+        .subcommand(rehearse::command().args(member_args))
 }
 
 /// Runs `quorate migrate`. Succeeds without a change if the directory is converted already.
@@ -55,6 +60,9 @@ pub fn command(member_args: impl Iterator<Item = Arg>) -> Command {
 /// # Errors
 /// [`CommandError`], with a text for people.
 pub fn run(args: &ArgMatches) -> Result<(), CommandError> {
+    if let Some((rehearse::NAME, args)) = args.subcommand() {
+        return Ok(rehearse::run(args)?);
+    }
     let config = super::config_of_stopped_member(args)?;
     let setup = setup(&config, Arc::new(OsFs));
     let setup = setup.map_err(|error| ConfigError(format!("cannot start: {error}")))?;
@@ -74,7 +82,10 @@ pub fn run(args: &ArgMatches) -> Result<(), CommandError> {
         Migration::Interrupted => say("Found an interrupted migration."),
     }
     let goal = if args.get_flag("check") { Goal::Writes } else { Goal::Start };
-    let warnings = check_settings(&config, &migration)?;
+    let refused = |error: ServerError| ConfigError(error.to_string());
+    let mut warnings = preflight::check_files(&config, &migration).map_err(refused)?;
+    preflight::check_listeners(&config).map_err(refused)?;
+    warnings.extend(check_other_settings(&config)?);
     for warning in warnings.iter().chain(&migration.check(&setup, config.join.drops_v2, goal)?) {
         say(&format!("Warning: {warning}."));
     }
@@ -92,25 +103,21 @@ pub fn run(args: &ArgMatches) -> Result<(), CommandError> {
     Ok(())
 }
 
-/// Refuses the settings that a start would refuse. Returns warnings.
-fn check_settings(config: &Config, migration: &Migration) -> Result<Vec<String>, ConfigError> {
-    let refused = |error: &dyn std::error::Error| ConfigError(error.to_string());
-    let mut warnings = preflight::check_files(config, migration).map_err(|it| refused(&it))?;
-    preflight::check_listeners(config).map_err(|it| refused(&it))?;
+/// Checks the settings that `preflight` leaves out. Returns a warning if flags for TLS may be missing.
+pub(super) fn check_other_settings(config: &Config) -> Result<Option<String>, ConfigError> {
     if let Some(traces) = &config.traces {
-        Traces::start(traces).map_err(|it| refused(&it))?.stop();
+        Traces::start(traces).map_err(|error| ConfigError(error.to_string()))?.stop();
     }
     let unchecked = match (&config.listen.tls.client, &config.listen.tls.peer) {
         (None, None) => "TLS files",
         (None, Some(_)) => "TLS files for clients",
         (Some(_), None) => "TLS files for peers",
-        (Some(_), Some(_)) => return Ok(warnings),
+        (Some(_), Some(_)) => return Ok(None),
     };
-    warnings.push(format!(
+    Ok(Some(format!(
         "{unchecked} were not checked, because no flag names any. If the member has such flags, give them to this \
          command too"
-    ));
-    Ok(warnings)
+    )))
 }
 
 fn describe(etcd: &EtcdMember) -> String {

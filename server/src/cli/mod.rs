@@ -2,7 +2,7 @@
 //!
 //! - [`ctl`]: a client with the commands of `etcdctl`.
 //! - [`snapshot`]: saves, checks and restores backups.
-//! - [`migrate`]: converts the data directory of a stopped etcd.
+//! - [`migrate`]: converts the data directory of a stopped etcd. `rehearse` tries that beside a running etcd.
 //! - [`certs`]: makes CAs and certificates.
 //! - [`demo`]: a cluster of three processes on one machine.
 //! - [`discovery`]: finds the initial members before a member's first start.
@@ -13,6 +13,7 @@ pub mod demo;
 pub mod discovery;
 mod faults;
 pub mod migrate;
+mod rehearse;
 pub mod snapshot;
 
 use std::ffi::OsString;
@@ -128,12 +129,15 @@ fn without_dashes(arg: &OsString) -> Option<&str> {
     flag.starts_with(|c: char| c.is_ascii_alphabetic()).then_some(flag)
 }
 
+/// Returns the environment variables that are valid UTF-8.
+fn variables() -> impl Iterator<Item = (String, String)> {
+    std::env::vars_os()
+        .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
+}
+
 /// Returns the settings for a command that writes a data directory.
 fn config_of_stopped_member(args: &ArgMatches) -> Result<Config, ConfigError> {
-    let text = |(name, value): (OsString, OsString)| {
-        Some((name.into_string().ok()?, value.into_string().ok()?))
-    };
-    let config = config::load(args, std::env::vars_os().filter_map(text))?;
+    let config = config::load(args, variables())?;
     // With an ignored --data-dir, the command would change another directory.
     match config.notices.iter().find(|text| text.contains(config::BESIDE_FILE)) {
         Some(ignored) => Err(ConfigError(ignored.clone())),

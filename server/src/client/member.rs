@@ -15,8 +15,9 @@ use bytes::Bytes;
 use chrono::Utc;
 use quorate_proto::etcdserverpb::watch_request::RequestUnion;
 use quorate_proto::etcdserverpb::{
-    AuthStatusRequest, LeaseTimeToLiveRequest, RangeRequest, ResponseHeader, SnapshotRequest,
-    StatusRequest, StatusResponse, WatchCreateRequest, WatchRequest, WatchResponse,
+    AuthStatusRequest, HashKvRequest, LeaseTimeToLiveRequest, RangeRequest, ResponseHeader,
+    SnapshotRequest, StatusRequest, StatusResponse, WatchCreateRequest, WatchRequest,
+    WatchResponse,
 };
 use quorate_transport::Connector;
 use tokio::sync::mpsc;
@@ -32,6 +33,8 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 pub(crate) const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// As a key, the first key. As the end of a range, no end.
 const ZERO: Bytes = Bytes::from_static(b"\0");
+const COMPACTED: &str = "required revision has been compacted";
+const FUTURE: &str = "required revision is a future revision";
 
 /// The error of each method is a text for people.
 #[derive(Clone)]
@@ -55,6 +58,21 @@ pub(crate) enum TransferFault {
     Member(String),
     #[error(transparent)]
     Write(#[from] io::Error),
+}
+
+/// A hash of the keys. Hashes are comparable only if both revisions are equal.
+#[derive(Clone, Copy)]
+pub(crate) struct KeysHash {
+    pub(crate) revision: i64,
+    pub(crate) compact_revision: i64,
+    pub(crate) hash: u32,
+}
+
+/// The response to a request for a hash.
+pub(crate) enum HashReply {
+    Hash(KeysHash),
+    Compacted,
+    FutureRevision,
 }
 
 /// The events of all keys.
@@ -148,6 +166,27 @@ impl Member {
         Ok(self.call(ask).await?.granted_ttl.max(0))
     }
 
+    /// Returns the hash at `revision`, or at the current revision for 0. The member reads all rows, so the caller
+    /// sets the time limit.
+    pub(crate) async fn hash(&self, revision: i64) -> Result<HashReply, String> {
+        let ask = async || self.connection.maintenance().hash_kv(HashKvRequest { revision }).await;
+        match self.with_login(ask).await.map(Response::into_inner) {
+            Ok(reply) => {
+                // etcd 3.5 does not send `hash_revision`.
+                let current = reply.header.unwrap_or_default().revision;
+                let revision = if revision == 0 { current } else { revision };
+                Ok(HashReply::Hash(KeysHash {
+                    revision,
+                    compact_revision: reply.compact_revision,
+                    hash: reply.hash,
+                }))
+            }
+            Err(status) if status.message().ends_with(COMPACTED) => Ok(HashReply::Compacted),
+            Err(status) if status.message().ends_with(FUTURE) => Ok(HashReply::FutureRevision),
+            Err(status) => Err(self.explain(&status)),
+        }
+    }
+
     pub(crate) async fn watch(&self, start_revision: i64) -> Result<Watch, String> {
         let (key, range_end, fragment) = (ZERO, ZERO, true);
         let create =
@@ -202,18 +241,19 @@ impl Member {
         &self,
         call: impl AsyncFn() -> Result<Response<T>, Status>,
     ) -> Result<Result<T, Status>, String> {
-        let calling = async {
-            match call().await {
-                Err(status) if self.connection.is_outdated(&status) => {
-                    self.connection.log_in_again().await?;
-                    call().await
-                }
-                result => result,
-            }
-        };
-        let result = timeout(CALL_TIMEOUT, calling).await;
+        let result = timeout(CALL_TIMEOUT, self.with_login(call)).await;
         let result = result.map_err(|_| format!("no response within {CALL_TIMEOUT:?}"))?;
         Ok(result.map(Response::into_inner).inspect(|_| self.has_responded.set(true)))
+    }
+
+    async fn with_login<T>(&self, call: impl AsyncFn() -> Result<T, Status>) -> Result<T, Status> {
+        match call().await {
+            Err(status) if self.connection.is_outdated(&status) => {
+                self.connection.log_in_again().await?;
+                call().await
+            }
+            result => result,
+        }
     }
 
     fn explain(&self, status: &Status) -> String {

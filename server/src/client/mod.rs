@@ -20,7 +20,9 @@ pub(crate) use credentials::{Credentials, Login, NO_USER, token_header};
 pub(crate) use failover::{
     CallError, CallFault, DialOptions, FailoverClient, RETRY_INTERVAL, UNLIMITED,
 };
-pub(crate) use member::{CALL_TIMEOUT, Member, TransferFault, Unconfirmed, Watch};
+pub(crate) use member::{
+    CALL_TIMEOUT, HashReply, KeysHash, Member, TransferFault, Unconfirmed, Watch,
+};
 
 /// Returns the entries of a list like that of `--endpoints`.
 pub(crate) fn split_endpoints(endpoints: &str) -> impl Iterator<Item = &str> {

@@ -34,17 +34,25 @@ const WATCH_PROGRESS_INTERVAL_MIN: Duration = Duration::from_millis(100);
 /// Returns the configuration, or all its faults.
 ///
 /// A check records its fault in `settings`, and goes on with any value. No such value leaves this function.
-pub(super) fn config(mut settings: Settings) -> Result<Config, Vec<String>> {
+pub(super) fn config(settings: Settings) -> Result<Config, Vec<String>> {
+    let (config, faults) = config_and_faults(settings)?;
+    if faults.is_empty() { Ok(config) } else { Err(faults) }
+}
+
+/// Returns the configuration even if it has faults. Fails only if the configuration file cannot be read.
+pub(super) fn config_and_faults(
+    mut settings: Settings,
+) -> Result<(Config, Vec<String>), Vec<String>> {
     if settings.lacks_file {
         return Err(settings.into_faults());
     }
     let notices = std::mem::take(&mut settings.notices);
     let config = read(&settings, notices);
     if !settings.has_faults() {
-        return Ok(config);
+        return Ok((config, Vec::new()));
     }
     tls::check_files_exist(&settings);
-    Err(settings.into_faults())
+    Ok((config, settings.into_faults()))
 }
 
 fn read(settings: &Settings, mut notices: Vec<String>) -> Config {

@@ -264,6 +264,16 @@ pub fn load(
         .map_err(|faults| ConfigError(list_faults(&faults)))
 }
 
+/// As [`load`], but returns the faults beside the configuration. A setting with a fault has an arbitrary value, so no
+/// member may run with the result.
+pub(crate) fn load_despite_faults(
+    args: &clap::ArgMatches,
+    env: impl IntoIterator<Item = (String, String)>,
+) -> Result<(Config, Vec<String>), ConfigError> {
+    checks::config_and_faults(settings::Settings::merge(args, env, &[]))
+        .map_err(|faults| ConfigError(list_faults(&faults)))
+}
+
 /// Returns the faults that remain beside the flags `invalid_names`, which the command line had with invalid values.
 pub(crate) fn faults_beside(
     args: &clap::ArgMatches,

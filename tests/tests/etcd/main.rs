@@ -15,6 +15,7 @@ mod jwt;
 mod migration;
 mod migration_files;
 mod model;
+mod rehearsal;
 mod snapshots;
 mod startup;
 mod tokens;

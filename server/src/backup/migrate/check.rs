@@ -1,6 +1,7 @@
 //! Finds, before any change, why a migration would fail, lose data, or leave a member that cannot start.
 
 use std::io::{self, ErrorKind};
+use std::path::Path;
 
 use super::{Goal, MigrateError, Migration, space, swap};
 use crate::backup::restore::{Contents, RestoreOptions, revision_of};
@@ -69,9 +70,63 @@ impl Migration {
         let mut notices = check_v2(etcd, drops_v2).map_err(|refusal| refusal.of(setup))?;
         check_permissions(setup)?;
         let state_bytes = read_state(setup, etcd).map_err(EtcdError::from)?;
-        notices.extend(space::check(setup, etcd, state_bytes, goal)?);
+        for disk in space::disks(setup, etcd, state_bytes, None) {
+            notices.extend(disk.check(setup, goal)?);
+        }
         etcd.check_not_awaited()?;
         Ok(notices)
+    }
+}
+
+/// The result that [`Migration::check`] would have, if the running member stopped now.
+#[derive(Default)]
+pub(crate) struct Forecast {
+    pub(crate) refusals: Vec<String>,
+    pub(crate) warnings: Vec<String>,
+    /// The estimated size of the state store.
+    pub(crate) state_bytes: u64,
+    /// The free space that the member needs beside etcd's files, on all its disks together.
+    pub(crate) needed_bytes: u64,
+}
+
+impl Forecast {
+    /// Checks a snapshot of the member of `setup`, and the member's directories. The snapshot is in `scratch`.
+    pub(crate) fn new(
+        setup: &Setup,
+        etcd: &EtcdMember,
+        drops_v2: bool,
+        scratch: &Path,
+    ) -> Result<Self, MigrateError> {
+        let state_bytes = read_state(setup, etcd).map_err(EtcdError::from)?;
+        let mut forecast = Self { state_bytes, ..Self::default() };
+        let member = setup.data_dir.join("member");
+        let wal_dir = setup.wal_dir.clone().unwrap_or_else(|| member.join("wal"));
+        forecast.add(swap::check_movable(&member, &wal_dir).map(|()| None));
+        forecast.add(check_v2(etcd, drops_v2).map_err(|refusal| refusal.of(setup)));
+        forecast.add(match check_permissions(setup) {
+            Err(MigrateError::Io { path, error, .. })
+                if error.kind() == ErrorKind::ReadOnlyFilesystem =>
+            {
+                Ok(Some(format!(
+                    "{} is mounted read-only, so its permissions were not checked",
+                    path.display()
+                )))
+            }
+            checked => checked.map(|()| None),
+        });
+        for disk in space::disks(setup, etcd, state_bytes, Some(scratch)) {
+            forecast.needed_bytes += disk.needed_bytes(setup)?;
+            forecast.add(disk.check(setup, Goal::Writes));
+        }
+        Ok(forecast)
+    }
+
+    /// Takes the warnings of a check, or its refusal.
+    pub(crate) fn add(&mut self, checked: Result<impl IntoIterator<Item = String>, impl ToString>) {
+        match checked {
+            Ok(warnings) => self.warnings.extend(warnings),
+            Err(refusal) => self.refusals.push(refusal.to_string()),
+        }
     }
 }
 

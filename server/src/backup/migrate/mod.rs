@@ -10,8 +10,9 @@ mod swap;
 use std::io;
 use std::path::{Path, PathBuf};
 
+pub(crate) use self::check::Forecast;
 use self::check::Refusal;
-pub(crate) use self::space::Goal;
+pub(crate) use self::space::{Goal, used_bytes};
 use self::swap::Swap;
 use super::BackupRestoreError;
 use super::restore::{Contents, RESTORED_FROM, RestoreOptions};
@@ -145,7 +146,7 @@ impl Migration {
 }
 
 /// Creates a complete data directory for the member.
-fn convert(
+pub(crate) fn convert(
     setup: &Setup,
     etcd: &EtcdMember,
     (data_dir, wal_dir): (&Path, &Path),

@@ -11,6 +11,7 @@ use super::MigrateError;
 use crate::runtime::Setup;
 use crate::storage::data_dir::ETCD_MIGRATION;
 use crate::storage::etcd::EtcdMember;
+use crate::storage::free_space::FreeSpace;
 
 const MIB: u64 = 1 << 20;
 const PAGE_BYTES: u64 = 4096;
@@ -52,13 +53,44 @@ struct Demand {
     spare_bytes: u64,
 }
 
-/// Checks the space, and returns warnings. `records_bytes` is the sum of [`record_bytes`].
-pub(super) fn check(
-    setup: &Setup,
+/// The free space that a [`Demand`] needs on its file system.
+struct Needs {
+    start_bytes: u64,
+    writes_bytes: u64,
+    /// With a margin for the errors of the estimate.
+    safe_bytes: u64,
+}
+
+impl Demand {
+    fn needs(self, low_bytes: u64) -> Needs {
+        // The conversion demands the size of the database above the threshold, even if most of its pages are free.
+        let Demand { database_bytes, records_bytes, wal_bytes, spare_bytes } = self;
+        let conversion_bytes = database_bytes.map_or(0, |bytes| bytes + low_bytes);
+        let start_bytes = wal_bytes + conversion_bytes.max(records_bytes);
+        let writes_bytes = start_bytes.max(wal_bytes + spare_bytes + records_bytes + low_bytes);
+        // The size of the state store is an estimate, so a missing margin proves nothing.
+        let margin_bytes = database_bytes.map_or(0, |_| records_bytes / INNER_SHARE + FIXED_BYTES);
+        Needs { start_bytes, writes_bytes, safe_bytes: writes_bytes + margin_bytes }
+    }
+}
+
+/// The demand on one file system.
+pub(super) struct Disk<'a> {
+    dir: &'a Path,
+    demand: Demand,
+    /// The space of the files that are gone before the conversion begins.
+    reclaimed_bytes: u64,
+}
+
+/// Returns the disks that a migration writes to. `records_bytes` is the sum of [`record_bytes`].
+///
+/// `scratch` is the directory of a rehearsal, whose space counts as free.
+pub(super) fn disks<'a>(
+    setup: &'a Setup,
     etcd: &EtcdMember,
     records_bytes: u64,
-    goal: Goal,
-) -> Result<Vec<String>, MigrateError> {
+    scratch: Option<&Path>,
+) -> Vec<Disk<'a>> {
     let spare_bytes = setup.wal.segment_bytes;
     let entries = etcd.entries.iter().map(|entry| entry.data.len() as u64 + ENTRY_OVERHEAD_BYTES);
     let wal_bytes = entries.sum::<u64>().div_ceil(spare_bytes).max(1) * spare_bytes;
@@ -69,60 +101,61 @@ pub(super) fn check(
     // The migration first removes the files of an interrupted attempt.
     let reclaimed = |dir: &Path| used_bytes(&dir.join(ETCD_MIGRATION));
     let device = |dir: &Path| dir.metadata().ok().map(|found| found.dev());
-    let data_dir = &*setup.data_dir;
-    let warnings = match setup.wal_dir.as_deref() {
-        Some(wal_dir) if device(wal_dir) != device(data_dir) => [
-            check_disk(setup, data_dir, state, reclaimed(data_dir), goal)?,
-            check_disk(setup, wal_dir, wal, reclaimed(wal_dir), goal)?,
-        ],
-        wal_dir => {
-            let reclaimed_bytes = reclaimed(data_dir) + wal_dir.map_or(0, reclaimed);
-            let both = Demand { wal_bytes, spare_bytes, ..state };
-            [check_disk(setup, data_dir, both, reclaimed_bytes, goal)?, None]
-        }
+    let disk = |dir: &'a Path, demand, reclaimed_bytes: u64| {
+        let scratch = scratch.filter(|scratch| device(scratch) == device(dir));
+        Disk { dir, demand, reclaimed_bytes: reclaimed_bytes + scratch.map_or(0, used_bytes) }
     };
-    Ok(warnings.into_iter().flatten().collect())
+    let data_dir = &*setup.data_dir;
+    match setup.wal_dir.as_deref() {
+        Some(wal_dir) if device(wal_dir) != device(data_dir) => {
+            vec![disk(data_dir, state, reclaimed(data_dir)), disk(wal_dir, wal, reclaimed(wal_dir))]
+        }
+        wal_dir => {
+            let both = Demand { wal_bytes, spare_bytes, ..state };
+            vec![disk(data_dir, both, reclaimed(data_dir) + wal_dir.map_or(0, reclaimed))]
+        }
+    }
 }
 
-fn check_disk(
-    setup: &Setup,
-    dir: &Path,
-    demand: Demand,
-    reclaimed_bytes: u64,
-    goal: Goal,
-) -> Result<Option<String>, MigrateError> {
-    let failed = |action, error| MigrateError::Io { action, path: dir.to_owned(), error };
-    let space = setup.fs.free_space(dir).map_err(|error| failed("measure free space in", error))?;
-    let free_bytes = space.free_bytes.saturating_add(reclaimed_bytes);
-
-    // The conversion demands the size of the database above the threshold, even if most of its pages are free.
-    let Demand { database_bytes, records_bytes, wal_bytes, spare_bytes } = demand;
-    let conversion_bytes = database_bytes.map_or(0, |bytes| bytes + space.low_bytes());
-    let start_bytes = wal_bytes + conversion_bytes.max(records_bytes);
-    let writes_bytes = start_bytes.max(wal_bytes + spare_bytes + records_bytes + space.low_bytes());
-    // The size of the state store is an estimate, so a missing margin proves nothing.
-    let margin_bytes = database_bytes.map_or(0, |_| records_bytes / INNER_SHARE + FIXED_BYTES);
-    let needed_bytes = writes_bytes + margin_bytes;
-
-    let text = format!(
-        "the member needs {} MiB beside etcd's files, but {} MiB are free",
-        needed_bytes.div_ceil(MIB),
-        free_bytes / MIB
-    );
-    if free_bytes < if goal == Goal::Writes { writes_bytes } else { start_bytes } {
-        let text = format!("too little free space: {text}");
-        return Err(failed("migrate", io::Error::new(io::ErrorKind::StorageFull, text)));
+impl Disk<'_> {
+    fn measure(&self, setup: &Setup) -> Result<FreeSpace, MigrateError> {
+        setup.fs.free_space(self.dir).map_err(|error| self.failed("measure free space in", error))
     }
-    Ok((free_bytes < needed_bytes).then(|| {
+
+    fn failed(&self, action: &'static str, error: io::Error) -> MigrateError {
+        MigrateError::Io { action, path: self.dir.to_owned(), error }
+    }
+
+    /// Returns the free space with which [`Disk::check`] has no warning.
+    pub(super) fn needed_bytes(&self, setup: &Setup) -> Result<u64, MigrateError> {
+        Ok(self.demand.needs(self.measure(setup)?.low_bytes()).safe_bytes)
+    }
+
+    /// Checks the space, and returns any warning.
+    pub(super) fn check(&self, setup: &Setup, goal: Goal) -> Result<Option<String>, MigrateError> {
+        let space = self.measure(setup)?;
+        let free_bytes = space.free_bytes.saturating_add(self.reclaimed_bytes);
+        let Needs { start_bytes, writes_bytes, safe_bytes } = self.demand.needs(space.low_bytes());
+        let text = format!(
+            "the member needs {} MiB beside etcd's files, but {} MiB are free",
+            safe_bytes.div_ceil(MIB),
+            free_bytes / MIB
+        );
+        if free_bytes < if goal == Goal::Writes { writes_bytes } else { start_bytes } {
+            let text = format!("too little free space: {text}");
+            return Err(self.failed("migrate", io::Error::new(io::ErrorKind::StorageFull, text)));
+        }
+        Ok((free_bytes < safe_bytes).then(|| {
         format!(
             "the member may refuse writes until you free space in {} and run `etcdctl alarm disarm`: {text}",
-            dir.display()
+            self.dir.display()
         )
     }))
+    }
 }
 
 /// Returns the disk space of a file or a directory tree. An unreadable part counts as nothing.
-fn used_bytes(path: &Path) -> u64 {
+pub(crate) fn used_bytes(path: &Path) -> u64 {
     const BLOCK_BYTES: u64 = 512;
     match path.symlink_metadata() {
         Ok(found) if found.is_dir() => {

@@ -16,6 +16,7 @@
 //! of users itself would accept more tokens than its peers, and so more writes. Hence the rule for changes of users.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use bytes::Bytes;
@@ -27,8 +28,11 @@ use super::EtcdError;
 use super::members::decode_change;
 use crate::auth::{Access, AuthStore, Author, Change, ROOT, Rights};
 use crate::consensus::{Entry, EntryKind};
+use crate::lease::Lessor;
 use crate::mvcc::{Op, Put, Txn};
-use crate::state_machine::{Command, ConfChangeKind, Inventory, Request, encode, with_author};
+use crate::state_machine::{
+    Command, ConfChangeKind, Inventory, Request, StateMachine, encode, with_author,
+};
 use crate::storage::backup::{Image, ImageError};
 
 /// With the default election timeout, etcd raises a shorter TTL to this in apply.
@@ -46,11 +50,28 @@ struct V2Request {
     method: Bytes,
 }
 
+/// The state before the first translated entry.
+#[derive(Clone, Copy)]
+enum Base<'a> {
+    /// A migration translates the end of the WAL before it applies any entry.
+    Database(&'a Image),
+    /// A rehearsal applies each entry before it translates the next entry.
+    Applied(&'a Lessor),
+}
+
+/// The translation of one command for a rehearsal.
+pub(crate) struct Translated {
+    /// `None` for a command without effect.
+    pub(crate) request: Option<Request>,
+    /// Releases of etcd disagree on the command. A migration refuses that, but a rehearsal can compare the result.
+    pub(crate) is_disputed: bool,
+}
+
 /// Follows the state that decides the effects of the next entry.
 struct Translator<'a> {
-    image: &'a Image,
+    base: Base<'a>,
     index: u64,
-    auth: AuthStore,
+    auth: Arc<AuthStore>,
     has_peers: bool,
     /// Whether an alarm may be raised by now.
     has_alarm: bool,
@@ -59,6 +80,7 @@ struct Translator<'a> {
     leased: BTreeMap<i64, BTreeSet<Bytes>>,
     /// `leased` has the keys of the database. Most migrations never need them.
     has_stored_keys: bool,
+    is_disputed: bool,
 }
 
 /// Translates the entries after the state of `image` and `inventory`. Also returns whether there are users by then.
@@ -69,14 +91,15 @@ pub(super) fn translate(
     tail: &[Entry],
 ) -> Result<(Vec<Entry>, bool), EtcdError> {
     let mut translator = Translator {
-        image,
+        base: Base::Database(image),
         index: 0,
-        auth: AuthStore::clone(&inventory.auth),
+        auth: inventory.auth.clone(),
         has_peers,
         has_alarm: !inventory.alarms.is_empty(),
         learners: inventory.conf_state.learners.iter().copied().collect(),
         leased: BTreeMap::new(),
         has_stored_keys: false,
+        is_disputed: false,
     };
     let mut entries = Vec::with_capacity(tail.len());
     for entry in tail {
@@ -90,7 +113,37 @@ pub(super) fn translate(
     Ok((entries, !translator.auth.is_pristine()))
 }
 
+/// Translates the normal entry that `machine` applies next.
+pub(crate) fn translate_next(
+    machine: &StateMachine,
+    entry: &Entry,
+) -> Result<Translated, EtcdError> {
+    let mut translator = Translator {
+        base: Base::Applied(machine.lessor()),
+        index: entry.index,
+        auth: machine.shared_auth().get(),
+        has_peers: false,
+        has_alarm: machine.alarms().next().is_some(),
+        learners: BTreeSet::new(),
+        leased: BTreeMap::new(),
+        has_stored_keys: false,
+        is_disputed: false,
+    };
+    let request = translator.command(&entry.data)?.map(Request::decode).transpose();
+    let request = request.map_err(|_| translator.refusal(UNKNOWN))?;
+    Ok(Translated { request, is_disputed: translator.is_disputed })
+}
+
 impl Translator<'_> {
+    /// Ends a migration. A rehearsal continues, and lets the state machine judge the command.
+    fn dispute(&mut self) -> Result<(), EtcdError> {
+        self.is_disputed = true;
+        match self.base {
+            Base::Database(_) => Err(self.refusal(DISPUTED)),
+            Base::Applied(_) => Ok(()),
+        }
+    }
+
     fn refusal(&self, what: &'static str) -> EtcdError {
         EtcdError::Unapplied { index: self.index, what }
     }
@@ -132,7 +185,7 @@ impl Translator<'_> {
             request.alarm.is_some_and(|alarm| alarm.action() == AlarmAction::Activate);
         // Under NOSPACE, older releases refuse a transaction only for its own puts.
         if self.has_alarm && has_only_nested_puts(&command) {
-            return Err(self.refusal(DISPUTED));
+            self.dispute()?;
         }
         // Revision 0 lets the state machine judge by the permissions alone.
         let user = Author { name: header.username, revision: 0 };
@@ -147,11 +200,12 @@ impl Translator<'_> {
             Command::LeaseRevoke { .. } if is_current => Some(user),
             // etcd checks the keys of a lease, so any caller may revoke a lease without keys.
             Command::LeaseRevoke { id } => {
-                self.add_stored_keys()?;
-                if self.leased.contains_key(id) {
-                    return Err(self.refusal(DISPUTED));
+                self.add_stored_keys([*id])?;
+                let has_keys = self.leased.contains_key(id);
+                if has_keys {
+                    self.dispute()?;
                 }
-                Some(root)
+                Some(if has_keys { user } else { root })
             }
             _ => Some(root),
         };
@@ -162,11 +216,11 @@ impl Translator<'_> {
     fn change_users(&mut self, change: &Change, user: &Author) -> Result<bool, EtcdError> {
         let permitted = self.auth.rights(user).and_then(Rights::root);
         let after = permitted.and_then(|()| self.auth.after(change)).ok();
-        let Some(after) = after.filter(|after| *after != self.auth) else { return Ok(false) };
+        let Some(after) = after.filter(|after| *after != *self.auth) else { return Ok(false) };
         if self.has_peers {
             return Err(self.refusal("changes users or roles"));
         }
-        self.auth = after;
+        self.auth = Arc::new(after);
         Ok(true)
     }
 
@@ -178,7 +232,7 @@ impl Translator<'_> {
         add_puts(txn, &mut puts);
         let has_lease = puts.iter().any(|put| put.lease.is_some_and(|id| id != 0));
         if has_lease && self.auth.rights(user).and_then(Rights::root).is_err() {
-            self.add_stored_keys()?;
+            self.add_stored_keys(puts.iter().filter_map(|put| put.lease))?;
         }
         let Ok(rights) = self.auth.rights(user) else { return Ok(false) };
         let is_put_permitted = |put: &&Put| {
@@ -189,10 +243,11 @@ impl Translator<'_> {
         if !has_keys(rights, txn, false) {
             return Ok(false);
         }
-        match has_keys(rights, txn, true) && puts.iter().all(is_put_permitted) {
-            true => Ok(true),
-            false => Err(self.refusal(DISPUTED)),
+        let is_undisputed = has_keys(rights, txn, true) && puts.iter().all(is_put_permitted);
+        if !is_undisputed {
+            self.dispute()?;
         }
+        Ok(true)
     }
 
     fn add_leased(&mut self, lease: i64, key: &[u8]) {
@@ -201,11 +256,20 @@ impl Translator<'_> {
         }
     }
 
-    fn add_stored_keys(&mut self) -> Result<(), ImageError> {
+    /// Adds at least the keys that `leases` have in the base.
+    fn add_stored_keys(&mut self, leases: impl IntoIterator<Item = i64>) -> Result<(), ImageError> {
+        let image = match self.base {
+            Base::Database(image) => image,
+            Base::Applied(lessor) => {
+                for id in leases {
+                    lessor.keys(id, b"").for_each(|key| self.add_leased(id, key));
+                }
+                return Ok(());
+            }
+        };
         if std::mem::replace(&mut self.has_stored_keys, true) {
             return Ok(());
         }
-        let image = self.image;
         let mut rows = image.records("key");
         while let Some((revision, row)) = rows.next_record()? {
             let row = mvccpb::KeyValue::decode(row);

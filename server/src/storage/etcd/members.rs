@@ -87,14 +87,22 @@ pub(super) fn decode_change(data: &[u8]) -> Option<ConfChange> {
     Some(ConfChange { id: 0, kind, member })
 }
 
+/// Returns the members in the database, by their IDs.
+pub(super) fn listed(image: &Image) -> Result<BTreeMap<u64, Member>, EtcdError> {
+    let mut listed = BTreeMap::new();
+    for (key, value) in records(image, "members")? {
+        let invalid = |_| image.damaged(format!("member {key:?} cannot be read"));
+        let json: MemberJson = serde_json::from_slice(&value).map_err(invalid)?;
+        listed.insert(json.id, json.into());
+    }
+    Ok(listed)
+}
+
 /// Returns an inventory with only the members, the removed members and the configuration.
 pub(super) fn read(image: &Image, log: &Log, snap_dir: &Path) -> Result<Inventory, EtcdError> {
     let invalid = |key: &Bytes| image.damaged(format!("member {key:?} cannot be read"));
-    let (mut listed, mut removed) = (BTreeMap::<u64, Member>::new(), BTreeSet::new());
-    for (key, value) in records(image, "members")? {
-        let json: MemberJson = serde_json::from_slice(&value).map_err(|_| invalid(&key))?;
-        listed.insert(json.id, json.into());
-    }
+    let mut listed = listed(image)?;
+    let mut removed = BTreeSet::new();
     for (key, _) in records(image, "members_removed")? {
         let id = u64::from_str_radix(&String::from_utf8_lossy(&key), 16);
         removed.insert(id.map_err(|_| invalid(&key))?);

@@ -12,9 +12,12 @@
 //! Members stop at different indexes. One member's database has the effects that etcd gave an entry, while another
 //! member applies the translated entry. So a translation must have exactly etcd's effects: see `commands`. If the files
 //! leave any doubt, they are refused. The database of etcd 3.4 may be ahead of its own index: see `replay`.
+//!
+//! For a rehearsal, `live` reads the WAL of a running member instead.
 
 mod commands;
 mod database;
+mod live;
 mod members;
 mod replay;
 mod v2;
@@ -29,8 +32,10 @@ use std::sync::Arc;
 
 use rustix::fs::FlockOperation;
 
+pub(crate) use self::commands::translate_next;
 pub(crate) use self::database::{lease_record, read_lease_ttls};
 pub use self::database::{read_users, read_value, without_checkpoint};
+pub(crate) use self::live::{FollowError, LiveWal};
 use self::replay::Replay;
 pub(crate) use self::v2::V2Data;
 use self::wal::Log;

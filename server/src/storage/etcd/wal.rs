@@ -16,7 +16,7 @@ use crate::consensus::{Entry, EntryKind, HardState};
 use crate::storage::wal::record::{CRC, ENTRY, METADATA, SNAPSHOT, STATE};
 use crate::storage::wal::{Metadata, Position};
 
-const WORD_BYTES: usize = 8;
+pub(super) const WORD_BYTES: usize = 8;
 /// The number of bytes that a disk writes atomically.
 const SECTOR_BYTES: usize = 512;
 /// No real index or term is this large, and sums of smaller numbers cannot overflow.
@@ -43,21 +43,35 @@ pub(super) struct Log {
 /// Returns the part of an applied entry that the reader of the WAL needs.
 type Keep = fn(Entry) -> Option<Entry>;
 
+/// The meaning of a record.
+pub(super) enum Content {
+    Checksum,
+    Metadata(Metadata),
+    State(HardState),
+    Entry(Entry),
+    Snapshot(Position, Option<raftpb::ConfState>),
+}
+
 impl Log {
-    pub(super) fn read(dir: &Path, applied_index: u64, keep: Keep) -> Result<Self, EtcdError> {
-        let segments = segments(dir)?;
-        let no_wal = || EtcdError::NoWal { path: dir.to_owned() };
-        let mut log = Self {
+    /// Returns a log without records.
+    pub(super) fn new(dir: &Path, first_index: u64, applied_index: u64, keep: Keep) -> Self {
+        Self {
             dir: dir.to_owned(),
             metadata: Metadata { cluster_id: 0, member_id: 0 },
             hard_state: HardState::default(),
             applied_index,
-            first_index: segments.first().ok_or_else(no_wal)?.1,
+            first_index,
             entries: Vec::new(),
             snapshots: Vec::new(),
             crc: None,
             keep,
-        };
+        }
+    }
+
+    pub(super) fn read(dir: &Path, applied_index: u64, keep: Keep) -> Result<Self, EtcdError> {
+        let segments = segments(dir)?;
+        let no_wal = || EtcdError::NoWal { path: dir.to_owned() };
+        let mut log = Self::new(dir, segments.first().ok_or_else(no_wal)?.1, applied_index, keep);
         for (at, (_, _, path)) in segments.iter().enumerate() {
             let (mut file, mut bytes) =
                 (std::fs::File::open(path).map_err(EtcdError::io(path))?, Vec::new());
@@ -137,85 +151,103 @@ impl Log {
             if word == 0 {
                 break;
             }
-            let (length, padding) = ((word & (u64::MAX >> 8)) as usize, (word >> 56 & 7) as usize);
+            let (length, padding) = split_word(word);
             let (begin, end) = (offset + WORD_BYTES, offset + WORD_BYTES + length);
             let body = (end <= bytes.len()).then(|| bytes.slice(begin..end));
-            let Some(record) = body.and_then(|body| self.verified(body)) else {
+            let Some(record) = body.and_then(|body| verified(&mut self.crc, body)) else {
                 return match is_last && is_torn(bytes, begin, end) {
                     true => Ok(()),
                     false => Err(format!("the record at byte {offset} is corrupt")),
                 };
             };
-            self.add_record(record)
-                .map_err(|what| format!("the record at byte {offset} {what}"))?;
+            self.add(
+                content(record).map_err(|what| format!("the record at byte {offset} {what}"))?,
+            );
             offset = end + padding;
         }
         Ok(())
     }
 
-    /// Returns the record if its checksum continues that of the earlier records.
-    fn verified(&mut self, body: Bytes) -> Option<walpb::Record> {
-        let record = walpb::Record::decode(body).ok()?;
-        let expected = match record.r#type() {
-            CRC => self.crc.unwrap_or(record.crc()),
-            _ => crc32c::crc32c_append(self.crc?, record.data()),
-        };
-        (record.crc() == expected).then(|| {
-            self.crc = Some(expected);
-            record
-        })
-    }
-
-    fn add_record(&mut self, record: walpb::Record) -> Result<(), &'static str> {
-        let invalid = |_| "cannot be decoded";
-        let bounded =
-            |number| (number < NUMBER_MAX).then_some(number).ok_or("has too large a number");
-        match (record.r#type(), record.data.unwrap_or_default()) {
-            (CRC, stamp) if stamp.is_empty() => {}
-            (CRC, _) => {
-                return Err("belongs to Quorate, not to etcd (swap --wal-dir along with `member`)");
-            }
-            (METADATA, data) => {
-                let ids = etcdserverpb::Metadata::decode(data).map_err(invalid)?;
-                self.metadata = Metadata { cluster_id: ids.cluster_id(), member_id: ids.node_id() };
-            }
-            (STATE, data) => {
-                let state = raftpb::HardState::decode(data).map_err(invalid)?;
-                let (term, commit) = (bounded(state.term())?, state.commit());
-                self.hard_state = HardState { term, vote: state.vote(), commit };
-            }
-            (ENTRY, data) => {
-                let entry = raftpb::Entry::decode(data).map_err(invalid)?;
-                let kind = match raftpb::EntryType::try_from(entry.r#type.unwrap_or(0)) {
-                    Ok(raftpb::EntryType::EntryNormal) => EntryKind::Normal,
-                    Ok(raftpb::EntryType::EntryConfChange) => EntryKind::ConfChange,
-                    _ => return Err("has an entry of an unknown kind"),
-                };
-                let (index, term) = (bounded(entry.index())?, bounded(entry.term())?);
+    pub(super) fn add(&mut self, content: Content) {
+        match content {
+            Content::Checksum => {}
+            Content::Metadata(metadata) => self.metadata = metadata,
+            Content::State(hard_state) => self.hard_state = hard_state,
+            Content::Entry(entry) => {
                 // An entry replaces all entries from its index on.
-                self.entries.truncate(self.position_of(index));
-                let entry = Entry { index, term, kind, data: entry.data.unwrap_or_default() };
-                let is_needed = index >= self.applied_index || kind == EntryKind::ConfChange;
+                self.entries.truncate(self.position_of(entry.index));
+                let is_needed =
+                    entry.index >= self.applied_index || entry.kind == EntryKind::ConfChange;
                 if let Some(entry) = if is_needed { Some(entry) } else { (self.keep)(entry) } {
                     // A slice would keep the whole segment in memory.
                     let data = Bytes::copy_from_slice(&entry.data);
                     self.entries.push(Entry { data, ..entry });
                 }
             }
-            (SNAPSHOT, data) => {
-                let snapshot = walpb::Snapshot::decode(data).map_err(invalid)?;
-                let (index, term) = (bounded(snapshot.index())?, bounded(snapshot.term())?);
+            Content::Snapshot(position @ Position { index, term }, conf_state) => {
                 // A snapshot is committed, so an entry that contradicts it never will be.
                 let at = self.position_of(index);
                 if self.entries.get(at).is_some_and(|old| old.index == index && old.term != term) {
                     self.entries.truncate(at);
                 }
-                self.snapshots.push((Position { index, term }, snapshot.conf_state));
+                self.snapshots.push((position, conf_state));
             }
-            _ => return Err("has an unknown type"),
         }
-        Ok(())
     }
+}
+
+/// Returns the length of the record after a length word, and that of its padding.
+pub(super) fn split_word(word: u64) -> (usize, usize) {
+    ((word & (u64::MAX >> 8)) as usize, (word >> 56 & 7) as usize)
+}
+
+/// Returns the record if its checksum continues `crc`, which is that of the earlier records.
+pub(super) fn verified(crc: &mut Option<u32>, body: Bytes) -> Option<walpb::Record> {
+    let record = walpb::Record::decode(body).ok()?;
+    let expected = match record.r#type() {
+        CRC => crc.unwrap_or(record.crc()),
+        _ => crc32c::crc32c_append((*crc)?, record.data()),
+    };
+    (record.crc() == expected).then(|| {
+        *crc = Some(expected);
+        record
+    })
+}
+
+pub(super) fn content(record: walpb::Record) -> Result<Content, &'static str> {
+    let invalid = |_| "cannot be decoded";
+    let bounded = |number| (number < NUMBER_MAX).then_some(number).ok_or("has too large a number");
+    Ok(match (record.r#type(), record.data.unwrap_or_default()) {
+        (CRC, stamp) if stamp.is_empty() => Content::Checksum,
+        (CRC, _) => {
+            return Err("belongs to Quorate, not to etcd (swap --wal-dir along with `member`)");
+        }
+        (METADATA, data) => {
+            let ids = etcdserverpb::Metadata::decode(data).map_err(invalid)?;
+            Content::Metadata(Metadata { cluster_id: ids.cluster_id(), member_id: ids.node_id() })
+        }
+        (STATE, data) => {
+            let state = raftpb::HardState::decode(data).map_err(invalid)?;
+            let (term, commit) = (bounded(state.term())?, state.commit());
+            Content::State(HardState { term, vote: state.vote(), commit })
+        }
+        (ENTRY, data) => {
+            let entry = raftpb::Entry::decode(data).map_err(invalid)?;
+            let kind = match raftpb::EntryType::try_from(entry.r#type.unwrap_or(0)) {
+                Ok(raftpb::EntryType::EntryNormal) => EntryKind::Normal,
+                Ok(raftpb::EntryType::EntryConfChange) => EntryKind::ConfChange,
+                _ => return Err("has an entry of an unknown kind"),
+            };
+            let (index, term) = (bounded(entry.index())?, bounded(entry.term())?);
+            Content::Entry(Entry { index, term, kind, data: entry.data.unwrap_or_default() })
+        }
+        (SNAPSHOT, data) => {
+            let snapshot = walpb::Snapshot::decode(data).map_err(invalid)?;
+            let (index, term) = (bounded(snapshot.index())?, bounded(snapshot.term())?);
+            Content::Snapshot(Position { index, term }, snapshot.conf_state)
+        }
+        _ => return Err("has an unknown type"),
+    })
 }
 
 /// Returns whether an interrupted write explains an invalid record. As in etcd, the record exceeds the file, or a part
@@ -240,7 +272,7 @@ fn stated_length(head: &[u8]) -> Option<u64> {
 }
 
 /// Returns sequence, first index and path of the newest segments that have no gap.
-fn segments(dir: &Path) -> Result<Vec<(u64, u64, PathBuf)>, EtcdError> {
+pub(super) fn segments(dir: &Path) -> Result<Vec<(u64, u64, PathBuf)>, EtcdError> {
     let parse = |name: &str| {
         let (sequence, index) = name.strip_suffix(".wal")?.split_once('-')?;
         let number =

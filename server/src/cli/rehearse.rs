@@ -1,0 +1,187 @@
+//! `quorate migrate rehearse`: the flags, signals and output of a [rehearsal](crate::rehearsal).
+
+use std::cell::Cell;
+use std::io::{self, ErrorKind, IsTerminal as _, Write as _};
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::{Duration, Instant};
+
+use clap::{Arg, ArgMatches, Command};
+use tokio::signal::unix::{SignalKind, signal};
+
+use super::ctl::login;
+use super::migrate::check_other_settings;
+use crate::backup::{Forecast, Migration};
+use crate::client::split_endpoints;
+use crate::config::{self, Config, ConfigError};
+use crate::rehearsal::{self, Plan, Report};
+use crate::server::{ServerError, preflight, setup};
+use crate::storage::os_fs::OsFs;
+
+pub(super) const NAME: &str = "rehearse";
+
+/// The time between two lines of progress on a terminal, and in a log.
+const PROGRESS_INTERVALS: (Duration, Duration) =
+    (Duration::from_millis(250), Duration::from_secs(60));
+
+/// Returns the subcommand without the flags of a member.
+pub(super) fn command() -> Command {
+    let time = |name: &'static str| {
+        let parse =
+            |text: &str| config::duration(text).ok_or("expected a duration like 90s, 30m or 48h");
+        Arg::new(name).long(name).value_name("DURATION").value_parser(parse)
+    };
+    Command::new(NAME)
+        .about("Replays the writes of a running etcd in a scratch store, and compares the hashes")
+        .after_help(
+            "Run this beside one member of etcd 3.5 to 3.7, with all flags and variables of that member. It only reads. \
+             It costs etcd a snapshot, and a scan of all rows for each hash. Exit code 0 means that something was \
+             compared, all of it was equal, and `migrate --check` would refuse nothing. A rehearsal proves nothing about \
+             Raft, watches or latency.",
+        )
+        .arg(time("duration").help("End after this time [default: at Ctrl-C]"))
+        // Kubernetes keeps at least five minutes of history, so the default compares each of its revisions.
+        .arg(time("hash-interval").default_value("4m").help("Time between two hashes"))
+        .arg(Arg::new("scratch-dir").long("scratch-dir").value_name("DIR").value_parser(clap::value_parser!(PathBuf)).help(
+            "Directory for a private copy of all data, best on another disk than etcd's [default: $TMPDIR or /var/tmp]",
+        ))
+        .arg(Arg::new("write-out").long("write-out").short('w').value_name("FORMAT").value_parser(["simple", "json"]).default_value("simple").help("Format of the report"))
+        .arg(Arg::new("endpoints").long("endpoints").value_name("URLS").help("Client URL of the member [default: its --advertise-client-urls]"))
+        .args(login::args())
+}
+
+/// Rehearses, and prints the report. Fails unless the rehearsal has passed.
+pub(super) fn run(args: &ArgMatches) -> Result<(), ConfigError> {
+    let cannot_start = |error: io::Error| ConfigError(format!("cannot start: {error}"));
+    let (config, mut faults) = config::load_despite_faults(args, super::variables())?;
+    let has_valid_settings = faults.is_empty();
+    faults.extend(config.notices.iter().filter(|text| text.contains(config::BESIDE_FILE)).cloned());
+    let credentials = login::read(args).map_err(ConfigError)?;
+    login::ask_password(&credentials).map_err(ConfigError)?;
+
+    let screen =
+        Screen { is_terminal: io::stderr().is_terminal(), shown_at: Cell::new(Instant::now()) };
+    let say = |line: &str| screen.say(line);
+    let mut report = Report::default();
+    faults.into_iter().for_each(|fault| report.refuse(fault, &say));
+    let check_settings = |migration: &Migration, forecast: &mut Forecast| match has_valid_settings {
+        true => check_settings(&config, migration, forecast),
+        false => forecast
+            .warnings
+            .push("the certificates are checked only with valid settings".to_owned()),
+    };
+    let temporary = std::env::var_os("TMPDIR").filter(|dir| !dir.is_empty()).map(PathBuf::from);
+    let scratch_parent = args.get_one::<PathBuf>("scratch-dir").cloned().or(temporary);
+    let signals = count_signals().map_err(cannot_start)?;
+    let plan = Plan {
+        setup: setup(&config, Arc::new(OsFs)).map_err(cannot_start)?,
+        drops_v2: config.join.drops_v2,
+        endpoints: endpoints(args, &config),
+        credentials,
+        // `/tmp` is often in memory.
+        scratch_parent: scratch_parent.unwrap_or_else(|| "/var/tmp".into()),
+        duration: args.get_one("duration").copied(),
+        hash_interval: *args.get_one("hash-interval").expect("it has a default"),
+        signals: &signals,
+        check_settings: &check_settings,
+        say: &say,
+        show_progress: &|line| screen.show_progress(line),
+    };
+    rehearsal::run(&plan, &mut report);
+
+    screen.write("");
+    let text = match args.get_one::<String>("write-out").is_some_and(|format| format == "json") {
+        true => serde_json::to_string(&report).expect("a report has only texts and numbers") + "\n",
+        false => report.to_string(),
+    };
+    let printed = io::stdout().write_all(text.as_bytes());
+    match report.objection() {
+        Some(objection) => Err(ConfigError(objection.to_owned())),
+        None => printed.map_err(|error| ConfigError(format!("cannot print the report: {error}"))),
+    }
+}
+
+fn endpoints(args: &ArgMatches, config: &Config) -> Vec<String> {
+    let variable = std::env::var("ETCDCTL_ENDPOINTS").ok().filter(|urls| !urls.is_empty());
+    match args.get_one::<String>("endpoints").or(variable.as_ref()) {
+        Some(urls) => split_endpoints(urls).map(str::to_owned).collect(),
+        None => {
+            config.member.advertise_client_urls.iter().map(|url| url.as_str().to_owned()).collect()
+        }
+    }
+}
+
+/// Runs the checks of `migrate --check`, except for that of the listen addresses, which etcd holds.
+fn check_settings(config: &Config, migration: &Migration, forecast: &mut Forecast) {
+    forecast.add(match preflight::check_files(config, migration) {
+        Err(ServerError::Io(error) | ServerError::SelfSigned { error, .. })
+            if error.kind() == ErrorKind::ReadOnlyFilesystem =>
+        {
+            Ok(vec![format!(
+                "some files were not checked, because their mount is read-only: {error}"
+            )])
+        }
+        checked => checked,
+    });
+    forecast.add(check_other_settings(config));
+}
+
+/// Counts the signals that would end the process, and so leave the scratch store behind.
+fn count_signals() -> io::Result<Arc<AtomicU32>> {
+    let count = Arc::new(AtomicU32::new(0));
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let hangup = (!ignores_hangup()).then(SignalKind::hangup);
+    for kind in [SignalKind::interrupt(), SignalKind::terminate(), SignalKind::quit()]
+        .into_iter()
+        .chain(hangup)
+    {
+        let mut signals = runtime.block_on(async { signal(kind) })?;
+        let count = count.clone();
+        runtime.spawn(async move {
+            while signals.recv().await.is_some() {
+                count.fetch_add(1, Ordering::Relaxed);
+            }
+        });
+    }
+    std::thread::Builder::new()
+        .name("signals".into())
+        .spawn(move || runtime.block_on(std::future::pending::<()>()))?;
+    Ok(count)
+}
+
+/// Returns whether the process runs under `nohup`. SIGHUP is the lowest bit of the mask.
+fn ignores_hangup() -> bool {
+    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
+    let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
+    mask.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok())
+        .is_some_and(|mask| mask & 1 == 1)
+}
+
+/// Standard error. On a terminal, each line replaces the line of progress.
+struct Screen {
+    is_terminal: bool,
+    shown_at: Cell<Instant>,
+}
+
+impl Screen {
+    fn say(&self, line: &str) {
+        self.write(&format!("{line}\n"));
+    }
+
+    fn show_progress(&self, line: &str) {
+        let (on_terminal, in_log) = PROGRESS_INTERVALS;
+        match self.shown_at.get().elapsed() {
+            elapsed if self.is_terminal && elapsed >= on_terminal => self.write(line),
+            elapsed if elapsed >= in_log => self.say(line),
+            _ => return,
+        }
+        self.shown_at.set(Instant::now());
+    }
+
+    fn write(&self, text: &str) {
+        let erase = if self.is_terminal { "\r\x1b[K" } else { "" };
+        // A closed output is no reason to end a rehearsal.
+        let _ = io::stderr().write_all(format!("{erase}{text}").as_bytes());
+    }
+}

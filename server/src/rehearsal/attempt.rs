@@ -1,0 +1,306 @@
+//! Replays the WAL after one snapshot, and compares hashes.
+//!
+//! A hash depends on its revision and on the compact revision. The attempt chooses the first, and etcd the second:
+//!
+//! ```text
+//! scratch store at 900, compacted at 400    asks for the hash at 900
+//! etcd at 950, compacted at 700             responds with (900, 700)
+//! scratch store at 930, compacted at 700    hashes at 900, before it applies another entry
+//! ```
+//!
+//! Equal hashes vouch for each revision above the compact revision. For earlier revisions, they cover only the keys that remain.
+
+use std::time::{Duration, Instant};
+
+use super::difference::{self, Difference, Suspects};
+use super::scratch::ScratchStore;
+use super::source::{SECOND_SIGNAL, Status};
+use super::{POLL_INTERVAL, Rehearsal, STATUS_INTERVAL, Stop};
+use crate::client::{HashReply, KeysHash};
+use crate::consensus::{Entry, EntryKind};
+use crate::state_machine::Command;
+use crate::storage::etcd::{FollowError, LiveWal, translate_next};
+
+/// The longest replay between two checks of the clock and the signals.
+const REPLAY_TIME: Duration = Duration::from_millis(200);
+/// The longest wait for etcd to apply the entries of its own WAL, before a hash.
+const APPLY_WAIT: Duration = Duration::from_secs(2);
+/// The longest time to catch up at the end.
+const CATCH_UP_TIME: Duration = Duration::from_secs(10);
+/// An applied entry that stays missing from the WAL for so long counts as a gap. A record before it may be corrupt.
+const MISSING_TIME: Duration = Duration::from_secs(60);
+
+pub(super) struct Attempt<'a, 'b> {
+    rehearsal: &'a mut Rehearsal<'b>,
+    store: ScratchStore,
+    wal: LiveWal,
+    suspects: Suspects,
+    /// The revision of the snapshot, or of the last equal hash.
+    checked_revision: i64,
+    /// The revision and the compact revision of the scratch store when etcd sent its last hash.
+    asked_for: Option<(i64, i64)>,
+    asked_at: Option<Instant>,
+    /// A hash of etcd whose revisions the scratch store has yet to reach.
+    awaited: Option<KeysHash>,
+    /// An entry that etcd has applied but the WAL lacks, and the time since when.
+    missing: Option<(u64, Instant)>,
+    /// Why the last request has failed.
+    outage: Option<String>,
+}
+
+impl<'a, 'b> Attempt<'a, 'b> {
+    pub(super) fn new(rehearsal: &'a mut Rehearsal<'b>, store: ScratchStore, wal: LiveWal) -> Self {
+        let revisions = &mut rehearsal.report.revisions;
+        revisions.first.get_or_insert(store.revision());
+        revisions.last = Some(store.revision());
+        Self {
+            rehearsal,
+            checked_revision: store.revision(),
+            store,
+            wal,
+            suspects: Suspects::default(),
+            asked_for: None,
+            asked_at: None,
+            awaited: None,
+            missing: None,
+            outage: None,
+        }
+    }
+
+    pub(super) fn run(mut self) -> Result<(), Stop> {
+        let poll_interval = STATUS_INTERVAL.min(self.rehearsal.plan.hash_interval);
+        let mut next_poll = Instant::now();
+        while !self.rehearsal.is_over() {
+            let is_at_end = self.replay()?;
+            if Instant::now() >= next_poll {
+                let polled = self.poll(is_at_end);
+                self.note_outage(polled)?;
+                next_poll = Instant::now() + poll_interval;
+            }
+            if is_at_end {
+                std::thread::sleep(POLL_INTERVAL);
+            }
+        }
+        (self.rehearsal.plan.say)("Comparing a last time.");
+        match self.finish() {
+            Err(Stop::Request(reason)) => {
+                self.rehearsal.report.warn(format!("the last comparison has failed: {reason}"));
+                Ok(())
+            }
+            finished => finished,
+        }
+    }
+
+    /// Replays the entries that etcd has applied by now, and compares the result.
+    fn finish(&mut self) -> Result<(), Stop> {
+        let goal = self.status()?.applied_index;
+        let deadline = Instant::now() + CATCH_UP_TIME;
+        while self.store.applied_index < goal {
+            let is_at_end = self.replay()?;
+            if is_at_end && self.wal.last_index() >= goal {
+                break;
+            }
+            if Instant::now() > deadline || self.rehearsal.signals() >= SECOND_SIGNAL {
+                self.rehearsal
+                    .report
+                    .warn(format!("the replay has not reached etcd's entry {goal}"));
+                break;
+            }
+            if is_at_end {
+                std::thread::sleep(POLL_INTERVAL);
+            }
+        }
+        // The WAL must be read up to the snapshot, even if there is nothing to replay.
+        while self.wal.last_index() < self.store.applied_index && !self.replay()? {}
+        self.ask()?;
+        let deadline = Instant::now() + CATCH_UP_TIME;
+        while self.awaited.is_some() && Instant::now() < deadline && !self.replay()? {}
+        Ok(())
+    }
+
+    /// Applies entries for a short time, and compares an awaited hash. Returns whether the WAL has no more entries.
+    fn replay(&mut self) -> Result<bool, Stop> {
+        let deadline = Instant::now() + REPLAY_TIME;
+        while Instant::now() < deadline {
+            let Some(entry) = self.wal.next()? else { return Ok(true) };
+            self.apply(&entry)?;
+            if self.store.is_flush_due() {
+                self.rehearsal.dir.check_space(self.store.view.unflushed_bytes())?;
+                self.store.settle()?;
+            }
+            self.compare()?;
+        }
+        Ok(false)
+    }
+
+    fn apply(&mut self, entry: &Entry) -> Result<(), Stop> {
+        self.store.applied_index = entry.index;
+        let report = &mut *self.rehearsal.report;
+        if entry.kind == EntryKind::ConfChange {
+            report.count("member change");
+            return Ok(());
+        }
+        let translated = translate_next(&self.store.machine, entry).map_err(|_| {
+            let index = entry.index;
+            Stop::Unsuitable(format!(
+                "entry {index} of the WAL has a command that this version cannot translate"
+            ))
+        })?;
+        let before = self.store.revision();
+        let kind = translated.request.as_ref().map(|request| kind_of(&request.command));
+        let is_accepted =
+            translated.request.map_or(Ok(false), |request| self.store.apply(request))?;
+        report.count(kind.filter(|_| is_accepted).unwrap_or("without effect"));
+        if translated.is_disputed
+            || difference::is_judged_otherwise(&self.store.machine, entry, is_accepted)
+        {
+            self.suspects.add(before + 1);
+        }
+        report.revisions.replayed += self.store.revision().abs_diff(before);
+        report.revisions.last = Some(self.store.revision());
+        Ok(())
+    }
+
+    /// Shows the progress, and asks for a hash if that is due.
+    fn poll(&mut self, is_at_end: bool) -> Result<(), Stop> {
+        self.rehearsal.dir.check_space(0)?;
+        let status = self.status()?;
+        let Rehearsal { plan, report, .. } = &*self.rehearsal;
+        (plan.show_progress)(&report.progress());
+
+        self.missing = self.missing.filter(|(index, _)| *index > self.wal.last_index());
+        let (index, since) = *self.missing.get_or_insert((status.applied_index, Instant::now()));
+        if is_at_end && since.elapsed() > MISSING_TIME {
+            let reason = format!(
+                "etcd has applied entry {index}, but its WAL has no valid record after entry {}",
+                self.wal.last_index()
+            );
+            return Err(FollowError::Gap { reason, index }.into());
+        }
+        match self.asked_at {
+            Some(asked_at) if asked_at.elapsed() < plan.hash_interval => Ok(()),
+            _ => self.ask(),
+        }
+    }
+
+    /// Turns a failed request into a message. The replay needs no connection, so it continues while etcd restarts.
+    fn note_outage(&mut self, result: Result<(), Stop>) -> Result<(), Stop> {
+        let outage = match result {
+            Err(Stop::Request(reason)) => Some(reason),
+            other => other.map(|()| None)?,
+        };
+        if let (None, Some(reason)) = (&self.outage, &outage) {
+            (self.rehearsal.plan.say)(&format!("Waiting for etcd: {reason}."));
+        }
+        self.outage = outage;
+        Ok(())
+    }
+
+    fn status(&mut self) -> Result<Status, Stop> {
+        let status = self.rehearsal.source.status()?;
+        if status.is_reconnected {
+            self.wal.check_unchanged()?;
+        }
+        self.rehearsal.report.revisions.etcd = Some(status.revision);
+        Ok(status)
+    }
+
+    /// Asks etcd for a hash, unless the result could show nothing new.
+    fn ask(&mut self) -> Result<(), Stop> {
+        let revisions @ (revision, compact_revision) = self.store.view.revisions();
+        // An outdated copy of the data directory has the member's IDs too, but lacks the end of the snapshot.
+        let is_wal_current = self.wal.last_index() >= self.store.applied_index;
+        if self.asked_for == Some(revisions) || !is_wal_current {
+            return Ok(());
+        }
+
+        // Once etcd has applied the same entries, a missing revision is a difference.
+        let deadline = Instant::now() + APPLY_WAIT;
+        while self.status()?.applied_index < self.store.applied_index {
+            if Instant::now() > deadline {
+                return Err(Stop::Request(
+                    "the member has not applied its committed entries".to_owned(),
+                ));
+            }
+            std::thread::sleep(POLL_INTERVAL);
+        }
+
+        // A failed request may have cost a scan too.
+        self.asked_at = Some(Instant::now());
+        let source = &self.rehearsal.source;
+        let reply =
+            if revision > compact_revision { source.hash(revision)? } else { HashReply::Compacted };
+        self.awaited = match reply {
+            HashReply::Hash(hash) => Some(hash),
+            HashReply::FutureRevision => return Err(self.different(revision)),
+            // After a compaction at revision 0, etcd may send that compaction's hash instead of the current hash.
+            HashReply::Compacted => match source.hash(0)? {
+                HashReply::Hash(hash) if hash.compact_revision >= revision => Some(hash),
+                _ => None,
+            },
+        };
+        self.asked_for = self.awaited.map(|_| revisions);
+        self.compare()
+    }
+
+    /// Compares the awaited hash, if the scratch store has reached its revisions.
+    fn compare(&mut self) -> Result<(), Stop> {
+        let is_reached = |theirs: &mut KeysHash| {
+            let (revision, compact_revision) = self.store.view.revisions();
+            revision >= theirs.revision && compact_revision >= theirs.compact_revision
+        };
+        let Some(theirs) = self.awaited.take_if(is_reached) else { return Ok(()) };
+        let is_readable = self.store.view.compact_revision() == theirs.compact_revision;
+        let ours = is_readable.then(|| self.store.hash(theirs.revision)).transpose()?;
+        let revisions = (theirs.revision, theirs.compact_revision);
+        let Some(ours) =
+            ours.filter(|ours| (ours.hash_revision, ours.compact_revision) == revisions)
+        else {
+            self.asked_for = None;
+            return Ok(());
+        };
+        if ours.hash != theirs.hash {
+            return Err(self.different(theirs.revision));
+        }
+
+        let report = &mut *self.rehearsal.report;
+        let covered = theirs.revision - self.checked_revision.max(theirs.compact_revision);
+        report.revisions.compared += u64::try_from(covered).unwrap_or(0);
+        report.revisions.last_equal = Some(theirs.revision);
+        report.equal_hashes += 1;
+        self.checked_revision = theirs.revision;
+        self.suspects.clear_up_to(theirs.revision);
+        (self.rehearsal.plan.say)(&format!("Equal at revision {}.", theirs.revision));
+        Ok(())
+    }
+
+    /// Finds the difference at or before `revision`. Any failure of that search leaves the difference without a key.
+    fn different(&mut self, revision: i64) -> Stop {
+        (self.rehearsal.plan.say)(&format!(
+            "The hashes differ at revision {revision}. Taking a snapshot to find the key."
+        ));
+        let mut search = || {
+            let bytes = self.status()?.database_bytes;
+            let path = self.rehearsal.source.download(&self.rehearsal.dir, bytes, SECOND_SIGNAL)?;
+            difference::find(&self.store, &path, revision, &self.suspects)
+        };
+        Stop::Different(search().unwrap_or_else(|stop| {
+            Difference::of_hashes(revision, &format!("the search for the key has failed: {stop}"))
+        }))
+    }
+}
+
+fn kind_of(command: &Command) -> &'static str {
+    match command {
+        Command::Put(_) => "put",
+        Command::DeleteRange(_) => "delete",
+        Command::Txn(_) => "transaction",
+        Command::Compact { .. } => "compaction",
+        Command::LeaseGrant { .. } => "lease grant",
+        Command::LeaseRevoke { .. } | Command::LeaseExpire(_) => "lease revoke",
+        Command::Alarm(_) => "alarm",
+        Command::Auth(_) => "user or role change",
+        Command::SetAttributes(_) => "member change",
+        Command::LeaseCheckpoint(_) | Command::SetClusterVersion(_) => "without effect",
+    }
+}
