@@ -170,7 +170,13 @@ impl Member {
     /// sets the time limit.
     pub(crate) async fn hash(&self, revision: i64) -> Result<HashReply, String> {
         let ask = async || self.connection.maintenance().hash_kv(HashKvRequest { revision }).await;
-        match self.with_login(ask).await.map(Response::into_inner) {
+        let mut response = self.with_login(ask).await;
+        // etcd 3.5 reports an outdated token with other texts for this RPC.
+        if response.as_ref().is_err_and(|status| status.message().starts_with("auth: ")) {
+            self.connection.log_in_again().await.map_err(|status| self.explain(&status))?;
+            response = ask().await;
+        }
+        match response.map(Response::into_inner) {
             Ok(reply) => {
                 // etcd 3.5 does not send `hash_revision`.
                 let current = reply.header.unwrap_or_default().revision;

@@ -140,12 +140,12 @@ impl<'a, 'b> Attempt<'a, 'b> {
             report.count("member change");
             return Ok(());
         }
-        let translated = translate_next(&self.store.machine, entry).map_err(|_| {
-            let index = entry.index;
-            Stop::Unsuitable(format!(
-                "entry {index} of the WAL has a command that this version cannot translate"
-            ))
-        })?;
+        let Ok(translated) = translate_next(&self.store.machine, entry) else {
+            // The next hash shows whether etcd has given the command an effect.
+            report.count("unknown to Quorate");
+            report.warn("etcd has accepted a request that Quorate would refuse, such as an invalid sort order".to_owned());
+            return Ok(());
+        };
         let before = self.store.revision();
         let kind = translated.request.as_ref().map(|request| kind_of(&request.command));
         let is_accepted =

@@ -20,6 +20,18 @@ use super::{
 };
 use crate::runtime;
 
+/// Only etcd 3.5 accepts such a transaction, and may crash.
+fn has_unknown_sort(txn: &pb::TxnRequest) -> bool {
+    txn.success.iter().chain(&txn.failure).any(|op| match &op.request {
+        Some(pb::request_op::Request::RequestRange(range)) => {
+            pb::range_request::SortTarget::try_from(range.sort_target).is_err()
+                || pb::range_request::SortOrder::try_from(range.sort_order).is_err()
+        }
+        Some(pb::request_op::Request::RequestTxn(nested)) => has_unknown_sort(nested),
+        _ => false,
+    })
+}
+
 /// Sends random requests that may reach the WAL.
 async fn send_random(peer: &mut Peer, generator: &mut Generator, count: usize) {
     for _ in 0..count {
@@ -33,7 +45,8 @@ async fn send_random(peer: &mut Peer, generator: &mut Generator, count: usize) {
                 | Operation::Lease(_)
                 | Operation::Auth(_)
         );
-        if !is_write {
+        if !is_write || matches!(operation.request(), Operation::Txn(txn) if has_unknown_sort(txn))
+        {
             continue;
         }
         let mut reply = peer.ask(&operation).await;

@@ -6,8 +6,10 @@ use std::path::Path;
 use std::process::Command;
 
 use prost::Message as _;
+use quorate_proto::authpb::{Permission, permission};
 use quorate_proto::{etcdserverpb as pb, walpb};
 use quorate_tests::blocking::{Client, succeed};
+use quorate_tests::diff::users;
 use quorate_tests::login::Login;
 use quorate_tests::process::disk::Disk;
 use quorate_tests::process::{Server, locate};
@@ -15,11 +17,14 @@ use rustix::process::Signal;
 use serde_json::json;
 
 use super::{
-    OFTEN, Outcome, Rehearsal, command, names, position, put, quorate, segments, single, wal_head,
+    OFTEN, Outcome, Rehearsal, command, etcd, names, position, put, quorate, segments, single,
+    wal_head,
 };
 
 const CERTIFICATES: &str =
     concat!(env!("CARGO_MANIFEST_DIR"), "/../proto/transport/tests/certificates");
+
+const UNCHANGED: [&str; 2] = ["", ""];
 
 /// Updates a copy of the WAL, in which one text replaces another of the same length. A rehearsal that follows the copy
 /// applies another command than etcd, as it would with a fault in apply.
@@ -36,7 +41,9 @@ fn falsify_wal(server: &Server, copy: &Path, [right, wrong]: [&str; 2]) -> Outco
         };
         rest = &after[length.next_multiple_of(8)..];
         let mut data = record.data().to_vec();
-        if let Some(at) = position(&data, right) {
+        if right != wrong
+            && let Some(at) = position(&data, right)
+        {
             data[at..at + right.len()].copy_from_slice(wrong.as_bytes());
         }
         crc = crc32c::crc32c_append(crc, &data);
@@ -61,7 +68,14 @@ fn planted_fault_is_reported_with_its_key() -> Outcome {
     let client = Client::open(&server.url())?;
     client.put("victim", "")?;
     client.put("doomed", "")?;
-    let cases: [(_, &dyn Fn() -> Outcome, _, _); 3] = [
+    let cases: [(_, &dyn Fn() -> Outcome, _, _); 4] = [
+        // The translation cannot decode this command.
+        (
+            ["\n\x03odd", "\x0f\x03odd"],
+            &|| client.put("odd", "").and_then(|_| client.put("next", "")).map(drop),
+            "odd",
+            "etcd has a put",
+        ),
         (
             ["s3cret", "s3creT"],
             &|| client.put("a\nkey", "s3cret").map(drop),
@@ -112,32 +126,56 @@ fn planted_fault_is_reported_with_its_key() -> Outcome {
 
 #[test]
 fn listed_difference_starts_over_three_times() -> Outcome {
-    let server = single(&[])?;
-    let client = Client::open(&server.url())?;
-    let login = Login::anonymous(&server.url())?;
-    let mut rehearsal = Rehearsal::start(&server, &[OFTEN])?;
+    let server = single(users::FLAGS)?;
+    let root = Login::secure(&server.url())?;
+    let grant = |access: permission::Type, end: &'static str| {
+        let perm =
+            Some(Permission { perm_type: access.into(), key: "a".into(), range_end: end.into() });
+        root.send(
+            "Auth/RoleGrantPermission",
+            pb::AuthRoleGrantPermissionRequest { name: "shop".into(), perm },
+        )
+    };
+    grant(permission::Type::Read, "b")?;
+    grant(permission::Type::Write, "c")?;
+    let mut rehearsal = Rehearsal::start(&server, &[OFTEN, "--user=root:secret-of-root"])?;
     for round in 1..=4 {
-        client.compact(client.put("tick", "")?, true)?;
-        rehearsal.wait_equal(&login)?;
-        // etcd keeps another hash for a compaction at the revision that has deleted the last key.
-        rehearsal.signal(Signal::STOP)?;
-        let last = client.put("tick", "")?;
-        client.compact(last, true)?;
-        client.delete("tick")?;
-        client.compact(last + 1, true)?;
-        rehearsal.signal(Signal::CONT)?;
+        rehearsal.wait_for("Following the WAL", round)?;
+        // Quorate replaces the grant, and etcd keeps both.
+        grant(permission::Type::Read, "c")?;
+        Login::of("shop", &server.url())?.put("b", "")?;
+        root.put("tick", "")?;
+        root.put("tick", "")?;
         rehearsal.wait_for("hashes differ at", round)?;
-        if round < 4 {
-            rehearsal.wait_for("Following the WAL", round + 1)?;
-        }
     }
     let report = rehearsal.report("different")?;
     let differences = report["differences"].as_array().into_iter().flatten();
-    assert_eq!(
-        differences.map(|it| it["listed"].as_str()).collect::<Vec<_>>(),
-        [Some("HashKV"); 4]
-    );
+    let found: Vec<_> = differences.map(|it| json!([it["key"], it["listed"]])).collect();
+    assert_eq!(found, vec![json!(["b", "Users"]); 4]);
     assert_eq!(report["start_overs"].as_array().map(Vec::len), Some(3));
+    Ok(())
+}
+
+#[test]
+fn hash_without_keys_is_a_listed_difference() -> Outcome {
+    let server = single(&[])?;
+    let client = Client::open(&server.url())?;
+    client.compact(client.put("key", "")?, true)?;
+    let copy = tempfile::tempdir()?;
+    falsify_wal(&server, copy.path(), UNCHANGED)?;
+    let mut rehearsal =
+        Rehearsal::start(&server, &[OFTEN, &format!("--wal-dir={}", copy.path().display())])?;
+
+    // etcd compacts at the revision that has deleted the last key, before the rehearsal reaches that revision.
+    rehearsal.signal(Signal::STOP)?;
+    client.delete("key")?;
+    client.delete("no key, but an entry after the commit")?;
+    falsify_wal(&server, copy.path(), UNCHANGED)?;
+    client.compact(3, true)?;
+    rehearsal.signal(Signal::CONT)?;
+    rehearsal.wait_for("Starting over", 1)?;
+    falsify_wal(&server, copy.path(), UNCHANGED)?;
+    assert_eq!(rehearsal.stop("different")?["differences"][0]["listed"], "HashKV");
     Ok(())
 }
 
@@ -176,7 +214,7 @@ fn foreign_or_outdated_files_prove_nothing() -> Outcome {
     );
 
     let copy = tempfile::tempdir()?;
-    falsify_wal(&server, copy.path(), ["none", "none"])?;
+    falsify_wal(&server, copy.path(), UNCHANGED)?;
     Client::open(&server.url())?.put("after the copy", "")?;
     let mut rehearsal = Rehearsal::spawn(command(
         &server,
@@ -202,6 +240,21 @@ fn refused_settings_fail_an_equal_rehearsal() -> Outcome {
     {
         let report = Rehearsal::start(&server, flags)?.stop("refused")?;
         assert!(report["refusals"][0].to_string().contains(reason), "{report:#}");
+    }
+    Ok(())
+}
+
+#[test]
+fn only_existing_v2_keys_are_refused() -> Outcome {
+    let has_v2 = succeed(Command::new(etcd()?.path).arg("--version"))?.contains("Version: 3.5.");
+    let server = single(if has_v2 { &["--enable-v2"] } else { &[] })?;
+    Rehearsal::start(&server, &[])?.stop("equal")?;
+    if has_v2 {
+        let url = format!("{}/v2/keys/old", server.url());
+        succeed(Command::new("curl").args(["-fsS", "-X", "PUT", "-d", "value=1", &url]))?;
+        let report = Rehearsal::start(&server, &[])?.stop("refused")?;
+        assert!(report["refusals"][0].to_string().contains("--quorate-drop-v2"), "{report:#}");
+        Rehearsal::start(&server, &["--quorate-drop-v2"])?.stop("equal")?;
     }
     Ok(())
 }
