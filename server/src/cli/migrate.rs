@@ -51,6 +51,7 @@ pub fn command(member_args: impl Iterator<Item = Arg>) -> Command {
         )
         .arg(flag("check", "Only check that the directory can be converted"))
         .args(&member_args)
+        .override_usage("quorate migrate [OPTIONS] [COMMAND]")
         .args_conflicts_with_subcommands(true)
         .subcommand(rehearse::command().args(member_args))
 }

@@ -28,7 +28,6 @@ use super::EtcdError;
 use super::members::decode_change;
 use crate::auth::{Access, AuthStore, Author, Change, ROOT, Rights};
 use crate::consensus::{Entry, EntryKind};
-use crate::lease::Lessor;
 use crate::mvcc::{Op, Put, Txn};
 use crate::state_machine::{
     Command, ConfChangeKind, Inventory, Request, StateMachine, encode, with_author,
@@ -56,7 +55,7 @@ enum Base<'a> {
     /// A migration translates the end of the WAL before it applies any entry.
     Database(&'a Image),
     /// A rehearsal applies each entry before it translates the next entry.
-    Applied(&'a Lessor),
+    Applied(&'a StateMachine),
 }
 
 /// The translation of one command for a rehearsal.
@@ -119,7 +118,7 @@ pub(crate) fn translate_next(
     entry: &Entry,
 ) -> Result<Translated, EtcdError> {
     let mut translator = Translator {
-        base: Base::Applied(machine.lessor()),
+        base: Base::Applied(machine),
         index: entry.index,
         auth: machine.shared_auth().get(),
         has_peers: false,
@@ -260,9 +259,9 @@ impl Translator<'_> {
     fn add_stored_keys(&mut self, leases: impl IntoIterator<Item = i64>) -> Result<(), ImageError> {
         let image = match self.base {
             Base::Database(image) => image,
-            Base::Applied(lessor) => {
+            Base::Applied(machine) => {
                 for id in leases {
-                    lessor.keys(id, b"").for_each(|key| self.add_leased(id, key));
+                    machine.lessor().keys(id, b"").for_each(|key| self.add_leased(id, key));
                 }
                 return Ok(());
             }
