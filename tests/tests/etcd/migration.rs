@@ -336,6 +336,21 @@ fn nested_put_under_alarm_needs_etcd() -> Outcome {
 }
 
 #[test]
+fn anonymous_nested_put_needs_etcd() -> Outcome {
+    use pb::request_op::Request::{RequestPut, RequestTxn};
+    let mut server = Server::start(&etcd()?)?;
+    Login::secure(&server.url())?;
+    let kill = forget_writes(&mut server)?;
+    // etcd 3.5.16 permits this put, and 3.5.36 does not.
+    let nested = txn(RequestTxn(txn(RequestPut(put("nested", 0)))));
+    let _ = Login::anonymous(&server.url())?.send("KV/Txn", nested);
+    kill(&mut server)?;
+    let ended = migrate(&server, &["--check"])?;
+    ensure!(ended.code == Some(11) && ended.text.contains("only some releases"), "{}", ended.text);
+    Ok(())
+}
+
+#[test]
 fn received_snapshot_replaces_older_database() -> Outcome {
     let program = etcd()?.with(&["--snapshot-count=20", "--snapshot-catchup-entries=1"]);
     let mut cluster = Cluster::start_direct(&program, 3)?;

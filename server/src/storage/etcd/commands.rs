@@ -195,6 +195,11 @@ impl Translator<'_> {
             Command::Auth(change) => self.change_users(change, &user)?.then_some(root),
             _ if !self.auth.is_enabled() => Some(Author::default()),
             Command::Put(_) | Command::DeleteRange(_) => is_current.then_some(user),
+            // Older releases check the caller only for the keys outside of nested transactions.
+            Command::Txn(txn) if !is_current && has_only_nested_keys(txn) => {
+                self.dispute()?;
+                None
+            }
             Command::Txn(txn) => (is_current && self.permits(txn, &user)?).then_some(user),
             Command::LeaseRevoke { .. } if is_current => Some(user),
             // etcd checks the keys of a lease, so any caller may revoke a lease without keys.
@@ -288,6 +293,11 @@ fn has_keys(rights: Rights<'_>, txn: &Txn, checks_nested: bool) -> bool {
             Op::DeleteRange(delete) => rights.delete(delete).is_ok(),
             Op::Txn(nested) => !checks_nested || has_keys(rights, nested, true),
         })
+}
+
+fn has_only_nested_keys(txn: &Txn) -> bool {
+    let mut ops = txn.success.iter().chain(&txn.failure).peekable();
+    txn.compares.is_empty() && ops.peek().is_some() && ops.all(|op| matches!(op, Op::Txn(_)))
 }
 
 fn has_only_nested_puts(command: &Command) -> bool {
