@@ -16,6 +16,7 @@ mod jwt;
 mod migration;
 mod migration_files;
 mod model;
+mod rehearsal;
 mod snapshots;
 mod startup;
 mod tokens;
