@@ -12,10 +12,10 @@ use crate::api::added::{ExtendedCluster, ExtendedSchedule};
 use crate::api::keys::ARCHIVER_LABEL;
 use crate::backup::job;
 use crate::plugin::error::{Result, fail};
-use crate::plugin::flags::{Named, parse_name};
+use crate::plugin::flags::Named;
 use crate::plugin::kinds::Kind as _;
 use crate::plugin::kubectl::{Kubectl, not_started};
-use crate::plugin::{backup, cluster, members};
+use crate::plugin::{backup, cluster, members, names};
 
 /// The options of all three commands.
 #[derive(clap::Args)]
@@ -23,7 +23,7 @@ struct Shared {
     #[command(flatten)]
     cluster: Named,
     /// The schedule with the archive, if the cluster has several.
-    #[arg(long, value_parser = parse_name)]
+    #[arg(long, value_parser = names::SCHEDULE.parser())]
     schedule: Option<String>,
     /// Uses only this timeline of the archive.
     #[arg(long, value_name = "ID")]
@@ -58,10 +58,10 @@ pub(crate) struct HistoryOptions {
     #[arg(long)]
     prefix: Option<OsString>,
     /// Lists no earlier revisions.
-    #[arg(long, value_name = "TIME")]
+    #[arg(long, value_name = "TIME", allow_hyphen_values = true)]
     from: Option<String>,
     /// Lists no later revisions.
-    #[arg(long, value_name = "TIME")]
+    #[arg(long, value_name = "TIME", allow_hyphen_values = true)]
     to: Option<String>,
     /// Lists only revisions or bursts that delete at least this many keys.
     #[arg(long, value_name = "NUMBER")]
@@ -72,6 +72,12 @@ pub(crate) struct HistoryOptions {
     /// Prints all changed keys, and the values of puts.
     #[arg(long)]
     values: bool,
+    /// Like --values, but prints Kubernetes objects as YAML.
+    #[arg(long)]
+    yaml: bool,
+    /// With --yaml, prints the data of Secrets too.
+    #[arg(long)]
+    show_secrets: bool,
 }
 
 #[derive(clap::Args)]
@@ -91,7 +97,7 @@ pub(crate) struct UndeleteOptions {
     #[arg(long, value_name = "NUMBER")]
     revision: Option<String>,
     /// Chooses the latest deletion that began at or before this time.
-    #[arg(long)]
+    #[arg(long, allow_hyphen_values = true)]
     time: Option<String>,
     /// Takes all deletes from this revision on as one deletion.
     #[arg(long, value_name = "NUMBER")]
@@ -116,7 +122,7 @@ pub(crate) struct RevertOptions {
     #[arg(long, value_name = "NUMBER")]
     to_revision: Option<String>,
     /// Gives the keys the values and leases of this time.
-    #[arg(long, value_name = "TIME")]
+    #[arg(long, value_name = "TIME", allow_hyphen_values = true)]
     to_time: Option<String>,
     /// Leaves keys alone that changed after this revision.
     #[arg(long, value_name = "NUMBER")]
@@ -188,7 +194,9 @@ pub(crate) fn history(kubectl: &Kubectl, options: &HistoryOptions) -> Result<()>
         .value("to", options.to.as_ref())
         .value("min-deletes", options.min_deletes.as_ref())
         .switch("keys", options.keys)
-        .switch("values", options.values);
+        .switch("values", options.values)
+        .switch("yaml", options.yaml)
+        .switch("show-secrets", options.show_secrets);
     let archiver = Archiver::find(kubectl, &options.shared)?;
     archiver.exec(kubectl, &["snapshot", "history", &archiver.archive], &flags.0)
 }

@@ -5,6 +5,7 @@ use std::os::unix::ffi::OsStringExt as _;
 
 use bytes::Bytes;
 use clap::{Arg, ArgMatches, Command, value_parser};
+use quorate_proto::input;
 
 use super::args::{all, flag, is_set, with_words, words};
 use super::client::Client;
@@ -13,13 +14,13 @@ use super::output::{Format, Output, Reply, Text};
 use super::revert::report::{FORMATS, Line, Note};
 use super::revert::{source, unwritten, with_remedy};
 use super::{Failure, say};
+use crate::config::time_ms;
 use crate::undo::{Change, Choice, Obstacle, Selection, UndeleteRequest, Writer, plan_undelete};
 
 pub(super) fn command() -> Command {
     let arg =
         |name: &'static str, value, help| Arg::new(name).long(name).value_name(value).help(help);
-    let revision =
-        |name, help| arg(name, "NUMBER", help).value_parser(value_parser!(i64).range(1..));
+    let revision = |name, help| arg(name, "NUMBER", help).value_parser(existing_revision);
     with_words("undelete", "[KEY]", "Brings back a deleted key, prefix or Kubernetes namespace. Writes only with --yes")
         .after_help(
             "The keys come back as they were just before the latest deletion. The command never replaces an existing \
@@ -35,11 +36,18 @@ pub(super) fn command() -> Command {
             arg("namespace", "NAME", "Bring back this Kubernetes namespace, or the objects that were deleted in it"),
             revision("revision", "Choose the latest deletion that began at or before this revision"),
             arg("time", "TIME", "Choose the latest deletion that began at or before this time; needs an archive as --source")
-                .value_parser(source::time_ms),
+                .value_parser(time_ms).allow_hyphen_values(true),
             revision("since-revision", "Take all deletes from this revision on as one deletion"),
             flag("yes", "Write the keys, after showing them"),
         ])
         .args(source::args())
+}
+
+fn existing_revision(text: &str) -> Result<i64, String> {
+    match input::revision(text).map_err(|error| error.to_string())? {
+        ..1 => Err("expected a revision of 1 or more".to_owned()),
+        revision => Ok(revision),
+    }
 }
 
 pub(super) async fn run(client: &Client, args: &ArgMatches) -> Result<(), Failure> {

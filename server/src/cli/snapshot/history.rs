@@ -6,13 +6,14 @@ use std::os::unix::ffi::OsStringExt as _;
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
-use chrono::DateTime;
 use clap::{Arg, ArgMatches, value_parser};
 use serde_json::{Value, json};
 
 use super::bursts::{self, Collector};
 use super::{CommandError, archive, failed, flag, warn};
 use crate::backup::archive::{Archive, ArchiveError, Filter, Listed, Span, TimelineId, time_text};
+use crate::config::time_ms;
+use crate::manifest::{self, Secrets};
 
 /// The part of a key that one line shows.
 const KEY_BYTES_SHOWN: usize = 120;
@@ -23,20 +24,35 @@ enum Detail {
     FirstKey,
     Keys,
     Values,
+    /// Shows Kubernetes objects as YAML, and other values as `Values` does.
+    Yaml(Secrets),
 }
 
-pub(super) fn args() -> [Arg; 9] {
+impl Detail {
+    /// Returns the text that follows the key of a put.
+    fn after_key(self, value: &[u8]) -> String {
+        match self {
+            Self::FirstKey | Self::Keys => String::new(),
+            Self::Yaml(secrets) if let Some(manifest) = manifest::read(value, secrets) => {
+                manifest.yaml.lines().flat_map(|line| ["\n    ", line]).collect()
+            }
+            Self::Values | Self::Yaml(_) => format!(" = {}", value.escape_ascii()),
+        }
+    }
+}
+
+pub(super) fn args() -> [Arg; 11] {
     let arg =
         |name: &'static str, value, help| Arg::new(name).long(name).value_name(value).help(help);
-    let time_ms = |text: &str| {
-        let time = DateTime::parse_from_rfc3339(text).map(|time| time.timestamp_millis());
-        time.map_err(|_| "expected an RFC 3339 time with a zone, such as 2026-12-26T01:00:00Z")
-    };
     [
         arg("prefix", "PREFIX", "Count only keys with this prefix")
             .value_parser(value_parser!(OsString)),
-        arg("from", "TIME", "List no earlier revisions").value_parser(time_ms),
-        arg("to", "TIME", "List no later revisions").value_parser(time_ms),
+        arg("from", "TIME", "List no earlier revisions")
+            .value_parser(time_ms)
+            .allow_hyphen_values(true),
+        arg("to", "TIME", "List no later revisions")
+            .value_parser(time_ms)
+            .allow_hyphen_values(true),
         arg("min-deletes", "NUMBER", "List only revisions that delete at least this many keys")
             .value_parser(value_parser!(usize)),
         arg("timeline", "ID", "List only this timeline").value_parser(str::parse::<TimelineId>),
@@ -44,9 +60,12 @@ pub(super) fn args() -> [Arg; 9] {
             "bursts",
             "List bursts of at least --min-deletes deletes (default: 10) with their prefixes",
         )
-        .conflicts_with_all(["keys", "values"]),
+        .conflicts_with_all(["keys", "values", "yaml"]),
         flag("keys", "Print all changed keys"),
         flag("values", "Print all changed keys, and the values of puts"),
+        flag("yaml", "Like --values, but print Kubernetes objects as YAML")
+            .conflicts_with_all(["values", "write-out"]),
+        flag("show-secrets", "With --yaml, print the data of Secrets too").requires("yaml"),
         arg("write-out", "FORMAT", "The format of the output")
             .short('w')
             .value_parser(["simple", "table", "json"])
@@ -55,11 +74,14 @@ pub(super) fn args() -> [Arg; 9] {
 }
 
 pub(super) async fn run(archive: &Archive, args: &ArgMatches) -> Result<(), CommandError> {
-    let detail = match (args.get_flag("values"), args.get_flag("keys")) {
-        (true, _) => Detail::Values,
-        (false, true) => Detail::Keys,
-        (false, false) => Detail::FirstKey,
-    };
+    let details = [
+        ("show-secrets", Detail::Yaml(Secrets::Shown)),
+        ("yaml", Detail::Yaml(Secrets::Hidden)),
+        ("values", Detail::Values),
+        ("keys", Detail::Keys),
+    ];
+    let given = details.into_iter().find(|(name, _)| args.get_flag(name));
+    let detail = given.map_or(Detail::FirstKey, |(_, detail)| detail);
     let filter = filter(args, detail).map_err(archive::failed("list", archive))?;
     let is_json = args.get_one::<String>("write-out").is_some_and(|format| format == "json");
     let mut output = Output { out: BufWriter::new(io::stdout().lock()), is_json, detail, count: 0 };
@@ -108,7 +130,7 @@ fn filter(args: &ArgMatches, detail: Detail) -> Result<Filter, ArchiveError> {
         prefix: args.get_one::<OsString>("prefix").cloned().unwrap_or_default().into_vec(),
         times: Span { from_ms, to_ms },
         timeline: args.get_one("timeline").copied(),
-        with_values: detail == Detail::Values,
+        with_values: matches!(detail, Detail::Values | Detail::Yaml(_)),
     })
 }
 
@@ -154,12 +176,7 @@ impl<W: Write> Output<W> {
             writeln!(self.out, "  delete {}", key.escape_ascii())?;
         }
         for (key, value) in puts {
-            match self.detail {
-                Detail::Values => {
-                    writeln!(self.out, "  put {} = {}", key.escape_ascii(), value_text(value))?
-                }
-                _ => writeln!(self.out, "  put {}", key.escape_ascii())?,
-            }
+            writeln!(self.out, "  put {}{}", key.escape_ascii(), self.detail.after_key(value))?;
         }
         Ok(())
     }
@@ -209,11 +226,6 @@ impl<W: Write> Output<W> {
         }
         self.out.flush()
     }
-}
-
-/// Returns a value as `--values` prints it.
-fn value_text(value: &[u8]) -> String {
-    value.escape_ascii().to_string()
 }
 
 /// A delete comes first, because it is the more likely mistake.

@@ -5,8 +5,8 @@
 //! continuous backup, which `follow` writes. With a key, the stored file is that snapshot in the format of age.
 
 mod archive;
-mod convert;
 mod bursts;
+mod convert;
 mod download;
 mod error;
 mod follow;

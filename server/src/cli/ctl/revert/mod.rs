@@ -12,6 +12,7 @@ use super::args::{all, integer, is_set, words};
 use super::client::Client;
 use super::{Failure, say};
 use crate::backup::archive::{Target, time_text};
+use crate::config::time_ms;
 use crate::undo::{Change, DENIED, Obstacle, Revert, RevertRequest, Selection, Spool, Writer};
 
 /// Returns the flags that choose a time and a source.
@@ -19,7 +20,8 @@ pub(super) fn args() -> impl Iterator<Item = Arg> {
     let time = Arg::new("to-time")
         .long("to-time")
         .value_name("TIME")
-        .value_parser(source::time_ms)
+        .value_parser(time_ms)
+        .allow_hyphen_values(true)
         .help("Give the keys the values and leases of this time; needs an archive as --source");
     std::iter::once(time).chain(source::args())
 }

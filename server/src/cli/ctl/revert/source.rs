@@ -1,6 +1,5 @@
 //! The flags with which `revert` and `undelete` name a source of old versions.
 
-use chrono::DateTime;
 use clap::{Arg, ArgMatches};
 
 use super::super::Failure;
@@ -30,12 +29,6 @@ pub(in crate::cli::ctl) fn args() -> [Arg; 4] {
 pub(in crate::cli::ctl) fn root(args: &ArgMatches) -> String {
     let segments = text(args, "etcd-prefix").split('/').filter(|segment| !segment.is_empty());
     segments.flat_map(|segment| ["/", segment]).collect()
-}
-
-/// Parses the times of both commands.
-pub(in crate::cli::ctl) fn time_ms(text: &str) -> Result<i64, &'static str> {
-    let time = DateTime::parse_from_rfc3339(text).map(|time| time.timestamp_millis());
-    time.map_err(|_| "expected an RFC 3339 time with a zone, such as 2026-12-26T01:00:00Z")
 }
 
 /// Opens `--source`. Returns `None` for the cluster's history.
