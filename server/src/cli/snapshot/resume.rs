@@ -102,7 +102,7 @@ pub(super) async fn run(
         Some(backup) => {
             say(&format!("Starting from {} in {target}", describe(backup)))?;
             let source = Source { target, backup, is_chosen: chosen.is_some() };
-            let terms = RestoreTerms { bump_revision: RESTORED_REVISIONS, ..terms };
+            let terms = RestoreTerms { bump_revision: RESTORED_REVISIONS.into(), ..terms };
             let restored = source.restore(&config, terms, args).await;
             restored.inspect_err(|_| report.candidates = alternatives(&lineage, backup))?
         }

@@ -81,6 +81,25 @@ fn values_need_asking_and_keys_are_escaped() -> Outcome {
 }
 
 #[test]
+fn yaml_hides_the_data_of_secrets() -> Outcome {
+    let it = Fixture::start(&quorate())?;
+    let archiver = it.followed()?;
+    let secret = json!({"apiVersion": "v1", "kind": "Secret", "metadata": {"name": "db"}, "data": {"a": "aHVzaA=="}});
+    it.put("/registry/secrets/shop/db", &secret.to_string())?;
+    it.put_archived("other")?;
+    archiver.stop()?;
+    for (flags, is_shown) in [(&["--yaml"][..], false), (&["--yaml", "--show-secrets"], true)] {
+        let output = succeed(it.command(&["history", &it.archive, "--from", "-1h"]).args(flags))?;
+        assert!(
+            output.contains("\n    kind: Secret\n") && output.contains("put other = "),
+            "{output}"
+        );
+        assert_eq!(output.contains("aHVzaA=="), is_shown, "{output}");
+    }
+    Ok(())
+}
+
+#[test]
 fn corrupt_chunk_leaves_a_named_hole() -> Outcome {
     let it = Fixture::start(&quorate())?;
     let archiver = it.followed()?;
