@@ -85,7 +85,7 @@ fn yaml_hides_the_data_of_secrets() -> Outcome {
     let it = Fixture::start(&quorate())?;
     let archiver = it.followed()?;
     let secret = json!({"apiVersion": "v1", "kind": "Secret", "metadata": {"name": "db"}, "data": {"a": "aHVzaA=="}});
-    it.put("/registry/secrets/shop/db", &secret.to_string())?;
+    it.put("/registry/secrets/shop/db", secret.to_string())?;
     it.put_archived("other")?;
     archiver.stop()?;
     for (flags, is_shown) in [(&["--yaml"][..], false), (&["--yaml", "--show-secrets"], true)] {
