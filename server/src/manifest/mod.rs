@@ -31,7 +31,6 @@ use self::decode::{Decoder, Fields, Wire};
 const MAGIC: &[u8] = b"k8s\0";
 /// The fields of a Secret that are no secret. All others are hidden, also unknown ones.
 const PUBLIC_FIELDS: [&str; 5] = ["apiVersion", "kind", "metadata", "type", "immutable"];
-const LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";
 /// A longer `apiVersion` or `kind` is no name that Kubernetes allows.
 const TYPE_BYTES_MAX: usize = 512;
 
@@ -146,11 +145,10 @@ fn hide_data(secret: &mut Value) {
             _ => hide(field),
         }
     }
-    // `kubectl apply` keeps a copy of the whole Secret in an annotation. Other tools do so under other names.
+    // `kubectl apply` copies the data into an annotation. Other tools copy it as a plain token or compressed, so neither
+    // the name nor the form of an annotation proves that it is harmless.
     let annotations = secret.pointer_mut("/metadata/annotations").and_then(Value::as_object_mut);
-    for (name, text) in annotations.into_iter().flatten() {
-        if name == LAST_APPLIED || text.as_str().is_none_or(|text| text.contains(['{', '\n'])) {
-            hide(text);
-        }
+    for (_, text) in annotations.into_iter().flatten() {
+        hide(text);
     }
 }

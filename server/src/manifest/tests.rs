@@ -75,7 +75,10 @@ fn secret_hides_every_copy_of_its_data() {
     assert!(shown.is_secret && PASSWORDS.iter().all(|text| shown.yaml.contains(text)));
     let as_json = serde_saphyr::from_str::<Value>(&shown.yaml).unwrap().to_string();
     let with_unknown_field = stored("v1", "Secret", &field(77, PASSWORDS[0].as_bytes()));
-    for value in [SECRET, as_json.as_bytes(), &with_unknown_field, &SECRET[..SECRET.len() - 20]] {
+    let token = [field(1, b"openshift.io/token-secret.value"), field(2, PASSWORDS[0].as_bytes())];
+    let with_token = stored("v1", "Secret", &field(1, &field(12, &token.concat())));
+    let truncated = &SECRET[..SECRET.len() - 20];
+    for value in [SECRET, as_json.as_bytes(), &with_unknown_field, &with_token, truncated] {
         let Manifest { yaml, is_secret } = read(value, Secrets::Hidden).unwrap();
         assert!(is_secret && !PASSWORDS.iter().any(|text| yaml.contains(text)), "{yaml}");
     }
