@@ -9,7 +9,6 @@ use super::kubernetes::rules::{self, Objects, Surroundings};
 use super::kubernetes::{Object, order};
 use super::{DEFAULT_ROOT, State, UndoError};
 use crate::mvcc::stored::KeyValue;
-use crate::text::quote;
 
 /// The default of `--max-txn-ops` in a member.
 pub(super) const TRANSACTION_KEYS_MAX: usize = 128;
@@ -224,7 +223,7 @@ pub(super) fn still_terminating(key: &[u8]) -> String {
     format!(
         "{} is still terminating, so its controllers would delete the objects again; wait until it is gone, or \
          check its finalizers",
-        quote(key)
+        crate::text::key(key)
     )
 }
 

@@ -282,9 +282,8 @@ fn plan_names_what_it_cannot_mend() {
         volume("wiped", "wiped", "Delete"),
     ];
     let plan = planned(state("jobs/n/running", wanted), state("", current));
-    let in_use = |what| {
-        Obstacle::AddressInUse(format!("\"/registry/services/specs/m/a\" now has the {what}"))
-    };
+    let in_use =
+        |what| Obstacle::AddressInUse(format!("/registry/services/specs/m/a now has the {what}"));
     assert_eq!(
         skipped(&plan),
         [("ip", in_use("address 10.0.0.1")), ("port", in_use("node port 30000"))]

@@ -52,8 +52,8 @@ fn undelete_needs_yes_and_replaces_nothing() -> Outcome {
         put(&client, b"p/taken", "new", 0)?;
 
         let plan = [
-            "skip \"p/lock\": its lease 0000000000000002 is gone\ncreate \"p/a\"\ncreate \"p/held\" (lease none",
-            "skip \"p/taken\": it exists",
+            "skip p/lock: its lease 0000000000000002 is gone\ncreate p/a\ncreate p/held (lease none",
+            "skip p/taken: it exists",
             "The deletion began at revision 8.",
             "--revision 7 chooses it",
             "2 to restore, 0 back already, 1 left out, 1 in conflict; nothing was written",
@@ -121,7 +121,7 @@ fn namespace_comes_back_from_before_its_teardown() -> Outcome {
         put_object(&client, owner, json!({"labels": {"changed": "by the teardown"}}))?;
         [secret, config, owner].iter().try_for_each(|key| client.delete(key))?;
         let line = "undelete --yes --namespace n --etcd-prefix k/";
-        expect(server, line, 1, &["\"/k/namespaces/n\" is still terminating"])?;
+        expect(server, line, 1, &["/k/namespaces/n is still terminating"])?;
         client.delete(namespace)?;
         expect(server, line, 0, &["4 restored"])?;
         ensure!(stored(server)? == before);
@@ -205,7 +205,8 @@ fn archive_outlives_a_compaction() -> Outcome {
         let missed = history(&["--min-deletes=20"])?.text;
         ensure!(
             missed.contains("No archived revision matches.")
-                && missed.contains("burst of 31 deletes"),
+                && missed.contains("burst of 31 deletes")
+                && missed.contains(": p/ (31)"),
             "{missed}"
         );
         let listed: Value = serde_json::from_str(&history(&["--bursts", "-w", "json"])?.text)?;

@@ -67,7 +67,9 @@ pub(super) async fn run(client: &Client, args: &ArgMatches) -> Result<(), Failur
     let skipped =
         |is_fine: bool| plan.skipped.iter().filter(move |(_, why)| is_intended(why) == is_fine);
     skipped(true).try_for_each(|(change, why)| totals.skip(output, change, why))?;
-    plan.changes().try_for_each(|change| output.print(&Line { change, obstacle: None }))?;
+    plan.changes().try_for_each(|change| {
+        output.print(&Line { change, obstacle: None, show_key: crate::text::key })
+    })?;
     skipped(false).try_for_each(|(change, why)| totals.skip(output, change, why))?;
     plan.warnings
         .iter()
@@ -160,7 +162,7 @@ struct Totals {
 impl Totals {
     fn skip(&mut self, output: Output, change: &Change, why: &Obstacle) -> Result<(), Failure> {
         *(if is_intended(why) { &mut self.left_out } else { &mut self.failed }) += 1;
-        output.print(&Line { change, obstacle: Some(why) })
+        output.print(&Line { change, obstacle: Some(why), show_key: crate::text::key })
     }
 }
 

@@ -73,7 +73,7 @@ impl Collector {
         let prefixes = burst.prefixes();
         let shown = prefixes.iter().take(PREFIXES_SHOWN);
         let mut shown: Vec<String> = shown
-            .map(|(prefix, count)| format!("{} ({count})", crate::text::quote(prefix)))
+            .map(|(prefix, count)| format!("{} ({count})", crate::text::key(prefix)))
             .collect();
         if prefixes.len() > PREFIXES_SHOWN {
             shown.push(format!("and {} more", prefixes.len() - PREFIXES_SHOWN));

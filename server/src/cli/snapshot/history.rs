@@ -29,6 +29,14 @@ enum Detail {
 }
 
 impl Detail {
+    /// The released forms keep their escapes, because programs read them.
+    fn show_key(self, key: &[u8]) -> String {
+        match self {
+            Self::Yaml(_) => crate::text::key(key),
+            Self::FirstKey | Self::Keys | Self::Values => key.escape_ascii().to_string(),
+        }
+    }
+
     /// Returns the text that follows the key of a put.
     fn after_key(self, value: &[u8]) -> String {
         match self {
@@ -157,8 +165,7 @@ impl<W: Write> Output<W> {
         let time = format!("{}{}", time_text(*time_ms), if *is_late { " (late)" } else { "" });
         let key = first_key(listed);
         let shown = &key[..key.len().min(KEY_BYTES_SHOWN)];
-        let key =
-            format!("{}{}", shown.escape_ascii(), if shown.len() < key.len() { "..." } else { "" });
+        let key = self.detail.show_key(shown) + if shown.len() < key.len() { "..." } else { "" };
         let [puts_count, deletes_count] =
             [puts.len(), deletes.len()].map(|count| count.to_string());
         self.line([
@@ -173,10 +180,15 @@ impl<W: Write> Output<W> {
             return Ok(());
         }
         for key in deletes {
-            writeln!(self.out, "  delete {}", key.escape_ascii())?;
+            writeln!(self.out, "  delete {}", self.detail.show_key(key))?;
         }
         for (key, value) in puts {
-            writeln!(self.out, "  put {}{}", key.escape_ascii(), self.detail.after_key(value))?;
+            writeln!(
+                self.out,
+                "  put {}{}",
+                self.detail.show_key(key),
+                self.detail.after_key(value)
+            )?;
         }
         Ok(())
     }

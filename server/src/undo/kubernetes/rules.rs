@@ -156,7 +156,7 @@ impl<'a> Surroundings<'a> {
         let Details::Service { addresses, .. } = &object.details else { return None };
         addresses.iter().find_map(|address| {
             let user = self.addresses.get(&(&object.path.root[..], &address[..]))?;
-            Some(Obstacle::AddressInUse(format!("{} now has {address}", quote(user))))
+            Some(Obstacle::AddressInUse(format!("{} now has {address}", crate::text::key(user))))
         })
     }
 
@@ -186,7 +186,7 @@ impl<'a> Surroundings<'a> {
             }
             _ => definition
                 .filter(|_| has_control_plane)
-                .map(|key| format!("its CRD is gone; undelete {} too", quote(&key))),
+                .map(|key| format!("its CRD is gone; undelete {} too", crate::text::key(&key))),
         }
     }
 }
@@ -206,5 +206,5 @@ fn volume_warning(claim: &Object, key: &Bytes, volume: Option<&Object>) -> Strin
         }
         Some(_) => "still exists and binds again; its contents stay as they are now",
     };
-    format!("its volume {} {state}", quote(key))
+    format!("its volume {} {state}", crate::text::key(key))
 }

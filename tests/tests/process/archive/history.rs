@@ -75,6 +75,7 @@ fn values_need_asking_and_keys_are_escaped() -> Outcome {
     }
     assert!(list(&[])?.ends_with("  \\xff\\x1b[2J\\n\n"));
     assert!(list(&["--values"])?.ends_with(&format!("put \\xff\\x1b[2J\\n = {VALUE}\n")));
+    assert!(list(&["--yaml"])?.ends_with(&format!("put \"\\xff\\x1b[2J\\n\" = {VALUE}\n")));
     let changes = json!([{"type": "PUT", "key": BASE64_STANDARD.encode(KEY), "value": encoded}]);
     assert_eq!(it.history(&["--values"])?[0]["changes"], changes);
     Ok(())

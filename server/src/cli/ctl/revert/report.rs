@@ -51,10 +51,10 @@ fn explain(obstacle: &Obstacle, change: &Change) -> String {
     }
 }
 
-fn key_text(key: &[u8], hex: bool) -> String {
+fn key_text(key: &[u8], hex: bool, show: fn(&[u8]) -> String) -> String {
     match hex {
         true => key.iter().map(|byte| format!("\\x{byte:02x}")).collect(),
-        false => quote(key),
+        false => show(key),
     }
 }
 
@@ -67,7 +67,7 @@ pub(in crate::cli::ctl) struct Note<'a> {
 impl Note<'_> {
     pub(super) fn line(&self, hex: bool) -> String {
         match self.key {
-            Some(key) => format!("warning {}: {}", key_text(key, hex), self.text),
+            Some(key) => format!("warning {}: {}", key_text(key, hex, crate::text::key), self.text),
             None => self.text.to_owned(),
         }
     }
@@ -93,6 +93,8 @@ impl Reply for Note<'_> {
 pub(in crate::cli::ctl) struct Line<'a> {
     pub(in crate::cli::ctl) change: &'a Change,
     pub(in crate::cli::ctl) obstacle: Option<&'a Obstacle>,
+    /// The released lines of `revert` quote every key.
+    pub(in crate::cli::ctl) show_key: fn(&[u8]) -> String,
 }
 
 impl Line<'_> {
@@ -111,7 +113,7 @@ impl Reply for Line<'_> {
 
     fn simple(&self, text: &mut Text) {
         let Change { key, lease, read_lease, .. } = self.change;
-        let key = key_text(key, text.hex);
+        let key = key_text(key, text.hex, self.show_key);
         let remark = match self.obstacle {
             Some(obstacle) => format!(": {}", explain(obstacle, self.change)),
             None if (*lease, *read_lease) == (0, 0) => String::new(),
@@ -156,7 +158,7 @@ impl Totals {
         obstacle: Option<&Obstacle>,
     ) -> Result<(), Failure> {
         *(if obstacle.is_some() { &mut self.skipped } else { &mut self.planned }) += 1;
-        output.print(&Line { change, obstacle })
+        output.print(&Line { change, obstacle, show_key: quote })
     }
 }
 
