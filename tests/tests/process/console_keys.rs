@@ -281,6 +281,7 @@ fn search_finds_deletions_until_their_compaction() -> Outcome {
         client.delete("a/gone")?;
         client.put("nul\0key", "")?;
         client.delete("nul\0key")?;
+        shows("keys?prefix=", &["Latest deletions", "takes no empty prefix"])?;
         let last = client.put("other", "")?;
 
         let found = ["quorate ctl undelete -- a/gone<", "deleted at revision 6", "version 2 of"];
