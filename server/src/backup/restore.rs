@@ -17,7 +17,7 @@ use crate::runtime::recovery::identity;
 use crate::runtime::{RecoverError, Setup};
 use crate::state_machine::{Inventory, Table, TableRow};
 use crate::storage::backup::{Image, ImageError, Records};
-use crate::storage::data_dir::{DataDir, Identity, USERS_LEVEL};
+use crate::storage::data_dir::{BlankDir, DataDir, Identity, USERS_LEVEL};
 use crate::storage::etcd::{read_users, read_value, without_checkpoint};
 use crate::storage::fs::SharedFs;
 use crate::storage::state::{self, Fault, ReceiveError, StateHead, StatePart, StateReceiver};
@@ -130,10 +130,7 @@ pub fn restore(
     restore_if(setup, image, options.into(), || Ok(()), progress)
 }
 
-/// As [`restore`], with all settings. With `checks_digest`, another thread compares the file with its digest meanwhile.
-///
-/// Rows are written before the result is known, but a corrupt backup never becomes a member. The state store gets its name only
-/// after the digest has matched. The identity follows, and without it a start refuses the data directory.
+/// As [`restore`], with all settings. With `checks_digest`, a backup with a wrong digest leaves the data directory as it was.
 pub(crate) fn restore_on(
     setup: &Setup,
     image: &Image,
@@ -141,11 +138,35 @@ pub(crate) fn restore_on(
     checks_digest: bool,
     progress: impl FnMut(u64),
 ) -> Result<Restored, BackupRestoreError> {
-    if checks_digest {
-        image.require_digest()?;
+    if !checks_digest {
+        return restore_if(setup, image, terms, || Ok(()), progress);
     }
+    let Some(blank) = BlankDir::find(&setup.fs, &setup.data_dir, setup.wal_dir.as_deref()) else {
+        // A restore removes the remains of a former member, which cannot be undone.
+        image.check_digest()?;
+        return restore_if(setup, image, terms, || Ok(()), progress);
+    };
+    let restored = restore_while_hashing(setup, image, terms, progress);
+    if matches!(restored, Err(BackupRestoreError::Image(ImageError::OtherDigest { .. }))) {
+        // After a failure, a start refuses the remains, and the next restore replaces them.
+        let _ = blank.undo_restore(&setup.fs);
+    }
+    restored
+}
+
+/// Restores while another thread compares the file with its digest.
+///
+/// Rows are written before the result is known, but a corrupt backup never becomes a member. The state store gets its name only
+/// after the digest has matched. The identity follows, and without it a start refuses the data directory.
+fn restore_while_hashing(
+    setup: &Setup,
+    image: &Image,
+    terms: RestoreTerms,
+    progress: impl FnMut(u64),
+) -> Result<Restored, BackupRestoreError> {
+    image.require_digest()?;
     std::thread::scope(|scope| {
-        let mut hashing = checks_digest.then(|| scope.spawn(|| image.check_digest()));
+        let mut hashing = Some(scope.spawn(|| image.check_digest()));
         let mut await_digest = || match hashing.take() {
             Some(thread) => thread.join().expect("hashing does not panic"),
             None => Ok(()),

@@ -45,6 +45,10 @@ impl FileSystem for BulkFs {
         OsFs.remove_file(path)
     }
 
+    fn remove_empty_dir(&self, path: &Path) -> io::Result<()> {
+        OsFs.remove_empty_dir(path)
+    }
+
     fn create_dir_all(&self, path: &Path) -> io::Result<()> {
         OsFs.create_dir_all(path)
     }

@@ -37,6 +37,11 @@ pub trait FileSystem: Send + Sync + 'static {
 
     fn remove_file(&self, path: &Path) -> io::Result<()>;
 
+    /// Removes a folder, but only if it is empty.
+    fn remove_empty_dir(&self, _path: &Path) -> io::Result<()> {
+        Err(io::ErrorKind::Unsupported.into())
+    }
+
     /// Creates a folder and its missing parents. Only their owner can access them. The folder may exist
     /// already.
     fn create_dir_all(&self, path: &Path) -> io::Result<()>;

@@ -76,6 +76,10 @@ impl FileSystem for OsFs {
         fs::remove_file(path)
     }
 
+    fn remove_empty_dir(&self, path: &Path) -> io::Result<()> {
+        fs::remove_dir(path)
+    }
+
     fn create_dir_all(&self, path: &Path) -> io::Result<()> {
         DirBuilder::new().recursive(true).mode(FOLDER_MODE).create(path)
     }

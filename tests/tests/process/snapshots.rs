@@ -13,7 +13,7 @@ use quorate_tests::blocking::{COMMAND_DEADLINE, Client, succeed};
 use quorate_tests::compare::syncs;
 use quorate_tests::load::{self, Keys, Plan, Work};
 use quorate_tests::process::different::{restore, save};
-use quorate_tests::process::{Ports, Server, locate, run_to_end};
+use quorate_tests::process::{Server, locate, run_to_end};
 
 use super::{Outcome, quorate};
 
@@ -53,9 +53,16 @@ fn damaged_snapshot_is_refused() -> Outcome {
     }
     // The rows of `flipped` were written before its digest was known.
     let restored = path("restored");
-    ensure!(!restored.join("member/state.redb").exists(), "a corrupt snapshot left a state store");
-    let refused = run_to_end(&mut program.command(&restored, Ports::free()?), COMMAND_DEADLINE)?;
-    ensure!(refused.code != Some(0) && refused.text.contains("restore"), "{}", refused.text);
+    ensure!(!restored.exists(), "a corrupt snapshot left a data directory");
+    std::fs::create_dir(&restored)?;
+    ensure!(run("restore", "flipped")?.code == Some(1));
+    ensure!(std::fs::read_dir(&restored)?.next().is_none(), "a corrupt snapshot left files");
+    ensure!(run("restore", "good")?.code == Some(0));
+
+    // A runbook moves `member` aside, and moves it back if the restore fails.
+    std::fs::rename(restored.join("member"), path("former"))?;
+    ensure!(run("restore", "flipped")?.code == Some(1));
+    ensure!(restored.join("identity.json").exists() && !restored.join("member").exists());
     ensure!(run("restore", "good")?.code == Some(0));
 
     let ended = run("save", "good")?;

@@ -12,13 +12,14 @@
 //! A creation may run while the disk of `member` or of the log is not mounted. That disk may be back at the next start.
 //! So both folders get an empty *mark* before any data, and data without a mark is never removed.
 
-use std::path::PathBuf;
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
 use super::{
-    DataDirError, Layout, NOTE_TO_ETCD, create_durably, exists, has_log, list, parent, read_whole,
-    remove, write_whole,
+    DataDirError, Found, Layout, NOTE_TO_ETCD, create_durably, exists, has_log, list, parent,
+    read_whole, remove, write_whole,
 };
 use crate::storage::fs::{OpenMode, SharedFs};
 use crate::storage::wal;
@@ -127,5 +128,68 @@ impl Layout {
             return Ok(());
         }
         write_whole(fs, &self.note(), NOTE_TO_ETCD)
+    }
+}
+
+/// A data dir that is missing or empty. A restore there replaces nothing, so it can be undone.
+pub(crate) struct BlankDir {
+    layout: Layout,
+    /// The folders that a creation adds. A parent sorts before its children.
+    missing: BTreeSet<PathBuf>,
+}
+
+impl BlankDir {
+    /// Returns `None` if the data dir or the folder of the log has any file, or cannot be read.
+    pub(crate) fn find(fs: &SharedFs, path: &Path, wal_dir: Option<&Path>) -> Option<Self> {
+        let layout = Layout::new(path, wal_dir);
+        for folder in [&layout.root, &layout.wal] {
+            if list(fs, folder).ok()?.iter().any(|name| name != Path::new("lost+found")) {
+                return None;
+            }
+        }
+        let mut missing = BTreeSet::new();
+        for deepest in [layout.wal.clone(), layout.index(), layout.snap()] {
+            for folder in deepest.ancestors().filter(|folder| !folder.as_os_str().is_empty()) {
+                if !exists(fs, folder).ok()? {
+                    missing.insert(folder.to_owned());
+                }
+            }
+        }
+        Some(Self { layout, missing })
+    }
+
+    /// Removes the files and folders of an unfinished restore. Such a restore has never served a client.
+    ///
+    /// Changes nothing if another process has locked or completed the data dir meanwhile.
+    pub(crate) fn undo_restore(self, fs: &SharedFs) -> Result<(), DataDirError> {
+        let Self { layout, missing } = self;
+        let is_unfinished =
+            || layout.inspect(fs).map(|found| matches!(found, Found::Unfinished(Purpose::Restore)));
+        // Locking creates files, so the first check precedes the lock.
+        if !is_unfinished()? {
+            return Ok(());
+        }
+        let locks = layout.lock(fs)?;
+        if !is_unfinished()? {
+            return Ok(());
+        }
+
+        // `creating.json` outlasts all data, so a crash leaves an unfinished restore or no data.
+        layout.remove_unfinished(fs)?;
+        fs.sync_dir(&layout.wal).map_err(DataDirError::io("sync", &layout.wal))?;
+        let [log_mark, state_mark] = layout.marks();
+        let (log_lock, root_lock) = (layout.wal.join("lock"), layout.root.join("lock"));
+        for file in [layout.note(), log_mark, state_mark, layout.creating(), log_lock, root_lock] {
+            if exists(fs, &file)? {
+                remove(fs, &file)?;
+                fs.sync_dir(parent(&file)).map_err(DataDirError::io("sync", parent(&file)))?;
+            }
+        }
+        drop(locks);
+        for folder in missing.iter().rev() {
+            // Another program may have put a file there.
+            let _ = fs.remove_empty_dir(folder);
+        }
+        Ok(())
     }
 }

@@ -29,6 +29,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 
+pub(crate) use self::creation::BlankDir;
 use self::creation::Purpose;
 pub use self::error::{DataDirError, exit};
 pub use self::identity::{FORMAT, Identity, MadeWith, Survivor};
