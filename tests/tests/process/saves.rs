@@ -283,6 +283,27 @@ fn stale_file_never_displaces_a_current_one() -> Outcome {
 }
 
 #[test]
+fn conversion_keeps_the_mark_of_its_source() -> Outcome {
+    let (mut server, _) = large_server()?;
+    let directory = tempfile::tempdir()?;
+    let snapshot = |line: &str| run(&mut command(directory.path(), &format!("snapshot {line}")), 0);
+    snapshot(&format!("save current.db --endpoints={}", server.url()))?;
+    server.terminate()?;
+    snapshot(&format!("save stale.db --data-dir={}", server.data_dir().display()))?;
+
+    for (name, warns) in [("current", false), ("stale", true)] {
+        for line in [
+            format!("convert {name}.db {name}-copy.db --etcd-version=3.6"),
+            format!("restore {name}-copy.db --data-dir={name}"),
+        ] {
+            let text = snapshot(&line)?;
+            assert_eq!(text.contains("was saved without a quorum"), warns, "{line}: {text}");
+        }
+    }
+    Ok(())
+}
+
+#[test]
 fn delete_removes_only_its_own_manifest() -> Outcome {
     let (mut server, _) = large_server()?;
     server.terminate()?;

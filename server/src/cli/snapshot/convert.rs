@@ -4,10 +4,11 @@ use std::fs::File;
 use std::io;
 
 use clap::{Arg, ArgMatches, Command};
+use quorate_proto::jobs::Report;
 
 use super::progress::Progress;
-use super::save::{Draft, PRIVATE_MODE, check};
-use super::{CommandError, failed, fetch, flag, keyring, open, place, say};
+use super::save::{Draft, PRIVATE_MODE, check, mark};
+use super::{CommandError, failed, fetch, flag, keyring, open, place, say, warn_if_stale};
 use crate::backup::encryption::Keyring;
 use crate::backup::location::{LocalFile, Location, Manifest, Provenance};
 use crate::storage::backup::{self, ConvertError, EtcdVersion, Image};
@@ -52,8 +53,12 @@ pub(super) async fn run(source: &Location, args: &ArgMatches) -> Result<(), Comm
     write(&image, source, version, draft.plaintext())?;
 
     let summary = check(&open(draft.plaintext().path(), &target)?, &target)?;
-    let manifest = Manifest { summary, may_be_stale: false, provenance: Provenance::default() };
+    let may_be_stale = warn_if_stale(source).await;
+    let manifest = Manifest { summary, may_be_stale, provenance: Provenance::default() };
     target.store(draft.finish()?, &manifest, &mut Progress::callback("Uploaded")).await?;
+    if let Location::File(path) = &target {
+        mark(path, &manifest, &mut Report::default());
+    }
     say(&format!("Converted revision {} (keys: {}) to {target}", summary.revision, summary.keys))?;
     say_next_step(version, &keyring)
 }

@@ -423,12 +423,17 @@ pub(super) async fn restore_with(
 ) -> Result<Restored, CommandError> {
     let keyring = keys::given(args)?;
     find_members(config).await?;
-    if place.is_marked_stale().await {
-        report::warn(&format!(
-            "{place} was saved without a quorum, so it may lack acknowledged writes"
-        ));
-    }
+    warn_if_stale(place).await;
     restore_snapshot(place, &keyring, config, terms(args), !args.get_flag("skip-hash-check")).await
+}
+
+/// Warns of a snapshot that was saved without a quorum. Returns whether it was.
+async fn warn_if_stale(place: &Location) -> bool {
+    let may_be_stale = place.is_marked_stale().await;
+    if may_be_stale {
+        warn(&format!("{place} was saved without a quorum, so it may lack acknowledged writes"));
+    }
+    may_be_stale
 }
 
 async fn restore_snapshot(

@@ -253,7 +253,7 @@ fn announce(
 }
 
 /// The snapshot may be the last copy, so a failed mark does not fail the save.
-fn mark(path: &Path, manifest: &Manifest, report: &mut Report) {
+pub(super) fn mark(path: &Path, manifest: &Manifest, report: &mut Report) {
     if let Err(error) = manifest.put_beside(path) {
         let text = format!(
             "no manifest tells whose {} is, or whether it had a quorum: {error}",
