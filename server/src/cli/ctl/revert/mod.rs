@@ -6,6 +6,7 @@ pub(super) mod source;
 use std::os::unix::ffi::OsStringExt as _;
 
 use clap::{Arg, ArgMatches};
+use quorate_proto::input::is_age;
 
 use self::report::{Line, Note, Totals};
 use super::args::{all, integer, is_set, words};
@@ -30,6 +31,7 @@ pub(super) async fn run(client: &Client, args: &ArgMatches) -> Result<(), Failur
     let output = client.options.output.check::<Line<'_>>()?;
     let time = args.get_one::<i64>("to-time").map(|time_ms| time_text(*time_ms));
     let request = request(args, time.as_deref()).await.map_err(unwritten)?;
+    let age_advice = advice_for_age(args, time.as_deref()).unwrap_or_default();
 
     // Read and print all changes. The spool stays empty without `--yes`.
     let mut totals = Totals::default();
@@ -56,7 +58,7 @@ pub(super) async fn run(client: &Client, args: &ArgMatches) -> Result<(), Failur
         output.print(&totals)?;
         if totals.planned > 0 {
             say(&format!(
-                "To write exactly these changes, add --from-revision {from_revision} --yes"
+                "To write exactly these changes, add --from-revision {from_revision} --yes{age_advice}"
             ));
         }
         return Ok(());
@@ -74,7 +76,7 @@ pub(super) async fn run(client: &Client, args: &ArgMatches) -> Result<(), Failur
     written.map_err(|failure| {
         let remedy = format!(
             "; the revert is incomplete, and its last transaction may still take effect; \
-             to continue, repeat the command with --from-revision {from_revision}"
+             to continue, repeat the command with --from-revision {from_revision}{age_advice}"
         );
         with_remedy(failure, &remedy)
     })?;
@@ -83,6 +85,13 @@ pub(super) async fn run(client: &Client, args: &ArgMatches) -> Result<(), Failur
         0 => Ok(()),
         keys => Err(Failure::new(Failure::ERROR, format!("keys that were not reverted: {keys}"))),
     }
+}
+
+/// Returns how to repeat a command whose `--to-time` is an age. The same age would later mean another state.
+fn advice_for_age(args: &ArgMatches, time: Option<&str>) -> Option<String> {
+    let given = args.get_raw("to-time")?.next_back()?.to_str()?;
+    let time = time.filter(|_| is_age(given))?;
+    Some(format!(", and replace the age by --to-time {time}"))
 }
 
 /// Extends a failure from before the first write.
@@ -139,4 +148,20 @@ async fn request<'a>(
     }
     let backup = source::open(args).await?;
     Ok(RevertRequest { selection, target, from_revision, root: source::root(args), backup })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn advice_replaces_an_age_by_its_time() {
+        const TIME: &str = "2026-12-28T13:28:27.000Z";
+        let advice = |given| {
+            let command = clap::Command::new("revert").args(args());
+            advice_for_age(&command.get_matches_from(["revert", "--to-time", given]), Some(TIME))
+        };
+        assert!(advice("10m ago").unwrap().ends_with(&format!("--to-time {TIME}")));
+        assert_eq!(advice("2026-12-28 13:28:27 UTC"), None);
+    }
 }
