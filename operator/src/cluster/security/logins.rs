@@ -45,7 +45,9 @@ impl Mark {
 
     fn role(&self) -> String {
         let Self { username, owner, nonce } = self;
-        format!("{MARK_PREFIX}{username}:{}:{nonce}", owner.trim_start_matches(MANAGED_PREFIX))
+        // The role of an object named `k8s` begins with the prefix twice.
+        let object = owner.strip_prefix(MANAGED_PREFIX).unwrap_or(owner);
+        format!("{MARK_PREFIX}{username}:{object}:{nonce}")
     }
 }
 
@@ -358,6 +360,16 @@ mod tests {
             store.reconcile(&objects, count);
             assert_eq!(store.settle(&objects), Some(A));
             store.assert_login(A, "one");
+        }
+    }
+
+    #[test]
+    fn object_named_like_a_prefix_loses_its_login() {
+        for role in ["k8s:k8s:11111111", "k8s:login:11111111"] {
+            let mut store = Store::default();
+            assert_eq!(store.settle(&[(role, Some("one"))]), Some(role));
+            store.settle(&[]);
+            assert_eq!((store.user, store.marks.len()), (None, 0));
         }
     }
 
