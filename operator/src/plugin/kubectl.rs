@@ -23,6 +23,8 @@ use crate::plugin::text::ValueExt as _;
 /// A call may exceed the deadline by this time, so that a command can still clean up and name its last state.
 const GRACE: Duration = Duration::from_secs(5);
 const FROM_INPUT: &str = "--filename=-";
+/// Without credentials, `kubectl` prints this to its standard output, and then reads the terminal.
+const USERNAME_PROMPT: &str = "Please enter Username: ";
 
 pub(crate) struct Kubectl {
     flags: Flags,
@@ -92,7 +94,15 @@ impl Kubectl {
             true => stderr.relay_until(&stdout, limit),
             false => stdout.recv_timeout(limit),
         };
-        let Ok(output) = output else { return Err(abandon(child, limit)) };
+        let Ok(output) = output else {
+            stop(child);
+            return fail(format!("kubectl got no response within {} s", limit.as_secs()));
+        };
+        if output == USERNAME_PROMPT {
+            stop(child);
+            let view = self.shown("config view --minify");
+            return fail(format!("the kubeconfig has no credentials; check its user in `{view}`"));
+        }
         match child.wait().map_err(|error| not_started(&error))? {
             status if status.success() => Ok(output),
             status => Err(Error::Kubectl(stderr.error().unwrap_or(format!("kubectl: {status}")))),
@@ -213,18 +223,41 @@ pub(crate) fn not_started(error: &io::Error) -> Error {
 }
 
 /// Reads a pipe to its end on a thread of its own, so that a full pipe never blocks the child.
+///
+/// [`USERNAME_PROMPT`] also ends the output, because the child then waits for a user who has not seen that prompt.
 fn collect(mut pipe: impl Read + Send + 'static) -> Receiver<String> {
     let (sender, receiver) = channel();
     std::thread::spawn(move || {
         let mut bytes = Vec::new();
-        pipe.read_to_end(&mut bytes).ok()?;
+        (&mut pipe).take(USERNAME_PROMPT.len() as u64).read_to_end(&mut bytes).ok()?;
+        if bytes != USERNAME_PROMPT.as_bytes() {
+            pipe.read_to_end(&mut bytes).ok()?;
+        }
         sender.send(String::from_utf8_lossy(&bytes).into_owned()).ok()
     });
     receiver
 }
 
-fn abandon(mut child: Child, limit: Duration) -> Error {
+fn stop(mut child: Child) {
     // The child may have exited meanwhile.
     let _ = child.kill().and_then(|()| child.wait());
-    Error::Failed(format!("kubectl got no response within {} s", limit.as_secs()))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::Write as _;
+
+    use super::{USERNAME_PROMPT, collect};
+
+    #[test]
+    fn only_the_prompt_ends_the_output_early() {
+        let (reader, mut open_writer) = std::io::pipe().unwrap();
+        open_writer.write_all(USERNAME_PROMPT.as_bytes()).unwrap();
+        let output = collect(reader).recv_timeout(std::time::Duration::from_secs(60));
+        assert_eq!(output.unwrap(), USERNAME_PROMPT);
+
+        for text in ["", "{}", "a text that is longer than the prompt"] {
+            assert_eq!(collect(text.as_bytes()).recv().unwrap(), text);
+        }
+    }
 }
