@@ -44,6 +44,8 @@ pub(super) struct Attempt<'a, 'b> {
     awaited: Option<KeysHash>,
     /// An entry that etcd has applied but the WAL lacks, and the time since when.
     missing: Option<(u64, Instant)>,
+    /// The oldest status of etcd whose commit index the scratch store has yet to reach.
+    unreached: Option<Status>,
     /// Why the last request has failed.
     outage: Option<String>,
 }
@@ -63,6 +65,7 @@ impl<'a, 'b> Attempt<'a, 'b> {
             asked_at: None,
             awaited: None,
             missing: None,
+            unreached: None,
             outage: None,
         }
     }
@@ -91,9 +94,10 @@ impl<'a, 'b> Attempt<'a, 'b> {
         }
     }
 
-    /// Replays the entries that etcd has applied by now, and compares the result.
+    /// Replays the entries that etcd has committed by now, and compares the result.
     fn finish(&mut self) -> Result<(), Stop> {
-        let goal = self.status()?.applied_index;
+        let status = self.status()?;
+        let goal = status.commit_index;
         let deadline = Instant::now() + CATCH_UP_TIME;
         while self.store.applied_index < goal {
             let is_at_end = self.replay()?;
@@ -112,6 +116,10 @@ impl<'a, 'b> Attempt<'a, 'b> {
         }
         // The WAL must be read up to the snapshot, even if there is nothing to replay.
         while self.wal.last_index() < self.store.applied_index && !self.replay()? {}
+        if let Some(earlier) = self.unreached.take() {
+            self.check_revision(&earlier)?;
+        }
+        self.check_revision(&status)?;
         self.ask()?;
         let deadline = Instant::now() + CATCH_UP_TIME;
         while self.awaited.is_some() && Instant::now() < deadline && !self.replay()? {}
@@ -177,10 +185,25 @@ impl<'a, 'b> Attempt<'a, 'b> {
             );
             return Err(FollowError::Gap { reason, index }.into());
         }
+        let hash_interval = plan.hash_interval;
+        let oldest = self.unreached.take().unwrap_or(status);
+        self.check_revision(&oldest)?;
+        self.unreached = (self.store.applied_index < oldest.commit_index).then_some(oldest);
         match self.asked_at {
-            Some(asked_at) if asked_at.elapsed() < plan.hash_interval => Ok(()),
+            Some(asked_at) if asked_at.elapsed() < hash_interval => Ok(()),
             _ => self.ask(),
         }
+    }
+
+    /// Fails if the scratch store has all entries of `status`, but not its revision. No hash shows such a dropped write.
+    ///
+    /// etcd raises its commit index before it applies an entry, and a status reads that index after the revision.
+    fn check_revision(&mut self, status: &Status) -> Result<(), Stop> {
+        let has_entries = self.store.applied_index >= status.commit_index;
+        if has_entries && self.store.revision() < status.revision {
+            return Err(self.different(status.revision));
+        }
+        Ok(())
     }
 
     /// Turns a failed request into a message. The replay needs no connection, so it continues while etcd restarts.

@@ -26,6 +26,7 @@ pub(super) struct Status {
     pub(super) ids: Metadata,
     pub(super) version: String,
     pub(super) revision: i64,
+    pub(super) commit_index: u64,
     pub(super) applied_index: u64,
     pub(super) database_bytes: u64,
     /// The response came on a new connection, and so perhaps from another process with other files.
@@ -111,6 +112,7 @@ impl<'a> Source<'a> {
             ids,
             version: status.version,
             revision: header.revision,
+            commit_index: status.raft_index,
             applied_index: status.raft_applied_index,
             database_bytes: status.db_size.try_into().unwrap_or(0),
             is_reconnected,

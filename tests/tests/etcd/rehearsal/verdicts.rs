@@ -125,6 +125,27 @@ fn planted_fault_is_reported_with_its_key() -> Outcome {
 }
 
 #[test]
+fn dropped_last_write_is_a_difference() -> Outcome {
+    let server = single(&[])?;
+    let client = Client::open(&server.url())?;
+    let fault = ["\n\x03odd", "\x0f\x03odd"];
+    let copy = tempfile::tempdir()?;
+    client.put("before", "")?;
+    falsify_wal(&server, copy.path(), fault)?;
+    let mut rehearsal =
+        Rehearsal::start(&server, &[OFTEN, &format!("--wal-dir={}", copy.path().display())])?;
+    let revision = client.put("odd", "")?;
+    rehearsal.until(|log| {
+        client.delete("no key, but an entry after the commit")?;
+        falsify_wal(&server, copy.path(), fault).map(|()| log.contains("hashes differ"))
+    })?;
+    let report = rehearsal.report("different")?;
+    let difference = &report["differences"][0];
+    assert_eq!([&difference["revision"], &difference["key"]], [&json!(revision), &json!("odd")]);
+    Ok(())
+}
+
+#[test]
 fn listed_difference_starts_over_three_times() -> Outcome {
     let server = single(users::FLAGS)?;
     let root = Login::secure(&server.url())?;
