@@ -123,6 +123,15 @@ impl<'a, 'b> Attempt<'a, 'b> {
         self.ask()?;
         let deadline = Instant::now() + CATCH_UP_TIME;
         while self.awaited.is_some() && Instant::now() < deadline && !self.replay()? {}
+
+        let lacks_commit = self.store.applied_index < goal && self.wal.last_index() >= goal;
+        if lacks_commit && self.checked_revision < status.revision {
+            self.rehearsal.report.warn(format!(
+                "revision {} was not compared, because etcd's WAL confirms a request only with the next request; beside \
+                 an idle etcd, put one more key before you end a rehearsal",
+                status.revision
+            ));
+        }
         Ok(())
     }
 

@@ -12,6 +12,9 @@ use crate::text::{counted, duration, grouped, size};
 const LIMITS: &str = "The hashes cover keys, values, revisions and the lease ID of each key. A rehearsal proves nothing about \
                       Raft, watches or latency, and does not try the listen addresses.";
 
+/// The revision of a store that never had a key.
+const EMPTY_REVISION: i64 = 1;
+
 #[derive(Clone, Copy, Default, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
 enum Verdict {
@@ -103,13 +106,34 @@ impl Report {
         self.failure = failure;
         self.verdict = if !self.differences.is_empty() {
             Verdict::Different
-        } else if self.failure.is_some() || self.equal_hashes == 0 {
+        } else if self.failure.is_some() || !self.has_compared_keys() {
             Verdict::Incomplete
         } else if !self.refusals.is_empty() {
             Verdict::Refused
         } else {
             Verdict::Equal
         };
+    }
+
+    fn has_compared_keys(&self) -> bool {
+        self.revisions.compared > 0 || self.revisions.last_equal > Some(EMPTY_REVISION)
+    }
+
+    /// Returns the result in words. Names the end of the comparison, if a later revision is known.
+    fn result(&self) -> String {
+        let Revisions { last, last_equal, etcd, .. } = self.revisions;
+        let equal = match last_equal {
+            Some(revision) if last_equal < last.max(etcd) => {
+                format!("equal up to revision {revision}")
+            }
+            _ => "equal".to_owned(),
+        };
+        match self.verdict {
+            Verdict::Equal => equal,
+            Verdict::Different => "different".to_owned(),
+            Verdict::Refused => format!("{equal}, but a migration would be refused"),
+            Verdict::Incomplete => "incomplete".to_owned(),
+        }
     }
 
     /// Returns why the rehearsal has not passed.
@@ -125,9 +149,10 @@ impl Report {
             Verdict::Refused => {
                 "all hashes were equal, but a migration would be refused; correct the causes first"
             }
-            Verdict::Incomplete => {
-                self.failure.as_deref().unwrap_or("the rehearsal has ended before any comparison")
-            }
+            Verdict::Incomplete => self.failure.as_deref().unwrap_or(match self.equal_hashes {
+                0 => "the rehearsal has ended before any comparison",
+                _ => "the rehearsal has compared only an empty store; repeat it, and put a few keys meanwhile",
+            }),
         })
     }
 }
@@ -135,15 +160,7 @@ impl Report {
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut line = |label: &str, text: &dyn fmt::Display| writeln!(f, "{label:<14}{text}");
-        line(
-            "Result",
-            &match self.verdict {
-                Verdict::Equal => "equal",
-                Verdict::Different => "different",
-                Verdict::Refused => "equal, but a migration would be refused",
-                Verdict::Incomplete => "incomplete",
-            },
-        )?;
+        line("Result", &self.result())?;
         if let Some(member) = &self.member {
             line(
                 "Member",

@@ -217,6 +217,30 @@ fn compacted_revisions_do_not_count_as_compared() -> Outcome {
 }
 
 #[test]
+fn empty_store_proves_nothing() -> Outcome {
+    let server = single(&[])?;
+    let mut rehearsal = Rehearsal::start(&server, &[])?;
+    rehearsal.stop("incomplete")?;
+    assert!(rehearsal.log().contains("only an empty store"), "{}", rehearsal.log());
+    Ok(())
+}
+
+#[test]
+fn last_write_is_compared_or_named() -> Outcome {
+    let server = single(&[])?;
+    let client = Client::open(&server.url())?;
+    client.put("before", "")?;
+    let mut rehearsal = Rehearsal::start(&server, &[])?;
+    let revision = client.put("last", "")?;
+    let report = rehearsal.stop("equal")?;
+    // A single member of etcd 3.5 writes an entry together with its commit index.
+    let is_compared = report["revisions"]["last_equal"] == revision;
+    let warning = format!("revision {revision} was not compared");
+    assert_ne!(is_compared, report["warnings"].to_string().contains(&warning), "{report:#}");
+    Ok(())
+}
+
+#[test]
 fn foreign_or_outdated_files_prove_nothing() -> Outcome {
     let server = single(&[])?;
     let other = single(&[])?;
@@ -250,6 +274,7 @@ fn foreign_or_outdated_files_prove_nothing() -> Outcome {
 #[test]
 fn refused_settings_fail_an_equal_rehearsal() -> Outcome {
     let server = single(&[])?;
+    Client::open(&server.url())?.put("key", "")?;
     let weak = ["cert", "key"].map(|flag| format!("--{flag}-file={CERTIFICATES}/rsa1024.pem"));
     let tls = [
         "--listen-client-urls=https://127.0.0.1:1",
@@ -269,6 +294,7 @@ fn refused_settings_fail_an_equal_rehearsal() -> Outcome {
 fn only_existing_v2_keys_are_refused() -> Outcome {
     let has_v2 = succeed(Command::new(etcd()?.path).arg("--version"))?.contains("Version: 3.5.");
     let server = single(if has_v2 { &["--enable-v2"] } else { &[] })?;
+    Client::open(&server.url())?.put("key", "")?;
     Rehearsal::start(&server, &[])?.stop("equal")?;
     if has_v2 {
         let url = format!("{}/v2/keys/old", server.url());
@@ -351,6 +377,7 @@ fn rehearsal_only_reads() -> Outcome {
 #[test]
 fn scratch_store_is_private_and_never_stays() -> Outcome {
     let server = single(&[])?;
+    Client::open(&server.url())?.put("key", "")?;
     let parent = tempfile::tempdir()?;
     let flag = format!("--scratch-dir={}", parent.path().display());
     let mut running = Rehearsal::start(&server, &[&flag])?;
