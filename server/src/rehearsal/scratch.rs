@@ -13,6 +13,7 @@ use tempfile::TempDir;
 
 use super::{Plan, Stop};
 use crate::backup::{MigrateError, convert, used_bytes};
+use crate::mvcc::Limits;
 use crate::mvcc::read::{HashResult, View};
 use crate::runtime::{Progress, Setup, Survival, recover};
 use crate::state_machine::{FlushBatch, Request, StateMachine};
@@ -29,8 +30,9 @@ const PREFIX: &str = "quorate-rehearsal-";
 const MARKER: &str = "delete-when-unlocked";
 /// The scratch store never appends to its WAL.
 const SEGMENT_BYTES: u64 = 1 << 20;
-/// A flush follows after so many bytes of rows, which is a quarter of the default cache.
-const FLUSH_BYTES: u64 = 4 << 20;
+/// The cache takes a quarter of etcd's database, within these limits. etcd maps all of that database into memory.
+const CACHE_BYTES_MIN: u64 = 4 << 20;
+const CACHE_BYTES_MAX: u64 = 16 << 20;
 /// A flush also follows after so many commands, because leases and users add no rows.
 const FLUSH_COMMANDS: u32 = 50_000;
 /// The most keys in one step of a compaction, and the most deletions in one flush.
@@ -130,12 +132,15 @@ pub(super) struct ScratchStore {
     pub(super) rows: StoreReader,
     pub(super) applied_index: u64,
     flusher: Flusher,
+    /// A flush follows after so many bytes of rows. With a quarter of the cache, redb writes each page once.
+    flush_bytes: u64,
     unflushed_commands: u32,
 }
 
 impl ScratchStore {
     /// Converts `etcd` into a data directory below `dir`, and recovers from that directory.
     pub(super) fn convert(plan: &Plan<'_>, etcd: &EtcdMember, dir: &Path) -> Result<Self, Stop> {
+        let cache_bytes = (etcd.image.bytes() / 4).clamp(CACHE_BYTES_MIN, CACHE_BYTES_MAX);
         let setup = Setup {
             fs: plan.setup.fs.clone(),
             data_dir: dir.join("data"),
@@ -147,6 +152,9 @@ impl ScratchStore {
             joining_members: Vec::new(),
             made_with: plan.setup.made_with.clone(),
             wal: WalOptions { segment_bytes: SEGMENT_BYTES, ..WalOptions::default() },
+            cache_bytes: cache_bytes as usize,
+            // No watcher reads the flushed rows.
+            limits: Limits::window(0),
             ..plan.setup
         };
         let progress = |percent| (plan.show_progress)(&format!("Converted {percent} %"));
@@ -162,6 +170,7 @@ impl ScratchStore {
             applied_index: recovered.report.applied_index,
             flusher: Flusher::new((setup.fs, options), recovered.store, view.clone(), 0),
             view,
+            flush_bytes: cache_bytes / 4,
             unflushed_commands: 0,
         };
         // etcd may have been deleting the rows of a compaction.
@@ -183,7 +192,7 @@ impl ScratchStore {
     pub(super) fn is_flush_due(&self) -> bool {
         let is_compacting = self.view.compact_revision() > self.view.finished_compaction();
         is_compacting
-            || self.view.unflushed_bytes() >= FLUSH_BYTES
+            || self.view.unflushed_bytes() >= self.flush_bytes
             || self.unflushed_commands >= FLUSH_COMMANDS
     }
 
