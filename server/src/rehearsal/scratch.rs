@@ -63,6 +63,7 @@ impl ScratchDir {
             File::create(root.path().join(MARKER))?;
             let files = root.path().join("files");
             OsFs.create_dir_all(&files)?;
+            remove_on_panic(root.path().to_owned());
             Ok(Self { files, _root: root, _lock: lock })
         };
         create().map_err(Stop::scratch(parent))
@@ -101,6 +102,16 @@ impl ScratchDir {
         );
         Err(Stop::scratch(&self.files)(io::Error::other(reason)))
     }
+}
+
+/// Makes any panic delete `root`, which this process has created. The binary aborts on a panic, and so drops no value.
+fn remove_on_panic(root: PathBuf) {
+    let earlier_hook = std::panic::take_hook();
+    std::panic::set_hook(Box::new(move |panic| {
+        // The next rehearsal tries again.
+        let _ = std::fs::remove_dir_all(&root);
+        earlier_hook(panic);
+    }));
 }
 
 /// Deletes the directories of this user's rehearsals that were killed.
@@ -248,5 +259,19 @@ impl ScratchStore {
             self.view.evict();
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn panic_deletes_directory_without_a_drop() {
+        let parent = tempfile::tempdir().unwrap();
+        let etcd_dir = parent.path().join("etcd");
+        let dir = ScratchDir::create(parent.path(), [etcd_dir.as_path(); 2]).unwrap();
+        assert!(std::thread::spawn(|| panic!("a planted fault")).join().is_err());
+        assert!(!dir.path().exists());
     }
 }
