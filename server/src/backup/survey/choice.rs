@@ -42,7 +42,7 @@ pub(crate) enum Doubt {
     UnknownOwner,
     #[error("no recorded restore orders the backups of several cluster IDs")]
     Unordered,
-    #[error("a cluster went on making backups after another cluster was restored from it")]
+    #[error("a cluster went on making backups beyond the state from which another cluster began")]
     Fork,
     #[error("a later backup of the same cluster has a lower revision")]
     Diverged,
@@ -103,10 +103,12 @@ impl<'a> Lineage<'a> {
             _ => {
                 let is_parent =
                     |it: &&Intent| heads.iter().any(|head| it.leaves.contains_key(head));
-                let doubt = if self.confirmed().any(|it| is_parent(&it)) {
-                    Doubt::Fork
-                } else {
+                let doubt = if !self.confirmed().any(|it| is_parent(&it)) {
                     Doubt::Unordered
+                } else if candidates.iter().any(|it| it.may_be_stale) {
+                    Doubt::Stale
+                } else {
+                    Doubt::Fork
                 };
                 return Choice::Doubt(doubt, candidates);
             }
@@ -218,7 +220,7 @@ impl<'a> Lineage<'a> {
         self.backups(cluster).filter_map(|backup| backup.end).max().unwrap_or_default()
     }
 
-    fn backups(&self, cluster: u64) -> impl Iterator<Item = &'a Backup> {
+    pub(super) fn backups(&self, cluster: u64) -> impl Iterator<Item = &'a Backup> {
         self.clusters.get(&cluster).into_iter().flatten().copied()
     }
 

@@ -6,13 +6,19 @@
 //! # Why this is safe
 //!
 //! The operator names only IDs that one cluster object has had in turn, and only a person's request changes that ID.
-//! But the record may come hours later, while a copy of the former cluster goes on elsewhere. Three rules keep that a doubt:
+//! But the record may come hours later, while a copy of the former cluster goes on elsewhere. A recovery may also start
+//! from a lagging member, or from an old copy of the PVCs. These rules keep such cases a doubt:
 //!
 //! - A succession leaves the former cluster only as far as the target held it. No later writer renews the record.
+//! - A succession leaves no revision above the successor's first backup. A recovery keeps the revision, so it lacks those.
+//! - A succession leaves no save without a quorum that goes beyond the other backups. The survivor may lack its writes.
 //! - A succession leaves no cluster that has a backup from after the replacement.
 //! - As any intent, a succession orders nothing until its own cluster has a backup.
+//!
+//! A restore raises the revision, and a successor may overtake its parent before its first backup. Then only the times
+//! show a fork that has ended before the record.
 
-use super::{Intent, Lineage, Survey, record};
+use super::{Backup, Intent, Lineage, Survey, record};
 use crate::backup::archive::ArchiveError;
 use crate::backup::location::{Folder, Location};
 
@@ -44,24 +50,36 @@ impl Successions {
     }
 
     /// Stores the successions that the target lacks. Surveys the target only then.
-    pub(crate) async fn record(&self, target: &Location) -> Result<(), ArchiveError> {
+    ///
+    /// Returns false if a succession still waits for the first backup of a successor.
+    pub(crate) async fn record(&self, target: &Location) -> Result<bool, ArchiveError> {
         let folder = Folder::open_target(target)?;
-        for intent in &self.0 {
+        for (at, intent) in self.0.iter().enumerate() {
             if folder.size(&intent.path()).await?.is_none() {
                 // This survey has the previous succession, so the new one also leaves all ancestors.
-                let completed = completed(intent, &Survey::of(target).await?);
+                let survey = Survey::of(target).await?;
+                let Some(completed) = completed(&self.0[at..], &survey) else { return Ok(false) };
                 record(target, &completed).await?;
             }
         }
-        Ok(())
+        Ok(true)
     }
 }
 
-/// Adds the clusters that a succession leaves.
-pub(super) fn completed(succession: &Intent, survey: &Survey) -> Intent {
-    let replaced = succession.replaces.into_iter().collect();
-    let leaves = Lineage::of(survey, &succession.owner).ends_behind(&replaced);
-    Intent { leaves, ..succession.clone() }
+/// Returns the first succession of a chain, with the clusters that it leaves. Returns `None` while no successor has a backup.
+pub(super) fn completed(chain: &[Intent], survey: &Survey) -> Option<Intent> {
+    let succession = chain.first()?;
+    let replaced = succession.replaces?;
+    let lineage = Lineage::of(survey, &succession.owner);
+    let of_successors = chain.iter().flat_map(|intent| lineage.backups(intent.cluster));
+    let first_revision = of_successors.filter_map(|backup| backup.from_revision).min()?;
+
+    let is_current = |backup: &&Backup| !backup.may_be_stale;
+    let ends = lineage.backups(replaced).filter(is_current).filter_map(|backup| backup.end);
+    let held = ends.filter(|end| end.revision <= first_revision).max().unwrap_or_default();
+    let mut leaves = lineage.ends_behind(&[replaced].into());
+    leaves.insert(replaced, held);
+    Some(Intent { leaves, ..succession.clone() })
 }
 
 #[cfg(test)]

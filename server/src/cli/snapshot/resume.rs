@@ -338,7 +338,10 @@ pub(super) async fn record_lineage(place: &Location, owner: Option<&str>) -> boo
         warn(&format!("ignoring {LINEAGE_VARIABLE}, which must be like ID@SECONDS,ID"));
         return false;
     };
-    let Err(error) = successions.record(&target).await else { return false };
+    let error = match successions.record(&target).await {
+        Ok(is_complete) => return !is_complete,
+        Err(error) => error,
+    };
     warn(&format!(
         "{target} has no record of the new cluster ID, so a later start may ask for a choice: {error}"
     ));

@@ -16,6 +16,7 @@ fn snapshot(cluster: u64, revision: i64, hour: i64) -> Backup {
         name: format!("{cluster}-{revision}"),
         owner: Some(OWNER.to_owned()),
         cluster: Some(cluster),
+        from_revision: Some(revision),
         end: Some(at(revision)),
         from_ms: hour * HOUR_MS,
         to_ms: hour * HOUR_MS,
@@ -124,25 +125,55 @@ fn restore_in_place_spares_unrelated_clusters() {
     assert_eq!(left(3), [3]);
 }
 
-/// Records that `cluster` had replaced another cluster by this hour.
-fn succeed(survey: &mut Survey, replaced: u64, cluster: u64, hour: i64) {
-    let named = Intent {
+/// Records the missing successions of a chain. Each has the replaced ID, the new ID and the hour of the replacement.
+fn succeed(survey: &mut Survey, chain: &[(u64, u64, i64)]) {
+    let chain = Vec::from_iter(chain.iter().map(|&(replaced, cluster, hour)| Intent {
         replaces: Some(replaced),
         replaced_ms: Some(hour * HOUR_MS),
         ..intent(cluster, &[])
-    };
-    survey.intents.push(succession::completed(&named, survey));
+    }));
+    for (index, named) in chain.iter().enumerate() {
+        if !survey.intents.iter().any(|it| it.path() == named.path()) {
+            let completed = succession::completed(&chain[index..], survey);
+            survey.intents.extend(completed);
+        }
+    }
+}
+
+/// Returns the outcome after the cluster 2 has replaced the cluster 1 in the second hour.
+fn outcome_of_succession(backups: &[Backup]) -> String {
+    let mut survey = Survey { backups: backups.into(), ..Survey::default() };
+    succeed(&mut survey, &[(1, 2, 2)]);
+    outcome_in(&survey)
 }
 
 #[test]
 fn succession_orders_once_it_is_confirmed() {
     let mut survey = Survey { backups: vec![snapshot(1, 90, 1)], ..Survey::default() };
-    succeed(&mut survey, 1, 2, 2);
+    succeed(&mut survey, &[(1, 2, 2)]);
     assert_eq!(outcome_in(&survey), "1-90");
-    survey.backups.push(snapshot(2, 61, 3));
-    assert_eq!(outcome_in(&survey), "2-61");
+    survey.backups.push(snapshot(2, 90, 3));
+    assert_eq!(outcome_in(&survey), "Unordered 1-90 2-90");
+    succeed(&mut survey, &[(1, 2, 2)]);
+    assert_eq!(outcome_in(&survey), "2-90");
     survey.backups.push(snapshot(7, 5, 1));
-    assert_eq!(outcome_in(&survey), "Unordered 2-61 7-5");
+    assert_eq!(outcome_in(&survey), "Unordered 2-90 7-5");
+}
+
+#[test]
+fn recovery_from_older_data_stays_a_fork() {
+    let backups = [snapshot(1, 90, 1), snapshot(2, 61, 3), snapshot(2, 99, 4)];
+    assert_eq!(outcome_of_succession(&backups), "Fork 1-90 2-99");
+}
+
+#[test]
+fn succession_leaves_no_unique_save_without_quorum() {
+    let outcome = |revision| {
+        let stale = Backup { may_be_stale: true, ..snapshot(1, revision, 1) };
+        outcome_of_succession(&[snapshot(1, 90, 1), stale, snapshot(2, 99, 3)])
+    };
+    assert_eq!(outcome(90), "2-99");
+    assert_eq!(outcome(95), "Stale 1-95 2-99");
 }
 
 #[test]
@@ -150,8 +181,7 @@ fn succession_leaves_ancestors_without_their_heir() {
     // The cluster 2 was restored from 1. Neither 2 nor 3 has a backup any more.
     let backups = vec![snapshot(1, 90, 1), snapshot(4, 70, 5)];
     let mut survey = Survey { backups, intents: vec![intent(2, &[(1, 90)])], ..Survey::default() };
-    succeed(&mut survey, 2, 3, 3);
-    succeed(&mut survey, 3, 4, 4);
+    succeed(&mut survey, &[(2, 3, 3), (3, 4, 4)]);
     assert_eq!(outcome_in(&survey), "4-70");
 }
 
@@ -159,23 +189,23 @@ fn succession_leaves_ancestors_without_their_heir() {
 fn parent_that_goes_on_stays_a_fork() {
     let outcome = |before_record: &[Backup], after_record: &[Backup]| {
         let mut survey =
-            Survey { backups: vec![snapshot(1, 90, 1), snapshot(2, 61, 9)], ..Survey::default() };
+            Survey { backups: vec![snapshot(1, 90, 1), snapshot(2, 99, 9)], ..Survey::default() };
         survey.backups.extend_from_slice(before_record);
-        succeed(&mut survey, 1, 2, 2);
+        succeed(&mut survey, &[(1, 2, 2)]);
         survey.backups.extend_from_slice(after_record);
         outcome_in(&survey)
     };
-    assert_eq!(outcome(&[snapshot(1, 95, 3)], &[]), "Fork 1-95 2-61");
-    assert_eq!(outcome(&[], &[snapshot(1, 95, 1)]), "Fork 1-95 2-61", "whatever its clock says");
+    assert_eq!(outcome(&[snapshot(1, 95, 3)], &[]), "Fork 1-95 2-99");
+    assert_eq!(outcome(&[], &[snapshot(1, 95, 1)]), "Fork 1-95 2-99", "whatever its clock says");
     let skewed = Backup { to_ms: 2 * HOUR_MS + 30_000, ..snapshot(1, 95, 2) };
-    assert_eq!(outcome(&[skewed], &[]), "2-61");
+    assert_eq!(outcome(&[skewed], &[]), "2-99");
 }
 
 #[test]
 fn succession_hides_no_backup_without_owner() {
     let encrypted = Backup { owner: None, cluster: None, end: None, ..snapshot(7, 20, 1) };
     let mut survey = Survey { backups: vec![snapshot(2, 9, 3), encrypted], ..Survey::default() };
-    succeed(&mut survey, 1, 2, 2);
+    succeed(&mut survey, &[(1, 2, 2)]);
     assert_eq!(outcome_in(&survey), "UnknownOwner 2-9 7-20");
     survey.intents.push(intent(1, &[]));
     assert_eq!(outcome_in(&survey), "2-9", "a person has chosen the start of the predecessor");
@@ -254,16 +284,12 @@ fn chosen_backup_has_every_saved_write() {
                     }
                 }
                 (6.., _) if let Some(cluster) = random.choice(&mut running) => {
-                    for (replaced, successor, hour) in cluster.unrecorded.drain(..) {
-                        if !survey.intents.iter().any(|it| it.cluster == successor) {
-                            succeed(&mut survey, replaced, successor, hour);
-                        }
-                    }
                     cluster.revision += 1;
                     cluster.writes.insert(step);
                     let backup = snapshot(cluster.id, cluster.revision, step as i64);
                     contents.insert(backup.name.clone(), cluster.writes.clone());
                     survey.backups.push(backup);
+                    succeed(&mut survey, &std::mem::take(&mut cluster.unrecorded));
                 }
                 _ => {}
             }

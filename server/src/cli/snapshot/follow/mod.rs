@@ -101,7 +101,7 @@ pub(super) async fn run(location: &Location, args: &ArgMatches) -> Result<(), Co
 async fn refusal(archive: &Archive, location: &Location, owner: Option<&str>) -> ArchiveError {
     const RETRY: Duration = Duration::from_secs(1);
     /// Each attempt lists the whole target.
-    const LINEAGE_RETRY: Duration = Duration::from_secs(60);
+    const LINEAGE_RETRY_MAX: Duration = Duration::from_secs(60);
     loop {
         let mut result = archive.check_writer().await;
         if let (Ok(()), Some(owner)) = (&result, owner) {
@@ -115,8 +115,10 @@ async fn refusal(archive: &Archive, location: &Location, owner: Option<&str>) ->
             Ok(()) => break,
         }
     }
+    let mut pause = RETRY;
     while super::resume::record_lineage(location, owner).await {
-        tokio::time::sleep(LINEAGE_RETRY).await;
+        tokio::time::sleep(pause).await;
+        pause = (pause * 2).min(LINEAGE_RETRY_MAX);
     }
     std::future::pending().await
 }
