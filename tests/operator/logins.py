@@ -23,8 +23,9 @@ def reports(name, reason):
 
     def holds():
         found = get("qu", name)
-        ready = found["status"]["conditions"][0]
-        if (ready.get("observedGeneration"), ready["reason"]) != (found["metadata"]["generation"], reason):
+        # A new object has no status yet.
+        ready = (found.get("status", {}).get("conditions") or [{}])[0]
+        if (ready.get("observedGeneration"), ready.get("reason")) != (found["metadata"]["generation"], reason):
             raise Failure(f"it reports {ready}")
         return True
 
