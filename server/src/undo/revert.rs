@@ -36,14 +36,14 @@ pub(crate) struct Revert {
     pub(crate) to_revision: i64,
     /// Sentences about the source.
     pub(crate) notes: Vec<String>,
-    /// The Kubernetes objects that come back. They are written after all other changes.
+    /// The Kubernetes objects that come back, or get an owner back. They are written after all other changes.
     pub(crate) plan: Plan,
 }
 
 /// The changes of Kubernetes objects that need a second look.
 #[derive(Default)]
 struct Held {
-    /// Objects to create, and objects whose wanted version is terminating.
+    /// Objects to create, objects whose wanted version is terminating, and objects that change their family.
     wanted: State,
     /// The versions that the cluster has of these keys.
     read: State,
@@ -210,7 +210,8 @@ impl Held {
     /// Returns whether the change has to wait for [`plan_objects`].
     fn takes(&mut self, root: &str, read: Option<&KeyValue>, wanted: &KeyValue) -> bool {
         let Some(object) = Object::read(root, &wanted.key, &wanted.value) else { return false };
-        let is_held = read.is_none() || object.is_terminating;
+        let is_held =
+            object.is_terminating || read.is_none_or(|read| changes_family(root, read, wanted));
         if is_held {
             remember(&mut self.wanted, wanted);
             read.into_iter().for_each(|read| remember(&mut self.read, read));
@@ -222,7 +223,18 @@ impl Held {
     }
 }
 
-/// Returns the updates among the held changes, and the plan for the creations.
+/// Returns whether an update gives a live object another UID or a further owner.
+///
+/// The garbage collector deletes an object whose owner is missing. So such an update needs the order of a creation.
+fn changes_family(root: &str, read: &KeyValue, wanted: &KeyValue) -> bool {
+    let object = |kv: &KeyValue| Object::read(root, &kv.key, &kv.value);
+    let Some((old, new)) = object(read).zip(object(wanted)) else { return false };
+    let gains_owner =
+        new.owners.iter().any(|owner| old.owners.iter().all(|it| it.uid != owner.uid));
+    !old.is_terminating && (gains_owner || old.uid != new.uid)
+}
+
+/// Returns the ordinary updates among the held changes, and the plan for the others.
 async fn plan_objects(
     cluster: Cluster<'_>,
     source: &Source<'_>,
@@ -244,6 +256,8 @@ async fn plan_objects(
     let late: BTreeSet<Bytes> =
         wanted.values().filter(|kv| is_terminating(kv)).map(|kv| kv.key.clone()).collect();
     wanted.extend(source.before_deletion(root, late, to_revision).await?);
+    let (replaced, read): (State, State) =
+        read.into_iter().partition(|(key, read)| changes_family(root, read, &wanted[key]));
     let mut updates = Vec::new();
     for (key, read) in read {
         let wanted = wanted.remove(&key);
@@ -255,8 +269,27 @@ async fn plan_objects(
         }
     }
 
+    Ok((updates, plan_families(cluster, root, wanted, &replaced).await?))
+}
+
+/// Plans all objects as creations. Then lets the keys in `replaced` compare with those versions instead.
+async fn plan_families(
+    cluster: Cluster<'_>,
+    root: &str,
+    wanted: State,
+    replaced: &State,
+) -> Result<Plan, UndoError> {
     let demanded = wanted.keys().cloned().collect();
     let mut facts = Facts { root: root.to_owned(), wanted, demanded, ..Facts::default() };
     facts::complete(cluster, &mut facts).await?;
-    Ok((updates, plan(&facts)?))
+    facts.current.retain(|key, _| !replaced.contains_key(key));
+    let mut plan = plan(&facts)?;
+    let skipped = plan.skipped.iter_mut().map(|(change, _)| change);
+    for change in plan.transactions.iter_mut().flatten().chain(skipped) {
+        if let Some(read) = replaced.get(&change.key) {
+            change.read_mod_revision = read.numbers.mod_revision;
+            change.read_lease = read.numbers.lease;
+        }
+    }
+    Ok(plan)
 }

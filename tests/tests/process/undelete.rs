@@ -181,6 +181,29 @@ fn reverted_pod_is_not_terminating() -> Outcome {
 }
 
 #[test]
+fn reverted_dependent_never_lacks_its_owner() -> Outcome {
+    on_both(&[], |server| {
+        let client = Client::open(&server.url())?;
+        let [owner, secret] =
+            ["/registry/example.com/databases/n/db", "/registry/secrets/n/password"];
+        put_object(&client, owner, json!({}))?;
+        let good = put_object(&client, secret, owned())?;
+        client.delete(owner)?;
+        let orphaned = put_object(&client, secret, json!({}))?;
+        let line = format!("revert --yes --to-revision={good}");
+        expect(server, &format!("{line} {secret}"), 1, &["its owner \"Database/db\" is gone"])?;
+        expect(
+            server,
+            &format!("{line} --all-keys"),
+            0,
+            &["update \"/registry/secrets", "2 reverted"],
+        )?;
+        ensure!(contents(server, orphaned + 1)? == contents(server, good)?);
+        Ok(())
+    })
+}
+
+#[test]
 fn archive_outlives_a_compaction() -> Outcome {
     for program in [Some(quorate()), etcd()].into_iter().flatten() {
         let it = Fixture::start(&program)?;
