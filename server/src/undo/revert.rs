@@ -13,10 +13,13 @@ use super::kubernetes::Object;
 use super::kubernetes::rules::Objects;
 use super::plan::{Change, Facts, Obstacle, Plan, plan, still_terminating};
 use super::source::{Source, TIME_NEEDS_ARCHIVE};
-use super::{Backup, Cluster, Selection, State, UndoError, facts, remember};
+use super::{Backup, Cluster, DENIED, Selection, State, UndoError, facts, remember};
 use crate::backup::archive::{Catalog, Stretch, Target};
-use crate::client::FailoverClient;
+use crate::client::{CallError, FailoverClient};
 use crate::mvcc::stored::KeyValue;
+
+const UNCHECKED: &str =
+    "the user cannot read its namespace or its owners, so the revert does not check them";
 
 pub(crate) struct RevertRequest<'a> {
     pub(crate) selection: Selection,
@@ -242,14 +245,11 @@ async fn plan_objects(
     Held { mut wanted, read, updated }: Held,
     to_revision: i64,
 ) -> Result<(Vec<(Change, Option<Obstacle>)>, Plan), UndoError> {
-    let is_terminating =
-        |kv: &KeyValue| Object::read(root, &kv.key, &kv.value).is_some_and(|it| it.is_terminating);
+    let is_terminating = |kv: &KeyValue| is_terminating_under(root, kv);
 
     // A terminating namespace or owner would delete an updated object, or finish the deletion of a revived one.
-    for key in facts::referred_keys(cluster, &updated).await? {
-        if get(cluster.client, &key).await?.is_some_and(|parent| is_terminating(&parent)) {
-            return Err(UndoError::Refused(still_terminating(&key)));
-        }
+    if let Some(key) = if_permitted(terminating_parent(cluster, root, &updated).await)?.flatten() {
+        return Err(UndoError::Refused(still_terminating(&key)));
     }
 
     // A graceful deletion begins with a put, so the revision before the delete is too late.
@@ -272,6 +272,34 @@ async fn plan_objects(
     Ok((updates, plan_families(cluster, root, wanted, &replaced).await?))
 }
 
+fn is_terminating_under(root: &str, version: &KeyValue) -> bool {
+    Object::read(root, &version.key, &version.value).is_some_and(|it| it.is_terminating)
+}
+
+async fn terminating_parent(
+    cluster: Cluster<'_>,
+    root: &str,
+    objects: &Objects,
+) -> Result<Option<Bytes>, CallError> {
+    for key in facts::referred_keys(cluster, objects).await? {
+        if get(cluster.client, &key)
+            .await?
+            .is_some_and(|parent| is_terminating_under(root, &parent))
+        {
+            return Ok(Some(key));
+        }
+    }
+    Ok(None)
+}
+
+/// Returns `None` for a denied read outside the selection. A revert needs permissions only on its own keys.
+fn if_permitted<T>(result: Result<T, CallError>) -> Result<Option<T>, CallError> {
+    match result {
+        Err(error) if error.is_caused_by(DENIED) => Ok(None),
+        other => other.map(Some),
+    }
+}
+
 /// Plans all objects as creations. Then lets the keys in `replaced` compare with those versions instead.
 async fn plan_families(
     cluster: Cluster<'_>,
@@ -281,7 +309,13 @@ async fn plan_families(
 ) -> Result<Plan, UndoError> {
     let demanded = wanted.keys().cloned().collect();
     let mut facts = Facts { root: root.to_owned(), wanted, demanded, ..Facts::default() };
-    facts::complete(cluster, &mut facts).await?;
+    if if_permitted(facts::complete(cluster, &mut facts).await)?.is_none() {
+        let change =
+            |kv: &KeyValue| Change::between(kv.key.clone(), replaced.get(&kv.key), Some(kv));
+        let plain = facts.wanted.values().map(change).collect();
+        let warnings = facts.wanted.keys().map(|key| (key.clone(), UNCHECKED.to_owned())).collect();
+        return Ok(Plan { plain, warnings, ..Plan::default() });
+    }
     facts.current.retain(|key, _| !replaced.contains_key(key));
     let mut plan = plan(&facts)?;
     let skipped = plan.skipped.iter_mut().map(|(change, _)| change);

@@ -204,6 +204,24 @@ fn reverted_dependent_never_lacks_its_owner() -> Outcome {
 }
 
 #[test]
+fn revert_of_objects_needs_only_their_prefix() -> Outcome {
+    on_both(&["--bcrypt-cost=4"], |server| {
+        let client = Client::open(&server.url())?;
+        let user = "/registry/configmaps";
+        let [changed, deleted] =
+            ["/registry/configmaps/n/changed", "/registry/configmaps/n/deleted"];
+        put_object(&client, changed, json!({}))?;
+        let good = put_object(&client, deleted, json!({}))?;
+        put_object(&client, changed, json!({"labels": {"a": "b"}}))?;
+        client.delete(deleted)?;
+        Login::secure(&server.url())?.add_user(user)?;
+        let login = format!("--user={user}:{}", password(user));
+        let line = format!("revert --yes {login} --prefix={user}/ --to-revision={good}");
+        expect(server, &line, 0, &["does not check them", "2 reverted"])
+    })
+}
+
+#[test]
 fn archive_outlives_a_compaction() -> Outcome {
     for program in [Some(quorate()), etcd()].into_iter().flatten() {
         let it = Fixture::start(&program)?;
