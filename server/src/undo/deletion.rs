@@ -77,6 +77,7 @@ pub(super) struct Deletion {
     pub(super) keys: BTreeSet<Bytes>,
     /// These namespaces were deleted with all their objects.
     pub(super) namespaces: BTreeSet<Namespace>,
+    /// The leases of the deleted keys, except for locks.
     pub(super) leases: BTreeSet<i64>,
     /// Whether the deletion began before the history, which therefore lacks the versions to bring back.
     pub(super) is_cut_off: bool,
@@ -104,7 +105,9 @@ impl Deletion {
             self.keys.insert(key.clone());
             self.uids.extend(mark.uid.clone());
             self.namespaces.extend(mark.namespace.as_deref().cloned());
-            self.leases.extend((mark.lease != 0).then_some(mark.lease));
+            // The key of a lock or an election ends with its lease, which outlives the unlock.
+            let is_lock = key.ends_with(format!("/{:x}", mark.lease).as_bytes());
+            self.leases.extend((mark.lease != 0 && !is_lock).then_some(mark.lease));
         }
     }
 }

@@ -197,6 +197,13 @@ async fn take_track(
         for lease in &routine.leases {
             is_routine = is_routine || Leases::default().exists(cluster.client, *lease).await?;
         }
+        if !deliberate.is_cut_off {
+            let at = finder
+                .routine
+                .earlier
+                .partition_point(|(it, _)| it.revision > deliberate.first.revision);
+            finder.routine.earlier.insert(at, (deliberate.first, deliberate.keys.len()));
+        }
     }
     Ok(std::mem::take(if is_routine { &mut finder.routine } else { &mut finder.deliberate }))
 }
@@ -239,7 +246,8 @@ fn describe(deletion: &Deletion, oldest: i64) -> Vec<String> {
 fn describe_earlier((first, keys): (Moment, usize)) -> String {
     let revision = first.revision;
     format!(
-        "An earlier deletion of {} began at {}. --revision {revision} chooses it, and --since-revision {revision} adds it.",
+        "An earlier deletion of {} began at {}. --revision {revision} chooses it, and --since-revision {revision} \
+         adds it, but takes all keys from before that revision.",
         counted(keys as u64, "key", "keys"),
         when(first),
     )

@@ -83,6 +83,26 @@ fn undelete_needs_yes_and_replaces_nothing() -> Outcome {
 }
 
 #[test]
+fn unlock_does_not_hide_the_mistake() -> Outcome {
+    on_both(&[], |server| {
+        let client = Login::anonymous(&server.url())?;
+        grant(&client, 0x1f)?;
+        let mistake = put(&client, b"p/a", "1", 0)? + 1;
+        delete_prefix(&client, b"p/")?;
+        let hold = |key: &[u8]| -> Outcome {
+            put(&client, b"p/other", "1", 0)?;
+            put(&client, key, "", 0x1f)?;
+            delete_prefix(&client, key)
+        };
+        hold(b"p/lock/1f")?;
+        expect(server, "undelete --prefix p/", 0, &["create \"p/a\"", "1 to restore"])?;
+        hold(b"p/leased")?;
+        let earlier = format!("--revision {mistake} chooses it");
+        expect(server, "undelete --prefix p/", 0, &["create \"p/leased\"", &earlier])
+    })
+}
+
+#[test]
 fn undelete_writes_as_the_caller() -> Outcome {
     on_both(&["--bcrypt-cost=4"], |server| {
         let root = Login::secure(&server.url())?;
