@@ -57,6 +57,7 @@ from kube import (  # noqa: E402
 from labels import LabelScenarios  # noqa: E402
 from laptop import LaptopScenarios  # noqa: E402
 from logins import LoginScenarios  # noqa: E402
+from mistakes import MistakeScenarios  # noqa: E402
 from platforms import PlatformScenarios  # noqa: E402
 from plugin import PluginScenarios  # noqa: E402
 from quotas import QuotaScenarios  # noqa: E402
@@ -71,7 +72,7 @@ from total_loss import TotalLossScenarios  # noqa: E402
 class Suite(
     BackupScenarios, ContinuousScenarios, GitOpsScenarios, PlatformScenarios, PluginScenarios, RestoreScenarios, SecurityScenarios,
     LabelScenarios, LoginScenarios, QuotaScenarios, SlowDiskScenarios, StatusScenarios, TotalLossScenarios,
-    LaptopScenarios, SuccessorScenarios,
+    LaptopScenarios, MistakeScenarios, SuccessorScenarios,
 ):
     def __init__(self, args):
         self.image, self.lab, self.s3, self.values = args.image, args.lab, args.s3, args.values
@@ -653,7 +654,7 @@ GROUPS = [
         "wrong_target", "minority", "corrupt_chunk",
     ],
     ["helm_wait", "quiet_restart", "memory_limit", "late_time", "vault"],
-    ["empty_successor", "old_bootstrap", "resume_successor", "restore_unplaced", "plugin_laptop"],
+    ["empty_successor", "old_bootstrap", "resume_successor", "restore_unplaced", "plugin_laptop", "plugin_undo"],
     ["copy"],
     ["lose_everything"],
     # These end the operator or nodes, so nothing else runs meanwhile.
@@ -665,7 +666,7 @@ GROUPS = [
 SCENARIOS = [name for group in GROUPS for name in group]
 NEED_LAB = [
     "memory_limit", "old_bootstrap", "resume_successor",
-    "plugin_restore", "plugin_loss", "plugin_import", "plugin_console",
+    "plugin_restore", "plugin_loss", "plugin_import", "plugin_console", "plugin_undo",
     "copy", "unreadable_data", "cut_followers", "lose_node", "delete_node", "lose_power", "grow", "static_volume", "away",
     "scrape", "rewind", "wrong_target", "corrupt_chunk", "lose_archiver", "slow_disk", "lose_everything",
 ]
