@@ -13,10 +13,13 @@ use super::kubernetes::Object;
 use super::kubernetes::rules::Objects;
 use super::plan::{Change, Facts, Obstacle, Plan, plan, still_terminating};
 use super::source::{Source, TIME_NEEDS_ARCHIVE};
-use super::{Backup, Cluster, Selection, State, UndoError, facts, remember};
+use super::{Backup, Cluster, DENIED, Selection, State, UndoError, facts, remember};
 use crate::backup::archive::{Catalog, Stretch, Target};
-use crate::client::FailoverClient;
+use crate::client::{CallError, FailoverClient};
 use crate::mvcc::stored::KeyValue;
+
+const UNCHECKED: &str =
+    "the user cannot read its namespace or its owners, so the revert does not check them";
 
 pub(crate) struct RevertRequest<'a> {
     pub(crate) selection: Selection,
@@ -36,14 +39,14 @@ pub(crate) struct Revert {
     pub(crate) to_revision: i64,
     /// Sentences about the source.
     pub(crate) notes: Vec<String>,
-    /// The Kubernetes objects that come back. They are written after all other changes.
+    /// The Kubernetes objects that come back, or get an owner back. They are written after all other changes.
     pub(crate) plan: Plan,
 }
 
 /// The changes of Kubernetes objects that need a second look.
 #[derive(Default)]
 struct Held {
-    /// Objects to create, and objects whose wanted version is terminating.
+    /// Objects to create, objects whose wanted version is terminating, and objects that change their family.
     wanted: State,
     /// The versions that the cluster has of these keys.
     read: State,
@@ -210,7 +213,8 @@ impl Held {
     /// Returns whether the change has to wait for [`plan_objects`].
     fn takes(&mut self, root: &str, read: Option<&KeyValue>, wanted: &KeyValue) -> bool {
         let Some(object) = Object::read(root, &wanted.key, &wanted.value) else { return false };
-        let is_held = read.is_none() || object.is_terminating;
+        let is_held =
+            object.is_terminating || read.is_none_or(|read| changes_family(root, read, wanted));
         if is_held {
             remember(&mut self.wanted, wanted);
             read.into_iter().for_each(|read| remember(&mut self.read, read));
@@ -222,7 +226,18 @@ impl Held {
     }
 }
 
-/// Returns the updates among the held changes, and the plan for the creations.
+/// Returns whether an update gives a live object another UID or a further owner.
+///
+/// The garbage collector deletes an object whose owner is missing. So such an update needs the order of a creation.
+fn changes_family(root: &str, read: &KeyValue, wanted: &KeyValue) -> bool {
+    let object = |kv: &KeyValue| Object::read(root, &kv.key, &kv.value);
+    let Some((old, new)) = object(read).zip(object(wanted)) else { return false };
+    let gains_owner =
+        new.owners.iter().any(|owner| old.owners.iter().all(|it| it.uid != owner.uid));
+    !old.is_terminating && (gains_owner || old.uid != new.uid)
+}
+
+/// Returns the ordinary updates among the held changes, and the plan for the others.
 async fn plan_objects(
     cluster: Cluster<'_>,
     source: &Source<'_>,
@@ -230,20 +245,19 @@ async fn plan_objects(
     Held { mut wanted, read, updated }: Held,
     to_revision: i64,
 ) -> Result<(Vec<(Change, Option<Obstacle>)>, Plan), UndoError> {
-    let is_terminating =
-        |kv: &KeyValue| Object::read(root, &kv.key, &kv.value).is_some_and(|it| it.is_terminating);
+    let is_terminating = |kv: &KeyValue| is_terminating_under(root, kv);
 
     // A terminating namespace or owner would delete an updated object, or finish the deletion of a revived one.
-    for key in facts::referred_keys(cluster, &updated).await? {
-        if get(cluster.client, &key).await?.is_some_and(|parent| is_terminating(&parent)) {
-            return Err(UndoError::Refused(still_terminating(&key)));
-        }
+    if let Some(key) = if_permitted(terminating_parent(cluster, root, &updated).await)?.flatten() {
+        return Err(UndoError::Refused(still_terminating(&key)));
     }
 
     // A graceful deletion begins with a put, so the revision before the delete is too late.
     let late: BTreeSet<Bytes> =
         wanted.values().filter(|kv| is_terminating(kv)).map(|kv| kv.key.clone()).collect();
     wanted.extend(source.before_deletion(root, late, to_revision).await?);
+    let (replaced, read): (State, State) =
+        read.into_iter().partition(|(key, read)| changes_family(root, read, &wanted[key]));
     let mut updates = Vec::new();
     for (key, read) in read {
         let wanted = wanted.remove(&key);
@@ -255,8 +269,61 @@ async fn plan_objects(
         }
     }
 
+    Ok((updates, plan_families(cluster, root, wanted, &replaced).await?))
+}
+
+fn is_terminating_under(root: &str, version: &KeyValue) -> bool {
+    Object::read(root, &version.key, &version.value).is_some_and(|it| it.is_terminating)
+}
+
+async fn terminating_parent(
+    cluster: Cluster<'_>,
+    root: &str,
+    objects: &Objects,
+) -> Result<Option<Bytes>, CallError> {
+    for key in facts::referred_keys(cluster, objects).await? {
+        if get(cluster.client, &key)
+            .await?
+            .is_some_and(|parent| is_terminating_under(root, &parent))
+        {
+            return Ok(Some(key));
+        }
+    }
+    Ok(None)
+}
+
+/// Returns `None` for a denied read outside the selection. A revert needs permissions only on its own keys.
+fn if_permitted<T>(result: Result<T, CallError>) -> Result<Option<T>, CallError> {
+    match result {
+        Err(error) if error.is_caused_by(DENIED) => Ok(None),
+        other => other.map(Some),
+    }
+}
+
+/// Plans all objects as creations. Then lets the keys in `replaced` compare with those versions instead.
+async fn plan_families(
+    cluster: Cluster<'_>,
+    root: &str,
+    wanted: State,
+    replaced: &State,
+) -> Result<Plan, UndoError> {
     let demanded = wanted.keys().cloned().collect();
     let mut facts = Facts { root: root.to_owned(), wanted, demanded, ..Facts::default() };
-    facts::complete(cluster, &mut facts).await?;
-    Ok((updates, plan(&facts)?))
+    if if_permitted(facts::complete(cluster, &mut facts).await)?.is_none() {
+        let change =
+            |kv: &KeyValue| Change::between(kv.key.clone(), replaced.get(&kv.key), Some(kv));
+        let plain = facts.wanted.values().map(change).collect();
+        let warnings = facts.wanted.keys().map(|key| (key.clone(), UNCHECKED.to_owned())).collect();
+        return Ok(Plan { plain, warnings, ..Plan::default() });
+    }
+    facts.current.retain(|key, _| !replaced.contains_key(key));
+    let mut plan = plan(&facts)?;
+    let skipped = plan.skipped.iter_mut().map(|(change, _)| change);
+    for change in plan.transactions.iter_mut().flatten().chain(skipped) {
+        if let Some(read) = replaced.get(&change.key) {
+            change.read_mod_revision = read.numbers.mod_revision;
+            change.read_lease = read.numbers.lease;
+        }
+    }
+    Ok(plan)
 }

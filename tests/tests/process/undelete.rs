@@ -83,6 +83,26 @@ fn undelete_needs_yes_and_replaces_nothing() -> Outcome {
 }
 
 #[test]
+fn unlock_does_not_hide_the_mistake() -> Outcome {
+    on_both(&[], |server| {
+        let client = Login::anonymous(&server.url())?;
+        grant(&client, 0x1f)?;
+        let mistake = put(&client, b"p/a", "1", 0)? + 1;
+        delete_prefix(&client, b"p/")?;
+        let hold = |key: &[u8]| -> Outcome {
+            put(&client, b"p/other", "1", 0)?;
+            put(&client, key, "", 0x1f)?;
+            delete_prefix(&client, key)
+        };
+        hold(b"p/lock/1f")?;
+        expect(server, "undelete --prefix p/", 0, &["create \"p/a\"", "1 to restore"])?;
+        hold(b"p/leased")?;
+        let earlier = format!("--revision {mistake} chooses it");
+        expect(server, "undelete --prefix p/", 0, &["create \"p/leased\"", &earlier])
+    })
+}
+
+#[test]
 fn undelete_writes_as_the_caller() -> Outcome {
     on_both(&["--bcrypt-cost=4"], |server| {
         let root = Login::secure(&server.url())?;
@@ -177,6 +197,47 @@ fn reverted_pod_is_not_terminating() -> Outcome {
         expect(server, &format!("revert --yes --to-revision={late} {pod}"), 0, &["1 reverted"])?;
         ensure!(stored(server)? == before);
         Ok(())
+    })
+}
+
+#[test]
+fn reverted_dependent_never_lacks_its_owner() -> Outcome {
+    on_both(&[], |server| {
+        let client = Client::open(&server.url())?;
+        let [owner, secret] =
+            ["/registry/example.com/databases/n/db", "/registry/secrets/n/password"];
+        put_object(&client, owner, json!({}))?;
+        let good = put_object(&client, secret, owned())?;
+        client.delete(owner)?;
+        let orphaned = put_object(&client, secret, json!({}))?;
+        let line = format!("revert --yes --to-revision={good}");
+        expect(server, &format!("{line} {secret}"), 1, &["its owner \"Database/db\" is gone"])?;
+        expect(
+            server,
+            &format!("{line} --all-keys"),
+            0,
+            &["update \"/registry/secrets", "2 reverted"],
+        )?;
+        ensure!(contents(server, orphaned + 1)? == contents(server, good)?);
+        Ok(())
+    })
+}
+
+#[test]
+fn revert_of_objects_needs_only_their_prefix() -> Outcome {
+    on_both(&["--bcrypt-cost=4"], |server| {
+        let client = Client::open(&server.url())?;
+        let user = "/registry/configmaps";
+        let [changed, deleted] =
+            ["/registry/configmaps/n/changed", "/registry/configmaps/n/deleted"];
+        put_object(&client, changed, json!({}))?;
+        let good = put_object(&client, deleted, json!({}))?;
+        put_object(&client, changed, json!({"labels": {"a": "b"}}))?;
+        client.delete(deleted)?;
+        Login::secure(&server.url())?.add_user(user)?;
+        let login = format!("--user={user}:{}", password(user));
+        let line = format!("revert --yes {login} --prefix={user}/ --to-revision={good}");
+        expect(server, &line, 0, &["does not check them", "2 reverted"])
     })
 }
 
