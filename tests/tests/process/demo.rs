@@ -10,7 +10,7 @@ use anyhow::{Context as _, ensure};
 use parking_lot::Mutex;
 use quorate_proto::etcdserverpb::RangeRequest;
 use quorate_tests::load::Session;
-use quorate_tests::process::wait_until;
+use quorate_tests::process::{run_to_end, wait_until};
 use quorate_tests::tool::Tool;
 use rustix::process::{Pid, Signal, kill_process};
 
@@ -33,6 +33,25 @@ fn line_with(text: &str, output: &mut BufReader<ChildStdout>) -> anyhow::Result<
             return Ok(line);
         }
     }
+}
+
+/// Deletes the sample's products and brings them back, with the tutorial's commands and the demo's `exports`.
+fn run_end_of_tutorial(exports: &str) -> Outcome {
+    let page = include_str!("../../../docs/tutorial.md");
+    let section = page.split_once("## Delete a prefix").context("the section is missing")?.1;
+    let commands = section.split("```").find_map(|block| block.strip_prefix("sh\n"));
+    let commands = commands.context("the section has no commands")?;
+    let script = format!("{exports}quorate() {{ \"$BINARY\" \"$@\"; }}\n{commands}");
+
+    let mut shell = Command::new("sh");
+    shell.env("BINARY", quorate().path);
+    shell.env("ETCDCTL_DIAL_TIMEOUT", "60s").env("ETCDCTL_COMMAND_TIMEOUT", "60s");
+    let ended = run_to_end(shell.args(["-ec", &script]), DEADLINE)?;
+    ensure!(ended.code == Some(0), "{}", ended.text);
+    for expected in ["200\n", ": 200 to restore,", ": 200 restored,"] {
+        ensure!(ended.text.contains(expected), "{expected:?} is missing from:\n{}", ended.text);
+    }
+    Ok(())
 }
 
 #[test]
@@ -75,6 +94,10 @@ fn sample_has_data_load_quota_and_archive() -> Outcome {
     let mut demo = Command::new(quorate().path);
     let mut demo = demo.args(["demo", "--sample", "--tls"]).stdout(Stdio::piped()).spawn()?;
     let mut output = BufReader::new(demo.stdout.take().context("the output is a pipe")?);
+    let mut exports = String::new();
+    for name in ["ENDPOINTS", "CACERT", "CERT", "KEY"] {
+        exports += &line_with(&format!("export ETCDCTL_{name}="), &mut output)?;
+    }
     let archive = line_with("to the archive ", &mut output)?;
     let archive = archive.split_whitespace().last().context("the archive is named")?;
     let console = line_with("in a browser, open ", &mut output)?;
@@ -89,6 +112,7 @@ fn sample_has_data_load_quota_and_archive() -> Outcome {
         ensure!(Instant::now() < deadline, "the archive lacks the load");
         std::thread::sleep(50 * POLL);
     }
+    run_end_of_tutorial(&exports)?;
 
     kill_process(Pid::from_child(&demo), Signal::INT)?;
     let status = wait_until(&mut demo, DEADLINE)?.context("the demo ignores SIGINT")?;
