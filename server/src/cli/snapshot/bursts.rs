@@ -64,7 +64,7 @@ impl Collector {
 
     fn keep(&mut self, burst: Option<Burst>) {
         let Some((burst, timeline)) = burst.zip(self.timeline) else { return };
-        let is_missed = std::mem::take(&mut self.hidden) >= self.deletes_min;
+        let is_missed = std::mem::take(&mut self.hidden) >= self.deletes_min.max(1);
         if burst.deletes < self.deletes_min {
             return;
         }
