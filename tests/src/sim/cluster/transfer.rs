@@ -27,7 +27,7 @@ pub(super) struct Transfer {
 }
 
 enum Stage {
-    Sending(Box<StateSource>, StateReceiver),
+    Sending(Box<StateSource>, Box<StateReceiver>),
     /// The receiver decides whether it needs the state.
     Offered(Tasks<(), Result<(), RequestError>>),
     /// The sender waits until this time before it tries again.
@@ -55,7 +55,7 @@ impl Transfer {
             Identity { cluster_id: identity.files_cluster_id(), incarnation: identity.incarnation };
         let (disk, dir) = (machines[to].node.disk().shared(), process.data_dir.snap_dir());
         let store = StateReceiver::create(disk, &dir, identity, source.head()).map_err(text)?;
-        let stage = Stage::Sending(Box::new(source), store);
+        let stage = Stage::Sending(Box::new(source), Box::new(store));
         Ok(Self { from, to, stage, next: None })
     }
 
