@@ -343,6 +343,8 @@ class Undelete(Run):
 
     def later(self):
         ENDING.wait(max(0, self.restored_at + self.wait_seconds - time.monotonic()))
+        # The API server has closed the idle connection.
+        self.api.close()
         require(len(self.pods) == 2 and self.ready_pods("shop") == self.pods, "the pods have changed")
         require(self.answers(), "the Service does not answer")
         self.same_volume()
