@@ -47,7 +47,7 @@ class MistakeScenarios:
             for key, value in first.items():
                 ctl(NAME, "put", key, value)
             mistake = delete_all()
-            check(f'"{PREFIX}" (3)' in show(quorate("history", NAME, "--bursts", "--min-deletes=3")), "the burst lacks its prefix")
+            check(f": {PREFIX} (3)" in show(quorate("history", NAME, "--bursts", "--min-deletes=3")), "the burst lacks its prefix")
             writes("3 to restore", {}, "undelete", "--prefix", PREFIX)
             writes("3 restored", first, "undelete", "--prefix", PREFIX, "--yes")
 

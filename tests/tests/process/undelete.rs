@@ -95,10 +95,10 @@ fn unlock_does_not_hide_the_mistake() -> Outcome {
             delete_prefix(&client, key)
         };
         hold(b"p/lock/1f")?;
-        expect(server, "undelete --prefix p/", 0, &["create \"p/a\"", "1 to restore"])?;
+        expect(server, "undelete --prefix p/", 0, &["create p/a", "1 to restore"])?;
         hold(b"p/leased")?;
         let earlier = format!("--revision {mistake} chooses it");
-        expect(server, "undelete --prefix p/", 0, &["create \"p/leased\"", &earlier])
+        expect(server, "undelete --prefix p/", 0, &["create p/leased", &earlier])
     })
 }
 
