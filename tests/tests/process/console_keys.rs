@@ -295,3 +295,29 @@ fn search_finds_deletions_until_their_compaction() -> Outcome {
         shows("keys?key=a/gone", &["after the compaction at revision 9", "needs an archive"])
     })
 }
+
+#[test]
+fn live_prefix_searches_only_recent_history() -> Outcome {
+    on_both(&[], |server| {
+        let client = Client::open(&server.url())?;
+        let console = Console::start(&mut command(&server.url()))?;
+        let offers_undo = |key: &str| -> anyhow::Result<bool> {
+            let page = console.address.get(&format!("keys?find={key}"))?;
+            Ok(page.contains(&format!("quorate ctl undelete -- {key}<")))
+        };
+        for key in ["app", "web"] {
+            client.put(key, "")?;
+            client.delete(key)?;
+        }
+        client.put("app/child", "")?;
+        client.put("web-canary", "")?;
+        ensure!(offers_undo("app")?, "a recent deletion is missing");
+
+        for _ in 0..500 {
+            client.put("other", "")?;
+        }
+        ensure!(!offers_undo("app")?, "the search for a live prefix read old history");
+        ensure!(offers_undo("web")?, "an old deletion is missing");
+        Ok(())
+    })
+}

@@ -57,20 +57,35 @@ impl Search {
 
 /// Searches one key, or with `range_end` a range. A page is useful without the result, so a failure is no error.
 pub(super) async fn search(reader: &Reader<'_>, key: Bytes, range_end: Bytes) -> Search {
+    search_within(reader, key, range_end, i64::MAX).await
+}
+
+/// Searches like [`search`], but only the latest `revisions_max` revisions.
+pub(super) async fn search_within(
+    reader: &Reader<'_>,
+    key: Bytes,
+    range_end: Bytes,
+    revisions_max: i64,
+) -> Search {
     let filters = vec![FilterType::Noput.into()];
     let create =
         WatchCreateRequest { key, range_end, filters, fragment: true, ..Default::default() };
-    let found = timeout(reader.client.options.command_timeout, widen(reader, create)).await;
+    let found =
+        timeout(reader.client.options.command_timeout, widen(reader, create, revisions_max)).await;
     found.ok().and_then(Result::ok).unwrap_or(Search::Unfinished)
 }
 
-async fn widen(reader: &Reader<'_>, mut create: WatchCreateRequest) -> Result<Search, CallError> {
+async fn widen(
+    reader: &Reader<'_>,
+    mut create: WatchCreateRequest,
+    revisions_max: i64,
+) -> Result<Search, CallError> {
     let count = RangeRequest { key: create.key.clone(), count_only: true, ..Default::default() };
     let current = reader.range(count).await?.revision;
     let mut revisions = FIRST_WATCH_REVISIONS;
     let mut compacted_at = 0;
     loop {
-        let oldest = compacted_at.max(1);
+        let oldest = compacted_at.max(1).max(current.saturating_sub(revisions_max));
         create.start_revision = current.saturating_sub(revisions).max(oldest);
         let call = async |member| watch(member, &create, current).await.map(Response::new);
         match reader.client.call("watch", call).await? {

@@ -24,6 +24,7 @@ mod value;
 use std::rc::Rc;
 
 use bytes::Bytes;
+use quorate_proto::etcdserverpb::RangeRequest;
 
 use self::deleted::{Search, Undo};
 use self::history::Version;
@@ -38,6 +39,9 @@ use crate::client::CallError;
 use crate::manifest::Secrets;
 use crate::mvcc::prefix_range;
 use crate::text::unquote;
+
+/// A typed text that is a live prefix counts as a deleted key only for this many revisions after the deletion.
+const LIVE_PREFIX_REVISIONS_MAX: i64 = 500;
 
 /// The parameters of all routes. A missing parameter is empty or 0.
 struct Query {
@@ -193,7 +197,13 @@ async fn typed_key(reader: &Reader<'_>, text: &Bytes) -> Option<i64> {
     if history::version(reader, text, 0).await.ok()?.is_some() {
         return Some(0);
     }
-    let search = deleted::search(reader, text.clone(), Bytes::new()).await;
+
+    // A prefix without its last separator is rarely a key too, so its list does not wait for the whole history.
+    let (key, range_end) = prefix_range(Bytes::from([&text[..], &[SEPARATOR]].concat()));
+    let count = RangeRequest { key, range_end, count_only: true, ..RangeRequest::default() };
+    let is_live_prefix = reader.range(count).await.is_ok_and(|found| found.count > 0);
+    let revisions_max = if is_live_prefix { LIVE_PREFIX_REVISIONS_MAX } else { i64::MAX };
+    let search = deleted::search_within(reader, text.clone(), Bytes::new(), revisions_max).await;
     Some(search.latest()?.revision - 1)
 }
 
