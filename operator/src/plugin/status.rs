@@ -167,7 +167,10 @@ fn overview(cluster: &ExtendedCluster) -> Vec<Row> {
     let name = format!("{}/{}", cluster.namespace(), cluster.name());
     // `Hibernated` replaces `Ready`.
     let message = or(cluster.message("Ready"), cluster.message("Hibernated"));
-    let message = or(message, "the operator has not reported yet");
+    let message = or(
+        message,
+        "the operator has not reported yet; check that it runs and watches this namespace",
+    );
     let mut state = format!("{}: {message}", status.phase.as_deref().unwrap_or("Unknown"));
     if !cluster::is_observed(cluster) {
         state += " (the operator has not seen the newest spec)";
@@ -192,12 +195,16 @@ fn overview(cluster: &ExtendedCluster) -> Vec<Row> {
     }
     let auth = if security.auth.as_ref().is_some_and(|it| it.enabled) { "on" } else { "off" };
     let tls = security.endpoint.as_deref().unwrap_or("off");
+    let clients = match cluster::id(cluster) {
+        "" => "unknown until the cluster runs".to_owned(),
+        _ => format!("{tls}; auth is {auth}"),
+    };
     vec![
         row("Cluster", format!("{name}, ID {}", or(cluster::id(cluster), "unknown"))),
         row("Status", state),
         row("Leader", status.leader.as_deref().unwrap_or("none")),
         row("Space", space),
-        row("Client TLS", format!("{tls}; auth is {auth}")),
+        row("Client TLS", clients),
         row("Certificates", certificates),
     ]
 }
@@ -329,6 +336,7 @@ mod tests {
         let screen = table(&overview(&object(json!({"metadata": {"generation": 1}}))));
         assert!(screen.contains("Unknown: the operator has not reported yet"), "{screen}");
         assert!(screen.contains("an unknown part of a quota"), "{screen}");
+        assert!(!screen.contains("auth is off"), "{screen}");
     }
 
     #[test]

@@ -146,6 +146,11 @@ impl<'a> Source<'a> {
             match self.member().snapshot(&file, &mut progress).await {
                 Ok(_) => Ok(Ok(())),
                 Err(TransferFault::Write(error)) => Ok(Err(error)),
+                Err(TransferFault::Member(reason)) if reason.contains("permission denied") => {
+                    Err(format!(
+                        "cannot take a snapshot: {reason}; give --user a user with the role root"
+                    ))
+                }
                 Err(TransferFault::Member(reason)) => {
                     Err(format!("cannot take a snapshot: {reason}"))
                 }
