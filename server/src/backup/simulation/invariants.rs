@@ -263,8 +263,8 @@ impl World<'_> {
         let is_restorable = |(id, revision): &Point| {
             at_once(restore(&self.reader, &catalog, Target::Revision(*revision), Some(*id))).is_ok()
         };
-        let intact: Vec<Point> =
-            kept.iter().map(super::Saved::point).filter(is_restorable).collect();
+        let intact = kept.iter().filter(|saved| saved.is_intact(&self.store));
+        let intact: Vec<Point> = intact.map(super::Saved::point).filter(is_restorable).collect();
         let mut points = Vec::new();
         let has_chunks = |range: &Range| {
             range.from_revision < range.to_revision || range.span.from_ms < range.span.to_ms

@@ -8,7 +8,7 @@ use futures_util::future::LocalBoxFuture;
 use super::cluster::Users;
 use super::invariants::{Point, Reach, Restored, at_once, restore};
 use super::process::{Shared, poll};
-use super::store::{Memory, file_of, pause};
+use super::store::{Memory, Store, file_of, pause};
 use super::{Fault, SAVER, Violation, World};
 use crate::backup::archive::{ArchiveError, BaseName, Link, Snapshot, Target, TimelineId};
 
@@ -19,7 +19,8 @@ const MERGE_AGE_MS: i64 = 20_000;
 pub(super) struct Saved {
     location: String,
     name: BaseName,
-    /// The link as it was stored.
+    /// The snapshot and its link as they were stored.
+    file: Bytes,
     link: Vec<u8>,
     pub(super) cluster: u64,
     pub(super) revision: i64,
@@ -30,6 +31,11 @@ pub(super) struct Saved {
 impl Saved {
     pub(super) fn point(&self) -> Point {
         (self.name.timeline, self.revision)
+    }
+
+    /// Whether no fault has hit the snapshot. A restore cannot tell, because any empty snapshot stands in for another.
+    pub(super) fn is_intact(&self, store: &Store) -> bool {
+        store.objects.borrow().get(&self.location) == Some(&self.file)
     }
 }
 
@@ -236,9 +242,10 @@ async fn save(
         is_saved: true,
         may_be_stale: !has_quorum,
     };
-    memory.put(&location, bytes.into()).await?;
+    let file = Bytes::from(bytes);
+    memory.put(&location, file.clone()).await?;
     shared.archive.add_link(&name, &link).await?;
     let (revision, keys) = (state.revision, state.keys.clone());
     let link = serde_json::to_vec(&link).expect("texts and numbers have a JSON form");
-    Ok(Done::Saved(Saved { location, name, link, cluster, revision, keys, users }))
+    Ok(Done::Saved(Saved { location, name, file, link, cluster, revision, keys, users }))
 }
