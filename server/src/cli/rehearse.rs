@@ -1,4 +1,4 @@
-//! `quorate migrate rehearse`: the flags, signals and output of a [rehearsal](crate::rehearsal).
+//! `quorate migrate rehearse`: the flags, signals and output of a [rehearsal].
 
 use std::cell::Cell;
 use std::io::{self, ErrorKind, IsTerminal as _, Write as _};
