@@ -108,7 +108,7 @@ async fn locate<'a>(
             Some(Backup::Archive(archive, timeline)),
             target @ (Target::Revision(_) | Target::Time(_)),
         ) => {
-            let catalog = catalog.insert(archive.catalog_for(target).await?);
+            let catalog = catalog.insert(archive.catalog_for(target, *timeline).await?);
             let point = archive.locate(catalog, target, *timeline).await?;
             let revision = point.revision;
             Ok((Source::Archive(Stretch::new(archive, point)), revision))

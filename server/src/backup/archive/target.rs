@@ -54,11 +54,16 @@ impl Point<'_> {
 
 impl Archive {
     /// Lists the archive for a restore. A time that `status` offers gets the revision that the intact objects give.
-    pub(crate) async fn catalog_for(&self, target: Target<'_>) -> Result<Catalog, ArchiveError> {
+    pub(crate) async fn catalog_for(
+        &self,
+        target: Target<'_>,
+        chosen: Option<TimelineId>,
+    ) -> Result<Catalog, ArchiveError> {
         let Target::Time(text) = target else { return self.catalog().await };
         let intact = self.intact_catalog().await?;
         let time_ms = config::time_ms(text).unwrap_or(-1);
-        let ranges = [intact.ranges(), intact.disputed()].concat();
+        let mut ranges = [intact.ranges(), intact.disputed()].concat();
+        ranges.retain(|range| chosen.is_none_or(|id| id == range.timeline.id));
         let is_offered = ranges.iter().any(|range| range.span.contains(time_ms));
         if is_offered || intact.corrupt().is_empty() { Ok(intact) } else { self.catalog().await }
     }

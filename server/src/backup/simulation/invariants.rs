@@ -103,7 +103,13 @@ impl World<'_> {
         timeline: Option<TimelineId>,
     ) -> Result<Restored, ArchiveError> {
         at_once(async {
-            restore(&self.reader, &self.reader.catalog_for(target).await?, target, timeline).await
+            restore(
+                &self.reader,
+                &self.reader.catalog_for(target, timeline).await?,
+                target,
+                timeline,
+            )
+            .await
         })
     }
 

@@ -207,8 +207,9 @@ pub(super) async fn restore(
         (None, None) => Target::Newest,
     };
     let failed = || failed("restore from", archive);
-    let catalog = archive.catalog_for(target).await.map_err(failed())?;
-    let point = archive.locate(&catalog, target, args.get_one(TIMELINE).copied()).await;
+    let timeline = args.get_one(TIMELINE).copied();
+    let catalog = archive.catalog_for(target, timeline).await.map_err(failed())?;
+    let point = archive.locate(&catalog, target, timeline).await;
     let point = point.map_err(failed())?;
     find_members(config).await?;
     let restored = restore_point(archive, &point, config, super::terms(args)).await?;
