@@ -141,9 +141,31 @@ impl Archive {
         };
         expiry.links.extend(corrupt_links.iter().filter(is_expired));
         let health = corrupt_links.into_iter().map(|link| (link, Health::Corrupt)).collect();
+        let copies = self.copies_of_other_snapshots(&catalog, &expiry).await?;
         let mut review = Review { archive: self, catalog: &catalog, lineages, expiry, health };
         review.run(&deleted).await?;
+        // The review counts these copies as going, so that no newer base goes because of them.
+        review.expiry.bases.retain(|base| !copies.contains(base));
         Ok(review.expiry)
+    }
+
+    /// Returns the expired bases that are copies of existing snapshots.
+    ///
+    /// A killed deletion leaves such a copy, and relies on it again when it is repeated.
+    async fn copies_of_other_snapshots(
+        &self,
+        catalog: &Catalog,
+        expiry: &Expiry,
+    ) -> Result<Vec<BaseName>, ArchiveError> {
+        let mut copies = Vec::new();
+        for other in catalog.listing.links().filter(|link| !expiry.links.contains(link)) {
+            let is_copy =
+                |base: &&BaseName| base.time_ms == other.time_ms && base.identity == other.identity;
+            if expiry.bases.iter().any(|base| is_copy(&base)) && self.exists(other).await? {
+                copies.extend(expiry.bases.iter().filter(is_copy).copied());
+            }
+        }
+        Ok(copies)
     }
 
     /// Adds the archiver's bases from before a snapshot of a live lineage to `expiry`.
