@@ -102,14 +102,6 @@ pub(crate) fn parse_time(text: &str) -> std::result::Result<Timestamp, InputErro
     text.parse().or_else(|_| input::time(text)?.try_into().map_err(|_| InputError::NoSuchTime))
 }
 
-/// Reads a revision. The first revision of a cluster is 1.
-pub(crate) fn parse_revision(text: &str) -> std::result::Result<i64, String> {
-    match input::revision(text).map_err(|error| error.to_string())? {
-        ..1 => Err("expected a revision of 1 or more".to_owned()),
-        revision => Ok(revision),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

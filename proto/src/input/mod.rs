@@ -6,7 +6,7 @@ mod calendar;
 mod numbers;
 mod times;
 
-pub use numbers::{count, revision, size};
+pub use numbers::{count, existing_revision, revision, size};
 pub use times::{is_age, time, time_at};
 
 /// Why a text was refused. The caller names the text and its flag.
@@ -34,6 +34,8 @@ pub enum InputError {
     Count,
     #[error("expected a revision: a whole number like 1561 or 1,561")]
     Revision,
+    #[error("expected a revision of 1 or more")]
+    RevisionBelowOne,
 }
 
 /// Multiplies a decimal number like `15`, `1.5` or `.5` by `factor`, and rounds down.

@@ -20,6 +20,14 @@ pub fn revision(text: &str) -> Result<i64, InputError> {
     number.ok_or(InputError::Revision)
 }
 
+/// Reads a [`revision`] that a cluster can have. Its first one is 1.
+///
+/// # Errors
+/// [`InputError::Revision`] and [`InputError::RevisionBelowOne`].
+pub fn existing_revision(text: &str) -> Result<i64, InputError> {
+    Some(revision(text)?).filter(|revision| *revision >= 1).ok_or(InputError::RevisionBelowOne)
+}
+
 /// Reads bytes like `8Gi`, `1.5 GiB` or `2gb`, and all forms of [`count`]. `G` is 1000³, and `Gi` is 1024³.
 ///
 /// # Errors

@@ -28,3 +28,8 @@ pub use restore::{BackupRestoreError, RestoreOptions, Restored, restore, restore
 pub(crate) use restore::{RestoreTerms, check_empty, restore_nothing, restore_on, saved_revision};
 pub(crate) use salvage::last_entry;
 pub use salvage::{Salvaged, salvage};
+
+/// Returns a digest as `sha256sum` prints it.
+fn hex(digest: &[u8]) -> String {
+    digest.iter().map(|byte| format!("{byte:02x}")).collect()
+}

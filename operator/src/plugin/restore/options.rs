@@ -6,7 +6,7 @@ use k8s_openapi::jiff::Timestamp;
 
 use super::choice::Moment;
 use crate::plugin::error::{Result, fail};
-use crate::plugin::flags::{Named, parse_revision, parse_time};
+use crate::plugin::flags::{Named, parse_time};
 use crate::plugin::names;
 use crate::plugin::targets::{TargetFlags, shown_flag};
 
@@ -49,7 +49,7 @@ pub(super) struct Point {
     #[arg(long, value_name = "TIME", value_parser = parse_time, allow_hyphen_values = true)]
     pub(super) to_time: Option<Timestamp>,
     /// Restores this revision from the continuous backup.
-    #[arg(long, value_name = "NUMBER", value_parser = parse_revision)]
+    #[arg(long, value_name = "NUMBER", value_parser = quorate_proto::input::existing_revision)]
     pub(super) to_revision: Option<i64>,
     /// Restores this QuorateBackup.
     #[arg(long, value_name = "NAME", value_parser = names::BACKUP.parser())]

@@ -16,6 +16,7 @@ use super::{
 };
 use crate::backup::RestoreOptions;
 use crate::backup::encryption::{Keyring, is_encrypted_file};
+use crate::backup::hex;
 use crate::backup::location::{LocalFile, Location, LocationError, Progress};
 use crate::backup::restore::{Contents, revision_of};
 use crate::storage::backup::{DIGEST_BYTES, Image, ImageError};
@@ -415,10 +416,6 @@ fn commit_ms(sightings: &[(i64, Span)]) -> Option<i64> {
 
 fn temporary(action: &'static str) -> impl FnOnce(std::io::Error) -> LocationError {
     move |error| LocationError::File { action, path: std::env::temp_dir(), error }
-}
-
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 #[cfg(test)]

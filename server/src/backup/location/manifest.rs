@@ -15,6 +15,7 @@ use tokio::time::timeout;
 use super::file::{cannot_create, sync_folder, with_suffix};
 use super::{Folder, Location, LocationError, Summary};
 use crate::backup::encryption::is_encrypted_file;
+use crate::backup::hex;
 use crate::backup::survey::Position;
 
 pub(super) const SUFFIX: &str = ".json";
@@ -126,10 +127,6 @@ impl Location {
         let bytes = folder.get(&format!("{name}{SUFFIX}"), 0, MANIFEST_BYTES_MAX).await.ok()??;
         serde_json::from_slice(&bytes).ok()
     }
-}
-
-fn hex(digest: &[u8]) -> String {
-    digest.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 /// Removes the manifest of a file. Leaves any other file of that name, such as a `--result`.

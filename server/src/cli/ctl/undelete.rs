@@ -20,7 +20,7 @@ use crate::undo::{Change, Choice, Obstacle, Selection, UndeleteRequest, Writer, 
 pub(super) fn command() -> Command {
     let arg =
         |name: &'static str, value, help| Arg::new(name).long(name).value_name(value).help(help);
-    let revision = |name, help| arg(name, "NUMBER", help).value_parser(existing_revision);
+    let revision = |name, help| arg(name, "NUMBER", help).value_parser(input::existing_revision);
     with_words("undelete", "[KEY]", "Brings back a deleted key, prefix or Kubernetes namespace. Writes only with --yes")
         .after_help(
             "The keys come back as they were just before the latest deletion. The command never replaces an existing \
@@ -41,13 +41,6 @@ pub(super) fn command() -> Command {
             flag("yes", "Write the keys, after showing them"),
         ])
         .args(source::args())
-}
-
-fn existing_revision(text: &str) -> Result<i64, String> {
-    match input::revision(text).map_err(|error| error.to_string())? {
-        ..1 => Err("expected a revision of 1 or more".to_owned()),
-        revision => Ok(revision),
-    }
 }
 
 pub(super) async fn run(client: &Client, args: &ArgMatches) -> Result<(), Failure> {

@@ -7,17 +7,13 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_proto::etcdserverpb::watch_request::RequestUnion;
-use quorate_proto::etcdserverpb::{
-    RangeRequest, WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse,
-};
+use quorate_proto::etcdserverpb::{RangeRequest, WatchCreateRequest, WatchResponse};
 use quorate_proto::mvccpb::event::EventType;
-use tokio::sync::mpsc;
-use tokio::time::{Instant, timeout};
-use tokio_stream::wrappers::ReceiverStream;
+use tokio::time::Instant;
 use tonic::{Code, Response, Status};
 
-use super::reader::{LIST_BYTES_MAX, Reader};
+use super::reader::Reader;
+use super::short_watch::ShortWatch;
 use super::tree::KEY_BYTES_MAX;
 use crate::client::{CallError, Connection};
 use crate::mvcc::prefix_range;
@@ -26,8 +22,6 @@ use crate::mvcc::prefix_range;
 const CHANGES_MAX: usize = 50;
 /// A watch that has not reached the current revision by then skips the rest.
 const WATCH_TIME_MAX: Duration = Duration::from_secs(2);
-/// etcd drops a progress request while the watcher lags, so the request is repeated.
-pub(super) const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 
 pub(super) struct Change {
     /// At most one byte more than [`KEY_BYTES_MAX`].
@@ -76,26 +70,17 @@ async fn watch(
     create: &WatchCreateRequest,
     last: i64,
 ) -> Result<Changes, Status> {
-    let (requests, queue) = mpsc::channel(1);
-    // A full queue has a request already.
-    let send = |request| drop(requests.try_send(WatchRequest { request_union: Some(request) }));
-    send(RequestUnion::CreateRequest(create.clone()));
-    let mut client = member.watch().max_decoding_message_size(LIST_BYTES_MAX);
-    let mut responses = client.watch(ReceiverStream::new(queue)).await?.into_inner();
+    let mut watch = ShortWatch::open(member, create).await?;
 
     let deadline = Instant::now() + WATCH_TIME_MAX;
     let mut changes = Changes { list: Vec::new(), revision: last, has_gap: false };
     while Instant::now() < deadline {
-        let response = match timeout(PROGRESS_INTERVAL, responses.message()).await {
-            Ok(Ok(Some(response))) => response,
-            Ok(Ok(None)) => return Err(Status::unavailable("the member ended the watch")),
+        let response = match watch.next().await {
+            Ok(Some(response)) => response,
+            Ok(None) => continue,
             // One change exceeds the size limit.
-            Ok(Err(status)) if status.code() == Code::OutOfRange => break,
-            Ok(Err(status)) => return Err(status),
-            Err(_) => {
-                send(RequestUnion::ProgressRequest(WatchProgressRequest {}));
-                continue;
-            }
+            Err(status) if status.code() == Code::OutOfRange => break,
+            Err(status) => return Err(status),
         };
         if response.compact_revision > 0 {
             break;

@@ -12,17 +12,12 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 use quorate_proto::etcdserverpb::watch_create_request::FilterType;
-use quorate_proto::etcdserverpb::watch_request::RequestUnion;
-use quorate_proto::etcdserverpb::{
-    RangeRequest, WatchCreateRequest, WatchProgressRequest, WatchRequest,
-};
-use tokio::sync::mpsc;
+use quorate_proto::etcdserverpb::{RangeRequest, WatchCreateRequest};
 use tokio::time::timeout;
-use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Response, Status};
 
-use super::changes::PROGRESS_INTERVAL;
-use super::reader::{LIST_BYTES_MAX, Reader};
+use super::reader::Reader;
+use super::short_watch::ShortWatch;
 use super::tree::KEY_BYTES_MAX;
 use crate::client::{CallError, Connection};
 use crate::text::shell_word;
@@ -105,21 +100,11 @@ async fn watch(
     create: &WatchCreateRequest,
     last: i64,
 ) -> Result<Search, Status> {
-    let (requests, queue) = mpsc::channel(1);
-    // A full queue has a request already.
-    let send = |request| drop(requests.try_send(WatchRequest { request_union: Some(request) }));
-    send(RequestUnion::CreateRequest(create.clone()));
-    let mut client = member.watch().max_decoding_message_size(LIST_BYTES_MAX);
-    let mut responses = client.watch(ReceiverStream::new(queue)).await?.into_inner();
+    let mut watch = ShortWatch::open(member, create).await?;
 
     let mut deletions = VecDeque::new();
     loop {
-        let Ok(received) = timeout(PROGRESS_INTERVAL, responses.message()).await else {
-            send(RequestUnion::ProgressRequest(WatchProgressRequest {}));
-            continue;
-        };
-        let response =
-            received?.ok_or_else(|| Status::unavailable("the member ended the watch"))?;
+        let Some(response) = watch.next().await? else { continue };
         if response.compact_revision > 0 {
             return Ok(Search::Nothing { compacted_at: response.compact_revision });
         }

@@ -18,6 +18,7 @@ mod deleted;
 mod history;
 mod html;
 mod reader;
+mod short_watch;
 mod tree;
 mod value;
 
