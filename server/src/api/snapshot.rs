@@ -1,10 +1,11 @@
 //! `Maintenance.Snapshot`: a backup of the whole state, as a file that `etcdutl` can restore.
 //!
 //! The file is sent in messages of 32 KiB, each with the number of bytes that remain. The last message is the
-//! SHA-256 of the file. The file is produced in parts on threads for blocking work, and the next part only
-//! starts when the client has taken the previous one. A client that reads nothing for the time of a pin loses
+//! SHA-256 of the file. The file is produced in parts on threads for blocking work, and at most one part
+//! waits for the client meanwhile. A client that reads nothing for the time of a pin loses
 //! its snapshot.
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Instant;
 
@@ -20,7 +21,7 @@ use super::context::Context;
 use super::errors::Refusal;
 use super::judged::Judged;
 use crate::auth::Rights;
-use crate::config::ETCD_CLUSTER_VERSION;
+use crate::config::{ETCD_CLUSTER_VERSION, process_memory};
 use crate::mvcc::read::History;
 use crate::net::COPY_SKEW_BYTES;
 use crate::runtime::handle::Capture;
@@ -28,14 +29,16 @@ use crate::storage::backup::{Backup, BackupError};
 
 /// Bytes of the file in one message, as in etcd.
 const CHUNK_BYTES: usize = 32 * 1024;
-/// Messages that may wait for the client.
-const CHUNKS_WAITING_MAX: usize = 8;
+/// Messages that may wait for the client: those of one part, so that the next part is read while they are sent.
+const CHUNKS_WAITING_MAX: usize = PART_BYTES / CHUNK_BYTES;
 /// The file is produced in parts of at least this many bytes.
 const PART_BYTES: usize = 1 << 20;
 /// Steps in which the length of the file is measured, before another thread may get its turn.
 const MEASURE_STEPS: usize = 16;
 /// Snapshots that are sent at the same time. Each one delays compaction.
 const SNAPSHOTS_MAX: usize = 4;
+/// A snapshot may take one part in so many of the free memory, to find its length in the key index.
+const MEMORY_SHARE: usize = 8 * SNAPSHOTS_MAX;
 
 pub(crate) type SnapshotStream = Judged<ReceiverStream<Result<SnapshotResponse, Status>>>;
 type Messages = mpsc::Sender<Result<SnapshotResponse, Status>>;
@@ -46,11 +49,13 @@ pub(crate) struct Snapshots {
     capture: Semaphore,
     /// The pinned keys of each snapshot. A snapshot counts until its pin is dropped or expires.
     sent: Mutex<Vec<Weak<History>>>,
+    /// Set once the key index has given a wrong length. Later snapshots then rely on the state store alone.
+    distrusts_index: Arc<AtomicBool>,
 }
 
 impl Snapshots {
     pub(crate) fn new() -> Self {
-        Self { capture: Semaphore::new(1), sent: Mutex::default() }
+        Self { capture: Semaphore::new(1), sent: Mutex::default(), distrusts_index: Arc::default() }
     }
 
     /// Captures the state that this member has applied, and starts to send it.
@@ -77,9 +82,10 @@ impl Snapshots {
         let (messages, stream) = mpsc::channel(CHUNKS_WAITING_MAX);
         let request = ("Snapshot", SnapshotRequest {});
         let stream = Judged::new(ReceiverStream::new(stream), &context, caller, request, check);
+        let distrusts_index = Arc::clone(&self.distrusts_index);
         tokio::spawn(async move {
             let started = Instant::now();
-            match send(&context, capture, &messages).await {
+            match send(&context, capture, &messages, &distrusts_index).await {
                 Ok(()) => tracing::info!(revision, "sent a snapshot to a client"),
                 Err(status) => {
                     tracing::warn!(revision, reason = status.message(), "snapshot not sent");
@@ -101,16 +107,31 @@ impl Snapshots {
 }
 
 /// Sends the whole file and its digest.
-async fn send(context: &Context, capture: Capture, messages: &Messages) -> Result<(), Status> {
+async fn send(
+    context: &Context,
+    capture: Capture,
+    messages: &Messages,
+    distrusts_index: &AtomicBool,
+) -> Result<(), Status> {
     let refuse = |error| match error {
         BackupError::Read(error) => context.refuse_read(error),
         error @ BackupError::Torn { .. } => {
-            Status::internal(format!("cannot create a snapshot: {error}"))
+            distrusts_index.store(true, Ordering::Relaxed);
+            Status::internal(format!("cannot create a snapshot: {error}; try again"))
         }
     };
     let keys = (capture.history, Arc::clone(context.handle().rows()));
+    let uses_index = !distrusts_index.load(Ordering::Relaxed);
     // On another thread, because there may be a million leases.
-    let begin = move || Box::new(Backup::new(keys, &capture.inventory, ETCD_CLUSTER_VERSION));
+    let begin = move || {
+        let backup = Backup::new(keys, &capture.inventory, ETCD_CLUSTER_VERSION);
+        let free_bytes = process_memory::free_bytes(process_memory::limit_bytes());
+        Box::new(if uses_index {
+            backup.measured_in_index(free_bytes / MEMORY_SHARE)
+        } else {
+            backup
+        })
+    };
     let mut backup = blocking(begin).await?;
 
     let mut remaining_bytes = loop {

@@ -40,7 +40,7 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(5);
 const MISSED_PROBES_MAX: u32 = 2;
 /// A member that responds may send nothing for so many probes, which is a minute. Then its disk counts as hung.
 const SILENT_PROBES_MAX: u64 = 12;
-/// A member reads all rows before it sends the first byte. It gets one more probe for so many bytes of its store.
+/// A member may read all rows before it sends the first byte. It gets one more probe for so many bytes of its store.
 const BYTES_PER_PROBE: u64 = 4 << 20;
 /// A message of the snapshot fits into one frame of HTTP/2.
 const FRAME_BYTES: u32 = 64 << 10;

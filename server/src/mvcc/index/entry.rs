@@ -85,10 +85,39 @@ impl RowMeta {
         RowKey::new(self.revision(), self.is_tombstone())
     }
 
+    /// Returns whether a compaction at `upto` leaves this row, if it is the newest one of its key until then.
+    pub(super) fn stays_at(&self, upto: i64) -> bool {
+        !self.is_tombstone() || self.main == upto
+    }
+
+    pub(super) fn size(self) -> RowSize {
+        let bytes_and_kind = self.stored_bytes << 1 | u32::from(self.is_tombstone());
+        RowSize { main: self.main, sub: self.sub, bytes_and_kind }
+    }
+
     /// Returns the same number as [`Row::cost_bytes`](crate::mvcc::Row::cost_bytes).
     pub(super) fn cost_bytes(&self) -> u64 {
         let key_bytes = if self.is_tombstone() { RowKey::LEN_MAX } else { RowKey::LEN_PUT };
         key_bytes as u64 + u64::from(self.stored_bytes) + ROW_OVERHEAD_BYTES
+    }
+}
+
+/// The key and the length of a row, in 16 bytes. Sizes sort like their rows.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct RowSize {
+    main: i64,
+    sub: u32,
+    /// Twice the stored bytes, plus 1 for a tombstone. No row has 2 GiB.
+    bytes_and_kind: u32,
+}
+
+impl RowSize {
+    pub(crate) fn key(self) -> RowKey {
+        RowKey::new(Revision::new(self.main, self.sub.into()), self.bytes_and_kind & 1 == 1)
+    }
+
+    pub(crate) fn stored_bytes(self) -> usize {
+        (self.bytes_and_kind >> 1) as usize
     }
 }
 
@@ -323,7 +352,7 @@ impl Entry {
         rows_max: usize,
         removed: &mut dyn FnMut(&RowMeta),
     ) -> Compacted {
-        let stays = |row: &RowMeta| !row.is_tombstone() || row.main == upto;
+        let stays = |row: &RowMeta| row.stays_at(upto);
         let latest = self.latest();
         let removes_latest = latest.main <= upto && !stays(&latest);
         let removable = self.older().map_or(0, |older| {

@@ -39,6 +39,7 @@ use std::ops::{Bound, ControlFlow};
 use bytes::Bytes;
 
 pub use self::codec::IndexChunkError;
+pub(crate) use self::entry::RowSize;
 use self::entry::{Compacted, Entry, RowMeta};
 use self::leaf::Retain;
 use self::tree::{PushError, Target, Tree};
@@ -71,7 +72,7 @@ pub(crate) struct ChunkBounds {
     pub(crate) bytes_max: usize,
 }
 
-/// The position at which the next chunk of an index file resumes: after the row `row` of `key`.
+/// The position at which a walk over all rows resumes: after the row `row` of `key`.
 #[derive(Clone, Debug)]
 pub(crate) struct ResumePosition {
     key: Bytes,
@@ -282,6 +283,44 @@ impl Index {
                 last_row = last.revision();
             }
             rows_left > 0 && out.len() < bytes_max
+        })?;
+        Some(ResumePosition { key: last_key, row: last_row })
+    }
+
+    /// Appends the sizes of the rows at or before `upto` that a compaction at the main revision `compacted` leaves.
+    /// The result is the same before, during and after that compaction.
+    ///
+    /// Examines about `rows_max` rows from the position `from` on. Returns the next position, or `None` at the end.
+    pub(crate) fn row_sizes(
+        &self,
+        from: Option<&ResumePosition>,
+        rows_max: usize,
+        (compacted, upto): (i64, Revision),
+        out: &mut Vec<RowSize>,
+    ) -> Option<ResumePosition> {
+        let mut range = KeyRange::all();
+        if let Some(from) = from {
+            range.start = from.key.clone();
+        }
+        // The key of the position often has no more rows.
+        let mut rows_left = rows_max.saturating_add(1);
+        let mut last_row = upto;
+        let last_key = self.visit_entries(&range, None, usize::MAX, &mut |entry| {
+            match from.filter(|from| from.key == entry.key()) {
+                Some(from) => last_row = from.row,
+                None => {
+                    last_row = Revision::end_of(compacted);
+                    let newest = entry.newest_upto(last_row);
+                    out.extend(newest.filter(|row| row.stays_at(compacted)).map(RowMeta::size));
+                }
+            }
+            let known = out.len();
+            for row in entry.rows_within(last_row, upto).take(rows_left) {
+                last_row = row.revision();
+                out.push(row.size());
+            }
+            rows_left -= (out.len() - known).max(1);
+            rows_left > 0
         })?;
         Some(ResumePosition { key: last_key, row: last_row })
     }

@@ -20,7 +20,8 @@ use std::sync::Arc;
 
 use super::pins::client_read_ms_max;
 use super::{Pin, ReadError, STEP_BYTES_MAX, View};
-use crate::mvcc::{KeySpace, Revision, Row, Rows, RowsError, ScanBounds, stored};
+use crate::mvcc::index::ResumePosition;
+use crate::mvcc::{KeySpace, Revision, Row, RowSize, Rows, RowsError, ScanBounds, stored};
 
 /// The answer of the recent window to [`View::recent_rows`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -144,6 +145,12 @@ pub struct HistoryRead {
     next: Revision,
 }
 
+/// One pass over the sizes of the same rows, in key order. It reads only the index.
+pub(crate) struct SizesRead {
+    history: Arc<History>,
+    position: Option<ResumePosition>,
+}
+
 impl History {
     /// Returns the current revision of that moment.
     pub fn revision(&self) -> i64 {
@@ -173,6 +180,11 @@ impl History {
     /// Starts a pass over the rows.
     pub fn read(self: &Arc<Self>) -> HistoryRead {
         HistoryRead { history: self.clone(), next: Revision::default() }
+    }
+
+    /// Starts a pass over the sizes of the rows.
+    pub(crate) fn sizes(self: &Arc<Self>) -> SizesRead {
+        SizesRead { history: self.clone(), position: None }
     }
 
     /// Removes the rows that the last compaction deletes, but has not deleted everywhere yet.
@@ -225,5 +237,25 @@ impl HistoryRead {
         out.append(&mut batch.rows);
         self.next = batch.next.unwrap_or(Revision::end_of(history.revision));
         Ok(self.next.main <= history.revision && batch.next.is_some())
+    }
+}
+
+impl SizesRead {
+    /// Appends the next sizes to `out`. Returns whether there are more.
+    ///
+    /// # Errors
+    /// `Compacted` if the pin expired.
+    pub(crate) fn step(&mut self, out: &mut Vec<RowSize>) -> Result<bool, ReadError> {
+        let History { view, pin, revision, compact_revision, is_compacted, .. } = &*self.history;
+        if !pin.renew() {
+            return Err(ReadError::Compacted);
+        }
+        // After a finished compaction the index has exactly the stored rows, also any that a restored file has brought.
+        let compacted = if *is_compacted { -1 } else { *compact_revision };
+        let within = (compacted, Revision::end_of(*revision));
+        let rows_max = view.step_keys();
+        let key_space = view.read_pinned(pin)?;
+        self.position = key_space.index().row_sizes(self.position.as_ref(), rows_max, within, out);
+        Ok(self.position.is_some())
     }
 }

@@ -39,6 +39,7 @@ use crate::mvcc::{
 
 pub(super) use hash::HASHES_MAX;
 pub use hash::{HashRead, HashResult};
+pub(crate) use history::SizesRead;
 pub use history::{History, HistoryRead, RecentRows};
 pub use lock_times::{LockTimes, WriteGuard};
 pub use pins::{PIN_MS_MAX, Pin};

@@ -14,8 +14,8 @@
 use std::io::{self, Write};
 use std::str::FromStr;
 
+use aws_lc_rs::digest::{Context, SHA256};
 use bytes::Bytes;
-use sha2::{Digest as _, Sha256};
 
 use super::page::{Entry, Key, Pages};
 use super::tree::Tree;
@@ -101,7 +101,7 @@ pub(crate) fn convert(
 ) -> Result<(), ConvertError> {
     check_known(image)?;
     let measured = lay_out(image, version, Pages::counted(), &mut |_| Ok(()))?;
-    let mut digest = Sha256::new();
+    let mut digest = Context::new(&SHA256);
     let written = lay_out(image, version, Pages::written(measured), &mut |bytes| {
         digest.update(bytes);
         out.write_all(bytes)
@@ -109,7 +109,7 @@ pub(crate) fn convert(
     if written != measured {
         return Err(image.damaged("it changed during the conversion").into());
     }
-    Ok(out.write_all(&digest.finalize())?)
+    Ok(out.write_all(digest.finish().as_ref())?)
 }
 
 /// Refuses a format whose meaning a new mark could falsify.

@@ -4,7 +4,7 @@
 //! on a full disk, and a crash leaves nothing to clean up.
 //!
 //! The first pages of a bbolt file contain the number of pages and the position of the root. The client also
-//! needs the length first. Both are known only after all rows were read, so a backup reads the rows twice:
+//! needs the length first. Both depend on the length of each row, so a backup makes two passes:
 //!
 //! ```text
 //! measure × n   lays out all pages and counts them                -> the length of the file
@@ -14,15 +14,18 @@
 //!    `------`---------------------------------------------------------------------^ root
 //! ```
 //!
-//! The second read costs less than writing the file to disk and reading it back. [`History`] pins the
-//! revision, so both passes see the same rows. Each step takes about a megabyte. Between two steps a backup
-//! holds one unfinished page per level of the tree, and the records of the small buckets.
+//! The first pass takes the lengths from the key index, if it may use 16 bytes of memory per row. Otherwise it reads the rows.
+//! [`History`] pins the revision, so both passes see the same rows. If they ever differ in their pages, the backup fails.
+//!
+//! Each step takes about a megabyte. Between two steps a backup holds one unfinished page per level of the tree,
+//! and the records of the small buckets.
 
 mod contents;
 mod convert;
 mod download;
 mod image;
 mod page;
+mod sizes;
 #[cfg(test)]
 mod tests;
 mod tree;
@@ -37,13 +40,14 @@ pub(crate) use self::convert::{ConvertError, EtcdVersion, convert};
 pub(crate) use self::download::Download;
 pub use self::image::{Image, ImageError, Records};
 use self::page::{Entry, Key, PAGE_BYTES, Pages};
+use self::sizes::{BlankRows, Progress};
 use self::tree::Tree;
 use crate::mvcc::read::{History, HistoryRead, ReadError};
 use crate::mvcc::{Row, Rows};
 use crate::state_machine::Inventory;
 
-/// The records of small buckets that one step adds.
-const RECORDS_PER_STEP: usize = 10_000;
+/// The records of small buckets, or the blank rows, that one step adds.
+const RECORDS_PER_STEP: usize = if cfg!(test) { 9 } else { 10_000 };
 
 /// The length of the SHA-256 digest that the client gets after the file, in bytes.
 pub const DIGEST_BYTES: usize = 32;
@@ -87,6 +91,8 @@ struct Pass {
     /// The number of records that the current tree has.
     records: usize,
     read: HistoryRead,
+    /// Replaces `read` in a pass that only counts.
+    blank: Option<BlankRows>,
     batch: Vec<Row>,
 }
 
@@ -103,6 +109,14 @@ impl Backup {
         let source = Source { history, rows, buckets };
         let stage = Stage::Measure(Pass::new(Pages::counted(), &source));
         Self { source, stage, digest: Context::new(&SHA256) }
+    }
+
+    /// Lets the first pass use the key index instead of the state store, with at most so much memory.
+    pub(crate) fn measured_in_index(mut self, memory_bytes_max: usize) -> Self {
+        if let Stage::Measure(pass) = &mut self.stage {
+            pass.blank = Some(BlankRows::new(self.source.history.sizes(), memory_bytes_max));
+        }
+        self
     }
 
     /// Measures the next pages. Returns the length of the file in bytes once all pages are measured.
@@ -196,6 +210,7 @@ impl Pass {
             tree: Tree::default(),
             records: 0,
             read: source.history.read(),
+            blank: None,
             batch: Vec::new(),
         }
     }
@@ -220,7 +235,17 @@ impl Pass {
     }
 
     fn add_rows(&mut self, source: &Source) -> Result<bool, ReadError> {
-        let has_more = self.read.step(source.rows.as_ref(), &mut self.batch)?;
+        let has_more = match self.blank.as_mut().map(|blank| blank.step(&mut self.batch)) {
+            None => self.read.step(source.rows.as_ref(), &mut self.batch)?,
+            Some(progress) => match progress? {
+                Progress::More => true,
+                Progress::Done => false,
+                Progress::TooMany => {
+                    self.blank = None;
+                    true
+                }
+            },
+        };
         for Row { key, stored } in self.batch.drain(..) {
             self.tree.push(Entry { key: Key::Row(key), value: stored }, &mut self.pages);
         }

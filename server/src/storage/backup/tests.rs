@@ -147,7 +147,7 @@ impl World {
 
     fn backup(&self, inventory: &Inventory) -> Backup {
         let rows: Arc<dyn crate::mvcc::Rows> = self.store.clone();
-        Backup::new((self.view.history(), rows), inventory, "3.7.0")
+        Backup::new((self.view.history(), rows), inventory, "3.7.0").measured_in_index(usize::MAX)
     }
 }
 
@@ -242,6 +242,64 @@ fn backup_does_not_see_later_changes() {
     });
     assert!(at > 10, "nothing changed between the steps");
     assert_eq!(rows_in(&bytes), expected);
+}
+
+/// Returns the key and length of each row of a history: from the index, and from the rows. `between` runs between steps.
+fn sizes_of(world: &World, mut between: impl FnMut()) -> [Vec<(RowKey, usize)>; 2] {
+    let history = world.view.history();
+    let (mut sizes, mut read) = (Vec::new(), history.sizes());
+    while read.step(&mut sizes).unwrap() {
+        between();
+    }
+    sizes.sort();
+    let (mut rows, mut read) = (Vec::new(), history.read());
+    while read.step(world.store.as_ref(), &mut rows).unwrap() {
+        between();
+    }
+    [
+        sizes.iter().map(|size| (size.key(), size.stored_bytes())).collect(),
+        rows.iter().map(|row| (row.key, row.stored.len())).collect(),
+    ]
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { cases: 200, failure_persistence: None, ..Default::default() })]
+
+    #[test]
+    fn index_has_the_sizes_of_the_history(
+        changes in prop::collection::vec((0..10_u8, 0..12_usize, 0..40_usize), 1..250),
+        before in 0..200_usize,
+    ) {
+        let world = World::new();
+        let mut changes = changes.into_iter();
+        let mut change = || match changes.next() {
+            Some((0..=4, key, length)) => world.put(&format!("k{}", key * key / 12), &"v".repeat(length)),
+            Some((5 | 6, key, _)) => world.delete(&format!("k{key}")),
+            Some((7, back, _)) => drop(world.view.write().compact(world.view.current_revision() - back as i64)),
+            Some((_, deletions_max, _)) => world.flush(deletions_max),
+            None => world.flush(3),
+        };
+        (0..before).for_each(|_| change());
+        let [of_index, of_rows] = sizes_of(&world, change);
+        prop_assert_eq!(of_index, of_rows);
+    }
+}
+
+#[test]
+fn backup_reads_rows_twice_only_without_memory() {
+    let world = World::new();
+    (0..50).for_each(|at| world.put(&format!("k{}", at % 20), &"v".repeat(at * 99)));
+    world.flush(0);
+    let results = [50 * 16, 50 * 16 - 1].map(|memory_bytes| {
+        let mut backup = world.backup(&Inventory::default()).measured_in_index(memory_bytes);
+        *world.store.largest_read_bytes.lock() = 0;
+        while backup.measure().unwrap().is_none() {}
+        let has_read = *world.store.largest_read_bytes.lock() > 0;
+        (has_read, finish(&mut backup, || {}))
+    });
+    assert_eq!((results[0].0, results[1].0), (false, true));
+    assert_eq!(results[0].1, results[1].1);
+    assert_eq!(rows_in(&results[0].1).len(), 50);
 }
 
 #[test]
