@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::sync::mpsc::sync_channel;
 
 use crate::auth::AuthStore;
+use crate::config::process_memory;
 use crate::consensus::{ConfState, HardState};
 use crate::mvcc::{Row, RowKey};
 use crate::runtime::recovery::identity;
@@ -20,6 +21,7 @@ use crate::storage::backup::{Image, ImageError, Records};
 use crate::storage::data_dir::{BlankDir, DataDir, Identity, USERS_LEVEL};
 use crate::storage::etcd::{read_users, read_value, without_checkpoint};
 use crate::storage::fs::SharedFs;
+use crate::storage::index_file;
 use crate::storage::state::{self, Fault, ReceiveError, StateHead, StatePart, StateReceiver};
 use crate::storage::wal::{Metadata, Position, Wal};
 
@@ -354,6 +356,7 @@ impl Extent {
             (data_dir.snap_dir(), state::Identity { cluster_id, incarnation });
         let mut receiver = StateReceiver::create(fs.clone(), &snap_dir, of_store, &head)?;
         receiver.use_all_space();
+        receiver.set_free_memory(process_memory::free_bytes(process_memory::limit_bytes()));
         let records = inventory.to_rows(compact_scheduled, compact_finished);
         receiver.append(&StatePart { records, rows: Vec::new() })?;
         let mut checksum = Checksum::default();
@@ -369,6 +372,8 @@ impl Extent {
         let path = data_dir.state_path();
         state::install(fs, &snap_dir, head.index, &path)
             .map_err(|fault| BackupRestoreError::Install { path, fault })?;
+        index_file::adopt(fs, (&snap_dir, &data_dir.index_dir()), revision, head.generation())
+            .map_err(RecoverError::from)?;
         let description = format!("revision {revision} with checksum {:08x}", checksum.0);
         Ok((Restored { revision, rows }, description))
     }

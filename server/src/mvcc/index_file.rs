@@ -178,6 +178,25 @@ impl Restorer {
         .map_err(|_| DamagedRow(row.key))
     }
 
+    /// Returns the chunks of an index file with the rows up to `revision`. No chunk is empty.
+    pub(crate) fn chunks(&self, revision: i64) -> impl Iterator<Item = Vec<u8>> {
+        let bounds =
+            ChunkBounds { keys_max: CHUNK_KEYS, rows_max: CHUNK_ROWS, bytes_max: CHUNK_BYTES };
+        let mut position = None;
+        let mut has_more = true;
+        let next_chunk = move || {
+            if !has_more {
+                return None;
+            }
+            let mut chunk = Vec::new();
+            let upto = Revision::end_of(revision);
+            position = self.index.encode_chunk(position.as_ref(), bounds, upto, &mut chunk);
+            has_more = position.is_some();
+            Some(chunk)
+        };
+        std::iter::from_fn(next_chunk).filter(|chunk| !chunk.is_empty())
+    }
+
     /// Returns the key space, with an empty recent window.
     pub fn finish(self, stored: StoredRevisions) -> KeySpace {
         let compaction = Compaction::restored(

@@ -13,6 +13,7 @@ use tonic::{Status, Streaming};
 
 use super::progress::Arrivals;
 use super::{Connected, Peer, Peers, level};
+use crate::config::process_memory;
 use crate::consensus::ConfState;
 use crate::mvcc::{Row, RowKey};
 use crate::replica::Event;
@@ -21,7 +22,7 @@ use crate::state_machine::{Table, TableRow};
 use crate::storage::data_dir::DataDir;
 use crate::storage::fs::SharedFs;
 use crate::storage::state::{
-    Identity, StateHead, StatePart, StateReceiver, StateSource, remove_received,
+    Identity, ReceiveError, StateHead, StatePart, StateReceiver, StateSource, remove_received,
 };
 
 /// Parts that wait for the socket.
@@ -168,7 +169,9 @@ impl Receiver {
         let (storage, described) = (self.storage.clone(), head.clone());
         let create = move || {
             let StateStorage { fs, dir, identity } = &*storage;
-            StateReceiver::create(fs.clone(), dir, *identity, &described)
+            let mut receiver = StateReceiver::create(fs.clone(), dir, *identity, &described)?;
+            receiver.set_free_memory(process_memory::free_bytes(process_memory::limit_bytes()));
+            Ok::<_, ReceiveError>(receiver)
         };
         let mut receiver = blocking(create).await?;
         let mut parts = Parts { first: Some(first), requests, arrivals, digested: (0, 0) };

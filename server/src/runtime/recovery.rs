@@ -285,7 +285,12 @@ fn install_received(
         return Err(gap);
     }
     let opened = open_store(setup, data_dir, false)?;
-    if opened.applied_index == index { Ok(opened) } else { Err(gap) }
+    if opened.applied_index != index {
+        return Err(gap);
+    }
+    let folders = (&*data_dir.snap_dir(), &*data_dir.index_dir());
+    index_file::adopt(&setup.fs, folders, opened.revision, opened.generation)?;
+    Ok(opened)
 }
 
 fn failed(path: PathBuf, action: &'static str, fault: state::Fault) -> OpenError {

@@ -53,6 +53,13 @@ impl MetaRecords {
             row(COMPACT_FINISHED, self.compact_finished.to_be_bytes().to_vec()),
         ]
     }
+
+    /// Returns the last finished compaction, if `record` names it.
+    pub(crate) fn compact_finished_in(record: &TableRow) -> Option<i64> {
+        let is_named = record.table == Table::Meta && record.key == COMPACT_FINISHED;
+        let value = record.value.as_deref().filter(|_| is_named)?;
+        Some(i64::from_be_bytes(value.try_into().ok()?))
+    }
 }
 
 impl Default for MetaRecords {

@@ -180,6 +180,7 @@ fn member_that_lags_far_gets_state_snapshot() -> Outcome {
         cluster.wait_healthy(follower)?;
         let snapshots = cluster[follower].log().matches("receiving a state snapshot").count();
         ensure!(snapshots == 1, "{snapshots} state snapshots:\n{}", cluster[follower].log());
+        super::snapshots::ensure_start_read_no_rows(&cluster[follower])?;
         Ok(())
     })
 }

@@ -173,7 +173,18 @@ fn restore_reaches_the_minimum_revision() -> Outcome {
             restore(&program, &saved, data_dir, &flags)
         })?;
         assert_eq!(Client::open(&restored.url())?.put("next", "value")?, expected + 1);
+        ensure_start_read_no_rows(&restored)?;
     }
+    Ok(())
+}
+
+/// A restore and a state snapshot write an index file.
+pub(super) fn ensure_start_read_no_rows(server: &Server) -> Outcome {
+    let log = server.log();
+    let start =
+        log.lines().rfind(|line| line.contains("index_file_revision")).context("no start")?;
+    let fields = start.replace('"', "").replace(':', "=");
+    ensure!(fields.contains("rows=0") && !fields.contains("index_file_revision=0"), "{start}");
     Ok(())
 }
 

@@ -23,10 +23,12 @@ use std::path::{Path, PathBuf};
 use super::fs::{File, OpenMode, SharedFs};
 
 mod read;
+mod received;
 #[cfg(test)]
 mod tests;
 
 pub use read::{Expected, IndexFileReader, Loaded, RejectReason, Rejected, load_newest};
+pub(crate) use received::{ReceivedIndex, adopt};
 
 /// The maximum length of a chunk, in bytes. A chunk ends after the key that makes it long enough, and one key
 /// can be as long as a request.
@@ -100,9 +102,7 @@ impl IndexFileWriter {
     /// If the file system fails.
     pub fn begin(fs: SharedFs, folder: &Path, head: IndexFileHead) -> Result<Self, IndexFileError> {
         let path = folder.join(name(head.flushed_revision, head.generation));
-        let mut part = path.clone().into_os_string();
-        part.push(".part");
-        let part = PathBuf::from(part);
+        let part = part_path(folder, head.flushed_revision, head.generation);
         let created = || -> io::Result<Box<dyn File>> {
             if fs.exists(&part)? {
                 fs.remove_file(&part)?;
@@ -148,19 +148,25 @@ impl IndexFileWriter {
     /// # Errors
     /// If the file system fails.
     pub fn finish(mut self) -> Result<IndexFileReport, IndexFileError> {
-        let footer = encode_footer(self.chunks, self.checksum);
-        self.append(&footer)?;
-        let file = self.file.take().expect("only `finish` closes the file");
-        file.sync_data().map_err(failed(&self.part, "sync"))?;
-        drop(file);
+        self.complete()?;
         self.fs.rename(&self.part, &self.path).map_err(failed(&self.part, "rename"))?;
         self.fs.sync_dir(&self.folder).map_err(failed(&self.folder, "sync"))?;
         self.remove_older()?;
         Ok(IndexFileReport { path: self.path.clone(), bytes: self.offset })
     }
 
+    /// Adds the footer, and closes the file. Then the file is durable, under its temporary name.
+    fn complete(&mut self) -> Result<(), IndexFileError> {
+        let footer = encode_footer(self.chunks, self.checksum);
+        self.append(&footer)?;
+        let file = self.file.as_ref().expect("the file is completed once");
+        file.sync_data().map_err(failed(&self.part, "sync"))?;
+        self.file = None;
+        Ok(())
+    }
+
     fn append(&mut self, data: &[u8]) -> Result<(), IndexFileError> {
-        let file = self.file.as_ref().expect("only `finish` closes the file");
+        let file = self.file.as_ref().expect("the file is open until it is complete");
         file.write_at(self.offset, data).map_err(failed(&self.part, "write"))?;
         self.offset += data.len() as u64;
         self.checksum = crc32c::crc32c_append(self.checksum, data);
@@ -206,6 +212,10 @@ fn failed<'a>(
 
 fn name(flushed_revision: i64, generation: u64) -> String {
     format!("{flushed_revision:016x}-{generation:016x}{SUFFIX}")
+}
+
+fn part_path(folder: &Path, flushed_revision: i64, generation: u64) -> PathBuf {
+    folder.join(name(flushed_revision, generation) + ".part")
 }
 
 /// Returns the revision and generation in a file name, or `None` if [`name`] cannot have made the name.

@@ -6,6 +6,7 @@
 //! ```text
 //! member/snap/received.part            being written
 //! member/snap/00000000000004d2.redb    complete: the state after entry 1234
+//! member/snap/*.idx.part               the index file of that state, if the memory has sufficed
 //! ```
 //!
 //! The complete file changes nothing until the log has a snapshot record with the same index. Then the next start
@@ -20,6 +21,7 @@ use std::sync::Arc;
 
 use super::error::{Fault, Refusal};
 use super::new_store::NewStore;
+use super::open::remove_if_exists;
 use super::panics;
 use super::tables::{Appended, Header, Identity};
 use crate::consensus::ConfState;
@@ -28,6 +30,7 @@ use crate::mvcc::{Row, Rows};
 use crate::state_machine::{Inventory, TableRow};
 use crate::storage::data_dir::parent;
 use crate::storage::fs::SharedFs;
+use crate::storage::index_file::{IndexFileHead, ReceivedIndex};
 
 /// Records of the small tables in one part.
 const RECORDS_PER_PART: usize = 10_000;
@@ -47,6 +50,13 @@ pub struct StateHead {
     pub revision: i64,
     /// About the size of the state in bytes.
     pub size_bytes: u64,
+}
+
+impl StateHead {
+    /// Returns the generation of the new store. Index files of the old state have another one, so no start uses them.
+    pub(crate) fn generation(&self) -> u64 {
+        self.index + 1
+    }
 }
 
 /// One part of a state snapshot.
@@ -126,6 +136,7 @@ pub struct StateReceiver {
     fs: SharedFs,
     dir: PathBuf,
     new: NewStore,
+    index: ReceivedIndex,
     header: Header,
     /// The announced bytes of all rows, and those that have arrived.
     size_bytes: u64,
@@ -147,6 +158,7 @@ impl StateReceiver {
         let part: Arc<Path> = dir.join("received.part").into();
         let _inside = panics::enter(&part);
         let failed = |fault| ReceiveError::Failed { path: part.to_path_buf(), fault };
+        remove_if_exists(&*fs, &part).map_err(failed)?;
         let space = fs.free_space(dir).map_err(|error| failed(error.into()))?;
         let needed_bytes = head.size_bytes + space.low_bytes();
         if space.free_bytes < needed_bytes {
@@ -155,17 +167,25 @@ impl StateReceiver {
         }
         let header = Header {
             identity,
-            // Index files of the old state have another generation, so they are not used with the new one.
-            generation: head.index + 1,
+            generation: head.generation(),
             applied_index: head.index,
             revision: head.revision,
             ..Header::default()
         };
+        let index_head = IndexFileHead {
+            flushed_revision: head.revision,
+            compact_revision: -1,
+            generation: header.generation,
+            cluster_id: identity.cluster_id,
+        };
+        let index = ReceivedIndex::begin(fs.clone(), dir, index_head);
+        let index = index.map_err(|error| failed(error.into()))?;
         let new = NewStore::create(&fs, &part, &header).map_err(failed)?;
         Ok(Self {
             fs,
             dir: dir.to_owned(),
             new,
+            index,
             header,
             size_bytes: head.size_bytes,
             received_bytes: 0,
@@ -176,6 +196,11 @@ impl StateReceiver {
     /// Lets the file fill the disk. Use this only if no member runs on the data directory.
     pub(crate) fn use_all_space(&mut self) {
         self.keeps_reserve = false;
+    }
+
+    /// Lets the key index for the first start take a quarter of `free_bytes` of memory.
+    pub(crate) fn set_free_memory(&mut self, free_bytes: usize) {
+        self.index.limit_memory(free_bytes / 4);
     }
 
     /// Adds the next part.
@@ -193,7 +218,9 @@ impl StateReceiver {
         self.new.append(&part.records, &part.rows).map_err(|error| match error {
             Appended::Fault(fault) => ReceiveError::Failed { path, fault },
             Appended::Refused(refusal) => ReceiveError::Refused { path, refusal },
-        })
+        })?;
+        self.index.add(&part.records, &part.rows);
+        Ok(())
     }
 
     /// Refuses a part that could reach into the reserve. Other programs may use the disk too.
@@ -224,6 +251,10 @@ impl StateReceiver {
         let _inside = panics::enter(&self.new.path);
         let mut finish = || -> Result<(), Fault> {
             self.new.complete(&[], self.header)?;
+            if self.check_free_space(self.index.memory_bytes() as u64).is_ok() {
+                // Without the index file, the start reads all rows.
+                let _ = self.index.write();
+            }
             let complete = complete_path(&self.dir, self.header.applied_index);
             self.fs.rename(&self.new.path, &complete)?;
             Ok(self.fs.sync_dir(&self.dir)?)
