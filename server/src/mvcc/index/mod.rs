@@ -149,6 +149,11 @@ impl Index {
         self.tree.get(key)?.newest_upto(at)?.version()
     }
 
+    /// Returns the revision of the newest row of a key at or before `at`. The row may be a tombstone.
+    pub(crate) fn newest_row(&self, key: &[u8], at: Revision) -> Option<Revision> {
+        Some(self.tree.get(key)?.newest_upto(at)?.revision())
+    }
+
     /// Returns the number of live keys.
     pub(crate) fn live(&self) -> u64 {
         self.tree.live()

@@ -5,7 +5,7 @@
 //! on deleting. It has the rows that a finished compaction leaves:
 //!
 //! - every row above the compact revision,
-//! - the rows that are visible at the compact revision, and the tombstones of exactly that revision.
+//! - the newest row of each key at the compact revision, but a tombstone only if it has exactly that revision.
 //!
 //! ```text
 //! compacted at 3, now 5    a (2)   a (3)   b (3.1)   a (4)t   c (5)   | later: d (6)
@@ -212,11 +212,12 @@ impl History {
         if revision > at {
             return Some(true);
         }
-        if row.key.is_tombstone() {
-            return Some(revision.main == at.main);
+        if row.key.is_tombstone() && revision.main < at.main {
+            return Some(false);
         }
-        let visible = key_space.index().at(&stored::decode(&row.stored)?.key, at);
-        Some(visible.is_some_and(|version| version.revision == revision))
+        // A tombstone must be the newest row too, because one transaction may delete a key and put it again.
+        let newest = key_space.index().newest_row(&stored::decode(&row.stored)?.key, at);
+        Some(newest == Some(revision))
     }
 }
 

@@ -14,7 +14,7 @@ use super::{Backup, BackupError, DIGEST_BYTES, Stage};
 use crate::consensus::ConfState;
 use crate::mvcc::read::{PIN_MS_MAX, ReadError, View};
 use crate::mvcc::tests::store::Store;
-use crate::mvcc::{DeleteRange, KeyRange, KeySpace, Limits, Put, Revision, Row, RowKey};
+use crate::mvcc::{DeleteRange, KeyRange, KeySpace, Limits, Op, Put, Revision, Row, RowKey, Txn};
 use crate::state_machine::{Alarm, AlarmKind, Inventory, Member};
 use sha2::{Digest as _, Sha256};
 
@@ -282,6 +282,30 @@ proptest! {
         (0..before).for_each(|_| change());
         let [of_index, of_rows] = sizes_of(&world, change);
         prop_assert_eq!(of_index, of_rows);
+    }
+}
+
+/// As in etcd, a transaction may put a key after it has deleted all keys.
+#[test]
+fn history_lacks_a_tombstone_replaced_within_its_revision() {
+    let world = World::new();
+    world.put("a", "1");
+    world.put("b", "1");
+    let delete = DeleteRange { keys: KeyRange::all(), prev_kv: false };
+    let put = Put { key: "a".into(), value: Some("2".into()), lease: Some(0), prev_kv: false };
+    let success = vec![Op::DeleteRange(delete), Op::Put(put)];
+    let txn = Txn { compares: Vec::new(), success, failure: Vec::new() };
+    world.view.write().txn(&txn, &|_| true, world.store.as_ref()).unwrap().unwrap();
+    world.compact(4);
+
+    // The tombstone of `b` and the put of `a` remain before, during and after the compaction.
+    let expected =
+        [RowKey::new(Revision::new(4, 1), true), RowKey::new(Revision::new(4, 2), false)];
+    for _ in 0..10 {
+        let [of_index, of_rows] = sizes_of(&world, || {});
+        assert_eq!(of_index, of_rows);
+        assert_eq!(Vec::from_iter(of_rows.iter().map(|(key, _)| *key)), expected);
+        world.flush(1);
     }
 }
 
