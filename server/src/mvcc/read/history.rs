@@ -242,15 +242,17 @@ impl HistoryRead {
 }
 
 impl SizesRead {
+    pub(crate) fn renew_pin(&self) -> Result<(), ReadError> {
+        if self.history.pin.renew() { Ok(()) } else { Err(ReadError::Compacted) }
+    }
+
     /// Appends the next sizes to `out`. Returns whether there are more.
     ///
     /// # Errors
     /// `Compacted` if the pin expired.
     pub(crate) fn step(&mut self, out: &mut Vec<RowSize>) -> Result<bool, ReadError> {
+        self.renew_pin()?;
         let History { view, pin, revision, compact_revision, is_compacted, .. } = &*self.history;
-        if !pin.renew() {
-            return Err(ReadError::Compacted);
-        }
         // After a finished compaction the index has exactly the stored rows, also any that a restored file has brought.
         let compacted = if *is_compacted { -1 } else { *compact_revision };
         let within = (compacted, Revision::end_of(*revision));

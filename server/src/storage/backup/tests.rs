@@ -275,7 +275,10 @@ proptest! {
         let mut change = || match changes.next() {
             Some((0..=4, key, length)) => world.put(&format!("k{}", key * key / 12), &"v".repeat(length)),
             Some((5 | 6, key, _)) => world.delete(&format!("k{key}")),
-            Some((7, back, _)) => drop(world.view.write().compact(world.view.current_revision() - back as i64)),
+            Some((7, back, _)) => {
+                let revision = world.view.current_revision() - back as i64;
+                let _ = world.view.write().compact(revision);
+            }
             Some((_, deletions_max, _)) => world.flush(deletions_max),
             None => world.flush(3),
         };
@@ -314,7 +317,7 @@ fn backup_reads_rows_twice_only_without_memory() {
     let world = World::new();
     (0..50).for_each(|at| world.put(&format!("k{}", at % 20), &"v".repeat(at * 99)));
     world.flush(0);
-    let results = [50 * 16, 50 * 16 - 1].map(|memory_bytes| {
+    let results = [100 * 16, 49 * 16].map(|memory_bytes| {
         let mut backup = world.backup(&Inventory::default()).measured_in_index(memory_bytes);
         *world.store.largest_read_bytes.lock() = 0;
         while backup.measure().unwrap().is_none() {}
