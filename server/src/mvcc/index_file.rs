@@ -22,10 +22,13 @@
 
 use std::sync::Arc;
 
+use bytes::Bytes;
+
 use super::compaction::Compaction;
 use super::index::{ChunkBounds, Index, IndexChunkError, ResumePosition, Version};
 use super::read::{Pin, ReadError, View};
-use super::{Bounds, KeySpace, Limits, Revision, Row, RowKey, stored};
+use super::stored::{self, Numbers};
+use super::{Bounds, KeySpace, Limits, Revision, Row, RowKey};
 
 /// The keys that one chunk examines.
 const CHUNK_KEYS: usize = if cfg!(test) { 5 } else { 1000 };
@@ -136,6 +139,23 @@ pub struct StoredRevisions {
 #[error("row {0:?} of the state store cannot be read")]
 pub struct DamagedRow(pub RowKey);
 
+/// The parts of a row that the index keeps.
+pub(crate) struct IndexedRow {
+    /// Shares the memory of the row.
+    pub(crate) key: Bytes,
+    row_key: RowKey,
+    numbers: Numbers,
+    stored_bytes: u32,
+}
+
+impl IndexedRow {
+    pub(crate) fn of(row: &Row) -> Result<Self, DamagedRow> {
+        let kv = stored::decode(&row.stored).ok_or(DamagedRow(row.key))?;
+        let stored_bytes = u32::try_from(row.stored.len()).map_err(|_| DamagedRow(row.key))?;
+        Ok(Self { key: kv.key, row_key: row.key, numbers: kv.numbers, stored_bytes })
+    }
+}
+
 impl KeySpace {
     pub fn restore(limits: Limits) -> Restorer {
         Restorer { limits, index: Index::new() }
@@ -160,22 +180,32 @@ impl Restorer {
     /// # Errors
     /// [`DamagedRow`]: the start must stop.
     pub fn row(&mut self, row: &Row) -> Result<(), DamagedRow> {
-        let kv = stored::decode(&row.stored).ok_or(DamagedRow(row.key))?;
-        let revision = row.key.revision();
-        let stored_bytes = u32::try_from(row.stored.len()).map_err(|_| DamagedRow(row.key))?;
-        if row.key.is_tombstone() {
-            self.index.restore_tombstone(&kv.key, revision, stored_bytes)
+        self.add(&IndexedRow::of(row)?)
+    }
+
+    /// Adds rows that ascend by revision, and empties `rows`. In key order, most rows find their leaf in the CPU's cache.
+    pub(crate) fn add_batch(&mut self, rows: &mut Vec<IndexedRow>) -> Result<(), DamagedRow> {
+        // The sort is stable, so the rows of each key still ascend.
+        rows.sort_by(|a, b| a.key.cmp(&b.key));
+        rows.drain(..).try_for_each(|row| self.add(&row))
+    }
+
+    fn add(&mut self, row: &IndexedRow) -> Result<(), DamagedRow> {
+        let IndexedRow { ref key, row_key, numbers, stored_bytes } = *row;
+        let revision = row_key.revision();
+        if row_key.is_tombstone() {
+            self.index.restore_tombstone(key, revision, stored_bytes)
         } else {
             let version = Version {
                 revision,
-                create_revision: kv.numbers.create_revision,
-                version: kv.numbers.version,
-                lease: kv.numbers.lease,
+                create_revision: numbers.create_revision,
+                version: numbers.version,
+                lease: numbers.lease,
                 stored_bytes,
             };
-            self.index.restore_put(&kv.key, version)
+            self.index.restore_put(key, version)
         }
-        .map_err(|_| DamagedRow(row.key))
+        .map_err(|_| DamagedRow(row_key))
     }
 
     /// Returns the chunks of an index file with the rows up to `revision`. No chunk is empty.

@@ -71,6 +71,7 @@ mod write;
 pub use compare::CompareRead;
 pub use index::IndexChunkError;
 pub(crate) use index::{KeyRows, RowSize};
+pub(crate) use index_file::IndexedRow;
 pub use index_file::{CompactionHold, DamagedRow, IndexFileRead, Restorer, StoredRevisions};
 pub use key_space::{Bounds, Counts, KeySpace, LeaseChange, Limits, Sizes, Unflushed};
 pub(crate) use request::prefix_range;

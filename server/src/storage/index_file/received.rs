@@ -13,9 +13,11 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+use bytes::Bytes;
+
 use super::{CHUNK_BYTES_MAX, IndexFileError, IndexFileHead, IndexFileWriter};
 use super::{failed, name, part_path};
-use crate::mvcc::{KeySpace, Limits, Restorer, Row, stored};
+use crate::mvcc::{IndexedRow, KeySpace, Limits, Restorer, Row};
 use crate::state_machine::{MetaRecords, TableRow};
 use crate::storage::fs::SharedFs;
 
@@ -23,6 +25,8 @@ use crate::storage::fs::SharedFs;
 const MEMORY_BYTES_MAX: usize = 16 << 20;
 /// The memory of a row beside its key, in bytes. A further version of a key takes less.
 const ROW_BYTES: usize = 100;
+/// Rows enter the index in batches of this much memory. Between two parts, writing the store empties the CPU's cache.
+const BATCH_BYTES: usize = if cfg!(test) { 2000 } else { 4 << 20 };
 
 /// The key index of the rows that a new store has received.
 pub(crate) struct ReceivedIndex {
@@ -31,6 +35,8 @@ pub(crate) struct ReceivedIndex {
     head: IndexFileHead,
     /// `None` after a row could not be added.
     restorer: Option<Restorer>,
+    /// Rows that `restorer` lacks.
+    batch: Vec<IndexedRow>,
     memory_bytes: usize,
     memory_bytes_max: usize,
 }
@@ -47,6 +53,7 @@ impl ReceivedIndex {
             folder: folder.to_owned(),
             head,
             restorer: Some(KeySpace::restore(Limits::window(0))),
+            batch: Vec::new(),
             memory_bytes: 0,
             memory_bytes_max: MEMORY_BYTES_MAX,
         })
@@ -66,21 +73,33 @@ impl ReceivedIndex {
         if let Some(finished) = records.iter().rev().find_map(MetaRecords::compact_finished_in) {
             self.head.compact_revision = finished;
         }
-        let Some(restorer) = &mut self.restorer else { return };
-        for row in rows.iter().flat_map(Row::unpacked) {
-            self.memory_bytes += ROW_BYTES + stored::key(&row.stored).map_or(0, |key| key.len());
-            if self.memory_bytes > self.memory_bytes_max || restorer.row(&row).is_err() {
-                self.restorer = None;
-                return;
-            }
+        if rows.iter().flat_map(Row::unpacked).try_for_each(|row| self.add_row(&row)).is_none() {
+            self.restorer = None;
+            self.batch = Vec::new();
         }
+    }
+
+    /// Returns `None` if the index lacks this row or an earlier one.
+    fn add_row(&mut self, row: &Row) -> Option<()> {
+        let restorer = self.restorer.as_mut()?;
+        let mut row = IndexedRow::of(row).ok()?;
+        // Otherwise the batch would keep the values in memory.
+        row.key = Bytes::copy_from_slice(&row.key);
+        let batches_before = self.memory_bytes / BATCH_BYTES;
+        self.memory_bytes += ROW_BYTES + row.key.len();
+        self.batch.push(row);
+        if self.memory_bytes / BATCH_BYTES > batches_before {
+            restorer.add_batch(&mut self.batch).ok()?;
+        }
+        (self.memory_bytes <= self.memory_bytes_max).then_some(())
     }
 
     /// Writes the file durably, if the index has rows and lacks none. The store must be complete.
     pub(crate) fn write(&mut self) -> Result<(), IndexFileError> {
-        let Some(restorer) = self.restorer.take().filter(|_| self.memory_bytes > 0) else {
+        let Some(mut restorer) = self.restorer.take() else { return Ok(()) };
+        if self.memory_bytes == 0 || restorer.add_batch(&mut self.batch).is_err() {
             return Ok(());
-        };
+        }
         let mut writer = IndexFileWriter::begin(self.fs.clone(), &self.folder, self.head)?;
         for chunk in restorer.chunks(self.head.flushed_revision) {
             if chunk.len() > CHUNK_BYTES_MAX {
