@@ -17,7 +17,7 @@ jobs:
           - {architecture: amd64, runner: ubuntu-24.04}
           - {architecture: arm64, runner: ubuntu-24.04-arm}
     runs-on: ${{ matrix.runner }}
-    timeout-minutes: 60
+    timeout-minutes: 180
     # A release is built from its sources alone, without a cache.
     steps:
       - uses: actions/checkout@v5
@@ -25,6 +25,10 @@ jobs:
         run: |
           grep -qxF "version = \"${GITHUB_REF_NAME#v}\"" Cargo.toml || { echo "the tag is not the version in Cargo.toml"; exit 1; }
           [[ $IMAGE_REPOSITORY == *.*/*/* ]] || { echo "set the variable IMAGE_REPOSITORY to HOST/NAMESPACE/quorate"; exit 1; }
+      - uses: actions/setup-go@v6
+        with:
+          go-version-file: tests/lab/etcd/go.mod
+          cache: false
       - uses: mamba-org/setup-micromamba@v3
         with:
           init-shell: none
