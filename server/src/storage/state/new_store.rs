@@ -23,7 +23,7 @@ use crate::storage::fs::{OpenMode, SharedFs};
 const CACHE_BYTES: usize = 8 << 20;
 /// The estimated pages of one commit, in bytes. Rows of mixed sizes take up to twice their estimate.
 const COMMIT_BYTES: u64 = CACHE_BYTES as u64 / 4;
-/// The file is synced after this many bytes. Otherwise a slow disk would leave the memory full of unwritten pages.
+/// A sync begins after this many bytes, once the previous one has ended. Otherwise a slow disk would leave the memory full of unwritten pages.
 const SYNC_BYTES: u64 = 64 << 20;
 
 pub(super) struct NewStore {
@@ -33,7 +33,7 @@ pub(super) struct NewStore {
     open: Option<(Database, PartFile)>,
     pub(super) meter: Arc<Meter>,
     live_bytes: u64,
-    /// The written bytes of the meter at the last sync.
+    /// The written bytes of the meter when the last sync began.
     synced_bytes: u64,
 }
 
@@ -110,7 +110,7 @@ impl NewStore {
         transaction.commit()?;
         let written_bytes = self.meter.written_bytes();
         if written_bytes - self.synced_bytes >= SYNC_BYTES {
-            self.open().1.sync()?;
+            self.open().1.begin_sync()?;
             self.synced_bytes = written_bytes;
         }
         Ok(())
@@ -134,7 +134,10 @@ fn rows_of_one_commit(rows: &[Row]) -> usize {
 impl Drop for NewStore {
     fn drop(&mut self) {
         let _inside = panics::enter(&self.path);
-        self.open = None;
+        if let Some((_, file)) = self.open.take() {
+            // The space of the file is free only after its last use.
+            let _ = file.await_sync();
+        }
         // A complete file has another name by now. If the removal fails, the next start removes the file.
         let _ = remove_if_exists(&*self.fs, &self.path);
     }

@@ -3,10 +3,16 @@
 //! redb syncs at each commit and whenever its file grows, so that a crash leaves a valid database. This file needs no such
 //! promise: it has a temporary name, which no start ever opens and each start removes. The file gets its name only after
 //! [`PartFile::sync`], which follows the last write. A skipped sync hides no error, because that sync uses the same handle.
+//!
+//! Earlier syncs only bound the unwritten pages, so they run on another thread while the writer goes on. Linux reports a lost
+//! write to one sync alone. So each sync first takes the result of the previous one.
 
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::thread::JoinHandle;
+
+use parking_lot::Mutex;
 
 use crate::storage::fs::File;
 
@@ -19,16 +25,35 @@ pub(super) struct PartFile {
     file: Arc<dyn File>,
     /// The bytes that were written since the last writeback began.
     waiting_bytes: Arc<AtomicU64>,
+    syncing: Arc<Mutex<Option<JoinHandle<io::Result<()>>>>>,
 }
 
 impl PartFile {
     pub(super) fn new(file: Box<dyn File>) -> Self {
-        Self { file: file.into(), waiting_bytes: Arc::default() }
+        Self { file: file.into(), waiting_bytes: Arc::default(), syncing: Arc::default() }
     }
 
     /// Makes all writes durable.
     pub(super) fn sync(&self) -> io::Result<()> {
+        self.await_sync()?;
         self.file.sync_data()
+    }
+
+    /// Waits for the previous sync, and begins the next one.
+    pub(super) fn begin_sync(&self) -> io::Result<()> {
+        self.await_sync()?;
+        let file = Arc::clone(&self.file);
+        match std::thread::Builder::new().spawn(move || file.sync_data()) {
+            Ok(thread) => *self.syncing.lock() = Some(thread),
+            Err(_) => self.file.sync_data()?,
+        }
+        Ok(())
+    }
+
+    /// Returns the result of the sync that has begun, if there is one.
+    pub(super) fn await_sync(&self) -> io::Result<()> {
+        let thread = self.syncing.lock().take();
+        thread.map_or(Ok(()), |thread| thread.join().expect("a sync does not panic"))
     }
 }
 
@@ -56,5 +81,50 @@ impl File for PartFile {
 
     fn len(&self) -> io::Result<u64> {
         self.file.len()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::mpsc;
+
+    use super::*;
+
+    /// Each sync waits for its result.
+    struct Disk(Mutex<mpsc::Receiver<io::Result<()>>>);
+
+    impl File for Disk {
+        fn read_at(&self, _: u64, _: &mut [u8]) -> io::Result<()> {
+            Ok(())
+        }
+
+        fn write_at(&self, _: u64, _: &[u8]) -> io::Result<()> {
+            Ok(())
+        }
+
+        fn sync_data(&self) -> io::Result<()> {
+            self.0.lock().recv().unwrap()
+        }
+
+        fn set_len(&self, _: u64) -> io::Result<()> {
+            Ok(())
+        }
+
+        fn len(&self) -> io::Result<u64> {
+            Ok(0)
+        }
+    }
+
+    #[test]
+    fn next_sync_reports_failure_of_previous_one() {
+        for next_sync in [PartFile::sync, PartFile::begin_sync] {
+            let (results, disk) = mpsc::channel();
+            let file = PartFile::new(Box::new(Disk(Mutex::new(disk))));
+            file.begin_sync().unwrap();
+            file.write_at(0, b"the writer goes on").unwrap();
+            results.send(Err(io::Error::other("lost write"))).unwrap();
+            results.send(Ok(())).unwrap();
+            assert_eq!(next_sync(&file).unwrap_err().to_string(), "lost write");
+        }
     }
 }
