@@ -23,7 +23,8 @@ use crate::storage::fs::{OpenMode, SharedFs};
 const CACHE_BYTES: usize = 8 << 20;
 /// The estimated pages of one commit, in bytes. Rows of mixed sizes take up to twice their estimate.
 const COMMIT_BYTES: u64 = CACHE_BYTES as u64 / 4;
-/// A sync begins after this many bytes, once the previous one has ended. Otherwise a slow disk would leave the memory full of unwritten pages.
+/// A sync begins after this many bytes, once the previous one has ended. Otherwise a slow disk would fill the memory with
+/// unwritten pages. The simulator's stores are far smaller, so it never starts the thread of such a sync.
 const SYNC_BYTES: u64 = 64 << 20;
 
 pub(super) struct NewStore {
@@ -134,7 +135,8 @@ fn rows_of_one_commit(rows: &[Row]) -> usize {
 impl Drop for NewStore {
     fn drop(&mut self) {
         let _inside = panics::enter(&self.path);
-        if let Some((_, file)) = self.open.take() {
+        if let Some((database, file)) = self.open.take() {
+            drop(database);
             // The space of the file is free only after its last use.
             let _ = file.await_sync();
         }
