@@ -70,6 +70,16 @@ impl<'a> Curl<'a> {
     fn post(&self, path: &str, body: &str) -> anyhow::Result<Reply> {
         self.send(path, &["-d", body], usize::MAX)
     }
+
+    /// etcd sets the version of its storage shortly after its start.
+    fn await_storage_version(&self) -> Outcome {
+        let deadline = Instant::now() + START_DEADLINE;
+        while !self.post("/v3/maintenance/status", "")?.lines.concat().contains("storageVersion") {
+            ensure!(Instant::now() < deadline, "etcd reports no storage version");
+            std::thread::sleep(Duration::from_millis(50));
+        }
+        Ok(())
+    }
 }
 
 /// Runs one line of `gateway.txt`, and returns the part of the response that is compared.
@@ -142,12 +152,7 @@ fn compare_script(protocol: &str, files: Option<&TlsFiles>) -> Outcome {
         servers.push(Server::start(&program.with(&["--bcrypt-cost=4"]))?);
     }
     let [of_etcd, ours] = [0, 1].map(|at| Curl::new(&servers[at], protocol, files));
-    // etcd sets the version of its storage shortly after its start.
-    let deadline = Instant::now() + START_DEADLINE;
-    while !of_etcd.post("/v3/maintenance/status", "")?.lines.concat().contains("storageVersion") {
-        ensure!(Instant::now() < deadline, "etcd reports no storage version");
-        std::thread::sleep(Duration::from_millis(50));
-    }
+    of_etcd.await_storage_version()?;
     let (mut seen_at_etcd, mut seen, mut differences) =
         (HashMap::new(), HashMap::new(), Vec::new());
     let script = include_str!("gateway.txt").lines();
@@ -205,7 +210,9 @@ fn paths_are_cleaned_as_by_etcd() -> Outcome {
             assert_eq!(found?, expected?, "{protocol} {path}");
         }
         let version = |curl: &Curl<'_>| curl.send("/%76ersion", &[], 1).map(|it| it.lines.concat());
-        assert!(version(&ours)?.starts_with(version(&of_etcd)?.trim_end_matches('}')));
+        of_etcd.await_storage_version()?;
+        let [expected, found] = [version(&of_etcd)?, version(&ours)?];
+        assert!(found.starts_with(expected.trim_end_matches('}')), "{found} {expected}");
     }
     Ok(())
 }
