@@ -77,6 +77,8 @@ pub enum StoreRefusal {
     NoBucket,
     /// The credentials are invalid, or lack a permission.
     Denied,
+    /// The object exists, but lies in a storage class that cannot be read, such as Glacier.
+    Offline,
 }
 
 impl fmt::Display for Location {
