@@ -460,7 +460,8 @@ class SecurityScenarios:
 
     def release_0_2(self):
         """The same works from release 0.2, one minor version at a time."""
-        self.upgrade_and_go_back("7b5244c", [self.last_image, self.image, self.last_image, self.image_0_2])
+        between = [self.image_0_3, self.last_image]
+        self.upgrade_and_go_back("7b5244c", [*between, self.image, *reversed(between), self.image_0_2])
 
     def upgrade_and_go_back(self, commit, images):
         """Rolls a cluster of a release through the images. The last image is that of the release."""

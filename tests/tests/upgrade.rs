@@ -1,13 +1,13 @@
-//! Runs this version together with the binary of the last release, and with those of releases 0.1 and 0.2.
+//! Runs this version together with the binary of the last release, and with those of releases 0.1 to 0.3.
 //!
 //! ```sh
-//! export QUORATE_RELEASED=$(tests/releases/build)
+//! export QUORATE_RELEASED=$(tests/releases/build) QUORATE_RELEASED_0_3=$(tests/releases/build 939d1c2)
 //! export QUORATE_RELEASED_0_1=$(tests/releases/build 164a0e3) QUORATE_RELEASED_0_2=$(tests/releases/build 7b5244c)
 //! cargo test --workspace --test upgrade
 //! ```
 //!
-//! A test that needs an older release has `0_1` or `0_2` in its name, so that `.ci/run` can leave it to `.ci/full`.
-//! That script also repeats the other tests with 0.2 as the last release.
+//! A test that needs an older release has `0_1`, `0_2` or `0_3` in its name, so that `.ci/run` can leave it to `.ci/full`.
+//! That script also repeats the other tests with 0.2 and 0.3 as the last release.
 
 #[path = "upgrade/archive.rs"]
 mod archive;
@@ -57,6 +57,11 @@ fn release_0_1() -> anyhow::Result<PathBuf> {
 /// Release 0.2 has no encrypted backups.
 fn release_0_2() -> anyhow::Result<PathBuf> {
     binary_in("QUORATE_RELEASED_0_2", "tests/releases/build 7b5244c")
+}
+
+/// Release 0.3 knows no owners, and no snapshots without a quorum.
+fn release_0_3() -> anyhow::Result<PathBuf> {
+    binary_in("QUORATE_RELEASED_0_3", "tests/releases/build 939d1c2")
 }
 
 /// Restarts a member with another binary.
@@ -226,7 +231,7 @@ fn upgraded_data_opens_back_to_0_1() -> Outcome {
     for release in Release::all()? {
         // Data that began before release 0.2 also goes back to 0.1.
         let mut older = if release.has_users() { Vec::new() } else { vec![release_0_1()?] };
-        older.extend([release_0_2()?, released()?]);
+        older.extend([release_0_2()?, release_0_3()?, released()?]);
         let unpacked = release.unpack()?;
         for case in release.cases() {
             println!("checking {} {case}", release.name);

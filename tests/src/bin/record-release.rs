@@ -1,7 +1,6 @@
 //! Records the data and the interfaces of a release. `tests/releases/add` runs this binary.
 
 use std::path::{Path, PathBuf};
-use std::process::Child;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
@@ -11,7 +10,7 @@ use quorate_tests::login::{Login, password};
 use quorate_tests::process::archiver::Status;
 use quorate_tests::process::disk::Disk;
 use quorate_tests::process::{START_DEADLINE, Server, locate};
-use quorate_tests::release::{Client, Fixture, Release, copy, run, surface};
+use quorate_tests::release::{Client, Fixture, KilledOnDrop, Release, copy, run, surface, targets};
 
 /// This key protects nothing else.
 const KEY: &str = "AGE-SECRET-KEY-170J9FZKQ3D5PLLHASMFJGUW0EVFX8L900AGNM3M9JPAVVKNU33CSC2Y7YW";
@@ -44,6 +43,10 @@ fn main() -> anyhow::Result<()> {
         };
         recorded.context(*case)?;
         copy(&fixture.dir, work.path())?;
+    }
+    if release.has_targets() {
+        println!("recording targets");
+        targets::record(&binary, work.path())?;
     }
     release.pack(work.path())?;
     let lines = surface::read(&binary, &source)?;
@@ -166,16 +169,6 @@ fn wait_archived(
             status => ensure!(Instant::now() < deadline, "the archive lags: {status:?}"),
         }
         std::thread::sleep(Duration::from_millis(50));
-    }
-}
-
-struct KilledOnDrop(Child);
-
-impl Drop for KilledOnDrop {
-    fn drop(&mut self) {
-        // Both fail only if the process has ended already.
-        let _ = self.0.kill();
-        let _ = self.0.wait();
     }
 }
 

@@ -8,17 +8,19 @@
 //!                        users/archive     the archive of that case, with a second base in `users/snapshot.db`
 //!                        users/states/N    the keys, leases and users at the archive's revision N
 //!                        encrypted/        like `users`, but the archive and the snapshot are encrypted with `backup.key`
+//!                        targets/          a target with owners, intents and a succession; see `targets`
 //! ```
 
 mod client;
 pub mod surface;
+pub mod targets;
 mod users;
 
 use std::ffi::OsStr;
 use std::fs::File;
 use std::net::{Ipv4Addr, TcpListener};
 use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::process::{Child, Command};
 use std::time::{Duration, Instant};
 
 use anyhow::ensure;
@@ -34,6 +36,8 @@ const FIRST: &str = "d3d9c7d";
 const SECOND: &str = "164a0e3";
 /// Release 0.2 is the last release without encrypted backups and merged chunks.
 const THIRD: &str = "7b5244c";
+/// Release 0.3 is the last release whose targets have no owners and intents.
+const FOURTH: &str = "939d1c2";
 /// The histories of the recorded data directories. A release has the cases up to the first that it does not support.
 const CASES: [&str; 12] = [
     "stopped",
@@ -82,6 +86,11 @@ impl Release {
     /// Returns whether the release encrypts backups, and merges the chunks of an archive.
     pub fn has_encryption(&self) -> bool {
         self.cases().contains(&"encrypted")
+    }
+
+    /// Returns whether the release records owners, intents and successions in a target.
+    pub fn has_targets(&self) -> bool {
+        self.has_encryption() && self.name != FOURTH
     }
 
     /// Returns the smallest disk that the release supported.
@@ -256,6 +265,16 @@ impl Fixture {
         let client = self.connect(member)?;
         client.write_history(3)?;
         Ok(std::fs::write(self.contents_path(), client.contents()?)?)
+    }
+}
+
+pub struct KilledOnDrop(pub Child);
+
+impl Drop for KilledOnDrop {
+    fn drop(&mut self) {
+        // Both fail only if the process has ended already.
+        let _ = self.0.kill();
+        let _ = self.0.wait();
     }
 }
 

@@ -2,13 +2,16 @@
 
 use super::{files, links, read, top};
 
-/// The pages that releases 0.1 to 0.3 name. Never remove an entry: users still run those releases.
+/// The pages that releases 0.1 to 0.4 name. Never remove an entry: users still run those releases.
 const PAGES: &[&str] = &[
     // Errors of `kubectl quorate`.
     "docs/kubernetes/api.md",
     "docs/kubernetes/backups.md",
     // The documentation of the crates.
     "docs/architecture.md",
+    "docs/architecture.md#protocols",
+    "docs/archives.md",
+    "docs/compatibility.md",
     "docs/continuous-backup.md",
     "docs/kubernetes/labels.md",
     "docs/troubleshooting.md",
@@ -35,6 +38,7 @@ const ALERTS: &[&str] = &[
     "QuoratePrefixQuotaFileInvalid",
     "QuorateMemberSlow",
     "QuorateArchiveDefective",
+    "QuorateNewerBackup",
 ];
 
 fn resolves(link: &str) -> bool {

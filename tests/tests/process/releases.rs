@@ -6,7 +6,9 @@ use anyhow::{Context as _, ensure};
 use quorate_tests::blocking::succeed;
 use quorate_tests::process::disk::Disk;
 use quorate_tests::process::{START_DEADLINE, Server};
-use quorate_tests::release::{ARCHIVED_CASES, Client, Fixture, Release, copy, list, run, surface};
+use quorate_tests::release::{
+    ARCHIVED_CASES, Client, Fixture, Release, copy, list, run, surface, targets,
+};
 
 use super::{Outcome, quorate};
 
@@ -134,6 +136,16 @@ fn verify_and_restore(fixture: &Fixture) -> Outcome {
     let restored = restore(fixture, &fixture.snapshot_path(), None)?;
     let found = fixture.connect(&restored)?.state()?;
     ensure!(states.contains(&found), "no recorded state is {found:?}");
+    Ok(())
+}
+
+#[test]
+fn released_targets_resume_with_the_newest_state() -> Outcome {
+    let releases = Vec::from_iter(Release::all()?.into_iter().filter(Release::has_targets));
+    ensure!(!releases.is_empty(), "no release has recorded a target");
+    for release in releases {
+        targets::check(&quorate().path, release.unpack()?.path()).context(release.name)?;
+    }
     Ok(())
 }
 

@@ -4,12 +4,15 @@
 #[path = "../process/archive/fixture.rs"]
 mod fixture;
 
+use std::path::Path;
+
 use anyhow::Context as _;
 use quorate_tests::blocking::succeed;
+use quorate_tests::release::{self, ARCHIVED_CASES, Release, targets};
 use serde_json::Value;
 
 use self::fixture::{Fixture, assert_fails};
-use crate::{Outcome, current, quorate, release_0_2, released};
+use crate::{Outcome, current, quorate, release_0_2, release_0_3, released};
 
 /// This key protects nothing else.
 const KEY: &str = "AGE-SECRET-KEY-170J9FZKQ3D5PLLHASMFJGUW0EVFX8L900AGNM3M9JPAVVKNU33CSC2Y7YW";
@@ -79,7 +82,58 @@ fn release_restores_a_merged_archive() -> Outcome {
 }
 
 #[test]
-fn release_ignores_a_snapshot_without_quorum() -> Outcome {
+fn release_resumes_by_the_records_of_this_version() -> Outcome {
+    let root = tempfile::tempdir()?;
+    targets::record(&current(), root.path())?;
+    targets::check(&released()?, root.path())
+}
+
+#[test]
+fn recorded_times_restore_as_in_the_release() -> Outcome {
+    let unpacked = Release::all()?.pop().context("no release")?.unpack()?;
+    for case in ARCHIVED_CASES {
+        let fixture = release::Fixture::new(unpacked.path(), case)?;
+        let mut status = fixture.snapshot_command(&released()?, "status");
+        let status: Value = serde_json::from_str(&succeed(
+            status.arg(fixture.archive_dir()).arg("--write-out=json"),
+        )?)?;
+        let mut history = fixture.snapshot_command(&released()?, "history");
+        let history: Value = serde_json::from_str(&succeed(
+            history.arg(fixture.archive_dir()).arg("--write-out=json"),
+        )?)?;
+        let ranges = status["ranges"].as_array().context("no ranges")?;
+        let revisions = history["revisions"].as_array().context("no revisions")?;
+        let bounds = ranges.iter().flat_map(|range| [&range["from_time"], &range["to_time"]]);
+        let is_offered = |time: &&Value| {
+            let has_time = |range: &Value| {
+                range["from_time"].as_str() <= time.as_str()
+                    && time.as_str() <= range["to_time"].as_str()
+            };
+            ranges.iter().any(has_time)
+        };
+        let writes = revisions.iter().map(|revision| &revision["time"]).filter(is_offered);
+        assert!(!ranges.is_empty(), "{case} offers no time");
+        for time in bounds.chain(writes) {
+            let time = time.as_str().context("no time")?;
+            let expected = restored_at(&fixture, &released()?, time)?;
+            assert_eq!(restored_at(&fixture, &current(), time)?, expected, "{case} at {time}");
+        }
+    }
+    Ok(())
+}
+
+/// Restores an archive to a time, and returns the revision.
+fn restored_at(fixture: &release::Fixture, binary: &Path, time: &str) -> anyhow::Result<i64> {
+    let scratch = tempfile::tempdir()?;
+    let mut restore = fixture.snapshot_command(binary, "restore");
+    restore.arg(fixture.archive_dir()).args(["--to-time", time, "--data-dir"]);
+    let output = succeed(restore.arg(scratch.path().join("data")))?;
+    let (_, rest) = output.split_once("Restored revision ").context("no revision")?;
+    Ok(rest.split(' ').next().unwrap_or_default().parse()?)
+}
+
+#[test]
+fn release_0_3_ignores_snapshots_without_quorum() -> Outcome {
     let mut it = Fixture::start(&quorate())?;
     let url = it.server.url();
     let mut revisions = Vec::new();
@@ -91,10 +145,13 @@ fn release_ignores_a_snapshot_without_quorum() -> Outcome {
     let last = links.max().context("no link")?;
     std::fs::rename(&last, last.with_extension("stale"))?;
 
-    it.binary = released()?;
-    assert_eq!(it.ranges()?.len(), 1);
-    succeed(&mut it.command(&["verify", &it.archive]))?;
-    it.assert_restores(&[], revisions[0]).map(drop)
+    for binary in [release_0_2()?, release_0_3()?] {
+        it.binary = binary;
+        assert_eq!(it.ranges()?.len(), 1);
+        succeed(&mut it.command(&["verify", &it.archive]))?;
+        it.assert_restores(&[], revisions[0])?;
+    }
+    Ok(())
 }
 
 #[test]
