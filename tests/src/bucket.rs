@@ -1,6 +1,6 @@
-//! A mock of one S3 bucket on loopback, with listings, outages and a retention lock.
+//! A mock of one S3 bucket on loopback, with listings, outages, a retention lock, and the [`Habits`] of real stores.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::{Ipv4Addr, TcpListener, TcpStream};
 use std::ops::Bound;
@@ -13,6 +13,31 @@ use parking_lot::Mutex;
 
 pub type Objects = BTreeMap<String, Bytes>;
 
+/// The ways in which a real store differs from a map. Each set holds names of objects.
+#[derive(Debug, Default)]
+pub struct Habits {
+    /// These objects lie in Glacier: they are listed and have a size, but no download works.
+    pub offline: BTreeSet<String>,
+    pub unreadable: BTreeSet<String>,
+    pub unwritable: BTreeSet<String>,
+    pub undeletable: BTreeSet<String>,
+    /// The next writes of whole objects succeed, but this many get a 502.
+    pub lost_responses: usize,
+    /// Another client stores each of these objects just before an upload to its name completes.
+    pub rivals: Objects,
+    /// These objects are deleted, but their folders stay listed, as in MinIO with versioning.
+    pub delete_markers: BTreeSet<String>,
+    pub listings: Listings,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+pub enum Listings {
+    #[default]
+    Complete,
+    Empty,
+    Failing,
+}
+
 /// The bucket `s3://bucket`.
 #[derive(Debug, Default)]
 pub struct Bucket {
@@ -24,6 +49,7 @@ pub struct Bucket {
     pub refused_overwrites: AtomicU64,
     pub requests: AtomicU64,
     pub objects: Mutex<Objects>,
+    pub habits: Mutex<Habits>,
     /// The parts of unfinished uploads, by name and number.
     parts: Mutex<BTreeMap<(String, u32), Vec<u8>>>,
 }
@@ -78,7 +104,9 @@ impl Bucket {
         let mut words = head.split(' ');
         let (method, target) = words.next().zip(words.next()).context("no request")?;
         self.requests.fetch_add(1, Ordering::SeqCst);
-        let (mut status, mut body) = self.respond(method, &target.replace("%2F", "/"), body);
+        let is_conditional = head.contains("if-none-match: *");
+        let (mut status, mut body) =
+            self.respond(method, &target.replace("%2F", "/"), body, is_conditional);
         let mut range = String::new();
         if let Some(start) = number("range: bytes=").filter(|_| status == 200) {
             range = format!("Content-Range: bytes {start}-{}/{}\r\n", body.len() - 1, body.len());
@@ -93,45 +121,63 @@ impl Bucket {
         Ok(stream.get_mut().write_all(&[head.as_bytes(), body].concat())?)
     }
 
-    fn respond(&self, method: &str, target: &str, body: Vec<u8>) -> (u16, Bytes) {
+    fn respond(
+        &self,
+        method: &str,
+        target: &str,
+        body: Vec<u8>,
+        is_conditional: bool,
+    ) -> (u16, Bytes) {
         if self.is_down.load(Ordering::SeqCst) {
             return (403, "the bucket is down".into());
         }
         let (path, query) = target.split_once('?').unwrap_or((target, ""));
         if !path.starts_with("/bucket") {
-            return (404, "<Error><Code>NoSuchBucket</Code></Error>".into());
+            return error(404, "NoSuchBucket");
         }
         let name = path.trim_start_matches("/bucket").trim_start_matches('/').to_owned();
         let query: BTreeMap<_, _> =
             query.split('&').map(|it| it.split_once('=').unwrap_or((it, ""))).collect();
         let (mut objects, mut parts) = (self.objects.lock(), self.parts.lock());
         let is_write_once = self.is_write_once.load(Ordering::SeqCst);
+        let mut habits = self.habits.lock();
+        let completes_upload = method == "POST" && query.contains_key("uploadId");
+        let writes_object =
+            completes_upload || (method == "PUT" && !query.contains_key("uploadId"));
+        if completes_upload {
+            objects.extend(habits.rivals.remove_entry(&name));
+        }
         let mut response = String::new();
         match (method, query.get("partNumber").and_then(|number| number.parse().ok())) {
-            ("GET", _) if name.is_empty() => response = self.list(&objects, &query),
-            ("GET" | "HEAD", _) => {
-                let missing = (404, "<Error><Code>NoSuchKey</Code></Error>".into());
-                return objects.get(&name).map_or(missing, |it| (200, it.clone()));
+            ("GET", _) if name.is_empty() => match habits.listings {
+                Listings::Complete => response = self.list(&objects, &habits, &query),
+                Listings::Empty => {}
+                Listings::Failing => return error(404, "NoSuchKey"),
+            },
+            ("GET" | "HEAD", _) if !objects.contains_key(&name) => return error(404, "NoSuchKey"),
+            ("GET" | "HEAD", _) if habits.unreadable.contains(&name) => {
+                return error(403, "AccessDenied");
+            }
+            ("GET", _) if habits.offline.contains(&name) => {
+                return error(403, "InvalidObjectState");
+            }
+            ("GET" | "HEAD", _) => return (200, objects[&name].clone()),
+            ("PUT" | "POST", _) if habits.unwritable.contains(&name) => {
+                return error(403, "AccessDenied");
             }
             ("PUT" | "POST", _) if is_write_once && objects.contains_key(&name) => {
                 self.refused_overwrites.fetch_add(1, Ordering::SeqCst);
                 return (403, "the object is locked".into());
             }
+            _ if is_conditional && objects.contains_key(&name) => {
+                return error(412, "PreconditionFailed");
+            }
             ("PUT", Some(number)) => drop(parts.insert((name, number), body)),
             ("PUT", None) => drop(objects.insert(name, body.into())),
             ("POST", _) if query.contains_key("uploads") => response += "<UploadId>1</UploadId>",
             ("POST", _) if query.contains_key("delete") => {
-                for key in String::from_utf8_lossy(&body).split("<Key>").skip(1) {
-                    let key = key.split('<').next().unwrap_or_default();
-                    if is_write_once && objects.contains_key(key) {
-                        let cause =
-                            "<Code>AccessDenied</Code><Message>the object is locked</Message>";
-                        response += &format!("<Error><Key>{key}</Key>{cause}</Error>");
-                    } else {
-                        objects.remove(key);
-                        response += &format!("<Deleted><Key>{key}</Key></Deleted>");
-                    }
-                }
+                let is_locked = |key: &str| is_write_once || habits.undeletable.contains(key);
+                response = delete(&mut objects, &String::from_utf8_lossy(&body), is_locked);
             }
             ("POST", _) => {
                 let own = parts.extract_if(.., |(of, _), _| *of == name).map(|(_, part)| part);
@@ -140,11 +186,15 @@ impl Bucket {
             }
             _ => {}
         }
+        if writes_object && habits.lost_responses > 0 {
+            habits.lost_responses -= 1;
+            return error(502, "BadGateway");
+        }
         (200, format!("<Result>{response}</Result>").into())
     }
 
     /// Returns a page of `ListObjectsV2`. With a delimiter, all names in one subfolder make one entry.
-    fn list(&self, objects: &Objects, query: &BTreeMap<&str, &str>) -> String {
+    fn list(&self, objects: &Objects, habits: &Habits, query: &BTreeMap<&str, &str>) -> String {
         let value = |name| query.get(name).copied().unwrap_or("");
         let prefix = value("prefix");
         let delimiter = query.get("delimiter");
@@ -152,8 +202,11 @@ impl Bucket {
             value("continuation-token").max(value("start-after")).max(prefix).to_owned();
         let mut page = String::new();
         for _ in 0..self.names_per_page {
-            let next = objects.range::<str, _>((Bound::Excluded(&*after), Bound::Unbounded)).next();
-            let Some((name, bytes)) = next.filter(|(name, _)| name.starts_with(prefix)) else {
+            let rest = (Bound::Excluded(&*after), Bound::Unbounded);
+            let object = objects.range::<str, _>(rest).next().map(|(name, _)| name);
+            let marker = habits.delete_markers.range::<str, _>(rest).next();
+            let next = object.into_iter().chain(marker).min();
+            let Some(name) = next.filter(|name| name.starts_with(prefix)) else {
                 return page;
             };
             let subfolder =
@@ -165,11 +218,33 @@ impl Bucket {
                 after = common + "zz";
             } else {
                 let time = "<LastModified>2026-01-01T00:00:00Z</LastModified>";
-                let size = bytes.len();
-                page += &format!("<Contents><Key>{name}</Key><Size>{size}</Size>{time}</Contents>");
+                if let Some(size) = objects.get(name).map(Bytes::len) {
+                    page +=
+                        &format!("<Contents><Key>{name}</Key><Size>{size}</Size>{time}</Contents>");
+                }
                 after.clone_from(name);
             }
         }
         page + &format!("<NextContinuationToken>{after}</NextContinuationToken>")
     }
+}
+
+/// Serves `DeleteObjects`, which has a result for each name.
+fn delete(objects: &mut Objects, request: &str, is_locked: impl Fn(&str) -> bool) -> String {
+    let mut response = String::new();
+    for key in request.split("<Key>").skip(1) {
+        let key = key.split('<').next().unwrap_or_default();
+        if is_locked(key) && objects.contains_key(key) {
+            let cause = "<Code>AccessDenied</Code><Message>the object is locked</Message>";
+            response += &format!("<Error><Key>{key}</Key>{cause}</Error>");
+        } else {
+            objects.remove(key);
+            response += &format!("<Deleted><Key>{key}</Key></Deleted>");
+        }
+    }
+    response
+}
+
+fn error(status: u16, code: &str) -> (u16, Bytes) {
+    (status, format!("<Error><Code>{code}</Code></Error>").into())
 }

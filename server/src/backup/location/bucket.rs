@@ -133,10 +133,11 @@ impl Bucket {
     pub(super) async fn delete(&self, names: Vec<String>) -> Result<(), LocationError> {
         let paths: Vec<_> = names.iter().map(|name| self.path(name)).collect::<Result<_, _>>()?;
         let mut results = self.prefix.store.delete_stream(stream::iter(paths).map(Ok).boxed());
+        let mut first_failure = None;
         while let Some(result) = results.next().await {
-            existing(result).map_err(|cause| self.failed("delete in", "", &cause))?;
+            first_failure = first_failure.or(existing(result).err());
         }
-        Ok(())
+        first_failure.map_or(Ok(()), |cause| Err(self.failed("delete in", "", &cause)))
     }
 
     fn path(&self, name: &str) -> Result<ObjectPath, LocationError> {

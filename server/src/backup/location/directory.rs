@@ -136,11 +136,14 @@ impl Directory {
 
     pub(super) async fn delete(&self, names: Vec<String>) -> Result<(), LocationError> {
         let Some(last) = names.last() else { return Ok(()) };
+        let mut first_failure = None;
         for path in names.iter().map(|name| self.0.join(name)) {
-            existing(fs::remove_file(&path)).map_err(failed("delete", &path))?;
+            let removed = existing(fs::remove_file(&path)).map_err(failed("delete", &path));
+            first_failure = first_failure.or(removed.err());
         }
         // The caller relies on the order of its calls, also after a power failure.
-        self.run("delete", last, |path| existing(sync_folder(path)).map(drop)).await
+        let synced = self.run("delete", last, |path| existing(sync_folder(path)).map(drop)).await;
+        first_failure.map_or(synced, Err)
     }
 
     /// Runs work on one file in another thread, because a disk may stall.
@@ -196,4 +199,20 @@ fn existing<T>(result: io::Result<T>) -> io::Result<Option<T>> {
 fn failed(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> LocationError + use<> {
     let path = path.to_owned();
     move |error| LocationError::File { action, path, error }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn refused_delete_spares_no_other_file() {
+        let root = tempfile::tempdir().unwrap();
+        fs::create_dir(root.path().join("refused")).unwrap();
+        fs::write(root.path().join("other"), "").unwrap();
+        let names = vec!["refused".to_owned(), "other".to_owned()];
+        let error = Directory(root.path().to_owned()).delete(names).await.unwrap_err();
+        assert!(error.to_string().contains("refused"), "{error}");
+        assert!(!root.path().join("other").exists());
+    }
 }

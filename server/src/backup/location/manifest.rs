@@ -21,7 +21,7 @@ use crate::backup::survey::Position;
 pub(super) const SUFFIX: &str = ".json";
 const WITHOUT_QUORUM: &str = "without_quorum";
 const CREATOR: &str = "quorate ";
-const MANIFEST_BYTES_MAX: u64 = 64 << 10;
+pub(super) const MANIFEST_BYTES_MAX: u64 = 64 << 10;
 /// A restore waits this long for a manifest, which can only add a warning.
 const MARK_WAIT_MAX: Duration = Duration::from_secs(10);
 

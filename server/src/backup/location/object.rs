@@ -11,6 +11,9 @@
 //!
 //! A claim fails if the manifest has changed since the save began. So only a save that begins and ends within the
 //! completion of another save could replace that snapshot.
+//!
+//! A response can be lost after its write. The retry then meets its own object, and fails by a guard or by a write-once
+//! rule. So a failed write counts as done if the stored object has exactly the bytes that were sent.
 
 use std::error::Error;
 use std::fs::{self, File};
@@ -20,7 +23,7 @@ use std::str::FromStr;
 use std::sync::Once;
 use std::time::Duration;
 
-use aws_lc_rs::digest::{Context, SHA256};
+use aws_lc_rs::digest::{Context, SHA256, digest};
 use object_store::aws::AmazonS3Builder;
 use object_store::azure::MicrosoftAzureBuilder;
 use object_store::gcp::GoogleCloudStorageBuilder;
@@ -36,6 +39,7 @@ use tokio_stream::StreamExt as _;
 use super::client::Connector;
 use super::variables::{self, AZURE, GCS, Provider, S3};
 use super::{LocationError, Manifest, Progress, StoreRefusal, manifest};
+use crate::backup::hex;
 use crate::telemetry::root_cause;
 
 const PART_BYTES_MIN: u64 = 8 << 20;
@@ -82,7 +86,8 @@ pub(super) async fn delete(url: &str) -> Result<(), LocationError> {
     let object = Object::open(url)?;
     // Releases up to 0.3 have escaped some characters in the name of the manifest.
     let escaped = ObjectPath::from(object.manifest_path().as_ref());
-    let mut paths = vec![escaped, object.manifest_path(), object.path.clone()];
+    // The manifest goes last, so that a snapshot whose deletion is refused or killed keeps its owner.
+    let mut paths = vec![object.path.clone(), object.manifest_path(), escaped];
     paths.dedup();
     for path in &paths {
         let deleted = existing(object.store.delete(path).await);
@@ -116,6 +121,9 @@ fn refusal(cause: &dyn Error) -> Option<StoreRefusal> {
     match (word_after("status code: "), code) {
         (_, Some("NoSuchKey" | "BlobNotFound")) => Some(StoreRefusal::NoObject),
         (_, Some("NoSuchBucket" | "ContainerNotFound")) => Some(StoreRefusal::NoBucket),
+        (_, Some("InvalidObjectState" | "BlobArchived" | "BlobBeingRehydrated")) => {
+            Some(StoreRefusal::Offline)
+        }
         (Some("401" | "403"), _) | (_, Some("AccessDenied" | "401" | "403")) => {
             Some(StoreRefusal::Denied)
         }
@@ -254,23 +262,77 @@ impl Object {
         claim: Option<PutMode>,
         progress: &mut Progress,
     ) -> Result<(), Failure> {
-        let manifest_path = self.manifest_path();
         let finish = async |upload: &mut dyn MultipartUpload, digest: &[u8]| {
             let text = manifest.encode(file, digest)?;
             self.check_free().await?;
-            let Some(claim) = claim else {
-                upload.complete().await.map_err(name_taken)?;
-                return Ok(Some(text));
-            };
-            let claimed = self.store.put_opts(&manifest_path, text.into(), claim.into()).await;
-            claimed.map_err(name_taken)?;
-            upload.complete().await?;
-            Ok(None)
+            let is_claimed = claim.is_some();
+            if let Some(claim) = claim {
+                self.put_manifest(&text, claim).await.map_err(name_taken)?;
+            }
+            if let Err(cause) = upload.complete().await {
+                let is_stored = self.holds(&self.path, fs::metadata(file)?.len(), digest).await;
+                // Another save of the same state has the same bytes, and keeps its manifest.
+                let is_own = is_stored && (is_claimed || !self.has_manifest_of(digest).await);
+                if !is_own {
+                    return Err(name_taken(cause));
+                }
+            }
+            Ok((!is_claimed).then_some(text))
         };
         let unwritten = self.send_file(&self.path, file, PARTS_IN_FLIGHT, progress, finish).await?;
         let Some(text) = unwritten else { return Ok(()) };
-        until_signal(async { Ok(self.store.put(&manifest_path, text.into()).await.map(drop)?) })
-            .await
+        let written = async { Ok(self.put_manifest(&text, PutMode::Overwrite).await?) };
+        let written = until_signal(written).await;
+        if written.is_err() && manifest.provenance.owner.is_some() {
+            self.withdraw().await;
+        }
+        written
+    }
+
+    async fn put_manifest(&self, text: &str, mode: PutMode) -> object_store::Result<()> {
+        let path = self.manifest_path();
+        let sha256 = digest(&SHA256, text.as_bytes());
+        match self.store.put_opts(&path, text.to_owned().into(), mode.into()).await {
+            Err(cause) if !self.holds(&path, text.len() as u64, sha256.as_ref()).await => {
+                Err(cause)
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Deletes a snapshot that got no manifest. It would stop each automatic start, and take the name from a retry.
+    async fn withdraw(&self) {
+        let deleted = tokio::time::timeout(ABORT_TIMEOUT, self.store.delete(&self.path)).await;
+        if !matches!(deleted, Ok(Ok(()))) {
+            warn("the snapshot stays without an owner; remove it with `quorate snapshot delete`");
+        }
+    }
+
+    /// Returns whether a download proves that an object has this content. An ETag is no digest in an encrypted bucket.
+    async fn holds(&self, path: &ObjectPath, size_bytes: u64, sha256: &[u8]) -> bool {
+        let compare = async {
+            if self.store.head(path).await?.size != size_bytes {
+                return Ok(false);
+            }
+            let mut parts = self.store.get(path).await?.into_stream();
+            let mut found = Context::new(&SHA256);
+            while let Some(part) = parts.try_next().await? {
+                found.update(&part);
+            }
+            Ok::<_, object_store::Error>(found.finish().as_ref() == sha256)
+        };
+        compare.await.unwrap_or(false)
+    }
+
+    async fn has_manifest_of(&self, sha256: &[u8]) -> bool {
+        let path = self.manifest_path();
+        let stored = self.store.get(&path).await.ok();
+        let Some(stored) = stored.filter(|it| it.meta.size <= manifest::MANIFEST_BYTES_MAX) else {
+            return false;
+        };
+        let bytes = stored.bytes().await.unwrap_or_default();
+        serde_json::from_slice::<serde_json::Value>(&bytes)
+            .is_ok_and(|it| it["sha256"] == hex(sha256))
     }
 
     pub(super) async fn download(
@@ -312,9 +374,17 @@ impl Object {
 
     /// Returns the cause of a failure, followed by its remedy if that is known, or else by `fallback`.
     fn explain(&self, cause: &dyn Error, fallback: &str) -> String {
+        let is_offline = refusal(cause) == Some(StoreRefusal::Offline);
         let (cause, prefix) = (without_details(root_cause(cause)), self.prefix);
         let cause = cause.trim_end_matches([':', ' ']);
-        if cause.contains("UnknownIssuer") {
+        if is_offline {
+            let command = match prefix == AZURE.prefix {
+                true => "az storage blob set-tier",
+                false => "aws s3api restore-object",
+            };
+            let cause = cause.trim_end_matches('.');
+            format!("{cause}; the object is offline, so bring it back with `{command}`")
+        } else if cause.contains("UnknownIssuer") {
             format!("{cause}; set {prefix}CA_BUNDLE to the certificate of the server's CA")
         } else if cause.contains("transfer stalled") {
             format!("{cause}; check the server and the network, or raise {prefix}TIMEOUT")

@@ -186,7 +186,9 @@ pub(super) fn archive_fault(error: &ArchiveError) -> Fault {
 pub(super) fn location_fault(error: &LocationError) -> Fault {
     match error {
         LocationError::Refused { refusal: StoreRefusal::NoBucket, .. } => Fault::MissingTarget,
-        LocationError::Refused { refusal: StoreRefusal::Denied, .. } => Fault::Denied,
+        LocationError::Refused {
+            refusal: StoreRefusal::Denied | StoreRefusal::Offline, ..
+        } => Fault::Denied,
         LocationError::File { path, error, .. } => {
             let is_scratch = *path == std::env::temp_dir();
             match error.kind() {

@@ -124,6 +124,15 @@ pub(super) async fn run(
             archive::merge_after_save(archive, report).await;
         }
     }
+    if owner.is_some()
+        && let Err(error) = place.check_listed().await
+    {
+        add_warning(
+            report,
+            WarningKind::Other,
+            format!("no start would find this backup: {error}"),
+        );
+    }
     super::resume::record_lineage(place, owner.as_deref()).await;
     write_result(args, report)
 }
