@@ -5,6 +5,7 @@
 
 mod access;
 mod archive;
+mod buckets;
 mod cluster;
 mod conformance;
 mod connections;

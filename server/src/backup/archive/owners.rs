@@ -39,14 +39,22 @@ impl ClusterExtent {
 impl Archive {
     /// Returns whether the folder has the marker or the objects of an archive.
     pub(crate) async fn is_present(&self) -> Result<bool, ArchiveError> {
-        if self.folder.size(MARKER).await?.is_some() {
+        let marker = self.folder.size(MARKER).await;
+        if matches!(marker, Ok(Some(_))) {
             return Ok(true);
         }
-        let mut has_chunks = false;
+        // A bucket with versions keeps listing an emptied folder, so only objects count.
+        let mut timelines = Vec::new();
         self.folder
-            .subfolders(CHUNKS, &mut |it| has_chunks |= it.parse::<TimelineId>().is_ok())
+            .subfolders(CHUNKS, &mut |it| timelines.extend(it.parse::<TimelineId>()))
             .await?;
-        Ok(has_chunks || !self.list(TIMELINES, "", super::TimelineName::parse).await?.is_empty())
+        for timeline in timelines {
+            if !self.chunks(timeline, 0).await?.is_empty() {
+                return Ok(true);
+            }
+        }
+        let has_timelines = !self.list(TIMELINES, "", super::TimelineName::parse).await?.is_empty();
+        Ok(has_timelines || marker?.is_some())
     }
 
     /// Records `NAMESPACE/NAME` of the cluster that is archived here.

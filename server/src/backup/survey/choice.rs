@@ -36,7 +36,7 @@ pub(crate) enum Choice<'a> {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Doubt {
-    #[error("some records of the target are corrupt")]
+    #[error("some records of the target are corrupt, missing or unreadable")]
     Defects,
     #[error("a backup names no owner, and may be the newest one")]
     UnknownOwner,
@@ -58,8 +58,9 @@ pub(crate) struct Lineage<'a> {
     /// The backups of each cluster ID, the newest last.
     clusters: BTreeMap<u64, Vec<&'a Backup>>,
     intents: Vec<&'a Intent>,
-    /// Whether a corrupt record is, or may be, of this owner.
-    has_defects: bool,
+    /// See [`Survey::obstacles`].
+    pub(crate) obstacles: Vec<String>,
+    missing: Vec<&'a Backup>,
 }
 
 impl<'a> Lineage<'a> {
@@ -72,9 +73,8 @@ impl<'a> Lineage<'a> {
             backups.sort_by_key(|it| (it.end, !it.may_be_stale, it.to_ms));
         }
         let intents = survey.intents.iter().filter(|it| it.owner == owner).collect();
-        let has_defects =
-            survey.defects.iter().any(|it| it.owner.as_deref().is_none_or(|it| it == owner));
-        Self { survey, clusters, intents, has_defects }
+        let obstacles = survey.obstacles(owner);
+        Self { survey, clusters, intents, obstacles, missing: survey.missing(owner) }
     }
 
     pub(crate) fn choose(&self) -> Choice<'a> {
@@ -87,7 +87,7 @@ impl<'a> Lineage<'a> {
         if self.clusters.is_empty() {
             candidates.extend(self.unowned());
         }
-        if self.has_defects {
+        if !self.obstacles.is_empty() {
             return Choice::Doubt(Doubt::Defects, candidates);
         }
         let head = match heads[..] {
@@ -166,13 +166,20 @@ impl<'a> Lineage<'a> {
 
     /// Returns the highest revision that a cluster of the owner is known to have had, or to have been about to have.
     pub(crate) fn highest_revision(&self) -> Option<i64> {
-        let saved = self.eligible().filter_map(|backup| Some(backup.end?.revision));
-        saved.chain(self.intents.iter().map(|intent| intent.start_revision)).max()
+        let saved = self.eligible().chain(self.missing.iter().copied());
+        let saved = saved.filter_map(|backup| Some(backup.end?.revision));
+        let started = self.intents.iter().map(|intent| intent.start_revision);
+        self.survey.above_unknown_starts(saved.chain(started).max())
     }
 
     /// Returns the end of each cluster. A start from the newest state leaves them all, and so does a person's choice.
     pub(crate) fn ends(&self) -> BTreeMap<u64, Position> {
-        self.clusters.keys().map(|cluster| (*cluster, self.end(*cluster))).collect()
+        let mut ends = BTreeMap::from_iter(self.clusters.keys().map(|id| (*id, self.end(*id))));
+        let missing = self.missing.iter().filter(|it| it.owner.is_some());
+        for (cluster, end) in missing.filter_map(|it| it.cluster.zip(it.end)) {
+            ends.entry(cluster).and_modify(|held| *held = end.max(*held)).or_insert(end);
+        }
+        ends
     }
 
     /// Returns the ends that a restore in place leaves: those of the `given_up` clusters, and of their ancestors.

@@ -3,13 +3,19 @@
 //!
 //! - `records` has the formats that name owners and restores.
 //! - `choice` finds the newest state of an owner, or the reason to wait for a person.
+//! - `gaps` tells whether a missing or unreadable object could change that choice.
 //! - `succession` records the changes of a cluster ID that no restore from this target has recorded.
 //!
-//! A survey that cannot list or read something fails as a whole. So an empty result proves an empty target.
+//! A survey notes each object that is offline or denied, and fails as a whole after any other error. So an empty result
+//! proves an empty target.
 
 mod choice;
+mod gaps;
 mod records;
 mod succession;
+
+use std::collections::HashSet;
+use std::io::ErrorKind;
 
 use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
@@ -17,12 +23,15 @@ use serde::Deserialize;
 use serde_json::Value;
 
 pub(crate) use self::choice::{Choice, Doubt, Lineage};
+use self::gaps::Gaps;
 use self::records::INTENTS;
-pub(crate) use self::records::{Intent, Position, is_owner};
+pub(crate) use self::records::{Intent, Position, is_owner, record};
 pub(crate) use self::succession::Successions;
 use super::archive::{Archive, ArchiveError, TimelineId};
 use super::encryption::{Keyring, is_encrypted};
-use super::location::{Entries, FileEntry, Folder, Location, LocationError, Provenance};
+use super::location::{
+    Entries, FileEntry, Folder, Location, LocationError, Provenance, StoreRefusal,
+};
 use super::saved_revision;
 use crate::storage::backup::Image;
 use crate::storage::os_fs::open_read_only;
@@ -66,6 +75,7 @@ pub(crate) struct Survey {
     pub(crate) backups: Vec<Backup>,
     pub(crate) intents: Vec<Intent>,
     pub(crate) defects: Vec<Defect>,
+    pub(crate) gaps: Gaps,
     /// The folders that are no archives. They may be other targets.
     pub(crate) other_folders: Vec<String>,
 }
@@ -82,7 +92,20 @@ struct Manifest {
     provenance: Provenance,
 }
 
+/// The response to a read of a listed object.
+enum Read {
+    Found(Bytes),
+    Absent,
+    /// The object is offline or denied.
+    Refused(LocationError),
+}
+
 impl Backup {
+    /// Describes a snapshot by the listing alone.
+    fn unknown(name: &str, time_ms: i64) -> Self {
+        Self { name: name.to_owned(), from_ms: time_ms, to_ms: time_ms, ..Self::default() }
+    }
+
     /// Returns the text by which a person chooses this backup.
     pub(crate) fn id(&self) -> String {
         match self.timeline.and(self.cluster) {
@@ -98,18 +121,7 @@ impl Survey {
         let folder = Folder::open_target(target)?;
         let Entries { files, mut folders } = folder.entries().await?;
         let mut survey = Self::default();
-
-        // Read the manifest of each snapshot.
-        let manifest_of = |file: &FileEntry| format!("{}.json", file.name);
-        let names: std::collections::HashSet<&str> = files.iter().map(|it| &*it.name).collect();
-        let snapshots = files
-            .iter()
-            .filter(|file| file.name.ends_with(".db") || names.contains(&*manifest_of(file)));
-        let reads = stream::iter(snapshots).map(|file| read_snapshot(target, &folder, file));
-        for (backup, defect) in reads.buffered(READS_IN_FLIGHT).try_collect::<Vec<_>>().await? {
-            survey.backups.extend(backup);
-            survey.defects.extend(defect);
-        }
+        survey.read_snapshots(target, &folder, files).await?;
 
         // Read the archives and the intents.
         let has_intents = folders.extract_if(.., |name| name == INTENTS).count() > 0;
@@ -129,26 +141,95 @@ impl Survey {
 
     /// Returns each owner once.
     pub(crate) fn owners(&self) -> Vec<&str> {
-        let mut owners: Vec<&str> =
-            self.backups.iter().flat_map(|it| it.owner.as_deref()).collect();
+        let backups = self.backups.iter().chain(&self.gaps.missing);
+        let mut owners: Vec<&str> = backups.flat_map(|it| it.owner.as_deref()).collect();
+        owners.sort_unstable();
         owners.dedup();
         owners
     }
 
-    /// Adds the clusters of an archive. Returns whether the folder is an archive.
+    async fn read_snapshots(
+        &mut self,
+        target: &Location,
+        folder: &Folder,
+        mut files: Vec<FileEntry>,
+    ) -> Result<(), LocationError> {
+        files.sort_by_cached_key(|file| (file.modified_ms, file.name.clone()));
+        let names: &HashSet<&str> = &files.iter().map(|file| &*file.name).collect();
+        let reads = stream::iter(&files).map(|file| async move {
+            let has_manifest = names.contains(&*format!("{}.json", file.name));
+            match file.name.strip_suffix(".json").filter(|name| name.ends_with(".db")) {
+                Some(name) if !names.contains(name) => read_lone_manifest(folder, file, name).await,
+                _ if file.name.ends_with(".db") || has_manifest => {
+                    read_snapshot(target, folder, file).await
+                }
+                _ => Ok(SnapshotFacts::default()),
+            }
+        });
+        let mut latest_ms = i64::MIN;
+        for facts in reads.buffered(READS_IN_FLIGHT).try_collect::<Vec<_>>().await? {
+            let Some(mut backup) = facts.backup else { continue };
+            // The store's clock may lag the cluster's. An unknown snapshot still follows all earlier uploads.
+            if facts.refusal.is_some() {
+                backup.to_ms = backup.to_ms.max(latest_ms.saturating_add(1));
+                backup.from_ms = backup.to_ms;
+            } else if backup.owner.is_some() {
+                latest_ms = backup.to_ms.max(latest_ms);
+            }
+            match facts.is_missing {
+                true => self.gaps.missing.push(backup),
+                false => self.backups.push(backup),
+            }
+            self.defects.extend(facts.defect);
+            self.gaps.refusals.extend(facts.refusal);
+        }
+        Ok(())
+    }
+
+    /// Adds the clusters of an archive. Returns whether the folder is known to be an archive.
     async fn read_archive(&mut self, name: &str, place: &Location) -> Result<bool, ArchiveError> {
         let archive = Archive::in_folder(Folder::open_target(place)?, Keyring::default());
-        if !archive.is_present().await? {
+        if self.note_refusal(None, archive.is_present().await)? != Some(true) {
             return Ok(false);
         }
-        let owner = match &archive.owners().await?[..] {
-            [owner] if is_owner(owner) => Some(owner.clone()),
+        let owner = match self.note_refusal(None, archive.owners().await)?.as_deref() {
+            Some([owner]) if is_owner(owner) => Some(owner.clone()),
             _ => None,
         };
+        let added = self.read_extents(name, &archive, owner.clone()).await;
+        self.note_refusal(owner, added).map(|_| true)
+    }
+
+    /// Turns a refusal that may hide backups into a defect, which a person's choice passes.
+    fn note_refusal<T>(
+        &mut self,
+        owner: Option<String>,
+        result: Result<T, ArchiveError>,
+    ) -> Result<Option<T>, ArchiveError> {
+        match result {
+            Err(ArchiveError::Location(error)) if is_refusal(&error) => {
+                self.defects.push(Defect { owner, text: error.to_string() });
+                Ok(None)
+            }
+            result => result.map(Some),
+        }
+    }
+
+    async fn read_extents(
+        &mut self,
+        name: &str,
+        archive: &Archive,
+        owner: Option<String>,
+    ) -> Result<(), ArchiveError> {
         let mut add_defect = |text| self.defects.push(Defect { owner: owner.clone(), text });
         let is_encrypted = match archive.is_encrypted().await {
             Err(error @ (ArchiveError::Absent(_) | ArchiveError::Format { .. })) => {
                 add_defect(error.to_string());
+                false
+            }
+            // The names alone show the extents.
+            Err(ArchiveError::Location(error)) if is_refusal(&error) => {
+                self.gaps.refusals.push(error.to_string());
                 false
             }
             found => found?,
@@ -160,7 +241,7 @@ impl Survey {
         let end = extents.iter().map(|extent| extent.to_revision).max();
         for lost in unassigned.iter().filter(|it| Some(it.to_revision) > end) {
             add_defect(format!(
-                "the timeline {} of {place} lacks its object in timelines/",
+                "the timeline {} of {archive} lacks its object in timelines/",
                 lost.timeline
             ));
         }
@@ -176,27 +257,84 @@ impl Survey {
             is_encrypted,
             may_be_stale: false,
         }));
-        Ok(true)
+        Ok(())
     }
 
     async fn read_intents(&mut self, folder: &Folder) -> Result<(), LocationError> {
-        let mut paths = Vec::new();
-        folder.list(INTENTS, "", &mut |name| paths.push(format!("{INTENTS}/{name}"))).await?;
-        for path in paths.iter().filter(|path| path.ends_with(".json")) {
-            let Some(bytes) = folder.get(path, 0, RECORD_BYTES_MAX).await? else { continue };
-            match serde_json::from_slice::<Intent>(&bytes) {
-                Ok(intent) if intent.start_revision <= REVISION_MAX => self.intents.push(intent),
-                _ => self.defects.push(corrupt(folder, path)),
+        let names = records::list_intents(folder).await?;
+        for (name, content) in records::read_intents(folder, &names).await? {
+            match content {
+                Read::Found(bytes) => match Intent::decode(&bytes) {
+                    Some(intent) => self.add_intent(intent),
+                    None => self.defects.push(corrupt(folder, &name.path)),
+                },
+                Read::Absent => {}
+                Read::Refused(error) => {
+                    self.gaps.intents.push((name.path.clone(), name.cluster));
+                    self.gaps.refusals.push(error.to_string());
+                }
             }
         }
         Ok(())
     }
+
+    /// Adds an intent in the place of its earlier attempt.
+    fn add_intent(&mut self, mut intent: Intent) {
+        if let Some(at) = self.intents.iter().position(|earlier| intent.repeats(earlier)) {
+            let earlier = self.intents.remove(at);
+            intent.start_revision = intent.start_revision.max(earlier.start_revision);
+        }
+        self.intents.push(intent);
+    }
 }
 
-/// Stores an intent. It replaces that of an earlier attempt with the same cluster ID.
-pub(crate) async fn record(target: &Location, intent: &Intent) -> Result<(), LocationError> {
-    let json = serde_json::to_vec(intent).expect("an intent has only texts and numbers");
-    Folder::open_target(target)?.put(&intent.path(), json.into()).await
+async fn read(folder: &Folder, path: &str, bytes_max: u64) -> Result<Read, LocationError> {
+    match folder.get(path, 0, bytes_max).await {
+        Err(error) if is_refusal(&error) => Ok(Read::Refused(error)),
+        found => Ok(found?.map_or(Read::Absent, Read::Found)),
+    }
+}
+
+/// Returns whether an object is offline or denied. No retry helps then.
+fn is_refusal(error: &LocationError) -> bool {
+    match error {
+        LocationError::Refused { refusal, .. } => {
+            matches!(refusal, StoreRefusal::Offline | StoreRefusal::Denied)
+        }
+        LocationError::File { error, .. } => error.kind() == ErrorKind::PermissionDenied,
+        _ => false,
+    }
+}
+
+/// The facts that one file adds to a survey.
+#[derive(Default)]
+struct SnapshotFacts {
+    backup: Option<Backup>,
+    defect: Option<Defect>,
+    /// The error of an unreadable manifest.
+    refusal: Option<String>,
+    is_missing: bool,
+}
+
+/// Describes the snapshot `name`, of which only the manifest is left.
+async fn read_lone_manifest(
+    folder: &Folder,
+    manifest: &FileEntry,
+    name: &str,
+) -> Result<SnapshotFacts, LocationError> {
+    let listed = Backup::unknown(name, manifest.modified_ms);
+    let mut facts = SnapshotFacts { is_missing: true, ..SnapshotFacts::default() };
+    match read(folder, &manifest.name, RECORD_BYTES_MAX).await? {
+        Read::Found(bytes) if is_manifest(&bytes) => {
+            facts.backup = describe(&listed, None, &bytes).or(Some(listed));
+        }
+        Read::Found(_) | Read::Absent => {}
+        Read::Refused(error) => {
+            facts.backup = Some(listed);
+            facts.refusal = Some(error.to_string());
+        }
+    }
+    Ok(facts)
 }
 
 /// Describes a snapshot by its manifest. Returns no backup if the file was deleted since the listing.
@@ -204,33 +342,40 @@ async fn read_snapshot(
     target: &Location,
     folder: &Folder,
     file: &FileEntry,
-) -> Result<(Option<Backup>, Option<Defect>), LocationError> {
+) -> Result<SnapshotFacts, LocationError> {
     let path = format!("{}.json", file.name);
-    let stored = folder.get(&path, 0, RECORD_BYTES_MAX).await?;
-    let described = stored.as_ref().and_then(|bytes| describe(file, bytes));
-    if described.is_some() {
-        return Ok((described, None));
+    let listed = Backup::unknown(&file.name, file.modified_ms);
+    let mut facts = SnapshotFacts::default();
+    match read(folder, &path, RECORD_BYTES_MAX).await? {
+        Read::Found(bytes) => {
+            facts.backup = describe(&listed, Some(file.size_bytes), &bytes);
+            if facts.backup.is_some() {
+                return Ok(facts);
+            }
+            facts.defect = is_manifest(&bytes).then(|| corrupt(folder, &path));
+        }
+        Read::Absent => {}
+        Read::Refused(error) => facts.refusal = Some(error.to_string()),
     }
     // Another program may keep `x` beside `x.json`.
-    if !file.name.ends_with(".db") {
-        return Ok((None, None));
+    if !file.name.ends_with(".db") && facts.refusal.is_none() {
+        return Ok(SnapshotFacts::default());
     }
-    let Some(head) = folder.get(&file.name, 0, 256).await? else { return Ok((None, None)) };
-    let revision = revision_in(&target.join(&file.name));
-    let backup = Backup {
-        name: file.name.clone(),
-        from_revision: revision,
-        end: revision.map(|revision| Position { revision, users: 0 }),
-        from_ms: file.modified_ms,
-        to_ms: file.modified_ms,
-        is_encrypted: is_encrypted(&head),
-        ..Backup::default()
+    let is_encrypted = match read(folder, &file.name, 256).await? {
+        Read::Found(head) => is_encrypted(&head),
+        Read::Absent => return Ok(SnapshotFacts::default()),
+        Read::Refused(_) => false,
     };
-    // The file of `--result` may have the name of a manifest.
-    let is_manifest = |bytes: &Bytes| {
-        serde_json::from_slice::<Value>(bytes).map_or(true, |it| it.get("created_by").is_some())
-    };
-    Ok((Some(backup), stored.filter(is_manifest).map(|_| corrupt(folder, &path))))
+    // An unreadable manifest may name a later cluster with lower revisions.
+    let revision = revision_in(&target.join(&file.name)).filter(|_| facts.refusal.is_none());
+    let end = revision.map(|revision| Position { revision, users: 0 });
+    facts.backup = Some(Backup { from_revision: revision, end, is_encrypted, ..listed });
+    Ok(facts)
+}
+
+/// The file of `--result` may have the name of a manifest.
+fn is_manifest(bytes: &[u8]) -> bool {
+    serde_json::from_slice::<Value>(bytes).map_or(true, |it| it.get("created_by").is_some())
 }
 
 /// Returns the revision of a plain file. An object would have to be downloaded.
@@ -240,19 +385,19 @@ fn revision_in(place: &Location) -> Option<i64> {
     saved_revision(&image).ok().filter(|revision| *revision <= REVISION_MAX)
 }
 
-/// Returns `None` if the manifest is corrupt, or belongs to another file.
-fn describe(file: &FileEntry, manifest: &[u8]) -> Option<Backup> {
+/// Returns `None` if the manifest is corrupt, or belongs to a file of another size.
+fn describe(listed: &Backup, size_bytes: Option<u64>, manifest: &[u8]) -> Option<Backup> {
     let manifest: Manifest = serde_json::from_slice(manifest).ok()?;
     let Provenance { owner, cluster, time, position } = manifest.provenance;
     let end = position.unwrap_or(Position { revision: manifest.revision, users: 0 });
-    if manifest.size_bytes != file.size_bytes || end.revision > REVISION_MAX {
+    if size_bytes.is_some_and(|it| it != manifest.size_bytes) || end.revision > REVISION_MAX {
         return None;
     }
     let cluster = cluster.and_then(|id| u64::from_str_radix(&id, 16).ok());
     let time = time.and_then(|text| chrono::DateTime::parse_from_rfc3339(&text).ok());
-    let time_ms = time.map_or(file.modified_ms, |time| time.timestamp_millis());
+    let time_ms = time.map_or(listed.to_ms, |time| time.timestamp_millis());
     Some(Backup {
-        name: file.name.clone(),
+        name: listed.name.clone(),
         owner: owner.filter(|owner| is_owner(owner) && cluster.is_some()),
         cluster,
         from_revision: Some(end.revision),

@@ -46,7 +46,11 @@ fn listing(survey: &Survey) -> Listing {
     let mut listing = Listing::default();
     listing.backups = survey.backups.iter().map(listed).collect();
     listing.defects = survey.defects.iter().map(|defect| defect.text.clone()).collect();
+    listing.defects.extend(survey.gaps.refusals.iter().cloned());
     for owner in survey.owners() {
+        let mut obstacles = survey.obstacles(owner);
+        obstacles.retain(|text| !listing.defects.contains(text));
+        listing.defects.extend(obstacles);
         let mut newest = Newest::default();
         owner.clone_into(&mut newest.owner);
         match Lineage::of(survey, owner).choose() {

@@ -152,9 +152,8 @@ fn newest<'a>(
         Choice::Nothing => Ok(None),
         Choice::Newest(backup) => Ok(Some(backup)),
         Choice::Doubt(doubt, candidates) => {
-            let defects = survey.defects.iter().filter(|_| doubt == Doubt::Defects);
             let mut reasons = vec![doubt.to_string()];
-            reasons.extend(defects.map(|defect| defect.text.clone()));
+            reasons.extend(lineage.obstacles.iter().chain(survey.gaps.refusals.last()).cloned());
             Err(in_doubt(target, &reasons.join(": "), &candidates, report))
         }
     }

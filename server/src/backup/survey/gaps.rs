@@ -1,0 +1,95 @@
+//! Decides whether a missing snapshot or an unreadable record could change the choice. Pure.
+//!
+//! | gap | the survey knows | it is a doubt |
+//! |---|---|---|
+//! | a manifest without its snapshot | the lost state | if the choice would differ with that snapshot |
+//! | an unreadable manifest | the snapshot's time | as for any snapshot without an owner |
+//! | an unreadable intent | its cluster ID | if nothing else shows the revisions of that cluster |
+//!
+//! An unreadable intent also orders no clusters, which `choice` takes for a doubt.
+
+use super::{Backup, Choice, Lineage, Survey};
+
+/// Each automatic start begins this far above the recorded revisions.
+const START_REVISIONS: i64 = 1_000_000_000;
+
+/// The parts of a target that are gone, offline or denied.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Gaps {
+    /// The snapshots of which only the manifest is left.
+    pub(super) missing: Vec<Backup>,
+    /// The path of each unreadable intent, and the cluster ID in that path.
+    pub(super) intents: Vec<(String, Option<u64>)>,
+    /// The error of each unreadable record.
+    pub(crate) refusals: Vec<String>,
+}
+
+impl Survey {
+    /// Describes each defect and each gap that forbids an automatic start of `owner`.
+    pub(crate) fn obstacles(&self, owner: &str) -> Vec<String> {
+        let defects = self.defects.iter().filter(|it| may_own(owner, it.owner.as_deref()));
+        let missing = self.decisive_loss(owner).map(|Backup { name, .. }| {
+            format!(
+                "{name} is gone, and may have been the newest backup; put it back, or delete {name}.json"
+            )
+        });
+        let intents = self
+            .unknown_starts()
+            .map(|path| format!("only the unreadable {path} has the revision of an earlier start"));
+        defects.map(|defect| defect.text.clone()).chain(missing).chain(intents).collect()
+    }
+
+    /// Returns the missing snapshots that were, or may have been, of `owner`.
+    pub(super) fn missing(&self, owner: &str) -> Vec<&Backup> {
+        self.gaps.missing.iter().filter(|it| may_own(owner, it.owner.as_deref())).collect()
+    }
+
+    /// Raises the highest known revision by one bump for each start whose revision is unknown.
+    pub(super) fn above_unknown_starts(&self, known: Option<i64>) -> Option<i64> {
+        self.unknown_starts()
+            .fold(known, |revision, _| Some(revision.unwrap_or(1) + START_REVISIONS))
+    }
+
+    /// Returns the unreadable intents whose cluster has no backup, and no successor.
+    fn unknown_starts(&self) -> impl Iterator<Item = &str> {
+        let is_known = |cluster: u64| {
+            self.backups.iter().any(|backup| backup.cluster == Some(cluster))
+                || self.intents.iter().any(|intent| intent.leaves.contains_key(&cluster))
+        };
+        let unknown = self.gaps.intents.iter().filter(move |(_, id)| !id.is_some_and(is_known));
+        unknown.map(|(path, _)| path.as_str())
+    }
+
+    /// Chooses with and without the missing snapshots. Returns such a snapshot if the choices differ.
+    fn decisive_loss(&self, owner: &str) -> Option<&Backup> {
+        let mut lost = self.missing(owner);
+        lost.retain(|missing| !self.backups.iter().any(|backup| has_state_of(backup, missing)));
+        if lost.is_empty() {
+            return None;
+        }
+        let remaining = Survey {
+            backups: self.backups.clone(),
+            intents: self.intents.clone(),
+            ..Survey::default()
+        };
+        let mut whole = remaining.clone();
+        whole.backups.extend(lost.iter().copied().cloned());
+        let candidates = match Lineage::of(&whole, owner).choose() {
+            same if same == Lineage::of(&remaining, owner).choose() => return None,
+            Choice::Nothing => return None,
+            Choice::Newest(backup) => return lost.into_iter().find(|missing| *missing == backup),
+            Choice::Doubt(_, candidates) => candidates,
+        };
+        lost.into_iter().max_by_key(|missing| (candidates.contains(missing), missing.to_ms))
+    }
+}
+
+fn may_own(owner: &str, recorded: Option<&str>) -> bool {
+    recorded.is_none_or(|recorded| recorded == owner)
+}
+
+/// An idle cluster saves the same state under several names.
+fn has_state_of(backup: &Backup, other: &Backup) -> bool {
+    let is_same_cluster = backup.cluster.is_some() && backup.cluster == other.cluster;
+    is_same_cluster && backup.owner == other.owner && backup.end == other.end
+}
