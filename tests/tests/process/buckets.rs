@@ -277,3 +277,30 @@ fn wrong_listings_show_at_the_first_save() -> Outcome {
     }
     Ok(())
 }
+
+#[test]
+fn offline_oldest_snapshot_blocks_nothing() -> Outcome {
+    let mut site = Site::start()?;
+    let archive = format!("--archive={}", site.fixture.archive);
+    let archiver = site.fixture.followed()?;
+    succeed(site.save("expired.db").arg(&archive))?;
+    for key in ["a", "b", "c"] {
+        site.fixture.put_archived(key)?;
+        succeed(site.save(&format!("{key}.db")).arg(&archive))?;
+    }
+    let last = site.fixture.put_archived("d")?;
+    archiver.stop()?;
+    // The archiver's own base expires too, so the history begins at `a.db`.
+    succeed(&mut site.fixture.command(&["delete", "s3://bucket/expired.db", &archive]))?;
+    site.bucket.habits.lock().offline.insert("a.db".to_owned());
+
+    assert_eq!(site.fixture.ranges()?.pop().map(|range| range.to_revision), Some(last));
+    site.fixture.assert_restores(&[], last)?;
+    assert_eq!(site.replace(&RESUME)?, "abcd");
+    for name in ["b.db", "a.db"] {
+        succeed(&mut site.fixture.command(&["delete", &format!("{TARGET}/{name}"), &archive]))?;
+        assert!(site.names(name).is_empty());
+    }
+    assert_eq!(site.replace(&["restore", "s3://bucket/archive"])?, "abcd");
+    Ok(())
+}
