@@ -51,7 +51,7 @@ pub struct Report {
     /// The revision of the snapshot. `save` sets it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub revision: Option<i64>,
-    /// The number of keys in the snapshot. `save` sets it.
+    /// The number of keys in the snapshot. `save` sets it, and so does each successful `resume --dry-run`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub keys: Option<u64>,
     /// The size of the snapshot with its unit, as in `--result`. `save` sets it.
@@ -59,6 +59,7 @@ pub struct Report {
     pub size: Option<String>,
     /// The ID of the saved cluster in lower-case hexadecimal, without leading zeros. `save` sets it if a member has
     /// named the ID, with or without `--archive`. Retention counts the backups of each cluster separately.
+    /// `resume --dry-run` sets it to the cluster of `source`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cluster: Option<String>,
     /// The [ID](crate::targets::ListedBackup::id) of the backup that `resume` has restored. An empty start has none.
@@ -68,6 +69,12 @@ pub struct Report {
     /// The IDs of the backups among which a person may choose after [`Fault::Doubt`]. A long list loses its end.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub candidates: Vec<String>,
+    /// Describes `source` or the `candidates`. Version 0.4 lacks this key.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub states: Vec<SavedState>,
+    /// Whether `resume` has seen the backups grow, so that their cluster was alive.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_growing: bool,
     /// Whether auth is on in the restored data. `restore` sets it. Only `true` lets clients without a certificate in.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub auth: Option<bool>,
@@ -80,6 +87,19 @@ pub struct Report {
     /// The failure as stderr gets it, with `error: `. For [`Fault::Defects`], the lines with the defects come first.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub message: Option<String>,
+}
+
+/// The last state in a backup. An absent field is unknown.
+#[derive(Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct SavedState {
+    /// The [ID](crate::targets::ListedBackup::id) of the backup.
+    pub id: String,
+    pub revision: Option<i64>,
+    /// The time at which the cluster had this state, since 1970.
+    pub time_ms: Option<i64>,
+    pub keys: Option<u64>,
 }
 
 /// The kind of a failure. The writer derives it from the type of the cause, and takes [`Fault::Other`] in doubt.
@@ -170,6 +190,11 @@ impl Report {
         Self { fault: Some(fault), message: Some(message.into()), ..Self::default() }
     }
 
+    /// Returns the state in the backup with this ID.
+    pub fn state_of(&self, id: &str) -> Option<&SavedState> {
+        self.states.iter().find(|state| state.id == id)
+    }
+
     pub fn warns_of(&self, kind: WarningKind) -> bool {
         self.warnings.iter().any(|warning| warning.kind == kind)
     }
@@ -189,7 +214,7 @@ impl Report {
             if text.len() <= REPORT_BYTES_MAX {
                 return text;
             }
-            // This ends, because a report without texts has less than 1,000 bytes.
+            // This ends, because a report without texts has less than 2,000 bytes.
             chars_max = chars_max * 3 / 4;
         }
     }
@@ -211,6 +236,8 @@ impl Report {
         }
         content.candidates.retain(|id| id.len() <= chars_max);
         content.candidates.truncate(CANDIDATES_MAX);
+        content.states.retain(|state| state.id.len() <= chars_max);
+        content.states.truncate(CANDIDATES_MAX);
         for name in [&mut content.size, &mut content.cluster, &mut content.source] {
             name.take_if(|name| name.len() > chars_max);
         }
@@ -282,6 +309,7 @@ mod tests {
             let mut report = Report::failure(Fault::Defects, format!("first {long} last"));
             report.warnings = vec![Warning::history_stays(&long, &long); 100];
             report.warnings.push(Warning::new(WarningKind::PossiblyStale, &long));
+            report.states = vec![SavedState { id: long.clone(), ..SavedState::default() }; 100];
             let text = report.encode();
             assert!(text.len() <= REPORT_BYTES_MAX);
             let read = Report::decode(&text).unwrap();

@@ -50,6 +50,8 @@ pub(crate) enum Doubt {
     Stale,
     #[error("an archive still grows, so its cluster runs somewhere")]
     Growing,
+    #[error("the cluster of these backups was seen alive, and silence does not prove its end")]
+    SeenAlive,
 }
 
 /// The backups and the intents of one owner.
@@ -162,6 +164,13 @@ impl<'a> Lineage<'a> {
     /// Returns the backups of the owner, each cluster's newest last.
     pub(crate) fn own(&self) -> Vec<&'a Backup> {
         self.clusters.values().flatten().copied().collect()
+    }
+
+    /// Returns the backups of the owner that are new or longer since an `earlier` survey. A heartbeat counts too.
+    pub(crate) fn grown_since(&self, earlier: &Lineage) -> Vec<&'a Backup> {
+        let extent = |backup: &Backup| (backup.id(), backup.to_ms, backup.end);
+        let known: BTreeSet<_> = earlier.own().into_iter().map(extent).collect();
+        self.own().into_iter().filter(|backup| !known.contains(&extent(backup))).collect()
     }
 
     /// Returns the highest revision that a cluster of the owner is known to have had, or to have been about to have.

@@ -44,6 +44,8 @@ pub(crate) struct Backup {
     pub(crate) cluster: Option<u64>,
     pub(crate) from_revision: Option<i64>,
     pub(crate) end: Option<Position>,
+    /// The number of keys, if a manifest names it.
+    pub(crate) keys: Option<u64>,
     pub(crate) from_ms: i64,
     pub(crate) to_ms: i64,
     /// The timeline that has the end. Only an archive has one.
@@ -74,6 +76,7 @@ pub(crate) struct Survey {
 #[derive(Deserialize)]
 struct Manifest {
     revision: i64,
+    keys: Option<u64>,
     size_bytes: u64,
     encryption: Option<String>,
     #[serde(default)]
@@ -170,6 +173,7 @@ impl Survey {
             cluster: extent.cluster,
             from_revision: Some(extent.from_revision),
             end: Some(Position { revision: extent.to_revision, users: extent.users }),
+            keys: None,
             from_ms: extent.from_ms,
             to_ms: extent.to_ms,
             timeline: Some(extent.timeline),
@@ -257,6 +261,7 @@ fn describe(file: &FileEntry, manifest: &[u8]) -> Option<Backup> {
         cluster,
         from_revision: Some(end.revision),
         end: Some(end),
+        keys: manifest.keys,
         from_ms: time_ms,
         to_ms: time_ms,
         timeline: None,

@@ -257,6 +257,9 @@ fn dispatch(args: &ArgMatches, report: &mut Report) -> Result<(), CommandError> 
         "usage" => runtime.block_on(usage::run(&place, args)),
         "merge" => runtime.block_on(archive::merge(&archive::at(&place, args)?, args)),
         "list" => runtime.block_on(list::run(&place, args)),
+        "resume" if args.contains_id(resume::DRY_RUN) => {
+            runtime.block_on(resume::dry_run(&place, args, report))
+        }
         "restore" | "resume" => {
             match name {
                 "restore" => runtime.block_on(restore(&place, args, report))?,

@@ -3,6 +3,9 @@
 //! The operator runs this command for a new cluster. It starts empty only if a complete listing has no candidate.
 //! After any doubt or failure it creates nothing, and never falls back to an older backup.
 //!
+//! While the cluster lives, `--dry-run` makes the same choice and reads the same objects. Both `--dry-run` and `--ask`
+//! are flags, and no variables: an older image must exit at them, instead of starting a cluster.
+//!
 //! An ordinary `restore` of the operator also leaves an intent here, so that a later `resume` can order the clusters.
 //! `save` and `follow` add the other changes of the cluster ID.
 
@@ -12,21 +15,23 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clap::{Arg, ArgMatches, Command};
-use quorate_proto::jobs::{OWNER_VARIABLE, Report, Warning, WarningKind};
+use quorate_proto::jobs::{OWNER_VARIABLE, Report, SavedState, Warning, WarningKind};
 use quorate_proto::targets::{
     EMPTY_CHOICE, LINEAGE_VARIABLE, REPLACES_VARIABLE, RESTORED_REVISIONS,
 };
 
 use super::list::{survey, target_arg};
 use super::{
-    CommandError, archive, failed, keyring, owner, restore_snapshot, say, say_restored, warn,
+    CommandError, archive, failed, flag, keyring, owner, restore_snapshot, say, say_restored,
+    verify, warn,
 };
-use crate::backup::archive::{ArchiveError, Target, time_text};
+use crate::backup::archive::{Archive, ArchiveError, Point, Target, time_text};
 use crate::backup::location::{Folder, Location};
 use crate::backup::survey::{self, Backup, Choice, Doubt, Intent, Lineage, Successions, Survey};
 use crate::backup::{RestoreTerms, Restored, check_empty, restore_nothing};
 use crate::cli::config_of_stopped_member;
 use crate::config::Config;
+use crate::mvcc::Row;
 use crate::server::setup;
 use crate::storage::bulk_fs::BulkFs;
 use crate::text::escaped;
@@ -35,14 +40,28 @@ use crate::text::escaped;
 const GROWTH_TIME: Duration = Duration::from_secs(15);
 /// An error names this many candidates.
 const NAMED_MAX: usize = 4;
+/// A doubt waits this long for the number of keys in one candidate.
+const COUNT_TIME_MAX: Duration = Duration::from_secs(15);
+
+pub(super) const DRY_RUN: &str = "dry-run";
+const ASK: &str = "ask";
 
 pub(super) fn command() -> Command {
     let help = "Start from this backup of `list --write-out=json`, or `empty`, whatever else the target has";
+    let id =
+        |text: &str| u64::from_str_radix(text, 16).or(Err("expected a cluster ID in hexadecimal"));
+    let dry_run = Arg::new(DRY_RUN).long(DRY_RUN).value_name("CLUSTER").value_parser(id);
+    let dry_run = dry_run.help(
+        "Write nothing; read the state that would come back if the cluster with this ID were lost",
+    );
+    let ask =
+        flag(ASK, "Fail with the candidates for --choose, because their cluster was seen alive");
     Command::new("resume")
         .about("Creates a lone member from the newest backup of SNAPSHOT_OWNER, or empty if it has none")
         .after_help("The Kubernetes operator runs this command. On hosts, use `list` and `restore`.")
         .arg(target_arg())
         .arg(Arg::new("choose").long("choose").value_name("ID").help(help))
+        .args([dry_run, ask].map(|arg| arg.conflicts_with("choose")))
 }
 
 pub(super) async fn run(
@@ -51,8 +70,8 @@ pub(super) async fn run(
     report: &mut Report,
 ) -> Result<(), CommandError> {
     let config = config_of_stopped_member(args)?;
-    let owner =
-        owner()?.ok_or_else(|| refusal(format!("set {OWNER_VARIABLE} to NAMESPACE/NAME")))?;
+    let search = Search::new(target, args)?;
+    let owner = &search.owner;
     if config.cluster.members.len() != 1 {
         return Err(refusal(
             "--initial-cluster must have one member; the others join it".to_owned(),
@@ -66,12 +85,12 @@ pub(super) async fn run(
     let chosen = args.get_one::<String>("choose");
     let survey = match chosen {
         Some(_) => survey(target).await?,
-        None => quiet_survey(target, &owner, report).await?,
+        None => search.quiet_survey(report).await?,
     };
-    let lineage = Lineage::of(&survey, &owner);
+    let lineage = Lineage::of(&survey, owner);
     let source = match chosen {
         Some(id) => find(&lineage, id, target)?,
-        None => newest(&survey, &lineage, target, report)?,
+        None => search.newest(&survey, report).await?,
     };
 
     // The intent is stored before a member can serve. So the next start is above this one, also without any backup.
@@ -104,7 +123,10 @@ pub(super) async fn run(
             let source = Source { target, backup, is_chosen: chosen.is_some() };
             let terms = RestoreTerms { bump_revision: RESTORED_REVISIONS.into(), ..terms };
             let restored = source.restore(&config, terms, args).await;
-            restored.inspect_err(|_| report.candidates = alternatives(&lineage, backup))?
+            let (restored, state) =
+                restored.inspect_err(|_| offer(&alternatives(&lineage, backup), report))?;
+            report.states = vec![state];
+            restored
         }
     };
     if restored.revision > intent.start_revision {
@@ -117,45 +139,119 @@ pub(super) async fn run(
     say_restored(restored, &config.member.data_dir)
 }
 
-/// Lists the target. If the owner has an archive, lists it again after a pause, and refuses any growth.
-async fn quiet_survey(
+/// Reports the state that [`run`] would restore after the loss of a running cluster. Writes only temporary files.
+pub(super) async fn dry_run(
     target: &Location,
-    owner: &str,
+    args: &ArgMatches,
     report: &mut Report,
-) -> Result<Survey, CommandError> {
-    let first = survey(target).await?;
-    let before = Lineage::of(&first, owner).own();
-    if before.iter().all(|backup| backup.timeline.is_none()) {
-        return Ok(first);
-    }
-    say(&format!("Watching for {} s whether an archive still grows", GROWTH_TIME.as_secs()))?;
-    tokio::time::sleep(GROWTH_TIME).await;
-    let second = survey(target).await?;
-    let mut grown = Lineage::of(&second, owner).own();
-    grown.retain(|it| {
-        !before.iter().any(|old| old.id() == it.id() && old.to_ms == it.to_ms && old.end == it.end)
-    });
-    if grown.is_empty() {
-        return Ok(second);
-    }
-    Err(in_doubt(target, &Doubt::Growing.to_string(), &grown, report))
+) -> Result<(), CommandError> {
+    let search = Search::new(target, args)?;
+    let survey = match target {
+        // A start would create the directory.
+        Location::File(path) if path.try_exists().is_ok_and(|exists| !exists) => Survey::default(),
+        _ => search.quiet_survey(report).await?,
+    };
+    let Some(backup) = search.newest(&survey, report).await? else {
+        report.keys = Some(0);
+        return say(&format!(
+            "Would start without keys, because {target} has no backup of {}",
+            search.owner
+        ));
+    };
+    let state = Source { target, backup, is_chosen: false }.read(args).await?;
+    report.source = Some(backup.id());
+    report.cluster = backup.cluster.map(|id| format!("{id:x}"));
+    report.keys = state.keys;
+    report.states = vec![state];
+    say(&format!("Would start from {} in {target}", describe(backup)))
 }
 
-/// Returns the backup with the newest state, or `None` for an empty start.
-fn newest<'a>(
-    survey: &Survey,
-    lineage: &Lineage<'a>,
-    target: &Location,
-    report: &mut Report,
-) -> Result<Option<&'a Backup>, CommandError> {
-    match lineage.choose() {
-        Choice::Nothing => Ok(None),
-        Choice::Newest(backup) => Ok(Some(backup)),
-        Choice::Doubt(doubt, candidates) => {
-            let defects = survey.defects.iter().filter(|_| doubt == Doubt::Defects);
-            let mut reasons = vec![doubt.to_string()];
-            reasons.extend(defects.map(|defect| defect.text.clone()));
-            Err(in_doubt(target, &reasons.join(": "), &candidates, report))
+/// The search for the newest state of an owner, which a start and its dry run share.
+struct Search<'a> {
+    target: &'a Location,
+    owner: String,
+    args: &'a ArgMatches,
+}
+
+impl<'a> Search<'a> {
+    fn new(target: &'a Location, args: &'a ArgMatches) -> Result<Self, CommandError> {
+        let owner =
+            owner()?.ok_or_else(|| refusal(format!("set {OWNER_VARIABLE} to NAMESPACE/NAME")))?;
+        Ok(Self { target, owner, args })
+    }
+
+    /// Lists the target. If the owner has an archive, lists it again after a pause, and refuses any growth.
+    ///
+    /// A dry run ignores the growth of its own cluster, which would end with the loss. Any other cluster would go on.
+    async fn quiet_survey(&self, report: &mut Report) -> Result<Survey, CommandError> {
+        let lost = self.args.get_one::<u64>(DRY_RUN);
+        let is_watched = |backup: &&Backup| lost.is_none_or(|id| backup.cluster != Some(*id));
+        let first = survey(self.target).await?;
+        let before = Lineage::of(&first, &self.owner);
+        if before.own().into_iter().filter(is_watched).all(|backup| backup.timeline.is_none()) {
+            return Ok(first);
+        }
+        say(&format!("Watching for {} s whether an archive still grows", GROWTH_TIME.as_secs()))?;
+        tokio::time::sleep(GROWTH_TIME).await;
+        let second = survey(self.target).await?;
+        let mut grown = Lineage::of(&second, &self.owner).grown_since(&before);
+        grown.retain(is_watched);
+        if grown.is_empty() {
+            return Ok(second);
+        }
+        report.is_growing = true;
+        Err(self.in_doubt(&Doubt::Growing.to_string(), grown, report).await)
+    }
+
+    /// Returns the backup with the newest state, or `None` for an empty start.
+    async fn newest<'s>(
+        &self,
+        survey: &'s Survey,
+        report: &mut Report,
+    ) -> Result<Option<&'s Backup>, CommandError> {
+        let asks = self.args.get_flag(ASK);
+        let (doubt, candidates) = match Lineage::of(survey, &self.owner).choose() {
+            Choice::Nothing if asks => (Doubt::SeenAlive, Vec::new()),
+            Choice::Newest(backup) if asks => (Doubt::SeenAlive, vec![backup]),
+            Choice::Nothing => return Ok(None),
+            Choice::Newest(backup) => return Ok(Some(backup)),
+            Choice::Doubt(doubt, candidates) => (doubt, candidates),
+        };
+        let defects = survey.defects.iter().filter(|_| doubt == Doubt::Defects);
+        let mut reasons = vec![doubt.to_string()];
+        reasons.extend(defects.map(|defect| defect.text.clone()));
+        Err(self.in_doubt(&reasons.join(": "), candidates, report).await)
+    }
+
+    async fn in_doubt(
+        &self,
+        reason: &str,
+        mut candidates: Vec<&Backup>,
+        report: &mut Report,
+    ) -> CommandError {
+        candidates.sort_by_key(|backup| std::cmp::Reverse(backup.to_ms));
+        offer(&candidates, report);
+        candidates.truncate(NAMED_MAX);
+        // Counting needs a download. A standby has one candidate for months, and a dry run offers no choice.
+        if candidates.len() > 1 && !self.args.contains_id(DRY_RUN) {
+            self.count(&candidates, &mut report.states).await;
+        }
+        let named: Vec<String> = candidates.into_iter().map(describe).collect();
+        let reason = match named.is_empty() {
+            true => reason.to_owned(),
+            false => format!("{reason}; candidates: {}", named.join(", ")),
+        };
+        CommandError::Doubt { target: self.target.to_string(), reason }
+    }
+
+    /// Adds the keys that no manifest names. A candidate that is slow or unreadable stays on offer without them.
+    async fn count(&self, candidates: &[&Backup], states: &mut [SavedState]) {
+        for (backup, state) in candidates.iter().zip(states).filter(|(_, it)| it.keys.is_none()) {
+            let source = Source { target: self.target, backup, is_chosen: true };
+            if let Ok(Ok(read)) = tokio::time::timeout(COUNT_TIME_MAX, source.read(self.args)).await
+            {
+                *state = read;
+            }
         }
     }
 }
@@ -177,12 +273,12 @@ fn find<'a>(
     })
 }
 
-/// Returns the IDs of a backup that has failed, and of the owner's latest other backups.
-fn alternatives(lineage: &Lineage, failed: &Backup) -> Vec<String> {
+/// Returns a backup that has failed, and the owner's latest other backups.
+fn alternatives<'a>(lineage: &Lineage<'a>, failed: &'a Backup) -> Vec<&'a Backup> {
     let mut others = lineage.own();
     others.retain(|backup| *backup != failed);
     others.sort_by_key(|backup| std::cmp::Reverse((backup.cluster == failed.cluster, backup.end)));
-    [failed].into_iter().chain(others).take(NAMED_MAX).map(Backup::id).collect()
+    [failed].into_iter().chain(others).take(NAMED_MAX).collect()
 }
 
 struct Source<'a> {
@@ -198,12 +294,44 @@ impl Source<'_> {
         config: &Config,
         terms: RestoreTerms,
         args: &ArgMatches,
-    ) -> Result<Restored, CommandError> {
-        let place = self.target.join(&self.backup.name);
+    ) -> Result<(Restored, SavedState), CommandError> {
         let Some(cluster) = self.backup.timeline.and(self.backup.cluster) else {
-            return restore_snapshot(&place, &keyring(args)?, config, terms, true).await;
+            let restored =
+                restore_snapshot(&self.place(), &keyring(args)?, config, terms, true).await?;
+            return Ok((restored, state_of(self.backup)));
         };
-        let archive = archive::at(&place, args)?;
+        let restore = async |archive: &Archive, point: &Point<'_>| {
+            archive::restore_point(archive, point, config, terms).await
+        };
+        self.at_point(cluster, args, restore).await
+    }
+
+    /// Reads and decrypts every row that [`Self::restore`] would write.
+    async fn read(&self, args: &ArgMatches) -> Result<SavedState, CommandError> {
+        let Some(cluster) = self.backup.timeline.and(self.backup.cluster) else {
+            let summary = verify(&self.place(), &keyring(args)?).await?;
+            let mut state = state_of(self.backup);
+            state.revision.get_or_insert(summary.revision);
+            state.keys = Some(summary.keys);
+            return Ok(state);
+        };
+        let (keys, mut state) = self.at_point(cluster, args, count_keys).await?;
+        state.keys = Some(keys);
+        Ok(state)
+    }
+
+    fn place(&self) -> Location {
+        self.target.join(&self.backup.name)
+    }
+
+    /// Chooses the point of `cluster` in the archive, and runs `work` on that point.
+    async fn at_point<T>(
+        &self,
+        cluster: u64,
+        args: &ArgMatches,
+        work: impl AsyncFnOnce(&Archive, &Point<'_>) -> Result<T, CommandError>,
+    ) -> Result<(T, SavedState), CommandError> {
+        let archive = archive::at(&self.place(), args)?;
         let failed = || archive::failed("restore from", &archive);
         let mut catalog = archive.catalog().await.map_err(failed())?;
         catalog.retain_cluster(cluster);
@@ -229,8 +357,20 @@ impl Source<'_> {
             }
             warn(&format!("{archive}: {reason}"));
         }
-        archive::restore_point(&archive, &point, config, terms).await
+        let mut state = state_of(self.backup);
+        state.revision = Some(point.revision);
+        // The survey knows only the time of the end.
+        state.time_ms.take_if(|_| point.revision < end);
+        Ok((work(&archive, &point).await?, state))
     }
+}
+
+async fn count_keys(archive: &Archive, point: &Point<'_>) -> Result<u64, CommandError> {
+    let mut keys = 0;
+    // An empty row marks only a revision.
+    let count = |row: Row| keys += u64::from(!row.key.is_tombstone() && !row.stored.is_empty());
+    archive.replay(point, count).await.map_err(archive::failed("restore from", archive))?;
+    Ok(keys)
 }
 
 /// The cluster that the operator restores.
@@ -348,21 +488,18 @@ pub(super) async fn record_lineage(place: &Location, owner: Option<&str>) -> boo
     true
 }
 
-fn in_doubt(
-    target: &Location,
-    reason: &str,
-    candidates: &[&Backup],
-    report: &mut Report,
-) -> CommandError {
-    let mut candidates = candidates.to_vec();
-    candidates.sort_by_key(|backup| std::cmp::Reverse(backup.to_ms));
+fn offer(candidates: &[&Backup], report: &mut Report) {
     report.candidates = candidates.iter().map(|backup| backup.id()).collect();
-    let named: Vec<String> = candidates.iter().take(NAMED_MAX).map(|it| describe(it)).collect();
-    let reason = match named.is_empty() {
-        true => reason.to_owned(),
-        false => format!("{reason}; candidates: {}", named.join(", ")),
-    };
-    CommandError::Doubt { target: target.to_string(), reason }
+    report.states = candidates.iter().map(|backup| state_of(backup)).collect();
+}
+
+fn state_of(backup: &Backup) -> SavedState {
+    let mut state = SavedState::default();
+    state.id = backup.id();
+    state.revision = backup.end.map(|end| end.revision);
+    state.time_ms = Some(backup.to_ms);
+    state.keys = backup.keys;
+    state
 }
 
 fn describe(backup: &Backup) -> String {

@@ -126,10 +126,66 @@ fn growing_archive_waits_for_a_choice() -> Outcome {
     eventually(|| it.listing(".")?.newest.pop().context("no owner"))?;
     let report = it.refused(&["resume", "."], "still grows")?;
     assert_eq!((report.fault, report.candidates.len()), (Some(Fault::Doubt), 1));
+    assert!(report.is_growing);
     archiver.stop()?;
     it.refused(&["resume", ".", "--choose=other"], "has no backup")?;
     it.replace(&["resume", ".", "--choose", &report.candidates[0]])?;
     assert_eq!(it.keys()?, "a");
+    Ok(())
+}
+
+#[test]
+fn dry_run_decrypts_and_writes_nothing() -> Outcome {
+    let mut it = owned()?;
+    it.variables.push((VARIABLE, KEY.to_owned()));
+    let flag = format!("--dry-run={}", it.put_saved("a", "t/1.db")?.cluster.context("no ID")?);
+    succeed(&mut it.command(&["resume", "typo", &flag]))?;
+    assert_eq!((it.report()?.source, it.report()?.keys), (None, Some(0)));
+
+    "t/archive".clone_into(&mut it.archive);
+    let check = |revision, keys| {
+        succeed(&mut it.command(&["resume", "t", &flag]))?;
+        let state = it.report()?.states.pop().context("no state")?;
+        assert_eq!((state.revision, state.keys), (Some(revision), Some(keys)));
+        assert_fails(it.command(&["resume", "t", &flag]).env_remove(VARIABLE), &["key"])?;
+        assert_eq!(it.report()?.fault, Some(Fault::WrongKey));
+        anyhow::Ok(())
+    };
+    check(2, 1)?;
+    let _archiver = it.followed()?;
+    let revision = it.put_archived("b")?;
+    eventually(|| it.listing("t/archive")?.newest.pop().context("no owner"))?;
+    check(revision, 2)?;
+    assert_fails(&mut it.command(&["resume", "t", "--dry-run=1"]), &["still grows"])?;
+    assert!(!it.path("typo").exists() && !it.path("t/quorate-restores").exists());
+    Ok(())
+}
+
+#[test]
+fn asking_start_never_chooses() -> Outcome {
+    let it = owned()?;
+    assert_eq!(it.refused(&["resume", "t", "--ask"], "seen alive")?.fault, Some(Fault::Doubt));
+    it.put_saved("a", "t/1.db")?;
+    assert_eq!(it.refused(&["resume", "t", "--ask"], "seen alive")?.candidates, ["1.db"]);
+    assert!(!it.path("t/quorate-restores").exists());
+    Ok(())
+}
+
+#[test]
+fn doubt_counts_the_keys_of_each_candidate() -> Outcome {
+    let mut it = owned()?;
+    "t/archive".clone_into(&mut it.archive);
+    let archiver = it.followed()?;
+    it.put_saved("a", "elsewhere/1.db")?;
+    it.put_archived("b")?;
+    eventually(|| it.listing("t")?.newest.pop().context("no owner"))?;
+    archiver.stop()?;
+    it.replace_unrecorded("elsewhere/1.db")?;
+    it.put_saved("d", "t/2.db")?;
+    let states = it.refused(&["resume", "t"], "no recorded restore orders")?.states;
+    let found = Vec::from_iter(states.iter().map(|state| (state.revision, state.keys)));
+    assert_eq!(found, [(Some(4), Some(3)), (Some(3), Some(2))]);
+    assert!(states[0].time_ms > states[1].time_ms);
     Ok(())
 }
 
