@@ -17,6 +17,9 @@ use super::observed::{Id, Ordinal};
 use crate::api::restore::RestoreStatus;
 use crate::values::hash;
 
+/// Begins the UID label of a former PVC. No cluster object has such a UID.
+pub(super) const FORMER_UID: &str = "former-";
+
 /// Counts the restores under the same name.
 pub type Generation = u32;
 

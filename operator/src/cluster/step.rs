@@ -3,7 +3,7 @@
 use std::fmt;
 
 use super::desired::Cluster;
-use super::inventory::{Generation, LastEntry, Volume};
+use super::inventory::{FORMER_UID, Generation, LastEntry, Volume};
 use super::observed::{Disk, Id, Ordinal};
 use crate::api::cluster::Snapshot;
 use crate::api::keys::{
@@ -493,6 +493,15 @@ fn quorum_lost(cluster: &str, namespace: &str, id: Id) -> String {
 }
 
 fn foreign_claims(cluster: &str, namespace: &str, uid: &str) -> String {
+    if let Some(id) = uid.strip_prefix(FORMER_UID) {
+        return format!(
+            "these disks hold replaced data: a restore has replaced the cluster {id}, so they lack all later writes; \
+             look for newer data with `kubectl quorate backups {cluster} -n {namespace}`; to start as the spec's \
+             bootstrap says, delete the disks and their data with `kubectl -n {namespace} delete pvc -l \
+             {CLUSTER_UID_LABEL}={uid}`; to serve the replaced data again, run `kubectl -n {namespace} annotate qc \
+             {cluster} --overwrite {ADOPT_CLAIMS}={uid}`"
+        );
+    }
     format!(
         "a deleted or copied cluster of this name left disks; take them over with `kubectl -n {namespace} \
          annotate qc {cluster} --overwrite {ADOPT_CLAIMS}={uid}`, or delete them and their data with `kubectl -n {namespace} \

@@ -14,13 +14,11 @@ use crate::api::security::ClientAuth;
 use crate::cluster::build;
 use crate::cluster::desired::{Cluster, Ports, Schemes};
 use crate::cluster::inventory::{
-    Generation, Job, LastEntry, Origin, Role, Volume, generation_of, template_name,
+    FORMER_UID, Generation, Job, LastEntry, Origin, Role, Volume, generation_of, template_name,
 };
 use crate::cluster::observed::{Id, Ordinal};
 use crate::values::hash;
 
-/// Begins the UID label of a former PVC. No cluster object has such a UID.
-const FORMER_UID: &str = "former-";
 /// The failed requests that a PVC records.
 const FAILURES_MAX: usize = 100;
 
