@@ -10,7 +10,7 @@ use hyper_util::rt::TokioIo;
 use k8s_openapi::NamespaceResourceScope;
 use k8s_openapi::api::apps::v1::Deployment;
 use k8s_openapi::api::batch::v1::{CronJob, Job};
-use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
+use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod, Service};
 use k8s_openapi::jiff::Timestamp;
 use kube::api::ListParams;
 use kube::{Api, Client, Resource, ResourceExt as _};
@@ -134,9 +134,25 @@ impl Observer<'_> {
             deployment: deployment.map_err(|error| error.to_string()),
             surroundings: self.surroundings(schedule).await.map_err(|error| error.to_string()),
         };
+        let awaits_service =
+            match cluster.as_ref().filter(|_| schedule.added.spec.immediate == Some(true)) {
+                Some(cluster) => {
+                    self.api::<Service>().find_metadata(&cluster.name_any()).await?.is_none()
+                }
+                None => false,
+            };
         let schedule = schedule.clone();
         Ok((
-            Observed { schedule, backups, cluster, jobs, cron_jobs, archiver, held_volumes },
+            Observed {
+                awaits_service,
+                schedule,
+                backups,
+                cluster,
+                jobs,
+                cron_jobs,
+                archiver,
+                held_volumes,
+            },
             common,
         ))
     }

@@ -16,6 +16,8 @@ use crate::api::cluster::QuorateCluster;
 
 /// A schedule with its objects.
 pub(super) struct Observed {
+    /// Whether `immediate` has to wait for the client Service, which a new cluster gets only once auth is on.
+    pub(super) awaits_service: bool,
     pub(super) schedule: ExtendedSchedule,
     /// The records with the label of the schedule.
     pub(super) backups: Vec<ExtendedBackup>,

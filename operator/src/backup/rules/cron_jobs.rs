@@ -8,6 +8,7 @@ use kube::ResourceExt as _;
 use serde_json::json;
 
 use super::draft::{Draft, PATIENCE_S};
+use super::records::started;
 use crate::api::added::{ExtendedBackup, ExtendedSchedule};
 use crate::api::backup::{ScheduleSpec, Target};
 use crate::api::cluster::QuorateCluster;
@@ -16,7 +17,7 @@ use crate::api::keys::{
 };
 use crate::backup::observed::{Jobs, ObservedCronJob, Run};
 use crate::backup::plan::{Action, Answer, Kind};
-use crate::backup::state::{lack_of_quorum, location, settings_error};
+use crate::backup::state::{has_ended, is_saved, lack_of_quorum, location, settings_error};
 use crate::backup::{job, names};
 use crate::owners::{belongs_to, is_orphan, owned_by, to_apply};
 use crate::pods;
@@ -177,9 +178,10 @@ fn delete_stuck_jobs(draft: &mut Draft, cron_job: &CronJob) {
     }
 }
 
-/// Starts the backup of `spec.immediate`, unless this schedule has tried to save this lineage before.
+/// Starts the backup of `spec.immediate`, until this schedule has saved this lineage once.
 ///
-/// `backups` are those of the lineage. The name of the Job is fixed, so a repeated decision starts no second one.
+/// `backups` are those of the lineage, the newest first. The name of the Job derives from the latest failure, so a
+/// repeated decision starts no second Job.
 pub(super) fn start_first(
     draft: &mut Draft,
     desired: &CronJob,
@@ -191,18 +193,24 @@ pub(super) fn start_first(
         run.job.annotations().get(CLUSTER_UID_LABEL) == cluster.metadata.uid.as_ref()
             && job::saved_to(&run.job).is_some_and(|file| names::is_file_of(schedule, &file))
     };
+    let attempts = || backups.iter().filter(|it| names::is_file_of(schedule, location(it)));
+    let has_record = |run: &Run| attempts().any(|it| it.metadata.name == run.job.metadata.name);
+    let have_all_failed = attempts().all(|backup| has_ended(backup) && !is_saved(backup))
+        && observed.jobs.saves.iter().filter(|run| is_for_cluster(run)).all(has_record);
+    let failed = attempts().next();
     let is_wanted = schedule.added.spec.immediate == Some(true)
-        && !backups.iter().any(|backup| names::is_file_of(schedule, location(backup)))
-        && !observed.jobs.saves.iter().any(is_for_cluster);
-    // There is no second attempt, so the first one waits until it can succeed.
+        && have_all_failed
+        && failed.is_none_or(|failed| is_retry_due(draft, cluster, failed));
     let can_succeed = draft.status.added.target_check.as_ref().is_some_and(|check| check.passed)
+        && !observed.awaits_service
         && lack_of_quorum(cluster).or_else(|| settings_error(cluster)).is_none();
     let owner = observed.cron_jobs.saves.as_ref().map(|found| &found.object);
     let owner = owner.filter(|found| belongs_to(*found, &schedule.uid().unwrap_or_default()));
     let Some(owner) = owner.filter(|_| is_wanted && can_succeed) else { return };
 
-    let name =
-        format!("{}-first-{}", schedule.name_any(), hash(&json!([schedule.uid(), cluster.uid()])));
+    let mut identity = vec![schedule.uid(), cluster.uid()];
+    identity.extend(failed.map(|backup| backup.uid()));
+    let name = format!("{}-first-{}", schedule.name_any(), hash(&json!(identity)));
     let JobTemplateSpec { metadata, spec } = desired.spec.job_template.clone();
     let ObjectMeta { labels, annotations, .. } = metadata.unwrap_or_default();
     let mut metadata = ObjectMeta { labels, annotations, ..owned_by(owner, &name) };
@@ -210,6 +218,14 @@ pub(super) fn start_first(
     metadata.owner_references.iter_mut().flatten().for_each(|it| it.block_owner_deletion = None);
     let refusal = draft.plan.attempt(Action::create(&Job { metadata, spec, status: None }));
     draft.health.warn(refusal.map(|it| format!("the first backup does not start: {it}")));
+}
+
+/// The pause is as long as the cluster had lacked its first backup, so it doubles with each failure.
+fn is_retry_due(draft: &Draft, cluster: &QuorateCluster, failed: &ExtendedBackup) -> bool {
+    const PAUSE_S_MAX: i64 = 3600;
+    let created = draft.schedule.creation_timestamp().max(cluster.creation_timestamp());
+    let age_s = draft.age_s(started(failed));
+    age_s >= (draft.age_s(created) - age_s).clamp(PATIENCE_S, PAUSE_S_MAX)
 }
 
 /// Returns why Kubernetes has not created the Job that is due.

@@ -107,7 +107,8 @@ pub(super) fn decide(observed: &Observed, answers: &Answers, now: Timestamp) -> 
     if let Some(error) = plan.failure() {
         health.give_up(error);
     }
-    let is_changing = cluster.is_some_and(|it| it.spec.hibernated == has(it, "Available"));
+    let is_changing = observed.awaits_service
+        || cluster.is_some_and(|it| it.spec.hibernated == has(it, "Available"));
     plan.into_decision(Verdict {
         status: health.describe(status, &schedule, now),
         health,

@@ -193,7 +193,7 @@ async fn begun_deletion_never_counts_as_a_backup() {
 }
 
 #[tokio::test]
-async fn first_backup_starts_once_for_each_cluster() {
+async fn first_backup_succeeds_once_for_each_cluster() {
     let site = Site::new(json!({"continuous": null, "immediate": true})).await;
     let saves = || {
         let jobs = site.kube.list("jobs").into_iter();
@@ -202,7 +202,20 @@ async fn first_backup_starts_once_for_each_cluster() {
     };
     assert!(saves().is_empty(), "the check of the target comes first");
     site.check("NoSuchKey").await;
+    assert!(saves().is_empty(), "the Service comes first");
+    site.kube.create("services", json!({"metadata": {"name": "demo"}}));
+    site.settle().await;
+    let [failed] = saves().try_into().unwrap();
+    site.end(&failed, 1, "no member has answered").await;
+    let set_start = |time| site.kube.patch(BACKUPS, &failed, json!({"status": {"started": time}}));
+    set_start(json!(k8s_openapi::jiff::Timestamp::now()));
+    site.check("NoSuchKey").await;
+    assert_eq!(saves().len(), 1, "a pause follows a failure");
+    set_start(json!(super::LONG_AGO));
+    site.kube.delete("jobs", &failed);
+    site.settle().await;
     let [first] = saves().try_into().unwrap();
+    assert_ne!(first, failed);
     assert_eq!(variable(&site.job_pod(&first), "SNAPSHOT_OWNER")["value"], "shop/demo");
     site.end(&first, 0, SAVED).await;
     site.kube.delete("jobs", &first);

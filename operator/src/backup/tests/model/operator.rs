@@ -187,6 +187,7 @@ impl World {
         let surroundings =
             Surroundings { key_version: Some("1".to_owned()), pod, ..Default::default() };
         Observed {
+            awaits_service: false,
             schedule: schedule.clone(),
             backups: backups.clone(),
             cluster: cluster.clone(),
