@@ -103,7 +103,9 @@ spec:
                 - secretRef
                 type: object
               immediate:
-                description: Saves the first backup of each cluster at once, without waiting for `schedule`.
+                description: >-
+                  Saves the first backup of each cluster at once, without waiting for `schedule`.
+                  A failure is repeated.
                 type: boolean
               retention:
                 default:

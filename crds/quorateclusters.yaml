@@ -409,8 +409,8 @@ spec:
                   fromNewest:
                     description: >-
                       Starts a new cluster from the newest backup of its namespace and name, and
-                      empty only if there is none. It has no effect on a cluster that has started. Needs
-                      version 0.4 in `image`.
+                      empty only if there is none. A cluster that has started only checks it, see
+                      `status.forecast`. Needs version 0.4 in `image`.
                     properties:
                       encryption:
                         description: The key, if the backups are encrypted.
@@ -4341,10 +4341,19 @@ spec:
                     items:
                       type: string
                     type: array
+                  dataTime:
+                    description: The time of the restored state. Later writes of the lost cluster are missing.
+                    format: date-time
+                    type: string
                   message:
                     default: ""
                     description: The result in words, or the reason to wait.
                     type: string
+                  originalSeen:
+                    description: >-
+                      True once a Job has seen the backups grow. From then on, only
+                      `quorate.io/start-from` starts this cluster.
+                    type: boolean
                   phase:
                     default: Running
                     description: "`Running`, `InDoubt`, `Failed`, and finally `Complete`. The operator repeats an attempt that has not succeeded."
@@ -4371,7 +4380,7 @@ spec:
                 type: string
               conditions:
                 default: []
-                description: "`Ready`, `Available`, `Progressing`, `Degraded`, `Secure` and `RotatingCA`. `Copied`, `NewerBackup`, `OutOfMemory`, `SlowDisk` and `Stalled` appear while they are true. `Hibernated` replaces `Ready` once all pods are gone."
+                description: "`Ready`, `Available`, `Progressing`, `Degraded`, `Secure` and `RotatingCA`. `Copied`, `NewerBackup`, `OutOfMemory`, `SlowDisk` and `Stalled` appear while they are true. `Hibernated` replaces `Ready` once all pods are gone. `bootstrap.fromNewest` adds `Recoverable`."
                 items:
                   description: >-
                     Condition contains details for one aspect of the current state of this API
@@ -4418,6 +4427,43 @@ spec:
                   - type
                   type: object
                 type: array
+              forecast:
+                description: >-
+                  The state that `bootstrap.fromNewest` would restore if everything were lost.
+                  The condition `Recoverable` rates it.
+                properties:
+                  backups:
+                    default: ""
+                    description: A hash of the latest backups before the check.
+                    type: string
+                  checked:
+                    description: The start of the Job that has read the state.
+                    format: date-time
+                    type: string
+                  dataTime:
+                    description: The time of the state. An archive has grown since the check.
+                    format: date-time
+                    type: string
+                  message:
+                    default: ""
+                    description: The state or the obstacle in words.
+                    type: string
+                  reason:
+                    default: NotChecked
+                    description: "`NewestState`, or the kind of the obstacle."
+                    type: string
+                  revision:
+                    description: The revision of the state.
+                    format: int64
+                    type: integer
+                  settings:
+                    default: ""
+                    description: A hash of the settings that were checked.
+                    type: string
+                  source:
+                    description: The ID of the backup.
+                    type: string
+                type: object
               formerClusters:
                 description: >-
                   The IDs of the clusters that restores have replaced, and whose PVCs still

@@ -22,7 +22,7 @@ use tokio_stream::{Stream, StreamExt as _};
 
 use crate::api::backup::{QuorateBackup, QuorateBackupSchedule};
 use crate::api::cluster::QuorateCluster;
-use crate::api::keys::CLUSTER_LABEL;
+use crate::api::keys::{CLUSTER_LABEL, RESULT};
 use crate::api::quota::QuorateQuota;
 use crate::api::times::AnyTime;
 use crate::api::user::QuorateUser;
@@ -219,6 +219,13 @@ fn beside<K: Resource<DynamicType = ()> + Clone>(
     objects.map(|object| ObjectRef::from_obj(&*object)).collect()
 }
 
+/// Maps an object to the known objects in its namespace.
+fn neighbours<O: Resource, K: Resource<DynamicType = ()> + Clone>(
+    known: reflector::Store<K>,
+) -> impl Fn(O) -> Vec<ObjectRef<K>> {
+    move |object| beside(&known, &object)
+}
+
 /// Maps an object to the object that its label names.
 fn named_by<O: Resource, K: Resource<DynamicType = ()>>(
     label: &'static str,
@@ -250,9 +257,19 @@ async fn clusters(context: Arc<Context>, has_fixed_user: bool) {
     let pods = watch::<PartialObjectMeta<Pod>>(&context, Some(CLUSTER_LABEL));
     // An error of this watch, as with the CRDs of version 0.1, must not delay the other watches.
     let users = watch::<QuorateUser>(&context, None).touched_objects().filter(Result::is_ok);
+    // The end of a backup, and a change of a schedule, call for a new forecast.
+    let backups = watch::<PartialObjectMeta<QuorateBackup>>(&context, None)
+        .applied_objects()
+        .filter(|backup| backup.as_ref().is_ok_and(|it| it.annotations().contains_key(RESULT)));
+    let schedules = watch::<PartialObjectMeta<QuorateBackupSchedule>>(&context, None)
+        .applied_objects()
+        .predicate_filter(predicates::generation, Default::default())
+        .filter(Result::is_ok);
     let (monitors, changed) = Monitors::new();
     let known = reader.clone();
     let results = Controller::for_stream(clusters, reader)
+        .watches_stream(backups, neighbours(known.clone()))
+        .watches_stream(schedules, neighbours(known.clone()))
         // A user that has moved must also lose its access to the cluster that it no longer names.
         .watches_stream(users, move |user| match user.metadata.generation {
             Some(1) => Vec::from_iter(

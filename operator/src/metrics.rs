@@ -54,6 +54,12 @@ pub(crate) static NEWER_BACKUP: LazyLock<IntGaugeVec> = LazyLock::new(|| {
     register_int_gauge_vec!("quorate_cluster_newer_backup", help, labels)
         .expect("the name is unique")
 });
+pub(crate) static RECOVERABLE: LazyLock<IntGaugeVec> = LazyLock::new(|| {
+    let help = "Whether bootstrap.fromNewest would bring back the newest state of the cluster";
+    let labels = &["namespace", "cluster"];
+    register_int_gauge_vec!("quorate_cluster_recoverable", help, labels)
+        .expect("the name is unique")
+});
 pub static ACTIVE: LazyLock<IntGauge> = LazyLock::new(|| {
     let help =
         "Whether this process holds the Lease, and exports the metrics of clusters and backups";
@@ -135,8 +141,14 @@ impl ScheduleGauges {
 
 /// Removes the numbers of a cluster that does not exist any more.
 pub fn forget_cluster(namespace: &str, name: &str) {
-    for numbers in [&READY_MEMBERS, &WANTED_MEMBERS, &AVAILABLE, &CERTIFICATE_EXPIRY, &NEWER_BACKUP]
-    {
+    for numbers in [
+        &READY_MEMBERS,
+        &WANTED_MEMBERS,
+        &AVAILABLE,
+        &CERTIFICATE_EXPIRY,
+        &NEWER_BACKUP,
+        &RECOVERABLE,
+    ] {
         // Fails if the cluster has no numbers.
         let _ = numbers.remove_label_values(&[namespace, name]);
     }

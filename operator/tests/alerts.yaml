@@ -451,3 +451,19 @@ tests:
               summary: Cluster shop/demo was restored from a backup that is not its newest.
               action: Run `kubectl -n shop describe qc demo`.
       - {alertname: QuorateNewerBackup, eval_time: 8m}
+
+  - name: the check of fromNewest keeps failing, while a new cluster soon has its first backup
+    interval: 1m
+    input_series:
+      - {series: 'quorate_cluster_recoverable{namespace="shop",cluster="demo"}', values: 0x20 1x5}
+      - {series: 'quorate_cluster_recoverable{namespace="shop",cluster="new"}', values: 0x5 1x20}
+    alert_rule_test:
+      - {alertname: QuorateNotRecoverable, eval_time: 4m}
+      - alertname: QuorateNotRecoverable
+        eval_time: 17m
+        exp_alerts:
+          - exp_labels: {severity: warning, namespace: shop, cluster: demo}
+            exp_annotations:
+              summary: After a total loss, cluster shop/demo would not return with its newest data.
+              action: Run `kubectl -n shop describe qc demo`.
+      - {alertname: QuorateNotRecoverable, eval_time: 23m}

@@ -171,3 +171,10 @@ groups:
         annotations:
           summary: Cluster {{ or $labels.exported_namespace $labels.namespace }}/{{ or $labels.quoratecluster $labels.cluster }} was restored from a backup that is not its newest.
           action: Run `kubectl -n {{ or $labels.exported_namespace $labels.namespace }} describe qc {{ or $labels.quoratecluster $labels.cluster }}`.
+      - alert: QuorateNotRecoverable
+        expr: max by (namespace, exported_namespace, cluster, quoratecluster) (quorate_cluster_recoverable) == 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: After a total loss, cluster {{ or $labels.exported_namespace $labels.namespace }}/{{ or $labels.quoratecluster $labels.cluster }} would not return with its newest data.
+          action: Run `kubectl -n {{ or $labels.exported_namespace $labels.namespace }} describe qc {{ or $labels.quoratecluster $labels.cluster }}`.

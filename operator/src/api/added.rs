@@ -16,7 +16,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::backup::{QuorateBackup, QuorateBackupSchedule};
-use super::bootstrap::{AddedBootstrap, BootstrapStatus};
+use super::bootstrap::{AddedBootstrap, BootstrapStatus, ForecastStatus};
 use super::cluster::{ClusterStatus, QuorateCluster};
 use super::encryption::{Encryption, Store};
 use super::extended::{Added, Extended};
@@ -101,6 +101,8 @@ pub(crate) struct AddedClusterStatus {
     pub(crate) restore: Option<RestoreStatus>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) bootstrap: Option<BootstrapStatus>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) forecast: Option<ForecastStatus>,
     /// The IDs of the clusters that restores have replaced, and whose PVCs still exist. The oldest comes first.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) former_clusters: Vec<String>,
@@ -156,7 +158,7 @@ pub(crate) struct AddedScheduleSpec {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) encryption: Option<Encryption>,
     pub(crate) retention: AddedRetention,
-    /// Saves the first backup of each cluster at once, without waiting for `schedule`.
+    /// Saves the first backup of each cluster at once, without waiting for `schedule`. A failure is repeated.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) immediate: Option<bool>,
 }

@@ -1,12 +1,16 @@
 //! The start of a new cluster from the newest state in a target. The comments on fields become their descriptions.
 #![allow(unreachable_pub, reason = "the derived schemas copy each struct into a function")]
 
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use kube::KubeSchema;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::backup::Target;
 use super::encryption::{AddedSource, Encryption, Store};
+
+/// The type of the condition which says whether `fromNewest` would bring this cluster back.
+pub(crate) const RECOVERABLE: &str = "Recoverable";
 
 #[derive(Serialize, Deserialize, KubeSchema, Clone, Debug, Default, PartialEq)]
 #[serde(rename_all = "camelCase")]
@@ -15,8 +19,8 @@ use super::encryption::{AddedSource, Encryption, Store};
 pub(crate) struct AddedBootstrap {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) from_backup: Option<AddedSource>,
-    /// Starts a new cluster from the newest backup of its namespace and name, and empty only if there is none. It has
-    /// no effect on a cluster that has started. Needs version 0.4 in `image`.
+    /// Starts a new cluster from the newest backup of its namespace and name, and empty only if there is none. A cluster
+    /// that has started only checks it, see `status.forecast`. Needs version 0.4 in `image`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) from_newest: Option<FromNewest>,
 }
@@ -38,7 +42,7 @@ impl FromNewest {
 
 /// The progress of `bootstrap.fromNewest`. Its result stays as long as the cluster.
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, Default, PartialEq, Eq)]
-#[serde(default)]
+#[serde(rename_all = "camelCase", default)]
 #[non_exhaustive]
 pub struct BootstrapStatus {
     /// `Running`, `InDoubt`, `Failed`, and finally `Complete`. The operator repeats an attempt that has not succeeded.
@@ -51,6 +55,12 @@ pub struct BootstrapStatus {
     /// The first revision of the cluster.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub revision: Option<i64>,
+    /// The time of the restored state. Later writes of the lost cluster are missing.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub data_time: Option<Time>,
+    /// True once a Job has seen the backups grow. From then on, only `quorate.io/start-from` starts this cluster.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub original_seen: bool,
     /// The IDs of backups that the annotation `quorate.io/start-from` can choose.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub candidates: Vec<String>,
@@ -66,4 +76,48 @@ pub enum BootstrapPhase {
     InDoubt,
     Failed,
     Complete,
+}
+
+/// The state that `bootstrap.fromNewest` would restore if everything were lost. The condition `Recoverable` rates it.
+#[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, Default, PartialEq)]
+#[serde(rename_all = "camelCase", default)]
+pub(crate) struct ForecastStatus {
+    /// `NewestState`, or the kind of the obstacle.
+    #[schemars(with = "String")]
+    pub(crate) reason: ForecastReason,
+    /// The state or the obstacle in words.
+    pub(crate) message: String,
+    /// The ID of the backup.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) source: Option<String>,
+    /// The revision of the state.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) revision: Option<i64>,
+    /// The time of the state. An archive has grown since the check.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) data_time: Option<Time>,
+    /// The start of the Job that has read the state.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) checked: Option<Time>,
+    /// A hash of the settings that were checked.
+    pub(crate) settings: String,
+    /// A hash of the latest backups before the check.
+    pub(crate) backups: String,
+}
+
+/// The reasons of the condition `Recoverable`.
+#[derive(Serialize, Deserialize, Clone, Copy, Debug, Default, PartialEq)]
+pub(crate) enum ForecastReason {
+    NewestState,
+    OtherTarget,
+    NoBackup,
+    OtherCluster,
+    MissingBackup,
+    InDoubt,
+    CheckFailed,
+    OldImage,
+    /// Also stands for any reason of a later version.
+    #[default]
+    #[serde(other)]
+    NotChecked,
 }

@@ -376,6 +376,7 @@ pub struct ClusterStatus {
     pub security: SecurityStatus,
     /// `Ready`, `Available`, `Progressing`, `Degraded`, `Secure` and `RotatingCA`. `Copied`, `NewerBackup`, `OutOfMemory`,
     /// `SlowDisk` and `Stalled` appear while they are true. `Hibernated` replaces `Ready` once all pods are gone.
+    /// `bootstrap.fromNewest` adds `Recoverable`.
     pub conditions: Vec<Condition>,
 }
 

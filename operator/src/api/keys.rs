@@ -117,6 +117,8 @@ pub(crate) const LAST_ENTRY: &str = "quorate.io/last-entry";
 pub(crate) const JOB_CLAIM: &str = "quorate.io/claim-uid";
 /// On the Job of `bootstrap.fromNewest`: the place that it searches.
 pub(crate) const SEARCHED: &str = "quorate.io/searched";
+/// On the Job that checks `bootstrap.fromNewest`: a hash of the latest backups at its start.
+pub(crate) const AFTER_BACKUPS: &str = "quorate.io/after-backups";
 /// On applied objects: a hash of the last manifest. It reveals fields that a new manifest drops.
 pub(crate) const APPLIED: &str = "quorate.io/applied";
 /// On the objects of a cluster: the keys that they have from `commonMetadata`, as JSON. The operator removes no others.

@@ -32,7 +32,7 @@ mod plan;
 mod readiness;
 mod rules;
 mod schedule;
-mod settings;
+pub(crate) mod settings;
 mod state;
 #[cfg(test)]
 mod tests;

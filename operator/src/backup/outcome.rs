@@ -23,8 +23,8 @@ pub(crate) struct Outcome {
     pub(crate) is_stuck: bool,
     /// The fault of the latest attempt that has ended, if that attempt has failed.
     pub(crate) fault: Option<Fault>,
-    /// The backups that this failed attempt has offered for a choice.
-    pub(crate) candidates: Vec<String>,
+    /// The report of this failed attempt, with the backups that it offers for a choice.
+    pub(crate) failure: Option<Report>,
     /// The report of an attempt that has succeeded.
     pub(crate) success: Option<Report>,
 }
@@ -51,7 +51,7 @@ impl Outcome {
             end,
             is_stuck,
             fault: last.fault,
-            candidates: last.candidates,
+            failure: last.fault.map(|_| last.clone()),
             success: success.map(|exit| report(exit, &location)),
             message: obstacle.or(last.message).or_else(of_job).as_deref().map(one_line),
         }

@@ -56,7 +56,7 @@ pub(super) fn of_job(cluster: &QuorateCluster, scratch_mib: Option<u64>) -> PodS
 }
 
 /// Returns the image of all Jobs except the restore.
-pub(super) fn image(cluster: &QuorateCluster) -> Image {
+pub(crate) fn image(cluster: &QuorateCluster) -> Image {
     of_job(cluster, None).image
 }
 

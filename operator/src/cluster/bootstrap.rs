@@ -17,9 +17,12 @@
 //! - **No second bootstrap.** A StatefulSet, a cluster ID or a used PVC ends these rules. The Job refuses a PVC with data.
 //! - **A success belongs to its PVC.** The status forgets a success before the next attempt. That attempt deletes the
 //!   former Job before it creates a PVC.
+//! - **No start beside a living original.** An archive that has grown may only be pausing. So the status records the
+//!   growth before its Job is deleted, and each later Job without a choice has `--ask`. That flag fails with any image.
 
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use k8s_openapi::jiff::{SignedDuration, Timestamp};
-use quorate_proto::jobs::{Fault, Report, Warning};
+use quorate_proto::jobs::{Fault, Report, SavedState, Warning};
 use quorate_proto::targets::EMPTY_CHOICE;
 
 use super::desired::Cluster;
@@ -32,6 +35,11 @@ use crate::api::keys::{ACCEPT_BOOTSTRAP, START_FROM};
 use crate::backup::job;
 use crate::values::quote;
 
+/// Lets `resume` list the candidates instead of choosing.
+pub(super) const ASK_FLAG: &str = "--ask";
+/// Version 0.4 reports growth only by these words.
+const GROWTH_IN_0_4: &str = "an archive still grows";
+const NO_RESUME: &str = "unrecognized subcommand 'resume'";
 const RETRY_PAUSE: SignedDuration = SignedDuration::from_secs(60);
 const OTHER_SOURCE: &str =
     "the Job has filled the first PVC, but the target or the choice has changed meanwhile";
@@ -68,12 +76,14 @@ pub struct Attempt {
     pub is_outdated: bool,
     /// Whether the Job obeys the choice of a user.
     pub is_chosen: bool,
+    /// The creation of the Job.
+    pub started: Option<Timestamp>,
     pub state: AttemptState,
 }
 
 impl Attempt {
     pub fn new(target: String, state: AttemptState) -> Self {
-        Self { target, is_outdated: false, is_chosen: false, state }
+        Self { target, is_outdated: false, is_chosen: false, started: None, state }
     }
 }
 
@@ -115,6 +125,18 @@ impl Bootstrap {
         attempt.is_outdated && (has_choice || attempt.target != place(&source.target))
     }
 
+    fn is_original_recorded(&self) -> bool {
+        self.reported.as_ref().is_some_and(|status| status.original_seen)
+    }
+
+    /// Returns whether the present Job has seen the backups grow.
+    fn sees_original(&self) -> bool {
+        let Some(Attempt { state: AttemptState::Failed(_, report), .. }) = &self.attempt else {
+            return false;
+        };
+        report.is_growing || report.message.as_ref().is_some_and(|it| it.contains(GROWTH_IN_0_4))
+    }
+
     /// Returns the value of [`Observed::restore`], or `None` if these rules do not apply to the cluster.
     pub fn restore(&self, observed: &Observed, now: Timestamp) -> Option<Restore> {
         if !self.applies(observed) {
@@ -124,6 +146,7 @@ impl Bootstrap {
         let is_current = has_disk && self.attempt.as_ref().is_some_and(|it| !it.is_outdated);
         // The clocks of two machines differ a little.
         let is_recent = |time: &Timestamp| now.duration_since(*time).abs() < RETRY_PAUSE;
+        let is_growth_unrecorded = self.sees_original() && !self.is_original_recorded();
         Some(match (self.attempt.as_ref().map(|attempt| &attempt.state), &self.setting) {
             (Some(AttemptState::Succeeded(_)), _) if has_disk && self.has_other_source() => {
                 Restore::Failed(OTHER_SOURCE.to_owned())
@@ -131,6 +154,9 @@ impl Bootstrap {
             (Some(AttemptState::Succeeded(_)), _) if has_disk => Restore::Done,
             (None, _) if has_disk && self.completed().is_some() => Restore::Done,
             (Some(AttemptState::Running), _) => Restore::Running,
+            (_, Setting::Usable(source)) if source.name.is_empty() && is_growth_unrecorded => {
+                Restore::Running
+            }
             (Some(AttemptState::Stuck(_)), _) if is_current => Restore::Running,
             (Some(AttemptState::Failed(time, _)), Setting::Usable(_))
                 if is_current && is_recent(time) =>
@@ -152,6 +178,16 @@ impl Bootstrap {
         observed: &Observed,
         plan: &Plan,
     ) -> Option<BootstrapStatus> {
+        let original_seen = self.is_original_recorded() || self.sees_original();
+        Some(BootstrapStatus { original_seen, ..self.progress(cluster, observed, plan)? })
+    }
+
+    fn progress(
+        &self,
+        cluster: &Cluster,
+        observed: &Observed,
+        plan: &Plan,
+    ) -> Option<BootstrapStatus> {
         if !self.applies(observed) {
             return self.completed().cloned();
         }
@@ -168,7 +204,21 @@ impl Bootstrap {
         };
         Some(match (&attempt.state, next) {
             (_, Some(target)) if attempt.is_outdated => running(target),
-            (AttemptState::Failed(_, report), _) => failed(cluster, attempt, report),
+            (AttemptState::Failed(_, report), _)
+                if is_unknown_flag(report, ASK_FLAG) && self.is_original_recorded() =>
+            {
+                // An older image lists nothing, so the earlier candidates stay.
+                let words = "the cluster of these backups was seen alive; kubectl quorate backups lists the newest ones";
+                let mut report = Report::failure(Fault::Doubt, words);
+                report.candidates = unfinished.unwrap_or_default().candidates;
+                failed(cluster, attempt, &report, true)
+            }
+            (AttemptState::Failed(_, report), _) => failed(
+                cluster,
+                attempt,
+                report,
+                self.is_original_recorded() || self.sees_original(),
+            ),
             (AttemptState::Succeeded(report), None) => {
                 self.completed().cloned().unwrap_or_else(|| complete(cluster, attempt, report))
             }
@@ -246,7 +296,7 @@ fn running(target: String) -> BootstrapStatus {
 
 fn complete(cluster: &Cluster, attempt: &Attempt, report: &Report) -> BootstrapStatus {
     let (Cluster { name, namespace, .. }, target) = (cluster, attempt.target.clone());
-    let message = match (&report.source, report.revision) {
+    let mut message = match (&report.source, report.revision) {
         (Some(source), _) => format!("restored {} from {target}", inert(source)),
         (None, None) => format!("the Job has succeeded with {target}, but its report is lost"),
         (None, Some(_)) if attempt.is_chosen => {
@@ -256,31 +306,49 @@ fn complete(cluster: &Cluster, attempt: &Attempt, report: &Report) -> BootstrapS
             format!("started empty, because {target} has no backup of {namespace}/{name}")
         }
     };
+    let data_time = source_state(report).and_then(time_of);
+    if let Some((time, started)) = data_time.zip(attempt.started) {
+        let age = started.duration_since(time).max(SignedDuration::ZERO);
+        message += &format!("; the data is from {time}, and was {age:#} old at the start");
+    }
     BootstrapStatus {
         phase: Phase::Complete,
         target,
         source: report.source.clone(),
         revision: report.revision,
-        candidates: Vec::new(),
+        data_time: data_time.map(Time),
         message,
+        ..BootstrapStatus::default()
     }
 }
 
-fn failed(cluster: &Cluster, attempt: &Attempt, report: &Report) -> BootstrapStatus {
+fn failed(
+    cluster: &Cluster,
+    attempt: &Attempt,
+    report: &Report,
+    needs_choice: bool,
+) -> BootstrapStatus {
     let is_doubt = report.fault == Some(Fault::Doubt);
     let words = report.message.as_deref().unwrap_or("the Job has failed");
-    let is_old = words.contains("unrecognized subcommand 'resume'");
+    let is_old = words.contains(NO_RESUME);
     let reason = if is_old { OLD_IMAGE } else { words.trim_start_matches("error: ") };
-    let mut message = format!("{}; the operator tries again every minute", inert(reason));
+    let next = match needs_choice && is_doubt {
+        true => {
+            "only a choice starts this cluster, so first make sure that the original has stopped"
+        }
+        false => "the operator tries again every minute",
+    };
+    let mut message = format!("{}; {next}", inert(reason));
 
     // After another fault than a doubt, the first candidate is the backup that has failed.
     let others = report.candidates.iter().skip(usize::from(!is_doubt));
     let ids: Vec<&str> = others.map(String::as_str).filter(|id| is_printable(id)).collect();
-    if let Some(first) = ids.first() {
-        let (ids, command) = (ids.join(", "), choosing(cluster, first));
-        message += &format!(
-            "; to go without any writes that only other backups have, choose one of {ids}, as by `{command}`"
-        );
+    if !ids.is_empty() {
+        message += "; a choice goes without any writes that only other backups have";
+    }
+    for id in ids {
+        let backup = report.state_of(id).map_or_else(|| id.to_owned(), describe);
+        message += &format!("; to start from {backup}, run `{}`", choosing(cluster, id));
     }
     // The candidates may belong to other clusters that share the target.
     if is_doubt {
@@ -294,6 +362,33 @@ fn failed(cluster: &Cluster, attempt: &Attempt, report: &Report) -> BootstrapSta
         message,
         ..BootstrapStatus::default()
     }
+}
+
+/// Returns whether a Job has failed because its image is too old for this flag of `resume`.
+pub(super) fn is_unknown_flag(report: &Report, flag: &str) -> bool {
+    let words = report.message.as_deref().unwrap_or_default();
+    words.contains(NO_RESUME) || words.contains(&format!("unexpected argument '{flag}'"))
+}
+
+pub(super) fn source_state(report: &Report) -> Option<&SavedState> {
+    report.state_of(report.source.as_ref()?)
+}
+
+/// Returns whole seconds, as Kubernetes stores them.
+pub(super) fn time_of(state: &SavedState) -> Option<Timestamp> {
+    Timestamp::from_second(state.time_ms? / 1000).ok()
+}
+
+/// Returns a text like `a.db (revision 7, 2026-01-01T00:00:00Z, 2 keys)`.
+pub(super) fn describe(state: &SavedState) -> String {
+    let keys = match state.keys {
+        None => "keys not counted".to_owned(),
+        Some(1) => "1 key".to_owned(),
+        Some(keys) => format!("{keys} keys"),
+    };
+    let revision = state.revision.map(|it| format!("revision {it}, ")).unwrap_or_default();
+    let time = time_of(state).map(|time| format!("{time}, ")).unwrap_or_default();
+    format!("{} ({revision}{time}{keys})", inert(&state.id).replace(char::is_control, "?"))
 }
 
 /// Returns whether an ID can stand in a message. Any writer of the bucket chooses IDs, and backticks delimit commands.
@@ -321,7 +416,7 @@ pub(super) fn newer_backup(cluster: &Cluster, warning: &Warning) -> String {
 }
 
 /// Returns the text of a Job without backticks, so that no ID in that text can pose as a command.
-fn inert(text: &str) -> String {
+pub(super) fn inert(text: &str) -> String {
     text.replace('`', "'")
 }
 
@@ -336,7 +431,8 @@ mod tests {
         (cluster.namespace, cluster.uid) = ("shop".to_owned(), "u1".to_owned());
         let mut report = Report::failure(fault, words);
         report.candidates = candidates.iter().map(|id| (*id).to_owned()).collect();
-        failed(&cluster, &Attempt::new(String::new(), AttemptState::Running), &report).message
+        failed(&cluster, &Attempt::new(String::new(), AttemptState::Running), &report, false)
+            .message
     }
 
     #[test]
@@ -353,6 +449,50 @@ mod tests {
         let value = annotation.strip_prefix(&format!("{START_FROM}=")).map(str::to_owned);
         assert_eq!(choice(value.as_ref(), "u1"), Some(id));
         assert_eq!(choice(value.as_ref(), "u2"), None, "a later cluster ignores the choice");
+    }
+
+    fn status_after(state: AttemptState, reported: Option<BootstrapStatus>) -> BootstrapStatus {
+        let started = Timestamp::from_second(7260).ok();
+        let attempt = Some(Attempt { started, ..Attempt::new("s3://b".to_owned(), state) });
+        let bootstrap = Bootstrap { attempt, reported, ..Bootstrap::default() };
+        let cluster = validate(&object(), Limits::default());
+        bootstrap.status(&cluster, &Observed::default(), &Plan::Wait(Wait::Restoring)).unwrap()
+    }
+
+    #[test]
+    fn candidates_and_result_have_their_times() {
+        let text = r#"{"report": 1, "fault": "Doubt", "candidates": ["new.db", "old.db"], "states": [
+            {"id": "new.db", "revision": 1, "time_ms": 60000, "keys": 0},
+            {"id": "old.db", "revision": 2000000157, "time_ms": 999, "keys": 151}]}"#;
+        let mut report = Report::decode(text).unwrap();
+        let message =
+            status_after(AttemptState::Failed(Timestamp::MIN, report.clone()), None).message;
+        let parts: Vec<&str> = message.split('`').collect();
+        assert!(parts[0].ends_with("new.db (revision 1, 1970-01-01T00:01:00Z, 0 keys), run "));
+        assert!(
+            parts[2]
+                .ends_with("old.db (revision 2000000157, 1970-01-01T00:00:00Z, 151 keys), run ")
+        );
+        assert!(parts[1].ends_with("/new.db") && parts[3].ends_with("/old.db"), "{message}");
+
+        report.source = Some("old.db".to_owned());
+        let message = status_after(AttemptState::Succeeded(report), None).message;
+        assert!(
+            message.ends_with("1970-01-01T00:00:00Z, and was 2h 1m old at the start"),
+            "{message}"
+        );
+    }
+
+    #[test]
+    fn release_0_4_also_waits_after_growth() {
+        let mut growth =
+            Report::failure(Fault::Doubt, "an archive still grows, so its cluster runs somewhere");
+        growth.candidates = vec!["archive@1".to_owned()];
+        let usage = Report::failure(Fault::Other, "error: unexpected argument '--ask' found");
+        let first = status_after(AttemptState::Failed(Timestamp::MIN, growth), None);
+        let second = status_after(AttemptState::Failed(Timestamp::MIN, usage), Some(first));
+        assert!(second.original_seen && second.phase == Phase::InDoubt);
+        assert!(second.message.contains("/archive@1"), "{second:?}");
     }
 
     #[test]

@@ -228,7 +228,9 @@ impl Executor<'_> {
         let mut job = match from_newest {
             Some(from) => {
                 let choice = Some(name.as_str()).filter(|id| !id.is_empty());
-                jobs::resuming(self.cluster, self.object, from, choice)
+                let reported = self.object.extended_status().added.bootstrap;
+                let needs_choice = reported.is_some_and(|status| status.original_seen);
+                jobs::resuming(self.cluster, self.object, from, choice, needs_choice)
             }
             None => {
                 let key = restore_key(self.client, self.object).await?;

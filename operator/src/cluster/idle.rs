@@ -33,6 +33,8 @@ type ClusterRef = ObjectRef<PartialObjectMeta<QuorateCluster>>;
 
 /// The state in which a reconcile found nothing to do.
 pub(crate) struct Idle {
+    /// The time after which a reconcile is due without any change.
+    pub(super) pause: Option<Duration>,
     pub(super) clients: Members,
     pub(super) statuses: BTreeMap<Ordinal, StatusResponse>,
     pub(super) members: Vec<Member>,
@@ -118,6 +120,7 @@ impl Monitors {
 
     pub(crate) fn start(&self, cluster: ClusterRef, idle: Idle) -> Action {
         let (changed, trigger) = (self.changed.clone(), cluster.clone());
+        let pause = idle.pause.unwrap_or(RESYNC).min(RESYNC);
         // The timeout ends the monitor of a deleted cluster whose pods still run.
         let task = tokio::spawn(tokio::time::timeout(RESYNC, async move {
             idle.changed().await;
@@ -127,7 +130,7 @@ impl Monitors {
         let mut tasks = self.tasks.lock().unwrap_or_else(PoisonError::into_inner);
         tasks.retain(|_, task| !task.is_finished());
         tasks.insert(cluster, task.abort_handle());
-        Action::requeue(RESYNC)
+        Action::requeue(pause)
     }
 
     pub(crate) fn stop(&self, cluster: &ClusterRef) {

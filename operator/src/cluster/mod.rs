@@ -4,7 +4,7 @@
 //! |---|---|---|
 //! | observe | reads objects, nodes and members | `observe`, `nodes`, `members`, `defaults`, `adopt`, `validate`, `bootstrap` |
 //! | secure | renews certificates, and chooses the TLS settings of the next pod | `security` |
-//! | apply | keeps the objects that cannot affect the quorum | `apply`, `build`, `relabel`, `slow_disks` |
+//! | apply | keeps the objects that cannot affect the quorum | `apply`, `build`, `relabel`, `slow_disks`, `forecast` |
 //! | decide | chooses at most one step that can affect the quorum | `decide`, `plan`, `replace`, `evidence` |
 //! | report | writes the status, which records that step | `status` |
 //! | execute | takes the step, and then updates the users | `execute`, `recreate`, `restore` |
@@ -21,6 +21,7 @@ mod defaults;
 mod desired;
 pub mod evidence;
 mod execute;
+mod forecast;
 pub(crate) mod idle;
 pub mod inventory;
 mod members;
@@ -67,6 +68,7 @@ use self::status::{Facts, Remarks};
 use self::step::{Plan, RestoreStep, Step, Wait};
 
 use crate::api::added::{ExtendedCluster, ExtendedClusterStatus};
+use crate::api::bootstrap::RECOVERABLE;
 use crate::api::cluster::{ClusterStatus, QuorateCluster};
 use crate::api::extended::Extended;
 use crate::context::Context;
@@ -166,6 +168,7 @@ async fn advance(
     let mut failures = apply::apply(client, cluster, objects, observed, choices).await;
     failures.extend(unlabelled.failures);
     let unexpanded = apply::expand(client, cluster, objects, &mut failures).await;
+    let forecast = forecast::keep(client, object, cluster).await;
 
     // Decide: choose at most one step that can affect the quorum.
     let recreates = recreate::is_due(client, cluster, common, objects, observed).await;
@@ -193,6 +196,7 @@ async fn advance(
     new.released.security = security.status.clone();
     status::add_security_conditions(&mut new.released, &old, progress.condition(), &facts);
     restorer.report(&decision, &mut new);
+    forecast.report(&old, &mut new, now);
     set_metrics(cluster, &new);
     let written = write_status(api, object, &old, &new);
     if !tokio::time::timeout(STATUS_TIMEOUT, written).await.unwrap_or(Ok(false))? {
@@ -219,7 +223,8 @@ async fn advance(
     }
     let pause = if security.is_busy { pause.min(WHILE_WAITING) } else { pause };
     let is_asleep = cluster.wanted.hibernated && plan == Plan::Settled && !new.is("Degraded");
-    Ok((pause, security.into_idle(slow_disks).filter(|_| new.is("Ready") || is_asleep)))
+    let idle = security.into_idle(slow_disks, forecast.pause);
+    Ok((pause, idle.filter(|_| new.is("Ready") || is_asleep)))
 }
 
 /// Returns the cluster with the ports of its next pod. For a new cluster, this also observes the restore Job.
@@ -298,6 +303,12 @@ fn set_metrics(cluster: &Cluster, status: &ClusterStatus) {
     metrics::WANTED_MEMBERS.with_label_values(&labels).set(wanted.into());
     metrics::AVAILABLE.with_label_values(&labels).set(status.is("Available").into());
     metrics::NEWER_BACKUP.with_label_values(&labels).set(status.is(NEWER_BACKUP).into());
+    match status.conditions.iter().find(|it| it.type_ == RECOVERABLE && it.status != "Unknown") {
+        Some(_) => {
+            metrics::RECOVERABLE.with_label_values(&labels).set(status.is(RECOVERABLE).into())
+        }
+        None => drop(metrics::RECOVERABLE.remove_label_values(&labels)),
+    }
     match &status.security.not_after {
         Some(time) => {
             metrics::CERTIFICATE_EXPIRY.with_label_values(&labels).set(time.0.as_second())

@@ -527,12 +527,23 @@ pub(super) fn condition(
 ) -> Condition {
     let (is_true, reason, message) = found;
     let status = if is_true { "True" } else { "False" };
+    condition_in(old, generation, type_, (status, reason.to_owned(), message), now)
+}
+
+/// As [`condition`], with any status.
+pub(super) fn condition_in(
+    old: &[Condition],
+    generation: Option<i64>,
+    type_: &str,
+    (status, reason, message): (&str, String, String),
+    now: Timestamp,
+) -> Condition {
     let before = old.iter().find(|condition| condition.type_ == type_);
     let since = before.filter(|condition| condition.status == status);
     Condition {
         type_: type_.to_owned(),
         status: status.to_owned(),
-        reason: reason.to_owned(),
+        reason,
         message,
         observed_generation: generation,
         last_transition_time: since

@@ -8,6 +8,7 @@ use k8s_openapi::api::core::v1::Pod;
 use serde::Serialize;
 
 use crate::api::added::{ExtendedBackup, ExtendedCluster, ExtendedSchedule, ExtendedUser};
+use crate::api::bootstrap::{BootstrapPhase, RECOVERABLE};
 use crate::api::quota::QuorateQuota;
 use crate::plugin::cluster;
 use crate::plugin::error::{Result, fail};
@@ -95,6 +96,7 @@ fn screen(kubectl: &Kubectl, cluster: &ExtendedCluster) -> String {
     rows.extend(section(kubectl, name, "Users", users));
     rows.extend(section(kubectl, name, "Last backup", last_backup));
     rows.extend(section(kubectl, name, "Schedule", schedules));
+    rows.extend(total_loss(cluster));
     rows.extend(section(kubectl, name, "Quota", quotas));
     match cluster.is("Hibernated") {
         true => table(&rows),
@@ -207,6 +209,24 @@ fn overview(cluster: &ExtendedCluster) -> Vec<Row> {
         row("Client TLS", clients),
         row("Certificates", certificates),
     ]
+}
+
+/// Describes the data with which `bootstrap.fromNewest` began, and the data that it would bring back now.
+fn total_loss(cluster: &ExtendedCluster) -> Vec<Row> {
+    let status = cluster.extended_status();
+    let start = status.added.bootstrap.as_ref().filter(|it| it.phase == BootstrapPhase::Complete);
+    let mut rows = Vec::from_iter(start.map(|start| row("Bootstrap", &start.message)));
+    if let Some(condition) = status.conditions.iter().find(|it| it.type_ == RECOVERABLE) {
+        let prefix = match condition.status.as_str() {
+            "True" => "",
+            "False" => "warning: ",
+            _ => "unknown: ",
+        };
+        let checked = status.added.forecast.as_ref().and_then(|it| it.checked.as_ref());
+        let checked = checked.map(|time| format!("; checked at {}", time.0)).unwrap_or_default();
+        rows.push(row("After a loss", format!("{prefix}{}{checked}", condition.message)));
+    }
+    rows
 }
 
 fn members(cluster: &ExtendedCluster) -> String {

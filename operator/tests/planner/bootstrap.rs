@@ -68,6 +68,18 @@ fn doubt_waits_calmly_for_a_choice() {
 }
 
 #[test]
+fn silent_original_still_needs_a_choice() {
+    let mut world = waiting(Problem::Growth);
+    world.starts.problem = None;
+    world.requests.from_newest = Some("edited".to_owned());
+    (0..200).for_each(|_| drop(turn(&mut world)));
+    assert_eq!(reason(&world), "BootstrapInDoubt");
+    world.requests.choice = Some("a.db".to_owned());
+    steps(&mut world);
+    assert_eq!(source(&world), Some("a.db"));
+}
+
+#[test]
 fn corrected_target_stops_the_start() {
     let mut world = World::new(1);
     world.lose_namespace();

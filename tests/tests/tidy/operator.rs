@@ -24,6 +24,7 @@ const WITHOUT_IO: &[&[&str]] = &[
     &["backup/cron", "backup/legacy", "backup/names", "backup/outcome"],
     &[
         "cluster/bootstrap",
+        "cluster/forecast/rules",
         "cluster/plan",
         "cluster/quotas/rules",
         "cluster/replace",

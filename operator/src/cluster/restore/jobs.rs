@@ -116,14 +116,20 @@ pub(super) fn resume_settings(
 }
 
 /// Returns the Job that fills the first PVC from the newest state in a target, or from the chosen backup.
+///
+/// If the start `needs_choice` and has none, the Job only lists the candidates.
 pub(in crate::cluster) fn resuming(
     cluster: &Cluster,
     object: &QuorateCluster,
     from: &FromNewest,
     choice: Option<&str>,
+    needs_choice: bool,
 ) -> Job {
     let mut args = vec!["resume".to_owned(), bootstrap::location(&from.target)];
     args.extend(choice.map(|id| format!("{CHOICE_FLAG}{id}")));
+    if needs_choice && choice.is_none() {
+        args.push(bootstrap::ASK_FLAG.to_owned());
+    }
     let into = Destination {
         claim: cluster.claim_name(0),
         token: cluster.uid.clone(),
@@ -191,7 +197,8 @@ mod tests {
         let from =
             json!({"target": {"s3": {"bucket": "b"}}, "encryption": {"secretRef": {"name": "k"}}});
         let (from, object) = (serde_json::from_value(from).unwrap(), object());
-        let job = resuming(&validate(&object, Limits::default()), &object, &from, Some("$(KEY)"));
+        let job =
+            resuming(&validate(&object, Limits::default()), &object, &from, Some("$(KEY)"), true);
         assert!(obeys_choice(&job));
         let args = job::pod_of(&mut job.spec.unwrap()).containers[0].args.take().unwrap();
         assert_eq!(args[..4], ["snapshot", "resume", "s3://b", "--choose=$$(KEY)"]);

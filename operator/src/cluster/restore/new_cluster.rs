@@ -6,7 +6,7 @@ use k8s_openapi::api::batch::v1::Job;
 use k8s_openapi::jiff::Timestamp;
 use kube::runtime::events::EventType;
 use kube::{Api, Client, ResourceExt as _};
-use quorate_proto::jobs::{Fault, Report};
+use quorate_proto::jobs::Fault;
 
 use super::jobs;
 use crate::api::added::{AddedClusterStatus, ExtendedCluster, ExtendedClusterStatus};
@@ -96,6 +96,7 @@ impl Start {
             self.bootstrap.attempt = Some(Attempt {
                 is_outdated: job.annotations().get(TEMPLATE_LABEL) != desired.as_ref(),
                 is_chosen: jobs::obeys_choice(&job),
+                started: job.creation_timestamp().map(|time| time.0),
                 ..Attempt::new(target.clone(), state)
             });
         }
@@ -162,17 +163,16 @@ fn setting(object: &ExtendedCluster, cluster: &Cluster, choice: Option<&str>) ->
     }
 }
 
-fn state_of(job: &Job, outcome: Outcome) -> AttemptState {
-    let Outcome { end, message, is_stuck, fault, candidates, success, .. } = outcome;
+pub(in crate::cluster) fn state_of(job: &Job, outcome: Outcome) -> AttemptState {
+    let Outcome { end, message, is_stuck, fault, failure, success, .. } = outcome;
     match end {
         None if is_stuck => AttemptState::Stuck(message.unwrap_or_default()),
         None => AttemptState::Running,
         Some("Complete") => AttemptState::Succeeded(success.unwrap_or_default()),
         Some(_) => {
-            let mut report = Report::default();
+            let mut report = failure.unwrap_or_default();
             report.fault = fault.or(Some(Fault::Other));
             report.message = message;
-            report.candidates = candidates;
             let conditions = job.status.iter().flat_map(|it| it.conditions.iter().flatten());
             let changes = conditions.filter_map(|condition| condition.last_transition_time.clone());
             let time = changes.chain(job.creation_timestamp()).map(|time| time.0).max();
@@ -188,7 +188,7 @@ mod tests {
     use http::{Request, Response};
     use kube::client::Body;
     use kube::runtime::events::Recorder;
-    use quorate_proto::jobs::{Warning, WarningKind};
+    use quorate_proto::jobs::{Report, Warning, WarningKind};
     use serde_json::{Value, json};
 
     use super::*;
@@ -233,7 +233,7 @@ mod tests {
 
     fn resumed(object: &ExtendedCluster, report: &Report) -> Context {
         let cluster = validate(object, Limits::default());
-        context(jobs::resuming(&cluster, object, from_newest(object).unwrap(), None), report)
+        context(jobs::resuming(&cluster, object, from_newest(object).unwrap(), None, false), report)
     }
 
     /// Plans for a cluster with its first PVC, and writes the status.

@@ -386,11 +386,12 @@ impl<'a> Security<'a> {
     }
 
     /// Returns the state to monitor, unless a rotation or a failed write needs further reconciles.
-    pub(super) fn into_idle(self, slow_disks: SlowDisks) -> Option<Idle> {
+    pub(super) fn into_idle(self, slow_disks: SlowDisks, pause: Option<Duration>) -> Option<Idle> {
         let is_done = !self.is_busy
             && self.status.rotation.is_none()
             && self.secrets.user_problems.is_empty();
         is_done.then_some(Idle {
+            pause,
             clients: self.members,
             statuses: self.replies.statuses,
             members: self.replies.members,

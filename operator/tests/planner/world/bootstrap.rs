@@ -15,6 +15,8 @@ use super::{CLUSTER, Data, Requests, Seen, SimClaim, World};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Problem {
     Doubt,
+    /// The archive of the original grows.
+    Growth,
     Unreadable,
     /// The pod does not start.
     MissingSecret,
@@ -29,6 +31,8 @@ pub(crate) struct Starts {
     /// The creation time of each Job of this cluster object.
     pub(crate) attempts: Vec<Timestamp>,
     has_backup: bool,
+    /// Whether a reconcile that has written the status has read a report of growth.
+    knows_original: bool,
     job: Option<SimJob>,
     /// The UID of the PVC that a Job has filled.
     filled: Option<u64>,
@@ -37,6 +41,7 @@ pub(crate) struct Starts {
 #[derive(Debug)]
 struct SimJob {
     source: Box<Snapshot>,
+    asks: bool,
     state: AttemptState,
 }
 
@@ -74,6 +79,11 @@ impl World {
         let described = seen.bootstrap.described(&CLUSTER, &seen.observed, plan, status.as_ref());
         self.starts.described = Some(described);
         self.starts.reported = status;
+        if let Some(Attempt { state: AttemptState::Failed(_, report), .. }) =
+            &seen.bootstrap.attempt
+        {
+            self.starts.knows_original |= report.is_growing;
+        }
     }
 
     /// Deletes the earlier Job, or creates the PVC and the Job. The operator may stop between those two.
@@ -91,7 +101,8 @@ impl World {
             }
         }
         let source = Box::new(source.clone());
-        self.starts.job = Some(SimJob { source, state: AttemptState::Running });
+        let asks = self.starts.reported.as_ref().is_some_and(|status| status.original_seen);
+        self.starts.job = Some(SimJob { source, asks, state: AttemptState::Running });
         self.starts.attempts.push(self.now);
     }
 
@@ -128,13 +139,15 @@ impl World {
         let failure = |fault, candidates: &[&str]| {
             let mut report = Report::failure(fault, "error: no state was restored");
             report.candidates = candidates.iter().map(|id| (*id).to_owned()).collect();
+            report.is_growing =
+                fault == Fault::Doubt && self.starts.problem == Some(Problem::Growth);
             AttemptState::Failed(self.now, report)
         };
         let state = match (self.claims.get(&0), self.starts.problem) {
             (None, _) | (_, Some(Problem::MissingSecret)) => AttemptState::Stuck(String::new()),
             (Some(claim), _) if claim.data != Data::Empty => failure(Fault::Other, &[]),
             (_, Some(Problem::Unreadable)) => failure(Fault::Denied, &[]),
-            (_, Some(Problem::Doubt)) if choice.is_empty() => {
+            (_, problem) if choice.is_empty() && (problem.is_some() || job.asks) => {
                 failure(Fault::Doubt, &["a.db", "b.db"])
             }
             _ => AttemptState::Succeeded(self.fill(choice)),
@@ -144,6 +157,10 @@ impl World {
 
     fn fill(&mut self, choice: String) -> Report {
         assert!(self.members.is_empty(), "a second cluster forms: {self:#?}");
+        assert!(
+            !self.starts.knows_original || !choice.is_empty(),
+            "a copy starts by itself: {self:#?}"
+        );
         let id = Id(self.uid());
         self.form(0, id);
         self.starts.filled = Some(self.claims[&0].uid);
@@ -176,7 +193,8 @@ impl World {
     /// Changes the setting, the target or the Job at any time. Before the first step, this applies the setting.
     pub(crate) fn disturb_start(&mut self) {
         let is_new = self.set.is_none() && self.cluster_id.is_none() && !self.seed_exists;
-        let problems = [Problem::Doubt, Problem::Unreadable, Problem::MissingSecret];
+        let problems =
+            [Problem::Doubt, Problem::Growth, Problem::Unreadable, Problem::MissingSecret];
         match self.rng.u32(..50) {
             _ if self.version == 0 && self.rng.bool() => self.lose_namespace(),
             0 => self.lose_namespace(),
@@ -207,6 +225,12 @@ impl World {
         }
         while self.starts.job.as_ref().is_some_and(|it| matches!(it.state, AttemptState::Running)) {
             self.advance_attempt();
+        }
+        let state = self.starts.job.as_ref().map(|job| &job.state);
+        if self.starts.knows_original
+            || matches!(state, Some(AttemptState::Failed(_, it)) if it.is_growing)
+        {
+            self.requests.choice.get_or_insert_with(|| "a.db".to_owned());
         }
         // A user deletes the filled PVC if its Job was lost, or if the source has changed during that Job.
         let restore = self.observe().observed.restore;

@@ -1,0 +1,86 @@
+//! Keeps the Job that tries `bootstrap.fromNewest` while the cluster lives. [`rules`] decides.
+
+mod rules;
+#[cfg(test)]
+mod tests;
+
+use k8s_openapi::api::batch::v1::Job;
+use k8s_openapi::jiff::Timestamp;
+use kube::api::{ListParams, PostParams};
+use kube::{Api, Client, ResourceExt as _};
+
+use self::rules::{Action, Check, Facts, Forecast};
+use super::desired::Cluster;
+use super::restore::new_cluster::state_of;
+use crate::api::added::{ExtendedCluster, ExtendedSchedule};
+use crate::api::bootstrap::RECOVERABLE;
+use crate::api::keys::{AFTER_BACKUPS, TEMPLATE_LABEL};
+use crate::backup::Outcome;
+use crate::backup::volume::join_archiver;
+use crate::objects::{Find as _, belongs_to, delete_exactly, reason};
+
+/// Starts or deletes the Job, and returns the forecast. An error shows in the forecast, and delays no repair.
+///
+/// A cluster without the setting needs no request to Kubernetes.
+pub(super) async fn keep(client: &Client, object: &ExtendedCluster, cluster: &Cluster) -> Forecast {
+    let from = object.added.spec.bootstrap.from_newest.as_ref();
+    let status = &object.extended_status();
+    let has_condition = status.conditions.iter().any(|it| it.type_ == RECOVERABLE);
+    if from.is_none() && !has_condition {
+        return Forecast::default();
+    }
+    if status.cluster_id.is_none() {
+        return Forecast::before_start();
+    }
+    let kept = async {
+        // Observe. The Job of a removed setting goes.
+        let jobs: Api<Job> = Api::namespaced(client.clone(), &cluster.namespace);
+        let job = jobs.find(&rules::job_name(cluster)).await?;
+        let job = job.filter(|job| belongs_to(job, &cluster.uid));
+        let Some(from) = from else {
+            if let Some(job) = &job {
+                delete_exactly(&jobs, job).await?;
+            }
+            return Ok(Forecast::default());
+        };
+        let check = match &job {
+            Some(job) => Some(read_check(client, job).await?),
+            None => None,
+        };
+        let schedules = &read_schedules(client, cluster).await?;
+
+        // Decide, and act.
+        let facts = Facts { cluster, object, from, status, schedules, now: Timestamp::now() };
+        let (forecast, action) = facts.decide(check.as_ref());
+        match (action, job) {
+            (Some(Action::Start), _) => {
+                let mut job = facts.job();
+                let spec = job.spec.get_or_insert_default();
+                join_archiver(client, &cluster.namespace, &from.target, spec).await?;
+                let job = object.added.spec.common_metadata.added_to(&job);
+                jobs.create(&PostParams::default(), &job).await?;
+            }
+            (Some(Action::Delete), Some(job)) => delete_exactly(&jobs, &job).await?,
+            _ => {}
+        }
+        Ok(forecast)
+    };
+    Box::pin(kept).await.unwrap_or_else(|error| Forecast::interrupted(status, &reason(&error)))
+}
+
+async fn read_check(client: &Client, job: &Job) -> kube::Result<Check> {
+    let annotation = |key| job.annotations().get(key).cloned().unwrap_or_default();
+    Ok(Check {
+        settings: annotation(TEMPLATE_LABEL),
+        backups: annotation(AFTER_BACKUPS),
+        started: job.creation_timestamp(),
+        state: state_of(job, Outcome::of(client, job).await?),
+    })
+}
+
+async fn read_schedules(client: &Client, cluster: &Cluster) -> kube::Result<Vec<ExtendedSchedule>> {
+    let api: Api<ExtendedSchedule> = Api::namespaced(client.clone(), &cluster.namespace);
+    let mut schedules = api.find_all(&ListParams::default()).await?.items;
+    schedules.retain(|schedule| schedule.spec.cluster_ref.name == cluster.name);
+    Ok(schedules)
+}
