@@ -9,7 +9,6 @@ import pki
 from backups import complete, scheduled, start
 from continuous import SECURED, archivers, keys
 from kube import (
-    NAMESPACE,
     annotate,
     apply,
     check,
@@ -80,11 +79,11 @@ def save_by_schedule(name: str, backup: str) -> None:
     complete(backup)
 
 
-def has_newer_backup_metric(name: str) -> bool:
-    """Returns whether the active operator reports the metric of the alert QuorateNewerBackup."""
-    operators = [pod["metadata"]["name"] for pod in get("pods", "", "-l", OPERATOR)["items"]]
-    pages = (kubectl("get", "--raw", f"/api/v1/namespaces/{NAMESPACE}/pods/{pod}:8080/proxy/metrics") for pod in operators)
-    return any(re.search(rf'^quorate_cluster_newer_backup{{.*"{name}".*}} 1$', page, re.MULTILINE) for page in pages)
+def has_metric(metric: str, name: str, value: int) -> bool:
+    """Returns whether the active operator reports this value for a cluster."""
+    operators = [pod["metadata"] for pod in get("pods", "", "-l", OPERATOR)["items"]]
+    pages = (kubectl("get", "--raw", f"/api/v1/namespaces/{pod['namespace']}/pods/{pod['name']}:8080/proxy/metrics") for pod in operators)
+    return any(re.search(rf'^{metric}{{.*"{name}".*}} {value}$', page, re.MULTILINE) for page in pages)
 
 
 class SuccessorScenarios:
@@ -129,7 +128,7 @@ class SuccessorScenarios:
             found = conditions(name).get("NewerBackup", {})
             check(found.get("status") == "True" and newer in found["message"], f"the condition is {found}")
             show(found["message"])
-            until(30, "the metric of the alert is 1", lambda: has_newer_backup_metric(name))
+            until(30, "the metric of the alert is 1", lambda: has_metric("quorate_cluster_newer_backup", name, 1))
             annotate(name, "accept-bootstrap", get("qc", name)["metadata"]["uid"])
             until(30, "the accepted start has no condition", lambda: "NewerBackup" not in conditions(name))
 

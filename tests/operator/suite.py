@@ -655,6 +655,7 @@ GROUPS = [
     ],
     ["helm_wait", "quiet_restart", "memory_limit", "late_time", "vault"],
     ["empty_successor", "old_bootstrap", "resume_successor", "restore_unplaced", "plugin_laptop", "plugin_undo"],
+    ["standby", "replaced_disks"],
     ["copy"],
     ["lose_everything"],
     # These end the operator or nodes, so nothing else runs meanwhile.
@@ -665,7 +666,7 @@ GROUPS = [
 ]
 SCENARIOS = [name for group in GROUPS for name in group]
 NEED_LAB = [
-    "memory_limit", "old_bootstrap", "resume_successor",
+    "memory_limit", "old_bootstrap", "resume_successor", "standby", "replaced_disks",
     "plugin_restore", "plugin_loss", "plugin_import", "plugin_console", "plugin_undo",
     "copy", "unreadable_data", "cut_followers", "lose_node", "delete_node", "lose_power", "grow", "static_volume", "away",
     "scrape", "rewind", "wrong_target", "corrupt_chunk", "lose_archiver", "slow_disk", "lose_everything",

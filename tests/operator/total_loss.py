@@ -1,26 +1,38 @@
-"""The scenario of suite.py for `bootstrap.fromNewest`."""
+"""The scenarios of suite.py for `bootstrap.fromNewest`."""
 
+import contextlib
 import dataclasses
 import json
+import os
+import re
+import shlex
 from typing import Any
 
 import pki
-from backups import OLD_KEY
+from backups import NEW_KEY, OLD_KEY, change
 from continuous import NAME, SECURED, archivers, keys, uploaded
 from kube import (
+    CONTEXT,
     NAMESPACE,
     TOP,
     apply,
     check,
+    cluster,
+    conditions,
+    follow,
     get,
     kubectl,
     patch,
     ready,
+    reported,
     run,
+    temporary,
     uids,
     until,
 )
-from security import DENIED, manifest, refused
+from plugin import quorate, show
+from security import DENIED, ctl, manifest, refused
+from successors import color_of, has_metric, lose, save_by_schedule
 
 LOSSES = 3
 SITE = f"{NAMESPACE}-lost"
@@ -45,6 +57,7 @@ def install(target: Json) -> None:
     pki.write(KEY_SECRET, {"key": OLD_KEY})
     backup = {
         "schedule": "0 0 29 2 *",
+        "immediate": True,
         "continuous": {"interval": "1s"},
         "encryption": {"secretRef": {"name": KEY_SECRET}},
         "target": target,
@@ -81,6 +94,7 @@ def check_start(status: Json, lost: Lost | None, target: Json) -> None:
     if lost is None:
         check("source" not in result and not found, f"the first cluster has {len(found)} keys from {result}")
         return
+    check(f"is from {result['dataTime']}, and was" in result["message"], "the status lacks the age of the data")
     missing = lost.archived - pairs(found)
     check(not missing, f"{len(missing)} archived writes are missing")
     backups = backups_of(lost.cluster_id, target)
@@ -91,6 +105,41 @@ def check_start(status: Json, lost: Lost | None, target: Json) -> None:
     check(revision > max(archived, lost.served_revision), f"the revision went back to {revision}")
 
 
+def forecast(name: str, reason: str, words: str = "") -> None:
+    """Waits until the condition Recoverable has this reason and these words, and the metric of the alert agrees."""
+
+    def message() -> str:
+        found = conditions(name).get("Recoverable", {})
+        check(found.get("reason") == reason and words in found["message"], f"it has {found}")
+        check(has_metric("quorate_cluster_recoverable", name, int(reason == "NewestState")), "the metric differs")
+        return found["message"]
+
+    show(until(60, f"the forecast is {reason}", message))
+
+
+def check_first_backup() -> None:
+    """Checks that `immediate` needs one attempt, and that this cluster would come back afterwards."""
+    until(60, "the first backup is complete", lambda: get("qbs", NAME).get("status", {}).get("lastSuccess"))
+    check(len(get("qb")["items"]) == 1, kubectl("get", "qb"))
+    forecast(NAME, "NewestState")
+
+
+def check_mistakes_show(target: Json) -> None:
+    """Checks that a wrong key and a moved schedule show while the cluster lives, and that a backup renews the answer."""
+    pki.write("wrong-key", {"key": NEW_KEY})
+    patch(NAME, {"bootstrap": {"fromNewest": {"encryption": {"secretRef": {"name": "wrong-key"}}}}})
+    forecast(NAME, "CheckFailed", "key")
+    patch(NAME, {"bootstrap": {"fromNewest": {"encryption": {"secretRef": {"name": KEY_SECRET}}}}})
+    forecast(NAME, "NewestState")
+    ctl(NAME, "put", "stock/1", "7")
+    save_by_schedule(NAME, "second")
+    forecast(NAME, "NewestState", f"revision {keys(NAME)[1]},")
+    change(NAME, target={"s3": {"prefix": target["s3"]["prefix"] + "-typo"}})
+    forecast(NAME, "OtherTarget", "-typo")
+    screen = run("kubectl", "quorate", "status", NAME, "--context", os.environ[CONTEXT], "--namespace", SITE)
+    check(re.search("After a loss: +warning: the schedule", screen) and "old at the start" in screen, screen)
+
+
 def check_setting_is_spent() -> None:
     """Checks that a running cluster takes a change and the removal of the setting without any effect."""
     before = uids(NAME), keys(NAME), get("qc", NAME)["status"]["bootstrap"]
@@ -98,6 +147,7 @@ def check_setting_is_spent() -> None:
         patch(NAME, {"bootstrap": {"fromNewest": setting}})
         status = ready(NAME)
         check((uids(NAME), keys(NAME), status["bootstrap"]) == before, f"fromNewest: {setting} has changed the cluster")
+    check("Recoverable" not in conditions(NAME) and "forecast" not in status, "the forecast outlives the setting")
 
 
 class TotalLossScenarios:
@@ -115,10 +165,61 @@ class TotalLossScenarios:
                 status = ready(NAME, 240)
                 check_start(status, lost, target)
                 self.use_as_user(losses)
+                check_first_backup()
                 if losses < LOSSES:
                     lost = self.write_until_lost(status["clusterID"])
                 else:
+                    check_mistakes_show(target)
                     check_setting_is_spent()
+
+    def standby(self: Any) -> None:
+        """A waiting cluster sees the archive of its original grow. After the archiver has stopped, it still needs a choice."""
+        check(self.s3, "this scenario needs --s3")
+        name = "standby"
+        target = self.target(name)
+        # This archiver stands for another Kubernetes cluster, where the original has the namespace and name of the standby.
+        variables = {"SNAPSHOT_OWNER": f"{NAMESPACE}/{name}", "AWS_ENDPOINT_URL": self.s3, "AWS_REGION": "us-east-1"}
+        place = f"s3://{target['s3']['bucket']}/{target['s3']['prefix']}"
+        archiver = {
+            "name": "main", "image": self.image, "imagePullPolicy": "IfNotPresent",
+            "args": ["snapshot", "follow", f"{place}/archive", "--endpoints=http://original:2379"],
+            "env": [{"name": key, "value": value} for key, value in variables.items()],
+            "envFrom": [{"secretRef": target["s3"]["credentialsSecretRef"]}],
+        }
+        with self.cluster("original", 1), contextlib.ExitStack() as undo:
+            undo.callback(lose, name)
+            ctl("original", "put", "color", "red")
+            with temporary("v1", "Pod", "far-archiver", spec={"containers": [archiver]}):
+                listing = ["exec", "far-archiver", "--", "quorate", "snapshot", "list", place]
+                until(60, "the archive has its owner", lambda: "NEWEST" in kubectl(*listing))
+                apply(cluster(name, 1, bootstrap={"fromNewest": {"target": target}}))
+                check("still grows" in reported(name, "BootstrapInDoubt"), "the standby misses the growth")
+            until(90, "a Job finds the archive silent", lambda: "seen alive" in conditions(name)["Ready"]["message"])
+            message = reported(name, "BootstrapInDoubt")
+            show(message)
+            check(not uids(name), "the standby has started")
+            kubectl(*shlex.split(message.split("`")[1])[1:])
+            ready(name)
+            check(color_of(name) == "red", "the standby lacks the key of its original")
+            forecast(name, "OtherCluster")
+
+    def replaced_disks(self: Any) -> None:
+        """A restored cluster is lost with its new PVCs. Its successor says that the remaining PVCs hold replaced data."""
+        name = "replaced"
+        with contextlib.ExitStack() as undo:
+            undo.callback(lose, name)
+            with self.cluster(name, 1):
+                former_id = ready(name)["clusterID"]
+                backup = self.save(name)["fromBackup"]["backupRef"]["name"]
+                undo.callback(kubectl, "delete", "qb", backup)
+                quorate("restore", name, f"--backup={backup}", "--yes")
+            kubectl("delete", "pvc", f"restored1-{name}-0", "--ignore-not-found")
+            apply(cluster(name, 1))
+            message = reported(name, "DisksOfAnotherCluster")
+            show(message)
+            check("hold replaced data" in message, "the advice hides the restore")
+            follow(message.rsplit(";", 1)[1])
+            check(ready(name)["clusterID"] == former_id, "the replaced cluster has not come back")
 
     def use_as_user(self: Any, losses: int) -> None:
         """Reads the order of each former cluster with the user's new certificate, and adds one."""
