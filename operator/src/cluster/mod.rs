@@ -189,9 +189,7 @@ async fn advance(
     let facts =
         Facts { cluster, observed, plan: &plan, failures: &failures, generation, operator, now };
     let old = object.extended_status();
-    let slow_disk = slow_disks.condition(cluster);
-    let obstacle = start.details.obstacle.clone().or_else(|| objects.obstacle.clone());
-    let remarks = Remarks { obstacle, hint, out_of_memory: objects.out_of_memory(), slow_disk };
+    let remarks = Remarks { hint, ..remarks(cluster, objects, start, &slow_disks) };
     let mut new = start.status(&facts, &old, &remarks);
     new.released.security = security.status.clone();
     status::add_security_conditions(&mut new.released, &old, progress.condition(), &facts);
@@ -222,9 +220,8 @@ async fn advance(
         security.sync_users(cluster, observed).await?;
     }
     let pause = if security.is_busy { pause.min(WHILE_WAITING) } else { pause };
-    let is_asleep = cluster.wanted.hibernated && plan == Plan::Settled && !new.is("Degraded");
     let idle = security.into_idle(slow_disks, forecast.pause);
-    Ok((pause, idle.filter(|_| new.is("Ready") || is_asleep)))
+    Ok((pause, idle.filter(|_| may_idle(cluster, &plan, &new))))
 }
 
 /// Returns the cluster with the ports of its next pod. For a new cluster, this also observes the restore Job.
@@ -242,6 +239,20 @@ async fn settle(
         settled = security.settle(cluster, observed).await?;
     }
     Ok((settled, start))
+}
+
+fn remarks(cluster: &Cluster, objects: &Objects, start: &Start, slow_disks: &SlowDisks) -> Remarks {
+    Remarks {
+        obstacle: start.details.obstacle.clone().or_else(|| objects.obstacle.clone()),
+        hint: None,
+        out_of_memory: objects.out_of_memory(),
+        slow_disk: slow_disks.condition(cluster),
+    }
+}
+
+fn may_idle(cluster: &Cluster, plan: &Plan, status: &ClusterStatus) -> bool {
+    let is_asleep = cluster.wanted.hibernated && *plan == Plan::Settled && !status.is("Degraded");
+    status.is("Ready") || is_asleep
 }
 
 fn job_error(cluster: &Cluster) -> Option<String> {
