@@ -14,6 +14,8 @@ use crate::storage::backup::file_of_buckets;
 /// With few keys and values, a restored cluster often repeats a revision of the original.
 const KEYS: [&str; 3] = ["config", "heartbeat", "lock"];
 const VALUES: [&str; 2] = ["a", "b"];
+const FIRST_USERS: Users = Users { revision: 2, role: 0 };
+const BUMP: i64 = 1000;
 
 /// The users: their auth revision, and the name of their one role.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -24,6 +26,10 @@ pub(super) struct Users {
 
 /// A revision with all its predecessors.
 pub(super) struct State {
+    /// The period that has created this state.
+    pub(super) id: usize,
+    /// The ID of the first state with this revision and these keys. No reader can tell such states apart.
+    pub(super) content: usize,
     pub(super) revision: i64,
     /// The stored row of each key.
     pub(super) keys: BTreeMap<Bytes, Bytes>,
@@ -38,6 +44,8 @@ pub(super) struct Period {
     pub(super) state: Rc<State>,
     pub(super) users: Users,
     pub(super) id: u64,
+    /// Counts the restores, rollbacks and losses. Within one epoch, the history only grows.
+    pub(super) epoch: u32,
 }
 
 pub(super) struct Cluster {
@@ -58,6 +66,16 @@ impl State {
         std::iter::successors(Some(self), |state| state.previous.as_ref())
     }
 
+    /// Whether this state is `other`, or comes from `other`.
+    pub(super) fn descends_from(self: &Rc<Self>, other: &Self) -> bool {
+        self.history().find(|it| it.revision <= other.revision).is_some_and(|it| it.id == other.id)
+    }
+
+    fn empty(id: usize) -> Rc<Self> {
+        let keys = BTreeMap::new();
+        Rc::new(Self { id, content: 0, revision: 1, keys, changed: Vec::new(), previous: None })
+    }
+
     /// Returns the watch events of this revision.
     pub(super) fn changes(&self) -> Changes {
         let mut changes = Changes::default();
@@ -73,10 +91,13 @@ impl State {
 
 impl Cluster {
     pub(super) fn new(now_ms: i64) -> Self {
-        let state =
-            State { revision: 1, keys: BTreeMap::new(), changed: Vec::new(), previous: None };
-        let users = Users { revision: 2, role: 0 };
-        let periods = vec![Period { from_ms: now_ms, state: Rc::new(state), users, id: 1 }];
+        let periods = vec![Period {
+            from_ms: now_ms,
+            state: State::empty(0),
+            users: FIRST_USERS,
+            id: 1,
+            epoch: 0,
+        }];
         Self { periods, compacted: 0, process: 0, stale_member: None, first_id: 1 }
     }
 
@@ -101,7 +122,7 @@ impl Cluster {
 
     /// Puts or deletes one or two keys.
     pub(super) fn write(&mut self, now_ms: i64, rng: &mut fastrand::Rng) {
-        let previous = Rc::clone(&self.now().state);
+        let previous = &self.now().state;
         let revision = previous.revision + 1;
         let mut keys = previous.keys.clone();
         let first = rng.usize(..KEYS.len());
@@ -119,8 +140,32 @@ impl Cluster {
                 keys.insert(key.clone(), stored::encode(key, value.as_bytes(), numbers));
             }
         }
-        let state = State { revision, keys, changed, previous: Some(previous) };
+        self.advance(now_ms, revision, keys, changed);
+    }
+
+    fn advance(
+        &mut self,
+        now_ms: i64,
+        revision: i64,
+        keys: BTreeMap<Bytes, Bytes>,
+        changed: Vec<Bytes>,
+    ) {
+        let id = self.periods.len();
+        let content = self.content_of(revision, &keys).unwrap_or(id);
+        let previous = Some(Rc::clone(&self.now().state));
+        let state = State { id, content, revision, keys, changed, previous };
         self.change(now_ms, |period| period.state = Rc::new(state));
+    }
+
+    /// Returns [`State::content`], if the cluster has ever had these keys at this revision.
+    pub(super) fn content_of(&self, revision: i64, keys: &BTreeMap<Bytes, Bytes>) -> Option<usize> {
+        self.periods.iter().position(|it| it.state.revision == revision && it.state.keys == *keys)
+    }
+
+    /// Raises the revision, as a restore with `--bump-revision` does.
+    pub(super) fn bump(&mut self, now_ms: i64) {
+        self.compacted = self.now().state.revision + BUMP;
+        self.advance(now_ms, self.compacted, self.now().state.keys.clone(), Vec::new());
     }
 
     pub(super) fn change_users(&mut self, now_ms: i64, role: u8) {
@@ -133,17 +178,24 @@ impl Cluster {
     pub(super) fn roll_back(&mut self, now_ms: i64, revisions: usize, id: u64) {
         let state = self.now().state.history().take(revisions + 1).last();
         let state = Rc::clone(state.expect("a history has its state"));
-        let first = self.periods.iter().find(|period| Rc::ptr_eq(&period.state, &state));
-        let users = first.expect("each state had a period").users;
+        let users = self.periods[state.id].users;
         self.compacted = self.compacted.min(state.revision);
         self.process += 1;
-        self.periods.push(Period { from_ms: now_ms, state, users, id });
+        self.periods.push(Period {
+            from_ms: now_ms,
+            state,
+            users,
+            id,
+            epoch: self.now().epoch + 1,
+        });
     }
 
     /// Loses all data, and starts empty under a new ID.
     pub(super) fn create_again(&mut self, now_ms: i64) {
         let id = self.now().id + 1;
-        self.periods.extend(Self::new(now_ms).periods.into_iter().map(|it| Period { id, ..it }));
+        let state = State::empty(self.periods.len());
+        let epoch = self.now().epoch + 1;
+        self.periods.push(Period { from_ms: now_ms, state, users: FIRST_USERS, id, epoch });
         self.first_id = id;
         self.compacted = 0;
         self.process += 1;
@@ -158,16 +210,15 @@ impl Cluster {
     }
 
     /// Returns the period and the compaction of a member. Even without a quorum, a member may be up to date.
-    pub(super) fn member(&self, has_quorum: bool) -> (&Period, i64) {
-        match self.stale_member.filter(|_| !has_quorum) {
-            Some((position, compacted)) => (&self.periods[position], compacted),
-            None => (self.now(), self.compacted),
-        }
+    pub(super) fn member(&self, has_quorum: bool) -> (usize, i64) {
+        let stale = self.stale_member.filter(|_| !has_quorum);
+        stale.unwrap_or((self.periods.len() - 1, self.compacted))
     }
 
     /// Returns the file that `Maintenance.Snapshot` would send.
     pub(super) fn snapshot(&self, has_quorum: bool) -> Vec<u8> {
-        let (Period { state, users, .. }, compacted) = self.member(has_quorum);
+        let (period, compacted) = self.member(has_quorum);
+        let Period { state, users, .. } = &self.periods[period];
         let kept = state.history().find(|state| state.revision == compacted);
         let mut rows = Vec::new();
         for state in state.history() {

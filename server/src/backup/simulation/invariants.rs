@@ -1,58 +1,25 @@
-//! Compares the restores of an archive with the model.
+//! Compares the commands with the expectations of the model. No check reads the text of an error.
 
-use std::collections::BTreeMap;
-
-use bytes::Bytes;
-
-use super::cluster::{Period, Users};
+use super::commands::{self, Restored};
+use super::model::{Model, Object, Reach};
 use super::process::poll;
 use super::{Violation, World};
-use crate::backup::archive::{
-    Archive, ArchiveError, Catalog, Range, Reason, Target, TimelineId, time_text,
-};
-use crate::backup::archiver::PAUSE_MS_MAX;
-use crate::mvcc::stored;
-use crate::storage::etcd::read_users;
+use crate::backup::archive::{ArchiveError, Range, Span, Target, TimelineId, time_text};
 
-const RIGHT: &str = "a restore equals the model or is refused";
+const RIGHT: &str = "a restore equals the model";
+pub(super) const UNREFUSED: &str = "a command refuses only if the model predicts that";
 const NEWEST: &str = "the newest state has all that was archived";
-const OFFERED: &str = "an offered point can be restored";
+const OFFERED: &str = "status offers exactly the restorable points";
+const VERIFIED: &str = "verify reports exactly the damaged archives";
 const KEPT: &str = "retention and merges keep restorable points";
 const UNDISPLACED: &str = "retention keeps a current backup, and a stale one that goes beyond it";
+const PRUNED: &str = "retention deletes the history before the oldest snapshot";
 const RECOVERS: &str = "the archive recovers after the last fault";
 
-/// A restore to a time may lack the changes of 5 s. Clocks may also differ by that much unnoticed.
-const TIME_ERROR_MS: i64 = 12_000;
+type Checked = Result<(), Violation>;
 
-/// The result of a restore.
-#[derive(Debug)]
-pub(super) struct Restored {
-    revision: i64,
-    keys: BTreeMap<Bytes, Bytes>,
-    users: Users,
-    is_users_noted: bool,
-}
-
-/// From this revision on, a new cluster does not repeat the keys of a lost cluster by chance.
-const UNIQUE_REVISION_MIN: i64 = 20;
-
-/// The highest revisions of the backups with and without a quorum.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Reach {
-    current: Option<i64>,
-    stale: Option<i64>,
-}
-
-/// A revision of a timeline.
-pub(super) type Point = (TimelineId, i64);
-
-fn violation(invariant: &'static str, text: String) -> Result<(), Violation> {
+pub(super) fn violation(invariant: &'static str, text: String) -> Checked {
     Err(Violation { invariant, text })
-}
-
-/// A lone snapshot stops being a timeline once an archiver has reached its revision.
-fn is_followed(range: &Range) -> bool {
-    range.timeline.reason != Reason::Saved
 }
 
 /// Runs work whose requests do not yield.
@@ -65,347 +32,335 @@ pub(super) fn at_once<T>(work: impl Future<Output = T>) -> T {
     }
 }
 
-pub(super) async fn restore(
-    archive: &Archive,
-    catalog: &Catalog,
-    target: Target<'_>,
-    timeline: Option<TimelineId>,
-) -> Result<Restored, ArchiveError> {
-    let point = archive.locate(catalog, target, timeline).await?;
-    let mut keys = BTreeMap::new();
-    let plan = archive.replay(&point, |row| {
-        if !row.key.is_tombstone() {
-            keys.insert(stored::key(&row.stored).expect("a row has a key"), row.stored);
-        }
-    });
-    let plan = plan.await?;
-    let users = read_users(&plan.base.image)?;
-    let users =
-        Users { revision: users.revision(), role: users.role_names()[0].as_bytes()[0] - b'a' };
-    Ok(Restored {
-        revision: point.revision,
-        keys,
-        users,
-        is_users_noted: plan.users_note.is_some(),
-    })
+/// The parts of an archive that must survive the running jobs.
+#[derive(Default)]
+pub(super) struct Retained {
+    states: Reach,
+    /// The states that must be restorable once all offline objects are back.
+    thawed: Reach,
+    /// The confirmed times of each intact chunk, with its writer.
+    spans: Vec<(Option<u32>, Span)>,
+    /// The period and the content of the newest restorable end.
+    newest: Option<(usize, usize)>,
+    /// The highest revision, if only a snapshot without a quorum has it.
+    stale_revision: Option<i64>,
 }
 
-impl Restored {
-    fn has_keys_of(&self, period: &Period) -> bool {
-        period.state.revision == self.revision && period.state.keys == self.keys
+impl Retained {
+    pub(super) fn by_merge(model: &Model<'_>) -> Self {
+        let spans = model.chunks().filter(|it| it.is_intact).map(|it| (it.writer, it.span));
+        Self { states: model.restorable.clone(), spans: spans.collect(), ..Self::default() }
+    }
+
+    pub(super) fn by_retention(model: &Model<'_>, doomed: &[String]) -> Self {
+        let mut ends = model.ends();
+        ends.retain(|end| model.is_restorable(end));
+        let revision = |it: &&Object| (it.last().revision, it.reading.has_quorum);
+        let highest = model.objects.iter().max_by_key(revision);
+        let stale = highest.filter(|it| it.is_intact && !it.reading.has_quorum);
+        // A user may delete the last snapshot on purpose. An earlier one goes only if a later backup replaces it.
+        let kept = model.bases().filter(|it| !it.is_void).filter_map(|it| it.snapshot.as_ref());
+        let last_kept = kept.filter(|it| !doomed.contains(it)).max();
+        ends.retain(|end| end.snapshot.as_ref() <= last_kept);
+        Self {
+            states: model.retained(doomed),
+            thawed: Model::thawed(model.shared).retained(doomed),
+            newest: model.newest(&ends).map(|end| (model.period_of(end), end.last().content)),
+            stale_revision: stale.map(|it| it.last().revision),
+            ..Self::default()
+        }
     }
 }
 
 impl World<'_> {
-    fn restore(
+    pub(super) fn restore(
         &self,
         target: Target<'_>,
         timeline: Option<TimelineId>,
     ) -> Result<Restored, ArchiveError> {
-        at_once(async {
-            restore(
-                &self.reader,
-                &self.reader.catalog_for(target, timeline).await?,
-                target,
-                timeline,
-            )
-            .await
-        })
+        at_once(commands::restore(&self.reader(), target, timeline))
     }
 
-    /// Returns the true times of the periods that satisfy a condition, each with its end.
-    fn times_of(&self, condition: impl Fn(&Period) -> bool) -> Vec<(i64, i64)> {
-        let cluster = self.shared.cluster.borrow();
-        let starts = cluster.periods.iter().map(|period| period.from_ms);
-        let ends = starts.skip(1).chain([self.shared.clocks.borrow().now_ms]);
-        let periods = cluster.periods.iter().zip(ends).filter(|(period, _)| condition(period));
-        periods.map(|(period, to_ms)| (period.from_ms, to_ms)).collect()
-    }
-
-    /// The cluster had these keys, and had these users at about that time, unless the restore says otherwise.
-    pub(super) fn check_state(&self, restored: &Restored) -> Result<(), Violation> {
-        let with_keys = self.times_of(|period| restored.has_keys_of(period));
-        let with_users = self.times_of(|period| period.users == restored.users);
-        let is_together = with_keys.iter().any(|keys| {
-            with_users.iter().any(|users| users.0 <= keys.1 && keys.0 <= users.1 + TIME_ERROR_MS)
-        });
-        if with_keys.is_empty() || !is_together && !restored.is_users_noted {
-            return violation(RIGHT, format!("the cluster never had {restored:?}"));
-        }
-        Ok(())
-    }
-
-    /// The cluster had the state at a moment at which some clock showed that time.
-    fn check_time(&self, restored: &Restored, time_ms: i64) -> Result<(), Violation> {
-        self.check_state(restored)?;
-        let clocks = self.shared.clocks.borrow();
-        // A new process takes a small jump for a pause.
-        let error_ms = TIME_ERROR_MS + if self.has_jumped() { PAUSE_MS_MAX } else { 0 };
-        let is_right = self
-            .times_of(|period| restored.has_keys_of(period))
-            .iter()
-            .any(|(from_ms, to_ms)| clocks.showed(time_ms, from_ms - error_ms, to_ms + error_ms));
-        match is_right {
+    pub(super) fn check_state(&mut self, model: &Model<'_>, restored: &Restored) -> Checked {
+        self.outcome.restores += 1;
+        match model.has_had(restored) {
             true => Ok(()),
-            false => {
-                violation(RIGHT, format!("at {time_ms}, the cluster did not have {restored:?}"))
+            false => violation(RIGHT, format!("the cluster never had {restored:?}")),
+        }
+    }
+
+    /// Restores the newest state, and makes one other request.
+    pub(super) fn check_restores(&mut self) -> Checked {
+        let shared = self.shared.clone();
+        let model = Model::of(&shared);
+        let mut rng = self.draws.checks.fork();
+        let result = self.restore(Target::Newest, None);
+        let ends = model.ends();
+        if model.has_marker && model.newest(&ends).is_some_and(|end| model.is_restorable(end)) {
+            self.outcome.newest_requests += 1;
+            self.outcome.doubts += u64::from(result.is_err());
+        }
+        self.check_newest(&model, &ends, &result)?;
+        let Some(object) = rng.choice(&model.objects) else { return Ok(()) };
+        match rng.u32(..6) {
+            0 => self.check_resume(&model),
+            1 => result.map_or(Ok(()), |first| self.check_other_member(&first)),
+            2 | 3 if object.span != Span::default() => {
+                let Span { from_ms, to_ms } = object.span;
+                let time_ms = rng.i64(from_ms.max(to_ms - 12_000)..=to_ms);
+                self.check_time(&model, time_ms, None, model.demands_time(object, time_ms))
+            }
+            _ => {
+                let revision = object.states[rng.usize(..object.states.len())].revision;
+                self.check_revision(&model, object.timeline, revision, false)
             }
         }
     }
 
-    /// Restores the newest state, a random revision and a random time.
-    pub(super) fn check_restores(&mut self) -> Result<(), Violation> {
-        if let Ok(restored) = self.restore(Target::Newest, None) {
-            self.check_state(&restored)?;
-            self.check_newest(&restored)?;
-            self.restores += 1;
+    fn check_newest(
+        &mut self,
+        model: &Model<'_>,
+        ends: &[&Object],
+        result: &Result<Restored, ArchiveError>,
+    ) -> Checked {
+        match result {
+            Ok(restored) => match model.later_than(restored, ends) {
+                Some(end) => violation(NEWEST, format!("{} is later than {restored:?}", end.path)),
+                None => self.check_state(model, restored),
+            },
+            Err(error) if model.demands_newest(ends) => {
+                violation(UNREFUSED, format!("the newest state: {error}"))
+            }
+            Err(error) => {
+                (self.trace)(format_args!("the newest state is refused: {error}"));
+                Ok(())
+            }
         }
-        let Ok(catalog) = at_once(self.reader.catalog()) else { return Ok(()) };
-        let ranges = [catalog.ranges(), catalog.disputed()].concat();
-        let Some(range) = self.rng.choice(&ranges) else { return Ok(()) };
-        let revision = self.rng.i64(range.from_revision..=range.to_revision);
-        if let Ok(restored) = self.restore(Target::Revision(revision), Some(range.timeline.id)) {
-            self.check_state(&restored)?;
-            self.restores += 1;
+    }
+
+    /// `resume` gives the newest state of the last cluster ID. A person's choice passes each doubt.
+    pub(super) fn check_resume(&mut self, model: &Model<'_>) -> Checked {
+        let mut ends = model.ends();
+        let Some(cluster) = model.newest(&ends).map(|end| end.cluster) else { return Ok(()) };
+        // The name of an orphan's cluster is lost.
+        ends.retain(|end| end.cluster == cluster || end.is_orphan && end.writer.is_some());
+        (self.trace)(format_args!("resuming cluster {cluster}"));
+        let automatic = at_once(commands::resume(&self.reader(), cluster, false));
+        self.check_newest(model, &ends, &automatic)?;
+        let chosen = at_once(commands::resume(&self.reader(), cluster, true));
+        let usable = model.ends_among(|it| {
+            it.cluster == cluster && it.reading.has_quorum && model.is_restorable(it)
+        });
+        let candidates = model.open_ends(&usable);
+        match &chosen {
+            _ if automatic.is_ok() => self.check_newest(model, &ends, &chosen),
+            Ok(restored)
+                if !usable.is_empty()
+                    && candidates.iter().all(|it| model.later_than(restored, &[it]).is_some()) =>
+            {
+                violation(
+                    NEWEST,
+                    format!("a choice gives {restored:?}, which is older than each candidate"),
+                )
+            }
+            Ok(restored) => self.check_state(model, restored),
+            Err(error) if model.has_marker && !usable.is_empty() => {
+                violation(UNREFUSED, format!("a choice: {error}"))
+            }
+            Err(_) => Ok(()),
         }
-        let time_ms = self.rng.i64(range.span.from_ms..=range.span.to_ms);
-        if let Ok(restored) = self.restore(Target::Time(&time_text(time_ms)), None) {
-            self.check_time(&restored, time_ms)?;
-            self.restores += 1;
+    }
+
+    /// The flags that a restore prints give the next member the same state.
+    fn check_other_member(&self, first: &Restored) -> Checked {
+        match self.restore(Target::Revision(first.revision), Some(first.timeline)) {
+            Ok(other) if other.keys == first.keys && other.users == first.users => Ok(()),
+            other => violation(RIGHT, format!("one member has {first:?}, and the next {other:?}")),
+        }
+    }
+
+    fn check_revision(
+        &mut self,
+        model: &Model<'_>,
+        timeline: TimelineId,
+        revision: i64,
+        is_offered: bool,
+    ) -> Checked {
+        let states = model.states_at(timeline, revision);
+        let are_restorable = states.iter().all(|it| model.restorable.contains(&(timeline, it.id)));
+        let is_forked = states.iter().any(|it| it.content != states[0].content);
+        let mut chunks: Vec<&Object> =
+            model.chunks().filter(|it| it.timeline == timeline).collect();
+        chunks.sort_by_key(|chunk| model.epoch(chunk));
+        let latest =
+            chunks.iter().flat_map(|it| &it.states[1..]).rfind(|it| it.revision == revision);
+        let request = || format!("revision {revision} of timeline {timeline}");
+        match self.restore(Target::Revision(revision), Some(timeline)) {
+            Ok(restored) if !restored.has_notes && latest.is_some_and(|it| !restored.is(it)) => {
+                violation(RIGHT, format!("{} silently gives the abandoned {restored:?}", request()))
+            }
+            Ok(restored) if states.iter().any(|state| restored.is(state)) => {
+                self.check_state(model, &restored)
+            }
+            Ok(restored) => violation(RIGHT, format!("{} is not {restored:?}", request())),
+            Err(ArchiveError::Refused(_)) if model.hides_branch(timeline, revision) => Ok(()),
+            Err(error) if is_offered && !is_forked => {
+                violation(OFFERED, format!("{}: {error}", request()))
+            }
+            Err(error) if are_restorable && model.has_marker => {
+                violation(UNREFUSED, format!("{}: {error}", request()))
+            }
+            Err(_) => Ok(()),
+        }
+    }
+
+    fn check_time(
+        &mut self,
+        model: &Model<'_>,
+        time_ms: i64,
+        timeline: Option<TimelineId>,
+        is_demanded: bool,
+    ) -> Checked {
+        match self.restore(Target::Time(&time_text(time_ms)), timeline) {
+            Ok(restored) if model.has_had_at(&restored, time_ms) => {
+                self.check_state(model, &restored)?;
+                self.check_other_member(&restored)
+            }
+            Ok(restored) => {
+                violation(RIGHT, format!("at {time_ms}, the cluster did not have {restored:?}"))
+            }
+            Err(error) if is_demanded => {
+                violation(UNREFUSED, format!("time {time_ms} of {timeline:?}: {error}"))
+            }
+            Err(_) => Ok(()),
+        }
+    }
+
+    /// Verifies the archive, and compares the ranges that `status` then shows with the model and with restores.
+    pub(super) fn check_offers(&mut self) -> Checked {
+        let shared = self.shared.clone();
+        let model = Model::of(&shared);
+        let reader = self.reader();
+        let read =
+            async { Ok((reader.verify(&mut |_, _| {}).await?, reader.intact_catalog().await?)) };
+        let (findings, catalog) = match at_once::<Result<_, ArchiveError>>(read) {
+            Ok(read) => read,
+            Err(error) if model.has_marker => {
+                return violation(UNREFUSED, format!("verify: {error}"));
+            }
+            Err(_) => return Ok(()),
+        };
+        self.log_objects();
+        let damaged = model.objects.iter().filter(|it| !it.is_intact && !it.is_orphan).count();
+        let found = findings.defects.len();
+        if found < damaged || found > damaged && damaged == 0 && !model.lacks_objects() {
+            return violation(VERIFIED, format!("it finds {:?}", findings.defects));
+        }
+
+        let ranges = [catalog.ranges(), catalog.disputed(), catalog.stale()].concat();
+        for chunk in model.chunks().filter(|chunk| model.is_restorable(chunk)) {
+            let revision = chunk.last().revision;
+            let mut own = ranges.iter().filter(|range| range.timeline.id == chunk.timeline);
+            let has_revision =
+                own.clone().any(|it| (it.from_revision..=it.to_revision).contains(&revision));
+            let has_time = own.any(|range| range.span.contains(chunk.span.to_ms));
+            let is_missing =
+                !has_revision || !has_time && model.demands_time(chunk, chunk.span.to_ms);
+            if is_missing {
+                return violation(OFFERED, format!("no range has the end of {}", chunk.path));
+            }
+        }
+        let mut rng = self.draws.checks.fork();
+        for range in rng.choose_multiple(&ranges, 3) {
+            let Range { timeline, from_revision, to_revision, span } = *range;
+            let revision = if rng.bool() { from_revision } else { to_revision };
+            self.check_revision(&model, timeline.id, revision, true)?;
+            let time_ms = [span.from_ms, rng.i64(span.from_ms..=span.to_ms)][rng.usize(..2)];
+            let mut others =
+                model.chunks().filter(|it| it.timeline == timeline.id && it.span.contains(time_ms));
+            let first = others.next().and_then(|chunk| chunk.writer);
+            let may_disagree =
+                others.any(|chunk| chunk.writer != first) && model.may_dispute(time_ms);
+            // A snapshot without a quorum may have any age.
+            if model.bases().all(|it| it.timeline != timeline.id || it.reading.has_quorum) {
+                self.check_time(&model, time_ms, Some(timeline.id), !may_disagree)?;
+            }
         }
         Ok(())
     }
 
-    /// No state that the archive can restore by its timeline came after the newest state.
-    fn check_newest(&self, newest: &Restored) -> Result<(), Violation> {
-        let newest_ms =
-            self.times_of(|period| newest.has_keys_of(period)).last().map(|times| times.1);
-        let catalog = at_once(self.reader.catalog()).expect("a restore has listed it");
-        // Without a quorum, only a higher revision shows that a snapshot is newer.
-        let mut stale = catalog.stale();
-        stale.retain(|range| range.to_revision > newest.revision);
-        let ranges = [catalog.ranges(), catalog.disputed(), stale].concat();
-        let ends: BTreeMap<TimelineId, i64> =
-            ranges.iter().fold(BTreeMap::new(), |mut ends, range| {
-                let end = ends.entry(range.timeline.id).or_insert(0);
-                *end = range.to_revision.max(*end);
-                ends
-            });
-        for (id, end) in ends {
-            let target = Target::Revision(end);
-            let Ok(other) = at_once(restore(&self.reader, &catalog, target, Some(id))) else {
-                continue;
-            };
-            let other_ms =
-                self.times_of(|period| other.has_keys_of(period)).first().map(|times| times.0);
-            if other_ms > newest_ms {
+    pub(super) fn check_retained(&mut self, retained: &Retained) -> Checked {
+        let shared = self.shared.clone();
+        let model = Model::of(&shared);
+        let reach = model.reach(|state| state.content);
+        let thawed = Model::thawed(&shared).reach(|state| state.content);
+        let states = retained.states.iter().map(|it| (it, &reach));
+        for (&(timeline, id), reach) in states.chain(retained.thawed.iter().map(|it| (it, &thawed)))
+        {
+            if !reach.contains(&(timeline, model.state(id).content)) {
+                let revision = model.state(id).revision;
                 return violation(
-                    NEWEST,
-                    format!("it is {newest:?}, but timeline {id} has {other:?}"),
+                    KEPT,
+                    format!("revision {revision} of timeline {timeline} is lost"),
                 );
             }
         }
-        Ok(())
-    }
-
-    /// Verifies the archive, and restores both ends of each range that `status` then shows.
-    pub(super) fn check_offers(&mut self) -> Result<(), Violation> {
-        let Ok(findings) = at_once(self.reader.verify(&mut |_, _| {})) else { return Ok(()) };
-        (self.trace)(format_args!("verify finds {:?}", findings.defects));
-        // A timeline may lack its base for a while, and retention may delete it meanwhile. Any other defect needs a cause.
-        let has_cause = |defect: &String| {
-            // A late upload of one archiver may contradict the chunks with which the other has continued.
-            let is_fork = self.machines.len() > 1 && defect.contains("another history");
-            self.is_damaged || is_fork || defect.contains(" lacks ")
-        };
-        if !findings.defects.iter().all(has_cause) {
+        for (writer, span) in &retained.spans {
+            let mut own = model.chunks().filter(|it| it.is_intact && it.writer == *writer);
+            if !own.any(|it| it.span.from_ms == span.from_ms && it.span.to_ms >= span.to_ms) {
+                return violation(KEPT, format!("the times {span:?} are lost"));
+            }
+        }
+        let restorable =
+            || model.objects.iter().filter(|it| reach.contains(&(it.timeline, it.last().content)));
+        if let Some((period, content)) = retained.newest {
+            let mut current = restorable().filter(|it| it.reading.has_quorum);
+            let has_later = current.any(|it| {
+                model.period_of(it) >= period || it.states.iter().any(|it| it.content == content)
+            });
+            if !has_later {
+                return violation(
+                    UNDISPLACED,
+                    format!("revision {} is lost", model.state(content).revision),
+                );
+            }
+        }
+        if retained.stale_revision > restorable().map(|it| it.last().revision).max() {
             return violation(
-                OFFERED,
-                format!("no object was damaged, but: {:?}", findings.defects),
+                UNDISPLACED,
+                format!("the stale revision {:?} is lost", retained.stale_revision),
             );
         }
-        let offered = at_once(self.reader.intact_catalog()).expect("verify has listed it");
-        for Range { timeline, from_revision, to_revision, span } in
-            [offered.ranges(), offered.stale()].concat()
-        {
-            let time_ms = self.rng.i64(span.from_ms..=span.to_ms);
-            let time = time_text(time_ms);
-            for target in [
-                Target::Revision(from_revision),
-                Target::Revision(to_revision),
-                Target::Time(&time),
-            ] {
-                match self.restore(target, Some(timeline.id)) {
-                    Ok(restored) => self.check_state(&restored)?,
-                    // One archiver's chunks may fill a hole in the revisions of another, but not in its times.
-                    Err(error)
-                        if error.to_string().contains("a chunk with that time is missing")
-                            && self.is_damaged
-                            && self.machines.len() > 1 => {}
-                    // `status` does not compare the clocks of two archivers.
-                    Err(error)
-                        if error.to_string().contains("clocks of two archivers")
-                            && self.has_jumped() => {}
-                    Err(error) => {
-                        return violation(
-                            OFFERED,
-                            format!("{target:?} of timeline {}: {error}", timeline.id),
-                        );
-                    }
-                }
-                self.restores += 1;
-            }
-        }
         Ok(())
     }
 
-    fn has_jumped(&self) -> bool {
-        !self.shared.clocks.borrow().jumps.is_empty()
-    }
-
-    /// Returns restorable points from the revisions of these saved snapshots on.
-    pub(super) fn points_from(&mut self, kept: &[super::Saved]) -> Vec<Point> {
-        let Ok(catalog) = at_once(self.reader.catalog()) else { return Vec::new() };
-        let is_restorable = |(id, revision): &Point| {
-            at_once(restore(&self.reader, &catalog, Target::Revision(*revision), Some(*id))).is_ok()
+    /// Only the last snapshot is left. If the cluster has one history, nothing from before that snapshot stays.
+    pub(super) fn check_pruned(&self) -> Checked {
+        let model = Model::of(&self.shared);
+        let last = model.bases().find(|it| it.snapshot.as_ref() == self.jobs.saved.last());
+        // A damaged link counts as a kept snapshot.
+        let has_older = model.bases().any(|it| it.snapshot.is_some() && !it.is_intact);
+        let Some(last) = last.filter(|_| model.cluster.now().epoch == 0 && !has_older) else {
+            return Ok(());
         };
-        let intact = kept.iter().filter(|saved| saved.is_intact(&self.store));
-        let intact: Vec<Point> = intact.map(super::Saved::point).filter(is_restorable).collect();
-        let mut points = Vec::new();
-        let has_chunks = |range: &Range| {
-            range.from_revision < range.to_revision || range.span.from_ms < range.span.to_ms
-        };
-        let ranges = [catalog.ranges(), catalog.disputed()].concat();
-        for range in ranges.into_iter().filter(is_followed) {
-            let id = range.timeline.id;
-            // A timeline without a chunk has only one state, for which an intact snapshot may stand.
-            for saved in
-                kept.iter().filter(|it| has_chunks(&range) || !intact.contains(&it.point()))
-            {
-                let Ok(at_base) = at_once(restore(
-                    &self.reader,
-                    &catalog,
-                    Target::Revision(saved.revision),
-                    Some(id),
-                )) else {
-                    continue;
-                };
-                let is_base = at_base.keys == saved.keys && at_base.users == saved.users;
-                if is_base && range.timeline.cluster == saved.cluster {
-                    points.extend([
-                        (id, saved.revision),
-                        (id, range.to_revision.max(saved.revision)),
-                    ]);
-                }
-            }
+        let is_expired = |it: &&Object| it.last().revision < last.last().revision && !it.is_orphan;
+        // An archiver's base expires only with a snapshot that was saved after it.
+        let journal = self.shared.store.journal.borrow();
+        let saved_tick = journal[..last.reading.listed_tick]
+            .iter()
+            .rposition(|(_, name)| name.starts_with("../"));
+        let has_later_base = model.bases().filter(is_expired).any(|it| Some(it.tick) > saved_tick);
+        match model.objects.iter().find(is_expired) {
+            Some(object) if !has_later_base => violation(PRUNED, format!("{} stays", object.path)),
+            _ => Ok(()),
         }
-        points.sort_unstable();
-        points.dedup();
-        points.retain(is_restorable);
-        [intact, points].concat()
-    }
-
-    /// Returns the restorable ends of the ranges of lost clusters, once an archiver has found their successor.
-    pub(super) fn points_of_lost_clusters(&self) -> Vec<Point> {
-        let Ok(catalog) = at_once(self.reader.catalog()) else { return Vec::new() };
-        let first_id = self.shared.cluster.borrow().first_id;
-        let (mut lost, present): (Vec<Range>, Vec<Range>) = [catalog.ranges(), catalog.disputed()]
-            .concat()
-            .into_iter()
-            .partition(|range| range.timeline.cluster < first_id);
-        let rank = |range: &Range| range.timeline.id.rank();
-        if present.iter().filter(|it| is_followed(it)).map(rank).max()
-            <= lost.iter().map(rank).max()
-        {
-            return Vec::new();
-        }
-        lost.retain(|range| is_followed(range) && range.to_revision >= UNIQUE_REVISION_MIN);
-        let ends = |it: &Range| [it.from_revision, it.to_revision].map(|end| (it.timeline.id, end));
-        let mut points: Vec<Point> = lost.iter().flat_map(ends).collect();
-        points.retain(|(id, revision)| {
-            at_once(restore(&self.reader, &catalog, Target::Revision(*revision), Some(*id))).is_ok()
-        });
-        points
-    }
-
-    pub(super) fn reach(&self) -> Reach {
-        let catalog = at_once(self.reader.catalog()).unwrap_or_default();
-        let end = |ranges: &[Range]| ranges.iter().map(|range| range.to_revision).max();
-        let current = end(&[catalog.ranges(), catalog.disputed()].concat());
-        Reach { current, stale: end(&catalog.stale()) }
-    }
-
-    /// Retention has left a current backup, and the revision of a stale snapshot that went beyond all others.
-    pub(super) fn check_reach(&self, before: Reach) -> Result<(), Violation> {
-        let after = self.reach();
-        let has_lost_current = before.current.is_some() && after.current.is_none();
-        let has_lost_stale =
-            before.stale > before.current && before.stale > after.current.max(after.stale);
-        // Retention may delete a corrupt snapshot, which the catalog still lists.
-        if (has_lost_current || has_lost_stale) && !self.is_damaged {
-            return violation(UNDISPLACED, format!("{before:?} has become {after:?}"));
-        }
-        Ok(())
-    }
-
-    /// Returns a random time of each range, with the revision that it restores.
-    pub(super) fn sample_times(&mut self) -> Vec<(Point, i64)> {
-        let Ok(catalog) = at_once(self.reader.catalog()) else { return Vec::new() };
-        let mut samples = Vec::new();
-        for Range { timeline, span, .. } in catalog.ranges().into_iter().filter(is_followed) {
-            // The time of a base counts only until a chunk confirms later times.
-            if span.from_ms == span.to_ms {
-                continue;
-            }
-            let time_ms = self.rng.i64(span.from_ms..=span.to_ms);
-            let time = time_text(time_ms);
-            let restored = self.restore(Target::Time(&time), Some(timeline.id));
-            samples
-                .extend(restored.ok().map(|restored| ((timeline.id, restored.revision), time_ms)));
-        }
-        samples
-    }
-
-    pub(super) fn check_kept(
-        &self,
-        points: &[Point],
-        times: &[(Point, i64)],
-    ) -> Result<(), Violation> {
-        for (id, revision) in points.iter().chain(times.iter().map(|(point, _)| point)) {
-            let restored = self.restore(Target::Revision(*revision), Some(*id));
-            match restored {
-                Ok(restored) => self.check_state(&restored)?,
-                Err(error) => {
-                    return violation(
-                        KEPT,
-                        format!("revision {revision} of timeline {id}: {error}"),
-                    );
-                }
-            }
-        }
-        for ((id, _), time_ms) in times {
-            match self.restore(Target::Time(&time_text(*time_ms)), Some(*id)) {
-                Ok(restored) => self.check_time(&restored, *time_ms)?,
-                // The time of a saved base counts once the chunks have caught up with the saver's clock.
-                Err(error)
-                    if error.to_string().contains("before the first base") && self.has_jumped() => {
-                }
-                Err(error)
-                    if error.to_string().contains("clocks of two archivers")
-                        && self.has_jumped() => {}
-                Err(error) => {
-                    return violation(KEPT, format!("time {time_ms} of timeline {id}: {error}"));
-                }
-            }
-        }
-        Ok(())
     }
 
     /// The newest state is the cluster's state.
-    pub(super) fn check_recovered(&self) -> Result<(), Violation> {
+    pub(super) fn check_recovered(&self) -> Checked {
         let cluster = self.shared.cluster.borrow();
         match self.restore(Target::Newest, None) {
-            Ok(it) if it.has_keys_of(cluster.now()) && it.users == cluster.now().users => Ok(()),
+            Ok(it) if it.is(&cluster.now().state) && it.users == cluster.now().users => Ok(()),
             other => violation(
                 RECOVERS,
                 format!("at revision {}: {other:?}", cluster.now().state.revision),

@@ -1,91 +1,70 @@
-//! The commands that run beside the archivers: saves, deletions, merges and restores.
+//! Runs commands beside the archivers: saves, deletions, merges and restores.
 
-use std::collections::BTreeMap;
-
-use bytes::Bytes;
 use futures_util::future::LocalBoxFuture;
 
-use super::cluster::Users;
-use super::invariants::{Point, Reach, Restored, at_once, restore};
-use super::process::{Shared, poll};
-use super::store::{Memory, Store, file_of, pause};
-use super::{Fault, SAVER, Violation, World};
-use crate::backup::archive::{ArchiveError, BaseName, Link, Snapshot, Target, TimelineId};
+use super::commands::{self, Restored};
+use super::faults::Fault;
+use super::invariants::{Retained, UNREFUSED, at_once, violation};
+use super::model::Model;
+use super::process::poll;
+use super::store::pause;
+use super::{Violation, World};
+use crate::backup::archive::{ArchiveError, Target};
+use crate::backup::location::LocationError;
 
 const MERGE_AGE_MS: i64 = 20_000;
 
-/// A snapshot that a save has taken.
-#[derive(Clone)]
-pub(super) struct Saved {
-    location: String,
-    name: BaseName,
-    /// The snapshot and its link as they were stored.
-    file: Bytes,
-    link: Vec<u8>,
-    pub(super) cluster: u64,
-    pub(super) revision: i64,
-    pub(super) keys: BTreeMap<Bytes, Bytes>,
-    pub(super) users: Users,
-}
-
-impl Saved {
-    pub(super) fn point(&self) -> Point {
-        (self.name.timeline, self.revision)
-    }
-
-    /// Whether no fault has hit the snapshot. A restore cannot tell, because any empty snapshot stands in for another.
-    pub(super) fn is_intact(&self, store: &Store) -> bool {
-        store.objects.borrow().get(&self.location) == Some(&self.file)
-    }
-}
-
-/// Times, each after the point that it restores.
-type Times = Vec<(Point, i64)>;
-
 enum Done {
-    Saved(Saved),
+    Saved,
     Deleted(String),
     Merged,
     Restored(Restored),
 }
 
+struct Job {
+    task: LocalBoxFuture<'static, Result<Done, ArchiveError>>,
+    /// Whether only a failed request may end the job with an error.
+    is_demanded: bool,
+}
+
 #[derive(Default)]
 pub(super) struct Jobs {
-    running: Vec<LocalBoxFuture<'static, Result<Done, ArchiveError>>>,
-    /// Oldest first.
-    saved: Vec<Saved>,
+    running: Vec<Job>,
+    /// The snapshots whose save has begun, and whose deletion has not. The oldest comes first.
+    pub(super) saved: Vec<String>,
     /// The snapshots whose deletion has begun, but not succeeded.
-    doomed: Vec<String>,
+    pub(super) doomed: Vec<String>,
     saves: u64,
-    /// The points and the times that the running jobs must keep.
-    kept: Option<(Vec<Point>, Times)>,
-    /// The reach of the backups before the running deletions.
-    reach: Option<Reach>,
+    /// The states that the running jobs must keep.
+    retained: Option<Retained>,
 }
 
 impl Jobs {
     pub(super) fn is_comparing(&self) -> bool {
-        self.kept.is_some()
+        self.retained.is_some()
     }
+}
+
+/// Returns the location of a snapshot. Later snapshots have higher names.
+pub(super) fn location(number: u64) -> String {
+    format!("../{number:03}.db")
 }
 
 impl World<'_> {
     /// Starts jobs, if none are running. Otherwise sometimes kills them.
     pub(super) fn start_job(&mut self) {
+        let mut rng = self.draws.faults.fork();
         if !self.jobs.running.is_empty() {
-            if self.rng.u32(..3) == 0 {
+            if rng.u32(..3) == 0 {
                 (self.trace)(format_args!("the jobs are killed"));
                 self.jobs.running.clear();
             }
             return;
         }
-        match self.rng.u32(..10) {
-            0..4 => {
-                let lacks_quorum = self.has_stale_members && self.rng.bool();
-                self.start_save(!lacks_quorum);
-            }
-            4..7 => self.start_retention(),
-            _ => self.start_merges(),
+        match rng.u32(..10) {
+            0..4 => self.start_save(!self.faults.contains(&Fault::StaleMember) || rng.bool()),
+            4..7 => self.start_retention(&mut rng),
+            _ => self.start_merges(rng.u32(1..=2)),
         }
     }
 
@@ -94,158 +73,151 @@ impl World<'_> {
         self.advance_jobs()
     }
 
-    pub(super) fn start_save(&mut self, has_quorum: bool) {
+    /// Runs the jobs to their end, while the time stands still.
+    pub(super) fn finish_jobs(&mut self) -> Result<(), Violation> {
+        while !self.jobs.running.is_empty() {
+            self.advance_jobs()?;
+        }
+        self.turn(0)
+    }
+
+    pub(super) fn save_now(&mut self, has_quorum: bool) -> Result<(), Violation> {
+        self.turn(0)?;
+        self.start_save(has_quorum);
+        self.finish_jobs()
+    }
+
+    /// Deletes one snapshot after another, the oldest first.
+    pub(super) fn delete_all_but_last(&mut self) -> Result<(), Violation> {
+        let mut locations = [&self.jobs.doomed[..], &self.jobs.saved].concat();
+        locations.sort_unstable();
+        locations.pop();
+        for location in locations {
+            self.start_deletions(vec![location]);
+            self.finish_jobs()?;
+        }
+        Ok(())
+    }
+
+    fn push(
+        &mut self,
+        is_demanded: bool,
+        task: impl Future<Output = Result<Done, ArchiveError>> + 'static,
+    ) {
+        self.jobs.running.push(Job { task: Box::pin(task), is_demanded });
+    }
+
+    fn start_save(&mut self, has_quorum: bool) {
         self.jobs.saves += 1;
-        let location = format!("../{:03}.db", self.jobs.saves);
-        self.jobs.running.push(Box::pin(save(
-            self.shared.clone(),
-            self.memory(),
-            location,
-            has_quorum,
-            self.rng.u32(..),
-        )));
+        let location = location(self.jobs.saves);
+        self.jobs.saved.push(location.clone());
+        let shared = self.shared.clone();
+        let random = self.draws.steps.u32(..);
+        self.push(false, async move {
+            commands::save(&shared, &location, has_quorum, random).await.map(|()| Done::Saved)
+        });
     }
 
-    fn memory(&self) -> Memory {
-        Memory { store: self.store.clone(), is_reliable: false }
-    }
-
-    /// Deletes the oldest snapshots at once, and sometimes one out of order. Repeats unfinished deletions.
-    fn start_retention(&mut self) {
-        let Some(count) = self.jobs.saved.len().checked_sub(self.rng.usize(1..=2)) else { return };
+    /// Deletes the oldest snapshots at once, and sometimes others out of order. Repeats unfinished deletions.
+    fn start_retention(&mut self, rng: &mut fastrand::Rng) {
+        let Some(count) = self.jobs.saved.len().checked_sub(rng.usize(1..=2)) else { return };
         // The worst moment for a fault is just before retention relies on a snapshot.
-        if self.rots && self.rng.u32(..4) == 0 {
-            self.damage(Fault::Corruption, &self.jobs.saved[count].location.clone());
+        if self.faults.contains(&Fault::Corruption) && rng.u32(..4) == 0 {
+            self.damage_any(Fault::Corruption, &self.jobs.saved[count].clone());
         }
-        let start = if self.rng.u32(..6) == 0 { self.rng.usize(..=count) } else { 0 };
-        self.jobs.doomed.extend(self.jobs.saved.drain(start..count).map(|saved| saved.location));
-        // A snapshot that has lost its file or its link is no base any more.
-        let objects = self.store.objects.borrow().clone();
-        let mut kept = self.jobs.saved.clone();
-        kept.retain(|it| {
-            objects.contains_key(&it.location) && objects.contains_key(&it.name.path())
-        });
-        kept.retain(|it| !it.name.may_be_stale);
-        // A corrupt link cannot show whether its snapshot exists, so the link expires with any later snapshot.
-        kept.retain(|it| {
-            let is_outlived = self.jobs.doomed.iter().any(|doomed| *doomed > it.location);
-            objects[&it.name.path()][..] == it.link[..] || !is_outlived
-        });
-        let points = [self.points_from(&kept), self.points_of_lost_clusters()].concat();
-        self.jobs.kept = Some((points, Vec::new()));
-        self.jobs.reach = Some(self.reach());
-        (self.trace)(format_args!("deleting {:?}, keeping {:?}", self.jobs.doomed, self.jobs.kept));
-        for location in self.jobs.doomed.clone() {
-            let archive = self.shared.archive.clone();
-            let memory = self.memory();
-            self.jobs.running.push(Box::pin(async move {
-                let expiry = archive.expire(&location).await?;
-                memory.delete(vec![location.clone()]).await?;
-                archive.delete(&expiry).await.map(|_| Done::Deleted(location))
-            }));
-        }
-        if self.rng.bool() {
-            self.push_merge();
+        let start = if rng.u32(..4) == 0 { rng.usize(..=count) } else { 0 };
+        let end = if rng.u32(..12) == 0 { count + 1 } else { count };
+        self.start_deletions([&self.jobs.doomed[..], &self.jobs.saved[start..end]].concat());
+        match rng.u32(..4) {
+            0 => self.start_save(true),
+            1 | 2 => self.push_merge(),
+            _ => {}
         }
     }
 
-    /// Starts one or two merges, and a restore that has listed the archive before them.
-    fn start_merges(&mut self) {
-        let times = self.sample_times();
-        (self.trace)(format_args!("merging, keeping {times:?}"));
-        (0..self.rng.u32(1..=2)).for_each(|_| self.push_merge());
-        if let Some(&((id, revision), _)) = self.rng.choice(&times) {
-            let archive = self.shared.archive.clone();
-            let catalog = at_once(self.reader.catalog()).expect("the samples come from it");
-            self.jobs.running.push(Box::pin(async move {
-                for _ in 0..20 {
-                    pause().await;
-                }
-                restore(&archive, &catalog, Target::Revision(revision), Some(id))
-                    .await
-                    .map(Done::Restored)
-            }));
+    pub(super) fn start_deletions(&mut self, locations: Vec<String>) {
+        (self.trace)(format_args!("deleting {locations:?}"));
+        self.jobs.doomed.extend(self.jobs.saved.extract_if(.., |it| locations.contains(it)));
+        let shared = self.shared.clone();
+        let model = Model::of(&shared);
+        self.jobs.retained = Some(Retained::by_retention(&model, &self.jobs.doomed));
+        for location in locations {
+            let shared = shared.clone();
+            let random = self.draws.steps.u32(..);
+            self.push(model.demands_deletion(&location, &self.jobs.doomed), async move {
+                commands::delete(&shared, &location, random).await.map(|()| Done::Deleted(location))
+            });
         }
-        self.jobs.kept = Some((Vec::new(), times));
+    }
+
+    /// Starts merges, and a restore that has listed the archive before them.
+    pub(super) fn start_merges(&mut self, count: u32) {
+        (self.trace)(format_args!("merging"));
+        let shared = self.shared.clone();
+        let model = Model::of(&shared);
+        self.jobs.retained = Some(Retained::by_merge(&model));
+        (0..count).for_each(|_| self.push_merge());
+        let Some(&(timeline, id)) = self.draws.steps.choice(&model.restorable) else { return };
+        let Ok(catalog) = at_once(self.reader().catalog()) else { return };
+        let revision = model.state(id).revision;
+        let is_unique = model.states_at(timeline, revision).iter().all(|state| state.id == id);
+        let archive = shared.archive.clone();
+        self.push(is_unique && !model.hides_branch(timeline, revision), async move {
+            for _ in 0..20 {
+                pause().await;
+            }
+            let point =
+                archive.locate(&catalog, Target::Revision(revision), Some(timeline)).await?;
+            commands::replay(&archive, &point).await.map(Done::Restored)
+        });
     }
 
     fn push_merge(&mut self) {
         let archive = self.shared.archive.clone();
-        self.jobs
-            .running
-            .push(Box::pin(async move { archive.merge(MERGE_AGE_MS).await.map(|_| Done::Merged) }));
+        let has_marker = self.shared.store.objects.borrow().contains_key(super::MARKER);
+        self.push(
+            has_marker,
+            async move { archive.merge(MERGE_AGE_MS).await.map(|_| Done::Merged) },
+        );
     }
 
     pub(super) fn advance_jobs(&mut self) -> Result<(), Violation> {
-        for _ in 0..self.rng.u32(..12) {
-            let position = self.rng.usize(..self.jobs.running.len().max(1));
-            if let Some(result) = self.jobs.running.get_mut(position).and_then(poll) {
-                drop(self.jobs.running.remove(position));
-                self.finish_job(result)?;
+        for _ in 0..self.draws.steps.u32(..24) {
+            let position = self.draws.steps.usize(..self.jobs.running.len().max(1));
+            if let Some(result) =
+                self.jobs.running.get_mut(position).and_then(|it| poll(&mut it.task))
+            {
+                let is_demanded = self.jobs.running.remove(position).is_demanded;
+                self.log_objects();
+                self.finish_job(result, is_demanded)?;
             }
         }
-        match self.jobs.kept.take_if(|_| self.jobs.running.is_empty()) {
-            Some((points, times)) => {
-                self.log_objects();
-                if let Some(before) = self.jobs.reach.take() {
-                    self.check_reach(before)?;
-                }
-                self.check_kept(&points, &times)
-            }
+        self.log_objects();
+        match self.jobs.retained.take_if(|_| self.jobs.running.is_empty()) {
+            Some(retained) => self.check_retained(&retained),
             None => Ok(()),
         }
     }
 
-    fn finish_job(&mut self, result: Result<Done, ArchiveError>) -> Result<(), Violation> {
+    fn finish_job(
+        &mut self,
+        result: Result<Done, ArchiveError>,
+        is_demanded: bool,
+    ) -> Result<(), Violation> {
         match result {
-            Ok(Done::Saved(saved)) => self.jobs.saved.push(saved),
             Ok(Done::Deleted(location)) => self.jobs.doomed.retain(|other| *other != location),
-            Ok(Done::Merged) => {}
-            Ok(Done::Restored(restored)) => self.check_state(&restored)?,
-            Err(error) => {
-                (self.trace)(format_args!("a job has failed: {error}"));
-                let is_merging =
-                    self.jobs.kept.as_ref().is_some_and(|(_, times)| !times.is_empty());
-                if is_merging && !self.is_damaged && !matches!(error, ArchiveError::Location(_)) {
-                    let invariant = "a merge fails no restore that runs beside it";
-                    return Err(Violation { invariant, text: error.to_string() });
-                }
+            Ok(Done::Saved | Done::Merged) => {}
+            Ok(Done::Restored(restored)) => {
+                self.check_state(&Model::of(&self.shared.clone()), &restored)?
             }
+            Err(ArchiveError::Location(error @ LocationError::Object { .. })) => {
+                (self.trace)(format_args!("a request of a job has failed: {error}"));
+            }
+            Err(error) if is_demanded => {
+                violation(UNREFUSED, format!("a job has failed: {error}"))?
+            }
+            Err(error) => (self.trace)(format_args!("a job has failed: {error}")),
         }
         Ok(())
     }
-}
-
-/// Takes the steps of `quorate snapshot save --archive`.
-async fn save(
-    shared: Shared,
-    memory: Memory,
-    location: String,
-    has_quorum: bool,
-    random: u32,
-) -> Result<Done, ArchiveError> {
-    let highest = shared.archive.highest().await?;
-    let time_ms = shared.clocks.borrow().moment(SAVER).time_ms + 1;
-    let (bytes, cluster, users, state) = {
-        let cluster = shared.cluster.borrow();
-        let (seen, _) = cluster.member(has_quorum);
-        (cluster.snapshot(has_quorum), seen.id, seen.users, seen.state.clone())
-    };
-    let snapshot = Snapshot::open(file_of(&bytes), &location).await?;
-    let link = Link::new(location.clone(), &snapshot.image, file_of(&bytes).path())?;
-    let timeline = TimelineId::above(highest, time_ms, random);
-    let name = BaseName {
-        time_ms,
-        identity: snapshot.identity,
-        cluster,
-        timeline,
-        is_saved: true,
-        may_be_stale: !has_quorum,
-    };
-    let file = Bytes::from(bytes);
-    memory.put(&location, file.clone()).await?;
-    shared.archive.add_link(&name, &link).await?;
-    let (revision, keys) = (state.revision, state.keys.clone());
-    let link = serde_json::to_vec(&link).expect("texts and numbers have a JSON form");
-    Ok(Done::Saved(Saved { location, name, file, link, cluster, revision, keys, users }))
 }

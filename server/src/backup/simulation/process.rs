@@ -1,16 +1,17 @@
 //! An archiver's process: performs the actions of the real state machine on the model cluster.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 
 use futures_util::future::LocalBoxFuture;
 
 use super::cluster::Cluster;
-use super::store::{file_of, pause};
+use super::model::{Ledger, Reading};
+use super::store::{Store, file_of, pause};
 use super::{Clocks, Trace};
 use crate::backup::archive::{Archive, ArchiveError, Opening, Reason, Snapshot};
-use crate::backup::archiver::{Action, Archiver, Event, Failure, Part};
+use crate::backup::archiver::{Action, Archiver, Event, Failure, Part, Upload};
 
 const INTERVAL_MS: i64 = 5000;
 
@@ -20,6 +21,8 @@ pub(super) struct Shared {
     pub(super) cluster: Rc<RefCell<Cluster>>,
     pub(super) clocks: Rc<RefCell<Clocks>>,
     pub(super) archive: Rc<Archive>,
+    pub(super) store: Rc<Store>,
+    pub(super) ledger: Rc<RefCell<Ledger>>,
 }
 
 pub(super) struct Process {
@@ -28,6 +31,10 @@ pub(super) struct Process {
     pub(super) archiver: Archiver,
     /// The process of the cluster that the connection has reached.
     connected: u64,
+    /// The snapshot of the last connection. The next connection waits for all uploads.
+    reading: Rc<Cell<Reading>>,
+    /// Whether the uploads are delayed.
+    pub(super) is_held: bool,
     /// The next revision of the watch.
     watch: Option<i64>,
     requests: Vec<LocalBoxFuture<'static, Event>>,
@@ -50,6 +57,8 @@ impl Process {
             shared,
             archiver,
             connected: 0,
+            reading: Rc::default(),
+            is_held: false,
             watch: None,
             requests: Vec::new(),
             writes: Vec::new(),
@@ -63,7 +72,8 @@ impl Process {
             self.deliver(Event::Tick, trace);
         }
         for _ in 0..rng.u32(..8) {
-            let tasks = if rng.bool() { &mut self.requests } else { &mut self.writes };
+            let tasks =
+                if rng.bool() || self.is_held { &mut self.requests } else { &mut self.writes };
             let position = rng.usize(..tasks.len().max(1));
             if let Some(event) = tasks.get_mut(position).and_then(poll) {
                 drop(tasks.remove(position));
@@ -107,13 +117,28 @@ impl Process {
         self.archiver.step(now, event).into_iter().for_each(|action| self.perform(action));
     }
 
+    /// Tells the model which states an object will have.
+    fn record(&self, action: &Action) {
+        let mut ledger = self.shared.ledger.borrow_mut();
+        let cluster = self.shared.cluster.borrow();
+        let reading = self.reading.get();
+        match action {
+            Action::Store(Upload::Timeline(name)) => ledger.add_timeline(name.id, reading),
+            Action::Store(Upload::Chunk(_, name, _)) => ledger.add_writer(name.writer, reading),
+            Action::StoreBase(base) => ledger.add_base(&cluster, &base.name, reading, None),
+            _ => {}
+        }
+    }
+
     fn perform(&mut self, action: Action) {
+        self.record(&action);
         let shared = self.shared.clone();
         let text = |error: ArchiveError| error.to_string();
         match action {
             Action::Open(forced) => {
                 self.connected = shared.cluster.borrow().process;
-                let opening = open(shared, self.machine, self.connected, forced);
+                let opening =
+                    open(shared, self.machine, self.connected, forced, Rc::clone(&self.reading));
                 self.requests
                     .push(Box::pin(async move { Event::Opened(opening.await.map(Box::new)) }));
             }
@@ -153,18 +178,21 @@ async fn open(
     machine: usize,
     connected: u64,
     forced: Option<Reason>,
+    reading: Rc<Cell<Reading>>,
 ) -> Result<Opening, Failure> {
     let unreadable = |error: ArchiveError| (Part::Upload, error.to_string());
     shared.archive.create().await.map_err(unreadable)?;
+    let listed_tick = shared.store.tick();
     let ends = shared.archive.ends().await.map_err(unreadable)?;
     let (id, bytes) = {
         let cluster = shared.cluster.borrow();
         if cluster.process != connected {
             return Err((Part::Cluster, "the member has restarted".to_owned()));
         }
+        reading.set(Reading::of(&shared, true, listed_tick, machine));
         (cluster.now().id, cluster.snapshot(true))
     };
-    let time_ms = shared.clocks.borrow().moment(machine).time_ms + 1;
+    let time_ms = reading.get().time_ms;
     pause().await;
     let snapshot =
         Snapshot::open(file_of(&bytes), "the snapshot").await.expect("the model is intact");
