@@ -1,5 +1,6 @@
 //! A short run of the simulator. The commands `simulate` and `crashpoints` do the same for many seeds.
 
+use quorate_server::backup::simulation::run_script;
 use quorate_tests::sim::runner::{CatchUps, Options, Scenario, run_all};
 use quorate_tests::sim::{archive, cluster, mutants, single_member, survivor, users};
 
@@ -58,10 +59,20 @@ fn slow_disk_does_not_slow_other_members() {
 #[test]
 fn archive_restores_the_model_or_refuses() {
     let run = |seed| (archive::SCENARIO.run_seed)(seed, &Options::default());
-    let summary = run_all(1, 12, &run, &|_| {});
+    let summary = run_all(1, 16, &run, &|_| {});
     assert!(summary.failures.is_empty(), "{:#?}", summary.failures);
     assert!(summary.requests > 500 && summary.restarts > 20, "{summary:?}");
     assert_eq!(run(2).hash, summary.hashes[&2]);
+}
+
+#[test]
+fn archive_scripts_keep_their_claims() {
+    for script in include_str!("../archive-scripts.txt").split("\n\n").skip(1) {
+        let (claim, steps) = script.split_once('\n').unwrap();
+        let mut log = String::new();
+        let outcome = run_script(steps, 1, &mut |line| log += &format!("{line}\n"));
+        assert!(outcome.violation.is_none(), "{log}{claim}\n{outcome:?}");
+    }
 }
 
 #[test]

@@ -7,7 +7,7 @@ use std::time::Instant;
 use anyhow::Context as _;
 use clap::Parser;
 use quorate_tests::sim::runner::{
-    Options, Scenario, SeedReport, Summary, name_seeds_in_panics, run_all,
+    Doubts, Options, Scenario, SeedReport, Summary, name_seeds_in_panics, run_all,
 };
 use quorate_tests::sim::{archive, cluster, mutants, single_member, survivor, users};
 
@@ -164,6 +164,11 @@ impl Simulation {
         );
         let (batches, states) = (summary.catch_ups.wal_batches, summary.catch_ups.state_snapshots);
         println!("lagging members got {batches} batches from a WAL and {states} state snapshots");
+        if let Doubts { requests: requests @ 1.., refusals } = summary.doubts {
+            println!(
+                "{refusals} of {requests} restores of an intact newest state asked for a person"
+            );
+        }
         let has_passed = self.print_failures(&summary);
         if !has_passed || summary.seeds < SEEDS_FOR_COVERAGE {
             return has_passed;

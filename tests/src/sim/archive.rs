@@ -3,7 +3,7 @@
 use quorate_server::backup::simulation;
 
 use super::invariants::Violation;
-use super::runner::{Options, Record, Scenario, SeedReport};
+use super::runner::{Doubts, Options, Record, Scenario, SeedReport};
 
 pub const SCENARIO: Scenario = Scenario { run_seed, possible: |_, _| false };
 
@@ -14,5 +14,6 @@ fn run_seed(seed: u64, options: &Options) -> SeedReport {
     record.requests = outcome.restores;
     record.restarts = outcome.starts;
     let violation = outcome.violation.map(|found| Violation::new(found.invariant, found.text));
-    record.report(violation.map_or(Ok(()), Err), 0)
+    let doubts = Doubts { requests: outcome.newest_requests, refusals: outcome.doubts };
+    SeedReport { doubts, ..record.report(violation.map_or(Ok(()), Err), 0) }
 }

@@ -43,6 +43,13 @@ pub struct CatchUps {
     pub state_snapshots: u64,
 }
 
+/// How often an archive had its newest state, and how often a restore then asked for a person.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Doubts {
+    pub requests: u64,
+    pub refusals: u64,
+}
+
 /// The report of one run.
 #[derive(Clone, Debug, Default)]
 pub struct SeedReport {
@@ -51,6 +58,7 @@ pub struct SeedReport {
     pub requests: u64,
     pub restarts: u64,
     pub catch_ups: CatchUps,
+    pub doubts: Doubts,
     /// The number of disk operations that changed something.
     pub disk_changes: u64,
     /// Whether a planned crash or kill happened.
@@ -109,6 +117,7 @@ impl Record {
             requests: self.requests,
             restarts: self.restarts,
             catch_ups: self.catch_ups,
+            doubts: Doubts::default(),
             was_cut: self.was_cut,
             coverage: self.coverage,
             failure: result.err().map(|Violation { invariant, text }| Failure {
@@ -134,6 +143,7 @@ pub struct Summary {
     pub requests: u64,
     pub restarts: u64,
     pub catch_ups: CatchUps,
+    pub doubts: Doubts,
     pub disk_changes: u64,
     pub coverage: Coverage,
     /// The hash of each event log, by seed or cut.
@@ -187,6 +197,8 @@ impl Summary {
         self.restarts += report.restarts;
         self.catch_ups.wal_batches += report.catch_ups.wal_batches;
         self.catch_ups.state_snapshots += report.catch_ups.state_snapshots;
+        self.doubts.requests += report.doubts.requests;
+        self.doubts.refusals += report.doubts.refusals;
         self.disk_changes += report.disk_changes;
         self.coverage.add(&report.coverage);
         self.hashes.insert(number, report.hash);

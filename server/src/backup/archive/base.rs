@@ -7,11 +7,11 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::chunk::{Chunk, extend_fingerprint};
+use super::chunk::extend_fingerprint;
 use super::signature::users_digest;
-use super::timeline::Timeline;
+
 use super::{
-    Archive, ArchiveError, BaseName, DELAY_MS_MAX, LiveKeys, MISSING, NO_ROWS, Signature, Span,
+    Archive, ArchiveError, BaseName, LiveKeys, MISSING, NO_ROWS, OrderName, Seen, Signature,
     blocking, undecrypted, unusable, usable, users_version,
 };
 use crate::backup::RestoreOptions;
@@ -93,7 +93,7 @@ impl Identity {
 }
 
 /// Leads to a snapshot outside the archive.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Link {
     /// Relative to the archive, so that a copy of the bucket keeps its bases.
     pub(super) location: String,
@@ -138,6 +138,25 @@ impl Link {
         Ok(Self { crc32c: Some(link.checksum()), ..link })
     }
 
+    pub(super) fn signature(&self, name: &BaseName) -> Signature {
+        Signature {
+            fingerprint: name.identity.fingerprint,
+            keys: self.keys_digest,
+            users: self.users_digest,
+        }
+    }
+
+    /// Whether a corrupt link has led to a location. Either that text is intact, or the rest with the checksum is.
+    fn has_led_to(corrupt: &[u8], location: &str) -> bool {
+        let text = String::from_utf8_lossy(corrupt);
+        let quoted = serde_json::Value::from(location).to_string();
+        let repaired = text
+            .find(",\"size_bytes\":")
+            .map(|at| format!("{{\"location\":{quoted}{}", &text[at..]));
+        let repaired: Option<Self> = repaired.and_then(|text| serde_json::from_str(&text).ok());
+        text.contains(&quoted) || repaired.is_some_and(|link| link.crc32c == Some(link.checksum()))
+    }
+
     fn checksum(&self) -> u32 {
         let Self { location, size_bytes, sha256, keys_digest, users_digest, .. } = self;
         crc32c::crc32c(
@@ -174,9 +193,23 @@ impl Archive {
         Ok(None)
     }
 
-    /// Records a saved snapshot. Creates the archive if necessary.
-    pub(crate) async fn add_link(&self, name: &BaseName, link: &Link) -> Result<(), ArchiveError> {
+    /// Records a saved snapshot, which began after the listing `seen`. Creates the archive if necessary.
+    pub(crate) async fn add_link(
+        &self,
+        name: &BaseName,
+        link: &Link,
+        seen: &Seen,
+    ) -> Result<(), ArchiveError> {
         self.create().await?;
+        // Without a quorum, the snapshot may have any age.
+        if !name.may_be_stale {
+            let BaseName { time_ms, timeline, identity: Identity { revision, .. }, .. } = *name;
+            self.add_order(
+                OrderName { sequence: seen.sequence, timeline, writer: 0, revision, time_ms },
+                seen,
+            )
+            .await?;
+        }
         let link = serde_json::to_vec(link).expect("texts and numbers have a JSON form");
         self.add(&name.path(), link.into()).await
     }
@@ -222,13 +255,27 @@ impl Archive {
             .ok_or_else(|| unusable(base.path(), "is corrupt"))
     }
 
+    /// Whether a corrupt link has led to the snapshot at a relative location.
+    pub(super) async fn has_led_to(
+        &self,
+        base: &BaseName,
+        location: &str,
+    ) -> Result<bool, ArchiveError> {
+        let bytes = self.folder.get(&base.path(), 0, LINK_BYTES_MAX).await?;
+        Ok(bytes.is_some_and(|bytes| Link::has_led_to(&bytes, location)))
+    }
+
     /// Looks at the size and the last bytes of a base's snapshot. Fails if its link is corrupt.
     pub(super) async fn snapshot_of(&self, base: &BaseName) -> Result<Found, ArchiveError> {
         if !base.is_saved {
             let size = self.folder.size(&base.path()).await?;
             return Ok(size.map_or(Found::Nothing, |_| Found::Snapshot(base.path())));
         }
-        let Link { location, size_bytes, sha256, .. } = self.link(base).await?;
+        self.target_of(&self.link(base).await?).await
+    }
+
+    pub(super) async fn target_of(&self, link: &Link) -> Result<Found, ArchiveError> {
+        let Link { location, size_bytes, sha256, .. } = link.clone();
         match self.folder.size(&location).await? {
             None => return Ok(Found::Nothing),
             Some(found) if found != size_bytes => return Ok(Found::Other(location)),
@@ -246,80 +293,42 @@ impl Archive {
         Ok(matches!(usable(self.snapshot_of(base).await)?, Ok(Found::Snapshot(_))))
     }
 
-    /// Reads a whole base. Returns false if a user has deleted its snapshot, or has replaced it by an intact one.
-    pub(super) async fn check_base(
+    /// Reads a whole base. Returns `None` if a user has deleted its snapshot, or has replaced it by an intact one.
+    pub(super) async fn read_base(
         &self,
         base: &BaseName,
-        timeline: Option<&Timeline>,
-    ) -> Result<bool, ArchiveError> {
-        let checked = async {
-            match self.snapshot_of(base).await? {
-                Found::Nothing => Ok(false),
+        progress: &mut Progress,
+    ) -> Result<Option<(Arc<Snapshot>, Signature)>, ArchiveError> {
+        let read = async {
+            let name = match self.snapshot_of(base).await? {
+                Found::Nothing => return Ok(None),
                 Found::Other(name) => {
-                    self.fetch_snapshot(&name, &mut |_, _| {}).await.map(|_| false)
+                    let is_same =
+                        self.fetch_snapshot(&name, progress).await?.identity == base.identity;
+                    // A link of release 0.2 has no checksum, so the link itself may be wrong.
+                    let is_corrupt = is_same && self.link(base).await?.crc32c.is_none();
+                    return if is_corrupt {
+                        Err(unusable(base.path(), "is corrupt"))
+                    } else {
+                        Ok(None)
+                    };
                 }
-                Found::Snapshot(_) => {
-                    self.open_base(base, timeline, &mut |_, _| {}).await.map(|_| true)
-                }
+                Found::Snapshot(name) => name,
+            };
+            let snapshot = self.fetch_snapshot(&name, progress).await?;
+            let signature = snapshot.signature().await?;
+            let claimed = self.claimed_signature(base).await?;
+            if snapshot.identity != base.identity || signature.matches(claimed) == Some(false) {
+                return Err(unusable(name, "is not the snapshot that the archive recorded"));
             }
+            Ok(Some((snapshot, signature)))
         };
-        match checked.await {
+        match read.await {
             // Retention may have deleted the snapshot or the link meanwhile.
-            Err(_) if self.folder.size(&base.path()).await?.is_none() => Ok(false),
-            Err(_) if matches!(self.snapshot_of(base).await, Ok(Found::Nothing)) => Ok(false),
-            checked => checked,
+            Err(_) if self.folder.size(&base.path()).await?.is_none() => Ok(None),
+            Err(_) if matches!(self.snapshot_of(base).await, Ok(Found::Nothing)) => Ok(None),
+            read => read,
         }
-    }
-
-    /// Whether a base provably belongs to a timeline.
-    ///
-    /// A restored cluster may have the ID and the revisions of the original. So a chunk must have the signature of a
-    /// saved snapshot.
-    pub(super) async fn belongs(
-        &self,
-        base: &BaseName,
-        timeline: &Timeline,
-    ) -> Result<bool, ArchiveError> {
-        let revision = base.identity.revision;
-        if !base.may_belong_to(&timeline.name) {
-            return Ok(false);
-        }
-        if base.timeline == timeline.name.id {
-            return Ok(true);
-        }
-        let Ok(claimed) = usable(self.claimed_signature(base).await)? else { return Ok(false) };
-        Ok(match self.witness(timeline, revision, claimed).await? {
-            Some(witness) => witness.signature(revision).matches(claimed) == Some(true),
-            // All histories begin with an empty store.
-            None => revision == 1,
-        })
-    }
-
-    /// Returns the time of a saved snapshot by the clock of its timeline.
-    ///
-    /// The saving process may have a wrong clock. So its time counts only while the snapshot's revision was current.
-    pub(super) async fn time_in(
-        &self,
-        base: &BaseName,
-        timeline: &Timeline,
-    ) -> Result<i64, ArchiveError> {
-        /// The time by which the chunks may lag behind a new snapshot.
-        const LAG_MS_MAX: i64 = 6 * DELAY_MS_MAX;
-        let revision = base.identity.revision;
-        let mut own = Vec::new();
-        let mut next = Vec::new();
-        for name in timeline.chunks.iter().filter(|it| (it.after..=it.last).contains(&revision)) {
-            if name.last == revision {
-                own.push((name.seen_ms, name.span));
-            } else if let Ok(chunk) = usable(self.chunk(timeline.name.id, *name, false).await)? {
-                own.extend(chunk.time_ms(revision).map(|time_ms| (time_ms, name.span)));
-                next.extend(chunk.time_ms(revision + 1).map(|time_ms| (time_ms, name.span)));
-            }
-        }
-        let earliest_ms = commit_ms(&own).unwrap_or_else(|| timeline.seen_by_ms(revision));
-        let latest_ms = commit_ms(&next).unwrap_or_else(|| timeline.recency().0 + LAG_MS_MAX);
-        let is_plausible = (earliest_ms - DELAY_MS_MAX..=latest_ms).contains(&base.time_ms);
-        Ok(if is_plausible { base.time_ms } else { earliest_ms })
     }
 
     /// Returns the signature that the name and the link of a base give, without reading its snapshot.
@@ -327,61 +336,21 @@ impl Archive {
         &self,
         base: &BaseName,
     ) -> Result<Signature, ArchiveError> {
-        let mut signature =
-            Signature { fingerprint: base.identity.fingerprint, ..Signature::default() };
-        if base.is_saved {
-            let link = self.link(base).await?;
-            signature.keys = link.keys_digest;
-            signature.users = link.users_digest;
-        }
-        Ok(signature)
-    }
-
-    /// Returns a readable chunk whose signature of a revision can be compared with `other`.
-    pub(super) async fn witness(
-        &self,
-        timeline: &Timeline,
-        revision: i64,
-        other: Signature,
-    ) -> Result<Option<Chunk>, ArchiveError> {
-        let names = timeline.chunks.iter().filter(|it| (it.after..=it.last).contains(&revision));
-        for name in names {
-            let chunk = usable(self.chunk(timeline.name.id, *name, false).await)?.ok();
-            if let Some(chunk) = chunk.filter(|it| it.signature(revision).matches(other).is_some())
-            {
-                return Ok(Some(chunk));
+        match base.is_saved {
+            true => Ok(self.link(base).await?.signature(base)),
+            false => {
+                Ok(Signature { fingerprint: base.identity.fingerprint, ..Signature::default() })
             }
         }
-        Ok(None)
     }
 
-    /// Reads a whole base. Refuses a snapshot that is not the recorded one, or that contradicts the timeline.
+    /// Reads a whole base that must exist.
     pub(super) async fn open_base(
         &self,
         base: &BaseName,
-        timeline: Option<&Timeline>,
-        progress: &mut Progress,
     ) -> Result<(Arc<Snapshot>, Signature), ArchiveError> {
-        let lost = || unusable(base.path(), "has lost its snapshot");
-        let Found::Snapshot(name) = self.snapshot_of(base).await? else { return Err(lost()) };
-        let snapshot = match self.fetch_snapshot(&name, progress).await {
-            // Retention may have deleted it meanwhile.
-            Err(_) if !self.exists(base).await? => return Err(lost()),
-            snapshot => snapshot?,
-        };
-        let signature = snapshot.signature().await?;
-        let claimed = self.claimed_signature(base).await?;
-        if snapshot.identity != base.identity || signature.matches(claimed) == Some(false) {
-            return Err(unusable(name, "is not the snapshot that the archive recorded"));
-        }
-        let revision = base.identity.revision;
-        if let Some(timeline) = timeline
-            && let Some(witness) = self.witness(timeline, revision, signature).await?
-            && witness.signature(revision).matches(signature) == Some(false)
-        {
-            return Err(unusable(name, format!("has another history at revision {revision}")));
-        }
-        Ok((snapshot, signature))
+        let read = self.read_base(base, &mut |_, _| {}).await?;
+        read.ok_or_else(|| unusable(base.path(), "has lost its snapshot"))
     }
 
     pub(super) async fn fetch_snapshot(
@@ -403,35 +372,6 @@ impl Archive {
     }
 }
 
-/// Returns the time of a revision, from the times that chunks give it and the spans of these chunks.
-///
-/// An archiver that catches up sees a revision late, so the earliest time counts. But clocks may differ, and the
-/// revision came after each time that any archiver has confirmed without it.
-fn commit_ms(sightings: &[(i64, Span)]) -> Option<i64> {
-    let earliest_ms = sightings.iter().map(|(time_ms, _)| *time_ms).min();
-    let after_start = sightings.iter().filter(|(time_ms, span)| span.from_ms < *time_ms);
-    let confirmed_ms = after_start.map(|(time_ms, span)| (span.to_ms + DELAY_MS_MAX).min(*time_ms));
-    earliest_ms.max(confirmed_ms.max())
-}
-
 fn temporary(action: &'static str) -> impl FnOnce(std::io::Error) -> LocationError {
     move |error| LocationError::File { action, path: std::env::temp_dir(), error }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// The cause of the seed 7300517.
-    #[test]
-    fn late_archiver_does_not_move_a_root() {
-        let timely = (20_000, Span { from_ms: 10_000, to_ms: 21_000 });
-        let before_new_span = (60_000, Span { from_ms: 60_100, to_ms: 64_000 });
-        let after_old_span = (60_000, Span { from_ms: 1000, to_ms: 9000 });
-        assert_eq!(commit_ms(&[timely, before_new_span, after_old_span]), Some(20_000));
-        let at_opening = (20_000, Span { from_ms: 20_100, to_ms: 24_000 });
-        assert_eq!(commit_ms(&[at_opening, before_new_span]), Some(20_000));
-        let clock_ahead = (110_000, Span { from_ms: 100_000, to_ms: 111_000 });
-        assert_eq!(commit_ms(&[timely, clock_ahead]), Some(110_000));
-    }
 }

@@ -1,17 +1,19 @@
 //! Lists an archive, and sorts its objects into timelines.
 
-use std::collections::BTreeSet;
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
+use std::sync::Arc;
 
-use futures_util::{StreamExt as _, stream};
-
-use super::base::Found;
+use super::graph::{Answer, Defect, Graph};
 use super::names::{BASES, CHUNKS, TIMELINES};
 use super::notes::NOTES;
+
+use super::reader::Knowledge;
 use super::timeline::Timeline;
 use super::{
-    Archive, ArchiveError, BaseName, ChunkName, Note, READS_IN_FLIGHT, Range, Reason, Span,
-    TimelineId, TimelineName, usable,
+    Archive, ArchiveError, BaseName, ChunkName, End, Note, Range, Reason, Seen, Span, TimelineId,
+    TimelineName,
 };
 
 /// The names of all objects except chunks, each list ascending.
@@ -51,6 +53,42 @@ impl Listing {
     }
 }
 
+/// The names of all objects.
+#[derive(Default)]
+pub(super) struct Names {
+    pub(super) listing: Listing,
+    /// Has an ascending list for each timeline and each orphan.
+    pub(super) chunks: BTreeMap<TimelineId, Vec<ChunkName>>,
+}
+
+impl Names {
+    pub(super) fn ends(&self) -> Vec<End> {
+        let mut ends: Vec<End> =
+            self.listing.bases.iter().chain(&self.listing.stale).copied().map(End::Base).collect();
+        for (id, chunks) in &self.chunks {
+            ends.extend(last_chunks(chunks).into_values().map(|chunk| End::Chunk(*id, chunk)));
+        }
+        ends.sort_unstable();
+        ends
+    }
+
+    pub(super) fn seen(&self) -> Seen {
+        let last = self.listing.notes.iter().filter_map(Note::order).next_back();
+        let sequence = last.map_or(1, |note| note.sequence.saturating_add(1));
+        Seen { highest: self.listing.highest(), sequence, ends: self.ends() }
+    }
+}
+
+/// Returns the last chunk of each writer.
+pub(super) fn last_chunks(chunks: &[ChunkName]) -> BTreeMap<u32, ChunkName> {
+    let mut lasts = BTreeMap::new();
+    for chunk in chunks {
+        let last = lasts.entry(chunk.writer).or_insert(*chunk);
+        *last = std::cmp::max_by_key(*last, *chunk, ChunkName::reach);
+    }
+    lasts
+}
+
 /// The objects of a timeline that lacks its object in `timelines/`.
 #[derive(Clone, Debug)]
 pub(super) struct Orphan {
@@ -61,10 +99,13 @@ pub(super) struct Orphan {
 }
 
 /// The contents of an archive.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Default)]
 pub(crate) struct Catalog {
+    pub(super) known: Knowledge,
     pub(super) listing: Listing,
     pub(super) timelines: Vec<Timeline>,
+    /// The parts of `timelines` that have a path.
+    pub(super) offers: Vec<Timeline>,
     /// A timeline for each saved snapshot. A user may name it, although another timeline covers it by now.
     pub(super) snapshots: Vec<Timeline>,
     /// A timeline for each snapshot that was saved without a quorum and not deleted, ascending by rank.
@@ -74,12 +115,16 @@ pub(crate) struct Catalog {
     pub(super) lost_snapshot: Option<BaseName>,
     /// The objects that were left out, because a note calls them corrupt.
     corrupt: Vec<String>,
+    /// The error of a missing key, if that hides the timeline of a saved snapshot.
+    missing_key: Option<Arc<ArchiveError>>,
+    /// The only cluster that counts, after [`Catalog::retain_cluster`].
+    pub(super) cluster: Option<u64>,
 }
 
 impl Catalog {
     /// Returns the ranges in the order of their ends, without the times that a later clock has contradicted.
     pub(crate) fn ranges(&self) -> Vec<Range> {
-        let mut ranges: Vec<Range> = self.timelines.iter().flat_map(Timeline::ranges).collect();
+        let mut ranges: Vec<Range> = self.offers.iter().flat_map(Timeline::ranges).collect();
         for (later, disputed) in self.setbacks() {
             let rest = |range: Range| -> Vec<Range> {
                 match range.timeline.id.rank() < later.rank() {
@@ -98,7 +143,7 @@ impl Catalog {
     /// Returns the parts of ranges that [`Catalog::ranges`] leaves out. Their revisions are restorable by number.
     pub(crate) fn disputed(&self) -> Vec<Range> {
         let mut parts = Vec::new();
-        for range in self.timelines.iter().flat_map(Timeline::ranges) {
+        for range in self.offers.iter().flat_map(Timeline::ranges) {
             let later = self.setbacks().filter(|(id, _)| range.timeline.id.rank() < id.rank());
             let spans = later.filter_map(|(_, disputed)| range.span.overlap(disputed));
             parts.extend(spans.map(|span| Range { span, ..range }));
@@ -108,7 +153,9 @@ impl Catalog {
 
     /// Returns the snapshots that were saved without a quorum. They have no range, because their state may have any age.
     pub(crate) fn stale(&self) -> Vec<Range> {
-        self.stale.iter().flat_map(Timeline::ranges).collect()
+        let graph = self.known.graph.borrow();
+        let usable = self.stale.iter().filter(|it| graph.defect(&it.bases[0]).is_none());
+        usable.flat_map(Timeline::ranges).collect()
     }
 
     /// Returns the timelines that began with a clock behind the archive, each with the times in dispute.
@@ -187,10 +234,41 @@ impl Catalog {
         self.timelines.iter().find(|timeline| timeline.name.id == id)
     }
 
+    /// Returns a timeline, or the saved snapshot with this ID.
+    pub(super) fn named(&self, id: TimelineId) -> Option<&Timeline> {
+        self.timelines.iter().chain(&self.snapshots).chain(&self.stale).find(|it| it.name.id == id)
+    }
+
+    /// Returns the timelines that have a base: `first`, and then the others by their ranks.
+    pub(super) fn ranked(&self, first: Option<TimelineId>) -> Vec<&Timeline> {
+        let mut based: Vec<&Timeline> =
+            self.timelines.iter().filter(|it| !it.bases.is_empty()).collect();
+        if based.is_empty() {
+            based.extend(&self.stale);
+        }
+        based.sort_by_cached_key(|it| {
+            Reverse((Some(it.name.id) == first, it.name.id.rank(), it.freshness()))
+        });
+        based
+    }
+
+    /// Returns the chunks of each followed timeline and each orphan.
+    pub(super) fn chunks(&self) -> impl Iterator<Item = (TimelineId, &Vec<ChunkName>)> {
+        let followed =
+            self.timelines.iter().filter(|it| !it.is_saved()).map(|it| (it.name.id, &it.chunks));
+        followed.chain(self.orphans.iter().map(|orphan| (orphan.id, &orphan.chunks)))
+    }
+
+    /// Fails if the ranges are incomplete for lack of a key.
+    pub(super) fn check_key(&self) -> Result<(), ArchiveError> {
+        self.missing_key.clone().map_or(Ok(()), |error| Err(ArchiveError::Known(error)))
+    }
+
     /// Whether the last revision of a timeline can be restored.
     pub(crate) fn reaches_end(&self, id: TimelineId) -> bool {
-        self.timeline(id)
-            .is_some_and(|it| it.runs().last().is_some_and(|run| it.root(run).is_some()))
+        let offers = self.offers.iter().filter(|offer| offer.name.id == id);
+        let reached = offers.flat_map(Timeline::ranges).map(|range| range.to_revision).max();
+        self.timeline(id).is_some_and(|timeline| Some(timeline.end()) <= reached)
     }
 
     /// Whether another archiver has written a timeline above this one.
@@ -200,15 +278,17 @@ impl Catalog {
 
     /// Adds objects, and keeps only what the ranges need. Afterwards the catalog cannot serve a restore.
     pub(crate) fn add(&mut self, name: TimelineName, chunks: &[ChunkName], bases: &[BaseName]) {
-        let found = self.timelines.iter().position(|timeline| timeline.name == name);
-        let position = found.unwrap_or_else(|| {
-            self.timelines.push(Timeline::new(name, Vec::new(), Vec::new()));
-            self.timelines.len() - 1
-        });
-        let timeline = &mut self.timelines[position];
-        timeline.chunks.extend(chunks);
-        timeline.bases.extend(bases);
-        timeline.condense();
+        for timelines in [&mut self.timelines, &mut self.offers] {
+            let found = timelines.iter().position(|timeline| timeline.name == name);
+            let position = found.unwrap_or_else(|| {
+                timelines.push(Timeline::new(name, Vec::new(), Vec::new()));
+                timelines.len() - 1
+            });
+            let timeline = &mut timelines[position];
+            timeline.chunks.extend(chunks);
+            timeline.bases.extend(bases);
+            timeline.condense();
+        }
         // A later survey must notice if these bases vanish.
         self.listing.bases.extend(bases);
         self.listing.bases.sort_unstable();
@@ -219,6 +299,62 @@ impl Catalog {
     pub(crate) fn extend(&mut self, other: &Self) {
         other.timelines.iter().for_each(|it| self.add(it.name, &it.chunks, &it.bases));
         self.timelines.iter_mut().for_each(Timeline::condense);
+        self.known = Knowledge::default();
+    }
+
+    /// Sorts the names into timelines, without the objects that `notes` call corrupt.
+    fn of_names(
+        Names { listing, mut chunks }: Names,
+        mut known: Knowledge,
+        notes: &[Note],
+    ) -> Self {
+        let graph = known.graph.get_mut();
+        let mut catalog = Self::default();
+        for note in notes {
+            let mut noted = |path: String| {
+                catalog.corrupt.push(path.clone());
+                Defect::Corrupt(format!("{path} is corrupt"))
+            };
+            match note {
+                Note::Base(base) if let Some(facts) = graph.facts.get_mut(base) => {
+                    facts.defect.get_or_insert(noted(base.path()));
+                }
+                Note::Chunk(id, name)
+                    if let Some(own) = chunks.get_mut(id)
+                        && let Ok(position) = own.binary_search(name) =>
+                {
+                    graph.add_defect(*id, own.remove(position), noted(name.path(*id)));
+                }
+                _ => {}
+            }
+        }
+        for name in &listing.timelines {
+            let mut own = listing.own_bases(name);
+            own.retain(|base| graph.defect(base).is_none());
+            catalog.timelines.push(Timeline::new(
+                *name,
+                chunks.remove(&name.id).unwrap_or_default(),
+                own,
+            ));
+        }
+        for (id, chunks) in chunks {
+            let has_base = listing.bases.iter().any(|base| {
+                let has_revision =
+                    |it: &ChunkName| (it.after..=it.last).contains(&base.identity.revision);
+                let may_fit =
+                    base.is_saved && base.timeline > id && chunks.iter().any(has_revision);
+                base.timeline == id || may_fit
+            });
+            if has_base || !chunks.is_empty() {
+                catalog.orphans.push(Orphan { id, chunks, has_base });
+            }
+        }
+        let saved = graph.bases.iter().filter(|base| base.is_saved);
+        catalog.snapshots = saved.copied().map(Timeline::of_saved).collect();
+        let stale = listing.stale.iter().filter(|base| !graph.is_gone(base));
+        catalog.stale = stale.copied().map(Timeline::of_saved).collect();
+        catalog.stale.sort_by_key(|timeline| timeline.name.id);
+        Self { listing, known, ..catalog }
     }
 }
 
@@ -230,196 +366,139 @@ impl Archive {
         self.folder.subfolders(CHUNKS, &mut found).await?;
         let mut bases = self.list(BASES, "", BaseName::parse).await?;
         let stale = bases.extract_if(.., |base| base.may_be_stale).collect();
-        let timelines = self.list(TIMELINES, "", TimelineName::parse).await?;
+        let mut timelines = self.list(TIMELINES, "", TimelineName::parse).await?;
+        // A lost object may return after a user has created its substitute.
+        timelines.dedup_by_key(|timeline| timeline.id);
         let notes = self.list(NOTES, "", Note::parse).await?;
         orphans.extend(bases.iter().filter(|base| !base.is_saved).map(|base| base.timeline));
         orphans.retain(|id| timelines.binary_search_by_key(id, |timeline| timeline.id).is_err());
         Ok(Listing { timelines, bases, stale, notes, orphans })
     }
 
+    pub(super) async fn names(&self) -> Result<Names, ArchiveError> {
+        let mut listing = self.listing().await?;
+        let mut chunks = BTreeMap::new();
+        for id in listing.timelines.iter().map(|name| &name.id).chain(&listing.orphans) {
+            chunks.insert(*id, self.chunks(*id, 0).await?);
+        }
+        // A writer stores its note first. So this order finds the note of each listed chunk.
+        listing.notes = self.list(NOTES, "", Note::parse).await?;
+        Ok(Names { listing, chunks })
+    }
+
     /// Lists the archive for a reader that judges each object itself.
     pub(crate) async fn catalog(&self) -> Result<Catalog, ArchiveError> {
-        self.catalog_without(|_, _| false).await
+        self.catalog_after(Graph::default()).await
+    }
+
+    /// Lists the archive again, and reads no content that an `earlier` graph has.
+    pub(super) async fn catalog_after(&self, earlier: Graph) -> Result<Catalog, ArchiveError> {
+        self.is_encrypted().await?;
+        let names = self.names().await?;
+        let mut known = self.knowledge(&names).await?;
+        known.graph.get_mut().inherit(earlier);
+        self.with_offers(Catalog::of_names(names, known, &[])).await
     }
 
     /// Lists the archive without the objects that a note calls corrupt.
     pub(crate) async fn intact_catalog(&self) -> Result<Catalog, ArchiveError> {
-        self.catalog_without(Listing::has).await
-    }
-
-    /// Reads a chunk only to prove that a saved snapshot belongs to a timeline.
-    async fn catalog_without(
-        &self,
-        is_corrupt: fn(&Listing, Note) -> bool,
-    ) -> Result<Catalog, ArchiveError> {
         self.is_encrypted().await?;
-        let listing = self.listing().await?;
-        let mut catalog = Catalog::default();
+        self.intact_catalog_of(self.names().await?).await
+    }
 
-        // List the chunks of each timeline.
-        let (corrupt, bases): (Vec<BaseName>, Vec<BaseName>) =
-            listing.bases.iter().partition(|base| is_corrupt(&listing, Note::Base(**base)));
-        catalog.corrupt.extend(corrupt.iter().map(BaseName::path));
-        for name in &listing.timelines {
-            let mut chunks = self.chunks(name.id, 0).await?;
-            let corrupt =
-                chunks.extract_if(.., |it| is_corrupt(&listing, Note::Chunk(name.id, *it)));
-            catalog.corrupt.extend(corrupt.map(|chunk| chunk.path(name.id)));
-            let mut own = listing.own_bases(name);
-            own.retain(|base| bases.contains(base));
-            catalog.timelines.push(Timeline::new(*name, chunks, own));
-        }
-        for id in &listing.orphans {
-            let chunks = self.chunks(*id, 0).await?;
-            let has_base = bases.iter().any(|base| {
-                let has_revision =
-                    |it: &ChunkName| (it.after..=it.last).contains(&base.identity.revision);
-                let may_fit =
-                    base.is_saved && base.timeline > *id && chunks.iter().any(has_revision);
-                base.timeline == *id || may_fit
-            });
-            if has_base || !chunks.is_empty() {
-                catalog.orphans.push(Orphan { id: *id, chunks, has_base });
-            }
-        }
+    pub(super) async fn intact_catalog_of(&self, names: Names) -> Result<Catalog, ArchiveError> {
+        let known = self.knowledge(&names).await?;
+        let notes = names.listing.notes.clone();
+        let catalog = self.with_offers(Catalog::of_names(names, known, &notes)).await?;
+        catalog.check_key().map(|()| catalog)
+    }
 
-        // Sort the saved snapshots into these timelines.
-        let mut saved: Vec<BaseName> = bases.into_iter().filter(|base| base.is_saved).collect();
-        let newest = self.newest_saved(&saved, &mut catalog.lost_snapshot).await?;
-        saved.sort_by_key(|base| base.identity.revision);
-        let mut alone = saved.clone();
-        catalog.snapshots = saved.iter().copied().map(Timeline::of_saved).collect();
+    /// Asks the planner for the restorable part of each timeline. That reads the chunks at which runs and roots join.
+    async fn with_offers(&self, mut catalog: Catalog) -> Result<Catalog, ArchiveError> {
+        if let Err(need) = catalog.known.graph.get_mut().read_joints() {
+            self.learn(&catalog.known, need).await?;
+        }
         for timeline in &mut catalog.timelines {
-            self.time_own_bases(timeline, &listing).await?;
-            let covered = self.find_roots(timeline, &saved, newest).await?;
-            alone.retain(|base| !covered.contains(base));
+            let offer = self.ask(&catalog.known, |graph| graph.offer(timeline)).await?;
+            timeline.bases.extend(offer.bases.iter().filter(|base| base.is_saved));
+            timeline.root_times_ms.clone_from(&offer.root_times_ms);
+            catalog.offers.push(offer);
         }
 
-        // Each remaining snapshot is a timeline of one revision.
-        let checks = stream::iter(alone).map(async |base| (self.exists(&base).await, base));
-        for (exists, base) in checks.buffered(READS_IN_FLIGHT).collect::<Vec<_>>().await {
-            catalog.timelines.extend(exists?.then(|| Timeline::of_saved(base)));
-        }
-        for base in &listing.stale {
-            if is_corrupt(&listing, Note::Base(*base)) {
-                catalog.corrupt.push(base.path());
-            } else if !matches!(usable(self.snapshot_of(base).await)?, Ok(Found::Nothing)) {
-                catalog.stale.push(Timeline::of_saved(*base));
+        // Each snapshot that lies in none of these parts is a timeline of one revision.
+        let mut links: Vec<BaseName> = catalog.snapshots.iter().map(|it| it.bases[0]).collect();
+        links.sort_by_key(|link| Reverse(link.timeline));
+        let mut is_newest = true;
+        let mut alone = Vec::new();
+        for link in links {
+            match catalog.known.graph.get_mut().defect(&link) {
+                None => {
+                    let is_within = self.place_snapshot(&mut catalog, link, is_newest).await?;
+                    alone.extend((!is_within).then(|| Timeline::of_saved(link)));
+                    is_newest = false;
+                }
+                Some(Defect::Gone(_)) => {}
+                Some(_) => {
+                    catalog.lost_snapshot = catalog.lost_snapshot.or(is_newest.then_some(link))
+                }
             }
         }
-        catalog.stale.sort_by_key(|timeline| timeline.name.id);
-        Ok(Catalog { listing, ..catalog })
+        catalog.offers.extend(alone.iter().rev().cloned());
+        catalog.timelines.extend(alone.into_iter().rev());
+        Ok(catalog)
     }
 
-    /// Gives each base within a chunk a time by the timeline's clock. Retention's copy has the time of another clock.
-    async fn time_own_bases(
-        &self,
-        timeline: &mut Timeline,
-        listing: &Listing,
-    ) -> Result<(), ArchiveError> {
-        for base in timeline.bases.clone().into_iter().filter(|base| !base.is_saved) {
-            let revision = base.identity.revision;
-            let has_revision = |it: &ChunkName| it.after < revision && revision <= it.last;
-            // If that chunk is corrupt, a heartbeat still shows that the revision came within its span.
-            let repeats = |it: &ChunkName| it.last == revision && it.span.from_ms < it.seen_ms;
-            // Without a heartbeat, the note of that chunk shows it, and the next chunk has the revision's time.
-            let id = timeline.name.id;
-            let is_noted = (listing.notes.iter())
-                .any(|note| matches!(note, Note::Chunk(of, it) if *of == id && has_revision(it)));
-            let has_next = timeline.chunks.iter().any(|it| it.after == revision);
-            let is_within = timeline.chunks.iter().any(|it| has_revision(it) || repeats(it));
-            if is_within || is_noted && has_next {
-                let time_ms = self.time_in(&base, timeline).await?;
-                timeline.root_times_ms.insert(base, time_ms);
-            }
-        }
-        Ok(())
-    }
-
-    /// Returns the existing snapshot with the highest rank. Sets `lost` to a corrupt one above it.
-    async fn newest_saved(
-        &self,
-        saved: &[BaseName],
-        lost: &mut Option<BaseName>,
-    ) -> Result<Option<BaseName>, ArchiveError> {
-        let mut saved = saved.to_vec();
-        saved.sort_by_key(|base| base.timeline);
-        for base in saved.into_iter().rev() {
-            match usable(self.snapshot_of(&base).await)? {
-                Ok(Found::Snapshot(_)) => return Ok(Some(base)),
-                Ok(Found::Nothing) => {}
-                Ok(Found::Other(_)) | Err(_) => *lost = lost.or(Some(base)),
-            }
-        }
-        Ok(None)
-    }
-
-    /// Adds the roots among `saved`, which ascend by revision. Returns the snapshots that the timeline covers.
+    /// Returns whether a timeline offers the revision of a saved snapshot.
     ///
-    /// A snapshot after a root changes no range, so it needs no proof here. The exception is the `newest` snapshot:
+    /// A snapshot after a root changes no range, so it needs no proof here. The exception is the newest snapshot:
     /// if it has another history, it may be the newest state.
-    async fn find_roots(
+    async fn place_snapshot(
         &self,
-        timeline: &mut Timeline,
-        saved: &[BaseName],
-        newest: Option<BaseName>,
-    ) -> Result<Vec<BaseName>, ArchiveError> {
-        let (runs, name, mut covered) = (timeline.runs(), timeline.name, Vec::new());
-        for base in saved.iter().filter(|base| base.may_belong_to(&name)) {
-            let revision = base.identity.revision;
-            let Some(run) = runs.iter().find(|run| run.contains(&revision)) else { continue };
-            let has_root = timeline.has_root_before(run, base);
-            if has_root && Some(*base) != newest {
-                covered.push(*base);
-            } else if self.exists(base).await? && self.belongs(base, timeline).await? {
-                // The cluster may have been rolled back to this state, with no write since.
-                let may_be_rollback = Some(*base) == newest
-                    && revision < timeline.end()
-                    && base.time_ms > timeline.recency().0;
-                if !may_be_rollback {
-                    covered.push(*base);
-                    timeline.saved_rank = timeline.saved_rank.max(base.timeline.rank());
-                }
-                if !has_root {
-                    let time_ms = self.time_in(base, timeline).await?;
-                    timeline.bases.push(*base);
-                    timeline.root_times_ms.insert(*base, time_ms);
-                }
-            }
-        }
-        Ok(covered)
-    }
-
-    /// Whether an earlier catalog still has all bases, notes and timelines, and each of its roots still exists.
-    pub(super) async fn is_current(&self, catalog: &Catalog) -> Result<bool, ArchiveError> {
-        if self.listing().await? != catalog.listing {
-            return Ok(false);
-        }
-        for base in catalog.timelines.iter().flat_map(|timeline| &timeline.bases) {
-            if base.is_saved && !self.exists(base).await? {
-                return Ok(false);
-            }
-        }
-        Ok(true)
-    }
-
-    /// Returns the intact catalog for an archiver, or `None` if `known` is still current.
-    ///
-    /// Restores the marker and the object of the archiver's `own` timeline, if they were lost.
-    pub(crate) async fn survey(
-        &self,
-        known: Option<&Catalog>,
-        own: Option<TimelineName>,
-    ) -> Result<Option<Box<Catalog>>, ArchiveError> {
-        self.mark().await?;
-        if let Some(own) = own
-            && self.folder.size(&own.path()).await?.is_none()
+        catalog: &mut Catalog,
+        link: BaseName,
+        is_newest: bool,
+    ) -> Result<bool, ArchiveError> {
+        let revision = link.identity.revision;
+        let mut offers = catalog
+            .offers
+            .iter()
+            .filter(|it| link.may_belong_to(&it.name) && !it.bases.contains(&link));
+        if !is_newest && offers.any(|offer| offer.runs().iter().any(|run| run.contains(&revision)))
         {
-            self.add_timeline(&own).await?;
+            return Ok(true);
         }
-        match known {
-            Some(known) if self.is_current(known).await? => Ok(None),
-            _ => self.intact_catalog().await.map(|catalog| Some(Box::new(catalog))),
+        let homes = self.ask(&catalog.known, |graph| graph.homes(&link)).await?;
+        let graph = catalog.known.graph.get_mut();
+        if homes.is_empty() {
+            let runs = graph.runs.iter().filter(|it| link.may_belong_to(&it.segment.timeline));
+            let mut locks = runs.filter_map(|run| graph.lock(run.state(revision)).ok().flatten());
+            catalog.missing_key = locks.next().or(catalog.missing_key.take());
         }
+        let mut is_within = false;
+        for timeline in catalog
+            .timelines
+            .iter_mut()
+            .filter(|it| homes.iter().any(|home| home.timeline() == it.name.id))
+        {
+            // The cluster may have been rolled back to this state, with no write since.
+            let may_be_rollback =
+                is_newest && revision < timeline.end() && link.time_ms > timeline.recency().0;
+            if !may_be_rollback {
+                is_within = true;
+                timeline.saved_rank = timeline.saved_rank.max(link.timeline.rank());
+            }
+        }
+        Ok(is_within)
+    }
+}
+
+impl Graph {
+    /// Reads both ends of each run at once. The planner would ask for most of them one by one.
+    fn read_joints(&self) -> Answer<()> {
+        let ends = self
+            .runs
+            .iter()
+            .flat_map(|it| [it.chunks[0], it.last_chunk()].map(|name| (it.timeline(), name)));
+        self.read_all(ends)
     }
 }

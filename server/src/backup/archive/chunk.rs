@@ -19,7 +19,7 @@ use super::{ChunkName, LiveKeys, Signature, Span, TimelineId};
 use crate::mvcc::stored::{self, Numbers};
 use crate::mvcc::{Revision, Row, RowKey};
 
-const MAGIC: &[u8; 4] = b"QAR1";
+pub(super) const MAGIC: &[u8; 4] = b"QAR1";
 const HEADER_BYTES: usize = 16;
 /// A chunk is complete at this size before compression.
 const FULL_BYTES: usize = 4 << 20;

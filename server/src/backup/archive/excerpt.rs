@@ -1,10 +1,10 @@
 //! Reads the history of some keys from a snapshot or an archive, for an undo.
 //!
-//! Unlike a restore, an excerpt keeps nothing about other keys. So its memory does not grow with the store. It joins a
-//! base and its chunks by their signatures, and stops at any hole.
+//! Unlike a restore, an excerpt keeps nothing about other keys. So its memory does not grow with the store. It follows
+//! the planner's path to the end of its stretch, and so never enters another branch.
 
 use std::cell::RefCell;
-use std::collections::BTreeSet;
+
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -12,10 +12,12 @@ use futures_util::{StreamExt as _, stream};
 
 use super::base::Found;
 use super::chunk::Chunk;
-use super::replay::chain;
+use super::graph::Defect;
+use super::planner::{Path, Step};
+use super::reader::classify;
 use super::{
-    Archive, ArchiveError, BaseName, Catalog, ChunkName, Point, READS_IN_FLIGHT, Signature,
-    Snapshot, Target, TimelineId, unusable, usable,
+    Archive, ArchiveError, BaseName, Catalog, ChunkName, Point, READS_IN_FLIGHT, Snapshot, Target,
+    TimelineId, unusable,
 };
 use crate::backup::restore::revision_of;
 use crate::mvcc::stored::{self, KeyValue};
@@ -89,18 +91,32 @@ impl Archive {
     ) -> Result<Vec<Stretch<'a>>, ArchiveError> {
         // This refuses an archive whose newest state is lost or in doubt.
         let newest = self.locate(catalog, Target::Newest, chosen).await?;
-        let mut timelines = vec![newest.timeline];
-        if chosen.is_none() {
-            let all = self.order(catalog).await?.timelines;
-            timelines.extend(all.into_iter().filter(|it| it.name.id != newest.timeline()));
-        }
-        let mut stretches = Vec::new();
+        let state = newest.state;
+        let timelines = match chosen {
+            Some(_) => vec![newest.timeline],
+            None => catalog.ranked(Some(state.timeline())),
+        };
+        let mut stretches = vec![Stretch::new(self, Point::new(catalog, state))];
         for timeline in timelines {
-            for run in timeline.runs().iter().rev().filter(|run| timeline.root(run).is_some()) {
-                let signature = Signature::default();
-                let end =
-                    Point { catalog, timeline, revision: *run.end(), signature, notes: Vec::new() };
-                stretches.push(Stretch::new(self, end));
+            // The deletion that a user means may lie in the hidden part. An older deletion is no substitute.
+            let hides = |it: &Stretch<'_>| {
+                catalog.has_unusable_base(it.end.timeline, it.end.revision, Defect::is_unreadable)
+            };
+            if stretches.last().is_some_and(hides) {
+                break;
+            }
+            let offers = catalog.offers.iter().filter(|offer| offer.name == timeline.name);
+            let mut runs: Vec<_> = offers.flat_map(|offer| offer.runs()).collect();
+            runs.retain(|run| {
+                timeline.name.id != state.timeline() || !run.contains(&state.revision())
+            });
+            for run in runs.iter().rev() {
+                let end = self
+                    .ask(&catalog.known, |graph| {
+                        graph.first_restorable(&graph.branches(timeline.name.id, *run.end())?)
+                    })
+                    .await?;
+                stretches.extend(end.map(|end| Stretch::new(self, Point::new(catalog, end))));
             }
         }
         Ok(stretches)
@@ -124,48 +140,45 @@ impl<'a> Stretch<'a> {
         &self,
         excerpt: &mut Excerpt<'_>,
     ) -> Result<i64, ArchiveError> {
-        let Point { catalog, timeline, .. } = self.end;
         let target = excerpt.last_revision;
         let (name, base) = self.base(excerpt).await?;
         base.read_excerpt(excerpt)?;
 
         let mut reached = base.identity.revision;
-        let mut signature = self.archive.claimed_signature(&name).await?;
-        let mut skipped = BTreeSet::new();
-        let mut defect = "a chunk is missing".to_owned();
+        let mut signature = self.end.catalog.known.graph.borrow().facts[&name].signature;
         let is_selected = excerpt.is_selected;
         while reached < target {
-            let names = chain(&timeline.chunks, &skipped, reached, target);
-            if names.is_empty() {
-                return Err(self.archive.broken(catalog, timeline, reached, &defect).await);
+            let mut steps = self.path_from(name).await?.map(|path| path.steps).unwrap_or_default();
+            steps.retain(|step| reached < step.last && step.after < target);
+            if steps.is_empty() {
+                return Err(self
+                    .archive
+                    .lacking(self.end.catalog, self.end.state.timeline(), reached + 1)
+                    .await?);
             }
-            let read = async |name| (name, self.chunk(name, is_selected).await);
-            let mut chunks = stream::iter(names).map(read).buffered(READS_IN_FLIGHT);
-            while let Some((name, chunk)) = chunks.next().await {
-                match usable(chunk)? {
-                    Ok((chunk, has_rows))
-                        if chunk.signature(reached).matches(signature) != Some(false) =>
-                    {
-                        if has_rows {
-                            pass_on(&chunk, reached, excerpt).ok_or_else(|| {
-                                unusable(name.path(timeline.name.id), "has a corrupt row")
-                            })?;
-                        }
-                        reached = name.last.min(target);
-                        signature = chunk.signature(reached);
-                    }
-                    other => {
-                        defect = other.err().unwrap_or_else(|| two_histories(reached));
-                        skipped.insert(name);
-                        break;
-                    }
+            let read = async |step: Step| (step, self.chunk(step.name, is_selected).await);
+            let mut chunks = stream::iter(steps).map(read).buffered(READS_IN_FLIGHT);
+            while let Some((step, read)) = chunks.next().await {
+                let step = Step { after: reached, last: step.last.min(target), ..step };
+                let has_rows = matches!(read, Ok((_, true)));
+                let Ok(chunk) = self.end.check_step(step, read.map(|it| it.0), signature)? else {
+                    break;
+                };
+                if has_rows {
+                    let corrupt =
+                        || unusable(step.name.path(self.end.state.timeline()), "has a corrupt row");
+                    pass_on(&chunk, step, excerpt).ok_or_else(corrupt)?;
                 }
+                reached = step.last;
+                signature = chunk.signature(reached);
             }
-        }
-        if reached == self.end.revision && signature.matches(self.end.signature) == Some(false) {
-            return Err(ArchiveError::Refused(two_histories(reached) + "; choose an earlier time"));
         }
         Ok(base.oldest_revision())
+    }
+
+    async fn path_from(&self, name: BaseName) -> Result<Option<Path>, ArchiveError> {
+        let Point { catalog, state, .. } = self.end;
+        self.archive.ask(&catalog.known, |graph| graph.plan(state, &|_, base| *base == name)).await
     }
 
     /// Reads a chunk. Decompresses its rows only if it has a selected key, and returns whether it has.
@@ -174,48 +187,39 @@ impl<'a> Stretch<'a> {
         name: ChunkName,
         is_selected: &dyn Fn(&[u8]) -> bool,
     ) -> Result<(Chunk, bool), ArchiveError> {
-        let chunk = self.archive.chunk(self.end.timeline(), name, false).await?;
+        let chunk = self.archive.chunk(self.end.state.timeline(), name, false).await?;
         let has_key =
             chunk.revisions().any(|(_, it)| it.changes.iter().any(|it| is_selected(&it.key)));
         match has_key {
-            true => Ok((self.archive.chunk(self.end.timeline(), name, true).await?, true)),
+            true => Ok((self.archive.chunk(self.end.state.timeline(), name, true).await?, true)),
             false => Ok((chunk, false)),
         }
     }
 
     /// Opens the oldest usable base for a history, and the nearest one for a state.
     async fn base(&self, excerpt: &Excerpt<'_>) -> Result<(BaseName, Arc<Snapshot>), ArchiveError> {
-        let Point { catalog, timeline, revision: end, .. } = self.end;
+        let Point { catalog, state, .. } = self.end;
         let target = excerpt.last_revision;
-        let run = timeline.runs().into_iter().find(|run| run.contains(&end));
-        let revisions = *run.expect("a point lies in a run").start()..=end;
-        let mut names = match timeline.may_be_stale() {
-            true => timeline.bases.clone(),
-            false => catalog.listing.bases.clone(),
-        };
-        names.retain(|name| revisions.contains(&name.identity.revision));
+        let mut names = [&catalog.listing.bases[..], &catalog.listing.stale].concat();
         // A base after the target may still have the target in its own history.
         names.sort_by_key(|name| match name.identity.revision {
             revision if excerpt.needs_history || revision > target => revision,
             revision => -revision,
         });
-        let mut missing_key = None;
         for name in names {
-            if !self.archive.belongs(&name, timeline).await? {
+            if self.path_from(name).await?.is_none() {
                 continue;
             }
-            match self.open(name).await {
-                Err(error @ ArchiveError::Key { .. }) => missing_key = Some(error),
-                opened => match usable(opened)? {
-                    Ok(base) if base.oldest_revision() <= target => return Ok((name, base)),
-                    _ => {}
-                },
+            match classify(self.open(name).await)? {
+                Ok(base) if base.oldest_revision() <= target => return Ok((name, base)),
+                Ok(_) => {}
+                Err(defect) => {
+                    catalog.known.graph.borrow_mut().facts.entry(name).or_default().defect =
+                        Some(defect);
+                }
             }
         }
-        match missing_key {
-            Some(error) => Err(error),
-            None => Err(self.archive.baseless(&self.end).await),
-        }
+        Err(self.archive.unreachable(catalog, state).await?)
     }
 
     async fn open(&self, name: BaseName) -> Result<Arc<Snapshot>, ArchiveError> {
@@ -235,9 +239,9 @@ impl<'a> Stretch<'a> {
     }
 }
 
-/// Passes the selected events after the revision `reached`. Returns `None` if a row is corrupt.
-fn pass_on(chunk: &Chunk, reached: i64, excerpt: &mut Excerpt<'_>) -> Option<()> {
-    let revisions = reached + 1..=excerpt.last_revision;
+/// Passes the selected events of a step. Returns `None` if a row is corrupt.
+fn pass_on(chunk: &Chunk, step: Step, excerpt: &mut Excerpt<'_>) -> Option<()> {
+    let revisions = step.after + 1..=step.last;
     for row in chunk.rows(|revision| revisions.contains(&revision.main)) {
         let version = stored::decode(&row.stored)?;
         let revision = row.key.revision().main;
@@ -252,8 +256,4 @@ fn pass_on(chunk: &Chunk, reached: i64, excerpt: &mut Excerpt<'_>) -> Option<()>
         }
     }
     Some(())
-}
-
-fn two_histories(revision: i64) -> String {
-    format!("the archive has two histories at revision {revision}")
 }

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
 
 use super::chunk::Chunk;
-use super::replay::chain;
+use super::planner::chain;
 use super::timeline::Timeline;
 use super::{Archive, ArchiveError, ChunkName, READS_IN_FLIGHT, Span, TimelineId, usable};
 use crate::mvcc::stored;
@@ -43,8 +43,7 @@ impl Archive {
     ) -> Result<Vec<String>, ArchiveError> {
         let catalog = self.catalog().await?;
         if let Some(id) = filter.timeline.filter(|id| catalog.timeline(*id).is_none()) {
-            let reason = format!("it has no timeline {id}; `quorate snapshot status` lists them");
-            return Err(ArchiveError::Refused(reason));
+            return Err(super::target::no_timeline(id));
         }
         let is_chosen = |id: TimelineId| filter.timeline.is_none_or(|chosen| chosen == id);
         let orphans = catalog.orphans.iter().filter(|it| it.has_base && is_chosen(it.id));

@@ -15,9 +15,10 @@
 use std::collections::BTreeSet;
 
 use super::catalog::Listing;
+use super::reader::Knowledge;
 use super::signature::UNKNOWN;
 use super::timeline::Timeline;
-use super::{Archive, ArchiveError, BaseName, Catalog, LiveKeys, TimelineId, usable};
+use super::{Archive, ArchiveError, BaseName, Catalog, LiveKeys, TimelineId};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Lineage {
@@ -101,7 +102,7 @@ impl Archive {
             own.retain(|timeline| lineages.of_timeline(timeline) == lineage);
             let mut live = based.clone();
             live.retain(|timeline| lineages.live.contains(&lineages.of_timeline(timeline)));
-            if judged.len() == 1 || self.is_continued(&own, &live).await? {
+            if judged.len() == 1 || self.is_continued(&catalog.known, &own, &live).await? {
                 lineages.live.insert(lineage);
             }
         }
@@ -111,6 +112,7 @@ impl Archive {
     /// Whether the `live` timelines had each state that may be the last of a lineage. Both lists ascend by rank.
     async fn is_continued(
         &self,
+        known: &Knowledge,
         lineage: &[&Timeline],
         live: &[&Timeline],
     ) -> Result<bool, ArchiveError> {
@@ -124,7 +126,7 @@ impl Archive {
         for ended in lineage.iter().filter(is_candidate) {
             let next = live.iter().find(|it| it.name.id.rank() >= ended.name.id.rank());
             let Some(next) = next else { return Ok(false) };
-            if !self.continues(next, ended).await? {
+            if !self.continues(known, next, ended).await? {
                 return Ok(false);
             }
         }
@@ -132,7 +134,12 @@ impl Archive {
     }
 
     /// Whether `next` provably had the last keys of `ended`.
-    async fn continues(&self, next: &Timeline, ended: &Timeline) -> Result<bool, ArchiveError> {
+    async fn continues(
+        &self,
+        known: &Knowledge,
+        next: &Timeline,
+        ended: &Timeline,
+    ) -> Result<bool, ArchiveError> {
         let keys = self.last_signature(ended).await?.keys;
         // A new cluster has no keys either, so an emptied cluster proves nothing.
         let is_emptied = keys == LiveKeys::new().digest() && ended.end() > 1;
@@ -144,27 +151,37 @@ impl Archive {
         }
         let later = next.bases.iter().filter(|base| base.identity.revision >= ended.end());
         let Some(base) = later.min_by_key(|base| base.identity.revision) else { return Ok(false) };
-        Ok(self.descent(base, ended.end(), keys).await? == Descent::Proven)
+        Ok(self.descent(known, base, ended.end(), keys).await? == Descent::Proven)
     }
 
     /// Reads a base whose revision is at least `revision`, and compares its keys there with the digest `keys`.
     pub(super) async fn descent(
         &self,
+        known: &Knowledge,
         base: &BaseName,
         revision: i64,
         keys: u64,
     ) -> Result<Descent, ArchiveError> {
-        let Ok((snapshot, _)) = usable(self.open_base(base, None, &mut |_, _| {}).await)? else {
+        let question = (*base, revision, keys);
+        if known.graph.borrow().defect(base).is_some() {
+            return Ok(Descent::Unreadable);
+        }
+        if let Some(descent) = known.graph.borrow().learned.descents.get(&question) {
+            return Ok(*descent);
+        }
+        let Ok(snapshot) = self.open(known, base, &mut |_, _| {}).await? else {
             return Ok(Descent::Unreadable);
         };
         // A bump compacts the history up to the new revision, but changes no key.
         let found = snapshot.keys(revision.max(snapshot.compacted)).await?.digest();
-        Ok(if found == keys {
+        let descent = if found == keys {
             Descent::Proven
         } else if keys == UNKNOWN || snapshot.compacted > revision {
             Descent::Unknown
         } else {
             Descent::Disproven
-        })
+        };
+        known.graph.borrow_mut().learned.descents.insert(question, descent);
+        Ok(descent)
     }
 }

@@ -16,6 +16,7 @@ use std::sync::Arc;
 
 use futures_util::{StreamExt as _, stream};
 
+use super::catalog::last_chunks;
 use super::{Archive, ArchiveError, ChunkName, Draft, READS_IN_FLIGHT, TimelineId, usable};
 use crate::backup::encryption::Keyring;
 
@@ -61,8 +62,9 @@ impl Archive {
             let cutoff_ms = *cutoff_ms.get_or_insert(newest.latest_ms() - age_ms);
             let starts: BTreeMap<u32, i64> =
                 chunks.iter().rev().map(|it| (it.writer, it.after)).collect();
-            // An archiver continues from the newest chunk.
-            chunks.retain(|chunk| *chunk != newest && chunk.latest_ms() <= cutoff_ms);
+            // An archiver continues from the end of a segment. A listing beside this merge must not miss that end.
+            let ends = last_chunks(&chunks);
+            chunks.retain(|chunk| *chunk != ends[&chunk.writer] && chunk.latest_ms() <= cutoff_ms);
             chunks.sort_unstable_by_key(|it| {
                 (group_of(it), it.after, Reverse(it.last), Reverse(it.span.to_ms))
             });

@@ -15,23 +15,32 @@
 //! - An object appears whole, and never changes. Writers choose different names, so they need no lock.
 //! - Each revision has a *signature* of the whole state. A reader joins two objects only at a revision for which both
 //!   have the same signature. So does an archiver, when it continues a timeline.
-//! - The order of timelines and of saved snapshots comes from their *ranks*, never from a clock alone.
+//! - Writers record which state is later than which. A clock can only add a doubt.
+//! - A deletion first proves that each state which must stay still has a path.
 //! - The time of a revision is never earlier than its commit, and never earlier than the time of its predecessor.
 //!
 //! # The files, in reading order
 //!
 //! ```text
 //! names       the names of the objects, which alone give the restorable ranges
-//! notes       records of corrupt objects and of clocks that were set back
+//! notes       records of order, deletions, corrupt objects and clocks that were set back
 //! signature   digests of states
 //! chunk       the bytes of a chunk
-//! base        snapshots as bases, and the proof that a snapshot belongs to a timeline
+//! base        snapshots as bases
+//! graph       segments, states, and the facts that were read
+//! planner     finds the path from a base to a state
+//! reader      reads the objects that a question needs
 //! timeline    the ranges of one timeline
 //! catalog     lists an archive
 //! owners      the owner of an archive, and the extent of each of its clusters
 //! tip         decides whether a cluster continues the archive
-//! newest      finds the timeline with the newest state
-//! target      finds the revision that a user asks for
+//! inspection  the archiver's periodic survey
+//! order       compares ends by the notes of their writers
+//! newest      compares the timelines of releases, which have no such notes
+//! head        finds the newest state
+//! branches    finds the states under a revision or a time
+//! target      finds the state that a user asks for
+//! refusal     explains a refusal
 //! replay      reads the state at that revision
 //! restore     creates a data directory
 //! history     lists revisions
@@ -39,24 +48,38 @@
 //! verify      reads everything
 //! merge       replaces many small chunks
 //! lineage     finds the former clusters, whose history stays
+//! roots       decides which states stay
+//! gate        checks a deletion by its result
+//! successor   keeps a snapshot that no other backup replaces
 //! retention   deletes
 //! ```
 
 mod base;
+mod branches;
 mod catalog;
 mod chunk;
 mod excerpt;
+mod gate;
+mod graph;
+mod head;
 mod history;
+mod inspection;
 mod lineage;
 mod merge;
 mod names;
 mod newest;
 mod notes;
+mod order;
 mod owners;
+mod planner;
+mod reader;
+mod refusal;
 mod replay;
 mod restore;
 mod retention;
+mod roots;
 mod signature;
+mod successor;
 mod target;
 mod timeline;
 mod tip;
@@ -73,13 +96,17 @@ pub(crate) use self::catalog::Catalog;
 pub(crate) use self::chunk::{Changes, Draft, NO_ROWS};
 use self::chunk::{Chunk, OBJECT_BYTES_MAX};
 pub(crate) use self::excerpt::{Event, Excerpt, Stretch};
+pub(crate) use self::graph::Segment;
 pub(crate) use self::history::{Filter, Listed};
+pub(crate) use self::inspection::{Relation, Surveyed};
 pub(crate) use self::merge::MERGE_AGE_MS;
 pub(crate) use self::names::{
     BaseName, ChunkName, DELAY_MS_MAX, Reason, Span, TimelineId, TimelineName, now_ms, random,
     time_text, users_version,
 };
-pub(crate) use self::notes::Note;
+pub(crate) use self::notes::{Note, OrderName};
+pub(crate) use self::order::{End, Seen};
+pub(crate) use self::owners::ClusterOrder;
 pub(crate) use self::replay::Report;
 pub(crate) use self::signature::{LiveKeys, Signature};
 pub(crate) use self::target::{Point, Target};
@@ -87,7 +114,7 @@ pub(crate) use self::timeline::Range;
 pub(crate) use self::tip::Opening;
 use super::BackupRestoreError;
 use super::encryption::{DecryptError, Keyring, is_encrypted};
-use super::location::{Folder, Location, LocationError};
+use super::location::{Folder, Location, LocationError, StoreRefusal};
 use crate::storage::backup::ImageError;
 
 /// The object that marks an archive, and its two contents. Release 0.2 refuses the second.
@@ -122,6 +149,25 @@ pub(crate) enum ArchiveError {
     /// The text includes the remedy.
     #[error("{0}")]
     Refused(String),
+    /// A person must choose among several states. The text has the flags for each.
+    #[error("{0}")]
+    Doubt(String),
+    /// An earlier read has failed, and the result needs that object.
+    #[error(transparent)]
+    Known(Arc<Self>),
+}
+
+impl ArchiveError {
+    pub(crate) fn cause(&self) -> &Self {
+        if let Self::Known(error) = self { error } else { self }
+    }
+
+    fn is_offline(&self) -> bool {
+        matches!(
+            self,
+            Self::Location(LocationError::Refused { refusal: StoreRefusal::Offline, .. })
+        )
+    }
 }
 
 /// An archive in a directory or a bucket.
@@ -180,16 +226,20 @@ impl Archive {
 
     /// Makes the same check by a base or a chunk, for an archive that has lost its marker.
     async fn check_objects(&self) -> Result<(), ArchiveError> {
-        let listing = self.listing().await?;
-        let mut sample = listing.bases.iter().find(|base| !base.is_saved).map(BaseName::path);
-        for timeline in listing.timelines.iter().rev() {
-            if sample.is_none() {
-                sample = self.chunks(timeline.id, 0).await?.last().map(|it| it.path(timeline.id));
+        for end in self.names().await?.ends().iter().rev() {
+            if matches!(end, End::Base(base) if base.is_saved) {
+                continue;
+            }
+            let head = self.folder.get(&end.path(), 0, 256).await;
+            if let Ok(Some(head)) = usable(head.map_err(ArchiveError::from))?
+                && (is_encrypted(&head)
+                    || head.starts_with(chunk::MAGIC)
+                    || matches!(end, End::Base(_)))
+            {
+                return self.check_keys(is_encrypted(&head));
             }
         }
-        let Some(sample) = sample else { return Ok(()) };
-        let head = self.folder.get(&sample, 0, 256).await?;
-        head.map_or(Ok(()), |head| self.check_keys(is_encrypted(&head)))
+        Ok(())
     }
 
     fn check_keys(&self, is_encrypted: bool) -> Result<(), ArchiveError> {
@@ -398,6 +448,7 @@ fn usable<T>(result: Result<T, ArchiveError>) -> Result<Result<T, String>, Archi
         Err(error @ (ArchiveError::Unusable { .. } | ArchiveError::Image(_))) => {
             Ok(Err(error.to_string()))
         }
+        Err(error) if error.is_offline() => Ok(Err(error.to_string())),
         result => result.map(Ok),
     }
 }

@@ -60,6 +60,11 @@ impl TimelineId {
         Self(rank << RANDOM_BITS | u64::from(random % (1 << RANDOM_BITS)))
     }
 
+    /// Returns the ID by which a user names one writer's part of this timeline. No object has that ID.
+    pub(super) fn branch(self, writer: u32) -> Self {
+        Self(self.0 ^ u64::from(writer))
+    }
+
     pub(crate) fn rank(self) -> u64 {
         self.0 >> RANDOM_BITS
     }
@@ -197,6 +202,11 @@ impl BaseName {
             .filter(|name| is_named(&name.path(), text))
     }
 
+    /// Returns the name under which a timeline keeps a copy of this saved snapshot.
+    pub(super) fn copy_in(self, timeline: TimelineId) -> Self {
+        Self { timeline, is_saved: false, ..self }
+    }
+
     /// Whether the names agree. A saved snapshot also needs a proof.
     pub(super) fn may_belong_to(&self, timeline: &TimelineName) -> bool {
         (self.is_saved || self.timeline == timeline.id)
@@ -270,12 +280,22 @@ impl ChunkName {
             writer: hex(writer)?.try_into().ok()?,
         };
         let is_ordered = name.after <= name.last && name.span.from_ms <= name.span.to_ms;
-        (is_ordered && name.file_name() == text).then_some(name)
+        // An archive has many chunks, and formatting each name again would double the time of a listing.
+        let has_padding =
+            [after, seen_ms, from_ms, to_ms].iter().any(|it| it.len() > 1 && it.starts_with('0'));
+        let has_widths = last.len() == 19 && writer.len() == 8 && !has_padding;
+        let has_digits = text.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f' | b'-'));
+        (is_ordered && has_widths && has_digits).then_some(name)
     }
 
     /// Returns the last time in the name.
     pub(crate) fn latest_ms(&self) -> i64 {
         self.seen_ms.max(self.span.to_ms)
+    }
+
+    /// Orders the chunks of one writer.
+    pub(super) fn reach(&self) -> (i64, i64) {
+        (self.last, self.span.to_ms)
     }
 
     /// Whether this chunk has all revisions and times of another chunk, so that it can replace that chunk.
@@ -295,14 +315,19 @@ fn is_named(path: &str, name: &str) -> bool {
 }
 
 pub(super) fn fields<const N: usize>(text: &str) -> Option<[&str; N]> {
-    text.split('-').collect::<Vec<_>>().try_into().ok()
+    let mut parts = text.split('-');
+    let mut fields = [""; N];
+    for field in &mut fields {
+        *field = parts.next()?;
+    }
+    parts.next().is_none().then_some(fields)
 }
 
-fn hex(text: &str) -> Option<u64> {
+pub(super) fn hex(text: &str) -> Option<u64> {
     u64::from_str_radix(text, 16).ok()
 }
 
-fn revision(text: &str) -> Option<i64> {
+pub(super) fn revision(text: &str) -> Option<i64> {
     text.parse().ok().filter(|revision| (1..=REVISION_MAX).contains(revision))
 }
 
@@ -319,8 +344,16 @@ mod tests {
         let chunk = "0000000000000000022-14-1700-1000-1900-0000abcd";
         assert_eq!(ChunkName::parse(chunk).unwrap().file_name(), chunk);
         assert!(ChunkName::start(22).as_str() < chunk && chunk < ChunkName::start(23).as_str());
-        for (good, bad) in [("-14-", "-23-"), ("-14-", "-+14-"), ("1000", "2000"), ("cd", "cd.bak")]
-        {
+        for (good, bad) in [
+            ("-14-", "-23-"),
+            ("-14-", "-+14-"),
+            ("1000", "2000"),
+            ("cd", "cd.bak"),
+            ("-14-", "-014-"),
+            ("cd", "CD"),
+            ("022", "22"),
+            ("0abcd", "abcd"),
+        ] {
             assert_eq!(ChunkName::parse(&chunk.replace(good, bad)), None, "{bad}");
         }
         let base = "1700-10-0000beef-00000000000000c1-2-000000000000001f.link";

@@ -1,4 +1,6 @@
-//! Finds the timeline with the newest state.
+//! Finds the timeline with the newest state among the ends that releases up to 0.4 have written.
+//!
+//! **These rules are frozen.** They infer an order that later writers record; see [`order`](super::order).
 //!
 //! The highest rank began last, so it normally has the newest state. But two archivers may write two timelines for a
 //! while, and the one that began first may live longer. Clocks cannot settle that alone, because they jump. So a
@@ -11,6 +13,7 @@
 
 use std::cmp::{Ordering, Reverse};
 
+use super::chunk::Chunk;
 use super::timeline::Timeline;
 use super::{Archive, ArchiveError, Catalog, NO_ROWS, Signature, TimelineId, TimelineName, usable};
 
@@ -320,6 +323,24 @@ impl Archive {
         Ok(found.matches(signature))
     }
 
+    /// Returns a readable chunk whose signature of a revision can be compared with `other`.
+    async fn witness(
+        &self,
+        timeline: &Timeline,
+        revision: i64,
+        other: Signature,
+    ) -> Result<Option<Chunk>, ArchiveError> {
+        let names = timeline.chunks.iter().filter(|it| (it.after..=it.last).contains(&revision));
+        for name in names {
+            let chunk = usable(self.chunk(timeline.name.id, *name, false).await)?.ok();
+            if let Some(chunk) = chunk.filter(|it| it.signature(revision).matches(other).is_some())
+            {
+                return Ok(Some(chunk));
+            }
+        }
+        Ok(None)
+    }
+
     /// Returns the signature of a timeline's last revision. Its digests are unknown if no object gives them.
     pub(super) async fn last_signature(
         &self,
@@ -333,9 +354,7 @@ impl Archive {
                 self.chunk(timeline.name.id, *name, false).await.map(|chunk| chunk.signature(end))
             }
             (None, Some(base)) if base.is_saved => self.claimed_signature(base).await,
-            (None, Some(base)) => {
-                self.open_base(base, None, &mut |_, _| {}).await.map(|(_, signature)| signature)
-            }
+            (None, Some(base)) => self.open_base(base).await.map(|(_, signature)| signature),
             (None, None) => Ok(Signature::default()),
         };
         Ok(usable(signature)?.unwrap_or_default())

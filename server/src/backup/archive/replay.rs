@@ -5,11 +5,8 @@
 //!
 //! 1. Find the last row of each key. This pass checks every object, and writes nothing.
 //! 2. Read the objects that have such rows again, and write those rows.
-//!
-//! A timeline *forks* if the cluster is rolled back, and one archiver continues before the last upload of another
-//! arrives. Then one revision has two states, and a restore to a time takes the branch that confirmed the time.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
 use futures_util::future::join;
@@ -17,11 +14,11 @@ use futures_util::{StreamExt as _, stream};
 use tokio::sync::mpsc;
 
 use super::chunk::Chunk;
+use super::graph::Defect;
+use super::planner::{ANY_BASE, Path, Step};
+use super::reader::classify;
 use super::target::{Point, Target};
-use super::{
-    Archive, ArchiveError, ChunkName, LiveKeys, READS_IN_FLIGHT, Signature, Snapshot, TimelineId,
-    usable,
-};
+use super::{Archive, ArchiveError, LiveKeys, READS_IN_FLIGHT, Signature, Snapshot, TimelineId};
 use crate::backup::location::Progress;
 use crate::backup::restore::{BYTES_PER_PART, ROWS_PER_PART, revision_of};
 use crate::mvcc::{Revision, Row, stored};
@@ -62,15 +59,6 @@ struct Version {
     lease: i64,
     /// 0 if it is unknown.
     ttl_s: i64,
-}
-
-/// The part of a chunk that a restore uses.
-#[derive(Clone, Copy)]
-struct Step {
-    name: ChunkName,
-    /// The revision before the part, and the last revision of the part.
-    after: i64,
-    last: i64,
 }
 
 /// The keys during the first pass.
@@ -119,11 +107,8 @@ impl Keys {
         }
     }
 
-    /// Applies the new revisions of a chunk, up to `last`. Refuses a chunk of another history.
-    fn apply(&mut self, chunk: &Chunk, last: i64) -> Result<(), String> {
-        if chunk.signature(self.revision).matches(self.signature) == Some(false) {
-            return Err(format!("the archive has two histories at revision {}", self.revision));
-        }
+    /// Applies the new revisions of a chunk, up to `last`.
+    fn apply(&mut self, chunk: &Chunk, last: i64) {
         let new = self.revision + 1..=last;
         for (main, entry) in chunk.revisions().filter(|(main, _)| new.contains(main)) {
             for (sub, change) in (0..).zip(&entry.changes) {
@@ -137,7 +122,6 @@ impl Keys {
                 self.users_revision = main;
             }
         }
-        Ok(())
     }
 }
 
@@ -186,6 +170,37 @@ impl Plan {
     }
 }
 
+impl Point<'_> {
+    /// Accepts the chunk of a step if it continues the state `reached`. Otherwise reports its defect to the planner.
+    pub(super) fn check_step(
+        &self,
+        step: Step,
+        read: Result<Chunk, ArchiveError>,
+        reached: Signature,
+    ) -> Result<Result<Chunk, Defect>, ArchiveError> {
+        let defect = match read {
+            Err(error @ ArchiveError::Key { .. }) => return Err(error),
+            read => match classify(read)? {
+                Ok(chunk) if chunk.signature(step.after).matches(reached) != Some(false) => {
+                    return Ok(Ok(chunk));
+                }
+                // A writer of release 0.2 may span several connections.
+                Ok(_) => Defect::Corrupt(format!(
+                    "the archive has two histories at revision {}",
+                    step.after
+                )),
+                Err(defect) => defect,
+            },
+        };
+        self.catalog.known.graph.borrow_mut().add_defect(
+            self.state.timeline(),
+            step.name,
+            defect.clone(),
+        );
+        Ok(Err(defect))
+    }
+}
+
 impl Archive {
     /// Passes each row of the state at `point` to `take`.
     pub(crate) async fn replay(
@@ -223,126 +238,53 @@ impl Archive {
         Ok(Signature { fingerprint, keys: keys.digest(), users: base.users_digest })
     }
 
-    /// Runs the first pass from the newest usable base.
+    /// Runs the first pass. Each defect on the way makes the planner look for another path.
     pub(super) async fn plan(
         &self,
         point: &Point<'_>,
         report: &mut Report,
     ) -> Result<Plan, ArchiveError> {
-        let Point { catalog, timeline, revision: target, .. } = *point;
-        let run = timeline.runs().into_iter().find(|run| run.contains(&target));
-        let usable_revisions = *run.expect("a point lies in a run").start()..=target;
-        let mut bases = match timeline.may_be_stale() {
-            true => timeline.bases.clone(),
-            false => catalog.listing.bases.clone(),
-        };
-        bases.retain(|base| usable_revisions.contains(&base.identity.revision));
-        bases.sort_by_key(|base| base.identity.revision);
-        let mut missing_key = None;
-        let mut fork = None;
-        for name in bases.into_iter().rev() {
-            if !self.belongs(&name, timeline).await? {
-                continue;
-            }
-            let opened = async {
-                let (base, signature) =
-                    self.open_base(&name, Some(timeline), &mut *report.downloaded).await?;
-                Ok((Keys::of_base(&base, signature, target)?, base, signature))
+        let known = &point.catalog.known;
+        loop {
+            let Some(path) = self.ask(known, |graph| graph.plan(point.state, ANY_BASE)).await?
+            else {
+                return Err(self.unreachable(point.catalog, point.state).await?);
             };
-            let opened = match opened.await {
-                // An older base may have a key that the user has.
-                Err(error @ ArchiveError::Key { .. }) => Err(missing_key.insert(error).to_string()),
-                opened => usable(opened)?,
+            let was_read = known.graph.borrow().facts[&path.base].is_read;
+            let followed = match self.open(known, &path.base, &mut *report.downloaded).await? {
+                Ok(base) if was_read => self.follow(point, path, base, report).await?,
+                // The planner has yet to compare the signature of this base.
+                Ok(_) => continue,
+                Err(defect) => Err(defect),
             };
-            match opened {
-                Ok((mut keys, base, signature)) => {
-                    let steps = self.follow(point, &mut keys, report).await?;
-                    if keys.signature.matches(point.signature) != Some(false) {
-                        return Ok(Plan::new(base, keys, steps));
-                    }
-                    keys = Keys::of_base(&base, signature, target)?;
-                    if let Some(steps) = self.follow_branch(point, &mut keys).await? {
-                        return Ok(Plan::new(base, keys, steps));
-                    }
-                    fork = Some(ArchiveError::Refused(format!(
-                        "the archive has two histories at revision {target}, and no base leads to the history of \
-                         that time; choose an earlier time"
-                    )));
-                }
-                Err(reason) => (report.skipped)(&reason),
+            match followed {
+                Ok(plan) => return Ok(plan),
+                Err(defect) => (report.skipped)(&defect.to_string()),
             }
-        }
-        match missing_key.or(fork) {
-            Some(error) => Err(error),
-            None => Err(self.baseless(point).await),
         }
     }
 
-    /// Advances `keys` to the signature of `point` in a timeline that forks. Returns `None` if no chunks lead there.
-    async fn follow_branch(
-        &self,
-        point: &Point<'_>,
-        keys: &mut Keys,
-    ) -> Result<Option<Vec<Step>>, ArchiveError> {
-        // Search backwards, because a state may have two futures.
-        let mut last = point.revision;
-        let mut signature = point.signature;
-        let mut steps = Vec::new();
-        for &name in point.timeline.chunks.iter().rev() {
-            let after = name.after.max(keys.revision);
-            if (after + 1..=name.last).contains(&last)
-                && let Ok(chunk) = usable(self.chunk(point.timeline(), name, false).await)?
-                && chunk.signature(last).matches(signature) != Some(false)
-            {
-                steps.push(Step { name, after, last });
-                last = after;
-                signature = chunk.signature(after);
-            }
-        }
-        if last > keys.revision || signature.matches(keys.signature) == Some(false) {
-            return Ok(None);
-        }
-
-        // A chunk may go on into the other branch, so only its part counts.
-        steps.reverse();
-        for step in &steps {
-            let chunk = self.chunk(point.timeline(), step.name, false).await?;
-            keys.apply(&chunk, step.last).map_err(ArchiveError::Refused)?;
-        }
-        Ok(Some(steps))
-    }
-
-    /// Advances `keys` to the target.
     async fn follow(
         &self,
         point: &Point<'_>,
-        keys: &mut Keys,
+        path: Path,
+        base: Arc<Snapshot>,
         report: &mut Report,
-    ) -> Result<Vec<Step>, ArchiveError> {
-        let Point { catalog, timeline, revision: target, .. } = *point;
-        let (start, mut used, mut skipped) = (keys.revision, Vec::new(), BTreeSet::new());
-        let mut defect: Option<String> = None;
-        while keys.revision < target {
-            let names = chain(&timeline.chunks, &skipped, keys.revision, target);
-            if names.is_empty() {
-                let reason = defect.unwrap_or_else(|| "a chunk is missing".to_owned());
-                return Err(self.broken(catalog, timeline, keys.revision, &reason).await);
+    ) -> Result<Result<Plan, Defect>, ArchiveError> {
+        let signature = point.catalog.known.graph.borrow().facts[&path.base].signature;
+        let mut keys = Keys::of_base(&base, signature, point.revision)?;
+        let start = keys.revision;
+        let read =
+            async |step: Step| (step, self.chunk(point.state.timeline(), step.name, false).await);
+        let mut chunks = stream::iter(path.steps.clone()).map(read).buffered(READS_IN_FLIGHT);
+        while let Some((step, chunk)) = chunks.next().await {
+            match point.check_step(step, chunk, keys.signature)? {
+                Ok(chunk) => keys.apply(&chunk, step.last),
+                Err(defect) => return Ok(Err(defect)),
             }
-            defect.take().into_iter().for_each(|reason| (report.skipped)(&reason));
-            let read = async |name| (name, self.chunk(timeline.name.id, name, false).await);
-            let mut chunks = stream::iter(names).map(read).buffered(READS_IN_FLIGHT);
-            while let Some((name, chunk)) = chunks.next().await {
-                let after = keys.revision;
-                if let Err(reason) = usable(chunk)?.and_then(|chunk| keys.apply(&chunk, target)) {
-                    defect = Some(reason);
-                    skipped.insert(name);
-                    break;
-                }
-                used.push(Step { name, after, last: keys.revision });
-                (report.replayed)((keys.revision - start) as u64, (target - start) as u64);
-            }
+            (report.replayed)((keys.revision - start) as u64, (point.revision - start) as u64);
         }
-        Ok(used)
+        Ok(Ok(Plan::new(base, keys, path.steps)))
     }
 
     /// Runs the second pass. Ends early without an error if the writer has failed.
@@ -367,7 +309,8 @@ impl Archive {
                 return Ok(());
             }
         }
-        let read = async |step: Step| (step, self.chunk(point.timeline(), step.name, true).await);
+        let read =
+            async |step: Step| (step, self.chunk(point.state.timeline(), step.name, true).await);
         let steps = plan.steps.iter().copied();
         let mut chunks = stream::iter(steps).map(read).buffered(READS_IN_FLIGHT);
         while let Some((step, chunk)) = chunks.next().await {
@@ -382,25 +325,6 @@ impl Archive {
         parts.flush().await;
         Ok(())
     }
-}
-
-/// Returns the fewest chunks that lead from one revision towards another. `chunks` ascend.
-pub(super) fn chain(
-    chunks: &[ChunkName],
-    skipped: &BTreeSet<ChunkName>,
-    from: i64,
-    to: i64,
-) -> Vec<ChunkName> {
-    let mut rest = chunks.iter().filter(|chunk| !skipped.contains(chunk)).peekable();
-    let (mut chain, mut reached) = (Vec::new(), from);
-    while reached < to {
-        let joining = std::iter::from_fn(|| rest.next_if(|chunk| chunk.after <= reached));
-        let longest = joining.max_by_key(|chunk| chunk.last).filter(|chunk| chunk.last > reached);
-        let Some(&longest) = longest else { break };
-        reached = longest.last;
-        chain.push(longest);
-    }
-    chain
 }
 
 /// Collects rows for the writing thread.

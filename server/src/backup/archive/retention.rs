@@ -5,63 +5,48 @@
 //! after                                [saved] .....
 //! ```
 //!
-//! A base goes only after the base that takes its place was read and found intact. Otherwise an archiver's base stays,
-//! and a saved snapshot stays as a copy in the archive. Several commands may run at once: each relies on the next
-//! newer base, and so does the command that deletes that base.
+//! [`roots`](super::roots) proposes victims, and the [`gate`](super::gate) approves them. The command announces the
+//! victims, lists the archive again, and repeats both steps. It deletes only objects that both rounds have approved.
 //!
-//! Only a related backup takes the place of a base: neither a backup of another lineage, nor a snapshot that was saved
-//! without a quorum. No history of a former lineage expires.
-//!
-//! The order is: copies, the snapshot, the archiver's older bases, chunks, and last the link to the snapshot. So a
+//! The order is: copies, the snapshot, the archiver's older bases, chunks, the link to the snapshot, and notes. So a
 //! killed command leaves no base without its chunks, and a repeated command still finds the rank of the snapshot.
 //!
-//! A running archiver is safe, too. Only listed objects are deleted, and a new base needs no chunk that is older than
-//! an existing base. Any failure to read the archive ends the command before its next deletion.
+//! An announcement never expires by time, because its command may only be slow. It goes once its objects are gone.
+//!
+//! A full target takes no announcement, and must still be pruned. The command then relies only on newer snapshots, whose
+//! deletions make the same check. The newest snapshot is the exception: no other deletion may then run beside it.
 
-use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
+use std::io::ErrorKind;
 
-use futures_util::{StreamExt as _, stream};
-
-use super::base::Found;
-use super::catalog::Orphan;
-use super::lineage::{Descent, Lineages};
-use super::replay::chain;
+use super::gate::{Garbage, Victims};
+use super::graph::{Defect, Graph};
+use super::notes::{NOTES, Victim};
+use super::roots::Policy;
 use super::signature::UNKNOWN;
-use super::timeline::Timeline;
-use super::{
-    Archive, ArchiveError, BaseName, Catalog, ChunkName, MARKER, Note, READS_IN_FLIGHT, TimelineId,
-    usable,
-};
+use super::{Archive, ArchiveError, BaseName, Catalog, End, MARKER, Note, OrderName, TimelineId};
+use crate::backup::location::{LocationError, StoreRefusal};
+
+/// The repetitions of a review for snapshots that are saved and deleted meanwhile.
+const SPARE_ATTEMPTS: usize = 5;
 
 /// The objects that may go with a snapshot.
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub(crate) struct Expiry {
-    /// The timelines and saved snapshots of former lineages.
-    former: BTreeSet<TimelineId>,
-    links: Vec<BaseName>,
-    bases: Vec<BaseName>,
+    catalog: Catalog,
+    garbage: Garbage,
+    /// The timelines that have no root.
+    ended: BTreeSet<TimelineId>,
+    /// The number of the snapshot's note, if history expires with the snapshot.
+    sequence: Option<u64>,
+    /// The announcements of this command.
+    notes: Vec<Note>,
+    /// The notes from before the catalog's listing. A later announcement may name an object that the listing lacks.
+    earlier: Vec<Note>,
     /// The reasons why history stays, and the defects that were found.
     pub(crate) warnings: Vec<String>,
     /// The older snapshots for which the history stays, each under the position of its warning.
     pub(crate) older: BTreeMap<usize, String>,
-}
-
-impl Expiry {
-    /// Whether the archive knows the snapshot.
-    pub(crate) fn has_link(&self) -> bool {
-        !self.links.is_empty()
-    }
-
-    /// Whether a timeline is former, and may still have a base. A user may repair a link, or put its snapshot back.
-    fn spares(&self, timeline: &Timeline, catalog: &Catalog) -> bool {
-        let may_fit = |base: &BaseName| {
-            let is_staying = self.former.contains(&base.timeline) && !self.links.contains(base);
-            is_staying && base.may_belong_to(&timeline.name)
-        };
-        let may_have_base = !timeline.bases.is_empty() || catalog.listing.bases.iter().any(may_fit);
-        self.former.contains(&timeline.name.id) && may_have_base
-    }
 }
 
 /// The objects that were deleted besides the snapshot.
@@ -71,122 +56,82 @@ pub(crate) struct Deleted {
     pub(crate) chunks: usize,
 }
 
-/// The state of a base after a reading.
-#[derive(Clone, Copy, PartialEq)]
-enum Health {
-    Intact,
-    Corrupt,
-    Gone,
-}
-
-/// Finds the bases that must stay.
-struct Review<'a> {
-    archive: &'a Archive,
-    catalog: &'a Catalog,
-    lineages: Lineages<'a>,
-    expiry: Expiry,
-    health: BTreeMap<BaseName, Health>,
-}
-
 impl Archive {
     /// Prepares the deletion of the snapshot at a relative location. Afterwards the caller may delete that snapshot.
-    pub(crate) async fn expire(&self, relative: &str) -> Result<Expiry, ArchiveError> {
+    pub(crate) async fn expire(&self, relative: &str, random: u32) -> Result<Expiry, ArchiveError> {
+        // Find the victims.
         let catalog = match self.catalog().await {
             Err(ArchiveError::Absent(_)) => return self.expire_without_marker().await,
             catalog => catalog?,
         };
-        let mut expiry = Expiry::default();
-        let mut is_ranked = true;
-        let mut corrupt_links = Vec::new();
-        let saved = catalog.listing.links().copied();
-        let read = async |base| (self.link(&base).await, base);
-        let mut links = stream::iter(saved).map(read).buffered(READS_IN_FLIGHT);
-        while let Some((link, base)) = links.next().await {
-            match usable(link)? {
-                Ok(link) if link.location == relative => {
-                    expiry.links.push(base);
-                    is_ranked &= link.keys_digest != UNKNOWN;
-                }
-                Ok(_) => {}
-                Err(_) if self.folder.size(&base.path()).await?.is_none() => {}
-                Err(defect) => {
-                    expiry.warnings.push(defect);
-                    corrupt_links.push(base);
-                }
+        let links = self.links_to(&catalog, relative).await?;
+        if links.is_empty() {
+            return self.expire_without_link(catalog, relative).await;
+        }
+        let announced = announced_in(&catalog.listing.notes, random, &links);
+        let first = self.review(catalog, &links, &announced, None).await?;
+
+        // Announce them, and check them again.
+        let notes: Vec<Note> =
+            first.garbage.victims().iter().map(|it| Note::Delete(random, it)).collect();
+        let confirmed = async {
+            let is_announced = self.announce(&notes).await?;
+            let mut expiry = self.review_again(first, &links, random, is_announced).await?;
+            self.store_copies(&mut expiry).await.map(|()| expiry)
+        };
+        match confirmed.await {
+            Ok(expiry) => Ok(Expiry { notes, ..expiry }),
+            Err(error) => {
+                // No delete was sent. A note that stays only makes other commands keep more.
+                let _ = self.folder.delete(notes.iter().map(Note::path).collect()).await;
+                Err(error)
             }
         }
-        // Without a link, the archive may have been moved away from its snapshots. They still need their chunks.
-        let Some(&deleted) = expiry.links.iter().max_by_key(|link| link.timeline) else {
-            if self.folder.size(relative).await?.is_some() {
-                let warning =
-                    "no history expires, because the archive has no link to this snapshot";
-                expiry.warnings.push(format!("{warning}; save snapshots with --archive"));
-            }
-            return Ok(expiry);
-        };
-        let lineages = self.lineages(&catalog).await?;
-        expiry.former = lineages.former();
-        if expiry.former.contains(&deleted.timeline) {
-            expiry.warnings.push(format!(
-                "the history of the former cluster {:x} stays, because the later backups do not continue it",
-                deleted.cluster
-            ));
-        } else if !deleted.may_be_stale {
-            self.expire_history(&catalog, &deleted, is_ranked, &mut expiry).await?;
-        }
-        // A corrupt link counts as a corrupt base, until it is older than a deleted snapshot.
-        let is_expired = |link: &&BaseName| {
-            let is_related = lineages.are_related(&deleted, link.cluster, link.timeline);
-            link.timeline < deleted.timeline && is_related && !deleted.may_be_stale
-        };
-        expiry.links.extend(corrupt_links.iter().filter(is_expired));
-        let health = corrupt_links.into_iter().map(|link| (link, Health::Corrupt)).collect();
-        let copies = self.copies_of_other_snapshots(&catalog, &expiry).await?;
-        let mut review = Review { archive: self, catalog: &catalog, lineages, expiry, health };
-        review.run(&deleted).await?;
-        // The review counts these copies as going, so that no newer base goes because of them.
-        review.expiry.bases.retain(|base| !copies.contains(base));
-        Ok(review.expiry)
     }
 
-    /// Returns the expired bases that are copies of existing snapshots.
-    ///
-    /// A killed deletion leaves such a copy, and relies on it again when it is repeated.
-    async fn copies_of_other_snapshots(
+    /// Returns the links to a location. Without an intact link, looks for a corrupt one.
+    async fn links_to(
         &self,
         catalog: &Catalog,
-        expiry: &Expiry,
-    ) -> Result<Vec<BaseName>, ArchiveError> {
-        let mut copies = Vec::new();
-        for other in catalog.listing.links().filter(|link| !expiry.links.contains(link)) {
-            let is_copy =
-                |base: &&BaseName| base.time_ms == other.time_ms && base.identity == other.identity;
-            if expiry.bases.iter().any(|base| is_copy(&base)) && self.exists(other).await? {
-                copies.extend(expiry.bases.iter().filter(is_copy).copied());
+        relative: &str,
+    ) -> Result<BTreeSet<BaseName>, ArchiveError> {
+        let facts = catalog.known.graph.borrow().facts.clone();
+        let intact = facts.iter().filter(|(_, it)| it.location.as_deref() == Some(relative));
+        let mut links: BTreeSet<BaseName> = intact.map(|(link, _)| *link).collect();
+        let mut unreadable = None;
+        for (link, facts) in
+            facts.iter().filter(|(link, it)| link.is_saved && it.location.is_none())
+        {
+            match &facts.defect {
+                _ if !links.is_empty() => break,
+                Some(Defect::Corrupt(_)) if self.has_led_to(link, relative).await? => {
+                    links.extend([*link])
+                }
+                Some(Defect::Unreadable(error)) => unreadable = Some(error.clone()),
+                _ => {}
             }
         }
-        Ok(copies)
+        match unreadable.filter(|_| links.is_empty()) {
+            // That link may lead to this snapshot, and a root may need both.
+            Some(error) if self.folder.size(relative).await?.is_some() => {
+                Err(ArchiveError::Known(error))
+            }
+            _ => Ok(links),
+        }
     }
 
-    /// Adds the archiver's bases from before a snapshot of a live lineage to `expiry`.
-    async fn expire_history(
+    /// Without a link, the archive may have been moved away from its snapshots. They still need their chunks.
+    async fn expire_without_link(
         &self,
-        catalog: &Catalog,
-        deleted: &BaseName,
-        is_ranked: bool,
-        expiry: &mut Expiry,
-    ) -> Result<(), ArchiveError> {
-        match self.older_snapshot(catalog, deleted, expiry).await? {
-            Some(older) => {
-                expiry.older.insert(expiry.warnings.len(), older.clone());
-                expiry.warnings.push(format!(
-                    "the history stays for the older snapshot {older}; delete that snapshot with --archive"
-                ));
-            }
-            None => expiry.bases = expired(catalog, deleted, is_ranked),
+        catalog: Catalog,
+        relative: &str,
+    ) -> Result<Expiry, ArchiveError> {
+        let mut warnings = self.note_defects(&catalog, &BTreeSet::new()).await;
+        if self.folder.size(relative).await?.is_some() {
+            let warning = "no history expires, because the archive has no link to this snapshot";
+            warnings.push(format!("{warning}; save snapshots with --archive"));
         }
-        expiry.bases.retain(|base| !expiry.former.contains(&base.timeline));
-        Ok(())
+        Ok(Expiry { warnings, ..Expiry::default() })
     }
 
     async fn expire_without_marker(&self) -> Result<Expiry, ArchiveError> {
@@ -201,469 +146,296 @@ impl Archive {
         Ok(Expiry { warnings, ..Expiry::default() })
     }
 
-    /// Returns the location of a snapshot that was saved before the `deleted` one. Its user still wants that history.
-    async fn older_snapshot(
+    /// Returns false if the target takes no writes.
+    async fn announce(&self, notes: &[Note]) -> Result<bool, ArchiveError> {
+        for note in notes {
+            match self.add_note(note).await {
+                Err(ArchiveError::Location(error)) if takes_no_writes(&error) => return Ok(false),
+                added => added?,
+            }
+        }
+        Ok(true)
+    }
+
+    async fn review_again(
         &self,
-        catalog: &Catalog,
-        deleted: &BaseName,
-        expiry: &Expiry,
-    ) -> Result<Option<String>, ArchiveError> {
-        let others = catalog.listing.bases.iter().filter(|base| {
-            base.is_saved && !expiry.links.contains(base) && !expiry.former.contains(&base.timeline)
-        });
-        for base in others.filter(|base| base.timeline.rank() <= deleted.timeline.rank()) {
-            if let Ok(Found::Snapshot(location)) = usable(self.snapshot_of(base).await)? {
-                return Ok(Some(location));
+        first: Expiry,
+        links: &BTreeSet<BaseName>,
+        random: u32,
+        is_announced: bool,
+    ) -> Result<Expiry, ArchiveError> {
+        let Expiry { mut catalog, garbage, .. } = first;
+        // Each other snapshot can cause one repetition.
+        for _ in 0..SPARE_ATTEMPTS + catalog.snapshots.len() {
+            // A command removes its notes last. So each of its victims is either announced here, or not listed below.
+            let earlier = self.list(NOTES, "", Note::parse).await?;
+            let mut announced = announced_in(&earlier, random, links);
+            let graph = std::mem::take(&mut catalog).known.graph.into_inner();
+            catalog = self.catalog_after(graph).await?;
+            let (older, newer): (Vec<&BaseName>, Vec<&BaseName>) =
+                (catalog.listing.links().filter(|it| !links.contains(it)))
+                    .partition(|it| links.iter().all(|own| it.timeline < own.timeline));
+            // The full target takes no copy either, so a command that needs one fails.
+            if !is_announced && garbage.copies().is_empty() && !newer.is_empty() {
+                announced.bases.extend(older);
             }
-        }
-        Ok(None)
-    }
+            let listed =
+                catalog.listing.links().filter(|link| links.contains(link)).copied().collect();
+            let expiry = self.review(catalog, &listed, &announced, Some(garbage.victims())).await?;
 
-    /// Deletes the expired objects, once the snapshot is gone.
-    pub(crate) async fn delete(&self, expiry: &Expiry) -> Result<Deleted, ArchiveError> {
-        if !expiry.has_link() {
-            return Ok(Deleted::default());
-        }
-        self.folder.delete(expiry.bases.iter().map(BaseName::path).collect()).await?;
-        // Saved snapshots become roots now.
-        let catalog = self.catalog_with_copies().await?;
-        let mut gone: BTreeSet<Note> =
-            expiry.bases.iter().chain(&expiry.links).copied().map(Note::Base).collect();
-        let chunks = self.delete_chunks(&catalog, expiry, &mut gone).await?;
-        self.folder.delete(expiry.links.iter().map(BaseName::path).collect()).await?;
-        let notes = catalog.listing.notes.iter().filter(|note| gone.contains(note));
-        self.folder.delete(notes.map(Note::path).collect()).await?;
-        self.folder.remove_leftovers();
-        Ok(Deleted { bases: expiry.bases.len(), chunks })
-    }
-
-    /// Returns a catalog in which no base is missing.
-    ///
-    /// Another command may copy its snapshot after the bases were listed, and delete it before it is looked for. Then
-    /// the catalog has neither. The copy comes first, so a listing after the catalog shows it.
-    async fn catalog_with_copies(&self) -> Result<Catalog, ArchiveError> {
-        const ATTEMPTS_MAX: usize = 5;
-        for _ in 0..ATTEMPTS_MAX {
-            let catalog = self.catalog().await?;
-            let is_known = |base: &BaseName| catalog.listing.bases.binary_search(base).is_ok();
-            if self.listing().await?.bases.iter().all(is_known) {
-                return Ok(catalog);
+            // Another command may have replaced its snapshot by a copy since the listing. The review then had neither.
+            let known = &expiry.catalog.listing.bases;
+            let is_new_copy = |base: &BaseName| {
+                let mut links = known.iter().chain(&announced.bases).filter(|it| it.is_saved);
+                !known.contains(base) && links.any(|link| link.copy_in(base.timeline) == *base)
+            };
+            if !self.listing().await?.bases.iter().any(is_new_copy) {
+                return Ok(Expiry { earlier, ..expiry });
             }
+            catalog = expiry.catalog;
         }
         Err(ArchiveError::Refused("new bases keep appearing; repeat the command".to_owned()))
     }
 
-    /// Whether intact chunks lead from one revision to another.
-    async fn has_chain(
+    /// Proposes and approves the victims for one listing, within the `limit` of an earlier round.
+    async fn review(
         &self,
-        timeline: &Timeline,
-        from: i64,
-        to: i64,
-    ) -> Result<bool, ArchiveError> {
-        let names = chain(&timeline.chunks, &BTreeSet::new(), from, to);
-        if names.last().map_or(from, |chunk| chunk.last) < to {
-            return Ok(false);
-        }
-        let read = |name| self.chunk(timeline.name.id, name, false);
-        let mut chunks = stream::iter(names).map(read).buffered(READS_IN_FLIGHT);
-        while let Some(chunk) = chunks.next().await {
-            if usable(chunk)?.is_err() {
-                return Ok(false);
-            }
-        }
-        Ok(true)
-    }
-
-    /// Returns the heartbeats of the `first` revision that a later intact heartbeat covers. An idle cluster has no others.
-    async fn repeated_heartbeats(
-        &self,
-        timeline: &Timeline,
-        first: i64,
-    ) -> Result<Vec<ChunkName>, ArchiveError> {
-        let mut heartbeats = timeline.chunks.clone();
-        heartbeats.retain(|chunk| chunk.after == first && chunk.last == first);
-        heartbeats.sort_unstable_by_key(|chunk| (chunk.writer, chunk.span));
-        let mut repeated = Vec::new();
-        for group in heartbeats.chunk_by(|earlier, later| later.covers(earlier)) {
-            if let [earlier @ .., _, latest] = group
-                && usable(self.chunk(timeline.name.id, *latest, false).await)?.is_ok()
-            {
-                repeated.extend(&group[..=earlier.len()]);
-            }
-        }
-        Ok(repeated)
-    }
-
-    /// Returns the number of deleted chunks. Adds the notes that have lost their meaning to `gone`.
-    async fn delete_chunks(
-        &self,
-        catalog: &Catalog,
-        expiry: &Expiry,
-        gone: &mut BTreeSet<Note>,
-    ) -> Result<usize, ArchiveError> {
-        let current = current(catalog);
-        let mut count = 0;
-        // The first revision that each remaining timeline needs.
-        let mut remaining: BTreeMap<TimelineId, i64> = BTreeMap::new();
-        for timeline in &catalog.timelines {
-            let id = timeline.name.id;
-            if expiry.spares(timeline, catalog) {
-                remaining.insert(id, 0);
-                continue;
-            }
-            let first = match timeline.extent() {
-                Some(extent) => *extent.start(),
-                // An archiver may be taking the first base.
-                None if current.contains(&id) => 0,
-                None => i64::MAX,
-            };
-            // A chunk that ends at the base stays, because it proves that the base belongs to the timeline.
-            let unneeded = timeline.chunks.iter().filter(|chunk| chunk.last < first);
-            let repeated = self.repeated_heartbeats(timeline, first).await?;
-            let unneeded: Vec<String> =
-                unneeded.chain(&repeated).map(|chunk| chunk.path(id)).collect();
-            count += unneeded.len();
-            self.folder.delete(unneeded).await?;
-            // The object of a break is the only record that an earlier timeline has another lineage.
-            let follows_remaining = (catalog.listing.timelines.iter())
-                .any(|it| it.cluster == timeline.name.cluster && remaining.contains_key(&it.id));
-            if first < i64::MAX {
-                remaining.insert(id, first);
-            } else if !(timeline.name.reason.is_break() && follows_remaining) {
-                self.folder.delete(vec![timeline.name.path()]).await?;
-            }
-        }
-        for Orphan { id, chunks, has_base } in &catalog.orphans {
-            if *has_base || current.iter().all(|other| other.rank() <= id.rank()) {
-                remaining.insert(*id, 0);
-            } else {
-                count += chunks.len();
-                self.folder.delete(chunks.iter().map(|chunk| chunk.path(*id)).collect()).await?;
-            }
-        }
-        gone.extend(catalog.listing.notes.iter().filter(|note| match note {
-            Note::Base(_) => false,
-            Note::Chunk(id, chunk) => remaining.get(id).is_none_or(|first| chunk.last < *first),
-            Note::Clock(id, _) => remaining.keys().all(|other| other.rank() >= id.rank()),
-        }));
-        Ok(count)
-    }
-}
-
-impl Review<'_> {
-    async fn run(&mut self, deleted: &BaseName) -> Result<(), ArchiveError> {
-        let current = current(self.catalog);
-        for timeline in self.catalog.timelines.iter().filter(|timeline| !timeline.is_saved()) {
-            self.secure(timeline, current.contains(&timeline.name.id)).await?;
-        }
-        self.refuse_to_leave_only_corrupt_bases().await?;
-        let reason = match deleted.may_be_stale {
-            true if self.is_only_copy(deleted).await? => {
-                "was saved without a quorum, and goes beyond its cluster's other backups"
-            }
-            false if self.lacks_successor(deleted).await? => {
-                "is the last current backup of its history, which the later backups do not continue"
-            }
-            _ => return Ok(()),
+        catalog: Catalog,
+        links: &BTreeSet<BaseName>,
+        announced: &Victims,
+        limit: Option<&Victims>,
+    ) -> Result<Expiry, ArchiveError> {
+        catalog.check_key()?;
+        // Another command may have deleted the same snapshot.
+        let Some(&deleted) = links.iter().max_by_key(|link| link.timeline) else {
+            return Ok(Expiry { catalog, ..Expiry::default() });
         };
-        // A corrupt snapshot is not worth keeping.
-        if self.health(deleted, None).await? != Health::Intact {
-            return Ok(());
-        }
-        Err(ArchiveError::Refused(format!(
-            "nothing was deleted, because the snapshot {reason}; to give up its data, delete it without --archive"
-        )))
-    }
-
-    /// Whether no other backup has the state of a snapshot that was saved without a quorum.
-    async fn is_only_copy(&mut self, stale: &BaseName) -> Result<bool, ArchiveError> {
-        let (archive, catalog) = (self.archive, self.catalog);
-        let mut related = archive.order(catalog).await?.timelines;
-        related.retain(|it| {
-            !it.may_be_stale() && self.lineages.are_related(stale, it.name.cluster, it.name.id)
-        });
-        if !archive.goes_beyond(&Timeline::of_saved(*stale), &related).await? {
-            return Ok(false);
-        }
-        // Each save during one loss of the quorum has the same state, so only the last stays.
-        let signature = usable(archive.claimed_signature(stale).await)?;
-        for later in catalog.listing.stale.iter().filter(|it| it.timeline > stale.timeline) {
-            if (later.cluster, later.identity) == (stale.cluster, stale.identity)
-                && !self.is_going(later)
-                && usable(archive.claimed_signature(later).await)? == signature
-                && self.health(later, None).await? == Health::Intact
-            {
-                return Ok(false);
-            }
-        }
-        Ok(true)
-    }
-
-    /// Whether a snapshot lies in no timeline, and has later backups of which none may take its place.
-    async fn lacks_successor(&self, deleted: &BaseName) -> Result<bool, ArchiveError> {
-        let (archive, catalog) = (self.archive, self.catalog);
-        let is_former = self.expiry.former.contains(&deleted.timeline);
-        if !is_former && !self.has_later_snapshot(deleted).await? {
-            return Ok(false);
-        }
-        for timeline in catalog.timelines.iter().filter(|timeline| !timeline.is_saved()) {
-            if !timeline.bases.is_empty() && archive.belongs(deleted, timeline).await? {
-                return Ok(false);
-            }
-        }
-        let revision = deleted.identity.revision;
-        let Ok(signature) = usable(archive.claimed_signature(deleted).await)? else {
-            return Ok(false);
+        let link = super::usable(self.link(&deleted).await)?;
+        let is_ranked = !link.is_ok_and(|link| link.keys_digest == UNKNOWN);
+        let lineages = self.lineages(&catalog).await?;
+        let policy = Policy {
+            catalog: &catalog,
+            links,
+            deleted,
+            is_ranked,
+            former: lineages.former(),
+            announced,
         };
-        // Two deletions must not rely on each other's snapshot, so only a higher ID counts.
-        let mut successors = catalog.listing.bases.clone();
-        successors.retain(|base| {
-            let is_later = !base.is_saved || base.timeline > deleted.timeline;
-            let is_related = self.lineages.are_related(deleted, base.cluster, base.timeline);
-            is_later && is_related && base.identity.revision >= revision && !self.is_going(base)
-        });
-        successors.sort_by_key(|base| base.identity.revision);
-        let mut has_other_history = false;
-        for base in &successors {
-            match archive.descent(base, revision, signature.keys).await? {
-                Descent::Proven => return Ok(false),
-                Descent::Unknown if !has_other_history => return Ok(false),
-                Descent::Disproven => has_other_history = true,
-                Descent::Unknown | Descent::Unreadable => {}
-            }
-        }
-        Ok(true)
-    }
-
-    /// Whether a snapshot was saved after this one, with or without a quorum, and was not deleted.
-    async fn has_later_snapshot(&self, saved: &BaseName) -> Result<bool, ArchiveError> {
-        for link in self.catalog.listing.links().filter(|link| !self.is_going(link)) {
-            if link.timeline.rank() >= saved.timeline.rank()
-                && !matches!(usable(self.archive.snapshot_of(link).await)?, Ok(Found::Nothing))
-            {
-                return Ok(true);
-            }
-        }
-        Ok(false)
-    }
-
-    fn is_going(&self, base: &BaseName) -> bool {
-        self.expiry.links.contains(base) || self.expiry.bases.contains(base)
-    }
-
-    /// Keeps each base without which the remaining bases of a timeline could not restore their revisions.
-    async fn secure(&mut self, timeline: &Timeline, is_current: bool) -> Result<(), ArchiveError> {
-        let mut candidates = self.catalog.listing.bases.clone();
-        candidates.retain(|base| base.may_belong_to(&timeline.name));
-        if !candidates.iter().any(|base| self.is_going(base)) {
-            return Ok(());
-        }
-        let mut bases = Vec::new();
-        for base in candidates {
-            // A corrupt link or snapshot proves nothing, so it counts for each timeline that its name fits.
-            let is_in_reach =
-                timeline.extent().is_some_and(|it| it.contains(&base.identity.revision));
-            if self.archive.belongs(&base, timeline).await?
-                || is_in_reach && self.health(&base, None).await? == Health::Corrupt
-            {
-                bases.push(base);
-            }
-        }
-        // At one revision, the archiver's base is tried first, because it needs no copy.
-        bases.sort_by_key(|base| (base.identity.revision, !base.is_saved));
-        let (going, mut staying): (Vec<BaseName>, Vec<BaseName>) =
-            bases.iter().partition(|base| self.is_going(base));
-        // An empty snapshot belongs to each history, but is a base only where the timeline has its revision.
-        let runs = timeline.runs();
-        let is_base =
-            |base: &BaseName| runs.iter().any(|run| run.contains(&base.identity.revision));
-        for base in going.into_iter().rev().filter(is_base) {
-            let is_needed = self.is_needed(&base, &staying, timeline, is_current).await?;
-            if is_needed && self.health(&base, Some(timeline)).await? == Health::Intact {
-                let kept = self.keep(base, timeline).await?;
-                self.health.insert(kept, Health::Intact);
-                staying.push(kept);
-                staying.sort_by_key(|base| base.identity.revision);
-            }
-        }
-        Ok(())
-    }
-
-    async fn is_needed(
-        &mut self,
-        base: &BaseName,
-        staying: &[BaseName],
-        timeline: &Timeline,
-        is_current: bool,
-    ) -> Result<bool, ArchiveError> {
-        let revision = base.identity.revision;
-        // Two deletions must not rely on each other's base. So at one revision, only a higher rank counts as newer.
-        let is_older = |other: &&BaseName| match other.identity.revision.cmp(&revision) {
-            Ordering::Equal => base.is_saved && other.timeline < base.timeline,
-            order => order.is_lt(),
-        };
-        let (older, newer): (Vec<BaseName>, Vec<BaseName>) = staying.iter().partition(is_older);
-        let next = self.first_existing(newer.iter(), timeline).await?;
-        let is_former = self.expiry.former.contains(&timeline.name.id);
-        // No archiver takes a new base if the cluster is gone, has no quorum, or is saved outside this timeline.
-        if next.is_none()
-            && base.is_saved
-            && (is_former || is_current && self.has_later_snapshot(base).await?)
-        {
-            return Ok(true);
-        }
-        if matches!(next, Some((_, Health::Corrupt))) {
-            return Ok(true);
-        }
-        // A newer base of the same revision is no substitute for the older bases, because its deletion may rely on this one.
-        Ok(match self.first_existing(older.iter().rev(), timeline).await? {
-            // The history since an older base stays restorable.
-            Some((previous, health)) => {
-                health != Health::Intact
-                    || !self.archive.has_chain(timeline, previous, revision).await?
-            }
-            // The archiver's last base stays. After the last saved snapshot, a running archiver takes a new base.
-            None => is_former || next.is_none() && is_current && !base.is_saved,
-        })
-    }
-
-    /// Returns the first revision among `bases` that has an existing base, and whether any of those bases is intact.
-    async fn first_existing(
-        &mut self,
-        bases: impl Iterator<Item = &BaseName>,
-        timeline: &Timeline,
-    ) -> Result<Option<(i64, Health)>, ArchiveError> {
-        let mut corrupt = None;
-        for base in bases {
-            let revision = base.identity.revision;
-            if corrupt.is_some_and(|corrupt| corrupt != revision) {
-                break;
-            }
-            match self.health(base, Some(timeline)).await? {
-                Health::Intact => return Ok(Some((revision, Health::Intact))),
-                Health::Corrupt => corrupt = Some(revision),
-                Health::Gone => {}
-            }
-        }
-        Ok(corrupt.map(|revision| (revision, Health::Corrupt)))
-    }
-
-    /// Spares a base, and returns the name under which it stays.
-    async fn keep(
-        &mut self,
-        base: BaseName,
-        timeline: &Timeline,
-    ) -> Result<BaseName, ArchiveError> {
-        if !base.is_saved {
-            self.expiry.bases.retain(|expired| *expired != base);
-            return Ok(base);
-        }
-        let archive = self.archive;
-        let copy = BaseName { timeline: timeline.name.id, is_saved: false, ..base };
-        // A repeated command finds its own copy among the expired bases.
-        self.expiry.bases.retain(|expired| *expired != copy);
-        let (snapshot, _) = archive.open_base(&base, Some(timeline), &mut |_, _| {}).await?;
-        archive.add_base_with(archive.keys_for_copies().await?, &copy, &snapshot).await?;
-        archive.open_base(&copy, Some(timeline), &mut |_, _| {}).await?;
-        self.expiry.warnings.push(format!(
-            "no other intact base leads to revision {}, so the archive keeps a copy of the snapshot",
-            base.identity.revision
-        ));
-        Ok(copy)
-    }
-
-    /// Covers the snapshots that share no timeline, as when no archiver ran between them.
-    async fn refuse_to_leave_only_corrupt_bases(&mut self) -> Result<(), ArchiveError> {
-        let (going, mut staying): (Vec<BaseName>, Vec<BaseName>) =
-            self.catalog.listing.bases.iter().partition(|base| self.is_going(base));
-        let is_safe = |(base, health): (&BaseName, &Health)| {
-            *health == Health::Intact && !self.is_going(base)
-        };
-        if self.health.iter().any(is_safe) {
-            return Ok(());
-        }
-        staying.sort_by_key(|base| base.timeline);
-        let mut has_corrupt = false;
-        for base in staying.iter().rev() {
-            match self.health(base, None).await? {
-                Health::Intact => return Ok(()),
-                health => has_corrupt |= health == Health::Corrupt,
-            }
-        }
-        for base in going.iter().filter(|_| has_corrupt) {
-            if self.health(base, None).await? == Health::Intact {
-                let defects = self.expiry.warnings.join("; ");
-                return Err(ArchiveError::Refused(format!(
-                    "nothing was deleted, because all other bases are corrupt ({defects}); save a new snapshot \
-                     with --archive first"
-                )));
-            }
-        }
-        Ok(())
-    }
-
-    /// Reads a base once. Notes a defect, so that `status` and the archiver learn of it.
-    async fn health(
-        &mut self,
-        base: &BaseName,
-        timeline: Option<&Timeline>,
-    ) -> Result<Health, ArchiveError> {
-        if let Some(health) = self.health.get(base) {
-            return Ok(*health);
-        }
-        let archive = self.archive;
-        let health = match usable(archive.check_base(base, timeline).await)? {
-            Ok(true) => Health::Intact,
-            Ok(false) => Health::Gone,
-            Err(defect) => {
-                self.expiry.warnings.push(defect);
-                if let Err(error) = archive.add_note(&Note::Base(*base)).await {
-                    self.expiry.warnings.push(error.to_string());
+        let approve = |graph: &Graph| {
+            let mut proposal = policy.propose(graph)?;
+            limit.into_iter().for_each(|limit| proposal.victims.restrict_to(limit));
+            let kept = policy.kept(graph)?;
+            Ok(graph.approve(&proposal)?.map(|garbage| {
+                let mut expiry = Expiry { garbage, ..Expiry::default() };
+                if policy.expires_history(&kept) {
+                    expiry.sequence = graph.sequence(&End::Base(deleted));
+                    expiry.ended.extend(
+                        proposal.floors.iter().filter(|it| *it.1 == i64::MAX).map(|it| *it.0),
+                    );
                 }
-                Health::Corrupt
-            }
+                expiry.explain(graph, &policy, &kept);
+                expiry
+            }))
         };
-        self.health.insert(*base, health);
-        Ok(health)
+        let mut expiry = self.ask(&catalog.known, approve).await?.map_err(ArchiveError::Known)?;
+        let loss = self.loss(&policy, &lineages, &expiry.garbage).await?;
+        if loss.is_some() || limit.is_some() {
+            let defects = self.note_defects(&catalog, links).await;
+            if let Some(loss) = loss {
+                return Err(loss.refusal(&defects));
+            }
+            expiry.warnings.extend(defects);
+        }
+        Ok(Expiry { catalog, ..expiry })
+    }
+
+    /// Returns the defects of the other bases. Notes the corrupt bases, so that `status` and the archiver learn of them.
+    async fn note_defects(&self, catalog: &Catalog, links: &BTreeSet<BaseName>) -> Vec<String> {
+        let facts = catalog.known.graph.borrow().facts.clone();
+        let mut warnings = Vec::new();
+        for (base, facts) in facts.into_iter().filter(|(base, _)| !links.contains(base)) {
+            let Some(Defect::Corrupt(defect)) = facts.defect else { continue };
+            warnings.push(defect);
+            if !catalog.listing.has(Note::Base(base)) {
+                warnings
+                    .extend(self.add_note(&Note::Base(base)).await.err().map(|it| it.to_string()));
+            }
+        }
+        warnings
+    }
+
+    async fn store_copies(&self, expiry: &mut Expiry) -> Result<(), ArchiveError> {
+        for (link, timeline) in expiry.garbage.copies() {
+            let copy = link.copy_in(*timeline);
+            let (snapshot, _) = self.open_base(link).await?;
+            self.add_base_with(self.keys_for_copies().await?, &copy, &snapshot).await?;
+            drop(snapshot);
+            self.open_base(&copy).await?;
+            expiry.warnings.push(format!(
+                "no other intact base leads to revision {}, so the archive keeps a copy of the snapshot",
+                link.identity.revision
+            ));
+        }
+        Ok(())
+    }
+
+    /// Deletes the expired objects, once the snapshot is gone.
+    pub(crate) async fn delete(&self, expiry: &Expiry) -> Result<Deleted, ArchiveError> {
+        let victims = expiry.garbage.victims();
+        let paths = |is_saved: bool| -> Vec<String> {
+            victims.bases.iter().filter(|it| it.is_saved == is_saved).map(BaseName::path).collect()
+        };
+        let mut deleted = Deleted { bases: paths(false).len(), chunks: 0 };
+        self.folder.delete(paths(false)).await?;
+        let mut result = Ok(());
+        for (id, chunks) in expiry.catalog.chunks() {
+            let expired = chunks.iter().filter(|chunk| chunk.last < victims.cut(id));
+            let expired: Vec<String> = expired.map(|chunk| chunk.path(id)).collect();
+            deleted.chunks += expired.len();
+            result = result.and(self.folder.delete(expired).await);
+        }
+        result?;
+        let ends = expiry.remaining_ends();
+        self.folder.delete(expiry.emptied_timelines(&ends)).await?;
+        self.folder.delete(paths(true)).await?;
+        self.folder.delete(expiry.outdated_notes(&ends).iter().map(Note::path).collect()).await?;
+        self.folder.remove_leftovers();
+        Ok(deleted)
     }
 }
 
-/// Returns the archiver's bases from before a saved snapshot.
-///
-/// Release 0.2 gave a snapshot no rank, so its time counts instead.
-fn expired(catalog: &Catalog, deleted: &BaseName, is_ranked: bool) -> Vec<BaseName> {
-    let rank = deleted.timeline.rank();
-    let earlier = catalog.timelines.iter().filter(|it| !it.is_saved() && !it.is_empty());
-    let last_rank = earlier.map(|it| it.name.id.rank()).filter(|other| *other < rank).max();
-    let is_expired = |base: &&BaseName| {
-        if !is_ranked {
-            return base.time_ms <= deleted.time_ms;
+impl Expiry {
+    /// Whether the archive knows the snapshot.
+    pub(crate) fn has_link(&self) -> bool {
+        !self.notes.is_empty()
+    }
+
+    /// Adds the reason why no history expires.
+    fn explain(&mut self, graph: &Graph, policy: &Policy<'_>, kept: &[BaseName]) {
+        let deleted = policy.deleted;
+        if policy.former.contains(&deleted.timeline) {
+            return self.warnings.push(format!(
+                "the history of the former cluster {:x} stays, because the later backups do not continue it",
+                deleted.cluster
+            ));
         }
-        // An archiver may have gone on with the last timeline after the snapshot.
-        let has_ended = Some(base.timeline.rank()) < last_rank;
-        base.timeline.rank() < rank
-            && (has_ended || base.identity.revision <= deleted.identity.revision)
-    };
-    catalog.listing.bases.iter().filter(|base| !base.is_saved).filter(is_expired).copied().collect()
+        // An archiver's base may stay online after a lifecycle rule has taken the snapshots.
+        if let Some(next) = kept.first().filter(|_| policy.expires_history(kept))
+            && let Some(defect @ Defect::Unreadable(_)) = graph.defect(next)
+            && self
+                .garbage
+                .victims()
+                .below
+                .values()
+                .all(|below| *below <= deleted.identity.revision)
+        {
+            self.warnings
+                .push(format!("history stays, because the next snapshot cannot be read: {defect}"));
+        }
+        let Some(link) = policy.older(kept).filter(|_| !deleted.may_be_stale) else { return };
+        let location = graph.facts[&link].location.as_ref();
+        self.older.extend(location.map(|older| (self.warnings.len(), older.clone())));
+        self.warnings.push(match location {
+            Some(older) => format!("the history stays for the older snapshot {older}; delete that snapshot with --archive"),
+            None => format!("the history stays for the unreadable link {}; once its snapshot is gone, delete that object", link.path()),
+        });
+    }
+
+    fn remaining_ends(&self) -> Vec<End> {
+        let victims = self.garbage.victims();
+        let mut ends = self.catalog.known.graph.borrow().ends.clone();
+        ends.retain(|end| match end {
+            End::Base(base) => !victims.bases.contains(base),
+            End::Chunk(id, chunk) => chunk.last >= victims.cut(*id),
+        });
+        ends.extend(self.garbage.copies().iter().map(|(link, id)| End::Base(link.copy_in(*id))));
+        ends
+    }
+
+    fn emptied_timelines(&self, ends: &[End]) -> Vec<String> {
+        let mut remaining_clusters = BTreeSet::new();
+        let mut emptied = Vec::new();
+        for name in &self.catalog.listing.timelines {
+            // The object of a break is the only record that an earlier timeline has another lineage.
+            let parts_lineages =
+                name.reason.is_break() && remaining_clusters.contains(&name.cluster);
+            if !self.ended.contains(&name.id) || ends.iter().any(|end| end.timeline() == name.id) {
+                remaining_clusters.insert(name.cluster);
+            } else if !parts_lineages {
+                emptied.push(name.path());
+            }
+        }
+        emptied
+    }
+
+    /// Returns the notes that have lost their meaning, including the announcements of killed commands.
+    fn outdated_notes(&self, ends: &[End]) -> BTreeSet<Note> {
+        let victims = self.garbage.victims();
+        let notes = &self.catalog.listing.notes;
+        let first_chunk = |id: TimelineId| {
+            let own = self.catalog.chunks().filter(|it| it.0 == id).flat_map(|it| it.1);
+            own.map(|chunk| chunk.last).filter(|last| *last >= victims.cut(id)).min()
+        };
+        // A newer note may come from a writer whose first object is still on its way.
+        let is_spent = |note: &OrderName| {
+            let mut own = notes
+                .iter()
+                .filter_map(Note::order)
+                .filter(|it| it.writer == note.writer && it.writer != 0);
+            let is_between = own.clone().any(|it| it < *note) && own.any(|it| it > *note);
+            Some(note.sequence) <= self.sequence
+                && (is_between || !ends.iter().any(|end| note.is_from_writer_of(end)))
+        };
+        let is_outdated = |note: &&Note| match note {
+            Note::Base(base) | Note::Delete(_, Victim::Base(base)) => {
+                !ends.contains(&End::Base(*base))
+            }
+            Note::Chunk(id, chunk) => chunk.last < victims.cut(*id) || first_chunk(*id).is_none(),
+            Note::Delete(_, Victim::Chunks(id, below)) => {
+                first_chunk(*id).is_none_or(|last| last >= *below)
+            }
+            Note::Clock(id, _) => ends.iter().all(|end| end.timeline().rank() >= id.rank()),
+            Note::Order(note) => is_spent(note),
+        };
+        let earlier = notes
+            .iter()
+            .filter(|note| !matches!(note, Note::Delete(..)) || self.earlier.contains(note));
+        let of_victims = victims
+            .bases
+            .iter()
+            .filter(|base| self.catalog.known.graph.borrow().defect(base).is_some());
+        earlier
+            .filter(is_outdated)
+            .chain(&self.notes)
+            .copied()
+            .chain(of_victims.map(|it| Note::Base(*it)))
+            .collect()
+    }
 }
 
-/// Returns the timelines that an archiver may be writing, and the newest timelines that have a base.
-fn current(catalog: &Catalog) -> Vec<TimelineId> {
-    let followed = || catalog.timelines.iter().filter(|timeline| !timeline.is_saved());
-    let based = || followed().filter(|timeline| !timeline.bases.is_empty());
-    let mut current: Vec<TimelineId> = Vec::new();
-    // Two archivers that begin at the same time give their timelines one rank.
-    let ranks = [followed().next_back(), based().next_back()].map(|it| Some(it?.name.id.rank()));
-    current.extend(followed().map(|it| it.name.id).filter(|id| ranks.contains(&Some(id.rank()))));
-    // A timeline of a lower rank may have outlived them, unless its clock was wrong.
-    let is_trusted = |timeline: &&Timeline| {
-        let is_past = followed().next_back().is_some_and(|last| catalog.has_break(timeline, last));
-        !is_past && catalog.setbacks().all(|(later, _)| later.rank() <= timeline.name.id.rank())
-    };
-    let by_clock = [
-        followed().filter(is_trusted).max_by_key(|timeline| timeline.recency()),
-        based().filter(is_trusted).max_by_key(|timeline| timeline.recency()),
-    ];
-    current.extend(by_clock.into_iter().flatten().map(|timeline| timeline.name.id));
-    current
+/// Returns the victims of other commands. Two deletions of one snapshot both keep a copy if a root needs that snapshot.
+fn announced_in(notes: &[Note], random: u32, links: &BTreeSet<BaseName>) -> Victims {
+    let mut announced = Victims::default();
+    for note in notes {
+        if let Note::Delete(other, victim) = note
+            && *other != random
+        {
+            announced.add(*victim);
+        }
+    }
+    announced.bases.retain(|base| !links.contains(base));
+    announced
+}
+
+/// Whether a target is full, or the credentials may delete but not write.
+fn takes_no_writes(error: &LocationError) -> bool {
+    match error {
+        LocationError::File { error, .. } => {
+            matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded)
+        }
+        LocationError::Refused { refusal, .. } => {
+            matches!(refusal, StoreRefusal::Denied | StoreRefusal::Full)
+        }
+        _ => false,
+    }
 }

@@ -1,14 +1,13 @@
-//! Finds the timeline and the revision that a user asks for, or the nearest points that work.
+//! Finds the state that a user asks for: the newest, a revision or a time.
+//!
+//! Only a segment answers a time, by its own clock. A base has only its own instant.
 
-use std::cmp::Reverse;
-use std::collections::BTreeSet;
-
-use super::newest::Order;
+use super::graph::{Defect, State};
+use super::head::Head;
+use super::planner::ANY_BASE;
+use super::refusal::{nearest, refusal};
 use super::timeline::Timeline;
-use super::{
-    Archive, ArchiveError, Catalog, ChunkName, DELAY_MS_MAX, Range, Signature, TimelineId,
-    time_text, usable,
-};
+use super::{Archive, ArchiveError, Catalog, Range, TimelineId, time_text};
 use crate::config;
 
 const STALE_NOTE: &str =
@@ -28,23 +27,33 @@ pub(crate) struct Point<'a> {
     pub(super) catalog: &'a Catalog,
     pub(super) timeline: &'a Timeline,
     pub(crate) revision: i64,
-    /// The state that the restore must reach, if a time has chosen it. Its digests are unknown otherwise.
-    pub(super) signature: Signature,
+    pub(super) state: State,
+    /// The timeline, or the branch where the timeline has two states under this revision.
+    id: TimelineId,
     /// Facts that the user should know before relying on the restore.
     pub(crate) notes: Vec<String>,
 }
 
-/// The last revision at some time.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-struct Sighting {
-    revision: i64,
-    /// The writer that confirmed the time. The time of a root needs no writer.
-    writer: Option<u32>,
-}
+impl<'a> Point<'a> {
+    pub(super) fn new(catalog: &'a Catalog, state: State) -> Self {
+        let id = state.timeline();
+        let timeline = catalog.named(id).expect("each state has a timeline");
+        Self { catalog, timeline, revision: state.revision(), state, id, notes: Vec::new() }
+    }
 
-impl Point<'_> {
+    /// Returns the value of `--timeline` that gives this state together with its revision.
     pub(crate) fn timeline(&self) -> TimelineId {
-        self.timeline.name.id
+        self.id
+    }
+
+    /// Returns the last restorable time of the point's timeline.
+    pub(crate) fn confirmed_ms(&self) -> i64 {
+        self.catalog
+            .ranges_of(self.timeline)
+            .iter()
+            .map(|range| range.span.to_ms)
+            .max()
+            .unwrap_or(0)
     }
 
     pub(crate) fn cluster(&self) -> u64 {
@@ -75,49 +84,32 @@ impl Archive {
         target: Target<'_>,
         chosen: Option<TimelineId>,
     ) -> Result<Point<'a>, ArchiveError> {
-        let Order { timelines, rival } = match chosen {
-            None => self.order(catalog).await?,
-            Some(id) => {
-                let saved =
-                    || catalog.snapshots.iter().chain(&catalog.stale).find(|it| it.name.id == id);
-                let timeline =
-                    catalog.timeline(id).filter(|it| !it.bases.is_empty()).or_else(saved);
-                Order { timelines: timeline.into_iter().collect(), rival: None }
+        let head = match chosen {
+            Some(id) if matches!(target, Target::Newest) => self.head_in(catalog, id).await?,
+            Some(_) => Head::Nothing,
+            None => self.head(catalog).await?,
+        };
+        let timelines = catalog.candidates(&head, chosen)?;
+        let lost_end = catalog.lost_head(&head).filter(|_| chosen.is_none());
+        let mut point = match (target, &head) {
+            (Target::Revision(revision), _) => {
+                self.at_revision(catalog, &timelines, revision, chosen).await?
             }
-        };
-        let Some(end) = timelines.first().and_then(|newest| newest.extent()).map(|it| *it.end())
-        else {
-            return Err(ArchiveError::Refused(match chosen {
-                Some(id) => {
-                    format!("it has no timeline {id}; `quorate snapshot status` lists them")
-                }
-                None => catalog.lack_of_bases().to_owned(),
-            }));
-        };
-        let lost_end = catalog.lost_end(timelines[0]).filter(|_| chosen.is_none());
-        let mut point = match target {
+            (Target::Time(text), _) => self.at_time(catalog, &timelines, text, chosen).await?,
+            (Target::Newest, Head::Doubt(reason, ends)) => {
+                return Err(self.doubt(catalog, reason, ends).await?);
+            }
+            (Target::Newest, Head::Found(state)) if lost_end.is_none() => {
+                self.point(catalog, *state).await?
+            }
             // An older state must not pass for the newest.
-            Target::Newest if let Some(defect) = &lost_end => {
-                return Err(refusal(
-                    defect,
-                    [Some(revision_flags(end, timelines[0].name.id)), None],
-                ));
+            (Target::Newest, _) => {
+                catalog.check_key()?;
+                let reason = lost_end.as_deref().unwrap_or(catalog.lack_of_bases());
+                return Err(refusal(reason, nearest(&catalog.ranges_of(timelines[0]), i64::MAX)));
             }
-            Target::Newest if let Some(rival) = rival => {
-                let ends = [timelines[0], rival].map(|it| revision_flags(it.end(), it.name.id));
-                let reason = match rival.may_be_stale() {
-                    true => {
-                        "a snapshot that was saved without a quorum goes beyond the other backups"
-                    }
-                    false => "ranks and clocks disagree on its newest timeline",
-                };
-                return Err(choice(reason, &ends));
-            }
-            Target::Newest => at_revision(catalog, &timelines[..1], end)?,
-            Target::Revision(revision) => at_revision(catalog, &timelines, revision)?,
-            Target::Time(text) => self.at_time(catalog, &timelines, text, chosen).await?,
         };
-        let cluster = point.timeline.name.cluster;
+        let cluster = point.cluster();
         if timelines.iter().any(|other| other.name.cluster != cluster) {
             point.notes.push(format!(
                 "The archive has several clusters. Using cluster {cluster:x}; --timeline chooses another."
@@ -127,11 +119,87 @@ impl Archive {
         if point.timeline.may_be_stale() {
             point.notes.push(STALE_NOTE.to_owned());
         } else if matches!(target, Target::Newest) {
-            let ranges = point.timeline.ranges();
-            let time = time_text(ranges.iter().map(|range| range.span.to_ms).max().unwrap_or(0));
-            point
-                .notes
-                .push(format!("The newest restorable state is revision {end}, as of {time}."));
+            point.notes.extend(catalog.vanished_snapshot(point.state).filter(|_| chosen.is_none()));
+            let time = time_text(point.confirmed_ms());
+            point.notes.push(format!(
+                "The newest restorable state is revision {}, as of {time}.",
+                point.revision
+            ));
+        }
+        Ok(point)
+    }
+
+    /// Refuses a state without a path.
+    pub(super) async fn point<'a>(
+        &self,
+        catalog: &'a Catalog,
+        state: State,
+    ) -> Result<Point<'a>, ArchiveError> {
+        if self.ask(&catalog.known, |graph| graph.first_restorable(&[state])).await?.is_none() {
+            return Err(self.unreachable(catalog, state).await?);
+        }
+        let id = self.ask(&catalog.known, |graph| graph.public_id(state)).await?;
+        Ok(Point { id, ..Point::new(catalog, state) })
+    }
+
+    /// `timelines` begins with the newest.
+    pub(super) async fn at_revision<'a>(
+        &self,
+        catalog: &'a Catalog,
+        timelines: &[&'a Timeline],
+        revision: i64,
+        chosen: Option<TimelineId>,
+    ) -> Result<Point<'a>, ArchiveError> {
+        if chosen.is_none() {
+            catalog.check_key()?;
+        }
+        let mut having =
+            timelines.iter().filter(|it| it.extent().is_some_and(|it| it.contains(&revision)));
+        // If the newest timeline has lost a chunk, an older timeline is no substitute: it has another history.
+        let Some(timeline) = having.next() else {
+            catalog.check_key()?;
+            let ranges: Vec<Range> =
+                timelines.iter().flat_map(|it| catalog.ranges_of(it)).collect();
+            return Err(refusal(
+                &format!("it has no revision {revision}"),
+                nearest(&ranges, revision),
+            ));
+        };
+        let id = timeline.name.id;
+        let has_lost_base = |later: &&Timeline| {
+            let has_revision =
+                revision <= later.end() && catalog.has_unusable_base(later, revision, |_| true);
+            chosen.is_none() && has_revision && catalog.has_break(timeline, later)
+        };
+        if let Some(later) = catalog.timelines.iter().find(has_lost_base) {
+            return Err(self.lacking(catalog, later.name.id, revision).await?);
+        }
+        let branches = self
+            .ask(&catalog.known, |graph| graph.branches(chosen.unwrap_or(id), revision))
+            .await?;
+        let mut point = match branches[..] {
+            [] => return Err(self.lacking(catalog, id, revision).await?),
+            [state] => self.point(catalog, state).await?,
+            [state, other, ..] => {
+                let fork = format!("two histories at revision {revision}");
+                if self.ask(&catalog.known, |graph| graph.prove(state, ANY_BASE)).await?.is_none() {
+                    let reason =
+                        format!("the archive may have {fork}, and the newer one cannot be read");
+                    return Err(self.choice_among(catalog, &reason, &branches[1..]).await?);
+                }
+                let other = other.branch();
+                let note = format!(
+                    "Timeline {id} has {fork}. Using the newer; --timeline chooses {other}."
+                );
+                Point { notes: vec![note], ..self.point(catalog, state).await? }
+            }
+        };
+        let others: Vec<String> = having.map(|other| other.name.id.to_string()).collect();
+        if !others.is_empty() {
+            point.notes.push(format!(
+                "Revision {revision} is in several timelines. Using the newest, {id}; --timeline chooses {}.",
+                others.join(" or ")
+            ));
         }
         Ok(point)
     }
@@ -144,270 +212,142 @@ impl Archive {
         chosen: Option<TimelineId>,
     ) -> Result<Point<'a>, ArchiveError> {
         // A user who names the timeline vouches for its clock.
-        let (ranges, disputed) = match chosen {
-            Some(_) => (timelines[0].ranges(), Vec::new()),
-            None => (catalog.ranges(), catalog.disputed()),
-        };
+        let ranges = chosen.map_or_else(|| catalog.ranges(), |_| catalog.ranges_of(timelines[0]));
         let ends = || ranges.iter().flat_map(|range| [range.span.from_ms, range.span.to_ms]);
-        let flag = |time_ms| format!("--to-time {}", time_text(time_ms));
         let time_ms = config::time_ms(text).map_err(|error| {
             let [first, last] = [ends().min(), ends().max()].map(|end| time_text(end.unwrap_or(0)));
             ArchiveError::Refused(format!(
                 "{text:?} is not a time with a zone ({error}); the restorable times lie between {first} and {last}"
             ))
         })?;
-        let has_time = |range: &&Range| range.span.contains(time_ms);
-        if disputed.iter().any(|range| has_time(&range)) {
-            let claims = disputed.iter().chain(&ranges).filter(has_time);
-            return Err(self.ambiguous(catalog, claims, time_ms).await);
+
+        // Ask each segment.
+        let answers =
+            self.ask(&catalog.known, |graph| graph.answers(timelines, chosen, time_ms)).await?;
+        if chosen.is_none() && catalog.disputed().iter().any(|range| range.span.contains(time_ms)) {
+            let reason = format!(
+                "the archiver's clock was set back, so {} may be wrong",
+                time_text(time_ms)
+            );
+            return Err(self.choice_among(catalog, &reason, &answers).await?);
         }
-        let found = timelines.iter().find_map(|timeline| {
-            let range = ranges.iter().filter(has_time).find(|it| it.timeline == timeline.name)?;
-            Some((range, *timeline))
-        });
-        let Some((range, timeline)) = found else {
-            // `status` shows the time of a base only until chunks confirm later times.
-            for &timeline in timelines {
-                if let Some(base) = timeline.bases.iter().find(|base| base.time_ms == time_ms) {
-                    let revision = base.identity.revision;
-                    let signature = Signature::default();
-                    return Ok(Point { catalog, timeline, revision, signature, notes: Vec::new() });
-                }
-            }
+        let found = self.ask(&catalog.known, |graph| graph.first_restorable(&answers)).await?;
+        let Some(state) = found else {
             let before = ends().filter(|end| *end < time_ms).max();
             let after = ends().filter(|end| *end > time_ms).min();
+            let is_offered = ranges.iter().any(|range| range.span.contains(time_ms));
             let reason = match (before, after) {
+                _ if is_offered && let Some(state) = answers.first() => {
+                    return Err(self.unreachable(catalog, *state).await?);
+                }
+                _ if is_offered => "lies in a chunk that is corrupt or missing",
                 (None, _) => "is before the first base",
                 (_, None) => "is after the last archived moment",
                 _ => "lies in a gap, in which no archiver was up to date",
             };
+            let flag = |time_ms| format!("`--to-time {}`", time_text(time_ms));
             return Err(refusal(&format!("{text} {reason}"), [before.map(flag), after.map(flag)]));
         };
-        let sighting = self.revision_at(catalog, timeline, range, time_ms).await?;
-        let revision = sighting.revision;
-        if let Some(older) = contradiction(timeline, revision, time_ms) {
-            let points = [older, revision].map(|it| revision_flags(it, timeline.name.id));
-            return Err(choice("the clocks of two archivers disagree on that time", &points));
+        if let Some(other) =
+            self.ask(&catalog.known, |graph| graph.dissent(state, &answers, time_ms)).await?
+        {
+            let reason = "the clocks of two archivers disagree on that time";
+            return Err(self.choice_among(catalog, reason, &[other, state]).await?);
         }
+
         let setbacks = catalog.setbacks().filter(|(_, disputed)| disputed.contains(time_ms));
         let notes = setbacks.map(|(_, disputed)| {
             let [from, to] = [disputed.to_ms, disputed.from_ms].map(time_text);
             format!("The archiver's clock went back from {from} to {to}. This time may be wrong.")
         });
-        let signature = self.sighted_signature(timeline, sighting).await?;
-        Ok(Point { catalog, timeline, revision, signature, notes: notes.collect() })
+        Ok(Point { notes: notes.collect(), ..self.point(catalog, state).await? })
+    }
+}
+
+impl Catalog {
+    /// Returns the timelines in which a restore may look, the newest first. The list is never empty.
+    fn candidates(
+        &self,
+        head: &Head,
+        chosen: Option<TimelineId>,
+    ) -> Result<Vec<&Timeline>, ArchiveError> {
+        let graph = self.known.graph.borrow();
+        let newest = if let Head::Found(state) = head { Some(state.timeline()) } else { None };
+        let timelines = match chosen {
+            None => self.ranked(newest),
+            Some(id) => {
+                let mut states = graph.ends.iter().filter_map(|end| graph.state_of(end));
+                let of_branch = || self.named(states.find(|state| state.is_in(id))?.timeline());
+                Vec::from_iter(self.named(id).or_else(of_branch).filter(|it| !it.bases.is_empty()))
+            }
+        };
+        if !timelines.is_empty() {
+            return Ok(timelines);
+        }
+        self.check_key()?;
+        let mut defects = graph.facts.values().rev().filter_map(|facts| facts.defect.as_ref());
+        Err(match (chosen, defects.find(|defect| matches!(defect, Defect::Unreadable(_)))) {
+            (Some(id), _) if self.named(id).is_none() => no_timeline(id),
+            (_, Some(Defect::Unreadable(error))) => ArchiveError::Known(error.clone()),
+            (Some(id), _) => no_timeline(id),
+            (None, _) => ArchiveError::Refused(self.lack_of_bases().to_owned()),
+        })
     }
 
-    /// Returns the state that a writer saw. Another writer may have another state under the same revision.
-    async fn sighted_signature(
+    /// Returns the defect, if the newest state lies in a timeline or a snapshot that cannot be restored at all.
+    pub(super) fn lost_head(&self, head: &Head) -> Option<String> {
+        let graph = self.known.graph.borrow();
+        let state = match head {
+            Head::Lost(defect) => return Some(defect.clone()),
+            Head::Found(state) if matches!(graph.plan(*state, ANY_BASE), Ok(None)) => *state,
+            _ => return None,
+        };
+        let mut bases = graph.bases.iter().map(|base| graph.defect(base));
+        // The refusal for a state without a path names an unreadable base, and its remedy.
+        if bases.any(|defect| matches!(defect, Some(Defect::Unreadable(_)))) {
+            return None;
+        }
+        match state {
+            State::Base(base) if base.is_saved => Some(format!(
+                "the newest snapshot, of revision {}, is corrupt or was replaced",
+                state.revision()
+            )),
+            _ => (self.timeline(state.timeline())?.bases.is_empty())
+                .then(|| format!("the newest timeline {} lacks a base", state.timeline())),
+        }
+    }
+
+    /// Returns a note if the last backup was a snapshot beyond `newest`, and was deleted without its link.
+    fn vanished_snapshot(&self, newest: State) -> Option<String> {
+        let graph = self.known.graph.borrow();
+        let last = graph.bases.iter().max_by_key(|base| base.timeline)?;
+        let revision = last.identity.revision;
+        (graph.is_gone(last) && revision > newest.revision())
+            .then(|| format!("A later snapshot, of revision {revision}, no longer exists."))
+    }
+
+    /// Whether a base up to a revision has such a defect, and lies in the chunks of a timeline.
+    pub(super) fn has_unusable_base(
         &self,
         timeline: &Timeline,
-        Sighting { revision, writer }: Sighting,
-    ) -> Result<Signature, ArchiveError> {
-        let own = timeline.chunks.iter().filter(|chunk| Some(chunk.writer) == writer);
-        for name in own.filter(|chunk| (chunk.after..=chunk.last).contains(&revision)) {
-            let chunk = self.chunk(timeline.name.id, *name, false).await;
-            // The restore itself may need neither this chunk nor its key.
-            if !matches!(chunk, Err(ArchiveError::Key { .. }))
-                && let Ok(chunk) = usable(chunk)?
-            {
-                return Ok(chunk.signature(revision));
-            }
-        }
-        Ok(Signature::default())
+        revision: i64,
+        is_meant: fn(&Defect) -> bool,
+    ) -> bool {
+        let graph = self.known.graph.borrow();
+        let Some(first) = timeline.chunks.first() else { return false };
+        let mut bases = graph.bases_in(first.after, revision).iter();
+        bases.any(|base| {
+            base.may_belong_to(&timeline.name) && graph.defect(base).is_some_and(is_meant)
+        })
     }
 
-    /// Returns the refusal for a time that a clock showed before it was set back.
-    async fn ambiguous(
-        &self,
-        catalog: &Catalog,
-        claims: impl Iterator<Item = &Range>,
-        time_ms: i64,
-    ) -> ArchiveError {
-        let mut points = Vec::new();
-        for range in claims {
-            let timeline = catalog.timeline(range.timeline.id).expect("a range has a timeline");
-            if let Ok(sighting) = self.revision_at(catalog, timeline, range, time_ms).await {
-                points.push(revision_flags(sighting.revision, timeline.name.id));
-            }
-        }
-        points.dedup();
-        let time = time_text(time_ms);
-        choice(&format!("the archiver's clock was set back, so {time} may be wrong"), &points)
-    }
-
-    /// Returns the last revision that an archiver had seen at a time in `range`.
-    ///
-    /// Only a writer that has confirmed the time counts, and only with its own times. Another writer may have seen
-    /// the next revisions late, or may have another clock.
-    async fn revision_at(
-        &self,
-        catalog: &Catalog,
-        timeline: &Timeline,
-        range: &Range,
-        time_ms: i64,
-    ) -> Result<Sighting, ArchiveError> {
-        let run = timeline.runs().into_iter().find(|run| run.contains(&range.to_revision));
-        let run = run.expect("a range lies in a run");
-        // The range begins no earlier than its root, so the root's revision was committed by then.
-        let root = timeline.root(&run).expect("a range has a root");
-        let at_root = Sighting { revision: root.identity.revision, writer: None };
-        let mut sighting = (time_ms == root.time_ms).then_some(at_root);
-        let root = root.identity.revision;
-        let chunks =
-            || timeline.chunks.iter().filter(|chunk| (root..=*run.end()).contains(&chunk.last));
-        let confirming = chunks().filter(|chunk| chunk.span.contains(time_ms));
-        let writers: BTreeSet<u32> = confirming.map(|chunk| chunk.writer).collect();
-        let known =
-            chunks().filter(|it| it.seen_ms <= time_ms).map(|it| it.last).fold(root, i64::max);
-        let mut defect = "a chunk with that time is missing".to_owned();
-        for writer in writers {
-            let sighted = |revision| Sighting { revision, writer: Some(writer) };
-            // The time lies before the end of each of these chunks, so the first of them has the revision.
-            let is_later =
-                |chunk: &&ChunkName| chunk.writer == writer && chunk.latest_ms() >= time_ms;
-            let mut later: Vec<&ChunkName> = chunks().filter(is_later).collect();
-            later.sort_by_key(|chunk| (chunk.after, chunk.last));
-            // A chunk and the merged chunk that replaces it may both exist.
-            for name in later.iter().take_while(|chunk| chunk.after <= later[0].last) {
-                if name.seen_ms <= time_ms {
-                    sighting = sighting.max(Some(sighted(name.last)));
-                    break;
-                }
-                match usable(self.chunk(timeline.name.id, **name, false).await)? {
-                    Ok(chunk) => {
-                        let is_seen = |at: &i64| match chunk.time_ms(*at) {
-                            // A snapshot may have a revision before the archiver sees it.
-                            Some(seen_ms) if *at <= root => seen_ms <= time_ms + DELAY_MS_MAX,
-                            Some(seen_ms) => seen_ms <= time_ms,
-                            None => *at <= known,
-                        };
-                        let seen = (name.after..=name.last).take_while(is_seen).last();
-                        sighting = sighting.max(seen.filter(|seen| *seen >= root).map(sighted));
-                        break;
-                    }
-                    Err(reason) => defect = reason,
-                }
-            }
-        }
-        match sighting {
-            Some(sighting) => Ok(sighting),
-            None => Err(self.broken(catalog, timeline, known, &defect).await),
-        }
-    }
-
-    /// Returns the refusal for a chain that cannot be followed beyond the revision `reached`.
-    pub(super) async fn broken(
-        &self,
-        catalog: &Catalog,
-        timeline: &Timeline,
-        reached: i64,
-        reason: &str,
-    ) -> ArchiveError {
-        let before = revision_flags(reached, timeline.name.id);
-        refusal(reason, [Some(before), self.next_base(catalog, timeline, reached).await])
-    }
-
-    /// Returns the refusal for a point whose bases cannot be read.
-    pub(super) async fn baseless(&self, point: &Point<'_>) -> ArchiveError {
-        let Point { catalog, timeline, revision, .. } = *point;
-        let mut others = catalog.ranges();
-        others.retain(|range| range.timeline != timeline.name);
-        let [before, after] = nearest(&others, revision);
-        let after = self.next_base(catalog, timeline, revision).await.or(after);
-        refusal(&format!("no base at or before revision {revision} can be read"), [before, after])
-    }
-
-    /// Returns the flags for the first base after the revision `reached`.
-    async fn next_base(
-        &self,
-        catalog: &Catalog,
-        timeline: &Timeline,
-        reached: i64,
-    ) -> Option<String> {
-        let mut later: Vec<_> =
-            catalog.listing.bases.iter().filter(|it| it.identity.revision > reached).collect();
-        later.sort_by_key(|base| base.identity.revision);
-        for base in later {
-            if matches!(self.belongs(base, timeline).await, Ok(true))
-                && matches!(self.exists(base).await, Ok(true))
-            {
-                return Some(revision_flags(base.identity.revision, timeline.name.id));
-            }
-        }
-        None
+    fn ranges_of(&self, timeline: &Timeline) -> Vec<Range> {
+        self.offers.iter().find(|offer| offer.name == timeline.name).unwrap_or(timeline).ranges()
     }
 }
 
-/// Returns an older revision that another archiver still had well after a time, by its own clock.
-fn contradiction(timeline: &Timeline, revision: i64, time_ms: i64) -> Option<i64> {
-    let later_ms = time_ms + 2 * DELAY_MS_MAX;
-    let confirming = timeline.chunks.iter().filter(|chunk| chunk.span.contains(later_ms));
-    confirming.map(|chunk| chunk.last).min().filter(|last| *last < revision)
-}
-
-/// `timelines` begins with the newest.
-fn at_revision<'a>(
-    catalog: &'a Catalog,
-    timelines: &[&'a Timeline],
-    revision: i64,
-) -> Result<Point<'a>, ArchiveError> {
-    let mut having =
-        timelines.iter().filter(|it| it.extent().is_some_and(|it| it.contains(&revision)));
-    // If the newest timeline has lost a chunk, an older timeline is no substitute: it has another history.
-    let Some(&timeline) = having.next() else {
-        let ranges: Vec<Range> = timelines.iter().flat_map(|timeline| timeline.ranges()).collect();
-        return Err(refusal(&format!("it has no revision {revision}"), nearest(&ranges, revision)));
-    };
-    let ranges = timeline.ranges();
-    if !ranges.iter().any(|range| (range.from_revision..=range.to_revision).contains(&revision)) {
-        let reason = format!("a chunk that leads to revision {revision} is missing");
-        return Err(refusal(&reason, nearest(&ranges, revision)));
-    }
-    let others: Vec<String> = having.map(|other| other.name.id.to_string()).collect();
-    let note = format!(
-        "Revision {revision} is in several timelines. Using the newest, {}; --timeline chooses {}.",
-        timeline.name.id,
-        others.join(" or ")
-    );
-    let notes = if others.is_empty() { Vec::new() } else { vec![note] };
-    Ok(Point { catalog, timeline, revision, signature: Signature::default(), notes })
-}
-
-fn nearest(ranges: &[Range], revision: i64) -> [Option<String>; 2] {
-    let ends = ranges
-        .iter()
-        .flat_map(|it| [it.from_revision, it.to_revision].map(|end| (end, it.timeline.id)));
-    let before = ends.clone().filter(|(end, _)| *end < revision).max();
-    let after =
-        ends.filter(|(end, _)| *end > revision).min_by_key(|(end, id)| (*end, Reverse(*id)));
-    [before, after].map(|point| point.map(|(revision, id)| revision_flags(revision, id)))
-}
-
-fn revision_flags(revision: i64, timeline: TimelineId) -> String {
-    format!("--to-revision {revision} --timeline {timeline}")
-}
-
-/// Returns the refusal that leaves a choice to the user.
-fn choice(reason: &str, points: &[String]) -> ArchiveError {
-    let points: Vec<String> = points.iter().map(|flags| format!("`{flags}`")).collect();
-    let advice = "check with `quorate snapshot history`, and choose";
-    ArchiveError::Refused(match points.is_empty() {
-        true => format!("{reason}; {advice} a revision"),
-        false => format!("{reason}; {advice} {}", points.join(" or ")),
-    })
-}
-
-fn refusal(reason: &str, nearest: [Option<String>; 2]) -> ArchiveError {
-    let nearest: Vec<String> = nearest.iter().flatten().map(|flags| format!("`{flags}`")).collect();
-    if nearest.is_empty() {
-        return ArchiveError::Refused(format!("{reason}; no other point is restorable"));
-    }
-    let verb = if nearest.len() == 1 { "point is" } else { "points are" };
-    ArchiveError::Refused(format!(
-        "{reason}; the nearest restorable {verb} {}",
-        nearest.join(" and ")
-    ))
+pub(super) fn no_timeline(id: TimelineId) -> ArchiveError {
+    ArchiveError::Refused(format!("it has no timeline {id}; `quorate snapshot status` lists them"))
 }
 
 #[cfg(test)]

@@ -1,13 +1,15 @@
-//! Computes the revisions and times that one timeline can restore, from the names of its objects.
+//! Computes the revisions and times that one timeline can restore.
 //!
-//! A *run* is a sequence of revisions for which no chunk is missing. The oldest base in a run is its *root*. A run is
-//! restorable from its root on, and has one range for each span of confirmed times.
+//! [`Graph::offer`] cuts a timeline down to the states that have a path. Its names then give the ranges. Each sequence
+//! of revisions without a hole begins with a base, its *root*, and has one range for each span of confirmed times.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
 use serde_json::{Value, json};
 
+use super::graph::{Answer, Graph};
+use super::planner::{ANY_BASE, Reachable};
 use super::{BaseName, ChunkName, Reason, Span, TimelineId, TimelineName, time_text};
 
 /// Restorable revisions and times of one timeline. Both ends are included.
@@ -38,10 +40,36 @@ pub(super) struct Timeline {
     pub(super) chunks: Vec<ChunkName>,
     /// Bases that are known to belong to the timeline. They include each root.
     pub(super) bases: Vec<BaseName>,
-    /// The times of saved roots by the timeline's own clock.
+    /// The times at which a segment has seen the revisions of the roots.
     pub(super) root_times_ms: BTreeMap<BaseName, i64>,
     /// The highest rank of a saved snapshot that is proven to belong to the timeline, or 0.
     pub(super) saved_rank: u64,
+}
+
+impl Graph {
+    /// Returns the revisions and times of a timeline whose states have a path. Its names no longer name objects.
+    pub(super) fn offer(&self, timeline: &Timeline) -> Answer<Timeline> {
+        let id = timeline.name.id;
+        let own = timeline.bases.iter().filter(|it| it.timeline == id && self.defect(it).is_none());
+        let mut offer = Timeline::new(timeline.name, Vec::new(), own.copied().collect());
+        for Reachable { run, from, root } in self.reachable(id, ANY_BASE)? {
+            let times = Span { from_ms: self.seen_ms(run, from)?, to_ms: i64::MAX };
+            offer.chunks.extend(run.chunks.iter().filter(|it| it.last >= from).map(|it| {
+                ChunkName {
+                    after: it.after.max(from),
+                    span: it.span.overlap(times).unwrap_or_default(),
+                    ..*it
+                }
+            }));
+            offer.bases.extend(root.filter(|root| !offer.bases.contains(root)));
+            for base in offer.bases.iter().filter(|base| base.identity.revision == from) {
+                let time_ms = offer.root_times_ms.entry(*base).or_insert(i64::MAX);
+                *time_ms = times.from_ms.min(*time_ms);
+            }
+        }
+        offer.condense();
+        Ok(offer)
+    }
 }
 
 impl Timeline {
@@ -79,12 +107,6 @@ impl Timeline {
         self.chunks.iter().map(|chunk| chunk.last).chain(bases).max().unwrap_or(0)
     }
 
-    /// Returns a time by which an archiver had seen a revision.
-    pub(super) fn seen_by_ms(&self, revision: i64) -> i64 {
-        let later = self.chunks.iter().filter(|chunk| chunk.last >= revision);
-        later.map(|chunk| chunk.seen_ms).min().unwrap_or(0)
-    }
-
     fn time_ms(&self, base: &BaseName) -> i64 {
         self.root_times_ms.get(base).copied().unwrap_or(base.time_ms)
     }
@@ -106,15 +128,6 @@ impl Timeline {
     pub(super) fn root(&self, run: &RangeInclusive<i64>) -> Option<&BaseName> {
         let bases = self.bases.iter().filter(|base| run.contains(&base.identity.revision));
         bases.min_by_key(|base| (base.identity.revision, self.time_ms(base)))
-    }
-
-    /// Whether a run has a root that restores each revision and time that `base` would restore.
-    pub(super) fn has_root_before(&self, run: &RangeInclusive<i64>, base: &BaseName) -> bool {
-        let start = (base.identity.revision, base.time_ms);
-        // The correction of a saver's time keeps the order of two snapshots.
-        let time_ms = |it: &BaseName| if it.is_saved { it.time_ms } else { self.time_ms(it) };
-        let mut bases = self.bases.iter().filter(|it| run.contains(&it.identity.revision));
-        bases.any(|it| (it.identity.revision, time_ms(it)) <= start)
     }
 
     /// Returns the revisions from the first root to the end, with any missing ones.

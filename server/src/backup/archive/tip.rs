@@ -11,10 +11,10 @@
 use std::io::ErrorKind;
 use std::sync::Arc;
 
-use super::catalog::Listing;
+use super::catalog::{Listing, Names};
 use super::signature::UNKNOWN;
 use super::{
-    Archive, ArchiveError, ChunkName, LiveKeys, Note, Reason, Signature, Snapshot, Span,
+    Archive, ArchiveError, ChunkName, LiveKeys, Note, Reason, Seen, Signature, Snapshot, Span,
     TimelineId, TimelineName, usable,
 };
 use crate::backup::location::LocationError;
@@ -42,7 +42,7 @@ pub(crate) struct Ends {
     tip: Option<Tip>,
     /// The newest saved snapshot of the tip's cluster, if it goes beyond the tip.
     saved: Option<SavedState>,
-    highest: Option<TimelineId>,
+    seen: Seen,
     /// The last time in the tip's timeline.
     latest_ms: i64,
     /// Whether a timeline above the tip has lost its object.
@@ -62,54 +62,43 @@ pub(crate) struct Opening {
     /// The keys at the tip's revision if the cluster continues it, and otherwise at the snapshot's revision.
     pub(crate) keys: LiveKeys,
     pub(crate) users_digest: u64,
-    pub(crate) highest: Option<TimelineId>,
+    pub(crate) seen: Seen,
     /// The last time that the archive's newest timeline has.
     pub(crate) latest_ms: i64,
 }
 
 impl Archive {
-    /// Returns the highest ID, above which `save --archive` ranks its snapshot. Refuses a wrong use of keys.
-    pub(crate) async fn highest(&self) -> Result<Option<TimelineId>, ArchiveError> {
+    /// Lists the archive for `save --archive`, before its snapshot begins. Refuses a wrong use of keys.
+    pub(crate) async fn seen(&self) -> Result<Seen, ArchiveError> {
         match self.check_writer().await {
-            Err(ArchiveError::Absent(_)) => return self.highest_without_marker().await,
-            checked => checked?,
+            // Reading the end shows whether the writer has the archive's key.
+            Ok(()) if !self.keyring.is_empty() => return Ok(self.ends().await?.seen),
+            // An archive that has lost its marker still has its ranks and its ends.
+            Ok(()) | Err(ArchiveError::Absent(_)) => {}
+            Err(error) => return Err(error),
         }
-        if self.keyring.is_empty() {
-            return Ok(self.listing().await?.highest());
-        }
-        // Reading the end shows whether the writer has the archive's key.
-        Ok(self.ends().await?.highest)
-    }
-
-    /// An archive that has lost its marker still has its ranks. A rank from the saver's clock could lie below them.
-    async fn highest_without_marker(&self) -> Result<Option<TimelineId>, ArchiveError> {
-        match self.listing().await {
+        match self.names().await {
             // The first save creates the directory.
             Err(ArchiveError::Location(LocationError::File { error, .. }))
                 if error.kind() == ErrorKind::NotFound =>
             {
-                Ok(None)
+                Ok(Names::default().seen())
             }
-            listing => Ok(listing?.highest()),
+            names => Ok(names?.seen()),
         }
     }
 
     /// Reads the end of the archive. The caller takes its snapshot afterwards, so the cluster has all archived revisions
     /// unless it was rolled back.
     pub(crate) async fn ends(&self) -> Result<Ends, ArchiveError> {
-        let listing = self.listing().await?;
-        let mut ends = Ends { highest: listing.highest(), ..Ends::default() };
+        let names = self.names().await?;
+        let listing = &names.listing;
+        let mut ends = Ends { seen: names.seen(), ..Ends::default() };
         for timeline in listing.timelines.iter().rev() {
             let mut bases = listing.bases.clone();
             bases.retain(|base| base.may_belong_to(timeline));
             bases.sort_by_key(|base| base.identity.revision);
-            // List only the chunks since a recent base. The newest base may be ahead of the chunks.
-            let mut chunks = Vec::new();
-            for from in bases.iter().rev().take(2).map(|base| base.identity.revision).chain([0]) {
-                if chunks.is_empty() {
-                    chunks = self.chunks(timeline.id, from).await?;
-                }
-            }
+            let chunks = &names.chunks[&timeline.id];
             // An archiver that was killed before its first chunk has left only a base.
             let own = bases.iter().filter(|base| !base.is_saved).map(|base| {
                 let (last, seen_ms, span) = (base.identity.revision, base.time_ms, Span::default());
@@ -117,7 +106,7 @@ impl Archive {
             });
             let own: Vec<ChunkName> = own.collect();
             ends.latest_ms = chunks.iter().chain(&own).map(ChunkName::latest_ms).max().unwrap_or(0);
-            let stored = chunks.into_iter().max_by_key(|name| (name.last, name.span.to_ms));
+            let stored = chunks.iter().copied().max_by_key(ChunkName::reach);
             let Some(chunk) = stored.or(own.last().copied()) else {
                 ends.has_recorded_break |= timeline.reason.is_break();
                 continue;
@@ -127,13 +116,13 @@ impl Archive {
                 _ => self.signature_at_end(timeline.id, chunk, stored.is_some()).await?,
             };
             ends.tip = Some(Tip { timeline: *timeline, chunk, signature });
-            ends.saved = self.saved_beyond(&listing, timeline, chunk.last).await?;
+            ends.saved = self.saved_beyond(listing, timeline, chunk.last).await?;
             break;
         }
         let tip_id = ends.tip.map(|tip| tip.timeline.id);
         for id in listing.orphans.iter().filter(|id| Some(**id) > tip_id) {
             ends.has_orphan |= listing.bases.iter().any(|base| base.timeline == *id)
-                || !self.chunks(*id, 0).await?.is_empty();
+                || !names.chunks[id].is_empty();
         }
         Ok(ends)
     }
@@ -176,7 +165,7 @@ impl Archive {
         }
         // A base has no signature in its name, and release 0.2 wrote none. A replay finds it.
         match self.replayed_signature(id, name.last).await {
-            Err(ArchiveError::Refused(_)) => Ok(Signature::default()),
+            Err(ArchiveError::Refused(_) | ArchiveError::Doubt(_)) => Ok(Signature::default()),
             replayed => Ok(usable(replayed)?.unwrap_or_default()),
         }
     }
@@ -217,18 +206,9 @@ impl Ends {
         if self.has_recorded_break && continued.is_err_and(Reason::is_break) {
             continued = Err(Reason::Unproven);
         }
-        let Self { highest, latest_ms, .. } = self;
+        let Self { seen, latest_ms, .. } = self;
         let users_digest = snapshot.users_digest;
-        Ok(Opening {
-            cluster,
-            snapshot,
-            time_ms,
-            continued,
-            keys,
-            users_digest,
-            highest,
-            latest_ms,
-        })
+        Ok(Opening { cluster, snapshot, time_ms, continued, keys, users_digest, seen, latest_ms })
     }
 
     /// Whether the cluster was rolled back behind the saved snapshot. `snapshot` has not compacted the tip's revision.

@@ -5,6 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use futures_util::{StreamExt as _, stream};
 
 use super::chunk::{Chunk, extend_fingerprint};
+use super::head::Head;
+use super::planner::ANY_BASE;
 use super::timeline::Timeline;
 use super::{
     Archive, ArchiveError, ChunkName, MISSING, NO_ROWS, Note, READS_IN_FLIGHT, Signature, usable,
@@ -35,9 +37,8 @@ impl Archive {
 
         // Read each object. Retention may delete some of them meanwhile, which is no defect.
         for base in &bases {
-            let timeline = catalog.timelines.iter().find(|timeline| timeline.bases.contains(base));
-            match usable(self.check_base(base, timeline).await)? {
-                Ok(exists) => findings.bases += u64::from(exists),
+            match usable(self.read_base(base, &mut |_, _| {}).await)? {
+                Ok(read) => findings.bases += u64::from(read.is_some()),
                 Err(defect) => findings.add(Note::Base(*base), defect),
             }
             progress(findings.bases, total);
@@ -76,9 +77,16 @@ impl Archive {
             };
             findings.notes.insert(Note::Chunk(id, name));
         }
-        match self.order(&current).await?.timelines.first() {
-            Some(newest) => findings.defects.extend(current.lost_end(newest)),
-            None => findings.lack = Some(current.lack_of_bases()),
+        let head = self.head(&current).await?;
+        if current.ranked(None).is_empty() {
+            findings.lack = Some(current.lack_of_bases());
+        } else if let Some(defect) = current.lost_head(&head) {
+            findings.defects.push(defect);
+        } else if let Head::Found(state) = head
+            && findings.defects.is_empty()
+            && self.ask(&current.known, |graph| graph.plan(state, ANY_BASE)).await?.is_none()
+        {
+            findings.defects.push(self.unreachable(&current, state).await?.to_string());
         }
         let recorded = self.replace_notes(&catalog.listing.notes, &findings.notes).await;
         findings.unrecorded = recorded.err().map(|error| error.to_string());
@@ -90,7 +98,9 @@ impl Archive {
         for note in new.iter().filter(|note| !old.contains(note)) {
             self.add_note(note).await?;
         }
-        let outdated = old.iter().filter(|it| !matches!(it, Note::Clock(..)) && !new.contains(it));
+        let outdated = old
+            .iter()
+            .filter(|it| matches!(it, Note::Base(_) | Note::Chunk(..)) && !new.contains(it));
         Ok(self.folder.delete(outdated.map(Note::path).collect()).await?)
     }
 }
@@ -102,12 +112,12 @@ impl Findings {
     }
 }
 
-/// Returns the revisions at which a restore may pass from one chunk to the next, each with an unknown signature.
-fn joints(timeline: &Timeline) -> BTreeMap<i64, Signature> {
-    timeline.chunks.iter().map(|chunk| (chunk.last, Signature::default())).collect()
+/// Returns the writer and the last revision of each chunk, with an unknown signature. Only two writers may differ.
+fn joints(timeline: &Timeline) -> BTreeMap<(u32, i64), Signature> {
+    timeline.chunks.iter().map(|it| ((it.writer, it.last), Signature::default())).collect()
 }
 
-fn check(chunk: &Chunk, joints: &mut BTreeMap<i64, Signature>) -> Result<(), String> {
+fn check(chunk: &Chunk, joints: &mut BTreeMap<(u32, i64), Signature>) -> Result<(), String> {
     let mut rows = chunk.rows(|_| true).into_iter();
     for (revision, entry) in chunk.revisions() {
         let own = rows.by_ref().take(entry.changes.len());
@@ -115,7 +125,8 @@ fn check(chunk: &Chunk, joints: &mut BTreeMap<i64, Signature>) -> Result<(), Str
             return Err(format!("is corrupt: the rows of revision {revision} are wrong"));
         }
     }
-    for (revision, known) in joints.range_mut(chunk.name.after..=chunk.name.last) {
+    let ChunkName { writer, after, last, .. } = chunk.name;
+    for ((_, revision), known) in joints.range_mut((writer, after)..=(writer, last)) {
         let found = chunk.signature(*revision);
         if found.matches(*known) == Some(false) {
             return Err(format!("has another history at revision {revision}"));

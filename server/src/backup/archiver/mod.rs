@@ -18,11 +18,13 @@
 //! ```text
 //! clock     gives revisions their times
 //! session   turns the revisions of one connection into chunks
+//! order     records that the session's state is the newest
 //! uploads   orders and repeats the writes to the archive
 //! status    the restorable ranges, problems and counters
 //! ```
 
 mod clock;
+mod order;
 mod session;
 mod status;
 mod uploads;
@@ -34,12 +36,12 @@ use self::session::{End, Session};
 pub(crate) use self::status::{Counters, Part, Status};
 use self::uploads::{Backoff, Uploads};
 pub(crate) use self::uploads::{Base, Upload};
-use super::archive::{Catalog, Changes, Opening, Reason, TimelineId, TimelineName};
+use super::archive::{Catalog, Changes, Opening, Reason, Segment, Surveyed};
 
 /// The time after a stop in which the archiver still reads revisions.
 const CATCH_UP_MS_MAX: i64 = 5000;
 /// The longest pause between two connections that leaves no gap, if no revision lies between.
-pub(crate) const PAUSE_MS_MAX: i64 = 15_000;
+const PAUSE_MS_MAX: i64 = 15_000;
 const RETRY_MS_MAX: i64 = 2000;
 /// The limit after a failed snapshot, which may have cost the cluster much.
 const SNAPSHOT_RETRY_MS_MAX: i64 = 60_000;
@@ -75,7 +77,7 @@ pub(crate) enum Action {
     /// Calls `Archive::survey`.
     Survey {
         known: Option<Rc<Catalog>>,
-        own: Option<TimelineName>,
+        own: Option<Segment>,
     },
 }
 
@@ -91,7 +93,7 @@ pub(crate) enum Event {
     /// The size of the stored object in bytes.
     Stored(Result<u64, String>),
     BaseStored(Result<(), String>),
-    Surveyed(Result<Option<Box<Catalog>>, String>),
+    Surveyed(Result<Option<Box<Surveyed>>, String>),
     /// The time of [`Archiver::deadline_ms`] has come.
     Tick,
     Stop,
@@ -112,9 +114,9 @@ enum Survey {
     Due {
         at_ms: i64,
     },
-    /// The timeline that the archiver wrote when the survey began, if it had stored that timeline's base.
+    /// The segment that the archiver wrote when the survey began, if it had stored the base of its timeline.
     Running {
-        settled: Option<TimelineId>,
+        settled: Option<Segment>,
     },
 }
 
@@ -225,7 +227,8 @@ impl Archiver {
             (Event::Oversized, Stage::Following(_)) => Err(End::Reopen(Some(Reason::Oversized)))?,
             (Event::Lost(problem), Stage::Following(_)) => Err(End::Lost(problem))?,
             (Event::Stored(stored), _) => {
-                if stored.is_ok() && matches!(self.stage, Stage::Following(_)) {
+                // Each session stores a note, so only a chunk shows progress.
+                if matches!(stored, Ok(1..)) && matches!(self.stage, Stage::Following(_)) {
                     self.backoff.reset();
                 }
                 self.uploads.stored(now, stored, &mut self.status);
@@ -275,6 +278,7 @@ impl Archiver {
         };
         [Part::Upload, Part::Base].into_iter().for_each(|part| self.status.succeed(part));
         self.forced = None;
+        self.status.opened(now);
         if !opening.continued.is_err_and(Reason::is_break) {
             self.join_after_ms = 0;
         }
@@ -313,24 +317,36 @@ impl Archiver {
     fn surveyed(
         &mut self,
         now: Moment,
-        surveyed: Result<Option<Box<Catalog>>, String>,
+        surveyed: Result<Option<Box<Surveyed>>, String>,
     ) -> Result<(), End> {
         let next =
             Survey::Due { at_ms: now.monotonic_ms + self.interval_ms * INTERVALS_PER_SURVEY };
         let Survey::Running { settled } = std::mem::replace(&mut self.survey, next) else {
             unreachable!("only a running survey ends")
         };
-        match surveyed {
-            Ok(catalog) => self.status.surveyed(now, catalog.map(|catalog| *catalog)),
-            Err(problem) => {
-                self.status.fail(Part::Survey, problem);
-                return Ok(());
-            }
-        }
-        let Some(id) = self.settled_timeline().filter(|id| settled == Some(*id)) else {
+        let Ok(surveyed) = surveyed.map_err(|problem| self.status.fail(Part::Survey, problem))
+        else {
             return Ok(());
         };
-        if !self.status.catalog().reaches_end(id) {
+        self.status.succeed(Part::Survey);
+        let own = self.settled_segment().filter(|own| settled == Some(*own));
+        let mut is_safe = None;
+        if let Some(surveyed) = surveyed {
+            self.status.surveyed(now, surveyed.catalog);
+            let reaches_end = own.map(|own| self.status.catalog().reaches_end(own.timeline.id));
+            is_safe = surveyed.is_own_end_safe.or(reaches_end);
+            if let (Some(_), Stage::Following(session)) = (own, &mut self.stage) {
+                session.notes.surveyed(surveyed.seen, &surveyed.open);
+            }
+        }
+        let Some(id) = own.map(|own| own.timeline.id) else {
+            // The next survey must check the segment, also if no name has changed.
+            if matches!(self.stage, Stage::Following(_)) {
+                self.status.opened(now);
+            }
+            return Ok(());
+        };
+        if is_safe == Some(false) {
             tracing::warn!(timeline = %id, "no intact base leads to the newest revision; taking a new base");
             self.uploads.demand_base();
             return Err(End::Reopen(None));
@@ -349,10 +365,10 @@ impl Archiver {
         Ok(())
     }
 
-    /// Returns the timeline that the session writes, once no upload of its beginning is pending.
-    fn settled_timeline(&self) -> Option<TimelineId> {
+    /// Returns the segment that the session writes, once no upload of its beginning is pending.
+    fn settled_segment(&self) -> Option<Segment> {
         let Stage::Following(session) = &self.stage else { return None };
-        session.settled_timeline().filter(|_| !self.uploads.is_beginning()).map(|it| it.id)
+        session.settled_segment().filter(|_| !self.uploads.is_beginning())
     }
 
     /// The next session begins from the archive, so the archive must have all that the last session has read.
@@ -383,14 +399,8 @@ impl Archiver {
         if matches!(self.survey, Survey::Due { at_ms } if at_ms <= now.monotonic_ms)
             && self.may_survey()
         {
-            let settled = self.settled_timeline();
-            let own = match &self.stage {
-                Stage::Following(session) => {
-                    session.settled_timeline().filter(|_| settled.is_some())
-                }
-                _ => None,
-            };
-            self.survey = Survey::Running { settled };
+            let own = self.settled_segment();
+            self.survey = Survey::Running { settled: own };
             actions.push(Action::Survey { known: self.status.begin_survey(now), own });
         }
     }

@@ -10,10 +10,11 @@ use std::sync::Arc;
 
 use super::Check;
 use super::clock::{Clock, Moment};
+use super::order::{OrderNotes, note};
 use super::uploads::{Base, Upload, Uploads};
 use crate::backup::archive::{
-    BaseName, Changes, DELAY_MS_MAX, Draft, LiveKeys, Note, Opening, Reason, Signature, Span,
-    TimelineId, TimelineName, time_text,
+    BaseName, Changes, DELAY_MS_MAX, Draft, LiveKeys, Note, Opening, Reason, Segment, Signature,
+    Span, TimelineId, TimelineName, time_text,
 };
 
 const CHECK_INTERVAL_MS_MAX: i64 = 1000;
@@ -76,6 +77,7 @@ pub(super) struct Session {
     /// The last monotonic time at which the watch responded, or owed no events.
     heard_ms: i64,
     stop: Stop,
+    pub(super) notes: OrderNotes,
 }
 
 impl Session {
@@ -86,7 +88,7 @@ impl Session {
         random: u32,
         uploads: &mut Uploads,
     ) -> Self {
-        let id = TimelineId::above(opening.highest, now.time_ms, random);
+        let id = TimelineId::above(opening.seen.highest, now.time_ms, random);
         // A timeline's times never go back. So a clock that is behind the archive needs a new timeline.
         let is_set_back = opening.latest_ms - now.time_ms > DELAY_MS_MAX;
         if is_set_back {
@@ -98,29 +100,27 @@ impl Session {
             Ok(tip) if tip.timeline.users != users => Some(Reason::Users),
             Ok(_) => is_set_back.then_some(Reason::Unproven),
         };
-        let base_in = |timeline: TimelineName| {
-            let Opening { time_ms, cluster, .. } = opening;
-            let identity = opening.snapshot.identity;
-            let name = BaseName {
-                time_ms,
-                identity,
-                cluster,
-                timeline: timeline.id,
-                is_saved: false,
-                may_be_stale: false,
-            };
-            Base { timeline, name, snapshot: Arc::clone(&opening.snapshot) }
-        };
         let mut next = reason.map(|reason| Beginning {
-            base: base_in(TimelineName { id, cluster: opening.cluster, users, reason }),
+            base: base_in(&opening, TimelineName { id, cluster: opening.cluster, users, reason }),
             users_digest: opening.users_digest,
             floor_ms: if is_set_back { 0 } else { opening.latest_ms + 1 },
         });
+        let continued = opening.continued.ok().map(|tip| tip.timeline);
+        let timeline =
+            continued.filter(|it| it.users == users).or(next.as_ref().map(|it| it.base.timeline));
+        let own =
+            Segment { timeline: timeline.expect("a new timeline has a reason"), writer: random };
+        uploads.push(note(
+            opening.seen.clone(),
+            own,
+            opening.snapshot.identity.revision,
+            opening.time_ms,
+        ));
         let is_base_demanded = uploads.take_demand();
         let recorder = match opening.continued {
             Ok(tip) => {
                 if is_base_demanded && next.is_none() {
-                    uploads.push_base(base_in(tip.timeline));
+                    uploads.push_base(base_in(&opening, tip.timeline));
                 }
                 let draft = Draft::after(tip.chunk.last, tip.signature, tip.chunk.seen_ms);
                 let clock = Clock::after(&tip.chunk);
@@ -146,6 +146,7 @@ impl Session {
             sealed_ms: now.monotonic_ms,
             heard_ms: now.monotonic_ms,
             stop: Stop::No,
+            notes: OrderNotes::default(),
         };
         session.begin_next_if_drained(now, uploads);
         session
@@ -155,9 +156,11 @@ impl Session {
         self.recorder.draft.last + 1
     }
 
-    /// Returns the timeline that the session writes until its end.
-    pub(super) fn settled_timeline(&self) -> Option<TimelineName> {
-        self.next.is_none().then_some(self.recorder.timeline)
+    /// Returns the segment that the session writes until its end.
+    pub(super) fn settled_segment(&self) -> Option<Segment> {
+        self.next
+            .is_none()
+            .then_some(Segment { timeline: self.recorder.timeline, writer: self.writer })
     }
 
     /// Keeps the times before this session apart from its own times.
@@ -201,6 +204,7 @@ impl Session {
         // The old timeline has ended, so it gets no more times.
         if self.next.is_none() {
             self.recorder.clock.begin_check(now);
+            self.notes.begin_check();
         }
         self.checking = Some((now, self.recorder.draft.last));
         true
@@ -232,6 +236,14 @@ impl Session {
         self.checked = Some((began.monotonic_ms, check.revision));
         if self.stop == Stop::Checking {
             self.stop = Stop::At(check.revision);
+        }
+        if let Some(seen) = self.notes.end_check().filter(|_| !uploads.is_full()) {
+            uploads.push(note(
+                seen,
+                Segment { timeline, writer: self.writer },
+                check.revision,
+                began.time_ms,
+            ));
         }
         self.recorder.clock.end_check(check.revision);
         self.confirm(now, uploads);
@@ -342,6 +354,19 @@ impl Session {
         self.sealed_ms = now.monotonic_ms;
         uploads.push(Upload::Chunk(recorder.timeline, name, Arc::new(content)));
     }
+}
+
+/// Returns the session's snapshot as a base of a timeline.
+fn base_in(opening: &Opening, timeline: TimelineName) -> Base {
+    let name = BaseName {
+        time_ms: opening.time_ms,
+        identity: opening.snapshot.identity,
+        cluster: opening.cluster,
+        timeline: timeline.id,
+        is_saved: false,
+        may_be_stale: false,
+    };
+    Base { timeline, name, snapshot: Arc::clone(&opening.snapshot) }
 }
 
 /// Returns the note for a clock that is behind the archive.

@@ -38,6 +38,8 @@ pub(crate) struct Status {
     catalog: Catalog,
     /// The monotonic time of that survey.
     listed_ms: Option<i64>,
+    /// The monotonic time at which the last session began.
+    opened_ms: i64,
     /// The objects that this archiver has stored since the last survey began.
     recent: Catalog,
     problems: BTreeMap<Part, String>,
@@ -50,6 +52,7 @@ impl Status {
             started,
             catalog: Catalog::default(),
             listed_ms: None,
+            opened_ms: started.monotonic_ms,
             recent: Catalog::default(),
             problems: BTreeMap::new(),
             counters: Counters::default(),
@@ -116,10 +119,17 @@ impl Status {
         self.counters.bases += 1;
     }
 
+    pub(super) fn opened(&mut self, now: Moment) {
+        self.opened_ms = now.monotonic_ms;
+    }
+
     /// Returns the catalog, unless the survey must list all chunks anyway.
     pub(super) fn begin_survey(&mut self, now: Moment) -> Option<Rc<Catalog>> {
         self.recent = Catalog::default();
-        let is_young = self.listed_ms.is_some_and(|ms| now.monotonic_ms - ms < CATALOG_AGE_MS_MAX);
+        // Late uploads arrive early in a session. So the pause between two full listings doubles with its age.
+        let is_young = self.listed_ms.is_some_and(|listed_ms| {
+            now.monotonic_ms - listed_ms < CATALOG_AGE_MS_MAX.min(listed_ms - self.opened_ms)
+        });
         // A new snapshot is a range of its own until the chunks have reached it.
         let is_ahead = self.catalog.ranges().iter().any(|range| {
             range.timeline.reason == Reason::Saved
@@ -128,9 +138,7 @@ impl Status {
         (is_young && !is_ahead).then(|| Rc::new(self.catalog.clone()))
     }
 
-    pub(super) fn surveyed(&mut self, now: Moment, catalog: Option<Catalog>) {
-        self.succeed(Part::Survey);
-        let Some(mut catalog) = catalog else { return };
+    pub(super) fn surveyed(&mut self, now: Moment, mut catalog: Catalog) {
         catalog.extend(&self.recent);
         let defects = catalog.defects();
         self.counters.defects = defects.len();

@@ -7,7 +7,8 @@ use std::sync::Arc;
 
 use super::{Action, Moment, Part, Status};
 use crate::backup::archive::{
-    Archive, ArchiveError, BaseName, ChunkName, Draft, Note, Snapshot, TimelineName,
+    Archive, ArchiveError, BaseName, ChunkName, Draft, Note, OrderName, Seen, Snapshot,
+    TimelineName,
 };
 
 const RETRY_MS_MIN: i64 = 100;
@@ -18,6 +19,7 @@ const QUEUED_MAX: usize = 2;
 #[derive(Clone)]
 pub(crate) enum Upload {
     Note(Note),
+    Order(OrderName, Arc<Seen>),
     Timeline(TimelineName),
     Chunk(TimelineName, ChunkName, Arc<Draft>),
 }
@@ -27,6 +29,7 @@ impl Upload {
     pub(crate) async fn store(self, archive: &Archive) -> Result<u64, ArchiveError> {
         match self {
             Self::Note(note) => archive.add_note(&note).await.map(|()| 0),
+            Self::Order(name, seen) => archive.add_order(name, &seen).await.map(|()| 0),
             Self::Timeline(timeline) => archive.add_timeline(&timeline).await.map(|()| 0),
             Self::Chunk(timeline, name, content) => {
                 archive.add_chunk(timeline.id, name, content).await
@@ -157,9 +160,10 @@ impl Uploads {
         self.queue.iter().any(|upload| matches!(upload, Upload::Timeline(_)))
     }
 
-    /// A base waits for the object of its timeline, without which readers would report a defect.
+    /// A base waits for the object of its timeline, without which readers would report a defect. It also waits for its note.
     fn ready_base(&self) -> Option<&Base> {
-        self.base.as_ref().filter(|_| !self.has_timeline())
+        let has_note = self.queue.iter().any(|upload| matches!(upload, Upload::Order(..)));
+        self.base.as_ref().filter(|_| !self.has_timeline() && !has_note)
     }
 
     pub(super) fn stop(&mut self) {

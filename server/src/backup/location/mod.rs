@@ -79,6 +79,8 @@ pub enum StoreRefusal {
     Denied,
     /// The object exists, but lies in a storage class that cannot be read, such as Glacier.
     Offline,
+    /// The bucket has reached its quota, or the store has no free space.
+    Full,
 }
 
 impl fmt::Display for Location {

@@ -124,6 +124,9 @@ fn refusal(cause: &dyn Error) -> Option<StoreRefusal> {
         (_, Some("InvalidObjectState" | "BlobArchived" | "BlobBeingRehydrated")) => {
             Some(StoreRefusal::Offline)
         }
+        (Some("507"), _) | (_, Some("QuotaExceeded" | "XMinioAdminBucketQuotaExceeded")) => {
+            Some(StoreRefusal::Full)
+        }
         (Some("401" | "403"), _) | (_, Some("AccessDenied" | "401" | "403")) => {
             Some(StoreRefusal::Denied)
         }
@@ -281,12 +284,19 @@ impl Object {
         };
         let unwritten = self.send_file(&self.path, file, PARTS_IN_FLIGHT, progress, finish).await?;
         let Some(text) = unwritten else { return Ok(()) };
-        let written = async { Ok(self.put_manifest(&text, PutMode::Overwrite).await?) };
-        let written = until_signal(written).await;
+        let write = || self.put_manifest(&text, PutMode::Overwrite);
+        let written = match until_signal(async { Ok(write().await) }).await {
+            Ok(written) => written,
+            // The cluster may be going away too, so this snapshot may be its last.
+            Err(signal) => {
+                let _ = tokio::time::timeout(ABORT_TIMEOUT, write()).await;
+                return Err(signal);
+            }
+        };
         if written.is_err() && manifest.provenance.owner.is_some() {
             self.withdraw().await;
         }
-        written
+        Ok(written?)
     }
 
     async fn put_manifest(&self, text: &str, mode: PutMode) -> object_store::Result<()> {

@@ -50,22 +50,9 @@ pub(super) async fn resume(
     cluster: u64,
     is_chosen: bool,
 ) -> Result<Restored, ArchiveError> {
-    let extents = archive.extents(|_| false).await?;
-    let end = extents.iter().find(|it| it.cluster == Some(cluster)).map(|it| it.to_revision);
     let mut catalog = archive.catalog().await?;
     catalog.retain_cluster(cluster);
-    let ranges = catalog.ranges();
-    let furthest =
-        ranges.iter().max_by_key(|it| (it.to_revision, it.timeline.users, it.timeline.id));
-    let point = match furthest.filter(|_| is_chosen) {
-        Some(it) => {
-            archive.locate(&catalog, Target::Revision(it.to_revision), Some(it.timeline.id)).await?
-        }
-        None => archive.locate(&catalog, Target::Newest, None).await?,
-    };
-    if Some(point.revision) < end && !is_chosen {
-        return Err(ArchiveError::Refused("its last revisions cannot be restored".to_owned()));
-    }
+    let (point, _) = archive.point_to_resume(&catalog, is_chosen).await?;
     replay(archive, &point).await
 }
 
@@ -96,7 +83,7 @@ pub(super) async fn save(
     random: u32,
 ) -> Result<(), ArchiveError> {
     let listed_tick = shared.store.tick();
-    let highest = shared.archive.highest().await?;
+    let seen = shared.archive.seen().await?;
     let reading = Reading::of(shared, has_quorum, listed_tick, SAVER);
     let bytes = shared.cluster.borrow().snapshot(has_quorum);
     let snapshot = Snapshot::open(file_of(&bytes), location).await?;
@@ -105,7 +92,7 @@ pub(super) async fn save(
         time_ms: reading.time_ms,
         identity: snapshot.identity,
         cluster: shared.cluster.borrow().periods[reading.period].id,
-        timeline: TimelineId::above(highest, reading.time_ms, random),
+        timeline: TimelineId::above(seen.highest, reading.time_ms, random),
         is_saved: true,
         may_be_stale: !has_quorum,
     };
@@ -116,15 +103,15 @@ pub(super) async fn save(
         Some(location.to_owned()),
     );
     memory(shared).put(location, bytes.into()).await?;
-    shared.archive.add_link(&name, &link).await
+    shared.archive.add_link(&name, &link, &seen).await
 }
 
 pub(super) async fn delete(
     shared: &Shared,
     location: &str,
-    _random: u32,
+    random: u32,
 ) -> Result<(), ArchiveError> {
-    let expiry = shared.archive.expire(location).await?;
+    let expiry = shared.archive.expire(location, random).await?;
     memory(shared).delete(vec![location.to_owned()]).await?;
     shared.archive.delete(&expiry).await.map(drop)
 }

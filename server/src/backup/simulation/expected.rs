@@ -79,15 +79,16 @@ impl Model<'_> {
         objects.flat_map(|it| &it.states).filter(|state| state.revision == revision).collect()
     }
 
-    /// Whether a writer has lost its chunk with a revision, so that no reader can rule out a fork there.
+    /// Whether a writer has lost its chunk with a revision that another writer has. No reader can rule out a fork there.
     pub(super) fn hides_branch(&self, timeline: TimelineId, revision: i64) -> bool {
         let chunks = || self.chunks().filter(|it| it.timeline == timeline);
         let has =
             |it: &Object| it.is_intact && it.states.iter().any(|state| state.revision == revision);
-        chunks().filter(|it| it.last().revision >= revision).any(|later| {
-            let own = || chunks().filter(|it| it.writer == later.writer);
-            own().any(|it| it.states[0].revision < revision) && !own().any(has)
-        })
+        chunks().any(has)
+            && chunks().filter(|it| it.last().revision >= revision).any(|later| {
+                let own = || chunks().filter(|it| it.writer == later.writer);
+                own().any(|it| it.states[0].revision < revision) && !own().any(has)
+            })
     }
 
     /// Returns the end whose state the cluster had last, among the ends with a quorum.
@@ -266,6 +267,25 @@ impl Model<'_> {
         let is_hidden =
             own.is_none() && self.bases().any(|it| it.snapshot.is_some() && is_offline(&it.path));
         let is_plain = self.has_marker && self.cluster.now().epoch == 0;
-        is_plain && is_replaced && is_current && !is_offline(location) && !is_hidden
+        let may_be_needed = is_offline(location) && !self.is_outlived(location, doomed);
+        is_plain && is_replaced && is_current && !may_be_needed && !is_hidden
+    }
+
+    /// Whether a snapshot is the oldest, and the only archiver has passed all other snapshots. No root needs it then.
+    fn is_outlived(&self, location: &String, doomed: &[String]) -> bool {
+        let Some(last) = self.chunks().last() else { return false };
+        let mut others = self.objects.iter().filter(|it| it.snapshot.as_ref() != Some(location));
+        others.all(|it| {
+            it.is_intact
+                && match &it.snapshot {
+                    Some(other) => {
+                        other > location
+                            && !doomed.contains(other)
+                            && it.users == last.users
+                            && self.leads_to(it.last(), last)
+                    }
+                    None => it.reading == last.reading,
+                }
+        })
     }
 }

@@ -167,9 +167,11 @@ impl World<'_> {
                 let length = bytes.len() - if is_link { LINK_END_BYTES } else { 0 };
                 let position = (self.draws.steps.f64() * length as f64) as usize;
                 // A link of release 0.2 has no checksum. With another location, it is the valid link to a deleted snapshot.
-                let has_checksum = !is_link || String::from_utf8_lossy(&bytes).contains("crc32c");
+                let text = String::from_utf8_lossy(&bytes);
+                let is_silent =
+                    is_link && !text.contains("crc32c") && Some(position) < text.find(',');
                 bytes[position] ^= 0x55;
-                if self.draws.steps.u32(..4) == 0 || !has_checksum {
+                if self.draws.steps.u32(..4) == 0 || is_silent {
                     bytes.truncate(position + 1);
                 }
                 object.bytes = bytes.into();

@@ -203,7 +203,7 @@ impl World<'_> {
                 self.check_state(model, &restored)
             }
             Ok(restored) => violation(RIGHT, format!("{} is not {restored:?}", request())),
-            Err(ArchiveError::Refused(_)) if model.hides_branch(timeline, revision) => Ok(()),
+            Err(ArchiveError::Doubt(_)) if model.hides_branch(timeline, revision) => Ok(()),
             Err(error) if is_offered && !is_forked => {
                 violation(OFFERED, format!("{}: {error}", request()))
             }

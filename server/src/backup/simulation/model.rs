@@ -1,6 +1,6 @@
 //! Knows the true states in each stored object, and each object that a fault has hit.
 //!
-//! The writers report their snapshots to the [`Ledger`]. The model calls no reader of the product, and reads no content.
+//! The writers report their snapshots to the [`Ledger`]. The model calls no reader of the product, and reads no state.
 
 use std::cell::Ref;
 use std::collections::{BTreeMap, BTreeSet};
@@ -146,6 +146,14 @@ fn base(cluster: &Cluster, path: String, timeline: TimelineId, reading: Reading)
     }
 }
 
+/// Whether a corrupt link of release 0.2 still leads to its location. Without a snapshot there, the rest has no meaning.
+fn is_valid_without_checksum(link: &Stored) -> bool {
+    let is_valid = |it: serde_json::Value| {
+        it["size_bytes"].is_u64() && it["sha256"].is_string() && it["crc32c"].is_null()
+    };
+    link.condition == Condition::Corrupt && serde_json::from_slice(&link.bytes).is_ok_and(is_valid)
+}
+
 /// A chunk or a base in the store.
 pub(super) struct Object {
     content: Rc<Content>,
@@ -203,7 +211,7 @@ impl<'a> Model<'a> {
             let Some(content) = ledger.content(&cluster, path) else { continue };
             let data = content.snapshot.as_ref().map_or(Some(object), |it| stored.get(it));
             // A user may delete a snapshot without its link.
-            if data.is_some() || !is_intact(object) {
+            if data.is_some() || !is_intact(object) && !is_valid_without_checksum(object) {
                 objects.push(Object {
                     is_intact: is_intact(object) && data.is_some_and(is_intact),
                     is_orphan: content.snapshot.is_none() && !named.contains(&content.timeline),

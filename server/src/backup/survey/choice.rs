@@ -1,6 +1,7 @@
 //! Chooses the newest state of one owner among the backups of a target. Pure.
 //!
-//! Revisions order the backups of one cluster ID. Only an [`Intent`] orders two cluster IDs, and only after the restored
+//! Revisions order the backups of one cluster ID, unless an archive has recorded a rollback.
+//! Only an [`Intent`] orders two cluster IDs, and only after the restored
 //! cluster has made a backup, because a restore can be cancelled.
 //!
 //! ```text
@@ -18,7 +19,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{Backup, Intent, Position, Survey};
+use super::{Backup, Intent, Position, Standing, Survey};
 
 /// Two clocks that differ by more than this are no longer taken for the reason of a contradiction.
 const SKEW_MS_MAX: i64 = 10 * 60 * 1000;
@@ -72,7 +73,10 @@ impl<'a> Lineage<'a> {
             clusters.entry(backup.cluster.unwrap_or(0)).or_default().push(backup);
         }
         for backups in clusters.values_mut() {
-            backups.sort_by_key(|it| (it.end, !it.may_be_stale, it.to_ms));
+            backups.sort_by_key(|it| {
+                let is_open = it.standing != Standing::Superseded;
+                (is_open, it.newest(), !it.may_be_stale, it.end == it.newest(), it.to_ms)
+            });
         }
         let intents = survey.intents.iter().filter(|it| it.owner == owner).collect();
         let obstacles = survey.obstacles(owner);
@@ -125,8 +129,23 @@ impl<'a> Lineage<'a> {
             let candidates = [newest].into_iter().chain(current.next_back());
             return Choice::Doubt(Doubt::Stale, candidates.collect());
         }
-        let contradicts =
-            |it: &&Backup| it.end < newest.end && it.to_ms > newest.to_ms + SKEW_MS_MAX;
+        if newest.standing == Standing::Disputed {
+            let disputed = current.filter(|it| it.standing == Standing::Disputed);
+            return Choice::Doubt(Doubt::Diverged, disputed.collect());
+        }
+        let contradicts = |it: &&Backup| {
+            let is_later = it.newest() < newest.newest() && it.to_ms > newest.to_ms + SKEW_MS_MAX;
+            // A snapshot outside the archive may be from before or after a rollback.
+            let may_be_abandoned = newest.standing == Standing::Unrecorded
+                && it.newest() < it.end
+                && it.end >= newest.end;
+            let has_lost_successor = it.standing == Standing::Superseded
+                && it.end > newest.end
+                && newest.standing == Standing::Unrecorded;
+            is_later && it.standing != Standing::Superseded
+                || may_be_abandoned
+                || has_lost_successor
+        };
         if let Some(later) = current.filter(contradicts).max_by_key(|it| it.to_ms) {
             return Choice::Doubt(Doubt::Diverged, vec![newest, later]);
         }
@@ -212,7 +231,12 @@ impl<'a> Lineage<'a> {
             Choice::Newest(newest) => vec![newest],
             Choice::Doubt(_, candidates) => candidates,
         };
-        let is_higher = |it: &Backup| it.end.is_none_or(|end| end.revision > revision);
+        // After a rollback, the revisions above the newest state are the older ones.
+        let is_higher = |it: &Backup| {
+            it.newest().is_none_or(|newest| {
+                newest.revision > revision || Some(newest) < it.end && newest.revision < revision
+            })
+        };
         candidates
             .retain(|it| it.owner.is_some() && (it.cluster != source.cluster || is_higher(it)));
 

@@ -27,7 +27,7 @@ use self::gaps::Gaps;
 use self::records::INTENTS;
 pub(crate) use self::records::{Intent, Position, is_owner, record};
 pub(crate) use self::succession::Successions;
-use super::archive::{Archive, ArchiveError, TimelineId};
+use super::archive::{Archive, ArchiveError, BaseName, ClusterOrder, TimelineId};
 use super::encryption::{Keyring, is_encrypted};
 use super::location::{
     Entries, FileEntry, Folder, Location, LocationError, Provenance, StoreRefusal,
@@ -61,6 +61,21 @@ pub(crate) struct Backup {
     pub(crate) timeline: Option<TimelineId>,
     pub(crate) is_encrypted: bool,
     pub(crate) may_be_stale: bool,
+    pub(crate) standing: Standing,
+}
+
+/// The place that the writers of an archive have given a backup. A rollback can keep the cluster ID.
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+pub(crate) enum Standing {
+    /// No archive links this snapshot.
+    #[default]
+    Unrecorded,
+    /// The snapshot's archive has a later state, or must compare the snapshot with another end.
+    Superseded,
+    /// The newest state of the backup.
+    Open(Position),
+    /// The archive has several ends, and the furthest may be abandoned.
+    Disputed,
 }
 
 /// A record that exists, but cannot be understood.
@@ -107,6 +122,31 @@ impl Backup {
     /// Describes a snapshot by the listing alone.
     fn unknown(name: &str, time_ms: i64) -> Self {
         Self { name: name.to_owned(), from_ms: time_ms, to_ms: time_ms, ..Self::default() }
+    }
+
+    /// Returns the state that a restore gives. After a rollback, an archive's `end` lies above that state.
+    pub(crate) fn newest(&self) -> Option<Position> {
+        if let Standing::Open(position) = self.standing { Some(position) } else { self.end }
+    }
+
+    /// Takes its standing from the order in the archive `name`.
+    fn place_in(&mut self, name: &str, order: &ClusterOrder) {
+        let Some(end) = self.end.filter(|_| self.cluster == Some(order.cluster)) else { return };
+        let is_own =
+            |link: &BaseName| (link.time_ms, link.identity.revision) == (self.to_ms, end.revision);
+        if self.timeline.is_none() {
+            self.standing = match order.links.iter().find(|(link, _)| is_own(link)) {
+                Some((_, true)) if order.is_disputed => Standing::Disputed,
+                Some((_, true)) => Standing::Open(end),
+                Some((_, false)) => Standing::Superseded,
+                None => self.standing,
+            };
+        } else if self.name == name {
+            let position = Position { revision: order.revision, users: order.users };
+            self.standing =
+                if order.is_disputed { Standing::Disputed } else { Standing::Open(position) };
+            self.timeline = self.timeline.filter(|_| position == end).or(Some(order.timeline));
+        }
     }
 
     /// Returns the text by which a person chooses this backup.
@@ -239,8 +279,9 @@ impl Survey {
         };
         let snapshots = self.backups.iter().filter(|it| it.timeline.is_none());
         let is_listed = |revision| snapshots.clone().any(|it| it.from_revision == Some(revision));
+        let (extents, orders) = archive.extents(is_listed).await?;
         let (extents, unassigned): (Vec<_>, Vec<_>) =
-            archive.extents(is_listed).await?.into_iter().partition(|it| it.cluster.is_some());
+            extents.into_iter().partition(|it| it.cluster.is_some());
         let end = extents.iter().map(|extent| extent.to_revision).max();
         for lost in unassigned.iter().filter(|it| Some(it.to_revision) > end) {
             add_defect(format!(
@@ -260,7 +301,11 @@ impl Survey {
             timeline: Some(extent.timeline),
             is_encrypted,
             may_be_stale: false,
+            standing: Standing::default(),
         }));
+        for order in &orders {
+            self.backups.iter_mut().for_each(|backup| backup.place_in(name, order));
+        }
         Ok(())
     }
 
@@ -412,6 +457,7 @@ fn describe(listed: &Backup, size_bytes: Option<u64>, manifest: &[u8]) -> Option
         timeline: None,
         is_encrypted: manifest.encryption.is_some(),
         may_be_stale: manifest.without_quorum,
+        standing: Standing::default(),
     })
 }
 

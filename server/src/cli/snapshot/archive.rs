@@ -13,7 +13,7 @@ use super::resume::SourcePoint;
 use super::{CommandError, keyring, say, say_restored, warn};
 use crate::backup::archive::{
     Archive, ArchiveError, Catalog, MERGE_AGE_MS, Point, Range, Report, Span, Target, TimelineId,
-    time_text,
+    random, time_text,
 };
 use crate::backup::location::{Location, LocationError};
 use crate::backup::{RestoreTerms, Restored};
@@ -246,7 +246,7 @@ pub(super) async fn delete(
 ) -> Result<(), CommandError> {
     let failed = || failed("delete from", archive);
     let relative = archive.relative(snapshot).map_err(failed())?;
-    let expiry = archive.expire(&relative).await.map_err(failed())?;
+    let expiry = archive.expire(&relative, random()).await.map_err(failed())?;
     for (position, text) in expiry.warnings.iter().enumerate() {
         warn(text);
         report.warnings.push(match expiry.older.get(&position) {

@@ -176,8 +176,9 @@ impl CommandError {
 }
 
 pub(super) fn archive_fault(error: &ArchiveError) -> Fault {
-    match error {
+    match error.cause() {
         ArchiveError::Location(error) => location_fault(error),
+
         ArchiveError::Encryption(_) | ArchiveError::Key { .. } => Fault::WrongKey,
         _ => Fault::Other,
     }

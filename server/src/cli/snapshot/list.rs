@@ -74,7 +74,7 @@ fn listed(backup: &Backup) -> ListedBackup {
     listed.owner.clone_from(&backup.owner);
     listed.cluster = backup.cluster.map(|id| format!("{id:x}"));
     listed.from_revision = backup.from_revision;
-    listed.to_revision = backup.end.map(|end| end.revision);
+    listed.to_revision = backup.newest().map(|end| end.revision);
     listed.from_time = time_text(backup.from_ms);
     listed.to_time = time_text(backup.to_ms);
     listed.timeline = backup.timeline.map(|id| id.to_string());

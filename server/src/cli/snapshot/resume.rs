@@ -25,7 +25,7 @@ use super::{
     CommandError, archive, failed, flag, keyring, owner, restore_snapshot, say, say_restored,
     verify, warn,
 };
-use crate::backup::archive::{Archive, ArchiveError, Point, Target, time_text};
+use crate::backup::archive::{Archive, ArchiveError, Point, time_text};
 use crate::backup::location::{Folder, Location};
 use crate::backup::survey::{self, Backup, Choice, Doubt, Intent, Lineage, Successions, Survey};
 use crate::backup::{RestoreTerms, Restored, check_empty, restore_nothing};
@@ -100,7 +100,7 @@ pub(super) async fn run(
         owner: owner.clone(),
         cluster: config.cluster.cluster_id,
         source: source.map(Backup::id),
-        source_revision: source.and_then(|backup| Some(backup.end?.revision)),
+        source_revision: source.and_then(|backup| Some(backup.newest()?.revision)),
         start_revision: min_revision,
         replaces: None,
         replaced_ms: None,
@@ -180,27 +180,39 @@ impl<'a> Search<'a> {
         Ok(Self { target, owner, args })
     }
 
-    /// Lists the target. If the owner has an archive, lists it again after a pause, and refuses any growth.
+    /// Lists the target. If the owner has an archive, lists it again after a pause, and refuses lasting growth.
     ///
     /// A dry run ignores the growth of its own cluster, which would end with the loss. Any other cluster would go on.
     async fn quiet_survey(&self, report: &mut Report) -> Result<Survey, CommandError> {
         let lost = self.args.get_one::<u64>(DRY_RUN);
         let is_watched = |backup: &&Backup| lost.is_none_or(|id| backup.cluster != Some(*id));
-        let first = survey(self.target).await?;
-        let before = Lineage::of(&first, &self.owner);
-        if before.own().into_iter().filter(is_watched).all(|backup| backup.timeline.is_none()) {
-            return Ok(first);
+        let mut earlier = survey(self.target).await?;
+        let own = Lineage::of(&earlier, &self.owner).own();
+        if own.into_iter().filter(is_watched).all(|backup| backup.timeline.is_none()) {
+            return Ok(earlier);
         }
-        say(&format!("Watching for {} s whether an archive still grows", GROWTH_TIME.as_secs()))?;
-        tokio::time::sleep(GROWTH_TIME).await;
-        let second = survey(self.target).await?;
-        let mut grown = Lineage::of(&second, &self.owner).grown_since(&before);
-        grown.retain(is_watched);
-        if grown.is_empty() {
-            return Ok(second);
+        let mut has_grown = false;
+        loop {
+            say(&format!(
+                "Watching for {} s whether an archive still grows",
+                GROWTH_TIME.as_secs()
+            ))?;
+            tokio::time::sleep(GROWTH_TIME).await;
+            let later = survey(self.target).await?;
+            let mut grown =
+                Lineage::of(&later, &self.owner).grown_since(&Lineage::of(&earlier, &self.owner));
+            grown.retain(is_watched);
+            if grown.is_empty() {
+                return Ok(later);
+            }
+            // The first growth may be the last upload of a lost cluster.
+            if has_grown {
+                report.is_growing = true;
+                return Err(self.in_doubt(&Doubt::Growing.to_string(), grown, report).await);
+            }
+            has_grown = true;
+            earlier = later;
         }
-        report.is_growing = true;
-        Err(self.in_doubt(&Doubt::Growing.to_string(), grown, report).await)
     }
 
     /// Returns the backup with the newest state, or `None` for an empty start.
@@ -285,7 +297,7 @@ fn alternatives<'a>(lineage: &Lineage<'a>, failed: &'a Backup) -> Vec<&'a Backup
 struct Source<'a> {
     target: &'a Location,
     backup: &'a Backup,
-    /// Whether a person has chosen the backup, and so accepts its highest restorable revision.
+    /// Whether a person has chosen the backup, and so accepts its last restorable state.
     is_chosen: bool,
 }
 
@@ -336,32 +348,16 @@ impl Source<'_> {
         let failed = || archive::failed("restore from", &archive);
         let mut catalog = archive.catalog().await.map_err(failed())?;
         catalog.retain_cluster(cluster);
-        let end = self.backup.end.unwrap_or_default().revision;
-        // The last timeline may lack its base. Only a person may accept the older state before it.
-        let ranges = catalog.ranges();
-        let furthest =
-            ranges.iter().max_by_key(|it| (it.to_revision, it.timeline.users, it.timeline.id));
-        let point = match furthest.filter(|_| self.is_chosen) {
-            Some(range) => {
-                archive
-                    .locate(&catalog, Target::Revision(range.to_revision), Some(range.timeline.id))
-                    .await
+        let (point, warning) = match archive.point_to_resume(&catalog, self.is_chosen).await {
+            Err(ArchiveError::Doubt(reason)) => {
+                return Err(CommandError::Doubt { target: archive.to_string(), reason });
             }
-            None => archive.locate(&catalog, Target::Newest, None).await,
+            found => found.map_err(failed())?,
         };
-        let point = point.map_err(failed())?;
-        if point.revision < end {
-            let reason =
-                format!("its revisions after {}, up to {end}, cannot be restored", point.revision);
-            if !self.is_chosen {
-                return Err(failed()(ArchiveError::Refused(reason)));
-            }
-            warn(&format!("{archive}: {reason}"));
-        }
+        warning.iter().for_each(|text| warn(&format!("{archive}: {text}")));
         let mut state = state_of(self.backup);
         state.revision = Some(point.revision);
-        // The survey knows only the time of the end.
-        state.time_ms.take_if(|_| point.revision < end);
+        state.time_ms = Some(point.confirmed_ms());
         Ok((work(&archive, &point).await?, state))
     }
 }
@@ -497,14 +493,15 @@ fn offer(candidates: &[&Backup], report: &mut Report) {
 fn state_of(backup: &Backup) -> SavedState {
     let mut state = SavedState::default();
     state.id = backup.id();
-    state.revision = backup.end.map(|end| end.revision);
+    state.revision = backup.newest().map(|end| end.revision);
     state.time_ms = Some(backup.to_ms);
     state.keys = backup.keys;
     state
 }
 
 fn describe(backup: &Backup) -> String {
-    let revision = backup.end.map(|end| format!("revision {}, ", end.revision)).unwrap_or_default();
+    let revision =
+        backup.newest().map(|end| format!("revision {}, ", end.revision)).unwrap_or_default();
     format!("{} ({revision}{})", escaped(backup.id().as_bytes()), time_text(backup.to_ms))
 }
 

@@ -16,7 +16,7 @@ use super::{
     say, summarize, warn,
 };
 use crate::backup::archive::{
-    Archive, ArchiveError, BaseName, Identity, Link, TimelineId, random, time_text,
+    Archive, ArchiveError, BaseName, Identity, Link, Seen, TimelineId, random, time_text,
 };
 use crate::backup::encryption::Keyring;
 use crate::backup::location::{LocalFile, Location, Manifest, Provenance, Summary};
@@ -156,15 +156,15 @@ async fn save(
     report: &mut Report,
 ) -> Result<(), CommandError> {
     // The snapshot ranks above all that the archive has before the snapshot begins.
-    let highest = match archive {
-        Some(archive) => match archive.highest().await {
+    let seen = match archive {
+        Some(archive) => match archive.seen().await {
             Err(error @ ArchiveError::Encryption(_)) => {
                 return Err(archive::failed("use", archive)(error));
             }
             // After any other failure, the snapshot is still worth saving.
-            highest => highest,
+            seen => seen,
         },
-        None => Ok(None),
+        None => Ok(Seen::default()),
     };
 
     // A snapshot becomes visible only when it is complete and was checked.
@@ -197,10 +197,9 @@ async fn save(
     if let (Some(archive), Some(identity), Some(&Origin { time_ms, cluster, .. })) =
         (archive, identity, origin.as_ref())
     {
-        let name = highest.map(|highest| {
-            let timeline = TimelineId::above(highest, time_ms, random());
-            BaseName { time_ms, identity, cluster, timeline, is_saved: true, may_be_stale }
-        });
+        let highest = seen.as_ref().ok().and_then(|seen| seen.highest);
+        let timeline = TimelineId::above(highest, time_ms, random());
+        let name = BaseName { time_ms, identity, cluster, timeline, is_saved: true, may_be_stale };
         let relative = archive.relative(place).map_err(archive::failed("use", archive))?;
         base = Some((archive, name, Link::new(relative, &image, part.path())?));
     }
@@ -210,7 +209,7 @@ async fn save(
     announce(place, &manifest, origin, report)?;
     etcd_version.map_or(Ok(()), |version| convert::say_next_step(version, keyring))?;
     if let Some((archive, name, link)) = base {
-        let recorded = async { archive.add_link(&name?, &link).await };
+        let recorded = async { archive.add_link(&name, &link, &seen?).await };
         recorded.await.map_err(archive::failed("record the saved snapshot in", archive))?;
     }
     match damaged {

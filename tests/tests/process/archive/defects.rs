@@ -124,3 +124,27 @@ fn verify_makes_the_archiver_report_and_repair() -> Outcome {
     it.assert_restores(&[&to_revision(intact)], intact)?;
     it.assert_refuses(&[&to_revision(lost)], &["is corrupt"])
 }
+
+#[test]
+fn corrupt_link_keeps_its_history() -> Outcome {
+    let it = Fixture::start(&quorate())?;
+    let archiver = it.followed()?;
+    let first = it.put_and_save("a.db")?;
+    let link = it.files("bases")?.into_iter().max().context("no link")?;
+    it.put_and_save("b.db")?;
+    let last = it.put_and_save("c.db")?;
+    archiver.stop()?;
+    corrupt(&link)?;
+
+    let output = it.delete("b.db")?;
+    assert!(
+        output.contains("unreadable link") && output.contains("0 bases and 0 chunks"),
+        "{output}"
+    );
+    it.assert_restores(&[&to_revision(first)], first)?;
+    it.delete("a.db")?;
+    assert_eq!(it.ranges()?[0].from_revision, last);
+    let notes = format!("{:?}", it.files("notes")?);
+    assert!(!notes.contains("/delete-") && !notes.contains("/base-"), "{notes}");
+    it.verify()
+}

@@ -9,7 +9,7 @@ use crate::{Outcome, quorate};
 
 impl Fixture {
     /// Deletes the member's data. The member starts empty with the same cluster ID, or restored with these flags.
-    fn lose_data(&mut self, restore_flags: Option<&[&str]>) -> Outcome {
+    pub(super) fn lose_data(&mut self, restore_flags: Option<&[&str]>) -> Outcome {
         self.server.kill()?;
         let data_dir = self.server.data_dir();
         std::fs::remove_dir_all(data_dir)?;
@@ -21,7 +21,7 @@ impl Fixture {
     }
 
     /// Archives a put, and saves a snapshot. Returns its revision.
-    fn put_and_save(&self, snapshot: &str) -> Result<i64> {
+    pub(super) fn put_and_save(&self, snapshot: &str) -> Result<i64> {
         let revision = self.put_archived(snapshot)?;
         self.save(snapshot).map(|()| revision)
     }

@@ -308,3 +308,26 @@ fn unknown_or_corrupt_backup_stops_the_start() -> Outcome {
     assert_eq!((table.lines().count(), &row[..4]), (2, &["1.db", "-", "-", "2"][..]));
     assert_fails(&mut it.command(&["list", "missing"]), &["No such file"])
 }
+
+#[test]
+fn resume_follows_a_rollback_under_one_id() -> Outcome {
+    let mut it = owned()?;
+    let archiver = it.followed()?;
+    let fork = it.put_archived("a")?;
+    it.put_archived("b")?;
+    it.put_and_save("c.db")?;
+    eventually(|| it.path("archive/owners/shop_demo").exists().then_some(()).context("no owner"))?;
+    archiver.stop()?;
+    it.lose_data(Some(&[&super::to_revision(fork)]))?;
+    let archiver = it.followed()?;
+    let new = it.put_archived("new")?;
+    archiver.stop()?;
+
+    let source = it.replace(&["resume", "."])?.source.context("an empty start")?;
+    assert_eq!(it.keys()?, "a new");
+    let listed = it.listing(".")?.backups.into_iter().find(|backup| backup.id == source);
+    assert_eq!(listed.and_then(|backup| backup.to_revision), Some(new));
+    it.replace(&["resume", ".", "--choose", &source])?;
+    assert_eq!(it.keys()?, "a new");
+    Ok(())
+}

@@ -168,3 +168,40 @@ fn future_times_hide_no_later_put() -> Outcome {
     it.assert_refuses(&["--to-time", &future], &["set back", &format!("--to-revision {early} ")])?;
     it.verify()
 }
+
+#[test]
+fn late_chunk_is_a_doubt_with_two_choices() -> Outcome {
+    let mut it = Fixture::start(&quorate())?;
+    it.variables.push((quorate_proto::jobs::OWNER_VARIABLE, "shop/demo".to_owned()));
+    let archiver = it.followed()?;
+    eventually(|| it.path("archive/owners/shop_demo").exists().then_some(()).context("no owner"))?;
+    let fork = it.put_archived("shared")?;
+    it.put_archived("abandoned")?;
+    let last = it.put_archived("abandoned too")?;
+    archiver.stop()?;
+    let folder = format!("chunks/{}", it.wait(|_| true)?.timeline);
+    let first_late = it.chunks_with(fork + 1)?.pop().context("no chunk")?;
+    let mut late = Vec::new();
+    for path in it.files(&folder)?.into_iter().filter(|path| *path >= first_late) {
+        late.push((std::fs::read(&path)?, path.clone()));
+        std::fs::remove_file(path)?;
+    }
+    it.lose_data(Some(&[]))?;
+    let archiver = it.follow(&[])?;
+    let new = it.put_archived("new")?;
+    archiver.stop()?;
+    late.iter().try_for_each(|(bytes, path)| std::fs::write(path, bytes))?;
+
+    assert!(succeed(&mut it.command(&["list", "."]))?.contains("is in doubt"));
+    let refusal = format!("{:#}", it.restore(&[]).err().context("no refusal")?);
+    let flags = |revision: i64| {
+        let choice =
+            refusal.split('`').find(|it| it.starts_with(&format!("--to-revision {revision} ")));
+        choice.map(|it| Vec::from_iter(it.split(' '))).context(refusal.clone())
+    };
+    it.assert_restores(&flags(new)?, new)?;
+    assert!(ctl(&it.restore(&flags(last)?)?.0, "get abandoned", &[])?.contains("abandoned"));
+    it.verify()?;
+    it.save("saved.db")?;
+    it.assert_restores(&[], new).map(drop)
+}

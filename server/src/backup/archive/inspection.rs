@@ -1,0 +1,107 @@
+//! The survey by which a running archiver learns of defects, and of ends that no note covers.
+
+use super::graph::{Answer, Graph, Segment};
+use super::planner::ANY_BASE;
+use super::{Archive, ArchiveError, Catalog, End, Seen};
+
+/// The result of an archiver's survey.
+pub(crate) struct Surveyed {
+    pub(crate) catalog: Catalog,
+    pub(crate) seen: Seen,
+    /// The ends of other writers that no note covers. Empty before the archiver's first chunk.
+    pub(crate) open: Vec<(End, Relation)>,
+    /// Whether the end of the archiver's segment has a path, or will reach a base. `None` before its first chunk.
+    pub(crate) is_own_end_safe: Option<bool>,
+}
+
+/// The relation of another writer's open end to the archiver's own state.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(crate) enum Relation {
+    /// No object shows that the archiver's cluster never had that state.
+    Past,
+    /// The end has another history, and its writer began before the archiver. It may be a late upload.
+    Earlier,
+    /// The end has another history, or is ahead, and its writer began after the archiver.
+    Later,
+}
+
+impl Archive {
+    /// Whether an earlier catalog still has all bases, notes and timelines, and each of its roots still exists.
+    pub(super) async fn is_current(&self, catalog: &Catalog) -> Result<bool, ArchiveError> {
+        if self.listing().await? != catalog.listing {
+            return Ok(false);
+        }
+        for base in catalog.timelines.iter().flat_map(|timeline| &timeline.bases) {
+            if base.is_saved && !self.exists(base).await? {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
+    /// Returns the intact catalog for an archiver, or `None` if `known` is still current.
+    ///
+    /// Restores the marker and the object of the archiver's `own` timeline, if they were lost.
+    pub(crate) async fn survey(
+        &self,
+        known: Option<&Catalog>,
+        own: Option<Segment>,
+    ) -> Result<Option<Box<Surveyed>>, ArchiveError> {
+        self.mark().await?;
+        if let Some(Segment { timeline: own, .. }) = own
+            && self.folder.size(&own.path()).await?.is_none()
+        {
+            self.add_timeline(&own).await?;
+        }
+        if let Some(known) = known
+            && self.is_current(known).await?
+        {
+            return Ok(None);
+        }
+        let names = self.names().await?;
+        let seen = names.seen();
+        let catalog = self.intact_catalog_of(names).await?;
+        let open = self.ask(&catalog.known, |graph| graph.open_beside(own)).await?;
+        let is_own_end_safe = self
+            .ask(&catalog.known, |graph| own.map_or(Ok(None), |own| graph.is_end_safe(own)))
+            .await?;
+        Ok(Some(Box::new(Surveyed { catalog, seen, open, is_own_end_safe })))
+    }
+}
+
+impl Graph {
+    fn end_of(&self, segment: Segment) -> Option<&End> {
+        let id = segment.timeline.id;
+        self.ends.iter().find(
+            |end| matches!(end, End::Chunk(of, it) if *of == id && it.writer == segment.writer),
+        )
+    }
+
+    /// See [`Surveyed::open`].
+    fn open_beside(&self, segment: Option<Segment>) -> Answer<Vec<(End, Relation)>> {
+        let Some(own) = segment.and_then(|segment| self.end_of(segment)) else {
+            return Ok(Vec::new());
+        };
+        let mut others = Vec::new();
+        for end in self.open(self.ends_of(None))?.into_iter().filter(|end| end != own) {
+            let relation = match self.comes_from(&[*own], &end)? {
+                Some(true) | None => Relation::Past,
+                Some(false) if self.sequence(&end) <= self.sequence(own) => Relation::Earlier,
+                Some(false) => Relation::Later,
+            };
+            others.push((end, relation));
+        }
+        Ok(others)
+    }
+
+    /// See [`Surveyed::is_own_end_safe`].
+    fn is_end_safe(&self, segment: Segment) -> Answer<Option<bool>> {
+        let id = segment.timeline.id;
+        let Some(state) = self.end_of(segment).and_then(|end| self.state_of(end)) else {
+            return Ok(None);
+        };
+        let mut ahead = self.bases_in(state.revision() + 1, i64::MAX).iter();
+        let is_catching_up = ahead.any(|base| base.timeline == id && self.defect(base).is_none());
+        Ok(Some(is_catching_up || self.plan(state, ANY_BASE)?.is_some()))
+    }
+}

@@ -1,0 +1,338 @@
+//! Finds the path from a base to a state. Restores, undos, `status`, `verify` and retention all ask here. Pure.
+//!
+//! The search goes backwards, because a state has one past, but may have two futures. It passes from one run to
+//! another, and from a run to a base, only where both have the same signature.
+//!
+//! A path stays within one timeline and the saved snapshots. So releases find each path that retention keeps.
+
+use std::collections::BTreeSet;
+
+use super::graph::{Answer, Graph, Need, Run, Segment, State};
+use super::signature::UNKNOWN;
+use super::{BaseName, ChunkName, Signature, TimelineId};
+
+/// Says whether a path in a timeline may begin with a base.
+pub(super) type Allowed<'a> = &'a dyn Fn(TimelineId, &BaseName) -> bool;
+pub(super) const ANY_BASE: Allowed<'static> = &|_, _| true;
+
+/// The part of a chunk that a path uses. The chunk may go on into another branch.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Step {
+    pub(super) name: ChunkName,
+    /// The revision before the part, and the last revision of the part.
+    pub(super) after: i64,
+    pub(super) last: i64,
+}
+
+#[derive(Clone, Debug)]
+pub(super) struct Path {
+    pub(super) base: BaseName,
+    pub(super) steps: Vec<Step>,
+}
+
+/// A run up to a revision, in the past of some state.
+#[derive(Clone, Copy)]
+struct Leg<'a> {
+    run: &'a Run,
+    last: i64,
+    /// The position of the leg that continues this one.
+    next: Option<usize>,
+}
+
+/// The restorable part of a run.
+#[derive(Clone, Copy)]
+pub(super) struct Reachable<'a> {
+    pub(super) run: &'a Run,
+    pub(super) from: i64,
+    /// The base at `from`, unless another run leads there.
+    pub(super) root: Option<BaseName>,
+}
+
+/// A search through the past of a state, which visits each run once.
+struct Past<'a> {
+    graph: &'a Graph,
+    legs: Vec<Leg<'a>>,
+    visited: BTreeSet<(u32, i64)>,
+    /// Legs that may belong to the past, each with the run that it must join.
+    candidates: Vec<(Leg<'a>, &'a Run)>,
+}
+
+impl<'a> Past<'a> {
+    fn of(graph: &'a Graph, segment: Segment, revision: i64) -> Self {
+        let mut candidates = Vec::new();
+        if let Some(own) = graph.run_with(segment, revision) {
+            let runs = graph.runs_of(own.timeline()).iter().filter(|run| run.has(revision));
+            candidates.extend(
+                runs.chain([own]).map(|run| (Leg { run, last: revision, next: None }, own)),
+            );
+        }
+        Self { graph, legs: Vec::new(), visited: BTreeSet::new(), candidates }
+    }
+
+    fn next_leg(&mut self) -> Answer<Option<Leg<'a>>> {
+        while let Some((leg, later)) = self.candidates.pop() {
+            let Run { segment, after, .. } = *leg.run;
+            if self.visited.contains(&(segment.writer, after))
+                || !self.graph.joins(leg.run, later, leg.last)?
+            {
+                continue;
+            }
+            self.visited.insert((segment.writer, after));
+            let next = Some(self.legs.len());
+            let earlier = self.graph.runs_of(segment.timeline.id).iter().rev();
+            let earlier = earlier.filter(|run| run.after < after && run.has(after));
+            self.candidates.extend(earlier.map(|run| (Leg { run, last: after, next }, leg.run)));
+            self.legs.push(leg);
+            return Ok(Some(leg));
+        }
+        Ok(None)
+    }
+
+    /// Returns the steps from a revision of `first` to the state of this search.
+    fn steps(&self, first: Leg<'a>, mut reached: i64) -> Vec<Step> {
+        let mut steps = Vec::new();
+        for leg in std::iter::successors(Some(first), |leg| Some(self.legs[leg.next?])) {
+            for name in chain(&leg.run.chunks, &BTreeSet::new(), reached, leg.last) {
+                let last = name.last.min(leg.last);
+                steps.push(Step { name, after: reached, last });
+                reached = last;
+            }
+        }
+        steps
+    }
+}
+
+impl Graph {
+    /// Returns the path from the nearest allowed base. Its joints are checked, but its objects may still prove corrupt.
+    pub(super) fn plan(&self, state: State, is_allowed: Allowed<'_>) -> Answer<Option<Path>> {
+        let is_usable =
+            |base: &&BaseName| self.defect(base).is_none() && is_allowed(state.timeline(), base);
+        match state {
+            State::Base(own) => {
+                let others = self.bases_in(state.revision(), state.revision());
+                for base in [&own].into_iter().chain(others).filter(is_usable) {
+                    if self.are_equal(state, State::Base(*base))? == Some(true) {
+                        return Ok(Some(Path { base: *base, steps: Vec::new() }));
+                    }
+                }
+            }
+            State::Followed(segment, revision) => {
+                let mut past = Past::of(self, segment, revision);
+                while let Some(leg) = past.next_leg()? {
+                    for base in
+                        self.bases_in(leg.run.after, leg.last).iter().rev().filter(is_usable)
+                    {
+                        if self.fits(base, leg.run)? {
+                            let steps = past.steps(leg, base.identity.revision);
+                            return Ok(Some(Path { base: *base, steps }));
+                        }
+                    }
+                }
+            }
+        }
+        Ok(None)
+    }
+
+    /// Returns a path whose objects were all read and found intact.
+    pub(super) fn prove(&self, state: State, is_allowed: Allowed<'_>) -> Answer<Option<Path>> {
+        let Some(path) = self.plan(state, is_allowed)? else { return Ok(None) };
+        self.health(&path.base)?;
+        let chunks = path.steps.iter().map(|step| (state.timeline(), step.name));
+        let is_locked = |chunk| matches!(self.learned.chunks.get(&chunk), Some(Some(_)));
+        if chunks.clone().any(is_locked) || self.lock(state)?.is_some() {
+            return Ok(None);
+        }
+        self.read_all(chunks).map(|()| Some(path))
+    }
+
+    pub(super) fn read_all(
+        &self,
+        chunks: impl Iterator<Item = (TimelineId, ChunkName)>,
+    ) -> Answer<()> {
+        let mut unread: Vec<_> =
+            chunks.filter(|it| !self.learned.chunks.contains_key(it)).collect();
+        unread.dedup();
+        if unread.is_empty() { Ok(()) } else { Err(Need::Chunks(unread)) }
+    }
+
+    /// Returns the parts of a timeline's runs whose states have a path. This is [`Graph::plan`] for all states at once.
+    pub(super) fn reachable(
+        &self,
+        id: TimelineId,
+        is_allowed: Allowed<'_>,
+    ) -> Answer<Vec<Reachable<'_>>> {
+        let mut parts: Vec<Reachable<'_>> = Vec::new();
+        'runs: for run in self.runs_of(id) {
+            for earlier in
+                parts.iter().rev().filter(|it| (it.from..=it.run.last).contains(&run.after))
+            {
+                if self.joins(earlier.run, run, run.after)? {
+                    parts.push(Reachable { run, from: run.after, root: None });
+                    continue 'runs;
+                }
+            }
+            for base in self.bases_in(run.after, run.last) {
+                if self.defect(base).is_none() && is_allowed(id, base) && self.fits(base, run)? {
+                    parts.push(Reachable { run, from: base.identity.revision, root: Some(*base) });
+                    continue 'runs;
+                }
+            }
+        }
+        Ok(parts)
+    }
+
+    /// Whether two runs have one state at a revision. Without the key, a restore fails later, and `status` goes by names.
+    fn joins(&self, one: &Run, other: &Run, revision: i64) -> Answer<bool> {
+        let signature = self.sighting(one, revision)?.signature;
+        Ok(signature.matches(self.sighting(other, revision)?.signature) != Some(false))
+    }
+
+    /// Whether a base has a state of a run.
+    pub(super) fn fits(&self, base: &BaseName, run: &Run) -> Answer<bool> {
+        let revision = base.identity.revision;
+        if base.may_be_stale || !base.may_belong_to(&run.segment.timeline) || !run.has(revision) {
+            return Ok(false);
+        }
+        let seen = self.sighting(run, revision)?.signature;
+        if base.is_saved {
+            // All histories begin with an empty store.
+            return Ok(seen.matches(self.signature(State::Base(*base))?).unwrap_or(revision == 1));
+        }
+        // The name of an archiver's base suffices until it is read, except where the timeline has two states.
+        for other in self.runs_of(run.timeline()).iter().filter(|other| other.has(revision)) {
+            if !self.joins(run, other, revision)? {
+                self.health(base)?;
+            }
+        }
+        Ok(seen.matches(self.facts[base].signature) != Some(false))
+    }
+
+    /// Returns the states of runs that equal a saved snapshot, the highest timeline first.
+    pub(super) fn homes(&self, link: &BaseName) -> Answer<Vec<State>> {
+        let mut homes = Vec::new();
+        for run in self.runs.iter().rev() {
+            if self.fits(link, run)? {
+                homes.push(run.state(link.identity.revision));
+            }
+        }
+        Ok(homes)
+    }
+
+    /// Returns whether two names mean one state, or `None` if no readable object shows that.
+    pub(super) fn are_equal(&self, one: State, other: State) -> Answer<Option<bool>> {
+        match one.revision() == other.revision() && one.users() == other.users() {
+            true => self.descends(one, other),
+            false => Ok(Some(false)),
+        }
+    }
+
+    /// Returns whether `later` is `earlier` or comes from it, or `None` if no readable object shows that.
+    pub(super) fn descends(&self, later: State, earlier: State) -> Answer<Option<bool>> {
+        let is_behind = later.revision() < earlier.revision() || later.users() < earlier.users();
+        if is_behind || later.cluster() != earlier.cluster() {
+            return Ok(Some(false));
+        }
+        let is_same_segment = matches!((later, earlier), (State::Followed(one, _), State::Followed(other, _)) if one == other);
+        if is_same_segment || later == earlier {
+            return Ok(Some(true));
+        }
+        let expected = self.signature(earlier)?;
+        let mut found = self.signature_in_past(later, earlier.revision())?;
+        // No object records the history of the users, so only the keys can show the descent across their change.
+        if later.users() != earlier.users() {
+            found.users = expected.users;
+        }
+        Ok(found.matches(expected))
+    }
+
+    /// Returns the signature that the cluster of a state had at a revision, from chunks or from the history in a base.
+    fn signature_in_past(&self, state: State, revision: i64) -> Answer<Signature> {
+        if state.revision() == revision {
+            return self.signature(state);
+        }
+        let mut bases = Vec::new();
+        match state {
+            State::Base(base) => bases.push(base),
+            State::Followed(segment, last) => {
+                let mut past = Past::of(self, segment, last);
+                while let Some(leg) = past.next_leg()? {
+                    if self.sighting(leg.run, leg.last)?.locked.is_some() {
+                        return Ok(Signature::default());
+                    }
+                    if leg.run.has(revision) {
+                        return Ok(self.sighting(leg.run, revision)?.signature);
+                    }
+                }
+                for leg in &past.legs {
+                    for base in self.bases_in(leg.run.after, leg.last) {
+                        bases.extend(self.fits(base, leg.run)?.then_some(*base));
+                    }
+                }
+            }
+        }
+        // The oldest base has compacted the least.
+        let readable = bases.into_iter().filter(|base| self.defect(base).is_none());
+        let Some(base) = readable.min_by_key(|base| (base.identity.revision, base.timeline)) else {
+            return Ok(Signature::default());
+        };
+        let keys =
+            self.learned.histories.get(&(base, revision)).ok_or(Need::History(base, revision))?;
+        let users = self.facts[&base].signature.users;
+        Ok(Signature { keys: keys.unwrap_or(UNKNOWN), users, ..Signature::default() })
+    }
+
+    /// Returns a time by which a run's writer had seen a revision.
+    pub(super) fn seen_ms(&self, run: &Run, revision: i64) -> Answer<i64> {
+        if let Some(time_ms) = self.sighting(run, revision)?.time_ms {
+            return Ok(time_ms);
+        }
+        // Without the key, and in release 0.2, only names give the time.
+        let own = run.chunks.iter().filter(|chunk| chunk.last >= revision);
+        let others = self.runs_of(run.timeline()).iter().flat_map(|run| &run.chunks);
+        let chunks = own.chain(others.filter(|chunk| chunk.last == revision));
+        let bases = self
+            .bases_in(revision, revision)
+            .iter()
+            .filter(|it| it.may_belong_to(&run.segment.timeline));
+        let times = chunks.map(|chunk| chunk.seen_ms).chain(bases.map(|base| base.time_ms));
+        Ok(times.min().expect("the run has the revision"))
+    }
+
+    /// Returns the state that a run's writer has confirmed for a time, by its own clock.
+    pub(super) fn state_at_time(&self, run: &Run, time_ms: i64) -> Answer<Option<State>> {
+        if !run.chunks.iter().any(|chunk| chunk.span.contains(time_ms)) {
+            return Ok(None);
+        }
+        // A span may have begun before the run. Release 0.2 may leave that open until the first chunk is read.
+        let is_early = time_ms < self.seen_ms(run, run.after)?;
+        let first = self.sighting(run, run.after)?;
+        if is_early && (first.time_ms.is_some() || first.locked.is_some()) {
+            return Ok(None);
+        }
+        let Some(&chunk) = run.chunks.iter().find(|chunk| chunk.seen_ms > time_ms) else {
+            return Ok(Some(run.state(run.last)));
+        };
+        let revision = self.learned.revisions_by_time.get(&(run.timeline(), chunk, time_ms));
+        let revision = *revision.ok_or(Need::Time(run.timeline(), chunk, time_ms))?;
+        Ok((!is_early || revision > run.after).then(|| run.state(revision)))
+    }
+}
+
+/// Returns the fewest chunks that lead from one revision towards another. `chunks` ascend.
+pub(super) fn chain(
+    chunks: &[ChunkName],
+    skipped: &BTreeSet<ChunkName>,
+    from: i64,
+    to: i64,
+) -> Vec<ChunkName> {
+    let mut rest = chunks.iter().filter(|chunk| !skipped.contains(chunk)).peekable();
+    let (mut chain, mut reached) = (Vec::new(), from);
+    while reached < to {
+        let joining = std::iter::from_fn(|| rest.next_if(|chunk| chunk.after <= reached));
+        let longest = joining.max_by_key(|chunk| chunk.last).filter(|chunk| chunk.last > reached);
+        let Some(&longest) = longest else { break };
+        reached = longest.last;
+        chain.push(longest);
+    }
+    chain
+}

@@ -1,0 +1,262 @@
+//! Decides which states retention keeps, and proposes the rest for deletion. Pure.
+//!
+//! These states stay restorable:
+//!
+//! - all states from a kept snapshot on. A snapshot with an unreadable link counts as kept;
+//! - the history before the oldest snapshot, until that snapshot is deleted;
+//! - each open end, the newest state that is intact, and the end of each timeline that an archiver may be writing;
+//! - each former lineage.
+//!
+//! A note says that a state is later, and not that it contains an earlier state. So a note alone expires nothing.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::gate::{Proposal, Victims};
+use super::graph::{Answer, Defect, Graph};
+use super::order::End;
+use super::planner::Allowed;
+use super::timeline::Timeline;
+use super::{BaseName, Catalog, TimelineId};
+
+/// The deletion of one snapshot.
+pub(super) struct Policy<'a> {
+    pub(super) catalog: &'a Catalog,
+    /// The links to the snapshot's location, and the newest of them.
+    pub(super) links: &'a BTreeSet<BaseName>,
+    pub(super) deleted: BaseName,
+    /// Release 0.2 gave a snapshot no rank, so its time counts instead.
+    pub(super) is_ranked: bool,
+    /// The timelines and saved snapshots of former lineages.
+    pub(super) former: BTreeSet<TimelineId>,
+    pub(super) announced: &'a Victims,
+}
+
+impl Policy<'_> {
+    /// A snapshot that another deletion has announced is no root. But that deletion may be dead, so its history is no victim.
+    pub(super) fn propose(&self, graph: &Graph) -> Answer<Proposal<'_>> {
+        let heads = self.heads(graph)?;
+        let mut kept = self.kept(graph)?;
+        let cuts = self.floors(graph, &kept, &heads)?;
+        let mut victims = Victims { bases: self.links.clone(), below: BTreeMap::new() };
+        let is_below =
+            |it: &BaseName| cuts.get(&it.timeline).is_some_and(|cut| it.identity.revision <= *cut);
+        victims.bases.extend(self.expired_bases(&kept).into_iter().filter(is_below));
+        for (id, chunks) in self.catalog.chunks() {
+            let expired = chunks.iter().map(|chunk| chunk.last).filter(|last| *last < cuts[&id]);
+            victims.below.extend(expired.max().map(|last| (id, last + 1)));
+        }
+        kept.retain(|link| !self.announced.bases.contains(link));
+        Ok(Proposal {
+            victims,
+            floors: self.floors(graph, &kept, &heads)?,
+            announced: self.announced,
+        })
+    }
+
+    /// Returns the links to the other snapshots with a quorum that exist, or may exist.
+    pub(super) fn kept(&self, graph: &Graph) -> Answer<Vec<BaseName>> {
+        let mut kept = Vec::new();
+        for link in graph.bases.iter().filter(|it| it.is_saved && !self.links.contains(it)) {
+            if matches!(graph.defect(link), Some(Defect::Changed(_))) {
+                graph.health(link)?;
+            }
+            kept.extend((!graph.is_gone(link)).then_some(*link));
+        }
+        Ok(kept)
+    }
+
+    /// Returns the oldest kept snapshot, if it was saved before the deleted one. Its user still wants that history.
+    pub(super) fn older(&self, kept: &[BaseName]) -> Option<BaseName> {
+        let live = kept.iter().copied().filter(|link| !self.former.contains(&link.timeline));
+        live.filter(|link| link.timeline.rank() <= self.deleted.timeline.rank()).min()
+    }
+
+    /// Whether a snapshot was saved after the deleted one, with or without a quorum. A user may delete the last on purpose.
+    pub(super) fn has_later_snapshot(&self, graph: &Graph) -> bool {
+        let mut others = self
+            .catalog
+            .listing
+            .links()
+            .filter(|it| !self.links.contains(it) && !graph.is_gone(it));
+        others.any(|link| link.timeline.rank() >= self.deleted.timeline.rank())
+    }
+
+    pub(super) fn expires_history(&self, kept: &[BaseName]) -> bool {
+        let is_former = self.former.contains(&self.deleted.timeline);
+        !is_former && !self.deleted.may_be_stale && self.older(kept).is_none()
+    }
+
+    /// Returns the archiver's bases from before the deleted snapshot.
+    fn expired_bases(&self, kept: &[BaseName]) -> Vec<BaseName> {
+        let Self { catalog, deleted, .. } = self;
+        let rank = deleted.timeline.rank();
+        let earlier = catalog.timelines.iter().filter(|it| !it.is_saved() && !it.is_empty());
+        let last_rank = earlier.map(|it| it.name.id.rank()).filter(|other| *other < rank).max();
+        let is_earlier = |base: &BaseName| {
+            if !self.is_ranked {
+                return base.time_ms <= deleted.time_ms;
+            }
+            // An archiver may have gone on with the last timeline after the snapshot.
+            let has_ended = Some(base.timeline.rank()) < last_rank;
+            let is_passed = has_ended || base.identity.revision <= deleted.identity.revision;
+            base.timeline.rank() < rank && is_passed
+        };
+        // The deletion of that snapshot may store its copy again, under the same name.
+        let is_copy = |base: &BaseName| {
+            kept.iter().any(|it| (it.time_ms, it.identity) == (base.time_ms, base.identity))
+        };
+        let mut bases = catalog.listing.bases.clone();
+        bases.retain(|base| !base.is_saved && !self.former.contains(&base.timeline));
+        bases.retain(|base| is_earlier(base) && !is_copy(base));
+        bases
+    }
+
+    /// Returns the first revision that stays in each timeline. Nothing stays at `i64::MAX`.
+    fn floors(
+        &self,
+        graph: &Graph,
+        kept: &[BaseName],
+        heads: &[End],
+    ) -> Answer<BTreeMap<TimelineId, i64>> {
+        let mut floors: BTreeMap<TimelineId, i64> =
+            self.catalog.chunks().map(|it| (it.0, 0)).collect();
+        if !self.expires_history(kept) {
+            return Ok(floors);
+        }
+        let expired = self.expired_bases(kept);
+        let current = current(self.catalog);
+        let has_head = |id: TimelineId| heads.iter().any(|end| end.timeline() == id);
+        for timeline in self.catalog.timelines.iter().filter(|timeline| !timeline.is_saved()) {
+            let id = timeline.name.id;
+            let may_begin = current.contains(&id)
+                && timeline.end() >= self.deleted.identity.revision
+                && graph.homes(&self.deleted)?.iter().all(|home| home.timeline() != id);
+            let awaits_base = timeline.bases.is_empty() && (may_begin || has_head(id));
+            let awaits_base = awaits_base || timeline.is_empty() && current.contains(&id);
+            let is_later = self.is_ranked && id.rank() >= self.deleted.timeline.rank();
+            if awaits_base || is_later || self.is_kept_whole(timeline) {
+                continue;
+            }
+            let own = timeline.bases.iter().filter(|it| !it.is_saved && !expired.contains(it));
+            let mut revisions: Vec<i64> = own.map(|base| base.identity.revision).collect();
+            revisions.extend(heads.iter().filter(|end| end.timeline() == id).map(End::revision));
+            for link in kept {
+                if self.may_precede(graph, link, timeline)? {
+                    revisions.push(link.identity.revision);
+                }
+            }
+            floors.insert(id, revisions.into_iter().min().unwrap_or(i64::MAX));
+        }
+        // These chunks have arrived after the deletion of their timeline.
+        for orphan in self.catalog.orphans.iter().filter(|it| !it.has_base && !has_head(it.id)) {
+            if current.iter().any(|other| other.rank() > orphan.id.rank()) {
+                floors.insert(orphan.id, i64::MAX);
+            }
+        }
+        Ok(floors)
+    }
+
+    /// Whether a timeline is former, and may still have a base. A user may repair a link, or put its snapshot back.
+    fn is_kept_whole(&self, timeline: &Timeline) -> bool {
+        let may_fit = |base: &BaseName| {
+            self.former.contains(&base.timeline) && base.may_belong_to(&timeline.name)
+        };
+        let may_have_base =
+            !timeline.bases.is_empty() || self.catalog.listing.bases.iter().any(may_fit);
+        self.former.contains(&timeline.name.id) && may_have_base
+    }
+
+    /// Whether a timeline may have the state of a kept snapshot, or later states of its history.
+    fn may_precede(&self, graph: &Graph, link: &BaseName, timeline: &Timeline) -> Answer<bool> {
+        let name = timeline.name;
+        let is_before_end =
+            (link.identity.revision, link.identity.users) <= (timeline.end(), name.users);
+        if link.cluster != name.cluster || !is_before_end || self.former.contains(&name.id) {
+            return Ok(false);
+        }
+        if !self.former.contains(&link.timeline) {
+            return Ok(true);
+        }
+        // A snapshot of a former lineage may be the source of a restore.
+        let mut runs = graph.runs_of(name.id).iter();
+        let is_unread =
+            graph.facts[link].location.is_none() && runs.any(|it| it.has(link.identity.revision));
+        Ok(is_unread || graph.homes(link)?.iter().any(|home| home.timeline() == name.id))
+    }
+
+    /// Returns the ends that may be the newest state after this deletion, whether the other deletions finish or not.
+    fn heads(&self, graph: &Graph) -> Answer<Vec<End>> {
+        let stays = |end: &End| match end {
+            End::Base(base) => {
+                !base.is_saved || !self.links.contains(base) && !self.announced.bases.contains(base)
+            }
+            End::Chunk(..) => true,
+        };
+        let mut heads = graph.open(graph.ends_of(None).into_iter().filter(stays).collect())?;
+        heads.retain(|end| graph.sequence(end).is_some());
+        let unannounced = |id, base: &BaseName| self.announced.spare(id, base);
+        for is_allowed in [super::planner::ANY_BASE, &unannounced] {
+            let mut ends = graph.restorable_ends(is_allowed)?;
+            // The snapshot itself may have the newest intact state, and a timeline may have that state, too.
+            if self.has_later_snapshot(graph)
+                && graph.intact_heads(ends.clone(), is_allowed)?.contains(&End::Base(self.deleted))
+            {
+                heads.extend(
+                    graph
+                        .homes(&self.deleted)?
+                        .iter()
+                        .map(|it| End::Base(self.deleted.copy_in(it.timeline()))),
+                );
+            }
+            ends.retain(stays);
+            let end_of = |id: &TimelineId| {
+                ends.iter().filter(|it| it.timeline() == *id).max_by_key(|it| it.revision())
+            };
+            let current: Vec<&End> = current(self.catalog).iter().filter_map(end_of).collect();
+            // Archivers join the highest timeline. Notes show whether any other timeline is still open.
+            heads.extend(current.iter().copied().max_by_key(|end| end.timeline()));
+            heads.extend(current.iter().copied().max_by_key(|it| (it.revision(), it.timeline())));
+            heads.extend(current.into_iter().filter(|end| graph.sequence(end).is_none()));
+            heads.extend(graph.intact_heads(ends, is_allowed)?);
+        }
+        Ok(heads)
+    }
+}
+
+impl Graph {
+    /// Returns the open ends among restorable ones, after reading their paths. Ranks order the ends of releases.
+    pub(super) fn intact_heads(
+        &self,
+        restorable: Vec<End>,
+        is_allowed: Allowed<'_>,
+    ) -> Answer<Vec<End>> {
+        let (mut heads, released): (Vec<End>, Vec<End>) =
+            self.open(restorable)?.into_iter().partition(|end| self.sequence(end).is_some());
+        heads.extend(released.iter().max_by_key(|end| (end.timeline(), end.revision())));
+        for state in heads.iter().filter_map(|end| self.state_of(end)) {
+            self.prove(state, is_allowed)?;
+        }
+        Ok(heads)
+    }
+}
+
+/// Returns the timelines that an archiver may be writing, and the newest timelines that have a base.
+fn current(catalog: &Catalog) -> Vec<TimelineId> {
+    let followed = || catalog.timelines.iter().filter(|timeline| !timeline.is_saved());
+    let based = || followed().filter(|timeline| !timeline.bases.is_empty());
+    let mut current: Vec<TimelineId> = Vec::new();
+    // Two archivers that begin at the same time give their timelines one rank.
+    let ranks = [followed().next_back(), based().next_back()].map(|it| Some(it?.name.id.rank()));
+    current.extend(followed().map(|it| it.name.id).filter(|id| ranks.contains(&Some(id.rank()))));
+    // A timeline of a lower rank may have outlived them, unless its clock was wrong.
+    let is_trusted = |timeline: &&Timeline| {
+        let is_past = followed().next_back().is_some_and(|last| catalog.has_break(timeline, last));
+        !is_past && catalog.setbacks().all(|(later, _)| later.rank() <= timeline.name.id.rank())
+    };
+    let by_clock = [
+        followed().filter(is_trusted).max_by_key(|timeline| timeline.recency()),
+        based().filter(is_trusted).max_by_key(|timeline| timeline.recency()),
+    ];
+    current.extend(by_clock.into_iter().flatten().map(|timeline| timeline.name.id));
+    current
+}
