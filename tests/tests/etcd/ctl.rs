@@ -287,8 +287,8 @@ fn ctl_maintains_members_as_etcdctl() -> Outcome {
         // etcd sets the version of its storage some time after its start, which may be between two commands.
         let deadline = Instant::now() + START_DEADLINE;
         let status = || tools[0].run(&["endpoint", "status", "-w", "json"], "");
-        while !status()?.out.contains("storageVersion") {
-            ensure!(Instant::now() < deadline, "the server reports no storage version");
+        while !status()?.out.contains(super::STORAGE_VERSION) {
+            ensure!(Instant::now() < deadline, "the server has not upgraded its storage");
             std::thread::sleep(Duration::from_millis(50));
         }
         let list = tools[0].run(&["member", "list"], "")?.out;

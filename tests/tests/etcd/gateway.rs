@@ -12,7 +12,7 @@ use quorate_tests::process::tls::{self, CA, TlsFiles};
 use quorate_tests::process::{Program, START_DEADLINE, Server, locate};
 use serde_json::{Value, json};
 
-use super::{Outcome, etcd, on_both, quorate};
+use super::{Outcome, STORAGE_VERSION, etcd, on_both, quorate};
 
 /// Fields whose values depend on ports, time or storage. The comparison sees only their JSON types.
 const VARYING: &str = "cluster_id member_id memberID raft_term token hash peerURLs clientURLs dbSize dbSizeInUse \
@@ -74,8 +74,8 @@ impl<'a> Curl<'a> {
     /// etcd sets the version of its storage shortly after its start.
     fn await_storage_version(&self) -> Outcome {
         let deadline = Instant::now() + START_DEADLINE;
-        while !self.post("/v3/maintenance/status", "")?.lines.concat().contains("storageVersion") {
-            ensure!(Instant::now() < deadline, "etcd reports no storage version");
+        while !self.post("/v3/maintenance/status", "")?.lines.concat().contains(STORAGE_VERSION) {
+            ensure!(Instant::now() < deadline, "etcd has not upgraded its storage");
             std::thread::sleep(Duration::from_millis(50));
         }
         Ok(())

@@ -29,6 +29,9 @@ use tokio::runtime::Runtime;
 
 type Outcome = anyhow::Result<()>;
 
+/// A new etcd reports no storage version or 3.5.0 at first, and then this one.
+const STORAGE_VERSION: &str = r#""storageVersion":"3.7.0""#;
+
 fn quorate() -> Program {
     Program::quorate(env!("CARGO_BIN_EXE_tested-quorate").into())
 }
