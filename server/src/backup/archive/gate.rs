@@ -220,7 +220,9 @@ impl Graph {
             self.read_between(id, from, revision)?;
 
             // A lifecycle rule takes all old objects offline. Retention must go on then, and so trusts such a path.
-            if !garbage.victims.bases.contains(base) && announced.spare(id, base) {
+            // But an unread link does not even show that its snapshot exists.
+            let exists = !base.is_saved || self.facts[base].location.is_some();
+            if exists && !garbage.victims.bases.contains(base) && announced.spare(id, base) {
                 garbage.keep_path(id, *base);
                 return Ok(Ok(()));
             }

@@ -217,7 +217,11 @@ impl Policy<'_> {
             heads.extend(current.iter().copied().max_by_key(|end| end.timeline()));
             heads.extend(current.iter().copied().max_by_key(|it| (it.revision(), it.timeline())));
             heads.extend(current.into_iter().filter(|end| graph.sequence(end).is_none()));
-            heads.extend(graph.intact_heads(ends, is_allowed)?);
+            heads.extend(graph.intact_heads(ends.clone(), is_allowed)?);
+            // A user may go on to delete all snapshots. The archivers' furthest state is then the newest.
+            ends.retain(|end| !matches!(end, End::Base(base) if base.is_saved));
+            let archived = graph.intact_heads(ends, is_allowed)?;
+            heads.extend(archived.into_iter().max_by_key(|it| (graph.position(it), it.timeline())));
         }
         Ok(heads)
     }
