@@ -227,6 +227,8 @@ impl Graph {
             let cover = self.learned.covers.get(note).ok_or(Need::Order(*note))?;
             // A connection drains the former timeline, then has its base, and then its segment.
             let is_earlier_part = |end: &End| match own {
+                // Another writer may have read its base in the same millisecond.
+                End::Chunk(id, _) if matches!(end, End::Base(base) if base.timeline != id) => false,
                 End::Chunk(..) => note.is_from_writer_of(end),
                 End::Base(_) => note.is_from_writer_of(end) && !note.is_reached_by(end),
             };

@@ -267,7 +267,16 @@ impl Model<'_> {
         let is_hidden =
             own.is_none() && self.bases().any(|it| it.snapshot.is_some() && is_offline(&it.path));
         let is_plain = self.has_marker && self.cluster.now().epoch == 0;
-        let may_be_needed = is_offline(location) && !self.is_outlived(location, doomed);
+        // A write-once bucket takes no copy under the name of a damaged base.
+        let is_name_taken = own.is_some_and(|own| {
+            let mut damaged = self.bases().filter(|it| it.snapshot.is_none() && !it.is_intact);
+            damaged.any(|it| {
+                it.reading.time_ms == own.reading.time_ms && it.last().id == own.last().id
+            })
+        });
+        let is_uncopyable =
+            is_offline(location) || self.shared.store.is_write_once && is_name_taken;
+        let may_be_needed = is_uncopyable && !self.is_outlived(location, doomed);
         is_plain && is_replaced && is_current && !may_be_needed && !is_hidden
     }
 
