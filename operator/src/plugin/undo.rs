@@ -45,6 +45,9 @@ struct Writing {
     /// Writes the changes, after showing them.
     #[arg(long)]
     yes: bool,
+    /// Writes Kubernetes objects even if that may harm the API server, a volume or another object.
+    #[arg(long)]
+    force: bool,
 }
 
 #[derive(clap::Args)]
@@ -84,15 +87,21 @@ pub(crate) struct HistoryOptions {
 pub(crate) struct UndeleteOptions {
     #[command(flatten)]
     shared: Shared,
-    /// The deleted key.
+    /// The deleted key. With --since, several keys.
     #[arg(required_unless_present = "deleted_namespace")]
-    key: Option<OsString>,
+    key: Vec<OsString>,
     /// Brings back the keys that begin with KEY.
     #[arg(long)]
     prefix: bool,
     /// Brings back a namespace of the Kubernetes that stores its objects in this cluster. --namespace belongs to kubectl.
     #[arg(long, value_name = "NAME", conflicts_with_all = ["key", "prefix"])]
-    deleted_namespace: Option<String>,
+    deleted_namespace: Vec<String>,
+    /// Brings back all that was deleted from this revision or time on.
+    #[arg(long, value_name = "WHEN", allow_hyphen_values = true)]
+    since: Option<String>,
+    /// With --since, leaves out deletions that began after this revision or time.
+    #[arg(long, value_name = "WHEN", allow_hyphen_values = true)]
+    until: Option<String>,
     /// Chooses the latest deletion that began at or before this revision.
     #[arg(long, value_name = "NUMBER")]
     revision: Option<String>,
@@ -136,10 +145,10 @@ pub(crate) struct RevertOptions {
 struct Flags(Vec<OsString>);
 
 impl Flags {
-    fn value(mut self, name: &str, value: Option<impl Into<OsString>>) -> Self {
-        self.0.extend(
-            value.map(|value| OsString::from_iter([format!("--{name}=").into(), value.into()])),
-        );
+    fn value(mut self, name: &str, values: impl IntoIterator<Item = impl Into<OsString>>) -> Self {
+        for value in values {
+            self.0.push(OsString::from_iter([format!("--{name}=").into(), value.into()]));
+        }
         self
     }
 
@@ -171,6 +180,7 @@ impl Call<'_> {
         let flags = (self.flags)
             .value("etcd-prefix", writing.etcd_prefix.as_ref())
             .switch("yes", writing.yes)
+            .switch("force", writing.force)
             .value("source", archiver.map(|it| &it.archive))
             .value("endpoints", archiver.map(|it| &it.endpoint));
         [&[self.name.into()], &flags.0[..], &["--".into()], self.keys].concat()
@@ -209,11 +219,16 @@ impl UndeleteOptions {
     fn call(&self) -> Call<'_> {
         let flags = (self.shared.flags())
             .switch("prefix", self.prefix)
-            .value("namespace", self.deleted_namespace.as_ref())
+            .value("namespace", &self.deleted_namespace)
+            .value("since", self.since.as_ref())
+            .value("until", self.until.as_ref())
             .value("revision", self.revision.as_ref())
             .value("time", self.time.as_ref())
             .value("since-revision", self.since_revision.as_ref());
-        Call { name: "undelete", flags, keys: self.key.as_slice(), has_time: self.time.is_some() }
+        let mut bounds = self.since.iter().chain(&self.until);
+        let has_time =
+            self.time.is_some() || bounds.any(|it| quorate_proto::input::revision(it).is_err());
+        Call { name: "undelete", flags, keys: &self.key, has_time }
     }
 }
 

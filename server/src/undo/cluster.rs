@@ -1,6 +1,6 @@
 //! Reads keys, history and leases from the running cluster, in bounded memory.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -16,9 +16,10 @@ use tokio::time::{Instant, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Response, Status};
 
-use super::UndoError;
-use super::kubernetes::{NAMESPACES, Path};
+use super::kubernetes::rules::Objects;
+use super::kubernetes::{NAMESPACES, Object, Path};
 use super::selection::{Selection, successor};
+use super::{DENIED, UndoError};
 use crate::backup::archive::Event;
 use crate::client::{CallError, CallFault, Connection, FailoverClient};
 use crate::mvcc::prefix_range;
@@ -32,6 +33,8 @@ const PAGE_KEYS_MAX: i64 = 2048;
 const PAGE_BYTES_MAX: usize = 16 << 20;
 /// The errors of this client and of a member for a reply that exceeds a limit.
 const REPLY_TOO_LARGE: [&str; 2] = ["message length too large", "message larger than max"];
+/// More keys are read by a scan of their range, and not one by one.
+const SINGLE_READS_MAX: usize = 200;
 /// The client remembers for this many leases whether they exist.
 const KNOWN_LEASES_MAX: usize = 10_000;
 /// etcd drops a progress request while the watcher lags, so the request is repeated.
@@ -154,10 +157,62 @@ impl<'a> Cluster<'a> {
         mut take: impl FnMut(KeyValue),
     ) -> Result<(), CallError> {
         let mut pages = self.pages(selection, revision).await?;
+        if matches!(selection, Selection::Keys(keys) if keys.len() > SINGLE_READS_MAX) {
+            let (key, range_end) = selection.span();
+            let request = RangeRequest { key, range_end, revision, limit: 1, ..Default::default() };
+            let mut scan =
+                Pages { requests: [request].into(), ..Pages::of(self.client, VecDeque::new()) };
+            match scan.peek().await {
+                Ok(_) => pages = scan,
+                Err(error) if error.is_caused_by(DENIED) => {}
+                Err(error) => return Err(error),
+            }
+        }
         while pages.peek().await?.is_some() {
-            pages.page.drain(..).for_each(&mut take);
+            pages.page.drain(..).filter(|it| selection.contains(&it.key)).for_each(&mut take);
         }
         Ok(())
+    }
+
+    /// Returns the selected Kubernetes objects at a revision.
+    pub(super) async fn objects(
+        self,
+        root: &str,
+        selection: &Selection,
+        revision: i64,
+    ) -> Result<Objects, CallError> {
+        let mut objects = Objects::new();
+        let take = |it: KeyValue| {
+            objects.extend(
+                Object::read(root, &it.key, &it.value)
+                    .map(|object| (Bytes::copy_from_slice(&it.key), object)),
+            );
+        };
+        self.visit(selection, revision, take).await?;
+        Ok(objects)
+    }
+
+    /// Returns the selected keys that were deleted in some revisions, or that terminate after them.
+    pub(super) async fn ended_keys(
+        self,
+        root: &str,
+        selection: &Selection,
+        revisions: std::ops::RangeInclusive<i64>,
+    ) -> Result<BTreeSet<Bytes>, UndoError> {
+        let mut deleted = BTreeSet::new();
+        let mut terminating = BTreeSet::new();
+        let mut take = |event: Event| {
+            let key = Bytes::copy_from_slice(&event.key);
+            match event.version.map(|it| Object::read(root, &key, &it.value)) {
+                None => deleted.insert(key),
+                Some(Some(object)) if object.is_terminating => terminating.insert(key),
+                Some(_) => terminating.remove(&key),
+            };
+        };
+        if !revisions.is_empty() {
+            self.watch(selection, revisions, &mut take).await?;
+        }
+        Ok(&deleted | &terminating)
     }
 
     /// Passes the selected events of some revisions to `take`.
@@ -264,6 +319,16 @@ async fn range(
 fn decode(response: &RangeResponse) -> Result<VecDeque<KeyValue>, CallError> {
     let corrupt = || CallError::new(CallFault::Unreachable, "the reply is corrupt".to_owned());
     response.kvs.iter().map(|row| stored::decode(row).ok_or_else(corrupt)).collect()
+}
+
+/// Returns `None` for a denied read outside the selection. An undo needs permissions only on its own keys.
+pub(super) fn if_permitted<T>(
+    result: Result<T, impl Into<UndoError>>,
+) -> Result<Option<T>, UndoError> {
+    match result.map_err(Into::into) {
+        Err(UndoError::Call(error)) if error.is_caused_by(DENIED) => Ok(None),
+        other => other.map(Some),
+    }
 }
 
 /// Returns the current version of a key.

@@ -105,11 +105,15 @@ impl Deletion {
             self.keys.insert(key.clone());
             self.uids.extend(mark.uid.clone());
             self.namespaces.extend(mark.namespace.as_deref().cloned());
-            // The key of a lock or an election ends with its lease, which outlives the unlock.
-            let is_lock = key.ends_with(format!("/{:x}", mark.lease).as_bytes());
-            self.leases.extend((mark.lease != 0 && !is_lock).then_some(mark.lease));
+            self.leases
+                .extend((mark.lease != 0 && !is_lock(key, mark.lease)).then_some(mark.lease));
         }
     }
+}
+
+/// The key of a lock or an election ends with its lease, which outlives the unlock.
+pub(super) fn is_lock(key: &[u8], lease: i64) -> bool {
+    lease != 0 && key.ends_with(format!("/{lease:x}").as_bytes())
 }
 
 fn is_within(namespaces: &BTreeSet<Namespace>, key: &[u8]) -> bool {
@@ -231,7 +235,7 @@ impl Finder {
     fn mark(&mut self, version: &KeyValue, is_base: bool) -> Mark {
         let object = Object::read(&self.root, &version.key, &version.value);
         let namespace = object.as_ref().filter(|object| object.path.is_namespace());
-        self.has_encrypted_namespace |= namespace.is_some_and(|it| it.is_encrypted);
+        self.has_encrypted_namespace |= namespace.is_some_and(|it| it.is_encrypted());
         let numbers = version.numbers;
         let mark = Mark {
             create_revision: numbers.create_revision,
@@ -239,7 +243,7 @@ impl Finder {
             is_routine: numbers.lease != 0 || object.as_ref().is_some_and(rules::is_routine),
             is_terminating: object.as_ref().is_some_and(|object| object.is_terminating),
             namespace: namespace.and_then(|it| it.path.scope()).map(Box::new),
-            uid: object.as_ref().filter(|it| !it.is_encrypted).map(|it| it.uid.clone()),
+            uid: object.as_ref().filter(|it| !it.is_encrypted()).map(|it| it.uid.clone()),
             owner_uids: object.iter().flat_map(|it| &it.owners).map(|it| it.uid.clone()).collect(),
         };
         // Controllers update objects, and create dependents, also during a deletion.

@@ -5,12 +5,18 @@
 //!
 //! ```text
 //! undelete, revert   the two commands, from a selection to a plan
-//! source, cluster    read old and current versions
+//! window, guess      choose the deletions for an undelete: by the user's bounds, or by pauses
+//! survey             counts the keys that are still missing
+//! replacement        checks the Kubernetes objects that a revert changes
+//! source, cluster    read old and current versions; `history` joins several sources
 //! facts              gathers all that a plan depends on
+//! controllers        checks the garbage collector before the writes, and all controllers afterwards
 //! write              writes a plan
 //! ---- no I/O below ----
+//! ledger, accident   list all losses in a history, and choose those of one mistake
 //! deletion           chooses one deletion from a history
 //! plan               turns facts into transactions, skipped keys and warnings
+//! advice             the commands that a user runs next
 //! kubernetes         keys, objects and controllers of Kubernetes
 //! selection          the keys that a command is about
 //! bursts             finds the bursts of deletes for `snapshot history`
@@ -19,32 +25,44 @@
 //! The whole plan is known before the first write. So a command writes only changes that it has shown, and a
 //! compaction cannot stop it halfway. A plan skips keys that have their wanted state, so a repeated command continues.
 
+mod accident;
+mod advice;
 mod bursts;
 mod cluster;
+mod controllers;
 mod deletion;
 mod facts;
+mod guess;
+mod history;
 mod kubernetes;
+mod ledger;
 mod plan;
+mod replacement;
 mod revert;
 mod selection;
 mod source;
+mod survey;
 #[cfg(test)]
 mod tests;
 mod undelete;
+mod window;
 mod write;
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
+pub(crate) use self::advice::{Advice, Refusal, Step};
 pub(crate) use self::bursts::{Burst, Bursts};
 pub(crate) use self::cluster::Cluster;
+pub(crate) use self::controllers::{WATCH_TIME, Written};
 pub(crate) use self::deletion::Choice;
-pub(crate) use self::plan::{Change, Obstacle};
+pub(crate) use self::plan::{Change, Obstacle, Plan};
 pub(crate) use self::revert::{Revert, RevertRequest};
 pub(crate) use self::selection::Selection;
 pub(crate) use self::source::Backup;
-pub(crate) use self::undelete::{UndeleteRequest, plan_undelete};
+pub(crate) use self::undelete::{Undelete, UndeleteRequest, plan_undelete};
+pub(crate) use self::window::{Bound, Window};
 pub(crate) use self::write::{Spool, Writer};
 use crate::backup::archive::ArchiveError;
 use crate::client::CallError;

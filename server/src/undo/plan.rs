@@ -1,13 +1,14 @@
 //! Turns facts into a plan that creates keys again. [`plan`] does no I/O, and is the only place that decides.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use prost::Message;
 
+use super::kubernetes::hazards::{Encodings, exposed_to_collector};
 use super::kubernetes::rules::{self, Objects, Surroundings};
-use super::kubernetes::{Object, order};
-use super::{DEFAULT_ROOT, State, UndoError};
+use super::kubernetes::{Object, order, routine};
+use super::{DEFAULT_ROOT, State};
 use crate::mvcc::stored::KeyValue;
 
 /// The default of `--max-txn-ops` in a member.
@@ -51,6 +52,12 @@ impl Change {
         }
     }
 
+    /// Returns the namespace and the resource, if the change puts a Kubernetes object.
+    pub(crate) fn kind(&self, root: &str) -> Option<(String, String)> {
+        let Object { path, .. } = Object::read(root, &self.key, self.value.as_ref()?)?;
+        Some((path.namespace, path.resource))
+    }
+
     /// Returns whether a key, or its absence, already equals the result of this change.
     ///
     /// Controllers change a Kubernetes object as soon as it is back. So after a creation, the same UID is enough.
@@ -59,7 +66,7 @@ impl Change {
             return self.value.is_none() && found.is_none();
         };
         let uid = |value: &Bytes| {
-            Object::read(root, &self.key, value).filter(|it| !it.is_encrypted).map(|it| it.uid)
+            Object::read(root, &self.key, value).filter(|it| !it.is_encrypted()).map(|it| it.uid)
         };
         let is_same_object = || uid(value).is_some_and(|old| uid(&found.value) == Some(old));
         let is_equal = found.value == *value && found.numbers.lease == self.lease;
@@ -88,6 +95,21 @@ pub(crate) enum Obstacle {
     AddressInUse(String),
     /// The namespace or an owner could not be written.
     Prerequisite,
+    /// The object exists, but terminates.
+    Unfinished,
+    /// Says why the API server may be unable to read the value.
+    Undecodable(String),
+    /// The driver of a volume has erased it, or would erase it.
+    Reclaimed,
+    /// The object records the present state of the control plane.
+    Current,
+}
+
+impl Obstacle {
+    /// Whether `--force` overrides the obstacle.
+    pub(crate) fn is_hazard(&self) -> bool {
+        matches!(self, Self::Undecodable(_) | Self::Reclaimed | Self::Current)
+    }
 }
 
 /// All that a plan depends on.
@@ -103,6 +125,12 @@ pub(super) struct Facts {
     pub(super) demanded: BTreeSet<Bytes>,
     /// Encrypted objects outside the selection that have vanished too. The wanted objects may have owned them.
     pub(super) suspects: Vec<Bytes>,
+    /// Keys that controllers have deleted in their routine.
+    pub(super) expired: BTreeSet<Bytes>,
+    /// The encodings of live values, by the prefix of their resource. A resource that the user cannot read is absent.
+    pub(super) encodings: BTreeMap<Bytes, Encodings>,
+    /// Whether the user accepts all hazards.
+    pub(super) is_forced: bool,
 }
 
 impl Default for Facts {
@@ -114,6 +142,9 @@ impl Default for Facts {
             live_leases: BTreeSet::new(),
             demanded: BTreeSet::new(),
             suspects: Vec::new(),
+            expired: BTreeSet::new(),
+            encodings: BTreeMap::new(),
+            is_forced: false,
         }
     }
 }
@@ -129,9 +160,19 @@ pub(crate) struct Plan {
     pub(crate) present: u64,
     /// Keys with something that the plan cannot mend.
     pub(crate) warnings: Vec<(Bytes, String)>,
+    /// The objects in `transactions`.
+    pub(super) objects: Objects,
+    /// The terminating objects whose controllers would delete wanted objects again.
+    pub(crate) unfinished: BTreeSet<Bytes>,
+    /// The objects that the garbage collector may delete again, unless it has restarted.
+    pub(super) exposed: Vec<Bytes>,
 }
 
 impl Plan {
+    pub(crate) fn grants_access(&self, key: &Bytes) -> bool {
+        self.objects.get(key).is_some_and(routine::grants_access)
+    }
+
     /// Returns the changes in the order of writing.
     pub(crate) fn changes(&self) -> impl Iterator<Item = &Change> {
         self.plain.iter().chain(self.transactions.iter().flatten())
@@ -144,51 +185,26 @@ pub(super) fn objects_in(root: &str, state: &State) -> Objects {
 }
 
 /// Returns a plan that only creates keys. Each write demands that its key is absent.
-///
-/// # Errors
-/// [`UndoError::Refused`] while an unfinished deletion would delete an object again.
-pub(super) fn plan(facts: &Facts) -> Result<Plan, UndoError> {
-    let Facts { root, wanted, current, live_leases, demanded, suspects } = facts;
+pub(super) fn plan(facts: &Facts) -> Plan {
+    let Facts { root, wanted, current, suspects, .. } = facts;
     let creation = |key: &Bytes| Change::between(key.clone(), None, wanted.get(key));
     let objects = objects_in(root, wanted);
     let existing = objects_in(root, current);
     let surroundings = Surroundings::new(&existing);
-    if let Some(key) = objects.iter().find_map(|(key, it)| surroundings.terminating(key, it)) {
-        return Err(UndoError::Refused(still_terminating(&key)));
-    }
-
-    // Judge each key alone.
-    let remade = rules::remade(&objects);
-    let mut plan = Plan::default();
-    let mut planned = Objects::new();
-    for key in wanted.keys() {
-        let change = creation(key);
-        let object = objects.get(key);
-        let obstacle = if remade.contains(key) && !demanded.contains(key) {
-            Some(Obstacle::Remade)
-        } else if change.is_met_by(root, current.get(key)) {
-            plan.present += 1;
-            continue;
-        } else if change.lease != 0 && !live_leases.contains(&change.lease) {
-            Some(Obstacle::LeaseGone)
-        } else if current.contains_key(key) {
-            Some(Obstacle::Exists)
-        } else {
-            object.filter(|object| object.is_terminating).map(|_| Obstacle::Terminating)
-        };
-        match (obstacle, object) {
-            (Some(obstacle), _) => plan.skipped.push((change, obstacle)),
-            (None, Some(object)) => drop(planned.insert(key.clone(), object.clone())),
-            (None, None) => plan.plain.push(change),
-        }
-    }
+    let mut plan = plan_each_key(facts, &objects, &existing);
+    plan.unfinished =
+        objects.iter().filter_map(|(key, it)| surroundings.terminating(key, it)).collect();
+    let mut planned = std::mem::take(&mut plan.objects);
 
     // A skipped object may be the owner of further objects. Each round removes at least one object.
     loop {
         let uids = rules::by_uid(&planned);
         let blocked: Vec<(Change, Obstacle)> = (planned.iter())
             .filter_map(|(key, it)| {
-                Some((creation(key), surroundings.obstacle(it, &planned, &uids)?))
+                let live = facts.encodings.get(&it.path.resource_prefix());
+                let hazard =
+                    || surroundings.hazard(it, &planned, live).filter(|_| !facts.is_forced);
+                Some((creation(key), surroundings.obstacle(it, &planned, &uids).or_else(hazard)?))
             })
             .collect();
         if blocked.is_empty() {
@@ -201,7 +217,12 @@ pub(super) fn plan(facts: &Facts) -> Result<Plan, UndoError> {
     }
 
     // Order the objects, and name the risks.
-    plan.warnings.extend(suspects.iter().map(|key| (key.clone(), SUSPECT.to_owned())));
+    plan.warnings.extend(
+        suspects
+            .iter()
+            .filter(|key| !wanted.contains_key(*key))
+            .map(|key| (key.clone(), SUSPECT.to_owned())),
+    );
     let before = order::prerequisites(&planned);
     for keys in order::transactions(&planned) {
         let warning =
@@ -216,13 +237,51 @@ pub(super) fn plan(facts: &Facts) -> Result<Plan, UndoError> {
         plan.warnings.extend(size_warning(&changes));
         plan.transactions.push(changes);
     }
-    Ok(plan)
+    let has_returned = |owner: &Bytes, dependent: &Bytes| {
+        current[owner].numbers.create_revision > wanted[dependent].numbers.mod_revision
+    };
+    plan.exposed =
+        exposed_to_collector(&planned, &existing, has_returned).into_iter().cloned().collect();
+    Plan { objects: planned, ..plan }
+}
+
+/// Returns a plan without transactions, which looks at each key alone.
+fn plan_each_key(facts: &Facts, objects: &Objects, existing: &Objects) -> Plan {
+    let Facts { root, wanted, current, live_leases, demanded, expired, .. } = facts;
+    let mut remade = rules::remade(objects);
+    let is_job = |key: &&Bytes| objects.get(*key).is_some_and(|it| it.path.resource == "jobs");
+    remade.extend(expired.iter().filter(is_job).cloned());
+    let mut plan = Plan::default();
+    for (key, version) in wanted {
+        let change = Change::between(key.clone(), None, Some(version));
+        let object = objects.get(key);
+        let is_back = change.is_met_by(root, current.get(key));
+        let obstacle = if remade.contains(key) && !demanded.contains(key) {
+            Some(Obstacle::Remade)
+        } else if is_back && existing.get(key).is_some_and(|it| it.is_terminating) {
+            Some(Obstacle::Unfinished)
+        } else if is_back {
+            plan.present += 1;
+            continue;
+        } else if change.lease != 0 && !live_leases.contains(&change.lease) {
+            Some(Obstacle::LeaseGone)
+        } else if current.contains_key(key) {
+            Some(Obstacle::Exists)
+        } else {
+            object.filter(|object| object.is_terminating).map(|_| Obstacle::Terminating)
+        };
+        match (obstacle, object) {
+            (Some(obstacle), _) => plan.skipped.push((change, obstacle)),
+            (None, Some(object)) => drop(plan.objects.insert(key.clone(), object.clone())),
+            (None, None) => plan.plain.push(change),
+        }
+    }
+    plan
 }
 
 pub(super) fn still_terminating(key: &[u8]) -> String {
     format!(
-        "{} is still terminating, so its controllers would delete the objects again; wait until it is gone, or \
-         check its finalizers",
+        "{} is still terminating, so its controllers would delete the objects again",
         crate::text::key(key)
     )
 }

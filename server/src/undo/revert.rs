@@ -1,25 +1,19 @@
 //! Plans a revert: finds the keys that differ between the cluster and an earlier state.
 //!
 //! Two readers page through the selection, each at its fixed revision. Both get the keys in order, so memory holds only
-//! two pages. The state of a backup is in memory, as are the Kubernetes objects that need [`plan`].
+//! two pages. The state of a backup is in memory, as are the Kubernetes objects that change.
 
 use std::cmp::Ordering;
-use std::collections::BTreeSet;
 
-use bytes::Bytes;
-
-use super::cluster::{COMPACTED, Leases, Pages, get};
-use super::kubernetes::Object;
-use super::kubernetes::rules::Objects;
-use super::plan::{Change, Facts, Obstacle, Plan, plan, still_terminating};
+use super::advice::Refusal;
+use super::cluster::{COMPACTED, Leases, Pages};
+use super::controllers::Written;
+use super::plan::{Change, Obstacle, Plan};
+use super::replacement::{Held, Outcome};
 use super::source::{Source, TIME_NEEDS_ARCHIVE};
-use super::{Backup, Cluster, DENIED, Selection, State, UndoError, facts, remember};
+use super::{Backup, Cluster, Selection, UndoError};
 use crate::backup::archive::{Catalog, Stretch, Target};
-use crate::client::{CallError, FailoverClient};
-use crate::mvcc::stored::KeyValue;
-
-const UNCHECKED: &str =
-    "the user cannot read its namespace or its owners, so the revert does not check them";
+use crate::client::FailoverClient;
 
 pub(crate) struct RevertRequest<'a> {
     pub(crate) selection: Selection,
@@ -31,6 +25,7 @@ pub(crate) struct RevertRequest<'a> {
     pub(crate) root: String,
     /// `None` stands for the cluster's history.
     pub(crate) backup: Option<Backup>,
+    pub(crate) is_forced: bool,
 }
 
 /// The revisions that a revert compares, and the rest of its plan.
@@ -41,17 +36,10 @@ pub(crate) struct Revert {
     pub(crate) notes: Vec<String>,
     /// The Kubernetes objects that come back, or get an owner back. They are written after all other changes.
     pub(crate) plan: Plan,
-}
-
-/// The changes of Kubernetes objects that need a second look.
-#[derive(Default)]
-struct Held {
-    /// Objects to create, objects whose wanted version is terminating, and objects that change their family.
-    wanted: State,
-    /// The versions that the cluster has of these keys.
-    read: State,
-    /// The objects that the revert updates.
-    updated: Objects,
+    /// The cluster's revision at the start of the command.
+    pub(crate) revision: i64,
+    pub(crate) refusal: Option<Refusal>,
+    pub(crate) written: Written,
 }
 
 impl Revert {
@@ -73,7 +61,7 @@ impl Revert {
 
         // Pass on the ordinary changes.
         let mut differences = Differences::new(cluster, &source, request, revisions).await?;
-        let mut held = Held::default();
+        let mut held = Held::new(&request.root, request.is_forced);
         loop {
             match differences.next(&mut held).await {
                 Ok(Some((change, obstacle))) => take(&change, obstacle)?,
@@ -88,12 +76,24 @@ impl Revert {
             }
         }
 
-        let (updates, plan) =
-            plan_objects(cluster, &source, &request.root, held, to_revision).await?;
+        let (updates, plan) = held.plan(cluster, &source, to_revision).await?;
         for (change, obstacle) in updates {
             take(&change, obstacle)?;
         }
-        Ok(Self { from_revision, to_revision, notes: source.notes(cluster), plan })
+        let refusal = held
+            .refusal(cluster, &plan, &request.selection, to_revision + 1..=from_revision)
+            .await?;
+        let revision = cluster.revision;
+        let written = held.into_written(revision);
+        Ok(Self {
+            from_revision,
+            to_revision,
+            notes: source.notes(cluster),
+            plan,
+            revision,
+            refusal,
+            written,
+        })
     }
 }
 
@@ -202,128 +202,10 @@ impl<'a> Differences<'a> {
             if change.lease != 0 && !self.leases.exists(self.client, change.lease).await? {
                 return Ok(Some((change, Some(Obstacle::LeaseGone))));
             }
-            if !wanted.is_some_and(|wanted| held.takes(self.root, read.as_ref(), &wanted)) {
-                return Ok(Some((change, None)));
+            match held.take(read.as_ref(), wanted.as_ref()) {
+                Outcome::Held => {}
+                Outcome::Passed(obstacle) => return Ok(Some((change, obstacle))),
             }
         }
     }
-}
-
-impl Held {
-    /// Returns whether the change has to wait for [`plan_objects`].
-    fn takes(&mut self, root: &str, read: Option<&KeyValue>, wanted: &KeyValue) -> bool {
-        let Some(object) = Object::read(root, &wanted.key, &wanted.value) else { return false };
-        let is_held =
-            object.is_terminating || read.is_none_or(|read| changes_family(root, read, wanted));
-        if is_held {
-            remember(&mut self.wanted, wanted);
-            read.into_iter().for_each(|read| remember(&mut self.read, read));
-        }
-        if read.is_some() {
-            self.updated.insert(Bytes::copy_from_slice(&wanted.key), object);
-        }
-        is_held
-    }
-}
-
-/// Returns whether an update gives a live object another UID or a further owner.
-///
-/// The garbage collector deletes an object whose owner is missing. So such an update needs the order of a creation.
-fn changes_family(root: &str, read: &KeyValue, wanted: &KeyValue) -> bool {
-    let object = |kv: &KeyValue| Object::read(root, &kv.key, &kv.value);
-    let Some((old, new)) = object(read).zip(object(wanted)) else { return false };
-    let gains_owner =
-        new.owners.iter().any(|owner| old.owners.iter().all(|it| it.uid != owner.uid));
-    !old.is_terminating && (gains_owner || old.uid != new.uid)
-}
-
-/// Returns the ordinary updates among the held changes, and the plan for the others.
-async fn plan_objects(
-    cluster: Cluster<'_>,
-    source: &Source<'_>,
-    root: &str,
-    Held { mut wanted, read, updated }: Held,
-    to_revision: i64,
-) -> Result<(Vec<(Change, Option<Obstacle>)>, Plan), UndoError> {
-    let is_terminating = |kv: &KeyValue| is_terminating_under(root, kv);
-
-    // A terminating namespace or owner would delete an updated object, or finish the deletion of a revived one.
-    if let Some(key) = if_permitted(terminating_parent(cluster, root, &updated).await)?.flatten() {
-        return Err(UndoError::Refused(still_terminating(&key)));
-    }
-
-    // A graceful deletion begins with a put, so the revision before the delete is too late.
-    let late: BTreeSet<Bytes> =
-        wanted.values().filter(|kv| is_terminating(kv)).map(|kv| kv.key.clone()).collect();
-    wanted.extend(source.before_deletion(root, late, to_revision).await?);
-    let (replaced, read): (State, State) =
-        read.into_iter().partition(|(key, read)| changes_family(root, read, &wanted[key]));
-    let mut updates = Vec::new();
-    for (key, read) in read {
-        let wanted = wanted.remove(&key);
-        let obstacle =
-            wanted.as_ref().filter(|kv| is_terminating(kv)).map(|_| Obstacle::Terminating);
-        let change = Change::between(key, Some(&read), wanted.as_ref());
-        if !change.is_met_by(root, Some(&read)) {
-            updates.push((change, obstacle));
-        }
-    }
-
-    Ok((updates, plan_families(cluster, root, wanted, &replaced).await?))
-}
-
-fn is_terminating_under(root: &str, version: &KeyValue) -> bool {
-    Object::read(root, &version.key, &version.value).is_some_and(|it| it.is_terminating)
-}
-
-async fn terminating_parent(
-    cluster: Cluster<'_>,
-    root: &str,
-    objects: &Objects,
-) -> Result<Option<Bytes>, CallError> {
-    for key in facts::referred_keys(cluster, objects).await? {
-        if get(cluster.client, &key)
-            .await?
-            .is_some_and(|parent| is_terminating_under(root, &parent))
-        {
-            return Ok(Some(key));
-        }
-    }
-    Ok(None)
-}
-
-/// Returns `None` for a denied read outside the selection. A revert needs permissions only on its own keys.
-fn if_permitted<T>(result: Result<T, CallError>) -> Result<Option<T>, CallError> {
-    match result {
-        Err(error) if error.is_caused_by(DENIED) => Ok(None),
-        other => other.map(Some),
-    }
-}
-
-/// Plans all objects as creations. Then lets the keys in `replaced` compare with those versions instead.
-async fn plan_families(
-    cluster: Cluster<'_>,
-    root: &str,
-    wanted: State,
-    replaced: &State,
-) -> Result<Plan, UndoError> {
-    let demanded = wanted.keys().cloned().collect();
-    let mut facts = Facts { root: root.to_owned(), wanted, demanded, ..Facts::default() };
-    if if_permitted(facts::complete(cluster, &mut facts).await)?.is_none() {
-        let change =
-            |kv: &KeyValue| Change::between(kv.key.clone(), replaced.get(&kv.key), Some(kv));
-        let plain = facts.wanted.values().map(change).collect();
-        let warnings = facts.wanted.keys().map(|key| (key.clone(), UNCHECKED.to_owned())).collect();
-        return Ok(Plan { plain, warnings, ..Plan::default() });
-    }
-    facts.current.retain(|key, _| !replaced.contains_key(key));
-    let mut plan = plan(&facts)?;
-    let skipped = plan.skipped.iter_mut().map(|(change, _)| change);
-    for change in plan.transactions.iter_mut().flatten().chain(skipped) {
-        if let Some(read) = replaced.get(&change.key) {
-            change.read_mod_revision = read.numbers.mod_revision;
-            change.read_lease = read.numbers.lease;
-        }
-    }
-    Ok(plan)
 }

@@ -9,7 +9,7 @@ use crate::mvcc::prefix_range;
 
 #[derive(Clone, Debug)]
 pub(crate) enum Selection {
-    /// Must not be empty.
+    /// Only [`Cluster::visit`](super::Cluster::visit) takes an empty set.
     Keys(BTreeSet<Bytes>),
     Prefix(Bytes),
     /// Kubernetes namespaces with their objects. `root` is the `--etcd-prefix`, without a slash at its end.
@@ -30,6 +30,32 @@ impl Selection {
         }
     }
 
+    /// Returns a selection for each namespace, because each has a deletion of its own.
+    pub(super) fn parts(&self) -> Vec<Self> {
+        let Self::Namespaces { root, names } = self else { return vec![self.clone()] };
+        names
+            .iter()
+            .map(|it| Self::Namespaces { root: root.clone(), names: [it.clone()].into() })
+            .collect()
+    }
+
+    pub(super) fn common_prefix(&self) -> Bytes {
+        match self {
+            Self::Keys(keys) => keys
+                .first()
+                .zip(keys.last())
+                .map(|(first, last)| shared(first, last))
+                .unwrap_or_default(),
+            Self::Prefix(prefix) => prefix.clone(),
+            Self::Namespaces { root, .. } => format!("{root}/").into(),
+        }
+    }
+
+    /// Returns a selection that also has all objects of Kubernetes.
+    pub(super) fn widened(&self, root: &str) -> Self {
+        Self::Prefix(shared(&self.common_prefix(), format!("{root}/").as_bytes()))
+    }
+
     /// Returns the key and the end of one range that covers the selection.
     pub(super) fn span(&self) -> (Bytes, Bytes) {
         match self {
@@ -47,4 +73,8 @@ impl Selection {
 /// Returns the first key after `key`.
 pub(super) fn successor(key: &[u8]) -> Bytes {
     [key, b"\0"].concat().into()
+}
+
+fn shared(first: &Bytes, second: &[u8]) -> Bytes {
+    first.slice(..first.iter().zip(second).take_while(|(one, other)| one == other).count())
 }

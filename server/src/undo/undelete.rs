@@ -1,330 +1,315 @@
-//! Plans an undelete: finds the deletion, reads the keys as they were just before it, and gathers the facts.
+//! Plans an undelete, and counts the keys that are still missing afterwards.
 //!
-//! A snapshot is usually older than the deletion, and an archive may lag. Then the deletion is the difference between
-//! the source's last state and the cluster. A key that was created again counts as deleted, so a repeated command
-//! chooses the same deletion.
+//! ```text
+//! choose   the losses in a window, or one guessed deletion
+//! plan     their old versions, against the cluster's present state
+//! check    refuse a plan that would do harm
+//! count    the losses of the same accident that the plan lacks
+//! ```
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
-use super::cluster::{Leases, get};
-use super::deletion::{Choice, Deletion, Finder, Moment, Track};
-use super::kubernetes::{Object, rules};
-use super::plan::{Facts, Plan, objects_in, plan};
-use super::source::{Source, TIME_NEEDS_ARCHIVE};
-use super::{Backup, Cluster, Selection, State, UndoError, facts, remember};
-use crate::backup::archive::time_text;
+use super::advice::{Advice, Refusal};
+use super::controllers::{Written, stale_collector};
+use super::deletion::Choice;
+use super::history::History;
+use super::kubernetes::Details;
+use super::ledger::{Loss, LossSet};
+use super::plan::{Facts, Obstacle, Plan, plan};
+use super::source::Source;
+use super::survey::Survey;
+use super::window::{self, Window};
+use super::{Backup, Cluster, Selection, UndoError, accident, facts, guess, remember};
+use crate::backup::archive::Catalog;
 use crate::client::FailoverClient;
-use crate::mvcc::stored::KeyValue;
-use crate::text::counted;
+use crate::text::{self, counted};
 
 pub(crate) struct UndeleteRequest {
     pub(crate) selection: Selection,
+    /// Without a window, `choice` picks one deletion.
+    pub(crate) window: Option<Window>,
     pub(crate) choice: Choice,
     /// The `--etcd-prefix` of Kubernetes.
     pub(crate) root: String,
     /// `None` stands for the cluster's history.
     pub(crate) backup: Option<Backup>,
+    pub(crate) is_forced: bool,
 }
 
 pub(crate) struct Undelete {
     /// The revision at which the deletion began. The keys come from the revision before it.
     pub(crate) first_revision: i64,
+    /// With this upper bound, a repeated command makes the same choice.
     pub(crate) last_revision: i64,
+    /// The cluster's revision at the start of the command.
+    pub(crate) revision: i64,
     /// Sentences about the source and the deletion.
     pub(crate) notes: Vec<String>,
     pub(crate) plan: Plan,
+    pub(crate) refusal: Option<Refusal>,
+    /// The keys of the accident that the plan does not mention.
+    pub(crate) missing: Vec<Bytes>,
+    /// Whether the history lacks the start of the accident, so that unknown keys may be missing.
+    pub(crate) is_cut_off: bool,
+    pub(crate) advice: Vec<Advice>,
 }
 
-/// The result of searching one source.
-enum Search {
-    Found {
-        deletion: Box<Deletion>,
-        notes: Vec<String>,
-    },
-    /// `is_cut_off` is set if a deletion was under way at `oldest`.
-    Nothing {
-        oldest: i64,
-        is_cut_off: bool,
-    },
+impl Undelete {
+    pub(crate) fn written(&self) -> Written {
+        Written { objects: self.plan.objects.clone(), revision: self.revision }
+    }
+}
+
+/// The keys to bring back, before the cluster's present state is known.
+struct Chosen<'a> {
+    facts: Facts,
+    survey: Survey<'a>,
+    /// All losses that seem to belong to the mistake.
+    accident: LossSet,
+    first_revision: i64,
+    last_revision: i64,
+    is_cut_off: bool,
+    notes: Vec<String>,
 }
 
 /// # Errors
-/// [`UndoError::Refused`] if the source has no such deletion, or if the deletion has not ended.
+/// [`UndoError::Refused`] if the source has no such deletion.
 pub(crate) async fn plan_undelete(
     client: &FailoverClient,
     request: &UndeleteRequest,
 ) -> Result<Undelete, UndoError> {
+    // Choose the old versions.
     let (probe_key, _) = request.selection.span();
     let cluster = Cluster::open(client, &probe_key).await?;
-    let catalog;
-    let mut sources = match &request.backup {
-        Some(Backup::Archive(archive, timeline)) => {
-            catalog = archive.catalog().await?;
-            let mut stretches = archive.stretches(&catalog, *timeline).await?;
-            stretches.retain(|it| request.choice.time_ms.is_none_or(|time| it.first_ms() <= time));
-            stretches.into_iter().map(Source::Archive).collect()
-        }
-        _ if request.choice.time_ms.is_some() => {
-            return Err(UndoError::Refused(TIME_NEEDS_ARCHIVE.to_owned()));
-        }
-        Some(Backup::Snapshot(snapshot)) => vec![Source::Snapshot(snapshot)],
-        None => vec![Source::Cluster(cluster)],
+    let catalog = match &request.backup {
+        Some(Backup::Archive(archive, _)) => Some(archive.catalog().await?),
+        _ => None,
     };
-
-    // An older stretch of an archive counts only if the newer ones have no deletion.
-    let mut reason = "the archive begins after that time".to_owned();
-    for source in &mut sources {
-        let mut found = search(cluster, source, request).await?;
-        if let Some(later) = search_beyond(cluster, source, request, &found).await? {
-            found = later;
-            *source = Source::Cluster(cluster);
-        }
-        match found {
-            Search::Found { deletion, mut notes } => {
-                notes.extend(source.notes(cluster));
-                let plan = plan(&gather(cluster, source, request, &deletion).await?)?;
-                let first_revision = deletion.first.revision;
-                return Ok(Undelete {
-                    first_revision,
-                    last_revision: deletion.last.revision,
-                    notes,
-                    plan,
-                });
+    let sources = window::sources(cluster, request.backup.as_ref(), catalog.as_ref()).await?;
+    let Chosen { mut facts, survey, accident, first_revision, last_revision, is_cut_off, notes } =
+        match request.window {
+            Some(window) => {
+                choose_window(cluster, sources, catalog.as_ref(), request, window).await?
             }
-            Search::Nothing { oldest, is_cut_off: true } => {
-                reason = format!(
-                    "the deletion began before revision {oldest}, with which the history begins"
-                );
-            }
-            Search::Nothing { oldest, .. } => {
-                reason = format!(
-                    "found no such deletion in the history, which begins with revision {oldest}"
-                );
-            }
-        }
-    }
-    let remedy = match request.selection {
-        Selection::Namespaces { .. } => "check the name and --etcd-prefix",
-        _ => "check the key and --prefix",
-    };
-    Err(UndoError::Refused(format!(
-        "{reason}; {remedy}, or name an older archive or snapshot with --source"
-    )))
-}
+            None => choose_deletion(cluster, sources, request).await?,
+        };
 
-/// Returns a deletion that an archive lacks in part or whole, if its own cluster still has the revisions since.
-async fn search_beyond(
-    cluster: Cluster<'_>,
-    source: &Source<'_>,
-    request: &UndeleteRequest,
-    archived: &Search,
-) -> Result<Option<Search>, UndoError> {
-    let end = source.last_revision();
-    let lags = source.cluster_id() == Some(cluster.id) && end < cluster.revision;
-    if !lags || request.choice.time_ms.is_some() || cluster.oldest_revision().await? > end {
-        return Ok(None);
-    }
-    let own = search(cluster, &Source::Cluster(cluster), request).await?;
-    let Search::Found { deletion, .. } = &own else { return Ok(None) };
-    let is_relevant = !deletion.is_routine || matches!(archived, Search::Nothing { .. });
-    let is_later = deletion.last.revision > end;
-    Ok((is_relevant && is_later).then_some(own))
-}
-
-async fn search(
-    cluster: Cluster<'_>,
-    source: &Source<'_>,
-    request: &UndeleteRequest,
-) -> Result<Search, UndoError> {
-    let UndeleteRequest { selection, choice, root, .. } = request;
-    let end = source.last_revision();
-    let mut finder = Finder::new(root, *choice);
-    let oldest = source.history(selection, end, &mut |event| finder.push(&event)).await?;
-    finder.finish_revision();
-    let Track { latest, mut earlier } = take_track(cluster, &mut finder, choice).await?;
-
-    // A deletion after the end of a backup is later than any deletion in it. Another cluster lacks keys for other reasons.
-    let is_foreign = source.cluster_id().is_some_and(|id| id != cluster.id);
-    let is_admitted = choice.time_ms.is_none()
-        && choice.admits(Moment { revision: end + 1, time_ms: None })
-        && choice.since_revision.is_none_or(|since| since > end);
-    let is_comparable = !matches!(source, Source::Cluster(_)) && (latest.is_none() || !is_foreign);
-    if is_admitted && is_comparable {
-        let keys = vanished(cluster, selection, &finder).await?;
-        let is_deliberate = keys.iter().any(|key| !finder.live[key].is_routine);
-        if is_deliberate || (latest.is_none() && !keys.is_empty()) {
-            let mut notes = vec![format!(
-                "The source ends with revision {end}, before the deletion. The plan has all keys that were deleted \
-                 since, with their values of that revision."
-            )];
-            if let Some(latest) = latest.filter(|it| !it.is_cut_off) {
-                earlier.push_front((latest.first, latest.keys.len()));
-            }
-            notes.extend(earlier.into_iter().map(describe_earlier));
-            return Ok(Search::Found { deletion: Box::new(Deletion::after(end, keys)), notes });
-        }
-    }
-
-    match latest {
-        Some(_) if finder.has_encrypted_namespace && choice.since_revision.is_none() => Err(UndoError::Refused(
-            "the API server encrypts namespaces, so the start of the deletion is invisible; find it with `quorate \
-             snapshot history`, and give it with --since-revision"
-                .to_owned(),
-        )),
-        Some(deletion) if !deletion.is_cut_off && deletion.first.revision > oldest => {
-            let mut notes = describe(&deletion, oldest);
-            notes.extend(earlier.into_iter().map(describe_earlier));
-            Ok(Search::Found { deletion: Box::new(deletion), notes })
-        }
-        other => Ok(Search::Nothing { oldest, is_cut_off: other.is_some() }),
-    }
-}
-
-/// A routine deletion counts if there is no other. A later one also counts if the user names it, or if its lease lives.
-async fn take_track(
-    cluster: Cluster<'_>,
-    finder: &mut Finder,
-    choice: &Choice,
-) -> Result<Track, UndoError> {
-    let mut is_routine = finder.deliberate.latest.is_none();
-    if let Some((routine, deliberate)) =
-        finder.routine.latest.as_ref().zip(finder.deliberate.latest.as_ref())
-        && routine.first.revision > deliberate.last.revision
-    {
-        is_routine = choice.revision == Some(routine.first.revision);
-        for lease in &routine.leases {
-            is_routine = is_routine || Leases::default().exists(cluster.client, *lease).await?;
-        }
-        if !deliberate.is_cut_off {
-            let at = finder
-                .routine
-                .earlier
-                .partition_point(|(it, _)| it.revision > deliberate.first.revision);
-            finder.routine.earlier.insert(at, (deliberate.first, deliberate.keys.len()));
-        }
-    }
-    Ok(std::mem::take(if is_routine { &mut finder.routine } else { &mut finder.deliberate }))
-}
-
-/// Returns the keys that were alive at the end of a backup, and that the cluster has deleted since.
-async fn vanished(
-    cluster: Cluster<'_>,
-    selection: &Selection,
-    finder: &Finder,
-) -> Result<BTreeSet<Bytes>, UndoError> {
-    let alive = finder.live.iter().filter(|(key, mark)| !finder.is_doomed(key, mark));
-    let mut keys: BTreeSet<Bytes> = alive.map(|(key, _)| key.clone()).collect();
-    let take = |current: KeyValue| {
-        let created = finder.live.get(&current.key).map(|mark| mark.create_revision);
-        if created == Some(current.numbers.create_revision) {
-            keys.remove(&current.key);
-        }
-    };
-    cluster.visit(selection, 0, take).await?;
-    Ok(keys)
-}
-
-fn when(moment: Moment) -> String {
-    let time = moment.time_ms.map(|time_ms| format!(" ({})", time_text(time_ms)));
-    format!("revision {}{}", moment.revision, time.unwrap_or_default())
-}
-
-fn describe(deletion: &Deletion, oldest: i64) -> Vec<String> {
-    let mut notes = vec![format!("The deletion began at {}.", when(deletion.first))];
-    let is_series = deletion.last.revision > deletion.first.revision;
-    let is_near_start = deletion.first.closely_follows(Moment { revision: oldest, time_ms: None });
-    if is_series && is_near_start && oldest > 1 {
-        notes.push(format!(
-            "The history begins only with revision {oldest}, so it may lack the first deletes. --source names an archive."
-        ));
-    }
-    notes
-}
-
-fn describe_earlier((first, keys): (Moment, usize)) -> String {
-    let revision = first.revision;
-    format!(
-        "An earlier deletion of {} began at {}. --revision {revision} chooses it, and --since-revision {revision} \
-         adds it, but takes all keys from before that revision.",
-        counted(keys as u64, "key", "keys"),
-        when(first),
-    )
-}
-
-async fn gather(
-    cluster: Cluster<'_>,
-    source: &Source<'_>,
-    request: &UndeleteRequest,
-    deletion: &Deletion,
-) -> Result<Facts, UndoError> {
-    let UndeleteRequest { selection, root, .. } = request;
-    let revision = deletion.first.revision - 1;
-    let wanted = source.state(selection, revision, |kv| deletion.contains(&kv.key)).await?;
-    let mut facts = Facts { root: root.clone(), wanted, ..Facts::default() };
-    let take = |current: KeyValue| {
-        if facts.wanted.contains_key(&current.key) {
-            remember(&mut facts.current, &current);
-        }
-    };
-    cluster.visit(selection, 0, take).await?;
-
-    // The garbage collector has deleted the dependents of an owner, also outside the selection.
-    if deletion.namespaces.is_empty() && !matches!(selection, Selection::Namespaces { .. }) {
-        for (key, version) in dependents(source, root, &facts.wanted, revision).await? {
-            let current = get(cluster.client, &key).await?;
-            if Object::read(root, &key, &version.value).is_some_and(|it| it.is_encrypted) {
-                facts.suspects.extend(current.is_none().then_some(key));
-            } else {
-                current.iter().for_each(|current| remember(&mut facts.current, current));
-                facts.wanted.insert(key, version);
-            }
-        }
-    }
-    if let Selection::Keys(keys) = selection {
+    // Plan against the present.
+    facts.root.clone_from(&request.root);
+    facts.is_forced = request.is_forced;
+    if let Selection::Keys(keys) = &request.selection {
         facts.demanded.clone_from(keys);
     }
+    let keys = Selection::Keys(facts.wanted.keys().cloned().collect());
+    cluster.visit(&keys, 0, |current| remember(&mut facts.current, &current)).await?;
     facts::complete(cluster, &mut facts).await?;
-    Ok(facts)
+    let plan = plan(&facts);
+
+    // Compare the plan with the accident.
+    let accident = accident::with_related(&survey.ledger, accident, |loss| survey.is_absent(loss));
+    let missing = survey.beyond(&plan, &accident);
+    let refusal = match request.is_forced {
+        true => None,
+        false => refusal(cluster, &survey, &plan, &accident, &missing).await?,
+    };
+    let mut advice = survey.others(&plan, &accident, request.window.is_some());
+    advice.extend(conflicts(&survey, &plan, &accident));
+    let is_known = |loss: &Loss| loss.object.as_ref().is_none_or(|it| !it.is_terminating);
+    if survey.ledger.iter(&missing).any(is_known) {
+        advice.push(Advice::Needed(
+            "To bring back the whole accident, run:".to_owned(),
+            survey.undelete(&accident),
+        ));
+    } else {
+        advice.extend(survey.rollbacks(&plan.objects, &accident).await?);
+    }
+    Ok(Undelete {
+        first_revision,
+        last_revision,
+        revision: cluster.revision,
+        notes,
+        refusal,
+        missing: survey.ledger.iter(&missing).map(|loss| loss.key.clone()).collect(),
+        is_cut_off: is_cut_off || !survey.ledger.iter(&missing).all(is_known),
+        plan,
+        advice,
+    })
 }
 
-/// Returns the further objects that the wanted objects owned in their namespaces, directly or through others.
-///
-/// Also returns all encrypted objects there, because their owners are unknown.
-async fn dependents(
-    source: &Source<'_>,
-    root: &str,
-    wanted: &State,
-    revision: i64,
-) -> Result<State, UndoError> {
-    let owners = objects_in(root, wanted);
-    let mut namespaces = BTreeMap::<String, BTreeSet<String>>::new();
-    for namespace in owners.values().filter_map(|object| object.path.scope()) {
-        namespaces.entry(namespace.root).or_default().insert(namespace.name);
-    }
-    let mut candidates = State::new();
-    for (root, names) in namespaces {
-        let is_owned = |kv: &KeyValue| {
-            let object = Object::read(&root, &kv.key, &kv.value);
-            !wanted.contains_key(&kv.key)
-                && object.is_some_and(|it| it.is_encrypted || !it.owners.is_empty())
-        };
-        let selection = Selection::Namespaces { root: root.clone(), names };
-        candidates.extend(source.state(&selection, revision, is_owned).await?);
+async fn choose_window<'a>(
+    cluster: Cluster<'a>,
+    sources: Vec<Source<'a>>,
+    catalog: Option<&Catalog>,
+    request: &'a UndeleteRequest,
+    window: Window,
+) -> Result<Chosen<'a>, UndoError> {
+    let UndeleteRequest { selection, root, backup, .. } = request;
+    let mut notes = sources[0].notes(cluster);
+    let revisions = window.resolve(backup.as_ref(), catalog, &mut notes).await?;
+    let since = *revisions.start();
+    let sources = window::chain(cluster, sources, since);
+    let sources = Vec::from_iter(&sources);
+    let history = History(&sources);
+    let survey = Survey::read(cluster, history, selection, root, since).await?;
+    let coverage = &survey.ledger.coverage;
+    let accident = accident::within(&survey.ledger, selection, &revisions);
+    let end = history.last().last_revision();
+    if accident.is_empty() {
+        return Err(UndoError::Refused(format!(
+            "found no such deletion since revision {since} in the history, which has the revisions {} to {end}; {}",
+            coverage.oldest,
+            guess::remedy(selection)
+        )));
     }
 
-    // Each round adds one generation.
-    let mut rest = objects_in(root, &candidates);
-    let mut generation = owners;
-    while !generation.is_empty() {
-        let uids = rules::by_uid(&generation);
-        let is_child = |_: &Bytes, it: &mut Object| {
-            it.owners.iter().any(|it| uids.contains_key(it.uid.as_str()))
-        };
-        let children = rest.extract_if(.., is_child).collect();
-        generation = children;
+    for gap in coverage.gaps.iter().filter(|gap| *gap.end() >= since) {
+        notes.push(format!(
+            "No source has the revisions {} to {}. Keys that were deleted then come back with their earlier values.",
+            gap.start(),
+            gap.end()
+        ));
     }
-    candidates.retain(|key, _| rest.get(key).is_none_or(|object| object.is_encrypted));
-    Ok(candidates)
+    let wanted = history.versions(&versions(&survey, accident.clone())).await?;
+    Ok(Chosen {
+        facts: Facts { wanted, ..Facts::default() },
+        accident,
+        first_revision: since,
+        last_revision: end.min(*revisions.end()),
+        is_cut_off: !coverage.has_state_before(since),
+        survey,
+        notes,
+    })
+}
+
+async fn choose_deletion<'a>(
+    cluster: Cluster<'a>,
+    sources: Vec<Source<'a>>,
+    request: &'a UndeleteRequest,
+) -> Result<Chosen<'a>, UndoError> {
+    let UndeleteRequest { selection, root, choice, .. } = request;
+    let mut facts = Facts::default();
+    let mut guesses = Vec::new();
+    for part in selection.parts() {
+        guesses.push(guess::guess(cluster, &sources, &part, request, &mut facts).await?);
+    }
+    let first_revision = guesses.iter().map(|it| it.deletion.first.revision).min().unwrap_or(0);
+    let bounds = guesses.iter().map(|it| {
+        if choice.since_revision.is_some() { it.deletion.last } else { it.deletion.first }
+    });
+    let last_revision = bounds.map(|moment| moment.revision).max().unwrap_or(0);
+
+    // The ledger knows more than the guess: the contents of a namespace or a CRD, and the routine of controllers.
+    let sources = window::chain(cluster, sources, first_revision);
+    let sources = Vec::from_iter(&sources);
+    let history = History(&sources);
+    let survey = Survey::read(cluster, history, selection, root, first_revision).await?;
+    let ledger = &survey.ledger;
+    let mut consequences = LossSet::new();
+    let mut accident = LossSet::new();
+    for guess::Guess { deletion, .. } in &guesses {
+        consequences.extend(accident::of_guess(ledger, selection, deletion));
+        accident.extend(match choice.since_revision {
+            Some(since) => accident::within(
+                ledger,
+                selection,
+                &(since..=choice.revision.unwrap_or(last_revision)),
+            ),
+            None => accident::around(ledger, selection, deletion),
+        });
+    }
+    accident.extend(&consequences);
+    if !accident.is_empty() {
+        let routine = ledger
+            .losses
+            .iter()
+            .filter(|it| it.is_routine && it.began_by.revision >= first_revision);
+        facts.expired = routine.map(|loss| loss.key.clone()).collect();
+    }
+    consequences.retain(|position| !facts.wanted.contains_key(&ledger.losses[*position].key));
+    if ledger
+        .iter(&consequences)
+        .any(|loss| loss.matters() && !loss.is_endpoints() && survey.is_gone(loss))
+    {
+        facts.wanted.extend(history.versions(&versions(&survey, consequences)).await?);
+    }
+    Ok(Chosen {
+        facts,
+        survey,
+        accident,
+        first_revision,
+        last_revision,
+        is_cut_off: guesses.iter().any(|guess| guess.is_cut_off),
+        notes: guesses.into_iter().flat_map(|guess| guess.notes).collect(),
+    })
+}
+
+/// Returns the `mod_revision` that each key had before its first loss.
+fn versions(survey: &Survey<'_>, losses: LossSet) -> BTreeMap<Bytes, i64> {
+    let first = survey.ledger.first_of_each_key(losses);
+    survey.ledger.iter(&first).map(|loss| (loss.key.clone(), loss.mod_revision)).collect()
+}
+
+async fn refusal(
+    cluster: Cluster<'_>,
+    survey: &Survey<'_>,
+    plan: &Plan,
+    accident: &LossSet,
+    missing: &LossSet,
+) -> Result<Option<Refusal>, UndoError> {
+    if let Some(refusal) = survey.unfinished(plan, accident).await? {
+        return Ok(Some(refusal));
+    }
+
+    // A part of an accident can do harm that the whole does not.
+    let makers = plan.objects.values().filter(|it| it.path.resource == "statefulsets");
+    let makers: BTreeSet<&str> = makers.map(|object| object.path.namespace.as_str()).collect();
+    let displaced =
+        survey.ledger.iter(missing).filter(|loss| is_claim(loss) && survey.is_absent(loss));
+    let displaced = displaced.filter(|loss| makers.contains(loss.namespace()));
+    let mut reasons: Vec<String> = displaced
+        .map(|loss| {
+            format!(
+                "the plan lacks {}, so a StatefulSet may create an empty PVC in its place",
+                text::key(&loss.key)
+            )
+        })
+        .collect();
+    reasons.extend(stale_collector(cluster, plan).await?);
+    let again = (!accident.is_empty())
+        .then(|| Advice::Needed("Then go on with:".to_owned(), survey.undelete(accident)));
+    Ok(Refusal::of(reasons, Vec::from_iter(again)))
+}
+
+fn is_claim(loss: &Loss) -> bool {
+    loss.object.as_ref().is_some_and(|it| matches!(it.details, Details::Claim { .. }))
+}
+
+/// Returns the choices for keys that a client has created anew. Only the user knows which version is right.
+fn conflicts(survey: &Survey<'_>, plan: &Plan, accident: &LossSet) -> Vec<Advice> {
+    let taken = plan.skipped.iter().filter(|(_, why)| *why == Obstacle::Exists);
+    let taken: BTreeSet<&Bytes> = taken.map(|(change, _)| &change.key).collect();
+    let ledger = &survey.ledger;
+    let mut losses = ledger.first_of_each_key(accident.clone());
+    losses.retain(|position| taken.contains(&ledger.losses[*position].key));
+    if losses.is_empty() {
+        return Vec::new();
+    }
+    let keys = counted(losses.len() as u64, "key", "keys");
+    let mut advice = vec![Advice::Text(format!(
+        "A client, such as a GitOps tool, has created {keys} anew. Keep the new versions, or pause that client."
+    ))];
+    let (claims, others): (LossSet, LossSet) =
+        losses.iter().partition(|it| is_claim(&ledger.losses[**it]));
+    let text = "To replace the new versions by the old ones, run";
+    advice.extend(survey.revert(&others).map(|step| Advice::Optional(text.to_owned(), step)));
+    let text = match claims.is_empty() {
+        true => "After replacing or deleting a new version, run",
+        false => {
+            "A new PVC has another volume. To get the old volume back, save the new data, delete that PVC, and run"
+        }
+    };
+    advice.push(Advice::Optional(text.to_owned(), survey.undelete(accident)));
+    advice
 }

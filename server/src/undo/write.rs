@@ -26,6 +26,8 @@ use crate::client::{Connection, FailoverClient};
 const BATCH_BYTES_MAX: usize = 256 << 10;
 /// The writer stops at this many denied keys, because each denial costs requests and a line in the audit log.
 const DENIALS_MAX: usize = 100;
+/// The time for the API server to serve a restored CRD. Until then, the garbage collector takes its objects as absent.
+const DEFINITION_PAUSE: std::time::Duration = std::time::Duration::from_secs(2);
 /// A larger spool moves to a temporary file.
 const SPOOL_MEMORY_BYTES_MAX: usize = 16 << 20;
 /// Refusals that may concern only some keys of a transaction.
@@ -65,7 +67,14 @@ impl<'a, E: From<UndoError>> Writer<'a, E> {
 
     pub(crate) async fn write_plan(&mut self, plan: Plan) -> Result<(), E> {
         self.write_batches(plan.plain.into_iter().map(Ok)).await?;
+        let mut has_new_definition = false;
         for changes in plan.transactions {
+            let mut paths = changes.iter().filter_map(|it| Some(&plan.objects.get(&it.key)?.path));
+            if has_new_definition && paths.clone().any(|path| path.definition_key().is_some()) {
+                tokio::time::sleep(DEFINITION_PAUSE).await;
+                has_new_definition = false;
+            }
+            has_new_definition |= paths.any(|path| path.is_definition());
             self.write(changes, true).await?;
         }
         Ok(())

@@ -130,9 +130,22 @@ impl<'a> Stretch<'a> {
 
     /// Returns the time from which the stretch has all revisions.
     pub(crate) fn first_ms(&self) -> i64 {
+        self.root().map_or(0, |root| root.time_ms)
+    }
+
+    pub(crate) fn first_revision(&self) -> i64 {
+        self.root().map_or(self.end.revision, |root| root.identity.revision)
+    }
+
+    /// Whether the earlier timelines end in an abandoned history.
+    pub(crate) fn has_diverged(&self) -> bool {
+        self.end.timeline.name.reason == super::Reason::Diverged
+    }
+
+    fn root(&self) -> Option<BaseName> {
         let timeline = self.end.timeline;
         let run = timeline.runs().into_iter().find(|run| run.contains(&self.end.revision));
-        run.and_then(|run| timeline.root(&run)).map_or(0, |root| root.time_ms)
+        run.and_then(|run| timeline.root(&run)).map(|root| root.to_owned())
     }
 
     /// Passes the events in order. Returns the oldest revision whose state they give.

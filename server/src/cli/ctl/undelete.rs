@@ -4,18 +4,25 @@ use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt as _;
 
 use bytes::Bytes;
-use clap::{Arg, ArgMatches, Command, value_parser};
+use clap::{Arg, ArgAction, ArgMatches, Command, value_parser};
 use quorate_proto::input;
 
 use super::args::{all, flag, is_set, with_words, words};
 use super::client::Client;
 use super::encode::Json;
 use super::output::{Format, Output, Reply, Text};
+use super::revert::advice::{Advisor, names};
 use super::revert::report::{FORMATS, Line, Note};
-use super::revert::{source, unwritten, with_remedy};
+use super::revert::{force_arg, source, summary, unwritten, with_remedy};
 use super::{Failure, say};
 use crate::config::time_ms;
-use crate::undo::{Change, Choice, Obstacle, Selection, UndeleteRequest, Writer, plan_undelete};
+use crate::text::counted;
+use crate::undo::{
+    Bound, Change, Choice, Obstacle, Plan, Selection, Undelete, UndeleteRequest, Window, Writer,
+    plan_undelete,
+};
+
+const GRANTS: &str = "These objects grant access. Check that none was revoked on purpose:";
 
 pub(super) fn command() -> Command {
     let arg =
@@ -23,7 +30,8 @@ pub(super) fn command() -> Command {
     let revision = |name, help| arg(name, "NUMBER", help).value_parser(input::existing_revision);
     with_words("undelete", "[KEY]", "Brings back a deleted key, prefix or Kubernetes namespace. Writes only with --yes")
         .after_help(
-            "The keys come back as they were just before the latest deletion. The command never replaces an existing \
+            "With --since, all keys come back that were deleted since, and several keys may be named. Otherwise the \
+             keys come back as they were just before the latest deletion. The command never replaces an existing \
              key. After an interruption, repeat it.",
         )
         .args([
@@ -33,45 +41,63 @@ pub(super) fn command() -> Command {
                 .require_equals(true)
                 .default_missing_value("true")
                 .value_parser(value_parser!(OsString)),
-            arg("namespace", "NAME", "Bring back this Kubernetes namespace, or the objects that were deleted in it"),
+            arg("namespace", "NAME", "Bring back this Kubernetes namespace, or the objects that were deleted in it; may be repeated")
+                .action(ArgAction::Append),
+            arg("since", "WHEN", "Bring back all that was deleted from this revision or time on; a time needs an archive as --source")
+                .value_parser(bound).allow_hyphen_values(true).conflicts_with_all(["revision", "time", "since-revision"]),
+            arg("until", "WHEN", "With --since, leave out deletions that began after this revision or time")
+                .value_parser(bound).allow_hyphen_values(true).requires("since"),
             revision("revision", "Choose the latest deletion that began at or before this revision"),
             arg("time", "TIME", "Choose the latest deletion that began at or before this time; needs an archive as --source")
                 .value_parser(time_ms).allow_hyphen_values(true),
             revision("since-revision", "Take all deletes from this revision on as one deletion"),
             flag("yes", "Write the keys, after showing them"),
+            force_arg(),
         ])
         .args(source::args())
+}
+
+/// Reads a plain number as a revision, and all else as a time.
+fn bound(text: &str) -> Result<Bound, input::InputError> {
+    match input::revision(text) {
+        Ok(_) => input::existing_revision(text).map(Bound::Revision),
+        Err(_) => time_ms(text).map(Bound::TimeMs),
+    }
 }
 
 pub(super) async fn run(client: &Client, args: &ArgMatches) -> Result<(), Failure> {
     let output = client.options.output.check::<Totals>()?;
     let request = request(args).await?;
     let found = plan_undelete(&client.failover, &request).await;
-    let found = found.map_err(|error| unwritten(error.into()))?;
-    let plan = found.plan;
+    let mut found = found.map_err(|error| unwritten(error.into()))?;
+    let mut objects = found.written();
+    let plan = std::mem::take(&mut found.plan);
 
-    // The keys that need attention come last.
+    // A deletion that goes on has no final plan to show.
+    if found.refusal.is_none() || plan.unfinished.is_empty() {
+        print_plan(output, &plan, &request)?;
+        found.notes.iter().try_for_each(|text| output.print(&Note { key: None, text }))?;
+    }
+    let mut advisor = Advisor::new(args, found.revision);
+    if let Some(refusal) = &found.refusal {
+        return Err(advisor.refuse(refusal));
+    }
+
+    // Write, and print the totals also after a failure.
     let mut totals = Totals {
         revision: found.first_revision,
         planned: plan.changes().count() as u64,
         present: plan.present,
         ..Totals::default()
     };
-    let skipped =
-        |is_fine: bool| plan.skipped.iter().filter(move |(_, why)| is_intended(why) == is_fine);
-    skipped(true).try_for_each(|(change, why)| totals.skip(output, change, why))?;
-    plan.changes().try_for_each(|change| {
-        output.print(&Line { change, obstacle: None, show_key: crate::text::key })
-    })?;
-    skipped(false).try_for_each(|(change, why)| totals.skip(output, change, why))?;
-    plan.warnings
-        .iter()
-        .try_for_each(|(key, text)| output.print(&Note { key: Some(key), text }))?;
-    found.notes.iter().try_for_each(|text| output.print(&Note { key: None, text }))?;
-
+    plan.skipped.iter().for_each(|(_, why)| totals.count(why));
     let mut written = Ok(());
     if is_set(args, "yes") {
-        let mut report = |change: &Change, why: Obstacle| totals.skip(output, change, &why);
+        let mut report = |change: &Change, why: Obstacle| {
+            objects.forget(&change.key);
+            totals.count(&why);
+            output.print(&line(change, Some(&why)))
+        };
         let mut writer = Writer::new(&client.failover, &request.root, &mut report);
         written = writer.write_plan(plan).await;
         totals.restored = Some(writer.written);
@@ -81,26 +107,76 @@ pub(super) async fn run(client: &Client, args: &ArgMatches) -> Result<(), Failur
         with_remedy(failure, "; the undelete is incomplete; to finish it, repeat the command")
     })?;
     printed?;
-    if totals.restored.is_none() && totals.planned > 0 {
-        let revision = if request.choice.since_revision.is_some() {
-            found.last_revision
-        } else {
-            found.first_revision
-        };
-        say(&format!(
-            "To write these keys, add --yes. With --revision {revision}, a later deletion cannot take their place."
+
+    // Check the result.
+    if totals.restored.is_some() {
+        advisor.watch(&client.failover, &objects).await?;
+    } else if totals.planned > 0 {
+        let revision = found.last_revision;
+        say(&match request.window {
+            Some(_) => format!(
+                "To write these keys, add --yes. With --since {} --until {revision}, the plan stays the same.",
+                found.first_revision
+            ),
+            None => format!(
+                "To write these keys, add --yes. With --revision {revision}, a later deletion cannot take their place."
+            ),
+        });
+    }
+    conclude(&found, &totals, &mut advisor)
+}
+
+/// The keys that need attention come last.
+fn print_plan(output: Output, plan: &Plan, request: &UndeleteRequest) -> Result<(), Failure> {
+    let skipped = |is_fine: bool| {
+        let skipped = plan.skipped.iter().filter(move |(_, why)| is_intended(why) == is_fine);
+        skipped.map(|(change, why)| line(change, Some(why)))
+    };
+    let is_apart =
+        |line: &Line<'_>| request.window.is_some() && plan.grants_access(&line.change.key);
+    let (grants, others): (Vec<_>, Vec<_>) =
+        plan.changes().map(|it| line(it, None)).partition(is_apart);
+    summary::print(output, &request.root, &Vec::from_iter(skipped(true).chain(others)))?;
+    if !grants.is_empty() {
+        output.print(&Note { key: None, text: GRANTS })?;
+        grants.iter().try_for_each(|line| output.print(line))?;
+    }
+    summary::print(output, &request.root, &Vec::from_iter(skipped(false)))?;
+    let warnings = summary::warnings(output, &plan.warnings);
+    warnings.iter().try_for_each(|(key, text)| output.print(&Note { key: Some(key), text }))
+}
+
+fn line<'a>(change: &'a Change, obstacle: Option<&'a Obstacle>) -> Line<'a> {
+    Line { change, obstacle, show_key: crate::text::key }
+}
+
+/// Counts the keys that are still missing, and prints the next steps. Fails unless the accident is undone.
+fn conclude(found: &Undelete, totals: &Totals, advisor: &mut Advisor<'_>) -> Result<(), Failure> {
+    let missing = counted(totals.failed + found.missing.len() as u64, "key", "keys");
+    let bound = if found.is_cut_off { "at least " } else { "" };
+    say(&format!("Still missing from this accident after the plan: {bound}{missing}."));
+    if totals.failed > 0 {
+        advisor.explain_skips(totals.has_hazard);
+    }
+    advisor.advise(&found.advice);
+
+    let mut reasons = Vec::new();
+    if totals.failed > 0 {
+        reasons.push(format!(
+            "keys that cannot come back: {}; see the lines with `skip`",
+            totals.failed
         ));
+    } else if totals.planned + totals.present == 0 {
+        reasons.push("no key of this deletion can come back".to_owned());
     }
-    match totals.failed {
-        0 if totals.planned + totals.present == 0 => {
-            Err(Failure::new(Failure::ERROR, "no key of this deletion can come back"))
-        }
-        0 => Ok(()),
-        keys => Err(Failure::new(
-            Failure::ERROR,
-            format!("keys that cannot come back: {keys}; see the lines with `skip`"),
-        )),
+    if !found.missing.is_empty() {
+        reasons.push(format!("the plan lacks {}", names(&found.missing)));
     }
+    if found.is_cut_off {
+        let text = "the history begins too late, so more keys may be missing; name an older archive or snapshot with --source";
+        reasons.push(text.to_owned());
+    }
+    if reasons.is_empty() { Ok(()) } else { Err(Failure::new(Failure::ERROR, reasons.join("; "))) }
 }
 
 /// Whether a complete undelete leaves such a key out.
@@ -115,12 +191,17 @@ async fn request(args: &ArgMatches) -> Result<UndeleteRequest, Failure> {
     let is_prefix = prefix.is_some();
     keys.extend(prefix.filter(|value| value != "true").map(|value| Bytes::from(value.into_vec())));
 
+    let window = window(args)?;
+
     // An unset shell variable must not select the whole store.
-    let selection = match (&keys[..], args.get_one::<String>("namespace")) {
-        ([key], None) if !key.is_empty() && is_prefix => Selection::Prefix(key.clone()),
-        ([key], None) if !key.is_empty() => Selection::Keys([key.clone()].into()),
-        ([], Some(name)) if !is_prefix && !name.is_empty() && !name.contains('/') => {
-            Selection::Namespaces { root: root.clone(), names: [name.clone()].into() }
+    let names = Vec::from_iter(args.get_many::<String>("namespace").into_iter().flatten().cloned());
+    let is_name = |name: &String| !name.is_empty() && !name.contains('/');
+    let are_keys = (keys.len() == 1 || window.is_some()) && keys.iter().all(|key| !key.is_empty());
+    let selection = match (&keys[..], &names[..]) {
+        ([key], []) if are_keys && is_prefix => Selection::Prefix(key.clone()),
+        ([_, ..], []) if are_keys && !is_prefix => Selection::Keys(keys.into_iter().collect()),
+        ([], [_, ..]) if !is_prefix && names.iter().all(is_name) => {
+            Selection::Namespaces { root: root.clone(), names: names.into_iter().collect() }
         }
         _ => {
             return Err(Failure::arguments(
@@ -136,7 +217,28 @@ async fn request(args: &ArgMatches) -> Result<UndeleteRequest, Failure> {
     if choice.revision.zip(choice.since_revision).is_some_and(|(last, first)| last < first) {
         return Err(Failure::arguments("--revision must not be less than --since-revision"));
     }
-    Ok(UndeleteRequest { selection, choice, root, backup: source::open(args).await? })
+    let backup = source::open(args).await?;
+    Ok(UndeleteRequest {
+        selection,
+        window,
+        choice,
+        root,
+        backup,
+        is_forced: is_set(args, "force"),
+    })
+}
+
+fn window(args: &ArgMatches) -> Result<Option<Window>, Failure> {
+    let Some(&since) = args.get_one("since") else { return Ok(None) };
+    match (since, args.get_one("until").copied()) {
+        (Bound::Revision(first), Some(Bound::Revision(last)))
+        | (Bound::TimeMs(first), Some(Bound::TimeMs(last)))
+            if last < first =>
+        {
+            Err(Failure::arguments("--until must not be before --since"))
+        }
+        (since, until) => Ok(Some(Window { since, until })),
+    }
 }
 
 /// The numbers of keys.
@@ -150,12 +252,14 @@ struct Totals {
     present: u64,
     left_out: u64,
     failed: u64,
+    /// Whether `--force` would write a skipped key.
+    has_hazard: bool,
 }
 
 impl Totals {
-    fn skip(&mut self, output: Output, change: &Change, why: &Obstacle) -> Result<(), Failure> {
+    fn count(&mut self, why: &Obstacle) {
         *(if is_intended(why) { &mut self.left_out } else { &mut self.failed }) += 1;
-        output.print(&Line { change, obstacle: Some(why), show_key: crate::text::key })
+        self.has_hazard |= why.is_hazard();
     }
 }
 
@@ -163,7 +267,7 @@ impl Reply for Totals {
     const FORMATS: &'static [Format] = FORMATS;
 
     fn simple(&self, text: &mut Text) {
-        let Self { revision, planned, restored, present, left_out, failed } = self;
+        let Self { revision, planned, restored, present, left_out, failed, .. } = self;
         let rest = format!("{present} back already, {left_out} left out, {failed} in conflict");
         let keys = match restored {
             Some(restored) => format!("{restored} restored, {rest}"),

@@ -10,14 +10,19 @@
 //! ```
 
 mod cbor;
+pub(super) mod hazards;
+pub(super) mod helm;
 mod object;
 pub(super) mod order;
+pub(super) mod routine;
 pub(super) mod rules;
 
-pub(super) use self::object::{Details, Object, Owner};
+pub(crate) use self::helm::Release;
+pub(super) use self::object::{Details, Object, Owner, Reference};
 
 pub(super) const NAMESPACES: &str = "namespaces";
 pub(super) const SERVICES: &str = "services/specs";
+pub(super) const ADDRESSES: &str = "ipaddresses";
 const ENDPOINTS: &str = "services/endpoints";
 const CLAIMS: &str = "persistentvolumeclaims";
 const DEFINITIONS: &str = "apiextensions.k8s.io/customresourcedefinitions";
@@ -84,6 +89,24 @@ impl Path {
         let is_built_in =
             ["services", "apiextensions.k8s.io", "apiregistration.k8s.io"].contains(&group);
         (!is_built_in).then(|| self.key_of(DEFINITIONS, "", &format!("{plural}.{group}")))
+    }
+
+    pub(super) fn is_definition(&self) -> bool {
+        self.resource == DEFINITIONS
+    }
+
+    /// Returns the prefix of all objects of the same resource.
+    pub(super) fn resource_prefix(&self) -> bytes::Bytes {
+        self.key_of(&self.resource, "", "")
+    }
+
+    /// Returns the key of the Service to which Endpoints belong.
+    pub(super) fn service_key(&self) -> Option<bytes::Bytes> {
+        (self.resource == ENDPOINTS).then(|| self.key_of(SERVICES, &self.namespace, &self.name))
+    }
+
+    pub(super) fn claim_key(&self, claim: &Reference) -> bytes::Bytes {
+        self.key_of(CLAIMS, &claim.namespace, &claim.name)
     }
 
     /// Returns the key of a PersistentVolume.

@@ -9,7 +9,7 @@ use serde::de::{DeserializeOwned, IgnoredAny};
 use serde::{Deserialize, Deserializer};
 use serde_json::Value;
 
-use super::{CLAIMS, Path, SERVICES, cbor};
+use super::{CLAIMS, DEFINITIONS, Path, Release, SERVICES, cbor, helm};
 
 const PROTOBUF: &[u8] = b"k8s\0";
 const ENCRYPTED: &[u8] = b"k8s:enc:";
@@ -18,7 +18,13 @@ const ENCRYPTED: &[u8] = b"k8s:enc:";
 #[derive(Clone, Debug)]
 pub(in crate::undo) struct Object {
     pub(in crate::undo) path: Path,
-    pub(in crate::undo) is_encrypted: bool,
+    /// The provider and the name of the encryption key, such as `aescbc:v1:key1`. Empty for a readable object.
+    pub(in crate::undo) cipher: String,
+    pub(in crate::undo) api_version: String,
+    /// The Helm release that has made the object.
+    pub(in crate::undo) release: Option<Release>,
+    /// Whether the object is a hook of Helm, which Helm deletes after its use.
+    pub(in crate::undo) is_hook: bool,
     pub(in crate::undo) uid: String,
     pub(in crate::undo) is_terminating: bool,
     pub(in crate::undo) owners: Vec<Owner>,
@@ -37,15 +43,30 @@ pub(in crate::undo) enum Details {
         volume: String,
     },
     Volume {
-        claim_uid: String,
+        claim: Reference,
         is_retained: bool,
+        is_released: bool,
     },
     Deployment {
         is_paused: bool,
     },
     Job {
         is_finished: bool,
+        has_ttl: bool,
     },
+    Definition {
+        versions: BTreeSet<String>,
+        is_namespaced: bool,
+    },
+    Lease {
+        holder: String,
+    },
+    /// A record of a Helm release.
+    Record {
+        is_uninstalled: bool,
+    },
+    /// The token of a ServiceAccount.
+    Token,
 }
 
 /// Declares messages that have the same fields in protobuf and in JSON.
@@ -95,8 +116,26 @@ messages! {
         #[prost(message, optional, tag = "4")] claim_ref: Option<Reference>,
         #[prost(string, tag = "5")] persistent_volume_reclaim_policy: String,
     }
-    struct Reference {
-        #[prost(string, tag = "4")] uid: String,
+    pub(in crate::undo) struct Reference {
+        #[prost(string, tag = "2")] pub(in crate::undo) namespace: String,
+        #[prost(string, tag = "3")] pub(in crate::undo) name: String,
+        #[prost(string, tag = "4")] pub(in crate::undo) uid: String,
+    }
+    struct VolumeStatus {
+        #[prost(string, tag = "1")] phase: String,
+    }
+    struct Tags {
+        #[prost(btree_map = "string, string", tag = "11")] labels: BTreeMap<String, String>,
+        #[prost(btree_map = "string, string", tag = "12")] annotations: BTreeMap<String, String>,
+    }
+    struct Tagged {
+        #[prost(message, optional, tag = "1")] metadata: Option<Tags>,
+    }
+    struct LeaseSpec {
+        #[prost(string, tag = "1")] holder_identity: String,
+    }
+    struct JobSpec {
+        #[prost(int32, optional, tag = "8")] ttl_seconds_after_finished: Option<i32>,
     }
     struct DeploymentSpec {
         #[prost(bool, tag = "7")] paused: bool,
@@ -160,6 +199,22 @@ impl Body {
         }
     }
 
+    fn tags(&self) -> Tags {
+        let tagged = match self {
+            Self::Protobuf(bytes) => Tagged::decode(&bytes[..]).ok(),
+            Self::Json(json) => Tagged::deserialize(json).ok(),
+        };
+        tagged.and_then(|tagged| tagged.metadata).unwrap_or_default()
+    }
+
+    /// The API server stores a CRD as JSON or CBOR.
+    fn definition(&self) -> Option<Details> {
+        let Self::Json(json) = self else { return None };
+        let versions = json["spec"]["versions"].as_array()?.iter();
+        let versions = versions.filter_map(|it| Some(it["name"].as_str()?.to_owned())).collect();
+        Some(Details::Definition { versions, is_namespaced: json["spec"]["scope"] != "Cluster" })
+    }
+
     /// Returns `spec` or `status`.
     fn part<T: Message + Default + DeserializeOwned>(&self, name: &str) -> T {
         let part = match self {
@@ -171,14 +226,31 @@ impl Body {
         part.unwrap_or_default()
     }
 
-    fn details(&self, resource: &str) -> Details {
-        match resource {
+    fn details(&self, path: &Path, tags: &Tags) -> Details {
+        match path.resource.as_str() {
+            DEFINITIONS => self.definition().unwrap_or(Details::None),
+            "leases" => Details::Lease { holder: self.part::<LeaseSpec>("spec").holder_identity },
+            "secrets" if helm::record(path).is_some() => Details::Record {
+                is_uninstalled: tags
+                    .labels
+                    .get("status")
+                    .is_some_and(|it| it.starts_with("uninstall")),
+            },
+            "secrets" if tags.annotations.contains_key("kubernetes.io/service-account.name") => {
+                Details::Token
+            }
             SERVICES => service(self.part("spec")),
             CLAIMS => Details::Claim { volume: self.part::<ClaimSpec>("spec").volume_name },
             "persistentvolumes" => {
                 let spec: VolumeSpec = self.part("spec");
                 let is_retained = spec.persistent_volume_reclaim_policy == "Retain";
-                Details::Volume { claim_uid: spec.claim_ref.unwrap_or_default().uid, is_retained }
+                let VolumeStatus { phase } = self.part("status");
+                let is_released = phase == "Released" || phase == "Failed";
+                Details::Volume {
+                    claim: spec.claim_ref.unwrap_or_default(),
+                    is_retained,
+                    is_released,
+                }
             }
             "deployments" => {
                 Details::Deployment { is_paused: self.part::<DeploymentSpec>("spec").paused }
@@ -188,6 +260,7 @@ impl Body {
                 let mut met = conditions.iter().filter(|it| it.status == "True");
                 Details::Job {
                     is_finished: met.any(|it| it.name == "Complete" || it.name == "Failed"),
+                    has_ttl: self.part::<JobSpec>("spec").ttl_seconds_after_finished.is_some(),
                 }
             }
             _ => Details::None,
@@ -207,10 +280,15 @@ fn service(spec: ServiceSpec) -> Details {
 impl Object {
     /// Returns `None` for any other value. A readable object reveals its own root, if that is not `root`.
     pub(in crate::undo) fn read(root: &str, key: &[u8], value: &[u8]) -> Option<Self> {
-        if value.starts_with(ENCRYPTED) {
+        if let Some(rest) = value.strip_prefix(ENCRYPTED) {
+            let path = Path::parse(root, key).or_else(|| secret_path(key))?;
+            let mut parts = rest.split(|byte| *byte == b':').map(String::from_utf8_lossy);
             return Some(Self {
-                path: Path::parse(root, key).or_else(|| secret_path(key))?,
-                is_encrypted: true,
+                release: helm::record(&path).map(|(release, _)| release),
+                path,
+                cipher: [(); 3].map(|()| parts.next().unwrap_or_default()).join(":"),
+                api_version: String::new(),
+                is_hook: false,
                 uid: String::new(),
                 is_terminating: false,
                 owners: Vec::new(),
@@ -229,13 +307,36 @@ impl Object {
             };
             paths(key).find(|path| fits(path) && is_meant(path))
         })?;
+        let tags = body.tags();
         Some(Self {
-            details: body.details(&path.resource),
+            details: body.details(&path, &tags),
+            release: helm::record(&path).map(|(release, _)| release).or_else(|| tags.release()),
+            is_hook: tags.annotations.contains_key("helm.sh/hook"),
             path,
-            is_encrypted: false,
+            cipher: String::new(),
+            api_version: version,
             uid: metadata.uid,
             is_terminating: metadata.deletion_timestamp.is_some(),
             owners: metadata.owner_references,
+        })
+    }
+
+    pub(in crate::undo) fn is_encrypted(&self) -> bool {
+        !self.cipher.is_empty()
+    }
+
+    /// Returns the `apiVersion` without its group.
+    pub(super) fn version(&self) -> &str {
+        self.api_version.rsplit('/').next().unwrap_or_default()
+    }
+}
+
+impl Tags {
+    fn release(&self) -> Option<Release> {
+        let namespace = self.annotations.get("meta.helm.sh/release-namespace")?.clone();
+        Some(Release {
+            namespace,
+            name: self.annotations.get("meta.helm.sh/release-name")?.clone(),
         })
     }
 }

@@ -19,7 +19,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 
 use super::rules::{Objects, by_uid, is_precious};
-use super::{DEFINITIONS, ENDPOINTS, Object};
+use super::{DEFINITIONS, Details, ENDPOINTS, Object};
 
 /// The built-in resources whose controllers create, start or need other objects.
 const ACTIVE: [&str; 11] = [
@@ -51,8 +51,17 @@ fn stage(object: &Object) -> Stage {
         "serviceaccounts" => Stage::Account,
         resource if ACTIVE.contains(&resource) => Stage::Workload,
         _ if object.path.definition_key().is_some() => Stage::Owner,
+        // A volume before its PVC would be released.
+        _ if matches!(object.details, Details::Volume { is_retained: false, .. }) => {
+            Stage::Workload
+        }
         _ => Stage::Data,
     }
+}
+
+/// Whether the object may own an encrypted object, whose references are unreadable.
+pub(in crate::undo) fn is_likely_owner(object: &Object) -> bool {
+    stage(object) >= Stage::Owner && !matches!(object.details, Details::Volume { .. })
 }
 
 /// Returns the keys in `objects` that must exist before an object: its namespace and its owners.
@@ -87,7 +96,7 @@ pub(in crate::undo) fn transactions(objects: &Objects) -> Vec<Vec<&Bytes>> {
     let mut transactions = Vec::new();
     for mut group in groups {
         // An encrypted object may depend on any other, so it comes last.
-        group.sort_by_key(|key| (objects[*key].is_encrypted, !is_precious(&objects[*key])));
+        group.sort_by_key(|key| (objects[*key].is_encrypted(), !is_precious(&objects[*key])));
         let mut keys = Vec::new();
         let mut stack: Vec<(&Bytes, bool)> =
             group.into_iter().rev().map(|key| (key, false)).collect();
@@ -108,7 +117,8 @@ pub(in crate::undo) fn transactions(objects: &Objects) -> Vec<Vec<&Bytes>> {
 fn groups(objects: &Objects) -> Vec<Vec<&Bytes>> {
     let by_uid = by_uid(objects);
     let mut first_encrypted = BTreeMap::new();
-    for (key, object) in objects.iter().filter(|(_, it)| it.is_encrypted && !it.path.is_namespace())
+    for (key, object) in
+        objects.iter().filter(|(_, it)| it.is_encrypted() && !it.path.is_namespace())
     {
         first_encrypted.entry(object.path.scope()).or_insert(key);
     }
@@ -118,10 +128,10 @@ fn groups(objects: &Objects) -> Vec<Vec<&Bytes>> {
         let path = &object.path;
         let mut partners: Vec<&Bytes> =
             object.owners.iter().filter_map(|it| by_uid.get(it.uid.as_str()).copied()).collect();
-        if path.resource == "serviceaccounts" && path.name == "default" {
+        if super::routine::is_default_account(object) {
             let namespace = path.namespace_key().and_then(|key| objects.get_key_value(&key));
             partners.extend(namespace.map(|(key, _)| key));
-        } else if !path.is_namespace() && (object.is_encrypted || stage(object) >= Stage::Owner) {
+        } else if !path.is_namespace() && (object.is_encrypted() || is_likely_owner(object)) {
             // The owner of an encrypted object is unknown, so the object joins all likely owners in its namespace.
             partners.extend(first_encrypted.get(&path.scope()).copied());
         }

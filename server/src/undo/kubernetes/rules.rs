@@ -7,7 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
-use super::{CLAIMS, Details, ENDPOINTS, Object, SERVICES};
+use super::hazards::{Encodings, undecodable};
+use super::{CLAIMS, Details, ENDPOINTS, Object};
 use crate::text::quote;
 use crate::undo::plan::Obstacle;
 
@@ -52,8 +53,10 @@ pub(in crate::undo) fn remade(objects: &Objects) -> BTreeSet<Bytes> {
             });
             is_routine(object) && is_only && !is_paused
         }
-        ENDPOINTS => objects
-            .get(&object.path.key_of(SERVICES, &object.path.namespace, &object.path.name))
+        ENDPOINTS => object
+            .path
+            .service_key()
+            .and_then(|key| objects.get(&key))
             .is_some_and(|it| matches!(it.details, Details::Service { has_selector: true, .. })),
         _ => is_routine(object),
     };
@@ -87,7 +90,7 @@ pub(in crate::undo) fn remade(objects: &Objects) -> BTreeSet<Bytes> {
 }
 
 pub(in crate::undo) fn by_uid(objects: &Objects) -> BTreeMap<&str, &Bytes> {
-    let readable = objects.iter().filter(|(_, object)| !object.is_encrypted);
+    let readable = objects.iter().filter(|(_, object)| !object.is_encrypted());
     readable.map(|(key, object)| (object.uid.as_str(), key)).collect()
 }
 
@@ -97,6 +100,8 @@ pub(in crate::undo) struct Surroundings<'a> {
     by_uid: BTreeMap<&'a str, &'a Bytes>,
     /// The Service that has each address and node port.
     addresses: BTreeMap<(&'a str, &'a str), &'a Bytes>,
+    /// From Kubernetes 1.33 on, IPAddress objects reserve the address of a restored Service at once.
+    has_address_objects: bool,
 }
 
 impl<'a> Surroundings<'a> {
@@ -107,7 +112,8 @@ impl<'a> Surroundings<'a> {
                 used.extend(addresses.iter().map(|it| ((&object.path.root[..], &it[..]), key)));
             }
         }
-        Self { objects, by_uid: by_uid(objects), addresses: used }
+        let has_address_objects = objects.values().any(|it| it.path.resource == super::ADDRESSES);
+        Self { objects, by_uid: by_uid(objects), addresses: used, has_address_objects }
     }
 
     /// Returns the key of an unfinished deletion that would delete the object again.
@@ -139,7 +145,7 @@ impl<'a> Surroundings<'a> {
             self.by_uid.contains_key(uid)
                 || planned_uids.contains_key(uid)
                 || all.any(|it| {
-                    it.is_encrypted
+                    it.is_encrypted()
                         && it.path.name == owner.name
                         && owner.may_be_in(&it.path.resource)
                 })
@@ -160,13 +166,32 @@ impl<'a> Surroundings<'a> {
         })
     }
 
+    /// Returns the harm that the return of an object may do. `live` describes the other objects of its resource.
+    pub(in crate::undo) fn hazard(
+        &self,
+        object: &Object,
+        planned: &Objects,
+        live: Option<&Encodings>,
+    ) -> Option<Obstacle> {
+        let find = |key: &Bytes| self.objects.get(key).or_else(|| planned.get(key));
+        if let Details::Volume { claim, is_retained: false, is_released } = &object.details {
+            let is_bound = |it: &Object| it.is_encrypted() || it.uid == claim.uid;
+            let has_claim = find(&object.path.claim_key(claim)).is_some_and(is_bound);
+            if *is_released || !claim.uid.is_empty() && !has_claim {
+                return Some(Obstacle::Reclaimed);
+            }
+        }
+        let definition = object.path.definition_key().and_then(|key| find(&key));
+        undecodable(object, live?, definition).map(Obstacle::Undecodable)
+    }
+
     /// Returns a fact about a restored object that the undo cannot mend.
     pub(in crate::undo) fn warning(&self, object: &Object, planned: &Objects) -> Option<String> {
         let find = |key: &Bytes| self.objects.get(key).or_else(|| planned.get(key));
         let has_control_plane = find(&object.path.default_namespace_key()).is_some();
         let definition = object.path.definition_key().filter(|key| find(key).is_none());
         match &object.details {
-            _ if object.is_encrypted => Some(
+            _ if object.is_encrypted() => Some(
                 "the API server has encrypted it, so its owners and its deletionTimestamp are unknown; \
                  the API server still needs that encryption key"
                     .to_owned(),
@@ -178,11 +203,17 @@ impl<'a> Surroundings<'a> {
             Details::Volume { .. } => {
                 Some("only the object comes back; check that its storage still exists".to_owned())
             }
-            Details::Job { is_finished: false } => {
+            Details::Job { is_finished: false, .. } => {
                 Some("the Job had not finished, so it will run again".to_owned())
+            }
+            Details::Service { addresses, .. } if !self.has_address_objects && !addresses.is_empty() => {
+                Some("the API server reserves its address and node ports again within 3 minutes; create no other Service until then".to_owned())
             }
             Details::Service { addresses, .. } if addresses.iter().any(|it| it.contains("port")) => {
                 Some("the API server reserves its node ports again within 3 minutes; create no other node port until then".to_owned())
+            }
+            _ if object.path.resource == "minions" => {
+                Some("check that its machine still exists, and that no other Node has its podCIDR".to_owned())
             }
             _ => definition
                 .filter(|_| has_control_plane)
@@ -196,8 +227,8 @@ fn volume_warning(claim: &Object, key: &Bytes, volume: Option<&Object>) -> Strin
         None => {
             "is gone, so the PVC will be Lost; undelete the volume if its storage was retained, or else delete the PVC"
         }
-        Some((Details::Volume { claim_uid, .. }, _))
-            if !["", &claim.uid].contains(&claim_uid.as_str()) =>
+        Some((Details::Volume { claim: bound, .. }, _))
+            if !["", &claim.uid].contains(&bound.uid.as_str()) =>
         {
             "now belongs to another PVC, so this PVC will be Lost"
         }

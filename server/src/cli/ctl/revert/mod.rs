@@ -1,15 +1,18 @@
 //! `revert`: puts keys back to an earlier state. [`crate::undo`] plans and writes, and this command prints.
 
+pub(super) mod advice;
 pub(super) mod report;
 pub(super) mod source;
+pub(super) mod summary;
 
 use std::os::unix::ffi::OsStringExt as _;
 
 use clap::{Arg, ArgMatches};
 use quorate_proto::input::is_age;
 
+use self::advice::Advisor;
 use self::report::{Line, Note, Totals};
-use super::args::{all, integer, is_set, words};
+use super::args::{all, flag, integer, is_set, words};
 use super::client::Client;
 use super::{Failure, say};
 use crate::backup::archive::{Target, time_text};
@@ -24,7 +27,14 @@ pub(super) fn args() -> impl Iterator<Item = Arg> {
         .value_parser(time_ms)
         .allow_hyphen_values(true)
         .help("Give the keys the values and leases of this time; needs an archive as --source");
-    std::iter::once(time).chain(source::args())
+    [force_arg(), time].into_iter().chain(source::args())
+}
+
+pub(super) fn force_arg() -> Arg {
+    flag(
+        "force",
+        "Write Kubernetes objects even if that may harm the API server, a volume or another object",
+    )
 }
 
 pub(super) async fn run(client: &Client, args: &ArgMatches) -> Result<(), Failure> {
@@ -43,16 +53,23 @@ pub(super) async fn run(client: &Client, args: &ArgMatches) -> Result<(), Failur
         }
         Ok::<_, Failure>(())
     };
-    let Revert { from_revision, to_revision, notes, plan } =
+    let Revert { from_revision, to_revision, notes, plan, revision, refusal, written: mut objects } =
         Revert::read(&client.failover, &request, &mut take).await.map_err(unwritten)?;
     totals.from_revision = from_revision;
     totals.to_revision = to_revision;
     plan.changes().try_for_each(|change| totals.print(output, change, None))?;
     plan.skipped.iter().try_for_each(|(change, why)| totals.print(output, change, Some(why)))?;
     notes.iter().try_for_each(|text| output.print(&Note { key: None, text }))?;
-    for (key, text) in &plan.warnings {
+    for (key, text) in &summary::warnings(output, &plan.warnings) {
         // Scripts of earlier releases expect only keys and totals on standard output.
         say(&Note { key: Some(key), text }.line(output.hex));
+    }
+    let mut advisor = Advisor::new(args, revision);
+    if let Some(refusal) = refusal {
+        return Err(advisor.refuse(&refusal));
+    }
+    if totals.has_hazard {
+        advisor.explain_skips(true);
     }
     if !is_set(args, "yes") {
         output.print(&totals)?;
@@ -65,7 +82,10 @@ pub(super) async fn run(client: &Client, args: &ArgMatches) -> Result<(), Failur
     }
 
     // Write, and print the totals also after a failure.
-    let mut report = |change: &Change, why: Obstacle| totals.print(output, change, Some(&why));
+    let mut report = |change: &Change, why: Obstacle| {
+        objects.forget(&change.key);
+        totals.print(output, change, Some(&why))
+    };
     let mut writer = Writer::new(&client.failover, &request.root, &mut report);
     let written = match writer.write_spool(spool).await {
         Ok(()) => writer.write_plan(plan).await,
@@ -81,6 +101,7 @@ pub(super) async fn run(client: &Client, args: &ArgMatches) -> Result<(), Failur
         with_remedy(failure, &remedy)
     })?;
     printed?;
+    advisor.watch(&client.failover, &objects).await?;
     match totals.skipped {
         0 => Ok(()),
         keys => Err(Failure::new(Failure::ERROR, format!("keys that were not reverted: {keys}"))),
@@ -147,7 +168,14 @@ async fn request<'a>(
         return Err(Failure::arguments("--from-revision must not be less than --to-revision"));
     }
     let backup = source::open(args).await?;
-    Ok(RevertRequest { selection, target, from_revision, root: source::root(args), backup })
+    Ok(RevertRequest {
+        selection,
+        target,
+        from_revision,
+        root: source::root(args),
+        backup,
+        is_forced: is_set(args, "force"),
+    })
 }
 
 #[cfg(test)]

@@ -22,6 +22,10 @@ fn name(obstacle: &Obstacle) -> &'static str {
         Obstacle::OwnerGone(_) => "owner_gone",
         Obstacle::AddressInUse(_) => "address_in_use",
         Obstacle::Prerequisite => "prerequisite",
+        Obstacle::Unfinished => "unfinished",
+        Obstacle::Undecodable(_) => "undecodable",
+        Obstacle::Reclaimed => "reclaimed",
+        Obstacle::Current => "current",
     }
 }
 
@@ -48,6 +52,15 @@ fn explain(obstacle: &Obstacle, change: &Change) -> String {
             format!("{user}; delete that Service and repeat the command, or create this Service anew")
         }
         Obstacle::Prerequisite => "its namespace or its owner was skipped".to_owned(),
+        Obstacle::Unfinished => "it is still terminating".to_owned(),
+        Obstacle::Undecodable(reason) => {
+            format!("the API server may be unable to read it, and then to start: {reason}")
+        }
+        Obstacle::Reclaimed => {
+            "it lost its PVC and is not retained, so its driver erases it; restore a backup of the volume"
+                .to_owned()
+        }
+        Obstacle::Current => "it records a present leader or attachment".to_owned(),
     }
 }
 
@@ -98,7 +111,12 @@ pub(in crate::cli::ctl) struct Line<'a> {
 }
 
 impl Line<'_> {
-    fn action(&self) -> &'static str {
+    /// Returns the text after a skipped key.
+    pub(super) fn reason(&self) -> Option<String> {
+        self.obstacle.map(|obstacle| format!(": {}", explain(obstacle, self.change)))
+    }
+
+    pub(super) fn action(&self) -> &'static str {
         match (self.obstacle, &self.change.value, self.change.read_mod_revision) {
             (Some(_), ..) => "skip",
             (None, None, _) => "delete",
@@ -114,8 +132,8 @@ impl Reply for Line<'_> {
     fn simple(&self, text: &mut Text) {
         let Change { key, lease, read_lease, .. } = self.change;
         let key = key_text(key, text.hex, self.show_key);
-        let remark = match self.obstacle {
-            Some(obstacle) => format!(": {}", explain(obstacle, self.change)),
+        let remark = match self.reason() {
+            Some(reason) => reason,
             None if (*lease, *read_lease) == (0, 0) => String::new(),
             None => format!(" (lease {} -> {})", lease_name(*read_lease), lease_name(*lease)),
         };
@@ -147,6 +165,8 @@ pub(super) struct Totals {
     /// `None` without `--yes`.
     pub(super) reverted: Option<u64>,
     pub(super) skipped: u64,
+    /// Whether `--force` would write a skipped key.
+    pub(super) has_hazard: bool,
 }
 
 impl Totals {
@@ -158,6 +178,7 @@ impl Totals {
         obstacle: Option<&Obstacle>,
     ) -> Result<(), Failure> {
         *(if obstacle.is_some() { &mut self.skipped } else { &mut self.planned }) += 1;
+        self.has_hazard |= obstacle.is_some_and(Obstacle::is_hazard);
         output.print(&Line { change, obstacle, show_key: quote })
     }
 }
@@ -166,7 +187,7 @@ impl Reply for Totals {
     const FORMATS: &'static [Format] = FORMATS;
 
     fn simple(&self, text: &mut Text) {
-        let Self { from_revision, to_revision, planned, reverted, skipped } = self;
+        let Self { from_revision, to_revision, planned, reverted, skipped, .. } = self;
         let keys = match reverted {
             Some(reverted) => format!("{reverted} reverted, {skipped} skipped"),
             None => format!("{planned} to revert, {skipped} to skip; nothing was written"),

@@ -1,0 +1,209 @@
+//! Prints the next steps of `revert` and `undelete` on standard error, as commands that a shell takes unchanged.
+
+use std::collections::BTreeSet;
+use std::os::unix::ffi::OsStrExt as _;
+
+use bytes::Bytes;
+use clap::ArgMatches;
+use clap::parser::ValueSource;
+
+use super::super::args::globals;
+use super::super::{Failure, say};
+use super::with_remedy;
+use crate::client::FailoverClient;
+use crate::text::{self, counted, shell_word};
+use crate::undo::{Advice, Refusal, Selection, Step, WATCH_TIME, Written};
+
+/// A message names at most this many reasons or keys.
+const NAMED_MAX: usize = 10;
+/// These flags are not repeated, because they are secret or concern only the output.
+const UNREPEATED: [&str; 5] = ["password", "auth-jwt-token", "write-out", "hex", "debug"];
+const RETAIN: &str = r#"'{"spec":{"persistentVolumeReclaimPolicy":"Retain"}}'"#;
+
+pub(in crate::cli::ctl) struct Advisor<'a> {
+    args: &'a ArgMatches,
+    /// The name for a snapshot.
+    file: String,
+    /// Whether the user was asked to save that snapshot, which later commands then read.
+    has_snapshot: bool,
+}
+
+impl<'a> Advisor<'a> {
+    pub(in crate::cli::ctl) fn new(args: &'a ArgMatches, revision: i64) -> Self {
+        Self { args, file: format!("undo-{revision}.db"), has_snapshot: false }
+    }
+
+    /// Returns the failure for a harmful plan. The snapshot comes first, because compaction goes on meanwhile.
+    pub(in crate::cli::ctl) fn refuse(&mut self, refusal: &Refusal) -> Failure {
+        let reasons = abridged(refusal.reasons.iter().cloned()).join(";\n");
+        let mut lines = vec![format!("{reasons}; nothing was written"), self.snapshot()];
+        lines.extend(refusal.advice.iter().map(|advice| self.line(advice)));
+        lines.push("--force overrides this refusal.".to_owned());
+        Failure::new(Failure::ERROR, lines.join("\n"))
+    }
+
+    /// Prints the steps for skipped keys, whose old versions a compaction would remove.
+    pub(in crate::cli::ctl) fn explain_skips(&mut self, has_hazard: bool) {
+        say(&self.snapshot());
+        if has_hazard {
+            say(
+                "Each line with `skip` has its reason. --force writes the objects that were skipped as harmful.",
+            );
+        }
+    }
+
+    pub(in crate::cli::ctl) fn advise(&self, advice: &[Advice]) {
+        advice.iter().for_each(|advice| say(&self.line(advice)));
+    }
+
+    /// Fails if a controller takes a written object away.
+    pub(in crate::cli::ctl) async fn watch(
+        &mut self,
+        client: &FailoverClient,
+        written: &Written,
+    ) -> Result<(), Failure> {
+        if written.is_empty() {
+            return Ok(());
+        }
+        say(&format!("Watching the objects for {} s.", WATCH_TIME.as_secs()));
+        let remedy =
+            "; the objects were written, but not watched; repeat the command to check them";
+        let taken =
+            written.watch(client).await.map_err(|error| with_remedy(error.into(), remedy))?;
+        if taken.is_empty() {
+            return Ok(());
+        }
+        let lines = [
+            format!("a controller has deleted {} again: {}", counted(taken.len() as u64, "object", "objects"), names(&taken)),
+            self.snapshot(),
+            "Pause the operator or the GitOps tool that manages them. For an object with an owner, restart \
+             kube-controller-manager. Then repeat the command."
+                .to_owned(),
+        ];
+        Err(Failure::new(Failure::ERROR, lines.join("\n")))
+    }
+
+    fn snapshot(&mut self) -> String {
+        self.has_snapshot = true;
+        format!(
+            "Save the history now, before a compaction removes it:\n  quorate ctl snapshot save {}{}",
+            self.file,
+            self.connection()
+        )
+    }
+
+    fn line(&self, advice: &Advice) -> String {
+        match advice {
+            Advice::Text(text) => text.clone(),
+            Advice::Needed(text, step) => format!("{text}\n  {}", self.command(step)),
+            Advice::Optional(text, step) => format!("{text} `{}`", self.command(step)),
+        }
+    }
+
+    fn command(&self, step: &Step) -> String {
+        let store = self.given(["etcd-prefix"]) + &self.connection();
+        let mut source = self.given(["source", "timeline", "backup-key-file"]);
+        match step {
+            Step::Undelete { selection, window } => {
+                if source.is_empty() && self.has_snapshot {
+                    source = format!(" --source={}", self.file);
+                }
+                let flags =
+                    format!(" --since={} --until={}{source}{store}", window.start(), window.end());
+                format!(
+                    "quorate ctl undelete{}",
+                    with_selection(selection, &super::source::root(self.args), &flags)
+                )
+            }
+            Step::Revert { keys, to_revision, is_compacted } => {
+                let source = if *is_compacted { &source } else { "" };
+                format!(
+                    "quorate ctl revert{}",
+                    with_keys(keys, &format!(" --to-revision={to_revision}{source}{store}"))
+                )
+            }
+            Step::RetainVolume { name } => {
+                format!("kubectl patch {} --patch {RETAIN}", word(format!("pv/{name}")))
+            }
+            Step::HelmRollback { release, number } => {
+                // An annotation may have any text, which must not pass for a flag.
+                let end = if release.name.starts_with('-') { " --" } else { "" };
+                format!(
+                    "helm rollback --namespace={}{end} {} {number}",
+                    word(&release.namespace),
+                    word(&release.name)
+                )
+            }
+        }
+    }
+
+    /// Returns the flags that lead to the cluster. A flag beside its environment variable would be an error.
+    fn connection(&self) -> String {
+        let globals = globals();
+        let has_variable = |name: &str| {
+            let variable = format!("ETCDCTL_{}", name.to_uppercase().replace('-', "_"));
+            std::env::var_os(variable).is_some_and(|value| !value.is_empty())
+        };
+        let names = globals.iter().map(|flag| flag.get_id().as_str());
+        self.given(names.filter(|name| !UNREPEATED.contains(name) && !has_variable(name)))
+    }
+
+    /// Returns those flags that the user has typed, each after a space.
+    fn given<'b>(&self, names: impl IntoIterator<Item = &'b str>) -> String {
+        let is_typed = |name: &&str| self.args.value_source(name) == Some(ValueSource::CommandLine);
+        let flag = |name: &str| {
+            let values =
+                self.args.get_raw(name).into_iter().flatten().map(|value| value.as_bytes());
+            let mut value = values.collect::<Vec<_>>().join(&b',');
+            if name == "user" {
+                value.truncate(value.iter().position(|byte| *byte == b':').unwrap_or(value.len()));
+            }
+            format!(" --{name}={}", word(value))
+        };
+        names.into_iter().filter(is_typed).map(flag).collect()
+    }
+}
+
+fn with_selection(selection: &Selection, root: &str, flags: &str) -> String {
+    match selection {
+        Selection::Keys(keys) => with_keys(keys, flags),
+        // `undelete` takes no empty prefix.
+        Selection::Prefix(prefix) if prefix.is_empty() => {
+            format!(" --prefix {}{flags}", word(format!("{root}/")))
+        }
+        Selection::Prefix(prefix) => {
+            format!(" --prefix{}", with_keys(&[prefix.clone()].into(), flags))
+        }
+        Selection::Namespaces { names, .. } => names
+            .iter()
+            .map(|name| format!(" --namespace={}", word(name)))
+            .chain([flags.to_owned()])
+            .collect(),
+    }
+}
+
+/// Puts the flags last where possible, so that the user can append `--yes`. No argument can have a NUL.
+fn with_keys(keys: &BTreeSet<Bytes>, flags: &str) -> String {
+    let words = keys.iter().filter_map(|key| shell_word(key)).collect::<Vec<_>>().join(" ");
+    match keys.iter().any(|key| key.starts_with(b"-")) {
+        true => format!("{flags} -- {words}"),
+        false => format!(" {words}{flags}"),
+    }
+}
+
+fn word(bytes: impl AsRef<[u8]>) -> String {
+    shell_word(bytes.as_ref()).unwrap_or_else(|| "''".to_owned())
+}
+
+/// Returns the first keys, and the number of the others.
+pub(in crate::cli::ctl) fn names<'a>(keys: impl IntoIterator<Item = &'a Bytes>) -> String {
+    abridged(keys.into_iter().map(|key| text::key(key))).join(", ")
+}
+
+fn abridged(mut items: impl Iterator<Item = String>) -> Vec<String> {
+    let mut shown: Vec<String> = items.by_ref().take(NAMED_MAX).collect();
+    shown.extend(
+        Some(items.count()).filter(|rest| *rest > 0).map(|rest| format!("and {rest} more")),
+    );
+    shown
+}

@@ -1,0 +1,72 @@
+//! Shortens a long plan for a reader: counts instead of keys, and each warning once. JSON always has every key.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+
+use super::super::Failure;
+use super::super::output::{Format, Output};
+use super::report::{Line, Note};
+use crate::text::{self, counted};
+
+/// A longer list of Kubernetes objects becomes a count for each namespace and kind.
+const OBJECT_LINES_MAX: usize = 1000;
+/// A warning that concerns more keys is printed once.
+const EQUAL_WARNINGS_MAX: usize = 5;
+
+/// Prints lines of a plan. `root` is the `--etcd-prefix` of Kubernetes.
+pub(in crate::cli::ctl) fn print(
+    output: Output,
+    root: &str,
+    lines: &[Line<'_>],
+) -> Result<(), Failure> {
+    let kinds: Vec<_> = lines.iter().map(|line| line.change.kind(root)).collect();
+    let is_long =
+        output.format == Format::Simple && kinds.iter().flatten().count() > OBJECT_LINES_MAX;
+    let mut counts = BTreeMap::<_, u64>::new();
+    for (line, kind) in lines.iter().zip(kinds) {
+        match kind.filter(|_| is_long) {
+            Some(kind) => *counts.entry((line.action(), kind, line.reason())).or_default() += 1,
+            None => output.print(line)?,
+        }
+    }
+    for ((action, (namespace, resource), reason), count) in counts {
+        let place = match namespace.is_empty() {
+            true => String::new(),
+            false => format!(" in the namespace {}", text::key(namespace.as_bytes())),
+        };
+        let text = format!(
+            "{count} {}{place} to {action}{}",
+            text::key(resource.as_bytes()),
+            reason.unwrap_or_default()
+        );
+        output.print(&Note { key: None, text: &text })?;
+    }
+    if is_long {
+        output.print(&Note { key: None, text: "--write-out=json lists each key." })?;
+    }
+    Ok(())
+}
+
+/// Returns the warnings to print. The first key stands for many with an equal warning.
+pub(in crate::cli::ctl) fn warnings(
+    output: Output,
+    all: &[(Bytes, String)],
+) -> Vec<(&Bytes, String)> {
+    let mut counts = BTreeMap::<&str, usize>::new();
+    all.iter().for_each(|(_, text)| *counts.entry(text).or_default() += 1);
+    let mut shown = Vec::new();
+    for (key, text) in all {
+        let Some(&count) = counts.get(text.as_str()) else { continue };
+        if count <= EQUAL_WARNINGS_MAX || output.format != Format::Simple {
+            shown.push((key, text.clone()));
+        } else {
+            counts.remove(text.as_str());
+            shown.push((
+                key,
+                format!("{text} (also {})", counted(count as u64 - 1, "other key", "other keys")),
+            ));
+        }
+    }
+    shown
+}

@@ -1,0 +1,301 @@
+//! Reads the losses in and around a selection, and compares them with the cluster: which keys are still missing?
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+
+use super::advice::{self, Advice, KEYS_MAX, Refusal, Step};
+use super::cluster::if_permitted;
+use super::history::History;
+use super::kubernetes::rules::{self, Objects};
+use super::kubernetes::{Details, Object, Release, helm};
+use super::ledger::{Ledger, Loss, LossSet};
+use super::plan::{Plan, still_terminating};
+use super::{Cluster, Selection, UndoError, accident};
+use crate::mvcc::stored::KeyValue;
+use crate::text::counted;
+
+pub(super) struct Survey<'a> {
+    cluster: Cluster<'a>,
+    selection: &'a Selection,
+    root: String,
+    pub(super) ledger: Ledger,
+    /// The lost keys that exist now.
+    live: BTreeMap<Bytes, Option<Box<Object>>>,
+    /// The cluster's oldest revision.
+    oldest: i64,
+}
+
+impl<'a> Survey<'a> {
+    pub(super) async fn read(
+        cluster: Cluster<'a>,
+        history: History<'_, '_>,
+        selection: &'a Selection,
+        root: &str,
+        since: i64,
+    ) -> Result<Self, UndoError> {
+        let (root, ledger) = read_widest(history, selection, root, since).await?;
+        let oldest = cluster.oldest_revision().await?;
+        let mut survey = Self { cluster, selection, root, ledger, live: BTreeMap::new(), oldest };
+        survey.mark_pruned_records().await?;
+        let lost = survey.ledger.losses.iter().filter(|loss| !loss.is_routine);
+        let keys = lost.map(|loss| loss.key.clone()).collect();
+        let take = |it: KeyValue| {
+            let object = Object::read(&survey.root, &it.key, &it.value);
+            survey.live.insert(Bytes::copy_from_slice(&it.key), object.map(Box::new));
+        };
+        cluster.visit(&Selection::Keys(keys), cluster.revision, take).await?;
+        Ok(survey)
+    }
+
+    /// Helm deletes the oldest record at each upgrade. A later record that has outlived the delete shows that.
+    async fn mark_pruned_records(&mut self) -> Result<(), UndoError> {
+        let record = |loss: &Loss| helm::record(&loss.object.as_ref()?.path);
+        let lost: BTreeSet<(Release, u64)> = self.ledger.losses.iter().filter_map(record).collect();
+        let mut survivors = BTreeMap::new();
+        for release in BTreeSet::from_iter(lost.iter().map(|(release, _)| release)) {
+            let mut live = self.records(release).await?;
+            live.retain(|number, _| !lost.contains(&(release.clone(), *number)));
+            survivors.insert(release, live);
+        }
+        for loss in self.ledger.losses.iter_mut().filter(|loss| loss.causes.is_empty()) {
+            let Some((release, number)) = record(loss) else { continue };
+            let mut later =
+                survivors[&release].range(number..).map(|(_, it)| it.numbers.create_revision);
+            if later.any(|created| created <= loss.began_by.revision) {
+                loss.is_routine = true;
+                loss.object = None;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the live records of a release by their numbers.
+    async fn records(&self, release: &Release) -> Result<BTreeMap<u64, KeyValue>, UndoError> {
+        let mut records = BTreeMap::new();
+        let take = |it: KeyValue| {
+            let record =
+                Object::read(&self.root, &it.key, &it.value).and_then(|it| helm::record(&it.path));
+            records.extend(record.filter(|(of, _)| of == release).map(|(_, number)| (number, it)));
+        };
+        let selection = Selection::Prefix(release.records_prefix(&self.root));
+        if_permitted(self.cluster.visit(&selection, 0, take).await)?;
+        Ok(records)
+    }
+
+    /// Whether the key is absent, terminates, or holds another object.
+    pub(super) fn is_gone(&self, loss: &Loss) -> bool {
+        match (self.live.get(&loss.key), &loss.object) {
+            (Some(Some(live)), Some(lost)) if !live.is_encrypted() && !lost.is_encrypted() => {
+                live.is_terminating || live.uid != lost.uid
+            }
+            (live, _) => live.is_none(),
+        }
+    }
+
+    pub(super) fn is_absent(&self, loss: &Loss) -> bool {
+        self.live.get(&loss.key).is_none_or(|it| it.as_ref().is_some_and(|it| it.is_terminating))
+    }
+
+    /// Keeps the losses that are still missing after a plan, and that the plan does not mention.
+    pub(super) fn beyond(&self, plan: &Plan, losses: &LossSet) -> LossSet {
+        let skipped = plan.skipped.iter().filter(|(_, why)| *why != super::Obstacle::Terminating);
+        let changes = plan.changes().chain(skipped.map(|(change, _)| change));
+        let mentioned: BTreeSet<&Bytes> = changes.map(|change| &change.key).collect();
+        let object = |loss: &Loss| Some((loss.key.clone(), *loss.object.clone()?));
+        let remade = rules::remade(&self.ledger.iter(losses).filter_map(object).collect());
+        let is_missing = |position: &usize| {
+            let loss = &self.ledger.losses[*position];
+            let is_covered = mentioned.contains(&loss.key) || remade.contains(&loss.key);
+            loss.matters() && !loss.is_leased && self.is_gone(loss) && !is_covered
+        };
+        self.ledger.first_of_each_key(losses.iter().copied().filter(is_missing).collect())
+    }
+
+    pub(super) fn undelete(&self, losses: &LossSet) -> Step {
+        advice::undelete(&self.ledger, self.selection, losses)
+    }
+
+    /// Returns the revert to the state before some losses. It leaves out later keys, because it would delete them.
+    pub(super) fn revert(&self, losses: &LossSet) -> Option<Step> {
+        let caused = self.ledger.with_causes(losses.clone());
+        let first = self.ledger.iter(&caused).map(|it| it.began.revision).find(|it| *it > 0)?;
+        let known = self
+            .ledger
+            .iter(losses)
+            .filter(|it| it.began.revision > 0 && it.create_revision < first);
+        let keys: BTreeSet<Bytes> = known.map(|loss| loss.key.clone()).take(KEYS_MAX).collect();
+        let to_revision = first - 1;
+        (!keys.is_empty()).then_some(Step::Revert {
+            keys,
+            to_revision,
+            is_compacted: to_revision < self.oldest,
+        })
+    }
+
+    /// Counts the keys that are gone, but that may have been deleted on purpose.
+    pub(super) fn others(&self, plan: &Plan, accident: &LossSet, has_bounds: bool) -> Vec<Advice> {
+        let ledger = &self.ledger;
+        let known: BTreeSet<&Bytes> = ledger.iter(accident).map(|loss| &loss.key).collect();
+        let is_other =
+            |it: &Loss| !known.contains(&it.key) && it.began.revision > 0 && self.is_absent(it);
+        let first = ledger.iter(accident).next().map(|loss| loss.began);
+        let last = ledger.iter(accident).last().map(|loss| loss.began_by);
+        let is_near = |it: &Loss| {
+            first.zip(last).is_some_and(|(first, last)| {
+                first.closely_follows(it.began_by) && it.began.closely_follows(last)
+            })
+        };
+        let is_selected = |loss: &Loss| accident::is_selected(self.selection, loss);
+        let inside = ledger.select(|it| !has_bounds && is_other(it) && is_selected(it));
+        let outside = ledger.select(|it| is_other(it) && !is_selected(it) && is_near(it));
+        let groups =
+            [(inside, "at other times"), (outside, "outside the selection at about that time")];
+        let advise = |(losses, place): (LossSet, &str)| {
+            let gone = Some(self.beyond(plan, &losses)).filter(|it| !it.is_empty())?;
+            let keys = counted(gone.len() as u64, "key", "keys");
+            let text =
+                format!("Deleted {place}, and still gone: {keys}. If that was a mistake too, run");
+            Some(Advice::Optional(text, self.undelete(&gone)))
+        };
+        groups.into_iter().filter_map(advise).collect()
+    }
+
+    /// Returns the refusal while objects of an accident terminate, with the steps that save their volumes.
+    pub(super) async fn unfinished(
+        &self,
+        plan: &Plan,
+        accident: &LossSet,
+    ) -> Result<Option<Refusal>, UndoError> {
+        if plan.unfinished.is_empty() {
+            return Ok(None);
+        }
+        let ledger = &self.ledger;
+        let mut advice = self.retain_volumes(plan).await?;
+
+        // A revert stops the deletion of a PVC. But a terminating namespace or owner would delete that PVC again.
+        let has_data = |it: &Loss| {
+            it.object.as_ref().is_some_and(|it| {
+                matches!(it.details, Details::Claim { .. } | Details::Volume { .. })
+            })
+        };
+        let is_settled =
+            |it: &Loss| has_data(it) || it.ended.is_some() && !self.live.contains_key(&it.key);
+        let mut saved = LossSet::new();
+        for held in accident
+            .iter()
+            .filter(|it| ledger.losses[**it].ended.is_none() && has_data(&ledger.losses[**it]))
+        {
+            let mut family = ledger.with_consequences(ledger.with_causes([*held].into()));
+            family.retain(|position| ledger.losses[*position].matters());
+            if ledger.iter(&family).all(is_settled) {
+                saved.extend(family);
+            }
+        }
+        let text = "Stop the deletion before its volume is released:";
+        advice.extend(self.revert(&saved).map(|step| Advice::Needed(text.to_owned(), step)));
+
+        let is_saved = |key: &Bytes| ledger.iter(&saved).any(|loss| loss.key == key);
+        let text = match plan.unfinished.iter().all(is_saved) {
+            true => "Then check for further losses:",
+            false => "Check the finalizers of each terminating object, and go on when it is gone:",
+        };
+        advice.push(Advice::Needed(text.to_owned(), self.undelete(accident)));
+        Ok(Refusal::of(plan.unfinished.iter().map(|key| still_terminating(key)).collect(), advice))
+    }
+
+    /// Returns a step for each volume that would be erased at the end of a deletion.
+    async fn retain_volumes(&self, plan: &Plan) -> Result<Vec<Advice>, UndoError> {
+        let mut advice = Vec::new();
+        let take = |it: KeyValue| {
+            let Some(Object { path, details, .. }) = Object::read(&self.root, &it.key, &it.value)
+            else {
+                return;
+            };
+            let Details::Volume { claim, is_retained: false, .. } = details else { return };
+            let keys = [
+                path.claim_key(&claim),
+                path.key_of(super::kubernetes::NAMESPACES, "", &claim.namespace),
+            ];
+            if keys
+                .iter()
+                .any(|key| plan.unfinished.contains(key) || plan.objects.contains_key(key))
+            {
+                let text = "Keep the driver from erasing the volume:".to_owned();
+                advice.push(Advice::Needed(text, Step::RetainVolume { name: path.name }));
+            }
+        };
+        let volumes = Selection::Prefix(format!("{}/persistentvolumes/", self.root).into());
+        if_permitted(self.cluster.visit(&volumes, 0, take).await)?;
+        Ok(advice)
+    }
+
+    /// Returns a rollback for each release of an accident that Helm may still take as uninstalled.
+    pub(super) async fn rollbacks(
+        &self,
+        planned: &Objects,
+        accident: &LossSet,
+    ) -> Result<Vec<Advice>, UndoError> {
+        // The deletion of a namespace marks no record.
+        let requested = self.ledger.iter(accident).filter(|loss| loss.causes.is_empty());
+        let releases: BTreeSet<&Release> =
+            requested.filter_map(|it| it.object.as_ref()?.release.as_ref()).collect();
+        let mut advice = Vec::new();
+        for release in releases {
+            let live = self.records(release).await?.into_values();
+            let live = live.filter_map(|it| Object::read(&self.root, &it.key, &it.value));
+            let own = planned.values().filter(|it| it.release.as_ref() == Some(release)).cloned();
+            let records = live.chain(own).filter_map(|it| Some((helm::record(&it.path)?.1, it)));
+            let Some((number, newest)) = records.max_by_key(|(number, _)| *number) else {
+                continue;
+            };
+            let text = match newest.is_encrypted() {
+                true => "After `helm uninstall`, upgrades of the release fail until you run:",
+                false if helm::is_uninstalled(&newest) => {
+                    "Helm takes the release as uninstalled, so upgrades fail until you run:"
+                }
+                false => continue,
+            };
+            advice.push(Advice::Needed(
+                text.to_owned(),
+                Step::HelmRollback { release: release.clone(), number },
+            ));
+        }
+        Ok(advice)
+    }
+}
+
+/// Reads the losses of all of Kubernetes if the selection has its objects, and if the user may. Also returns their root.
+async fn read_widest(
+    history: History<'_, '_>,
+    selection: &Selection,
+    root: &str,
+    since: i64,
+) -> Result<(String, Ledger), UndoError> {
+    let mut root = root.to_owned();
+    if !selection.common_prefix().starts_with(format!("{root}/").as_bytes()) {
+        let own = read_ledger(history, selection, &root, since).await?;
+        match own.losses.iter().find_map(|loss| loss.object.as_ref()) {
+            Some(object) => root.clone_from(&object.path.root),
+            None => return Ok((root, own)),
+        }
+    }
+    let ledger =
+        match if_permitted(read_ledger(history, &selection.widened(&root), &root, since).await)? {
+            Some(ledger) => ledger,
+            None => read_ledger(history, selection, &root, since).await?,
+        };
+    Ok((root, ledger))
+}
+
+async fn read_ledger(
+    history: History<'_, '_>,
+    selection: &Selection,
+    root: &str,
+    since: i64,
+) -> Result<Ledger, UndoError> {
+    let mut ledger = Ledger::new(root, since);
+    let coverage = history.read(selection, &mut |event| ledger.push(event)).await?;
+    ledger.finish(coverage);
+    Ok(ledger)
+}
