@@ -13,6 +13,9 @@ use super::deletion::{Deletion, Moment};
 use super::kubernetes::{Details, Object, helm, order, routine};
 use super::ledger::{Ledger, Loss, LossSet};
 
+/// Other clients write between the deletes of a loop, so these lie up to this many revisions apart.
+const SERIES_STEP_MAX: i64 = 10;
+
 /// A namespace also has the cluster-scoped objects of its Helm releases.
 pub(super) fn is_selected(selection: &Selection, loss: &Loss) -> bool {
     let release = loss.object.as_ref().and_then(|object| object.release.as_ref());
@@ -53,11 +56,11 @@ pub(super) fn of_guess(ledger: &Ledger, selection: &Selection, deletion: &Deleti
     ledger.with_consequences(losses)
 }
 
-/// Returns the lost Kubernetes objects in the selection that no pause separates from a guessed deletion.
+/// Returns the losses in the selection that no pause separates from a guessed deletion.
 pub(super) fn around(ledger: &Ledger, selection: &Selection, deletion: &Deletion) -> LossSet {
     let guessed = of_guess(ledger, selection, deletion);
     let all = series(ledger, selection);
-    let mut losses = LossSet::new();
+    let mut losses = interrupted(ledger, selection, deletion);
     losses.extend(all.iter().filter(|series| !series.is_disjoint(&guessed)).flatten());
     if guessed.is_empty() && !matches!(selection, Selection::Keys(_)) {
         // The guess has found only the work of controllers. The user means the accident before that work.
@@ -79,6 +82,20 @@ pub(super) fn around(ledger: &Ledger, selection: &Selection, deletion: &Deletion
         return guessed;
     }
     ledger.with_consequences(&losses | &guessed)
+}
+
+/// Returns the series of single deletes that was under way when a backup ended. The guess has only its later part.
+fn interrupted(ledger: &Ledger, selection: &Selection, deletion: &Deletion) -> LossSet {
+    let mut next = deletion.first.revision;
+    let is_in_gap = ledger.coverage.gaps.iter().any(|gap| *gap.start() == next);
+    let is_earlier = |it: &Loss| it.began.revision < next && it.object.is_none() && !it.is_routine;
+    let earlier = ledger.select(|it| is_in_gap && is_earlier(it) && selection.contains(&it.key));
+    let precedes = |position: &usize| {
+        let revision = ledger.losses[*position].began.revision;
+        (1..=SERIES_STEP_MAX).contains(&(std::mem::replace(&mut next, revision) - revision))
+    };
+    let series: LossSet = earlier.into_iter().rev().take_while(precedes).collect();
+    if series.len() > 1 { series } else { LossSet::new() }
 }
 
 /// Splits the selected losses of objects at each pause, and at each creation in their namespace.

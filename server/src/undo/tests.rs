@@ -42,7 +42,7 @@ fn state(words: &str, more: impl IntoIterator<Item = KeyValue>) -> State {
 }
 
 fn planned(wanted: State, current: State) -> Plan {
-    plan(&Facts { wanted, current, ..Facts::default() }).unwrap()
+    plan(&Facts { wanted, current, ..Facts::default() })
 }
 
 fn name(key: &[u8]) -> &str {
@@ -218,7 +218,7 @@ fn unfinished_deletion_is_refused() {
             current: state(current, []),
             ..Facts::default()
         };
-        assert!(plan(&facts).unwrap_err().to_string().contains("still terminating"), "{current}");
+        assert_eq!(Vec::from_iter(plan(&facts).unfinished), [parse(current).key]);
     }
 }
 

@@ -48,6 +48,7 @@ mod strangers;
 mod top;
 mod traces;
 mod undelete;
+mod undo_checks;
 mod usage;
 
 use anyhow::Context as _;

@@ -180,7 +180,12 @@ fn owner_brings_its_dependents() -> Outcome {
         ensure!(stored(server)? == before);
         client.put(secret, "k8s:enc:aescbc:v1:key:")?;
         [owner, secret].iter().try_for_each(|key| client.delete(key))?;
-        expect(server, &format!("undelete --yes {owner}"), 0, &["is encrypted", "1 restored"])
+        expect(
+            server,
+            &format!("undelete --yes {owner}"),
+            1,
+            &["is encrypted", "1 restored", &format!("the plan lacks {secret}")],
+        )
     })
 }
 
