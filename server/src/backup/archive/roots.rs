@@ -218,10 +218,19 @@ impl Policy<'_> {
             heads.extend(current.iter().copied().max_by_key(|it| (it.revision(), it.timeline())));
             heads.extend(current.into_iter().filter(|end| graph.sequence(end).is_none()));
             heads.extend(graph.intact_heads(ends.clone(), is_allowed)?);
-            // A user may go on to delete all snapshots. The archivers' furthest state is then the newest.
+            // A user may go on to delete all snapshots. Then the archivers' furthest state counts, and each fork of it.
             ends.retain(|end| !matches!(end, End::Base(base) if base.is_saved));
             let archived = graph.intact_heads(ends, is_allowed)?;
-            heads.extend(archived.into_iter().max_by_key(|it| (graph.position(it), it.timeline())));
+            let Some(&furthest) =
+                archived.iter().max_by_key(|it| (graph.position(it), it.timeline()))
+            else {
+                continue;
+            };
+            for end in archived {
+                if end == furthest || graph.comes_from(&[furthest], &end)? == Some(false) {
+                    heads.push(end);
+                }
+            }
         }
         Ok(heads)
     }

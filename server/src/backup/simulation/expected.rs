@@ -267,17 +267,18 @@ impl Model<'_> {
         let is_hidden =
             own.is_none() && self.bases().any(|it| it.snapshot.is_some() && is_offline(&it.path));
         let is_plain = self.has_marker && self.cluster.now().epoch == 0;
-        // A write-once bucket takes no copy under the name of a damaged base.
-        let is_name_taken = own.is_some_and(|own| {
-            let mut damaged = self.bases().filter(|it| it.snapshot.is_none() && !it.is_intact);
-            damaged.any(|it| {
-                it.reading.time_ms == own.reading.time_ms && it.last().id == own.last().id
-            })
-        });
-        let is_uncopyable =
-            is_offline(location) || self.shared.store.is_write_once && is_name_taken;
+        let is_uncopyable = is_offline(location) || own.is_some_and(|own| self.blocks_copy(own));
         let may_be_needed = is_uncopyable && !self.is_outlived(location, doomed);
         is_plain && is_replaced && is_current && !may_be_needed && !is_hidden
+    }
+
+    /// Whether a write-once bucket has a damaged base under the name that a copy of a snapshot would get.
+    pub(super) fn blocks_copy(&self, link: &Object) -> bool {
+        let stem = link.path.rsplit_once('-').map_or("", |(stem, _)| stem);
+        let has_chunks = |base: &Object| self.chunks().any(|it| it.timeline == base.timeline);
+        let mut damaged = self.bases().filter(|it| it.snapshot.is_none() && !it.is_intact);
+        self.shared.store.is_write_once
+            && damaged.any(|it| it.path.starts_with(stem) && has_chunks(it))
     }
 
     /// Whether a snapshot is the oldest, and the only archiver has passed all other snapshots. No root needs it then.

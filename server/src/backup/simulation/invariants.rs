@@ -338,8 +338,10 @@ impl World<'_> {
     pub(super) fn check_pruned(&self) -> Checked {
         let model = Model::of(&self.shared);
         let last = model.bases().find(|it| it.snapshot.as_ref() == self.jobs.saved.last());
-        // A damaged link counts as a kept snapshot.
-        let has_older = model.bases().any(|it| it.snapshot.is_some() && !it.is_intact);
+        // A damaged link counts as a kept snapshot, and a snapshot stays while its copy cannot be stored.
+        let has_older = model
+            .bases()
+            .any(|it| it.snapshot.is_some() && (!it.is_intact || model.blocks_copy(it)));
         let Some(last) = last.filter(|_| model.cluster.now().epoch == 0 && !has_older) else {
             return Ok(());
         };

@@ -196,8 +196,13 @@ impl<'a> World<'a> {
             }
         }
         self.check_recovered()?;
-        // A snapshot may have to stay until a corrupt later snapshot is gone. A schedule repeats that deletion.
-        (0..2).try_for_each(|_| self.delete_all_but_last())?;
+        // A snapshot may have to stay until a corrupt later snapshot is gone. A schedule repeats that deletion, and the
+        // history behind that snapshot expires with the next one.
+        self.delete_all_but_last()?;
+        if !self.jobs.doomed.is_empty() {
+            self.save_now(true)?;
+            self.delete_all_but_last()?;
+        }
         self.check_pruned()?;
         self.check_recovered()
     }

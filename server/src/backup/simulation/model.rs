@@ -147,9 +147,10 @@ fn base(cluster: &Cluster, path: String, timeline: TimelineId, reading: Reading)
 }
 
 /// Whether a corrupt link of release 0.2 still leads to its location. Without a snapshot there, the rest has no meaning.
-fn is_valid_without_checksum(link: &Stored) -> bool {
+fn is_valid_without_checksum(link: &Stored, snapshot: Option<&str>) -> bool {
     let is_valid = |it: serde_json::Value| {
-        it["size_bytes"].is_u64() && it["sha256"].is_string() && it["crc32c"].is_null()
+        let is_whole = it["size_bytes"].is_u64() && it["sha256"].is_string();
+        is_whole && it["location"].as_str() == snapshot && it["crc32c"].is_null()
     };
     link.condition == Condition::Corrupt && serde_json::from_slice(&link.bytes).is_ok_and(is_valid)
 }
@@ -211,7 +212,10 @@ impl<'a> Model<'a> {
             let Some(content) = ledger.content(&cluster, path) else { continue };
             let data = content.snapshot.as_ref().map_or(Some(object), |it| stored.get(it));
             // A user may delete a snapshot without its link.
-            if data.is_some() || !is_intact(object) && !is_valid_without_checksum(object) {
+            if data.is_some()
+                || !is_intact(object)
+                    && !is_valid_without_checksum(object, content.snapshot.as_deref())
+            {
                 objects.push(Object {
                     is_intact: is_intact(object) && data.is_some_and(is_intact),
                     is_orphan: content.snapshot.is_none() && !named.contains(&content.timeline),
