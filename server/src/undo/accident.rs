@@ -10,7 +10,7 @@ use bytes::Bytes;
 
 use super::Selection;
 use super::deletion::{Deletion, Moment};
-use super::kubernetes::{Details, Object, helm, order, routine};
+use super::kubernetes::{Details, Object, helm, routine};
 use super::ledger::{Ledger, Loss, LossSet};
 
 /// Other clients write between the deletes of a loop, so these lie up to this many revisions apart.
@@ -36,10 +36,8 @@ pub(super) fn within(
     selection: &Selection,
     window: &RangeInclusive<i64>,
 ) -> LossSet {
-    let is_named =
-        |loss: &Loss| matches!(selection, Selection::Keys(keys) if keys.contains(&loss.key));
-    let timely =
-        ledger.select(|loss| overlaps(loss, window) && (!loss.is_routine || is_named(loss)));
+    let timely = ledger
+        .select(|loss| overlaps(loss, window) && (!loss.is_routine || selection.names(&loss.key)));
     let mut losses = ledger.with_consequences(timely);
     losses.retain(|position| is_selected(selection, &ledger.losses[*position]));
     ledger.with_consequences(losses)
@@ -143,7 +141,7 @@ struct Needs<'a> {
     uids: BTreeSet<&'a str>,
     /// The releases that have lost a record, with the last good write of that record.
     releases: BTreeMap<helm::Release, i64>,
-    /// The possible owners of encrypted objects, by their namespaces.
+    /// The custom resources, which often own encrypted Secrets, by their namespaces.
     owners: BTreeMap<&'a str, Vec<&'a Loss>>,
 }
 
@@ -162,7 +160,7 @@ impl<'a> Needs<'a> {
             needs
                 .releases
                 .extend(helm::record(path).map(|(release, _)| (release, loss.mod_revision)));
-            if order::is_likely_owner(object) && loss.matters() {
+            if path.definition_key().is_some() {
                 needs.owners.entry(&path.namespace).or_default().push(loss);
             }
         }

@@ -1,6 +1,6 @@
 //! The next steps that a command prints: after a refusal, and for the keys that are still missing. Pure.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 
 use bytes::Bytes;
@@ -8,30 +8,20 @@ use bytes::Bytes;
 use super::Selection;
 use super::kubernetes::Release;
 use super::ledger::{Ledger, LossSet};
+use crate::text::shell_word;
 
 /// A printed command names at most this many keys.
 pub(super) const KEYS_MAX: usize = 100;
+const RETAIN: &str = r#"'{"spec":{"persistentVolumeReclaimPolicy":"Retain"}}'"#;
 
-/// A command for the user to run.
+/// A command for the user to run. It needs the user's backup if the cluster has compacted its revisions.
 #[derive(Clone, Debug)]
 pub(crate) enum Step {
-    Undelete {
-        selection: Selection,
-        window: RangeInclusive<i64>,
-    },
-    /// The command needs the user's backup if the cluster has compacted the revision.
-    Revert {
-        keys: BTreeSet<Bytes>,
-        to_revision: i64,
-        is_compacted: bool,
-    },
-    RetainVolume {
-        name: String,
-    },
-    HelmRollback {
-        release: Release,
-        number: u64,
-    },
+    Undelete { selection: Selection, window: RangeInclusive<i64>, is_compacted: bool },
+
+    Revert { keys: BTreeSet<Bytes>, to_revision: i64, is_compacted: bool },
+
+    HelmRollback { release: Release, number: u64 },
 }
 
 #[derive(Clone, Debug)]
@@ -57,7 +47,12 @@ impl Refusal {
 }
 
 /// Returns the command that brings back some losses. It keeps the user's selection where that suffices.
-pub(super) fn undelete(ledger: &Ledger, selection: &Selection, losses: &LossSet) -> Step {
+pub(super) fn undelete(
+    ledger: &Ledger,
+    selection: &Selection,
+    losses: &LossSet,
+    oldest: i64,
+) -> Step {
     let is_root = |causes: &[usize]| !causes.iter().any(|cause| losses.contains(cause));
     let mut roots: Vec<_> = ledger.iter(losses).filter(|loss| is_root(&loss.causes)).collect();
     if roots.is_empty() {
@@ -71,8 +66,46 @@ pub(super) fn undelete(ledger: &Ledger, selection: &Selection, losses: &LossSet)
         selection.clone()
     } else if keys.len() <= KEYS_MAX {
         Selection::Keys(keys)
+    } else if let Some(scopes) =
+        roots.iter().map(|it| it.object.as_ref()?.path.scope()).collect::<Option<Vec<_>>>()
+    {
+        Selection::Namespaces {
+            root: scopes[0].root.clone(),
+            names: scopes.into_iter().map(|it| it.name).collect(),
+        }
     } else {
         Selection::Prefix(Selection::Keys(keys).common_prefix())
     };
-    Step::Undelete { selection, window: since..=until }
+    Step::Undelete { selection, window: since..=until, is_compacted: since <= oldest }
+}
+
+/// Returns the reverts that give lost keys their last good versions. One revision may not have all of these.
+pub(super) fn reverts(ledger: &Ledger, losses: &LossSet, oldest: i64) -> Vec<Step> {
+    let mut groups = BTreeMap::<i64, BTreeSet<Bytes>>::new();
+    for position in losses {
+        let loss = &ledger.losses[*position];
+        let causes = ledger.with_causes([*position].into());
+        let first =
+            ledger.iter(&causes).map(|it| it.began.revision).find(|it| *it > loss.mod_revision);
+        let Some(first) = first else { continue };
+        let shared = groups.range(loss.mod_revision..first).next().map(|(revision, _)| *revision);
+        groups.entry(shared.unwrap_or(first - 1)).or_default().insert(loss.key.clone());
+    }
+    let step = |(to_revision, keys)| Step::Revert {
+        keys,
+        to_revision,
+        is_compacted: to_revision < oldest,
+    };
+    groups.into_iter().map(step).collect()
+}
+
+/// Returns the lines that save volumes from the end of a deletion.
+pub(super) fn retain(volumes: &[String]) -> Option<String> {
+    let words = volumes.iter().filter_map(|name| shell_word(format!("pv/{name}").as_bytes()));
+    let words = words.collect::<Vec<_>>().join(" ");
+    (!words.is_empty()).then(|| {
+        format!(
+            "Keep the driver from erasing these volumes:\n  kubectl patch {words} --patch {RETAIN}"
+        )
+    })
 }

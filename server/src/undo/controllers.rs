@@ -70,6 +70,8 @@ pub(super) async fn stale_collector(
 /// The Kubernetes objects that a command is about to write.
 pub(crate) struct Written {
     pub(super) objects: Objects,
+    /// The live objects that a revert changes or deletes. Their controllers may rightly delete dependents.
+    pub(super) changed: BTreeSet<Bytes>,
     /// The revision from before the plan.
     pub(super) revision: i64,
 }
@@ -101,9 +103,10 @@ impl Written {
         };
 
         // The collector may still have been at work when the plan was made.
-        let uids = by_uid(&self.objects);
+        let mut uids = by_uid(&self.objects);
+        uids.retain(|_, key| !self.changed.contains(*key));
         let mut taken =
-            cluster.objects(root, &Selection::Keys(ended.clone()), self.revision).await?;
+            cluster.objects(root, &Selection::Keys(&ended - &self.changed), self.revision).await?;
         taken.retain(|_, it| {
             !it.is_terminating && it.owners.iter().any(|it| uids.contains_key(it.uid.as_str()))
         });

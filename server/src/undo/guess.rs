@@ -17,7 +17,7 @@ use super::source::{Source, TIME_NEEDS_ARCHIVE};
 use super::{Cluster, Selection, State, UndeleteRequest, UndoError};
 use crate::backup::archive::{Event, time_text};
 use crate::mvcc::stored::KeyValue;
-use crate::text::counted;
+use crate::text::{self, counted};
 
 pub(super) struct Guess {
     pub(super) deletion: Deletion,
@@ -77,7 +77,8 @@ pub(super) async fn guess(
                 let is_guessed_alone =
                     request.backup.is_none() && request.choice.since_revision.is_none();
                 let is_cut_off = is_guessed_alone
-                    && follows_compacted_delete(cluster, selection, &deletion).await?;
+                    && follows_compacted_delete(cluster, selection, &request.root, &deletion)
+                        .await?;
                 return Ok(Guess { deletion: *deletion, notes, is_cut_off });
             }
             Search::Nothing { oldest, is_cut_off: true } => {
@@ -98,8 +99,11 @@ pub(super) async fn guess(
 /// Returns the advice for a selection without a deletion.
 pub(super) fn remedy(selection: &Selection) -> String {
     let check = match selection {
-        Selection::Namespaces { .. } => "check the name and --etcd-prefix",
-        _ => "check the key and --prefix",
+        Selection::Namespaces { names, .. } => {
+            let names = Vec::from_iter(names.iter().map(|name| text::key(name.as_bytes())));
+            format!("check the name {} and --etcd-prefix", names.join(", "))
+        }
+        _ => format!("check the key {} and --prefix", text::key(&selection.span().0)),
     };
     format!("{check}, or name an older archive or snapshot with --source")
 }
@@ -108,6 +112,7 @@ pub(super) fn remedy(selection: &Selection) -> String {
 async fn follows_compacted_delete(
     cluster: Cluster<'_>,
     selection: &Selection,
+    root: &str,
     deletion: &Deletion,
 ) -> Result<bool, UndoError> {
     let oldest = cluster.oldest_revision().await?;
@@ -119,10 +124,10 @@ async fn follows_compacted_delete(
     }
     let mut events = Vec::new();
     let mut take = |event: Event| {
-        let is_creation = event.version.as_ref().is_some_and(|it| it.numbers.version == 1);
-        events.extend(
-            (is_creation || event.version.is_none()).then_some((event.revision, is_creation)),
-        );
+        let is_use = event.version.as_ref().is_some_and(|it| {
+            it.numbers.version == 1 || Object::read(root, &it.key, &it.value).is_none()
+        });
+        events.extend((is_use || event.version.is_none()).then_some((event.revision, is_use)));
     };
     cluster.watch(selection, oldest..=first.revision, &mut take).await?;
     Ok(events == [(oldest, false), (first.revision, false)])

@@ -31,7 +31,7 @@ pub(super) struct Loss {
     pub(super) object: Option<Box<Object>>,
     /// The version to bring back.
     pub(super) mod_revision: i64,
-    pub(super) create_revision: i64,
+
     pub(super) is_leased: bool,
     /// Has revision 0 if the object was terminating before the history.
     pub(super) began: Moment,
@@ -48,6 +48,13 @@ impl Loss {
     /// Whether the key is missing as long as it is gone. Controllers make the other keys again, or do not need them.
     pub(super) fn matters(&self) -> bool {
         !self.is_routine && !self.object.as_deref().is_some_and(routine::is_transient)
+    }
+
+    /// Whether a volume has followed its PVC, so that its driver has erased it.
+    pub(super) fn is_reclaimed(&self) -> bool {
+        let details = self.object.as_ref().map(|object| &object.details);
+        matches!(details, Some(Details::Volume { is_retained: false, .. }))
+            && !self.causes.is_empty()
     }
 
     pub(super) fn is_endpoints(&self) -> bool {
@@ -154,7 +161,7 @@ impl Ledger {
             key: key.clone(),
             object: entry.object.clone(),
             mod_revision: entry.numbers.mod_revision,
-            create_revision: entry.numbers.create_revision,
+
             is_leased: entry.numbers.lease != 0,
             began,
             began_by: began,

@@ -7,7 +7,7 @@ use prost::Message;
 
 use super::kubernetes::hazards::{Encodings, exposed_to_collector};
 use super::kubernetes::rules::{self, Objects, Surroundings};
-use super::kubernetes::{Object, order, routine};
+use super::kubernetes::{Details, Object, order, routine};
 use super::{DEFAULT_ROOT, State};
 use crate::mvcc::stored::KeyValue;
 
@@ -127,6 +127,8 @@ pub(super) struct Facts {
     pub(super) suspects: Vec<Bytes>,
     /// Keys that controllers have deleted in their routine.
     pub(super) expired: BTreeSet<Bytes>,
+    /// Volumes that their driver has erased. An old version does not show that.
+    pub(super) reclaimed: BTreeSet<Bytes>,
     /// The encodings of live values, by the prefix of their resource. A resource that the user cannot read is absent.
     pub(super) encodings: BTreeMap<Bytes, Encodings>,
     /// Whether the user accepts all hazards.
@@ -143,6 +145,7 @@ impl Default for Facts {
             demanded: BTreeSet::new(),
             suspects: Vec::new(),
             expired: BTreeSet::new(),
+            reclaimed: BTreeSet::new(),
             encodings: BTreeMap::new(),
             is_forced: false,
         }
@@ -249,7 +252,11 @@ pub(super) fn plan(facts: &Facts) -> Plan {
 fn plan_each_key(facts: &Facts, objects: &Objects, existing: &Objects) -> Plan {
     let Facts { root, wanted, current, live_leases, demanded, expired, .. } = facts;
     let mut remade = rules::remade(objects);
-    let is_job = |key: &&Bytes| objects.get(*key).is_some_and(|it| it.path.resource == "jobs");
+    let is_job = |key: &&Bytes| {
+        objects
+            .get(*key)
+            .is_some_and(|it| matches!(it.details, Details::Job { is_finished: true, .. }))
+    };
     remade.extend(expired.iter().filter(is_job).cloned());
     let mut plan = Plan::default();
     for (key, version) in wanted {
@@ -267,6 +274,8 @@ fn plan_each_key(facts: &Facts, objects: &Objects, existing: &Objects) -> Plan {
             Some(Obstacle::LeaseGone)
         } else if current.contains_key(key) {
             Some(Obstacle::Exists)
+        } else if facts.reclaimed.contains(key) && !facts.is_forced {
+            Some(Obstacle::Reclaimed)
         } else {
             object.filter(|object| object.is_terminating).map(|_| Obstacle::Terminating)
         };

@@ -164,10 +164,19 @@ impl Held {
                 "Then repeat the command. After a compaction, give it the snapshot as --source.";
             return Ok(Refusal::of(reasons, vec![Advice::Text(text.to_owned())]));
         }
-        let text =
-            "Revert fewer keys, or use undelete, which replaces nothing and names the next step:";
-        let step = Step::Undelete { selection: selection.clone(), window };
-        Ok(Refusal::of(reasons, vec![Advice::Needed(text.to_owned(), step)]))
+        let is_lost = |(key, old): (&Bytes, &Object)| {
+            self.before.get(key).is_none_or(|live| live.is_terminating || live.uid != old.uid)
+        };
+        let mut advice = vec![Advice::Text("A revert of fewer keys may be safe.".to_owned())];
+        if self.after.iter().any(is_lost) {
+            let is_compacted = *window.start() <= cluster.oldest_revision().await?;
+            let step = Step::Undelete { selection: selection.clone(), window, is_compacted };
+            advice.push(Advice::Needed(
+                "An undelete replaces nothing, and names the next step:".to_owned(),
+                step,
+            ));
+        }
+        Ok(Refusal::of(reasons, advice))
     }
 
     /// Returns the objects that a controller would delete again, or that the API server could not decode.
@@ -238,7 +247,7 @@ impl Held {
     }
 
     pub(super) fn into_written(self, revision: i64) -> Written {
-        Written { objects: self.after, revision }
+        Written { objects: self.after, changed: self.before.into_keys().collect(), revision }
     }
 }
 

@@ -30,8 +30,16 @@ impl Selection {
         }
     }
 
-    /// Returns a selection for each namespace, because each has a deletion of its own.
+    /// Whether the user has typed this very key.
+    pub(super) fn names(&self, key: &[u8]) -> bool {
+        matches!(self, Self::Keys(keys) if keys.contains(key))
+    }
+
+    /// Returns a selection for each key or namespace.
     pub(super) fn parts(&self) -> Vec<Self> {
+        if let Self::Keys(keys) = self {
+            return keys.iter().map(|key| Self::Keys([key.clone()].into())).collect();
+        }
         let Self::Namespaces { root, names } = self else { return vec![self.clone()] };
         names
             .iter()

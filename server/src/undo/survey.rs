@@ -4,14 +4,16 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
-use super::advice::{self, Advice, KEYS_MAX, Refusal, Step};
+use super::advice::{self, Advice, Refusal, Step};
 use super::cluster::if_permitted;
+use super::deletion::Moment;
 use super::history::History;
 use super::kubernetes::rules::{self, Objects};
-use super::kubernetes::{Details, Object, Release, helm};
+use super::kubernetes::{Details, NAMESPACES, Object, Path, Release, helm, routine};
 use super::ledger::{Ledger, Loss, LossSet};
 use super::plan::{Plan, still_terminating};
 use super::{Cluster, Selection, UndoError, accident};
+use crate::backup::archive::Event;
 use crate::mvcc::stored::KeyValue;
 use crate::text::counted;
 
@@ -109,28 +111,15 @@ impl<'a> Survey<'a> {
             let is_covered = mentioned.contains(&loss.key) || remade.contains(&loss.key);
             loss.matters() && !loss.is_leased && self.is_gone(loss) && !is_covered
         };
-        self.ledger.first_of_each_key(losses.iter().copied().filter(is_missing).collect())
+        self.ledger.first_of_each_key(losses.clone()).into_iter().filter(is_missing).collect()
     }
 
     pub(super) fn undelete(&self, losses: &LossSet) -> Step {
-        advice::undelete(&self.ledger, self.selection, losses)
+        advice::undelete(&self.ledger, self.selection, losses, self.oldest)
     }
 
-    /// Returns the revert to the state before some losses. It leaves out later keys, because it would delete them.
-    pub(super) fn revert(&self, losses: &LossSet) -> Option<Step> {
-        let caused = self.ledger.with_causes(losses.clone());
-        let first = self.ledger.iter(&caused).map(|it| it.began.revision).find(|it| *it > 0)?;
-        let known = self
-            .ledger
-            .iter(losses)
-            .filter(|it| it.began.revision > 0 && it.create_revision < first);
-        let keys: BTreeSet<Bytes> = known.map(|loss| loss.key.clone()).take(KEYS_MAX).collect();
-        let to_revision = first - 1;
-        (!keys.is_empty()).then_some(Step::Revert {
-            keys,
-            to_revision,
-            is_compacted: to_revision < self.oldest,
-        })
+    pub(super) fn reverts(&self, losses: &LossSet) -> impl Iterator<Item = Step> {
+        advice::reverts(&self.ledger, losses, self.oldest).into_iter()
     }
 
     /// Counts the keys that are gone, but that may have been deleted on purpose.
@@ -171,7 +160,10 @@ impl<'a> Survey<'a> {
             return Ok(None);
         }
         let ledger = &self.ledger;
-        let mut advice = self.retain_volumes(plan).await?;
+        let is_doomed =
+            |key: &Bytes| plan.unfinished.contains(key) || plan.objects.contains_key(key);
+        let volumes = unretained_volumes(self.cluster, &self.root, is_doomed).await?;
+        let mut advice = Vec::from_iter(advice::retain(&volumes).map(Advice::Text));
 
         // A revert stops the deletion of a PVC. But a terminating namespace or owner would delete that PVC again.
         let has_data = |it: &Loss| {
@@ -181,53 +173,31 @@ impl<'a> Survey<'a> {
         };
         let is_settled =
             |it: &Loss| has_data(it) || it.ended.is_some() && !self.live.contains_key(&it.key);
-        let mut saved = LossSet::new();
-        for held in accident
+        let held = accident
             .iter()
-            .filter(|it| ledger.losses[**it].ended.is_none() && has_data(&ledger.losses[**it]))
-        {
-            let mut family = ledger.with_consequences(ledger.with_causes([*held].into()));
-            family.retain(|position| ledger.losses[*position].matters());
-            if ledger.iter(&family).all(is_settled) {
-                saved.extend(family);
-            }
-        }
+            .filter(|it| ledger.losses[**it].ended.is_none() && has_data(&ledger.losses[**it]));
+        let families = held.map(|position| ledger.with_causes([*position].into()));
+        let mut saved = ledger.with_consequences(
+            families.filter(|it| ledger.iter(it).all(is_settled)).flatten().collect(),
+        );
+        saved.retain(|position| {
+            ledger.losses[*position].matters() && is_settled(&ledger.losses[*position])
+        });
         let text = "Stop the deletion before its volume is released:";
-        advice.extend(self.revert(&saved).map(|step| Advice::Needed(text.to_owned(), step)));
+        advice.extend(self.reverts(&saved).map(|step| Advice::Needed(text.to_owned(), step)));
 
-        let is_saved = |key: &Bytes| ledger.iter(&saved).any(|loss| loss.key == key);
+        let saved: BTreeSet<&Bytes> =
+            ledger.iter(&saved).filter(|it| it.began.revision > 0).map(|it| &it.key).collect();
+        let is_saved = |key: &Bytes| saved.contains(key);
         let text = match plan.unfinished.iter().all(is_saved) {
             true => "Then check for further losses:",
             false => "Check the finalizers of each terminating object, and go on when it is gone:",
         };
-        advice.push(Advice::Needed(text.to_owned(), self.undelete(accident)));
+        advice.push(match accident.is_empty() {
+            true => Advice::Text("Repeat the command when it is gone.".to_owned()),
+            false => Advice::Needed(text.to_owned(), self.undelete(accident)),
+        });
         Ok(Refusal::of(plan.unfinished.iter().map(|key| still_terminating(key)).collect(), advice))
-    }
-
-    /// Returns a step for each volume that would be erased at the end of a deletion.
-    async fn retain_volumes(&self, plan: &Plan) -> Result<Vec<Advice>, UndoError> {
-        let mut advice = Vec::new();
-        let take = |it: KeyValue| {
-            let Some(Object { path, details, .. }) = Object::read(&self.root, &it.key, &it.value)
-            else {
-                return;
-            };
-            let Details::Volume { claim, is_retained: false, .. } = details else { return };
-            let keys = [
-                path.claim_key(&claim),
-                path.key_of(super::kubernetes::NAMESPACES, "", &claim.namespace),
-            ];
-            if keys
-                .iter()
-                .any(|key| plan.unfinished.contains(key) || plan.objects.contains_key(key))
-            {
-                let text = "Keep the driver from erasing the volume:".to_owned();
-                advice.push(Advice::Needed(text, Step::RetainVolume { name: path.name }));
-            }
-        };
-        let volumes = Selection::Prefix(format!("{}/persistentvolumes/", self.root).into());
-        if_permitted(self.cluster.visit(&volumes, 0, take).await)?;
-        Ok(advice)
     }
 
     /// Returns a rollback for each release of an accident that Helm may still take as uninstalled.
@@ -242,7 +212,14 @@ impl<'a> Survey<'a> {
             requested.filter_map(|it| it.object.as_ref()?.release.as_ref()).collect();
         let mut advice = Vec::new();
         for release in releases {
-            let live = self.records(release).await?.into_values();
+            let live = self.records(release).await?;
+            let written =
+                live.values().map(|it| Moment { revision: it.numbers.mod_revision, time_ms: None });
+            let is_recent = |written: Moment| {
+                self.ledger.iter(accident).take(1).any(|it| it.began.closely_follows(written))
+            };
+            let may_be_marked = live.is_empty() || written.into_iter().any(is_recent);
+            let live = live.into_values();
             let live = live.filter_map(|it| Object::read(&self.root, &it.key, &it.value));
             let own = planned.values().filter(|it| it.release.as_ref() == Some(release)).cloned();
             let records = live.chain(own).filter_map(|it| Some((helm::record(&it.path)?.1, it)));
@@ -250,11 +227,13 @@ impl<'a> Survey<'a> {
                 continue;
             };
             let text = match newest.is_encrypted() {
-                true => "After `helm uninstall`, upgrades of the release fail until you run:",
+                true if may_be_marked => {
+                    "After `helm uninstall`, upgrades of the release fail until you run:"
+                }
                 false if helm::is_uninstalled(&newest) => {
                     "Helm takes the release as uninstalled, so upgrades fail until you run:"
                 }
-                false => continue,
+                _ => continue,
             };
             advice.push(Advice::Needed(
                 text.to_owned(),
@@ -263,6 +242,22 @@ impl<'a> Survey<'a> {
         }
         Ok(advice)
     }
+}
+
+/// Returns the volumes that would be erased at the end of a deletion. `is_doomed` takes the key of a PVC or a namespace.
+pub(super) async fn unretained_volumes(
+    cluster: Cluster<'_>,
+    root: &str,
+    is_doomed: impl Fn(&Bytes) -> bool,
+) -> Result<Vec<String>, UndoError> {
+    let selection = Selection::Prefix(format!("{root}/persistentvolumes/").into());
+    let volumes = if_permitted(cluster.objects(root, &selection, 0).await)?.unwrap_or_default();
+    let is_erased = |Object { path, details, .. }: &Object| {
+        let Details::Volume { claim, is_retained: false, .. } = details else { return false };
+        is_doomed(&path.claim_key(claim))
+            || is_doomed(&path.key_of(NAMESPACES, "", &claim.namespace))
+    };
+    Ok(volumes.into_values().filter(is_erased).map(|volume| volume.path.name).collect())
 }
 
 /// Reads the losses of all of Kubernetes if the selection has its objects, and if the user may. Also returns their root.
@@ -274,28 +269,44 @@ async fn read_widest(
 ) -> Result<(String, Ledger), UndoError> {
     let mut root = root.to_owned();
     if !selection.common_prefix().starts_with(format!("{root}/").as_bytes()) {
-        let own = read_ledger(history, selection, &root, since).await?;
+        let own = read_ledger(history, selection, selection, &root, since).await?;
         match own.losses.iter().find_map(|loss| loss.object.as_ref()) {
             Some(object) => root.clone_from(&object.path.root),
             None => return Ok((root, own)),
         }
     }
-    let ledger =
-        match if_permitted(read_ledger(history, &selection.widened(&root), &root, since).await)? {
-            Some(ledger) => ledger,
-            None => read_ledger(history, selection, &root, since).await?,
-        };
+    let ledger = match if_permitted(
+        read_ledger(history, &selection.widened(&root), selection, &root, since).await,
+    )? {
+        Some(ledger) => ledger,
+        None => read_ledger(history, selection, selection, &root, since).await?,
+    };
     Ok((root, ledger))
 }
 
+/// Leaves out Events and the like unless the user has named them, because they would fill the ledger.
 async fn read_ledger(
     history: History<'_, '_>,
+    range: &Selection,
     selection: &Selection,
     root: &str,
     since: i64,
 ) -> Result<Ledger, UndoError> {
     let mut ledger = Ledger::new(root, since);
-    let coverage = history.read(selection, &mut |event| ledger.push(event)).await?;
+    let mut take = |event: Event| {
+        let is_bookkeeping =
+            Path::parse(root, &event.key).is_some_and(|it| routine::is_bookkeeping(&it));
+        let is_object = || {
+            event
+                .version
+                .as_ref()
+                .is_some_and(|it| Object::read(root, &it.key, &it.value).is_some())
+        };
+        if !is_bookkeeping || !is_object() || selection.names(&event.key) {
+            ledger.push(event);
+        }
+    };
+    let coverage = history.read(range, &mut take).await?;
     ledger.finish(coverage);
     Ok(ledger)
 }

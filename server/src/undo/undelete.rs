@@ -11,15 +11,16 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
-use super::advice::{Advice, Refusal};
+use super::advice::{self, Advice, KEYS_MAX, Refusal};
+use super::cluster::if_permitted;
 use super::controllers::{Written, stale_collector};
 use super::deletion::Choice;
 use super::history::History;
-use super::kubernetes::Details;
+use super::kubernetes::{Details, routine};
 use super::ledger::{Loss, LossSet};
 use super::plan::{Facts, Obstacle, Plan, plan};
 use super::source::Source;
-use super::survey::Survey;
+use super::survey::{Survey, unretained_volumes};
 use super::window::{self, Window};
 use super::{Backup, Cluster, Selection, UndoError, accident, facts, guess, remember};
 use crate::backup::archive::Catalog;
@@ -58,7 +59,11 @@ pub(crate) struct Undelete {
 
 impl Undelete {
     pub(crate) fn written(&self) -> Written {
-        Written { objects: self.plan.objects.clone(), revision: self.revision }
+        Written {
+            objects: self.plan.objects.clone(),
+            changed: BTreeSet::new(),
+            revision: self.revision,
+        }
     }
 }
 
@@ -88,17 +93,27 @@ pub(crate) async fn plan_undelete(
         _ => None,
     };
     let sources = window::sources(cluster, request.backup.as_ref(), catalog.as_ref()).await?;
+    let chosen = match request.window {
+        Some(window) => choose_window(cluster, sources, catalog.as_ref(), request, window).await,
+        None => choose_deletion(cluster, sources, request).await,
+    };
     let Chosen { mut facts, survey, accident, first_revision, last_revision, is_cut_off, notes } =
-        match request.window {
-            Some(window) => {
-                choose_window(cluster, sources, catalog.as_ref(), request, window).await?
+        match chosen {
+            Err(UndoError::Refused(reason)) => {
+                return Err(with_volume_advice(cluster, request, reason).await?);
             }
-            None => choose_deletion(cluster, sources, request).await?,
+            chosen => chosen?,
         };
 
     // Plan against the present.
     facts.root.clone_from(&request.root);
     facts.is_forced = request.is_forced;
+    facts.reclaimed = survey
+        .ledger
+        .iter(&accident)
+        .filter(|it| it.is_reclaimed())
+        .map(|it| it.key.clone())
+        .collect();
     if let Selection::Keys(keys) = &request.selection {
         facts.demanded.clone_from(keys);
     }
@@ -138,6 +153,26 @@ pub(crate) async fn plan_undelete(
     })
 }
 
+/// Extends a failed search. The history may lack the start of a deletion whose volumes can still be saved.
+async fn with_volume_advice(
+    cluster: Cluster<'_>,
+    request: &UndeleteRequest,
+    reason: String,
+) -> Result<UndoError, UndoError> {
+    let mut terminating =
+        if_permitted(cluster.objects(&request.root, &request.selection, 0).await)?
+            .unwrap_or_default();
+    terminating.retain(|_, object| object.is_terminating);
+    let volumes =
+        unretained_volumes(cluster, &request.root, |key| terminating.contains_key(key)).await?;
+    Ok(UndoError::Refused(match advice::retain(&volumes) {
+        Some(advice) => format!(
+            "a PVC or a namespace is still terminating.\n{advice}\nThe undelete has failed: {reason}"
+        ),
+        None => reason,
+    }))
+}
+
 async fn choose_window<'a>(
     cluster: Cluster<'a>,
     sources: Vec<Source<'a>>,
@@ -156,19 +191,37 @@ async fn choose_window<'a>(
     let coverage = &survey.ledger.coverage;
     let accident = accident::within(&survey.ledger, selection, &revisions);
     let end = history.last().last_revision();
-    if accident.is_empty() {
+    for part in selection.parts() {
+        // A name without a loss and without a live key is a typo, or was deleted at another time.
+        let has_loss = survey.ledger.iter(&accident).any(|loss| accident::is_selected(&part, loss));
+        if has_loss
+            || !accident.is_empty() && cluster.pages(&part, 0).await?.peek().await?.is_some()
+        {
+            continue;
+        }
         return Err(UndoError::Refused(format!(
             "found no such deletion since revision {since} in the history, which has the revisions {} to {end}; {}",
             coverage.oldest,
-            guess::remedy(selection)
+            guess::remedy(&part)
         )));
     }
 
     for gap in coverage.gaps.iter().filter(|gap| *gap.end() >= since) {
         notes.push(format!(
-            "No source has the revisions {} to {}. Keys that were deleted then come back with their earlier values.",
+            "No source has the revisions {} to {}. The plan lacks their writes, and so each key that existed only then.",
             gap.start(),
             gap.end()
+        ));
+    }
+    if survey
+        .ledger
+        .iter(&accident)
+        .filter_map(|it| it.object.as_deref())
+        .any(routine::may_hide_finalizers)
+    {
+        notes.push(format!(
+            "An encrypted update may be the start of a deletion. So encrypted objects, except for Secrets and \
+             ConfigMaps, lack their updates since revision {since}."
         ));
     }
     let wanted = history.versions(&versions(&survey, accident.clone())).await?;
@@ -303,9 +356,10 @@ fn conflicts(survey: &Survey<'_>, plan: &Plan, accident: &LossSet) -> Vec<Advice
     let (claims, others): (LossSet, LossSet) =
         losses.iter().partition(|it| is_claim(&ledger.losses[**it]));
     let text = "To replace the new versions by the old ones, run";
-    advice.extend(survey.revert(&others).map(|step| Advice::Optional(text.to_owned(), step)));
+    let others = others.into_iter().take(KEYS_MAX).collect();
+    advice.extend(survey.reverts(&others).map(|step| Advice::Optional(text.to_owned(), step)));
     let text = match claims.is_empty() {
-        true => "After replacing or deleting a new version, run",
+        true => "After replacing or deleting new versions, list the rest with",
         false => {
             "A new PVC has another volume. To get the old volume back, save the new data, delete that PVC, and run"
         }

@@ -353,3 +353,36 @@ fn conflict_gets_a_command_without_the_password() -> Outcome {
     ensure!(!output.contains(&password("root")), "{output}");
     Ok(())
 }
+
+#[test]
+fn revert_does_not_report_its_own_delete() -> Outcome {
+    let it = Store::with("a.io/dbs/n/db")?;
+    let good = it.put("a.io/dbs/n/db", json!({"spec": 1}))?;
+    it.play("a.io/dbs/n/db configmaps/n/child<Db/db")?;
+    it.run(&format!("revert --prefix=/registry/ --to-revision={good}"), 0, &["2 reverted"])
+        .map(drop)
+}
+
+#[test]
+fn first_of_two_lives_completes_the_undelete() -> Outcome {
+    let it = Store::with("secrets/n/a -secrets/n/a")?;
+    it.put("secrets/n/a", json!({"metadata": {"uid": "new"}}))?;
+    it.play("-secrets/n/a")?;
+    it.run("undelete --namespace=n --namespace=typo --since=1", 1, &["check the name typo"])?;
+    it.run("undelete --namespace=n --since=1", 0, &["1 restored"])?;
+    it.run("undelete --namespace=n --since=1", 0, &["1 back already"]).map(drop)
+}
+
+#[test]
+fn compacted_deletion_still_reports_its_volume() -> Outcome {
+    let it = Store::with("")?;
+    it.bind("data", "pv", None)?;
+    let file = it.folder.path().join("old.db").display().to_string();
+    ctl(it.server.address(), format!("snapshot save {file}"), 0)?;
+    it.client.compact(it.bind("data", "pv", Some("2026-01-01T00:00:00Z"))?, true)?;
+    it.run("undelete --namespace=n", 1, &["kubectl patch pv/pv"])?;
+    it.client
+        .compact(it.play("-persistentvolumeclaims/n/data -persistentvolumes/pv")? - 1, true)?;
+    let line = format!("undelete --namespace=n --source={file}");
+    expect(&it.server, &line, 1, &["skip /registry/persistentvolumes/pv"])
+}

@@ -173,7 +173,7 @@ fn conclude(found: &Undelete, totals: &Totals, advisor: &mut Advisor<'_>) -> Res
         reasons.push(format!("the plan lacks {}", names(&found.missing)));
     }
     if found.is_cut_off {
-        let text = "the history begins too late, so more keys may be missing; name an older archive or snapshot with --source";
+        let text = "the history begins too late, so more keys may be missing; name a backup that has the start of the accident with --source";
         reasons.push(text.to_owned());
     }
     if reasons.is_empty() { Ok(()) } else { Err(Failure::new(Failure::ERROR, reasons.join("; "))) }

@@ -311,7 +311,7 @@ impl Object {
         Some(Self {
             details: body.details(&path, &tags),
             release: helm::record(&path).map(|(release, _)| release).or_else(|| tags.release()),
-            is_hook: tags.annotations.contains_key("helm.sh/hook"),
+            is_hook: tags.is_passing_hook(&path),
             path,
             cipher: String::new(),
             api_version: version,
@@ -332,6 +332,14 @@ impl Object {
 }
 
 impl Tags {
+    /// Without a delete policy, a hook stays until its next run. Charts make lasting Secrets that way.
+    fn is_passing_hook(&self, path: &Path) -> bool {
+        let policy = self.annotations.get("helm.sh/hook-delete-policy");
+        let is_run = ["jobs", "pods"].contains(&path.resource.as_str());
+        self.annotations.contains_key("helm.sh/hook")
+            && (is_run || policy.is_some_and(|it| it.contains("hook-succeeded")))
+    }
+
     fn release(&self) -> Option<Release> {
         let namespace = self.annotations.get("meta.helm.sh/release-namespace")?.clone();
         Some(Release {

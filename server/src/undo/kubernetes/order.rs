@@ -60,7 +60,7 @@ fn stage(object: &Object) -> Stage {
 }
 
 /// Whether the object may own an encrypted object, whose references are unreadable.
-pub(in crate::undo) fn is_likely_owner(object: &Object) -> bool {
+fn is_likely_owner(object: &Object) -> bool {
     stage(object) >= Stage::Owner && !matches!(object.details, Details::Volume { .. })
 }
 

@@ -18,7 +18,6 @@ use crate::undo::{Advice, Refusal, Selection, Step, WATCH_TIME, Written};
 const NAMED_MAX: usize = 10;
 /// These flags are not repeated, because they are secret or concern only the output.
 const UNREPEATED: [&str; 5] = ["password", "auth-jwt-token", "write-out", "hex", "debug"];
-const RETAIN: &str = r#"'{"spec":{"persistentVolumeReclaimPolicy":"Retain"}}'"#;
 
 pub(in crate::cli::ctl) struct Advisor<'a> {
     args: &'a ArgMatches,
@@ -104,8 +103,8 @@ impl<'a> Advisor<'a> {
         let store = self.given(["etcd-prefix"]) + &self.connection();
         let mut source = self.given(["source", "timeline", "backup-key-file"]);
         match step {
-            Step::Undelete { selection, window } => {
-                if source.is_empty() && self.has_snapshot {
+            Step::Undelete { selection, window, is_compacted } => {
+                if self.has_snapshot && (source.is_empty() || !is_compacted) {
                     source = format!(" --source={}", self.file);
                 }
                 let flags =
@@ -121,9 +120,6 @@ impl<'a> Advisor<'a> {
                     "quorate ctl revert{}",
                     with_keys(keys, &format!(" --to-revision={to_revision}{source}{store}"))
                 )
-            }
-            Step::RetainVolume { name } => {
-                format!("kubectl patch {} --patch {RETAIN}", word(format!("pv/{name}")))
             }
             Step::HelmRollback { release, number } => {
                 // An annotation may have any text, which must not pass for a flag.
