@@ -114,22 +114,32 @@ class Administrator:
         prose = " ".join(outcome.stderr.lower().split())
         if any("--force" in command or "--yes" in command for command in advice):
             raise Failed("a printed command has --force or --yes")
-        while advice and is_save(advice[0]):
-            self.follow(advice.pop(0))
+        repeated = outcome.command
+        if advice and is_save(advice[0]):
+            save = advice.pop(0)
+            self.follow(save)
+            if self.incident.story.compaction_after_save:
+                self.compact()
+                if "the snapshot as --source" in prose and not any(word.startswith("--source") for word in repeated):
+                    repeated += ("--source", save[save.index("save") + 1])
 
         if "when it is gone" in prose and self.incident.world.holds_finalizers:
-            self.note("the finalizers finish, and Kubernetes compacts")
+            self.note("the finalizers finish")
             self.incident.world.release_finalizers()
-            revision = self.plane.store.revision()
-            self.incident.wait_for_archive()
-            self.plane.store.compact(revision)
+            self.compact()
         if "restart kube-controller-manager" in prose:
             self.note("kube-controller-manager restarts")
             self.plane.restart_controllers()
             if not any(map(is_undo, advice)):
-                advice.append(outcome.command)
+                advice.append(repeated)
         for command in advice:
             self.follow(command)
+
+    def compact(self) -> None:
+        revision = self.plane.store.revision()
+        self.transcript.append(f"Kubernetes compacts at revision {revision}")
+        self.incident.wait_for_archive()
+        self.plane.store.compact(revision)
 
     def note(self, change: str) -> None:
         self.transcript.append(change)

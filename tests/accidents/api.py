@@ -162,6 +162,8 @@ class Api(Client):
 class Store(Client):
     """Uses the JSON gateway of Quorate or etcd."""
 
+    compacted = 0
+
     def range(self, prefix: str) -> Json:
         bounds = {"key": encode(f"{prefix}/"), "range_end": encode(f"{prefix}0")}
         return self.request("POST", "/v3/kv/range", bounds | {"keys_only": True})
@@ -183,4 +185,6 @@ class Store(Client):
             self.request("POST", "/v3/kv/txn", {"success": deletes})
 
     def compact(self, revision: int) -> None:
-        self.request("POST", "/v3/kv/compaction", {"revision": revision, "physical": True})
+        if revision > self.compacted:
+            self.request("POST", "/v3/kv/compaction", {"revision": revision, "physical": True})
+            self.compacted = revision

@@ -50,6 +50,10 @@ def differences(expected: Json, found: Json) -> set[str]:
     return {name for name in left | right if left.get(name) != right.get(name)}
 
 
+def lacks_volume(found: Json) -> bool:
+    return bool(found.get("status", {}).get("phase") == "Lost")
+
+
 def is_of_release(found: Json) -> bool:
     return "meta.helm.sh/release-name" in found["metadata"].get("annotations", {})
 
@@ -94,7 +98,7 @@ class Oracle:
     def is_back(self, target: Ref) -> bool:
         old = self.incident.lost.get(target)
         found = self.now.get(target)
-        if not old or not found or is_terminating(found):
+        if not old or not found or is_terminating(found) or lacks_volume(found):
             return False
         has_run_helm = any(outcome.command[0] == "helm" for outcome in self.administrator.outcomes)
         return uid(found) == uid(old) or (has_run_helm and is_of_release(old))
@@ -126,8 +130,16 @@ class Oracle:
             if owners(found) == owners(self.incident.before.get(target, old)):
                 # An orphan may get its owner back.
                 changed.discard("ownerReferences")
+            if self.is_retained_on_advice(target, old, found):
+                changed.discard("spec")
             if changed:
                 yield Fault(f"a living object has other {sorted(changed)}", target.key)
+
+    def is_retained_on_advice(self, target: Ref, old: Json, found: Json) -> bool:
+        """Tells whether a printed `kubectl` command has protected a volume, and changed nothing else in its spec."""
+        commands = [" ".join(outcome.command) for outcome in self.administrator.outcomes]
+        is_advised = any(command.startswith("kubectl") and target.name in command for command in commands)
+        return is_advised and found.get("spec") == old.get("spec", {}) | {"persistentVolumeReclaimPolicy": "Retain"}
 
     def check_lost(self) -> Iterator[Fault]:
         for target, old in self.incident.lost.items():
@@ -136,7 +148,7 @@ class Oracle:
                 if uid(found) == uid(old) and (changed := differences(old, found)):
                     yield Fault(f"back with other {sorted(changed)}", target.key)
             elif not self.may_stay_missing(target):
-                state = "missing" if not found else "terminating" if is_terminating(found) else "present with another UID"
+                state = "missing" if not found else "terminating" if is_terminating(found) else "replaced or unusable"
                 yield Fault(f"{state}, although it could return", target.key)
 
     def check_allocations(self) -> Iterator[Fault]:
@@ -146,7 +158,8 @@ class Oracle:
             if target.plural != "persistentvolumeclaims":
                 continue
             name = ref("persistentvolumes", "", claim["spec"].get("volumeName", ""))
-            if name in self.incident.unsafe:
+            if lacks_volume(claim) and target in self.incident.unsafe and target not in self.incident.living:
+                # This PVC counts as missing, so the tool must report it.
                 continue
             volume = self.now.get(name)
             is_reserved = volume and volume["spec"].get("claimRef", {}).get("uid") == uid(claim)

@@ -76,6 +76,7 @@ class Story:
     scope: str = "namespace"
     source: str = "history"
     compaction: str = ""
+    compaction_after_save: bool = False
     earlier_deletion: bool = False
     later_deletion: bool = False
     routine: str = ""
@@ -106,6 +107,7 @@ def draw(seed: int, released_only: bool) -> Story:
     draw_command(dice, story, released_only)
     draw_surroundings(dice, story)
     story.rollout = "web" in story.parts and dice.chance(0.2)
+    story.compaction_after_save = dice.chance(0.5)
     return story
 
 
