@@ -175,7 +175,7 @@ async fn search(
         && choice.since_revision.is_none_or(|since| since > end);
     let is_comparable = !matches!(source, Source::Cluster(_)) && (latest.is_none() || !is_foreign);
     if is_admitted && is_comparable {
-        let keys = vanished(cluster, selection, &finder).await?;
+        let keys = vanished(cluster, selection, root, &finder).await?;
         let is_deliberate = keys.iter().any(|key| !finder.live[key].is_routine);
         if is_deliberate || (latest.is_none() && !keys.is_empty()) {
             let mut notes = vec![format!(
@@ -235,13 +235,16 @@ async fn take_track(
 async fn vanished(
     cluster: Cluster<'_>,
     selection: &Selection,
+    root: &str,
     finder: &Finder,
 ) -> Result<BTreeSet<Bytes>, UndoError> {
     let alive = finder.live.iter().filter(|(key, mark)| !finder.is_doomed(key, mark));
     let mut keys: BTreeSet<Bytes> = alive.map(|(key, _)| key.clone()).collect();
     let take = |current: KeyValue| {
         let created = finder.live.get(&current.key).map(|mark| mark.create_revision);
-        if created == Some(current.numbers.create_revision) {
+        let is_terminating =
+            Object::read(root, &current.key, &current.value).is_some_and(|it| it.is_terminating);
+        if created == Some(current.numbers.create_revision) && !is_terminating {
             keys.remove(&current.key);
         }
     };

@@ -163,6 +163,8 @@ pub(crate) struct Plan {
     pub(crate) present: u64,
     /// Keys with something that the plan cannot mend.
     pub(crate) warnings: Vec<(Bytes, String)>,
+    /// The PVCs that are back after the plan, but without their volumes.
+    pub(crate) lost_claims: Vec<Bytes>,
     /// The objects in `transactions`.
     pub(super) objects: Objects,
     /// The terminating objects whose controllers would delete wanted objects again.
@@ -240,6 +242,13 @@ pub(super) fn plan(facts: &Facts) -> Plan {
         plan.warnings.extend(size_warning(&changes));
         plan.transactions.push(changes);
     }
+    let back = objects.iter().filter(|(key, it)| {
+        planned.contains_key(*key) || existing.get(*key).is_some_and(|live| live.uid == it.uid)
+    });
+    plan.lost_claims = back
+        .filter(|(_, it)| surroundings.lacks_volume(it, &planned))
+        .map(|(key, _)| key.clone())
+        .collect();
     let has_returned = |owner: &Bytes, dependent: &Bytes| {
         current[owner].numbers.create_revision > wanted[dependent].numbers.mod_revision
     };

@@ -56,11 +56,30 @@ impl Revert {
         let from_revision =
             if request.from_revision == 0 { cluster.revision } else { request.from_revision };
         let revisions = [from_revision, to_revision];
-        let own_revisions = if request.backup.is_some() { &revisions[..1] } else { &revisions[..] };
+        let own = Source::Cluster(cluster);
+        // After a refusal and a compaction, only the advised snapshot has the revision to compare with.
+        let is_saved = matches!(source, Source::Snapshot(it) if (it.oldest_revision()..=it.identity.revision).contains(&from_revision));
+        let (reader, own_revisions) = match &request.backup {
+            Some(_)
+                if is_saved
+                    && from_revision
+                        < cluster.oldest_revision().await.map_err(UndoError::from)? =>
+            {
+                (&source, &revisions[..0])
+            }
+            Some(_) => (&own, &revisions[..1]),
+            None => (&own, &revisions[..]),
+        };
         check_revisions(cluster, own_revisions).await?;
 
         // Pass on the ordinary changes.
-        let mut differences = Differences::new(cluster, &source, request, revisions).await?;
+        let mut differences = Differences {
+            client,
+            root: &request.root,
+            read: pages(cluster, reader, &request.selection, from_revision).await?,
+            wanted: pages(cluster, &source, &request.selection, to_revision).await?,
+            leases: Leases::default(),
+        };
         let mut held = Held::new(&request.root, request.is_forced);
         loop {
             match differences.next(&mut held).await {
@@ -154,6 +173,19 @@ async fn check_revisions(cluster: Cluster<'_>, revisions: &[i64]) -> Result<(), 
     )))
 }
 
+async fn pages<'a>(
+    cluster: Cluster<'a>,
+    source: &Source<'_>,
+    selection: &Selection,
+    revision: i64,
+) -> Result<Pages<'a>, UndoError> {
+    if let Source::Cluster(_) = source {
+        return Ok(cluster.pages(selection, revision).await?);
+    }
+    let state = source.state(selection, revision, |_| true).await?;
+    Ok(Pages::of(cluster.client, state.into_values().collect()))
+}
+
 /// The changes of a selection, in the order of keys.
 struct Differences<'a> {
     client: &'a FailoverClient,
@@ -163,25 +195,7 @@ struct Differences<'a> {
     leases: Leases,
 }
 
-impl<'a> Differences<'a> {
-    async fn new(
-        cluster: Cluster<'a>,
-        source: &Source<'_>,
-        request: &'a RevertRequest<'_>,
-        [from_revision, to_revision]: [i64; 2],
-    ) -> Result<Self, UndoError> {
-        let RevertRequest { selection, root, .. } = request;
-        let wanted = match source {
-            Source::Cluster(_) => cluster.pages(selection, to_revision).await?,
-            _ => {
-                let state = source.state(selection, to_revision, |_| true).await?;
-                Pages::of(cluster.client, state.into_values().collect())
-            }
-        };
-        let read = cluster.pages(selection, from_revision).await?;
-        Ok(Self { client: cluster.client, root, read, wanted, leases: Leases::default() })
-    }
-
+impl Differences<'_> {
     async fn next(
         &mut self,
         held: &mut Held,

@@ -290,6 +290,7 @@ fn plan_names_what_it_cannot_mend() {
     );
     let expected = ["contents stay", "is gone", "another PVC", "not retained", "run again"];
     assert_eq!(plan.warnings.len(), expected.len());
+    assert!(plan.lost_claims.iter().map(|key| name(key)).eq(["lost", "taken"]));
     for ((_, warning), words) in plan.warnings.iter().zip(expected) {
         assert!(warning.contains(words), "{warning}");
     }

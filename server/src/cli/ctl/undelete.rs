@@ -11,7 +11,7 @@ use super::args::{all, flag, is_set, with_words, words};
 use super::client::Client;
 use super::encode::Json;
 use super::output::{Format, Output, Reply, Text};
-use super::revert::advice::{Advisor, names};
+use super::revert::advice::{Advisor, lost_claims, names};
 use super::revert::report::{FORMATS, Line, Note};
 use super::revert::{force_arg, source, summary, unwritten, with_remedy};
 use super::{Failure, say};
@@ -88,6 +88,7 @@ pub(super) async fn run(client: &Client, args: &ArgMatches) -> Result<(), Failur
         revision: found.first_revision,
         planned: plan.changes().count() as u64,
         present: plan.present,
+        lost_claims: lost_claims(&plan),
         ..Totals::default()
     };
     plan.skipped.iter().for_each(|(_, why)| totals.count(why));
@@ -172,6 +173,7 @@ fn conclude(found: &Undelete, totals: &Totals, advisor: &mut Advisor<'_>) -> Res
     if !found.missing.is_empty() {
         reasons.push(format!("the plan lacks {}", names(&found.missing)));
     }
+    reasons.extend(totals.lost_claims.clone());
     if found.is_cut_off {
         let text = "the history begins too late, so more keys may be missing; name a backup that has the start of the accident with --source";
         reasons.push(text.to_owned());
@@ -254,6 +256,8 @@ struct Totals {
     failed: u64,
     /// Whether `--force` would write a skipped key.
     has_hazard: bool,
+    /// The reason to fail for PVCs without their volumes.
+    lost_claims: Option<String>,
 }
 
 impl Totals {

@@ -67,6 +67,8 @@ pub(in crate::undo) enum Details {
     },
     /// The token of a ServiceAccount.
     Token,
+    /// The APIService that the API server keeps for each version of a CRD.
+    Automatic,
 }
 
 /// Declares messages that have the same fields in protobuf and in JSON.
@@ -229,6 +231,9 @@ impl Body {
     fn details(&self, path: &Path, tags: &Tags) -> Details {
         match path.resource.as_str() {
             DEFINITIONS => self.definition().unwrap_or(Details::None),
+            _ if tags.labels.contains_key("kube-aggregator.kubernetes.io/automanaged") => {
+                Details::Automatic
+            }
             "leases" => Details::Lease { holder: self.part::<LeaseSpec>("spec").holder_identity },
             "secrets" if helm::record(path).is_some() => Details::Record {
                 is_uninstalled: tags

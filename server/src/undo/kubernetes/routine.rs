@@ -28,6 +28,7 @@ pub(in crate::undo) fn is_transient(object: &Object) -> bool {
     let is_controlled = object.owners.iter().any(|owner| owner.controller);
     let is_short_lived = match object.details {
         Details::Job { is_finished, has_ttl } => is_finished && (has_ttl || is_controlled),
+        Details::Automatic => true,
         _ => object.path.resource == "pods" && is_controlled,
     };
     is_short_lived || rules::is_routine(object) || is_bookkeeping(&object.path)

@@ -12,7 +12,7 @@ use super::super::{Failure, say};
 use super::with_remedy;
 use crate::client::FailoverClient;
 use crate::text::{self, counted, shell_word};
-use crate::undo::{Advice, Refusal, Selection, Step, WATCH_TIME, Written};
+use crate::undo::{Advice, Plan, Refusal, Selection, Step, WATCH_TIME, Written};
 
 /// A message names at most this many reasons or keys.
 const NAMED_MAX: usize = 10;
@@ -29,7 +29,11 @@ pub(in crate::cli::ctl) struct Advisor<'a> {
 
 impl<'a> Advisor<'a> {
     pub(in crate::cli::ctl) fn new(args: &'a ArgMatches, revision: i64) -> Self {
-        Self { args, file: format!("undo-{revision}.db"), has_snapshot: false }
+        // An earlier snapshot of this revision may have more history.
+        let mut names = (revision..).map(|number| format!("undo-{number}.db"));
+        let file =
+            names.find(|name| !std::path::Path::new(name).exists()).expect("a directory is finite");
+        Self { args, file, has_snapshot: false }
     }
 
     /// Returns the failure for a harmful plan. The snapshot comes first, because compaction goes on meanwhile.
@@ -101,12 +105,12 @@ impl<'a> Advisor<'a> {
 
     fn command(&self, step: &Step) -> String {
         let store = self.given(["etcd-prefix"]) + &self.connection();
-        let mut source = self.given(["source", "timeline", "backup-key-file"]);
+        let backup = self.given(["source", "timeline", "backup-key-file"]);
+        let snapshot = self.has_snapshot.then(|| format!(" --source={}", self.file));
         match step {
             Step::Undelete { selection, window, is_compacted } => {
-                if self.has_snapshot && (source.is_empty() || !is_compacted) {
-                    source = format!(" --source={}", self.file);
-                }
+                let source =
+                    snapshot.filter(|_| backup.is_empty() || !is_compacted).unwrap_or(backup);
                 let flags =
                     format!(" --since={} --until={}{source}{store}", window.start(), window.end());
                 format!(
@@ -115,7 +119,7 @@ impl<'a> Advisor<'a> {
                 )
             }
             Step::Revert { keys, to_revision, is_compacted } => {
-                let source = if *is_compacted { &source } else { "" };
+                let source = if *is_compacted { backup } else { snapshot.unwrap_or_default() };
                 format!(
                     "quorate ctl revert{}",
                     with_keys(keys, &format!(" --to-revision={to_revision}{source}{store}"))
@@ -189,6 +193,15 @@ fn with_keys(keys: &BTreeSet<Bytes>, flags: &str) -> String {
 
 fn word(bytes: impl AsRef<[u8]>) -> String {
     shell_word(bytes.as_ref()).unwrap_or_else(|| "''".to_owned())
+}
+
+/// Returns the reason to fail for PVCs that are back without their data.
+pub(in crate::cli::ctl) fn lost_claims(plan: &Plan) -> Option<String> {
+    let keys = Some(&plan.lost_claims).filter(|keys| !keys.is_empty())?;
+    Some(format!(
+        "these PVCs lack their volumes: {}; bring back each volume, or delete its PVC",
+        names(keys)
+    ))
 }
 
 /// Returns the first keys, and the number of the others.

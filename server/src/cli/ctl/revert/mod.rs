@@ -82,6 +82,7 @@ pub(super) async fn run(client: &Client, args: &ArgMatches) -> Result<(), Failur
     }
 
     // Write, and print the totals also after a failure.
+    let lost_claims = advice::lost_claims(&plan);
     let mut report = |change: &Change, why: Obstacle| {
         objects.forget(&change.key);
         totals.print(output, change, Some(&why))
@@ -103,7 +104,7 @@ pub(super) async fn run(client: &Client, args: &ArgMatches) -> Result<(), Failur
     printed?;
     advisor.watch(&client.failover, &objects).await?;
     match totals.skipped {
-        0 => Ok(()),
+        0 => lost_claims.map_or(Ok(()), |reason| Err(Failure::new(Failure::ERROR, reason))),
         keys => Err(Failure::new(Failure::ERROR, format!("keys that were not reverted: {keys}"))),
     }
 }
