@@ -69,7 +69,12 @@ impl Archive {
             let mut noted = open.to_vec();
             noted.retain(|end| graph.sequence(end).is_some());
             if graph.sequence(&found[0]).is_some() && !noted.is_empty() {
-                return graph.head_of(graph.newest_among(&noted)?, &[]);
+                // Retention may have deleted the note of a writer that was only slow. So a further end counts without one.
+                let mut ends = open.to_vec();
+                ends.retain(|end| {
+                    noted.contains(end) || graph.position(end) > graph.position(&found[0])
+                });
+                return graph.head_of(graph.newest_among(&ends)?, &[]);
             }
             for end in noted.iter().filter(|end| end.timeline().rank() >= newest.name.id.rank()) {
                 if graph.comes_from(found, end)? == Some(false) {
