@@ -162,10 +162,11 @@ impl Graph {
         let needs_no_copy =
             |base: &BaseName| !base.is_saved || !garbage.victims.bases.contains(base);
         let choices: [&dyn Fn(&BaseName) -> bool; 3] = [&stays, &needs_no_copy, &|_| true];
+        // An equal base of another timeline would not lead to the chunks that an archiver adds to this one.
+        let is_spare =
+            |base: &BaseName| (base.is_saved || base.timeline == id) && announced.spare(id, base);
         for is_wanted in &choices {
-            if let Some(path) =
-                self.prove(root, &|id, base| is_wanted(base) && announced.spare(id, base))?
-            {
+            if let Some(path) = self.prove(root, &|_, base| is_wanted(base) && is_spare(base))? {
                 garbage.keep_path(id, path.base);
                 return Ok(true);
             }

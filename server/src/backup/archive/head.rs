@@ -189,8 +189,24 @@ impl Graph {
         }
         let lack =
             || format!("the newest timeline {} lacks its object in timelines/", ends[0].timeline());
-        let state = self.first_restorable(&names)?.or(names.first().copied());
+        let state = match (self.first_restorable(&names)?, names.first()) {
+            (None, Some(&lost)) => Some(self.restorable_twin(lost)?.unwrap_or(lost)),
+            (found, _) => found,
+        };
         Ok(state.map_or_else(|| Head::Lost(lack()), Head::Found))
+    }
+
+    /// Returns another end with the same keys and users as a state. A covered end will do, because its data is equal.
+    fn restorable_twin(&self, state: State) -> Answer<Option<State>> {
+        let mut twins = Vec::new();
+        for other in
+            self.ends.iter().filter(|it| !it.may_be_stale()).filter_map(|it| self.state_of(it))
+        {
+            if other != state && self.are_equal(state, other)? == Some(true) {
+                twins.push(other);
+            }
+        }
+        self.first_restorable(&twins)
     }
 
     /// Returns the first of some states that has a path. Reads that path only if a defect could change the choice.
