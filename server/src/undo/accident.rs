@@ -10,19 +10,21 @@ use bytes::Bytes;
 
 use super::Selection;
 use super::deletion::{Deletion, Moment};
-use super::kubernetes::{Details, Object, helm, routine};
+use super::kubernetes::{Details, NAMESPACES, Object, helm, routine};
 use super::ledger::{Ledger, Loss, LossSet};
 
 /// Other clients write between the deletes of a loop, so these lie up to this many revisions apart.
 const SERIES_STEP_MAX: i64 = 10;
 
-/// A namespace also has the cluster-scoped objects of its Helm releases.
+/// The key of a namespace or a CRD stands for its contents. A namespace also has all objects of its Helm releases.
 pub(super) fn is_selected(selection: &Selection, loss: &Loss) -> bool {
-    let release = loss.object.as_ref().and_then(|object| object.release.as_ref());
-    match (selection, release) {
-        (Selection::Namespaces { names, .. }, Some(it)) if names.contains(&it.namespace) => true,
-        _ => selection.contains(&loss.key),
-    }
+    let is_within = |Object { path, release, .. }: &Object| {
+        let of_release = release.as_ref().map(|it| path.key_of(NAMESPACES, "", &it.namespace));
+        let scopes = [path.namespace_key(), path.definition_key(), of_release];
+        scopes.iter().flatten().any(|key| selection.contains(key))
+    };
+    let has_scopes = !matches!(selection, Selection::Prefix(_));
+    selection.contains(&loss.key) || has_scopes && loss.object.as_deref().is_some_and(is_within)
 }
 
 fn overlaps(loss: &Loss, window: &RangeInclusive<i64>) -> bool {
