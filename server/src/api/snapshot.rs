@@ -5,7 +5,6 @@
 //! waits for the client meanwhile. A client that reads nothing for the time of a pin loses
 //! its snapshot.
 
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Instant;
 
@@ -49,13 +48,11 @@ pub(crate) struct Snapshots {
     capture: Semaphore,
     /// The pinned keys of each snapshot. A snapshot counts until its pin is dropped or expires.
     sent: Mutex<Vec<Weak<History>>>,
-    /// Set once the key index has given a wrong length. Later snapshots then rely on the state store alone.
-    distrusts_index: Arc<AtomicBool>,
 }
 
 impl Snapshots {
     pub(crate) fn new() -> Self {
-        Self { capture: Semaphore::new(1), sent: Mutex::default(), distrusts_index: Arc::default() }
+        Self { capture: Semaphore::new(1), sent: Mutex::default() }
     }
 
     /// Captures the state that this member has applied, and starts to send it.
@@ -82,10 +79,9 @@ impl Snapshots {
         let (messages, stream) = mpsc::channel(CHUNKS_WAITING_MAX);
         let request = ("Snapshot", SnapshotRequest {});
         let stream = Judged::new(ReceiverStream::new(stream), &context, caller, request, check);
-        let distrusts_index = Arc::clone(&self.distrusts_index);
         tokio::spawn(async move {
             let started = Instant::now();
-            match send(&context, capture, &messages, &distrusts_index).await {
+            match send(&context, capture, &messages).await {
                 Ok(()) => tracing::info!(revision, "sent a snapshot to a client"),
                 Err(status) => {
                     tracing::warn!(revision, reason = status.message(), "snapshot not sent");
@@ -107,30 +103,17 @@ impl Snapshots {
 }
 
 /// Sends the whole file and its digest.
-async fn send(
-    context: &Context,
-    capture: Capture,
-    messages: &Messages,
-    distrusts_index: &AtomicBool,
-) -> Result<(), Status> {
+async fn send(context: &Context, capture: Capture, messages: &Messages) -> Result<(), Status> {
     let refuse = |error| match error {
         BackupError::Read(error) => context.refuse_read(error),
-        error @ BackupError::Torn { .. } => {
-            distrusts_index.store(true, Ordering::Relaxed);
-            Status::internal(format!("cannot create a snapshot: {error}; try again"))
-        }
+        BackupError::Torn { .. } => corrupt(),
     };
     let keys = (capture.history, Arc::clone(context.handle().rows()));
-    let uses_index = !distrusts_index.load(Ordering::Relaxed);
     // On another thread, because there may be a million leases.
     let begin = move || {
         let backup = Backup::new(keys, &capture.inventory, ETCD_CLUSTER_VERSION);
         let free_bytes = process_memory::free_bytes(process_memory::limit_bytes());
-        Box::new(if uses_index {
-            backup.measured_in_index(free_bytes / MEMORY_SHARE)
-        } else {
-            backup
-        })
+        Box::new(backup.measured_in_index(free_bytes / MEMORY_SHARE))
     };
     let mut backup = blocking(begin).await?;
 
@@ -167,6 +150,11 @@ async fn send(
         }
         if !has_more {
             let digest = Bytes::copy_from_slice(&backup.digest());
+            // A client discards a file without its digest.
+            let is_whole = blocking(move || backup.matches_index()).await?;
+            if !is_whole.map_err(|error| context.refuse_read(error))? {
+                return Err(corrupt());
+            }
             let message = messages.send(Ok(response(digest, remaining_bytes))).await;
             return message.map_err(|_| cancelled());
         }
@@ -186,6 +174,14 @@ fn part_after(rest: &[u8]) -> Vec<u8> {
 fn response(blob: Bytes, remaining_bytes: u64) -> SnapshotResponse {
     let version = ETCD_CLUSTER_VERSION.to_owned();
     SnapshotResponse { header: None, remaining_bytes, blob, version }
+}
+
+/// Reports rows that differ from the key index. The member goes on, so that one save cannot stop a majority.
+fn corrupt() -> Status {
+    let reason = "the state store is corrupt: its rows differ from the key index; save from another member and replace \
+        this one, or stop it and run `quorate snapshot save FILE --data-dir DIRECTORY`";
+    tracing::error!(reason, "cannot create a snapshot");
+    Status::data_loss(reason)
 }
 
 fn cancelled() -> Status {

@@ -167,12 +167,7 @@ fn flipped_bit_ends_process_with_row() -> Outcome {
 /// redb panics on such a page. The process has to end with the name of the file and advice, not with the panic.
 #[test]
 fn damaged_page_ends_process_with_advice() -> Outcome {
-    let mut server = Server::start(&quorate())?;
-    let mut session = Session::open(&server.url())?;
-    for number in 0..100 {
-        session.put(format!("{number}").into(), vec![b'v'; 100].into())?;
-    }
-    ensure!(server.terminate()? == Some(0), "{}", server.log());
+    let mut server = stopped_with_rows()?;
     let store = server.data_dir().join("member/state.redb");
     spoil_leaves(&store)?;
     let logged = server.log().len();
@@ -186,6 +181,56 @@ fn damaged_page_ends_process_with_advice() -> Outcome {
         "; keep the data directory, and save its readable keys with `quorate snapshot save";
     ensure!(last.contains(&file) && last.contains("redb cannot read it"), "{log}");
     ensure!(last.contains(advice) && !log.contains("panicked"), "{log}");
+    Ok(())
+}
+
+/// Returns a stopped member whose rows fill several leaves.
+fn stopped_with_rows() -> anyhow::Result<Server> {
+    let mut server = Server::start(&quorate())?;
+    let mut session = Session::open(&server.url())?;
+    for number in 0..100 {
+        session.put(format!("{number}").into(), vec![b'v'; 100].into())?;
+    }
+    ensure!(server.terminate()? == Some(0), "{}", server.log());
+    Ok(server)
+}
+
+/// The operator replaces a member that exits as corrupt, but not a member whose disk seems full.
+#[test]
+fn page_beyond_the_file_is_corruption() -> Outcome {
+    let mut server = stopped_with_rows()?;
+    let store = server.data_dir().join("member/state.redb");
+    let mut file = std::fs::read(&store)?;
+    // A branch page of redb has a header of 8 bytes, then 16 bytes of checksum for each child, and then their numbers.
+    for page in file.chunks_mut(4096).skip(1).filter(|page| page[0] == 2) {
+        let children = usize::from(page[2]) + 1;
+        page[8 + 24 * children - 6] |= 8;
+    }
+    std::fs::write(&store, file)?;
+    server.respawn()?;
+    ensure!(server.wait_ended(END_DEADLINE)? == DAMAGED, "{}", server.log());
+    ensure!(server.log().contains("beyond the end of the file"), "{}", server.log());
+    Ok(())
+}
+
+#[test]
+fn hidden_row_fails_every_save() -> Outcome {
+    let mut server = stopped_with_rows()?;
+    let database = redb::Database::open(server.data_dir().join("member/state.redb"))?;
+    let transaction = database.begin_write()?;
+    transaction.open_table(redb::TableDefinition::<&[u8], &[u8]>::new("revisions"))?.pop_first()?;
+    transaction.commit()?;
+    drop(database);
+    server.restart()?;
+    let folder = tempfile::tempdir()?;
+    let file = folder.path().join("backup.db");
+    for _ in 0..2 {
+        let mut save = Command::new(quorate().path);
+        let saved =
+            save.args(["snapshot", "save", "--endpoints", &server.url()]).arg(&file).output()?;
+        ensure!(!saved.status.success() && !file.exists(), "{saved:?}");
+        ensure!(String::from_utf8(saved.stderr)?.contains("--data-dir"));
+    }
     Ok(())
 }
 

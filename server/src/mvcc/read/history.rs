@@ -16,12 +16,13 @@
 //! it. Each step renews the pin. The history ends an hour after it began, and a minute later for each GiB,
 //! however busy its reader is.
 
+use std::hash::{DefaultHasher, Hasher as _};
 use std::sync::Arc;
 
 use super::pins::client_read_ms_max;
 use super::{Pin, ReadError, STEP_BYTES_MAX, View};
 use crate::mvcc::index::ResumePosition;
-use crate::mvcc::{KeySpace, Revision, Row, RowSize, Rows, RowsError, ScanBounds, stored};
+use crate::mvcc::{KeySpace, Revision, Row, RowKey, RowSize, Rows, RowsError, ScanBounds, stored};
 
 /// The answer of the recent window to [`View::recent_rows`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -143,6 +144,8 @@ pub struct History {
 pub struct HistoryRead {
     history: Arc<History>,
     next: Revision,
+    /// The sum of the keys of all rows so far, by [`add_key`].
+    key_sum: u64,
 }
 
 /// One pass over the sizes of the same rows, in key order. It reads only the index.
@@ -179,7 +182,7 @@ impl History {
 
     /// Starts a pass over the rows.
     pub fn read(self: &Arc<Self>) -> HistoryRead {
-        HistoryRead { history: self.clone(), next: Revision::default() }
+        HistoryRead { history: self.clone(), next: Revision::default(), key_sum: 0 }
     }
 
     /// Starts a pass over the sizes of the rows.
@@ -235,10 +238,35 @@ impl HistoryRead {
         let mut batch = history.view.next_rows(self.next, &history.pin, rows)?;
         history.remove_compacted(&mut batch)?;
         batch.rows.retain(|row| row.key.revision().main <= history.revision);
+        self.key_sum = batch.rows.iter().map(|row| row.key).fold(self.key_sum, add_key);
         out.append(&mut batch.rows);
         self.next = batch.next.unwrap_or(Revision::end_of(history.revision));
         Ok(self.next.main <= history.revision && batch.next.is_some())
     }
+
+    /// After the last step, returns whether the state store has given exactly the rows that the key index has.
+    ///
+    /// A checksum proves a row, but a corrupt page can hide rows from a scan. The pin keeps both sides from a later
+    /// compaction, and both apply the same rule to a running one. So an intact store always agrees.
+    pub(crate) fn matches_index(&self) -> Result<bool, ReadError> {
+        let mut read = self.history.sizes();
+        let mut sizes = Vec::new();
+        let mut key_sum = 0;
+        loop {
+            let has_more = read.step(&mut sizes)?;
+            key_sum = sizes.drain(..).map(RowSize::key).fold(key_sum, add_key);
+            if !has_more {
+                return Ok(key_sum == self.key_sum);
+            }
+        }
+    }
+}
+
+/// Adds a row to a sum that does not depend on the order. The sum never leaves this process.
+fn add_key(sum: u64, key: RowKey) -> u64 {
+    let mut hasher = DefaultHasher::new();
+    hasher.write(key.as_bytes());
+    sum.wrapping_add(hasher.finish())
 }
 
 impl SizesRead {

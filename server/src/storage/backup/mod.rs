@@ -166,6 +166,12 @@ impl Backup {
         Ok(has_more)
     }
 
+    /// After the last write, returns whether the file has exactly the rows of the key index.
+    pub(crate) fn matches_index(&self) -> Result<bool, ReadError> {
+        let (Stage::Measure(pass) | Stage::Write { pass, .. }) = &self.stage;
+        pass.read.matches_index()
+    }
+
     /// Returns the SHA-256 of all bytes written so far.
     pub fn digest(&self) -> [u8; DIGEST_BYTES] {
         self.digest.clone().finish().as_ref().try_into().expect("SHA-256 has 32 bytes")

@@ -256,6 +256,7 @@ fn sizes_of(world: &World, mut between: impl FnMut()) -> [Vec<(RowKey, usize)>; 
     while read.step(world.store.as_ref(), &mut rows).unwrap() {
         between();
     }
+    assert!(read.matches_index().unwrap(), "a false alarm");
     [
         sizes.iter().map(|size| (size.key(), size.stored_bytes())).collect(),
         rows.iter().map(|row| (row.key, row.stored.len())).collect(),
@@ -327,6 +328,26 @@ fn backup_reads_rows_twice_only_without_memory() {
     assert_eq!((results[0].0, results[1].0), (false, true));
     assert_eq!(results[0].1, results[1].1);
     assert_eq!(rows_in(&results[0].1).len(), 50);
+}
+
+#[test]
+fn hidden_row_reaches_no_backup_and_no_peer() {
+    let world = World::new();
+    (0..50).for_each(|at| world.put(&format!("k{at}"), "1"));
+    world.flush(0);
+    world.store.delete(&[RowKey::new(Revision::new(3, 0), false)]);
+    for memory_bytes in [usize::MAX, 0] {
+        let mut backup = world.backup(&Inventory::default()).measured_in_index(memory_bytes);
+        assert_eq!(rows_in(&finish(&mut backup, || {})).len(), 49);
+        assert!(!backup.matches_index().unwrap());
+    }
+    let mut source = crate::storage::state::StateSource::new(
+        &world.view.history(),
+        &Inventory::default(),
+        world.store.clone(),
+    );
+    let failure = std::iter::from_fn(|| source.next_part().transpose()).find_map(Result::err);
+    assert!(matches!(failure, Some(ReadError::Rows(error)) if error.is_damage()));
 }
 
 #[test]

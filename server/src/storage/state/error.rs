@@ -71,6 +71,10 @@ fn fault(error: redb::Error) -> Fault {
         redb::Error::Io(error) if error.kind() == io::ErrorKind::InvalidData => {
             Fault::Damaged(error.to_string())
         }
+        // redb grows the file before it uses a page, so only a wrong page number or a cut file leads here.
+        redb::Error::Io(error) if error.kind() == io::ErrorKind::UnexpectedEof => {
+            Fault::Damaged("a page lies beyond the end of the file".to_owned())
+        }
         redb::Error::Io(error) => Fault::Io(error),
         redb::Error::Corrupted(reason) => Fault::Damaged(reason),
         redb::Error::UpgradeRequired(version) => Fault::Format(version.into()),

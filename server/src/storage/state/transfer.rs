@@ -26,7 +26,7 @@ use super::panics;
 use super::tables::{Appended, Header, Identity};
 use crate::consensus::ConfState;
 use crate::mvcc::read::{History, HistoryRead, ReadError};
-use crate::mvcc::{Row, Rows};
+use crate::mvcc::{Row, Rows, RowsError};
 use crate::state_machine::{Inventory, TableRow};
 use crate::storage::data_dir::parent;
 use crate::storage::fs::SharedFs;
@@ -113,6 +113,10 @@ impl StateSource {
         }
         let mut rows = Vec::new();
         self.is_done = !self.history.step(self.rows.as_ref(), &mut rows)?;
+        // A receiver of any release discards a state that lacks its last part.
+        if self.is_done && !self.history.matches_index()? {
+            return Err(RowsError::Corrupt("its rows differ from the key index".to_owned()).into());
+        }
         Ok(Some(StatePart { records, rows }))
     }
 }

@@ -5,6 +5,7 @@
 
 use std::fmt::Display;
 
+use quorate_server::mvcc::read::ReadError;
 use quorate_server::replica::{Capture, Event};
 use quorate_server::runtime::handle::RequestError;
 use quorate_server::storage::state::{Identity, StateReceiver, StateSource};
@@ -91,7 +92,13 @@ impl Transfer {
         match &mut self.stage {
             Stage::Sending(source, store) => {
                 let process = receiver.process.as_ref().ok_or("the receiver has exited")?;
-                if let Some(part) = source.next_part().map_err(text)? {
+                let part = source.next_part();
+                let is_alarm = matches!(&part, Err(ReadError::Rows(error)) if error.is_damage());
+                assert!(
+                    !is_alarm,
+                    "no fault corrupts a state store, but a transfer reports {part:?}"
+                );
+                if let Some(part) = part.map_err(text)? {
                     return store.append(&part).map_err(text);
                 }
                 let (handle, head) = (process.handle.clone(), source.head().clone());
