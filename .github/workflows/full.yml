@@ -11,7 +11,7 @@ jobs:
       fail-fast: false
       matrix:
         # Each step of `.ci/full` but `kube`, whose lab needs cgroup v1. One runner lacks the time and the disk for all.
-        step: [variants, threads, optimized, fresh, clients, objects, accidents, rehearse, mutants, upgrade, operator, release, publish, install, fuzz]
+        step: [variants, threads, optimized, fresh, clients, objects, accidents, stores, rehearse, mutants, upgrade, operator, release, publish, install, fuzz]
     runs-on: ubuntu-24.04
     timeout-minutes: 180
     env:

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Runs all backup commands against real object stores. `.ci/run stores` installs them."""
+"""Runs all backup commands against real object stores. `.ci/full stores` installs them."""
 
 import argparse
 import concurrent.futures
