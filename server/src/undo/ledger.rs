@@ -133,11 +133,11 @@ impl Ledger {
     /// The caller calls this after the last event.
     pub(super) fn finish(&mut self, coverage: Coverage) {
         self.finish_revision();
+        let latest = |revision: i64| {
+            let gap = coverage.gaps.iter().find(|gap| *gap.start() == revision);
+            gap.map_or(revision, |gap| *gap.end())
+        };
         for loss in &mut self.losses {
-            let latest = |revision: i64| {
-                let gap = coverage.gaps.iter().find(|gap| *gap.start() == revision);
-                gap.map_or(revision, |gap| *gap.end())
-            };
             loss.began_by.revision = latest(loss.began.revision);
             loss.ended = loss.ended.map(latest);
         }

@@ -118,7 +118,7 @@ impl<'a> Survey<'a> {
         advice::undelete(&self.ledger, self.selection, losses, self.oldest)
     }
 
-    pub(super) fn reverts(&self, losses: &LossSet) -> impl Iterator<Item = Step> {
+    pub(super) fn reverts(&self, losses: &LossSet) -> impl Iterator<Item = Step> + use<> {
         advice::reverts(&self.ledger, losses, self.oldest).into_iter()
     }
 
@@ -183,7 +183,8 @@ impl<'a> Survey<'a> {
         saved.retain(|position| {
             ledger.losses[*position].matters() && is_settled(&ledger.losses[*position])
         });
-        let text = "Stop the deletion before its volume is released:";
+        let text =
+            "Stop the deletion before its volume is released. Run this, and then again with --yes:";
         advice.extend(self.reverts(&saved).map(|step| Advice::Needed(text.to_owned(), step)));
 
         let saved: BTreeSet<&Bytes> =

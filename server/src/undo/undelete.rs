@@ -16,7 +16,7 @@ use super::cluster::if_permitted;
 use super::controllers::{Written, stale_collector};
 use super::deletion::Choice;
 use super::history::History;
-use super::kubernetes::{Details, routine};
+use super::kubernetes::{Details, Object, order, routine};
 use super::ledger::{Loss, LossSet};
 use super::plan::{Facts, Obstacle, Plan, plan};
 use super::source::Source;
@@ -129,7 +129,13 @@ pub(crate) async fn plan_undelete(
         true => None,
         false => refusal(cluster, &survey, &plan, &accident, &missing).await?,
     };
-    let mut advice = survey.others(&plan, &accident, request.window.is_some());
+    let mut advice = Vec::new();
+    if !plan.lost_claims.is_empty() {
+        let lost = BTreeSet::from_iter(&plan.lost_claims);
+        let volumes = unretained_volumes(cluster, &request.root, |key| lost.contains(key)).await?;
+        advice.extend(advice::retain(&volumes).map(Advice::Text));
+    }
+    advice.extend(survey.others(&plan, &accident, request.window.is_some()));
     advice.extend(conflicts(&survey, &plan, &accident));
     let is_known = |loss: &Loss| loss.object.as_ref().is_none_or(|it| !it.is_terminating);
     if survey.ledger.iter(&missing).any(is_known) {
@@ -329,9 +335,15 @@ async fn refusal(
             )
         })
         .collect();
-    reasons.extend(stale_collector(cluster, plan).await?);
-    let again = (!accident.is_empty())
-        .then(|| Advice::Needed("Then go on with:".to_owned(), survey.undelete(accident)));
+    let collector = stale_collector(cluster, plan).await?;
+    let text = if collector.is_some() {
+        "Restart kube-controller-manager, and go on with:"
+    } else {
+        "Then go on with:"
+    };
+    reasons.extend(collector);
+    let again =
+        (!accident.is_empty()).then(|| Advice::Needed(text.to_owned(), survey.undelete(accident)));
     Ok(Refusal::of(reasons, Vec::from_iter(again)))
 }
 
@@ -353,17 +365,28 @@ fn conflicts(survey: &Survey<'_>, plan: &Plan, accident: &LossSet) -> Vec<Advice
     let mut advice = vec![Advice::Text(format!(
         "A client, such as a GitOps tool, has created {keys} anew. Keep the new versions, or pause that client."
     ))];
-    let (claims, others): (LossSet, LossSet) =
-        losses.iter().partition(|it| is_claim(&ledger.losses[**it]));
-    let text = "To replace the new versions by the old ones, run";
-    let others = others.into_iter().take(KEYS_MAX).collect();
-    advice.extend(survey.reverts(&others).map(|step| Advice::Optional(text.to_owned(), step)));
-    let text = match claims.is_empty() {
-        true => "After replacing or deleting new versions, list the rest with",
-        false => {
-            "A new PVC has another volume. To get the old volume back, save the new data, delete that PVC, and run"
-        }
+
+    // A controller must see the deletion of a new owner, volume or address. A revert would hide that deletion.
+    let needs_deletion = |object: &Object| {
+        order::is_likely_owner(object)
+            || matches!(
+                object.details,
+                Details::Claim { .. } | Details::Volume { .. } | Details::Service { .. }
+            )
     };
+    let replaceable = losses
+        .iter()
+        .filter(|it| !ledger.losses[**it].object.as_deref().is_some_and(needs_deletion));
+    let text =
+        "To replace new data by the old, run this, and then restart the programs that use it:";
+    let steps = survey.reverts(&replaceable.copied().take(KEYS_MAX).collect());
+    advice.extend(steps.map(|step| Advice::Optional(text.to_owned(), step)));
+    if ledger.iter(&losses).any(is_claim) {
+        advice.push(Advice::Text(
+            "A new PVC has another volume. Save its data before you delete it.".to_owned(),
+        ));
+    }
+    let text = "To get any other old version back, delete the new one, and run";
     advice.push(Advice::Optional(text.to_owned(), survey.undelete(accident)));
     advice
 }

@@ -246,15 +246,21 @@ fn chain_of_owners_needs_a_new_collector() -> Outcome {
 
 #[test]
 fn revert_spares_volumes_and_dependents() -> Outcome {
-    let it = Store::with("a.io/dbs/n/db")?;
+    let it = Store::with("a.io/dbs/n/db statefulsets/n/set")?;
     let line = format!("revert --to-revision={} /registry/", it.bind("old", "pv-old", None)?);
     it.play("-persistentvolumeclaims/n/data namespaces/m secrets/m/a secrets/n/b<Db/new-db")?;
     it.put("a.io/dbs/n/db", json!({"metadata": {"uid": "new-db"}}))?;
     it.bind("new", "pv-new", None)?;
+    it.put("statefulsets/n/set", json!({"metadata": {"uid": "new-set"}}))?;
+    it.put(
+        "pods/n/set-0",
+        json!({"metadata": {"ownerReferences": [{"uid": "new-set", "controller": true}]}}),
+    )?;
     let before = contents(&it.server, 0)?;
     for (key, harm) in [
         ("persistentvolumeclaims/n/data", "the volume pv-new"),
         ("persistentvolumes/pv-new", "the volume pv-new"),
+        ("statefulsets/n/set", "would delete /registry/pods/n/set-0"),
         ("namespaces/m", "secrets/m/a needs"),
         ("a.io/dbs/n/db", "would delete /registry/secrets/n/b"),
     ] {

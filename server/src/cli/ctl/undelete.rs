@@ -112,7 +112,7 @@ pub(super) async fn run(client: &Client, args: &ArgMatches) -> Result<(), Failur
     // Check the result.
     if totals.restored.is_some() {
         advisor.watch(&client.failover, &objects).await?;
-    } else if totals.planned > 0 {
+    } else if totals.planned > 0 && found.missing.is_empty() {
         let revision = found.last_revision;
         say(&match request.window {
             Some(_) => format!(
@@ -129,6 +129,7 @@ pub(super) async fn run(client: &Client, args: &ArgMatches) -> Result<(), Failur
 
 /// The keys that need attention come last.
 fn print_plan(output: Output, plan: &Plan, request: &UndeleteRequest) -> Result<(), Failure> {
+    let brevity = if request.window.is_some() { summary::BRIEF } else { summary::RELEASED };
     let skipped = |is_fine: bool| {
         let skipped = plan.skipped.iter().filter(move |(_, why)| is_intended(why) == is_fine);
         skipped.map(|(change, why)| line(change, Some(why)))
@@ -137,13 +138,13 @@ fn print_plan(output: Output, plan: &Plan, request: &UndeleteRequest) -> Result<
         |line: &Line<'_>| request.window.is_some() && plan.grants_access(&line.change.key);
     let (grants, others): (Vec<_>, Vec<_>) =
         plan.changes().map(|it| line(it, None)).partition(is_apart);
-    summary::print(output, &request.root, &Vec::from_iter(skipped(true).chain(others)))?;
+    summary::print(output, brevity, &request.root, &Vec::from_iter(skipped(true).chain(others)))?;
     if !grants.is_empty() {
         output.print(&Note { key: None, text: GRANTS })?;
         grants.iter().try_for_each(|line| output.print(line))?;
     }
-    summary::print(output, &request.root, &Vec::from_iter(skipped(false)))?;
-    let warnings = summary::warnings(output, &plan.warnings);
+    summary::print(output, brevity, &request.root, &Vec::from_iter(skipped(false)))?;
+    let warnings = summary::warnings(output, brevity, &plan.warnings);
     warnings.iter().try_for_each(|(key, text)| output.print(&Note { key: Some(key), text }))
 }
 
@@ -154,8 +155,8 @@ fn line<'a>(change: &'a Change, obstacle: Option<&'a Obstacle>) -> Line<'a> {
 /// Counts the keys that are still missing, and prints the next steps. Fails unless the accident is undone.
 fn conclude(found: &Undelete, totals: &Totals, advisor: &mut Advisor<'_>) -> Result<(), Failure> {
     let missing = counted(totals.failed + found.missing.len() as u64, "key", "keys");
-    let bound = if found.is_cut_off { "at least " } else { "" };
-    say(&format!("Still missing from this accident after the plan: {bound}{missing}."));
+    let unknown = if found.is_cut_off { ", and perhaps others" } else { "" };
+    say(&format!("Still missing from this accident after the plan: {missing}{unknown}."));
     if totals.failed > 0 {
         advisor.explain_skips(totals.has_hazard);
     }

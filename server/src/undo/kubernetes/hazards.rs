@@ -47,12 +47,12 @@ pub(in crate::undo) fn undecodable(
     if !live.ciphers.contains(&object.cipher) {
         if object.is_encrypted() {
             return Some(format!(
-                "no live value has its encryption key {}; make sure that the EncryptionConfiguration has that key",
+                "no live value has its encryption key {}; make sure that the EncryptionConfiguration has that key, then add --force",
                 text::quote(object.cipher.as_bytes())
             ));
         } else if !live.ciphers.is_empty() {
             let text = "it is not encrypted, unlike all live values of its kind; make sure that the \
-                EncryptionConfiguration has the provider `identity`";
+                EncryptionConfiguration has the provider `identity`, then add --force";
             return Some(text.to_owned());
         }
     }
@@ -197,7 +197,8 @@ pub(in crate::undo) fn abandoned(
         }
     }
 
-    // The collector notices a replaced owner only at its next start, so no watch would show this loss.
+    // The collector notices a replaced owner only at its next start, so no watch would show this loss. Until then,
+    // the pods of the replaced owner run beside those of the restored one. Only EndpointSlices are replaced at once.
     let removed =
         read.iter().filter(|(key, it)| wanted.get(*key).is_none_or(|new| new.uid != it.uid));
     let mut doomed: BTreeMap<&str, &Bytes> =
@@ -211,7 +212,9 @@ pub(in crate::undo) fn abandoned(
             }
             let cause = doomed[object.owners[0].uid.as_str()];
             doomed.insert(&object.uid, cause);
-            if is_precious(object) || wanted.contains_key(cause) && !routine::is_transient(object) {
+            if is_precious(object)
+                || wanted.contains_key(cause) && object.path.resource != "endpointslices"
+            {
                 reasons.push(format!(
                     "the garbage collector would delete {}, which belongs to the present {}",
                     text::key(key),

@@ -59,8 +59,8 @@ fn stage(object: &Object) -> Stage {
     }
 }
 
-/// Whether the object may own an encrypted object, whose references are unreadable.
-fn is_likely_owner(object: &Object) -> bool {
+/// Whether such objects usually have dependents.
+pub(in crate::undo) fn is_likely_owner(object: &Object) -> bool {
     stage(object) >= Stage::Owner && !matches!(object.details, Details::Volume { .. })
 }
 

@@ -185,11 +185,12 @@ impl<'a> Surroundings<'a> {
         undecodable(object, live?, definition).map(Obstacle::Undecodable)
     }
 
-    /// Whether an object is a PVC whose volume is gone, or belongs to another PVC.
+    /// Whether an object is a PVC whose volume is gone, is being erased, or belongs to another PVC.
     pub(in crate::undo) fn lacks_volume(&self, object: &Object, planned: &Objects) -> bool {
         let Details::Claim { volume } = &object.details else { return false };
         let key = object.path.volume_key(volume);
         match self.objects.get(&key).or_else(|| planned.get(&key)).map(|it| &it.details) {
+            Some(Details::Volume { is_released: true, is_retained: false, .. }) => true,
             Some(Details::Volume { claim, .. }) => !claim.uid.is_empty() && claim.uid != object.uid,
             found => found.is_none() && !volume.is_empty(),
         }

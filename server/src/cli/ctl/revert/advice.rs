@@ -89,7 +89,7 @@ impl<'a> Advisor<'a> {
     fn snapshot(&mut self) -> String {
         self.has_snapshot = true;
         format!(
-            "Save the history now, before a compaction removes it:\n  quorate ctl snapshot save {}{}",
+            "Save the history now, before a compaction removes it. The next steps read this file:\n  quorate ctl snapshot save {}{}",
             self.file,
             self.connection()
         )
@@ -199,7 +199,7 @@ fn word(bytes: impl AsRef<[u8]>) -> String {
 pub(in crate::cli::ctl) fn lost_claims(plan: &Plan) -> Option<String> {
     let keys = Some(&plan.lost_claims).filter(|keys| !keys.is_empty())?;
     Some(format!(
-        "these PVCs lack their volumes: {}; bring back each volume, or delete its PVC",
+        "these PVCs have lost their volumes: {}; check or bring back each volume, or delete its PVC",
         names(keys)
     ))
 }

@@ -60,7 +60,7 @@ pub(super) async fn run(client: &Client, args: &ArgMatches) -> Result<(), Failur
     plan.changes().try_for_each(|change| totals.print(output, change, None))?;
     plan.skipped.iter().try_for_each(|(change, why)| totals.print(output, change, Some(why)))?;
     notes.iter().try_for_each(|text| output.print(&Note { key: None, text }))?;
-    for (key, text) in &summary::warnings(output, &plan.warnings) {
+    for (key, text) in &summary::warnings(output, summary::RELEASED, &plan.warnings) {
         // Scripts of earlier releases expect only keys and totals on standard output.
         say(&Note { key: Some(key), text }.line(output.hex));
     }

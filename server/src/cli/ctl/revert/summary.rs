@@ -9,20 +9,30 @@ use super::super::output::{Format, Output};
 use super::report::{Line, Note};
 use crate::text::{self, counted};
 
-/// A longer list of Kubernetes objects becomes a count for each namespace and kind.
-const OBJECT_LINES_MAX: usize = 1000;
-/// A warning that concerns more keys is printed once.
-const EQUAL_WARNINGS_MAX: usize = 5;
+#[derive(Clone, Copy)]
+pub(in crate::cli::ctl) struct Brevity {
+    /// A longer list of Kubernetes objects becomes a count for each namespace and kind.
+    object_lines_max: usize,
+    /// A warning that concerns more keys is printed once.
+    equal_warnings_max: usize,
+}
+
+/// Scripts may read the lines of released commands, so these shorten only a flood.
+pub(in crate::cli::ctl) const RELEASED: Brevity =
+    Brevity { object_lines_max: 1000, equal_warnings_max: 5 };
+pub(in crate::cli::ctl) const BRIEF: Brevity =
+    Brevity { object_lines_max: 100, equal_warnings_max: 1 };
 
 /// Prints lines of a plan. `root` is the `--etcd-prefix` of Kubernetes.
 pub(in crate::cli::ctl) fn print(
     output: Output,
+    brevity: Brevity,
     root: &str,
     lines: &[Line<'_>],
 ) -> Result<(), Failure> {
     let kinds: Vec<_> = lines.iter().map(|line| line.change.kind(root)).collect();
-    let is_long =
-        output.format == Format::Simple && kinds.iter().flatten().count() > OBJECT_LINES_MAX;
+    let is_long = output.format == Format::Simple
+        && kinds.iter().flatten().count() > brevity.object_lines_max;
     let mut counts = BTreeMap::<_, u64>::new();
     for (line, kind) in lines.iter().zip(kinds) {
         match kind.filter(|_| is_long) {
@@ -51,6 +61,7 @@ pub(in crate::cli::ctl) fn print(
 /// Returns the warnings to print. The first key stands for many with an equal warning.
 pub(in crate::cli::ctl) fn warnings(
     output: Output,
+    brevity: Brevity,
     all: &[(Bytes, String)],
 ) -> Vec<(&Bytes, String)> {
     let mut counts = BTreeMap::<&str, usize>::new();
@@ -58,7 +69,7 @@ pub(in crate::cli::ctl) fn warnings(
     let mut shown = Vec::new();
     for (key, text) in all {
         let Some(&count) = counts.get(text.as_str()) else { continue };
-        if count <= EQUAL_WARNINGS_MAX || output.format != Format::Simple {
+        if count <= brevity.equal_warnings_max || output.format != Format::Simple {
             shown.push((key, text.clone()));
         } else {
             counts.remove(text.as_str());
