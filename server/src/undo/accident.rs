@@ -121,13 +121,13 @@ fn series(ledger: &Ledger, selection: &Selection) -> Vec<LossSet> {
 pub(super) fn with_related(
     ledger: &Ledger,
     mut losses: LossSet,
-    is_absent: impl Fn(&Loss) -> bool,
+    is_gone: impl Fn(&Loss) -> bool,
 ) -> LossSet {
     let mut count = 0;
     while std::mem::replace(&mut count, losses.len()) != losses.len() {
         let needs = Needs::of(ledger, &losses);
         let is_needed = |it: &Loss| it.object.as_ref().is_some_and(|object| needs.has(it, object));
-        losses.extend(ledger.select(|loss| is_absent(loss) && is_needed(loss)));
+        losses.extend(ledger.select(|loss| is_gone(loss) && is_needed(loss)));
         losses = ledger.with_consequences(losses);
     }
     losses
@@ -174,7 +174,7 @@ impl<'a> Needs<'a> {
         let written = object.release.as_ref().and_then(|release| self.releases.get(release));
         let is_of_release = written.is_some_and(|it| is_timely || loss.began.revision > *it);
         let follows = |owner: &&Loss| {
-            owner.began.revision <= loss.began.revision
+            (loss.mod_revision..=loss.began.revision).contains(&owner.began.revision)
                 && loss.began.closely_follows(owner.began_by)
         };
         let scopes = [loss.namespace(), ""];

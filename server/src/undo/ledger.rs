@@ -33,6 +33,7 @@ pub(super) struct Loss {
     pub(super) mod_revision: i64,
 
     pub(super) is_leased: bool,
+    pub(super) is_finished_job: bool,
     /// Has revision 0 if the object was terminating before the history.
     pub(super) began: Moment,
     /// The last revision at which the loss may have begun. It differs from `began` only in a gap.
@@ -164,6 +165,10 @@ impl Ledger {
 
             is_leased: entry.numbers.lease != 0,
             began,
+            is_finished_job: entry
+                .object
+                .as_ref()
+                .is_some_and(|it| matches!(it.details, Details::Job { is_finished: true, .. })),
             began_by: began,
             ended: None,
             causes: Vec::new(),

@@ -7,7 +7,7 @@ use prost::Message;
 
 use super::kubernetes::hazards::{Encodings, exposed_to_collector};
 use super::kubernetes::rules::{self, Objects, Surroundings};
-use super::kubernetes::{Details, Object, order, routine};
+use super::kubernetes::{Object, order, routine};
 use super::{DEFAULT_ROOT, State};
 use crate::mvcc::stored::KeyValue;
 
@@ -125,7 +125,7 @@ pub(super) struct Facts {
     pub(super) demanded: BTreeSet<Bytes>,
     /// Encrypted objects outside the selection that have vanished too. The wanted objects may have owned them.
     pub(super) suspects: Vec<Bytes>,
-    /// Keys that controllers have deleted in their routine.
+    /// Finished Jobs that controllers have deleted in their routine.
     pub(super) expired: BTreeSet<Bytes>,
     /// Volumes that their driver has erased. An old version does not show that.
     pub(super) reclaimed: BTreeSet<Bytes>,
@@ -261,12 +261,7 @@ pub(super) fn plan(facts: &Facts) -> Plan {
 fn plan_each_key(facts: &Facts, objects: &Objects, existing: &Objects) -> Plan {
     let Facts { root, wanted, current, live_leases, demanded, expired, .. } = facts;
     let mut remade = rules::remade(objects);
-    let is_job = |key: &&Bytes| {
-        objects
-            .get(*key)
-            .is_some_and(|it| matches!(it.details, Details::Job { is_finished: true, .. }))
-    };
-    remade.extend(expired.iter().filter(is_job).cloned());
+    remade.extend(expired.iter().cloned());
     let mut plan = Plan::default();
     for (key, version) in wanted {
         let change = Change::between(key.clone(), None, Some(version));

@@ -91,8 +91,16 @@ impl<'a> Survey<'a> {
             (Some(Some(live)), Some(lost)) if !live.is_encrypted() && !lost.is_encrypted() => {
                 live.is_terminating || live.uid != lost.uid
             }
-            (live, _) => live.is_none(),
+            (live, _) => live.is_none() || self.is_replaced_outside(loss),
         }
+    }
+
+    /// Whether an encrypted object outside the selection has another value now. The plan compares the selected ones.
+    pub(super) fn is_replaced_outside(&self, loss: &Loss) -> bool {
+        let Some((Some(live), lost)) = self.live.get(&loss.key).zip(loss.object.as_ref()) else {
+            return false;
+        };
+        live.checksum != lost.checksum && !accident::is_selected(self.selection, loss)
     }
 
     pub(super) fn is_absent(&self, loss: &Loss) -> bool {

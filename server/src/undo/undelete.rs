@@ -123,7 +123,9 @@ pub(crate) async fn plan_undelete(
     let plan = plan(&facts);
 
     // Compare the plan with the accident.
-    let accident = accident::with_related(&survey.ledger, accident, |loss| survey.is_absent(loss));
+    let accident = accident::with_related(&survey.ledger, accident, |loss| {
+        survey.is_absent(loss) || survey.is_replaced_outside(loss)
+    });
     let missing = survey.beyond(&plan, &accident);
     let refusal = match request.is_forced {
         true => None,
@@ -280,10 +282,9 @@ async fn choose_deletion<'a>(
     }
     accident.extend(&consequences);
     if !accident.is_empty() {
-        let routine = ledger
-            .losses
-            .iter()
-            .filter(|it| it.is_routine && it.began_by.revision >= first_revision);
+        let routine = ledger.losses.iter().filter(|it| {
+            it.is_routine && it.is_finished_job && it.began_by.revision >= first_revision
+        });
         facts.expired = routine.map(|loss| loss.key.clone()).collect();
     }
     consequences.retain(|position| !facts.wanted.contains_key(&ledger.losses[*position].key));

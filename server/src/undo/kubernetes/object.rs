@@ -20,6 +20,8 @@ pub(in crate::undo) struct Object {
     pub(in crate::undo) path: Path,
     /// The provider and the name of the encryption key, such as `aescbc:v1:key1`. Empty for a readable object.
     pub(in crate::undo) cipher: String,
+    /// The CRC-32C of an encrypted value, which tells it from a new object. 0 for a readable object.
+    pub(in crate::undo) checksum: u32,
     pub(in crate::undo) api_version: String,
     /// The Helm release that has made the object.
     pub(in crate::undo) release: Option<Release>,
@@ -294,6 +296,7 @@ impl Object {
                 cipher: [(); 3].map(|()| parts.next().unwrap_or_default()).join(":"),
                 api_version: String::new(),
                 is_hook: false,
+                checksum: crc32c::crc32c(value),
                 uid: String::new(),
                 is_terminating: false,
                 owners: Vec::new(),
@@ -319,6 +322,7 @@ impl Object {
             is_hook: tags.is_passing_hook(&path),
             path,
             cipher: String::new(),
+            checksum: 0,
             api_version: version,
             uid: metadata.uid,
             is_terminating: metadata.deletion_timestamp.is_some(),

@@ -47,7 +47,9 @@ impl<'a> Advisor<'a> {
 
     /// Prints the steps for skipped keys, whose old versions a compaction would remove.
     pub(in crate::cli::ctl) fn explain_skips(&mut self, has_hazard: bool) {
-        say(&self.snapshot());
+        if !self.has_snapshot {
+            say(&self.snapshot());
+        }
         if has_hazard {
             say(
                 "Each line with `skip` has its reason. --force writes the objects that were skipped as harmful.",
@@ -76,14 +78,14 @@ impl<'a> Advisor<'a> {
         if taken.is_empty() {
             return Ok(());
         }
-        let lines = [
-            format!("a controller has deleted {} again: {}", counted(taken.len() as u64, "object", "objects"), names(&taken)),
-            self.snapshot(),
-            "Pause the operator or the GitOps tool that manages them. For an object with an owner, restart \
-             kube-controller-manager. Then repeat the command."
-                .to_owned(),
-        ];
-        Err(Failure::new(Failure::ERROR, lines.join("\n")))
+        say(&self.snapshot());
+        let reason = format!(
+            "a controller has deleted {} again: {}; pause the operator or the GitOps tool that manages them; for an \
+             object with an owner, restart kube-controller-manager; then repeat the command",
+            counted(taken.len() as u64, "object", "objects"),
+            names(&taken)
+        );
+        Err(Failure::new(Failure::ERROR, reason))
     }
 
     fn snapshot(&mut self) -> String {
