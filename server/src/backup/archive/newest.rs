@@ -14,6 +14,7 @@
 use std::cmp::{Ordering, Reverse};
 
 use super::chunk::Chunk;
+use super::graph::State;
 use super::timeline::Timeline;
 use super::{Archive, ArchiveError, Catalog, NO_ROWS, Signature, TimelineId, TimelineName, usable};
 
@@ -222,6 +223,7 @@ impl Archive {
                     newest = position;
                     rival = None;
                 }
+                Newer::Unknown if self.are_one_snapshot(catalog, ranked[newest], lower).await? => {}
                 Newer::Unknown => rival = rival.or(Some(lower)),
             }
         }
@@ -243,6 +245,21 @@ impl Archive {
             }
         }
         Ok(Order { timelines, rival })
+    }
+
+    /// Whether two timelines have only one base each, with equal keys and users. Their order then changes no result.
+    async fn are_one_snapshot(
+        &self,
+        catalog: &Catalog,
+        one: &Timeline,
+        other: &Timeline,
+    ) -> Result<bool, ArchiveError> {
+        let state = |timeline: &Timeline| match timeline.bases[..] {
+            [base] if timeline.chunks.is_empty() => Some(State::Base(base)),
+            _ => None,
+        };
+        let Some((one, other)) = state(one).zip(state(other)) else { return Ok(false) };
+        Ok(self.ask(&catalog.known, |graph| graph.are_equal(one, other)).await? == Some(true))
     }
 
     /// The rank of `higher` is not below that of `lower`.
