@@ -202,7 +202,7 @@ impl Graph {
         for other in
             self.ends.iter().filter(|it| !it.may_be_stale()).filter_map(|it| self.state_of(it))
         {
-            if other != state && self.are_equal(state, other)? == Some(true) {
+            if other != state && self.have_equal_keys(state, other)? {
                 twins.push(other);
             }
         }

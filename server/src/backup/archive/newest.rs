@@ -259,7 +259,7 @@ impl Archive {
             _ => None,
         };
         let Some((one, other)) = state(one).zip(state(other)) else { return Ok(false) };
-        Ok(self.ask(&catalog.known, |graph| graph.are_equal(one, other)).await? == Some(true))
+        self.ask(&catalog.known, |graph| graph.have_equal_keys(one, other)).await
     }
 
     /// The rank of `higher` is not below that of `lower`.

@@ -226,6 +226,23 @@ impl Graph {
         }
     }
 
+    /// Whether the digests of all keys show two states to be equal. A restored cluster may repeat a single revision.
+    pub(super) fn have_equal_keys(&self, one: State, other: State) -> Answer<bool> {
+        if self.are_equal(one, other)? != Some(true) {
+            return Ok(false);
+        }
+        for state in [one, other] {
+            // Reading a base gives its digests. The question is then asked again from its start.
+            if let State::Base(base) = state {
+                self.health(&base)?;
+            }
+            if self.signature(state)?.keys == UNKNOWN {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
     /// Returns whether `later` is `earlier` or comes from it, or `None` if no readable object shows that.
     pub(super) fn descends(&self, later: State, earlier: State) -> Answer<Option<bool>> {
         let is_behind = later.revision() < earlier.revision() || later.users() < earlier.users();
