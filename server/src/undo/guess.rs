@@ -73,7 +73,7 @@ pub(super) async fn guess(
             Search::Found { deletion, mut notes } => {
                 notes.extend(history.last().notes(cluster));
                 let source = history.source_of(deletion.first.revision - 1);
-                gather(cluster, source, selection, &request.root, &deletion, facts).await?;
+                gather(cluster, source, selection, &deletion, facts).await?;
                 let is_guessed_alone =
                     request.backup.is_none() && request.choice.since_revision.is_none();
                 let is_cut_off = is_guessed_alone
@@ -283,10 +283,10 @@ async fn gather(
     cluster: Cluster<'_>,
     source: &Source<'_>,
     selection: &Selection,
-    root: &str,
     deletion: &Deletion,
     facts: &mut Facts,
 ) -> Result<(), UndoError> {
+    let root = &facts.root;
     let revision = deletion.first.revision - 1;
     facts.wanted.extend(source.state(selection, revision, |kv| deletion.contains(&kv.key)).await?);
 

@@ -106,7 +106,6 @@ pub(crate) async fn plan_undelete(
         };
 
     // Plan against the present.
-    facts.root.clone_from(&request.root);
     facts.is_forced = request.is_forced;
     facts.reclaimed = survey
         .ledger
@@ -131,12 +130,7 @@ pub(crate) async fn plan_undelete(
         true => None,
         false => refusal(cluster, &survey, &plan, &accident, &missing).await?,
     };
-    let mut advice = Vec::new();
-    if !plan.lost_claims.is_empty() {
-        let lost = BTreeSet::from_iter(&plan.lost_claims);
-        let volumes = unretained_volumes(cluster, &request.root, |key| lost.contains(key)).await?;
-        advice.extend(advice::retain(&volumes).map(Advice::Text));
-    }
+    let mut advice = Vec::from_iter(retain_released(cluster, &request.root, &plan).await?);
     advice.extend(survey.others(&plan, &accident, request.window.is_some()));
     advice.extend(conflicts(&survey, &plan, &accident));
     let is_known = |loss: &Loss| loss.object.as_ref().is_none_or(|it| !it.is_terminating);
@@ -159,6 +153,20 @@ pub(crate) async fn plan_undelete(
         plan,
         advice,
     })
+}
+
+/// Returns the step that may still save the released volumes of restored PVCs.
+async fn retain_released(
+    cluster: Cluster<'_>,
+    root: &str,
+    plan: &Plan,
+) -> Result<Option<Advice>, UndoError> {
+    if plan.lost_claims.is_empty() {
+        return Ok(None);
+    }
+    let lost = BTreeSet::from_iter(&plan.lost_claims);
+    let volumes = unretained_volumes(cluster, root, |key| lost.contains(key)).await?;
+    Ok(advice::retain(&volumes).map(Advice::Text))
 }
 
 /// Extends a failed search. The history may lack the start of a deletion whose volumes can still be saved.
@@ -234,7 +242,7 @@ async fn choose_window<'a>(
     }
     let wanted = history.versions(&versions(&survey, accident.clone())).await?;
     Ok(Chosen {
-        facts: Facts { wanted, ..Facts::default() },
+        facts: Facts { root: root.clone(), wanted, ..Facts::default() },
         accident,
         first_revision: since,
         last_revision: end.min(*revisions.end()),
@@ -250,7 +258,7 @@ async fn choose_deletion<'a>(
     request: &'a UndeleteRequest,
 ) -> Result<Chosen<'a>, UndoError> {
     let UndeleteRequest { selection, root, choice, .. } = request;
-    let mut facts = Facts::default();
+    let mut facts = Facts { root: root.clone(), ..Facts::default() };
     let mut guesses = Vec::new();
     for part in selection.parts() {
         guesses.push(guess::guess(cluster, &sources, &part, request, &mut facts).await?);

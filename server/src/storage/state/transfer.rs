@@ -115,7 +115,9 @@ impl StateSource {
         self.is_done = !self.history.step(self.rows.as_ref(), &mut rows)?;
         // A receiver of any release discards a state that lacks its last part.
         if self.is_done && !self.history.matches_index()? {
-            return Err(RowsError::Corrupt("its rows differ from the key index".to_owned()).into());
+            let reason =
+                "its rows differ from the key index; move the leadership, and replace this member";
+            return Err(RowsError::Corrupt(reason.to_owned()).into());
         }
         Ok(Some(StatePart { records, rows }))
     }
