@@ -112,7 +112,7 @@ pub(super) async fn run(client: &Client, args: &ArgMatches) -> Result<(), Failur
     // Check the result.
     if totals.restored.is_some() {
         // The missing part of the accident may have the owner of a deleted object.
-        let watched = advisor.watch(&client.failover, &objects).await;
+        let watched = advisor.watch(&client.failover, &objects, totals.failed).await;
         watched.inspect_err(|_| advisor.advise(&found.advice))?;
     } else if totals.planned > 0 && found.missing.is_empty() {
         let revision = found.last_revision;

@@ -61,11 +61,12 @@ impl<'a> Advisor<'a> {
         advice.iter().for_each(|advice| say(&self.line(advice)));
     }
 
-    /// Fails if a controller takes a written object away.
+    /// Fails if a controller takes a written object away. With skipped keys, a repetition would fail likewise.
     pub(in crate::cli::ctl) async fn watch(
         &mut self,
         client: &FailoverClient,
         written: &Written,
+        skipped: u64,
     ) -> Result<(), Failure> {
         if written.is_empty() {
             return Ok(());
@@ -79,9 +80,15 @@ impl<'a> Advisor<'a> {
             return Ok(());
         }
         say(&self.snapshot());
+        let remedy = match skipped {
+            0 => {
+                "pause the operator or the GitOps tool that manages them; for an object with an owner, restart \
+                kube-controller-manager; then repeat the command"
+            }
+            _ => "a skipped object may be their owner, so bring back the skipped objects first",
+        };
         let reason = format!(
-            "a controller has deleted {} again: {}; pause the operator or the GitOps tool that manages them; for an \
-             object with an owner, restart kube-controller-manager; then repeat the command",
+            "a controller has deleted {} again: {}; {remedy}",
             counted(taken.len() as u64, "object", "objects"),
             names(&taken)
         );

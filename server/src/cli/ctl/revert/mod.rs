@@ -102,7 +102,7 @@ pub(super) async fn run(client: &Client, args: &ArgMatches) -> Result<(), Failur
         with_remedy(failure, &remedy)
     })?;
     printed?;
-    advisor.watch(&client.failover, &objects).await?;
+    advisor.watch(&client.failover, &objects, totals.skipped).await?;
     match totals.skipped {
         0 => lost_claims.map_or(Ok(()), |reason| Err(Failure::new(Failure::ERROR, reason))),
         keys => Err(Failure::new(Failure::ERROR, format!("keys that were not reverted: {keys}"))),
