@@ -68,8 +68,14 @@ fn variables() -> impl Iterator<Item = (String, String)> {
 fn end_process_on_panic() {
     let report = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
-        // redb panics if its file is damaged. The process then ends as it does for any other damage.
+        if panics::is_caught(panic) {
+            return;
+        }
+        // redb panics if its file is damaged. The process then restarts or ends as it does for any other damage.
         if let Some(damaged) = panics::of_file(panic) {
+            if server::mark_after_panic(&damaged) {
+                restart();
+            }
             log_failure(&damaged, damaged.exit_code());
             telemetry::flush_logs();
             std::process::exit(damaged.exit_code().into());
@@ -147,7 +153,7 @@ fn restart() -> ExitCode {
     // The variable keeps an invalid quota file from stopping this start.
     let error =
         Command::new("/proc/self/exe").arg0(name).args(args).env("QUORATE_OWN_RESTART", "1").exec();
-    tracing::error!(%error, "cannot start again with the received state; start this member by hand");
+    tracing::error!(%error, "cannot restart; start this member by hand");
     ExitCode::FAILURE
 }
 

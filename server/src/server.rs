@@ -2,16 +2,20 @@
 
 mod cluster;
 mod corruption;
+mod damage;
 mod migration;
 mod options;
 pub(crate) mod preflight;
 mod quotas;
 mod ready_gate;
 mod recover_file;
+mod repair;
 mod rollback;
 mod roster;
 mod tls;
 
+#[doc(hidden)]
+pub use damage::mark_after_panic;
 pub(crate) use options::setup;
 pub(crate) use tls::write_private;
 
@@ -25,6 +29,7 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::{oneshot, watch};
 use tokio::task::JoinHandle;
 
+use self::damage::DamageMonitor;
 use self::ready_gate::ReadyGate;
 use crate::api::context::Context;
 use crate::api::methods::METHODS;
@@ -38,7 +43,7 @@ use crate::net::{
     TooFewFiles,
 };
 use crate::peer::{JoinError, PeerSecurity, PeerServer, Peers, StateStorage};
-use crate::runtime::handle::{Handle, RequestError};
+use crate::runtime::handle::{Handle, RequestError, Stop};
 use crate::runtime::{self, Progress, RecoverError, Recovered, Report, RunError, Running, Setup};
 use crate::storage::bulk_fs::BulkFs;
 use crate::storage::data_dir::{APPLY_LEVEL, exit};
@@ -106,10 +111,12 @@ impl ServerError {
         }
     }
 
-    /// Returns whether the process has to start again, with a state snapshot that it received, or as a survivor.
+    /// Returns whether the process has to start again, with a state snapshot that it received, for a repair, or as a survivor.
     pub fn is_restart(&self) -> bool {
         match self {
-            Self::Run(RunError::Failed(reason)) => reason == recover_file::REJOIN_FAILED,
+            Self::Run(RunError::Failed(reason)) => {
+                [recover_file::REJOIN_FAILED, damage::RESTART].contains(&reason.as_str())
+            }
             _ => matches!(self, Self::Run(RunError::StateReceived)),
         }
     }
@@ -154,14 +161,16 @@ async fn serve(config: &Config) -> Result<(), ServerError> {
     rollback::check(&setup)?;
     let setup = Arc::new(setup);
     log_start(&setup);
-    let recovered = tokio::select! {
-        recovered = recover(setup.clone(), progress) => recovered?,
+    let peers = Peers::new(setup.cluster_id, &setup.member, metrics.clone());
+    let start =
+        repair::Start { config, setup: &setup, peer_server: &peer_server, peers: &peers, progress };
+    let (recovered, marker) = tokio::select! {
+        recovered = start.recover() => recovered?,
         () = signals.received() => return Ok(()),
     };
     log_recovery(&setup, &recovered.report);
 
     let options = options::options(config, &setup, recovered.wal.segment_bytes())?;
-    let peers = Peers::new(setup.cluster_id, &setup.member, metrics.clone());
     if let Some(snapshot) = recovered.data_dir.identity().and_then(backup::restored_from) {
         peers.require_snapshot(snapshot);
     }
@@ -170,6 +179,9 @@ async fn serve(config: &Config) -> Result<(), ServerError> {
     let member = runtime::start(&setup, recovered, options, metrics.clone(), network)?;
     let handle = member.handle.clone();
     avoid_slow_disks(config, &handle, &listeners);
+    let monitor =
+        DamageMonitor::new(setup.clone(), handle.clone(), peers.clone(), marker, &metrics);
+    tokio::spawn(corruption::confirm_seal(handle.clone(), peers.clone()));
     peer_server.start(peers, handle.clone(), received_states);
     spawn_deliveries(&member, &listeners.threads);
     let services = services_of(config, &handle, &metrics, tls).await?;
@@ -180,29 +192,48 @@ async fn serve(config: &Config) -> Result<(), ServerError> {
     let gate = ReadyGate { services_sender, services, checks_keys: corruption.at_start };
     tokio::spawn(gate.open_once_led(handle.clone(), client_addresses(config)));
 
-    let mut ended = std::pin::pin!(rollback::mark_if_found(&setup, member.ended()));
+    let ended = rollback::mark_if_found(&setup, member.ended());
+    run_to_end(ended, monitor, signals, listeners, election_timeout).await
+}
+
+/// Waits until the member has `ended`, or ends it for a signal or for its repair.
+async fn run_to_end(
+    ended: impl Future<Output = Result<(), RunError>>,
+    mut monitor: DamageMonitor,
+    mut signals: StopSignals,
+    listeners: Listeners,
+    election_timeout: Duration,
+) -> Result<(), ServerError> {
+    let handle = monitor.handle.clone();
+    let mut ended = std::pin::pin!(ended);
     tokio::select! {
         result = &mut ended => {
             if matches!(result, Err(RunError::Removed)) {
                 // A client may have removed the member that answers it.
                 listeners.close().await;
             }
-            if matches!(result, Err(RunError::StateReceived)) {
-                tokio::select! {
-                    // The reply to the leader is sent meanwhile.
-                    () = tokio::time::sleep(RESTART_PAUSE) => {}
-                    () = signals.received() => return Ok(()),
-                }
+            if let Err(error) = result {
+                return signals.cancel_restart(monitor.fail(error).await).await;
             }
-            result?;
+        }
+        () = monitor.turn() => {
+            hand_over(&handle, 2 * election_timeout).await;
+            listeners.close().await;
+            // This stop flushes nothing. The WAL has all entries, so its result does not matter either.
+            handle.queue().stop(Stop::Damaged(damage::RESTART.to_owned()));
+            let _ = ended.await;
+            return signals.cancel_restart(monitor.leave().await).await;
         }
         () = signals.received() => {
             tracing::info!("stopping");
+            handle.announce_stop();
             hand_over(&handle, 2 * election_timeout).await;
             listeners.close().await;
             handle.stop();
+            let result = ended.await;
+            monitor.mark().await;
             // A state snapshot that arrived meanwhile waits for the next start.
-            ended.await.or_else(|error| match error {
+            result.or_else(|error| match error {
                 RunError::StateReceived => Ok(()),
                 error => Err(error),
             })?;
@@ -255,6 +286,15 @@ impl StopSignals {
         Ok(Self { terminate: signal(terminate)?, interrupt: signal(interrupt)? })
     }
 
+    /// Returns `error`, unless it asks for a restart and a signal has arrived. Pending replies are sent meanwhile.
+    async fn cancel_restart(&mut self, error: ServerError) -> Result<(), ServerError> {
+        if error.is_restart() && tokio::time::timeout(RESTART_PAUSE, self.received()).await.is_ok()
+        {
+            return Ok(());
+        }
+        Err(error)
+    }
+
     pub(crate) async fn received(&mut self) {
         tokio::select! {
             _ = self.terminate.recv() => {}
@@ -302,7 +342,7 @@ fn spawn_deliveries(member: &Running, threads: &ClientThreads) {
     let watches = member.handle.clone();
     tokio::spawn(async move {
         let error = watches.watches().drive(watches.view(), watches.rows()).await;
-        watches.fail(&error);
+        watches.end_after(&error);
     });
 }
 

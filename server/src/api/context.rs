@@ -322,7 +322,7 @@ impl Context {
         }
     }
 
-    /// Returns the status for a failed read. Ends the process if the stored rows cannot be read.
+    /// Returns the status for a failed read. Reports stored rows that cannot be read.
     pub(crate) fn refuse_read(&self, error: ReadError) -> Status {
         let refusal = Refusal::of_read(error).unwrap_or_else(|error| {
             self.shared.handle.fail(&error);

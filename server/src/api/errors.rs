@@ -222,7 +222,7 @@ impl Refusal {
     /// Returns the refusal of a read.
     ///
     /// # Errors
-    /// The stored rows cannot be read. The caller ends the process by `Handle::fail`.
+    /// The stored rows cannot be read. The caller reports that by `Handle::fail`.
     pub(crate) fn of_read(error: ReadError) -> Result<Self, RowsError> {
         match error {
             ReadError::Compacted => Ok(Self::COMPACTED),

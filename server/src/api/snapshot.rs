@@ -22,6 +22,7 @@ use super::judged::Judged;
 use crate::auth::Rights;
 use crate::config::{ETCD_CLUSTER_VERSION, process_memory};
 use crate::mvcc::read::History;
+use crate::mvcc::read::ReadError;
 use crate::net::COPY_SKEW_BYTES;
 use crate::runtime::handle::Capture;
 use crate::storage::backup::{Backup, BackupError};
@@ -105,8 +106,11 @@ impl Snapshots {
 /// Sends the whole file and its digest.
 async fn send(context: &Context, capture: Capture, messages: &Messages) -> Result<(), Status> {
     let refuse = |error| match error {
+        BackupError::Read(ReadError::Rows(error)) if context.handle().is_fault_of_store(&error) => {
+            corrupt(context, &error.to_string())
+        }
         BackupError::Read(error) => context.refuse_read(error),
-        BackupError::Torn { .. } => corrupt(),
+        BackupError::Torn { .. } => corrupt(context, DIFFERS),
     };
     let keys = (capture.history, Arc::clone(context.handle().rows()));
     // On another thread, because there may be a million leases.
@@ -153,7 +157,7 @@ async fn send(context: &Context, capture: Capture, messages: &Messages) -> Resul
             // A client discards a file without its digest.
             let is_whole = blocking(move || backup.matches_index()).await?;
             if !is_whole.map_err(|error| context.refuse_read(error))? {
-                return Err(corrupt());
+                return Err(corrupt(context, DIFFERS));
             }
             let message = messages.send(Ok(response(digest, remaining_bytes))).await;
             return message.map_err(|_| cancelled());
@@ -176,12 +180,15 @@ fn response(blob: Bytes, remaining_bytes: u64) -> SnapshotResponse {
     SnapshotResponse { header: None, remaining_bytes, blob, version }
 }
 
-/// Reports rows that differ from the key index. The member goes on, so that one save cannot stop a majority.
-fn corrupt() -> Status {
-    let reason = "the state store is corrupt: its rows differ from the key index; save from another member and replace \
-        this one, or stop it and run `quorate snapshot save FILE --data-dir DIRECTORY`";
-    tracing::error!(reason, "cannot create a snapshot");
-    Status::data_loss(reason)
+const DIFFERS: &str = "the rows of the state store differ from the key index";
+
+/// Reports damage. Even a lone member goes on, so that a backup stops no service.
+fn corrupt(context: &Context, reason: &str) -> Status {
+    context.handle().report_damage(reason);
+    Status::data_loss(
+        "the state store is corrupt; save from another member, or stop this one and run \
+         `quorate snapshot save FILE --data-dir DIRECTORY`",
+    )
 }
 
 fn cancelled() -> Status {

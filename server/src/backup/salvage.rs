@@ -1,6 +1,6 @@
 //! Reads what is left of a stopped member whose files are damaged, for a snapshot of it.
 //!
-//! The state store has a checksum for each row, so damaged rows can be left out. The log has the changes of the last
+//! The state store has a checksum for each row, so damaged rows and pages can be left out. The log has the changes of the last
 //! seconds before a crash. It is applied up to the first damage, with the entries that may not be committed: the member
 //! may have acknowledged them.
 
@@ -20,7 +20,9 @@ use crate::state_machine::{Request, Restored};
 use crate::storage::backup::Backup;
 use crate::storage::data_dir::{DataDir, Identity};
 use crate::storage::fs::SharedFs;
-use crate::storage::state::{self, ReadableRows, StateStore, StoreOptions};
+use crate::storage::state::{
+    self, OpenError, Opened, ReadableRows, RowSum, StateStore, StoreOptions,
+};
 use crate::storage::wal::{Position, SalvagedLog, Wal};
 
 const CACHE_BYTES: usize = 64 << 20;
@@ -30,6 +32,8 @@ const WINDOW_BYTES: u64 = 8 << 20;
 pub struct Salvaged {
     pub backup: Backup,
     rows: Arc<ReadableRows>,
+    /// A sentence about each loss in the state store, besides [`Salvaged::lost_rows`].
+    pub losses: Vec<String>,
     /// Why later changes are missing that only the log had.
     pub log_failure: Option<String>,
     /// The last entries of the log that the member did not know to be committed. Their changes are in the backup.
@@ -57,38 +61,49 @@ pub fn salvage(
     wal_dir: Option<&Path>,
 ) -> Result<Salvaged, RecoverError> {
     let (identity, lock) = DataDir::lock_stopped(fs, data_dir)?;
-    let options = store_options(&identity);
     let inside = data_dir.join("member/wal");
-    let log_from = |index| Wal::salvage(fs, wal_dir.unwrap_or(&inside), index);
-    let path = data_dir.join("member/state.redb");
-    let opened = StateStore::open(fs.clone(), &path, &options).or_else(|error| {
-        // A log that begins with the first entry has all changes, and needs only an empty store.
-        let log = log_from(0).ok();
-        if log.and_then(|log| log.entries.first().map(|entry| entry.index)) != Some(1) {
-            return Err(error);
-        }
-        let path = path.with_extension("redb.part");
-        let opened = StateStore::open(fs.clone(), &path, &StoreOptions { create: true, ..options });
-        // The file exists as long as it is open. If this fails, the next start of the member removes the file.
-        let _ = fs.remove_file(&path);
-        opened
-    })?;
+    let wal_dir = wal_dir.unwrap_or(&inside);
+    let (mut opened, mut losses) = open_store(fs, data_dir, wal_dir, &identity)?;
     let mut stored = Restored::from_rows(opened.tables)?;
-    let rows = Arc::new(ReadableRows::new(opened.store.reader()));
+    if !losses.is_empty() && !stored.machine.shared_auth().get().is_enabled() {
+        losses.push(
+            "If the cluster had users, they may be lost; a restored cluster then asks for no login"
+                .to_owned(),
+        );
+    }
+    let rows = Arc::new(ReadableRows::upto(opened.store.reader(), opened.revision));
+    let has_lost_header = opened.applied_index == 0 && opened.revision > 1;
     let stored_revisions = StoredRevisions {
-        revision: opened.revision,
+        revision: match has_lost_header {
+            true => opened.revision.max(stored.meta.compact_scheduled),
+            false => opened.revision,
+        },
         compact_scheduled: stored.meta.compact_scheduled,
         compact_begun: stored.meta.compact_begun,
         compact_finished: stored.meta.compact_finished,
     };
     let (mut report, progress) = (Report::default(), Progress::default());
-    let mut reporter = Reporter { report: &mut report, progress: &progress };
+    let mut reporter =
+        Reporter { report: &mut report, progress: &progress, sum: RowSum::default() };
     let restorer = KeySpace::restore(Limits::window(WINDOW_BYTES));
     let space = add_rows(restorer, 0, stored_revisions, &*rows, &mut reporter)?;
+    losses.extend(rows.lost_pages());
+    let checked = opened.store.check_rows(0, reporter.sum).and(state::check_count(
+        "rows",
+        report.rows,
+        opened.rows,
+    ));
+    if let Err(fault) = checked
+        && losses.is_empty()
+        && rows.lost().is_empty()
+    {
+        losses.push(format!("Keys may be missing or have older values: {fault}"));
+    }
     attach_keys(&space, stored.machine.lessor_mut());
     let view = View::new(space);
 
-    let (uncertain_entries, log_failure) = match log_from(opened.applied_index) {
+    let (uncertain_entries, log_failure) = match Wal::salvage(fs, wal_dir, opened.applied_index) {
+        _ if has_lost_header => (0, Some("the last flushed entry is unknown".to_owned())),
         Ok(log) => {
             let commit = log.commit.max(opened.applied_index);
             let (last, failure) = apply(log, opened.applied_index, &mut stored, &view, &*rows);
@@ -101,7 +116,39 @@ pub fn salvage(
     let keys = (view.history(), rows.clone() as Arc<dyn Rows>);
     let backup = Backup::new(keys, &inventory, ETCD_CLUSTER_VERSION);
     let _store = opened.store;
-    Ok(Salvaged { backup, rows, log_failure, uncertain_entries, _store, _lock: lock })
+    Ok(Salvaged { backup, rows, losses, log_failure, uncertain_entries, _store, _lock: lock })
+}
+
+/// Returns the store on which the WAL continues, and its losses.
+///
+/// A WAL that begins with the first entry has all changes, and needs only an empty store.
+fn open_store(
+    fs: &SharedFs,
+    data_dir: &Path,
+    wal_dir: &Path,
+    identity: &Identity,
+) -> Result<(Opened, Vec<String>), OpenError> {
+    let options = store_options(identity);
+    let path = data_dir.join("member/state.redb");
+    let mut losses = Vec::new();
+    let opened = StateStore::open_readable(fs, &path, &options, &mut losses);
+    let has_more = |log: SalvagedLog| {
+        let has_first = log.entries.first().is_some_and(|entry| entry.index == 1);
+        let last_index = log.entries.len() as u64;
+        let covers = |opened: &Opened| log.damage.is_none() && last_index >= opened.applied_index;
+        has_first && opened.as_ref().map_or(true, covers)
+    };
+    let is_whole = opened.is_ok() && losses.is_empty();
+    if is_whole || !Wal::salvage(fs, wal_dir, 0).is_ok_and(has_more) {
+        return Ok((opened?, losses));
+    }
+    let path = path.with_extension("redb.part");
+    // An interrupted rewrite may have left a file of this name.
+    let _ = fs.remove_file(&path);
+    let empty = StateStore::open(fs.clone(), &path, &StoreOptions { create: true, ..options });
+    // The file exists as long as it is open. If this fails, the next start of the member removes the file.
+    let _ = fs.remove_file(&path);
+    Ok((empty?, Vec::new()))
 }
 
 fn store_options(identity: &Identity) -> StoreOptions {
@@ -127,9 +174,8 @@ pub(crate) fn last_entry(
 ) -> Result<(u64, Position), RecoverError> {
     let (identity, _lock) = DataDir::lock_stopped(fs, data_dir)?;
     let path = data_dir.join("member/state.redb");
-    let opened = StateStore::open(fs.clone(), &path, &store_options(&identity))?;
-    let term = Restored::from_rows(opened.tables)?.meta.applied_term;
-    let flushed = Position { index: opened.applied_index, term };
+    let (index, tables) = state::peek_tables(fs, &path, store_options(&identity).identity)?;
+    let flushed = Position { index, term: Restored::from_rows(tables)?.meta.applied_term };
     let log = Wal::salvage(fs, wal_dir.unwrap_or(&data_dir.join("member/wal")), flushed.index)?;
     if let Some(damage) = log.damage {
         return Err(damage.into());

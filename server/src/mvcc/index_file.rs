@@ -228,7 +228,8 @@ impl Restorer {
     }
 
     /// Returns the key space, with an empty recent window.
-    pub fn finish(self, stored: StoredRevisions) -> KeySpace {
+    pub fn finish(mut self, stored: StoredRevisions) -> KeySpace {
+        self.index.last_rows.forget_before(stored.compact_scheduled);
         let compaction = Compaction::restored(
             stored.compact_scheduled,
             stored.compact_begun,

@@ -79,6 +79,7 @@ pub use request::{
     Applied, Compare, CompareResult, CompareTarget, DeleteRange, KeyRange, MvccError, Op, Outcome,
     Put, RangeEnd, RangeQuery, RevisionBounds, Sort, SortTarget, Txn,
 };
+pub(crate) use rows::stable_hash;
 pub use rows::{CachedRows, Revision, Row, RowKey, Rows, RowsError, ScanBounds};
 pub use stored::key_of_row;
 pub(crate) use tally::{PrefixSums, PutSize, Tally, keys_under};

@@ -126,9 +126,25 @@ impl RowKey {
         Revision::new(main, i64::from_be_bytes(word))
     }
 
+    /// Returns the hash that stands for this row in a wrapping sum over a set of rows.
+    pub(crate) fn summand(&self) -> u64 {
+        let Revision { main, sub } = self.revision();
+        stable_hash([main.cast_unsigned(), sub.cast_unsigned() << 1 | u64::from(self.tombstone)])
+    }
+
     pub fn is_tombstone(&self) -> bool {
         self.tombstone
     }
+}
+
+/// Hashes numbers with the steps of `SplitMix64`. The result is persisted, so this function must never change.
+pub(crate) fn stable_hash(numbers: impl IntoIterator<Item = u64>) -> u64 {
+    numbers.into_iter().fold(0, |earlier, number| {
+        let mut mixed = (earlier ^ number).wrapping_add(0x9e37_79b9_7f4a_7c15);
+        mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+        mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+        mixed ^ (mixed >> 31)
+    })
 }
 
 impl fmt::Debug for RowKey {
@@ -253,7 +269,7 @@ pub struct ScanBounds {
     pub bytes_max: usize,
 }
 
-/// The reason why rows could not be read. The process ends with this error; no client gets it as a reply.
+/// The reason why rows could not be read. The member is repaired, or ends; no client gets this error as a reply.
 #[derive(Debug, thiserror::Error)]
 pub enum RowsError {
     /// The index has a revision that the store lacks.

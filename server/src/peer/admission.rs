@@ -36,7 +36,11 @@ impl Peers {
     }
 
     /// Returns the peer that the caller claims to be, unless the greeting itself shows a fault.
-    fn find_caller(&self, greeting: &Greeting, handle: &Handle) -> Result<Arc<Peer>, Status> {
+    pub(super) fn find_caller(
+        &self,
+        greeting: &Greeting,
+        handle: &Handle,
+    ) -> Result<Arc<Peer>, Status> {
         let Shared { cluster_id, member_id, .. } = *self.shared;
         if greeting.cluster_id != cluster_id {
             return Err(Status::failed_precondition(format!(

@@ -29,6 +29,7 @@ mod level;
 mod port;
 mod progress;
 mod queue;
+mod repair;
 mod security;
 mod service;
 mod state;
@@ -39,7 +40,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use parking_lot::{Mutex, RwLock};
+use parking_lot::RwLock;
 use quorate_proto::quoratepb::peer_client::PeerClient;
 use quorate_proto::quoratepb::{AskRequest, Greeting, ListMembersRequest};
 use tokio::sync::Notify;
@@ -63,6 +64,7 @@ pub use join::{JoinError, are_all_new, has_cluster, has_leader, join};
 pub(crate) use security::PeerSecurity;
 pub use service::PeerServer;
 pub use state::StateStorage;
+pub(crate) use state::is_lack_of_space;
 
 /// The most connected callers that are not in the list of this member.
 const GUESTS_MAX: usize = 16;
@@ -113,9 +115,7 @@ struct Peer {
     newer_urls: RwLock<Option<NewerUrls>>,
     process: ListedProcess,
     queue: Queue,
-    /// A state snapshot that the peer needs. A newer one replaces it.
-    state: Mutex<Option<Capture>>,
-    state_waits: Notify,
+    state: state::Outgoing,
     counts: PeerCounts,
     /// Set while the peer is connected.
     channel: RwLock<Option<Connected>>,
@@ -220,8 +220,7 @@ impl Peers {
             process: ListedProcess::default(),
             queue: Queue::new(counts.sent_failures.clone()),
             counts,
-            state: Mutex::default(),
-            state_waits: Notify::new(),
+            state: state::Outgoing::default(),
             channel: RwLock::default(),
             is_served: AtomicBool::new(false),
         })
@@ -284,8 +283,8 @@ impl PeerNetwork for Peers {
     fn send_state(&self, to: u64, capture: Capture) {
         // A removed member needs no state.
         if let Some(peer) = self.shared.peers.read().get(&to) {
-            *peer.state.lock() = Some(capture);
-            peer.state_waits.notify_one();
+            *peer.state.needed.lock() = Some(capture);
+            peer.state.waits.notify_one();
         }
     }
 
@@ -320,7 +319,7 @@ impl Peer {
     /// Ends the tasks that serve the peer.
     fn close(&self) {
         self.queue.close();
-        self.state_waits.notify_one();
+        self.state.waits.notify_one();
     }
 }
 

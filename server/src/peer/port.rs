@@ -27,6 +27,7 @@ use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use prost::Message as _;
 use quorate_proto::quoratepb::Greeting;
 use quorate_proto::quoratepb::peer_server::{PeerServer, SERVICE_NAME};
+use quorate_proto::quoratepb::repair_server::{self, RepairServer};
 use quorate_transport::Certificate;
 use tokio::sync::{Notify, OnceCell};
 use tokio_util::either::Either;
@@ -34,6 +35,7 @@ use tonic::Status;
 use tonic::codegen::Service as _;
 
 use super::progress::Arrivals;
+use super::repair::TICKET_KEY;
 use super::service::Service;
 use super::{SILENCE_MAX, beat};
 use crate::net::{
@@ -178,18 +180,32 @@ async fn route(
     caller: Arc<Caller>,
     mut request: Request<RequestBody>,
 ) -> Result<Response<tonic::body::Body>, Infallible> {
-    let Some((_, method)) = request.uri().path().split_once(SERVICE_NAME) else {
+    let path = request.uri().path();
+    let of_repair = path.split_once(repair_server::SERVICE_NAME);
+    let Some((_, method)) = of_repair.or(path.split_once(SERVICE_NAME)) else {
         let reason = "this port is for other members; clients use --listen-client-urls";
         return Ok(Status::unimplemented(reason).into_http());
     };
     if let Err(status) = caller.check_certificate(&service).await {
         return Ok(status.into_http());
     }
+    if of_repair.is_some() {
+        let mut server =
+            RepairServer::from_arc(service).max_decoding_message_size(UNADMITTED_BYTES_MAX);
+        return server.call(request).await;
+    }
     let slot = &caller.slot;
     if !slot.is_exempt() && GREETED.contains(&method) {
-        let admitted = async { service.member()?.check(request.body_mut().greeting().await).await };
+        let ticket = request.headers().get(TICKET_KEY);
+        let is_awaited = ticket.is_some_and(|ticket| service.awaited.has_ticket(ticket.as_bytes()));
+        let admitted = async {
+            if !is_awaited {
+                service.member()?.check(request.body_mut().greeting().await).await?;
+            }
+            Ok::<_, Status>(())
+        };
         match admitted.await {
-            Ok(_) => {
+            Ok(()) => {
                 slot.exempt();
                 caller.intake.exempt();
             }

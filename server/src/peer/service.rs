@@ -19,6 +19,7 @@ use tonic::{Request, Response, Status, Streaming};
 use super::counts::PeerCounts;
 use super::join::Search;
 use super::progress::{self, Arrivals};
+use super::repair::{self, Awaited, TICKET_KEY};
 use super::state::{self, Receiver, StateStorage};
 use super::{PeerSecurity, Peers, SILENCE_MAX, Shared, connection, convert, disks, level, port};
 use crate::config::ListenAddr;
@@ -43,7 +44,7 @@ pub(super) const STALLED_KEY: &str = "quorate-stalled";
 /// The thread that connects this member with its peers. It ends with the process.
 pub struct PeerServer {
     start: oneshot::Sender<Member>,
-    service: Service,
+    pub(super) service: Service,
 }
 
 impl PeerServer {
@@ -156,6 +157,7 @@ pub(super) struct Service {
     /// The cluster in the data directory, once the starting member has read it.
     data_cluster: Arc<OnceLock<Option<u64>>>,
     process_id: u64,
+    pub(super) awaited: Arc<Awaited>,
     pub(super) security: Arc<PeerSecurity>,
 }
 
@@ -299,8 +301,12 @@ impl PeerRpc for Service {
         &self,
         request: Request<Streaming<StateRequest>>,
     ) -> Result<Response<StateReply>, Status> {
-        let member = self.member()?;
         let arrivals = arrivals_of(&request);
+        if let Some(ticket) = request.metadata().get(TICKET_KEY).cloned() {
+            self.awaited.deliver(ticket.as_bytes(), (request.into_inner(), arrivals)).await?;
+            return Ok(Response::new(StateReply {}));
+        }
+        let member = self.member()?;
         let mut requests = request.into_inner();
         let first = requests.message().await?.unwrap_or_default();
         member.check(first.greeting.clone()).await?;
@@ -316,6 +322,7 @@ impl PeerRpc for Service {
 
     async fn ping(&self, _: Request<PingRequest>) -> Result<Response<PingReply>, Status> {
         let mut reply = Response::new(PingReply {});
+        repair::write_report(self.member.get().map(|member| &member.handle), reply.metadata_mut());
         if let Some(report) = self.member.get().and_then(|member| member.handle.disks().own()) {
             disks::write(report, reply.metadata_mut());
         }

@@ -7,14 +7,18 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_proto::quoratepb as pb;
 use quorate_proto::quoratepb::peer_client::PeerClient;
-use tokio::sync::{Mutex, mpsc};
+use tokio::sync::{Mutex, Notify, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Status, Streaming};
+use tokio_util::sync::CancellationToken;
+use tonic::transport::Channel;
+use tonic::{Code, Request, Status, Streaming};
 
 use super::progress::Arrivals;
+use super::repair::TICKET_KEY;
 use super::{Connected, Peer, Peers, level};
 use crate::config::process_memory;
 use crate::consensus::ConfState;
+use crate::mvcc::read::ReadError;
 use crate::mvcc::{Row, RowKey};
 use crate::replica::Event;
 use crate::runtime::handle::{Capture, Handle, RequestError};
@@ -34,15 +38,46 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 const RETRY_PAUSE_MAX: Duration = Duration::from_secs(20);
 
+/// The details of a status about a full disk.
+const NO_SPACE: &[u8] = b"quorate: no space";
+
+/// The states for one peer.
+#[derive(Default)]
+pub(super) struct Outgoing {
+    /// A state snapshot that the peer needs. A newer one replaces it.
+    pub(super) needed: parking_lot::Mutex<Option<Capture>>,
+    pub(super) waits: Notify,
+    /// Held while this member donates its state for a repair.
+    pub(super) donating: Mutex<()>,
+}
+
+/// The receiver of a state.
+pub(super) struct Destination {
+    pub(super) id: u64,
+    pub(super) channel: Channel,
+    /// Ends the transfer.
+    pub(super) lost: CancellationToken,
+    /// The highest level that the receiver supports.
+    pub(super) apply_level: u32,
+    /// Set if the receiver has asked for the state.
+    pub(super) ticket: Option<u64>,
+}
+
 /// Sends a state to `peer` whenever the owner asks for it, until the peer is removed from the cluster.
 pub(super) async fn run(peers: Peers, peer: Arc<Peer>, handle: Handle) {
     let (peer_id, mut pause) = (format!("{:x}", peer.id), RETRY_PAUSE);
     while !peer.queue.is_closed() {
-        peer.state_waits.notified().await;
-        let Some(capture) = peer.state.lock().take() else { continue };
+        peer.state.waits.notified().await;
+        let Some(capture) = peer.state.needed.lock().take() else { continue };
         let (index, revision) = (capture.inventory.applied_index, capture.history.revision());
         tracing::info!(peer_id, index, revision, "sending a state snapshot to a lagging member");
-        match send(&peers, &peer, capture, &handle).await {
+        let sending = async {
+            let Connected { bulk_channel: channel, lost, apply_level, .. } =
+                peer.channel.read().clone().ok_or("the member is not connected")?;
+            let destination = Destination { id: peer.id, channel, lost, apply_level, ticket: None };
+            send(&peers, destination, capture, &handle).await
+        };
+        match sending.await {
             Ok(bytes) => {
                 tracing::info!(peer_id, index, bytes, "sent a state snapshot");
                 pause = RETRY_PAUSE;
@@ -58,28 +93,32 @@ pub(super) async fn run(peers: Peers, peer: Arc<Peer>, handle: Handle) {
 }
 
 /// Returns the number of bytes sent.
-async fn send(
+pub(super) async fn send(
     peers: &Peers,
-    peer: &Peer,
+    destination: Destination,
     capture: Capture,
     handle: &Handle,
 ) -> Result<u64, String> {
-    let Connected { bulk_channel, lost, apply_level, .. } =
-        peer.channel.read().clone().ok_or("the member is not connected")?;
-    let greeting = pb::Greeting { level: handle.level().get(), ..peers.greeting(peer.id) };
-    level::check(peer.id, apply_level, greeting.level)
-        .map_err(|status| status.message().to_owned())?;
+    let Destination { id, channel, lost, apply_level, ticket } = destination;
+    let greeting = pb::Greeting { level: handle.level().get(), ..peers.greeting(id) };
+    level::check(id, apply_level, greeting.level).map_err(|status| status.message().to_owned())?;
     let rows = handle.rows().clone();
     let (requests, outgoing) = mpsc::channel(PARTS_AHEAD);
     let runtime = tokio::runtime::Handle::current();
     let reader_lost = lost.clone();
+    let handle = handle.clone();
     // Reading may wait for the disk, so another thread does it.
     let read = tokio::task::spawn_blocking(move || {
         let mut source = StateSource::new(&capture.history, &capture.inventory, rows);
         let mut first = Some((greeting, head_to_wire(source.head())));
         let (mut checksum, mut bytes) = (0, 0);
         loop {
-            let part = source.next_part().map_err(|error| error.to_string())?;
+            let part = source.next_part().map_err(|error| {
+                if matches!(&error, ReadError::Rows(error) if handle.is_fault_of_store(error)) {
+                    handle.report_damage(&error.to_string());
+                }
+                error.to_string()
+            })?;
             let is_last = part.is_none();
             let (records, rows) = part_to_wire(part.unwrap_or_default());
             (checksum, bytes) = digest(&records, &rows, (checksum, bytes));
@@ -92,8 +131,12 @@ async fn send(
             }
         }
     });
-    let mut client = PeerClient::new(bulk_channel);
-    let reply = lost.run_until_cancelled(client.state(ReceiverStream::new(outgoing))).await;
+    let mut client = PeerClient::new(channel);
+    let mut request = Request::new(ReceiverStream::new(outgoing));
+    if let Some(ticket) = ticket {
+        request.metadata_mut().insert(TICKET_KEY, ticket.into());
+    }
+    let reply = lost.run_until_cancelled(client.state(request)).await;
     let bytes = read.await.map_err(|error| error.to_string())??;
     let reply = reply.ok_or("the connection to the member was lost")?;
     reply.map_err(|status| status.message().to_owned()).map(|_| bytes)
@@ -146,7 +189,7 @@ impl Receiver {
             size_bytes = head.size_bytes,
             "receiving a state snapshot, because this member lags too far for the log"
         );
-        self.store(&head, first, requests).await.inspect_err(|status| {
+        store(self.storage.clone(), &head, first, requests).await.inspect_err(|status| {
             tracing::warn!(reason = status.message(), "cannot receive the state snapshot");
         })?;
         match handle.offer_state((head.index, head.term), head.conf_state.clone()).await {
@@ -159,37 +202,53 @@ impl Receiver {
             Err(error) => Err(Status::unavailable(error.to_string())),
         }
     }
+}
 
-    async fn store(
-        &self,
-        head: &StateHead,
-        first: pb::StateRequest,
-        (requests, arrivals): (Streaming<pb::StateRequest>, Arrivals),
-    ) -> Result<(), Status> {
-        let (storage, described) = (self.storage.clone(), head.clone());
-        let create = move || {
-            let StateStorage { fs, dir, identity } = &*storage;
-            let mut receiver = StateReceiver::create(fs.clone(), dir, *identity, &described)?;
-            receiver.set_free_memory(process_memory::free_bytes(process_memory::limit_bytes()));
-            Ok::<_, ReceiveError>(receiver)
-        };
-        let mut receiver = blocking(create).await?;
-        let mut parts = Parts { first: Some(first), requests, arrivals, digested: (0, 0) };
-        loop {
-            let (part, is_last) = match parts.next().await {
-                Ok(next) => next,
-                Err(status) => {
-                    // Closing and removing the file waits for the disk.
-                    let _ = tokio::task::spawn_blocking(move || drop(receiver)).await;
-                    return Err(status);
-                }
-            };
-            receiver = blocking(move || receiver.append(&part).map(|()| receiver)).await?;
-            if is_last {
-                return blocking(move || receiver.finish()).await;
+/// Writes a state next to the state store.
+pub(super) async fn store(
+    storage: Arc<StateStorage>,
+    head: &StateHead,
+    first: pb::StateRequest,
+    (requests, arrivals): (Streaming<pb::StateRequest>, Arrivals),
+) -> Result<(), Status> {
+    let described = head.clone();
+    let create = move || {
+        let StateStorage { fs, dir, identity } = &*storage;
+        let mut receiver = StateReceiver::create(fs.clone(), dir, *identity, &described)?;
+        receiver.set_free_memory(process_memory::free_bytes(process_memory::limit_bytes()));
+        Ok::<_, ReceiveError>(receiver)
+    };
+    let mut receiver = writing(create).await?;
+    let mut parts = Parts { first: Some(first), requests, arrivals, digested: (0, 0) };
+    loop {
+        let (part, is_last) = match parts.next().await {
+            Ok(next) => next,
+            Err(status) => {
+                // Closing and removing the file waits for the disk.
+                let _ = tokio::task::spawn_blocking(move || drop(receiver)).await;
+                return Err(status);
             }
+        };
+        receiver = writing(move || receiver.append(&part).map(|()| receiver)).await?;
+        if is_last {
+            return writing(move || receiver.finish()).await;
         }
     }
+}
+
+/// Runs a step of a [`StateReceiver`] on another thread.
+async fn writing<T: Send + 'static>(
+    step: impl FnOnce() -> Result<T, ReceiveError> + Send + 'static,
+) -> Result<T, Status> {
+    let done = tokio::task::spawn_blocking(step).await;
+    done.map_err(|error| Status::internal(error.to_string()))?.map_err(|error| {
+        let details = if error.is_lack_of_space() { NO_SPACE } else { &[] };
+        Status::with_details(Code::ResourceExhausted, error.to_string(), details.into())
+    })
+}
+
+pub(crate) fn is_lack_of_space(status: &Status) -> bool {
+    status.details() == NO_SPACE
 }
 
 /// The requests of one state snapshot.
@@ -252,7 +311,7 @@ fn head_to_wire(head: &StateHead) -> pb::StateHead {
     pb::StateHead { index, term, voters, learners, revision, size_bytes }
 }
 
-fn head_from_wire(head: Option<pb::StateHead>) -> Option<StateHead> {
+pub(super) fn head_from_wire(head: Option<pb::StateHead>) -> Option<StateHead> {
     let pb::StateHead { index, term, voters, learners, revision, size_bytes } = head?;
     let conf_state = ConfState { voters, learners };
     let is_possible = index > 0 && term > 0 && revision > 0 && !conf_state.voters.is_empty();

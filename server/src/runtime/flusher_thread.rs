@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use tokio::sync::oneshot;
 
 use super::RunError;
+use super::scrub_pace::ScrubPace;
 use super::thread::Thread;
 use crate::replica::Event;
 use crate::runtime::handle::{Handle, Stop};
@@ -15,6 +16,7 @@ use crate::state_machine::FlushBatch;
 use crate::storage::data_dir::DataDir;
 use crate::storage::flusher::{Flusher, FlusherError, Step};
 use crate::storage::free_space::DiskMonitor;
+use crate::storage::state::{FlushError, RewriteError};
 use crate::telemetry::Metrics;
 
 /// How often the disk is checked, in addition to the check after each flush. A member whose files were deleted ends
@@ -107,15 +109,55 @@ impl Worker {
     /// # Errors
     /// [`FlusherError`]. The process must end.
     pub fn step(&mut self) -> Result<Step, FlusherError> {
-        let step = self.flusher.step()?;
+        let step = self.flusher.step().or_else(|error| self.survive(error))?;
         self.report(&step);
         self.metrics.disk.defrag_inflight.set(self.flusher.is_rewriting().into());
         Ok(step)
     }
 
+    /// Goes on after damage that only a read has met. All members hash at the same compaction, and must not end together.
+    fn survive(&self, error: FlusherError) -> Result<Step, FlusherError> {
+        let is_of_read = match &error {
+            FlusherError::Hash(error) => self.handle.is_fault_of_store(error),
+            FlusherError::Rewrite(RewriteError::Store { fault, .. }) => fault.needs_repair(),
+            _ => false,
+        };
+        if !is_of_read || !self.handle.can_be_repaired() {
+            return Err(error);
+        }
+        self.handle.report_damage(&error.to_string());
+        Ok(match error {
+            FlusherError::Rewrite(error) => Step::RewriteSkipped(error),
+            _ => Step::Busy,
+        })
+    }
+
+    /// Takes a step of the scrub, unless a flush is running. `goes_on` gets the bytes so far. Returns whether the round has
+    /// ended. A finding never ends the member.
+    #[doc(hidden)]
+    pub fn scrub(&mut self, goes_on: &mut dyn FnMut(u64) -> bool) -> bool {
+        if self.handle.damage().is_some() {
+            return true;
+        }
+        let Some(store) = self.flusher.idle_store() else { return false };
+        match store.scrub(self.handle.has_donor(), goes_on) {
+            Ok(false) => return false,
+            Ok(true) => self.metrics.repair.scrubs.inc(),
+            Err(error) if self.handle.is_fault_of_store(&error) => {
+                self.handle.report_damage(&error.to_string())
+            }
+            Err(error) => tracing::warn!(%error, "gave up a scrub of the state store"),
+        }
+        true
+    }
+
     /// Tells the owner why the process must end.
     pub fn failed(&self, error: &FlusherError) {
         let reason = error.to_string();
+        if matches!(error, FlusherError::Flush(FlushError::Failed { fault, .. }) if fault.needs_repair())
+        {
+            self.handle.report_fatal_damage(&reason);
+        }
         self.handle.queue().stop(if error.is_damage() {
             Stop::Damaged(reason)
         } else {
@@ -188,7 +230,8 @@ impl FlusherThread {
         data_dir: Arc<DataDir>,
     ) -> Result<Self, RunError> {
         let stopping = Stopping::No;
-        let driver = Driver { worker, queue, stopping, disk_checked: None, data_dir };
+        let scrub = ScrubPace::new(Instant::now());
+        let driver = Driver { worker, queue, stopping, disk_checked: None, scrub, data_dir };
         let thread = Thread::spawn("flusher", move || driver.run())
             .map_err(|error| RunError::Failed(format!("cannot start a thread: {error}")))?;
         Ok(Self { work, thread })
@@ -233,6 +276,7 @@ struct Driver {
     queue: Receiver<Work>,
     stopping: Stopping,
     disk_checked: Option<Instant>,
+    scrub: ScrubPace,
     /// Keeps the data directory locked. This must be the last field: it is dropped after the open files
     /// above.
     data_dir: Arc<DataDir>,
@@ -268,6 +312,7 @@ impl Driver {
                 None => {}
             }
             self.check_disk();
+            self.scrub_if_due();
             let step = self.worker.step()?;
             if matches!(step, Step::Flushed(_)) {
                 // Checks free space after each flush: a burst of writes can fill a small disk within one
@@ -288,6 +333,24 @@ impl Driver {
         // The queue is never disconnected, because the handle of the worker has a sender too. The owner ends
         // this thread with `Work::Stop` or `Work::Abandon`.
         self.queue.recv_timeout(DISK_CHECK_INTERVAL).ok()
+    }
+
+    fn scrub_if_due(&mut self) {
+        let began = Instant::now();
+        if self.stopping != Stopping::No || !self.scrub.is_due(began) {
+            return;
+        }
+        let mut read_bytes = 0;
+        let has_ended = self.worker.scrub(&mut |bytes| {
+            read_bytes = bytes;
+            ScrubPace::step_goes_on(bytes, began.elapsed())
+        });
+        if has_ended {
+            self.scrub.end_round(Instant::now());
+        } else if read_bytes > 0 {
+            let file_bytes = self.worker.flusher.store().space().file_bytes;
+            self.scrub.pause(Instant::now(), read_bytes, began.elapsed(), file_bytes);
+        }
     }
 
     fn check_disk(&mut self) {

@@ -5,6 +5,7 @@
 //! - [`Worker`] writes applied changes to the state store in the background.
 //! - A [`ReadJob`] reads old entries for a lagging member in the background.
 //! - [`DiskReports`] carries the comparison of the members' disks between the threads.
+//! - `repair` replaces a damaged state store by the state of a peer.
 //! - [`handle`] connects the API, the peers and the status pages to the owner.
 
 mod borrower;
@@ -16,6 +17,9 @@ mod log;
 mod log_reader;
 mod owner;
 pub(crate) mod recovery;
+#[doc(hidden)]
+pub mod repair;
+mod scrub_pace;
 pub(crate) mod survivor;
 mod thread;
 mod time_slice;
@@ -253,7 +257,8 @@ pub fn assemble(
         defragment: Box::new(move |done| drop(rewrites.send(Work::Rewrite(done)))),
     };
     let auth = recovered_replica.stored.machine.shared_auth();
-    let handle = Handle::with_users(parts, auth, data_dir.level());
+    let health = repair::StoreHealth::of(store.reader());
+    let handle = Handle::with_users(parts, auth, data_dir.level(), health);
     let status = handle.status();
     status.cluster_id.store(setup.cluster_id, Ordering::Relaxed);
     status.member_id.store(setup.member.id, Ordering::Relaxed);

@@ -4,7 +4,7 @@
 //! 2. Open the state store. If the member has received a state snapshot, the snapshot first replaces it. The
 //!    store has the records, the rows up to the flushed revision F, and the applied index A.
 //! 3. Read the newest usable index file: the key index as of a revision up to F.
-//! 4. Read the rows between that revision and F from the state store, to complete the key index.
+//! 4. Read the rows between that revision and F from the state store, to complete the key index. Compare them with the seal.
 //! 5. Attach the keys to their leases.
 //! 6. Read the log. The replica applies the entries after A again.
 //!    If a majority of the members was lost, a [`survivor`] first ends the log with entries that leave it alone.
@@ -21,13 +21,17 @@ use super::{RecoverError, survivor};
 use crate::consensus::{self, Entry, EntryKind, bootstrap_entries};
 use crate::lease::Lessor;
 use crate::mvcc::read::View;
-use crate::mvcc::{KeySpace, Limits, Restorer, Revision, Rows, ScanBounds, StoredRevisions};
+use crate::mvcc::{
+    KeySpace, Limits, Restorer, Revision, Rows, RowsError, ScanBounds, StoredRevisions,
+};
 use crate::replica;
 use crate::state_machine::{ConfChange, ConfChangeKind, Member, Restored};
 use crate::storage::data_dir::{DataDir, FIRST_LEVEL, Identity, MadeWith};
 use crate::storage::fs::SharedFs;
 use crate::storage::index_file::{self, IndexFileReader, load_newest};
-use crate::storage::state::{self, OpenError, Opened, StateStore, StoreOptions, check_count};
+use crate::storage::state::{
+    self, OpenError, Opened, RowSum, StateStore, StoreOptions, check_count,
+};
 use crate::storage::wal::{Metadata, Wal, WalContents, WalOptions};
 
 /// The most rows in one read of the state store.
@@ -133,6 +137,8 @@ pub struct Report {
 pub(crate) struct Reporter<'a> {
     pub(crate) report: &'a mut Report,
     pub(crate) progress: &'a Progress,
+    /// The rows that were read.
+    pub(crate) sum: RowSum,
 }
 
 /// Recovers a member from its data directory, or creates the directory.
@@ -179,16 +185,18 @@ pub fn recover(setup: &Setup, progress: &Progress) -> Result<Recovered, RecoverE
         compact_begun: stored.meta.compact_begun,
         compact_finished: stored.meta.compact_finished,
     };
-    let rows = opened.store.reader();
-    let mut reporter = Reporter { report: &mut report, progress };
+    let mut reporter = Reporter { report: &mut report, progress, sum: RowSum::default() };
     let expected = index_file::Expected {
         cluster_id: files_cluster_id(setup, &data_dir),
         generation: opened.generation,
         revision_max: stored_revisions.revision,
     };
     let index_files = (data_dir.index_dir(), expected);
-    let key_space = restore(setup, index_files, stored_revisions, &rows, &mut reporter)?;
+    let key_space = restore(setup, index_files, stored_revisions, &opened.store, &mut reporter)
+        .map_err(|error| name_bad_sector(error, &opened.store))?;
+    let sealed = opened.store.check_rows(reporter.report.index_file_revision, reporter.sum);
     check_rows(data_dir.state_path(), opened.rows, &report)?;
+    sealed.map_err(|fault| failed(data_dir.state_path(), "read", fault))?;
     attach_keys(&key_space, stored.machine.lessor_mut());
     let log = consensus::Recovered {
         hard_state: log.hard_state,
@@ -293,7 +301,7 @@ fn install_received(
     Ok(opened)
 }
 
-fn failed(path: PathBuf, action: &'static str, fault: state::Fault) -> OpenError {
+pub(super) fn failed(path: PathBuf, action: &'static str, fault: state::Fault) -> OpenError {
     OpenError::Failed { path, action, fault }
 }
 
@@ -314,10 +322,12 @@ fn restore(
     setup: &Setup,
     (index_dir, expected): (PathBuf, index_file::Expected),
     stored_revisions: StoredRevisions,
-    rows: &dyn Rows,
+    store: &StateStore,
     reporter: &mut Reporter<'_>,
 ) -> Result<KeySpace, RecoverError> {
-    let loaded = load_newest(&setup.fs, &index_dir, expected)?;
+    let rows = &store.reader();
+    let mut loaded = load_newest(&setup.fs, &index_dir, expected)?;
+    loaded.reader.take_if(|reader| !store.can_check_after(reader.head().flushed_revision));
     reporter.report.rejected_index_files =
         loaded.rejected.iter().map(ToString::to_string).collect();
     // An index file is outdated if a later compaction has begun to delete rows. The store may lack tombstones
@@ -341,11 +351,22 @@ fn restore(
     add_rows(KeySpace::restore(setup.limits), 0, stored_revisions, rows, reporter)
 }
 
+/// Distinguishes a bad sector, which a repair helps against, from other I/O errors of a read.
+fn name_bad_sector(error: RecoverError, store: &StateStore) -> RecoverError {
+    match &error {
+        RecoverError::Rows(read @ RowsError::Io(reason))
+            if store.reader().is_fault_of_file(read) =>
+        {
+            failed(store.path().to_owned(), "read", state::Fault::bad_sector(reason.clone())).into()
+        }
+        _ => error,
+    }
+}
+
 /// Compares the number of rows with the number that the state store has recorded. A lost or outdated page of
 /// the store lacks rows.
 ///
-/// This is possible only if all rows were read. With an index file, the expected number of the remaining rows
-/// is unknown.
+/// This is possible only if all rows were read. Unlike the seal, it also checks the store of an older release.
 fn check_rows(path: PathBuf, recorded: u64, report: &Report) -> Result<(), OpenError> {
     if report.index_file_revision > 0 {
         return Ok(());
@@ -399,6 +420,7 @@ pub(crate) fn add_rows(
         let has_more = rows.scan_within(next, bounds, &mut slice)?;
         for row in &slice {
             restorer.row(row)?;
+            reporter.sum.add(&row.key);
         }
         reporter.report.rows += slice.len() as u64;
         reporter.progress.rows.store(reporter.report.rows, Ordering::Relaxed);
@@ -449,7 +471,8 @@ mod tests {
             compact_finished: -1,
         };
         let (mut report, progress) = (Report::default(), Progress::default());
-        let mut reporter = Reporter { report: &mut report, progress: &progress };
+        let mut reporter =
+            Reporter { report: &mut report, progress: &progress, sum: RowSum::default() };
         let restorer = KeySpace::restore(limits);
         let key_space = add_rows(restorer, 0, stored_revisions, &store, &mut reporter).unwrap();
         assert_eq!((key_space.key_count(), report.rows), (40, 40));

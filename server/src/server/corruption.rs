@@ -15,6 +15,7 @@ use tokio::task::JoinSet;
 
 use crate::auth::{Author, ROOT};
 use crate::config::CorruptionChecks;
+use crate::peer::Peers;
 use crate::runtime::handle::{Answer, Handle, Hash, Question};
 use crate::state_machine::{Alarm, AlarmKind, internal, with_author};
 
@@ -22,6 +23,9 @@ use crate::state_machine::{Alarm, AlarmKind, internal, with_author};
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// The longest wait at the start of a member, as in etcd.
 const START_TIMEOUT: Duration = Duration::from_secs(7);
+/// The pause before a new seal is compared, which doubles after each comparison that does not confirm it.
+const SEAL_PAUSE: Duration = Duration::from_secs(1);
+const SEAL_PAUSE_MAX: Duration = Duration::from_secs(3600);
 /// The member of an alarm for the whole cluster.
 const ALL_MEMBERS: u64 = 0;
 
@@ -57,6 +61,43 @@ pub(super) async fn is_intact(handle: &Handle) -> bool {
     let revision = handle.view().current_revision();
     let wrong = wrong_members(&hashes(handle, revision, START_TIMEOUT).await);
     !wrong.contains(&own_id) && !wrong.contains(&ALL_MEMBERS)
+}
+
+/// Lets a store that was sealed after an upgrade donate, once a peer has the same keys.
+///
+/// Only peers with reports are asked. A release up to 0.4 would exit if the hash met a corrupt row.
+pub(super) async fn confirm_seal(handle: Handle, peers: Peers) {
+    let Some(store) = handle.store() else { return };
+    let mut pause = SEAL_PAUSE;
+    while !store.is_confirmed() && handle.damage().is_none() {
+        tokio::time::sleep(pause).await;
+        let mut reports = peers.store_reports().await;
+        reports.retain(|_, report| report.is_some_and(|it| it.is_serving && !it.is_damaged));
+        if reports.is_empty() {
+            continue;
+        }
+        pause = (2 * pause).min(SEAL_PAUSE_MAX);
+        let Some(own) = handle.hash_kv(0).await else { continue };
+        for id in reports.into_keys() {
+            let asked = handle.peers().ask(id, Question::Hash { revision: own.revision });
+            let answer = tokio::time::timeout(SEAL_PAUSE_MAX, asked).await;
+            let Ok(Ok(Answer::Hash(theirs))) = answer else { continue };
+            let peer_id = format!("{id:x}");
+            if theirs == own {
+                tracing::info!(
+                    peer_id,
+                    "a peer has the same keys, so this member can repair others"
+                );
+                return store.confirm();
+            }
+            if theirs.compact_revision == own.compact_revision {
+                tracing::error!(
+                    peer_id,
+                    "the keys of a peer differ; compare `etcdctl endpoint hashkv --cluster`"
+                );
+            }
+        }
+    }
 }
 
 async fn compare(handle: &Handle, revision: i64) {

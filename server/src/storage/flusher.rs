@@ -249,6 +249,11 @@ impl Flusher {
         &self.store
     }
 
+    /// Returns the store for a step of the scrub, unless a flush is running.
+    pub(crate) fn idle_store(&mut self) -> Option<&mut StateStore> {
+        (!self.is_flushing).then_some(&mut self.store)
+    }
+
     /// Does the next part of the most urgent work.
     ///
     /// # Errors
@@ -389,6 +394,7 @@ impl Flusher {
             return Ok(Step::IndexFileSkipped("a compaction took too long".to_owned()));
         }
         let read = hold.read_index(flushed_revision);
+        self.store.note_index_file(self.index_file.revision);
         let head = IndexFileHead {
             flushed_revision,
             compact_revision: read.compact_revision(),
@@ -438,13 +444,11 @@ impl Flusher {
             Err(error) => Err(error),
         };
         self.rewrite.pause_flushes = REWRITE_RETRY_FLUSHES;
+        self.rewrite.under_way = None;
         match finished {
             Ok(report) => Ok(Step::Rewritten(report)),
             Err(error @ RewriteError::Store { .. }) => Err(FlusherError::Rewrite(error)),
-            Err(error) => {
-                self.rewrite.under_way = None;
-                Ok(Step::RewriteSkipped(error))
-            }
+            Err(error) => Ok(Step::RewriteSkipped(error)),
         }
     }
 }

@@ -223,6 +223,14 @@ metrics! {
         index_lock_hold_seconds_max: Gauge =
             "quorate_index_lock_hold_seconds_max", "Longest hold of the write lock of the key index since the start.";
     }
+    repair: RepairMetrics {
+        is_corrupt: IntGauge =
+            "quorate_state_store_corrupt", "1 while the state store is corrupt and awaits its repair.";
+        repaired_seconds: IntGauge =
+            "quorate_state_store_repaired_timestamp_seconds", "Unix time of the last repair from a peer, or 0.";
+        scrubs: IntCounter =
+            "quorate_state_store_scrubs_total", "Scrubs that have read the whole state store without a finding.";
+    }
     slow_disks: SlowDiskMetrics {
         is_slow: IntGaugeVec =
             "quorate_member_disk_slow", "1 for each member whose disk is much slower than the others.",

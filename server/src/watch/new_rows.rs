@@ -61,7 +61,11 @@ impl Hub {
         let change = |&at: &usize| (new_rows[at].key.clone(), new_rows[at].main());
         let changes: Vec<_> = wants_previous.iter().map(change).collect();
         // May return less than asked for. The other rows keep `NotRead`, and their watchers read history.
-        let found = read_previous(&changes, READ_BYTES_MAX, view, rows)?;
+        let found = match read_previous(&changes, READ_BYTES_MAX, view, rows) {
+            // Only the streams that need the damaged row fail, and report it.
+            Err(error) if error.is_damage() => Vec::new(),
+            found => found?,
+        };
         for (at, previous) in wants_previous.into_iter().zip(found) {
             new_rows[at].previous = previous.map_or(Previous::None, Previous::Kv);
         }

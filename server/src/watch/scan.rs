@@ -76,7 +76,7 @@ impl Scan {
     /// Reads the next rows. Returns whether the scan has ended, so that the stream can pull again.
     ///
     /// # Errors
-    /// The state store cannot be read. The process must end.
+    /// The state store cannot be read. The stream must end.
     pub fn step(
         &mut self,
         hub: &Hub,
@@ -138,7 +138,7 @@ impl Scan {
         let (mut end, mut has_more) = (recent.current, recent.has_more);
         if !recent.is_held {
             end = recent.floor;
-            has_more = rows.scan_within(self.next, bounds, &mut self.rows)?;
+            has_more = view.scan_store(self.next, recent.floor, bounds, rows, &mut self.rows)?;
             let compacted = view.compact_revision();
             if compacted > self.from {
                 return Ok(Step::Compacted { compacted, floor: recent.floor });

@@ -336,6 +336,9 @@ fn save_stopped(
         let key = key.as_ref().map_or("an unknown key".into(), |key| crate::text::key(key));
         say(&format!("Revision {revision} of {key} cannot be read and is missing"))?;
     }
+    for loss in &salvaged.losses {
+        say(loss)?;
+    }
     if let Some(reason) = &salvaged.log_failure {
         say(&format!("Changes of the last seconds before a crash may be missing: {reason}"))?;
     }
@@ -345,7 +348,7 @@ fn save_stopped(
             salvaged.uncertain_entries
         ))?;
     }
-    Ok(lost_rows.is_empty() && salvaged.log_failure.is_none())
+    Ok(lost_rows.is_empty() && salvaged.losses.is_empty() && salvaged.log_failure.is_none())
 }
 
 /// Saves a snapshot to a file, and replaces the file if there is one. Returns the version of the server.

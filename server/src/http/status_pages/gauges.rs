@@ -28,6 +28,7 @@ pub(super) fn refresh(metrics: &Metrics, handle: &Handle) {
         known_peers.with_label_values(&[ids[0].as_str(), ids[1].as_str()]).set(1);
     }
     refresh_disks(metrics, handle, member_id);
+    metrics.repair.is_corrupt.set(handle.damage().is_some().into());
     let (lease, counts) = (&metrics.lease, &status.leases);
     raise(&lease.granted, counts.granted.load(Relaxed));
     raise(&lease.revoked, counts.revoked.load(Relaxed));

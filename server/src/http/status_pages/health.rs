@@ -151,6 +151,9 @@ impl StatusPages {
     async fn check(&self, probe: Probe, check: Check) -> Result<(), String> {
         let status = self.handle.status();
         match check {
+            Check::DataCorruption if self.handle.awaits_repair() => {
+                Err("the state store is corrupt, and awaits its repair".to_owned())
+            }
             Check::DataCorruption => {
                 let alarms = self.handle.alarms();
                 match alarms.iter().any(|alarm| alarm.kind == AlarmKind::Corrupt) {

@@ -24,6 +24,7 @@
 mod codec;
 mod entry;
 mod inner;
+mod last_rows;
 mod leaf;
 mod older_rows;
 mod search;
@@ -41,6 +42,7 @@ use bytes::Bytes;
 pub use self::codec::IndexChunkError;
 pub(crate) use self::entry::RowSize;
 use self::entry::{Compacted, Entry, RowMeta};
+use self::last_rows::LastRows;
 use self::leaf::Retain;
 use self::tree::{PushError, Target, Tree};
 pub(crate) use self::usage::{KeyRows, UnfinishedKey};
@@ -84,11 +86,12 @@ pub(crate) struct ResumePosition {
 pub(crate) struct Index {
     tree: Tree,
     rows_bytes: u64,
+    pub(super) last_rows: LastRows,
 }
 
 impl Index {
     pub(crate) fn new() -> Self {
-        Self { tree: Tree::new(), rows_bytes: 0 }
+        Self { tree: Tree::new(), rows_bytes: 0, last_rows: LastRows::default() }
     }
 
     /// Adds a version of a key.
@@ -250,6 +253,9 @@ impl Index {
                 }
             }
         });
+        if next.is_none() {
+            self.last_rows.forget_before(upto);
+        }
         next
     }
 
@@ -344,7 +350,10 @@ impl Index {
             let all = entry.rows_within(Revision::default(), Revision::end_of(i64::MAX));
             match order {
                 Ordering::Greater => {
-                    self.rows_bytes += all.map(|row| row.cost_bytes()).sum::<u64>();
+                    for row in all {
+                        self.rows_bytes += row.cost_bytes();
+                        self.last_rows.add(row.revision());
+                    }
                     self.tree.append(entry);
                 }
                 Ordering::Equal if may_continue => {
@@ -374,6 +383,7 @@ impl Index {
     fn push(&mut self, key: &[u8], row: RowMeta, target: Target) -> Result<(), PushError> {
         self.tree.push(key, row, target)?;
         self.rows_bytes += row.cost_bytes();
+        self.last_rows.add(row.revision());
         Ok(())
     }
 

@@ -31,10 +31,11 @@ use std::sync::Arc;
 use bytes::Bytes;
 use parking_lot::Mutex;
 
+use super::history::RowBatch;
 use super::revision_set::RevisionSet;
 use super::spans::{Span, Spans};
 use super::{Pin, ReadError, STEP_BYTES_MAX, View};
-use crate::mvcc::{Revision, Row, RowKey, Rows};
+use crate::mvcc::{Revision, Row, RowKey, Rows, RowsError};
 
 /// The compactions whose hashes are kept, as in etcd.
 pub(in crate::mvcc) const HASHES_MAX: usize = 10;
@@ -268,6 +269,7 @@ impl HashRead {
         rows: &dyn Rows,
     ) -> Result<Option<HashResult>, ReadError> {
         let batch = self.view.next_rows(next, &self.pin, rows)?;
+        self.check_visible(next, &batch)?;
         let flushed_from = self.flushed.first().map(|span| span.first);
         let is_before_flushed = |at: Revision| flushed_from.is_none_or(|from| at < from);
         let before_flushed =
@@ -289,6 +291,15 @@ impl HashRead {
             }
             _ => Ok(Some(self.finish())),
         }
+    }
+
+    /// Reports a hidden row. A wrong hash would raise the alarm CORRUPT, which stops all writes.
+    fn check_visible(&mut self, from: Revision, batch: &RowBatch) -> Result<(), RowsError> {
+        let Some(end) = batch.next else { return Ok(()) };
+        let mut found = batch.rows.iter().map(|row| row.key.revision());
+        let mut needed = self.visible.range(from..=end).filter(|at| *at < end);
+        let missing = needed.find(|needed| !found.any(|at| at == *needed));
+        missing.map_or(Ok(()), |missing| Err(RowsError::Missing(missing)))
     }
 
     fn finish(&mut self) -> HashResult {

@@ -16,7 +16,6 @@
 //! it. Each step renews the pin. The history ends an hour after it began, and a minute later for each GiB,
 //! however busy its reader is.
 
-use std::hash::{DefaultHasher, Hasher as _};
 use std::sync::Arc;
 
 use super::pins::client_read_ms_max;
@@ -94,7 +93,7 @@ impl View {
         let recent = self.recent_rows(from, bounds, &mut read);
         let mut next = read.last().map(|row| row.key.revision().next());
         if !recent.is_held {
-            let has_more = rows.scan_within(from, bounds, &mut read)?;
+            let has_more = self.scan_store(from, recent.floor, bounds, rows, &mut read)?;
             // The state store may have some of the rows above the floor. The window has all of them.
             let scanned = read.len();
             read.retain(|row| row.key.revision().main <= recent.floor);
@@ -262,11 +261,9 @@ impl HistoryRead {
     }
 }
 
-/// Adds a row to a sum that does not depend on the order. The sum never leaves this process.
+/// Adds a row to a sum that does not depend on the order.
 fn add_key(sum: u64, key: RowKey) -> u64 {
-    let mut hasher = DefaultHasher::new();
-    hasher.write(key.as_bytes());
-    sum.wrapping_add(hasher.finish())
+    sum.wrapping_add(key.summand())
 }
 
 impl SizesRead {

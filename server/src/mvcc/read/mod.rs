@@ -17,6 +17,7 @@
 //! Lock order: first the key space, then the pins. A reader holds no lock while it reads the state store. The
 //! owner reads the state store under its lock only for a compare of values and for `ignore_value`.
 
+mod gaps;
 mod hash;
 mod history;
 mod lock_times;
@@ -79,7 +80,7 @@ pub enum ReadError {
     Compacted,
     #[error("required revision is a future revision")]
     FutureRevision,
-    /// The state store cannot be read. The process must end.
+    /// The state store cannot be read. The caller reports that to the member.
     #[error(transparent)]
     Rows(#[from] RowsError),
 }

@@ -30,6 +30,7 @@ use crate::mvcc::read::{HashResult, ReadError, View};
 use crate::mvcc::{Rows, RowsError};
 use crate::replica::{Event, Reply, RequestId};
 use crate::runtime::DiskReports;
+use crate::runtime::repair::StoreHealth;
 use crate::state_machine::{Alarm, AlarmKind, Member, quota_cost_bytes, with_id};
 use crate::storage::data_dir::Level;
 use crate::telemetry::{TRACES, Trace};
@@ -101,6 +102,7 @@ struct Shared {
     auth: SharedAuth,
     level: Level,
     disks: Arc<DiskReports>,
+    health: StoreHealth,
 }
 
 /// A command that may enter the queue of the owner.
@@ -112,10 +114,15 @@ struct Proposal {
 
 impl Handle {
     pub fn new(parts: Parts) -> Self {
-        Self::with_users(parts, SharedAuth::default(), Level::default())
+        Self::with_users(parts, SharedAuth::default(), Level::default(), StoreHealth::default())
     }
 
-    pub(super) fn with_users(parts: Parts, auth: SharedAuth, level: Level) -> Self {
+    pub(super) fn with_users(
+        parts: Parts,
+        auth: SharedAuth,
+        level: Level,
+        health: StoreHealth,
+    ) -> Self {
         let shared = Shared {
             auth,
             level,
@@ -130,6 +137,7 @@ impl Handle {
             removed: RwLock::default(),
             alarms: RwLock::default(),
             disks: Arc::default(),
+            health,
         };
         Self { shared: Arc::new(shared) }
     }
@@ -308,6 +316,10 @@ impl Handle {
         &self.shared.disks
     }
 
+    pub(super) fn health(&self) -> &StoreHealth {
+        &self.shared.health
+    }
+
     /// Returns the members in the order of their IDs.
     pub fn members(&self) -> Arc<Vec<Member>> {
         self.shared.members.read().clone()
@@ -331,9 +343,21 @@ impl Handle {
         i64::try_from(members + alarms).unwrap_or(i64::MAX).max(1)
     }
 
-    /// Ends the process because stored rows cannot be read.
+    /// Reports that stored rows cannot be read. The process ends, unless a peer can repair the store.
     pub fn fail(&self, error: &RowsError) {
+        if self.is_fault_of_store(error) && self.can_be_repaired() {
+            self.report_damage(&error.to_string());
+        } else {
+            self.end_after(error);
+        }
+    }
+
+    /// Ends the member because rows that it needs cannot be read.
+    pub(crate) fn end_after(&self, error: &RowsError) {
         let reason = error.to_string();
+        if self.is_fault_of_store(error) {
+            self.report_fatal_damage(&reason);
+        }
         let is_damage = error.is_damage();
         self.queue().stop(if is_damage { Stop::Damaged(reason) } else { Stop::Failed(reason) });
     }

@@ -334,7 +334,10 @@ fn backup_reads_rows_twice_only_without_memory() {
 fn hidden_row_reaches_no_backup_and_no_peer() {
     let world = World::new();
     (0..50).for_each(|at| world.put(&format!("k{at}"), "1"));
+    // Below the compact revision, a gap is not suspect.
+    world.view.write().compact(10).unwrap();
     world.flush(0);
+    world.view.evict();
     world.store.delete(&[RowKey::new(Revision::new(3, 0), false)]);
     for memory_bytes in [usize::MAX, 0] {
         let mut backup = world.backup(&Inventory::default()).measured_in_index(memory_bytes);

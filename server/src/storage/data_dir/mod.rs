@@ -9,6 +9,8 @@
 //! D/member/wal/          the log and its own lock, unless --wal-dir names another folder
 //! D/member/state.redb    the state store
 //! D/member/index/        index files
+//! D/member/repair.json   the marker of a corrupt or repaired state store
+//! D/member/peers         the peer URLs, for a repair
 //! D/member/snap/db       a text that keeps etcd from using the data dir
 //! ```
 //!
@@ -483,7 +485,7 @@ fn is_sync_unsupported(error: &io::Error) -> bool {
 
 /// Returns the content of a small file, or `None` if the file does not exist. Returns only the beginning of a
 /// long file, which cannot belong to Quorate.
-fn read_whole(fs: &SharedFs, path: &Path) -> Result<Option<Vec<u8>>, DataDirError> {
+pub(crate) fn read_whole(fs: &SharedFs, path: &Path) -> Result<Option<Vec<u8>>, DataDirError> {
     let file = match fs.open(path, OpenMode::Existing) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         file => file.map_err(DataDirError::io("open", path))?,
@@ -495,7 +497,7 @@ fn read_whole(fs: &SharedFs, path: &Path) -> Result<Option<Vec<u8>>, DataDirErro
 }
 
 /// Writes a file atomically: after a crash, its content is either complete or unchanged.
-fn write_whole(fs: &SharedFs, path: &Path, bytes: &[u8]) -> Result<(), DataDirError> {
+pub(crate) fn write_whole(fs: &SharedFs, path: &Path, bytes: &[u8]) -> Result<(), DataDirError> {
     let partial = path.with_extension("part");
     let file = fs.open(&partial, OpenMode::Create).map_err(DataDirError::io("create", &partial))?;
     file.set_len(0).map_err(DataDirError::io("resize", &partial))?;

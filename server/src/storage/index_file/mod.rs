@@ -203,6 +203,16 @@ impl Drop for IndexFileWriter {
     }
 }
 
+/// Removes all index files durably.
+pub(crate) fn remove_all(fs: &SharedFs, folder: &Path) -> Result<(), IndexFileError> {
+    let names = fs.read_dir(folder).map_err(failed(folder, "read"))?;
+    for (revision, generation) in names.iter().filter_map(|name| parse_name(name)) {
+        let path = folder.join(name(revision, generation));
+        fs.remove_file(&path).map_err(failed(&path, "remove"))?;
+    }
+    fs.sync_dir(folder).map_err(failed(folder, "sync"))
+}
+
 fn failed<'a>(
     path: &'a Path,
     action: &'static str,

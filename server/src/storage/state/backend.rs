@@ -9,6 +9,7 @@
 
 use std::fmt;
 use std::io;
+use std::ops::Deref;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -16,8 +17,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use parking_lot::Mutex;
 use redb::{Builder, Database, StorageBackend};
 
-use super::error::Fault;
-use super::{cached, leaf};
+use super::error::{self, Fault};
+use super::{cached, leaf, panics};
 use crate::storage::fs::{File, FileSystem, OpenMode};
 
 /// The length of the parts that the meter tracks, in bytes.
@@ -105,10 +106,11 @@ impl StorageBackend for Backend {
     }
 
     fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
-        leaf::read_used(offset, out, |at, part| cached::read_page(self.file.as_ref(), at, part))?;
+        leaf::read_used(offset, out, |at, part| cached::read_page(self.file.as_ref(), at, part))
+            .map_err(|error| panics::end_lookup(error::of_read(error)))?;
         if offset >= PAGE_BYTES && !matches!(out.first(), Some(&(PAGE_LEAF | PAGE_BRANCH))) {
             let reason = format!("the page at byte {offset} is neither leaf nor branch");
-            return Err(io::Error::new(io::ErrorKind::InvalidData, reason));
+            return Err(panics::end_lookup(io::Error::new(io::ErrorKind::InvalidData, reason)));
         }
         Ok(())
     }
@@ -132,8 +134,43 @@ impl StorageBackend for Backend {
     }
 }
 
+/// A database that writes nothing when it is dropped, as if its process were killed.
+///
+/// redb would commit once more. In a damaged file, that commit could overwrite live pages, or panic twice.
+pub(super) struct OpenDatabase(Option<Database>);
+
+impl OpenDatabase {
+    const IS_OPEN: &str = "only `close` and `drop` take the database";
+
+    pub(super) fn close(mut self) -> Result<(), Fault> {
+        Ok(self.0.take().expect(Self::IS_OPEN).close()?)
+    }
+
+    /// Compares each page with the checksum in its parent, and commits.
+    pub(super) fn check_integrity(&mut self) -> Result<(), Fault> {
+        // `false` would only report leaked pages.
+        Ok(self.0.as_mut().expect(Self::IS_OPEN).check_integrity().map(drop)?)
+    }
+}
+
+impl Deref for OpenDatabase {
+    type Target = Database;
+
+    fn deref(&self) -> &Database {
+        self.0.as_ref().expect(Self::IS_OPEN)
+    }
+}
+
+impl Drop for OpenDatabase {
+    fn drop(&mut self) {
+        if let Some(database) = self.0.take() {
+            panics::drop_unwinding(database);
+        }
+    }
+}
+
 pub(super) struct OpenFile {
-    pub(super) database: Database,
+    pub(super) database: OpenDatabase,
     pub(super) meter: Arc<Meter>,
     /// Whether redb had to read the whole file in order to repair it.
     pub(super) repaired: bool,
@@ -179,7 +216,7 @@ pub(super) fn open_database(
         .set_repair_callback(move |_| on_repair.store(true, Ordering::Relaxed))
         .create_with_backend(backend)?;
     let repaired = repaired.load(Ordering::Relaxed);
-    Ok(OpenFile { database, meter, repaired })
+    Ok(OpenFile { database: OpenDatabase(Some(database)), meter, repaired })
 }
 
 #[cfg(test)]

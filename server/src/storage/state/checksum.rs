@@ -25,7 +25,7 @@ pub(super) fn add_checksum<'a>(key: &[u8], value: &[u8], buffer: &'a mut Vec<u8>
 /// of `what`.
 ///
 /// # Errors
-/// [`Fault::Damaged`] if the key, the value or the checksum has changed. The process must end.
+/// [`Fault::Damaged`] if the key, the value or the checksum has changed.
 pub(super) fn verify_checksum<'a>(
     key: &[u8],
     raw: &'a [u8],

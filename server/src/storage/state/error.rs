@@ -3,6 +3,8 @@
 use std::io;
 use std::path::PathBuf;
 
+use rustix::io::Errno;
+
 use crate::mvcc::RowKey;
 use crate::storage::fs::is_storage_full;
 
@@ -32,9 +34,36 @@ impl Fault {
         matches!(self, Self::Damaged(_) | Self::Format(_))
     }
 
+    pub(crate) fn bad_sector(reason: String) -> Self {
+        Self::Io(io::Error::other(BadSector(io::Error::other(reason))))
+    }
+
+    /// Returns whether another copy of the file would help: its content is wrong, or the disk cannot read a sector.
+    pub(crate) fn needs_repair(&self) -> bool {
+        match self {
+            Self::Io(error) => error.get_ref().is_some_and(|inner| inner.is::<BadSector>()),
+            fault => fault.is_damage(),
+        }
+    }
+
     /// Returns whether the file system is full.
     pub fn is_storage_full(&self) -> bool {
         matches!(self, Self::Io(error) if is_storage_full(error))
+    }
+}
+
+/// Distinguishes a failed read from other errors with the same number.
+#[derive(Debug, thiserror::Error)]
+#[error(transparent)]
+struct BadSector(io::Error);
+
+/// Marks the error of a read if the disk or the file system has lost the bytes.
+pub(super) fn of_read(error: io::Error) -> io::Error {
+    match Errno::from_io_error(&error) {
+        Some(Errno::IO | Errno::BADMSG | Errno::UCLEAN | Errno::NODATA | Errno::ILSEQ) => {
+            io::Error::new(error.kind(), BadSector(error))
+        }
+        _ => error,
     }
 }
 
@@ -77,8 +106,8 @@ fn fault(error: redb::Error) -> Fault {
         }
         redb::Error::Io(error) => Fault::Io(error),
         redb::Error::Corrupted(reason) => Fault::Damaged(reason),
-        redb::Error::UpgradeRequired(version) => Fault::Format(version.into()),
         redb::Error::PreviousIo | redb::Error::DatabaseClosed => Fault::Earlier,
+        // This includes an older format of redb, which no release has written.
         other => Fault::Damaged(other.to_string()),
     }
 }

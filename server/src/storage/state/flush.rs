@@ -77,13 +77,13 @@ impl StateStore {
             return Err(FlushError::Refused { path: self.path().to_owned(), refusal });
         }
         self.drop_retired();
-        let begun = self
-            .shared
-            .database()
-            .and_then(|database| tables::begin(&database, Durability::Immediate));
+        let begun = self.shared.database().and_then(|database| {
+            panics::catching(|| tables::begin(&database, Durability::Immediate))
+        });
         let transaction = begun.map_err(|fault| self.flush_failed(fault))?;
         let FlushBatch { applied_index, revision, .. } = batch;
-        let header = Header { applied_index, revision, ..self.header };
+        let mut header = Header { applied_index, revision, ..self.header };
+        header.seal.is_unconfirmed = !self.reader().is_confirmed();
         self.running = Some(Running {
             transaction,
             batch,
@@ -106,23 +106,40 @@ impl StateStore {
     /// If no flush is running.
     pub fn step_flush(&mut self, rows_max: usize) -> Result<FlushProgress, FlushError> {
         let _scope = panics::enter(&self.shared.path);
-        let mut running = self.running.take().expect("begin_flush comes before its steps");
+        let running = self.running.take().expect("begin_flush comes before its steps");
+        panics::catching(|| self.continue_flush(running, rows_max)).map_err(|error| match error {
+            Appended::Refused(refusal) => {
+                FlushError::Refused { path: self.path().to_owned(), refusal }
+            }
+            Appended::Fault(fault) => self.flush_failed(fault),
+        })
+    }
+
+    fn continue_flush(
+        &mut self,
+        mut running: Running,
+        rows_max: usize,
+    ) -> Result<FlushProgress, Appended> {
         match running.step(rows_max) {
             Ok(true) => {
                 self.running = Some(running);
                 return Ok(FlushProgress::More);
             }
             Ok(false) => {}
-            Err(Appended::Refused(refusal)) => {
-                return match running.transaction.abort() {
-                    Ok(()) => Err(FlushError::Refused { path: self.path().to_owned(), refusal }),
-                    Err(error) => Err(self.flush_failed(error.into())),
-                };
+            // The first row is newer than the header, so the file has a row that was never written.
+            Err(Appended::Refused(refusal))
+                if running.batch.rows.is_sorted_by(|a, b| a.key < b.key) =>
+            {
+                return Err(Fault::Damaged(refusal.to_string()).into());
             }
-            Err(Appended::Fault(fault)) => return Err(self.flush_failed(fault)),
+            Err(refused @ Appended::Refused(_)) => {
+                running.transaction.abort().map_err(Fault::from)?;
+                return Err(refused);
+            }
+            Err(fault) => return Err(fault),
         }
         let Running { transaction, batch, header, written_bytes_before, .. } = running;
-        commit(&self.shared, transaction).map_err(|fault| self.flush_failed(fault))?;
+        commit(&self.shared, transaction)?;
         self.header = header;
         self.report_deletions(&batch.deletions);
         Ok(FlushProgress::Done(FlushReport {
@@ -180,18 +197,20 @@ impl Running {
         // A block of tombstones stands for many rows, so it ends the step.
         let rows = rows.split_inclusive(|row| row.key.is_block()).next().unwrap_or_default();
         if !rows.is_empty() {
-            self.header.live_bytes += tables::append_rows(&self.transaction, rows)?;
+            self.header.live_bytes +=
+                tables::append_rows(&self.transaction, rows, &mut self.header.seal)?;
             self.rows_done += rows.len();
             return Ok(true);
         }
         let deletions = upto(&self.batch.deletions, self.deletions_done, rows_max);
         if !deletions.is_empty() {
-            let freed_bytes = tables::delete_rows(&self.transaction, deletions)?;
+            let freed_bytes =
+                tables::delete_rows(&self.transaction, deletions, &mut self.header.seal)?;
             self.header.live_bytes = self.header.live_bytes.saturating_sub(freed_bytes);
             self.deletions_done += deletions.len();
             return Ok(true);
         }
-        tables::write_tables(&self.transaction, &self.batch.tables)?;
+        tables::write_tables(&self.transaction, &self.batch.tables, &mut self.header.seal.records)?;
         self.header.write(&self.transaction)?;
         Ok(false)
     }

@@ -12,10 +12,10 @@
 //! - One thread writes: the flusher owns the [`StateStore`]. A flush or a rewrite is split into steps, so that
 //!   the simulator can interleave it with other work.
 //! - Any number of threads read: each call of a [`StoreReader`] sees the rows of one flush.
-//! - Every value has a checksum, and every read verifies it. After a wrong checksum, the process ends.
+//! - Every value has a checksum, and every read verifies it. The `seal` proves that no value is missing or outdated.
 //! - Rows must be in ascending order, and there must be as many rows as the file claims.
-//! - redb may panic if its file is damaged. [`panics`] tells such a panic from a bug.
-//! - After an I/O error, the store accepts no further call, and the process ends.
+//! - redb may panic if its file is damaged. [`panics`] turns such a panic into an error.
+//! - A failed read leaves the store usable. After a failed flush, the store accepts no further call, and the process ends.
 //!
 //! redb accesses the disk through [`FileSystem`](crate::storage::fs::FileSystem).
 //!
@@ -33,9 +33,12 @@ mod open;
 pub mod panics;
 mod part_file;
 mod peek;
+mod readable;
 mod reader;
 mod rewrite;
 mod runs;
+mod scrub;
+mod seal;
 mod tables;
 #[cfg(test)]
 mod tests;
@@ -45,9 +48,8 @@ use std::path::Path;
 use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
-use redb::Database;
 
-use self::backend::Meter;
+use self::backend::{Meter, OpenDatabase};
 use self::reader::Shared;
 use self::tables::Header;
 use crate::mvcc::RowKey;
@@ -56,9 +58,11 @@ use crate::storage::fs::SharedFs;
 
 pub use self::error::{Fault, FlushError, OpenError, Refusal, RewriteError};
 pub use self::flush::{FlushProgress, FlushReport};
-pub(crate) use self::peek::peek_tables;
-pub use self::reader::{ReadableRows, StoreReader};
+pub(crate) use self::peek::{peek_applied_index, peek_tables};
+pub use self::readable::ReadableRows;
+pub use self::reader::StoreReader;
 pub use self::rewrite::{Rewrite, RewriteProgress, RewriteReport};
+pub(crate) use self::seal::RowSum;
 pub use self::tables::{Identity, check_count};
 pub use self::transfer::{
     ReceiveError, StateHead, StatePart, StateReceiver, StateSource, install, remove_received,
@@ -124,7 +128,8 @@ pub struct StateStore {
     /// A list for a running rewrite, to which each flush adds its deletions.
     rewrite: Weak<Mutex<Vec<RowKey>>>,
     /// Replaced files that readers may still use.
-    retired: Vec<Arc<Database>>,
+    retired: Vec<Arc<OpenDatabase>>,
+    scrubbed_slices: Arc<scrub::Slices>,
 }
 
 impl StateStore {
@@ -151,6 +156,33 @@ impl StateStore {
         self.header.generation
     }
 
+    /// Returns whether [`StateStore::check_rows`] can verify the rows after an index file of `revision`.
+    pub(crate) fn can_check_after(&self, revision: i64) -> bool {
+        let has_sum = self.header.seal.rows_after(revision).is_some();
+        self.header.is_sealed && (has_sum || revision == self.revision())
+    }
+
+    /// Verifies the rows that a start has read after an index file, or all rows for `file_revision` 0.
+    ///
+    /// A store without a seal gets one, which the next flush persists.
+    pub(crate) fn check_rows(&mut self, file_revision: i64, found: RowSum) -> Result<(), Fault> {
+        if !self.header.is_sealed {
+            assert_eq!(file_revision, 0, "a new seal needs all rows");
+            self.header.seal.rows = found;
+            self.header.is_sealed = true;
+        }
+        if file_revision == self.revision() {
+            self.note_index_file(file_revision);
+        }
+        let written = self.header.seal.rows_after(file_revision);
+        written.expect("the caller has asked `can_check_after`").check(found)
+    }
+
+    /// Begins to sum the rows after an index file of the present revision. The newest complete file has `kept_revision`.
+    pub(crate) fn note_index_file(&mut self, kept_revision: i64) {
+        self.header.seal.add_index_file(self.header.revision, kept_revision);
+    }
+
     /// Returns the disk space of the store.
     ///
     /// The space of the live rows is computed from their lengths, and scaled by the density after the last
@@ -171,23 +203,25 @@ impl StateStore {
     /// # Errors
     /// [`OpenError::Failed`] if the file cannot be written. Flushed batches are safe.
     pub fn close(mut self) -> Result<(), OpenError> {
-        self.shut().map_err(|fault| OpenError::Failed {
+        self.shut(OpenDatabase::close).map_err(|fault| OpenError::Failed {
             path: self.path().to_owned(),
             action: "close",
             fault,
         })
     }
 
-    fn shut(&mut self) -> Result<(), Fault> {
+    fn shut(&mut self, close: fn(OpenDatabase) -> Result<(), Fault>) -> Result<(), Fault> {
         let _scope = panics::enter(&self.shared.path);
-        self.running = None;
-        self.retired.clear();
-        self.shared.publish(None);
-        match self.shared.replace(None).map(Arc::try_unwrap) {
-            Some(Ok(database)) => Ok(database.close()?),
-            // The last reader that still uses the file closes it.
-            Some(Err(_)) | None => Ok(()),
-        }
+        panics::catching(|| {
+            self.running = None;
+            self.retired.clear();
+            self.shared.publish(None);
+            match self.shared.replace(None).map(Arc::try_unwrap) {
+                Some(Ok(database)) => close(database),
+                // The last reader that still uses the file closes it.
+                Some(Err(_)) | None => Ok(()),
+            }
+        })
     }
 
     /// Passes the deletions of a flush to a running rewrite.
@@ -197,7 +231,7 @@ impl StateStore {
         }
     }
 
-    /// Closes the replaced files that no reader uses any more. Closing a file writes to the disk, so the
+    /// Closes the replaced files that no reader uses any more. Closing a file waits for the disk, so the
     /// threads of readers must not do it.
     fn drop_retired(&mut self) {
         let _scope = panics::enter(&self.shared.path);
@@ -215,7 +249,7 @@ impl StoreSpace {
 
 impl Drop for StateStore {
     fn drop(&mut self) {
-        // The store is usable even if this fails: closing only makes the next start faster.
-        let _ = self.shut();
+        // Only `close` writes to the file, which may be damaged.
+        let _ = self.shut(|_| Ok(()));
     }
 }

@@ -7,13 +7,14 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use redb::{Database, Durability, WriteTransaction};
+use redb::{Durability, WriteTransaction};
 
-use super::backend::{FileOptions, Meter, OpenFile, open_database};
+use super::backend::{FileOptions, Meter, OpenDatabase, OpenFile, open_database};
 use super::error::Fault;
 use super::open::remove_if_exists;
 use super::panics;
 use super::part_file::PartFile;
+use super::seal::Seal;
 use super::tables::{self, Appended, Header};
 use crate::mvcc::{Row, RowKey};
 use crate::state_machine::TableRow;
@@ -31,9 +32,11 @@ pub(super) struct NewStore {
     fs: SharedFs,
     pub(super) path: Arc<Path>,
     /// `None` after the file is complete and closed.
-    open: Option<(Database, PartFile)>,
+    open: Option<(OpenDatabase, PartFile)>,
     pub(super) meter: Arc<Meter>,
     live_bytes: u64,
+    /// The sums of everything that was written.
+    seal: Seal,
     /// The written bytes of the meter when the last sync began.
     synced_bytes: u64,
 }
@@ -55,14 +58,22 @@ impl NewStore {
             let _ = remove_if_exists(&**fs, path);
         })?;
         let open = Some((database, file));
-        Ok(Self { fs: fs.clone(), path: path.clone(), open, meter, live_bytes: 0, synced_bytes: 0 })
+        Ok(Self {
+            fs: fs.clone(),
+            path: path.clone(),
+            open,
+            meter,
+            live_bytes: 0,
+            seal: Seal::default(),
+            synced_bytes: 0,
+        })
     }
 
     /// Adds records of the small tables, and rows that are newer than all rows before.
     pub(super) fn append(&mut self, records: &[TableRow], rows: &[Row]) -> Result<(), Appended> {
         if !records.is_empty() {
             let transaction = self.begin()?;
-            tables::write_tables(&transaction, records)?;
+            tables::write_tables(&transaction, records, &mut self.seal.records)?;
             self.commit(transaction)?;
         }
         let mut rest = rows;
@@ -70,7 +81,7 @@ impl NewStore {
             let rows;
             (rows, rest) = rest.split_at(rows_of_one_commit(rest));
             let transaction = self.begin()?;
-            self.live_bytes += tables::append_rows(&transaction, rows)?;
+            self.live_bytes += tables::append_rows(&transaction, rows, &mut self.seal)?;
             self.commit(transaction)?;
         }
         Ok(())
@@ -79,7 +90,7 @@ impl NewStore {
     /// Deletes rows. `keys` are in ascending order.
     pub(super) fn delete(&mut self, keys: &[RowKey]) -> Result<(), Fault> {
         let transaction = self.begin()?;
-        let freed_bytes = tables::delete_rows(&transaction, keys)?;
+        let freed_bytes = tables::delete_rows(&transaction, keys, &mut self.seal)?;
         self.live_bytes = self.live_bytes.saturating_sub(freed_bytes);
         self.commit(transaction)
     }
@@ -90,10 +101,12 @@ impl NewStore {
         records: &[TableRow],
         header: Header,
     ) -> Result<Header, Fault> {
-        let header = Header { live_bytes: self.live_bytes, ..header };
+        let mut header = Header { live_bytes: self.live_bytes, ..header };
         let (database, file) = self.open.take().expect("the file is completed once");
         let transaction = tables::begin(&database, Durability::Immediate)?;
-        tables::write_tables(&transaction, records)?;
+        tables::write_tables(&transaction, records, &mut self.seal.records)?;
+        header.seal.rows = self.seal.rows;
+        header.seal.records = self.seal.records;
         header.write(&transaction)?;
         transaction.commit()?;
         // This truncates the file, and is the last write.
@@ -117,7 +130,7 @@ impl NewStore {
         Ok(())
     }
 
-    fn open(&self) -> &(Database, PartFile) {
+    fn open(&self) -> &(OpenDatabase, PartFile) {
         self.open.as_ref().expect("the file is open until it is complete")
     }
 }

@@ -12,9 +12,11 @@ use redb::ReadableDatabase;
 use super::backend::{FileOptions, OpenFile, open_file};
 use super::error::{Fault, OpenError};
 use super::panics;
+use super::peek::verify_pages;
 use super::reader::Shared;
 use super::tables::{self, FORMAT, Header, REVISION_FIRST};
 use super::{Identity, Opened, StateStore, StoreOptions};
+use crate::state_machine::TableRow;
 use crate::storage::data_dir::parent;
 use crate::storage::fs::{FileSystem, OpenMode, SharedFs};
 
@@ -27,8 +29,7 @@ impl StateStore {
     /// # Errors
     /// The process must end. The next start may call this function again, even if a creation was interrupted.
     pub fn open(fs: SharedFs, path: &Path, options: &StoreOptions) -> Result<Opened, OpenError> {
-        let shared_path: Arc<Path> = path.into();
-        let _scope = panics::enter(&shared_path);
+        let _scope = panics::enter(&Arc::from(path));
         let failed =
             |action| move |fault: Fault| OpenError::Failed { path: path.to_owned(), action, fault };
         remove_if_exists(&*fs, &part_path(path))
@@ -42,31 +43,49 @@ impl StateStore {
             }
             create(&*fs, path, options).map_err(failed("create"))?;
         }
+        let opened =
+            panics::catching(|| Self::open_checked(&fs, path, options)).map_err(|fault| {
+                // One flipped bit can look like the work of a newer version.
+                let seems_newer = matches!(fault, Fault::Format(_) | Fault::NewerTable(_));
+                let damage = seems_newer.then(|| verify_pages(&*fs, path).err()).flatten();
+                unreadable(path, damage.unwrap_or(fault))
+            })?;
+        check_identity(path, options.identity, opened.store.header.identity)?;
+        Ok(opened)
+    }
+
+    fn open_checked(fs: &SharedFs, path: &Path, options: &StoreOptions) -> Result<Opened, Fault> {
         let file_options =
             FileOptions { mode: OpenMode::Existing, cache_bytes: options.cache_bytes, meter: None };
-        let OpenFile { database, meter, repaired } =
-            open_file(&*fs, path, file_options).map_err(|fault| unreadable(path, fault))?;
-        let header = Header::read(&database).map_err(|fault| unreadable(path, fault))?;
-        check_identity(path, options.identity, header.identity)?;
-        let tables = database
-            .begin_read()
-            .map_err(Fault::from)
-            .and_then(|transaction| tables::read_tables(&transaction))
-            .map_err(|fault| unreadable(path, fault))?;
-        tables::check_newest(&database, header.revision)
-            .map_err(|fault| unreadable(path, fault))?;
-        let rows = tables::row_count(&database).map_err(|fault| unreadable(path, fault))?;
-        let flushed = tables::open_rows(&database).map_err(|fault| unreadable(path, fault))?;
+        let file = open_file(&**fs, path, file_options)?;
+        let mut header = Header::read(&file.database)?;
+        let (records, sums) = tables::read_tables(&file.database.begin_read()?)?;
+        header.check_records(sums, || verify_pages(&**fs, path))?;
+        tables::check_newest(&file.database, header.revision)?;
+        Self::assemble(fs.clone(), path, options, file, (header, records))
+    }
+
+    pub(super) fn assemble(
+        fs: SharedFs,
+        path: &Path,
+        options: &StoreOptions,
+        file: OpenFile,
+        (header, tables): (Header, Vec<TableRow>),
+    ) -> Result<Opened, Fault> {
+        let OpenFile { database, meter, repaired } = file;
+        let rows = tables::row_count(&database)?;
+        let flushed = tables::open_rows(&database)?;
         let file_bytes = meter.file_bytes();
         let store = Self {
             fs,
             cache_bytes: options.cache_bytes,
-            shared: Shared::new(shared_path.clone(), database, flushed),
+            shared: Shared::new(path.into(), database, flushed, !header.seal.is_unconfirmed),
             meter,
             header,
             running: None,
             rewrite: Weak::new(),
             retired: Vec::new(),
+            scrubbed_slices: Arc::default(),
         };
         Ok(Opened {
             store,
@@ -91,6 +110,7 @@ fn create(fs: &dyn FileSystem, path: &Path, options: &StoreOptions) -> Result<()
         identity: options.identity,
         generation: options.generation,
         revision: REVISION_FIRST,
+        is_sealed: true,
         ..Header::default()
     };
     tables::initialize(&database, &header)?;

@@ -3,21 +3,82 @@
 //! redb trusts the pages that it reads. If an offset in a page is wrong, redb may panic, although the cause is
 //! a damaged file and not a bug.
 //!
-//! So each caller of redb first calls `enter` with the path of the file. The panic hook of the process then
-//! calls [`of_file`], which returns the damaged file if redb panicked. The process ends in any case, but with
-//! the right reason.
+//! So `catching` turns such a panic into an error, and the panic hook of the process lets it pass: see [`is_caught`].
+//! redb commits nothing while it unwinds, and the store accepts no call after a failed flush.
+//!
+//! A second panic during the unwinding cannot be caught. For that case, each caller of redb first calls `enter` with the
+//! path of the file. The hook gets the damaged file from [`of_file`], and restarts the process for a repair, or ends it.
 
 use std::cell::Cell;
-use std::panic::PanicHookInfo;
+use std::io;
+use std::panic::{AssertUnwindSafe, PanicHookInfo, catch_unwind, resume_unwind};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use super::error::Fault;
 use super::open::is_part;
 use crate::storage::data_dir::exit;
 
 thread_local! {
     /// The file that this thread accesses through redb.
     static FILE: Cell<Option<Arc<Path>>> = const { Cell::new(None) };
+    static IS_CATCHING: Cell<bool> = const { Cell::new(false) };
+    static IS_LOOKUP: Cell<bool> = const { Cell::new(false) };
+}
+
+/// Runs `work`, which calls redb. A panic of redb becomes an error.
+pub(super) fn catching<T, E: From<Fault>>(work: impl FnOnce() -> Result<T, E>) -> Result<T, E> {
+    catch(false, work)
+}
+
+/// Runs a lookup in a read transaction as [`catching`] does. An unreadable page fails only this lookup.
+///
+/// An error of the back end would fail the database for good. So the back end unwinds instead, which `cached` shows to be safe.
+pub(super) fn lookup<T>(work: impl FnOnce() -> Result<T, Fault>) -> Result<T, Fault> {
+    catch(cfg!(panic = "unwind"), work)
+}
+
+fn catch<T, E: From<Fault>>(is_lookup: bool, work: impl FnOnce() -> Result<T, E>) -> Result<T, E> {
+    let was_catching = IS_CATCHING.replace(cfg!(panic = "unwind"));
+    let was_lookup = IS_LOOKUP.replace(is_lookup);
+    let result = catch_unwind(AssertUnwindSafe(work));
+    IS_CATCHING.set(was_catching);
+    IS_LOOKUP.set(was_lookup);
+    result.unwrap_or_else(|payload| {
+        let message = payload.downcast_ref::<String>().map(String::as_str);
+        if let Some(message) = message.or_else(|| payload.downcast_ref::<&str>().copied()) {
+            let line = message.lines().next().unwrap_or_default();
+            return Err(Fault::Damaged(format!("redb cannot read it: {line}")).into());
+        }
+        match payload.downcast::<io::Error>() {
+            Ok(error) => Err(Fault::from(redb::StorageError::Io(*error)).into()),
+            Err(other) => resume_unwind(other),
+        }
+    })
+}
+
+/// Drops a value of redb while the stack unwinds, so that it commits nothing. The panic hook does not run.
+pub(super) fn drop_unwinding<T>(value: T) {
+    if cfg!(panic = "unwind") && !std::thread::panicking() {
+        let _ = catch_unwind(AssertUnwindSafe(move || {
+            let _dropped = value;
+            resume_unwind(Box::new(()))
+        }));
+    }
+}
+
+/// Ends the running [`lookup`] with the error of a read. Returns the error if no lookup runs.
+pub(super) fn end_lookup(error: io::Error) -> io::Error {
+    if IS_LOOKUP.get() {
+        resume_unwind(Box::new(error));
+    }
+    error
+}
+
+/// Returns whether the store turns this panic into an error. Only the panic hook may call this function, and only once.
+pub fn is_caught(panic: &PanicHookInfo<'_>) -> bool {
+    let is_own = panic.location().is_none_or(|location| location.file().starts_with(own_folder()));
+    !is_own && IS_CATCHING.replace(false)
 }
 
 /// Marks this thread as a user of redb until the value is dropped.

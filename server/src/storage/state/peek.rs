@@ -1,4 +1,4 @@
-//! Reads the small tables of a state store without changing its file.
+//! Reads a state store without changing its file.
 //!
 //! redb writes when it opens a file, and its read-only mode refuses a file that was not closed. So those writes stay in
 //! memory. They are few: the header and the state of the allocator.
@@ -10,13 +10,14 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use redb::ReadableDatabase as _;
 
-use super::backend::{FileOptions, open_database};
+use super::backend::{FileOptions, OpenFile, open_database};
 use super::error::{Fault, OpenError};
 use super::open::{check_identity, unreadable};
+use super::scrub::Slices;
 use super::tables::{self, Header};
 use super::{Identity, panics};
 use crate::state_machine::TableRow;
-use crate::storage::fs::{File, OpenMode, SharedFs};
+use crate::storage::fs::{File, FileSystem, OpenMode, SharedFs};
 
 const CACHE_BYTES: usize = 4 << 20;
 
@@ -31,25 +32,51 @@ pub(crate) fn peek_tables(
         return Err(OpenError::Missing { path: path.to_owned() });
     }
     let read = || -> Result<_, Fault> {
-        let file = fs.open(path, OpenMode::Existing)?;
-        let len = file.len()?;
-        let changes = Mutex::new(Changes { len, kept_len: len, writes: Vec::new() });
-        let options =
-            FileOptions { mode: OpenMode::Existing, cache_bytes: CACHE_BYTES, meter: None };
-        let database = open_database(Box::new(Overlay { file, changes }), path, options)?.database;
+        let database = Overlay::open(&**fs, path)?.into_database(path)?.database;
         let header = Header::read(&database)?;
-        let tables = tables::read_tables(&database.begin_read()?)?;
+        let (tables, _) = tables::read_tables(&database.begin_read()?)?;
         Ok((header, tables))
     };
-    let (header, tables) = read().map_err(|fault| unreadable(path, fault))?;
+    let (header, tables) = panics::catching(read).map_err(|fault| unreadable(path, fault))?;
     check_identity(path, identity, header.identity)?;
     Ok((header.applied_index, tables))
 }
 
+/// Returns the applied index of a damaged store, if its header is intact.
+pub(crate) fn peek_applied_index(fs: &SharedFs, path: &Path) -> Option<u64> {
+    let _scope = panics::enter(&Arc::from(path));
+    let read = || Header::read(&Overlay::open(&**fs, path)?.into_database(path)?.database);
+    panics::catching(read).ok().map(|header| header.applied_index)
+}
+
+/// Lets redb compare each page with the checksum in its parent. This reads the whole file.
+///
+/// Each commit has two phases, so redb reports a mismatch, and does not go back to the commit before.
+pub(super) fn verify_pages(fs: &dyn FileSystem, path: &Path) -> Result<(), Fault> {
+    panics::catching(|| Overlay::open(fs, path)?.into_database(path)?.database.check_integrity())
+}
+
 /// A file whose changes stay in memory.
-struct Overlay {
+pub(super) struct Overlay {
     file: Box<dyn File>,
     changes: Mutex<Changes>,
+    /// Set if reads must reach the disk.
+    pub(super) slices: Option<Arc<Slices>>,
+}
+
+impl Overlay {
+    pub(super) fn open(fs: &dyn FileSystem, path: &Path) -> io::Result<Self> {
+        let file = fs.open(path, OpenMode::Existing)?;
+        let len = file.len()?;
+        let changes = Mutex::new(Changes { len, kept_len: len, writes: Vec::new() });
+        Ok(Self { file, changes, slices: None })
+    }
+
+    pub(super) fn into_database(self, path: &Path) -> Result<OpenFile, Fault> {
+        let options =
+            FileOptions { mode: OpenMode::Existing, cache_bytes: CACHE_BYTES, meter: None };
+        open_database(Box::new(self), path, options)
+    }
 }
 
 struct Changes {
@@ -73,6 +100,9 @@ impl File for Overlay {
         }
         let (kept, added) =
             buffer.split_at_mut(bytes_before(changes.kept_len, offset, buffer.len()));
+        if let Some(slices) = &self.slices {
+            slices.refresh(&*self.file, offset, kept.len());
+        }
         self.file.read_at(offset, kept)?;
         added.fill(0);
         for (at, data) in &changes.writes {

@@ -7,31 +7,31 @@
 //! If a rewrite replaces the file during a call, the call continues on the old file. The next call uses the new
 //! file, which has the same rows.
 
-use std::collections::BTreeMap;
 use std::ops::Deref;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use bytes::Bytes;
-use parking_lot::{Mutex, RwLock};
+use parking_lot::RwLock;
 use redb::{Database, ReadableTable};
 
+use super::backend::OpenDatabase;
 use super::cached::without_waiting;
 use super::checksum::verify_checksum;
 use super::error::Fault;
 use super::leaf::reading_rows;
 use super::panics::{self, FileScope};
 use super::runs::{Skipped, runs, worth_a_walk};
-use super::tables::{RowTable, open_rows};
-use crate::mvcc::{Revision, Row, RowKey, Rows, RowsError, ScanBounds, stored};
+use super::tables::{RowTable, open_rows, row_key};
+use crate::mvcc::{Revision, Row, RowKey, Rows, RowsError, ScanBounds};
 
 /// The state that the store shares with its readers.
 pub(super) struct Shared {
     pub(super) path: Arc<Path>,
     /// The current file, or `None` if the store is closed. The lock is held only to copy or replace the
     /// pointer, never while reading or taking another lock.
-    current: RwLock<Option<Arc<Database>>>,
+    current: RwLock<Option<Arc<OpenDatabase>>>,
     /// The rows of the last flush, for reads that must not wait. Such a read cannot begin a transaction, because redb
     /// syncs a growing file under a lock that each new transaction takes.
     ///
@@ -39,16 +39,25 @@ pub(super) struct Shared {
     /// reported. The flush calls [`Shared::publish`] before that.
     flushed: RwLock<Option<RowTable>>,
     failed: AtomicBool,
+    has_bad_sector: AtomicBool,
+    is_confirmed: AtomicBool,
     point_reads: AtomicU64,
 }
 
 impl Shared {
-    pub(super) fn new(path: Arc<Path>, database: Database, rows: RowTable) -> Arc<Self> {
+    pub(super) fn new(
+        path: Arc<Path>,
+        database: OpenDatabase,
+        rows: RowTable,
+        is_confirmed: bool,
+    ) -> Arc<Self> {
         Arc::new(Self {
             path,
             current: RwLock::new(Some(Arc::new(database))),
             flushed: RwLock::new(Some(rows)),
             failed: AtomicBool::new(false),
+            has_bad_sector: AtomicBool::new(false),
+            is_confirmed: is_confirmed.into(),
             point_reads: AtomicU64::new(0),
         })
     }
@@ -63,7 +72,7 @@ impl Shared {
     }
 
     /// Replaces the current file, or closes the store if `next` is `None`. Returns the previous file.
-    pub(super) fn replace(&self, next: Option<Database>) -> Option<Arc<Database>> {
+    pub(super) fn replace(&self, next: Option<OpenDatabase>) -> Option<Arc<OpenDatabase>> {
         std::mem::replace(&mut *self.current.write(), next.map(Arc::new))
     }
 
@@ -74,6 +83,15 @@ impl Shared {
         drop(earlier);
     }
 
+    pub(super) fn error(&self, fault: &Fault) -> RowsError {
+        let text = format!("{}: {fault}", self.path.display());
+        if fault.is_damage() || matches!(fault, Fault::NewerTable(_)) {
+            return RowsError::Corrupt(text);
+        }
+        self.has_bad_sector.fetch_or(fault.needs_repair(), Ordering::SeqCst);
+        RowsError::Io(text)
+    }
+
     /// Makes all later calls fail.
     pub(super) fn fail(&self) {
         self.failed.store(true, Ordering::Release);
@@ -82,7 +100,7 @@ impl Shared {
 
 /// The file during one call.
 pub(super) struct InUse {
-    database: Arc<Database>,
+    database: Arc<OpenDatabase>,
     /// Dropped after `database`, because the last user of a replaced file closes it through redb.
     _scope: FileScope,
 }
@@ -111,16 +129,32 @@ impl StoreReader {
         self.shared.point_reads.load(Ordering::Relaxed)
     }
 
-    fn scan(
+    /// Returns whether a read has failed with `error` because of damage or a bad sector.
+    pub(crate) fn is_fault_of_file(&self, error: &RowsError) -> bool {
+        error.is_damage() || self.shared.has_bad_sector.load(Ordering::SeqCst)
+    }
+
+    /// Returns false if the seal was made for the file of an older release, and no peer has had the same keys since.
+    pub(crate) fn is_confirmed(&self) -> bool {
+        self.shared.is_confirmed.load(Ordering::SeqCst)
+    }
+
+    /// Notes that a peer has the same keys. The next flush persists that.
+    pub(crate) fn confirm(&self) {
+        self.shared.is_confirmed.store(true, Ordering::SeqCst);
+    }
+
+    pub(super) fn scan_with(
         &self,
         from: Revision,
         bounds: ScanBounds,
         out: &mut Vec<Row>,
         on_damage: impl OnDamage,
     ) -> Result<bool, RowsError> {
-        let database = self.shared.database().map_err(|fault| self.error(&fault))?;
+        let database = self.shared.database().map_err(|fault| self.shared.error(&fault))?;
         let from = RowKey::new(from, false);
-        scan(&database, from.as_bytes(), bounds, out, on_damage).map_err(|fault| self.error(&fault))
+        scan(&database, from.as_bytes(), bounds, out, on_damage)
+            .map_err(|fault| self.shared.error(&fault))
     }
 
     fn get(
@@ -129,26 +163,22 @@ impl StoreReader {
         revisions: &[Revision],
         out: &mut Vec<Bytes>,
     ) -> Result<(), RowsError> {
-        let found = reading_rows(|| get_many(table, revisions, out));
-        let missing = found.map_err(|fault| self.error(&fault))?;
+        let found = panics::lookup(|| reading_rows(|| get_many(table, revisions, out)));
+        let missing = found.map_err(|fault| self.shared.error(&fault))?;
         self.shared.point_reads.fetch_add(revisions.len() as u64, Ordering::Relaxed);
         missing.map_or(Ok(()), |missing| Err(RowsError::Missing(missing)))
-    }
-
-    fn error(&self, fault: &Fault) -> RowsError {
-        let text = format!("{}: {fault}", self.shared.path.display());
-        if fault.is_damage() { RowsError::Corrupt(text) } else { RowsError::Io(text) }
     }
 }
 
 impl Rows for StoreReader {
     fn get_many(&self, revisions: &[Revision], out: &mut Vec<Bytes>) -> Result<(), RowsError> {
-        let database = self.shared.database().map_err(|fault| self.error(&fault))?;
-        self.get(&open_rows(&database).map_err(|fault| self.error(&fault))?, revisions, out)
+        let database = self.shared.database().map_err(|fault| self.shared.error(&fault))?;
+        let table = panics::lookup(|| open_rows(&database));
+        self.get(&table.map_err(|fault| self.shared.error(&fault))?, revisions, out)
     }
 
     fn get_cached(&self, revisions: &[Revision], out: &mut Vec<Bytes>) -> Result<bool, RowsError> {
-        let _database = self.shared.database().map_err(|fault| self.error(&fault))?;
+        let _database = self.shared.database().map_err(|fault| self.shared.error(&fault))?;
         let flushed = self.shared.flushed.read();
         let Some(table) = flushed.as_ref() else { return Ok(false) };
         let start = out.len();
@@ -165,49 +195,13 @@ impl Rows for StoreReader {
         bounds: ScanBounds,
         out: &mut Vec<Row>,
     ) -> Result<bool, RowsError> {
-        self.scan(from, bounds, out, |_, _, fault| Err(fault))
+        self.scan_with(from, bounds, out, |_, _, fault| Err(fault))
     }
 }
 
 /// Called with the key and the bytes of a row that cannot be read. The scan ends if this returns the fault.
 pub(super) trait OnDamage: FnMut(&RowKey, &[u8], Fault) -> Result<(), Fault> {}
 impl<F: FnMut(&RowKey, &[u8], Fault) -> Result<(), Fault>> OnDamage for F {}
-
-/// The rows of a damaged store. Scans leave out the rows that cannot be read, and remember them.
-pub struct ReadableRows {
-    reader: StoreReader,
-    lost: Mutex<BTreeMap<Revision, Option<Bytes>>>,
-}
-
-impl ReadableRows {
-    pub fn new(reader: StoreReader) -> Self {
-        Self { reader, lost: Mutex::default() }
-    }
-
-    /// Returns the revision of each row that a scan has left out, and its key if that can be read.
-    pub fn lost(&self) -> BTreeMap<Revision, Option<Bytes>> {
-        self.lost.lock().clone()
-    }
-}
-
-impl Rows for ReadableRows {
-    fn get_many(&self, revisions: &[Revision], out: &mut Vec<Bytes>) -> Result<(), RowsError> {
-        self.reader.get_many(revisions, out)
-    }
-
-    fn scan_within(
-        &self,
-        from: Revision,
-        bounds: ScanBounds,
-        out: &mut Vec<Row>,
-    ) -> Result<bool, RowsError> {
-        self.reader.scan(from, bounds, out, |key, raw, _| {
-            let lost_key = stored::key(&Bytes::copy_from_slice(raw));
-            self.lost.lock().insert(key.revision(), lost_key);
-            Ok(())
-        })
-    }
-}
 
 /// Appends the rows from `from` on to `out`, in ascending order. Returns whether more rows may follow.
 ///
@@ -220,8 +214,8 @@ pub(super) fn scan(
     out: &mut Vec<Row>,
     on_damage: impl OnDamage,
 ) -> Result<bool, Fault> {
-    let table = open_rows(database)?;
-    reading_rows(|| scan_table(&table, from, bounds, out, on_damage))
+    let table = panics::lookup(|| open_rows(database))?;
+    panics::lookup(|| reading_rows(|| scan_table(&table, from, bounds, out, on_damage)))
 }
 
 fn scan_table(
@@ -238,8 +232,14 @@ fn scan_table(
             return Ok(true);
         }
         let (key, raw) = pair?;
-        let key = RowKey::decode(key.value())
-            .ok_or_else(|| Fault::Damaged(format!("{:?} is not a row key", key.value())))?;
+        let key = row_key(key.value())?;
+        let stored = match stored(&key, raw.value()) {
+            Ok(stored) => stored,
+            Err(fault) => {
+                on_damage(&key, raw.value(), fault)?;
+                continue;
+            }
+        };
         let ascends = match &last {
             Some(last) => last.as_bytes() < key.as_bytes(),
             None => from <= key.as_bytes(),
@@ -248,13 +248,6 @@ fn scan_table(
             return Err(Fault::Damaged(format!("row {key:?} is out of order")));
         }
         last = Some(key);
-        let stored = match stored(&key, raw.value()) {
-            Ok(stored) => stored,
-            Err(fault) => {
-                on_damage(&key, raw.value(), fault)?;
-                continue;
-            }
-        };
         rows += 1;
         bytes += stored.len();
         out.push(Row { key, stored });

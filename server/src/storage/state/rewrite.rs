@@ -185,7 +185,7 @@ impl Rewrite {
         store
             .shared
             .database()
-            .and_then(|database| tables::row_count(&database))
+            .and_then(|database| panics::lookup(|| tables::row_count(&database)))
             .and_then(|claimed| tables::check_count("rows", rows, claimed))
             .map_err(|fault| self.store_failed(fault))?;
         let swapped =
@@ -213,12 +213,22 @@ impl Rewrite {
 
     /// Adds the small tables and the header to the copy, and closes it.
     fn complete_copy(&mut self, store: &StateStore) -> Result<Header, RewriteError> {
-        let records = store
+        let (records, _) = store
             .shared
             .database()
-            .and_then(|database| tables::read_tables(&database.begin_read()?))
+            .and_then(|database| panics::lookup(|| tables::read_tables(&database.begin_read()?)))
             .map_err(|fault| self.store_failed(fault))?;
-        self.copy.complete(&records, store.header).map_err(|fault| self.copy_failed(fault))
+        let header =
+            self.copy.complete(&records, store.header).map_err(|fault| self.copy_failed(fault))?;
+        if header.is_sealed {
+            let written = &store.header.seal;
+            let checked = written
+                .rows
+                .check(header.seal.rows)
+                .and(written.records.check(header.seal.records));
+            checked.map_err(|fault| self.store_failed(fault))?;
+        }
+        Ok(header)
     }
 
     /// Takes up to `max` deletions of rows that are already copied.

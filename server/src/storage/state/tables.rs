@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! revisions        row key -> value, raw     a row for each change of a key, in order
-//! store            name -> number            the header, with one checksum for all numbers
+//! store            name -> number            the header and the seal, each with a checksum
 //! meta, members…   key -> value, raw         the small tables of the state machine
 //! ```
 //!
@@ -19,7 +19,8 @@ use redb::{
 use super::checksum::{CHECKSUM_BYTES, add_checksum, verify_checksum};
 use super::error::{Fault, Refusal};
 use super::runs::{Skipped, runs, worth_a_walk};
-use crate::mvcc::{Row, RowKey};
+use super::seal::{self, RecordSums, Seal};
+use crate::mvcc::{Row, RowKey, stable_hash};
 use crate::state_machine::{Table, TableRow};
 
 /// The only format that this version reads and writes. Format 1 had no checksums of values, and no release used
@@ -41,6 +42,8 @@ pub(super) const REVISION_FIRST: i64 = 1;
 
 /// The name of the checksum over all other numbers of the header.
 const CHECKSUM: &str = "checksum";
+/// The name of the checksum over the header and the seal.
+const SEAL_CHECKSUM: &str = "seal_checksum";
 
 pub(super) const REVISIONS: TableDefinition<'_, &[u8], &[u8]> = TableDefinition::new("revisions");
 const STORE: TableDefinition<'_, &str, u64> = TableDefinition::new("store");
@@ -68,6 +71,9 @@ pub(super) struct Header {
     /// The disk space of the file and of its rows after the last rewrite, or 0 if there was none.
     pub(super) dense_file_bytes: u64,
     pub(super) dense_live_bytes: u64,
+    pub(super) seal: Seal,
+    /// Whether `seal` covers all rows. Otherwise it is not written.
+    pub(super) is_sealed: bool,
 }
 
 impl Header {
@@ -88,7 +94,7 @@ impl Header {
             .ok()
             .filter(|revision| (REVISION_FIRST..i64::MAX).contains(revision))
             .ok_or_else(|| Fault::Damaged("the revision in the header is out of range".into()))?;
-        let header = Self {
+        let mut header = Self {
             identity: Identity {
                 cluster_id: number("cluster_id")?,
                 incarnation: number("incarnation")?,
@@ -99,11 +105,42 @@ impl Header {
             live_bytes: number("live_bytes")?,
             dense_file_bytes: number("dense_file_bytes")?,
             dense_live_bytes: number("dense_live_bytes")?,
+            ..Self::default()
         };
         if number(CHECKSUM)? != header.checksum() {
             return Err(Fault::Damaged("the header does not match its checksum".into()));
         }
+
+        let optional = |name: &str| Ok::<_, Fault>(table.get(name)?.map(|guard| guard.value()));
+        let mut numbers = [0; seal::NAMES.len()];
+        for (number, name) in numbers.iter_mut().zip(seal::NAMES) {
+            *number = optional(name)?.unwrap_or(0);
+        }
+        header.seal = Seal::from_numbers(numbers);
+        header.is_sealed = optional(SEAL_CHECKSUM)? == Some(header.seal_checksum());
         Ok(header)
+    }
+
+    /// Compares the records of the file with the seal. Where an older release may have left the seal outdated,
+    /// `verify_pages` decides instead.
+    pub(super) fn check_records(
+        &mut self,
+        found: RecordSums,
+        verify_pages: impl FnOnce() -> Result<(), Fault>,
+    ) -> Result<(), Fault> {
+        if !self.is_sealed {
+            self.seal = Seal::unconfirmed(found);
+            return verify_pages();
+        }
+        if self.seal.records.meta != found.meta {
+            verify_pages()?;
+            self.seal.records.meta = found.meta;
+        }
+        self.seal.records.check(found)
+    }
+
+    fn seal_checksum(&self) -> u64 {
+        stable_hash(self.numbers().into_iter().map(|(_, number)| number).chain(self.seal.numbers()))
     }
 
     /// Returns the estimated disk space of the live rows, scaled by their density after the last rewrite. The
@@ -125,6 +162,12 @@ impl Header {
             table.insert(name, number)?;
         }
         table.insert(CHECKSUM, self.checksum())?;
+        if self.is_sealed {
+            for (name, number) in seal::NAMES.into_iter().zip(self.seal.numbers()) {
+                table.insert(name, number)?;
+            }
+            table.insert(SEAL_CHECKSUM, self.seal_checksum())?;
+        }
         Ok(())
     }
 
@@ -174,15 +217,24 @@ pub(super) fn row_count(database: &Database) -> Result<u64, Fault> {
 
 /// Verifies that no row is newer than the header. Otherwise a part of the file has old content.
 pub(super) fn check_newest(database: &Database, revision: i64) -> Result<(), Fault> {
-    let table = open_rows(database)?;
-    let Some((key, _)) = table.last()? else { return Ok(()) };
-    match RowKey::decode(key.value()) {
-        Some(newest) if newest.revision().main <= revision => Ok(()),
-        _ => Err(Fault::Damaged(format!(
-            "the last row is {:?}, but the header has revision {revision}",
-            key.value()
+    match last_main(database)? {
+        Some(last) if last > revision => Err(Fault::Damaged(format!(
+            "the last row has revision {last}, but the header has revision {revision}"
         ))),
+        _ => Ok(()),
     }
+}
+
+/// Returns the main revision of the last row.
+pub(super) fn last_main(database: &Database) -> Result<Option<i64>, Fault> {
+    let table = open_rows(database)?;
+    let Some((key, _)) = table.last()? else { return Ok(None) };
+    Ok(Some(row_key(key.value())?.revision().main))
+}
+
+pub(super) fn row_key(bytes: &[u8]) -> Result<RowKey, Fault> {
+    // A wrong offset can make a key reach into the values, which no log may show.
+    RowKey::decode(bytes).ok_or_else(|| Fault::Damaged("the key of a row is invalid".to_owned()))
 }
 
 /// Begins a write transaction. If the transaction is durable, the file opens within milliseconds after a crash.
@@ -200,12 +252,17 @@ pub(super) fn begin(
 }
 
 /// Appends `rows`, which must be in ascending order and newer than all stored rows. Returns their disk space.
-pub(super) fn append_rows(transaction: &WriteTransaction, rows: &[Row]) -> Result<u64, Appended> {
+pub(super) fn append_rows(
+    transaction: &WriteTransaction,
+    rows: &[Row],
+    seal: &mut Seal,
+) -> Result<u64, Appended> {
     let mut table = transaction.open_table(REVISIONS).map_err(Fault::from)?;
     let mut cursor = table.upper_bound_mut(Bound::<&[u8]>::Unbounded).map_err(Fault::from)?;
     let mut cost_bytes = 0;
     let mut buffer = Vec::new();
     for row in rows.iter().flat_map(Row::unpacked) {
+        seal.add_row(&row.key);
         let key = row.key.as_bytes();
         match cursor.insert_before(key, add_checksum(key, &row.stored, &mut buffer)) {
             Ok(()) => cost_bytes += row_cost_bytes(&row.key, row.stored.len()),
@@ -233,22 +290,36 @@ impl From<Fault> for Appended {
 
 /// Deletes the rows at `keys`, which must be in ascending order. Returns their disk space. A missing row was
 /// deleted before.
-pub(super) fn delete_rows(transaction: &WriteTransaction, keys: &[RowKey]) -> Result<u64, Fault> {
+pub(super) fn delete_rows(
+    transaction: &WriteTransaction,
+    keys: &[RowKey],
+    seal: &mut Seal,
+) -> Result<u64, Fault> {
     assert!(keys.is_sorted(), "rows are deleted in ascending order");
     let mut table = transaction.open_table(REVISIONS)?;
     let mut cost_bytes = 0;
     for run in runs(keys, |key| key.revision().main) {
         let mut rest = run;
         if worth_a_walk(run) {
-            cost_bytes += delete_in_a_walk(&mut table, &mut rest)?;
+            cost_bytes += delete_in_a_walk(&mut table, &mut rest, seal)?;
         }
         for key in rest {
+            check_path(&table, key.as_bytes())?;
             if let Some(raw) = table.remove(key.as_bytes())? {
+                seal.subtract_row(key);
                 cost_bytes += pair_cost_bytes(key.as_bytes().len() + raw.value().len());
             }
         }
     }
     Ok(cost_bytes)
+}
+
+/// Fails if the way to `key` is a cycle of corrupt pages. redb's lookup notices that, but a change overflows the stack.
+fn check_path(
+    table: &redb::Table<'_, &'static [u8], &'static [u8]>,
+    key: &[u8],
+) -> Result<(), Fault> {
+    Ok(table.get(key).map(drop)?)
 }
 
 /// Deletes rows of `run` until searches are cheaper, and leaves the later keys in `run`. Returns the freed disk space.
@@ -257,6 +328,7 @@ pub(super) fn delete_rows(transaction: &WriteTransaction, keys: &[RowKey]) -> Re
 fn delete_in_a_walk(
     table: &mut redb::Table<'_, &'static [u8], &'static [u8]>,
     run: &mut &[RowKey],
+    seal: &mut Seal,
 ) -> Result<u64, Fault> {
     let keys = std::mem::take(run);
     let (Some(first), Some(last)) = (keys.first(), keys.last()) else { return Ok(0) };
@@ -273,6 +345,7 @@ fn delete_in_a_walk(
     let mut cost_bytes = 0;
     for (pair, deleted) in extracted.by_ref().zip(1..) {
         let (key, raw) = pair?;
+        seal.subtract_row(&row_key(key.value())?);
         cost_bytes += pair_cost_bytes(key.value().len() + raw.value().len());
         if skipped.exceeds_searches(deleted) {
             *run = &keys[keys.partition_point(|done| done.as_bytes() <= key.value())..];
@@ -287,25 +360,54 @@ fn delete_in_a_walk(
 pub(super) fn write_tables(
     transaction: &WriteTransaction,
     records: &[TableRow],
+    sums: &mut RecordSums,
 ) -> Result<(), Fault> {
     let mut buffer = Vec::new();
     for record in records {
         let mut table = transaction.open_table(small(record.table))?;
         let key = record.key.as_ref();
-        match &record.value {
-            Some(value) => drop(table.insert(key, add_checksum(key, value, &mut buffer))?),
-            None => drop(table.remove(key)?),
+        check_path(&table, key)?;
+        let former = match &record.value {
+            Some(value) => {
+                let raw = add_checksum(key, value, &mut buffer);
+                sums.add(record.table, raw);
+                table.insert(key, raw)?
+            }
+            None => table.remove(key)?,
+        };
+        if let Some(raw) = former {
+            sums.subtract(record.table, raw.value());
         }
     }
     Ok(())
 }
 
-/// Returns all records of the small tables.
+/// Returns all records of the small tables, and their sums.
+pub(super) fn read_tables(
+    transaction: &ReadTransaction,
+) -> Result<(Vec<TableRow>, RecordSums), Fault> {
+    let mut records = Vec::new();
+    let sums = visit_tables(transaction, &mut |record| records.push(record))?;
+    Ok((records, sums))
+}
+
+pub(super) fn visit_tables(
+    transaction: &ReadTransaction,
+    visit: &mut dyn FnMut(TableRow),
+) -> Result<RecordSums, Fault> {
+    check_names(transaction)?;
+    let mut sums = RecordSums::default();
+    for table in Table::known() {
+        visit_table(transaction, table, &mut sums, visit)?;
+    }
+    Ok(sums)
+}
+
+/// Refuses a table with an unknown name.
 ///
-/// A missing table is empty, because an older version may have written the file. A table with an unknown name
-/// is an error. Every release creates the tables of level 1, so a corrupt name leaves a known table missing. If no table
-/// is missing, a newer version has added the unknown table.
-pub(super) fn read_tables(transaction: &ReadTransaction) -> Result<Vec<TableRow>, Fault> {
+/// Every release creates the tables of level 1, so a corrupt name leaves a known table missing. If no table is missing,
+/// a newer version may have added the unknown table.
+pub(super) fn check_names(transaction: &ReadTransaction) -> Result<(), Fault> {
     let known = [&[REVISIONS.name(), STORE.name()][..], &Table::ALL.map(Table::name)].concat();
     let found: Vec<_> = transaction.list_tables()?.map(|table| table.name().to_owned()).collect();
     let is_known = |name: &str| known.contains(&name) || name == Table::Auth.name();
@@ -315,33 +417,39 @@ pub(super) fn read_tables(transaction: &ReadTransaction) -> Result<Vec<TableRow>
             None => Fault::NewerTable(unknown.clone()),
         });
     }
-    let mut records = Vec::new();
-    for table in Table::known() {
-        let opened = match transaction.open_table(small(table)) {
-            Ok(opened) => opened,
-            // An older version wrote the file, or there are no users.
-            Err(TableError::TableDoesNotExist(_)) => continue,
-            Err(error) => return Err(error.into()),
-        };
-        let mut last: Option<Bytes> = None;
-        let mut read = 0;
-        for pair in opened.iter()? {
-            let (key, raw) = pair?;
-            let key = Bytes::copy_from_slice(key.value());
-            if last.replace(key.clone()).is_some_and(|last| last >= key) {
-                let what = format!("record {key:?} of table {} is out of order", table.name());
-                return Err(Fault::Damaged(what));
-            }
-            let value = verify_checksum(&key, raw.value(), || {
-                format!("record {key:?} of table {}", table.name())
-            })?;
-            let value = Some(Bytes::copy_from_slice(value));
-            records.push(TableRow { table, key, value });
-            read += 1;
+    Ok(())
+}
+
+/// Verifies the records of one table, and adds them to `sums`.
+pub(super) fn visit_table(
+    transaction: &ReadTransaction,
+    table: Table,
+    sums: &mut RecordSums,
+    visit: &mut dyn FnMut(TableRow),
+) -> Result<(), Fault> {
+    let opened = match transaction.open_table(small(table)) {
+        Ok(opened) => opened,
+        // An older version wrote the file, or there are no users.
+        Err(TableError::TableDoesNotExist(_)) => return Ok(()),
+        Err(error) => return Err(error.into()),
+    };
+    let mut last: Option<Bytes> = None;
+    let mut read = 0;
+    for pair in opened.iter()? {
+        let (key, raw) = pair?;
+        let key = Bytes::copy_from_slice(key.value());
+        if last.replace(key.clone()).is_some_and(|last| last >= key) {
+            let what = format!("record {key:?} of table {} is out of order", table.name());
+            return Err(Fault::Damaged(what));
         }
-        check_count(&format!("records of table {}", table.name()), read, opened.len()?)?;
+        let value = verify_checksum(&key, raw.value(), || {
+            format!("record {key:?} of table {}", table.name())
+        })?;
+        sums.add(table, raw.value());
+        visit(TableRow { table, key, value: Some(Bytes::copy_from_slice(value)) });
+        read += 1;
     }
-    Ok(records)
+    check_count(&format!("records of table {}", table.name()), read, opened.len()?)
 }
 
 /// Compares the number of `what` in the file with the number that the file claims.

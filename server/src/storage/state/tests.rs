@@ -16,6 +16,7 @@ use crate::storage::tests::test_fs::{Failure, Survivors, TestFs};
 mod cached;
 mod received_index;
 mod refusals;
+mod seals;
 mod space;
 
 const PATH: &str = "member/state.redb";
@@ -39,6 +40,12 @@ fn row(main: i64, size: usize) -> Row {
         key: RowKey::new(Revision::new(main, 0), main % 7 == 0),
         stored: Bytes::from(vec![fill; size]),
     }
+}
+
+fn sum_of(rows: &[Row]) -> RowSum {
+    let mut sum = RowSum::default();
+    rows.iter().for_each(|row| sum.add(&row.key));
+    sum
 }
 
 /// The expected content of a store.

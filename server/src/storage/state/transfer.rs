@@ -115,8 +115,7 @@ impl StateSource {
         self.is_done = !self.history.step(self.rows.as_ref(), &mut rows)?;
         // A receiver of any release discards a state that lacks its last part.
         if self.is_done && !self.history.matches_index()? {
-            let reason =
-                "its rows differ from the key index; move the leadership, and replace this member";
+            let reason = "its rows differ from the key index";
             return Err(RowsError::Corrupt(reason.to_owned()).into());
         }
         Ok(Some(StatePart { records, rows }))
@@ -135,6 +134,16 @@ pub enum ReceiveError {
     Failed { path: PathBuf, fault: Fault },
     #[error("cannot write {}: {refusal}", path.display())]
     Refused { path: PathBuf, refusal: Refusal },
+}
+
+impl ReceiveError {
+    pub(crate) fn is_lack_of_space(&self) -> bool {
+        match self {
+            Self::NoSpace { .. } => true,
+            Self::Failed { fault, .. } => fault.is_storage_full(),
+            Self::Refused { .. } => false,
+        }
+    }
 }
 
 /// Writes a state snapshot. Dropping it before [`StateReceiver::finish`] removes the file.
@@ -176,6 +185,7 @@ impl StateReceiver {
             generation: head.generation(),
             applied_index: head.index,
             revision: head.revision,
+            is_sealed: true,
             ..Header::default()
         };
         let index_head = IndexFileHead {

@@ -200,11 +200,6 @@ impl TestFs {
         Self::of(self.0.lock().disk.clone())
     }
 
-    /// Frees the memory of a file system that is never dropped.
-    pub(crate) fn wipe(&self) {
-        *self.0.lock() = Inner::default();
-    }
-
     /// Returns the disk after a power failure. `choose(n)` picks one of `n` states, and 0 is the oldest.
     pub(crate) fn after_crash(&self, choose: impl FnMut(usize) -> usize) -> Self {
         Self::of(self.0.lock().disk.clone().crash(choose))

@@ -1,0 +1,86 @@
+//! Notices rows that a corrupt page hides from a scan.
+//!
+//! After the compact revision, each main revision has rows, and their sub revisions count from 0 up to a known last one.
+//! So a gap is suspect. But imported or salvaged history has true gaps, and so has the compact revision. The key index decides.
+//!
+//! Before the compact revision, gaps are normal. There, backups, state snapshots and the scrub compare sums.
+
+use super::View;
+use crate::mvcc::{Revision, Row, Rows, RowsError, ScanBounds};
+
+/// The first main revision with rows.
+const FIRST_MAIN: i64 = 2;
+
+impl View {
+    /// Scans as [`Rows::scan_within`] does. The state store must have all rows up to the main revision `floor`.
+    pub(crate) fn scan_store(
+        &self,
+        from: Revision,
+        floor: i64,
+        bounds: ScanBounds,
+        rows: &dyn Rows,
+        out: &mut Vec<Row>,
+    ) -> Result<bool, RowsError> {
+        let known = out.len();
+        let has_more = rows.scan_within(from, bounds, out)?;
+        let found = &out[known..];
+        // Read after the scan: no compaction that could have deleted rows during the scan is later.
+        let compacted = self.compact_revision();
+        let first = from.max(Revision::new(compacted.max(FIRST_MAIN), 0));
+        let last_read = found.last().filter(|_| has_more).map(|row| row.key.revision());
+        let last = last_read.unwrap_or(Revision::end_of(floor)).min(Revision::end_of(floor));
+        let lacks_last_row =
+            || self.read().index().last_rows.within(first..=last).any(|at| !has(found, at));
+        if first <= last && (has_gap(found, first, last) || lacks_last_row()) {
+            self.check_in_index(found, compacted, first, last)?;
+        }
+        Ok(has_more)
+    }
+
+    /// Verifies that `found` has each indexed row from `first` to `last` that the compaction at `compacted` leaves.
+    ///
+    /// This needs no pin, because a later compaction only removes rows from the index.
+    fn check_in_index(
+        &self,
+        found: &[Row],
+        compacted: i64,
+        first: Revision,
+        last: Revision,
+    ) -> Result<(), RowsError> {
+        let is_missing = |at: &Revision| (first..=last).contains(at) && !has(found, *at);
+        let within = (compacted, Revision::end_of(last.main));
+        let mut position = None;
+        let mut sizes = Vec::new();
+        loop {
+            position = self.read().index().row_sizes(
+                position.as_ref(),
+                self.step_keys(),
+                within,
+                &mut sizes,
+            );
+            if let Some(missing) = sizes.drain(..).map(|row| row.key().revision()).find(is_missing)
+            {
+                return Err(RowsError::Missing(missing));
+            }
+            if position.is_none() {
+                return Ok(());
+            }
+        }
+    }
+}
+
+fn has(rows: &[Row], at: Revision) -> bool {
+    rows.binary_search_by_key(&at, |row| row.key.revision()).is_ok()
+}
+
+fn has_gap(rows: &[Row], first: Revision, last: Revision) -> bool {
+    let mut expected = first;
+    for at in rows.iter().map(|row| row.key.revision()).filter(|at| (first..=last).contains(at)) {
+        let begins_next_main = expected.sub > 0 && at == Revision::new(expected.main + 1, 0);
+        if at != expected && !begins_next_main {
+            return true;
+        }
+        expected = at.next();
+    }
+    expected.main < last.main || expected.sub == 0
+}
