@@ -17,6 +17,8 @@ simulations=(
   "100 --members 3,5 --users"
   "100 --members 3,5 --recover"
   "80 --members 3,5 --slow-disks"
+  "200 --members 3,5 --damage"
+  "60 --sweep"
   "300 --archive"
 )
 

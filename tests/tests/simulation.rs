@@ -56,6 +56,18 @@ fn slow_disk_does_not_slow_other_members() {
     assert!(summary.failures.is_empty(), "{:#?}", summary.failures);
 }
 
+/// These scenarios need the panic hook of the command.
+#[test]
+fn damaged_pages_give_no_other_data() {
+    for options in ["--sweep --seeds 1", "--members 3 --damage --seeds 2"] {
+        let mut simulate = std::process::Command::new(env!("CARGO_BIN_EXE_simulate"));
+        let output = simulate.args(options.split(' ')).output().unwrap();
+        let text = String::from_utf8_lossy(&output.stdout);
+        let noticed = text.lines().find(|line| line.contains("damaged pages were noticed"));
+        assert!(output.status.success() && !noticed.unwrap().starts_with("0 "), "{text}");
+    }
+}
+
 #[test]
 fn archive_restores_the_model_or_refuses() {
     let run = |seed| (archive::SCENARIO.run_seed)(seed, &Options::default());

@@ -7,9 +7,9 @@ use std::time::Instant;
 use anyhow::Context as _;
 use clap::Parser;
 use quorate_tests::sim::runner::{
-    Doubts, Options, Scenario, SeedReport, Summary, name_seeds_in_panics, run_all,
+    Damages, Doubts, Options, Scenario, SeedReport, Summary, name_seeds_in_panics, run_all,
 };
-use quorate_tests::sim::{archive, cluster, mutants, single_member, survivor, users};
+use quorate_tests::sim::{archive, cluster, mutants, single_member, survivor, sweep, users};
 
 /// With fewer seeds, a fault may miss an activity by chance.
 const SEEDS_FOR_COVERAGE: u64 = 1000;
@@ -24,6 +24,8 @@ Examples:
   simulate --members 3 --recover  asks a member to leave its cluster, with and without a lost majority
   simulate --members 3 --slow-disks
                                   slows disks down, and checks who leads and who sheds clients
+  simulate --members 3 --damage   damages pages of state stores, and checks their repair
+  simulate --sweep --seeds 30     damages each page of 30 small state stores in each way
   simulate --archive              archives a model cluster, and restores it through faults
   simulate --mutants              checks that the simulator finds known mistakes
 
@@ -54,6 +56,12 @@ struct Arguments {
     /// Run the scenario of slow disks. It needs at least three members
     #[arg(long, conflicts_with_all = ["users", "recover", "archive"])]
     slow_disks: bool,
+    /// Run the scenario of damaged state stores. It needs at least three members
+    #[arg(long, conflicts_with_all = ["users", "recover", "archive", "slow_disks"])]
+    damage: bool,
+    /// Damage each page of a small state store in each way. Each seed has its own store
+    #[arg(long, conflicts_with_all = ["users", "recover", "archive", "slow_disks", "damage"])]
+    sweep: bool,
     /// How many seeds to run
     #[arg(long, value_name = "NUMBER", default_value_t = 1000)]
     seeds: u64,
@@ -90,6 +98,8 @@ impl Simulation {
             _ if arguments.recover => (survivor::SCENARIO, " --recover"),
             _ if arguments.archive => (archive::SCENARIO, " --archive"),
             _ if arguments.slow_disks => (cluster::slow_disks::SCENARIO, " --slow-disks"),
+            _ if arguments.damage => (cluster::repairs::SCENARIO, " --damage"),
+            _ if arguments.sweep => (sweep::SCENARIO, " --sweep"),
             [1] => (single_member::SCENARIO, ""),
             _ => (cluster::SCENARIO, ""),
         };
@@ -116,6 +126,10 @@ fn main() -> anyhow::Result<ExitCode> {
     anyhow::ensure!(
         !arguments.slow_disks || has_majority_to_lose,
         "--slow-disks needs --members 3 or more"
+    );
+    anyhow::ensure!(
+        !arguments.damage || has_majority_to_lose,
+        "--damage needs --members 3 or more"
     );
     let simulation = Simulation::new(&arguments);
     let has_passed = match arguments.seed {
@@ -164,6 +178,11 @@ impl Simulation {
         );
         let (batches, states) = (summary.catch_ups.wal_batches, summary.catch_ups.state_snapshots);
         println!("lagging members got {batches} batches from a WAL and {states} state snapshots");
+        if let Damages { pages: pages @ 1.., noticed, repairs, aborts } = summary.damages {
+            println!(
+                "{noticed} of {pages} damaged pages were noticed; {repairs} repairs; {aborts} runs ended early, because redb panicked twice"
+            );
+        }
         if let Doubts { requests: requests @ 1.., refusals } = summary.doubts {
             println!(
                 "{refusals} of {requests} restores of an intact newest state asked for a person"

@@ -43,6 +43,8 @@ pub enum Fault {
     Promotion,
     /// The member is removed from the cluster.
     Removal,
+    /// A page of the state store changes, or cannot be read.
+    Damage,
 }
 
 /// An activity of the member, or its role in the cluster.
@@ -72,11 +74,13 @@ pub enum Activity {
     Elect,
     /// The member follows, but has not applied what others have.
     Lag,
+    /// The member gets the state of a donor.
+    Repair,
 }
 
 impl Fault {
     /// All faults, in the order of the rows.
-    pub const ALL: [Self; 20] = [
+    pub const ALL: [Self; 21] = [
         Self::Crash,
         Self::Kill,
         Self::TornWrite,
@@ -97,6 +101,7 @@ impl Fault {
         Self::Addition,
         Self::Promotion,
         Self::Removal,
+        Self::Damage,
     ];
 
     pub fn name(self) -> &'static str {
@@ -121,13 +126,14 @@ impl Fault {
             Self::Addition => "addition",
             Self::Promotion => "promotion",
             Self::Removal => "removal",
+            Self::Damage => "damaged page",
         }
     }
 }
 
 impl Activity {
     /// All activities, in the order of the columns.
-    pub const ALL: [Self; 15] = [
+    pub const ALL: [Self; 16] = [
         Self::Idle,
         Self::Append,
         Self::Apply,
@@ -143,6 +149,7 @@ impl Activity {
         Self::Follow,
         Self::Elect,
         Self::Lag,
+        Self::Repair,
     ];
 
     pub fn name(self) -> &'static str {
@@ -161,6 +168,7 @@ impl Activity {
             Self::Lead => "leader",
             Self::Follow => "follower",
             Self::Elect => "election",
+            Self::Repair => "repair",
             Self::Lag => "lagging",
         }
     }

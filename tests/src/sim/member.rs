@@ -50,6 +50,7 @@ use crate::sim::network::{Caller, Network};
 
 pub(crate) const CLUSTER_ID: u64 = 0xc1;
 pub(crate) const DATA_DIR: &str = "data";
+pub(crate) const STORE_PATH: &str = "data/member/state.redb";
 /// The length of a tick in the configuration. The scenario decides how much time really passes.
 pub(crate) const TICK_MS: u64 = 100;
 /// The most time that a member counts for one tick: its election timeout.
@@ -71,6 +72,8 @@ pub(crate) struct Member {
     /// The newest term that the member was in, and the newest one that it led.
     terms: (u64, u64),
     starts: u64,
+    /// The last start has failed, and asks for the state of a peer.
+    needs_repair: bool,
 }
 
 /// The running process of a member.
@@ -121,7 +124,18 @@ impl Member {
         network: Network,
     ) -> Self {
         let metrics = Arc::new(Metrics::new(&api::METHODS, false));
-        Self { id, incarnation: 0, initial, network, disk, plan, metrics, terms: (0, 0), starts: 0 }
+        Self {
+            id,
+            incarnation: 0,
+            initial,
+            network,
+            disk,
+            plan,
+            metrics,
+            terms: (0, 0),
+            starts: 0,
+            needs_repair: false,
+        }
     }
 
     pub(crate) fn id(&self) -> u64 {
@@ -178,6 +192,7 @@ impl Member {
         cluster_id: u64,
     ) -> Result<Result<RunningMember, Exit>, Violation> {
         self.starts += 1;
+        self.needs_repair = false;
         let known = match DataDir::identity_at(&self.disk.shared(), Path::new(DATA_DIR), None) {
             Ok(known) => known,
             Err(error) => return Ok(Err(Exit::from(&RecoverError::from(error)))),
@@ -186,7 +201,9 @@ impl Member {
         self.incarnation = known.map_or(self.starts, |identity| identity.incarnation);
         let survival = Survival { is_survivor, is_forced: false };
         let setup = Setup { cluster_id, survival, ..self.setup() };
-        let recovered = match recover(&setup, &Progress::default()) {
+        let recovered = super::runner::without_abort(|| recover(&setup, &Progress::default()));
+        self.needs_repair = recovered.as_ref().is_err_and(RecoverError::needs_repair);
+        let recovered = match recovered {
             Ok(recovered) => recovered,
             Err(error) => return Ok(Err(Exit::from(&error))),
         };
@@ -242,7 +259,11 @@ impl Member {
         }
     }
 
-    fn setup(&self) -> Setup {
+    pub(crate) fn needs_repair(&self) -> bool {
+        self.needs_repair
+    }
+
+    pub(crate) fn setup(&self) -> Setup {
         let id = self.id;
         let member = Listed {
             name: format!("m{id}"),
@@ -345,6 +366,13 @@ impl RunningMember {
                 self.flusher.failed(&error);
                 None
             }
+        }
+    }
+
+    /// Takes one step of the scrub, or all steps up to the end of its round.
+    pub(crate) fn scrub(&mut self, to_end: bool) {
+        if !self.flusher_has_failed {
+            self.flusher.scrub(&mut |_| to_end);
         }
     }
 

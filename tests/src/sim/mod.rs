@@ -65,6 +65,7 @@ pub mod rng;
 pub mod runner;
 pub mod single_member;
 pub mod survivor;
+pub mod sweep;
 pub mod trace;
 pub mod users;
 pub mod workload;

@@ -9,9 +9,11 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::mpsc;
 use std::thread;
 
 use parking_lot::Mutex;
+use quorate_server::storage::state::panics;
 
 use super::coverage::{Coverage, Possible};
 use super::invariants::Violation;
@@ -43,6 +45,25 @@ pub struct CatchUps {
     pub state_snapshots: u64,
 }
 
+/// The fate of damaged pages.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Damages {
+    pub pages: u64,
+    pub noticed: u64,
+    pub repairs: u64,
+    /// The runs that a second panic of redb has ended. A server restarts for its repair then.
+    pub aborts: u64,
+}
+
+impl Damages {
+    pub(crate) fn add(&mut self, other: Self) {
+        self.pages += other.pages;
+        self.noticed += other.noticed;
+        self.repairs += other.repairs;
+        self.aborts += other.aborts;
+    }
+}
+
 /// How often an archive had its newest state, and how often a restore then asked for a person.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Doubts {
@@ -58,6 +79,7 @@ pub struct SeedReport {
     pub requests: u64,
     pub restarts: u64,
     pub catch_ups: CatchUps,
+    pub damages: Damages,
     pub doubts: Doubts,
     /// The number of disk operations that changed something.
     pub disk_changes: u64,
@@ -92,6 +114,7 @@ pub(crate) struct Record {
     pub(crate) requests: u64,
     pub(crate) restarts: u64,
     pub(crate) catch_ups: CatchUps,
+    pub(crate) damages: Damages,
     /// Whether a planned crash or kill happened.
     pub(crate) was_cut: bool,
 }
@@ -106,6 +129,7 @@ impl Record {
             requests: 0,
             restarts: 0,
             catch_ups: CatchUps::default(),
+            damages: Damages::default(),
             was_cut: false,
         }
     }
@@ -117,6 +141,7 @@ impl Record {
             requests: self.requests,
             restarts: self.restarts,
             catch_ups: self.catch_ups,
+            damages: self.damages,
             doubts: Doubts::default(),
             was_cut: self.was_cut,
             coverage: self.coverage,
@@ -143,6 +168,7 @@ pub struct Summary {
     pub requests: u64,
     pub restarts: u64,
     pub catch_ups: CatchUps,
+    pub damages: Damages,
     pub doubts: Doubts,
     pub disk_changes: u64,
     pub coverage: Coverage,
@@ -196,6 +222,7 @@ impl Summary {
         self.requests += report.requests;
         self.restarts += report.restarts;
         self.catch_ups.wal_batches += report.catch_ups.wal_batches;
+        self.damages.add(report.damages);
         self.catch_ups.state_snapshots += report.catch_ups.state_snapshots;
         self.doubts.requests += report.doubts.requests;
         self.doubts.refusals += report.doubts.refusals;
@@ -209,6 +236,7 @@ impl Summary {
 }
 
 thread_local! {
+    static ABORTABLE: RefCell<Option<mpsc::Sender<SeedReport>>> = const { RefCell::new(None) };
     /// The seed or cut that this thread runs, and the text of its last panic.
     static RUNNING: RefCell<(u64, String)> = const { RefCell::new((0, String::new())) };
 }
@@ -216,6 +244,19 @@ thread_local! {
 /// Adds the seed or cut to the text of a panic. Call this once, before the first run.
 pub fn name_seeds_in_panics() {
     std::panic::set_hook(Box::new(|panic| {
+        if panics::is_caught(panic) {
+            return;
+        }
+        if panics::of_file(panic).is_some()
+            && let Some(ended) = ABORTABLE.take()
+        {
+            let damages = Damages { pages: 1, noticed: 1, aborts: 1, ..Damages::default() };
+            let _ = ended.send(SeedReport { damages, ..SeedReport::default() });
+            // Leaving the hook would abort the process.
+            loop {
+                thread::park();
+            }
+        }
         let text = panic.to_string();
         RUNNING.with_borrow_mut(|(number, last)| {
             // If a panic aborts the process, no summary will name the seed.
@@ -228,10 +269,38 @@ pub fn name_seeds_in_panics() {
     }));
 }
 
+/// Runs a job with a damaged store on a thread of its own, which [`name_seeds_in_panics`] stops if redb panics twice.
+pub(crate) fn run_abortable(
+    seed: u64,
+    job: impl Fn() -> SeedReport + Send + Sync + 'static,
+) -> SeedReport {
+    let (ended, report) = mpsc::channel();
+    thread::spawn(move || {
+        ABORTABLE.set(Some(ended.clone()));
+        let _ = ended.send(catch_panic(seed, &|_| job()));
+    });
+    report.recv().expect("the thread or its panic hook reports")
+}
+
+/// Runs the start of a member. There, a second panic of redb would keep a server from its repair, so it ends the simulator.
+pub(crate) fn without_abort<T>(start: impl FnOnce() -> T) -> T {
+    let ended = ABORTABLE.take();
+    let started = start();
+    ABORTABLE.set(ended);
+    started
+}
+
 /// Runs a job and turns a panic into its failure.
 fn catch_panic(number: u64, job: Job<'_>) -> SeedReport {
     RUNNING.set((number, String::new()));
-    catch_unwind(AssertUnwindSafe(|| job(number))).unwrap_or_else(|panic| {
+    let checked = || {
+        let report = job(number);
+        // The store also catches a failed assertion of the server, which would abort a real process.
+        let hooked = RUNNING.with_borrow(|(_, text)| text.clone());
+        assert!(hooked.is_empty(), "{hooked}");
+        report
+    };
+    catch_unwind(AssertUnwindSafe(checked)).unwrap_or_else(|panic| {
         let hooked = RUNNING.with_borrow(|(_, text)| text.clone());
         let text = if hooked.is_empty() { message_of(panic.as_ref()) } else { hooked };
         let failure = Failure { invariant: None, text, trace: String::new() };

@@ -100,6 +100,16 @@ struct Watcher {
     fragments: Vec<mvccpb::Event>,
 }
 
+/// Splits responses into gRPC messages. Each has a head of 5 bytes: a flag and the length.
+pub(crate) fn messages(responses: Responses) -> impl Iterator<Item = bytes::Bytes> {
+    let mut bytes = responses.into_bytes();
+    std::iter::from_fn(move || {
+        bytes.try_get_u8().ok()?;
+        let len = bytes.get_u32() as usize;
+        Some(bytes.split_to(len))
+    })
+}
+
 fn hub(member: &RunningMember) -> &Hub {
     member.handle.watches().hub()
 }
@@ -303,12 +313,8 @@ impl WatchClients {
         if !is_idle {
             stream.wake_flag.set();
         }
-        // Each gRPC message has a head of 5 bytes: a flag and the length.
-        let mut bytes = responses.into_bytes();
-        while bytes.has_remaining() {
-            bytes.advance(1);
-            let len = bytes.get_u32() as usize;
-            let response = WatchResponse::decode(bytes.split_to(len))
+        for message in messages(responses) {
+            let response = WatchResponse::decode(message)
                 .map_err(|error| WatchError::BadResponse(error.to_string()))?;
             let text = format!("{response:?}");
             let received =

@@ -49,6 +49,12 @@ impl FaultPlan {
         }
     }
 
+    /// Keeps the members and their disks, so that the scenario knows how many stores it may damage.
+    pub(super) fn with_damage(self) -> Self {
+        let one_in = Some(self.one_in.unwrap_or(500) / 2);
+        Self { one_in, lost_disks: false, copies: false, members: false, ..self }
+    }
+
     /// Adds disks that become slow and fast. Faults are rarer then, so that members have the time to react.
     pub(super) fn with_slow_disks(self) -> Self {
         Self { slow_disks: true, one_in: Some(2 * self.one_in.unwrap_or(1000)), ..self }
@@ -59,6 +65,10 @@ impl Run {
     pub(super) fn inject(&mut self) -> Result<(), Violation> {
         let at = self.rng.index(self.machines.len());
         let role = self.machines[at].role(self.agreement.applied_index());
+        if self.repairs.damaged_max > 0 && self.rng.percent(50) {
+            self.damage_store(at, role);
+            return Ok(());
+        }
         if self.faults.slow_disks && self.rng.one_in(6) {
             let sync_us = if self.rng.percent(50) { *self.rng.pick(&SLOW_SYNCS_US) } else { 0 };
             self.set_sync_us(at, sync_us);

@@ -10,6 +10,7 @@ mod administrator;
 mod copies;
 mod faults;
 mod machine;
+pub mod repairs;
 mod run;
 pub mod slow_disks;
 mod transfer;
@@ -66,6 +67,7 @@ impl Plan {
 /// Returns whether a fault can hit a member in this role.
 fn possible(fault: Fault, role: Activity) -> bool {
     match role {
+        _ if fault == Fault::Damage => false,
         _ if fault == Fault::Freeze => role == Activity::Lead,
         _ if fault == Fault::RolledBackDisk => matches!(role, Activity::Follow | Activity::Lag),
         Activity::Lead | Activity::Follow | Activity::Elect | Activity::Lag => {

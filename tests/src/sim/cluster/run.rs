@@ -5,6 +5,7 @@ use quorate_server::replica::Capture;
 use super::administrator::Administrator;
 use super::copies::Copies;
 use super::machine::Machine;
+use super::repairs::Repairs;
 use super::transfer::Transfer;
 use super::{FASTEST_CLOCK_PERCENT, FaultPlan, Plan, slow_disks};
 use crate::sim::clients::leases::EXPIRE_ALL_MS;
@@ -38,6 +39,7 @@ pub(super) struct Run {
     pub(super) agreement: Agreement,
     /// The states that members are sending.
     transfers: Vec<Transfer>,
+    pub(super) repairs: Repairs,
     pub(super) administrator: Administrator,
     pub(super) faults: FaultPlan,
     pub(super) rng: Rng,
@@ -62,6 +64,7 @@ impl Run {
             traffic,
             agreement: Agreement::default(),
             transfers: Vec::new(),
+            repairs: Repairs::default(),
             administrator: Administrator::new(members),
             faults: plan.faults,
             rng: rng.fork(),
@@ -111,6 +114,7 @@ impl Run {
         }
         self.end_faults();
         self.settle()?;
+        self.repair_all()?;
         self.compare_all()?;
         self.expire_leases()?;
         for at in 0..self.machines.len() {
@@ -138,10 +142,14 @@ impl Run {
         self.administer()?;
         let at = *self.rng.pick(&used);
         if self.machines[at].process.is_none() {
-            if self.can_start(at) {
-                self.start(at)?;
-            }
-            return Ok(());
+            return match self.can_start(at) {
+                true if self.machines[at].node.is_damaged() => self.start_damaged(at),
+                true => self.start(at),
+                false => Ok(()),
+            };
+        }
+        if self.repairs.damaged_max > 0 && self.rng.one_in(15) {
+            return self.monitor(at);
         }
         let machine = &mut self.machines[at];
         machine.node.faults.role = Some(machine.role(self.agreement.applied_index()));
@@ -257,7 +265,7 @@ impl Run {
         let is_cut = self.network.is_cut(self.machines[from].id(), self.machines[to].id());
         let stepped = match is_cut {
             true if transfer.occupies(to) => Err("the connection is lost".to_owned()),
-            _ => transfer.step(&mut self.machines[to], &mut self.rng),
+            _ => transfer.step(&mut self.machines, &mut self.rng),
         };
         if let Err(reason) = stepped {
             let next = transfer.next.take();
@@ -276,12 +284,13 @@ impl Run {
 
     /// Ends the transfers from and to a member that has exited.
     fn end_transfers(&mut self, at: usize, end: ProcessEnd) {
+        self.repairs.process_ended(at);
         self.transfers.retain(|transfer| transfer.from != at);
         let to = self.transfers.iter_mut().filter(|transfer| transfer.occupies(at));
         to.for_each(|transfer| transfer.receiver_exited(end, self.now_us));
     }
 
-    fn start(&mut self, at: usize) -> Result<(), Violation> {
+    pub(super) fn start(&mut self, at: usize) -> Result<(), Violation> {
         let machine = &mut self.machines[at];
         machine.node.faults.role = None;
         machine.node.faults.are_random = self.faults.disks && self.rng.percent(40);
@@ -340,7 +349,9 @@ impl Run {
             return Ok(());
         }
         self.traffic.leases.check(&leases)?;
-        if machine.is_ready && !std::mem::replace(&mut machine.is_inspected, true) {
+        // An inspection reads the store past all checks.
+        let can_inspect = machine.is_ready && !machine.node.is_damaged();
+        if can_inspect && !std::mem::replace(&mut machine.is_inspected, true) {
             let end = machine.node.inspect(process, &mut self.traffic)?;
             end.into_iter().for_each(|end| self.end_process(at, end));
         }
@@ -370,7 +381,7 @@ impl Run {
 /// The end of a run, without faults.
 impl Run {
     /// Runs until every request is answered and all members have applied the same.
-    fn settle(&mut self) -> Result<(), Violation> {
+    pub(super) fn settle(&mut self) -> Result<(), Violation> {
         for _ in 0..HEALTHY_TURNS_MAX {
             if self.traffic.is_sent(0)
                 && self.administrator.is_idle()
@@ -397,6 +408,7 @@ impl Run {
             && machine.is_idle()
             && machine.is_ready
             && has_everything
+            && process.handle.damage().is_none()
             && !process.has_work()
     }
 
@@ -439,7 +451,7 @@ impl Run {
     }
 
     /// Stops a member in order.
-    fn stop(&mut self, at: usize) -> Result<(), Violation> {
+    pub(super) fn stop(&mut self, at: usize) -> Result<(), Violation> {
         let machine = &mut self.machines[at];
         let Some(process) = machine.process.take() else { return Ok(()) };
         machine.node.stop(process, &mut self.traffic)?;

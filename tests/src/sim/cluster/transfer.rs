@@ -8,10 +8,12 @@ use std::fmt::Display;
 use quorate_server::mvcc::read::ReadError;
 use quorate_server::replica::{Capture, Event};
 use quorate_server::runtime::handle::RequestError;
-use quorate_server::storage::state::{Identity, StateReceiver, StateSource};
+use quorate_server::storage::data_dir::DataDir;
+use quorate_server::storage::state::{Identity, StateHead, StatePart, StateReceiver, StateSource};
 
 use super::machine::Machine;
 use crate::sim::clients::tasks::Tasks;
+use crate::sim::node::Node;
 use crate::sim::node::faults::ProcessEnd;
 use crate::sim::rng::Rng;
 
@@ -51,11 +53,7 @@ impl Transfer {
         }
         let rows = sender.handle.rows().clone();
         let source = StateSource::new(&capture.history, &capture.inventory, rows);
-        let identity = process.data_dir.identity().ok_or("the data directory has no identity")?;
-        let identity =
-            Identity { cluster_id: identity.files_cluster_id(), incarnation: identity.incarnation };
-        let (disk, dir) = (machines[to].node.disk().shared(), process.data_dir.snap_dir());
-        let store = StateReceiver::create(disk, &dir, identity, source.head()).map_err(text)?;
+        let store = receiver_in(&machines[to].node, &process.data_dir, source.head())?;
         let stage = Stage::Sending(Box::new(source), Box::new(store));
         Ok(Self { from, to, stage, next: None })
     }
@@ -88,17 +86,13 @@ impl Transfer {
     }
 
     /// Takes a step. After an error, the attempt has failed.
-    pub(super) fn step(&mut self, receiver: &mut Machine, rng: &mut Rng) -> Result<(), String> {
+    pub(super) fn step(&mut self, machines: &mut [Machine], rng: &mut Rng) -> Result<(), String> {
         match &mut self.stage {
             Stage::Sending(source, store) => {
+                let [sender, receiver] =
+                    machines.get_disjoint_mut([self.from, self.to]).map_err(text)?;
                 let process = receiver.process.as_ref().ok_or("the receiver has exited")?;
-                let part = source.next_part();
-                let is_alarm = matches!(&part, Err(ReadError::Rows(error)) if error.is_damage());
-                assert!(
-                    !is_alarm,
-                    "no fault corrupts a state store, but a transfer reports {part:?}"
-                );
-                if let Some(part) = part.map_err(text)? {
+                if let Some(part) = next_part(source, sender)? {
                     return store.append(&part).map_err(text);
                 }
                 let (handle, head) = (process.handle.clone(), source.head().clone());
@@ -132,6 +126,32 @@ impl Transfer {
             process.handle.queue().push_event(Event::StateSent { to: machines[self.to].id() });
         }
     }
+}
+
+pub(super) fn receiver_in(
+    node: &Node,
+    data_dir: &DataDir,
+    head: &StateHead,
+) -> Result<StateReceiver, String> {
+    let identity = data_dir.identity().ok_or("the data directory has no identity")?;
+    let identity =
+        Identity { cluster_id: identity.files_cluster_id(), incarnation: identity.incarnation };
+    StateReceiver::create(node.disk().shared(), &data_dir.snap_dir(), identity, head).map_err(text)
+}
+
+/// Reads the next part of a state, and reports damage as the server does.
+pub(super) fn next_part(
+    source: &mut StateSource,
+    sender: &Machine,
+) -> Result<Option<StatePart>, String> {
+    let part = source.next_part();
+    if let Err(ReadError::Rows(error)) = &part {
+        match &sender.process {
+            Some(process) if sender.node.is_damaged() => process.handle.fail(error),
+            _ => assert!(!error.is_damage(), "a transfer raises a false alarm: {error}"),
+        }
+    }
+    part.map_err(text)
 }
 
 fn text(error: impl Display) -> String {

@@ -133,6 +133,13 @@ impl Content {
         self.allocated[pages].fill(true);
     }
 
+    /// Changes bytes in the page cache and on the disk, without a write.
+    pub(super) fn corrupt(&mut self, offset: usize, data: &[u8]) {
+        if let Some(place) = self.data.get_mut(offset..offset + data.len()) {
+            place.copy_from_slice(data);
+        }
+    }
+
     fn grew_by_write(&mut self, to: u64) {
         match self.lengths.last_mut() {
             Some(last) if last.by_write => last.to = to,
@@ -286,7 +293,7 @@ impl UnsyncedSector {
     }
 }
 
-fn pages_of(offset: usize, len: usize) -> std::ops::Range<usize> {
+pub(super) fn pages_of(offset: usize, len: usize) -> std::ops::Range<usize> {
     let page = PAGE_BYTES as usize;
     offset / page..(offset + len).div_ceil(page)
 }

@@ -8,6 +8,7 @@ use quorate_server::storage::free_space::FreeSpace;
 use quorate_server::storage::fs::OpenMode;
 
 use super::content::{Content, Loss, PAGE_BYTES};
+use super::damage::{Damage, Pages};
 use super::faults::{DiskFault, Faults, OpKind, eio, emfile, enospc, gone};
 use super::names::{Change, Inode, Names, Node, ROOT, not_found, parts};
 use super::{CrashReport, SECTOR_BYTES};
@@ -40,6 +41,8 @@ struct OpenFile {
     /// The current or last name.
     path: PathBuf,
     content: Content,
+    /// Known only for state stores.
+    pages: Pages,
     handles: u64,
 }
 
@@ -312,6 +315,9 @@ impl Disk {
         let fault = self.draw_fault(OpKind::Read, handle, (offset, buffer.len() as u64));
         self.fail_by(fault)?;
         let at = position(offset)?;
+        if !self.file(handle.inode).pages.is_readable(at, buffer.len()) {
+            return Err(eio());
+        }
         if self.file(handle.inode).content.read(at, buffer) {
             return Ok(());
         }
@@ -348,7 +354,11 @@ impl Disk {
         };
         let done = if ends_process(fault) && self.rng.percent(50) { data.len() } else { done };
         self.pages_used += self.file(handle.inode).content.pages_missing(at, done);
-        self.file(handle.inode).content.write(at, &data[..done]);
+        let OpenFile { path, content, pages, .. } = self.file(handle.inode);
+        if path.extension().is_some_and(|end| end == "redb" || end == "part") {
+            pages.note_write(content, at, done);
+        }
+        content.write(at, &data[..done]);
         self.fail_by(fault)
     }
 
@@ -402,7 +412,22 @@ impl Disk {
         self.names.paths().into_iter().map(|(path, inode)| (path, len(&inode))).collect()
     }
 
+    pub(super) fn written_pages(&mut self, path: &Path) -> Vec<usize> {
+        let file = self.file_at(path);
+        file.pages.written(&file.content)
+    }
+
+    pub(super) fn damage(&mut self, path: &Path, page: usize, damage: Damage) {
+        let file = self.file_at(path);
+        file.pages.damage(&mut file.content, page, damage);
+    }
+
     // Helpers.
+
+    fn file_at(&mut self, path: &Path) -> &mut OpenFile {
+        let found = self.names.paths().into_iter().find(|(name, _)| name == path);
+        self.file(found.expect("the file exists").1)
+    }
 
     fn check_process(&self, process: u64) -> io::Result<()> {
         if self.down || process != self.process { Err(gone()) } else { Ok(()) }

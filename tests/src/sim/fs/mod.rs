@@ -31,6 +31,7 @@
 //! ```
 
 mod content;
+mod damage;
 mod disk;
 mod faults;
 mod names;
@@ -51,6 +52,7 @@ use quorate_server::storage::fs::{File, FileSystem, OpenMode, SharedFs};
 use disk::{Disk, FileHandle};
 
 pub use content::{PAGE_BYTES, SECTOR_BYTES};
+pub use damage::Damage;
 pub use faults::{DiskFault, FaultRates, InjectedFault, OpKind, Operation};
 pub(in crate::sim) use faults::{eio, emfile, enospc, gone};
 
@@ -183,6 +185,16 @@ impl SimFs {
     /// Returns the faults that were injected since the last call.
     pub fn take_injected(&self) -> Vec<InjectedFault> {
         std::mem::take(&mut self.disk.lock().faults.injected)
+    }
+
+    /// Returns the pages of a state store that were ever written.
+    pub fn written_pages(&self, path: &Path) -> Vec<usize> {
+        self.disk.lock().written_pages(path)
+    }
+
+    /// Damages one of these pages.
+    pub fn damage(&self, path: &Path, page: usize, damage: Damage) {
+        self.disk.lock().damage(path, page, damage);
     }
 
     /// Returns every file with its length in bytes.

@@ -81,6 +81,10 @@ impl DiskFaults {
         self.fatal.iter().any(|fault| names(text, fault))
     }
 
+    pub fn has_fatal(&self) -> bool {
+        !self.fatal.is_empty()
+    }
+
     /// Returns whether an error names any fault of the disk.
     pub fn caused(&self, text: &str) -> bool {
         self.justify(text) || self.tolerable.iter().any(|fault| names(text, fault))

@@ -2,6 +2,7 @@
 //!
 //! The scenario decides who gets the next turn. This file takes the turn, and checks what it left behind.
 
+mod damage;
 pub(crate) mod faults;
 
 use quorate_server::replica::{AutoCompaction, Fatal};
@@ -47,6 +48,8 @@ struct Observed {
     may_replace_store: bool,
     /// Whether the member has stored the state of another one at least once.
     has_received_state: bool,
+    /// Whether the scenario has damaged the store since its last repair.
+    is_damaged: bool,
 }
 
 impl Observed {
@@ -99,7 +102,9 @@ impl Node {
             Ok(process) => process,
             Err(exit) => {
                 trace.line(format_args!("{} start failed: {}", self.member.id(), exit.text));
-                self.faults.injected.check_exit(&exit)?;
+                if !(self.is_damaged() && self.member.needs_repair()) {
+                    self.faults.injected.check_exit(&exit)?;
+                }
                 // An operator makes the disk larger.
                 if self.rng.percent(50) {
                     self.disk().set_capacity(None);
@@ -116,7 +121,10 @@ impl Node {
         }
         let may_replace_store = std::mem::take(&mut self.observed.may_replace_store);
         self.observed.has_index_file &= !may_replace_store;
-        start_uses_index_file(self.observed.has_index_file, &report, &self.faults.injected)?;
+        // A lost write can leave the store older than its index file.
+        if !self.is_damaged() {
+            start_uses_index_file(self.observed.has_index_file, &report, &self.faults.injected)?;
+        }
         self.observed.applied_revision = report.revision;
         self.disk().set_rates(self.faults.rates);
         Ok(Some(process))
@@ -263,7 +271,12 @@ impl Node {
         }
         if let Err(error) = turned {
             traffic.record.trace.line(format_args!("{} exits: {error}", self.member.id()));
-            self.faults.injected.check_exit(&Exit::from(&error))?;
+            if self.is_damaged() && process.handle.has_ended_for_repair(&error) {
+                self.mark(&error.to_string());
+                self.note_faults(Phase::Service, &mut traffic.record);
+            } else {
+                self.faults.injected.check_exit(&Exit::from(&error))?;
+            }
             return Ok(Some(ProcessEnd::Exited));
         }
         let published = process.published();
@@ -377,6 +390,9 @@ impl Node {
             if stopped.is_ok() {
                 self.observe_applied(&process, traffic)?;
             }
+        }
+        if stopped.is_ok() {
+            self.scrub(&mut process, true)?;
         }
         let stopped = stopped.and_then(|_| process.close());
         self.note_faults(Phase::Service, &mut traffic.record);

@@ -55,7 +55,7 @@ fn possible(fault: Fault, activity: Activity) -> bool {
         Append, Apply, CatchUp, Elect, Flush, Follow, Idle, IndexFile, Lag, Lead, Read, Recovery,
         Rewrite, Rotation,
     };
-    if matches!(activity, Lead | Follow | Elect | Lag) {
+    if matches!(activity, Lead | Follow | Elect | Lag | Activity::Repair) {
         return false;
     }
     match fault {
@@ -76,7 +76,8 @@ fn possible(fault: Fault, activity: Activity) -> bool {
         | Fault::Freeze
         | Fault::Addition
         | Fault::Promotion
-        | Fault::Removal => false,
+        | Fault::Removal
+        | Fault::Damage => false,
     }
 }
 
