@@ -287,6 +287,33 @@ class Suite(
             until(120, "the PVC is replaced", lambda: claims("unread") != before)
             ready("unread", 120)
 
+    def corrupt_store(self):
+        """A member repairs its state store on the same PVC. After new damage on that day, the PVC is replaced."""
+        def ctl(ordinal, *arguments):
+            return kubectl("exec", f"flipped-{ordinal}", "--", "etcdctl", *arguments)
+
+        def flip():
+            with next(volumes.directory("data-flipped-1").rglob("state.redb")).open("r+b") as store:
+                offsets = [found.start() for found in re.finditer(b"a rare value", store.read())]
+                for offset in offsets:
+                    store.seek(offset)
+                    store.write(b"A")
+            return offsets
+
+        with self.cluster("flipped"):
+            before = claims("flipped")
+            ctl(0, "put", "k", "a rare value")
+            until(30, "the value is flushed", flip)
+            kubectl("delete", "pod", "flipped-1")
+            until(60, "the pod is back", lambda: len(pods("flipped")) == 3)
+            kubectl("wait", "--for=condition=Ready", "--timeout=90s", "pod/flipped-1")
+            until(150, "the scrub causes a repair", lambda: "repaired the state store" in kubectl("logs", "flipped-1"))
+            check("a rare value" in ctl(1, "get", "k", "--command-timeout=30s"), "the value is wrong")
+            check(claims("flipped") == before, "a PVC was deleted")
+            check(flip(), "the new store lacks the value")
+            until(240, "the PVC is replaced", lambda: claims("flipped") != before)
+            ready("flipped", 120)
+
     def copy(self):
         """A copy in another namespace leaves the original alone and keeps its PVCs. Its status has the remedy."""
         other = f"{NAMESPACE}-copy"
@@ -654,7 +681,7 @@ GROUPS = [
         "fill", "refuse", "mistyped_tag", "two_members", "unreadable_data",
         "loud", "sidecar", "fitted", "grow", "budget", "templated", "scrape", "rewind",
         "plugin", "plugin_restore", "plugin_loss", "plugin_import", "plugin_console", "quota",
-        "wrong_target", "minority", "corrupt_chunk",
+        "wrong_target", "minority", "corrupt_chunk", "corrupt_store",
     ],
     ["helm_wait", "quiet_restart", "memory_limit", "late_time", "vault"],
     ["empty_successor", "old_bootstrap", "resume_successor", "restore_unplaced", "plugin_laptop", "plugin_undo"],
@@ -673,6 +700,7 @@ NEED_LAB = [
     "plugin_restore", "plugin_loss", "plugin_import", "plugin_console", "plugin_undo",
     "copy", "unreadable_data", "cut_followers", "lose_node", "delete_node", "lose_power", "grow", "static_volume", "away",
     "scrape", "rewind", "wrong_target", "corrupt_chunk", "lose_archiver", "slow_disk", "lose_everything",
+    "corrupt_store",
 ]
 SHORT = ["install", "create", "refuse", "scale", "roll", "broken_image", "repair", "backup", "users", "rotate", "quota"]
 

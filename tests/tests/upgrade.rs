@@ -109,6 +109,46 @@ fn released_follower_catches_up_from_wal() -> Outcome {
     Ok(())
 }
 
+/// The release leaves the seal of the store outdated, or drops it.
+#[test]
+fn rollbacks_raise_no_false_alarm() -> Outcome {
+    let mut server = Server::start(&quorate())?;
+    for round in 1..=6 {
+        for (step, binary) in [(0, released()?), (1, current())] {
+            if round % 2 == 0 { server.kill() } else { server.terminate().map(drop) }?;
+            server.set_binary(&binary);
+            server.restart()?;
+            let mut session = Session::open(&server.url())?;
+            Client::open(&server)?.write_history(10 * round + step)?;
+            if round > 2 {
+                session.compact(round > 3)?;
+            }
+            if round > 4 || step == 1 {
+                Login::anonymous(&server.url())?.send("Maintenance/Defragment", ())?;
+            }
+        }
+    }
+    ensure!(!server.log().contains("corrupt"), "{}", server.log());
+    Ok(())
+}
+
+#[test]
+fn upgraded_members_donate_once_they_agree() -> Outcome {
+    let mut cluster = Cluster::start_direct(&Program::quorate(released()?).patient(), MEMBERS)?;
+    Client::open(&cluster[0])?.write_history(10)?;
+    replace(&mut cluster, 1, &current())?;
+    cluster.kill(0)?;
+    std::fs::write(cluster[0].data_dir().join("member/state.redb"), "corrupt")?;
+    cluster.as_mut()[0].set_binary(&current());
+    cluster.respawn(0)?;
+    cluster.wait_log(0, "was not compared since its upgrade")?;
+    cluster.wait_log(0, "needs version 0.5")?;
+    cluster.kill(0)?;
+    replace(&mut cluster, 2, &current())?;
+    cluster.restart(0)?;
+    replace(&mut cluster, 0, &released()?)
+}
+
 #[test]
 fn users_never_reach_release_0_1() -> Outcome {
     let old = Program::quorate(release_0_1()?).patient();

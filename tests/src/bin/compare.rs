@@ -112,8 +112,8 @@ fn measure_rows(ours: Program, etcd: Program, options: Options) -> anyhow::Resul
     let [etcd, ours] = [etcd, ours].map(|program| files.iter().fold(program, Program::with_tls));
     let mut possible = Group::of(options.members);
     possible.retain(|group| {
-        use Group::{Archive, Backup, CatchUp, Restore, Transfers};
-        !options.tls || !matches!(group, Transfers | Restore | Backup | CatchUp | Archive)
+        use Group::{Archive, Backup, CatchUp, Repair, Restore, Transfers};
+        !options.tls || !matches!(group, Transfers | Restore | Backup | CatchUp | Repair | Archive)
     });
     if let Some(group) = options.rows.iter().find(|group| !possible.contains(group)) {
         let tls = if options.tls { " --tls" } else { "" };

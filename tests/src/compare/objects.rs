@@ -24,7 +24,8 @@ use crate::load::{Objects, Plan, Session, Work, connect};
 use crate::process::usage::cpu_of_ended_children;
 use crate::process::{Kind, Ports, Program, Server};
 
-pub(super) const GROUPS: [Group; 4] = [Group::List, Group::Backup, Group::Restore, Group::CatchUp];
+pub(super) const GROUPS: [Group; 5] =
+    [Group::List, Group::Backup, Group::Restore, Group::CatchUp, Group::Repair];
 
 /// The fill has about so many transactions. With few, etcd would send its log to a new member instead of its database.
 const TRANSACTIONS: u64 = 15_000;
@@ -65,7 +66,7 @@ impl Stores {
                 Group::List => store.list(LISTS / scale.divisor)?,
                 Group::Backup => store.back_up()?,
                 Group::Restore => store.restore()?,
-                _ => store.catch_up()?,
+                _ => store.catch_up(*group == Group::Repair)?,
             });
         }
         sample.extend(&store.constants);
@@ -170,7 +171,7 @@ impl Store {
     }
 
     /// Adds a learner, waits until it has the last key, and removes it again.
-    fn catch_up(&self) -> anyhow::Result<Sample> {
+    fn catch_up(&self, repairs: bool) -> anyhow::Result<Sample> {
         let _cached = self.warm()?;
         let (url, ports) = (self.server.url(), Ports::free()?);
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
@@ -189,10 +190,15 @@ impl Store {
         let (start, before_s) = (Instant::now(), self.cpu_s()?);
         let mut learner = Server::spawn(&self.program.clone().with(&flags), ports)?;
         with_writes(&url, || wait_for_last_key(&mut learner))?;
-        let sample = Sample::from([
+        let mut sample = Sample::from([
             ("join_time", start.elapsed().as_secs_f64()),
             ("join_cpu", self.cpu_s()? - before_s + learner.usage()?.cpu.as_secs_f64()),
         ]);
+        if repairs {
+            let is_etcd = self.program.kind == Kind::Etcd;
+            let time_s = if is_etcd { sample["join_time"] } else { repair(&mut learner, &url)? };
+            sample.insert("repair_time", time_s);
+        }
 
         drop(learner);
         let remove =
@@ -200,4 +206,16 @@ impl Store {
         runtime.block_on(remove).context("cannot remove the learner")?;
         Ok(sample)
     }
+}
+
+/// Restarts a member as one that has found damage. Returns the time until it has the last key again.
+fn repair(member: &mut Server, leader_url: &str) -> anyhow::Result<f64> {
+    member.kill()?;
+    std::fs::write(member.data_dir().join("member/repair.json"), "corrupt")?;
+    let start = Instant::now();
+    member.respawn()?;
+    with_writes(leader_url, || wait_for_last_key(member))?;
+    let time_s = start.elapsed().as_secs_f64();
+    member.wait_log("repaired the state store", DEADLINE)?;
+    Ok(time_s)
 }

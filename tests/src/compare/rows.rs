@@ -87,6 +87,8 @@ pub enum Group {
     Backup,
     /// Time and CPU until a new member has that store
     CatchUp,
+    /// The same, and then the time until that member is repaired
+    Repair,
     /// CPU per range of 500 objects of that store
     List,
 }
@@ -135,7 +137,7 @@ const fn row(
 const EQUAL: [f64; 3] = [1.0, 0.0, 0.0];
 
 /// All rows in the order of the table. A text that begins with dots continues the row above.
-pub const ROWS: [Row; 67] = [
+pub const ROWS: [Row; 68] = [
     row(
         Group::Put,
         ("put_cpu", "s/10k"),
@@ -375,6 +377,12 @@ pub const ROWS: [Row; 67] = [
         [1.1, 0.6, 0.0],
     ),
     row(Group::CatchUp, ("join_cpu", "s"), "... CPU of both members", [2.0, 1.0, 0.0]),
+    row(
+        Group::Repair,
+        ("repair_time", "s"),
+        "time until a corrupt member has the objects again; etcd adds a new member",
+        [1.5, 0.0, 0.0],
+    ),
     row(Group::List, ("list_cpu", "us"), "CPU per range of 500 objects", [1.0, 0.5, 0.0]),
     row(
         Group::Archive,

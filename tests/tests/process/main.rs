@@ -36,6 +36,7 @@ mod quotas;
 mod recover_file;
 mod recovery;
 mod releases;
+mod repairs;
 mod reports;
 mod revert;
 mod runbooks;
