@@ -402,6 +402,30 @@ tests:
               summary: Member shop/demo-0 ignores its quota file.
               action: Run `quorate ctl quotas --cluster`, and correct the line that it names.
 
+  - name: a corrupt store alerts until its repair, and the repair for a day
+    interval: 1m
+    input_series:
+      - {series: 'quorate_state_store_corrupt{namespace="shop",cluster="demo",pod="demo-0"}', values: 1x19 0x1500}
+      - {series: 'quorate_state_store_repaired_timestamp_seconds{namespace="shop",cluster="demo",pod="demo-0"}', values: 0x19 1200x1500}
+    alert_rule_test:
+      - {alertname: QuorateStoreCorrupt, eval_time: 14m, exp_alerts: []}
+      - alertname: QuorateStoreCorrupt
+        eval_time: 16m
+        exp_alerts:
+          - exp_labels: {severity: critical, namespace: shop, cluster: demo, pod: demo-0}
+            exp_annotations:
+              summary: The state store of member shop/demo-0 is corrupt, and no peer has repaired it.
+              action: Bring the other members back, and read the logs of this one. Delete no PVC.
+      - {alertname: QuorateStoreRepaired, eval_time: 16m, exp_alerts: []}
+      - alertname: QuorateStoreRepaired
+        eval_time: 22m
+        exp_alerts:
+          - exp_labels: {severity: warning, namespace: shop, cluster: demo, pod: demo-0}
+            exp_annotations:
+              summary: Member shop/demo-0 has repaired its corrupt state store.
+              action: Check the disk of that member.
+      - {alertname: QuorateStoreRepaired, eval_time: 25h, exp_alerts: []}
+
   - name: clusters stay apart if the platform overwrites namespace and cluster
     interval: 1m
     input_series:

@@ -61,6 +61,22 @@ groups:
         annotations:
           summary: The disk of member {{ $labels.namespace }}/{{ $labels.pod }} is almost full.
           action: Raise `storage.size`.
+      - alert: QuorateStoreCorrupt
+        expr: max by (namespace, cluster, quoratecluster, pod) (quorate_state_store_corrupt) == 1
+        for: 15m
+        labels: {severity: critical}
+        annotations:
+          summary: The state store of member {{ $labels.namespace }}/{{ $labels.pod }} is corrupt, and no peer has repaired it.
+          action: Bring the other members back, and read the logs of this one. Delete no PVC.
+      - alert: QuorateStoreRepaired
+        expr: >-
+          time() - max by (namespace, cluster, quoratecluster, pod)
+          (quorate_state_store_repaired_timestamp_seconds > 0) < 86400
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: Member {{ $labels.namespace }}/{{ $labels.pod }} has repaired its corrupt state store.
+          action: Check the disk of that member.
       - alert: QuorateSlowDisk
         expr: >-
           histogram_quantile(0.99, sum by (namespace, cluster, quoratecluster, pod, le)
