@@ -3,6 +3,7 @@
 //! The member then serves reads, a watch, a hash and a state snapshot. It also writes, compacts, defragments and restarts.
 //! Each result must equal that of an undamaged twin, or the member must report the damage as one that a peer can repair.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
@@ -13,11 +14,12 @@ use quorate_server::mvcc::read::ReadError;
 use quorate_server::mvcc::{KeyRange, RowsError};
 use quorate_server::runtime::handle::Handle;
 use quorate_server::storage::flusher::Step;
+use quorate_server::storage::fs::OpenMode;
 use quorate_server::storage::state::StateSource;
 use quorate_server::watch::{Filter, Head, Interest, Pulled, Responses};
 
 use super::clients::{Call, ReadPath, Success};
-use super::fs::{Damage, SimFs};
+use super::fs::{Damage, PAGE_BYTES, SimFs};
 use super::member::plan::MemberPlan;
 use super::member::{Member, RunningMember, STORE_PATH};
 use super::network::Network;
@@ -79,6 +81,13 @@ impl Sweep {
             "an intact member fails"
         );
         let pages = disk.written_pages(Path::new(STORE_PATH));
+        let file = disk
+            .shared()
+            .open(Path::new(STORE_PATH), OpenMode::Existing)
+            .expect("the store exists");
+        let mut contents = vec![0; file.len().expect("the disk has no faults") as usize];
+        file.read_at(0, &mut contents).expect("the disk has no faults");
+        drop(file);
         let mut cases = Vec::new();
         for &page in &pages {
             let mut kinds = vec![Damage::Zeros(512), Damage::Former, Damage::Unreadable];
@@ -87,6 +96,7 @@ impl Sweep {
             let bytes = *rng.pick(&[32, 512, 4096]);
             kinds.push(Damage::Bit(rng.index(8 * bytes)));
             kinds.push(Damage::CopyOf(*rng.pick(&pages)));
+            kinds.extend(most_similar(&contents, page).map(Damage::CopyOf));
             cases.extend(kinds.into_iter().map(|damage| (page, damage)));
         }
         let mut sweep = Self { disk, moment, expected: Vec::new(), cases };
@@ -141,29 +151,50 @@ impl Sweep {
 
         let mut process = Process::start(&disk)?;
         process.read_all(3 * COMPACTED, results)?;
+        // The scrub and the rewrite must read the same file, and a rewrite first waits for the repeated compaction.
+        let handle = process.0.handle.clone();
+        let finished = process.finish(handle.compaction_finished(3 * COMPACTED))?;
+        finished.map_err(|error| Ended::Unexplained(error.to_string()))?;
         process.0.scrub(true);
         let is_clean = process.0.handle.damage().is_none();
         results(is_clean.then(Vec::new))?;
         let rewritten = process.call(Call::Defragment)?;
         if is_clean && rewritten.is_none() {
-            return Err(Ended::Unexplained("the scrub has missed the damage".to_owned()));
+            return Err(Ended::Unexplained(format!(
+                "the scrub has missed {:?}",
+                process.0.handle.damage()
+            )));
         }
         disk.kill();
         Process::start(&disk)?.read_all(3 * COMPACTED, results)
     }
 }
 
+/// Returns the page that has the most words in common with `page`. That is often an earlier version, with valid checksums.
+fn most_similar(file: &[u8], page: usize) -> Option<usize> {
+    let pages = Vec::from_iter(file.chunks(PAGE_BYTES as usize));
+    let words = |page: usize| pages[page].windows(8).filter(|word| word[0] != word[1]);
+    let own = BTreeSet::from_iter(words(page));
+    let others = (1..pages.len())
+        .filter(|other| pages[*other][0] == pages[page][0] && pages[*other] != pages[page]);
+    others.max_by_key(|other| words(*other).filter(|word| own.contains(word)).count())
+}
+
 /// Writes leases, roles and history in many flushes, so that pages have a former content.
 fn fill(disk: &SimFs, moment: Moment, puts: i64) -> Result<(), Ended> {
     let mut process = Process::start(disk)?;
     for number in 0..puts {
+        // The number of leases stays the same.
+        let lease_grant = Some(pb::LeaseGrantRequest { id: number + 1, ttl: 9000 });
+        process.propose(&pb::InternalRaftRequest { lease_grant, ..Default::default() })?;
+        if number > 3 {
+            process.request(Request::LeaseRevoke(pb::LeaseRevokeRequest { id: number }))?;
+        }
         if number % 6 == 0 {
-            let lease_grant = Some(pb::LeaseGrantRequest { id: number + 1, ttl: 9000 });
-            process.propose(&pb::InternalRaftRequest { lease_grant, ..Default::default() })?;
             let auth_role_add = Some(pb::AuthRoleAddRequest { name: format!("role{number}") });
             process.propose(&pb::InternalRaftRequest { auth_role_add, ..Default::default() })?;
         }
-        process.put(number, number / 6 * 6 + 1)?;
+        process.put(number, number % 3 + 1)?;
         if number % 11 == 5 {
             let delete = pb::DeleteRangeRequest {
                 key: key(number - 2),

@@ -84,3 +84,49 @@ fn has_gap(rows: &[Row], first: Revision, last: Revision) -> bool {
     }
     expected.main < last.main || expected.sub == 0
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::mvcc::tests::store::Store;
+    use crate::mvcc::{KeySpace, Limits, RowKey, StoredRevisions, stored};
+
+    #[test]
+    fn hidden_rows_are_told_from_true_gaps() {
+        let row = |(main, sub)| Row {
+            key: RowKey::new(Revision::new(main, sub), true),
+            stored: stored::encode_tombstone(format!("{main}.{sub}").as_bytes()),
+        };
+        let rows =
+            [(2, 0), (3, 0), (3, 1), (3, 2), (4, 0), (4, 1), (5, 0), (9, 2), (10, 0), (10, 1)]
+                .map(row);
+        let mut restorer = KeySpace::restore(Limits::window(0));
+        rows.iter().for_each(|row| restorer.row(row).unwrap());
+        let revisions = StoredRevisions {
+            revision: 10,
+            compact_scheduled: -1,
+            compact_begun: -1,
+            compact_finished: -1,
+        };
+        let view = View::new(restorer.finish(revisions));
+        for hidden in rows.iter().map(|row| Some(row.key)).chain([None]) {
+            let store = Store::default();
+            store.insert(&rows);
+            store.delete(hidden.as_slice());
+            for rows_max in [1, 2, 100] {
+                let bounds = ScanBounds { rows_max, bytes_max: usize::MAX };
+                let mut found: Vec<Row> = Vec::new();
+                let missing = loop {
+                    let from =
+                        found.last().map(|row| row.key.revision().next()).unwrap_or_default();
+                    match view.scan_store(from, 10, bounds, &store, &mut found) {
+                        Ok(true) => {}
+                        Err(RowsError::Missing(at)) => break Some(at),
+                        _ => break None,
+                    }
+                };
+                assert_eq!(missing, hidden.map(|key| key.revision()), "steps of {rows_max}");
+            }
+        }
+    }
+}

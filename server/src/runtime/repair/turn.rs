@@ -6,7 +6,7 @@
 //! 1. The member announces that it leaves.
 //! 2. It leaves if no report that it has requested after that announcement has an announcement too.
 //!
-//! Of two announcements, the later member therefore sees the earlier one. If they meet, the higher ID withdraws.
+//! So the member that announces later sees the earlier announcement. If both see each other's, the higher ID withdraws.
 //! These rules protect only the quorum's availability: a restart at any moment is safe.
 
 use std::collections::BTreeMap;

@@ -34,6 +34,14 @@ impl Fault {
         matches!(self, Self::Damaged(_) | Self::Format(_))
     }
 
+    /// Returns the fault of a store whose start has succeeded. No newer version can have written that store since.
+    pub(super) fn in_open_store(self) -> Self {
+        match self {
+            Self::NewerTable(name) => Self::Damaged(format!("a table is named {name:?}")),
+            fault => fault,
+        }
+    }
+
     pub(crate) fn bad_sector(reason: String) -> Self {
         Self::Io(io::Error::other(BadSector(io::Error::other(reason))))
     }

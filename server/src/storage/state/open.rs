@@ -59,8 +59,11 @@ impl StateStore {
             FileOptions { mode: OpenMode::Existing, cache_bytes: options.cache_bytes, meter: None };
         let file = open_file(&**fs, path, file_options)?;
         let mut header = Header::read(&file.database)?;
-        let (records, sums) = tables::read_tables(&file.database.begin_read()?)?;
+        let mut records = Vec::new();
+        let sums = tables::visit_tables(&file.database.begin_read()?, &mut |it| records.push(it))?;
         header.check_records(sums, || verify_pages(&**fs, path))?;
+        // The seal comes first: it tells a corrupt name from a table of a newer version.
+        tables::check_names(&file.database.begin_read()?)?;
         tables::check_newest(&file.database, header.revision)?;
         Self::assemble(fs.clone(), path, options, file, (header, records))
     }

@@ -4,7 +4,7 @@
 //! a damaged file and not a bug.
 //!
 //! So `catching` turns such a panic into an error, and the panic hook of the process lets it pass: see [`is_caught`].
-//! redb commits nothing while it unwinds, and the store accepts no call after a failed flush.
+//! While it unwinds, redb commits nothing, and the store accepts no call after a failed flush.
 //!
 //! A second panic during the unwinding cannot be caught. For that case, each caller of redb first calls `enter` with the
 //! path of the file. The hook gets the damaged file from [`of_file`], and restarts the process for a repair, or ends it.

@@ -85,7 +85,7 @@ impl Shared {
 
     pub(super) fn error(&self, fault: &Fault) -> RowsError {
         let text = format!("{}: {fault}", self.path.display());
-        if fault.is_damage() || matches!(fault, Fault::NewerTable(_)) {
+        if fault.is_damage() {
             return RowsError::Corrupt(text);
         }
         self.has_bad_sector.fetch_or(fault.needs_repair(), Ordering::SeqCst);

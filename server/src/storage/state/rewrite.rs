@@ -266,6 +266,7 @@ impl Rewrite {
     }
 
     fn store_failed(&self, fault: Fault) -> RewriteError {
+        let fault = fault.in_open_store();
         RewriteError::Store { path: self.path.clone(), fault }
     }
 }

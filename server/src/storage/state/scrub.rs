@@ -71,7 +71,7 @@ impl StateStore {
             self.header.seal.unscrubbed = None;
             self.scrubbed_slices = Arc::default();
         }
-        stepped.map_err(|fault| self.shared.error(&fault))
+        stepped.map_err(|fault| self.shared.error(&fault.in_open_store()))
     }
 
     fn scrub_file(
@@ -85,6 +85,7 @@ impl StateStore {
             return Err(Fault::Damaged("the last flush is lost".to_owned()));
         }
         if seal.unscrubbed.is_none() {
+            tables::check_names(&database.begin_read()?)?;
             seal.records.check(tables::visit_tables(&database.begin_read()?, &mut drop)?)?;
         }
 

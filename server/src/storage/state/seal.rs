@@ -12,9 +12,11 @@
 //! A flush adds what it writes, and subtracts what redb has really removed or replaced. A sealed store never computes its
 //! sums from the file again, so a flush that copies a stale page cannot hide the damage.
 //!
+//! A future table needs a sum of its own. Otherwise this version would take that table for a renamed one.
+//!
 //! # Releases up to 0.4
 //!
-//! Those releases ignore the seal. Their flushes leave it outdated, and their rewrites drop it. A seal therefore counts only
+//! Older releases ignore the seal. Their flushes leave it outdated, and their rewrites drop it. A seal therefore counts only
 //! with the numbers of the header with which it was written: an entry raises the applied index, and a deletion lowers the
 //! live bytes. Any other flush changes only the compactions in `meta`. So redb decides about a mismatch in that table.
 //!

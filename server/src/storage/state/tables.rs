@@ -386,6 +386,7 @@ pub(super) fn write_tables(
 pub(super) fn read_tables(
     transaction: &ReadTransaction,
 ) -> Result<(Vec<TableRow>, RecordSums), Fault> {
+    check_names(transaction)?;
     let mut records = Vec::new();
     let sums = visit_tables(transaction, &mut |record| records.push(record))?;
     Ok((records, sums))
@@ -395,7 +396,6 @@ pub(super) fn visit_tables(
     transaction: &ReadTransaction,
     visit: &mut dyn FnMut(TableRow),
 ) -> Result<RecordSums, Fault> {
-    check_names(transaction)?;
     let mut sums = RecordSums::default();
     for table in Table::known() {
         visit_table(transaction, table, &mut sums, visit)?;

@@ -11,7 +11,7 @@ const PAGE: usize = PAGE_BYTES as usize;
 pub enum Damage {
     /// The bit with this number flips.
     Bit(usize),
-    /// So many bytes at the start become zero.
+    /// The page begins with this many zeros.
     Zeros(usize),
     /// The last write is lost.
     Former,

@@ -95,3 +95,20 @@ fn salvage_loses_only_the_zeroed_leaves() {
         assert!(fs.bytes(Path::new(PATH)) == file);
     }
 }
+
+/// A flush has copied the flipped name under a fresh checksum of redb.
+#[test]
+fn renamed_users_are_no_newer_table() {
+    let fs = TestFs::recording("member");
+    let mut store = open(&fs).store;
+    let user = TableRow { table: Table::Auth, key: "k".into(), value: Some("v".into()) };
+    store.flush(FlushBatch { tables: vec![user], ..batch(1) }).unwrap();
+    let table = redb::TableDefinition::<&[u8], &[u8]>::new;
+    let transaction = store.shared.database().unwrap().begin_write().unwrap();
+    transaction.rename_table(table("auth"), table("au|h")).unwrap();
+    transaction.commit().unwrap();
+    assert!(store.scrub(false, &mut |_| true).unwrap_err().is_damage());
+    store.close().unwrap();
+    let opened = StateStore::open(fs.shared(), Path::new(PATH), &options());
+    assert!(matches!(opened, Err(OpenError::Failed { fault: Fault::Damaged(_), .. })));
+}
