@@ -157,7 +157,7 @@ impl Merge<'_> {
         let within = group.iter().filter(|it| name.after <= it.after && it.last <= name.last);
         name.span.to_ms = within.map(|it| it.span.to_ms).max().expect("the draft has a source");
         let covered = group.iter().filter(|chunk| **chunk != name && name.covers(chunk));
-        let covered: Vec<String> = covered.map(|chunk| chunk.path(timeline)).collect();
+        let mut covered: Vec<&ChunkName> = covered.collect();
         if covered.is_empty() {
             return Ok(());
         }
@@ -166,9 +166,15 @@ impl Merge<'_> {
             self.merged.added += 1;
         }
         match usable(archive.stored_chunk(timeline, name, true).await)? {
-            Ok(Some(_)) => {
+            Ok(Some(stored)) => {
+                // A chunk of release 0.2 lacks the time of the revision before it. Only a heartbeat has that time.
+                if stored.time_ms(name.after).is_none()
+                    && let Some(heartbeat) = covered.iter().position(|it| it.last == name.after)
+                {
+                    covered.remove(heartbeat);
+                }
                 self.merged.deleted += covered.len();
-                archive.folder.delete(covered).await?;
+                archive.folder.delete(covered.iter().map(|it| it.path(timeline)).collect()).await?;
             }
             // Retention or another merge was faster.
             Ok(None) => {}

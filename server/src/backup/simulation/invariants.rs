@@ -61,7 +61,15 @@ impl Retained {
         // A user may delete the last snapshot on purpose. An earlier one goes only if a later backup replaces it.
         let kept = model.bases().filter(|it| !it.is_void).filter_map(|it| it.snapshot.as_ref());
         let last_kept = kept.filter(|it| !doomed.contains(it)).max();
-        ends.retain(|end| end.snapshot.as_ref() <= last_kept);
+        let (last, mut ends): (Vec<&Object>, Vec<&Object>) =
+            ends.into_iter().partition(|end| end.snapshot.as_ref() > last_kept);
+        // That later backup may be a last snapshot, which the user deletes next.
+        ends.retain(|end| {
+            let replaces =
+                |it: &&Object| it.reading.has_quorum && it.last().descends_from(end.last());
+            !(end.snapshot.as_ref().is_some_and(|it| doomed.contains(it))
+                && last.iter().any(replaces))
+        });
         Self {
             states: model.retained(doomed),
             thawed: Model::thawed(model.shared).retained(doomed),
