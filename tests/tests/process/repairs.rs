@@ -289,10 +289,20 @@ fn salvage_loses_only_one_leaf() -> Outcome {
     fill(&server)?;
     server.terminate()?;
     let whole = std::fs::read(store(&server))?;
-    // The second change hides all rows of the leaf but one.
-    for (offset, bytes) in [(0, &[0; 512][..]), (2, &[1])] {
+    let leaf_of = |key| {
+        let has_key = |page: &&[u8]| String::from_utf8_lossy(page).contains(&value(key));
+        whole.chunks(4096).find(has_key).unwrap()
+    };
+    // The second change hides all rows of the leaf but one. The later ones are misdirected writes.
+    for (key, offset, bytes) in [
+        (20, 0, &[0; 512][..]),
+        (20, 2, &[1]),
+        (0, 0, leaf_of(KEYS - 1)),
+        (15, 0, leaf_of(KEYS - 1)),
+        (25, 0, leaf_of(0)),
+    ] {
         std::fs::write(store(&server), &whole)?;
-        damage(&server, 20, |page, _| page[offset..][..bytes.len()].copy_from_slice(bytes))?;
+        damage(&server, key, |page, _| page[offset..][..bytes.len()].copy_from_slice(bytes))?;
         let folder = tempfile::tempdir()?;
         let file = folder.path().join("salvaged.db");
         let saved = save(&file, "--data-dir", server.data_dir())?;

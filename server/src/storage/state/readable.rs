@@ -2,6 +2,7 @@
 //!
 //! A row with a wrong checksum is left out. An unreadable page does not say where the next page begins. So the scan
 //! searches for the first revision at which a read no longer fails for the same reason.
+//! A copy of a later page counts as unreadable, because the scan would continue after its original.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -67,7 +68,10 @@ fn readable_records(
 ) -> Result<(Vec<TableRow>, RecordSums), Fault> {
     let transaction = database.begin_read()?;
     losses.extend(
-        tables::check_names(&transaction).err().map(|fault| format!("A table is missing: {fault}")),
+        tables::check_names(&transaction)
+            .err()
+            .map(Fault::in_open_store)
+            .map(|fault| format!("A table is missing: {fault}")),
     );
     let mut records: Vec<TableRow> = Vec::new();
     let mut sums = RecordSums::default();
@@ -125,7 +129,32 @@ impl ReadableRows {
         let scanned =
             self.reader.scan_with(revision_at(position), one, &mut rows, |_, _, _| Ok(()));
         // The scan also looks at the row after its last one.
-        scanned.err().filter(|_| rows.is_empty()).map(|error| error.to_string())
+        match rows.first() {
+            Some(row) => self.misplacement(revision_at(position), row),
+            None => scanned.err().map(|error| error.to_string()),
+        }
+    }
+
+    /// Returns a failure if a scan has found `row` as the first one since `from`, although another row lies between them.
+    fn misplacement(&self, from: Revision, row: &Row) -> Option<String> {
+        let at = row.key.revision();
+        if at == from || at == Revision::new(from.main + 1, 0) && from.sub > 0 {
+            return None;
+        }
+        let before = self.reader.revision_before(&row.key)?;
+        (from..at).contains(&before).then(|| format!("row {at} is misplaced"))
+    }
+
+    /// Drops the rows from the first misplaced one on, and returns its failure.
+    fn cut_misplaced(&self, mut from: Revision, rows: &mut Vec<Row>) -> Option<String> {
+        for (position, row) in rows.iter().enumerate() {
+            if let Some(failure) = self.misplacement(from, row) {
+                rows.truncate(position);
+                return Some(failure);
+            }
+            from = row.key.revision().next();
+        }
+        None
     }
 
     /// Returns a later revision at which reads no longer fail with `failure`.
@@ -178,18 +207,19 @@ impl Rows for ReadableRows {
                 self.lost.lock().insert(key.revision(), lost_key);
                 Ok(())
             });
-            match scanned {
-                Ok(is_cut) => {
+            let failure = match (scanned, self.cut_misplaced(from, &mut rows)) {
+                (Ok(is_cut), None) => {
                     has_more = is_cut;
                     break;
                 }
-                Err(error) if !self.reader.is_fault_of_file(&error) => return Err(error),
-                Err(error) if rows.is_empty() => {
-                    from = self.skip(from, &error.to_string());
-                    has_more = from.main <= self.last_main;
-                }
-                // The next call begins at the unreadable page.
-                Err(_) => {}
+                (Err(error), _) if !self.reader.is_fault_of_file(&error) => return Err(error),
+                (_, Some(misplacement)) => misplacement,
+                (Err(error), None) => error.to_string(),
+            };
+            // After some rows, the next call begins at the unreadable page.
+            if rows.is_empty() {
+                from = self.skip(from, &failure);
+                has_more = from.main <= self.last_main;
             }
         }
         let kept = rows.partition_point(|row| row.key.revision().main <= self.last_main);

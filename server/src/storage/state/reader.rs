@@ -157,6 +157,19 @@ impl StoreReader {
             .map_err(|fault| self.shared.error(&fault))
     }
 
+    /// Returns the revision of the row before `key`, if that row can be read.
+    pub(super) fn revision_before(&self, key: &RowKey) -> Option<Revision> {
+        let database = self.shared.database().ok()?;
+        let found = panics::lookup(|| {
+            let table = open_rows(&database)?;
+            let pair = ReadableTable::range(&table, ..key.as_bytes())?.next_back();
+            let Some((key, raw)) = pair.transpose()? else { return Ok(None) };
+            let key = row_key(key.value())?;
+            stored(&key, raw.value()).map(|_| Some(key.revision()))
+        });
+        found.ok().flatten()
+    }
+
     fn get(
         &self,
         table: &RowTable,
