@@ -69,7 +69,7 @@ impl Handle {
         if self.health().damage.set(reason.to_owned()).is_ok() {
             tracing::error!(
                 reason,
-                "the state store is corrupt; it needs the state of an intact peer"
+                "the state store is corrupt; its repair waits for an intact peer, and for a quorum of the others or a restart"
             );
         }
     }

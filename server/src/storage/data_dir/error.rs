@@ -49,7 +49,13 @@ pub mod exit {
             IDENTITY_DAMAGED => Some(
                 "keep the data directory; if the file is lost, replace the member or restore a backup, in a new directory",
             ),
-            LOG_ABSENT | LOG_DAMAGED | STATE_DAMAGED => Some(
+            STATE_DAMAGED => Some(
+                "keep the data directory, and save its readable keys with `quorate snapshot save --data-dir DIR FILE`; \
+                 then start the peers and this member, so that they repair it; if that fails, replace the member if \
+                 the others have a quorum, or else restore FILE or a backup into a new directory with \
+                 `quorate snapshot restore`",
+            ),
+            LOG_ABSENT | LOG_DAMAGED => Some(
                 "keep the data directory, and save its readable keys with `quorate snapshot save --data-dir DIR FILE`; \
                  then replace the member if the others have a quorum, or else restore FILE or a backup into a new \
                  directory with `quorate snapshot restore`",

@@ -438,13 +438,13 @@ pub(super) fn visit_table(
     for pair in opened.iter()? {
         let (key, raw) = pair?;
         let key = Bytes::copy_from_slice(key.value());
+        // With a corrupt offset, a key can be as long as its page.
+        let what =
+            || format!("record {:?} of table {}", key.slice(..key.len().min(64)), table.name());
         if last.replace(key.clone()).is_some_and(|last| last >= key) {
-            let what = format!("record {key:?} of table {} is out of order", table.name());
-            return Err(Fault::Damaged(what));
+            return Err(Fault::Damaged(format!("{} is out of order", what())));
         }
-        let value = verify_checksum(&key, raw.value(), || {
-            format!("record {key:?} of table {}", table.name())
-        })?;
+        let value = verify_checksum(&key, raw.value(), what)?;
         sums.add(table, raw.value());
         visit(TableRow { table, key, value: Some(Bytes::copy_from_slice(value)) });
         read += 1;
