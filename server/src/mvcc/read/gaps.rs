@@ -9,7 +9,7 @@ use super::View;
 use crate::mvcc::{Revision, Row, Rows, RowsError, ScanBounds};
 
 /// The first main revision with rows.
-const FIRST_MAIN: i64 = 2;
+pub(super) const FIRST_MAIN: i64 = 2;
 
 impl View {
     /// Scans as [`Rows::scan_within`] does. The state store must have all rows up to the main revision `floor`.

@@ -31,6 +31,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use parking_lot::Mutex;
 
+use super::gaps::FIRST_MAIN;
 use super::history::RowBatch;
 use super::revision_set::RevisionSet;
 use super::spans::{Span, Spans};
@@ -265,18 +266,21 @@ impl HashRead {
 
     fn hash_rows(
         &mut self,
-        next: Revision,
+        start: Revision,
         rows: &dyn Rows,
     ) -> Result<Option<HashResult>, ReadError> {
-        let batch = self.view.next_rows(next, &self.pin, rows)?;
-        self.check_visible(next, &batch)?;
         let flushed_from = self.flushed.first().map(|span| span.first);
         let is_before_flushed = |at: Revision| flushed_from.is_none_or(|from| at < from);
-        let before_flushed =
-            batch.rows.iter().take_while(|row| is_before_flushed(row.key.revision()));
-        before_flushed.for_each(|row| self.add(row));
+        let mut next = None;
+        if is_before_flushed(start.max(Revision::new(FIRST_MAIN, 0))) {
+            let batch = self.view.next_rows(start, &self.pin, rows)?;
+            self.check_visible(start, &batch)?;
+            let before_flushed =
+                batch.rows.iter().take_while(|row| is_before_flushed(row.key.revision()));
+            before_flushed.for_each(|row| self.add(row));
+            next = batch.next;
+        }
 
-        let mut next = batch.next;
         let has_reached_flushed = next.is_none_or(|next| !is_before_flushed(next));
         if has_reached_flushed {
             for span in std::mem::take(&mut self.flushed) {
