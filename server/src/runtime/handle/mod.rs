@@ -94,15 +94,20 @@ struct Shared {
     /// Signals that `status` names another leader, or none.
     leader_changed: Notify,
     next_id: AtomicU64,
-    /// Replaced as a whole, so that readers hold the lock only to copy the pointer.
-    members: RwLock<Arc<Vec<Member>>>,
-    /// IDs of removed members, ascending.
-    removed: RwLock<Arc<Vec<u64>>>,
+    membership: RwLock<Membership>,
     alarms: RwLock<Arc<Vec<Alarm>>>,
     auth: SharedAuth,
     level: Level,
     disks: Arc<DiskReports>,
     health: StoreHealth,
+}
+
+#[derive(Default)]
+struct Membership {
+    /// Replaced as a whole, so that readers hold the lock only to copy the pointer.
+    members: Arc<Vec<Member>>,
+    /// IDs of removed members, ascending.
+    removed: Vec<u64>,
 }
 
 /// A command that may enter the queue of the owner.
@@ -133,8 +138,7 @@ impl Handle {
             replies: Replies::default(),
             status: Status::default(),
             leader_changed: Notify::new(),
-            members: RwLock::default(),
-            removed: RwLock::default(),
+            membership: RwLock::default(),
             alarms: RwLock::default(),
             disks: Arc::default(),
             health,
@@ -322,12 +326,12 @@ impl Handle {
 
     /// Returns the members in the order of their IDs.
     pub fn members(&self) -> Arc<Vec<Member>> {
-        self.shared.members.read().clone()
+        self.shared.membership.read().members.clone()
     }
 
     /// Returns whether a member was removed from the cluster.
     pub fn is_removed(&self, member_id: u64) -> bool {
-        self.shared.removed.read().binary_search(&member_id).is_ok()
+        self.shared.membership.read().removed.binary_search(&member_id).is_ok()
     }
 
     /// Returns the raised alarms in the order of kind and member ID.
@@ -381,8 +385,7 @@ impl Handle {
         let is_learner = members.iter().any(|member| member.id == own_id && member.is_learner);
         self.status().raft.is_learner.store(is_learner, Ordering::Relaxed);
         self.peers().set_members(&members);
-        *self.shared.removed.write() = Arc::new(removed);
-        *self.shared.members.write() = Arc::new(members);
+        *self.shared.membership.write() = Membership { members: Arc::new(members), removed };
     }
 
     /// Publishes the alarms in ascending order. Only the owner thread calls this.
