@@ -158,13 +158,13 @@ fn truncated_or_foreign_file_is_refused() {
 }
 
 thread_local! {
-    /// The channel for the result of this thread, and the file system that it reads.
-    static READER: std::cell::Cell<Option<(mpsc::Sender<Option<Model>>, TestFs)>> =
+    /// The channel for the result of this thread.
+    static READER: std::cell::Cell<Option<mpsc::Sender<Option<Model>>>> =
         const { std::cell::Cell::new(None) };
 }
 
 /// Returns the result of `read` on a damaged file. `None` means that the process would end with an
-/// error. This includes a panic of redb.
+/// error. This includes a panic of redb that cannot be caught.
 fn read_damaged(
     file: &[u8],
     read: impl FnOnce(&TestFs) -> Option<Model> + Send + 'static,
@@ -173,11 +173,13 @@ fn read_damaged(
     HOOK.call_once(|| {
         let report = std::panic::take_hook();
         std::panic::set_hook(Box::new(move |panic| {
+            if panics::is_caught(panic) {
+                return;
+            }
             let (damaged, sender) = (panics::of_file(panic), READER.take());
             match (damaged, sender) {
-                (Some(damaged), Some((sender, fs))) if damaged.to_string().contains(PATH) => {
+                (Some(damaged), Some(sender)) if damaged.to_string().contains(PATH) => {
                     // The process would end here, so the thread must not unwind.
-                    fs.wipe();
                     sender.send(None).unwrap();
                     loop {
                         std::thread::park();
@@ -191,7 +193,7 @@ fn read_damaged(
     let fs = TestFs::default();
     fs.put(Path::new(PATH), file);
     std::thread::spawn(move || {
-        READER.set(Some((sender.clone(), fs.clone())));
+        READER.set(Some(sender.clone()));
         sender.send(read(&fs)).unwrap();
     });
     result.recv().expect("the thread panicked outside of redb")
@@ -205,6 +207,7 @@ fn read_all(fs: &TestFs, expected: &Model) -> Option<Model> {
     let reader = opened.store.reader();
     reader.scan(Revision::default(), usize::MAX, &mut rows).ok()?;
     check_count("rows", rows.len() as u64, opened.rows).ok()?;
+    opened.store.check_rows(0, sum_of(&rows)).ok()?;
     let model = Model::read(&opened);
     for (key, stored) in &expected.rows {
         let revision = RowKey::decode(key).unwrap().revision();
@@ -288,11 +291,7 @@ fn check_lost_and_old_pages() {
             ];
             for result in results {
                 match result {
-                    // The small tables may have the content of an earlier batch: their records are valid, and
-                    // their number is right.
-                    Some(model) => {
-                        assert_eq!(Model { tables: expected.tables.clone(), ..model }, expected);
-                    }
+                    Some(model) => assert_eq!(model, expected),
                     None => ends += 1,
                 }
             }
