@@ -150,7 +150,6 @@ impl Sweep {
         disk.kill();
 
         let mut process = Process::start(&disk)?;
-        process.read_all(3 * COMPACTED, results)?;
         // The scrub and the rewrite must read the same file, and a rewrite first waits for the repeated compaction.
         let handle = process.0.handle.clone();
         let finished = process.finish(handle.compaction_finished(3 * COMPACTED))?;
@@ -158,13 +157,14 @@ impl Sweep {
         process.0.scrub(true);
         let is_clean = process.0.handle.damage().is_none();
         results(is_clean.then(Vec::new))?;
-        let rewritten = process.call(Call::Defragment)?;
-        if is_clean && rewritten.is_none() {
-            return Err(Ended::Unexplained(format!(
-                "the scrub has missed {:?}",
-                process.0.handle.damage()
-            )));
-        }
+        let check_scrub = || match handle.damage().filter(|_| is_clean) {
+            Some(damage) => Err(Ended::Unexplained(format!("the scrub has missed: {damage}"))),
+            None => Ok(()),
+        };
+        process.read_all(3 * COMPACTED, results)?;
+        check_scrub()?;
+        process.call(Call::Defragment)?;
+        check_scrub()?;
         disk.kill();
         Process::start(&disk)?.read_all(3 * COMPACTED, results)
     }
