@@ -123,8 +123,8 @@ pub(crate) fn adopt(
 ) -> Result<(), IndexFileError> {
     let part = part_path(received, revision, generation);
     if fs.exists(&part).map_err(failed(&part, "find"))? {
-        fs.rename(&part, &folder.join(name(revision, generation)))
-            .map_err(failed(&part, "rename"))?;
+        let path = folder.join(name(revision, generation));
+        fs.rename(&part, &path).map_err(failed(&path, "move the received index file to"))?;
     }
     // Also without a file: a power cut must not bring back the removed file of an interrupted restore.
     fs.sync_dir(folder).map_err(failed(folder, "sync"))
