@@ -11,7 +11,7 @@ use std::path::Path;
 
 use quorate_server::replica::Capture;
 use quorate_server::runtime::RecoverError;
-use quorate_server::runtime::handle::RequestError;
+use quorate_server::runtime::handle::{Handle, RequestError};
 use quorate_server::runtime::repair::{Installation, Marker, StoreReport};
 use quorate_server::storage::data_dir::FIRST_LEVEL;
 use quorate_server::storage::state::{StateReceiver, StateSource};
@@ -34,6 +34,8 @@ pub const SCENARIO: Scenario = Scenario { run_seed, possible };
 const FORCED: &str = "forced";
 /// The most turns in which the cluster forms.
 const FORMING_TURNS_MAX: u64 = 60_000;
+/// The time between two leadership transfers of a damaged leader.
+const TRANSFER_INTERVAL_US: u64 = 5_000_000;
 
 fn possible(fault: Fault, activity: Activity) -> bool {
     match activity {
@@ -84,6 +86,7 @@ pub(super) struct Repairs {
     /// The members that have left in their turn, and are not ready again.
     away: BTreeSet<usize>,
     pulls: BTreeMap<usize, Pull>,
+    next_transfer_us: u64,
 }
 
 /// A start that needs a state. The numbers are the position of the donor.
@@ -182,7 +185,9 @@ impl Run {
         }
 
         let reports = std::mem::take(round).into_iter().filter_map(|(id, it)| Some((id, it?)));
-        if !handle.take_reports(&reports.collect(), true) {
+        let reports = reports.collect();
+        if !handle.take_reports(&reports, true) {
+            self.transfer_to_intact(handle, &reports);
             return Ok(());
         }
         self.machines[at].node.mark(damage);
@@ -196,6 +201,21 @@ impl Run {
             ));
         }
         Ok(())
+    }
+
+    /// Lets a damaged leader hand over, as the server does. It leads on while faults last, which is the worse case.
+    fn transfer_to_intact(&mut self, handle: Handle, reports: &BTreeMap<u64, StoreReport>) {
+        let is_due = self.faults.one_in.is_none() && self.now_us >= self.repairs.next_transfer_us;
+        let intact = reports.iter().filter(|(_, it)| it.is_serving && !it.is_damaged);
+        let intact: Vec<u64> = intact.map(|(id, _)| *id).collect();
+        if !is_due || !handle.is_leader() || intact.is_empty() {
+            return;
+        }
+        self.repairs.next_transfer_us = self.now_us + TRANSFER_INTERVAL_US;
+        let to = *self.rng.pick(&intact);
+        let mut request = Tasks::default();
+        request.push((), Box::pin(async move { handle.transfer_leader(Some(to)).await }));
+        request.poll_one(&mut self.rng);
     }
 
     /// Takes the next step in the start of a damaged member, as the server does.
