@@ -4,7 +4,7 @@
 //! the header, and commits. Each step writes a limited number of rows. Readers see the batch only after its
 //! last step. After a crash, the store contains all of the batch or nothing of it.
 
-use redb::{Durability, WriteTransaction};
+use redb::{Durability, ReadableDatabase as _, WriteTransaction};
 
 use super::StateStore;
 use super::error::{Fault, FlushError, Refusal};
@@ -78,7 +78,11 @@ impl StateStore {
         }
         self.drop_retired();
         let begun = self.shared.database().and_then(|database| {
-            panics::catching(|| tables::begin(&database, Durability::Immediate))
+            panics::catching(|| {
+                // A flush would create a table with a corrupt name again. The next start would then blame a newer version.
+                tables::check_names(&database.begin_read()?).map_err(Fault::in_open_store)?;
+                tables::begin(&database, Durability::Immediate)
+            })
         });
         let transaction = begun.map_err(|fault| self.flush_failed(fault))?;
         let FlushBatch { applied_index, revision, .. } = batch;
