@@ -221,9 +221,14 @@ impl Model<'_> {
                 let follows = |link: &&&Object| {
                     link.last().id != state.id && state.descends_from(link.last())
                 };
-                let is_saved = |link: &&&Object| {
-                    link.last().id == state.id && link.users == object.users && !link.is_intact
+                let has_state =
+                    |link: &Object| link.last().id == state.id && link.users == object.users;
+                // A timeline without chunks adds nothing to an intact snapshot of its state.
+                let is_spare = || {
+                    self.chunks().all(|it| it.timeline != object.timeline)
+                        && kept.iter().any(|link| link.is_intact && has_state(link))
                 };
+                let is_saved = |link: &&&Object| has_state(link) && !link.is_intact && !is_spare();
                 if is_whole || bases.iter().any(|link| follows(link) || is_saved(link)) {
                     retained.insert((object.timeline, state.id));
                 }
