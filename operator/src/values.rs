@@ -6,8 +6,8 @@ use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use serde_json::Value;
 use sha2::{Digest as _, Sha256};
 
-/// Returns the bytes of a quantity like `8Gi`, `1.5G` or `1000`.
-pub fn bytes(quantity: &Quantity) -> Option<u64> {
+/// Returns the value of a quantity like `8Gi` or `500m`.
+pub(crate) fn number(quantity: &Quantity) -> Option<f64> {
     const UNITS: [(&str, f64); 13] = [
         ("Ki", 1024.0),
         ("Mi", 1_048_576.0),
@@ -26,9 +26,13 @@ pub fn bytes(quantity: &Quantity) -> Option<u64> {
     let text = quantity.0.trim();
     let (number, factor) =
         UNITS.iter().find_map(|(unit, factor)| Some((text.strip_suffix(unit)?, factor)))?;
-    let number: f64 = number.parse().ok()?;
+    Some(number.parse::<f64>().ok()? * factor)
+}
+
+/// Returns the bytes of a quantity like `8Gi`, `1.5G` or `1000`.
+pub fn bytes(quantity: &Quantity) -> Option<u64> {
     // In binary, 8.3 times a billion is slightly more than 8,300 million.
-    let total = (number * factor - 1e-3).ceil();
+    let total = (number(quantity)? - 1e-3).ceil();
     #[expect(
         clippy::cast_possible_truncation,
         clippy::cast_sign_loss,

@@ -17,7 +17,7 @@ use k8s_openapi::jiff::{SignedDuration, Timestamp};
 use super::desired::Wanted;
 use super::inventory::Replacement;
 use super::observed::{Observed, Set};
-use super::plan::plan;
+use super::plan::plan_with;
 use super::replace::{Next, Rules};
 use super::security::progress::{Progress, blocked};
 use super::step::{Plan, RestoreStep, Step, Wait};
@@ -39,6 +39,8 @@ pub struct Circumstances {
     pub is_separation_asked: bool,
     /// The other namespace in which the members last ran, according to the objects.
     pub origin: Option<String>,
+    /// Whether the desired pods claim less than the present ones, which may then keep new pods from running.
+    pub frees_capacity: bool,
     pub replacement: Replacement,
 }
 
@@ -119,7 +121,8 @@ fn for_members(
     if circumstances.is_separation_asked && observed.copied_from.is_some() && !is_recovered {
         wanted.recover = observed.cluster_id;
     }
-    match (plan(&wanted, observed, now), circumstances.origin.clone()) {
+    let plan = plan_with(&wanted, observed, circumstances.frees_capacity, now);
+    match (plan, circumstances.origin.clone()) {
         (Plan::Wait(Wait::ForeignClaims { uid }), Some(from)) => {
             Plan::Wait(Wait::CopiedClaims { uid, from })
         }

@@ -5,7 +5,7 @@
 //! | observe | reads objects, nodes and members | `observe`, `nodes`, `members`, `defaults`, `adopt`, `validate`, `bootstrap` |
 //! | secure | renews certificates, and chooses the TLS settings of the next pod | `security` |
 //! | apply | keeps the objects that cannot affect the quorum | `apply`, `build`, `relabel`, `slow_disks`, `forecast` |
-//! | decide | chooses at most one step that can affect the quorum | `decide`, `plan`, `replace`, `evidence` |
+//! | decide | chooses at most one step that can affect the quorum | `decide`, `plan`, `growth`, `replace`, `evidence` |
 //! | report | writes the status, which records that step | `status` |
 //! | execute | takes the step, and then updates the users | `execute`, `recreate`, `restore` |
 //!
@@ -22,6 +22,7 @@ mod desired;
 pub mod evidence;
 mod execute;
 mod forecast;
+mod growth;
 mod idle;
 pub mod inventory;
 mod members;
@@ -357,7 +358,10 @@ fn circumstances(
 ) -> Circumstances {
     let operation = object.status.as_ref().and_then(|status| status.operation.as_ref());
     let foreign = operation.filter(|operation| operation.by != context.identity);
+    let present = objects.working_template().and_then(|template| template.spec);
+    let specs = present.zip(build::template(cluster, objects.generation()).spec);
     Circumstances {
+        frees_capacity: specs.is_some_and(|(old, new)| growth::frees_capacity(&old, &new)),
         foreign_step_since: foreign.map(|operation| operation.since.0),
         is_separation_asked: adopt::is_separation_asked(object, objects),
         origin: adopt::origin(cluster, objects),

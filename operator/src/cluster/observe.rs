@@ -168,6 +168,10 @@ fn obstacle(pod: &KubePod, container: Option<&ContainerState>) -> Option<String>
     waiting.or_else(|| unscheduled()?.message.clone())
 }
 
+fn settled_template(set: &StatefulSet) -> Option<PodTemplateSpec> {
+    serde_json::from_str(set.annotations().get(SETTLED_TEMPLATE)?).ok()
+}
+
 pub(super) fn ordinal_of(name: &str) -> Option<Ordinal> {
     name.rsplit_once('-')?.1.parse().ok()
 }
@@ -311,12 +315,16 @@ impl Objects {
                 .map(|claim| Ports::from_labels(claim.annotations()))
                 .collect();
         };
-        let settled = set.annotations().get(SETTLED_TEMPLATE);
-        let settled: Option<PodTemplateSpec> =
-            settled.and_then(|text| serde_json::from_str(text).ok());
+        let settled = settled_template(set);
         let templates = settled.iter().chain([&set.spec.template]);
         let labels = templates.filter_map(|template| template.metadata.as_ref()?.labels.as_ref());
         labels.chain(self.pods.iter().map(KubePod::labels)).map(Ports::from_labels).collect()
+    }
+
+    /// Returns the template that all pods had before the present roll.
+    pub(super) fn working_template(&self) -> Option<PodTemplateSpec> {
+        let set = self.set.as_ref()?;
+        Some(settled_template(set).unwrap_or_else(|| set.spec.template.clone()))
     }
 
     fn pod(&self, pod: &KubePod) -> Option<(Ordinal, Pod)> {

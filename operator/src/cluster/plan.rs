@@ -16,6 +16,7 @@ use k8s_openapi::jiff::{SignedDuration, Timestamp};
 
 pub use super::desired::Wanted;
 use super::evidence::is_data_gone;
+use super::growth::{self, GrowthOrder};
 use super::observed::{
     Claim, Disk, Id, Member, Observed, Ordinal, Pod, Recovery, Restore, Set, quorum,
 };
@@ -23,8 +24,19 @@ use super::step::{Plan, Step, Wait};
 
 /// Chooses the next step for one observation.
 pub fn plan(wanted: &Wanted, observed: &Observed, now: Timestamp) -> Plan {
+    plan_with(wanted, observed, false, now)
+}
+
+/// As [`plan`], with the result of [`growth::frees_capacity`].
+pub(super) fn plan_with(
+    wanted: &Wanted,
+    observed: &Observed,
+    frees_capacity: bool,
+    now: Timestamp,
+) -> Plan {
     let Some(set) = &observed.set else { return create(wanted, observed) };
-    Planner { wanted, observed, set, now }.plan()
+    let order = growth::order(wanted, observed, frees_capacity);
+    Planner { wanted, observed, set, order, now }.plan()
 }
 
 /// Forms a new cluster with one member, or starts the members of existing disks.
@@ -72,6 +84,7 @@ struct Planner<'a> {
     wanted: &'a Wanted,
     observed: &'a Observed,
     set: &'a Set,
+    order: GrowthOrder,
     now: Timestamp,
 }
 
@@ -90,6 +103,7 @@ impl Planner<'_> {
         if !self.observed.has_quorum {
             return self.without_quorum();
         }
+        let (roll, scale_up) = self.roll_and_scale_up();
         let rules = [
             self.end_recovery(),
             self.exited().map(Plan::Wait),
@@ -99,13 +113,32 @@ impl Planner<'_> {
             self.refill(),
             self.remove_lost_voter(),
             self.scale_down(),
-            self.roll(),
+            roll,
             self.delete_leftover_claim(),
-            self.scale_up(),
+            scale_up,
         ];
         let found = || rules.iter().flatten();
         let step = found().find(|plan| matches!(plan, Plan::Do(_)));
         step.or_else(|| found().next()).cloned().unwrap_or(Plan::Settled)
+    }
+
+    /// Returns the plans of both rules, without the plan that [`growth`] holds back.
+    ///
+    /// Once the new pods exist, the quorum gate holds back each running member until those pods have joined.
+    fn roll_and_scale_up(&self) -> (Option<Plan>, Option<Plan>) {
+        let roll = self.roll();
+        let scale_up = self.scale_up();
+        // Only a person removes such a PVC, and the roll must not wait for that.
+        let stays = |claim: &Claim| claim.foreign.is_some() || self.may_be_listed(claim);
+        let mut new = self.set.replicas..self.wanted.replicas;
+        let can_grow = !new.any(|ordinal| self.observed.claims.get(&ordinal).is_some_and(stays));
+        // A member whose PVC was deleted cannot restart, and only new members save its data.
+        let needs_rescue = self.observed.voters().any(|voter| self.is_lost(voter));
+        match self.order {
+            GrowthOrder::GrowFirst if can_grow => (None, scale_up),
+            GrowthOrder::RollFirst if roll.is_some() && !needs_rescue => (roll, None),
+            _ => (roll, scale_up),
+        }
     }
 
     fn hibernate_or_wake(&self) -> Option<Plan> {

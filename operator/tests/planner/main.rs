@@ -6,6 +6,7 @@
 mod bootstrap;
 mod cache;
 mod evidence;
+mod growth;
 mod known_failures;
 mod restore;
 #[path = "../../../tests/src/seeds.rs"]

@@ -4,6 +4,7 @@ mod bootstrap;
 mod cache;
 mod cluster;
 mod faults;
+mod growth;
 mod kubernetes;
 mod restore;
 mod steps;
@@ -25,6 +26,7 @@ use serde_json::json;
 
 pub(crate) use self::bootstrap::Problem;
 pub(crate) use self::cache::Cache;
+pub(crate) use self::growth::Limit;
 
 /// The parts of the cluster object that the model does not change.
 static CLUSTER: LazyLock<Cluster> = LazyLock::new(|| {
@@ -91,6 +93,7 @@ struct SimPod {
     uid: u64,
     template: String,
     created_at: Timestamp,
+    is_scheduled: bool,
     is_running: bool,
     exit_code: Option<i32>,
     /// The code with which the server exits although its data is intact.
@@ -120,6 +123,7 @@ pub(crate) struct World {
     pub(crate) requests: Requests,
     pub(crate) restores: restore::Restores,
     pub(crate) starts: bootstrap::Starts,
+    pub(crate) growth: growth::Growth,
     pub(crate) cluster_id: Option<Id>,
     /// The member that has entries which the others lack.
     pub(crate) newest_log: Option<Ordinal>,
@@ -183,6 +187,7 @@ impl World {
             requests: Requests::default(),
             restores: restore::Restores::default(),
             starts: bootstrap::Starts::default(),
+            growth: growth::Growth::default(),
             cluster_id: None,
             newest_log: None,
             now: Timestamp::UNIX_EPOCH,

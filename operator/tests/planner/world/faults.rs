@@ -146,6 +146,7 @@ impl World {
     pub(crate) fn heal(&mut self) {
         self.return_nodes();
         self.heal_start();
+        self.growth.limit = None;
         self.wanted.hibernated = false;
         self.requests.is_paused = false;
         self.wanted.template = "last:0.2.0".to_owned();

@@ -14,11 +14,13 @@ impl World {
     pub(crate) fn advance(&mut self) {
         self.now += SignedDuration::from_secs(2);
         self.control();
+        self.schedule();
         self.advance_attempt();
         for ordinal in self.pods.keys().copied().collect::<Vec<_>>() {
             let pod = &self.pods[&ordinal];
             let is_starting = pod.created_at == self.now;
             if is_starting
+                || !pod.is_scheduled
                 || pod.is_terminating
                 || pod.node_lost_since.is_some()
                 || pod.template.starts_with("broken")
@@ -50,6 +52,7 @@ impl World {
         for ordinal in 0..set.replicas {
             if self.pods.contains_key(&ordinal)
                 || self.refused_template.as_ref() == Some(&set.template)
+                || self.exceeds_quota(&set.template)
             {
                 continue;
             }
@@ -62,6 +65,7 @@ impl World {
                 uid: self.uid(),
                 template: set.template.clone(),
                 created_at: self.now,
+                is_scheduled: false,
                 is_running: false,
                 exit_code: None,
                 false_exit_code: None,

@@ -20,6 +20,7 @@ impl World {
     /// Takes a step, if its preconditions still hold.
     pub(crate) fn take(&mut self, step: &Step, seen: &Seen) {
         self.check_evidence(step, seen);
+        self.check_outage(step, seen);
         match step {
             Step::StartRestore { snapshot } => self.start_attempt(snapshot),
             Step::RecreateSet => self.recreate_set(seen),
@@ -122,6 +123,7 @@ impl World {
             return;
         };
         pod.is_terminating = true;
+        self.growth.outages += u32::from(had_quorum && !self.has_quorum());
         if serves && had_quorum {
             self.restarted.insert(ordinal);
             assert!(self.restarted.len() <= 1, "two voters are down by our hand: {self:#?}");

@@ -40,6 +40,7 @@ impl World {
         let mut circumstances = Circumstances::default();
         circumstances.is_set_outdated = self.set.is_some() && self.requests.is_resized;
         circumstances.is_separation_asked = self.requests.separates;
+        circumstances.frees_capacity = self.frees_capacity();
         circumstances.replacement = self.replacement();
         circumstances
     }
@@ -55,7 +56,7 @@ impl World {
             disk: evidence::disk(pod.exit_code),
             node_lost_since: self.observed_loss(*ordinal),
             obstacle: None,
-            node: None,
+            node: pod.is_scheduled.then(String::new),
             tag: Some(tag(&pod.template)),
         };
         let claim = |claim: &SimClaim| Claim {
