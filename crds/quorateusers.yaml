@@ -207,6 +207,8 @@ spec:
         - spec
         title: QuorateUser
         type: object
+    selectableFields:
+    - jsonPath: .spec.clusterRef.name
     served: true
     storage: true
     subresources:

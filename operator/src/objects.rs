@@ -8,6 +8,10 @@ use serde::de::DeserializeOwned;
 use crate::api::keys::CLUSTER_LABEL;
 use crate::api::times::AnyTime;
 pub(crate) use crate::owners::{belongs_to, is_orphan, to_apply};
+use crate::values::is_object_name;
+
+/// The field by which the API server selects the users, quotas and schedules of a cluster.
+pub(crate) const CLUSTER_FIELD: &str = "spec.clusterRef.name";
 
 /// The reads of [`Api`], for objects with [any time](crate::api::times). Use these for lists and for objects of others.
 pub(crate) trait Find<K: Clone> {
@@ -42,6 +46,24 @@ impl<K: Resource + Clone + DeserializeOwned> Find<K> for Api<K> {
         params: &ListParams,
     ) -> kube::Result<ObjectList<PartialObjectMeta<K>>> {
         read(self, |url| url.list_metadata(params)).await
+    }
+}
+
+/// Lists the objects that name a cluster, and maybe others, which the caller has to drop.
+///
+/// Kubernetes 1.30 and older CRDs refuse the selector. The list then has all objects of the namespace.
+pub(crate) async fn find_for_cluster<K>(api: &Api<K>, cluster: &str) -> kube::Result<ObjectList<K>>
+where
+    K: Resource + Clone + DeserializeOwned,
+{
+    let all = ListParams::default();
+    // The name in a `clusterRef` may be any text, and must not change the selector.
+    if !is_object_name(cluster) {
+        return api.find_all(&all).await;
+    }
+    match api.find_all(&all.clone().fields(&format!("{CLUSTER_FIELD}={cluster}"))).await {
+        Err(kube::Error::Api(status)) if status.code == 400 => api.find_all(&all).await,
+        result => result,
     }
 }
 

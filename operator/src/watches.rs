@@ -132,7 +132,10 @@ impl Queues {
     fn expire<K: Watched>(&self, targets: &[Target], change: &Change<K>) {
         let (namespace, name) = &change.key;
         let labels = change.object.map(K::labels);
-        let changed = Changed { plural: &K::plural(&()), name, labels };
+        let named =
+            change.wakes.iter().filter(|it| matches!(it.0, Target::Cluster | Target::Quotas));
+        let clusters = &Vec::from_iter(named.map(|(_, cluster)| cluster.as_str()));
+        let changed = Changed { plural: &K::plural(&()), name, labels, clusters };
         targets.iter().for_each(|target| self.of(*target).expire(namespace, &changed));
     }
 
@@ -261,7 +264,7 @@ pub(crate) async fn run(context: &Context, queues: &Queues, stores: Stores) {
         watches.stored(users, Tracker::new(any_change, of_user)).boxed(),
         watches.follow(None, Tracker::new(change_by_user, of_quota)).boxed(),
         watches.metadata::<StatefulSet>(Some(CLUSTER_LABEL), of_child).boxed(),
-        watches.metadata::<Pod>(Some(CLUSTER_LABEL), of_child).boxed(),
+        watches.member_pods().boxed(),
         watches.metadata::<PersistentVolumeClaim>(Some(CLUSTER_LABEL), of_child).boxed(),
         watches.metadata::<Service>(Some(CLUSTER_LABEL), of_child).boxed(),
         watches.metadata::<PodDisruptionBudget>(Some(CLUSTER_LABEL), of_child).boxed(),
@@ -328,6 +331,20 @@ impl Watches<'_> {
     async fn follow<K: Watched>(&self, label: Option<&'static str>, mut tracker: Tracker<K>) {
         let mut events = pin!(events::<K>(self.context, label));
         while let Some(event) = events.next().await {
+            tracker.changes(&event).iter().for_each(|change| self.queues.report(change));
+        }
+    }
+
+    async fn member_pods(&self) {
+        let mut tracker = Tracker::new(any_change, of_child);
+        let mut events = pin!(events::<PartialObjectMeta<Pod>>(self.context, Some(CLUSTER_LABEL)));
+        while let Some(event) = events.next().await {
+            // After a takeover, all clusters wait for their first pass. A pod that changes meanwhile may have failed.
+            if let Event::Apply(pod) | Event::Delete(pod) = &event
+                && let Some(key) = pod.namespace().zip(pod.labels().get(CLUSTER_LABEL).cloned())
+            {
+                self.queues.clusters.hasten_first_pass(&key);
+            }
             tracker.changes(&event).iter().for_each(|change| self.queues.report(change));
         }
     }

@@ -475,6 +475,8 @@ spec:
         x-kubernetes-validations:
         - message: "the names of the backups begin with this name: at most 40 characters"
           rule: size(self.metadata.name) <= 40
+    selectableFields:
+    - jsonPath: .spec.clusterRef.name
     served: true
     storage: true
     subresources:

@@ -177,6 +177,8 @@ spec:
         - spec
         title: QuorateQuota
         type: object
+    selectableFields:
+    - jsonPath: .spec.clusterRef.name
     served: true
     storage: true
     subresources:

@@ -61,7 +61,7 @@ struct Args {
     #[arg(
         long,
         value_delimiter = ',',
-        default_value = "idle,failure,secret,stuck,slow",
+        default_value = "idle,failure,takeover,secret,stuck,slow",
         default_value_if("check", "true", "idle")
     )]
     rows: Vec<Row>,
@@ -100,6 +100,8 @@ enum Row {
     Idle,
     /// The time until the status shows a failed member. With `stuck`, also beside the stuck clusters.
     Failure,
+    /// The cost of a takeover by a new process, and the time until the status shows a failure during the takeover.
+    Takeover,
     /// The time until the operator notices a changed Secret.
     Secret,
     /// Requests of stuck clusters.

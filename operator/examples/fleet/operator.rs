@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use rustix::process::Pid;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
@@ -18,6 +19,9 @@ const METRICS_TIMEOUT: Duration = Duration::from_secs(10);
 /// The figures of all operator processes so far.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Usage {
+    /// The present process. The benchmark takes this ID before it stops that process.
+    pub(crate) pid: Option<Pid>,
+    /// The exits that the benchmark did not ask for.
     pub(crate) exits: u32,
     pub(crate) rss_mib: f64,
     pub(crate) rss_mib_max: f64,
@@ -43,6 +47,7 @@ impl Operator {
     pub(crate) async fn supervise(mut self) -> anyhow::Result<()> {
         loop {
             let mut process = Process::spawn(&mut self.command, &self.log)?;
+            self.usage.lock().pid = Some(Pid::from_child(&process.0));
             let cpu_before = self.usage.lock().cpu;
             while process.0.try_wait()?.is_none() {
                 // A process that is exiting has no figures.
@@ -54,7 +59,8 @@ impl Operator {
                 }
                 tokio::time::sleep(SAMPLE_INTERVAL).await;
             }
-            self.usage.lock().exits += 1;
+            let mut usage = self.usage.lock();
+            usage.exits += u32::from(usage.pid.take().is_some());
         }
     }
 }
@@ -70,11 +76,21 @@ fn sample(pid: u32) -> Option<Usage> {
     let times = stat.rsplit_once(')')?.1.split_whitespace().skip(11).take(2);
     let ticks: u64 = times.filter_map(|field| field.parse::<u64>().ok()).sum();
     let cpu = Duration::from_millis(ticks * 1000 / rustix::param::clock_ticks_per_second());
-    Some(Usage { exits: 0, rss_mib: mib("VmRSS:")?, rss_mib_max: mib("VmHWM:")?, cpu })
+    Some(Usage { pid: None, exits: 0, rss_mib: mib("VmRSS:")?, rss_mib_max: mib("VmHWM:")?, cpu })
 }
 
 /// Returns whether the operator reports that it holds the Lease.
 pub(crate) async fn is_active() -> bool {
+    metrics().await.lines().any(|line| line == "quorate_operator_active 1")
+}
+
+/// Returns the number of clusters that the present process has reconciled.
+pub(crate) async fn count_reconciled() -> usize {
+    metrics().await.lines().filter(|line| line.starts_with("quorate_cluster_available{")).count()
+}
+
+/// Returns an empty page if the operator does not respond.
+async fn metrics() -> String {
     let metrics = async {
         let mut stream = TcpStream::connect(HTTP_ADDRESS).await?;
         stream.write_all(b"GET /metrics HTTP/1.0\r\n\r\n").await?;
@@ -82,6 +98,6 @@ pub(crate) async fn is_active() -> bool {
         stream.read_to_string(&mut page).await?;
         std::io::Result::Ok(page)
     };
-    let Ok(Ok(page)) = tokio::time::timeout(METRICS_TIMEOUT, metrics).await else { return false };
-    page.lines().any(|line| line == "quorate_operator_active 1")
+    let page = tokio::time::timeout(METRICS_TIMEOUT, metrics).await;
+    page.ok().and_then(Result::ok).unwrap_or_default()
 }

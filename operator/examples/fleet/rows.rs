@@ -4,11 +4,12 @@ use std::fmt::Display;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use anyhow::ensure;
+use anyhow::{Context as _, ensure};
 use futures_util::future::try_join_all;
 use k8s_openapi::api::core::v1::Secret;
 use kube::api::DeleteParams;
 use parking_lot::Mutex;
+use rustix::process::{Signal, kill_process};
 use tokio::time::sleep;
 
 use crate::fleet::{ClusterName, Fleet, KEY_SECRET, Scenario};
@@ -79,6 +80,9 @@ impl Benchmark<'_> {
         if has(Row::Failure) {
             self.measure_failures("alone").await?;
         }
+        if has(Row::Takeover) {
+            self.measure_takeover().await?;
+        }
         if has(Row::Secret) {
             self.measure_secrets().await?;
         }
@@ -117,6 +121,7 @@ impl Benchmark<'_> {
         let requests: u32 = self.proxy.counts.lock().values().sum();
         print_row("created at once: operator exits", usage.exits);
         print_row("created at once: peak RSS", format!("{:.0} MiB", usage.rss_mib_max));
+        self.print_counts();
         waited?;
         print_row(
             "created at once: time until all are ready",
@@ -139,6 +144,15 @@ impl Benchmark<'_> {
         .await
     }
 
+    fn print_counts(&self) {
+        if self.args.verbose {
+            for (class, count) in &*self.proxy.counts.lock() {
+                let scenario = class.scenario.map_or("fixed", Scenario::name);
+                eprintln!("{count:>8} {scenario} {:?} {}", class.verb, class.resource);
+            }
+        }
+    }
+
     async fn observe(&self) -> Window {
         self.proxy.counts.lock().clear();
         let cpu_before = self.usage().cpu;
@@ -146,12 +160,7 @@ impl Benchmark<'_> {
         sleep(self.args.times.window).await;
         let counts = self.proxy.counts.lock().clone();
         let minutes = started.elapsed().as_secs_f64() / 60.0;
-        if self.args.verbose {
-            for (class, count) in &counts {
-                let scenario = class.scenario.map_or("fixed", Scenario::name);
-                eprintln!("{count:>8} {scenario} {:?} {}", class.verb, class.resource);
-            }
-        }
+        self.print_counts();
         Window { counts, minutes, cpu: self.usage().cpu - cpu_before }
     }
 
@@ -258,6 +267,31 @@ impl Benchmark<'_> {
         }
         wait_until("the recovery of a member", timeout, async || is_whole()).await?;
         Ok(elapsed)
+    }
+
+    async fn measure_takeover(&self) -> anyhow::Result<()> {
+        let timeout = self.args.times.timeout;
+        let pid = self.usage.lock().pid.take().context("the operator does not run")?;
+        kill_process(pid, Signal::TERM)?;
+        wait_until("a new operator", timeout, async || self.usage().pid.is_some()).await?;
+        self.wait_active().await?;
+
+        // The operator lists the clusters by name, so this one has the last turn.
+        let last = self.idle.iter().max_by_key(|it| it.to_string()).context("no cluster exists")?;
+        let failure = async {
+            sleep(MEMBER_POLL).await;
+            self.fail_member(last, Outage::Crash).await
+        };
+        let all = wait_until("the first pass of each cluster", timeout, async || {
+            // The page grows with the number of clusters.
+            sleep(Duration::from_secs(1)).await;
+            operator::count_reconciled().await >= self.idle.len()
+        });
+        let (failure, all) = tokio::try_join!(failure, all)?;
+        print_row("takeover: time until all clusters are reconciled", format!("{all:.0?}"));
+        print_row("takeover: from a crash after 10 s to the status", format!("{failure:.2?}"));
+        sleep(self.args.times.settle).await;
+        Ok(())
     }
 
     async fn measure_secrets(&self) -> anyhow::Result<()> {

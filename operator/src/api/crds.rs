@@ -6,6 +6,10 @@ use serde_json::{Value, json};
 
 use super::added::{ExtendedBackup, ExtendedCluster, ExtendedSchedule, ExtendedUser};
 use super::quota::QuorateQuota;
+use crate::objects::CLUSTER_FIELD;
+
+/// The kinds that each reconcile of a cluster lists.
+const SELECTED_BY_CLUSTER: [&str; 3] = ["QuorateBackupSchedule", "QuorateUser", "QuorateQuota"];
 
 /// Fields whose parts are described elsewhere: by Kubernetes, or as the settings of the members.
 const LARGE_FIELDS: [&str; 7] = [
@@ -42,6 +46,10 @@ fn definition(crd: CustomResourceDefinition) -> String {
         value["metadata"]["annotations"][key] = json!(text);
     }
     let kind = value["spec"]["names"]["kind"].clone();
+    if SELECTED_BY_CLUSTER.iter().any(|selected| kind == *selected) {
+        let path = format!(".{CLUSTER_FIELD}");
+        value["spec"]["versions"][0]["selectableFields"] = json!([{"jsonPath": path}]);
+    }
     let schema = &mut value["spec"]["versions"][0]["schema"]["openAPIV3Schema"];
     let status = &mut schema["properties"]["status"];
     // Helm and Flux take an object without a status for ready. With this default they wait for the operator.

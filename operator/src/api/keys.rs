@@ -66,6 +66,10 @@ pub(crate) const SERVING_LABEL: &str = "quorate.io/serving";
 pub const SCHEDULE_LABEL: &str = "quorate.io/schedule";
 /// On Jobs: the backup that they verify.
 pub const VERIFIES_LABEL: &str = "quorate.io/verifies";
+/// On Jobs: the schedule whose backup they verify.
+pub(crate) const VERIFIES_FOR_LABEL: &str = "quorate.io/verifies-for";
+/// On Jobs: the cluster whose `bootstrap.fromNewest` they check.
+pub(crate) const FORECASTS_LABEL: &str = "quorate.io/forecasts";
 /// On Jobs: the schedule whose archive they verify.
 pub(crate) const VERIFIES_ARCHIVE_LABEL: &str = "quorate.io/verifies-archive";
 /// On Jobs: the schedule whose target they check.

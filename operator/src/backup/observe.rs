@@ -31,8 +31,8 @@ use crate::api::backup::Target;
 use crate::api::cluster::QuorateCluster;
 use crate::api::encryption::Encryption;
 use crate::api::keys::{
-    ARCHIVER_LABEL, ARCHIVER_PORT, CHECKS_LABEL, COMMON_VERSION, SCHEDULE_LABEL,
-    VERIFIES_ARCHIVE_LABEL, VERIFIES_LABEL, VOLUME_LABEL,
+    ARCHIVER_LABEL, ARCHIVER_PORT, CHECKS_LABEL, COMMON_VERSION, FORECASTS_LABEL, SCHEDULE_LABEL,
+    VERIFIES_ARCHIVE_LABEL, VERIFIES_FOR_LABEL, VERIFIES_LABEL, VOLUME_LABEL,
 };
 use crate::api::metadata::CommonMetadata;
 use crate::objects::Find as _;
@@ -41,6 +41,9 @@ use crate::values::{hash, is_object_name};
 
 const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
 const STATUS_BYTES_MAX: usize = 1 << 20;
+/// The labels of the Jobs that each cluster keeps for a long time. No Job that deletes a backup has one of them.
+const OTHER_JOB_LABELS: [&str; 5] =
+    [SCHEDULE_LABEL, CHECKS_LABEL, VERIFIES_LABEL, VERIFIES_ARCHIVE_LABEL, FORECASTS_LABEL];
 
 impl Outcome {
     /// # Errors
@@ -171,10 +174,15 @@ impl Observer<'_> {
         let own = |label: &str| format!("{label}={}", schedule.name_any());
         let is_running = |job: &Job| end_of(job).is_none();
         let may_have_failed = |job: &Job| end_of(job) != Some("Complete");
+        // The Jobs of release 0.4 do not name their schedule.
+        let unassigned = format!("{VERIFIES_LABEL},!{VERIFIES_FOR_LABEL}");
+        let mut verifications = self.runs(&unassigned, may_have_failed).await?;
+        verifications.extend(self.runs(&own(VERIFIES_FOR_LABEL), may_have_failed).await?);
+        verifications.sort_by_key(|run| run.job.creation_timestamp());
         Ok(Jobs {
             saves: self.runs(&own(SCHEDULE_LABEL), is_running).await?,
             checks: self.runs(&own(CHECKS_LABEL), |_| true).await?,
-            verifications: self.runs(VERIFIES_LABEL, may_have_failed).await?,
+            verifications,
             archive_verifications: self.runs(&own(VERIFIES_ARCHIVE_LABEL), may_have_failed).await?,
             deletions: self.deletions(backups).await?,
         })
@@ -207,7 +215,8 @@ impl Observer<'_> {
         if names.is_empty() {
             return Ok(runs);
         }
-        for found in api.find_all_metadata(&ListParams::default()).await? {
+        let unlabelled = OTHER_JOB_LABELS.map(|label| format!("!{label}")).join(",");
+        for found in api.find_all_metadata(&ListParams::default().labels(&unlabelled)).await? {
             let name = found.name_any();
             if names.contains(&name)
                 && let Some(job) = api.find(&name).await?

@@ -3,6 +3,7 @@
 //! | cause | pass | waits for |
 //! |---|---|---|
 //! | an event, a step or a cached pass's finding, for a cluster that has served | fresh | one of the slots for repairs |
+//! | a change of a member's pod, before the first pass of this process | fresh | one of the slots for repairs |
 //! | any other event, a retry, or the age of the cache | fresh | one of the routine slots |
 //! | the end of a pause | cached | one of the slots for cached passes |
 //!
@@ -76,6 +77,13 @@ pub(crate) struct Limits {
     pub(crate) polling: Option<Polling>,
 }
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum FirstPass {
+    Routine,
+    Urgent,
+    Begun,
+}
+
 /// The state of an object between its passes.
 struct Entry {
     cache: Option<Arc<Cache>>,
@@ -85,6 +93,7 @@ struct Entry {
     retrying_since: Option<Instant>,
     /// Whether the controller has a trigger for which no pass has begun.
     is_woken: bool,
+    first_pass: FirstPass,
     has_stepped: bool,
     has_served: bool,
     is_well: bool,
@@ -101,6 +110,7 @@ impl Default for Entry {
             changed: Instant::now(),
             retrying_since: None,
             is_woken: false,
+            first_pass: FirstPass::Routine,
             has_stepped: false,
             has_served: false,
             is_well: false,
@@ -212,6 +222,15 @@ impl Queue {
         self.with_entry(key, |entry| entry.has_served = true);
     }
 
+    /// Lets the first pass of a cluster go before routine work, once the cluster is woken.
+    pub(crate) fn hasten_first_pass(&self, key: &Key) {
+        self.with_entry(key, |entry| {
+            if entry.first_pass == FirstPass::Routine {
+                entry.first_pass = FirstPass::Urgent;
+            }
+        });
+    }
+
     /// Drops the state of an object that does not exist.
     pub(crate) fn forget(&self, key: &Key) {
         self.entries().remove(key);
@@ -245,6 +264,7 @@ impl Queue {
         self.with_entry(key, |entry| {
             entry.monitor.abort_all();
             entry.is_woken = false;
+            entry.first_pass = FirstPass::Begun;
             entry.cache = Some(cache.clone());
             entry.cache_ends = Instant::now() + jittered(self.limits.cache_age);
         });
@@ -290,7 +310,8 @@ impl Queue {
             loop {
                 let event = woken.notified();
                 let is_urgent = self.with_entry(key, |entry| {
-                    entry.has_served && (has_finding || entry.is_woken || entry.has_stepped)
+                    let has_changed = has_finding || entry.is_woken || entry.has_stepped;
+                    entry.has_served && has_changed || entry.first_pass == FirstPass::Urgent
                 });
                 if is_urgent {
                     return self.repair_slots.acquire().await;

@@ -92,7 +92,10 @@ async fn only_a_change_of_its_objects_costs_requests() {
     ] {
         let labels = [("example.com/app", app), ("kind", "")];
         let labels = labels.map(|(key, value)| (key.to_owned(), value.to_owned())).into();
-        site.queue.expire(namespace, &Changed { plural, name: "save", labels: Some(&labels) });
+        site.queue.expire(
+            namespace,
+            &Changed { plural, name: "save", labels: Some(&labels), clusters: &[] },
+        );
         assert_eq!(
             site.requests(list_own_jobs).await.len(),
             requests,
@@ -101,6 +104,31 @@ async fn only_a_change_of_its_objects_costs_requests() {
     }
     site.queue.wake(&key("demo"));
     assert_eq!(site.requests(list_own_jobs).await, [Method::GET]);
+}
+
+#[tokio::test]
+async fn objects_of_other_clusters_cost_no_requests() {
+    let site = Site::patient();
+    let list = |pass: Pass| async move {
+        let own =
+            ListParams::default().labels("!example.com/other").fields("spec.clusterRef.name=demo");
+        jobs(&pass).list(&own).await?;
+        Ok(POLL)
+    };
+    site.requests(list).await;
+    for (label, cluster, requests) in
+        [("a", "other", 0), ("example.com/other", "demo", 0), ("a", "demo", 1)]
+    {
+        let labels = [(label.to_owned(), String::new())].into();
+        let changed = Changed {
+            plural: "jobs",
+            name: "save",
+            labels: Some(&labels),
+            clusters: &["new", cluster],
+        };
+        site.queue.expire("shop", &changed);
+        assert_eq!(site.requests(list).await.len(), requests, "{label} {cluster}");
+    }
 }
 
 #[tokio::test]
@@ -127,7 +155,8 @@ async fn change_during_a_pass_ends_its_cache() {
     let queue = &site.queue;
     let overtaken = |pass| async move {
         let next = list_own_jobs(pass).await;
-        queue.expire("shop", &Changed { plural: "jobs", name: "save", labels: None });
+        queue
+            .expire("shop", &Changed { plural: "jobs", name: "save", labels: None, clusters: &[] });
         next
     };
     site.requests(overtaken).await;
@@ -180,7 +209,7 @@ async fn repair_passes_a_flood_of_routine_work() {
         std::future::pending().await
     };
     let keys = Vec::from_iter((0..100).map(key));
-    keys.iter().for_each(|key| site.queue.note_serving(key));
+    keys[..90].iter().for_each(|key| site.queue.note_serving(key));
     let mut passes = Box::pin(join_all(keys.iter().map(|key| site.queue.run(key, endless))));
     let mut count = async || {
         for _ in &keys {
@@ -190,8 +219,12 @@ async fn repair_passes_a_flood_of_routine_work() {
         running.load(Ordering::Relaxed)
     };
     assert_eq!(count().await, ROUTINE_SLOTS);
+    site.queue.wake(&key(89));
     site.queue.wake(&key(99));
     assert_eq!(count().await, ROUTINE_SLOTS + 1);
+    site.queue.hasten_first_pass(&key(99));
+    site.queue.wake(&key(99));
+    assert_eq!(count().await, ROUTINE_SLOTS + 2);
     keys.iter().for_each(|key| site.queue.wake(key));
     assert_eq!(count().await, ROUTINE_SLOTS + REPAIR_SLOTS);
 }

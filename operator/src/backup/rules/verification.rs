@@ -11,7 +11,7 @@ use super::cron_jobs::{self, cron_job, placed};
 use super::draft::Draft;
 use crate::api::added::{AddedArchiveStatus, ArchiveVerification, ExtendedBackup};
 use crate::api::cluster::QuorateCluster;
-use crate::api::keys::{VERIFIES_ARCHIVE_LABEL, VERIFIES_LABEL};
+use crate::api::keys::{VERIFIES_ARCHIVE_LABEL, VERIFIES_FOR_LABEL, VERIFIES_LABEL};
 use crate::backup::observed::Run;
 use crate::backup::outcome::end_of;
 use crate::backup::plan::Action;
@@ -32,7 +32,9 @@ pub(super) fn keep_for_backup(
         let job = job::running(cluster, newest.store(), job::verify(location(newest)), 1);
         let name = names::backup_verification(schedule);
         let label = (VERIFIES_LABEL, newest.name_any());
-        let desired = cron_job(schedule, cluster, (&name, &verify.schedule), label, job);
+        let mut desired = cron_job(schedule, cluster, (&name, &verify.schedule), label, job);
+        let labels = &mut desired.spec.job_template.metadata.get_or_insert_default().labels;
+        labels.get_or_insert_default().insert(VERIFIES_FOR_LABEL.to_owned(), schedule.name_any());
         placed(draft, desired, &newest.spec.target)
     });
     cron_jobs::keep(draft, desired, draft.observed.cron_jobs.verifies.as_ref());

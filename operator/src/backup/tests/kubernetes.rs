@@ -101,6 +101,9 @@ impl Kubernetes {
         for term in selector.split_terminator("%2C") {
             objects.retain(|object| match term.split_once("%3D") {
                 Some((label, value)) => object["metadata"]["labels"][label] == value,
+                None if term.starts_with("%21") => {
+                    object["metadata"]["labels"][&term[3..]].is_null()
+                }
                 None => !object["metadata"]["labels"][term].is_null(),
             });
         }

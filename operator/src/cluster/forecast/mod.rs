@@ -6,7 +6,7 @@ mod tests;
 
 use k8s_openapi::api::batch::v1::Job;
 use k8s_openapi::jiff::Timestamp;
-use kube::api::{ListParams, PostParams};
+use kube::api::PostParams;
 use kube::{Api, Client, ResourceExt as _};
 
 use self::rules::{Action, Check, Facts, Forecast};
@@ -17,7 +17,7 @@ use crate::api::bootstrap::RECOVERABLE;
 use crate::api::keys::{AFTER_BACKUPS, TEMPLATE_LABEL};
 use crate::backup::Outcome;
 use crate::backup::volume::join_archiver;
-use crate::objects::{Find as _, belongs_to, delete_exactly, reason};
+use crate::objects::{Find as _, belongs_to, delete_exactly, find_for_cluster, reason};
 
 /// Starts or deletes the Job, and returns the forecast. An error shows in the forecast, and delays no repair.
 ///
@@ -80,7 +80,7 @@ async fn read_check(client: &Client, job: &Job) -> kube::Result<Check> {
 
 async fn read_schedules(client: &Client, cluster: &Cluster) -> kube::Result<Vec<ExtendedSchedule>> {
     let api: Api<ExtendedSchedule> = Api::namespaced(client.clone(), &cluster.namespace);
-    let mut schedules = api.find_all(&ListParams::default()).await?.items;
+    let mut schedules = find_for_cluster(&api, &cluster.name).await?.items;
     schedules.retain(|schedule| schedule.spec.cluster_ref.name == cluster.name);
     Ok(schedules)
 }

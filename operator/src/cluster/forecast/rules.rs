@@ -31,7 +31,7 @@ use crate::api::added::{ExtendedClusterStatus, ExtendedSchedule};
 use crate::api::backup::Target;
 use crate::api::bootstrap::{ForecastReason as Reason, ForecastStatus, FromNewest, RECOVERABLE};
 use crate::api::cluster::QuorateCluster;
-use crate::api::keys::{AFTER_BACKUPS, TEMPLATE_LABEL};
+use crate::api::keys::{AFTER_BACKUPS, FORECASTS_LABEL, TEMPLATE_LABEL};
 use crate::backup::{job, settings};
 use crate::cluster::bootstrap::{self, AttemptState, inert, place};
 use crate::cluster::desired::{Cluster, map};
@@ -161,7 +161,7 @@ impl Facts<'_> {
         spec.backoff_limit = Some(0);
         let mut metadata = self.cluster.metadata(&job_name(self.cluster));
         // The pods of the cluster are selected by their labels.
-        metadata.labels = None;
+        metadata.labels = Some(map(&[(FORECASTS_LABEL, &self.cluster.name)]));
         metadata.annotations =
             Some(map(&[(TEMPLATE_LABEL, &self.settings()), (AFTER_BACKUPS, &self.backups())]));
         Job { metadata, spec: Some(spec), status: None }

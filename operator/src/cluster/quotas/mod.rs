@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{ConfigMap, Pod};
 use k8s_openapi::jiff::Timestamp;
-use kube::api::{ListParams, Patch, PatchParams};
+use kube::api::{Patch, PatchParams};
 use kube::{Api, Client, ResourceExt as _};
 use serde_json::json;
 use tonic::Code;
@@ -31,7 +31,7 @@ use crate::api::quota::{QuorateQuota, QuotaStatus};
 use crate::api::times::AnyTime;
 use crate::cache::Pass;
 use crate::member_client::Members;
-use crate::objects::{Find as _, belongs_to};
+use crate::objects::{Find as _, belongs_to, find_for_cluster};
 use crate::queue::{Key, Next};
 
 /// The pause while a member has an older file.
@@ -125,7 +125,7 @@ async fn list(
     name: &str,
 ) -> kube::Result<Option<Vec<QuorateQuota>>> {
     let api: Api<QuorateQuota> = Api::namespaced(client.clone(), namespace);
-    let mut quotas = match api.find_all(&ListParams::default()).await {
+    let mut quotas = match find_for_cluster(&api, name).await {
         // The CRD is not installed.
         Err(kube::Error::Api(status)) if status.code == 404 => Vec::new(),
         Err(kube::Error::Api(status)) if status.code == 403 => return Ok(None),

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use k8s_openapi::jiff::Timestamp;
-use kube::api::{ListParams, Patch, PatchParams};
+use kube::api::{Patch, PatchParams};
 use kube::runtime::controller::Action;
 use kube::{Api, Client, ResourceExt as _};
 use serde_json::json;
@@ -17,7 +17,7 @@ use crate::api::user::{QuorateUser, UserStatus};
 use crate::cluster::desired::Cluster;
 use crate::cluster::status::condition;
 use crate::context::Context;
-use crate::objects::Find as _;
+use crate::objects::{Find as _, find_for_cluster};
 
 const INTERVAL: Duration = Duration::from_hours(1);
 
@@ -34,7 +34,7 @@ pub(super) enum State {
 /// Returns the users of a cluster, the oldest first. It uses no cache, because a missing user loses its access.
 pub(super) async fn list(client: &Client, cluster: &Cluster) -> kube::Result<Vec<ExtendedUser>> {
     let api: Api<ExtendedUser> = Api::namespaced(client.clone(), &cluster.namespace);
-    let mut users = match api.find_all(&ListParams::default()).await {
+    let mut users = match find_for_cluster(&api, &cluster.name).await {
         // The installed CRDs are those of version 0.1.
         Err(kube::Error::Api(status)) if status.code == 404 => Vec::new(),
         result => result?.items,

@@ -17,6 +17,8 @@
 //!
 //! A missed change therefore only delays a step, until the cache has reached its age limit.
 
+mod scope;
+
 use std::collections::{BTreeMap, HashMap};
 use std::io::{Read as _, Write as _};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -35,24 +37,22 @@ use serde_json::Value;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
+pub(crate) use self::scope::Changed;
+use self::scope::Scope;
 use crate::api::keys::{ARCHIVER_LABEL, CLUSTER_LABEL};
 use crate::context::Context;
 
 /// A poll that takes longer leaves the cached response in use.
 const POLL_TIMEOUT: Duration = Duration::from_secs(5);
+/// The statuses that the API server would repeat. A bad request is one with a field selector that the CRD lacks.
+const LASTING: [StatusCode; 4] =
+    [StatusCode::OK, StatusCode::BAD_REQUEST, StatusCode::FORBIDDEN, StatusCode::NOT_FOUND];
 /// The kinds besides those of `quorate.io` whose objects are all watched.
 const WATCHED: [&str; 2] = ["jobs", "cronjobs"];
 /// The kinds whose objects are watched if they have one of [`WATCHED_LABELS`].
 const WATCHED_WITH_LABEL: [&str; 5] =
     ["statefulsets", "deployments", "services", "poddisruptionbudgets", "networkpolicies"];
 const WATCHED_LABELS: [&str; 2] = [CLUSTER_LABEL, ARCHIVER_LABEL];
-
-/// An object that a watch reports as changed. The labels of an object that vanished unseen are unknown.
-pub(crate) struct Changed<'a> {
-    pub(crate) plural: &'a str,
-    pub(crate) name: &'a str,
-    pub(crate) labels: Option<&'a BTreeMap<String, String>>,
-}
 
 /// The ages at which a cached pass compares a response that no watch covers with the API server's.
 #[derive(Clone, Copy)]
@@ -80,44 +80,21 @@ impl Query {
         })
     }
 
-    /// Returns the plural of a namespaced kind, and the name unless this is a list.
-    fn subject(&self) -> Option<(&str, Option<&str>)> {
-        let mut parts = self.path.split_once("/namespaces/")?.1.split('/').skip(1);
-        Some((parts.next()?, parts.next()))
-    }
-
-    /// Returns the terms of the label selector. The operator only selects by `KEY` and by `KEY=VALUE`.
-    fn selector(&self) -> Vec<(String, Option<&str>)> {
-        let selector = self.parameters.split('&').find_map(|it| it.strip_prefix("labelSelector="));
-        let terms = selector.into_iter().flat_map(|selector| selector.split("%2C"));
-        let terms = terms.map(|it| it.split_once("%3D").map_or((it, None), |(k, v)| (k, Some(v))));
-        terms.map(|(key, value)| (key.replace("%2F", "/"), value)).collect()
-    }
-
-    fn covers(&self, changed: &Changed) -> bool {
-        let is_selected = |labels: &BTreeMap<String, String>| {
-            self.selector().iter().all(|(key, value)| {
-                labels.get(key).is_some_and(|found| value.is_none_or(|value| found == value))
-            })
-        };
-        match self.subject().filter(|(plural, _)| *plural == changed.plural) {
-            Some((_, Some(name))) => name == changed.name,
-            Some((_, None)) => changed.labels.is_none_or(is_selected),
-            None => false,
-        }
+    fn scope(&self) -> Option<Scope> {
+        Scope::of(&self.path, &self.parameters)
     }
 
     /// Returns whether `controller` watches all that could change the response.
     fn is_watched(&self, status: StatusCode, found: &Outline) -> bool {
-        let Some((plural, name)) = self.subject() else { return false };
+        let Some(scope) = self.scope() else { return false };
+        let plural = scope.plural.as_str();
         if plural.starts_with("quorate") || WATCHED.contains(&plural) {
             return true;
         }
-        let is_own = |key: &String| WATCHED_LABELS.contains(&key.as_str());
-        if name.is_none() {
-            return self.selector().iter().any(|(key, _)| is_own(key));
+        if scope.is_list() {
+            return WATCHED_LABELS.iter().any(|label| scope.requires_label(label));
         }
-        let has_label = found.metadata.labels.keys().any(is_own);
+        let has_label = WATCHED_LABELS.iter().any(|it| found.metadata.labels.contains_key(*it));
         WATCHED_WITH_LABEL.contains(&plural) && (has_label || status == StatusCode::NOT_FOUND)
     }
 }
@@ -159,7 +136,7 @@ struct Stored {
 impl Stored {
     /// Returns `None` for a response that says nothing about an object, such as a server error.
     fn new(query: &Query, status: StatusCode, body: &[u8]) -> Option<Self> {
-        if ![StatusCode::OK, StatusCode::FORBIDDEN, StatusCode::NOT_FOUND].contains(&status) {
+        if !LASTING.contains(&status) {
             return None;
         }
         let outline: Outline = serde_json::from_slice(body).unwrap_or_default();
@@ -182,7 +159,7 @@ impl Stored {
     }
 
     fn is_due(&self, query: &Query, polling: Polling) -> bool {
-        let is_secret = query.subject().is_some_and(|(plural, _)| plural == "secrets");
+        let is_secret = query.scope().is_some_and(|scope| scope.plural == "secrets");
         let age_max = if is_secret { polling.secrets } else { polling.others };
         !self.is_watched && self.polled.elapsed() >= age_max
     }
@@ -190,14 +167,19 @@ impl Stored {
 
 /// The responses that one fresh pass got.
 pub(crate) struct Cache {
-    /// A query is here before its request is sent, so that no change passes between the response and its storing.
+    /// A scope is here before its request is sent, so that no change passes between the response and its storing.
+    scopes: Mutex<Vec<Scope>>,
     responses: Mutex<HashMap<Query, Option<Stored>>>,
     is_valid: watch::Sender<bool>,
 }
 
 impl Cache {
     pub(crate) fn new() -> Arc<Self> {
-        Arc::new(Self { responses: Mutex::default(), is_valid: watch::Sender::new(true) })
+        Arc::new(Self {
+            scopes: Mutex::default(),
+            responses: Mutex::default(),
+            is_valid: watch::Sender::new(true),
+        })
     }
 
     pub(crate) fn is_valid(&self) -> bool {
@@ -215,7 +197,11 @@ impl Cache {
 
     /// Returns whether a response may have changed with this object of the same namespace.
     pub(crate) fn covers(&self, changed: &Changed) -> bool {
-        self.responses().keys().any(|query| query.covers(changed))
+        self.scopes().iter().any(|scope| scope.covers(changed))
+    }
+
+    fn scopes(&self) -> MutexGuard<'_, Vec<Scope>> {
+        self.scopes.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn responses(&self) -> MutexGuard<'_, HashMap<Query, Option<Stored>>> {
@@ -280,7 +266,7 @@ impl Route {
     }
 
     async fn read(&self, query: Query, request: Request<Body>) -> kube::Result<Response<Body>> {
-        self.cache.responses().entry(query.clone()).or_default();
+        self.cache.scopes().extend(query.scope());
         let result = self.fetch(request).await;
         match result.as_ref().ok().and_then(|(status, body)| Stored::new(&query, *status, body)) {
             Some(stored) => drop(self.cache.responses().insert(query, Some(stored))),
