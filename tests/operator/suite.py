@@ -54,6 +54,7 @@ from backups import BackupScenarios, complete, scheduled, shows, start  # noqa: 
 from continuous import ContinuousScenarios  # noqa: E402
 from cut_off import CutOffScenarios  # noqa: E402
 from gitops import GitOpsScenarios  # noqa: E402
+from growth import GrowthScenarios  # noqa: E402
 from kube import (  # noqa: E402
     CONTEXT, MANIFESTS, NAMESPACE, TOP, Failure, annotate, apply, check, claims, cluster, conditions, events, follow, get,
     inside, kubectl, patch, pods, ready, reported, rolled, run, uids, until,
@@ -76,7 +77,7 @@ from total_loss import TotalLossScenarios  # noqa: E402
 class Suite(
     BackupScenarios, ContinuousScenarios, GitOpsScenarios, PlatformScenarios, PluginScenarios, RestoreScenarios, SecurityScenarios,
     LabelScenarios, LoginScenarios, QuotaScenarios, SlowDiskScenarios, StatusScenarios, TotalLossScenarios,
-    LaptopScenarios, MistakeScenarios, SuccessorScenarios, CutOffScenarios,
+    LaptopScenarios, MistakeScenarios, SuccessorScenarios, CutOffScenarios, GrowthScenarios,
 ):
     def __init__(self, args):
         self.image, self.lab, self.s3, self.values = args.image, args.lab, args.s3, args.values
@@ -688,13 +689,14 @@ GROUPS = [
     ["helm_wait", "quiet_restart", "memory_limit", "late_time", "vault"],
     ["empty_successor", "old_bootstrap", "resume_successor", "restore_unplaced", "plugin_laptop", "plugin_undo"],
     ["standby", "replaced_disks"],
+    ["grow_first"],
     ["copy"],
     ["lose_everything"],
     # These end the operator or nodes, so nothing else runs meanwhile.
     ["upgrade_operator"], ["kill_operator"], ["drain"], ["cut_followers"], ["lose_node"], ["delete_node"],
     ["lose_archiver"], ["slow_disk"], ["cut_off"], ["quotas"],
     ["static_volume"], ["away"], ["idle"], ["switch"], ["interrupt_rotation"], ["expire"], ["restore_in_place"],
-    ["outdated_status"], ["lose_power"], ["uninstall"],
+    ["fleet"], ["outdated_status"], ["lose_power"], ["uninstall"],
 ]
 SCENARIOS = [name for group in GROUPS for name in group]
 NEED_LAB = [
@@ -702,7 +704,7 @@ NEED_LAB = [
     "plugin_restore", "plugin_loss", "plugin_import", "plugin_console", "plugin_undo",
     "copy", "unreadable_data", "cut_followers", "lose_node", "delete_node", "lose_power", "grow", "static_volume", "away",
     "scrape", "rewind", "wrong_target", "corrupt_chunk", "lose_archiver", "slow_disk", "lose_everything",
-    "corrupt_store", "cut_off",
+    "corrupt_store", "cut_off", "fleet",
 ]
 SHORT = ["install", "create", "refuse", "scale", "roll", "broken_image", "repair", "backup", "users", "rotate", "quota"]
 
