@@ -131,6 +131,25 @@ fn faults_in_a_bucket_are_typed() -> Outcome {
 }
 
 #[test]
+fn target_check_accepts_only_a_missing_snapshot() -> Outcome {
+    let (mut it, bucket) = (Fixture::start(&quorate())?, Bucket::start()?);
+    it.variables = bucket.variables();
+    it.variables.push(("SNAPSHOT_CHECKS_TARGET", "true".to_owned()));
+    assert_faults(
+        &it,
+        &[
+            ("status absent/1.db", None),
+            ("status s3://bucket/absent.db", None),
+            ("status s3://absent/1.db", Some(Fault::MissingTarget)),
+            ("status s3://bucket/absent.db --encrypt", Some(Fault::WrongKey)),
+            ("verify s3://bucket/absent.db", Some(Fault::MissingSnapshot)),
+        ],
+    )?;
+    bucket.is_down.store(true, Ordering::SeqCst);
+    assert_faults(&it, &[("status s3://bucket/absent.db", Some(Fault::Denied))])
+}
+
+#[test]
 fn wrong_key_is_no_defect() -> Outcome {
     let mut it = Fixture::start(&quorate())?;
     it.variables = vec![(VARIABLE, KEY.to_owned())];

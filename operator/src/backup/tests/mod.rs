@@ -202,6 +202,16 @@ async fn missing_bucket_denies_ready_until_it_exists() {
 }
 
 #[tokio::test]
+async fn check_passes_without_a_failed_pod() {
+    let site = Site::new(json!({"continuous": null})).await;
+    let [job] = site.kube.list("jobs").try_into().unwrap();
+    assert_eq!(variable(&job["spec"]["template"], "SNAPSHOT_CHECKS_TARGET")["value"], "true");
+    site.end(job["metadata"]["name"].as_str().unwrap(), 0, r#"{"report":1}"#).await;
+    assert_eq!(site.ready(), json!(["True", "Scheduled"]));
+    assert!(site.kube.list("jobs").is_empty() && site.status()["message"].is_null());
+}
+
+#[tokio::test]
 async fn failed_backup_degrades_and_repeats_the_check() {
     let site = Site::new(json!({"continuous": null})).await;
     site.save("good").await;

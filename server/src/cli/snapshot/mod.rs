@@ -31,7 +31,7 @@ use bytes::Bytes;
 use clap::parser::ValueSource;
 use clap::{Arg, ArgMatches, Command};
 use quorate_proto::input::{self, InputError};
-use quorate_proto::jobs::{OWNER_VARIABLE, Report};
+use quorate_proto::jobs::{Fault, OWNER_VARIABLE, Report};
 
 pub(super) use self::download::Endpoints;
 pub(super) use self::error::CommandError;
@@ -220,6 +220,11 @@ fn refuses_auth() -> bool {
     std::env::var_os("SNAPSHOT_REFUSE_AUTH").is_some_and(|value| value == "true")
 }
 
+/// The operator sets this variable when it asks for an absent snapshot, only to learn whether the target responds.
+fn checks_target() -> bool {
+    std::env::var_os("SNAPSHOT_CHECKS_TARGET").is_some_and(|value| value == "true")
+}
+
 /// Runs `quorate snapshot ...`. If `SNAPSHOT_REPORT` names a file, also writes a [`Report`] to that file.
 ///
 /// # Errors
@@ -268,6 +273,12 @@ fn dispatch(args: &ArgMatches, report: &mut Report) -> Result<(), CommandError> 
             report.auth = report::restored_auth(args);
             Ok(())
         }
+        "status" if checks_target() => match runtime.block_on(read(name, &place, args)) {
+            Err(error) if error.fault() == Fault::MissingSnapshot => {
+                say("The target is reachable.")
+            }
+            result => result,
+        },
         _ => runtime.block_on(read(name, &place, args)),
     }
 }

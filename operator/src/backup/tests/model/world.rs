@@ -218,6 +218,7 @@ impl World {
             _ if self.mishap(12) => Report::failure(Fault::Other, "timeout"),
             "save" => self.save(job, &location, is_released, loses_pod),
             "delete" => self.delete_file(&location),
+            "status" if !is_released => Report::default(),
             "verify" if !location.ends_with(".db") || self.files.contains_key(&location) => {
                 Report::default()
             }
