@@ -9,6 +9,7 @@ use super::step::{Plan, Step, Wait};
 use crate::api::cluster::{ClusterStatus, MemberStatus, Operation};
 use crate::api::keys::CLUSTER_LABEL;
 use crate::api::reasons;
+use crate::values::{bytes, quantity};
 
 /// The phase until all members serve for the first time.
 const CREATING: &str = "Creating";
@@ -19,6 +20,8 @@ const UNREACHABLE: &str = "Unreachable";
 const RESTART_TIME_MAX: SignedDuration = SignedDuration::from_mins(5);
 /// The time in which a new pod usually gets its node and its volume. Until then, an obstacle is named but raises no alarm.
 const SCHEDULING_TIME_MAX: SignedDuration = SignedDuration::from_secs(30);
+/// A volume must hold two state stores of up to twice the quota each, the WAL and a reserve. See `docs/capacity.md#disk`.
+const QUOTAS_PER_VOLUME: u64 = 5;
 
 /// Everything that the status describes.
 pub struct Facts<'a> {
@@ -107,7 +110,7 @@ pub(super) fn status_with(facts: &Facts, old: &ClusterStatus, remarks: &Remarks)
             .into_iter()
             .chain(copied(facts, old))
             .chain(stalled)
-            .chain(remarked(remarks))
+            .chain(remarked(facts.cluster, remarks))
             .map(|(type_, found)| {
                 condition(&old.conditions, facts.generation, type_, found, facts.now)
             })
@@ -125,12 +128,38 @@ fn with_hints(message: String, remarks: &Remarks, members: &[MemberStatus]) -> S
 }
 
 /// Returns the conditions that exist only while they are true, and leave the cluster ready.
-fn remarked(remarks: &Remarks) -> impl Iterator<Item = (&'static str, Found)> + use<> {
+fn remarked(
+    cluster: &Cluster,
+    remarks: &Remarks,
+) -> impl Iterator<Item = (&'static str, Found)> + use<> {
     let out_of_memory = remarks.out_of_memory.clone().map(|kill| ("OOMKilled", kill));
-    let remarks = [("OutOfMemory", out_of_memory), ("SlowDisk", remarks.slow_disk.clone())];
+    let remarks = [
+        ("OutOfMemory", out_of_memory),
+        ("SlowDisk", remarks.slow_disk.clone()),
+        ("SmallStorage", small_storage(cluster)),
+    ];
     remarks.into_iter().filter_map(|(type_, remark)| {
         remark.map(|(reason, message)| (type_, (true, reason, message)))
     })
+}
+
+/// Returns the reason and the message of the condition `SmallStorage`.
+///
+/// Only the spec counts, because `Ready` already names a PVC that has stayed below `storage.size`.
+fn small_storage(cluster: &Cluster) -> Option<(&'static str, String)> {
+    let quota = &cluster.spec.config.quota_bytes;
+    let needed_bytes = bytes(quota)?.saturating_mul(QUOTAS_PER_VOLUME);
+    // A refused size is not the size of the PVCs.
+    if !cluster.mistakes.is_empty() || cluster.storage_bytes >= needed_bytes {
+        return None;
+    }
+    let message = format!(
+        "a PVC of {} can fill up before the data reaches the quota of {}, and writes then fail; raise storage.size to {}",
+        cluster.spec.storage.size.0,
+        quota.0,
+        quantity(needed_bytes.next_multiple_of(1 << 20))
+    );
+    Some(("QuotaMayNotFit", message))
 }
 
 /// Returns whether members restart as planned: pods get a new template, and only the restarted member is missing.
@@ -720,7 +749,9 @@ pub(super) mod tests {
                 [(&without_third_node(), 0), (&without_third_node(), 1), (&joining, 1)]
             {
                 let status = after_ready(&cluster, observed, &plan, minute);
-                let [ready, _, _, degraded] = &status.conditions[..] else { panic!("{status:?}") };
+                let [ready, _, _, degraded, ..] = &status.conditions[..] else {
+                    panic!("{status:?}")
+                };
                 let names_it = |text: &str| text.contains("demo-2 cannot run: 0/2 nodes");
                 assert!(
                     names_it(&ready.message) && !ready.message.contains("restarts"),
@@ -764,6 +795,24 @@ pub(super) mod tests {
         cluster.mistakes.push("a validation error".to_owned());
         let refused = after_ready(&cluster, &Observed::default(), &Plan::Settled, 0);
         assert!(ready(&refused) && refused.is("Stalled"));
+    }
+
+    #[test]
+    fn small_storage_only_adds_a_condition() {
+        let sized = |size: &str, quota: &str| {
+            let mut object = object();
+            object.spec.storage.size.0 = size.to_owned();
+            object.spec.config.quota_bytes.0 = quota.to_owned();
+            after_ready(&validate(&object, Limits::default()), &outdated(), &Plan::Settled, 0)
+        };
+        let mut small = sized("8Gi", "2Gi");
+        assert!(small.is("SmallStorage") && small.is("Ready") && !small.is("Degraded"));
+        let warning = small.conditions.pop().unwrap();
+        assert!(warning.message.ends_with("raise storage.size to 10Gi"), "{warning:?}");
+        assert_eq!(small, sized("10Gi", "2Gi"));
+        for (size, quota) in [("8Gi", "1536Mi"), ("10G", "2G"), ("large", "2Gi"), ("8Gi", "-1")] {
+            assert!(!sized(size, quota).is("SmallStorage"), "{size} for {quota}");
+        }
     }
 
     #[test]

@@ -181,12 +181,15 @@ fn overview(cluster: &ExtendedCluster) -> Vec<Row> {
         state += &format!("; {}", slow_disk.message);
     }
     let sizes = status.members.iter().filter_map(|member| member.db_size);
-    let space = format!(
+    let mut space = format!(
         "{} of a quota of {}, on volumes of {}",
         sizes.max().map_or("an unknown part".to_owned(), size),
         cluster.spec.config.quota_bytes.0,
         cluster.spec.storage.size.0,
     );
+    if let Some(small_storage) = cluster.condition("SmallStorage") {
+        space += &format!("; {}", small_storage.message);
+    }
     let security = &status.security;
     let mut certificates = match &security.not_after {
         None => "none".to_owned(),
