@@ -94,6 +94,17 @@ fn index_links_every_page() {
 }
 
 #[test]
+fn pages_for_users_link_no_rust_file() {
+    let is_for_users =
+        |path: &&String| *path != "docs/architecture.md" && !path.starts_with("docs/contributing/");
+    for path in files("docs/*.md").iter().filter(is_for_users) {
+        for link in Page::parse(&read(path)).links {
+            assert!(!link.ends_with(".rs"), "{path} links to {link}; give the fact in place");
+        }
+    }
+}
+
+#[test]
 fn manual_stays_short() {
     let pages = files("docs/*.md").into_iter().chain(["README.md".to_owned()]).map(read);
     let written = pages.filter(|page| !page.contains("<!-- Generated from here on"));
