@@ -14,10 +14,19 @@ use quorate_operator::api::cluster::{Image, PullPolicy};
 use quorate_operator::context::Context;
 use quorate_operator::lease::WorkLease;
 use quorate_operator::{api, controller, metrics, rights, telemetry};
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 use tracing_subscriber::util::SubscriberInitExt as _;
+
+/// Reconciles mostly build and drop JSON trees. The allocator of glibc needs a quarter of their CPU time.
+#[cfg(target_os = "linux")]
+#[global_allocator]
+static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
+
+/// Each thread keeps a stack and an arena. Without this limit, the operator would need more memory on a larger node.
+const THREADS_MAX: usize = 4;
 
 /// Without optimization, a reconcile that recreates a StatefulSet exceeds the default of 2 MiB. Unused pages cost nothing.
 const STACK_BYTES: usize = 8 << 20;
@@ -86,7 +95,9 @@ fn parse_policy(text: &str) -> Result<PullPolicy, serde_json::Error> {
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     match Args::parse().command {
         Command::Run(args) => {
+            let cores = std::thread::available_parallelism().map_or(1, usize::from);
             let mut runtime = tokio::runtime::Builder::new_multi_thread();
+            runtime.worker_threads(cores.min(THREADS_MAX));
             runtime.thread_stack_size(STACK_BYTES).enable_all().build()?.block_on(run(*args))
         }
         Command::Crds { directory } => write_crds(&directory),
@@ -100,12 +111,21 @@ fn write_crds(directory: &Path) -> Result<(), Box<dyn std::error::Error>> {
     Ok(())
 }
 
+/// The operator keeps a connection to each member. A soft limit of 1,024 open files would end near 300 clusters.
+fn raise_file_limit() {
+    let files = getrlimit(Resource::Nofile);
+    if let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: files.maximum, ..files }) {
+        tracing::warn!(%error, limit = files.current, "the operator cannot raise its limit of open files");
+    }
+}
+
 async fn run(args: RunArgs) -> Result<(), Box<dyn std::error::Error>> {
     let traces = match args.traces_endpoint.as_deref().filter(|endpoint| !endpoint.is_empty()) {
         Some(endpoint) => Some(telemetry::traces_to(endpoint)?),
         None => None,
     };
     telemetry::subscriber(traces.as_ref()).init();
+    raise_file_limit();
     let client = kubeconfig::connect().await?;
     let pull_secrets = args.member_pull_secrets.into_iter().filter(|name| !name.is_empty());
     let started = k8s_openapi::jiff::Timestamp::now().as_millisecond();

@@ -101,6 +101,9 @@ impl ControlPlane {
         api_server.args(["--tls-cert-file=tls.crt", "--service-account-key-file=tls.crt"]);
         api_server.arg("--tls-private-key-file=tls.key");
         api_server.arg("--service-account-signing-key-file=tls.key");
+        // Fewer garbage collections leave more CPU time to the operator.
+        etcd.env("GOGC", "400");
+        api_server.env("GOGC", "400").env("GOMEMLIMIT", "8GiB");
         let processes = [
             Process::spawn(&mut etcd, &logs.join("etcd.log"))?,
             Process::spawn(&mut api_server, &logs.join("kube-apiserver.log"))?,

@@ -117,7 +117,7 @@ fn seconds(text: &str) -> Result<Duration, std::num::ParseIntError> {
 fn main() -> anyhow::Result<()> {
     let args = Args::parse();
     control_plane::isolate_network()?;
-    // The operator has a connection to each member.
+    // Each stand-in member has a connection from the operator.
     let files = getrlimit(Resource::Nofile);
     setrlimit(Resource::Nofile, Rlimit { current: files.maximum, ..files })?;
 

@@ -36,7 +36,9 @@ pub(crate) struct Operator {
 
 impl Operator {
     pub(crate) fn new(binary: &Path, kubeconfig: &Path, logs: &Path) -> anyhow::Result<Self> {
-        let mut command = tool(&binary.canonicalize()?, logs);
+        // The operator has to raise this soft limit, which even a few clusters exceed.
+        let mut command = tool(Path::new("prlimit"), logs);
+        command.arg("--nofile=32:").arg(binary.canonicalize()?);
         command.env("KUBECONFIG", kubeconfig);
         command.args(["run", "--member-image", concat!("quorate:", env!("CARGO_PKG_VERSION"))]);
         command.args(["--pod-namespace", OPERATOR_NAMESPACE, "--http-address", HTTP_ADDRESS]);

@@ -2,14 +2,28 @@
 //!
 //! Kubernetes starts the runs, by default in a time zone that the operator does not know. The gap does not depend on it.
 
+use std::collections::BTreeMap;
+use std::sync::{Mutex, PoisonError};
+
 use chrono::{NaiveDate, NaiveDateTime};
 use croner::parser::CronParser;
 
 /// Covers all weekdays and month lengths, and two leap days.
 const DAYS: i64 = 5 * 366;
+const KNOWN_GAPS_MAX: usize = 4096;
 
 /// Returns seconds, without changes of daylight saving time. `None` means an unknown syntax, or a date like 30 February.
 pub(super) fn longest_gap_s(schedule: &str) -> Option<i64> {
+    // A search takes milliseconds, and each pass of each schedule needs five gaps.
+    static KNOWN: Mutex<BTreeMap<String, Option<i64>>> = Mutex::new(BTreeMap::new());
+    let mut known = KNOWN.lock().unwrap_or_else(PoisonError::into_inner);
+    if known.len() >= KNOWN_GAPS_MAX {
+        known.clear();
+    }
+    *known.entry(schedule.to_owned()).or_insert_with(|| search_gap_s(schedule))
+}
+
+fn search_gap_s(schedule: &str) -> Option<i64> {
     if let Some(interval) = schedule.strip_prefix("@every ") {
         return crate::values::duration(interval)?.as_secs().try_into().ok();
     }

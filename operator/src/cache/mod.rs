@@ -33,6 +33,7 @@ use http::{HeaderValue, Method, Request, Response, StatusCode};
 use kube::Client;
 use kube::client::Body;
 use serde::Deserialize;
+use serde::de::IgnoredAny;
 use serde_json::Value;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -124,6 +125,22 @@ impl Outline {
     }
 }
 
+/// Empties each `managedFields` in compact JSON. They are half of an object, and no reconcile reads them.
+///
+/// A JSON string cannot contain the key, because its quotes would be escaped there.
+fn without_managed_fields(mut json: &str) -> Option<String> {
+    const START: &str = "\"managedFields\":[";
+    let mut kept = String::new();
+    while let Some(at) = json.find(START) {
+        let (before, rest) = json.split_at(at + START.len() - 1);
+        let mut values = serde_json::Deserializer::from_str(rest).into_iter::<IgnoredAny>();
+        values.next()?.ok()?;
+        kept.extend([before, "[]"]);
+        json = &rest[values.byte_offset()..];
+    }
+    Some(kept + json)
+}
+
 #[derive(Clone)]
 struct Stored {
     status: StatusCode,
@@ -139,9 +156,10 @@ impl Stored {
         if !LASTING.contains(&status) {
             return None;
         }
-        let outline: Outline = serde_json::from_slice(body).unwrap_or_default();
+        let body = without_managed_fields(str::from_utf8(body).ok()?)?;
+        let outline: Outline = serde_json::from_str(&body).unwrap_or_default();
         let mut encoder = DeflateEncoder::new(Vec::new(), Compression::fast());
-        encoder.write_all(body).ok()?;
+        encoder.write_all(body.as_bytes()).ok()?;
         Some(Self {
             status,
             deflated: encoder.finish().ok()?.into(),
@@ -266,6 +284,9 @@ impl Route {
     }
 
     async fn read(&self, query: Query, request: Request<Body>) -> kube::Result<Response<Body>> {
+        if !self.cache.is_valid() {
+            return self.server.send(request).await;
+        }
         self.cache.scopes().extend(query.scope());
         let result = self.fetch(request).await;
         match result.as_ref().ok().and_then(|(status, body)| Stored::new(&query, *status, body)) {
@@ -365,5 +386,25 @@ impl Pass {
     /// Lets a cached pass write a status. The caller has checked that only measured figures have changed there.
     pub(crate) fn allow_figures(&self) {
         self.route.iter().for_each(|route| route.allows_figures.store(true, Ordering::Relaxed));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn cache_drops_only_managed_fields() {
+        let list = |fields: Value| {
+            let annotations = json!({"managedFields": "[1]", "copy": r#"{"managedFields":[2]}"#});
+            let item = json!({"metadata": {"annotations": annotations, "managedFields": fields, "name": "é"}});
+            json!({"items": [item, item]}).to_string()
+        };
+        let stored =
+            without_managed_fields(&list(json!([{"manager": "]", "fieldsV1": {"f:a": []}}])));
+        assert_eq!(stored, Some(list(json!([]))));
+        assert_eq!(without_managed_fields(r#"{"managedFields":[{"#), None);
     }
 }
