@@ -75,14 +75,17 @@ def is_rolled_out(deployment):
 
 class GrowthScenarios:
     def grow_first(self):
-        """One change of replicas and settings restarts the first member only after three members vote."""
-        changes = {"sprout": {"config": {"logLevel": "warn"}}, "sprout-tls": {"tls": TLS | {"peers": None, "allowPlaintext": True}}}
-        for name, change in changes.items():
-            with self.cluster(name, replicas=1, tls={"peers": "Disabled"}), self.writes(name):
-                roll(name, change | {"replicas": 3})
+        """With one change of replicas and settings, the first member restarts last, unless new members need its restart."""
+        for name, change, votes in [
+            ("sprout", {"config": {"logLevel": "warn"}}, 2),
+            ("sprout-tls", {"tls": TLS | {"peers": None, "allowPlaintext": True}}, 0),
+        ]:
+            with self.cluster(name, replicas=1, tls={"peers": "Disabled"}, commonMetadata={"labels": {"team": "a"}}):
+                with self.writes(name) if votes else contextlib.nullcontext():
+                    roll(name, change | {"replicas": 3})
                 notes = [note for _, note in events(name)]
                 before = notes[: notes.index("restart member 0")]
-                check(sum(note.startswith("let member") for note in before) == 2, f"the first member restarted early: {notes}")
+                check(sum(note.startswith("let member") for note in before) == votes, f"the order is wrong: {notes}")
 
     def fleet(self):
         """Thirty clusters of production.yaml start at once, cost ten requests a minute, and restart few archivers at a time."""

@@ -39,8 +39,8 @@ pub struct Circumstances {
     pub is_separation_asked: bool,
     /// The other namespace in which the members last ran, according to the objects.
     pub origin: Option<String>,
-    /// Whether the desired pods claim less than the present ones, which may then keep new pods from running.
-    pub frees_capacity: bool,
+    /// Whether new members could not join, or not as desired, before the present members have restarted.
+    pub must_roll_first: bool,
     pub replacement: Replacement,
 }
 
@@ -121,7 +121,7 @@ fn for_members(
     if circumstances.is_separation_asked && observed.copied_from.is_some() && !is_recovered {
         wanted.recover = observed.cluster_id;
     }
-    let plan = plan_with(&wanted, observed, circumstances.frees_capacity, now);
+    let plan = plan_with(&wanted, observed, circumstances.must_roll_first, now);
     match (plan, circumstances.origin.clone()) {
         (Plan::Wait(Wait::ForeignClaims { uid }), Some(from)) => {
             Plan::Wait(Wait::CopiedClaims { uid, from })

@@ -352,21 +352,30 @@ fn job_error(cluster: &Cluster) -> Option<String> {
 /// Collects the facts of a decision that the objects have.
 fn circumstances(
     context: &Context,
-    object: &QuorateCluster,
+    object: &ExtendedCluster,
     cluster: &Cluster,
     objects: &Objects,
 ) -> Circumstances {
     let operation = object.status.as_ref().and_then(|status| status.operation.as_ref());
     let foreign = operation.filter(|operation| operation.by != context.identity);
-    let present = objects.working_template().and_then(|template| template.spec);
-    let specs = present.zip(build::template(cluster, objects.generation()).spec);
     Circumstances {
-        frees_capacity: specs.is_some_and(|(old, new)| growth::frees_capacity(&old, &new)),
+        must_roll_first: must_roll_first(object, cluster, objects),
         foreign_step_since: foreign.map(|operation| operation.since.0),
         is_separation_asked: adopt::is_separation_asked(object, objects),
         origin: adopt::origin(cluster, objects),
         ..Circumstances::default()
     }
+}
+
+/// [`growth`] explains each reason.
+fn must_roll_first(object: &ExtendedCluster, cluster: &Cluster, objects: &Objects) -> bool {
+    let common = &object.added.spec.common_metadata;
+    let desired = common.added_to(&build::template(cluster, objects.generation()));
+    let is_obstructed =
+        objects.working_template().is_some_and(|old| growth::is_obstructed(&old, &desired));
+    is_obstructed
+        || recreate::is_outdated(cluster, common, objects)
+        || objects.out_of_memory().is_some()
 }
 
 /// Only a roll and a switch of peer TLS depend on the connections between members.

@@ -27,15 +27,15 @@ pub fn plan(wanted: &Wanted, observed: &Observed, now: Timestamp) -> Plan {
     plan_with(wanted, observed, false, now)
 }
 
-/// As [`plan`], with the result of [`growth::frees_capacity`].
+/// As [`plan`], for a cluster that may have to roll before it can [grow](growth).
 pub(super) fn plan_with(
     wanted: &Wanted,
     observed: &Observed,
-    frees_capacity: bool,
+    must_roll_first: bool,
     now: Timestamp,
 ) -> Plan {
     let Some(set) = &observed.set else { return create(wanted, observed) };
-    let order = growth::order(wanted, observed, frees_capacity);
+    let order = growth::order(wanted, observed, must_roll_first);
     Planner { wanted, observed, set, order, now }.plan()
 }
 
@@ -135,7 +135,11 @@ impl Planner<'_> {
         // A member whose PVC was deleted cannot restart, and only new members save its data.
         let needs_rescue = self.observed.voters().any(|voter| self.is_lost(voter));
         match self.order {
-            GrowthOrder::GrowFirst if can_grow => (None, scale_up),
+            GrowthOrder::GrowFirst if can_grow => {
+                let starts_pods = matches!(scale_up, Some(Plan::Do(_)));
+                let offer = self.next_template().filter(|_| starts_pods && !self.wanted.is_refused);
+                (offer.map(Plan::Do), scale_up)
+            }
             GrowthOrder::RollFirst if roll.is_some() && !needs_rescue => (roll, None),
             _ => (roll, scale_up),
         }

@@ -26,7 +26,18 @@ fn purpose(cluster: &Cluster, common: &CommonMetadata) -> String {
     if common.is_empty() { purpose } else { format!("{purpose} {}", hash(&json!(common))) }
 }
 
-/// Returns whether the next PVC would get an outdated size, owner or `commonMetadata`, and the StatefulSet can be recreated now.
+/// Returns whether the next PVC would get an outdated size, owner or `commonMetadata`.
+pub(super) fn is_outdated(cluster: &Cluster, common: &CommonMetadata, objects: &Objects) -> bool {
+    let Some((set, claim)) = objects.set.as_ref().zip(objects.claim_template()) else {
+        return false;
+    };
+    let is_matching = requested_bytes(claim) == Some(cluster.storage_bytes)
+        && claim.labels().get(CLUSTER_UID_LABEL) == Some(&cluster.uid)
+        && common.patch(&claim.metadata).is_none();
+    !is_matching && set.annotations().get(PURPOSE) != Some(&purpose(cluster, common))
+}
+
+/// Returns whether the StatefulSet [is outdated](is_outdated), and can be recreated now.
 ///
 /// # Errors
 /// The API server would refuse the step, which therefore must not hold up other steps.
@@ -37,17 +48,12 @@ pub(super) async fn is_due(
     objects: &Objects,
     observed: &Observed,
 ) -> Result<bool, String> {
-    let Some((set, claim)) = objects.set.as_ref().zip(objects.claim_template()) else {
+    let Some(set) = objects.set.as_ref().filter(|_| is_outdated(cluster, common, objects)) else {
         return Ok(false);
     };
-    let is_matching = requested_bytes(claim) == Some(cluster.storage_bytes)
-        && claim.labels().get(CLUSTER_UID_LABEL) == Some(&cluster.uid)
-        && common.patch(&claim.metadata).is_none();
-    let is_current =
-        is_matching || set.annotations().get(PURPOSE) == Some(&purpose(cluster, common));
     // This only spares the dry runs. The decision checks it too.
     let is_safe = may_recreate_set(&cluster.wanted, observed);
-    if is_current || !is_safe || set.metadata.deletion_timestamp.is_some() {
+    if !is_safe || set.metadata.deletion_timestamp.is_some() {
         return Ok(false);
     }
     let api: Api<StatefulSet> = Api::namespaced(client.clone(), &cluster.namespace);

@@ -43,10 +43,10 @@ fn small_cluster_grows_before_it_rolls() {
 }
 
 #[test]
-fn growth_with_an_upgrade_has_no_outage() {
+fn growth_to_any_size_has_no_outage() {
     for from in 1..=4 {
         for to in 3.max(from + 1)..=9 {
-            let mut world = applied(from, "old:0.1.0", to, "new:0.2.0");
+            let mut world = applied(from, "old", to, "new");
             steps(&mut world);
             assert_eq!(world.growth.outages, 0, "{from} to {to}");
         }
@@ -92,7 +92,7 @@ fn broken_template_restarts_no_needed_member() {
             let mut world = applied(from, "old", 3, "broken");
             world.growth.unschedulable = (!can_old_start).then(|| "old".to_owned());
             steps_until_stuck(&mut world);
-            assert_eq!(world.serving(), if can_old_start { 2 } else { from as usize });
+            assert_eq!(world.serving(), from as usize);
             world.wanted.template = "corrected".to_owned();
             steps(&mut world);
             assert_eq!(world.growth.outages, 0, "{from} {can_old_start}");

@@ -161,7 +161,9 @@ impl Facts<'_> {
         spec.backoff_limit = Some(0);
         let mut metadata = self.cluster.metadata(&job_name(self.cluster));
         // The pods of the cluster are selected by their labels.
-        metadata.labels = Some(map(&[(FORECASTS_LABEL, &self.cluster.name)]));
+        metadata.labels = spec.template.metadata.as_ref().and_then(|pod| pod.labels.clone());
+        let labels = metadata.labels.get_or_insert_default();
+        labels.insert(FORECASTS_LABEL.to_owned(), self.cluster.name.clone());
         metadata.annotations =
             Some(map(&[(TEMPLATE_LABEL, &self.settings()), (AFTER_BACKUPS, &self.backups())]));
         Job { metadata, spec: Some(spec), status: None }

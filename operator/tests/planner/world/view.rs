@@ -40,7 +40,7 @@ impl World {
         let mut circumstances = Circumstances::default();
         circumstances.is_set_outdated = self.set.is_some() && self.requests.is_resized;
         circumstances.is_separation_asked = self.requests.separates;
-        circumstances.frees_capacity = self.frees_capacity();
+        circumstances.must_roll_first = self.frees_capacity();
         circumstances.replacement = self.replacement();
         circumstances
     }
