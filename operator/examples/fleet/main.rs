@@ -48,9 +48,9 @@ struct Args {
     /// Fails if an idle cluster costs more than 10 requests a minute, or if the operator exits. Takes three minutes.
     #[arg(long)]
     check: bool,
-    /// The number of healthy clusters.
-    #[arg(long, default_value_t = 10, default_value_if("check", "true", "3"), value_parser = value_parser!(u32).range(1..=5000))]
-    clusters: u32,
+    /// The numbers of healthy clusters, rising and separated by commas. Only `idle` is measured before the last number.
+    #[arg(long, value_delimiter = ',', default_value = "10", default_value_if("check", "true", "3"), value_parser = value_parser!(u32).range(1..=5000))]
+    clusters: Vec<u32>,
     /// The number of further clusters for the row `stuck`: a third each is unreachable, unschedulable and in doubt.
     #[arg(long, default_value_t = 100, value_parser = value_parser!(u32).range(3..=1000))]
     stuck: u32,
@@ -116,6 +116,7 @@ fn seconds(text: &str) -> Result<Duration, std::num::ParseIntError> {
 
 fn main() -> anyhow::Result<()> {
     let args = Args::parse();
+    ensure!(args.clusters.is_sorted_by(|a, b| a < b), "the numbers of --clusters must rise");
     control_plane::isolate_network()?;
     // Each stand-in member has a connection from the operator.
     let files = getrlimit(Resource::Nofile);
@@ -155,7 +156,8 @@ async fn run(args: &Args, directory: &Path, logs: &Path) -> anyhow::Result<()> {
         workloads: &workloads,
         proxy: proxy.clone(),
         usage: operator.usage.clone(),
-        idle: Scenario::Idle.clusters(args.clusters, args.one_namespace),
+        idle: Scenario::Idle
+            .clusters(args.clusters.last().copied().unwrap_or_default(), args.one_namespace),
     };
     // Only the benchmark ends without an error.
     tokio::select! {

@@ -69,14 +69,18 @@ impl Benchmark<'_> {
     pub(crate) async fn run(&self) -> anyhow::Result<()> {
         let has = |row| self.args.rows.contains(&row);
         self.wait_active().await?;
-        println!("| | {} clusters |\n|---|---|", self.args.clusters);
         let empty = self.usage();
-        self.create().await?;
-        self.wait_for_last_job().await?;
-
-        if has(Row::Idle) {
-            self.measure_idle(empty).await?;
+        let mut created = 0;
+        for &count in &self.args.clusters {
+            println!("\n| | {count} clusters |\n|---|---|");
+            self.create(&self.idle[created..count as usize]).await?;
+            created = count as usize;
+            self.wait_for_last_job().await?;
+            if has(Row::Idle) {
+                self.measure_idle(count, empty).await?;
+            }
         }
+
         if has(Row::Failure) {
             self.measure_failures("alone").await?;
         }
@@ -113,10 +117,11 @@ impl Benchmark<'_> {
         wait_until("the start of the operator", self.args.times.timeout, operator::is_active).await
     }
 
-    async fn create(&self) -> anyhow::Result<()> {
+    async fn create(&self, clusters: &[ClusterName]) -> anyhow::Result<()> {
+        self.proxy.counts.lock().clear();
         let started = Instant::now();
-        self.fleet.create(&self.idle).await?;
-        let waited = self.fleet.wait_ready(&self.idle, self.args.times.timeout).await;
+        self.fleet.create(clusters).await?;
+        let waited = self.fleet.wait_ready(clusters, self.args.times.timeout).await;
         let usage = self.usage();
         let requests: u32 = self.proxy.counts.lock().values().sum();
         print_row("created at once: operator exits", usage.exits);
@@ -127,7 +132,10 @@ impl Benchmark<'_> {
             "created at once: time until all are ready",
             format!("{:.0?}", started.elapsed()),
         );
-        print_row("created at once: requests for each cluster", requests / self.args.clusters);
+        print_row(
+            "created at once: all requests, for each new cluster",
+            requests as usize / clusters.len(),
+        );
         Ok(())
     }
 
@@ -165,14 +173,12 @@ impl Benchmark<'_> {
     }
 
     /// `empty` is the usage of the operator without clusters.
-    async fn measure_idle(&self, empty: Usage) -> anyhow::Result<()> {
+    async fn measure_idle(&self, count: u32, empty: Usage) -> anyhow::Result<()> {
+        let names = &self.idle[..count as usize];
         let window = self.observe().await;
-        let clusters = f64::from(self.args.clusters);
+        let clusters = f64::from(count);
         let idle = Some(Scenario::Idle);
-        print_row(
-            "requests a minute for each idle cluster",
-            window.describe(idle, self.args.clusters),
-        );
+        print_row("requests a minute for each idle cluster", window.describe(idle, count));
         print_row("requests a minute for the operator itself", window.describe(None, 1));
         let rss_mib = self.usage().rss_mib;
         print_row("RSS without clusters", format!("{:.0} MiB", empty.rss_mib));
@@ -181,11 +187,11 @@ impl Benchmark<'_> {
         print_row("CPU time a minute for each idle cluster", format!("{cpu_ms:.1} ms"));
 
         // A cluster that has stopped working would make the figures meaningless.
-        print_row("clusters that are still ready", self.fleet.count_ready(&self.idle));
+        print_row("clusters that are still ready", self.fleet.count_ready(names));
         if !self.args.check {
             return Ok(());
         }
-        self.fleet.wait_ready(&self.idle, Duration::ZERO).await?;
+        self.fleet.wait_ready(names, Duration::ZERO).await?;
         let requests = window.rate(idle, None) / clusters;
         ensure!(
             requests <= IDLE_REQUESTS_MAX,
