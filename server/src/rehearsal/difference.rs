@@ -146,7 +146,7 @@ pub(super) fn find(
     }
     let mut visible = Vec::new();
     store.view.read().index().visible_rows(None, usize::MAX, revision, &mut visible);
-    Ok(match visible.is_empty() {
+    Ok(match visible.is_empty() && store.bump_row.is_none() {
         true => Difference {
             listed: Some("HashKV"),
             ..Difference::of_hashes(revision, "the revision has no key")
@@ -222,7 +222,7 @@ fn first_unequal_row(
     }
 }
 
-fn compaction(image: &Image, name: &[u8]) -> Result<i64, EtcdError> {
+pub(super) fn compaction(image: &Image, name: &[u8]) -> Result<i64, EtcdError> {
     let revision = read_value(image, "meta", name)?.and_then(|value| RowKey::decode(&value));
     Ok(revision.map_or(-1, |key| key.revision().main))
 }

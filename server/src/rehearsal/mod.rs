@@ -12,10 +12,12 @@
 //! - `source` makes the requests to etcd.
 //! - `scratch` has the private directory, and the store in that directory.
 //! - `attempt` replays the WAL, and decides which hashes are comparable.
+//! - `bump` hashes like an etcd that was restored with `--bump-revision`.
 //! - `difference` names the row behind unequal hashes.
 //! - `report` has the result.
 
 mod attempt;
+mod bump;
 mod difference;
 mod report;
 mod scratch;
@@ -244,6 +246,11 @@ impl<'a> Rehearsal<'a> {
             needed_bytes: forecast.needed_bytes,
             seconds: converting.elapsed().as_secs_f64(),
         });
+        if store.bump_row.is_some() {
+            let warning = "etcd was once restored with --bump-revision, so `endpoint hashkv` will print another hash \
+                           for the same keys after a migration";
+            self.report.warn(warning.to_owned());
+        }
         std::fs::remove_file(&path).map_err(Stop::scratch(&path))?;
         say(&format!("Following the WAL from revision {}.", store.revision()));
         Ok((store, wal))

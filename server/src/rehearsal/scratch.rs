@@ -11,6 +11,7 @@ use std::sync::Arc;
 use rustix::fs::{FlockOperation, flock};
 use tempfile::TempDir;
 
+use super::bump::BumpRow;
 use super::{Plan, Stop};
 use crate::backup::{MigrateError, convert, used_bytes};
 use crate::mvcc::Limits;
@@ -142,6 +143,7 @@ pub(super) struct ScratchStore {
     pub(super) view: Arc<View>,
     pub(super) rows: StoreReader,
     pub(super) applied_index: u64,
+    pub(super) bump_row: Option<BumpRow>,
     flusher: Flusher,
     /// A flush follows after so many bytes of rows. With a quarter of the cache, redb writes each page once.
     flush_bytes: u64,
@@ -179,6 +181,7 @@ impl ScratchStore {
             machine: recovered.replica.stored.machine,
             rows: recovered.store.reader(),
             applied_index: recovered.report.applied_index,
+            bump_row: BumpRow::find(&etcd.image)?,
             flusher: Flusher::new((setup.fs, options), recovered.store, view.clone(), 0),
             view,
             flush_bytes: cache_bytes / 4,
@@ -224,6 +227,9 @@ impl ScratchStore {
 
     /// Returns the hash at `revision`. A compaction at that revision may lead to an earlier compact revision.
     pub(super) fn hash(&self, revision: i64) -> Result<HashResult, Stop> {
+        if let Some(bump_row) = self.bump_row {
+            return bump_row.hash_with(self, revision);
+        }
         // By its number, the revision of a compaction has the hash from before that compaction.
         let is_just_compacted = self.view.revisions() == (revision, revision);
         let mut read =

@@ -1,5 +1,6 @@
 //! `quorate migrate rehearse` beside a running etcd. `.ci/full rehearse` repeats these tests with etcd 3.5 and 3.6.
 
+mod bumped;
 mod following;
 mod verdicts;
 
@@ -22,6 +23,7 @@ use super::{Outcome, quorate};
 
 /// Makes a rehearsal compare as often as possible.
 const OFTEN: &str = "--hash-interval=50ms";
+const QUICK_ELECTION: &[&str] = &["--heartbeat-interval=20", "--election-timeout=200"];
 
 /// A running rehearsal. Dropping the value kills the process.
 struct Rehearsal {
@@ -168,5 +170,5 @@ fn position(bytes: &[u8], text: &str) -> Option<usize> {
 
 /// Returns a single member that elects itself quickly.
 fn single(flags: &[&str]) -> anyhow::Result<Server> {
-    Server::start(&etcd()?.with(&["--heartbeat-interval=20", "--election-timeout=200"]).with(flags))
+    Server::start(&etcd()?.with(QUICK_ELECTION).with(flags))
 }

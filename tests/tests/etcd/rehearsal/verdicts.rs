@@ -64,7 +64,15 @@ fn falsify_wal(server: &Server, copy: &Path, [right, wrong]: [&str; 2]) -> Outco
 
 #[test]
 fn planted_fault_is_reported_with_its_key() -> Outcome {
-    let server = single(&[])?;
+    find_planted_faults(&single(&[])?)
+}
+
+#[test]
+fn bumped_revision_hides_no_planted_fault() -> Outcome {
+    find_planted_faults(&super::bumped::restore(&single(&[])?)?)
+}
+
+fn find_planted_faults(server: &Server) -> Outcome {
     let client = Client::open(&server.url())?;
     client.put("victim", "")?;
     client.put("doomed", "")?;
@@ -98,18 +106,18 @@ fn planted_fault_is_reported_with_its_key() -> Outcome {
     for (fault, write, key, detail) in cases {
         let copy = tempfile::tempdir()?;
         let revision = client.put("before", "")?;
-        falsify_wal(&server, copy.path(), fault)?;
+        falsify_wal(server, copy.path(), fault)?;
         let mut rehearsal = Rehearsal::spawn(command(
-            &server,
+            server,
             &[OFTEN, &format!("--wal-dir={}", copy.path().display())],
         ))?;
         rehearsal.until(|log| {
-            falsify_wal(&server, copy.path(), fault).map(|()| log.contains("Equal at"))
+            falsify_wal(server, copy.path(), fault).map(|()| log.contains("Equal at"))
         })?;
         write()?;
         client.delete("no key, but an entry after the commit")?;
         rehearsal.until(|log| {
-            falsify_wal(&server, copy.path(), fault).map(|()| log.contains("hashes differ"))
+            falsify_wal(server, copy.path(), fault).map(|()| log.contains("hashes differ"))
         })?;
 
         let report = rehearsal.report("different")?;
