@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
+use clap::parser::ValueSource;
 use clap::{Arg, ArgMatches, Command};
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -15,7 +16,7 @@ use super::migrate::check_other_settings;
 use crate::backup::{Forecast, Migration};
 use crate::client::split_endpoints;
 use crate::config::{self, Config, ConfigError};
-use crate::rehearsal::{self, Plan, Report};
+use crate::rehearsal::{self, HashInterval, Plan, Report};
 use crate::server::{ServerError, preflight, setup};
 use crate::storage::os_fs::OsFs;
 
@@ -36,13 +37,13 @@ pub(super) fn command() -> Command {
         .about("Replays the writes of a running etcd in a scratch store, and compares the hashes")
         .after_help(
             "Run this beside one member of etcd 3.5 to 3.7, with all flags and variables of that member. It only reads. \
-             It costs etcd a snapshot, and a scan of all rows for each hash. Exit code 0 means that something was \
+             It costs etcd a snapshot. Each hash pauses that member's writes for a scan of all rows, so choose a \
+             follower. Exit code 0 means that something was \
              compared, all of it was equal, and `migrate --check` would refuse nothing. A rehearsal proves nothing about \
              Raft, watches or latency.",
         )
         .arg(time("duration").help("End after this time [default: at Ctrl-C]"))
-        // Kubernetes keeps at least five minutes of history, so the default compares each of its revisions.
-        .arg(time("hash-interval").default_value("4m").help("Time between two hashes"))
+        .arg(time("hash-interval").default_value("4m").help("Time between two hashes; without this flag, it doubles while they are equal, up to 4h"))
         .arg(Arg::new("scratch-dir").long("scratch-dir").value_name("DIR").value_parser(clap::value_parser!(PathBuf)).help(
             "Directory for a private copy of all data, best on another disk than etcd's [default: $TMPDIR or /var/tmp]",
         ))
@@ -82,7 +83,7 @@ pub(super) fn run(args: &ArgMatches) -> Result<(), ConfigError> {
         // `/tmp` is often in memory.
         scratch_parent: scratch_parent.unwrap_or_else(|| "/var/tmp".into()),
         duration: args.get_one("duration").copied(),
-        hash_interval: *args.get_one("hash-interval").expect("it has a default"),
+        hash_interval: hash_interval(args),
         signals: &signals,
         check_settings: &check_settings,
         say: &say,
@@ -99,6 +100,14 @@ pub(super) fn run(args: &ArgMatches) -> Result<(), ConfigError> {
     match report.objection() {
         Some(objection) => Err(ConfigError(objection.to_owned())),
         None => printed.map_err(|error| ConfigError(format!("cannot print the report: {error}"))),
+    }
+}
+
+fn hash_interval(args: &ArgMatches) -> HashInterval {
+    let interval = *args.get_one("hash-interval").expect("it has a default");
+    match args.value_source("hash-interval") {
+        Some(ValueSource::DefaultValue) => HashInterval::Doubling(interval),
+        _ => HashInterval::Fixed(interval),
     }
 }
 

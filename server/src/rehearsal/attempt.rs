@@ -9,6 +9,8 @@
 //! ```
 //!
 //! Equal hashes vouch for each revision above the compact revision. For earlier revisions, they cover only the keys that remain.
+//!
+//! etcd applies no write while it scans its rows for a hash. So by default, hashes become rarer as long as they are equal.
 
 use std::time::{Duration, Instant};
 
@@ -29,6 +31,28 @@ const APPLY_WAIT: Duration = Duration::from_secs(2);
 const CATCH_UP_TIME: Duration = Duration::from_secs(10);
 /// An applied entry that stays missing from the WAL for so long counts as a gap. A record before it may be corrupt.
 const MISSING_TIME: Duration = Duration::from_secs(60);
+/// A doubling interval ends here. A difference may stay unreported for so long.
+const HASH_INTERVAL_MAX: Duration = Duration::from_secs(4 * 3600);
+
+/// The time between two hashes.
+#[derive(Clone, Copy)]
+pub(crate) enum HashInterval {
+    Fixed(Duration),
+    /// Follows the hash of the snapshot, and doubles with each further equal hash.
+    Doubling(Duration),
+}
+
+impl HashInterval {
+    fn after(self, equal_hashes: u32) -> Duration {
+        match self {
+            Self::Fixed(interval) => interval,
+            Self::Doubling(first) => {
+                let factor = 2_u32.saturating_pow(equal_hashes.saturating_sub(1));
+                first.saturating_mul(factor).min(HASH_INTERVAL_MAX)
+            }
+        }
+    }
+}
 
 pub(super) struct Attempt<'a, 'b> {
     rehearsal: &'a mut Rehearsal<'b>,
@@ -40,6 +64,7 @@ pub(super) struct Attempt<'a, 'b> {
     /// The revision and the compact revision of the scratch store when etcd sent its last hash.
     asked_for: Option<(i64, i64)>,
     asked_at: Option<Instant>,
+    equal_hashes: u32,
     /// A hash of etcd whose revisions the scratch store has yet to reach.
     awaited: Option<KeysHash>,
     /// An entry that etcd has applied but the WAL lacks, and the time since when.
@@ -63,6 +88,7 @@ impl<'a, 'b> Attempt<'a, 'b> {
             suspects: Suspects::default(),
             asked_for: None,
             asked_at: None,
+            equal_hashes: 0,
             awaited: None,
             missing: None,
             unreached: None,
@@ -71,7 +97,7 @@ impl<'a, 'b> Attempt<'a, 'b> {
     }
 
     pub(super) fn run(mut self) -> Result<(), Stop> {
-        let poll_interval = STATUS_INTERVAL.min(self.rehearsal.plan.hash_interval);
+        let poll_interval = STATUS_INTERVAL.min(self.rehearsal.plan.hash_interval.after(0));
         let mut next_poll = Instant::now();
         while !self.rehearsal.is_over() {
             let is_at_end = self.replay()?;
@@ -194,7 +220,7 @@ impl<'a, 'b> Attempt<'a, 'b> {
             );
             return Err(FollowError::Gap { reason, index }.into());
         }
-        let hash_interval = plan.hash_interval;
+        let hash_interval = plan.hash_interval.after(self.equal_hashes);
         let oldest = self.unreached.take().unwrap_or(status);
         self.check_revision(&oldest)?;
         self.unreached = (self.store.applied_index < oldest.commit_index).then_some(oldest);
@@ -233,6 +259,10 @@ impl<'a, 'b> Attempt<'a, 'b> {
         if status.is_reconnected {
             self.wal.check_unchanged()?;
         }
+        if status.is_leader && self.rehearsal.has_peers {
+            let warning = "this member is the leader, and each hash pauses its writes; rehearse beside a follower";
+            self.rehearsal.report.warn_now(warning, self.rehearsal.plan.say);
+        }
         self.rehearsal.report.revisions.etcd = Some(status.revision);
         Ok(status)
     }
@@ -259,20 +289,32 @@ impl<'a, 'b> Attempt<'a, 'b> {
 
         // A failed request may have cost a scan too.
         self.asked_at = Some(Instant::now());
-        let source = &self.rehearsal.source;
-        let reply =
-            if revision > compact_revision { source.hash(revision)? } else { HashReply::Compacted };
+        let reply = if revision > compact_revision {
+            self.request_hash(revision)?
+        } else {
+            HashReply::Compacted
+        };
         self.awaited = match reply {
             HashReply::Hash(hash) => Some(hash),
             HashReply::FutureRevision => return Err(self.different(revision)),
             // After a compaction at revision 0, etcd may send that compaction's hash instead of the current hash.
-            HashReply::Compacted => match source.hash(0)? {
+            HashReply::Compacted => match self.request_hash(0)? {
                 HashReply::Hash(hash) if hash.compact_revision >= revision => Some(hash),
                 _ => None,
             },
         };
         self.asked_for = self.awaited.map(|_| revisions);
         self.compare()
+    }
+
+    /// Requests a hash, and reports its pause. etcd refuses a revision without a scan.
+    fn request_hash(&mut self, revision: i64) -> Result<HashReply, Stop> {
+        let began = Instant::now();
+        let reply = self.rehearsal.source.hash(revision)?;
+        if matches!(reply, HashReply::Hash(_)) {
+            self.rehearsal.report.add_pause(began.elapsed(), self.rehearsal.plan.say);
+        }
+        Ok(reply)
     }
 
     /// Compares the awaited hash, if the scratch store has reached its revisions.
@@ -299,7 +341,8 @@ impl<'a, 'b> Attempt<'a, 'b> {
         let covered = theirs.revision - self.checked_revision.max(theirs.compact_revision);
         report.revisions.compared += u64::try_from(covered).unwrap_or(0);
         report.revisions.last_equal = Some(theirs.revision);
-        report.equal_hashes += 1;
+        report.hashes.equal += 1;
+        self.equal_hashes = self.equal_hashes.saturating_add(1);
         self.checked_revision = theirs.revision;
         self.suspects.clear_up_to(theirs.revision);
         (self.rehearsal.plan.say)(&format!("Equal at revision {}.", theirs.revision));
@@ -334,5 +377,20 @@ fn kind_of(command: &Command) -> &'static str {
         Command::Auth(_) => "user or role change",
         Command::SetAttributes(_) => "member change",
         Command::LeaseCheckpoint(_) | Command::SetClusterVersion(_) => "without effect",
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_default_interval_doubles() {
+        let first = Duration::from_secs(4 * 60);
+        let minutes = |interval: HashInterval| {
+            [0, 1, 2, 3, 6, 7, u32::MAX].map(|hashes| interval.after(hashes).as_secs() / 60)
+        };
+        assert_eq!(minutes(HashInterval::Doubling(first)), [4, 4, 8, 16, 128, 240, 240]);
+        assert_eq!(minutes(HashInterval::Fixed(first)), [4; 7]);
     }
 }

@@ -1,6 +1,6 @@
 //! Hashes the scratch store as etcd does after `etcdutl snapshot restore --bump-revision`.
 //!
-//! That restore adds an empty row at the new revision, and compacts there. etcd takes the row for a put of the empty
+//! That restore adds an empty row at the new revision, and compacts there. In etcd, the row is a put of the empty
 //! key, which no client can read, replace or delete. So each later hash of etcd covers the row, until the next bump.
 //!
 //! ```text

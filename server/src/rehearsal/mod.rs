@@ -29,6 +29,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
 use self::attempt::Attempt;
+pub(crate) use self::attempt::HashInterval;
 use self::difference::Difference;
 use self::report::Conversion;
 pub(crate) use self::report::Report;
@@ -60,7 +61,7 @@ pub(crate) struct Plan<'a> {
     /// The parent of the scratch directory.
     pub(crate) scratch_parent: PathBuf,
     pub(crate) duration: Option<Duration>,
-    pub(crate) hash_interval: Duration,
+    pub(crate) hash_interval: HashInterval,
     /// The number of requests to stop. The first request leads to a last comparison, and the second skips that.
     pub(crate) signals: &'a AtomicU32,
     /// Adds the findings about the member's settings and certificates.
@@ -112,6 +113,8 @@ struct Rehearsal<'a> {
     wal_dir: PathBuf,
     dir: ScratchDir,
     source: Source<'a>,
+    /// The last snapshot has several members.
+    has_peers: bool,
     report: &'a mut Report,
 }
 
@@ -138,10 +141,17 @@ impl<'a> Rehearsal<'a> {
         let dir = ScratchDir::create(&plan.scratch_parent, etcd_dirs)?;
         if etcd_dirs.into_iter().any(|etcd_dir| dir.shares_disk_with(etcd_dir)) {
             let warning = "the scratch store is on etcd's disk, and may delay etcd's syncs; name another disk with --scratch-dir";
-            (plan.say)(&format!("Warning: {warning}."));
-            report.warn(warning.to_owned());
+            report.warn_now(warning, plan.say);
         }
-        Ok(Self { plan, began: Instant::now(), wal_dir, dir, source: Source::new(plan)?, report })
+        Ok(Self {
+            plan,
+            began: Instant::now(),
+            wal_dir,
+            dir,
+            source: Source::new(plan)?,
+            has_peers: false,
+            report,
+        })
     }
 
     fn run(mut self) -> Result<(), Stop> {
@@ -226,6 +236,7 @@ impl<'a> Rehearsal<'a> {
         let member_dir = setup.data_dir.join("member");
         let etcd = EtcdMember::of_snapshot(&path, status.ids, &member_dir, &self.wal_dir)?;
         let wal = LiveWal::open(&self.wal_dir, etcd.inventory.applied_index)?;
+        self.has_peers = etcd.inventory.members.len() > 1;
         let converting = Instant::now();
         let mut forecast = Forecast::new(setup, &etcd, *drops_v2, self.dir.path())?;
         let migration = Migration::Whole(Box::new(etcd));

@@ -31,7 +31,8 @@ pub(crate) struct Report {
     pub(super) member: Option<String>,
     seconds: u64,
     pub(super) revisions: Revisions,
-    pub(super) equal_hashes: u64,
+    #[serde(flatten)]
+    pub(super) hashes: Hashes,
     /// The replayed entries by their kind.
     commands: BTreeMap<&'static str, u64>,
     pub(super) differences: Vec<Difference>,
@@ -61,6 +62,21 @@ pub(super) struct Revisions {
     pub(super) compared: u64,
 }
 
+#[derive(Default, Serialize)]
+pub(super) struct Hashes {
+    #[serde(rename = "equal_hashes")]
+    pub(super) equal: u64,
+    pauses: Pauses,
+}
+
+/// The response times of etcd's hashes. Each is an upper bound of the time in which the member has applied no write.
+#[derive(Default, Serialize)]
+struct Pauses {
+    count: u64,
+    longest_ms: u64,
+    total_ms: u64,
+}
+
 /// The cost of a migration of the last snapshot.
 #[derive(Serialize)]
 pub(super) struct Conversion {
@@ -75,6 +91,28 @@ impl Report {
     pub(crate) fn warn(&mut self, warning: String) {
         if !self.warnings.contains(&warning) {
             self.warnings.push(warning);
+        }
+    }
+
+    /// Records a warning, and says it the first time.
+    pub(super) fn warn_now(&mut self, warning: &str, say: &dyn Fn(&str)) {
+        if !self.warnings.iter().any(|known| known == warning) {
+            say(&format!("Warning: {warning}."));
+            self.warnings.push(warning.to_owned());
+        }
+    }
+
+    /// Records the pause of a hash, and says it if it is the longest so far.
+    pub(super) fn add_pause(&mut self, pause: Duration, say: &dyn Fn(&str)) {
+        let pause_ms = pause.as_micros().div_ceil(1000) as u64;
+        self.hashes.pauses.count += 1;
+        self.hashes.pauses.total_ms += pause_ms;
+        if pause_ms > self.hashes.pauses.longest_ms {
+            self.hashes.pauses.longest_ms = pause_ms;
+            say(&format!(
+                "A hash has paused the member's writes for up to {} ms.",
+                grouped(pause_ms)
+            ));
         }
     }
 
@@ -149,11 +187,19 @@ impl Report {
             Verdict::Refused => {
                 "all hashes were equal, but a migration would be refused; correct the causes first"
             }
-            Verdict::Incomplete => self.failure.as_deref().unwrap_or(match self.equal_hashes {
+            Verdict::Incomplete => self.failure.as_deref().unwrap_or(match self.hashes.equal {
                 0 => "the rehearsal has ended before any comparison",
                 _ => "the rehearsal has compared only an empty store; repeat it, and put a few keys meanwhile",
             }),
         })
+    }
+}
+
+impl fmt::Display for Pauses {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let hashes = counted(self.count, "hash", "hashes");
+        let [longest, total] = [self.longest_ms, self.total_ms].map(grouped);
+        write!(f, "up to {longest} ms at a time, and {total} ms in all, for {hashes}")
     }
 }
 
@@ -186,9 +232,12 @@ impl fmt::Display for Report {
                 "Hashes",
                 &format!(
                     "{}, the last at revision {revision}",
-                    counted(self.equal_hashes, "equal hash", "equal hashes")
+                    counted(self.hashes.equal, "equal hash", "equal hashes")
                 ),
             )?;
+        }
+        if self.hashes.pauses.count > 0 {
+            line("Write pauses", &self.hashes.pauses)?;
         }
         if self.conversion.is_some() {
             let kinds: Vec<_> = self

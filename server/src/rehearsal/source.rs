@@ -29,6 +29,7 @@ pub(super) struct Status {
     pub(super) commit_index: u64,
     pub(super) applied_index: u64,
     pub(super) database_bytes: u64,
+    pub(super) is_leader: bool,
     /// The response came on a new connection, and so perhaps from another process with other files.
     pub(super) is_reconnected: bool,
 }
@@ -115,6 +116,7 @@ impl<'a> Source<'a> {
             commit_index: status.raft_index,
             applied_index: status.raft_applied_index,
             database_bytes: status.db_size.try_into().unwrap_or(0),
+            is_leader: status.leader == ids.member_id,
             is_reconnected,
         })
     }

@@ -11,6 +11,7 @@ use quorate_proto::{etcdserverpb as pb, walpb};
 use quorate_tests::blocking::{Client, succeed};
 use quorate_tests::diff::users;
 use quorate_tests::login::Login;
+use quorate_tests::process::cluster::Cluster;
 use quorate_tests::process::disk::Disk;
 use quorate_tests::process::{Server, locate};
 use rustix::process::Signal;
@@ -225,6 +226,42 @@ fn compacted_revisions_do_not_count_as_compared() -> Outcome {
 }
 
 #[test]
+fn reported_pauses_cover_the_scans_of_etcd() -> Outcome {
+    let server = single(&[])?;
+    let client = Client::open(&server.url())?;
+    (0..10).try_for_each(|_| client.put("large", vec![1; 1_000_000]).map(drop))?;
+    let mut rehearsal = Rehearsal::start(&server, &[OFTEN])?;
+    assert!(rehearsal.log().contains("paused the member's writes"), "{}", rehearsal.log());
+    rehearsal.wait_equal(&Login::anonymous(&server.url())?)?;
+    let report = rehearsal.stop("equal")?;
+
+    let scans = server.metric("etcd_mvcc_hash_rev_duration_seconds_count")?;
+    let scans_ms = 1000.0 * server.metric("etcd_mvcc_hash_rev_duration_seconds_sum")?;
+    let pauses = &report["pauses"];
+    assert_eq!(pauses["count"].as_f64(), Some(scans));
+    assert!(pauses["total_ms"].as_f64() >= Some(scans_ms), "{pauses}, {scans_ms}");
+    assert!(pauses["longest_ms"].as_f64() >= Some(scans_ms / scans), "{pauses}, {scans_ms}");
+    // A single member has no follower.
+    assert!(!rehearsal.log().contains("follower"), "{}", rehearsal.log());
+    Ok(())
+}
+
+#[test]
+fn follower_is_advised_once_the_member_leads() -> Outcome {
+    let advice = "rehearse beside a follower";
+    let cluster = Cluster::start_direct(&etcd()?.with(&["--election-timeout=4000"]), 2)?;
+    let member = cluster.others(cluster.leader()?)[0];
+    Client::open(&cluster[member].url())?.put("key", "")?;
+    let mut rehearsal = Rehearsal::start(&cluster[member], &[OFTEN])?;
+    assert!(!rehearsal.log().contains(advice), "{}", rehearsal.log());
+    cluster.move_leader(member)?;
+    rehearsal.wait_for(advice, 1)?;
+    assert!(rehearsal.stop("equal")?["warnings"].to_string().contains(advice));
+    assert_eq!(rehearsal.log().matches(advice).count(), 1);
+    Ok(())
+}
+
+#[test]
 fn empty_store_proves_nothing() -> Outcome {
     let server = single(&[])?;
     let mut rehearsal = Rehearsal::start(&server, &[])?;
@@ -327,6 +364,7 @@ fn configuration_file_and_duration_give_a_report() -> Outcome {
         succeed(command.env("ETCDCTL_USER", "root:secret-of-root").env("TMPDIR", server.folder()))?;
     for part in [
         "Result        equal",
+        "Write pauses  up to ",
         "only the conversion",
         "free beside etcd's files",
         "name another disk",
