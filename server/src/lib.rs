@@ -1,9 +1,9 @@
 //! Quorate: a replicated key-value store with the API of etcd v3.
 //!
-//! This page shows the parts of a member, and how requests pass through them. Each folder begins with a page of
-//! its own.
+//! This crate holds a *member*, which serves the keys, and the *tools* in the same binary, such as `quorate ctl`.
+//! This page maps both, and follows requests through a member. Each folder begins with a page of its own.
 //!
-//! # Overview
+//! # Overview of a member
 //!
 //! ```text
 //!   clients                                       other members
@@ -30,7 +30,7 @@
 //! performs the effects. So the simulator in `tests/` can run the same code with a simulated disk and clock, and
 //! repeat each run from its seed.
 //!
-//! # The folders
+//! # The folders of a member
 //!
 //! These folders do no I/O and read no clock. Their random numbers come from a seed:
 //!
@@ -54,19 +54,36 @@
 //! - [`http`]: routes requests, and serves `/health`, `/metrics` and `/version`. Must not change the state.
 //! - [`grpc`]: headers, bodies and dispatch of RPCs. Must not decide what a caller may do.
 //! - [`api`]: the services. Must not change the state except by a request to the owner thread.
-//! - [`backup`]: restores, salvages and stores backups, and converts etcd's data. Must not change a running member.
-//! - `client`: connects and logs in to a cluster, for the commands. Must not read flags or store anything.
-//! - `console`: serves the pages of `quorate console`, as a client. Must not send any request that writes.
-//! - `undo`: plans and writes an undelete or a revert, as a client. Must not read flags or print.
-//! - `fair`: queues that share work between users and connections by its cost. Must not use any other folder.
-//! - `load`: finds the prefixes and clients with the most load, in bounded memory. Must not use any other folder.
-//! - `manifest`: shows stored Kubernetes objects as YAML. Must not trust a value, nor encode one.
-//! - `quota`: judges writes by the quotas of their prefixes, before they are proposed. Must not affect apply.
-//! - [`telemetry`]: logs and metrics. Must not use any other folder.
-//! - `text`: writes bytes, sizes and numbers for people. Must not use any other folder.
+//!
+//! These folders start a member, share its capacity, and report on it:
+//!
 //! - [`config`]: the settings, from flags and environment variables. Must not start anything.
 //! - [`server`]: starts and stops all parts in the right order. Must not contain any other logic.
-//! - [`cli`]: the command tree, with `ctl`, `snapshot` and `demo`. Must not share memory with a member.
+//! - `fair`: queues that share work between users and connections by its cost. Must not use any other folder.
+//! - `quota`: judges writes by the quotas of their prefixes, before they are proposed. Must not affect apply.
+//! - `load`: finds the prefixes and clients with the most load, in bounded memory. Must not use any other folder.
+//! - [`telemetry`]: logs and metrics. Must not use any other folder.
+//!
+//! # The folders of the tools
+//!
+//! A tool runs in a process of its own. It reaches a running member only as a client.
+//!
+//! ```text
+//! cli --+-- ctl, console, undo ------> client -------> a running Quorate or etcd
+//!       +-- snapshot ----------------> client, backup
+//!       +-- migrate -----------------> backup -------> files, buckets, and the data of a stopped member
+//!       +-- rehearsal ---------------> client, backup, and a state machine of its own
+//! ```
+//!
+//! - [`cli`]: the command tree, which starts either a member or a tool. Must not share memory with a member.
+//! - `client`: connects and logs in to a cluster, for the commands. Must not read flags or store anything.
+//! - [`backup`]: stores, archives, restores and salvages backups, and converts etcd's data. Must not change a running
+//!   member. A member uses this folder only at its start, to migrate and to recognize a restored directory.
+//! - `rehearsal`: replays the WAL of a running etcd in a scratch store, and compares hashes. Must not write to etcd.
+//! - `undo`: plans and writes an undelete or a revert, as a client. Must not read flags or print.
+//! - `console`: serves the pages of `quorate console`, as a client. Must not send any request that writes.
+//! - `manifest`: shows stored Kubernetes objects as YAML. Must not trust a value, nor encode one.
+//! - `text`: writes bytes, sizes and numbers for people. Must not use any other folder.
 //!
 //! `tests/tests/tidy.rs` lists which folder may import which, and checks it.
 //!
