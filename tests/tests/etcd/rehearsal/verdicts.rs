@@ -11,6 +11,7 @@ use quorate_proto::{etcdserverpb as pb, walpb};
 use quorate_tests::blocking::{Client, succeed};
 use quorate_tests::diff::users;
 use quorate_tests::login::Login;
+use quorate_tests::process::cluster::Cluster;
 use quorate_tests::process::disk::Disk;
 use quorate_tests::process::{Server, locate};
 use rustix::process::Signal;
@@ -64,7 +65,15 @@ fn falsify_wal(server: &Server, copy: &Path, [right, wrong]: [&str; 2]) -> Outco
 
 #[test]
 fn planted_fault_is_reported_with_its_key() -> Outcome {
-    let server = single(&[])?;
+    find_planted_faults(&single(&[])?)
+}
+
+#[test]
+fn bumped_revision_hides_no_planted_fault() -> Outcome {
+    find_planted_faults(&super::bumped::restore(&single(&[])?)?)
+}
+
+fn find_planted_faults(server: &Server) -> Outcome {
     let client = Client::open(&server.url())?;
     client.put("victim", "")?;
     client.put("doomed", "")?;
@@ -98,18 +107,18 @@ fn planted_fault_is_reported_with_its_key() -> Outcome {
     for (fault, write, key, detail) in cases {
         let copy = tempfile::tempdir()?;
         let revision = client.put("before", "")?;
-        falsify_wal(&server, copy.path(), fault)?;
+        falsify_wal(server, copy.path(), fault)?;
         let mut rehearsal = Rehearsal::spawn(command(
-            &server,
+            server,
             &[OFTEN, &format!("--wal-dir={}", copy.path().display())],
         ))?;
         rehearsal.until(|log| {
-            falsify_wal(&server, copy.path(), fault).map(|()| log.contains("Equal at"))
+            falsify_wal(server, copy.path(), fault).map(|()| log.contains("Equal at"))
         })?;
         write()?;
         client.delete("no key, but an entry after the commit")?;
         rehearsal.until(|log| {
-            falsify_wal(&server, copy.path(), fault).map(|()| log.contains("hashes differ"))
+            falsify_wal(server, copy.path(), fault).map(|()| log.contains("hashes differ"))
         })?;
 
         let report = rehearsal.report("different")?;
@@ -217,6 +226,42 @@ fn compacted_revisions_do_not_count_as_compared() -> Outcome {
 }
 
 #[test]
+fn reported_pauses_cover_the_scans_of_etcd() -> Outcome {
+    let server = single(&[])?;
+    let client = Client::open(&server.url())?;
+    (0..10).try_for_each(|_| client.put("large", vec![1; 1_000_000]).map(drop))?;
+    let mut rehearsal = Rehearsal::start(&server, &[OFTEN])?;
+    assert!(rehearsal.log().contains("paused the member's writes"), "{}", rehearsal.log());
+    rehearsal.wait_equal(&Login::anonymous(&server.url())?)?;
+    let report = rehearsal.stop("equal")?;
+
+    let scans = server.metric("etcd_mvcc_hash_rev_duration_seconds_count")?;
+    let scans_ms = 1000.0 * server.metric("etcd_mvcc_hash_rev_duration_seconds_sum")?;
+    let pauses = &report["pauses"];
+    assert_eq!(pauses["count"].as_f64(), Some(scans));
+    assert!(pauses["total_ms"].as_f64() >= Some(scans_ms), "{pauses}, {scans_ms}");
+    assert!(pauses["longest_ms"].as_f64() >= Some(scans_ms / scans), "{pauses}, {scans_ms}");
+    // A single member has no follower.
+    assert!(!rehearsal.log().contains("follower"), "{}", rehearsal.log());
+    Ok(())
+}
+
+#[test]
+fn follower_is_advised_once_the_member_leads() -> Outcome {
+    let advice = "rehearse beside a follower";
+    let cluster = Cluster::start_direct(&etcd()?.with(&["--election-timeout=4000"]), 2)?;
+    let member = cluster.others(cluster.leader()?)[0];
+    Client::open(&cluster[member].url())?.put("key", "")?;
+    let mut rehearsal = Rehearsal::start(&cluster[member], &[OFTEN])?;
+    assert!(!rehearsal.log().contains(advice), "{}", rehearsal.log());
+    cluster.move_leader(member)?;
+    rehearsal.wait_for(advice, 1)?;
+    assert!(rehearsal.stop("equal")?["warnings"].to_string().contains(advice));
+    assert_eq!(rehearsal.log().matches(advice).count(), 1);
+    Ok(())
+}
+
+#[test]
 fn empty_store_proves_nothing() -> Outcome {
     let server = single(&[])?;
     let mut rehearsal = Rehearsal::start(&server, &[])?;
@@ -319,6 +364,7 @@ fn configuration_file_and_duration_give_a_report() -> Outcome {
         succeed(command.env("ETCDCTL_USER", "root:secret-of-root").env("TMPDIR", server.folder()))?;
     for part in [
         "Result        equal",
+        "Write pauses  up to ",
         "only the conversion",
         "free beside etcd's files",
         "name another disk",
