@@ -2,9 +2,12 @@
 //!
 //! If an output cannot be written, for example because its disk is full, its lines are lost and the member
 //! goes on.
+//!
+//! If systemd has connected an output to its journal, each line carries its priority.
 
 use std::fs::OpenOptions;
 use std::io::{self, IsTerminal, Write};
+use std::os::fd::AsFd;
 use std::path::PathBuf;
 
 use tracing::level_filters::LevelFilter;
@@ -13,7 +16,7 @@ use tracing_subscriber::fmt;
 use tracing_subscriber::layer::{Layer as _, SubscriberExt as _};
 use tracing_subscriber::util::SubscriberInitExt as _;
 
-use super::log_output::Outputs;
+use super::log_output::{Outputs, Sink};
 use super::log_rotation::{RotatedFile, Rotation};
 use super::traces::{TRACES, Traces};
 
@@ -97,17 +100,27 @@ pub fn init(config: &LogConfig, traces: Option<&Traces>) -> Result<(), LogError>
     tracing_subscriber::registry().with(layers).try_init().map_err(|_| LogError::Twice)
 }
 
-fn open(output: &LogOutput) -> Result<Box<dyn Write + Send>, LogError> {
+fn open(output: &LogOutput) -> Result<Sink, LogError> {
     Ok(match output {
-        LogOutput::Stderr => Box::new(io::stderr()),
-        LogOutput::Stdout => Box::new(io::stdout()),
+        LogOutput::Stderr => standard_stream(io::stderr()),
+        LogOutput::Stdout => standard_stream(io::stdout()),
         LogOutput::File(path) => {
             let file = OpenOptions::new().create(true).append(true).open(path);
-            Box::new(file.map_err(|error| LogError::Open { path: path.clone(), error })?)
+            Sink::plain(file.map_err(|error| LogError::Open { path: path.clone(), error })?)
         }
         LogOutput::RotatedFile(path, rotation) => {
             let file = RotatedFile::open(path, *rotation);
-            Box::new(file.map_err(|error| LogError::Open { path: path.clone(), error })?)
+            Sink::plain(file.map_err(|error| LogError::Open { path: path.clone(), error })?)
         }
     })
+}
+
+/// Recognizes the journal by its device and inode, as in `systemd.exec(5)`. A process with a redirected stream
+/// inherits the variable too.
+fn standard_stream(stream: impl AsFd + Write + Send + 'static) -> Sink {
+    let is_journal = match (std::env::var("JOURNAL_STREAM"), rustix::fs::fstat(&stream)) {
+        (Ok(journal), Ok(stat)) => journal == format!("{}:{}", stat.st_dev, stat.st_ino),
+        _ => false,
+    };
+    Sink { writer: Box::new(stream), is_journal }
 }

@@ -36,6 +36,36 @@ static OUTPUTS: OnceLock<Outputs> = OnceLock::new();
 pub(super) struct Outputs {
     outputs: Arc<[Output]>,
     repeats: Arc<Mutex<Repeats>>,
+    /// The level of the lines that this clone passes on.
+    level: Level,
+}
+
+/// The stream or the file of an output.
+pub(super) struct Sink {
+    pub(super) writer: Box<dyn Write + Send>,
+    /// Whether systemd's journal reads the lines.
+    pub(super) is_journal: bool,
+}
+
+impl Sink {
+    pub(super) fn plain(writer: impl Write + Send + 'static) -> Self {
+        Self { writer: Box::new(writer), is_journal: false }
+    }
+
+    fn write(&mut self, level: Level, message: &[u8]) -> io::Result<()> {
+        if !self.is_journal {
+            return self.writer.write_all(message);
+        }
+        // The journal removes these prefixes of `sd-daemon(3)`, and makes an entry of each line.
+        let priority: &[u8] = match level {
+            Level::ERROR => b"<3>",
+            Level::WARN => b"<4>",
+            Level::INFO => b"<6>",
+            _ => b"<7>",
+        };
+        let mut lines = message.split_inclusive(|byte| *byte == b'\n');
+        lines.try_for_each(|line| self.writer.write_all(&[priority, line].concat()))
+    }
 }
 
 /// The number of lines of each message within a second.
@@ -51,7 +81,7 @@ struct Output {
 }
 
 enum Task {
-    Write(Arc<[u8]>),
+    Write(Level, Arc<[u8]>),
     /// Dropping the sender reports that all lines before have been written.
     Flush(SyncSender<()>),
 }
@@ -61,7 +91,7 @@ impl Outputs {
     ///
     /// # Errors
     /// If the system cannot start a thread.
-    pub(super) fn start(outputs: Vec<Box<dyn Write + Send>>) -> io::Result<Self> {
+    pub(super) fn start(outputs: Vec<Sink>) -> io::Result<Self> {
         let start = |output| {
             let (tasks, queue) = sync_channel(LINES_MAX);
             let dropped = Arc::new(AtomicU64::new(0));
@@ -73,7 +103,7 @@ impl Outputs {
         };
         let outputs = outputs.into_iter().map(start).collect::<io::Result<_>>()?;
         let repeats = Repeats { began: Instant::now(), lines: HashMap::new() };
-        Ok(Self { outputs, repeats: Arc::new(Mutex::new(repeats)) })
+        Ok(Self { outputs, repeats: Arc::new(Mutex::new(repeats)), level: Level::INFO })
     }
 
     /// Makes these the outputs of the process.
@@ -117,7 +147,7 @@ pub fn dropped_lines() -> u64 {
 }
 
 /// Writes lines until the process ends. A line that cannot be written, for example to a full disk, is lost.
-fn run(mut output: Box<dyn Write + Send>, tasks: &Receiver<Task>, dropped: &AtomicU64) {
+fn run(mut output: Sink, tasks: &Receiver<Task>, dropped: &AtomicU64) {
     let mut reported = 0;
     loop {
         let task = tasks.try_recv().or_else(|_| {
@@ -134,7 +164,7 @@ fn run(mut output: Box<dyn Write + Send>, tasks: &Receiver<Task>, dropped: &Atom
             tasks.recv()
         });
         match task {
-            Ok(Task::Write(line)) => drop(output.write_all(&line)),
+            Ok(Task::Write(level, line)) => drop(output.write(level, &line)),
             Ok(Task::Flush(done)) => drop(done),
             Err(_) => return,
         }
@@ -161,7 +191,7 @@ impl<'a> MakeWriter<'a> for Outputs {
 
     fn make_writer_for(&'a self, message: &Metadata<'_>) -> Self::Writer {
         if self.repeats.lock().admit(message) {
-            return self.make_writer();
+            return OptionalWriter::some(Self { level: *message.level(), ..self.clone() });
         }
         for output in &*self.outputs {
             output.dropped.fetch_add(1, Ordering::Relaxed);
@@ -174,7 +204,7 @@ impl Write for Outputs {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
         let shared: Arc<[u8]> = line.into();
         for output in &*self.outputs {
-            if output.tasks.try_send(Task::Write(shared.clone())).is_err() {
+            if output.tasks.try_send(Task::Write(self.level, shared.clone())).is_err() {
                 output.dropped.fetch_add(1, Ordering::Relaxed);
             }
         }
@@ -214,7 +244,7 @@ mod tests {
         let path = folder.path().join("log");
         let file = std::fs::File::create(&path).unwrap();
         let mut outputs =
-            Outputs::start(vec![Box::new(Hanging(reads, written)), Box::new(file)]).unwrap();
+            Outputs::start(vec![Sink::plain(Hanging(reads, written)), Sink::plain(file)]).unwrap();
         for number in 1..=LINES_MAX + 10 {
             outputs.write_all(b"1\n").unwrap();
             while std::fs::metadata(&path).unwrap().len() < 2 * number as u64 {
@@ -232,7 +262,7 @@ mod tests {
     fn repeated_message_leaves_space_for_others() {
         const REPEATS: u64 = 1000;
         let file = tempfile::NamedTempFile::new().unwrap();
-        let outputs = Outputs::start(vec![Box::new(file.reopen().unwrap())]).unwrap();
+        let outputs = Outputs::start(vec![Sink::plain(file.reopen().unwrap())]).unwrap();
         let log = tracing_subscriber::fmt().with_writer(outputs.clone()).finish();
         tracing::subscriber::with_default(log, || {
             (0..REPEATS).for_each(|_| tracing::warn!("repeated"));
@@ -251,7 +281,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("log");
         let files = ["/dev/full".into(), path.clone()].map(|path: std::path::PathBuf| {
-            Box::new(std::fs::File::options().create(true).append(true).open(path).unwrap()) as _
+            Sink::plain(std::fs::File::options().create(true).append(true).open(path).unwrap())
         });
         let mut outputs = Outputs::start(files.into()).unwrap();
         for _ in 0..100 {
