@@ -1,5 +1,6 @@
 //! `quorate`: runs a member, the client or the demo. `docs/troubleshooting.md` lists the exit codes.
 
+use std::ffi::OsString;
 use std::io::Write as _;
 use std::os::unix::process::CommandExt as _;
 use std::process::{Command, ExitCode};
@@ -29,12 +30,11 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 fn main() -> ExitCode {
     end_process_on_panic();
     demo::end_member_with_demo();
-    if let Some((program, args)) = ctl::args_of(std::env::args_os()) {
+    if let Some((program, args)) = ctl::args_of(arguments()) {
         return ctl::run(program, args);
     }
-    let args = cli::parse_args(std::env::args_os()).unwrap_or_else(|error| {
-        cli::with_other_faults(error, std::env::args_os(), variables()).exit()
-    });
+    let args = cli::parse_args(arguments())
+        .unwrap_or_else(|error| cli::with_other_faults(error, arguments(), variables()).exit());
     // Without a subcommand, the binary runs a member, as etcd does.
     if let Some((certs::NAME, args)) = args.subcommand() {
         return certs::run(args).map_or_else(|error| refuse_start(&error), |()| ExitCode::SUCCESS);
@@ -56,6 +56,17 @@ fn main() -> ExitCode {
         Ok(config) => run_member(config),
         Err(error) => refuse_start(&error),
     }
+}
+
+/// Returns the command line, from the name of the program on.
+///
+/// etcd's image has no entry point, so a container's arguments begin with a program, such as `/usr/local/bin/etcd`.
+/// This binary is the entry point of its image, and acts as that program.
+fn arguments() -> impl Iterator<Item = OsString> {
+    let first = std::env::args_os().nth(1).unwrap_or_default();
+    let name = first.to_str().map(|path| path.strip_prefix("/usr/local/bin/").unwrap_or(path));
+    let is_program = matches!(name, Some("etcd" | "etcdctl" | "etcdutl"));
+    std::env::args_os().skip(usize::from(is_program))
 }
 
 /// Returns the environment variables that are valid UTF-8.

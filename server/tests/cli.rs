@@ -1,5 +1,6 @@
 //! The output and the exit codes of the program, run by hand.
 
+use std::os::unix::fs::MetadataExt as _;
 use std::process::{Command, Output};
 
 fn quorate(args: &[&str]) -> Output {
@@ -37,6 +38,42 @@ fn invalid_flags_are_explained_on_stderr() {
         let text = String::from_utf8(output.stderr).unwrap();
         assert!(text.contains(expected), "{args:?}: {text}");
         assert!(output.stdout.is_empty(), "{args:?}");
+    }
+}
+
+#[test]
+fn first_argument_may_name_an_etcd_binary() {
+    let cases = [
+        (["/usr/local/bin/etcd", "--version"], "etcd Version: "),
+        (["etcd", "--version"], "etcd Version: "),
+        (["etcdctl", "version"], "etcdctl version: "),
+        (["/usr/local/bin/etcdutl", "version"], "etcdutl version: "),
+        (["--data-dir=/usr/local/bin/etcdctl", "--version"], "etcd Version: "),
+    ];
+    for (args, expected) in cases {
+        let output = quorate(&args);
+        assert!(output.stdout.starts_with(expected.as_bytes()), "{args:?}: {output:?}");
+    }
+}
+
+#[test]
+fn only_the_journal_gets_priorities() {
+    let journal = tempfile::NamedTempFile::new().unwrap();
+    let stat = journal.as_file().metadata().unwrap();
+    // The member warns of the first flag, and fails on the second.
+    let output = Command::new(env!("CARGO_BIN_EXE_quorate"))
+        .args(["--enable-pprof", "--data-dir=/dev/null", "--log-outputs=systemd/journal,stdout"])
+        .env_clear()
+        .env("JOURNAL_STREAM", format!("{}:{}", stat.dev(), stat.ino()))
+        .stderr(journal.reopen().unwrap())
+        .output()
+        .unwrap();
+    let plain = String::from_utf8(output.stdout).unwrap();
+    let prefixed = std::fs::read_to_string(journal.path()).unwrap();
+    for (level, priority) in [("WARN", 4), ("ERROR", 3)] {
+        let line = plain.lines().find(|line| line.contains(level)).expect(level);
+        assert!(line.starts_with('{'), "{plain}");
+        assert!(prefixed.contains(&format!("<{priority}>{line}\n")), "{prefixed}");
     }
 }
 
