@@ -338,6 +338,11 @@ impl<'a, 'b> Attempt<'a, 'b> {
         }
 
         let report = &mut *self.rehearsal.report;
+        let is_doubling = matches!(self.rehearsal.plan.hash_interval, HashInterval::Doubling(_));
+        if is_doubling && theirs.compact_revision > self.checked_revision {
+            let warning = "etcd has compacted versions before they were compared; to compare more, set --hash-interval 4m or less";
+            report.warn_now(warning, self.rehearsal.plan.say);
+        }
         let covered = theirs.revision - self.checked_revision.max(theirs.compact_revision);
         report.revisions.compared += u64::try_from(covered).unwrap_or(0);
         report.revisions.last_equal = Some(theirs.revision);

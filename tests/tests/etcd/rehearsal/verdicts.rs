@@ -247,6 +247,29 @@ fn reported_pauses_cover_the_scans_of_etcd() -> Outcome {
 }
 
 #[test]
+fn compaction_between_rare_hashes_is_reported() -> Outcome {
+    let cluster = Cluster::start_direct(&etcd()?, 1)?;
+    let client = Client::open(&cluster[0].url())?;
+    client.put("key", "")?;
+    for compacts in [false, true] {
+        let mut rehearsal = Rehearsal::start(&cluster[0], &[])?;
+        client.put("key", "overwritten")?;
+        let revision = client.put("key", "kept")?;
+        if compacts {
+            client.compact(revision, true)?;
+        }
+        ["a", "b"].into_iter().try_for_each(|key| client.put(key, "").map(drop))?;
+        let report = rehearsal.stop("equal")?;
+        assert_eq!(
+            report["warnings"].to_string().contains("--hash-interval"),
+            compacts,
+            "{report:#}"
+        );
+    }
+    Ok(())
+}
+
+#[test]
 fn follower_is_advised_once_the_member_leads() -> Outcome {
     let advice = "rehearse beside a follower";
     let cluster = Cluster::start_direct(&etcd()?.with(&["--election-timeout=4000"]), 2)?;
