@@ -113,12 +113,16 @@ def migrate(guest: Guest) -> None:
 
 def restore_for_etcd(guest: Guest) -> tuple[str, str]:
     """Goes back up to the start of etcd. Returns the remaining steps: the start and the check."""
-    unlink, reinstall, save, stop, rename, restore, start, check = commands("migration.md", "Go back")
+    unlink, save, stop, reinstall, rename, restore, start, check = commands("migration.md", "Go back")
     # The guest has no network, one member, and a WAL directory.
     reinstall = re.sub(r"etcd-\w+", r"~/packages/\g<0>_*.deb", reinstall)
     restore = re.sub("CLUSTER=.*", f"CLUSTER={CLUSTER}", restore).replace("WAL_DIR=", "WAL_DIR=/var/lib/etcd-wal/a")
-    for step in ("cd ~/certs", unlink, reinstall, save, stop, rename, restore):
+    for step in ("cd ~/certs", unlink, save, stop, reinstall, rename):
         guest.run(step)
+    # A host without the snapshot keeps its files, and starts no empty etcd.
+    guest.run(restore.replace("back.db", "absent.db"), succeeds=False)
+    guest.run(start, "member/snap/db", succeeds=False)
+    guest.run(restore)
     return start, check
 
 
@@ -192,7 +196,7 @@ def own_disk(guest: Guest) -> None:
     guest.run(start)
     assert state(guest, "quorate") == before
 
-    unlink, _, _, stop, rename, _, start, _ = commands("migration.md", "Go back")
+    unlink, _, stop, _, rename, _, start, _ = commands("migration.md", "Go back")
     move_files, _ = commands("migration.md", "Back before Quorate has served")
     remount = "sed -i s#lib/quorate#lib/etcd# /etc/etcd.yaml && mount --bind /srv/disk /var/lib/etcd/disk"
     guest.run("DIR=/var/lib/etcd/disk/a")
