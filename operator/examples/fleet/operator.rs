@@ -13,7 +13,7 @@ use tokio::net::TcpStream;
 use crate::control_plane::{OPERATOR_NAMESPACE, Process, tool};
 
 const HTTP_ADDRESS: &str = "127.0.0.1:8080";
-const SAMPLE_INTERVAL: Duration = Duration::from_millis(250);
+pub(crate) const SAMPLE_INTERVAL: Duration = Duration::from_millis(250);
 const METRICS_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The figures of all operator processes so far.

@@ -69,6 +69,7 @@ impl Benchmark<'_> {
     pub(crate) async fn run(&self) -> anyhow::Result<()> {
         let has = |row| self.args.rows.contains(&row);
         self.wait_active().await?;
+        sleep(operator::SAMPLE_INTERVAL * 2).await;
         let empty = self.usage();
         let mut created = 0;
         for &count in &self.args.clusters {

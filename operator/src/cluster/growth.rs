@@ -7,7 +7,7 @@
 //! |---|---|
 //! | lowers resources, or drops a required anti-affinity | the present pods may keep the new pods from running |
 //! | has other labels, annotations or another ServiceAccount | a NetworkPolicy or a mesh may need them for peer traffic |
-//! | switches TLS | the learners would copy the data in plaintext |
+//! | gives the next pod other TLS ports | a switch advances only while all pods respond |
 //! | has another image | a learner would install the state snapshot of another version |
 //! | has another PVC size | the StatefulSet gets that size only between rolls |
 //! | meets a full store, or a member that ran out of memory | the new settings may be the remedy |
@@ -15,7 +15,7 @@
 //! # Why this is safe
 //!
 //! The order only holds back a step, and no timeout ends the wait. Each restart still passes the quorum gate and the
-//! PodDisruptionBudget. If the new pods never join, the members keep serving with their present settings.
+//! PodDisruptionBudget. If the new pods never join, the operator restarts no member.
 
 use std::collections::BTreeMap;
 
