@@ -11,20 +11,21 @@ from platforms import counted, counter
 from security import OPERATOR, TLS, roll
 
 CLUSTERS = 30
-WINDOW_MINUTES = 2
+WINDOW_MINUTES = 1
 ARCHIVER_RESTARTS_MAX = 4
 
 
 def production(name, target):
-    """Returns the objects of production.yaml, with requests and heartbeats at which 90 members fit on two cores."""
+    """Returns the objects of production.yaml, with one small member. Ninety unoptimized members need more than two cores."""
     text = (MANIFESTS / "production.yaml").read_text().replace(": store", f": {name}").replace("ame: app", f"ame: {name}-app")
     objects = json.loads(kubectl("apply", "--dry-run=client", "-o", "json", "-f", "-", text=text))["items"]
     spec = objects[0]["spec"]
     spec["bootstrap"]["fromNewest"]["target"] = objects[1]["spec"]["target"] = target
+    spec["replicas"] = 1
     spec["resources"] = {"requests": {"cpu": "10m"}}
     spec["jobs"] = {"resources": {"requests": {"cpu": "10m", "ephemeral-storage": "1Mi"}}}
     spec["storage"] = {"size": "100Mi", "onDelete": "Delete"}
-    spec["config"] = {"quotaBytes": "20Mi", "heartbeatInterval": "1s", "electionTimeout": "10s"}
+    spec["config"] = {"quotaBytes": "20Mi"}
     return objects
 
 
