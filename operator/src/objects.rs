@@ -5,13 +5,11 @@ use kube::core::{PartialObjectMeta, Request, request};
 use kube::{Api, Resource, ResourceExt as _};
 use serde::de::DeserializeOwned;
 
+use crate::api::CLUSTER_FIELD;
 use crate::api::keys::CLUSTER_LABEL;
 use crate::api::times::AnyTime;
 pub(crate) use crate::owners::{belongs_to, is_orphan, to_apply};
 use crate::values::is_object_name;
-
-/// The field by which the API server selects the users, quotas and schedules of a cluster.
-pub(crate) const CLUSTER_FIELD: &str = "spec.clusterRef.name";
 
 /// The reads of [`Api`], for objects with [any time](crate::api::times). Use these for lists and for objects of others.
 pub(crate) trait Find<K: Clone> {

@@ -4,9 +4,9 @@ use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomRe
 use kube::CustomResourceExt as _;
 use serde_json::{Value, json};
 
+use super::CLUSTER_FIELD;
 use super::added::{ExtendedBackup, ExtendedCluster, ExtendedSchedule, ExtendedUser};
 use super::quota::QuorateQuota;
-use crate::objects::CLUSTER_FIELD;
 
 /// The kinds that each reconcile of a cluster lists.
 const SELECTED_BY_CLUSTER: [&str; 3] = ["QuorateBackupSchedule", "QuorateUser", "QuorateQuota"];

@@ -13,7 +13,8 @@ use kube::api::{Patch, PatchParams};
 use kube::{Api, ResourceExt as _};
 use serde_json::json;
 
-use super::observe::{CONTAINER, Objects};
+use super::desired::CONTAINER;
+use super::observe::Objects;
 use super::security::names::subject_name;
 use crate::api::cluster::{Image, QuorateCluster};
 use crate::api::keys::{CLUSTER_DOMAIN, COPY, DEFAULTS, IMAGE, RESTART};

@@ -14,6 +14,9 @@ use crate::api::keys::{
 };
 use crate::values::hash;
 
+/// Name of the server's container. Service meshes add containers of their own.
+pub(super) const CONTAINER: &str = "quorate";
+
 /// A cluster as its object describes it.
 #[derive(Clone, Debug)]
 pub struct Cluster {

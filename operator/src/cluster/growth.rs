@@ -24,8 +24,7 @@ use k8s_openapi::api::core::v1::{
 };
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 
-use super::desired::{Ports, Wanted};
-use super::observe::CONTAINER;
+use super::desired::{CONTAINER, Ports, Wanted};
 use super::observed::{Member, Observed, Set};
 use crate::api::keys;
 use crate::values::number;

@@ -14,7 +14,7 @@ use kube::{Api, Client, ResourceExt as _};
 use quorate_proto::jobs::Warning;
 use tracing::instrument;
 
-use super::desired::{Cluster, Ports};
+use super::desired::{CONTAINER, Cluster, Ports};
 use super::inventory::{Generation, Inventory, Role, Volume};
 use super::nodes::{self, LostNode, condition};
 use super::observed::{Claim, Observed, Ordinal, Pod, Recovery, Restore, Set};
@@ -38,9 +38,6 @@ use crate::member_client::Members;
 use crate::objects::{Find as _, belongs_to, is_left_by};
 use crate::obstacles;
 use crate::values::{bytes, is_object_name, tag_of};
-
-/// Name of the server's container. Service meshes add containers of their own.
-pub(super) const CONTAINER: &str = "quorate";
 
 /// The Kubernetes objects of a cluster.
 #[derive(Debug, Default)]

@@ -15,7 +15,7 @@ const WITH_IO: &[&[&str]] = &[
     &["cluster"],
     &["cluster/"],
     &["backup", "backup/", "member_client", "objects", "obstacles"],
-    &["queue", "queue/", "cache"],
+    &["queue", "queue/", "cache", "cache/"],
     &["metrics", "rights", "context", "telemetry"],
 ];
 /// The layers below those. Their results depend only on their arguments, except for new private keys.
@@ -27,6 +27,7 @@ const WITHOUT_IO: &[&[&str]] = &[
     &[
         "cluster/bootstrap",
         "cluster/forecast/rules",
+        "cluster/growth",
         "cluster/plan",
         "cluster/quotas/rules",
         "cluster/replace",
