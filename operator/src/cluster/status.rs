@@ -386,7 +386,9 @@ fn conditions(
     may_lack_members: bool,
 ) -> [Found; 4] {
     let wanted = facts.cluster.wanted.replicas as usize;
-    let is_available = facts.observed.has_quorum && ready >= quorum(voters);
+    // A promoted member votes before its pod is ready. The client Service needs only one ready pod.
+    let voting = facts.observed.voters().filter(|voter| facts.observed.is_healthy(voter)).count();
+    let is_available = facts.observed.has_quorum && voting >= quorum(voters) && ready > 0;
     let serving = format!("{ready} of {voters} members serve");
     let reason = if is_available { "QuorumServes" } else { "NoQuorum" };
     let available = (is_available, reason, serving.clone());
@@ -686,6 +688,18 @@ pub(super) mod tests {
         let facts =
             Facts { cluster, observed, plan, failures: &[], generation: None, operator: "", now };
         status(&facts, &serde_json::from_value(json!({"phase": "Ready"})).unwrap())
+    }
+
+    #[test]
+    fn promoted_member_counts_before_its_probe() {
+        let cluster = validate(&object(), Limits::default());
+        let mut observed = outdated();
+        observed.members.pop();
+        for (unready, is_available) in [(1, true), (0, false)] {
+            observed.pods.get_mut(&unready).unwrap().is_ready = false;
+            let status = after_ready(&cluster, &observed, &Plan::Wait(Wait::Controller), 0);
+            assert_eq!(status.is("Available"), is_available);
+        }
     }
 
     #[test]
