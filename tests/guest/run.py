@@ -121,7 +121,7 @@ def restore_for_etcd(guest: Guest) -> tuple[str, str]:
         guest.run(step)
     # A host without the snapshot keeps its files, and starts no empty etcd.
     guest.run(restore.replace("back.db", "absent.db"), succeeds=False)
-    guest.run(start, "member/snap/db", succeeds=False)
+    guest.run(start, "still has the files of Quorate", succeeds=False)
     guest.run(restore)
     return start, check
 
