@@ -57,6 +57,8 @@ fn excess_clients_wait_while_member_works() -> Outcome {
         session.put("key".into(), vec![b'v'; VALUE_BYTES].into())?;
     }
     session.compact(true)?;
+    // The member warns only after the connections have had time for a first request. The puts may end earlier.
+    server.wait_log("the limit of open files is reached", START_DEADLINE)?;
     ensure!(!waiting.is_finished(), "all clients were connected");
     drop(clients);
     let reply = waiting.join().expect("the client does not panic")?;
