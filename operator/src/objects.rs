@@ -5,8 +5,7 @@ use kube::core::{PartialObjectMeta, Request, request};
 use kube::{Api, Resource, ResourceExt as _};
 use serde::de::DeserializeOwned;
 
-use crate::api::CLUSTER_FIELD;
-use crate::api::keys::CLUSTER_LABEL;
+use crate::api::keys::{CLUSTER_FIELD, CLUSTER_LABEL};
 use crate::api::times::AnyTime;
 pub(crate) use crate::owners::{belongs_to, is_orphan, to_apply};
 use crate::values::is_object_name;

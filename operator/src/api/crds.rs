@@ -4,8 +4,8 @@ use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomRe
 use kube::CustomResourceExt as _;
 use serde_json::{Value, json};
 
-use super::CLUSTER_FIELD;
 use super::added::{ExtendedBackup, ExtendedCluster, ExtendedSchedule, ExtendedUser};
+use super::keys::CLUSTER_FIELD;
 use super::quota::QuorateQuota;
 
 /// The kinds that each reconcile of a cluster lists.

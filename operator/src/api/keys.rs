@@ -6,6 +6,9 @@
 /// Prefix of the operator's annotations and labels.
 pub const DOMAIN: &str = "quorate.io";
 
+/// The field by which the API server selects the users, quotas and schedules of a cluster.
+pub(crate) const CLUSTER_FIELD: &str = "spec.clusterRef.name";
+
 /// Returns whether a label or an annotation belongs to the operator.
 pub(crate) fn is_own(key: &str) -> bool {
     key.split_once('/').is_some_and(|(domain, _)| domain == DOMAIN)

@@ -24,6 +24,3 @@ pub use keys::{
     ADOPT_CLAIMS, DEFAULTS, DOMAIN, IMAGE, RECOVER_QUORUM, REPLACE_MEMBER, RESTART, ROTATE_CA,
     SEPARATE_COPY,
 };
-
-/// The field by which the API server selects the users, quotas and schedules of a cluster.
-pub(crate) const CLUSTER_FIELD: &str = "spec.clusterRef.name";

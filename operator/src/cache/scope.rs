@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::api::CLUSTER_FIELD;
+use crate::api::keys::CLUSTER_FIELD;
 
 /// An object that a watch reports as changed. The labels of an object that vanished unseen are unknown.
 pub(crate) struct Changed<'a> {
