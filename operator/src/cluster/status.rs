@@ -763,9 +763,10 @@ pub(super) mod tests {
                 [(&without_third_node(), 0), (&without_third_node(), 1), (&joining, 1)]
             {
                 let status = after_ready(&cluster, observed, &plan, minute);
-                let [ready, _, _, degraded, ..] = &status.conditions[..] else {
+                let [ready, _, _, degraded, storage] = &status.conditions[..] else {
                     panic!("{status:?}")
                 };
+                assert_eq!(storage.type_, "SmallStorage");
                 let names_it = |text: &str| text.contains("demo-2 cannot run: 0/2 nodes");
                 assert!(
                     names_it(&ready.message) && !ready.message.contains("restarts"),
