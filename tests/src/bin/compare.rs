@@ -25,7 +25,7 @@ struct Options {
     /// Path of the quorate binary [default: the one built with the same cargo profile]
     #[arg(long)]
     quorate: Option<PathBuf>,
-    /// Path of the kube-apiserver binary, for the rows Kubernetes and Faults [default: the one on the PATH]
+    /// Path of the kube-apiserver binary, for the Kubernetes rows and Faults [default: the one on the PATH]
     #[arg(long, value_name = "PATH")]
     kube_apiserver: Option<PathBuf>,
     /// The server that is compared with etcd. `etcd` shows how much the ratios vary by chance
@@ -107,10 +107,6 @@ fn search_settings(ours: &Program, etcd: &Program, first: u64, count: u16) -> an
     Ok(())
 }
 
-fn needs_kube_apiserver(group: &Group) -> bool {
-    matches!(group, Group::Kubernetes | Group::Faults)
-}
-
 fn measure_rows(ours: Program, etcd: Program, options: Options) -> anyhow::Result<()> {
     let files = options.tls.then(TlsFiles::new).transpose()?;
     let [etcd, ours] = [etcd, ours].map(|program| files.iter().fold(program, Program::with_tls));
@@ -131,12 +127,12 @@ fn measure_rows(ours: Program, etcd: Program, options: Options) -> anyhow::Resul
     let kube_apiserver = options.kube_apiserver.or_else(|| locate::on_path("kube-apiserver"));
     if let Some(path) = &kube_apiserver {
         ensure!(path.is_file(), "there is no file {}", path.display());
-    } else if possible.iter().any(needs_kube_apiserver) {
-        ensure!(!options.rows.iter().any(needs_kube_apiserver), NO_KUBE_APISERVER);
+    } else if possible.iter().any(Group::needs_kube_apiserver) {
+        ensure!(!options.rows.iter().any(Group::needs_kube_apiserver), NO_KUBE_APISERVER);
         if options.rows.is_empty() {
-            eprintln!("skipping the rows Kubernetes and Faults: {NO_KUBE_APISERVER}");
+            eprintln!("skipping the Kubernetes rows and Faults: {NO_KUBE_APISERVER}");
         }
-        possible.retain(|group| !needs_kube_apiserver(group));
+        possible.retain(|group| !group.needs_kube_apiserver());
     }
     let groups = if options.rows.is_empty() { possible } else { options.rows };
     let scale = if options.quick { Scale::QUICK } else { Scale::WHOLE };

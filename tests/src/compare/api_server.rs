@@ -35,8 +35,14 @@ const FLAGS: [&str; 6] = [
 /// The address of an API server, and the token of its administrator.
 #[derive(Clone)]
 struct Access {
-    url: String,
+    port: u16,
     token: String,
+}
+
+impl Access {
+    fn url(&self) -> String {
+        format!("https://127.0.0.1:{}", self.port)
+    }
 }
 
 /// A running API server. Dropping it kills the process.
@@ -69,7 +75,7 @@ impl ApiServer {
         let log = File::options().create(true).append(true).open(dir.path().join(LOG_FILE))?;
         command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
         let child = command.spawn().with_context(|| format!("cannot run {}", binary.display()))?;
-        let access = Access { url: format!("https://127.0.0.1:{port}"), token };
+        let access = Access { port, token };
         Ok(Self { command, child, access, dir })
     }
 
@@ -103,7 +109,12 @@ impl ApiServer {
 
     /// Opens a new connection.
     pub(super) async fn client(&self) -> anyhow::Result<ApiClient> {
-        Ok(ApiClient { channel: connect(&self.access.url).await?, access: self.access.clone() })
+        Ok(ApiClient { channel: connect(&self.access.url()).await?, access: self.access.clone() })
+    }
+
+    /// Returns the arguments with which a script connects: the port, the token, and the PEM of the CA.
+    pub(super) fn script_arguments(&self) -> [String; 3] {
+        [self.access.port.to_string(), self.access.token.clone(), tls::CA.cert_pem.clone()]
     }
 
     fn log_tail(&self) -> String {
@@ -173,7 +184,7 @@ impl ApiClient {
     ) -> anyhow::Result<String> {
         let request = Request::builder()
             .method(&method)
-            .uri(format!("{}{path}", self.access.url))
+            .uri(format!("{}{path}", self.access.url()))
             .header(AUTHORIZATION, format!("Bearer {}", self.access.token))
             .header(CONTENT_TYPE, "application/json")
             .body(Body::new(json))?;

@@ -1,15 +1,20 @@
 //! A cluster under a real `kube-apiserver`: few requests in flight, values of some KB, and a small store.
 //!
-//! Clients create Secrets, update each twice, and list them. Then the API server restarts, and reads all objects again.
+//! - [`secrets`]: clients create Secrets, update each twice, and list them. Then the API server restarts, and reads all
+//!   objects again.
+//! - [`script`]: Python threads do the same writes. They are slower, so the members get smaller batches.
+//! - [`steady`]: one write at a time, as in a small cluster. Timers and wake-ups take most of the CPU time.
 
 use std::collections::BTreeMap;
 use std::path::Path;
+use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use serde::Deserialize;
+use tokio::runtime::{Builder, Runtime};
 use tokio::task::JoinSet;
 
 use super::api_server::{ApiClient, ApiServer};
@@ -27,6 +32,10 @@ const NAMESPACE: &str = r#"{"metadata":{"name":"compare"}}"#;
 const SECRETS_PATH: &str = "/api/v1/namespaces/compare/secrets";
 /// The time between the end of the workload and the measurement of memory. The API server keeps running.
 const MEMORY_DELAY: Duration = Duration::from_secs(10);
+const STEADY_SECRETS: u64 = 200;
+/// 40 writes a second, for 30 s.
+const STEADY_INTERVAL: Duration = Duration::from_millis(25);
+const STEADY_WRITES: u64 = 1200;
 
 #[derive(Debug, PartialEq, Deserialize)]
 struct Secret {
@@ -63,7 +72,7 @@ struct PageMetadata {
 /// Measures the CPU time of all members from the first start of the API server until it is ready again, and then memory.
 pub fn secrets(program: &Program, scale: &Scale, kube_apiserver: &Path) -> anyhow::Result<Sample> {
     let mut cluster = Cluster::start_direct(program, scale.members)?;
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let runtime = new_runtime()?;
 
     let before = usage(&mut cluster)?;
     let mut api_server = ApiServer::spawn(kube_apiserver, &cluster.urls())?;
@@ -74,7 +83,7 @@ pub fn secrets(program: &Program, scale: &Scale, kube_apiserver: &Path) -> anyho
     // The API server waits for open connections before it exits. They close with their runtime.
     drop(runtime);
     api_server.respawn()?;
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let runtime = new_runtime()?;
     runtime.block_on(api_server.wait_ready())?;
     let cpu = usage(&mut cluster)?.cpu.saturating_sub(before.cpu);
 
@@ -87,9 +96,59 @@ pub fn secrets(program: &Program, scale: &Scale, kube_apiserver: &Path) -> anyho
     ]))
 }
 
-async fn write_and_list(api_server: &mut ApiServer, count: u64) -> anyhow::Result<()> {
+/// Measures the CPU time of all members from their start until `write_secrets.py` exits.
+pub fn script(program: &Program, scale: &Scale, kube_apiserver: &Path) -> anyhow::Result<Sample> {
+    let mut cluster = Cluster::start_direct(program, scale.members)?;
+    let mut api_server = ApiServer::spawn(kube_apiserver, &cluster.urls())?;
+    new_runtime()?.block_on(create_namespace(&mut api_server))?;
+
+    let status = Command::new("python3")
+        .args(["-I", "-c", include_str!("write_secrets.py")])
+        .args(api_server.script_arguments())
+        .arg((SECRETS / scale.divisor).to_string())
+        .status()
+        .context("cannot run python3")?;
+    cluster.check_running()?;
+    ensure!(status.success(), "write_secrets.py failed with {status}");
+    Ok(Sample::from([("script_cpu", usage(&mut cluster)?.cpu.as_secs_f64())]))
+}
+
+/// Measures the CPU time of all members while one client updates Secrets at a fixed rate.
+pub fn steady(program: &Program, scale: &Scale, kube_apiserver: &Path) -> anyhow::Result<Sample> {
+    let mut cluster = Cluster::start_direct(program, scale.members)?;
+    let mut api_server = ApiServer::spawn(kube_apiserver, &cluster.urls())?;
+    new_runtime()?.block_on(async {
+        create_namespace(&mut api_server).await?;
+        let mut client = api_server.client().await?;
+        let mut secrets = Vec::new();
+        for number in 0..STEADY_SECRETS {
+            secrets.push(write(&mut client, &format!("secret-{number}"), None).await?);
+        }
+
+        let before = usage(&mut cluster)?;
+        let mut ticks = tokio::time::interval(STEADY_INTERVAL);
+        let start = ticks.tick().await;
+        for number in 0..STEADY_WRITES / scale.divisor {
+            update(&mut client, &mut secrets[(number % STEADY_SECRETS) as usize]).await?;
+            ticks.tick().await;
+        }
+        let cpu = usage(&mut cluster)?.cpu.saturating_sub(before.cpu);
+        Ok(Sample::from([("steady_cpu", cpu.div_duration_f64(start.elapsed()) * 60.0)]))
+    })
+}
+
+fn new_runtime() -> std::io::Result<Runtime> {
+    Builder::new_current_thread().enable_all().build()
+}
+
+async fn create_namespace(api_server: &mut ApiServer) -> anyhow::Result<()> {
     api_server.wait_ready().await?;
     api_server.client().await?.create("/api/v1/namespaces", NAMESPACE.to_owned()).await?;
+    Ok(())
+}
+
+async fn write_and_list(api_server: &mut ApiServer, count: u64) -> anyhow::Result<()> {
+    create_namespace(api_server).await?;
 
     let mut writers = JoinSet::new();
     for first in 0..CLIENTS as u64 {
@@ -114,11 +173,16 @@ async fn create_and_update(
     }
     for _ in 0..UPDATES {
         for secret in &mut secrets {
-            let Metadata { name, resource_version } = &secret.metadata;
-            *secret = write(&mut client, name, Some(resource_version)).await?;
+            update(&mut client, secret).await?;
         }
     }
     Ok(secrets)
+}
+
+async fn update(client: &mut ApiClient, secret: &mut Secret) -> anyhow::Result<()> {
+    let Metadata { name, resource_version } = &secret.metadata;
+    *secret = write(client, name, Some(resource_version)).await?;
+    Ok(())
 }
 
 /// Writes new random data. Replaces the Secret if `old_version` is given, and creates the Secret otherwise.

@@ -61,7 +61,7 @@ pub struct Setup {
     pub ours: Program,
     pub groups: BTreeSet<Group>,
     pub scale: Scale,
-    /// The binary that [`Group::Kubernetes`] and [`Group::Faults`] need.
+    /// The binary for the groups of [`Group::needs_kube_apiserver`].
     pub kube_apiserver: Option<PathBuf>,
 }
 
@@ -77,6 +77,14 @@ pub struct Measured {
 
 type TakeSample = fn(&Program, &Scale) -> anyhow::Result<Sample>;
 type TakeSamples = fn(&[Program], &Scale) -> anyhow::Result<Vec<Sample>>;
+type TakeApiServerSample = fn(&Program, &Scale, &Path) -> anyhow::Result<Sample>;
+
+/// Scenarios under a real `kube-apiserver`.
+const UNDER_API_SERVER: [(Group, TakeApiServerSample); 3] = [
+    (Group::Kubernetes, kubernetes::secrets),
+    (Group::KubernetesScript, kubernetes::script),
+    (Group::KubernetesSteady, kubernetes::steady),
+];
 
 /// Scenarios whose samples take seconds, with a null run of their own.
 const FAST: [(Group, TakeSample); 6] = [
@@ -143,8 +151,9 @@ pub fn sample_alone(setup: &Setup, say: &mut dyn FnMut(&str)) -> anyhow::Result<
         let sample = Stores::default().sample(&setup.ours, &setup.scale, &setup.groups)?;
         say(&format!("{groups:?}: {}", text(&sample)));
     }
-    if setup.groups.contains(&Group::Kubernetes) {
-        say(&format!("Kubernetes: {}", text(&setup.kubernetes(&setup.ours)?)));
+    for (group, run) in UNDER_API_SERVER.iter().filter(|(group, _)| setup.groups.contains(group)) {
+        let sample = run(&setup.ours, &setup.scale, setup.kube_apiserver()?)?;
+        say(&format!("{group:?}: {}", text(&sample)));
     }
     if setup.groups.contains(&Group::Faults) {
         faults::measure([&setup.ours], &setup.scale, setup.kube_apiserver()?, say)?;
@@ -174,11 +183,11 @@ pub fn compare(setup: &Setup, say: &mut dyn FnMut(&str)) -> anyhow::Result<Repor
         };
         measured.push(setup.slow(groups.to_vec(), setup.scale.pairs, run, say)?);
     }
-    if setup.groups.contains(&Group::Kubernetes) {
-        let run = |programs: &[Program], _: &Scale| {
-            programs.iter().map(|program| setup.kubernetes(program)).collect()
+    for (group, take) in UNDER_API_SERVER.iter().filter(|(group, _)| setup.groups.contains(group)) {
+        let run = |programs: &[Program], scale: &Scale| {
+            programs.iter().map(|program| take(program, scale, setup.kube_apiserver()?)).collect()
         };
-        measured.push(setup.slow(vec![Group::Kubernetes], setup.scale.pairs, run, say)?);
+        measured.push(setup.slow(vec![*group], setup.scale.pairs, run, say)?);
     }
     let syncs = if setup.groups.contains(&Group::Syncs) { setup.syncs(say)? } else { Vec::new() };
     let faults =
@@ -234,10 +243,6 @@ impl Setup {
 
     fn kube_apiserver(&self) -> anyhow::Result<&Path> {
         self.kube_apiserver.as_deref().context("the setup has no kube-apiserver")
-    }
-
-    fn kubernetes(&self, program: &Program) -> anyhow::Result<Sample> {
-        kubernetes::secrets(program, &self.scale, self.kube_apiserver()?)
     }
 
     fn faults(&self, say: &mut dyn FnMut(&str)) -> anyhow::Result<Vec<FaultRow>> {

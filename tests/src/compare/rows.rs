@@ -79,6 +79,10 @@ pub enum Group {
     Greedy,
     /// CPU and memory of a cluster under a real kube-apiserver; needs --members 3
     Kubernetes,
+    /// CPU for the same writes from Python threads, from the start of the members; needs --members 3 and python3
+    KubernetesScript,
+    /// CPU at 40 writes a second through kube-apiserver; needs --members 3
+    KubernetesSteady,
     /// Failed and slow requests to a real kube-apiserver while one member fails; needs --members 3
     Faults,
     /// CPU and memory of a cluster without clients; needs --members 3
@@ -99,19 +103,38 @@ impl Group {
     /// Returns the groups that can be measured on a cluster of this size.
     pub fn of(members: usize) -> Vec<Group> {
         use Group::{
-            Failover, Faults, Get, Greedy, Idle, Kubernetes, Put, PutLatency, PutRate, Reconnects,
-            Update,
+            Failover, Faults, Get, Greedy, Idle, Kubernetes, KubernetesScript, KubernetesSteady,
+            Put, PutLatency, PutRate, Reconnects, Update,
         };
         let of_one = |group: &Group| {
-            !matches!(group, PutRate | Failover | Reconnects | Kubernetes | Faults | Idle)
+            !matches!(group, PutRate | Failover | Reconnects | Idle)
+                && !group.needs_kube_apiserver()
         };
         match members {
             1 => Group::value_variants().iter().copied().filter(of_one).collect(),
             _ => vec![
-                Put, Get, Update, PutRate, PutLatency, Failover, Reconnects, Greedy, Kubernetes,
-                Faults, Idle,
+                Put,
+                Get,
+                Update,
+                PutRate,
+                PutLatency,
+                Failover,
+                Reconnects,
+                Greedy,
+                Kubernetes,
+                KubernetesScript,
+                KubernetesSteady,
+                Faults,
+                Idle,
             ],
         }
+    }
+
+    pub fn needs_kube_apiserver(&self) -> bool {
+        matches!(
+            self,
+            Self::Kubernetes | Self::KubernetesScript | Self::KubernetesSteady | Self::Faults
+        )
     }
 }
 
@@ -141,7 +164,7 @@ const fn row(
 const EQUAL: [f64; 3] = [1.0, 0.0, 0.0];
 
 /// All rows in the order of the table. A text that begins with dots continues the row above.
-pub const ROWS: [Row; 68] = [
+pub const ROWS: [Row; 70] = [
     row(
         Group::Put,
         ("put_cpu", "s/10k"),
@@ -407,6 +430,18 @@ pub const ROWS: [Row; 68] = [
         [0.6, 0.3, 0.0],
     ),
     row(Group::Kubernetes, ("api_server_resident", "MiB"), "... resident memory per member", EQUAL),
+    row(
+        Group::KubernetesScript,
+        ("script_cpu", "s"),
+        "CPU from the start of the members: 16 Python threads write those Secrets, and each lists 500",
+        [0.45, 0.3, 0.0],
+    ),
+    row(
+        Group::KubernetesSteady,
+        ("steady_cpu", "s/min"),
+        "CPU under kube-apiserver at 40 updates of Secrets a second",
+        [0.6, 0.3, 0.0],
+    ),
     row(
         Group::Idle,
         ("idle_cpu", "ms/min"),
