@@ -11,6 +11,8 @@
 //!
 //! This is deficit round robin (Shreedhar and Varghese, 1995). The thread never idles while a task waits. Tasks that
 //! belong to no client, such as those of the peers, never wait here.
+//!
+//! Sharing has its own cost, and gains nothing while the thread keeps up. So the first polls after an idle moment are free.
 
 use std::cell::Cell;
 use std::collections::VecDeque;
@@ -33,6 +35,8 @@ const CREDIT_NS: i64 = 1_000_000;
 const RESERVE_CREDIT_NS: i64 = 100_000;
 /// The most that one poll costs. The clock also counts the time in which the kernel ran another thread.
 const POLL_COST_MAX: Duration = Duration::from_millis(2);
+/// The time that all connections together may spend for free after [`note_idle`].
+const FREE_TIME: Duration = Duration::from_millis(1);
 /// The user of all tasks that have called [`use_reserve`].
 const RESERVE_USER: u64 = u64::MAX;
 
@@ -40,6 +44,13 @@ thread_local! {
     static SCHEDULER: Arc<Scheduler> = Arc::default();
     /// The task that is being polled has called [`use_reserve`].
     static WANTS_RESERVE: Cell<bool> = const { Cell::new(false) };
+    /// The rest of [`FREE_TIME`].
+    static FREE: Cell<Duration> = const { Cell::new(Duration::ZERO) };
+}
+
+/// Notes that this thread has no task to run. During a flood that never happens, because the refills are a task.
+pub(super) fn note_idle() {
+    FREE.set(FREE_TIME);
 }
 
 /// Moves the current task to the reserve, which has the share of a whole user. So the task no longer waits for the other
@@ -166,7 +177,9 @@ impl Share {
     }
 
     fn charge(&self, elapsed: Duration) {
-        self.add_credit(-i64::from(elapsed.min(POLL_COST_MAX).subsec_nanos()));
+        let free = FREE.replace(FREE.get().saturating_sub(elapsed));
+        let cost = elapsed.saturating_sub(free).min(POLL_COST_MAX);
+        self.add_credit(-i64::from(cost.subsec_nanos()));
     }
 
     fn add_credit(&self, ns: i64) {
@@ -298,6 +311,26 @@ mod tests {
         tasks.flood(&connect("a"), "flood", 30);
         tasks.flood(&connect("a"), "quiet", 1);
         assert_eq!(tasks.others_before("quiet").await, 1);
+    }
+
+    #[tokio::test]
+    async fn connections_share_the_free_time() {
+        let shares = [connect("a"), connect("a"), connect("a")];
+        note_idle();
+        shares.iter().for_each(|share| share.charge(FREE_TIME / 2));
+        let is_queued = shares.map(|share| share.0.state.lock().ticket.is_some());
+        assert_eq!(is_queued, [false, false, true]);
+    }
+
+    #[test]
+    fn flood_gets_no_free_time() {
+        crate::net::runtime().unwrap().block_on(async {
+            let share = connect("a");
+            let mut tasks = Tasks::default();
+            tasks.flood(&share, "flood", 5);
+            let last = tokio::spawn(share.run(Box::pin(async { FREE.get() })));
+            assert_eq!(last.await.unwrap(), Duration::ZERO);
+        });
     }
 
     #[tokio::test]

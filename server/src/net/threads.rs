@@ -10,7 +10,7 @@ use tokio::net::{TcpStream, UnixStream};
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio_util::either::Either;
 
-use super::Stream;
+use super::{Stream, scheduler};
 
 /// The most threads of one runtime that wait for the disk. Each may hold a piece of a reply that no account counts yet.
 const READING_THREADS_MAX: usize = 8;
@@ -19,7 +19,11 @@ const RUNTIME_FILES: u64 = 4;
 
 /// Returns a runtime for one thread that serves sockets.
 pub(crate) fn runtime() -> io::Result<Runtime> {
-    Builder::new_current_thread().enable_all().max_blocking_threads(READING_THREADS_MAX).build()
+    Builder::new_current_thread()
+        .enable_all()
+        .on_thread_park(scheduler::note_idle)
+        .max_blocking_threads(READING_THREADS_MAX)
+        .build()
 }
 
 /// The default has no threads, so connections stay on the thread that accepts them. Cheap to clone.
