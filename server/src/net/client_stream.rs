@@ -320,6 +320,17 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn quiet_connection_answers_ping_at_once() {
+        let mut pong = [PONG_HEAD, b"12345678"].concat();
+        let (mut client, mut server, sender) = http2(100).await;
+        server.write_all(&pong).await.unwrap();
+        sender.serve(client.read_exact(&mut pong)).await.unwrap().unwrap();
+        server.write_all(&pong).await.unwrap();
+        server.sender().serve(async {}).await.unwrap();
+        assert!(has_bytes(&mut client));
+    }
+
+    #[tokio::test]
     async fn slow_client_gets_all_bytes_in_order() {
         let (mut client, mut server, sender) = http2(1000).await;
         let frames: Vec<_> = (0..40).map(|number| vec![number; 1 << (number % 18)]).collect();

@@ -3,7 +3,8 @@
 //! h2 writes each DATA frame of 256 bytes or more on its own. Such a write costs more than the rest of a get.
 //!
 //! The reply to a ping waits for the next bytes, at most [`PONG_DELAY`]. gRPC for Go sends a ping with almost every
-//! request, to measure the bandwidth.
+//! request, to measure the bandwidth. If no bytes followed the last reply in time, the next reply leaves at once, because
+//! its timer would only wake the thread again.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -12,7 +13,7 @@ use std::time::Duration;
 
 use bytes::{Buf as _, BufMut as _, BytesMut};
 use tokio::io::AsyncWrite;
-use tokio::time::Sleep;
+use tokio::time::{Instant, Sleep};
 
 /// The most bytes that wait. With the skew, they fill a buffer of 64 KiB.
 const UNSENT_BYTES_MAX: usize = (64 << 10) - COPY_SKEW_BYTES;
@@ -34,6 +35,10 @@ pub(super) struct Outbox {
     unsent: BytesMut,
     /// Set while only the reply to a ping waits.
     pong_due: Option<Pin<Box<Sleep>>>,
+    /// The time of the last reply to a ping, until other bytes follow.
+    last_pong: Option<Instant>,
+    /// Those bytes came later than [`PONG_DELAY`].
+    is_quiet: bool,
 }
 
 impl Outbox {
@@ -42,7 +47,12 @@ impl Outbox {
         let len = data.iter().map(|part| part.len()).sum::<usize>();
         let is_lone_pong = self.unsent.is_empty()
             && matches!(data, [frame] if len == PONG_BYTES && frame.starts_with(PONG_HEAD));
-        self.pong_due = is_lone_pong.then(|| Box::pin(tokio::time::sleep(PONG_DELAY)));
+        if let Some(last) = std::mem::replace(&mut self.last_pong, is_lone_pong.then(Instant::now))
+        {
+            self.is_quiet = last.elapsed() > PONG_DELAY;
+        }
+        let waits = is_lone_pong && !self.is_quiet;
+        self.pong_due = waits.then(|| Box::pin(tokio::time::sleep(PONG_DELAY)));
         let total = self.unsent.len() + len;
         if total > UNSENT_BYTES_MAX {
             return None;
@@ -91,7 +101,8 @@ impl Outbox {
                 continue;
             };
             // An idle connection keeps no buffer.
-            *self = Self::default();
+            self.unsent = BytesMut::new();
+            self.pong_due = None;
             if of_data > 0 {
                 return Poll::Ready(Ok(of_data));
             }
