@@ -9,6 +9,7 @@
 //! - `intake` adds the memory of hyper, which `meter` estimates.
 //! - `client_stream` lets requests wait whose client does not read.
 //! - `frames` and `authority` repair what h2 would refuse. `outbox` merges small writes.
+//! - `seldom` keeps the timers of a connection off the path of each message.
 
 mod acceptor;
 mod authority;
@@ -23,6 +24,7 @@ mod listener;
 mod meter;
 mod outbox;
 mod scheduler;
+mod seldom;
 mod threads;
 mod tls;
 
@@ -40,5 +42,6 @@ pub use listener::{ListenError, Listener};
 pub(crate) use outbox::COPY_SKEW_BYTES;
 pub(crate) use quorate_transport::Connector;
 pub(crate) use scheduler::{Share, use_reserve};
+pub(crate) use seldom::seldom;
 pub(crate) use threads::{ClientThreads, runtime};
 pub(crate) use tls::{DialedWith, Tls, TlsPorts};

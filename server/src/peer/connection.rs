@@ -31,6 +31,7 @@ use super::queue::Lane;
 use super::security::Dial;
 use super::{ANSWER_BYTES_MAX, Connected, Peer, Peers, SILENCE_MAX, beat, disks, level, progress};
 use crate::config::is_same_address;
+use crate::net::seldom;
 use crate::replica::Event;
 use crate::runtime::handle::{Handle, Stop};
 use crate::telemetry::status_reason;
@@ -208,17 +209,11 @@ impl Sender<'_> {
         peer.disowns.store(false, Ordering::Relaxed);
         peer.counts.is_connected.set(1);
         loop {
-            let Stream { called, channel, .. } = &link.first;
             let entries = link.entries.as_ref().zip(replies.entries.as_mut());
             let (next, mut next_replies) = tokio::select! {
                 biased;
-                () = peer.process.replaced(called.process_id) => return Err(replaced()),
-                reply = replies.first.message() => {
-                    return Err(reply.map_or_else(|status| self.refused(called, status), |_| closed_by_peer()));
-                }
-                next = self.successor(&link) => next?,
-                never = measure_round_trips(PeerClient::new(channel.clone()), peer) => match never {},
-                never = disks::fetch(PeerClient::new(channel.clone()), peer.id, handle.disks()) => match never {},
+                () = peer.process.replaced(link.first.called.process_id) => return Err(replaced()),
+                next = seldom(self.maintain(&link, &mut replies.first)) => next?,
                 result = self.forward(&link.first) => return result,
                 result = self.carry_entries(entries, &mut replies.former_entries) => return result,
             };
@@ -233,6 +228,25 @@ impl Sender<'_> {
             ended.map_err(|status| self.refused(&called, status))?;
             next_replies.former_entries = replies.former_entries.or(replies.entries);
             (link, replies) = (next, next_replies);
+        }
+    }
+
+    /// Pings the peer until the next link is open. Fails once the peer ends the first stream, which has these `replies`.
+    async fn maintain(
+        &self,
+        link: &Link,
+        replies: &mut Replies,
+    ) -> Result<(Link, LinkReplies), Failure> {
+        let Self { peer, handle, .. } = *self;
+        let Stream { called, channel, .. } = &link.first;
+        tokio::select! {
+            biased;
+            reply = replies.message() => {
+                Err(reply.map_or_else(|status| self.refused(called, status), |_| closed_by_peer()))
+            }
+            next = self.successor(link) => next,
+            never = measure_round_trips(PeerClient::new(channel.clone()), peer) => match never {},
+            never = disks::fetch(PeerClient::new(channel.clone()), peer.id, handle.disks()) => match never {},
         }
     }
 
@@ -253,8 +267,8 @@ impl Sender<'_> {
         tokio::select! {
             biased;
             result = forward => result,
-            ended = self.follow_reports(&stream.called, replies) => ended.and(Err(closed_by_peer())),
-            never = progress::send_empty_requests(&stream.requests) => match never {},
+            ended = seldom(self.follow_reports(&stream.called, replies)) => ended.and(Err(closed_by_peer())),
+            never = seldom(progress::send_empty_requests(&stream.requests)) => match never {},
         }
     }
 

@@ -40,7 +40,7 @@ use super::service::Service;
 use super::{SILENCE_MAX, beat};
 use crate::net::{
     Acceptor, Account, ClientMemory, ClientThreads, ConnectionLimit, CountedBody, Intake, Listener,
-    STRANGER_BYTES_MAX, Slot, Stream, caller_ip,
+    STRANGER_BYTES_MAX, Slot, Stream, caller_ip, seldom,
 };
 
 /// The largest request of a peer, in bytes: one entry may be as long as the log takes.
@@ -90,17 +90,22 @@ pub(super) async fn serve(
                 Arc::new(Caller { slot, account, intake, address, certificate, is_peer, arrived });
             let answer =
                 service_fn(|request| answer(Arc::clone(&service), Arc::clone(&caller), request));
+            let must_close = async {
+                tokio::select! {
+                    Ok(bytes) = over_budget => tracing::warn!(
+                        address = address.map(tracing::field::display),
+                        bytes,
+                        "closed a connection on the peer port, because unknown callers hold too much memory"
+                    ),
+                    () = session.rejected() => {}
+                    () = silent(&caller.intake) => tracing::debug!("connection of a peer was silent"),
+                }
+            };
             tokio::select! {
                 end = caller.intake.serve(http.serve_connection(stream, answer)) => {
                     tracing::debug!(?end, "connection of a peer ended");
                 }
-                Ok(bytes) = over_budget => tracing::warn!(
-                    address = address.map(tracing::field::display),
-                    bytes,
-                    "closed a connection on the peer port, because unknown callers hold too much memory"
-                ),
-                () = session.rejected() => {}
-                () = silent(&caller.intake) => tracing::debug!("connection of a peer was silent"),
+                () = seldom(must_close) => {}
             }
         }
     };
