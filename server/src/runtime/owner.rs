@@ -62,6 +62,8 @@ pub struct Owner<B> {
     /// The effects that are not performed yet.
     effects: Vec<Effect>,
     published: Published,
+    /// Entries were applied, and the watches do not know yet.
+    has_unreported_rows: bool,
     is_stopping: bool,
 }
 
@@ -233,6 +235,7 @@ impl<B: BackgroundWork> Owner<B> {
             waiting: HashMap::new(),
             effects: Vec::new(),
             published: Published::default(),
+            has_unreported_rows: false,
             is_stopping: false,
         }
     }
@@ -366,6 +369,7 @@ impl<B: BackgroundWork> Owner<B> {
             self.handle.publish_contact(self.replica.contact(), self.tick_clock.total_ms);
             self.handle.report_flusher_lag(self.replica.is_flusher_lagging());
             if self.effects.is_empty() {
+                self.report_rows();
                 return Ok(());
             }
             self.perform()?;
@@ -423,12 +427,20 @@ impl<B: BackgroundWork> Owner<B> {
         }
         self.effects = effects;
         self.handle.replies().send(&mut replies);
+        self.report_rows();
         self.log.sync_if_needed(&self.handle.status().log_sync)?;
         self.timings.traced.synced();
         if let Some(sync) = persisted {
             self.replica.handle(Event::Persisted { sync }, &mut self.effects)?;
         }
         Ok(())
+    }
+
+    /// Reports new rows to the watches. Right after the replies, one wake-up of a client thread serves both.
+    fn report_rows(&mut self) {
+        if std::mem::take(&mut self.has_unreported_rows) {
+            self.handle.watches().report_rows(self.handle.view());
+        }
     }
 
     /// Starts to prepare the next log segment, before it is needed. If the disk has no space for a segment,
@@ -490,7 +502,7 @@ impl<B: BackgroundWork> Owner<B> {
         self.leader_log.observe(&published.raft, &self.handle);
         if published.raft.applied_index != self.published.raft.applied_index {
             self.timings.apply.observe(published.raft.applied_index, turn);
-            self.handle.watches().changed();
+            self.has_unreported_rows = true;
         }
         self.published = published;
     }

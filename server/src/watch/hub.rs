@@ -229,6 +229,14 @@ impl Hub {
         Ok(has_more)
     }
 
+    /// Passes over a few new rows that no watcher watches. Returns false if [`Hub::advance`] has to run instead.
+    ///
+    /// Most watchers of a cluster are on other members. So the owner thread tries this before it wakes another thread.
+    /// It never waits for the lock of the hub, and reads only memory.
+    pub(crate) fn skip_unwatched(&self, view: &View) -> bool {
+        self.state.try_lock().is_some_and(|mut state| state.skip_unwatched(view))
+    }
+
     /// Makes every idle stream pull again.
     pub fn wake_all(&self) {
         let wakers: Vec<_> =

@@ -25,6 +25,10 @@ pub(super) const READ_BYTES_MAX: usize = if cfg!(test) { 400 } else { 4 << 20 };
 /// thread that serves all clients waits for it.
 pub(super) const STEP_MATCHES_MAX: usize = if cfg!(test) { 20 } else { 100_000 };
 
+/// The most rows and groups that [`Hub::skip_unwatched`] looks at, so that it takes only microseconds.
+const SKIP_ROWS_MAX: usize = 16;
+const SKIP_GROUPS_MAX: usize = 2000;
+
 /// The result of [`Hub::read_new_rows`].
 pub(super) struct NewRows {
     /// The next row of the hub when the read began.
@@ -77,6 +81,29 @@ impl Hub {
 }
 
 impl State {
+    /// Does the work of [`Hub::skip_unwatched`]. The result equals that of an advance that wakes no stream and moves no pin.
+    pub(super) fn skip_unwatched(&mut self, view: &View) -> bool {
+        let has_waiting_streams =
+            !self.progress_waiting.is_empty() || !self.changed_groups.is_empty();
+        let has_compaction = view.compact_revision() > self.hub_pinned();
+        if has_waiting_streams || has_compaction || self.groups.len() > SKIP_GROUPS_MAX {
+            return false;
+        }
+
+        let mut rows = Vec::new();
+        let bounds = ScanBounds { rows_max: SKIP_ROWS_MAX, bytes_max: usize::MAX };
+        let recent = view.recent_rows(self.next, bounds, &mut rows);
+        let is_unwatched = |row| key_of(row).is_some_and(|key| self.count_matches(&key).0 == 0);
+        if !recent.is_held || recent.has_more || !rows.iter().all(is_unwatched) {
+            return false;
+        }
+
+        self.sample_current();
+        self.next = Revision::new(recent.current + 1, 0);
+        self.revision = recent.current;
+        true
+    }
+
     /// Returns the first of these rows, until they match [`STEP_MATCHES_MAX`] groups. Also returns the positions
     /// of the rows whose previous version is wanted.
     fn match_new_rows(&self, rows: Vec<Row>) -> Result<(Vec<NewRow>, Vec<usize>), RowsError> {
@@ -116,7 +143,7 @@ impl State {
     pub(super) fn add_new_rows(&mut self, new_rows: NewRows, wakers: &mut Vec<Waker>) -> bool {
         let NewRows { from, recent, rows } = new_rows;
         if self.next != from {
-            // The hub has advanced since the read, because its first watcher was created. Read again.
+            // The hub has advanced since the read, because its first watcher was created or it skipped rows. Read again.
             return true;
         }
         if !recent.is_held {

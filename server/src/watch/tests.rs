@@ -93,6 +93,7 @@ struct WatchTest {
 enum Step {
     Write(Vec<(u8, bool)>),
     Advance,
+    SkipUnwatched,
     /// The first half of `Advance`, so that other steps come before the second half.
     ReadNewRows,
     AddNewRows,
@@ -158,6 +159,7 @@ impl WatchTest {
         match step {
             Step::Write(changes) => self.write(&changes),
             Step::Advance => drop(self.hub.advance(&self.view, &self.store).unwrap()),
+            Step::SkipUnwatched => drop(self.hub.skip_unwatched(&self.view)),
             Step::ReadNewRows => {
                 self.new_rows = Some(self.hub.read_new_rows(&self.view, &self.store).unwrap());
             }
@@ -522,6 +524,7 @@ fn step() -> impl Strategy<Value = Step> {
             .prop_map(Step::Write),
         2 => prop::collection::vec(any::<(u8, bool)>(), 8..30).prop_map(Step::Write),
         5 => Just(Step::Advance),
+        4 => Just(Step::SkipUnwatched),
         2 => Just(Step::ReadNewRows),
         2 => Just(Step::AddNewRows),
         3 => Just(Step::Flush),

@@ -99,6 +99,13 @@ impl Watches {
         }
     }
 
+    /// As [`Watches::changed`], unless no watcher needs the new rows of `view`.
+    pub(crate) fn report_rows(&self, view: &View) {
+        if self.hub.is_watched() && !self.hub.skip_unwatched(view) {
+            self.changed();
+        }
+    }
+
     /// Returns whether [`Watches::changed`] was reported since the last call. For the simulator, which drives
     /// the hub step by step instead of running [`Watches::drive`].
     pub fn take_changed(&self) -> bool {

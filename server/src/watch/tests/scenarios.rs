@@ -292,3 +292,23 @@ fn rows_read_twice_are_added_once() {
     test.pull_all();
     assert_eq!(test.mains(100), [2]);
 }
+
+#[test]
+fn hub_skips_only_rows_that_concern_no_stream() {
+    let cases = [
+        (Step::Write(vec![(3, false)]), true),
+        (Step::Write(vec![(3, false), (1, false)]), false),
+        (Step::RequestProgress(0), false),
+        (Step::Compact(0), false),
+    ];
+    for (step, is_skipped) in cases {
+        let mut test = WatchTest::with_stream();
+        test.watch(range((1, 0)), 0);
+        test.pull_all();
+        test.write(&[(2, false)]);
+        test.step(step.clone());
+        assert_eq!(test.hub.skip_unwatched(&test.view), is_skipped, "{step:?}");
+        assert_eq!(test.hub.lock().revision == test.current, is_skipped, "{step:?}");
+        test.finish();
+    }
+}
