@@ -4,7 +4,8 @@
 //! link idle. No number of bytes suits both a fast disk on loopback and a link between regions. So the window bounds the delay:
 //!
 //! 1. The *base* latency is that of writes with hardly any bytes before them.
-//! 2. The *target* is three times the base, because a busy disk adds two syncs to a write. See [`Window::target`].
+//! 2. The *target* is three times the base, because a busy disk adds two syncs to a write. With a short base, the target is
+//!    higher, so that batches are large enough. See [`Window::target`].
 //! 3. By Little's law, latency grows with the bytes in flight once the cluster is saturated. So each tick scales the
 //!    bytes that were in flight by the target divided by the latency.
 //!
@@ -16,8 +17,12 @@ use crate::fair::Usage;
 
 /// So few bytes in flight count as no load.
 const BYTES_MIN: usize = 128 << 10;
-/// The delay that a flood may always add. Below it, batches would be too small for the CPU time that each one costs.
-const ADDED_DELAY_MIN: Duration = Duration::from_millis(40);
+/// Each batch costs CPU time and the base latency. A flood hardly gains from more bytes in flight, once it has these...
+const BATCHING_BYTES: usize = 2 << 20;
+/// ... and they take so many times the base latency.
+const BATCHING_BASES: u32 = 10;
+/// The most delay that a flood may add only to get such batches.
+const BATCHING_DELAY_MAX: Duration = Duration::from_millis(40);
 /// The delay that a flood may add at most, far below the timeout of requests.
 const ADDED_DELAY_MAX: Duration = Duration::from_secs(1);
 
@@ -66,7 +71,9 @@ impl Window {
         let base = if could_shrink { base } else { (base + latency) / 2 }.min(latency);
         self.base = Some(base);
 
-        let scale = Self::target(base).div_duration_f64(latency.max(Duration::from_micros(1)));
+        let batching_time = latency.mul_f64(BATCHING_BYTES as f64 / peak_bytes.max(1) as f64);
+        let target = Self::target(base, batching_time);
+        let scale = target.div_duration_f64(latency.max(Duration::from_micros(1)));
         let scaled = |bytes: usize| (bytes as f64 * scale) as usize;
         if scale >= 1.0 {
             // Large writes leave up to half of a full window unused.
@@ -78,8 +85,10 @@ impl Window {
         }
     }
 
-    fn target(base: Duration) -> Duration {
-        base + (2 * base).clamp(ADDED_DELAY_MIN, ADDED_DELAY_MAX)
+    /// Returns the target latency of a cluster that needs `batching_time` for [`BATCHING_BYTES`].
+    fn target(base: Duration, batching_time: Duration) -> Duration {
+        let batching_delay = batching_time.max(BATCHING_BASES * base).min(BATCHING_DELAY_MAX);
+        base + (2 * base).clamp(batching_delay, ADDED_DELAY_MAX)
     }
 }
 
@@ -128,6 +137,20 @@ mod tests {
         }
         let best_bytes = 15_000 * cluster.bytes_per_ms.min(BYTES_MAX / cluster.base_ms);
         (applied_bytes as f64 / best_bytes as f64, latency_ms_max)
+    }
+
+    #[test]
+    fn fast_cluster_is_filled_with_short_delay() {
+        for (base_ms, latency_ms_max) in [(1, 15), (2, 25), (10, 50)] {
+            let mut window = Window::new(BYTES_MAX);
+            window.note(Duration::from_millis(base_ms as u64), &[]);
+            let cluster = Cluster { bytes_per_ms: 200_000, base_ms };
+            let (share, latency_ms) = flood(&mut window, cluster, 100_000);
+            assert!(
+                share > 0.98 && latency_ms <= latency_ms_max,
+                "{base_ms}: {share} {latency_ms} ms"
+            );
+        }
     }
 
     #[test]
