@@ -117,7 +117,7 @@ spec:
                     description: >-
                       Number of successful backups to keep. Older ones are deleted, except the newest
                       verified backup.
-                    format: uint32
+                    format: int64
                     minimum: 1.0
                     type: integer
                   maxAge:

@@ -192,7 +192,8 @@ pub struct ScheduleSpec {
 #[serde(rename_all = "camelCase", default)]
 pub struct Retention {
     /// Number of successful backups to keep. Older ones are deleted, except the newest verified backup.
-    #[schemars(range(min = 1))]
+    // The API server warns about the format `uint32`.
+    #[schemars(range(min = 1), extend("format" = "int64"))]
     pub keep_last: u32,
 }
 
