@@ -4,7 +4,7 @@ use std::path::Path;
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
 use kube::Resource;
-use quorate_operator::api::backup::{QuorateBackup, QuorateBackupSchedule};
+use quorate_operator::api::backup::{QuorateBackup, QuorateBackupSchedule, Retention};
 use quorate_operator::api::cluster::QuorateCluster;
 use quorate_operator::api::crds;
 use quorate_operator::api::user::QuorateUser;
@@ -60,6 +60,14 @@ fn new_objects_have_an_unobserved_generation() {
 fn null_is_no_value_of_a_field() {
     for (file, definition) in crds() {
         assert!(!definition.contains("nullable"), "{file}");
+    }
+}
+
+#[test]
+fn every_accepted_keep_last_is_readable() {
+    for (written, expected) in [(14, 14), (9_999_999_999, u32::MAX), (i64::MAX, u32::MAX)] {
+        let retention: Retention = serde_json::from_value(json!({"keepLast": written})).unwrap();
+        assert_eq!(retention.keep_last, expected);
     }
 }
 

@@ -6,7 +6,7 @@ use k8s_openapi::api::core::v1::LocalObjectReference;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 use kube::{CustomResource, KubeSchema};
 use schemars::JsonSchema;
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize};
 
 /// One backup of a cluster. The record stays after its Job is gone.
 #[derive(CustomResource, KubeSchema, Serialize, Deserialize, Clone, Debug, PartialEq)]
@@ -194,7 +194,13 @@ pub struct Retention {
     /// Number of successful backups to keep. Older ones are deleted, except the newest verified backup.
     // The API server warns about the format `uint32`.
     #[schemars(range(min = 1), extend("format" = "int64"))]
+    #[serde(deserialize_with = "saturating_count")]
     pub keep_last: u32,
+}
+
+/// The released schema has no maximum, and one unreadable schedule would fail each list in its namespace.
+fn saturating_count<'de, D: Deserializer<'de>>(deserializer: D) -> Result<u32, D::Error> {
+    Ok(u32::try_from(u64::deserialize(deserializer)?).unwrap_or(u32::MAX))
 }
 
 impl Default for Retention {
