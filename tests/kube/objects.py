@@ -10,18 +10,16 @@ import base64
 import contextlib
 import difflib
 import json
-import os
-import secrets
-import socket
-import subprocess
 import sys
 import tempfile
-import time
 from pathlib import Path
 
-START_SECONDS_MAX = 180
-# The settings of the developer must not lead to another cluster, nor through a proxy.
-ENVIRONMENT = {"PATH": os.environ["PATH"]}
+from loopback import ControlPlane
+
+ALL_APIS = [
+    "--runtime-config=api/all=true",
+    "--feature-gates=AllAlpha=true,AllBeta=true,CBORServingAndStorage=false,UnknownVersionInteroperabilityProxy=false",
+]
 # The API server stores these in a version that it does not serve, or has no route for them.
 UNSERVED = {"CustomResourceDefinition", "APIService", "RangeAllocation"}
 # The files in `server/src/manifest/samples`.
@@ -32,95 +30,18 @@ SAMPLES = {
 }
 
 
-def run(*command, text=""):
-    ended = subprocess.run(command, input=text, capture_output=True, text=True, env=ENVIRONMENT, check=False)
-    if ended.returncode != 0:
-        raise OSError(f"{command[0]} failed: {ended.stderr}")
-    return ended.stdout
-
-
-def free_ports(count):
-    with contextlib.ExitStack() as stack:
-        return [stack.enter_context(socket.create_server(("127.0.0.1", 0))).getsockname()[1] for _ in range(count)]
-
-
-class ControlPlane:
-    def __init__(self, quorate, folder, stack):
-        self.quorate = quorate
-        self.folder = folder
-        self.stack = stack
-        client_port, peer_port, api_port = free_ports(3)
-        self.endpoint = f"http://127.0.0.1:{client_port}"
-        self.spawn(
-            quorate,
-            f"--data-dir={folder}/member",
-            f"--listen-client-urls={self.endpoint}",
-            f"--advertise-client-urls={self.endpoint}",
-            f"--listen-peer-urls=http://127.0.0.1:{peer_port}",
-        )
-
-        token = secrets.token_hex()
-        (folder / "tokens").write_text(f"{token},admin,admin,system:masters\n")
-        run("openssl", "genrsa", "-out", f"{folder}/signing.key", "2048")
-        self.access = [
-            f"--server=https://127.0.0.1:{api_port}",
-            f"--token={token}",
-            f"--certificate-authority={folder}/apiserver.crt",
-            f"--cache-dir={folder}/cache",
-            "--kubeconfig=/dev/null",
-        ]
-        self.spawn(
-            "kube-apiserver",
-            f"--etcd-servers={self.endpoint}",
-            f"--secure-port={api_port}",
-            f"--cert-dir={folder}",
-            f"--token-auth-file={folder}/tokens",
-            f"--service-account-key-file={folder}/signing.key",
-            f"--service-account-signing-key-file={folder}/signing.key",
-            "--service-account-issuer=https://kubernetes.default.svc",
-            "--bind-address=127.0.0.1",
-            "--advertise-address=127.0.0.1",
-            "--endpoint-reconciler-type=none",
-            "--service-cluster-ip-range=10.96.0.0/24",
-            "--authorization-mode=RBAC",
-            "--runtime-config=api/all=true",
-            "--feature-gates=AllAlpha=true,AllBeta=true,CBORServingAndStorage=false,UnknownVersionInteroperabilityProxy=false",
-        )
-
-    def spawn(self, *command):
-        with open(self.folder / f"{Path(command[0]).name}.log", "wb") as log:
-            process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, env=ENVIRONMENT)
-        self.stack.callback(process.wait)
-        self.stack.callback(process.kill)
-
-    def kubectl(self, *arguments, text=""):
-        return run("kubectl", *self.access, *arguments, text=text)
-
-    def get(self, *arguments):
-        return run(self.quorate, "ctl", f"--endpoints={self.endpoint}", "--command-timeout=60s", "get", *arguments)
-
-    def wait_until_ready(self):
-        deadline = time.monotonic() + START_SECONDS_MAX
-        while True:
-            try:
-                return self.kubectl("get", "--raw=/readyz")
-            except OSError as error:
-                if time.monotonic() > deadline:
-                    sys.exit(f"{error}\n{(self.folder / 'kube-apiserver.log').read_text()[-3000:]}")
-            time.sleep(1)
-
-    def decoded(self, *arguments):
-        """Returns the objects of `get --yaml`, as Kubernetes' own YAML parser reads them."""
-        documents = self.get("--yaml", "--show-secrets", *arguments)
-        rest = self.kubectl(
-            "patch", "--local", "-f-", "--type=merge", "-p{}", "-ojson", "--show-managed-fields", text=documents
-        )
-        objects = []
-        while rest := rest.lstrip():
-            found, end = json.JSONDecoder().raw_decode(rest)
-            objects.append(found)
-            rest = rest[end:]
-        return objects
+def decoded(plane, *arguments):
+    """Returns the objects of `get --yaml`, as Kubernetes' own YAML parser reads them."""
+    documents = plane.ctl("get", "--yaml", "--show-secrets", *arguments)
+    rest = plane.kubectl(
+        "patch", "--local", "-f-", "--type=merge", "-p{}", "-ojson", "--show-managed-fields", text=documents
+    )
+    objects = []
+    while rest := rest.lstrip():
+        found, end = json.JSONDecoder().raw_decode(rest)
+        objects.append(found)
+        rest = rest[end:]
+    return objects
 
 
 def create_objects(plane):
@@ -154,8 +75,8 @@ def compare(plane):
     """Returns the faults, and prints a summary."""
     rows = [line.split() for line in plane.kubectl("api-resources", "--verbs=create,list", "--no-headers").splitlines()]
     plurals = {row[-1]: row[0] for row in rows}
-    stored = json.loads(plane.get("--prefix", "/registry/", "-wjson"))
-    objects = plane.decoded("--prefix", "/registry/", f"--rev={stored['header']['revision']}")
+    stored = json.loads(plane.ctl("get", "--prefix", "/registry/", "-wjson"))
+    objects = decoded(plane, "--prefix", "/registry/", f"--rev={stored['header']['revision']}")
 
     # Ask the API server for each kind in the version in which it has stored that kind.
     types = {(it["apiVersion"].rpartition("/"), it["kind"]) for it in objects if it["kind"] not in UNSERVED}
@@ -176,7 +97,7 @@ def compare(plane):
             expected = served[found["metadata"]["uid"]]
             revision = expected["metadata"].pop("resourceVersion")
             if int(revision) != kv["mod_revision"]:
-                (found,) = plane.decoded(key, f"--rev={revision}")
+                (found,) = decoded(plane, key, f"--rev={revision}")
         add_defaults(found)
         if expected != found:
             faults.append(f"{key}:\n{differences(expected, found)}")
@@ -195,10 +116,10 @@ def main():
     options = parser.parse_args()
     with tempfile.TemporaryDirectory() as folder, contextlib.ExitStack() as stack:
         plane = ControlPlane(options.quorate, Path(folder), stack)
-        plane.wait_until_ready()
+        plane.start_api_server("kube-apiserver", *ALL_APIS)
         create_objects(plane)
         for name, key in SAMPLES.items() if options.samples else ():
-            (kv,) = json.loads(plane.get(key, "-wjson"))["kvs"]
+            (kv,) = json.loads(plane.ctl("get", key, "-wjson"))["kvs"]
             (options.samples / name).write_bytes(base64.b64decode(kv["value"]))
         faults = compare(plane)
     sys.exit("\n".join(faults) or None)
