@@ -10,6 +10,8 @@
 //!    bytes that were in flight by the target divided by the latency.
 //!
 //! If the base rises, the window shrinks to its minimum. There the latency is the new base, and the window opens again.
+//! A small rise would leave the window at [`BATCHING_BYTES`]. So a long flood with a short base *probes*, as TCP's BBR
+//! does: the window is at its minimum until the base is measured again.
 
 use std::time::Duration;
 
@@ -25,11 +27,15 @@ const BATCHING_BASES: u32 = 10;
 const BATCHING_DELAY_MAX: Duration = Duration::from_millis(40);
 /// The delay that a flood may add at most, far below the timeout of requests.
 const ADDED_DELAY_MAX: Duration = Duration::from_secs(1);
+/// The ticks with a full window between two probes. A probe takes about two ticks.
+const PROBE_INTERVAL_TICKS: u32 = 100;
 
 pub(super) struct Window {
     bytes: usize,
     bytes_max: usize,
     base: Option<Duration>,
+    /// The ticks in which a short base has limited the writes, since that base was measured.
+    limited_ticks: u32,
     /// The writes since the last tick.
     writes: Writes,
 }
@@ -46,11 +52,21 @@ struct Writes {
 
 impl Window {
     pub(super) fn new(bytes_max: usize) -> Self {
-        Self { bytes: bytes_max / 2, bytes_max, base: None, writes: Writes::default() }
+        Self {
+            bytes: bytes_max / 2,
+            bytes_max,
+            base: None,
+            limited_ticks: 0,
+            writes: Writes::default(),
+        }
     }
 
     pub(super) fn bytes(&self) -> usize {
-        self.bytes
+        if self.is_probing() { BYTES_MIN } else { self.bytes }
+    }
+
+    fn is_probing(&self) -> bool {
+        self.limited_ticks >= PROBE_INTERVAL_TICKS
     }
 
     /// Notes a write that was applied `latency` after it entered Raft, with the `usages` of the window at both moments.
@@ -70,6 +86,15 @@ impl Window {
         let (Some(latency), Some(base)) = (latencies.checked_div(count), self.base) else { return };
         let base = if could_shrink { base } else { (base + latency) / 2 }.min(latency);
         self.base = Some(base);
+
+        // The latencies of a probe say nothing about the usual window.
+        let was_probing = self.is_probing();
+        let is_limited = BATCHING_BASES * base < BATCHING_DELAY_MAX && 2 * peak_bytes > self.bytes;
+        self.limited_ticks =
+            if could_shrink { self.limited_ticks + u32::from(is_limited) } else { 0 };
+        if was_probing {
+            return;
+        }
 
         let batching_time = latency.mul_f64(BATCHING_BYTES as f64 / peak_bytes.max(1) as f64);
         let target = Self::target(base, batching_time);
@@ -155,8 +180,16 @@ mod tests {
 
     #[test]
     fn window_fills_each_cluster_with_bounded_delay() {
-        let clusters =
-            [(100_000, 1), (12_500, 150), (100_000, 150), (1250, 1), (2500, 150), (50_000, 120)];
+        let clusters = [
+            (100_000, 1),
+            (12_500, 150),
+            (100_000, 150),
+            (1250, 1),
+            (2500, 150),
+            (50_000, 120),
+            (200_000, 30),
+            (200_000, 15),
+        ];
         let clusters = clusters.map(|(bytes_per_ms, base_ms)| Cluster { bytes_per_ms, base_ms });
         for (before, cluster) in clusters.iter().flat_map(|before| clusters.map(|it| (*before, it)))
         {
