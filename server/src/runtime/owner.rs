@@ -368,8 +368,10 @@ impl<B: BackgroundWork> Owner<B> {
             self.publish(turn);
             self.handle.publish_contact(self.replica.contact(), self.tick_clock.total_ms);
             self.handle.report_flusher_lag(self.replica.is_flusher_lagging());
-            if self.effects.is_empty() {
+            if !self.effects.iter().any(|effect| matches!(effect, Effect::Reply { .. })) {
                 self.report_rows();
+            }
+            if self.effects.is_empty() {
                 return Ok(());
             }
             self.perform()?;
