@@ -9,7 +9,8 @@ usage: tests/operator/suite.py --context NAME --image REPOSITORY:TAG [--short] [
 Use a disposable Kubernetes cluster. The suite changes more than its namespace quorate-tests:
 
 - It installs or upgrades the CRDs, ClusterRoles and ClusterRoleBindings of the operator, and leaves them there.
-- It installs a stand-in for cert-manager's CRD, unless that CRD exists, and deletes it afterwards.
+- It creates a ClusterIssuer, and deletes it afterwards. If the cluster lacks cert-manager, the same goes for its CRDs.
+  Then `cert-manager` of `tests/lab/install` must be on the PATH.
 - It creates StorageClasses, FlowSchemas, an admission policy and a second namespace, and deletes them afterwards.
 - It cordons nodes, and uncordons them afterwards.
 - With --lab it also stops nodes and the API server, deletes a Node, changes firewall rules of a node, and creates
@@ -51,6 +52,7 @@ sys.dont_write_bytecode = True
 import pki  # noqa: E402
 import volumes  # noqa: E402
 from backups import BackupScenarios, complete, scheduled, shows, start  # noqa: E402
+from cert_manager import CertManagerScenarios  # noqa: E402
 from continuous import ContinuousScenarios  # noqa: E402
 from cut_off import CutOffScenarios  # noqa: E402
 from gitops import GitOpsScenarios  # noqa: E402
@@ -77,7 +79,7 @@ from total_loss import TotalLossScenarios  # noqa: E402
 class Suite(
     BackupScenarios, ContinuousScenarios, GitOpsScenarios, PlatformScenarios, PluginScenarios, RestoreScenarios, SecurityScenarios,
     LabelScenarios, LoginScenarios, QuotaScenarios, SlowDiskScenarios, StatusScenarios, TotalLossScenarios,
-    LaptopScenarios, MistakeScenarios, SuccessorScenarios, CutOffScenarios, GrowthScenarios,
+    LaptopScenarios, MistakeScenarios, SuccessorScenarios, CutOffScenarios, GrowthScenarios, CertManagerScenarios,
 ):
     def __init__(self, args):
         self.image, self.lab, self.s3, self.values = args.image, args.lab, args.s3, args.values
@@ -689,6 +691,7 @@ GROUPS = [
     ["helm_wait", "quiet_restart", "memory_limit", "late_time", "vault"],
     ["empty_successor", "old_bootstrap", "resume_successor", "restore_unplaced", "plugin_laptop", "plugin_undo"],
     ["standby", "replaced_disks"],
+    ["kamaji"],
     ["grow_first"],
     ["copy"],
     ["lose_everything"],
