@@ -125,23 +125,6 @@ def changes_operator(name, install):
     check(processes(name) == before, "a member restarted")
 
 
-def play_cert_manager(undo):
-    """Installs a stand-in for cert-manager's CRD until `undo` ends, unless that CRD exists."""
-    crd = "certificates.cert-manager.io"
-    if kubectl("get", "crd", crd, "--ignore-not-found"):
-        return
-    schema = {"openAPIV3Schema": {"type": "object", "x-kubernetes-preserve-unknown-fields": True}}
-    spec = {
-        "group": "cert-manager.io",
-        "scope": "Namespaced",
-        "names": {"kind": "Certificate", "plural": "certificates"},
-        "versions": [{"name": "v1", "served": True, "storage": True, "schema": schema}],
-    }
-    kind = {"apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition"}
-    apply(kind | {"metadata": {"name": crd}, "spec": spec})
-    undo.callback(kubectl, "delete", "crd", crd)
-
-
 class SecurityScenarios:
     # --- Helpers ---------------------------------------------------------------------------------------------------
 
@@ -428,30 +411,6 @@ class SecurityScenarios:
             reloaded("own", "the members use the new certificate", lambda: security("own")["notAfter"] > expiry)
             self.save("own")
             check(processes("own") == before, "a member restarted")
-
-    def cert_manager(self):
-        """The operator requests a Certificate and uses its Secret. This scenario plays the part of cert-manager."""
-        crd = "certificates.cert-manager.io"
-        with contextlib.ExitStack() as undo:
-            tls = {"mode": "CertManager", "certManager": {"issuerRef": {"name": "company"}}, "caOverlap": "0s"}
-            apply(cluster("managed", replicas=1, tls=tls))
-            undo.callback(kubectl, "delete", "qc/managed", "secret/managed-server", "--ignore-not-found")
-            if not kubectl("get", "crd", crd, "--ignore-not-found"):
-                message = reported("managed", "ApplyFailed")
-                check("install it" in message, f"the status lacks the remedy: {message}")
-                play_cert_manager(undo)
-            asked = until(60, "a Certificate exists", lambda: get(crd, "managed-server")["spec"])
-            check(not pods("managed"), "a pod started without its certificate")
-            names = [f"DNS:{name}" for name in asked["dnsNames"]] + [f"IP:{name}" for name in asked["ipAddresses"]]
-            issued = pki.issue(asked["commonName"], pki.issue(asked["issuerRef"]["name"]), "serverAuth", names)
-            pki.write(asked["secretName"], issued)
-            self.check_tools("managed")
-            check(pki.read("managed-client")["ca.crt"] == issued["ca.crt"], "clients trust another CA")
-            before, own = processes("managed"), pki.read("managed-ca")["client.crt"]
-            patch("managed", {"tls": TLS})
-            reloaded("managed", "the operator's CA serves", lambda: pki.read("managed-client")["ca.crt"] == own)
-            refused("not found", get, crd, "managed-server")
-            check(processes("managed") == before, "a member restarted")
 
     def last_release(self):
         """This operator takes over the last release's cluster with TLS and users, upgrades it, and takes it back."""

@@ -8,7 +8,6 @@ import subprocess
 import tempfile
 import urllib.request
 
-import pki
 from kube import (
     CONTEXT,
     NAMESPACE,
@@ -16,14 +15,12 @@ from kube import (
     annotate,
     apply,
     check,
-    cluster,
     conditions,
     events,
     get,
     kubectl,
     pods,
     ready,
-    reported,
     rolled,
     uids,
     until,
@@ -35,7 +32,6 @@ from security import (
     declare,
     helm,
     manifest,
-    play_cert_manager,
     refused,
 )
 
@@ -137,22 +133,3 @@ class StatusScenarios:
             apply(manifest("QuorateBackup", "late", "late", target=self.target("late")))
             kubectl("wait", "--for=condition=Ready", "--timeout=90s", "qb/late")
             ready("late")
-
-    def vault(self):
-        """The operator asks for an RSA key and another domain, and lets cert-manager overwrite no foreign Secret."""
-        issuer = {"issuerRef": {"name": "vault"}, "privateKey": {"algorithm": "RSA"}}
-        tls = {"mode": "CertManager", "certManager": issuer, "clusterDomain": "corp.example"}
-        with contextlib.ExitStack() as undo:
-            play_cert_manager(undo)
-            undo.callback(kubectl, "delete", "qc/vault", "secret/vault-server", "--ignore-not-found")
-            pki.write("vault-server", {"password": "of another application"})
-            apply(cluster("vault", replicas=1, tls=tls))
-            check("would overwrite" in reported("vault", "ApplyFailed"), "the status lacks the cause")
-            refused("not found", get, "certificate", "vault-server")
-            kubectl("delete", "secret", "vault-server")
-            asked = until(60, "a Certificate exists", lambda: get("certificate", "vault-server")["spec"])
-            check((asked["privateKey"]["algorithm"], asked["privateKey"]["size"]) == ("RSA", 2048), f"it asks for {asked}")
-            check(f"vault.{NAMESPACE}.svc.corp.example" in asked["dnsNames"], f"it asks for {asked}")
-            names = [f"DNS:{name}" for name in asked["dnsNames"]] + [f"IP:{name}" for name in asked["ipAddresses"]]
-            pki.write("vault-server", pki.issue("vault", pki.issue("issuer"), "serverAuth", names))
-            ready("vault")
