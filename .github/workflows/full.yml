@@ -10,8 +10,8 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        # Each step of `.ci/full` but `kube` and `oldest`, whose lab needs cgroup v1. One runner lacks the time and the disk for all.
-        step: [variants, threads, optimized, fresh, clients, objects, accidents, stores, guest, rehearse, mutants, upgrade, operator, release, publish, install, fuzz]
+        # Each step of `.ci/full` that runs without the lab, which needs cgroup v1. One runner lacks the time and the disk for all.
+        step: [variants, threads, optimized, fresh, clients, objects, accidents, stores, guest, rehearse, mutants, upgrade, operator, newest, release, publish, install, fuzz]
     runs-on: ubuntu-24.04
     timeout-minutes: 180
     env:
