@@ -6,7 +6,18 @@ import itertools
 import json
 import time
 
-from kube import check, claims, get, kubectl, pods, ready, run, uids, until
+from kube import (
+    check,
+    claims,
+    get,
+    iptables_for,
+    kubectl,
+    pods,
+    ready,
+    run,
+    uids,
+    until,
+)
 
 NAME = "cut"
 APPLICATION = "application-cut"
@@ -108,7 +119,7 @@ class CutOffScenarios:
     def without_peers(self, member):
         """Drops the packets between a member and its peers during the block. Clients and probes still reach the member."""
         address = get("pod", member["name"])["status"]["podIP"]
-        iptables = [self.lab, "exec", member["node"].removeprefix("node"), "iptables", "--wait"]
+        iptables = [self.lab, "exec", member["node"].removeprefix("node"), iptables_for(address), "--wait"]
         with contextlib.ExitStack() as undo:
             for end, port in itertools.product(("--source", "--destination"), ("--sport", "--dport")):
                 rule = ["FORWARD", end, address, "-p", "tcp", port, PEER_PORT, "-j", "DROP"]

@@ -23,6 +23,7 @@ from kube import (
     run,
     temporary,
     until,
+    url_host,
 )
 from security import OPERATOR
 
@@ -57,8 +58,7 @@ def scrape_target(pod, **labels):
     """Returns a pod as a static target, with the port and the labels that the chart's ServiceMonitors choose."""
     ports = {port["name"]: port["containerPort"] for port in pod["spec"]["containers"][0]["ports"]}
     port = ports.get("metrics") or ports.get("client") or ports["http"]
-    address = pod["status"]["podIP"]
-    host = f"[{address}]" if ":" in address else address
+    host = url_host(pod)
     return {"targets": [f"{host}:{port}"], "labels": {"namespace": NAMESPACE, "pod": pod["metadata"]["name"]} | labels}
 
 

@@ -1,6 +1,7 @@
 """Runs kubectl and helm, and waits for conditions."""
 
 import contextlib
+import ipaddress
 import json
 import os
 import pathlib
@@ -114,6 +115,21 @@ def pods(name):
     """Returns the pods of a cluster by name."""
     found = get("pods", "", "-l", f"quorate.io/cluster={name}")["items"]
     return {pod["metadata"]["name"]: pod for pod in found}
+
+
+def is_ipv6(address: str) -> bool:
+    return ipaddress.ip_address(address).version == 6
+
+
+def url_host(pod: dict) -> str:
+    """Returns the address of a pod as the host of a URL."""
+    address = pod["status"]["podIP"]
+    return f"[{address}]" if is_ipv6(address) else address
+
+
+def iptables_for(address: str) -> str:
+    """Returns the binary that filters the IP family of an address."""
+    return "ip6tables" if is_ipv6(address) else "iptables"
 
 
 def uids(name):

@@ -27,6 +27,7 @@ from kube import (
     rolled,
     uids,
     until,
+    url_host,
 )
 from security import (
     AUTH,
@@ -71,7 +72,7 @@ def exhaust_memory(pod):
     with contextlib.suppress(OSError):
         for number in range(300):
             body = json.dumps({"key": base64.b64encode(b"%d" % number + os.urandom(10**6)).decode()}).encode()
-            without_proxy.open(f"http://{pod['status']['podIP']}:2379/v3/kv/put", body, timeout=20).close()
+            without_proxy.open(f"http://{url_host(pod)}:2379/v3/kv/put", body, timeout=20).close()
 
 
 def set_late_times(kind, name):

@@ -17,6 +17,7 @@ Use a disposable Kubernetes cluster. The suite changes more than its namespace q
 
 The scenarios of the plugin need `kubectl-quorate` on the PATH, and `plugin_import` needs `etcd` in the image.
 The scenario `cut_off` needs the binary of application.go in the image.
+The scenario `ipv6_only` runs if it is named, or with KUBE_LAB_IPV6=1, which also switches the lab to IPv6.
 Needs `kubectl`, `helm`, `openssl`, `strace` for `slow_disk`, and Prometheus 3 for `scrape`. The nodes must have the image, made by `operator/build-image ... --add LOAD`, where LOAD is
 the example `load` of the operator's crate. Its tag should start with a version. `.ci/operator` does all this in the lab.
 
@@ -57,7 +58,7 @@ from gitops import GitOpsScenarios  # noqa: E402
 from growth import GrowthScenarios  # noqa: E402
 from kube import (  # noqa: E402
     CONTEXT, MANIFESTS, NAMESPACE, TOP, Failure, annotate, apply, check, claims, cluster, conditions, events, follow, get,
-    inside, kubectl, patch, pods, ready, reported, rolled, run, uids, until,
+    inside, iptables_for, is_ipv6, kubectl, patch, pods, ready, reported, rolled, run, uids, until,
 )
 from labels import LabelScenarios  # noqa: E402
 from laptop import LaptopScenarios  # noqa: E402
@@ -175,6 +176,23 @@ class Suite(
         check("https://demo-2." in kubectl("exec", "demo-0", "--", "etcdctl", "member", "list"), "peers use plaintext")
         told = [reason for reason, _ in events("demo")]
         check("AllMembersServe" in told, f"no Event says that the cluster is ready: {told}")
+
+    def ipv6_only(self) -> None:
+        """The pods and Services of all namespaces have only IPv6 addresses."""
+        found: list[tuple[str, str]] = []
+        for pod in get("pods", "", "-A")["items"]:
+            found += [(f"pod/{pod['metadata']['name']}", one["ip"]) for one in pod["status"].get("podIPs", [])]
+        for service in get("services", "", "-A")["items"]:
+            addresses = service["spec"].get("clusterIPs", [])
+            found += [(f"service/{service['metadata']['name']}", address) for address in addresses if address != "None"]
+        expected = {"pod/demo-0", "pod/demo-1", "pod/demo-2", "service/demo", "service/kubernetes"}
+        missing = expected - {name for name, _ in found}
+        check(not missing, f"these objects have no address: {sorted(missing)}")
+        with_ipv4 = {name: address for name, address in found if not is_ipv6(address)}
+        check(not with_ipv4, f"these objects have an IPv4 address: {with_ipv4}")
+        families = get("service", "demo-peers")["spec"]["ipFamilies"]
+        check(families == ["IPv6"], f"the headless Service has the families {families}")
+        print(f"    {dict(found)}")
 
     def refuse(self):
         """The API server refuses mistakes that the schema knows, and the status names the others."""
@@ -627,9 +645,10 @@ class Suite(
         with self.cluster("apart"):
             before, status = uids("apart"), ready("apart")
             one, other = [member for member in status["members"] if member["role"] == "Follower"]
-            subnet = get("pod", other["name"])["status"]["podIP"] + "/24"
+            address = get("pod", other["name"])["status"]["podIP"]
+            subnet = address + ("/64" if is_ipv6(address) else "/24")
             rule = ["FORWARD", "-d", subnet, "-p", "tcp", "--dport", "2380", "-j", "DROP"]
-            iptables = lambda action: run(self.lab, "exec", one["node"].removeprefix("node"), "iptables", action, *rule)
+            iptables = lambda action: run(self.lab, "exec", one["node"].removeprefix("node"), iptables_for(address), action, *rule)
             iptables("-I")
             try:
                 annotate("apart", "restart", "now")
@@ -672,6 +691,7 @@ GROUPS = [
     ["last_release"],
     ["install"],
     ["create"],
+    ["ipv6_only"],
     # These allow no request to time out, so few pods start beside them.
     ["rotate", "orphans"],
     # `Suite.load` writes without a pause. On two cores that leaves a member of another cluster 2 to 5 % of a core, and
@@ -706,7 +726,9 @@ NEED_LAB = [
     "scrape", "rewind", "wrong_target", "corrupt_chunk", "lose_archiver", "slow_disk", "lose_everything",
     "corrupt_store", "cut_off", "fleet",
 ]
-SHORT = ["install", "create", "refuse", "scale", "roll", "broken_image", "repair", "backup", "users", "rotate", "quota"]
+SHORT = [
+    "install", "create", "ipv6_only", "refuse", "scale", "roll", "broken_image", "repair", "backup", "users", "rotate", "quota",
+]
 
 
 def tried(suite, name):
@@ -743,6 +765,8 @@ def main():
     os.environ[CONTEXT] = args.context
     suite, failed = Suite(args), []
     chosen = args.scenarios or (SHORT if args.short else SCENARIOS)
+    if not args.scenarios and os.environ.get("KUBE_LAB_IPV6") != "1":
+        chosen = [name for name in chosen if name != "ipv6_only"]
     if not args.lab:
         print(f"left out, because they need --lab: {', '.join(NEED_LAB)}")
         chosen = [name for name in chosen if name not in NEED_LAB]
