@@ -37,7 +37,7 @@ pub(super) struct Outbox {
     pong_due: Option<Pin<Box<Sleep>>>,
     /// The time of the last reply to a ping, until other bytes follow.
     last_pong: Option<Instant>,
-    /// Those bytes came later than [`PONG_DELAY`].
+    /// The last measured gap after such a reply was longer than [`PONG_DELAY`].
     is_quiet: bool,
 }
 

@@ -62,8 +62,6 @@ pub struct Owner<B> {
     /// The effects that are not performed yet.
     effects: Vec<Effect>,
     published: Published,
-    /// Entries were applied, and the watches do not know yet.
-    has_unreported_rows: bool,
     is_stopping: bool,
 }
 
@@ -235,7 +233,6 @@ impl<B: BackgroundWork> Owner<B> {
             waiting: HashMap::new(),
             effects: Vec::new(),
             published: Published::default(),
-            has_unreported_rows: false,
             is_stopping: false,
         }
     }
@@ -365,22 +362,27 @@ impl<B: BackgroundWork> Owner<B> {
             self.replica.settle(&mut self.effects)?;
             let turn = began.elapsed();
             self.timings.traced.answered(&self.effects, turn);
+            let applied_before = self.published.raft.applied_index;
             self.publish(turn);
             self.handle.publish_contact(self.replica.contact(), self.tick_clock.total_ms);
             self.handle.report_flusher_lag(self.replica.is_flusher_lagging());
-            if !self.effects.iter().any(|effect| matches!(effect, Effect::Reply { .. })) {
+
+            // Right after the replies, one wake-up of a client thread serves the watches too.
+            let has_rows = self.published.raft.applied_index != applied_before;
+            let has_replies = self.effects.iter().any(|it| matches!(it, Effect::Reply { .. }));
+            if has_rows && !has_replies {
                 self.report_rows();
             }
             if self.effects.is_empty() {
                 return Ok(());
             }
-            self.perform()?;
+            self.perform(has_rows && has_replies)?;
         }
     }
 
     /// Performs the effects in order. One sync covers all appends. Only after it the writes are reported as
     /// persisted.
-    fn perform(&mut self) -> Result<(), RunError> {
+    fn perform(&mut self, has_unreported_rows: bool) -> Result<(), RunError> {
         let mut effects = std::mem::take(&mut self.effects);
         let mut persisted = None;
         let mut replies: Vec<(Waiter, Reply)> = Vec::new();
@@ -429,7 +431,9 @@ impl<B: BackgroundWork> Owner<B> {
         }
         self.effects = effects;
         self.handle.replies().send(&mut replies);
-        self.report_rows();
+        if has_unreported_rows {
+            self.report_rows();
+        }
         self.log.sync_if_needed(&self.handle.status().log_sync)?;
         self.timings.traced.synced();
         if let Some(sync) = persisted {
@@ -438,11 +442,8 @@ impl<B: BackgroundWork> Owner<B> {
         Ok(())
     }
 
-    /// Reports new rows to the watches. Right after the replies, one wake-up of a client thread serves both.
-    fn report_rows(&mut self) {
-        if std::mem::take(&mut self.has_unreported_rows) {
-            self.handle.watches().report_rows(self.handle.view());
-        }
+    fn report_rows(&self) {
+        self.handle.watches().report_rows(self.handle.view());
     }
 
     /// Starts to prepare the next log segment, before it is needed. If the disk has no space for a segment,
@@ -504,7 +505,6 @@ impl<B: BackgroundWork> Owner<B> {
         self.leader_log.observe(&published.raft, &self.handle);
         if published.raft.applied_index != self.published.raft.applied_index {
             self.timings.apply.observe(published.raft.applied_index, turn);
-            self.has_unreported_rows = true;
         }
         self.published = published;
     }
