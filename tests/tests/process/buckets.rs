@@ -12,7 +12,7 @@ use quorate_tests::blocking::{Client, succeed};
 use quorate_tests::bucket::{Bucket, Listings};
 use quorate_tests::process::Server;
 
-use crate::archive::fixture::{Fixture, assert_fails};
+use crate::archive::fixture::{Fixture, assert_fails, eventually};
 use crate::{Outcome, quorate};
 
 const BILLION: i64 = 1_000_000_000;
@@ -276,6 +276,28 @@ fn wrong_listings_show_at_the_first_save() -> Outcome {
         assert_fails(&mut site.attempt(&RESUME, "refused"), &["cannot list"])?;
     }
     Ok(())
+}
+
+#[test]
+fn archive_resumes_from_its_first_base() -> Outcome {
+    let mut site = Site::start()?;
+    site.fixture.put("a", "v")?;
+    site.fixture.followed()?.stop()?;
+    assert_eq!(site.replace(&RESUME)?, "a");
+    Ok(())
+}
+
+#[test]
+fn refused_owner_blocks_neither_archiving_nor_exit() -> Outcome {
+    let site = Site::start()?;
+    let owner = "archive/owners/shop_demo";
+    site.bucket.habits.lock().unwritable.insert(owner.to_owned());
+    site.fixture.followed()?.stop()?;
+    let _archiver = site.fixture.follow(&[])?;
+    site.fixture.put_archived("a")?;
+    assert!(site.names(owner).is_empty());
+    site.bucket.habits.lock().unwritable.clear();
+    eventually(|| site.names(owner).pop().context("no owner")).map(drop)
 }
 
 #[test]

@@ -178,7 +178,6 @@ fn doubt_counts_the_keys_of_each_candidate() -> Outcome {
     let archiver = it.followed()?;
     it.put_saved("a", "elsewhere/1.db")?;
     it.put_archived("b")?;
-    eventually(|| it.listing("t")?.newest.pop().context("no owner"))?;
     archiver.stop()?;
     it.replace_unrecorded("elsewhere/1.db")?;
     it.put_saved("d", "t/2.db")?;
@@ -277,6 +276,18 @@ fn archiver_records_a_succession() -> Outcome {
 }
 
 #[test]
+fn archiver_records_a_succession_before_its_exit() -> Outcome {
+    let mut it = owned()?;
+    let replaced = it.put_saved("a", "t/1.db")?.cluster.context("no ID")?;
+    let (_, successor) = it.replace_unrecorded("t/1.db")?;
+    it.name_lineage(&replaced, &successor)?;
+    "t/archive".clone_into(&mut it.archive);
+    it.followed()?.stop()?;
+    assert_eq!(it.replace(&["resume", "t"])?.source, Some(format!("archive@{successor}")));
+    Ok(())
+}
+
+#[test]
 fn list_follows_links_into_other_folders() -> Outcome {
     let it = Fixture::start(&quorate())?;
     let archiver = it.followed()?;
@@ -316,7 +327,6 @@ fn resume_follows_a_rollback_under_one_id() -> Outcome {
     let fork = it.put_archived("a")?;
     it.put_archived("b")?;
     it.put_and_save("c.db")?;
-    eventually(|| it.path("archive/owners/shop_demo").exists().then_some(()).context("no owner"))?;
     archiver.stop()?;
     it.lose_data(Some(&[&super::to_revision(fork)]))?;
     let archiver = it.followed()?;

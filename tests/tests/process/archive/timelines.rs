@@ -174,7 +174,6 @@ fn late_chunk_is_a_doubt_with_two_choices() -> Outcome {
     let mut it = Fixture::start(&quorate())?;
     it.variables.push((quorate_proto::jobs::OWNER_VARIABLE, "shop/demo".to_owned()));
     let archiver = it.followed()?;
-    eventually(|| it.path("archive/owners/shop_demo").exists().then_some(()).context("no owner"))?;
     let fork = it.put_archived("shared")?;
     it.put_archived("abandoned")?;
     let last = it.put_archived("abandoned too")?;

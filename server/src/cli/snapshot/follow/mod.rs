@@ -3,22 +3,25 @@
 //! It is an ordinary client, so it also follows etcd.
 
 mod leases;
+mod records;
 mod source;
 mod status;
 
 use std::cell::RefCell;
 use std::io;
+use std::pin::pin;
 use std::time::Duration;
 
 use clap::{Arg, ArgMatches};
-use futures_util::future::LocalBoxFuture;
+use futures_util::future::{FusedFuture as _, LocalBoxFuture};
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt as _, StreamExt as _};
 use tokio::net::TcpListener;
 use tokio::signal::unix::{Signal, SignalKind, signal};
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep_until, timeout};
 use tracing::level_filters::LevelFilter;
 
+use self::records::Records;
 use self::source::{Reader, Source};
 use self::status::Faults;
 use super::{CommandError, archive, credentials, failed};
@@ -29,7 +32,7 @@ use crate::client::{Credentials, split_endpoints};
 use crate::config;
 use crate::telemetry::{self, LogConfig, LogFormat, LogOutput};
 
-/// Shorter than the 30 s between SIGTERM and SIGKILL in Kubernetes.
+/// Together with [`records::DELAY_MAX`], shorter than the 30 s between SIGTERM and SIGKILL in Kubernetes.
 const STOP_TIMEOUT: Duration = Duration::from_secs(25);
 
 pub(super) fn args() -> [Arg; 2] {
@@ -77,9 +80,12 @@ pub(super) async fn run(location: &Location, args: &ArgMatches) -> Result<(), Co
     let archiver = Archiver::new(clocks.now(), interval.as_millis() as i64, Box::new(random));
     let archiver = RefCell::new(archiver);
     let faults = Faults::default();
+    let records = Records::new(&archive, location, owner.as_deref());
+    let mut recorded = pin!(records.complete().fuse());
     let mut driver = Driver {
         faults: &faults,
         archive: &archive,
+        records: &records,
         credentials: &credentials,
         endpoints: &endpoints,
         failures: 0,
@@ -91,36 +97,18 @@ pub(super) async fn run(location: &Location, args: &ArgMatches) -> Result<(), Co
     let result = tokio::select! {
         () = driver.run(&archiver, clocks, &mut signals) => Ok(()),
         () = status::serve(listener, &archiver, &faults, clocks) => Ok(()),
-        error = refusal(&archive, location, owner.as_deref()) => Err(archive::failed("use", location)(error)),
+        Err(error) = &mut recorded => Err(archive::failed("use", location)(error)),
     };
+    if owner.is_some() && !recorded.is_terminated() {
+        records.retry_now();
+        if !matches!(timeout(records::DELAY_MAX, recorded).await, Ok(Ok(()))) {
+            tracing::warn!(
+                "exiting before the owner and lineage are recorded; the next archiver retries"
+            );
+        }
+    }
     telemetry::flush_logs();
     result
-}
-
-/// Records the owner and its lineage once the archive exists. Returns only if no retry would make the archive usable.
-async fn refusal(archive: &Archive, location: &Location, owner: Option<&str>) -> ArchiveError {
-    const RETRY: Duration = Duration::from_secs(1);
-    /// Each attempt lists the whole target.
-    const LINEAGE_RETRY_MAX: Duration = Duration::from_secs(60);
-    loop {
-        let mut result = archive.check_writer().await;
-        if let (Ok(()), Some(owner)) = (&result, owner) {
-            result = archive.add_owner(owner).await;
-        }
-        match result {
-            Err(error @ (ArchiveError::Format { .. } | ArchiveError::Encryption(_))) => {
-                return error;
-            }
-            Err(_) => tokio::time::sleep(RETRY).await,
-            Ok(()) => break,
-        }
-    }
-    let mut pause = RETRY;
-    while super::resume::record_lineage(location, owner).await {
-        tokio::time::sleep(pause).await;
-        pause = (pause * 2).min(LINEAGE_RETRY_MAX);
-    }
-    std::future::pending().await
 }
 
 /// Refuses mistakes that no retry would fix.
@@ -170,6 +158,7 @@ enum Response {
 
 struct Driver<'a> {
     archive: &'a Archive,
+    records: &'a Records<'a>,
     credentials: &'a Credentials,
     faults: &'a Faults,
     /// Never empty.
@@ -219,6 +208,9 @@ impl Driver<'_> {
                     return tracing::warn!("exiting before the last upload has ended; the next archiver resumes");
                 }
             };
+            if matches!(event, Event::BaseStored(Ok(()))) {
+                self.records.retry_now();
+            }
         }
     }
 
@@ -229,7 +221,8 @@ impl Driver<'_> {
         match action {
             Action::Open(forced) => {
                 let endpoint = &self.endpoints[self.failures % self.endpoints.len()];
-                let opening = Source::open(archive, endpoint, self.credentials, forced, faults);
+                let opening =
+                    Source::open(self.records, endpoint, self.credentials, forced, faults);
                 self.requests.push(Box::pin(opening.map(|opened| match opened {
                     Ok((source, opening)) => {
                         Response::Opened(source, Event::Opened(Ok(opening.into())))

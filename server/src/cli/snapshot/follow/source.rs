@@ -10,10 +10,9 @@ use quorate_transport::Connector;
 use tokio::time::{sleep, timeout};
 
 use super::leases::Leases;
+use super::records::Records;
 use super::status::Faults;
-use crate::backup::archive::{
-    Archive, ArchiveError, Changes, Opening, Reason, Snapshot, users_version,
-};
+use crate::backup::archive::{ArchiveError, Changes, Opening, Reason, Snapshot, users_version};
 use crate::backup::archiver::{Check, Event, Failure, Part};
 use crate::backup::location::LocalFile;
 use crate::cli::snapshot::error::{archive_fault, location_fault};
@@ -43,7 +42,7 @@ pub(super) struct Reader {
 impl Source {
     /// Performs `Action::Open`.
     pub(super) async fn open(
-        archive: &Archive,
+        records: &Records<'_>,
         endpoint: &str,
         credentials: &Credentials,
         forced: Option<Reason>,
@@ -52,7 +51,7 @@ impl Source {
         let lost = |reason: String| (Part::Cluster, cannot_follow(endpoint, &reason));
         let unreadable =
             |error: ArchiveError| (Part::Upload, faults.of_archive(Part::Upload, &error));
-        archive.create().await.map_err(unreadable)?;
+        let archive = records.create_archive().await.map_err(unreadable)?;
         let member = timeout(CALL_TIMEOUT, Member::connect(endpoint, credentials, tune)).await;
         let member = member.map_err(|_| lost(format!("no response within {CALL_TIMEOUT:?}")))?;
         let source = Self { member: member.map_err(lost)?, endpoint: endpoint.to_owned() };

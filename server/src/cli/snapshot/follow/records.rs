@@ -1,0 +1,80 @@
+//! Records the owner of an archive and the lineage of its cluster. Without these records, `resume` waits for a person.
+//!
+//! So the owner precedes the first data, and the lineage follows the first base at once, because it needs that base.
+//! Data without records is still better than no data, so a failed record never stops the archiver.
+
+use std::time::Duration;
+
+use tokio::sync::Notify;
+use tokio::time::timeout;
+
+use crate::backup::archive::{Archive, ArchiveError};
+use crate::backup::location::Location;
+use crate::cli::snapshot::resume::record_lineage;
+
+/// The longest time by which the records delay a connection or the exit.
+pub(super) const DELAY_MAX: Duration = Duration::from_secs(4);
+const RETRY: Duration = Duration::from_secs(1);
+/// Each attempt lists the whole target.
+const LINEAGE_RETRY_MAX: Duration = Duration::from_secs(60);
+
+pub(super) struct Records<'a> {
+    archive: &'a Archive,
+    location: &'a Location,
+    owner: Option<&'a str>,
+    retry: Notify,
+}
+
+impl<'a> Records<'a> {
+    pub(super) fn new(
+        archive: &'a Archive,
+        location: &'a Location,
+        owner: Option<&'a str>,
+    ) -> Self {
+        Self { archive, location, owner, retry: Notify::new() }
+    }
+
+    /// Creates the archive with its owner, unless both exist.
+    pub(super) async fn create_archive(&self) -> Result<&'a Archive, ArchiveError> {
+        self.archive.create().await?;
+        // After a failure, `complete` retries.
+        let _ = timeout(DELAY_MAX, self.add_owner()).await;
+        Ok(self.archive)
+    }
+
+    /// Retries until all records are stored.
+    ///
+    /// # Errors
+    /// Only if no retry would make the archive usable.
+    pub(super) async fn complete(&self) -> Result<(), ArchiveError> {
+        loop {
+            match self.archive.check_writer().await {
+                Err(error @ (ArchiveError::Format { .. } | ArchiveError::Encryption(_))) => {
+                    return Err(error);
+                }
+                Ok(()) if self.add_owner().await.is_ok() => break,
+                _ => self.pause(RETRY).await,
+            }
+        }
+        let mut pause = RETRY;
+        while record_lineage(self.location, self.owner).await {
+            self.pause(pause).await;
+            pause = (pause * 2).min(LINEAGE_RETRY_MAX);
+        }
+        Ok(())
+    }
+
+    /// Ends the current or the next pause of [`Records::complete`].
+    pub(super) fn retry_now(&self) {
+        self.retry.notify_one();
+    }
+
+    async fn pause(&self, duration: Duration) {
+        let _ = timeout(duration, self.retry.notified()).await;
+    }
+
+    async fn add_owner(&self) -> Result<(), ArchiveError> {
+        let Some(owner) = self.owner else { return Ok(()) };
+        self.archive.add_owner(owner).await
+    }
+}
