@@ -33,7 +33,11 @@ jobs:
         with:
           init-shell: none
       - run: rustup toolchain install
+      - name: Let the tests mount small disks
+        run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
       - run: .ci/release "$IMAGE_REPOSITORY"
+        env:
+          CARGO_PROFILE_DEV_DEBUG: 0 # A runner has 14 GB of disk.
       - uses: actions/upload-artifact@v6
         with:
           name: ${{ matrix.architecture }}

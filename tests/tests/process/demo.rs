@@ -15,7 +15,7 @@ use quorate_tests::tool::Tool;
 use rustix::process::{Pid, Signal, kill_process};
 
 use super::console::Address;
-use super::{Outcome, quorate};
+use super::{Outcome, named_binary, quorate};
 
 const DEADLINE: Duration = Duration::from_secs(60);
 const POLL: Duration = Duration::from_millis(10);
@@ -61,7 +61,7 @@ fn demo_serves_until_interrupt() -> Outcome {
     let _default_port = TcpListener::bind((Ipv4Addr::LOCALHOST, 2379));
     let mut demo = Command::new(quorate().path).arg("demo").stdout(Stdio::piped()).spawn()?;
     let mut output = BufReader::new(demo.stdout.take().context("the output is a pipe")?);
-    if cfg!(debug_assertions) {
+    if cfg!(debug_assertions) && named_binary().is_none() {
         line_with("For measurements, run `cargo run --release -- demo`", &mut output)?;
     }
     line_with("2379 or 2380 is in use", &mut output)?;

@@ -56,6 +56,8 @@ mod undelete;
 mod undo_checks;
 mod usage;
 
+use std::path::PathBuf;
+
 use anyhow::Context as _;
 use quorate_tests::process::{Program, Server, locate};
 use tokio::runtime::Runtime;
@@ -63,7 +65,12 @@ use tokio::runtime::Runtime;
 type Outcome = anyhow::Result<()>;
 
 fn quorate() -> Program {
-    Program::quorate(env!("CARGO_BIN_EXE_tested-quorate").into())
+    Program::quorate(named_binary().unwrap_or_else(|| env!("CARGO_BIN_EXE_tested-quorate").into()))
+}
+
+/// Returns the absolute path of a binary to test instead of cargo's, such as that of a release archive.
+fn named_binary() -> Option<PathBuf> {
+    std::env::var_os("QUORATE_BINARY").filter(|path| !path.is_empty()).map(PathBuf::from)
 }
 
 /// Returns the etcd on the PATH, if there is one.

@@ -140,7 +140,7 @@ fn bad_file_leaves_last_good_quotas() -> Outcome {
     assert_refused(client.put("shop/b", ""));
     assert_eq!(server.metric("quorate_prefix_quota_file_invalid")?, 1.0);
     assert_eq!(server.metric("quorate_prefix_quota_keys_limit{prefix=\"shop/\"}")?, 1.0);
-    let ctl = Tool { path: env!("CARGO_BIN_EXE_tested-quorate").into(), endpoints: server.url() };
+    let ctl = Tool { path: quorate().path, endpoints: server.url() };
     let listed = ctl.run(&["ctl", "quotas"], "")?;
     ensure!(listed.out.contains("1 of 1 (100%)") && listed.out.contains("line 2"), "{listed:?}");
     assert_eq!(listed.code, Some(1));

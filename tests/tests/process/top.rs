@@ -17,7 +17,7 @@ use serde_json::Value;
 use super::{Outcome, etcd, quorate};
 
 fn ctl(url: &str) -> Tool {
-    Tool { path: env!("CARGO_BIN_EXE_tested-quorate").into(), endpoints: url.into() }
+    Tool { path: quorate().path, endpoints: url.into() }
 }
 
 /// `top` dials each member only once, so a busy machine needs long timeouts.
