@@ -1,7 +1,7 @@
 //! Keeps timers and other rare events off the path of each message.
 //!
 //! `select!` polls all its branches whenever one of them wakes the task. A member that has just slept has cold CPU caches,
-//! so polling an idle timer or RPC costs about as much as sending the message.
+//! so each idle timer or RPC adds cache misses to the message.
 
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
