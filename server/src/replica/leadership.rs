@@ -103,7 +103,9 @@ impl Replica {
 
     /// Notes a change of term or leader.
     pub(super) fn follow_leader(&mut self, soft_state: SoftState, effects: &mut Vec<Effect>) {
-        if self.leadership.leader_id != 0 {
+        // A round can begin under a leader that Raft loses before it reports that leader. No later term confirms
+        // such a round. A repetition is always safe, because the new round also begins after its reads arrived.
+        if self.leadership.leader_id != 0 || self.pending.reads.has_round_before(soft_state.term) {
             self.pending.reads.repeat_round();
         }
         if soft_state.leader_id != 0 && soft_state.leader_id != self.leadership.leader_id {

@@ -57,6 +57,10 @@ impl Reads {
         self.round.is_some()
     }
 
+    pub(super) fn has_round_before(&self, term: u64) -> bool {
+        self.round.as_ref().is_some_and(|round| round.term < term)
+    }
+
     /// Starts a round if reads wait and no round is under way. Repeats the question of a round without an answer.
     pub(super) fn start_round(&mut self, now_tick: u64, consensus: &mut Consensus) {
         if let Some(round) = &mut self.round {
