@@ -49,11 +49,21 @@ fn main() -> anyhow::Result<()> {
         targets::record(&binary, work.path())?;
     }
     release.pack(work.path())?;
-    let lines = surface::read(&binary, &source)?;
-    let text: String = lines.into_iter().map(|line| line + "\n").collect();
-    std::fs::write(release.surface_path(), text)?;
+    record_surface(&release, &binary, &source)?;
     print!("{}", run("du", &[&"-h", &release.archive_path()])?);
     Ok(())
+}
+
+/// Records the interfaces that no earlier release had.
+fn record_surface(release: &Release, binary: &Path, source: &Path) -> anyhow::Result<()> {
+    let mut added = surface::read(binary, source)?;
+    for earlier in Release::all()?.iter().take_while(|listed| listed.name != release.name) {
+        for line in std::fs::read_to_string(earlier.surface_path())?.lines() {
+            added.remove(line);
+        }
+    }
+    let text: String = added.into_iter().map(|line| line + "\n").collect();
+    Ok(std::fs::write(release.surface_path(), text)?)
 }
 
 fn record(fixture: &Fixture, binary: &Path) -> anyhow::Result<()> {

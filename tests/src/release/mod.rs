@@ -3,6 +3,7 @@
 //! ```text
 //! list.txt               the released commits, oldest first
 //! COMMIT.surface.txt     one line for each flag, default, metric, label, exit code, CRD field, chart value and peer RPC
+//!                        that no earlier release had
 //! COMMIT.tar.xz          CASE/m0           a data directory that the released binary wrote
 //!                        CASE/contents     the keys, history, leases and users that the released binary served from it
 //!                        users/archive     the archive of that case, with a second base in `users/snapshot.db`

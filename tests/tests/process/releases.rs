@@ -23,7 +23,7 @@ fn released_surface_is_kept() -> Outcome {
         let released = std::fs::read_to_string(release.surface_path())?;
         let is_lost = |line: &&str| !current.contains(*line) && !RETIRED.contains(line);
         let lost: Vec<_> = released.lines().filter(is_lost).collect();
-        ensure!(lost.is_empty(), "users of {} depend on:\n{}", release.name, lost.join("\n"));
+        ensure!(lost.is_empty(), "users since {} depend on:\n{}", release.name, lost.join("\n"));
     }
     Ok(())
 }
