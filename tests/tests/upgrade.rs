@@ -1,13 +1,14 @@
-//! Runs this version together with the binary of the last release, and with those of releases 0.1 to 0.3.
+//! Runs this version together with the binary of the last release, and with those of releases 0.1 to 0.4.
 //!
 //! ```sh
-//! export QUORATE_RELEASED=$(tests/releases/build) QUORATE_RELEASED_0_3=$(tests/releases/build 939d1c2)
+//! export QUORATE_RELEASED=$(tests/releases/build)
 //! export QUORATE_RELEASED_0_1=$(tests/releases/build 164a0e3) QUORATE_RELEASED_0_2=$(tests/releases/build 7b5244c)
+//! export QUORATE_RELEASED_0_3=$(tests/releases/build 939d1c2) QUORATE_RELEASED_0_4=$(tests/releases/build 2bfc105)
 //! cargo test --workspace --test upgrade
 //! ```
 //!
-//! A test that needs an older release has `0_1`, `0_2` or `0_3` in its name, so that `.ci/run` can leave it to `.ci/full`.
-//! That script also repeats the other tests with 0.2 and 0.3 as the last release.
+//! A test that needs an older release has a version like `_0_4` in its name, so that `.ci/run` can leave it to `.ci/full`.
+//! That script also repeats the other tests with each of 0.2 to 0.4 as the last release.
 
 #[path = "upgrade/archive.rs"]
 mod archive;
@@ -64,6 +65,11 @@ fn release_0_3() -> anyhow::Result<PathBuf> {
     binary_in("QUORATE_RELEASED_0_3", "tests/releases/build 939d1c2")
 }
 
+/// Release 0.4 has no seals, repairs and order notes.
+fn release_0_4() -> anyhow::Result<PathBuf> {
+    binary_in("QUORATE_RELEASED_0_4", "tests/releases/build 2bfc105")
+}
+
 /// Restarts a member with another binary.
 fn replace(cluster: &mut Cluster, member: usize, binary: &Path) -> Outcome {
     ensure!(cluster.terminate(member)? == Some(0), "{}", cluster[member].log());
@@ -109,12 +115,21 @@ fn released_follower_catches_up_from_wal() -> Outcome {
     Ok(())
 }
 
-/// The release leaves the seal of the store outdated, or drops it.
 #[test]
 fn rollbacks_raise_no_false_alarm() -> Outcome {
+    alternate_without_alarm(&released()?)
+}
+
+/// Release 0.4 leaves the seal of the store outdated, or drops it.
+#[test]
+fn rollbacks_to_0_4_raise_no_alarm() -> Outcome {
+    alternate_without_alarm(&release_0_4()?)
+}
+
+fn alternate_without_alarm(release: &Path) -> Outcome {
     let mut server = Server::start(&quorate())?;
     for round in 1..=6 {
-        for (step, binary) in [(0, released()?), (1, current())] {
+        for (step, binary) in [(0, release.to_owned()), (1, current())] {
             if round % 2 == 0 { server.kill() } else { server.terminate().map(drop) }?;
             server.set_binary(&binary);
             server.restart()?;
@@ -133,8 +148,23 @@ fn rollbacks_raise_no_false_alarm() -> Outcome {
 }
 
 #[test]
-fn upgraded_members_donate_once_they_agree() -> Outcome {
-    let mut cluster = Cluster::start_direct(&Program::quorate(released()?).patient(), MEMBERS)?;
+fn versions_repair_each_other() -> Outcome {
+    for [donor, receiver] in [[released()?, current()], [current(), released()?]] {
+        let mut cluster = Cluster::start_direct(&Program::quorate(donor).patient(), MEMBERS)?;
+        Client::open(&cluster[0])?.write_history(1)?;
+        let expected = Client::open(&cluster[0])?.contents()?;
+        cluster.kill(0)?;
+        std::fs::write(cluster[0].data_dir().join("member/state.redb"), "corrupt")?;
+        cluster.as_mut()[0].set_binary(&receiver);
+        cluster.restart(0)?;
+        assert_eq!(Client::open(&cluster[0])?.contents()?, expected);
+    }
+    Ok(())
+}
+
+#[test]
+fn members_from_0_4_donate_once_they_agree() -> Outcome {
+    let mut cluster = Cluster::start_direct(&Program::quorate(release_0_4()?).patient(), MEMBERS)?;
     Client::open(&cluster[0])?.write_history(10)?;
     replace(&mut cluster, 1, &current())?;
     cluster.kill(0)?;
@@ -146,7 +176,7 @@ fn upgraded_members_donate_once_they_agree() -> Outcome {
     cluster.kill(0)?;
     replace(&mut cluster, 2, &current())?;
     cluster.restart(0)?;
-    replace(&mut cluster, 0, &released()?)
+    replace(&mut cluster, 0, &release_0_4()?)
 }
 
 #[test]
@@ -271,7 +301,7 @@ fn upgraded_data_opens_back_to_0_1() -> Outcome {
     for release in Release::all()? {
         // Data that began before release 0.2 also goes back to 0.1.
         let mut older = if release.has_users() { Vec::new() } else { vec![release_0_1()?] };
-        older.extend([release_0_2()?, release_0_3()?, released()?]);
+        older.extend([release_0_2()?, release_0_3()?, release_0_4()?, released()?]);
         let unpacked = release.unpack()?;
         for case in release.cases() {
             println!("checking {} {case}", release.name);

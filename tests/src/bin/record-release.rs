@@ -10,7 +10,9 @@ use quorate_tests::login::{Login, password};
 use quorate_tests::process::archiver::Status;
 use quorate_tests::process::disk::Disk;
 use quorate_tests::process::{START_DEADLINE, Server, locate};
-use quorate_tests::release::{Client, Fixture, KilledOnDrop, Release, copy, run, surface, targets};
+use quorate_tests::release::{
+    Client, Fixture, KilledOnDrop, Release, copy, repairs, run, surface, targets,
+};
 
 /// This key protects nothing else.
 const KEY: &str = "AGE-SECRET-KEY-170J9FZKQ3D5PLLHASMFJGUW0EVFX8L900AGNM3M9JPAVVKNU33CSC2Y7YW";
@@ -47,6 +49,11 @@ fn main() -> anyhow::Result<()> {
     if release.has_targets() {
         println!("recording targets");
         targets::record(&binary, work.path())?;
+    }
+    if release.has_seal() {
+        println!("recording rollback and marked");
+        targets::record_rollback(&binary, work.path())?;
+        repairs::record(&binary, work.path())?;
     }
     release.pack(work.path())?;
     record_surface(&release, &binary, &source)?;

@@ -10,9 +10,12 @@
 //!                        users/states/N    the keys, leases and users at the archive's revision N
 //!                        encrypted/        like `users`, but the archive and the snapshot are encrypted with `backup.key`
 //!                        targets/          a target with owners, intents and a succession; see `targets`
+//!                        rollback/         an archive whose newest state only an order note shows; see `targets`
+//!                        marked/           a cluster with a member that waits for its repair; see `repairs`
 //! ```
 
 mod client;
+pub mod repairs;
 pub mod surface;
 pub mod targets;
 mod users;
@@ -39,6 +42,8 @@ const SECOND: &str = "164a0e3";
 const THIRD: &str = "7b5244c";
 /// Release 0.3 is the last release whose targets have no owners and intents.
 const FOURTH: &str = "939d1c2";
+/// Release 0.4 is the last release without seals, repair markers and order notes.
+const FIFTH: &str = "2bfc105";
 /// The histories of the recorded data directories. A release has the cases up to the first that it does not support.
 const CASES: [&str; 12] = [
     "stopped",
@@ -69,6 +74,10 @@ impl Release {
         Ok(list.lines().map(|name| Release { name: name.to_owned() }).collect())
     }
 
+    pub fn v0_4() -> Release {
+        Release { name: FIFTH.to_owned() }
+    }
+
     pub fn cases(&self) -> &'static [&'static str] {
         let unsupported = match self.name.as_str() {
             FIRST => "cluster",
@@ -92,6 +101,11 @@ impl Release {
     /// Returns whether the release records owners, intents and successions in a target.
     pub fn has_targets(&self) -> bool {
         self.has_encryption() && self.name != FOURTH
+    }
+
+    /// Returns whether the release seals its state store, and with that writes repair markers and order notes.
+    pub fn has_seal(&self) -> bool {
+        self.has_targets() && self.name != FIFTH
     }
 
     /// Returns the smallest disk that the release supported.
@@ -143,7 +157,7 @@ impl Fixture {
     }
 
     pub fn members(&self) -> usize {
-        if self.case == "cluster" { 3 } else { 1 }
+        if matches!(self.case, "cluster" | "marked") { 3 } else { 1 }
     }
 
     pub fn has_many_segments(&self) -> bool {

@@ -5,6 +5,8 @@
 //! targets/STAGE/newest     the keys and leases that must come back from that copy
 //! targets/STAGE/highest    the highest revision that a client has seen by then
 //! targets/N.db.state       the keys and leases of a snapshot
+//! rollback/target          the target of another cluster, whose disk went back to an earlier state
+//! rollback/newest          the keys and leases of that state
 //! ```
 
 use std::fs;
@@ -195,6 +197,49 @@ fn check_resume(binary: &Path, stage: &Path) -> Result<()> {
     let revision = check_state(&member, &stage.join("newest"))?;
     let highest: i64 = fs::read_to_string(stage.join("highest"))?.parse()?;
     ensure!(revision > highest, "the revision has gone from {highest} to {revision}");
+    Ok(())
+}
+
+/// Lets a binary write `rollback` in `root`.
+///
+/// The archive goes on from the state to which the member returns. So only an order note shows that its end is abandoned.
+pub fn record_rollback(binary: &Path, root: &Path) -> Result<()> {
+    let dir = root.join("rollback");
+    let jobs = Jobs::new(binary, &dir);
+    fs::create_dir_all(&jobs.target)?;
+    let mut member = Server::start(&Program::quorate(binary.to_owned()))?;
+    let files = member.data_dir().join("member");
+
+    // Copy the member's files, and archive some later writes.
+    Client::open(&member)?.write_history(2)?;
+    member.kill()?;
+    copy(&files, member.folder())?;
+    member.restart()?;
+    let archiver = jobs.follow("archive", &member)?;
+    Client::open(&member)?.write_history(3)?;
+    jobs.wait_listed("archive", &member)?;
+    drop(archiver);
+
+    // Go back to the copy. A save records the order.
+    member.kill()?;
+    fs::remove_dir_all(&files)?;
+    fs::rename(member.folder().join("member"), &files)?;
+    member.restart()?;
+    let save = ["save", "saved.db", "--archive=archive", "--endpoints", &member.url()];
+    succeed(&mut jobs.command(&save))?;
+    let (_, state) = Client::open(&member)?.state()?;
+    Ok(fs::write(dir.join("newest"), state)?)
+}
+
+/// Checks that a binary restores the state after the rollback in `root`, and that it needs the notes for that.
+pub fn check_rollback(binary: &Path, root: &Path) -> Result<()> {
+    let dir = root.join("rollback");
+    let jobs = Jobs::new(binary, &dir);
+    let restore = || check_state(&jobs.start(&[&["restore", "archive"]])?, &dir.join("newest"));
+    succeed(&mut jobs.command(&["verify", "archive"]))?;
+    restore()?;
+    fs::remove_dir_all(jobs.target.join("archive/notes"))?;
+    ensure!(restore().is_err(), "the archive shows its newest state without the notes");
     Ok(())
 }
 

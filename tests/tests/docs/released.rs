@@ -2,7 +2,7 @@
 
 use super::{files, links, read, top};
 
-/// The pages that releases 0.1 to 0.4 name. Never remove an entry: users still run those releases.
+/// The pages that releases 0.1 to 0.5 name. Never remove an entry: users still run those releases.
 const PAGES: &[&str] = &[
     // Errors of `kubectl quorate`.
     "docs/kubernetes/api.md",
@@ -11,8 +11,10 @@ const PAGES: &[&str] = &[
     "docs/architecture.md",
     "docs/architecture.md#protocols",
     "docs/archives.md",
+    "docs/capacity.md#disk",
     "docs/compatibility.md",
     "docs/continuous-backup.md",
+    "docs/kubernetes/failure-modes.md",
     "docs/kubernetes/labels.md",
     "docs/troubleshooting.md",
     "proto/README.md",
@@ -39,6 +41,9 @@ const ALERTS: &[&str] = &[
     "QuorateMemberSlow",
     "QuorateArchiveDefective",
     "QuorateNewerBackup",
+    "QuorateStoreCorrupt",
+    "QuorateStoreRepaired",
+    "QuorateNotRecoverable",
 ];
 
 fn resolves(link: &str) -> bool {

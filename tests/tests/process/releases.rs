@@ -7,7 +7,7 @@ use quorate_tests::blocking::succeed;
 use quorate_tests::process::disk::Disk;
 use quorate_tests::process::{START_DEADLINE, Server};
 use quorate_tests::release::{
-    ARCHIVED_CASES, Client, Fixture, Release, copy, list, run, surface, targets,
+    ARCHIVED_CASES, Client, Fixture, Release, copy, list, repairs, run, surface, targets,
 };
 
 use super::{Outcome, quorate};
@@ -139,14 +139,45 @@ fn verify_and_restore(fixture: &Fixture) -> Outcome {
     Ok(())
 }
 
-#[test]
-fn released_targets_resume_with_the_newest_state() -> Outcome {
-    let releases = Vec::from_iter(Release::all()?.into_iter().filter(Release::has_targets));
-    ensure!(!releases.is_empty(), "no release has recorded a target");
+/// Calls `check` with this version's binary and the fixtures of each release that has a feature.
+fn check_each(has_feature: fn(&Release) -> bool, check: fn(&Path, &Path) -> Outcome) -> Outcome {
+    let releases = Vec::from_iter(Release::all()?.into_iter().filter(has_feature));
+    ensure!(!releases.is_empty(), "no release has the feature");
     for release in releases {
-        targets::check(&quorate().path, release.unpack()?.path()).context(release.name)?;
+        check(&quorate().path, release.unpack()?.path()).context(release.name)?;
     }
     Ok(())
+}
+
+#[test]
+fn released_targets_resume_with_the_newest_state() -> Outcome {
+    check_each(Release::has_targets, targets::check)
+}
+
+#[test]
+fn released_order_note_decides_the_newest_state() -> Outcome {
+    check_each(Release::has_seal, targets::check_rollback)
+}
+
+#[test]
+fn released_marker_leads_to_a_repair() -> Outcome {
+    check_each(Release::has_seal, repairs::check_marker)
+}
+
+#[test]
+fn released_seal_reveals_a_lost_lease() -> Outcome {
+    check_each(Release::has_seal, |binary, root| {
+        let fixture = Fixture::new(root, "stopped")?;
+        let mut member = repairs::spawn_without_lease(binary, &fixture)?;
+        let code = member.wait_ended(START_DEADLINE)?;
+        let log = member.log();
+        ensure!(code == Some(22) && log.contains("are missing or outdated"), "{log}");
+        Ok(())
+    })?;
+    // Without a seal, the same loss passes every check.
+    let unpacked = Release::v0_4().unpack()?;
+    let fixture = Fixture::new(unpacked.path(), "stopped")?;
+    repairs::spawn_without_lease(&quorate().path, &fixture)?.wait_healthy(START_DEADLINE)
 }
 
 #[test]

@@ -12,7 +12,7 @@ use quorate_tests::release::{self, ARCHIVED_CASES, Release, targets};
 use serde_json::Value;
 
 use self::fixture::{Fixture, assert_fails};
-use crate::{Outcome, current, quorate, release_0_2, release_0_3, released};
+use crate::{Outcome, current, quorate, release_0_2, release_0_3, release_0_4, released};
 
 /// This key protects nothing else.
 const KEY: &str = "AGE-SECRET-KEY-170J9FZKQ3D5PLLHASMFJGUW0EVFX8L900AGNM3M9JPAVVKNU33CSC2Y7YW";
@@ -90,14 +90,24 @@ fn release_resumes_by_the_records_of_this_version() -> Outcome {
 
 #[test]
 fn recorded_times_restore_as_in_the_release() -> Outcome {
-    let unpacked = Release::all()?.pop().context("no release")?.unpack()?;
+    compare_restored_times(&Release::all()?.pop().context("no release")?, &released()?)
+}
+
+/// The archives of release 0.4 have no order notes.
+#[test]
+fn recorded_times_restore_as_in_0_4() -> Outcome {
+    compare_restored_times(&Release::v0_4(), &release_0_4()?)
+}
+
+fn compare_restored_times(release: &Release, binary: &Path) -> Outcome {
+    let unpacked = release.unpack()?;
     for case in ARCHIVED_CASES {
         let fixture = release::Fixture::new(unpacked.path(), case)?;
-        let mut status = fixture.snapshot_command(&released()?, "status");
+        let mut status = fixture.snapshot_command(binary, "status");
         let status: Value = serde_json::from_str(&succeed(
             status.arg(fixture.archive_dir()).arg("--write-out=json"),
         )?)?;
-        let mut history = fixture.snapshot_command(&released()?, "history");
+        let mut history = fixture.snapshot_command(binary, "history");
         let history: Value = serde_json::from_str(&succeed(
             history.arg(fixture.archive_dir()).arg("--write-out=json"),
         )?)?;
@@ -115,7 +125,7 @@ fn recorded_times_restore_as_in_the_release() -> Outcome {
         assert!(!ranges.is_empty(), "{case} offers no time");
         for time in bounds.chain(writes) {
             let time = time.as_str().context("no time")?;
-            let expected = restored_at(&fixture, &released()?, time)?;
+            let expected = restored_at(&fixture, binary, time)?;
             assert_eq!(restored_at(&fixture, &current(), time)?, expected, "{case} at {time}");
         }
     }
