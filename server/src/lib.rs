@@ -30,62 +30,21 @@
 //! performs the effects. So the simulator in `tests/` can run the same code with a simulated disk and clock, and
 //! repeat each run from its seed.
 //!
-//! # The folders of a member
+//! # The layers
 //!
-//! These folders do no I/O and read no clock. Their random numbers come from a seed:
+//! Imports point down. `tests/tests/tidy.rs` lists which folder may import which, and checks it.
 //!
-//! - [`consensus`]: raft. The members agree on a log of entries. Must not interpret the commands in the entries.
-//! - [`mvcc`]: the keys with their history, and reads of them. Must not use any other folder.
-//! - [`lease`]: the leases, and the times at which they expire. Must not delete keys itself.
-//! - [`auth`]: users, roles and permissions. Must not check passwords or tokens.
-//! - [`state_machine`]: applies committed entries. Must not use any other input, because all members must reach the
-//!   same state.
-//! - [`replica`]: connects the five folders above to one member. Must not wait for anything.
-//! - [`watch`]: finds and encodes the events of each watcher. Must not delay the owner thread.
-//! - `usage`: adds up keys by prefix, for members and commands. Must not need memory for each key.
-//!
-//! These folders connect a member to its disk and to the network:
-//!
-//! - [`storage`]: the files of a member: log, state store, index files and backups. Must not decide when to write.
-//! - [`runtime`]: recovers a member and runs its threads. Its [`runtime::handle`] is how API, peers and status pages
-//!   reach the owner thread. Must not decide anything on which the members must agree.
-//! - [`peer`]: the connections to other members. Must not wait for a client or for the disk.
-//! - [`net`]: sockets, and the limits on connections and memory. Must not interpret requests.
-//! - [`http`]: routes requests, and serves `/health`, `/metrics` and `/version`. Must not change the state.
-//! - [`grpc`]: headers, bodies and dispatch of RPCs. Must not decide what a caller may do.
-//! - [`api`]: the services. Must not change the state except by a request to the owner thread.
-//!
-//! These folders start a member, share its capacity, and report on it:
-//!
-//! - [`config`]: the settings, from flags and environment variables. Must not start anything.
-//! - [`server`]: starts and stops all parts in the right order. Must not contain any other logic.
-//! - `fair`: queues that share work between users and connections by its cost. Must not use any other folder.
-//! - `quota`: judges writes by the quotas of their prefixes, before they are proposed. Must not affect apply.
-//! - `load`: finds the prefixes and clients with the most load, in bounded memory. Must not use any other folder.
-//! - [`telemetry`]: logs and metrics. Must not use any other folder.
-//!
-//! # The folders of the tools
-//!
-//! A tool runs in a process of its own. It reaches a running member only as a client.
-//!
-//! ```text
-//! cli --+-- ctl, console, undo ------> client -------> a running Quorate or etcd
-//!       +-- snapshot ----------------> client, backup
-//!       +-- migrate -----------------> backup -------> files, buckets, and the data of a stopped member
-//!       +-- rehearsal ---------------> client, backup, and a state machine of its own
-//! ```
-//!
-//! - [`cli`]: the command tree, which starts either a member or a tool. Must not share memory with a member.
-//! - `client`: connects and logs in to a cluster, for the commands. Must not read flags or store anything.
-//! - [`backup`]: stores, archives, restores and salvages backups, and converts etcd's data. Must not change a running
-//!   member. A member uses this folder only at its start, to migrate and to recognize a restored directory.
-//! - `rehearsal`: replays the WAL of a running etcd in a scratch store, and compares hashes. Must not write to etcd.
-//! - `undo`: plans and writes an undelete or a revert, as a client. Must not read flags or print.
-//! - `console`: serves the pages of `quorate console`, as a client. Must not send any request that writes.
-//! - `manifest`: shows stored Kubernetes objects as YAML. Must not trust a value, nor encode one.
-//! - `text`: writes bytes, sizes and numbers for people. Must not use any other folder.
-//!
-//! `tests/tests/tidy.rs` lists which folder may import which, and checks it.
+//! 1. The two entries:
+//!    - [`cli`]: the command tree, which starts either a member or a tool. Must not share memory with a member.
+//!    - [`server`]: starts and stops all parts of a member in the right order. Must not contain any other logic.
+//! 2. [`tools`]: the engines of the commands, such as backups, undo and the console.
+//! 3. [`member`]: the threads, connections and services of a running member.
+//! 4. [`storage`]: the files of a member.
+//! 5. [`logic`]: Raft, keys, leases, users and watches, without I/O or a clock.
+//! 6. The base:
+//!    - [`config`]: the settings, from flags and environment variables. Must not start anything.
+//!    - [`telemetry`]: logs and metrics. Must not use any other folder.
+//!    - `text`: writes bytes, sizes and numbers for people. Must not use any other folder.
 //!
 //! # A write
 //!
@@ -153,41 +112,26 @@
 //! - No queue that clients can fill without limit.
 //! - No lock that is held across an `await`.
 
-pub mod api;
-pub mod auth;
-pub mod backup;
 pub mod cli;
-mod client;
 pub mod config;
-pub mod consensus;
-mod console;
-mod fair;
-pub mod grpc;
-pub mod http;
-pub mod lease;
-mod load;
-mod manifest;
-pub mod mvcc;
-pub mod net;
-pub mod peer;
-mod quota;
-mod rehearsal;
-pub mod replica;
-pub mod runtime;
+pub mod logic;
+pub mod member;
 #[cfg(test)]
 #[path = "../../tests/src/seeds.rs"]
 mod seeds;
 pub mod server;
-pub mod state_machine;
 pub mod storage;
 pub mod telemetry;
 mod text;
-mod undo;
-mod usage;
-pub mod watch;
+pub mod tools;
+
+// The paths of the releases up to 0.5. They are visible, because `.ci/semver` takes a hidden path for a removed path.
+pub use crate::logic::{auth, consensus, lease, mvcc, replica, state_machine, watch};
+pub use crate::member::{api, grpc, http, net, peer, runtime};
+pub use crate::tools::backup;
 
 // The paths of release 0.1.
 #[doc(hidden)]
 pub use crate::cli::{ctl, demo, snapshot};
 #[doc(hidden)]
-pub use crate::http::{self as http_server, status_pages};
+pub use crate::member::http::{self as http_server, status_pages};

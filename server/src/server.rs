@@ -31,26 +31,28 @@ use tokio::task::JoinHandle;
 
 use self::damage::DamageMonitor;
 use self::ready_gate::ReadyGate;
-use crate::api::context::Context;
-use crate::api::methods::METHODS;
-use crate::backup;
 use crate::config::{Config, ETCD_CLUSTER_VERSION, ETCD_VERSION};
-use crate::grpc::{Api, CallTimes};
-use crate::http::status_pages::{PageSet, StatusPages};
-use crate::http::{ConnectionOptions, Router, Services, Serving, Shedding};
-use crate::net::{
+use crate::member::api::context::Context;
+use crate::member::api::methods::METHODS;
+use crate::member::grpc::{Api, CallTimes};
+use crate::member::http::status_pages::{PageSet, StatusPages};
+use crate::member::http::{ConnectionOptions, Router, Services, Serving, Shedding};
+use crate::member::net::{
     self, Acceptor, ClientMemory, ClientThreads, ConnectionLimit, ListenError, Listener, TlsPorts,
     TooFewFiles,
 };
-use crate::peer::{JoinError, PeerSecurity, PeerServer, Peers, StateStorage};
-use crate::runtime::handle::{Handle, RequestError, Stop};
-use crate::runtime::{self, Progress, RecoverError, Recovered, Report, RunError, Running, Setup};
+use crate::member::peer::{JoinError, PeerSecurity, PeerServer, Peers, StateStorage};
+use crate::member::runtime::handle::{Handle, RequestError, Stop};
+use crate::member::runtime::{
+    self, Progress, RecoverError, Recovered, Report, RunError, Running, Setup,
+};
 use crate::storage::bulk_fs::BulkFs;
 use crate::storage::data_dir::{APPLY_LEVEL, exit};
 use crate::storage::free_space::log_full_disks;
 use crate::storage::fs::SharedFs;
 use crate::storage::os_fs::{OsFs, is_open_to_others};
 use crate::telemetry::Metrics;
+use crate::tools::backup;
 
 /// The pause before the process starts again, so that pending replies are sent.
 const RESTART_PAUSE: Duration = Duration::from_millis(100);

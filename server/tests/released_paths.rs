@@ -1,6 +1,6 @@
 //! Imports each public path that release 0.1 (164a0e3) has in the server and the protocols. The test passes if it compiles.
 //!
-//! To move an item, keep its path by a `#[doc(hidden)] pub use`. `.ci/semver` does not see such paths.
+//! Later releases hide some of these paths, so `.ci/semver` does not see them. To move an item, keep its path by a `pub use`.
 #![allow(unused_imports, reason = "the imports are the test")]
 
 macro_rules! paths {

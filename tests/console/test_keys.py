@@ -8,7 +8,7 @@ from pathlib import Path
 from playwright.sync_api import expect
 from store import HOSTILE, encode, eventually
 
-SAMPLES = Path(__file__).parents[2] / "server/src/manifest/samples"
+SAMPLES = Path(__file__).parents[2] / "server/src/tools/manifest/samples"
 
 
 def row(page, name):

@@ -1,6 +1,6 @@
 //! A short run of the simulator. The commands `simulate` and `crashpoints` do the same for many seeds.
 
-use quorate_server::backup::simulation::run_script;
+use quorate_server::tools::backup::simulation::run_script;
 use quorate_tests::sim::runner::{CatchUps, Options, Scenario, run_all};
 use quorate_tests::sim::{archive, cluster, mutants, single_member, survivor, users};
 

@@ -17,6 +17,7 @@ use std::collections::BTreeSet;
 use source::{File, Tree, declared, has_word, tracked};
 
 /// The folders of `server/src` with the other folders that each may import. Imports point down, so they form no cycle.
+/// The folders of a layer stand together, so the layers form no cycle either.
 const IMPORTS: &[(&str, &[&str])] = &[
     // The binary is a crate of its own, and sees only the public names of the library.
     ("main", &[]),
@@ -25,155 +26,192 @@ const IMPORTS: &[(&str, &[&str])] = &[
         "cli",
         &[
             "server",
-            "backup",
-            "client",
-            "runtime",
-            "net",
+            "tools::backup",
+            "tools::client",
+            "member::runtime",
+            "member::net",
             "config",
             "telemetry",
             "storage",
-            "usage",
-            "mvcc",
-            "load",
-            "console",
-            "manifest",
-            "undo",
+            "logic::usage",
+            "logic::mvcc",
+            "member::load",
+            "tools::console",
+            "tools::manifest",
+            "tools::undo",
             "text",
-            "rehearsal",
+            "tools::rehearsal",
         ],
     ),
-    // A rehearsal converts a snapshot, and applies etcd's entries to the result.
-    (
-        "rehearsal",
-        &[
-            "backup",
-            "client",
-            "runtime",
-            "storage",
-            "state_machine",
-            "consensus",
-            "auth",
-            "mvcc",
-            "text",
-        ],
-    ),
-    ("console", &["client", "usage", "mvcc", "load", "manifest", "text"]),
-    ("undo", &["backup", "client", "storage", "mvcc", "text"]),
-    ("client", &["telemetry", "usage", "mvcc", "load", "text"]),
     (
         "server",
         &[
-            "http",
-            "grpc",
-            "api",
-            "peer",
-            "backup",
-            "runtime",
-            "net",
+            "member::http",
+            "member::grpc",
+            "member::api",
+            "member::peer",
+            "tools::backup",
+            "member::runtime",
+            "member::net",
             "config",
             "telemetry",
             "storage",
-            "replica",
-            "state_machine",
-            "consensus",
-            "watch",
-            "auth",
-            "mvcc",
-            "quota",
+            "logic::replica",
+            "logic::state_machine",
+            "logic::consensus",
+            "logic::watch",
+            "logic::auth",
+            "logic::mvcc",
+            "member::quota",
         ],
     ),
-    // `/health` names alarms.
-    ("http", &["grpc", "runtime", "net", "config", "telemetry", "state_machine", "mvcc"]),
-    ("grpc", &["api", "runtime", "net", "config", "telemetry", "watch", "load"]),
-    // `Maintenance.Snapshot` builds a file of etcd while it sends the file.
+    ("tools", &[]),
+    // A rehearsal converts a snapshot, and applies etcd's entries to the result.
     (
-        "api",
+        "tools::rehearsal",
         &[
-            "runtime",
-            "net",
+            "tools::backup",
+            "tools::client",
+            "member::runtime",
+            "storage",
+            "logic::state_machine",
+            "logic::consensus",
+            "logic::auth",
+            "logic::mvcc",
+            "text",
+        ],
+    ),
+    (
+        "tools::console",
+        &[
+            "tools::client",
+            "logic::usage",
+            "logic::mvcc",
+            "member::load",
+            "tools::manifest",
+            "text",
+        ],
+    ),
+    ("tools::undo", &["tools::backup", "tools::client", "storage", "logic::mvcc", "text"]),
+    ("tools::client", &["telemetry", "logic::usage", "logic::mvcc", "member::load", "text"]),
+    // A backup becomes the files of a member.
+    (
+        "tools::backup",
+        &[
+            "member::runtime",
             "config",
             "telemetry",
             "storage",
-            "state_machine",
-            "lease",
-            "watch",
-            "auth",
-            "usage",
-            "mvcc",
-            "fair",
-            "load",
-            "quota",
+            "logic::state_machine",
+            "logic::consensus",
+            "logic::auth",
+            "logic::mvcc",
+        ],
+    ),
+    ("tools::manifest", &["text"]),
+    ("member", &[]),
+    // `/health` names alarms.
+    (
+        "member::http",
+        &[
+            "member::grpc",
+            "member::runtime",
+            "member::net",
+            "config",
+            "telemetry",
+            "logic::state_machine",
+            "logic::mvcc",
+        ],
+    ),
+    (
+        "member::grpc",
+        &[
+            "member::api",
+            "member::runtime",
+            "member::net",
+            "config",
+            "telemetry",
+            "logic::watch",
+            "member::load",
+        ],
+    ),
+    // `Maintenance.Snapshot` builds a file of etcd while it sends the file.
+    (
+        "member::api",
+        &[
+            "member::runtime",
+            "member::net",
+            "config",
+            "telemetry",
+            "storage",
+            "logic::state_machine",
+            "logic::lease",
+            "logic::watch",
+            "logic::auth",
+            "logic::usage",
+            "logic::mvcc",
+            "member::fair",
+            "member::load",
+            "member::quota",
         ],
     ),
     // A state snapshot goes from the state store of one member to that of another.
     (
-        "peer",
+        "member::peer",
         &[
-            "runtime",
-            "net",
+            "member::runtime",
+            "member::net",
             "config",
             "telemetry",
             "storage",
-            "replica",
-            "state_machine",
-            "consensus",
-            "mvcc",
-        ],
-    ),
-    // A backup becomes the files of a member.
-    (
-        "backup",
-        &[
-            "runtime",
-            "config",
-            "telemetry",
-            "storage",
-            "state_machine",
-            "consensus",
-            "auth",
-            "mvcc",
+            "logic::replica",
+            "logic::state_machine",
+            "logic::consensus",
+            "logic::mvcc",
         ],
     ),
     (
-        "runtime",
+        "member::runtime",
         &[
             "config",
             "telemetry",
             "storage",
-            "replica",
-            "state_machine",
-            "consensus",
-            "lease",
-            "watch",
-            "auth",
-            "mvcc",
-            "fair",
+            "logic::replica",
+            "logic::state_machine",
+            "logic::consensus",
+            "logic::lease",
+            "logic::watch",
+            "logic::auth",
+            "logic::mvcc",
+            "member::fair",
         ],
     ),
-    ("net", &["config", "telemetry", "fair"]),
-    ("quota", &["config", "mvcc", "fair"]),
-    ("fair", &[]),
-    ("manifest", &["text"]),
-    ("text", &[]),
-    ("load", &[]),
+    ("member::net", &["config", "telemetry", "member::fair"]),
+    ("member::quota", &["config", "logic::mvcc", "member::fair"]),
+    ("member::fair", &[]),
+    ("member::load", &[]),
+    ("storage", &["logic::state_machine", "logic::consensus", "logic::auth", "logic::mvcc"]),
+    ("logic", &[]),
+    (
+        "logic::replica",
+        &["logic::state_machine", "logic::consensus", "logic::lease", "logic::auth", "logic::mvcc"],
+    ),
+    // A flush stores the members together with the keys that were applied at the same index.
+    ("logic::state_machine", &["logic::consensus", "logic::lease", "logic::auth", "logic::mvcc"]),
+    ("logic::auth", &["logic::lease", "logic::mvcc"]),
+    ("logic::consensus", &[]),
+    ("logic::lease", &["logic::mvcc"]),
+    ("logic::watch", &["logic::mvcc"]),
+    ("logic::usage", &["logic::mvcc"]),
+    ("logic::mvcc", &[]),
     ("config", &["telemetry"]),
     ("telemetry", &[]),
-    ("storage", &["state_machine", "consensus", "auth", "mvcc"]),
-    ("replica", &["state_machine", "consensus", "lease", "auth", "mvcc"]),
-    // A flush stores the members together with the keys that were applied at the same index.
-    ("state_machine", &["consensus", "lease", "auth", "mvcc"]),
-    ("auth", &["lease", "mvcc"]),
-    ("consensus", &[]),
-    ("lease", &["mvcc"]),
-    ("watch", &["mvcc"]),
-    ("usage", &["mvcc"]),
-    ("mvcc", &[]),
+    ("text", &[]),
 ];
 
-/// Folders without I/O, clock, randomness and environment. The same input gives the same bytes on every member, and
+/// The layer without I/O, clock, randomness and environment. The same input gives the same bytes on every member, and
 /// the simulator can replay a whole member from a seed.
-const PURE: &[&str] =
-    &["mvcc", "watch", "lease", "auth", "consensus", "state_machine", "replica", "usage"];
+const PURE: &str = "logic";
 /// Names that no pure folder contains. The order of a `HashMap` is random.
 const IMPURE: &[&str] = &[
     "tokio",
@@ -194,26 +232,26 @@ const IMPURE: &[&str] = &[
 
 /// Crates that only some folders may name, so that each can be replaced in one place.
 const CONFINED: &[(&str, &[&str])] = &[
-    ("raft", &["consensus"]),
+    ("raft", &["logic::consensus"]),
     ("redb", &["storage"]),
     // This type of tonic dials.
-    ("Endpoint", &["net"]),
+    ("Endpoint", &["member::net"]),
     // `consensus` reads changes of the configuration from entries. `config` shares its parsers with the plugin.
     (
         "quorate_proto",
         &[
             "cli",
-            "console",
-            "undo",
-            "client",
-            "grpc",
-            "api",
-            "peer",
+            "tools::console",
+            "tools::undo",
+            "tools::client",
+            "member::grpc",
+            "member::api",
+            "member::peer",
             "storage",
-            "state_machine",
-            "auth",
-            "consensus",
-            "usage",
+            "logic::state_machine",
+            "logic::auth",
+            "logic::consensus",
+            "logic::usage",
             "config",
         ],
     ),
@@ -273,7 +311,35 @@ fn imports_form_no_cycle() {
         let upward = allowed.iter().filter(|name| !is_below(name));
         found.extend(upward.map(|name| format!("`{name}` is not below `{folder}` in `IMPORTS`")));
     }
+    let mut layers: Vec<&str> = IMPORTS.iter().map(|(folder, _)| layer_of(folder)).collect();
+    layers.dedup();
+    let mut seen = BTreeSet::new();
+    let scattered = layers.into_iter().filter(|layer| !seen.insert(*layer));
+    found.extend(scattered.map(|layer| format!("another layer divides `{layer}` in `IMPORTS`")));
     assert_none(&found, "move the shared code to a folder below both");
+}
+
+fn layer_of(folder: &str) -> &str {
+    folder.split("::").next().unwrap_or(folder)
+}
+
+/// After a move, a rule with the former name would check nothing.
+#[test]
+fn every_rule_matches_a_file() {
+    assert_none(&unmatched(Tree::of_the_project()), "correct the name in the rule, or delete it");
+}
+
+fn unmatched(tree: &Tree) -> Vec<String> {
+    let mut names = BTreeSet::from([PURE, GENERATED]);
+    names.extend(IMPORTS.iter().map(|(folder, _)| *folder));
+    names.extend(CONFINED.iter().flat_map(|(_, folders)| *folders));
+    for (folder, _) in tree.server() {
+        names.remove(folder);
+    }
+    for file in tree.rust() {
+        names.remove(file.path.as_str());
+    }
+    names.iter().map(|name| format!("`{name}` matches no file")).collect()
 }
 
 fn imports(tree: &Tree) -> Vec<String> {
@@ -285,14 +351,14 @@ fn imports(tree: &Tree) -> Vec<String> {
         };
         let mut previous = "";
         for (number, line) in file.shipped() {
-            // A hidden re-export only keeps a released path alive.
+            // A re-export that is hidden, or at the top of the crate, only keeps a released path alive.
             let is_hidden = std::mem::replace(&mut previous, line) == "#[doc(hidden)]";
-            if is_hidden && line.starts_with("pub use ") {
+            if (is_hidden || folder == "lib") && line.starts_with("pub use ") {
                 continue;
             }
             // Former names of folders and `crate::{a, b}` are findings too, because they would hide an import.
             for named in file.folders_named_in(line) {
-                if named != folder && !allowed.contains(&named) {
+                if named != folder && !allowed.contains(&named.as_str()) {
                     found.push(format!("{}:{number}: `{folder}` imports `{named}`", file.path));
                 }
             }
@@ -308,7 +374,7 @@ fn pure_folders_do_no_io() {
 }
 
 fn impure(tree: &Tree) -> Vec<String> {
-    let pure = tree.server().filter(|(folder, _)| PURE.contains(folder));
+    let pure = tree.server().filter(|(folder, _)| layer_of(folder) == PURE);
     pure.flat_map(|(_, file)| file.lines_with(IMPURE)).collect()
 }
 
@@ -432,6 +498,9 @@ fn top_level_holds_only_listed_names() {
     let is_strange = |name: &&&str| !name.starts_with('.') && !TOP_LEVEL.contains(name);
     let found: Vec<String> = names.iter().filter(is_strange).map(|name| (*name).into()).collect();
     assert_none(&found, "move it into one of the crates or into `.ci/`");
+    for name in TOP_LEVEL {
+        assert!(names.contains(name), "`{name}` matches no file; delete it from `TOP_LEVEL`");
+    }
 }
 
 #[test]
@@ -457,17 +526,17 @@ mod rules {
     #[test]
     fn imports_are_found_behind_crate_and_super() {
         let text = "//! A file.\n\
-                    use crate::api::Kv;\n\
-                    use super::super::runtime;\n\
+                    use crate::member::api::Kv;\n\
+                    use super::super::super::member::runtime;\n\
                     use super::storage;\n\
                     fn f() { crate::status_pages::ok(\"crate::api::x\") } // crate::storage::y\n\
                     #[cfg(test)]\n\
                     mod tests {\n    use crate::api::Fake;\n}\n";
-        let found = imports(&server("mvcc/read.rs", text));
+        let found = imports(&server("logic/mvcc/read.rs", text));
         let expected = [
-            "server/src/mvcc/read.rs:2: `mvcc` imports `api`",
-            "server/src/mvcc/read.rs:3: `mvcc` imports `runtime`",
-            "server/src/mvcc/read.rs:5: `mvcc` imports `status_pages`",
+            "server/src/logic/mvcc/read.rs:2: `logic::mvcc` imports `member::api`",
+            "server/src/logic/mvcc/read.rs:3: `logic::mvcc` imports `member::runtime`",
+            "server/src/logic/mvcc/read.rs:5: `logic::mvcc` imports `status_pages`",
         ];
         assert_eq!(found, expected);
         assert_eq!(imports(&server("misc/a.rs", "//! A file.\n")).len(), 1);
@@ -476,12 +545,35 @@ mod rules {
     }
 
     #[test]
+    fn layers_hide_no_import() {
+        let count = |line| imports(&server("logic/lease/a.rs", line)).len();
+        for line in ["use crate::logic::mvcc::A;", "use super::super::mvcc::A;"] {
+            assert_eq!(count(line), 0, "{line}");
+        }
+        for line in [
+            "use crate::mvcc::A;",
+            "use crate::logic;",
+            "use crate::logic::{mvcc, watch};",
+            "use super::super::watch::A;",
+        ] {
+            assert_eq!(count(line), 1, "{line}");
+        }
+    }
+
+    #[test]
+    fn rule_of_a_moved_folder_is_found() {
+        let finding = "`logic::mvcc` matches no file".to_owned();
+        assert!(unmatched(&server("mvcc/a.rs", "")).contains(&finding));
+        assert!(!unmatched(&server("logic/mvcc/a.rs", "")).contains(&finding));
+    }
+
+    #[test]
     fn impure_names_are_whole_words() {
         let text = "use std::time::Duration;\nlet rand_id = operand;\nuse std::time::Instant;\n";
-        let found = impure(&server("mvcc/a.rs", text));
-        assert_eq!(found, ["server/src/mvcc/a.rs:3: use std::time::Instant;"]);
+        let found = impure(&server("logic/mvcc/a.rs", text));
+        assert_eq!(found, ["server/src/logic/mvcc/a.rs:3: use std::time::Instant;"]);
         assert_eq!(impure(&server("storage/a.rs", text)).len(), 0);
-        assert_eq!(escaped(&server("mvcc/a.rs", "redb::a();\nnot_redb::b();\n")).len(), 1);
+        assert_eq!(escaped(&server("logic/mvcc/a.rs", "redb::a();\nnot_redb::b();\n")).len(), 1);
     }
 
     #[test]

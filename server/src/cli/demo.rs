@@ -24,14 +24,14 @@ use tokio::signal::unix::{SignalKind, signal};
 use tonic::transport::Channel;
 
 use super::certs::{self, CertsError};
-use crate::backup::archive::Archive;
-use crate::backup::encryption::Keyring;
-use crate::backup::location::Location;
-use crate::client::{Credentials, DialOptions, Login};
-use crate::console::Console;
-use crate::net::Connector;
+use crate::member::net::Connector;
 use crate::server::StopSignals;
 use crate::text::shell_word;
+use crate::tools::backup::archive::Archive;
+use crate::tools::backup::encryption::Keyring;
+use crate::tools::backup::location::Location;
+use crate::tools::client::{Credentials, DialOptions, Login};
+use crate::tools::console::Console;
 
 /// The flag that secures the cluster.
 pub const TLS: &str = "tls";

@@ -7,13 +7,13 @@ use clap::{Arg, ArgMatches, Command};
 
 use super::ctl::flag;
 use super::rehearse;
-use crate::backup::{Goal, MigrateError, Migration};
 use crate::config::{Config, ConfigError};
 use crate::server::{ServerError, preflight, setup};
 use crate::storage::data_dir::{DataDir, exit};
 use crate::storage::etcd::EtcdMember;
 use crate::storage::os_fs::OsFs;
 use crate::telemetry::Traces;
+use crate::tools::backup::{Goal, MigrateError, Migration};
 
 /// The name of the subcommand.
 pub const NAME: &str = "migrate";

@@ -13,12 +13,12 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use super::ctl::login;
 use super::migrate::check_other_settings;
-use crate::backup::{Forecast, Migration};
-use crate::client::split_endpoints;
 use crate::config::{self, Config, ConfigError};
-use crate::rehearsal::{self, HashInterval, Plan, Report};
 use crate::server::{ServerError, preflight, setup};
 use crate::storage::os_fs::OsFs;
+use crate::tools::backup::{Forecast, Migration};
+use crate::tools::client::split_endpoints;
+use crate::tools::rehearsal::{self, HashInterval, Plan, Report};
 
 pub(super) const NAME: &str = "rehearse";
 

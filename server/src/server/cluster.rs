@@ -13,9 +13,9 @@
 use super::recover_file::{RecoverFile, read_file};
 use super::{ServerError, options};
 use crate::config::{Config, InitialMember, Url};
-use crate::peer::PeerServer;
-use crate::runtime::{RecoverError, Setup};
-use crate::state_machine::Member;
+use crate::logic::state_machine::Member;
+use crate::member::peer::PeerServer;
+use crate::member::runtime::{RecoverError, Setup};
 use crate::storage::data_dir::{DataDir, Identity};
 
 /// Sets the cluster and the ID of the member in `setup`, which has those of the flags.

@@ -13,11 +13,11 @@ use std::time::Duration;
 
 use tokio::task::JoinSet;
 
-use crate::auth::{Author, ROOT};
 use crate::config::CorruptionChecks;
-use crate::peer::Peers;
-use crate::runtime::handle::{Answer, Handle, Hash, Question};
-use crate::state_machine::{Alarm, AlarmKind, internal, with_author};
+use crate::logic::auth::{Author, ROOT};
+use crate::logic::state_machine::{Alarm, AlarmKind, internal, with_author};
+use crate::member::peer::Peers;
+use crate::member::runtime::handle::{Answer, Handle, Hash, Question};
 
 /// The longest wait for the hash of another member.
 const TIMEOUT: Duration = Duration::from_secs(60);

@@ -8,10 +8,10 @@ use std::time::{Duration, Instant};
 
 use super::ServerError;
 use super::repair::{NO_SPACE, RELAPSE, blocking, given_up, now_s};
-use crate::peer::Peers;
-use crate::runtime::handle::Handle;
-use crate::runtime::repair::{Marker, StoreReport, remember_peers};
-use crate::runtime::{RunError, Setup};
+use crate::member::peer::Peers;
+use crate::member::runtime::handle::Handle;
+use crate::member::runtime::repair::{Marker, StoreReport, remember_peers};
+use crate::member::runtime::{RunError, Setup};
 use crate::storage::state::panics::DamagedFile;
 use crate::telemetry::Metrics;
 

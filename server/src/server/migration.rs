@@ -3,11 +3,11 @@
 use std::sync::Arc;
 
 use super::{ServerError, options, preflight, tls};
-use crate::backup::{Goal, MigrateError, Migration};
 use crate::config::Config;
-use crate::runtime::RunError;
+use crate::member::runtime::RunError;
 use crate::storage::data_dir::DataDirError;
 use crate::storage::os_fs::OsFs;
+use crate::tools::backup::{Goal, MigrateError, Migration};
 
 /// Migrates on another thread, so that the listeners answer meanwhile. The process may exit at any point.
 pub(super) async fn run(config: &Config) -> Result<(), ServerError> {

@@ -5,11 +5,11 @@ use std::sync::mpsc::SyncSender;
 use std::time::Duration;
 
 use crate::config::{AutoCompaction, Config, REQUEST_BYTES_MAX, process_memory};
-use crate::consensus;
-use crate::mvcc::Limits;
-use crate::replica::{self, FlushLimits, LeaseConfig, LogLimits, MembershipConfig};
-use crate::runtime::{Options, Setup, Survival};
-use crate::state_machine::Member;
+use crate::logic::consensus;
+use crate::logic::mvcc::Limits;
+use crate::logic::replica::{self, FlushLimits, LeaseConfig, LogLimits, MembershipConfig};
+use crate::logic::state_machine::Member;
+use crate::member::runtime::{Options, Setup, Survival};
 use crate::storage::data_dir::MadeWith;
 use crate::storage::fs::SharedFs;
 use crate::storage::index_file::INDEX_FILE_INTERVAL_BYTES;
@@ -103,7 +103,7 @@ pub(super) fn options(config: &Config, setup: &Setup, segment_bytes: u64) -> io:
         first_request_id: first_request_id(setup.member.id, random()?),
         request_bytes_max: config.limits.request_bytes_max,
         fragment_bytes: config.limits.message_bytes_max(),
-        watch_log_bytes_max: crate::watch::LOG_BYTES_MAX,
+        watch_log_bytes_max: crate::logic::watch::LOG_BYTES_MAX,
         quota_bytes,
         // The owner thread expires requests first, and knows why, unless it hangs.
         request_timeout: Some(REQUEST_TIMEOUT + 2 * election + 2 * config.raft.heartbeat),

@@ -10,12 +10,12 @@ use std::path::Path;
 use quorate_transport::{Callers, Certificate, KeyFiles, PortSettings, Reloader};
 
 use super::ServerError;
-use crate::backup::Migration;
 use crate::config::{Config, ListenAddr, PortConfig, Url, host_of, is_tls};
-use crate::net::{self, Listener};
+use crate::member::net::{self, Listener};
 use crate::storage::etcd::EtcdMember;
 use crate::storage::os_fs::check_writable;
 use crate::telemetry::LogOutput;
+use crate::tools::backup::Migration;
 
 /// The addresses of a member without flags.
 const DEFAULT_URLS: [&str; 2] = ["http://localhost:2379", "http://localhost:2380"];

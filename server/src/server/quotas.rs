@@ -8,9 +8,9 @@ use std::time::Duration;
 
 use tokio::sync::oneshot;
 
-use crate::api::context::Context;
 use crate::config::{ConfigError, QuotaSource};
-use crate::quota::QuotaUsage;
+use crate::member::api::context::Context;
+use crate::member::quota::QuotaUsage;
 use crate::telemetry::Metrics;
 
 /// The time between two reads of the file. A change takes two equal reads, so a half-written file is rarely seen.

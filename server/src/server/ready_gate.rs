@@ -12,8 +12,8 @@ use std::time::Duration;
 use tokio::sync::watch;
 
 use super::corruption;
-use crate::http::Services;
-use crate::runtime::handle::{Handle, RequestError, Stop};
+use crate::member::http::Services;
+use crate::member::runtime::handle::{Handle, RequestError, Stop};
 
 /// Longest time that calls wait for a leader after a start, as in etcd.
 const LEADER_WAIT: Duration = Duration::from_secs(5);

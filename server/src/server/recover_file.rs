@@ -22,13 +22,13 @@ use std::time::{Duration, Instant};
 use super::roster::Roster;
 use super::{ServerError, options};
 use crate::config::Config;
-use crate::peer::PeerServer;
-use crate::replica::{
+use crate::logic::replica::{
     LeaveRequest, Stamp, SurvivorProcess, SurvivorWait, Verdict, rejoin_patience,
 };
-use crate::runtime::handle::{Handle, Stop};
-use crate::runtime::survivor::{self, Stored};
-use crate::runtime::{RecoverError, Setup};
+use crate::member::peer::PeerServer;
+use crate::member::runtime::handle::{Handle, Stop};
+use crate::member::runtime::survivor::{self, Stored};
+use crate::member::runtime::{RecoverError, Setup};
 use crate::storage::data_dir::DataDir;
 use crate::storage::fs::SharedFs;
 

@@ -7,15 +7,15 @@ use std::time::{Duration, Instant, SystemTime};
 use tonic::Code;
 
 use super::{ServerError, options};
-use crate::backup;
 use crate::config::{Config, Url, is_same_address};
-use crate::peer::{PeerServer, Peers, StateStorage, is_lack_of_space};
-use crate::runtime::repair::{Installation, Marker, known_peers};
-use crate::runtime::{Progress, RecoverError, Recovered, RunError, Setup, survivor};
+use crate::member::peer::{PeerServer, Peers, StateStorage, is_lack_of_space};
+use crate::member::runtime::repair::{Installation, Marker, known_peers};
+use crate::member::runtime::{Progress, RecoverError, Recovered, RunError, Setup, survivor};
 use crate::storage::bulk_fs::BulkFs;
 use crate::storage::data_dir::DataDir;
 use crate::storage::fs::SharedFs;
 use crate::telemetry::status_reason;
+use crate::tools::backup;
 
 /// The longest wait for a donor of a member that cannot run without one. A survivor waits for this member meanwhile.
 const DONOR_WAIT: Duration = Duration::from_secs(30);

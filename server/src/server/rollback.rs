@@ -5,8 +5,8 @@
 //! file marks the directory. That file is in `member`, so it moves with the data. Release 0.1 ignores it.
 
 use super::ServerError;
-use crate::replica::Fatal;
-use crate::runtime::{RunError, Setup};
+use crate::logic::replica::Fatal;
+use crate::member::runtime::{RunError, Setup};
 use crate::storage::fs::OpenMode;
 
 /// Returns the name of the marker. A survivor has a new cluster ID and a replacement a new member ID, so both start.

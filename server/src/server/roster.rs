@@ -3,10 +3,10 @@
 use std::collections::BTreeSet;
 
 use crate::config::{Url, is_same_address};
-use crate::peer::Search;
-use crate::replica::PeerRound;
-use crate::runtime::Setup;
-use crate::state_machine::Member;
+use crate::logic::replica::PeerRound;
+use crate::logic::state_machine::Member;
+use crate::member::peer::Search;
+use crate::member::runtime::Setup;
 
 /// The most listed URLs that a survivor asks. The stored list comes first.
 const URLS_MAX: usize = 256;

@@ -11,8 +11,8 @@ use quorate_transport::{KeyFiles, PortSettings, Reloader};
 
 use super::ServerError;
 use crate::config::{Config, MemberConfig, PortConfig, SelfSigned};
-use crate::net::{Tls, TlsPorts};
-use crate::runtime::RecoverError;
+use crate::member::net::{Tls, TlsPorts};
+use crate::member::runtime::RecoverError;
 use crate::storage::data_dir::DataDir;
 use crate::storage::fs::SharedFs;
 use crate::storage::os_fs::OsFs;

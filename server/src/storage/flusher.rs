@@ -24,9 +24,9 @@ use super::state::{
     FlushError, FlushProgress, FlushReport, OpenError, Rewrite, RewriteError, RewriteProgress,
     RewriteReport, StateStore,
 };
-use crate::mvcc::read::{HashRead, ReadError, View};
-use crate::mvcc::{CompactionHold, IndexFileRead, RowsError};
-use crate::state_machine::FlushBatch;
+use crate::logic::mvcc::read::{HashRead, ReadError, View};
+use crate::logic::mvcc::{CompactionHold, IndexFileRead, RowsError};
+use crate::logic::state_machine::FlushBatch;
 
 /// The number of rows and deletions that one step of a flush writes. This takes a few milliseconds.
 const FLUSH_STEP_ROWS: usize = 4000;
@@ -458,9 +458,9 @@ mod tests {
     use std::path::Path;
 
     use super::*;
-    use crate::mvcc::read::PIN_MS_MAX;
-    use crate::mvcc::tests::store::Store;
-    use crate::mvcc::{KeySpace, Limits, Put};
+    use crate::logic::mvcc::read::PIN_MS_MAX;
+    use crate::logic::mvcc::tests::store::Store;
+    use crate::logic::mvcc::{KeySpace, Limits, Put};
     use crate::storage::state::{Identity, StoreOptions};
     use crate::storage::tests::test_fs::TestFs;
 

@@ -1,5 +1,5 @@
 //! Reads and writes everything that a member keeps on disk: the data dir, the log, the state store and index
-//! files.
+//! files. It also has the file format of backups. Must not decide when to write.
 
 pub mod backup;
 pub mod bulk_fs;

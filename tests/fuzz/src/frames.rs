@@ -4,9 +4,9 @@
 #![no_main]
 
 // The server keeps both modules private.
-#[path = "../../../server/src/net/authority.rs"]
+#[path = "../../../server/src/member/net/authority.rs"]
 mod authority;
-#[path = "../../../server/src/net/frames.rs"]
+#[path = "../../../server/src/member/net/frames.rs"]
 #[allow(dead_code)]
 mod frames;
 

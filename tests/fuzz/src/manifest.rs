@@ -3,7 +3,7 @@
 //! An input is a stored value. The decoder is private to the server, so this target includes its source.
 #![no_main]
 
-#[path = "../../../server/src/manifest/mod.rs"]
+#[path = "../../../server/src/tools/manifest/mod.rs"]
 mod manifest;
 #[allow(dead_code, reason = "the decoder uses a part")]
 #[path = "../../../server/src/text.rs"]

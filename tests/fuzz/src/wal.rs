@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use prost::Message as _;
 use quorate_proto::walpb;
-use quorate_server::consensus::{Entry, EntryKind};
+use quorate_server::logic::consensus::{Entry, EntryKind};
 use quorate_server::storage::fs::SharedFs;
 use quorate_server::storage::os_fs::OsFs;
 use quorate_server::storage::wal::{Wal, WalOptions};

@@ -4,7 +4,9 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use clap::Parser;
-use quorate_server::mvcc::{KeySpace, Limits, Put, Revision, Row, Rows, RowsError, ScanBounds};
+use quorate_server::logic::mvcc::{
+    KeySpace, Limits, Put, Revision, Row, Rows, RowsError, ScanBounds,
+};
 use quorate_tests::process::usage::Usage;
 
 #[global_allocator]

@@ -20,18 +20,18 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use prost::Message as _;
 use quorate_proto::mvccpb::KeyValue;
-use quorate_server::api;
 use quorate_server::config::LimitConfig;
-use quorate_server::consensus::{self, ConfState};
-use quorate_server::lease::Lease;
-use quorate_server::mvcc::{Bounds, Limits, Revision, Row, ScanBounds};
-use quorate_server::replica::{self, LeaseConfig, MembershipConfig, Published};
-use quorate_server::runtime::handle::Handle;
-use quorate_server::runtime::{
+use quorate_server::logic::consensus::{self, ConfState};
+use quorate_server::logic::lease::Lease;
+use quorate_server::logic::mvcc::{Bounds, Limits, Revision, Row, ScanBounds};
+use quorate_server::logic::replica::{self, LeaseConfig, MembershipConfig, Published};
+use quorate_server::logic::state_machine::{FlushBatch, Member as Listed};
+use quorate_server::member::api;
+use quorate_server::member::runtime::handle::Handle;
+use quorate_server::member::runtime::{
     Assembled, BackgroundWork, Connections, Options, Owner, Progress, ReadJob, RecoverError,
     Report, RunError, SegmentJob, Setup, Survival, Work, Worker, assemble, recover,
 };
-use quorate_server::state_machine::{FlushBatch, Member as Listed};
 use quorate_server::storage::data_dir::{DataDir, MadeWith};
 use quorate_server::storage::flusher::{Activity as Flushing, Step};
 use quorate_server::storage::wal::{WalError, WalOptions};

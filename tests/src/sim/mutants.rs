@@ -7,7 +7,7 @@
 //! Seeds: 20, members: 3                           an invariant must break within so many seeds; 1 member if not said
 //! The owner thread reports writes ...             what the mistake is
 //!
-//! diff --git a/server/src/runtime/owner.rs ...
+//! diff --git a/server/src/member/runtime/owner.rs ...
 //! ```
 //!
 //! [`run`] copies the project to a scratch folder, applies all patches there, adds the function `mutant`, and

@@ -13,11 +13,11 @@ use std::fmt;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use quorate_server::consensus::{Message, MessageKind};
-use quorate_server::runtime::handle::{
+use quorate_server::logic::consensus::{Message, MessageKind};
+use quorate_server::logic::state_machine::Member;
+use quorate_server::member::runtime::handle::{
     Answer, Asked, AskedLevel, Capture, PeerNetwork, Question, RequestError,
 };
-use quorate_server::state_machine::Member;
 use quorate_server::storage::data_dir::APPLY_LEVEL;
 use tokio::sync::oneshot;
 

@@ -10,13 +10,13 @@ use std::task::{Context, Poll, Waker};
 
 use prost::Message as _;
 use quorate_proto::etcdserverpb as pb;
-use quorate_server::mvcc::read::ReadError;
-use quorate_server::mvcc::{KeyRange, RowsError};
-use quorate_server::runtime::handle::Handle;
+use quorate_server::logic::mvcc::read::ReadError;
+use quorate_server::logic::mvcc::{KeyRange, RowsError};
+use quorate_server::logic::watch::{Filter, Head, Interest, Pulled, Responses, StreamId};
+use quorate_server::member::runtime::handle::Handle;
 use quorate_server::storage::flusher::Step;
 use quorate_server::storage::fs::OpenMode;
 use quorate_server::storage::state::StateSource;
-use quorate_server::watch::{Filter, Head, Interest, Pulled, Responses, StreamId};
 
 use super::clients::{Call, ReadPath, Success};
 use super::fs::{Damage, PAGE_BYTES, SimFs};
@@ -209,8 +209,9 @@ fn fill(disk: &SimFs, moment: Moment, puts: i64) -> Result<(), Ended> {
     }
     let Process(mut member) = process;
     if moment == Moment::Stopped {
-        let failed =
-            |error: quorate_server::runtime::RunError| Ended::Unexplained(error.to_string());
+        let failed = |error: quorate_server::member::runtime::RunError| {
+            Ended::Unexplained(error.to_string())
+        };
         member.begin_stop().map_err(failed)?;
         while !member.stop_step().map_err(failed)? {}
         return member.close().map_err(failed);

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use anyhow::{Context as _, ensure};
 use prost::Message as _;
 use quorate_proto::{etcdserverpb, raftpb, walpb};
-use quorate_server::consensus::{ConfState, Entry, EntryKind, HardState};
+use quorate_server::logic::consensus::{ConfState, Entry, EntryKind, HardState};
 use quorate_server::storage::fs::SharedFs;
 use quorate_server::storage::os_fs::OsFs;
 use quorate_server::storage::wal::{Metadata, Wal, WalOptions};

@@ -7,7 +7,7 @@ use prost::Message as _;
 use quorate_proto::etcdserverpb as pb;
 use quorate_proto::etcdserverpb::watch_request::RequestUnion;
 use quorate_proto::v3electionpb::LeaderKey;
-use quorate_server::api::METHODS;
+use quorate_server::member::api::METHODS;
 use quorate_tests::login::{Login, password, verdict};
 use quorate_tests::process::cluster::Cluster;
 use quorate_tests::process::{Program, START_DEADLINE, Server};

@@ -226,7 +226,8 @@ fn commands_log_in_again_after_refusal() -> Outcome {
 fn get_prints_yaml_and_hides_secrets() -> Outcome {
     let server = Server::start(&quorate())?;
     let client = quorate_tests::blocking::Client::open(&server.url())?;
-    client.put("a b", include_bytes!("../../../server/src/manifest/samples/secret").to_vec())?;
+    client
+        .put("a b", include_bytes!("../../../server/src/tools/manifest/samples/secret").to_vec())?;
     client.put("plain", b"\x1b\n".to_vec())?;
     let tool = Tool { path: quorate().path, endpoints: server.url() };
     let get = |flags: &[&str]| tool.run(&[&["ctl", "get", "--prefix", ""], flags].concat(), "");

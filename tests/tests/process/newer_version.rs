@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use anyhow::ensure;
 use bytes::Bytes;
-use quorate_server::consensus::{Entry, EntryKind, HardState};
-use quorate_server::state_machine::{ConfChange, ConfChangeKind, Member};
+use quorate_server::logic::consensus::{Entry, EntryKind, HardState};
+use quorate_server::logic::state_machine::{ConfChange, ConfChangeKind, Member};
 use quorate_server::storage::os_fs::OsFs;
 use quorate_server::storage::wal::{Wal, WalOptions};
 use quorate_tests::process::{STOP_DEADLINE, Server};

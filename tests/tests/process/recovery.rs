@@ -8,16 +8,18 @@ use std::time::{Duration, Instant};
 
 use prost::Message as _;
 use quorate_proto::etcdserverpb::{InternalRaftRequest, LeaseGrantRequest};
-use quorate_server::consensus::{self, Entry, EntryKind};
-use quorate_server::mvcc::{Limits, RowsError};
-use quorate_server::peer::Peers;
-use quorate_server::replica::{self, AutoCompaction, FlushLimits, LeaseConfig, MembershipConfig};
-use quorate_server::runtime::handle::Handle;
-use quorate_server::runtime::{
+use quorate_server::logic::consensus::{self, Entry, EntryKind};
+use quorate_server::logic::mvcc::{Limits, RowsError};
+use quorate_server::logic::replica::{
+    self, AutoCompaction, FlushLimits, LeaseConfig, MembershipConfig,
+};
+use quorate_server::logic::state_machine::{ConfChange, ConfChangeKind, FlushBatch, Member};
+use quorate_server::member::peer::Peers;
+use quorate_server::member::runtime::handle::Handle;
+use quorate_server::member::runtime::{
     Assembled, BackgroundWork, Connections, Options, Owner, Progress, RecoverError, Recovered,
     Report, RunError, SegmentJob, Setup, Survival, assemble, recover, start,
 };
-use quorate_server::state_machine::{ConfChange, ConfChangeKind, FlushBatch, Member};
 use quorate_server::storage::data_dir::{DataDir, MadeWith};
 use quorate_server::storage::state::{
     Identity, Rewrite, RewriteProgress, StateStore, StoreOptions,

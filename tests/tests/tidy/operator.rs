@@ -82,6 +82,8 @@ const SEARCHES: &[&str] =
 /// The lines in `backup/` that search a set or a text of the operator itself, and not the words of a pod.
 const OWN_TEXTS: &[&str] =
     &["it.name.starts_with(of)", "ids.contains(", "problem.starts_with(DEFECTS)"];
+/// The modules that list objects during a reconcile.
+const RECONCILING: &[&str] = &["backup", "cluster", "obstacles"];
 const KEYS: &str = "api/keys";
 
 /// The files by their module, such as `cluster` and `cluster/plan`.
@@ -223,6 +225,21 @@ fn spelled_keys(modules: &Modules) -> Vec<String> {
 }
 
 #[test]
+fn every_rule_matches_a_file() {
+    let modules = modules(Tree::of_the_project());
+    let mut names = [WITH_IO, WITHOUT_IO, &[DECIDING, RECONCILING, &[KEYS]]].concat().concat();
+    names.retain(|name| {
+        let is_folder =
+            name.ends_with('/') && modules.keys().any(|module| module.starts_with(name));
+        !is_folder && !modules.contains_key(name)
+    });
+    let is_unused = |text: &&&str| !modules.values().any(|file| file.text.contains(**text));
+    names.extend(OWN_TEXTS.iter().filter(is_unused));
+    let found: Vec<String> = names.iter().map(|name| format!("`{name}` matches no file")).collect();
+    assert_none(&found, "correct the name in the rule, or delete it");
+}
+
+#[test]
 fn imports_point_down() {
     let found = upward_imports(&modules(Tree::of_the_project()));
     assert_none(&found, "move the definition down, or name a new file's layer in tidy/operator.rs");
@@ -255,9 +272,9 @@ fn backups_search_no_messages() {
 #[test]
 fn lists_accept_any_time() {
     let modules = modules(Tree::of_the_project());
-    let reconciling = modules.iter().filter(|(module, _)| {
-        ["backup", "cluster", "obstacles"].iter().any(|name| module.starts_with(name))
-    });
+    let reconciling = modules
+        .iter()
+        .filter(|(module, _)| RECONCILING.iter().any(|name| module.starts_with(name)));
     let found: Vec<_> =
         reconciling.flat_map(|(_, file)| file.lines_with(&[".list(", ".list_metadata("])).collect();
     assert_none(&found, "use `find_all` of `objects::Find`, so that one object fails no list");

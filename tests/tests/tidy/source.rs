@@ -7,6 +7,9 @@ use std::path::Path;
 use std::process::Command;
 use std::sync::LazyLock;
 
+/// The layers of the server in which each folder has rules of its own.
+const GROUPS: [&str; 3] = ["tools", "member", "logic"];
+
 pub(super) struct Tree {
     pub(super) files: Vec<File>,
 }
@@ -15,6 +18,8 @@ pub(super) struct File {
     /// Relative to the top of the repository.
     pub(super) path: String,
     pub(super) text: String,
+    /// Only a Rust file of the server has a folder.
+    folder: Option<String>,
     /// The text line by line, with empty strings and without comments.
     code: Vec<String>,
     /// For each line, whether it belongs to tests.
@@ -53,10 +58,7 @@ impl Tree {
 
     /// Returns each file of the server with the name of its folder, or its own name if it is in none.
     pub(super) fn server(&self) -> impl Iterator<Item = (&str, &File)> {
-        self.rust().filter_map(|file| {
-            let inside = file.path.strip_prefix("server/src/")?;
-            Some((inside.split('/').next()?.trim_end_matches(".rs"), file))
-        })
+        self.rust().filter_map(|file| Some((file.folder.as_deref()?, file)))
     }
 }
 
@@ -74,7 +76,8 @@ impl File {
                 is_test[at..=end_of_item(&code, at + 1)].fill(true);
             }
         }
-        File { path, text, code, is_test }
+        let folder = server_module(&path).as_deref().map(folder_of);
+        File { path, text, folder, code, is_test }
     }
 
     fn lines(&self, of_tests: bool) -> impl Iterator<Item = (usize, &str)> {
@@ -108,19 +111,39 @@ impl File {
         self.shipped().filter(has_any).map(finding).collect()
     }
 
-    /// Returns the folders of the server that a line names behind `crate::`, or behind enough `super::` to leave the
-    /// folder of this file.
-    pub(super) fn folders_named_in<'a>(&self, line: &'a str) -> Vec<&'a str> {
-        let inside = self.path.trim_start_matches("server/src/").trim_end_matches(".rs");
-        let depth = inside.split('/').filter(|part| *part != "mod").count();
-        let leaves = "super::".repeat(depth);
-        ["crate::", &leaves]
-            .iter()
-            .flat_map(|prefix| {
-                line.match_indices(*prefix).map(|(at, _)| &line[at + prefix.len()..])
-            })
-            .map(|rest| rest.split(|c: char| !is_of_name(c)).next().unwrap_or_default())
-            .collect()
+    /// Returns the folders of the server that a line names behind `crate::` or `super::`.
+    pub(super) fn folders_named_in(&self, line: &str) -> Vec<String> {
+        let mut folders = Vec::new();
+        for path in line.split(|c: char| !is_of_name(c) && c != ':') {
+            if !path.starts_with("crate::") && !path.starts_with("super::") {
+                continue;
+            }
+            let mut module = server_module(&self.path).unwrap_or_default();
+            for part in path.split("::") {
+                match part {
+                    "crate" => module.clear(),
+                    "super" => drop(module.pop()),
+                    _ => module.push(part),
+                }
+            }
+            folders.push(folder_of(&module));
+        }
+        folders
+    }
+}
+
+/// Returns the module path of a file of the server.
+fn server_module(path: &str) -> Option<Vec<&str>> {
+    let inside = path.strip_prefix("server/src/")?.strip_suffix(".rs")?;
+    Some(inside.split('/').filter(|part| *part != "mod").collect())
+}
+
+/// Returns the name by which the rules know a module of the server, such as `storage` or `logic::mvcc`.
+fn folder_of(module: &[&str]) -> String {
+    match module {
+        [layer, folder, ..] if GROUPS.contains(layer) => format!("{layer}::{folder}"),
+        [folder, ..] => (*folder).to_owned(),
+        [] => String::new(),
     }
 }
 

@@ -11,8 +11,8 @@ use clap::{Arg, ArgAction, ArgMatches, Command, value_parser};
 
 use super::output::Output;
 use super::{Failure, login, say};
-use crate::client::DialOptions;
 use crate::config::{self, boolean, duration};
+use crate::tools::client::DialOptions;
 
 /// The arguments of a command that are no flags.
 const WORDS: &str = "words";

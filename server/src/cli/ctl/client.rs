@@ -5,8 +5,8 @@ use tonic::{Response, Status};
 
 use super::args::Options;
 use super::{Failure, login};
-use crate::client::{CallError, CallFault, DialOptions, FailoverClient, UNLIMITED};
-pub(super) use crate::client::{Connection, RETRY_INTERVAL, is_lost};
+use crate::tools::client::{CallError, CallFault, DialOptions, FailoverClient, UNLIMITED};
+pub(super) use crate::tools::client::{Connection, RETRY_INTERVAL, is_lost};
 
 #[derive(Debug)]
 pub(super) struct Client {

@@ -14,8 +14,8 @@ use tempfile::NamedTempFile;
 use super::args::{self, flag, is_set, string, text, time, warn};
 use super::client::Client;
 use super::{Failure, output, password, say};
-use crate::console::Console;
 use crate::server::StopSignals;
+use crate::tools::console::Console;
 
 pub(in crate::cli) const NAME: &str = "console";
 pub(super) const PROGRAM: &str = "quorate console";

@@ -12,9 +12,9 @@ use super::args::{self, text, with_words};
 use super::encode::Json;
 use super::output::{Format, Output, REPORT_FORMATS, Reply, Table, Text};
 use super::{Failure, print_version};
-use crate::backup::location::{Location, Summary};
 use crate::cli::{parse_args, snapshot};
 use crate::config;
+use crate::tools::backup::location::{Location, Summary};
 
 pub(super) const NAME: &str = "etcdutl";
 

@@ -17,7 +17,7 @@ use super::encode::quote;
 use super::output::{self, Format, Output};
 use super::replies::{Deleted, Keys, Put};
 use super::{Failure, hex_id, yaml};
-pub(super) use crate::mvcc::prefix_range;
+pub(super) use crate::logic::mvcc::prefix_range;
 
 /// The end of a range that has no end.
 pub(super) const NO_END: Bytes = Bytes::from_static(b"\0");

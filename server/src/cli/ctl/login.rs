@@ -8,8 +8,8 @@ use quorate_transport::ClientFiles;
 
 use super::args::{flag, string};
 use super::password;
-use crate::client::{Credentials, Login, token_header};
 use crate::config::boolean;
+use crate::tools::client::{Credentials, Login, token_header};
 
 /// Names a directory with `ca.crt`, `tls.crt` and `tls.key`, the files of a Kubernetes TLS Secret.
 const DIRECTORY_VARIABLE: &str = "QUORATE_CLIENT_DIR";

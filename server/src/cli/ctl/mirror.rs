@@ -23,7 +23,7 @@ use super::kv::{self, prefix_range};
 use super::password;
 use super::watch::{self, Watch};
 use super::{Failure, member, output};
-use crate::client::{Credentials, DialOptions, Login};
+use crate::tools::client::{Credentials, DialOptions, Login};
 
 const PAGE_KEYS: i64 = 1000;
 /// The first copy sends a transaction before its keys and values would exceed this size.

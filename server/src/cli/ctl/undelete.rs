@@ -1,4 +1,4 @@
-//! `undelete`: brings back deleted keys. [`crate::undo`] plans and writes, and this command prints.
+//! `undelete`: brings back deleted keys. [`crate::tools::undo`] plans and writes, and this command prints.
 
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt as _;
@@ -17,7 +17,7 @@ use super::revert::{force_arg, source, summary, unwritten, with_remedy};
 use super::{Failure, say};
 use crate::config::time_ms;
 use crate::text::counted;
-use crate::undo::{
+use crate::tools::undo::{
     Bound, Change, Choice, Obstacle, Plan, Selection, Undelete, UndeleteRequest, Window, Writer,
     plan_undelete,
 };

@@ -6,8 +6,8 @@ use super::args::{flag, is_set};
 use super::output::{self, Format, Output};
 use super::replies::Keys;
 use super::{Failure, say};
-use crate::manifest::{self, Secrets};
 use crate::text::{key, quote};
+use crate::tools::manifest::{self, Secrets};
 
 /// Begins a value that the API server has encrypted.
 const ENCRYPTED: &[u8] = b"k8s:enc:";

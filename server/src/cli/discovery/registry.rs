@@ -14,9 +14,9 @@ use quorate_proto::mvccpb::KeyValue;
 use tonic::{Code, Status};
 
 use super::RETRY_INTERVAL;
-use crate::client::{ConnectError, Connection, Credentials, Login, Service};
 use crate::config::{InitialCluster, Members, RegistryConfig, parse_members};
 use crate::telemetry::status_reason;
+use crate::tools::client::{ConnectError, Connection, Credentials, Login, Service};
 
 type Kv = KvClient<Service>;
 

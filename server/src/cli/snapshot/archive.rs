@@ -11,16 +11,16 @@ use super::progress::Progress;
 use super::report::add_warning;
 use super::resume::SourcePoint;
 use super::{CommandError, keyring, say, say_restored, warn};
-use crate::backup::archive::{
-    Archive, ArchiveError, Catalog, MERGE_AGE_MS, Point, Range, Report, Span, Target, TimelineId,
-    random, time_text,
-};
-use crate::backup::location::{Location, LocationError};
-use crate::backup::{RestoreTerms, Restored};
 use crate::cli::discovery::find_members;
 use crate::config::{self, Config};
 use crate::server::setup;
 use crate::storage::bulk_fs::BulkFs;
+use crate::tools::backup::archive::{
+    Archive, ArchiveError, Catalog, MERGE_AGE_MS, Point, Range, Report, Span, Target, TimelineId,
+    random, time_text,
+};
+use crate::tools::backup::location::{Location, LocationError};
+use crate::tools::backup::{RestoreTerms, Restored};
 
 const TO_TIME: &str = "to-time";
 const TO_REVISION: &str = "to-revision";

@@ -6,8 +6,8 @@ use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use serde_json::{Value, json};
 
-use crate::backup::archive::{Listed, TimelineId, time_text};
-use crate::undo::{Burst, Bursts};
+use crate::tools::backup::archive::{Listed, TimelineId, time_text};
+use crate::tools::undo::{Burst, Bursts};
 
 /// The default of `--min-deletes` with `--bursts`.
 pub(super) const DELETES_MIN: usize = 10;

@@ -9,9 +9,9 @@ use quorate_proto::jobs::Report;
 use super::progress::Progress;
 use super::save::{Draft, PRIVATE_MODE, check, mark};
 use super::{CommandError, failed, fetch, flag, keyring, open, place, say, warn_if_stale};
-use crate::backup::encryption::Keyring;
-use crate::backup::location::{LocalFile, Location, Manifest, Provenance};
 use crate::storage::backup::{self, ConvertError, EtcdVersion, Image};
+use crate::tools::backup::encryption::Keyring;
+use crate::tools::backup::location::{LocalFile, Location, Manifest, Provenance};
 
 pub(super) const NAME: &str = "convert";
 pub(super) const VERSION: &str = "etcd-version";

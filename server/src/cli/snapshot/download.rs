@@ -25,13 +25,13 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::progress::Progress;
 use super::{CommandError, SnapshotError, failed};
-use crate::backup::location::LocalFile;
-use crate::backup::saved_revision;
-use crate::client::{
-    CALL_TIMEOUT, Credentials, Member, TransferFault, Unconfirmed, split_endpoints,
-};
 use crate::storage::backup::{DIGEST_BYTES, Download, Image};
 use crate::storage::os_fs::open_read_only;
+use crate::tools::backup::location::LocalFile;
+use crate::tools::backup::saved_revision;
+use crate::tools::client::{
+    CALL_TIMEOUT, Credentials, Member, TransferFault, Unconfirmed, split_endpoints,
+};
 
 const ROUND_INTERVAL: Duration = Duration::from_millis(500);
 /// The silence in a download after which the member must prove that it runs.

@@ -7,13 +7,13 @@ use std::io::{self, ErrorKind};
 
 use quorate_proto::jobs::Fault;
 
-use crate::backup::BackupRestoreError;
-use crate::backup::archive::ArchiveError;
-use crate::backup::encryption::DecryptError;
-use crate::backup::location::{LocationError, StoreRefusal};
 use crate::config::ConfigError;
-use crate::runtime::RecoverError;
+use crate::member::runtime::RecoverError;
 use crate::storage::backup::ImageError;
+use crate::tools::backup::BackupRestoreError;
+use crate::tools::backup::archive::ArchiveError;
+use crate::tools::backup::encryption::DecryptError;
+use crate::tools::backup::location::{LocationError, StoreRefusal};
 
 /// Why a command failed.
 #[derive(Debug, thiserror::Error)]

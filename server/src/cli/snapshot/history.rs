@@ -11,9 +11,11 @@ use serde_json::{Value, json};
 
 use super::bursts::{self, Collector};
 use super::{CommandError, archive, failed, flag, warn};
-use crate::backup::archive::{Archive, ArchiveError, Filter, Listed, Span, TimelineId, time_text};
 use crate::config::time_ms;
-use crate::manifest::{self, Secrets};
+use crate::tools::backup::archive::{
+    Archive, ArchiveError, Filter, Listed, Span, TimelineId, time_text,
+};
+use crate::tools::manifest::{self, Secrets};
 
 /// The part of a key that one line shows.
 const KEY_BYTES_SHOWN: usize = 120;

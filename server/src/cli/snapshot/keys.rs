@@ -10,8 +10,8 @@ use clap::builder::{PathBufValueParser, TypedValueParser as _};
 use clap::{Arg, ArgMatches};
 
 use super::{CommandError, warn};
-use crate::backup::encryption::{KeyError, Keyring};
-use crate::client::{Credentials, split_endpoints};
+use crate::tools::backup::encryption::{KeyError, Keyring};
+use crate::tools::client::{Credentials, split_endpoints};
 
 /// `--key-file` is the TLS key of a member, which a restore takes too.
 const FILE_FLAG: &str = "backup-key-file";

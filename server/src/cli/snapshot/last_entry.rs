@@ -6,9 +6,9 @@ use std::sync::Arc;
 use clap::{Arg, ArgMatches, Command};
 
 use super::{CommandError, report, say};
-use crate::backup::last_entry;
 use crate::storage::fs::SharedFs;
 use crate::storage::os_fs::OsFs;
+use crate::tools::backup::last_entry;
 
 pub(super) const NAME: &str = "last-entry";
 

@@ -4,10 +4,10 @@ use clap::{Arg, ArgMatches, Command};
 use quorate_proto::targets::{ListedBackup, Listing, Newest};
 
 use super::{CommandError, place, say, warn};
-use crate::backup::archive::time_text;
-use crate::backup::location::Location;
-use crate::backup::survey::{Backup, Choice, Lineage, Survey};
 use crate::text::escaped;
+use crate::tools::backup::archive::time_text;
+use crate::tools::backup::location::Location;
+use crate::tools::backup::survey::{Backup, Choice, Lineage, Survey};
 
 pub(super) fn command() -> Command {
     let format = Arg::new("write-out").long("write-out").short('w').value_name("FORMAT");

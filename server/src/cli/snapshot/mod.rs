@@ -43,19 +43,19 @@ pub(super) use self::save::save_file;
 use self::wrapping::Wrapping;
 use super::ctl::{Failure, etcdutl, flag, login};
 use super::discovery::find_members;
-use crate::backup::archive::Archive;
-use crate::backup::encryption::{DecryptError, Keyring, is_encrypted_file};
-use crate::backup::location::{LocalFile, Location, Summary};
-use crate::backup::survey::is_owner;
-use crate::backup::{RestoreTerms, Restored, restore_on};
-use crate::client::Credentials;
 use crate::config::{self, Config};
-use crate::mvcc::{self, RowKey};
+use crate::logic::mvcc::{self, RowKey};
 use crate::server::setup;
 use crate::storage::backup::Image;
 use crate::storage::bulk_fs::BulkFs;
 use crate::storage::os_fs::open_read_only;
 pub(crate) use crate::text::size;
+use crate::tools::backup::archive::Archive;
+use crate::tools::backup::encryption::{DecryptError, Keyring, is_encrypted_file};
+use crate::tools::backup::location::{LocalFile, Location, Summary};
+use crate::tools::backup::survey::is_owner;
+use crate::tools::backup::{RestoreTerms, Restored, restore_on};
+use crate::tools::client::Credentials;
 
 /// The name of the subcommand.
 pub const NAME: &str = "snapshot";

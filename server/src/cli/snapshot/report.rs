@@ -10,7 +10,7 @@ use serde_json::json;
 
 use super::{CommandError, SnapshotError, failed};
 use crate::cli::config_of_stopped_member;
-use crate::runtime::survivor;
+use crate::member::runtime::survivor;
 use crate::storage::data_dir::DataDir;
 use crate::storage::fs::SharedFs;
 use crate::storage::os_fs::OsFs;

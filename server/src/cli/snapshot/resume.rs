@@ -25,16 +25,18 @@ use super::{
     CommandError, archive, failed, flag, keyring, owner, restore_snapshot, say, say_restored,
     verify, warn,
 };
-use crate::backup::archive::{Archive, ArchiveError, Point, time_text};
-use crate::backup::location::{Folder, Location};
-use crate::backup::survey::{self, Backup, Choice, Doubt, Intent, Lineage, Successions, Survey};
-use crate::backup::{RestoreTerms, Restored, check_empty, restore_nothing};
 use crate::cli::config_of_stopped_member;
 use crate::config::Config;
-use crate::mvcc::Row;
+use crate::logic::mvcc::Row;
 use crate::server::setup;
 use crate::storage::bulk_fs::BulkFs;
 use crate::text::escaped;
+use crate::tools::backup::archive::{Archive, ArchiveError, Point, time_text};
+use crate::tools::backup::location::{Folder, Location};
+use crate::tools::backup::survey::{
+    self, Backup, Choice, Doubt, Intent, Lineage, Successions, Survey,
+};
+use crate::tools::backup::{RestoreTerms, Restored, check_empty, restore_nothing};
 
 /// A living archiver stores a chunk at least every 10 s. Silence proves nothing: a fork shows at the next `resume`.
 const GROWTH_TIME: Duration = Duration::from_secs(15);

@@ -15,18 +15,18 @@ use super::{
     CommandError, SnapshotError, archive, convert, credentials, failed, keyring, keys, open, owner,
     say, summarize, warn,
 };
-use crate::backup::archive::{
-    Archive, ArchiveError, BaseName, Identity, Link, Seen, TimelineId, random, time_text,
-};
-use crate::backup::encryption::Keyring;
-use crate::backup::location::{LocalFile, Location, Manifest, Provenance, Summary};
-use crate::backup::salvage;
-use crate::backup::survey::Position;
 use crate::cli::ctl::login;
 use crate::storage::backup::{EtcdVersion, Image};
 use crate::storage::fs::SharedFs;
 use crate::storage::os_fs::OsFs;
 use crate::text::size;
+use crate::tools::backup::archive::{
+    Archive, ArchiveError, BaseName, Identity, Link, Seen, TimelineId, random, time_text,
+};
+use crate::tools::backup::encryption::Keyring;
+use crate::tools::backup::location::{LocalFile, Location, Manifest, Provenance, Summary};
+use crate::tools::backup::salvage;
+use crate::tools::backup::survey::Position;
 
 /// A snapshot has all values and password hashes, so only its owner may read it, as in etcd.
 pub(super) const PRIVATE_MODE: u32 = 0o600;

@@ -10,13 +10,13 @@ use quorate_proto::etcdserverpb::ResponseHeader;
 use quorate_proto::insightpb::{UsageRequest, UsageResponse};
 
 use super::{CommandError, SnapshotError, failed, fetch, keyring, open, place};
-use crate::backup::archive::Archive;
-use crate::backup::location::Location;
 use crate::cli::ctl::usage::{self, Source, Usage};
 use crate::cli::ctl::{Failure, etcdutl};
-use crate::mvcc::{KeyRows, Row, RowKey, stored};
+use crate::logic::mvcc::{KeyRows, Row, RowKey, stored};
+use crate::logic::usage::Tally;
 use crate::storage::backup::{Image, ImageError};
-use crate::usage::Tally;
+use crate::tools::backup::archive::Archive;
+use crate::tools::backup::location::Location;
 
 pub(super) fn command() -> Command {
     Command::new("usage")

@@ -92,7 +92,7 @@ impl Wrapping {
         let known = |bytes: &[u8]| KNOWN.iter().find(|wrapping| wrapping.matches(bytes));
         known(head).or_else(|| {
             let decoded = STANDARD.decode(head.get(..32)?).ok()?;
-            let is_encrypted = crate::backup::encryption::is_encrypted(&decoded);
+            let is_encrypted = crate::tools::backup::encryption::is_encrypted(&decoded);
             (is_bbolt(&decoded) || is_encrypted || known(&decoded).is_some()).then_some(&BASE64)
         })
     }

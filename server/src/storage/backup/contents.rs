@@ -16,10 +16,10 @@
 
 use bytes::Bytes;
 
-use crate::auth;
-use crate::consensus::ConfState;
-use crate::mvcc::{Revision, RowKey};
-use crate::state_machine::{Alarm, Inventory, Member, encode_lease};
+use crate::logic::auth;
+use crate::logic::consensus::ConfState;
+use crate::logic::mvcc::{Revision, RowKey};
+use crate::logic::state_machine::{Alarm, Inventory, Member, encode_lease};
 
 pub(super) struct Bucket {
     pub(super) name: &'static str,

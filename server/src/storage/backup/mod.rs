@@ -42,9 +42,9 @@ pub use self::image::{Image, ImageError, Records};
 use self::page::{Entry, Key, PAGE_BYTES, Pages};
 use self::sizes::{BlankRows, Progress};
 use self::tree::Tree;
-use crate::mvcc::read::{History, HistoryRead, ReadError};
-use crate::mvcc::{Row, Rows};
-use crate::state_machine::Inventory;
+use crate::logic::mvcc::read::{History, HistoryRead, ReadError};
+use crate::logic::mvcc::{Row, Rows};
+use crate::logic::state_machine::Inventory;
 
 /// The records of small buckets, or the blank rows, that one step adds.
 const RECORDS_PER_STEP: usize = if cfg!(test) { 9 } else { 10_000 };

@@ -13,7 +13,7 @@
 
 use bytes::Bytes;
 
-use crate::mvcc::RowKey;
+use crate::logic::mvcc::RowKey;
 
 /// The size of a page, in bytes. bbolt uses the page size of the machine; readers find it in the meta pages.
 pub(super) const PAGE_BYTES: usize = 4096;

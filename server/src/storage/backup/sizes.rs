@@ -3,8 +3,8 @@
 use bytes::Bytes;
 
 use super::RECORDS_PER_STEP;
-use crate::mvcc::read::{ReadError, SizesRead};
-use crate::mvcc::{Row, RowSize};
+use crate::logic::mvcc::read::{ReadError, SizesRead};
+use crate::logic::mvcc::{Row, RowSize};
 
 /// Collects the sizes of all rows, sorts them by revision, and then returns rows of zeros with those sizes.
 pub(super) struct BlankRows {

@@ -11,11 +11,13 @@ use self::reader::File;
 use super::page::{Entry, Key, PAGE_BYTES, Pages};
 use super::tree::Tree;
 use super::{Backup, BackupError, DIGEST_BYTES, Stage};
-use crate::consensus::ConfState;
-use crate::mvcc::read::{PIN_MS_MAX, ReadError, View};
-use crate::mvcc::tests::store::Store;
-use crate::mvcc::{DeleteRange, KeyRange, KeySpace, Limits, Op, Put, Revision, Row, RowKey, Txn};
-use crate::state_machine::{Alarm, AlarmKind, Inventory, Member};
+use crate::logic::consensus::ConfState;
+use crate::logic::mvcc::read::{PIN_MS_MAX, ReadError, View};
+use crate::logic::mvcc::tests::store::Store;
+use crate::logic::mvcc::{
+    DeleteRange, KeyRange, KeySpace, Limits, Op, Put, Revision, Row, RowKey, Txn,
+};
+use crate::logic::state_machine::{Alarm, AlarmKind, Inventory, Member};
 use sha2::{Digest as _, Sha256};
 
 /// A key and its value.
@@ -146,7 +148,7 @@ impl World {
     }
 
     fn backup(&self, inventory: &Inventory) -> Backup {
-        let rows: Arc<dyn crate::mvcc::Rows> = self.store.clone();
+        let rows: Arc<dyn crate::logic::mvcc::Rows> = self.store.clone();
         Backup::new((self.view.history(), rows), inventory, "3.7.0").measured_in_index(usize::MAX)
     }
 }
@@ -179,7 +181,7 @@ fn rows_in(bytes: &[u8]) -> Vec<(String, String)> {
         .iter()
         .map(row)
         .map(|row| {
-            let kv = crate::mvcc::stored::decode(&row.stored).unwrap();
+            let kv = crate::logic::mvcc::stored::decode(&row.stored).unwrap();
             (format!("{:?}", row.key), String::from_utf8(kv.key.to_vec()).unwrap())
         })
         .collect()
@@ -443,7 +445,7 @@ fn records_have_the_bytes_of_etcd() {
         }],
         removed: vec![0x9aae_7236_05e4_30f9],
         alarms: vec![Alarm { member_id: 5, kind: AlarmKind::NoSpace }],
-        leases: vec![crate::lease::Lease {
+        leases: vec![crate::logic::lease::Lease {
             id: 0x45bc_a205_045b_8d08,
             ttl_s: 1000,
             remaining_ttl_s: 0,

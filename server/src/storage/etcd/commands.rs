@@ -26,10 +26,10 @@ use quorate_proto::{etcdserverpb as pb, mvccpb};
 
 use super::EtcdError;
 use super::members::decode_change;
-use crate::auth::{Access, AuthStore, Author, Change, ROOT, Rights};
-use crate::consensus::{Entry, EntryKind};
-use crate::mvcc::{Op, Put, Txn};
-use crate::state_machine::{
+use crate::logic::auth::{Access, AuthStore, Author, Change, ROOT, Rights};
+use crate::logic::consensus::{Entry, EntryKind};
+use crate::logic::mvcc::{Op, Put, Txn};
+use crate::logic::state_machine::{
     Command, ConfChangeKind, Inventory, Request, StateMachine, encode, with_author,
 };
 use crate::storage::backup::{Image, ImageError};

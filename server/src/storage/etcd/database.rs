@@ -8,8 +8,8 @@ use prost::Message as _;
 use quorate_proto::leasepb;
 
 use super::EtcdError;
-use crate::auth::{self, AuthStore};
-use crate::state_machine::Alarm;
+use crate::logic::auth::{self, AuthStore};
+use crate::logic::state_machine::Alarm;
 use crate::storage::backup::{Image, ImageError};
 
 /// The versions whose files and rules this module knows.

@@ -22,8 +22,8 @@ use quorate_proto::walpb;
 
 use super::wal::{Content, Log, WORD_BYTES, content, segments, split_word, verified};
 use super::{EtcdError, EtcdMember, V2Data, database, members, read_users, v2};
-use crate::consensus::{ConfState, Entry, HardState};
-use crate::state_machine::Inventory;
+use crate::logic::consensus::{ConfState, Entry, HardState};
+use crate::logic::state_machine::Inventory;
 use crate::storage::backup::Image;
 use crate::storage::os_fs::open_read_only;
 use crate::storage::wal::{Metadata, Position};

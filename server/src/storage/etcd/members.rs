@@ -13,8 +13,8 @@ use quorate_proto::raftpb::{self, ConfChangeType};
 
 use super::database::records;
 use super::{EtcdError, Log};
-use crate::consensus::{ConfState, Entry, EntryKind};
-use crate::state_machine::{ConfChange, ConfChangeKind, Inventory, Member};
+use crate::logic::consensus::{ConfState, Entry, EntryKind};
+use crate::logic::state_machine::{ConfChange, ConfChangeKind, Inventory, Member};
 use crate::storage::backup::Image;
 use crate::storage::wal::Position;
 

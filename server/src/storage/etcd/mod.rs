@@ -43,8 +43,8 @@ use super::backup::{Image, ImageError};
 use super::data_dir::exit;
 use super::os_fs::open_read_only;
 use super::wal::Metadata;
-use crate::consensus::{Entry, EntryKind, HardState};
-use crate::state_machine::Inventory;
+use crate::logic::consensus::{Entry, EntryKind, HardState};
+use crate::logic::state_machine::Inventory;
 
 /// Why the files of etcd cannot be converted.
 #[derive(Debug, thiserror::Error)]

@@ -20,9 +20,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::commands::puts_of;
 use super::{EtcdError, Image, Log, database};
-use crate::auth::Change;
-use crate::consensus::{Entry, EntryKind};
-use crate::state_machine::{Alarm, AlarmAction, AlarmKind, Command, Request};
+use crate::logic::auth::Change;
+use crate::logic::consensus::{Entry, EntryKind};
+use crate::logic::state_machine::{Alarm, AlarmAction, AlarmKind, Command, Request};
 
 /// etcd refuses to grant a longer lease.
 const LEASE_TTL_S_MAX: i64 = 9_000_000_000;

@@ -13,7 +13,7 @@ use bytes::Bytes;
 use prost::Message;
 
 use super::{EtcdError, Log, members};
-use crate::consensus::{Entry, EntryKind};
+use crate::logic::consensus::{Entry, EntryKind};
 
 const METHODS: [&str; 5] = ["PUT", "POST", "DELETE", "QGET", "SYNC"];
 const KEYS: &str = "/1/";

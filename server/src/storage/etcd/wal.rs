@@ -12,7 +12,7 @@ use quorate_proto::{etcdserverpb, raftpb, walpb};
 use rustix::fs::FlockOperation;
 
 use super::{EtcdError, locked};
-use crate::consensus::{Entry, EntryKind, HardState};
+use crate::logic::consensus::{Entry, EntryKind, HardState};
 use crate::storage::wal::record::{CRC, ENTRY, METADATA, SNAPSHOT, STATE};
 use crate::storage::wal::{Metadata, Position};
 

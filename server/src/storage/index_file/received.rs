@@ -17,8 +17,8 @@ use bytes::Bytes;
 
 use super::{CHUNK_BYTES_MAX, IndexFileError, IndexFileHead, IndexFileWriter};
 use super::{failed, name, part_path};
-use crate::mvcc::{IndexedRow, KeySpace, Limits, Restorer, Row};
-use crate::state_machine::{MetaRecords, TableRow};
+use crate::logic::mvcc::{IndexedRow, KeySpace, Limits, Restorer, Row};
+use crate::logic::state_machine::{MetaRecords, TableRow};
 use crate::storage::fs::SharedFs;
 
 /// The default of the memory for the key index, in bytes.

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use rustix::io::Errno;
 
-use crate::mvcc::RowKey;
+use crate::logic::mvcc::RowKey;
 use crate::storage::fs::is_storage_full;
 
 /// The cause of an error.

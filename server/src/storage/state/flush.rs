@@ -11,8 +11,8 @@ use super::error::{Fault, FlushError, Refusal};
 use super::panics;
 use super::reader::Shared;
 use super::tables::{self, Appended, Header};
-use crate::mvcc::{Row, RowKey};
-use crate::state_machine::FlushBatch;
+use crate::logic::mvcc::{Row, RowKey};
+use crate::logic::state_machine::FlushBatch;
 
 /// The result of a flush.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -1,7 +1,7 @@
 //! The state store: flushed rows and the small tables, in one redb file.
 //!
 //! The store lags behind the log. The member keeps recent changes in memory, and from time to time it flushes
-//! them as a [`FlushBatch`](crate::state_machine::FlushBatch). One durable transaction writes the batch
+//! them as a [`FlushBatch`](crate::logic::state_machine::FlushBatch). One durable transaction writes the batch
 //! together with its applied index. So after a crash, the log is replayed from exactly this index.
 //!
 //! ```text
@@ -52,8 +52,8 @@ use parking_lot::Mutex;
 use self::backend::{Meter, OpenDatabase};
 use self::reader::Shared;
 use self::tables::Header;
-use crate::mvcc::RowKey;
-use crate::state_machine::TableRow;
+use crate::logic::mvcc::RowKey;
+use crate::logic::state_machine::TableRow;
 use crate::storage::fs::SharedFs;
 
 pub use self::error::{Fault, FlushError, OpenError, Refusal, RewriteError};

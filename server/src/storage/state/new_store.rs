@@ -16,8 +16,8 @@ use super::panics;
 use super::part_file::PartFile;
 use super::seal::Seal;
 use super::tables::{self, Appended, Header};
-use crate::mvcc::{Row, RowKey};
-use crate::state_machine::TableRow;
+use crate::logic::mvcc::{Row, RowKey};
+use crate::logic::state_machine::TableRow;
 use crate::storage::fs::{OpenMode, SharedFs};
 
 /// Memory that redb may use for the new file, in bytes. Half of it is the write buffer.

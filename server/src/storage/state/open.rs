@@ -16,7 +16,7 @@ use super::peek::verify_pages;
 use super::reader::Shared;
 use super::tables::{self, FORMAT, Header, REVISION_FIRST};
 use super::{Identity, Opened, StateStore, StoreOptions};
-use crate::state_machine::TableRow;
+use crate::logic::state_machine::TableRow;
 use crate::storage::data_dir::parent;
 use crate::storage::fs::{FileSystem, OpenMode, SharedFs};
 

@@ -16,7 +16,7 @@ use super::open::{check_identity, unreadable};
 use super::scrub::Slices;
 use super::tables::{self, Header};
 use super::{Identity, panics};
-use crate::state_machine::TableRow;
+use crate::logic::state_machine::TableRow;
 use crate::storage::fs::{File, FileSystem, OpenMode, SharedFs};
 
 const CACHE_BYTES: usize = 4 << 20;

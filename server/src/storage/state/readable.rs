@@ -18,8 +18,8 @@ use super::peek::{Overlay, verify_pages};
 use super::seal::RecordSums;
 use super::tables::{self, Header, REVISION_FIRST};
 use super::{Opened, StateStore, StoreOptions, StoreReader, panics};
-use crate::mvcc::{Revision, Row, Rows, RowsError, ScanBounds, stored};
-use crate::state_machine::{Table, TableRow};
+use crate::logic::mvcc::{Revision, Row, Rows, RowsError, ScanBounds, stored};
+use crate::logic::state_machine::{Table, TableRow};
 use crate::storage::fs::SharedFs;
 
 /// The bits of a sub revision in a position, which numbers all revisions in their order.

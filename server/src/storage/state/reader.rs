@@ -24,7 +24,7 @@ use super::leaf::reading_rows;
 use super::panics::{self, FileScope};
 use super::runs::{Skipped, runs, worth_a_walk};
 use super::tables::{RowTable, open_rows, row_key};
-use crate::mvcc::{Revision, Row, RowKey, Rows, RowsError, ScanBounds};
+use crate::logic::mvcc::{Revision, Row, RowKey, Rows, RowsError, ScanBounds};
 
 /// The state that the store shares with its readers.
 pub(super) struct Shared {

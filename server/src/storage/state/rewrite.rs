@@ -26,7 +26,7 @@ use super::open::part_path;
 use super::panics;
 use super::reader::scan;
 use super::tables::{self, Appended, Header};
-use crate::mvcc::{Revision, Row, RowKey, ScanBounds};
+use crate::logic::mvcc::{Revision, Row, RowKey, ScanBounds};
 use crate::storage::data_dir::parent;
 use crate::storage::free_space::FreeSpace;
 use crate::storage::fs::{OpenMode, SharedFs};

@@ -21,7 +21,7 @@ use super::reader::scan;
 use super::seal::{RowSum, Unscrubbed};
 use super::tables::{self, Header};
 use super::{StateStore, panics};
-use crate::mvcc::{Revision, RowKey, RowsError, ScanBounds};
+use crate::logic::mvcc::{Revision, RowKey, RowsError, ScanBounds};
 use crate::storage::fs::File;
 
 /// The rows between two checks whether the step should end.

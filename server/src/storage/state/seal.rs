@@ -24,8 +24,8 @@
 //! reads all rows for a new seal. That seal may cover earlier damage, so it is *unconfirmed* until a peer has the same keys.
 
 use super::error::Fault;
-use crate::mvcc::{Revision, RowKey, stable_hash};
-use crate::state_machine::Table;
+use crate::logic::mvcc::{Revision, RowKey, stable_hash};
+use crate::logic::state_machine::Table;
 
 /// The index files with a sum: two kept files, and two later attempts.
 const INDEX_FILES_MAX: usize = 4;

@@ -20,8 +20,8 @@ use super::checksum::{CHECKSUM_BYTES, add_checksum, verify_checksum};
 use super::error::{Fault, Refusal};
 use super::runs::{Skipped, runs, worth_a_walk};
 use super::seal::{self, RecordSums, Seal};
-use crate::mvcc::{Row, RowKey, stable_hash};
-use crate::state_machine::{Table, TableRow};
+use crate::logic::mvcc::{Row, RowKey, stable_hash};
+use crate::logic::state_machine::{Table, TableRow};
 
 /// The only format that this version reads and writes. Format 1 had no checksums of values, and no release used
 /// it.

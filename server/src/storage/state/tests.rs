@@ -9,8 +9,8 @@ use bytes::Bytes;
 use proptest::prelude::*;
 
 use super::*;
-use crate::mvcc::{Revision, Row, RowKey, Rows, RowsError};
-use crate::state_machine::{FlushBatch, Table, TableRow};
+use crate::logic::mvcc::{Revision, Row, RowKey, Rows, RowsError};
+use crate::logic::state_machine::{FlushBatch, Table, TableRow};
 use crate::storage::tests::test_fs::{Failure, Survivors, TestFs};
 
 mod cached;

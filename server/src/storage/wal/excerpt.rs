@@ -19,7 +19,7 @@ use super::record::{Chain, Record};
 use super::replay::Replay;
 use super::segment::{NUMBER_MAX, Segment};
 use super::{Position, Wal, WalError};
-use crate::consensus::{Entry, GapEntries};
+use crate::logic::consensus::{Entry, GapEntries};
 use crate::storage::fs::SharedFs;
 
 /// A batch ends with the entry that reaches this many bytes, or a quarter of a segment.

@@ -61,7 +61,7 @@ pub(in crate::storage) use self::segment::is_log_file;
 pub use self::segment::{Preparation, Spare};
 use self::segment::{Segment, Spares};
 use self::tail::Tail;
-use crate::consensus::{ConfState, Entry, HardState};
+use crate::logic::consensus::{ConfState, Entry, HardState};
 use crate::storage::fs::SharedFs;
 
 /// The cluster and the member to which a log belongs.

@@ -22,7 +22,7 @@ use prost::Message;
 use quorate_proto::{etcdserverpb, raftpb, walpb};
 
 use super::{Metadata, Position};
-use crate::consensus::{ConfState, Entry, EntryKind, HardState};
+use crate::logic::consensus::{ConfState, Entry, EntryKind, HardState};
 
 /// The length of the length word, in bytes.
 pub(super) const WORD_BYTES: u64 = 8;

@@ -19,7 +19,7 @@
 use super::record::Record;
 use super::segment::NUMBER_MAX;
 use super::{Metadata, Position, WalContents};
-use crate::consensus::{ConfState, Entry, HardState};
+use crate::logic::consensus::{ConfState, Entry, HardState};
 
 pub(super) struct Replay {
     from: u64,

@@ -165,7 +165,7 @@ fn rename_durably(fs: &SharedFs, from: &Path, to: &Path) -> Result<(), WalError>
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::consensus::{Entry, EntryKind};
+    use crate::logic::consensus::{Entry, EntryKind};
     use crate::storage::tests::test_fs::TestFs;
 
     /// The file begins empty, so its length shows where the writes have ended.

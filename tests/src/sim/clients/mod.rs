@@ -21,7 +21,7 @@ use quorate_proto::etcdserverpb::maintenance_server::Maintenance;
 use quorate_proto::etcdserverpb::{
     AlarmRequest, AlarmType, DefragmentRequest, LeaseGrantRequest, RangeRequest, RangeResponse,
 };
-use quorate_server::runtime::handle::Handle;
+use quorate_server::member::runtime::handle::Handle;
 use tonic::codegen::tokio_stream::Stream as _;
 use tonic::metadata::MetadataValue;
 use tonic::{Request as Wire, Status};

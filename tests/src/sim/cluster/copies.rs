@@ -6,8 +6,8 @@
 //!
 //! These processes have no clients and no faults.
 
-use quorate_server::consensus::{Message, MessageKind};
-use quorate_server::runtime::RunError;
+use quorate_server::logic::consensus::{Message, MessageKind};
+use quorate_server::member::runtime::RunError;
 use quorate_server::storage::data_dir::exit;
 
 use super::run::{Run, position};

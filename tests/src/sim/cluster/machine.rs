@@ -5,9 +5,9 @@ use std::future::ready;
 use std::pin::pin;
 use std::task::{Context, Poll, Waker};
 
-use quorate_server::peer::ListedProcess;
-use quorate_server::replica::Event;
-use quorate_server::runtime::handle::{Answer, Handle, RequestError};
+use quorate_server::logic::replica::Event;
+use quorate_server::member::peer::ListedProcess;
+use quorate_server::member::runtime::handle::{Answer, Handle, RequestError};
 
 use crate::sim::clients::tasks::{Pending, Tasks};
 use crate::sim::clients::traffic::Traffic;

@@ -9,10 +9,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
-use quorate_server::replica::Capture;
-use quorate_server::runtime::RecoverError;
-use quorate_server::runtime::handle::{Handle, RequestError};
-use quorate_server::runtime::repair::{Installation, Marker, StoreReport};
+use quorate_server::logic::replica::Capture;
+use quorate_server::member::runtime::RecoverError;
+use quorate_server::member::runtime::handle::{Handle, RequestError};
+use quorate_server::member::runtime::repair::{Installation, Marker, StoreReport};
 use quorate_server::storage::data_dir::FIRST_LEVEL;
 use quorate_server::storage::state::{StateReceiver, StateSource};
 

@@ -1,6 +1,6 @@
 //! One run: the turns of all members and of the network between them.
 
-use quorate_server::replica::Capture;
+use quorate_server::logic::replica::Capture;
 
 use super::administrator::Administrator;
 use super::copies::Copies;

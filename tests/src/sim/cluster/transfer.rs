@@ -5,9 +5,9 @@
 
 use std::fmt::Display;
 
-use quorate_server::mvcc::read::ReadError;
-use quorate_server::replica::{Capture, Event};
-use quorate_server::runtime::handle::RequestError;
+use quorate_server::logic::mvcc::read::ReadError;
+use quorate_server::logic::replica::{Capture, Event};
+use quorate_server::member::runtime::handle::RequestError;
 use quorate_server::storage::data_dir::DataDir;
 use quorate_server::storage::state::{Identity, StateHead, StatePart, StateReceiver, StateSource};
 

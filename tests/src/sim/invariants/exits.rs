@@ -15,7 +15,7 @@
 
 use std::path::Path;
 
-use quorate_server::runtime::{RecoverError, RunError};
+use quorate_server::member::runtime::{RecoverError, RunError};
 use quorate_server::storage::data_dir::exit;
 
 use super::Violation;

@@ -1,7 +1,7 @@
 //! The invariants of one member, checked by the scenario at the moments that they are about.
 
-use quorate_server::mvcc::Sizes;
-use quorate_server::runtime::Report;
+use quorate_server::logic::mvcc::Sizes;
+use quorate_server::member::runtime::Report;
 
 use super::Violation;
 use super::exits::DiskFaults;

@@ -2,7 +2,7 @@
 
 use prost::Message as _;
 use quorate_proto::mvccpb::KeyValue;
-use quorate_server::mvcc::Revision;
+use quorate_server::logic::mvcc::Revision;
 
 use super::RunningMember;
 use crate::sim::history::{StoredRow, StoredState};

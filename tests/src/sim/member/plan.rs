@@ -1,6 +1,6 @@
 //! The settings of a simulated member: all sizes are small, so that few requests reach every mechanism.
 
-use quorate_server::replica::{AutoCompaction, FlushLimits, LogLimits};
+use quorate_server::logic::replica::{AutoCompaction, FlushLimits, LogLimits};
 
 use crate::sim::rng::Rng;
 

@@ -1,7 +1,7 @@
 //! A member whose state store the scenario has damaged. Any other member that reports damage raises a false alarm.
 
-use quorate_server::runtime::RecoverError;
-use quorate_server::runtime::repair::Marker;
+use quorate_server::member::runtime::RecoverError;
+use quorate_server::member::runtime::repair::Marker;
 
 use super::Node;
 use crate::sim::coverage::Activity;

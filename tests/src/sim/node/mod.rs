@@ -5,8 +5,8 @@
 mod damage;
 pub(crate) mod faults;
 
-use quorate_server::replica::{AutoCompaction, Fatal};
-use quorate_server::runtime::RunError;
+use quorate_server::logic::replica::{AutoCompaction, Fatal};
+use quorate_server::member::runtime::RunError;
 use quorate_server::storage::flusher::Step;
 
 use self::faults::{Faults, ProcessEnd};

@@ -9,7 +9,7 @@
 
 mod world;
 
-use quorate_server::replica::{PeerData, Stamp};
+use quorate_server::logic::replica::{PeerData, Stamp};
 
 use self::world::{Boot, World};
 use super::invariants::Violation;

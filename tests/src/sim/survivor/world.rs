@@ -10,11 +10,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use prost::Message as _;
 use quorate_proto::etcdserverpb::{InternalRaftRequest, PutRequest};
-use quorate_server::replica::{
+use quorate_server::logic::replica::{
     AutoCompaction, Event, LeaveRequest, LogLimits, PeerData, PeerRound, PeerState, Stamp,
     SurvivorProcess, SurvivorWait, Verdict, rejoin_patience,
 };
-use quorate_server::runtime::handle::RequestError;
+use quorate_server::member::runtime::handle::RequestError;
 use quorate_server::storage::data_dir::DataDir;
 
 use crate::sim::clients::tasks::Pending;

@@ -14,8 +14,8 @@ use quorate_proto::authpb::{Permission, permission};
 use quorate_proto::etcdserverpb::auth_server::Auth as _;
 use quorate_proto::etcdserverpb::kv_server::Kv as _;
 use quorate_proto::etcdserverpb::*;
-use quorate_server::api::InProcess;
-use quorate_server::runtime::handle::Handle;
+use quorate_server::member::api::InProcess;
+use quorate_server::member::runtime::handle::Handle;
 use tonic::{Code, Request, Status};
 
 use crate::sim::clients::tasks::Pending;

@@ -8,7 +8,7 @@ mod clients;
 use std::rc::Rc;
 use std::task::{Context, Waker};
 
-use quorate_server::replica::{AutoCompaction, Event, LogLimits};
+use quorate_server::logic::replica::{AutoCompaction, Event, LogLimits};
 use quorate_server::storage::data_dir::USERS_LEVEL;
 
 use self::clients::World;

@@ -10,9 +10,9 @@ use clap::parser::ValueSource;
 use super::super::args::globals;
 use super::super::{Failure, say};
 use super::with_remedy;
-use crate::client::FailoverClient;
 use crate::text::{self, counted, shell_word};
-use crate::undo::{Advice, Plan, Refusal, Selection, Step, WATCH_TIME, Written};
+use crate::tools::client::FailoverClient;
+use crate::tools::undo::{Advice, Plan, Refusal, Selection, Step, WATCH_TIME, Written};
 
 /// A message names at most this many reasons or keys.
 const NAMED_MAX: usize = 10;

@@ -1,4 +1,4 @@
-//! `revert`: puts keys back to an earlier state. [`crate::undo`] plans and writes, and this command prints.
+//! `revert`: puts keys back to an earlier state. [`crate::tools::undo`] plans and writes, and this command prints.
 
 pub(super) mod advice;
 pub(super) mod report;
@@ -15,9 +15,11 @@ use self::report::{Line, Note, Totals};
 use super::args::{all, flag, integer, is_set, words};
 use super::client::Client;
 use super::{Failure, say};
-use crate::backup::archive::{Target, time_text};
 use crate::config::time_ms;
-use crate::undo::{Change, DENIED, Obstacle, Revert, RevertRequest, Selection, Spool, Writer};
+use crate::tools::backup::archive::{Target, time_text};
+use crate::tools::undo::{
+    Change, DENIED, Obstacle, Revert, RevertRequest, Selection, Spool, Writer,
+};
 
 /// Returns the flags that choose a time and a source.
 pub(super) fn args() -> impl Iterator<Item = Arg> {

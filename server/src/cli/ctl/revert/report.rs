@@ -5,7 +5,7 @@ use bytes::Bytes;
 use super::super::Failure;
 use super::super::encode::{Json, quote};
 use super::super::output::{Format, Output, Reply, Text};
-use crate::undo::{Change, Obstacle};
+use crate::tools::undo::{Change, Obstacle};
 
 pub(in crate::cli::ctl) const FORMATS: &[Format] = &[Format::Simple, Format::Json];
 

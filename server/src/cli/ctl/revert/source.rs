@@ -4,10 +4,10 @@ use clap::{Arg, ArgMatches};
 
 use super::super::Failure;
 use super::super::args::{string, text};
-use crate::backup::archive::{Archive, Snapshot, TimelineId};
-use crate::backup::location::Location;
 use crate::cli::snapshot::{self, CommandError, SnapshotError, keys};
-use crate::undo::{Backup, DEFAULT_ROOT, UndoError};
+use crate::tools::backup::archive::{Archive, Snapshot, TimelineId};
+use crate::tools::backup::location::Location;
+use crate::tools::undo::{Backup, DEFAULT_ROOT, UndoError};
 
 pub(in crate::cli::ctl) fn args() -> [Arg; 4] {
     [

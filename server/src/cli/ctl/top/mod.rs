@@ -20,9 +20,9 @@ use super::args::{flag, is_set, string, text, time};
 use super::client::Client;
 use super::output::{self, Format};
 use super::{Failure, terminal};
-use crate::client::load::{ClusterLoad, LoadReader, ORDERS};
 use crate::config::{self, duration};
-use crate::load::{Measure, WINDOW_SECONDS_MAX};
+use crate::member::load::{Measure, WINDOW_SECONDS_MAX};
+use crate::tools::client::load::{ClusterLoad, LoadReader, ORDERS};
 
 /// A shorter interval would make `top` itself a source of load.
 const INTERVAL_MIN: Duration = Duration::from_millis(100);

@@ -4,9 +4,9 @@ use super::screen;
 use crate::cli::ctl::encode::Json;
 use crate::cli::ctl::output::{Format, Reply, Text};
 use crate::cli::ctl::terminal;
-use crate::client::load::{Absence, ClusterLoad, MemberLoad, WindowLoad};
-use crate::load::{ClientName, Counts, Dimension, Measure, Row, Tree, rank};
+use crate::member::load::{ClientName, Counts, Dimension, Measure, Row, Tree, rank};
 use crate::text::escaped;
+use crate::tools::client::load::{Absence, ClusterLoad, MemberLoad, WindowLoad};
 
 pub(in crate::cli) struct Report<'a> {
     pub(super) load: &'a ClusterLoad,

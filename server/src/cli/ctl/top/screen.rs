@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use super::report::{RankedTree, RankedWindow, Report};
 use crate::cli::ctl::terminal;
-use crate::client::CallError;
-use crate::client::load::{ClusterLoad, ESTIMATE, cell};
-use crate::load::{ClientName, Counts, Dimension, Measure};
+use crate::member::load::{ClientName, Counts, Dimension, Measure};
 use crate::text::{escaped, key, quote};
+use crate::tools::client::CallError;
+use crate::tools::client::load::{ClusterLoad, ESTIMATE, cell};
 
 /// The width of each column of numbers, in the order of [`Measure::ALL`].
 const WIDTHS: [usize; 7] = [6, 7, 7, 5, 7, 6, 5];
@@ -288,8 +288,8 @@ fn shortened(text: &str, width: usize) -> String {
 mod tests {
     use super::*;
     use crate::cli::ctl::output::Reply as _;
-    use crate::client::load::{Absence, MemberLoad, WindowLoad};
-    use crate::load::{Batch, Name};
+    use crate::member::load::{Batch, Name};
+    use crate::tools::client::load::{Absence, MemberLoad, WindowLoad};
 
     /// Returns a load in which the key `rare` has lost its row once.
     fn load(text: &str) -> ClusterLoad {

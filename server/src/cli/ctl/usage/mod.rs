@@ -14,9 +14,9 @@ use quorate_proto::insightpb::UsageRequest;
 use super::client::Client;
 use super::output::Output;
 use super::{Failure, args, kv, say};
-pub(in crate::cli) use crate::client::usage::{Source, Usage};
-use crate::client::{CallError, CallFault};
 use crate::text::grouped;
+pub(in crate::cli) use crate::tools::client::usage::{Source, Usage};
+use crate::tools::client::{CallError, CallFault};
 
 /// Paging through more keys takes long enough to announce it.
 const QUIET_KEYS_MAX: u64 = 100_000;
@@ -73,7 +73,7 @@ pub(in crate::cli) fn request(args: &ArgMatches) -> Result<UsageRequest, Failure
             "--separator is empty; use --depth=0 to show only the total",
         ));
     }
-    crate::usage::check(&request).map_err(|error| Failure::arguments(error.to_string()))?;
+    crate::logic::usage::check(&request).map_err(|error| Failure::arguments(error.to_string()))?;
     Ok(request)
 }
 
@@ -85,7 +85,7 @@ pub(super) async fn run(client: &Client, args: &ArgMatches) -> Result<(), Failur
             say(&format!("Reading {} keys with their values...", grouped(keys)));
         }
     };
-    match crate::client::usage::read(&client.failover, &request, announce).await {
+    match crate::tools::client::usage::read(&client.failover, &request, announce).await {
         Err(failure) if failure.is_caused_by("permission denied") => {
             let reason = format!("{failure}; name a prefix of which the user may read all keys");
             Err(Failure::new(Failure::ERROR, reason))

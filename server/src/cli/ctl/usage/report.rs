@@ -6,9 +6,9 @@ use super::{Source, Usage};
 use crate::cli::ctl::encode::Json;
 use crate::cli::ctl::output::{self, Format, Reply, Text};
 use crate::cli::ctl::terminal;
-use crate::client::usage::StoreStatus;
+use crate::logic::usage::{size_bytes, without};
 use crate::text::{counted, escaped, grouped, percent, size};
-use crate::usage::{size_bytes, without};
+use crate::tools::client::usage::StoreStatus;
 
 /// The text leaves out the rest of a longer name.
 const NAME_BYTES_MAX: usize = 120;

@@ -25,12 +25,12 @@ use self::records::Records;
 use self::source::{Reader, Source};
 use self::status::Faults;
 use super::{CommandError, archive, credentials, failed};
-use crate::backup::archive::{Archive, ArchiveError, now_ms, random};
-use crate::backup::archiver::{Action, Archiver, Event, Moment, Part};
-use crate::backup::location::Location;
-use crate::client::{Credentials, split_endpoints};
 use crate::config;
 use crate::telemetry::{self, LogConfig, LogFormat, LogOutput};
+use crate::tools::backup::archive::{Archive, ArchiveError, now_ms, random};
+use crate::tools::backup::archiver::{Action, Archiver, Event, Moment, Part};
+use crate::tools::backup::location::Location;
+use crate::tools::client::{Credentials, split_endpoints};
 
 /// Together with [`records::DELAY_MAX`], shorter than the 30 s between SIGTERM and SIGKILL in Kubernetes.
 const STOP_TIMEOUT: Duration = Duration::from_secs(25);

@@ -8,9 +8,9 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::timeout;
 
-use crate::backup::archive::{Archive, ArchiveError};
-use crate::backup::location::Location;
 use crate::cli::snapshot::resume::record_lineage;
+use crate::tools::backup::archive::{Archive, ArchiveError};
+use crate::tools::backup::location::Location;
 
 /// The longest time by which the records delay a connection or the exit.
 pub(super) const DELAY_MAX: Duration = Duration::from_secs(4);

@@ -12,12 +12,14 @@ use tokio::time::{sleep, timeout};
 use super::leases::Leases;
 use super::records::Records;
 use super::status::Faults;
-use crate::backup::archive::{ArchiveError, Changes, Opening, Reason, Snapshot, users_version};
-use crate::backup::archiver::{Check, Event, Failure, Part};
-use crate::backup::location::LocalFile;
 use crate::cli::snapshot::error::{archive_fault, location_fault};
-use crate::client::{CALL_TIMEOUT, Credentials, Member, Watch};
-use crate::mvcc::stored::Numbers;
+use crate::logic::mvcc::stored::Numbers;
+use crate::tools::backup::archive::{
+    ArchiveError, Changes, Opening, Reason, Snapshot, users_version,
+};
+use crate::tools::backup::archiver::{Check, Event, Failure, Part};
+use crate::tools::backup::location::LocalFile;
+use crate::tools::client::{CALL_TIMEOUT, Credentials, Member, Watch};
 
 /// A member reads all rows before it sends the first byte of a snapshot.
 const SILENCE_MAX: Duration = Duration::from_secs(10 * 60);

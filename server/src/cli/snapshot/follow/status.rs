@@ -11,11 +11,11 @@ use serde_json::{Value, json};
 use tokio::net::TcpListener;
 
 use super::Clocks;
-use crate::backup::archive::{ArchiveError, Range};
-use crate::backup::archiver::{Archiver, Counters, Moment, Part, Status};
 use crate::cli::snapshot::error::archive_fault;
 use crate::cli::snapshot::report;
 use crate::telemetry::TEXT_FORMAT;
+use crate::tools::backup::archive::{ArchiveError, Range};
+use crate::tools::backup::archiver::{Archiver, Counters, Moment, Part, Status};
 
 const RANGES_MAX: usize = 20;
 

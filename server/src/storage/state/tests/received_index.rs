@@ -1,9 +1,9 @@
 //! The index file that comes with a received store.
 
 use super::*;
-use crate::mvcc::stored::{self, Numbers};
-use crate::mvcc::{KeySpace, Limits};
-use crate::state_machine::MetaRecords;
+use crate::logic::mvcc::stored::{self, Numbers};
+use crate::logic::mvcc::{KeySpace, Limits};
+use crate::logic::state_machine::MetaRecords;
 use crate::storage::index_file::{Expected, IndexFileReader, adopt, load_newest};
 
 const SNAP: &str = "member/snap";

@@ -14,7 +14,7 @@ use super::reader::{Next, SegmentReader};
 use super::record::Chain;
 use super::segment::Segment;
 use super::*;
-use crate::consensus::EntryKind;
+use crate::logic::consensus::EntryKind;
 use crate::storage::tests::test_fs::TestFs;
 
 const METADATA: Metadata = Metadata { cluster_id: 0xc1, member_id: 0xa1 };

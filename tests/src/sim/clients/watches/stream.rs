@@ -7,8 +7,8 @@ use bytes::{Buf as _, Bytes};
 use prost::Message as _;
 use quorate_proto::etcdserverpb::WatchResponse;
 use quorate_proto::mvccpb;
-use quorate_server::mvcc::read::PIN_MS_MAX;
-use quorate_server::watch::{Head, LargeRevision, PREFIX_LEN, Scan, StreamId};
+use quorate_server::logic::mvcc::read::PIN_MS_MAX;
+use quorate_server::logic::watch::{Head, LargeRevision, PREFIX_LEN, Scan, StreamId};
 
 use crate::sim::clients::tasks::WakeFlag;
 use crate::sim::history::Revisions;

@@ -1,0 +1,305 @@
+//! Pins: revisions that compaction must leave readable.
+//!
+//! # The rule
+//!
+//! A compaction refuses new reads at once, but deletes nothing that a response in progress still needs. This holds for
+//! ranges, previous versions, snapshots, and the unsent events of a watcher that was current. The reader has a pin, and
+//! renews the pin whenever its client takes a piece. The compaction waits for these times at most:
+//!
+//! | the client    | usually                        | in a full store                                 |
+//! |---------------|--------------------------------|-------------------------------------------------|
+//! | takes nothing | [`PIN_MS_MAX`]                 | [`FULL_STALL_MS_MAX`]                           |
+//! | keeps reading | an hour, and a minute per GiB  | [`FULL_DELAY_MS_MAX`], for all clients together |
+//!
+//! Then the pin expires, and the response ends with an error. The time is that of the owner's ticks.
+//!
+//! # Why this is safe
+//!
+//! While a pin is valid, no compaction above its revision has begun. A pin begins in one of two ways, and both keep that:
+//!
+//! - At a readable revision, under the lock of the key space. A compaction is scheduled under the same lock.
+//! - At or above a pin that never expires. The watch hub has such a pin, and passes it on to its streams.
+//!
+//! A pin only moves up. So a reader that finds its pin valid after a read has missed no row.
+//! Pins delay only the deletions of this member. They change no result of an entry, so all members still agree.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicI64, AtomicU64, Ordering::Relaxed};
+
+use parking_lot::Mutex;
+
+use super::{ReadError, View};
+use crate::logic::mvcc::RowsError;
+
+/// The time after which a pin expires, unless its reader renews it.
+pub const PIN_MS_MAX: u64 = 60_000;
+
+/// Replaces [`PIN_MS_MAX`] for a client that delays a compaction in a full store. A put that waits so long still meets
+/// the timeout of `etcdctl`.
+const FULL_STALL_MS_MAX: u64 = 4_000;
+
+/// The time for which all clients together may delay a compaction in a full store. Writes wait meanwhile.
+const FULL_DELAY_MS_MAX: u64 = 10_000;
+
+/// The time of expiry of a pin that lasts until it is dropped.
+const NEVER_MS: u64 = u64::MAX;
+
+/// Returns how long a client may take to read `bytes`: an hour, and a minute for each GiB.
+pub(super) const fn client_read_ms_max(bytes: u64) -> u64 {
+    60 * 60_000 + bytes.div_ceil(1 << 30) * 60_000
+}
+
+/// The pins of all reads in progress.
+#[derive(Default)]
+pub(super) struct Pins(Mutex<Registered>);
+
+#[derive(Default)]
+struct Registered {
+    now_ms: u64,
+    next_id: u64,
+    /// The time at which each pin expires, by revision and id.
+    pins: BTreeMap<(i64, u64), u64>,
+    /// The readers that go as fast as a client, by the id of their pins. An expired pin stays here, since it may revive.
+    clients: BTreeMap<u64, Client>,
+    /// The clients whose pins expired since the last [`Pins::take_stalled`], with the pinned revisions.
+    stalled: Vec<(i64, String)>,
+    urgent: Option<UrgentCompaction>,
+}
+
+struct Client {
+    name: String,
+    /// The time at which the client last took a piece.
+    read_ms: u64,
+}
+
+/// A compaction whose free space a full store needs, until it begins.
+#[derive(Clone, Copy)]
+struct UrgentCompaction {
+    revision: i64,
+    /// Later compactions and later readers do not move this time.
+    deadline_ms: u64,
+}
+
+/// Keeps a revision readable until it is dropped or expires.
+pub struct Pin {
+    view: Arc<View>,
+    /// Changes only under the lock of the pins.
+    revision: AtomicI64,
+    id: u64,
+    /// The time at which the pin expires even if it is renewed.
+    ends_ms: AtomicU64,
+}
+
+// Released types of `watch` hold pins and have these traits. A panic of a pin's holder leaves the view unchanged.
+impl std::panic::UnwindSafe for Pin {}
+impl std::panic::RefUnwindSafe for Pin {}
+
+impl Pins {
+    pub(super) fn now_ms(&self) -> u64 {
+        self.0.lock().now_ms
+    }
+
+    /// Advances the clock. `scheduled` and `begun` are the last such compactions.
+    pub(super) fn advance_clock(&self, elapsed_ms: u64, scheduled: i64, begun: i64) {
+        let mut registered = self.0.lock();
+        registered.now_ms += elapsed_ms;
+        let now_ms = registered.now_ms;
+        registered.expire(|_, _, expires_ms| expires_ms <= now_ms);
+
+        registered.urgent.take_if(|urgent| urgent.revision <= begun);
+        let Some(urgent) = registered.urgent else { return };
+        let is_overdue = urgent.deadline_ms <= now_ms;
+        let must_end = |client: &Client| is_overdue || client.read_ms + FULL_STALL_MS_MAX <= now_ms;
+        registered
+            .expire(|revision, client, _| revision < scheduled && client.is_some_and(must_end));
+    }
+
+    /// Applies the limits of a full store until the compaction at `revision` begins.
+    pub(super) fn make_urgent(&self, revision: i64) {
+        let mut registered = self.0.lock();
+        let deadline_ms = registered.now_ms + FULL_DELAY_MS_MAX;
+        registered.urgent.get_or_insert(UrgentCompaction { revision, deadline_ms });
+    }
+
+    /// Returns whether a client or the watch hub has a pin below `revision`.
+    pub(super) fn has_client_below(&self, revision: i64) -> bool {
+        let registered = self.0.lock();
+        let mut below = registered.pins.range(..(revision, 0));
+        below.any(|((_, id), expires_ms)| {
+            *expires_ms == NEVER_MS || registered.clients.contains_key(id)
+        })
+    }
+
+    /// Returns whether a read has a pin below `revision`. The pin of the watch hub does not count, since it soon moves.
+    pub(super) fn has_read_below(&self, revision: i64) -> bool {
+        self.0.lock().pins.range(..(revision, 0)).any(|(_, expires_ms)| *expires_ms != NEVER_MS)
+    }
+
+    /// Ends the reads of clients that keep a compaction at `compact_revision` from its work.
+    pub(super) fn expire_clients(&self, compact_revision: i64) {
+        self.0.lock().expire(|revision, client, _| client.is_some() && revision < compact_revision);
+    }
+
+    /// Takes the names of the clients whose pins have expired, and whose revision is below `compact_revision`.
+    pub(super) fn take_stalled(&self, compact_revision: i64) -> Vec<String> {
+        let stalled = std::mem::take(&mut self.0.lock().stalled);
+        let delayed = stalled.into_iter().filter(|(revision, _)| *revision < compact_revision);
+        delayed.map(|(_, client)| client).collect()
+    }
+
+    pub(super) fn oldest(&self) -> Option<i64> {
+        self.0.lock().pins.first_key_value().map(|((revision, _), _)| *revision)
+    }
+}
+
+impl Registered {
+    /// Removes the pins for which `has_expired` returns `true`. It gets the revision, the client if there is one, and the
+    /// time at which the pin expires.
+    fn expire(&mut self, has_expired: impl Fn(i64, Option<&Client>, u64) -> bool) {
+        let Self { pins, clients, stalled, .. } = self;
+        pins.retain(|(revision, id), expires_ms| {
+            let client = clients.get(id);
+            let has_expired = has_expired(*revision, client, *expires_ms);
+            if has_expired && let Some(client) = client {
+                stalled.push((*revision, client.name.clone()));
+            }
+            !has_expired
+        });
+    }
+}
+
+impl Pin {
+    /// Registers a pin. The caller holds the lock of the key space, and has checked that `revision` is
+    /// readable.
+    pub(in crate::logic::mvcc) fn new(view: Arc<View>, revision: i64) -> Self {
+        Self::limited(view, revision, u64::MAX)
+    }
+
+    /// Registers a pin as [`Pin::new`]. It expires after `ms_max` even if it is renewed.
+    pub(super) fn limited(view: Arc<View>, revision: i64, ms_max: u64) -> Self {
+        let mut registered = view.pins.0.lock();
+        registered.next_id += 1;
+        let id = registered.next_id;
+        let ends_ms = registered.now_ms.saturating_add(ms_max);
+        let expires_ms = (registered.now_ms + PIN_MS_MAX).min(ends_ms);
+        registered.pins.insert((revision, id), expires_ms);
+        drop(registered);
+        Self { view, revision: revision.into(), id, ends_ms: ends_ms.into() }
+    }
+
+    /// Registers a pin as [`Pin::new`] that never expires. Its owner must move it after each compaction, and never renews it.
+    pub(super) fn lasting(view: Arc<View>, revision: i64) -> Self {
+        let mut registered = view.pins.0.lock();
+        registered.next_id += 1;
+        let id = registered.next_id;
+        registered.pins.insert((revision, id), NEVER_MS);
+        drop(registered);
+        Self { view, revision: revision.into(), id, ends_ms: NEVER_MS.into() }
+    }
+
+    /// Returns a pin for a client at `revision`, which may be compacted. This pin must be a [lasting](Pin::lasting) one.
+    ///
+    /// # Panics
+    /// If `revision` is below this pin.
+    pub(crate) fn pass_on(&self, revision: i64, client: String) -> Self {
+        assert!(revision >= self.revision(), "a compaction may have begun below the pin");
+        let pin = Self::new(Arc::clone(&self.view), revision);
+        pin.hand_to_client(client);
+        pin
+    }
+
+    /// Moves the pin up to `revision`, unless it is higher. The time of expiry stays.
+    pub(crate) fn raise(&self, revision: i64) {
+        let mut registered = self.view.pins.0.lock();
+        let before = self.revision.fetch_max(revision, Relaxed);
+        if let Some(expires_ms) = registered.pins.remove(&(before, self.id)) {
+            registered.pins.insert((self.revision(), self.id), expires_ms);
+        }
+    }
+
+    /// Names the client that is reported if the pin expires and delays a compaction.
+    pub fn name_client(&self, client: String) {
+        let mut registered = self.view.pins.0.lock();
+        let read_ms = registered.now_ms;
+        registered.clients.insert(self.id, Client { name: client, read_ms });
+    }
+
+    /// Names the client, and gives the pin the end of [`View::pin_for_stream`], unless it ends earlier.
+    pub(crate) fn hand_to_client(&self, client: String) {
+        let ms_max = client_read_ms_max(self.view.sizes().total_bytes);
+        self.ends_ms.fetch_min(self.now_ms().saturating_add(ms_max), Relaxed);
+        self.name_client(client);
+    }
+
+    /// Returns the pinned main revision.
+    pub fn revision(&self) -> i64 {
+        self.revision.load(Relaxed)
+    }
+
+    /// Returns the time on the clock of the pins.
+    pub(crate) fn now_ms(&self) -> u64 {
+        self.view.pins.now_ms()
+    }
+
+    /// Returns whether the pin has not expired.
+    pub fn is_valid(&self) -> bool {
+        let registered = self.view.pins.0.lock();
+        registered.pins.contains_key(&(self.revision(), self.id))
+    }
+
+    /// Lets the pin last for another minute, but not beyond its end. Returns whether the pin is valid now.
+    ///
+    /// This revives an expired pin unless its revision was compacted since.
+    pub fn renew(&self) -> bool {
+        if self.prolong(false) {
+            return true;
+        }
+        // The lock keeps a compaction from being scheduled between the check and the pin.
+        let key_space = self.view.read();
+        key_space.compact_revision() <= self.revision() && self.prolong(true)
+    }
+
+    fn prolong(&self, may_revive: bool) -> bool {
+        let mut registered = self.view.pins.0.lock();
+        let expires_ms = (registered.now_ms + PIN_MS_MAX).min(self.ends_ms.load(Relaxed));
+        let name = (self.revision(), self.id);
+        let is_valid = registered.pins.contains_key(&name);
+        let renews = is_valid || may_revive && expires_ms > registered.now_ms;
+        if renews {
+            registered.pins.insert(name, expires_ms);
+            let now_ms = registered.now_ms;
+            registered.clients.entry(self.id).and_modify(|client| client.read_ms = now_ms);
+        }
+        renews
+    }
+
+    /// Renews the pin, and moves its end to `ms_max` from now.
+    pub(in crate::logic::mvcc) fn extend(&mut self, ms_max: u64) {
+        *self.ends_ms.get_mut() = self.view.pins.0.lock().now_ms.saturating_add(ms_max);
+        self.renew();
+    }
+
+    /// Explains an error of a read under this pin. If the pin has expired, a missing row was compacted.
+    /// Otherwise the state store is damaged.
+    pub(crate) fn explain(&self, error: RowsError) -> ReadError {
+        match error {
+            RowsError::Missing(_) if !self.is_valid() => ReadError::Compacted,
+            error => ReadError::Rows(error),
+        }
+    }
+}
+
+impl std::fmt::Debug for Pin {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(formatter, "Pin({})", self.revision())
+    }
+}
+
+impl Drop for Pin {
+    fn drop(&mut self) {
+        let mut registered = self.view.pins.0.lock();
+        registered.pins.remove(&(self.revision(), self.id));
+        registered.clients.remove(&self.id);
+    }
+}

@@ -1,0 +1,200 @@
+//! Decides when applied changes go to the state store, and what a flush contains.
+//!
+//! At most one batch is on its way to the flusher. The next one follows when enough bytes wait, when enough
+//! time has passed, or when it was requested. Until a batch is durable, the log holds everything in it.
+
+use super::Replica;
+use super::apply::Progress;
+use super::event::Effect;
+use crate::logic::mvcc::read::View;
+use crate::logic::mvcc::{KeySpace, RowKey};
+use crate::logic::state_machine::{FlushBatch, MetaRecords, StateMachine};
+
+/// The most deletions in one batch, which keeps the transaction short.
+const DELETIONS_MAX: usize = 100_000;
+
+/// Changed lease records that are flushed at once, which keeps the transaction short.
+const DIRTY_LEASES_MAX: usize = 50_000;
+
+/// The amounts and times after which a batch is flushed.
+#[derive(Clone, Copy, Debug)]
+pub struct FlushLimits {
+    /// Flush when this many bytes of rows wait.
+    pub batch_bytes: u64,
+    /// Flush when this many bytes of entries were applied. Refused commands add no rows, but the log has to
+    /// keep their entries until the next flush.
+    pub log_bytes: usize,
+    /// Flush after this many ticks, if anything waits.
+    pub interval_ticks: u64,
+    /// Pause applying while this many bytes of rows wait.
+    pub unflushed_bytes_max: u64,
+}
+
+pub(super) struct Flushing {
+    limits: FlushLimits,
+    /// The generation of the state store. Completions of an earlier one are ignored.
+    generation: u64,
+    under_way: Option<UnderWay>,
+    last_tick: u64,
+    flushed_index: u64,
+    /// The next batch follows as soon as the current one is durable.
+    is_requested: bool,
+}
+
+/// The batch that is on its way to the flusher.
+struct UnderWay {
+    applied_index: u64,
+    revision: i64,
+    deletions: Vec<RowKey>,
+}
+
+impl Flushing {
+    pub(super) fn new(limits: FlushLimits, generation: u64, flushed_index: u64) -> Self {
+        let (under_way, last_tick, is_requested) = (None, 0, false);
+        Self { limits, generation, under_way, last_tick, flushed_index, is_requested }
+    }
+
+    /// Requests a flush as soon as the current one is durable.
+    pub(super) fn request(&mut self) {
+        self.is_requested = true;
+    }
+
+    /// Returns the last entry whose effects are durable in the state store.
+    pub(super) fn flushed_index(&self) -> u64 {
+        self.flushed_index
+    }
+
+    /// Returns the last entry whose effects are durable or in the current batch.
+    pub(super) fn batched_index(&self) -> u64 {
+        self.under_way.as_ref().map_or(self.flushed_index, |batch| batch.applied_index)
+    }
+
+    pub(super) fn unflushed_bytes_max(&self) -> u64 {
+        self.limits.unflushed_bytes_max
+    }
+
+    pub(super) fn is_under_way(&self) -> bool {
+        self.under_way.is_some()
+    }
+
+    fn is_due(&self, now_tick: u64, progress: &Progress, keys: &KeySpace) -> bool {
+        let is_full = keys.unflushed_bytes() >= self.limits.batch_bytes
+            || progress.unflushed_bytes() >= self.limits.log_bytes;
+        let is_late = now_tick.saturating_sub(self.last_tick) >= self.limits.interval_ticks;
+        // A compaction goes on after its entry was applied, so deletions may wait without a new entry.
+        let has_changes = progress.applied_index > self.flushed_index || keys.wants_flush();
+        self.under_way.is_none() && (self.is_requested || has_changes && (is_full || is_late))
+    }
+
+    /// Collects everything that changed since the last batch.
+    fn begin(
+        &mut self,
+        now_tick: u64,
+        progress: &mut Progress,
+        machine: &mut StateMachine,
+        view: &View,
+    ) -> FlushBatch {
+        progress.flush_began();
+        let unflushed = view.take_unflushed(view.bounds().step(DELETIONS_MAX));
+        let keys = view.read();
+        let mut tables = machine.take_dirty();
+        tables.extend(meta_records(progress, &keys).to_rows());
+        let (applied_index, revision) = (progress.applied_index, keys.current_revision());
+        let deletions = unflushed.deletions.clone();
+        self.is_requested = false;
+        self.last_tick = now_tick;
+        self.under_way = Some(UnderWay { applied_index, revision, deletions });
+        FlushBatch {
+            generation: self.generation,
+            rows: unflushed.rows,
+            deletions: unflushed.deletions,
+            tables,
+            applied_index,
+            revision,
+        }
+    }
+
+    /// Notes that a batch is durable, so that the window may evict its rows. Returns `false` if the report is
+    /// not about the current batch.
+    fn finish(&mut self, generation: u64, applied_index: u64, view: &View) -> bool {
+        if generation != self.generation {
+            return false;
+        }
+        let is_current = |batch: &mut UnderWay| batch.applied_index == applied_index;
+        let Some(batch) = self.under_way.take_if(is_current) else { return false };
+        self.flushed_index = applied_index;
+        view.flushed(batch.revision, &batch.deletions);
+        // If the batch was full of deletions, more of them wait.
+        self.is_requested |= batch.deletions.len() == view.bounds().step(DELETIONS_MAX);
+        true
+    }
+}
+
+fn meta_records(progress: &Progress, keys: &KeySpace) -> MetaRecords {
+    MetaRecords {
+        applied_term: progress.applied_term,
+        conf_state: progress.conf_state.clone(),
+        compact_scheduled: keys.compact_revision(),
+        compact_begun: keys.begun_compaction(),
+        compact_finished: keys.finished_compaction(),
+    }
+}
+
+impl Replica {
+    /// Begins a flush of everything applied, unless one is under way. Used for an orderly stop.
+    ///
+    /// Returns `true` once everything applied is durable in the state store.
+    pub fn flush_all(&mut self, effects: &mut Vec<Effect>) -> bool {
+        if self.flushing.batched_index() < self.applied_index() {
+            self.flushing.request();
+            self.flush_if_due(effects);
+        }
+        !self.is_flushing() && self.flushing.flushed_index() >= self.applied_index()
+    }
+
+    pub fn is_flushing(&self) -> bool {
+        self.flushing.is_under_way()
+    }
+
+    /// Returns whether floods should wait for the current flush, so that applying need not pause.
+    pub(crate) fn is_flusher_lagging(&self) -> bool {
+        let lag_bytes = self.flushing.unflushed_bytes_max() / 2;
+        self.is_flushing() && self.view.unflushed_bytes() >= lag_bytes
+    }
+
+    pub(super) fn flush_if_due(&mut self, effects: &mut Vec<Effect>) {
+        if self.machine.lessor().dirty_count() >= DIRTY_LEASES_MAX {
+            self.flushing.request();
+        }
+        if !self.flushing.is_due(self.now_tick, &self.progress, &self.view.read()) {
+            return;
+        }
+        // Evict everything that the last flush made evictable. Otherwise the window could grow, since a flush
+        // may add rows faster than the steps evict them.
+        while self.view.is_evictable() {
+            self.view.evict();
+        }
+        let (now_tick, progress) = (self.now_tick, &mut self.progress);
+        let batch = self.flushing.begin(now_tick, progress, &mut self.machine, &self.view);
+        effects.push(Effect::Flush(batch));
+    }
+
+    /// Takes the report that a batch is durable.
+    pub(super) fn flushed(
+        &mut self,
+        generation: u64,
+        applied_index: u64,
+        effects: &mut Vec<Effect>,
+    ) {
+        if !self.flushing.finish(generation, applied_index, &self.view) {
+            return;
+        }
+        let keys = self.view.read();
+        self.pending.compactions.release(keys.finished_compaction(), effects);
+        if !self.pending.compactions.is_empty() && keys.has_deletions() {
+            self.flushing.request();
+        }
+        drop(keys);
+        self.release_log(effects);
+    }
+}

@@ -1,0 +1,35 @@
+//! Applies committed entries to the state of a member. Does no I/O.
+//!
+//! Every member applies the same entries and must reach the same state. So a command is also refused here,
+//! and the reason may depend only on that state.
+//!
+//! The keys are in the [`KeySpace`](crate::logic::mvcc::KeySpace). The [`StateMachine`] has the rest: members,
+//! alarms, leases, users and the cluster version. This folder also defines how the state store holds them.
+//!
+//! ```text
+//! entry 5  InternalRaftRequest{header{ID 7}, put{k, v}}  ->  Applied { id 7, Kv(revision 2) }
+//! entry 6  InternalRaftRequest{header{ID 8}, alarm{..}}  ->  Applied { id 8, Alarms([..]) }
+//! entry 7  (empty, the first of a new leader)            ->  no change
+//! ```
+
+mod access;
+mod apply;
+mod command;
+mod flush;
+pub mod internal;
+mod inventory;
+mod membership;
+mod records;
+mod restore;
+
+pub use apply::{Application, ApplyError, FatalError, Response, StateMachine};
+pub use command::{
+    AlarmAction, Command, CommandError, Request, compare_of, encode, quota_cost_bytes, range_query,
+    with_author, with_id,
+};
+pub(crate) use command::{put_of, txn_of};
+pub use flush::{FlushBatch, Table, TableRow};
+pub use inventory::Inventory;
+pub use membership::{ConfChange, ConfChangeKind, MembershipError};
+pub use records::{Alarm, AlarmKind, Member, encode_lease};
+pub use restore::{MetaRecords, RestoreError, Restored};

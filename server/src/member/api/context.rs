@@ -1,0 +1,371 @@
+//! The context of all services: proposals, reads, response headers and limits.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Instant;
+
+use parking_lot::Mutex;
+use quorate_proto::etcdserverpb::ResponseHeader;
+use tonic::Status;
+
+use super::access::Verifiers;
+use super::caller::Caller;
+use super::cost;
+use super::cut_off::RefusedCalls;
+use super::errors::Refusal;
+use super::load::Load;
+use super::quotas::keep_reserved;
+use super::request::Command;
+use super::timers::Timers;
+use crate::config::{AuthConfig, LimitConfig};
+use crate::logic::mvcc::read::{Pin, ReadError};
+use crate::logic::mvcc::{self, CachedRows, Compare, CompareRead, Revision};
+use crate::logic::state_machine::with_author;
+use crate::member::fair::FairSemaphore;
+use crate::member::net::CallMemory;
+use crate::member::quota::{Quotas, Reservation};
+use crate::member::runtime::handle::{
+    Claim, Committed, Handle, Lane, PROPOSAL_BYTES_MIN, RequestError,
+};
+use crate::telemetry::Metrics;
+
+/// Cheap to clone.
+#[derive(Clone)]
+pub(crate) struct Context {
+    shared: Arc<Shared>,
+}
+
+struct Shared {
+    handle: Handle,
+    metrics: Arc<Metrics>,
+    limits: LimitConfig,
+    timers: Timers,
+    load: Load,
+    verifiers: Verifiers,
+    /// Whether reads may wait for the disk on threads of their own. The simulator has no threads.
+    has_threads: bool,
+    /// Bounds the steps on these threads, because no account counts the rows that a step has just read.
+    reading: FairSemaphore,
+    /// Bounds the scans of `Usage`, because no account counts their memory.
+    scans: FairSemaphore,
+    quotas: Arc<Quotas>,
+    refused_calls: Mutex<RefusedCalls>,
+}
+
+/// The most steps of reads that wait for the disk at the same time.
+const READING_STEPS_MAX: usize = 8;
+
+impl Context {
+    pub(crate) fn new(
+        handle: Handle,
+        metrics: Arc<Metrics>,
+        limits: LimitConfig,
+        auth: AuthConfig,
+    ) -> Self {
+        Self::with_threads(handle, metrics, limits, auth, true)
+    }
+
+    /// Returns a context whose reads do everything on the thread of the call, for the simulator.
+    pub(super) fn without_threads(
+        handle: Handle,
+        metrics: Arc<Metrics>,
+        limits: LimitConfig,
+    ) -> Self {
+        let auth = AuthConfig { bcrypt_cost: 4, ..AuthConfig::default() };
+        Self::with_threads(handle, metrics, limits, auth, false)
+    }
+
+    fn with_threads(
+        handle: Handle,
+        metrics: Arc<Metrics>,
+        limits: LimitConfig,
+        auth: AuthConfig,
+        has_threads: bool,
+    ) -> Self {
+        let timers = Timers::new(&metrics);
+        let reading = FairSemaphore::new(READING_STEPS_MAX);
+        let scans = FairSemaphore::new(super::usage::SCANS_MAX);
+        let verifiers = Verifiers::new(auth, handle.status().cluster_id.load(Relaxed), has_threads);
+        let load = Load::new();
+        let quotas = Arc::default();
+        let shared = Shared {
+            handle,
+            metrics,
+            limits,
+            timers,
+            load,
+            verifiers,
+            has_threads,
+            reading,
+            scans,
+            quotas,
+            refused_calls: Mutex::default(),
+        };
+        Self { shared: Arc::new(shared) }
+    }
+
+    pub(crate) fn handle(&self) -> &Handle {
+        &self.shared.handle
+    }
+
+    pub(crate) fn metrics(&self) -> &Arc<Metrics> {
+        &self.shared.metrics
+    }
+
+    pub(crate) fn limits(&self) -> &LimitConfig {
+        &self.shared.limits
+    }
+
+    pub(crate) fn quotas(&self) -> &Arc<Quotas> {
+        &self.shared.quotas
+    }
+
+    pub(super) fn refused_calls(&self) -> &Mutex<RefusedCalls> {
+        &self.shared.refused_calls
+    }
+
+    pub(super) fn verifiers(&self) -> &Verifiers {
+        &self.shared.verifiers
+    }
+
+    pub(super) fn has_threads(&self) -> bool {
+        self.shared.has_threads
+    }
+
+    pub(super) fn scans(&self) -> &FairSemaphore {
+        &self.shared.scans
+    }
+
+    pub(super) fn timers(&self) -> &Timers {
+        &self.shared.timers
+    }
+
+    pub(super) fn load(&self) -> &Load {
+        &self.shared.load
+    }
+
+    /// Returns a header with the current term.
+    pub(crate) fn header(&self, revision: i64) -> ResponseHeader {
+        self.header_at(revision, self.shared.handle.status().raft.term.load(Relaxed))
+    }
+
+    /// Returns the header for a command that was applied in `term`.
+    pub(crate) fn header_at(&self, revision: i64, term: u64) -> ResponseHeader {
+        let status = self.shared.handle.status();
+        ResponseHeader {
+            cluster_id: status.cluster_id.load(Relaxed),
+            member_id: status.member_id.load(Relaxed),
+            revision,
+            raft_term: term,
+        }
+    }
+
+    /// Returns a header with the current term and revision.
+    pub(super) fn current_header(&self) -> ResponseHeader {
+        self.header(self.shared.handle.view().current_revision())
+    }
+
+    /// Returns the header of an operation within a transaction, which has only a revision.
+    pub(crate) fn inner_header(revision: i64) -> ResponseHeader {
+        ResponseHeader { revision, ..ResponseHeader::default() }
+    }
+
+    /// Refuses requests until the member has reached the state of a leader after its start. Other members may do better.
+    pub(crate) fn check_ready(&self) -> Result<(), Refusal> {
+        if self.shared.handle.status().ready.load(Relaxed) {
+            Ok(())
+        } else {
+            Err(Refusal::NOT_READY)
+        }
+    }
+
+    /// Waits until this member has applied everything that the cluster had committed at the call.
+    pub(crate) async fn linearize(&self) -> Result<(), Refusal> {
+        self.check_ready()?;
+        let Err(error) = self.shared.handle.linearize().await else { return Ok(()) };
+        let requests = &self.shared.metrics.requests;
+        let timed_out = error == RequestError::Timeout;
+        let counter = if timed_out { &requests.reads_slow } else { &requests.reads_failed };
+        counter.inc();
+        Err(error.into())
+    }
+
+    /// Linearizes a client's read in its turn. A member that leads alone asks nothing, so the read needs no turn.
+    pub(crate) async fn linearize_in_turn(&self, caller: &Caller) -> Result<(), Refusal> {
+        let handle = self.handle();
+        let _turn = match handle.status().raft.leads_alone.load(Relaxed) {
+            true => None,
+            false => Some(handle.read_turn(caller.account.client()).await?),
+        };
+        self.linearize().await
+    }
+
+    /// Proposes a command and waits until this member has applied it.
+    pub(crate) fn propose(
+        &self,
+        caller: &Caller,
+        command: Command,
+    ) -> impl Future<Output = Result<Committed, Refusal>> {
+        self.propose_reserved(caller, command, None)
+    }
+
+    /// Proposes as [`Context::propose`], and keeps the reservation of the command's quotas while it is in flight.
+    pub(super) async fn propose_reserved(
+        &self,
+        caller: &Caller,
+        command: Command,
+        reservation: Option<Reservation>,
+    ) -> Result<Committed, Refusal> {
+        self.check_ready()?;
+        // Apply decides. This check keeps the requests of strangers out of the WAL.
+        let author = self.authorize_lasting(caller, |_| Ok(())).await?;
+        let member_id = self.shared.handle.status().member_id.load(Relaxed);
+        let started = Instant::now();
+        let bytes = command.encode(self.shared.limits.request_bytes_max, member_id)?;
+        let bytes = with_author(bytes, author);
+        let timer = self.shared.timers.of(&command);
+        let client = caller.account.client();
+        let apply_cost = cost::of_apply(&command, self.handle().view());
+        let counted_bytes = bytes.len().max(PROPOSAL_BYTES_MIN);
+        let cost = counted_bytes + apply_cost;
+        let is_reserved = command.maintains_cluster();
+        // Frees the memory of the request, which may be large, before the wait.
+        drop(command);
+
+        let _turn = caller.account.turn(counted_bytes).await;
+        let lane = if is_reserved {
+            Lane::Reserved
+        } else {
+            Lane::for_load(caller.account.proposal_bytes() + apply_cost)
+        };
+        let claim = Claim { client, lane, cost };
+        let handle = self.handle();
+        let ended = reservation.map(|reservation| keep_reserved(handle.clone(), reservation));
+        let proposed = handle.propose_in_turn(claim, bytes, ended).await;
+        timer.observe(started, proposed.is_ok());
+        proposed.map_err(Refusal::from)
+    }
+
+    /// Counts a request that reads so many ranges.
+    pub(super) fn count_reads(&self, ranges: u64) {
+        let reads = &self.shared.metrics.reads;
+        reads.ranges.fetch_add(ranges, Relaxed);
+        reads.txns.fetch_add(u64::from(ranges > 1), Relaxed);
+    }
+
+    /// Pins `revision`, or the current one for 0 and below.
+    pub(crate) fn pin(&self, revision: i64) -> Result<Pin, Status> {
+        self.shared.handle.view().pin(revision).map_err(|error| self.refuse_read(error))
+    }
+
+    /// Pins a revision as [`Context::pin`] does, for a read that is as slow as its client.
+    pub(crate) fn pin_for_stream(&self, revision: i64) -> Result<Pin, Status> {
+        self.shared.handle.view().pin_for_stream(revision).map_err(|error| self.refuse_read(error))
+    }
+
+    /// Does one step of a read. A step that may wait for the disk runs on another thread, because this thread
+    /// serves other clients too.
+    pub(super) async fn step<R: Send + 'static, T: Send + 'static>(
+        &self,
+        mut read: R,
+        may_wait: bool,
+        step: impl FnOnce(&mut R, &dyn mvcc::Rows) -> T + Send + 'static,
+    ) -> Result<(R, T), Status> {
+        let rows = self.shared.handle.rows();
+        if !may_wait || !self.shared.has_threads {
+            let result = step(&mut read, rows.as_ref());
+            return Ok((read, result));
+        }
+        // The caller counts the new rows before the next step may begin.
+        let (rows, memory) = (Arc::clone(rows), CallMemory::current());
+        let _permit = self.shared.reading.acquire(memory.account().client(), 1).await;
+        let waiting = tokio::task::spawn_blocking(move || {
+            let result = step(&mut read, rows.as_ref());
+            // The call may have been cancelled, but its rows count until they are dropped.
+            (read, result, memory)
+        });
+        let (read, result, _) = waiting.await.map_err(|_| Refusal::STOPPED)?;
+        Ok((read, result))
+    }
+
+    /// Does a step on this thread if its rows are in memory, and otherwise repeats it on another thread. The hand-off
+    /// costs more CPU time than the whole rest of a get.
+    ///
+    /// `step` must change nothing if it fails to read rows.
+    pub(super) async fn repeatable_step<R: Send + 'static, T: Send + 'static>(
+        &self,
+        mut read: R,
+        mut step: impl FnMut(&mut R, &dyn mvcc::Rows) -> T + Send + 'static,
+    ) -> Result<(R, T), Status> {
+        // Otherwise all waiting calls would read their rows before the thread could close their connection.
+        if CallMemory::current().account().is_evicted() {
+            return Err(Refusal::TOO_MANY_REQUESTS.into());
+        }
+        let cached = CachedRows::new(self.shared.handle.rows().as_ref());
+        let result = step(&mut read, &cached);
+        if cached.has_missed() {
+            // Without the box, each call would carry the memory of the rare case.
+            return Box::pin(self.step(read, true, step)).await;
+        }
+        Ok((read, result))
+    }
+
+    /// Evaluates a compare of a read-only transaction. Other requests get their turn between its steps.
+    pub(crate) async fn compare(
+        &self,
+        compare: Compare,
+        at: Revision,
+        pin: Arc<Pin>,
+    ) -> Result<bool, Status> {
+        let view = self.shared.handle.view();
+        let mut read = view.compare(compare, at, Arc::clone(&pin));
+        loop {
+            pin.renew();
+            let step = |read: &mut CompareRead, rows: &dyn mvcc::Rows| read.step(rows);
+            let result;
+            let may_wait = read.reads_rows() && !view.holds_all_rows();
+            (read, result) = self.step(read, may_wait, step).await?;
+            match result.map_err(|error| self.refuse_read(error))? {
+                Some(holds) => return Ok(holds),
+                None => tokio::task::yield_now().await,
+            }
+        }
+    }
+
+    /// Returns the status for a failed read. Reports stored rows that cannot be read.
+    pub(crate) fn refuse_read(&self, error: ReadError) -> Status {
+        let refusal = Refusal::of_read(error).unwrap_or_else(|error| {
+            self.shared.handle.fail(&error);
+            Refusal::STOPPED
+        });
+        refusal.into()
+    }
+}
+
+#[cfg(test)]
+pub(crate) mod tests {
+    use bytes::Bytes;
+
+    use super::*;
+    use crate::logic::mvcc::Put;
+    use crate::member::api::methods::METHODS;
+    use crate::member::runtime::handle::tests::handle;
+
+    pub(crate) fn context() -> Context {
+        let limits = LimitConfig { txn_ops_max: 128, request_bytes_max: 1 << 20 };
+        Context::new(
+            handle(None),
+            Arc::new(Metrics::new(METHODS, false)),
+            limits,
+            AuthConfig::default(),
+        )
+    }
+
+    /// Puts a key without the log.
+    pub(crate) fn put(context: &Context, key: &str, value: &str) {
+        let (key, value) = (Bytes::from(key.to_owned()), Some(Bytes::from(value.to_owned())));
+        let put = Put { key, value, lease: Some(0), prev_kv: false };
+        let handle = context.handle();
+        handle.view().write().put(&put, handle.rows().as_ref()).unwrap().unwrap();
+    }
+}

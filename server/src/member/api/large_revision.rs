@@ -1,0 +1,77 @@
+//! Sends a [`LargeRevision`] to the client of a watch stream, one piece in each turn.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures_util::StreamExt as _;
+use futures_util::stream::{self, BoxStream};
+use tonic::Status;
+
+use super::caller::Caller;
+use super::context::Context;
+use super::errors::{Refusal, reply_too_large};
+use crate::logic::mvcc::Rows;
+use crate::logic::mvcc::read::ReadError;
+use crate::logic::watch::{LargeRevision, MESSAGE_BYTES_MAX, PIECE_BYTES, Piece, StreamId};
+use crate::member::net::{CallMemory, wait_for_read_turn};
+
+/// The pieces of a large revision, which are on the account of the client until they are sent.
+pub(super) type Pieces = BoxStream<'static, Result<Bytes, Status>>;
+
+struct Sending {
+    context: Context,
+    caller: Caller,
+    stream: StreamId,
+}
+
+/// Begins to send a revision that a pull has just handed out.
+pub(super) fn begin(
+    context: &Context,
+    caller: &Caller,
+    stream: StreamId,
+    large: Box<LargeRevision>,
+) -> Pieces {
+    let sending = Sending { context: context.clone(), caller: caller.clone(), stream };
+    let pieces = stream::try_unfold((sending, large), async |(sending, large)| {
+        let next = sending.next_piece(large).await?;
+        Ok(next.map(|(piece, large)| (piece, (sending, large))))
+    });
+    pieces.boxed()
+}
+
+impl Sending {
+    async fn next_piece(
+        &self,
+        mut large: Box<LargeRevision>,
+    ) -> Result<Option<(Bytes, Box<LargeRevision>)>, Status> {
+        let Self { context, caller, stream } = self;
+        if large.is_sending() {
+            wait_for_read_turn(PIECE_BYTES).await;
+        }
+        loop {
+            let view = Arc::clone(context.handle().view());
+            let may_wait = !view.holds_all_rows();
+            let step =
+                move |large: &mut Box<LargeRevision>, rows: &dyn Rows| large.step(&view, rows);
+            let piece;
+            (large, piece) = context.step(large, may_wait, step).await?;
+            match piece {
+                Ok(Piece::Bytes(piece)) if !piece.is_empty() => {
+                    return Ok(Some((CallMemory::current().hold_piece(piece, false), large)));
+                }
+                Ok(Piece::Bytes(_) | Piece::Counting) => tokio::task::yield_now().await,
+                Ok(Piece::TooLarge(bytes)) => {
+                    return Err(reply_too_large(bytes, MESSAGE_BYTES_MAX));
+                }
+                Ok(Piece::End) => {
+                    context.handle().watches().hub().finish_large(*stream, &large);
+                    context.load().count_events(caller, std::slice::from_ref(&large.delivery));
+                    return Ok(None);
+                }
+                // A message may be incomplete, so the whole stream must end. Its client resumes each watcher.
+                Err(ReadError::Compacted) => return Err(Refusal::SLOW_WATCH.into()),
+                Err(error) => return Err(context.refuse_read(error)),
+            }
+        }
+    }
+}

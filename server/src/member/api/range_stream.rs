@@ -1,0 +1,209 @@
+//! `RangeStream`: a range in several messages, which the server sends while it still reads.
+//!
+//! The client concatenates the messages. Each has keys; only the last one has the header, `count` and `more`.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::task::{self, Poll};
+
+use bytes::Bytes;
+use quorate_proto::etcdserverpb::{
+    RangeRequest, RangeResponse, RangeStreamResponse, ResponseHeader,
+};
+use tokio::sync::mpsc;
+use tokio_stream::Stream;
+use tonic::Status;
+
+use super::caller::Caller;
+use super::context::Context;
+use super::kv::header_revision;
+use super::request;
+use crate::logic::mvcc::read::{Pin, RangeRead, RangeSummary};
+use crate::logic::mvcc::{Revision, Rows};
+use crate::member::net::{CallMemory, wait_for_read_turn};
+
+/// A message is sent when it has this many bytes of rows.
+const CHUNK_BYTES: usize = 512 * 1024;
+/// Messages that are read ahead of the client.
+const MESSAGES_AHEAD: usize = 1;
+
+type Message = Result<RangeStreamResponse, Status>;
+
+/// The messages of one range. The range is read whenever the stream is polled, so a client that cancels its call also
+/// ends the read.
+pub(crate) struct RangeStream {
+    /// `None` once everything was read.
+    read: Option<std::pin::Pin<Box<dyn Future<Output = ()> + Send>>>,
+    messages: mpsc::Receiver<Message>,
+}
+
+impl Stream for RangeStream {
+    type Item = Message;
+
+    fn poll_next(
+        mut self: std::pin::Pin<&mut Self>,
+        context: &mut task::Context<'_>,
+    ) -> Poll<Option<Message>> {
+        if self.read.as_mut().is_some_and(|read| read.as_mut().poll(context).is_ready()) {
+            self.read = None;
+        }
+        self.messages.poll_recv(context)
+    }
+}
+
+/// Starts to read a range, as fast as the client receives it. The caller has validated and linearized the request.
+///
+/// # Errors
+/// The revision cannot be read.
+pub(super) fn start(
+    context: Context,
+    caller: &Caller,
+    request: RangeRequest,
+) -> Result<RangeStream, Status> {
+    let pin = Arc::new(context.pin_for_stream(request.revision)?);
+    pin.name_client(format!("RangeStream for {}", caller.account));
+    let header = context.header(header_revision(&context, request.revision, &pin));
+    let at = Revision::end_of(pin.revision());
+    let read = context.handle().view().range(request::query(&request), at, pin.clone());
+    context.count_reads(1);
+    let (sender, messages) = mpsc::channel(MESSAGES_AHEAD);
+    let read = async move {
+        if let Err(status) = send(&context, header, (read, pin), &sender).await {
+            // The receiver lives as long as this future.
+            let _ = sender.send(Err(status)).await;
+        }
+    };
+    Ok(RangeStream { read: Some(Box::pin(read)), messages })
+}
+
+async fn send(
+    context: &Context,
+    header: ResponseHeader,
+    (mut read, pin): (RangeRead, Arc<Pin>),
+    messages: &mpsc::Sender<Message>,
+) -> Result<(), Status> {
+    let mut unsent = Unsent::default();
+    // A turn needs timers, which the simulator lacks.
+    let mut needs_turn = context.has_threads();
+    loop {
+        if std::mem::take(&mut needs_turn) {
+            wait_for_read_turn(CHUNK_BYTES).await;
+        }
+        // The client may read as slowly as it likes, until the revision is compacted.
+        pin.renew();
+        let step = |read: &mut RangeRead, rows: &dyn Rows| {
+            let mut kvs = Vec::new();
+            read.step(rows, &mut kvs).map(|summary| (kvs, summary))
+        };
+        let result;
+        (read, result) = context.repeatable_step(read, step).await?;
+        let (kvs, summary) = result.map_err(|error| context.refuse_read(error))?;
+        CallMemory::current().add_rows(&kvs);
+        unsent.add(kvs);
+        while unsent.bytes >= CHUNK_BYTES || summary.is_some() {
+            let kvs = unsent.take_chunk();
+            let is_last = summary.is_some() && unsent.kvs.is_empty();
+            let response = match summary.filter(|_| is_last) {
+                Some(RangeSummary { count, more }) => {
+                    RangeResponse { header: Some(header), kvs, more, count }
+                }
+                None => RangeResponse { kvs, ..RangeResponse::default() },
+            };
+            let message = RangeStreamResponse { range_response: Some(response) };
+            if messages.send(Ok(message)).await.is_err() || is_last {
+                return Ok(());
+            }
+            // The turn ends with this message, so the next turn must not begin before the stream has passed it on.
+            drop(messages.reserve().await);
+            needs_turn = context.has_threads();
+        }
+        tokio::task::yield_now().await;
+    }
+}
+
+/// Rows that were read and not sent.
+#[derive(Default)]
+struct Unsent {
+    kvs: VecDeque<Bytes>,
+    bytes: usize,
+}
+
+impl Unsent {
+    fn add(&mut self, kvs: Vec<Bytes>) {
+        self.bytes += kvs.iter().map(Bytes::len).sum::<usize>();
+        self.kvs.extend(kvs);
+    }
+
+    /// Takes the rows of one message.
+    fn take_chunk(&mut self) -> Vec<Bytes> {
+        let (mut kvs, mut bytes) = (Vec::new(), 0);
+        while bytes < CHUNK_BYTES
+            && let Some(kv) = self.kvs.pop_front()
+        {
+            bytes += kv.len();
+            kvs.push(kv);
+        }
+        self.bytes -= bytes;
+        kvs
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio_stream::StreamExt as _;
+
+    use super::*;
+    use crate::logic::mvcc::read::PIN_MS_MAX;
+    use crate::member::api::context::tests::{context, put};
+
+    /// Reads a stream of 2 MB in 20 keys. Before each message the pin expires, and then `between` runs.
+    async fn read_slowly(mut between: impl FnMut(&Context, usize)) -> Result<usize, Status> {
+        let context = context();
+        for key in 0..20 {
+            put(&context, &format!("k{key:04}"), &"v".repeat(100_000));
+        }
+        let request =
+            RangeRequest { key: "k".into(), range_end: "l".into(), ..RangeRequest::default() };
+        let mut stream = start(context.clone(), &Caller::default(), request).unwrap();
+        let (mut count, mut messages) = (0, 0);
+        loop {
+            context.handle().view().advance_clock(PIN_MS_MAX + 1);
+            between(&context, messages);
+            let Some(message) = stream.next().await else { return Ok(count) };
+            count += message?.range_response.map_or(0, |part| part.kvs.len());
+            messages += 1;
+        }
+    }
+
+    #[tokio::test]
+    async fn slow_stream_lasts_until_its_revision_is_compacted() {
+        assert_eq!(read_slowly(|_, _| {}).await.unwrap(), 20);
+        let compacted = read_slowly(|context, messages| {
+            if messages == 1 {
+                put(context, "z", "v");
+                let view = context.handle().view();
+                let current = view.current_revision();
+                view.write().compact(current).unwrap();
+            }
+        });
+        assert_eq!(compacted.await.unwrap_err().code(), tonic::Code::OutOfRange);
+    }
+
+    #[test]
+    fn chunks_keep_order_and_size() {
+        for (count, len) in [(0, 1), (1, 1), (1000, 1000), (5, 700_000), (3, CHUNK_BYTES)] {
+            let row = |n: usize| Bytes::from(vec![u8::try_from(n % 251).unwrap(); len]);
+            let rows: Vec<Bytes> = (0..count).map(row).collect();
+            let mut unsent = Unsent::default();
+            unsent.add(rows.clone());
+            let mut sent = Vec::new();
+            while !unsent.kvs.is_empty() {
+                let kvs = unsent.take_chunk();
+                let bytes: usize = kvs.iter().map(Bytes::len).sum();
+                assert!(bytes < CHUNK_BYTES + len, "{bytes}");
+                sent.extend(kvs);
+            }
+            assert_eq!((sent, unsent.bytes), (rows, 0));
+        }
+    }
+}

@@ -1,0 +1,476 @@
+//! The record of a call, and the body of its reply, which counts messages and bytes and ends streams at their deadline.
+
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use http::{HeaderMap, HeaderValue, Response};
+use http_body::{Body, Frame, SizeHint};
+use http_body_util::Full;
+use tonic::{Code, Status};
+use tracing::Span;
+
+use crate::logic::watch::PREFIX_LEN;
+use crate::member::api::CallDetails;
+use crate::member::api::context::Context as ApiContext;
+use crate::member::api::errors::{Refusal, reply_beyond_budget};
+use crate::member::api::methods::METHODS;
+use crate::member::load::{Counts, Measure};
+use crate::member::net::{Account, CallMemory};
+use crate::telemetry::{MethodKind, MethodMetrics, Metrics, code_name};
+
+/// A longer error text is cut off. Such a text quotes the request, and no account counts it while it waits in h2.
+const ERROR_BYTES_MAX: usize = 4 << 10;
+
+/// Finds the messages in a body, whose bytes may arrive in pieces of any size.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Framing {
+    prefix: [u8; PREFIX_LEN],
+    prefix_len: usize,
+    /// Bytes of the current message that have not arrived.
+    pub(super) missing_bytes: usize,
+}
+
+/// The messages that began in a piece, and the bytes of messages in it.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(super) struct Counted {
+    pub(super) messages: u64,
+    pub(super) bytes: u64,
+}
+
+impl Framing {
+    /// Takes the next piece of the body.
+    ///
+    /// # Errors
+    /// A message is longer than `len_max`. Clients show the text of this error.
+    pub(super) fn take(&mut self, mut data: &[u8], len_max: usize) -> Result<Counted, Status> {
+        let mut counted = Counted::default();
+        while !data.is_empty() {
+            let len = self.missing_bytes.min(data.len());
+            self.missing_bytes -= len;
+            counted.bytes += len as u64;
+            data = &data[len..];
+
+            let len = (PREFIX_LEN - self.prefix_len).min(data.len());
+            self.prefix[self.prefix_len..self.prefix_len + len].copy_from_slice(&data[..len]);
+            self.prefix_len += len;
+            data = &data[len..];
+            if self.prefix_len == PREFIX_LEN {
+                let [_, len @ ..] = self.prefix;
+                let len = u32::from_be_bytes(len) as usize;
+                if len > len_max {
+                    return Err(too_long(len, len_max));
+                }
+                self.missing_bytes = len;
+                self.prefix_len = 0;
+                counted.messages += 1;
+            }
+        }
+        Ok(counted)
+    }
+
+    pub(super) fn is_between_messages(&self) -> bool {
+        self.missing_bytes == 0 && self.prefix_len == 0
+    }
+
+    /// Returns the bytes of an incomplete message that have arrived, with its prefix.
+    pub(super) fn arrived_bytes(&self) -> usize {
+        let [_, len @ ..] = self.prefix;
+        match self.missing_bytes {
+            0 => self.prefix_len,
+            missing_bytes => PREFIX_LEN + u32::from_be_bytes(len) as usize - missing_bytes,
+        }
+    }
+}
+
+pub(super) fn too_long(len: usize, len_max: usize) -> Status {
+    let text = format!("grpc: received message larger than max ({len} vs. {len_max})");
+    Status::resource_exhausted(text)
+}
+
+pub(super) fn cut_short() -> Status {
+    Status::unknown("the request ended within a message")
+}
+
+/// Records one call in the metrics and in the load: at its start, and when it ends or is dropped.
+///
+/// As in etcd, a unary call counts as one message received and one sent, even if it fails. The messages of a
+/// stream are counted when they pass.
+pub(super) struct CallRecord {
+    pub(super) metrics: Arc<Metrics>,
+    pub(super) method: usize,
+    started: Instant,
+    slow: Duration,
+    has_ended: bool,
+    sent: Framing,
+    /// The span of the call in its trace, which ends with this record.
+    pub(super) span: Span,
+    pub(super) account: Account,
+    pub(super) memory: CallMemory,
+    pub(super) details: CallDetails,
+    /// The member whose load includes the call.
+    pub(super) context: Option<ApiContext>,
+    /// Shared by all open calls whose reply needs nothing more from the client.
+    _open: Option<Arc<()>>,
+}
+
+impl CallRecord {
+    pub(super) fn start(
+        metrics: &Arc<Metrics>,
+        method: usize,
+        slow: Duration,
+        open_calls: &Arc<()>,
+        (account, memory): (Account, CallMemory),
+    ) -> Self {
+        let counters = metrics.grpc.method(method);
+        counters.started.inc();
+        if is_unary(method) {
+            counters.received.inc();
+            memory.mark_unary();
+        }
+        let has_end = is_unary(method) || METHODS[method].1 == "RangeStream";
+        Self {
+            metrics: Arc::clone(metrics),
+            method,
+            started: Instant::now(),
+            slow,
+            has_ended: false,
+            sent: Framing::default(),
+            span: Span::none(),
+            details: CallDetails::default(),
+            context: None,
+            memory,
+            account,
+            _open: has_end.then(|| Arc::clone(open_calls)),
+        }
+    }
+
+    fn counters(&self) -> &MethodMetrics {
+        self.metrics.grpc.method(self.method)
+    }
+
+    /// Clients lose a status within a message, and would take the refusal of a write's reply for that of the write.
+    fn may_refuse_reply(&self) -> bool {
+        let may_have_written = matches!(METHODS[self.method].1, "Put" | "Txn" | "DeleteRange");
+        is_unary(self.method) && self.sent.is_between_messages() && !may_have_written
+    }
+
+    fn sent(&mut self, data: &[u8]) {
+        let Ok(counted) = self.sent.take(data, usize::MAX) else { return };
+        self.metrics.grpc.sent_bytes.inc_by(counted.bytes);
+        if !is_unary(self.method) {
+            self.counters().sent.inc_by(counted.messages);
+        }
+        // The other methods count their rows and events themselves.
+        if matches!(METHODS[self.method].1, "RangeStream" | "Snapshot") {
+            self.count_load(Instant::now(), Counts::of(Measure::ReadBytes, counted.bytes));
+        }
+    }
+
+    fn count_load(&self, at: Instant, counts: Counts) {
+        if let Some(context) = self.context.as_ref().filter(|_| !counts.is_zero()) {
+            self.details.count_load(context, &self.account, at, counts);
+        }
+    }
+
+    /// Returns the load of a call that has ended, without its bytes.
+    fn outcome(&self, code: Code, elapsed: Duration) -> Counts {
+        let kind = METHODS[self.method].2;
+        let is_unary = kind == MethodKind::Unary;
+        // A client ends a stream by cancelling it. It cancels a unary call because it has waited too long.
+        let is_error = code != Code::Ok && (is_unary || code != Code::Cancelled);
+        // A stream of requests counts each of them itself.
+        Counts::of(Measure::Requests, (kind != MethodKind::BidiStream).into())
+            .with(Measure::Errors, is_error.into())
+            .with(Measure::SlowRequests, (is_unary && elapsed > self.slow).into())
+    }
+
+    fn end(&mut self, code: Code) {
+        if std::mem::replace(&mut self.has_ended, true) {
+            return;
+        }
+        self.span.record("rpc.grpc.status_code", code as u64);
+        let elapsed = self.started.elapsed();
+        self.count_load(self.started + elapsed, self.outcome(code, elapsed));
+        let counters = self.counters();
+        counters.ended(code as usize, elapsed.as_secs_f64());
+        if !is_unary(self.method) {
+            return;
+        }
+        counters.sent.inc();
+        if elapsed > self.slow {
+            let (service, method, _) = METHODS[self.method];
+            let code = code_name(code as usize);
+            let elapsed_us = u64::try_from(elapsed.as_micros()).unwrap_or(u64::MAX);
+            let ((user, subject), address) =
+                (self.details.user_and_subject(), self.account.to_string());
+            tracing::warn!(
+                service,
+                method,
+                elapsed_us,
+                code,
+                subject,
+                address,
+                user,
+                "slow request"
+            );
+        }
+    }
+}
+
+impl Drop for CallRecord {
+    fn drop(&mut self) {
+        self.end(Code::Cancelled);
+    }
+}
+
+fn is_unary(method: usize) -> bool {
+    METHODS[method].2 == MethodKind::Unary
+}
+
+/// The body of a reply: a status page, JSON, or the messages and trailers of a recorded call.
+pub struct ReplyBody {
+    inner: tonic::body::Body,
+    call: Option<CallRecord>,
+    /// The whole body, if no account counts it yet.
+    uncounted: Option<Bytes>,
+}
+
+impl ReplyBody {
+    pub fn page(text: String) -> Self {
+        Self::whole(text.into())
+    }
+
+    pub(super) fn whole(text: Bytes) -> Self {
+        let inner = tonic::body::Body::new(Full::new(text.clone()));
+        Self { inner, call: None, uncounted: Some(text) }
+    }
+
+    /// Puts a page on `account` until it is sent. Other bodies count their pieces themselves.
+    pub(crate) fn counted(self, account: &Account) -> Self {
+        let Some(text) = self.uncounted.clone() else { return self };
+        let text = account.hold_piece(text, true, false);
+        Self::unrecorded(tonic::body::Body::new(Full::new(text)))
+    }
+
+    pub(super) fn unrecorded(inner: tonic::body::Body) -> Self {
+        Self { inner, call: None, uncounted: None }
+    }
+
+    /// Wraps the reply to a call. Without messages the status is in the headers already.
+    pub(super) fn of_call(
+        mut reply: Response<tonic::body::Body>,
+        mut call: CallRecord,
+    ) -> Response<Self> {
+        if let Some(code) = code_in(reply.headers()) {
+            call.end(code);
+            shorten_error(reply.headers_mut());
+        }
+        reply.map(|inner| Self { inner, call: Some(call), uncounted: None })
+    }
+
+    /// Wraps the refusal of a request that is not recorded, because it is not a call.
+    pub(super) fn refusal(status: Status) -> Response<Self> {
+        let mut reply = status.into_http();
+        shorten_error(reply.headers_mut());
+        reply.map(Self::unrecorded)
+    }
+}
+
+fn code_in(headers: &HeaderMap) -> Option<Code> {
+    headers.get(Status::GRPC_STATUS).map(|value| Code::from_bytes(value.as_bytes()))
+}
+
+fn shorten_error(headers: &mut HeaderMap) {
+    let Some(text) = headers.get_mut(Status::GRPC_MESSAGE) else { return };
+    if text.len() > ERROR_BYTES_MAX {
+        let mut start = &text.as_bytes()[..ERROR_BYTES_MAX];
+        // The cut must not divide the escapes of a character.
+        while let Some(at) = start.iter().rev().take(3).position(|byte| *byte == b'%') {
+            start = &start[..start.len() - at - 1];
+        }
+        *text = HeaderValue::from_bytes(start).expect("the start of a value is a value");
+    }
+}
+
+impl Body for ReplyBody {
+    type Data = Bytes;
+    type Error = Status;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        let Self { inner, call, .. } = &mut *self;
+        let mut poll = || Pin::new(&mut *inner).poll_frame(cx);
+        let Some(call) = call else { return poll() };
+        let mut frame = ready!(call.memory.sync_scope(poll));
+        if call.may_refuse_reply()
+            && let Some(Ok(piece)) = &frame
+            && let Some(bytes) = piece.data_ref().map(Bytes::len)
+            && !call.account.has_room(bytes)
+        {
+            // The budget would close the connection, and the client would try again.
+            *inner = tonic::body::Body::empty();
+            frame = Some(Ok(trailers(&reply_beyond_budget(bytes))));
+        }
+        match &mut frame {
+            Some(Ok(frame)) => {
+                if let Some(data) = frame.data_ref() {
+                    call.sent(data);
+                }
+                if let Some(trailers) = frame.trailers_mut()
+                    && let Some(code) = code_in(trailers)
+                {
+                    call.end(code);
+                    shorten_error(trailers);
+                }
+            }
+            Some(Err(status)) => call.end(status.code()),
+            None => call.end(Code::Ok),
+        }
+        // The pieces of a watch stream are on the account already.
+        let is_held = METHODS[call.method].1 == "Watch";
+        let hold = |data: Bytes| {
+            if is_held {
+                return data;
+            }
+            call.memory.hold_piece(data, is_unary(call.method))
+        };
+        Poll::Ready(frame.map(|frame| frame.map(|frame| frame.map_data(hold))))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.inner.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.inner.size_hint()
+    }
+}
+
+/// Returns the trailers that end a call.
+pub(super) fn trailers(status: &Status) -> Frame<Bytes> {
+    let mut trailers = HeaderMap::new();
+    // Fails only for metadata that no header can hold. The code is set in any case.
+    let _ = status.add_header(&mut trailers);
+    Frame::trailers(trailers)
+}
+
+/// The messages of a stream until `end` is ready.
+struct Until<E> {
+    /// `None` after the end.
+    inner: Option<tonic::body::Body>,
+    end: Pin<Box<E>>,
+    refusal: Refusal,
+}
+
+/// Ends a stream of messages with `refusal` as soon as `end` is ready: at a deadline, or when the leader is lost.
+pub(super) fn until(
+    inner: tonic::body::Body,
+    end: impl Future<Output = ()> + Send + 'static,
+    refusal: Refusal,
+) -> tonic::body::Body {
+    tonic::body::Body::new(Until { inner: Some(inner), end: Box::pin(end), refusal })
+}
+
+impl<E: Future<Output = ()>> Body for Until<E> {
+    type Data = Bytes;
+    type Error = Status;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        let this = &mut *self;
+        let Some(inner) = &mut this.inner else { return Poll::Ready(None) };
+        if this.end.as_mut().poll(cx).is_ready() {
+            this.inner = None;
+            return Poll::Ready(Some(Ok(trailers(&this.refusal.into()))));
+        }
+        Pin::new(inner).poll_frame(cx)
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.inner.as_ref().is_none_or(Body::is_end_stream)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn messages_are_counted_in_pieces_of_any_size() {
+        let mut body = Vec::new();
+        for len in [3_u32, 0, 300, 1] {
+            body.push(0);
+            body.extend_from_slice(&len.to_be_bytes());
+            body.resize(body.len() + len as usize, b'x');
+        }
+        for piece_len in [1, 2, 4, 5, 7, 300, 1000] {
+            let (mut framing, mut total) = (Framing::default(), Counted::default());
+            for piece in body.chunks(piece_len) {
+                let counted = framing.take(piece, 300).unwrap();
+                total.messages += counted.messages;
+                total.bytes += counted.bytes;
+            }
+            assert_eq!(total, Counted { messages: 4, bytes: 304 }, "pieces of {piece_len}");
+            assert!(framing.is_between_messages());
+        }
+        let error = Framing::default().take(&body, 299).unwrap_err();
+        assert_eq!(error.code(), Code::ResourceExhausted);
+        assert_eq!(error.message(), "grpc: received message larger than max (300 vs. 299)");
+    }
+
+    #[test]
+    fn long_error_is_cut_between_characters() {
+        for start in ["", "a", "ab", "abc"] {
+            let text = start.to_owned() + &"a\u{fc}\u{20ac}".repeat(1000);
+            let reply = ReplyBody::refusal(Status::not_found(&text));
+            let status = Status::from_header_map(reply.headers()).unwrap();
+            assert_eq!(status.code(), Code::NotFound);
+            assert!(text.starts_with(status.message()), "{status}");
+            assert!((1000..ERROR_BYTES_MAX).contains(&status.message().len()));
+        }
+    }
+
+    fn method(name: &str) -> usize {
+        METHODS.iter().position(|method| method.1 == name).unwrap()
+    }
+
+    fn start(metrics: &Arc<Metrics>, name: &str, open_calls: &Arc<()>) -> CallRecord {
+        CallRecord::start(metrics, method(name), Duration::MAX, open_calls, Default::default())
+    }
+
+    #[test]
+    fn unary_calls_count_one_message_each_way() {
+        let metrics = Arc::new(Metrics::new(METHODS, false));
+        let start = |name| start(&metrics, name, &Arc::default());
+        start("Range").end(Code::Ok);
+        start("Range").end(Code::InvalidArgument);
+        drop(start("Range"));
+        let range = metrics.grpc.method(method("Range"));
+        let counts = [&range.started, &range.received, &range.sent].map(|counter| counter.get());
+        assert_eq!(counts, [3, 3, 3]);
+        let codes = [Code::Ok, Code::InvalidArgument, Code::Cancelled];
+        assert_eq!(codes.map(|code| range.handled(code as usize)), [1, 1, 1]);
+        start("RangeStream").end(Code::InvalidArgument);
+        let stream = metrics.grpc.method(method("RangeStream"));
+        assert_eq!((stream.started.get(), stream.sent.get()), (1, 0));
+    }
+
+    #[test]
+    fn only_calls_with_an_end_are_open() {
+        let metrics = Arc::new(Metrics::new(METHODS, false));
+        let open_calls = Arc::new(());
+        for (name, expected) in [("Put", true), ("RangeStream", true), ("Watch", false)] {
+            let call = start(&metrics, name, &open_calls);
+            assert_eq!(Arc::strong_count(&open_calls) > 1, expected, "{name}");
+            drop(call);
+            assert_eq!(Arc::strong_count(&open_calls), 1, "{name}");
+        }
+    }
+}

@@ -1,0 +1,367 @@
+//! From an HTTP request to the method that answers it, and from its reply to the HTTP response.
+
+use std::convert::Infallible;
+use std::sync::atomic::AtomicU32;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, LazyLock};
+use std::time::Duration;
+
+use http::uri::PathAndQuery;
+use http::{HeaderMap, Request, Response};
+use hyper::body::Incoming;
+use quorate_proto::etcdserverpb::auth_server::AuthServer;
+use quorate_proto::etcdserverpb::cluster_server::ClusterServer;
+use quorate_proto::etcdserverpb::kv_server::{Kv, KvServer};
+use quorate_proto::etcdserverpb::lease_server::LeaseServer;
+use quorate_proto::etcdserverpb::maintenance_server::MaintenanceServer;
+use quorate_proto::grpc_health::health_server::HealthServer;
+use quorate_proto::insightpb::insight_server::InsightServer;
+use quorate_proto::v3electionpb::election_server::ElectionServer;
+use quorate_proto::v3lockpb::lock_server::LockServer;
+use tokio::sync::Notify;
+use tokio::sync::futures::OwnedNotified;
+use tokio::time::Instant;
+use tonic::codegen::Service as _;
+use tonic::{Status, body::Body};
+use tower::util::BoxCloneSyncService;
+use tracing::Instrument as _;
+
+use super::body::{CallRecord, ReplyBody, until};
+use super::request_body::{RequestBody, Source};
+use super::{cut_off, gzip, headers, large_reply, watch};
+use crate::config::{AuthConfig, LimitConfig};
+use crate::member::api::auth::AuthService;
+use crate::member::api::caller::{self, requires_leader};
+use crate::member::api::cluster::ClusterService;
+use crate::member::api::context::Context;
+use crate::member::api::errors::Refusal;
+use crate::member::api::health::HealthService;
+use crate::member::api::insight::InsightService;
+use crate::member::api::kv::KvService;
+use crate::member::api::lease::LeaseService;
+use crate::member::api::locks::{ElectionService, LockService};
+use crate::member::api::maintenance::MaintenanceService;
+use crate::member::api::methods::{self, METHODS};
+use crate::member::net::{Account, CALLS_MAX, CountedBody, TlsPorts};
+use crate::member::runtime::handle::{Contact, Handle};
+use crate::telemetry::{MethodKind, Metrics, call_span};
+
+/// Election timeouts without a leader after which streams that require one end.
+const LEADERLESS_TIMEOUTS: u32 = 3;
+
+#[derive(Clone, Copy, Debug)]
+pub struct CallTimes {
+    /// A unary call that takes longer is logged.
+    pub slow: Duration,
+    /// The time between two progress notifications to a watcher.
+    pub progress_interval: Duration,
+}
+
+/// All gRPC services of one member.
+pub struct Api {
+    context: Context,
+    metrics: Arc<Metrics>,
+    message_bytes_max: usize,
+    times: CallTimes,
+    /// Shared by all open calls whose reply needs nothing more from the client.
+    open_calls: Arc<()>,
+    leaderless: Leaderless,
+
+    kv: KvServer<KvService>,
+    lease: LeaseServer<LeaseService>,
+    cluster: ClusterServer<ClusterService>,
+    maintenance: MaintenanceServer<MaintenanceService>,
+    auth: AuthServer<AuthService>,
+    lock: LockServer<LockService>,
+    election: ElectionServer<ElectionService>,
+}
+
+/// The time without a leader, for the streams that require one.
+#[derive(Default)]
+struct Leaderless {
+    /// The election timeouts in a row at whose end there was no leader.
+    timeouts: AtomicU32,
+    /// Wakes those streams to end them.
+    too_long: Arc<Notify>,
+}
+
+impl Api {
+    /// Returns the services of the member behind `handle`. `metrics` must have been created with
+    /// [`METHODS`](crate::member::api::METHODS), and only those methods are served.
+    pub fn new(
+        handle: Handle,
+        metrics: Arc<Metrics>,
+        limits: LimitConfig,
+        times: CallTimes,
+    ) -> Arc<Self> {
+        Self::of(
+            Context::new(handle, metrics, limits, AuthConfig::default()),
+            times,
+            TlsPorts::default(),
+        )
+    }
+
+    pub(crate) fn of(context: Context, times: CallTimes, tls: TlsPorts) -> Arc<Self> {
+        let (metrics, limits) = (context.metrics().clone(), *context.limits());
+        // `RequestBody` limits the length of messages, with the error that etcd's clients know.
+        let unlimited = usize::MAX;
+        let kv = KvServer::new(KvService::new(context.clone()));
+        let lease = LeaseServer::new(LeaseService::new(context.clone()));
+        let cluster = ClusterServer::new(ClusterService::new(context.clone()));
+        let maintenance = MaintenanceServer::new(MaintenanceService::new(context.clone(), tls));
+        let auth = AuthServer::new(AuthService::new(context.clone()));
+        let lock = LockServer::new(LockService::new(context.clone()));
+        let election = ElectionServer::new(ElectionService::new(context.clone()));
+        Arc::new(Self {
+            message_bytes_max: limits.message_bytes_max(),
+            times,
+            open_calls: Arc::default(),
+            leaderless: Leaderless::default(),
+            kv: kv.max_decoding_message_size(unlimited).max_encoding_message_size(unlimited),
+            lease: lease.max_decoding_message_size(unlimited),
+            cluster: cluster.max_decoding_message_size(unlimited),
+            maintenance: maintenance.max_decoding_message_size(unlimited),
+            auth: auth.max_decoding_message_size(unlimited),
+            lock: lock.max_decoding_message_size(unlimited),
+            election: election.max_decoding_message_size(unlimited),
+            context,
+            metrics,
+        })
+    }
+
+    /// Returns whether a call is open whose reply needs nothing more from the client. Endless streams, like
+    /// watches, do not count.
+    pub fn has_open_calls(&self) -> bool {
+        Arc::strong_count(&self.open_calls) > 1
+    }
+
+    pub(super) fn message_bytes_max(&self) -> usize {
+        self.message_bytes_max
+    }
+
+    /// Answers one gRPC call.
+    pub fn call(
+        self: Arc<Self>,
+        request: Request<Incoming>,
+    ) -> impl Future<Output = Response<ReplyBody>> {
+        let account = request.extensions().get::<Account>().cloned().unwrap_or_default();
+        self.call_counted(request.map(|body| CountedBody::without_connection(body, &account)))
+    }
+
+    /// As [`Api::call`], for a request that its connection counts.
+    pub(crate) fn call_counted(
+        self: Arc<Self>,
+        request: Request<CountedBody>,
+    ) -> impl Future<Output = Response<ReplyBody>> {
+        self.call_from(request.map(Source::Network))
+    }
+
+    /// Answers a call from the network or from the JSON gateway.
+    pub(super) async fn call_from(
+        self: Arc<Self>,
+        mut request: Request<Source>,
+    ) -> Response<ReplyBody> {
+        let deadline = match headers::check_call(request.method(), request.headers()) {
+            Ok(deadline) => deadline,
+            Err((http_status, status)) => {
+                let mut reply = ReplyBody::refusal(status);
+                *reply.status_mut() = http_status;
+                return reply;
+            }
+        };
+        // For gRPC a query is part of the name of the method.
+        let path = request.uri().path_and_query().map_or("", PathAndQuery::as_str);
+        let method = match methods::find(path) {
+            Ok(method) if self.metrics.grpc.has_method(method) => method,
+            Ok(_) => {
+                return ReplyBody::refusal(Status::unimplemented(format!("unknown method {path}")));
+            }
+            Err(status) => return ReplyBody::refusal(status),
+        };
+        let account = request.extensions().get::<Account>().cloned().unwrap_or_default();
+        let has_many_calls = account.calls() >= CALLS_MAX;
+        let (slow, open_calls) = (self.times.slow, &self.open_calls);
+        let memory = request.body().call_memory(&account);
+        if let Some(token) = caller::token(request.headers()) {
+            memory.keep(0, token.len());
+        }
+        let mut call =
+            CallRecord::start(&self.metrics, method, slow, open_calls, (account, memory));
+        call.span = call_span(path, request.headers());
+        call.context = Some(self.context.clone());
+        if has_many_calls && METHODS[method].2 == MethodKind::Unary {
+            return ReplyBody::of_call(Status::from(Refusal::TOO_MANY_REQUESTS).into_http(), call);
+        }
+        let ending = cut_off::Ending::of(&request, method, self.context.handle());
+        if let Err(refusal) = self.check_metadata(request.headers(), method, ending, deadline).await
+        {
+            return ReplyBody::of_call(Status::from(refusal).into_http(), call);
+        }
+        let leader_lost = requires_leader(request.headers())
+            .then(|| self.leaderless.too_long.clone().notified_owned());
+        let is_gzip = gzip::take_header(request.headers_mut());
+        let limits = *self.context.limits();
+        let request = request.map(|body| RequestBody::new(body, is_gzip, limits, &call));
+        // Each layer around the large future would copy it.
+        let answer = Box::pin(self.answer(method, request).instrument(call.span.clone()));
+        let answer = call.details.scope(answer);
+        let reply = match headers::until(deadline, call.memory.scope(answer)).await {
+            Ok(reply) if METHODS[method].2 == MethodKind::Unary => reply,
+            Ok(reply) => {
+                let reply = ending.apply(reply, self.context.handle());
+                reply.map(|stream| limited(stream, deadline, leader_lost))
+            }
+            Err(exceeded) => exceeded.into_http(),
+        };
+        ReplyBody::of_call(reply, call)
+    }
+
+    /// Reports clients that delayed a compaction. Ends the streams that require a leader once there was none for three election timeouts, as in etcd. Spawn this on the
+    /// runtime that serves the streams.
+    pub async fn watch_streams(self: Arc<Self>, election_timeout: Duration) -> Infallible {
+        let leader_id = &self.context.handle().status().raft.leader_id;
+        let (mut leaderless, mut users) = (0, self.context.handle().auth());
+        loop {
+            tokio::time::sleep(election_timeout).await;
+            if !Arc::ptr_eq(&std::mem::replace(&mut users, self.context.handle().auth()), &users) {
+                // An idle watcher would otherwise learn of a revocation only at its next event.
+                self.context.handle().watches().hub().wake_all();
+            }
+            for client in self.context.handle().view().take_stalled_clients() {
+                tracing::warn!(
+                    client,
+                    "ended the read of a client that reads too slowly, because it delayed a compaction"
+                );
+            }
+            // After a wrong suspicion, a member is without a leader before any timeout has passed.
+            let is_electing = self.context.handle().standing().contact == Contact::Doubtful;
+            let is_leaderless = leader_id.load(Relaxed) == 0 && !is_electing;
+            leaderless = if is_leaderless { leaderless + 1 } else { 0 };
+            self.leaderless.timeouts.store(leaderless, Relaxed);
+            if leaderless >= LEADERLESS_TIMEOUTS {
+                self.leaderless.too_long.notify_waiters();
+            }
+        }
+    }
+
+    async fn check_metadata(
+        &self,
+        headers: &HeaderMap,
+        method: usize,
+        ending: cut_off::Ending,
+        deadline: Option<Instant>,
+    ) -> Result<(), Refusal> {
+        let version = headers::client_version(headers)?;
+        let kind = if METHODS[method].2 == MethodKind::Unary { "unary" } else { "stream" };
+        self.metrics.requests.clients.with_label_values(&[kind, version]).inc();
+        // "No leader" makes a client give up its leases. So a reopened stream is spared as long as its predecessor would be.
+        let is_spared = ending == cut_off::Ending::Renewals
+            && self.leaderless.timeouts.load(Relaxed) < LEADERLESS_TIMEOUTS;
+        if !requires_leader(headers) || is_spared {
+            return Ok(());
+        }
+        // The watchers of a crashed leader arrive during the election. "No leader" would make Kubernetes list again.
+        // Another member may have a leader, so the client keeps half of its time.
+        let halfway = deadline.map(|end| end - end.saturating_duration_since(Instant::now()) / 2);
+        match headers::until(halfway, self.context.handle().has_leader()).await {
+            Ok(true) => Ok(()),
+            Ok(false) | Err(_) => Err(Refusal::NO_LEADER),
+        }
+    }
+
+    async fn answer_kv(
+        &self,
+        method: &str,
+        request: Request<RequestBody>,
+    ) -> Result<Response<Body>, Infallible> {
+        let context = &self.context;
+        let kv = KvService::new(context.clone());
+        // Without the boxes, each call would carry the memory of the largest of these futures.
+        Ok(match method {
+            "Range" => {
+                Box::pin(large_reply::answer(context, request, |it| Kv::range(&kv, it))).await
+            }
+            "Txn" => Box::pin(large_reply::answer(context, request, |it| Kv::txn(&kv, it))).await,
+            "DeleteRange" => {
+                Box::pin(large_reply::answer(context, request, |it| Kv::delete_range(&kv, it)))
+                    .await
+            }
+            _ => return self.kv.clone().call(request).await,
+        })
+    }
+
+    /// Passes a call to the service of `METHODS[method]`.
+    async fn answer(&self, method: usize, request: Request<RequestBody>) -> Response<Body> {
+        let Ok(reply) = match METHODS[method].0 {
+            "etcdserverpb.KV" => self.answer_kv(METHODS[method].1, request).await,
+            "etcdserverpb.Watch" => {
+                let interval = self.times.progress_interval;
+                Ok(watch::answer(self.context.clone(), request, interval))
+            }
+            "etcdserverpb.Lease" => self.lease.clone().call(request).await,
+            "etcdserverpb.Maintenance" => self.maintenance.clone().call(request).await,
+            "etcdserverpb.Cluster" => self.cluster.clone().call(request).await,
+            "etcdserverpb.Auth" => self.auth.clone().call(request).await,
+            "v3lockpb.Lock" => self.lock.clone().call(request).await,
+            "v3electionpb.Election" => self.election.clone().call(request).await,
+            "quorate.insight.v1.Insight" => {
+                InsightServer::new(InsightService::new(self.context.clone())).call(request).await
+            }
+            "grpc.health.v1.Health" => HealthServer::new(HealthService).call(request).await,
+            "grpc.reflection.v1.ServerReflection" => REFLECTION_V1.clone().call(request).await,
+            "grpc.reflection.v1alpha.ServerReflection" => {
+                REFLECTION_V1ALPHA.clone().call(request).await
+            }
+            service => unreachable!("{service} is in METHODS and not served"),
+        };
+        reply
+    }
+}
+
+/// Ends a stream at its deadline, and when the leader is lost that it requires.
+fn limited(stream: Body, deadline: Option<Instant>, leader_lost: Option<OwnedNotified>) -> Body {
+    let stream = match leader_lost {
+        Some(lost) => until(stream, lost, Refusal::NO_LEADER),
+        None => stream,
+    };
+    match deadline {
+        Some(deadline) => {
+            until(stream, tokio::time::sleep_until(deadline), Refusal::DEADLINE_EXCEEDED)
+        }
+        None => stream,
+    }
+}
+
+const DESCRIBED: &str = "the descriptors are compiled in";
+
+/// All streams share one service, because it holds the decoded descriptors.
+type Reflection = LazyLock<BoxCloneSyncService<Request<RequestBody>, Response<Body>, Infallible>>;
+static REFLECTION_V1: Reflection =
+    LazyLock::new(|| BoxCloneSyncService::new(reflection().build_v1().expect(DESCRIBED)));
+static REFLECTION_V1ALPHA: Reflection =
+    LazyLock::new(|| BoxCloneSyncService::new(reflection().build_v1alpha().expect(DESCRIBED)));
+
+fn reflection() -> tonic_reflection::server::Builder<'static> {
+    tonic_reflection::server::Builder::configure()
+        .register_encoded_file_descriptor_set(quorate_proto::DESCRIPTORS)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::member::runtime::handle::tests::handle;
+
+    #[tokio::test]
+    async fn method_without_metrics_is_not_served() {
+        let metrics = Arc::new(Metrics::new(&crate::member::api::METHODS, false));
+        let limits = LimitConfig { txn_ops_max: 1, request_bytes_max: 1 };
+        let times = CallTimes { slow: Duration::MAX, progress_interval: Duration::MAX };
+        let request = Request::post("/quorate.insight.v1.Insight/Usage")
+            .header("content-type", "application/grpc")
+            .body(Source::Translated(Body::empty()));
+        let api = Api::new(handle(None), metrics, limits, times);
+        let reply = api.call_from(request.unwrap()).await;
+        let status = Status::from_header_map(reply.headers()).unwrap();
+        assert_eq!(status.code(), tonic::Code::Unimplemented);
+    }
+}

@@ -1,0 +1,25 @@
+//! gRPC over HTTP/2: from an HTTP request to a service of [`crate::member::api`], and from its reply to the HTTP response.
+//!
+//! - `dispatch` finds the method and calls its service.
+//! - `headers` reads content type, deadline and etcd's metadata.
+//! - `request_body` limits and counts requests, and `lists` measures them before they are decoded.
+//! - `body` records calls, and counts their replies.
+//! - `large_reply` and `watch` replace tonic's buffers where these would take too much memory.
+//! - `gzip` decompresses requests.
+//! - `gateway` translates JSON requests into calls, and their replies into JSON.
+
+mod body;
+mod cut_off;
+mod dispatch;
+pub(crate) mod gateway;
+mod gzip;
+mod headers;
+mod large_reply;
+mod lists;
+mod request_body;
+mod watch;
+
+pub use body::ReplyBody;
+pub(crate) use cut_off::RefusedStream;
+pub use dispatch::{Api, CallTimes};
+pub(crate) use watch::EndOfWatch;

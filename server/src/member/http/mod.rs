@@ -1,0 +1,27 @@
+//! The HTTP server of the client ports. gRPC and the status pages share a port, as in etcd.
+//!
+//! - `connections` serves connections with hyper, and ends them when the member stops. gRPC clients wait there until
+//!   the member serves.
+//! - `router` passes a request to [`crate::member::grpc`], to its JSON gateway or to a status page.
+//! - `link` applies CORS and the host allow list, and hands a connection over to a WebSocket.
+//! - `keep_alive` keeps an HTTP/1 connection open between its requests.
+//! - `path` cleans and decodes the path of a request.
+//! - [`status_pages`] answers `/health`, `/metrics` and `/version`.
+
+mod connections;
+mod half_close;
+mod keep_alive;
+mod link;
+mod path;
+mod router;
+mod shedding;
+pub mod status_pages;
+
+pub use connections::ConnectionOptions;
+pub(crate) use connections::Serving;
+pub use router::{Router, Services};
+pub(crate) use shedding::Shedding;
+
+// The paths of release 0.1.
+#[doc(hidden)]
+pub use crate::member::net::{ConnectionLimit, ListenError, Listener, TooFewFiles};

@@ -1,0 +1,348 @@
+//! The bytes of a client connection, before hyper reads them.
+//!
+//! **Requests wait while the client does not read**, and while many of its proposals wait for the log. Otherwise a client
+//! that only writes would fill the memory with replies or requests.
+//!
+//! Incoming bytes pass `frames`, and outgoing bytes of HTTP/2 pass `outbox`.
+
+use std::future::poll_fn;
+use std::io::{self, IoSlice};
+use std::pin::{Pin, pin};
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+
+use parking_lot::Mutex;
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio_util::sync::PollSemaphore;
+
+use super::frames::Frames;
+use super::outbox::Outbox;
+
+/// The most bytes that [`Sender::poll_half_close`] reads. During an upload, hyper gets the whole body in such pieces.
+const READ_AHEAD_BYTES: usize = 16 << 10;
+
+/// A connection to a client.
+pub(crate) struct ClientStream<S>(Arc<Mutex<State<S>>>);
+
+/// Sends the bytes that a [`ClientStream`] has collected. Both belong to one task.
+pub(crate) struct Sender<S>(Arc<Mutex<State<S>>>);
+
+struct State<S> {
+    stream: S,
+    frames: Frames,
+    /// The client takes no more bytes.
+    is_write_blocked: bool,
+    /// The number of writes that the client has taken.
+    writes: u64,
+    outbox: Outbox,
+    /// Whether writes wait in the outbox for the [`Sender`].
+    collects: bool,
+    /// Has permits unless the next requests must wait.
+    reading: PollSemaphore,
+}
+
+impl<S: AsyncRead + AsyncWrite + Unpin> ClientStream<S> {
+    pub(crate) fn new(stream: S, reading: PollSemaphore) -> Self {
+        Self(Arc::new(Mutex::new(State {
+            stream,
+            frames: Frames::default(),
+            is_write_blocked: false,
+            writes: 0,
+            outbox: Outbox::default(),
+            collects: false,
+            reading,
+        })))
+    }
+
+    /// Waits until the first bytes show the protocol, and keeps them for the reader. Returns `None` if the client left.
+    pub(crate) async fn is_http2(&mut self) -> Option<bool> {
+        poll_fn(|cx| {
+            let (State { stream, frames, .. }, mut first) = (&mut *self.0.lock(), [0; 64]);
+            while !frames.is_ready() {
+                let mut first = ReadBuf::new(&mut first);
+                let read = ready!(Pin::new(&mut *stream).poll_read(cx, &mut first));
+                if read.is_err() || first.filled().is_empty() {
+                    return Poll::Ready(None);
+                }
+                frames.push(first.filled());
+            }
+            Poll::Ready(Some(frames.is_http2()))
+        })
+        .await
+    }
+
+    /// Begins to collect the writes of HTTP/2. The connection must then run within [`Sender::serve`].
+    pub(crate) fn sender(&self) -> Sender<S> {
+        let mut state = self.0.lock();
+        state.collects = state.frames.is_http2();
+        Sender(Arc::clone(&self.0))
+    }
+}
+
+impl<S: AsyncWrite + Unpin> Sender<S> {
+    /// Runs `connection`, and sends its bytes whenever it has nothing more to write. So no reply waits for a later one.
+    ///
+    /// # Errors
+    /// If a write fails. The connection has ended.
+    pub(crate) async fn serve<T>(self, connection: impl Future<Output = T>) -> io::Result<T> {
+        let mut connection = pin!(connection);
+        poll_fn(|cx| {
+            let end = connection.as_mut().poll(cx);
+            let mut state = self.0.lock();
+            // If the socket is full, it wakes this task later.
+            if state.collects
+                && let Poll::Ready(Err(error)) = state.flush(cx)
+                && end.is_pending()
+            {
+                return Poll::Ready(Err(error));
+            }
+            end.map(Ok)
+        })
+        .await
+    }
+}
+
+impl<S: AsyncRead + AsyncWrite + Unpin> Sender<S> {
+    /// Returns the number of writes so far, once a client of HTTP/1 sends no more and has taken all written bytes.
+    ///
+    /// Poll it after the connection, in the same task. It reads ahead once, and keeps the bytes for hyper.
+    ///
+    /// # Errors
+    /// If the connection is broken.
+    pub(crate) fn poll_half_close(&self, cx: &mut Context<'_>) -> Poll<io::Result<u64>> {
+        let state = &mut *self.0.lock();
+        if state.collects || state.is_write_blocked || state.frames.is_ready() {
+            return Poll::Pending;
+        }
+        let mut ahead = [0; READ_AHEAD_BYTES];
+        let mut ahead = ReadBuf::new(&mut ahead);
+        match ready!(Pin::new(&mut state.stream).poll_read(cx, &mut ahead)) {
+            Ok(()) if !ahead.filled().is_empty() => {
+                state.frames.push(ahead.filled());
+                cx.waker().wake_by_ref();
+                Poll::Pending
+            }
+            // TLS reports that kind if the client closes its side without an alert.
+            Err(error) if error.kind() != io::ErrorKind::UnexpectedEof => Poll::Ready(Err(error)),
+            // TLS may still hold written bytes.
+            _ => Pin::new(&mut state.stream).poll_flush(cx).map_ok(|()| state.writes),
+        }
+    }
+}
+
+impl<S: AsyncWrite + Unpin> State<S> {
+    fn write(&mut self, cx: &mut Context<'_>, data: &[IoSlice<'_>]) -> Poll<io::Result<usize>> {
+        let written = self.outbox.write(&mut self.stream, cx, data);
+        self.writes += u64::from(written.is_ready());
+        let was_blocked = std::mem::replace(&mut self.is_write_blocked, written.is_pending());
+        if was_blocked && written.is_ready() {
+            // hyper reads before it writes, so a read may have been refused.
+            cx.waker().wake_by_ref();
+        }
+        written
+    }
+
+    fn flush(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        if self.outbox.is_due(cx) {
+            ready!(self.write(cx, &[]))?;
+        }
+        Pin::new(&mut self.stream).poll_flush(cx)
+    }
+}
+
+impl<S: AsyncRead + Unpin> AsyncRead for ClientStream<S> {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        let State { stream, frames, is_write_blocked, reading, .. } = &mut *self.0.lock();
+        if *is_write_blocked {
+            // The next successful write wakes the task.
+            return Poll::Pending;
+        }
+        // Proposals need nothing more from the client, so they end.
+        drop(ready!(reading.poll_acquire(cx)));
+        while !frames.is_ready() {
+            let before = buf.filled().len();
+            ready!(Pin::new(&mut *stream).poll_read(cx, buf))?;
+            if buf.filled().len() == before {
+                return Poll::Ready(Ok(()));
+            }
+            frames.push(&buf.filled()[before..]);
+            buf.set_filled(before);
+        }
+        frames.take(buf);
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for ClientStream<S> {
+    fn poll_write(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        data: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        self.poll_write_vectored(cx, &[IoSlice::new(data)])
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let mut state = self.0.lock();
+        // h2 flushes after each frame.
+        if state.collects { Poll::Ready(Ok(())) } else { state.flush(cx) }
+    }
+
+    fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let mut state = self.0.lock();
+        ready!(state.write(cx, &[]))?;
+        Pin::new(&mut state.stream).poll_shutdown(cx)
+    }
+
+    fn poll_write_vectored(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        data: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        let mut state = self.0.lock();
+        // A blocked write must reach the socket again, or reading would never resume.
+        let may_hold = state.collects && !state.is_write_blocked;
+        match may_hold.then(|| state.outbox.hold(data)).flatten() {
+            Some(len) => Poll::Ready(Ok(len)),
+            None => state.write(cx, data),
+        }
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.0.lock().stream.is_write_vectored()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::task::Waker;
+
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream};
+
+    use super::*;
+    use crate::member::net::ClientMemory;
+    use crate::member::net::outbox::PONG_HEAD;
+
+    fn reading() -> PollSemaphore {
+        ClientMemory::new(0).open("").0.account().reading()
+    }
+
+    /// h2 sends each value in Huffman code.
+    #[tokio::test]
+    async fn valid_authority_stays_intact() {
+        let all = "!$&'()*+,;=~_-.@abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789";
+        for authority in ["demo-0.demo.svc:2379", "[::1]:2379", all] {
+            let (client, server) = tokio::io::duplex(1000);
+            let (mut requests, connection) = h2::client::handshake(client).await.unwrap();
+            tokio::spawn(connection);
+            let request = http::Request::get(format!("http://{authority}/")).body(()).unwrap();
+            let _reply = requests.send_request(request, true).unwrap();
+            let mut server = ClientStream::new(server, reading());
+            assert_eq!(server.is_http2().await, Some(true));
+            let mut server = h2::server::handshake(server).await.unwrap();
+            let (request, _) = server.accept().await.unwrap().unwrap();
+            assert_eq!(request.uri().authority().unwrap().as_str(), authority);
+        }
+    }
+
+    #[tokio::test]
+    async fn requests_wait_while_client_does_not_read() {
+        let (mut client, server) = tokio::io::duplex(10);
+        let mut server = ClientStream::new(server, reading());
+        client.write_all(b"GET /").await.unwrap();
+        assert_eq!(server.read_u8().await.unwrap(), b'G');
+        let mut cx = Context::from_waker(Waker::noop());
+        let mut write =
+            |server: &mut ClientStream<_>| Pin::new(server).poll_write(&mut cx, &[0; 10]);
+        assert!(write(&mut server).is_ready() && write(&mut server).is_pending(), "ten bytes fit");
+        let mut cx = Context::from_waker(Waker::noop());
+        assert!(std::pin::pin!(server.read_u8()).poll(&mut cx).is_pending());
+        client.read_exact(&mut [0; 10]).await.unwrap();
+        server.write_all(&[0]).await.unwrap();
+        assert_eq!(server.read_u8().await.unwrap(), b'E');
+    }
+
+    #[tokio::test]
+    async fn read_ahead_does_not_fragment_an_upload() {
+        let (mut client, server) = tokio::io::duplex(10_000);
+        client.write_all(&[b'x'; 10_000]).await.unwrap();
+        let mut server = ClientStream::new(server, reading());
+        let mut cx = Context::from_waker(Waker::noop());
+        assert!(server.sender().poll_half_close(&mut cx).is_pending());
+        assert_eq!(server.read(&mut [0; 10_000]).await.unwrap(), 10_000);
+    }
+
+    /// Returns a stream that collects its writes.
+    async fn http2(
+        socket_bytes: usize,
+    ) -> (DuplexStream, ClientStream<DuplexStream>, Sender<DuplexStream>) {
+        let (mut client, server) = tokio::io::duplex(socket_bytes);
+        client.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n").await.unwrap();
+        let mut server = ClientStream::new(server, reading());
+        assert_eq!(server.is_http2().await, Some(true));
+        let sender = server.sender();
+        (client, server, sender)
+    }
+
+    fn has_bytes(client: &mut DuplexStream) -> bool {
+        pin!(client.read_u8()).poll(&mut Context::from_waker(Waker::noop())).is_ready()
+    }
+
+    #[tokio::test]
+    async fn writes_are_sent_once_the_connection_waits() {
+        let pong = [PONG_HEAD, b"12345678"].concat();
+        let (mut client, mut server, sender) = http2(100).await;
+        let connection = async {
+            for frames in [&[&pong[..], b"one", b"two"][..], &[&pong]] {
+                for frame in frames {
+                    server.write_all(frame).await.unwrap();
+                    server.flush().await.unwrap();
+                }
+                assert!(!has_bytes(&mut client));
+                let mut received = vec![0; frames.concat().len()];
+                client.read_exact(&mut received).await.unwrap();
+                assert_eq!(received, frames.concat());
+            }
+        };
+        sender.serve(connection).await.unwrap();
+    }
+
+    #[tokio::test]
+    async fn reply_to_ping_waits_for_other_bytes() {
+        let (mut client, mut server, sender) = http2(100).await;
+        server.write_all(&[PONG_HEAD, b"12345678"].concat()).await.unwrap();
+        sender.serve(async {}).await.unwrap();
+        assert!(!has_bytes(&mut client));
+    }
+
+    #[tokio::test]
+    async fn quiet_connection_answers_ping_at_once() {
+        let mut pong = [PONG_HEAD, b"12345678"].concat();
+        let (mut client, mut server, sender) = http2(100).await;
+        server.write_all(&pong).await.unwrap();
+        sender.serve(client.read_exact(&mut pong)).await.unwrap().unwrap();
+        server.write_all(&pong).await.unwrap();
+        server.sender().serve(async {}).await.unwrap();
+        assert!(has_bytes(&mut client));
+    }
+
+    #[tokio::test]
+    async fn slow_client_gets_all_bytes_in_order() {
+        let (mut client, mut server, sender) = http2(1000).await;
+        let frames: Vec<_> = (0..40).map(|number| vec![number; 1 << (number % 18)]).collect();
+        let connection = async {
+            for frame in &frames {
+                server.write_all(frame).await.unwrap();
+            }
+            server.shutdown().await.unwrap();
+        };
+        let mut received = Vec::new();
+        let (sent, read) =
+            tokio::join!(sender.serve(connection), client.read_to_end(&mut received));
+        assert!(sent.is_ok() && read.is_ok() && received == frames.concat());
+    }
+}

@@ -1,0 +1,387 @@
+//! Shares the time of a client thread between its connections.
+//!
+//! tokio runs tasks in the order in which they wake. A connection with 500 calls would get 500 turns for each turn of a
+//! quiet connection, and each of its turns may be long. So all tasks of a connection draw on one [`Share`]:
+//!
+//! 1. Each poll of a task costs the time that it took.
+//! 2. A connection without credit lets its tasks wait, in the order in which they woke.
+//! 3. A connection that has spent some credit queues for a refill. A quiet connection gets it before it needs it.
+//! 4. The thread makes one refill at a time, in the order of a [`FairQueue`]. Between two refills it polls its sockets,
+//!    and runs all tasks that have credit.
+//!
+//! This is deficit round robin (Shreedhar and Varghese, 1995). The thread never idles while a task waits. Tasks that
+//! belong to no client, such as those of the peers, never wait here.
+//!
+//! Sharing has its own cost, and gains nothing while the thread keeps up. So the first polls after an idle moment are free.
+
+use std::cell::Cell;
+use std::collections::VecDeque;
+use std::future::poll_fn;
+use std::sync::{Arc, Weak};
+use std::task::{Context, Poll, Waker, ready};
+use std::time::{Duration, Instant};
+
+use futures_util::FutureExt as _;
+use parking_lot::Mutex;
+
+use super::Account;
+use crate::member::fair::{Client, FairQueue, Ticket};
+
+/// The time that one refill adds.
+const REFILL_NS: i64 = 250_000;
+/// A connection with less credit queues for a refill. A new connection has this much, which is enough for a probe.
+const CREDIT_NS: i64 = 1_000_000;
+/// Each stream in the reserve has a share, which begins with the credit for one renewal.
+const RESERVE_CREDIT_NS: i64 = 100_000;
+/// The most that one poll costs. The clock also counts the time in which the kernel ran another thread.
+const POLL_COST_MAX: Duration = Duration::from_millis(2);
+/// The time that all connections together may spend for free after [`note_idle`].
+const FREE_TIME: Duration = Duration::from_millis(1);
+/// The user of all tasks that have called [`use_reserve`].
+const RESERVE_USER: u64 = u64::MAX;
+
+thread_local! {
+    static SCHEDULER: Arc<Scheduler> = Arc::default();
+    /// The task that is being polled has called [`use_reserve`].
+    static WANTS_RESERVE: Cell<bool> = const { Cell::new(false) };
+    /// The rest of [`FREE_TIME`].
+    static FREE: Cell<Duration> = const { Cell::new(Duration::ZERO) };
+}
+
+/// Notes that this thread has no task to run. During a flood that never happens, because the refills are a task.
+pub(super) fn note_idle() {
+    FREE.set(FREE_TIME);
+}
+
+/// Moves the current task to the reserve, which has the share of a whole user. So the task no longer waits for the other
+/// calls of its connection or user. A connection of HTTP/1 has no other calls, and keeps its share.
+pub(crate) fn use_reserve() {
+    WANTS_RESERVE.set(true);
+}
+
+/// The connections of one thread that wait for a refill.
+#[derive(Default)]
+struct Scheduler(Mutex<Refills>);
+
+#[derive(Default)]
+struct Refills {
+    queue: FairQueue<Weak<Shared>>,
+    /// A task runs [`Scheduler::refill_all`].
+    is_running: bool,
+}
+
+/// The time of one connection. Cheap to clone.
+#[derive(Clone)]
+pub(crate) struct Share(Arc<Shared>);
+
+struct Shared {
+    account: Account,
+    is_reserve: bool,
+    scheduler: Arc<Scheduler>,
+    state: Mutex<State>,
+}
+
+/// While a task waits, either another task is released or the share is queued. Both end in [`Share::release_next`].
+#[derive(Default)]
+struct State {
+    credit_ns: i64,
+    /// Set while the share is queued for a refill.
+    ticket: Option<Ticket>,
+    /// The waiting tasks with their numbers.
+    waiting: VecDeque<(u64, Waker)>,
+    /// The task that was woken for its turn, and has not run yet.
+    released: Option<u64>,
+    last_number: u64,
+}
+
+/// One task of a share.
+struct Task {
+    share: Share,
+    /// Set while the task waits or is released.
+    number: Option<u64>,
+    /// Whether the task serves the socket, and not one stream of HTTP/2.
+    is_connection: bool,
+}
+
+impl Scheduler {
+    fn push(self: &Arc<Self>, client: Client, share: &Share) -> Ticket {
+        let mut refills = self.0.lock();
+        let ticket = refills.queue.push(client, 1, Arc::downgrade(&share.0));
+        if !std::mem::replace(&mut refills.is_running, true) {
+            drop(refills);
+            tokio::spawn(Arc::clone(self).refill_all());
+        }
+        ticket
+    }
+
+    async fn refill_all(self: Arc<Self>) {
+        loop {
+            tokio::task::yield_now().await;
+            let Some(share) = self.pop() else { return };
+            let Some(share) = share.upgrade().map(Share) else { continue };
+            share.0.state.lock().ticket = None;
+            share.add_credit(REFILL_NS);
+            while share.0.state.lock().released.is_some() {
+                tokio::task::yield_now().await;
+            }
+        }
+    }
+
+    fn pop(&self) -> Option<Weak<Shared>> {
+        let mut refills = self.0.lock();
+        let share = refills.queue.pop();
+        refills.is_running = share.is_some();
+        share
+    }
+}
+
+impl Share {
+    /// Returns the share of a new connection in the current thread.
+    pub(crate) fn new(account: &Account) -> Self {
+        Self::of(account, false)
+    }
+
+    fn of(account: &Account, is_reserve: bool) -> Self {
+        let credit_ns = if is_reserve { RESERVE_CREDIT_NS } else { CREDIT_NS };
+        let state = Mutex::new(State { credit_ns, ..State::default() });
+        let scheduler = SCHEDULER.with(Arc::clone);
+        Self(Arc::new(Shared { account: account.clone(), is_reserve, scheduler, state }))
+    }
+
+    /// Runs the task of the connection itself in the turns of this share.
+    pub(crate) fn run_connection<F: Future + Unpin>(
+        self,
+        work: F,
+    ) -> impl Future<Output = F::Output> {
+        Self::run_task(Task { share: self, number: None, is_connection: true }, work)
+    }
+
+    /// Runs one call in the turns of this share.
+    fn run<F: Future + Unpin>(self, work: F) -> impl Future<Output = F::Output> {
+        Self::run_task(Task { share: self, number: None, is_connection: false }, work)
+    }
+
+    /// `work` is pinned by the caller. An `async fn` that pins its argument would hold the memory of each stream twice.
+    fn run_task<F: Future + Unpin>(mut task: Task, mut work: F) -> impl Future<Output = F::Output> {
+        poll_fn(move |cx| {
+            ready!(task.poll_turn(cx));
+            WANTS_RESERVE.set(false);
+            let began = Instant::now();
+            let polled = work.poll_unpin(cx);
+            task.share.charge(began.elapsed());
+            if WANTS_RESERVE.get() && !task.is_connection && !task.share.0.is_reserve {
+                task.share = Self::of(&task.share.0.account, true);
+            }
+            polled
+        })
+    }
+
+    fn charge(&self, elapsed: Duration) {
+        let free = FREE.replace(FREE.get().saturating_sub(elapsed));
+        let cost = elapsed.saturating_sub(free).min(POLL_COST_MAX);
+        self.add_credit(-i64::from(cost.subsec_nanos()));
+    }
+
+    fn add_credit(&self, ns: i64) {
+        let mut state = self.0.state.lock();
+        state.credit_ns += ns;
+        self.release_next(&mut state);
+        // Thousands of idle streams in the reserve must not queue before one that has work.
+        let low_ns = if self.0.is_reserve { 1 } else { CREDIT_NS };
+        if state.credit_ns < low_ns && state.ticket.is_none() {
+            state.ticket = Some(self.0.scheduler.push(self.client(), self));
+        }
+    }
+
+    fn client(&self) -> Client {
+        let client = self.0.account.client();
+        if self.0.is_reserve { Client { user: RESERVE_USER, ..client } } else { client }
+    }
+
+    /// The tasks of an evicted connection only free their memory, which must not wait.
+    fn may_run(&self, state: &State) -> bool {
+        state.released.is_none() && (state.credit_ns > 0 || self.0.account.is_evicted())
+    }
+
+    /// Wakes the oldest waiting task, if it may run. That task wakes the next one after its poll.
+    fn release_next(&self, state: &mut State) {
+        if self.may_run(state)
+            && let Some((number, waker)) = state.waiting.pop_front()
+        {
+            state.released = Some(number);
+            waker.wake();
+        }
+    }
+}
+
+impl Drop for Shared {
+    fn drop(&mut self) {
+        if let Some(ticket) = self.state.get_mut().ticket {
+            self.scheduler.0.lock().queue.remove(ticket);
+        }
+    }
+}
+
+impl Task {
+    fn poll_turn(&mut self, cx: &Context<'_>) -> Poll<()> {
+        let mut state = self.share.0.state.lock();
+        match self.number {
+            None if state.waiting.is_empty() && self.share.may_run(&state) => Poll::Ready(()),
+            None => {
+                state.last_number += 1;
+                let number = state.last_number;
+                // The task of a connection passes none of its calls, or it would pile up requests that have not begun.
+                // A task of tokio keeps its waker for its whole life.
+                state.waiting.push_back((number, cx.waker().clone()));
+                self.number = Some(number);
+                Poll::Pending
+            }
+            Some(number) if state.released == Some(number) => {
+                state.released = None;
+                self.number = None;
+                Poll::Ready(())
+            }
+            Some(_) => Poll::Pending,
+        }
+    }
+}
+
+impl Drop for Task {
+    fn drop(&mut self) {
+        let Some(own) = self.number else { return };
+        let mut state = self.share.0.state.lock();
+        state.released.take_if(|number| *number == own);
+        state.waiting.retain(|(number, _)| *number != own);
+        self.share.release_next(&mut state);
+    }
+}
+
+/// hyper starts a task for each stream of HTTP/2.
+impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for Share {
+    fn execute(&self, stream: F) {
+        tokio::spawn(self.clone().run(Box::pin(stream)));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::task::JoinSet;
+
+    use super::*;
+    use crate::member::net::ClientMemory;
+
+    /// Starts tasks, and records the order in which they run.
+    #[derive(Default)]
+    struct Tasks {
+        running: JoinSet<()>,
+        order: Arc<Mutex<Vec<&'static str>>>,
+    }
+
+    fn connect(user: &str) -> Share {
+        let account = ClientMemory::new(usize::MAX).open("").0.account();
+        account.note_user(user);
+        Share::new(&account)
+    }
+
+    impl Tasks {
+        /// Each task takes the most time that a poll can cost, so a busy machine does not change its cost.
+        fn flood(&mut self, share: &Share, name: &'static str, count: usize) {
+            for _ in 0..count {
+                let order = Arc::clone(&self.order);
+                self.running.spawn(share.clone().run(Box::pin(async move {
+                    let began = Instant::now();
+                    while began.elapsed() < POLL_COST_MAX {}
+                    order.lock().push(name);
+                })));
+            }
+        }
+
+        /// Returns how many other tasks ran before the last task with this name.
+        async fn others_before(self, name: &str) -> usize {
+            self.running.join_all().await;
+            let order = self.order.lock();
+            let last = order.iter().rposition(|own| *own == name).unwrap();
+            order[..last].iter().filter(|own| **own != name).count()
+        }
+    }
+
+    #[tokio::test]
+    async fn quiet_connection_passes_flood_of_same_user() {
+        let mut tasks = Tasks::default();
+        tasks.flood(&connect("a"), "flood", 30);
+        tasks.flood(&connect("a"), "quiet", 1);
+        assert_eq!(tasks.others_before("quiet").await, 1);
+    }
+
+    #[tokio::test]
+    async fn connections_share_the_free_time() {
+        let shares = [connect("a"), connect("a"), connect("a")];
+        note_idle();
+        shares.iter().for_each(|share| share.charge(FREE_TIME / 2));
+        let is_queued = shares.map(|share| share.0.state.lock().ticket.is_some());
+        assert_eq!(is_queued, [false, false, true]);
+    }
+
+    #[test]
+    fn flood_gets_no_free_time() {
+        crate::member::net::runtime().unwrap().block_on(async {
+            let share = connect("a");
+            let mut tasks = Tasks::default();
+            tasks.flood(&share, "flood", 5);
+            let last = tokio::spawn(share.run(Box::pin(async { FREE.get() })));
+            assert_eq!(last.await.unwrap(), Duration::ZERO);
+        });
+    }
+
+    #[tokio::test]
+    async fn more_connections_give_user_no_more_time() {
+        let mut tasks = Tasks::default();
+        (0..5).for_each(|_| tasks.flood(&connect("a"), "many", 12));
+        tasks.flood(&connect("b"), "one", 12);
+        let others = tasks.others_before("one").await;
+        assert!((10..=20).contains(&others), "{others}");
+    }
+
+    #[tokio::test]
+    async fn reserve_passes_flood_of_own_connection() {
+        let mut tasks = Tasks::default();
+        let share = connect("a");
+        let order = Arc::clone(&tasks.order);
+        let (wake, woken) = tokio::sync::oneshot::channel();
+        tasks.running.spawn(share.clone().run(Box::pin(async move {
+            use_reserve();
+            woken.await.unwrap();
+            order.lock().push("renewal");
+        })));
+        tasks.flood(&share, "flood", 30);
+        tasks.running.spawn(async move { wake.send(()).unwrap() });
+        let others = tasks.others_before("renewal").await;
+        assert!(others < 5, "{others}");
+    }
+
+    #[tokio::test]
+    async fn connection_never_moves_to_the_reserve() {
+        let share = connect("a");
+        let renewal = async {
+            use_reserve();
+            tokio::task::yield_now().await;
+            Arc::strong_count(&share.0)
+        };
+        assert_eq!(share.clone().run_connection(Box::pin(renewal)).await, 2);
+    }
+
+    #[tokio::test]
+    async fn dropped_task_passes_its_turn_on() {
+        let mut tasks = Tasks::default();
+        let share = connect("a");
+        share.charge(POLL_COST_MAX);
+        let mut dropped = share.clone().run(std::future::ready(()));
+        assert!((&mut dropped).now_or_never().is_none());
+        tasks.flood(&share, "next", 1);
+        while share.0.state.lock().released.is_none() {
+            tokio::task::yield_now().await;
+        }
+        drop(dropped);
+        assert_eq!(tasks.others_before("next").await, 0);
+    }
+}

@@ -1,0 +1,349 @@
+//! State snapshots on the wire: the leader sends its whole state to a member that lags too far for the log.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use quorate_proto::quoratepb as pb;
+use quorate_proto::quoratepb::peer_client::PeerClient;
+use tokio::sync::{Mutex, Notify, mpsc};
+use tokio_stream::wrappers::ReceiverStream;
+use tokio_util::sync::CancellationToken;
+use tonic::transport::Channel;
+use tonic::{Code, Request, Status, Streaming};
+
+use super::progress::Arrivals;
+use super::repair::TICKET_KEY;
+use super::{Connected, Peer, Peers, level};
+use crate::config::process_memory;
+use crate::logic::consensus::ConfState;
+use crate::logic::mvcc::read::ReadError;
+use crate::logic::mvcc::{Row, RowKey};
+use crate::logic::replica::Event;
+use crate::logic::state_machine::{Table, TableRow};
+use crate::member::runtime::handle::{Capture, Handle, RequestError};
+use crate::storage::data_dir::DataDir;
+use crate::storage::fs::SharedFs;
+use crate::storage::state::{
+    Identity, ReceiveError, StateHead, StatePart, StateReceiver, StateSource, remove_received,
+};
+
+/// Parts that wait for the socket.
+const PARTS_AHEAD: usize = 2;
+/// The longest wait for further bytes. A former leader with a hanging disk must not keep out the state of the next one.
+const STALL_TIMEOUT: Duration = Duration::from_secs(30);
+/// The pause after a failed attempt, which doubles with each one. Then raft finds out whether the member still needs a
+/// state.
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
+const RETRY_PAUSE_MAX: Duration = Duration::from_secs(20);
+
+/// The details of a status about a full disk.
+const NO_SPACE: &[u8] = b"quorate: no space";
+
+/// The states for one peer.
+#[derive(Default)]
+pub(super) struct Outgoing {
+    /// A state snapshot that the peer needs. A newer one replaces it.
+    pub(super) needed: parking_lot::Mutex<Option<Capture>>,
+    pub(super) waits: Notify,
+    /// Held while this member donates its state for a repair.
+    pub(super) donating: Mutex<()>,
+}
+
+/// The receiver of a state.
+pub(super) struct Destination {
+    pub(super) id: u64,
+    pub(super) channel: Channel,
+    /// Ends the transfer.
+    pub(super) lost: CancellationToken,
+    /// The highest level that the receiver supports.
+    pub(super) apply_level: u32,
+    /// Set if the receiver has asked for the state.
+    pub(super) ticket: Option<u64>,
+}
+
+/// Sends a state to `peer` whenever the owner asks for it, until the peer is removed from the cluster.
+pub(super) async fn run(peers: Peers, peer: Arc<Peer>, handle: Handle) {
+    let (peer_id, mut pause) = (format!("{:x}", peer.id), RETRY_PAUSE);
+    while !peer.queue.is_closed() {
+        peer.state.waits.notified().await;
+        let Some(capture) = peer.state.needed.lock().take() else { continue };
+        let (index, revision) = (capture.inventory.applied_index, capture.history.revision());
+        tracing::info!(peer_id, index, revision, "sending a state snapshot to a lagging member");
+        let sending = async {
+            let Connected { bulk_channel: channel, lost, apply_level, .. } =
+                peer.channel.read().clone().ok_or("the member is not connected")?;
+            let destination = Destination { id: peer.id, channel, lost, apply_level, ticket: None };
+            send(&peers, destination, capture, &handle).await
+        };
+        match sending.await {
+            Ok(bytes) => {
+                tracing::info!(peer_id, index, bytes, "sent a state snapshot");
+                pause = RETRY_PAUSE;
+            }
+            Err(reason) => {
+                tracing::warn!(peer_id, index, reason, "state snapshot not sent");
+                tokio::time::sleep(pause).await;
+                pause = (2 * pause).min(RETRY_PAUSE_MAX);
+            }
+        }
+        handle.queue().push_event(Event::StateSent { to: peer.id });
+    }
+}
+
+/// Returns the number of bytes sent.
+pub(super) async fn send(
+    peers: &Peers,
+    destination: Destination,
+    capture: Capture,
+    handle: &Handle,
+) -> Result<u64, String> {
+    let Destination { id, channel, lost, apply_level, ticket } = destination;
+    let greeting = pb::Greeting { level: handle.level().get(), ..peers.greeting(id) };
+    level::check(id, apply_level, greeting.level).map_err(|status| status.message().to_owned())?;
+    let rows = handle.rows().clone();
+    let (requests, outgoing) = mpsc::channel(PARTS_AHEAD);
+    let runtime = tokio::runtime::Handle::current();
+    let reader_lost = lost.clone();
+    let handle = handle.clone();
+    // Reading may wait for the disk, so another thread does it.
+    let read = tokio::task::spawn_blocking(move || {
+        let mut source = StateSource::new(&capture.history, &capture.inventory, rows);
+        let mut first = Some((greeting, head_to_wire(source.head())));
+        let (mut checksum, mut bytes) = (0, 0);
+        loop {
+            let part = source.next_part().map_err(|error| {
+                if matches!(&error, ReadError::Rows(error) if handle.is_fault_of_store(error)) {
+                    handle.report_damage(&error.to_string());
+                }
+                error.to_string()
+            })?;
+            let is_last = part.is_none();
+            let (records, rows) = part_to_wire(part.unwrap_or_default());
+            (checksum, bytes) = digest(&records, &rows, (checksum, bytes));
+            let (greeting, head) = first.take().unzip();
+            let request = pb::StateRequest { greeting, head, records, rows, checksum, is_last };
+            // If the receiver closed the stream, its status has the reason.
+            let sent = runtime.block_on(reader_lost.run_until_cancelled(requests.send(request)));
+            if !matches!(sent, Some(Ok(()))) || is_last {
+                return Ok::<u64, String>(bytes);
+            }
+        }
+    });
+    let mut client = PeerClient::new(channel);
+    let mut request = Request::new(ReceiverStream::new(outgoing));
+    if let Some(ticket) = ticket {
+        request.metadata_mut().insert(TICKET_KEY, ticket.into());
+    }
+    let reply = lost.run_until_cancelled(client.state(request)).await;
+    let bytes = read.await.map_err(|error| error.to_string())??;
+    let reply = reply.ok_or("the connection to the member was lost")?;
+    reply.map_err(|status| status.message().to_owned()).map(|_| bytes)
+}
+
+/// Where a member stores received states.
+pub struct StateStorage {
+    fs: SharedFs,
+    dir: PathBuf,
+    identity: Identity,
+}
+
+impl StateStorage {
+    /// Returns the storage in a data directory that has its identity.
+    pub fn new(fs: &SharedFs, data_dir: &DataDir) -> Self {
+        let identity = data_dir.identity().expect("a recovered data directory has an identity");
+        let (cluster_id, incarnation) = (identity.files_cluster_id(), identity.incarnation);
+        let identity = Identity { cluster_id, incarnation };
+        Self { fs: fs.clone(), dir: data_dir.snap_dir(), identity }
+    }
+}
+
+/// Receives states, one at a time.
+pub(super) struct Receiver {
+    storage: Arc<StateStorage>,
+    busy: Mutex<()>,
+}
+
+impl Receiver {
+    pub(super) fn new(storage: StateStorage) -> Self {
+        Self { storage: Arc::new(storage), busy: Mutex::default() }
+    }
+
+    /// Stores a state, and offers it to the owner. If the member needs it, the process starts again with it.
+    pub(super) async fn receive(
+        &self,
+        first: pb::StateRequest,
+        requests: (Streaming<pb::StateRequest>, Arrivals),
+        handle: &Handle,
+    ) -> Result<(), Status> {
+        let _busy = self
+            .busy
+            .try_lock()
+            .map_err(|_| Status::unavailable("the member is receiving another state snapshot"))?;
+        let head = head_from_wire(first.head.clone()).ok_or_else(|| {
+            Status::invalid_argument("the first request does not describe the state")
+        })?;
+        tracing::info!(
+            index = head.index,
+            size_bytes = head.size_bytes,
+            "receiving a state snapshot, because this member lags too far for the log"
+        );
+        store(self.storage.clone(), &head, first, requests).await.inspect_err(|status| {
+            tracing::warn!(reason = status.message(), "cannot receive the state snapshot");
+        })?;
+        match handle.offer_state((head.index, head.term), head.conf_state.clone()).await {
+            Ok(()) => {
+                tracing::info!(index = head.index, "the state snapshot is not needed any more");
+                let storage = self.storage.clone();
+                blocking(move || remove_received(&storage.fs, &storage.dir)).await
+            }
+            Err(RequestError::Stopped) => Ok(()),
+            Err(error) => Err(Status::unavailable(error.to_string())),
+        }
+    }
+}
+
+/// Writes a state next to the state store.
+pub(super) async fn store(
+    storage: Arc<StateStorage>,
+    head: &StateHead,
+    first: pb::StateRequest,
+    (requests, arrivals): (Streaming<pb::StateRequest>, Arrivals),
+) -> Result<(), Status> {
+    let described = head.clone();
+    let create = move || {
+        let StateStorage { fs, dir, identity } = &*storage;
+        let mut receiver = StateReceiver::create(fs.clone(), dir, *identity, &described)?;
+        receiver.set_free_memory(process_memory::free_bytes(process_memory::limit_bytes()));
+        Ok::<_, ReceiveError>(receiver)
+    };
+    let mut receiver = writing(create).await?;
+    let mut parts = Parts { first: Some(first), requests, arrivals, digested: (0, 0) };
+    loop {
+        let (part, is_last) = match parts.next().await {
+            Ok(next) => next,
+            Err(status) => {
+                // Closing and removing the file waits for the disk.
+                let _ = tokio::task::spawn_blocking(move || drop(receiver)).await;
+                return Err(status);
+            }
+        };
+        receiver = writing(move || receiver.append(&part).map(|()| receiver)).await?;
+        if is_last {
+            return writing(move || receiver.finish()).await;
+        }
+    }
+}
+
+/// Runs a step of a [`StateReceiver`] on another thread.
+async fn writing<T: Send + 'static>(
+    step: impl FnOnce() -> Result<T, ReceiveError> + Send + 'static,
+) -> Result<T, Status> {
+    let done = tokio::task::spawn_blocking(step).await;
+    done.map_err(|error| Status::internal(error.to_string()))?.map_err(|error| {
+        let details = if error.is_lack_of_space() { NO_SPACE } else { &[] };
+        Status::with_details(Code::ResourceExhausted, error.to_string(), details.into())
+    })
+}
+
+pub(crate) fn is_lack_of_space(status: &Status) -> bool {
+    status.details() == NO_SPACE
+}
+
+/// The requests of one state snapshot.
+struct Parts {
+    first: Option<pb::StateRequest>,
+    requests: Streaming<pb::StateRequest>,
+    arrivals: Arrivals,
+    digested: (u32, u64),
+}
+
+impl Parts {
+    /// Returns the next verified part, and whether it is the last one.
+    async fn next(&mut self) -> Result<(StatePart, bool), Status> {
+        let request = match self.first.take() {
+            Some(first) => Some(first),
+            None => tokio::select! {
+                biased;
+                request = self.requests.message() => request?,
+                () = self.arrivals.stalled(STALL_TIMEOUT) => {
+                    return Err(Status::aborted("the state snapshot has stalled"));
+                }
+            },
+        };
+        let request = request.ok_or_else(|| Status::aborted("the state snapshot was cut off"))?;
+        self.digested = digest(&request.records, &request.rows, self.digested);
+        if request.checksum != self.digested.0 {
+            return Err(Status::data_loss("a part of the state snapshot was damaged on its way"));
+        }
+        let is_last = request.is_last;
+        Ok((part_from_wire(request)?, is_last))
+    }
+}
+
+/// Runs work that waits for the disk on another thread.
+pub(super) async fn blocking<T: Send + 'static, E: std::fmt::Display + Send + 'static>(
+    work: impl FnOnce() -> Result<T, E> + Send + 'static,
+) -> Result<T, Status> {
+    let done = tokio::task::spawn_blocking(work).await;
+    done.map_err(|error| Status::internal(error.to_string()))?
+        .map_err(|error| Status::resource_exhausted(error.to_string()))
+}
+
+/// Continues the checksum and the number of bytes.
+fn digest(
+    records: &[pb::StateRecord],
+    rows: &[pb::StateRow],
+    (checksum, bytes): (u32, u64),
+) -> (u32, u64) {
+    let records = records.iter().map(|record| (&record.key, &record.value));
+    let rows = rows.iter().map(|row| (&row.key, &row.value));
+    records.chain(rows).fold((checksum, bytes), |(checksum, bytes), (key, value)| {
+        let checksum = crc32c::crc32c_append(crc32c::crc32c_append(checksum, key), value);
+        (checksum, bytes + (key.len() + value.len()) as u64)
+    })
+}
+
+fn head_to_wire(head: &StateHead) -> pb::StateHead {
+    let StateHead { index, term, conf_state, revision, size_bytes } = head.clone();
+    let ConfState { voters, learners } = conf_state;
+    pb::StateHead { index, term, voters, learners, revision, size_bytes }
+}
+
+pub(super) fn head_from_wire(head: Option<pb::StateHead>) -> Option<StateHead> {
+    let pb::StateHead { index, term, voters, learners, revision, size_bytes } = head?;
+    let conf_state = ConfState { voters, learners };
+    let is_possible = index > 0 && term > 0 && revision > 0 && !conf_state.voters.is_empty();
+    is_possible.then_some(StateHead { index, term, conf_state, revision, size_bytes })
+}
+
+fn part_to_wire(part: StatePart) -> (Vec<pb::StateRecord>, Vec<pb::StateRow>) {
+    let record = |record: TableRow| {
+        let (table, value) = (record.table.name().to_owned(), record.value.unwrap_or_default());
+        pb::StateRecord { table, key: record.key, value }
+    };
+    let row = |row: Row| {
+        let key = Bytes::copy_from_slice(row.key.as_bytes());
+        pb::StateRow { key, value: row.stored }
+    };
+    (part.records.into_iter().map(record).collect(), part.rows.into_iter().map(row).collect())
+}
+
+/// Reads a part. A newer leader may send tables that this version does not know, and must not be obeyed then.
+fn part_from_wire(request: pb::StateRequest) -> Result<StatePart, Status> {
+    let record = |pb::StateRecord { table, key, value }| {
+        let table = Table::known().find(|known| known.name() == table);
+        let unknown = || Status::unimplemented("the state has a table of a newer version");
+        Ok(TableRow { table: table.ok_or_else(unknown)?, key, value: Some(value) })
+    };
+    let row = |pb::StateRow { key, value }| {
+        let key = RowKey::decode(&key);
+        let damaged = || Status::invalid_argument("the state has a row without a revision");
+        Ok(Row { key: key.ok_or_else(damaged)?, stored: value })
+    };
+    Ok(StatePart {
+        records: request.records.into_iter().map(record).collect::<Result<_, Status>>()?,
+        rows: request.rows.into_iter().map(row).collect::<Result<_, Status>>()?,
+    })
+}

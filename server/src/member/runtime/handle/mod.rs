@@ -1,0 +1,658 @@
+//! The handle to the owner thread, which every other part of the process uses.
+//!
+//! ```text
+//! request -> admission -> Handle::propose ... -> OwnerQueue -> owner thread -> Replies -> request
+//! read    -> Handle::linearize, then Handle::view: past the owner thread
+//! ```
+
+mod admission;
+mod contact;
+mod leases;
+mod members;
+mod peer_runtime;
+mod peers;
+mod queue;
+mod status;
+mod wakeups;
+mod window;
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use bytes::Bytes;
+use parking_lot::RwLock;
+use tokio::sync::{OwnedSemaphorePermit, oneshot};
+use tracing::{Instrument as _, info_span};
+
+use crate::logic::auth::{AuthStore, SharedAuth};
+use crate::logic::consensus::ConfState;
+use crate::logic::mvcc::read::{HashResult, ReadError, View};
+use crate::logic::mvcc::{Rows, RowsError};
+use crate::logic::replica::{Event, Reply, RequestId};
+use crate::logic::state_machine::{Alarm, AlarmKind, Member, quota_cost_bytes, with_id};
+use crate::member::runtime::DiskReports;
+use crate::member::runtime::repair::StoreHealth;
+use crate::storage::data_dir::Level;
+use crate::telemetry::{TRACES, Trace};
+
+pub use crate::logic::consensus::TransferError;
+pub(crate) use crate::logic::replica::Contact;
+pub use crate::logic::replica::{Capture, Committed, RequestError, TimeToLive};
+pub use crate::logic::state_machine::{ApplyError, Response};
+pub(crate) use admission::{Claim, Lane};
+pub(crate) use contact::Standing;
+pub use members::ChangeError;
+pub(crate) use peer_runtime::PeerRuntime;
+pub use peers::{Answer, Asked, AskedLevel, Hash, PeerNetwork, Question};
+pub use queue::{Batch, OwnerQueue, QueueError, Request, Stop, Waiter};
+pub use status::{LogSync, Status};
+pub use wakeups::{Replies, Watches};
+
+/// The most bytes of proposals of this member that have no reply yet. Further ones wait for their turn, as in etcd.
+///
+/// Seven members together stay below raft's limit for uncommitted entries.
+const PROPOSAL_BYTES_MAX: usize = 9 << 20;
+
+/// The least bytes that a proposal counts as, so that small ones cannot fill the queue of the owner.
+pub(crate) const PROPOSAL_BYTES_MIN: usize = 1 << 10;
+
+/// The handle to the owner thread. Cheap to clone.
+#[derive(Clone)]
+pub struct Handle {
+    shared: Arc<Shared>,
+}
+
+/// The channel for the result of a defragmentation. The error is a reason for the operator.
+pub type Defragmented = oneshot::Sender<Result<(), String>>;
+
+/// The parts of a handle that the runtime provides.
+pub struct Parts {
+    pub view: Arc<View>,
+    /// The flushed rows.
+    pub rows: Arc<dyn Rows>,
+    pub watches: Watches,
+    pub peers: Arc<dyn PeerNetwork>,
+    /// The first request ID: unique among members and boots.
+    pub first_id: u64,
+    /// The largest command, in bytes.
+    pub request_bytes_max: usize,
+    /// The quota of the store, in bytes.
+    pub quota_bytes: Option<u64>,
+    /// The longest wait for a reply of the owner, except to a compaction. The owner itself expires requests by
+    /// its ticks; this limit also holds while the owner hangs in a sync. `None` sets no timer.
+    pub request_timeout: Option<Duration>,
+    /// The shortest time to live of a lease, in seconds.
+    pub lease_ttl_min_s: i64,
+    /// Starts a defragmentation of the state store.
+    pub defragment: Box<dyn Fn(Defragmented) + Send + Sync>,
+}
+
+struct Shared {
+    parts: Parts,
+    queue: OwnerQueue,
+    admission: admission::Admission,
+    replies: Replies,
+    status: Status,
+    contact: contact::SharedContact,
+    next_id: AtomicU64,
+    membership: RwLock<Membership>,
+    alarms: RwLock<Arc<Vec<Alarm>>>,
+    auth: SharedAuth,
+    level: Level,
+    disks: Arc<DiskReports>,
+    health: StoreHealth,
+}
+
+#[derive(Default)]
+struct Membership {
+    /// Replaced as a whole, so that readers hold the lock only to copy the pointer.
+    members: Arc<Vec<Member>>,
+    /// IDs of removed members, ascending.
+    removed: Vec<u64>,
+}
+
+/// A command that may enter the queue of the owner.
+struct Proposal {
+    id: RequestId,
+    command: Bytes,
+    permit: OwnedSemaphorePermit,
+}
+
+impl Handle {
+    pub fn new(parts: Parts) -> Self {
+        Self::with_users(parts, SharedAuth::default(), Level::default(), StoreHealth::default())
+    }
+
+    pub(super) fn with_users(
+        parts: Parts,
+        auth: SharedAuth,
+        level: Level,
+        health: StoreHealth,
+    ) -> Self {
+        let shared = Shared {
+            auth,
+            level,
+            next_id: AtomicU64::new(parts.first_id),
+            parts,
+            queue: OwnerQueue::default(),
+            admission: admission::Admission::default(),
+            replies: Replies::default(),
+            status: Status::default(),
+            contact: contact::SharedContact::default(),
+            membership: RwLock::default(),
+            alarms: RwLock::default(),
+            disks: Arc::default(),
+            health,
+        };
+        Self { shared: Arc::new(shared) }
+    }
+
+    /// Proposes an encoded `etcdserverpb.InternalRaftRequest` and waits until this member has applied it.
+    ///
+    /// # Errors
+    /// [`RequestError`]. After a timeout the command may still be applied.
+    pub async fn propose(&self, command: Bytes) -> Result<Committed, RequestError> {
+        self.submit(self.prepare(command).await?).await
+    }
+
+    /// Does everything for a proposal that precedes the queue of the owner.
+    async fn prepare(&self, command: Bytes) -> Result<Proposal, RequestError> {
+        if !self.fits_quota(&command) {
+            self.finish_compaction().await?;
+        }
+        let permit = self.admit(command.len()).await?;
+        let id = self.next_id();
+        let command = with_id(command, id.0);
+        if command.len() > self.shared.parts.request_bytes_max {
+            return Err(RequestError::TooLarge);
+        }
+        if !self.fits_quota(&command) {
+            // Many refused requests may wait for the alarm: free their memory now.
+            drop((command, permit));
+            return Err(self.refuse_for_quota().await);
+        }
+        Ok(Proposal { id, command, permit })
+    }
+
+    /// Queues a proposal at the first poll, and waits for its reply.
+    async fn submit(
+        &self,
+        Proposal { id, command, permit }: Proposal,
+    ) -> Result<Committed, RequestError> {
+        let reply =
+            self.in_time(self.ask_admitted(id, Event::Propose { id, command }, Some(permit)));
+        match reply.instrument(info_span!(target: TRACES, "propose")).await? {
+            Reply::Committed(committed) => Ok(committed),
+            reply => unexpected(&reply),
+        }
+    }
+
+    /// Waits until a read of the view is linearizable. Concurrent calls share one round of messages.
+    ///
+    /// A member that leads alone needs no round: no other member can acknowledge a write, and the view
+    /// already contains its own acknowledged writes.
+    ///
+    /// # Errors
+    /// [`RequestError`]. The caller may try again.
+    pub async fn linearize(&self) -> Result<(), RequestError> {
+        if self.status().raft.leads_alone.load(Ordering::Acquire) {
+            return Ok(());
+        }
+        let id = self.next_id();
+        let reply = self.ask_in_time(id, Event::ReadIndex { id });
+        match reply.instrument(info_span!(target: TRACES, "linearize")).await? {
+            Reply::ReadReady => Ok(()),
+            reply => unexpected(&reply),
+        }
+    }
+
+    /// Waits until the deletions of the compaction at `revision` are durable.
+    ///
+    /// # Errors
+    /// [`RequestError::Stopped`] if the member stops first.
+    pub async fn compaction_finished(&self, revision: i64) -> Result<(), RequestError> {
+        let id = self.next_id();
+        match self.ask(id, Event::AwaitCompaction { id, revision }).await? {
+            Reply::CompactionFinished => Ok(()),
+            reply => unexpected(&reply),
+        }
+    }
+
+    /// Captures the whole state that this member has applied, for a backup.
+    ///
+    /// # Errors
+    /// [`RequestError`]. The caller may try again.
+    pub async fn capture(&self) -> Result<Capture, RequestError> {
+        let id = self.next_id();
+        match self.ask_in_time(id, Event::Capture { id }).await? {
+            Reply::Captured(capture) => Ok(*capture),
+            reply => unexpected(&reply),
+        }
+    }
+
+    /// Offers a state snapshot that was received and stored. Returns if this member does not need it any more.
+    ///
+    /// # Errors
+    /// [`RequestError::Stopped`] if the process starts again with the state.
+    pub async fn offer_state(
+        &self,
+        (index, term): (u64, u64),
+        conf_state: ConfState,
+    ) -> Result<(), RequestError> {
+        let id = self.next_id();
+        match self.ask(id, Event::OfferState { id, index, term, conf_state }).await? {
+            Reply::StateNotNeeded => Ok(()),
+            reply => unexpected(&reply),
+        }
+    }
+
+    /// Returns the unused part of the state store's file to the file system.
+    ///
+    /// First waits for a running compaction, whose deletions free more, unless a long read delays it.
+    ///
+    /// # Errors
+    /// [`RequestError::Stopped`] if the member stops first. The inner error says why the store could not be
+    /// defragmented; the store works on unchanged.
+    pub async fn defragment(&self) -> Result<Result<(), String>, RequestError> {
+        let compacted = self.view().compact_revision();
+        if compacted > self.view().finished_compaction() && !self.view().is_compaction_held() {
+            self.compaction_finished(compacted).await?;
+        }
+        let (done, wait) = oneshot::channel();
+        (self.shared.parts.defragment)(done);
+        wait.await.map_err(|_| RequestError::Stopped)
+    }
+
+    /// Hashes the keys at `revision`, or at the current one for 0. Returns `None` if the revision cannot be read.
+    pub async fn hash_kv(&self, revision: i64) -> Option<Hash> {
+        let handle = self.clone();
+        // On another thread, because it reads every row.
+        let hashed = tokio::task::spawn_blocking(move || {
+            let mut read = handle.view().hash_kv(revision)?;
+            loop {
+                if let Some(found) = read.step(handle.rows().as_ref())? {
+                    return Ok(found);
+                }
+            }
+        });
+        match hashed.await.ok()? {
+            Ok(HashResult { hash, hash_revision: revision, compact_revision, .. }) => {
+                Some(Hash { hash, revision, compact_revision })
+            }
+            Err(ReadError::Rows(error)) => {
+                self.fail(&error);
+                None
+            }
+            Err(_) => None,
+        }
+    }
+
+    pub fn view(&self) -> &Arc<View> {
+        &self.shared.parts.view
+    }
+
+    /// Returns the flushed rows, which reads through the view need.
+    pub fn rows(&self) -> &Arc<dyn Rows> {
+        &self.shared.parts.rows
+    }
+
+    pub fn watches(&self) -> &Watches {
+        &self.shared.parts.watches
+    }
+
+    pub fn peers(&self) -> &dyn PeerNetwork {
+        self.shared.parts.peers.as_ref()
+    }
+
+    pub fn status(&self) -> &Status {
+        &self.shared.status
+    }
+
+    /// Returns the users and roles. They are never older than a key that the caller has seen before.
+    pub fn auth(&self) -> Arc<AuthStore> {
+        self.shared.auth.get()
+    }
+
+    pub fn level(&self) -> &Level {
+        &self.shared.level
+    }
+
+    pub fn disks(&self) -> &Arc<DiskReports> {
+        &self.shared.disks
+    }
+
+    pub(super) fn health(&self) -> &StoreHealth {
+        &self.shared.health
+    }
+
+    /// Returns the members in the order of their IDs.
+    pub fn members(&self) -> Arc<Vec<Member>> {
+        self.shared.membership.read().members.clone()
+    }
+
+    /// Returns whether a member was removed from the cluster.
+    pub fn is_removed(&self, member_id: u64) -> bool {
+        self.shared.membership.read().removed.binary_search(&member_id).is_ok()
+    }
+
+    /// Returns the raised alarms in the order of kind and member ID.
+    pub fn alarms(&self) -> Arc<Vec<Alarm>> {
+        self.shared.alarms.read().clone()
+    }
+
+    /// Returns the size of the records of members and alarms, which do not count for the quota. At least 1, so
+    /// that clients never see a store of size 0.
+    pub fn record_bytes(&self) -> i64 {
+        let members = self.members().iter().map(|member| member.encode().len()).sum::<usize>();
+        let alarms = self.alarms().iter().map(|alarm| alarm.encode().len()).sum::<usize>();
+        i64::try_from(members + alarms).unwrap_or(i64::MAX).max(1)
+    }
+
+    /// Reports that stored rows cannot be read. The process ends, unless a peer can repair the store.
+    pub fn fail(&self, error: &RowsError) {
+        if self.is_fault_of_store(error) && self.can_be_repaired() {
+            self.report_damage(&error.to_string());
+        } else {
+            self.end_after(error);
+        }
+    }
+
+    /// Ends the member because rows that it needs cannot be read.
+    pub(crate) fn end_after(&self, error: &RowsError) {
+        let reason = error.to_string();
+        if self.is_fault_of_store(error) {
+            self.report_fatal_damage(&reason);
+        }
+        let is_damage = error.is_damage();
+        self.queue().stop(if is_damage { Stop::Damaged(reason) } else { Stop::Failed(reason) });
+    }
+
+    /// Asks the owner for an orderly end.
+    pub fn stop(&self) {
+        self.queue().stop(Stop::Requested);
+    }
+
+    pub fn queue(&self) -> &OwnerQueue {
+        &self.shared.queue
+    }
+
+    pub fn replies(&self) -> &Replies {
+        &self.shared.replies
+    }
+
+    /// Publishes the members and the IDs of removed ones, both ascending. Only the owner thread calls this.
+    pub fn publish_members(&self, members: Vec<Member>, removed: Vec<u64>) {
+        let own_id = self.status().member_id.load(Ordering::Relaxed);
+        let is_learner = members.iter().any(|member| member.id == own_id && member.is_learner);
+        self.status().raft.is_learner.store(is_learner, Ordering::Relaxed);
+        self.peers().set_members(&members);
+        *self.shared.membership.write() = Membership { members: Arc::new(members), removed };
+    }
+
+    /// Publishes the alarms in ascending order. Only the owner thread calls this.
+    pub fn publish_alarms(&self, alarms: Vec<Alarm>) {
+        *self.shared.alarms.write() = Arc::new(alarms);
+    }
+
+    /// Wakes the requests that wait for a leader's response. The owner thread has published the new leader before.
+    pub(super) fn report_leader_change(&self) {
+        self.shared.contact.leader_changed.notify_waiters();
+    }
+
+    fn next_id(&self) -> RequestId {
+        // 0 marks the commands of the replica, which need no permission.
+        RequestId(self.shared.next_id.fetch_add(1, Ordering::Relaxed).max(1))
+    }
+
+    /// Queues a request and waits for its reply until the timeout.
+    async fn ask_in_time(&self, id: RequestId, event: Event) -> Result<Reply, RequestError> {
+        self.in_time(self.ask(id, event)).await
+    }
+
+    /// Waits for a reply until the timeout of requests.
+    async fn in_time<T>(
+        &self,
+        reply: impl Future<Output = Result<T, RequestError>>,
+    ) -> Result<T, RequestError> {
+        match self.shared.parts.request_timeout {
+            None => reply.await,
+            Some(timeout) => {
+                tokio::time::timeout(timeout, reply).await.unwrap_or(Err(RequestError::Timeout))
+            }
+        }
+    }
+
+    /// Waits until a proposal of `bytes` may enter the queue.
+    async fn admit(&self, bytes: usize) -> Result<OwnedSemaphorePermit, RequestError> {
+        let bytes = bytes.clamp(PROPOSAL_BYTES_MIN, PROPOSAL_BYTES_MAX) as u32;
+        let permit = Arc::clone(&self.shared.admission.all_bytes).acquire_many_owned(bytes);
+        self.in_time(async { permit.await.map_err(|_| RequestError::Stopped) }).await
+    }
+
+    /// Queues a request and waits for its reply. A failure that the owner reports is an error.
+    async fn ask(&self, id: RequestId, event: Event) -> Result<Reply, RequestError> {
+        self.ask_admitted(id, event, None).await
+    }
+
+    /// Asks as [`Handle::ask`]. A proposal needs the permit of [`Handle::admit`].
+    async fn ask_admitted(
+        &self,
+        id: RequestId,
+        event: Event,
+        permit: Option<OwnedSemaphorePermit>,
+    ) -> Result<Reply, RequestError> {
+        let (reply, wait) = oneshot::channel();
+        let waiter = Waiter { reply, permit, lane: wakeups::lane() };
+        let request = Request { id, event, waiter, trace: Trace::current() };
+        self.queue().push_request(request).map_err(|error| match error {
+            QueueError::Full => RequestError::TooManyRequests,
+            QueueError::Closed => RequestError::Stopped,
+        })?;
+        match wait.await {
+            Ok(Reply::Failed(error)) => Err(error),
+            Ok(reply) => Ok(reply),
+            Err(_) => Err(RequestError::Stopped),
+        }
+    }
+
+    /// Waits for the compaction that runs, if any, and limits the time for which clients delay it.
+    async fn finish_compaction(&self) -> Result<(), RequestError> {
+        let compacted = self.view().compact_revision();
+        if compacted <= self.view().finished_compaction() {
+            return Ok(());
+        }
+        let mut finished = std::pin::pin!(self.compaction_finished(compacted));
+        loop {
+            self.view().make_compaction_urgent();
+            let was_delayed = self.view().is_delayed_by_clients(compacted);
+            match self.in_time(finished.as_mut()).await {
+                // A reader must not cause an alarm that stops all writes. The pins limit its time.
+                Err(RequestError::Timeout) if was_delayed => {}
+                // The write may be refused for lack of space, which says more than a timeout.
+                Err(RequestError::Timeout) => return Ok(()),
+                finished => return finished,
+            }
+        }
+    }
+
+    /// Returns whether the store has reached its quota, or a member has raised the NOSPACE alarm.
+    pub(super) fn is_full(&self) -> bool {
+        let used = self.status().sizes.db_size_in_use_bytes.load(Ordering::Relaxed);
+        let used_bytes = u64::try_from(used).unwrap_or(0);
+        self.shared.parts.quota_bytes.is_some_and(|quota_bytes| used_bytes >= quota_bytes)
+            || self.alarms().iter().any(|alarm| alarm.kind == AlarmKind::NoSpace)
+    }
+
+    /// Raises the NOSPACE alarm unless it is raised, and returns the refusal of the write.
+    async fn refuse_for_quota(&self) -> RequestError {
+        let member_id = self.status().member_id.load(Ordering::Relaxed);
+        let alarm = Alarm { member_id, kind: AlarmKind::NoSpace };
+        if self.alarms().binary_search(&alarm).is_err() {
+            let id = self.next_id();
+            // The write is refused whether the alarm can be raised or not.
+            let _ = self.ask_in_time(id, Event::RefuseForSpace { id }).await;
+        }
+        RequestError::NoSpace
+    }
+
+    /// Returns whether the quota admits a command.
+    ///
+    /// To find out what a command adds costs as much as applying it. Far from the quota an estimate is
+    /// enough: a command adds at most its own bytes and some overhead.
+    fn fits_quota(&self, command: &Bytes) -> bool {
+        const NEAR_BYTES: u64 = 1 << 20;
+        let Some(quota_bytes) = self.shared.parts.quota_bytes else { return true };
+        let used = self.status().sizes.db_size_in_use_bytes.load(Ordering::Relaxed);
+        let used_bytes = u64::try_from(used).unwrap_or(0);
+        if used_bytes + command.len() as u64 * 2 + NEAR_BYTES < quota_bytes {
+            return true;
+        }
+        let cost_bytes = quota_cost_bytes(command).ok().flatten();
+        cost_bytes.is_none_or(|cost_bytes| used_bytes + cost_bytes <= quota_bytes)
+    }
+}
+
+fn unexpected(reply: &Reply) -> ! {
+    unreachable!("the owner sent a reply of another request: {reply:?}")
+}
+
+#[cfg(test)]
+pub(crate) mod tests {
+    use std::task::{Context, Waker};
+    use std::time::Instant;
+
+    use super::*;
+    use crate::logic::mvcc::tests::store::Store;
+    use crate::logic::mvcc::{Bounds, KeySpace, Limits, Put};
+    use crate::logic::watch::Hub;
+    use crate::member::peer::Peers;
+    use crate::telemetry::Metrics;
+
+    /// A handle whose owner never answers.
+    pub(crate) fn handle(request_timeout: Option<Duration>) -> Handle {
+        let metrics = Arc::new(Metrics::new(&[], false));
+        Handle::new(Parts {
+            view: View::new(KeySpace::new(Limits::window(1 << 20))),
+            rows: Arc::new(Store::default()),
+            watches: Watches::new(Hub::new(1, 1 << 20, 1 << 20, 1, Bounds::default())),
+            peers: Arc::new(Peers::new(1, &Member::default(), metrics)),
+            first_id: 1,
+            request_bytes_max: 1 << 20,
+            quota_bytes: None,
+            request_timeout,
+            lease_ttl_min_s: 2,
+            defragment: Box::new(drop),
+        })
+    }
+
+    #[test]
+    fn member_is_learner_until_promoted() {
+        let handle = handle(None);
+        handle.status().member_id.store(2, Ordering::Relaxed);
+        let is_learner = |learner| {
+            let member = |id| Member { id, is_learner: id == learner, ..Member::default() };
+            handle.publish_members(vec![member(1), member(2)], Vec::new());
+            handle.status().raft.is_learner.load(Ordering::Relaxed)
+        };
+        assert_eq!([1, 2, 3].map(is_learner), [false, true, false]);
+    }
+
+    #[test]
+    fn removed_peer_and_lost_disk_are_expelled() {
+        let handle = handle(None);
+        let known = Member { id: 1, incarnation: 7, ..Member::default() };
+        let unstarted = Member { id: 2, ..Member::default() };
+        handle.publish_members(vec![known, unstarted], vec![4]);
+        for (id, incarnation, expected) in [
+            (1, 7, None),
+            (1, 8, Some(Stop::DataLost)),
+            (1, 0, Some(Stop::DataLost)),
+            (2, 8, None),
+            (3, 8, None),
+            (4, 8, Some(Stop::Removed)),
+        ] {
+            assert_eq!(handle.expulsion(id, incarnation), expected, "{id} {incarnation}");
+        }
+    }
+
+    #[tokio::test]
+    async fn requests_to_hanging_owner_time_out() {
+        let handle = handle(Some(Duration::from_millis(1)));
+        for id in [&handle.status().member_id, &handle.status().raft.leader_id] {
+            id.store(1, Ordering::Relaxed);
+        }
+        let timeout = Some(RequestError::Timeout);
+        assert_eq!(handle.propose(Bytes::from_static(b"x")).await.err(), timeout);
+        assert_eq!(handle.linearize().await.err(), timeout);
+        assert_eq!(handle.renew(1).await.err(), timeout);
+        assert_eq!(handle.leases().await.err(), timeout);
+        assert_eq!(handle.capture().await.err(), timeout);
+        assert_eq!(handle.transfer_leader(None).await.err(), timeout);
+        handle.status().raft.leads_alone.store(true, Ordering::Release);
+        assert_eq!(handle.time_to_live(1, false).await.err(), timeout);
+        handle.status().raft.leads_alone.store(false, Ordering::Release);
+        assert_eq!(handle.queue().close().requests.len(), 7);
+        assert_eq!(handle.linearize().await, Err(RequestError::Stopped));
+    }
+
+    #[tokio::test]
+    async fn large_proposals_wait_for_their_turn() {
+        let handle = handle(None);
+        let command = Bytes::from(vec![0; 1_000_000]);
+        let mut proposals = Vec::from_iter((0..100).map(|_| {
+            let (handle, command) = (handle.clone(), command.clone());
+            tokio::spawn(async move { handle.propose(command).await })
+        }));
+        while !proposals.is_empty() {
+            tokio::task::yield_now().await;
+            let requests = handle.queue().next_batch(Instant::now()).requests;
+            assert!(requests.len() <= PROPOSAL_BYTES_MAX / command.len());
+            for request in requests {
+                let reply = Reply::Failed(RequestError::Dropped);
+                request.waiter.reply.send(reply).unwrap();
+                let proposed = proposals.remove(0).await.unwrap();
+                assert_eq!(proposed.err(), Some(RequestError::Dropped));
+            }
+        }
+    }
+
+    #[tokio::test]
+    async fn write_outwaits_a_reader_instead_of_failing() {
+        let request_timeout = Duration::from_millis(1);
+        let handle = handle(Some(request_timeout));
+        let put = Put { key: "a".into(), value: Some("v".into()), lease: Some(0), prev_kv: false };
+        handle.view().write().put(&put, handle.rows().as_ref()).unwrap().unwrap();
+        let reader = handle.view().pin(1).unwrap();
+        reader.name_client("a reader".to_owned());
+        handle.view().write().compact(2).unwrap();
+        let mut waits = std::pin::pin!(handle.finish_compaction());
+        assert!(tokio::time::timeout(request_timeout * 20, &mut waits).await.is_err());
+        drop(reader);
+        assert_eq!(waits.await, Ok(()));
+    }
+
+    #[tokio::test]
+    async fn defragmentation_waits_for_compaction_unless_read_delays_it() {
+        let handle = handle(None);
+        let put = |key: &'static str| {
+            let (key, value) = (Bytes::from(key), Some(Bytes::from_static(b"v")));
+            let put = Put { key, value, lease: Some(0), prev_kv: false };
+            handle.view().write().put(&put, handle.rows().as_ref()).unwrap().unwrap();
+        };
+        put("a");
+        let read = handle.view().pin(0).unwrap();
+        put("a");
+        handle.view().write().compact(3).unwrap();
+        // `Stopped` shows that the state store was asked: here nothing answers.
+        assert_eq!(handle.defragment().await, Err(RequestError::Stopped));
+        drop(read);
+        let mut waits = std::pin::pin!(handle.defragment());
+        assert!(waits.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending());
+        let mut requests = handle.queue().next_batch(Instant::now()).requests;
+        let request = requests.pop_front().unwrap();
+        assert!(matches!(request.event, Event::AwaitCompaction { revision: 3, .. }));
+        request.waiter.reply.send(Reply::CompactionFinished).unwrap();
+        assert_eq!(waits.await, Err(RequestError::Stopped));
+    }
+}

@@ -1,0 +1,412 @@
+//! Runs a member: recovers its data, starts its threads, and stops them.
+//!
+//! - [`recover`] opens the data directory and rebuilds the state in memory.
+//! - [`Owner`] is the only code that changes the state of a running member. It writes the log.
+//! - [`Worker`] writes applied changes to the state store in the background.
+//! - A [`ReadJob`] reads old entries for a lagging member in the background.
+//! - [`DiskReports`] carries the comparison of the members' disks between the threads.
+//! - `repair` replaces a damaged state store by the state of a peer.
+//! - `revision_ages` lets automatic compaction continue after a restart.
+//! - [`handle`] connects the API, the peers and the status pages to the owner.
+
+mod borrower;
+mod disks;
+mod flusher_thread;
+pub mod handle;
+mod leader_log;
+mod log;
+mod log_reader;
+mod owner;
+pub(crate) mod recovery;
+#[doc(hidden)]
+pub mod repair;
+mod revision_ages;
+mod scrub_pace;
+pub(crate) mod survivor;
+mod thread;
+mod time_slice;
+mod timings;
+mod traced;
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::sync::mpsc::{self, Sender, SyncSender};
+use std::thread::JoinHandle;
+use std::time::Duration;
+
+use crate::logic::mvcc::{DamagedRow, Rows, RowsError};
+use crate::logic::replica::{self, Fatal, LogLimits, Replica};
+use crate::logic::state_machine::{CommandError, FatalError, RestoreError};
+use crate::logic::watch::Hub;
+use crate::member::runtime::handle::{Handle, Parts, PeerNetwork, Watches};
+use crate::storage::data_dir::{DataDir, DataDirError, exit};
+use crate::storage::flusher::{Flusher, FlusherError, FlusherOptions};
+use crate::storage::free_space::DiskMonitor;
+use crate::storage::index_file::IndexFileError;
+use crate::storage::state::{Fault, OpenError};
+use crate::storage::wal::WalError;
+use crate::telemetry::Metrics;
+
+use flusher_thread::FlusherThread;
+use leader_log::LeaderLog;
+use owner::Threads;
+use revision_ages::AgeRecorder;
+use timings::Timings;
+
+pub use disks::DiskReports;
+pub use flusher_thread::{Work, Worker};
+pub use log::SegmentJob;
+pub use log_reader::ReadJob;
+pub use owner::{BackgroundWork, Owner};
+pub use recovery::{Progress, Recovered, Report, Setup, Survival, recover};
+
+// The paths of release 0.1.
+#[doc(hidden)]
+pub use crate::tools::backup::{
+    BackupRestoreError, RestoreOptions, Restored, Salvaged, restore, salvage,
+};
+
+/// The settings of a running member. Recovery has its own settings in [`Setup`].
+pub struct Options {
+    pub replica: replica::Config,
+    /// The length of a tick.
+    pub tick: Duration,
+    /// The first request ID: unique among members and starts.
+    pub first_request_id: u64,
+    /// The largest command, in bytes.
+    pub request_bytes_max: usize,
+    /// Larger watch responses are sent in fragments, to clients that allow it.
+    pub fragment_bytes: usize,
+    /// The most memory for the newest watch events, in bytes.
+    pub watch_log_bytes_max: usize,
+    /// The quota of the store, in bytes.
+    pub quota_bytes: Option<u64>,
+    /// See [`Parts::request_timeout`].
+    pub request_timeout: Option<Duration>,
+    /// If the owner thread applies entries for longer than this at once, the event is logged and counted.
+    pub slow_apply: Duration,
+    /// The shortest time to live of a lease, in seconds.
+    pub lease_ttl_min_s: i64,
+    /// The flusher writes a new index file after so many flushed bytes.
+    pub index_file_interval_bytes: u64,
+}
+
+/// A member that runs on its own threads.
+pub struct Running {
+    pub handle: Handle,
+    /// Changes the limits of the entries in memory, from the next tick on.
+    pub(crate) log_limits: SyncSender<LogLimits>,
+    owner: JoinHandle<Result<(), RunError>>,
+    ended: tokio::sync::oneshot::Receiver<()>,
+    /// Keeps the data directory locked. Each thread that writes to it has a reference too.
+    _data_dir: Arc<DataDir>,
+}
+
+/// Why a member cannot start. No data was lost.
+#[derive(Debug, thiserror::Error)]
+pub enum RecoverError {
+    #[error(transparent)]
+    DataDir(#[from] DataDirError),
+    #[error(transparent)]
+    Wal(#[from] WalError),
+    #[error(transparent)]
+    Store(#[from] OpenError),
+    #[error(transparent)]
+    Records(#[from] RestoreError),
+    #[error(transparent)]
+    Row(#[from] DamagedRow),
+    #[error(transparent)]
+    Rows(#[from] RowsError),
+    #[error(transparent)]
+    IndexFile(#[from] IndexFileError),
+    #[error(
+        "the state store has applied entry {store}, but the log can only be read from entry {log} on, \
+         so they may come from different copies of the data directory"
+    )]
+    Gap { store: u64, log: u64 },
+}
+
+/// Why a running member has stopped. All acknowledged writes are in the log.
+#[derive(Debug, thiserror::Error)]
+pub enum RunError {
+    #[error(transparent)]
+    Fatal(#[from] Fatal),
+    #[error(transparent)]
+    Log(#[from] WalError),
+    #[error(transparent)]
+    Flusher(#[from] FlusherError),
+    #[error("{0}")]
+    Failed(String),
+    #[error("{0}")]
+    Damaged(String),
+    #[error(
+        "this member was removed from the cluster; to add the member again, move its data directory aside, run \
+         `etcdctl member add` and start it with an empty data directory"
+    )]
+    Removed,
+    #[error(
+        "the cluster knows this member with other data, which this member has lost; move its data directory aside, \
+         run `etcdctl member remove` and `etcdctl member add`, and start it with an empty data directory"
+    )]
+    DataLost,
+    /// Not a failure: the process has to start again with a state snapshot that it received.
+    #[error("this member received a state snapshot, and starts again with it")]
+    StateReceived,
+}
+
+impl RecoverError {
+    /// Returns the exit code of a process that ends for this reason.
+    pub fn exit_code(&self) -> u8 {
+        match self {
+            Self::DataDir(error) => error.exit_code(),
+            Self::Wal(error) => error.exit_code(),
+            Self::Store(OpenError::Format { .. }) => exit::NEWER_FORMAT,
+            Self::Store(OpenError::Foreign { .. }) => exit::OTHER_CLUSTER,
+            Self::Store(OpenError::Failed {
+                fault: Fault::Format(_) | Fault::NewerTable(_),
+                ..
+            }) => exit::NEWER_FORMAT,
+            Self::Records(error) if error.is_newer() => exit::NEWER_FORMAT,
+            Self::Store(
+                OpenError::Missing { .. } | OpenError::Failed { fault: Fault::Damaged(_), .. },
+            )
+            | Self::Records(_)
+            | Self::Row(_) => exit::STATE_DAMAGED,
+            Self::Rows(error) if error.is_damage() => exit::STATE_DAMAGED,
+            Self::Store(_) | Self::Rows(_) | Self::IndexFile(_) => exit::DISK,
+            Self::Gap { .. } => exit::LOG_DAMAGED,
+        }
+    }
+}
+
+impl RunError {
+    /// Returns the exit code of a process that ends for this reason.
+    pub fn exit_code(&self) -> u8 {
+        match self {
+            // The operator keeps the PVC after this exit code.
+            Self::Fatal(Fatal::Diverged { .. }) => exit::OTHER_CLUSTER,
+            Self::Fatal(Fatal::RolledBack { .. }) => exit::DATA_LOST,
+            Self::Fatal(Fatal::Apply(FatalError::Rows(error))) if !error.is_damage() => exit::DISK,
+            // The entry has passed its checksum, so another disk would not help.
+            Self::Fatal(Fatal::Apply(FatalError::Command {
+                source: CommandError::Unknown,
+                ..
+            })) => exit::NEWER_FORMAT,
+            Self::Fatal(_) | Self::Damaged(_) => exit::STATE_DAMAGED,
+            Self::Flusher(error) if error.is_damage() => exit::STATE_DAMAGED,
+            Self::Log(_) | Self::Flusher(_) | Self::Failed(_) => exit::DISK,
+            Self::Removed => exit::REMOVED,
+            Self::DataLost => exit::DATA_LOST,
+            Self::StateReceived => 0,
+        }
+    }
+}
+
+/// The parts of a recovered member, before any thread runs.
+pub struct Assembled {
+    pub handle: Handle,
+    /// The flusher.
+    pub worker: Worker,
+    /// The data directory, which is locked until this is dropped.
+    pub data_dir: DataDir,
+    /// For [`Owner::new`].
+    pub core: Core,
+}
+
+/// The parts of an [`Owner`] that do not depend on how background work is done.
+pub struct Core {
+    replica: Replica,
+    log: log::LogWriter,
+    log_reader: log_reader::LogReader,
+    timings: Timings,
+    leader_log: LeaderLog,
+    tick_clock: owner::TickClock,
+}
+
+/// The connections of a member to the rest of the process.
+pub struct Connections {
+    pub metrics: Arc<Metrics>,
+    pub peers: Arc<dyn PeerNetwork>,
+    /// The queue of the flusher, for requests to rewrite the state store.
+    pub rewrites: Sender<Work>,
+}
+
+/// Creates the parts of a recovered member.
+///
+/// # Errors
+/// [`RunError`] if the log cannot be continued.
+pub fn assemble(
+    setup: &Setup,
+    recovered: Recovered,
+    options: Options,
+    connections: Connections,
+) -> Result<Assembled, RunError> {
+    let Connections { metrics, peers, rewrites } = connections;
+    let Recovered { data_dir, wal, store, view, replica: recovered_replica, report } = recovered;
+    view.write().pack_tombstones();
+    let rows: Arc<dyn Rows> = Arc::new(store.reader());
+    let parts = Parts {
+        view: view.clone(),
+        rows: rows.clone(),
+        watches: Watches::new(Hub::new(
+            view.current_revision(),
+            options.fragment_bytes,
+            options.watch_log_bytes_max,
+            options.replica.boot_nonce,
+            view.bounds(),
+        )),
+        peers,
+        first_id: options.first_request_id,
+        request_bytes_max: options.request_bytes_max,
+        quota_bytes: options.quota_bytes,
+        request_timeout: options.request_timeout,
+        lease_ttl_min_s: options.lease_ttl_min_s,
+        defragment: Box::new(move |done| drop(rewrites.send(Work::Rewrite(done)))),
+    };
+    let auth = recovered_replica.stored.machine.shared_auth();
+    let health = repair::StoreHealth::of(store.reader());
+    let handle = Handle::with_users(parts, auth, data_dir.level(), health);
+    let status = handle.status();
+    status.cluster_id.store(setup.cluster_id, Ordering::Relaxed);
+    status.member_id.store(setup.member.id, Ordering::Relaxed);
+    status.sizes.db_file_bytes.store(size(store.space().file_bytes), Ordering::Relaxed);
+    status.sizes.quota_bytes.store(size(options.quota_bytes.unwrap_or(0)), Ordering::Relaxed);
+    let files_cluster_id = recovery::files_cluster_id(setup, &data_dir);
+    let flusher_options = FlusherOptions {
+        index_file_interval_bytes: options.index_file_interval_bytes,
+        ..FlusherOptions::new(data_dir.index_dir(), files_cluster_id)
+    };
+    let flusher = Flusher::new(
+        (setup.fs.clone(), flusher_options),
+        store,
+        view.clone(),
+        report.index_file_revision,
+    );
+    let election_ticks =
+        u32::try_from(options.replica.consensus.election_ticks).unwrap_or(u32::MAX);
+    let tick_elapsed_max = options.tick.saturating_mul(election_ticks);
+    let disks = DiskMonitor::new(setup.fs.clone(), &data_dir);
+    Ok(Assembled {
+        core: Core {
+            replica: Replica::new(options.replica, recovered_replica, view, rows)?,
+            log: log::LogWriter::new(wal, metrics.clone()).reporting_to(&handle),
+            log_reader: log_reader::LogReader::new(&data_dir),
+            timings: Timings::new(&metrics, options.slow_apply),
+            leader_log: LeaderLog::new(&metrics),
+            tick_clock: owner::TickClock::new(tick_elapsed_max),
+        },
+        worker: Worker::new(flusher, disks, handle.clone(), metrics),
+        handle,
+        data_dir,
+    })
+}
+
+/// Starts the threads of a recovered member.
+///
+/// # Errors
+/// [`RunError`] if the log cannot be continued or a thread cannot be started.
+pub fn start(
+    setup: &Setup,
+    recovered: Recovered,
+    options: Options,
+    metrics: Arc<Metrics>,
+    peers: Arc<dyn PeerNetwork>,
+) -> Result<Running, RunError> {
+    let (work, queue) = flusher_thread::queue();
+    let tick = options.tick;
+    let connections = Connections { metrics, peers, rewrites: work.clone() };
+    let assembled = assemble(setup, recovered, options, connections)?;
+    let Assembled { handle, worker, data_dir, mut core } = assembled;
+    let data_dir = Arc::new(data_dir);
+    let flusher = FlusherThread::spawn(worker, (work, queue), data_dir.clone())?;
+    let ages = AgeRecorder::start(setup.fs.clone(), data_dir.clone(), tick, &mut core.replica)
+        .map_err(|error| RunError::Failed(format!("cannot start a thread: {error}")))?;
+    let (log_limits, new_log_limits) = mpsc::sync_channel(1);
+    let threads = Threads::new(flusher, ages, new_log_limits, data_dir.clone());
+    let owner = Owner::new(core, handle.clone(), threads);
+    let (end, ended) = tokio::sync::oneshot::channel();
+    let owner = std::thread::Builder::new()
+        .name("owner".into())
+        .spawn(move || {
+            let result = owner.run(tick);
+            // Fails if the process already exits and has dropped the receiver.
+            let _ = end.send(());
+            result
+        })
+        .map_err(|error| RunError::Failed(format!("cannot start a thread: {error}")))?;
+    Ok(Running { handle, log_limits, owner, ended, _data_dir: data_dir })
+}
+
+impl Running {
+    /// Waits until the member has stopped, after [`Handle::stop`] or because of an error.
+    ///
+    /// # Errors
+    /// [`RunError`] if the member has failed.
+    pub async fn ended(self) -> Result<(), RunError> {
+        // An error means that the thread has panicked, which `join` reports.
+        let _ = self.ended.await;
+        self.owner.join().unwrap_or_else(|_| Err(RunError::Failed("the owner panicked".into())))
+    }
+}
+
+fn size(bytes: u64) -> i64 {
+    i64::try_from(bytes).unwrap_or(i64::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::PathBuf;
+
+    use super::*;
+    use crate::logic::mvcc::Revision;
+    use crate::storage::state::RewriteError;
+
+    #[test]
+    fn damage_and_disk_errors_have_different_exit_codes() {
+        let damaged = || Fault::Damaged("row 2.0 does not match its checksum".into());
+        let corrupt = || RowsError::Corrupt(damaged().to_string());
+        let io = || RowsError::Io("an I/O error".into());
+        let apply = |error| RunError::Fatal(Fatal::Apply(FatalError::Rows(error)));
+        let rewrite = |fault| {
+            let path = PathBuf::from("state.redb");
+            RunError::Flusher(FlusherError::Rewrite(RewriteError::Store { path, fault }))
+        };
+        for (error, code) in [
+            (apply(corrupt()), exit::STATE_DAMAGED),
+            (apply(RowsError::Missing(Revision::new(2, 0))), exit::STATE_DAMAGED),
+            (apply(io()), exit::DISK),
+            (rewrite(damaged()), exit::STATE_DAMAGED),
+            (rewrite(Fault::Earlier), exit::DISK),
+            (RunError::Damaged(String::new()), exit::STATE_DAMAGED),
+            (RunError::Failed(String::new()), exit::DISK),
+        ] {
+            assert_eq!(error.exit_code(), code, "{error}");
+        }
+        assert_eq!(RecoverError::Rows(corrupt()).exit_code(), exit::STATE_DAMAGED);
+        assert_eq!(RecoverError::Rows(io()).exit_code(), exit::DISK);
+    }
+
+    #[test]
+    fn unknown_alarm_means_newer_version() {
+        for (key, code) in [(&b"\x10\x09"[..], exit::NEWER_FORMAT), (b"\xff", exit::STATE_DAMAGED)]
+        {
+            let error =
+                RestoreError { table: crate::logic::state_machine::Table::Alarms, key: key.into() };
+            assert_eq!(RecoverError::from(error).exit_code(), code);
+        }
+    }
+
+    #[test]
+    fn damaged_or_missing_store_has_own_exit_code() {
+        let failed = |fault| OpenError::Failed { path: PathBuf::new(), action: "open", fault };
+        for (error, code) in [
+            (OpenError::Missing { path: PathBuf::new() }, exit::STATE_DAMAGED),
+            (failed(Fault::Damaged(String::new())), exit::STATE_DAMAGED),
+            (failed(Fault::Format(9)), exit::NEWER_FORMAT),
+            (failed(Fault::Io(std::io::ErrorKind::StorageFull.into())), exit::DISK),
+        ] {
+            let text = error.to_string();
+            assert_eq!(RecoverError::from(error).exit_code(), code, "{text}");
+        }
+    }
+}

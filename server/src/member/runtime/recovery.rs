@@ -1,0 +1,482 @@
+//! Rebuilds the state of a member from its data directory:
+//!
+//! 1. Lock and check the data directory, or create it.
+//! 2. Open the state store. If the member has received a state snapshot, the snapshot first replaces it. The
+//!    store has the records, the rows up to the flushed revision F, and the applied index A.
+//! 3. Read the newest usable index file: the key index as of a revision up to F.
+//! 4. Read the rows between that revision and F from the state store, to complete the key index. Compare them with the seal.
+//! 5. Attach the keys to their leases.
+//! 6. Read the log. The replica applies the entries after A again.
+//!    If a majority of the members was lost, a [`survivor`] first ends the log with entries that leave it alone.
+//!
+//! This file starts no threads and reads no clock, so that the simulator can use it too.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use bytes::Bytes;
+
+use super::{RecoverError, survivor};
+use crate::logic::consensus::{self, Entry, EntryKind, bootstrap_entries};
+use crate::logic::lease::Lessor;
+use crate::logic::mvcc::read::View;
+use crate::logic::mvcc::{
+    KeySpace, Limits, Restorer, Revision, Rows, RowsError, ScanBounds, StoredRevisions,
+};
+use crate::logic::replica;
+use crate::logic::state_machine::{ConfChange, ConfChangeKind, Member, Restored};
+use crate::storage::data_dir::{DataDir, FIRST_LEVEL, Identity, MadeWith};
+use crate::storage::fs::SharedFs;
+use crate::storage::index_file::{self, IndexFileReader, load_newest};
+use crate::storage::state::{
+    self, OpenError, Opened, RowSum, StateStore, StoreOptions, check_count,
+};
+use crate::storage::wal::{Metadata, Wal, WalContents, WalOptions};
+
+/// The most rows in one read of the state store.
+const SCAN_ROWS: usize = 4096;
+/// One read of the state store ends after so many bytes. The last row may exceed the limit.
+///
+/// The next read uses the same memory again, which is then still in the cache of the processor.
+const SCAN_BYTES: usize = 256 << 10;
+
+/// The generation of a state store that was not replaced by a snapshot.
+const FIRST_GENERATION: u64 = 1;
+
+/// The settings of the recovery.
+pub struct Setup {
+    pub fs: SharedFs,
+    /// `--data-dir`.
+    pub data_dir: PathBuf,
+    /// `--wal-dir`.
+    pub wal_dir: Option<PathBuf>,
+    /// The ID of the cluster. An existing data directory has the same, unless the member is a survivor.
+    pub cluster_id: u64,
+    pub survival: Survival,
+    /// This member, with the name and client URLs of the command-line flags.
+    pub member: Member,
+    /// All members of a new cluster, including this one. Empty if this member joins a cluster, whose log adds all
+    /// members.
+    pub initial_members: Vec<Member>,
+    /// Members of a new cluster that vote once they have joined and caught up.
+    pub joining_members: Vec<Member>,
+    /// The flags of this start. A new data directory stores them, for people who start it with others.
+    pub made_with: MadeWith,
+    /// A random, secret number that identifies a new data directory and its log.
+    pub incarnation: u64,
+    pub wal: WalOptions,
+    /// The size of the cache of the state store, in bytes.
+    pub cache_bytes: usize,
+    /// The limits of the key space.
+    pub limits: Limits,
+}
+
+/// Whether the member starts again alone, after a majority of its cluster was lost.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Survival {
+    /// The member leaves the cluster of its data directory, and starts that of [`Setup`] with everything that it has.
+    pub is_survivor: bool,
+    /// `--force-new-cluster`, which has an effect once.
+    pub is_forced: bool,
+}
+
+/// The progress of the recovery, for the health page.
+#[derive(Debug, Default)]
+pub struct Progress {
+    rows: AtomicU64,
+}
+
+impl Progress {
+    /// Returns the number of rows that were read to complete the index.
+    pub fn rows(&self) -> u64 {
+        self.rows.load(Ordering::Relaxed)
+    }
+}
+
+/// A member that is ready to run.
+pub struct Recovered {
+    /// The data directory, which is locked until this is dropped.
+    pub data_dir: DataDir,
+    /// The log, ready to append.
+    pub wal: Wal,
+    pub store: StateStore,
+    /// The keys as of the applied index.
+    pub view: Arc<View>,
+    /// For [`replica::Replica::new`].
+    pub replica: replica::Recovered,
+    pub report: Report,
+}
+
+/// Facts about a recovery, for the log of the server.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Report {
+    /// The data directory is new.
+    pub created: bool,
+    /// The last entry whose changes are in the state store.
+    pub applied_index: u64,
+    /// The last revision in the state store.
+    pub revision: i64,
+    /// The revision of the used index file, or 0.
+    pub index_file_revision: i64,
+    /// The reasons why other index files were not used.
+    pub rejected_index_files: Vec<String>,
+    /// The number of rows that were read after the index file.
+    pub rows: u64,
+    /// The number of log entries to apply again.
+    pub entries: u64,
+    /// The offset of an incomplete record at the end of the log. The member has not acknowledged that record.
+    pub torn_at: Option<u64>,
+    /// Files in the data directory that Quorate has not written.
+    pub foreign: Vec<PathBuf>,
+    /// The lost cluster that the member has left in this start.
+    pub left_cluster_id: Option<u64>,
+}
+
+/// Collects the facts and the progress while the index is rebuilt.
+pub(crate) struct Reporter<'a> {
+    pub(crate) report: &'a mut Report,
+    pub(crate) progress: &'a Progress,
+    /// The rows that were read.
+    pub(crate) sum: RowSum,
+}
+
+/// Recovers a member from its data directory, or creates the directory.
+///
+/// # Errors
+/// [`RecoverError`]. The process must end with its text and exit code. No data was lost.
+pub fn recover(setup: &Setup, progress: &Progress) -> Result<Recovered, RecoverError> {
+    let wal_dir = setup.wal_dir.as_deref();
+    let mut data_dir = DataDir::open(setup.fs.clone(), &setup.data_dir, wal_dir)?;
+    let mut report = Report { foreign: data_dir.foreign()?, ..Report::default() };
+    if data_dir.identity().is_none() {
+        create(setup, &mut data_dir)?;
+        report.created = true;
+    }
+    data_dir.check_log(Wal::owner(&setup.fs, data_dir.wal_dir())?)?;
+    // The disk may be full, and opening the state store may need space.
+    Wal::remove_prepared(&setup.fs, data_dir.wal_dir())?;
+    data_dir.remove_reserves()?;
+    let mut opened = open_store(setup, &data_dir, false)?;
+    data_dir.copy_identity()?;
+    let mut stored = Restored::from_rows(std::mem::take(&mut opened.tables))?;
+    let conf_state = &stored.meta.conf_state;
+    let has_peers = conf_state.voters.len() + conf_state.learners.len() > 1;
+    let (mut wal, mut log) = open_log(setup, &data_dir, opened.applied_index, has_peers)?;
+    if log.snapshot.index > opened.applied_index {
+        opened = install_received(setup, &data_dir, opened, log.snapshot.index)?;
+        stored = Restored::from_rows(std::mem::take(&mut opened.tables))?;
+    }
+    state::remove_received(&setup.fs, &data_dir.snap_dir())
+        .map_err(|fault| failed(data_dir.snap_dir(), "clean up", fault))?;
+    report.left_cluster_id = survivor::change_cluster(setup, &mut data_dir, wal.last_index())?;
+    if let Some(survivor) = data_dir.identity().and_then(|identity| identity.survivor) {
+        let applied = (&stored, opened.applied_index);
+        survivor::leave_alone(&setup.member, survivor, (&mut wal, &mut log), applied)?;
+    }
+    (report.applied_index, report.revision) = (opened.applied_index, opened.revision);
+    let is_unapplied = |entry: &&consensus::Entry| entry.index > opened.applied_index;
+    report.entries = log.entries.iter().filter(is_unapplied).count() as u64;
+    report.torn_at = log.torn_at;
+
+    let stored_revisions = StoredRevisions {
+        revision: opened.revision,
+        compact_scheduled: stored.meta.compact_scheduled,
+        compact_begun: stored.meta.compact_begun,
+        compact_finished: stored.meta.compact_finished,
+    };
+    let mut reporter = Reporter { report: &mut report, progress, sum: RowSum::default() };
+    let expected = index_file::Expected {
+        cluster_id: files_cluster_id(setup, &data_dir),
+        generation: opened.generation,
+        revision_max: stored_revisions.revision,
+    };
+    let index_files = (data_dir.index_dir(), expected);
+    let key_space = restore(setup, index_files, stored_revisions, &opened.store, &mut reporter)
+        .map_err(|error| name_bad_sector(error, &opened.store))?;
+    let sealed = opened.store.check_rows(reporter.report.index_file_revision, reporter.sum);
+    check_rows(data_dir.state_path(), opened.rows, &report)?;
+    sealed.map_err(|fault| failed(data_dir.state_path(), "read", fault))?;
+    attach_keys(&key_space, stored.machine.lessor_mut());
+    let log = consensus::Recovered {
+        hard_state: log.hard_state,
+        conf_state: stored.meta.conf_state.clone(),
+        entries: log.entries,
+        snapshot_index: log.snapshot.index,
+        snapshot_term: log.snapshot.term,
+        applied_index: opened.applied_index,
+    };
+    let replica = replica::Recovered { log, stored, generation: opened.generation };
+    let view = View::new(key_space);
+    Ok(Recovered { data_dir, wal, store: opened.store, view, replica, report })
+}
+
+/// Creates the log and the state store of a new member, and then the identity of the data directory. After a
+/// crash in between, the next start begins again.
+///
+/// The log begins with the [`bootstrap_entries`]. A member that joins gets them from the leader.
+fn create(setup: &Setup, data_dir: &mut DataDir) -> Result<(), RecoverError> {
+    let metadata = Metadata { cluster_id: setup.cluster_id, member_id: setup.member.id };
+    let (fs, stamp) = (setup.fs.clone(), setup.incarnation);
+    let mut wal = Wal::create_for_later(fs, data_dir.wal_dir(), setup.wal, metadata, stamp)?;
+    let members: Vec<_> =
+        setup.initial_members.iter().map(|member| (member.id, member.encode())).collect();
+    let (mut hard_state, mut entries) = bootstrap_entries(&members);
+    for member in &setup.joining_members {
+        hard_state.commit += 1;
+        let change = ConfChange { id: 0, kind: ConfChangeKind::Add, member: member.clone() };
+        let (index, term, data) = (hard_state.commit, hard_state.term, change.encode());
+        entries.push(Entry { index, term, kind: EntryKind::ConfChange, data });
+    }
+    wal.append(&entries, Some(&hard_state))?;
+    wal.sync()?;
+    open_store(setup, data_dir, true)?.store.close()?;
+    Ok(data_dir.finish_creation(identity(setup))?)
+}
+
+/// Returns the identity of a new data directory.
+pub(crate) fn identity(setup: &Setup) -> Identity {
+    Identity {
+        cluster_id: setup.cluster_id,
+        member_id: setup.member.id,
+        incarnation: setup.incarnation,
+        name: setup.member.name.clone(),
+        created_by: format!("quorate {}", env!("CARGO_PKG_VERSION")),
+        made_with: Some(setup.made_with.clone()),
+        survivor: None,
+        level: FIRST_LEVEL,
+    }
+}
+
+/// Returns the cluster ID in the files of the data directory, which a survivor does not change.
+pub(super) fn files_cluster_id(setup: &Setup, data_dir: &DataDir) -> u64 {
+    data_dir.identity().map_or(setup.cluster_id, Identity::files_cluster_id)
+}
+
+/// Opens the log. If the member has peers, also reads earlier entries, because a lagging peer may need them.
+fn open_log(
+    setup: &Setup,
+    data_dir: &DataDir,
+    applied_index: u64,
+    has_peers: bool,
+) -> Result<(Wal, WalContents), RecoverError> {
+    let wal_dir = data_dir.wal_dir();
+    let open = |from| Wal::open(setup.fs.clone(), wal_dir, setup.wal, from);
+    if has_peers {
+        let earlier = Wal::earlier_index(&setup.fs, wal_dir, applied_index)?;
+        let survivor = data_dir.identity().and_then(|identity| identity.survivor);
+        // The earlier entries are no loss: the leader reads them again when a peer needs them.
+        if survivor.is_none_or(|survivor| earlier >= survivor.last_index)
+            && let Ok(opened) = open(earlier)
+        {
+            return Ok(opened);
+        }
+    }
+    Ok(open(applied_index)?)
+}
+
+/// Replaces the state store by the state snapshot with which the log continues. The process stopped to start again
+/// with that state.
+fn install_received(
+    setup: &Setup,
+    data_dir: &DataDir,
+    old: Opened,
+    index: u64,
+) -> Result<Opened, RecoverError> {
+    let path = data_dir.state_path();
+    let gap = RecoverError::Gap { store: old.applied_index, log: index };
+    // Nothing of the old store is needed, so an error at its end does not matter.
+    drop(old.store);
+    let is_installed = state::install(&setup.fs, &data_dir.snap_dir(), index, &path)
+        .map_err(|fault| failed(path, "install", fault))?;
+    if !is_installed {
+        return Err(gap);
+    }
+    let opened = open_store(setup, data_dir, false)?;
+    if opened.applied_index != index {
+        return Err(gap);
+    }
+    let folders = (&*data_dir.snap_dir(), &*data_dir.index_dir());
+    index_file::adopt(&setup.fs, folders, opened.revision, opened.generation)?;
+    Ok(opened)
+}
+
+pub(super) fn failed(path: PathBuf, action: &'static str, fault: state::Fault) -> OpenError {
+    OpenError::Failed { path, action, fault }
+}
+
+fn open_store(setup: &Setup, data_dir: &DataDir, create: bool) -> Result<Opened, RecoverError> {
+    let incarnation = data_dir.identity().map_or(setup.incarnation, |known| known.incarnation);
+    let identity = state::Identity { cluster_id: files_cluster_id(setup, data_dir), incarnation };
+    let options = StoreOptions {
+        cache_bytes: setup.cache_bytes,
+        identity,
+        create,
+        generation: FIRST_GENERATION,
+    };
+    Ok(StateStore::open(setup.fs.clone(), &data_dir.state_path(), &options)?)
+}
+
+/// Builds the key space from the newest usable index file and the rows after it.
+fn restore(
+    setup: &Setup,
+    (index_dir, expected): (PathBuf, index_file::Expected),
+    stored_revisions: StoredRevisions,
+    store: &StateStore,
+    reporter: &mut Reporter<'_>,
+) -> Result<KeySpace, RecoverError> {
+    let rows = &store.reader();
+    let mut loaded = load_newest(&setup.fs, &index_dir, expected)?;
+    loaded.reader.take_if(|reader| !store.can_check_after(reader.head().flushed_revision));
+    reporter.report.rejected_index_files =
+        loaded.rejected.iter().map(ToString::to_string).collect();
+    // An index file is outdated if a later compaction has begun to delete rows. The store may lack tombstones
+    // from after the index file, and then deleted keys would exist again.
+    let usable =
+        |reader: &IndexFileReader| stored_revisions.compact_begun <= reader.head().flushed_revision;
+    if let Some(reader) = loaded.reader.filter(usable) {
+        let head = reader.head();
+        match restore_index_file(setup.limits, reader) {
+            Ok(restorer) => {
+                reporter.report.index_file_revision = head.flushed_revision;
+                // The index file still has entries that were compacted after it was written. Compact again
+                // from there.
+                let compact_finished = stored_revisions.compact_finished.min(head.compact_revision);
+                let stored_revisions = StoredRevisions { compact_finished, ..stored_revisions };
+                return add_rows(restorer, head.flushed_revision, stored_revisions, rows, reporter);
+            }
+            Err(reason) => reporter.report.rejected_index_files.push(reason),
+        }
+    }
+    add_rows(KeySpace::restore(setup.limits), 0, stored_revisions, rows, reporter)
+}
+
+/// Distinguishes a bad sector, which a repair helps against, from other I/O errors of a read.
+fn name_bad_sector(error: RecoverError, store: &StateStore) -> RecoverError {
+    match &error {
+        RecoverError::Rows(read @ RowsError::Io(reason))
+            if store.reader().is_fault_of_file(read) =>
+        {
+            failed(store.path().to_owned(), "read", state::Fault::bad_sector(reason.clone())).into()
+        }
+        _ => error,
+    }
+}
+
+/// Compares the number of rows with the number that the state store has recorded. A lost or outdated page of
+/// the store lacks rows.
+///
+/// This is possible only if all rows were read. Unlike the seal, it also checks the store of an older release.
+fn check_rows(path: PathBuf, recorded: u64, report: &Report) -> Result<(), OpenError> {
+    if report.index_file_revision > 0 {
+        return Ok(());
+    }
+    check_count("rows", report.rows, recorded).map_err(|fault| OpenError::Failed {
+        path,
+        action: "read",
+        fault,
+    })
+}
+
+/// Attaches the keys to their leases.
+pub(crate) fn attach_keys(key_space: &KeySpace, lessor: &mut Lessor) {
+    if lessor.is_empty() {
+        return;
+    }
+    let mut after = None;
+    loop {
+        let keys_max = key_space.bounds().step(SCAN_ROWS);
+        let mut attach = |key: &[u8], lease| lessor.attach(Bytes::copy_from_slice(key), lease);
+        after = key_space.leased_keys(after.as_deref(), keys_max, &mut attach);
+        if after.is_none() {
+            return;
+        }
+    }
+}
+
+fn restore_index_file(limits: Limits, reader: IndexFileReader) -> Result<Restorer, String> {
+    let path = reader.path().display().to_string();
+    let mut restorer = KeySpace::restore(limits);
+    for chunk in reader {
+        let chunk = chunk.map_err(|error| format!("{path}: {error}"))?;
+        restorer.index_chunk(&chunk).map_err(|error| format!("{path}: {error}"))?;
+    }
+    Ok(restorer)
+}
+
+/// Adds the rows after `revision` to the index, and returns the complete key space.
+pub(crate) fn add_rows(
+    mut restorer: Restorer,
+    revision: i64,
+    stored_revisions: StoredRevisions,
+    rows: &dyn Rows,
+    reporter: &mut Reporter<'_>,
+) -> Result<KeySpace, RecoverError> {
+    let mut next = Revision::new(revision + 1, 0);
+    loop {
+        let bounds =
+            ScanBounds { rows_max: restorer.bounds().step(SCAN_ROWS), bytes_max: SCAN_BYTES };
+        let mut slice = Vec::new();
+        let has_more = rows.scan_within(next, bounds, &mut slice)?;
+        for row in &slice {
+            restorer.row(row)?;
+            reporter.sum.add(&row.key);
+        }
+        reporter.report.rows += slice.len() as u64;
+        reporter.progress.rows.store(reporter.report.rows, Ordering::Relaxed);
+        let Some(last) = slice.last().filter(|_| has_more) else {
+            return Ok(restorer.finish(stored_revisions));
+        };
+        next = last.key.revision().next();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::logic::mvcc::Put;
+    use crate::logic::mvcc::tests::store::Store;
+
+    #[test]
+    fn missing_rows_are_damage_without_index_file() {
+        let check = |rows, index_file_revision| {
+            let report = Report { rows, index_file_revision, ..Report::default() };
+            let checked = check_rows("state.redb".into(), 7, &report).map_err(RecoverError::from);
+            checked.map_err(|error| (error.exit_code(), error.to_string()))
+        };
+        let damaged = "cannot read the state store state.redb: the file is damaged: the file claims to \
+                       have 7 rows, but has 6";
+        assert_eq!(check(6, 0), Err((22, damaged.to_owned())));
+        assert_eq!(check(8, 0).map_err(|(code, _)| code), Err(22));
+        assert_eq!((check(7, 0), check(6, 5)), (Ok(()), Ok(())));
+    }
+
+    #[test]
+    fn large_rows_are_read_in_small_steps() {
+        const VALUE_BYTES: usize = 512 << 10;
+        let limits = Limits::window(0);
+        let view = View::new(KeySpace::new(limits));
+        let store = Store::default();
+        for key in 0..40 {
+            let key = Bytes::from(format!("k{key}"));
+            let value = Some(Bytes::from(vec![b'v'; VALUE_BYTES]));
+            let put = Put { key, value, lease: Some(0), prev_kv: false };
+            view.write().put(&put, &store).unwrap().unwrap();
+        }
+        store.insert(&view.take_unflushed(usize::MAX).rows);
+        let stored_revisions = StoredRevisions {
+            revision: view.current_revision(),
+            compact_scheduled: -1,
+            compact_begun: -1,
+            compact_finished: -1,
+        };
+        let (mut report, progress) = (Report::default(), Progress::default());
+        let mut reporter =
+            Reporter { report: &mut report, progress: &progress, sum: RowSum::default() };
+        let restorer = KeySpace::restore(limits);
+        let key_space = add_rows(restorer, 0, stored_revisions, &store, &mut reporter).unwrap();
+        assert_eq!((key_space.key_count(), report.rows), (40, 40));
+        let largest = *store.largest_read_bytes.lock();
+        assert!(largest < SCAN_BYTES + 2 * VALUE_BYTES, "{largest} bytes at once");
+    }
+}

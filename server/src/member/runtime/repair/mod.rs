@@ -1,0 +1,145 @@
+//! Replaces a damaged state store by the state of a peer. The member keeps its ID, its WAL and its vote.
+//!
+//! ```text
+//! a read, a backup or the scrub finds damage    the read fails; the member sets its marker, and goes on voting
+//! the others have a quorum, and a donor         the member restarts: see `turn`
+//! a start has a marker, or fails its checks     it gets the applied state of a donor, before Raft runs
+//! ```
+//!
+//! If apply or a flush finds the damage, the member restarts at once, because it may skip no entry.
+//!
+//! # Why the repair is safe
+//!
+//! An applied state is committed, so any peer may give it, also without a leader. The WAL decides how the member continues:
+//!
+//! | the last entry of the state | the member |
+//! |---|---|
+//! | is in the WAL | replaces only the store, and keeps all later entries, which it may have acknowledged |
+//! | is beyond the WAL, or replaces an uncommitted entry | continues the WAL after the state, which has every entry of that WAL that can be committed |
+//! | precedes the WAL, or contradicts a committed entry | refuses the state |
+//!
+//! Term and vote never go back. The old store stays until the new one is durable, and one rename replaces it. After a crash
+//! before that rename, the next start finds the marker or the damage again, and repeats all steps.
+//!
+//! This module starts no threads and reads no clock, so that the simulator can use it too.
+
+mod marker;
+mod turn;
+
+use super::recovery::failed;
+use super::{RecoverError, Setup};
+use crate::logic::consensus::HardState;
+use crate::storage::data_dir::DataDir;
+use crate::storage::fs::SharedFs;
+use crate::storage::index_file;
+use crate::storage::state::{self, OpenError, StateHead};
+use crate::storage::wal::{Position, Wal, WalContents, WalError};
+
+pub use marker::Marker;
+pub(crate) use marker::{known_peers, remember_peers};
+pub(super) use turn::StoreHealth;
+pub use turn::StoreReport;
+
+impl RecoverError {
+    /// Returns whether the state of a peer would let the member start.
+    #[doc(hidden)]
+    pub fn needs_repair(&self) -> bool {
+        match self {
+            Self::Store(OpenError::Failed { fault, .. }) => fault.needs_repair(),
+            Self::Records(error) => !error.is_newer(),
+            Self::Store(OpenError::Missing { .. }) | Self::Row(_) => true,
+            Self::Rows(error) => error.is_damage(),
+            // A lost write has left the store older than the WAL.
+            Self::Wal(WalError::TooShort { .. }) | Self::Gap { .. } => true,
+            Self::Store(_) | Self::DataDir(_) | Self::Wal(_) | Self::IndexFile(_) => false,
+        }
+    }
+}
+
+/// The state of a donor that fits the WAL of a stopped member.
+pub struct Installation {
+    fs: SharedFs,
+    head: StateHead,
+    wal: Wal,
+    /// The hard state of a WAL that lacks the last entry of the state.
+    hard_state: Option<HardState>,
+    data_dir: DataDir,
+}
+
+impl Installation {
+    /// Locks the data directory, and compares the WAL with the state `head`. Returns `None` if they do not fit.
+    ///
+    /// # Errors
+    /// The WAL is corrupt, or the disk fails. The process must end.
+    pub fn begin(setup: &Setup, head: &StateHead) -> Result<Option<Self>, RecoverError> {
+        let fs = setup.fs.clone();
+        let data_dir = DataDir::open(fs.clone(), &setup.data_dir, setup.wal_dir.as_deref())?;
+        // A survivor has left out entries of its former cluster, so no state before its last one fits.
+        let survivor = data_dir.identity().and_then(|identity| identity.survivor);
+        if survivor.is_some_and(|survivor| head.index <= survivor.last_index) {
+            return Ok(None);
+        }
+
+        let open = |from| Wal::open(fs.clone(), data_dir.wal_dir(), setup.wal, from);
+        let (wal, WalContents { hard_state, snapshot: own, .. }) = match open(head.index) {
+            Err(WalError::TooShort { .. }) => return Ok(None),
+            // The second call fails too if committed entries are lost.
+            Err(WalError::Lost { last, .. }) => open(last)?,
+            opened => opened?,
+        };
+        // A WAL that has lost entries may have lost a vote too. The new store must not hide that.
+        let last = wal.last_index();
+        let known = state::peek_applied_index(&fs, &data_dir.state_path()).unwrap_or(0);
+        if last < known {
+            let dir = data_dir.wal_dir().to_owned();
+            return Err(WalError::Lost { dir, last, known, how: "applied" }.into());
+        }
+
+        let has_entry = own == Position { index: head.index, term: head.term };
+        let is_later = own.index <= head.index && hard_state.commit < head.index;
+        if !has_entry && !is_later {
+            return Ok(None);
+        }
+        let hard_state = (!has_entry).then_some(hard_state);
+        // An earlier attempt must not take the space of this one.
+        state::remove_received(&fs, &data_dir.snap_dir())
+            .map_err(|fault| failed(data_dir.snap_dir(), "clean up", fault))?;
+        Ok(Some(Self { fs, head: head.clone(), wal, hard_state, data_dir }))
+    }
+
+    /// Returns the data directory, in which the caller stores the state as a received one.
+    pub fn data_dir(&self) -> &DataDir {
+        &self.data_dir
+    }
+
+    /// Replaces the state store by the received state, whose data has `level`.
+    ///
+    /// # Errors
+    /// The disk fails. The process must end.
+    pub fn finish(self, level: u32) -> Result<(), RecoverError> {
+        let Self { fs, head, mut wal, hard_state, data_dir } = self;
+        data_dir.level().raise(level)?;
+        // The new store can have the generation of the old one.
+        index_file::remove_all(&fs, &data_dir.index_dir())?;
+        if let Some(mut hard_state) = hard_state {
+            if hard_state.term < head.term {
+                // The member was never in that term, so it has not voted there.
+                hard_state = HardState { term: head.term, vote: 0, ..hard_state };
+                wal.append(&[], Some(&hard_state))?;
+            }
+            hard_state.commit = head.index;
+            wal.append_snapshot(Position { index: head.index, term: head.term }, &head.conf_state)?;
+            wal.append(&[], Some(&hard_state))?;
+            wal.sync()?;
+        }
+
+        let path = data_dir.state_path();
+        let snap_dir = data_dir.snap_dir();
+        let installed = state::install(&fs, &snap_dir, head.index, &path);
+        if !installed.map_err(|fault| failed(path, "install", fault))? {
+            return Err(OpenError::Missing { path: snap_dir }.into());
+        }
+        let folders = (&*snap_dir, &*data_dir.index_dir());
+        Ok(index_file::adopt(&fs, folders, head.revision, head.generation())?)
+    }
+}

@@ -1,0 +1,272 @@
+//! Reads the history of some keys from a snapshot or an archive, for an undo.
+//!
+//! Unlike a restore, an excerpt keeps nothing about other keys. So its memory does not grow with the store. It follows
+//! the planner's path to the end of its stretch, and so never enters another branch.
+
+use std::cell::RefCell;
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures_util::{StreamExt as _, stream};
+
+use super::base::Found;
+use super::chunk::Chunk;
+use super::graph::Defect;
+use super::planner::{Path, Step};
+use super::reader::classify;
+use super::{
+    Archive, ArchiveError, BaseName, Catalog, ChunkName, Point, READS_IN_FLIGHT, Snapshot, Target,
+    TimelineId, unusable,
+};
+use crate::logic::mvcc::stored::{self, KeyValue};
+use crate::storage::backup::ImageError;
+use crate::tools::backup::restore::revision_of;
+
+/// A put or a delete.
+pub(crate) struct Event {
+    pub(crate) key: Bytes,
+    pub(crate) revision: i64,
+    pub(crate) time_ms: Option<i64>,
+    /// Whether the event only describes the state with which the history begins.
+    pub(crate) is_base: bool,
+    /// `None` for a delete.
+    pub(crate) version: Option<KeyValue>,
+}
+
+/// The keys and revisions to read, and the receiver of their events.
+pub(crate) struct Excerpt<'a> {
+    pub(crate) is_selected: &'a dyn Fn(&[u8]) -> bool,
+    pub(crate) last_revision: i64,
+    /// Whether the reader needs the whole history, and not only the last state.
+    pub(crate) needs_history: bool,
+    pub(crate) take: &'a mut dyn FnMut(Event),
+}
+
+impl Snapshot {
+    /// Returns the oldest revision whose state the snapshot has.
+    pub(crate) fn oldest_revision(&self) -> i64 {
+        self.compacted.max(1)
+    }
+
+    pub(crate) fn read_excerpt(&self, excerpt: &mut Excerpt<'_>) -> Result<(), ImageError> {
+        let mut records = self.image.records("key");
+        while let Some((key, bytes)) = records.next_record()? {
+            let key = revision_of(&self.image, &key)?;
+            let revision = key.revision().main;
+            if revision > excerpt.last_revision {
+                break;
+            }
+            let corrupt = || self.image.damaged(format!("row {key:?} cannot be read"));
+            let row = stored::decode(&bytes).ok_or_else(corrupt)?;
+            // An empty row marks only a bumped revision.
+            if !bytes.is_empty() && (excerpt.is_selected)(&row.key) {
+                (excerpt.take)(Event {
+                    key: row.key.clone(),
+                    revision,
+                    time_ms: None,
+                    is_base: revision <= self.compacted,
+                    version: (!key.is_tombstone()).then_some(row),
+                });
+            }
+        }
+        Ok(())
+    }
+}
+
+/// The revisions without a hole that lead to a point.
+pub(crate) struct Stretch<'a> {
+    archive: &'a Archive,
+    pub(crate) end: Point<'a>,
+    /// The last base that was read, because an undo reads several excerpts.
+    opened: RefCell<Option<(BaseName, Arc<Snapshot>)>>,
+}
+
+impl Archive {
+    /// Returns the stretches of the timeline `chosen`, or of all timelines. The newest comes first.
+    pub(crate) async fn stretches<'a>(
+        &'a self,
+        catalog: &'a Catalog,
+        chosen: Option<TimelineId>,
+    ) -> Result<Vec<Stretch<'a>>, ArchiveError> {
+        // This refuses an archive whose newest state is lost or in doubt.
+        let newest = self.locate(catalog, Target::Newest, chosen).await?;
+        let state = newest.state;
+        let timelines = match chosen {
+            Some(_) => vec![newest.timeline],
+            None => catalog.ranked(Some(state.timeline())),
+        };
+        let mut stretches = vec![Stretch::new(self, Point::new(catalog, state))];
+        for timeline in timelines {
+            // The deletion that a user means may lie in the hidden part. An older deletion is no substitute.
+            let hides = |it: &Stretch<'_>| {
+                catalog.has_unusable_base(it.end.timeline, it.end.revision, Defect::is_unreadable)
+            };
+            if stretches.last().is_some_and(hides) {
+                break;
+            }
+            let offers = catalog.offers.iter().filter(|offer| offer.name == timeline.name);
+            let mut runs: Vec<_> = offers.flat_map(|offer| offer.runs()).collect();
+            runs.retain(|run| {
+                timeline.name.id != state.timeline() || !run.contains(&state.revision())
+            });
+            for run in runs.iter().rev() {
+                let end = self
+                    .ask(&catalog.known, |graph| {
+                        graph.first_restorable(&graph.branches(timeline.name.id, *run.end())?)
+                    })
+                    .await?;
+                stretches.extend(end.map(|end| Stretch::new(self, Point::new(catalog, end))));
+            }
+        }
+        Ok(stretches)
+    }
+}
+
+impl<'a> Stretch<'a> {
+    pub(crate) fn new(archive: &'a Archive, end: Point<'a>) -> Self {
+        Self { archive, end, opened: RefCell::default() }
+    }
+
+    /// Returns the time from which the stretch has all revisions.
+    pub(crate) fn first_ms(&self) -> i64 {
+        self.root().map_or(0, |root| root.time_ms)
+    }
+
+    pub(crate) fn first_revision(&self) -> i64 {
+        self.root().map_or(self.end.revision, |root| root.identity.revision)
+    }
+
+    /// Whether the earlier timelines end in an abandoned history.
+    pub(crate) fn has_diverged(&self) -> bool {
+        self.end.timeline.name.reason == super::Reason::Diverged
+    }
+
+    fn root(&self) -> Option<BaseName> {
+        let timeline = self.end.timeline;
+        let run = timeline.runs().into_iter().find(|run| run.contains(&self.end.revision));
+        run.and_then(|run| timeline.root(&run)).map(|root| root.to_owned())
+    }
+
+    /// Passes the events in order. Returns the oldest revision whose state they give.
+    pub(crate) async fn read_excerpt(
+        &self,
+        excerpt: &mut Excerpt<'_>,
+    ) -> Result<i64, ArchiveError> {
+        let target = excerpt.last_revision;
+        let (name, base) = self.base(excerpt).await?;
+        base.read_excerpt(excerpt)?;
+
+        let mut reached = base.identity.revision;
+        let mut signature = self.end.catalog.known.graph.borrow().facts[&name].signature;
+        let is_selected = excerpt.is_selected;
+        while reached < target {
+            let mut steps = self.path_from(name).await?.map(|path| path.steps).unwrap_or_default();
+            steps.retain(|step| reached < step.last && step.after < target);
+            if steps.is_empty() {
+                return Err(self
+                    .archive
+                    .lacking(self.end.catalog, self.end.state.timeline(), reached + 1)
+                    .await?);
+            }
+            let read = async |step: Step| (step, self.chunk(step.name, is_selected).await);
+            let mut chunks = stream::iter(steps).map(read).buffered(READS_IN_FLIGHT);
+            while let Some((step, read)) = chunks.next().await {
+                let step = Step { after: reached, last: step.last.min(target), ..step };
+                let has_rows = matches!(read, Ok((_, true)));
+                let Ok(chunk) = self.end.check_step(step, read.map(|it| it.0), signature)? else {
+                    break;
+                };
+                if has_rows {
+                    let corrupt =
+                        || unusable(step.name.path(self.end.state.timeline()), "has a corrupt row");
+                    pass_on(&chunk, step, excerpt).ok_or_else(corrupt)?;
+                }
+                reached = step.last;
+                signature = chunk.signature(reached);
+            }
+        }
+        Ok(base.oldest_revision())
+    }
+
+    async fn path_from(&self, name: BaseName) -> Result<Option<Path>, ArchiveError> {
+        let Point { catalog, state, .. } = self.end;
+        self.archive.ask(&catalog.known, |graph| graph.plan(state, &|_, base| *base == name)).await
+    }
+
+    /// Reads a chunk. Decompresses its rows only if it has a selected key, and returns whether it has.
+    async fn chunk(
+        &self,
+        name: ChunkName,
+        is_selected: &dyn Fn(&[u8]) -> bool,
+    ) -> Result<(Chunk, bool), ArchiveError> {
+        let chunk = self.archive.chunk(self.end.state.timeline(), name, false).await?;
+        let has_key =
+            chunk.revisions().any(|(_, it)| it.changes.iter().any(|it| is_selected(&it.key)));
+        match has_key {
+            true => Ok((self.archive.chunk(self.end.state.timeline(), name, true).await?, true)),
+            false => Ok((chunk, false)),
+        }
+    }
+
+    /// Opens the oldest usable base for a history, and the nearest one for a state.
+    async fn base(&self, excerpt: &Excerpt<'_>) -> Result<(BaseName, Arc<Snapshot>), ArchiveError> {
+        let Point { catalog, state, .. } = self.end;
+        let target = excerpt.last_revision;
+        let mut names = [&catalog.listing.bases[..], &catalog.listing.stale].concat();
+        // A base after the target may still have the target in its own history.
+        names.sort_by_key(|name| match name.identity.revision {
+            revision if excerpt.needs_history || revision > target => revision,
+            revision => -revision,
+        });
+        for name in names {
+            if self.path_from(name).await?.is_none() {
+                continue;
+            }
+            match classify(self.open(name).await)? {
+                Ok(base) if base.oldest_revision() <= target => return Ok((name, base)),
+                Ok(_) => {}
+                Err(defect) => {
+                    catalog.known.graph.borrow_mut().facts.entry(name).or_default().defect =
+                        Some(defect);
+                }
+            }
+        }
+        Err(self.archive.unreachable(catalog, state).await?)
+    }
+
+    async fn open(&self, name: BaseName) -> Result<Arc<Snapshot>, ArchiveError> {
+        // Another base is dropped first, so that only one takes temporary space.
+        let base = match self.opened.take().filter(|(opened, _)| *opened == name) {
+            Some((_, base)) => base,
+            None => match self.archive.snapshot_of(&name).await? {
+                Found::Snapshot(path) => self.archive.fetch_snapshot(&path, &mut |_, _| {}).await?,
+                _ => return Err(unusable(name.path(), "has lost its snapshot")),
+            },
+        };
+        if base.identity != name.identity {
+            return Err(unusable(name.path(), "is not the snapshot that the archive recorded"));
+        }
+        self.opened.replace(Some((name, Arc::clone(&base))));
+        Ok(base)
+    }
+}
+
+/// Passes the selected events of a step. Returns `None` if a row is corrupt.
+fn pass_on(chunk: &Chunk, step: Step, excerpt: &mut Excerpt<'_>) -> Option<()> {
+    let revisions = step.after + 1..=step.last;
+    for row in chunk.rows(|revision| revisions.contains(&revision.main)) {
+        let version = stored::decode(&row.stored)?;
+        let revision = row.key.revision().main;
+        if (excerpt.is_selected)(&version.key) {
+            (excerpt.take)(Event {
+                key: version.key.clone(),
+                revision,
+                time_ms: chunk.time_ms(revision),
+                is_base: false,
+                version: (!row.key.is_tombstone()).then_some(version),
+            });
+        }
+    }
+    Some(())
+}

@@ -1,0 +1,105 @@
+//! Creates the data directory of a member from the state at a point of an archive.
+//!
+//! Rows, users and the IDs of leases depend only on the target, not on the base or on the choice among overlapping
+//! chunks. So members that are restored apart accept each other.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use tokio::sync::mpsc;
+
+use super::replay::Report;
+use super::target::Point;
+use super::{Archive, ArchiveError, blocking};
+use crate::logic::mvcc::Row;
+use crate::logic::state_machine::{Table, TableRow};
+use crate::member::runtime::Setup;
+use crate::storage::etcd::{lease_record, read_users};
+use crate::storage::state::{StatePart, StateReceiver};
+use crate::tools::backup::restore::{
+    Checksum, Extent, PARTS_AHEAD, ROWS_PER_PART, check_empty, create_member,
+};
+use crate::tools::backup::{BackupRestoreError, RestoreTerms, Restored};
+
+impl Archive {
+    /// Creates the member of `setup` with the state at `point`.
+    pub(crate) async fn restore(
+        &self,
+        point: &Point<'_>,
+        setup: Setup,
+        options: RestoreTerms,
+        mut report: Report,
+    ) -> Result<Restored, ArchiveError> {
+        check_empty(&setup)?;
+        let mut plan = self.plan(point, &mut report).await?;
+        plan.users_note.iter().for_each(|note| (report.noted)(note));
+        let (users, leases) = (read_users(&plan.base.image)?, std::mem::take(&mut plan.leases));
+        let users = options.admit(users)?;
+        let (revision, size_bytes, count) = (point.revision, plan.size_bytes, plan.rows.len());
+        let extent = Extent {
+            revision,
+            compact_scheduled: revision,
+            compact_finished: revision,
+            size_bytes,
+        };
+        let (sender, mut parts) = mpsc::channel(PARTS_AHEAD);
+        let base = Arc::clone(&plan.base);
+        let writing = blocking(move || {
+            // The first pass may have taken long.
+            check_empty(&setup)?;
+            create_member(&setup, users, extent.bumped(options), |receiver, checksum| {
+                write_leases(&leases, receiver, checksum)?;
+                match write_rows(&mut parts, receiver, checksum)? {
+                    // A member must not become complete after the reader has failed.
+                    rows if rows != count as u64 => {
+                        Err(base.image.damaged("rows are missing").into())
+                    }
+                    rows => Ok(rows),
+                }
+            })
+        });
+        let reading = self.read_rows(point, &plan, sender, &mut *report.written);
+        let (read, written) = tokio::join!(reading, writing);
+        read?;
+        Ok(written?)
+    }
+}
+
+fn write_leases(
+    leases: &BTreeMap<i64, i64>,
+    receiver: &mut StateReceiver,
+    checksum: &mut Checksum,
+) -> Result<(), BackupRestoreError> {
+    let mut leases = leases.iter().peekable();
+    while leases.peek().is_some() {
+        let record = |(id, ttl_s): (&i64, &i64)| {
+            let key = Bytes::copy_from_slice(&id.to_be_bytes());
+            // One archiver may have seen a lease that another found expired. So the description omits the TTL.
+            // Members may differ in it, because only the leader expires leases.
+            checksum.add(&key);
+            TableRow { table: Table::Leases, key, value: Some(lease_record(*id, *ttl_s)) }
+        };
+        let records = leases.by_ref().take(ROWS_PER_PART).map(record).collect();
+        receiver.append(&StatePart { records, rows: Vec::new() })?;
+    }
+    Ok(())
+}
+
+/// Returns the number of rows.
+fn write_rows(
+    parts: &mut mpsc::Receiver<Vec<Row>>,
+    receiver: &mut StateReceiver,
+    checksum: &mut Checksum,
+) -> Result<u64, BackupRestoreError> {
+    let mut count = 0;
+    while let Some(rows) = parts.blocking_recv() {
+        for row in &rows {
+            checksum.add(row.key.as_bytes());
+            checksum.add(&row.stored);
+        }
+        count += rows.len() as u64;
+        receiver.append(&StatePart { records: Vec::new(), rows })?;
+    }
+    Ok(count)
+}

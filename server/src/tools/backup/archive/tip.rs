@@ -1,0 +1,240 @@
+//! Decides whether a cluster continues the archive.
+//!
+//! While an archiver has no connection, the cluster may be restored, or its disks rolled back. It can then have the
+//! same ID, and even the same last revisions. So each connection begins with a snapshot, and the archiver continues
+//! only if that has the archived state at the last archived revision. Otherwise the snapshot is the base of a new
+//! timeline.
+//!
+//! A snapshot that was saved meanwhile may go beyond the timeline. The cluster must have had that state, too. Otherwise
+//! the timeline would go on below the rank of an abandoned state, and only clocks could order the two.
+
+use std::io::ErrorKind;
+use std::sync::Arc;
+
+use super::catalog::{Listing, Names};
+use super::signature::UNKNOWN;
+use super::{
+    Archive, ArchiveError, ChunkName, LiveKeys, Note, Reason, Seen, Signature, Snapshot, Span,
+    TimelineId, TimelineName, usable,
+};
+use crate::tools::backup::location::LocationError;
+
+/// The end of the highest timeline that has any object.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Tip {
+    pub(crate) timeline: TimelineName,
+    /// The last chunk. For a timeline that ends with a base, it is a name without an object.
+    pub(crate) chunk: ChunkName,
+    /// Its digests are unknown if the end of the timeline cannot be read.
+    pub(crate) signature: Signature,
+}
+
+/// The state of a saved snapshot.
+#[derive(Clone, Copy, Debug)]
+struct SavedState {
+    revision: i64,
+    keys_digest: u64,
+}
+
+/// The state of an archive before the archiver takes its snapshot.
+#[derive(Debug, Default)]
+pub(crate) struct Ends {
+    tip: Option<Tip>,
+    /// The newest saved snapshot of the tip's cluster, if it goes beyond the tip.
+    saved: Option<SavedState>,
+    seen: Seen,
+    /// The last time in the tip's timeline.
+    latest_ms: i64,
+    /// Whether a timeline above the tip has lost its object.
+    has_orphan: bool,
+    /// Whether an empty timeline above the tip has recorded a break already. Its archiver may still be running.
+    has_recorded_break: bool,
+}
+
+/// A member's snapshot, compared with the archive.
+pub(crate) struct Opening {
+    pub(crate) cluster: u64,
+    pub(crate) snapshot: Arc<Snapshot>,
+    /// A time at which the snapshot had begun.
+    pub(crate) time_ms: i64,
+    /// The tip, if the cluster had its keys at its revision. The users may have changed since.
+    pub(crate) continued: Result<Tip, Reason>,
+    /// The keys at the tip's revision if the cluster continues it, and otherwise at the snapshot's revision.
+    pub(crate) keys: LiveKeys,
+    pub(crate) users_digest: u64,
+    pub(crate) seen: Seen,
+    /// The last time that the archive's newest timeline has.
+    pub(crate) latest_ms: i64,
+}
+
+impl Archive {
+    /// Lists the archive for `save --archive`, before its snapshot begins. Refuses a wrong use of keys.
+    pub(crate) async fn seen(&self) -> Result<Seen, ArchiveError> {
+        match self.check_writer().await {
+            // Reading the end shows whether the writer has the archive's key.
+            Ok(()) if !self.keyring.is_empty() => return Ok(self.ends().await?.seen),
+            // An archive that has lost its marker still has its ranks and its ends.
+            Ok(()) | Err(ArchiveError::Absent(_)) => {}
+            Err(error) => return Err(error),
+        }
+        match self.names().await {
+            // The first save creates the directory.
+            Err(ArchiveError::Location(LocationError::File { error, .. }))
+                if error.kind() == ErrorKind::NotFound =>
+            {
+                Ok(Names::default().seen())
+            }
+            names => Ok(names?.seen()),
+        }
+    }
+
+    /// Reads the end of the archive. The caller takes its snapshot afterwards, so the cluster has all archived revisions
+    /// unless it was rolled back.
+    pub(crate) async fn ends(&self) -> Result<Ends, ArchiveError> {
+        let names = self.names().await?;
+        let listing = &names.listing;
+        let mut ends = Ends { seen: names.seen(), ..Ends::default() };
+        for timeline in listing.timelines.iter().rev() {
+            let mut bases = listing.bases.clone();
+            bases.retain(|base| base.may_belong_to(timeline));
+            bases.sort_by_key(|base| base.identity.revision);
+            let chunks = &names.chunks[&timeline.id];
+            // An archiver that was killed before its first chunk has left only a base.
+            let own = bases.iter().filter(|base| !base.is_saved).map(|base| {
+                let (last, seen_ms, span) = (base.identity.revision, base.time_ms, Span::default());
+                ChunkName { after: last, last, seen_ms, span, writer: 0 }
+            });
+            let own: Vec<ChunkName> = own.collect();
+            ends.latest_ms = chunks.iter().chain(&own).map(ChunkName::latest_ms).max().unwrap_or(0);
+            let stored = chunks.iter().copied().max_by_key(ChunkName::reach);
+            let Some(chunk) = stored.or(own.last().copied()) else {
+                ends.has_recorded_break |= timeline.reason.is_break();
+                continue;
+            };
+            let signature = match stored {
+                Some(name) if listing.has(Note::Chunk(timeline.id, name)) => Signature::default(),
+                _ => self.signature_at_end(timeline.id, chunk, stored.is_some()).await?,
+            };
+            ends.tip = Some(Tip { timeline: *timeline, chunk, signature });
+            ends.saved = self.saved_beyond(listing, timeline, chunk.last).await?;
+            break;
+        }
+        let tip_id = ends.tip.map(|tip| tip.timeline.id);
+        for id in listing.orphans.iter().filter(|id| Some(**id) > tip_id) {
+            ends.has_orphan |= listing.bases.iter().any(|base| base.timeline == *id)
+                || !names.chunks[id].is_empty();
+        }
+        Ok(ends)
+    }
+
+    /// Returns the newest snapshot that was saved with a quorum since a timeline began, if it lies after `end`.
+    async fn saved_beyond(
+        &self,
+        listing: &Listing,
+        timeline: &TimelineName,
+        end: i64,
+    ) -> Result<Option<SavedState>, ArchiveError> {
+        let later = listing.bases.iter().filter(|base| {
+            let is_later = base.timeline.rank() > timeline.id.rank();
+            base.is_saved && base.cluster == timeline.cluster && is_later
+        });
+        let newest = later.max_by_key(|base| base.timeline);
+        let Some(base) = newest.filter(|base| base.identity.revision > end) else {
+            return Ok(None);
+        };
+        // A corrupt link proves nothing, and neither does a link of release 0.2.
+        let keys_digest = usable(self.claimed_signature(base).await)?.unwrap_or_default().keys;
+        let state = SavedState { revision: base.identity.revision, keys_digest };
+        Ok((keys_digest != UNKNOWN).then_some(state))
+    }
+
+    async fn signature_at_end(
+        &self,
+        id: TimelineId,
+        name: ChunkName,
+        is_stored: bool,
+    ) -> Result<Signature, ArchiveError> {
+        if is_stored {
+            let Ok(chunk) = usable(self.chunk(id, name, false).await)? else {
+                return Ok(Signature::default());
+            };
+            let signature = chunk.signature(name.last);
+            if signature.keys != UNKNOWN {
+                return Ok(signature);
+            }
+        }
+        // A base has no signature in its name, and release 0.2 wrote none. A replay finds it.
+        match self.replayed_signature(id, name.last).await {
+            Err(ArchiveError::Refused(_) | ArchiveError::Doubt(_)) => Ok(Signature::default()),
+            replayed => Ok(usable(replayed)?.unwrap_or_default()),
+        }
+    }
+}
+
+impl Ends {
+    /// Compares a snapshot of the cluster with the archive. `forced` demands a new timeline.
+    pub(crate) async fn compare(
+        self,
+        cluster: u64,
+        (snapshot, time_ms): (Arc<Snapshot>, i64),
+        forced: Option<Reason>,
+    ) -> Result<Opening, ArchiveError> {
+        let mut continued = self.comparable_tip(cluster, &snapshot);
+        if let Some(reason) = forced {
+            continued = continued.and(Err(reason));
+        }
+        if continued.is_ok() && self.has_left_saved_state(&snapshot).await? {
+            continued = Err(Reason::Diverged);
+        }
+        let mut proven = None;
+        if let Ok(tip) = continued {
+            let keys = snapshot.keys(tip.chunk.last).await?;
+            // A change of users raises their version. Other users under the same version are another history.
+            let has_other_users = snapshot.identity.users == tip.timeline.users
+                && snapshot.users_digest != tip.signature.users;
+            if keys.digest() != tip.signature.keys || has_other_users {
+                continued = Err(Reason::Diverged);
+            } else {
+                proven = Some(keys);
+            }
+        }
+        let keys = match proven {
+            Some(keys) => keys,
+            None => snapshot.keys(snapshot.identity.revision).await?,
+        };
+        // Readers take a break as proof that all lower ranks are past. That would be wrong for the other archiver's.
+        if self.has_recorded_break && continued.is_err_and(Reason::is_break) {
+            continued = Err(Reason::Unproven);
+        }
+        let Self { seen, latest_ms, .. } = self;
+        let users_digest = snapshot.users_digest;
+        Ok(Opening { cluster, snapshot, time_ms, continued, keys, users_digest, seen, latest_ms })
+    }
+
+    /// Whether the cluster was rolled back behind the saved snapshot. `snapshot` has not compacted the tip's revision.
+    async fn has_left_saved_state(&self, snapshot: &Arc<Snapshot>) -> Result<bool, ArchiveError> {
+        let Some(saved) = self.saved else { return Ok(false) };
+        Ok(snapshot.identity.revision < saved.revision
+            || snapshot.keys(saved.revision).await?.digest() != saved.keys_digest)
+    }
+
+    /// Returns the tip, if only its keys remain to be compared.
+    fn comparable_tip(&self, cluster: u64, snapshot: &Snapshot) -> Result<Tip, Reason> {
+        let Some(tip) = self.tip else {
+            return Err(if self.has_orphan { Reason::Unproven } else { Reason::First });
+        };
+        let is_rolled_back = snapshot.identity.revision < tip.chunk.last
+            || snapshot.identity.users < tip.timeline.users;
+        if cluster != tip.timeline.cluster {
+            Err(Reason::Cluster)
+        } else if is_rolled_back {
+            Err(Reason::Diverged)
+        } else if snapshot.compacted > tip.chunk.last {
+            Err(Reason::Compacted)
+        } else if tip.signature.keys == UNKNOWN || self.has_orphan || self.has_recorded_break {
+            Err(Reason::Unproven)
+        } else {
+            Ok(tip)
+        }
+    }
+}

@@ -1,0 +1,139 @@
+//! Reads every base and every chunk of an archive, checks that they fit together, and notes the defects.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use futures_util::{StreamExt as _, stream};
+
+use super::chunk::{Chunk, extend_fingerprint};
+use super::head::Head;
+use super::planner::ANY_BASE;
+use super::timeline::Timeline;
+use super::{
+    Archive, ArchiveError, ChunkName, MISSING, NO_ROWS, Note, READS_IN_FLIGHT, Signature, usable,
+};
+use crate::tools::backup::location::Progress;
+
+/// The result of a verification.
+#[derive(Debug, Default)]
+pub(crate) struct Findings {
+    pub(crate) bases: u64,
+    pub(crate) chunks: u64,
+    pub(crate) defects: Vec<String>,
+    /// Why nothing can be restored, if that is so.
+    pub(crate) lack: Option<&'static str>,
+    /// Why the notes in the archive could not be brought up to date.
+    pub(crate) unrecorded: Option<String>,
+    notes: BTreeSet<Note>,
+}
+
+impl Archive {
+    /// Calls `progress` with the number of objects that were read.
+    pub(crate) async fn verify(&self, progress: &mut Progress) -> Result<Findings, ArchiveError> {
+        let catalog = self.catalog().await?;
+        let mut findings = Findings::default();
+        let chunks: usize = catalog.timelines.iter().map(|timeline| timeline.chunks.len()).sum();
+        let bases = [&catalog.listing.bases[..], &catalog.listing.stale].concat();
+        let total = (bases.len() + chunks) as u64;
+
+        // Read each object. Retention may delete some of them meanwhile, which is no defect.
+        for base in &bases {
+            match usable(self.read_base(base, &mut |_, _| {}).await)? {
+                Ok(read) => findings.bases += u64::from(read.is_some()),
+                Err(defect) => findings.add(Note::Base(*base), defect),
+            }
+            progress(findings.bases, total);
+        }
+        for timeline in &catalog.timelines {
+            let id = timeline.name.id;
+            let mut joints = joints(timeline);
+            let read = async |name: &ChunkName| (*name, self.chunk(id, *name, true).await);
+            let mut chunks = stream::iter(&timeline.chunks).map(read).buffered(READS_IN_FLIGHT);
+            while let Some((name, chunk)) = chunks.next().await {
+                if matches!(&chunk, Err(ArchiveError::Unusable { reason, .. }) if reason == MISSING)
+                {
+                    continue;
+                }
+                let checked = usable(chunk)?.and_then(|chunk| {
+                    check(&chunk, &mut joints)
+                        .map_err(|reason| format!("{} {reason}", name.path(id)))
+                });
+                if let Err(defect) = checked {
+                    findings.add(Note::Chunk(id, name), defect);
+                }
+                findings.chunks += 1;
+                progress(findings.bases + findings.chunks, total);
+            }
+        }
+
+        // A new listing shows the objects that are missing for good.
+        let current = self.catalog().await?;
+        findings.defects.extend(current.defects());
+        for (id, revisions) in current.missing() {
+            // The note has no object. It only makes a running archiver list the chunks.
+            let name = ChunkName {
+                after: revisions.start() - 1,
+                last: *revisions.end(),
+                ..ChunkName::default()
+            };
+            findings.notes.insert(Note::Chunk(id, name));
+        }
+        let head = self.head(&current).await?;
+        if current.ranked(None).is_empty() {
+            findings.lack = Some(current.lack_of_bases());
+        } else if let Some(defect) = current.lost_head(&head) {
+            findings.defects.push(defect);
+        } else if let Head::Found(state) = head
+            && findings.defects.is_empty()
+            && self.ask(&current.known, |graph| graph.plan(state, ANY_BASE)).await?.is_none()
+        {
+            findings.defects.push(self.unreachable(&current, state).await?.to_string());
+        }
+        let recorded = self.replace_notes(&catalog.listing.notes, &findings.notes).await;
+        findings.unrecorded = recorded.err().map(|error| error.to_string());
+        Ok(findings)
+    }
+
+    /// Stores the notes of new defects, and deletes the notes of objects that were repaired.
+    async fn replace_notes(&self, old: &[Note], new: &BTreeSet<Note>) -> Result<(), ArchiveError> {
+        for note in new.iter().filter(|note| !old.contains(note)) {
+            self.add_note(note).await?;
+        }
+        let outdated = old
+            .iter()
+            .filter(|it| matches!(it, Note::Base(_) | Note::Chunk(..)) && !new.contains(it));
+        Ok(self.folder.delete(outdated.map(Note::path).collect()).await?)
+    }
+}
+
+impl Findings {
+    fn add(&mut self, note: Note, defect: String) {
+        self.notes.insert(note);
+        self.defects.push(defect);
+    }
+}
+
+/// Returns the writer and the last revision of each chunk, with an unknown signature. Only two writers may differ.
+fn joints(timeline: &Timeline) -> BTreeMap<(u32, i64), Signature> {
+    timeline.chunks.iter().map(|it| ((it.writer, it.last), Signature::default())).collect()
+}
+
+fn check(chunk: &Chunk, joints: &mut BTreeMap<(u32, i64), Signature>) -> Result<(), String> {
+    let mut rows = chunk.rows(|_| true).into_iter();
+    for (revision, entry) in chunk.revisions() {
+        let own = rows.by_ref().take(entry.changes.len());
+        if own.fold(NO_ROWS, |sum, row| extend_fingerprint(sum, &row.stored)) != entry.fingerprint {
+            return Err(format!("is corrupt: the rows of revision {revision} are wrong"));
+        }
+    }
+    let ChunkName { writer, after, last, .. } = chunk.name;
+    for ((_, revision), known) in joints.range_mut((writer, after)..=(writer, last)) {
+        let found = chunk.signature(*revision);
+        if found.matches(*known) == Some(false) {
+            return Err(format!("has another history at revision {revision}"));
+        }
+        if found != Signature::default() {
+            *known = found;
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,163 @@
+//! The archiver's knowledge of the archive, its problems and its counters.
+
+use std::collections::BTreeMap;
+use std::rc::Rc;
+
+use super::{CATALOG_AGE_MS_MAX, Moment};
+use crate::tools::backup::archive::{
+    BaseName, Catalog, ChunkName, DELAY_MS_MAX, Range, Reason, TimelineName,
+};
+
+/// The time in which the archiver normally reaches the revision of a saved snapshot.
+const CATCH_UP_MS: i64 = 10 * 60 * 1000;
+
+/// A part of the archiver that can have a problem. The first problem is the most likely cause of the others.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Part {
+    Upload,
+    Cluster,
+    Base,
+    Survey,
+    Rival,
+    Defects,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Counters {
+    pub(crate) chunks: u64,
+    pub(crate) chunk_bytes: u64,
+    pub(crate) bases: u64,
+    pub(crate) failures: u64,
+    /// The defects that the last survey has found.
+    pub(crate) defects: usize,
+}
+
+pub(crate) struct Status {
+    started: Moment,
+    /// The last survey, and all objects that this archiver has stored since.
+    catalog: Catalog,
+    /// The monotonic time of that survey.
+    listed_ms: Option<i64>,
+    /// The monotonic time at which the last session began.
+    opened_ms: i64,
+    /// The objects that this archiver has stored since the last survey began.
+    recent: Catalog,
+    problems: BTreeMap<Part, String>,
+    counters: Counters,
+}
+
+impl Status {
+    pub(super) fn new(started: Moment) -> Self {
+        Self {
+            started,
+            catalog: Catalog::default(),
+            listed_ms: None,
+            opened_ms: started.monotonic_ms,
+            recent: Catalog::default(),
+            problems: BTreeMap::new(),
+            counters: Counters::default(),
+        }
+    }
+
+    pub(crate) fn catalog(&self) -> &Catalog {
+        &self.catalog
+    }
+
+    pub(crate) fn counters(&self) -> Counters {
+        self.counters
+    }
+
+    pub(crate) fn problem(&self) -> Option<&String> {
+        self.problems.values().next()
+    }
+
+    /// Returns the part that has [`Status::problem`].
+    pub(crate) fn failing_part(&self) -> Option<Part> {
+        self.problems.keys().next().copied()
+    }
+
+    /// Returns the ranges in the order of their ends. Leaves out snapshots from the future, which would hide any lag.
+    pub(crate) fn ranges(&self, now: Moment) -> Vec<Range> {
+        let mut ranges = self.catalog.ranges();
+        ranges.retain(|it| it.timeline.reason != Reason::Saved || !is_future(it, now));
+        ranges
+    }
+
+    /// Returns the age of the newest restorable moment among `ranges`. Times of a clock that is ahead do not count.
+    pub(crate) fn lag_ms(&self, ranges: &[Range], now: Moment) -> i64 {
+        match ranges.iter().rfind(|range| !is_future(range, now)) {
+            Some(newest) => (now.time_ms - newest.span.to_ms).max(0),
+            None => now.monotonic_ms - self.started.monotonic_ms,
+        }
+    }
+
+    /// Reports a problem with its remedy. Logs it only if it is new.
+    pub(super) fn fail(&mut self, part: Part, problem: String) {
+        self.counters.failures += u64::from(part != Part::Defects);
+        if self.problems.get(&part) != Some(&problem) {
+            tracing::warn!(problem, "the archiver has a problem");
+        }
+        self.problems.insert(part, problem);
+    }
+
+    pub(super) fn succeed(&mut self, part: Part) {
+        if self.problems.remove(&part).is_some() && self.problems.is_empty() {
+            tracing::info!("the archiver works again");
+        }
+    }
+
+    pub(super) fn add_chunk(&mut self, timeline: TimelineName, name: ChunkName, size_bytes: u64) {
+        self.catalog.add(timeline, &[name], &[]);
+        self.recent.add(timeline, &[name], &[]);
+        self.counters.chunks += 1;
+        self.counters.chunk_bytes += size_bytes;
+    }
+
+    pub(super) fn add_base(&mut self, timeline: TimelineName, name: BaseName) {
+        self.catalog.add(timeline, &[], &[name]);
+        self.recent.add(timeline, &[], &[name]);
+        self.counters.bases += 1;
+    }
+
+    pub(super) fn opened(&mut self, now: Moment) {
+        self.opened_ms = now.monotonic_ms;
+    }
+
+    /// Returns the catalog, unless the survey must list all chunks anyway.
+    pub(super) fn begin_survey(&mut self, now: Moment) -> Option<Rc<Catalog>> {
+        self.recent = Catalog::default();
+        // Late uploads arrive early in a session. So the pause between two full listings doubles with its age.
+        let is_young = self.listed_ms.is_some_and(|listed_ms| {
+            now.monotonic_ms - listed_ms < CATALOG_AGE_MS_MAX.min(listed_ms - self.opened_ms)
+        });
+        // A new snapshot is a range of its own until the chunks have reached it.
+        let is_ahead = self.catalog.ranges().iter().any(|range| {
+            range.timeline.reason == Reason::Saved
+                && (now.time_ms - range.span.to_ms).abs() < CATCH_UP_MS
+        });
+        (is_young && !is_ahead).then(|| Rc::new(self.catalog.clone()))
+    }
+
+    pub(super) fn surveyed(&mut self, now: Moment, mut catalog: Catalog) {
+        catalog.extend(&self.recent);
+        let defects = catalog.defects();
+        self.counters.defects = defects.len();
+        match defects.first() {
+            None => self.succeed(Part::Defects),
+            Some(first) => self.fail(
+                Part::Defects,
+                format!(
+                    "the archive has defects ({}), so some points cannot be restored: {first}; \
+                     `quorate snapshot status` shows the points that can",
+                    defects.len()
+                ),
+            ),
+        }
+        self.catalog = catalog;
+        self.listed_ms = Some(now.monotonic_ms);
+    }
+}
+
+fn is_future(range: &Range, now: Moment) -> bool {
+    range.span.to_ms - now.time_ms > DELAY_MS_MAX
+}

@@ -1,0 +1,158 @@
+//! The manifest `NAME.json`, which describes the snapshot `NAME`. No restore depends on it.
+//!
+//! Each object has a manifest. A file has one only if it has an owner, or was saved without a quorum.
+
+use std::fs::{self, File};
+use std::io::{self, Read as _, Write as _};
+use std::path::Path;
+use std::time::Duration;
+
+use aws_lc_rs::digest::{Context, SHA256};
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+use tokio::time::timeout;
+
+use super::file::{cannot_create, sync_folder, with_suffix};
+use super::{Folder, Location, LocationError, Summary};
+use crate::tools::backup::encryption::is_encrypted_file;
+use crate::tools::backup::hex;
+use crate::tools::backup::survey::Position;
+
+pub(super) const SUFFIX: &str = ".json";
+const WITHOUT_QUORUM: &str = "without_quorum";
+const CREATOR: &str = "quorate ";
+pub(super) const MANIFEST_BYTES_MAX: u64 = 64 << 10;
+/// A restore waits this long for a manifest, which can only add a warning.
+const MARK_WAIT_MAX: Duration = Duration::from_secs(10);
+
+/// The facts of a manifest that the stored bytes do not show.
+#[derive(Clone, Debug)]
+pub(crate) struct Manifest {
+    pub(crate) summary: Summary,
+    /// Whether no quorum has confirmed that the saved member was current.
+    pub(crate) may_be_stale: bool,
+    pub(crate) provenance: Provenance,
+}
+
+/// The keys of a manifest that tell where and when its snapshot was saved. Releases up to 0.3 write none of them.
+#[derive(Serialize, Deserialize, Clone, Debug, Default)]
+#[serde(default)]
+pub(crate) struct Provenance {
+    /// `NAMESPACE/NAME` of the cluster.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) owner: Option<String>,
+    /// The cluster ID in hexadecimal.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) cluster: Option<String>,
+    /// The time at which the snapshot began, in RFC 3339.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) time: Option<String>,
+    /// The revision of the cluster, which a bump or a compaction may have left above the last row.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) position: Option<Position>,
+}
+
+impl Manifest {
+    /// Returns the JSON for the stored bytes in `file`, whose SHA-256 is `digest`.
+    pub(super) fn encode(&self, file: &Path, digest: &[u8]) -> io::Result<String> {
+        let mut manifest = json!({
+            "format": 1,
+            "revision": self.summary.revision,
+            "keys": self.summary.keys,
+            "size_bytes": fs::metadata(file)?.len(),
+            "sha256": hex(digest),
+            "created_by": format!("{CREATOR}{}", env!("CARGO_PKG_VERSION")),
+        });
+        if is_encrypted_file(file)? {
+            // A hash of the plaintext would let a reader of the bucket test guesses about the content.
+            manifest["encryption"] = "age".into();
+        } else {
+            manifest["hash"] = format!("{:x}", self.summary.hash).into();
+        }
+        if self.may_be_stale {
+            manifest[WITHOUT_QUORUM] = true.into();
+        }
+        if let (Value::Object(all), Value::Object(added)) = (&mut manifest, json!(self.provenance))
+        {
+            all.extend(added);
+        }
+        Ok(manifest.to_string())
+    }
+
+    /// Describes the file that has just got the name `snapshot`, if it needs that. Removes the manifest of a former file.
+    pub(crate) fn put_beside(&self, snapshot: &Path) -> Result<(), LocationError> {
+        remove_beside(snapshot)?;
+        if !self.may_be_stale && self.provenance.owner.is_none() {
+            return Ok(());
+        }
+        let path = with_suffix(snapshot, SUFFIX);
+        let write = || {
+            // A torn manifest would make the whole target doubtful, so it gets its name last.
+            let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty());
+            let mut part = tempfile::NamedTempFile::new_in(folder.unwrap_or(Path::new(".")))?;
+            part.write_all(self.encode(snapshot, &digest_of(snapshot)?)?.as_bytes())?;
+            part.as_file().set_permissions(fs::metadata(snapshot)?.permissions())?;
+            part.as_file().sync_all()?;
+            part.persist_noclobber(&path)?;
+            sync_folder(&path)
+        };
+        write().map_err(cannot_create(&path))
+    }
+
+    /// Whether the file `snapshot` was saved without a quorum too, and has no higher revision than this snapshot.
+    pub(crate) fn supersedes(&self, snapshot: &Path) -> bool {
+        let Some(former) = read_beside(snapshot) else { return false };
+        let is_older = former["revision"].as_i64().is_some_and(|it| it <= self.summary.revision);
+        // Another program may have replaced the file, and left the manifest.
+        let describes_file = || digest_of(snapshot).is_ok_and(|it| former["sha256"] == hex(&it));
+        former[WITHOUT_QUORUM] == true && is_older && describes_file()
+    }
+}
+
+impl Location {
+    /// Whether the manifest of this snapshot says that no quorum has confirmed it.
+    ///
+    /// A restore needs no manifest, and its credentials may forbid the request. So any failure gives `false`.
+    pub(crate) async fn is_marked_stale(&self) -> bool {
+        let manifest = match self {
+            Self::File(path) => read_beside(path),
+            Self::Object(_) => timeout(MARK_WAIT_MAX, self.read_manifest()).await.ok().flatten(),
+        };
+        manifest.is_some_and(|manifest| manifest[WITHOUT_QUORUM] == true)
+    }
+
+    async fn read_manifest(&self) -> Option<Value> {
+        let (parent, name) = self.split()?;
+        let folder = Folder::open_target(&parent).ok()?;
+        let bytes = folder.get(&format!("{name}{SUFFIX}"), 0, MANIFEST_BYTES_MAX).await.ok()??;
+        serde_json::from_slice(&bytes).ok()
+    }
+}
+
+/// Removes the manifest of a file. Leaves any other file of that name, such as a `--result`.
+pub(super) fn remove_beside(snapshot: &Path) -> Result<(), LocationError> {
+    if read_beside(snapshot).is_none() {
+        return Ok(());
+    }
+    let path = with_suffix(snapshot, SUFFIX);
+    fs::remove_file(&path).map_err(|error| LocationError::File { action: "delete", path, error })
+}
+
+fn read_beside(snapshot: &Path) -> Option<Value> {
+    let path = Some(with_suffix(snapshot, SUFFIX)).filter(|path| path.is_file())?;
+    let file = io::BufReader::new(File::open(path).ok()?.take(MANIFEST_BYTES_MAX));
+    let manifest: Value = serde_json::from_reader(file).ok()?;
+    manifest["created_by"].as_str()?.starts_with(CREATOR).then_some(manifest)
+}
+
+fn digest_of(path: &Path) -> io::Result<Vec<u8>> {
+    let mut file = File::open(path)?;
+    let mut digest = Context::new(&SHA256);
+    let mut buffer = vec![0; 256 << 10];
+    loop {
+        match file.read(&mut buffer)? {
+            0 => return Ok(digest.finish().as_ref().to_vec()),
+            bytes => digest.update(&buffer[..bytes]),
+        }
+    }
+}

@@ -1,0 +1,306 @@
+//! Says which results are right, and when a command may refuse, from the model alone.
+//!
+//! A refusal needs a cause in the objects that concern the request. Damage to another object excuses nothing.
+
+use std::rc::Rc;
+
+use super::cluster::{Period, State};
+use super::commands::Restored;
+use super::model::{Model, Object, Reach};
+use super::store::Condition;
+use crate::tools::backup::archive::TimelineId;
+
+/// The manual: a restore to a time may lack the changes of this long.
+const LAG_MS: i64 = 5000;
+/// The manual: a time is wrong by up to this much if the clock jumps, or the cluster is restored, within a reconnect.
+const RECONNECT_MS: i64 = 15_000;
+/// Clocks may differ by the lag unnoticed, and by a small jump.
+const SKEW_MS: i64 = 2 * LAG_MS + 2000;
+
+impl Model<'_> {
+    /// Returns the true times of the periods that satisfy a condition, each with its end.
+    fn times_of(&self, condition: impl Fn(&Period) -> bool) -> Vec<(i64, i64)> {
+        let starts = self.cluster.periods.iter().map(|period| period.from_ms);
+        let ends = starts.skip(1).chain([self.shared.clocks.borrow().now_ms]);
+        let periods = self.cluster.periods.iter().zip(ends).filter(|(period, _)| condition(period));
+        periods.map(|(period, to_ms)| (period.from_ms, to_ms)).collect()
+    }
+
+    /// Whether the cluster had these keys, and these users at about that time, unless the restore says otherwise.
+    pub(super) fn has_had(&self, restored: &Restored) -> bool {
+        let with_keys = self.times_of(|period| restored.is(&period.state));
+        let with_users = self.times_of(|period| period.users == restored.users);
+        with_keys.iter().any(|keys| {
+            let mut earlier = with_users.iter().filter(|users| users.0 <= keys.1);
+            earlier.any(|users| keys.0 <= users.1 + LAG_MS || restored.is_users_noted)
+        })
+    }
+
+    /// Whether the cluster had the state at that time. With true clocks, the state has no later write.
+    pub(super) fn has_had_at(&self, restored: &Restored, time_ms: i64) -> bool {
+        let clocks = self.shared.clocks.borrow();
+        let lag_ms = if self.is_near_restore(time_ms) { RECONNECT_MS + LAG_MS } else { LAG_MS + 1 };
+        let error_ms = SKEW_MS + RECONNECT_MS;
+        self.times_of(|period| restored.is(&period.state)).into_iter().any(|(from_ms, to_ms)| {
+            match clocks.were_true(from_ms - error_ms, to_ms + error_ms) {
+                true => (from_ms..=to_ms + lag_ms).contains(&time_ms),
+                false => clocks.showed(time_ms, from_ms - error_ms, to_ms + error_ms),
+            }
+        })
+    }
+
+    fn is_near_restore(&self, time_ms: i64) -> bool {
+        let mut restores = self.cluster.periods.windows(2).filter(|it| it[0].epoch != it[1].epoch);
+        restores.any(|pair| (pair[1].from_ms - time_ms).abs() <= RECONNECT_MS + LAG_MS)
+    }
+
+    /// Whether two archivers can disagree on a time, by a wrong clock or a restore.
+    pub(super) fn may_dispute(&self, time_ms: i64) -> bool {
+        !self.has_true_clocks() || self.is_near_restore(time_ms)
+    }
+
+    /// Whether a restore must accept a time in the span of `chunk`.
+    pub(super) fn demands_time(&self, chunk: &Object, time_ms: i64) -> bool {
+        // A span may begin before its chunk.
+        let has_time = self.cluster.periods[chunk.states[0].id].from_ms + LAG_MS < time_ms;
+        let is_whole = |other: &Object| {
+            let is_restorable =
+                |state: &Rc<State>| self.restorable.contains(&(other.timeline, state.id));
+            other.is_intact && other.states.iter().all(is_restorable)
+        };
+        let is_near = |other: &&Object| other.states.iter().any(|it| it.id == chunk.last().id);
+        let are_whole = self.chunks().filter(is_near).all(is_whole);
+        self.has_marker && has_time && are_whole && !self.may_dispute(time_ms)
+    }
+
+    /// Returns the states that the objects of a timeline have under one revision.
+    pub(super) fn states_at(&self, timeline: TimelineId, revision: i64) -> Vec<&Rc<State>> {
+        let objects = self.objects.iter().filter(|object| object.timeline == timeline);
+        objects.flat_map(|it| &it.states).filter(|state| state.revision == revision).collect()
+    }
+
+    /// Whether a writer has lost its chunk with a revision that another writer has. No reader can rule out a fork there.
+    pub(super) fn hides_branch(&self, timeline: TimelineId, revision: i64) -> bool {
+        let chunks = || self.chunks().filter(|it| it.timeline == timeline);
+        let has =
+            |it: &Object| it.is_intact && it.states.iter().any(|state| state.revision == revision);
+        chunks().any(has)
+            && chunks().filter(|it| it.last().revision >= revision).any(|later| {
+                let own = || chunks().filter(|it| it.writer == later.writer);
+                own().any(|it| it.states[0].revision < revision) && !own().any(has)
+            })
+    }
+
+    /// Returns the end whose state the cluster had last, among the ends with a quorum.
+    pub(super) fn newest<'a>(&self, ends: &[&'a Object]) -> Option<&'a Object> {
+        let current = ends.iter().copied().filter(|it| it.reading.has_quorum && !it.is_void);
+        current.max_by_key(|it| (self.period_of(it), it.users.revision, self.is_restorable(it)))
+    }
+
+    /// Returns an end that shows the cluster after it had the `restored` state for the last time.
+    pub(super) fn later_than<'a>(
+        &self,
+        restored: &Restored,
+        ends: &[&'a Object],
+    ) -> Option<&'a Object> {
+        let periods = &self.cluster.periods;
+        let with_keys = periods.iter().rposition(|period| restored.is(&period.state))?;
+        let with_users = periods.iter().rposition(|period| period.users == restored.users)?;
+        let is_later = |end: &&Object| {
+            let has_later_users =
+                end.reading.period > with_users && end.users == periods[end.reading.period].users;
+            let is_later =
+                self.period_of(end) > with_keys || has_later_users && self.is_caught_up(end);
+            // Without a quorum, only a higher revision shows that a snapshot is newer.
+            let counts = end.reading.has_quorum || end.last().revision > restored.revision;
+            is_later && counts && !end.is_void
+        };
+        let later: Vec<&Object> = ends.iter().copied().filter(is_later).collect();
+        let newest = self.newest(&later).or(later.first().copied())?;
+
+        // A late upload may go on from the state to which the cluster went back. Only a clock can show that.
+        let is_continued = periods.iter().filter(|it| restored.is(&it.state)).any(|period| {
+            period.state.history().any(|state| state.content == newest.last().content)
+        });
+        let clocks = self.shared.clocks.borrow();
+        let mut late = ends
+            .iter()
+            .filter(|it| restored.is(it.last()) && it.tick >= newest.reading.listed_tick);
+        let is_hidden = late.any(|it| {
+            !clocks.were_true(periods[self.period_of(it)].from_ms - SKEW_MS, clocks.now_ms)
+        });
+        let lacks_nothing = is_continued && restored.users.revision >= newest.users.revision;
+        (!is_hidden || !lacks_nothing).then_some(newest)
+    }
+
+    /// Returns the ends that no writer has listed before it read a state that the archive has.
+    pub(super) fn open_ends<'a>(&self, ends: &[&'a Object]) -> Vec<&'a Object> {
+        let stored = self.shared.store.objects.borrow();
+        let damaged = stored.iter().filter(|(_, object)| object.condition != Condition::Intact);
+        let notes: Vec<&String> =
+            damaged.map(|(name, _)| name).filter(|it| it.starts_with("notes/")).collect();
+        let is_witness = |end: &&&Object| {
+            let has_users = end.users == self.cluster.periods[end.reading.period].users;
+            let has_note = !notes.iter().any(|it| it.contains(&end.reading.time_ms.to_string()));
+            end.reading.has_quorum && self.is_caught_up(end) && has_users && has_note
+        };
+        let listed_tick = ends.iter().filter(is_witness).map(|end| end.reading.listed_tick).max();
+        ends.iter().copied().filter(|end| Some(end.tick) >= listed_tick).collect()
+    }
+
+    /// Whether the archive has the newest state, and shows for each other end that it is older.
+    pub(super) fn demands_newest(&self, ends: &[&Object]) -> bool {
+        let open = self.open_ends(ends);
+        let Some(newest) = self.newest(&open) else { return false };
+        let is_shown_older = |end: &&Object| {
+            let is_own_base = end.writer.is_none() && end.reading == newest.reading;
+            let is_equal = end.last().id == newest.last().id && end.users == newest.users;
+            let is_same_history = self.epoch(end) == self.epoch(newest)
+                && end.users.revision <= newest.users.revision;
+            let is_earlier =
+                (self.has_true_clocks() || is_own_base) && self.leads_to(end.last(), newest);
+            end.is_intact && !end.is_orphan && is_same_history && (is_equal || is_earlier)
+        };
+        self.has_marker && self.is_restorable(newest) && open.iter().all(is_shown_older)
+    }
+
+    /// Whether intact chunks, or the history in an intact base, lead from a state to the end of an object.
+    fn leads_to(&self, state: &State, end: &Object) -> bool {
+        let mut reached = end.last();
+        let own = || self.objects.iter().filter(|it| it.is_intact && it.timeline == end.timeline);
+        for object in own().rev().filter(|it| it.writer.is_some() && end.writer.is_some()) {
+            if object.states.iter().any(|it| it.id == reached.id) {
+                reached = &object.states[0];
+            }
+        }
+        let has_history = |base: &Object| {
+            base.writer.is_none()
+                && base.last().id == reached.id
+                && base.reading.compacted <= state.revision
+        };
+        end.last().descends_from(state)
+            && (reached.revision <= state.revision || own().any(has_history))
+    }
+
+    /// Whether `verify` has a reason to complain, although each object is intact.
+    pub(super) fn lacks_objects(&self) -> bool {
+        let has_hole = |chunk: &Object| {
+            let own = || self.objects.iter().filter(|it| it.timeline == chunk.timeline);
+            let first = &chunk.states[0];
+            let mut earlier = own().filter(|it| it.states[0].revision < first.revision).peekable();
+            earlier.peek().is_some() && earlier.all(|it| it.last().revision < first.revision)
+        };
+        let has_lost_end = self.open_ends(&self.ends()).iter().any(|end| !self.is_restorable(end));
+        has_lost_end || self.objects.iter().any(|it| it.is_orphan) || self.chunks().any(has_hole)
+    }
+
+    /// Returns the restorable states that must survive the deletion of the `doomed` snapshots.
+    pub(super) fn retained(&self, doomed: &[String]) -> Reach {
+        let is_doomed = |it: &Object| it.snapshot.as_ref().is_some_and(|it| doomed.contains(it));
+        let links = || self.bases().filter(|it| it.snapshot.is_some() && it.reading.has_quorum);
+        let kept: Vec<&Object> = links().filter(|it| !is_doomed(it) && !it.is_void).collect();
+        let is_one_history = self.cluster.now().epoch == 0;
+        // The history before the oldest snapshot expires only with that snapshot. Its name is the lowest.
+        let keeps_oldest =
+            kept.iter().any(|link| doomed.iter().all(|it| link.snapshot.as_ref() < Some(it)));
+
+        let mut retained = Reach::new();
+        for object in self.objects.iter().filter(|it| it.is_intact && !is_doomed(it)) {
+            let is_base = |link: &&&Object| {
+                let is_within = || {
+                    let mut own = self.chunks().filter(|it| it.timeline == object.timeline);
+                    own.any(|chunk| chunk.states.iter().any(|it| it.id == link.last().id))
+                };
+                is_one_history
+                    || (link.cluster, link.users) == (object.cluster, object.users) && is_within()
+            };
+            let bases: Vec<&&Object> = kept.iter().filter(is_base).collect();
+            let is_whole =
+                object.snapshot.is_some() || is_one_history && keeps_oldest || self.is_lost(object);
+            for state in &object.states {
+                let follows = |link: &&&Object| {
+                    link.last().id != state.id && state.descends_from(link.last())
+                };
+                let has_state =
+                    |link: &Object| link.last().id == state.id && link.users == object.users;
+                // A timeline without chunks adds nothing to an intact snapshot of its state.
+                let is_spare = || {
+                    self.chunks().all(|it| it.timeline != object.timeline)
+                        && kept.iter().any(|link| link.is_intact && has_state(link))
+                };
+                let is_saved = |link: &&&Object| has_state(link) && !link.is_intact && !is_spare();
+                if is_whole || bases.iter().any(|link| follows(link) || is_saved(link)) {
+                    retained.insert((object.timeline, state.id));
+                }
+            }
+        }
+        &retained & &self.restorable
+    }
+
+    /// Whether an object has data of a lost cluster, whose successor has begun a timeline since.
+    fn is_lost(&self, object: &Object) -> bool {
+        /// From this revision on, a new cluster does not repeat the keys of a lost cluster by chance.
+        const UNIQUE_REVISION_MIN: i64 = 20;
+        let is_former = |it: &&Object| it.cluster < self.cluster.first_id;
+        if !is_former(&object) || object.last().revision < UNIQUE_REVISION_MIN {
+            return false;
+        }
+        let last_tick = self.bases().filter(is_former).map(|it| it.tick).max();
+        let mut successors = self.bases().filter(|it| !is_former(it) && it.snapshot.is_none());
+        successors
+            .any(|base| self.is_restorable(base) && Some(base.reading.listed_tick) > last_tick)
+    }
+
+    /// Whether nothing stands against the deletion of a snapshot: a later one stays, and has the same history.
+    pub(super) fn demands_deletion(&self, location: &String, doomed: &[String]) -> bool {
+        let is_later = |it: &String| it > location && !doomed.contains(it);
+        let later = || {
+            self.bases()
+                .filter(|it| it.reading.has_quorum && it.snapshot.as_ref().is_some_and(is_later))
+        };
+        let is_replaced = later().next().is_some() && later().all(|link| link.is_intact);
+        let is_current =
+            self.bases().all(|it| it.snapshot.as_ref() != Some(location) || it.reading.has_quorum);
+        // A root may need a copy of an offline snapshot, and an offline link hides which roots need its snapshot.
+        let stored = self.shared.store.objects.borrow();
+        let is_offline =
+            |name: &String| stored.get(name).is_some_and(|it| it.condition == Condition::Offline);
+        let own = self.bases().find(|it| {
+            it.snapshot.as_ref() == Some(location)
+                && stored[&it.path].condition == Condition::Intact
+        });
+        let is_hidden =
+            own.is_none() && self.bases().any(|it| it.snapshot.is_some() && is_offline(&it.path));
+        let is_plain = self.has_marker && self.cluster.now().epoch == 0;
+        let is_uncopyable = is_offline(location) || own.is_some_and(|own| self.blocks_copy(own));
+        let may_be_needed = is_uncopyable && !self.is_outlived(location, doomed);
+        is_plain && is_replaced && is_current && !may_be_needed && !is_hidden
+    }
+
+    /// Whether a write-once bucket has a damaged base under the name that a copy of a snapshot would get.
+    pub(super) fn blocks_copy(&self, link: &Object) -> bool {
+        let stem = link.path.rsplit_once('-').map_or("", |(stem, _)| stem);
+        let has_chunks = |base: &Object| self.chunks().any(|it| it.timeline == base.timeline);
+        let mut damaged = self.bases().filter(|it| it.snapshot.is_none() && !it.is_intact);
+        self.shared.store.is_write_once
+            && damaged.any(|it| it.path.starts_with(stem) && has_chunks(it))
+    }
+
+    /// Whether a snapshot is the oldest, and the only archiver has passed all other snapshots. No root needs it then.
+    fn is_outlived(&self, location: &String, doomed: &[String]) -> bool {
+        let Some(last) = self.chunks().last() else { return false };
+        let mut others = self.objects.iter().filter(|it| it.snapshot.as_ref() != Some(location));
+        others.all(|it| {
+            it.is_intact
+                && match &it.snapshot {
+                    Some(other) => {
+                        other > location
+                            && !doomed.contains(other)
+                            && it.users == last.users
+                            && self.leads_to(it.last(), last)
+                    }
+                    None => it.reading == last.reading,
+                }
+        })
+    }
+}

@@ -1,0 +1,223 @@
+//! Runs commands beside the archivers: saves, deletions, merges and restores.
+
+use futures_util::future::LocalBoxFuture;
+
+use super::commands::{self, Restored};
+use super::faults::Fault;
+use super::invariants::{Retained, UNREFUSED, at_once, violation};
+use super::model::Model;
+use super::process::poll;
+use super::store::pause;
+use super::{Violation, World};
+use crate::tools::backup::archive::{ArchiveError, Target};
+use crate::tools::backup::location::LocationError;
+
+const MERGE_AGE_MS: i64 = 20_000;
+
+enum Done {
+    Saved,
+    Deleted(String),
+    Merged,
+    Restored(Restored),
+}
+
+struct Job {
+    task: LocalBoxFuture<'static, Result<Done, ArchiveError>>,
+    /// Whether only a failed request may end the job with an error.
+    is_demanded: bool,
+}
+
+#[derive(Default)]
+pub(super) struct Jobs {
+    running: Vec<Job>,
+    /// The snapshots whose save has begun, and whose deletion has not. The oldest comes first.
+    pub(super) saved: Vec<String>,
+    /// The snapshots whose deletion has begun, but not succeeded.
+    pub(super) doomed: Vec<String>,
+    saves: u64,
+    /// The states that the running jobs must keep.
+    retained: Option<Retained>,
+}
+
+impl Jobs {
+    pub(super) fn is_comparing(&self) -> bool {
+        self.retained.is_some()
+    }
+}
+
+/// Returns the location of a snapshot. Later snapshots have higher names.
+pub(super) fn location(number: u64) -> String {
+    format!("../{number:03}.db")
+}
+
+impl World<'_> {
+    /// Starts jobs, if none are running. Otherwise sometimes kills them.
+    pub(super) fn start_job(&mut self) {
+        let mut rng = self.draws.faults.fork();
+        if !self.jobs.running.is_empty() {
+            if rng.u32(..3) == 0 {
+                (self.trace)(format_args!("the jobs are killed"));
+                self.jobs.running.clear();
+            }
+            return;
+        }
+        match rng.u32(..10) {
+            0..4 => self.start_save(!self.faults.contains(&Fault::StaleMember) || rng.bool()),
+            4..7 => self.start_retention(&mut rng),
+            _ => self.start_merges(rng.u32(1..=2)),
+        }
+    }
+
+    pub(super) fn kill_jobs(&mut self) -> Result<(), Violation> {
+        self.jobs.running.clear();
+        self.advance_jobs()
+    }
+
+    /// Runs the jobs to their end, while the time stands still.
+    pub(super) fn finish_jobs(&mut self) -> Result<(), Violation> {
+        while !self.jobs.running.is_empty() {
+            self.advance_jobs()?;
+        }
+        self.turn(0)
+    }
+
+    pub(super) fn save_now(&mut self, has_quorum: bool) -> Result<(), Violation> {
+        self.turn(0)?;
+        self.start_save(has_quorum);
+        self.finish_jobs()
+    }
+
+    /// Deletes one snapshot after another, the oldest first.
+    pub(super) fn delete_all_but_last(&mut self) -> Result<(), Violation> {
+        let mut locations = [&self.jobs.doomed[..], &self.jobs.saved].concat();
+        locations.sort_unstable();
+        locations.pop();
+        for location in locations {
+            self.start_deletions(vec![location]);
+            self.finish_jobs()?;
+        }
+        Ok(())
+    }
+
+    fn push(
+        &mut self,
+        is_demanded: bool,
+        task: impl Future<Output = Result<Done, ArchiveError>> + 'static,
+    ) {
+        self.jobs.running.push(Job { task: Box::pin(task), is_demanded });
+    }
+
+    fn start_save(&mut self, has_quorum: bool) {
+        self.jobs.saves += 1;
+        let location = location(self.jobs.saves);
+        self.jobs.saved.push(location.clone());
+        let shared = self.shared.clone();
+        let random = self.draws.steps.u32(..);
+        self.push(false, async move {
+            commands::save(&shared, &location, has_quorum, random).await.map(|()| Done::Saved)
+        });
+    }
+
+    /// Deletes the oldest snapshots at once, and sometimes others out of order. Repeats unfinished deletions.
+    fn start_retention(&mut self, rng: &mut fastrand::Rng) {
+        let Some(count) = self.jobs.saved.len().checked_sub(rng.usize(1..=2)) else { return };
+        // The worst moment for a fault is just before retention relies on a snapshot.
+        if self.faults.contains(&Fault::Corruption) && rng.u32(..4) == 0 {
+            self.damage_any(Fault::Corruption, &self.jobs.saved[count].clone());
+        }
+        let start = if rng.u32(..4) == 0 { rng.usize(..=count) } else { 0 };
+        let end = if rng.u32(..12) == 0 { count + 1 } else { count };
+        self.start_deletions([&self.jobs.doomed[..], &self.jobs.saved[start..end]].concat());
+        match rng.u32(..4) {
+            0 => self.start_save(true),
+            1 | 2 => self.push_merge(),
+            _ => {}
+        }
+    }
+
+    pub(super) fn start_deletions(&mut self, locations: Vec<String>) {
+        (self.trace)(format_args!("deleting {locations:?}"));
+        self.jobs.doomed.extend(self.jobs.saved.extract_if(.., |it| locations.contains(it)));
+        let shared = self.shared.clone();
+        let model = Model::of(&shared);
+        self.jobs.retained = Some(Retained::by_retention(&model, &self.jobs.doomed));
+        for location in locations {
+            let shared = shared.clone();
+            let random = self.draws.steps.u32(..);
+            self.push(model.demands_deletion(&location, &self.jobs.doomed), async move {
+                commands::delete(&shared, &location, random).await.map(|()| Done::Deleted(location))
+            });
+        }
+    }
+
+    /// Starts merges, and a restore that has listed the archive before them.
+    pub(super) fn start_merges(&mut self, count: u32) {
+        (self.trace)(format_args!("merging"));
+        let shared = self.shared.clone();
+        let model = Model::of(&shared);
+        self.jobs.retained = Some(Retained::by_merge(&model));
+        (0..count).for_each(|_| self.push_merge());
+        let Some(&(timeline, id)) = self.draws.steps.choice(&model.restorable) else { return };
+        let Ok(catalog) = at_once(self.reader().catalog()) else { return };
+        let revision = model.state(id).revision;
+        let is_unique = model.states_at(timeline, revision).iter().all(|state| state.id == id);
+        let archive = shared.archive.clone();
+        self.push(is_unique && !model.hides_branch(timeline, revision), async move {
+            for _ in 0..20 {
+                pause().await;
+            }
+            let point =
+                archive.locate(&catalog, Target::Revision(revision), Some(timeline)).await?;
+            commands::replay(&archive, &point).await.map(Done::Restored)
+        });
+    }
+
+    fn push_merge(&mut self) {
+        let archive = self.shared.archive.clone();
+        let has_marker = self.shared.store.objects.borrow().contains_key(super::MARKER);
+        self.push(
+            has_marker,
+            async move { archive.merge(MERGE_AGE_MS).await.map(|_| Done::Merged) },
+        );
+    }
+
+    pub(super) fn advance_jobs(&mut self) -> Result<(), Violation> {
+        for _ in 0..self.draws.steps.u32(..24) {
+            let position = self.draws.steps.usize(..self.jobs.running.len().max(1));
+            if let Some(result) =
+                self.jobs.running.get_mut(position).and_then(|it| poll(&mut it.task))
+            {
+                let is_demanded = self.jobs.running.remove(position).is_demanded;
+                self.log_objects();
+                self.finish_job(result, is_demanded)?;
+            }
+        }
+        self.log_objects();
+        match self.jobs.retained.take_if(|_| self.jobs.running.is_empty()) {
+            Some(retained) => self.check_retained(&retained),
+            None => Ok(()),
+        }
+    }
+
+    fn finish_job(
+        &mut self,
+        result: Result<Done, ArchiveError>,
+        is_demanded: bool,
+    ) -> Result<(), Violation> {
+        match result {
+            Ok(Done::Deleted(location)) => self.jobs.doomed.retain(|other| *other != location),
+            Ok(Done::Saved | Done::Merged) => {}
+            Ok(Done::Restored(restored)) => {
+                self.check_state(&Model::of(&self.shared.clone()), &restored)?
+            }
+            Err(ArchiveError::Location(error @ LocationError::Object { .. })) => {
+                (self.trace)(format_args!("a request of a job has failed: {error}"));
+            }
+            Err(error) if is_demanded => {
+                violation(UNREFUSED, format!("a job has failed: {error}"))?
+            }
+            Err(error) => (self.trace)(format_args!("a job has failed: {error}")),
+        }
+        Ok(())
+    }
+}

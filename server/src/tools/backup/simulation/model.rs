@@ -1,0 +1,306 @@
+//! Knows the true states in each stored object, and each object that a fault has hit.
+//!
+//! The writers report their snapshots to the [`Ledger`]. The model calls no reader of the product, and reads no state.
+
+use std::cell::Ref;
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+
+use super::MARKER;
+use super::cluster::{Cluster, State, Users};
+use super::process::Shared;
+use super::store::{Condition, Stored};
+use crate::tools::backup::archive::{BaseName, Span, TimelineId};
+
+/// The snapshot with which a save or a connection of an archiver begins.
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+pub(super) struct Reading {
+    pub(super) period: usize,
+    pub(super) compacted: i64,
+    pub(super) has_quorum: bool,
+    /// The writer has listed each object that was stored before this position of the journal.
+    pub(super) listed_tick: usize,
+    /// The time by the writer's clock.
+    pub(super) time_ms: i64,
+}
+
+impl Reading {
+    pub(super) fn of(
+        shared: &Shared,
+        has_quorum: bool,
+        listed_tick: usize,
+        machine: usize,
+    ) -> Self {
+        let (period, compacted) = shared.cluster.borrow().member(has_quorum);
+        let time_ms = shared.clocks.borrow().moment(machine).time_ms + 1;
+        Self { period, compacted, has_quorum, listed_tick, time_ms }
+    }
+}
+
+/// The truth about a chunk or a base.
+pub(super) struct Content {
+    pub(super) path: String,
+    pub(super) timeline: TimelineId,
+    pub(super) reading: Reading,
+    pub(super) cluster: u64,
+    pub(super) users: Users,
+    /// A base has one state. A chunk begins with the state before its first revision.
+    pub(super) states: Vec<Rc<State>>,
+    /// Only a chunk has a writer and a span.
+    pub(super) writer: Option<u32>,
+    pub(super) span: Span,
+    /// The location of a link's snapshot.
+    pub(super) snapshot: Option<String>,
+}
+
+impl Content {
+    pub(super) fn last(&self) -> &Rc<State> {
+        self.states.last().expect("an object has a state")
+    }
+}
+
+#[derive(Default)]
+pub(super) struct Ledger {
+    timelines: BTreeMap<TimelineId, Reading>,
+    writers: BTreeMap<u32, Reading>,
+    contents: BTreeMap<String, Rc<Content>>,
+}
+
+impl Ledger {
+    pub(super) fn add_timeline(&mut self, id: TimelineId, reading: Reading) {
+        self.timelines.insert(id, reading);
+    }
+
+    pub(super) fn add_writer(&mut self, writer: u32, reading: Reading) {
+        self.writers.insert(writer, reading);
+    }
+
+    pub(super) fn add_base(
+        &mut self,
+        cluster: &Cluster,
+        name: &BaseName,
+        reading: Reading,
+        snapshot: Option<String>,
+    ) {
+        let content = Content { snapshot, ..base(cluster, name.path(), name.timeline, reading) };
+        self.contents.insert(name.path(), Rc::new(content));
+    }
+
+    /// Returns the truth about a chunk or a base, also if a merge or retention has stored it.
+    fn content(&mut self, cluster: &Cluster, path: &str) -> Option<Rc<Content>> {
+        if let Some(known) = self.contents.get(path) {
+            return Some(Rc::clone(known));
+        }
+        let content = match path.split_once('/')? {
+            ("chunks", _) => self.chunk(cluster, path),
+            ("bases", _) => self.copy(cluster, path),
+            _ => return None,
+        };
+        let content = Rc::new(content.expect("each object comes from a known writer"));
+        self.contents.insert(path.to_owned(), Rc::clone(&content));
+        Some(content)
+    }
+
+    fn chunk(&self, cluster: &Cluster, path: &str) -> Option<Content> {
+        let fields: Vec<&str> = path.split(['/', '-']).collect();
+        let [_, timeline, last, after, _, from_ms, to_ms, writer] = fields[..] else { return None };
+        let timeline = timeline.parse().ok()?;
+        let writer = u32::from_str_radix(writer, 16).ok()?;
+        let reading = *self.writers.get(&writer)?;
+        let epoch = cluster.periods[reading.period].epoch;
+        let end = cluster.periods.iter().rfind(|period| period.epoch == epoch)?;
+        let revisions = after.parse().ok()?..=last.parse().ok()?;
+        let states = end.state.history().filter(|state| revisions.contains(&state.revision));
+        let mut states: Vec<Rc<State>> = states.cloned().collect();
+        states.reverse();
+        Some(Content {
+            users: cluster.periods[self.timelines.get(&timeline)?.period].users,
+            states,
+            writer: Some(writer),
+            span: Span { from_ms: from_ms.parse().ok()?, to_ms: to_ms.parse().ok()? },
+            ..base(cluster, path.to_owned(), timeline, reading)
+        })
+    }
+
+    /// A copy has the name of its link, up to the timeline.
+    fn copy(&self, cluster: &Cluster, path: &str) -> Option<Content> {
+        let (stem, timeline) = path.strip_suffix(".db")?.rsplit_once('-')?;
+        let link =
+            self.contents.values().find(|it| it.snapshot.is_some() && it.path.starts_with(stem))?;
+        Some(base(cluster, path.to_owned(), timeline.parse().ok()?, link.reading))
+    }
+}
+
+fn base(cluster: &Cluster, path: String, timeline: TimelineId, reading: Reading) -> Content {
+    let period = &cluster.periods[reading.period];
+    Content {
+        path,
+        timeline,
+        reading,
+        cluster: period.id,
+        users: period.users,
+        states: vec![Rc::clone(&period.state)],
+        writer: None,
+        span: Span::default(),
+        snapshot: None,
+    }
+}
+
+/// Whether a corrupt link of release 0.2 still leads to its location. Without a snapshot there, the rest has no meaning.
+fn is_valid_without_checksum(link: &Stored, snapshot: Option<&str>) -> bool {
+    let is_valid = |it: serde_json::Value| {
+        let is_whole = it["size_bytes"].is_u64() && it["sha256"].is_string();
+        is_whole && it["location"].as_str() == snapshot && it["crc32c"].is_null()
+    };
+    link.condition == Condition::Corrupt && serde_json::from_slice(&link.bytes).is_ok_and(is_valid)
+}
+
+/// A chunk or a base in the store.
+pub(super) struct Object {
+    content: Rc<Content>,
+    /// A link is intact only together with its snapshot.
+    pub(super) is_intact: bool,
+    /// Whether the object's timeline lacks its object in `timelines/`.
+    pub(super) is_orphan: bool,
+    /// Whether the object is a damaged link, which hides that its snapshot is deleted.
+    pub(super) is_void: bool,
+    pub(super) tick: usize,
+}
+
+impl std::ops::Deref for Object {
+    type Target = Content;
+
+    fn deref(&self) -> &Content {
+        &self.content
+    }
+}
+
+/// States by their timelines and their IDs. The ID of a link is a timeline, too.
+pub(super) type Reach = BTreeSet<(TimelineId, usize)>;
+
+/// The archive at one moment.
+pub(super) struct Model<'a> {
+    pub(super) shared: &'a Shared,
+    pub(super) cluster: Ref<'a, Cluster>,
+    /// Ascending by their first revision.
+    pub(super) objects: Vec<Object>,
+    pub(super) has_marker: bool,
+    /// The states to which intact objects lead by their true history.
+    pub(super) restorable: Reach,
+}
+
+impl<'a> Model<'a> {
+    pub(super) fn of(shared: &'a Shared) -> Self {
+        Self::with(shared, |object| object.condition == Condition::Intact)
+    }
+
+    /// Returns the archive after a user has brought all offline objects back.
+    pub(super) fn thawed(shared: &'a Shared) -> Self {
+        Self::with(shared, |object| object.condition != Condition::Corrupt)
+    }
+
+    fn with(shared: &'a Shared, is_intact: fn(&Stored) -> bool) -> Self {
+        let cluster = shared.cluster.borrow();
+        let stored = shared.store.objects.borrow();
+        let mut ledger = shared.ledger.borrow_mut();
+        let id_in =
+            |path: &String| path.strip_prefix("timelines/")?.split('-').next()?.parse().ok();
+        let named: BTreeSet<TimelineId> = stored.keys().filter_map(id_in).collect();
+
+        let mut objects = Vec::new();
+        for (path, object) in stored.iter() {
+            let Some(content) = ledger.content(&cluster, path) else { continue };
+            let data = content.snapshot.as_ref().map_or(Some(object), |it| stored.get(it));
+            // A user may delete a snapshot without its link.
+            if data.is_some()
+                || !is_intact(object)
+                    && !is_valid_without_checksum(object, content.snapshot.as_deref())
+            {
+                objects.push(Object {
+                    is_intact: is_intact(object) && data.is_some_and(is_intact),
+                    is_orphan: content.snapshot.is_none() && !named.contains(&content.timeline),
+                    is_void: data.is_none(),
+                    tick: object.tick,
+                    content,
+                });
+            }
+        }
+        objects.sort_by_key(|object| object.states[0].revision);
+        let has_marker = stored.contains_key(MARKER);
+        let mut model = Self { shared, cluster, objects, has_marker, restorable: Reach::new() };
+        model.restorable = model.reach(|state| state.id);
+        model
+    }
+
+    /// Returns the states to which intact objects lead. Two objects join at states with the same `key`.
+    pub(super) fn reach(&self, key: fn(&State) -> usize) -> Reach {
+        let usable = || self.objects.iter().filter(|it| it.is_intact && !it.is_orphan);
+        let bases = || usable().filter(|it| it.writer.is_none());
+        let mut reach: Reach = bases().map(|base| (base.timeline, key(base.last()))).collect();
+        let links: Vec<&Object> =
+            bases().filter(|it| it.snapshot.is_some() && it.reading.has_quorum).collect();
+        for chunk in usable().filter(|it| it.writer.is_some()) {
+            let is_start = |state: &Rc<State>| {
+                let is_saved = |link: &&Object| {
+                    key(link.last()) == key(state)
+                        && (link.cluster, link.users) == (chunk.cluster, chunk.users)
+                };
+                reach.contains(&(chunk.timeline, key(state))) || links.iter().any(is_saved)
+            };
+            if let Some(start) = chunk.states.iter().position(is_start) {
+                reach.extend(chunk.states[start..].iter().map(|it| (chunk.timeline, key(it))));
+            }
+        }
+        reach
+    }
+
+    pub(super) fn state(&self, id: usize) -> &Rc<State> {
+        &self.cluster.periods[id].state
+    }
+
+    pub(super) fn epoch(&self, object: &Object) -> u32 {
+        self.cluster.periods[object.reading.period].epoch
+    }
+
+    pub(super) fn chunks(&self) -> impl Iterator<Item = &Object> {
+        self.objects.iter().filter(|object| object.writer.is_some())
+    }
+
+    pub(super) fn bases(&self) -> impl Iterator<Item = &Object> {
+        self.objects.iter().filter(|object| object.writer.is_none())
+    }
+
+    /// Returns each base, and the last chunk of each connection in each timeline.
+    pub(super) fn ends(&self) -> Vec<&Object> {
+        self.ends_among(|_| true)
+    }
+
+    pub(super) fn ends_among(&self, is_meant: impl Fn(&&Object) -> bool) -> Vec<&Object> {
+        let mut chunks: Vec<&Object> = self.chunks().filter(&is_meant).collect();
+        chunks.sort_by_key(|chunk| (chunk.last().revision, chunk.span.to_ms));
+        let lasts: BTreeMap<_, _> =
+            chunks.into_iter().map(|it| ((it.timeline, it.writer), it)).collect();
+        lasts.into_values().chain(self.bases().filter(is_meant)).collect()
+    }
+
+    /// Whether an object reaches the snapshot of its writer. An archiver first catches up.
+    pub(super) fn is_caught_up(&self, object: &Object) -> bool {
+        object.last().revision >= self.state(object.reading.period).revision
+    }
+
+    /// Returns the latest period in which the object's writer has seen the cluster begin or have its last state.
+    pub(super) fn period_of(&self, object: &Object) -> usize {
+        match object.reading.has_quorum && self.is_caught_up(object) {
+            true => object.last().id.max(object.reading.period),
+            false => object.last().content,
+        }
+    }
+
+    pub(super) fn is_restorable(&self, object: &Object) -> bool {
+        object.is_intact && self.restorable.contains(&(object.timeline, object.last().id))
+    }
+
+    pub(super) fn has_true_clocks(&self) -> bool {
+        self.shared.clocks.borrow().jumps.is_empty()
+    }
+}

@@ -1,0 +1,225 @@
+//! An object store in memory. Each request yields once, so that the simulator can interleave and kill its callers.
+
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, BTreeSet};
+use std::future::poll_fn;
+use std::path::Path;
+use std::rc::Rc;
+use std::task::Poll;
+
+use bytes::Bytes;
+
+use super::released::Release;
+use crate::tools::backup::location::{LocalFile, LocationError, Progress, StoreRefusal};
+
+/// Few names, so that objects come and go during a listing.
+const NAMES_PER_PAGE: usize = 16;
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(super) enum Condition {
+    Intact,
+    Corrupt,
+    /// The object is listed and has a size, but cannot be read, as in Glacier.
+    Offline,
+}
+
+pub(super) struct Stored {
+    pub(super) bytes: Bytes,
+    pub(super) condition: Condition,
+    /// Whether the bucket refuses to delete this object.
+    pub(super) is_held: bool,
+    /// The position of its write in the journal.
+    pub(super) tick: usize,
+}
+
+#[derive(Default)]
+pub(super) struct Store {
+    /// A saved snapshot has a name that begins with `../`.
+    pub(super) objects: RefCell<BTreeMap<String, Stored>>,
+    /// Each name that has appeared (`+`) or was deleted (`-`), in order.
+    pub(super) journal: RefCell<Vec<(char, String)>>,
+    /// Refuses to overwrite an object.
+    pub(super) is_write_once: bool,
+    /// Goes on listing a folder after its last object is deleted, as MinIO does with versioning.
+    pub(super) keeps_folders: bool,
+    pub(super) refuses_deletes: Cell<bool>,
+    /// The share of requests that fail. A failed write or delete may have taken effect.
+    pub(super) failure_percent: Cell<u32>,
+    /// The release whose objects the writers store, until an upgrade.
+    pub(super) release: Cell<Option<Release>>,
+    pub(super) rng: RefCell<fastrand::Rng>,
+}
+
+impl Store {
+    pub(super) fn tick(&self) -> usize {
+        self.journal.borrow().len()
+    }
+
+    pub(super) fn remove(&self, name: &str) {
+        if self.objects.borrow_mut().remove(name).is_some() {
+            self.journal.borrow_mut().push(('-', name.to_owned()));
+        }
+    }
+}
+
+/// A process's access to the store.
+#[derive(Clone)]
+pub(crate) struct Memory {
+    pub(super) store: Rc<Store>,
+    /// The requests of the invariants neither fail nor yield.
+    pub(super) is_reliable: bool,
+}
+
+/// Lets other tasks run.
+pub(super) async fn pause() {
+    let mut has_paused = false;
+    poll_fn(|context| {
+        if std::mem::replace(&mut has_paused, true) {
+            return Poll::Ready(());
+        }
+        context.waker().wake_by_ref();
+        Poll::Pending
+    })
+    .await;
+}
+
+pub(super) fn file_of(bytes: &[u8]) -> LocalFile {
+    let file = LocalFile::unnamed().expect("the simulator needs TMPDIR");
+    std::fs::write(file.path(), bytes).expect("the simulator needs space in TMPDIR");
+    file
+}
+
+fn refused(name: &str, reason: &str) -> LocationError {
+    LocationError::Object { action: "use", url: name.to_owned(), reason: reason.to_owned() }
+}
+
+impl Memory {
+    async fn request(&self, name: &str) -> Result<(), LocationError> {
+        if self.is_reliable {
+            return Ok(());
+        }
+        pause().await;
+        let fails = self.store.rng.borrow_mut().u32(..100) < self.store.failure_percent.get();
+        if fails { Err(refused(name, "the request failed")) } else { Ok(()) }
+    }
+
+    fn read(&self, name: &str) -> Result<Option<Bytes>, LocationError> {
+        match self.store.objects.borrow().get(name) {
+            Some(object) if object.condition == Condition::Offline => Err(LocationError::Refused {
+                action: "download",
+                url: name.to_owned(),
+                reason: "the object is offline".to_owned(),
+                refusal: StoreRefusal::Offline,
+            }),
+            object => Ok(object.map(|object| object.bytes.clone())),
+        }
+    }
+
+    pub(crate) async fn list(
+        &self,
+        subfolder: &str,
+        after: &str,
+        found: &mut dyn FnMut(&str),
+    ) -> Result<(), LocationError> {
+        let prefix = format!("{subfolder}/");
+        let mut last = format!("{prefix}{after}");
+        loop {
+            self.request(subfolder).await?;
+            let objects = self.store.objects.borrow();
+            let later = objects.range(format!("{last}\0")..).map(|(name, _)| name);
+            let page: Vec<&String> =
+                later.take_while(|name| name.starts_with(&prefix)).take(NAMES_PER_PAGE).collect();
+            page.iter().for_each(|name| found(&name[prefix.len()..]));
+            match page.get(NAMES_PER_PAGE - 1) {
+                Some(name) => last.clone_from(name),
+                None => return Ok(()),
+            }
+        }
+    }
+
+    pub(crate) async fn subfolders(
+        &self,
+        subfolder: &str,
+        found: &mut dyn FnMut(&str),
+    ) -> Result<(), LocationError> {
+        self.request(subfolder).await?;
+        let prefix = format!("{subfolder}/");
+        let objects = self.store.objects.borrow();
+        let journal = self.store.journal.borrow();
+        let former = journal.iter().take_while(|_| self.store.keeps_folders).map(|(_, name)| name);
+        let names = objects.keys().chain(former);
+        let folders = names.filter_map(|name| Some(name.strip_prefix(&prefix)?.split_once('/')?.0));
+        folders.collect::<BTreeSet<_>>().into_iter().for_each(found);
+        Ok(())
+    }
+
+    pub(crate) async fn size(&self, name: &str) -> Result<Option<u64>, LocationError> {
+        self.request(name).await?;
+        Ok(self.store.objects.borrow().get(name).map(|object| object.bytes.len() as u64))
+    }
+
+    pub(crate) async fn get(
+        &self,
+        name: &str,
+        offset: u64,
+        bytes_max: u64,
+    ) -> Result<Option<Bytes>, LocationError> {
+        self.request(name).await?;
+        Ok(self.read(name)?.map(|bytes| {
+            let start = bytes.len().min(offset as usize);
+            bytes.slice(start..bytes.len().min(start + bytes_max as usize))
+        }))
+    }
+
+    pub(crate) async fn fetch(
+        &self,
+        name: &str,
+        _: &mut Progress,
+    ) -> Result<LocalFile, LocationError> {
+        self.request(name).await?;
+        Ok(file_of(&self.read(name)?.ok_or_else(|| refused(name, "it does not exist"))?))
+    }
+
+    pub(crate) async fn put(&self, name: &str, bytes: Bytes) -> Result<(), LocationError> {
+        self.request(name).await?;
+        if self.store.is_write_once && self.store.objects.borrow().contains_key(name) {
+            return Err(refused(name, "the bucket refuses overwrites"));
+        }
+        let bytes = match self.store.release.get() {
+            Some(release) => release.convert(name, bytes),
+            None => Some(bytes),
+        };
+        if let Some(bytes) = bytes {
+            let object = Stored {
+                bytes,
+                condition: Condition::Intact,
+                is_held: false,
+                tick: self.store.tick(),
+            };
+            self.store.objects.borrow_mut().insert(name.to_owned(), object);
+            self.store.journal.borrow_mut().push(('+', name.to_owned()));
+        }
+        self.request(name).await
+    }
+
+    pub(crate) async fn put_file(&self, name: &str, file: &Path) -> Result<(), LocationError> {
+        self.put(name, std::fs::read(file).expect("the caller holds the file").into()).await
+    }
+
+    pub(crate) async fn delete(&self, names: Vec<String>) -> Result<(), LocationError> {
+        let mut result = Ok(());
+        for name in &names {
+            self.request(name).await?;
+            let is_held = self.store.objects.borrow().get(name).is_some_and(|it| it.is_held);
+            if is_held || self.store.refuses_deletes.get() {
+                result = Err(refused(name, "the bucket refuses the delete"));
+            } else {
+                self.store.remove(name);
+            }
+        }
+        if let Some(last) = names.last() {
+            self.request(last).await?;
+        }
+        result
+    }
+}

@@ -1,0 +1,99 @@
+//! Records in a target which cluster ID has replaced which, as the operator has seen it.
+//!
+//! A recovery of the quorum, the way back to a former cluster and a restore from another target all change the ID. None
+//! of them writes to the target of the schedule. So the next save Job or archiver stores a *succession* for them.
+//!
+//! # Why this is safe
+//!
+//! The operator names only IDs that one cluster object has had in turn, and only a person's request changes that ID.
+//! But the record may come hours later, while a copy of the former cluster goes on elsewhere. A recovery may also start
+//! from a lagging member, or from an old copy of the PVCs. These rules keep such cases a doubt:
+//!
+//! - A succession leaves the former cluster only as far as the target held it. No later writer renews the record.
+//! - A succession leaves no revision above the successor's first backup. A recovery keeps the revision, so it lacks those.
+//! - A succession leaves no save without a quorum that goes beyond the other backups. The survivor may lack its writes.
+//! - A succession leaves no cluster that has a backup from after the replacement.
+//! - As any intent, a succession orders nothing until its own cluster has a backup.
+//!
+//! A restore raises the revision, and a successor may overtake its parent before its first backup. Then only the times
+//! show a fork that has ended before the record.
+
+use super::{Backup, Intent, Lineage, Survey, record};
+use crate::tools::backup::archive::ArchiveError;
+use crate::tools::backup::location::{Folder, Location};
+
+/// The successions of one owner, the oldest first. They leave nothing yet.
+#[derive(Debug)]
+pub(crate) struct Successions(Vec<Intent>);
+
+impl Successions {
+    /// Reads a text like `a@1700000000,b`. Returns `None` for any other form.
+    pub(crate) fn parse(owner: &str, text: &str) -> Option<Self> {
+        let id = |text: &str| u64::from_str_radix(text, 16).ok();
+        let mut entries = text.rsplit(',');
+        let mut successor = id(entries.next()?)?;
+        let mut intents = Vec::new();
+        for entry in entries {
+            let (replaced, seconds) = entry.split_once('@')?;
+            let replaced = id(replaced)?;
+            intents.push(Intent {
+                owner: owner.to_owned(),
+                cluster: successor,
+                replaces: Some(replaced),
+                replaced_ms: Some(seconds.parse::<i64>().ok()?.checked_mul(1000)?),
+                ..Intent::default()
+            });
+            successor = replaced;
+        }
+        intents.reverse();
+        Some(Self(intents))
+    }
+
+    /// Stores the successions that the target lacks. Surveys the target only then.
+    ///
+    /// Returns false if a succession still waits for the first backup of a successor.
+    pub(crate) async fn record(&self, target: &Location) -> Result<bool, ArchiveError> {
+        let folder = Folder::open_target(target)?;
+        for (at, intent) in self.0.iter().enumerate() {
+            if folder.size(&intent.path()).await?.is_none() {
+                // This survey has the previous succession, so the new one also leaves all ancestors.
+                let survey = Survey::of(target).await?;
+                let Some(completed) = completed(&self.0[at..], &survey) else { return Ok(false) };
+                record(target, &completed).await?;
+            }
+        }
+        Ok(true)
+    }
+}
+
+/// Returns the first succession of a chain, with the clusters that it leaves. Returns `None` while no successor has a backup.
+pub(super) fn completed(chain: &[Intent], survey: &Survey) -> Option<Intent> {
+    let succession = chain.first()?;
+    let replaced = succession.replaces?;
+    let lineage = Lineage::of(survey, &succession.owner);
+    let of_successors = chain.iter().flat_map(|intent| lineage.backups(intent.cluster));
+    let first_revision = of_successors.filter_map(|backup| backup.from_revision).min()?;
+
+    let is_current = |backup: &&Backup| !backup.may_be_stale;
+    let ends = lineage.backups(replaced).filter(is_current).filter_map(|backup| backup.end);
+    let held = ends.filter(|end| end.revision <= first_revision).max().unwrap_or_default();
+    let mut leaves = lineage.ends_behind(&[replaced].into());
+    leaves.insert(replaced, held);
+    Some(Intent { leaves, ..succession.clone() })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_id_replaces_the_previous_one() {
+        let Successions(intents) = Successions::parse("a/b", "a@1,b@2,c").unwrap();
+        let found =
+            Vec::from_iter(intents.iter().map(|it| (it.replaces, it.replaced_ms, it.cluster)));
+        assert_eq!(found, [(Some(0xa), Some(1000), 0xb), (Some(0xb), Some(2000), 0xc)]);
+        for text in ["", "a,b", "a@1", "x@1,b", "a@,b", "a@9223372036854775807,b"] {
+            assert!(Successions::parse("a/b", text).is_none(), "{text}");
+        }
+    }
+}

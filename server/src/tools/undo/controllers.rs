@@ -1,0 +1,137 @@
+//! Reads from the store how the controllers of Kubernetes will treat an undo, and how they have treated it.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use super::cluster::{get, if_permitted};
+use super::kubernetes::rules::{Objects, by_uid};
+use super::kubernetes::{Details, Object, routine};
+use super::plan::Plan;
+use super::source::Source;
+use super::{Cluster, Selection, UndoError};
+use crate::text;
+use crate::tools::backup::archive::Event;
+use crate::tools::client::FailoverClient;
+
+/// The controllers of a healthy control plane react within a second.
+pub(crate) const WATCH_TIME: Duration = Duration::from_secs(5);
+
+/// Returns the reason to refuse a plan whose owners the garbage collector may remember as absent.
+///
+/// The collector starts when its process wins the Lease, and each process has a name of its own. So a new holder after
+/// the last delete has never seen the objects. No clock is involved.
+pub(super) async fn stale_collector(
+    cluster: Cluster<'_>,
+    plan: &Plan,
+) -> Result<Option<String>, UndoError> {
+    let Some(key) = plan.exposed.first() else { return Ok(None) };
+    let path = &plan.objects[key].path;
+    let lease = path.key_of("leases", "kube-system", "kube-controller-manager");
+    let has_lease = get(cluster.client, &lease).await?.is_some();
+    if !has_lease && get(cluster.client, &path.default_namespace_key()).await?.is_none() {
+        return Ok(None);
+    }
+
+    let owned = plan.objects.iter().filter(|(_, object)| !object.owners.is_empty());
+    let uids = by_uid(&plan.objects);
+    let owners = owned
+        .clone()
+        .flat_map(|(_, it)| &it.owners)
+        .filter_map(|it| uids.get(it.uid.as_str()).copied());
+    let keys = owned.map(|(key, _)| key).chain(owners).chain([&lease]).cloned().collect();
+    let mut last_holder = None;
+    let mut has_restarted = false;
+    let mut take = |event: Event| {
+        let object = event.version.and_then(|it| Object::read(&path.root, &it.key, &it.value));
+        match object.map(|object| object.details) {
+            Some(Details::Lease { holder }) if event.key == lease => {
+                has_restarted |= last_holder.replace(holder.clone()).is_some_and(|it| it != holder);
+            }
+            None if event.key != lease => has_restarted = false,
+            _ => {}
+        }
+    };
+    Source::Cluster(cluster).history(&Selection::Keys(keys), cluster.revision, &mut take).await?;
+    let proof = match last_holder {
+        Some(_) => "its Lease then shows a new holder",
+        None => "it has no readable Lease, so only --force can confirm that",
+    };
+    Ok((!has_restarted).then(|| {
+        format!(
+            "the garbage collector remembers the owner of {} as absent, and may delete that object again with its \
+             dependents; restart kube-controller-manager where it leads; {proof}",
+            text::key(key)
+        )
+    }))
+}
+
+/// The Kubernetes objects that a command is about to write.
+pub(crate) struct Written {
+    pub(super) objects: Objects,
+    /// The live objects that a revert changes or deletes. Their controllers may rightly delete dependents.
+    pub(super) changed: BTreeSet<Bytes>,
+    /// The revision from before the plan.
+    pub(super) revision: i64,
+}
+
+impl Written {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.objects.is_empty()
+    }
+
+    /// Waits for the controllers. Returns the keys that they have taken away: written objects, and their dependents.
+    pub(crate) async fn watch(
+        &self,
+        client: &FailoverClient,
+    ) -> Result<BTreeSet<Bytes>, UndoError> {
+        let Some((probe_key, first)) = self.objects.first_key_value() else {
+            return Ok(BTreeSet::new());
+        };
+        tokio::time::sleep(WATCH_TIME).await;
+        let root = &first.path.root;
+        let cluster = Cluster::open(client, probe_key).await?;
+        let own = Selection::Keys(self.objects.keys().cloned().collect());
+        let revisions = self.revision + 1..=cluster.revision;
+        let ended = if_permitted(cluster.ended_keys(root, &own.widened(root), revisions).await)?;
+        let Some(ended) = ended else {
+            let live = cluster.objects(root, &own, 0).await?;
+            let is_gone = |key: &Bytes| live.get(key).is_none_or(|it| it.is_terminating);
+            let gone = self.objects.iter().filter(|(key, it)| is_gone(key) && self.must_stay(it));
+            return Ok(gone.map(|(key, _)| key.clone()).collect());
+        };
+
+        // The collector may still have been at work when the plan was made.
+        let mut uids = by_uid(&self.objects);
+        uids.retain(|_, key| !self.changed.contains(*key));
+        let mut taken =
+            cluster.objects(root, &Selection::Keys(&ended - &self.changed), self.revision).await?;
+        taken.retain(|_, it| {
+            !it.is_terminating && it.owners.iter().any(|it| uids.contains_key(it.uid.as_str()))
+        });
+        taken.extend(
+            ended.iter().filter_map(|key| Some((key.clone(), self.objects.get(key)?.clone()))),
+        );
+        taken.retain(|_, object| self.must_stay(object));
+        Ok(taken.into_keys().collect())
+    }
+
+    /// Forgets a key that could not be written.
+    pub(crate) fn forget(&mut self, key: &Bytes) {
+        self.objects.remove(key);
+    }
+
+    /// A Job may finish and expire, and then takes its dependents along.
+    fn must_stay(&self, object: &Object) -> bool {
+        let expires = |it: &Object| {
+            matches!(it.details, Details::Job { has_ttl: true, .. })
+                || routine::is_deleted_routinely(it)
+        };
+        let mut jobs = object.owners.iter().filter(|owner| owner.kind == "Job");
+        let job = |name: &str| {
+            self.objects.get(&object.path.key_of("jobs", &object.path.namespace, name))
+        };
+        !expires(object) && !jobs.any(|owner| job(&owner.name).is_some_and(expires))
+    }
+}

@@ -1,0 +1,322 @@
+//! Chooses one deletion from the history of a selection.
+//!
+//! The store records deletes of keys, but not the request behind them. Kubernetes deletes one key per revision, and
+//! begins a graceful deletion with a put that sets `deletionTimestamp`. That put counts as the delete.
+//!
+//! ```text
+//! revision   5      6      7      8      9      10           11     12
+//!            del x  put a  del a  del b  del c  del d, e, f  del g  del h
+//! deletion   [ 1 ]         [        2        ]  [    3    ]  [    4     ]
+//! ```
+//!
+//! - A revision that deletes several keys is a deletion of its own. So is a namespace, with all its objects.
+//! - Single deletes form one deletion, until a pause or a write in the selection separates them.
+//! - An object belongs to the deletion of its owner, however late the garbage collector deletes it.
+//! - *Routine* deletes, such as expired leases and replaced pods, neither extend nor separate other deletions.
+//!
+//! A doubt leads to the smaller deletion. The plan names the earlier ones, and [`Choice::since_revision`] joins them.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use bytes::Bytes;
+
+use super::kubernetes::{Namespace, Object, Path, rules};
+use crate::logic::mvcc::stored::KeyValue;
+use crate::tools::backup::archive::Event;
+
+/// A longer pause between two deletes separates them.
+const PAUSE_MS_MAX: i64 = 5000;
+/// The same in revisions, for a history without times.
+const PAUSE_REVISIONS_MAX: i64 = 50;
+/// An archiver that catches up gives all revisions the same time, so revisions also bound a pause with times.
+const TIMED_PAUSE_REVISIONS_MAX: i64 = 1000;
+/// A plan names at most this many earlier deletions.
+const EARLIER_MAX: usize = 3;
+
+/// The deletion that the user asks for. The default is the latest one.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Choice {
+    /// The deletion began at or before this revision.
+    pub(crate) revision: Option<i64>,
+    /// The deletion began at or before this time.
+    pub(crate) time_ms: Option<i64>,
+    /// All deletes from this revision on, up to `revision` and `time_ms`, are one deletion.
+    pub(crate) since_revision: Option<i64>,
+}
+
+impl Choice {
+    pub(super) fn admits(&self, moment: Moment) -> bool {
+        let is_later = self.revision.is_some_and(|revision| moment.revision > revision)
+            || self.time_ms.zip(moment.time_ms).is_some_and(|(limit, time)| time > limit);
+        !is_later && self.since_revision.is_none_or(|since| moment.revision >= since)
+    }
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Moment {
+    pub(super) revision: i64,
+    pub(super) time_ms: Option<i64>,
+}
+
+impl Moment {
+    pub(super) fn closely_follows(self, earlier: Self) -> bool {
+        let revisions = self.revision - earlier.revision;
+        match self.time_ms.zip(earlier.time_ms) {
+            Some((now, then)) => {
+                now - then <= PAUSE_MS_MAX && revisions <= TIMED_PAUSE_REVISIONS_MAX
+            }
+            None => revisions <= PAUSE_REVISIONS_MAX,
+        }
+    }
+}
+
+#[derive(Clone, Debug, Default)]
+pub(super) struct Deletion {
+    pub(super) first: Moment,
+    pub(super) last: Moment,
+    pub(super) keys: BTreeSet<Bytes>,
+    /// These namespaces were deleted with all their objects.
+    pub(super) namespaces: BTreeSet<Namespace>,
+    /// The leases of the deleted keys, except for locks.
+    pub(super) leases: BTreeSet<i64>,
+    /// Whether the deletion began before the history, which therefore lacks the versions to bring back.
+    pub(super) is_cut_off: bool,
+    /// Whether all its deletes are routine.
+    pub(super) is_routine: bool,
+    /// Whether no later delete can join.
+    is_closed: bool,
+    /// The UIDs of the deleted Kubernetes objects that are not back yet.
+    uids: BTreeSet<String>,
+}
+
+impl Deletion {
+    pub(super) fn contains(&self, key: &[u8]) -> bool {
+        self.keys.contains(key) || is_within(&self.namespaces, key)
+    }
+
+    /// Returns the deletion of keys that vanished after the last revision of a source.
+    pub(super) fn after(revision: i64, keys: BTreeSet<Bytes>) -> Self {
+        let moment = Moment { revision: revision + 1, time_ms: None };
+        Self { first: moment, last: moment, keys, ..Self::default() }
+    }
+
+    fn add(&mut self, deleted: &[(Bytes, Mark)]) {
+        for (key, mark) in deleted {
+            self.keys.insert(key.clone());
+            self.uids.extend(mark.uid.clone());
+            self.namespaces.extend(mark.namespace.as_deref().cloned());
+            self.leases
+                .extend((mark.lease != 0 && !is_lock(key, mark.lease)).then_some(mark.lease));
+        }
+    }
+}
+
+/// The key of a lock or an election ends with its lease, which outlives the unlock.
+pub(super) fn is_lock(key: &[u8], lease: i64) -> bool {
+    lease != 0 && key.ends_with(format!("/{lease:x}").as_bytes())
+}
+
+fn is_within(namespaces: &BTreeSet<Namespace>, key: &[u8]) -> bool {
+    let scope = |namespace: &Namespace| Path::parse(&namespace.root, key)?.scope();
+    namespaces.iter().any(|namespace| scope(namespace).as_ref() == Some(namespace))
+}
+
+/// The facts about a live key, without its value.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Mark {
+    pub(super) create_revision: i64,
+    lease: i64,
+    pub(super) is_routine: bool,
+    pub(super) is_terminating: bool,
+    /// Set if the key is a namespace.
+    namespace: Option<Box<Namespace>>,
+    /// Set if the key is a readable Kubernetes object.
+    uid: Option<String>,
+    owner_uids: Vec<String>,
+}
+
+/// The deletions of one kind.
+#[derive(Debug, Default)]
+pub(super) struct Track {
+    pub(super) latest: Option<Deletion>,
+    /// The first revision and the number of keys of each deletion before the latest one, the newest first.
+    pub(super) earlier: VecDeque<(Moment, usize)>,
+}
+
+impl Track {
+    /// Returns the latest deletion, if a delete at this moment can join it.
+    fn open(&mut self, moment: Moment, choice: &Choice) -> Option<&mut Deletion> {
+        self.latest.as_mut().filter(|latest| match choice.since_revision {
+            Some(_) => choice.admits(moment),
+            None => !latest.is_closed && moment.closely_follows(latest.last),
+        })
+    }
+
+    fn add(&mut self, moment: Moment, deleted: &[(Bytes, Mark)], choice: &Choice) {
+        let stands_alone =
+            deleted.len() > 1 || deleted.iter().any(|(_, it)| it.namespace.is_some());
+        if stands_alone {
+            self.close();
+        }
+        if let Some(open) = self.open(moment, choice) {
+            open.last = moment;
+            open.is_routine &= deleted.iter().all(|(_, mark)| mark.is_routine);
+            open.add(deleted);
+        } else if choice.admits(moment) {
+            let first = match choice.since_revision {
+                Some(revision) if revision < moment.revision => Moment { revision, time_ms: None },
+                _ => moment,
+            };
+            let mut new =
+                Deletion { first, last: moment, is_closed: stands_alone, ..Deletion::default() };
+            new.is_routine = deleted.iter().all(|(_, mark)| mark.is_routine);
+            new.add(deleted);
+            if let Some(former) = self.latest.replace(new).filter(|it| !it.is_cut_off) {
+                self.earlier.push_front((former.first, former.keys.len()));
+                self.earlier.truncate(EARLIER_MAX);
+            }
+        }
+    }
+
+    fn close(&mut self) {
+        self.latest.iter_mut().for_each(|latest| latest.is_closed = true);
+    }
+}
+
+/// Reads the events of a selection in order. Keeps no values, and only the keys of the latest deletions.
+#[derive(Debug, Default)]
+pub(super) struct Finder {
+    root: String,
+    choice: Choice,
+    pub(super) live: BTreeMap<Bytes, Mark>,
+    /// Deletions with at least one delete that is not routine.
+    pub(super) deliberate: Track,
+    pub(super) routine: Track,
+    /// The last revision of the events so far.
+    pub(super) moment: Moment,
+    /// The deletes of that revision.
+    pending: Vec<(Bytes, Mark)>,
+    terminating: BTreeSet<Namespace>,
+    has_left_base: bool,
+    /// Whether a namespace is encrypted, so that the start of its deletion is invisible.
+    pub(super) has_encrypted_namespace: bool,
+}
+
+impl Finder {
+    pub(super) fn new(root: &str, choice: Choice) -> Self {
+        Self { root: root.to_owned(), choice, ..Self::default() }
+    }
+
+    pub(super) fn push(&mut self, event: &Event) {
+        if !event.is_base && event.revision != self.moment.revision {
+            self.finish_revision();
+            self.moment = Moment { revision: event.revision, time_ms: event.time_ms };
+        }
+        let key = Bytes::copy_from_slice(&event.key);
+        let new = event.version.as_ref().map(|version| self.mark(version, event.is_base));
+        let old = match new.clone() {
+            Some(new) => self.live.insert(key.clone(), new),
+            None => self.live.remove(&key),
+        };
+        let Some(old) = old.filter(|_| !event.is_base) else { return };
+        let is_alive = new.as_ref().is_some_and(|new| !new.is_terminating);
+        if !old.is_terminating && !is_alive && !is_within(&self.terminating, &key) {
+            self.pending.push((key, old.clone()));
+        }
+        if let Some(namespace) = old.namespace {
+            match new.is_some_and(|new| new.is_terminating) {
+                true => self.terminating.insert(*namespace),
+                false => self.terminating.remove(&namespace),
+            };
+        }
+    }
+
+    /// Reads a put. A write that shows ordinary use ends the open deletion.
+    fn mark(&mut self, version: &KeyValue, is_base: bool) -> Mark {
+        let object = Object::read(&self.root, &version.key, &version.value);
+        let namespace = object.as_ref().filter(|object| object.path.is_namespace());
+        self.has_encrypted_namespace |= namespace.is_some_and(|it| it.is_encrypted());
+        let numbers = version.numbers;
+        let mark = Mark {
+            create_revision: numbers.create_revision,
+            lease: numbers.lease,
+            is_routine: numbers.lease != 0 || object.as_ref().is_some_and(rules::is_routine),
+            is_terminating: object.as_ref().is_some_and(|object| object.is_terminating),
+            namespace: namespace.and_then(|it| it.path.scope()).map(Box::new),
+            uid: object.as_ref().filter(|it| !it.is_encrypted()).map(|it| it.uid.clone()),
+            owner_uids: object.iter().flat_map(|it| &it.owners).map(|it| it.uid.clone()).collect(),
+        };
+        // Controllers update objects, and create dependents, also during a deletion.
+        let is_creation = numbers.create_revision == numbers.mod_revision;
+        if let Some((latest, uid)) = self.deliberate.latest.as_mut().zip(mark.uid.as_ref())
+            && is_creation
+        {
+            latest.uids.remove(uid);
+        }
+        let is_use = object.is_none_or(|object| is_creation && object.owners.is_empty());
+        if is_use && !is_base {
+            self.routine.close();
+            if !mark.is_routine {
+                self.deliberate.close();
+            }
+        }
+        mark
+    }
+
+    /// Sorts the pending deletes into deletions. The caller calls it after the last event.
+    pub(super) fn finish_revision(&mut self) {
+        if !std::mem::replace(&mut self.has_left_base, true) {
+            self.leave_base();
+        }
+        let deleted = std::mem::take(&mut self.pending);
+        if deleted.is_empty() {
+            return;
+        }
+        let is_deliberate = deleted.iter().any(|(_, mark)| !mark.is_routine);
+        let is_cause = |latest: &&mut Deletion| {
+            deleted.iter().all(|(_, it)| it.owner_uids.iter().any(|uid| latest.uids.contains(uid)))
+        };
+        if let Some(cause) = self.deliberate.latest.as_mut().filter(is_cause) {
+            cause.add(&deleted);
+        } else if is_deliberate || self.choice.since_revision.is_some() {
+            self.deliberate.add(self.moment, &deleted, &self.choice);
+            self.join_leased_start();
+        } else if let Some(open) = self.deliberate.open(self.moment, &self.choice) {
+            open.add(&deleted);
+        } else {
+            self.routine.add(self.moment, &deleted, &self.choice);
+        }
+    }
+
+    /// Lets a new series of single deletes begin with the leased keys just before it.
+    fn join_leased_start(&mut self) {
+        let moment = self.moment;
+        let is_new = |it: &&mut Deletion| it.first.revision == moment.revision && !it.is_closed;
+        let is_start = |it: &mut Deletion| {
+            !it.is_closed && it.uids.is_empty() && moment.closely_follows(it.last)
+        };
+        if let Some(new) = self.deliberate.latest.as_mut().filter(is_new)
+            && let Some(start) = self.routine.latest.take_if(is_start)
+        {
+            new.first = start.first;
+            new.keys.extend(start.keys);
+        }
+    }
+
+    /// Records the deletions that were under way when the history began.
+    fn leave_base(&mut self) {
+        for mark in self.live.values().filter(|mark| mark.is_terminating) {
+            self.terminating.extend(mark.namespace.as_deref().cloned());
+            if self.choice.since_revision.is_none() {
+                let track = if mark.is_routine { &mut self.routine } else { &mut self.deliberate };
+                track.latest =
+                    Some(Deletion { is_cut_off: true, is_closed: true, ..Deletion::default() });
+            }
+        }
+    }
+
+    /// Whether a live key belongs to a deletion that has begun.
+    pub(super) fn is_doomed(&self, key: &[u8], mark: &Mark) -> bool {
+        mark.is_terminating || is_within(&self.terminating, key)
+    }
+}

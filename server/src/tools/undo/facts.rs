@@ -1,0 +1,133 @@
+//! Completes the facts of a plan from the cluster: leases, and the objects to which the wanted objects refer.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+
+use super::cluster::{Leases, get, if_permitted};
+use super::kubernetes::hazards::Encodings;
+use super::kubernetes::rules::{Objects, by_uid};
+use super::kubernetes::{ADDRESSES, Details, Object, SERVICES};
+use super::plan::{Facts, objects_in};
+use super::{Cluster, Selection, UndoError, remember};
+use crate::logic::mvcc::stored::KeyValue;
+use crate::tools::client::CallError;
+
+/// Adds to `facts`, whose `current` already has the wanted keys that exist.
+pub(super) async fn complete(cluster: Cluster<'_>, facts: &mut Facts) -> Result<(), UndoError> {
+    let mut leases = Leases::default();
+    for lease in facts.wanted.values().map(|kv| kv.numbers.lease).filter(|lease| *lease != 0) {
+        if leases.exists(cluster.client, lease).await? {
+            facts.live_leases.insert(lease);
+        }
+    }
+
+    let objects = objects_in(&facts.root, &facts.wanted);
+    for key in referred_keys(cluster, &objects).await? {
+        if !facts.wanted.contains_key(&key)
+            && let Some(version) = get(cluster.client, &key).await?
+        {
+            remember(&mut facts.current, &version);
+        }
+    }
+
+    // Only the Services themselves are sure to list their addresses. The allocators lag.
+    let mut wanted_addresses = BTreeMap::<&str, BTreeSet<String>>::new();
+    for object in objects.values() {
+        if let Details::Service { addresses, .. } = &object.details {
+            wanted_addresses
+                .entry(&object.path.root)
+                .or_default()
+                .extend(addresses.iter().cloned());
+        }
+    }
+    for (root, wanted) in wanted_addresses {
+        let take = |version: KeyValue| {
+            if let Some(Object { details: Details::Service { addresses, .. }, .. }) =
+                Object::read(root, &version.key, &version.value)
+                && !addresses.is_disjoint(&wanted)
+            {
+                remember(&mut facts.current, &version);
+            }
+        };
+        cluster.visit(&Selection::Prefix(format!("{root}/{SERVICES}/").into()), 0, take).await?;
+        let mut addresses =
+            cluster.pages(&Selection::Prefix(format!("{root}/{ADDRESSES}/").into()), 0).await?;
+        if_permitted(addresses.peek().await)?;
+        addresses.page.iter().for_each(|first| remember(&mut facts.current, first));
+    }
+    facts.encodings = encodings(cluster, &objects).await?;
+    Ok(())
+}
+
+/// Returns the encodings of live values in the resources of some objects, by the prefix of each resource.
+pub(super) async fn encodings(
+    cluster: Cluster<'_>,
+    objects: &Objects,
+) -> Result<BTreeMap<Bytes, Encodings>, UndoError> {
+    let mut needed = BTreeMap::new();
+    for object in objects.values() {
+        let entry = needed.entry(object.path.resource_prefix());
+        entry.or_insert((&object.path, Encodings::default())).1.add(object);
+    }
+    let mut found = BTreeMap::new();
+    for (prefix, (path, needed)) in needed {
+        let Some(mut live) =
+            if_permitted(sample(cluster, &path.root, prefix.clone(), &needed).await)?
+        else {
+            continue;
+        };
+        // An empty resource shows nothing. It most likely shares its encryption keys with the Secrets.
+        if live.ciphers.is_empty() && !needed.ciphers.contains("") {
+            let secrets =
+                sample(cluster, &path.root, path.key_of("secrets", "", ""), &needed).await;
+            live = if_permitted(secrets)?.unwrap_or_default();
+        }
+        found.insert(prefix, live);
+    }
+    Ok(found)
+}
+
+/// Reads the values under a prefix until each needed encoding has occurred.
+async fn sample(
+    cluster: Cluster<'_>,
+    root: &str,
+    prefix: Bytes,
+    needed: &Encodings,
+) -> Result<Encodings, CallError> {
+    let mut live = Encodings::default();
+    let mut pages = cluster.pages(&Selection::Prefix(prefix), 0).await?;
+    while !live.includes(needed) && pages.peek().await?.is_some() {
+        let objects = pages.page.drain(..).filter_map(|it| Object::read(root, &it.key, &it.value));
+        objects.for_each(|object| live.add(&object));
+    }
+    Ok(live)
+}
+
+/// Returns the keys of namespaces, CRDs and volumes, and the keys at which owners may lie.
+pub(super) async fn referred_keys(
+    cluster: Cluster<'_>,
+    objects: &Objects,
+) -> Result<BTreeSet<Bytes>, CallError> {
+    let uids = by_uid(objects);
+    let mut resources = BTreeMap::new();
+    let mut keys = BTreeSet::new();
+    for Object { path, owners, details, .. } in objects.values() {
+        keys.insert(path.default_namespace_key());
+        keys.extend(path.namespace_key().into_iter().chain(path.definition_key()));
+        keys.extend(match details {
+            Details::Claim { volume } => Some(path.volume_key(volume)),
+            Details::Volume { claim, is_retained: false, .. } => Some(path.claim_key(claim)),
+            _ => None,
+        });
+        for owner in owners.iter().filter(|owner| !uids.contains_key(owner.uid.as_str())) {
+            if !resources.contains_key(&path.root) {
+                resources.insert(&path.root, cluster.resources(&path.root, 0).await?);
+            }
+            for resource in resources[&path.root].iter().filter(|it| owner.may_be_in(it)) {
+                keys.extend(["", &path.namespace].map(|it| path.key_of(resource, it, &owner.name)));
+            }
+        }
+    }
+    Ok(keys)
+}

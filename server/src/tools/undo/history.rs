@@ -1,0 +1,154 @@
+//! Joins several sources into one history, such as a lagging archive and the cluster.
+//!
+//! ```text
+//! archive   [1 .......... 40]
+//! cluster                        [55 ...... 70]
+//! history   [1 .......... 40] 41 [56 ...... 70]
+//! ```
+//!
+//! Compaction may have left a *gap* between two sources. The difference of their states then stands for all revisions
+//! in the gap, and gets the first of them.
+
+use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
+
+use bytes::Bytes;
+
+use super::source::Source;
+use super::{Selection, State, UndoError, remember};
+use crate::logic::mvcc::stored::KeyValue;
+use crate::tools::backup::archive::Event;
+
+/// At least one source, the oldest first.
+#[derive(Clone, Copy)]
+pub(super) struct History<'a, 'b>(pub(super) &'a [&'a Source<'b>]);
+
+/// The revisions that a history has.
+#[derive(Debug, Default)]
+pub(super) struct Coverage {
+    /// The revision of the first state.
+    pub(super) oldest: i64,
+    pub(super) gaps: Vec<RangeInclusive<i64>>,
+}
+
+impl Coverage {
+    pub(super) fn has_state_before(&self, revision: i64) -> bool {
+        let is_in_gap = self.gaps.iter().any(|it| *it.start() < revision && revision <= *it.end());
+        (revision > self.oldest || self.oldest == 1) && !is_in_gap
+    }
+}
+
+impl<'a, 'b> History<'a, 'b> {
+    pub(super) fn last(self) -> &'a Source<'b> {
+        self.0.last().expect("a history has a source")
+    }
+
+    /// Returns the first source that reaches a revision.
+    pub(super) fn source_of(self, revision: i64) -> &'a Source<'b> {
+        self.0
+            .iter()
+            .copied()
+            .find(|source| source.last_revision() >= revision)
+            .unwrap_or(self.last())
+    }
+
+    /// Passes the oldest state and all later events to `take`.
+    pub(super) async fn read(
+        self,
+        selection: &Selection,
+        take: &mut dyn FnMut(Event),
+    ) -> Result<Coverage, UndoError> {
+        let first = self.0[0];
+        if self.0.len() == 1 {
+            let oldest = first.history(selection, first.last_revision(), take).await?;
+            return Ok(Coverage { oldest, gaps: Vec::new() });
+        }
+        let mut joiner = Joiner { take, live: BTreeMap::new(), overlap: None };
+        let mut reached = first.last_revision();
+        let oldest = first.history(selection, reached, &mut |event| joiner.pass(event)).await?;
+        let mut coverage = Coverage { oldest, gaps: Vec::new() };
+        for source in &self.0[1..] {
+            joiner.overlap = Some(Overlap { reached, ..Overlap::default() });
+            let last = source.last_revision();
+            let begin = source.history(selection, last, &mut |event| joiner.push(event)).await?;
+            joiner.finish_overlap();
+            coverage.gaps.extend((begin > reached).then_some(reached + 1..=begin));
+            reached = last;
+        }
+        Ok(coverage)
+    }
+
+    /// Returns the version of each key that has the given `mod_revision`.
+    pub(super) async fn versions(self, wanted: &BTreeMap<Bytes, i64>) -> Result<State, UndoError> {
+        let mut state = State::new();
+        let mut take = |event: Event| {
+            let is_wanted = |it: &KeyValue| wanted.get(&it.key) == Some(&it.numbers.mod_revision);
+            event.version.filter(is_wanted).iter().for_each(|it| remember(&mut state, it));
+        };
+        if !wanted.is_empty() {
+            self.read(&Selection::Keys(wanted.keys().cloned().collect()), &mut take).await?;
+        }
+        if state.len() < wanted.len() {
+            let reason = "a compaction has removed old versions; name a backup with --source";
+            return Err(UndoError::Refused(reason.to_owned()));
+        }
+        Ok(state)
+    }
+}
+
+struct Joiner<'a> {
+    take: &'a mut dyn FnMut(Event),
+    /// The `create_revision` of each key, after the events that were passed on.
+    live: BTreeMap<Bytes, i64>,
+    overlap: Option<Overlap>,
+}
+
+/// The state of a later source before its first new event.
+#[derive(Default)]
+struct Overlap {
+    /// The last revision of the earlier sources.
+    reached: i64,
+    live: BTreeMap<Bytes, i64>,
+    /// The versions that were written in a gap.
+    changed: State,
+}
+
+impl Joiner<'_> {
+    fn push(&mut self, event: Event) {
+        match &mut self.overlap {
+            Some(overlap) if event.is_base || event.revision <= overlap.reached => {
+                track(&mut overlap.live, &event);
+                match event.version.filter(|it| it.numbers.mod_revision > overlap.reached) {
+                    Some(version) => remember(&mut overlap.changed, &version),
+                    None => drop(overlap.changed.remove(&event.key)),
+                }
+            }
+            _ => {
+                self.finish_overlap();
+                self.pass(event);
+            }
+        }
+    }
+
+    fn finish_overlap(&mut self) {
+        let Some(Overlap { reached, live, changed }) = self.overlap.take() else { return };
+        let gone = self.live.iter().filter(|(key, created)| live.get(*key) != Some(*created));
+        let deletes: Vec<_> = gone.map(|(key, _)| (key.clone(), None)).collect();
+        let puts = changed.into_iter().map(|(key, version)| (key, Some(version)));
+        for (key, version) in deletes.into_iter().chain(puts) {
+            self.pass(Event { key, revision: reached + 1, time_ms: None, is_base: false, version });
+        }
+    }
+
+    fn pass(&mut self, event: Event) {
+        track(&mut self.live, &event);
+        (self.take)(event);
+    }
+}
+
+fn track(live: &mut BTreeMap<Bytes, i64>, event: &Event) {
+    match &event.version {
+        Some(it) => live.insert(Bytes::copy_from_slice(&event.key), it.numbers.create_revision),
+        None => live.remove(&event.key),
+    };
+}

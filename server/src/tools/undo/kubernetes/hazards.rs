@@ -1,0 +1,228 @@
+//! Finds the harm that the API server would have prevented. An undo writes past it. Pure.
+//!
+//! - The API server must be able to decode each value. One bad value fails all lists of its resource.
+//! - A write must not take a volume, an owner, a namespace or a CRD from a live object.
+//! - The garbage collector must not remember a restored owner as absent.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+
+use super::rules::{Objects, by_uid, is_precious};
+use super::{Details, Object, routine};
+use crate::text;
+
+/// The encodings of the live values of one resource.
+#[derive(Clone, Debug, Default)]
+pub(in crate::tools::undo) struct Encodings {
+    /// As [`Object::cipher`].
+    pub(in crate::tools::undo) ciphers: BTreeSet<String>,
+    pub(in crate::tools::undo) api_versions: BTreeSet<String>,
+}
+
+impl Encodings {
+    pub(in crate::tools::undo) fn add(&mut self, object: &Object) {
+        self.ciphers.insert(object.cipher.clone());
+        self.api_versions.extend(is_built_in_alpha(object).then(|| object.api_version.clone()));
+    }
+
+    pub(in crate::tools::undo) fn includes(&self, other: &Self) -> bool {
+        self.ciphers.is_superset(&other.ciphers)
+            && self.api_versions.is_superset(&other.api_versions)
+    }
+}
+
+/// Kubernetes goes on decoding beta versions that it no longer serves, but removes alpha versions.
+fn is_built_in_alpha(object: &Object) -> bool {
+    object.path.definition_key().is_none() && object.version().contains("alpha")
+}
+
+/// Returns why the API server may be unable to decode an object. Its configuration is unknown, so live values stand for it.
+pub(in crate::tools::undo) fn undecodable(
+    object: &Object,
+    live: &Encodings,
+    definition: Option<&Object>,
+) -> Option<String> {
+    let version = text::quote(object.version().as_bytes());
+    if !live.ciphers.contains(&object.cipher) {
+        if object.is_encrypted() {
+            return Some(format!(
+                "no live value has its encryption key {}; make sure that the EncryptionConfiguration has that key, then add --force",
+                text::quote(object.cipher.as_bytes())
+            ));
+        } else if !live.ciphers.is_empty() {
+            let text = "it is not encrypted, unlike all live values of its kind; make sure that the \
+                EncryptionConfiguration has the provider `identity`, then add --force";
+            return Some(text.to_owned());
+        }
+    }
+    if is_built_in_alpha(object) && !live.api_versions.contains(&object.api_version) {
+        return Some(format!(
+            "no live value has its version {version}; make sure that Kubernetes still has that version"
+        ));
+    }
+    let Details::Definition { versions, is_namespaced, .. } = &definition?.details else {
+        return None;
+    };
+    if *is_namespaced == object.path.namespace.is_empty() {
+        return Some("its CRD now has another scope".to_owned());
+    }
+    let is_dropped = !object.is_encrypted() && !versions.contains(object.version());
+    is_dropped
+        .then(|| format!("its CRD no longer has the version {version}; add that version again"))
+}
+
+/// Returns the planned objects that the garbage collector may delete again, unless it has restarted.
+///
+/// The collector caches the UID of a deleted owner for ever. It consults that cache only for an object that it has
+/// queued, and a plain creation queues nothing. `graph_builder.go` in Kubernetes has the three cases that do:
+///
+/// - the collector sees a dependent of the object before the object itself;
+/// - the reference has another `apiVersion` than the collector uses for the owner;
+/// - a cluster-scoped owner has dependents in several namespaces.
+///
+/// `has_returned` tells whether a live owner was deleted and brought back since a dependent's version.
+pub(in crate::tools::undo) fn exposed_to_collector<'a>(
+    planned: &'a Objects,
+    live: &Objects,
+    has_returned: impl Fn(&Bytes, &Bytes) -> bool,
+) -> Vec<&'a Bytes> {
+    let planned_uids = by_uid(planned);
+    let live_uids = by_uid(live);
+    let mut children = BTreeMap::<&str, Vec<&Object>>::new();
+    for object in planned.values() {
+        object.owners.iter().for_each(|it| children.entry(&it.uid).or_default().push(object));
+    }
+    let is_spread: BTreeMap<&str, bool> = (children.iter())
+        .map(|(uid, all)| (*uid, all.iter().any(|it| it.path.namespace != all[0].path.namespace)))
+        .collect();
+    let has_many_versions = |owner: &Object| {
+        let definition =
+            owner.path.definition_key().and_then(|key| planned.get(&key).or(live.get(&key)));
+        definition.is_some_and(
+            |it| matches!(&it.details, Details::Definition { versions, .. } if versions.len() > 1),
+        )
+    };
+    let is_exposed = |(key, object): &(&Bytes, &Object)| {
+        let own = children.get(object.uid.as_str()).map_or(&[][..], Vec::as_slice);
+        let matters = own.iter().chain([object]).any(|it| !routine::is_transient(it));
+        let is_queued = |reference: &super::Owner| {
+            let uid = reference.uid.as_str();
+            let returned =
+                live_uids.get(uid).filter(|owner| has_returned(owner, key)).map(|it| &live[*it]);
+            let Some(owner) = planned_uids.get(uid).map(|it| &planned[*it]).or(returned) else {
+                return false;
+            };
+            let is_custom = owner.path.definition_key().is_some();
+            let differs = is_custom
+                && (owner.api_version != reference.api_version || has_many_versions(owner));
+            !own.is_empty() || differs || is_spread[uid]
+        };
+        matters && object.owners.iter().any(is_queued)
+    };
+    planned.iter().filter(is_exposed).map(|(key, _)| key).collect()
+}
+
+/// Returns the harm of replacing a live object by `wanted`, or of deleting it.
+pub(in crate::tools::undo) fn replacement(
+    key: &Bytes,
+    live: &Object,
+    wanted: Option<&Object>,
+) -> Option<String> {
+    let key = text::key(key);
+    let same = wanted.filter(|wanted| wanted.uid == live.uid).map(|wanted| &wanted.details);
+    let release = |volume: &str| {
+        format!(
+            "{key} would lose the binding of the volume {}, so its driver may erase that volume",
+            text::key(volume.as_bytes())
+        )
+    };
+    match (&live.details, same) {
+        // A PVC from before its binding finds its volume again.
+        (Details::Claim { volume }, Some(Details::Claim { volume: old }))
+            if old.is_empty() || old == volume =>
+        {
+            None
+        }
+        (Details::Claim { volume }, _) if !volume.is_empty() => Some(release(volume)),
+        (
+            Details::Volume { claim, is_retained, is_released },
+            Some(Details::Volume {
+                claim: old,
+                is_retained: was_retained,
+                is_released: was_released,
+            }),
+        ) if old.uid == claim.uid => {
+            let is_reclaimed = *is_retained && !was_retained && (*is_released || *was_released);
+            is_reclaimed
+                .then(|| format!("{key} would no longer be retained, so its driver may erase it"))
+        }
+        (Details::Volume { claim, is_released: false, .. }, _) if !claim.uid.is_empty() => {
+            Some(release(&live.path.name))
+        }
+        _ => None,
+    }
+}
+
+/// Whether a change would falsify the control plane's record of the present: a leader, or an attached volume.
+pub(in crate::tools::undo) fn falsifies(live: Option<&Object>, wanted: Option<&Object>) -> bool {
+    let holder = |object: &Object| match &object.details {
+        Details::Lease { holder } if !holder.is_empty() => Some(holder.clone()),
+        _ => None,
+    };
+    let deposes = live.and_then(holder).is_some_and(|it| wanted.and_then(holder) != Some(it));
+    deposes || live.or(wanted).is_some_and(|it| it.path.resource == "volumeattachments")
+}
+
+/// Returns the harm to the objects that a revert leaves as they are.
+///
+/// `read` has the live objects that the revert changes, and `wanted` their versions afterwards.
+pub(in crate::tools::undo) fn abandoned(
+    read: &Objects,
+    wanted: &Objects,
+    staying: &Objects,
+) -> Vec<String> {
+    let mut reasons = Vec::new();
+    for (key, object) in staying
+        .iter()
+        .filter(|(_, it)| !routine::is_transient(it) && !routine::is_default_account(it))
+    {
+        let scopes = [object.path.namespace_key(), object.path.definition_key()];
+        for scope in scopes.iter().flatten().filter(|scope| read.contains_key(*scope)) {
+            let mut own = Encodings::default();
+            own.add(object);
+            if wanted.get(scope).is_none_or(|it| undecodable(object, &own, Some(it)).is_some()) {
+                reasons.push(format!("{} needs the present {}", text::key(key), text::key(scope)));
+            }
+        }
+    }
+
+    // The collector notices a replaced owner only at its next start, so no watch would show this loss. Until then,
+    // the pods of the replaced owner run beside those of the restored one. Only EndpointSlices are replaced at once.
+    let removed =
+        read.iter().filter(|(key, it)| wanted.get(*key).is_none_or(|new| new.uid != it.uid));
+    let mut doomed: BTreeMap<&str, &Bytes> =
+        removed.map(|(key, it)| (it.uid.as_str(), key)).collect();
+    let mut rest: Vec<_> = staying.iter().filter(|(_, it)| !it.owners.is_empty()).collect();
+    let mut count = usize::MAX;
+    while std::mem::replace(&mut count, rest.len()) != rest.len() {
+        rest.retain(|(key, object)| {
+            if !object.owners.iter().all(|owner| doomed.contains_key(owner.uid.as_str())) {
+                return true;
+            }
+            let cause = doomed[object.owners[0].uid.as_str()];
+            doomed.insert(&object.uid, cause);
+            if is_precious(object)
+                || wanted.contains_key(cause) && object.path.resource != "endpointslices"
+            {
+                reasons.push(format!(
+                    "the garbage collector would delete {}, which belongs to the present {}",
+                    text::key(key),
+                    text::key(cause)
+                ));
+            }
+            false
+        });
+    }
+    reasons
+}

@@ -1,0 +1,260 @@
+//! Decides which objects come back, and names the things that an undo cannot mend.
+//!
+//! An undo writes the stored bytes, so an object keeps its UID. The controllers then mend the rest: a retained
+//! PersistentVolume binds again to the UID in its `claimRef`, and the API server allocates a Service's address again.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+
+use super::hazards::{Encodings, undecodable};
+use super::{CLAIMS, Details, ENDPOINTS, Object};
+use crate::text::quote;
+use crate::tools::undo::plan::Obstacle;
+
+/// Objects by their keys.
+pub(in crate::tools::undo) type Objects = BTreeMap<Bytes, Object>;
+
+/// Whether the loss of the object may lose data. No controller can make such an object again.
+pub(in crate::tools::undo) fn is_precious(object: &Object) -> bool {
+    [CLAIMS, "secrets"].contains(&object.path.resource.as_str())
+}
+
+/// Whether Kubernetes creates and deletes such objects in its daily work.
+pub(in crate::tools::undo) fn is_routine(object: &Object) -> bool {
+    let is_managed = object.owners.iter().any(|owner| owner.controller && owner.is_built_in());
+    match object.path.resource.as_str() {
+        "events" | "leases" => true,
+        "configmaps" => object.path.name == "kube-root-ca.crt",
+        "pods" | "replicasets" | "controllerrevisions" | "endpointslices" => is_managed,
+        _ => false,
+    }
+}
+
+/// Returns the keys of the objects that controllers safely make again.
+pub(in crate::tools::undo) fn remade(objects: &Objects) -> BTreeSet<Bytes> {
+    let by_uid = by_uid(objects);
+    let owner_keys = |object: &Object| -> Vec<&Bytes> {
+        object.owners.iter().filter_map(|owner| by_uid.get(owner.uid.as_str()).copied()).collect()
+    };
+    let mut siblings = BTreeMap::<(&str, &str), usize>::new();
+    for object in objects.values() {
+        for owner in &object.owners {
+            *siblings.entry((owner.uid.as_str(), object.path.resource.as_str())).or_default() += 1;
+        }
+    }
+    let is_remade = |object: &Object| match object.path.resource.as_str() {
+        // A controller makes only the newest of these objects again, and a paused Deployment makes none.
+        resource @ ("replicasets" | "controllerrevisions") => {
+            let is_only =
+                object.owners.iter().all(|it| siblings[&(it.uid.as_str(), resource)] == 1);
+            let is_paused = owner_keys(object).iter().any(|key| {
+                matches!(objects[*key].details, Details::Deployment { is_paused: true })
+            });
+            is_routine(object) && is_only && !is_paused
+        }
+        ENDPOINTS => object
+            .path
+            .service_key()
+            .and_then(|key| objects.get(&key))
+            .is_some_and(|it| matches!(it.details, Details::Service { has_selector: true, .. })),
+        _ => is_routine(object),
+    };
+    let mut remade: BTreeSet<Bytes> = objects
+        .iter()
+        .filter(|(_, object)| is_remade(object))
+        .map(|(key, _)| key.clone())
+        .collect();
+
+    // The garbage collector deletes an object whose owners have new UIDs. So dependents share their owners' fate.
+    let mut count = 0;
+    while std::mem::replace(&mut count, remade.len()) != remade.len() {
+        for (key, object) in objects.iter().filter(|(_, object)| !is_precious(object)) {
+            let left_out = owner_keys(object).into_iter().filter(|key| remade.contains(*key));
+            if !object.owners.is_empty() && left_out.count() == object.owners.len() {
+                remade.insert(key.clone());
+            }
+        }
+    }
+
+    // For the same reason, a PVC or a Secret needs all its ancestors.
+    let mut needed: Vec<&Object> = objects.values().filter(|object| is_precious(object)).collect();
+    let mut seen = BTreeSet::new();
+    while let Some(object) = needed.pop() {
+        for key in owner_keys(object).into_iter().filter(|key| seen.insert(*key)) {
+            remade.remove(key);
+            needed.push(&objects[key]);
+        }
+    }
+    remade
+}
+
+pub(in crate::tools::undo) fn by_uid(objects: &Objects) -> BTreeMap<&str, &Bytes> {
+    let readable = objects.iter().filter(|(_, object)| !object.is_encrypted());
+    readable.map(|(key, object)| (object.uid.as_str(), key)).collect()
+}
+
+/// The objects that the cluster has now, as far as they concern the plan.
+pub(in crate::tools::undo) struct Surroundings<'a> {
+    objects: &'a Objects,
+    by_uid: BTreeMap<&'a str, &'a Bytes>,
+    /// The Service that has each address and node port.
+    addresses: BTreeMap<(&'a str, &'a str), &'a Bytes>,
+    /// From Kubernetes 1.33 on, IPAddress objects reserve the address of a restored Service at once.
+    has_address_objects: bool,
+}
+
+impl<'a> Surroundings<'a> {
+    pub(in crate::tools::undo) fn new(objects: &'a Objects) -> Self {
+        let mut used = BTreeMap::new();
+        for (key, object) in objects {
+            if let Details::Service { addresses, .. } = &object.details {
+                used.extend(addresses.iter().map(|it| ((&object.path.root[..], &it[..]), key)));
+            }
+        }
+        let has_address_objects = objects.values().any(|it| it.path.resource == super::ADDRESSES);
+        Self { objects, by_uid: by_uid(objects), addresses: used, has_address_objects }
+    }
+
+    /// Returns the key of an unfinished deletion that would delete the object again.
+    pub(in crate::tools::undo) fn terminating(
+        &self,
+        key: &Bytes,
+        object: &Object,
+    ) -> Option<Bytes> {
+        let owners = object.owners.iter().filter_map(|it| self.by_uid.get(it.uid.as_str()));
+        let own = self.objects.get(key).filter(|it| it.uid == object.uid).map(|_| key.clone());
+        let keys = [object.path.namespace_key(), object.path.definition_key(), own];
+        let mut keys = keys.into_iter().flatten().chain(owners.map(|key| (*key).clone()));
+        keys.find(|key| self.objects.get(key).is_some_and(|found| found.is_terminating))
+    }
+
+    /// Returns why an object cannot come back. `planned` has the objects that come back with it.
+    pub(in crate::tools::undo) fn obstacle(
+        &self,
+        object: &Object,
+        planned: &Objects,
+        planned_uids: &BTreeMap<&str, &Bytes>,
+    ) -> Option<Obstacle> {
+        let exists = |key: &Bytes| self.objects.contains_key(key) || planned.contains_key(key);
+        let has_control_plane = exists(&object.path.default_namespace_key());
+        if has_control_plane && object.path.namespace_key().is_some_and(|key| !exists(&key)) {
+            return Some(Obstacle::NamespaceGone);
+        }
+
+        // An encrypted object has an unknown UID, so its name has to do.
+        let may_exist = |owner: &super::Owner| {
+            let uid = owner.uid.as_str();
+            let mut all = self.objects.values().chain(planned.values());
+            self.by_uid.contains_key(uid)
+                || planned_uids.contains_key(uid)
+                || all.any(|it| {
+                    it.is_encrypted()
+                        && it.path.name == owner.name
+                        && owner.may_be_in(&it.path.resource)
+                })
+        };
+        if let Some(owner) = object.owners.first()
+            && !object.owners.iter().any(may_exist)
+        {
+            return Some(Obstacle::OwnerGone(quote(
+                format!("{}/{}", owner.kind, owner.name).as_bytes(),
+            )));
+        }
+
+        // Two Services with one address would take each other's traffic.
+        let Details::Service { addresses, .. } = &object.details else { return None };
+        addresses.iter().find_map(|address| {
+            let user = self.addresses.get(&(&object.path.root[..], &address[..]))?;
+            Some(Obstacle::AddressInUse(format!("{} now has {address}", crate::text::key(user))))
+        })
+    }
+
+    /// Returns the harm that the return of an object may do. `live` describes the other objects of its resource.
+    pub(in crate::tools::undo) fn hazard(
+        &self,
+        object: &Object,
+        planned: &Objects,
+        live: Option<&Encodings>,
+    ) -> Option<Obstacle> {
+        let find = |key: &Bytes| self.objects.get(key).or_else(|| planned.get(key));
+        if let Details::Volume { claim, is_retained: false, is_released } = &object.details {
+            let is_bound = |it: &Object| it.is_encrypted() || it.uid == claim.uid;
+            let has_claim = find(&object.path.claim_key(claim)).is_some_and(is_bound);
+            if *is_released || !claim.uid.is_empty() && !has_claim {
+                return Some(Obstacle::Reclaimed);
+            }
+        }
+        let definition = object.path.definition_key().and_then(|key| find(&key));
+        undecodable(object, live?, definition).map(Obstacle::Undecodable)
+    }
+
+    /// Whether an object is a PVC whose volume is gone, is being erased, or belongs to another PVC.
+    pub(in crate::tools::undo) fn lacks_volume(&self, object: &Object, planned: &Objects) -> bool {
+        let Details::Claim { volume } = &object.details else { return false };
+        let key = object.path.volume_key(volume);
+        match self.objects.get(&key).or_else(|| planned.get(&key)).map(|it| &it.details) {
+            Some(Details::Volume { is_released: true, is_retained: false, .. }) => true,
+            Some(Details::Volume { claim, .. }) => !claim.uid.is_empty() && claim.uid != object.uid,
+            found => found.is_none() && !volume.is_empty(),
+        }
+    }
+
+    /// Returns a fact about a restored object that the undo cannot mend.
+    pub(in crate::tools::undo) fn warning(
+        &self,
+        object: &Object,
+        planned: &Objects,
+    ) -> Option<String> {
+        let find = |key: &Bytes| self.objects.get(key).or_else(|| planned.get(key));
+        let has_control_plane = find(&object.path.default_namespace_key()).is_some();
+        let definition = object.path.definition_key().filter(|key| find(key).is_none());
+        match &object.details {
+            _ if object.is_encrypted() => Some(
+                "the API server has encrypted it, so its owners and its deletionTimestamp are unknown; \
+                 the API server still needs that encryption key"
+                    .to_owned(),
+            ),
+            Details::Claim { volume } if !volume.is_empty() => {
+                let key = object.path.volume_key(volume);
+                Some(volume_warning(object, &key, find(&key)))
+            }
+            Details::Volume { .. } => {
+                Some("only the object comes back; check that its storage still exists".to_owned())
+            }
+            Details::Job { is_finished: false, .. } => {
+                Some("the Job had not finished, so it will run again".to_owned())
+            }
+            Details::Service { addresses, .. } if !self.has_address_objects && !addresses.is_empty() => {
+                Some("the API server reserves its address and node ports again within 3 minutes; create no other Service until then".to_owned())
+            }
+            Details::Service { addresses, .. } if addresses.iter().any(|it| it.contains("port")) => {
+                Some("the API server reserves its node ports again within 3 minutes; create no other node port until then".to_owned())
+            }
+            _ if object.path.resource == "minions" => {
+                Some("check that its machine still exists, and that no other Node has its podCIDR".to_owned())
+            }
+            _ => definition
+                .filter(|_| has_control_plane)
+                .map(|key| format!("its CRD is gone; undelete {} too", crate::text::key(&key))),
+        }
+    }
+}
+
+fn volume_warning(claim: &Object, key: &Bytes, volume: Option<&Object>) -> String {
+    let state = match volume.map(|volume| (&volume.details, volume.is_terminating)) {
+        None => {
+            "is gone, so the PVC will be Lost; undelete the volume if its storage was retained, or else delete the PVC"
+        }
+        Some((Details::Volume { claim: bound, .. }, _))
+            if !["", &claim.uid].contains(&bound.uid.as_str()) =>
+        {
+            "now belongs to another PVC, so this PVC will be Lost"
+        }
+        Some((Details::Volume { is_retained: false, .. }, _) | (_, true)) => {
+            "is not retained, so its contents may be deleted already"
+        }
+        Some(_) => "still exists and binds again; its contents stay as they are now",
+    };
+    format!("its volume {} {state}", crate::text::key(key))
+}

@@ -1,0 +1,225 @@
+//! Plans a revert: finds the keys that differ between the cluster and an earlier state.
+//!
+//! Two readers page through the selection, each at its fixed revision. Both get the keys in order, so memory holds only
+//! two pages. The state of a backup is in memory, as are the Kubernetes objects that change.
+
+use std::cmp::Ordering;
+
+use super::advice::Refusal;
+use super::cluster::{COMPACTED, Leases, Pages};
+use super::controllers::Written;
+use super::plan::{Change, Obstacle, Plan};
+use super::replacement::{Held, Outcome};
+use super::source::{Source, TIME_NEEDS_ARCHIVE};
+use super::{Backup, Cluster, Selection, UndoError};
+use crate::tools::backup::archive::{Catalog, Stretch, Target};
+use crate::tools::client::FailoverClient;
+
+pub(crate) struct RevertRequest<'a> {
+    pub(crate) selection: Selection,
+    /// The state to go back to. Only a snapshot has a default, which is [`Target::Newest`].
+    pub(crate) target: Target<'a>,
+    /// Keys that changed after this revision stay. 0 stands for the current revision.
+    pub(crate) from_revision: i64,
+    /// The `--etcd-prefix` of Kubernetes.
+    pub(crate) root: String,
+    /// `None` stands for the cluster's history.
+    pub(crate) backup: Option<Backup>,
+    pub(crate) is_forced: bool,
+}
+
+/// The revisions that a revert compares, and the rest of its plan.
+pub(crate) struct Revert {
+    pub(crate) from_revision: i64,
+    pub(crate) to_revision: i64,
+    /// Sentences about the source.
+    pub(crate) notes: Vec<String>,
+    /// The Kubernetes objects that come back, or get an owner back. They are written after all other changes.
+    pub(crate) plan: Plan,
+    /// The cluster's revision at the start of the command.
+    pub(crate) revision: i64,
+    pub(crate) refusal: Option<Refusal>,
+    pub(crate) written: Written,
+}
+
+impl Revert {
+    /// Passes each change to `take` as soon as it is known, except for the changes in [`Revert::plan`].
+    pub(crate) async fn read<E: From<UndoError>>(
+        client: &FailoverClient,
+        request: &RevertRequest<'_>,
+        take: &mut impl FnMut(&Change, Option<Obstacle>) -> Result<(), E>,
+    ) -> Result<Self, E> {
+        let (probe_key, _) = request.selection.span();
+        let cluster = Cluster::open(client, &probe_key).await.map_err(UndoError::from)?;
+        let mut catalog = None;
+        let (source, to_revision) = locate(cluster, request, &mut catalog).await?;
+        let from_revision =
+            if request.from_revision == 0 { cluster.revision } else { request.from_revision };
+        let revisions = [from_revision, to_revision];
+        let own = Source::Cluster(cluster);
+        // After a refusal and a compaction, only the advised snapshot has the revision to compare with.
+        let is_saved = matches!(source, Source::Snapshot(it) if (it.oldest_revision()..=it.identity.revision).contains(&from_revision));
+        let (reader, own_revisions) = match &request.backup {
+            Some(_)
+                if is_saved
+                    && from_revision
+                        < cluster.oldest_revision().await.map_err(UndoError::from)? =>
+            {
+                (&source, &revisions[..0])
+            }
+            Some(_) => (&own, &revisions[..1]),
+            None => (&own, &revisions[..]),
+        };
+        check_revisions(cluster, own_revisions).await?;
+
+        // Pass on the ordinary changes.
+        let mut differences = Differences {
+            client,
+            root: &request.root,
+            read: pages(cluster, reader, &request.selection, from_revision).await?,
+            wanted: pages(cluster, &source, &request.selection, to_revision).await?,
+            leases: Leases::default(),
+        };
+        let mut held = Held::new(&request.root, request.is_forced);
+        loop {
+            match differences.next(&mut held).await {
+                Ok(Some((change, obstacle))) => take(&change, obstacle)?,
+                Ok(None) => break,
+                Err(error) => {
+                    // A compaction may have overtaken the readers.
+                    if matches!(&error, UndoError::Call(error) if error.is_caused_by(COMPACTED)) {
+                        check_revisions(cluster, own_revisions).await?;
+                    }
+                    return Err(error.into());
+                }
+            }
+        }
+
+        let (updates, plan) = held.plan(cluster, &source, to_revision).await?;
+        for (change, obstacle) in updates {
+            take(&change, obstacle)?;
+        }
+        let refusal = held
+            .refusal(cluster, &plan, &request.selection, to_revision + 1..=from_revision)
+            .await?;
+        let revision = cluster.revision;
+        let written = held.into_written(revision);
+        Ok(Self {
+            from_revision,
+            to_revision,
+            notes: source.notes(cluster),
+            plan,
+            revision,
+            refusal,
+            written,
+        })
+    }
+}
+
+/// Returns the source, and its revision for the request's target. `catalog` holds the listing of an archive.
+async fn locate<'a>(
+    cluster: Cluster<'a>,
+    request: &'a RevertRequest<'_>,
+    catalog: &'a mut Option<Catalog>,
+) -> Result<(Source<'a>, i64), UndoError> {
+    match (&request.backup, request.target) {
+        (
+            Some(Backup::Archive(archive, timeline)),
+            target @ (Target::Revision(_) | Target::Time(_)),
+        ) => {
+            let catalog = catalog.insert(archive.catalog_for(target, *timeline).await?);
+            let point = archive.locate(catalog, target, *timeline).await?;
+            let revision = point.revision;
+            Ok((Source::Archive(Stretch::new(archive, point)), revision))
+        }
+        (_, Target::Time(_)) => Err(UndoError::Refused(TIME_NEEDS_ARCHIVE.to_owned())),
+        (Some(Backup::Snapshot(snapshot)), target) => {
+            let oldest = snapshot.oldest_revision();
+            let newest = snapshot.identity.revision;
+            match if let Target::Revision(revision) = target { revision } else { newest } {
+                revision if (oldest..=newest).contains(&revision) => {
+                    Ok((Source::Snapshot(snapshot), revision))
+                }
+                revision => Err(UndoError::Refused(format!(
+                    "the snapshot lacks revision {revision}; choose a revision from {oldest} to {newest}"
+                ))),
+            }
+        }
+        (None, Target::Revision(revision)) => Ok((Source::Cluster(cluster), revision)),
+        _ => Err(UndoError::Refused(
+            "an archive has many states; give --to-revision or --to-time".to_owned(),
+        )),
+    }
+}
+
+/// Refuses revisions that the cluster cannot read, and names the readable ones.
+async fn check_revisions(cluster: Cluster<'_>, revisions: &[i64]) -> Result<(), UndoError> {
+    let newest = revisions.iter().copied().max().unwrap_or(0);
+    let oldest = revisions.iter().copied().min().unwrap_or(0);
+    let reason = if newest > cluster.revision {
+        format!("revision {newest} is in the future")
+    } else {
+        match cluster.probe(oldest).await {
+            Err(error) if error.is_caused_by(COMPACTED) => {
+                format!("revision {oldest} has been compacted")
+            }
+            other => return Ok(other.map(drop)?),
+        }
+    };
+    let first = cluster.oldest_revision().await?;
+    let last = cluster.probe(0).await?.revision;
+    Err(UndoError::Refused(format!(
+        "{reason}; choose a revision from {first} to {last}, or name an archive or a snapshot with --source"
+    )))
+}
+
+async fn pages<'a>(
+    cluster: Cluster<'a>,
+    source: &Source<'_>,
+    selection: &Selection,
+    revision: i64,
+) -> Result<Pages<'a>, UndoError> {
+    if let Source::Cluster(_) = source {
+        return Ok(cluster.pages(selection, revision).await?);
+    }
+    let state = source.state(selection, revision, |_| true).await?;
+    Ok(Pages::of(cluster.client, state.into_values().collect()))
+}
+
+/// The changes of a selection, in the order of keys.
+struct Differences<'a> {
+    client: &'a FailoverClient,
+    root: &'a str,
+    read: Pages<'a>,
+    wanted: Pages<'a>,
+    leases: Leases,
+}
+
+impl Differences<'_> {
+    async fn next(
+        &mut self,
+        held: &mut Held,
+    ) -> Result<Option<(Change, Option<Obstacle>)>, UndoError> {
+        loop {
+            let (key, order) = match (self.wanted.peek().await?, self.read.peek().await?) {
+                (None, None) => return Ok(None),
+                (Some(wanted), None) => (wanted.clone(), Ordering::Less),
+                (None, Some(read)) => (read.clone(), Ordering::Greater),
+                (Some(wanted), Some(read)) => (wanted.min(read).clone(), wanted.cmp(read)),
+            };
+            let wanted = self.wanted.page.pop_front_if(|_| order.is_le());
+            let read = self.read.page.pop_front_if(|_| order.is_ge());
+            let change = Change::between(key, read.as_ref(), wanted.as_ref());
+            if change.is_met_by(self.root, read.as_ref()) {
+                continue;
+            }
+            if change.lease != 0 && !self.leases.exists(self.client, change.lease).await? {
+                return Ok(Some((change, Some(Obstacle::LeaseGone))));
+            }
+            match held.take(read.as_ref(), wanted.as_ref()) {
+                Outcome::Held => {}
+                Outcome::Passed(obstacle) => return Ok(Some((change, obstacle))),
+            }
+        }
+    }
+}

@@ -1,0 +1,150 @@
+//! The sources of old versions: the cluster's history, a snapshot, or a stretch of an archive.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use super::kubernetes::Object;
+use super::{Cluster, Selection, State, UndoError, remember};
+use crate::logic::mvcc::stored::KeyValue;
+use crate::tools::backup::archive::{Archive, Event, Excerpt, Snapshot, Stretch, TimelineId};
+
+/// A source outside the cluster.
+pub(crate) enum Backup {
+    Snapshot(Arc<Snapshot>),
+    /// The user may have chosen a timeline.
+    Archive(Archive, Option<TimelineId>),
+}
+
+pub(super) const TIME_NEEDS_ARCHIVE: &str =
+    "only an archive records times; name one with --source, or give a revision";
+
+pub(super) enum Source<'a> {
+    Cluster(Cluster<'a>),
+    Snapshot(&'a Snapshot),
+    Archive(Stretch<'a>),
+}
+
+impl Source<'_> {
+    pub(super) fn last_revision(&self) -> i64 {
+        match self {
+            Self::Cluster(cluster) => cluster.revision,
+            Self::Snapshot(snapshot) => snapshot.identity.revision,
+            Self::Archive(stretch) => stretch.end.revision,
+        }
+    }
+
+    /// Returns the ID of the source's cluster. A snapshot does not record it.
+    pub(super) fn cluster_id(&self) -> Option<u64> {
+        match self {
+            Self::Cluster(cluster) => Some(cluster.id),
+            Self::Snapshot(_) => None,
+            Self::Archive(stretch) => Some(stretch.end.cluster()),
+        }
+    }
+
+    /// Returns the facts about the source that the user should know before writing to `target`.
+    pub(super) fn notes(&self, target: Cluster<'_>) -> Vec<String> {
+        let mut notes = match self {
+            Self::Archive(stretch) => stretch.end.notes.clone(),
+            _ => Vec::new(),
+        };
+        let own = target.id;
+        match self.cluster_id() {
+            None => notes.push(format!(
+                "The source is of an unknown cluster, because a snapshot has no cluster ID. This cluster is {own:x}."
+            )),
+            Some(id) if id != own => {
+                notes.push(format!("The source is of another cluster, {id:x}. This cluster is {own:x}."));
+            }
+            Some(_) => {}
+        }
+        notes
+    }
+
+    /// Passes the oldest state and all later events to `take`. Returns the revision of that state.
+    pub(super) async fn history(
+        &self,
+        selection: &Selection,
+        last_revision: i64,
+        take: &mut dyn FnMut(Event),
+    ) -> Result<i64, UndoError> {
+        self.read(selection, last_revision, true, take).await
+    }
+
+    /// Returns the selected keys at a revision, as far as `is_needed` accepts them.
+    pub(super) async fn state(
+        &self,
+        selection: &Selection,
+        revision: i64,
+        is_needed: impl Fn(&KeyValue) -> bool,
+    ) -> Result<State, UndoError> {
+        let mut state = State::new();
+        let mut take = |event: Event| match event.version.filter(&is_needed) {
+            Some(version) => remember(&mut state, &version),
+            None => drop(state.remove(&event.key)),
+        };
+        self.read(selection, revision, false, &mut take).await?;
+        Ok(state)
+    }
+
+    /// Returns the versions that terminating objects had before their deletion began, if the source has them.
+    pub(super) async fn before_deletion(
+        &self,
+        root: &str,
+        keys: BTreeSet<Bytes>,
+        revision: i64,
+    ) -> Result<State, UndoError> {
+        let mut state = State::new();
+        let is_terminating = |it: &KeyValue| {
+            Object::read(root, &it.key, &it.value).is_some_and(|it| it.is_terminating)
+        };
+        let mut take = |event: Event| match event.version {
+            Some(version) if is_terminating(&version) => {}
+            Some(version) => remember(&mut state, &version),
+            None => drop(state.remove(&event.key)),
+        };
+        if !keys.is_empty() {
+            self.history(&Selection::Keys(keys), revision, &mut take).await?;
+        }
+        Ok(state)
+    }
+
+    async fn read(
+        &self,
+        selection: &Selection,
+        last_revision: i64,
+        needs_history: bool,
+        take: &mut dyn FnMut(Event),
+    ) -> Result<i64, UndoError> {
+        let is_selected = &|key: &[u8]| selection.contains(key);
+        let mut excerpt = Excerpt { is_selected, last_revision, needs_history, take };
+        match self {
+            Self::Snapshot(snapshot) => {
+                snapshot.read_excerpt(&mut excerpt)?;
+                Ok(snapshot.oldest_revision())
+            }
+            Self::Archive(stretch) => Ok(stretch.read_excerpt(&mut excerpt).await?),
+            Self::Cluster(cluster) => {
+                let revision =
+                    if needs_history { cluster.oldest_revision().await? } else { last_revision };
+                let base = |version: KeyValue| {
+                    let key = version.key.clone();
+                    (excerpt.take)(Event {
+                        key,
+                        revision,
+                        time_ms: None,
+                        is_base: true,
+                        version: Some(version),
+                    });
+                };
+                cluster.visit(selection, revision, base).await?;
+                if revision < last_revision {
+                    cluster.watch(selection, revision + 1..=last_revision, excerpt.take).await?;
+                }
+                Ok(revision)
+            }
+        }
+    }
+}

@@ -1,0 +1,321 @@
+//! Reads the losses in and around a selection, and compares them with the cluster: which keys are still missing?
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+
+use super::advice::{self, Advice, Refusal, Step};
+use super::cluster::if_permitted;
+use super::deletion::Moment;
+use super::history::History;
+use super::kubernetes::rules::{self, Objects};
+use super::kubernetes::{Details, NAMESPACES, Object, Path, Release, helm, routine};
+use super::ledger::{Ledger, Loss, LossSet};
+use super::plan::{Plan, still_terminating};
+use super::{Cluster, Selection, UndoError, accident};
+use crate::logic::mvcc::stored::KeyValue;
+use crate::text::counted;
+use crate::tools::backup::archive::Event;
+
+pub(super) struct Survey<'a> {
+    cluster: Cluster<'a>,
+    selection: &'a Selection,
+    root: String,
+    pub(super) ledger: Ledger,
+    /// The lost keys that exist now.
+    live: BTreeMap<Bytes, Option<Box<Object>>>,
+    /// The cluster's oldest revision.
+    oldest: i64,
+}
+
+impl<'a> Survey<'a> {
+    pub(super) async fn read(
+        cluster: Cluster<'a>,
+        history: History<'_, '_>,
+        selection: &'a Selection,
+        root: &str,
+        since: i64,
+    ) -> Result<Self, UndoError> {
+        let (root, ledger) = read_widest(history, selection, root, since).await?;
+        let oldest = cluster.oldest_revision().await?;
+        let mut survey = Self { cluster, selection, root, ledger, live: BTreeMap::new(), oldest };
+        survey.mark_pruned_records().await?;
+        let lost = survey.ledger.losses.iter().filter(|loss| !loss.is_routine);
+        let keys = lost.map(|loss| loss.key.clone()).collect();
+        let take = |it: KeyValue| {
+            let object = Object::read(&survey.root, &it.key, &it.value);
+            survey.live.insert(Bytes::copy_from_slice(&it.key), object.map(Box::new));
+        };
+        cluster.visit(&Selection::Keys(keys), cluster.revision, take).await?;
+        Ok(survey)
+    }
+
+    /// Helm deletes the oldest record at each upgrade. A later record that has outlived the delete shows that.
+    async fn mark_pruned_records(&mut self) -> Result<(), UndoError> {
+        let record = |loss: &Loss| helm::record(&loss.object.as_ref()?.path);
+        let lost: BTreeSet<(Release, u64)> = self.ledger.losses.iter().filter_map(record).collect();
+        let mut survivors = BTreeMap::new();
+        for release in BTreeSet::from_iter(lost.iter().map(|(release, _)| release)) {
+            let mut live = self.records(release).await?;
+            live.retain(|number, _| !lost.contains(&(release.clone(), *number)));
+            survivors.insert(release, live);
+        }
+        for loss in self.ledger.losses.iter_mut().filter(|loss| loss.causes.is_empty()) {
+            let Some((release, number)) = record(loss) else { continue };
+            let mut later =
+                survivors[&release].range(number..).map(|(_, it)| it.numbers.create_revision);
+            if later.any(|created| created <= loss.began_by.revision) {
+                loss.is_routine = true;
+                loss.object = None;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the live records of a release by their numbers.
+    async fn records(&self, release: &Release) -> Result<BTreeMap<u64, KeyValue>, UndoError> {
+        let mut records = BTreeMap::new();
+        let take = |it: KeyValue| {
+            let record =
+                Object::read(&self.root, &it.key, &it.value).and_then(|it| helm::record(&it.path));
+            records.extend(record.filter(|(of, _)| of == release).map(|(_, number)| (number, it)));
+        };
+        let selection = Selection::Prefix(release.records_prefix(&self.root));
+        if_permitted(self.cluster.visit(&selection, 0, take).await)?;
+        Ok(records)
+    }
+
+    /// Whether the key is absent, terminates, or holds another object.
+    pub(super) fn is_gone(&self, loss: &Loss) -> bool {
+        match (self.live.get(&loss.key), &loss.object) {
+            (Some(Some(live)), Some(lost)) if !live.is_encrypted() && !lost.is_encrypted() => {
+                live.is_terminating || live.uid != lost.uid
+            }
+            (live, _) => live.is_none() || self.is_replaced_outside(loss),
+        }
+    }
+
+    /// Whether an encrypted object outside the selection has another value now. The plan compares the selected ones.
+    pub(super) fn is_replaced_outside(&self, loss: &Loss) -> bool {
+        let Some((Some(live), lost)) = self.live.get(&loss.key).zip(loss.object.as_ref()) else {
+            return false;
+        };
+        live.checksum != lost.checksum && !accident::is_selected(self.selection, loss)
+    }
+
+    pub(super) fn is_absent(&self, loss: &Loss) -> bool {
+        self.live.get(&loss.key).is_none_or(|it| it.as_ref().is_some_and(|it| it.is_terminating))
+    }
+
+    /// Keeps the losses that are still missing after a plan, and that the plan does not mention.
+    pub(super) fn beyond(&self, plan: &Plan, losses: &LossSet) -> LossSet {
+        let skipped = plan.skipped.iter().filter(|(_, why)| *why != super::Obstacle::Terminating);
+        let changes = plan.changes().chain(skipped.map(|(change, _)| change));
+        let mentioned: BTreeSet<&Bytes> = changes.map(|change| &change.key).collect();
+        let object = |loss: &Loss| Some((loss.key.clone(), *loss.object.clone()?));
+        let remade = rules::remade(&self.ledger.iter(losses).filter_map(object).collect());
+        let is_missing = |position: &usize| {
+            let loss = &self.ledger.losses[*position];
+            let is_covered = mentioned.contains(&loss.key) || remade.contains(&loss.key);
+            loss.matters() && !loss.is_leased && self.is_gone(loss) && !is_covered
+        };
+        self.ledger.first_of_each_key(losses.clone()).into_iter().filter(is_missing).collect()
+    }
+
+    pub(super) fn undelete(&self, losses: &LossSet) -> Step {
+        advice::undelete(&self.ledger, self.selection, losses, self.oldest)
+    }
+
+    pub(super) fn reverts(&self, losses: &LossSet) -> impl Iterator<Item = Step> + use<> {
+        advice::reverts(&self.ledger, losses, self.oldest).into_iter()
+    }
+
+    /// Counts the keys that are gone, but that may have been deleted on purpose.
+    pub(super) fn others(&self, plan: &Plan, accident: &LossSet, has_bounds: bool) -> Vec<Advice> {
+        let ledger = &self.ledger;
+        let known: BTreeSet<&Bytes> = ledger.iter(accident).map(|loss| &loss.key).collect();
+        let is_other =
+            |it: &Loss| !known.contains(&it.key) && it.began.revision > 0 && self.is_absent(it);
+        let first = ledger.iter(accident).next().map(|loss| loss.began);
+        let last = ledger.iter(accident).last().map(|loss| loss.began_by);
+        let is_near = |it: &Loss| {
+            first.zip(last).is_some_and(|(first, last)| {
+                first.closely_follows(it.began_by) && it.began.closely_follows(last)
+            })
+        };
+        let is_selected = |loss: &Loss| accident::is_selected(self.selection, loss);
+        let inside = ledger.select(|it| !has_bounds && is_other(it) && is_selected(it));
+        let outside = ledger.select(|it| is_other(it) && !is_selected(it) && is_near(it));
+        let groups =
+            [(inside, "at other times"), (outside, "outside the selection at about that time")];
+        let advise = |(losses, place): (LossSet, &str)| {
+            let gone = Some(self.beyond(plan, &losses)).filter(|it| !it.is_empty())?;
+            let keys = counted(gone.len() as u64, "key", "keys");
+            let text =
+                format!("Deleted {place}, and still gone: {keys}. If that was a mistake too, run");
+            Some(Advice::Optional(text, self.undelete(&gone)))
+        };
+        groups.into_iter().filter_map(advise).collect()
+    }
+
+    /// Returns the refusal while objects of an accident terminate, with the steps that save their volumes.
+    pub(super) async fn unfinished(
+        &self,
+        plan: &Plan,
+        accident: &LossSet,
+    ) -> Result<Option<Refusal>, UndoError> {
+        if plan.unfinished.is_empty() {
+            return Ok(None);
+        }
+        let ledger = &self.ledger;
+        let is_doomed =
+            |key: &Bytes| plan.unfinished.contains(key) || plan.objects.contains_key(key);
+        let volumes = unretained_volumes(self.cluster, &self.root, is_doomed).await?;
+        let mut advice = Vec::from_iter(advice::retain(&volumes).map(Advice::Text));
+
+        // A revert stops the deletion of a PVC. But a terminating namespace or owner would delete that PVC again.
+        let has_data = |it: &Loss| {
+            it.object.as_ref().is_some_and(|it| {
+                matches!(it.details, Details::Claim { .. } | Details::Volume { .. })
+            })
+        };
+        let is_settled =
+            |it: &Loss| has_data(it) || it.ended.is_some() && !self.live.contains_key(&it.key);
+        let held = accident
+            .iter()
+            .filter(|it| ledger.losses[**it].ended.is_none() && has_data(&ledger.losses[**it]));
+        let families = held.map(|position| ledger.with_causes([*position].into()));
+        let mut saved = ledger.with_consequences(
+            families.filter(|it| ledger.iter(it).all(is_settled)).flatten().collect(),
+        );
+        saved.retain(|position| {
+            ledger.losses[*position].matters() && is_settled(&ledger.losses[*position])
+        });
+        let text =
+            "Stop the deletion before its volume is released. Run this, and then again with --yes:";
+        advice.extend(self.reverts(&saved).map(|step| Advice::Needed(text.to_owned(), step)));
+
+        let saved: BTreeSet<&Bytes> =
+            ledger.iter(&saved).filter(|it| it.began.revision > 0).map(|it| &it.key).collect();
+        let is_saved = |key: &Bytes| saved.contains(key);
+        let text = match plan.unfinished.iter().all(is_saved) {
+            true => "Then check for further losses:",
+            false => "Check the finalizers of each terminating object, and go on when it is gone:",
+        };
+        advice.push(match accident.is_empty() {
+            true => Advice::Text("Repeat the command when it is gone.".to_owned()),
+            false => Advice::Needed(text.to_owned(), self.undelete(accident)),
+        });
+        Ok(Refusal::of(plan.unfinished.iter().map(|key| still_terminating(key)).collect(), advice))
+    }
+
+    /// Returns a rollback for each release of an accident that Helm may still take as uninstalled.
+    pub(super) async fn rollbacks(
+        &self,
+        planned: &Objects,
+        accident: &LossSet,
+    ) -> Result<Vec<Advice>, UndoError> {
+        // The deletion of a namespace marks no record.
+        let requested = self.ledger.iter(accident).filter(|loss| loss.causes.is_empty());
+        let releases: BTreeSet<&Release> =
+            requested.filter_map(|it| it.object.as_ref()?.release.as_ref()).collect();
+        let mut advice = Vec::new();
+        for release in releases {
+            let live = self.records(release).await?;
+            let written =
+                live.values().map(|it| Moment { revision: it.numbers.mod_revision, time_ms: None });
+            let is_recent = |written: Moment| {
+                self.ledger.iter(accident).take(1).any(|it| it.began.closely_follows(written))
+            };
+            let may_be_marked = live.is_empty() || written.into_iter().any(is_recent);
+            let live = live.into_values();
+            let live = live.filter_map(|it| Object::read(&self.root, &it.key, &it.value));
+            let own = planned.values().filter(|it| it.release.as_ref() == Some(release)).cloned();
+            let records = live.chain(own).filter_map(|it| Some((helm::record(&it.path)?.1, it)));
+            let Some((number, newest)) = records.max_by_key(|(number, _)| *number) else {
+                continue;
+            };
+            let text = match newest.is_encrypted() {
+                true if may_be_marked => {
+                    "After `helm uninstall`, upgrades of the release fail until you run:"
+                }
+                false if helm::is_uninstalled(&newest) => {
+                    "Helm takes the release as uninstalled, so upgrades fail until you run:"
+                }
+                _ => continue,
+            };
+            advice.push(Advice::Needed(
+                text.to_owned(),
+                Step::HelmRollback { release: release.clone(), number },
+            ));
+        }
+        Ok(advice)
+    }
+}
+
+/// Returns the volumes that would be erased at the end of a deletion. `is_doomed` takes the key of a PVC or a namespace.
+pub(super) async fn unretained_volumes(
+    cluster: Cluster<'_>,
+    root: &str,
+    is_doomed: impl Fn(&Bytes) -> bool,
+) -> Result<Vec<String>, UndoError> {
+    let selection = Selection::Prefix(format!("{root}/persistentvolumes/").into());
+    let volumes = if_permitted(cluster.objects(root, &selection, 0).await)?.unwrap_or_default();
+    let is_erased = |Object { path, details, .. }: &Object| {
+        let Details::Volume { claim, is_retained: false, .. } = details else { return false };
+        is_doomed(&path.claim_key(claim))
+            || is_doomed(&path.key_of(NAMESPACES, "", &claim.namespace))
+    };
+    Ok(volumes.into_values().filter(is_erased).map(|volume| volume.path.name).collect())
+}
+
+/// Reads the losses of all of Kubernetes if the selection has its objects, and if the user may. Also returns their root.
+async fn read_widest(
+    history: History<'_, '_>,
+    selection: &Selection,
+    root: &str,
+    since: i64,
+) -> Result<(String, Ledger), UndoError> {
+    let mut root = root.to_owned();
+    if !selection.common_prefix().starts_with(format!("{root}/").as_bytes()) {
+        let own = read_ledger(history, selection, selection, &root, since).await?;
+        match own.losses.iter().find_map(|loss| loss.object.as_ref()) {
+            Some(object) => root.clone_from(&object.path.root),
+            None => return Ok((root, own)),
+        }
+    }
+    let ledger = match if_permitted(
+        read_ledger(history, &selection.widened(&root), selection, &root, since).await,
+    )? {
+        Some(ledger) => ledger,
+        None => read_ledger(history, selection, selection, &root, since).await?,
+    };
+    Ok((root, ledger))
+}
+
+/// Leaves out Events and the like unless the user has named them, because they would fill the ledger.
+async fn read_ledger(
+    history: History<'_, '_>,
+    range: &Selection,
+    selection: &Selection,
+    root: &str,
+    since: i64,
+) -> Result<Ledger, UndoError> {
+    let mut ledger = Ledger::new(root, since);
+    let mut take = |event: Event| {
+        let is_bookkeeping =
+            Path::parse(root, &event.key).is_some_and(|it| routine::is_bookkeeping(&it));
+        let is_object = || {
+            event
+                .version
+                .as_ref()
+                .is_some_and(|it| Object::read(root, &it.key, &it.value).is_some())
+        };
+        if !is_bookkeeping || !is_object() || selection.names(&event.key) {
+            ledger.push(event);
+        }
+    };
+    let coverage = history.read(range, &mut take).await?;
+    ledger.finish(coverage);
+    Ok(ledger)
+}

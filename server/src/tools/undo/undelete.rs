@@ -1,0 +1,401 @@
+//! Plans an undelete, and counts the keys that are still missing afterwards.
+//!
+//! ```text
+//! choose   the losses in a window, or one guessed deletion
+//! plan     their old versions, against the cluster's present state
+//! check    refuse a plan that would do harm
+//! count    the losses of the same accident that the plan lacks
+//! ```
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+
+use super::advice::{self, Advice, KEYS_MAX, Refusal};
+use super::cluster::if_permitted;
+use super::controllers::{Written, stale_collector};
+use super::deletion::Choice;
+use super::history::History;
+use super::kubernetes::{Details, Object, order, routine};
+use super::ledger::{Loss, LossSet};
+use super::plan::{Facts, Obstacle, Plan, plan};
+use super::source::Source;
+use super::survey::{Survey, unretained_volumes};
+use super::window::{self, Window};
+use super::{Backup, Cluster, Selection, UndoError, accident, facts, guess, remember};
+use crate::text::{self, counted};
+use crate::tools::backup::archive::Catalog;
+use crate::tools::client::FailoverClient;
+
+pub(crate) struct UndeleteRequest {
+    pub(crate) selection: Selection,
+    /// Without a window, `choice` picks one deletion.
+    pub(crate) window: Option<Window>,
+    pub(crate) choice: Choice,
+    /// The `--etcd-prefix` of Kubernetes.
+    pub(crate) root: String,
+    /// `None` stands for the cluster's history.
+    pub(crate) backup: Option<Backup>,
+    pub(crate) is_forced: bool,
+}
+
+pub(crate) struct Undelete {
+    /// The revision at which the deletion began. The keys come from the revision before it.
+    pub(crate) first_revision: i64,
+    /// With this upper bound, a repeated command makes the same choice.
+    pub(crate) last_revision: i64,
+    /// The cluster's revision at the start of the command.
+    pub(crate) revision: i64,
+    /// Sentences about the source and the deletion.
+    pub(crate) notes: Vec<String>,
+    pub(crate) plan: Plan,
+    pub(crate) refusal: Option<Refusal>,
+    /// The keys of the accident that the plan does not mention.
+    pub(crate) missing: Vec<Bytes>,
+    /// Whether the history lacks the start of the accident, so that unknown keys may be missing.
+    pub(crate) is_cut_off: bool,
+    pub(crate) advice: Vec<Advice>,
+}
+
+impl Undelete {
+    pub(crate) fn written(&self) -> Written {
+        Written {
+            objects: self.plan.objects.clone(),
+            changed: BTreeSet::new(),
+            revision: self.revision,
+        }
+    }
+}
+
+/// The keys to bring back, before the cluster's present state is known.
+struct Chosen<'a> {
+    facts: Facts,
+    survey: Survey<'a>,
+    /// All losses that seem to belong to the mistake.
+    accident: LossSet,
+    first_revision: i64,
+    last_revision: i64,
+    is_cut_off: bool,
+    notes: Vec<String>,
+}
+
+/// # Errors
+/// [`UndoError::Refused`] if the source has no such deletion.
+pub(crate) async fn plan_undelete(
+    client: &FailoverClient,
+    request: &UndeleteRequest,
+) -> Result<Undelete, UndoError> {
+    // Choose the old versions.
+    let (probe_key, _) = request.selection.span();
+    let cluster = Cluster::open(client, &probe_key).await?;
+    let catalog = match &request.backup {
+        Some(Backup::Archive(archive, _)) => Some(archive.catalog().await?),
+        _ => None,
+    };
+    let sources = window::sources(cluster, request.backup.as_ref(), catalog.as_ref()).await?;
+    let chosen = match request.window {
+        Some(window) => choose_window(cluster, sources, catalog.as_ref(), request, window).await,
+        None => choose_deletion(cluster, sources, request).await,
+    };
+    let Chosen { mut facts, survey, accident, first_revision, last_revision, is_cut_off, notes } =
+        match chosen {
+            Err(UndoError::Refused(reason)) => {
+                return Err(with_volume_advice(cluster, request, reason).await?);
+            }
+            chosen => chosen?,
+        };
+
+    // Plan against the present.
+    facts.is_forced = request.is_forced;
+    facts.reclaimed = survey
+        .ledger
+        .iter(&accident)
+        .filter(|it| it.is_reclaimed())
+        .map(|it| it.key.clone())
+        .collect();
+    if let Selection::Keys(keys) = &request.selection {
+        facts.demanded.clone_from(keys);
+    }
+    let keys = Selection::Keys(facts.wanted.keys().cloned().collect());
+    cluster.visit(&keys, 0, |current| remember(&mut facts.current, &current)).await?;
+    facts::complete(cluster, &mut facts).await?;
+    let plan = plan(&facts);
+
+    // Compare the plan with the accident.
+    let accident = accident::with_related(&survey.ledger, accident, |loss| {
+        survey.is_absent(loss) || survey.is_replaced_outside(loss)
+    });
+    let missing = survey.beyond(&plan, &accident);
+    let refusal = match request.is_forced {
+        true => None,
+        false => refusal(cluster, &survey, &plan, &accident, &missing).await?,
+    };
+    let mut advice = Vec::from_iter(retain_released(cluster, &request.root, &plan).await?);
+    advice.extend(survey.others(&plan, &accident, request.window.is_some()));
+    advice.extend(conflicts(&survey, &plan, &accident));
+    let is_known = |loss: &Loss| loss.object.as_ref().is_none_or(|it| !it.is_terminating);
+    if survey.ledger.iter(&missing).any(is_known) {
+        advice.push(Advice::Needed(
+            "To bring back the whole accident, run:".to_owned(),
+            survey.undelete(&accident),
+        ));
+    } else {
+        advice.extend(survey.rollbacks(&plan.objects, &accident).await?);
+    }
+    Ok(Undelete {
+        first_revision,
+        last_revision,
+        revision: cluster.revision,
+        notes,
+        refusal,
+        missing: survey.ledger.iter(&missing).map(|loss| loss.key.clone()).collect(),
+        is_cut_off: is_cut_off || !survey.ledger.iter(&missing).all(is_known),
+        plan,
+        advice,
+    })
+}
+
+/// Returns the step that may still save the released volumes of restored PVCs.
+async fn retain_released(
+    cluster: Cluster<'_>,
+    root: &str,
+    plan: &Plan,
+) -> Result<Option<Advice>, UndoError> {
+    if plan.lost_claims.is_empty() {
+        return Ok(None);
+    }
+    let lost = BTreeSet::from_iter(&plan.lost_claims);
+    let volumes = unretained_volumes(cluster, root, |key| lost.contains(key)).await?;
+    Ok(advice::retain(&volumes).map(Advice::Text))
+}
+
+/// Extends a failed search. The history may lack the start of a deletion whose volumes can still be saved.
+async fn with_volume_advice(
+    cluster: Cluster<'_>,
+    request: &UndeleteRequest,
+    reason: String,
+) -> Result<UndoError, UndoError> {
+    let mut terminating =
+        if_permitted(cluster.objects(&request.root, &request.selection, 0).await)?
+            .unwrap_or_default();
+    terminating.retain(|_, object| object.is_terminating);
+    let volumes =
+        unretained_volumes(cluster, &request.root, |key| terminating.contains_key(key)).await?;
+    Ok(UndoError::Refused(match advice::retain(&volumes) {
+        Some(advice) => format!(
+            "a PVC or a namespace is still terminating.\n{advice}\nThe undelete has failed: {reason}"
+        ),
+        None => reason,
+    }))
+}
+
+async fn choose_window<'a>(
+    cluster: Cluster<'a>,
+    sources: Vec<Source<'a>>,
+    catalog: Option<&Catalog>,
+    request: &'a UndeleteRequest,
+    window: Window,
+) -> Result<Chosen<'a>, UndoError> {
+    let UndeleteRequest { selection, root, backup, .. } = request;
+    let mut notes = sources[0].notes(cluster);
+    let revisions = window.resolve(backup.as_ref(), catalog, &mut notes).await?;
+    let since = *revisions.start();
+    let sources = window::chain(cluster, sources, since);
+    let sources = Vec::from_iter(&sources);
+    let history = History(&sources);
+    let survey = Survey::read(cluster, history, selection, root, since).await?;
+    let coverage = &survey.ledger.coverage;
+    let accident = accident::within(&survey.ledger, selection, &revisions);
+    let end = history.last().last_revision();
+    for part in selection.parts() {
+        // A name without a loss and without a live key is a typo, or was deleted at another time.
+        let has_loss = survey.ledger.iter(&accident).any(|loss| accident::is_selected(&part, loss));
+        if has_loss
+            || !accident.is_empty() && cluster.pages(&part, 0).await?.peek().await?.is_some()
+        {
+            continue;
+        }
+        return Err(UndoError::Refused(format!(
+            "found no such deletion since revision {since} in the history, which has the revisions {} to {end}; {}",
+            coverage.oldest,
+            guess::remedy(&part)
+        )));
+    }
+
+    for gap in coverage.gaps.iter().filter(|gap| *gap.end() >= since) {
+        notes.push(format!(
+            "No source has the revisions {} to {}. The plan lacks their writes, and so each key that existed only then.",
+            gap.start(),
+            gap.end()
+        ));
+    }
+    if survey
+        .ledger
+        .iter(&accident)
+        .filter_map(|it| it.object.as_deref())
+        .any(routine::may_hide_finalizers)
+    {
+        notes.push(format!(
+            "An encrypted update may be the start of a deletion. So encrypted objects, except for Secrets and \
+             ConfigMaps, lack their updates since revision {since}."
+        ));
+    }
+    let wanted = history.versions(&versions(&survey, accident.clone())).await?;
+    Ok(Chosen {
+        facts: Facts { root: root.clone(), wanted, ..Facts::default() },
+        accident,
+        first_revision: since,
+        last_revision: end.min(*revisions.end()),
+        is_cut_off: !coverage.has_state_before(since),
+        survey,
+        notes,
+    })
+}
+
+async fn choose_deletion<'a>(
+    cluster: Cluster<'a>,
+    sources: Vec<Source<'a>>,
+    request: &'a UndeleteRequest,
+) -> Result<Chosen<'a>, UndoError> {
+    let UndeleteRequest { selection, root, choice, .. } = request;
+    let mut facts = Facts { root: root.clone(), ..Facts::default() };
+    let mut guesses = Vec::new();
+    for part in selection.parts() {
+        guesses.push(guess::guess(cluster, &sources, &part, request, &mut facts).await?);
+    }
+    let first_revision = guesses.iter().map(|it| it.deletion.first.revision).min().unwrap_or(0);
+    let bounds = guesses.iter().map(|it| {
+        if choice.since_revision.is_some() { it.deletion.last } else { it.deletion.first }
+    });
+    let last_revision = bounds.map(|moment| moment.revision).max().unwrap_or(0);
+
+    // The ledger knows more than the guess: the contents of a namespace or a CRD, and the routine of controllers.
+    let sources = window::chain(cluster, sources, first_revision);
+    let sources = Vec::from_iter(&sources);
+    let history = History(&sources);
+    let survey = Survey::read(cluster, history, selection, root, first_revision).await?;
+    let ledger = &survey.ledger;
+    let mut consequences = LossSet::new();
+    let mut accident = LossSet::new();
+    for guess::Guess { deletion, .. } in &guesses {
+        consequences.extend(accident::of_guess(ledger, selection, deletion));
+        accident.extend(match choice.since_revision {
+            Some(since) => accident::within(
+                ledger,
+                selection,
+                &(since..=choice.revision.unwrap_or(last_revision)),
+            ),
+            None => accident::around(ledger, selection, deletion),
+        });
+    }
+    accident.extend(&consequences);
+    if !accident.is_empty() {
+        let routine = ledger.losses.iter().filter(|it| {
+            it.is_routine && it.is_finished_job && it.began_by.revision >= first_revision
+        });
+        facts.expired = routine.map(|loss| loss.key.clone()).collect();
+    }
+    consequences.retain(|position| !facts.wanted.contains_key(&ledger.losses[*position].key));
+    if ledger
+        .iter(&consequences)
+        .any(|loss| loss.matters() && !loss.is_endpoints() && survey.is_gone(loss))
+    {
+        facts.wanted.extend(history.versions(&versions(&survey, consequences)).await?);
+    }
+    Ok(Chosen {
+        facts,
+        survey,
+        accident,
+        first_revision,
+        last_revision,
+        is_cut_off: guesses.iter().any(|guess| guess.is_cut_off),
+        notes: guesses.into_iter().flat_map(|guess| guess.notes).collect(),
+    })
+}
+
+/// Returns the `mod_revision` that each key had before its first loss.
+fn versions(survey: &Survey<'_>, losses: LossSet) -> BTreeMap<Bytes, i64> {
+    let first = survey.ledger.first_of_each_key(losses);
+    survey.ledger.iter(&first).map(|loss| (loss.key.clone(), loss.mod_revision)).collect()
+}
+
+async fn refusal(
+    cluster: Cluster<'_>,
+    survey: &Survey<'_>,
+    plan: &Plan,
+    accident: &LossSet,
+    missing: &LossSet,
+) -> Result<Option<Refusal>, UndoError> {
+    if let Some(refusal) = survey.unfinished(plan, accident).await? {
+        return Ok(Some(refusal));
+    }
+
+    // A part of an accident can do harm that the whole does not.
+    let makers = plan.objects.values().filter(|it| it.path.resource == "statefulsets");
+    let makers: BTreeSet<&str> = makers.map(|object| object.path.namespace.as_str()).collect();
+    let displaced =
+        survey.ledger.iter(missing).filter(|loss| is_claim(loss) && survey.is_absent(loss));
+    let displaced = displaced.filter(|loss| makers.contains(loss.namespace()));
+    let mut reasons: Vec<String> = displaced
+        .map(|loss| {
+            format!(
+                "the plan lacks {}, so a StatefulSet may create an empty PVC in its place",
+                text::key(&loss.key)
+            )
+        })
+        .collect();
+    let collector = stale_collector(cluster, plan).await?;
+    let text = if collector.is_some() {
+        "Restart kube-controller-manager, and go on with:"
+    } else {
+        "Then go on with:"
+    };
+    reasons.extend(collector);
+    let again =
+        (!accident.is_empty()).then(|| Advice::Needed(text.to_owned(), survey.undelete(accident)));
+    Ok(Refusal::of(reasons, Vec::from_iter(again)))
+}
+
+fn is_claim(loss: &Loss) -> bool {
+    loss.object.as_ref().is_some_and(|it| matches!(it.details, Details::Claim { .. }))
+}
+
+/// Returns the choices for keys that a client has created anew. Only the user knows which version is right.
+fn conflicts(survey: &Survey<'_>, plan: &Plan, accident: &LossSet) -> Vec<Advice> {
+    let taken = plan.skipped.iter().filter(|(_, why)| *why == Obstacle::Exists);
+    let taken: BTreeSet<&Bytes> = taken.map(|(change, _)| &change.key).collect();
+    let ledger = &survey.ledger;
+    let mut losses = ledger.first_of_each_key(accident.clone());
+    losses.retain(|position| taken.contains(&ledger.losses[*position].key));
+    if losses.is_empty() {
+        return Vec::new();
+    }
+    let keys = counted(losses.len() as u64, "key", "keys");
+    let mut advice = vec![Advice::Text(format!(
+        "A client, such as a GitOps tool, has created {keys} anew. Keep the new versions, or pause that client."
+    ))];
+
+    // A controller must see the deletion of a new owner, volume or address. A revert would hide that deletion.
+    let needs_deletion = |object: &Object| {
+        order::is_likely_owner(object)
+            || matches!(
+                object.details,
+                Details::Claim { .. } | Details::Volume { .. } | Details::Service { .. }
+            )
+    };
+    let replaceable = losses
+        .iter()
+        .filter(|it| !ledger.losses[**it].object.as_deref().is_some_and(needs_deletion));
+    let text =
+        "To replace new data by the old, run this, and then restart the programs that use it:";
+    let steps = survey.reverts(&replaceable.copied().take(KEYS_MAX).collect());
+    advice.extend(steps.map(|step| Advice::Optional(text.to_owned(), step)));
+    if ledger.iter(&losses).any(is_claim) {
+        advice.push(Advice::Text(
+            "A new PVC has another volume. Save its data before you delete it.".to_owned(),
+        ));
+    }
+    let text = "To get any other old version back, delete the new one, and run";
+    advice.push(Advice::Optional(text.to_owned(), survey.undelete(accident)));
+    advice
+}

@@ -1,0 +1,121 @@
+//! Turns `--since` and `--until` into revisions, and finds the sources that have them.
+
+use std::ops::RangeInclusive;
+
+use super::source::{Source, TIME_NEEDS_ARCHIVE};
+use super::{Backup, Cluster, UndoError};
+use crate::tools::backup::archive::{
+    Archive, ArchiveError, Catalog, Target, TimelineId, time_text,
+};
+
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Bound {
+    Revision(i64),
+    TimeMs(i64),
+}
+
+/// Both bounds are inclusive.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Window {
+    pub(crate) since: Bound,
+    pub(crate) until: Option<Bound>,
+}
+
+impl Window {
+    /// Returns the revisions. Where an archive cannot place a time, the window grows, and `notes` says so.
+    pub(super) async fn resolve(
+        self,
+        backup: Option<&Backup>,
+        catalog: Option<&Catalog>,
+        notes: &mut Vec<String>,
+    ) -> Result<RangeInclusive<i64>, UndoError> {
+        let mut revisions_at = async |time_ms: i64| {
+            let (Some(Backup::Archive(archive, timeline)), Some(catalog)) = (backup, catalog)
+            else {
+                return Err(UndoError::Refused(TIME_NEEDS_ARCHIVE.to_owned()));
+            };
+            let revisions = place(archive, catalog, *timeline, time_ms).await?;
+            if revisions.start() != revisions.end() {
+                notes.push(format!(
+                    "The archive has no record of {}, so the plan may have further deletions.",
+                    time_text(time_ms)
+                ));
+            }
+            Ok(revisions)
+        };
+        let since = match self.since {
+            Bound::Revision(revision) => revision,
+            Bound::TimeMs(time_ms) => revisions_at(time_ms - 1).await?.start() + 1,
+        };
+        let until = match self.until {
+            None => i64::MAX,
+            Some(Bound::Revision(revision)) => revision,
+            Some(Bound::TimeMs(time_ms)) => *revisions_at(time_ms).await?.end(),
+        };
+        Ok(since..=until)
+    }
+}
+
+/// Returns the revisions that the cluster may have had at a time.
+async fn place(
+    archive: &Archive,
+    catalog: &Catalog,
+    timeline: Option<TimelineId>,
+    time_ms: i64,
+) -> Result<RangeInclusive<i64>, ArchiveError> {
+    let mut ranges = [catalog.ranges(), catalog.disputed()].concat();
+    ranges.retain(|range| timeline.is_none_or(|id| id == range.timeline.id));
+    if ranges.iter().any(|range| range.span.contains(time_ms)) {
+        let point = archive.locate(catalog, Target::Time(&time_text(time_ms)), timeline).await?;
+        return Ok(point.revision..=point.revision);
+    }
+    let before = ranges.iter().filter(|it| it.span.to_ms < time_ms).max_by_key(|it| it.span.to_ms);
+    let after =
+        ranges.iter().filter(|it| it.span.from_ms > time_ms).min_by_key(|it| it.span.from_ms);
+    Ok(before.map_or(0, |it| it.to_revision)..=after.map_or(i64::MAX, |it| it.from_revision))
+}
+
+/// Returns the parts of a backup, the newest first, or else the cluster.
+pub(super) async fn sources<'a>(
+    cluster: Cluster<'a>,
+    backup: Option<&'a Backup>,
+    catalog: Option<&'a Catalog>,
+) -> Result<Vec<Source<'a>>, UndoError> {
+    Ok(match (backup, catalog) {
+        (Some(Backup::Archive(archive, timeline)), Some(catalog)) => {
+            archive.stretches(catalog, *timeline).await?.into_iter().map(Source::Archive).collect()
+        }
+        (Some(Backup::Snapshot(snapshot)), _) => vec![Source::Snapshot(snapshot)],
+        _ => vec![Source::Cluster(cluster)],
+    })
+}
+
+/// Returns the sources of one history from before `since` until now, the oldest first. Takes them the newest first.
+pub(super) fn chain<'a>(
+    cluster: Cluster<'a>,
+    sources: Vec<Source<'a>>,
+    since: i64,
+) -> Vec<Source<'a>> {
+    let mut chain: Vec<Source<'a>> = Vec::new();
+    for source in sources {
+        if let (Some(Source::Archive(later)), Source::Archive(earlier)) = (chain.last(), &source) {
+            let is_other_history =
+                later.has_diverged() || later.end.cluster() != earlier.end.cluster();
+            if later.first_revision() < since || is_other_history {
+                break;
+            } else if earlier.first_revision() >= later.first_revision() {
+                continue;
+            }
+        }
+        chain.push(source);
+    }
+    chain.reverse();
+    // Another cluster lacks keys for other reasons than their deletion.
+    let is_continued = |last: &Source<'_>| {
+        !matches!(last, Source::Cluster(_)) && last.cluster_id().is_none_or(|id| id == cluster.id)
+    };
+    if chain.last().is_some_and(is_continued) {
+        chain.push(Source::Cluster(cluster));
+    }
+    chain
+}
