@@ -7,16 +7,13 @@ use http::{Method, Request, Response, StatusCode};
 use kube::Client;
 use kube::client::Body;
 use kube::runtime::events::{Recorder, Reporter};
+use quorate_harness::collector;
 use quorate_operator::api::cluster::Image;
 use quorate_operator::cluster::reconcile;
 use quorate_operator::context::Context;
 use quorate_operator::telemetry;
 use serde_json::{Value, json};
 use tracing::instrument::WithSubscriber as _;
-
-#[expect(unreachable_pub, reason = "another crate has this file as well")]
-#[path = "../../tests/src/collector.rs"]
-mod collector;
 
 fn cluster() -> Value {
     json!({

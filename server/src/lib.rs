@@ -32,7 +32,7 @@
 //!
 //! # The layers
 //!
-//! Imports point down. `tests/tests/tidy.rs` lists which folder may import which, and checks it.
+//! Imports point down. `tests/tidy` lists which folder may import which, and checks it.
 //!
 //! 1. The two entries:
 //!    - [`cli`]: the command tree, which starts either a member or a tool. Must not share memory with a member.
@@ -116,9 +116,6 @@ pub mod cli;
 pub mod config;
 pub mod logic;
 pub mod member;
-#[cfg(test)]
-#[path = "../../tests/src/seeds.rs"]
-mod seeds;
 pub mod server;
 pub mod storage;
 pub mod telemetry;

@@ -214,7 +214,7 @@ mod tests {
 
     #[test]
     fn shell_reads_back_every_word() {
-        let mut random = fastrand::Rng::with_seed(crate::seeds::seed(0));
+        let mut random = fastrand::Rng::with_seed(quorate_seeds::seed(0));
         let mut keys = vec![Vec::from_iter(1..=u8::MAX), Vec::new(), b"\n".to_vec()];
         for alphabet in [&b"a-'\"$`!*~ ;#(=%"[..], b"a1-'\"$`\\\n%\xff\x1b"] {
             let mut byte = || alphabet[random.usize(..alphabet.len())];

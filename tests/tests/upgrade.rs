@@ -17,14 +17,14 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
+use quorate_harness::load::{RetryingWriters, Session, connect};
+use quorate_harness::login::{Login, verdict};
+use quorate_harness::process::cluster::Cluster;
+use quorate_harness::process::tls::TlsFiles;
+use quorate_harness::process::{Ports, Program, START_DEADLINE, Server};
+use quorate_harness::release::{Client, Fixture, Release, copy};
 use quorate_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use quorate_proto::etcdserverpb::{HashKvRequest, MemberAddRequest, RangeRequest};
-use quorate_tests::load::{RetryingWriters, Session, connect};
-use quorate_tests::login::{Login, verdict};
-use quorate_tests::process::cluster::Cluster;
-use quorate_tests::process::tls::TlsFiles;
-use quorate_tests::process::{Ports, Program, START_DEADLINE, Server};
-use quorate_tests::release::{Client, Fixture, Release, copy};
 
 type Outcome = anyhow::Result<()>;
 

@@ -9,8 +9,6 @@ mod evidence;
 mod growth;
 mod known_failures;
 mod restore;
-#[path = "../../../tests/src/seeds.rs"]
-mod seeds;
 mod world;
 
 use std::fmt::Write as _;
@@ -332,7 +330,7 @@ fn for_seeds(share: u64, run: impl Fn(u64) + Sync + RefUnwindSafe) {
     // CI sets PLANNER_SEEDS to 10,000, which takes a minute.
     let seeds = match number("PLANNER_SEED") {
         Some(seed) => seed..seed + 1,
-        None => seeds::seeds(number("PLANNER_SEEDS").unwrap_or(2_000) / share),
+        None => quorate_seeds::seeds(number("PLANNER_SEEDS").unwrap_or(2_000) / share),
     };
     let threads = std::thread::available_parallelism().map_or(1, usize::from);
     std::thread::scope(|scope| {

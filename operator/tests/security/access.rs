@@ -35,7 +35,7 @@ fn make(Accounts { users, roles }: &mut Accounts, name: String, change: Change) 
 
 #[test]
 fn drift_is_corrected_and_other_users_stay() {
-    for seed in crate::seeds::seeds(300) {
+    for seed in quorate_seeds::seeds(300) {
         let mut rng = fastrand::Rng::with_seed(seed);
         let mut some = |names: &[&'static str]| {
             names.iter().copied().filter(|_| rng.bool()).collect::<Vec<_>>()

@@ -123,7 +123,7 @@ impl World {
 
 #[test]
 fn rotations_never_break_a_handshake() {
-    for seed in crate::seeds::seeds(8) {
+    for seed in quorate_seeds::seeds(8) {
         let (mut world, mut rng) = (World::new(), fastrand::Rng::with_seed(seed));
         let old = (pair(&world.application, "tls"), pair(&world.stored.members, "peer"));
         world.rotate();

@@ -2,8 +2,6 @@
 
 mod access;
 mod certificates;
-#[path = "../../../tests/src/seeds.rs"]
-mod seeds;
 mod switch;
 
 use quorate_operator::api::cluster::QuorateCluster;

@@ -172,7 +172,7 @@ fn reversed_switches_keep_members_connected() {
         (json!({"peers": "Required"}), Ports { client: Schemes::Plain, ..SECURE }),
         (json!({"peers": "Disabled"}), Ports::default()),
     ];
-    for seed in crate::seeds::seeds(200) {
+    for seed in quorate_seeds::seeds(200) {
         let (mut world, mut rng) = (World::new(), fastrand::Rng::with_seed(seed));
         let mut expected = Ports::default();
         for _ in 0..6 {

@@ -228,7 +228,7 @@ mod tests {
     #[test]
     fn file_equals_one_without_batches() {
         let (dir, mut rng) =
-            (tempfile::tempdir().unwrap(), fastrand::Rng::with_seed(crate::seeds::seed(1)));
+            (tempfile::tempdir().unwrap(), fastrand::Rng::with_seed(quorate_seeds::seed(1)));
         let (path, mut expected) = (dir.path().join("file"), Vec::new());
         let file = BulkFs.open(&path, OpenMode::CreateNew).unwrap();
         for step in 1..=1030 {

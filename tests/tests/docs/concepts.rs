@@ -3,7 +3,7 @@
 use std::process::Command;
 use std::time::Duration;
 
-use quorate_tests::process::{Program, Server, run_to_end};
+use quorate_harness::process::{Program, Server, run_to_end};
 
 use super::read;
 

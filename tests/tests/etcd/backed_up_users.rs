@@ -2,9 +2,9 @@
 
 use std::process::Command;
 
-use quorate_tests::blocking::succeed;
-use quorate_tests::login::{Login, password, verdict};
-use quorate_tests::process::{Program, Server};
+use quorate_harness::blocking::succeed;
+use quorate_harness::login::{Login, password, verdict};
+use quorate_harness::process::{Program, Server};
 
 use super::{Outcome, etcd, quorate};
 

@@ -4,8 +4,8 @@ use std::os::unix::fs::symlink;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
-use quorate_tests::process::{START_DEADLINE, Server, locate};
-use quorate_tests::tool::{Ended, Tool};
+use quorate_harness::process::{START_DEADLINE, Server, locate};
+use quorate_harness::tool::{Ended, Tool};
 
 use super::{Outcome, etcd, on_both, quorate};
 

@@ -2,8 +2,8 @@
 
 use std::process::Command;
 
-use quorate_tests::process::tls::{self, CA, TlsFiles};
-use quorate_tests::process::{Ended, Ports, START_DEADLINE, Server, locate, run_to_end};
+use quorate_harness::process::tls::{self, CA, TlsFiles};
+use quorate_harness::process::{Ended, Ports, START_DEADLINE, Server, locate, run_to_end};
 
 use super::{Outcome, quorate};
 

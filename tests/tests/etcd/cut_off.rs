@@ -4,8 +4,8 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::ensure;
-use quorate_tests::process::cluster::Cluster;
-use quorate_tests::process::{Server, locate, run_to_end};
+use quorate_harness::process::cluster::Cluster;
+use quorate_harness::process::{Server, locate, run_to_end};
 
 use super::{Outcome, quorate};
 

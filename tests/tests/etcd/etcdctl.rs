@@ -6,7 +6,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
-use quorate_tests::process::{locate, run_to_end};
+use quorate_harness::process::{locate, run_to_end};
 
 use super::{Outcome, on_both};
 

@@ -5,13 +5,13 @@ use std::sync::Arc;
 
 use anyhow::{Context as _, ensure};
 use prost::Message as _;
+use quorate_harness::blocking::{COMMAND_DEADLINE, Client};
+use quorate_harness::process::{Ended, Ports, Program, Server, run_to_end};
 use quorate_proto::{etcdserverpb, raftpb, walpb};
 use quorate_server::logic::consensus::{ConfState, Entry, EntryKind, HardState};
 use quorate_server::storage::fs::SharedFs;
 use quorate_server::storage::os_fs::OsFs;
 use quorate_server::storage::wal::{Metadata, Wal, WalOptions};
-use quorate_tests::blocking::{COMMAND_DEADLINE, Client};
-use quorate_tests::process::{Ended, Ports, Program, Server, run_to_end};
 
 use super::{Outcome, etcd, quorate};
 

@@ -7,9 +7,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
-use quorate_tests::blocking::succeed;
-use quorate_tests::process::tls::{self, CA, TlsFiles};
-use quorate_tests::process::{Program, START_DEADLINE, Server, locate};
+use quorate_harness::blocking::succeed;
+use quorate_harness::process::tls::{self, CA, TlsFiles};
+use quorate_harness::process::{Program, START_DEADLINE, Server, locate};
 use serde_json::{Value, json};
 
 use super::{Outcome, STORAGE_VERSION, etcd, on_both, quorate};

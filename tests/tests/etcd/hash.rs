@@ -1,7 +1,7 @@
 //! The difference in `HashKV` that `docs/compatibility.md` states.
 
-use quorate_tests::blocking::Client;
-use quorate_tests::process::{Program, Server};
+use quorate_harness::blocking::Client;
+use quorate_harness::process::{Program, Server};
 
 use super::{Outcome, etcd, quorate};
 

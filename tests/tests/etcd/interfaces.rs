@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use anyhow::ensure;
-use quorate_tests::conformance::members::Members;
-use quorate_tests::conformance::session::Session;
-use quorate_tests::conformance::step;
-use quorate_tests::process::Server;
-use quorate_tests::process::cluster::Cluster;
+use quorate_harness::conformance::members::Members;
+use quorate_harness::conformance::session::Session;
+use quorate_harness::conformance::step;
+use quorate_harness::process::Server;
+use quorate_harness::process::cluster::Cluster;
 
 use super::{Outcome, etcd, quorate, runtime};
 

@@ -3,11 +3,11 @@
 use std::process::Command;
 
 use anyhow::{Context as _, ensure};
+use quorate_harness::load::connect;
+use quorate_harness::process::{Program, Server, locate, run_to_end};
+use quorate_harness::tool::{COMMAND_DEADLINE, Tool};
 use quorate_proto::etcdserverpb::AuthenticateRequest;
 use quorate_proto::etcdserverpb::auth_client::AuthClient;
-use quorate_tests::load::connect;
-use quorate_tests::process::{Program, Server, locate, run_to_end};
-use quorate_tests::tool::{COMMAND_DEADLINE, Tool};
 
 use super::{Outcome, etcd, quorate, runtime};
 

@@ -25,7 +25,7 @@ mod tools;
 mod usage;
 mod way_back;
 
-use quorate_tests::process::{Program, Server, locate};
+use quorate_harness::process::{Program, Server, locate};
 use tokio::runtime::Runtime;
 
 type Outcome = anyhow::Result<()>;

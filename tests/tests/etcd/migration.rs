@@ -6,11 +6,11 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
+use quorate_harness::blocking::{COMMAND_DEADLINE, Client, succeed};
+use quorate_harness::login::{Login, verdict};
+use quorate_harness::process::cluster::Cluster;
+use quorate_harness::process::{Ended, Ports, Program, Server, run_to_end};
 use quorate_proto::etcdserverpb as pb;
-use quorate_tests::blocking::{COMMAND_DEADLINE, Client, succeed};
-use quorate_tests::login::{Login, verdict};
-use quorate_tests::process::cluster::Cluster;
-use quorate_tests::process::{Ended, Ports, Program, Server, run_to_end};
 
 use super::{Outcome, etcd, quorate};
 

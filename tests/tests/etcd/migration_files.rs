@@ -10,9 +10,9 @@ use std::sync::Arc;
 use anyhow::{Context as _, ensure};
 use nix::sys::ptrace;
 use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
+use quorate_harness::blocking::{Client, succeed};
+use quorate_harness::process::Server;
 use quorate_server::storage::{data_dir::DataDir, fs::SharedFs, os_fs::OsFs};
-use quorate_tests::blocking::{Client, succeed};
-use quorate_tests::process::Server;
 
 use super::Outcome;
 use super::migration::{migrate, migrate_command, replace, unflushed_etcd};

@@ -1,15 +1,15 @@
 //! The model that judges the simulator's members answers as a real etcd does: random requests get equal replies.
 
 use anyhow::{Context as _, ensure};
+use quorate_harness::load::connect;
+use quorate_harness::process::Server;
 use quorate_proto::etcdserverpb::kv_client::KvClient;
 use quorate_proto::etcdserverpb::lease_client::LeaseClient;
 use quorate_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use quorate_proto::etcdserverpb::{LeaseGrantRequest, LeaseRevokeRequest};
-use quorate_tests::load::connect;
-use quorate_tests::model::{Model, Reply, Request};
-use quorate_tests::process::Server;
-use quorate_tests::sim::rng::Rng;
-use quorate_tests::sim::workload::{Shape, Workload};
+use quorate_seeds::Rng;
+use quorate_simulator::model::{Model, Reply, Request};
+use quorate_simulator::workload::{Shape, Workload};
 use tonic::transport::Channel;
 
 use super::{Outcome, etcd, runtime};
@@ -51,7 +51,7 @@ impl Clients {
 #[test]
 fn model_answers_as_etcd() -> Outcome {
     let etcd = etcd()?.with(&["--unsafe-no-fsync"]);
-    for seed in SEEDS.map(quorate_tests::seeds::seed) {
+    for seed in SEEDS.map(quorate_seeds::seed) {
         let server = Server::start(&etcd)?;
         let compared = runtime()?.block_on(async {
             let channel = connect(&server.url()).await?;

@@ -6,9 +6,9 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Instant;
 
 use anyhow::{Context as _, ensure};
-use quorate_tests::blocking::{COMMAND_DEADLINE, Client, succeed};
-use quorate_tests::process::cluster::Cluster;
-use quorate_tests::process::{Program, Server, locate};
+use quorate_harness::blocking::{COMMAND_DEADLINE, Client, succeed};
+use quorate_harness::process::cluster::Cluster;
+use quorate_harness::process::{Program, Server, locate};
 use serde_json::Value;
 
 use super::{Outcome, quorate};

@@ -7,12 +7,12 @@ use std::process::{Child, Command};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail, ensure};
+use quorate_harness::blocking::Client;
+use quorate_harness::load::connect;
+use quorate_harness::process::tls::{self, TlsFiles};
+use quorate_harness::process::{Ports, Program, START_DEADLINE, Server};
 use quorate_proto::etcdserverpb::MemberListRequest;
 use quorate_proto::etcdserverpb::cluster_client::ClusterClient;
-use quorate_tests::blocking::Client;
-use quorate_tests::load::connect;
-use quorate_tests::process::tls::{self, TlsFiles};
-use quorate_tests::process::{Ports, Program, START_DEADLINE, Server};
 use tempfile::TempDir;
 
 use super::{Outcome, etcd, quorate, runtime};

@@ -4,6 +4,10 @@ use std::io::{BufRead as _, BufReader, Lines};
 use std::process::{Child, ChildStdout, Command, Stdio};
 use std::time::{Duration, Instant};
 
+use quorate_harness::load::connect;
+use quorate_harness::login::{Login, password};
+use quorate_harness::process::Server;
+use quorate_harness::tool::{COMMAND_DEADLINE, Tool};
 use quorate_proto::etcdserverpb::auth_client::AuthClient;
 use quorate_proto::etcdserverpb::kv_client::KvClient;
 use quorate_proto::etcdserverpb::lease_client::LeaseClient;
@@ -13,10 +17,6 @@ use quorate_proto::etcdserverpb::{
     AuthUserChangePasswordRequest, AuthenticateRequest, CompactionRequest, LeaseKeepAliveRequest,
     PutRequest, WatchCreateRequest, WatchRequest,
 };
-use quorate_tests::load::connect;
-use quorate_tests::login::{Login, password};
-use quorate_tests::process::Server;
-use quorate_tests::tool::{COMMAND_DEADLINE, Tool};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;

@@ -6,12 +6,12 @@ use std::time::{Duration, Instant};
 
 use anyhow::ensure;
 use prost::Message as _;
+use quorate_harness::blocking::{COMMAND_DEADLINE, Client};
+use quorate_harness::process::different::save;
+use quorate_harness::process::{Server, locate};
+use quorate_harness::tool::Tool;
 use quorate_proto::etcdserverpb::{LeaseGrantResponse, PutResponse};
 use quorate_proto::mvccpb::KeyValue;
-use quorate_tests::blocking::{COMMAND_DEADLINE, Client};
-use quorate_tests::process::different::save;
-use quorate_tests::process::{Server, locate};
-use quorate_tests::tool::Tool;
 
 use super::ctl::tools;
 use super::{Outcome, etcd, quorate};

@@ -1,10 +1,10 @@
 //! `usage` gives the same sums for a running etcd and for its snapshot as for Quorate.
 
 use anyhow::ensure;
-use quorate_tests::blocking::Client;
-use quorate_tests::login::{Login, password};
-use quorate_tests::process::{Server, locate};
-use quorate_tests::tool::Tool;
+use quorate_harness::blocking::Client;
+use quorate_harness::login::{Login, password};
+use quorate_harness::process::{Server, locate};
+use quorate_harness::tool::Tool;
 use serde_json::Value;
 
 use super::{Outcome, etcd, quorate};

@@ -5,10 +5,10 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::ensure;
+use quorate_harness::blocking::succeed;
+use quorate_harness::login::{Login, password, verdict};
+use quorate_harness::process::{Program, START_DEADLINE, Server, locate};
 use quorate_proto::etcdserverpb as pb;
-use quorate_tests::blocking::succeed;
-use quorate_tests::login::{Login, password, verdict};
-use quorate_tests::process::{Program, START_DEADLINE, Server, locate};
 
 use super::{Outcome, quorate};
 

@@ -3,8 +3,8 @@
 use std::time::{Duration, Instant};
 
 use anyhow::ensure;
-use quorate_tests::blocking::Client;
-use quorate_tests::process::{START_DEADLINE, Server};
+use quorate_harness::blocking::Client;
+use quorate_harness::process::{START_DEADLINE, Server};
 
 use super::{Outcome, quorate};
 

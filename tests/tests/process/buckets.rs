@@ -6,11 +6,11 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use anyhow::{Context as _, Result};
+use quorate_harness::blocking::{Client, succeed};
+use quorate_harness::bucket::{Bucket, Listings};
+use quorate_harness::process::Server;
 use quorate_proto::jobs::{Fault, OWNER_VARIABLE, REPORT_VARIABLE, Report};
 use quorate_proto::targets::Listing;
-use quorate_tests::blocking::{Client, succeed};
-use quorate_tests::bucket::{Bucket, Listings};
-use quorate_tests::process::Server;
 
 use crate::archive::fixture::{Fixture, assert_fails, eventually};
 use crate::{Outcome, quorate};

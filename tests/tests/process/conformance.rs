@@ -3,10 +3,10 @@
 //! Each file is a test, so that one file can be run alone: `cargo test -p quorate-tests --test process conformance::range`.
 
 use anyhow::{Context as _, ensure};
-use quorate_tests::conformance::run::{self, Target};
-use quorate_tests::conformance::script::Script;
-use quorate_tests::conformance::{ids, report};
-use quorate_tests::process::Program;
+use quorate_harness::conformance::run::{self, Target};
+use quorate_harness::conformance::script::Script;
+use quorate_harness::conformance::{ids, report};
+use quorate_harness::process::Program;
 
 use super::{Outcome, etcd, quorate, runtime};
 

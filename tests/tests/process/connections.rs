@@ -6,9 +6,9 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
-use quorate_tests::load::Session;
-use quorate_tests::process::cluster::Cluster;
-use quorate_tests::process::{Ports, Program, START_DEADLINE, Server, run_to_end};
+use quorate_harness::load::Session;
+use quorate_harness::process::cluster::Cluster;
+use quorate_harness::process::{Ports, Program, START_DEADLINE, Server, run_to_end};
 
 use super::{Outcome, quorate};
 

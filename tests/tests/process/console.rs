@@ -7,12 +7,12 @@ use std::process::{Child, ChildStdout, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
+use quorate_harness::blocking::Client;
+use quorate_harness::login::{Login, password};
+use quorate_harness::process::cluster::Cluster;
+use quorate_harness::process::{Ports, Server, run_to_end, wait_until};
+use quorate_harness::tool::Tool;
 use quorate_proto::etcdserverpb as pb;
-use quorate_tests::blocking::Client;
-use quorate_tests::login::{Login, password};
-use quorate_tests::process::cluster::Cluster;
-use quorate_tests::process::{Ports, Server, run_to_end, wait_until};
-use quorate_tests::tool::Tool;
 use rustix::process::{Pid, Signal, kill_process};
 
 use super::{Outcome, etcd, quorate};

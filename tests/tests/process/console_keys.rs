@@ -3,11 +3,11 @@
 use std::collections::BTreeSet;
 
 use anyhow::ensure;
+use quorate_harness::blocking::Client;
+use quorate_harness::login::{Login, password};
+use quorate_harness::process::Server;
 use quorate_proto::authpb::{Permission, permission};
 use quorate_proto::etcdserverpb as pb;
-use quorate_tests::blocking::Client;
-use quorate_tests::login::{Login, password};
-use quorate_tests::process::Server;
 
 use super::console::{Console, command};
 use super::{Outcome, on_both, quorate};
@@ -101,7 +101,7 @@ fn tree_equals_a_plain_scan() -> Outcome {
     on_both(&[], |server| {
         let login = Login::anonymous(&server.url())?;
         let console = Console::start(&mut command(&server.url()))?;
-        for seed in quorate_tests::seeds::seeds(4) {
+        for seed in quorate_seeds::seeds(4) {
             let mut random = fastrand::Rng::with_seed(seed);
             let keys = random_keys(&mut random);
             put_all(&login, &keys, 128)?;
@@ -124,7 +124,7 @@ fn tree_equals_a_plain_scan() -> Outcome {
 #[test]
 fn tree_has_exactly_the_readable_keys() -> Outcome {
     on_both(&["--bcrypt-cost=4"], |server| {
-        let mut random = fastrand::Rng::with_seed(quorate_tests::seeds::seed(1));
+        let mut random = fastrand::Rng::with_seed(quorate_seeds::seed(1));
         let keys = random_keys(&mut random);
         put_all(&Login::anonymous(&server.url())?, &keys, 128)?;
         let root = Login::secure(&server.url())?;

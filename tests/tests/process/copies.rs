@@ -5,11 +5,11 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
+use quorate_harness::load::{RetryingWriters, Session};
+use quorate_harness::process::cluster::Cluster;
+use quorate_harness::process::different::{restore, save};
+use quorate_harness::process::{Ports, Server};
 use quorate_proto::etcdserverpb as pb;
-use quorate_tests::load::{RetryingWriters, Session};
-use quorate_tests::process::cluster::Cluster;
-use quorate_tests::process::different::{restore, save};
-use quorate_tests::process::{Ports, Server};
 
 use super::membership::members_of;
 use super::{Outcome, quorate, runtime};

@@ -7,10 +7,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
 use anyhow::{Context as _, ensure};
-use quorate_tests::conformance::users::TlsPort;
-use quorate_tests::process::cluster::Cluster;
-use quorate_tests::process::{START_DEADLINE, Server, run_to_end, tls};
-use quorate_tests::tool::{COMMAND_DEADLINE, Tool};
+use quorate_harness::conformance::users::TlsPort;
+use quorate_harness::process::cluster::Cluster;
+use quorate_harness::process::{START_DEADLINE, Server, run_to_end, tls};
+use quorate_harness::tool::{COMMAND_DEADLINE, Tool};
 
 use super::{Outcome, on_both, quorate};
 
@@ -225,7 +225,7 @@ fn commands_log_in_again_after_refusal() -> Outcome {
 #[test]
 fn get_prints_yaml_and_hides_secrets() -> Outcome {
     let server = Server::start(&quorate())?;
-    let client = quorate_tests::blocking::Client::open(&server.url())?;
+    let client = quorate_harness::blocking::Client::open(&server.url())?;
     client
         .put("a b", include_bytes!("../../../server/src/tools/manifest/samples/secret").to_vec())?;
     client.put("plain", b"\x1b\n".to_vec())?;

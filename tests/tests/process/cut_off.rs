@@ -3,14 +3,14 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
+use quorate_harness::load::connect;
+use quorate_harness::login::Login;
+use quorate_harness::process::cluster::Cluster;
 use quorate_proto::etcdserverpb as pb;
 use quorate_proto::etcdserverpb::kv_client::KvClient;
 use quorate_proto::etcdserverpb::lease_client::LeaseClient;
 use quorate_proto::v3lockpb::LockRequest;
 use quorate_proto::v3lockpb::lock_client::LockClient;
-use quorate_tests::load::connect;
-use quorate_tests::login::Login;
-use quorate_tests::process::cluster::Cluster;
 use tonic::metadata::MetadataValue;
 use tonic::{Code, Request, Status};
 

@@ -8,10 +8,10 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
 use parking_lot::Mutex;
+use quorate_harness::load::Session;
+use quorate_harness::process::{run_to_end, wait_until};
+use quorate_harness::tool::Tool;
 use quorate_proto::etcdserverpb::RangeRequest;
-use quorate_tests::load::Session;
-use quorate_tests::process::{run_to_end, wait_until};
-use quorate_tests::tool::Tool;
 use rustix::process::{Pid, Signal, kill_process};
 
 use super::console::Address;

@@ -3,11 +3,11 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
+use quorate_harness::load::{Session, connect};
+use quorate_harness::process::cluster::Cluster;
 use quorate_proto::etcdserverpb::alarm_request::AlarmAction;
 use quorate_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use quorate_proto::etcdserverpb::{AlarmRequest, AlarmType};
-use quorate_tests::load::{Session, connect};
-use quorate_tests::process::cluster::Cluster;
 
 use super::{Outcome, quorate, runtime};
 

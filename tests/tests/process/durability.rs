@@ -10,6 +10,8 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, bail, ensure};
 use bytes::Bytes;
 use prost::Message as _;
+use quorate_harness::load::{Session, connect};
+use quorate_harness::process::Server;
 use quorate_proto::etcdserverpb::kv_client::KvClient;
 use quorate_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use quorate_proto::etcdserverpb::request_op::Request;
@@ -17,8 +19,6 @@ use quorate_proto::etcdserverpb::{
     DefragmentRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
 };
 use quorate_proto::mvccpb::KeyValue;
-use quorate_tests::load::{Session, connect};
-use quorate_tests::process::Server;
 use tonic::transport::Channel;
 
 use super::{Outcome, on_both, quorate, runtime};

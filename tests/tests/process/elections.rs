@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use anyhow::ensure;
+use quorate_harness::load::connect;
+use quorate_harness::process::cluster::Cluster;
 use quorate_proto::etcdserverpb as pb;
 use quorate_proto::etcdserverpb::kv_client::KvClient;
-use quorate_tests::load::connect;
-use quorate_tests::process::cluster::Cluster;
 use tonic::Request;
 use tonic::metadata::MetadataValue;
 

@@ -7,8 +7,8 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use anyhow::{Result, ensure};
-use quorate_tests::blocking::{COMMAND_DEADLINE, Client};
-use quorate_tests::process::{Server, run_to_end};
+use quorate_harness::blocking::{COMMAND_DEADLINE, Client};
+use quorate_harness::process::{Server, run_to_end};
 use quorate_transport::issue::{self, Validity};
 
 use super::{Outcome, quorate, runtime};

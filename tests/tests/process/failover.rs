@@ -3,16 +3,16 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail, ensure};
+use quorate_harness::load::connect;
+use quorate_harness::login::Login;
+use quorate_harness::process::START_DEADLINE;
+use quorate_harness::process::cluster::Cluster;
+use quorate_harness::process::shape::Shape;
 use quorate_proto::etcdserverpb as pb;
 use quorate_proto::etcdserverpb::cluster_client::ClusterClient;
 use quorate_proto::etcdserverpb::kv_client::KvClient;
 use quorate_proto::etcdserverpb::lease_client::LeaseClient;
 use quorate_proto::etcdserverpb::watch_request::RequestUnion;
-use quorate_tests::load::connect;
-use quorate_tests::login::Login;
-use quorate_tests::process::START_DEADLINE;
-use quorate_tests::process::cluster::Cluster;
-use quorate_tests::process::shape::Shape;
 use tonic::transport::Channel;
 use tonic::{Code, Status, Streaming};
 

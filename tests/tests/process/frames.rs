@@ -5,11 +5,11 @@ use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
+use quorate_harness::compare::sample::load;
+use quorate_harness::load::{Keys, Plan, Session, Work, connect, run};
+use quorate_harness::process::Server;
 use quorate_proto::etcdserverpb::RangeRequest;
 use quorate_proto::etcdserverpb::kv_client::KvClient;
-use quorate_tests::compare::sample::load;
-use quorate_tests::load::{Keys, Plan, Session, Work, connect, run};
-use quorate_tests::process::Server;
 use tonic::Request;
 
 use super::{Outcome, on_both, quorate, runtime};

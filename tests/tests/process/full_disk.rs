@@ -10,15 +10,15 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 use bytes::Bytes;
+use quorate_harness::load::connect;
+use quorate_harness::process::Server;
+use quorate_harness::process::disk::Disk;
 use quorate_proto::etcdserverpb::alarm_request::AlarmAction;
 use quorate_proto::etcdserverpb::kv_client::KvClient;
 use quorate_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use quorate_proto::etcdserverpb::{
     AlarmMember, AlarmRequest, CompactionRequest, DeleteRangeRequest, PutRequest, RangeRequest,
 };
-use quorate_tests::load::connect;
-use quorate_tests::process::Server;
-use quorate_tests::process::disk::Disk;
 use tokio::task::JoinSet;
 use tonic::Code;
 use tonic::transport::Channel;

@@ -8,10 +8,10 @@ use flate2::Compression;
 use flate2::read::GzDecoder;
 use flate2::write::GzEncoder;
 use prost::Message;
+use quorate_harness::blocking::Client;
+use quorate_harness::process::Server;
 use quorate_proto::etcdserverpb::watch_request::RequestUnion;
 use quorate_proto::etcdserverpb::{PutRequest, WatchCreateRequest, WatchRequest, WatchResponse};
-use quorate_tests::blocking::Client;
-use quorate_tests::process::Server;
 use tonic::{Code, Status};
 
 use super::{Outcome, on_both, runtime};

@@ -5,8 +5,8 @@ use std::net::{Shutdown, TcpStream};
 use std::os::unix::fs::symlink;
 use std::process::Command;
 
-use quorate_tests::blocking::{COMMAND_DEADLINE, Client, succeed};
-use quorate_tests::process::{Server, run_to_end};
+use quorate_harness::blocking::{COMMAND_DEADLINE, Client, succeed};
+use quorate_harness::process::{Server, run_to_end};
 
 use super::{Outcome, quorate};
 

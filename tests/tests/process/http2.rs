@@ -9,7 +9,7 @@ use anyhow::{Context as _, ensure};
 use bytes::Bytes;
 use h2::client::{ResponseFuture, SendRequest};
 use h2::{Reason, SendStream};
-use quorate_tests::process::{Kind, Server};
+use quorate_harness::process::{Kind, Server};
 use tonic::Code;
 
 use super::{Outcome, on_both, quorate, runtime};

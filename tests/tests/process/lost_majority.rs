@@ -3,11 +3,11 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
+use quorate_harness::load::connect;
+use quorate_harness::process::cluster::Cluster;
+use quorate_harness::process::{Kind, Program, Server};
 use quorate_proto::etcdserverpb as pb;
 use quorate_proto::etcdserverpb::kv_client::KvClient;
-use quorate_tests::load::connect;
-use quorate_tests::process::cluster::Cluster;
-use quorate_tests::process::{Kind, Program, Server};
 
 use super::membership::{add, members_of, put};
 use super::{Outcome, etcd, quorate, runtime};

@@ -59,7 +59,7 @@ mod usage;
 use std::path::PathBuf;
 
 use anyhow::Context as _;
-use quorate_tests::process::{Program, Server, locate};
+use quorate_harness::process::{Program, Server, locate};
 use tokio::runtime::Runtime;
 
 type Outcome = anyhow::Result<()>;

@@ -3,13 +3,13 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
+use quorate_harness::load::connect;
+use quorate_harness::process::cluster::Cluster;
+use quorate_harness::process::{Ports, Server};
 use quorate_proto::etcdserverpb as pb;
 use quorate_proto::etcdserverpb::cluster_client::ClusterClient;
 use quorate_proto::etcdserverpb::kv_client::KvClient;
 use quorate_proto::etcdserverpb::maintenance_client::MaintenanceClient;
-use quorate_tests::load::connect;
-use quorate_tests::process::cluster::Cluster;
-use quorate_tests::process::{Ports, Server};
 use tonic::transport::Channel;
 use tonic::{Code, Response, Status};
 

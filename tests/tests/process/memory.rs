@@ -5,15 +5,15 @@ use std::time::Instant;
 
 use anyhow::{Context as _, ensure};
 use bytes::Bytes;
+use quorate_harness::compare::sample::value;
+use quorate_harness::load::{Keys, Plan, Session, WatchStream, Work, connect, run};
+use quorate_harness::process::usage::peak_resident_bytes;
+use quorate_harness::process::{Program, START_DEADLINE, Server, locate};
 use quorate_proto::etcdserverpb::kv_client::KvClient;
 use quorate_proto::etcdserverpb::lease_client::LeaseClient;
 use quorate_proto::etcdserverpb::request_op::Request as Op;
 use quorate_proto::etcdserverpb::response_op::Response as OpResponse;
 use quorate_proto::etcdserverpb::{self as pb, range_request};
-use quorate_tests::compare::sample::value;
-use quorate_tests::load::{Keys, Plan, Session, WatchStream, Work, connect, run};
-use quorate_tests::process::usage::peak_resident_bytes;
-use quorate_tests::process::{Program, START_DEADLINE, Server, locate};
 use tonic::Code;
 use tonic::transport::Channel;
 

@@ -3,6 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+use quorate_harness::load::{Session, connect};
+use quorate_harness::process::{Kind, Server};
 use quorate_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use quorate_proto::etcdserverpb::kv_client::KvClient;
 use quorate_proto::etcdserverpb::lease_client::LeaseClient;
@@ -12,8 +14,6 @@ use quorate_proto::etcdserverpb::{
     CompactionRequest, Compare, DeleteRangeRequest, LeaseGrantRequest, LeaseRevokeRequest,
     PutRequest, RangeRequest, RequestOp, SnapshotRequest, TxnRequest,
 };
-use quorate_tests::load::{Session, connect};
-use quorate_tests::process::{Kind, Server};
 use tonic::Status;
 use tonic::transport::Channel;
 

@@ -8,12 +8,12 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context as _, ensure};
+use quorate_harness::blocking::{COMMAND_DEADLINE, Client, succeed};
+use quorate_harness::login::{Login, verdict};
+use quorate_harness::process::disk::Disk;
+use quorate_harness::process::{Ports, Program, Server, run_to_end};
+use quorate_harness::release::Fixture;
 use quorate_proto::etcdserverpb as pb;
-use quorate_tests::blocking::{COMMAND_DEADLINE, Client, succeed};
-use quorate_tests::login::{Login, verdict};
-use quorate_tests::process::disk::Disk;
-use quorate_tests::process::{Ports, Program, Server, run_to_end};
-use quorate_tests::release::Fixture;
 use tempfile::TempDir;
 
 use super::{Outcome, quorate};

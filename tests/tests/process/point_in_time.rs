@@ -14,15 +14,15 @@ use anyhow::{Context as _, bail, ensure};
 use bytes::Bytes;
 use fastrand::Rng;
 use prost::Message;
+use quorate_harness::blocking::succeed;
+use quorate_harness::login::Login;
+use quorate_harness::process::archiver::{Archiver, Range, Status};
+use quorate_harness::process::cluster::Cluster;
+use quorate_harness::process::{Ports, Server, run_to_end};
 use quorate_proto::etcdserverpb as pb;
 use quorate_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use quorate_proto::etcdserverpb::request_op::Request;
 use quorate_proto::mvccpb::KeyValue;
-use quorate_tests::blocking::succeed;
-use quorate_tests::login::Login;
-use quorate_tests::process::archiver::{Archiver, Range, Status};
-use quorate_tests::process::cluster::Cluster;
-use quorate_tests::process::{Ports, Server, run_to_end};
 
 use super::{Outcome, quorate};
 

@@ -5,16 +5,16 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
 use prost::Message as _;
+use quorate_harness::login::{Login, verdict};
+use quorate_harness::process::cluster::Cluster;
+use quorate_harness::process::{Ports, Program, START_DEADLINE, Server};
+use quorate_harness::tool::Tool;
 use quorate_proto::etcdserverpb as pb;
 use quorate_proto::etcdserverpb::request_op::Request as Op;
 use quorate_proto::insightpb::QuotasResponse;
 use quorate_proto::mvccpb::KeyValue;
 use quorate_proto::v3electionpb::CampaignRequest;
 use quorate_proto::v3lockpb::LockRequest;
-use quorate_tests::login::{Login, verdict};
-use quorate_tests::process::cluster::Cluster;
-use quorate_tests::process::{Ports, Program, START_DEADLINE, Server};
-use quorate_tests::tool::Tool;
 use tempfile::NamedTempFile;
 use tonic::{Code, Status};
 

@@ -7,7 +7,7 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::ensure;
-use quorate_tests::process::{HungDisk, Ports, Server};
+use quorate_harness::process::{HungDisk, Ports, Server};
 use tempfile::TempDir;
 
 use super::lost_majority::{list, read};

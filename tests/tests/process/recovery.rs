@@ -26,7 +26,7 @@ use quorate_server::storage::state::{
 };
 use quorate_server::storage::wal::WalOptions;
 use quorate_server::telemetry::Metrics;
-use quorate_tests::sim::fs::{DiskFault, SimFs};
+use quorate_simulator::fs::{DiskFault, SimFs};
 
 /// Power cuts after each operation. Each loses another part of the data that was not synced.
 const POWER_CUTS: u64 = 6;

@@ -3,10 +3,10 @@
 use std::path::Path;
 
 use anyhow::{Context as _, ensure};
-use quorate_tests::blocking::succeed;
-use quorate_tests::process::disk::Disk;
-use quorate_tests::process::{START_DEADLINE, Server};
-use quorate_tests::release::{
+use quorate_harness::blocking::succeed;
+use quorate_harness::process::disk::Disk;
+use quorate_harness::process::{START_DEADLINE, Server};
+use quorate_harness::release::{
     ARCHIVED_CASES, Client, Fixture, Release, copy, list, repairs, run, surface, targets,
 };
 

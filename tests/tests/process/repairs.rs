@@ -5,18 +5,18 @@ use std::process::{Command, Output};
 use std::time::Duration;
 
 use anyhow::ensure;
+use quorate_harness::load::{RetryingWriters, Session, connect};
+use quorate_harness::login::{Login, verdict};
+use quorate_harness::process::cluster::Cluster;
+use quorate_harness::process::disk::Disk;
+use quorate_harness::process::tls::TlsFiles;
+use quorate_harness::process::{Ports, Program, Server};
 use quorate_proto::etcdserverpb::compare::{CompareTarget, TargetUnion};
 use quorate_proto::etcdserverpb::{
     Compare, MemberAddRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, request_op,
 };
 use quorate_proto::quoratepb::StateRequest;
 use quorate_proto::quoratepb::peer_client::PeerClient;
-use quorate_tests::load::{RetryingWriters, Session, connect};
-use quorate_tests::login::{Login, verdict};
-use quorate_tests::process::cluster::Cluster;
-use quorate_tests::process::disk::Disk;
-use quorate_tests::process::tls::TlsFiles;
-use quorate_tests::process::{Ports, Program, Server};
 
 use super::{Outcome, quorate, runtime};
 
@@ -212,7 +212,7 @@ fn repair_hides_no_lost_wal() -> Outcome {
     let mut cluster = filled(&quorate().patient())?;
     let wal = cluster[0].data_dir().join("member/wal");
     cluster.terminate(0)?;
-    quorate_tests::release::copy(&wal, cluster[0].folder())?;
+    quorate_harness::release::copy(&wal, cluster[0].folder())?;
     cluster.restart(0)?;
     Login::anonymous(&cluster[0].url())?.add_user(&value(0)[..20])?;
     cluster.terminate(0)?;

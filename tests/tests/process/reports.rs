@@ -4,13 +4,13 @@ use std::process::Command;
 use std::sync::atomic::Ordering;
 
 use anyhow::{Context as _, Result, ensure};
+use quorate_harness::blocking::COMMAND_DEADLINE;
+use quorate_harness::bucket::Bucket;
+use quorate_harness::process::disk::Disk;
+use quorate_harness::process::{Ports, run_to_end};
 use quorate_proto::jobs::{
     ArchiverStatus, Fault, REPORT_BYTES_MAX, REPORT_VARIABLE, Report, WarningKind, exit,
 };
-use quorate_tests::blocking::COMMAND_DEADLINE;
-use quorate_tests::bucket::Bucket;
-use quorate_tests::process::disk::Disk;
-use quorate_tests::process::{Ports, run_to_end};
 use serde_json::Value;
 
 use super::archive::fixture::{Fixture, eventually};

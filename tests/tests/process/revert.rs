@@ -13,13 +13,13 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, ensure};
 use bytes::Bytes;
 use prost::Message as _;
+use quorate_harness::blocking::Client;
+use quorate_harness::login::{Login, password};
+use quorate_harness::process::{START_DEADLINE, Server, run_to_end};
 use quorate_proto::authpb::{Permission, permission};
 use quorate_proto::etcdserverpb as pb;
 use quorate_proto::etcdserverpb::request_op::Request;
 use quorate_proto::mvccpb::KeyValue;
-use quorate_tests::blocking::Client;
-use quorate_tests::login::{Login, password};
-use quorate_tests::process::{START_DEADLINE, Server, run_to_end};
 use serde_json::{Value, json};
 use tonic::{Code, Status};
 

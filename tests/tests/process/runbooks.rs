@@ -5,14 +5,14 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
+use quorate_harness::load::Session;
+use quorate_harness::process::cluster::Cluster;
+use quorate_harness::process::different::{restore, save};
+use quorate_harness::process::tls::TlsFiles;
+use quorate_harness::process::{Ports, Server};
+use quorate_harness::release::{copy, run};
 use quorate_proto::etcdserverpb as pb;
 use quorate_server::config::{Url, added_member_id};
-use quorate_tests::load::Session;
-use quorate_tests::process::cluster::Cluster;
-use quorate_tests::process::different::{restore, save};
-use quorate_tests::process::tls::TlsFiles;
-use quorate_tests::process::{Ports, Server};
-use quorate_tests::release::{copy, run};
 
 use super::membership::{add, members_of};
 use super::{Outcome, etcd, on_both, quorate, runtime};

@@ -11,15 +11,15 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use prost::Message as _;
+use quorate_harness::blocking::Client;
+use quorate_harness::bucket::Bucket;
+use quorate_harness::process::cluster::Cluster;
+use quorate_harness::process::different;
+use quorate_harness::process::{Server, run_to_end};
 use quorate_proto::etcdserverpb::{
     RangeResponse, ResponseHeader, SnapshotResponse, StatusResponse,
 };
 use quorate_proto::jobs::{REPORT_VARIABLE, Report, WarningKind};
-use quorate_tests::blocking::Client;
-use quorate_tests::bucket::Bucket;
-use quorate_tests::process::cluster::Cluster;
-use quorate_tests::process::different;
-use quorate_tests::process::{Server, run_to_end};
 use serde_json::Value;
 
 use super::archive::fixture::eventually;

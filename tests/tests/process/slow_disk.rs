@@ -8,11 +8,11 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
 use parking_lot::Mutex;
+use quorate_harness::login::Login;
+use quorate_harness::process::cluster::Cluster;
+use quorate_harness::process::{START_DEADLINE, Server, locate};
 use quorate_proto::etcdserverpb as pb;
 use quorate_proto::etcdserverpb::watch_request::RequestUnion;
-use quorate_tests::login::Login;
-use quorate_tests::process::cluster::Cluster;
-use quorate_tests::process::{START_DEADLINE, Server, locate};
 use tonic::{Code, Status, Streaming};
 
 use super::{Outcome, quorate};

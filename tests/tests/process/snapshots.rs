@@ -8,12 +8,12 @@ use std::time::Instant;
 
 use anyhow::{Context as _, ensure};
 use bytes::Bytes;
+use quorate_harness::blocking::{COMMAND_DEADLINE, Client, succeed};
+use quorate_harness::compare::syncs;
+use quorate_harness::load::{self, Keys, Plan, Work};
+use quorate_harness::process::different::{restore, save};
+use quorate_harness::process::{Server, locate, run_to_end};
 use quorate_proto::etcdserverpb::RangeRequest;
-use quorate_tests::blocking::{COMMAND_DEADLINE, Client, succeed};
-use quorate_tests::compare::syncs;
-use quorate_tests::load::{self, Keys, Plan, Work};
-use quorate_tests::process::different::{restore, save};
-use quorate_tests::process::{Server, locate, run_to_end};
 
 use super::{Outcome, quorate};
 

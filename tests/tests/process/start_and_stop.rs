@@ -8,10 +8,10 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail, ensure};
+use quorate_harness::load::Session;
+use quorate_harness::process::{Ended, Ports, Program, Server, run_to_end};
 use quorate_proto::etcdserverpb::kv_client::KvClient;
 use quorate_proto::etcdserverpb::{PutRequest, RangeRequest};
-use quorate_tests::load::Session;
-use quorate_tests::process::{Ended, Ports, Program, Server, run_to_end};
 use rustix::fs::{FileType, Mode, OFlags};
 use tonic::transport::Channel;
 

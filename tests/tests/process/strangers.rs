@@ -9,14 +9,14 @@ use anyhow::{Context as _, ensure};
 use flate2::Compression;
 use flate2::write::GzEncoder;
 use prost::Message as _;
+use quorate_harness::load::connect;
+use quorate_harness::login::Login;
+use quorate_harness::process::usage::peak_resident_bytes;
+use quorate_harness::process::{Ports, Program, Server, get_plain};
 use quorate_proto::etcdserverpb as pb;
 use quorate_proto::etcdserverpb::kv_client::KvClient;
 use quorate_proto::etcdserverpb::watch_client::WatchClient;
 use quorate_proto::etcdserverpb::watch_request::RequestUnion;
-use quorate_tests::load::connect;
-use quorate_tests::login::Login;
-use quorate_tests::process::usage::peak_resident_bytes;
-use quorate_tests::process::{Ports, Program, Server, get_plain};
 use rustix::process::{Resource, getrlimit, setrlimit};
 use tokio_stream::StreamExt as _;
 

@@ -4,14 +4,14 @@ use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
 
 use anyhow::{Context as _, ensure};
+use quorate_harness::login::{Login, password};
+use quorate_harness::process::Server;
+use quorate_harness::process::cluster::Cluster;
+use quorate_harness::tool::{Ended, Tool};
 use quorate_proto::etcdserverpb as pb;
 use quorate_proto::etcdserverpb::request_op::Request as Op;
 use quorate_proto::etcdserverpb::watch_request::RequestUnion;
 use quorate_proto::v3lockpb::LockRequest;
-use quorate_tests::login::{Login, password};
-use quorate_tests::process::Server;
-use quorate_tests::process::cluster::Cluster;
-use quorate_tests::tool::{Ended, Tool};
 use serde_json::Value;
 
 use super::{Outcome, etcd, quorate};

@@ -2,11 +2,11 @@
 
 use anyhow::Context as _;
 use opentelemetry_proto::tonic::trace::v1::Span;
+use quorate_harness::collector::Collector;
+use quorate_harness::load::connect;
+use quorate_harness::process::Kind;
 use quorate_proto::etcdserverpb::PutRequest;
 use quorate_proto::etcdserverpb::kv_client::KvClient;
-use quorate_tests::collector::Collector;
-use quorate_tests::load::connect;
-use quorate_tests::process::Kind;
 use tonic::Request;
 
 use super::{Outcome, on_both, runtime};

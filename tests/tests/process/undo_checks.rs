@@ -3,9 +3,9 @@
 use std::process::Command;
 
 use anyhow::{Context as _, Result, ensure};
-use quorate_tests::blocking::{COMMAND_DEADLINE, Client};
-use quorate_tests::login::{Login, password};
-use quorate_tests::process::{Server, run_to_end};
+use quorate_harness::blocking::{COMMAND_DEADLINE, Client};
+use quorate_harness::login::{Login, password};
+use quorate_harness::process::{Server, run_to_end};
 use serde_json::{Value, json};
 
 use super::archive::fixture::Fixture;

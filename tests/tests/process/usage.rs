@@ -2,13 +2,13 @@
 
 use anyhow::ensure;
 use bytes::Bytes;
+use quorate_harness::blocking::Client;
+use quorate_harness::login::{Login, password, verdict};
+use quorate_harness::process::Server;
+use quorate_harness::process::cluster::Cluster;
+use quorate_harness::tool::Tool;
 use quorate_proto::etcdserverpb as pb;
 use quorate_proto::insightpb::{UsageRequest, UsageResponse};
-use quorate_tests::blocking::Client;
-use quorate_tests::login::{Login, password, verdict};
-use quorate_tests::process::Server;
-use quorate_tests::process::cluster::Cluster;
-use quorate_tests::tool::Tool;
 use serde_json::Value;
 
 use super::{Outcome, quorate};

@@ -4,12 +4,12 @@ use std::io::Write as _;
 use std::net::TcpStream;
 
 use anyhow::Context as _;
+use quorate_harness::load::{Keys, PacedWriters, RetryingWriters, Session, connect};
+use quorate_harness::process::cluster::Cluster;
+use quorate_harness::process::tls::{self, CA, TlsFiles};
+use quorate_harness::process::{Ports, Program, Server};
 use quorate_proto::etcdserverpb::cluster_client::ClusterClient;
 use quorate_proto::etcdserverpb::{MemberAddRequest, MemberUpdateRequest, TlsStatus};
-use quorate_tests::load::{Keys, PacedWriters, RetryingWriters, Session, connect};
-use quorate_tests::process::cluster::Cluster;
-use quorate_tests::process::tls::{self, CA, TlsFiles};
-use quorate_tests::process::{Ports, Program, Server};
 use quorate_transport::Certificate;
 
 use super::listeners::list_members;

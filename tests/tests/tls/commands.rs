@@ -4,7 +4,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::process::Command;
 
-use quorate_tests::process::{Ended, Ports, Server, run_to_end, tls};
+use quorate_harness::process::{Ended, Ports, Server, run_to_end, tls};
 use quorate_transport::Certificate;
 use quorate_transport::issue::{self, Leaf, Usage, Validity};
 

@@ -1,14 +1,14 @@
 //! The callers that the listeners of one member accept.
 
 use anyhow::Context as _;
+use quorate_harness::load::WatchStream;
+use quorate_harness::process::tls::{self, CA, TlsFiles};
+use quorate_harness::process::{Ports, Program, Server};
 use quorate_proto::etcdserverpb::kv_client::KvClient;
 use quorate_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use quorate_proto::etcdserverpb::{PutRequest, StatusRequest, StatusResponse};
 use quorate_proto::quoratepb::ListMembersRequest;
 use quorate_proto::quoratepb::peer_client::PeerClient;
-use quorate_tests::load::WatchStream;
-use quorate_tests::process::tls::{self, CA, TlsFiles};
-use quorate_tests::process::{Ports, Program, Server};
 use quorate_transport::{Certificate, ClientTls, Connector};
 
 use super::{DEADLINE, Outcome, READY, assert_refused, eventually, fixture, quorate, runtime};

@@ -8,7 +8,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::ensure;
-use quorate_tests::process::Program;
+use quorate_harness::process::Program;
 use tokio::runtime::Runtime;
 
 type Outcome = anyhow::Result<()>;

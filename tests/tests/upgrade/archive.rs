@@ -7,8 +7,8 @@ mod fixture;
 use std::path::Path;
 
 use anyhow::Context as _;
-use quorate_tests::blocking::succeed;
-use quorate_tests::release::{self, ARCHIVED_CASES, Release, targets};
+use quorate_harness::blocking::succeed;
+use quorate_harness::release::{self, ARCHIVED_CASES, Release, targets};
 use serde_json::Value;
 
 use self::fixture::{Fixture, assert_fails};

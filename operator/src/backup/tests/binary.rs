@@ -2,12 +2,12 @@
 //!
 //! This package cannot build that binary. `cargo test --workspace` builds it before any test runs.
 
-use std::net::TcpListener;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
+use std::process::{Command, Stdio};
 
 use k8s_openapi::api::core::v1::ContainerStateTerminated;
+use quorate_harness::load::Session;
+use quorate_harness::process::{Program, Server};
 use quorate_proto::jobs::{Fault, REPORT_VARIABLE, Report, WarningKind};
 
 use crate::backup::outcome;
@@ -15,19 +15,6 @@ use crate::backup::outcome;
 struct Pod {
     binary: PathBuf,
     directory: tempfile::TempDir,
-}
-
-struct Member(Child);
-
-impl Drop for Member {
-    fn drop(&mut self) {
-        drop(self.0.kill());
-        drop(self.0.wait());
-    }
-}
-
-fn free_url() -> String {
-    format!("http://{}", TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap())
 }
 
 impl Pod {
@@ -39,23 +26,6 @@ impl Pod {
             .stdout(Stdio::null())
             .stderr(Stdio::null());
         command
-    }
-
-    /// Returns a member once it serves, and its URL.
-    fn start_member(&self) -> (Member, String) {
-        let (client, peer) = (free_url(), free_url());
-        let args = format!(
-            "--name=a --data-dir=data --listen-client-urls={client} --advertise-client-urls={client} \
-             --listen-peer-urls={peer} --initial-advertise-peer-urls={peer} --initial-cluster=a={peer}"
-        );
-        let member = Member(self.command().args(args.split(' ')).spawn().unwrap());
-        let deadline = Instant::now() + Duration::from_secs(60);
-        let put = ["ctl", "--endpoints", &client, "put", "key", "value"];
-        while !self.command().args(put).status().unwrap().success() {
-            assert!(Instant::now() < deadline, "the member does not serve");
-            std::thread::sleep(Duration::from_millis(50));
-        }
-        (member, client)
     }
 
     /// Runs `quorate snapshot`. The reader gets no location, so only a report can tell it about a missing snapshot.
@@ -90,7 +60,9 @@ fn reader_understands_the_real_reports() {
         return println!("skipped: `cargo test --workspace` builds {}", binary.display());
     }
     let pod = Pod { binary, directory: tempfile::tempdir().unwrap() };
-    let (member, url) = pod.start_member();
+    let member = Server::start(&Program::quorate(pod.binary.clone())).unwrap();
+    let url = member.url();
+    Session::open(&url).unwrap().put("key".into(), "value".into()).unwrap();
 
     let save =
         |file| pod.run(&format!("save {file} --endpoints={url} --archive=archive --result=log"));

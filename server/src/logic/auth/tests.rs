@@ -34,7 +34,7 @@ fn random_change(rng: &mut fastrand::Rng) -> Change {
 
 /// Returns the stores after random changes.
 fn history() -> impl Iterator<Item = AuthStore> {
-    let mut rng = fastrand::Rng::with_seed(crate::seeds::seed(1));
+    let mut rng = fastrand::Rng::with_seed(quorate_seeds::seed(1));
     let next = move |store: &AuthStore| {
         Some(store.after(&random_change(&mut rng)).unwrap_or_else(|_| store.clone()))
     };
@@ -56,7 +56,7 @@ fn changed_records_rebuild_the_store() {
 
 #[test]
 fn merged_ranges_equal_the_single_permissions() {
-    let (mut rng, mut outcomes) = (fastrand::Rng::with_seed(crate::seeds::seed(2)), [0; 2]);
+    let (mut rng, mut outcomes) = (fastrand::Rng::with_seed(quorate_seeds::seed(2)), [0; 2]);
     for store in history() {
         let author = Author { name: "a".into(), revision: 0 };
         let Ok(rights @ Rights::Of { user, .. }) = store.rights(&author) else { continue };

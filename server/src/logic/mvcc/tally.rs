@@ -267,7 +267,7 @@ mod tests {
 
     #[test]
     fn sums_equal_a_plain_scan() {
-        for seed in crate::seeds::seeds(30) {
+        for seed in quorate_seeds::seeds(30) {
             let rng = &mut Rng::with_seed(seed);
             let view = View::new(KeySpace::new(Limits::window(u64::MAX)));
             let mut rows = BTreeMap::new();

@@ -196,7 +196,7 @@ fn plain_scan(rows: &[Row], request: &UsageRequest) -> UsageResponse {
 
 #[test]
 fn index_agrees_with_plain_scan_beside_writes() {
-    for seed in crate::seeds::seeds(150) {
+    for seed in quorate_seeds::seeds(150) {
         let mut world = World::new(seed);
         world.write_randomly(2 * (seed % 150) as usize);
         if seed % 2 == 1 {

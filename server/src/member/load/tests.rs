@@ -80,7 +80,7 @@ fn twentieth_is_found_among_million_clients() {
 
 #[test]
 fn bounds_hold_after_merges_in_any_order() {
-    for seed in crate::seeds::seeds(4) {
+    for seed in quorate_seeds::seeds(4) {
         let mut rng = Rng::with_seed(seed);
         let mut exact = BTreeMap::<Vec<u8>, Counts>::new();
         let mut trees = Vec::new();

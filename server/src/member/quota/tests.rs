@@ -231,7 +231,7 @@ fn flood(quota: &Quota, member_count: usize, rng: &mut Rng) -> PrefixSums {
 #[test]
 fn each_member_adds_at_most_one_percent() {
     const ROW_BYTES_MAX: u64 = 100;
-    for seed in crate::seeds::seeds(5) {
+    for seed in quorate_seeds::seeds(5) {
         let rng = &mut Rng::with_seed(seed);
         assert_eq!(flood(&keys("", 300), 1, rng).keys, 300, "seed {seed}");
         let used = flood(&keys("", 300), 3, rng).keys;

@@ -411,7 +411,7 @@ mod tests {
     fn replay_has_effects_of_etcd_or_is_refused() {
         const STEPS: usize = 12;
         let (mut rng, mut repaired, mut refused) =
-            (fastrand::Rng::with_seed(crate::seeds::seed(1)), 0, 0);
+            (fastrand::Rng::with_seed(quorate_seeds::seed(1)), 0, 0);
         for _ in 0..30_000 {
             let steps: Vec<_> = (0..STEPS).map(|_| draw(&mut rng)).collect();
             let database = Etcd::default().after(&steps, 0..rng.usize(..=STEPS));

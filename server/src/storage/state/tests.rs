@@ -576,7 +576,7 @@ fn new_store_writes_each_page_once() {
     let fs = TestFs::default();
     fs.shared().create_dir_all(Path::new("member")).unwrap();
     let path = Arc::from(Path::new(PATH));
-    let mut rng = fastrand::Rng::with_seed(crate::seeds::seed(1));
+    let mut rng = fastrand::Rng::with_seed(quorate_seeds::seed(1));
     let sizes = [600, 3000, 5000, 9000, 20_000];
     let rows: Vec<_> = (2..1500).map(|main| row(main, rng.choice(sizes).unwrap())).collect();
     let header = tables::Header { revision: 1500, ..tables::Header::default() };

@@ -78,7 +78,7 @@ mod tests {
 
     #[test]
     fn tiles_match_sizes_and_never_overlap() {
-        let mut random = fastrand::Rng::with_seed(crate::seeds::seed(1));
+        let mut random = fastrand::Rng::with_seed(quorate_seeds::seed(1));
         for len in 1..60 {
             let mut sizes =
                 Vec::from_iter((0..len).map(|_| (random.u64(..) >> random.u32(..64)).max(1)));

@@ -121,7 +121,7 @@ fn yaml_parser_reads_back_every_string() {
     let parts = [
         "a", "1", "0x", "e", ".", "-", ":", " ", "#", "\n", "\t", "\"", "\\", "no", "ü", "\u{202e}",
     ];
-    for seed in crate::seeds::seeds(500) {
+    for seed in quorate_seeds::seeds(500) {
         let mut random = fastrand::Rng::with_seed(seed);
         let mut text = || {
             let len = random.usize(..6);
@@ -137,7 +137,7 @@ fn yaml_parser_reads_back_every_string() {
 #[test]
 fn mutated_objects_give_printable_yaml() {
     let mut decoded = 0;
-    for seed in crate::seeds::seeds(1500) {
+    for seed in quorate_seeds::seeds(1500) {
         let mut random = fastrand::Rng::with_seed(seed);
         let mut value = [DEPLOYMENT, SECRET, SERVICE][random.usize(..3)].to_vec();
         for _ in 0..random.usize(1..4) {

@@ -2,9 +2,9 @@
 
 use std::process::Command;
 
-use quorate_tests::blocking::{Client, succeed};
-use quorate_tests::login::Login;
-use quorate_tests::process::Server;
+use quorate_harness::blocking::{Client, succeed};
+use quorate_harness::login::Login;
+use quorate_harness::process::Server;
 
 use super::{OFTEN, Outcome, QUICK_ELECTION, Rehearsal, etcd, single};
 use crate::migration::{migrate, replace};

@@ -3,15 +3,15 @@
 use std::time::Duration;
 
 use anyhow::ensure;
+use quorate_harness::blocking::Client;
+use quorate_harness::diff::exchange::{Peer, Reply};
+use quorate_harness::diff::generate::Generator;
+use quorate_harness::diff::operation::Operation;
+use quorate_harness::diff::users::{self, Caller};
+use quorate_harness::login::Login;
+use quorate_harness::process::Server;
+use quorate_harness::process::cluster::Cluster;
 use quorate_proto::etcdserverpb as pb;
-use quorate_tests::blocking::Client;
-use quorate_tests::diff::exchange::{Peer, Reply};
-use quorate_tests::diff::generate::Generator;
-use quorate_tests::diff::operation::Operation;
-use quorate_tests::diff::users::{self, Caller};
-use quorate_tests::login::Login;
-use quorate_tests::process::Server;
-use quorate_tests::process::cluster::Cluster;
 use rustix::process::Signal;
 use serde_json::json;
 
@@ -70,7 +70,7 @@ fn random_requests_and_restarts_end_equal() -> Outcome {
     let mut rehearsal = Rehearsal::start(&server, &[OFTEN, "--user=root:pw"])?;
     let runtime = runtime()?;
     let caller = Caller::root();
-    let mut generator = Generator::new(quorate_tests::seeds::seed(1));
+    let mut generator = Generator::new(quorate_seeds::seed(1));
     let mut commands = &users::ENABLE[..];
     let mut second = None;
     for round in 0..4 {

@@ -10,10 +10,10 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
+use quorate_harness::blocking::COMMAND_DEADLINE;
+use quorate_harness::login::Login;
+use quorate_harness::process::{Program, Server, locate, wait_until};
 use quorate_proto::etcdserverpb as pb;
-use quorate_tests::blocking::COMMAND_DEADLINE;
-use quorate_tests::login::Login;
-use quorate_tests::process::{Program, Server, locate, wait_until};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use tempfile::TempDir;

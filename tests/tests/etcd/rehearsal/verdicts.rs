@@ -6,14 +6,14 @@ use std::path::Path;
 use std::process::Command;
 
 use prost::Message as _;
+use quorate_harness::blocking::{Client, succeed};
+use quorate_harness::diff::users;
+use quorate_harness::login::Login;
+use quorate_harness::process::cluster::Cluster;
+use quorate_harness::process::disk::Disk;
+use quorate_harness::process::{Server, locate};
 use quorate_proto::authpb::{Permission, permission};
 use quorate_proto::{etcdserverpb as pb, walpb};
-use quorate_tests::blocking::{Client, succeed};
-use quorate_tests::diff::users;
-use quorate_tests::login::Login;
-use quorate_tests::process::cluster::Cluster;
-use quorate_tests::process::disk::Disk;
-use quorate_tests::process::{Server, locate};
 use rustix::process::Signal;
 use serde_json::json;
 

@@ -1,7 +1,7 @@
 //! Corrupt objects are reported, and cost no intact base.
 
 use anyhow::{Context as _, ensure};
-use quorate_tests::process::Ports;
+use quorate_harness::process::Ports;
 use serde_json::Value;
 
 use super::fixture::{Fixture, assert_fails, eventually};

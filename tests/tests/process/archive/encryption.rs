@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use anyhow::Result;
-use quorate_tests::blocking::succeed;
+use quorate_harness::blocking::succeed;
 
 use super::fixture::{Fixture, assert_fails};
 use super::to_revision;

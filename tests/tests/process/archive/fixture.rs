@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail, ensure};
 use bytes::Bytes;
-use quorate_tests::blocking::{COMMAND_DEADLINE, Client, succeed};
-use quorate_tests::process::{Program, Server, run_to_end, wait_until};
+use quorate_harness::blocking::{COMMAND_DEADLINE, Client, succeed};
+use quorate_harness::process::{Program, Server, run_to_end, wait_until};
 use rustix::process::{Pid, Signal, kill_process};
 use serde::Deserialize;
 use tempfile::{NamedTempFile, TempDir};

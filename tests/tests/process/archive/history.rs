@@ -6,9 +6,9 @@ use std::os::unix::ffi::OsStrExt as _;
 use anyhow::{Context as _, Result};
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
+use quorate_harness::blocking::{COMMAND_DEADLINE, succeed};
+use quorate_harness::process::run_to_end;
 use quorate_proto::etcdserverpb::PutRequest;
-use quorate_tests::blocking::{COMMAND_DEADLINE, succeed};
-use quorate_tests::process::run_to_end;
 use serde_json::{Value, json};
 
 use super::corrupt;

@@ -1,7 +1,7 @@
 //! Neither another cluster nor a snapshot without a quorum displaces a backup.
 
 use anyhow::{Context as _, Result};
-use quorate_tests::blocking::{Client, succeed};
+use quorate_harness::blocking::{Client, succeed};
 
 use super::fixture::{Fixture, assert_fails, eventually};
 use super::to_revision;

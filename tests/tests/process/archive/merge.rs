@@ -3,8 +3,8 @@
 use std::sync::atomic::Ordering;
 
 use anyhow::{Context as _, Result};
-use quorate_tests::blocking::succeed;
-use quorate_tests::bucket::Bucket;
+use quorate_harness::blocking::succeed;
+use quorate_harness::bucket::Bucket;
 
 use super::fixture::{Fixture, assert_fails};
 use super::{description, to_revision};

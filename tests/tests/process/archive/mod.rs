@@ -17,9 +17,9 @@ use std::process::Command;
 use std::sync::atomic::Ordering;
 
 use anyhow::{Context as _, Result, ensure};
-use quorate_tests::blocking::{Client, succeed};
-use quorate_tests::bucket::Bucket;
-use quorate_tests::process::{Ports, tls};
+use quorate_harness::blocking::{Client, succeed};
+use quorate_harness::bucket::Bucket;
+use quorate_harness::process::{Ports, tls};
 use serde_json::Value;
 
 use self::fixture::{Fixture, assert_fails, ctl, eventually};

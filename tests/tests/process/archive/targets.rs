@@ -5,11 +5,11 @@ use std::process::Command;
 use std::sync::atomic::Ordering;
 
 use anyhow::{Context as _, Result};
+use quorate_harness::blocking::{Client, succeed};
+use quorate_harness::bucket::Bucket;
+use quorate_harness::process::Server;
 use quorate_proto::jobs::{Fault, OWNER_VARIABLE, REPORT_VARIABLE, Report, WarningKind};
 use quorate_proto::targets::{LINEAGE_VARIABLE, Listing, REPLACES_VARIABLE};
-use quorate_tests::blocking::{Client, succeed};
-use quorate_tests::bucket::Bucket;
-use quorate_tests::process::Server;
 
 use super::corrupt;
 use super::fixture::{Fixture, assert_fails, eventually};

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use anyhow::{Context as _, Result};
 use bytes::Bytes;
-use quorate_tests::blocking::{Client, succeed};
+use quorate_harness::blocking::{Client, succeed};
 
 use super::fixture::{Fixture, ctl, eventually};
 use super::to_revision;

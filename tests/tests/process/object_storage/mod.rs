@@ -11,8 +11,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-use quorate_tests::blocking::Client;
-use quorate_tests::process::{Server, run_to_end};
+use quorate_harness::blocking::Client;
+use quorate_harness::process::{Server, run_to_end};
 use quorate_transport::issue::{self, Leaf, Usage, Validity};
 use rustix::process::{Pid, Signal, kill_process};
 use sha2::{Digest as _, Sha256};

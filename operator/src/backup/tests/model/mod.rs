@@ -7,8 +7,6 @@ mod cache;
 mod checks;
 mod events;
 mod operator;
-#[path = "../../../../../tests/src/seeds.rs"]
-mod seeds;
 mod world;
 
 use self::cache::Cache;
@@ -54,7 +52,7 @@ fn run_seeds(share: u64, cache: fn() -> Option<Cache>) {
     let number = |name: &str| std::env::var(name).ok().and_then(|text| text.parse::<u64>().ok());
     let seeds = match number("BACKUP_SEED") {
         Some(seed) => seed..seed + 1,
-        None => seeds::seeds(number("BACKUP_SEEDS").unwrap_or(200) / share),
+        None => quorate_seeds::seeds(number("BACKUP_SEEDS").unwrap_or(200) / share),
     };
     let threads = std::thread::available_parallelism().map_or(1, usize::from);
     std::thread::scope(|scope| {

@@ -117,7 +117,7 @@ fn run(size: u64, seed: u64) -> Cluster {
 fn cluster_survives_random_faults() {
     let (mut entries, mut reads) = (0, 0);
     for size in [1, 2, 3, 5] {
-        for seed in crate::seeds::seeds(30) {
+        for seed in quorate_seeds::seeds(30) {
             let cluster = run(size, 10_000 * size + seed);
             entries += cluster.history.len();
             reads += cluster.reads_answered;
@@ -139,7 +139,7 @@ fn same_seed_gives_same_trace() {
 
 #[test]
 fn configuration_changes_survive_random_faults() {
-    for seed in crate::seeds::seeds(20) {
+    for seed in quorate_seeds::seeds(20) {
         let mut cluster = Cluster::new(3, 90_000 + seed);
         cluster.fixed = false;
         for id in [4, 5] {

@@ -185,7 +185,7 @@ fn member_without_vote_never_campaigns() {
 
 #[test]
 fn committed_entries_survive_crashes() {
-    for seed in crate::seeds::seeds(50) {
+    for seed in quorate_seeds::seeds(50) {
         let mut cluster = Cluster::new(1, seed);
         for _ in 0..20 {
             cluster.settle();

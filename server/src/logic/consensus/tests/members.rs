@@ -224,7 +224,7 @@ fn only_one_configuration_change_is_pending() {
 
 #[test]
 fn removed_leader_steps_down_for_good() {
-    for seed in crate::seeds::seeds(5) {
+    for seed in quorate_seeds::seeds(5) {
         let mut cluster = Cluster::new(3, seed);
         cluster.fixed = false;
         let leader = cluster.elect();

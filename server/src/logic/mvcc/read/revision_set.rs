@@ -69,7 +69,7 @@ mod tests {
 
     #[test]
     fn set_equals_a_tree() {
-        let mut random = fastrand::Rng::with_seed(crate::seeds::seed(1));
+        let mut random = fastrand::Rng::with_seed(quorate_seeds::seed(1));
         let mut revision = || Revision::new(random.i64(1..60), random.i64(0..4));
         let (mut set, mut tree) = (RevisionSet::default(), BTreeSet::new());
         for _ in 0..200 {

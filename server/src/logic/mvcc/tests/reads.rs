@@ -302,7 +302,7 @@ fn compaction_reads_no_rows_that_the_flusher_hashed() {
 
 #[test]
 fn hash_of_a_compaction_equals_a_full_hash() {
-    for seed in crate::seeds::seeds(50) {
+    for seed in quorate_seeds::seeds(50) {
         let mut rng = fastrand::Rng::with_seed(seed);
         let (view, store) = (View::new(KeySpace::new(Limits::window(0))), Store::default());
         for _ in 0..20 {

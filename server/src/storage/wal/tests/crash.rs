@@ -281,7 +281,7 @@ fn power_failure_at_any_call_keeps_synced_records() {
     let changes = whole.fs.changes() - before;
     assert!(whole.fs.changes() > 60, "{changes}");
     for change in 1..=changes {
-        for seed in (1..6).map(crate::seeds::seed) {
+        for seed in (1..6).map(quorate_seeds::seed) {
             let mut driver = Driver::new();
             driver.fs.fail_at(before + change, true);
             for step in &steps {

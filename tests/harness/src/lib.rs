@@ -1,0 +1,25 @@
+//! Code that the tests and benchmarks of Quorate share.
+//!
+//! This crate knows the server only as a binary, so an edit of the server does not rebuild it.
+
+/// Blocking requests and commands.
+pub mod blocking;
+/// A mock of an S3 bucket.
+pub mod bucket;
+/// A collector of traces.
+pub mod collector;
+/// Benchmarks against etcd.
+pub mod compare;
+/// Recorded transcripts of the API.
+pub mod conformance;
+/// Random requests to Quorate and etcd at the same time.
+pub mod diff;
+/// A load generator.
+pub mod load;
+pub mod login;
+/// Server processes.
+pub mod process;
+/// Data and interfaces of released versions.
+pub mod release;
+/// The command-line clients.
+pub mod tool;

@@ -1,0 +1,99 @@
+//! Clusters whose last member has another value than the others, because it was restored from another backup.
+
+use std::io::Write as _;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::Duration;
+
+use anyhow::{Context as _, ensure};
+use quorate_proto::etcdserverpb::SnapshotRequest;
+use quorate_proto::etcdserverpb::maintenance_client::MaintenanceClient;
+use serde_json::Value;
+
+use super::cluster::Cluster;
+use super::{Kind, Program, Server, run_to_end};
+use crate::load::{Session, connect};
+
+const DEADLINE: Duration = Duration::from_secs(60);
+
+impl Cluster {
+    /// Starts three members as [`Cluster::start_direct`]. The last one has another value than the others, at the same
+    /// revision.
+    pub fn start_different(program: &Program) -> anyhow::Result<Cluster> {
+        let backup = |value: &'static str| {
+            let source = Server::start(program)?;
+            Session::open(&source.url())?.put("key".into(), value.into())?;
+            let file = save(&source)?;
+            anyhow::Ok((source, file))
+        };
+        let (right, wrong) = (backup("right")?, backup("wrong")?);
+        Cluster::start_prepared(program, 3, &|member, data_dir, flags| {
+            let (_, file) = if member == 2 { &wrong } else { &right };
+            restore(program, file, data_dir, flags)?;
+            if program.kind == Kind::Quorate {
+                forget_backup(data_dir)?;
+            }
+            Ok(())
+        })
+    }
+}
+
+/// Saves a backup of a server in its folder.
+pub fn save(server: &Server) -> anyhow::Result<PathBuf> {
+    let path = server.folder().join("backup");
+    let mut file = std::fs::File::create_new(&path)?;
+    tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
+        let mut client = MaintenanceClient::new(connect(&server.url()).await?);
+        let mut parts = client.snapshot(SnapshotRequest {}).await?.into_inner();
+        while let Some(part) = parts.message().await? {
+            file.write_all(&part.blob)?;
+        }
+        Ok(path)
+    })
+}
+
+/// Restores a backup for the member with these flags.
+pub fn restore(
+    program: &Program,
+    file: &Path,
+    data_dir: &Path,
+    flags: &[String],
+) -> anyhow::Result<()> {
+    let mut command = match program.kind {
+        Kind::Quorate => Command::new(&program.path),
+        Kind::Etcd => Command::new(program.path.with_file_name("etcdutl")),
+    };
+    command.args(["snapshot", "restore"]).arg(file).arg("--data-dir").arg(data_dir).args(flags);
+    let ended = run_to_end(&mut command, DEADLINE)?;
+    ensure!(ended.code == Some(0), "{command:?}: {}", ended.text);
+    Ok(())
+}
+
+/// Makes a data directory look as if release 0.1 had restored it. Otherwise the members would refuse each other.
+fn forget_backup(data_dir: &Path) -> anyhow::Result<()> {
+    let paths = ["identity.json", "member/identity.json"].map(|name| data_dir.join(name));
+    let mut identity: Value = serde_json::from_slice(&std::fs::read(&paths[0])?)?;
+    identity["created_by"] = "quorate 0.1.0".into();
+    identity["checksum"] = identity_checksum(&identity).context("an unknown identity")?.into();
+    for path in paths {
+        std::fs::write(path, identity.to_string())?;
+    }
+    Ok(())
+}
+
+/// Returns the checksum of an `identity.json` in the released format 2.
+fn identity_checksum(identity: &Value) -> Option<String> {
+    let mut words = vec![identity["format"].to_string()];
+    for id in ["cluster_id", "member_id", "incarnation"] {
+        words.push(identity[id].as_str()?.trim_start_matches('0').to_owned());
+    }
+    let flags = &identity["made_with"];
+    let texts = [
+        &identity["name"],
+        &identity["created_by"],
+        &flags["initial_cluster"],
+        &flags["initial_cluster_token"],
+    ];
+    words.extend(texts.map(Value::to_string));
+    Some(format!("{:08x}", crc32c::crc32c(words.join(" ").as_bytes())))
+}

@@ -1,0 +1,159 @@
+//! State snapshots on their way to members that lag too far for the log.
+//!
+//! The seed decides when each part is sent. Meanwhile both members go on, crash, or lose their connection. As in the
+//! server, a member sends one state at a time to each other member, and receives one at a time.
+
+use std::fmt::Display;
+
+use quorate_server::logic::mvcc::read::ReadError;
+use quorate_server::logic::replica::{Capture, Event};
+use quorate_server::member::runtime::handle::RequestError;
+use quorate_server::storage::data_dir::DataDir;
+use quorate_server::storage::state::{Identity, StateHead, StatePart, StateReceiver, StateSource};
+
+use super::machine::Machine;
+use crate::clients::tasks::Tasks;
+use crate::node::Node;
+use crate::node::faults::ProcessEnd;
+use quorate_seeds::Rng;
+
+/// The pause after a failed attempt.
+const RETRY_PAUSE_US: u64 = 1_000_000;
+
+pub(super) struct Transfer {
+    /// The positions of the two machines.
+    pub(super) from: usize,
+    pub(super) to: usize,
+    stage: Stage,
+    /// A later state, to be sent after this one.
+    pub(super) next: Option<Box<Capture>>,
+}
+
+enum Stage {
+    Sending(Box<StateSource>, Box<StateReceiver>),
+    /// The receiver decides whether it needs the state.
+    Offered(Tasks<(), Result<(), RequestError>>),
+    /// The sender waits until this time before it tries again.
+    Failed(u64),
+    Done,
+}
+
+impl Transfer {
+    /// Begins to send a state, unless the receiver `is_busy` with another one.
+    pub(super) fn begin(
+        (from, to): (usize, usize),
+        machines: &[Machine],
+        capture: &Capture,
+        is_busy: bool,
+    ) -> Result<Self, String> {
+        let sender = machines[from].process.as_ref().ok_or("the sender has exited")?;
+        let process = machines[to].process.as_ref().ok_or("the receiver does not run")?;
+        if is_busy {
+            return Err("the receiver is busy".to_owned());
+        }
+        let rows = sender.handle.rows().clone();
+        let source = StateSource::new(&capture.history, &capture.inventory, rows);
+        let store = receiver_in(&machines[to].node, &process.data_dir, source.head())?;
+        let stage = Stage::Sending(Box::new(source), Box::new(store));
+        Ok(Self { from, to, stage, next: None })
+    }
+
+    /// Returns an attempt that has failed at `now_us`.
+    pub(super) fn failed((from, to): (usize, usize), now_us: u64) -> Self {
+        Self { from, to, stage: Stage::Failed(now_us + RETRY_PAUSE_US), next: None }
+    }
+
+    /// Returns whether the receiver can take no other state.
+    pub(super) fn occupies(&self, to: usize) -> bool {
+        self.to == to && matches!(self.stage, Stage::Sending(..) | Stage::Offered(_))
+    }
+
+    /// Ends the attempt: the receiver starts again with the state, or has exited for another reason.
+    pub(super) fn receiver_exited(&mut self, end: ProcessEnd, now_us: u64) {
+        self.stage = match end {
+            ProcessEnd::StateReceived => Stage::Done,
+            _ => Stage::Failed(now_us + RETRY_PAUSE_US),
+        };
+    }
+
+    /// Returns whether the attempt has ended, and the pause after it.
+    pub(super) fn has_ended(&self, now_us: u64) -> bool {
+        match self.stage {
+            Stage::Done => true,
+            Stage::Failed(until_us) => until_us <= now_us,
+            Stage::Sending(..) | Stage::Offered(_) => false,
+        }
+    }
+
+    /// Takes a step. After an error, the attempt has failed.
+    pub(super) fn step(&mut self, machines: &mut [Machine], rng: &mut Rng) -> Result<(), String> {
+        match &mut self.stage {
+            Stage::Sending(source, store) => {
+                let [sender, receiver] =
+                    machines.get_disjoint_mut([self.from, self.to]).map_err(text)?;
+                let process = receiver.process.as_ref().ok_or("the receiver has exited")?;
+                if let Some(part) = next_part(source, sender)? {
+                    return store.append(&part).map_err(text);
+                }
+                let (handle, head) = (process.handle.clone(), source.head().clone());
+                let answer = async move {
+                    handle.offer_state((head.index, head.term), head.conf_state).await
+                };
+                let mut offer = Tasks::default();
+                offer.push((), Box::pin(answer));
+                let sent = std::mem::replace(&mut self.stage, Stage::Offered(offer));
+                if let Stage::Sending(_, store) = sent {
+                    store.finish().map_err(text)?;
+                    receiver.node.state_received();
+                }
+                Ok(())
+            }
+            Stage::Offered(offer) => {
+                let Some(((), answer)) = offer.poll_one(rng) else { return Ok(()) };
+                self.stage = Stage::Done;
+                // The receiver starts again with the state, or does not need it.
+                answer.or_else(|error| {
+                    if error == RequestError::Stopped { Ok(()) } else { Err(text(error)) }
+                })
+            }
+            Stage::Failed(_) | Stage::Done => Ok(()),
+        }
+    }
+
+    /// Tells the sender that the attempt has ended.
+    pub(super) fn report(&self, machines: &[Machine]) {
+        if let Some(process) = &machines[self.from].process {
+            process.handle.queue().push_event(Event::StateSent { to: machines[self.to].id() });
+        }
+    }
+}
+
+pub(super) fn receiver_in(
+    node: &Node,
+    data_dir: &DataDir,
+    head: &StateHead,
+) -> Result<StateReceiver, String> {
+    let identity = data_dir.identity().ok_or("the data directory has no identity")?;
+    let identity =
+        Identity { cluster_id: identity.files_cluster_id(), incarnation: identity.incarnation };
+    StateReceiver::create(node.disk().shared(), &data_dir.snap_dir(), identity, head).map_err(text)
+}
+
+/// Reads the next part of a state, and reports damage as the server does.
+pub(super) fn next_part(
+    source: &mut StateSource,
+    sender: &Machine,
+) -> Result<Option<StatePart>, String> {
+    let part = source.next_part();
+    if let Err(ReadError::Rows(error)) = &part {
+        match &sender.process {
+            Some(process) if sender.node.is_damaged() => process.handle.fail(error),
+            _ => assert!(!error.is_damage(), "a transfer raises a false alarm: {error}"),
+        }
+    }
+    part.map_err(text)
+}
+
+fn text(error: impl Display) -> String {
+    error.to_string()
+}

@@ -1,0 +1,101 @@
+//! The settings of a simulated member: all sizes are small, so that few requests reach every mechanism.
+
+use quorate_server::logic::replica::{AutoCompaction, FlushLimits, LogLimits};
+
+use quorate_seeds::Rng;
+
+#[derive(Clone, Debug)]
+pub(crate) struct MemberPlan {
+    pub(crate) seed: u64,
+    /// The most keys, rows, leases or watchers that the member handles in one step.
+    pub(crate) step: usize,
+    pub(crate) store: StorePlan,
+    pub(crate) window_bytes: u64,
+    pub(crate) flush: FlushLimits,
+    pub(crate) log: LogLimits,
+    pub(crate) fragment_bytes: usize,
+    pub(crate) watch_log_bytes: usize,
+    pub(crate) quota_bytes: Option<u64>,
+    pub(crate) auto_compaction: AutoCompaction,
+    /// The interval of lease checkpoints.
+    pub(crate) lease_checkpoint_ms: Option<u64>,
+    pub(crate) compares_disks: bool,
+}
+
+#[derive(Clone, Debug)]
+pub(crate) struct StorePlan {
+    pub(crate) segment_bytes: u64,
+    pub(crate) segments_max: usize,
+    pub(crate) cache_bytes: usize,
+    /// The log bytes after which the member writes the next index file.
+    pub(crate) index_file_interval_bytes: u64,
+}
+
+impl MemberPlan {
+    pub(crate) fn draw(rng: &mut Rng) -> Self {
+        let batch_bytes = *rng.pick(&[500, 2000, 8000]);
+        Self {
+            seed: rng.next_u64(),
+            step: *rng.pick(&[2, 5, 20]),
+            store: StorePlan::draw(rng),
+            window_bytes: *rng.pick(&[0, 2000, 20_000]),
+            flush: FlushLimits {
+                batch_bytes,
+                log_bytes: *rng.pick(&[4000, 64 << 20]),
+                interval_ticks: *rng.pick(&[2, 10, 40]),
+                unflushed_bytes_max: batch_bytes * 2,
+            },
+            log: log_limits(*rng.pick(&[0, 2000, 64 << 20])),
+            fragment_bytes: *rng.pick(&[100, 600, 1 << 20]),
+            watch_log_bytes: *rng.pick(&[400, 3000, 1 << 20]),
+            quota_bytes: rng.one_in(4).then_some(30_000),
+            auto_compaction: match rng.below(6) {
+                0 => AutoCompaction::Revision { retention: 15, interval_ticks: 8 },
+                1 => AutoCompaction::Periodic { retention_ticks: 20, hour_ticks: 1000 },
+                _ => AutoCompaction::Off,
+            },
+            lease_checkpoint_ms: *rng.pick(&[None, Some(2000), Some(5000)]),
+            compares_disks: false,
+        }
+    }
+
+    /// Returns the same small settings for every seed of `crashpoints`.
+    pub(crate) fn for_cuts(rng: &mut Rng) -> Self {
+        Self {
+            store: StorePlan {
+                segment_bytes: 4 << 10,
+                segments_max: 2,
+                index_file_interval_bytes: 3000,
+                ..StorePlan::draw(rng)
+            },
+            step: 5,
+            window_bytes: 1000,
+            flush: FlushLimits {
+                batch_bytes: 1500,
+                log_bytes: 64 << 20,
+                interval_ticks: 10,
+                unflushed_bytes_max: 3000,
+            },
+            log: log_limits(1000),
+            quota_bytes: None,
+            auto_compaction: AutoCompaction::Off,
+            lease_checkpoint_ms: Some(2000),
+            ..Self::draw(rng)
+        }
+    }
+}
+
+fn log_limits(bytes: usize) -> LogLimits {
+    LogLimits { lone_bytes: bytes / 4, cluster_bytes: bytes, sending_bytes: 4 * bytes }
+}
+
+impl StorePlan {
+    fn draw(rng: &mut Rng) -> Self {
+        Self {
+            segment_bytes: *rng.pick(&[4 << 10, 8 << 10, 64 << 10]),
+            segments_max: *rng.pick(&[1, 2, 5]),
+            cache_bytes: *rng.pick(&[4 << 10, 1 << 20]),
+            index_file_interval_bytes: *rng.pick(&[2000, 10_000, 1 << 20]),
+        }
+    }
+}
