@@ -13,7 +13,6 @@
 
 use std::fs::File;
 use std::io::{Read as _, Write as _};
-use std::marker::PhantomData;
 use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 use std::os::unix::process::ExitStatusExt as _;
 use std::path::{Path, PathBuf};
@@ -21,8 +20,6 @@ use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail};
-use nix::sys::ptrace;
-use nix::sys::wait::{WaitPidFlag, waitpid};
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 
@@ -37,9 +34,11 @@ pub mod locate;
 mod ports;
 pub mod shape;
 pub mod tls;
+mod tracer;
 pub mod usage;
 
 use self::ports::free_port;
+pub use self::tracer::{HungDisk, SlowDisk};
 use self::usage::Usage;
 
 /// The longest time until a started server is healthy. A member with a million keys needs a few seconds.
@@ -53,42 +52,6 @@ const HTTP_TIMEOUT: Duration = Duration::from_secs(60);
 /// The timeout of a request for the health, which is repeated.
 const HEALTH_TIMEOUT: Duration = Duration::from_secs(2);
 const HTTP_REPLY_BYTES_MAX: u64 = 4 << 20;
-
-/// A stopped thread of a server. Only the thread that stopped it can let it continue.
-#[derive(Debug)]
-pub struct HungDisk {
-    thread: nix::unistd::Pid,
-    _not_send: PhantomData<*const ()>,
-}
-
-impl HungDisk {
-    fn stop(thread: nix::unistd::Pid) -> anyhow::Result<HungDisk> {
-        ptrace::seize(thread, ptrace::Options::empty())?;
-        ptrace::interrupt(thread)?;
-        waitpid(thread, Some(WaitPidFlag::__WALL))?;
-        Ok(HungDisk { thread, _not_send: PhantomData })
-    }
-
-    /// Lets the thread go on until its next sync. Stopped elsewhere, it may also hold up the connections to its peers.
-    pub fn run_to_sync(&self) -> anyhow::Result<()> {
-        let sync = format!("{} ", nix::libc::SYS_fdatasync);
-        let deadline = Instant::now() + START_DEADLINE;
-        while !std::fs::read_to_string(format!("/proc/{}/syscall", self.thread))?.starts_with(&sync)
-        {
-            anyhow::ensure!(Instant::now() < deadline, "the server does not sync its WAL");
-            ptrace::syscall(self.thread, None)?;
-            waitpid(self.thread, Some(WaitPidFlag::__WALL))?;
-        }
-        Ok(())
-    }
-}
-
-impl Drop for HungDisk {
-    fn drop(&mut self) {
-        // Fails only if the server has ended.
-        let _ = ptrace::detach(self.thread, None);
-    }
-}
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
@@ -340,6 +303,11 @@ impl Server {
     /// Stops the thread that writes the log, as a disk does that hangs. The other threads go on until it is dropped.
     pub fn hang_disk(&self) -> anyhow::Result<HungDisk> {
         HungDisk::stop(nix::unistd::Pid::from_raw(self.owner_thread()?))
+    }
+
+    /// Adds `delay` to each sync of the WAL, until the result is dropped.
+    pub fn slow_disk(&self, delay: Duration) -> anyhow::Result<SlowDisk> {
+        SlowDisk::start(nix::unistd::Pid::from_raw(self.owner_thread()?), delay)
     }
 
     /// Returns the ID of the thread that writes the log.

@@ -1,8 +1,6 @@
-//! A member whose disk is much slower than the others. `strace` delays the syncs of its WAL.
+//! A member whose disk is much slower than the others.
 
-use std::io::{BufRead as _, BufReader};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
-use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -10,7 +8,7 @@ use anyhow::{Context as _, ensure};
 use parking_lot::Mutex;
 use quorate_harness::login::Login;
 use quorate_harness::process::cluster::Cluster;
-use quorate_harness::process::{START_DEADLINE, Server, locate};
+use quorate_harness::process::{START_DEADLINE, Server};
 use quorate_proto::etcdserverpb as pb;
 use quorate_proto::etcdserverpb::watch_request::RequestUnion;
 use tonic::{Code, Status, Streaming};
@@ -18,39 +16,8 @@ use tonic::{Code, Status, Streaming};
 use super::{Outcome, quorate};
 
 /// The delay is far above the syncs of a busy machine, and far below the election timeout.
-const INJECTION: &str = "inject=fdatasync:delay_enter=300000";
+const SYNC_DELAY: Duration = Duration::from_millis(300);
 const POLL: Duration = Duration::from_millis(100);
-
-/// Delays the syncs of a server until it is dropped.
-struct SlowDisk(Child);
-
-impl SlowDisk {
-    /// Returns `None` if this user cannot trace the server.
-    fn of(server: &Server) -> anyhow::Result<Option<Self>> {
-        let Some(strace) = locate::on_path("strace") else {
-            locate::say("skipped: slow disk: there is no strace on the PATH");
-            return Ok(None);
-        };
-        let thread = server.owner_thread()?.to_string();
-        let args = ["-o", "/dev/null", "-e", "trace=fdatasync", "-e", INJECTION, "-p", &thread];
-        let mut disk = Self(Command::new(strace).args(args).stderr(Stdio::piped()).spawn()?);
-        let mut line = String::new();
-        BufReader::new(disk.0.stderr.as_mut().context("stderr is piped")?).read_line(&mut line)?;
-        if !line.trim_end().ends_with("attached") {
-            locate::say(&format!("skipped: slow disk: {line}"));
-            return Ok(None);
-        }
-        Ok(Some(disk))
-    }
-}
-
-impl Drop for SlowDisk {
-    fn drop(&mut self) {
-        // Both fail only if the server, and with it strace, has ended already.
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
-}
 
 /// A load balancer that passes each new connection to its current target, as a Kubernetes Service does.
 pub(super) struct Balancer {
@@ -139,7 +106,7 @@ fn slow_leader_gives_up_leadership_and_clients() -> Outcome {
     let slow_id = put(&balanced)?;
     *balancer.target.lock() = cluster[healthy].address();
 
-    let Some(disk) = SlowDisk::of(&cluster[slow])? else { return Ok(()) };
+    let disk = cluster[slow].slow_disk(SYNC_DELAY)?;
     write_until_shedding(&direct, &cluster[slow])?;
     let ended = balanced.next(&mut balanced_watch).err().context("the watch got an event")?;
     let ended = ended.downcast::<Status>()?;
@@ -176,7 +143,7 @@ fn slow_follower_is_no_successor_but_fills_in() -> Outcome {
     let id = |member: usize| cluster.status(member).ok()?.header.map(|header| header.member_id);
     followers.sort_by_key(|member| id(*member));
     let [healthy, slow] = followers[..] else { unreachable!("there are two followers") };
-    let Some(_disk) = SlowDisk::of(&cluster[slow])? else { return Ok(()) };
+    let _disk = cluster[slow].slow_disk(SYNC_DELAY)?;
     write_until_shedding(&Login::anonymous(&cluster[leader].url())?, &cluster[slow])?;
 
     cluster.terminate(leader)?;
@@ -191,7 +158,7 @@ fn flag_leaves_slow_leader_alone() -> Outcome {
     let cluster = Cluster::start_direct(&program, 3)?;
     let slow = cluster.leader()?;
     let client = Login::anonymous(&cluster[slow].url())?;
-    let Some(_disk) = SlowDisk::of(&cluster[slow])? else { return Ok(()) };
+    let _disk = cluster[slow].slow_disk(SYNC_DELAY)?;
     // These syncs take longer than the detection would.
     (0..40).try_for_each(|_| put(&client).map(drop))?;
     ensure!(cluster.leader()? == slow);
