@@ -10,7 +10,6 @@ use std::collections::HashSet;
 use std::sync::mpsc::{SyncSender, sync_channel};
 
 use aws_lc_rs::hmac;
-use aws_lc_rs::rand::SystemRandom;
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use tokio::sync::oneshot;
 use tonic::Status;
@@ -65,7 +64,11 @@ impl Passwords {
     pub(super) fn new(cost: u32, has_threads: bool) -> Self {
         let jobs = has_threads.then(|| {
             let (jobs, waiting) = sync_channel::<Job>(WAITING_MAX);
-            let key = hmac::Key::generate(hmac::HMAC_SHA256, &SystemRandom::new()).ok();
+            // The generator of aws-lc would first gather CPU jitter, which slows each start.
+            let mut secret = [0; 32];
+            let key = getrandom::fill(&mut secret)
+                .ok()
+                .map(|()| hmac::Key::new(hmac::HMAC_SHA256, &secret));
             let mut verified = Verified { key, ..Verified::default() };
             let thread = std::thread::Builder::new().name("passwords".into());
             if let Err(error) =
