@@ -27,7 +27,7 @@ static ALLOCATOR_OPTIONS: &[u8; 32] = b"narenas:1,cache_oblivious:false\0";
 /// The longest time in which a panic is reported before the process ends.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 
-fn main() -> ExitCode {
+pub(crate) fn main() -> ExitCode {
     end_process_on_panic();
     demo::end_member_with_demo();
     if let Some((program, args)) = ctl::args_of(arguments()) {

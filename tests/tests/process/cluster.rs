@@ -4,7 +4,6 @@
 //! second without a reply. An election can take any number of rounds, so only `compare` measures the pause of writes.
 
 use std::fs::File;
-use std::io::Read as _;
 use std::os::unix::fs::symlink;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -138,7 +137,12 @@ fn leader_with_full_disk_is_replaced() -> Outcome {
         let ballast = disk.root.join("ballast");
         let free = rustix::fs::statvfs(&disk.root)?;
         let bytes = free.f_bavail * free.f_frsize - LEFT_BYTES;
-        std::io::copy(&mut std::io::repeat(1).take(bytes), &mut File::create(&ballast)?)?;
+        rustix::fs::fallocate(
+            File::create(&ballast)?,
+            rustix::fs::FallocateFlags::empty(),
+            0,
+            bytes,
+        )?;
         let deadline = Instant::now() + DEADLINE;
         while cluster.leader()? == 0 {
             ensure!(Instant::now() < deadline, "the member still leads:\n{}", cluster[0].log());

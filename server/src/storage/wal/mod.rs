@@ -57,6 +57,9 @@ pub use self::error::WalError;
 pub use self::excerpt::{Cursor, Excerpt};
 pub use self::record::ENTRY_DATA_BYTES_MAX;
 use self::record::Encoder;
+#[cfg(feature = "simulation")]
+#[doc(hidden)]
+pub use self::segment::ALWAYS_ALLOCATES;
 pub(in crate::storage) use self::segment::is_log_file;
 pub use self::segment::{Preparation, Spare};
 use self::segment::{Segment, Spares};

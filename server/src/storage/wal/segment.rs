@@ -27,6 +27,10 @@ const ZEROS_PER_SYNC: u64 = 4 << 20;
 pub(super) const NUMBER_MAX: u64 = 1 << 62;
 const PREPARED_SUFFIX: &str = ".prepare";
 
+/// Makes this process allocate each new segment, as it does after large batches. Only `tested-quorate` sets it.
+#[cfg(feature = "simulation")]
+pub static ALWAYS_ALLOCATES: std::sync::OnceLock<()> = std::sync::OnceLock::new();
+
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Segment {
     /// The number of the segment. The numbers start at 0 and have no gaps.
@@ -138,7 +142,10 @@ impl Preparation {
 
     fn fill(&self) -> Result<Box<dyn File>, WalError> {
         let path = &self.path;
-        let skips_zeros = self.has_large_batches && !self.is_reused;
+        let allocates = self.has_large_batches;
+        #[cfg(feature = "simulation")]
+        let allocates = allocates || ALWAYS_ALLOCATES.get().is_some();
+        let skips_zeros = allocates && !self.is_reused;
         let mode = if skips_zeros { OpenMode::CreateNew } else { OpenMode::Create };
         let file = self.fs.open(path, mode).map_err(WalError::io("create", path))?;
         file.set_len(self.bytes).map_err(WalError::io("resize", path))?;

@@ -9,10 +9,13 @@
 use std::collections::BTreeSet;
 use std::io;
 use std::net::Ipv4Addr;
+use std::ops::Range;
 use std::sync::Arc;
 
 use anyhow::Context as _;
 use parking_lot::Mutex;
+use rustix::net::netlink::SOCK_DIAG;
+use rustix::net::{AddressFamily, SocketFlags, SocketType, socket_with};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::net::{TcpListener, TcpStream};
@@ -142,7 +145,7 @@ impl Relay {
     }
 
     async fn forward(&self, caller: TcpStream) -> anyhow::Result<()> {
-        // Members call a dead one ten times per second. It refuses at once, so only others cost a slow search.
+        // Members call a dead one ten times per second. It refuses at once, so only others cost a search.
         let called = TcpStream::connect((Ipv4Addr::LOCALHOST, self.peer_port)).await?;
         let ports = [caller.peer_addr()?.port(), caller.local_addr()?.port()];
         let relay = self.clone();
@@ -196,28 +199,53 @@ impl Relay {
 
     /// Returns the member whose socket has these ports, its own and that of the relay.
     ///
-    /// Looks once, because a member that has given up connects again. The system lists all its sockets for this, which can
-    /// take half a second on a busy machine.
+    /// Looks once, because a member that has given up connects again.
     fn find_caller(&self, ports: [u16; 2]) -> anyhow::Result<usize> {
         // The cluster holds the lock while it starts a process, which may connect at once.
         let processes = self.processes.lock();
         let inode = inode_of(ports)?.context("the caller has closed its socket")?;
-        let member = processes.iter().position(|pid| has_socket(*pid, &inode));
+        let member = processes.iter().position(|pid| has_socket(*pid, inode));
         member.context("the caller is no member")
     }
 }
 
 /// Returns the inode of the socket with these ports on 127.0.0.1, its own and that of the other end.
-fn inode_of(ports: [u16; 2]) -> anyhow::Result<Option<String>> {
-    /// The column, counted from the first address.
-    const INODE: usize = 8;
-    let table = std::fs::read_to_string("/proc/net/tcp").context("cannot list sockets")?;
-    let addresses = ports.map(|port| format!("0100007F:{port:04X}")).join(" ");
-    let found = table.find(&addresses).and_then(|at| table[at..].split_whitespace().nth(INODE));
-    Ok(found.filter(|inode| *inode != "0").map(str::to_owned))
+///
+/// The request is that of `sock_diag(7)`. A read of `/proc/net/tcp` would list all sockets, which can take half a second.
+fn inode_of(ports: [u16; 2]) -> anyhow::Result<Option<u32>> {
+    const SOCK_DIAG_BY_FAMILY: [u8; 2] = 20_u16.to_ne_bytes();
+    const REQUEST_BYTES: u32 = 72;
+    const LOOPBACK: [u8; 16] = [127, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0];
+    const TYPE: Range<usize> = 4..6;
+    const INODE: Range<usize> = 84..88;
+    let request = [
+        &REQUEST_BYTES.to_ne_bytes()[..],
+        &SOCK_DIAG_BY_FAMILY,
+        &(libc::NLM_F_REQUEST as u16).to_ne_bytes(),
+        &[0; 8], // The sequence number and the sender.
+        &[libc::AF_INET as u8, libc::IPPROTO_TCP as u8, 0, 0],
+        &[0xff; 4], // Any state.
+        &ports[0].to_be_bytes(),
+        &ports[1].to_be_bytes(),
+        &LOOPBACK,
+        &LOOPBACK,
+        &[0; 4],    // Any interface.
+        &[0xff; 8], // No cookie.
+    ];
+    let kernel = socket_with(
+        AddressFamily::NETLINK,
+        SocketType::DGRAM,
+        SocketFlags::CLOEXEC,
+        Some(SOCK_DIAG),
+    )?;
+    rustix::io::write(&kernel, &request.concat())?;
+    let mut response = [0; 1024];
+    rustix::io::read(&kernel, &mut response)?;
+    let inode = u32::from_ne_bytes(response[INODE].try_into()?);
+    Ok((response[TYPE] == SOCK_DIAG_BY_FAMILY && inode != 0).then_some(inode))
 }
 
-fn has_socket(pid: u32, inode: &str) -> bool {
+fn has_socket(pid: u32, inode: u32) -> bool {
     let name = format!("socket:[{inode}]");
     let files = |folder: std::fs::ReadDir| {
         folder.filter_map(io::Result::ok).filter_map(|file| std::fs::read_link(file.path()).ok())
