@@ -327,10 +327,11 @@ fn run_seeds(share: u64, disturb: fn(&mut World)) {
 
 fn for_seeds(share: u64, run: impl Fn(u64) + Sync + RefUnwindSafe) {
     let number = |name: &str| std::env::var(name).ok().and_then(|text| text.parse::<u64>().ok());
+    let batch = quorate_seeds::batch(2_000).into();
     // CI sets PLANNER_SEEDS to 10,000, which takes a minute.
     let seeds = match number("PLANNER_SEED") {
         Some(seed) => seed..seed + 1,
-        None => quorate_seeds::seeds(number("PLANNER_SEEDS").unwrap_or(2_000) / share),
+        None => quorate_seeds::seeds(number("PLANNER_SEEDS").unwrap_or(batch) / share),
     };
     let threads = std::thread::available_parallelism().map_or(1, usize::from);
     std::thread::scope(|scope| {

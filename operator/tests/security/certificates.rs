@@ -123,7 +123,7 @@ impl World {
 
 #[test]
 fn rotations_never_break_a_handshake() {
-    for seed in quorate_seeds::seeds(8) {
+    for seed in quorate_seeds::seeds(quorate_seeds::batch(8).into()) {
         let (mut world, mut rng) = (World::new(), fastrand::Rng::with_seed(seed));
         let old = (pair(&world.application, "tls"), pair(&world.stored.members, "peer"));
         world.rotate();

@@ -20,3 +20,13 @@ pub fn seed(number: u64) -> u64 {
 pub fn seeds(count: u64) -> Range<u64> {
     seed(0)..seed(count)
 }
+
+/// Returns whether `QUORATE_LONG=1` asks for the long form of the tests, as each script of CI does.
+pub fn is_long() -> bool {
+    std::env::var_os("QUORATE_LONG").is_some_and(|value| value == "1")
+}
+
+/// Returns the size of a long batch in this run: `count` in the long form, and otherwise a tenth.
+pub fn batch(count: u32) -> u32 {
+    if is_long() { count } else { count.div_ceil(10) }
+}

@@ -1,5 +1,6 @@
 //! A short run of the simulator. The commands `simulate` and `crashpoints` do the same for many seeds.
 
+use quorate_seeds::{batch, is_long};
 use quorate_server::tools::backup::simulation::run_script;
 use quorate_simulator::runner::{CatchUps, Options, Scenario, run_all};
 use quorate_simulator::{archive, cluster, mutants, single_member, survivor, users};
@@ -12,6 +13,7 @@ const SCENARIOS: [(Scenario, u64, u64); 2] =
 fn few_seeds_keep_all_invariants() {
     for (scenario, members, seeds) in SCENARIOS {
         let options = Options { members, ..Options::default() };
+        let seeds = if is_long() { seeds } else { seeds / 2 };
         let summary = run_all(1, seeds, &|seed| (scenario.run_seed)(seed, &options), &|_| {});
         assert!(summary.failures.is_empty(), "{members} members: {:#?}", summary.failures);
         assert!(summary.restarts > 20, "{members} members: {} restarts", summary.restarts);
@@ -52,7 +54,7 @@ fn slow_disk_does_not_slow_other_members() {
     let options = Options { members: 3, ..Options::default() };
     // Two seeds in a row play the same situation.
     let run = |number| (cluster::slow_disks::SCENARIO.run_seed)(2 * number, &options);
-    let summary = run_all(0, 4, &run, &|_| {});
+    let summary = run_all(0, batch(4).into(), &run, &|_| {});
     assert!(summary.failures.is_empty(), "{:#?}", summary.failures);
 }
 
@@ -94,7 +96,7 @@ fn power_failures_keep_all_invariants() {
         let cut = Some(number * 37 % operations + 1);
         single_member::run_cut(1, &Options { cut, way: number, ..Options::default() })
     };
-    let summary = run_all(0, 40, &job, &|_| {});
+    let summary = run_all(0, batch(40).into(), &job, &|_| {});
     assert!(summary.failures.is_empty(), "{:#?}", summary.failures);
 }
 

@@ -545,7 +545,7 @@ fn step() -> impl Strategy<Value = Step> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 1500, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { cases: quorate_seeds::batch(1500), ..ProptestConfig::default() })]
     #[test]
     fn watchers_get_each_event_once_and_in_order(
         steps in prop::collection::vec(step(), 1..120),

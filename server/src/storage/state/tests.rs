@@ -473,7 +473,7 @@ fn rewrite_needs_enough_unused_space() {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(24))]
+    #![proptest_config(ProptestConfig::with_cases(quorate_seeds::batch(24)))]
 
     /// Reads rows at random distances, by search and by walk. Deletes random rows, which must not affect the
     /// others.

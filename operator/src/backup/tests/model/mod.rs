@@ -50,9 +50,10 @@ fn stale_caches_keep_all_invariants() {
 /// Makes one in `share` of the random runs.
 fn run_seeds(share: u64, cache: fn() -> Option<Cache>) {
     let number = |name: &str| std::env::var(name).ok().and_then(|text| text.parse::<u64>().ok());
+    let batch = quorate_seeds::batch(200).into();
     let seeds = match number("BACKUP_SEED") {
         Some(seed) => seed..seed + 1,
-        None => quorate_seeds::seeds(number("BACKUP_SEEDS").unwrap_or(200) / share),
+        None => quorate_seeds::seeds(number("BACKUP_SEEDS").unwrap_or(batch) / share),
     };
     let threads = std::thread::available_parallelism().map_or(1, usize::from);
     std::thread::scope(|scope| {
