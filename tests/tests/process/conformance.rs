@@ -1,6 +1,6 @@
 //! The transcripts in `tests/conformance` hold on `quorate` and on a real etcd.
 //!
-//! Each file is a test, so that one file can be run alone: `cargo test -p quorate-tests --test process conformance::range`.
+//! Each file is a test, so that one file can be run alone: `cargo test --workspace --test process conformance::range`.
 
 use anyhow::{Context as _, ensure};
 use quorate_harness::conformance::run::{self, Target};

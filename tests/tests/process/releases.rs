@@ -15,6 +15,13 @@ use super::{Outcome, quorate};
 /// The first release refused a start with the flags of another member. Later releases ignore these flags, as etcd does.
 const RETIRED: [&str; 1] = ["exit 13 OTHER_MEMBER"];
 
+/// Returns the releases whose data this run opens: all in the long form, and otherwise the newest.
+fn opened_releases() -> anyhow::Result<Vec<Release>> {
+    let mut releases = Release::all()?;
+    let first = if quorate_seeds::is_long() { 0 } else { releases.len() - 1 };
+    Ok(releases.split_off(first))
+}
+
 #[test]
 fn released_surface_is_kept() -> Outcome {
     let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
@@ -30,7 +37,7 @@ fn released_surface_is_kept() -> Outcome {
 
 #[test]
 fn released_data_opens_and_takes_writes() -> Outcome {
-    for release in Release::all()? {
+    for release in opened_releases()? {
         let unpacked = release.unpack()?;
         for case in release.cases() {
             let disk =
@@ -66,7 +73,7 @@ fn open_and_write(fixture: &Fixture) -> Outcome {
 #[test]
 fn released_snapshots_and_stopped_members_restore() -> Outcome {
     let binary = quorate().path;
-    for release in Release::all()? {
+    for release in opened_releases()? {
         let unpacked = release.unpack()?;
         for case in release.cases() {
             let fixture = Fixture::new(unpacked.path(), case)?;
@@ -99,7 +106,7 @@ fn restore(fixture: &Fixture, source: &Path, flag: Option<String>) -> anyhow::Re
 
 #[test]
 fn released_archives_verify_and_restore() -> Outcome {
-    for release in Release::all()?.into_iter().filter(Release::has_users) {
+    for release in opened_releases()?.into_iter().filter(Release::has_users) {
         let unpacked = release.unpack()?;
         for case in release.cases().iter().filter(|case| ARCHIVED_CASES.contains(case)) {
             verify_and_restore(&Fixture::new(unpacked.path(), case)?)
@@ -141,7 +148,7 @@ fn verify_and_restore(fixture: &Fixture) -> Outcome {
 
 /// Calls `check` with this version's binary and the fixtures of each release that has a feature.
 fn check_each(has_feature: fn(&Release) -> bool, check: fn(&Path, &Path) -> Outcome) -> Outcome {
-    let releases = Vec::from_iter(Release::all()?.into_iter().filter(has_feature));
+    let releases = Vec::from_iter(opened_releases()?.into_iter().filter(has_feature));
     ensure!(!releases.is_empty(), "no release has the feature");
     for release in releases {
         check(&quorate().path, release.unpack()?.path()).context(release.name)?;
@@ -182,7 +189,7 @@ fn released_seal_reveals_a_lost_lease() -> Outcome {
 
 #[test]
 fn truncated_released_segment_is_refused() -> Outcome {
-    for release in Release::all()? {
+    for release in opened_releases()? {
         let unpacked = release.unpack()?;
         let fixture = Fixture::new(unpacked.path(), "segments")?;
         let last = fixture.segments()?.pop().context("no segment")?;

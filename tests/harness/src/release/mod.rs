@@ -145,15 +145,15 @@ pub struct Fixture {
     pub case: &'static str,
     pub dir: PathBuf,
     /// Peer URLs are a part of the data, so they are fixed. The lock lets one fixture use them at a time.
-    _lock: File,
+    /// A fixture takes the lock when it first starts a member.
+    lock: File,
 }
 
 impl Fixture {
     pub fn new(root: &Path, case: &'static str) -> anyhow::Result<Fixture> {
         let name = format!("quorate-fixture-{}.lock", rustix::process::getuid().as_raw());
         let lock = File::create(std::env::temp_dir().join(name))?;
-        lock.lock()?;
-        Ok(Fixture { case, dir: root.join(case), _lock: lock })
+        Ok(Fixture { case, dir: root.join(case), lock })
     }
 
     pub fn members(&self) -> usize {
@@ -243,6 +243,7 @@ impl Fixture {
         count: usize,
         flags: &[&str],
     ) -> anyhow::Result<Vec<Server>> {
+        self.lock.lock()?;
         (FIRST_PEER_PORT..).take(count).try_for_each(wait_free)?;
         let url =
             |member: usize| format!("http://127.0.0.1:{}", usize::from(FIRST_PEER_PORT) + member);
