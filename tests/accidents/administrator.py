@@ -5,7 +5,7 @@ import re
 import shlex
 from typing import NamedTuple
 
-from api import Failed
+from harness.processes import Failed
 from incident import Incident
 
 UNDOS_MAX = 10
@@ -89,7 +89,7 @@ class Administrator:
         connects = command[:2] == ("quorate", "ctl") or is_save(command)
         if connects and self.plane.endpoint.removeprefix("http://") not in " ".join(command):
             raise Failed(f"the printed command lacks --endpoints: {shlex.join(command)}")
-        ended = self.plane.run(*command, *flags, directory=self.incident.directory)
+        ended = self.plane.run(*command, *flags, cwd=self.incident.directory)
         return Outcome(command, ended.returncode, ended.stdout, ended.stderr)
 
     def follow(self, command: Command) -> None:

@@ -4,15 +4,15 @@ import base64
 import http.client
 import json
 import select
-import threading
-import time
 from collections.abc import Callable
 from typing import Any, NamedTuple
+
+from harness.members import encode
+from harness.processes import Failed, wait_until
 
 Json = dict[str, Any]
 WAIT_SECONDS_MAX = 120
 TXN_OPS_MAX = 128
-ENDING = threading.Event()
 
 RBAC = "rbac.authorization.k8s.io"
 GROUP = "example.com"
@@ -31,31 +31,9 @@ GROUPS = {
 }
 
 
-class Failed(Exception):
-    """A request, a command or a wait has failed."""
-
-
-def sleep(seconds: float) -> None:
-    if ENDING.wait(seconds):
-        raise KeyboardInterrupt
-
-
 def until(claim: str, holds: Callable[[], object]) -> None:
     """Waits for a condition. A failed request counts as false."""
-    deadline = time.monotonic() + WAIT_SECONDS_MAX
-    reason = ""
-    while time.monotonic() < deadline:
-        try:
-            if holds():
-                return
-        except Failed as error:
-            reason = f": {error}"
-        sleep(0.4)
-    raise Failed(f"waited {WAIT_SECONDS_MAX} s in vain until {claim}{reason}")
-
-
-def encode(text: str) -> str:
-    return base64.b64encode(text.encode()).decode()
+    wait_until(claim, holds, WAIT_SECONDS_MAX, poll_seconds=0.4, tolerate=(Failed,))
 
 
 class Ref(NamedTuple):

@@ -6,7 +6,8 @@ from pathlib import Path
 from typing import NamedTuple
 
 import manifests
-from api import Json, Objects, Ref, is_terminating, owners, ref, sleep, uid, until
+from api import Json, Objects, Ref, is_terminating, owners, ref, uid, until
+from harness.processes import sleep
 from world import World
 
 # Both exceed the pause that ends a deletion, according to docs/undo.md.
@@ -55,7 +56,7 @@ class Incident:
         # All is well.
         if story.source == "archive":
             follow = ("snapshot", "follow", self.source, f"--endpoints={self.plane.endpoint}", "--interval=1s")
-            self.plane.spawn("archiver", self.plane.tool, *follow)
+            self.plane.spawn("archiver", [self.plane.tool, *follow])
         world.build()
         jobs = world.start_routine_jobs(world.home if story.routine == "before" else world.bystander) if story.routine else []
         self.unwanted |= dict.fromkeys(jobs, "routine")

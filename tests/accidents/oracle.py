@@ -8,18 +8,9 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 from administrator import Administrator, is_undo
-from api import (
-    Failed,
-    Json,
-    Objects,
-    Ref,
-    encode,
-    is_terminating,
-    owners,
-    ref,
-    sleep,
-    uid,
-)
+from api import Json, Objects, Ref, is_terminating, owners, ref, uid
+from harness.members import encode
+from harness.processes import Failed, sleep
 from incident import addresses, is_derived
 
 # The time that caches and controllers get to accept an undo, and the quiet time for which the result must last.

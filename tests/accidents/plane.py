@@ -1,30 +1,18 @@
 """A store, `kube-apiserver` and `kube-controller-manager` as processes on loopback, shared by consecutive stories."""
 
-import contextlib
 import http.client
 import json
-import os
 import secrets
-import socket
-import ssl
 import subprocess
 import time
 from pathlib import Path
+from typing import Any
 
 import manifests
-from api import (
-    GROUP,
-    WAIT_SECONDS_MAX,
-    Api,
-    Failed,
-    Json,
-    Ref,
-    Store,
-    encode,
-    ref,
-    sleep,
-    until,
-)
+from api import GROUP, WAIT_SECONDS_MAX, Api, Json, Ref, Store, ref, until
+from harness.kubernetes import ApiServer
+from harness.members import Member, encode
+from harness.processes import Sandbox, kill, sleep
 
 CONTROLLERS = (
     "garbage-collector namespace serviceaccount root-ca-certificate-publisher deployment replicaset statefulset job "
@@ -34,111 +22,36 @@ CONTROLLERS = (
 LEASE = Ref("coordination.k8s.io", "leases", "kube-system", "kube-controller-manager")
 
 
-def free_ports(count: int) -> list[int]:
-    with contextlib.ExitStack() as stack:
-        return [stack.enter_context(socket.create_server(("127.0.0.1", 0))).getsockname()[1] for _ in range(count)]
-
-
-class Plane:
-    def __init__(self, directory: Path, tool: str) -> None:
-        self.directory = directory
+class Plane(Sandbox):
+    def __init__(self, tool: str, store: str) -> None:
+        super().__init__(WAIT_SECONDS_MAX)
+        self.environment["GOGC"] = "300"
         self.tool = tool
-        self.processes: dict[str, subprocess.Popen[bytes]] = {}
         # The first key encrypts Secrets. Without a key, Secrets are plaintext.
         self.keys: list[Json] = []
         self.baseline: set[str] = set()
-        # The settings of the developer must not lead to another cluster, nor through a proxy.
-        self.environment = {
-            "PATH": os.environ["PATH"],
-            "HOME": str(directory),
-            "TMPDIR": str(directory),
-            "KUBECONFIG": f"{directory}/kubeconfig",
-            "GOGC": "300",
-        }
-        client_port, self.peer_port, self.api_port = free_ports(3)
-        self.endpoint = f"http://127.0.0.1:{client_port}"
-        self.store = Store(http.client.HTTPConnection("127.0.0.1", client_port, timeout=WAIT_SECONDS_MAX), {})
-        token = self.write_credentials()
-        tls = ssl.create_default_context(cafile=directory / "tls.crt")
-        connection = http.client.HTTPSConnection("127.0.0.1", self.api_port, timeout=WAIT_SECONDS_MAX, context=tls)
-        self.api = Api(connection, {"Authorization": f"Bearer {token}"})
+        self.member = Member(self, store, "store")
+        self.endpoint = self.member.url
+        self.store = Store(http.client.HTTPConnection(self.member.address, timeout=WAIT_SECONDS_MAX), {})
+        self.api_server = ApiServer(self, [self.endpoint])
+        self.api = Api(self.api_server.connect(), self.api_server.headers)
 
-    def write_credentials(self) -> str:
-        token = secrets.token_hex()
-        (self.directory / "tokens").write_text(f"{token},admin,admin,system:masters\n")
-        self.check("openssl", "ecparam", "-genkey", "-noout", "-name", "prime256v1", "-out", "tls.key")
-        subject = ("-subj", "/CN=accidents", "-addext", "subjectAltName=IP:127.0.0.1")
-        self.check("openssl", "req", "-x509", "-key", "tls.key", "-out", "tls.crt", *subject)
-        cluster = {"server": f"https://127.0.0.1:{self.api_port}", "certificate-authority": f"{self.directory}/tls.crt"}
-        config = {
-            "apiVersion": "v1",
-            "kind": "Config",
-            "clusters": [{"name": "test", "cluster": cluster}],
-            "users": [{"name": "test", "user": {"token": token}}],
-            "contexts": [{"name": "test", "context": {"cluster": "test", "user": "test"}}],
-            "current-context": "test",
-        }
-        (self.directory / "kubeconfig").write_text(json.dumps(config))
-        return token
-
-    def run(self, *command: str, directory: Path | None = None) -> subprocess.CompletedProcess[str]:
-        try:
-            return subprocess.run(
-                [self.tool if command[0] == "quorate" else command[0], *command[1:]],
-                cwd=directory or self.directory,
-                env=self.environment,
-                input="",
-                capture_output=True,
-                text=True,
-                timeout=WAIT_SECONDS_MAX,
-                check=False,
-            )
-        except subprocess.TimeoutExpired as error:
-            raise Failed(str(error)) from error
-
-    def check(self, *command: str) -> str:
-        ended = self.run(*command)
-        if ended.returncode != 0:
-            raise Failed(f"`{' '.join(command)}` failed: {ended.stderr.strip()}")
-        return ended.stdout
-
-    def spawn(self, name: str, *command: str) -> None:
-        self.stop(name)
-        with open(self.directory / f"{name}.log", "wb") as log:
-            self.processes[name] = subprocess.Popen(
-                command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, cwd=self.directory, env=self.environment
-            )
-
-    def log(self, name: str) -> str:
-        return (self.directory / f"{name}.log").read_text(errors="replace")
+    def run(self, *command: str | Path, **options: Any) -> subprocess.CompletedProcess[str]:
+        return super().run(self.tool if command[0] == "quorate" else command[0], *command[1:], **options)
 
     def exits(self) -> list[str]:
         """Describes the processes that have exited by themselves."""
         exited = [name for name, process in self.processes.items() if process.poll() is not None]
-        return [f"{name} has exited: {self.log(name)[-1000:]}" for name in exited]
+        return [f"{name} has exited: {self.log(name).read_text(errors='replace')[-1000:]}" for name in exited]
 
     def stop(self, name: str) -> None:
+        """Also deletes the logs, so that a wait for a line sees only the next process."""
         if process := self.processes.pop(name, None):
-            process.kill()
-            process.wait()
+            kill(process)
+            self.log(name).unlink()
 
-    def close(self) -> None:
-        for name in list(self.processes):
-            self.stop(name)
-
-    def start(self, store: str, encrypted: bool) -> None:
-        peer = f"http://127.0.0.1:{self.peer_port}"
-        self.spawn(
-            "store",
-            store,
-            "--data-dir=member",
-            f"--listen-client-urls={self.endpoint}",
-            f"--advertise-client-urls={self.endpoint}",
-            f"--listen-peer-urls={peer}",
-            f"--initial-advertise-peer-urls={peer}",
-            f"--initial-cluster=default={peer}",
-        )
-        until("the store responds", self.store.revision)
+    def start(self, encrypted: bool) -> None:
+        self.member.start()
         if encrypted:
             self.add_key()
         self.restart_api_server()
@@ -164,37 +77,21 @@ class Plane:
             "resources": [{"resources": ["secrets"], "providers": [provider]}],
         }
         (self.directory / "encryption.json").write_text(json.dumps(config))
-        self.spawn(
-            "api-server",
-            "kube-apiserver",
-            f"--etcd-servers={self.endpoint}",
+        self.stop(self.api_server.name)
+        self.api_server.start(
             "--etcd-compaction-interval=0",
-            f"--secure-port={self.api_port}",
-            "--bind-address=127.0.0.1",
-            "--advertise-address=127.0.0.1",
-            "--endpoint-reconciler-type=none",
-            "--tls-cert-file=tls.crt",
-            "--tls-private-key-file=tls.key",
-            "--token-auth-file=tokens",
-            "--authorization-mode=RBAC",
-            "--service-account-key-file=tls.key",
-            "--service-account-signing-key-file=tls.key",
-            "--service-account-issuer=https://kubernetes.default.svc",
-            "--service-cluster-ip-range=10.96.0.0/16",
             "--encryption-provider-config=encryption.json",
             "--disable-admission-plugins=ServiceAccount",
             "--enable-priority-and-fairness=false",
         )
-        until("the API server is ready", lambda: self.api.request("GET", "/readyz") == {})
 
     def restart_controllers(self) -> None:
         self.stop("controllers")
         # A short Lease would expire on a busy machine. Releasing a long Lease spares the successor the wait.
         self.api.request("PATCH", LEASE.path, {"spec": {"holderIdentity": ""}}, tolerate=(404,))
-        self.spawn(
-            "controllers",
+        command = (
             "kube-controller-manager",
-            "--kubeconfig=kubeconfig",
+            f"--kubeconfig={self.api_server.kubeconfig}",
             "--secure-port=0",
             "--controllers=" + ",".join(f"{name}-controller" for name in CONTROLLERS.split()),
             "--leader-elect-lease-duration=60s",
@@ -203,7 +100,8 @@ class Plane:
             "--kube-api-qps=500",
             "--kube-api-burst=500",
         )
-        until("the garbage collector runs", lambda: "Proceeding to collect garbage" in self.log("controllers"))
+        self.spawn("controllers", command)
+        until("the garbage collector runs", lambda: b"Proceeding to collect garbage" in self.log("controllers").read_bytes())
 
     def wait_for_quiet(self, seconds: float) -> None:
         """Waits until the controllers have written nothing for this long."""

@@ -19,7 +19,7 @@ import time
 from pathlib import Path
 
 from administrator import Administrator, Outcome, first_command, is_undo
-from api import ENDING, Failed
+from harness.processes import ENDING, Failed
 from incident import Incident
 from oracle import Fault, Oracle
 from plane import Plane
@@ -69,12 +69,8 @@ class Worker:
             self.plane.reset()
             return self.plane
         self.resources.close()
-        directory = self.resources.enter_context(tempfile.TemporaryDirectory(prefix="accidents-"))
-        self.plane = self.resources.enter_context(contextlib.closing(Plane(Path(directory), self.options.quorate)))
-        try:
-            self.plane.start(self.options.store or self.options.quorate, story.encrypted)
-        except Failed as error:
-            raise Failed("\n".join([str(error), *self.plane.exits()])) from error
+        self.plane = self.resources.enter_context(Plane(self.options.quorate, self.options.store or self.options.quorate))
+        self.plane.start(story.encrypted)
         return self.plane
 
     def passes(self, story: Story) -> bool:

@@ -6,7 +6,6 @@ import manifests
 from api import (
     GROUP,
     GROUPS,
-    Failed,
     Json,
     Objects,
     Ref,
@@ -16,6 +15,7 @@ from api import (
     uid,
     until,
 )
+from harness.processes import Failed
 from manifests import FINALIZER, owned_by
 from plane import Plane
 from story import Story

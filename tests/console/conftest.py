@@ -5,6 +5,7 @@ import os
 import shutil
 
 import pytest
+from harness.processes import Sandbox
 from playwright.sync_api import expect, sync_playwright
 from store import WAIT_SECONDS_MAX, Store
 
@@ -63,10 +64,8 @@ def start_store(tmp_path_factory):
     with contextlib.ExitStack() as stores:
 
         def start(names=("a",), flags=()):
-            folder = tmp_path_factory.mktemp("store")
-            store = stores.enter_context(Store(os.environ["QUORATE_BINARY"], folder, names, flags))
-            store.wait_until_ready()
-            return store
+            sandbox = stores.enter_context(Sandbox(WAIT_SECONDS_MAX, tmp_path_factory.mktemp("store")))
+            return Store(sandbox, os.path.abspath(os.environ["QUORATE_BINARY"]), names, flags)
 
         yield start
 

@@ -5,8 +5,9 @@ import re
 import subprocess
 from pathlib import Path
 
+from harness.members import encode
 from playwright.sync_api import expect
-from store import HOSTILE, encode, eventually
+from store import HOSTILE, eventually
 
 SAMPLES = Path(__file__).parents[2] / "server/src/tools/manifest/samples"
 

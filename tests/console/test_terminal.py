@@ -9,7 +9,8 @@ import subprocess
 import termios
 
 import pytest
-from store import ENVIRONMENT, WAIT_SECONDS_MAX
+from harness.processes import kill
+from store import WAIT_SECONDS_MAX
 
 PREFIXES = ["/registry/leases/kube-node-lease/", "/registry/certificates.cert-manager.example.com/team-payments/"]
 # Ends each frame of `top`.
@@ -27,9 +28,9 @@ class Terminal:
             ["setsid", "--ctty", store.program, "ctl", f"--endpoints={store.urls[0]}", *command],
             stdin=self.device,
             stdout=self.device,
-            env=ENVIRONMENT | {"TERM": "xterm"},
+            env=store.sandbox.environment | {"TERM": "xterm"},
         )
-        store.processes.append(self.process)
+        store.sandbox.callback(kill, self.process)
 
     def lines_until(self, end):
         output = b""

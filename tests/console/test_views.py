@@ -5,8 +5,9 @@ import signal
 from urllib.error import HTTPError
 
 import pytest
+from harness.members import encode
 from playwright.sync_api import expect
-from store import HOSTILE, encode, eventually
+from store import HOSTILE, eventually
 
 BRIGHTNESS = "() => Number(getComputedStyle(document.body).backgroundColor.match(/\\d+/)[0])"
 RATES = """() => [document.querySelectorAll("#stats .figure")[2], document.querySelectorAll("#members td.number")[1]]
@@ -43,7 +44,7 @@ def test_pages_follow_the_loss_of_quorum(page, start_store):
     store.members[0].kill()
     page.reload()
     expect(page.get_by_role("heading", name="The cluster is unreachable")).to_be_visible()
-    store.processes[-1].send_signal(signal.SIGTERM)
+    store.sandbox.processes["console"].send_signal(signal.SIGTERM)
     expect(page.get_by_text("The console has stopped.")).to_be_visible()
 
 

@@ -3,14 +3,12 @@
 import base64
 import contextlib
 import http.client
-import json
 import random
-import socket
-import subprocess
-import time
 from collections.abc import Callable
-from pathlib import Path
-from typing import Any, NamedTuple
+from typing import NamedTuple
+
+from harness.members import Member, encode
+from harness.processes import wait_until
 
 WAIT_SECONDS_MAX = 60
 PUTS_MAX = 20_000
@@ -25,41 +23,15 @@ class LostWrite(Exception):
     """The member lacks an acknowledged write, or has a value that no client has sent."""
 
 
-def encode(data: bytes) -> str:
-    return base64.b64encode(data).decode()
+def eventually(claim: str, condition: Callable[[], bool]) -> None:
+    wait_until(claim, condition, WAIT_SECONDS_MAX, poll_seconds=0.005, tolerate=())
 
 
-def wait_until(goal: str, condition: Callable[[], bool]) -> None:
-    deadline = time.monotonic() + WAIT_SECONDS_MAX
-    while not condition():
-        if time.monotonic() > deadline:
-            raise TimeoutError(f"waited {WAIT_SECONDS_MAX} s for {goal}")
-        time.sleep(0.005)
-
-
-class Member:
-    def __init__(self, binary: Path, data_dir: Path, log: Path) -> None:
-        self.log = log
-        self.process: subprocess.Popen[bytes] | None = None
-        with socket.create_server(("127.0.0.1", 0)) as client, socket.create_server(("127.0.0.1", 0)) as peer:
-            self.port = client.getsockname()[1]
-            peer_url = f"http://127.0.0.1:{peer.getsockname()[1]}"
-        self.command = [
-            str(binary),
-            f"--data-dir={data_dir}",
-            f"--listen-client-urls=http://127.0.0.1:{self.port}",
-            f"--advertise-client-urls=http://127.0.0.1:{self.port}",
-            f"--listen-peer-urls={peer_url}",
-            f"--initial-advertise-peer-urls={peer_url}",
-            f"--initial-cluster=default={peer_url}",
-            # A small cache causes many flushes to the state store.
-            "--quorate-cache-bytes=1048576",
-        ]
-
+class DiskMember(Member):
     def start(self) -> None:
-        with self.log.open("a") as log:
-            self.process = subprocess.Popen(self.command, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
-        wait_until("the start", self.is_serving)
+        self.spawn()
+        # A member with the alarm NOSPACE serves reads, but is not healthy.
+        eventually("the member serves", self.is_serving)
 
     def is_serving(self) -> bool:
         code = self.exit_code()
@@ -71,30 +43,23 @@ class Member:
             return self.revision() > 0
         return False
 
-    def exit_code(self) -> int | None:
-        return self.process.poll() if self.process else None
-
-    def kill(self) -> None:
-        if self.process:
-            self.process.kill()
-            self.process.wait()
-
     def revision(self) -> int:
         return int(self.call("kv/range", key=encode(b"absent"))["header"]["revision"])
 
-    def call(self, method: str, **request: object) -> Any:
-        connection = http.client.HTTPConnection("127.0.0.1", self.port, timeout=WAIT_SECONDS_MAX)
+    def fetch(self, path: str, body: bytes | None = None, headers: dict[str, str] | None = None) -> str:
+        """Raises `Refused` after an error response or a lost connection. A timeout fails the test."""
+        connection = http.client.HTTPConnection(self.address, timeout=WAIT_SECONDS_MAX)
         try:
-            connection.request("POST", f"/v3/{method}", json.dumps(request).encode())
+            connection.request("POST" if body else "GET", path, body, headers or {})
             response = connection.getresponse()
-            body = response.read()
+            text = response.read().decode()
         except (ConnectionError, http.client.HTTPException) as error:
             raise Refused(repr(error)) from error
         finally:
             connection.close()
         if response.status != 200:
-            raise Refused(body.decode())
-        return json.loads(body)
+            raise Refused(text)
+        return text
 
 
 class Row(NamedTuple):
@@ -107,7 +72,7 @@ class Row(NamedTuple):
 class Writer:
     """Puts random values under its own keys, one at a time."""
 
-    def __init__(self, member: Member, name: str, keys: int, value_bytes_max: int) -> None:
+    def __init__(self, member: DiskMember, name: str, keys: int, value_bytes_max: int) -> None:
         self.member = member
         self.name = name
         self.value_bytes_max = value_bytes_max

@@ -5,17 +5,16 @@ Needs root, for loop devices.
 """
 
 import argparse
-import contextlib
 import ctypes
 import signal
 import sys
-import tempfile
 import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from disk import MKFS_FLAGS, Disk, run
-from member import LostWrite, Member, Refused, Writer, wait_until
+from harness.processes import Sandbox
+from member import WAIT_SECONDS_MAX, DiskMember, LostWrite, Refused, Writer, eventually
 
 CLONE_NEWNS = 0x20000
 EXIT_DISK = 20
@@ -26,7 +25,7 @@ PUTS_PER_CUT = 100
 class Scenarios:
     """Each scenario begins and ends with a running member that has all acknowledged writes."""
 
-    def __init__(self, disk: Disk, member: Member, pool: ThreadPoolExecutor, cuts: int) -> None:
+    def __init__(self, disk: Disk, member: DiskMember, pool: ThreadPoolExecutor, cuts: int) -> None:
         self.disk = disk
         self.member = member
         self.pool = pool
@@ -62,7 +61,7 @@ class Scenarios:
         goal = self.acknowledged() + PUTS_PER_CUT
         clients = [self.pool.submit(self.compact_until_refused)] if compacts else []
         clients += [self.pool.submit(writer.put_until_refused) for writer in self.writers]
-        wait_until("the puts", lambda: self.acknowledged() >= goal or any(client.done() for client in clients))
+        eventually("the puts succeed", lambda: self.acknowledged() >= goal or any(client.done() for client in clients))
         if errors := [client.result() for client in clients if client.done()]:
             raise RuntimeError(f"requests have failed before the power cut: {errors}")
         self.member.kill()
@@ -93,7 +92,7 @@ class Scenarios:
         outcome = "raises NOSPACE"
         # The member may notice the full disk before a write fails.
         if "database space exceeded" not in error:
-            wait_until(f"an exit after {error}", lambda: self.member.exit_code() is not None)
+            eventually(f"the member exits after {error}", lambda: self.member.exit_code() is not None)
             outcome = f"causes exit code {self.member.exit_code()}"
         if self.member.exit_code() not in (None, EXIT_DISK):
             raise RuntimeError(f"expected exit code {EXIT_DISK}, but got {self.member.exit_code()}")
@@ -113,7 +112,7 @@ class Scenarios:
 
     def without_syncs(self) -> str:
         self.member.kill()
-        self.member.command.insert(0, "eatmydata")
+        self.member.wrapper = ["eatmydata"]
         self.restart_and_check()
         try:
             self.power_cuts()
@@ -123,13 +122,12 @@ class Scenarios:
 
 
 def check_file_system(kind: str, binary: Path, cuts: int) -> None:
-    with contextlib.ExitStack() as stack:
-        parent = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="quorate-test-")))
-        disk = Disk(kind, parent)
-        stack.callback(disk.unmount)
-        pool = stack.enter_context(ThreadPoolExecutor())
-        member = Member(binary, disk.root / "data", parent / "log")
-        stack.callback(member.kill)
+    with Sandbox(WAIT_SECONDS_MAX) as sandbox:
+        disk = Disk(kind, sandbox.directory)
+        sandbox.callback(disk.unmount)
+        pool = sandbox.enter_context(ThreadPoolExecutor())
+        # A small cache causes many flushes to the state store.
+        member = DiskMember(sandbox, str(binary), kind, ["--quorate-cache-bytes=1048576"], data_dir=f"{disk.root}/data")
         scenarios = Scenarios(disk, member, pool, cuts)
         try:
             member.start()
@@ -137,7 +135,7 @@ def check_file_system(kind: str, binary: Path, cuts: int) -> None:
                 began = time.monotonic()
                 print(f"{kind}: {scenario()} ({time.monotonic() - began:.1f} s)", flush=True)
         except Exception:
-            print(f"{kind}: FAILED", *member.log.read_text().splitlines()[-20:], sep="\n", file=sys.stderr)
+            print(f"{kind}: FAILED", file=sys.stderr)
             raise
 
 

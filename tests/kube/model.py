@@ -48,8 +48,8 @@ class Collection:
         self.plane = plane
         self.path = path
         self.template = template
-        self.connection = plane.connect()
-        self.headers = {"Authorization": f"Bearer {plane.token}", "Content-Type": "application/json"}
+        self.connection = plane.api.connect()
+        self.headers = plane.api.headers | {"Content-Type": "application/json"}
         self.random = random.Random(path)
         self.objects: dict[str, Version] = {}
         self.events: list[Event] = []
@@ -106,7 +106,7 @@ class Collection:
     def watch(self, listed: Json, count: int) -> list[Event]:
         """Returns the first `count` events after a list."""
         query = f"?watch=1&timeoutSeconds={3 * WAIT_SECONDS_MAX}&resourceVersion={listed['metadata']['resourceVersion']}"
-        with contextlib.closing(self.plane.connect()) as connection:
+        with contextlib.closing(self.plane.api.connect()) as connection:
             connection.request("GET", self.path + query, headers=self.headers)
             response = connection.getresponse()
             return [self.read_event(response) for _ in range(count)]

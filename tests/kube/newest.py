@@ -8,22 +8,21 @@ The script needs `kube-apiserver-newest`, `kubectl`, `helm` and `openssl` on the
 
 import argparse
 import collections
-import contextlib
 import json
 import re
-import sys
-import tempfile
-import urllib.request
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from checking import Failed, parse_metrics, require, total, until
+from checking import parse_metrics, require, total, until
+from harness.members import fetch
+from harness.processes import Sandbox
 from loopback import WAIT_SECONDS_MAX, ControlPlane
 from model import PAGE, Collection, Json, require_equal
 
 TOP = Path(__file__).resolve().parents[2]
 SAMPLES = TOP / "operator" / "manifests"
-API_SERVER = ["kube-apiserver-newest", "--watch-cache-sizes=secrets#0", "--etcd-compaction-interval=0"]
+API_SERVER = "kube-apiserver-newest"
+API_SERVER_FLAGS = ["--watch-cache-sizes=secrets#0", "--etcd-compaction-interval=0"]
 # The changes of each kind.
 CREATIONS = ["ADDED"] * 1000
 MIXTURE = ["ADDED", "MODIFIED", "MODIFIED", "DELETED"] * 50
@@ -44,12 +43,12 @@ def check_charts(plane: ControlPlane) -> None:
     # The API server warns about deprecated APIs and unknown formats.
     plane.kubectl("create", "--dry-run=server", "--warnings-as-errors", "-f", f"{TOP}/crds")
     place = ["--namespace=charts", "--create-namespace"]
-    plane.run("helm", "install", "operator", f"{TOP}/charts/quorate-operator", *place)
+    plane.sandbox.check("helm", "install", "operator", f"{TOP}/charts/quorate-operator", *place)
     established = plane.kubectl("wait", "--for=condition=Established", "--timeout=120s", "-f", f"{TOP}/crds")
     backup = {"schedule": "0 3 * * *", "target": {"volumeClaim": {"name": "backups"}}}
     release = ["shop", f"{TOP}/charts/quorate", *place, f"--set-json=backup={json.dumps(backup)}"]
-    plane.run("helm", "install", *release)
-    plane.run("helm", "upgrade", *release, "--set=replicas=5")
+    plane.sandbox.check("helm", "install", *release)
+    plane.sandbox.check("helm", "upgrade", *release, "--set=replicas=5")
     items = json.loads(plane.kubectl("-ncharts", "get", "deployments,qc,qbs", "-ojson"))["items"]
     found = {item["kind"]: item["spec"].get("replicas") for item in items}
     require(found == {"Deployment": 2, "QuorateCluster": 5, "QuorateBackupSchedule": None}, f"the charts created {found}")
@@ -59,12 +58,9 @@ def check_charts(plane: ControlPlane) -> None:
 def check_manifests(plane: ControlPlane) -> None:
     accepted = plane.kubectl("apply", "--validate=strict", "--warnings-as-errors", "-f", str(SAMPLES))
     for name, spec, words in INVALID:
-        try:
-            plane.kubectl("patch", name, "--type=merge", "-p", json.dumps({"spec": spec}))
-        except OSError as error:
-            require(words in str(error), f"the refusal of {spec} lacks {words!r}: {error}")
-        else:
-            raise Failed(f"{name} accepted {spec}")
+        ended = plane.sandbox.run("kubectl", "patch", name, "--type=merge", "-p", json.dumps({"spec": spec}))
+        require(ended.returncode != 0, f"{name} accepted {spec}")
+        require(words in ended.stderr, f"the refusal of {spec} lacks {words!r}: {ended.stderr}")
     print(f"{len(accepted.splitlines())} samples are accepted, and {len(INVALID)} invalid changes are refused")
 
 
@@ -77,11 +73,9 @@ def check_changes(kinds: list[Collection], changes: list[str]) -> None:
 
 def metrics(plane: ControlPlane) -> collections.Counter[str]:
     """Returns the sum of each series over all members."""
-    without_proxy = urllib.request.build_opener(urllib.request.ProxyHandler({}))
     sums: collections.Counter[str] = collections.Counter()
-    for endpoint in plane.endpoints:
-        with without_proxy.open(f"{endpoint}/metrics", timeout=WAIT_SECONDS_MAX) as response:
-            sums.update(parse_metrics(response.read().decode()))
+    for member in plane.members:
+        sums.update(parse_metrics(fetch(f"{member.url}/metrics", seconds_max=WAIT_SECONDS_MAX)))
     return sums
 
 
@@ -110,7 +104,7 @@ def check_codes(plane: ControlPlane) -> None:
 
 
 def check_all(plane: ControlPlane) -> None:
-    api_server = plane.start_api_server(*API_SERVER)
+    api_server = plane.api.start(*API_SERVER_FLAGS, binary=API_SERVER)
     print(f"kube-apiserver {json.loads(plane.kubectl('get', '--raw=/version'))['gitVersion']} is ready")
     check_charts(plane)
     check_manifests(plane)
@@ -133,7 +127,7 @@ def check_all(plane: ControlPlane) -> None:
     # A new API server fills its caches from the members, and only the members have the history.
     api_server.terminate()
     api_server.wait(WAIT_SECONDS_MAX)
-    plane.start_api_server(*API_SERVER)
+    plane.api.start(*API_SERVER_FLAGS, binary=API_SERVER)
     print("the API server has restarted")
     for kind in kinds:
         kind.connection.close()
@@ -156,12 +150,8 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("quorate", help="the binary")
     options = parser.parse_args()
-    with tempfile.TemporaryDirectory() as directory, contextlib.ExitStack() as stack:
-        plane = ControlPlane(options.quorate, Path(directory), stack, members=3)
-        try:
-            check_all(plane)
-        except (Failed, OSError) as error:
-            sys.exit(f"{Path(directory, 'api-server.log').read_text()[-3000:]}\nFAILED: {error}")
+    with Sandbox(WAIT_SECONDS_MAX) as sandbox:
+        check_all(ControlPlane(sandbox, options.quorate, members=3))
 
 
 if __name__ == "__main__":

@@ -7,14 +7,13 @@ The script needs `kube-apiserver`, `kubectl` and `openssl` on the PATH, and no r
 
 import argparse
 import base64
-import contextlib
 import difflib
 import json
 import sys
-import tempfile
 from pathlib import Path
 
-from loopback import ControlPlane
+from harness.processes import Sandbox
+from loopback import WAIT_SECONDS_MAX, ControlPlane
 
 ALL_APIS = [
     "--runtime-config=api/all=true",
@@ -114,9 +113,9 @@ def main():
     parser.add_argument("quorate", help="the binary")
     parser.add_argument("--samples", type=Path, help="also write three stored values into this directory")
     options = parser.parse_args()
-    with tempfile.TemporaryDirectory() as folder, contextlib.ExitStack() as stack:
-        plane = ControlPlane(options.quorate, Path(folder), stack)
-        plane.start_api_server("kube-apiserver", *ALL_APIS)
+    with Sandbox(WAIT_SECONDS_MAX) as sandbox:
+        plane = ControlPlane(sandbox, options.quorate)
+        plane.api.start(*ALL_APIS)
         create_objects(plane)
         for name, key in SAMPLES.items() if options.samples else ():
             (kv,) = json.loads(plane.ctl("get", key, "-wjson"))["kvs"]

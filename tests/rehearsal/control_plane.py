@@ -4,94 +4,39 @@ etcd requires client certificates, and the API server compacts it. The control p
 """
 
 import argparse
-import http.client
 import itertools
 import json
 import secrets
-import ssl
-import subprocess
 import sys
 import time
 
-from processes import QUORATE, Processes, free_port, wait_until
+from harness.kubernetes import ApiServer
+from processes import QUORATE, Processes
 
 # The default of kube-apiserver. A short run compacts more often.
 COMPACTION_SECONDS = 300
 STEPS_PER_NAMESPACE = 20
 
 
-class Api:
-    """An administrator's client of the API server."""
-
-    def __init__(self, port, token, ca):
-        self.port = port
-        self.token = token
-        self.context = ssl.create_default_context(cafile=ca)
-
-    def call(self, method, path, body=None):
-        kind = "application/merge-patch+json" if method == "PATCH" else "application/json"
-        headers = {"Authorization": f"Bearer {self.token}", "Content-Type": kind}
-        connection = http.client.HTTPSConnection("127.0.0.1", self.port, context=self.context, timeout=60)
-        connection.request(method, path, body and json.dumps(body), headers)
-        response = connection.getresponse()
-        text = response.read()
-        connection.close()
-        if response.status >= 300:
-            raise OSError(f"{method} {path}: {response.status} {text}")
-
-    def is_ready(self):
-        try:
-            self.call("GET", "/readyz")
-        except OSError:
-            return False
-        return True
-
-
 def start_control_plane(processes, etcd_url, compaction_seconds):
-    certs = processes.dir / "certs"
-    port = free_port()
-    token = secrets.token_hex()
-    (processes.dir / "tokens").write_text(f"{token},admin,admin,system:masters\n")
-    subprocess.run(["openssl", "genrsa", "-out", certs / "accounts.key", "2048"], check=True, capture_output=True)
-    server = processes.start(
-        "kube-apiserver",
-        f"--etcd-servers={etcd_url}",
+    certs = processes.directory / "certs"
+    api = ApiServer(processes, [etcd_url])
+    api.start(
         f"--etcd-cafile={certs}/ca.crt",
         f"--etcd-certfile={certs}/root-client.crt",
         f"--etcd-keyfile={certs}/root-client.key",
         f"--etcd-compaction-interval={compaction_seconds}s",
         f"--event-ttl={compaction_seconds}s",
         "--lease-reuse-duration-seconds=10",
-        "--bind-address=127.0.0.1",
-        "--advertise-address=127.0.0.1",
-        "--endpoint-reconciler-type=none",
-        f"--secure-port={port}",
-        f"--tls-cert-file={certs}/etcd-server.crt",
-        f"--tls-private-key-file={certs}/etcd-server.key",
-        f"--token-auth-file={processes.dir}/tokens",
-        "--authorization-mode=RBAC",
-        "--service-cluster-ip-range=10.96.0.0/24",
-        "--service-account-issuer=https://127.0.0.1",
-        f"--service-account-key-file={certs}/accounts.key",
-        f"--service-account-signing-key-file={certs}/accounts.key",
     )
-    api = Api(port, token, certs / "ca.crt")
-    wait_until("the API server starts", server, api.is_ready)
-    cluster = {"server": f"https://127.0.0.1:{port}", "certificate-authority": f"{certs}/ca.crt"}
-    kubeconfig = {
-        "clusters": [{"name": "it", "cluster": cluster}],
-        "users": [{"name": "it", "user": {"token": token}}],
-        "contexts": [{"name": "it", "context": {"cluster": "it", "user": "it"}}],
-        "current-context": "it",
-    }
-    (processes.dir / "kubeconfig").write_text(json.dumps({"apiVersion": "v1", "kind": "Config"} | kubeconfig))
-    processes.start(
+    controllers = (
         "kube-controller-manager",
-        f"--kubeconfig={processes.dir}/kubeconfig",
+        f"--kubeconfig={api.kubeconfig}",
         "--secure-port=0",
-        f"--flex-volume-plugin-dir={processes.dir}/plugins",
-        f"--service-account-private-key-file={certs}/accounts.key",
+        f"--flex-volume-plugin-dir={processes.directory}/plugins",
+        f"--service-account-private-key-file={api.key}",
     )
+    processes.spawn("controllers", controllers)
     return api
 
 
@@ -115,9 +60,8 @@ def churn(api, step):
 
 def rehearse(processes, seconds):
     """Returns the exit code and the report."""
-    certs = processes.dir / "certs"
-    making = [QUORATE, "certs", f"--dir={certs}", "--member=etcd=127.0.0.1", "--client=root"]
-    subprocess.run(making, check=True, stdout=subprocess.DEVNULL)
+    certs = processes.directory / "certs"
+    processes.check(QUORATE, "certs", f"--dir={certs}", "--member=etcd=127.0.0.1", "--client=root")
     tls = []
     for prefix, name, ca in [("", "etcd-server", "ca"), ("peer-", "etcd-peer", "peer-ca")]:
         tls += [f"--{prefix}cert-file={certs}/{name}.crt", f"--{prefix}key-file={certs}/{name}.key"]
@@ -128,7 +72,7 @@ def rehearse(processes, seconds):
     api = start_control_plane(processes, url, compaction_seconds)
 
     times = [f"--duration={seconds}s", f"--hash-interval={compaction_seconds * 4 // 5}s"]
-    rehearsal = processes.start_rehearsal([*flags, *credentials, *times, f"--scratch-dir={processes.dir}"])
+    rehearsal = processes.start_rehearsal([*flags, *credentials, *times, f"--scratch-dir={processes.directory}"])
     for step in itertools.count():
         if rehearsal.poll() is not None:
             break

@@ -15,7 +15,7 @@ import subprocess
 import sys
 import threading
 
-from processes import Processes, cpu_seconds, peak_megabytes, wait_until
+from processes import Processes, cpu_seconds, peak_megabytes
 
 KEYS = 30_000
 VALUE_BYTES = 1024
@@ -42,6 +42,7 @@ class Rehearsal:
     """A rehearsal on a terminal, where it shows its progress each second."""
 
     def __init__(self, processes, flags):
+        self.processes = processes
         terminal, stderr = pty.openpty()
         self.process = processes.start_rehearsal(flags, stderr)
         os.close(stderr)
@@ -56,7 +57,7 @@ class Rehearsal:
             os.close(terminal)
 
     def wait_following(self):
-        wait_until("the first hash", self.process, lambda: "Equal at" in self.screen)
+        self.processes.wait_ready("rehearsal", lambda: "Equal at" in self.screen)
 
     def stop(self):
         self.process.send_signal(signal.SIGINT)
@@ -88,12 +89,12 @@ def measure_latency(processes, url, flags):
 
 def main():
     parser = argparse.ArgumentParser(prog=".ci/rehearse cost", description=__doc__)
-    parser.add_argument("--scratch-dir", help="default: on etcd's disk, which is the worst case")
+    parser.add_argument("--scratch-dir", type=os.path.abspath, help="default: on etcd's disk, which is the worst case")
     scratch_dir = parser.parse_args().scratch_dir
     full = ["--clients=256", "--conns=16"]
     with Processes() as processes:
         etcd, url, flags = processes.start_etcd("http")
-        flags.append(f"--scratch-dir={scratch_dir or processes.dir}")
+        flags.append(f"--scratch-dir={scratch_dir or processes.directory}")
         rate_without, _ = put(url, KEYS, "--sequential-keys", *full)
         measure_latency(processes, url, flags)
 

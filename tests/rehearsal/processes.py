@@ -1,32 +1,16 @@
 """Starts etcd, a rehearsal and other programs on 127.0.0.1, and ends them again."""
 
-import contextlib
 import os
 import pathlib
 import signal
-import socket
 import subprocess
 import sys
-import tempfile
-import time
+
+from harness.members import Member, local_url
+from harness.processes import Sandbox
 
 QUORATE = os.environ["QUORATE_BINARY"]
 START_SECONDS = 180
-
-
-def free_port():
-    with socket.create_server(("127.0.0.1", 0)) as server:
-        return server.getsockname()[1]
-
-
-def wait_until(what, process, condition):
-    deadline = time.monotonic() + START_SECONDS
-    while not condition():
-        if process.poll() is not None:
-            sys.exit(f"{what}: the process has exited with {process.returncode}")
-        if time.monotonic() > deadline:
-            sys.exit(f"{what}: not within {START_SECONDS} s")
-        time.sleep(0.2)
 
 
 def peak_megabytes(process):
@@ -39,43 +23,19 @@ def cpu_seconds(process):
     return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
 
 
-class Processes(contextlib.ExitStack):
-    """Owns a temporary directory and the processes in it. After a failure, prints the end of each log."""
-
+class Processes(Sandbox):
     def __init__(self):
-        super().__init__()
+        super().__init__(START_SECONDS)
         signal.signal(signal.SIGTERM, lambda *_: sys.exit("terminated"))
-        self.dir = pathlib.Path(self.enter_context(tempfile.TemporaryDirectory(prefix="quorate-test-")))
-        self.push(self.print_logs)
-
-    def print_logs(self, failure, *_):
-        for log in self.dir.glob("*.log") if failure else []:
-            print(f"--- {log.name}", *log.read_text().splitlines()[-10:], sep="\n", file=sys.stderr)
-
-    def start(self, *command, **streams):
-        log = self.enter_context((self.dir / f"{pathlib.Path(command[0]).name}.log").open("a"))
-        process = subprocess.Popen(command, stdin=subprocess.DEVNULL, **({"stdout": log, "stderr": log} | streams))
-        self.callback(process.wait)
-        self.callback(process.kill)
-        return process
 
     def start_etcd(self, scheme, flags=(), credentials=()):
         """Returns the process, its client URL and all its flags."""
-        url, peer_url = (f"{scheme}://127.0.0.1:{free_port()}" for _ in range(2))
-        flags = [
-            "--name=etcd",
-            f"--data-dir={self.dir}/etcd",
-            f"--listen-client-urls={url}",
-            f"--advertise-client-urls={url}",
-            f"--listen-peer-urls={peer_url}",
-            f"--initial-advertise-peer-urls={peer_url}",
-            f"--initial-cluster=etcd={peer_url}",
-            *flags,
-        ]
-        process = self.start("etcd", *flags)
-        health = ["etcdctl", f"--endpoints={url}", *credentials, "endpoint", "health"]
-        wait_until("etcd starts", process, lambda: not subprocess.run(health, capture_output=True, check=False).returncode)
-        return process, url, flags
+        etcd = Member(self, "etcd", "etcd", flags, url=local_url(scheme), peer_url=local_url(scheme))
+        etcd.spawn()
+        health = ["etcdctl", f"--endpoints={etcd.url}", *credentials, "endpoint", "health"]
+        self.wait_ready(etcd.name, lambda: self.run(*health).returncode == 0)
+        return etcd.process, etcd.url, etcd.flags()
 
     def start_rehearsal(self, flags, stderr=None):
-        return self.start(QUORATE, "migrate", "rehearse", "-w", "json", *flags, stdout=subprocess.PIPE, stderr=stderr)
+        command = [QUORATE, "migrate", "rehearse", "-w", "json", *flags]
+        return self.spawn("rehearsal", command, stdout=subprocess.PIPE, stderr=stderr)

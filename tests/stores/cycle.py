@@ -3,7 +3,6 @@
 
 import argparse
 import concurrent.futures
-import contextlib
 import json
 import re
 import subprocess
@@ -13,17 +12,9 @@ from pathlib import Path
 from typing import Any
 
 import servers
-from servers import (
-    BUCKET,
-    DEADLINE_S,
-    CheckError,
-    Site,
-    Store,
-    check,
-    eventually,
-    free_port,
-    run,
-)
+from harness.members import Member
+from harness.processes import Failed, Sandbox, require
+from servers import BUCKET, DEADLINE_S, Store, eventually, run
 
 STORES = {"minio": servers.minio, "seaweedfs": servers.seaweedfs, "azurite": servers.azurite}
 
@@ -31,9 +22,9 @@ STORES = {"minio": servers.minio, "seaweedfs": servers.seaweedfs, "azurite": ser
 class Cycle:
     """A lone member, and its backups in one store."""
 
-    def __init__(self, binary: str, site: Site, store: Store) -> None:
+    def __init__(self, binary: str, sandbox: Sandbox, store: Store) -> None:
         self.binary = binary
-        self.site = site
+        self.sandbox = sandbox
         self.store = store
         self.variables = store.variables | {"SNAPSHOT_OWNER": "shop/demo"}
         self.target = f"{store.url}/shop"
@@ -42,7 +33,7 @@ class Cycle:
 
     def snapshot(self, *words: str, code: int = 0) -> str:
         output = run([self.binary, "snapshot", *words], self.variables, code)
-        check("warning" not in output, f"{words} warns: {output}")
+        require("warning" not in output, f"{words} warns: {output}")
         return output
 
     def read(self, *words: str) -> Any:
@@ -53,16 +44,12 @@ class Cycle:
 
     def start(self, keys: str, *words: str, owner: str = "shop/demo") -> None:
         """Goes on with the member that a command creates, and checks its keys."""
-        peer = f"http://127.0.0.1:{free_port()}"
-        flags = [f"--data-dir={tempfile.mkdtemp(dir=self.site.folder)}"]
-        flags += [f"--initial-cluster=default={peer}", f"--initial-advertise-peer-urls={peer}"]
-        run([self.binary, "snapshot", *words, *flags], self.variables | {"SNAPSHOT_OWNER": owner})
-        client = f"http://127.0.0.1:{free_port()}"
-        flags += [f"--listen-peer-urls={peer}", f"--listen-client-urls={client}", f"--advertise-client-urls={client}"]
-        self.site.spawn("members", [self.binary, *flags], {})
-        self.endpoints = f"--endpoints={client}"
+        member = Member(self.sandbox, self.binary, data_dir=tempfile.mkdtemp(dir=self.sandbox.directory))
+        run([self.binary, "snapshot", *words, *member.bootstrap_flags()], self.variables | {"SNAPSHOT_OWNER": owner})
+        member.start()
+        self.endpoints = f"--endpoints={member.url}"
         found = "".join(eventually(lambda: self.ctl("get", "--from-key", "--keys-only", "a")).split())
-        check(found == keys, f"{words} gives the keys {found!r} instead of {keys!r}")
+        require(found == keys, f"{words} gives the keys {found!r} instead of {keys!r}")
 
     def put_archived(self, key: str) -> int:
         revision: int = json.loads(self.ctl("put", key, "v", "--write-out=json"))["header"]["revision"]
@@ -71,36 +58,36 @@ class Cycle:
 
     def check_archived(self, revision: int) -> None:
         ranges = self.read("status", self.archive)["ranges"]
-        check(ranges and ranges[-1]["to_revision"] == revision, f"the archive lacks {revision}: {ranges}")
+        require(ranges and ranges[-1]["to_revision"] == revision, f"the archive lacks {revision}: {ranges}")
 
     def check_listed(self, *names: str) -> None:
         listing = self.read("list", self.target)
         owned = sorted(backup["name"] for backup in listing["backups"] if backup.get("owner"))
-        check(owned == list(names) and not listing.get("defects"), f"expected {names}: {listing}")
+        require(owned == list(names) and not listing.get("defects"), f"expected {names}: {listing}")
 
     def all_commands(self) -> None:
         # Write an archive and two snapshots.
         self.start("", "resume", self.target)
         follow = [self.binary, "snapshot", "follow", self.archive, "--interval=100ms", self.endpoints]
-        archiver = self.site.spawn("archiver", follow, self.variables)
+        archiver = self.sandbox.spawn("archiver", follow, env=self.sandbox.environment | self.variables)
         eventually(lambda: self.check_archived(1))
         for key in "ab":
             self.put_archived(key)
             self.snapshot("save", f"{self.target}/{key}.db", "--archive", self.archive, self.endpoints)
         revisions = [self.put_archived(key) for key in "cde"]
         archiver.terminate()
-        check(archiver.wait(DEADLINE_S) == 0, "the archiver has failed")
+        require(archiver.wait(DEADLINE_S) == 0, "the archiver has failed")
         refusal = self.snapshot("save", f"{self.target}/a.db", self.endpoints, code=1)
-        check("exists already" in refusal, refusal)
+        require("exists already" in refusal, refusal)
 
         # Read, merge and prune them.
         self.check_listed("a.db", "archive", "b.db")
-        check(self.read("status", f"{self.target}/b.db")["totalKey"] == 2, "b.db lacks a key")
-        check("Replaced 0" not in self.snapshot("merge", self.archive, "--older-than=0s"), "no chunk was merged")
+        require(self.read("status", f"{self.target}/b.db")["totalKey"] == 2, "b.db lacks a key")
+        require("Replaced 0" not in self.snapshot("merge", self.archive, "--older-than=0s"), "no chunk was merged")
         self.snapshot("delete", f"{self.target}/a.db", "--archive", self.archive)
         self.check_listed("archive", "b.db")
         history = {entry["revision"] for entry in self.read("history", self.archive)["revisions"]}
-        check(history >= set(revisions), f"the history has only {history}")
+        require(history >= set(revisions), f"the history has only {history}")
         for backup in (self.archive, f"{self.target}/b.db"):
             self.snapshot("verify", backup)
 
@@ -125,29 +112,27 @@ class Cycle:
     def bucket_in_endpoint_is_reported(self) -> None:
         variables = self.variables | {"AWS_ENDPOINT_URL": f"{self.variables['AWS_ENDPOINT_URL']}/{BUCKET}"}
         output = run([self.binary, "snapshot", "save", f"{self.target}/g.db", self.endpoints], variables)
-        check("remove the bucket's name from the endpoint" in output, output)
+        require("remove the bucket's name from the endpoint" in output, output)
 
     def offline_blob_names_its_remedy(self) -> None:
         servers.azure_put(self.store, "/shop/f.db", "comp=tier", {"x-ms-access-tier": "Archive"})
         refusal = self.snapshot("verify", f"{self.target}/f.db", code=1)
-        check("az storage blob set-tier" in refusal, refusal)
+        require("az storage blob set-tier" in refusal, refusal)
 
 
 def passes(binary: str, name: str) -> bool:
-    with tempfile.TemporaryDirectory() as folder, contextlib.ExitStack() as undo:
-        site = Site(Path(folder), undo)
-        try:
-            cycle = Cycle(binary, site, STORES[name](site))
+    try:
+        with Sandbox(DEADLINE_S) as sandbox:
+            cycle = Cycle(binary, sandbox, STORES[name](sandbox))
             cycle.all_commands()
             if name == "azurite":
                 cycle.offline_blob_names_its_remedy()
             else:
                 cycle.emptied_archive_is_ignored()
                 cycle.bucket_in_endpoint_is_reported()
-        except (CheckError, subprocess.TimeoutExpired) as error:
-            logs = [f"--- {log.name}\n{log.read_text()[-1500:]}" for log in site.folder.glob("*.log")]
-            print(*logs, f"{name}: FAILED: {error}", sep="\n")
-            return False
+    except (Failed, subprocess.TimeoutExpired) as error:
+        print(f"{name}: FAILED: {error}")
+        return False
     print(f"{name}: passed")
     return True
 

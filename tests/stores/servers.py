@@ -1,19 +1,18 @@
 """Starts MinIO, SeaweedFS and Azurite on loopback, each with one empty bucket and without telemetry."""
 
 import base64
-import contextlib
 import email.utils
 import hashlib
 import hmac
 import json
 import os
-import socket
 import subprocess
-import time
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TypeVar
+
+from harness.processes import Failed, Sandbox, free_port, require, wait_until
 
 BUCKET = "backups"
 USER = "tester"
@@ -21,27 +20,6 @@ SECRET = "testtest"
 DEADLINE_S = 120
 
 T = TypeVar("T")
-taken_ports: set[int] = set()
-
-
-class CheckError(Exception):
-    """A command has failed, or has given a wrong result."""
-
-
-@dataclass
-class Site:
-    """The directory and the processes of one cycle."""
-
-    folder: Path
-    undo: contextlib.ExitStack
-
-    def spawn(self, log: str, words: list[str], variables: dict[str, str]) -> subprocess.Popen[bytes]:
-        with (self.folder / f"{log}.log").open("a") as file:
-            environment = {"PATH": os.environ["PATH"], "HOME": str(self.folder)} | variables
-            process = subprocess.Popen(words, cwd=self.folder, env=environment, stdout=file, stderr=file)
-        self.undo.callback(process.wait)
-        self.undo.callback(process.kill)
-        return process
 
 
 @dataclass
@@ -51,37 +29,19 @@ class Store:
     variables: dict[str, str]
 
 
-def free_port() -> int:
-    while True:
-        with socket.create_server(("127.0.0.1", 0)) as listener:
-            port: int = listener.getsockname()[1]
-        if port not in taken_ports:
-            taken_ports.add(port)
-            return port
-
-
-def check(holds: object, text: str) -> None:
-    if not holds:
-        raise CheckError(text)
-
-
 def run(words: list[str], variables: dict[str, str], code: int = 0, stdin: str = "") -> str:
     """Runs a command that must have this exit code, and returns its stdout and stderr."""
     environment = {"PATH": os.environ["PATH"]} | variables
     ended = subprocess.run(
         words, env=environment, input=stdin, capture_output=True, text=True, timeout=DEADLINE_S, check=False
     )
-    check(ended.returncode == code, f"{' '.join(words)} exits with {ended.returncode}: {ended.stdout}{ended.stderr}")
+    require(ended.returncode == code, f"{' '.join(words)} exits with {ended.returncode}: {ended.stdout}{ended.stderr}")
     return ended.stdout + ended.stderr
 
 
 def eventually(attempt: Callable[[], T]) -> T:
-    deadline = time.monotonic() + DEADLINE_S
-    while time.monotonic() < deadline:
-        with contextlib.suppress(CheckError):
-            return attempt()
-        time.sleep(0.2)
-    return attempt()
+    """Repeats `attempt` until it does not fail. The list makes an empty result true."""
+    return wait_until("the command succeeds", lambda: [attempt()], DEADLINE_S, poll_seconds=0.2, tolerate=(Failed,))[0]
 
 
 def curl(method: str, url: str, headers: dict[str, str], *flags: str) -> str:
@@ -113,36 +73,36 @@ def create_s3_bucket(port: int) -> Store:
     return store
 
 
-def minio(site: Site) -> Store:
+def minio(sandbox: Sandbox) -> Store:
     """The bucket has versioning, so it keeps listing an emptied folder."""
     port = free_port()
-    variables = {"MINIO_ROOT_USER": USER, "MINIO_ROOT_PASSWORD": SECRET}
+    variables = sandbox.environment | {"MINIO_ROOT_USER": USER, "MINIO_ROOT_PASSWORD": SECRET}
     variables |= {"MINIO_UPDATE": "off", "MINIO_BROWSER": "off", "MINIO_CALLHOME_ENABLE": "off"}
-    site.spawn("store", ["minio", "server", "--quiet", f"--address=127.0.0.1:{port}", "objects"], variables)
+    sandbox.spawn("store", ["minio", "server", "--quiet", f"--address=127.0.0.1:{port}", "objects"], env=variables)
     store = create_s3_bucket(port)
     s3_request(store, "PUT", "?versioning=", "<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>")
     return store
 
 
-def seaweedfs(site: Site) -> Store:
+def seaweedfs(sandbox: Sandbox) -> Store:
     identity = {"name": USER, "credentials": [{"accessKey": USER, "secretKey": SECRET}], "actions": ["Admin"]}
-    (site.folder / "s3.json").write_text(json.dumps({"identities": [identity]}))
+    (sandbox.directory / "s3.json").write_text(json.dumps({"identities": [identity]}))
     parts = ("master", "volume", "filer", "s3")
     ports = {f"{part}.port{kind}": free_port() for part in parts for kind in ("", ".grpc")}
     words = ["weed", "-logtostderr", "server", "-ip=127.0.0.1", "-ip.bind=127.0.0.1", "-master.telemetry=false"]
-    words += [f"-dir={site.folder}", "-master.peers=none", "-master.volumeSizeLimitMB=64", "-volume.max=32"]
+    words += [f"-dir={sandbox.directory}", "-master.peers=none", "-master.volumeSizeLimitMB=64", "-volume.max=32"]
     words += ["-s3", "-s3.config=s3.json", "-s3.port.iceberg=0", "-s3.localSocket=s3.sock", "-filer.localSocket=filer.sock"]
     # No flag moves these sockets.
     for part in parts:
-        site.undo.callback(Path(f"/tmp/seaweedfs-{part}-grpc-{ports[f'{part}.port.grpc']}.sock").unlink, missing_ok=True)
-    site.spawn("store", words + [f"-{name}={port}" for name, port in ports.items()], {})
+        sandbox.callback(Path(f"/tmp/seaweedfs-{part}-grpc-{ports[f'{part}.port.grpc']}.sock").unlink, missing_ok=True)
+    sandbox.spawn("store", words + [f"-{name}={port}" for name, port in ports.items()])
     return create_s3_bucket(ports["s3.port"])
 
 
-def azurite(site: Site) -> Store:
+def azurite(sandbox: Sandbox) -> Store:
     port = free_port()
     words = ["azurite-blob", "--disableTelemetry", "--blobHost", "127.0.0.1", "--blobPort", str(port), "--inMemoryPersistence"]
-    site.spawn("store", words, {"AZURITE_ACCOUNTS": f"{USER}:{SECRET}"})
+    sandbox.spawn("store", words, env=sandbox.environment | {"AZURITE_ACCOUNTS": f"{USER}:{SECRET}"})
     keys = {"AZURE_STORAGE_ACCOUNT_NAME": USER, "AZURE_STORAGE_ACCOUNT_KEY": SECRET}
     store = Store(f"az://{BUCKET}", keys | {"AZURE_STORAGE_ENDPOINT": f"http://127.0.0.1:{port}/{USER}"})
     eventually(lambda: azure_put(store, "", "restype=container", {}))

@@ -11,7 +11,9 @@ import time
 
 import patroni
 import psycopg
-from cluster import eventually, fetch, kill, ok
+from cluster import eventually, ok
+from harness.members import fetch
+from harness.processes import free_port, kill
 
 # The shortest lease that Patroni allows.
 TTL_SECONDS = 20
@@ -22,8 +24,9 @@ class Database:
     """A Patroni and its PostgreSQL."""
 
     def __init__(self, cluster, name, packages):
-        self.api_port, self.port = cluster.two_ports()
-        home = cluster.folder / name
+        self.api_port = free_port()
+        self.port = free_port()
+        home = cluster.sandbox.directory / name
         home.mkdir()
         api, address = f"127.0.0.1:{self.api_port}", f"127.0.0.1:{self.port}"
         settings = {
@@ -51,9 +54,9 @@ class Database:
             shutil.chown(home, "postgres")
             user = {"user": "postgres", "group": "postgres", "extra_groups": []}
         env = {"PATH": "/usr/local/bin:/usr/bin:/bin", "HOME": str(home), "PYTHONPATH": str(packages)}
-        self.process = cluster.spawn(name, [sys.executable, "-m", "patroni", home / "patroni.yml"], env=env, **user)
+        self.process = cluster.sandbox.spawn(name, [sys.executable, "-m", "patroni", home / "patroni.yml"], env=env, **user)
         self.data = home / "data"
-        cluster.undo.callback(self.crash)
+        cluster.sandbox.callback(self.crash)
 
     def status(self):
         return json.loads(fetch(f"http://127.0.0.1:{self.api_port}/patroni"))
@@ -77,8 +80,8 @@ class Database:
 def test(cluster):
     cluster.require_password(LOGIN["username"], LOGIN["password"], "/service/")
     # The user `postgres` may be unable to read the cache.
-    cluster.folder.chmod(0o755)
-    packages = shutil.copytree(pathlib.Path(patroni.__file__).parents[1], cluster.folder / "packages")
+    cluster.sandbox.directory.chmod(0o755)
+    packages = shutil.copytree(pathlib.Path(patroni.__file__).parents[1], cluster.sandbox.directory / "packages")
     first = Database(cluster, "first", packages)
     eventually("the first server is the primary", lambda: fetch(f"http://127.0.0.1:{first.api_port}/primary"))
     second = Database(cluster, "second", packages)

@@ -12,7 +12,9 @@ import time
 import dns.message
 import dns.query
 import failover
-from cluster import Cluster, eventually, fetch, ok, run_tests
+from cluster import Cluster, eventually, ok, run_tests
+from harness.members import fetch
+from harness.processes import free_port
 from tooz import coordination
 
 LOCK_SECONDS = 10
@@ -26,7 +28,7 @@ def tooz(cluster):
     )
     for coordinator in (one, other):
         coordinator.start()
-        cluster.undo.callback(coordinator.stop)
+        cluster.sandbox.callback(coordinator.stop)
     one.create_group(b"workers").get()
     one.join_group(b"workers").get()
     ok("a group has its member", other.get_members(b"workers").get() == {b"one"})
@@ -47,7 +49,8 @@ def tooz(cluster):
 
 def traefik(cluster):
     """Routes from the provider `etcd`, which watches a prefix over gRPC."""
-    port, backend_port = cluster.two_ports()
+    port = free_port()
+    backend_port = free_port()
 
     class Backend(http.server.BaseHTTPRequestHandler):
         def do_GET(self):
@@ -60,11 +63,11 @@ def traefik(cluster):
 
     backend = http.server.HTTPServer(("127.0.0.1", backend_port), Backend)
     threading.Thread(target=backend.serve_forever, daemon=True).start()
-    cluster.undo.callback(backend.shutdown)
+    cluster.sandbox.callback(backend.shutdown)
     cluster.put("traefik/http/services/shop/loadbalancer/servers/0/url", f"http://127.0.0.1:{backend_port}")
     flags = ["--global.checknewversion=false", "--global.sendanonymoususage=false"]
     flags += [f"--entrypoints.web.address=127.0.0.1:{port}", f"--providers.etcd.endpoints={','.join(cluster.endpoints)}"]
-    cluster.spawn("traefik", ["traefik", *flags])
+    cluster.sandbox.spawn("traefik", ["traefik", *flags])
 
     def route(name):
         host = f"{name}.test"
@@ -77,10 +80,10 @@ def traefik(cluster):
 
 def coredns(cluster):
     """Records from the plugin `etcd`, which reads them over gRPC."""
-    port, _ = cluster.two_ports()
+    port = free_port()
     urls = " ".join(f"http://{endpoint}" for endpoint in cluster.endpoints)
-    (cluster.folder / "Corefile").write_text(f"test:{port} {{\n bind 127.0.0.1\n etcd {{\n endpoint {urls}\n }}\n}}\n")
-    cluster.spawn("coredns", ["coredns"])
+    (cluster.sandbox.directory / "Corefile").write_text(f"test:{port} {{\n bind 127.0.0.1\n etcd {{\n endpoint {urls}\n }}\n}}\n")
+    cluster.sandbox.spawn("coredns", ["coredns"])
 
     def resolve(name):
         cluster.put(f"/skydns/test/{name}", json.dumps({"text": name}))

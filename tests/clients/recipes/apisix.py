@@ -8,8 +8,9 @@ import json
 import ssl
 import urllib.parse
 
-from cluster import encode, eventually, ok, prefix_range
-from driver import Failure
+from cluster import eventually, ok
+from harness.members import encode, prefix_range
+from harness.processes import Failed
 
 from . import manual
 from .store import Store
@@ -51,7 +52,7 @@ class Gateway:
             connection.request(method, path, body and json.dumps(body), self.headers)
             with connection.getresponse() as response:
                 if response.status != 200:
-                    raise Failure(f"{path}: status {response.status}: {response.read()}")
+                    raise Failed(f"{path}: status {response.status}: {response.read()}")
                 yield response
 
     def post(self, route, **body):
@@ -86,7 +87,7 @@ class Worker:
         with self.gateway.request("POST", "/v3/watch", request) as response:
             results = (json.loads(line)["result"] for line in response)
             if not (response.chunked and next(results)["created"]):
-                raise Failure("the watch is not a chunked stream that begins with `created`")
+                raise Failed("the watch is not a chunked stream that begins with `created`")
             yield results
 
     def catch_up(self, results):
@@ -99,7 +100,7 @@ class Worker:
         # APISIX resumes from the revision in the header, not from those of the events.
         revision = int(result["header"]["revision"])
         if revision < self.next_revision:
-            raise Failure(
+            raise Failed(
                 f"APISIX would assume a reset and reload all: revision {revision} after {self.next_revision - 1}"
             )
         if revision > self.next_revision:

@@ -5,16 +5,15 @@ Kamaji and `etcdctl` send their requests through the same Go client.
 
 import base64
 import json
-import urllib.error
 import uuid
 
 import yaml
-from cluster import eventually, kill, ok
-from driver import Failure
+from cluster import eventually, ok
+from harness.kubernetes import ApiServer
+from harness.processes import Failed, kill, output
 
 from . import manual
-from .api_server import ApiServer
-from .network import ADDRESSES, attempt, output
+from .network import ADDRESSES, attempt
 from .store import CLIENT_USAGE, Store, tls_flags
 
 NAMESPACE = "kamaji-system"
@@ -88,40 +87,21 @@ class Tenant:
         self.prefix = f"/{self.name}/"
         kamaji.add_tenant(self.name)
         self.secret = network.issue(self.name, f"/O=system:masters/CN={self.name}", kamaji.issuer, TENANT_EXTENSIONS)
-        self.api = self.start_api_server(network, address)
-        self.api.call(f"{OBJECTS}/secrets", {"metadata": {"name": "owner"}, "stringData": {"name": self.name}})
+        self.api = ApiServer(network.sandbox, kamaji.endpoints.split(","), f"api-{address}", address)
+        self.process = self.api.start(
+            f"--etcd-prefix=/{self.name}",
+            "--etcd-compaction-interval=0",
+            f"--etcd-cafile={self.secret}/ca.crt",
+            f"--etcd-certfile={self.secret}/tls.crt",
+            f"--etcd-keyfile={self.secret}/tls.key",
+        )
+        self.api.call("POST", f"{OBJECTS}/secrets", {"metadata": {"name": "owner"}, "stringData": {"name": self.name}})
         # The API server attaches an Event to a lease.
         subject = {"kind": "Secret", "namespace": "kube-system", "name": "owner"}
-        self.api.call(f"{OBJECTS}/events", {"metadata": {"name": "created"}, "involvedObject": subject})
-
-    def start_api_server(self, network, address):
-        ca = network.issue(f"{self.name}-ca", "/CN=kubernetes")
-        # One certificate serves the API, and identifies the administrator.
-        own = network.issue(f"{self.name}-api", "/O=system:masters/CN=admin", ca, [f"subjectAltName=IP:{address}"])
-        identity = own / "identity.pem"
-        identity.write_text((own / "tls.crt").read_text() + (own / "tls.key").read_text())
-        flags = {
-            "etcd-servers": self.kamaji.endpoints,
-            "etcd-prefix": f"/{self.name}",
-            "etcd-compaction-interval": 0,
-            "etcd-cafile": self.secret / "ca.crt",
-            "etcd-certfile": self.secret / "tls.crt",
-            "etcd-keyfile": self.secret / "tls.key",
-            "bind-address": address,
-            "advertise-address": address,
-            "client-ca-file": ca / "ca.crt",
-            "tls-cert-file": own / "tls.crt",
-            "tls-private-key-file": own / "tls.key",
-            "service-account-issuer": "https://kubernetes.default.svc",
-            "service-account-key-file": own / "tls.key",
-            "service-account-signing-key-file": own / "tls.key",
-            "service-cluster-ip-range": "10.96.0.0/16",
-        }
-        flags = [f"--{name}={value}" for name, value in flags.items()]
-        return ApiServer(network, f"api-{address}", flags, f"{address}:6443", ca / "ca.crt", identity)
+        self.api.call("POST", f"{OBJECTS}/events", {"metadata": {"name": "created"}, "involvedObject": subject})
 
     def owner(self):
-        return base64.b64decode(self.api.call(f"{OBJECTS}/secrets/owner")["data"]["name"]).decode()
+        return base64.b64decode(self.api.call("GET", f"{OBJECTS}/secrets/owner")["data"]["name"]).decode()
 
     def attempt(self, *arguments):
         return self.kamaji.attempt(tls_flags(self.secret), *arguments)
@@ -131,11 +111,11 @@ class Tenant:
         return done.returncode != 0 and "permission denied" in done.stdout + done.stderr
 
     def watch(self):
-        since = self.api.call(f"{OBJECTS}/secrets")["metadata"]["resourceVersion"]
-        return self.api.open(f"{OBJECTS}/secrets?watch=true&resourceVersion={since}")
+        since = self.api.call("GET", f"{OBJECTS}/secrets")["metadata"]["resourceVersion"]
+        return self.api.open("GET", f"{OBJECTS}/secrets?watch=true&resourceVersion={since}")
 
     def sees_new_secret(self, watch):
-        created = self.api.call(f"{OBJECTS}/secrets", {"metadata": {"generateName": "watched-"}})
+        created = self.api.call("POST", f"{OBJECTS}/secrets", {"metadata": {"generateName": "watched-"}})
         return json.loads(watch.readline()) == {"type": "ADDED", "object": created}
 
 
@@ -163,15 +143,15 @@ def check_isolation(store, tenant, other):
 def check_manifests(api):
     """Validates the QuorateCluster of every recipe, since this test has an API server."""
     crd = manual.CHECKOUT / "crds" / "quorateclusters.yaml"
-    api.call("/apis/apiextensions.k8s.io/v1/customresourcedefinitions", yaml.safe_load(crd.read_text()))
+    api.call("POST", "/apis/apiextensions.k8s.io/v1/customresourcedefinitions", yaml.safe_load(crd.read_text()))
     clusters = "/apis/quorate.io/v1alpha1/namespaces/default/quorateclusters"
-    eventually("the CRD is served", lambda: api.call(clusters))
+    eventually("the CRD is served", lambda: api.call("GET", clusters))
     for page in ("apisix", "kamaji", "milvus"):
         (manifest,) = manual.manifests(page, "QuorateCluster")
         try:
-            api.call(f"{clusters}?fieldValidation=Strict", manifest)
-        except urllib.error.HTTPError as error:
-            raise Failure(f"the CRD refuses the cluster for {page}: {error.read()}") from error
+            api.call("POST", f"{clusters}?fieldValidation=Strict", manifest)
+        except Failed as error:
+            raise Failed(f"the CRD refuses the cluster for {page}: {error}") from error
     ok("the CRD accepts the cluster of every recipe")
 
 
@@ -190,7 +170,7 @@ def test(network):
         for at in store.lose_each_leader():
             seen = [first.sees_new_secret(first_watch), second.sees_new_secret(second_watch)]
             ok(f"both tenants' watches continue after leader {at} is killed", all(seen))
-        kill(first.api.process)
+        kill(first.process)
         kamaji.delete_tenant(first.name)
         store.compact()
         ok("a watch outlasts a compaction and another tenant's deletion", second.sees_new_secret(second_watch))

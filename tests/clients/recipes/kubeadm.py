@@ -8,10 +8,12 @@ import socket
 import ssl
 
 import yaml
-from cluster import WAIT_SECONDS_MAX, eventually, fetch, kill, ok
+from cluster import WAIT_SECONDS_MAX, eventually, ok
+from harness.kubernetes import ApiClient
+from harness.members import fetch
+from harness.processes import kill
 
 from . import manual
-from .api_server import ApiServer
 from .network import ADDRESSES, COMMAND_SECONDS_MAX, run
 
 ENDPOINT = f"{ADDRESSES[0]}:6443"
@@ -33,7 +35,7 @@ class Node:
         self.name = f"node{at}"
         self.address = ADDRESSES[at]
         self.loopback = f"127.0.0.{at + 1}"  # The nodes share one network.
-        self.root = network.folder / self.name
+        self.root = network.sandbox.directory / self.name
         self.pki = self.root / PKI
         self.kubeadm = ["kubeadm", f"--rootfs={self.root}"]
         self.member = None
@@ -64,7 +66,7 @@ class Node:
         if self.network.is_etcd:  # In one shared network, etcd does not see a caller's own address.
             flags.append("--peer-skip-client-san-verification")
         binaries = {"quorate": self.network.program, "etcd": "etcd"}
-        self.member = self.network.spawn(self.name, [binaries[program], *flags])
+        self.member = self.network.sandbox.spawn(self.name, [binaries[program], *flags])
 
     def wait_ready(self):
         eventually(f"{self.name} is ready", lambda: fetch(f"http://{self.loopback}:2381/readyz"))
@@ -75,7 +77,7 @@ class Node:
         pod["metadata"]["name"] = f"etcd-{self.name}"
         pod["metadata"]["annotations"]["kubernetes.io/config.mirror"] = self.name
         pod["spec"]["nodeName"] = self.name
-        api.call("/api/v1/namespaces/kube-system/pods", pod)
+        api.call("POST", "/api/v1/namespaces/kube-system/pods", pod)
 
     def ctl(self, *arguments):
         client = self.pki / "etcd/healthcheck-client"
@@ -121,7 +123,10 @@ def init(node):
     user = yaml.safe_load((node.root / "etc/kubernetes/super-admin.conf").read_text())["users"][0]["user"]
     identity = node.root / "identity.pem"
     identity.write_bytes(b"".join(base64.b64decode(user[f"client-{part}-data"]) for part in ("certificate", "key")))
-    api = ApiServer(node.network, "api", node.command("kube-apiserver")[1:], ENDPOINT, node.pki / "ca.crt", identity)
+    api = ApiClient(ENDPOINT, ssl.create_default_context(cafile=node.pki / "ca.crt"), WAIT_SECONDS_MAX)
+    api.tls.load_cert_chain(identity)
+    node.network.sandbox.spawn("api", node.command("kube-apiserver"))
+    node.network.sandbox.wait_ready("api", api.is_ready)
     phase("upload-config", "all")
     phase("bootstrap-token")
     node.mirror_pod(api)
@@ -133,7 +138,7 @@ def join(node, first, flags):
     for file in (file for pattern in SHARED_KEYS for file in first.pki.glob(pattern)):
         node.write(f"{PKI}/{file.relative_to(first.pki)}", file.read_text())
     node.write(DISCOVERY, (first.root / "etc/kubernetes/admin.conf").read_text())
-    kubeadm = node.network.spawn(
+    kubeadm = node.network.sandbox.spawn(
         f"{node.name}-join", [*node.kubeadm, "join", f"--skip-phases={NEED_A_KUBELET}", *flags]
     )
     eventually("kubeadm writes the manifest", lambda: node.pod("etcd"))
@@ -157,7 +162,7 @@ def join_without_patch(node, first):
     }
     node.configure(configuration | node.registration())
     code = join(node, first, ["--config=/kubeadm.yaml"])
-    log = (node.network.folder / f"{node.name}-join.log").read_text()
+    log = node.network.sandbox.log(f"{node.name}-join").read_text()
     ok("a join without the patch fails", code != 0 and "can only promote a learner member which is in sync" in log)
     first.ctl("put", "key", "value")
     (learner,) = (member for member in first.members() if member.get("isLearner"))
@@ -201,4 +206,4 @@ def test(network):
     first.wait_ready()
     ok("a restarted member catches up", first.ctl("get", "key").split() == ["key", "renewed"])
     eventually("the API server is ready", api.is_ready)
-    ok("the API server keeps its objects", len(api.call("/api/v1/namespaces/kube-system/pods")["items"]) == 3)
+    ok("the API server keeps its objects", len(api.call("GET", "/api/v1/namespaces/kube-system/pods")["items"]) == 3)

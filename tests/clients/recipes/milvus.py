@@ -6,8 +6,9 @@ import lzma
 import re
 
 import yaml
-from cluster import eventually, fetch, kill, ok
-from driver import Failure
+from cluster import eventually, ok
+from harness.members import fetch
+from harness.processes import Failed, kill
 
 from . import manual
 from .network import ADDRESSES
@@ -42,7 +43,7 @@ class Milvus:
 
     def __init__(self, network, values):
         self.network = network
-        self.home = network.folder / "milvus"
+        self.home = network.sandbox.directory / "milvus"
         configs = self.home / "configs"
         configs.mkdir(parents=True)
         self.binaries = self.home / "bin"
@@ -71,14 +72,14 @@ class Milvus:
             "LD_LIBRARY_PATH": str(self.binaries),
             "MILVUSCONF": str(self.home / "configs"),
         }
-        self.process = self.network.spawn("milvus", [self.binaries / "milvus", "run", "standalone"], env=env)
+        self.process = self.network.sandbox.spawn("milvus", [self.binaries / "milvus", "run", "standalone"], env=env)
         eventually("Milvus is healthy", lambda: fetch("http://127.0.0.1:9091/healthz") == "OK")
 
     def call(self, route, **request):
         body = json.dumps(request).encode()
         response = json.loads(fetch(f"{API}/{route}", body, {"Content-Type": "application/json"}))
         if response["code"] != 200:
-            raise Failure(f"{route}: {response}")
+            raise Failed(f"{route}: {response}")
         return response["data"]
 
     def fill(self, collection):

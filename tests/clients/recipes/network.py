@@ -1,11 +1,9 @@
 """The private network of one test: its addresses, host names, commands and certificates."""
 
-import shlex
 import shutil
 import subprocess
 
-from cluster import Processes
-from driver import Failure
+from harness.processes import output
 
 ADDRESSES = ["192.0.2.1", "192.0.2.2", "192.0.2.3"]
 COMMAND_SECONDS_MAX = 180
@@ -20,31 +18,26 @@ def run(*command, **options):
     return output(attempt(*command, **options))
 
 
-def output(done):
-    if done.returncode != 0:
-        raise Failure(f"{shlex.join(map(str, done.args))} failed:\n{done.stdout}{done.stderr}")
-    return done.stdout
-
-
-class Network(Processes):
+class Network:
     """Needs the namespaces that `__main__` creates."""
 
-    def __init__(self, program, folder, undo):
-        super().__init__(program, folder, undo)
+    def __init__(self, sandbox, program):
+        self.sandbox = sandbox
+        self.program = program
         self.is_etcd = program.endswith("/etcd")
         run("ip", "link", "set", "lo", "up")
         # kubeadm needs an interface besides the loopback interface.
         run("ip", "link", "add", "lan", "up", "type", "bridge")
-        undo.callback(run, "ip", "link", "delete", "lan")
+        sandbox.callback(run, "ip", "link", "delete", "lan")
         for address in ADDRESSES:
             run("ip", "address", "add", f"{address}/32", "dev", "lan")
         # Milvus writes its PID file there.
         run("mount", "--types=tmpfs", "tmpfs", "/run")
-        undo.callback(run, "umount", "--lazy", "/run")
-        self.hosts = self.folder / "hosts"
+        sandbox.callback(run, "umount", "--lazy", "/run")
+        self.hosts = self.sandbox.directory / "hosts"
         self.hosts.write_text("127.0.0.1 localhost\n")
         run("mount", "--bind", self.hosts, "/etc/hosts")
-        undo.callback(run, "umount", "--lazy", "/etc/hosts")
+        sandbox.callback(run, "umount", "--lazy", "/etc/hosts")
 
     def add_service(self, names):
         """Resolves each name to all addresses. Clients try them in turn, where a Service would choose a ready pod."""
@@ -53,7 +46,7 @@ class Network(Processes):
 
     def secret(self, name):
         """Returns the directory with the keys of a Secret."""
-        directory = self.folder / "secrets" / name
+        directory = self.sandbox.directory / "secrets" / name
         directory.mkdir(parents=True, exist_ok=True)
         return directory
 

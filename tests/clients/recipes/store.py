@@ -3,9 +3,11 @@
 import json
 import shutil
 
-from cluster import eventually, fetch, kill
+from cluster import eventually
+from harness.members import Member, fetch, spawn_cluster
+from harness.processes import output
 
-from .network import ADDRESSES, attempt, output
+from .network import ADDRESSES, attempt
 
 CLIENT_USAGE = ["extendedKeyUsage=clientAuth"]
 
@@ -26,12 +28,12 @@ class Store:
         network.add_service(names)
 
         self.scheme = "https" if "tls" in spec else "http"
-        self.urls = [f"{self.scheme}://{address}:2379" for address in ADDRESSES]
         self.root = []  # the flags with which `etcdctl` has full access
         self.flags = []
         if "tls" in spec:
             self.add_tls(spec["tls"], names, issuer)
-        self.members = [self.spawn_member(at) for at in range(3)]
+        self.members = [self.new_member(at) for at in range(3)]
+        spawn_cluster(self.members)
         self.wait_ready()
         if spec.get("auth", {}).get("enabled"):
             self.enable_auth(spec["auth"])
@@ -67,22 +69,18 @@ class Store:
         self.ctl("user", "grant-role", "root", "root")
         self.ctl("auth", "enable")
 
-    def spawn_member(self, at):
-        peers = [f"http://{address}:2380" for address in ADDRESSES]
-        flags = {
-            "name": f"{self.name}-{at}",
-            "listen-client-urls": self.urls[at],
-            "advertise-client-urls": self.urls[at],
-            "listen-metrics-urls": f"http://{ADDRESSES[at]}:2381",
-            "listen-peer-urls": peers[at],
-            "initial-advertise-peer-urls": peers[at],
-            "initial-cluster": ",".join(f"{self.name}-{other}={url}" for other, url in enumerate(peers)),
-        }
-        command = [self.network.program, *(f"--{name}={value}" for name, value in flags.items()), *self.flags]
-        return self.network.spawn(flags["name"], command)
+    def new_member(self, at):
+        return Member(
+            self.network.sandbox,
+            self.network.program,
+            f"{self.name}-{at}",
+            [f"--listen-metrics-urls=http://{ADDRESSES[at]}:2381", *self.flags],
+            url=f"{self.scheme}://{ADDRESSES[at]}:2379",
+            peer_url=f"http://{ADDRESSES[at]}:2380",
+        )
 
     def running(self):
-        return [at for at, member in enumerate(self.members) if member.poll() is None]
+        return [at for at, member in enumerate(self.members) if member.exit_code() is None]
 
     def wait_ready(self):
         pages = [f"http://{ADDRESSES[at]}:2381/readyz" for at in self.running()]
@@ -90,7 +88,7 @@ class Store:
 
     def ctl(self, *arguments):
         """Runs `etcdctl` with full access on the running members."""
-        endpoints = ",".join(self.urls[at] for at in self.running())
+        endpoints = ",".join(self.members[at].url for at in self.running())
         return output(attempt("etcdctl", f"--endpoints={endpoints}", "--command-timeout=60s", *self.root, *arguments))
 
     def get(self, *arguments):
@@ -103,15 +101,15 @@ class Store:
         """Kills each member in turn as the leader. Yields its index once the others are ready, then restarts it."""
         for at in range(3):
             eventually(f"member {at} leads", lambda at=at: self.make_leader(at))
-            kill(self.members[at])
+            self.members[at].kill()
             self.wait_ready()
             yield at
-            self.members[at] = self.spawn_member(at)
+            self.members[at].spawn()
             self.wait_ready()
 
     def make_leader(self, at):
         statuses = json.loads(self.ctl("endpoint", "status", "--write-out=json"))
-        (status,) = (each["Status"] for each in statuses if each["Endpoint"] == self.urls[at])
+        (status,) = (each["Status"] for each in statuses if each["Endpoint"] == self.members[at].url)
         member = status["header"]["member_id"]
         if status["leader"] != member:
             self.ctl("move-leader", f"{member:x}")
