@@ -176,7 +176,8 @@ def join_without_patch(node, first):
 def renew(node):
     before = node.served_certificates()
     with_rootfs = f'kubeadm() {{ command {" ".join(node.kubeadm)} "$@"; }}\n'
-    run("sh", "-ec", with_rootfs + manual.block("kubeadm", "sh", "certs renew"))
+    without_systemd = "systemctl() { :; }\n"  # These nodes have no archiver to restart.
+    run("sh", "-ec", with_rootfs + without_systemd + manual.block("kubeadm", "sh", "certs renew"))
     renewed = node.stored_certificates()
     eventually("the member serves the new files", lambda: node.served_certificates() == renewed)
     ok(f"{node.name} serves both renewed certificates without a restart", not set(before) & set(renewed))
