@@ -12,7 +12,7 @@ use quorate_harness::blocking::{COMMAND_DEADLINE, Client, succeed};
 use quorate_harness::login::{Login, verdict};
 use quorate_harness::process::disk::Disk;
 use quorate_harness::process::{Ports, Program, Server, run_to_end};
-use quorate_harness::release::Fixture;
+use quorate_harness::release::lock_peer_ports;
 use quorate_proto::etcdserverpb as pb;
 use tempfile::TempDir;
 
@@ -172,7 +172,7 @@ fn missing_snap_file_needs_consent() -> Outcome {
 fn put_before_its_lease_stays_refused() -> Outcome {
     for version in VERSIONS {
         let etcd = Recorded::new(version, "late-lease")?;
-        let _peer_ports = Fixture::new(etcd.root.path(), "late-lease")?;
+        let _peer_ports = lock_peer_ports()?;
         for member in &mut etcd.spawn_cluster()? {
             // The lagging member restarts itself with a state snapshot, and a busy machine can cause an election.
             let mut read = || {
@@ -193,7 +193,7 @@ fn put_before_its_lease_stays_refused() -> Outcome {
 fn lagging_member_enables_authentication() -> Outcome {
     for case in ["late-auth", "restored-late-auth"] {
         let etcd = Recorded::new("3.4", case)?;
-        let _peer_ports = Fixture::new(etcd.root.path(), case)?;
+        let _peer_ports = lock_peer_ports()?;
         for member in &mut etcd.spawn_cluster()? {
             // The lagging member restarts itself with a state snapshot, and a busy machine can cause an election.
             let mut put = || {
@@ -325,7 +325,7 @@ fn start_signs_its_certificates_after_migration() -> Outcome {
     let _taken = std::net::TcpListener::bind(("127.0.0.1", etcd.ports.peer))?;
     etcd.refuses(&flags, 1, "cannot listen")?;
     // The member dials its recorded peer.
-    let _peer_ports = Fixture::new(etcd.root.path(), "peer-tls")?;
+    let _peer_ports = lock_peer_ports()?;
     etcd.spawn(0, Ports::free()?, &flags)?.wait_log("ready to serve", COMMAND_DEADLINE)
 }
 

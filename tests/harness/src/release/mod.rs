@@ -140,20 +140,29 @@ impl Release {
 /// The peer ports of fixtures are below those of [`Ports::free`].
 const FIRST_PEER_PORT: u16 = 19_380;
 
+/// Peer URLs are a part of recorded data, so they are fixed. This lock lets one test use them at a time.
+pub fn lock_peer_ports() -> anyhow::Result<File> {
+    let lock = open_lock()?;
+    lock.lock()?;
+    Ok(lock)
+}
+
+fn open_lock() -> std::io::Result<File> {
+    let name = format!("quorate-fixture-{}.lock", rustix::process::getuid().as_raw());
+    File::create(std::env::temp_dir().join(name))
+}
+
 /// The data directories of one case.
 pub struct Fixture {
     pub case: &'static str,
     pub dir: PathBuf,
-    /// Peer URLs are a part of the data, so they are fixed. The lock lets one fixture use them at a time.
-    /// A fixture takes the lock when it first starts a member.
+    /// The file of [`lock_peer_ports`]. A fixture locks it when it first starts a member.
     lock: File,
 }
 
 impl Fixture {
     pub fn new(root: &Path, case: &'static str) -> anyhow::Result<Fixture> {
-        let name = format!("quorate-fixture-{}.lock", rustix::process::getuid().as_raw());
-        let lock = File::create(std::env::temp_dir().join(name))?;
-        Ok(Fixture { case, dir: root.join(case), lock })
+        Ok(Fixture { case, dir: root.join(case), lock: open_lock()? })
     }
 
     pub fn members(&self) -> usize {
