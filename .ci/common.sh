@@ -9,7 +9,7 @@ if [ -n "${CI:-}" ]; then
 fi
 target=$(realpath -m "${CARGO_TARGET_DIR:-target}")
 export CARGO_TERM_COLOR=never
-# Whole batches of seeds, and the data of every release.
+# Whole batches of seeds, the tests of large data, and the data of every release.
 export QUORATE_LONG=1
 
 # Each mode of the simulator, after the number of seeds that `.ci/full` runs.

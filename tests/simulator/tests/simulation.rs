@@ -61,7 +61,8 @@ fn slow_disk_does_not_slow_other_members() {
 /// These scenarios need the panic hook of the command.
 #[test]
 fn damaged_pages_give_no_other_data() {
-    for options in ["--sweep --seeds 1", "--members 3 --damage --seeds 2"] {
+    let sweep = is_long().then_some("--sweep --seeds 1");
+    for options in sweep.into_iter().chain(["--members 3 --damage --seeds 2"]) {
         let mut simulate = std::process::Command::new(env!("CARGO_BIN_EXE_simulate"));
         let output = simulate.args(options.split(' ')).output().unwrap();
         let text = String::from_utf8_lossy(&output.stdout);

@@ -124,7 +124,7 @@ fn killed_follower_stops_no_writes() -> Outcome {
 }
 
 /// A leader hands over when its disk is nearly full. So the cluster goes on, and no write is refused.
-#[test]
+#[cfg_attr(long, test)]
 fn leader_with_full_disk_is_replaced() -> Outcome {
     /// Free space that the ballast leaves: the member need not end.
     const LEFT_BYTES: u64 = 64 << 20;
@@ -168,7 +168,7 @@ fn leader_with_hanging_disk_is_replaced() -> Outcome {
 }
 
 /// The log in memory and the WAL have 64 MiB, and the member needs older entries.
-#[test]
+#[cfg_attr(long, test)]
 fn member_that_lags_far_gets_state_snapshot() -> Outcome {
     let mut cluster = calm_cluster(20_000, &["--max-wals=1"])?;
     under_load(&mut cluster, |cluster, _| {

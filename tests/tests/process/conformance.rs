@@ -39,10 +39,11 @@ fn holds_on(program: Program, script: &Script) -> Outcome {
 }
 
 macro_rules! files {
-    ($($name:ident),* $(,)?) => {
+    ($($(#[$condition:meta])? $name:ident),* $(,)?) => {
         const FILES: &[&str] = &[$(stringify!($name)),*];
 
         $(
+            $(#[$condition])?
             #[test]
             fn $name() -> Outcome {
                 holds(stringify!($name))
@@ -56,7 +57,7 @@ files! {
     cluster, compact, compare, delete, different, downgrade, downgrade_job, election,
     hash, headers, keepalive, learner, lease, lease_expiry, limits, lock, maintenance, members,
     method, progress, put, quota, range, restart, state_snapshot, stream, txn, txn_limits, watch,
-    watch_events, watch_history, watch_many,
+    watch_events, #[cfg(long)] watch_history, watch_many,
 }
 
 #[test]

@@ -272,7 +272,7 @@ fn spoil_leaves(store: &Path) -> Outcome {
 }
 
 /// The rewrite of a defragmentation has to wait for the deletions of a compaction that came before.
-#[test]
+#[cfg_attr(long, test)]
 fn defragmentation_returns_compacted_space() -> Outcome {
     const PUTS: usize = 2000;
     let server = Server::start(&quorate().patient())?;

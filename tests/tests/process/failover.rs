@@ -87,7 +87,7 @@ fn follower_catches_up_after_restarts_of_others() -> Outcome {
     })
 }
 
-#[test]
+#[cfg_attr(long, test)]
 fn follower_catches_up_beyond_log_in_memory() -> Outcome {
     check_catch_up(|cluster, others| {
         put(cluster, others[0])?;

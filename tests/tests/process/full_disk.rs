@@ -176,7 +176,7 @@ async fn recover(server: &mut Server, filling: &Filling) -> Outcome {
     Ok(())
 }
 
-#[tokio::test]
+#[cfg_attr(long, tokio::test)]
 async fn disk_full_of_small_values_recovers() -> Outcome {
     fill_and_recover(Filling { clients: 4, value_bytes: 100_000, may_end: false }).await
 }

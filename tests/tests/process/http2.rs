@@ -331,7 +331,7 @@ fn cancelled(server: &Server) -> anyhow::Result<u64> {
 }
 
 /// A server that counts short messages as an attack would close the connection.
-#[test]
+#[cfg_attr(long, test)]
 fn many_short_messages_are_served() -> Outcome {
     const MESSAGES: usize = 20_000;
     const LIST_SERVICES: &[u8] = &[0, 0, 0, 0, 2, 0x3a, 0];

@@ -2,6 +2,9 @@
 //!
 //! Every test checks `quorate`. With an `etcd` on the PATH, most run on etcd as well ([`on_both`]), which proves that
 //! they expect etcd's behaviour. A test that checks nothing without etcd belongs to the target `etcd`.
+//!
+//! A test of large data has `#[cfg_attr(long, test)]`. It always compiles, but runs only with `QUORATE_LONG=1`, as in CI.
+#![cfg_attr(not(long), allow(dead_code, reason = "the long form calls these functions"))]
 
 mod access;
 mod archive;

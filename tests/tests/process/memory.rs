@@ -149,7 +149,7 @@ fn deletion_beyond_the_budget_reaches_watchers() -> Outcome {
 }
 
 /// As single rows, each tombstone would take over 500 bytes.
-#[test]
+#[cfg_attr(long, test)]
 fn large_deletion_takes_little_memory() -> Outcome {
     const MANY: u64 = 64_000;
     const BYTES_PER_KEY_MAX: u64 = 200;

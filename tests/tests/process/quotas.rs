@@ -157,7 +157,7 @@ fn bad_file_leaves_last_good_quotas() -> Outcome {
     Ok(())
 }
 
-#[test]
+#[cfg_attr(long, test)]
 fn bad_file_survives_restart_after_state_snapshot() -> Outcome {
     let (file, program) = limited("- {prefix: shop/, keys: 1}")?;
     let mut cluster = Cluster::start(&program.patient().with(&["--max-wals=1"]), 3)?;

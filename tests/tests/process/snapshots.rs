@@ -70,7 +70,7 @@ fn damaged_snapshot_is_refused() -> Outcome {
     Ok(())
 }
 
-#[test]
+#[cfg_attr(long, test)]
 fn restore_of_mixed_sizes_needs_few_syncs() -> Outcome {
     const PUTS: u64 = 5250;
     let program = quorate().patient();

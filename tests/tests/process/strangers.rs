@@ -345,7 +345,7 @@ fn work(client: &Login, metrics: SocketAddr, is_done: &AtomicBool) -> Outcome {
     Ok(())
 }
 
-#[test]
+#[cfg_attr(long, test)]
 fn strangers_stop_neither_member_nor_client() -> Outcome {
     let ports = Ports::free()?;
     let [http, metrics] = [ports.client, ports.peer].map(|port| ([127, 0, 0, 1], port).into());
@@ -388,7 +388,7 @@ fn strangers_stop_neither_member_nor_client() -> Outcome {
     })
 }
 
-#[test]
+#[cfg_attr(long, test)]
 fn burst_of_small_calls_fits_the_budget() -> Outcome {
     const CALLS: usize = 2000;
     let server = Server::start(&capped())?;

@@ -61,7 +61,7 @@ fn slow_link_gets_each_entry_once() {
     const BYTES_PER_TICK: usize = 62_500;
     const MISSED_BYTES: usize = 24_000_000;
     // The link may lose everything that is on its way at one tick.
-    for lost_at in [None, Some(3), Some(60)] {
+    for lost_at in [Some(60), Some(3), None].into_iter().take(quorate_seeds::batch(3) as usize) {
         let mut cluster = Cluster::new(3, 1);
         let leader = cluster.elect();
         let follower = leader % 3 + 1;
