@@ -1,7 +1,7 @@
 //! `tested-quorate`: the `quorate` that the tests start.
 //!
 //! It differs in one point: it allocates new WAL segments instead of filling them with zeros, which saves 64 MiB of disk
-//! writes for each. Those zeros only make syncs faster. The simulator and the unit tests still write them, and so
+//! writes for each. The zeros only make syncs faster. The simulator and the unit tests still write them, and so
 //! does the real binary in the other steps of CI.
 
 #[path = "../../server/src/main.rs"]
