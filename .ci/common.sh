@@ -11,6 +11,8 @@ target=$(realpath -m "${CARGO_TARGET_DIR:-target}")
 export CARGO_TERM_COLOR=never
 # Whole batches of seeds, the tests of large data, and the data of every release.
 export QUORATE_LONG=1
+# The tests of large data compute more than they wait, so fewer tests run at once than in `.cargo/config.toml`.
+export RUST_TEST_THREADS=${RUST_TEST_THREADS:-6}
 
 # Each mode of the simulator, after the number of seeds that `.ci/full` runs.
 simulations=(

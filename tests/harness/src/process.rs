@@ -20,7 +20,7 @@ use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail};
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::{Pid, Resource, Rlimit, Signal, getrlimit, kill_process, setrlimit};
 use tempfile::TempDir;
 
 pub mod api_server;
@@ -212,6 +212,9 @@ impl Server {
         ports: Ports,
         prepare: impl FnOnce(&Path, Ports) -> anyhow::Result<()>,
     ) -> anyhow::Result<Server> {
+        // Parallel tests together open more sockets than the usual soft limit allows.
+        let maximum = getrlimit(Resource::Nofile).maximum;
+        setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum })?;
         let folder = tempfile::Builder::new().prefix("quorate-test-").tempdir()?;
         let data_dir = folder.path().join("data");
         prepare(&data_dir, ports)?;

@@ -17,7 +17,6 @@ use quorate_proto::etcdserverpb as pb;
 use quorate_proto::etcdserverpb::kv_client::KvClient;
 use quorate_proto::etcdserverpb::watch_client::WatchClient;
 use quorate_proto::etcdserverpb::watch_request::RequestUnion;
-use rustix::process::{Resource, getrlimit, setrlimit};
 use tokio_stream::StreamExt as _;
 
 use super::gzip::framed;
@@ -236,10 +235,6 @@ fn inputs_that_grow() -> Vec<Input> {
 }
 
 fn capped() -> Program {
-    // The tests open more sockets than the usual soft limit allows.
-    let mut files = getrlimit(Resource::Nofile);
-    files.current = files.maximum;
-    setrlimit(Resource::Nofile, files).expect("a soft limit may rise to the hard one");
     let wrapper = vec!["prlimit".to_owned(), format!("--data={}", 512 * MIB)];
     let budget = format!("--quorate-client-bytes={BUDGET_BYTES}");
     quorate().patient().with(&[&budget, "--bcrypt-cost=4"]).wrapped(wrapper)

@@ -259,7 +259,7 @@ const FUNCTION_LINES_MAX: usize = 70;
 /// Parameters of a function without `self`.
 const PARAMETERS_MAX: usize = 5;
 const FIELDS_MAX: usize = 13;
-/// The paths without these limits: types that a schema generated, and the libraries of the tests.
+/// The paths in which only tests have these limits: types that a schema generated, and the libraries of the tests.
 const UNLIMITED: &[&str] =
     &["proto/facades/raft-proto/src/eraftpb.rs", "tests/harness/src/", "tests/simulator/src/"];
 
@@ -430,9 +430,9 @@ fn files_functions_and_types_are_small() {
 
 fn too_large(tree: &Tree) -> Vec<String> {
     let mut found = Vec::new();
-    for file in tree.rust().filter(|file| !UNLIMITED.iter().any(|path| file.path.starts_with(path)))
-    {
-        let mut lines: Vec<(usize, &str)> = file.shipped().collect();
+    for file in tree.rust() {
+        let is_limited = !UNLIMITED.iter().any(|path| file.path.starts_with(path));
+        let mut lines: Vec<(usize, &str)> = file.shipped().filter(|_| is_limited).collect();
         if lines.is_empty() && file.path.starts_with("tests/") {
             lines.extend(file.tests());
         }
@@ -551,6 +551,7 @@ mod rules {
             "use crate::logic;",
             "use crate::logic::{mvcc, watch};",
             "use super::super::watch::A;",
+            "use self::super::super::watch::A;",
         ] {
             assert_eq!(count(line), 1, "{line}");
         }

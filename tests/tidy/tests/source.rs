@@ -115,6 +115,7 @@ impl File {
     pub(super) fn folders_named_in(&self, line: &str) -> Vec<String> {
         let mut folders = Vec::new();
         for path in line.split(|c: char| !is_of_name(c) && c != ':') {
+            let path = path.trim_start_matches("self::");
             if !path.starts_with("crate::") && !path.starts_with("super::") {
                 continue;
             }

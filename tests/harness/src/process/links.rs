@@ -47,6 +47,7 @@ impl Links {
         peer_ports: impl ExactSizeIterator<Item = u16>,
         processes: Arc<Mutex<Vec<u32>>>,
     ) -> anyhow::Result<Links> {
+        check_lookup().context("the relays need sock_diag(7); run `modprobe tcp_diag`")?;
         let cuts = watch::Sender::new(Cuts::new());
         let rejects = watch::Sender::new(Cuts::new());
         let shape = watch::Sender::new(Shape::default());
@@ -243,6 +244,14 @@ fn inode_of(ports: [u16; 2]) -> anyhow::Result<Option<u32>> {
     rustix::io::read(&kernel, &mut response)?;
     let inode = u32::from_ne_bytes(response[INODE].try_into()?);
     Ok((response[TYPE] == SOCK_DIAG_BY_FAMILY && inode != 0).then_some(inode))
+}
+
+/// Looks up a known socket. A relay would take a failed lookup for a closed socket, and connect no members.
+fn check_lookup() -> anyhow::Result<()> {
+    let listener = std::net::TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
+    let caller = std::net::TcpStream::connect(listener.local_addr()?)?;
+    let inode = inode_of([caller.local_addr()?.port(), caller.peer_addr()?.port()])?;
+    inode.map(drop).context("the kernel does not find an open socket")
 }
 
 fn has_socket(pid: u32, inode: u32) -> bool {

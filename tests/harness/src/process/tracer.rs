@@ -47,7 +47,7 @@ impl Drop for HungDisk {
     }
 }
 
-/// Delays the syncs of a thread until it is dropped.
+/// Delays the syncs of a thread until it is dropped. A running sync keeps its delay.
 #[derive(Debug)]
 pub struct SlowDisk {
     _alive: Sender<()>,
