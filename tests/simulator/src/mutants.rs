@@ -167,14 +167,13 @@ fn build(scratch: &Path) -> anyhow::Result<PathBuf> {
     println!("building the simulator with all mistakes in {}", scratch.display());
     let status = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()))
         .current_dir(&project)
-        .args(["build", "--quiet", "--profile=simulator"])
-        .args(["--package=quorate-simulator", "--bin=simulate"])
+        .args(["build", "--quiet", "--release", "--workspace", "--bin", "simulate"])
         .arg("--target-dir")
         .arg(&target)
         .status()
         .context("cannot run cargo")?;
     ensure!(status.success(), "the simulator with mistakes does not build");
-    Ok(target.join("simulator/simulate"))
+    Ok(target.join("release/simulate"))
 }
 
 /// Copies every file that git does not ignore. The times of the files stay, so that cargo builds only what has changed.
