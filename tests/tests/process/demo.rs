@@ -10,6 +10,7 @@ use anyhow::{Context as _, ensure};
 use parking_lot::Mutex;
 use quorate_harness::load::Session;
 use quorate_harness::process::{run_to_end, wait_until};
+use quorate_harness::release::KilledOnDrop;
 use quorate_harness::tool::Tool;
 use quorate_proto::etcdserverpb::RangeRequest;
 use rustix::process::{Pid, Signal, kill_process};
@@ -18,6 +19,8 @@ use super::console::Address;
 use super::{Outcome, named_binary, quorate};
 
 const DEADLINE: Duration = Duration::from_secs(60);
+/// Each `undelete` reads its 200 keys one after the other. On a busy machine, each read waits for several processes.
+const TUTORIAL_DEADLINE: Duration = Duration::from_secs(300);
 const POLL: Duration = Duration::from_millis(10);
 
 /// A demo looks for free ports before its members bind them. Two demos at a time would choose the same ports.
@@ -46,7 +49,7 @@ fn run_end_of_tutorial(exports: &str) -> Outcome {
     let mut shell = Command::new("sh");
     shell.env("BINARY", quorate().path);
     shell.env("ETCDCTL_DIAL_TIMEOUT", "60s").env("ETCDCTL_COMMAND_TIMEOUT", "60s");
-    let ended = run_to_end(shell.args(["-ec", &script]), DEADLINE)?;
+    let ended = run_to_end(shell.args(["-ec", &script]), TUTORIAL_DEADLINE)?;
     ensure!(ended.code == Some(0), "{}", ended.text);
     for expected in ["200\n", ": 200 to restore,", ": 200 restored,"] {
         ensure!(ended.text.contains(expected), "{expected:?} is missing from:\n{}", ended.text);
@@ -59,8 +62,9 @@ fn demo_serves_until_interrupt() -> Outcome {
     let _ports = PORTS.lock();
     // The demo has to take other ports. If this fails, another process uses the port already.
     let _default_port = TcpListener::bind((Ipv4Addr::LOCALHOST, 2379));
-    let mut demo = Command::new(quorate().path).arg("demo").stdout(Stdio::piped()).spawn()?;
-    let mut output = BufReader::new(demo.stdout.take().context("the output is a pipe")?);
+    let mut demo =
+        KilledOnDrop(Command::new(quorate().path).arg("demo").stdout(Stdio::piped()).spawn()?);
+    let mut output = BufReader::new(demo.0.stdout.take().context("the output is a pipe")?);
     if cfg!(debug_assertions) && named_binary().is_none() {
         line_with("For measurements, run `cargo run --release -- demo`", &mut output)?;
     }
@@ -80,8 +84,8 @@ fn demo_serves_until_interrupt() -> Outcome {
     line_with("has ended", &mut output)?;
     line_with("leads now", &mut output)?;
 
-    kill_process(Pid::from_child(&demo), Signal::INT)?;
-    let status = wait_until(&mut demo, DEADLINE)?.context("the demo ignores SIGINT")?;
+    kill_process(Pid::from_child(&demo.0), Signal::INT)?;
+    let status = wait_until(&mut demo.0, DEADLINE)?.context("the demo ignores SIGINT")?;
     ensure!(status.code() == Some(0), "{status}");
     let folder = folder.split_whitespace().nth(5).context("the folder is named")?;
     ensure!(!Path::new(folder).exists(), "{folder} still exists");
@@ -92,8 +96,9 @@ fn demo_serves_until_interrupt() -> Outcome {
 fn sample_has_data_load_quota_and_archive() -> Outcome {
     let _ports = PORTS.lock();
     let mut demo = Command::new(quorate().path);
-    let mut demo = demo.args(["demo", "--sample", "--tls"]).stdout(Stdio::piped()).spawn()?;
-    let mut output = BufReader::new(demo.stdout.take().context("the output is a pipe")?);
+    let mut demo =
+        KilledOnDrop(demo.args(["demo", "--sample", "--tls"]).stdout(Stdio::piped()).spawn()?);
+    let mut output = BufReader::new(demo.0.stdout.take().context("the output is a pipe")?);
     let mut exports = String::new();
     for name in ["ENDPOINTS", "CACERT", "CERT", "KEY"] {
         exports += &line_with(&format!("export ETCDCTL_{name}="), &mut output)?;
@@ -114,8 +119,8 @@ fn sample_has_data_load_quota_and_archive() -> Outcome {
     }
     run_end_of_tutorial(&exports)?;
 
-    kill_process(Pid::from_child(&demo), Signal::INT)?;
-    let status = wait_until(&mut demo, DEADLINE)?.context("the demo ignores SIGINT")?;
+    kill_process(Pid::from_child(&demo.0), Signal::INT)?;
+    let status = wait_until(&mut demo.0, DEADLINE)?.context("the demo ignores SIGINT")?;
     ensure!(status.success() && !Path::new(archive).exists(), "{status}");
     Ok(())
 }
@@ -123,17 +128,18 @@ fn sample_has_data_load_quota_and_archive() -> Outcome {
 #[test]
 fn members_end_with_killed_tls_demo() -> Outcome {
     let _ports = PORTS.lock();
-    let mut demo =
-        Command::new(quorate().path).args(["demo", "--tls"]).stdout(Stdio::piped()).spawn()?;
-    let mut output = BufReader::new(demo.stdout.take().context("the output is a pipe")?);
+    let mut demo = KilledOnDrop(
+        Command::new(quorate().path).args(["demo", "--tls"]).stdout(Stdio::piped()).spawn()?,
+    );
+    let mut output = BufReader::new(demo.0.stdout.take().context("the output is a pipe")?);
     let export = line_with("export ETCDCTL_ENDPOINTS=https://", &mut output)?;
     line_with("export ETCDCTL_KEY=", &mut output)?;
     let folder = line_with("Data and logs are in ", &mut output)?;
     let console = line_with("in a browser, open ", &mut output)?;
     let url = console.rsplit(' ').next().unwrap_or_default();
     Address::parse(url)?.wait_for("", &["3 <small>of 3 up", "Quorate 0."])?;
-    demo.kill()?;
-    demo.wait()?;
+    demo.0.kill()?;
+    demo.0.wait()?;
     let deadline = Instant::now() + DEADLINE;
     for url in export.trim().split("https://").skip(1) {
         while TcpStream::connect(url.trim_end_matches(',')).is_ok() {
