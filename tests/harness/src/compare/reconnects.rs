@@ -5,7 +5,6 @@ use std::time::{Duration, Instant};
 use anyhow::Context as _;
 use quorate_proto::etcdserverpb::lease_client::LeaseClient;
 use quorate_proto::etcdserverpb::{LeaseGrantRequest, LeaseKeepAliveRequest};
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::task::JoinSet;
 use tokio_stream::StreamExt as _;
 use tonic::transport::Channel;
@@ -24,8 +23,6 @@ const DEADLINE: Duration = Duration::from_secs(300);
 
 /// Each client has a lease, and opens a new connection for each renewal.
 pub fn storms(program: &Program, scale: &Scale) -> anyhow::Result<Sample> {
-    let maximum = getrlimit(Resource::Nofile).maximum;
-    setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum })?;
     let mut cluster = Cluster::start_direct(program, scale.members)?;
     let term = |cluster: &Cluster| anyhow::Ok(cluster.status(cluster.leader()?)?.raft_term);
     let (first_term, urls) = (term(&cluster)?, cluster.urls());

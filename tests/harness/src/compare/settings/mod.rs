@@ -14,8 +14,6 @@
 
 use std::fmt;
 
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-
 use crate::process::Program;
 use crate::process::limits::{MemoryLimit, slow_syncs};
 
@@ -53,8 +51,6 @@ pub fn search(
         slow_syncs(setting.sync_time)?;
         setting.memory_mib.map(|mib| MemoryLimit::new(mib << 20)).transpose()?;
     }
-    let maximum = getrlimit(Resource::Nofile).maximum;
-    setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum })?;
 
     let mut findings = Findings { settings: settings.len(), ..Findings::default() };
     for setting in &settings {
