@@ -1,8 +1,8 @@
 //! `tested-quorate`: the `quorate` that the tests start.
 //!
-//! It differs in one point: it allocates new WAL segments instead of filling them with zeros, which saves 64 MiB of disk
-//! writes for each. The zeros only make syncs faster. The simulator and the unit tests still write them, and so
-//! does the real binary in the other steps of CI.
+//! It differs in one point: it does not fill WAL segments with zeros, which saves up to 128 MiB of disk writes at each start.
+//! The zeros make syncs faster, and remove the traces of a power cut. The simulator and the unit tests still write them, and
+//! so does the real binary in the other steps of CI.
 
 #[path = "../../server/src/main.rs"]
 mod shipped;

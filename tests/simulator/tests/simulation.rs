@@ -24,7 +24,7 @@ fn few_seeds_keep_all_invariants() {
 
 #[test]
 fn seed_replays_to_same_event_log() {
-    for (scenario, members, _) in SCENARIOS {
+    for (scenario, members, _) in SCENARIOS.into_iter().take(batch(2) as usize) {
         let options = Options { members, ..Options::default() };
         let run = |seed| (scenario.run_seed)(seed, &options);
         let (first, second, other) = (run(2), run(2), run(4));
@@ -35,10 +35,11 @@ fn seed_replays_to_same_event_log() {
 
 #[test]
 fn no_access_follows_its_revocation() {
+    let seeds = if is_long() { 4 } else { 2 };
     let options = Options { members: 3, ..Options::default() };
-    let summary = run_all(1, 4, &|seed| (users::SCENARIO.run_seed)(seed, &options), &|_| {});
+    let summary = run_all(1, seeds, &|seed| (users::SCENARIO.run_seed)(seed, &options), &|_| {});
     assert!(summary.failures.is_empty(), "{:#?}", summary.failures);
-    assert!(summary.requests > 200 && summary.restarts > 0, "{summary:?}");
+    assert!(summary.requests > 50 * seeds && summary.restarts > 0, "{summary:?}");
 }
 
 #[test]
@@ -74,9 +75,13 @@ fn damaged_pages_give_no_other_data() {
 #[test]
 fn archive_restores_the_model_or_refuses() {
     let run = |seed| (archive::SCENARIO.run_seed)(seed, &Options::default());
-    let summary = run_all(1, 16, &run, &|_| {});
+    let seeds = if is_long() { 16 } else { 4 };
+    let summary = run_all(1, seeds, &run, &|_| {});
     assert!(summary.failures.is_empty(), "{:#?}", summary.failures);
-    assert!(summary.requests > 500 && summary.restarts > 20, "{summary:?}");
+    assert!(
+        summary.requests > 500 * seeds / 16 && summary.restarts > 20 * seeds / 16,
+        "{summary:?}"
+    );
     assert_eq!(run(2).hash, summary.hashes[&2]);
 }
 

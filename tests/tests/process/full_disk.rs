@@ -181,7 +181,7 @@ async fn disk_full_of_small_values_recovers() -> Outcome {
     fill_and_recover(Filling { clients: 4, value_bytes: 100_000, may_end: false }).await
 }
 
-#[tokio::test]
+#[cfg_attr(long, tokio::test)]
 async fn disk_full_of_large_values_recovers() -> Outcome {
     fill_and_recover(Filling { clients: 64, value_bytes: 1_000_000, may_end: true }).await
 }

@@ -50,7 +50,8 @@ enum Fault {
 
 #[test]
 fn restored_revisions_equal_the_original() -> Outcome {
-    let (seed, restores) = (setting("QUORATE_SEED", 1)?, setting("QUORATE_RESTORES", 5)?);
+    let seed = setting("QUORATE_SEED", 1)?;
+    let restores = setting("QUORATE_RESTORES", quorate_seeds::batch(5).into())?;
     // The test runner shows the line if the test fails.
     println!("QUORATE_SEED={seed}");
     let mut random = Rng::with_seed(seed);

@@ -28,14 +28,16 @@ fn ranked(tree: &Tree, limit: usize) -> Vec<String> {
 
 /// Spreads a million requests of the crowd over three members, two threads and 200 seconds. The source adds a twentieth
 /// of the load, in the rhythm that suits a summary least: evenly, so that it never stands out in a batch.
+///
+/// The short form of the tests sends a tenth of the requests.
 fn flood(dimension: Dimension, crowd: fn(u64) -> Name, source: fn(u64) -> Name) -> Tree {
-    const ROUNDS: u64 = 52_632;
     const SECONDS: u64 = 200;
+    let rounds = u64::from(quorate_seeds::batch(52_632));
     let members = [(); 3].map(|()| Recorder::new(dimension));
     let send = |thread: u64| {
         let mut rng = Rng::with_seed(thread);
-        for round in (thread..ROUNDS).step_by(2) {
-            let now = Duration::from_secs(round * SECONDS / ROUNDS);
+        for round in (thread..rounds).step_by(2) {
+            let now = Duration::from_secs(round * SECONDS / rounds);
             for name in (0..19).map(|at| crowd(round * 19 + at)).chain([source(round)]) {
                 members[rng.usize(..members.len())].count(now, &name, request());
             }
@@ -47,7 +49,7 @@ fn flood(dimension: Dimension, crowd: fn(u64) -> Name, source: fn(u64) -> Name) 
     }
     let windows = members.iter().map(|member| member.window(Duration::from_secs(SECONDS), 300));
     let tree = windows.fold(Tree::default(), |sum, window| sum.merged(&window.tree));
-    assert_eq!(tree.total[Requests], ROUNDS * 20);
+    assert_eq!(tree.total[Requests], rounds * 20);
     tree
 }
 

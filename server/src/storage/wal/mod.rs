@@ -263,7 +263,8 @@ impl Wal {
         let segment_bytes = short::adapt(&fs, dir, &mut log.segments, options.segment_bytes)?;
         let crc = log.chain.crc.expect("each segment that was read begins with a checksum");
         let last = log.segments.back().expect("a log that was read has a segment");
-        let tail = Tail::reopen(&fs, last, log.last_batch)?;
+        let is_torn = log.replayed.contents.torn_at.is_some();
+        let tail = Tail::reopen(&fs, last, log.last_batch, is_torn)?;
         let wal = Self {
             fs,
             dir: dir.to_owned(),

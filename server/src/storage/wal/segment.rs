@@ -28,8 +28,20 @@ pub(super) const NUMBER_MAX: u64 = 1 << 62;
 const PREPARED_SUFFIX: &str = ".prepare";
 
 /// Makes this process allocate each new segment, as it does after large batches. Only `tested-quorate` sets it.
+///
+/// A start then writes zeros only over a torn record. That is enough after a kill, but not after a power cut.
 #[cfg(feature = "simulation")]
 pub static ALWAYS_ALLOCATES: std::sync::OnceLock<()> = std::sync::OnceLock::new();
+
+#[cfg(feature = "simulation")]
+pub(super) fn always_allocates() -> bool {
+    ALWAYS_ALLOCATES.get().is_some()
+}
+
+#[cfg(not(feature = "simulation"))]
+pub(super) fn always_allocates() -> bool {
+    false
+}
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Segment {
@@ -142,9 +154,7 @@ impl Preparation {
 
     fn fill(&self) -> Result<Box<dyn File>, WalError> {
         let path = &self.path;
-        let allocates = self.has_large_batches;
-        #[cfg(feature = "simulation")]
-        let allocates = allocates || ALWAYS_ALLOCATES.get().is_some();
+        let allocates = self.has_large_batches || always_allocates();
         let skips_zeros = allocates && !self.is_reused;
         let mode = if skips_zeros { OpenMode::CreateNew } else { OpenMode::Create };
         let file = self.fs.open(path, mode).map_err(WalError::io("create", path))?;

@@ -67,6 +67,7 @@ impl Tail {
         fs: &SharedFs,
         segment: &Segment,
         last_batch: Range<u64>,
+        is_torn: bool,
     ) -> Result<Self, WalError> {
         let path = &segment.path;
         let file = fs.open(path, OpenMode::Existing).map_err(WalError::io("open", path))?;
@@ -79,7 +80,9 @@ impl Tail {
             file.write_at(offset, &buffer).map_err(WalError::io("write", path))?;
             offset += step;
         }
-        segment::write_zeros(&*file, last_batch.end, segment.bytes)
+        let needs_zeros = is_torn || !segment::always_allocates();
+        let zeros_from = if needs_zeros { last_batch.end } else { segment.bytes };
+        segment::write_zeros(&*file, zeros_from, segment.bytes)
             .map_err(WalError::io("write", path))?;
         // An earlier process may not have synced the name of the file.
         let dir = parent(path);

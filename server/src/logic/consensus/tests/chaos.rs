@@ -116,14 +116,16 @@ fn run(size: u64, seed: u64) -> Cluster {
 #[test]
 fn cluster_survives_random_faults() {
     let (mut entries, mut reads) = (0, 0);
+    let seeds = quorate_seeds::batch(30);
     for size in [1, 2, 3, 5] {
-        for seed in quorate_seeds::seeds(30) {
+        for seed in quorate_seeds::seeds(seeds.into()) {
             let cluster = run(size, 10_000 * size + seed);
             entries += cluster.history.len();
             reads += cluster.reads_answered;
         }
     }
-    assert!(entries > 5_000 && reads > 500, "only {entries} entries and {reads} reads");
+    assert!(entries > quorate_seeds::batch(5_000) as usize, "only {entries} entries");
+    assert!(reads > quorate_seeds::batch(500) as usize, "only {reads} reads");
 }
 
 #[test]
