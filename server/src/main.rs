@@ -27,8 +27,12 @@ static ALLOCATOR_OPTIONS: &[u8; 32] = b"narenas:1,cache_oblivious:false\0";
 /// The longest time in which a panic is reported before the process ends.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// Set in a process that has replaced itself.
+const OWN_RESTART: &str = "QUORATE_OWN_RESTART";
+
 pub(crate) fn main() -> ExitCode {
     end_process_on_panic();
+    restore_process_name();
     demo::end_member_with_demo();
     if let Some((program, args)) = ctl::args_of(arguments()) {
         return ctl::run(program, args);
@@ -162,10 +166,18 @@ fn restart() -> ExitCode {
     let name = args.next().unwrap_or_default();
     telemetry::flush_logs();
     // The variable keeps an invalid quota file from stopping this start.
-    let error =
-        Command::new("/proc/self/exe").arg0(name).args(args).env("QUORATE_OWN_RESTART", "1").exec();
+    let error = Command::new("/proc/self/exe").arg0(name).args(args).env(OWN_RESTART, "1").exec();
     tracing::error!(%error, "cannot restart; start this member by hand");
     ExitCode::FAILURE
+}
+
+/// Gives a restarted process its name back. The kernel has named it `exe`, so `pkill quorate` would miss it.
+fn restore_process_name() {
+    let program = std::path::PathBuf::from(std::env::args_os().next().unwrap_or_default());
+    if let (Some(name), Some(_)) = (program.file_name(), std::env::var_os(OWN_RESTART)) {
+        // The member works under any name.
+        let _ = std::fs::write("/proc/self/comm", name.as_encoded_bytes());
+    }
 }
 
 fn refuse_start(error: &dyn std::error::Error) -> ExitCode {
