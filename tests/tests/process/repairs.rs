@@ -307,6 +307,9 @@ fn salvage_loses_only_one_leaf() -> Outcome {
         let file = folder.path().join("salvaged.db");
         let saved = save(&file, "--data-dir", server.data_dir())?;
         ensure!(saved.status.code() == Some(1), "{saved:?}");
+        let verified =
+            Command::new(quorate().path).args(["snapshot", "verify"]).arg(&file).output()?;
+        ensure!(String::from_utf8_lossy(&verified.stdout).contains("lacks data"), "{verified:?}");
         let values = values_in(&std::fs::read(file)?);
         ensure!((KEYS - 4096 / 340..KEYS).contains(&values), "{values}: {saved:?}");
     }

@@ -54,7 +54,8 @@ pub(super) async fn run(source: &Location, args: &ArgMatches) -> Result<(), Comm
 
     let summary = check(&open(draft.plaintext().path(), &target)?, &target)?;
     let may_be_stale = warn_if_stale(source).await;
-    let manifest = Manifest { summary, may_be_stale, provenance: Provenance::default() };
+    let is_lossy = source.is_marked_lossy(&summary).await;
+    let manifest = Manifest { summary, may_be_stale, is_lossy, provenance: Provenance::default() };
     target.store(draft.finish()?, &manifest, &mut Progress::callback("Uploaded")).await?;
     if let Location::File(path) = &target {
         mark(path, &manifest, &mut Report::default());

@@ -386,7 +386,11 @@ async fn verify(place: &Location, keyring: &Keyring) -> Result<Summary, CommandE
     let image = open(file.path(), place)?;
     image.check_digest()?;
     let summary = summarize(&image, place)?;
-    say(&format!("{place} is complete: revision {}, {} keys", summary.revision, summary.keys))?;
+    let verdict = match place.is_marked_lossy(&summary).await {
+        true => "can be restored, but lacks data that its salvage could not read",
+        false => "is complete",
+    };
+    say(&format!("{place} {verdict}: revision {}, {} keys", summary.revision, summary.keys))?;
     Ok(summary)
 }
 

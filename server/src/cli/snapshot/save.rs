@@ -204,7 +204,7 @@ async fn save(
         base = Some((archive, name, Link::new(relative, &image, part.path())?));
     }
     let provenance = origin.as_ref().map(|it| provenance(it, owner, identity)).unwrap_or_default();
-    let manifest = Manifest { summary, may_be_stale, provenance };
+    let manifest = Manifest { summary, may_be_stale, is_lossy: damaged.is_some(), provenance };
     place.store(part, &manifest, &mut Progress::callback("Uploaded")).await?;
     announce(place, &manifest, origin, report)?;
     etcd_version.map_or(Ok(()), |version| convert::say_next_step(version, keyring))?;
@@ -371,6 +371,7 @@ pub(in crate::cli) async fn save_file(
     let mut manifest = Manifest {
         summary: Summary::default(),
         may_be_stale: staleness.is_some(),
+        is_lossy: false,
         provenance: Provenance::default(),
     };
     // Only a mark needs the summary.

@@ -20,6 +20,7 @@ use crate::tools::backup::survey::Position;
 
 pub(super) const SUFFIX: &str = ".json";
 const WITHOUT_QUORUM: &str = "without_quorum";
+const LOSSY: &str = "lossy";
 const CREATOR: &str = "quorate ";
 pub(super) const MANIFEST_BYTES_MAX: u64 = 64 << 10;
 /// A restore waits this long for a manifest, which can only add a warning.
@@ -31,6 +32,8 @@ pub(crate) struct Manifest {
     pub(crate) summary: Summary,
     /// Whether no quorum has confirmed that the saved member was current.
     pub(crate) may_be_stale: bool,
+    /// Whether a salvage has left out data that it could not read.
+    pub(crate) is_lossy: bool,
     pub(crate) provenance: Provenance,
 }
 
@@ -71,6 +74,9 @@ impl Manifest {
         }
         if self.may_be_stale {
             manifest[WITHOUT_QUORUM] = true.into();
+        }
+        if self.is_lossy {
+            manifest[LOSSY] = true.into();
         }
         if let (Value::Object(all), Value::Object(added)) = (&mut manifest, json!(self.provenance))
         {
@@ -114,11 +120,29 @@ impl Location {
     ///
     /// A restore needs no manifest, and its credentials may forbid the request. So any failure gives `false`.
     pub(crate) async fn is_marked_stale(&self) -> bool {
-        let manifest = match self {
+        self.optional_manifest().await.is_some_and(|manifest| manifest[WITHOUT_QUORUM] == true)
+    }
+
+    /// Whether the manifest says that this snapshot, which has `summary`, comes from a salvage that has lost data.
+    pub(crate) async fn is_marked_lossy(&self, summary: &Summary) -> bool {
+        let Some(manifest) = self.optional_manifest().await else { return false };
+        // Another program may have replaced the snapshot, and left the manifest.
+        let describes_snapshot = || match self {
+            Self::File(path) => {
+                digest_of(path).is_ok_and(|digest| manifest["sha256"] == hex(&digest))
+            }
+            Self::Object(_) => {
+                manifest["revision"] == summary.revision && manifest["keys"] == summary.keys
+            }
+        };
+        manifest[LOSSY] == true && describes_snapshot()
+    }
+
+    async fn optional_manifest(&self) -> Option<Value> {
+        match self {
             Self::File(path) => read_beside(path),
             Self::Object(_) => timeout(MARK_WAIT_MAX, self.read_manifest()).await.ok().flatten(),
-        };
-        manifest.is_some_and(|manifest| manifest[WITHOUT_QUORUM] == true)
+        }
     }
 
     async fn read_manifest(&self) -> Option<Value> {
