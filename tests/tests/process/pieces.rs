@@ -243,6 +243,31 @@ fn full_store_lets_a_reader_finish() -> Outcome {
 }
 
 #[test]
+fn slow_watcher_never_fills_the_quota() -> Outcome {
+    const QUOTA_BYTES: f64 = 12e6;
+    let quota = format!("--quota-backend-bytes={QUOTA_BYTES}");
+    let server = Server::start(
+        &quorate().patient().with(&FLAGS).with(&[&quota, "--quorate-cache-bytes=4000000"]),
+    )?;
+    let url = server.url();
+    runtime()?.block_on(async {
+        let mut kv = KvClient::new(connect(&url).await?);
+        let mut watch = Rpc::watch(&url, &[watch_of_a()]).await?;
+        let mut used_bytes_max: f64 = 0.0;
+        for round in 1..=40 {
+            let revision = put(&mut kv, "a", 400_000).await?;
+            compact(kv.clone(), revision, false).await?;
+            watch.receive(10_000 * round).await?;
+            used_bytes_max =
+                used_bytes_max.max(server.metric("etcd_mvcc_db_total_size_in_use_in_bytes")?);
+        }
+        // The watcher has kept its pin for long, but each put has fitted.
+        ensure!((0.75..0.96).contains(&(used_bytes_max / QUOTA_BYTES)), "{used_bytes_max} bytes");
+        Ok(())
+    })
+}
+
+#[test]
 fn watch_from_pending_compaction_gets_whole_message() -> Outcome {
     const PUT_AGAIN: usize = 20;
     const COMPACTED: &str = "etcd_debugging_mvcc_compact_revision";

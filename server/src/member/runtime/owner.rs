@@ -499,8 +499,8 @@ impl<B: BackgroundWork> Owner<B> {
         if published.record_changes != self.published.record_changes {
             self.publish_records();
         }
-        if published.compact_scheduled > published.compact_finished && self.handle.is_full() {
-            self.handle.view().make_compaction_urgent();
+        if published.compact_scheduled > published.compact_finished {
+            self.handle.limit_delay_of_compaction();
         }
         self.leader_log.observe(&published.raft, &self.handle);
         if published.raft.applied_index != self.published.raft.applied_index {

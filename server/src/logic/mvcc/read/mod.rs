@@ -169,6 +169,17 @@ impl View {
         }
     }
 
+    /// Ends the pin of each watcher that has delayed a compaction while writes took half of the free quota.
+    pub(crate) fn limit_watchers(&self, free_bytes: u64) {
+        let key_space = self.read();
+        self.pins.limit_watchers(key_space.compact_revision(), free_bytes, key_space.counts().puts);
+    }
+
+    /// Shortens the time for which watchers delay an urgent compaction, because a write waits for it.
+    pub(crate) fn hurry_watchers(&self) {
+        self.pins.hurry_watchers();
+    }
+
     /// Returns whether clients delay the compaction at `revision`.
     pub(crate) fn is_delayed_by_clients(&self, revision: i64) -> bool {
         self.pins.has_client_below(revision)

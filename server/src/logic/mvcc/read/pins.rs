@@ -13,6 +13,10 @@
 //!
 //! Then the pin expires, and the response ends with an error. The time is that of the owner's ticks.
 //!
+//! A watch has no end, so a slow watcher would hold history until the store is full. In a nearly full store, its pin
+//! therefore expires once puts have taken half of the remaining space. If a write waits all the same, watchers have
+//! [`FULL_STALL_MS_MAX`]. A cleanup puts nothing, and so ends no watch that keeps reading.
+//!
 //! # Why this is safe
 //!
 //! While a pin is valid, no compaction above its revision has begun. A pin begins in one of two ways, and both keep that:
@@ -65,12 +69,17 @@ struct Registered {
     /// The clients whose pins expired since the last [`Pins::take_stalled`], with the pinned revisions.
     stalled: Vec<(i64, String)>,
     urgent: Option<UrgentCompaction>,
+    /// The puts of the key space at the last [`Pins::limit_watchers`].
+    puts: u64,
 }
 
 struct Client {
     name: String,
     /// The time at which the client last took a piece.
     read_ms: u64,
+    is_watcher: bool,
+    /// The most free quota that a nearly full store has had while this client delayed a compaction.
+    free_bytes_max: u64,
 }
 
 /// A compaction whose free space a full store needs, until it begins.
@@ -79,6 +88,8 @@ struct UrgentCompaction {
     revision: i64,
     /// Later compactions and later readers do not move this time.
     deadline_ms: u64,
+    /// The same for watchers.
+    watchers_deadline_ms: u64,
 }
 
 /// Keeps a revision readable until it is dropped or expires.
@@ -109,8 +120,11 @@ impl Pins {
 
         registered.urgent.take_if(|urgent| urgent.revision <= begun);
         let Some(urgent) = registered.urgent else { return };
-        let is_overdue = urgent.deadline_ms <= now_ms;
-        let must_end = |client: &Client| is_overdue || client.read_ms + FULL_STALL_MS_MAX <= now_ms;
+        let must_end = |client: &Client| {
+            let deadline_ms =
+                if client.is_watcher { urgent.watchers_deadline_ms } else { urgent.deadline_ms };
+            deadline_ms.min(client.read_ms + FULL_STALL_MS_MAX) <= now_ms
+        };
         registered
             .expire(|revision, client, _| revision < scheduled && client.is_some_and(must_end));
     }
@@ -119,7 +133,35 @@ impl Pins {
     pub(super) fn make_urgent(&self, revision: i64) {
         let mut registered = self.0.lock();
         let deadline_ms = registered.now_ms + FULL_DELAY_MS_MAX;
-        registered.urgent.get_or_insert(UrgentCompaction { revision, deadline_ms });
+        registered.urgent.get_or_insert(UrgentCompaction {
+            revision,
+            deadline_ms,
+            watchers_deadline_ms: deadline_ms,
+        });
+    }
+
+    /// Lets watchers delay the urgent compaction for no more than [`FULL_STALL_MS_MAX`] from now.
+    pub(super) fn hurry_watchers(&self) {
+        let Registered { now_ms, urgent: Some(urgent), .. } = &mut *self.0.lock() else { return };
+        urgent.watchers_deadline_ms = urgent.watchers_deadline_ms.min(*now_ms + FULL_STALL_MS_MAX);
+    }
+
+    /// Takes the free quota of a nearly full store, and ends the pins below `scheduled` of watchers that have halved it.
+    pub(super) fn limit_watchers(&self, scheduled: i64, free_bytes: u64, puts: u64) {
+        let registered = &mut *self.0.lock();
+        // Tombstones take space too, but the quota refuses no deletion.
+        if std::mem::replace(&mut registered.puts, puts) == puts {
+            return;
+        }
+        for ((_, id), _) in registered.pins.range(..(scheduled, 0)) {
+            if let Some(client) = registered.clients.get_mut(id) {
+                client.free_bytes_max = client.free_bytes_max.max(free_bytes);
+            }
+        }
+        let must_end =
+            |client: &Client| client.is_watcher && free_bytes < client.free_bytes_max / 2;
+        registered
+            .expire(|revision, client, _| revision < scheduled && client.is_some_and(must_end));
     }
 
     /// Returns whether a client or the watch hub has a pin below `revision`.
@@ -198,7 +240,7 @@ impl Pin {
         Self { view, revision: revision.into(), id, ends_ms: NEVER_MS.into() }
     }
 
-    /// Returns a pin for a client at `revision`, which may be compacted. This pin must be a [lasting](Pin::lasting) one.
+    /// Returns a pin for a watcher at `revision`, which may be compacted. This pin must be a [lasting](Pin::lasting) one.
     ///
     /// # Panics
     /// If `revision` is below this pin.
@@ -206,6 +248,7 @@ impl Pin {
         assert!(revision >= self.revision(), "a compaction may have begun below the pin");
         let pin = Self::new(Arc::clone(&self.view), revision);
         pin.hand_to_client(client);
+        self.view.pins.0.lock().clients.entry(pin.id).and_modify(|client| client.is_watcher = true);
         pin
     }
 
@@ -222,7 +265,10 @@ impl Pin {
     pub fn name_client(&self, client: String) {
         let mut registered = self.view.pins.0.lock();
         let read_ms = registered.now_ms;
-        registered.clients.insert(self.id, Client { name: client, read_ms });
+        registered.clients.insert(
+            self.id,
+            Client { name: client, read_ms, is_watcher: false, free_bytes_max: 0 },
+        );
     }
 
     /// Names the client, and gives the pin the end of [`View::pin_for_stream`], unless it ends earlier.

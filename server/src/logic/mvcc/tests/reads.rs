@@ -205,6 +205,34 @@ fn full_store_ends_stalled_reader_first() {
 }
 
 #[test]
+fn only_writes_end_a_reading_watcher_early() {
+    let (view, store) = flushed_view("");
+    let hub = view.pin_for_hub();
+    let watcher = || hub.pass_on(30, "a watcher".to_owned());
+    let list = client_pin(&view, 30);
+    view.write().compact(45).unwrap();
+    let first = watcher();
+    for (free_bytes, is_valid) in [(1000, true), (500, true), (499, false)] {
+        let put = Put { key: "a".into(), value: Some("v".into()), lease: Some(0), prev_kv: false };
+        view.write().put(&put, &store).unwrap().unwrap();
+        view.limit_watchers(free_bytes);
+        assert_eq!((first.is_valid(), list.is_valid()), (is_valid, true), "{free_bytes} bytes");
+    }
+
+    // A cleanup of a full store. After five seconds, a write begins to wait.
+    let second = watcher();
+    view.make_compaction_urgent();
+    for seconds in 1..=9 {
+        view.limit_watchers(1000 >> seconds);
+        if seconds > 5 {
+            view.hurry_watchers();
+        }
+        view.advance_clock(1000);
+        assert_eq!((second.renew(), list.renew()), (seconds < 9, true), "{seconds} s");
+    }
+}
+
+#[test]
 fn readers_in_full_store_share_one_deadline() {
     let (view, store) = flushed_view("");
     let mut readers = Vec::new();

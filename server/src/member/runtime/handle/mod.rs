@@ -465,6 +465,9 @@ impl Handle {
         let mut finished = std::pin::pin!(self.compaction_finished(compacted));
         loop {
             self.view().make_compaction_urgent();
+            if self.alarms().is_empty() {
+                self.view().hurry_watchers();
+            }
             let was_delayed = self.view().is_delayed_by_clients(compacted);
             match self.in_time(finished.as_mut()).await {
                 // A reader must not cause an alarm that stops all writes. The pins limit its time.
@@ -476,12 +479,21 @@ impl Handle {
         }
     }
 
-    /// Returns whether the store has reached its quota, or a member has raised the NOSPACE alarm.
-    pub(super) fn is_full(&self) -> bool {
+    /// Limits the pins that delay a compaction, if the store is full or nearly so.
+    pub(super) fn limit_delay_of_compaction(&self) {
+        /// A store is nearly full with less than a quarter of its quota free, and less than this.
+        const FREE_BYTES_MAX: u64 = 512 << 20;
         let used = self.status().sizes.db_size_in_use_bytes.load(Ordering::Relaxed);
-        let used_bytes = u64::try_from(used).unwrap_or(0);
-        self.shared.parts.quota_bytes.is_some_and(|quota_bytes| used_bytes >= quota_bytes)
-            || self.alarms().iter().any(|alarm| alarm.kind == AlarmKind::NoSpace)
+        let quota_bytes = self.shared.parts.quota_bytes.unwrap_or(u64::MAX);
+        let free_bytes = quota_bytes.saturating_sub(u64::try_from(used).unwrap_or(0));
+        let has_alarm = self.alarms().iter().any(|alarm| alarm.kind == AlarmKind::NoSpace);
+        if has_alarm || free_bytes == 0 {
+            self.view().make_compaction_urgent();
+        }
+        // Under the alarm, writes fail with or without the watchers.
+        if !has_alarm && free_bytes < FREE_BYTES_MAX.min(quota_bytes / 4) {
+            self.view().limit_watchers(free_bytes);
+        }
     }
 
     /// Raises the NOSPACE alarm unless it is raised, and returns the refusal of the write.
