@@ -126,6 +126,7 @@ fn replica_config(
     let election = election_timeout(config);
     let batch_bytes = (config.storage.cache_bytes / FLUSH_CACHE_SHARE).max(1 << 20);
     let auto_disarm = config.storage.quota_bytes.filter(|_| config.storage.quota_auto_disarm);
+    let log = log_limits(process_memory::limit_bytes());
     Ok(replica::Config {
         member: setup.member.clone(),
         consensus: consensus::Config {
@@ -136,11 +137,12 @@ fn replica_config(
             seed: random()?,
             uncommitted_bytes_max: UNCOMMITTED_BYTES_MAX,
         },
-        log: log_limits(process_memory::limit_bytes()),
+        log,
         request_ticks: ticks(REQUEST_TIMEOUT + 2 * election),
         flush: FlushLimits {
             batch_bytes,
-            log_bytes: saturating_usize(segment_bytes),
+            // A start loads all entries after the last flush.
+            log_bytes: saturating_usize(segment_bytes).min(log.cluster_bytes),
             interval_ticks: ticks(FLUSH_INTERVAL),
             unflushed_bytes_max: batch_bytes * UNFLUSHED_BATCHES_MAX,
         },

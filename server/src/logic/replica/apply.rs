@@ -26,12 +26,22 @@ pub(super) struct Progress {
     queue: VecDeque<Entry>,
     queue_bytes: usize,
     unflushed_bytes: usize,
+    /// The bytes of the entries that this process has applied.
+    pub(super) applied_bytes: u64,
 }
 
 impl Progress {
     pub(super) fn new(applied_index: u64, applied_term: u64, conf_state: ConfState) -> Self {
         let (queue, queue_bytes, unflushed_bytes) = (VecDeque::new(), 0, 0);
-        Self { applied_index, applied_term, conf_state, queue, queue_bytes, unflushed_bytes }
+        Self {
+            applied_index,
+            applied_term,
+            conf_state,
+            queue,
+            queue_bytes,
+            unflushed_bytes,
+            applied_bytes: 0,
+        }
     }
 
     pub(super) fn add_committed(&mut self, entries: Vec<Entry>) {
@@ -67,6 +77,7 @@ impl Progress {
         (self.applied_index, self.applied_term) = (entry.index, entry.term);
         self.queue_bytes -= entry.data.len();
         self.unflushed_bytes += entry.data.len();
+        self.applied_bytes += entry.data.len() as u64;
         Some(entry)
     }
 }

@@ -9,7 +9,8 @@
 //! leader     Event::StateSent           raft asks the receiver for its last entry, and sends what follows
 //! ```
 //!
-//! The receiver needs the entries after 1234 when it is back. So the leader keeps them in memory meanwhile.
+//! The receiver needs the entries after 1234 when it is back. So the leader keeps them meanwhile: in memory as far
+//! as they fit, and in the WAL.
 
 use std::collections::BTreeMap;
 
@@ -21,8 +22,9 @@ use crate::logic::consensus::{ConfState, Gap, GapEntries, HardState};
 /// Ticks in which a receiver has to start again with the new state, besides the time that sending took: a minute with
 /// the default tick.
 const RESTART_TICKS: u64 = 600;
-/// Meanwhile the leader keeps this share of the state's size as entries of the log.
+/// Meanwhile the leader keeps this share of the state's size in its WAL, even beyond `--max-wals`.
 const KEPT_SHARE: u64 = 8;
+const KEPT_BYTES_MIN: u64 = 256 << 20;
 /// A follower expects a healthy voter to lag by fewer ticks than this.
 const MARK_TICKS: u64 = 20;
 
@@ -40,6 +42,8 @@ struct Sent {
     /// The last entry in the state, or a later one that the member has since then.
     index: u64,
     begun_tick: u64,
+    /// The bytes of the entries up to `index` that the leader has applied.
+    index_bytes: u64,
     /// The tick until which the leader keeps the entries after `index`. `None` while the state is being sent.
     until_tick: Option<u64>,
 }
@@ -69,7 +73,8 @@ impl Replica {
 
     fn send_state(&mut self, to: u64, effects: &mut Vec<Effect>) {
         let (index, begun_tick) = (self.applied_index(), self.now_tick);
-        let sent = Sent { index, begun_tick, until_tick: None };
+        let sent =
+            Sent { index, begun_tick, index_bytes: self.progress.applied_bytes, until_tick: None };
         self.leadership.lagging.members.insert(to, sent);
         effects.push(Effect::SendState { to, capture: Box::new(self.capture()) });
     }
@@ -140,20 +145,35 @@ impl Replica {
                 self.consensus.trim(applied_index, kept_bytes);
             }
             Some(needed_index) => {
-                let share = usize::try_from(self.sizes().total_bytes / KEPT_SHARE);
                 self.consensus.trim(needed_index, kept_bytes);
-                self.consensus.trim(applied_index, share.unwrap_or(usize::MAX).max(sending_bytes));
+                self.consensus.trim(applied_index, sending_bytes);
             }
         }
     }
 
+    /// Returns the last entry that the WAL may release. The receiver of a state keeps no entries on a low disk.
+    pub(super) fn releasable_index(&self) -> u64 {
+        let kept_bytes = (self.sizes().total_bytes / KEPT_SHARE).max(KEPT_BYTES_MIN);
+        let is_kept = |sent: &&Sent| {
+            !self.no_space.disk_is_low
+                && self.progress.applied_bytes - sent.index_bytes <= kept_bytes
+        };
+        let needed = self.leadership.lagging.members.values().filter(is_kept);
+        needed.map(|sent| sent.index).fold(self.flushing.flushed_index(), u64::min)
+    }
+
     fn forget_caught_up(&mut self) {
         let (applied_index, now_tick) = (self.applied_index(), self.now_tick);
+        let applied_bytes = self.progress.applied_bytes;
         let consensus = &self.consensus;
         self.leadership.lagging.members.retain(|id, sent| {
             let Some(matched) = consensus.matched_index(*id) else { return false };
             let has_state = matched >= sent.index;
             if matched > sent.index {
+                // The sizes of single entries are not kept, so the lag shrinks in proportion.
+                let entries = applied_index.max(matched) - sent.index;
+                sent.index_bytes +=
+                    (applied_bytes - sent.index_bytes) / entries * (matched - sent.index);
                 (sent.index, sent.until_tick) = (matched, Some(now_tick + RESTART_TICKS));
             }
             let is_done = has_state && has_caught_up(matched, applied_index);

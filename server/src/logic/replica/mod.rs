@@ -105,7 +105,7 @@ pub struct LogLimits {
     /// For a leader. A peer may lag by this much before the leader reads its WAL. A follower takes no further entries
     /// while more bytes wait to be applied.
     pub cluster_bytes: usize,
-    /// While a peer receives a state snapshot. A large state raises this limit.
+    /// While a peer receives a state snapshot.
     pub sending_bytes: usize,
 }
 
@@ -450,7 +450,7 @@ impl Replica {
 
     /// Lets the log remove flushed entries, because a restart does not need them.
     fn release_log(&self, effects: &mut Vec<Effect>) {
-        effects.push(Effect::ReleaseLog { upto: self.flushing.flushed_index() });
+        effects.push(Effect::ReleaseLog { upto: self.releasable_index() });
     }
 
     fn take_free_space(&mut self, is_low: bool, effects: &mut Vec<Effect>) {

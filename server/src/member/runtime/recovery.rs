@@ -32,7 +32,7 @@ use crate::storage::index_file::{self, IndexFileReader, load_newest};
 use crate::storage::state::{
     self, OpenError, Opened, RowSum, StateStore, StoreOptions, check_count,
 };
-use crate::storage::wal::{Metadata, Wal, WalContents, WalOptions};
+use crate::storage::wal::{Metadata, Wal, WalOptions};
 
 /// The most rows in one read of the state store.
 const SCAN_ROWS: usize = 4096;
@@ -160,9 +160,9 @@ pub fn recover(setup: &Setup, progress: &Progress) -> Result<Recovered, RecoverE
     let mut opened = open_store(setup, &data_dir, false)?;
     data_dir.copy_identity()?;
     let mut stored = Restored::from_rows(std::mem::take(&mut opened.tables))?;
-    let conf_state = &stored.meta.conf_state;
-    let has_peers = conf_state.voters.len() + conf_state.learners.len() > 1;
-    let (mut wal, mut log) = open_log(setup, &data_dir, opened.applied_index, has_peers)?;
+    // Applied entries stay on disk, so that a start fits into a small container. A leader reads them when a peer lags.
+    let (mut wal, mut log) =
+        Wal::open(setup.fs.clone(), data_dir.wal_dir(), setup.wal, opened.applied_index)?;
     if log.snapshot.index > opened.applied_index {
         opened = install_received(setup, &data_dir, opened, log.snapshot.index)?;
         stored = Restored::from_rows(std::mem::take(&mut opened.tables))?;
@@ -251,28 +251,6 @@ pub(crate) fn identity(setup: &Setup) -> Identity {
 /// Returns the cluster ID in the files of the data directory, which a survivor does not change.
 pub(super) fn files_cluster_id(setup: &Setup, data_dir: &DataDir) -> u64 {
     data_dir.identity().map_or(setup.cluster_id, Identity::files_cluster_id)
-}
-
-/// Opens the log. If the member has peers, also reads earlier entries, because a lagging peer may need them.
-fn open_log(
-    setup: &Setup,
-    data_dir: &DataDir,
-    applied_index: u64,
-    has_peers: bool,
-) -> Result<(Wal, WalContents), RecoverError> {
-    let wal_dir = data_dir.wal_dir();
-    let open = |from| Wal::open(setup.fs.clone(), wal_dir, setup.wal, from);
-    if has_peers {
-        let earlier = Wal::earlier_index(&setup.fs, wal_dir, applied_index)?;
-        let survivor = data_dir.identity().and_then(|identity| identity.survivor);
-        // The earlier entries are no loss: the leader reads them again when a peer needs them.
-        if survivor.is_none_or(|survivor| earlier >= survivor.last_index)
-            && let Ok(opened) = open(earlier)
-        {
-            return Ok(opened);
-        }
-    }
-    Ok(open(applied_index)?)
 }
 
 /// Replaces the state store by the state snapshot with which the log continues. The process stopped to start again
