@@ -20,16 +20,21 @@ pub(super) fn watched_is_applied(_: &Event<'_>, history: &History) -> Result<(),
 /// of a revision together. This holds across restarts of the member.
 ///
 /// In a compacted revision, a change may be missing if a later change of the same key and revision replaced
-/// it. The compaction keeps only the last row of each key, whatever the watcher filters out.
+/// it. The compaction keeps only the last row of each key, whatever the watcher filters out. It deletes the other rows in
+/// steps, so any of them may still be there.
 pub(super) fn events_equal_history(_: &Event<'_>, history: &History) -> Result<(), String> {
     let Some(received) = history.watches().received() else { return Ok(()) };
     let Notice::Events { events, compact_revision, .. } = &received.notice else { return Ok(()) };
     let Some(last) = events.last().map(revision_of) else { return Ok(()) };
     let ReceivedNotice { watcher, spec, complete_upto, .. } = received;
     let expected = spec.expected_events(history.model(), *complete_upto, last);
-    if !is_same(events, &expected)
-        && !is_same(events, &surviving(spec, history, *complete_upto + 1..=last, *compact_revision))
-    {
+    let required = || surviving(spec, history, *complete_upto + 1..=last, *compact_revision);
+    // Two tombstones of one key are equal, so only the last sent change of a key stands for the required one.
+    let is_complete = || {
+        events.len() == expected.len()
+            || is_subsequence(&required(), &without_replaced(events, *compact_revision))
+    };
+    if !is_subsequence(events, &expected) || !is_complete() {
         let (sent, expected) = (describe(events), describe(&expected));
         return Err(format!(
             "watcher {watcher} of {spec:?} had everything up to {complete_upto}\n  \
@@ -39,11 +44,11 @@ pub(super) fn events_equal_history(_: &Event<'_>, history: &History) -> Result<(
     Ok(())
 }
 
-fn is_same(sent: &[mvccpb::Event], expected: &[mvccpb::Event]) -> bool {
-    let same = |(sent, expected): (&mvccpb::Event, &mvccpb::Event)| {
-        sent.r#type == expected.r#type && sent.kv == expected.kv
-    };
-    sent.len() == expected.len() && sent.iter().zip(expected).all(same)
+/// Returns whether `whole` has all events of `part`, in the same order.
+fn is_subsequence(part: &[mvccpb::Event], whole: &[mvccpb::Event]) -> bool {
+    let mut rest = whole.iter();
+    part.iter()
+        .all(|event| rest.any(|other| (event.r#type, &event.kv) == (other.r#type, &other.kv)))
 }
 
 /// Returns the events of `revisions` for a watcher, without those that the compaction at `compacted` deletes.
