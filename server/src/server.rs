@@ -26,7 +26,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::TryFutureExt as _;
 use tokio::signal::unix::{Signal, SignalKind, signal};
-use tokio::sync::{oneshot, watch};
+use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
 use self::damage::DamageMonitor;
@@ -43,9 +43,8 @@ use crate::member::net::{
 };
 use crate::member::peer::{JoinError, PeerSecurity, PeerServer, Peers, StateStorage};
 use crate::member::runtime::handle::{Handle, RequestError, Stop};
-use crate::member::runtime::{
-    self, Progress, RecoverError, Recovered, Report, RunError, Running, Setup,
-};
+use crate::member::runtime::repair::RESTART;
+use crate::member::runtime::{self, Progress, RecoverError, Report, RunError, Running, Setup};
 use crate::storage::bulk_fs::BulkFs;
 use crate::storage::data_dir::{APPLY_LEVEL, exit};
 use crate::storage::free_space::log_full_disks;
@@ -117,7 +116,7 @@ impl ServerError {
     pub fn is_restart(&self) -> bool {
         match self {
             Self::Run(RunError::Failed(reason)) => {
-                [recover_file::REJOIN_FAILED, damage::RESTART].contains(&reason.as_str())
+                [recover_file::REJOIN_FAILED, RESTART].contains(&reason.as_str())
             }
             _ => matches!(self, Self::Run(RunError::StateReceived)),
         }
@@ -202,7 +201,7 @@ async fn serve(config: &Config) -> Result<(), ServerError> {
 /// Waits until the member has `ended`, or ends it for a signal or for its repair.
 async fn run_to_end(
     ended: impl Future<Output = Result<(), RunError>>,
-    mut monitor: DamageMonitor,
+    monitor: DamageMonitor,
     mut signals: StopSignals,
     listeners: Listeners,
     election_timeout: Duration,
@@ -220,21 +219,21 @@ async fn run_to_end(
             }
         }
         () = monitor.turn() => {
-            hand_over(&handle, 2 * election_timeout).await;
+            hand_over(&handle, election_timeout).await;
             listeners.close().await;
             // This stop flushes nothing. The WAL has all entries, so its result does not matter either.
-            handle.queue().stop(Stop::Damaged(damage::RESTART.to_owned()));
+            handle.queue().stop(Stop::Damaged(RESTART.to_owned()));
             let _ = ended.await;
             return signals.cancel_restart(monitor.leave().await).await;
         }
         () = signals.received() => {
             tracing::info!("stopping");
             handle.announce_stop();
-            hand_over(&handle, 2 * election_timeout).await;
+            hand_over(&handle, election_timeout).await;
             listeners.close().await;
             handle.stop();
             let result = ended.await;
-            monitor.mark().await;
+            monitor.stop().await;
             // A state snapshot that arrived meanwhile waits for the next start.
             result.or_else(|error| match error {
                 RunError::StateReceived => Ok(()),
@@ -257,16 +256,9 @@ fn redirect_clients(config: &Config, handle: &Handle, listeners: &Listeners) {
 }
 
 /// Hands leadership over, so that the other members need no election timeout to notice the end of this one.
-async fn hand_over(handle: &Handle, within: Duration) {
-    let moved = tokio::time::timeout(within, async {
-        loop {
-            // The next call asks another member.
-            match handle.transfer_leader(None).await {
-                Err(RequestError::Timeout) => {}
-                moved => return moved,
-            }
-        }
-    });
+async fn hand_over(handle: &Handle, election_timeout: Duration) {
+    let moved =
+        tokio::time::timeout(Handle::HAND_OVER_TIMEOUTS * election_timeout, handle.hand_over());
     match moved.await.unwrap_or(Err(RequestError::Timeout)) {
         Ok(Ok(())) => {
             let leader_id = handle.status().raft.leader_id.load(Ordering::Relaxed);
@@ -313,23 +305,6 @@ fn metrics(config: &Config) -> Arc<Metrics> {
     metrics.set_features(gates.map(|gate| (gate.name, gate.stage, gate.is_on)));
     metrics.set_versions(ETCD_VERSION, ETCD_CLUSTER_VERSION, env!("CARGO_PKG_VERSION"));
     Arc::new(metrics)
-}
-
-/// Recovers on a thread of its own, so that the listeners answer meanwhile.
-async fn recover(setup: Arc<Setup>, progress: Arc<Progress>) -> Result<Recovered, ServerError> {
-    let (sender, recovered) = oneshot::channel();
-    std::thread::Builder::new().name("recovery".into()).spawn(move || {
-        // The receiver is gone if the process was stopped meanwhile.
-        let _ = sender.send(runtime::recover(&setup, &progress));
-    })?;
-    match recovered.await {
-        Ok(recovered) => {
-            let (recovered, began) = (recovered?, Instant::now());
-            recovered.view.lock_times().start(move || began.elapsed());
-            Ok(recovered)
-        }
-        Err(_) => Err(RunError::Failed("the recovery thread ended without a result".into()).into()),
-    }
 }
 
 /// Starts the tasks that deliver replies and watch events.

@@ -69,11 +69,11 @@ pub(super) async fn is_intact(handle: &Handle) -> bool {
 pub(super) async fn confirm_seal(handle: Handle, peers: Peers) {
     let Some(store) = handle.store() else { return };
     let mut pause = SEAL_PAUSE;
-    while !store.is_confirmed() && handle.damage().is_none() {
+    while !store.is_confirmed() && !handle.has_wrong_bytes() {
         tokio::time::sleep(pause).await;
         let mut reports = peers.store_reports().await;
         reports.retain(|_, report| report.is_some_and(|it| it.is_serving && !it.is_damaged));
-        if reports.is_empty() {
+        if reports.is_empty() || handle.damage().is_some() {
             continue;
         }
         pause = (2 * pause).min(SEAL_PAUSE_MAX);

@@ -2,27 +2,25 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Instant, SystemTime};
 
+use tokio::sync::oneshot;
 use tonic::Code;
 
 use super::{ServerError, options};
 use crate::config::{Config, Url, is_same_address};
-use crate::member::peer::{PeerServer, Peers, StateStorage, is_lack_of_space};
-use crate::member::runtime::repair::{Installation, Marker, known_peers};
-use crate::member::runtime::{Progress, RecoverError, Recovered, RunError, Setup, survivor};
+use crate::member::peer::{
+    PeerServer, Peers, StateStorage, is_expulsion, is_lack_of_space, is_write_error,
+};
+use crate::member::runtime::repair::{
+    self, Attempt, DonorSearch, End, Installation, Marker, RESTART, SearchStep,
+};
+use crate::member::runtime::{Progress, RecoverError, Recovered, RunError, Setup};
 use crate::storage::bulk_fs::BulkFs;
 use crate::storage::data_dir::DataDir;
 use crate::storage::fs::SharedFs;
 use crate::telemetry::status_reason;
 use crate::tools::backup;
-
-/// The longest wait for a donor of a member that cannot run without one. A survivor waits for this member meanwhile.
-const DONOR_WAIT: Duration = Duration::from_secs(30);
-const RETRY_INTERVAL: Duration = Duration::from_millis(500);
-
-pub(super) const RELAPSE: &str = "it is corrupt again within a day of its repair";
-pub(super) const NO_SPACE: &str = "the disk has no space for a second state store";
 
 /// The parts of a starting member.
 pub(super) struct Start<'a> {
@@ -33,126 +31,100 @@ pub(super) struct Start<'a> {
     pub(super) progress: Arc<Progress>,
 }
 
-/// The result of a request for a state.
-enum Attempt {
-    Repaired,
-    NoSpace,
-    Failed(String),
-}
-
 impl Start<'_> {
     /// Recovers the member, with the state of a peer if its own store is damaged.
-    ///
-    /// The ordinary recovery always comes first. It finishes an interrupted installation, and compares the WAL with the store.
     pub(super) async fn recover(&self) -> Result<(Recovered, Marker), ServerError> {
-        let setup = self.setup;
-        let mut marker = Marker::read(setup)?;
-        if let Some(reason) = &marker.given_up {
-            return Err(given_up(setup, reason).into());
-        }
-        let first = super::recover(setup.clone(), self.progress.clone()).await;
-        if let Ok(recovered) = &first {
-            let marked = marker.generation.replace(recovered.replica.generation);
-            if marker.damage.is_some() && marked.is_some() && marked != marker.generation {
-                // A state snapshot has replaced the damaged store.
-                return Ok(self.persist(first?, Marker::repaired(now_s())));
+        let begin = self
+            .on_recovery_thread(|setup, progress| repair::Start::begin(setup, progress, now_s()));
+        let (recovered, marker) = match begin.await?? {
+            repair::Start::Runs(recovered, marker) => (*recovered, marker),
+            repair::Start::Searches(mut search) => {
+                self.pull(&mut search).await?;
+                let finish = self
+                    .on_recovery_thread(|setup, progress| search.finish(setup, progress, now_s()));
+                finish.await?.map_err(error_of)?
             }
-        }
-        let damage = match &first {
-            Ok(_) => marker.damage.clone(),
-            Err(ServerError::Recover(error)) if error.needs_repair() => Some(error.to_string()),
-            Err(_) => None,
         };
-        let Some(reason) = damage.filter(|_| !setup.survival.is_survivor) else {
-            return Ok((first?, marker));
-        };
-        if marker.is_relapse(now_s()) {
-            let failure = |_| given_up(setup, &format!("{RELAPSE} ({reason})"));
-            return Ok((first.map_err(failure)?, marker));
-        }
-
-        // A member that can run asks only once, because the others may need its vote.
-        let failure = first.err();
-        let is_stuck = failure.is_some() || marker.is_fatal;
-        match self.pull(&reason, if is_stuck { DONOR_WAIT } else { Duration::ZERO }).await? {
-            Attempt::Repaired => marker = Marker::repaired(now_s()),
-            Attempt::NoSpace if failure.is_some() => {
-                return Err(RunError::Damaged(format!("{reason}; {NO_SPACE}")).into());
-            }
-            attempt => {
-                failure.map_or(Ok(()), Err)?;
-                marker.attempts = marker.attempts.saturating_add(1);
-                marker.lacks_space = matches!(attempt, Attempt::NoSpace);
-            }
-        }
-        Ok(self.persist(super::recover(setup.clone(), self.progress.clone()).await?, marker))
+        let began = Instant::now();
+        recovered.view.lock_times().start(move || began.elapsed());
+        Ok((recovered, marker))
     }
 
-    fn persist(&self, recovered: Recovered, mut marker: Marker) -> (Recovered, Marker) {
-        marker.generation = Some(recovered.replica.generation);
-        if let Err(error) = marker.write(self.setup) {
-            tracing::warn!(%error, "cannot write the marker of the repair");
-        }
-        (recovered, marker)
+    /// Runs `work` on a thread of its own, so that the listeners answer meanwhile.
+    async fn on_recovery_thread<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&Setup, &Progress) -> T + Send + 'static,
+    ) -> Result<T, ServerError> {
+        let setup = self.setup.clone();
+        let progress = self.progress.clone();
+        let (sender, done) = oneshot::channel();
+        std::thread::Builder::new().name("recovery".into()).spawn(move || {
+            // The receiver is gone if the process was stopped meanwhile.
+            let _ = sender.send(work(&setup, &progress));
+        })?;
+        let lost = |_| RunError::Failed("the recovery thread ended without a result".into());
+        Ok(done.await.map_err(lost)?)
     }
 
-    /// Asks the peers in turn until one has given its state, or `wait` has passed.
-    async fn pull(&self, reason: &str, wait: Duration) -> Result<Attempt, ServerError> {
-        let no_donor = || "no peer responds".to_owned();
-        let mut urls = self.prepare().await?;
+    /// Takes the steps of `search`, up to the last one.
+    async fn pull(&self, search: &mut DonorSearch) -> Result<(), ServerError> {
+        let mut urls = self.peer_urls(search);
         if urls.is_empty() {
-            return Ok(Attempt::Failed(no_donor()));
+            return Ok(());
         }
-        tracing::warn!(reason, "the state store is corrupt; asking the peers for their state");
-        let deadline = Instant::now() + wait;
-        let mut search = self.peer_server.search();
+        self.complete_greeting().await?;
+        tracing::warn!(
+            reason = search.reason(),
+            "the state store is corrupt; asking the peers for their state"
+        );
+        let began = Instant::now();
+        let mut lists = self.peer_server.search();
         let mut logged = BTreeSet::new();
         loop {
-            let mut donors = search.donors(&mut urls, self.setup.cluster_id).await;
-            donors.retain(|(id, _)| *id != self.setup.member.id);
-            for (id, url) in donors {
-                match self.pull_from(id, &url).await? {
-                    Attempt::Failed(reason) => {
-                        if logged.insert((id, reason.clone())) {
-                            tracing::warn!(peer = url, reason, "got no state from a peer");
-                        }
-                    }
-                    ended => return Ok(ended),
+            match search.step(began.elapsed()) {
+                SearchStep::Look(pause) => {
+                    tokio::time::sleep(pause).await;
+                    let (members, responding) =
+                        lists.donors(&mut urls, self.setup.cluster_id).await;
+                    search.found(&members, &responding);
                 }
+                SearchStep::Ask { id, url } => {
+                    let attempt = self.pull_from(id, &url).await?;
+                    search.attempted(&attempt);
+                    if let Attempt::Failed(reason) | Attempt::Refused(reason) = attempt
+                        && logged.insert((id, reason.clone()))
+                    {
+                        tracing::warn!(peer = url, reason, "got no state from a peer");
+                    }
+                }
+                SearchStep::Finish => return Ok(()),
             }
-            if Instant::now() >= deadline {
-                tracing::error!("no peer has given its state; the state store stays as it is");
-                return Ok(Attempt::Failed(no_donor()));
-            }
-            tokio::time::sleep(RETRY_INTERVAL).await;
         }
     }
 
-    /// Completes the greeting, and returns the URLs at which peers may respond. A lone member has none.
-    async fn prepare(&self) -> Result<BTreeSet<Url>, ServerError> {
+    /// Returns the URLs at which peers may respond. A lone member has none.
+    fn peer_urls(&self, search: &DonorSearch) -> BTreeSet<Url> {
+        if let Some(listed) = search.peer_urls() {
+            return listed.iter().filter_map(|url| Url::parse(url).ok()).collect();
+        }
+        // The flags come last, because their hosts may have left the cluster long ago.
+        let own = &self.setup.member;
+        let is_own = |url: &Url| own.peer_urls.iter().any(|own| is_same_address(own, url.as_str()));
+        self.config.join.urls.iter().filter(|url| !is_own(url)).cloned().collect()
+    }
+
+    async fn complete_greeting(&self) -> Result<(), ServerError> {
         let setup = self.setup.clone();
         let peers = self.peers.clone();
-        let (members, mut listed) = blocking(move || {
+        blocking(move || {
             let data_dir =
                 DataDir::open(setup.fs.clone(), &setup.data_dir, setup.wal_dir.as_deref())?;
             if let Some(snapshot) = data_dir.identity().and_then(backup::restored_from) {
                 peers.require_snapshot(snapshot);
             }
-            let stored =
-                data_dir.identity().and_then(|_| survivor::stored(&data_dir, &setup.fs).ok());
-            Ok((stored.unwrap_or_default().members, known_peers(&setup)))
+            Ok(())
         })
-        .await?;
-        let own = &self.setup.member;
-        let others = members.iter().filter(|member| member.id != own.id);
-        listed.extend(others.flat_map(|member| member.peer_urls.clone()));
-        if !listed.is_empty() || !members.is_empty() {
-            return Ok(listed.iter().filter_map(|url| Url::parse(url).ok()).collect());
-        }
-
-        // The flags come last, because their hosts may have left the cluster long ago.
-        let is_own = |url: &Url| own.peer_urls.iter().any(|own| is_same_address(own, url.as_str()));
-        Ok(self.config.join.urls.iter().filter(|url| !is_own(url)).cloned().collect())
+        .await
     }
 
     async fn pull_from(&self, id: u64, url: &str) -> Result<Attempt, ServerError> {
@@ -160,7 +132,10 @@ impl Start<'_> {
         let donation = match requested.await {
             Ok(donation) => donation,
             Err(status) if status.code() == Code::Unimplemented => {
-                return Ok(Attempt::Failed("the peer needs version 0.5 or later".to_owned()));
+                return Ok(Attempt::Refused("the peer needs version 0.5 or later".to_owned()));
+            }
+            Err(status) if is_expulsion(&status) => {
+                return Ok(Attempt::Refused(status_reason(&status)));
             }
             Err(status) => return Ok(Attempt::Failed(status_reason(&status))),
         };
@@ -181,6 +156,9 @@ impl Start<'_> {
                 tracing::error!(reason = status.message(), "cannot store the state of a peer");
                 return Ok(Attempt::NoSpace);
             }
+            Err(status) if is_write_error(&status) => {
+                return Ok(Attempt::Refused(status_reason(&status)));
+            }
             Err(status) => return Ok(Attempt::Failed(status_reason(&status))),
         }
         tracing::warn!(
@@ -192,12 +170,16 @@ impl Start<'_> {
     }
 }
 
-/// Returns the error of a member that stays down, so that a person or the operator replaces its disk.
-pub(super) fn given_up(setup: &Setup, reason: &str) -> RunError {
-    RunError::Damaged(format!(
-        "the state store is not repaired, because {reason}; to try again on this disk, delete {}",
-        Marker::path(setup).display()
-    ))
+/// Converts an end into the released type of errors.
+pub(super) fn error_of(end: End) -> ServerError {
+    match end {
+        End::Restart => {
+            tracing::warn!("{RESTART}");
+            RunError::Failed(RESTART.to_owned()).into()
+        }
+        End::Start(error) => error.into(),
+        End::Run(error) => error.into(),
+    }
 }
 
 pub(super) fn now_s() -> u64 {
@@ -205,7 +187,7 @@ pub(super) fn now_s() -> u64 {
 }
 
 /// Runs work that waits for the disk on another thread.
-pub(super) async fn blocking<T: Send + 'static>(
+async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, RecoverError> + Send + 'static,
 ) -> Result<T, ServerError> {
     Ok(tokio::task::spawn_blocking(work).await.map_err(std::io::Error::other)??)

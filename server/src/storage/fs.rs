@@ -25,6 +25,14 @@ pub trait FileSystem: Send + Sync + 'static {
     /// and `mode` is [`OpenMode::CreateNew`].
     fn open(&self, path: &Path, mode: OpenMode) -> io::Result<Box<dyn File>>;
 
+    /// Opens an existing file for reads that reach the disk, and that leave the page cache as it is.
+    ///
+    /// # Errors
+    /// As [`FileSystem::open`].
+    fn open_direct(&self, path: &Path) -> io::Result<Box<dyn File>> {
+        self.open(path, OpenMode::Existing)
+    }
+
     /// Opens a file, or creates it, and locks the file and its folder exclusively. Deleting the file releases nothing:
     /// the lock lasts until the returned value is dropped.
     ///

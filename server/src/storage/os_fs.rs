@@ -53,6 +53,14 @@ impl FileSystem for OsFs {
         Ok(Box::new(OsFile(options.open(path)?)))
     }
 
+    fn open_direct(&self, path: &Path) -> io::Result<Box<dyn File>> {
+        match OpenOptions::new().read(true).custom_flags(libc::O_DIRECT).open(path) {
+            // The file system has no direct I/O, as tmpfs before Linux 6.6.
+            Err(error) if error.kind() == io::ErrorKind::InvalidInput => open_read_only(path),
+            opened => Ok(Box::new(DirectFile(opened?))),
+        }
+    }
+
     fn lock(&self, path: &Path) -> io::Result<Box<dyn Send + Sync>> {
         let file = OpenOptions::new()
             .read(true)
@@ -136,6 +144,50 @@ pub(crate) fn start_writeback(file: &fs::File) {
     unsafe { libc::sync_file_range(file.as_raw_fd(), 0, 0, libc::SYNC_FILE_RANGE_WRITE) };
 }
 
+/// A file that is open for reading with `O_DIRECT`.
+struct DirectFile(fs::File);
+
+impl File for DirectFile {
+    fn read_at(&self, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
+        // Direct I/O needs an offset, a length and an address that are multiples of the block size.
+        let block_bytes = rustix::param::page_size();
+        let skipped = (offset % block_bytes as u64) as usize;
+        let needed = skipped + buffer.len();
+        let aligned_len = needed.next_multiple_of(block_bytes);
+        let mut memory = vec![0; aligned_len + block_bytes];
+        let padding = memory.as_ptr().align_offset(block_bytes);
+        let blocks = &mut memory[padding..][..aligned_len];
+
+        let mut done = 0;
+        while done < needed {
+            let at = offset - skipped as u64 + done as u64;
+            match self.0.read_at(&mut blocks[done..], at) {
+                Ok(0) => return Err(io::ErrorKind::UnexpectedEof.into()),
+                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+                read => done += read?,
+            }
+        }
+        buffer.copy_from_slice(&blocks[skipped..needed]);
+        Ok(())
+    }
+
+    fn write_at(&self, _offset: u64, _data: &[u8]) -> io::Result<()> {
+        Err(io::ErrorKind::Unsupported.into())
+    }
+
+    fn sync_data(&self) -> io::Result<()> {
+        Ok(())
+    }
+
+    fn set_len(&self, _len: u64) -> io::Result<()> {
+        Err(io::ErrorKind::Unsupported.into())
+    }
+
+    fn len(&self) -> io::Result<u64> {
+        Ok(self.0.metadata()?.len())
+    }
+}
+
 struct OsFile(fs::File);
 
 impl File for OsFile {
@@ -210,6 +262,20 @@ mod tests {
         }
         fs::set_permissions(&folder, fs::Permissions::from_mode(0o750)).unwrap();
         assert!(is_open_to_others(&folder).unwrap());
+    }
+
+    #[test]
+    fn direct_reads_need_no_alignment() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let content = Vec::from_iter((0..20_000_u32).map(|at| (at % 251) as u8));
+        fs::write(&file, &content).unwrap();
+        let direct = OsFs.open_direct(file.path()).unwrap();
+        for range in [0..0, 0..320, 4096..8192, 4000..12_801, 19_999..20_000] {
+            let mut buffer = vec![0; range.len()];
+            direct.read_at(range.start as u64, &mut buffer).unwrap();
+            assert_eq!(buffer, content[range]);
+        }
+        assert!(direct.read_at(19_999, &mut [0; 2]).is_err());
     }
 
     #[test]

@@ -25,6 +25,7 @@ use tempfile::TempDir;
 
 pub mod api_server;
 pub mod archiver;
+pub mod bad_sector;
 pub mod cluster;
 pub mod different;
 pub mod disk;

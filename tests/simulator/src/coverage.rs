@@ -174,8 +174,50 @@ impl Activity {
     }
 }
 
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+/// A state that few runs reach. A batch that never reaches it proves nothing about it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Rare {
+    MinorityDown,
+    MinorityCutOff,
+    MinoritySlow,
+    ProgressUnderNoSpace,
+    LeaderHandsOver,
+    PowerCutOfAll,
+    CancelledCall,
+    FailedReadPasses,
+    MarkCleared,
+    StartWithoutDonor,
+    RepairWithoutLeader,
+    RepairAfterMemberChange,
+    StateNotNeeded,
+    UsersInState,
+    PersonNeeded,
+}
+
+impl Rare {
+    pub const NAMES: [(Self, &str); 15] = [
+        (Self::MinorityDown, "progress beside a stopped minority"),
+        (Self::MinorityCutOff, "progress beside a cut-off minority"),
+        (Self::MinoritySlow, "progress beside a slow minority"),
+        (Self::ProgressUnderNoSpace, "progress under NOSPACE"),
+        (Self::LeaderHandsOver, "a stopping leader hands over"),
+        (Self::PowerCutOfAll, "a power cut of all members"),
+        (Self::CancelledCall, "a client cancels its call"),
+        (Self::FailedReadPasses, "a failed read passes without a mark"),
+        (Self::MarkCleared, "a scrub clears a mark"),
+        (Self::StartWithoutDonor, "a start waits for a donor in vain"),
+        (Self::RepairWithoutLeader, "a repair without a leader"),
+        (Self::RepairAfterMemberChange, "a repair after a change of the members"),
+        (Self::StateNotNeeded, "a received state is not needed"),
+        (Self::UsersInState, "a state snapshot has users"),
+        (Self::PersonNeeded, "a fault needs a person"),
+    ];
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct Coverage {
+    /// The runs that have reached each rare state.
+    runs: [u64; Rare::NAMES.len()],
     counts: [[u64; Activity::ALL.len()]; Fault::ALL.len()],
 }
 
@@ -191,7 +233,17 @@ impl Coverage {
         self.counts[fault as usize][activity as usize]
     }
 
+    /// Notes a rare state in the coverage of one run.
+    pub fn reach(&mut self, state: Rare) {
+        self.runs[state as usize] = 1;
+    }
+
+    pub fn runs_with(&self, state: Rare) -> u64 {
+        self.runs[state as usize]
+    }
+
     pub fn add(&mut self, other: &Self) {
+        self.runs.iter_mut().zip(other.runs).for_each(|(runs, more)| *runs += more);
         for (row, others) in self.counts.iter_mut().zip(&other.counts) {
             for (count, more) in row.iter_mut().zip(others) {
                 *count += more;

@@ -39,6 +39,7 @@
 //! - **The member**: it exits only because of its disk, starts again, remembers its vote, uses its index file, and
 //!   reports its true sizes.
 //! - **The cluster**: each term has one leader, and equal logs give equal states.
+//! - **Progress**: once the faults are over, a connected quorum serves again without help. See `cluster/progress.rs`.
 //!
 //! Two more tools check the simulator itself. [`coverage`] counts which fault has hit which activity, and a possible
 //! combination that never happened is a failure. [`mutants`] adds known mistakes to the server, and each must be
@@ -51,6 +52,7 @@
 //! which is a member with its clients, or the network. Nodes, clients, history and invariants do not know the scenario.
 
 pub mod archive;
+pub mod child;
 pub(crate) mod clients;
 pub mod cluster;
 pub mod coverage;

@@ -30,7 +30,7 @@ use quorate_server::member::api;
 use quorate_server::member::runtime::handle::Handle;
 use quorate_server::member::runtime::{
     Assembled, BackgroundWork, Connections, Options, Owner, Progress, ReadJob, RecoverError,
-    Report, RunError, SegmentJob, Setup, Survival, Work, Worker, assemble, recover,
+    Recovered, Report, RunError, SegmentJob, Setup, Survival, Work, Worker, assemble, recover,
 };
 use quorate_server::storage::data_dir::{DataDir, MadeWith};
 use quorate_server::storage::flusher::{Activity as Flushing, Step};
@@ -38,7 +38,7 @@ use quorate_server::storage::wal::{WalError, WalOptions};
 use quorate_server::telemetry::Metrics;
 
 use self::plan::MemberPlan;
-use super::clients::{Api, Services};
+use super::clients::{Api, RootToken, Services};
 use crate::coverage::Activity;
 use crate::fs::{FaultRates, SimFs};
 use crate::history::leases::{HeldLease, HeldLeases};
@@ -74,6 +74,7 @@ pub(crate) struct Member {
     starts: u64,
     /// The last start has failed, and asks for the state of a peer.
     needs_repair: bool,
+    pub(crate) root_token: RootToken,
 }
 
 /// The running process of a member.
@@ -135,6 +136,7 @@ impl Member {
             terms: (0, 0),
             starts: 0,
             needs_repair: false,
+            root_token: RootToken::default(),
         }
     }
 
@@ -157,6 +159,7 @@ impl Member {
         const STARTS_MAX: u64 = 1 << 16;
         let disk = self.disk.fork(number);
         disk.clear_plan();
+        disk.set_outage(None);
         disk.set_rates(FaultRates::default());
         disk.set_capacity(None);
         let (place, plan) = ((self.id, self.initial.clone()), self.plan.clone());
@@ -191,22 +194,32 @@ impl Member {
         &mut self,
         cluster_id: u64,
     ) -> Result<Result<RunningMember, Exit>, Violation> {
+        let recovered = self.begin_start(cluster_id).and_then(|setup| {
+            Ok((super::runner::without_abort(|| recover(&setup, &Progress::default()))?, setup))
+        });
+        self.needs_repair = recovered.as_ref().is_err_and(RecoverError::needs_repair);
+        match recovered {
+            Ok((recovered, setup)) => self.launch(&setup, recovered),
+            Err(error) => Ok(Err(Exit::from(&error))),
+        }
+    }
+
+    /// Begins a process, and returns the settings of its recovery.
+    pub(crate) fn begin_start(&mut self, cluster_id: u64) -> Result<Setup, RecoverError> {
         self.starts += 1;
-        self.needs_repair = false;
-        let known = match DataDir::identity_at(&self.disk.shared(), Path::new(DATA_DIR), None) {
-            Ok(known) => known,
-            Err(error) => return Ok(Err(Exit::from(&RecoverError::from(error)))),
-        };
+        let known = DataDir::identity_at(&self.disk.shared(), Path::new(DATA_DIR), None)?;
         let is_survivor = known.as_ref().is_some_and(|identity| identity.cluster_id != cluster_id);
         self.incarnation = known.map_or(self.starts, |identity| identity.incarnation);
         let survival = Survival { is_survivor, is_forced: false };
-        let setup = Setup { cluster_id, survival, ..self.setup() };
-        let recovered = super::runner::without_abort(|| recover(&setup, &Progress::default()));
-        self.needs_repair = recovered.as_ref().is_err_and(RecoverError::needs_repair);
-        let recovered = match recovered {
-            Ok(recovered) => recovered,
-            Err(error) => return Ok(Err(Exit::from(&error))),
-        };
+        Ok(Setup { cluster_id, survival, ..self.setup() })
+    }
+
+    /// Lets a recovered member run. The errors are those of [`Member::start`].
+    pub(crate) fn launch(
+        &self,
+        setup: &Setup,
+        recovered: Recovered,
+    ) -> Result<Result<RunningMember, Exit>, Violation> {
         let hard_state = recovered.replica.log.hard_state;
         vote_is_kept(self.id, self.terms, (hard_state.term, hard_state.vote))?;
         let report = recovered.report.clone();
@@ -214,7 +227,7 @@ impl Member {
         let peers = self.network.port(self.caller(), self.disk.latency());
         let (metrics, rewrites) = (self.metrics.clone(), work.clone());
         let connections = Connections { metrics, peers, rewrites };
-        let assembled = match assemble(&setup, recovered, self.options(), connections) {
+        let assembled = match assemble(setup, recovered, self.options(), connections) {
             Ok(assembled) => assembled,
             Err(error) => return Ok(Err(Exit::from(&error))),
         };
@@ -238,7 +251,13 @@ impl Member {
             flusher_queue,
             flusher_has_failed: false,
             replies: Box::pin(async move { replies.replies().deliver().await }),
-            api: Arc::new(Services::new(kv, lease, maintenance, handle.clone())),
+            api: Arc::new(Services::new(
+                kv,
+                lease,
+                maintenance,
+                handle.clone(),
+                self.root_token.clone(),
+            )),
             handle,
             report,
             data_dir,
@@ -453,6 +472,12 @@ impl RunningMember {
         let mut rows = Vec::new();
         self.handle.view().recent_rows(Revision::new(revision + 1, 0), all, &mut rows);
         rows
+    }
+
+    /// Checks the invariants of the replica. Call this after a turn of the owner thread.
+    pub(crate) fn check_replica(&self) -> Result<(), Violation> {
+        let broken = |name| Err(Violation::new(name, format!("{:?}", self.published().raft)));
+        self.owner.broken_invariant().map_or(Ok(()), broken)
     }
 
     pub(crate) fn published(&self) -> Published {

@@ -146,6 +146,10 @@ impl Network {
         Arc::new(Port { from, network: self.clone(), disk })
     }
 
+    pub(crate) fn quality(&self) -> Quality {
+        self.state.lock().quality
+    }
+
     pub(crate) fn set_quality(&self, quality: Quality) {
         self.state.lock().quality = quality;
     }

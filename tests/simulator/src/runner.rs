@@ -5,7 +5,7 @@
 
 use std::any::Any;
 use std::cell::RefCell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -14,6 +14,7 @@ use std::thread;
 
 use parking_lot::Mutex;
 use quorate_server::storage::state::panics;
+use serde::{Deserialize, Serialize};
 
 use super::coverage::{Coverage, Possible};
 use super::invariants::Violation;
@@ -37,7 +38,7 @@ pub struct Options {
 }
 
 /// How often lagging members were served by other means than the log in memory.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 pub struct CatchUps {
     /// Batches of entries that leaders have read from their WAL.
     pub wal_batches: u64,
@@ -46,7 +47,7 @@ pub struct CatchUps {
 }
 
 /// The fate of damaged pages.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 pub struct Damages {
     pub pages: u64,
     pub noticed: u64,
@@ -65,14 +66,14 @@ impl Damages {
 }
 
 /// How often an archive had its newest state, and how often a restore then asked for a person.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 pub struct Doubts {
     pub requests: u64,
     pub refusals: u64,
 }
 
 /// The report of one run.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct SeedReport {
     /// The hash of the event log.
     pub hash: u64,
@@ -81,6 +82,8 @@ pub struct SeedReport {
     pub catch_ups: CatchUps,
     pub damages: Damages,
     pub doubts: Doubts,
+    /// The longest simulated time in which a quorum has served after the faults.
+    pub progress_ms_max: u64,
     /// The number of disk operations that changed something.
     pub disk_changes: u64,
     /// Whether a planned crash or kill happened.
@@ -89,10 +92,10 @@ pub struct SeedReport {
     pub failure: Option<Failure>,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Failure {
-    /// The broken invariant; `None` after a panic.
-    pub invariant: Option<&'static str>,
+    /// The broken invariant; `None` after a panic, a crash or a hang.
+    pub invariant: Option<String>,
     pub text: String,
     /// The last lines of the event log.
     pub trace: String,
@@ -100,9 +103,9 @@ pub struct Failure {
 
 impl fmt::Display for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.invariant {
+        match &self.invariant {
             Some(invariant) => write!(f, "broke the invariant \"{invariant}\""),
-            None => f.write_str("panicked"),
+            None => f.write_str("did not finish"),
         }
     }
 }
@@ -115,6 +118,7 @@ pub(crate) struct Record {
     pub(crate) restarts: u64,
     pub(crate) catch_ups: CatchUps,
     pub(crate) damages: Damages,
+    pub(crate) progress_ms_max: u64,
     /// Whether a planned crash or kill happened.
     pub(crate) was_cut: bool,
 }
@@ -130,6 +134,7 @@ impl Record {
             restarts: 0,
             catch_ups: CatchUps::default(),
             damages: Damages::default(),
+            progress_ms_max: 0,
             was_cut: false,
         }
     }
@@ -143,10 +148,11 @@ impl Record {
             catch_ups: self.catch_ups,
             damages: self.damages,
             doubts: Doubts::default(),
+            progress_ms_max: self.progress_ms_max,
             was_cut: self.was_cut,
             coverage: self.coverage,
             failure: result.err().map(|Violation { invariant, text }| Failure {
-                invariant: Some(invariant),
+                invariant: Some(invariant.to_owned()),
                 text,
                 trace: self.trace.to_string(),
             }),
@@ -170,10 +176,14 @@ pub struct Summary {
     pub catch_ups: CatchUps,
     pub damages: Damages,
     pub doubts: Doubts,
+    /// The longest simulated time in which a quorum has served after the faults.
+    pub progress_ms_max: u64,
     pub disk_changes: u64,
     pub coverage: Coverage,
     /// The hash of each event log, by seed or cut.
     pub hashes: BTreeMap<u64, u64>,
+    /// The seeds in which a second panic of redb has ended a run. They have neither passed nor failed.
+    pub aborted: BTreeSet<u64>,
     /// The failures, by seed or cut.
     pub failures: BTreeMap<u64, Failure>,
 }
@@ -184,6 +194,20 @@ pub type Job<'a> = &'a (dyn Fn(u64) -> SeedReport + Sync);
 /// Runs `job` for `count` numbers from `from` on, and reports the number of finished ones to `progress`.
 /// Stops early after [`FAILURES_MAX`] failures.
 pub fn run_all(from: u64, count: u64, job: Job<'_>, progress: &(dyn Fn(u64) + Sync)) -> Summary {
+    let goes_on = |done| {
+        progress(done);
+        true
+    };
+    run_while(from, count, job, &goes_on)
+}
+
+/// Does [`run_all`], but starts no further number once `goes_on` has returned false.
+pub fn run_while(
+    from: u64,
+    count: u64,
+    job: Job<'_>,
+    goes_on: &(dyn Fn(u64) -> bool + Sync),
+) -> Summary {
     let next = AtomicU64::new(from);
     let is_over = AtomicBool::new(false);
     let summary = Mutex::new(Summary::default());
@@ -198,10 +222,9 @@ pub fn run_all(from: u64, count: u64, job: Job<'_>, progress: &(dyn Fn(u64) + Sy
                     let report = catch_panic(number, job);
                     let mut summary = summary.lock();
                     summary.add(number, report);
-                    if summary.failures.len() >= FAILURES_MAX {
+                    if !goes_on(summary.seeds) || summary.failures.len() >= FAILURES_MAX {
                         is_over.store(true, Ordering::Relaxed);
                     }
-                    progress(summary.seeds);
                 }
             });
         }
@@ -219,6 +242,8 @@ impl Summary {
 
     fn add(&mut self, number: u64, report: SeedReport) {
         self.seeds += 1;
+        self.progress_ms_max = self.progress_ms_max.max(report.progress_ms_max);
+        self.aborted.extend((report.damages.aborts > 0).then_some(number));
         self.requests += report.requests;
         self.restarts += report.restarts;
         self.catch_ups.wal_batches += report.catch_ups.wal_batches;
@@ -291,7 +316,7 @@ pub(crate) fn without_abort<T>(start: impl FnOnce() -> T) -> T {
 }
 
 /// Runs a job and turns a panic into its failure.
-fn catch_panic(number: u64, job: Job<'_>) -> SeedReport {
+pub fn catch_panic(number: u64, job: Job<'_>) -> SeedReport {
     RUNNING.set((number, String::new()));
     let checked = || {
         let report = job(number);

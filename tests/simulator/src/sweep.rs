@@ -155,9 +155,9 @@ impl Sweep {
         let finished = process.finish(handle.compaction_finished(3 * COMPACTED))?;
         finished.map_err(|error| Ended::Unexplained(error.to_string()))?;
         process.0.scrub(true);
-        let is_clean = process.0.handle.damage().is_none();
+        let is_clean = finding(&handle).is_none();
         results(is_clean.then(Vec::new))?;
-        let check_scrub = || match handle.damage().filter(|_| is_clean) {
+        let check_scrub = || match finding(&handle).filter(|_| is_clean) {
             Some(damage) => Err(Ended::Unexplained(format!("the scrub has missed: {damage}"))),
             None => Ok(()),
         };
@@ -168,6 +168,11 @@ impl Sweep {
         disk.kill();
         Process::start(&disk)?.read_all(3 * COMPACTED, results)
     }
+}
+
+/// Returns the mark of a member, or the failed read that its monitor would examine.
+fn finding(handle: &Handle) -> Option<&str> {
+    handle.damage().or(handle.has_failed_read().then_some("a failed read"))
 }
 
 /// Returns the page that has the most words in common with `page`. That is often an earlier version, with valid checksums.
@@ -273,7 +278,7 @@ impl Process {
     /// Returns `None` if the call has failed with a finding.
     fn call(&mut self, call: Call) -> Result<Option<Success>, Ended> {
         match self.finish(self.0.api.clone().call(call, ReadPath::Unary))? {
-            Err(status) if self.0.handle.damage().is_none() => {
+            Err(status) if finding(&self.0.handle).is_none() => {
                 Err(Ended::Unexplained(status.to_string()))
             }
             answer => Ok(answer.ok()),
@@ -336,7 +341,7 @@ impl Process {
             handle.fail(error);
         }
         results(read.is_ok().then(|| state.concat()))?;
-        if (events.is_none() || read.is_err()) && handle.damage().is_none() {
+        if (events.is_none() || read.is_err()) && finding(&handle).is_none() {
             return Err(Ended::Unexplained("a read fails without a finding".to_owned()));
         }
         Ok(())

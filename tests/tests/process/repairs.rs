@@ -7,6 +7,7 @@ use std::time::Duration;
 use anyhow::ensure;
 use quorate_harness::load::{RetryingWriters, Session, connect};
 use quorate_harness::login::{Login, verdict};
+use quorate_harness::process::bad_sector::BadSector;
 use quorate_harness::process::cluster::Cluster;
 use quorate_harness::process::disk::Disk;
 use quorate_harness::process::tls::TlsFiles;
@@ -18,6 +19,7 @@ use quorate_proto::etcdserverpb::{
 use quorate_proto::quoratepb::StateRequest;
 use quorate_proto::quoratepb::peer_client::PeerClient;
 
+use super::archive::fixture::eventually;
 use super::{Outcome, quorate, runtime};
 
 const DEADLINE: Duration = Duration::from_secs(120);
@@ -180,8 +182,109 @@ fn failed_apply_repairs_once_a_day() -> Outcome {
     ensure!(
         cluster.wait_ended(0, DEADLINE)? == CORRUPT && cluster[0].log().contains("repair.json")
     );
-    std::fs::remove_file(cluster[0].data_dir().join("member/repair.json"))?;
+
+    // The member runs as long as the quorum needs it.
+    cluster.kill(2)?;
+    cluster.restart(0)?;
+    Session::open(&cluster[0].url())?.put("other".into(), "v".into())?;
+    cluster.restart(2)?;
+    ensure!(cluster.wait_ended(0, DEADLINE)? == CORRUPT);
+    std::fs::remove_file(marker(&cluster[0]))?;
     cluster.restart(0)
+}
+
+fn marker(server: &Server) -> PathBuf {
+    server.data_dir().join("member/repair.json")
+}
+
+fn await_marks(cluster: &Cluster, expected: f64) -> Outcome {
+    let has_mark = |server: &Server| {
+        ensure!(server.metric("quorate_state_store_corrupt")? == expected, "{}", server.log());
+        Ok(())
+    };
+    eventually(|| (0..3).try_for_each(|member| has_mark(&cluster[member])))
+}
+
+/// Returns a cluster whose members have no value in their caches.
+fn with_bad_sector(fault: &BadSector) -> anyhow::Result<Cluster> {
+    let mut cluster = filled(&quorate().patient().wrapped(fault.wrapper()))?;
+    for member in 0..3 {
+        cluster.terminate(member)?;
+        cluster.restart(member)?;
+    }
+    Ok(cluster)
+}
+
+#[test]
+fn failed_reads_of_a_save_mark_nothing() -> Outcome {
+    let fault = BadSector::new()?;
+    let mut cluster = with_bad_sector(&fault)?;
+    let file = cluster[0].folder().join("backup.db");
+    for member in 0..3 {
+        fault.begin(&value(7)[..20])?;
+        ensure!(!save(&file, "--endpoints", cluster[member].url())?.status.success());
+        fault.end()?;
+        cluster.wait_log(member, "can be read again")?;
+        ensure!(!marker(&cluster[member]).exists() && !cluster[member].log().contains(FOUND));
+        read_all(&cluster[member])?;
+    }
+    Ok(())
+}
+
+#[test]
+fn marks_end_with_their_bad_sectors() -> Outcome {
+    let fault = BadSector::new()?;
+    let cluster = with_bad_sector(&fault)?;
+    fault.begin(&value(7)[..20])?;
+    let file = cluster[0].folder().join("backup.db");
+    ensure!(!save(&file, "--endpoints", cluster.urls().join(","))?.status.success());
+    await_marks(&cluster, 1.0)?;
+    fault.end()?;
+    await_marks(&cluster, 0.0)?;
+    ensure!((0..3).any(|member| cluster[member].log().contains("found it intact")));
+    eventually(|| (0..3).try_for_each(|member| read_all(&cluster[member])))
+}
+
+/// Release 0.5 has given all members up after I/O errors. One of them also has wrong bytes, which its marker omits.
+#[test]
+fn released_markers_are_examined_again() -> Outcome {
+    let mut cluster = filled(&quorate().patient())?;
+    let released = serde_json::json!({
+        "cluster_id": cluster.status(0)?.header.unwrap_or_default().cluster_id,
+        "damage": "cannot read the state store: state.redb: Input/output error (os error 5)",
+        "given_up": "it is corrupt again within a day of its repair",
+    });
+    for member in 0..3 {
+        cluster.terminate(member)?;
+        std::fs::write(marker(&cluster[member]), released.to_string())?;
+    }
+    damage(&cluster[0], 7, flip)?;
+    (0..3).try_for_each(|member| cluster.respawn(member))?;
+    cluster.as_mut()[0].wait_log(REPAIRED, DEADLINE)?;
+    await_marks(&cluster, 0.0)?;
+    eventually(|| read_all(&cluster[0]))
+}
+
+#[test]
+fn damaged_members_outwait_a_late_donor() -> Outcome {
+    let mut cluster = filled(&quorate().patient())?;
+    let name = |server: &Server| std::fs::read_to_string(format!("/proc/{}/comm", server.pid()));
+    let usual_name = name(&cluster[0])?;
+    for member in 0..2 {
+        eventually(|| Ok(std::fs::metadata(cluster[member].data_dir().join("member/peers"))?))?;
+    }
+    (0..3).try_for_each(|member| cluster.kill(member))?;
+    for member in 0..2 {
+        std::fs::write(store(&cluster[member]), [0; 8192])?;
+        cluster.respawn(member)?;
+    }
+    for member in 0..2 {
+        cluster.as_mut()[member].wait_log("the member restarts to repair", DEADLINE)?;
+    }
+    cluster.respawn(2)?;
+    (0..2).try_for_each(|member| await_repair(&mut cluster, member))?;
+    assert_eq!(name(&cluster[0])?, usual_name);
+    Ok(())
 }
 
 #[test]

@@ -26,6 +26,8 @@ mod contact;
 mod disks;
 mod event;
 mod flushing;
+#[cfg(feature = "simulation")]
+mod invariants;
 mod lagging;
 mod leadership;
 mod leases;

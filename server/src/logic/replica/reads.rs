@@ -96,9 +96,13 @@ impl Reads {
         }
     }
 
+    pub(super) fn has_releasable(&self, applied_index: u64) -> bool {
+        self.confirmed.first().is_some_and(|(index, _)| *index <= applied_index)
+    }
+
     /// Releases every confirmed read whose index has been applied.
     pub(super) fn release(&mut self, applied_index: u64, effects: &mut Vec<Effect>) {
-        while self.confirmed.first().is_some_and(|(index, _)| *index <= applied_index) {
+        while self.has_releasable(applied_index) {
             for read in self.confirmed.remove(0).1 {
                 effects.push(Effect::Reply { id: read.id, reply: Reply::ReadReady });
             }

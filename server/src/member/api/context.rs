@@ -71,7 +71,9 @@ impl Context {
         metrics: Arc<Metrics>,
         limits: LimitConfig,
     ) -> Self {
-        let auth = AuthConfig { bcrypt_cost: 4, ..AuthConfig::default() };
+        // Tokens expire by the real clock, which must not decide a simulation.
+        let token_ttl = std::time::Duration::from_secs(24 * 3600);
+        let auth = AuthConfig { bcrypt_cost: 4, token_ttl, ..AuthConfig::default() };
         Self::with_threads(handle, metrics, limits, auth, false)
     }
 

@@ -106,8 +106,13 @@ impl Snapshots {
 /// Sends the whole file and its digest.
 async fn send(context: &Context, capture: Capture, messages: &Messages) -> Result<(), Status> {
     let refuse = |error| match error {
-        BackupError::Read(ReadError::Rows(error)) if context.handle().is_fault_of_store(&error) => {
+        BackupError::Read(ReadError::Rows(error)) if error.is_damage() => {
             corrupt(context, &error.to_string())
+        }
+        BackupError::Read(ReadError::Rows(error)) if context.handle().is_fault_of_store(&error) => {
+            Status::unavailable(
+                "the disk has failed a read; try again, or save from another member",
+            )
         }
         BackupError::Read(error) => context.refuse_read(error),
         BackupError::Torn { .. } => corrupt(context, DIFFERS),

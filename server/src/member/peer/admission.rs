@@ -113,6 +113,11 @@ fn check_expulsion(greeting: &Greeting, handle: &Handle) -> Result<(), Status> {
     Err(refusal(format!("member {from:x} {reason}"), details))
 }
 
-fn refusal(text: String, details: &'static [u8]) -> Status {
+/// Returns whether a peer has refused this process as a removed member, as one with other data, or as a copy.
+pub(crate) fn is_expulsion(status: &Status) -> bool {
+    [REMOVED, DATA_LOST, COPY].contains(&status.details())
+}
+
+pub(super) fn refusal(text: String, details: &'static [u8]) -> Status {
     Status::with_details(Code::FailedPrecondition, text, Bytes::from_static(details))
 }

@@ -298,27 +298,26 @@ impl Search {
         Survey { states, targets, members: own.flat_map(|list| list.members).collect() }
     }
 
-    /// Returns the members of a cluster that respond at `urls`, each with a listed URL, and the most advanced first.
+    /// Returns the newest member list of a cluster, and the IDs of the members that respond at `urls`, the most advanced first.
     ///
     /// Adds the URLs of the newest list to `urls`.
     pub(crate) async fn donors(
         &mut self,
         urls: &mut BTreeSet<Url>,
         cluster_id: u64,
-    ) -> Vec<(u64, String)> {
+    ) -> (Vec<Member>, Vec<u64>) {
         let mut lists = self.ask_all(&Vec::from_iter(urls.iter().cloned())).await.lists;
         lists.retain(|list| list.cluster_id == cluster_id && !list.is_new);
         lists.sort_by_key(|list| std::cmp::Reverse(list.applied_index));
-        let Some(List { members, .. }) = lists.first() else { return Vec::new() };
+        let Some(List { members, .. }) = lists.first() else { return Default::default() };
         self.security.add_hosts(members);
         let listed = members.iter().flat_map(|member| &member.peer_urls);
         urls.extend(listed.filter_map(|url| Url::parse(url).ok()));
 
-        let position = |member: &Member| lists.iter().position(|list| list.member_id == member.id);
-        let responding: BTreeMap<usize, &Member> =
-            members.iter().filter_map(|member| Some((position(member)?, member))).collect();
-        let members = responding.into_values();
-        members.flat_map(|it| it.peer_urls.iter().map(|url| (it.id, url.clone()))).collect()
+        let mut responding = Vec::from_iter(lists.iter().map(|list| list.member_id));
+        let mut seen = BTreeSet::new();
+        responding.retain(|id| seen.insert(*id));
+        (members.clone(), responding)
     }
 
     /// Returns the addresses of the voters that name a leader which no quorum confirms.

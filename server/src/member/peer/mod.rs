@@ -62,13 +62,16 @@ use exit::ExitDetector;
 use identity::{NewerUrls, UNKNOWN_PROCESS};
 use queue::Queue;
 
+pub(crate) use admission::is_expulsion;
 pub use identity::{ListedProcess, Unverified};
 pub(crate) use join::Search;
 pub use join::{JoinError, are_all_new, has_cluster, has_leader, join};
 pub(crate) use security::PeerSecurity;
 pub use service::PeerServer;
 pub use state::StateStorage;
-pub(crate) use state::is_lack_of_space;
+#[doc(hidden)]
+pub use state::{RetryPause, offer};
+pub(crate) use state::{is_lack_of_space, is_write_error};
 
 /// The most connected callers that are not in the list of this member.
 const GUESTS_MAX: usize = 16;

@@ -31,6 +31,7 @@ use tonic::metadata::MetadataMap;
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status, Streaming};
 
+use super::admission::{COPY, refusal};
 use super::progress::Arrivals;
 use super::service::{Member, Service, starting_state};
 use super::state::{self, Destination, StateStorage};
@@ -154,7 +155,8 @@ impl RepairRpc for Service {
         }
         let busy = |_| Status::unavailable("the peer still sends an earlier state");
         let _donating = peer.state.donating.try_lock().map_err(busy)?;
-        let channel = peers.call_back(&peer.listed_urls(handle), greeting.process_id).await?;
+        let channel =
+            peers.call_back(peer.id, &peer.listed_urls(handle), greeting.process_id).await?;
 
         let capture = handle.capture().await;
         let capture = capture.map_err(|error| Status::unavailable(error.to_string()))?;
@@ -173,25 +175,34 @@ impl RepairRpc for Service {
 
 impl Peers {
     /// Returns a connection to the first of the listed `urls` at which the process `process_id` is starting.
-    async fn call_back(&self, urls: &[String], process_id: u64) -> Result<Channel, Status> {
+    async fn call_back(
+        &self,
+        id: u64,
+        urls: &[String],
+        process_id: u64,
+    ) -> Result<Channel, Status> {
         let data = PeerData::Cluster(self.shared.cluster_id);
         let expected = PeerState::Starting { process_id: Some(process_id), data };
+        let mut original_runs = false;
         for url in urls {
             let connecting = async {
                 let dial = self.security().dial_without_pings(url).ok()?;
                 let channel = dial.connector.connect().await.ok()?;
                 let mut client = PeerClient::new(channel.clone());
-                let status = client.list_members(ListMembersRequest {}).await.err()?;
+                let listed = client.list_members(ListMembersRequest {}).await;
+                original_runs |= listed.as_ref().is_ok_and(|list| list.get_ref().member_id == id);
+                let status = listed.err()?;
                 (starting_state(&status)? == expected).then_some(channel)
             };
             if let Ok(Some(channel)) = timeout(SILENCE_MAX, connecting).await {
                 return Ok(channel);
             }
         }
-        Err(Status::unavailable(format!(
+        let text = format!(
             "the peer does not find this process at the listed peer URL {}",
             urls.join(",")
-        )))
+        );
+        Err(if original_runs { refusal(text, COPY) } else { Status::unavailable(text) })
     }
 
     /// Asks each connected peer for its report. A release up to 0.4 responds without one.

@@ -26,7 +26,8 @@ use crate::member::runtime::handle::{Capture, Handle, RequestError};
 use crate::storage::data_dir::DataDir;
 use crate::storage::fs::SharedFs;
 use crate::storage::state::{
-    Identity, ReceiveError, StateHead, StatePart, StateReceiver, StateSource, remove_received,
+    Fault, Identity, ReceiveError, StateHead, StatePart, StateReceiver, StateSource,
+    remove_received,
 };
 
 /// Parts that wait for the socket.
@@ -38,8 +39,21 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 const RETRY_PAUSE_MAX: Duration = Duration::from_secs(20);
 
-/// The details of a status about a full disk.
+/// The details of a status about a full disk, and about any other failure to store a state.
 const NO_SPACE: &[u8] = b"quorate: no space";
+const WRITE_ERROR: &[u8] = b"quorate: write error";
+
+/// The pauses between the failed attempts to send a state to one peer.
+#[derive(Default)]
+pub struct RetryPause(Duration);
+
+impl RetryPause {
+    /// Returns the next pause.
+    pub fn after_failure(&mut self) -> Duration {
+        self.0 = (2 * self.0).clamp(RETRY_PAUSE, RETRY_PAUSE_MAX);
+        self.0
+    }
+}
 
 /// The states for one peer.
 #[derive(Default)]
@@ -65,7 +79,8 @@ pub(super) struct Destination {
 
 /// Sends a state to `peer` whenever the owner asks for it, until the peer is removed from the cluster.
 pub(super) async fn run(peers: Peers, peer: Arc<Peer>, handle: Handle) {
-    let (peer_id, mut pause) = (format!("{:x}", peer.id), RETRY_PAUSE);
+    let peer_id = format!("{:x}", peer.id);
+    let mut pause = RetryPause::default();
     while !peer.queue.is_closed() {
         peer.state.waits.notified().await;
         let Some(capture) = peer.state.needed.lock().take() else { continue };
@@ -80,12 +95,11 @@ pub(super) async fn run(peers: Peers, peer: Arc<Peer>, handle: Handle) {
         match sending.await {
             Ok(bytes) => {
                 tracing::info!(peer_id, index, bytes, "sent a state snapshot");
-                pause = RETRY_PAUSE;
+                pause = RetryPause::default();
             }
             Err(reason) => {
                 tracing::warn!(peer_id, index, reason, "state snapshot not sent");
-                tokio::time::sleep(pause).await;
-                pause = (2 * pause).min(RETRY_PAUSE_MAX);
+                tokio::time::sleep(pause.after_failure()).await;
             }
         }
         handle.queue().push_event(Event::StateSent { to: peer.id });
@@ -114,8 +128,8 @@ pub(super) async fn send(
         let (mut checksum, mut bytes) = (0, 0);
         loop {
             let part = source.next_part().map_err(|error| {
-                if matches!(&error, ReadError::Rows(error) if handle.is_fault_of_store(error)) {
-                    handle.report_damage(&error.to_string());
+                if let ReadError::Rows(error) = &error {
+                    handle.report_read_error(error);
                 }
                 error.to_string()
             })?;
@@ -159,6 +173,28 @@ impl StateStorage {
     }
 }
 
+#[doc(hidden)]
+impl StateStorage {
+    /// Begins to store the state `head`.
+    pub fn receiver(&self, head: &StateHead) -> Result<StateReceiver, ReceiveError> {
+        StateReceiver::create(self.fs.clone(), &self.dir, self.identity, head)
+    }
+
+    /// Deletes the stored states.
+    pub fn discard(&self) -> Result<(), Fault> {
+        remove_received(&self.fs, &self.dir)
+    }
+}
+
+/// Offers a stored state to the owner. Returns whether the next start may need it; otherwise the caller discards it.
+pub async fn offer(handle: &Handle, head: &StateHead) -> Result<bool, RequestError> {
+    match handle.offer_state((head.index, head.term), head.conf_state.clone()).await {
+        Ok(()) => Ok(false),
+        Err(RequestError::Stopped) => Ok(true),
+        Err(error) => Err(error),
+    }
+}
+
 /// Receives states, one at a time.
 pub(super) struct Receiver {
     storage: Arc<StateStorage>,
@@ -192,15 +228,12 @@ impl Receiver {
         store(self.storage.clone(), &head, first, requests).await.inspect_err(|status| {
             tracing::warn!(reason = status.message(), "cannot receive the state snapshot");
         })?;
-        match handle.offer_state((head.index, head.term), head.conf_state.clone()).await {
-            Ok(()) => {
-                tracing::info!(index = head.index, "the state snapshot is not needed any more");
-                let storage = self.storage.clone();
-                blocking(move || remove_received(&storage.fs, &storage.dir)).await
-            }
-            Err(RequestError::Stopped) => Ok(()),
-            Err(error) => Err(Status::unavailable(error.to_string())),
+        if offer(handle, &head).await.map_err(|error| Status::unavailable(error.to_string()))? {
+            return Ok(());
         }
+        tracing::info!(index = head.index, "the state snapshot is not needed any more");
+        let storage = self.storage.clone();
+        blocking(move || storage.discard()).await
     }
 }
 
@@ -213,8 +246,7 @@ pub(super) async fn store(
 ) -> Result<(), Status> {
     let described = head.clone();
     let create = move || {
-        let StateStorage { fs, dir, identity } = &*storage;
-        let mut receiver = StateReceiver::create(fs.clone(), dir, *identity, &described)?;
+        let mut receiver = storage.receiver(&described)?;
         receiver.set_free_memory(process_memory::free_bytes(process_memory::limit_bytes()));
         Ok::<_, ReceiveError>(receiver)
     };
@@ -242,13 +274,17 @@ async fn writing<T: Send + 'static>(
 ) -> Result<T, Status> {
     let done = tokio::task::spawn_blocking(step).await;
     done.map_err(|error| Status::internal(error.to_string()))?.map_err(|error| {
-        let details = if error.is_lack_of_space() { NO_SPACE } else { &[] };
+        let details = if error.is_lack_of_space() { NO_SPACE } else { WRITE_ERROR };
         Status::with_details(Code::ResourceExhausted, error.to_string(), details.into())
     })
 }
 
 pub(crate) fn is_lack_of_space(status: &Status) -> bool {
     status.details() == NO_SPACE
+}
+
+pub(crate) fn is_write_error(status: &Status) -> bool {
+    status.details() == WRITE_ERROR
 }
 
 /// The requests of one state snapshot.

@@ -16,7 +16,7 @@ use crate::member::runtime::handle::{Handle, Stop};
 use crate::storage::data_dir::DataDir;
 use crate::storage::flusher::{Flusher, FlusherError, Step};
 use crate::storage::free_space::DiskMonitor;
-use crate::storage::state::{FlushError, RewriteError};
+use crate::storage::state::{FlushError, Reading, RewriteError};
 use crate::telemetry::Metrics;
 
 /// How often the disk is checked, in addition to the check after each flush. A member whose files were deleted ends
@@ -50,6 +50,17 @@ pub struct Worker {
     metrics: Arc<Metrics>,
     rewrite_waiters: Vec<oneshot::Sender<Result<(), String>>>,
     flush_began: Instant,
+    scrub_round: ScrubRound,
+}
+
+/// The purpose of the running or the next round of the scrub.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ScrubRound {
+    Regular,
+    /// An I/O error has ended the round before.
+    Repeated,
+    /// The store is marked for a bad sector.
+    Clearing,
 }
 
 impl Worker {
@@ -60,7 +71,15 @@ impl Worker {
         metrics: Arc<Metrics>,
     ) -> Self {
         let (rewrite_waiters, flush_began) = (Vec::new(), Instant::now());
-        Self { flusher, disks, handle, metrics, rewrite_waiters, flush_began }
+        Self {
+            flusher,
+            disks,
+            handle,
+            metrics,
+            rewrite_waiters,
+            flush_began,
+            scrub_round: ScrubRound::Regular,
+        }
     }
 
     /// Accepts a request. The next calls of [`Worker::step`] do the work.
@@ -117,15 +136,18 @@ impl Worker {
 
     /// Goes on after damage that only a read has met. All members hash at the same compaction, and must not end together.
     fn survive(&self, error: FlusherError) -> Result<Step, FlusherError> {
-        let is_of_read = match &error {
-            FlusherError::Hash(error) => self.handle.is_fault_of_store(error),
-            FlusherError::Rewrite(RewriteError::Store { fault, .. }) => fault.needs_repair(),
-            _ => false,
-        };
-        if !is_of_read || !self.handle.can_be_repaired() {
+        if !self.handle.can_be_repaired() {
             return Err(error);
         }
-        self.handle.report_damage(&error.to_string());
+        match &error {
+            FlusherError::Hash(error) if self.handle.is_fault_of_store(error) => {
+                self.handle.report_read_error(error);
+            }
+            FlusherError::Rewrite(RewriteError::Store { fault, .. }) if fault.needs_repair() => {
+                self.handle.report_fault(fault, &error.to_string());
+            }
+            _ => return Err(error),
+        }
         Ok(match error {
             FlusherError::Rewrite(error) => Step::RewriteSkipped(error),
             _ => Step::Busy,
@@ -136,27 +158,53 @@ impl Worker {
     /// ended. A finding never ends the member.
     #[doc(hidden)]
     pub fn scrub(&mut self, goes_on: &mut dyn FnMut(u64) -> bool) -> bool {
-        if self.handle.damage().is_some() {
+        if self.handle.has_wrong_bytes() {
             return true;
         }
         let Some(store) = self.flusher.idle_store() else { return false };
-        match store.scrub(self.handle.has_donor(), goes_on) {
+        // A mark ends only by a round that has begun after it, and that has read each page from the disk.
+        if self.handle.damage().is_some() && self.scrub_round != ScrubRound::Clearing {
+            store.end_scrub_round();
+            self.scrub_round = ScrubRound::Clearing;
+        }
+        let reading = match self.scrub_round {
+            ScrubRound::Clearing => Reading::Direct,
+            _ if self.handle.has_donor() => Reading::Refreshed,
+            _ => Reading::Cached,
+        };
+        match store.scrub(reading, goes_on) {
             Ok(false) => return false,
-            Ok(true) => self.metrics.repair.scrubs.inc(),
-            Err(error) if self.handle.is_fault_of_store(&error) => {
-                self.handle.report_damage(&error.to_string())
+            Ok(true) => {
+                self.metrics.repair.scrubs.inc();
+                if self.scrub_round == ScrubRound::Clearing {
+                    self.handle.clear_bad_sector();
+                }
+                self.scrub_round = ScrubRound::Regular;
             }
-            Err(error) => tracing::warn!(%error, "gave up a scrub of the state store"),
+            Err(error) => {
+                tracing::warn!(%error, "gave up a scrub of the state store");
+                self.handle.report_read_error(&error);
+                self.scrub_round = ScrubRound::Repeated;
+            }
         }
         true
+    }
+
+    /// Returns whether the next round of the scrub should not wait for its regular time.
+    fn owes_scrub(&self) -> bool {
+        let is_open = self.scrub_round != ScrubRound::Regular || self.handle.damage().is_some();
+        is_open && !self.handle.has_wrong_bytes()
     }
 
     /// Tells the owner why the process must end.
     pub fn failed(&self, error: &FlusherError) {
         let reason = error.to_string();
-        if matches!(error, FlusherError::Flush(FlushError::Failed { fault, .. }) if fault.needs_repair())
+        if let FlusherError::Flush(FlushError::Failed { fault, .. }) = error
+            && fault.needs_repair()
+            && self.handle.can_be_repaired()
         {
-            self.handle.report_fatal_damage(&reason);
+            self.handle.report_fault(fault, &reason);
+            self.handle.note_fatal_finding();
         }
         self.handle.queue().stop(if error.is_damage() {
             Stop::Damaged(reason)
@@ -337,6 +385,9 @@ impl Driver {
 
     fn scrub_if_due(&mut self) {
         let began = Instant::now();
+        if self.worker.owes_scrub() {
+            self.scrub.hasten_round(began);
+        }
         if self.stopping != Stopping::No || !self.scrub.is_due(began) {
             return;
         }

@@ -256,6 +256,13 @@ impl<B: BackgroundWork> Owner<B> {
         self.replica.lessor()
     }
 
+    /// Returns the first invariant of the replica that does not hold after a round.
+    #[cfg(feature = "simulation")]
+    #[doc(hidden)]
+    pub fn broken_invariant(&self) -> Option<&'static str> {
+        self.replica.broken_invariant()
+    }
+
     /// Returns raft's configuration after the last applied entry.
     pub fn conf_state(&self) -> &ConfState {
         self.replica.conf_state()

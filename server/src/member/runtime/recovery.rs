@@ -193,7 +193,7 @@ pub fn recover(setup: &Setup, progress: &Progress) -> Result<Recovered, RecoverE
     };
     let index_files = (data_dir.index_dir(), expected);
     let key_space = restore(setup, index_files, stored_revisions, &opened.store, &mut reporter)
-        .map_err(|error| name_bad_sector(error, &opened.store))?;
+        .map_err(|error| name_failed_read(error, &opened.store))?;
     let sealed = opened.store.check_rows(reporter.report.index_file_revision, reporter.sum);
     check_rows(data_dir.state_path(), opened.rows, &report)?;
     sealed.map_err(|fault| failed(data_dir.state_path(), "read", fault))?;
@@ -329,15 +329,14 @@ fn restore(
     add_rows(KeySpace::restore(setup.limits), 0, stored_revisions, rows, reporter)
 }
 
-/// Distinguishes a bad sector, which a repair helps against, from other I/O errors of a read.
-fn name_bad_sector(error: RecoverError, store: &StateStore) -> RecoverError {
-    match &error {
-        RecoverError::Rows(read @ RowsError::Io(reason))
-            if store.reader().is_fault_of_file(read) =>
-        {
-            failed(store.path().to_owned(), "read", state::Fault::bad_sector(reason.clone())).into()
+/// Adds the position of a failed read to its error, so that the start can look for a bad sector.
+fn name_failed_read(error: RecoverError, store: &StateStore) -> RecoverError {
+    match (error, store.reader().take_suspect_bytes()) {
+        (RecoverError::Rows(RowsError::Io(reason)), Some(bytes)) => {
+            let fault = state::Fault::of_failed_read(reason, bytes);
+            failed(store.path().to_owned(), "read", fault).into()
         }
-        _ => error,
+        (error, _) => error,
     }
 }
 

@@ -6,6 +6,8 @@ use std::time::{Duration, Instant};
 const FIRST_ROUND: Duration = Duration::from_secs(60);
 /// The time from the beginning of a round to that of the next. With two rounds a day, damage is found within one.
 const ROUND_INTERVAL: Duration = Duration::from_secs(12 * 3600);
+/// The longest pause before a round that follows an I/O error.
+const HASTENED_ROUND: Duration = Duration::from_secs(10);
 /// The time for a round of a large store, in seconds.
 const ROUND_S_MAX: u64 = 8 * 3600;
 const BYTES_PER_S_MIN: u64 = 1 << 20;
@@ -27,6 +29,14 @@ impl ScrubPace {
 
     pub(super) fn is_due(&self, now: Instant) -> bool {
         now >= self.next_step
+    }
+
+    /// Lets the next round begin soon. A running round keeps its pace.
+    pub(super) fn hasten_round(&mut self, now: Instant) {
+        if self.round_began > now + HASTENED_ROUND {
+            self.round_began = now + HASTENED_ROUND;
+            self.next_step = self.round_began;
+        }
     }
 
     pub(super) fn step_goes_on(bytes: u64, elapsed: Duration) -> bool {

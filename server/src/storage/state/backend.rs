@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use parking_lot::Mutex;
-use redb::{Builder, Database, StorageBackend};
+use redb::{BackendError, Builder, Database, StorageBackend};
 
 use super::error::{self, Fault};
 use super::{cached, leaf, panics};
@@ -101,31 +101,34 @@ impl fmt::Debug for Backend {
 }
 
 impl StorageBackend for Backend {
-    fn len(&self) -> io::Result<u64> {
-        self.file.len()
+    fn len(&self) -> Result<u64, BackendError> {
+        Ok(self.file.len()?)
     }
 
-    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
+        let bytes = offset..offset.saturating_add(out.len() as u64);
         leaf::read_used(offset, out, |at, part| cached::read_page(self.file.as_ref(), at, part))
-            .map_err(|error| panics::end_lookup(error::of_read(error)))?;
+            .map_err(|error| panics::end_lookup(error::of_read(error, bytes)))?;
         if offset >= PAGE_BYTES && !matches!(out.first(), Some(&(PAGE_LEAF | PAGE_BRANCH))) {
             let reason = format!("the page at byte {offset} is neither leaf nor branch");
-            return Err(panics::end_lookup(io::Error::new(io::ErrorKind::InvalidData, reason)));
+            return Err(
+                panics::end_lookup(io::Error::new(io::ErrorKind::InvalidData, reason)).into()
+            );
         }
         Ok(())
     }
 
-    fn set_len(&self, len: u64) -> io::Result<()> {
+    fn set_len(&self, len: u64) -> Result<(), BackendError> {
         self.file.set_len(len)?;
         self.meter.note_len(len);
         Ok(())
     }
 
-    fn sync_data(&self) -> io::Result<()> {
-        self.file.sync_data()
+    fn sync_data(&self) -> Result<(), BackendError> {
+        Ok(self.file.sync_data()?)
     }
 
-    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+    fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
         self.file.write_at(offset, data)?;
         let bytes = data.len() as u64;
         self.meter.written_bytes.fetch_add(bytes, Ordering::Relaxed);

@@ -1,6 +1,7 @@
 //! The errors of the state store: one enum for each operation.
 
 use std::io;
+use std::ops::Range;
 use std::path::PathBuf;
 
 use rustix::io::Errno;
@@ -42,16 +43,19 @@ impl Fault {
         }
     }
 
-    pub(crate) fn bad_sector(reason: String) -> Self {
-        Self::Io(io::Error::other(BadSector(io::Error::other(reason))))
+    pub(crate) fn of_failed_read(reason: String, bytes: Range<u64>) -> Self {
+        Self::Io(io::Error::other(FailedRead { error: io::Error::other(reason), bytes }))
     }
 
-    /// Returns whether another copy of the file would help: its content is wrong, or the disk cannot read a sector.
+    /// Returns the bytes of the file that the disk has failed to read.
+    pub(crate) fn failed_read(&self) -> Option<Range<u64>> {
+        let Self::Io(error) = self else { return None };
+        Some(error.get_ref()?.downcast_ref::<FailedRead>()?.bytes.clone())
+    }
+
+    /// Returns whether another copy of the file may help: its content is wrong, or the disk has failed to read it.
     pub(crate) fn needs_repair(&self) -> bool {
-        match self {
-            Self::Io(error) => error.get_ref().is_some_and(|inner| inner.is::<BadSector>()),
-            fault => fault.is_damage(),
-        }
+        self.is_damage() || self.failed_read().is_some()
     }
 
     /// Returns whether the file system is full.
@@ -62,17 +66,26 @@ impl Fault {
 
 /// Distinguishes a failed read from other errors with the same number.
 #[derive(Debug, thiserror::Error)]
-#[error(transparent)]
-struct BadSector(io::Error);
+#[error("{error}")]
+struct FailedRead {
+    error: io::Error,
+    bytes: Range<u64>,
+}
 
-/// Marks the error of a read if the disk or the file system has lost the bytes.
-pub(super) fn of_read(error: io::Error) -> io::Error {
-    match Errno::from_io_error(&error) {
-        Some(Errno::IO | Errno::BADMSG | Errno::UCLEAN | Errno::NODATA | Errno::ILSEQ) => {
-            io::Error::new(error.kind(), BadSector(error))
-        }
-        _ => error,
+/// Returns whether a read fails with `error` if the disk or the file system has lost the bytes.
+pub(crate) fn may_be_bad_sector(error: &io::Error) -> bool {
+    matches!(
+        Errno::from_io_error(error),
+        Some(Errno::IO | Errno::BADMSG | Errno::UCLEAN | Errno::NODATA | Errno::ILSEQ)
+    )
+}
+
+/// Adds the `bytes` of a read to its error, if the cause may be a bad sector.
+pub(super) fn of_read(error: io::Error, bytes: Range<u64>) -> io::Error {
+    if !may_be_bad_sector(&error) {
+        return error;
     }
+    io::Error::new(error.kind(), FailedRead { error, bytes })
 }
 
 impl From<io::Error> for Fault {

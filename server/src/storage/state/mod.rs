@@ -56,12 +56,14 @@ use crate::logic::mvcc::RowKey;
 use crate::logic::state_machine::TableRow;
 use crate::storage::fs::SharedFs;
 
+pub(crate) use self::error::may_be_bad_sector;
 pub use self::error::{Fault, FlushError, OpenError, Refusal, RewriteError};
 pub use self::flush::{FlushProgress, FlushReport};
-pub(crate) use self::peek::{peek_applied_index, peek_tables};
+pub(crate) use self::peek::{peek_applied_index, peek_tables, verify_pages};
 pub use self::readable::ReadableRows;
 pub use self::reader::StoreReader;
 pub use self::rewrite::{Rewrite, RewriteProgress, RewriteReport};
+pub(crate) use self::scrub::Reading;
 pub(crate) use self::seal::RowSum;
 pub use self::tables::{Identity, check_count};
 pub use self::transfer::{

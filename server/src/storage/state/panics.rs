@@ -11,6 +11,7 @@
 
 use std::cell::Cell;
 use std::io;
+use std::mem::ManuallyDrop;
 use std::panic::{AssertUnwindSafe, PanicHookInfo, catch_unwind, resume_unwind};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -65,6 +66,15 @@ pub(super) fn drop_unwinding<T>(value: T) {
             resume_unwind(Box::new(()))
         }));
     }
+}
+
+/// Runs `work` on a cursor of a write transaction, and leaks that cursor if redb panics.
+///
+/// Its destructor would read the same corrupt page, and panic again. The failed flush ends the process, and so the leak.
+pub(super) fn leaking_on_panic<C, T>(cursor: C, work: impl FnOnce(&mut C) -> T) -> (C, T) {
+    let mut cursor = ManuallyDrop::new(cursor);
+    let result = work(&mut cursor);
+    (ManuallyDrop::into_inner(cursor), result)
 }
 
 /// Ends the running [`lookup`] with the error of a read. Returns the error if no lookup runs.

@@ -52,7 +52,7 @@ pub(crate) fn peek_applied_index(fs: &SharedFs, path: &Path) -> Option<u64> {
 /// Lets redb compare each page with the checksum in its parent. This reads the whole file.
 ///
 /// Each commit has two phases, so redb reports a mismatch, and does not go back to the commit before.
-pub(super) fn verify_pages(fs: &dyn FileSystem, path: &Path) -> Result<(), Fault> {
+pub(crate) fn verify_pages(fs: &dyn FileSystem, path: &Path) -> Result<(), Fault> {
     panics::catching(|| Overlay::open(fs, path)?.into_database(path)?.database.check_integrity())
 }
 
@@ -66,7 +66,10 @@ pub(super) struct Overlay {
 
 impl Overlay {
     pub(super) fn open(fs: &dyn FileSystem, path: &Path) -> io::Result<Self> {
-        let file = fs.open(path, OpenMode::Existing)?;
+        Self::of(fs.open(path, OpenMode::Existing)?)
+    }
+
+    pub(super) fn of(file: Box<dyn File>) -> io::Result<Self> {
         let len = file.len()?;
         let changes = Mutex::new(Changes { len, kept_len: len, writes: Vec::new() });
         Ok(Self { file, changes, slices: None })

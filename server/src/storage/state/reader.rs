@@ -7,13 +7,13 @@
 //! If a rewrite replaces the file during a call, the call continues on the old file. The next call uses the new
 //! file, which has the same rows.
 
-use std::ops::Deref;
+use std::ops::{Deref, Range};
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use bytes::Bytes;
-use parking_lot::RwLock;
+use parking_lot::{Mutex, RwLock};
 use redb::{Database, ReadableTable};
 
 use super::backend::OpenDatabase;
@@ -39,7 +39,10 @@ pub(super) struct Shared {
     /// reported. The flush calls [`Shared::publish`] before that.
     flushed: RwLock<Option<RowTable>>,
     failed: AtomicBool,
-    has_bad_sector: AtomicBool,
+    /// The last I/O error was that of a failed read, which leaves the store usable.
+    has_failed_read: AtomicBool,
+    /// The bytes of the last failed read, until the member examines them.
+    suspect_bytes: Mutex<Option<Range<u64>>>,
     is_confirmed: AtomicBool,
     point_reads: AtomicU64,
 }
@@ -56,7 +59,8 @@ impl Shared {
             current: RwLock::new(Some(Arc::new(database))),
             flushed: RwLock::new(Some(rows)),
             failed: AtomicBool::new(false),
-            has_bad_sector: AtomicBool::new(false),
+            has_failed_read: AtomicBool::new(false),
+            suspect_bytes: Mutex::default(),
             is_confirmed: is_confirmed.into(),
             point_reads: AtomicU64::new(0),
         })
@@ -88,8 +92,16 @@ impl Shared {
         if fault.is_damage() {
             return RowsError::Corrupt(text);
         }
-        self.has_bad_sector.fetch_or(fault.needs_repair(), Ordering::SeqCst);
+        self.note_fault(fault);
         RowsError::Io(text)
+    }
+
+    fn note_fault(&self, fault: &Fault) {
+        let bytes = fault.failed_read();
+        self.has_failed_read.store(bytes.is_some(), Ordering::SeqCst);
+        if bytes.is_some() {
+            *self.suspect_bytes.lock() = bytes;
+        }
     }
 
     /// Makes all later calls fail.
@@ -129,9 +141,23 @@ impl StoreReader {
         self.shared.point_reads.load(Ordering::Relaxed)
     }
 
-    /// Returns whether a read has failed with `error` because of damage or a bad sector.
+    /// Returns whether a read has failed with `error` because of damage, or perhaps because of a bad sector.
     pub(crate) fn is_fault_of_file(&self, error: &RowsError) -> bool {
-        error.is_damage() || self.shared.has_bad_sector.load(Ordering::SeqCst)
+        error.is_damage() || self.shared.has_failed_read.load(Ordering::SeqCst)
+    }
+
+    /// Records the fault of a flush or a rewrite, as readers do with theirs.
+    pub(crate) fn note_fault(&self, fault: &Fault) {
+        self.shared.note_fault(fault);
+    }
+
+    pub(crate) fn has_suspect_bytes(&self) -> bool {
+        self.shared.suspect_bytes.lock().is_some()
+    }
+
+    /// Takes the position in the file of the last failed read.
+    pub(crate) fn take_suspect_bytes(&self) -> Option<Range<u64>> {
+        self.shared.suspect_bytes.lock().take()
     }
 
     /// Returns false if the seal was made for the file of an older release, and no peer has had the same keys since.

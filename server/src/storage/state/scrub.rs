@@ -29,6 +29,17 @@ const BATCH: ScanBounds = ScanBounds { rows_max: 100, bytes_max: 16 << 10 };
 /// The part of the file that leaves the page cache at once. Linux keeps a large folio that is only partly released.
 const SLICE_BYTES: u64 = 2 << 20;
 
+/// How a step reads the file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Reading {
+    /// Through the page cache.
+    Cached,
+    /// From the disk. This empties the page cache, which may be the last good copy.
+    Refreshed,
+    /// From the disk, page by page. This is slow, but leaves the page cache as it is.
+    Direct,
+}
+
 /// The slices that the running round has read from the disk.
 #[derive(Default)]
 pub(super) struct Slices(Mutex<BTreeSet<u64>>);
@@ -54,24 +65,33 @@ impl Slices {
 impl StateStore {
     /// Takes a step of the scrub. Returns whether the round is complete; the next step then begins another round.
     ///
-    /// `goes_on` gets the bytes that the step has read. `from_disk` empties the page cache, which may be the last good copy.
+    /// `goes_on` gets the bytes that the step has read.
     pub(crate) fn scrub(
         &mut self,
-        from_disk: bool,
+        reading: Reading,
         goes_on: &mut dyn FnMut(u64) -> bool,
     ) -> Result<bool, RowsError> {
         assert!(self.running.is_none(), "the scrub runs between two flushes");
         let _scope = panics::enter(&self.shared.path);
         let stepped = panics::catching(|| {
-            let mut file = Overlay::open(&*self.fs, self.path())?;
-            file.slices = from_disk.then(|| Arc::clone(&self.scrubbed_slices));
+            let mut file = match reading {
+                Reading::Direct => Overlay::of(self.fs.open_direct(self.path())?)?,
+                Reading::Cached | Reading::Refreshed => Overlay::open(&*self.fs, self.path())?,
+            };
+            file.slices =
+                (reading == Reading::Refreshed).then(|| Arc::clone(&self.scrubbed_slices));
             self.scrub_file(&file.into_database(self.path())?.database, goes_on)
         });
         if !matches!(stepped, Ok(false)) {
-            self.header.seal.unscrubbed = None;
-            self.scrubbed_slices = Arc::default();
+            self.end_scrub_round();
         }
         stepped.map_err(|fault| self.shared.error(&fault.in_open_store()))
+    }
+
+    /// Lets the next step begin another round.
+    pub(crate) fn end_scrub_round(&mut self) {
+        self.header.seal.unscrubbed = None;
+        self.scrubbed_slices = Arc::default();
     }
 
     fn scrub_file(

@@ -18,6 +18,7 @@ use redb::{
 
 use super::checksum::{CHECKSUM_BYTES, add_checksum, verify_checksum};
 use super::error::{Fault, Refusal};
+use super::panics;
 use super::runs::{Skipped, runs, worth_a_walk};
 use super::seal::{self, RecordSums, Seal};
 use crate::logic::mvcc::{Row, RowKey, stable_hash};
@@ -158,15 +159,19 @@ impl Header {
     /// Writes the header as a part of `transaction`.
     pub(super) fn write(&self, transaction: &WriteTransaction) -> Result<(), Fault> {
         let mut table = transaction.open_table(STORE)?;
+        let mut insert = |name: &str, number: u64| -> Result<(), Fault> {
+            check_path(&table, name)?;
+            Ok(table.insert(name, number).map(drop)?)
+        };
         for (name, number) in self.numbers() {
-            table.insert(name, number)?;
+            insert(name, number)?;
         }
-        table.insert(CHECKSUM, self.checksum())?;
+        insert(CHECKSUM, self.checksum())?;
         if self.is_sealed {
             for (name, number) in seal::NAMES.into_iter().zip(self.seal.numbers()) {
-                table.insert(name, number)?;
+                insert(name, number)?;
             }
-            table.insert(SEAL_CHECKSUM, self.seal_checksum())?;
+            insert(SEAL_CHECKSUM, self.seal_checksum())?;
         }
         Ok(())
     }
@@ -315,9 +320,9 @@ pub(super) fn delete_rows(
 }
 
 /// Fails if the way to `key` is a cycle of corrupt pages. redb's lookup notices that, but a change overflows the stack.
-fn check_path(
-    table: &redb::Table<'_, &'static [u8], &'static [u8]>,
-    key: &[u8],
+fn check_path<K: redb::Key + 'static, V: redb::Value + 'static>(
+    table: &redb::Table<'_, K, V>,
+    key: K::SelfType<'_>,
 ) -> Result<(), Fault> {
     Ok(table.get(key).map(drop)?)
 }
@@ -333,25 +338,28 @@ fn delete_in_a_walk(
     let keys = std::mem::take(run);
     let (Some(first), Some(last)) = (keys.first(), keys.last()) else { return Ok(0) };
     let (mut wanted, skipped) = (keys.iter().peekable(), Skipped::default());
-    let mut extracted =
-        table.extract_from_if(first.as_bytes()..=last.as_bytes(), |found, raw| {
-            while wanted.next_if(|key| key.as_bytes() < found).is_some() {}
-            let is_wanted = wanted.next_if(|key| key.as_bytes() == found).is_some();
-            if !is_wanted {
-                skipped.add(raw);
-            }
-            is_wanted
-        })?;
-    let mut cost_bytes = 0;
-    for (pair, deleted) in extracted.by_ref().zip(1..) {
-        let (key, raw) = pair?;
-        seal.subtract_row(&row_key(key.value())?);
-        cost_bytes += pair_cost_bytes(key.value().len() + raw.value().len());
-        if skipped.exceeds_searches(deleted) {
-            *run = &keys[keys.partition_point(|done| done.as_bytes() <= key.value())..];
-            break;
+    let extracted = table.extract_if(first.as_bytes()..=last.as_bytes(), |found, raw| {
+        while wanted.next_if(|key| key.as_bytes() < found).is_some() {}
+        let is_wanted = wanted.next_if(|key| key.as_bytes() == found).is_some();
+        if !is_wanted {
+            skipped.add(raw);
         }
-    }
+        is_wanted
+    })?;
+    let mut cost_bytes = 0;
+    let (extracted, walked) = panics::leaking_on_panic(extracted, |extracted| {
+        for (pair, deleted) in extracted.zip(1..) {
+            let (key, raw) = pair?;
+            seal.subtract_row(&row_key(key.value())?);
+            cost_bytes += pair_cost_bytes(key.value().len() + raw.value().len());
+            if skipped.exceeds_searches(deleted) {
+                *run = &keys[keys.partition_point(|done| done.as_bytes() <= key.value())..];
+                break;
+            }
+        }
+        Ok::<_, Fault>(())
+    });
+    walked?;
     extracted.close()?;
     Ok(cost_bytes)
 }

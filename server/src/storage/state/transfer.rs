@@ -137,7 +137,8 @@ pub enum ReceiveError {
 }
 
 impl ReceiveError {
-    pub(crate) fn is_lack_of_space(&self) -> bool {
+    #[doc(hidden)]
+    pub fn is_lack_of_space(&self) -> bool {
         match self {
             Self::NoSpace { .. } => true,
             Self::Failed { fault, .. } => fault.is_storage_full(),

@@ -87,7 +87,7 @@ fn run_cut(seed: u64, operation: u64, way: u64) -> SeedReport {
     let mut report = single_member::run_cut(seed, &options);
     if !report.was_cut && report.failure.is_none() {
         let text = format!("the run ended before operation {operation}");
-        let invariant = Some("the run reaches every operation");
+        let invariant = Some("the run reaches every operation".to_owned());
         report.failure = Some(Failure { invariant, text, trace: String::new() });
     }
     report

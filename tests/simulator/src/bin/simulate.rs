@@ -1,18 +1,23 @@
 //! The command `simulate`; `quorate_simulator` explains the simulator.
 
 use std::io::{IsTerminal as _, Write as _};
-use std::process::ExitCode;
-use std::time::Instant;
+use std::process::{Command, ExitCode};
+use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 use clap::Parser;
+use quorate_simulator::coverage::Rare;
 use quorate_simulator::runner::{
-    Damages, Doubts, Options, Scenario, SeedReport, Summary, name_seeds_in_panics, run_all,
+    Damages, Doubts, Options, Scenario, SeedReport, Summary, catch_panic, name_seeds_in_panics,
+    run_all, run_while,
 };
-use quorate_simulator::{archive, cluster, mutants, single_member, survivor, sweep, users};
+use quorate_simulator::{archive, child, cluster, mutants, single_member, survivor, sweep, users};
 
 /// With fewer seeds, a fault may miss an activity by chance.
 const SEEDS_FOR_COVERAGE: u64 = 1000;
+const EXCUSED_PERCENT_MAX: u64 = 5;
+/// A seed takes seconds, but CI runs an unoptimized build at the lowest priority.
+const SEED_TIME_MAX: Duration = Duration::from_secs(20 * 60);
 
 const EXAMPLES: &str = "\
 Examples:
@@ -25,11 +30,14 @@ Examples:
   simulate --members 3 --slow-disks
                                   slows disks down, and checks who leads and who sheds clients
   simulate --members 3 --damage   damages pages of state stores, and checks their repair
+  simulate --members 3,5 --mixed --seconds 600
+                                  draws all faults together, for ten minutes
   simulate --sweep --seeds 30     damages each page of 30 small state stores in each way
   simulate --archive              archives a model cluster, and restores it through faults
   simulate --mutants              checks that the simulator finds known mistakes
 
-The exit code is 1 if an invariant was broken, if one of at least 1000 seeds never met a possible
+The exit code is 1 if a seed fails, crashes or hangs, if too many seeds need a person,
+if one of at least 1000 seeds never met a possible
 combination of fault and activity, or if a known mistake was not found.";
 
 /// Runs the server in a simulation with random requests and faults, and checks its invariants.
@@ -45,23 +53,32 @@ struct Arguments {
     #[arg(value_parser = clap::value_parser!(u64).range(1..=9))]
     members: Vec<u64>,
     /// Run the scenario of users and revoked permissions
-    #[arg(long)]
+    #[arg(long, group = "scenario")]
     users: bool,
     /// Run the scenario of the file `recover`, with slow starts and old requests. It needs at least three members
-    #[arg(long, conflicts_with = "users")]
+    #[arg(long, group = "scenario")]
     recover: bool,
     /// Run the scenario of a continuous backup, with archivers, retention and a faulty store
-    #[arg(long, conflicts_with_all = ["users", "recover"])]
+    #[arg(long, group = "scenario")]
     archive: bool,
     /// Run the scenario of slow disks. It needs at least three members
-    #[arg(long, conflicts_with_all = ["users", "recover", "archive"])]
+    #[arg(long, group = "scenario")]
     slow_disks: bool,
     /// Run the scenario of damaged state stores. It needs at least three members
-    #[arg(long, conflicts_with_all = ["users", "recover", "archive", "slow_disks"])]
+    #[arg(long, group = "scenario")]
     damage: bool,
     /// Damage each page of a small state store in each way. Each seed has its own store
-    #[arg(long, conflicts_with_all = ["users", "recover", "archive", "slow_disks", "damage"])]
+    #[arg(long, group = "scenario")]
     sweep: bool,
+    /// Run the scenario of all faults together. It needs at least three members
+    #[arg(long, group = "scenario")]
+    mixed: bool,
+    /// Start new seeds for this long
+    #[arg(long, value_name = "SECONDS", conflicts_with_all = ["seeds", "seed", "mutants"])]
+    seconds: Option<u64>,
+    /// Print the report of `--seed` as JSON, for a batch
+    #[arg(long, hide = true, requires = "seed")]
+    child: bool,
     /// How many seeds to run
     #[arg(long, value_name = "NUMBER", default_value_t = 1000)]
     seeds: u64,
@@ -99,6 +116,7 @@ impl Simulation {
             _ if arguments.archive => (archive::SCENARIO, " --archive"),
             _ if arguments.slow_disks => (cluster::slow_disks::SCENARIO, " --slow-disks"),
             _ if arguments.damage => (cluster::repairs::SCENARIO, " --damage"),
+            _ if arguments.mixed => (cluster::mixed::SCENARIO, " --mixed"),
             _ if arguments.sweep => (sweep::SCENARIO, " --sweep"),
             [1] => (single_member::SCENARIO, ""),
             _ => (cluster::SCENARIO, ""),
@@ -119,23 +137,23 @@ fn main() -> anyhow::Result<ExitCode> {
     let arguments = Arguments::parse();
     name_seeds_in_panics();
     let has_majority_to_lose = arguments.members.iter().all(|members| *members >= 3);
-    anyhow::ensure!(
-        !arguments.recover || has_majority_to_lose,
-        "--recover needs --members 3 or more"
-    );
-    anyhow::ensure!(
-        !arguments.slow_disks || has_majority_to_lose,
-        "--slow-disks needs --members 3 or more"
-    );
-    anyhow::ensure!(
-        !arguments.damage || has_majority_to_lose,
-        "--damage needs --members 3 or more"
-    );
+    let needs_majority =
+        [arguments.recover, arguments.slow_disks, arguments.damage, arguments.mixed];
     let simulation = Simulation::new(&arguments);
+    anyhow::ensure!(
+        has_majority_to_lose || !needs_majority.contains(&true),
+        "{} needs --members 3 or more",
+        simulation.option.trim()
+    );
     let has_passed = match arguments.seed {
         _ if arguments.mutants => run_mutants()?,
+        Some(seed) if arguments.child => {
+            let report = catch_panic(seed, &|seed| simulation.run_seed(seed, Options::default()));
+            println!("{}", serde_json::to_string(&report)?);
+            true
+        }
         Some(seed) => simulation.run_one(seed, arguments.trace),
-        None => simulation.run_many(arguments.from, arguments.seeds),
+        None => simulation.run_many(&arguments),
     };
     Ok(if has_passed { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
@@ -159,12 +177,28 @@ impl Simulation {
         self.print_failures(&summary)
     }
 
-    fn run_many(&self, from: u64, seeds: u64) -> bool {
+    fn run_in_child(&self, seed: u64) -> SeedReport {
+        // This path outlasts a rebuild of the binary.
+        let mut command = Command::new("/proc/self/exe");
+        command.args([
+            "--child",
+            "--members",
+            &self.size(seed).to_string(),
+            "--seed",
+            &seed.to_string(),
+        ]);
+        child::report_of(command.args(self.option.split_whitespace()), SEED_TIME_MAX)
+    }
+
+    fn run_many(&self, arguments: &Arguments) -> bool {
         let started = Instant::now();
-        let job = |seed| self.run_seed(seed, Options::default());
-        let summary = run_all(from, seeds, &job, &|done| show_progress(done, seeds));
-        // A run with failures stops early and leaves its progress on the terminal.
-        show_progress(seeds, seeds);
+        let from = arguments.from;
+        let seeds = if arguments.seconds.is_some() { u64::MAX - from } else { arguments.seeds };
+        let summary = run_while(from, seeds, &|seed| self.run_in_child(seed), &|done| {
+            show_progress(&format!("{done} seeds"));
+            arguments.seconds.is_none_or(|seconds| started.elapsed().as_secs() < seconds)
+        });
+        show_progress("");
         println!("{}", summary.coverage.table(self.scenario.possible));
         println!(
             "{} seeds from {from} in {:.1} s: {} requests, {} restarts, {} disk operations, hash of all \
@@ -188,7 +222,15 @@ impl Simulation {
                 "{refusals} of {requests} restores of an intact newest state asked for a person"
             );
         }
-        let has_passed = self.print_failures(&summary);
+        if arguments.mixed {
+            for (state, name) in Rare::NAMES {
+                match summary.coverage.runs_with(state) {
+                    0 => println!("NEVER REACHED: {name}"),
+                    runs => println!("{runs:>7} seeds: {name}"),
+                }
+            }
+        }
+        let has_passed = print_progress(&summary) & self.print_failures(&summary);
         if !has_passed || summary.seeds < SEEDS_FOR_COVERAGE {
             return has_passed;
         }
@@ -200,6 +242,12 @@ impl Simulation {
     }
 
     fn print_failures(&self, summary: &Summary) -> bool {
+        if !summary.aborted.is_empty() {
+            println!(
+                "redb panicked twice in these seeds, which do not count as passed: {:?}",
+                summary.aborted
+            );
+        }
         for (seed, failure) in &summary.failures {
             let size = self.size(*seed);
             let option = self.option;
@@ -211,10 +259,21 @@ impl Simulation {
     }
 }
 
-/// Shows the number of finished seeds on a terminal, and removes it after the last one.
-fn show_progress(done: u64, seeds: u64) {
-    if (done.is_multiple_of(16) || done == seeds) && std::io::stderr().is_terminal() {
-        let text = if done == seeds { String::new() } else { format!("{done} of {seeds} seeds") };
+/// Prints how the clusters have recovered. Returns whether few enough seeds have needed a person.
+fn print_progress(summary: &Summary) -> bool {
+    let excused = summary.coverage.runs_with(Rare::PersonNeeded);
+    if summary.progress_ms_max > 0 {
+        println!(
+            "after the faults, each quorum served within {} ms; {excused} seeds needed a person, and {EXCUSED_PERCENT_MAX} % may",
+            summary.progress_ms_max
+        );
+    }
+    100 * excused <= EXCUSED_PERCENT_MAX * summary.seeds.max(100)
+}
+
+/// Replaces the last line of a terminal.
+fn show_progress(text: &str) {
+    if std::io::stderr().is_terminal() {
         eprint!("\r\x1b[K{text}");
         // The progress does not matter if standard error is closed.
         let _ = std::io::stderr().flush();

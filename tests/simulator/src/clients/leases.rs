@@ -67,27 +67,30 @@ impl LeaseClients {
 
     /// Draws what a client does next. There are few leases at a time, so that each has a long history.
     pub(crate) fn next_action(&mut self, rng: &mut Rng) -> Option<LeaseAction> {
-        let sent = self.history.now();
         let ids: Vec<i64> = self.present.iter().copied().collect();
         let choice = if ids.is_empty() { 0 } else { rng.below(10) };
         match choice {
-            0 | 1 => {
-                let id = self.history.next_id()?;
-                let ttl_s = *rng.pick(&TTLS_S);
-                self.history.grant_sent(id, ttl_s);
-                Some(LeaseAction::Call(Call::GrantLease { id, ttl_s, sent }))
-            }
+            0 | 1 => self.grant(*rng.pick(&TTLS_S)).map(LeaseAction::Call),
             2 => {
                 let id = *rng.pick(&ids);
                 self.history.revocation_sent(id);
                 Some(LeaseAction::Revoke(id))
             }
-            _ => {
-                let id = *rng.pick(&ids);
-                self.history.renewal_sent(id);
-                Some(LeaseAction::Call(Call::RenewLease { id, sent }))
-            }
+            _ => Some(LeaseAction::Call(self.renewal(*rng.pick(&ids)))),
         }
+    }
+
+    /// Records a grant that a client sends now. Returns `None` once all IDs are used.
+    pub(super) fn grant(&mut self, ttl_s: i64) -> Option<Call> {
+        let id = self.history.next_id()?;
+        self.history.grant_sent(id, ttl_s);
+        Some(Call::GrantLease { id, ttl_s, sent: self.history.now() })
+    }
+
+    /// Records a renewal that a client sends now.
+    pub(super) fn renewal(&mut self, id: i64) -> Call {
+        self.history.renewal_sent(id);
+        Call::RenewLease { id, sent: self.history.now() }
     }
 
     /// Records the answer to a grant or renewal: the time to live, 0 if the lease does not exist, or

@@ -6,13 +6,14 @@
 
 pub(crate) mod latencies;
 pub(crate) mod leases;
+pub(crate) mod probe;
 pub(crate) mod tasks;
 pub(crate) mod traffic;
 pub(crate) mod watches;
 
 use std::future::Future;
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, OnceLock};
 
 use quorate_proto::etcdserverpb::alarm_request::AlarmAction;
 use quorate_proto::etcdserverpb::kv_server::Kv;
@@ -33,6 +34,17 @@ use crate::model::{Refusal, Reply, Request};
 
 /// The only error after which etcd's Go client repeats a write.
 const REPEAT_ELSEWHERE: &str = "there is no connection available";
+
+/// The token of `root`, once authentication is enabled. All clients of a run share it.
+pub(crate) type RootToken = Arc<OnceLock<String>>;
+
+pub(crate) fn with_token<T>(token: &str, message: T) -> Wire<T> {
+    let mut request = Wire::new(message);
+    if !token.is_empty() {
+        request.metadata_mut().insert("token", token.parse().expect("tokens are ASCII"));
+    }
+    request
+}
 
 /// A call of one client.
 #[derive(Clone, Debug)]
@@ -66,14 +78,6 @@ pub(crate) enum ReadPath {
 }
 
 impl ReadPath {
-    fn wire<T>(self, message: T) -> Wire<T> {
-        let mut wire = Wire::new(message);
-        if self == ReadPath::Repeatable {
-            wire.metadata_mut().insert("client-api-version", MetadataValue::from_static("3.7"));
-        }
-        wire
-    }
-
     /// Returns whether `request` can be sent in this way.
     pub(crate) fn supports(self, request: &Request) -> bool {
         let Request::Range(range) = request else {
@@ -110,39 +114,48 @@ pub(crate) struct Services<K, L, M> {
     lease: L,
     maintenance: M,
     handle: Handle,
+    token: RootToken,
 }
 
 impl<K: Kv, L: Lease, M: Maintenance> Services<K, L, M> {
-    pub(crate) fn new(kv: K, lease: L, maintenance: M, handle: Handle) -> Self {
-        Self { kv, lease, maintenance, handle }
+    pub(crate) fn new(kv: K, lease: L, maintenance: M, handle: Handle, token: RootToken) -> Self {
+        Self { kv, lease, maintenance, handle, token }
+    }
+
+    fn wire<T>(&self, path: ReadPath, message: T) -> Wire<T> {
+        let mut wire = with_token(self.token.get().map_or("", String::as_str), message);
+        if path == ReadPath::Repeatable {
+            wire.metadata_mut().insert("client-api-version", MetadataValue::from_static("3.7"));
+        }
+        wire
     }
 
     async fn request(&self, request: Request, path: ReadPath) -> Result<Reply, Status> {
         let reply = match request {
             Request::Range(range) => {
-                Reply::Range(self.kv.range(path.wire(range)).await?.into_inner())
+                Reply::Range(self.kv.range(self.wire(path, range)).await?.into_inner())
             }
-            Request::Put(put) => Reply::Put(self.kv.put(path.wire(put)).await?.into_inner()),
-            Request::DeleteRange(delete) => {
-                Reply::DeleteRange(self.kv.delete_range(path.wire(delete)).await?.into_inner())
-            }
-            Request::Txn(txn) => Reply::Txn(self.kv.txn(path.wire(txn)).await?.into_inner()),
+            Request::Put(put) => Reply::Put(self.kv.put(self.wire(path, put)).await?.into_inner()),
+            Request::DeleteRange(delete) => Reply::DeleteRange(
+                self.kv.delete_range(self.wire(path, delete)).await?.into_inner(),
+            ),
+            Request::Txn(txn) => Reply::Txn(self.kv.txn(self.wire(path, txn)).await?.into_inner()),
             Request::Compact(compaction) => {
-                Reply::Compact(self.kv.compact(path.wire(compaction)).await?.into_inner())
+                Reply::Compact(self.kv.compact(self.wire(path, compaction)).await?.into_inner())
             }
             Request::HashKv(hash) => {
-                Reply::HashKv(self.maintenance.hash_kv(path.wire(hash)).await?.into_inner())
+                Reply::HashKv(self.maintenance.hash_kv(self.wire(path, hash)).await?.into_inner())
             }
-            Request::LeaseRevoke(revoke) => {
-                Reply::LeaseRevoke(self.lease.lease_revoke(path.wire(revoke)).await?.into_inner())
-            }
+            Request::LeaseRevoke(revoke) => Reply::LeaseRevoke(
+                self.lease.lease_revoke(self.wire(path, revoke)).await?.into_inner(),
+            ),
         };
         Ok(reply.normalized())
     }
 
     /// Reads a range as a stream and joins its messages, as a client does.
     async fn range_stream(&self, range: RangeRequest) -> Result<Reply, Status> {
-        let stream = self.kv.range_stream(Wire::new(range)).await?.into_inner();
+        let stream = self.kv.range_stream(self.wire(ReadPath::Unary, range)).await?.into_inner();
         let mut stream = Box::pin(stream);
         let mut whole = RangeResponse::default();
         while let Some(message) =
@@ -164,7 +177,7 @@ impl<K: Kv, L: Lease, M: Maintenance> Services<K, L, M> {
                 member_id: alarm.member_id,
                 alarm: AlarmType::Nospace.into(),
             };
-            self.maintenance.alarm(Wire::new(request)).await?;
+            self.maintenance.alarm(self.wire(ReadPath::Unary, request)).await?;
         }
         Ok(())
     }
@@ -185,7 +198,8 @@ impl<K: Kv, L: Lease, M: Maintenance> Api for Services<K, L, M> {
                 }
                 Call::GrantLease { id, ttl_s, .. } => {
                     let request = LeaseGrantRequest { id, ttl: ttl_s };
-                    let granted = self.lease.lease_grant(Wire::new(request)).await?;
+                    let granted =
+                        self.lease.lease_grant(self.wire(ReadPath::Unary, request)).await?;
                     Ok(Success::TtlS(granted.into_inner().ttl))
                 }
                 Call::RenewLease { id, .. } => match self.handle.renew(id).await {
@@ -193,7 +207,9 @@ impl<K: Kv, L: Lease, M: Maintenance> Api for Services<K, L, M> {
                     Err(error) => Err(Status::unavailable(error.to_string())),
                 },
                 Call::Defragment => {
-                    let done = self.maintenance.defragment(Wire::new(DefragmentRequest {}));
+                    let done = self
+                        .maintenance
+                        .defragment(self.wire(ReadPath::Unary, DefragmentRequest {}));
                     done.await.map(|_| Success::Done)
                 }
                 Call::DisarmNoSpace => self.disarm_no_space().await.map(|()| Success::Done),

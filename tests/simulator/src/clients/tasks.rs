@@ -52,6 +52,11 @@ impl<K, T> Tasks<K, T> {
         self.tasks.drain(..).map(|task| task.about).collect()
     }
 
+    /// Drops a random future, and returns what it was about.
+    pub(crate) fn cancel_one(&mut self, rng: &mut Rng) -> Option<K> {
+        (!self.tasks.is_empty()).then(|| self.tasks.swap_remove(rng.index(self.tasks.len())).about)
+    }
+
     /// Polls one of the futures that can make progress; returns its output if it is complete.
     pub(crate) fn poll_one(&mut self, rng: &mut Rng) -> Option<(K, T)> {
         let ready: Vec<usize> =

@@ -3,7 +3,7 @@
 use std::sync::atomic::Ordering;
 
 use quorate_proto::etcdserverpb::{
-    CompactionRequest, HashKvRequest, LeaseRevokeRequest, RangeRequest,
+    CompactionRequest, HashKvRequest, LeaseRevokeRequest, PutRequest, RangeRequest,
 };
 use tonic::Status;
 
@@ -126,7 +126,7 @@ impl Traffic {
         self.send_by(member, calls, all_keys(0), ReadPath::Repeatable)
     }
 
-    fn send_by(
+    pub(super) fn send_by(
         &mut self,
         member: &RunningMember,
         calls: &mut PendingCalls,
@@ -181,6 +181,13 @@ impl Traffic {
         let (id, member) = (self.last_id, member.revisions());
         self.checker.observe(&Event::Sent { id, request, member })?;
         Ok(id)
+    }
+
+    /// Reports the put of a user, whose answer the model does not get.
+    pub(crate) fn put_by_user(&mut self, put: PutRequest) -> Result<(), Violation> {
+        self.last_id += 1;
+        let member = Revisions { current: 1, compacted: -1 };
+        self.checker.observe(&Event::Sent { id: self.last_id, request: &Request::Put(put), member })
     }
 
     /// Reports an automatic compaction as a request, because no client sent one.
@@ -376,7 +383,7 @@ fn all_keys(revision: i64) -> Request {
     Request::Range(RangeRequest { key, range_end, revision, ..RangeRequest::default() })
 }
 
-fn call(member: &RunningMember, calls: &mut PendingCalls, call: Call, path: ReadPath) {
+pub(super) fn call(member: &RunningMember, calls: &mut PendingCalls, call: Call, path: ReadPath) {
     let future = member.api.clone().call(call.clone(), path);
     calls.push(call, future);
 }

@@ -33,6 +33,8 @@ pub(super) struct Administrator {
     asked: usize,
     /// A random change is due.
     pub(super) wants_change: bool,
+    /// The administrator sends no request, so that the cluster has to recover by itself.
+    pub(super) is_away: bool,
     /// When a change was requested that may still be made without an answer.
     uncertain_us: Option<u64>,
 }
@@ -52,6 +54,7 @@ impl Administrator {
             change: Tasks::default(),
             asked: 0,
             wants_change: false,
+            is_away: false,
             uncertain_us: None,
         }
     }
@@ -77,7 +80,8 @@ impl Run {
         if let Some((change, changed)) = self.administrator.change.poll_one(&mut self.rng) {
             return self.take_changed(&change, &changed);
         }
-        if self.administrator.change.len() == 0 && self.rng.one_in(TURNS_PER_REQUEST) {
+        let may_ask = self.administrator.change.len() == 0 && !self.administrator.is_away;
+        if may_ask && self.rng.one_in(TURNS_PER_REQUEST) {
             self.request_change();
         }
         Ok(())
@@ -188,7 +192,7 @@ impl Run {
         let plan = self.machines[0].node.member.plan().clone();
         let plan = MemberPlan {
             auto_compaction: plan.auto_compaction,
-            quota_bytes: None,
+            quota_bytes: plan.quota_bytes,
             ..MemberPlan::draw(&mut self.rng)
         };
         self.add_machine(Vec::new(), plan, 100)
@@ -200,7 +204,7 @@ impl Run {
             let Some(process) = &self.machines[asked].process else { return };
             let machine = &self.machines[at];
             if !machine.is_off && process.handle.is_removed(machine.id()) {
-                if machine.process.is_some() {
+                if machine.process.is_some() || machine.pull.is_some() {
                     self.end_process(at, ProcessEnd::Killed);
                 }
                 self.machines[at].is_off = true;
@@ -218,6 +222,7 @@ impl Run {
             let knows_voters = |process: &RunningMember| process.conf_state() == newest.conf_state;
             position(**id) != at
                 && !machine.has_lost_disk
+                && !machine.node.is_damaged()
                 && machine.process.as_ref().is_some_and(knows_voters)
         };
         let machine = &self.machines[at];
@@ -230,7 +235,7 @@ impl Run {
 
     /// Ends a member, and replaces its disk by an empty one.
     pub(super) fn lose_disk(&mut self, at: usize) {
-        if self.machines[at].process.is_some() {
+        if self.machines[at].process.is_some() || self.machines[at].pull.is_some() {
             self.end_process(at, ProcessEnd::PowerLost);
         }
         let machine = &mut self.machines[at];

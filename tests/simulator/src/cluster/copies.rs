@@ -94,7 +94,10 @@ impl Run {
     pub(super) fn copy_disk(&mut self, at: usize) -> Result<(), Violation> {
         let Some(mut member) = self.copies.saved.take() else {
             let machine = &self.machines[at];
-            if machine.is_ready && self.copies.running.len() < RUNNING_MAX {
+            if machine.is_ready
+                && !machine.node.is_damaged()
+                && self.copies.running.len() < RUNNING_MAX
+            {
                 self.copies.total += 1;
                 self.copies.saved = Some(machine.node.member.copy(self.copies.total));
             }

@@ -80,7 +80,7 @@ impl Run {
     }
 
     /// Lets time pass under a light load.
-    fn serve_for(&mut self, span_us: u64) -> Result<(), Violation> {
+    pub(super) fn serve_for(&mut self, span_us: u64) -> Result<(), Violation> {
         let until_us = self.now_us + span_us;
         while self.now_us < until_us {
             let may_send = self.rng.one_in(6);

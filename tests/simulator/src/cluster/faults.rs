@@ -2,8 +2,10 @@
 
 use super::machine::Machine;
 use super::run::Run;
+use super::situations::SECOND_US;
 use super::slow_disks::SLOW_SYNCS_US;
-use crate::coverage::{Activity, Fault};
+use crate::coverage::{Activity, Fault, Rare};
+use crate::fs::Outage;
 use crate::invariants::Violation;
 use crate::network::{Quality, STALL_US_MAX};
 use crate::node::faults::ProcessEnd;
@@ -31,6 +33,14 @@ pub(super) struct FaultPlan {
     members: bool,
     /// A leader freezes after one in so many turns in which it sends requests.
     freeze_one_in: Option<u64>,
+    /// I/O errors that pass, on one disk or on all.
+    pub(super) outages: bool,
+    /// Power cuts of all machines.
+    blackouts: bool,
+    rolling_restarts: bool,
+    cancels: bool,
+    /// Users lose their permissions.
+    pub(super) revocations: bool,
 }
 
 impl FaultPlan {
@@ -49,7 +59,26 @@ impl FaultPlan {
             copies: rng.percent(40),
             members: rng.percent(40),
             freeze_one_in: *rng.pick(&[None, None, Some(2), Some(6)]),
+            ..Self::default()
         }
+    }
+
+    /// Adds a subset of the kinds that only the mixed scenario has.
+    pub(super) fn with_all_kinds(self, rng: &mut Rng) -> Self {
+        Self {
+            one_in: self.one_in.or(Some(1000)),
+            outages: rng.percent(50),
+            blackouts: rng.percent(40),
+            rolling_restarts: rng.percent(40),
+            cancels: rng.percent(50),
+            revocations: rng.percent(25),
+            ..self
+        }
+    }
+
+    /// Returns whether the members or their disks may be replaced.
+    pub(super) fn changes_members(self) -> bool {
+        self.members || self.lost_disks || self.copies
     }
 
     /// Keeps the members and their disks, so that the scenario knows how many stores it may damage.
@@ -70,6 +99,9 @@ impl Run {
         let role = self.machines[at].role(self.agreement.applied_index());
         if self.repairs.damaged_max > 0 && self.rng.percent(50) {
             self.damage_store(at, role);
+            return Ok(());
+        }
+        if self.inject_mixed(at) {
             return Ok(());
         }
         if self.faults.slow_disks && self.rng.one_in(6) {
@@ -127,6 +159,51 @@ impl Run {
         Ok(())
     }
 
+    /// May inject one of the kinds that only the mixed scenario has. Returns whether it has.
+    fn inject_mixed(&mut self, at: usize) -> bool {
+        match self.rng.below(24) {
+            0 | 1 if self.faults.outages => self.begin_outage(at),
+            2 if self.faults.blackouts => self.cut_all_power(at),
+            3 if self.faults.rolling_restarts => self.roll = self.roll.or(Some(0)),
+            4..8 if self.faults.cancels => {
+                if let Some(call) = self.machines[at].node.calls.cancel_one(&mut self.rng) {
+                    self.traffic.leases.call_lost(&call);
+                    self.traffic.record.coverage.reach(Rare::CancelledCall);
+                }
+            }
+            _ => return false,
+        }
+        true
+    }
+
+    fn begin_outage(&mut self, at: usize) {
+        let outage = *self.rng.pick(&[
+            Outage::Everything,
+            Outage::Reads,
+            Outage::StoreReads,
+            Outage::OneRead,
+        ]);
+        let span_us = *self.rng.pick(&[100_000, SECOND_US, 6 * SECOND_US, 15 * SECOND_US]);
+        let hit = if self.rng.percent(40) { 0..self.machines.len() } else { at..at + 1 };
+        for machine in &mut self.machines[hit] {
+            machine.node.disk().set_outage(Some(outage));
+            machine.outage_until_us = Some(self.now_us + span_us);
+            self.traffic
+                .record
+                .trace
+                .line(format_args!("{} fails for {span_us} µs: {outage:?}", machine.id()));
+        }
+    }
+
+    /// Cuts the power of all machines. The machine at `last` may boot after the others have waited for a donor.
+    fn cut_all_power(&mut self, last: usize) {
+        self.traffic.record.coverage.reach(Rare::PowerCutOfAll);
+        (0..self.machines.len()).for_each(|at| self.end_process(at, ProcessEnd::PowerLost));
+        if self.rng.percent(30) {
+            self.machines[last].start_us = self.now_us + 45 * SECOND_US;
+        }
+    }
+
     /// Lets some members suspect the leader. If they are a quorum, they may depose it.
     fn report_wrong_exit(&mut self) {
         let Ok(leader) = self.leader() else { return };
@@ -170,6 +247,7 @@ impl Run {
     pub(super) fn end_faults(&mut self) {
         self.traffic.record.trace.line(format_args!("all faults end"));
         self.faults = FaultPlan { one_in: None, freeze_one_in: None, disks: false, ..self.faults };
+        self.roll = None;
         self.network.repair();
         self.network.set_quality(GOOD);
         self.machines.iter_mut().for_each(|machine| machine.node.repair());

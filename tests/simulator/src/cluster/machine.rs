@@ -5,10 +5,14 @@ use std::future::ready;
 use std::pin::pin;
 use std::task::{Context, Poll, Waker};
 
+use quorate_server::logic::consensus::ConfState;
 use quorate_server::logic::replica::Event;
-use quorate_server::member::peer::ListedProcess;
+use quorate_server::member::peer::{ListedProcess, RetryPause};
 use quorate_server::member::runtime::handle::{Answer, Handle, RequestError};
 
+use super::donors::Pull;
+use super::monitors::{Rounds, Stopping};
+use crate::clients::probe::Probe;
 use crate::clients::tasks::{Pending, Tasks};
 use crate::clients::traffic::Traffic;
 use crate::coverage::Activity;
@@ -44,6 +48,18 @@ pub(super) struct Machine {
     pub(super) compared_index: u64,
     /// Whether everything that the process has recovered was checked.
     pub(super) is_inspected: bool,
+    /// The configuration after the last entry that any process has applied.
+    pub(super) conf_state: ConfState,
+    /// The end of the disk's outage.
+    pub(super) outage_until_us: Option<u64>,
+    pub(super) probe: Probe,
+    pub(super) rounds: Rounds,
+    /// Set while a start looks for a donor.
+    pub(super) pull: Option<Pull>,
+    /// Set while the process hands its leadership over, before it stops.
+    pub(super) stopping: Option<Stopping>,
+    /// The pauses after failed state snapshots, by the position of the receiver.
+    pub(super) retry_pauses: BTreeMap<usize, RetryPause>,
 }
 
 /// A clock that runs too fast or too slow.
@@ -83,6 +99,13 @@ impl Machine {
             start_us: 0,
             compared_index: 0,
             is_inspected: false,
+            conf_state: ConfState::default(),
+            outage_until_us: None,
+            probe: Probe::default(),
+            rounds: Rounds::new(0),
+            pull: None,
+            stopping: None,
+            retry_pauses: BTreeMap::new(),
         }
     }
 
@@ -118,7 +141,7 @@ impl Machine {
 
     /// Returns whether no client and no other member waits for an answer.
     pub(super) fn is_idle(&self) -> bool {
-        self.node.calls.len() + self.answers.len() == 0
+        self.node.calls.len() + self.answers.len() == 0 && self.stopping.is_none()
     }
 
     /// Returns the role of the member in the cluster, for the coverage table.
@@ -135,16 +158,13 @@ impl Machine {
         }
     }
 
-    pub(super) fn start(&mut self, now_us: u64, traffic: &mut Traffic) -> Result<(), Violation> {
-        self.process = self.node.start(traffic)?;
+    /// Takes a process that has just started.
+    pub(super) fn run(&mut self, process: RunningMember, now_us: u64) {
         self.clock.ticked_us = self.clock.read_us(now_us);
-        let Some(process) = &self.process else {
-            self.end(ProcessEnd::Exited, now_us + 1000 * TICK_MS, traffic);
-            return Ok(());
-        };
         self.compared_index = process.published().raft.applied_index;
         self.readiness.push((), await_leader(&process.handle));
-        Ok(())
+        self.rounds = Rounds::new(now_us);
+        self.process = Some(process);
     }
 
     /// Takes a packet from the network. A process that has exited loses it.
@@ -194,6 +214,9 @@ impl Machine {
                 self.readiness.push((), await_leader(&process.handle));
             }
             return Ok(None);
+        }
+        if self.is_ready {
+            self.probe.turn(&mut self.node, process, now_us, traffic, rng)?;
         }
         let is_syncing = now_us < self.clock.synced_us;
         // A server hands over its replies before the next sync begins.
@@ -249,6 +272,10 @@ impl Machine {
         (self.is_ready, self.is_inspected) = (false, false);
         self.connected.clear();
         self.listed.clear();
+        self.retry_pauses.clear();
+        self.pull = None;
+        self.stopping = None;
+        traffic.disconnect(&mut self.probe.calls);
         self.frozen_until_us = None;
         self.start_us = start_us;
     }

@@ -5,17 +5,23 @@
 //!
 //! Each run has some kinds of faults and lacks others, because many faults at once leave little that works. In the end
 //! all faults stop. Then the cluster must answer every request, and all members must hold the same.
+//! `progress` has the calls that must succeed, also in calm spells during the run.
 
 mod administrator;
 mod copies;
+mod donors;
 mod failover;
 mod faults;
 mod machine;
+pub mod mixed;
+mod monitors;
+mod progress;
 pub mod repairs;
 mod run;
 mod situations;
 pub mod slow_disks;
 mod transfer;
+mod users;
 
 use self::faults::FaultPlan;
 use self::run::Run;

@@ -4,19 +4,24 @@ use quorate_server::logic::replica::Capture;
 
 use super::administrator::Administrator;
 use super::copies::Copies;
+use super::donors::Pull;
 use super::machine::Machine;
 use super::repairs::Repairs;
 use super::transfer::Transfer;
+use super::users::Users;
 use super::{FASTEST_CLOCK_PERCENT, FaultPlan, Plan, slow_disks};
+use crate::clients::RootToken;
 use crate::clients::leases::EXPIRE_ALL_MS;
 use crate::clients::traffic::Traffic;
 use crate::clients::watches::WatchClients;
 use crate::fs::SimFs;
 use crate::invariants::Violation;
 use crate::invariants::agreement::{Agreement, AppliedState};
+use crate::invariants::exits::restart_delay_us;
 use crate::member::plan::MemberPlan;
 use crate::member::{Member, TICK_MS};
 use crate::network::{Caller, Content, Network, Packet};
+use crate::node::damage::Started;
 use crate::node::faults::ProcessEnd;
 use crate::node::{Node, Turn};
 use crate::runner::Record;
@@ -26,6 +31,8 @@ use quorate_seeds::Rng;
 const FAULTY_TURNS_MAX: u64 = 60_000;
 /// After so many turns without faults, a cluster that does not serve is a violation.
 const HEALTHY_TURNS_MAX: u64 = 60_000;
+/// The mean number of turns with faults between two calm spells.
+const TURNS_PER_CALM_SPELL: u64 = 15_000;
 /// The mean time that a cluster of one member needs for a turn. Larger clusters do more at the same time.
 const TURN_US: u64 = 3000;
 /// Watchers of the member `n` have names above `n` times this.
@@ -42,6 +49,10 @@ pub(super) struct Run {
     pub(super) repairs: Repairs,
     pub(super) administrator: Administrator,
     pub(super) faults: FaultPlan,
+    /// The position of the machine that a rolling restart stops next.
+    pub(super) roll: Option<usize>,
+    pub(super) users: Option<Users>,
+    pub(super) root_token: RootToken,
     pub(super) rng: Rng,
     pub(super) now_us: u64,
 }
@@ -67,6 +78,9 @@ impl Run {
             repairs: Repairs::default(),
             administrator: Administrator::new(members),
             faults: plan.faults,
+            roll: None,
+            users: None,
+            root_token: RootToken::default(),
             rng: rng.fork(),
             now_us: 0,
         };
@@ -89,7 +103,8 @@ impl Run {
         let has_slow_disks = plan.compares_disks || self.faults.slow_disks;
         let plan = if has_slow_disks { slow_disks::adapt(plan) } else { plan };
         let disk = SimFs::new(self.rng.next_u64());
-        let member = Member::new((id, initial), disk, plan, self.network.clone());
+        let mut member = Member::new((id, initial), disk, plan, self.network.clone());
+        member.root_token = self.root_token.clone();
         let keys = self.traffic.plan().shape.keys;
         let watches = WatchClients::new(keys, id * WATCHERS_PER_MEMBER, self.rng.fork());
         let node = Node::new(member, watches, self.rng.fork());
@@ -110,9 +125,16 @@ impl Run {
             if self.faults.one_in.is_some_and(|one_in| self.rng.one_in(one_in)) {
                 self.inject()?;
             }
+            if self.rng.one_in(TURNS_PER_CALM_SPELL) {
+                self.calm_spell()?;
+            }
             self.turn(true)?;
+            self.turn_of_users()?;
         }
+        self.users = None;
+        self.calm_spell()?;
         self.end_faults();
+        self.demand_progress(Vec::new())?;
         self.settle()?;
         self.repair_all()?;
         self.compare_all()?;
@@ -140,16 +162,17 @@ impl Run {
             return Ok(());
         }
         self.administer()?;
+        self.advance_roll();
         let at = *self.rng.pick(&used);
         if self.machines[at].process.is_none() {
-            return match self.can_start(at) {
-                true if self.machines[at].node.is_damaged() => self.start_damaged(at),
-                true => self.start(at),
-                false => Ok(()),
+            return match self.machines[at].pull.take() {
+                Some(pull) => self.advance_pull(at, pull),
+                None if self.can_start(at) => self.start(at),
+                None => Ok(()),
             };
         }
-        if self.repairs.damaged_max > 0 && self.rng.one_in(15) {
-            return self.monitor(at);
+        if self.has_server_work(at) && self.rng.one_in(15) {
+            return self.do_server_work(at);
         }
         let machine = &mut self.machines[at];
         machine.node.faults.role = Some(machine.role(self.agreement.applied_index()));
@@ -255,7 +278,7 @@ impl Run {
         let (sender, receiver) = (self.machines[from].id(), self.machines[to].id());
         let trace = &mut self.traffic.record.trace;
         trace.line(format_args!("{sender} cannot send its state to {receiver}: {reason}"));
-        Transfer::failed((from, to), self.now_us)
+        Transfer::failed((from, to), &mut self.machines, self.now_us)
     }
 
     /// Sends the next part of a state.
@@ -265,7 +288,9 @@ impl Run {
         let is_cut = self.network.is_cut(self.machines[from].id(), self.machines[to].id());
         let stepped = match is_cut {
             true if transfer.occupies(to) => Err("the connection is lost".to_owned()),
-            _ => transfer.step(&mut self.machines, &mut self.rng),
+            _ => {
+                transfer.step(&mut self.machines, &mut self.traffic.record.coverage, &mut self.rng)
+            }
         };
         if let Err(reason) = stepped {
             let next = transfer.next.take();
@@ -276,7 +301,7 @@ impl Run {
             self.transfers.push(transfer);
             return;
         }
-        transfer.report(&self.machines);
+        transfer.report(&mut self.machines);
         if let Some(capture) = transfer.next {
             self.begin_transfer(ends, capture);
         }
@@ -284,17 +309,38 @@ impl Run {
 
     /// Ends the transfers from and to a member that has exited.
     fn end_transfers(&mut self, at: usize, end: ProcessEnd) {
-        self.repairs.process_ended(at);
+        let pulls = self.machines.iter_mut().filter_map(|machine| machine.pull.as_mut());
+        pulls.for_each(|pull| pull.donor_exited(at));
         self.transfers.retain(|transfer| transfer.from != at);
         let to = self.transfers.iter_mut().filter(|transfer| transfer.occupies(at));
-        to.for_each(|transfer| transfer.receiver_exited(end, self.now_us));
+        to.for_each(|transfer| transfer.receiver_exited(end, &mut self.machines, self.now_us));
     }
 
     pub(super) fn start(&mut self, at: usize) -> Result<(), Violation> {
         let machine = &mut self.machines[at];
         machine.node.faults.role = None;
         machine.node.faults.are_random = self.faults.disks && self.rng.percent(40);
-        machine.start(self.now_us, &mut self.traffic)
+        let started = machine.node.start_in_cluster(&mut self.traffic)?;
+        self.take_started(at, started)
+    }
+
+    pub(super) fn take_started(&mut self, at: usize, started: Started) -> Result<(), Violation> {
+        self.traffic.leases.leader_changed();
+        match started {
+            Started::Runs(process) => self.machines[at].run(*process, self.now_us),
+            Started::Searches(search) => {
+                self.machines[at].pull = Some(Pull::new(*search, self.now_us))
+            }
+            Started::Ended(end) => self.take_own_end(at, end)?,
+        }
+        Ok(())
+    }
+
+    /// Checks an end that the process has decided on itself.
+    pub(super) fn take_own_end(&mut self, at: usize, end: ProcessEnd) -> Result<(), Violation> {
+        self.check_expulsion(at, end)?;
+        self.end_process(at, end);
+        if end == ProcessEnd::StaysDown { self.call_person(at) } else { Ok(()) }
     }
 
     fn take_turn(&mut self, at: usize, turn: Turn) -> Result<(), Violation> {
@@ -305,11 +351,7 @@ impl Run {
         }
         let end = self.machines[at].turn(turn, self.now_us, &mut self.traffic)?;
         match end {
-            Some(end) => {
-                self.check_expulsion(at, end)?;
-                self.end_process(at, end);
-                Ok(())
-            }
+            Some(end) => self.take_own_end(at, end),
             None if matches!(turn, Turn::Owner | Turn::Tick) => self.compare(at),
             None => Ok(()),
         }
@@ -321,6 +363,11 @@ impl Run {
         self.network.pass(elapsed_us);
         self.traffic.latencies.now_us = self.now_us;
         self.copies.tick(self.now_us);
+        for machine in &mut self.machines {
+            if machine.outage_until_us.take_if(|until_us| *until_us <= self.now_us).is_some() {
+                machine.node.disk().set_outage(None);
+            }
+        }
         self.traffic.leases.pass(self.now_us / 1000 - before_ms);
     }
 
@@ -344,13 +391,15 @@ impl Run {
             members: process.handle.members().to_vec(),
             conf_state: process.conf_state(),
         };
+        machine.conf_state.clone_from(&state.conf_state);
         let leases = state.leases.clone();
         if !self.agreement.applied(raft.applied_index, state)? {
             return Ok(());
         }
         self.traffic.leases.check(&leases)?;
         // An inspection reads the store past all checks.
-        let can_inspect = machine.is_ready && !machine.node.is_damaged();
+        let can_inspect =
+            machine.is_ready && !machine.node.is_damaged() && !machine.node.disk().has_outage();
         if can_inspect && !std::mem::replace(&mut machine.is_inspected, true) {
             let end = machine.node.inspect(process, &mut self.traffic)?;
             end.into_iter().for_each(|end| self.end_process(at, end));
@@ -368,13 +417,18 @@ impl Run {
 
     /// Ends a process. Its watch clients connect to another member, or wait for the next process.
     pub(super) fn end_process(&mut self, at: usize, end: ProcessEnd) {
-        let down_us_max = match end {
-            ProcessEnd::StateReceived => 100_000,
-            _ => *self.rng.pick(&[100_000, 3_000_000]),
+        let down_us = match end {
+            ProcessEnd::StateReceived | ProcessEnd::Restarts => self.rng.below(100_000),
+            // Other supervisors are quicker than systemd.
+            _ => match self.rng.below(4) {
+                0 => restart_delay_us(),
+                1 => self.rng.below(3_000_000),
+                _ => self.rng.below(100_000),
+            },
         };
-        let start_us = self.now_us + self.rng.below(down_us_max);
+        let start_us = self.now_us + down_us;
         // A machine without power closes no socket.
-        if end != ProcessEnd::PowerLost {
+        if end != ProcessEnd::PowerLost && self.machines[at].process.is_some() {
             self.report_exit(at, 0..self.machines.len());
         }
         self.machines[at].end(end, start_us, &mut self.traffic);
@@ -404,12 +458,23 @@ impl Run {
             }
             self.turn(!self.traffic.is_sent(0))?;
         }
-        let states = self.machines.iter().map(|machine| {
-            let raft = machine.process.as_ref().map(|process| process.published().raft);
-            format!("\n  {} with {} calls: {raft:?}", machine.id(), machine.node.calls.len())
-        });
-        let text = format!("after {HEALTHY_TURNS_MAX} turns:{}", states.collect::<String>());
+        let text = format!("after {HEALTHY_TURNS_MAX} turns:{}", self.describe_machines());
         Err(Violation::new("a healthy cluster serves", text))
+    }
+
+    pub(super) fn describe_machines(&self) -> String {
+        let describe = |machine: &Machine| {
+            let process = machine.process.as_ref();
+            format!(
+                "\n  {} with {} calls, at {:?}, with the mark {:?}: {:?}",
+                machine.id(),
+                machine.node.calls.len(),
+                machine.probe.stage,
+                process.and_then(|process| process.handle.damage()),
+                process.map(|process| process.published().raft)
+            )
+        };
+        self.machines.iter().map(describe).collect()
     }
 
     fn is_settled(&self, at: usize) -> bool {
@@ -469,6 +534,7 @@ impl Run {
         machine.node.stop(process, &mut self.traffic)?;
         machine.end(ProcessEnd::Finished, self.now_us, &mut self.traffic);
         self.end_transfers(at, ProcessEnd::Finished);
+        self.administrator.disconnect(at);
         Ok(())
     }
 }

@@ -7,18 +7,17 @@ use std::fmt::Display;
 
 use quorate_server::logic::mvcc::read::ReadError;
 use quorate_server::logic::replica::{Capture, Event};
+use quorate_server::member::peer::{self, StateStorage};
 use quorate_server::member::runtime::handle::RequestError;
 use quorate_server::storage::data_dir::DataDir;
-use quorate_server::storage::state::{Identity, StateHead, StatePart, StateReceiver, StateSource};
+use quorate_server::storage::state::{StatePart, StateReceiver, StateSource};
 
 use super::machine::Machine;
 use crate::clients::tasks::Tasks;
+use crate::coverage::{Coverage, Rare};
 use crate::node::Node;
 use crate::node::faults::ProcessEnd;
 use quorate_seeds::Rng;
-
-/// The pause after a failed attempt.
-const RETRY_PAUSE_US: u64 = 1_000_000;
 
 pub(super) struct Transfer {
     /// The positions of the two machines.
@@ -32,7 +31,7 @@ pub(super) struct Transfer {
 enum Stage {
     Sending(Box<StateSource>, Box<StateReceiver>),
     /// The receiver decides whether it needs the state.
-    Offered(Tasks<(), Result<(), RequestError>>),
+    Offered(Tasks<(), Result<bool, RequestError>>),
     /// The sender waits until this time before it tries again.
     Failed(u64),
     Done,
@@ -53,14 +52,20 @@ impl Transfer {
         }
         let rows = sender.handle.rows().clone();
         let source = StateSource::new(&capture.history, &capture.inventory, rows);
-        let store = receiver_in(&machines[to].node, &process.data_dir, source.head())?;
+        let store =
+            storage(&machines[to].node, &process.data_dir).receiver(source.head()).map_err(text)?;
         let stage = Stage::Sending(Box::new(source), Box::new(store));
         Ok(Self { from, to, stage, next: None })
     }
 
     /// Returns an attempt that has failed at `now_us`.
-    pub(super) fn failed((from, to): (usize, usize), now_us: u64) -> Self {
-        Self { from, to, stage: Stage::Failed(now_us + RETRY_PAUSE_US), next: None }
+    pub(super) fn failed(
+        (from, to): (usize, usize),
+        machines: &mut [Machine],
+        now_us: u64,
+    ) -> Self {
+        let pause = machines[from].retry_pauses.entry(to).or_default().after_failure();
+        Self { from, to, stage: Stage::Failed(now_us + pause.as_micros() as u64), next: None }
     }
 
     /// Returns whether the receiver can take no other state.
@@ -69,10 +74,15 @@ impl Transfer {
     }
 
     /// Ends the attempt: the receiver starts again with the state, or has exited for another reason.
-    pub(super) fn receiver_exited(&mut self, end: ProcessEnd, now_us: u64) {
+    pub(super) fn receiver_exited(
+        &mut self,
+        end: ProcessEnd,
+        machines: &mut [Machine],
+        now_us: u64,
+    ) {
         self.stage = match end {
             ProcessEnd::StateReceived => Stage::Done,
-            _ => Stage::Failed(now_us + RETRY_PAUSE_US),
+            _ => Self::failed((self.from, self.to), machines, now_us).stage,
         };
     }
 
@@ -86,7 +96,12 @@ impl Transfer {
     }
 
     /// Takes a step. After an error, the attempt has failed.
-    pub(super) fn step(&mut self, machines: &mut [Machine], rng: &mut Rng) -> Result<(), String> {
+    pub(super) fn step(
+        &mut self,
+        machines: &mut [Machine],
+        coverage: &mut Coverage,
+        rng: &mut Rng,
+    ) -> Result<(), String> {
         match &mut self.stage {
             Stage::Sending(source, store) => {
                 let [sender, receiver] =
@@ -96,9 +111,7 @@ impl Transfer {
                     return store.append(&part).map_err(text);
                 }
                 let (handle, head) = (process.handle.clone(), source.head().clone());
-                let answer = async move {
-                    handle.offer_state((head.index, head.term), head.conf_state).await
-                };
+                let answer = async move { peer::offer(&handle, &head).await };
                 let mut offer = Tasks::default();
                 offer.push((), Box::pin(answer));
                 let sent = std::mem::replace(&mut self.stage, Stage::Offered(offer));
@@ -111,32 +124,31 @@ impl Transfer {
             Stage::Offered(offer) => {
                 let Some(((), answer)) = offer.poll_one(rng) else { return Ok(()) };
                 self.stage = Stage::Done;
-                // The receiver starts again with the state, or does not need it.
-                answer.or_else(|error| {
-                    if error == RequestError::Stopped { Ok(()) } else { Err(text(error)) }
-                })
+                let receiver = &machines[self.to];
+                let Some(process) = &receiver.process else { return Ok(()) };
+                if answer.map_err(text)? {
+                    return Ok(());
+                }
+                coverage.reach(Rare::StateNotNeeded);
+                storage(&receiver.node, &process.data_dir).discard().map_err(text)
             }
             Stage::Failed(_) | Stage::Done => Ok(()),
         }
     }
 
     /// Tells the sender that the attempt has ended.
-    pub(super) fn report(&self, machines: &[Machine]) {
+    pub(super) fn report(&self, machines: &mut [Machine]) {
+        if matches!(self.stage, Stage::Done) {
+            machines[self.from].retry_pauses.remove(&self.to);
+        }
         if let Some(process) = &machines[self.from].process {
             process.handle.queue().push_event(Event::StateSent { to: machines[self.to].id() });
         }
     }
 }
 
-pub(super) fn receiver_in(
-    node: &Node,
-    data_dir: &DataDir,
-    head: &StateHead,
-) -> Result<StateReceiver, String> {
-    let identity = data_dir.identity().ok_or("the data directory has no identity")?;
-    let identity =
-        Identity { cluster_id: identity.files_cluster_id(), incarnation: identity.incarnation };
-    StateReceiver::create(node.disk().shared(), &data_dir.snap_dir(), identity, head).map_err(text)
+pub(super) fn storage(node: &Node, data_dir: &DataDir) -> StateStorage {
+    StateStorage::new(&node.disk().shared(), data_dir)
 }
 
 /// Reads the next part of a state, and reports damage as the server does.
@@ -145,11 +157,8 @@ pub(super) fn next_part(
     sender: &Machine,
 ) -> Result<Option<StatePart>, String> {
     let part = source.next_part();
-    if let Err(ReadError::Rows(error)) = &part {
-        match &sender.process {
-            Some(process) if sender.node.is_damaged() => process.handle.fail(error),
-            _ => assert!(!error.is_damage(), "a transfer raises a false alarm: {error}"),
-        }
+    if let (Err(ReadError::Rows(error)), Some(process)) = (&part, &sender.process) {
+        process.handle.report_read_error(error);
     }
     part.map_err(text)
 }

@@ -33,7 +33,7 @@ pub(super) struct Disk {
     inode_next: Inode,
     lock_next: u64,
     pages_used: u64,
-    pages_max: Option<u64>,
+    pub(super) pages_max: Option<u64>,
 }
 
 #[derive(Clone, Debug, Default)]

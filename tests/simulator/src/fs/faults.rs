@@ -87,8 +87,20 @@ pub struct FaultRates {
     pub open_error: u64,
 }
 
+/// The operations that fail with EIO until the outage ends, also in later processes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Outage {
+    Everything,
+    Reads,
+    /// The reads of the state store, which looks like a bad sector.
+    StoreReads,
+    /// The next read of the state store, which ends the outage.
+    OneRead,
+}
+
 #[derive(Clone, Debug, Default)]
 pub(super) struct Faults {
+    pub(super) outage: Option<Outage>,
     pub(super) rates: FaultRates,
     pub(super) planned: BTreeMap<u64, DiskFault>,
     pub(super) changes_total: u64,
@@ -110,7 +122,9 @@ impl Faults {
         } else {
             None
         };
-        let fault = planned.or_else(|| self.draw_random(kind, rng))?;
+        let fault = planned
+            .or_else(|| self.draw_outage(kind, path))
+            .or_else(|| self.draw_random(kind, rng))?;
         self.record(fault, kind, path, span);
         Some(fault)
     }
@@ -125,6 +139,18 @@ impl Faults {
         let number = self.changes_total;
         let operation = Operation { number, kind, path: path.to_owned(), offset, len };
         self.injected.push(InjectedFault { fault, operation });
+    }
+
+    fn draw_outage(&mut self, kind: OpKind, path: &Path) -> Option<DiskFault> {
+        let fails = match self.outage? {
+            Outage::Everything => kind != OpKind::Open,
+            Outage::Reads => kind == OpKind::Read,
+            Outage::StoreReads | Outage::OneRead => {
+                kind == OpKind::Read && path.ends_with("state.redb")
+            }
+        };
+        self.outage.take_if(|outage| fails && *outage == Outage::OneRead);
+        fails.then_some(DiskFault::Error)
     }
 
     fn draw_random(&self, kind: OpKind, rng: &mut Rng) -> Option<DiskFault> {

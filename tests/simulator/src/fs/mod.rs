@@ -53,7 +53,7 @@ use disk::{Disk, FileHandle};
 
 pub use content::{PAGE_BYTES, SECTOR_BYTES};
 pub use damage::Damage;
-pub use faults::{DiskFault, FaultRates, InjectedFault, OpKind, Operation};
+pub use faults::{DiskFault, FaultRates, InjectedFault, OpKind, Operation, Outage};
 pub(crate) use faults::{eio, emfile, enospc, gone};
 
 /// A simulated file system. Clones share one disk.
@@ -158,6 +158,14 @@ impl SimFs {
         self.disk.lock().faults.rates = rates;
     }
 
+    pub fn set_outage(&self, outage: Option<Outage>) {
+        self.disk.lock().faults.outage = outage;
+    }
+
+    pub fn has_outage(&self) -> bool {
+        self.disk.lock().faults.outage.is_some()
+    }
+
     /// Plans a fault for the changing operation `number`; see [`SimFs::changes_total`].
     pub fn fail_at(&self, number: u64, fault: DiskFault) {
         self.disk.lock().faults.planned.insert(number, fault);
@@ -171,6 +179,10 @@ impl SimFs {
     /// Sets the size of the disk; `None` is unlimited.
     pub fn set_capacity(&self, capacity_bytes: Option<u64>) {
         self.disk.lock().set_capacity(capacity_bytes);
+    }
+
+    pub fn has_capacity_limit(&self) -> bool {
+        self.disk.lock().pages_max.is_some()
     }
 
     pub fn used_bytes(&self) -> u64 {

@@ -307,7 +307,7 @@ fn seed_decides_the_disk() {
 
 /// redb on a simulated disk keeps what it committed.
 mod redb_on_disk {
-    use redb::{Database, ReadableDatabase, StorageBackend, TableDefinition};
+    use redb::{Database, ReadableDatabase, ReadableTable as _, StorageBackend, TableDefinition};
 
     use super::*;
     use quorate_seeds::Rng;
@@ -326,24 +326,24 @@ mod redb_on_disk {
     }
 
     impl StorageBackend for Backend {
-        fn len(&self) -> Result<u64, std::io::Error> {
-            self.file.len()
+        fn len(&self) -> Result<u64, redb::BackendError> {
+            Ok(self.file.len()?)
         }
 
-        fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), std::io::Error> {
-            self.file.read_at(offset, out)
+        fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), redb::BackendError> {
+            Ok(self.file.read_at(offset, out)?)
         }
 
-        fn set_len(&self, len: u64) -> Result<(), std::io::Error> {
-            self.file.set_len(len)
+        fn set_len(&self, len: u64) -> Result<(), redb::BackendError> {
+            Ok(self.file.set_len(len)?)
         }
 
-        fn sync_data(&self) -> Result<(), std::io::Error> {
-            if self.syncs { self.file.sync_data() } else { Ok(()) }
+        fn sync_data(&self) -> Result<(), redb::BackendError> {
+            Ok(if self.syncs { self.file.sync_data() } else { Ok(()) }?)
         }
 
-        fn write(&self, offset: u64, data: &[u8]) -> Result<(), std::io::Error> {
-            self.file.write_at(offset, data)
+        fn write(&self, offset: u64, data: &[u8]) -> Result<(), redb::BackendError> {
+            Ok(self.file.write_at(offset, data)?)
         }
     }
 
@@ -385,7 +385,7 @@ mod redb_on_disk {
         let txn = db.begin_read().map_err(|error| error.to_string())?;
         let Ok(table) = txn.open_table(TABLE) else { return Ok(0) };
         let mut rows = 0;
-        for entry in table.range::<u64>(..).map_err(|error| error.to_string())? {
+        for entry in table.range(..).map_err(|error| error.to_string())? {
             let (key, value) = entry.map_err(|error| error.to_string())?;
             if key.value() != rows || u64::from(value.value()[0]) != rows / 10 {
                 return Err(format!("row {rows} is {}", key.value()));

@@ -28,6 +28,24 @@ pub struct Exit {
     pub text: String,
 }
 
+impl Exit {
+    /// Returns whether the shipped systemd unit restarts a member after this exit.
+    pub fn is_restarted(&self) -> bool {
+        let mut final_codes = unit_setting("RestartPreventExitStatus=").split(' ');
+        self.code != 0 && final_codes.all(|code| code.parse() != Ok(self.code))
+    }
+}
+
+/// Returns the time after which the shipped systemd unit restarts a member.
+pub fn restart_delay_us() -> u64 {
+    1_000_000 * unit_setting("RestartSec=").parse::<u64>().expect("the unit names whole seconds")
+}
+
+fn unit_setting(prefix: &str) -> &'static str {
+    let mut lines = include_str!("../../../../server/quorate.service").lines();
+    lines.find_map(|line| line.strip_prefix(prefix)).expect("the unit has the setting")
+}
+
 impl From<&RunError> for Exit {
     fn from(error: &RunError) -> Self {
         Self { code: error.exit_code(), text: error.to_string() }
@@ -81,8 +99,9 @@ impl DiskFaults {
         self.fatal.iter().any(|fault| names(text, fault))
     }
 
-    pub fn has_fatal(&self) -> bool {
-        !self.fatal.is_empty()
+    /// Returns whether a write, a sync or another change of the disk has failed.
+    pub fn has_failed_change(&self) -> bool {
+        self.fatal.iter().chain(&self.tolerable).any(|fault| fault.operation.kind != OpKind::Read)
     }
 
     /// Returns whether an error names any fault of the disk.

@@ -16,6 +16,10 @@ pub(crate) enum ProcessEnd {
     DiskDown,
     /// The process exited with an error.
     Exited,
+    /// The process exited with a code after which systemd does not restart it.
+    StaysDown,
+    /// The process replaces itself, for a repair.
+    Restarts,
     PowerLost,
     Killed,
     /// The process starts again, with a state that it has received from another member.
@@ -78,6 +82,7 @@ impl Node {
         self.faults.are_random = false;
         (self.faults.owner_delay, self.faults.flusher_delay) = (0, 0);
         self.repair_disk();
+        self.disk().set_outage(None);
         self.disk().set_capacity(None);
     }
 
@@ -141,7 +146,7 @@ impl Node {
     }
 
     /// Records the disk faults that happened since the last call.
-    pub(super) fn note_faults(&mut self, phase: Phase, record: &mut Record) {
+    pub(crate) fn note_faults(&mut self, phase: Phase, record: &mut Record) {
         for injected in self.disk().take_injected() {
             self.faults.injected.record(&injected, phase);
             let InjectedFault { fault, operation } = &injected;
@@ -163,6 +168,8 @@ impl Node {
                 (DiskFault::Error, OpKind::Sync | OpKind::SyncDir) => Fault::SyncError,
                 (DiskFault::Error, _) => Fault::WriteError,
             };
+            self.store.failed_reads +=
+                u64::from(fault == Fault::ReadError && operation.path.ends_with("state.redb"));
             let states = self.faults.role.into_iter().chain([self.faults.activity]);
             states.for_each(|state| record.coverage.hit(fault, state));
         }

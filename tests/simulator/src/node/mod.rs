@@ -2,18 +2,20 @@
 //!
 //! The scenario decides who gets the next turn. This file takes the turn, and checks what it left behind.
 
-mod damage;
+pub(crate) mod damage;
 pub(crate) mod faults;
 
 use quorate_server::logic::replica::{AutoCompaction, Fatal};
 use quorate_server::member::runtime::RunError;
+use quorate_server::member::runtime::repair::{End, Monitor};
 use quorate_server::storage::flusher::Step;
 
+use self::damage::StoreFacts;
 use self::faults::{Faults, ProcessEnd};
 use super::clients::PendingCalls;
 use super::clients::traffic::Traffic;
 use super::clients::watches::WatchClients;
-use super::coverage::Activity;
+use super::coverage::{Activity, Rare};
 use super::fs::{FaultRates, SimFs};
 use super::history::Event;
 use super::invariants::Violation;
@@ -35,6 +37,9 @@ pub(crate) struct Node {
     /// The time that has passed since the last tick.
     pub(crate) since_tick_ms: u64,
     observed: Observed,
+    pub(crate) store: StoreFacts,
+    /// Only the running member of a cluster has a monitor.
+    pub(crate) monitor: Option<Monitor>,
 }
 
 /// The state of the member at the last check.
@@ -48,8 +53,6 @@ struct Observed {
     may_replace_store: bool,
     /// Whether the member has stored the state of another one at least once.
     has_received_state: bool,
-    /// Whether the scenario has damaged the store since its last repair.
-    is_damaged: bool,
 }
 
 impl Observed {
@@ -75,13 +78,24 @@ impl Node {
     pub(crate) fn new(member: Member, watches: WatchClients, rng: Rng) -> Self {
         let (faults, calls) = (Faults::default(), PendingCalls::default());
         let observed = Observed::of_empty_disk();
-        Self { member, faults, calls, watches, rng, since_tick_ms: 0, observed }
+        Self {
+            member,
+            faults,
+            calls,
+            watches,
+            rng,
+            since_tick_ms: 0,
+            observed,
+            store: StoreFacts::default(),
+            monitor: None,
+        }
     }
 
     /// Replaces the disk of a member that does not run by an empty one.
     pub(crate) fn lose_disk(&mut self) {
         self.member.lose_disk(SimFs::new(self.rng.next_u64()));
         self.observed = Observed::of_empty_disk();
+        self.store = StoreFacts::default();
     }
 
     pub(crate) fn disk(&self) -> SimFs {
@@ -97,21 +111,30 @@ impl Node {
         self.begin_faults();
         let started = self.member.start()?;
         self.note_faults(Phase::Start, &mut traffic.record);
-        let trace = &mut traffic.record.trace;
-        let process = match started {
-            Ok(process) => process,
+        match started {
+            Ok(process) => self.check_start(&process, traffic).map(|()| Some(process)),
             Err(exit) => {
-                trace.line(format_args!("{} start failed: {}", self.member.id(), exit.text));
-                if !(self.is_damaged() && self.member.needs_repair()) {
-                    self.faults.injected.check_exit(&exit)?;
-                }
-                // An operator makes the disk larger.
-                if self.rng.percent(50) {
-                    self.disk().set_capacity(None);
-                }
-                return Ok(None);
+                let id = self.member.id();
+                traffic.record.trace.line(format_args!("{id} start failed: {}", exit.text));
+                self.may_enlarge_disk();
+                self.faults.injected.check_exit(&exit).map(|()| None)
             }
-        };
+        }
+    }
+
+    /// May end the fault of a full disk, after a start has failed.
+    fn may_enlarge_disk(&mut self) {
+        if self.rng.percent(50) {
+            self.disk().set_capacity(None);
+        }
+    }
+
+    fn check_start(
+        &mut self,
+        process: &RunningMember,
+        traffic: &mut Traffic,
+    ) -> Result<(), Violation> {
+        let trace = &mut traffic.record.trace;
         let mut report = process.report.clone();
         trace.line(format_args!("{} starts: {report:?}", self.member.id()));
         if self.observed.has_received_state {
@@ -127,7 +150,7 @@ impl Node {
         }
         self.observed.applied_revision = report.revision;
         self.disk().set_rates(self.faults.rates);
-        Ok(Some(process))
+        Ok(())
     }
 
     /// Notes that the member has stored the state of another one.
@@ -206,6 +229,9 @@ impl Node {
                 self.note_faults(Phase::Preparation, &mut traffic.record);
             }
         }
+        if turned.is_ok() && matches!(turn, Turn::Owner | Turn::Tick) {
+            process.check_replica()?;
+        }
         self.check_turn(process, turned, traffic)
     }
 
@@ -261,6 +287,9 @@ impl Node {
         match turned {
             Err(RunError::StateReceived) => {
                 traffic.record.catch_ups.state_snapshots += 1;
+                if self.member.root_token.get().is_some() {
+                    traffic.record.coverage.reach(Rare::UsersInState);
+                }
                 return Ok(Some(ProcessEnd::StateReceived));
             }
             Err(RunError::Removed) => return Ok(Some(ProcessEnd::Removed)),
@@ -270,22 +299,24 @@ impl Node {
             _ => {}
         }
         if let Err(error) = turned {
-            traffic.record.trace.line(format_args!("{} exits: {error}", self.member.id()));
-            if self.is_damaged() && process.handle.has_ended_for_repair(&error) {
-                self.mark(&error.to_string());
-                self.note_faults(Phase::Service, &mut traffic.record);
-            } else {
-                self.faults.injected.check_exit(&Exit::from(&error))?;
-            }
-            return Ok(Some(ProcessEnd::Exited));
+            let end = match &mut self.monitor {
+                Some(monitor) => monitor.fail(error),
+                None => End::Run(error),
+            };
+            return self.check_end(end, Phase::Service, &mut traffic.record).map(Some);
         }
+        self.check_mark(process)?;
         let published = process.published();
         self.member.observe(&published);
         self.observe_applied(process, traffic)?;
         self.observe_compaction(process, traffic)?;
         let has_alarm = !process.handle.alarms().is_empty();
         self.watches.may_be_full |= has_alarm || self.member.plan().quota_bytes.is_some();
-        quota_holds(self.member.plan().quota_bytes, published.sizes.in_use_bytes).map(|()| None)
+        // In a cluster, each member admits writes by its own size, which may lag.
+        let slack_bytes = if self.monitor.is_some() { 100_000 } else { 0 };
+        let quota_bytes =
+            self.member.plan().quota_bytes.map(|quota_bytes| quota_bytes + slack_bytes);
+        quota_holds(quota_bytes, published.sizes.in_use_bytes).map(|()| None)
     }
 
     /// Reports the applied rows while they are still in memory.
@@ -397,9 +428,16 @@ impl Node {
             self.scrub(&mut process, true)?;
         }
         let stopped = stopped.and_then(|_| process.close());
+        self.monitor.iter_mut().for_each(Monitor::stop);
         self.note_faults(Phase::Service, &mut traffic.record);
         if let Err(error) = stopped {
-            return self.faults.injected.check_exit(&Exit::from(&error)).map(|()| false);
+            // `systemctl restart` starts the member after any exit code, and the next process finds these causes again.
+            let is_of_cluster =
+                matches!(error, RunError::StateReceived | RunError::Removed | RunError::DataLost);
+            if is_of_cluster {
+                return Ok(false);
+            }
+            return self.check_exit(&Exit::from(&error), &mut traffic.record).map(|_| false);
         }
         traffic.record.trace.line(format_args!("{} stopped", self.member.id()));
         Ok(true)
@@ -407,6 +445,7 @@ impl Node {
 
     /// Ends the process and all its connections. After a power loss the disk also loses unsynced data.
     pub(crate) fn end_process(&mut self, end: ProcessEnd, traffic: &mut Traffic) {
+        self.monitor = None;
         self.lose_data(end, &mut traffic.record);
         traffic.disconnect(&mut self.calls);
         self.watches.disconnect();

@@ -16,9 +16,10 @@ use quorate_proto::etcdserverpb::kv_server::Kv as _;
 use quorate_proto::etcdserverpb::*;
 use quorate_server::member::api::InProcess;
 use quorate_server::member::runtime::handle::Handle;
-use tonic::{Code, Request, Status};
+use tonic::{Code, Status};
 
 use crate::clients::tasks::Pending;
+use crate::clients::{RootToken, with_token};
 use crate::invariants::Violation;
 use crate::runner::Record;
 use quorate_seeds::Rng;
@@ -29,13 +30,18 @@ const READ: &str = "no read follows a revocation";
 const EVENT: &str = "no watch event follows a revocation";
 
 /// The state that the clients share with the scenario.
-pub(super) struct World {
-    pub(super) now_ms: Cell<u64>,
+pub(crate) struct World {
+    pub(crate) now_ms: Cell<u64>,
     processes: RefCell<Vec<Option<(Handle, InProcess)>>>,
     rounds: RefCell<Vec<Rc<Round>>>,
     /// New results of users: the round, the invariant of the access, and its revision.
     results: RefCell<Vec<(Rc<Round>, &'static str, i64)>>,
     rng: RefCell<Rng>,
+    root: RootToken,
+    /// The leases that puts may name.
+    pub(crate) leases: RefCell<Vec<i64>>,
+    /// The puts since the scenario has last taken them for its model.
+    pub(crate) puts: RefCell<Vec<PutRequest>>,
 }
 
 #[derive(Default)]
@@ -46,14 +52,6 @@ struct Round {
     closed_at: Cell<Option<i64>>,
     /// The highest revision that the user has reached, with the invariant of that access.
     reached: Cell<(i64, &'static str)>,
-}
-
-fn with_token<T>(token: &str, message: T) -> Request<T> {
-    let mut request = Request::new(message);
-    if !token.is_empty() {
-        request.metadata_mut().insert("token", token.parse().expect("tokens are ASCII"));
-    }
-    request
 }
 
 /// Sends a request to a random member.
@@ -67,7 +65,7 @@ macro_rules! call {
 }
 
 impl World {
-    pub(super) fn new(members: usize, rng: Rng) -> Self {
+    pub(crate) fn new(members: usize, root: RootToken, rng: Rng) -> Self {
         let (now_ms, rounds, results) = Default::default();
         Self {
             now_ms,
@@ -75,25 +73,28 @@ impl World {
             rounds,
             results,
             rng: RefCell::new(rng),
+            root,
+            leases: RefCell::default(),
+            puts: RefCell::default(),
         }
     }
 
-    pub(super) fn set_process(&self, at: usize, process: Option<(Handle, InProcess)>) {
-        self.processes.borrow_mut()[at] = process;
+    pub(crate) fn set_process(&self, at: usize, process: Option<(Handle, InProcess)>) {
+        let mut processes = self.processes.borrow_mut();
+        let members = processes.len().max(at + 1);
+        processes.resize(members, None);
+        processes[at] = process;
     }
 
-    pub(super) fn clients(self: &Rc<Self>) -> Vec<Pending<()>> {
+    pub(crate) fn clients(self: &Rc<Self>) -> Vec<Pending<()>> {
         let users = [WRITE, WRITE, READ, EVENT, EVENT]
             .map(|access| Box::pin(self.clone().user(access)) as _);
         let mut clients: Vec<Pending<()>> = users.into();
-        clients.extend([
-            Box::pin(self.clone().administer()) as Pending<()>,
-            Box::pin(self.clone().open_members()),
-        ]);
+        clients.push(Box::pin(self.clone().administer()));
         clients
     }
 
-    pub(super) fn check(&self, record: &mut Record) -> Result<(), Violation> {
+    pub(crate) fn check(&self, record: &mut Record) -> Result<(), Violation> {
         for (round, invariant, revision) in self.results.take() {
             record.requests += 1;
             record
@@ -114,6 +115,25 @@ impl World {
             }
         }
         Ok(())
+    }
+
+    /// Ends once each member has served a write and a linearizable read of `root`.
+    pub(super) async fn probe(self: Rc<Self>) {
+        let members = self.processes.borrow().len();
+        for at in 0..members {
+            while self.within(TIMEOUT_MS, self.write_and_read(at)).await.flatten().is_none() {
+                self.pause(100).await;
+            }
+        }
+    }
+
+    async fn write_and_read(&self, at: usize) -> Option<()> {
+        let root = self.root.get()?;
+        let (_, api) = self.processes.borrow()[at].clone()?;
+        let put = PutRequest { key: "probe".into(), ..Default::default() };
+        api.kv().put(with_token(root, put)).await.ok()?;
+        let range = RangeRequest { key: "probe".into(), ..Default::default() };
+        api.kv().range(with_token(root, range)).await.ok().map(drop)
     }
 
     fn below(&self, bound: u64) -> u64 {
@@ -155,7 +175,7 @@ impl World {
     }
 
     /// Lets each started member serve once it has caught up, as the server does.
-    async fn open_members(self: Rc<Self>) {
+    pub(super) async fn open_members(self: Rc<Self>) {
         loop {
             let (handle, _) = self.any_process().await;
             let ready = &handle.status().ready;
@@ -168,7 +188,10 @@ impl World {
     }
 
     async fn put(&self, token: &str, key: &str) -> Result<i64, Status> {
-        let put = PutRequest { key: key.to_owned().into(), ..Default::default() };
+        let lease = self.leases.borrow().get(self.below(4) as usize).copied().unwrap_or(0);
+        let value = self.below(u64::MAX).to_string().into();
+        let put = PutRequest { key: key.to_owned().into(), value, lease, ..Default::default() };
+        self.puts.borrow_mut().push(put.clone());
         Ok(call!(self, token, kv.put(put))?.header.unwrap_or_default().revision)
     }
 
@@ -196,9 +219,10 @@ impl World {
                 break token;
             }
         };
+        let root = self.root.get_or_init(|| root);
         for number in 0..u64::MAX {
             // A failed grant may still be applied after a revocation, so its round is given up.
-            let _ = self.round(&root, format!("u{number}")).await;
+            let _ = self.round(root, format!("u{number}")).await;
         }
     }
 

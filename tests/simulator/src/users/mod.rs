@@ -3,7 +3,7 @@
 //! Members crash, and links are cut or stalled. So requests reach members that have not heard of a revocation.
 //! `clients` has the invariants.
 
-mod clients;
+pub(crate) mod clients;
 
 use std::rc::Rc;
 use std::task::{Context, Waker};
@@ -25,6 +25,8 @@ pub const SCENARIO: Scenario = Scenario { run_seed, possible: |_, _| false };
 
 /// The simulated time of a run. Each turn takes a millisecond.
 const RUN_MS: u64 = 30_000;
+/// The time after the last fault in which all members have to serve.
+const PROGRESS_MS: u64 = 20_000;
 const FAULT_INTERVAL_MS: u64 = 1500;
 
 struct Run {
@@ -63,11 +65,13 @@ fn run_seed(seed: u64, options: &Options) -> SeedReport {
         )
     };
     let members: Vec<_> = (1..=options.members).map(member).collect();
-    let world = Rc::new(World::new(members.len(), rng.fork()));
+    let world = Rc::new(World::new(members.len(), Default::default(), rng.fork()));
     let (clients, levels, record) =
         (world.clients(), vec![0; members.len()], Record::new(options.echo));
     let mut run = Run { members, levels, network, world, clients, rng, record };
-    let result = (0..RUN_MS).try_for_each(|now_ms| run.turn(now_ms));
+    run.clients.push(Box::pin(Rc::clone(&run.world).open_members()));
+    let result =
+        (0..RUN_MS).try_for_each(|now_ms| run.turn(now_ms)).and_then(|()| run.demand_progress());
     run.record
         .report(result, run.members.iter().map(|(member, _)| member.disk().changes_total()).sum())
 }
@@ -76,7 +80,7 @@ impl Run {
     fn turn(&mut self, now_ms: u64) -> Result<(), Violation> {
         self.network.pass(1000);
         self.world.now_ms.set(now_ms);
-        if self.rng.one_in(FAULT_INTERVAL_MS) {
+        if now_ms < RUN_MS && self.rng.one_in(FAULT_INTERVAL_MS) {
             self.inject();
         }
         while let Some(packet) = self.network.take_arrived() {
@@ -89,6 +93,19 @@ impl Run {
         let polled = self.clients[at].as_mut().poll(&mut Context::from_waker(Waker::noop()));
         assert!(polled.is_pending(), "clients never end");
         self.world.check(&mut self.record)
+    }
+
+    fn demand_progress(&mut self) -> Result<(), Violation> {
+        self.network.repair();
+        self.members.iter().for_each(|(member, _)| member.disk().clear_plan());
+        let mut probe = std::pin::pin!(Rc::clone(&self.world).probe());
+        for now_ms in RUN_MS..RUN_MS + PROGRESS_MS {
+            self.turn(now_ms)?;
+            if probe.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_ready() {
+                return Ok(());
+            }
+        }
+        Err(Violation::new("a connected quorum serves", format!("not within {PROGRESS_MS} ms")))
     }
 
     fn inject(&mut self) {

@@ -84,6 +84,21 @@ impl Handle {
         }
     }
 
+    /// A member that stops waits for [`Handle::hand_over`] for so many election timeouts.
+    #[doc(hidden)]
+    pub const HAND_OVER_TIMEOUTS: u32 = 2;
+
+    /// Asks one successor after the other to lead, as [`Handle::transfer_leader`] does. The caller limits the time.
+    #[doc(hidden)]
+    pub async fn hand_over(&self) -> Result<Result<(), TransferError>, RequestError> {
+        loop {
+            match self.transfer_leader(None).await {
+                Err(RequestError::Timeout) => {}
+                moved => return moved,
+            }
+        }
+    }
+
     /// Returns why a peer must stop, if it has no place in the cluster any more.
     ///
     /// The first incarnation of a member is in the log before that member votes. So a member that counts the vote of a

@@ -352,7 +352,7 @@ impl Handle {
     /// Reports that stored rows cannot be read. The process ends, unless a peer can repair the store.
     pub fn fail(&self, error: &RowsError) {
         if self.is_fault_of_store(error) && self.can_be_repaired() {
-            self.report_damage(&error.to_string());
+            self.report_read_error(error);
         } else {
             self.end_after(error);
         }
@@ -361,9 +361,7 @@ impl Handle {
     /// Ends the member because rows that it needs cannot be read.
     pub(crate) fn end_after(&self, error: &RowsError) {
         let reason = error.to_string();
-        if self.is_fault_of_store(error) {
-            self.report_fatal_damage(&reason);
-        }
+        self.report_fatal_read(error);
         let is_damage = error.is_damage();
         self.queue().stop(if is_damage { Stop::Damaged(reason) } else { Stop::Failed(reason) });
     }

@@ -8,6 +8,20 @@
 //!
 //! If apply or a flush finds the damage, the member restarts at once, because it may skip no entry.
 //!
+//! # Verdicts, and their ends
+//!
+//! Wrong bytes are proof. An I/O error is only a suspicion, because network disks fail for seconds, often under all members.
+//!
+//! | verdict | evidence | end |
+//! |---|---|---|
+//! | marked for wrong bytes | a checksum, the seal or the key index | a repair or a state snapshot |
+//! | marked for a bad sector | a read that still fails while the disk works: see `sector` | the same, or one clean scrub from the disk |
+//! | exit 20 | any other I/O error that the member cannot survive | the supervisor's restart |
+//! | a start without a donor | no peer has given its state in time | the member restarts, and asks again |
+//! | exit 22 | wrong bytes, and a relapse, no space, no writable marker, or no peer that could ever donate | each start examines that again |
+//!
+//! Leaving a suspicion unmarked is safe: each read verifies its rows, and each donation compares them with the key index.
+//!
 //! # Why the repair is safe
 //!
 //! An applied state is committed, so any peer may give it, also without a leader. The WAL decides how the member continues:
@@ -24,10 +38,13 @@
 //! This module starts no threads and reads no clock, so that the simulator can use it too.
 
 mod marker;
+mod monitor;
+mod sector;
+mod start;
 mod turn;
 
 use super::recovery::failed;
-use super::{RecoverError, Setup};
+use super::{RecoverError, RunError, Setup};
 use crate::logic::consensus::HardState;
 use crate::storage::data_dir::DataDir;
 use crate::storage::fs::SharedFs;
@@ -36,9 +53,41 @@ use crate::storage::state::{self, OpenError, StateHead};
 use crate::storage::wal::{Position, Wal, WalContents, WalError};
 
 pub use marker::Marker;
-pub(crate) use marker::{known_peers, remember_peers};
+pub use monitor::{Monitor, Turn};
+pub use start::{Attempt, DonorSearch, SearchStep, Start};
 pub(super) use turn::StoreHealth;
 pub use turn::StoreReport;
+
+/// The reason with which a member ends if its process has to restart.
+pub const RESTART: &str = "the member restarts to repair its state store";
+const RELAPSE: &str = "it is corrupt again within a day of its repair";
+const NO_SPACE: &str = "the disk has no space for a second state store";
+
+/// How a process ends.
+#[derive(Debug)]
+#[non_exhaustive]
+pub enum End {
+    /// The process replaces itself, and the next start asks for a state.
+    Restart,
+    Start(RecoverError),
+    Run(RunError),
+}
+
+impl From<RecoverError> for End {
+    fn from(error: RecoverError) -> Self {
+        Self::Start(error)
+    }
+}
+
+impl End {
+    /// Returns the end of a member that stays down, so that a person or the operator replaces its disk.
+    fn given_up(setup: &Setup, reason: &str) -> Self {
+        Self::Run(RunError::Damaged(format!(
+            "the state store is not repaired, because {reason}; to try again on this disk, delete {}",
+            Marker::path(setup).display()
+        )))
+    }
+}
 
 impl RecoverError {
     /// Returns whether the state of a peer would let the member start.

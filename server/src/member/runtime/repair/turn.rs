@@ -18,15 +18,19 @@ use crate::logic::replica::Fatal;
 use crate::logic::state_machine::{AlarmKind, FatalError};
 use crate::member::runtime::RunError;
 use crate::member::runtime::handle::Handle;
-use crate::storage::state::StoreReader;
+use crate::storage::state::{Fault, StoreReader};
 
 #[derive(Default)]
 pub(in crate::member::runtime) struct StoreHealth {
     store: Option<StoreReader>,
     /// Without repairs, each finding ends the process.
     has_repairs: AtomicBool,
-    damage: OnceLock<String>,
-    /// The damage has stopped work that the member cannot do without.
+    /// The first finding of wrong bytes. Only a repair ends it.
+    wrong_bytes: OnceLock<String>,
+    /// The first bad sector, which counts only while `has_bad_sector`.
+    bad_sector: OnceLock<String>,
+    has_bad_sector: AtomicBool,
+    /// Damage or a failed read has stopped work that the member cannot do without.
     is_fatal: AtomicBool,
     is_leaving: AtomicBool,
     /// A peer could donate when the member last asked.
@@ -59,14 +63,25 @@ impl Handle {
         self.health().has_repairs.store(true, SeqCst);
     }
 
-    /// Returns the first finding.
+    /// Returns why the store is marked.
     pub fn damage(&self) -> Option<&str> {
-        self.health().damage.get().map(String::as_str)
+        let health = self.health();
+        let bad_sector = health.bad_sector.get().filter(|_| health.has_bad_sector.load(SeqCst));
+        health.wrong_bytes.get().or(bad_sector).map(String::as_str)
     }
 
-    /// Records a finding. The member goes on.
+    pub fn has_wrong_bytes(&self) -> bool {
+        self.health().wrong_bytes.get().is_some()
+    }
+
+    /// Returns whether a read has failed that the member has not examined yet.
+    pub fn has_failed_read(&self) -> bool {
+        self.store().is_some_and(StoreReader::has_suspect_bytes)
+    }
+
+    /// Marks the store for wrong bytes. The member goes on.
     pub fn report_damage(&self, reason: &str) {
-        if self.health().damage.set(reason.to_owned()).is_ok() {
+        if self.health().wrong_bytes.set(reason.to_owned()).is_ok() {
             tracing::error!(
                 reason,
                 "the state store is corrupt; its repair waits for an intact peer, and for a quorum of the others or a restart"
@@ -74,20 +89,53 @@ impl Handle {
         }
     }
 
-    /// Records a finding after which the member cannot go on, if a repair could follow.
-    pub(crate) fn report_fatal_damage(&self, reason: &str) {
-        if self.can_be_repaired() {
-            self.report_damage(reason);
-            self.health().is_fatal.store(true, SeqCst);
+    /// Marks the store if `error` shows wrong bytes. The store itself has recorded a failed read, for the monitor.
+    pub fn report_read_error(&self, error: &RowsError) {
+        if error.is_damage() {
+            self.report_damage(&error.to_string());
         }
     }
 
-    /// Returns whether the member has ended with `error` because of damage that a peer can repair.
+    /// Does [`Handle::report_read_error`] for the fault of a flush or a rewrite.
+    pub(crate) fn report_fault(&self, fault: &Fault, reason: &str) {
+        if fault.is_damage() {
+            self.report_damage(reason);
+        } else if let Some(store) = self.store() {
+            store.note_fault(fault);
+        }
+    }
+
+    pub(super) fn report_bad_sector(&self, reason: &str) {
+        self.health().bad_sector.get_or_init(|| reason.to_owned());
+        if !self.health().has_bad_sector.swap(true, SeqCst) {
+            tracing::error!(reason, "the state store is corrupt until a repair or a clean scrub");
+        }
+    }
+
+    /// Ends the mark of a bad sector. A mark for wrong bytes stays.
+    pub(in crate::member::runtime) fn clear_bad_sector(&self) {
+        if self.health().has_bad_sector.swap(false, SeqCst) && !self.has_wrong_bytes() {
+            tracing::info!("a scrub has read the state store from the disk, and found it intact");
+        }
+    }
+
+    /// Records that the member cannot go on after the error that it has just reported.
+    pub(crate) fn note_fatal_finding(&self) {
+        self.health().is_fatal.store(true, SeqCst);
+    }
+
+    /// Reports the error of a read that the member cannot do without, if a repair could follow.
+    pub(crate) fn report_fatal_read(&self, error: &RowsError) {
+        if self.is_fault_of_store(error) && self.can_be_repaired() {
+            self.report_read_error(error);
+            self.note_fatal_finding();
+        }
+    }
+
+    /// Returns whether the member has ended with `error` because of damage or a failed read, and has peers.
     pub fn has_ended_for_repair(&self, error: &RunError) -> bool {
-        if let RunError::Fatal(Fatal::Apply(FatalError::Rows(error))) = error
-            && self.is_fault_of_store(error)
-        {
-            self.report_fatal_damage(&error.to_string());
+        if let RunError::Fatal(Fatal::Apply(FatalError::Rows(error))) = error {
+            self.report_fatal_read(error);
         }
         self.health().is_fatal.load(SeqCst)
     }
@@ -114,7 +162,7 @@ impl Handle {
     }
 
     /// Keeps damaged peers from counting on this member, which stops.
-    pub(crate) fn announce_stop(&self) {
+    pub fn announce_stop(&self) {
         self.health().is_leaving.store(true, SeqCst);
     }
 

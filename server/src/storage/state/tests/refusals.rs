@@ -65,6 +65,23 @@ fn changed_header_is_refused() {
     }
 }
 
+#[test]
+fn cycle_in_the_header_overflows_no_stack() {
+    let fs = TestFs::recording("member");
+    let uncached = StoreOptions { cache_bytes: 0, ..options() };
+    let mut store = StateStore::open(fs.shared(), Path::new(PATH), &uncached).unwrap().store;
+    let file = fs.shared().open(Path::new(PATH), crate::storage::fs::OpenMode::Existing).unwrap();
+    for offset in offsets(&fs.bytes(Path::new(PATH)), b"dense_file_bytes") {
+        // A branch with the key "k", whose two children are this page. See redb's design document.
+        let page = (offset / PAGE_BYTES) as u64;
+        let child = (page - 1).to_le_bytes();
+        let branch = [&[2, 0, 1, 0][..], &[0; 36], &child, &child, &[61, 0, 0, 0], b"k"].concat();
+        file.write_at(page * PAGE_BYTES as u64, &branch).unwrap();
+    }
+    let error = store.flush(batch(1)).unwrap_err().to_string();
+    assert!(error.contains("maximum depth"), "{error}");
+}
+
 /// Returns every offset of `needle` in `file`.
 fn offsets(file: &[u8], needle: &[u8]) -> Vec<usize> {
     (0..file.len() - needle.len()).filter(|&at| file[at..].starts_with(needle)).collect()

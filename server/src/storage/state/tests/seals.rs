@@ -55,7 +55,7 @@ fn scrub_ends_beside_flushes_and_rewrites() {
         if number % 7 == 0 {
             rewrite(&mut store, 10).unwrap();
         }
-        rounds += u32::from(store.scrub(true, &mut |_| false).unwrap());
+        rounds += u32::from(store.scrub(Reading::Refreshed, &mut |_| false).unwrap());
     }
     assert!((3..20).contains(&rounds), "{rounds}");
 }
@@ -107,7 +107,7 @@ fn renamed_users_are_no_newer_table() {
     let transaction = store.shared.database().unwrap().begin_write().unwrap();
     transaction.rename_table(table("auth"), table("au|h")).unwrap();
     transaction.commit().unwrap();
-    assert!(store.scrub(false, &mut |_| true).unwrap_err().is_damage());
+    assert!(store.scrub(Reading::Cached, &mut |_| true).unwrap_err().is_damage());
     store.close().unwrap();
     let opened = StateStore::open(fs.shared(), Path::new(PATH), &options());
     assert!(matches!(opened, Err(OpenError::Failed { fault: Fault::Damaged(_), .. })));
