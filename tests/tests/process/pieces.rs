@@ -254,15 +254,15 @@ fn slow_watcher_never_fills_the_quota() -> Outcome {
         let mut kv = KvClient::new(connect(&url).await?);
         let mut watch = Rpc::watch(&url, &[watch_of_a()]).await?;
         let mut used_bytes_max: f64 = 0.0;
-        for round in 1..=40 {
-            let revision = put(&mut kv, "a", 400_000).await?;
+        for round in 1..=140 {
+            let revision = put(&mut kv, "a", 100_000).await?;
             compact(kv.clone(), revision, false).await?;
-            watch.receive(10_000 * round).await?;
+            watch.receive(2_000 * round).await?;
             used_bytes_max =
                 used_bytes_max.max(server.metric("etcd_mvcc_db_total_size_in_use_in_bytes")?);
         }
         // The watcher has kept its pin for long, but each put has fitted.
-        ensure!((0.75..0.96).contains(&(used_bytes_max / QUOTA_BYTES)), "{used_bytes_max} bytes");
+        ensure!((0.9..0.99).contains(&(used_bytes_max / QUOTA_BYTES)), "{used_bytes_max} bytes");
         Ok(())
     })
 }

@@ -169,7 +169,7 @@ impl View {
         }
     }
 
-    /// Ends the pin of each watcher that has delayed a compaction while writes took half of the free quota.
+    /// Ends the pin of each watcher that has delayed a compaction while puts took most of the free quota.
     pub(crate) fn limit_watchers(&self, free_bytes: u64) {
         let key_space = self.read();
         self.pins.limit_watchers(key_space.compact_revision(), free_bytes, key_space.counts().puts);

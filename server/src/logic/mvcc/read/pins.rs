@@ -14,8 +14,8 @@
 //! Then the pin expires, and the response ends with an error. The time is that of the owner's ticks.
 //!
 //! A watch has no end, so a slow watcher would hold history until the store is full. In a nearly full store, its pin
-//! therefore expires once puts have taken half of the remaining space. If a write waits all the same, watchers have
-//! [`FULL_STALL_MS_MAX`]. A cleanup puts nothing, and so ends no watch that keeps reading.
+//! therefore expires once puts have taken seven eighths of the remaining space, or half of it if a write waits already.
+//! Other watchers have [`FULL_STALL_MS_MAX`] while a write waits. A cleanup puts nothing, and so ends no watch early.
 //!
 //! # Why this is safe
 //!
@@ -80,6 +80,8 @@ struct Client {
     is_watcher: bool,
     /// The most free quota that a nearly full store has had while this client delayed a compaction.
     free_bytes_max: u64,
+    /// Puts have taken half of that.
+    fills_store: bool,
 }
 
 /// A compaction whose free space a full store needs, until it begins.
@@ -140,13 +142,15 @@ impl Pins {
         });
     }
 
-    /// Lets watchers delay the urgent compaction for no more than [`FULL_STALL_MS_MAX`] from now.
+    /// Ends the pins of watchers that fill the store. Other watchers have [`FULL_STALL_MS_MAX`] from now.
     pub(super) fn hurry_watchers(&self) {
-        let Registered { now_ms, urgent: Some(urgent), .. } = &mut *self.0.lock() else { return };
+        let registered = &mut *self.0.lock();
+        registered.expire(|_, client, _| client.is_some_and(|client| client.fills_store));
+        let Registered { now_ms, urgent: Some(urgent), .. } = registered else { return };
         urgent.watchers_deadline_ms = urgent.watchers_deadline_ms.min(*now_ms + FULL_STALL_MS_MAX);
     }
 
-    /// Takes the free quota of a nearly full store, and ends the pins below `scheduled` of watchers that have halved it.
+    /// Takes the free quota of a nearly full store, and ends the pins below `scheduled` of watchers that have used it up.
     pub(super) fn limit_watchers(&self, scheduled: i64, free_bytes: u64, puts: u64) {
         let registered = &mut *self.0.lock();
         // Tombstones take space too, but the quota refuses no deletion.
@@ -156,10 +160,11 @@ impl Pins {
         for ((_, id), _) in registered.pins.range(..(scheduled, 0)) {
             if let Some(client) = registered.clients.get_mut(id) {
                 client.free_bytes_max = client.free_bytes_max.max(free_bytes);
+                client.fills_store = client.is_watcher && free_bytes < client.free_bytes_max / 2;
             }
         }
         let must_end =
-            |client: &Client| client.is_watcher && free_bytes < client.free_bytes_max / 2;
+            |client: &Client| client.is_watcher && free_bytes < client.free_bytes_max / 8;
         registered
             .expire(|revision, client, _| revision < scheduled && client.is_some_and(must_end));
     }
@@ -267,7 +272,13 @@ impl Pin {
         let read_ms = registered.now_ms;
         registered.clients.insert(
             self.id,
-            Client { name: client, read_ms, is_watcher: false, free_bytes_max: 0 },
+            Client {
+                name: client,
+                read_ms,
+                is_watcher: false,
+                free_bytes_max: 0,
+                fills_store: false,
+            },
         );
     }
 

@@ -212,7 +212,7 @@ fn only_writes_end_a_reading_watcher_early() {
     let list = client_pin(&view, 30);
     view.write().compact(45).unwrap();
     let first = watcher();
-    for (free_bytes, is_valid) in [(1000, true), (500, true), (499, false)] {
+    for (free_bytes, is_valid) in [(1000, true), (125, true), (124, false)] {
         let put = Put { key: "a".into(), value: Some("v".into()), lease: Some(0), prev_kv: false };
         view.write().put(&put, &store).unwrap().unwrap();
         view.limit_watchers(free_bytes);
