@@ -1,4 +1,4 @@
-//! The decisions of a start: whether the member needs a state, whom it asks, how long, and how it ends without one.
+//! The decisions of a start: whether the member needs a state, which peers it asks, and how it ends without a state.
 //!
 //! The caller does the waiting and the network, so the server and the simulator share this code.
 
@@ -69,6 +69,7 @@ impl Start {
         examine_released_marker(setup, &recovered, &mut marker)?;
         if marker.is_relapse(now_s) && !marker.is_fatal {
             // The others may need this vote. The member exits in its turn.
+            let marker = persist(setup, &recovered, marker);
             return Ok(Self::Runs(Box::new(recovered), marker));
         }
         drop(recovered);
@@ -109,7 +110,10 @@ fn examine_released_marker(
 
 fn persist(setup: &Setup, recovered: &Recovered, mut marker: Marker) -> Marker {
     marker.generation = Some(recovered.replica.generation);
+    // A member that runs must also start after a rollback to release 0.5.
+    let given_up = marker.given_up.take();
     write_or_warn(setup, &marker);
+    marker.given_up = given_up;
     marker
 }
 
