@@ -395,6 +395,10 @@ impl RunningMember {
         }
     }
 
+    pub(crate) fn can_scrub(&mut self) -> bool {
+        !self.flusher_has_failed && self.flusher_activity().is_none()
+    }
+
     /// Prepares the next log segment, if the log has asked for it.
     pub(crate) fn prepare_segment(&mut self) {
         if let Some(job) = self.owner.background().segments.pop() {

@@ -182,7 +182,7 @@ pub struct Summary {
     pub coverage: Coverage,
     /// The hash of each event log, by seed or cut.
     pub hashes: BTreeMap<u64, u64>,
-    /// The seeds in which a second panic of redb has ended a run. They have neither passed nor failed.
+    /// The seeds in which a second panic of redb has ended a run. A server restarts then, but a run cannot go on.
     pub aborted: BTreeSet<u64>,
     /// The failures, by seed or cut.
     pub failures: BTreeMap<u64, Failure>,

@@ -81,6 +81,7 @@ struct Arguments {
     child: bool,
     /// How many seeds to run
     #[arg(long, value_name = "NUMBER", default_value_t = 1000)]
+    #[arg(value_parser = clap::value_parser!(u64).range(1..))]
     seeds: u64,
     /// The first seed
     #[arg(long, value_name = "SEED", default_value_t = 1)]
@@ -255,7 +256,7 @@ impl Simulation {
             println!("{}\n{}", failure.text, failure.trace);
             println!("replay it with: simulate --members {size}{option} --seed {seed} --trace");
         }
-        summary.failures.is_empty()
+        summary.failures.is_empty() && summary.aborted.is_empty()
     }
 }
 

@@ -98,7 +98,7 @@ impl Run {
         let at = self.rng.index(self.machines.len());
         let role = self.machines[at].role(self.agreement.applied_index());
         if self.repairs.damaged_max > 0 && self.rng.percent(50) {
-            self.damage_store(at, role);
+            self.damage_store(at, role, None);
             return Ok(());
         }
         if self.inject_mixed(at) {
@@ -201,6 +201,10 @@ impl Run {
         (0..self.machines.len()).for_each(|at| self.end_process(at, ProcessEnd::PowerLost));
         if self.rng.percent(30) {
             self.machines[last].start_us = self.now_us + 45 * SECOND_US;
+            // Few damaged pages keep a member from starting, but the first one does.
+            for at in (0..self.machines.len()).filter(|at| *at != last) {
+                self.damage_store(at, Activity::Recovery, Some(0));
+            }
         }
     }
 

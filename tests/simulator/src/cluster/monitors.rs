@@ -82,6 +82,10 @@ impl Run {
         let scrubs = was_marked || self.repairs.damaged_max > 0 || self.faults.outages;
         if let Some(process) = machine.process.as_mut().filter(|_| scrubs && self.rng.one_in(4)) {
             machine.node.scrub(process, false)?;
+            if was_marked {
+                machine.node.note_faults(Phase::Service, record);
+                machine.node.check_mark_ends(process)?;
+            }
         }
         if was_marked && handle.damage().is_none() {
             record.coverage.reach(Rare::MarkCleared);

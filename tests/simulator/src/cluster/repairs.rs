@@ -112,7 +112,8 @@ impl Run {
         Err(Violation::new("a healthy cluster serves", "it does not form".to_owned()))
     }
 
-    pub(super) fn damage_store(&mut self, at: usize, role: Activity) {
+    /// Damages the given `page` of a store, or a random one, unless too many stores are damaged.
+    pub(super) fn damage_store(&mut self, at: usize, role: Activity, page: Option<usize>) {
         let damaged = self.machines.iter().filter(|machine| is_damaged(machine)).count();
         let has_donor = !self.faults.changes_members() || self.can_lose_disk(at);
         let machine = &mut self.machines[at];
@@ -132,7 +133,7 @@ impl Run {
         }
         let disk = machine.node.disk();
         let pages = disk.written_pages(Path::new(STORE_PATH));
-        let page = *self.rng.pick(&pages);
+        let page = page.unwrap_or_else(|| *self.rng.pick(&pages));
         let damage = match self.rng.below(8) {
             // The count of a page is in its third byte.
             0 | 1 => Damage::Bit(16 + self.rng.index(4)),

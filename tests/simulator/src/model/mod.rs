@@ -2,7 +2,7 @@
 //!
 //! A [`Model`] keeps every version of every key in lists, and answers a request by a search through all of them. A
 //! compaction deletes nothing: the model only refuses older reads. The model is slow and shares no code with the
-//! server, so the same mistake is unlikely in both. `tests/process/model.rs` compares the model with a real etcd.
+//! server, so the same mistake is unlikely in both. `tests/tests/etcd/model.rs` compares the model with a real etcd.
 //!
 //! ```
 //! use quorate_proto::etcdserverpb::{PutRequest, RangeRequest};

@@ -189,6 +189,22 @@ impl Node {
         }
     }
 
+    /// Lets the scrub finish, if the disk of a marked member is intact again. That must end the mark, also without a donor.
+    pub(crate) fn check_mark_ends(&mut self, process: &mut RunningMember) -> Result<(), Violation> {
+        let obstacles = [
+            self.is_damaged(),
+            self.disk().has_outage(),
+            self.has_failed_change(),
+            !process.can_scrub(),
+        ];
+        if obstacles.contains(&true) {
+            return Ok(());
+        }
+        self.scrub(process, true)?;
+        let stays = |mark| Err(Violation::new("a mark ends with its cause", mark));
+        process.handle.damage().map_or(Ok(()), stays)
+    }
+
     /// Takes one step of the scrub, or all steps up to the end of its round.
     pub(crate) fn scrub(
         &mut self,
