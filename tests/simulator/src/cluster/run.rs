@@ -222,7 +222,7 @@ impl Run {
                     self.traffic.record.trace.line(format_args!("the copy of {to} exits: {error}"));
                 }
             }
-            (content, None) if self.admit(from, to) => {
+            (content, None) if self.admit(from, to) && self.pass_level(ends.0, ends.1) => {
                 self.machines[ends.1].receive(from.id, content)
             }
             _ => {}
@@ -247,6 +247,16 @@ impl Run {
             process.handle.queue().stop(stop);
         }
         false
+    }
+
+    /// Raises the level of a receiver to that of the sender, as each batch of messages does. Returns false if the disk fails.
+    fn pass_level(&self, from: usize, to: usize) -> bool {
+        match (&self.machines[from].process, &self.machines[to].process) {
+            (Some(sender), Some(receiver)) => {
+                receiver.handle.level().raise(sender.handle.level().get()).is_ok()
+            }
+            _ => true,
+        }
     }
 
     /// Opens and closes the connections of a member to the others.
