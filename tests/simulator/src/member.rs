@@ -221,7 +221,10 @@ impl Member {
         recovered: Recovered,
     ) -> Result<Result<RunningMember, Exit>, Violation> {
         let hard_state = recovered.replica.log.hard_state;
-        vote_is_kept(self.id, self.terms, (hard_state.term, hard_state.vote))?;
+        // A torn write can keep an entry without its new term. The entry then records that term, but no vote.
+        let log = &recovered.replica.log;
+        let last_term = log.entries.last().map_or(log.snapshot_term, |entry| entry.term);
+        vote_is_kept(self.id, self.terms, (hard_state.term, hard_state.vote).max((last_term, 0)))?;
         let report = recovered.report.clone();
         let (work, flusher_queue) = channel();
         let peers = self.network.port(self.caller(), self.disk.latency());
