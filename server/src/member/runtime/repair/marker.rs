@@ -76,6 +76,19 @@ impl Marker {
         self.damage.is_some() && self.is_bad_sector != Some(true)
     }
 
+    /// Returns whether release 0.5 has recorded an I/O error, and no start has examined the store since.
+    pub(super) fn is_released_io_error(&self) -> bool {
+        let names_io_error =
+            self.damage.as_ref().is_some_and(|reason| reason.contains("(os error "));
+        self.is_bad_sector.is_none() && names_io_error
+    }
+
+    /// Records that a bad sector prevents that examination. The store needs a repair, but proves no relapse.
+    pub(super) fn note_unverified(&mut self) {
+        self.is_bad_sector = Some(false);
+        self.was_bad_sector = true;
+    }
+
     /// Records a finding. Wrong bytes replace a bad sector, and are never replaced.
     pub(super) fn note(&mut self, reason: &str, is_bad_sector: bool) {
         if self.damage.is_none() || (!is_bad_sector && self.is_bad_sector != Some(false)) {

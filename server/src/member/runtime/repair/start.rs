@@ -52,7 +52,11 @@ impl Start {
                     // The next start creates the data directory again.
                     return Err(error);
                 }
-                marker.note(&error.to_string(), fault.is_some_and(|fault| !fault.is_damage()));
+                let is_bad_sector = fault.is_some_and(|fault| !fault.is_damage());
+                if is_bad_sector && marker.is_released_io_error() {
+                    marker.note_unverified();
+                }
+                marker.note(&error.to_string(), is_bad_sector);
                 return DonorSearch::begin(setup, marker, Some(error), now_s);
             }
         };
@@ -91,18 +95,14 @@ fn examine_released_marker(
     recovered: &Recovered,
     marker: &mut Marker,
 ) -> Result<(), RecoverError> {
-    let names_io_error = marker.damage.as_ref().is_some_and(|reason| reason.contains("(os error "));
-    if marker.is_bad_sector.is_some() || !names_io_error {
+    if !marker.is_released_io_error() {
         return Ok(());
     }
     let path = recovered.data_dir.state_path();
     match verify_pages(&*setup.fs, &path) {
         Ok(()) => marker.is_bad_sector = Some(true),
-        Err(fault) if is_lasting(setup, &fault) => {
-            // Pages that cannot be verified need a repair too, but prove no relapse.
-            marker.is_bad_sector = Some(false);
-            marker.was_bad_sector |= !fault.is_damage();
-        }
+        Err(fault) if fault.is_damage() => marker.is_bad_sector = Some(false),
+        Err(fault) if is_lasting(setup, &fault) => marker.note_unverified(),
         Err(fault) => return Err(failed(path, "verify", fault).into()),
     }
     Ok(())
@@ -188,9 +188,16 @@ impl DonorSearch {
         let data_dir = DataDir::open(setup.fs.clone(), &setup.data_dir, setup.wal_dir.as_deref())?;
         let stored = data_dir.identity().and_then(|_| survivor::stored(&data_dir, &setup.fs).ok());
         let members = stored.unwrap_or_default().members;
-        let mut urls = BTreeSet::from_iter(known_peers(setup)?);
         let others = members.iter().filter(|member| member.id != setup.member.id);
-        urls.extend(others.flat_map(|member| member.peer_urls.clone()));
+        let mut urls = BTreeSet::from_iter(others.flat_map(|member| member.peer_urls.clone()));
+        match known_peers(setup) {
+            Ok(known) => urls.extend(known),
+            // The member knows that it has peers, so their silence is never final.
+            Err(error) if !urls.is_empty() => {
+                tracing::warn!(%error, "asking only the peers that the store lists")
+            }
+            Err(error) => return Err(error),
+        }
         let peer_urls = (!urls.is_empty() || !members.is_empty()).then_some(urls);
         let is_relapse = marker.is_relapse(now_s);
         let search = Self {
