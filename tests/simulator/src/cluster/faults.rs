@@ -39,6 +39,8 @@ pub(super) struct FaultPlan {
     blackouts: bool,
     rolling_restarts: bool,
     cancels: bool,
+    /// Leaders are killed right after their election.
+    brief_leaders: bool,
     /// Users lose their permissions.
     pub(super) revocations: bool,
 }
@@ -71,6 +73,7 @@ impl FaultPlan {
             blackouts: rng.percent(40),
             rolling_restarts: rng.percent(40),
             cancels: rng.percent(50),
+            brief_leaders: rng.percent(30),
             revocations: rng.percent(25),
             ..self
         }
@@ -246,6 +249,23 @@ impl Run {
         self.traffic.leases.leader_changed();
         self.traffic.record.coverage.hit(Fault::Freeze, Activity::Lead);
         self.traffic.record.trace.line(format_args!("{id} freezes for {frozen_us} µs"));
+    }
+
+    /// May kill a leader that has just sent its first messages. A peer that pauses learns of both facts in one turn.
+    pub(super) fn aim_at_new_leader(&mut self, at: usize) {
+        if !(self.faults.brief_leaders && self.faults.one_in.is_some() && self.rng.one_in(3)) {
+            return;
+        }
+        self.traffic
+            .record
+            .trace
+            .line(format_args!("{} is killed at once", self.machines[at].id()));
+        self.end_process(at, ProcessEnd::Killed);
+        for machine in &mut self.machines {
+            if machine.is_ready && self.rng.percent(50) {
+                machine.frozen_until_us.get_or_insert(self.now_us + self.rng.below(300_000));
+            }
+        }
     }
 
     pub(super) fn end_faults(&mut self) {

@@ -14,6 +14,7 @@ use crate::clients::RootToken;
 use crate::clients::leases::EXPIRE_ALL_MS;
 use crate::clients::traffic::Traffic;
 use crate::clients::watches::WatchClients;
+use crate::coverage::Activity;
 use crate::fs::SimFs;
 use crate::invariants::Violation;
 use crate::invariants::agreement::{Agreement, AppliedState};
@@ -175,7 +176,8 @@ impl Run {
             return self.do_server_work(at);
         }
         let machine = &mut self.machines[at];
-        machine.node.faults.role = Some(machine.role(self.agreement.applied_index()));
+        let role = machine.role(self.agreement.applied_index());
+        machine.node.faults.role = Some(role);
         let may_send = may_send
             && machine.node.calls.len() < self.traffic.plan().clients
             && (machine.is_ready || self.rng.one_in(50));
@@ -187,6 +189,9 @@ impl Run {
         // Heartbeats between two ticks confirm reads. A leader sends appends far more often.
         let is_aimed =
             heartbeats > heartbeats_before || (packets > packets_before && self.rng.one_in(20));
+        if role == Activity::Elect && self.machines[at].role(0) == Activity::Lead {
+            self.aim_at_new_leader(at);
+        }
         if turn == Some(Turn::Owner) && is_aimed {
             self.aim_at_leader(at);
         }
