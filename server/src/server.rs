@@ -219,8 +219,7 @@ async fn run_to_end(
             }
         }
         () = monitor.turn() => {
-            hand_over(&handle, election_timeout).await;
-            listeners.close().await;
+            withdraw(&handle, listeners, election_timeout).await;
             // This stop flushes nothing. The WAL has all entries, so its result does not matter either.
             handle.queue().stop(Stop::Damaged(RESTART.to_owned()));
             let _ = ended.await;
@@ -229,8 +228,7 @@ async fn run_to_end(
         () = signals.received() => {
             tracing::info!("stopping");
             handle.announce_stop();
-            hand_over(&handle, election_timeout).await;
-            listeners.close().await;
+            withdraw(&handle, listeners, election_timeout).await;
             handle.stop();
             let result = ended.await;
             monitor.stop().await;
@@ -253,6 +251,17 @@ fn redirect_clients(config: &Config, handle: &Handle, listeners: &Listeners) {
         handle.disks().start(move || began.elapsed());
     }
     tokio::spawn(Arc::clone(&listeners.shedding).run(handle.clone()));
+}
+
+/// Transfers the leadership, and finishes the open calls.
+async fn withdraw(handle: &Handle, listeners: Listeners, election_timeout: Duration) {
+    hand_over(handle, election_timeout).await;
+    let has_followed = !handle.is_leader();
+    listeners.close().await;
+    // The calls can take longer than an election.
+    if has_followed && handle.is_leader() {
+        hand_over(handle, election_timeout).await;
+    }
 }
 
 /// Hands leadership over, so that the other members need no election timeout to notice the end of this one.
@@ -426,7 +435,7 @@ impl Listeners {
         Ok(Self { tasks, stop, threads, shedding })
     }
 
-    /// Stops accepting connections and gives open calls a moment to end.
+    /// Stops accepting connections and lets open calls finish.
     async fn close(self) {
         let _ = self.stop.send(true);
         for task in self.tasks {

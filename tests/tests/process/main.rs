@@ -20,6 +20,7 @@ mod ctl;
 mod cut_off;
 mod demo;
 mod differ;
+mod draining;
 mod durability;
 mod elections;
 mod encryption;

@@ -6,6 +6,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use http::uri::PathAndQuery;
 use http::{HeaderMap, Request, Response};
 use hyper::body::Incoming;
@@ -20,7 +21,7 @@ use quorate_proto::v3electionpb::election_server::ElectionServer;
 use quorate_proto::v3lockpb::lock_server::LockServer;
 use tokio::sync::Notify;
 use tokio::sync::futures::OwnedNotified;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep_until};
 use tonic::codegen::Service as _;
 use tonic::{Status, body::Body};
 use tower::util::BoxCloneSyncService;
@@ -48,6 +49,8 @@ use crate::telemetry::{MethodKind, Metrics, call_span};
 
 /// Election timeouts without a leader after which streams that require one end.
 const LEADERLESS_TIMEOUTS: u32 = 3;
+/// A stop spares a younger stream of renewals, because some clients open a stream for each renewal.
+const SINGLE_RENEWAL: Duration = Duration::from_millis(500);
 
 #[derive(Clone, Copy, Debug)]
 pub struct CallTimes {
@@ -209,6 +212,7 @@ impl Api {
             Ok(reply) if METHODS[method].2 == MethodKind::Unary => reply,
             Ok(reply) => {
                 let reply = ending.apply(reply, self.context.handle());
+                let reply = reply.map(|stream| until_stop(stream, method, &call.account));
                 reply.map(|stream| limited(stream, deadline, leader_lost))
             }
             Err(exceeded) => exceeded.into_http(),
@@ -318,6 +322,19 @@ impl Api {
     }
 }
 
+/// Ends an endless stream when the member stops, so that its client continues at another member.
+fn until_stop(stream: Body, method: usize, account: &Account) -> Body {
+    let stopping = account.stopping();
+    match METHODS[method].1 {
+        "RangeStream" | "Snapshot" => stream,
+        "LeaseKeepAlive" => {
+            let answered = Instant::now() + SINGLE_RENEWAL;
+            until(stream, stopping.then(move |()| sleep_until(answered)), Refusal::STOPPED)
+        }
+        _ => until(stream, stopping, Refusal::STOPPED),
+    }
+}
+
 /// Ends a stream at its deadline, and when the leader is lost that it requires.
 fn limited(stream: Body, deadline: Option<Instant>, leader_lost: Option<OwnedNotified>) -> Body {
     let stream = match leader_lost {
@@ -325,9 +342,7 @@ fn limited(stream: Body, deadline: Option<Instant>, leader_lost: Option<OwnedNot
         None => stream,
     };
     match deadline {
-        Some(deadline) => {
-            until(stream, tokio::time::sleep_until(deadline), Refusal::DEADLINE_EXCEEDED)
-        }
+        Some(deadline) => until(stream, sleep_until(deadline), Refusal::DEADLINE_EXCEEDED),
         None => stream,
     }
 }

@@ -1,5 +1,6 @@
 //! Serves the connections of clients with hyper, and lets them end when the member stops.
 
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,6 +14,7 @@ use hyper_util::server::graceful::{GracefulShutdown, Watcher};
 use tokio::sync::watch;
 use tokio_util::either::Either;
 
+use super::drain::Drain;
 use super::half_close::HalfClose;
 use super::keep_alive::KeepAlive;
 use super::link::Link;
@@ -21,7 +23,7 @@ use super::shedding::{Client, Shedding};
 use crate::config::{Http2Config, HttpConfig};
 use crate::member::grpc::RefusedStream;
 use crate::member::net::{
-    Acceptor, ClientMemory, ClientStream, ClientThreads, ConnectionLimit, Decrypted,
+    Acceptor, Account, ClientMemory, ClientStream, ClientThreads, ConnectionLimit, Decrypted,
     FRAME_BYTES_MAX, Intake, Listener, Metered, Share, Slot, Stream,
 };
 use crate::telemetry::{IntGauge, Metrics};
@@ -41,13 +43,6 @@ const SEND_BUFFER_BYTES_MAX: usize = 64 << 10;
 const PENDING_RESETS_MAX: usize = 4096;
 /// The time for the first bytes of a connection, and for the head of an HTTP/1 request from its first byte on.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(60);
-
-/// At a stop, the time for calls that are still in the network.
-const STOP_ARRIVAL: Duration = Duration::from_millis(50);
-/// At a stop, the time between two checks whether calls wait for a reply.
-const STOP_POLL: Duration = Duration::from_millis(5);
-/// At a stop, the longest that the member waits for connections to end.
-const STOP_MAX: Duration = Duration::from_millis(500);
 
 /// How a listener treats its connections.
 #[derive(Clone)]
@@ -76,7 +71,17 @@ struct Port {
     config: Arc<HttpConfig>,
     shedding: Arc<Shedding>,
     stop: watch::Receiver<bool>,
+    drain: Drain,
     head_timeout: Duration,
+}
+
+impl Port {
+    /// Lets a connection take part in the [`Drain`] of a stop.
+    async fn drain_at_stop(&self, account: &Account, intake: &Intake) -> Infallible {
+        // A dropped sender stops the listener too.
+        let _ = self.stop.clone().wait_for(|stop| *stop).await;
+        self.drain.follow(account, intake).await
+    }
 }
 
 /// Counts an open connection until it ends or is evicted.
@@ -89,7 +94,7 @@ impl Drop for Counted {
 }
 
 impl Listener {
-    /// Serves `router` in plaintext until `stop` is true, then lets open calls end for a moment.
+    /// Serves `router` in plaintext until `stop` is true, then lets open calls finish.
     pub async fn serve(
         self,
         router: Router,
@@ -115,6 +120,7 @@ impl Listener {
             config,
             shedding,
             stop: stop.clone(),
+            drain: Drain::default(),
             head_timeout: HEAD_TIMEOUT,
         });
         let graceful = GracefulShutdown::new();
@@ -135,8 +141,9 @@ impl Listener {
             _ = stop.wait_for(|stop| *stop) => {}
         }
         drop(self);
-        if !all_ended(graceful, || router.has_open_calls(), STOP_MAX).await {
-            tracing::info!("connections are still open and end with the process");
+        tokio::select! {
+            () = graceful.shutdown() => {}
+            () = port.drain.expired() => tracing::info!("connections are still open and end with the process"),
         }
     }
 }
@@ -221,8 +228,7 @@ async fn serve(
             });
             answer.map(|Ok(reply)| RefusedStream::check(reply)).boxed()
         });
-        let sender = stream.sender();
-        let watched = stream.sender();
+        let [sender, watched, closed] = std::array::from_fn(|_| stream.sender());
         let http = http(&port, share.clone(), keep_alive.clone());
         let connection = http.serve_connection_with_upgrades(TokioIo::new(stream), service);
         // Without the box, a silent client would take the memory of hyper's state.
@@ -230,20 +236,29 @@ async fn serve(
         let connection = Box::pin(sender.serve(half_close.serve(watched, connection)));
         let end = intake.serve(link.serve(connection)).await;
         tracing::debug!(?end, "connection ended");
+        if *port.stop.borrow() {
+            let _unread_responses = account.hold_call();
+            intake.serve(closed.linger()).await;
+        }
     });
     tokio::select! {
         // An evicted connection must not run again: its calls have ended early, which a debug build of h2 can take for a bug.
         biased;
-        Ok(bytes) = over_budget => tracing::warn!(
-            address,
-            bytes,
-            bytes_max = port.memory.bytes_max(),
-            "closed a connection, because the callers of its listener hold too much memory; raise \
-             --quorate-client-bytes if clients need more"
-        ),
+        Ok(bytes) = over_budget => log_eviction(&address, bytes, &port.memory),
         () = session.rejected() => {}
+        never = port.drain_at_stop(&account, &intake) => match never {},
         () = share.clone().run_connection(served) => {}
     }
+}
+
+fn log_eviction(address: &str, bytes: usize, memory: &ClientMemory) {
+    tracing::warn!(
+        address,
+        bytes,
+        bytes_max = memory.bytes_max(),
+        "closed a connection, because the callers of its listener hold too much memory; raise \
+         --quorate-client-bytes if clients need more"
+    );
 }
 
 fn client_address(stream: &Stream) -> String {
@@ -272,38 +287,9 @@ async fn may_begin(
     }
 }
 
-/// Asks all connections to end, and returns whether they did within `limit`.
-///
-/// Returns early once no gRPC call waits for a reply. The remaining connections then only have pages and
-/// endless streams: a watch continues on another member and gains nothing by a wait.
-async fn all_ended(
-    graceful: GracefulShutdown,
-    has_open_calls: impl Fn() -> bool,
-    limit: Duration,
-) -> bool {
-    let answered = async {
-        tokio::time::sleep(STOP_ARRIVAL).await;
-        while has_open_calls() {
-            tokio::time::sleep(STOP_POLL).await;
-        }
-        // Another thread may have yet to write the last reply.
-        tokio::time::sleep(STOP_POLL).await;
-    };
-    let ended = async {
-        tokio::select! {
-            biased;
-            () = graceful.shutdown() => true,
-            () = answered => false,
-        }
-    };
-    tokio::time::timeout(limit, ended).await.unwrap_or(false)
-}
-
 #[cfg(test)]
 mod tests {
-    use std::cell::Cell;
     use std::path::Path;
-    use std::time::Instant;
 
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
     use tokio::net::UnixStream;
@@ -312,7 +298,6 @@ mod tests {
     use super::*;
     use crate::config::ListenAddr;
     use crate::member::http::router::tests::router;
-    use crate::member::net::Account;
 
     const HTTP2: Http2Config = Http2Config {
         concurrent_streams_max: u32::MAX,
@@ -401,6 +386,7 @@ mod tests {
             config: Arc::default(),
             shedding: Arc::default(),
             stop,
+            drain: Drain::default(),
             head_timeout: Duration::from_millis(50),
         };
         let open = GracefulShutdown::new().watcher();
@@ -436,24 +422,6 @@ mod tests {
             // The pause lasts until the timeout has ended a younger connection.
             assert!(!is_answered(&mut impatient(UNFINISHED).await).await);
             client.write_all(REQUEST).await.unwrap();
-        }
-    }
-
-    #[tokio::test]
-    async fn stop_waits_for_replies_but_not_for_streams() {
-        const LONG: Duration = Duration::from_secs(60);
-        assert!(all_ended(GracefulShutdown::new(), || true, LONG).await, "no connection is open");
-        for (replies_owed, limit) in [(0, LONG), (3, LONG), (usize::MAX, STOP_MAX)] {
-            let graceful = GracefulShutdown::new();
-            let _connection = graceful.watcher();
-            let (began, checks) = (Instant::now(), Cell::new(0));
-            let has_open_calls = || {
-                checks.set(checks.get() + 1);
-                checks.get() <= replies_owed
-            };
-            assert!(!all_ended(graceful, has_open_calls, limit).await, "a connection is open");
-            assert_eq!(began.elapsed() >= limit, replies_owed == usize::MAX);
-            assert!(checks.get() > replies_owed || replies_owed == usize::MAX);
         }
     }
 }

@@ -1,7 +1,7 @@
 //! The HTTP server of the client ports. gRPC and the status pages share a port, as in etcd.
 //!
-//! - `connections` serves connections with hyper, and ends them when the member stops. gRPC clients wait there until
-//!   the member serves.
+//! - `connections` serves connections with hyper. gRPC clients wait there until the member serves.
+//! - `drain` lets open calls finish when the member stops.
 //! - `router` passes a request to [`crate::member::grpc`], to its JSON gateway or to a status page.
 //! - `link` applies CORS and the host allow list, and hands a connection over to a WebSocket.
 //! - `keep_alive` keeps an HTTP/1 connection open between its requests.
@@ -9,6 +9,7 @@
 //! - [`status_pages`] answers `/health`, `/metrics` and `/version`.
 
 mod connections;
+mod drain;
 mod half_close;
 mod keep_alive;
 mod link;

@@ -142,11 +142,6 @@ impl Router {
     pub(super) fn serves_now(&self) -> bool {
         admits_calls(self.services.borrow().as_ref())
     }
-
-    /// Returns whether a call is open whose reply needs nothing more from the client.
-    pub(super) fn has_open_calls(&self) -> bool {
-        self.services.borrow().as_ref().is_some_and(|services| services.api.has_open_calls())
-    }
 }
 
 /// Returns whether a request is meant as a gRPC call, well-formed or not.

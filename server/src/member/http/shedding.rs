@@ -17,6 +17,7 @@ use std::pin::Pin;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use futures_util::future::poll_immediate;
 use http::Request;
 use http::uri::Authority;
 use hyper_util::server::graceful::GracefulConnection;
@@ -176,6 +177,10 @@ impl Client {
         mut connection: Pin<Box<dyn Connection<T> + '_>>,
         mut stop: watch::Receiver<bool>,
     ) -> T {
+        // Before its first turn, hyper would close the connection, although the client has sent a request.
+        if let Some(end) = poll_immediate(&mut connection).await {
+            return end;
+        }
         let is_shed = tokio::select! {
             biased;
             _ = stop.wait_for(|stop| *stop) => false,

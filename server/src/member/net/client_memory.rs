@@ -24,7 +24,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use quorate_transport::Certificate;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit, oneshot};
-use tokio_util::sync::PollSemaphore;
+use tokio_util::sync::{CancellationToken, PollSemaphore};
 
 use super::budget::{Amount, Budget, Flags};
 use super::large_reads::{ConnectionReads, ListenerReads};
@@ -88,6 +88,7 @@ struct Owner {
     /// The user that the connection has last proved to be.
     user: AtomicU64,
     sent_bytes: AtomicU64,
+    stop: CancellationToken,
 }
 
 /// Gives turns to the requests of one connection, in the order of their arrival.
@@ -186,6 +187,7 @@ impl ClientMemory {
             connection: NEXT_CONNECTION.fetch_add(1, Relaxed),
             user: AtomicU64::default(),
             sent_bytes: AtomicU64::default(),
+            stop: CancellationToken::new(),
         };
         (OpenAccount(Account { owner: Arc::new(owner), certificate: None }), closed)
     }
@@ -269,6 +271,16 @@ impl Account {
         self.owner.sent_bytes.load(Relaxed)
     }
 
+    /// Ends the calls of this connection that would wait for ever.
+    pub(crate) fn announce_stop(&self) {
+        self.owner.stop.cancel();
+    }
+
+    /// Waits until the member stops, and has asked the client to use another connection.
+    pub(crate) fn stopping(&self) -> impl Future<Output = ()> + Send + use<> {
+        self.owner.stop.clone().cancelled_owned()
+    }
+
     /// Returns whether the budget has closed the connection. Its requests must then take no more memory.
     pub(crate) fn is_evicted(&self) -> bool {
         self.owner.flags.is_evicted.load(Relaxed)
@@ -299,7 +311,7 @@ impl Account {
     }
 
     /// Returns whether a request waits for its reply, or a reply for the client.
-    pub(super) fn is_busy(&self) -> bool {
+    pub(crate) fn is_busy(&self) -> bool {
         self.held().requests > 0
     }
 

@@ -103,6 +103,27 @@ impl<S: AsyncWrite + Unpin> Sender<S> {
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> Sender<S> {
+    /// Discards the bytes of an HTTP/2 client until it closes its side. Call this after the end of the connection.
+    ///
+    /// The client acknowledges data while it reads. A closed socket would answer with a reset, and lose its unsent bytes.
+    pub(crate) async fn linger(self) {
+        poll_fn(|cx| {
+            let state = &mut *self.0.lock();
+            if !state.collects {
+                return Poll::Ready(());
+            }
+            let mut discarded = [0; 1024];
+            loop {
+                let mut discarded = ReadBuf::new(&mut discarded);
+                let read = ready!(Pin::new(&mut state.stream).poll_read(cx, &mut discarded));
+                if read.is_err() || discarded.filled().is_empty() {
+                    return Poll::Ready(());
+                }
+            }
+        })
+        .await;
+    }
+
     /// Returns the number of writes so far, once a client of HTTP/1 sends no more and has taken all written bytes.
     ///
     /// Poll it after the connection, in the same task. It reads ahead once, and keeps the bytes for hyper.

@@ -87,6 +87,12 @@ struct ReaderState {
 }
 
 impl Intake {
+    /// Returns the bytes that the connection has sent and received.
+    pub(crate) fn traffic_bytes(&self) -> u64 {
+        let state = self.0.lock();
+        state.received_bytes + state.account.sent_bytes()
+    }
+
     pub(crate) fn new(account: &Account, is_tls: bool) -> Self {
         let tls_bytes = if is_tls { TLS_BYTES } else { 0 };
         Self(Arc::new(Mutex::new(State {

@@ -6,12 +6,14 @@
 //!
 //! A transmitted slice arrives half a round trip later. Many slices travel at once, so the delay does not limit the rate.
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
+use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
 use tokio::time::{Instant, sleep_until};
 
@@ -27,6 +29,24 @@ pub struct Shape {
     pub round_trip: Duration,
     /// The rate from each member to each other member, above 0. `None` is unlimited.
     pub bits_per_second: Option<u64>,
+}
+
+impl Shape {
+    /// Returns a URL that leads one connection to `target` over such a network. A task of the current runtime forwards it.
+    pub async fn lead_to(self, target: SocketAddr) -> anyhow::Result<String> {
+        let listener = TcpListener::bind("127.0.0.1:0").await?;
+        let url = format!("http://{}", listener.local_addr()?);
+        let forward = async move |from, to| {
+            let link = Link::new(watch::channel(self).1);
+            link.forward(from, to, || std::future::ready(Ok(()))).await
+        };
+        tokio::spawn(async move {
+            let (from_client, to_client) = listener.accept().await?.0.into_split();
+            let (from_server, to_server) = TcpStream::connect(target).await?.into_split();
+            tokio::try_join!(forward(from_client, to_server), forward(from_server, to_client))
+        });
+        Ok(url)
+    }
 }
 
 /// One direction between two members. Clones share the rate.
