@@ -5,10 +5,14 @@ use std::time::Duration;
 use anyhow::{Context as _, ensure};
 use quorate_harness::load::connect;
 use quorate_harness::login::Login;
+use quorate_harness::process::START_DEADLINE;
 use quorate_harness::process::cluster::Cluster;
 use quorate_proto::etcdserverpb as pb;
 use quorate_proto::etcdserverpb::kv_client::KvClient;
 use quorate_proto::etcdserverpb::lease_client::LeaseClient;
+use quorate_proto::grpc_health::health_check_response::ServingStatus;
+use quorate_proto::grpc_health::health_client::HealthClient;
+use quorate_proto::grpc_health::{HealthCheckRequest, HealthCheckResponse};
 use quorate_proto::v3lockpb::LockRequest;
 use quorate_proto::v3lockpb::lock_client::LockClient;
 use tonic::metadata::MetadataValue;
@@ -126,4 +130,43 @@ fn clients_of_a_balancer_leave_on_request() -> Outcome {
     cluster.links().heal();
     ensure!(direct.next(&mut direct_watch)?.events.len() == 1);
     Ok(())
+}
+
+#[test]
+fn only_a_cut_ends_the_quorum_service() -> Outcome {
+    let cluster = Cluster::start(&quorate().with(&["--election-timeout=2000"]), 3)?;
+    let leader = cluster.leader()?;
+    let follower = cluster.others(leader)[0];
+    let no_space =
+        pb::AlarmRequest { action: 1, alarm: pb::AlarmType::Nospace.into(), member_id: 0 };
+    Login::anonymous(&cluster[leader].url())?.send("Maintenance/Alarm", no_space)?;
+    let request = |name: &str| HealthCheckRequest { service: name.into() };
+    let next = async |statuses: &mut tonic::Streaming<HealthCheckResponse>| {
+        let reply = tokio::time::timeout(START_DEADLINE, statuses.message()).await??;
+        anyhow::Ok(reply.context("the stream has ended")?.status())
+    };
+    runtime()?.block_on(async {
+        let mut isolated = HealthClient::new(connect(&cluster[leader].url()).await?);
+        let mut electing = HealthClient::new(connect(&cluster[follower].url()).await?);
+        let mut changing = isolated.watch(request("quorum")).await?.into_inner();
+        let mut steady = electing.watch(request("quorum")).await?.into_inner();
+        ensure!(next(&mut changing).await? == ServingStatus::Serving);
+        ensure!(next(&mut steady).await? == ServingStatus::Serving);
+
+        cluster.links().isolate(leader);
+        ensure!(next(&mut changing).await? == ServingStatus::NotServing);
+        ensure!(
+            isolated.check(request("quorum")).await?.get_ref().status()
+                == ServingStatus::NotServing
+        );
+        ensure!(isolated.check(request("")).await?.get_ref().status() == ServingStatus::Serving);
+
+        cluster.links().heal();
+        ensure!(next(&mut changing).await? == ServingStatus::Serving);
+        ensure!(
+            tokio::time::timeout(Duration::ZERO, steady.message()).await.is_err(),
+            "the election has counted"
+        );
+        Ok(())
+    })
 }

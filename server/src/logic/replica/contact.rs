@@ -11,6 +11,8 @@ use super::Replica;
 
 /// An election by timeouts ends within this many of them. Until then, other members would serve a client no sooner.
 const LOST_TIMEOUTS: u64 = 2;
+/// After this many timeouts, even an election with a split vote has ended.
+const QUORUM_TIMEOUTS: u64 = 4;
 /// A link is steady after this many ticks. A broken link is dialed again sooner.
 const STEADY_TICKS: u64 = 2;
 
@@ -74,6 +76,15 @@ impl Replica {
         } else {
             Contact::Current
         }
+    }
+
+    /// Returns whether this member votes, and has had contact lately. An election does not change the result.
+    pub(crate) fn is_in_quorum(&self) -> bool {
+        let contacts = &self.leadership.contacts;
+        let silent_ticks_max = QUORUM_TIMEOUTS * self.config.consensus.election_ticks as u64;
+        contacts.confirmed_tick.is_some()
+            && self.now_tick - contacts.renewed_tick < silent_ticks_max
+            && self.progress.conf_state.voters.contains(&self.config.member.id)
     }
 
     fn heard_tick(&self, id: u64) -> Option<u64> {

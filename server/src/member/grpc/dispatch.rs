@@ -311,7 +311,9 @@ impl Api {
             "quorate.insight.v1.Insight" => {
                 InsightServer::new(InsightService::new(self.context.clone())).call(request).await
             }
-            "grpc.health.v1.Health" => HealthServer::new(HealthService).call(request).await,
+            "grpc.health.v1.Health" => {
+                HealthServer::new(HealthService(self.context.handle().clone())).call(request).await
+            }
             "grpc.reflection.v1.ServerReflection" => REFLECTION_V1.clone().call(request).await,
             "grpc.reflection.v1alpha.ServerReflection" => {
                 REFLECTION_V1ALPHA.clone().call(request).await

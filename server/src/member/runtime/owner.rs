@@ -371,7 +371,7 @@ impl<B: BackgroundWork> Owner<B> {
             self.timings.traced.answered(&self.effects, turn);
             let applied_before = self.published.raft.applied_index;
             self.publish(turn);
-            self.handle.publish_contact(self.replica.contact(), self.tick_clock.total_ms);
+            self.handle.publish_contact(&self.replica, self.tick_clock.total_ms);
             self.handle.report_flusher_lag(self.replica.is_flusher_lagging());
 
             // Right after the replies, one wake-up of a client thread serves the watches too.

@@ -9,12 +9,14 @@ use tokio::sync::{Notify, watch};
 
 use super::{Handle, RequestError};
 use crate::config::WhenCutOff;
-use crate::logic::replica::Contact;
+use crate::logic::replica::{Contact, Replica};
 
 /// The contact at a moment.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Standing {
     pub(crate) contact: Contact,
+    /// See [`Replica::is_in_quorum`].
+    pub(crate) is_in_quorum: bool,
     /// The sum of all ticks. It is published only while the contact is doubtful or lost.
     pub(crate) clock_ms: u64,
 }
@@ -74,9 +76,14 @@ impl Handle {
 
     /// Waits until this member is cut off, however long that takes.
     pub(crate) async fn cut_off(&self) {
+        self.reach_standing(|standing| standing.contact == Contact::Lost).await;
+    }
+
+    /// As [`Handle::await_standing`], without a timeout.
+    pub(crate) async fn reach_standing(&self, ends: impl FnMut(&Standing) -> bool) {
         let mut standings = self.shared.contact.standing.subscribe();
         // Cannot fail: `self` holds the sender.
-        let _ = standings.wait_for(|standing| standing.contact == Contact::Lost).await;
+        let _ = standings.wait_for(ends).await;
     }
 
     /// Returns whether this member knows a leader. Waits for the end of an election, unless the member is cut off.
@@ -92,9 +99,14 @@ impl Handle {
     }
 
     /// Publishes the contact after the leader's ID. Only the owner thread calls this.
-    pub(in crate::member::runtime) fn publish_contact(&self, contact: Contact, clock_ms: u64) {
+    pub(in crate::member::runtime) fn publish_contact(&self, replica: &Replica, clock_ms: u64) {
+        let contact = replica.contact();
         let is_awaited = matches!(contact, Contact::Doubtful | Contact::Lost);
-        let standing = Standing { contact, clock_ms: if is_awaited { clock_ms } else { 0 } };
+        let standing = Standing {
+            contact,
+            is_in_quorum: replica.is_in_quorum(),
+            clock_ms: if is_awaited { clock_ms } else { 0 },
+        };
         let former = self.standing();
         if standing == former {
             return;
