@@ -111,6 +111,28 @@ fn cancelled_lock_call_leaves_no_key() -> Outcome {
 }
 
 #[test]
+fn stop_ends_a_waiter_and_keeps_its_key() -> Outcome {
+    let mut server = Server::start(&quorate())?;
+    runtime()?.block_on(async {
+        let channel = connect(&server.url()).await?;
+        grant(&channel, 0x11, 600).await?;
+        grant(&channel, 0x12, 600).await?;
+        let mut client = LockClient::new(channel.clone());
+        client.lock(lock(0x11)).await?;
+        let waiting = tokio::spawn(async move { client.lock(lock(0x12)).await });
+        wait_for(&channel, "l/12", true).await?;
+        let restarted = tokio::task::spawn_blocking(move || {
+            server.terminate()?;
+            server.restart().map(|()| server)
+        });
+        let ended = waiting.await?.err().context("two clients hold the lock")?;
+        ensure!(ended.code() == Code::Unavailable, "{ended}");
+        let server = restarted.await??;
+        wait_for(&connect(&server.url()).await?, "l/12", true).await
+    })
+}
+
+#[test]
 fn lock_without_lease_gets_one_minute() -> Outcome {
     on_both(&[], |server| {
         runtime()?.block_on(async {

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Instant;
 
+use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use quorate_proto::etcdserverpb::ResponseHeader;
 use tonic::Status;
@@ -50,6 +51,8 @@ struct Shared {
     scans: FairSemaphore,
     quotas: Arc<Quotas>,
     refused_calls: Mutex<RefusedCalls>,
+    /// The work of [`Context::detach`] in a context without threads.
+    detached: Mutex<Vec<BoxFuture<'static, ()>>>,
 }
 
 /// The most steps of reads that wait for the disk at the same time.
@@ -102,6 +105,7 @@ impl Context {
             scans,
             quotas,
             refused_calls: Mutex::default(),
+            detached: Mutex::default(),
         };
         Self { shared: Arc::new(shared) }
     }
@@ -132,6 +136,19 @@ impl Context {
 
     pub(super) fn has_threads(&self) -> bool {
         self.shared.has_threads
+    }
+
+    /// Runs `work` in a task of its own. A runtime that has ended drops it.
+    pub(super) fn detach(&self, work: BoxFuture<'static, ()>) {
+        if !self.shared.has_threads {
+            self.shared.detached.lock().push(work);
+        } else if let Ok(runtime) = tokio::runtime::Handle::try_current() {
+            runtime.spawn(work);
+        }
+    }
+
+    pub(super) fn take_detached(&self) -> Vec<BoxFuture<'static, ()>> {
+        std::mem::take(&mut self.shared.detached.lock())
     }
 
     pub(super) fn scans(&self) -> &FairSemaphore {

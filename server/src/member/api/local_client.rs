@@ -77,6 +77,15 @@ impl LocalClient {
             target_union: Some(TargetUnion::CreateRevision(revision)),
             ..Compare::default()
         };
+        self.txn(compare, success, failure).await
+    }
+
+    async fn txn(
+        &self,
+        compare: Compare,
+        success: Vec<Op>,
+        failure: Vec<Op>,
+    ) -> Result<TxnResponse, Status> {
         let ops =
             |ops: Vec<Op>| ops.into_iter().map(|op| RequestOp { request: Some(op) }).collect();
         let (success, failure) = (ops(success), ops(failure));
@@ -103,9 +112,36 @@ impl LocalClient {
         key: Bytes,
         revision: i64,
     ) -> Result<Option<ResponseHeader>, Status> {
-        let delete = DeleteRangeRequest { key: key.clone(), ..DeleteRangeRequest::default() };
-        let delete = vec![Op::RequestDeleteRange(delete)];
+        let delete = deletion(&key);
         Ok(self.if_created_at((key, revision), delete, Vec::new()).await?.header)
+    }
+
+    /// Deletes a key if its last put has `revision`.
+    pub(super) async fn delete_if_modified_at(
+        &self,
+        key: Bytes,
+        revision: i64,
+    ) -> Result<Option<ResponseHeader>, Status> {
+        let compare = Compare {
+            result: CompareResult::Equal.into(),
+            target: CompareTarget::Mod.into(),
+            key: key.clone(),
+            target_union: Some(TargetUnion::ModRevision(revision)),
+            ..Compare::default()
+        };
+        Ok(self.txn(compare, deletion(&key), Vec::new()).await?.header)
+    }
+
+    /// Waits until the member stops.
+    pub(super) async fn stopping(&self) {
+        self.caller.account.stopping().await;
+    }
+
+    /// Runs `work` after the end of the call. It counts as another call of the connection meanwhile.
+    pub(super) fn detach(&self, work: impl Future<Output = ()> + Send + 'static) {
+        let memory = self.caller.account.hold_call();
+        memory.mark_unary();
+        self.context.detach(Box::pin(async move { memory.scope(work).await }));
     }
 
     /// Returns the first row that the range at position `at` of a transaction found.
@@ -130,6 +166,13 @@ impl LocalClient {
         let stream = WatchStream::of_one(self.context.clone(), self.caller.clone(), request);
         KeyWatch { stream, events: VecDeque::new(), is_compacted: false }
     }
+}
+
+fn deletion(key: &Bytes) -> Vec<Op> {
+    vec![Op::RequestDeleteRange(DeleteRangeRequest {
+        key: key.clone(),
+        ..DeleteRangeRequest::default()
+    })]
 }
 
 /// The events of one watcher, one by one. Ends the watch when it is dropped.

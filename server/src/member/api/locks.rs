@@ -1,21 +1,7 @@
-//! The Lock and Election services: keys that wait in a queue.
-//!
-//! Each client puts a key under the name of the lock or election. The key belongs to the client's lease and
-//! is deleted with it. The keys wait in the order of their creation:
-//!
-//! ```text
-//! name/1a   created at 7    holds the lock, or leads
-//! name/2c   created at 9    watches name/1a
-//! name/0f   created at 12   watches name/2c
-//! ```
-//!
-//! Each client watches only the key before its own, so the end of one client wakes only one other.
+//! The Lock and Election services. Both wait in a [`Queue`] of keys.
 
-use bytes::Bytes;
-use quorate_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
-use quorate_proto::etcdserverpb::request_op::Request as Op;
 use quorate_proto::etcdserverpb::watch_create_request::FilterType;
-use quorate_proto::etcdserverpb::{PutRequest, RangeRequest, ResponseHeader, WatchCreateRequest};
+use quorate_proto::etcdserverpb::{ResponseHeader, WatchCreateRequest};
 use quorate_proto::mvccpb::KeyValue;
 use quorate_proto::mvccpb::event::EventType;
 use quorate_proto::v3electionpb::{
@@ -31,132 +17,16 @@ use super::caller::Caller;
 use super::context::Context;
 use super::errors::Refusal;
 use super::local_client::LocalClient;
+use super::lock_queue::{Queue, lease_of};
 use crate::member::quota::QuotaExceeded;
 
-/// The TTL of a lease that the server grants to a client without one, in seconds.
-const LEASE_TTL_S: i64 = 60;
-
-/// The keys of one lock or election, in the order of their creation.
-struct Queue {
-    client: LocalClient,
-    start: Bytes,
-    end: Bytes,
-}
-
-/// The key of one client in a queue.
-struct Entry {
-    key: Bytes,
-    /// The revision of its creation, which is its position in the queue.
-    created: i64,
-    /// The header of the transaction that created or found the key.
-    header: ResponseHeader,
-    /// The value, if the client had entered before.
-    old_value: Option<Bytes>,
-    is_first: bool,
-}
-
-impl Queue {
-    fn new(client: &LocalClient, name: &[u8]) -> Self {
-        let key = |last: u8| Bytes::from([name, &[last]].concat());
-        Self { client: client.clone(), start: key(b'/'), end: key(b'/' + 1) }
-    }
-
-    /// Returns the key of a lease: the name, and the ID in hexadecimal digits with its sign.
-    fn key(&self, lease: i64) -> Bytes {
-        let sign = if lease < 0 { "-" } else { "" };
-        let digits = format!("{sign}{:x}", lease.unsigned_abs());
-        [&self.start[..], digits.as_bytes()].concat().into()
-    }
-
-    /// Requests the oldest key, or the newest one up to a revision of creation.
-    fn range(&self, order: SortOrder, created_max: i64) -> RangeRequest {
-        RangeRequest {
-            key: self.start.clone(),
-            range_end: self.end.clone(),
-            limit: 1,
-            sort_order: order.into(),
-            sort_target: SortTarget::Create.into(),
-            max_create_revision: created_max,
-            ..RangeRequest::default()
-        }
-    }
-
-    fn first(&self) -> RangeRequest {
-        self.range(SortOrder::Ascend, 0)
-    }
-
-    /// Puts the key of `lease`, unless it exists.
-    async fn enter(&self, lease: i64, value: Bytes) -> Result<Entry, Status> {
-        let key = self.key(lease);
-        let put = PutRequest { key: key.clone(), value, lease, ..PutRequest::default() };
-        let get = RangeRequest { key: key.clone(), ..RangeRequest::default() };
-        let success = vec![Op::RequestPut(put), Op::RequestRange(self.first())];
-        let failure = vec![Op::RequestRange(get), Op::RequestRange(self.first())];
-        let reply = self.client.if_created_at((key.clone(), 0), success, failure).await?;
-        let header = reply.header.unwrap_or_default();
-        let old = if reply.succeeded { None } else { self.client.row(&reply, 0)? };
-        let created = old.as_ref().map_or(header.revision, |old| old.create_revision);
-        let first = self.client.row(&reply, 1)?;
-        let is_first = first.is_none_or(|first| first.create_revision == created);
-        Ok(Entry { key, created, header, old_value: old.map(|old| old.value), is_first })
-    }
-
-    /// Waits until all older keys are deleted.
-    async fn wait_turn(&self, created: i64) -> Result<(), Status> {
-        loop {
-            let request = self.range(SortOrder::Descend, created - 1);
-            let request = RangeRequest { keys_only: true, ..request };
-            let (header, Some(previous)) = self.client.get(request).await? else { return Ok(()) };
-            let deletion = WatchCreateRequest {
-                key: previous.key,
-                start_revision: header.revision + 1,
-                filters: vec![FilterType::Noput.into()],
-                ..WatchCreateRequest::default()
-            };
-            // Returns early if the deletion was compacted. Then the next range does not find the key.
-            self.client.watch(deletion).next().await?;
-        }
-    }
-}
-
-/// Returns the lease of a request, or a new one if it names none.
-async fn lease_of(client: &LocalClient, lease: i64) -> Result<i64, Status> {
-    if lease == 0 { client.grant(LEASE_TTL_S).await } else { Ok(lease) }
-}
-
-/// Deletes the key of a client that gives up waiting.
-struct EntryGuard {
-    client: LocalClient,
-    /// `None` once the key may stay.
-    entry: Option<(Bytes, i64)>,
-}
-
-impl EntryGuard {
-    fn new(client: &LocalClient, entry: &Entry) -> Self {
-        Self { client: client.clone(), entry: Some((entry.key.clone(), entry.created)) }
-    }
-
-    fn keep(mut self) {
-        self.entry = None;
-    }
-}
-
-impl Drop for EntryGuard {
-    fn drop(&mut self) {
-        let Some((key, created)) = self.entry.take() else { return };
-        let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
-        let client = self.client.clone();
-        runtime.spawn(async move {
-            // If the deletion fails, the key ends with its lease.
-            let _ = client.delete_if_created_at(key, created).await;
-        });
-    }
-}
-
 /// Converts an error as etcd does, whose lock and election services are clients of its KV service: the text
-/// stays, and the code is lost. Only the refusal of a quota, which etcd does not have, keeps its code.
+/// stays, and the code is lost. The refusal of a quota, which etcd does not have, keeps its code. So does a stop, after
+/// which the client should repeat its call.
 fn without_code(status: Status) -> Status {
-    if status.message().starts_with(QuotaExceeded::TEXT) {
+    if status.message().starts_with(QuotaExceeded::TEXT)
+        || status.message() == Refusal::STOPPED.text
+    {
         return status;
     }
     Status::unknown(status.message())
@@ -172,20 +42,8 @@ impl LockService {
     }
 
     async fn acquire(client: &LocalClient, request: LockRequest) -> Result<LockResponse, Status> {
-        let lease = lease_of(client, request.lease).await?;
-        let queue = Queue::new(client, &request.name);
-        let entry = queue.enter(lease, Bytes::new()).await?;
-        if entry.is_first {
-            return Ok(LockResponse { header: Some(entry.header), key: entry.key });
-        }
-        let guard = EntryGuard::new(client, &entry);
-        queue.wait_turn(entry.created).await?;
-        let own = RangeRequest { key: entry.key.clone(), ..RangeRequest::default() };
-        let (header, own) = client.get(own).await?;
-        guard.keep();
-        // The lease may have expired during the wait.
-        own.ok_or(Refusal::SESSION_EXPIRED)?;
-        Ok(LockResponse { header: Some(header), key: entry.key })
+        let held = Queue::new(client, &request.name).acquire(request.lease, None).await?;
+        Ok(LockResponse { header: Some(held.header), key: held.entry.key })
     }
 }
 
@@ -225,18 +83,8 @@ impl ElectionService {
         request: CampaignRequest,
     ) -> Result<CampaignResponse, Status> {
         let CampaignRequest { name, lease, value } = request;
-        let lease = lease_of(client, lease).await?;
-        let queue = Queue::new(client, &name);
-        let entry = queue.enter(lease, value.clone()).await?;
-        let guard = EntryGuard::new(client, &entry);
-        if entry.old_value.as_ref().is_some_and(|old| *old != value) {
-            let own = (entry.key.clone(), entry.created);
-            let header = client.put_if_created_at(own, lease, value).await?;
-            header.ok_or(Refusal::ELECTION_NOT_LEADER)?;
-        }
-        queue.wait_turn(entry.created).await?;
-        guard.keep();
-        let leader = LeaderKey { name, key: entry.key, rev: entry.created, lease };
+        let entry = Queue::new(client, &name).acquire(lease, Some(value)).await?.entry;
+        let leader = LeaderKey { name, key: entry.key, rev: entry.created, lease: entry.lease };
         Ok(CampaignResponse { header: Some(entry.header), leader: Some(leader) })
     }
 
@@ -384,26 +232,5 @@ impl ElectionService {
     ) -> Result<ResignResponse, Status> {
         let client = LocalClient::new(&self.context, caller);
         Self::step_down(&client, request).await.map_err(without_code)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::member::api::context::tests::context;
-
-    #[test]
-    fn keys_are_named_after_their_lease() {
-        let client = LocalClient::new(&context(), &Caller::default());
-        let queue = Queue::new(&client, b"l");
-        for (lease, expected) in [
-            (0x390d_a205_0726_57a0, "l/390da205072657a0"),
-            (17, "l/11"),
-            (-5, "l/-5"),
-            (i64::MIN, "l/-8000000000000000"),
-        ] {
-            assert_eq!(queue.key(lease), expected);
-        }
-        assert_eq!((&queue.start[..], &queue.end[..]), (&b"l/"[..], &b"l0"[..]));
     }
 }

@@ -42,6 +42,7 @@ mod large_revision;
 pub(crate) mod lease;
 mod load;
 mod local_client;
+mod lock_queue;
 pub(crate) mod locks;
 pub(crate) mod maintenance;
 pub(crate) mod methods;
@@ -71,6 +72,8 @@ use quorate_proto::etcdserverpb::{
     WatchCreateRequest, auth_server::Auth, kv_server::Kv, lease_server::Lease,
     maintenance_server::Maintenance,
 };
+use quorate_proto::v3electionpb::election_server::Election;
+use quorate_proto::v3lockpb::lock_server::Lock;
 use tonic::Status;
 
 use crate::config::LimitConfig;
@@ -110,6 +113,23 @@ impl InProcess {
 
     pub fn auth(&self) -> impl Auth + use<> {
         auth::AuthService::new(self.0.clone())
+    }
+
+    pub fn leases(&self) -> impl Lease + use<> {
+        lease::LeaseService::new(self.0.clone())
+    }
+
+    pub fn locks(&self) -> impl Lock + use<> {
+        locks::LockService::new(self.0.clone())
+    }
+
+    pub fn elections(&self) -> impl Election + use<> {
+        locks::ElectionService::new(self.0.clone())
+    }
+
+    /// Takes the cleanups of cancelled locks and campaigns, which the caller has to run.
+    pub fn take_cleanups(&self) -> Vec<impl Future<Output = ()> + use<>> {
+        self.0.take_detached()
     }
 
     pub fn watch(&self, request: tonic::Request<WatchCreateRequest>) -> KeyWatch {
