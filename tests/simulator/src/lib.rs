@@ -47,7 +47,7 @@
 //!
 //! # Where to add what
 //!
-//! [`single_member`], [`cluster`], [`users`] and [`survivor`] are scenarios.
+//! [`single_member`], [`cluster`], [`users`], [`locks`] and [`survivor`] are scenarios.
 //! A scenario decides who gets the next turn: a [`Node`](node::Node),
 //! which is a member with its clients, or the network. Nodes, clients, history and invariants do not know the scenario.
 
@@ -59,6 +59,7 @@ pub mod coverage;
 pub mod fs;
 pub mod history;
 pub mod invariants;
+pub mod locks;
 pub(crate) mod member;
 pub mod model;
 pub mod mutants;

@@ -3,7 +3,7 @@
 use quorate_seeds::{batch, is_long};
 use quorate_server::tools::backup::simulation::run_script;
 use quorate_simulator::runner::{CatchUps, Options, Scenario, run_all};
-use quorate_simulator::{archive, cluster, mutants, single_member, survivor, users};
+use quorate_simulator::{archive, cluster, locks, mutants, single_member, survivor, users};
 
 /// Each scenario with the size of its clusters and a few seeds, as many as take some seconds.
 const SCENARIOS: [(Scenario, u64, u64); 2] =
@@ -40,6 +40,14 @@ fn no_access_follows_its_revocation() {
     let summary = run_all(1, seeds, &|seed| (users::SCENARIO.run_seed)(seed, &options), &|_| {});
     assert!(summary.failures.is_empty(), "{:#?}", summary.failures);
     assert!(summary.requests > 50 * seeds && summary.restarts > 0, "{summary:?}");
+}
+
+#[test]
+fn each_lock_has_one_holder() {
+    let options = Options { members: 3, ..Options::default() };
+    let summary = run_all(1, 2, &|seed| (locks::SCENARIO.run_seed)(seed, &options), &|_| {});
+    assert!(summary.failures.is_empty(), "{:#?}", summary.failures);
+    assert!(summary.requests > 10, "{summary:?}");
 }
 
 #[test]

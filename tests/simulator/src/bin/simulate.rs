@@ -11,7 +11,9 @@ use quorate_simulator::runner::{
     Damages, Doubts, Options, Scenario, SeedReport, Summary, catch_panic, name_seeds_in_panics,
     run_all, run_while,
 };
-use quorate_simulator::{archive, child, cluster, mutants, single_member, survivor, sweep, users};
+use quorate_simulator::{
+    archive, child, cluster, locks, mutants, single_member, survivor, sweep, users,
+};
 
 /// With fewer seeds, a fault may miss an activity by chance.
 const SEEDS_FOR_COVERAGE: u64 = 1000;
@@ -26,6 +28,7 @@ Examples:
   simulate --seed 17 --trace      replays the seed 17 and prints its event log
   simulate --members 3,5          runs clusters, half of the seeds with three members and half with five
   simulate --members 3 --users    revokes permissions while their users write, read and watch
+  simulate --members 3 --locks    competes for a lock, with timeouts, retries and expiring leases
   simulate --members 3 --recover  asks a member to leave its cluster, with and without a lost majority
   simulate --members 3 --slow-disks
                                   slows disks down, and checks who leads and who sheds clients
@@ -55,6 +58,9 @@ struct Arguments {
     /// Run the scenario of users and revoked permissions
     #[arg(long, group = "scenario")]
     users: bool,
+    /// Run the scenario of locks and elections
+    #[arg(long, group = "scenario")]
+    locks: bool,
     /// Run the scenario of the file `recover`, with slow starts and old requests. It needs at least three members
     #[arg(long, group = "scenario")]
     recover: bool,
@@ -113,6 +119,7 @@ impl Simulation {
         let sizes = arguments.members.clone();
         let (scenario, option) = match sizes[..] {
             _ if arguments.users => (users::SCENARIO, " --users"),
+            _ if arguments.locks => (locks::SCENARIO, " --locks"),
             _ if arguments.recover => (survivor::SCENARIO, " --recover"),
             _ if arguments.archive => (archive::SCENARIO, " --archive"),
             _ if arguments.slow_disks => (cluster::slow_disks::SCENARIO, " --slow-disks"),

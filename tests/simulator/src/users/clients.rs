@@ -32,7 +32,7 @@ const EVENT: &str = "no watch event follows a revocation";
 /// The state that the clients share with the scenario.
 pub(crate) struct World {
     pub(crate) now_ms: Cell<u64>,
-    processes: RefCell<Vec<Option<(Handle, InProcess)>>>,
+    pub(crate) processes: RefCell<Vec<Option<(Handle, InProcess)>>>,
     rounds: RefCell<Vec<Rc<Round>>>,
     /// New results of users: the round, the invariant of the access, and its revision.
     results: RefCell<Vec<(Rc<Round>, &'static str, i64)>>,
@@ -58,11 +58,14 @@ struct Round {
 macro_rules! call {
     ($world:expr, $token:expr, $service:ident.$method:ident($message:expr)) => {
         $world
-            .at_any(async |api| api.$service().$method(with_token($token, $message)).await)
+            .at_any(async |api| {
+                api.$service().$method($crate::clients::with_token($token, $message)).await
+            })
             .await
             .map(|reply| reply.into_inner())
     };
 }
+pub(crate) use call;
 
 impl World {
     pub(crate) fn new(members: usize, root: RootToken, rng: Rng) -> Self {
@@ -136,12 +139,16 @@ impl World {
         api.kv().range(with_token(root, range)).await.ok().map(drop)
     }
 
-    fn below(&self, bound: u64) -> u64 {
+    pub(crate) fn below(&self, bound: u64) -> u64 {
         self.rng.borrow_mut().below(bound)
     }
 
     /// Returns `None` after `timeout_ms`. The scenario polls clients without being woken.
-    async fn within<T>(&self, timeout_ms: u64, future: impl Future<Output = T>) -> Option<T> {
+    pub(crate) async fn within<T>(
+        &self,
+        timeout_ms: u64,
+        future: impl Future<Output = T>,
+    ) -> Option<T> {
         let (end_ms, mut future) = (self.now_ms.get() + timeout_ms, pin!(future));
         poll_fn(|cx| {
             if self.now_ms.get() > end_ms {
@@ -153,11 +160,11 @@ impl World {
         .await
     }
 
-    async fn pause(&self, ms_max: u64) {
+    pub(crate) async fn pause(&self, ms_max: u64) {
         self.within(self.below(ms_max), std::future::pending::<()>()).await;
     }
 
-    async fn any_process(&self) -> (Handle, InProcess) {
+    pub(crate) async fn any_process(&self) -> (Handle, InProcess) {
         loop {
             self.pause(1).await;
             if let Some(process) = self.rng.borrow_mut().pick(&self.processes.borrow()) {
@@ -166,7 +173,7 @@ impl World {
         }
     }
 
-    async fn at_any<T>(
+    pub(crate) async fn at_any<T>(
         &self,
         call: impl AsyncFnOnce(InProcess) -> Result<T, Status>,
     ) -> Result<T, Status> {

@@ -24,63 +24,83 @@ use quorate_seeds::Rng;
 pub const SCENARIO: Scenario = Scenario { run_seed, possible: |_, _| false };
 
 /// The simulated time of a run. Each turn takes a millisecond.
-const RUN_MS: u64 = 30_000;
+pub(crate) const RUN_MS: u64 = 30_000;
 /// The time after the last fault in which all members have to serve.
 const PROGRESS_MS: u64 = 20_000;
 const FAULT_INTERVAL_MS: u64 = 1500;
 
-struct Run {
+/// A cluster whose clients are futures. The scenario of [locks](crate::locks) uses it too.
+pub(crate) struct Run {
     members: Vec<(Member, Option<RunningMember>)>,
     /// The level of each member's last process, which its messages carry.
     levels: Vec<u32>,
     network: Network,
-    world: Rc<World>,
-    clients: Vec<Pending<()>>,
+    pub(crate) world: Rc<World>,
+    pub(crate) clients: Vec<Pending<()>>,
+    has_faults: bool,
     rng: Rng,
-    record: Record,
+    pub(crate) record: Record,
 }
 
 fn run_seed(seed: u64, options: &Options) -> SeedReport {
-    let mut rng = Rng::new(seed);
-    let quality =
-        Quality { delay_us_max: *rng.pick(&[500, 20_000]), slow: *rng.pick(&[0, 5000]), loss: 0 };
-    let network = Network::new(quality, rng.fork());
-    let mut initial: Vec<u64> = (1..=options.members).collect();
-    let member = |id| {
-        let mut plan = MemberPlan {
-            quota_bytes: None,
-            auto_compaction: AutoCompaction::Off,
-            ..MemberPlan::draw(&mut rng)
-        };
-        // Members keep their whole log, because this scenario sends no state snapshots.
-        (plan.log, plan.store.segment_bytes) = (LogLimits::default(), 1 << 20);
-        (
-            Member::new(
-                (id, std::mem::take(&mut initial)),
-                SimFs::new(rng.next_u64()),
-                plan,
-                network.clone(),
-            ),
-            None,
-        )
-    };
-    let members: Vec<_> = (1..=options.members).map(member).collect();
-    let world = Rc::new(World::new(members.len(), Default::default(), rng.fork()));
-    let (clients, levels, record) =
-        (world.clients(), vec![0; members.len()], Record::new(options.echo));
-    let mut run = Run { members, levels, network, world, clients, rng, record };
-    run.clients.push(Box::pin(Rc::clone(&run.world).open_members()));
+    let mut run = Run::new(seed, options);
+    run.clients.splice(0..0, run.world.clients());
     let result =
         (0..RUN_MS).try_for_each(|now_ms| run.turn(now_ms)).and_then(|()| run.demand_progress());
-    run.record
-        .report(result, run.members.iter().map(|(member, _)| member.disk().changes_total()).sum())
+    run.report(result)
 }
 
 impl Run {
-    fn turn(&mut self, now_ms: u64) -> Result<(), Violation> {
+    pub(crate) fn new(seed: u64, options: &Options) -> Self {
+        let mut rng = Rng::new(seed);
+        let quality = Quality {
+            delay_us_max: *rng.pick(&[500, 20_000]),
+            slow: *rng.pick(&[0, 5000]),
+            loss: 0,
+        };
+        let network = Network::new(quality, rng.fork());
+        let mut initial: Vec<u64> = (1..=options.members).collect();
+        let member = |id| {
+            let mut plan = MemberPlan {
+                quota_bytes: None,
+                auto_compaction: AutoCompaction::Off,
+                ..MemberPlan::draw(&mut rng)
+            };
+            // Members keep their whole log, because this scenario sends no state snapshots.
+            (plan.log, plan.store.segment_bytes) = (LogLimits::default(), 1 << 20);
+            (
+                Member::new(
+                    (id, std::mem::take(&mut initial)),
+                    SimFs::new(rng.next_u64()),
+                    plan,
+                    network.clone(),
+                ),
+                None,
+            )
+        };
+        let members: Vec<_> = (1..=options.members).map(member).collect();
+        let world = Rc::new(World::new(members.len(), Default::default(), rng.fork()));
+        Self {
+            levels: vec![0; members.len()],
+            clients: vec![Box::pin(Rc::clone(&world).open_members())],
+            has_faults: true,
+            record: Record::new(options.echo),
+            members,
+            network,
+            world,
+            rng,
+        }
+    }
+
+    pub(crate) fn report(self, result: Result<(), Violation>) -> SeedReport {
+        let disk_changes = self.members.iter().map(|(member, _)| member.disk().changes_total());
+        self.record.report(result, disk_changes.sum())
+    }
+
+    pub(crate) fn turn(&mut self, now_ms: u64) -> Result<(), Violation> {
         self.network.pass(1000);
         self.world.now_ms.set(now_ms);
-        if now_ms < RUN_MS && self.rng.one_in(FAULT_INTERVAL_MS) {
+        if self.has_faults && self.rng.one_in(FAULT_INTERVAL_MS) {
             self.inject();
         }
         while let Some(packet) = self.network.take_arrived() {
@@ -95,9 +115,14 @@ impl Run {
         self.world.check(&mut self.record)
     }
 
-    fn demand_progress(&mut self) -> Result<(), Violation> {
+    pub(crate) fn end_faults(&mut self) {
+        self.has_faults = false;
         self.network.repair();
         self.members.iter().for_each(|(member, _)| member.disk().clear_plan());
+    }
+
+    fn demand_progress(&mut self) -> Result<(), Violation> {
+        self.end_faults();
         let mut probe = std::pin::pin!(Rc::clone(&self.world).probe());
         for now_ms in RUN_MS..RUN_MS + PROGRESS_MS {
             self.turn(now_ms)?;
