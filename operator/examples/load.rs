@@ -29,6 +29,9 @@ struct Args {
     /// Pause of each writer between two writes.
     #[arg(long)]
     pause_ms: Option<u64>,
+    /// Opens a new connection for each write.
+    #[arg(long)]
+    reconnect: bool,
     /// Ends early once this key exists.
     #[arg(long)]
     stop_key: Option<String>,
@@ -113,6 +116,9 @@ async fn write(args: Args, prefix: String, until: Instant) -> Result<Written, Er
                 kv = args.connect()?;
             }
             checked = Instant::now();
+        }
+        if args.reconnect {
+            kv = args.connect()?;
         }
         let started = Instant::now();
         if started >= until {

@@ -129,11 +129,11 @@ class SecurityScenarios:
     # --- Helpers ---------------------------------------------------------------------------------------------------
 
     @contextlib.contextmanager
-    def writes(self, name, secret=None, may_repeat=True):
+    def writes(self, name, secret=None, may_repeat=True, flags=()):
         """Writes until the block ends, by TLS if there is a Secret. Yields the name of the pod."""
         pod = f"load-{name}-{time.monotonic_ns()}"
         target = [f"https://{name}:2379", "--secret=/tls"] if secret else [f"http://{name}:2379"]
-        command = ["/usr/local/bin/load", *target, "--seconds=1200", "--pause-ms=100", f"--stop-key=load/{pod}"]
+        command = ["/usr/local/bin/load", *target, "--seconds=1200", "--pause-ms=100", f"--stop-key=load/{pod}", *flags]
         with self.running(pod, command, secret):
             yield pod
             ctl(name, "put", f"load/{pod}", "stop")

@@ -243,6 +243,17 @@ class Suite(
             ordinal = leader.rsplit("-", 1)[1]
             check(len(restarts) == 3 and restarts[-1].endswith(ordinal), f"{leader} led: {restarts}")
 
+    def planned_work(self):
+        """No new connection fails during a roll, or while a cluster shrinks from three members to one."""
+        with self.cluster("planned"), self.writes("planned", may_repeat=False, flags=["--reconnect"]):
+            before = uids("planned")
+            annotate("planned", "restart", "now")
+            rolled("planned", before)
+            kubectl("scale", "qc", "planned", "--replicas=1")
+            check(len(ready("planned")["members"]) == 1, "a member has stayed")
+            selector = lambda: get("service", "planned")["spec"]["selector"]
+            until(30, "the Service selects all pods again", lambda: "quorate.io/serving" not in selector())
+
     def broken_image(self):
         """A broken image stops at the first pod, and the next good spec mends it."""
         with self.cluster("broken"):
@@ -715,6 +726,7 @@ GROUPS = [
     ["standby", "replaced_disks"],
     ["kamaji"],
     ["grow_first"],
+    ["planned_work"],
     ["copy"],
     ["lose_everything"],
     # These end the operator or nodes, so nothing else runs meanwhile.

@@ -63,8 +63,10 @@ pub const CLIENT_TLS_LABEL: &str = "quorate.io/client-tls";
 pub const PEER_TLS_LABEL: &str = "quorate.io/peer-tls";
 /// On a member's pod: `Optional` if clients need no certificate. Its PVC has this key as an annotation.
 pub const CLIENT_CERT_LABEL: &str = "quorate.io/client-cert";
-/// On a member's pod: `false` while the client Service leaves out the member because of its slow disk, otherwise `true`.
+/// On a member's pod: `false` while the client Service leaves out the member for its slow disk or its removal, otherwise `true`.
 pub(crate) const SERVING_LABEL: &str = "quorate.io/serving";
+/// On a member's pod: the time at which [`SERVING_LABEL`] became `false`.
+pub(crate) const LEFT_SERVICE_ANNOTATION: &str = "quorate.io/left-service";
 /// On Jobs and backups: the schedule that made them.
 pub const SCHEDULE_LABEL: &str = "quorate.io/schedule";
 /// On Jobs: the backup that they verify.

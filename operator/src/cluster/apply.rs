@@ -4,6 +4,7 @@
 
 use futures_util::future::join_all;
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod, Secret};
+use k8s_openapi::jiff::Timestamp;
 use kube::api::{DynamicObject, Patch, PatchParams};
 use kube::core::{ApiResource, GroupVersionKind};
 use kube::{Api, Client, ResourceExt as _};
@@ -21,8 +22,8 @@ use super::slow_disks::SlowDisks;
 use crate::api::added::PrivateKey;
 use crate::api::cluster::{OnDelete, TlsMode};
 use crate::api::keys::{
-    ADOPTED_FROM, CLUSTER_UID_LABEL, FORMER_CLUSTER, LOST_NODE_ANNOTATION, MEMBER_ANNOTATION,
-    NAMESPACE_ANNOTATION, REPLACE_MEMBER, SERVING_LABEL, TAG_ANNOTATION,
+    ADOPTED_FROM, CLUSTER_UID_LABEL, FORMER_CLUSTER, LEFT_SERVICE_ANNOTATION, LOST_NODE_ANNOTATION,
+    MEMBER_ANNOTATION, NAMESPACE_ANNOTATION, REPLACE_MEMBER, SERVING_LABEL, TAG_ANNOTATION,
 };
 use crate::api::metadata::CommonMetadata;
 use crate::context::MANAGER;
@@ -100,7 +101,10 @@ async fn label_pods(
     let pods: Api<Pod> = Api::namespaced(client.clone(), &cluster.namespace);
     for (pod, serves) in slow_disks.relabelled(&objects.pods) {
         let labels = json!({SERVING_LABEL: serves.to_string()});
-        let patch = Patch::Merge(json!({"metadata": {"uid": pod.uid(), "labels": labels}}));
+        let annotations =
+            json!({LEFT_SERVICE_ANNOTATION: (!serves).then(|| Timestamp::now().to_string())});
+        let metadata = json!({"uid": pod.uid(), "labels": labels, "annotations": annotations});
+        let patch = Patch::Merge(json!({"metadata": metadata}));
         match pods.patch(&pod.name_any(), &PatchParams::default(), &patch).await {
             Ok(_) => {}
             // The pod is gone or has another UID, and its successor starts in the Service.

@@ -5,11 +5,11 @@ use std::collections::BTreeMap;
 use k8s_openapi::api::apps::v1::{StatefulSet, StatefulSetSpec, StatefulSetUpdateStrategy};
 use k8s_openapi::api::batch::v1::{Job, JobSpec};
 use k8s_openapi::api::core::v1::{
-    ConfigMap, ConfigMapProjection, Container, ContainerPort, HTTPGetAction, KeyToPath,
-    ObjectFieldSelector, PersistentVolumeClaim, PersistentVolumeClaimSpec, PodAffinityTerm,
-    PodAntiAffinity, PodSpec, PodTemplateSpec, Probe, ProjectedVolumeSource, Service, ServicePort,
-    ServiceSpec, TopologySpreadConstraint, Volume, VolumeMount, VolumeProjection,
-    VolumeResourceRequirements, WeightedPodAffinityTerm,
+    ConfigMap, ConfigMapProjection, Container, ContainerPort, HTTPGetAction, KeyToPath, Lifecycle,
+    LifecycleHandler, ObjectFieldSelector, PersistentVolumeClaim, PersistentVolumeClaimSpec,
+    PodAffinityTerm, PodAntiAffinity, PodSpec, PodTemplateSpec, Probe, ProjectedVolumeSource,
+    Service, ServicePort, ServiceSpec, SleepAction, TopologySpreadConstraint, Volume, VolumeMount,
+    VolumeProjection, VolumeResourceRequirements, WeightedPodAffinityTerm,
 };
 use k8s_openapi::api::policy::v1::{PodDisruptionBudget, PodDisruptionBudgetSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
@@ -18,6 +18,7 @@ use quorate_proto::jobs::{OWNER_VARIABLE, REPORT_VARIABLE};
 use quorate_proto::targets::RESTORED_REVISIONS;
 use serde_json::{Value, json};
 
+use super::departures::PROPAGATION_S;
 use super::desired::{Cluster, Ports, map};
 use super::evidence::evictions_max;
 use super::inventory::{Generation, template_name};
@@ -390,8 +391,14 @@ fn container(cluster: &Cluster, generation: Generation) -> Container {
         ..Default::default()
     };
     let start = VolumeMount { read_only: Some(true), ..pods::mount("start", START) };
+    // The hash of the template does not cover this hook. So a running cluster gets it with its next roll.
+    let pre_stop = LifecycleHandler {
+        sleep: Some(SleepAction { seconds: PROPAGATION_S }),
+        ..Default::default()
+    };
     Container {
         name: "quorate".to_owned(),
+        lifecycle: Some(Lifecycle { pre_stop: Some(pre_stop), ..Default::default() }),
         args: Some(args(cluster)),
         env: Some(env),
         ports: Some(ports),

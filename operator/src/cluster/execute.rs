@@ -18,9 +18,10 @@ use serde_json::{Value, json};
 use tonic::Code;
 
 use super::build;
+use super::departures::has_just_left;
 use super::desired::Cluster;
 use super::observe::{Objects, restore_key};
-use super::observed::{Observed, Restore};
+use super::observed::{Observed, Ordinal, Restore};
 use super::restore::jobs;
 use super::step::Step;
 use crate::api::added::ExtendedCluster;
@@ -115,7 +116,10 @@ impl Executor<'_> {
                 }
                 result => Ok(result?),
             },
-            Step::RemoveMember { id, .. } => Ok(self.member()?.remove(*id).await?),
+            Step::RemoveMember { ordinal, id } => {
+                self.check_departed(*ordinal).await?;
+                Ok(self.member()?.remove(*id).await?)
+            }
             Step::SetPeerUrl { ordinal, id } | Step::SetPeerScheme { ordinal, id } => {
                 Ok(self.member()?.set_peer_url(*id, self.cluster.peer_url(*ordinal)).await?)
             }
@@ -345,6 +349,20 @@ impl Executor<'_> {
     }
 
     // --- Members ---------------------------------------------------------------------------------------------------
+
+    /// Fails while the pod of a scale-down may still get new connections. This pass may have labelled that pod.
+    async fn check_departed(&self, ordinal: Ordinal) -> Result<(), StepError> {
+        if ordinal < self.cluster.wanted.replicas {
+            return Ok(());
+        }
+        let name = self.cluster.pod_name(ordinal);
+        match self.api::<Pod>().find(&name).await? {
+            Some(pod) if has_just_left(&pod, Timestamp::now()) => {
+                Err(StepError::TooEarly(format!("the pod {name} is leaving the Service")))
+            }
+            _ => Ok(()),
+        }
+    }
 
     fn member(&self) -> Result<&MemberClient, StepError> {
         leading(self.members, self.observed).ok_or(StepError::NoMember)

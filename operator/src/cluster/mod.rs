@@ -4,7 +4,7 @@
 //! |---|---|---|
 //! | observe | reads objects, nodes and members | `observe`, `nodes`, `members`, `defaults`, `adopt`, `validate`, `bootstrap` |
 //! | secure | renews certificates, and chooses the TLS settings of the next pod | `security` |
-//! | apply | keeps the objects that cannot affect the quorum | `apply`, `build`, `relabel`, `slow_disks`, `forecast` |
+//! | apply | keeps the objects that cannot affect the quorum | `apply`, `build`, `relabel`, `slow_disks`, `departures`, `forecast` |
 //! | decide | chooses at most one step that can affect the quorum | `decide`, `plan`, `growth`, `replace`, `evidence` |
 //! | report | writes the status, which records that step | `status` |
 //! | execute | takes the step, and then updates the users | `execute`, `recreate`, `restore` |
@@ -18,6 +18,7 @@ pub mod bootstrap;
 pub mod build;
 pub mod decide;
 mod defaults;
+mod departures;
 mod desired;
 pub mod evidence;
 mod execute;

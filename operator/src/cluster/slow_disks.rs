@@ -17,6 +17,7 @@ use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::core::v1::{Pod, PodTemplateSpec};
 use kube::ResourceExt as _;
 
+use super::departures::departing;
 use super::desired::Cluster;
 use super::observed::{Member, Observed, Ordinal, quorum};
 use super::replies::DiskRating;
@@ -29,6 +30,8 @@ pub(super) struct SlowDisks {
     pub(super) ratings: BTreeMap<Ordinal, DiskRating>,
     /// The names of the pods that leave the Service.
     out: BTreeSet<String>,
+    /// The names of the pods that leave for a [scale-down](super::departures). Slow disks take precedence.
+    departing: BTreeSet<String>,
     /// Whether an older operator has made a pod or a template.
     lacks_label: bool,
     /// Whether the Service selects by the label.
@@ -49,18 +52,23 @@ impl SlowDisks {
             || !set.is_some_and(do_templates_serve);
         let leaving = if lacks_label { Vec::new() } else { leaving(cluster, observed, &ratings) };
         let out: BTreeSet<_> = leaving.into_iter().map(|at| cluster.pod_name(at)).collect();
+        let departing =
+            departing(cluster, observed).into_iter().filter(|_| !lacks_label && ratings.is_empty());
+        let departing: BTreeSet<_> = departing.map(|at| cluster.pod_name(at)).collect();
+        let all_out = &out | &departing;
         // A pod that has yet to return would be missing from the Service together with the pods that leave now.
-        let mut staying = pods.iter().filter(|pod| !out.contains(&pod.name_any()));
-        let narrows_service = !out.is_empty() && staying.all(|pod| serves(pod.labels()));
+        let mut staying = pods.iter().filter(|pod| !all_out.contains(&pod.name_any()));
+        let narrows_service = !all_out.is_empty() && staying.all(|pod| serves(pod.labels()));
         let awaits_label =
             pods.iter().any(|pod| out.contains(&pod.name_any()) && serves(pod.labels()));
-        Self { ratings, out, lacks_label, narrows_service, awaits_label }
+        Self { ratings, out, departing, lacks_label, narrows_service, awaits_label }
     }
 
     /// Returns the pods whose label has to change, each with its new value. The pods that return come first.
     pub(super) fn relabelled<'a>(&self, pods: &'a [Pod]) -> Vec<(&'a Pod, bool)> {
         let labelled = pods.iter().filter(|pod| pod.labels().contains_key(SERVING_LABEL));
-        let desired = labelled.map(|pod| (pod, !self.out.contains(&pod.name_any())));
+        let all_out = &self.out | &self.departing;
+        let desired = labelled.map(|pod| (pod, !all_out.contains(&pod.name_any())));
         let mut changes: Vec<_> = desired.filter(|(pod, it)| serves(pod.labels()) != *it).collect();
         changes.sort_by_key(|(_, serves)| !serves);
         changes
@@ -185,6 +193,33 @@ mod tests {
         let mut recovered = Case { ratings: BTreeMap::new(), ..Case::new() };
         recovered.take_out(1);
         assert_eq!(recovered.decide(), (false, vec!["demo-1=true".to_owned()], None));
+    }
+
+    #[test]
+    fn members_depart_one_at_a_time() {
+        let shrinking = || {
+            let mut case = Case { ratings: BTreeMap::new(), ..Case::new() };
+            case.cluster.wanted.replicas = 1;
+            case
+        };
+        assert_eq!(shrinking().decide(), (true, vec!["demo-2=false".to_owned()], None));
+
+        let mut removed = shrinking();
+        removed.take_out(2);
+        removed.observed.members.retain(|member| member.ordinal != Some(2));
+        assert_eq!(removed.decide(), (true, vec!["demo-1=false".to_owned()], None));
+
+        let changes: [fn(&mut Case); 3] = [
+            |case| case.cluster.wanted.replicas = 3,
+            |case| case.cluster.spec.paused = true,
+            |case| case.observed.pods.get_mut(&0).unwrap().is_ready = false,
+        ];
+        for change in changes {
+            let mut needed = shrinking();
+            needed.take_out(2);
+            change(&mut needed);
+            assert_eq!(needed.decide(), (false, vec!["demo-2=true".to_owned()], None));
+        }
     }
 
     #[test]

@@ -205,6 +205,10 @@
             value: UTC
           image: quorate:0.1.0
           imagePullPolicy: Always
+          lifecycle:
+            preStop:
+              sleep:
+                seconds: 3
           livenessProbe:
             failureThreshold: 6
             httpGet:

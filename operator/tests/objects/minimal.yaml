@@ -199,6 +199,10 @@
                 apiVersion: v1
                 fieldPath: metadata.name
           image: quorate:0.1.0
+          lifecycle:
+            preStop:
+              sleep:
+                seconds: 3
           livenessProbe:
             failureThreshold: 6
             httpGet:
