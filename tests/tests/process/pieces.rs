@@ -1,4 +1,4 @@
-//! Responses in pieces that meet a compaction.
+//! Responses in pieces: their sizes, and compactions between them.
 
 use std::future::poll_fn;
 use std::time::{Duration, Instant};
@@ -21,6 +21,8 @@ use tonic::transport::Channel;
 use super::{Outcome, quorate, runtime};
 
 const PREFIX_LEN: usize = 5;
+/// The longest message that gRPC libraries receive by default.
+const GRPC_DEFAULT_BYTES: usize = 4_194_304;
 const LEASE: i64 = 7;
 /// No row stays in memory after its flush, so that every reader needs the state store.
 const FLAGS: [&str; 2] = ["--max-txn-ops=1000", "--quorate-window-bytes=1"];
@@ -30,6 +32,8 @@ struct Rpc {
     connection: tokio::task::JoinHandle<Result<(), h2::Error>>,
     body: h2::RecvStream,
     received: BytesMut,
+    /// The length of the longest message so far.
+    longest_bytes: usize,
 }
 
 impl Rpc {
@@ -48,7 +52,12 @@ impl Rpc {
             request.encode(&mut bytes)?;
         }
         stream.send_data(bytes.into(), true)?;
-        Ok(Self { connection, body: response.await?.into_body(), received: BytesMut::new() })
+        Ok(Self {
+            connection,
+            body: response.await?.into_body(),
+            received: BytesMut::new(),
+            longest_bytes: 0,
+        })
     }
 
     /// Opens a watch stream, and waits until the member has created all watchers.
@@ -82,6 +91,7 @@ impl Rpc {
         self.receive(PREFIX_LEN).await?;
         self.received.advance(1);
         let len = self.received.get_u32() as usize;
+        self.longest_bytes = self.longest_bytes.max(len);
         self.receive(len).await?;
         Ok(M::decode(self.received.split_to(len).freeze())?)
     }
@@ -167,6 +177,56 @@ async fn wait_for_metric(server: &Server, name: &str, expected: f64) -> Outcome 
         sleep(Duration::from_millis(5)).await;
     }
     Ok(())
+}
+
+#[test]
+fn backlog_of_watcher_fits_grpc_default() -> Outcome {
+    let server = Server::start(&quorate().patient())?;
+    let url = server.url();
+    runtime()?.block_on(async {
+        let mut kv = KvClient::new(connect(&url).await?);
+        let create = pb::WatchCreateRequest { prev_kv: true, start_revision: 2, ..watch_of_a() };
+        let slow = Rpc::watch(&url, std::slice::from_ref(&create)).await?;
+        for _ in 0..100 {
+            put(&mut kv, "a", 100_000).await?;
+        }
+        let late = Rpc::watch(&url, &[create]).await?;
+
+        for mut watch in [slow, late] {
+            let kvs = watch.events(100).await?.into_iter().filter_map(|event| event.kv);
+            ensure!(kvs.map(|kv| kv.version).eq(1..=100));
+            ensure!(watch.longest_bytes <= GRPC_DEFAULT_BYTES, "{} bytes", watch.longest_bytes);
+        }
+        Ok(())
+    })
+}
+
+#[test]
+fn fragments_and_range_streams_fit_grpc_default() -> Outcome {
+    let server = Server::start(&quorate().patient().with(&["--max-request-bytes=10000000"]))?;
+    let url = server.url();
+    runtime()?.block_on(async {
+        let mut kv = KvClient::new(connect(&url).await?);
+        put(&mut kv, "a1", 400_000).await?;
+        put(&mut kv, "a2", 4_000_000).await?;
+
+        let all = pb::RangeRequest { key: "a".into(), range_end: "b".into(), ..Default::default() };
+        let mut range = Rpc::start(&url, "KV/RangeStream", &[all]).await?;
+        for _ in 0..2 {
+            let message: pb::RangeStreamResponse = range.message().await?;
+            ensure!(message.range_response.context("no range")?.kvs.len() == 1);
+        }
+
+        let create = pb::WatchCreateRequest { prev_kv: true, fragment: true, ..watch_of_a() };
+        let mut watch = Rpc::watch(&url, &[create]).await?;
+        kv.delete_range(deletion_of_a(false)).await?;
+        watch.events(2).await?;
+
+        for rpc in [range, watch] {
+            ensure!(rpc.longest_bytes <= GRPC_DEFAULT_BYTES, "{} bytes", rpc.longest_bytes);
+        }
+        Ok(())
+    })
 }
 
 #[test]

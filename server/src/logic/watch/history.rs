@@ -19,7 +19,7 @@ use super::group::GroupId;
 use super::large::{LargeRevision, PIECE_BYTES, RowSpan};
 use super::new_rows::READ_BYTES_MAX;
 use super::pull::{PULL_BYTES_MAX, large_span, send_events};
-use super::responses::Responses;
+use super::responses::{EVENT_BYTES_MAX, Responses};
 use super::state::State;
 use super::stream::{Stream, StreamId, Watcher};
 use crate::logic::mvcc::Bounds;
@@ -68,13 +68,16 @@ impl Batch {
     /// Returns the next events of a watcher, and the main revision up to which the watcher then has every event.
     ///
     /// Ends at `bytes_max`, but not within a revision, and not before the first revision is complete.
+    /// Only a single revision can exceed [`EVENT_BYTES_MAX`].
     fn next_events(&self, watcher: &Watcher, bytes_max: usize) -> (Vec<&Event>, i64) {
         let positions = self.matches.get(&watcher.group).map_or(&[][..], Vec::as_slice);
         let event = |position: &u32| self.events.get(*position as usize);
         let is_sent =
             |position: &u32| event(position).is_some_and(|e| e.revision.main < watcher.next);
         let unsent = &positions[positions.partition_point(is_sent)..];
-        let (mut events, mut bytes, mut last_main) = (Vec::new(), 0, i64::MAX);
+        let mut events: Vec<&Event> = Vec::new();
+        let mut bytes = 0;
+        let mut last_main = i64::MAX;
         for event in unsent.iter().filter_map(event).filter(|event| watcher.filter.admits(event)) {
             if bytes >= bytes_max && last_main < event.revision.main {
                 return (events, last_main);
@@ -82,6 +85,10 @@ impl Batch {
             last_main = event.revision.main;
             bytes += event.encoded_len(watcher.filter.prev_kv);
             events.push(event);
+            if bytes > EVENT_BYTES_MAX && events[0].revision.main < last_main {
+                events.retain(|event| event.revision.main < last_main);
+                return (events, last_main - 1);
+            }
         }
         (events, self.upto)
     }

@@ -9,7 +9,7 @@ use parking_lot::{Mutex, MutexGuard};
 use super::large::LargeRevision;
 use super::pins::HubPin;
 use super::pull::Pulled;
-use super::responses::{Notice, Responses};
+use super::responses::{EVENT_BYTES_MAX, Notice, Responses};
 use super::state::State;
 use super::stream::{Interest, StreamId};
 use crate::logic::mvcc::read::View;
@@ -50,7 +50,7 @@ pub enum CreateError {
 impl Hub {
     /// Returns a hub for the events after `revision`.
     ///
-    /// Responses to clients that accept fragments are split at `fragment_bytes`. The event log holds
+    /// Responses to clients that accept fragments are split at `fragment_bytes`, at most at 4 MiB. The event log holds
     /// `log_bytes_max` bytes. `seed` must be random, because a client that knows it can slow the hub down.
     pub fn new(
         revision: i64,
@@ -62,7 +62,7 @@ impl Hub {
         Self {
             state: Mutex::new(State::new(revision, log_bytes_max, seed, bounds)),
             is_watched: AtomicBool::new(false),
-            fragment_bytes,
+            fragment_bytes: fragment_bytes.min(EVENT_BYTES_MAX),
         }
     }
 

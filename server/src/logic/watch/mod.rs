@@ -36,6 +36,7 @@
 //!
 //! - A watcher gets each event of its keys once, in order, from its start revision on.
 //! - All events of a revision are in one response, except for clients that accept fragments.
+//! - A response has at most 4 MiB, unless it has a single revision or, with fragments, a single event.
 //! - After a response with events or progress, the watcher has every event up to the revision in the header.
 //!   A response to a create or cancel request has the current revision, as in etcd. It says nothing about the
 //!   other watchers of the stream.

@@ -22,6 +22,11 @@ pub const PREFIX_LEN: usize = 5;
 /// Only a response without fragments can be longer: the events of a transaction that deletes gigabytes.
 pub const MESSAGE_BYTES_MAX: usize = if cfg!(test) { 64 << 10 } else { i32::MAX as usize };
 
+/// The most bytes of events in a response that could have fewer. By default, gRPC clients refuse a message above 4 MiB.
+pub(super) const EVENT_BYTES_MAX: usize = (4 << 20) - HEAD_BYTES_MAX;
+/// The most bytes of a response before its events: the header, the watch ID and the mark of a fragment.
+const HEAD_BYTES_MAX: usize = 64;
+
 /// Values of at least this length are shared by all streams.
 const SHARED_BYTES_MIN: usize = if cfg!(test) { 1 << 10 } else { 16 << 10 };
 
@@ -253,7 +258,7 @@ impl Responses {
     fn begin_message(&mut self, more_bytes: usize) -> Start {
         let out = &mut self.encoded;
         let start = Start { copied: out.copied.len(), shared: out.shared_bytes };
-        out.copied.reserve(PREFIX_LEN + 64 + more_bytes);
+        out.copied.reserve(PREFIX_LEN + HEAD_BYTES_MAX + more_bytes);
         out.copied.put_slice(&[0; PREFIX_LEN]);
         start
     }

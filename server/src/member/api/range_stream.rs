@@ -24,6 +24,8 @@ use crate::member::net::{CallMemory, wait_for_read_turn};
 
 /// A message is sent when it has this many bytes of rows.
 const CHUNK_BYTES: usize = 512 * 1024;
+/// A longer row gets a message of its own. Together with other rows, it could exceed gRPC's default limit of 4 MiB.
+const JOINED_ROW_BYTES_MAX: usize = 2 << 20;
 /// Messages that are read ahead of the client.
 const MESSAGES_AHEAD: usize = 1;
 
@@ -138,7 +140,8 @@ impl Unsent {
     fn take_chunk(&mut self) -> Vec<Bytes> {
         let (mut kvs, mut bytes) = (Vec::new(), 0);
         while bytes < CHUNK_BYTES
-            && let Some(kv) = self.kvs.pop_front()
+            && let Some(kv) =
+                self.kvs.pop_front_if(|kv| bytes == 0 || kv.len() <= JOINED_ROW_BYTES_MAX)
         {
             bytes += kv.len();
             kvs.push(kv);
