@@ -35,6 +35,7 @@
 //! # Invariants
 //!
 //! - A watcher gets each event of its keys once, in order, from its start revision on.
+//! - The revisions of events ascend across the watchers of a stream, except for watchers that lag or start in the past.
 //! - All events of a revision are in one response, except for clients that accept fragments.
 //! - A response has at most 4 MiB, unless it has a single revision or, with fragments, a single event.
 //! - After a response with events or progress, the watcher has every event up to the revision in the header.

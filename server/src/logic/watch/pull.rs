@@ -3,7 +3,7 @@
 //! ```text
 //! 1. responses without events         created, canceled, progress notifications
 //! 2. the batch of history, if any     for lagging watchers
-//! 3. in turns: the first ready group from the event log, or the next batch of history
+//! 3. in turns: the ready groups from the event log, oldest revision first, or the next batch of history
 //! 4. responses to progress requests, once the stream has nothing else
 //! ```
 
@@ -41,6 +41,16 @@ pub enum Pulled {
     Closed,
 }
 
+/// The reason why a group has stopped sending.
+enum TurnEnd {
+    /// The group has no more events.
+    Done,
+    /// The pull has reached its limit.
+    Full,
+    /// This other group may have older events.
+    Yielded(ReadyGroup),
+}
+
 impl State {
     /// Appends the next responses of a stream.
     pub(super) fn pull(
@@ -72,11 +82,14 @@ impl State {
                 let Some(ready) = stream.ready.first() else {
                     return self.answer_progress_requests(id, responses);
                 };
-                let is_done = self.send_group(id, ready, fragment_bytes, responses);
+                let mut end = self.send_group(id, ready, fragment_bytes, responses);
+                while let TurnEnd::Yielded(older) = end {
+                    end = self.send_group(id, older, fragment_bytes, responses);
+                }
                 if responses.copied_len() > PIECE_BYTES {
                     self.history.set_in_flight(id, responses.copied_len());
                 }
-                if !is_done {
+                if matches!(end, TurnEnd::Full) {
                     return Pulled::More;
                 }
             } else {
@@ -102,19 +115,18 @@ impl State {
         Pulled::Idle
     }
 
-    /// Sends the logged events of a group to its watchers on the stream, revision by revision. Returns false if the
-    /// pull was full before the last event.
+    /// Sends the logged events of the first ready group to its watchers on the stream, revision by revision.
     fn send_group(
         &mut self,
         id: StreamId,
         ReadyGroup { group: group_id, mut next, mut next_watch_id }: ReadyGroup,
         fragment_bytes: usize,
         responses: &mut Responses,
-    ) -> bool {
-        let Some(stream) = self.streams.get_mut(&id) else { return true };
+    ) -> TurnEnd {
+        let Some(stream) = self.streams.get_mut(&id) else { return TurnEnd::Done };
         let Some(group) = self.groups.get_mut(&group_id) else {
             stream.ready.remove(group_id);
-            return true;
+            return TurnEnd::Done;
         };
         let none = BTreeSet::new();
         let watch_ids = group.watchers.get(&id).unwrap_or(&none);
@@ -123,7 +135,12 @@ impl State {
             stream.mark_group_lagging(watch_ids, next, complete_from);
             (next, next_watch_id) = (complete_from, i64::MIN);
         }
+        let turn_upto = stream.ready.turn_upto();
         while let Some(main) = group.events.first_from(next).filter(|main| *main <= self.revision) {
+            if main > turn_upto {
+                stream.ready.set_position(group_id, main, i64::MIN);
+                return TurnEnd::Yielded(stream.ready.first().expect("two groups are ready"));
+            }
             let events: Vec<&Event> = group.events.at(main, &self.log).collect();
             let mut revision = RevisionEvents {
                 main,
@@ -144,13 +161,13 @@ impl State {
             }
             if let Some(watch_id) = stopped_at {
                 stream.ready.set_position(group_id, main, watch_id);
-                return false;
+                return TurnEnd::Full;
             }
             (next, next_watch_id) = (main + 1, i64::MIN);
         }
         stream.ready.remove(group_id);
         group.idle.insert(id);
-        true
+        TurnEnd::Done
     }
 
     /// Returns a scan from the lowest cursor of the lagging watchers.

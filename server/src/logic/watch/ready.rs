@@ -1,9 +1,9 @@
-//! The groups of one stream that have events for its synced watchers, first come, first served.
+//! The groups of one stream that have events for its synced watchers, by their next revision, then by arrival.
 //!
 //! ```text
-//! group 4 changed at revision 7, then group 9 at revision 8       queue: 4 at 7, 9 at 8
-//! pull: the response was full after watcher 29 of group 4         queue: 4 at 7 from watcher 30, 9 at 8
-//! pull: the other watchers of group 4 have revision 7             queue: 9 at 8
+//! group 4 changed at revisions 7 and 9, group 6 at revision 8     queue: 4 at 7, 6 at 8
+//! pull: the response was full after watcher 29 of group 4         queue: 4 at 7 from watcher 30, 6 at 8
+//! pull: the other watchers of group 4 have revision 7             queue: 6 at 8, 4 at 9
 //! ```
 
 use std::collections::BTreeMap;
@@ -24,18 +24,19 @@ pub(super) struct ReadyGroup {
 /// A queue that finds each group by its ID.
 #[derive(Debug, Default)]
 pub(super) struct ReadyGroups {
-    /// Each group with its key in `queue`.
+    /// Each group with the number of its arrival.
     groups: BTreeMap<GroupId, (u64, ReadyGroup)>,
-    queue: BTreeMap<u64, GroupId>,
+    /// The key is the next revision and the arrival.
+    queue: BTreeMap<(i64, u64), GroupId>,
     last_arrival: u64,
 }
 
 impl ReadyGroups {
-    /// Adds a group at the end.
+    /// Adds a group after the other groups at the revision `next`.
     pub(super) fn push(&mut self, group: GroupId, next: i64) {
         self.remove(group);
         self.last_arrival += 1;
-        self.queue.insert(self.last_arrival, group);
+        self.queue.insert((next, self.last_arrival), group);
         let ready = ReadyGroup { group, next, next_watch_id: i64::MIN };
         self.groups.insert(group, (self.last_arrival, ready));
     }
@@ -43,18 +44,20 @@ impl ReadyGroups {
     /// Lowers the position of a group, so that a new synced watcher gets everything from `next` on. Returns false
     /// if the group is not ready.
     pub(super) fn join(&mut self, group: GroupId, watch_id: i64, next: i64) -> bool {
-        let Some((_, ready)) = self.groups.get_mut(&group) else { return false };
+        let Some(ready) = self.get(group) else { return false };
         if next < ready.next {
-            (ready.next, ready.next_watch_id) = (next, i64::MIN);
+            self.set_position(group, next, i64::MIN);
         } else if next == ready.next {
-            ready.next_watch_id = ready.next_watch_id.min(watch_id);
+            self.set_position(group, next, ready.next_watch_id.min(watch_id));
         }
         true
     }
 
     /// Records how far a group was served.
     pub(super) fn set_position(&mut self, group: GroupId, next: i64, next_watch_id: i64) {
-        if let Some((_, ready)) = self.groups.get_mut(&group) {
+        if let Some((arrival, ready)) = self.groups.get_mut(&group) {
+            self.queue.remove(&(ready.next, *arrival));
+            self.queue.insert((next, *arrival), group);
             (ready.next, ready.next_watch_id) = (next, next_watch_id);
         }
     }
@@ -62,6 +65,11 @@ impl ReadyGroups {
     pub(super) fn first(&self) -> Option<ReadyGroup> {
         let (_, group) = self.queue.first_key_value()?;
         self.get(*group)
+    }
+
+    /// Returns the last revision that the first group may send without overtaking another group.
+    pub(super) fn turn_upto(&self) -> i64 {
+        self.queue.keys().nth(1).map_or(i64::MAX, |(next, _)| *next)
     }
 
     pub(super) fn get(&self, group: GroupId) -> Option<ReadyGroup> {
@@ -73,8 +81,8 @@ impl ReadyGroups {
     }
 
     pub(super) fn remove(&mut self, group: GroupId) {
-        if let Some((arrival, _)) = self.groups.remove(&group) {
-            self.queue.remove(&arrival);
+        if let Some((arrival, ready)) = self.groups.remove(&group) {
+            self.queue.remove(&(ready.next, arrival));
         }
     }
 }
@@ -84,11 +92,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn groups_are_served_in_order_of_arrival() {
+    fn groups_are_served_by_revision_then_arrival() {
         let mut ready = ReadyGroups::default();
-        for (group, next) in [(7, 3), (2, 4), (5, 4)] {
+        for (group, next) in [(2, 4), (7, 3), (5, 4)] {
             ready.push(GroupId(group), next);
         }
+        assert_eq!(ready.first().map(|ready| ready.group), Some(GroupId(7)));
         ready.remove(GroupId(7));
         let first = ReadyGroup { group: GroupId(2), next: 4, next_watch_id: i64::MIN };
         assert_eq!(ready.first(), Some(first));

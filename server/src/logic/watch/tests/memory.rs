@@ -141,6 +141,22 @@ fn put_large(test: &mut WatchTest, value_bytes: usize) {
 }
 
 #[test]
+fn revisions_ascend_across_watchers_and_pulls() {
+    let mut test = WatchTest::with_event_log();
+    (0..3).for_each(|n| test.watch_range(key(n), RangeEnd::Single));
+    test.pull_all();
+    let mut revisions = Vec::new();
+    for round in 0..60 {
+        if round < 5 {
+            [0, 1, 0, 0, 2, 1, 2, 0].into_iter().for_each(|n| test.write_events(n, 1));
+        }
+        let responses = pull_once(&mut test, 0);
+        revisions.extend(responses.iter().map(|response| response.header.unwrap().revision));
+    }
+    assert_eq!(revisions, (2..42).collect::<Vec<i64>>());
+}
+
+#[test]
 fn streams_share_large_event() {
     let mut test = WatchTest::with_event_log();
     test.step(Step::Open);
