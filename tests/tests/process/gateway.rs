@@ -1,6 +1,6 @@
 //! The JSON gateway: its limits, streams and WebSockets. `etcd/gateway.rs` compares its responses with those of etcd.
 
-use std::io::{BufRead as _, BufReader, Write as _};
+use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::TcpStream;
 use std::time::Duration;
 
@@ -293,12 +293,26 @@ fn websocket_closes_after_last_reply() -> Outcome {
 }
 
 #[test]
-fn websocket_delivers_a_long_reply_whole() -> Outcome {
+fn long_websocket_reply_is_one_frame() -> Outcome {
     let server = Server::start(&quorate())?;
-    call(&server, "kv/put", &put_of(300_000))?;
-    let (_, mut socket) = upgrade(&server, "kv/range", "")?;
-    let reply = exchange(&mut socket, r#"{"key":"YQ=="}"#)?;
-    assert_eq!(reply["kvs"][0]["value"], BASE64_STANDARD.encode(vec![7; 300_000]));
+    let (_, mut socket) = upgrade(&server, "watch", "")?;
+    exchange(&mut socket, WATCH_A)?;
+    call(&server, "kv/put", &put_of(1_400_000))?;
+
+    // RFC 6455, section 5.2: a final text frame with a length of 64 bits.
+    let mut head = [0_u8; 10];
+    socket.get_mut().read_exact(&mut head)?;
+    let [0x81, 127, len @ ..] = head else { anyhow::bail!("the frame begins with {head:x?}") };
+    socket.send(Message::Ping("meanwhile".into()))?;
+    let mut text = vec![0; usize::try_from(u64::from_be_bytes(len))?];
+    socket.get_mut().read_exact(&mut text)?;
+    let reply: Value = serde_json::from_slice(&text)?;
+    let value = &reply["result"]["events"][0]["kv"]["value"];
+    assert!(*value == BASE64_STANDARD.encode(vec![7; 1_400_000]));
+
+    assert_eq!(socket.read()?, Message::Pong("meanwhile".into()));
+    socket.close(None)?;
+    assert!(socket.read()?.is_close());
     Ok(())
 }
 

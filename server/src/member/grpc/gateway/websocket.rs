@@ -1,15 +1,19 @@
 //! The gateway over WebSocket (RFC 6455), so that a browser can send requests on an open stream.
 //!
-//! The client's messages together form the body of one request to the gateway. Each reply is one text message.
+//! The client's messages together form the body of one request to the gateway. Each reply is one text frame, because
+//! some clients do not join fragments.
+//!
+//! The library only reads. It would copy each reply into a buffer that never shrinks and that no account counts.
 
+use std::io;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
-use bytes::Bytes;
+use bytes::{Buf as _, Bytes};
 use futures_util::future::BoxFuture;
-use futures_util::{SinkExt as _, StreamExt as _, stream};
+use futures_util::{StreamExt as _, stream};
 use http::header::{
     CONNECTION, COOKIE, SEC_WEBSOCKET_ACCEPT, SEC_WEBSOCKET_KEY, SEC_WEBSOCKET_PROTOCOL,
     SEC_WEBSOCKET_VERSION, UPGRADE,
@@ -19,10 +23,12 @@ use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response, Status
 use hyper::upgrade::{OnUpgrade, Upgraded};
 use hyper_util::rt::TokioIo;
 use sha1::{Digest as _, Sha1};
-use tokio::sync::mpsc;
+use tokio::io::{AsyncWriteExt as _, WriteHalf};
+use tokio::sync::{Mutex, mpsc};
+use tokio::time::timeout;
 use tokio_tungstenite::WebSocketStream;
 use tokio_tungstenite::tungstenite::protocol::frame::Frame;
-use tokio_tungstenite::tungstenite::protocol::frame::coding::{Data, OpCode};
+use tokio_tungstenite::tungstenite::protocol::frame::coding::{Control, Data, OpCode};
 use tokio_tungstenite::tungstenite::protocol::{Role, WebSocketConfig};
 use tokio_tungstenite::tungstenite::{self, Message};
 use tokio_util::io::InspectReader;
@@ -38,8 +44,6 @@ const KEY_SUFFIX: &str = "258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
 /// A browser cannot set headers. So it offers this subprotocol, and its token as a second one.
 const BEARER: &str = "Bearer";
 const READ_BUFFER_BYTES: usize = 4 << 10;
-/// The library copies each frame into a buffer that never shrinks, and moves the rest after each partial write.
-const FRAGMENT_BYTES_MAX: usize = 64 << 10;
 /// The bytes before the payload in a client's ping or pong.
 const CONTROL_HEAD_BYTES: usize = 6;
 /// The time for the closing handshake.
@@ -118,12 +122,14 @@ async fn serve(api: Arc<Api>, call: Call, connection: Upgraded) {
         .read_buffer_size(READ_BUFFER_BYTES)
         .max_message_size(Some(bytes_max))
         .max_frame_size(Some(bytes_max));
+    let (reader, writer) = tokio::io::split(TokioIo::new(connection));
+    let outgoing = FrameWriter(Mutex::new(Some(writer)));
     // The library collects each message in its own buffer, so the bytes are counted as they arrive.
     let incomplete = call.account.hold_call();
-    let counted =
-        InspectReader::new(TokioIo::new(connection), |bytes| incomplete.replace(0, bytes.len()));
-    let socket = WebSocketStream::from_raw_socket(counted, Role::Server, Some(config)).await;
-    let (mut outgoing, mut incoming) = socket.split();
+    let counted = InspectReader::new(reader, |bytes| incomplete.replace(0, bytes.len()));
+    let read_only = tokio::io::join(counted, tokio::io::sink());
+    let mut incoming =
+        WebSocketStream::from_raw_socket(read_only, Role::Server, Some(config)).await;
     let (requests, mut received) = mpsc::channel(1);
     let account = call.account.clone();
     let receive = async {
@@ -139,8 +145,18 @@ async fn serve(api: Arc<Api>, call: Call, connection: Upgraded) {
                     // Fails if the method takes no more requests.
                     let _ = requests.send(Ok(text)).await;
                 }
-                // A ping may arrive between the fragments of a message.
-                Ok(control) => incomplete.replace(CONTROL_HEAD_BYTES + control.len(), 0),
+                Ok(Message::Close(reason)) => {
+                    let _ = timeout(CLOSE_TIME_MAX, outgoing.send(Frame::close(reason))).await;
+                    return;
+                }
+                Ok(control) => {
+                    // A ping may arrive between the fragments of a message.
+                    incomplete.replace(CONTROL_HEAD_BYTES + control.len(), 0);
+                    if let Message::Ping(payload) = control {
+                        // The next read reports a closed connection.
+                        let _ = outgoing.send(Frame::pong(payload)).await;
+                    }
+                }
                 Err(tungstenite::Error::Capacity(_)) => {
                     if requests.send(Err(too_long(bytes_max))).await.is_ok() {
                         // The call reports the error to the client, and then ends.
@@ -157,26 +173,37 @@ async fn serve(api: Arc<Api>, call: Call, connection: Upgraded) {
         let mut replies = call.start(api, input.boxed()).await;
         while let Some(reply) = replies.next().await {
             let reply = reply.unwrap_or_else(|status| error_json(&status, is_stream));
-            // The reply stays on the account until its last fragment is sent.
-            for fragment in fragments(&reply) {
-                outgoing.send(Message::Frame(fragment)).await?;
-            }
+            // The reply stays on the account until its last byte is sent.
+            let text = reply.slice(..reply.trim_ascii_end().len());
+            outgoing.send(Frame::message(text, OpCode::Data(Data::Text), true)).await?;
         }
-        outgoing.close().await
+        outgoing.send(Frame::close(None)).await
     };
     let mut receive = pin!(receive);
     tokio::select! {
         () = &mut receive => {}
-        _ = send => drop(tokio::time::timeout(CLOSE_TIME_MAX, receive).await),
+        _ = send => drop(timeout(CLOSE_TIME_MAX, receive).await),
     }
 }
 
-/// Returns the frames of one text message.
-fn fragments(json: &Bytes) -> impl Iterator<Item = Frame> {
-    let len = json.trim_ascii_end().len();
-    (0..len).step_by(FRAGMENT_BYTES_MAX).map(move |start| {
-        let end = len.min(start + FRAGMENT_BYTES_MAX);
-        let kind = if start == 0 { Data::Text } else { Data::Continue };
-        Frame::message(json.slice(start..end), OpCode::Data(kind), end == len)
-    })
+/// The sending half of a connection; `None` after a close frame. The lock keeps a pong out of the middle of a reply.
+struct FrameWriter(Mutex<Option<WriteHalf<TokioIo<Upgraded>>>>);
+
+impl FrameWriter {
+    /// Sends a frame without a copy of its payload.
+    async fn send(&self, frame: Frame) -> io::Result<()> {
+        let is_last = frame.header().opcode == OpCode::Control(Control::Close);
+        let mut head: Vec<u8> = Vec::new();
+        frame.header().format(frame.payload().len() as u64, &mut head).map_err(io::Error::other)?;
+        let mut unsent = Bytes::from(head).chain(frame.into_payload());
+
+        let mut open = self.0.lock().await;
+        let writer = open.as_mut().ok_or(io::ErrorKind::NotConnected)?;
+        writer.write_all_buf(&mut unsent).await?;
+        writer.flush().await?;
+        if is_last {
+            *open = None;
+        }
+        Ok(())
+    }
 }
