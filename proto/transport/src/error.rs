@@ -2,7 +2,7 @@
 
 use std::{fmt, io};
 
-use rustls::{AlertDescription as Alert, CertificateError as Invalid, Error};
+use rustls::{AlertDescription as Alert, CertificateError as Invalid, Error, PeerMisbehaved};
 
 use crate::certificate::date;
 
@@ -76,6 +76,10 @@ pub(crate) fn explain(error: &Error, other: &str) -> String {
         Error::PeerIncompatible(why) => format!(
             "the {other} has no TLS version or algorithm in common with this side ({why:?}); check \
              --tls-min-version, --tls-max-version and --cipher-suites"
+        ),
+        Error::PeerMisbehaved(PeerMisbehaved::ServerNameMustContainOneHostName) => format!(
+            "the {other} sent an invalid server name (SNI), such as HOST:PORT; send only the host, in \
+             HAProxy with `sni str(HOST)` on the `server` line"
         ),
         error => format!("TLS failed: {error}"),
     }

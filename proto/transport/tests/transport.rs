@@ -16,6 +16,7 @@ use rustls::crypto::aws_lc_rs::default_provider;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
+use tokio::io::AsyncReadExt as _;
 
 const VERSIONS: [Version; 2] = [Version::Tls12, Version::Tls13];
 const OK: &str = "accepted";
@@ -102,6 +103,24 @@ async fn bad_certificates_are_refused_with_their_cause() {
         ["by-weak", "weak", "unsupported key", "unsupported key"],
     ])
     .await;
+}
+
+#[tokio::test]
+async fn server_name_with_port_gets_a_remedy() {
+    // rustls sends only valid names, so the test edits a recorded ClientHello.
+    let caller = client("sec1", "ca");
+    let (near, mut far) = tokio::io::duplex(1 << 16);
+    let mut hello = vec![0_u8; 1 << 16];
+    let len = tokio::select! {
+        read = far.read(&mut hello) => read.unwrap(),
+        _ = caller.handshake("host-2379", near) => panic!("the handshake ended without a server"),
+    };
+    let name_at = hello.windows(9).position(|name| name == b"host-2379").unwrap();
+    hello[name_at..][..9].copy_from_slice(b"host:2379");
+
+    let server = port(settings("sec1", "ca", Version::Tls13));
+    let found = server.accept(tokio::io::join(&hello[..len], tokio::io::sink())).await;
+    assert_outcome(found.map_err(|refused| refused.reason), "sni str(HOST)", "host:2379");
 }
 
 #[tokio::test]
