@@ -119,6 +119,13 @@ impl Pins {
         registered.now_ms += elapsed_ms;
         let now_ms = registered.now_ms;
         registered.expire(|_, _, expires_ms| expires_ms <= now_ms);
+        if scheduled <= begun {
+            // No client delays a compaction any more.
+            for client in registered.clients.values_mut() {
+                client.free_bytes_max = 0;
+                client.fills_store = false;
+            }
+        }
 
         registered.urgent.take_if(|urgent| urgent.revision <= begun);
         let Some(urgent) = registered.urgent else { return };
