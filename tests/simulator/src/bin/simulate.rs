@@ -18,6 +18,8 @@ use quorate_simulator::{
 /// With fewer seeds, a fault may miss an activity by chance.
 const SEEDS_FOR_COVERAGE: u64 = 1000;
 const EXCUSED_PERCENT_MAX: u64 = 5;
+/// The seeds that a second panic of redb may end. The process test `second_panic_of_redb_leads_to_repair` has that path.
+const ABORTED_PERCENT_MAX: u64 = 2;
 /// A seed takes seconds, but CI runs an unoptimized build at the lowest priority.
 const SEED_TIME_MAX: Duration = Duration::from_secs(20 * 60);
 
@@ -263,7 +265,9 @@ impl Simulation {
             println!("{}\n{}", failure.text, failure.trace);
             println!("replay it with: simulate --members {size}{option} --seed {seed} --trace");
         }
-        summary.failures.is_empty() && summary.aborted.is_empty()
+        let aborted = summary.aborted.len() as u64;
+        let has_few_aborts = aborted < summary.seeds && 100 * aborted <= ABORTED_PERCENT_MAX * summary.seeds.max(100);
+        summary.failures.is_empty() && has_few_aborts
     }
 }
 
