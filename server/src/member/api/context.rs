@@ -7,6 +7,7 @@ use std::time::Instant;
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use quorate_proto::etcdserverpb::ResponseHeader;
+use tokio::sync::Semaphore;
 use tonic::Status;
 
 use super::access::Verifiers;
@@ -53,7 +54,11 @@ struct Shared {
     refused_calls: Mutex<RefusedCalls>,
     /// The work of [`Context::detach`] in a context without threads.
     detached: Mutex<Vec<BoxFuture<'static, ()>>>,
+    detached_bytes: Arc<Semaphore>,
 }
+
+/// The memory of the requests that outlive their calls.
+const DETACHED_BYTES_MAX: usize = 8 << 20;
 
 /// The most steps of reads that wait for the disk at the same time.
 const READING_STEPS_MAX: usize = 8;
@@ -106,6 +111,7 @@ impl Context {
             quotas,
             refused_calls: Mutex::default(),
             detached: Mutex::default(),
+            detached_bytes: Arc::new(Semaphore::new(DETACHED_BYTES_MAX)),
         };
         Self { shared: Arc::new(shared) }
     }
@@ -145,6 +151,10 @@ impl Context {
         } else if let Ok(runtime) = tokio::runtime::Handle::try_current() {
             runtime.spawn(work);
         }
+    }
+
+    pub(super) fn detached_bytes(&self) -> Arc<Semaphore> {
+        Arc::clone(&self.shared.detached_bytes)
     }
 
     pub(super) fn take_detached(&self) -> Vec<BoxFuture<'static, ()>> {

@@ -56,6 +56,7 @@ refusals! {
     LEADER_CHANGED: Unavailable "etcdserver: leader changed"
     TIMEOUT: Unavailable "etcdserver: request timed out"
     STOPPED: Unavailable "etcdserver: server stopped"
+    STOPPING: Unavailable "this member is stopping; repeat the call on a new connection"
     SLOW_DISK: Unavailable "the disk of this member is slow; resume the watch on a new connection"
     CUT_OFF: Unavailable "this member has no quorum; resume the watch on a new connection"
     CORRUPT: DataLoss "etcdserver: corrupt cluster"

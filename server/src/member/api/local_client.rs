@@ -15,6 +15,7 @@ use quorate_proto::etcdserverpb::{
     ResponseHeader, TxnRequest, TxnResponse, WatchCreateRequest, WatchResponse,
 };
 use quorate_proto::mvccpb::{Event, KeyValue};
+use tokio::sync::OwnedSemaphorePermit;
 use tonic::Status;
 
 use super::caller::Caller;
@@ -80,7 +81,7 @@ impl LocalClient {
         self.txn(compare, success, failure).await
     }
 
-    async fn txn(
+    pub(super) async fn txn(
         &self,
         compare: Compare,
         success: Vec<Op>,
@@ -122,14 +123,20 @@ impl LocalClient {
         key: Bytes,
         revision: i64,
     ) -> Result<Option<ResponseHeader>, Status> {
-        let compare = Compare {
-            result: CompareResult::Equal.into(),
-            target: CompareTarget::Mod.into(),
-            key: key.clone(),
-            target_union: Some(TargetUnion::ModRevision(revision)),
-            ..Compare::default()
-        };
+        let compare = modified(key.clone(), CompareResult::Equal, revision);
         Ok(self.txn(compare, deletion(&key), Vec::new()).await?.header)
+    }
+
+    /// Returns the revision that this member has applied.
+    pub(super) fn current_revision(&self) -> i64 {
+        self.context.handle().view().current_revision()
+    }
+
+    /// Reserves the memory of a request that outlives its call, and perhaps its connection. Fails in a flood.
+    pub(super) fn reserve_detached(&self, request_bytes: usize) -> Option<OwnedSemaphorePermit> {
+        const TASK_BYTES: usize = 16 << 10;
+        let bytes = u32::try_from(TASK_BYTES + request_bytes).ok()?;
+        self.context.detached_bytes().try_acquire_many_owned(bytes).ok()
     }
 
     /// Waits until the member stops.
@@ -165,6 +172,17 @@ impl LocalClient {
     pub(super) fn watch(&self, request: WatchCreateRequest) -> KeyWatch {
         let stream = WatchStream::of_one(self.context.clone(), self.caller.clone(), request);
         KeyWatch { stream, events: VecDeque::new(), is_compacted: false }
+    }
+}
+
+/// Compares the `mod_revision` of a key.
+pub(super) fn modified(key: Bytes, result: CompareResult, revision: i64) -> Compare {
+    Compare {
+        result: result.into(),
+        target: CompareTarget::Mod.into(),
+        key,
+        target_union: Some(TargetUnion::ModRevision(revision)),
+        ..Compare::default()
     }
 }
 

@@ -27,6 +27,7 @@
 use bytes::Bytes;
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
+use quorate_proto::etcdserverpb::compare::CompareResult;
 use quorate_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use quorate_proto::etcdserverpb::request_op::Request as Op;
 use quorate_proto::etcdserverpb::watch_create_request::FilterType;
@@ -34,7 +35,7 @@ use quorate_proto::etcdserverpb::{PutRequest, RangeRequest, ResponseHeader, Watc
 use tonic::{Code, Status};
 
 use super::errors::Refusal;
-use super::local_client::LocalClient;
+use super::local_client::{LocalClient, modified};
 
 /// The TTL of a lease that the server grants to a client without one, in seconds.
 const LEASE_TTL_S: i64 = 60;
@@ -59,6 +60,10 @@ pub(super) struct Entry {
     /// The header of this call's put.
     pub(super) header: ResponseHeader,
     is_first: bool,
+    /// Another call has put the key since this call arrived. That call is probably the newer one.
+    is_overtaken: bool,
+    /// The value of an overtaken call, which must not replace a newer value unless the call succeeds.
+    deferred_value: Option<Bytes>,
 }
 
 /// An entry, with a revision at which its key was the oldest.
@@ -112,15 +117,17 @@ impl Queue {
         value: Option<Bytes>,
     ) -> Result<Held, Status> {
         let lease = lease_of(&self.client, named_lease).await?;
-        let mut cleanup = Cleanup { client: self.client.clone(), entering: None, waiting: None };
+        let request_bytes = self.start.len() + value.as_ref().map_or(0, Bytes::len);
+        let mut cleanup =
+            Cleanup { client: self.client.clone(), request_bytes, entering: None, waiting: None };
         let entered = cleanup.entering.insert(self.clone().enter(lease, value).boxed()).await;
         cleanup.entering = None;
         let entry = entered?;
-        if entry.is_first {
+        if entry.is_first && entry.deferred_value.is_none() {
             return Ok(Held { header: entry.header, entry });
         }
 
-        cleanup.waiting = Some(entry.clone());
+        cleanup.waiting = (!entry.is_first).then(|| entry.clone());
         tokio::select! {
             biased;
             turn = self.wait_turn(entry.created) => turn?,
@@ -129,7 +136,7 @@ impl Queue {
                 if let Some(entry) = cleanup.waiting.take().filter(|_| named_lease == 0) {
                     leave(&self.client, entry).await;
                 }
-                return Err(Refusal::STOPPED.into());
+                return Err(Refusal::STOPPING.into());
             }
         }
         let header = self.claim(&entry).await?;
@@ -140,28 +147,32 @@ impl Queue {
     /// Puts the key of `lease`.
     async fn enter(self, lease: i64, value: Option<Bytes>) -> Result<Entry, Status> {
         let key = self.key(lease);
-        let ignore_value = value.is_none();
-        let put = PutRequest {
-            key: key.clone(),
-            value: value.unwrap_or_default(),
-            lease,
-            ..PutRequest::default()
-        };
-        let first = Op::RequestRange(self.first());
-        let create = vec![Op::RequestPut(put.clone()), first.clone()];
-        let repeat = vec![
-            Op::RequestPut(PutRequest { ignore_value, ..put }),
-            first,
-            Op::RequestRange(revisions_of(&key)),
-        ];
-        let reply = self.client.if_created_at((key.clone(), 0), create, repeat).await?;
+        let arrival = self.client.current_revision();
+        let own = Op::RequestRange(revisions_of(&key));
+        let around = |put| vec![own.clone(), Op::RequestPut(put), Op::RequestRange(self.first())];
+        let put = PutRequest { key: key.clone(), lease, ..PutRequest::default() };
+        let write = around(PutRequest { value: value.clone().unwrap_or_default(), ..put.clone() });
+        let touch = around(PutRequest { ignore_value: true, ..put });
+        // A missing key has the revision 0.
+        let replaced_max = if value.is_some() { arrival } else { 0 };
+        let reply = self
+            .client
+            .txn(modified(key.clone(), CompareResult::Less, replaced_max + 1), write, touch)
+            .await?;
 
         let header = reply.header.unwrap_or_default();
-        let created =
-            self.client.row(&reply, 2)?.map_or(header.revision, |own| own.create_revision);
-        let is_first =
-            self.client.row(&reply, 1)?.is_none_or(|first| first.create_revision == created);
-        Ok(Entry { key, lease, created, header, is_first })
+        let old = self.client.row(&reply, 0)?;
+        let created = old.as_ref().map_or(header.revision, |old| old.create_revision);
+        let first = self.client.row(&reply, 2)?;
+        Ok(Entry {
+            key,
+            lease,
+            created,
+            header,
+            is_first: first.is_none_or(|first| first.create_revision == created),
+            is_overtaken: old.is_some_and(|old| old.mod_revision > arrival),
+            deferred_value: value.filter(|_| !reply.succeeded),
+        })
     }
 
     /// Voids the cleanups of other calls, once all older keys are deleted. Returns `None` if the key is gone.
@@ -170,12 +181,13 @@ impl Queue {
     async fn claim(&self, entry: &Entry) -> Result<Option<ResponseHeader>, Status> {
         let (header, own) = self.client.get(revisions_of(&entry.key)).await?;
         let Some(own) = own else { return Ok(None) };
-        if own.mod_revision == entry.header.revision {
+        if own.mod_revision == entry.header.revision && entry.deferred_value.is_none() {
             return Ok(Some(header));
         }
         let put = PutRequest {
             key: own.key.clone(),
-            ignore_value: true,
+            value: entry.deferred_value.clone().unwrap_or_default(),
+            ignore_value: entry.deferred_value.is_none(),
             ignore_lease: true,
             ..PutRequest::default()
         };
@@ -219,6 +231,7 @@ async fn leave(client: &LocalClient, entry: Entry) {
 /// Lets a call leave its queue if the call fails or is cancelled.
 struct Cleanup {
     client: LocalClient,
+    request_bytes: usize,
     /// The first put, while its result is unknown.
     entering: Option<BoxFuture<'static, Result<Entry, Status>>>,
     waiting: Option<Entry>,
@@ -229,13 +242,16 @@ impl Drop for Cleanup {
         let client = self.client.clone();
         if let Some(entry) = self.waiting.take() {
             self.client.detach(async move { leave(&client, entry).await });
-        } else if let Some(entering) = self.entering.take() {
+        } else if let Some(entering) = self.entering.take()
+            && let Some(memory) = self.client.reserve_detached(self.request_bytes)
+        {
             self.client.detach(async move {
-                // A key that has existed may belong to a holder, or to a repeated call that has overtaken this one.
-                let is_new = |entry: &Entry| entry.created == entry.header.revision;
-                if let Some(entry) = entering.await.ok().filter(is_new) {
+                let Ok(entry) = entering.await else { return };
+                let may_be_held = entry.is_first && entry.created < entry.header.revision;
+                if !may_be_held && !entry.is_overtaken {
                     leave(&client, entry).await;
                 }
+                drop(memory);
             });
         }
     }
@@ -246,6 +262,15 @@ mod tests {
     use super::*;
     use crate::member::api::caller::Caller;
     use crate::member::api::context::tests::context;
+
+    #[test]
+    fn flood_of_cancelled_calls_is_bounded() {
+        let client = LocalClient::new(&context(), &Caller::default());
+        let kept =
+            |bytes| Vec::from_iter((0..10_000).map_while(|_| client.reserve_detached(bytes))).len();
+        assert!(kept(1 << 20) < 10);
+        assert!((100..1000).contains(&kept(100)));
+    }
 
     #[test]
     fn keys_are_named_after_their_lease() {

@@ -25,7 +25,7 @@ use crate::member::quota::QuotaExceeded;
 /// which the client should repeat its call.
 fn without_code(status: Status) -> Status {
     if status.message().starts_with(QuotaExceeded::TEXT)
-        || status.message() == Refusal::STOPPED.text
+        || status.message() == Refusal::STOPPING.text
     {
         return status;
     }

@@ -365,6 +365,8 @@ struct Until<E> {
     inner: Option<tonic::body::Body>,
     end: Pin<Box<E>>,
     refusal: Refusal,
+    /// Set if the stream finishes its current message first.
+    sent: Option<Framing>,
 }
 
 /// Ends a stream of messages with `refusal` as soon as `end` is ready: at a deadline, or when the leader is lost.
@@ -373,7 +375,17 @@ pub(super) fn until(
     end: impl Future<Output = ()> + Send + 'static,
     refusal: Refusal,
 ) -> tonic::body::Body {
-    tonic::body::Body::new(Until { inner: Some(inner), end: Box::pin(end), refusal })
+    tonic::body::Body::new(Until { inner: Some(inner), end: Box::pin(end), refusal, sent: None })
+}
+
+/// As [`until`], but ends only between two messages, because clients lose a status within a message.
+pub(super) fn until_boundary(
+    inner: tonic::body::Body,
+    end: impl Future<Output = ()> + Send + 'static,
+    refusal: Refusal,
+) -> tonic::body::Body {
+    let sent = Some(Framing::default());
+    tonic::body::Body::new(Until { inner: Some(inner), end: Box::pin(end), refusal, sent })
 }
 
 impl<E: Future<Output = ()>> Body for Until<E> {
@@ -386,11 +398,19 @@ impl<E: Future<Output = ()>> Body for Until<E> {
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         let this = &mut *self;
         let Some(inner) = &mut this.inner else { return Poll::Ready(None) };
-        if this.end.as_mut().poll(cx).is_ready() {
+        let may_end = this.sent.is_none_or(|sent| sent.is_between_messages());
+        if may_end && this.end.as_mut().poll(cx).is_ready() {
             this.inner = None;
             return Poll::Ready(Some(Ok(trailers(&this.refusal.into()))));
         }
-        Pin::new(inner).poll_frame(cx)
+        let frame = ready!(Pin::new(inner).poll_frame(cx));
+        if let Some(sent) = &mut this.sent
+            && let Some(Ok(frame)) = &frame
+            && let Some(data) = frame.data_ref()
+        {
+            sent.take(data, usize::MAX)?;
+        }
+        Poll::Ready(frame)
     }
 
     fn is_end_stream(&self) -> bool {

@@ -27,7 +27,7 @@ use tonic::{Status, body::Body};
 use tower::util::BoxCloneSyncService;
 use tracing::Instrument as _;
 
-use super::body::{CallRecord, ReplyBody, until};
+use super::body::{CallRecord, ReplyBody, until, until_boundary};
 use super::request_body::{RequestBody, Source};
 use super::{cut_off, gzip, headers, large_reply, watch};
 use crate::config::{AuthConfig, LimitConfig};
@@ -325,15 +325,21 @@ impl Api {
 }
 
 /// Ends an endless stream when the member stops, so that its client continues at another member.
+///
+/// The text is not etcd's `server stopped`, which the Go client takes for final.
 fn until_stop(stream: Body, method: usize, account: &Account) -> Body {
     let stopping = account.stopping();
     match METHODS[method].1 {
         "RangeStream" | "Snapshot" => stream,
         "LeaseKeepAlive" => {
             let answered = Instant::now() + SINGLE_RENEWAL;
-            until(stream, stopping.then(move |()| sleep_until(answered)), Refusal::STOPPED)
+            until_boundary(
+                stream,
+                stopping.then(move |()| sleep_until(answered)),
+                Refusal::STOPPING,
+            )
         }
-        _ => until(stream, stopping, Refusal::STOPPED),
+        _ => until_boundary(stream, stopping, Refusal::STOPPING),
     }
 }
 

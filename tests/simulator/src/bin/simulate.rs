@@ -266,7 +266,8 @@ impl Simulation {
             println!("replay it with: simulate --members {size}{option} --seed {seed} --trace");
         }
         let aborted = summary.aborted.len() as u64;
-        let has_few_aborts = aborted < summary.seeds && 100 * aborted <= ABORTED_PERCENT_MAX * summary.seeds.max(100);
+        let has_few_aborts = aborted < summary.seeds
+            && 100 * aborted <= ABORTED_PERCENT_MAX * summary.seeds.max(100);
         summary.failures.is_empty() && has_few_aborts
     }
 }

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use bytes::{Buf as _, Bytes};
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, select};
 use futures_util::{StreamExt as _, stream};
 use http::header::{
     CONNECTION, COOKIE, SEC_WEBSOCKET_ACCEPT, SEC_WEBSOCKET_KEY, SEC_WEBSOCKET_PROTOCOL,
@@ -182,7 +182,7 @@ async fn serve(api: Arc<Api>, call: Call, connection: Upgraded) {
     let mut receive = pin!(receive);
     tokio::select! {
         () = &mut receive => {}
-        _ = send => drop(timeout(CLOSE_TIME_MAX, receive).await),
+        _ = send => drop(timeout(CLOSE_TIME_MAX, select(receive, pin!(account.stopping()))).await),
     }
 }
 
