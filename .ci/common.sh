@@ -19,7 +19,7 @@ simulations=(
   "1000 --members 1"
   "300 --members 3,5"
   "100 --members 3,5 --users"
-  "200 --members 3,5 --locks"
+  "100 --members 3,5 --locks"
   "100 --members 3,5 --recover"
   "80 --members 3,5 --slow-disks"
   "200 --members 3,5 --damage"

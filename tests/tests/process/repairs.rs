@@ -115,6 +115,31 @@ fn save_repairs_two_members_in_turn() -> Outcome {
     cluster.urls().iter().try_for_each(|url| runtime()?.block_on(written.check(url)))
 }
 
+/// redb panics on the second entry of its list of freed pages, and again while it drops its iterator.
+#[test]
+fn second_panic_of_redb_leads_to_repair() -> Outcome {
+    let mut cluster = filled(&quorate().patient())?;
+    cluster.terminate(0)?;
+    // A leaf has its kind, its length, the end of each value, and the keys: here a transaction and a page of its list.
+    let ends = [66_u32, 1 << 20, 1 << 21].map(u32::to_le_bytes).concat();
+    let keys = [1_u64, 0, 1, 1, 1, 2].map(u64::to_le_bytes).concat();
+    let corrupt = [&[1, 0, 3, 0], &ends[..], &keys, &[0, 0]].concat();
+    let mut file = std::fs::read(store(&cluster[0]))?;
+    let lists_freed =
+        |page: &&mut [u8]| page[..4] == [1, 0, 1, 0] && page[8] > 0 && page[9..24] == [0; 15];
+    file.chunks_mut(4096)
+        .filter(lists_freed)
+        .for_each(|page| page[..corrupt.len()].copy_from_slice(&corrupt));
+    std::fs::write(store(&cluster[0]), file)?;
+
+    cluster.respawn(0)?;
+    fill(&cluster[1])?;
+    await_repair(&mut cluster, 0)?;
+    // Only the panic hook knows the location.
+    ensure!(cluster[0].log().contains("redb cannot read it at"), "{}", cluster[0].log());
+    Ok(())
+}
+
 #[test]
 fn member_joins_a_corrupt_leader() -> Outcome {
     let program = quorate().patient().with(&["--strict-reconfig-check=false"]);
