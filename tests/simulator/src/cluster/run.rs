@@ -432,6 +432,10 @@ impl Run {
 
     /// Ends a process. Its watch clients connect to another member, or wait for the next process.
     pub(super) fn end_process(&mut self, at: usize, end: ProcessEnd) {
+        if self.machines[at].is_ready {
+            // The member has returned from its repair, even if its monitor has had no round since.
+            self.repairs.away.remove(&at);
+        }
         let down_us = match end {
             ProcessEnd::StateReceived | ProcessEnd::Restarts => self.rng.below(100_000),
             // Other supervisors are quicker than systemd.

@@ -247,13 +247,12 @@ impl World {
         while self
             .revoke(root, round.name.clone(), way)
             .await
-            .is_err_and(|status| status.code() != Code::FailedPrecondition)
+            .is_err_and(|status| !is_revoked_already(&status))
         {}
         round.closed_at.set(Some(self.put(root, &round.name).await?));
         Ok(())
     }
 
-    /// `FailedPrecondition` says that an earlier attempt has succeeded.
     async fn revoke(&self, root: &str, name: String, way: u64) -> Result<(), Status> {
         let role = name.clone();
         match way {
@@ -314,4 +313,9 @@ impl World {
         }
         Ok(())
     }
+}
+
+/// Returns whether an earlier attempt has succeeded. A learner refuses with the same code, but has revoked nothing.
+fn is_revoked_already(status: &Status) -> bool {
+    status.code() == Code::FailedPrecondition && !status.message().ends_with("for learner")
 }
