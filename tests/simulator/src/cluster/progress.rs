@@ -46,8 +46,7 @@ impl Run {
         self.administrator.is_away = true;
         self.machines.iter_mut().for_each(|machine| machine.probe.stage = Stage::Write);
         let voters = self.voters();
-        let boots_us = self.machines.iter().map(|machine| machine.start_us);
-        let from_us = boots_us.filter(|boot_us| *boot_us != u64::MAX).fold(self.now_us, u64::max);
+        let from_us = self.booted_us();
         while !self.has_served(&minority) {
             if self.now_us > from_us + PROGRESS_US {
                 let text =
@@ -72,6 +71,12 @@ impl Run {
         self.restore(&minority);
         self.administrator.is_away = false;
         Ok(())
+    }
+
+    /// Returns the time at which all hosts have booted, except those that stay down. A power cut lasts until then.
+    pub(super) fn booted_us(&self) -> u64 {
+        let boots_us = self.machines.iter().map(|machine| machine.start_us);
+        boots_us.filter(|boot_us| *boot_us != u64::MAX).fold(self.now_us, u64::max)
     }
 
     /// Takes a member that stays down. Only the faults in the header may cause that.

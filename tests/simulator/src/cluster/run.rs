@@ -467,7 +467,10 @@ impl Run {
 impl Run {
     /// Runs until every request is answered and all members have applied the same.
     pub(super) fn settle(&mut self) -> Result<(), Violation> {
-        for _ in 0..HEALTHY_TURNS_MAX {
+        let booted_us = self.booted_us();
+        let mut turns = 0;
+        while turns < HEALTHY_TURNS_MAX {
+            turns += u64::from(self.now_us >= booted_us);
             if self.traffic.is_sent(0)
                 && self.administrator.is_idle()
                 && !self.network.has_stalls()
