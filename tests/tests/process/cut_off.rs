@@ -170,3 +170,34 @@ fn only_a_cut_ends_the_quorum_service() -> Outcome {
         Ok(())
     })
 }
+
+#[test]
+fn waiter_that_requires_a_leader_moves_on() -> Outcome {
+    let cluster = Cluster::start(&quorate(), 3)?;
+    let leader = cluster.leader()?;
+    let member = cluster.others(leader)[0];
+    let healthy = Login::anonymous(&cluster[leader].url())?;
+    healthy.put("lock/holder", "")?;
+    healthy.send("Lease/LeaseGrant", pb::LeaseGrantRequest { id: 1, ttl: 600 })?;
+    let mut lock = Request::new(LockRequest { name: "lock".into(), lease: 1 });
+    lock.metadata_mut().insert("hasleader", MetadataValue::from_static("true"));
+    lock.set_timeout(START_DEADLINE);
+    let url = cluster[member].url();
+    let waiter = std::thread::spawn(move || {
+        runtime()?
+            .block_on(async { anyhow::Ok(LockClient::new(connect(&url).await?).lock(lock).await) })
+    });
+    // The watch on the holder's key is the last step before the wait.
+    until("the call waits", || {
+        Ok(cluster[member].metric("etcd_debugging_mvcc_watcher_total")? == 1.0)
+    })?;
+
+    cluster.links().isolate(member);
+    let ended = waiter.join().expect("the waiter does not panic")?.err().context("two holders")?;
+    ensure!(
+        (ended.code(), ended.message()) == (Code::Unavailable, "etcdserver: no leader"),
+        "{ended}"
+    );
+    ensure!(version(&cluster, leader, "lock/1")? == 1, "a repeated call would lose its place");
+    Ok(())
+}

@@ -200,8 +200,7 @@ impl Api {
         {
             return ReplyBody::of_call(Status::from(refusal).into_http(), call);
         }
-        let leader_lost = requires_leader(request.headers())
-            .then(|| self.leaderless.too_long.clone().notified_owned());
+        let leader_lost = self.leader_lost(&request);
         let is_gzip = gzip::take_header(request.headers_mut());
         let limits = *self.context.limits();
         let request = request.map(|body| RequestBody::new(body, is_gzip, limits, &call));
@@ -246,6 +245,12 @@ impl Api {
                 self.leaderless.too_long.notify_waiters();
             }
         }
+    }
+
+    /// Returns the end of a call that requires a leader.
+    fn leader_lost<B>(&self, request: &Request<B>) -> Option<OwnedNotified> {
+        requires_leader(request.headers())
+            .then(|| self.leaderless.too_long.clone().notified_owned())
     }
 
     async fn check_metadata(
@@ -306,8 +311,12 @@ impl Api {
             "etcdserverpb.Maintenance" => self.maintenance.clone().call(request).await,
             "etcdserverpb.Cluster" => self.cluster.clone().call(request).await,
             "etcdserverpb.Auth" => self.auth.clone().call(request).await,
-            "v3lockpb.Lock" => self.lock.clone().call(request).await,
-            "v3electionpb.Election" => self.election.clone().call(request).await,
+            "v3lockpb.Lock" => {
+                while_led(self.leader_lost(&request), self.lock.clone().call(request)).await
+            }
+            "v3electionpb.Election" => {
+                while_led(self.leader_lost(&request), self.election.clone().call(request)).await
+            }
             "quorate.insight.v1.Insight" => {
                 InsightServer::new(InsightService::new(self.context.clone())).call(request).await
             }
@@ -321,6 +330,18 @@ impl Api {
             service => unreachable!("{service} is in METHODS and not served"),
         };
         reply
+    }
+}
+
+/// Ends a waiting lock or campaign once its leader is lost. Its key would block the queue while the member is cut off.
+async fn while_led(
+    leader_lost: Option<OwnedNotified>,
+    answer: impl Future<Output = Result<Response<Body>, Infallible>>,
+) -> Result<Response<Body>, Infallible> {
+    let Some(lost) = leader_lost else { return answer.await };
+    tokio::select! {
+        reply = answer => reply,
+        () = lost => Ok(Status::from(Refusal::NO_LEADER).into_http()),
     }
 }
 
