@@ -54,6 +54,7 @@ impl Run {
                 return Err(Violation::new("a connected quorum serves", text));
             }
             self.turn(false)?;
+            self.turn_of_users()?;
             // After a change of the members, the others may be no quorum any more.
             if !minority.is_empty() && self.voters() != voters {
                 self.restore(&std::mem::take(&mut minority));
