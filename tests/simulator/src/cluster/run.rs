@@ -220,7 +220,8 @@ impl Run {
             self.copies.process_at_url(to).or(self.machines[ends.0].listed_process(to));
         let copy = process_id.and_then(|process_id| self.copies.find(to, process_id));
         match (content, copy) {
-            (Content::State(_), _) if self.copies.find(from.id, from.process_id).is_some() => {}
+            // Only the process that has captured a state can read its rows. A copy sends none.
+            (Content::State(_), _) if from != self.machines[ends.0].node.member.caller() => {}
             (Content::State(capture), _) => self.begin_transfer(ends, capture),
             (Content::Raft(message), Some(copy)) => {
                 if let Some(error) = self.copies.receive(copy, *message)? {
