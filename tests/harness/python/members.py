@@ -46,6 +46,8 @@ class Member:
     cluster: Sequence["Member"] = ()
     # A command that runs the binary, such as `eatmydata`.
     wrapper: Sequence[str] = ()
+    # By default, the member listens on `url`.
+    listen_url: str = ""
 
     @property
     def address(self) -> str:
@@ -65,7 +67,7 @@ class Member:
         ]
 
     def flags(self) -> list[str]:
-        client = [f"--listen-client-urls={self.url}", f"--advertise-client-urls={self.url}"]
+        client = [f"--listen-client-urls={self.listen_url or self.url}", f"--advertise-client-urls={self.url}"]
         return [*self.bootstrap_flags(), *client, f"--listen-peer-urls={self.peer_url}", *self.extra_flags]
 
     def spawn(self) -> None:

@@ -1,3 +1,0 @@
-//! The Rust example of docs/clients.md, which `.ci/clients` extracts.
-
-include!(env!("EXAMPLE"));
