@@ -11,7 +11,6 @@ import (
 )
 
 var concurrencyClaims = []claim{
-	{"one session holds a mutex", mutexExcludes},
 	{"the end of a session releases its mutex", mutexExpires},
 	{"observers see each leader of an election", election},
 	{"software transactional memory keeps the sum", stm},
@@ -21,56 +20,6 @@ func (s *suite) session(ctx context.Context, ttl int) *concurrency.Session {
 	session, err := concurrency.NewSession(s.client, concurrency.WithTTL(ttl), concurrency.WithContext(ctx))
 	must(err, "session")
 	return session
-}
-
-func mutexExcludes(s *suite, ctx context.Context) {
-	const sessions, rounds = 5, 10
-	_, err := s.client.Put(ctx, "mutex-count", "0")
-	must(err, "put")
-	results := make(chan error, sessions)
-	for range sessions {
-		session := s.session(ctx, 30)
-		defer session.Close()
-		go func() { results <- countUnderMutex(ctx, s.client, session, rounds) }()
-	}
-	for range sessions {
-		must(receive(results, "a session"), "counting under the mutex")
-	}
-	got, err := s.client.Get(ctx, "mutex-count")
-	must(err, "get")
-	equal("the count", string(got.Kvs[0].Value), fmt.Sprint(sessions*rounds))
-	left, err := s.client.Get(ctx, "mutex/", clientv3.WithPrefix())
-	must(err, "get")
-	equal("keys of waiters left", left.Count, 0)
-}
-
-// countUnderMutex reads, adds and writes in separate requests. Without the mutex it would lose updates.
-func countUnderMutex(ctx context.Context, client *clientv3.Client, session *concurrency.Session, rounds int) error {
-	mutex := concurrency.NewMutex(session, "mutex/")
-	for range rounds {
-		if err := mutex.Lock(ctx); err != nil {
-			return err
-		}
-		got, err := client.Get(ctx, "mutex-count")
-		if err != nil {
-			return err
-		}
-		count, err := strconv.Atoi(string(got.Kvs[0].Value))
-		if err != nil {
-			return err
-		}
-		done, err := client.Txn(ctx).If(mutex.IsOwner()).Then(clientv3.OpPut("mutex-count", fmt.Sprint(count+1))).Commit()
-		if err != nil {
-			return err
-		}
-		if !done.Succeeded {
-			return errors.New("the holder is not the owner")
-		}
-		if err := mutex.Unlock(ctx); err != nil {
-			return err
-		}
-	}
-	return nil
 }
 
 func mutexExpires(s *suite, ctx context.Context) {

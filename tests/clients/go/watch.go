@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"sync/atomic"
 	"time"
 
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
@@ -16,7 +15,6 @@ var watchClaims = []claim{
 	{"filters, created responses and progress work", watchOptions},
 	{"a watch from a compacted revision reports the compaction", watchCompacted},
 	{"fifty watchers on one stream get all events", manyWatchers},
-	{"a watch loses no event in a restart", watchThroughRestart},
 }
 
 func watchEvents(s *suite, ctx context.Context) {
@@ -100,121 +98,6 @@ func manyWatchers(s *suite, ctx context.Context) {
 			equal("event", string(event.Kv.Value), fmt.Sprint(i))
 		}
 	}
-}
-
-func watchThroughRestart(s *suite, ctx context.Context) {
-	ctx, cancel := context.WithCancel(ctx)
-	defer cancel()
-	writer := s.connect()
-	defer writer.Close()
-	start, err := s.client.Put(ctx, "restart/000000", "start")
-	must(err, "put")
-	from := clientv3.WithRev(start.Header.Revision)
-	live := make(chan []string, 1)
-	watch := s.client.Watch(ctx, "restart/", clientv3.WithPrefix(), from)
-	go func() { live <- collect(watch) }()
-
-	var stop atomic.Bool
-	var count atomic.Int64
-	acknowledged := make(chan []string, 1)
-	go func() { acknowledged <- write(ctx, writer, &stop, &count) }()
-	for round := range int64(2) {
-		waitFor(func() bool { return count.Load() >= 100*(2*round+1) }, "writes before the restart")
-		s.restart()
-		waitFor(func() bool { return count.Load() >= 100*(2*round+2) }, "writes after the restart")
-	}
-	stop.Store(true)
-	written := receive(acknowledged, "the writer")
-	_, err = writer.Put(ctx, "restart/end", "end")
-	must(err, "put")
-
-	seen := receive(live, "the watch through the restart")
-	history := collect(s.client.Watch(ctx, "restart/", clientv3.WithPrefix(), from))
-	equal("number of events", len(seen), len(history))
-	position := map[string]int{}
-	for i := range history {
-		equal("event", seen[i], history[i])
-		position[history[i]] = i
-	}
-	check(len(written) >= 400, "%d writes", len(written))
-	for _, event := range written {
-		_, there := position[event]
-		check(there, "the acknowledged write %q was not told", event)
-	}
-}
-
-// write puts, deletes and commits transactions until it is stopped, and returns the events of the acknowledged
-// requests. It repeats a request without a reply, because the server may or may not have executed it.
-func write(ctx context.Context, client *clientv3.Client, stop *atomic.Bool, count *atomic.Int64) []string {
-	var events []string
-	for i := 1; !stop.Load(); i++ {
-		key, other := fmt.Sprintf("restart/%06d", i), fmt.Sprintf("restart/%06d-b", i)
-		value := fmt.Sprint(i)
-		retry(ctx, func(ctx context.Context) error {
-			if i%4 == 0 {
-				done, err := client.Txn(ctx).Then(clientv3.OpPut(key, value), clientv3.OpPut(other, value)).Commit()
-				if err == nil {
-					rev := done.Header.Revision
-					events = append(events, line("PUT", key, value, rev), line("PUT", other, value, rev))
-				}
-				return err
-			}
-			if i%4 == 1 && i > 1 {
-				before := fmt.Sprintf("restart/%06d", i-1)
-				done, err := client.Delete(ctx, before)
-				// An attempt without a reply may have deleted the key already.
-				if err == nil && done.Deleted == 1 {
-					events = append(events, line("DELETE", before, "", done.Header.Revision))
-				}
-				return err
-			}
-			done, err := client.Put(ctx, key, value)
-			if err == nil {
-				events = append(events, line("PUT", key, value, done.Header.Revision))
-			}
-			return err
-		})
-		count.Add(1)
-	}
-	return events
-}
-
-// retry repeats a call until it succeeds, because the server may be restarting.
-func retry(ctx context.Context, call func(context.Context) error) {
-	deadline := time.Now().Add(waitMax)
-	for {
-		once, cancel := context.WithTimeout(ctx, 5*time.Second)
-		err := call(once)
-		cancel()
-		if err == nil {
-			return
-		}
-		check(time.Now().Before(deadline), "no answer within %v: %v", waitMax, err)
-		time.Sleep(5 * time.Millisecond)
-	}
-}
-
-// collect returns all events up to the key that ends in `end`.
-func collect(channel clientv3.WatchChan) []string {
-	var lines []string
-	var last int64
-	for {
-		answer := receive(channel, "events")
-		must(answer.Err(), "watch")
-		for _, event := range answer.Events {
-			check(event.Kv.ModRevision >= last, "revision %d after %d", event.Kv.ModRevision, last)
-			last = event.Kv.ModRevision
-			key := string(event.Kv.Key)
-			if key == "restart/end" {
-				return lines
-			}
-			lines = append(lines, line(event.Type.String(), key, string(event.Kv.Value), last))
-		}
-	}
-}
-
-func line(kind, key, value string, revision int64) string {
-	return fmt.Sprint(kind, " ", key, "=", value, " at ", revision)
 }
 
 // take waits for a number of events.

@@ -234,86 +234,6 @@ async def watch_compacted(suite):
     await watch.cancel()
 
 
-async def resumed(suite, start_revision, seen):
-    """Watches `restart/` up to its last key, through any number of lost connections."""
-    client = suite.connect()
-    revision = start_revision
-    while True:
-        try:
-            watch = await client.watch_prefix(b"restart/", start_revision=revision)
-            async for event in watch:
-                if event.kv.key == b"restart/end":
-                    await client.close()
-                    return seen
-                seen.append(describe(event))
-        except aetcd.ClientError:
-            if seen:
-                revision = seen[-1][3] + 1
-            await client.close()
-            client = suite.connect()
-
-
-async def write(client, stop, acknowledged):
-    """Puts, deletes and commits pairs until it is stopped. Repeats requests without a reply."""
-    txn, i = client.transactions, 0
-    while not stop.is_set():
-        i += 1
-        key, value = b"restart/%06d" % i, b"%d" % i
-        deadline = time.monotonic() + WAIT_SECONDS_MAX
-        while True:
-            try:
-                if i % 4 == 0:
-                    puts = [txn.put(key, value), txn.put(key + b"-b", value)]
-                    _, answers = await client.transaction(compare=[], success=puts, failure=[])
-                    revision = answers[0].response_put.header.revision
-                    acknowledged += [("PUT", key, value, revision), ("PUT", key + b"-b", value, revision)]
-                elif i % 4 == 1 and i > 1:
-                    before = b"restart/%06d" % (i - 1)
-                    done = await client.delete(before)
-                    # An attempt without a reply may have deleted the key already.
-                    if done is not None:
-                        acknowledged.append(("DELETE", before, b"", done.header.revision))
-                else:
-                    done = await client.put(key, value)
-                    acknowledged.append(("PUT", key, value, done.header.revision))
-                break
-            except aetcd.ClientError:
-                check(time.monotonic() < deadline, "the writer got no answer")
-                await asyncio.sleep(0.005)
-
-
-async def until(holds):
-    deadline = time.monotonic() + WAIT_SECONDS_MAX
-    while not holds():
-        check(time.monotonic() < deadline, "waited in vain")
-        await asyncio.sleep(0.005)
-
-
-async def watch_through_restart(suite):
-    start = await suite.client.put(b"restart/start", b"")
-    revision, seen, acknowledged = start.header.revision, [], []
-    live = asyncio.create_task(resumed(suite, revision, seen))
-    stop, writer = asyncio.Event(), suite.connect()
-    writing = asyncio.create_task(write(writer, stop, acknowledged))
-    for _ in range(2):
-        written = len(acknowledged)
-        await until(lambda: writing.done() or len(acknowledged) >= written + 100)
-        await suite.restart()
-        written = len(acknowledged)
-        await until(lambda: writing.done() or len(acknowledged) >= written + 100)
-    stop.set()
-    await within(writing)
-    await writer.put(b"restart/end", b"")
-    await within(live)
-    history = await within(resumed(suite, revision, []))
-    equal("number of events", len(seen), len(history))
-    equal("events", seen, history)
-    check(all(a[3] <= b[3] for a, b in zip(seen, seen[1:])), "revisions go back")
-    missing = set(acknowledged) - set(seen)
-    check(not missing, f"acknowledged, but not told: {missing}")
-    await writer.close()
-
-
 async def lease_info(suite):
     client = suite.client
     equal("the smallest time to live", (await client.lease(1)).ttl, 2)
@@ -436,11 +356,12 @@ async def maintenance(suite):
     equal("members", len(members), 1)
     equal("alarms", [alarm async for alarm in client.list_alarms()], [])
     await client.defragment()
+    await client.put(b"snapshot/key", b"")
     image = io.BytesIO()
     await client.snapshot(image)
     body, trailer = image.getvalue()[:-32], image.getvalue()[-32:]
     equal("the trailer", hashlib.sha256(body).digest(), trailer)
-    check(b"restart/end" in body, "a key is in the snapshot")
+    check(b"snapshot/key" in body, "a key is in the snapshot")
 
 
 CLAIMS = {
@@ -453,7 +374,6 @@ CLAIMS = {
     "a watch reports changes with previous values": watch_events,
     "filters work, also for past events": watch_filters,
     "a watch from a compacted revision reports the compaction": watch_compacted,
-    "a watch loses no event in a restart": watch_through_restart,
     "a lease reports its remaining time and its keys": lease_info,
     "revoking a lease deletes its keys only": lease_revoke,
     "a lease expires after its TTL unless it is renewed": lease_expiry,

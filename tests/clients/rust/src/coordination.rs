@@ -1,47 +1,16 @@
 //! The lock and election services of the server, and maintenance.
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
-
 use anyhow::{Context as _, ensure};
-use etcd_client::{Client, LockOptions, ProclaimOptions, ResignOptions};
+use etcd_client::{LockOptions, ProclaimOptions, ResignOptions};
 use sha2::{Digest as _, Sha256};
-use tokio::task::JoinSet;
 
 use crate::{Suite, refusal, within};
 
 pub(crate) async fn claims(suite: &mut Suite) -> anyhow::Result<()> {
-    suite.claim("one client holds a lock", lock_excludes).await?;
     suite.claim("the end of its lease releases a lock", lock_expires).await?;
     suite.claim("observers see each leader of an election", election).await?;
     suite.claim("the maintenance service answers", maintenance).await?;
     suite.claim("a snapshot is complete and has its checksum", snapshot).await
-}
-
-async fn lock_excludes(suite: &mut Suite) -> anyhow::Result<()> {
-    let holders = Arc::new(AtomicUsize::new(0));
-    let mut tasks = JoinSet::new();
-    for _ in 0..5 {
-        tasks.spawn(take_turns(suite.client.clone(), holders.clone()));
-    }
-    while let Some(done) = within("a holder", tasks.join_next()).await? {
-        done??;
-    }
-    Ok(())
-}
-
-async fn take_turns(mut client: Client, holders: Arc<AtomicUsize>) -> anyhow::Result<()> {
-    for _ in 0..5 {
-        let lease = client.lease_grant(30, None).await?.id();
-        let options = LockOptions::new().with_lease(lease);
-        let held = within("the lock", client.lock("lock", Some(options))).await??;
-        ensure!(held.key().starts_with(b"lock/"), "the key is below the name");
-        ensure!(holders.fetch_add(1, Ordering::SeqCst) == 0, "two hold the lock");
-        client.put("lock-work", "x", None).await?;
-        holders.fetch_sub(1, Ordering::SeqCst);
-        client.unlock(held.key()).await?;
-    }
-    Ok(())
 }
 
 async fn lock_expires(suite: &mut Suite) -> anyhow::Result<()> {

@@ -60,17 +60,6 @@ async fn within<T>(what: &str, future: impl Future<Output = T>) -> anyhow::Resul
     timeout(WAIT_MAX, future).await.with_context(|| format!("{what}: not within {WAIT_MAX:?}"))
 }
 
-/// Polls until the condition is true.
-async fn until(what: &str, holds: impl Fn() -> bool) -> anyhow::Result<()> {
-    let mut pace = interval(POLL);
-    let looks = async {
-        while !holds() {
-            pace.tick().await;
-        }
-    };
-    within(what, looks).await
-}
-
 /// Repeats a call until it succeeds, because the server may be restarting.
 async fn retry<T, F>(mut call: impl FnMut() -> F) -> anyhow::Result<T>
 where

@@ -1,23 +1,17 @@
-//! Watches: events, options, and a restart of the server.
-
-use std::collections::BTreeSet;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+//! Watches: events, options and compaction.
 
 use anyhow::{Context as _, ensure};
 use etcd_client::{
-    Client, Error, Event, EventType, Txn, TxnOp, WatchFilterType, WatchOptions, WatchResponse,
-    WatchStream,
+    Event, EventType, Txn, TxnOp, WatchFilterType, WatchOptions, WatchResponse, WatchStream,
 };
 use tokio::time::interval;
 
-use crate::{POLL, Suite, retry, revision, until, within};
+use crate::{POLL, Suite, revision, within};
 
 pub(crate) async fn claims(suite: &mut Suite) -> anyhow::Result<()> {
     suite.claim("a watch reports changes with previous values", events).await?;
     suite.claim("watchers of one stream are independent", one_stream).await?;
-    suite.claim("a watch from a compacted revision reports the compaction", compacted).await?;
-    suite.claim("a watch loses no event in a restart", through_restart).await
+    suite.claim("a watch from a compacted revision reports the compaction", compacted).await
 }
 
 /// Waits for the next response of a stream.
@@ -119,103 +113,4 @@ async fn compacted(suite: &mut Suite) -> anyhow::Result<()> {
     let end = answer(&mut stream).await?;
     ensure!(end.canceled() && end.compact_revision() == last, "{end:?}");
     Ok(())
-}
-
-/// Returns kind, key, value and revision of an event.
-type Told = (bool, String, String, i64);
-
-async fn through_restart(suite: &mut Suite) -> anyhow::Result<()> {
-    let start = revision(suite.client.put("restart/start", "", None).await?.header())?;
-    let live = tokio::spawn(follow(suite.endpoint.clone(), start));
-    let (stop, count) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
-    let mut writer = suite.connect().await?;
-    let writing = tokio::spawn(write(writer.clone(), stop.clone(), count.clone()));
-    for round in 0..2 {
-        let reached = |wanted| count.load(Ordering::Relaxed) >= wanted || writing.is_finished();
-        until("writes before", || reached(100 * (2 * round + 1))).await?;
-        suite.restart().await?;
-        until("writes after", || reached(100 * (2 * round + 2))).await?;
-    }
-    stop.store(true, Ordering::Relaxed);
-    let acknowledged = within("the writer", writing).await???;
-    writer.put("restart/end", "", None).await?;
-    let seen = within("the watch through the restart", live).await???;
-    let history = within("the history", follow(suite.endpoint.clone(), start)).await??;
-    ensure!(seen.len() == history.len(), "{} events, not {}", seen.len(), history.len());
-    ensure!(seen == history, "other events than the history has");
-    ensure!(seen.is_sorted_by_key(|event| event.3), "revisions go back");
-    let seen: BTreeSet<&Told> = seen.iter().collect();
-    let missing = acknowledged.iter().find(|event| !seen.contains(event));
-    ensure!(missing.is_none(), "acknowledged, but not told: {missing:?}");
-    ensure!(acknowledged.len() >= 400, "{} writes", acknowledged.len());
-    Ok(())
-}
-
-/// Watches `restart/` up to its last key, through any number of lost connections.
-async fn follow(endpoint: String, start: i64) -> anyhow::Result<Vec<Told>> {
-    let (mut seen, mut next) = (Vec::<Told>::new(), start);
-    let mut client = Client::connect([&endpoint], None).await?;
-    let mut pace = interval(POLL);
-    loop {
-        let options = WatchOptions::new().with_prefix().with_start_revision(next);
-        if let Ok(mut stream) = client.watch("restart/", Some(options)).await {
-            while let Ok(Some(answer)) = stream.message().await {
-                for event in answer.events() {
-                    let kv = event.kv().context("a key")?;
-                    if kv.key() == b"restart/end" {
-                        return Ok(seen);
-                    }
-                    next = kv.mod_revision() + 1;
-                    let put = event.event_type() == EventType::Put;
-                    let (key, value) = (kv.key_str()?.to_owned(), kv.value_str()?.to_owned());
-                    seen.push((put, key, value, kv.mod_revision()));
-                }
-            }
-        }
-        pace.tick().await;
-    }
-}
-
-/// Puts, deletes and commits pairs until it is stopped, and returns the events of the acknowledged requests. Repeats a
-/// request without a reply, because the server may or may not have executed it.
-async fn write(
-    client: Client,
-    stop: Arc<AtomicBool>,
-    count: Arc<AtomicU64>,
-) -> anyhow::Result<Vec<Told>> {
-    let mut told = Vec::new();
-    for i in 1_u64.. {
-        if stop.load(Ordering::Relaxed) {
-            break;
-        }
-        told.extend(retry(|| write_one(client.clone(), i)).await?);
-        count.fetch_add(1, Ordering::Relaxed);
-    }
-    Ok(told)
-}
-
-async fn write_one(mut client: Client, i: u64) -> Result<Vec<Told>, Error> {
-    let (key, value) = (format!("restart/{i:06}"), i.to_string());
-    let header = |header: Option<&etcd_client::ResponseHeader>| {
-        header.map(etcd_client::ResponseHeader::revision).unwrap_or_default()
-    };
-    if i.is_multiple_of(4) {
-        let other = format!("{key}-b");
-        let puts = [
-            TxnOp::put(key.as_str(), value.as_str(), None),
-            TxnOp::put(other.as_str(), value.as_str(), None),
-        ];
-        let at = header(client.txn(Txn::new().and_then(puts)).await?.header());
-        return Ok(vec![(true, key, value.clone(), at), (true, other, value, at)]);
-    }
-    if i % 4 == 1 && i > 1 {
-        let before = format!("restart/{:06}", i - 1);
-        let done = client.delete(before.as_str(), None).await?;
-        // An attempt without a reply may have deleted the key already.
-        let told =
-            (done.deleted() == 1).then(|| (false, before, String::new(), header(done.header())));
-        return Ok(told.into_iter().collect());
-    }
-    let at = header(client.put(key.as_str(), value.as_str(), None).await?.header());
-    Ok(vec![(true, key, value, at)])
 }

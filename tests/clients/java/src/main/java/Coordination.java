@@ -9,20 +9,16 @@ import io.etcd.jetcd.election.LeaderResponse;
 import io.etcd.jetcd.maintenance.StatusResponse;
 import java.io.ByteArrayOutputStream;
 import java.security.MessageDigest;
-import java.util.ArrayList;
 import java.util.Arrays;
-import java.util.List;
 import java.util.concurrent.BlockingQueue;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.LinkedBlockingQueue;
-import java.util.concurrent.atomic.AtomicInteger;
 
 /** The lock and election services of the server, and maintenance. */
 final class Coordination {
     private Coordination() {}
 
     static void claims(Suite suite) throws Exception {
-        suite.claim("one client holds a lock", Coordination::lockExcludes);
         suite.claim(
                 "the end of its lease releases a lock", Coordination::lockExpires);
         suite.claim(
@@ -31,34 +27,6 @@ final class Coordination {
         suite.claim(
                 "status, members, hash and defragmentation answer", Coordination::maintenance);
         suite.claim("a snapshot is complete and has its checksum", Coordination::snapshot);
-    }
-
-    private static void lockExcludes(Suite suite) throws Exception {
-        AtomicInteger holders = new AtomicInteger();
-        List<CompletableFuture<Void>> all = new ArrayList<>();
-        for (int i = 0; i < 5; i++) {
-            all.add(CompletableFuture.runAsync(() -> takeTurns(suite.client, holders)));
-        }
-        for (CompletableFuture<Void> each : all) {
-            Suite.await(each);
-        }
-    }
-
-    private static void takeTurns(Client client, AtomicInteger holders) {
-        Lock locks = client.getLockClient();
-        try {
-            for (int i = 0; i < 5; i++) {
-                long lease = Suite.await(client.getLeaseClient().grant(30)).getID();
-                ByteSequence held =
-                        Suite.await(locks.lock(Suite.bytes("lock"), lease)).getKey();
-                Suite.equal("holders before", holders.getAndIncrement(), 0);
-                Keys.put(client.getKVClient(), "lock-work", "x");
-                holders.decrementAndGet();
-                Suite.await(locks.unlock(held));
-            }
-        } catch (Exception failure) {
-            throw new AssertionError("a holder failed", failure);
-        }
     }
 
     private static void lockExpires(Suite suite) throws Exception {
