@@ -174,11 +174,11 @@ async function* responses(stream, request) {
  * @param {() => Promise<T>} attempt
  */
 async function retry(name, attempt) {
-  const began = Date.now();
+  const began = performance.now();
   for (;;) {
     try {
       const response = await attempt();
-      report("ok", name, Date.now() - began);
+      report("ok", name, Math.round(performance.now() - began));
       return response;
     } catch (error) {
       report("failed", name, error);

@@ -177,11 +177,11 @@ public final class Shop {
 
     /** Repeats a request until it succeeds. A failed write may still be applied, so it must be safe to apply twice. */
     private static <T> T retry(String name, Supplier<CompletableFuture<T>> attempt) throws InterruptedException {
-        long began = System.currentTimeMillis();
+        long began = System.nanoTime();
         while (true) {
             try {
                 T response = attempt.get().get();
-                report("ok " + name + " " + (System.currentTimeMillis() - began));
+                report("ok " + name + " " + (System.nanoTime() - began) / 1_000_000);
                 return response;
             } catch (ExecutionException error) {
                 if (error.getCause() instanceof EtcdException cause && cause.getErrorCode() == ErrorCode.NOT_FOUND) {
