@@ -16,6 +16,9 @@
 //! A watcher is *current* if the hub read its oldest unsent event less than [`CURRENT_MS_MAX`] ago. Other watchers give
 //! their stream no pin, so a compaction of older history waits for no watcher. Only a [`LargeRevision`] always has a pin,
 //! because its message cannot end halfway. `mvcc/read/pins.rs` states how long the pin of a client lasts.
+//!
+//! A lagging watcher can read beyond the hub's revision. Its stream's pin stays at that revision, because the stream's other
+//! watchers may need any row that the hub has not read.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -99,11 +102,11 @@ impl Stream {
     }
 
     /// Moves the pin of the stream up to its unsent events. Drops the pin if the hub's pin at `hub_pinned` keeps them.
-    fn move_pin(&mut self, hub_pinned: i64) {
+    fn move_pin(&mut self, hub_pinned: i64, hub_revision: i64) {
         let Some(pin) = &self.pin.pin else { return };
         match self.oldest_unsent(pin.revision()) {
             Some(unsent) if unsent <= hub_pinned || self.pin.large.is_some() => {
-                pin.raise(unsent - 1)
+                pin.raise(hub_revision.min(unsent - 1))
             }
             _ => self.pin.pin = None,
         }
@@ -159,7 +162,7 @@ impl State {
         let Some(now_ms) = stream.pin.pin.as_ref().map(|pin| pin.now_ms()) else { return };
         let is_due = stream.pin.moved_ms.replace(now_ms) != Some(now_ms);
         if is_due || stream.lagging.is_empty() && stream.ready.is_empty() {
-            stream.move_pin(hub_pinned);
+            stream.move_pin(hub_pinned, self.revision);
         }
     }
 
@@ -177,9 +180,10 @@ impl State {
         }
         stream.pin.large = Some(large.main());
         match older {
-            Some(_) => stream.move_pin(hub_pinned),
+            Some(_) => stream.move_pin(hub_pinned, self.revision),
             None => {
-                stream.pin_from(stream.oldest_unsent(hub_pinned).unwrap_or(large.main()), hub_pin)
+                let unsent = stream.oldest_unsent(hub_pinned).unwrap_or(large.main());
+                stream.pin_from(unsent.min(self.revision + 1), hub_pin);
             }
         }
         large.pin.clone_from(&stream.pin.pin);
@@ -191,7 +195,7 @@ impl State {
         let hub_pinned = self.hub_pinned();
         if let Some(stream) = self.streams.get_mut(&id) {
             stream.pin.large = None;
-            stream.move_pin(hub_pinned);
+            stream.move_pin(hub_pinned, self.revision);
         }
     }
 }

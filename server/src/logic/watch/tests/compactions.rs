@@ -55,6 +55,27 @@ fn slow_watcher_gets_all_that_was_compacted() {
 }
 
 #[test]
+fn watcher_beyond_the_hub_spares_its_neighbor() {
+    let mut test = WatchTest::with_current_watcher();
+    let start = test.current;
+    test.write_backlog();
+    test.create(0, (KeyRange::all(), start), Filter::default(), false);
+    // The hub has read nothing yet.
+    while test.clients[0].large.as_ref().is_none_or(|(large, _)| large.main() < start + 2) {
+        assert!(test.pull(0));
+    }
+    test.compact(test.current);
+    test.advance();
+    test.run_compaction();
+    test.pull_all();
+    let events = &test.received(WATCHER).events;
+    assert_eq!(
+        events.iter().filter(|(_, event)| event.prev_kv.is_some()).count(),
+        3 * usize::from(KEYS)
+    );
+}
+
+#[test]
 fn stalled_watcher_delays_only_one_compaction() {
     let mut test = WatchTest::with_current_watcher();
     test.write_backlog();
