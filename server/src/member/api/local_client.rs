@@ -151,11 +151,14 @@ impl LocalClient {
         self.context.detach(Box::pin(async move { memory.scope(work).await }));
     }
 
-    /// Returns the first row that the range at position `at` of a transaction found.
+    /// Returns the first row that the range at position `at` of a transaction found, or the row that a put there replaced.
     pub(super) fn row(&self, reply: &TxnResponse, at: usize) -> Result<Option<KeyValue>, Status> {
         match reply.responses.get(at).and_then(|op| op.response.as_ref()) {
             Some(OpResponse::ResponseRange(range)) => {
                 range.kvs.first().map(|row| self.decode(row)).transpose()
+            }
+            Some(OpResponse::ResponsePut(put)) if !put.prev_kv.is_empty() => {
+                self.decode(&put.prev_kv).map(Some)
             }
             _ => Ok(None),
         }

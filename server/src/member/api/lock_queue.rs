@@ -148,9 +148,8 @@ impl Queue {
     async fn enter(self, lease: i64, value: Option<Bytes>) -> Result<Entry, Status> {
         let key = self.key(lease);
         let arrival = self.client.current_revision();
-        let own = Op::RequestRange(revisions_of(&key));
-        let around = |put| vec![own.clone(), Op::RequestPut(put), Op::RequestRange(self.first())];
-        let put = PutRequest { key: key.clone(), lease, ..PutRequest::default() };
+        let around = |put| vec![Op::RequestPut(put), Op::RequestRange(self.first())];
+        let put = PutRequest { key: key.clone(), lease, prev_kv: true, ..PutRequest::default() };
         let write = around(PutRequest { value: value.clone().unwrap_or_default(), ..put.clone() });
         let touch = around(PutRequest { ignore_value: true, ..put });
         // A missing key has the revision 0.
@@ -163,7 +162,7 @@ impl Queue {
         let header = reply.header.unwrap_or_default();
         let old = self.client.row(&reply, 0)?;
         let created = old.as_ref().map_or(header.revision, |old| old.create_revision);
-        let first = self.client.row(&reply, 2)?;
+        let first = self.client.row(&reply, 1)?;
         Ok(Entry {
             key,
             lease,
@@ -179,7 +178,9 @@ impl Queue {
     ///
     /// The call must not enter again then: its client may have got the lock by another call, and released it.
     async fn claim(&self, entry: &Entry) -> Result<Option<ResponseHeader>, Status> {
-        let (header, own) = self.client.get(revisions_of(&entry.key)).await?;
+        let own =
+            RangeRequest { key: entry.key.clone(), keys_only: true, ..RangeRequest::default() };
+        let (header, own) = self.client.get(own).await?;
         let Some(own) = own else { return Ok(None) };
         if own.mod_revision == entry.header.revision && entry.deferred_value.is_none() {
             return Ok(Some(header));
@@ -212,10 +213,6 @@ impl Queue {
             self.client.watch(deletion).next().await?;
         }
     }
-}
-
-fn revisions_of(key: &Bytes) -> RangeRequest {
-    RangeRequest { key: key.clone(), keys_only: true, ..RangeRequest::default() }
 }
 
 /// Deletes the key of an entry, unless another call has put it since.
