@@ -296,8 +296,9 @@ impl Demo {
     async fn report_changes(&mut self, mut leader: Option<u64>) -> Result<(), DemoError> {
         loop {
             tokio::time::sleep(INTERVAL).await;
-            self.report_ends()?;
             let statuses = self.statuses().await;
+            // A leader may have exited meanwhile. That comes before its successor.
+            self.report_ends()?;
             let found = self::leader(&statuses).filter(|found| Some(*found) != leader);
             let is_leader =
                 |status: &Option<StatusResponse>| found.is_some() && id(status) == found;
