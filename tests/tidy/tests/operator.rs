@@ -33,6 +33,7 @@ const WITHOUT_IO: &[&[&str]] = &[
         "cluster/replace",
         "cluster/restore/claims",
         "cluster/restore/jobs",
+        "cluster/departures",
         "cluster/evidence",
         "cluster/step",
         "cluster/slow_disks",
