@@ -56,23 +56,26 @@ fn slow_watcher_gets_all_that_was_compacted() {
 
 #[test]
 fn watcher_beyond_the_hub_spares_its_neighbor() {
-    let mut test = WatchTest::with_current_watcher();
-    let start = test.current;
-    test.write_backlog();
-    test.create(0, (KeyRange::all(), start), Filter::default(), false);
-    // The hub has read nothing yet.
-    while test.clients[0].large.as_ref().is_none_or(|(large, _)| large.main() < start + 2) {
+    let mut test = WatchTest::new();
+    // With these bounds, two events are a large revision.
+    test.hub = Hub::new(1, FRAGMENT_BYTES, 0, 1, Bounds::lowered_to(2));
+    test.step(Step::OpenForLarge);
+    test.write(&[(0, false)]);
+    test.create(0, (KeyRange::all(), 0), Filter { prev_kv: true, ..Filter::default() }, false);
+    test.pull_all();
+
+    // The hub reads neither revision, but the history of the second watcher has both.
+    test.write(&[(0, false)]);
+    test.write(&[(1, false), (2, false)]);
+    test.create(0, (KeyRange::all(), 2), Filter::default(), false);
+    while test.clients[0].large.as_ref().is_none_or(|(large, _)| large.main() < test.current) {
         assert!(test.pull(0));
     }
     test.compact(test.current);
     test.advance();
     test.run_compaction();
     test.pull_all();
-    let events = &test.received(WATCHER).events;
-    assert_eq!(
-        events.iter().filter(|(_, event)| event.prev_kv.is_some()).count(),
-        3 * usize::from(KEYS)
-    );
+    assert!(test.received(WATCHER).events[0].1.prev_kv.is_some());
 }
 
 #[test]
