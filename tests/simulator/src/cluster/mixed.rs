@@ -1,8 +1,8 @@
 //! The scenario of all faults together. Each seed draws a subset of them.
 //!
 //! It has the faults of the [cluster](super), [damaged pages](super::repairs) and [slow disks](super::slow_disks). It adds
-//! rolling restarts, power cuts of all machines, I/O errors that pass, leaders that are killed at once, a small quota,
-//! clients that cancel their calls, and [users](crate::users) that lose their permissions.
+//! rolling restarts, power cuts of all machines, I/O errors that pass, leaders that are killed at once, and a small quota.
+//! Clients cancel their calls, and [users](crate::users) lose their permissions.
 
 use quorate_seeds::Rng;
 
