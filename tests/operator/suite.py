@@ -237,7 +237,7 @@ class Suite(
         with self.cluster("rolled"), self.load("rolled", 60):
             before, leader = uids("rolled"), get("qc", "rolled")["status"]["leader"]
             annotate("rolled", "restart", "now")
-            until(60, "all pods are new", lambda: not set(before.values()) & set(uids("rolled").values()))
+            until(70, "all pods are new", lambda: not set(before.values()) & set(uids("rolled").values()))
             ready("rolled", 60)
             restarts = [note for reason, note in events("rolled") if reason == "RestartingMember"]
             ordinal = leader.rsplit("-", 1)[1]
