@@ -9,7 +9,7 @@ Each line of a program starts with the Unix time in milliseconds:
     releasing                the program is about to release the lock
     mirror REVISION JSON     the content of the mirror after an event
 
-A program exits if it loses its lease or its lock, which fails the test. So all holders have live leases.
+A program exits if it loses its lease, or its lock before the count, which fails the test. So all holders have live leases.
 """
 
 import json

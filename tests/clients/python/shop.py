@@ -112,14 +112,14 @@ class Shop:
         """Lists the prefix and follows its changes. Lists again if a compaction has removed the next change."""
         while True:
             listed = await retry("list", partial(self.range, rpc.RangeRequest(**PREFIX)))
-            self.values = {kv.key.decode(): kv.value.decode() for kv in listed.kvs}
+            self.values = {kv.key.decode(): kv.value.decode(errors="replace") for kv in listed.kvs}
             self.revision = listed.header.revision
             await retry("watch", self.follow)
 
     async def follow(self) -> None:
         async for event in self.watch(PREFIX, self.revision):
             if event.type == rpc.Event.PUT:
-                self.values[event.kv.key.decode()] = event.kv.value.decode()
+                self.values[event.kv.key.decode()] = event.kv.value.decode(errors="replace")
             else:
                 del self.values[event.kv.key.decode()]
             self.revision = event.kv.mod_revision

@@ -33,7 +33,7 @@ func main() {
 		return client.Grant(ctx, leaseSeconds)
 	})
 	// The session renews the lease. With client.Ctx(), it would give up when its member has no leader.
-	session := must(concurrency.NewSession(client, concurrency.WithLease(lease.ID), concurrency.WithContext(context.Background())))
+	session := must(concurrency.NewSession(forLocks(client), concurrency.WithLease(lease.ID), concurrency.WithContext(context.Background())))
 	go mirror(client)
 	go work(client, concurrency.NewMutex(session, lockName))
 	<-session.Done()
@@ -53,9 +53,25 @@ func connect(secret string) *clientv3.Client {
 	}))
 }
 
+// forLocks returns a client whose failed Lock keeps its key and its place. Lock would send an unguarded delete, which
+// could arrive during the next turn. So repeat a failed Lock, or revoke the lease.
+func forLocks(client *clientv3.Client) *clientv3.Client {
+	locks := clientv3.NewCtxClient(client.Ctx())
+	locks.KV = withoutDelete{client.KV}
+	locks.Lease = client.Lease
+	locks.Watcher = client.Watcher
+	return locks
+}
+
+type withoutDelete struct{ clientv3.KV }
+
+func (withoutDelete) Delete(context.Context, string, ...clientv3.OpOption) (*clientv3.DeleteResponse, error) {
+	return nil, errors.New("release the lock by a transaction")
+}
+
 func work(client *clientv3.Client, mutex *concurrency.Mutex) {
 	for {
-		// No deadline: after a timeout, Lock sends an unguarded delete, which a frozen member could apply much later.
+		// No deadline, because the wait can be long.
 		retry("lock", func(context.Context) (any, error) { return nil, mutex.Lock(client.Ctx()) })
 		report("holding")
 		report("counted", count(client, mutex))

@@ -106,7 +106,7 @@ async fn mirror(mut client: Client) -> Result<()> {
         let revision = listed.header().context("the list has no header")?.revision();
         let mut mirror = Mirror { values: BTreeMap::new(), revision };
         for kv in listed.kvs() {
-            mirror.values.insert(kv.key_str()?.into(), kv.value_str()?.into());
+            mirror.values.insert(text(kv.key()), text(kv.value()));
         }
         retry("watch", Duration::MAX, async || follow(&mut client, &mut mirror).await).await;
     }
@@ -124,16 +124,20 @@ async fn follow(client: &mut Client, mirror: &mut Mirror) -> Result<(), Error> {
         }
         for event in response.events() {
             let Some(kv) = event.kv() else { continue };
-            let key = kv.key_str()?;
+            let key = text(kv.key());
             match event.event_type() {
-                EventType::Put => mirror.values.insert(key.into(), kv.value_str()?.into()),
-                EventType::Delete => mirror.values.remove(key),
+                EventType::Put => mirror.values.insert(key, text(kv.value())),
+                EventType::Delete => mirror.values.remove(&key),
             };
             mirror.revision = kv.mod_revision();
             report(&format!("mirror {} {:?}", mirror.revision, mirror.values));
         }
     }
     Err(Error::WatchError("the stream has ended".into()))
+}
+
+fn text(bytes: &[u8]) -> String {
+    String::from_utf8_lossy(bytes).into_owned()
 }
 
 /// Repeats a request until it succeeds. A failed write may still be applied, so it must be safe to apply twice.
