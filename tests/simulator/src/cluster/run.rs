@@ -389,6 +389,7 @@ impl Run {
 
     /// Compares a member with the others.
     fn compare(&mut self, at: usize) -> Result<(), Violation> {
+        let stopped_index = self.machines.iter().map(|machine| machine.node.stopped_index).max();
         let machine = &mut self.machines[at];
         let (id, Some(process)) = (machine.id(), &machine.process) else { return Ok(()) };
         let raft = process.published().raft;
@@ -416,7 +417,9 @@ impl Run {
         // An inspection reads the store past all checks.
         let can_inspect =
             machine.is_ready && !machine.node.is_damaged() && !machine.node.disk().has_outage();
-        if can_inspect && !std::mem::replace(&mut machine.is_inspected, true) {
+        // A stop applies entries to the model, but `agreement` does not see those entries.
+        let is_newest = Some(raft.applied_index) >= stopped_index;
+        if can_inspect && is_newest && !std::mem::replace(&mut machine.is_inspected, true) {
             let end = machine.node.inspect(process, &mut self.traffic)?;
             end.into_iter().for_each(|end| self.end_process(at, end));
         }

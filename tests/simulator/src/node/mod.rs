@@ -37,6 +37,8 @@ pub(crate) struct Node {
     /// The time that has passed since the last tick.
     pub(crate) since_tick_ms: u64,
     observed: Observed,
+    /// The last entry that the member had applied during an orderly stop.
+    pub(crate) stopped_index: u64,
     pub(crate) store: StoreFacts,
     /// Only the running member of a cluster has a monitor.
     pub(crate) monitor: Option<Monitor>,
@@ -86,6 +88,7 @@ impl Node {
             rng,
             since_tick_ms: 0,
             observed,
+            stopped_index: 0,
             store: StoreFacts::default(),
             monitor: None,
         }
@@ -422,6 +425,7 @@ impl Node {
             stopped = process.stop_step();
             if stopped.is_ok() {
                 self.observe_applied(&process, traffic)?;
+                self.stopped_index = process.published().raft.applied_index;
             }
         }
         if stopped.is_ok() {
