@@ -27,7 +27,8 @@ COUNT_KEY = "shop/count"
 ENDED_BY_STOP = re.compile(r"(lock|watch|renew) .*this member is stopping")
 # etcd-client reports a refused or closing connection, where the other libraries choose another. No server can prevent
 # that, and no request was sent. These attempts appear in the figures, but do not fail a roll.
-UNSENT_IN_RUST = re.compile(r'tcp connect error|hyper::Error\(Canceled, "connection closed"\)')
+CLOSING_IN_RUST = 'hyper::Error(Canceled, "connection closed")'
+REFUSED_IN_RUST = "tcp connect error"
 
 
 @dataclass(frozen=True)
@@ -85,7 +86,7 @@ def lost_counts(lines: list[Line], history: History) -> Iterator[str]:
     yield from (f"{count} was counted {claims[count]} times" for count in range(1, highest + 1) if claims[count] != 1)
     stored = [int(history[revision].get(COUNT_KEY, 0)) for revision in sorted(history)]
     yield from (f"the counter went from {old} to {new}" for old, new in pairwise(stored) if new - old not in (0, 1))
-    # The end of the test may kill the last holder before its report.
+    # The end of the test may freeze the last holder before its report.
     if stored[-1] - highest not in (0, 1):
         yield f"the programs counted to {highest}, but the store has {stored[-1]}"
 
@@ -107,13 +108,15 @@ def wrong_mirrors(lines: list[Line], history: History) -> Iterator[str]:
 def operations(lines: list[Line]) -> Iterator[Operation]:
     """Yields each operation with all its attempts. A lock includes the turns of the other programs.
 
-    The update of a mirror counts from the moment at which the first program had that revision.
+    The update of a mirror counts from the moment at which the first program had that revision, or had written its count.
     """
     first_seen_ms: dict[str, int] = {}
+    unmirrored_ms = {line.text: line.time_ms for line in lines if line.kind == "counted"}
     for line in lines:
         word, _, rest = line.text.partition(" ")
         if line.kind == "mirror":
-            began_ms = first_seen_ms.setdefault(word, line.time_ms)
+            written_ms = unmirrored_ms.pop(json.loads(rest).get(COUNT_KEY), line.time_ms)
+            began_ms = first_seen_ms.setdefault(word, min(written_ms, line.time_ms))
             yield Operation(line.program, "mirror", line.time_ms, line.time_ms - began_ms)
         elif line.kind == "ok":
             yield Operation(line.program, word, line.time_ms, int(rest))
@@ -130,9 +133,11 @@ def measure(lines: list[Line], program: str, period_ms: range) -> Figures:
     )
 
 
-def misses(figures: Figures, seconds_max: int, is_planned: bool) -> Iterator[str]:
+def misses(figures: Figures, seconds_max: int, is_planned: bool, is_shared: bool) -> Iterator[str]:
     """Yields the breaches of one fault's limits."""
     if figures.slowest.duration_ms > 1000 * seconds_max:
         yield f"{figures.slowest.name} took {figures.slowest.duration_ms} ms"
     if is_planned:
-        yield from (f"failed {attempt}" for attempt in figures.failed_attempts if not UNSENT_IN_RUST.search(attempt))
+        # A member leaves the shared address before it stops, so that address refuses no connection.
+        unsent = [CLOSING_IN_RUST] if is_shared else [CLOSING_IN_RUST, REFUSED_IN_RUST]
+        yield from (f"failed {attempt}" for attempt in figures.failed_attempts if not any(text in attempt for text in unsent))

@@ -115,6 +115,12 @@ class Cluster:
         with self.as_root() as channel:
             return int(rpc.KVStub(channel).Range(rpc.RangeRequest(**PREFIX), WAIT_SECONDS_MAX).header.revision)
 
+    def count_leases(self) -> int:
+        # The list is no linearizable read.
+        self.revision()
+        with self.as_root() as channel:
+            return len(rpc.LeaseStub(channel).LeaseLeases(rpc.LeaseLeasesRequest(), WAIT_SECONDS_MAX).leases)
+
     def history(self) -> History:
         """Reads the prefix at every revision. A watch could share the mistakes of the mirrors."""
         revisions = range(1, self.revision() + 1)

@@ -17,7 +17,7 @@ from pathlib import Path
 
 import checker
 from cluster import WAIT_SECONDS_MAX, Cluster
-from harness.processes import Sandbox, kill, require, sleep, wait_until
+from harness.processes import Sandbox, require, sleep, wait_until
 from network import Network
 
 IS_ISOLATED = "FAULTS_ARE_ISOLATED"
@@ -64,6 +64,17 @@ class Programs:
     def lines(self) -> list[checker.Line]:
         return checker.parse({name: self.sandbox.log(name).read_text() for name in self.processes})
 
+    def send(self, number: signal.Signals) -> None:
+        for process in self.processes.values():
+            process.send_signal(number)
+
+    def stop(self) -> None:
+        for name, process in self.processes.items():
+            leases = self.cluster.count_leases()
+            process.terminate()
+            process.wait(WAIT_SECONDS_MAX)
+            require(self.cluster.count_leases() < leases, f"the {name} program has left its lease behind")
+
     def wait_for_progress(self) -> None:
         """Waits until each program has counted again, and has mirrored the current revision."""
         since_ms = now_ms()
@@ -96,7 +107,7 @@ def run_fault(fault: Fault, cluster: Cluster, programs: Programs) -> list[str]:
         figures = checker.measure(lines, name, range(began_ms, now_ms()))
         slowest = f"{figures.slowest.duration_ms / 1000:4.1f} s {figures.slowest.name:<6}"
         cells.append(f"{name} {slowest} {len(figures.failed_attempts):2} failed")
-        misses = checker.misses(figures, fault.operation_seconds_max, is_planned=fault.name == "roll")
+        misses = checker.misses(figures, fault.operation_seconds_max, fault.name == "roll", cluster.is_shared)
         found += [f"{fault.name}: {name}: {miss}" for miss in misses]
     print(f"   {fault.name:<7}", *cells, sep=" | ", flush=True)
     return found
@@ -109,11 +120,13 @@ def run_setup(sandbox: Sandbox, server: Path, setup: str, commands: dict[str, st
     programs = Programs(cluster, commands)
     programs.wait_for_progress()
     misses = [miss for fault in FAULTS for miss in run_fault(fault, cluster, programs)]
-    for process in programs.processes.values():
-        kill(process)
 
+    programs.send(signal.SIGSTOP)
     history = cluster.history()
     violations = checker.violations(programs.lines(), history)
+    programs.send(signal.SIGCONT)
+    programs.wait_for_progress()
+    programs.stop()
     for finding in misses + violations:
         print(f"   {finding}")
     print(f"   {len(history)} revisions, {len(violations)} violations, {len(misses)} missed limits")

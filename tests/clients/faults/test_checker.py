@@ -20,7 +20,7 @@ def check(old: str = "", new: str = "", history: History = HISTORY) -> list[str]
 
 def check_roll(more: str) -> list[str]:
     figures = measure(parse({"go": GO + more, "java": JAVA}), "go", range(60_000))
-    return list(misses(figures, seconds_max=10, is_planned=True))
+    return list(misses(figures, seconds_max=10, is_planned=True, is_shared=True))
 
 
 class Checker(unittest.TestCase):
@@ -44,6 +44,12 @@ class Checker(unittest.TestCase):
     def test_slow_operation_fails(self) -> None:
         self.assertEqual(check_roll("20000 ok write 10001\n"), ["write took 10001 ms"])
         self.assertEqual(check_roll("10002 mirror 1 {}\n"), ["mirror took 10001 ms"])
+
+    def test_stall_of_all_mirrors_fails(self) -> None:
+        self.assertEqual(check_roll('30 counted 3\n10031 mirror 4 {"shop/count": "3"}\n'), ["mirror took 10001 ms"])
+
+    def test_shared_address_may_refuse_no_connection(self) -> None:
+        self.assertEqual(check_roll("30 failed read tcp connect error\n32 ok read 2\n"), ["failed read tcp connect error"])
 
     def test_stop_may_end_locks_but_no_write(self) -> None:
         output = "30 failed lock this member is stopping\n31 failed write this member is stopping\n32 ok write 2\n"

@@ -4,7 +4,7 @@
 // Its endpoint may have a DNS name for all members. With a list of hosts, etcd3 would keep trying a failed member.
 
 /** @import { ICompare, IWatchCreateRequest } from "etcd3" */
-import { on } from "node:events";
+import { on, once } from "node:events";
 import { readFileSync } from "node:fs";
 import { setTimeout as sleep } from "node:timers/promises";
 import { InterceptingCall } from "@grpc/grpc-js";
@@ -16,10 +16,17 @@ const LOCK_QUEUE = { key: Buffer.from("shop/lock/"), range_end: Buffer.from("sho
 const COUNT_KEY = Buffer.from("shop/count");
 const LEASE_SECONDS = 60;
 const DEADLINE_MS = 2000;
+const HEARTBEAT_MS = 3000;
 
 const { kv, leaseClient, watchClient } = connect(process.argv[2]);
 const lease = (await retry("grant", () => leaseClient.leaseGrant({ TTL: LEASE_SECONDS }))).ID;
-await Promise.all([keepAlive(), work(), mirror()]);
+try {
+  await Promise.race([keepAlive(), work(), mirror(), once(process, "SIGTERM")]);
+} finally {
+  // The lease's key would block the lock for a minute. The guard refuses this program's later writes.
+  await leaseClient.leaseRevoke({ ID: lease }).catch(console.error);
+}
+process.exit();
 
 /** @param {string} secret */
 function connect(secret) {
@@ -30,9 +37,7 @@ function connect(secret) {
     credentials: { rootCertificate: read("ca.crt"), certChain: read("tls.crt"), privateKey: read("tls.key") },
     grpcOptions: {
       "grpc.service_config": JSON.stringify({ loadBalancingConfig: [{ round_robin: {} }] }),
-      // Keepalives close the connection to a frozen member.
-      "grpc.keepalive_time_ms": 10_000,
-      "grpc.keepalive_timeout_ms": DEADLINE_MS,
+      // No gRPC keepalives: grpc-js drops all calls of a connection if a ping is due while its member stops.
       // etcd3 reconnects after an error. The global pool would keep an endless handshake with a frozen member.
       "grpc.use_local_subchannel_pool": 1,
     },
@@ -136,31 +141,36 @@ async function mirror() {
  * @param {string} revision
  */
 async function* watch(keys, revision) {
-  const request = { create_request: { ...keys, start_revision: `${BigInt(revision) + 1n}` } };
-  for await (const response of responses(await watchClient.watch(), request)) {
+  // A watch that starts in the future gets no response to a progress request.
+  const request = { create_request: { ...keys, start_revision: revision } };
+  for await (const response of responses(await watchClient.watch(), request, { progress_request: {} })) {
     if (response.compact_revision !== "0") return;
     if (response.canceled) throw new Error(response.cancel_reason);
-    yield* response.events;
+    yield* response.events.filter((event) => event.kv.mod_revision !== revision);
   }
 }
 
 /**
- * Sends one request on a stream, and yields the responses. The first response has a deadline.
+ * Sends one request on a stream, and yields the responses. Fails if the member is frozen.
  * @template Request, Response
  * @param {import("etcd3").IDuplexStream<Request, Response>} stream
  * @param {Request} request
+ * @param {Request} heartbeat a request that gets a response
  * @returns {AsyncGenerator<Response>}
  */
-async function* responses(stream, request) {
-  const deadline = setTimeout(() => stream.cancel(), DEADLINE_MS);
+async function* responses(stream, request, heartbeat = request) {
+  const heartbeats = setInterval(() => stream.write(heartbeat), HEARTBEAT_MS);
+  let deadline = setTimeout(() => stream.cancel(), DEADLINE_MS);
   try {
     stream.write(request);
     for await (const [response] of on(/** @type {any} */ (stream), "data", { close: ["end"] })) {
       clearTimeout(deadline);
+      deadline = setTimeout(() => stream.cancel(), HEARTBEAT_MS + DEADLINE_MS);
       yield response;
     }
     throw new Error("the stream has ended");
   } finally {
+    clearInterval(heartbeats);
     clearTimeout(deadline);
     stream.end(); // Otherwise etcd3 takes the cancellation for a failure of the host.
     stream.cancel();

@@ -7,10 +7,11 @@ gRPC takes one endpoint, whose DNS name may resolve to all members. Their certif
 import asyncio
 import json
 import os
+import signal
 import sys
 import time
 from collections.abc import AsyncGenerator, Awaitable, Callable
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -47,7 +48,12 @@ async def main(secret: Path) -> None:
     async with grpc.aio.secure_channel(target, tls, OPTIONS) as channel:
         shop = Shop(channel)
         lease = await retry("grant", partial(shop.grant, rpc.LeaseGrantRequest(TTL=LEASE_SECONDS)))
-        await asyncio.gather(shop.keep_alive(lease.ID), shop.work(lease.ID), shop.mirror())
+        tasks = asyncio.gather(shop.keep_alive(lease.ID), shop.work(lease.ID), shop.mirror())
+        asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, tasks.cancel)
+        with suppress(asyncio.CancelledError):
+            await tasks
+        # The lease's key would block the lock for a minute.
+        await rpc.LeaseStub(channel).LeaseRevoke(rpc.LeaseRevokeRequest(ID=lease.ID), timeout=DEADLINE_SECONDS)
 
 
 class Shop:

@@ -10,8 +10,10 @@ import (
 	"fmt"
 	"log"
 	"os"
+	"os/signal"
 	"strconv"
 	"strings"
+	"syscall"
 	"time"
 
 	"go.etcd.io/etcd/client/pkg/v3/transport"
@@ -36,8 +38,17 @@ func main() {
 	session := must(concurrency.NewSession(forLocks(client), concurrency.WithLease(lease.ID), concurrency.WithContext(context.Background())))
 	go mirror(client)
 	go work(client, concurrency.NewMutex(session, lockName))
-	<-session.Done()
-	log.Fatal("the lease has expired")
+	stop := make(chan os.Signal, 1)
+	signal.Notify(stop, syscall.SIGTERM)
+	select {
+	case <-session.Done():
+		log.Fatal("the lease has expired")
+	case <-stop:
+		// The lease's key would block the lock for a minute. The guard refuses this program's later writes.
+		ctx, cancel := context.WithTimeout(context.Background(), deadline)
+		defer cancel()
+		must(client.Revoke(ctx, lease.ID))
+	}
 }
 
 func connect(secret string) *clientv3.Client {

@@ -10,6 +10,7 @@ use etcd_client::{
     Certificate, Client, Compare, CompareOp, ConnectOptions, Error, EventType, GetOptions,
     Identity, LockOptions, TlsOptions, Txn, TxnOp, WatchOptions,
 };
+use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{sleep, timeout};
 
 const PREFIX: &str = "shop/";
@@ -25,11 +26,16 @@ async fn main() -> Result<()> {
     let mut client = connect(&secret).await?;
     let grant = async || client.lease_grant(LEASE_SECONDS, None).await;
     let lease = retry("grant", DEADLINE, grant).await.id();
+    let mut stop = signal(SignalKind::terminate())?;
     tokio::select! {
-        result = keep_alive(client.clone(), lease) => result,
-        result = work(client.clone(), lease) => result,
-        result = mirror(client) => result,
+        result = keep_alive(client.clone(), lease) => result?,
+        result = work(client.clone(), lease) => result?,
+        result = mirror(client.clone()) => result?,
+        _ = stop.recv() => {}
     }
+    // The lease's key would block the lock for a minute.
+    timeout(DEADLINE, client.lease_revoke(lease)).await??;
+    Ok(())
 }
 
 async fn connect(secret: &str) -> Result<Client> {

@@ -54,6 +54,8 @@ public final class Shop {
 
     public static void main(String[] args) throws Exception {
         var shop = new Shop(args[0]);
+        // The lease's key would block the lock for a minute. The guard refuses this program's later writes.
+        Runtime.getRuntime().addShutdownHook(new Thread(() -> shop.client.getLeaseClient().revoke(shop.lease).join()));
         var tasks = new ExecutorCompletionService<Void>(Executors.newCachedThreadPool());
         tasks.submit(shop::keepAlive);
         tasks.submit(shop::work);
