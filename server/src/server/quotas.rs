@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use tokio::sync::oneshot;
 
@@ -15,6 +15,8 @@ use crate::telemetry::Metrics;
 
 /// The time between two reads of the file. A change takes two equal reads, so a half-written file is rarely seen.
 const RELOAD_INTERVAL: Duration = Duration::from_millis(500);
+/// The time for which quotas outlast their optional file. The operator and a kubelet each need up to 90 s to bring it back.
+const ABSENCE_MAX: Duration = Duration::from_mins(4);
 const NEARLY_FULL_PERCENT: u128 = 80;
 
 /// The result of [`QuotaSource::read`].
@@ -50,11 +52,14 @@ impl QuotaReloader {
         // The receiver is gone if the process was stopped meanwhile.
         let _ = loaded_sender.send(());
         let mut last_read = loaded.clone();
+        let mut changed = Instant::now();
         loop {
             self.publish();
             std::thread::sleep(RELOAD_INTERVAL);
             let read = self.source.read();
-            if read == last_read && read != loaded {
+            if read != last_read {
+                changed = Instant::now();
+            } else if read != loaded && has_settled(&read, changed.elapsed()) {
                 self.load(&read);
                 loaded = read.clone();
             }
@@ -104,6 +109,11 @@ impl QuotaReloader {
             set_metrics(metrics, prefix, None);
         }
     }
+}
+
+/// Returns whether contents count that have been the same for this long.
+fn has_settled(contents: &Contents, unchanged: Duration) -> bool {
+    *contents != Ok(None) || unchanged >= ABSENCE_MAX
 }
 
 /// Sets the metrics of a prefix, or removes them.
@@ -160,4 +170,16 @@ fn log_fill(QuotaUsage { quota, sums, .. }: &QuotaUsage, fill: Fill) {
         warn_only = quota.warns_only,
         "a prefix uses 80 % of its quota or more"
     );
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn quotas_outlast_only_a_short_absence() {
+        assert!(has_settled(&Ok(Some(b"quotas: []".to_vec())), Duration::ZERO));
+        assert!(!has_settled(&Ok(None), Duration::from_mins(3)));
+        assert!(has_settled(&Ok(None), Duration::from_mins(5)));
+    }
 }
