@@ -22,25 +22,38 @@ use crate::cluster::{self, quotas};
 use crate::context::Context;
 use crate::metrics;
 use crate::queue::{Key, Limits, Next, Queue, RESYNC, jittered};
+use crate::user_secrets::Pollers;
 use crate::watches::{self, ClusterMeta, LinkedBackup, LinkedSchedule, Queues, Stores, Watched};
 
-/// This also limits the age of the observation on which a step relies.
 const TIMEOUT: Duration = Duration::from_secs(60);
+/// With the pause between two passes, a deleted object returns within 90 s.
+const RECREATED: Duration = Duration::from_secs(55);
 /// With the pause between two passes, the operator notices a corrected Secret within a minute.
 /// Only a fresh pass reverts manual changes of users, which the monitor of an idle cluster would notice.
 const CLUSTERS: Limits = Limits {
-    timeout: TIMEOUT,
+    // A pass has a shorter limit of its own, and then reports its failure.
+    timeout: Duration::from_secs(75),
     cache_age: Duration::from_mins(10),
-    polling: Some(Polling { secrets: Duration::from_secs(40), others: Duration::from_mins(5) }),
+    polling: Polling {
+        secrets: Duration::from_secs(40),
+        recreated: RECREATED,
+        others: Duration::from_mins(5),
+    },
 };
 /// A schedule reads one object after the other, which takes longer than a minute at 3 s for each request.
 const BACKUPS: Limits = Limits {
     timeout: Duration::from_mins(2),
     cache_age: RESYNC,
-    polling: Some(Polling { secrets: Duration::from_secs(45), others: Duration::from_mins(5) }),
+    polling: Polling {
+        secrets: Duration::from_secs(45),
+        recreated: RECREATED,
+        others: Duration::from_mins(5),
+    },
 };
 /// Quotas need the Secrets only to reach the members, whose silence causes a fresh pass.
-const UNPOLLED: Limits = Limits { timeout: TIMEOUT, cache_age: RESYNC, polling: None };
+const QUOTAS: Limits =
+    Limits { polling: Polling { recreated: RECREATED, ..Polling::NEVER }, ..UNPOLLED };
+const UNPOLLED: Limits = Limits { timeout: TIMEOUT, cache_age: RESYNC, polling: Polling::NEVER };
 
 /// Reconciles everything until the process is asked to end.
 pub async fn run(context: Arc<Context>) {
@@ -53,7 +66,7 @@ pub async fn run(context: Arc<Context>) {
 pub async fn run_with(context: Arc<Context>, has_fixed_user: bool) {
     let stores = Stores::default();
     let clusters = Kind::new(&context, CLUSTERS, stores.clusters.as_reader());
-    let quotas = Kind::new(&context, UNPOLLED, stores.clusters.as_reader());
+    let quotas = Kind::new(&context, QUOTAS, stores.clusters.as_reader());
     let schedules = Kind::new(&context, BACKUPS, stores.schedules.as_reader());
     let backups = Kind::new(&context, BACKUPS, stores.backups.as_reader());
     let users = Kind::new(&context, UNPOLLED, stores.users.as_reader());
@@ -94,17 +107,23 @@ async fn close_on_signal(queues: &Queues) -> Infallible {
 
 async fn run_clusters(kind: Kind<ClusterMeta>, has_fixed_user: bool) {
     let queue = kind.queue.clone();
-    let reconcile = move |pass, key: Key, _| {
+    let pollers = Arc::new(Pollers::default());
+    let shared = pollers.clone();
+    let reconcile = move |pass: Pass, key: Key, _| {
         let queue = queue.clone();
+        let secrets = shared.of_cluster(&key, pass.server(), &queue);
         async move {
-            let outcome = cluster::run_pass(&pass, &key, has_fixed_user).await?;
+            let outcome = cluster::run_pass(&pass, &key, &secrets, has_fixed_user).await?;
             if outcome.has_served {
                 queue.note_serving(&key);
             }
             Ok(outcome.next)
         }
     };
-    let forget = |(namespace, name): Key| async move { metrics::forget_cluster(&namespace, &name) };
+    let forget = |key: Key| {
+        pollers.forget(&key);
+        async move { metrics::forget_cluster(&key.0, &key.1) }
+    };
     kind.run(reconcile, forget).await;
 }
 

@@ -13,26 +13,26 @@ use std::os::unix::process::CommandExt as _;
 use std::process::Command;
 
 use http::Uri;
+use kube::Config;
 use kube::config::{KubeConfigOptions, Kubeconfig, KubeconfigError};
-use kube::{Client, Config};
 
 /// Keeps the list of `NO_PROXY` across [`restart_with_plain_list`].
 const SAVED_NO_PROXY: &str = "QUORATE_SAVED_NO_PROXY";
 
 /// # Errors
 /// Neither a kubeconfig nor a ServiceAccount is usable, or the proxy's URL is invalid.
-pub(crate) async fn connect() -> Result<Client, Box<dyn std::error::Error>> {
+pub(crate) async fn read() -> Result<Config, Box<dyn std::error::Error>> {
     let mut config = match Config::from_kubeconfig(&KubeConfigOptions::default()).await {
         Ok(config) => config,
         Err(KubeconfigError::ParseNoProxy(_)) => return Err(restart_with_plain_list().into()),
-        Err(_) => return Ok(Client::try_default().await?),
+        Err(_) => return Ok(Config::infer().await?),
     };
     config.apply_debug_overrides();
     let is_exempt = is_exempt(&config.cluster_url, &no_proxy());
     let from_variables = variable(&["HTTPS_PROXY", "https_proxy"]).filter(|_| !is_exempt);
     let proxy = proxy_of_context(Kubeconfig::read()?).or(from_variables);
     config.proxy_url = proxy.as_deref().map(parse_proxy).transpose()?;
-    Ok(Client::try_from(config)?)
+    Ok(config)
 }
 
 fn variable(names: &[&str]) -> Option<String> {

@@ -14,6 +14,7 @@
 //!   cluster/{observe, apply, execute, ...}  requests to Kubernetes and to members, also for security and restores
 //!   backup/{observe, execute, ...}          requests for backups and schedules
 //!   member_client, objects                  RPCs; reads and deletions of objects
+//!   user_secrets                            polls the Secrets of users beside the reconciles
 //!   queue, cache                            the time of each reconcile, and the responses that spare its requests
 //!   context, metrics                        the client, Events and metrics
 //!   ---- no I/O below ----
@@ -45,6 +46,7 @@ mod pods;
 mod queue;
 pub mod rights;
 pub mod telemetry;
+mod user_secrets;
 mod values;
 mod watches;
 

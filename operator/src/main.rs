@@ -1,5 +1,6 @@
 //! `quorate-operator`: runs the operator, or writes its CustomResourceDefinitions.
 
+mod connections;
 mod kubeconfig;
 
 use std::net::SocketAddr;
@@ -126,7 +127,8 @@ async fn run(args: RunArgs) -> Result<(), Box<dyn std::error::Error>> {
     };
     telemetry::subscriber(traces.as_ref()).init();
     raise_file_limit();
-    let client = kubeconfig::connect().await?;
+    let config = kubeconfig::read().await?;
+    let client = connections::renewing(move || config.clone().try_into())?;
     let pull_secrets = args.member_pull_secrets.into_iter().filter(|name| !name.is_empty());
     let started = k8s_openapi::jiff::Timestamp::now().as_millisecond();
     let reporter = Reporter {

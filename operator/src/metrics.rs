@@ -67,6 +67,11 @@ pub static ACTIVE: LazyLock<IntGauge> = LazyLock::new(|| {
         "Whether this process holds the Lease, and exports the metrics of clusters and backups";
     register_int_gauge!("quorate_operator_active", help).expect("the name is unique")
 });
+pub(crate) static WATCH_FAILING: LazyLock<IntGaugeVec> = LazyLock::new(|| {
+    let help = "Whether the operator cannot list or watch a resource";
+    register_int_gauge_vec!("quorate_operator_watch_failing", help, &["resource", "selector"])
+        .expect("the name is unique")
+});
 
 static SCHEDULE_GAUGES: OnceLock<[IntGaugeVec; 9]> = OnceLock::new();
 
@@ -151,6 +156,7 @@ fn cluster_gauges() -> [&'static IntGaugeVec; 6] {
 /// Removes the numbers of all clusters and schedules, which only the holder of the Lease keeps current.
 pub fn stand_by() {
     ACTIVE.set(0);
+    WATCH_FAILING.reset();
     let of_schedules = SCHEDULE_GAUGES.get().into_iter().flatten();
     cluster_gauges().into_iter().chain(of_schedules).for_each(IntGaugeVec::reset);
 }

@@ -1,14 +1,48 @@
 //! Reads and writes Kubernetes objects, and tells the harmless errors from the others.
 
+use std::time::Duration;
+
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
 use kube::api::{DeleteParams, GetParams, ListParams, ObjectList, Preconditions};
 use kube::core::{PartialObjectMeta, Request, request};
 use kube::{Api, Resource, ResourceExt as _};
 use serde::de::DeserializeOwned;
+use tokio::time::{Instant, timeout_at};
 
 use crate::api::keys::{CLUSTER_FIELD, CLUSTER_LABEL};
 use crate::api::times::AnyTime;
 pub(crate) use crate::owners::{belongs_to, is_orphan, to_apply};
 use crate::values::is_object_name;
+
+/// The requests for the users of one cluster that run at once.
+pub(crate) const USER_REQUESTS_MAX: usize = 32;
+
+/// Runs as many requests as fit into a short time, and returns their results in any order.
+///
+/// However many users a cluster has, a slow API server so delays a pass by one request. A later pass sends the others.
+/// The order is random, so that requests which always fail hold up no other request.
+pub(crate) async fn briefly<F: Future>(mut requests: Vec<F>) -> Vec<F::Output> {
+    const LAST_START: Duration = Duration::from_secs(1);
+    const LAST_END: Duration = Duration::from_secs(10);
+
+    fastrand::shuffle(&mut requests);
+    let began = Instant::now();
+    let mut running = FuturesUnordered::new();
+    let mut results = Vec::new();
+    loop {
+        while running.len() < USER_REQUESTS_MAX
+            && began.elapsed() < LAST_START
+            && let Some(request) = requests.pop()
+        {
+            running.push(request);
+        }
+        let Ok(Some(result)) = timeout_at(began + LAST_END, running.next()).await else {
+            return results;
+        };
+        results.push(result);
+    }
+}
 
 /// The reads of [`Api`], for objects with [any time](crate::api::times). Use these for lists and for objects of others.
 pub(crate) trait Find<K: Clone> {

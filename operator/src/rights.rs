@@ -31,6 +31,7 @@ pub(crate) fn problem() -> Option<String> {
 
 /// Repeats the check. `namespace` has the operator's Lease.
 pub async fn watch(context: &Context, namespace: &str) -> Infallible {
+    let mut backoff = AFTER_FAILURE;
     loop {
         let result = tokio::time::timeout(TIMEOUT, check(context, namespace)).await;
         let result = result.unwrap_or_else(|_| Err("the API server does not respond".to_owned()));
@@ -42,7 +43,8 @@ pub async fn watch(context: &Context, namespace: &str) -> Infallible {
                 "the operator is not ready; check its ServiceAccount, roles and bindings"
             );
         }
-        let pause = if result.is_ok() { INTERVAL } else { AFTER_FAILURE };
+        let pause = if result.is_ok() { INTERVAL } else { backoff };
+        backoff = if result.is_ok() { AFTER_FAILURE } else { INTERVAL.min(backoff * 2) };
         *RESULT.lock().unwrap_or_else(PoisonError::into_inner) = Some(result);
         tokio::time::sleep(pause).await;
     }

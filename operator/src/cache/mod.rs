@@ -53,13 +53,22 @@ const WATCHED: [&str; 2] = ["jobs", "cronjobs"];
 /// The kinds whose objects are watched if they have one of [`WATCHED_LABELS`].
 const WATCHED_WITH_LABEL: [&str; 5] =
     ["statefulsets", "deployments", "services", "poddisruptionbudgets", "networkpolicies"];
+/// The kinds besides Secrets that the operator creates, but may not watch.
+const RECREATED: [&str; 2] = ["configmaps", "certificates"];
 const WATCHED_LABELS: [&str; 2] = [CLUSTER_LABEL, ARCHIVER_LABEL];
 
 /// The ages at which a cached pass compares a response that no watch covers with the API server's.
 #[derive(Clone, Copy)]
 pub(crate) struct Polling {
     pub(crate) secrets: Duration,
+    /// For the existing objects of [`RECREATED`].
+    pub(crate) recreated: Duration,
     pub(crate) others: Duration,
+}
+
+impl Polling {
+    pub(crate) const NEVER: Self =
+        Self { secrets: Duration::MAX, recreated: Duration::MAX, others: Duration::MAX };
 }
 
 /// A GET request.
@@ -177,8 +186,13 @@ impl Stored {
     }
 
     fn is_due(&self, query: &Query, polling: Polling) -> bool {
-        let is_secret = query.scope().is_some_and(|scope| scope.plural == "secrets");
-        let age_max = if is_secret { polling.secrets } else { polling.others };
+        let age_max = match query.scope().as_ref().map(|scope| scope.plural.as_str()) {
+            Some("secrets") => polling.secrets,
+            Some(plural) if RECREATED.contains(&plural) && self.status.is_success() => {
+                polling.recreated
+            }
+            _ => polling.others,
+        };
         !self.is_watched && self.polled.elapsed() >= age_max
     }
 }

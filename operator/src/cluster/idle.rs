@@ -1,12 +1,14 @@
 //! Monitors a settled cluster without reconciles.
 //!
-//! Watches report changes of most objects. A monitor polls the rest: the members, and the Secrets, which the operator
-//! may not watch. A monitor only starts a fresh pass, so no step relies on what the monitor has seen.
+//! Watches report changes of most objects. A monitor polls the rest: the members, and the cluster's Secrets and
+//! Certificate, which the operator may not watch. The [Secrets of users](crate::user_secrets) have a poller of their own.
+//! A monitor only starts a fresh pass, so no step relies on what the monitor has seen.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Secret;
+use kube::api::{ApiResource, DynamicObject, GroupVersionKind};
 use kube::{Api, Client, ResourceExt as _};
 use quorate_proto::etcdserverpb::{AuthStatusRequest, Member, ResponseHeader, StatusResponse};
 use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
@@ -20,10 +22,10 @@ use crate::queue::{Next, RESYNC, jittered};
 
 /// The time between two polls of the members.
 pub(super) const POLL: Duration = Duration::from_secs(10);
-/// The time in which each Secret of a user is polled once.
-const SUPPLIED_SECRETS_ROUND: Duration = Duration::from_secs(50);
-/// The time between two polls of the operator's own Secrets, however many those are. They only change by accident.
-const OWN_SECRET_PAUSE: Duration = Duration::from_secs(12);
+/// The time in which each Secret that the spec names is polled once.
+const SUPPLIED_ROUND: Duration = Duration::from_secs(50);
+/// The same for the operator's own objects, which only change by accident.
+const OWN_ROUND: Duration = Duration::from_secs(60);
 
 /// The names of Secrets with their resource versions. `None` stands for a missing Secret.
 type Versions = Vec<(String, Option<String>)>;
@@ -37,6 +39,8 @@ pub(super) struct Idle {
     /// The auth revision before the operator compared the users, if it keeps them.
     pub(super) auth_revision: Option<u64>,
     pub(super) namespace: String,
+    /// The name of cert-manager's Certificate.
+    pub(super) certificate: Option<String>,
     pub(super) own_secrets: Versions,
     pub(super) supplied_secrets: Versions,
 }
@@ -44,7 +48,8 @@ pub(super) struct Idle {
 /// Polls one Secret after the other, and returns once one has changed.
 ///
 /// A failed poll starts no reconcile, which would only add to the load of an API server in trouble.
-async fn secret_changed(api: &Api<Secret>, versions: &Versions, pause: Duration) {
+async fn secret_changed(api: &Api<Secret>, versions: &Versions, round: Duration) {
+    let pause = round / u32::try_from(versions.len()).unwrap_or(u32::MAX).max(1);
     let mut turns = interval(pause);
     turns.set_missed_tick_behavior(MissedTickBehavior::Delay);
     turns.reset_after(jittered(pause));
@@ -68,8 +73,7 @@ impl Idle {
 
     /// Returns once something has changed, or a member does not respond.
     async fn changed(self, client: Client) {
-        let api = Api::namespaced(client, &self.namespace);
-        let supplied = u32::try_from(self.supplied_secrets.len()).unwrap_or(u32::MAX).max(1);
+        let api = Api::namespaced(client.clone(), &self.namespace);
         let member_changed = async {
             sleep(jittered(POLL)).await;
             while Box::pin(self.are_members_unchanged()).await == Some(true) {
@@ -78,8 +82,22 @@ impl Idle {
         };
         tokio::select! {
             () = member_changed => {}
-            () = secret_changed(&api, &self.own_secrets, OWN_SECRET_PAUSE) => {}
-            () = secret_changed(&api, &self.supplied_secrets, SUPPLIED_SECRETS_ROUND / supplied) => {}
+            () = secret_changed(&api, &self.own_secrets, OWN_ROUND) => {}
+            () = secret_changed(&api, &self.supplied_secrets, SUPPLIED_ROUND) => {}
+            () = self.certificate_deleted(client) => {}
+        }
+    }
+
+    async fn certificate_deleted(&self, client: Client) {
+        let Some(name) = &self.certificate else { return std::future::pending().await };
+        let kind =
+            ApiResource::from_gvk(&GroupVersionKind::gvk("cert-manager.io", "v1", "Certificate"));
+        let api = Api::<DynamicObject>::namespaced_with(client, &self.namespace, &kind);
+        loop {
+            sleep(OWN_ROUND).await;
+            if let Ok(Ok(None)) = timeout(POLL, api.find_metadata(name)).await {
+                return;
+            }
         }
     }
 

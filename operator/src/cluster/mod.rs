@@ -6,7 +6,7 @@
 //! | secure | renews certificates, and chooses the TLS settings of the next pod | `security` |
 //! | apply | keeps the objects that cannot affect the quorum | `apply`, `build`, `relabel`, `slow_disks`, `departures`, `forecast` |
 //! | decide | chooses at most one step that can affect the quorum | `decide`, `plan`, `growth`, `replace`, `evidence` |
-//! | report | writes the status, which records that step | `status` |
+//! | report | writes the status, which records that step | `status`, `remarks` |
 //! | execute | takes the step, and then updates the users | `execute`, `recreate`, `restore` |
 //!
 //! `desired`, `observed`, `inventory`, `replies` and `step` hold the types between the phases. `idle` polls a settled cluster until
@@ -34,6 +34,7 @@ pub mod plan;
 pub(crate) mod quotas;
 mod recreate;
 mod relabel;
+mod remarks;
 mod replace;
 pub(crate) mod replies;
 mod restore;
@@ -76,6 +77,7 @@ use crate::cache::Pass;
 use crate::context::Context;
 use crate::objects::reason;
 use crate::queue::{Key, Next};
+use crate::user_secrets::UserSecrets;
 use crate::{metrics, pods};
 
 /// Pause after a step. Most steps also end a pause early, because they change a watched object.
@@ -86,6 +88,8 @@ const WHILE_WAITING: Duration = Duration::from_secs(2);
 const WHILE_SETTLED: Duration = Duration::from_secs(15);
 /// A cluster whose forecast is due this soon gets cached passes instead of a monitor, whose end is a fresh pass.
 const IDLE_TIME_MIN: Duration = Duration::from_secs(31);
+/// This also limits the age of the observation on which a step relies.
+const PASS_TIMEOUT: Duration = Duration::from_secs(60);
 const STATUS_TIMEOUT: Duration = Duration::from_secs(4);
 // Another operator process relies on the end of a recorded step.
 const _: () = assert!(
@@ -101,7 +105,8 @@ pub async fn reconcile(
     context: Arc<Context>,
 ) -> kube::Result<Action> {
     let key = (object.namespace().unwrap_or_default(), object.name_any());
-    Ok(run_pass(&Pass::uncached(context), &key, true).await?.next.into())
+    let secrets = Arc::new(UserSecrets::unpolled(context.client.clone(), &key.0));
+    Ok(run_pass(&Pass::uncached(context), &key, &secrets, true).await?.next.into())
 }
 
 /// The result of one pass.
@@ -122,8 +127,10 @@ impl From<Next> for Outcome {
 pub(crate) async fn run_pass(
     pass: &Pass,
     key: &Key,
+    secrets: &Arc<UserSecrets>,
     has_fixed_user: bool,
 ) -> kube::Result<Outcome> {
+    let deadline = tokio::time::Instant::now() + PASS_TIMEOUT;
     let (namespace, name) = key;
     let context = &*pass.context;
     let client = &context.client;
@@ -135,7 +142,7 @@ pub(crate) async fn run_pass(
         metrics::forget_cluster(namespace, name);
         return Ok(Next::Event.into());
     };
-    let result = async {
+    let phases = async {
         let mut objects = observe::objects(client, &object).await?;
         let Extended { released, added } = object.clone();
         let mut released = defaults::keep(context, released, &mut objects, has_fixed_user).await?;
@@ -146,9 +153,12 @@ pub(crate) async fn run_pass(
         if adopt::adopt(client, &cluster, &objects).await? {
             return Ok(Next::Step(AFTER_STEP).into());
         }
-        advance(pass, &api, &object, &objects, &cluster).await
-    }
-    .await;
+        let security = Security::read(pass, &object, &objects, &cluster, secrets).await?;
+        advance(pass, &api, &cluster, security).await
+    };
+    let result = tokio::time::timeout_at(deadline, Box::pin(phases)).await;
+    let result =
+        result.unwrap_or_else(|_| Err(kube::Error::Service("the API server is too slow".into())));
     if let Err(error) = &result {
         let old = object.extended_status();
         let released =
@@ -164,15 +174,14 @@ pub(crate) async fn run_pass(
 async fn advance(
     pass: &Pass,
     api: &Api<ExtendedCluster>,
-    object: &ExtendedCluster,
-    objects: &Objects,
     cluster: &Cluster,
+    mut security: Security<'_>,
 ) -> kube::Result<Outcome> {
+    let Security { object, objects, .. } = security;
     let context = &*pass.context;
     let client = &context.client;
 
     // Observe: ask the members, with the certificates that the Secrets have now.
-    let mut security = Security::read(context, object, objects, cluster).await?;
     let (mut observed, replies) = observe::observe(cluster, objects, &security.members).await;
 
     // Secure: renew certificates, choose the ports of the next pod, and read the facts that depend on those ports.
@@ -183,9 +192,9 @@ async fn advance(
 
     // Apply: keep the objects that cannot affect the quorum.
     let slow_disks = observe_disks(cluster, objects, &security, observed).await;
-    let Applied { failures, hint } =
-        apply_all(client, cluster, &security, observed, &slow_disks).await;
-    let forecast = forecast::keep(client, object, cluster).await;
+    let applied = Box::pin(apply_all(client, cluster, &security, observed, &slow_disks));
+    let (Applied { failures, hint }, forecast) =
+        tokio::join!(applied, forecast::keep(client, object, cluster));
 
     // Decide: choose at most one step that can affect the quorum.
     let common = &object.added.spec.common_metadata;
@@ -237,9 +246,9 @@ async fn advance(
     if *plan != Plan::Wait(Wait::OtherOperator) && !pass.is_cached() {
         security.sync_users(cluster, observed).await?;
     }
-    security.read_passwords(cluster).await?;
-    let is_idle = may_idle(cluster, plan, &new);
-    let next = rest(pass, next, security, is_idle.then_some(slow_disks), forecast.pause).await;
+    security.read_root_password(cluster).await?;
+    let settled = may_idle(cluster, plan, &new).then_some(slow_disks);
+    let next = rest(pass, cluster, next, security, settled, forecast.pause).await;
     Ok(Outcome { next, has_served: status::has_served(&new) })
 }
 
@@ -291,6 +300,7 @@ async fn record(
 /// Chooses how the cluster waits for its next pass. `settled` is set if the members need nothing.
 async fn rest(
     pass: &Pass,
+    cluster: &Cluster,
     next: Next,
     security: Security<'_>,
     settled: Option<SlowDisks>,
@@ -303,7 +313,7 @@ async fn rest(
     if security.is_busy || security.must_sync_again {
         pause = pause.min(WHILE_WAITING);
     }
-    let idle = settled.and_then(|slow_disks| security.into_idle(slow_disks));
+    let idle = settled.and_then(|slow_disks| security.into_idle(cluster, slow_disks));
     match (idle, forecast_due) {
         (None, _) => Next::Poll(pause),
         (Some(_), Some(due)) if due < IDLE_TIME_MIN => Next::Poll(due.min(idle::POLL)),
@@ -337,6 +347,7 @@ fn remarks(cluster: &Cluster, objects: &Objects, start: &Start, slow_disks: &Slo
         obstacle: start.details.obstacle.clone().or_else(|| objects.obstacle.clone()),
         hint: None,
         out_of_memory: objects.out_of_memory(),
+        smallest_volume: objects.smallest_volume(),
         slow_disk: slow_disks.condition(cluster),
     }
 }

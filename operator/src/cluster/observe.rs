@@ -154,6 +154,10 @@ pub(super) fn requested_bytes(claim: &PersistentVolumeClaim) -> Option<u64> {
     bytes(claim.spec.as_ref()?.resources.as_ref()?.requests.as_ref()?.get("storage")?)
 }
 
+fn capacity_bytes(claim: &PersistentVolumeClaim) -> Option<u64> {
+    bytes(claim.status.as_ref()?.capacity.as_ref()?.get("storage")?)
+}
+
 fn is_ready(pod: &KubePod) -> bool {
     condition(pod, "Ready").is_some_and(|ready| ready.status == "True")
 }
@@ -231,6 +235,14 @@ impl Objects {
         kills.max().map(|(_, text)| text)
     }
 
+    /// Returns the bytes and the name of the smallest bound PVC.
+    pub(super) fn smallest_volume(&self) -> Option<(u64, String)> {
+        self.claims
+            .iter()
+            .filter_map(|claim| Some((capacity_bytes(claim)?, claim.name_any())))
+            .min()
+    }
+
     /// Returns the template from which Kubernetes creates the next PVC.
     pub(super) fn claim_template(&self) -> Option<&PersistentVolumeClaim> {
         self.set.as_ref()?.spec.volume_claim_templates.as_ref()?.first()
@@ -274,8 +286,7 @@ impl Objects {
         };
         let size = |claim: &PersistentVolumeClaim| {
             // A user can revert a request that no volume has met. A volume may also be larger than requested.
-            let capacity = claim.status.as_ref()?.capacity.as_ref()?;
-            Some(requested_bytes(claim)?.min(bytes(capacity.get("storage")?)?))
+            requested_bytes(claim).min(capacity_bytes(claim))
         };
         let granted = self.claims.iter().filter(is_own).filter_map(size).max();
         granted.min(self.claim_template().and_then(requested_bytes)).unwrap_or(0)

@@ -3,6 +3,7 @@
 //! The StatefulSet has the strategy `OnDelete`, so a change of its pod template only reaches later pods. Its template
 //! for PVCs is immutable, and follows in `recreate`.
 
+use std::collections::BTreeMap;
 use std::fmt::Debug;
 
 use k8s_openapi::api::apps::v1::StatefulSet;
@@ -17,7 +18,7 @@ use super::desired::Cluster;
 use super::observe::Objects;
 use crate::api::metadata::CommonMetadata;
 use crate::api::times::AnyTime;
-use crate::objects::reason;
+use crate::objects::{briefly, reason};
 
 /// The patches that have not succeeded, in words.
 #[derive(Default)]
@@ -50,7 +51,7 @@ pub(super) async fn relabel(
         patcher.send::<Pod>(metadata, patch).await;
     }
     patcher.update::<PersistentVolumeClaim>(&objects.own_claims).await;
-    patcher.update::<Secret>(secrets).await;
+    patcher.update_secrets(secrets).await;
     for map in objects.seed.iter().chain(&objects.recovery) {
         patcher.update::<ConfigMap>(std::slice::from_ref(&map.metadata)).await;
     }
@@ -65,6 +66,24 @@ struct Patcher<'a> {
 }
 
 impl Patcher<'_> {
+    /// Each user has a Secret. The polls notice the patched Secrets, and start the pass that patches the next.
+    async fn update_secrets(&mut self, secrets: &[ObjectMeta]) {
+        let mut updates = Vec::new();
+        for secret in secrets.iter().filter(|secret| self.common.patch(secret).is_some()) {
+            let mut patcher = Self { unlabelled: Unlabelled::default(), ..*self };
+            updates.push(async move {
+                patcher.update::<Secret>(std::slice::from_ref(secret)).await;
+                (&secret.name, patcher.unlabelled)
+            });
+        }
+        for Unlabelled { refusal, failures } in
+            BTreeMap::from_iter(briefly(updates).await).into_values()
+        {
+            self.unlabelled.refusal = self.unlabelled.refusal.take().or(refusal);
+            self.unlabelled.failures.extend(failures);
+        }
+    }
+
     async fn update<K>(&mut self, objects: &[ObjectMeta])
     where
         K: Resource<DynamicType = (), Scope = NamespaceResourceScope>,

@@ -1,18 +1,36 @@
 //! Describes a cluster for people and tools.
+//!
+//! Each pass derives the conditions anew from its observation. A change of the evidence starts the next pass:
+//!
+//! | condition | evidence | a change shows through |
+//! |---|---|---|
+//! | `Available` | a linearizable member list, each member's status, a ready pod | watches; polls of the members every 10 s |
+//! | `Ready`, `Degraded`, `Progressing` | the same, the plan, and each applied object | the same; polls of Secrets every 60 s |
+//! | `Secure`, `RotatingCA` | the ports of the pods, a member's auth status, the Secrets | the same |
+//! | `SlowDisk`, `Copied` | each member's rating of its disk; the member list | polls of the members |
+//! | `SmallStorage` | the capacity in the status of each PVC | the watch of PVCs |
+//! | `Hibernated`, `OutOfMemory` | the pods and their last exits | the watch of pods |
+//! | `Stalled` | the validation, or the restore Job | the watch of clusters |
+//!
+//! A silent watch is replaced after 40 s, and all evidence is read again after an hour. A pass that fails or takes a
+//! minute ends `Ready` at once, and `Available` if the failures last. Only alerts can report an operator that does not
+//! run, or cannot reach the API server.
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 use k8s_openapi::jiff::{SignedDuration, Timestamp};
 
 use super::desired::Cluster;
 use super::observed::{Disk, Id, Member, Observed, Pod, quorum};
+pub(super) use super::remarks::Remarks;
+use super::remarks::{Found, absence, extended, out_of_space, remarked, with_hints};
 use super::step::{Plan, Step, Wait};
 use crate::api::cluster::{ClusterStatus, MemberStatus, Operation};
 use crate::api::keys::CLUSTER_LABEL;
 use crate::api::reasons;
-use crate::values::{bytes, quantity};
 
 /// The phase until all members serve for the first time.
 const CREATING: &str = "Creating";
+const SCALING: &str = "Scaling";
 const ASLEEP: &str = "all members are stopped; their disks are kept";
 /// The role of a member that does not answer.
 const UNREACHABLE: &str = "Unreachable";
@@ -20,8 +38,10 @@ const UNREACHABLE: &str = "Unreachable";
 const RESTART_TIME_MAX: SignedDuration = SignedDuration::from_mins(5);
 /// The time in which a new pod usually gets its node and its volume. Until then, an obstacle is named but raises no alarm.
 const SCHEDULING_TIME_MAX: SignedDuration = SignedDuration::from_secs(30);
-/// A volume must hold two state stores of up to twice the quota each, the WAL and a reserve. See `docs/capacity.md#disk`.
-const QUOTAS_PER_VOLUME: u64 = 5;
+/// The time in which the pod of a promoted member becomes ready.
+const PROBE_TIME_MAX: SignedDuration = SignedDuration::from_mins(1);
+/// The time for which `Available` outlasts failing passes. Backups wait for that condition, so one error must not end it.
+const UNOBSERVED_TIME_MAX: SignedDuration = SignedDuration::from_secs(20);
 
 /// Everything that the status describes.
 pub struct Facts<'a> {
@@ -34,19 +54,6 @@ pub struct Facts<'a> {
     /// Name of this operator process.
     pub operator: &'a str,
     pub now: Timestamp,
-}
-
-/// Texts that only extend the messages of the conditions.
-#[derive(Default)]
-pub(super) struct Remarks {
-    /// The reason why a pod does not start.
-    pub(super) obstacle: Option<String>,
-    /// A hint for a ready cluster.
-    pub(super) hint: Option<String>,
-    /// The latest kill of a member for lack of memory.
-    pub(super) out_of_memory: Option<String>,
-    /// The reason and the message of the condition `SlowDisk`.
-    pub(super) slow_disk: Option<(&'static str, String)>,
 }
 
 /// Returns the new status. `old` has the times at which conditions changed.
@@ -67,8 +74,10 @@ pub(super) fn status_with(facts: &Facts, old: &ClusterStatus, remarks: &Remarks)
     let is_new = old.phase.as_ref().is_none_or(|phase| phase == CREATING);
     let voters = members.len() - usize::from(observed.learner().is_some());
     let is_stopping = facts.cluster.wanted.hibernated && *facts.plan == Plan::Settled;
+    let is_scaling = is_scaling(facts, old);
+    let may_lack_members = is_new || is_restarting || is_scaling || is_stopping;
     let [mut is_ready, available, progressing, mut degraded] =
-        conditions(facts, progressing, (ready, voters), is_new || is_restarting || is_stopping);
+        conditions(facts, progressing, (ready, voters), may_lack_members);
     if !degraded.0 && available.0 && is_stuck(facts, remarks, is_new) {
         degraded = (true, "WaitingForPod", explained(available.2.clone(), facts, remarks));
     }
@@ -84,6 +93,8 @@ pub(super) fn status_with(facts: &Facts, old: &ClusterStatus, remarks: &Remarks)
     let mut phase = phase(facts, is_ready.0, available.0);
     if is_new && !["Ready", "Refused", "Paused", "Hibernated"].contains(&phase) {
         phase = CREATING;
+    } else if is_scaling && ["Degraded", "Repairing"].contains(&phase) && !degraded.0 {
+        phase = SCALING;
     } else if is_restarting && phase == "Degraded" && !degraded.0 {
         phase = "Updating";
     }
@@ -119,49 +130,6 @@ pub(super) fn status_with(facts: &Facts, old: &ClusterStatus, remarks: &Remarks)
     }
 }
 
-/// Extends the message of a ready cluster.
-fn with_hints(message: String, remarks: &Remarks, members: &[MemberStatus]) -> String {
-    let risk = indispensable_node(members).map(|(node, count)| {
-        format!("{count} of them run on node {node}, so its loss stops the cluster")
-    });
-    extended(extended(message, remarks.hint.clone()), risk)
-}
-
-/// Returns the conditions that exist only while they are true, and leave the cluster ready.
-fn remarked(
-    cluster: &Cluster,
-    remarks: &Remarks,
-) -> impl Iterator<Item = (&'static str, Found)> + use<> {
-    let out_of_memory = remarks.out_of_memory.clone().map(|kill| ("OOMKilled", kill));
-    let remarks = [
-        ("OutOfMemory", out_of_memory),
-        ("SlowDisk", remarks.slow_disk.clone()),
-        ("SmallStorage", small_storage(cluster)),
-    ];
-    remarks.into_iter().filter_map(|(type_, remark)| {
-        remark.map(|(reason, message)| (type_, (true, reason, message)))
-    })
-}
-
-/// Returns the reason and the message of the condition `SmallStorage`.
-///
-/// Only the spec counts, because `Ready` already names a PVC that has stayed below `storage.size`.
-fn small_storage(cluster: &Cluster) -> Option<(&'static str, String)> {
-    let quota = &cluster.spec.config.quota_bytes;
-    let needed_bytes = bytes(quota)?.saturating_mul(QUOTAS_PER_VOLUME);
-    // A refused size is not the size of the PVCs.
-    if !cluster.mistakes.is_empty() || cluster.storage_bytes >= needed_bytes {
-        return None;
-    }
-    let message = format!(
-        "a PVC of {} can fill up before the data reaches the quota of {}, and writes then fail; raise storage.size to {}",
-        cluster.spec.storage.size.0,
-        quota.0,
-        quantity(needed_bytes.next_multiple_of(1 << 20))
-    );
-    Some(("QuotaMayNotFit", message))
-}
-
 /// Returns whether members restart as planned: pods get a new template, and only the restarted member is missing.
 ///
 /// This shapes only the status. The planner has its own gate for the next restart.
@@ -192,6 +160,39 @@ fn is_restarting(facts: &Facts, old: &ClusterStatus, remarks: &Remarks) -> bool 
             pod.template == *desired && !has_failed && is_recent(pod.created_at)
         }
     }
+}
+
+/// Returns whether the cluster grows or shrinks as planned: all voters work, and only a promoted pod may be unready.
+fn is_scaling(facts: &Facts, old: &ClusterStatus) -> bool {
+    let Facts { cluster, observed, plan, now, .. } = facts;
+    let desired = cluster.wanted.replicas;
+    let is_resized = old.phase.as_deref() == Some(SCALING)
+        || observed.set.as_ref().is_some_and(|set| set.replicas != desired)
+        || observed.claims.range(desired..).next().is_some();
+    let replaces_member =
+        matches!(plan, Plan::Do(Step::RemoveMember { ordinal, .. }) if *ordinal < desired);
+    let is_step_recent = old
+        .operation
+        .as_ref()
+        .is_some_and(|step| now.duration_since(step.since.0) < PROBE_TIME_MAX);
+    let works = observed.has_quorum && observed.voters().all(|voter| observed.is_healthy(voter));
+    is_resized && works && !replaces_member && (is_step_recent || !awaits_probe(facts))
+}
+
+/// Returns whether a voter works, but its pod is not ready.
+fn awaits_probe(facts: &Facts) -> bool {
+    let mut working = facts.observed.voters().filter(|voter| facts.observed.is_healthy(voter));
+    working.any(|voter| !member_status(facts, voter).healthy)
+}
+
+/// Names the voters that do not serve.
+fn absentees(facts: &Facts) -> Option<String> {
+    let missing = facts.observed.voters().filter(|voter| !member_status(facts, voter).healthy);
+    let describe = |voter: &Member| match voter.ordinal {
+        Some(ordinal) => absence(facts.cluster, facts.observed, ordinal),
+        None => voter.id.to_string(),
+    };
+    missing.map(describe).reduce(|others, next| format!("{others}; {next}"))
 }
 
 /// Returns the desired pods that have no voter yet, and do not run. The counts of serving members miss these pods.
@@ -280,21 +281,24 @@ pub fn failed(
     now: Timestamp,
 ) -> ClusterStatus {
     let mut new = old.clone();
+    if old.phase.as_deref() == Some("Ready") {
+        new.phase = Some("Unknown".to_owned());
+    }
+    let has_lasted = old.conditions.iter().any(|condition| {
+        let age = now.duration_since(condition.last_transition_time.0);
+        condition.reason == reasons::RECONCILE_FAILED && age >= UNOBSERVED_TIME_MAX
+    });
+    if has_lasted && old.is("Available") {
+        new.conditions.retain(|condition| condition.type_ != "Available");
+        let found = ("Unknown", reasons::RECONCILE_FAILED.to_owned(), reason.to_owned());
+        new.conditions.push(condition_in(&old.conditions, generation, "Available", found, now));
+    }
     for (type_, is_true) in [("Ready", false), ("Degraded", true)] {
         new.conditions.retain(|condition| condition.type_ != type_);
         let found = (is_true, reasons::RECONCILE_FAILED, reason.to_owned());
         new.conditions.push(condition(&old.conditions, generation, type_, found, now));
     }
     new
-}
-
-/// Returns the node without which no majority is left, and how many members run there. One or two members always need
-/// each of their nodes.
-fn indispensable_node(members: &[MemberStatus]) -> Option<(&str, usize)> {
-    let nodes = members.iter().filter_map(|member| member.node.as_deref());
-    let on = |node| members.iter().filter(|member| member.node.as_deref() == Some(node)).count();
-    let mut counted = nodes.map(|node| (node, on(node)));
-    counted.find(|(_, count)| members.len() > 2 && members.len() - count < quorum(members.len()))
 }
 
 /// Returns whether all members have served together once.
@@ -376,9 +380,6 @@ fn member_status(facts: &Facts, member: &Member) -> MemberStatus {
     }
 }
 
-/// The state of a condition, its reason and its message.
-type Found = (bool, &'static str, String);
-
 fn conditions(
     facts: &Facts,
     progressing: Found,
@@ -403,7 +404,12 @@ fn conditions(
     let degraded = match problem {
         Some((reason, message)) => (true, reason, message),
         None if !may_lack_members && ready < voters => {
-            (true, if is_available { "MembersMissing" } else { "NoQuorum" }, serving)
+            match absentees(facts).filter(|_| is_available) {
+                Some(absentees) => {
+                    (true, "MembersMissing", format!("{serving}; missing: {absentees}"))
+                }
+                None => (true, if is_available { "MembersMissing" } else { "NoQuorum" }, serving),
+            }
         }
         None => (false, "NoProblem", String::new()),
     };
@@ -463,13 +469,6 @@ fn held_recovery(Facts { cluster, observed, .. }: &Facts) -> Option<String> {
     })
 }
 
-fn out_of_space(Cluster { name, namespace, .. }: &Cluster) -> String {
-    format!(
-        "members refuse puts, because the quota or a disk is used up; delete keys and compact, or raise \
-         `config.quotaBytes` or `storage.size`, then run `kubectl -n {namespace} exec {name}-0 -- etcdctl alarm disarm`"
-    )
-}
-
 fn progress(facts: &Facts, remarks: &Remarks, operation: Option<&Operation>) -> Found {
     match facts.plan {
         Plan::Do(step) => {
@@ -486,10 +485,8 @@ fn progress(facts: &Facts, remarks: &Remarks, operation: Option<&Operation>) -> 
         Plan::Settled if facts.cluster.wanted.hibernated => {
             (false, reasons::HIBERNATED, ASLEEP.to_owned())
         }
-        Plan::Settled
-            if facts.observed.members.iter().any(|member| !facts.observed.is_healthy(member)) =>
-        {
-            let message = "waiting for a member to answer".to_owned();
+        Plan::Settled if let Some(absentees) = absentees(facts) => {
+            let message = format!("waiting for a member to answer: {absentees}");
             (true, "WaitingForMember", explained(message, facts, remarks))
         }
         Plan::Settled => (false, "Settled", "nothing is left to do".to_owned()),
@@ -517,13 +514,6 @@ fn explained(message: String, facts: &Facts, remarks: &Remarks) -> String {
     extended(message, known_obstacle(facts, remarks).or_else(missing))
 }
 
-fn extended(message: String, remark: Option<String>) -> String {
-    match remark {
-        Some(remark) => format!("{message}; {remark}"),
-        None => message,
-    }
-}
-
 /// Returns the word that `kubectl get` shows.
 fn phase(facts: &Facts, is_ready: bool, is_available: bool) -> &'static str {
     let wanted = &facts.cluster.wanted;
@@ -536,7 +526,7 @@ fn phase(facts: &Facts, is_ready: bool, is_available: bool) -> &'static str {
         Plan::Wait(Wait::Security { .. }) if !is_available => "Unknown",
         _ if !is_available => "NoQuorum",
         Plan::Do(Step::AddLearner { .. } | Step::Promote { .. } | Step::SetReplicas { .. })
-        | Plan::Wait(Wait::Learner { .. }) => "Scaling",
+        | Plan::Wait(Wait::Learner { .. }) => SCALING,
         Plan::Do(Step::RemoveMember { .. } | Step::DeleteClaim { .. })
         | Plan::Wait(Wait::Disk { .. }) => "Repairing",
         Plan::Do(_)
@@ -608,7 +598,7 @@ pub(super) fn operation(facts: &Facts, old: &ClusterStatus) -> Option<Operation>
                 .and_then(|it| it.error),
         }),
         Plan::Wait(_) => old.operation.clone(),
-        Plan::Settled => None,
+        Plan::Settled => old.operation.clone().filter(|_| awaits_probe(facts)),
     }
 }
 
@@ -831,30 +821,76 @@ pub(super) mod tests {
     }
 
     #[test]
+    fn only_failing_scaling_is_degraded() {
+        let cluster = validate(&object(), Limits::default());
+        let phase = |plan: Plan, second, change: &dyn Fn(&mut Observed)| {
+            let mut observed = outdated();
+            observed
+                .pods
+                .values_mut()
+                .for_each(|pod| pod.template.clone_from(&cluster.wanted.template));
+            observed.pods.get_mut(&2).unwrap().is_ready = false;
+            change(&mut observed);
+            let step = json!({"what": "promote", "since": Timestamp::UNIX_EPOCH, "by": ""});
+            let old =
+                serde_json::from_value(json!({"phase": "Scaling", "operation": step})).unwrap();
+            let facts = Facts {
+                cluster: &cluster,
+                observed: &observed,
+                plan: &plan,
+                failures: &[],
+                generation: None,
+                operator: "",
+                now: Timestamp::from_second(second).unwrap(),
+            };
+            let new = status(&facts, &status(&facts, &old));
+            assert_ne!(new.is("Degraded"), new.phase.as_deref() == Some("Scaling"));
+            new.phase.unwrap()
+        };
+        let removal = |ordinal| Plan::Do(Step::RemoveMember { ordinal, id: Id(7) });
+        assert_eq!(phase(Plan::Settled, 5, &|_| ()), "Scaling");
+        assert_eq!(phase(removal(3), 5, &|_| ()), "Scaling");
+        assert_eq!(phase(removal(2), 5, &|_| ()), "Repairing");
+        assert_eq!(phase(Plan::Settled, 90, &|_| ()), "Degraded");
+        assert_eq!(
+            phase(Plan::Settled, 5, &|observed| observed.reports.retain(|at, _| *at != 1)),
+            "Degraded"
+        );
+    }
+
+    #[test]
+    fn lost_node_shows_with_its_repair_time() {
+        let mut observed = outdated();
+        observed.reports.remove(&1);
+        let pod = observed.pods.get_mut(&1).unwrap();
+        pod.node = Some("n2".to_owned());
+        pod.node_lost_since = Some(Timestamp::UNIX_EPOCH);
+        let status =
+            after_ready(&validate(&object(), Limits::default()), &observed, &Plan::Settled, 1);
+        assert_eq!(
+            status.conditions[0].message,
+            "waiting for a member to answer: demo-1 on node n2 lost its node at 1970-01-01T00:00:00Z, and the operator \
+             replaces it at 1970-01-01T00:10:00Z"
+        );
+    }
+
+    #[test]
+    fn lasting_failures_end_available() {
+        let ready =
+            after_ready(&validate(&object(), Limits::default()), &outdated(), &Plan::Settled, 0);
+        let first = failed(&ready, None, "forbidden", Timestamp::UNIX_EPOCH);
+        assert!(first.is("Available") && !first.is("Ready") && first.phase != ready.phase);
+        assert!(
+            !failed(&first, None, "forbidden", Timestamp::from_second(30).unwrap()).is("Available")
+        );
+    }
+
+    #[test]
     fn total_outage_is_degraded() {
         let status = silent(&Plan::Wait(Wait::NoQuorum { lost_cluster: None }), Vec::new());
         let degraded = &status.conditions[3];
         let found = (&*degraded.status, &*degraded.reason, &*degraded.message);
         assert_eq!(found, ("True", "NoQuorum", "0 of 3 members serve"));
-    }
-
-    #[test]
-    fn node_with_majority_is_indispensable() {
-        let members = |nodes: &[&str]| -> Vec<MemberStatus> {
-            let member =
-                |node| json!({"name": "", "id": "", "role": "", "healthy": true, "node": node});
-            nodes.iter().map(|node| serde_json::from_value(member(node)).unwrap()).collect()
-        };
-        for (nodes, expected) in [
-            (&["a"][..], None),
-            (&["a", "a"], None),
-            (&["a", "b", "c"], None),
-            (&["a", "b", "b"], Some(("b", 2))),
-            (&["a", "a", "b", "b", "c"], None),
-            (&["a", "b", "b", "b", "c"], Some(("b", 3))),
-        ] {
-            assert_eq!(indispensable_node(&members(nodes)), expected, "{nodes:?}");
-        }
     }
 
     #[test]

@@ -73,8 +73,8 @@ pub(crate) struct Limits {
     pub(crate) timeout: Duration,
     /// The age limit of a cache.
     pub(crate) cache_age: Duration,
-    /// The longest times between two polls. `None` polls nothing.
-    pub(crate) polling: Option<Polling>,
+    /// The longest times between two polls.
+    pub(crate) polling: Polling,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -126,14 +126,14 @@ impl Entry {
         self.changed = Instant::now();
     }
 
-    fn polling(&self, limits: Option<Polling>) -> Polling {
+    fn polling(&self, max: Polling) -> Polling {
+        if self.is_well {
+            return Polling { others: POLL_WHILE_WELL, ..max };
+        }
         // A change is most likely soon after another change.
         let calm = self.changed.elapsed() / 2;
-        match limits {
-            Some(max) if self.is_well => Polling { others: POLL_WHILE_WELL, ..max },
-            Some(max) => Polling { secrets: max.secrets.min(calm), others: max.others.min(calm) },
-            None => Polling { secrets: Duration::MAX, others: Duration::MAX },
-        }
+        let hastened = |age: Duration| if age == Duration::MAX { age } else { age.min(calm) };
+        Polling { secrets: hastened(max.secrets), others: hastened(max.others), ..max }
     }
 
     /// Returns the pause after a pass that asks for `least`.

@@ -54,7 +54,8 @@ impl Site {
             std::future::ready(Response::builder().status(code).body(body))
         });
         let context = Arc::new(Context::for_tests(Client::new(service, "shop")));
-        let polling = Some(Polling { secrets: Duration::ZERO, others: Duration::ZERO });
+        let polling =
+            Polling { secrets: Duration::ZERO, recreated: Duration::ZERO, others: Duration::ZERO };
         Self {
             server,
             queue: Queue::new(context, Limits { timeout, cache_age: RESYNC, polling }).0,

@@ -10,11 +10,22 @@ const ROOT: &str = "operator/src/";
 /// The layers that do I/O, from the top. A file imports only from its own layer and from lower layers.
 /// A name with `/` stands for the files of that folder which have no entry of their own.
 const WITH_IO: &[&[&str]] = &[
-    &["main", "kubeconfig", "lib", "controller", "lease", "pinned", "bin/", "plugin", "plugin/"],
-    &["watches"],
+    &[
+        "main",
+        "connections",
+        "kubeconfig",
+        "lib",
+        "controller",
+        "lease",
+        "pinned",
+        "bin/",
+        "plugin",
+        "plugin/",
+    ],
+    &["watches", "watches/"],
     &["cluster"],
     &["cluster/"],
-    &["backup", "backup/", "member_client", "objects", "obstacles"],
+    &["backup", "backup/", "member_client", "objects", "obstacles", "user_secrets"],
     &["queue", "queue/", "cache", "cache/"],
     &["metrics", "rights", "context", "telemetry"],
 ];
@@ -38,6 +49,7 @@ const WITHOUT_IO: &[&[&str]] = &[
         "cluster/step",
         "cluster/slow_disks",
         "cluster/status",
+        "cluster/remarks",
         "cluster/build",
         "cluster/validate",
         "cluster/security/access",

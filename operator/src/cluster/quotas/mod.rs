@@ -5,6 +5,8 @@
 //! ```
 //!
 //! This reconcile has a controller of its own. So a missing CRD or permission cannot disturb the care of a cluster.
+//!
+//! `Enforced` rests on the quotas that each member reports every 30 s. A changed object, pod or ConfigMap voids it.
 
 mod rules;
 
@@ -52,7 +54,8 @@ pub(crate) async fn run_pass(pass: &Pass, key: &Key, uid: &str) -> kube::Result<
         return Ok(Next::Event);
     };
     let maps: Api<ConfigMap> = Api::namespaced(client.clone(), namespace);
-    let map = maps.find_metadata(&build::quotas_name(name)).await?;
+    // `apply_child` sends the same request, so a cached pass polls the file once.
+    let map = maps.find(&build::quotas_name(name)).await?;
     let has_file = map.is_some_and(|map| belongs_to(&map, uid));
     if quotas.is_empty() && !has_file {
         return Ok(Next::Event);
@@ -71,7 +74,7 @@ pub(crate) async fn run_pass(pass: &Pass, key: &Key, uid: &str) -> kube::Result<
     let map = object.added.spec.common_metadata.added_to(&build::quota_file(&cluster, &file));
     let written = apply_child(client, &cluster, &map, objects.set.is_some()).await;
     let unwritten = written.err().map(|message| Unenforced { reason: "FileNotWritten", message });
-    let members = Security::read(&pass.context, &object, &objects, &cluster).await?.members;
+    let members = Security::connect(&pass.context, &object, &objects, &cluster).await?;
     let replies = ask(&cluster, &objects, &members).await;
     let version = rules::file_version(&file);
     let is_loading = unwritten.is_none() && hasten(client, &objects, &replies, &version).await;

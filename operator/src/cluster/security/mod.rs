@@ -25,6 +25,7 @@ pub mod trust;
 mod users;
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
@@ -38,7 +39,7 @@ use self::auth::{Desired, Password, Session};
 use self::passwords::{DesiredLogin, LoginOutcome};
 use self::ports::{Schemes, Switch};
 use self::progress::{Progress, Replies};
-use self::secrets::Secrets;
+use self::secrets::{Secrets, Users};
 use self::settings::{Current, Switches};
 use self::trust::Stage;
 use self::users::State;
@@ -52,10 +53,13 @@ use super::validate::validate;
 use crate::api::added::{ExtendedCluster, ExtendedUser};
 use crate::api::cluster::QuorateCluster;
 use crate::api::keys::ROTATE_CA;
-use crate::api::security::SecurityStatus;
+use crate::api::security::{SecurityStatus, TlsMode};
 use crate::api::times::AnyTime;
+use crate::cache::Pass;
 use crate::context::Context;
 use crate::member_client::{MemberClient, Members, leading};
+use crate::objects::briefly;
+use crate::user_secrets::{Known, UserSecrets};
 use crate::values::version;
 
 /// Longest update of users and roles. The next reconcile continues it.
@@ -87,10 +91,35 @@ fn has_own_image(context: &Context, cluster: &Cluster) -> bool {
 impl<'a> Security<'a> {
     /// Reads the Secrets and users, and prepares the connections to the members.
     pub(super) async fn read(
+        pass: &'a Pass,
+        object: &'a ExtendedCluster,
+        objects: &'a Objects,
+        cluster: &Cluster,
+        secrets: &Arc<UserSecrets>,
+    ) -> kube::Result<Self> {
+        let list = users::list(&pass.context.client, cluster).await?;
+        let users = Users { list, secrets: secrets.clone(), is_cached: pass.is_cached() };
+        Self::with_users(&pass.context, object, objects, cluster, users).await
+    }
+
+    /// Prepares only the connections to the members.
+    pub(super) async fn connect(
         context: &'a Context,
         object: &'a ExtendedCluster,
         objects: &'a Objects,
         cluster: &Cluster,
+    ) -> kube::Result<Members> {
+        let secrets = Arc::new(UserSecrets::unpolled(context.client.clone(), &cluster.namespace));
+        let users = Users { list: Vec::new(), secrets, is_cached: true };
+        Ok(Self::with_users(context, object, objects, cluster, users).await?.members)
+    }
+
+    async fn with_users(
+        context: &'a Context,
+        object: &'a ExtendedCluster,
+        objects: &'a Objects,
+        cluster: &Cluster,
+        users: Users,
     ) -> kube::Result<Self> {
         let mut status = object.status.clone().unwrap_or_default().security;
         let in_play = objects.ports_in_play();
@@ -107,7 +136,6 @@ impl<'a> Security<'a> {
             auth: status.auth.as_ref(),
         };
         let switches = Switches::new(&cluster.spec, current);
-        let users = users::list(&context.client, cluster).await?;
         let rotate = settings::fingerprints(object.annotations().get(ROTATE_CA));
         let ports = (&switches, in_play.is_empty());
         let secrets = Secrets::read(&context.client, cluster, ports, &users, rotate).await?;
@@ -124,7 +152,7 @@ impl<'a> Security<'a> {
             objects,
             switches,
             secrets,
-            users,
+            users: users.list,
             members,
             replies,
             unmoved: None,
@@ -145,6 +173,7 @@ impl<'a> Security<'a> {
             true => Vec::new(),
             false => self.secrets.renew(lagging.is_none(), common).await,
         };
+        self.must_sync_again |= self.secrets.is_unfinished;
         if !written.is_empty() {
             self.is_busy = true;
             tracing::info!(secrets = ?written, "certificates written");
@@ -272,11 +301,13 @@ impl<'a> Security<'a> {
             Some(auth) => self.sync_auth(cluster, Session(auth)).await?,
             None => false,
         };
-        let mut logins = self.sync_logins(cluster, auth.map(Session)).await?;
+        let mut logins = self.sync_logins(cluster, auth.map(Session)).await;
+        let mut reports = Vec::new();
         for user in &self.users {
             let has_secret =
                 self.secrets.files.users.get(&user.username()).is_some_and(|it| !it.is_empty());
             let login = logins.remove(&user.username());
+            let may_have_secret = has_secret || self.secrets.unread.contains(&user.username());
             let is_applied = is_synced && has_secret;
             let state = if !self.switches.client.target.has_tls() {
                 State::Unusable("NoTls", format!("the cluster {} needs tls.mode", cluster.name))
@@ -288,7 +319,7 @@ impl<'a> Security<'a> {
                 State::LogsIn(version)
             } else if is_applied && user.added.spec.login.is_none() {
                 if self.has_auth() { State::Enforced } else { State::Unlimited }
-            } else if has_secret && users::is_ready(user) {
+            } else if may_have_secret && users::is_ready(user) {
                 continue;
             } else {
                 let message = format!(
@@ -297,20 +328,19 @@ impl<'a> Security<'a> {
                 );
                 State::Unusable("WaitingForCluster", message)
             };
-            self.must_sync_again |= !users::report(&self.context.client, user, state).await;
+            reports.push(users::report(&self.context.client, user, state));
         }
+        let count = reports.len();
+        self.must_sync_again |= briefly(reports).await != vec![true; count];
         Ok(())
     }
 
-    /// Reads the Secrets with passwords that [`Self::sync_users`] has not read, so that a cached pass polls them.
-    pub(super) async fn read_passwords(&mut self, cluster: &Cluster) -> kube::Result<()> {
-        let logins = self.users.iter().filter_map(|user| user.added.spec.login.as_ref());
-        let of_logins = logins.map(|login| &login.password_secret_ref.name);
-        let of_root = cluster.spec.auth.root_secret_ref.iter().map(|secret| &secret.name);
-        for name in of_root.chain(of_logins) {
-            if !self.secrets.versions.contains_key(name) {
-                self.secrets.get(name).await?;
-            }
+    /// Reads the password of `root` if [`Self::sync_users`] has not, so that a cached pass polls that Secret.
+    pub(super) async fn read_root_password(&mut self, cluster: &Cluster) -> kube::Result<()> {
+        if let Some(secret) = &cluster.spec.auth.root_secret_ref
+            && !self.secrets.versions.contains_key(&secret.name)
+        {
+            self.secrets.get(&secret.name).await?;
         }
         Ok(())
     }
@@ -320,19 +350,31 @@ impl<'a> Security<'a> {
         &mut self,
         cluster: &Cluster,
         session: Option<Session>,
-    ) -> kube::Result<BTreeMap<String, LoginOutcome>> {
+    ) -> BTreeMap<String, LoginOutcome> {
         let mut desired = Vec::new();
+        let mut unread = Vec::new();
+        let mut outcomes = BTreeMap::new();
         for user in &self.users {
-            if let Some(login) = &user.added.spec.login {
-                let secret = self.secrets.get(&login.password_secret_ref.name).await?;
-                desired.push(DesiredLogin::new(user, login, secret));
+            let Some(login) = &user.added.spec.login else { continue };
+            let name = &login.password_secret_ref.name;
+            match self.secrets.copies.by_name[name].clone() {
+                Known::Present(secret) => {
+                    desired.push(DesiredLogin::new(user, login, Some(*secret)))
+                }
+                Known::Missing => desired.push(DesiredLogin::new(user, login, None)),
+                Known::Unread => unread.push(&login.username),
+                Known::Unreadable(error) => {
+                    unread.push(&login.username);
+                    let problem = format!("Secret {name}: {error}");
+                    outcomes
+                        .insert(user.username(), LoginOutcome::Fails("PasswordProblem", problem));
+                }
             }
         }
 
         // Without auth, a member accepts no password, so the operator could prove nothing about a user.
-        let mut outcomes = BTreeMap::new();
         if let Some(mut session) = session.filter(|_| self.has_auth()) {
-            let work = session.sync_logins(&desired, &mut outcomes);
+            let work = session.sync_logins(&desired, &unread, &mut outcomes);
             let result = tokio::time::timeout(SYNC_TIMEOUT, work).await;
             let result =
                 result.unwrap_or_else(|_| Err(tonic::Status::deadline_exceeded("timeout")));
@@ -352,7 +394,7 @@ impl<'a> Security<'a> {
                 outcomes.insert(role, LoginOutcome::Fails("AuthDisabled", message));
             }
         }
-        Ok(outcomes)
+        outcomes
     }
 
     /// Returns whether all users match their objects now.
@@ -403,7 +445,7 @@ impl<'a> Security<'a> {
     }
 
     /// Returns the state to monitor, unless a rotation or a failed write needs further reconciles.
-    pub(super) fn into_idle(self, slow_disks: SlowDisks) -> Option<Idle> {
+    pub(super) fn into_idle(self, cluster: &Cluster, slow_disks: SlowDisks) -> Option<Idle> {
         let is_done = !self.is_busy
             && !self.must_sync_again
             && self.status.rotation.is_none()
@@ -418,6 +460,8 @@ impl<'a> Security<'a> {
             slow_disks: slow_disks.ratings,
             auth_revision: self.auth_revision,
             namespace: self.object.namespace().unwrap_or_default(),
+            certificate: (cluster.spec.tls.mode == TlsMode::CertManager)
+                .then(|| objects::issued_name(cluster)),
             own_secrets,
             supplied_secrets,
         })

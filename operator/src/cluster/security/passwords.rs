@@ -83,13 +83,15 @@ fn is_reserved(username: &str) -> bool {
 impl Session {
     /// Creates, corrects and deletes logins. `desired` begins with the oldest object. Needs auth to be on.
     ///
-    /// `outcomes` gets the result of each finished object, by its role.
+    /// `outcomes` gets the result of each finished object, by its role. The `unread` names stay as they are, because the
+    /// password of one of their objects is unknown.
     ///
     /// # Errors
     /// An RPC failed, so logins may differ from their objects.
     pub(super) async fn sync_logins(
         &mut self,
         desired: &[DesiredLogin],
+        unread: &[&String],
         outcomes: &mut BTreeMap<String, LoginOutcome>,
     ) -> Result<(), Status> {
         let store = self.0.auth_status(pb::AuthStatusRequest {}).await?.into_inner();
@@ -97,6 +99,7 @@ impl Session {
         let marks: Vec<Mark> = roles.iter().filter_map(|role| Mark::parse(role)).collect();
         let mut names: BTreeSet<&String> = marks.iter().map(|mark| &mark.username).collect();
         names.extend(desired.iter().map(|login| &login.username));
+        names.retain(|name| !unread.contains(name));
         if names.is_empty() {
             return Ok(());
         }

@@ -1,7 +1,9 @@
 //! Reads and writes the Secrets of a cluster. The operator gets them by name, and changes only those that it owns.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
+use futures_util::future::try_join_all;
 use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::Secret;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
@@ -22,12 +24,40 @@ use crate::api::metadata::CommonMetadata;
 use crate::api::security::TlsMode;
 use crate::cluster::adopt::own;
 use crate::cluster::desired::Cluster;
-use crate::objects::{Find as _, belongs_to, is_left_by, reason};
+use crate::objects::{Find as _, belongs_to, briefly, is_left_by, reason};
+use crate::user_secrets::{Copies, Known, UserSecrets};
+
+const FOREIGN: &str =
+    "it belongs to something else; choose another name, or delete it if nothing needs it";
+
+/// The users of a cluster, and the source of their Secrets.
+pub(super) struct Users {
+    pub(super) list: Vec<ExtendedUser>,
+    pub(super) secrets: Arc<UserSecrets>,
+    pub(super) is_cached: bool,
+}
+
+impl Users {
+    fn secret_names(&self, has_tls: bool) -> BTreeSet<String> {
+        let logins = self.list.iter().filter_map(|user| user.added.spec.login.as_ref());
+        let passwords = logins.map(|login| &login.password_secret_ref.name);
+        let certificates = self.list.iter().map(|user| &user.spec.secret_name);
+        certificates.filter(|_| has_tls).chain(passwords).cloned().collect()
+    }
+}
 
 /// The Secrets of one reconcile.
 pub(super) struct Secrets {
     api: Api<Secret>,
-    /// The resource version of each Secret that was read, by its name.
+    user_secrets: Arc<UserSecrets>,
+    pub(super) copies: Copies,
+    /// The users whose Secret this pass does not know, by their name in the cluster.
+    pub(super) unread: BTreeSet<String>,
+    /// Whether a user may have a Secret that `files` lacks. No rotation advances then.
+    may_lack_users: bool,
+    /// Whether this pass had no time for a write.
+    pub(super) is_unfinished: bool,
+    /// The resource version of each Secret of the cluster that was read, by its name.
     pub(super) versions: BTreeMap<String, Option<String>>,
     pub(super) renewal: Renewal,
     /// The contents that the API server has.
@@ -52,6 +82,23 @@ fn data(secret: Secret) -> Data {
     entries.map(|(key, bytes)| (key, String::from_utf8_lossy(&bytes.0).into_owned())).collect()
 }
 
+fn own_file<'a>(files: &'a mut Files, suffix: &str) -> &'a mut Data {
+    match suffix {
+        "ca" => &mut files.ca,
+        "members" => &mut files.members,
+        "root" => &mut files.root,
+        "client" => &mut files.client,
+        _ => unreachable!("the suffix is one of OWN_SECRETS"),
+    }
+}
+
+fn has_former_certificate(secret: &Secret, username: &str) -> bool {
+    let without_uid = |name: &str| name.rsplit_once(':').map(|(name, _)| name.to_owned());
+    certificates::first(&data(secret.clone()), "tls.crt").is_some_and(|leaf| {
+        leaf.common_name != username && without_uid(&leaf.common_name) == without_uid(username)
+    })
+}
+
 /// Returns whether the names of the Secrets for peer TLS are free, or will be once a deleted cluster is collected.
 pub(super) async fn are_names_free(client: &Client, cluster: &Cluster) -> kube::Result<bool> {
     let api: Api<Secret> = Api::namespaced(client.clone(), &cluster.namespace);
@@ -70,7 +117,7 @@ impl Secrets {
         client: &Client,
         cluster: &Cluster,
         (switches, is_new): (&Switches, bool),
-        users: &[ExtendedUser],
+        users: &Users,
         rotate: Vec<String>,
     ) -> kube::Result<Self> {
         let renewal = Renewal {
@@ -84,6 +131,11 @@ impl Secrets {
         };
         let mut secrets = Self {
             api: Api::namespaced(client.clone(), &cluster.namespace),
+            user_secrets: users.secrets.clone(),
+            copies: Copies::default(),
+            unread: BTreeSet::new(),
+            may_lack_users: false,
+            is_unfinished: false,
             versions: BTreeMap::new(),
             renewal,
             files: Files::default(),
@@ -96,8 +148,16 @@ impl Secrets {
             source,
             is_in_use: !is_new && switch.highest.has_tls(),
         };
-        if switches.client.needs_files() {
-            let source = secrets.read_clients(cluster, users).await?;
+        let has_client_tls = switches.client.needs_files();
+        let mut suffixes = if has_client_tls { vec!["root", "client"] } else { Vec::new() };
+        suffixes.extend(switches.any(Switch::needs_files).then_some("members"));
+        let copies = users.secrets.copies(users.secret_names(has_client_tls), users.is_cached);
+        let (copies, own) = tokio::join!(copies, secrets.read_own(cluster, &suffixes));
+        own?;
+        secrets.copies = copies;
+        if has_client_tls {
+            secrets.take_users(cluster, &users.list).await;
+            let source = secrets.client_source(cluster).await?;
             secrets.renewal.client = Some(port(switches.client, source));
         }
         if switches.peer.needs_files() {
@@ -107,22 +167,18 @@ impl Secrets {
             secrets.renewal.peer = Some(port(switches.peer, source));
         }
         if switches.any(Switch::needs_files) {
-            secrets.files.members = secrets.read_own(cluster, "members").await?;
             // This Secret is written first and read last, so no other Secret is from a later stage.
-            secrets.files.ca = secrets.read_own(cluster, "ca").await?;
+            secrets.read_own(cluster, &["ca"]).await?;
         }
         Ok(secrets)
     }
 
-    /// Reads the Secrets for the client port, and returns the source of its certificate.
-    async fn read_clients(
-        &mut self,
-        cluster: &Cluster,
-        users: &[ExtendedUser],
-    ) -> kube::Result<Source> {
+    /// Adds the certificates of the users.
+    async fn take_users(&mut self, cluster: &Cluster, users: &[ExtendedUser]) {
         let own = OWN_SECRETS.map(|suffix| format!("{}-{suffix}", cluster.name));
         let named = settings::named_secrets(&cluster.spec).map(|(_, name)| name.clone());
         let reserved: Vec<String> = named.chain(own).chain([issued_name(cluster)]).collect();
+        self.adopt(users, &reserved).await;
         for user in users {
             let name = &user.spec.secret_name;
             if reserved.contains(name) {
@@ -132,13 +188,64 @@ impl Secrets {
                 self.user_problems.insert(user.username(), problem);
                 continue;
             }
+            let found = match self.copies.by_name[name].clone() {
+                Known::Present(secret) => Some(*secret),
+                Known::Missing => None,
+                unknown => {
+                    if let Known::Unreadable(error) = unknown {
+                        self.user_problems
+                            .insert(user.username(), format!("Secret {name}: {error}"));
+                    }
+                    self.unread.insert(user.username());
+                    self.may_lack_users = true;
+                    continue;
+                }
+            };
+            self.may_lack_users |= found.is_none() && !self.copies.fresh.contains(name);
             let owner_references = user.controller_owner_ref(&()).map(|owner| vec![owner]);
             let metadata = ObjectMeta { owner_references, ..cluster.metadata(name) };
-            let data = self.read_slot(user.username(), metadata).await?;
+            let data = self.fill_slot(user.username(), metadata, found);
             self.files.users.insert(user.username(), data);
         }
-        self.files.root = self.read_own(cluster, "root").await?;
-        self.files.client = self.read_own(cluster, "client").await?;
+    }
+
+    /// Gives a restored user its Secret back, if the certificate there has its name with an earlier UID.
+    async fn adopt(&mut self, users: &[ExtendedUser], reserved: &[String]) {
+        let mut adoptions = Vec::new();
+        for user in users {
+            let name = &user.spec.secret_name;
+            if let Known::Present(secret) = &self.copies.by_name[name]
+                && !reserved.contains(name)
+                && is_left_by(&self.renewal.names.cluster, &**secret)
+                && has_former_certificate(secret, &user.username())
+            {
+                let api = &self.api;
+                let secret = Secret::clone(secret);
+                adoptions.push(async move {
+                    let owner = json!(user.controller_owner_ref(&()));
+                    (own(api, &secret, owner, json!({})).await, secret)
+                });
+                self.copies.by_name.insert(name.clone(), Known::Unread);
+            }
+        }
+        let count = adoptions.len();
+        let results = briefly(adoptions).await;
+        self.is_unfinished |= results.len() < count;
+        for (result, mut secret) in results {
+            let name = secret.name_any();
+            match result {
+                Ok(owned) => {
+                    self.user_secrets.note(&name, owned.clone().into());
+                    secret = owned;
+                }
+                Err(error) => tracing::warn!(%error, name, "a Secret was not adopted"),
+            }
+            self.copies.by_name.insert(name, secret.into());
+        }
+    }
+
+    /// Reads the supplied Secrets of the client port, and returns the source of its certificate.
+    async fn client_source(&mut self, cluster: &Cluster) -> kube::Result<Source> {
         let tls = &cluster.spec.tls;
         if let Some(name) = &tls.secrets.client_ca {
             self.renewal.extra_cas = match settings::is_own_secret(&cluster.name, name) {
@@ -157,30 +264,21 @@ impl Secrets {
         self.source(name, Usage::Server, &[self.renewal.names.service()]).await
     }
 
-    async fn read_own(&mut self, cluster: &Cluster, suffix: &str) -> kube::Result<Data> {
-        let metadata = cluster.metadata(&format!("{}-{suffix}", cluster.name));
-        self.read_slot(suffix.to_owned(), metadata).await
+    /// Reads some of [`OWN_SECRETS`] at once.
+    async fn read_own(&mut self, cluster: &Cluster, suffixes: &[&str]) -> kube::Result<()> {
+        let names =
+            Vec::from_iter(suffixes.iter().map(|suffix| format!("{}-{suffix}", cluster.name)));
+        let found = try_join_all(names.iter().map(|name| self.api.find(name))).await?;
+        for ((&suffix, name), found) in suffixes.iter().zip(names).zip(found) {
+            let metadata = cluster.metadata(&name);
+            self.versions.insert(name, found.as_ref().and_then(Secret::resource_version));
+            *own_file(&mut self.files, suffix) = self.fill_slot(suffix.to_owned(), metadata, found);
+        }
+        Ok(())
     }
 
     /// Returns the contents of a Secret, unless it has another owner than `metadata`.
-    async fn read_slot(&mut self, key: String, mut metadata: ObjectMeta) -> kube::Result<Data> {
-        let mut found = self.get(metadata.name.as_deref().unwrap_or_default()).await?;
-        // A restored user gets its Secret back, if the certificate there has its name with an earlier UID.
-        let without_uid = |name: &str| name.rsplit_once(':').map(|(name, _)| name.to_owned());
-        if let Some(secret) =
-            found.as_mut().filter(|it| is_left_by(&self.renewal.names.cluster, *it))
-            && !OWN_SECRETS.contains(&key.as_str())
-            && certificates::first(&data(secret.clone()), "tls.crt").is_some_and(|it| {
-                it.common_name != key && without_uid(&it.common_name) == without_uid(&key)
-            })
-        {
-            match own(&self.api, secret, json!(metadata.owner_references)[0].take(), json!({}))
-                .await
-            {
-                Ok(owned) => *secret = owned,
-                Err(error) => tracing::warn!(%error, user = key, "a Secret was not adopted"),
-            }
-        }
+    fn fill_slot(&mut self, key: String, mut metadata: ObjectMeta, found: Option<Secret>) -> Data {
         let mut owners = metadata.owner_references.iter().flatten();
         let is_foreign =
             found.as_ref().is_some_and(|it| !owners.any(|owner| belongs_to(it, &owner.uid)));
@@ -189,7 +287,7 @@ impl Secrets {
             self.own.extend((!is_foreign).then(|| found.metadata.clone()));
         }
         self.slots.insert(key, Slot { metadata, is_foreign });
-        Ok(found.filter(|_| !is_foreign).map(data).unwrap_or_default())
+        found.filter(|_| !is_foreign).map(data).unwrap_or_default()
     }
 
     async fn source(
@@ -237,39 +335,73 @@ impl Secrets {
     /// Writes the next contents, and returns the names of the changed Secrets.
     pub(super) async fn renew(&mut self, are_loaded: bool, common: &CommonMetadata) -> Vec<String> {
         let mut written = Vec::new();
-        let next = match self.renewal.next(&self.files, are_loaded) {
+        let mut next = match self.renewal.next(&self.files, are_loaded && !self.may_lack_users) {
             Ok(next) => next,
             Err(error) => {
                 self.problems.push(error.to_string());
                 return written;
             }
         };
-        let Files { ca, members, root, client, users } = &mut self.files;
-        let own =
-            [(ca, next.ca), (members, next.members), (root, next.root), (client, next.client)];
-        let own = OWN_SECRETS.map(str::to_owned).into_iter().zip(own);
-        let mut all: Vec<_> = own.collect();
-        all.extend(users.values_mut().zip(next.users).map(|(old, (key, new))| (key, (old, new))));
-        for (key, (stored, desired)) in all {
-            let Some(slot) = self.slots.get(&key).filter(|_| *stored != desired) else { continue };
-            let name = slot.metadata.name.clone().unwrap_or_default();
-            let Err(error) = slot.write(&self.api, stored, &desired, common).await else {
-                *stored = desired;
-                written.push(name);
+        for suffix in OWN_SECRETS {
+            let stored = own_file(&mut self.files, suffix);
+            let desired = std::mem::take(own_file(&mut next, suffix));
+            let Some(slot) = self.slots.get(suffix).filter(|_| *stored != desired) else {
                 continue;
             };
-            let problem = format!("Secret {name}: {error}");
-            match key.as_str() {
-                "root" | "client" => self.problems.push(problem),
-                // Members would refuse the certificates of the remaining Secrets.
-                "ca" | "members" => {
-                    self.problems.push(problem);
-                    break;
+            match slot.write(&self.api, stored, &desired, common).await {
+                Ok(_) => {
+                    *stored = desired;
+                    written.push(slot.name().to_owned());
                 }
-                _ => {
+                Err(error) => {
+                    self.problems.push(format!("Secret {}: {error}", slot.name()));
+                    // Members would refuse the certificates of the remaining Secrets.
+                    if ["ca", "members"].contains(&suffix) {
+                        return written;
+                    }
+                }
+            }
+        }
+        written.extend(self.renew_users(next.users, common).await);
+        written
+    }
+
+    async fn renew_users(
+        &mut self,
+        mut next: BTreeMap<String, Data>,
+        common: &CommonMetadata,
+    ) -> Vec<String> {
+        next.retain(|user, desired| self.files.users[user] != *desired);
+        let count = next.len();
+        let Self { api, slots, files, .. } = &*self;
+        let write = |(user, desired): (String, Data)| async move {
+            let result = slots[&user].write(api, &files.users[&user], &desired, common).await;
+            (user, (desired, result))
+        };
+        let results =
+            BTreeMap::from_iter(briefly(Vec::from_iter(next.into_iter().map(write))).await);
+        self.is_unfinished |= results.len() < count;
+
+        let mut written = Vec::new();
+        for (user, (desired, result)) in results {
+            let name = self.slots[&user].name();
+            match result {
+                Ok(secret) => {
+                    self.user_secrets.note(name, secret.into());
+                    self.files.users.insert(user, desired);
+                    written.push(name.to_owned());
+                }
+                Err(WriteError::Stale(_)) => {
+                    self.user_secrets.note(name, Known::Unread);
+                    self.unread.insert(user);
+                }
+                Err(WriteError::Refused(error)) => {
+                    let problem = format!("Secret {name}: {error}");
+                    self.user_secrets.await_change(name);
                     // An outdated Secret of an application holds up every rotation.
-                    self.problems.extend((!stored.is_empty()).then(|| problem.clone()));
-                    self.user_problems.insert(key, problem);
+                    self.problems
+                        .extend((!self.files.users[&user].is_empty()).then(|| problem.clone()));
+                    self.user_problems.insert(user, problem);
                 }
             }
         }
@@ -277,18 +409,29 @@ impl Secrets {
     }
 }
 
+#[derive(Debug, thiserror::Error)]
+enum WriteError {
+    /// The Secret has changed since it was read.
+    #[error("{0}")]
+    Stale(String),
+    #[error("{0}")]
+    Refused(String),
+}
+
 impl Slot {
+    fn name(&self) -> &str {
+        self.metadata.name.as_deref().unwrap_or_default()
+    }
+
     async fn write(
         &self,
         api: &Api<Secret>,
         stored: &Data,
         desired: &Data,
         common: &CommonMetadata,
-    ) -> Result<(), String> {
+    ) -> Result<Secret, WriteError> {
         if self.is_foreign {
-            return Err(
-                "it belongs to something else; choose another name, or delete it if nothing needs it".to_owned()
-            );
+            return Err(WriteError::Refused(FOREIGN.to_owned()));
         }
         let changed = desired.iter().filter(|(key, value)| stored.get(*key) != Some(value));
         let data =
@@ -313,6 +456,11 @@ impl Slot {
                 api.create(&PostParams::default(), &common.added_to(&secret)).await
             }
         };
-        written.map(drop).map_err(|error| reason(&error))
+        written.map_err(|error| match &error {
+            kube::Error::Api(status) if [404, 409].contains(&status.code) => {
+                WriteError::Stale(reason(&error))
+            }
+            _ => WriteError::Refused(reason(&error)),
+        })
     }
 }

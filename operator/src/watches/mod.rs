@@ -4,12 +4,13 @@
 //! A watch lists all objects again after an interruption. Only those that differ count as changed then, so an API server
 //! that recovers gets no burst of reconciles.
 //!
-//! The watches of `quorate.io` read metadata and `clusterRef` only. A spec that the operator cannot read then stops the
+//! The watches of `quorate.io` read only `clusterRef` of a spec. A spec that the operator cannot read then stops the
 //! reconcile of its own object, not the watch of all objects. Users are the exception: their schema admits no unreadable
 //! spec. Every watch accepts any time in an object, and an error of one watch delays no other.
 
+mod stream;
+
 use std::collections::HashMap;
-use std::fmt::Debug;
 use std::hash::{DefaultHasher, Hash, Hasher as _};
 use std::pin::pin;
 use std::sync::Arc;
@@ -21,48 +22,26 @@ use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod, Service};
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use kube::api::ObjectMeta;
-use kube::core::{NamespaceResourceScope, PartialObjectMeta};
+use kube::core::PartialObjectMeta;
 use kube::runtime::reflector::Store;
 use kube::runtime::reflector::store::Writer;
 use kube::runtime::watcher::Event;
-use kube::runtime::{WatchStreamExt as _, watcher};
 use kube::{Resource, ResourceExt as _};
-use serde::Deserialize;
-use serde::de::DeserializeOwned;
+use serde::{Deserialize, Deserializer};
+use serde_json::Value;
 use tokio_stream::{Stream, StreamExt as _};
 
-use crate::api::backup::{QuorateBackup, QuorateBackupSchedule};
+pub(crate) use self::stream::Watched;
+use self::stream::events;
+use crate::api::backup::{ArchiveStatus, QuorateBackup, QuorateBackupSchedule};
+use crate::api::bootstrap::RECOVERABLE;
 use crate::api::cluster::QuorateCluster;
 use crate::api::keys::{ARCHIVER_LABEL, CLUSTER_LABEL, RESULT, SCHEDULE_LABEL};
 use crate::api::quota::QuorateQuota;
-use crate::api::times::AnyTime;
 use crate::api::user::QuorateUser;
 use crate::cache::Changed;
 use crate::context::Context;
 use crate::queue::{Key, Queue};
-
-/// A kind that the operator watches.
-pub(crate) trait Watched:
-    Resource<DynamicType = (), Scope = NamespaceResourceScope>
-    + Clone
-    + Debug
-    + DeserializeOwned
-    + Send
-    + Sync
-    + 'static
-{
-}
-
-impl<K> Watched for K where
-    K: Resource<DynamicType = (), Scope = NamespaceResourceScope>
-        + Clone
-        + Debug
-        + DeserializeOwned
-        + Send
-        + Sync
-        + 'static
-{
-}
 
 /// The part of a spec that names a cluster.
 #[derive(Clone, Debug, Default, Deserialize)]
@@ -78,22 +57,29 @@ struct Name {
 }
 
 macro_rules! linked {
-    ($name:ident, $kind:ident) => {
+    ($name:ident, $kind:ident $(, $field:ident)?) => {
         #[derive(Clone, Debug, Deserialize, Resource)]
         #[resource(inherit = $kind)]
         pub(crate) struct $name {
             metadata: ObjectMeta,
             #[serde(default)]
             spec: Link,
+            $(#[serde(default)] $field: Value,)?
         }
     };
 }
 
 linked!(LinkedBackup, QuorateBackup);
-linked!(LinkedSchedule, QuorateBackupSchedule);
+linked!(LinkedSchedule, QuorateBackupSchedule, status);
 linked!(LinkedQuota, QuorateQuota);
 
-pub(crate) type ClusterMeta = PartialObjectMeta<QuorateCluster>;
+#[derive(Clone, Debug, Deserialize, Resource)]
+#[resource(inherit = QuorateCluster)]
+pub(crate) struct ClusterMeta {
+    metadata: ObjectMeta,
+    #[serde(default, deserialize_with = "hash_without_figures")]
+    status: u64,
+}
 
 /// The controllers that a change can wake.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -172,7 +158,7 @@ struct Seen {
 
 /// Turns the events of one watch into changes.
 struct Tracker<K> {
-    fingerprint: fn(&ObjectMeta) -> u64,
+    fingerprint: fn(&K) -> u64,
     wakes: fn(&K) -> Wakes,
     seen: HashMap<Key, Seen>,
 }
@@ -183,17 +169,41 @@ fn hash(value: impl Hash) -> u64 {
     hasher.finish()
 }
 
-fn any_change(metadata: &ObjectMeta) -> u64 {
-    hash(&metadata.resource_version)
+fn any_change<K: Resource>(object: &K) -> u64 {
+    hash(&object.meta().resource_version)
 }
 
 /// Ignores a change of the status alone, which the operator itself writes.
-fn change_by_user(metadata: &ObjectMeta) -> u64 {
+fn change_by_user<K: Resource>(object: &K) -> u64 {
+    let metadata = object.meta();
     hash((&metadata.uid, metadata.generation, &metadata.annotations))
 }
 
+/// The forecast of a cluster also depends on whether its archive has begun, and keeps up.
+fn change_of_schedule(schedule: &LinkedSchedule) -> u64 {
+    let archive = ArchiveStatus::deserialize(&schedule.status["continuous"]).unwrap_or_default();
+    hash((change_by_user(schedule), archive.to.is_some(), archive.is_lagging()))
+}
+
+/// Ignores the figures of the forecast, which change each minute while clients write.
+fn change_of_cluster(cluster: &ClusterMeta) -> u64 {
+    hash((change_by_user(cluster), cluster.labels(), cluster.status))
+}
+
+fn hash_without_figures<'de, D: Deserializer<'de>>(status: D) -> Result<u64, D::Error> {
+    let mut status = Value::deserialize(status)?;
+    for figure in ["/forecast/revision", "/forecast/dataTime", "/forecast/message"] {
+        status.pointer_mut(figure).map(Value::take);
+    }
+    let conditions = status.get_mut("conditions").and_then(Value::as_array_mut);
+    for condition in conditions.into_iter().flatten().filter(|found| found["type"] == RECOVERABLE) {
+        condition["message"].take();
+    }
+    Ok(hash(status))
+}
+
 impl<K: Watched> Tracker<K> {
-    fn new(fingerprint: fn(&ObjectMeta) -> u64, wakes: fn(&K) -> Wakes) -> Self {
+    fn new(fingerprint: fn(&K) -> u64, wakes: fn(&K) -> Wakes) -> Self {
         Self { fingerprint, wakes, seen: HashMap::new() }
     }
 
@@ -222,7 +232,7 @@ impl<K: Watched> Tracker<K> {
 
     fn note<'a>(&mut self, object: &'a K, is_deleted: bool) -> Option<Change<'a, K>> {
         let key = (object.namespace().unwrap_or_default(), object.name_any());
-        let fingerprint = (self.fingerprint)(object.meta());
+        let fingerprint = (self.fingerprint)(object);
         let mut wakes = (self.wakes)(object);
         let before = match is_deleted {
             true => self.seen.remove(&key),
@@ -259,7 +269,7 @@ pub(crate) async fn run(context: &Context, queues: &Queues, stores: Stores) {
     let Stores { clusters, schedules, backups, users } = stores;
     join_all([
         watches.clusters(clusters, schedules.as_reader(), users.as_reader()).boxed(),
-        watches.stored(schedules, Tracker::new(change_by_user, of_schedule)).boxed(),
+        watches.stored(schedules, Tracker::new(change_of_schedule, of_schedule)).boxed(),
         watches.stored(backups, Tracker::new(any_change, of_backup)).boxed(),
         watches.stored(users, Tracker::new(any_change, of_user)).boxed(),
         watches.follow(None, Tracker::new(change_by_user, of_quota)).boxed(),
@@ -363,7 +373,7 @@ impl Watches<'_> {
         schedules: Store<LinkedSchedule>,
         users: Store<QuorateUser>,
     ) {
-        let mut versions = Tracker::new(any_change, |_| Vec::new());
+        let mut versions = Tracker::new(change_of_cluster, |_| Vec::new());
         let mut specs = Tracker::new(change_by_user, of_cluster);
         let mut events = pin!(reflected(self.context, &mut store));
         while let Some(event) = events.next().await {
@@ -415,33 +425,10 @@ fn reflected<'a, K: Watched>(
     futures_util::StreamExt::flatten(batches)
 }
 
-/// Watches all objects of a kind, or those that have a label.
-fn events<K: Watched>(
-    context: &Context,
-    label: Option<&str>,
-) -> impl Stream<Item = Event<K>> + use<K> {
-    /// The objects in one page of a list, which is parsed at once.
-    const PAGE_OBJECTS: u32 = 100;
-
-    let label_selector = label.map(str::to_owned);
-    let config = watcher::Config { label_selector, ..Default::default() }.page_size(PAGE_OBJECTS);
-    let events = watcher(context.watched::<AnyTime<K>>(), config).default_backoff();
-    // An older chart may lack the CRD or the right. `kube` logs the error, and tries again.
-    events.filter_map(Result::ok).map(|event| {
-        let event = match event {
-            Event::Apply(AnyTime(object)) => Event::Apply(object),
-            Event::Delete(AnyTime(object)) => Event::Delete(object),
-            Event::InitApply(AnyTime(object)) => Event::InitApply(object),
-            Event::Init => Event::Init,
-            Event::InitDone => Event::InitDone,
-        };
-        event.modify(|object: &mut K| object.meta_mut().managed_fields = None)
-    })
-}
-
 #[cfg(test)]
 mod tests {
     use kube::client::Body;
+    use kube::runtime::WatchStreamExt as _;
     use serde_json::json;
 
     use super::*;
@@ -476,6 +463,21 @@ mod tests {
         assert_eq!(names, ["a", "b", "c", "d"]);
         let listed = context.watched::<QuorateUser>().find_all(&Default::default()).await.unwrap();
         assert_eq!(listed.items.len(), 2);
+    }
+
+    #[test]
+    fn growing_forecast_expires_no_cache() {
+        let fingerprint = |revision: u32, state: &str| {
+            let condition =
+                json!({"type": "Recoverable", "status": state, "message": revision.to_string()});
+            let status = json!({"forecast": {"revision": revision}, "conditions": [condition]});
+            let metadata = json!({"resourceVersion": revision.to_string()});
+            change_of_cluster(
+                &serde_json::from_value(json!({"metadata": metadata, "status": status})).unwrap(),
+            )
+        };
+        assert_eq!(fingerprint(1, "True"), fingerprint(2, "True"));
+        assert_ne!(fingerprint(1, "True"), fingerprint(2, "False"));
     }
 
     #[test]
