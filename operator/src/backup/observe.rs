@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use http::header::ACCEPT;
 use http_body_util::{BodyExt as _, Limited};
 use hyper_util::rt::TokioIo;
@@ -40,6 +41,8 @@ use crate::obstacles;
 use crate::values::{hash, is_object_name};
 
 const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
+/// The Jobs of one list whose pods are read at the same time.
+const JOBS_IN_FLIGHT: usize = 16;
 const STATUS_BYTES_MAX: usize = 1 << 20;
 /// The labels of the Jobs that each cluster keeps for a long time. No Job that deletes a backup has one of them.
 const OTHER_JOB_LABELS: [&str; 5] =
@@ -118,46 +121,74 @@ impl Observer<'_> {
         schedule: &ExtendedSchedule,
         saves: Option<CronJob>,
     ) -> kube::Result<(Observed, CommonMetadata)> {
+        // Independent reads overlap, so that a pass ends in time with a slow API server.
         let own =
             ListParams::default().labels(&format!("{SCHEDULE_LABEL}={}", schedule.name_any()));
         let backups = self.api::<ExtendedBackup>().find_all(&own).await?.items;
-        let (cluster, common) = self.cluster(&schedule.spec.cluster_ref.name).await?;
-        let verifies = self.api().get_opt(&names::backup_verification(schedule)).await?;
-        let verifies_archive = self.api().get_opt(&names::archive_verification(schedule)).await?;
-        let cron_jobs = CronJobs {
-            saves: self.cron_job(saves).await,
-            verifies: self.cron_job(verifies).await,
-            verifies_archive: self.cron_job(verifies_archive).await,
-        };
-        let jobs = self.jobs(schedule, &backups).await?;
-        let targets = backups.iter().map(|backup| &backup.spec.target);
-        let held_volumes = self.held_volumes(targets.chain([&schedule.spec.target])).await?;
-        let deployment = self.api::<Deployment>().get_opt(&names::archiver(schedule)).await;
-        let archiver = ObservedArchiver {
-            deployment: deployment.map_err(|error| error.to_string()),
-            surroundings: self.surroundings(schedule).await.map_err(|error| error.to_string()),
-        };
-        let awaits_service =
-            match cluster.as_ref().filter(|_| schedule.added.spec.immediate == Some(true)) {
-                Some(cluster) => {
-                    self.api::<Service>().find_metadata(&cluster.name_any()).await?.is_none()
-                }
-                None => false,
-            };
+        let ((cluster, common), cron_jobs) = tokio::try_join!(
+            Box::pin(self.cluster(&schedule.spec.cluster_ref.name)),
+            Box::pin(self.cron_jobs(schedule, saves)),
+        )?;
+
+        // The Jobs are read after their records and their CronJobs.
+        let mut targets = Vec::from_iter(backups.iter().map(|backup| &backup.spec.target));
+        targets.push(&schedule.spec.target);
+        let (jobs, held_volumes, archiver, awaits_service) = tokio::join!(
+            Box::pin(self.jobs(schedule, &backups)),
+            Box::pin(self.held_volumes(targets)),
+            Box::pin(self.archiver(schedule)),
+            Box::pin(self.awaits_service(schedule, cluster.as_ref())),
+        );
         let schedule = schedule.clone();
         Ok((
             Observed {
-                awaits_service,
+                awaits_service: awaits_service?,
                 schedule,
                 backups,
                 cluster,
-                jobs,
+                jobs: jobs?,
                 cron_jobs,
                 archiver,
-                held_volumes,
+                held_volumes: held_volumes?,
             },
             common,
         ))
+    }
+
+    async fn awaits_service(
+        &self,
+        schedule: &ExtendedSchedule,
+        cluster: Option<&QuorateCluster>,
+    ) -> kube::Result<bool> {
+        let is_immediate = schedule.added.spec.immediate == Some(true);
+        let Some(cluster) = cluster.filter(|_| is_immediate) else { return Ok(false) };
+        Ok(self.api::<Service>().find_metadata(&cluster.name_any()).await?.is_none())
+    }
+
+    async fn archiver(&self, schedule: &ExtendedSchedule) -> ObservedArchiver {
+        let deployment = self.api::<Deployment>().get_opt(&names::archiver(schedule)).await;
+        ObservedArchiver {
+            deployment: deployment.map_err(|error| error.to_string()),
+            surroundings: self.surroundings(schedule).await.map_err(|error| error.to_string()),
+        }
+    }
+
+    async fn cron_jobs(
+        &self,
+        schedule: &ExtendedSchedule,
+        saves: Option<CronJob>,
+    ) -> kube::Result<CronJobs> {
+        let api = self.api::<CronJob>();
+        let of_backup = names::backup_verification(schedule);
+        let of_archive = names::archive_verification(schedule);
+        let (verifies, verifies_archive) =
+            tokio::try_join!(api.get_opt(&of_backup), api.get_opt(&of_archive))?;
+        let (saves, verifies, verifies_archive) = tokio::join!(
+            Box::pin(self.cron_job(saves)),
+            Box::pin(self.cron_job(verifies)),
+            Box::pin(self.cron_job(verifies_archive)),
+        );
+        Ok(CronJobs { saves, verifies, verifies_archive })
     }
 
     async fn cron_job(&self, found: Option<CronJob>) -> Option<ObservedCronJob> {
@@ -176,27 +207,25 @@ impl Observer<'_> {
         let may_have_failed = |job: &Job| end_of(job) != Some("Complete");
         // The Jobs of release 0.4 do not name their schedule.
         let unassigned = format!("{VERIFIES_LABEL},!{VERIFIES_FOR_LABEL}");
-        let mut verifications = self.runs(&unassigned, may_have_failed).await?;
-        verifications.extend(self.runs(&own(VERIFIES_FOR_LABEL), may_have_failed).await?);
+        let (mut verifications, assigned, saves, checks, archive_verifications, deletions) = tokio::try_join!(
+            self.runs(unassigned, may_have_failed),
+            self.runs(own(VERIFIES_FOR_LABEL), may_have_failed),
+            self.runs(own(SCHEDULE_LABEL), is_running),
+            self.runs(own(CHECKS_LABEL), |_| true),
+            self.runs(own(VERIFIES_ARCHIVE_LABEL), may_have_failed),
+            self.deletions(backups),
+        )?;
+        verifications.extend(assigned);
         verifications.sort_by_key(|run| run.job.creation_timestamp());
-        Ok(Jobs {
-            saves: self.runs(&own(SCHEDULE_LABEL), is_running).await?,
-            checks: self.runs(&own(CHECKS_LABEL), |_| true).await?,
-            verifications,
-            archive_verifications: self.runs(&own(VERIFIES_ARCHIVE_LABEL), may_have_failed).await?,
-            deletions: self.deletions(backups).await?,
-        })
+        Ok(Jobs { saves, checks, verifications, archive_verifications, deletions })
     }
 
-    async fn runs(&self, labels: &str, needs_pods: fn(&Job) -> bool) -> kube::Result<Vec<Run>> {
+    async fn runs(&self, labels: String, needs_pods: fn(&Job) -> bool) -> kube::Result<Vec<Run>> {
         let mut jobs =
-            self.api::<Job>().find_all(&ListParams::default().labels(labels)).await?.items;
+            self.api::<Job>().find_all(&ListParams::default().labels(&labels)).await?.items;
         jobs.sort_by_key(Job::creation_timestamp);
-        let mut runs = Vec::new();
-        for job in jobs {
-            runs.push(self.run(job, needs_pods).await?);
-        }
-        Ok(runs)
+        let reads = Vec::from_iter(jobs.into_iter().map(|job| self.run(job, needs_pods)));
+        stream::iter(reads).buffered(JOBS_IN_FLIGHT).try_collect().await
     }
 
     async fn run(&self, job: Job, needs_pods: impl Fn(&Job) -> bool) -> kube::Result<Run> {
@@ -211,20 +240,22 @@ impl Observer<'_> {
     async fn deletions(&self, backups: &[ExtendedBackup]) -> kube::Result<Vec<Run>> {
         let ended = backups.iter().filter(|backup| has_ended(backup));
         let names: BTreeSet<String> = ended.map(|backup| names::deletion(backup)).collect();
-        let (api, mut runs) = (self.api::<Job>(), Vec::new());
         if names.is_empty() {
-            return Ok(runs);
+            return Ok(Vec::new());
         }
         let unlabelled = OTHER_JOB_LABELS.map(|label| format!("!{label}")).join(",");
-        for found in api.find_all_metadata(&ListParams::default().labels(&unlabelled)).await? {
-            let name = found.name_any();
-            if names.contains(&name)
-                && let Some(job) = api.find(&name).await?
-            {
-                runs.push(self.run(job, |_| true).await?);
-            }
-        }
-        Ok(runs)
+        let unlabelled = ListParams::default().labels(&unlabelled);
+        let mut jobs = self.api::<Job>().find_all_metadata(&unlabelled).await?.items;
+        jobs.retain(|job| names.contains(&job.name_any()));
+        let reads = Vec::from_iter(jobs.iter().map(|job| self.deletion(job.name_any())));
+        let runs: Vec<Option<Run>> =
+            stream::iter(reads).buffered(JOBS_IN_FLIGHT).try_collect().await?;
+        Ok(runs.into_iter().flatten().collect())
+    }
+
+    async fn deletion(&self, name: String) -> kube::Result<Option<Run>> {
+        let Some(job) = self.api::<Job>().find(&name).await? else { return Ok(None) };
+        Ok(Some(self.run(job, |_| true).await?))
     }
 
     /// Makes no request unless one of the targets is a PVC.

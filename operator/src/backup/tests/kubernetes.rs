@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use http::{Method, Request, Response};
 use k8s_openapi::jiff::{SignedDuration, Timestamp};
@@ -17,6 +18,7 @@ struct State {
     created: i64,
     /// A policy refuses each apply that has this text.
     forbidden: Option<&'static str>,
+    latency: Option<Duration>,
 }
 
 #[derive(Clone, Default)]
@@ -28,6 +30,10 @@ impl Kubernetes {
         let service = tower::service_fn(move |request: Request<Body>| {
             let server = server.clone();
             async move {
+                let latency = server.0.lock().unwrap().latency;
+                if let Some(latency) = latency {
+                    tokio::time::sleep(latency).await;
+                }
                 let (head, body) = request.into_parts();
                 let body = serde_json::from_slice(&body.collect_bytes().await.unwrap());
                 let reply = server.answer(&head, body.unwrap_or_default());
@@ -77,6 +83,10 @@ impl Kubernetes {
                 self.patch(plural, name.unwrap(), body)
             }
         }
+    }
+
+    pub(super) fn slow_down(&self, latency: Duration) {
+        self.0.lock().unwrap().latency = Some(latency);
     }
 
     pub(super) fn forbid(&self, text: Option<&'static str>) {

@@ -5,6 +5,7 @@ mod clusters;
 mod kubernetes;
 mod model;
 pub(super) mod objects;
+mod status;
 
 use std::sync::Arc;
 
