@@ -233,7 +233,11 @@ pub fn saved_to(job: &Job) -> Option<String> {
 
 /// Returns the key with which a Job encrypts.
 pub(crate) fn encryption_of(job: &Job) -> Option<Encryption> {
-    let variables = container(pod(job)?)?.env.as_ref()?;
+    key_of(pod(job)?)
+}
+
+pub(super) fn key_of(pod: &PodSpec) -> Option<Encryption> {
+    let variables = container(pod)?.env.as_ref()?;
     let variable = variables.iter().find(|variable| variable.name == KEY_VARIABLE)?;
     let SecretKeySelector { name, key, .. } = variable.value_from.clone()?.secret_key_ref?;
     Some(Encryption { secret_ref: SecretEntry { name, key } })

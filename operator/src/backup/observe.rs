@@ -329,7 +329,7 @@ impl Observer<'_> {
 
     /// Asks an archiver for its status, or finds out why it does not answer.
     async fn archiver_pod(&self, pod: Pod) -> ArchiverPod {
-        let status = status_of(&pod).await;
+        let mut status = status_of(&pod).await;
         let (cause, fault) = match &status {
             Some(status) => {
                 (None, status.fault.or_else(|| status.problem.as_deref().map(legacy::problem)))
@@ -339,6 +339,11 @@ impl Observer<'_> {
                 (obstacles::of_pod(self.client, &pod).await.or(exit.message), exit.fault)
             }
         };
+        let reword = |text: String| outcome::naming_secret(&text, pod.spec.as_ref());
+        if let Some(status) = &mut status {
+            status.problem = status.problem.take().map(reword);
+        }
+        let cause = cause.map(reword);
         ArchiverPod { spec: pod.spec.unwrap_or_default(), status, cause, fault }
     }
 }

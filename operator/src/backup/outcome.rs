@@ -1,11 +1,11 @@
 //! Reads how a Job ended, or what holds it up. This is the only reader of a pod's last words.
 
 use k8s_openapi::api::batch::v1::Job;
-use k8s_openapi::api::core::v1::{ContainerStateTerminated, ContainerStatus, Pod};
+use k8s_openapi::api::core::v1::{ContainerStateTerminated, ContainerStatus, Pod, PodSpec};
 use k8s_openapi::jiff::{SignedDuration, Timestamp};
 use quorate_proto::jobs::{Fault, Report, exit};
 
-use super::job::{self, CONTAINER};
+use super::job::{self, CONTAINER, KEY_VARIABLE};
 use super::legacy;
 
 /// Longer texts of a pod are cut. A refused restore ends with its nearest points, and an Event takes 1,024 bytes.
@@ -45,7 +45,9 @@ impl Outcome {
                 .clone()
         };
         let is_stuck = end.is_none() && obstacle.is_some();
-        let last = pods.iter().rev().find_map(|pod| last_words(pod, &location)).unwrap_or_default();
+        let mut last =
+            pods.iter().rev().find_map(|pod| last_words(pod, &location)).unwrap_or_default();
+        last.message = last.message.map(|text| naming_secret(&text, job::pod(job)));
         let success = pods.iter().filter_map(exit_of).rfind(|exit| has_succeeded(exit));
         Self {
             end,
@@ -66,6 +68,19 @@ impl Outcome {
     pub(super) fn problem(&self) -> Option<String> {
         self.message.clone().filter(|_| self.success.is_none())
     }
+}
+
+/// Rewords a pod's advice about its key. On Kubernetes, a user sets neither the flag nor the variable.
+pub(super) fn naming_secret(text: &str, pod: Option<&PodSpec>) -> String {
+    const FLAG: &str = "--backup-key-file";
+    let entry = pod.and_then(job::key_of).map(|key| key.secret_ref);
+    let secret = entry.map(|entry| format!("the Secret {} (entry {})", entry.name, entry.key));
+    let place = secret.as_deref().unwrap_or("a Secret that encryption.secretRef names");
+    let source = secret.as_deref().unwrap_or(KEY_VARIABLE);
+    text.replace(KEY_VARIABLE, source)
+        .replace(&format!("with {FLAG} or in {source}"), &format!("in {place}"))
+        .replace(&format!("{FLAG} or {source}"), place)
+        .replace(&format!("{source} or {FLAG}"), place)
 }
 
 /// Fits the text of a pod into a status.

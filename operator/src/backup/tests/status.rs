@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use serde_json::{from_value, json};
 
-use super::Site;
+use super::{BACKUPS, Site, assert_says, key};
 use crate::backup::reconcile_schedule;
 
 #[tokio::test(start_paused = true)]
@@ -20,4 +20,24 @@ async fn slow_server_and_many_jobs_starve_nothing() {
     let pass = Box::pin(reconcile_schedule(Arc::new(schedule.unwrap()), site.context.clone()));
     tokio::time::timeout(Duration::from_secs(45), pass).await.unwrap().unwrap();
     assert!(site.archiver().is_object() && site.cron_pod("nightly").is_object());
+}
+
+#[tokio::test]
+async fn advice_about_a_key_names_the_secret() {
+    for (spec, place) in
+        [(key("age"), "the Secret age (entry key)"), (json!({}), "encryption.secretRef")]
+    {
+        let site = Site::new(spec).await;
+        for (name, advice) in [
+            ("wrong", "add the missing secret key to --backup-key-file or QUORATE_BACKUP_KEY"),
+            ("missing", "give the secret key with --backup-key-file or in QUORATE_BACKUP_KEY"),
+            ("archive", "give its key in QUORATE_BACKUP_KEY or --backup-key-file"),
+        ] {
+            site.start("nightly", name);
+            site.end(name, 1, advice).await;
+            let message = &site.kube.get(BACKUPS, name)["status"]["message"];
+            assert_says(message, place);
+            assert!(!message.to_string().contains("--"), "{message}");
+        }
+    }
 }
