@@ -26,7 +26,7 @@ use super::desired::Cluster;
 use super::inventory::{
     Inventory, Job, LastEntry, Origin, Replacement, Request, Role, Source, Volume,
 };
-use super::observed::{Id, Observed, Ordinal, quorum};
+use super::observed::{Id, Observed, Ordinal, Pod, quorum};
 use super::step::{RestoreStep, Step};
 use crate::api::restore::{Phase, RestoreStatus};
 
@@ -34,6 +34,8 @@ const EARLIER_ATTEMPT: &str = "the PVC and the Job of an earlier attempt are del
 /// Stands for the highest revision if no member has reported one. The cluster may have begun as a restore of a restore.
 /// A higher value would leave an image of version 0.2 no way back, because its bump has 32 bits.
 const UNKNOWN_REVISION: i64 = 2_000_000_000;
+/// The first member of a healthy restore is ready within this time.
+const START_S_MAX: i64 = 120;
 
 /// The next action of a restore.
 pub(super) enum Next {
@@ -309,6 +311,9 @@ impl<'a> Rules<'a> {
         let Some(((volume, _), id)) = inventory.restored().zip(former) else {
             return String::new();
         };
+        if !self.observed.pods.get(&volume.ordinal).is_some_and(|pod| is_overdue(pod, self.now)) {
+            return String::new();
+        }
         format!(
             "; if it cannot, delete the PVC {} and the pod {}, and then request a restore with `formerCluster: '{id}'`",
             volume.name,
@@ -425,11 +430,15 @@ fn stopping(step: RestoreStep) -> Verdict {
     (Next::Switch(step), Phase::Stopping, message)
 }
 
+fn is_overdue(pod: &Pod, now: Timestamp) -> bool {
+    !pod.is_ready && now.duration_since(pod.created_at).as_secs() > START_S_MAX
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::cluster::build::tests::object;
-    use crate::cluster::observed::{Claim, Disk, Pod, Set};
+    use crate::cluster::observed::{Claim, Disk, Set};
     use crate::cluster::validate::{Limits, validate};
     use crate::values::hash;
 
@@ -532,10 +541,13 @@ mod tests {
 
     #[test]
     fn named_exit_leads_back_from_starting() {
-        let (observed, mut state) = filled(Role::Live);
+        let (mut observed, mut state) = filled(Role::Live);
         state.job = None;
         state.inventory.volumes[0].role = Role::Former(Id(0xa));
         (state.inventory.of_set, state.inventory.of_pods) = (Some(1), Some(1));
+        observed.pods.get_mut(&0).unwrap().is_ready = false;
+        assert!(!verdict(&observed, &state).2.contains("PVC"), "a healthy start needs no exit");
+        observed.pods.get_mut(&0).unwrap().created_at = Timestamp::from_second(-121).unwrap();
         let (_, phase, message) = verdict(&observed, &state);
         assert_eq!(phase, Phase::Starting);
         assert!(message.contains("PVC restored1-demo-0") && message.contains("formerCluster: 'a'"));
