@@ -252,6 +252,10 @@ pub(crate) struct TargetCheck {
 pub(crate) struct AddedArchiveStatus {
     /// Number of corrupt or missing objects that verifications have recorded. Absent with an archiver of version 0.2.
     pub(crate) defects: Option<i64>,
+    /// Total length of the gaps, each rounded up.
+    pub(crate) gap_seconds: Option<i64>,
+    /// Length, start and cause of the newest gap.
+    pub(crate) last_gap: Option<String>,
     /// The latest verification of the archive that has ended.
     pub(crate) verification: Option<ArchiveVerification>,
 }

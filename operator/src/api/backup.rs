@@ -162,7 +162,9 @@ pub struct BackupStatus {
     printcolumn(name = "Restorable From", type_ = "string", json_path = ".status.continuous.from"),
     printcolumn(name = "Restorable To", type_ = "string", json_path = ".status.continuous.to"),
     printcolumn(name = "Gaps", type_ = "integer", json_path = ".status.continuous.gaps"),
-    printcolumn(name = "Lag Seconds", type_ = "integer", json_path = ".status.continuous.lagSeconds")
+    printcolumn(name = "Lag Seconds", type_ = "integer", json_path = ".status.continuous.lagSeconds"),
+    printcolumn(name = "Gap Seconds", type_ = "integer", json_path = ".status.continuous.gapSeconds"),
+    printcolumn(name = "Last Gap", type_ = "string", json_path = ".status.continuous.lastGap")
 )]
 #[serde(rename_all = "camelCase")]
 pub struct ScheduleSpec {

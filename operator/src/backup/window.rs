@@ -17,6 +17,7 @@ const SILENCE_S_MAX: i64 = 90;
 
 /// An unbroken period in which each moment is restorable.
 struct Range {
+    timeline: String,
     from_time: Time,
     to_time: Time,
     to_revision: i64,
@@ -26,7 +27,49 @@ impl Range {
     fn read(range: &ArchivedRange) -> Option<Self> {
         let time = |text: &str| text.parse().ok().map(Time);
         let (from_time, to_time) = time(&range.from_time).zip(time(&range.to_time))?;
-        Some(Self { from_time, to_time, to_revision: range.to_revision })
+        Some(Self {
+            timeline: range.timeline.clone(),
+            from_time,
+            to_time,
+            to_revision: range.to_revision,
+        })
+    }
+
+    /// The status has whole seconds. Rounding inward keeps both ends restorable.
+    fn first_s(&self) -> i64 {
+        self.from_time.0.as_second() + i64::from(self.from_time.0.subsec_nanosecond() > 0)
+    }
+
+    fn last_s(&self) -> i64 {
+        self.to_time.0.as_second()
+    }
+}
+
+/// A period between two ranges. A restore refuses its times, so even the shortest gap counts.
+pub(super) struct Gap {
+    from: Timestamp,
+    /// Rounded up.
+    pub(super) length_s: i64,
+    begins_timeline: bool,
+}
+
+impl Gap {
+    fn between(before: &Range, after: &Range) -> Option<Self> {
+        let length = after.from_time.0.duration_since(before.to_time.0);
+        length.is_positive().then(|| Self {
+            from: before.to_time.0,
+            length_s: length.as_secs() + i64::from(length.subsec_nanos() > 0),
+            begins_timeline: before.timeline != after.timeline,
+        })
+    }
+
+    /// No watch reports a change of users, so the archiver needs a new base. A change during a reconnect has no known time.
+    pub(super) fn describe(&self) -> String {
+        let cause = match self.begins_timeline {
+            true => "a new timeline began, as after a change of users or a restore",
+            false => "the archiver was interrupted, as when it or a member restarts",
+        };
+        format!("{} s after {:.0}: {cause}", self.length_s, self.from)
     }
 }
 
@@ -80,7 +123,7 @@ pub(super) fn status(
                 (lag_seconds.round() as i64).max(if ranges.is_empty() { age_s(since) } else { 0 });
             let problem =
                 problem.map(|text| format!("the archiver has a problem: {}", one_line(&text)));
-            (with_window(known, ranges.iter().filter_map(Range::read).collect()), lag_s, problem)
+            (with_window(known, &ranges), lag_s, problem)
         }
     };
     let new =
@@ -97,25 +140,35 @@ pub(super) fn status(
     old.filter(is_fresh).filter(|old| !has_improved(old)).cloned().unwrap_or(new)
 }
 
-fn with_window(status: ArchiveStatus, mut ranges: Vec<Range>) -> ArchiveStatus {
-    // The status has whole seconds. Rounding inward keeps both ends restorable.
-    let first_s = |range: &Range| {
-        range.from_time.0.as_second() + i64::from(range.from_time.0.subsec_nanosecond() > 0)
-    };
-    let last_s = |range: &Range| range.to_time.0.as_second();
-    let time = |second| Timestamp::from_second(second).ok().map(Time);
-    ranges.retain(|range| first_s(range) <= last_s(range));
+/// Returns the ranges that have a whole second, in the order of their starts.
+fn read_ranges(reported: &[ArchivedRange]) -> Vec<Range> {
+    let mut ranges = Vec::from_iter(reported.iter().filter_map(Range::read));
+    ranges.retain(|range| range.first_s() <= range.last_s());
     ranges.sort_by_key(|range| range.from_time.0);
-    let (mut newest, mut gaps) = (ranges.first(), 0);
+    ranges
+}
+
+/// Returns the gaps, the oldest first.
+pub(super) fn gaps(reported: &[ArchivedRange]) -> Vec<Gap> {
+    let ranges = read_ranges(reported);
+    let mut newest = ranges.first();
+    let mut gaps = Vec::new();
     for range in &ranges {
-        gaps += i32::from(newest.is_some_and(|newest| newest.to_time < range.from_time));
+        gaps.extend(newest.and_then(|newest| Gap::between(newest, range)));
         newest = newest.filter(|newest| newest.to_time > range.to_time).or(Some(range));
     }
+    gaps
+}
+
+fn with_window(status: ArchiveStatus, reported: &[ArchivedRange]) -> ArchiveStatus {
+    let time = |second| Timestamp::from_second(second).ok().map(Time);
+    let ranges = read_ranges(reported);
+    let newest = ranges.iter().max_by_key(|range| range.to_time.0);
     ArchiveStatus {
-        from: ranges.first().map(first_s).and_then(time),
-        to: newest.map(last_s).and_then(time),
+        from: ranges.first().map(Range::first_s).and_then(time),
+        to: newest.map(Range::last_s).and_then(time),
         to_revision: newest.map(|range| range.to_revision),
-        gaps: newest.map(|_| gaps),
+        gaps: newest.map(|_| i32::try_from(gaps(reported).len()).unwrap_or(i32::MAX)),
         ..status
     }
 }
@@ -158,6 +211,17 @@ mod tests {
             (status.to_revision, status.gaps, status.lag_seconds),
             (Some(60), Some(1), Some(3))
         );
+    }
+
+    #[test]
+    fn each_gap_has_length_and_cause() {
+        let ranges = [(1.0, 10.2), (10.4, 20.0), (23.0, 30.0)];
+        let Observation::Answered { mut report, .. } = answer(&ranges, None) else { panic!() };
+        report.ranges[2].timeline = "b".to_owned();
+        let found = Vec::from_iter(gaps(&report.ranges).iter().map(Gap::describe));
+        let [roll, user] = &found[..] else { panic!("{found:?}") };
+        assert!(roll.starts_with("1 s after 1970-01-01T00:00:10Z: the archiver was"), "{roll}");
+        assert!(user.starts_with("3 s after 1970-01-01T00:00:20Z: a new timeline"), "{user}");
     }
 
     #[test]

@@ -18,7 +18,7 @@ use crate::backup::observed::{Access, ArchiverPod, Restart, Surroundings};
 use crate::backup::plan::{Action, Answer};
 use crate::backup::settings::{self, knows_archives};
 use crate::backup::state::settings_error;
-use crate::backup::window::{self, Observation};
+use crate::backup::window::{self, Gap, Observation};
 use crate::backup::{job, names};
 use crate::owners::{belongs_to, is_orphan, to_apply};
 
@@ -75,13 +75,18 @@ pub(super) fn keep(
     let is_same = old.as_ref().is_some_and(|old| old.location == location);
     let known = added.continuous.insert(known.filter(|_| is_same).unwrap_or_default());
     known.verification.take_if(|_| schedule.spec.verify.is_none());
-    let mut has_answered = false;
+    let mut gaps = None;
     if let Observation::Answered { report, .. } = &observation {
-        has_answered = true;
+        gaps = Some(window::gaps(&report.ranges));
         known.defects = report.defects;
     }
+    let has_answered = gaps.is_some();
     let names = (names::archive_name(schedule), location.clone());
     released.continuous = Some(window::status(names, old.as_ref(), observation, draft.now));
+    if let Some(gaps) = gaps.filter(|_| released.continuous != old) {
+        known.gap_seconds = gaps.iter().map(|gap| gap.length_s).reduce(i64::saturating_add);
+        known.last_gap = gaps.last().map(Gap::describe);
+    }
 
     // Version 0.1 refuses `--archive`. If the tag names no version, the image first has to run an archiver.
     let image = cluster.map(settings::image).unwrap_or_default();
