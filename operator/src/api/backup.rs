@@ -266,3 +266,13 @@ pub struct ArchiveStatus {
     /// The problem of the archiver, and what to do.
     pub problem: Option<String>,
 }
+
+impl ArchiveStatus {
+    /// A restart of the archiver or of a member causes less lag.
+    const LAG_S_MAX: i64 = 120;
+
+    /// Returns whether the archive should follow its cluster, but does not.
+    pub(crate) fn is_lagging(&self) -> bool {
+        self.lag_seconds.map_or(self.problem.is_some(), |lag_s| lag_s > Self::LAG_S_MAX)
+    }
+}

@@ -93,7 +93,7 @@ pub(crate) struct ForecastStatus {
     /// The revision of the state.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) revision: Option<i64>,
-    /// The time of the state. An archive has grown since the check.
+    /// The time of the state. It follows an archive with each new revision.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) data_time: Option<Time>,
     /// The start of the Job that has read the state.
@@ -110,6 +110,8 @@ pub(crate) struct ForecastStatus {
 pub(crate) enum ForecastReason {
     NewestState,
     OtherTarget,
+    NoSchedule,
+    ArchiveLags,
     NoBackup,
     OtherCluster,
     MissingBackup,

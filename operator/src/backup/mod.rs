@@ -21,6 +21,7 @@ pub(crate) mod archiver;
 mod cron;
 pub(crate) mod encryption;
 mod execute;
+pub(crate) mod forecast;
 mod health;
 pub mod job;
 mod legacy;

@@ -80,20 +80,8 @@ impl Observer<'_> {
         Api::namespaced(self.client.clone(), self.namespace)
     }
 
-    /// Returns a cluster, and the labels and annotations for the objects of its backups.
-    ///
-    /// The rules know only the released type. A hash in its pod settings lets each change reach their manifests.
-    async fn cluster(&self, name: &str) -> kube::Result<(Option<QuorateCluster>, CommonMetadata)> {
-        let Some(found) = self.api::<ExtendedCluster>().find(name).await? else {
-            return Ok((None, CommonMetadata::default()));
-        };
-        let mut cluster = found.released;
-        let common = found.added.spec.common_metadata;
-        if !common.is_empty() {
-            let annotations = &mut cluster.spec.pods.pod_template.annotations;
-            annotations.insert(COMMON_VERSION.to_owned(), hash(&json!(common)));
-        }
-        Ok((Some(cluster), common))
+    async fn cluster(&self, name: &str) -> kube::Result<Option<ExtendedCluster>> {
+        self.api::<ExtendedCluster>().find(name).await
     }
 
     pub(super) async fn backup(
@@ -108,7 +96,7 @@ impl Observer<'_> {
                 run = Some(self.run(job, |job| is_running || end_of(job).is_none()).await?);
             }
             if is_running {
-                (cluster, common) = self.cluster(&backup.spec.cluster_ref.name).await?;
+                (cluster, common) = split(self.cluster(&backup.spec.cluster_ref.name).await?);
                 held_volumes = self.held_volumes([&backup.spec.target]).await?;
             }
         }
@@ -125,10 +113,12 @@ impl Observer<'_> {
         let own =
             ListParams::default().labels(&format!("{SCHEDULE_LABEL}={}", schedule.name_any()));
         let backups = self.api::<ExtendedBackup>().find_all(&own).await?.items;
-        let ((cluster, common), cron_jobs) = tokio::try_join!(
+        let (found, cron_jobs) = tokio::try_join!(
             Box::pin(self.cluster(&schedule.spec.cluster_ref.name)),
             Box::pin(self.cron_jobs(schedule, saves)),
         )?;
+        let extended_cluster = found.clone().map(Box::new);
+        let (cluster, common) = split(found);
 
         // The Jobs are read after their records and their CronJobs.
         let mut targets = Vec::from_iter(backups.iter().map(|backup| &backup.spec.target));
@@ -146,6 +136,7 @@ impl Observer<'_> {
                 schedule,
                 backups,
                 cluster,
+                extended_cluster,
                 jobs: jobs?,
                 cron_jobs,
                 archiver,
@@ -346,6 +337,20 @@ impl Observer<'_> {
         let cause = cause.map(reword);
         ArchiverPod { spec: pod.spec.unwrap_or_default(), status, cause, fault }
     }
+}
+
+/// Returns a cluster, and the labels and annotations for the objects of its backups.
+///
+/// The rules build from the released type. A hash in its pod settings lets each change reach their manifests.
+fn split(found: Option<ExtendedCluster>) -> (Option<QuorateCluster>, CommonMetadata) {
+    let Some(found) = found else { return (None, CommonMetadata::default()) };
+    let mut cluster = found.released;
+    let common = found.added.spec.common_metadata;
+    if !common.is_empty() {
+        let annotations = &mut cluster.spec.pods.pod_template.annotations;
+        annotations.insert(COMMON_VERSION.to_owned(), hash(&json!(common)));
+    }
+    (Some(cluster), common)
 }
 
 async fn status_of(pod: &Pod) -> Option<ArchiverStatus> {

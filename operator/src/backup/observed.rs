@@ -10,7 +10,7 @@ use quorate_proto::jobs::{ArchiverStatus, Fault};
 
 use super::job;
 use super::outcome::Outcome;
-use crate::api::added::{ExtendedBackup, ExtendedSchedule};
+use crate::api::added::{ExtendedBackup, ExtendedCluster, ExtendedSchedule};
 use crate::api::backup::Target;
 use crate::api::cluster::QuorateCluster;
 
@@ -23,6 +23,8 @@ pub(super) struct Observed {
     pub(super) backups: Vec<ExtendedBackup>,
     /// Read after `backups`. So the cluster existed after the end of each backup that is finished there.
     pub(super) cluster: Option<QuorateCluster>,
+    /// The same cluster as it is stored, with its bootstrap and its forecast.
+    pub(super) extended_cluster: Option<Box<ExtendedCluster>>,
     pub(super) jobs: Jobs,
     pub(super) cron_jobs: CronJobs,
     pub(super) archiver: ObservedArchiver,

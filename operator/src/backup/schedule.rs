@@ -11,7 +11,7 @@ use kube::api::{Patch, PatchParams};
 use kube::core::PartialObjectMeta;
 use kube::runtime::controller::Action;
 use kube::runtime::events::EventType;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::cron::longest_gap_s;
 use super::execute::Executor;
@@ -19,7 +19,7 @@ use super::health::Status;
 use super::observe::Observer;
 use super::restarts::Restarts;
 use super::rules::{self, Verdict};
-use crate::api::added::ExtendedSchedule;
+use crate::api::added::{ExtendedCluster, ExtendedSchedule};
 use crate::api::backup::QuorateBackupSchedule;
 use crate::cache::Pass;
 use crate::context::Context;
@@ -64,7 +64,7 @@ pub(crate) async fn run_pass(
 
     // Report.
     gauges(&schedule, &verdict, verifies_since).export(namespace, name);
-    let Verdict { status, health, is_changing, restart, has_running_job } = verdict;
+    let Verdict { status, health, is_changing, restart, has_running_job, forecast } = verdict;
     let (old, problem) = (schedule.extended_status(), health.problem());
     let has_new_state = without_figures(&status) != without_figures(&old);
     if has_new_state {
@@ -82,6 +82,10 @@ pub(crate) async fn run_pass(
             let note = message.clone();
             pass.context.publish(&schedule, EventType::Warning, "ScheduleFails", note).await;
         }
+    }
+    if let Some(patch) = &forecast {
+        pass.allow_figures();
+        Box::pin(advance_forecast(&observer, &schedule.spec.cluster_ref.name, patch)).await;
     }
 
     // Choose the time of the next pass. The rules may act on the new status.
@@ -102,6 +106,16 @@ pub(crate) async fn run_pass(
     })
 }
 
+/// The next pass repeats a write that has failed.
+async fn advance_forecast(observer: &Observer<'_>, cluster: &str, patch: &Value) {
+    let clusters = observer.api::<ExtendedCluster>();
+    match clusters.patch_status(cluster, &PatchParams::default(), &Patch::Merge(patch)).await {
+        Err(kube::Error::Api(status)) if status.code == 409 => {}
+        Err(error) => tracing::warn!(cluster, %error, "the forecast was not updated"),
+        Ok(_) => {}
+    }
+}
+
 /// Returns a status without the figures that an archiver changes all the time.
 fn without_figures(status: &Status) -> Status {
     let mut status = status.clone();
@@ -110,7 +124,7 @@ fn without_figures(status: &Status) -> Status {
             *time = time.take().map(|_| Time(Timestamp::UNIX_EPOCH));
         }
         archive.to_revision = None;
-        archive.lag_seconds = archive.lag_seconds.map(|_| 0);
+        archive.lag_seconds = archive.lag_seconds.map(|_| i64::from(archive.is_lagging()));
     }
     status
 }

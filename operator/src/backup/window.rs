@@ -135,7 +135,10 @@ pub(super) fn status(
     };
     // A user waits for the first window, and for the end of a problem.
     let has_improved = |old: &ArchiveStatus| {
-        old.to.is_none() && new.to.is_some() || old.problem.is_some() && new.problem.is_none()
+        let has_begun = old.to.is_none() && new.to.is_some();
+        let is_mended = old.problem.is_some() && new.problem.is_none();
+        let has_caught_up = old.is_lagging() && !new.is_lagging();
+        has_begun || is_mended || has_caught_up
     };
     old.filter(is_fresh).filter(|old| !has_improved(old)).cloned().unwrap_or(new)
 }

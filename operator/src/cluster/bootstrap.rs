@@ -28,12 +28,11 @@ use quorate_proto::targets::EMPTY_CHOICE;
 use super::desired::Cluster;
 use super::observed::{Observed, Restore};
 use super::step::{Plan, Step, Wait};
-use crate::api::backup::Target;
 use crate::api::bootstrap::{BootstrapPhase as Phase, BootstrapStatus};
 use crate::api::cluster::Snapshot;
 use crate::api::keys::{ACCEPT_BOOTSTRAP, START_FROM};
 use crate::api::reasons;
-use crate::backup::job;
+pub(super) use crate::backup::forecast::{location, place};
 use crate::values::quote;
 
 /// Lets `resume` list the candidates instead of choosing.
@@ -282,19 +281,6 @@ impl Bootstrap {
             _ => reason.to_owned(),
         }
     }
-}
-
-/// Describes a target for people.
-pub(super) fn place(target: &Target) -> String {
-    match &target.volume_claim {
-        Some(claim) => format!("the PVC {}:/{}", claim.name, claim.path.trim_matches('/')),
-        None => location(target),
-    }
-}
-
-/// Returns the URL or the path by which a Job reads a target.
-pub(super) fn location(target: &Target) -> String {
-    job::path(target, "").trim_end_matches('/').to_owned()
 }
 
 /// Returns the ID in the annotation `start-from`, unless that annotation is left from another cluster object.

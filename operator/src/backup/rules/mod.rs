@@ -16,15 +16,16 @@ mod verification;
 use k8s_openapi::api::batch::v1::CronJob;
 use k8s_openapi::jiff::Timestamp;
 use kube::ResourceExt as _;
+use serde_json::Value;
 
 use self::draft::Draft;
 use self::lineage::Lineage;
 pub(super) use self::verification::defects;
 use super::health::{Health, Status};
-use super::job;
 use super::observed::{Observed, Restart};
 use super::plan::{Answers, Decision, Plan};
 use super::state::{is_asleep, is_inherited, is_saved, key_obstacle, obstacle, settings_error};
+use super::{forecast, job};
 use crate::api::added::{ExtendedBackup, ExtendedSchedule};
 use crate::api::cluster::QuorateCluster;
 
@@ -37,6 +38,8 @@ pub(super) struct Verdict {
     pub(super) restart: Restart,
     /// Whether a Job has not ended. No watch reports why its pod does not start.
     pub(super) has_running_job: bool,
+    /// The patch for the cluster's status, if the archive has outgrown the forecast.
+    pub(super) forecast: Option<Value>,
 }
 
 /// Suspends a CronJob from before the schedule got its key, because the update of that CronJob may be refused.
@@ -81,6 +84,7 @@ pub(super) fn unobserved(
         is_changing: false,
         restart: Restart::Unfinished,
         has_running_job: false,
+        forecast: None,
     }
 }
 
@@ -115,8 +119,15 @@ pub(super) fn decide(observed: &Observed, answers: &Answers, now: Timestamp) -> 
     }
     let is_changing = observed.awaits_service
         || cluster.is_some_and(|it| it.spec.hibernated == has(it, "Available"));
+    let status = health.describe(status, &schedule, now);
+    let forecast = observed.extended_cluster.as_deref().and_then(|cluster| {
+        let mut described = schedule.clone();
+        described.set_status(status.clone());
+        forecast::patch(cluster, &described)
+    });
     plan.into_decision(Verdict {
-        status: health.describe(status, &schedule, now),
+        status,
+        forecast,
         health,
         is_changing,
         restart,

@@ -11,6 +11,16 @@
 //! So frequent backups never starve a slow check. The operator sees no change of a Secret or a bucket, so each result
 //! also expires.
 //!
+//! `Recoverable` is true only while all of this evidence holds:
+//!
+//! | evidence | void after | expires |
+//! |---|---|---|
+//! | a check has read this cluster's state | a change of `settings` | after 26 hours; the next check starts after 24 |
+//! | a schedule writes to the target | its suspension, deletion or move | never, because a watch reports these |
+//! | its archiver, if any, reports a recent end | a failure to keep the archiver | at a lag of two minutes, measured each minute |
+//!
+//! A hibernated cluster takes no writes, and needs only the first row. The revision follows the archive by [`advanced`].
+//!
 //! # Why this is safe
 //!
 //! - **A check starts no cluster.** An older image exits at the flag. The pod has no PVC of a member, and the Job has
@@ -28,10 +38,10 @@ use quorate_proto::jobs::{Fault, Report};
 use serde_json::{Value, json};
 
 use crate::api::added::{ExtendedClusterStatus, ExtendedSchedule};
-use crate::api::backup::Target;
 use crate::api::bootstrap::{ForecastReason as Reason, ForecastStatus, FromNewest, RECOVERABLE};
 use crate::api::cluster::QuorateCluster;
 use crate::api::keys::{AFTER_BACKUPS, FORECASTS_LABEL, TEMPLATE_LABEL};
+use crate::backup::forecast::{address, advanced};
 use crate::backup::{job, settings};
 use crate::cluster::bootstrap::{self, AttemptState, inert, place};
 use crate::cluster::desired::{Cluster, map};
@@ -47,6 +57,10 @@ const WHILE_CHECKING: Duration = Duration::from_secs(5);
 const RETRY_MIN: SignedDuration = SignedDuration::from_secs(30);
 const RETRY_MAX: SignedDuration = SignedDuration::from_mins(30);
 const RESULT_AGE_MAX: SignedDuration = SignedDuration::from_hours(24);
+/// A result outlasts its age limit by this time, in which the next check has to end.
+const CHECK_TIME_MAX: SignedDuration = SignedDuration::from_hours(2);
+/// An archiver catches up within this time after its cluster has begun to serve.
+const CATCH_UP_TIME: SignedDuration = SignedDuration::from_mins(2);
 /// The clocks of the API server and of a save Job differ by less.
 const SKEW_MAX: SignedDuration = SignedDuration::from_mins(1);
 
@@ -134,7 +148,7 @@ impl Facts<'_> {
         let is_recorded =
             current.zip(reported).is_some_and(|(check, it)| check.started == it.checked);
         let fresh = current.filter(|_| !is_recorded).and_then(|check| self.result_of(check));
-        let result = fresh.or_else(|| reported.cloned());
+        let result = fresh.or_else(|| reported.cloned()).map(|result| self.followed(result));
 
         // Keep the Job.
         let due_in = result.as_ref().map_or(Duration::ZERO, |result| self.due_in(result));
@@ -147,6 +161,10 @@ impl Facts<'_> {
             (None, _) if due_in.is_zero() => (Some(Action::Start), Some(WHILE_CHECKING)),
             (None, _) => (None, Some(due_in)),
         };
+        // No watch reports the end of the time in which an archiver may catch up.
+        let is_lag_pending = self.archive_lag().is_some() && self.may_catch_up();
+        let pause =
+            pause.into_iter().chain(is_lag_pending.then_some(RETRY_MIN.unsigned_abs())).min();
         let condition = Some(self.condition(current, result.as_ref()));
         (Forecast { result, condition, pause }, action)
     }
@@ -167,6 +185,14 @@ impl Facts<'_> {
         metadata.annotations =
             Some(map(&[(TEMPLATE_LABEL, &self.settings()), (AFTER_BACKUPS, &self.backups())]));
         Job { metadata, spec: Some(spec), status: None }
+    }
+
+    /// Returns a result with the latest end that an archiver has reported.
+    fn followed(&self, result: ForecastStatus) -> ForecastStatus {
+        let id = self.status.cluster_id.as_deref().unwrap_or_default();
+        self.schedules.iter().fold(result, |result, schedule| {
+            advanced(&result, self.from, id, schedule).unwrap_or(result)
+        })
     }
 
     fn settings(&self) -> String {
@@ -216,14 +242,88 @@ impl Facts<'_> {
         check: Option<&Check>,
         result: Option<&ForecastStatus>,
     ) -> (Reason, String) {
-        if let Some(problem) = self.other_target() {
-            let found = result.map(|it| format!("; {}", it.message)).unwrap_or_default();
-            return (Reason::OtherTarget, problem + &found);
+        // An obstacle that a check has found is graver than backups that have stopped.
+        let checked = self.rate_check(check, result);
+        let has_obstacle =
+            !matches!(checked.0, Reason::NewestState | Reason::NotChecked | Reason::OldImage);
+        let moved = self.other_target().map(|problem| (Reason::OtherTarget, problem));
+        let Some((reason, problem)) = moved.or(self.standstill().filter(|_| !has_obstacle)) else {
+            return checked;
+        };
+        let found = result.map(|result| format!("; {}", result.message)).unwrap_or_default();
+        (reason, problem + &found)
+    }
+
+    /// Returns why the cluster's new writes do not reach the target.
+    fn standstill(&self) -> Option<(Reason, String)> {
+        if self.cluster.spec.hibernated && !self.cluster.spec.paused {
+            return None;
         }
+        if self.running().next().is_some() {
+            let problem = self.archive_lag().filter(|_| !self.may_catch_up())?;
+            return Some((Reason::ArchiveLags, problem));
+        }
+        let cause = match self.schedules.iter().find(|schedule| schedule.spec.suspend) {
+            Some(schedule) => format!("the schedule {} is suspended", schedule.name_any()),
+            None => "the cluster has no QuorateBackupSchedule".to_owned(),
+        };
+        Some((Reason::NoSchedule, format!("new writes would be lost, because {cause}")))
+    }
+
+    fn running(&self) -> impl Iterator<Item = &ExtendedSchedule> + Clone {
+        self.schedules.iter().filter(|schedule| {
+            !schedule.spec.suspend && schedule.metadata.deletion_timestamp.is_none()
+        })
+    }
+
+    /// Returns the problem if the target has archives, and all of them lag.
+    fn archive_lag(&self) -> Option<String> {
+        let mut lagging = None;
+        for schedule in self.running().filter(|schedule| self.writes_to_target(schedule)) {
+            match schedule.status.as_ref().and_then(|status| status.continuous.as_ref()) {
+                Some(archive) if archive.is_lagging() => lagging = Some(schedule.name_any()),
+                Some(_) => return None,
+                None => {}
+            }
+        }
+        Some(format!(
+            "new writes would be lost, because the archive lags; see `kubectl -n {} get qbs {}`",
+            self.cluster.namespace, lagging?
+        ))
+    }
+
+    /// Returns whether a lag may only be the time in which the cluster took no writes, as in hibernation.
+    fn may_catch_up(&self) -> bool {
+        let find = |type_: &str| self.status.conditions.iter().find(|found| found.type_ == type_);
+        let has_served = find("Available").is_some_and(|available| {
+            available.status == "True"
+                && self.age(Some(&available.last_transition_time)) > CATCH_UP_TIME
+        });
+        !has_served && find(RECOVERABLE).is_none_or(|old| old.status != "False")
+    }
+
+    /// Returns the condition by the checks alone.
+    fn rate_check(
+        &self,
+        check: Option<&Check>,
+        result: Option<&ForecastStatus>,
+    ) -> (Reason, String) {
+        let has_expired = result.is_some_and(|result| {
+            result.reason == Reason::NewestState
+                && self.age(result.checked.as_ref()) > RESULT_AGE_MAX + CHECK_TIME_MAX
+        });
+        let is_overdue =
+            check.is_some_and(|check| self.age(check.started.as_ref()) > CHECK_TIME_MAX);
         // A new pod may briefly wait for its node.
         let slow = check.filter(|check| self.age(check.started.as_ref()) > RETRY_MIN);
         match (slow.map(|check| &check.state), result) {
             (Some(AttemptState::Stuck(obstacle)), _) => cannot_check(obstacle),
+            (Some(AttemptState::Running), _) if has_expired && is_overdue => {
+                cannot_check(&format!("the Job {} does not end", job_name(self.cluster)))
+            }
+            _ if has_expired => {
+                (Reason::NotChecked, format!("no Job has read {} for over a day", self.place()))
+            }
             (_, Some(result)) => (result.reason, result.message.clone()),
             _ if self.has_old_image() => (Reason::OldImage, OLD_IMAGE.to_owned()),
             _ => (
@@ -243,7 +343,7 @@ impl Facts<'_> {
 
     /// Returns the problem if all running schedules write elsewhere. Right after a move, a check still finds fresh data.
     fn other_target(&self) -> Option<String> {
-        let mut running = self.schedules.iter().filter(|it| !it.spec.suspend);
+        let mut running = self.running();
         if running.clone().any(|schedule| self.writes_to_target(schedule)) {
             return None;
         }
@@ -328,13 +428,4 @@ fn describe_failure(report: &Report) -> (Reason, String) {
 
 fn cannot_check(cause: &str) -> (Reason, String) {
     (Reason::CheckFailed, format!("cannot check bootstrap.fromNewest: {cause}"))
-}
-
-/// Names a target with its server. Other credentials, or another region in the spec, lead to the same objects.
-fn address(target: &Target) -> String {
-    let endpoint = target.s3.as_ref().and_then(|s3| s3.endpoint.as_ref());
-    match endpoint.or(target.azure.as_ref().map(|azure| &azure.account)) {
-        Some(server) => format!("{} at {}", place(target), server.trim_end_matches('/')),
-        None => place(target),
-    }
 }

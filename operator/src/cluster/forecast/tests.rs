@@ -8,9 +8,10 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use super::rules::{Action, Check, Facts};
-use crate::api::added::ExtendedClusterStatus;
+use crate::api::added::{ExtendedCluster, ExtendedClusterStatus, ExtendedSchedule};
 use crate::api::cluster::QuorateCluster;
 use crate::api::keys::{AFTER_BACKUPS, TEMPLATE_LABEL};
+use crate::backup::forecast::patch;
 use crate::cluster::bootstrap::AttemptState;
 use crate::cluster::build::tests::object;
 use crate::cluster::validate::{Limits, validate};
@@ -20,6 +21,10 @@ struct World {
     /// The `s3` of `fromNewest`, and of the schedule.
     read: Value,
     written: Value,
+    /// `None` stands for a deleted schedule.
+    is_suspended: Option<bool>,
+    /// The `status.continuous` of the schedule.
+    archive: Value,
     status: ExtendedClusterStatus,
     check: Option<Check>,
     /// The arguments of each Job so far.
@@ -39,23 +44,53 @@ impl World {
         let mut object = object();
         object.spec.pods.image.tag = Some("0.5.0".to_owned());
         let read = json!({"bucket": "b", "prefix": "p"});
-        Self { object, written: read.clone(), read, status, check: None, jobs: Vec::new(), now }
+        Self {
+            object,
+            written: read.clone(),
+            read,
+            is_suspended: Some(false),
+            archive: Value::Null,
+            status,
+            check: None,
+            jobs: Vec::new(),
+            now,
+        }
+    }
+
+    fn schedule(&self) -> Option<ExtendedSchedule> {
+        let suspend = self.is_suspended?;
+        let saved = self.status.last_backup.as_ref().map(|backup| &backup.time);
+        Some(typed(json!({
+            "metadata": {"name": "nightly"},
+            "spec": {"clusterRef": {"name": "demo"}, "schedule": "", "suspend": suspend, "target": {"s3": self.written}},
+            "status": {"lastSuccess": saved, "continuous": self.archive, "cluster": {"id": "c1"}},
+        })))
+    }
+
+    fn report_archive(&mut self, revision: i64, lag_s: i64) {
+        self.archive =
+            json!({"archive": "a", "to": self.now, "toRevision": revision, "lagSeconds": lag_s});
+    }
+
+    /// Returns the patch that a pass of the schedule would send.
+    fn patch(&self) -> Option<Value> {
+        let bootstrap = json!({"fromNewest": {"target": {"s3": self.read}}});
+        let spec = json!({"storage": {"size": "1Gi"}, "bootstrap": bootstrap});
+        let mut cluster: ExtendedCluster = typed(json!({"metadata": {}, "spec": spec}));
+        cluster.set_status(self.status.clone());
+        patch(&cluster, &self.schedule()?)
     }
 
     /// Reconciles after 10 s, and returns the status and the reason of the condition.
     fn turn(&mut self) -> String {
         self.now += SignedDuration::from_secs(10);
-        let spec =
-            json!({"clusterRef": {"name": "demo"}, "schedule": "", "target": {"s3": self.written}});
-        let saved = json!({"lastSuccess": self.status.last_backup.as_ref().map(|it| &it.time)});
+        let schedule = self.schedule();
         let facts = Facts {
             cluster: &validate(&self.object, Limits::default()),
             object: &self.object,
             from: &typed(json!({"target": {"s3": self.read}})),
             status: &self.status.clone(),
-            schedules: &[typed(
-                json!({"metadata": {"name": "nightly"}, "spec": spec, "status": saved}),
-            )],
+            schedules: schedule.as_slice(),
             now: self.now,
         };
         let (forecast, action) = facts.decide(self.check.as_ref());
@@ -119,6 +154,72 @@ fn each_backup_and_day_gets_one_check() {
     world.now += SignedDuration::from_hours(24);
     world.run(5, &found);
     assert!(world.jobs.len() == 3 && world.check.is_none());
+}
+
+/// Returns a world whose check has found revision 7 beside an archive, and the report of that check.
+fn checked() -> (World, Report) {
+    let mut world = World::new();
+    let found = world.save();
+    world.report_archive(7, 3);
+    assert_eq!(world.run(5, &found), "True NewestState");
+    (world, found)
+}
+
+#[test]
+fn forecast_follows_the_archive_without_a_job() {
+    let (mut world, found) = checked();
+    world.report_archive(1607, 3);
+    let sent = world.patch().unwrap();
+    assert_eq!(world.run(5, &found), "True NewestState");
+    assert!(world.status.conditions[1].message.starts_with("a@c1 (revision 1607, "));
+    let written =
+        json!({"forecast": world.status.added.forecast, "conditions": world.status.conditions});
+    assert_eq!((&sent["status"], world.jobs.len()), (&written, 1));
+
+    world.report_archive(1607, 3);
+    assert_eq!(world.patch(), None, "an idle cluster costs no request");
+    world.report_archive(1608, 3);
+    world.written["prefix"] = json!("elsewhere");
+    assert_eq!(world.patch(), None);
+}
+
+#[test]
+fn lagging_archive_ends_the_promise() {
+    let (mut world, found) = checked();
+    for (lag_s, expected) in [(121, "False ArchiveLags"), (60, "True NewestState")] {
+        world.report_archive(7, lag_s);
+        assert_eq!(world.turn(), expected);
+    }
+    // The cluster wakes after a day.
+    world.status.released.conditions[0].last_transition_time = Time(world.now);
+    world.report_archive(7, 86_400);
+    assert_eq!(world.run(1, &found), "True NewestState");
+    assert_eq!(world.run(2, &found), "False ArchiveLags");
+}
+
+#[test]
+fn only_a_hibernated_cluster_needs_no_schedule() {
+    for stopped in [Some(true), None] {
+        let (mut world, found) = checked();
+        world.is_suspended = stopped;
+        assert_eq!(world.turn(), "False NoSchedule");
+        assert_eq!(world.run(1, &found), "False NoSchedule");
+        world.object.spec.hibernated = true;
+        assert_eq!(world.turn(), "True NewestState");
+        world.object.spec.hibernated = false;
+        world.is_suspended = Some(false);
+        assert_eq!(world.run(1, &found), "True NewestState");
+    }
+}
+
+#[test]
+fn result_expires_without_a_new_check() {
+    let (mut world, found) = checked();
+    world.now += SignedDuration::from_hours(26);
+    assert_eq!(world.turn(), "Unknown NotChecked");
+    world.now += SignedDuration::from_hours(2);
+    assert_eq!(world.turn(), "False CheckFailed");
+    assert_eq!(world.run(1, &found), "True NewestState");
 }
 
 #[test]

@@ -133,6 +133,7 @@ impl Objects {
             Surroundings { key_version: Some("1".to_owned()), pod, ..Default::default() };
         Observed {
             awaits_service: false,
+            extended_cluster: None,
             schedule: schedule.clone(),
             backups: backups.clone(),
             cluster: cluster.clone(),
