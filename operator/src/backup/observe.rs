@@ -36,7 +36,7 @@ use crate::api::keys::{
     VERIFIES_ARCHIVE_LABEL, VERIFIES_FOR_LABEL, VERIFIES_LABEL, VOLUME_LABEL,
 };
 use crate::api::metadata::CommonMetadata;
-use crate::objects::Find as _;
+use crate::objects::{Find as _, find_for_cluster};
 use crate::obstacles;
 use crate::values::{hash, is_object_name};
 
@@ -100,7 +100,13 @@ impl Observer<'_> {
                 held_volumes = self.held_volumes([&backup.spec.target]).await?;
             }
         }
-        Ok((ObservedBackup { backup, run, cluster, held_volumes }, common))
+        let mut schedules = Vec::new();
+        let is_single = !backup.labels().contains_key(SCHEDULE_LABEL);
+        if is_running && is_single && backup.store().encryption.is_none() {
+            let api = self.api::<ExtendedSchedule>();
+            schedules = find_for_cluster(&api, &backup.spec.cluster_ref.name).await?.items;
+        }
+        Ok((ObservedBackup { backup, run, schedules, cluster, held_volumes }, common))
     }
 
     /// `saves` is the CronJob with the name of the schedule, which the caller has read first.

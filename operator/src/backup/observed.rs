@@ -36,6 +36,8 @@ pub(super) struct ObservedBackup {
     pub(super) backup: ExtendedBackup,
     /// The Job with the name of the backup.
     pub(super) run: Option<Run>,
+    /// The schedules that may name the cluster. Only read for an unfinished single backup without a key.
+    pub(super) schedules: Vec<ExtendedSchedule>,
     /// Only read while the backup is unfinished.
     pub(super) cluster: Option<QuorateCluster>,
     pub(super) held_volumes: HeldVolumes,

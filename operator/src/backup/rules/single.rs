@@ -12,6 +12,7 @@ use crate::api::backup::{BackupStatus, QuorateBackup};
 use crate::api::cluster::{LastBackup, QuorateCluster};
 use crate::api::extended::Extended;
 use crate::api::keys::{ORIGIN, RESULT, SCHEDULE_LABEL};
+use crate::backup::forecast::address;
 use crate::backup::observed::{ObservedBackup, Run};
 use crate::backup::outcome::{Outcome, end_of, one_line};
 use crate::backup::plan::{Action, Answers, Decision, Kind, Plan};
@@ -147,7 +148,9 @@ fn advance(observed: &ObservedBackup, plan: &mut Plan, now: Timestamp) -> Status
             // Without its report, a backup is not known to be current.
             let is_stale = report.warns_of(WarningKind::PossiblyStale) || report.revision.is_none();
             added.possibly_stale = is_stale.then_some(true);
-            added.warning = report.warning_text().as_deref().map(one_line);
+            let of_job = report.warning_text().as_deref().map(one_line);
+            let warnings = of_job.into_iter().chain(plaintext_warning(observed));
+            added.warning = warnings.reduce(|first, second| format!("{first}; {second}"));
             added.cluster_id = report.cluster;
             status.revision = report.revision;
             status.size = report.size;
@@ -164,6 +167,22 @@ fn advance(observed: &ObservedBackup, plan: &mut Plan, now: Timestamp) -> Status
         None => status,
     };
     Extended { released, added }
+}
+
+/// A backup never takes the key of a schedule, because its manifest has always meant plaintext.
+fn plaintext_warning(observed: &ObservedBackup) -> Option<String> {
+    let spec = &observed.backup.spec;
+    observed.schedules.iter().find_map(|schedule| {
+        let secret = &schedule.store().encryption?.secret_ref.name;
+        let is_beside = schedule.spec.cluster_ref == spec.cluster_ref && address(&schedule.spec.target) == address(&spec.target);
+        is_beside.then(|| {
+            format!(
+                "this backup is plaintext, but the schedule {} encrypts its backups in the same target; save another \
+                 with the Secret {secret} in encryption.secretRef, and delete this file",
+                schedule.name_any()
+            )
+        })
+    })
 }
 
 /// Creates the Job of a backup, or returns why that has to wait.

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use serde_json::{from_value, json};
 
-use super::{BACKUPS, Site, assert_says, key};
+use super::{BACKUPS, SAVED, Site, assert_says, key};
 use crate::backup::reconcile_schedule;
 
 #[tokio::test(start_paused = true)]
@@ -39,5 +39,22 @@ async fn advice_about_a_key_names_the_secret() {
             assert_says(message, place);
             assert!(!message.to_string().contains("--"), "{message}");
         }
+    }
+}
+
+#[tokio::test]
+async fn plaintext_beside_encrypted_backups_warns() {
+    let site = Site::new(key("age")).await;
+    for (name, mut spec, bucket) in
+        [("beside", json!({}), "b"), ("apart", json!({}), "c"), ("encrypted", key("age"), "b")]
+    {
+        spec["clusterRef"] = json!({"name": "demo"});
+        spec["target"] = json!({"s3": {"bucket": bucket}});
+        site.kube.create(BACKUPS, json!({"metadata": {"name": name}, "spec": spec}));
+        site.settle().await;
+        site.end(name, 0, SAVED).await;
+        let status = &site.kube.get(BACKUPS, name)["status"];
+        assert_eq!(status["phase"], "Complete");
+        assert_eq!(status["warning"].to_string().contains("plaintext"), name == "beside");
     }
 }

@@ -156,6 +156,7 @@ impl Objects {
         ObservedBackup {
             backup: backup.clone(),
             run: run.cloned(),
+            schedules: Vec::new(),
             cluster: self.cluster.clone(),
             held_volumes: HeldVolumes::default(),
         }
