@@ -225,14 +225,14 @@ pub(crate) struct FormerCluster {
     /// The cluster ID in the newest backup, if it is known.
     #[serde(rename = "clusterID", skip_serializing_if = "Option::is_none")]
     pub(crate) cluster_id: Option<String>,
-    /// Number of successful backups.
+    /// Number of known successful backups.
     pub(crate) backups: i32,
     /// Name of the newest successful backup.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) newest: Option<String>,
     /// The archives of these backups. Delete their directories yourself.
     pub(crate) archives: Vec<String>,
-    /// The command that deletes these backups with their files.
+    /// The command that deletes these backups with their files. Empty if their records were lost.
     pub(crate) delete_command: String,
 }
 

@@ -101,7 +101,8 @@ fn age(text: &str) -> Option<SignedDuration> {
 }
 
 fn former_remark(clusters: &[FormerCluster]) -> Option<String> {
-    let newest = clusters.iter().find_map(|cluster| cluster.newest.as_ref())?;
+    let mut deletable = clusters.iter().filter(|cluster| !cluster.delete_command.is_empty());
+    let newest = deletable.find_map(|cluster| cluster.newest.as_ref())?;
     Some(format!(
         "the backups of a former cluster stay, and the newest is {newest}; status.formerClusters has the command \
          that deletes them"

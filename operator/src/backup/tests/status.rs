@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use serde_json::{from_value, json};
 
-use super::{BACKUPS, SAVED, Site, assert_says, key};
+use super::{BACKUPS, CLUSTERS, SAVED, Site, assert_says, key};
 use crate::backup::reconcile_schedule;
 
 #[tokio::test(start_paused = true)]
@@ -57,4 +57,18 @@ async fn plaintext_beside_encrypted_backups_warns() {
         assert_eq!(status["phase"], "Complete");
         assert_eq!(status["warning"].to_string().contains("plaintext"), name == "beside");
     }
+}
+
+#[tokio::test]
+async fn source_of_a_return_is_listed_and_stays() {
+    let site = Site::new(json!({})).await;
+    let start = json!({"phase": "Complete", "target": "s3://b", "source": "lost-archive@5d"});
+    site.kube.patch(CLUSTERS, "demo", json!({"status": {"bootstrap": start}}));
+    site.save("first").await;
+    site.save("second").await;
+    let former = &site.status()["formerClusters"][0];
+    assert_eq!(former["clusterID"], "5d");
+    assert_eq!(former["archives"], json!(["s3://b/lost-archive"]));
+    assert!(site.job_pod("first-delete").is_object());
+    assert!(!json!(site.kube.list("jobs")).to_string().contains("lost-archive"));
 }
