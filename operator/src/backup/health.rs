@@ -2,6 +2,15 @@
 //!
 //! `Ready` says that the schedule can work with its current settings. `Degraded` also covers the past, such as a failed
 //! backup. So a tool that waits for `Ready` accepts corrected settings before the next run.
+//!
+//! Each pass derives both conditions anew, at least once a minute. A pass that cannot read denies `Ready`.
+//!
+//! | evidence | void after | expires |
+//! |---|---|---|
+//! | a check or a backup has reached the target | a change of the settings, or a failed backup | with the next backup, because the operator sees no bucket |
+//! | the CronJobs and the archiver's Deployment exist | any change, which a watch reports | with the next pass |
+//! | the archiver's `/status` | a change of the archive or the image | after a minute; 90 s of silence are a problem |
+//! | for `Degraded`, a failed save, verification or deletion | the next success of that kind | never |
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 use k8s_openapi::jiff::Timestamp;

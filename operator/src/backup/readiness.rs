@@ -1,6 +1,9 @@
 //! Adds to the status of a backup the conditions for which Helm and Flux wait. Pure.
 //!
 //! These tools know neither `Complete` nor `Failed`. They wait while `Ready` is false, and give up at `Stalled`.
+//!
+//! The evidence for all four conditions is the end of the backup's Job. They record that event, so no change voids them
+//! and they never expire. Only `status.verified` says that the file was still readable later.
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 use k8s_openapi::jiff::Timestamp;

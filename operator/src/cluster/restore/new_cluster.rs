@@ -24,6 +24,9 @@ use crate::context::Context;
 use crate::objects::{Find as _, belongs_to};
 
 /// The type of the condition which says that `bootstrap.fromBackup` has passed over a newer backup.
+///
+/// Its evidence is the listing of the restore Job. A restore or `accept-bootstrap` voids it. It never expires, because
+/// the cluster goes on without the newer data.
 pub(in crate::cluster) const NEWER_BACKUP: &str = "NewerBackup";
 
 /// The start of a cluster during one reconcile.
