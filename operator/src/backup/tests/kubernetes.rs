@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
 
 use http::{Method, Request, Response};
 use k8s_openapi::jiff::{SignedDuration, Timestamp};
@@ -18,7 +17,8 @@ struct State {
     created: i64,
     /// A policy refuses each apply that has this text.
     forbidden: Option<&'static str>,
-    latency: Option<Duration>,
+    /// The round trips so far, if a test counts them. Requests that overlap count once.
+    round_trips: Option<u32>,
 }
 
 #[derive(Clone, Default)]
@@ -30,10 +30,7 @@ impl Kubernetes {
         let service = tower::service_fn(move |request: Request<Body>| {
             let server = server.clone();
             async move {
-                let latency = server.0.lock().unwrap().latency;
-                if let Some(latency) = latency {
-                    tokio::time::sleep(latency).await;
-                }
+                server.travel().await;
                 let (head, body) = request.into_parts();
                 let body = serde_json::from_slice(&body.collect_bytes().await.unwrap());
                 let reply = server.answer(&head, body.unwrap_or_default());
@@ -85,8 +82,21 @@ impl Kubernetes {
         }
     }
 
-    pub(super) fn slow_down(&self, latency: Duration) {
-        self.0.lock().unwrap().latency = Some(latency);
+    pub(super) async fn round_trips_of(&self, work: impl Future) -> u32 {
+        self.0.lock().unwrap().round_trips = Some(0);
+        work.await;
+        self.0.lock().unwrap().round_trips.take().unwrap()
+    }
+
+    /// Holds a request until all independent requests have started.
+    async fn travel(&self) {
+        let start = self.0.lock().unwrap().round_trips;
+        let Some(start) = start else { return };
+        for _ in 0..200 {
+            tokio::task::yield_now().await;
+        }
+        let mut state = self.0.lock().unwrap();
+        state.round_trips = state.round_trips.max(Some(start + 1));
     }
 
     pub(super) fn forbid(&self, text: Option<&'static str>) {

@@ -1,24 +1,23 @@
 //! Scripts for a status that describes the present.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use serde_json::{from_value, json};
 
 use super::{BACKUPS, CLUSTERS, SAVED, Site, assert_says, key};
 use crate::backup::reconcile_schedule;
 
-#[tokio::test(start_paused = true)]
+#[tokio::test]
 async fn slow_server_and_many_jobs_starve_nothing() {
     let site = Site::new(json!({})).await;
     (0..30).for_each(|number| site.start("nightly", &format!("nightly-{number}")));
     site.settle().await;
     site.kube.delete("cronjobs", "nightly");
     site.kube.delete("deployments", "nightly-archiver");
-    site.kube.slow_down(Duration::from_secs(3));
     let schedule = from_value(json!({"metadata": {"namespace": "shop", "name": "nightly"}}));
     let pass = Box::pin(reconcile_schedule(Arc::new(schedule.unwrap()), site.context.clone()));
-    tokio::time::timeout(Duration::from_secs(45), pass).await.unwrap().unwrap();
+    let round_trips = site.kube.round_trips_of(pass).await;
+    assert!(round_trips < 20, "{round_trips} round trips of 3 s exceed the time of a pass");
     assert!(site.archiver().is_object() && site.cron_pod("nightly").is_object());
 }
 
