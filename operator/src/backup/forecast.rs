@@ -36,8 +36,9 @@ pub(crate) fn advanced(
     let revision = archive.to_revision?;
     let time = archive.to.as_ref()?.0;
     let is_later = revision > result.revision? && archive.to >= result.data_time;
+    let state = format!("{source} (revision {revision}, {time}, as the archiver reports)");
     (is_covered && is_later).then(|| ForecastStatus {
-        message: format!("{source} (revision {revision}, {time}, as the archiver reports) would come back from {}", place(&from.target)),
+        message: format!("{state} would come back from {}", place(&from.target)),
         source: Some(source),
         revision: Some(revision),
         data_time: archive.to.clone(),

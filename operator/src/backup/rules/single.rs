@@ -174,7 +174,8 @@ fn plaintext_warning(observed: &ObservedBackup) -> Option<String> {
     let spec = &observed.backup.spec;
     observed.schedules.iter().find_map(|schedule| {
         let secret = &schedule.store().encryption?.secret_ref.name;
-        let is_beside = schedule.spec.cluster_ref == spec.cluster_ref && address(&schedule.spec.target) == address(&spec.target);
+        let is_beside = schedule.spec.cluster_ref == spec.cluster_ref
+            && address(&schedule.spec.target) == address(&spec.target);
         is_beside.then(|| {
             format!(
                 "this backup is plaintext, but the schedule {} encrypts its backups in the same target; save another \
