@@ -141,6 +141,27 @@ fn one_value_starts_from_the_schedules_target() {
 }
 
 #[test]
+fn null_removes_any_optional_value() {
+    let schema = yaml(include_str!("../../charts/quorate/values.schema.json"));
+    let blocks = schema["properties"].as_object().unwrap().keys().map(String::as_str);
+    let optional = blocks.filter(|name| !["storage", "global", "enabled"].contains(name));
+    let nested = ["backup.continuous", "backup.encryption", "tls.mode", "storage.storageClassName"];
+    for path in optional.chain(nested) {
+        let values = json!({
+            "tls": {"mode": "Operator"},
+            "bootstrap": {"fromNewest": path != "backup"},
+            "backup": {"schedule": "@daily", "continuous": {}, "target": {"s3": {"bucket": "b"}}},
+        });
+        let objects = template(&["demo", CLUSTER, "--set", &format!("{path}=null")], &values);
+        let text = json!(objects.unwrap()).to_string();
+        let field = path.rsplit('.').next().unwrap();
+        assert!(!text.contains(&format!("\"{field}\":")), "{path}: {text}");
+    }
+    let without_backups = rendered(CLUSTER, &json!({"backup": {"continuous": null}}));
+    assert_eq!(kinds(&without_backups), ["QuorateCluster"]);
+}
+
+#[test]
 fn unknown_tls_mode_is_refused() {
     let error = template(&["demo", CLUSTER], &json!({"tls": {"mode": "operator"}})).unwrap_err();
     assert!(error.contains("CertManager"), "{error}");

@@ -12,6 +12,21 @@ labels:
 {{- end }}
 
 {{- /*
+Removes null fields from a map or list, at any depth and in place. Helm removes a null only if the chart has a default
+for that value, and server-side apply refuses the other nulls.
+*/}}
+{{- define "quorate.dropNulls" }}
+  {{- $parent := . }}
+  {{- range $key, $value := $parent }}
+    {{- if has (kindOf $value) (list "map" "slice") }}
+      {{- include "quorate.dropNulls" $value }}
+    {{- else if and (kindIs "map" $parent) (kindIs "invalid" $value) }}
+      {{- $_ := unset $parent $key }}
+    {{- end }}
+  {{- end }}
+{{- end }}
+
+{{- /*
 Turns numbers and booleans into strings where the API takes only strings, at any depth and in place.
 Takes the path of a map or list, and that map or list.
 */}}

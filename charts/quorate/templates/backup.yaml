@@ -1,5 +1,6 @@
-{{- if .Values.backup }}
-{{- $spec := deepCopy .Values.backup }}
+{{- $spec := .Values.backup | default dict | deepCopy }}
+{{- include "quorate.dropNulls" $spec }}
+{{- if $spec }}
 {{- include "quorate.quoteScalars" (list "backup" $spec) }}
 apiVersion: quorate.io/v1alpha1
 kind: QuorateBackupSchedule

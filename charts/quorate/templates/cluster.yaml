@@ -9,6 +9,7 @@
     {{- $_ := set $spec.bootstrap "fromNewest" (pick .Values.backup "target" "encryption" | deepCopy) }}
   {{- end }}
 {{- end }}
+{{- include "quorate.dropNulls" $spec }}
 {{- include "quorate.quoteScalars" (list "" $spec) }}
 apiVersion: quorate.io/v1alpha1
 kind: QuorateCluster
