@@ -17,6 +17,7 @@ mod login;
 mod logs;
 mod members;
 mod names;
+mod ownership;
 mod report;
 mod restore;
 mod status;

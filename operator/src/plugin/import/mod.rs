@@ -3,7 +3,7 @@
 //! 1. The cluster is created paused, as a placeholder. The operator only chooses its image.
 //! 2. Pods with that image ask the source, and save its snapshot to a PVC.
 //! 3. One patch records the snapshot in an annotation and ends the pause. The operator restores without a bump.
-//! 4. The command compares both clusters, and deletes the PVC with the snapshot.
+//! 4. The command compares both clusters, deletes the PVC with the snapshot, and leaves the cluster to the user's manifests.
 //!
 //! A repeated command continues at step 3 if the annotation has a snapshot. Otherwise it replaces the placeholder.
 //! It never deletes a cluster that has started, or a member's PVC.
@@ -30,7 +30,7 @@ use crate::plugin::kinds::{API_VERSION, Kind, WithConditions as _};
 use crate::plugin::kubectl::{self, Kubectl};
 use crate::plugin::text::{ValueExt as _, progress, say, size};
 use crate::plugin::wait::{self, LONG, Poll};
-use crate::plugin::{cluster, members};
+use crate::plugin::{cluster, members, ownership};
 
 /// The value of [`IMPORT`] on a placeholder.
 const PREPARING: &str = "preparing";
@@ -141,7 +141,7 @@ fn create_placeholder(kubectl: &Kubectl, name: &str, manifest: &Value) -> Result
     kubectl::typed(created)
 }
 
-/// Returns the PVC with the snapshot.
+/// Returns the PVC with the snapshot, or an empty text after [`clean_up`].
 fn snapshot_claim(cluster: &ExtendedCluster) -> &str {
     let snapshot = cluster.spec.bootstrap.from_backup.as_ref().and_then(|it| it.snapshot.as_ref());
     snapshot.and_then(|it| it.target.volume_claim.as_ref()).map_or("", |claim| &claim.name)
@@ -314,11 +314,7 @@ fn finish(
 
     record.is_verified = true;
     kubectl.patch_cluster(cluster, json!({"metadata": annotations(&record)}))?;
-    if let Some(claim) = kubectl.find::<PersistentVolumeClaim>(snapshot_claim(cluster))?
-        && claim.metadata.owner_references.iter().flatten().any(|it| it.uid == cluster.uid())
-    {
-        kubectl.delete(CLAIMS, claim.name())?;
-    }
+    clean_up(kubectl, cluster)?;
     say(&match own {
         Some(Hash { hash, .. }) => {
             format!("{name} equals the source: revision {revision}, HashKV {hash}.")
@@ -332,6 +328,24 @@ fn finish(
         "Point the clients to {scheme}://{name}.{}.svc:{CLIENT_PORT}.",
         cluster.namespace()
     ));
+    Ok(())
+}
+
+/// Deletes the snapshot, and then the `bootstrap` that names its PVC.
+fn clean_up(kubectl: &Kubectl, cluster: &ExtendedCluster) -> Result<()> {
+    let claim_name = snapshot_claim(cluster);
+    if !claim_name.is_empty()
+        && let Some(claim) = kubectl.find::<PersistentVolumeClaim>(claim_name)?
+        && claim.metadata.owner_references.iter().flatten().any(|owner| owner.uid == cluster.uid())
+    {
+        kubectl.delete(CLAIMS, claim_name)?;
+    }
+    if let Err(error) = ownership::release(kubectl, cluster) {
+        progress(&format!(
+            "warning: your manifests may conflict with {} until you repeat this command: {error}",
+            cluster.name()
+        ));
+    }
     Ok(())
 }
 

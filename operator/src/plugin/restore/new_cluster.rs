@@ -10,13 +10,13 @@ use super::options::{Options, confirm, ready};
 use super::source;
 use crate::api::added::ExtendedCluster;
 use crate::api::keys::CREATED_BY_RESTORE;
-use crate::plugin::cluster;
 use crate::plugin::error::{Result, fail};
 use crate::plugin::kinds::{Kind as _, WithConditions as _};
 use crate::plugin::kubectl::{self, Kubectl};
 use crate::plugin::targets::{FROM_NEWEST, Search, default_cluster};
 use crate::plugin::text::{ValueExt as _, progress, say};
 use crate::plugin::wait::{self, Poll};
+use crate::plugin::{cluster, ownership};
 
 pub(super) fn create(kubectl: &Kubectl, options: &Options) -> Result<()> {
     let name = &options.cluster.name;
@@ -109,8 +109,10 @@ pub(super) fn follow(
         return fail(format!("{error}\nRepeat this command to follow the restore.{start_over}"));
     }
     say(&ready(name, cluster.is("Ready")));
-    if let Err(error) = kubectl.patch_cluster(cluster, last_patch(cluster)) {
-        progress(&format!("warning: {name} keeps its bootstrap and {CREATED_BY_RESTORE}: {error}"));
+    if let Err(error) = finish(kubectl, cluster) {
+        progress(&format!(
+            "warning: your manifests may conflict with {name} until you repeat this command: {error}"
+        ));
     }
     let created =
         if options.target.filename.is_some() { "other objects of the file" } else { "schedule" };
@@ -120,15 +122,21 @@ pub(super) fn follow(
     Ok(())
 }
 
-/// Removes the annotation, and puts the user's `fromNewest` back, so that the user's manifests apply without a conflict.
-///
-/// That setting has no effect on a cluster that has started.
-fn last_patch(cluster: &ExtendedCluster) -> Value {
-    let mut patch = json!({"metadata": {"annotations": {CREATED_BY_RESTORE: null}}});
-    if let Some(newest) = record(cluster).get("fromNewest").filter(|it| it.is_object()) {
-        patch["spec"] = json!({"bootstrap": {"fromBackup": null, "fromNewest": newest}});
+/// Leaves the cluster to the user's manifests. The annotation goes last, so that a repeated command completes this work.
+fn finish(kubectl: &Kubectl, cluster: &ExtendedCluster) -> Result<()> {
+    if let Some(patch) = from_newest_patch(cluster) {
+        kubectl.patch_cluster(cluster, patch)?;
     }
-    patch
+    ownership::release(kubectl, cluster)?;
+    let patch = json!({"metadata": {"annotations": {CREATED_BY_RESTORE: null}}});
+    kubectl.patch_cluster(cluster, patch).map(drop)
+}
+
+/// Puts the user's `fromNewest` back. That setting never changes the data of a cluster that has started.
+fn from_newest_patch(cluster: &ExtendedCluster) -> Option<Value> {
+    let record = record(cluster);
+    let newest = record["fromNewest"].as_object()?;
+    Some(json!({"spec": {"bootstrap": {"fromBackup": null, "fromNewest": newest}}}))
 }
 
 #[cfg(test)]
@@ -142,7 +150,7 @@ mod tests {
         let source = json!({"snapshot": {"name": "s", "target": target}});
         let mut manifest = default_cluster("demo");
         let plain = object(with_source(manifest.clone(), &source, " --newest"));
-        assert_eq!(last_patch(&plain).get("spec"), None);
+        assert_eq!(from_newest_patch(&plain), None);
         assert!(is_unreported(&plain, " --newest") && !is_unreported(&plain, " --id=s.db"));
         assert!(!is_unreported(&object(manifest.clone()), ""));
 
@@ -150,6 +158,6 @@ mod tests {
         let created = with_source(manifest, &source, " --newest");
         assert_eq!(created["spec"]["bootstrap"], json!({"fromBackup": source}));
         let expected = json!({"fromBackup": null, "fromNewest": {"target": target}});
-        assert_eq!(last_patch(&object(created))["spec"]["bootstrap"], expected);
+        assert_eq!(from_newest_patch(&object(created)).unwrap()["spec"]["bootstrap"], expected);
     }
 }
