@@ -1,14 +1,15 @@
-//! `status`: one screen about a cluster. It reads only `quorate.io` objects and pods, so the role `view` suffices.
+//! `status`: one screen about a cluster. It reads only `quorate.io` objects, pods and PVCs, so the role `view` suffices.
 //!
 //! The status stays as it is while the operator is down. So the command checks the status against the pods.
 
 use std::cmp::Reverse;
 
-use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
 use serde::Serialize;
 
 use crate::api::added::{ExtendedBackup, ExtendedCluster, ExtendedSchedule, ExtendedUser};
 use crate::api::bootstrap::{BootstrapPhase, RECOVERABLE};
+use crate::api::keys::{FORMER_CLUSTER, STAGED};
 use crate::api::quota::QuorateQuota;
 use crate::plugin::cluster;
 use crate::plugin::error::{Result, fail};
@@ -16,9 +17,11 @@ use crate::plugin::flags::Named;
 use crate::plugin::kinds::{Kind as _, OfCluster, WithConditions as _, WithStatus as _};
 use crate::plugin::kubectl::Kubectl;
 use crate::plugin::text::{progress, say, size, table};
+use crate::values;
 
 /// More users or quotas than this would fill the screen.
 const NAMES_MAX: usize = 8;
+const QUOTA_FLAG: &str = "--quota-backend-bytes=";
 
 type Row = [String; 2];
 
@@ -48,8 +51,9 @@ pub(crate) fn run(kubectl: &Kubectl, options: &Options) -> Result<()> {
     let mut cluster = kubectl.get(name)?;
     let mut warnings = Vec::new();
     // The pods are read last, so that they are not older than the status.
-    match cluster::pods(kubectl, name) {
-        Ok(pods) => warnings.extend(correct(&mut cluster, &pods)),
+    let pods = cluster::pods(kubectl, name);
+    match &pods {
+        Ok(pods) => warnings.extend(correct(&mut cluster, pods)),
         Err(error) => {
             let warning = format!("the status is not checked against the pods: {error}");
             progress(&format!("warning: {warning}"));
@@ -57,7 +61,7 @@ pub(crate) fn run(kubectl: &Kubectl, options: &Options) -> Result<()> {
         }
     }
     if options.output == "table" {
-        say(&screen(kubectl, &cluster));
+        say(&screen(kubectl, &cluster, &pods.unwrap_or_default()));
         return Ok(());
     }
 
@@ -87,9 +91,12 @@ fn readable<K: OfCluster>(
     kubectl.list_of(cluster).map_err(warn).ok()
 }
 
-fn screen(kubectl: &Kubectl, cluster: &ExtendedCluster) -> String {
+fn screen(kubectl: &Kubectl, cluster: &ExtendedCluster, pods: &[Pod]) -> String {
     let name = cluster.name();
-    let mut rows = overview(cluster);
+    // Without the right to list PVCs, their size is unknown.
+    let in_use = format!("{},!{FORMER_CLUSTER},!{STAGED}", cluster::selector(name));
+    let claims: Vec<PersistentVolumeClaim> = kubectl.list(&in_use).unwrap_or_default();
+    let mut rows = overview(cluster, pods, &claims);
     if cluster.spec.hibernated {
         rows.insert(2, row("To wake it", cluster::resuming(kubectl, name, "hibernated")));
     }
@@ -164,7 +171,7 @@ fn cell(value: Option<impl ToString>) -> String {
     value.map_or("-".to_owned(), |value| value.to_string())
 }
 
-fn overview(cluster: &ExtendedCluster) -> Vec<Row> {
+fn overview(cluster: &ExtendedCluster, pods: &[Pod], claims: &[PersistentVolumeClaim]) -> Vec<Row> {
     let status = cluster.status();
     let name = format!("{}/{}", cluster.namespace(), cluster.name());
     // `Hibernated` replaces `Ready`.
@@ -179,16 +186,6 @@ fn overview(cluster: &ExtendedCluster) -> Vec<Row> {
     }
     if let Some(slow_disk) = cluster.condition("SlowDisk") {
         state += &format!("; {}", slow_disk.message);
-    }
-    let sizes = status.members.iter().filter_map(|member| member.db_size);
-    let mut space = format!(
-        "{} of a quota of {}, on volumes of {}",
-        sizes.max().map_or("an unknown part".to_owned(), size),
-        cluster.spec.config.quota_bytes.0,
-        cluster.spec.storage.size.0,
-    );
-    if let Some(small_storage) = cluster.condition("SmallStorage") {
-        space += &format!("; {}", small_storage.message);
     }
     let security = &status.security;
     let mut certificates = match &security.not_after {
@@ -208,10 +205,44 @@ fn overview(cluster: &ExtendedCluster) -> Vec<Row> {
         row("Cluster", format!("{name}, ID {}", or(cluster::id(cluster), "unknown"))),
         row("Status", state),
         row("Leader", status.leader.as_deref().unwrap_or("none")),
-        row("Space", space),
+        row("Space", space(cluster, pods, claims)),
         row("Client TLS", clients),
         row("Certificates", certificates),
     ]
+}
+
+/// Takes the quota from the pods and the capacity from the PVCs, because a change of the spec may never reach either.
+fn space(cluster: &ExtendedCluster, pods: &[Pod], claims: &[PersistentVolumeClaim]) -> String {
+    let sizes = cluster.status().members.iter().filter_map(|member| member.db_size);
+    let mut text = format!(
+        "{} of a quota of {}, on volumes of {}",
+        sizes.max().map_or("an unknown part".to_owned(), size),
+        size_range(pods.iter().filter_map(quota_bytes)),
+        size_range(claims.iter().filter_map(capacity_bytes)),
+    );
+    if let Some(small_storage) = cluster.condition("SmallStorage") {
+        text += &format!("; {}", small_storage.message);
+    }
+    text
+}
+
+fn quota_bytes(pod: &Pod) -> Option<u64> {
+    let containers = pod.spec.as_ref()?.containers.iter();
+    let args = containers.flat_map(|container| container.args.iter().flatten());
+    args.rev().find_map(|arg| arg.strip_prefix(QUOTA_FLAG))?.parse().ok()
+}
+
+fn capacity_bytes(claim: &PersistentVolumeClaim) -> Option<u64> {
+    values::bytes(claim.status.as_ref()?.capacity.as_ref()?.get("storage")?)
+}
+
+/// Returns a text like `1Gi` or `1Gi to 10Gi`.
+fn size_range(sizes_bytes: impl Iterator<Item = u64> + Clone) -> String {
+    match sizes_bytes.clone().min().zip(sizes_bytes.max()) {
+        None => "unknown size".to_owned(),
+        Some((min, max)) if min == max => values::quantity(min),
+        Some((min, max)) => format!("{} to {}", values::quantity(min), values::quantity(max)),
+    }
 }
 
 /// Describes the data with which `bootstrap.fromNewest` began, and the data that it would bring back now.
@@ -356,10 +387,26 @@ mod tests {
 
     #[test]
     fn cluster_without_status_claims_nothing() {
-        let screen = table(&overview(&object(json!({"metadata": {"generation": 1}}))));
+        let screen = table(&overview(&object(json!({"metadata": {"generation": 1}})), &[], &[]));
         assert!(screen.contains("Unknown: the operator has not reported yet"), "{screen}");
         assert!(screen.contains("an unknown part of a quota"), "{screen}");
         assert!(!screen.contains("auth is off"), "{screen}");
+    }
+
+    #[test]
+    fn space_is_observed_and_ignores_the_spec() {
+        let spec = json!({"storage": {"size": "10Gi"}, "config": {"quotaBytes": "4Gi"}});
+        let cluster: ExtendedCluster = object(json!({"spec": spec}));
+        let container = json!({"name": "quorate", "args": ["--quota-backend-bytes=2147483648"]});
+        let pods: [Pod; 1] = [object(json!({"spec": {"containers": [container]}}))];
+        let claims: [PersistentVolumeClaim; 2] = ["1Gi", "10Gi"].map(|capacity| {
+            let spec = json!({"resources": {"requests": {"storage": "10Gi"}}});
+            object(json!({"spec": spec, "status": {"capacity": {"storage": capacity}}}))
+        });
+        for (count, volumes) in [(0, "unknown size"), (1, "1Gi"), (2, "1Gi to 10Gi")] {
+            let expected = format!("an unknown part of a quota of 2Gi, on volumes of {volumes}");
+            assert_eq!(space(&cluster, &pods, &claims[..count]), expected);
+        }
     }
 
     #[test]
@@ -367,7 +414,10 @@ mod tests {
         let asleep =
             json!({"type": "Hibernated", "status": "True", "message": "all members are stopped"});
         let cluster = object(json!({"status": {"phase": "Hibernated", "conditions": [asleep]}}));
-        assert_eq!(overview(&cluster)[1], row("Status", "Hibernated: all members are stopped"));
+        assert_eq!(
+            overview(&cluster, &[], &[])[1],
+            row("Status", "Hibernated: all members are stopped")
+        );
     }
 
     #[test]
@@ -386,7 +436,7 @@ mod tests {
                 json!({"phase": "Ready", "leader": "b", "members": listed, "conditions": [ready]});
             let mut cluster = object(json!({"status": status}));
             correct(&mut cluster, pods);
-            table(&overview(&cluster)) + &members(&cluster)
+            table(&overview(&cluster, pods, &[])) + &members(&cluster)
         };
         let healthy = screen(&["a", "b", "c"].map(|name| pod(name, "True")));
         assert!(healthy.contains("Ready: all 3 members serve\n"), "{healthy}");
