@@ -19,7 +19,7 @@ use quorate_harness::process::{Server, run_to_end};
 use quorate_proto::etcdserverpb::{
     RangeResponse, ResponseHeader, SnapshotResponse, StatusResponse,
 };
-use quorate_proto::jobs::{REPORT_VARIABLE, Report, WarningKind};
+use quorate_proto::jobs::{OWNER_VARIABLE, REPORT_VARIABLE, Report, WarningKind};
 use serde_json::Value;
 
 use super::archive::fixture::eventually;
@@ -187,6 +187,22 @@ fn save_late(revision: i64, store_bytes: i64, checks: usize, code: i32) -> Resul
 fn member_that_never_sends_is_left() -> Outcome {
     let text = save_late(1, 0, usize::MAX, 1)?;
     ensure!(text.contains("it responds, but sends nothing"), "{text}");
+    Ok(())
+}
+
+#[test]
+fn report_and_listing_name_the_same_revision() -> Outcome {
+    // A store without rows is at revision 1.
+    let server = Server::start(&quorate())?;
+    let directory = server.folder();
+    std::fs::create_dir(directory.join("target"))?;
+    let mut save =
+        command(directory, &format!("snapshot save target/1.db --endpoints={}", server.url()));
+    run(save.env(OWNER_VARIABLE, "shop/demo").env(REPORT_VARIABLE, "report"), 0)?;
+    let report = Report::decode(&std::fs::read_to_string(directory.join("report"))?);
+    assert_eq!(report.and_then(|report| report.revision), Some(1));
+    let listing = run(&mut command(directory, "snapshot list target --write-out=json"), 0)?;
+    ensure!(listing.contains(r#""to_revision":1,"#), "{listing}");
     Ok(())
 }
 

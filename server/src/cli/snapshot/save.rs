@@ -100,7 +100,8 @@ pub(super) async fn run(
     let owner = owner()?;
 
     if let Some(link) = link_of_earlier_attempt(place, archive.as_ref()).await {
-        describe(report, &super::verify(place, &keyring).await?, Some(link.cluster));
+        let summary = super::verify(place, &keyring).await?;
+        describe(report, &summary, link.identity.revision, Some(link.cluster));
         // The merge may be what killed the last attempt.
         let text = "an earlier attempt has saved the snapshot, and ended while merging";
         report.warnings.push(Warning::new(WarningKind::Other, text));
@@ -143,8 +144,8 @@ async fn link_of_earlier_attempt(place: &Location, archive: Option<&Archive>) ->
     archive.filter(|_| is_job)?.link_to(place).await.ok()?
 }
 
-fn describe(report: &mut Report, summary: &Summary, cluster: Option<u64>) {
-    report.revision = Some(summary.revision);
+fn describe(report: &mut Report, summary: &Summary, revision: i64, cluster: Option<u64>) {
+    report.revision = Some(revision);
     report.keys = Some(summary.keys);
     report.size = Some(size(summary.size_bytes));
     report.cluster = cluster.filter(|id| *id != 0).map(|id| format!("{id:x}"));
@@ -244,8 +245,10 @@ fn announce(
     origin: Option<Origin>,
     report: &mut Report,
 ) -> Result<(), CommandError> {
-    let Summary { revision, keys, size_bytes, .. } = manifest.summary;
-    describe(report, &manifest.summary, origin.as_ref().map(|origin| origin.cluster));
+    let Summary { revision: of_last_row, keys, size_bytes, .. } = manifest.summary;
+    // A listing shows the position, which can be above the last row.
+    let revision = manifest.provenance.position.map_or(of_last_row, |position| position.revision);
+    describe(report, &manifest.summary, revision, origin.as_ref().map(|origin| origin.cluster));
     match origin.map(|origin| origin.staleness) {
         Some(None) => {}
         Some(Some(text)) => add_warning(report, WarningKind::PossiblyStale, text),
