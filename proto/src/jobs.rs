@@ -23,6 +23,8 @@ use serde::{Deserialize, Serialize};
 pub const REPORT_VARIABLE: &str = "SNAPSHOT_REPORT";
 /// The variable with `NAMESPACE/NAME` of the cluster that a Job or an archiver saves.
 pub const OWNER_VARIABLE: &str = "SNAPSHOT_OWNER";
+/// If this variable is `true`, `save` looks for [`BumpHashes`], which can take three more scans of the snapshot.
+pub const BUMP_VARIABLE: &str = "SNAPSHOT_HASH_BUMP";
 /// The size of a container's termination message. [`Report::encode`] stays within it.
 pub const REPORT_BYTES_MAX: usize = 4096;
 
@@ -78,6 +80,9 @@ pub struct Report {
     /// Whether auth is on in the restored data. `restore` sets it. Only `true` lets clients without a certificate in.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub auth: Option<bool>,
+    /// `save` sets it for a bumped etcd, if [`BUMP_VARIABLE`] asks for it. `--result` has the same key.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub bump: Option<BumpHashes>,
     /// The warnings of `--result`, one entry each.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<Warning>,
@@ -87,6 +92,14 @@ pub struct Report {
     /// The failure as stderr gets it, with `error: `. For [`Fault::Defects`], the lines with the defects come first.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub message: Option<String>,
+}
+
+/// The two results of `HashKV` for the snapshot of an etcd that was once restored with `--bump-revision`.
+#[derive(Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
+pub struct BumpHashes {
+    /// This hash also covers the empty row of the bump.
+    pub etcd: u32,
+    pub quorate: u32,
 }
 
 /// The last state in a backup. An absent field is unknown.

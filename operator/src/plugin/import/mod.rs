@@ -15,10 +15,11 @@ use std::path::PathBuf;
 
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
 use k8s_openapi::jiff::Timestamp;
+use quorate_proto::jobs::BumpHashes;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use self::source::{Current, Hash, SNAPSHOT, Source, owned_by};
+use self::source::{Current, Hash, SNAPSHOT, Saved, Source, owned_by};
 pub(super) use self::spec::SIZE_DEFAULT;
 use crate::api::added::ExtendedCluster;
 use crate::api::keys::{CLIENT_CERT_LABEL, CLIENT_PORT, IMAGE, IMPORT};
@@ -57,6 +58,8 @@ struct Record {
     auth_revision: Option<i64>,
     /// These stay comparable if the source compacts during the import.
     hashes: Vec<Hash>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    bump: Option<BumpHashes>,
     /// The new cluster compacts too, so only the first comparison can rely on its hash.
     is_verified: bool,
 }
@@ -68,6 +71,14 @@ impl Record {
     /// source has compacted beyond the snapshot, the new cluster has another compact revision, so the comparison fails.
     fn snapshot_revision(&self) -> i64 {
         self.hashes.iter().map(|hash| hash.compact_revision).fold(self.revision.max(1), i64::max)
+    }
+
+    /// Returns whether two hashes stand for the same history. After a bump, each must equal its hash of the snapshot.
+    fn is_same_history(&self, source: &Hash, own: &Hash) -> bool {
+        let explains = |bump: BumpHashes| {
+            source.hash == i64::from(bump.etcd) && own.hash == i64::from(bump.quorate)
+        };
+        source.hash == own.hash || self.bump.is_some_and(explains)
     }
 }
 
@@ -221,9 +232,9 @@ fn start(
         "resources": {"requests": {"storage": format!("{}Gi", spec::doubled_gib(&survey))}},
     });
     kubectl.create(&json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": metadata, "spec": claim_spec}))?;
-    let (revision, hashes) = source.save(&cluster, claim)?;
+    let Saved { revision, hashes, bump } = source.save(&cluster, claim)?;
     let (cluster_id, auth_revision) = (survey.cluster_id, survey.auth_revision);
-    let record = Record { cluster_id, revision, auth_revision, hashes, is_verified: false };
+    let record = Record { cluster_id, revision, auth_revision, hashes, bump, is_verified: false };
     progress(&format!("saved revision {}", record.snapshot_revision()));
 
     // Without a Secret, the operator would replace the password of `root` by an unknown one.
@@ -395,7 +406,7 @@ fn compare(record: &Record, source: &Current, own: Option<Hash>) -> Result<()> {
         |it: &&Hash| it.revision == saved && it.compact_revision == own.compact_revision;
     let comparable: Vec<&Hash> =
         source.hashes.iter().chain(&record.hashes).filter(is_comparable).collect();
-    match comparable.iter().find(|it| it.hash != own.hash) {
+    match comparable.iter().find(|theirs| !record.is_same_history(theirs, &own)) {
         Some(other) => fail(format!(
             "THE IMPORT DIFFERS: at revision {saved} its HashKV is {}, but the source's is {}. Check that all members of \
              the source print the same `etcdctl endpoint hashkv`.",
@@ -421,6 +432,7 @@ mod tests {
             revision: 9,
             auth_revision: Some(4),
             hashes,
+            bump: None,
             is_verified: false,
         };
         let source = Current {
@@ -444,6 +456,22 @@ mod tests {
         assert!(compared(&[OWN], 9, 4, Hash { hash: 8, ..OWN }).contains("DIFFERS"));
     }
 
+    #[test]
+    fn bump_explains_only_its_own_difference() {
+        let bump = json!({"etcd": 8, "quorate": 7});
+        let record =
+            json!({"clusterId": 1, "revision": 9, "hashes": [], "bump": bump, "isVerified": false});
+        let record: Record = serde_json::from_value(record).unwrap();
+        for (theirs, own, is_equal) in [(8, 7, true), (6, 7, false), (8, 6, false)] {
+            let hashes = vec![Hash { hash: theirs, ..OWN }];
+            let source = Current { cluster_id: 1, revision: 9, auth_revision: None, hashes };
+            assert_eq!(
+                compare(&record, &source, Some(Hash { hash: own, ..OWN })).is_ok(),
+                is_equal
+            );
+        }
+    }
+
     /// The figures are those of etcd 3.4.16.
     #[test]
     fn revision_without_a_row_is_no_change() {
@@ -457,6 +485,7 @@ mod tests {
                 revision: last_row,
                 auth_revision: None,
                 hashes,
+                bump: None,
                 is_verified: false,
             };
             assert_eq!(record.snapshot_revision(), revision);

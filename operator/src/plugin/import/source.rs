@@ -4,6 +4,7 @@
 //! The pods take the password and the certificates from their Secrets, so neither appears in a manifest or an argument.
 
 use k8s_openapi::api::core::v1::Pod;
+use quorate_proto::jobs::{BUMP_VARIABLE, BumpHashes};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -96,6 +97,15 @@ pub(super) struct Hash {
     pub(super) hash: i64,
 }
 
+/// The facts about a saved snapshot.
+pub(super) struct Saved {
+    /// The revision of the last row, or 0.
+    pub(super) revision: i64,
+    /// The source's hashes from about the same time.
+    pub(super) hashes: Vec<Hash>,
+    pub(super) bump: Option<BumpHashes>,
+}
+
 /// The source at the end of an import.
 pub(super) struct Current {
     pub(super) cluster_id: u64,
@@ -158,15 +168,16 @@ impl<'a> Source<'a> {
         })
     }
 
-    /// Saves a snapshot to the PVC. Returns the revision of its last row, and the hashes from about the same time.
-    pub(super) fn save(&self, cluster: &ExtendedCluster, claim: &str) -> Result<(i64, Vec<Hash>)> {
+    /// Saves a snapshot to the PVC.
+    pub(super) fn save(&self, cluster: &ExtendedCluster, claim: &str) -> Result<Saved> {
         let volume_claim = Some(VolumeClaim { name: claim.to_owned(), path: String::new() });
         let target = Target { volume_claim, ..Target::default() };
         let file = job::location(&target, SNAPSHOT);
         let save = format!("snapshot save {file} --result=/dev/termination-log");
         let [saved, hash] =
             self.ask(cluster, Some(target), [save, ctl(HASH)], "saving a snapshot of the source")?;
-        Ok((saved.number("/revision"), hashes(&hash)))
+        let bump = BumpHashes::deserialize(&saved["bump"]).ok();
+        Ok(Saved { revision: saved.number("/revision"), hashes: hashes(&hash), bump })
     }
 
     pub(super) fn current(&self, cluster: &ExtendedCluster) -> Result<Current> {
@@ -256,6 +267,7 @@ impl<'a> Source<'a> {
             push(&mut container["env"], json!({"name": "ETCDCTL_USER", "value": "root"}));
             push(&mut container["env"], json!({"name": "ETCDCTL_PASSWORD", "valueFrom": password}));
         }
+        push(&mut container["env"], json!({"name": BUMP_VARIABLE, "value": "true"}));
         if let Some(secret) = self.tls_secret {
             let mount =
                 json!({"name": "quorate-source", "mountPath": TLS_DIRECTORY, "readOnly": true});

@@ -67,6 +67,9 @@ pub(super) fn write_result(args: &ArgMatches, report: &Report) -> Result<(), Com
         Some(revision) => json!({"revision": revision, "keys": report.keys, "size": report.size}),
         None => json!({}),
     };
+    if let Some(bump) = report.bump {
+        result["bump"] = json!(bump);
+    }
     if let Some(text) = report.warning_text() {
         result["warning"] = text.chars().take(WARNING_CHARS_MAX).collect::<String>().into();
     }

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use clap::ArgMatches;
-use quorate_proto::jobs::{Report, Warning, WarningKind};
+use quorate_proto::jobs::{BUMP_VARIABLE, BumpHashes, Report, Warning, WarningKind};
 
 use super::download::{Endpoints, Origin};
 use super::progress::Progress;
@@ -27,6 +27,7 @@ use crate::tools::backup::encryption::Keyring;
 use crate::tools::backup::location::{LocalFile, Location, Manifest, Provenance, Summary};
 use crate::tools::backup::salvage;
 use crate::tools::backup::survey::Position;
+use crate::tools::rehearsal::bump_hashes;
 
 /// A snapshot has all values and password hashes, so only its owner may read it, as in etcd.
 pub(super) const PRIVATE_MODE: u32 = 0o600;
@@ -188,6 +189,7 @@ async fn save(
     if let Some(path) = damaged.clone().filter(|_| summary.keys == 0) {
         return Err(SnapshotError::NoKeys { path }.into());
     }
+    report.bump = requested_bump_hashes(&image)?;
     let part = draft.finish()?;
 
     // No quorum vouches for the files of a stopped member either.
@@ -217,6 +219,13 @@ async fn save(
         Some(path) => Err(SnapshotError::Incomplete { place: place.to_string(), path }.into()),
         None => Ok(()),
     }
+}
+
+fn requested_bump_hashes(image: &Image) -> Result<Option<BumpHashes>, CommandError> {
+    if std::env::var_os(BUMP_VARIABLE).is_none_or(|value| value != "true") {
+        return Ok(None);
+    }
+    bump_hashes(image).map_err(io::Error::other).map_err(failed("hash the snapshot"))
 }
 
 fn provenance(origin: &Origin, owner: Option<&str>, identity: Option<Identity>) -> Provenance {

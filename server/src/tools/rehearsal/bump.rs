@@ -9,8 +9,12 @@
 //! ```
 //!
 //! A migration drops the row. The rehearsal adds only its revision to the hash, so any other difference still shows.
+//! `kubectl quorate import` has no scratch store, so it gets both hashes from the snapshot.
+
+use std::collections::{HashMap, HashSet};
 
 use crc32c::{crc32c, crc32c_append};
+use quorate_proto::jobs::BumpHashes;
 
 use super::Stop;
 use super::difference::compaction;
@@ -67,6 +71,48 @@ impl BumpRow {
         let hash = pending.map_or(hash, |key| add_key(hash, key));
         Ok(HashResult { hash, compact_revision, hash_revision: revision, current_revision })
     }
+}
+
+/// Returns the hashes at the last revision of a checked snapshot, or `None` if the snapshot has no bump.
+pub(crate) fn bump_hashes(image: &Image) -> Result<Option<BumpHashes>, EtcdError> {
+    let Some(BumpRow(bump)) = BumpRow::find(image)? else { return Ok(None) };
+    let compact_revision = compaction(image, b"scheduledCompactRev")?;
+    let visible = visible_rows(image, i64::MAX)?;
+    // Only Quorate can be without keys. It then hashes the rows that were visible at the compaction.
+    let fallback = visible.is_empty().then(|| visible_rows(image, compact_revision)).transpose()?;
+    let visible_in_quorate = fallback.as_ref().unwrap_or(&visible);
+
+    let mut hashes = BumpHashes { etcd: crc32c(b"key"), quorate: crc32c(b"key") };
+    let mut records = image.records("key");
+    while let Some((key, value)) = records.next_record()?
+        && let Some(row) = RowKey::decode(&key)
+    {
+        let add = |hash| crc32c_append(crc32c_append(hash, &key), &value);
+        let is_history = row.revision().main > compact_revision;
+        if is_history || visible.contains(&row) || row == bump {
+            hashes.etcd = add(hashes.etcd);
+        }
+        if is_history || visible_in_quorate.contains(&row) {
+            hashes.quorate = add(hashes.quorate);
+        }
+    }
+    Ok(Some(hashes))
+}
+
+/// Returns the rows of a snapshot that a read at `revision` finds.
+fn visible_rows(image: &Image, revision: i64) -> Result<HashSet<RowKey>, EtcdError> {
+    let mut newest = HashMap::new();
+    let mut records = image.records("key");
+    while let Some((key, value)) = records.next_record()?
+        && let Some(row) = RowKey::decode(&key)
+        && row.revision().main <= revision
+    {
+        if let Some(name) = stored::key_of_row(&value).filter(|_| !value.is_empty()) {
+            // A slice would keep the value in memory too.
+            newest.insert(name.to_vec(), row);
+        }
+    }
+    Ok(newest.into_values().filter(|row| !row.is_tombstone()).collect())
 }
 
 /// Returns whether a read at `revision` finds the row.

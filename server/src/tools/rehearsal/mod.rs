@@ -30,6 +30,7 @@ use std::time::{Duration, Instant};
 
 use self::attempt::Attempt;
 pub(crate) use self::attempt::HashInterval;
+pub(crate) use self::bump::bump_hashes;
 use self::difference::Difference;
 use self::report::Conversion;
 pub(crate) use self::report::Report;

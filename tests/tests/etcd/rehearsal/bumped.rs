@@ -5,9 +5,12 @@ use std::process::Command;
 use quorate_harness::blocking::{Client, succeed};
 use quorate_harness::login::Login;
 use quorate_harness::process::Server;
+use quorate_proto::jobs::BUMP_VARIABLE;
+use serde_json::{Value, json};
 
 use super::{OFTEN, Outcome, QUICK_ELECTION, Rehearsal, etcd, single};
 use crate::migration::{migrate, replace};
+use crate::quorate;
 
 /// Starts a new etcd from a snapshot of `source`, 1,000 revisions later.
 pub(super) fn restore(source: &Server) -> anyhow::Result<Server> {
@@ -58,6 +61,29 @@ fn bumped_etcd_is_equal() -> Outcome {
     rehearsal.wait_for(&format!("Equal at revision {}.", put_at + 3), 1)?;
     let report = rehearsal.stop("equal")?;
     assert!(report["warnings"].to_string().contains("--bump-revision"), "{report:#}");
+    Ok(())
+}
+
+#[test]
+fn snapshot_predicts_the_hashes_of_both_servers() -> Outcome {
+    for deleted in [&[][..], &["a"], &["a", "b"]] {
+        let mut server = bumped_twice()?;
+        let client = Client::open(&server.url())?;
+        deleted.iter().copied().try_for_each(|key| client.delete(key))?;
+        let of_etcd = client.hash(0)?.hash;
+        drop(client);
+        let result = server.folder().join("result.json");
+        let mut save = Command::new(quorate().path);
+        save.args(["snapshot", "save", "--endpoints", &server.url(), "--result"]).arg(&result);
+        succeed(save.arg(server.folder().join("import.db")).env(BUMP_VARIABLE, "true"))?;
+
+        server.terminate()?;
+        assert_eq!(migrate(&server, &[])?.code, Some(0));
+        replace(std::slice::from_mut(&mut server), &[])?;
+        let of_quorate = Client::open(&server.url())?.hash(0)?.hash;
+        let result: Value = serde_json::from_slice(&std::fs::read(result)?)?;
+        assert_eq!(result["bump"], json!({"etcd": of_etcd, "quorate": of_quorate}), "{deleted:?}");
+    }
     Ok(())
 }
 
