@@ -16,6 +16,9 @@ Use a disposable Kubernetes cluster. The suite changes more than its namespace q
 - With --lab it also stops nodes and the API server, deletes a Node, changes firewall rules of a node, and creates
   PersistentVolumes and the namespaces quorate-tests-copy, quorate-tests-lost and quorate-tests-rewind.
 
+An observer fails each scenario in which a good status stays false, or a warning appears that observer/expected.py lacks.
+It watches all namespaces whose names start with quorate-tests. Its probes need `curl`, --lab and --s3.
+
 The scenarios of the plugin need `kubectl-quorate` on the PATH, and `plugin_import` needs `etcd` in the image.
 The scenario `cut_off` needs the binary of application.go in the image.
 The scenario `ipv6_only` runs if it is named, or with KUBE_LAB_IPV6=1, which also switches the lab to IPv6.
@@ -41,6 +44,7 @@ import concurrent.futures
 import contextlib
 import io
 import json
+import multiprocessing
 import os
 import pathlib
 import re
@@ -67,6 +71,7 @@ from labels import LabelScenarios  # noqa: E402
 from laptop import LaptopScenarios  # noqa: E402
 from logins import LoginScenarios  # noqa: E402
 from mistakes import MistakeScenarios  # noqa: E402
+from observer import Observer  # noqa: E402
 from platforms import PlatformScenarios  # noqa: E402
 from plugin import PluginScenarios  # noqa: E402
 from quotas import QuotaScenarios  # noqa: E402
@@ -797,13 +802,21 @@ def main():
     if "last_release" in chosen and not args.last_image:
         print("left out, because it needs --last-image: last_release")
         chosen = [name for name in chosen if name != "last_release"]
-    with concurrent.futures.ProcessPoolExecutor(args.at_once) as processes:
+    observer = Observer(NAMESPACE, args.image, args.lab, args.s3)
+    # A forked worker would inherit the locks and pipes of the observer's threads.
+    spawn = multiprocessing.get_context("spawn")
+    with observer.running(args.context), concurrent.futures.ProcessPoolExecutor(args.at_once, spawn) as processes:
         for group in GROUPS:
-            runs = {processes.submit(tried, suite, name): name for name in group if name in chosen}
+            names = [name for name in group if name in chosen]
+            for name in names:
+                observer.begin(name)
+            runs = {processes.submit(tried, suite, name): name for name in names}
             for run_of in concurrent.futures.as_completed(runs):
                 has_passed, report = run_of.result()
+                findings = observer.end(runs[run_of])
+                report += "".join(f"    FAILED by the observer: {finding}\n" for finding in findings)
                 print(report, end="", flush=True)
-                failed += [] if has_passed else [runs[run_of]]
+                failed += [] if has_passed and not findings else [runs[run_of]]
     sys.exit(f"failed: {', '.join(failed)}" if failed else 0)
 
 

@@ -1,0 +1,121 @@
+"""The clusters of each scenario, with the warnings that its faults should cause.
+
+A warning is the reason of a Warning Event or of `Degraded=True`, or the phase `Degraded` or `Repairing`. The warnings of
+a schedule count for its cluster. An expected warning may stay away. A cluster without an entry expects none, but
+an entry with NONE keeps its findings from failing another scenario of the same group.
+"""
+
+from .checker import Expected
+
+NONE: set[str] = set()
+MEMBER_DOWN = {"MembersMissing", "Degraded"}
+# This includes the restart of a cluster with one or two members, whose clients do lose their service.
+OUTAGE = MEMBER_DOWN | {"NoQuorum"}
+REPAIR = MEMBER_DOWN | {"Repairing", "WaitingForPod"}
+# The lost member may have been the leader, or the recipient of a step.
+CRASH = OUTAGE | REPAIR | {"StepFailed"}
+QUORUM_LOST = CRASH | {"QuorumLost", "WaitingForSurvivor", "DiskDeleted"}
+# The node may hold a majority of any cluster, also of `demo`.
+NODE_LOST = CRASH | {"QuorumLost"}
+REFUSED = {"SpecRefused"}
+SCHEDULE = {"ScheduleFails"}
+ADOPTION = {"DisksOfAnotherCluster", "ApplyFailed", "NameTaken"}
+NO_CERTIFICATE = {"ApplyFailed", "CertificateProblem"}
+
+EXPECTED: dict[str, Expected] = {
+    # Routine work
+    **{name: {"demo": NONE} for name in ("create", "quota", "scrape", "templated", "upgrade_operator", "uninstall")},
+    "away": {"away": NONE},
+    "backup": {"saved": NONE, "restored": NONE},
+    "common_metadata": {"labelled": NONE},
+    "expire": {"expired": NONE},
+    "fleet": {"fleet*": NONE},
+    "fresh_forecast": {"foreseen": NONE},
+    "hibernate": {"asleep": NONE},
+    "idle": {"idle*": NONE},
+    "interrupt_rotation": {"shaken": NONE},
+    "kill_operator": {"stubborn": NONE},
+    "last_release": {"last": NONE},
+    "late_time": {"late": NONE},
+    "lost_objects": {"crowd": NONE},
+    "password_users": {"named": NONE},
+    "pause": {"paused": NONE},
+    "planned_work": {"planned": NONE},
+    "plugin_import": {"moved": NONE},
+    "plugin_undo": {"oops": NONE},
+    "quiet_restart": {"quiet": NONE},
+    "quiet_scaling": {"elastic": NONE},
+    "release_0_2": {"last": NONE},
+    "resume_successor": {"renamed": NONE},
+    "roll": {"rolled": NONE},
+    "rotate": {"rotated": NONE},
+    "scale": {"scaled": NONE},
+    "schedule": {"charted": NONE},
+    "sidecar": {"meshed": NONE},
+    "small_volume": {"cramped": NONE},
+    "switch": {"switched": NONE},
+    "users": {"teams": NONE},
+    # Restarts without a spare member
+    "budget": {"held": OUTAGE | {"StepFailed"}},
+    "fill": {"full": OUTAGE | {"OutOfSpace"}},
+    "grow_first": {"sprout": NONE, "sprout-tls": OUTAGE},
+    "quotas": {"limited": NONE, "limited-old": OUTAGE},
+    "two_members": {"pair": OUTAGE},
+    # Wrong settings and certificates
+    "broken_image": {"broken": MEMBER_DOWN},
+    "cert_manager": {"managed": NO_CERTIFICATE},
+    "fitted": {"fitted": REFUSED, "refitted": NONE},
+    "helm_wait": {"classless": NONE, "mistaken": REFUSED, "awaited": NONE},
+    "kamaji": {"tenants": {"CertificateProblem"}},
+    "locked_out": {"denied": OUTAGE | {"AccessDenied"}, "locked": OUTAGE | {"CertificateProblem", "HandshakeFailed"}},
+    "mistyped_tag": {"mistyped": OUTAGE | REFUSED},
+    "own_secrets": {"own": {"CertificateProblem"}},
+    "passwords": {"logins": REFUSED, "relogin": NONE},
+    "refuse": {"demo": REFUSED},
+    "released": {"old": CRASH | REFUSED, "on-*": NONE},
+    "vault": {"vault": NO_CERTIFICATE},
+    # Lost members and PVCs
+    "corrupt_store": {"flipped": CRASH},
+    "cut_followers": {"*": MEMBER_DOWN},
+    "cut_off": {"cut": OUTAGE},
+    "drain": {"drained": MEMBER_DOWN},
+    "grow": {"grown": REPAIR, "resized": NONE},
+    "lose_quorum": {"lost": QUORUM_LOST},
+    "memory_limit": {"greedy": OUTAGE | {"OOMKilled"}},
+    "minority": {"minority": QUORUM_LOST, "majority": NONE},
+    "outdated_status": {"unwatched": OUTAGE},
+    "plugin_console": {"shown": MEMBER_DOWN},
+    "repair": {"repaired": CRASH},
+    "slow_disk": {"slow": CRASH | {"LeavingService", "LeftService", "StillNeeded"}},
+    "unreadable_data": {"unread": CRASH | {"MemberExited"}},
+    # Lost nodes
+    "delete_node": {"*": NODE_LOST},
+    "lose_archiver": {"demo": NODE_LOST, "sealed": SCHEDULE, "unsealed": NONE},
+    "lose_node": {"*": NODE_LOST},
+    "lose_power": {"*": NODE_LOST | {"ReconcileFailed", "ApplyFailed"}},
+    "static_volume": {"*": NODE_LOST},
+    # PVCs of another cluster
+    "adopt": {"kept": ADOPTION},
+    "adopt_secured": {"heir": ADOPTION | CRASH},
+    "copy": {"twin": ADOPTION | QUORUM_LOST | SCHEDULE | {"CopiedVolumes", "CertificateProblem", "HandshakeFailed"}},
+    "orphans": {"orphan": ADOPTION | CRASH | {"CertificateProblem"}},
+    "replaced_disks": {"replaced": ADOPTION},
+    # Failing backups and restores
+    "corrupt_chunk": {"flawed": SCHEDULE | {"RetentionWarns"}, "mended": NONE},
+    "empty_successor": {"heir": SCHEDULE, "heir-proof": NONE},
+    "lose_everything": {"shop": NONE},
+    "loud": {"loud": SCHEDULE},
+    "old_bootstrap": {"dated": {"NewerBackup"}},
+    "plugin": {"daily": SCHEDULE},
+    "plugin_loss": {"gone": NONE, "quorate-list*": NONE},
+    "plugin_restore": {"undo": QUORUM_LOST | SCHEDULE | {"RestoreFailed"}},
+    "restore_in_place": {"again": {"RestoreFailed"}, "again-beside": OUTAGE | {"AccessDenied"}},
+    "restore_unplaced": {"unplaced": MEMBER_DOWN | {"WaitingForPod"}},
+    "rewind": {"shop": NONE, "drill": {"RestoreFailed"}},
+    "standby": {"original": NONE, "standby": {"BootstrapInDoubt"}},
+    "wrong_target": {"astray": SCHEDULE},
+}
+
+# During these scenarios, the probe is a linearizable read. They copy the files of running members, or need an idle
+# operator, which a changed size of a state store would wake.
+WITHOUT_WRITES = {"copy", "fleet", "idle", "lost_objects"}
