@@ -61,6 +61,7 @@ from backups import BackupScenarios, complete, scheduled, shows, start  # noqa: 
 from cert_manager import CertManagerScenarios  # noqa: E402
 from continuous import ContinuousScenarios  # noqa: E402
 from cut_off import CutOffScenarios  # noqa: E402
+from evidence import EvidenceScenarios  # noqa: E402
 from gitops import GitOpsScenarios  # noqa: E402
 from growth import GrowthScenarios  # noqa: E402
 from kube import (  # noqa: E402
@@ -72,7 +73,7 @@ from laptop import LaptopScenarios  # noqa: E402
 from logins import LoginScenarios  # noqa: E402
 from mistakes import MistakeScenarios  # noqa: E402
 from observer import Observer  # noqa: E402
-from platforms import PlatformScenarios  # noqa: E402
+from platforms import PlatformScenarios, says  # noqa: E402
 from plugin import PluginScenarios  # noqa: E402
 from quotas import QuotaScenarios  # noqa: E402
 from restores import RestoreScenarios  # noqa: E402
@@ -85,7 +86,7 @@ from total_loss import TotalLossScenarios  # noqa: E402
 
 class Suite(
     BackupScenarios, ContinuousScenarios, GitOpsScenarios, PlatformScenarios, PluginScenarios, RestoreScenarios, SecurityScenarios,
-    LabelScenarios, LoginScenarios, QuotaScenarios, SlowDiskScenarios, StatusScenarios, TotalLossScenarios,
+    EvidenceScenarios, LabelScenarios, LoginScenarios, QuotaScenarios, SlowDiskScenarios, StatusScenarios, TotalLossScenarios,
     LaptopScenarios, MistakeScenarios, SuccessorScenarios, CutOffScenarios, GrowthScenarios, CertManagerScenarios,
 ):
     def __init__(self, args):
@@ -606,20 +607,22 @@ class Suite(
 
     def lose_node(self):
         """The member of a dead node is replaced. A node that is cut off for a while keeps its member."""
-        self.lab_node("kill", "add", replaced=True, after="5s")
+        self.lab_node("kill", "add", replaced=True, after="30s")
         self.lab_node("cut", "heal", replaced=False, after="10m")
 
     def lab_node(self, end, back, replaced, after):
         # The load and the cluster's DNS must go on.
         everything = get("pods", "", "-A")["items"]
         kept = next(pod["spec"]["nodeName"] for pod in everything if "coredns" in pod["metadata"]["name"])
-        with self.cluster("noded", repair={"after": after}), self.load("noded", 120, kept):
+        with self.cluster("noded", repair={"after": after}), self.load("noded", 145, kept):
             members = {one["name"]: one["id"] for one in get("qc", "noded")["status"]["members"]}
             victim = next(pod for pod in pods("noded").values() if pod["spec"]["nodeName"] != kept)
             name, node = victim["metadata"]["name"], victim["spec"]["nodeName"]
             subprocess.run([self.lab, "node", end, node.removeprefix("node")], check=True, stdout=subprocess.DEVNULL)
             until(90, "the loss is noticed", lambda: conditions("noded")["Ready"]["status"] == "False")
             if replaced:
+                message = says("noded", "replaces it at ", 60)
+                check(name in message and node in message, f"the status does not name {name} on {node}: {message}")
                 ready("noded", 150)
             subprocess.run([self.lab, "node", back, node.removeprefix("node")], check=True, stdout=subprocess.DEVNULL)
             ready("noded", 120)
@@ -729,6 +732,7 @@ GROUPS = [
     ["helm_wait", "quiet_restart", "memory_limit", "late_time", "vault"],
     ["empty_successor", "old_bootstrap", "resume_successor", "restore_unplaced", "plugin_laptop", "plugin_undo"],
     ["standby", "replaced_disks"],
+    ["lost_objects", "quiet_scaling", "small_volume", "fresh_forecast"],
     ["kamaji"],
     ["grow_first"],
     ["planned_work"],
@@ -746,7 +750,7 @@ NEED_LAB = [
     "plugin_restore", "plugin_loss", "plugin_import", "plugin_console", "plugin_undo",
     "copy", "unreadable_data", "cut_followers", "lose_node", "delete_node", "lose_power", "grow", "static_volume", "away",
     "scrape", "rewind", "wrong_target", "corrupt_chunk", "lose_archiver", "slow_disk", "lose_everything",
-    "corrupt_store", "cut_off", "fleet",
+    "corrupt_store", "cut_off", "fleet", "small_volume", "fresh_forecast",
 ]
 SHORT = [
     "install", "create", "ipv6_only", "refuse", "scale", "roll", "broken_image", "repair", "backup", "users", "rotate", "quota",
