@@ -13,6 +13,8 @@ from security import OPERATOR, TLS, roll
 CLUSTERS = 30
 WINDOW_MINUTES = 1
 ARCHIVER_RESTARTS_MAX = 4
+# Ten, and one for each object without a watch: four Secrets of the cluster, the user's Secret, the key and the ConfigMap.
+REQUESTS_PER_MINUTE_MAX = 10 + 7
 
 
 def production(name, target):
@@ -89,7 +91,7 @@ class GrowthScenarios:
                 check(sum(note.startswith("let member") for note in before) == votes, f"the order is wrong: {notes}")
 
     def fleet(self):
-        """Thirty clusters of production.yaml start at once, cost ten requests a minute, and restart few archivers at a time."""
+        """Thirty clusters of production.yaml start at once, cost few requests, and restart few archivers at a time."""
         names = [f"fleet{number}" for number in range(CLUSTERS)]
         key = {"apiVersion": "v1", "kind": "Secret", "metadata": {"name": "backup-key"}, "stringData": {"key": NEW_KEY}}
         items = [key, *(item for name in names for item in production(name, self.target(name)))]
@@ -106,13 +108,13 @@ class GrowthScenarios:
                 kubectl("wait", f"--for=condition={condition}", "--timeout=20m", kind, *names, timeout=1300)
             check(restarts() == restarts_before, "the operator restarted")
 
-            until(120, "the last Jobs have ended", lambda: cost(40) <= 10)
+            until(120, "the last Jobs have ended", lambda: cost(40) <= REQUESTS_PER_MINUTE_MAX)
             _, cpu_before = operator_usage()
             rate = cost(60 * WINDOW_MINUTES)
             rss_mib, cpu = operator_usage()
             cpu_ms = (cpu - cpu_before) * 1000 / WINDOW_MINUTES / CLUSTERS
             print(f"    {rate:.1f} requests and {cpu_ms:.0f} ms of CPU time per cluster and minute, {rss_mib:.0f} MiB in all")
-            check(0 < rate <= 10, "the clusters cost more")
+            check(0 < rate <= REQUESTS_PER_MINUTE_MAX, "the clusters cost more")
 
             most = restart_archivers(names)
             print(f"    at most {most} archivers restarted at once")

@@ -181,7 +181,7 @@ class PlatformScenarios:
             ready("static", 120)
 
     def idle(self):
-        """Each of 50 idle clusters with TLS costs at most ten API requests a minute, and no write."""
+        """Each of 50 idle clusters with TLS costs at most ten API requests a minute, one more for each of its four Secrets, and no write."""
         names, minutes = [f"idle{number}" for number in range(50)], 10
         with counter("reads", ["get", "list", "watch"]), counter("writes", ["create", "update", "patch", "delete"]):
             try:
@@ -199,6 +199,6 @@ class PlatformScenarios:
                 reads, writes = cost(60 * minutes)
                 rate = reads / minutes / len(get("qc")["items"])
                 print(f"    {rate:.1f} requests per cluster and minute, {writes} writes in all")
-                check(0 < rate <= 10 and writes == 0, "the clusters cost more")
+                check(0 < rate <= 10 + 4 and writes == 0, "the clusters cost more")
             finally:
                 kubectl("delete", "qc", *names)
