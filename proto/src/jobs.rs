@@ -74,6 +74,10 @@ pub struct Report {
     /// Describes `source` or the `candidates`. Version 0.4 lacks this key.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub states: Vec<SavedState>,
+    /// The owner's other clusters with backups in the target, the newest first. `resume --dry-run` sets it. A long list
+    /// loses its end.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub other_clusters: Vec<OtherCluster>,
     /// Whether `resume` has seen the backups grow, so that their cluster was alive.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_growing: bool,
@@ -100,6 +104,20 @@ pub struct BumpHashes {
     /// This hash also covers the empty row of the bump.
     pub etcd: u32,
     pub quorate: u32,
+}
+
+/// The backups that a target has of one cluster ID.
+#[derive(Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct OtherCluster {
+    /// As [`Report::cluster`].
+    pub id: String,
+    pub snapshots: usize,
+    /// The file of the newest snapshot.
+    pub newest: Option<String>,
+    /// The directories of its archives.
+    pub archives: Vec<String>,
 }
 
 /// The last state in a backup. An absent field is unknown.
@@ -251,6 +269,7 @@ impl Report {
         content.candidates.truncate(CANDIDATES_MAX);
         content.states.retain(|state| state.id.len() <= chars_max);
         content.states.truncate(CANDIDATES_MAX);
+        content.other_clusters.truncate(CANDIDATES_MAX * chars_max / REPORT_BYTES_MAX);
         for name in [&mut content.size, &mut content.cluster, &mut content.source] {
             name.take_if(|name| name.len() > chars_max);
         }

@@ -99,10 +99,27 @@ pub(crate) struct ForecastStatus {
     /// The start of the Job that has read the state.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) checked: Option<Time>,
+    /// The other cluster IDs of this name with backups in the target.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(crate) other_clusters: Vec<ListedCluster>,
     /// A hash of the settings that were checked.
     pub(crate) settings: String,
     /// A hash of the latest backups before the check.
     pub(crate) backups: String,
+}
+
+#[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, Default, PartialEq)]
+#[serde(default)]
+pub(crate) struct ListedCluster {
+    /// The cluster ID.
+    pub(crate) id: String,
+    /// Number of snapshots.
+    pub(crate) snapshots: i32,
+    /// The file of the newest snapshot.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) newest: Option<String>,
+    /// The directories of its archives.
+    pub(crate) archives: Vec<String>,
 }
 
 /// The reasons of the condition `Recoverable`.

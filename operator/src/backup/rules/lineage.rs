@@ -26,7 +26,7 @@ use crate::api::added::{
 };
 use crate::api::cluster::QuorateCluster;
 use crate::api::keys::{CLUSTER_UID_LABEL, DELETE};
-use crate::backup::forecast::place;
+use crate::backup::forecast::address;
 use crate::backup::plan::{Action, Kind};
 use crate::backup::state::{
     SKEW, archive, has_ended, is_saved, is_stale, is_unwanted, location, revision,
@@ -182,8 +182,37 @@ impl Lineage {
         let ended = backups.iter().filter(|backup| has_ended(backup) && !is_unwanted(backup));
         let former = ended.filter(|backup| !self.has(backup));
         draft.status.added.former_clusters = former_clusters(former.collect());
-        let unrecorded = unrecorded_source(draft, backups);
+        let unrecorded = self.unrecorded(draft).unwrap_or_default();
         draft.status.added.former_clusters.extend(unrecorded);
+    }
+
+    /// Returns the former clusters whose records were lost, as the latest forecast has seen them in the target.
+    ///
+    /// Retention deletes no file without a record, so these backups never expire.
+    fn unrecorded(&self, draft: &Draft) -> Option<Vec<FormerCluster>> {
+        let target = &draft.schedule.spec.target;
+        let cluster = &draft.observed.extended_cluster.as_ref()?.added;
+        if address(&cluster.spec.bootstrap.from_newest.as_ref()?.target) != address(target) {
+            return None;
+        }
+        let recorded =
+            draft.status.added.former_clusters.iter().flat_map(|former| &former.cluster_id);
+        let replaced = self.saved.replaced.iter().map(|replaced| &replaced.id);
+        let known = BTreeSet::from_iter(recorded.chain(replaced).chain(&self.ids));
+        // A user may delete each listed archive, so the list must lack the archive in use.
+        let current = names::archive_name(draft.schedule);
+        let listed = cluster.status.as_ref()?.forecast.as_ref()?.other_clusters.iter();
+        let former = listed.filter(|listed| !known.contains(&listed.id)).map(|listed| {
+            let archives = listed.archives.iter().filter(|name| **name != current);
+            FormerCluster {
+                cluster_id: Some(listed.id.clone()),
+                backups: listed.snapshots,
+                newest: listed.newest.clone(),
+                archives: archives.map(|name| job::path(target, name)).collect(),
+                delete_command: String::new(),
+            }
+        });
+        Some(former.collect())
     }
 }
 
@@ -235,29 +264,6 @@ fn former_clusters(mut rest: Vec<&ExtendedBackup>) -> Vec<FormerCluster> {
         });
     }
     clusters
-}
-
-/// Returns the cluster from which `bootstrap.fromNewest` has started, if its records were lost with it.
-///
-/// The operator cannot list a target, so it knows only the restored backup. Retention deletes no file without a record.
-fn unrecorded_source(draft: &Draft, backups: &[ExtendedBackup]) -> Option<FormerCluster> {
-    let target = &draft.schedule.spec.target;
-    let cluster = draft.observed.extended_cluster.as_ref()?;
-    let start = cluster.added.status.as_ref()?.bootstrap.as_ref()?;
-    let source = start.source.as_deref().filter(|_| start.target == place(target))?;
-    // The ID of an archive is `NAME@CLUSTER`.
-    let in_archive = source.rsplit_once('@').filter(|(_, id)| u64::from_str_radix(id, 16).is_ok());
-    let path = job::path(target, in_archive.map_or(source, |(name, _)| name));
-    let has_record =
-        backups.iter().any(|backup| location(backup) == path || archive(backup) == Some(&path));
-    // The record of this schedule's own snapshot goes only with its file.
-    (!has_record && !names::is_file_of(draft.schedule, &path)).then(|| FormerCluster {
-        cluster_id: in_archive.map(|(_, id)| id.to_owned()),
-        backups: 1,
-        newest: Some(source.to_owned()),
-        archives: Vec::from_iter(in_archive.map(|_| path)),
-        delete_command: String::new(),
-    })
 }
 
 /// Returns the command that deletes backups with their files. It names the oldest ones, if there are too many.

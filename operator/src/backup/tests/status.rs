@@ -59,10 +59,15 @@ async fn plaintext_beside_encrypted_backups_warns() {
 }
 
 #[tokio::test]
-async fn source_of_a_return_is_listed_and_stays() {
+async fn backups_without_records_are_listed_and_stay() {
     let site = Site::new(json!({})).await;
-    let start = json!({"phase": "Complete", "target": "s3://b", "source": "lost-archive@5d"});
-    site.kube.patch(CLUSTERS, "demo", json!({"status": {"bootstrap": start}}));
+    let spec = json!({"bootstrap": {"fromNewest": {"target": {"s3": {"bucket": "b"}}}}});
+    let lost = json!({"id": "5d", "snapshots": 3, "archives": ["lost-archive"]});
+    site.kube.patch(
+        CLUSTERS,
+        "demo",
+        json!({"spec": spec, "status": {"forecast": {"otherClusters": [lost]}}}),
+    );
     site.save("first").await;
     site.save("second").await;
     let former = &site.status()["formerClusters"][0];

@@ -34,11 +34,13 @@ use k8s_openapi::api::batch::v1::Job;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use k8s_openapi::jiff::{SignedDuration, Timestamp};
 use kube::ResourceExt as _;
-use quorate_proto::jobs::{Fault, Report};
+use quorate_proto::jobs::{Fault, OtherCluster, Report};
 use serde_json::{Value, json};
 
 use crate::api::added::{ExtendedClusterStatus, ExtendedSchedule};
-use crate::api::bootstrap::{ForecastReason as Reason, ForecastStatus, FromNewest, RECOVERABLE};
+use crate::api::bootstrap::{
+    ForecastReason as Reason, ForecastStatus, FromNewest, ListedCluster, RECOVERABLE,
+};
 use crate::api::cluster::QuorateCluster;
 use crate::api::keys::{AFTER_BACKUPS, FORECASTS_LABEL, TEMPLATE_LABEL};
 use crate::backup::forecast::{address, advanced};
@@ -371,6 +373,7 @@ impl Facts<'_> {
             revision: state.and_then(|state| state.revision),
             data_time: state.and_then(bootstrap::time_of).map(Time),
             checked: check.started.clone(),
+            other_clusters: report.other_clusters.iter().map(listed).collect(),
             settings: check.settings.clone(),
             backups: check.backups.clone(),
         })
@@ -411,6 +414,15 @@ impl Facts<'_> {
             }
             _ => (Reason::NewestState, found),
         }
+    }
+}
+
+fn listed(cluster: &OtherCluster) -> ListedCluster {
+    ListedCluster {
+        id: inert(&cluster.id),
+        snapshots: cluster.snapshots.try_into().unwrap_or(i32::MAX),
+        newest: cluster.newest.as_deref().map(inert),
+        archives: cluster.archives.iter().map(|name| inert(name)).collect(),
     }
 }
 

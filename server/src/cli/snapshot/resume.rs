@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clap::{Arg, ArgMatches, Command};
-use quorate_proto::jobs::{OWNER_VARIABLE, Report, SavedState, Warning, WarningKind};
+use quorate_proto::jobs::{OWNER_VARIABLE, OtherCluster, Report, SavedState, Warning, WarningKind};
 use quorate_proto::targets::{
     EMPTY_CHOICE, LINEAGE_VARIABLE, REPLACES_VARIABLE, RESTORED_REVISIONS,
 };
@@ -153,6 +153,8 @@ pub(super) async fn dry_run(
         Location::File(path) if path.try_exists().is_ok_and(|exists| !exists) => Survey::default(),
         _ => search.quiet_survey(report).await?,
     };
+    let own = Lineage::of(&survey, &search.owner).own();
+    report.other_clusters = other_clusters(own, args.get_one::<u64>(DRY_RUN).copied());
     let Some(backup) = search.newest(&survey, report).await? else {
         report.keys = Some(0);
         return say(&format!(
@@ -166,6 +168,27 @@ pub(super) async fn dry_run(
     report.keys = state.keys;
     report.states = vec![state];
     say(&format!("Would start from {} in {target}", describe(backup)))
+}
+
+/// Sums up the backups of each cluster but the running one. The operator loses their records with a cluster.
+fn other_clusters(mut backups: Vec<&Backup>, running: Option<u64>) -> Vec<OtherCluster> {
+    backups.retain(|backup| backup.cluster != running);
+    backups.sort_by_key(|backup| std::cmp::Reverse(backup.to_ms));
+    let mut clusters = Vec::new();
+    while let Some(id) = backups.iter().find_map(|backup| backup.cluster) {
+        let mut cluster = OtherCluster::default();
+        cluster.id = format!("{id:x}");
+        for backup in backups.extract_if(.., |backup| backup.cluster == Some(id)) {
+            if backup.timeline.is_some() {
+                cluster.archives.push(backup.name.clone());
+            } else {
+                cluster.snapshots += 1;
+                cluster.newest.get_or_insert_with(|| backup.name.clone());
+            }
+        }
+        clusters.push(cluster);
+    }
+    clusters
 }
 
 /// The search for the newest state of an owner, which a start and its dry run share.
