@@ -491,3 +491,18 @@ tests:
               summary: After a total loss, cluster shop/demo would not return with its newest data.
               action: Run `kubectl -n shop describe qc demo`.
       - {alertname: QuorateNotRecoverable, eval_time: 23m}
+
+  - name: one watch keeps failing, while another fails briefly
+    interval: 1m
+    input_series:
+      - {series: 'quorate_operator_watch_failing{namespace="ops",pod="a",resource="pods"}', values: 1x9 0x5}
+      - {series: 'quorate_operator_watch_failing{namespace="ops",pod="b",resource="jobs"}', values: 0x3 1x1 0x9}
+    alert_rule_test:
+      - alertname: QuorateOperatorWatchFailing
+        eval_time: 5m
+        exp_alerts:
+          - exp_labels: {severity: critical, namespace: ops, pod: a}
+            exp_annotations:
+              summary: The operator ops/a cannot watch a resource, so statuses may be stale.
+              action: Run `kubectl -n ops logs a`.
+      - {alertname: QuorateOperatorWatchFailing, eval_time: 11m}

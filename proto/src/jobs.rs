@@ -99,7 +99,8 @@ pub struct Report {
 }
 
 /// The two results of `HashKV` for the snapshot of an etcd that was once restored with `--bump-revision`.
-#[derive(Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Serialize, Deserialize, Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct BumpHashes {
     /// This hash also covers the empty row of the bump.
     pub etcd: u32,

@@ -71,6 +71,7 @@ from kube import (  # noqa: E402
 from labels import LabelScenarios  # noqa: E402
 from laptop import LaptopScenarios  # noqa: E402
 from logins import LoginScenarios  # noqa: E402
+from manual import ManualScenarios  # noqa: E402
 from mistakes import MistakeScenarios  # noqa: E402
 from observer import Observer  # noqa: E402
 from platforms import PlatformScenarios, says  # noqa: E402
@@ -88,6 +89,7 @@ class Suite(
     BackupScenarios, ContinuousScenarios, GitOpsScenarios, PlatformScenarios, PluginScenarios, RestoreScenarios, SecurityScenarios,
     EvidenceScenarios, LabelScenarios, LoginScenarios, QuotaScenarios, SlowDiskScenarios, StatusScenarios, TotalLossScenarios,
     LaptopScenarios, MistakeScenarios, SuccessorScenarios, CutOffScenarios, GrowthScenarios, CertManagerScenarios,
+    ManualScenarios,
 ):
     def __init__(self, args):
         self.image, self.lab, self.s3, self.values = args.image, args.lab, args.s3, args.values
@@ -738,6 +740,7 @@ GROUPS = [
     ["planned_work"],
     ["copy"],
     ["lose_everything"],
+    ["manual"],
     # These end the operator or nodes, so nothing else runs meanwhile.
     ["upgrade_operator"], ["kill_operator"], ["drain"], ["cut_followers"], ["lose_node"], ["delete_node"],
     ["lose_archiver"], ["slow_disk"], ["cut_off"], ["quotas"],
@@ -750,7 +753,7 @@ NEED_LAB = [
     "plugin_restore", "plugin_loss", "plugin_import", "plugin_console", "plugin_undo",
     "copy", "unreadable_data", "cut_followers", "lose_node", "delete_node", "lose_power", "grow", "static_volume", "away",
     "scrape", "rewind", "wrong_target", "corrupt_chunk", "lose_archiver", "slow_disk", "lose_everything",
-    "corrupt_store", "cut_off", "fleet", "small_volume", "fresh_forecast",
+    "corrupt_store", "cut_off", "fleet", "small_volume", "fresh_forecast", "manual",
 ]
 SHORT = [
     "install", "create", "ipv6_only", "refuse", "scale", "roll", "broken_image", "repair", "backup", "users", "rotate", "quota",

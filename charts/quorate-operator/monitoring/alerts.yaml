@@ -163,6 +163,13 @@ groups:
         annotations:
           summary: Prometheus scrapes no active Quorate operator, so the quorum and backup alerts cannot fire.
           action: Run `kubectl get pods -A -l app.kubernetes.io/name=quorate-operator`, then check Prometheus' targets.
+      - alert: QuorateOperatorWatchFailing
+        expr: max by (namespace, pod) (quorate_operator_watch_failing) == 1
+        for: 3m
+        labels: {severity: critical}
+        annotations:
+          summary: The operator {{ $labels.namespace }}/{{ $labels.pod }} cannot watch a resource, so statuses may be stale.
+          action: Run `kubectl -n {{ $labels.namespace }} logs {{ $labels.pod }}`.
       - alert: QuorateMemberMetricsAbsent
         expr: >-
           max by (namespace, exported_namespace, cluster, quoratecluster) (label_replace(

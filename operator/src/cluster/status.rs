@@ -31,6 +31,8 @@ use crate::api::reasons;
 /// The phase until all members serve for the first time.
 const CREATING: &str = "Creating";
 const SCALING: &str = "Scaling";
+/// The phase while all members start as planned: after a hibernation, or on restored data.
+const STARTING: &str = "Starting";
 const ASLEEP: &str = "all members are stopped; their disks are kept";
 /// The role of a member that does not answer.
 const UNREACHABLE: &str = "Unreachable";
@@ -74,8 +76,9 @@ pub(super) fn status_with(facts: &Facts, old: &ClusterStatus, remarks: &Remarks)
     let is_new = old.phase.as_ref().is_none_or(|phase| phase == CREATING);
     let voters = members.len() - usize::from(observed.learner().is_some());
     let is_stopping = facts.cluster.wanted.hibernated && *facts.plan == Plan::Settled;
-    let is_scaling = is_scaling(facts, old);
-    let may_lack_members = is_new || is_restarting || is_scaling || is_stopping;
+    let is_starting = ready < voters.max(1) && is_starting(facts, old, remarks);
+    let routine = is_starting.then_some(STARTING).or(is_scaling(facts, old).then_some(SCALING));
+    let may_lack_members = is_new || is_restarting || is_stopping || routine.is_some();
     let [mut is_ready, available, progressing, mut degraded] =
         conditions(facts, progressing, (ready, voters), may_lack_members);
     if !degraded.0 && available.0 && is_stuck(facts, remarks, is_new) {
@@ -93,10 +96,8 @@ pub(super) fn status_with(facts: &Facts, old: &ClusterStatus, remarks: &Remarks)
     let mut phase = phase(facts, is_ready.0, available.0);
     if is_new && !["Ready", "Refused", "Paused", "Hibernated"].contains(&phase) {
         phase = CREATING;
-    } else if is_scaling && ["Degraded", "Repairing"].contains(&phase) && !degraded.0 {
-        phase = SCALING;
-    } else if is_restarting && phase == "Degraded" && !degraded.0 {
-        phase = "Updating";
+    } else if !degraded.0 {
+        phase = calm_phase(phase, routine);
     }
     let stalled = stalled(&is_ready);
     let conditions = [
@@ -160,6 +161,34 @@ fn is_restarting(facts: &Facts, old: &ClusterStatus, remarks: &Remarks) -> bool 
             pod.template == *desired && !has_failed && is_recent(pod.created_at)
         }
     }
+}
+
+/// Returns the phase of a cluster that is not degraded. `routine` is the phase of its planned work.
+fn calm_phase(phase: &'static str, routine: Option<&'static str>) -> &'static str {
+    match (phase, routine) {
+        (_, Some(routine @ STARTING)) | ("Degraded" | "Repairing", Some(routine)) => routine,
+        ("Degraded", None) => "Updating",
+        _ => phase,
+    }
+}
+
+/// Returns whether the operator has stopped all members, and they return without an obstacle.
+fn is_starting(facts: &Facts, old: &ClusterStatus, remarks: &Remarks) -> bool {
+    let Facts { cluster, observed, plan, now, .. } = facts;
+    let was_stopped = matches!(old.phase.as_deref(), Some("Hibernated" | STARTING))
+        || matches!(plan, Plan::Wait(Wait::Security { reason: "Restoring", .. }));
+    let progressing =
+        old.conditions.iter().find(|found| found.type_ == "Progressing" && found.status == "True");
+    let is_overdue = progressing
+        .is_some_and(|found| now.duration_since(found.last_transition_time.0) >= RESTART_TIME_MAX);
+    let has_failed = |pod: &Pod| {
+        let is_new = now.duration_since(pod.created_at) < SCHEDULING_TIME_MAX;
+        pod.disk != Disk::Fine
+            || pod.node_lost_since.is_some()
+            || remarks.obstacle.is_some() && !is_new
+    };
+    let has_problem = is_overdue || old.is("Degraded") || observed.pods.values().any(has_failed);
+    was_stopped && !cluster.wanted.hibernated && !cluster.spec.paused && !has_problem
 }
 
 /// Returns whether the cluster grows or shrinks as planned: all voters work, and only a promoted pod may be unready.
@@ -856,6 +885,29 @@ pub(super) mod tests {
             phase(Plan::Settled, 5, &|observed| observed.reports.retain(|at, _| *at != 1)),
             "Degraded"
         );
+    }
+
+    #[test]
+    fn only_slow_waking_is_degraded() {
+        let cluster = validate(&object(), Limits::default());
+        let mut old = serde_json::from_value(json!({"phase": "Hibernated"})).unwrap();
+        for (minute, phase) in [(0, "Starting"), (4, "Starting"), (5, "NoQuorum")] {
+            let facts = Facts {
+                cluster: &cluster,
+                observed: &Observed {
+                    reports: Default::default(),
+                    has_quorum: false,
+                    ..outdated()
+                },
+                plan: &Plan::Wait(Wait::NoQuorum { lost_cluster: None }),
+                failures: &[],
+                generation: None,
+                operator: "",
+                now: Timestamp::UNIX_EPOCH + SignedDuration::from_mins(minute),
+            };
+            old = status(&facts, &old);
+            assert_eq!((old.phase.as_deref(), old.is("Degraded")), (Some(phase), minute == 5));
+        }
     }
 
     #[test]

@@ -105,6 +105,7 @@ EXPECTED: dict[str, Expected] = {
     "empty_successor": {"heir": SCHEDULE, "heir-proof": NONE},
     "lose_everything": {"shop": NONE},
     "loud": {"loud": SCHEDULE},
+    "manual": {"demo": NONE, "restored": {"NewerBackup"}},
     "old_bootstrap": {"dated": {"NewerBackup"}},
     "plugin": {"daily": SCHEDULE},
     "plugin_loss": {"gone": NONE, "quorate-list*": NONE},

@@ -82,7 +82,9 @@ pub(crate) fn bump_hashes(image: &Image) -> Result<Option<BumpHashes>, EtcdError
     let fallback = visible.is_empty().then(|| visible_rows(image, compact_revision)).transpose()?;
     let visible_in_quorate = fallback.as_ref().unwrap_or(&visible);
 
-    let mut hashes = BumpHashes { etcd: crc32c(b"key"), quorate: crc32c(b"key") };
+    let mut hashes = BumpHashes::default();
+    hashes.etcd = crc32c(b"key");
+    hashes.quorate = hashes.etcd;
     let mut records = image.records("key");
     while let Some((key, value)) = records.next_record()?
         && let Some(row) = RowKey::decode(&key)
