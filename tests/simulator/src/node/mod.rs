@@ -425,7 +425,7 @@ impl Node {
             stopped = process.stop_step();
             if stopped.is_ok() {
                 self.observe_applied(&process, traffic)?;
-                self.stopped_index = process.published().raft.applied_index;
+                self.stopped_index = self.stopped_index.max(process.published().raft.applied_index);
             }
         }
         if stopped.is_ok() {
