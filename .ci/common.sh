@@ -97,26 +97,31 @@ in_memory() {
 
 # Runs the function `step_NAME` in a subshell. A failure ends only that step, and is added to `failed`.
 failed=()
+last_words=
 run_step() { # NAME
-  local from=$SECONDS status
+  local from=$SECONDS status log
+  log=$(mktemp)
   echo "== $1"
   # Bash would ignore `set -e` in the condition of an `if`.
   set +e
-  (set -e; "step_${1//-/_}")
-  status=$?
+  (set -e; "step_${1//-/_}") 2>&1 | tee "$log"
+  status=${PIPESTATUS[0]}
   set -e
-  if [ $status = 0 ]; then
+  if [ "$status" = 0 ]; then
     echo "== $1: passed in $((SECONDS - from)) s"
   else
     echo "== $1: FAILED in $((SECONDS - from)) s"
     failed+=("$1")
+    last_words+="== the end of $1"$'\n'$(tail -n 40 "$log" | cut -c -400)$'\n'
   fi
+  rm "$log"
 }
 
 # Reports the result of all steps.
 finish() {
   if [ ${#failed[@]} -gt 0 ]; then
-    echo "== failed: ${failed[*]}" >&2
+    # A CI service may keep only the end of the output.
+    echo "$last_words== failed: ${failed[*]}" >&2
     return 1
   fi
   echo "== all steps passed in $((SECONDS / 60)) min $((SECONDS % 60)) s"

@@ -11,7 +11,7 @@ use kube::runtime::reflector::store::Writer;
 use kube::runtime::reflector::{ObjectRef, Store};
 use kube::runtime::{WatchStreamExt as _, watcher};
 use kube::{Api, Client, ResourceExt as _};
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::wait_until;
 
@@ -171,6 +171,24 @@ impl Fleet {
             api.create(&PostParams::default(), &object).await?;
         }
         Ok(())
+    }
+
+    /// Gives a cluster a user with a Secret of the same name, and waits until that user works.
+    pub(crate) async fn add_user(
+        &self,
+        cluster: &ClusterName,
+        name: &str,
+        timeout: Duration,
+    ) -> anyhow::Result<Duration> {
+        let resource = resource("QuorateUser");
+        let spec = json!({"clusterRef": {"name": cluster.name}, "secretName": name});
+        let user = DynamicObject::new(name, &resource).data(json!({"spec": spec}));
+        let api = Api::namespaced_with(self.client.clone(), &cluster.namespace, &resource);
+        api.create(&PostParams::default(), &user).await?;
+        wait_until("a new user", timeout, async || {
+            self.users.is(&cluster.namespace, name, "Enforced")
+        })
+        .await
     }
 
     pub(crate) async fn create_key(&self, cluster: &ClusterName) -> anyhow::Result<()> {

@@ -61,7 +61,7 @@ struct Args {
     #[arg(
         long,
         value_delimiter = ',',
-        default_value = "idle,failure,takeover,secret,stuck,slow",
+        default_value = "idle,failure,takeover,secret,stuck,slow,blind,users",
         default_value_if("check", "true", "idle")
     )]
     rows: Vec<Row>,
@@ -108,6 +108,10 @@ enum Row {
     Stuck,
     /// Whether the operator survives a slow API server.
     Slow,
+    /// The time until deleted objects return, after all connections to the API server have fallen silent.
+    Blind,
+    /// The reaction times beside a slow API server, with one user and with 200.
+    Users,
 }
 
 fn seconds(text: &str) -> Result<Duration, std::num::ParseIntError> {

@@ -1,4 +1,4 @@
-//! Forwards the operator's requests to the API server, counts them, and can delay them.
+//! Forwards the operator's requests to the API server, counts them, and can delay or swallow them.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,6 +15,7 @@ use kube::client::Body;
 use parking_lot::Mutex;
 use quorate_transport::{KeyFiles, PortSettings, Reloader};
 use tokio::net::TcpListener;
+use tokio::sync::Notify;
 
 use crate::fleet::Scenario;
 
@@ -64,6 +65,8 @@ pub(crate) struct Proxy {
     upstream: Client,
     /// The time for which each request waits before it is forwarded.
     pub(crate) delay: Mutex<Duration>,
+    /// Makes the open connections silent, as a power cut of one API server does.
+    pub(crate) power_cut: Notify,
     pub(crate) counts: Mutex<Counts>,
     /// The requests that the RBAC rules have denied.
     pub(crate) denied: Mutex<Counts>,
@@ -74,6 +77,7 @@ impl Proxy {
         Self {
             upstream,
             delay: Mutex::default(),
+            power_cut: Notify::new(),
             counts: Mutex::default(),
             denied: Mutex::default(),
         }
@@ -90,10 +94,15 @@ impl Proxy {
             let proxy = self.clone();
             tokio::spawn(async move {
                 let Ok(accepted) = tls.accept(socket).await else { return };
-                let service = service_fn(move |request| proxy.clone().forward(request));
+                let service = service_fn(|request| proxy.clone().forward(request));
                 let server = auto::Builder::new(TokioExecutor::new());
                 // The operator closes the connection of each request that it cancels.
-                let _ = server.serve_connection(TokioIo::new(accepted.stream), service).await;
+                let mut served =
+                    Box::pin(server.serve_connection(TokioIo::new(accepted.stream), service));
+                tokio::select! {
+                    _ = &mut served => {}
+                    () = proxy.power_cut.notified() => std::future::pending().await,
+                }
             });
         }
     }

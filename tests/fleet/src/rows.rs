@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
 use futures_util::future::try_join_all;
-use k8s_openapi::api::core::v1::Secret;
+use k8s_openapi::api::core::v1::{ConfigMap, Secret, Service};
 use kube::api::DeleteParams;
 use parking_lot::Mutex;
 use rustix::process::{Signal, kill_process};
@@ -16,7 +16,7 @@ use crate::fleet::{ClusterName, Fleet, KEY_SECRET, Scenario};
 use crate::members::{Outage, REPLICAS};
 use crate::operator::{self, Usage};
 use crate::proxy::{Counts, Proxy, RequestClass, Verb};
-use crate::workloads::Workloads;
+use crate::workloads::{Namespaced, Workloads};
 use crate::{Args, Row, wait_until};
 
 /// The requests a minute that `--check` allows an idle cluster.
@@ -99,6 +99,12 @@ impl Benchmark<'_> {
         }
         if has(Row::Slow) {
             self.measure_slow_api().await?;
+        }
+        if has(Row::Blind) {
+            self.measure_silent_api().await?;
+        }
+        if has(Row::Users) {
+            self.measure_users().await?;
         }
 
         let usage = self.usage();
@@ -310,17 +316,67 @@ impl Benchmark<'_> {
         Ok(())
     }
 
-    /// Deletes a Secret of the operator, and returns the time until the operator has written the Secret again.
     async fn delete_certificate(&self, cluster: &ClusterName) -> anyhow::Result<Duration> {
-        let secrets = self.workloads.api::<Secret>(&cluster.namespace);
-        let name = format!("{}-client", cluster.name);
-        secrets.delete(&name, &DeleteParams::default()).await?;
-        wait_until("the return of a Secret", self.args.times.timeout, async || {
+        self.delete::<Secret>(cluster, &format!("{}-client", cluster.name)).await
+    }
+
+    /// Deletes an object of the operator, and returns the time until the operator has written the object again.
+    async fn delete<K: Namespaced>(
+        &self,
+        cluster: &ClusterName,
+        name: &str,
+    ) -> anyhow::Result<Duration> {
+        let api = self.workloads.api::<K>(&cluster.namespace);
+        api.delete(name, &DeleteParams::default()).await?;
+        wait_until(&format!("the return of {name}"), self.args.times.timeout, async || {
             // Each poll is a request, and must not load the API server.
             sleep(Duration::from_millis(500)).await;
-            secrets.get_metadata(&name).await.is_ok()
+            api.get_metadata(name).await.is_ok()
         })
         .await
+    }
+
+    async fn measure_silent_api(&self) -> anyhow::Result<()> {
+        let cluster = &self.idle[0];
+        let quotas = format!("{}-quotas", cluster.name);
+        self.proxy.power_cut.notify_waiters();
+        let (service, file) = tokio::try_join!(
+            self.delete::<Service>(cluster, &cluster.name),
+            self.delete::<ConfigMap>(cluster, &quotas)
+        )?;
+        print_row(
+            "silent connections: return of a Service · the quota file",
+            format!("{service:.0?} · {file:.0?}"),
+        );
+        Ok(())
+    }
+
+    async fn measure_users(&self) -> anyhow::Result<()> {
+        let cluster = &self.idle[0];
+        for added in [0, 199] {
+            let names = Vec::from_iter((0..added).map(|number| format!("user{number}")));
+            try_join_all(
+                names
+                    .iter()
+                    .map(|name| self.fleet.add_user(cluster, name, self.args.times.timeout)),
+            )
+            .await?;
+            sleep(self.args.times.settle).await;
+            if let Some(name) = names.last() {
+                let returned = self.delete::<Secret>(cluster, name).await?;
+                print_row("200 users: return of a user's Secret", format!("{returned:.0?}"));
+                sleep(self.args.times.settle).await;
+            }
+            *self.proxy.delay.lock() = DELAYS[1];
+            let shown = self.fail_member(cluster, Outage::Crash).await?;
+            *self.proxy.delay.lock() = Duration::ZERO;
+            let name = format!(
+                "{} users, and each request takes 3 s: from a crash to the status",
+                added + 1
+            );
+            print_row(name, format!("{shown:.0?}"));
+        }
+        Ok(())
     }
 
     /// Removes the backup key for a while. Returns the time from its return until the schedule is ready.

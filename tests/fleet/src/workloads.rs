@@ -14,7 +14,7 @@ use k8s_openapi::NamespaceResourceScope;
 use k8s_openapi::api::apps::v1::{Deployment, StatefulSet};
 use k8s_openapi::api::batch::v1::Job;
 use k8s_openapi::api::core::v1::{
-    ConfigMap, Node, PersistentVolumeClaim, Pod, PodTemplateSpec, Secret,
+    ConfigMap, Node, PersistentVolumeClaim, Pod, PodTemplateSpec, Secret, Service,
 };
 use k8s_openapi::jiff::Timestamp;
 use kube::api::{DeleteParams, Patch, PatchParams, PostParams};
@@ -55,6 +55,7 @@ impl Namespaced for Job {}
 impl Namespaced for PersistentVolumeClaim {}
 impl Namespaced for Pod {}
 impl Namespaced for Secret {}
+impl Namespaced for Service {}
 impl Namespaced for StatefulSet {}
 
 pub(crate) struct Workloads {
@@ -289,8 +290,9 @@ fn pod_of(owner: &impl Namespaced, template: &PodTemplateSpec, name: &str) -> Po
     metadata.owner_references = owner.controller_owner_ref(&()).map(|owner| vec![owner]);
     let mut spec = template.spec.clone().unwrap_or_default();
     spec.node_name = Some(node_name(0));
-    // No kubelet confirms the end of a deleted pod.
+    // No kubelet confirms the end of a deleted pod. The API server refuses a hook that outlasts the grace period.
     spec.termination_grace_period_seconds = Some(0);
+    spec.containers.iter_mut().for_each(|container| container.lifecycle = None);
     Pod { metadata, spec: Some(spec), status: None }
 }
 
