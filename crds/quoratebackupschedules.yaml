@@ -47,6 +47,12 @@ spec:
     - jsonPath: .status.continuous.lagSeconds
       name: Lag Seconds
       type: integer
+    - jsonPath: .status.continuous.gapSeconds
+      name: Gap Seconds
+      type: integer
+    - jsonPath: .status.continuous.lastGap
+      name: Last Gap
+      type: string
     name: v1alpha1
     schema:
       openAPIV3Schema:
@@ -356,6 +362,10 @@ spec:
                       further back.
                     format: date-time
                     type: string
+                  gapSeconds:
+                    description: Total length of the gaps, each rounded up.
+                    format: int64
+                    type: integer
                   gaps:
                     description: Number of periods between `from` and `to` that are not restorable.
                     format: int32
@@ -366,6 +376,9 @@ spec:
                       archiver is stopped.
                     format: int64
                     type: integer
+                  lastGap:
+                    description: Length, start and cause of the newest gap.
+                    type: string
                   location:
                     default: ""
                     description: URL or path of the archive.
@@ -412,7 +425,7 @@ spec:
                       type: array
                     backups:
                       default: 0
-                      description: Number of successful backups.
+                      description: Number of known successful backups.
                       format: int32
                       type: integer
                     clusterID:
@@ -420,7 +433,9 @@ spec:
                       type: string
                     deleteCommand:
                       default: ""
-                      description: The command that deletes these backups with their files.
+                      description: >-
+                        The command that deletes these backups with their files. Empty if their records
+                        were lost.
                       type: string
                     newest:
                       description: Name of the newest successful backup.

@@ -52,12 +52,15 @@ impl Connections {
     async fn send(self: Arc<Self>, request: Request<Body>) -> kube::Result<Response<Body>> {
         let pool = self.pool().clone();
         let (head, body) = request.into_parts();
+        let is_watch = head.uri.query().is_some_and(|query| query.contains("watch=true"));
         let read = (head.method == Method::GET).then(|| head.clone());
         let mut first = pin!(pool.client.send(Request::from_parts(head, body)));
         if let Ok(result) = timeout(PATIENCE, &mut first).await {
             return result;
         }
-        let Some((client, head)) = self.successor(&pool).zip(read) else { return first.await };
+        // Watches are few, so each gets a second connection.
+        let second = self.successor(&pool).or(is_watch.then(|| pool.client.clone()));
+        let Some((client, head)) = second.zip(read) else { return first.await };
         tokio::select! {
             result = first => result,
             Ok(response) = client.send(Request::from_parts(head, Body::empty())) => Ok(response),

@@ -9,7 +9,7 @@
 //! - A write names the resource version of its copy, so the API server refuses a write that rests on a stale copy.
 //! - A CA rotation needs the proof that each Secret has received the present stage, which an older read gives too. The
 //!   absence of a Secret counts only if the same pass has seen it.
-//! - A copy never returns to an earlier version, so an old password is not set again.
+//! - A password is set only from a Secret that the same pass has read, so an old password never returns.
 //! - A pass leaves a user without a copy as it is. Permissions are revoked by the list of users, and need no Secret.
 
 use std::collections::{BTreeMap, BTreeSet};

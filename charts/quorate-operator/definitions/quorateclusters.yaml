@@ -4441,13 +4441,37 @@ spec:
                     format: date-time
                     type: string
                   dataTime:
-                    description: The time of the state. An archive has grown since the check.
+                    description: The time of the state. It follows an archive with each new revision.
                     format: date-time
                     type: string
                   message:
                     default: ""
                     description: The state or the obstacle in words.
                     type: string
+                  otherClusters:
+                    description: The other cluster IDs of this name with backups in the target.
+                    items:
+                      properties:
+                        archives:
+                          default: []
+                          description: The directories of its archives.
+                          items:
+                            type: string
+                          type: array
+                        id:
+                          default: ""
+                          description: The cluster ID.
+                          type: string
+                        newest:
+                          description: The file of the newest snapshot.
+                          type: string
+                        snapshots:
+                          default: 0
+                          description: Number of snapshots.
+                          format: int32
+                          type: integer
+                      type: object
+                    type: array
                   reason:
                     default: NotChecked
                     description: "`NewestState`, or the kind of the obstacle."

@@ -387,6 +387,11 @@ impl ClusterStatus {
             .iter()
             .any(|condition| condition.type_ == type_ && condition.status == "True")
     }
+
+    /// Returns whether a quorum served when the operator last saw the members. Only a true `Available` becomes unknown.
+    pub(crate) fn was_available(&self) -> bool {
+        self.conditions.iter().any(|found| found.type_ == "Available" && found.status != "False")
+    }
 }
 
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, Default, PartialEq)]

@@ -4,6 +4,7 @@
 //! reports tell how far these reach. The passes of the cluster and of the schedule both ask [`advanced`], so neither
 //! undoes the other's write. Only a new revision changes the forecast, so an idle cluster costs no request.
 
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
 use kube::ResourceExt as _;
 use serde_json::{Value, json};
 
@@ -49,7 +50,8 @@ pub(crate) fn advanced(
 /// Returns the merge patch that advances a good forecast. Only the cluster's own pass changes the reason.
 pub(crate) fn patch(cluster: &ExtendedCluster, schedule: &ExtendedSchedule) -> Option<Value> {
     let from = cluster.added.spec.bootstrap.from_newest.as_ref()?;
-    let status = cluster.status.as_ref()?;
+    // The patch makes a running pass of the cluster fail, so it must not come between the steps of a repair.
+    let status = cluster.status.as_ref().filter(|status| !status.is("Progressing"))?;
     let result = cluster.added.status.as_ref()?.forecast.as_ref()?;
     let result = advanced(result, from, status.cluster_id.as_ref()?, schedule)?;
     let mut conditions = status.conditions.clone();
@@ -63,6 +65,12 @@ pub(crate) fn patch(cluster: &ExtendedCluster, schedule: &ExtendedSchedule) -> O
         "metadata": {"resourceVersion": cluster.resource_version()},
         "status": {"forecast": result, "conditions": conditions},
     }))
+}
+
+/// Returns whether the conditions of a schedule say that its backups cannot run.
+pub(crate) fn cannot_save(conditions: &[Condition]) -> bool {
+    let is_fatal = |reason: &str| matches!(reason, "SpecRefused" | "CronJobFails" | "TargetFails");
+    conditions.iter().any(|found| found.type_ == "Ready" && is_fatal(&found.reason))
 }
 
 /// Describes a target for people.

@@ -132,7 +132,7 @@ pub(super) fn key_obstacle(cluster: &QuorateCluster, key: Option<&Encryption>) -
 
 /// Returns why the client Service of a cluster has no member to save from, and the way out.
 pub(super) fn lack_of_quorum(cluster: &QuorateCluster) -> Option<String> {
-    let status = cluster.status.as_ref().filter(|status| !status.is("Available"))?;
+    let status = cluster.status.as_ref().filter(|status| !status.was_available())?;
     let name = cluster.name_any();
     let way_out = match status.members.iter().find(|member| member.role != "Unreachable") {
         Some(member) => format!(
@@ -146,7 +146,7 @@ pub(super) fn lack_of_quorum(cluster: &QuorateCluster) -> Option<String> {
 
 /// A cluster that is paused, or has a terminating PVC, does not hibernate and still takes writes.
 pub(super) fn is_asleep(cluster: &QuorateCluster) -> bool {
-    cluster.spec.hibernated && !cluster.status.as_ref().is_some_and(|it| it.is("Available"))
+    cluster.spec.hibernated && !cluster.status.as_ref().is_some_and(|it| it.was_available())
 }
 
 pub(super) fn settings_error(cluster: &QuorateCluster) -> Option<String> {

@@ -160,14 +160,34 @@ pub(crate) async fn run_pass(
     let result =
         result.unwrap_or_else(|_| Err(kube::Error::Service("the API server is too slow".into())));
     if let Err(error) = &result {
-        let old = object.extended_status();
-        let released =
-            status::failed(&old, object.metadata.generation, &reason(error), Timestamp::now());
-        let new = Extended { released, added: old.added.clone() };
         // The API server may be what failed. The controller logs the first error.
-        let _ = write_status(&api, &object, &old, &new).await;
+        let _ = Box::pin(report_failure(&api, &object, &reason(error))).await;
     }
     result
+}
+
+/// Ends the good conditions, unless the pass has written a new status before its failure.
+async fn report_failure(
+    api: &Api<ExtendedCluster>,
+    before: &ExtendedCluster,
+    reason: &str,
+) -> kube::Result<()> {
+    // During a long pass, the schedule updates the forecast.
+    let object = api.get(&before.name_any()).await?;
+    let old = object.extended_status();
+    let progress = |status: &ClusterStatus| (status.phase.clone(), status.operation.clone());
+    if object.uid() != before.uid() || progress(&old) != progress(&before.extended_status()) {
+        return Ok(());
+    }
+    let released = status::failed(&old, before.metadata.generation, reason, Timestamp::now());
+    if released.was_available() && !released.is("Available") {
+        // This raises the alert for missing members, but not that for a lost quorum.
+        let labels = [object.namespace().unwrap_or_default(), object.name_any()];
+        metrics::READY_MEMBERS.with_label_values(&labels).set(0);
+    }
+    write_status(api, &object, &old, &Extended { released, added: old.added.clone() })
+        .await
+        .map(drop)
 }
 
 /// Runs the phases.

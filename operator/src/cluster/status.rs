@@ -13,7 +13,7 @@
 //! | `Stalled` | the validation, or the restore Job | the watch of clusters |
 //!
 //! A silent watch is replaced after 40 s, and all evidence is read again after an hour. A pass that fails or takes a
-//! minute ends `Ready` at once, and `Available` if the failures last. Only alerts can report an operator that does not
+//! minute ends `Ready` at once, and the others if the failures last. Only alerts can report an operator that does not
 //! run, or cannot reach the API server.
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
@@ -24,6 +24,7 @@ use super::observed::{Disk, Id, Member, Observed, Pod, quorum};
 pub(super) use super::remarks::Remarks;
 use super::remarks::{Found, absence, extended, out_of_space, remarked, with_hints};
 use super::step::{Plan, Step, Wait};
+use crate::api::bootstrap::RECOVERABLE;
 use crate::api::cluster::{ClusterStatus, MemberStatus, Operation};
 use crate::api::keys::CLUSTER_LABEL;
 use crate::api::reasons;
@@ -42,7 +43,7 @@ const RESTART_TIME_MAX: SignedDuration = SignedDuration::from_mins(5);
 const SCHEDULING_TIME_MAX: SignedDuration = SignedDuration::from_secs(30);
 /// The time in which the pod of a promoted member becomes ready.
 const PROBE_TIME_MAX: SignedDuration = SignedDuration::from_mins(1);
-/// The time for which `Available` outlasts failing passes. Backups wait for that condition, so one error must not end it.
+/// The time for which the good conditions besides `Ready` outlast failing passes.
 const UNOBSERVED_TIME_MAX: SignedDuration = SignedDuration::from_secs(20);
 
 /// Everything that the status describes.
@@ -175,7 +176,7 @@ fn calm_phase(phase: &'static str, routine: Option<&'static str>) -> &'static st
 /// Returns whether the operator has stopped all members, and they return without an obstacle.
 fn is_starting(facts: &Facts, old: &ClusterStatus, remarks: &Remarks) -> bool {
     let Facts { cluster, observed, plan, now, .. } = facts;
-    let was_stopped = matches!(old.phase.as_deref(), Some("Hibernated" | STARTING))
+    let was_stopped = matches!(old.phase.as_deref(), Some("Hibernated" | "Restoring" | STARTING))
         || matches!(plan, Plan::Wait(Wait::Security { reason: "Restoring", .. }));
     let progressing =
         old.conditions.iter().find(|found| found.type_ == "Progressing" && found.status == "True");
@@ -200,10 +201,9 @@ fn is_scaling(facts: &Facts, old: &ClusterStatus) -> bool {
         || observed.claims.range(desired..).next().is_some();
     let replaces_member =
         matches!(plan, Plan::Do(Step::RemoveMember { ordinal, .. }) if *ordinal < desired);
-    let is_step_recent = old
-        .operation
-        .as_ref()
-        .is_some_and(|step| now.duration_since(step.since.0) < PROBE_TIME_MAX);
+    let is_step_recent = old.operation.as_ref().is_some_and(|step| {
+        step.error.is_none() && now.duration_since(step.since.0) < PROBE_TIME_MAX
+    });
     let works = observed.has_quorum && observed.voters().all(|voter| observed.is_healthy(voter));
     is_resized && works && !replaces_member && (is_step_recent || !awaits_probe(facts))
 }
@@ -313,19 +313,22 @@ pub fn failed(
     if old.phase.as_deref() == Some("Ready") {
         new.phase = Some("Unknown".to_owned());
     }
-    let has_lasted = old.conditions.iter().any(|condition| {
-        let age = now.duration_since(condition.last_transition_time.0);
-        condition.reason == reasons::RECONCILE_FAILED && age >= UNOBSERVED_TIME_MAX
+    // `Ready` gets the time of the first failure, even if it was false before.
+    let mut earlier = old.conditions.clone();
+    earlier.retain(|found| found.type_ != "Ready" || found.reason == reasons::RECONCILE_FAILED);
+    let has_lasted = earlier.iter().any(|found| {
+        found.type_ == "Ready"
+            && now.duration_since(found.last_transition_time.0) >= UNOBSERVED_TIME_MAX
     });
-    if has_lasted && old.is("Available") {
-        new.conditions.retain(|condition| condition.type_ != "Available");
-        let found = ("Unknown", reasons::RECONCILE_FAILED.to_owned(), reason.to_owned());
-        new.conditions.push(condition_in(&old.conditions, generation, "Available", found, now));
-    }
-    for (type_, is_true) in [("Ready", false), ("Degraded", true)] {
+    let expired = ["Available", "Secure", RECOVERABLE]
+        .into_iter()
+        .filter(|type_| has_lasted && old.is(type_));
+    for (type_, state) in
+        expired.map(|type_| (type_, "Unknown")).chain([("Ready", "False"), ("Degraded", "True")])
+    {
         new.conditions.retain(|condition| condition.type_ != type_);
-        let found = (is_true, reasons::RECONCILE_FAILED, reason.to_owned());
-        new.conditions.push(condition(&old.conditions, generation, type_, found, now));
+        let found = (state, reasons::RECONCILE_FAILED.to_owned(), reason.to_owned());
+        new.conditions.push(condition_in(&earlier, generation, type_, found, now));
     }
     new
 }

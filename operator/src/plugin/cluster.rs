@@ -14,7 +14,7 @@ use crate::plugin::wait::{BRIEF, LONG, OPERATOR, Poll};
 
 /// Returns whether a cluster has run, and has no quorum now.
 pub(super) fn is_lost(cluster: &ExtendedCluster) -> bool {
-    let has_no_quorum = cluster.condition("Available").is_some() && !cluster.is("Available");
+    let has_no_quorum = cluster.condition("Available").is_some_and(|found| found.status == "False");
     has_no_quorum && !id(cluster).is_empty()
 }
 

@@ -365,7 +365,10 @@ fn schedules(schedules: &[ExtendedSchedule]) -> Vec<Row> {
         rows.push(row("Schedule", text));
         if let (Some(from), Some(to)) = (archive.from, archive.to) {
             let gaps = archive.gaps.unwrap_or_default();
-            let window = format!("{} to {} by {name}; gaps: {gaps}", from.0, to.0);
+            let mut window = format!("{} to {} by {name}; gaps: {gaps}", from.0, to.0);
+            let last_gap =
+                schedule.extended_status().added.continuous.and_then(|archive| archive.last_gap);
+            window.extend(last_gap.map(|gap| format!("; the last: {gap}")));
             windows.push(row("Restorable", window));
         }
     }

@@ -39,6 +39,7 @@ use crate::api::cluster::QuorateCluster;
 use crate::api::keys::{ARCHIVER_LABEL, CLUSTER_LABEL, RESULT, SCHEDULE_LABEL};
 use crate::api::quota::QuorateQuota;
 use crate::api::user::QuorateUser;
+use crate::backup::forecast::cannot_save;
 use crate::cache::Changed;
 use crate::context::Context;
 use crate::queue::{Key, Queue};
@@ -179,10 +180,16 @@ fn change_by_user<K: Resource>(object: &K) -> u64 {
     hash((&metadata.uid, metadata.generation, &metadata.annotations))
 }
 
-/// The forecast of a cluster also depends on whether its archive has begun, and keeps up.
+/// The forecast of a cluster also depends on whether its schedule can save, and its archive keeps up.
 fn change_of_schedule(schedule: &LinkedSchedule) -> u64 {
     let archive = ArchiveStatus::deserialize(&schedule.status["continuous"]).unwrap_or_default();
-    hash((change_by_user(schedule), archive.to.is_some(), archive.is_lagging()))
+    let conditions = Vec::deserialize(&schedule.status["conditions"]).unwrap_or_default();
+    hash((
+        change_by_user(schedule),
+        cannot_save(&conditions),
+        archive.to.is_some(),
+        archive.is_lagging(),
+    ))
 }
 
 /// Ignores the figures of the forecast, which change each minute while clients write.

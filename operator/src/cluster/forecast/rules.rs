@@ -16,7 +16,7 @@
 //! | evidence | void after | expires |
 //! |---|---|---|
 //! | a check has read this cluster's state | a change of `settings` | after 26 hours; the next check starts after 24 |
-//! | a schedule writes to the target | its suspension, deletion or move | never, because a watch reports these |
+//! | a schedule writes to the target | its suspension, deletion, move or refusal | never, because a watch reports these |
 //! | its archiver, if any, reports a recent end | a failure to keep the archiver | at a lag of two minutes, measured each minute |
 //!
 //! A hibernated cluster takes no writes, and needs only the first row. The revision follows the archive by [`advanced`].
@@ -43,7 +43,7 @@ use crate::api::bootstrap::{
 };
 use crate::api::cluster::QuorateCluster;
 use crate::api::keys::{AFTER_BACKUPS, FORECASTS_LABEL, TEMPLATE_LABEL};
-use crate::backup::forecast::{address, advanced};
+use crate::backup::forecast::{address, advanced, cannot_save};
 use crate::backup::{job, settings};
 use crate::cluster::bootstrap::{self, AttemptState, inert, place};
 use crate::cluster::desired::{Cluster, map};
@@ -261,7 +261,18 @@ impl Facts<'_> {
         if self.cluster.spec.hibernated && !self.cluster.spec.paused {
             return None;
         }
-        if self.running().next().is_some() {
+        if let Some(schedule) = self.running().next() {
+            let writers = self.running().filter(|schedule| self.writes_to_target(schedule));
+            if writers
+                .map(ExtendedSchedule::extended_status)
+                .all(|status| cannot_save(&status.added.conditions))
+            {
+                let problem = format!(
+                    "new writes would be lost, because the schedule {} fails",
+                    schedule.name_any()
+                );
+                return Some((Reason::NoSchedule, problem));
+            }
             let problem = self.archive_lag().filter(|_| !self.may_catch_up())?;
             return Some((Reason::ArchiveLags, problem));
         }
@@ -297,11 +308,12 @@ impl Facts<'_> {
     /// Returns whether a lag may only be the time in which the cluster took no writes, as in hibernation.
     fn may_catch_up(&self) -> bool {
         let find = |type_: &str| self.status.conditions.iter().find(|found| found.type_ == type_);
-        let has_served = find("Available").is_some_and(|available| {
-            available.status == "True"
-                && self.age(Some(&available.last_transition_time)) > CATCH_UP_TIME
+        let is_starting =
+            matches!(self.status.phase.as_deref(), Some("Hibernated" | "Starting" | "Restoring"));
+        let has_changed = find("Available").is_none_or(|available| {
+            self.age(Some(&available.last_transition_time)) <= CATCH_UP_TIME
         });
-        !has_served && find(RECOVERABLE).is_none_or(|old| old.status != "False")
+        (is_starting || has_changed) && find(RECOVERABLE).is_none_or(|old| old.status != "False")
     }
 
     /// Returns the condition by the checks alone.

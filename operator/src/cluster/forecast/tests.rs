@@ -27,6 +27,7 @@ struct World {
     archive: Value,
     status: ExtendedClusterStatus,
     check: Option<Check>,
+    schedule_reason: &'static str,
     /// The arguments of each Job so far.
     jobs: Vec<Value>,
     now: Timestamp,
@@ -50,6 +51,7 @@ impl World {
             read,
             is_suspended: Some(false),
             archive: Value::Null,
+            schedule_reason: "Scheduled",
             status,
             check: None,
             jobs: Vec::new(),
@@ -60,10 +62,11 @@ impl World {
     fn schedule(&self) -> Option<ExtendedSchedule> {
         let suspend = self.is_suspended?;
         let saved = self.status.last_backup.as_ref().map(|backup| &backup.time);
+        let ready = json!({"type": "Ready", "reason": self.schedule_reason, "lastTransitionTime": self.now});
         Some(typed(json!({
             "metadata": {"name": "nightly"},
             "spec": {"clusterRef": {"name": "demo"}, "schedule": "", "suspend": suspend, "target": {"s3": self.written}},
-            "status": {"lastSuccess": saved, "continuous": self.archive, "cluster": {"id": "c1"}},
+            "status": {"lastSuccess": saved, "continuous": self.archive, "cluster": {"id": "c1"}, "conditions": [ready]},
         })))
     }
 
@@ -195,6 +198,17 @@ fn lagging_archive_ends_the_promise() {
     world.report_archive(7, 86_400);
     assert_eq!(world.run(1, &found), "True NewestState");
     assert_eq!(world.run(2, &found), "False ArchiveLags");
+}
+
+#[test]
+fn refused_schedule_ends_the_promise() {
+    let (mut world, _) = checked();
+    for (reason, expected) in
+        [("CronJobFails", "False NoSchedule"), ("Scheduled", "True NewestState")]
+    {
+        world.schedule_reason = reason;
+        assert_eq!(world.turn(), expected);
+    }
 }
 
 #[test]

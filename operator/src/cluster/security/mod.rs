@@ -359,7 +359,9 @@ impl<'a> Security<'a> {
             let name = &login.password_secret_ref.name;
             match self.secrets.copies.by_name[name].clone() {
                 Known::Present(secret) => {
-                    desired.push(DesiredLogin::new(user, login, Some(*secret)))
+                    let mut login = DesiredLogin::new(user, login, Some(*secret));
+                    login.is_fresh = self.secrets.copies.fresh.contains(name);
+                    desired.push(login);
                 }
                 Known::Missing => desired.push(DesiredLogin::new(user, login, None)),
                 Known::Unread => unread.push(&login.username),

@@ -27,6 +27,8 @@ pub(super) struct DesiredLogin {
     key: String,
     /// The password, or the problem of its Secret.
     pub(super) password: Result<Password, String>,
+    /// Whether this pass has read the Secret itself.
+    pub(super) is_fresh: bool,
     /// The `status.loginVersion` of the object.
     verified: Option<String>,
 }
@@ -59,6 +61,7 @@ impl DesiredLogin {
             username: login.username.clone(),
             key: source.key.clone(),
             password: password.map_err(|problem| format!("Secret {}: {problem}", source.name)),
+            is_fresh: false,
             verified: user.added.status.as_ref().and_then(|status| status.login_version.clone()),
         }
     }
@@ -170,6 +173,11 @@ impl Session {
             }
             _ => false,
         };
+
+        // An administrator may have replaced a leaked password since the copy was made.
+        if password.is_some() && !is_password_set && chosen.is_some_and(|login| !login.is_fresh) {
+            return Err(Status::unavailable("the Secret of a password was not read in time"));
+        }
 
         // Decide, and stop at the first failure.
         let applicant = chosen.map(DesiredLogin::applicant);

@@ -342,6 +342,12 @@ impl Secrets {
                 return written;
             }
         };
+        if self.renewal.rotation(&next).is_some() {
+            // An unreadable Secret holds up the rotation.
+            self.problems.extend(
+                self.unread.iter().filter_map(|user| self.user_problems.get(user).cloned()),
+            );
+        }
         for suffix in OWN_SECRETS {
             let stored = own_file(&mut self.files, suffix);
             let desired = std::mem::take(own_file(&mut next, suffix));

@@ -172,7 +172,9 @@ pub(super) async fn dry_run(
 
 /// Sums up the backups of each cluster but the running one. The operator loses their records with a cluster.
 fn other_clusters(mut backups: Vec<&Backup>, running: Option<u64>) -> Vec<OtherCluster> {
-    backups.retain(|backup| backup.cluster != running);
+    // An archive goes on after a restore in place. Users must not take it for a leftover.
+    let own = Vec::from_iter(backups.extract_if(.., |backup| backup.cluster == running));
+    backups.retain(|backup| own.iter().all(|own| own.name != backup.name));
     backups.sort_by_key(|backup| std::cmp::Reverse(backup.to_ms));
     let mut clusters = Vec::new();
     while let Some(id) = backups.iter().find_map(|backup| backup.cluster) {
