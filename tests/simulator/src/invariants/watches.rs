@@ -28,11 +28,13 @@ pub(super) fn events_equal_history(_: &Event<'_>, history: &History) -> Result<(
     let Some(last) = events.last().map(revision_of) else { return Ok(()) };
     let ReceivedNotice { watcher, spec, complete_upto, .. } = received;
     let expected = spec.expected_events(history.model(), *complete_upto, last);
-    let required = || surviving(spec, history, *complete_upto + 1..=last, *compact_revision);
+    // No pin protects a watcher from a compaction before its creation.
+    let compacted = received.compacted_start.max(*compact_revision);
+    let required = || surviving(spec, history, *complete_upto + 1..=last, compacted);
     // Two tombstones of one key are equal, so only the last sent change of a key stands for the required one.
     let is_complete = || {
         events.len() == expected.len()
-            || is_subsequence(&required(), &without_replaced(events, *compact_revision))
+            || is_subsequence(&required(), &without_replaced(events, compacted))
     };
     if !is_subsequence(events, &expected) || !is_complete() {
         let (sent, expected) = (describe(events), describe(&expected));
