@@ -45,7 +45,7 @@ struct Args {
     /// The binary `quorate-operator`.
     #[arg(long)]
     operator: PathBuf,
-    /// Fails if an idle cluster costs more than 10 requests a minute, or if the operator exits. Takes three minutes.
+    /// Fails if an idle cluster costs more than 12 requests a minute, or if the operator exits. Takes three minutes.
     #[arg(long)]
     check: bool,
     /// The numbers of healthy clusters, rising and separated by commas. Only `idle` is measured before the last number.

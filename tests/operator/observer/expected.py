@@ -23,6 +23,8 @@ ADOPTION = {"DisksOfAnotherCluster", "ApplyFailed", "NameTaken"}
 NO_CERTIFICATE = {"ApplyFailed", "CertificateProblem"}
 
 EXPECTED: dict[str, Expected] = {
+    # An API server that checks owner references refuses those of a new CRD for up to 30 s.
+    "install": {"*": {"ApplyFailed"}},
     # Routine work
     **{name: {"demo": NONE} for name in ("create", "quota", "scrape", "templated", "upgrade_operator", "uninstall")},
     "away": {"away": NONE},
