@@ -20,6 +20,8 @@ NODE_LOST = CRASH | {"QuorumLost"}
 REFUSED = {"SpecRefused"}
 SCHEDULE = {"ScheduleFails"}
 ADOPTION = {"DisksOfAnotherCluster", "ApplyFailed", "NameTaken"}
+# A scenario reuses a name before Kubernetes has collected the former PVCs.
+NAME_REUSED = ADOPTION
 NO_CERTIFICATE = {"ApplyFailed", "CertificateProblem"}
 
 EXPECTED: dict[str, Expected] = {
@@ -28,7 +30,7 @@ EXPECTED: dict[str, Expected] = {
     # Routine work
     **{name: {"demo": NONE} for name in ("create", "quota", "scrape", "templated", "upgrade_operator", "uninstall")},
     "away": {"away": NONE},
-    "backup": {"saved": NONE, "restored": NONE},
+    "backup": {"saved": NONE, "restored": NAME_REUSED},
     "common_metadata": {"labelled": NONE},
     "expire": {"expired": NONE},
     "fleet": {"fleet*": NONE},
@@ -93,7 +95,7 @@ EXPECTED: dict[str, Expected] = {
     # Lost nodes
     "delete_node": {"*": NODE_LOST},
     "lose_archiver": {"demo": NODE_LOST, "sealed": SCHEDULE, "unsealed": NONE},
-    "lose_node": {"*": NODE_LOST},
+    "lose_node": {"*": NODE_LOST, "noded": NAME_REUSED},
     "lose_power": {"*": NODE_LOST | {"ReconcileFailed", "ApplyFailed"}},
     "static_volume": {"*": NODE_LOST},
     # PVCs of another cluster
@@ -107,7 +109,8 @@ EXPECTED: dict[str, Expected] = {
     "empty_successor": {"heir": SCHEDULE, "heir-proof": NONE},
     "lose_everything": {"shop": NONE},
     "loud": {"loud": SCHEDULE},
-    "manual": {"demo": NONE, "restored": {"NewerBackup"}},
+    # The scenario uninstalls the chart while a backup may run.
+    "manual": {"demo": SCHEDULE | {"BackupFailed"}, "restored": {"NewerBackup"}},
     "old_bootstrap": {"dated": {"NewerBackup"}},
     "plugin": {"daily": SCHEDULE},
     "plugin_loss": {"gone": NONE, "quorate-list*": NONE},
