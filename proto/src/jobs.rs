@@ -74,19 +74,14 @@ pub struct Report {
     /// Describes `source` or the `candidates`. Version 0.4 lacks this key.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub states: Vec<SavedState>,
-    /// The owner's other clusters with backups in the target, the newest first. `resume --dry-run` sets it. A long list
-    /// loses its end.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub other_clusters: Vec<OtherCluster>,
     /// Whether `resume` has seen the backups grow, so that their cluster was alive.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_growing: bool,
     /// Whether auth is on in the restored data. `restore` sets it. Only `true` lets clients without a certificate in.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub auth: Option<bool>,
-    /// `save` sets it for a bumped etcd, if [`BUMP_VARIABLE`] asks for it. `--result` has the same key.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub bump: Option<BumpHashes>,
+    #[serde(flatten)]
+    pub findings: Findings,
     /// The warnings of `--result`, one entry each.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<Warning>,
@@ -96,6 +91,20 @@ pub struct Report {
     /// The failure as stderr gets it, with `error: `. For [`Fault::Defects`], the lines with the defects come first.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub message: Option<String>,
+}
+
+/// The facts about its source that a command reports beside its outcome.
+#[derive(Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct Findings {
+    /// The owner's other clusters with backups in the target, the newest first. `resume --dry-run` sets it. A long list
+    /// loses its end.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub other_clusters: Vec<OtherCluster>,
+    /// `save` sets it for a bumped etcd, if [`BUMP_VARIABLE`] asks for it. `--result` has the same key.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub bump: Option<BumpHashes>,
 }
 
 /// The two results of `HashKV` for the snapshot of an etcd that was once restored with `--bump-revision`.
@@ -270,7 +279,7 @@ impl Report {
         content.candidates.truncate(CANDIDATES_MAX);
         content.states.retain(|state| state.id.len() <= chars_max);
         content.states.truncate(CANDIDATES_MAX);
-        content.other_clusters.truncate(CANDIDATES_MAX * chars_max / REPORT_BYTES_MAX);
+        content.findings.other_clusters.truncate(CANDIDATES_MAX * chars_max / REPORT_BYTES_MAX);
         for name in [&mut content.size, &mut content.cluster, &mut content.source] {
             name.take_if(|name| name.len() > chars_max);
         }

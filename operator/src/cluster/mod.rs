@@ -268,7 +268,7 @@ async fn advance(
     }
     security.read_root_password(cluster).await?;
     let settled = may_idle(cluster, plan, &new).then_some(slow_disks);
-    let next = rest(pass, cluster, next, security, settled, forecast.pause).await;
+    let next = rest(pass, next, security, settled, forecast.pause).await;
     Ok(Outcome { next, has_served: status::has_served(&new) })
 }
 
@@ -320,7 +320,6 @@ async fn record(
 /// Chooses how the cluster waits for its next pass. `settled` is set if the members need nothing.
 async fn rest(
     pass: &Pass,
-    cluster: &Cluster,
     next: Next,
     security: Security<'_>,
     settled: Option<SlowDisks>,
@@ -333,7 +332,7 @@ async fn rest(
     if security.is_busy || security.must_sync_again {
         pause = pause.min(WHILE_WAITING);
     }
-    let idle = settled.and_then(|slow_disks| security.into_idle(cluster, slow_disks));
+    let idle = settled.and_then(|slow_disks| security.into_idle(slow_disks));
     match (idle, forecast_due) {
         (None, _) => Next::Poll(pause),
         (Some(_), Some(due)) if due < IDLE_TIME_MIN => Next::Poll(due.min(idle::POLL)),

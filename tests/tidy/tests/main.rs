@@ -406,6 +406,9 @@ fn tests_neither_sleep_nor_are_ignored() {
 fn idle_tests(tree: &Tree) -> Vec<String> {
     let mut found = Vec::new();
     for file in tree.rust() {
+        // On tokio's paused clock, a sleep takes no real time.
+        let has_line = |text: &str| file.tests().any(|(_, line)| line.contains(text));
+        let is_paused = has_line("start_paused") && !has_line("test]");
         let mut loops: Vec<usize> = Vec::new();
         for (number, line) in file.tests() {
             let indent = line.len() - line.trim_start().len();
@@ -414,7 +417,7 @@ fn idle_tests(tree: &Tree) -> Vec<String> {
                 loops.push(indent);
             }
             let sleeps = line.contains("sleep(") && !line.contains("fn ") && loops.is_empty();
-            if sleeps || line.contains("#[ignore") {
+            if sleeps && !is_paused || line.contains("#[ignore") {
                 found.push(format!("{}:{number}: {}", file.path, line.trim()));
             }
         }

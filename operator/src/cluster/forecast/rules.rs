@@ -385,7 +385,7 @@ impl Facts<'_> {
             revision: state.and_then(|state| state.revision),
             data_time: state.and_then(bootstrap::time_of).map(Time),
             checked: check.started.clone(),
-            other_clusters: report.other_clusters.iter().map(listed).collect(),
+            other_clusters: report.findings.other_clusters.iter().map(listed).collect(),
             settings: check.settings.clone(),
             backups: check.backups.clone(),
         })

@@ -447,12 +447,12 @@ impl<'a> Security<'a> {
     }
 
     /// Returns the state to monitor, unless a rotation or a failed write needs further reconciles.
-    pub(super) fn into_idle(self, cluster: &Cluster, slow_disks: SlowDisks) -> Option<Idle> {
+    pub(super) fn into_idle(self, slow_disks: SlowDisks) -> Option<Idle> {
         let is_done = !self.is_busy
             && !self.must_sync_again
             && self.status.rotation.is_none()
             && self.secrets.user_problems.is_empty();
-        let Secrets { versions, own, .. } = self.secrets;
+        let Secrets { versions, own, renewal, .. } = self.secrets;
         let is_own = |name: &String| own.iter().any(|it| it.name.as_ref() == Some(name));
         let (own_secrets, supplied_secrets) = versions.into_iter().partition(|it| is_own(&it.0));
         is_done.then_some(Idle {
@@ -462,8 +462,8 @@ impl<'a> Security<'a> {
             slow_disks: slow_disks.ratings,
             auth_revision: self.auth_revision,
             namespace: self.object.namespace().unwrap_or_default(),
-            certificate: (cluster.spec.tls.mode == TlsMode::CertManager)
-                .then(|| objects::issued_name(cluster)),
+            certificate: (self.object.spec.tls.mode == TlsMode::CertManager)
+                .then(|| renewal.names.issued()),
             own_secrets,
             supplied_secrets,
         })

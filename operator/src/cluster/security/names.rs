@@ -32,6 +32,11 @@ impl Names {
         format!("{}-peers.{}.svc", self.cluster, self.namespace)
     }
 
+    /// Returns the name of cert-manager's Certificate and of its Secret.
+    pub(super) fn issued(&self) -> String {
+        format!("{}-server", self.cluster)
+    }
+
     pub fn endpoint(&self) -> String {
         format!("https://{}:{CLIENT_PORT}", self.service())
     }

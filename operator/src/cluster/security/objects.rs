@@ -85,7 +85,7 @@ pub fn network_policy(cluster: &Cluster) -> Value {
 
 /// Returns the name of cert-manager's Certificate and of its Secret.
 pub fn issued_name(cluster: &Cluster) -> String {
-    format!("{}-server", cluster.name)
+    Names::of(cluster).issued()
 }
 
 /// Returns cert-manager's Certificate. Without a `spec`, the object is not desired.

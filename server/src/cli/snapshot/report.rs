@@ -67,7 +67,7 @@ pub(super) fn write_result(args: &ArgMatches, report: &Report) -> Result<(), Com
         Some(revision) => json!({"revision": revision, "keys": report.keys, "size": report.size}),
         None => json!({}),
     };
-    if let Some(bump) = report.bump {
+    if let Some(bump) = report.findings.bump {
         result["bump"] = json!(bump);
     }
     if let Some(text) = report.warning_text() {

@@ -154,7 +154,7 @@ pub(super) async fn dry_run(
         _ => search.quiet_survey(report).await?,
     };
     let own = Lineage::of(&survey, &search.owner).own();
-    report.other_clusters = other_clusters(own, args.get_one::<u64>(DRY_RUN).copied());
+    report.findings.other_clusters = other_clusters(own, args.get_one::<u64>(DRY_RUN).copied());
     let Some(backup) = search.newest(&survey, report).await? else {
         report.keys = Some(0);
         return say(&format!(

@@ -189,7 +189,7 @@ async fn save(
     if let Some(path) = damaged.clone().filter(|_| summary.keys == 0) {
         return Err(SnapshotError::NoKeys { path }.into());
     }
-    report.bump = requested_bump_hashes(&image)?;
+    report.findings.bump = requested_bump_hashes(&image)?;
     let part = draft.finish()?;
 
     // No quorum vouches for the files of a stopped member either.
@@ -225,7 +225,13 @@ fn requested_bump_hashes(image: &Image) -> Result<Option<BumpHashes>, CommandErr
     if std::env::var_os(BUMP_VARIABLE).is_none_or(|value| value != "true") {
         return Ok(None);
     }
-    bump_hashes(image).map_err(io::Error::other).map_err(failed("hash the snapshot"))
+    let pair = bump_hashes(image).map_err(io::Error::other).map_err(failed("hash the snapshot"))?;
+    Ok(pair.map(|pair| {
+        let mut hashes = BumpHashes::default();
+        hashes.etcd = pair.etcd;
+        hashes.quorate = pair.quorate;
+        hashes
+    }))
 }
 
 fn provenance(origin: &Origin, owner: Option<&str>, identity: Option<Identity>) -> Provenance {

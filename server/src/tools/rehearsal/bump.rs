@@ -14,7 +14,6 @@
 use std::collections::{HashMap, HashSet};
 
 use crc32c::{crc32c, crc32c_append};
-use quorate_proto::jobs::BumpHashes;
 
 use super::Stop;
 use super::difference::compaction;
@@ -73,8 +72,14 @@ impl BumpRow {
     }
 }
 
+/// The results of `HashKV` on both sides of a migration.
+pub(crate) struct HashPair {
+    pub(crate) etcd: u32,
+    pub(crate) quorate: u32,
+}
+
 /// Returns the hashes at the last revision of a checked snapshot, or `None` if the snapshot has no bump.
-pub(crate) fn bump_hashes(image: &Image) -> Result<Option<BumpHashes>, EtcdError> {
+pub(crate) fn bump_hashes(image: &Image) -> Result<Option<HashPair>, EtcdError> {
     let Some(BumpRow(bump)) = BumpRow::find(image)? else { return Ok(None) };
     let compact_revision = compaction(image, b"scheduledCompactRev")?;
     let visible = visible_rows(image, i64::MAX)?;
@@ -82,9 +87,7 @@ pub(crate) fn bump_hashes(image: &Image) -> Result<Option<BumpHashes>, EtcdError
     let fallback = visible.is_empty().then(|| visible_rows(image, compact_revision)).transpose()?;
     let visible_in_quorate = fallback.as_ref().unwrap_or(&visible);
 
-    let mut hashes = BumpHashes::default();
-    hashes.etcd = crc32c(b"key");
-    hashes.quorate = hashes.etcd;
+    let mut hashes = HashPair { etcd: crc32c(b"key"), quorate: crc32c(b"key") };
     let mut records = image.records("key");
     while let Some((key, value)) = records.next_record()?
         && let Some(row) = RowKey::decode(&key)

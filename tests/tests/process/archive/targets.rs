@@ -167,9 +167,9 @@ fn dry_run_counts_backups_of_other_clusters() -> Outcome {
     it.put_saved("a", "t/1.db")?;
     let id = it.put_saved("b", "t/2.db")?.cluster.context("no ID")?;
     succeed(&mut it.command(&["resume", "t", &format!("--dry-run={id}")]))?;
-    assert_eq!(it.report()?.other_clusters, []);
+    assert_eq!(it.report()?.findings.other_clusters, []);
     succeed(&mut it.command(&["resume", "t", "--dry-run=1"]))?;
-    let other = it.report()?.other_clusters.pop().context("no other cluster")?;
+    let other = it.report()?.findings.other_clusters.pop().context("no other cluster")?;
     assert_eq!((other.id, other.snapshots, other.newest.as_deref()), (id, 2, Some("2.db")));
     Ok(())
 }
