@@ -164,7 +164,7 @@ groups:
           summary: Prometheus scrapes no active Quorate operator, so the quorum and backup alerts cannot fire.
           action: Run `kubectl get pods -A -l app.kubernetes.io/name=quorate-operator`, then check Prometheus' targets.
       - alert: QuorateOperatorWatchFailing
-        expr: max by (namespace, pod) (quorate_operator_watch_failing) == 1
+        expr: max without (resource, selector) (quorate_operator_watch_failing) == 1
         for: 3m
         labels: {severity: critical}
         annotations:
